@@ -125,10 +125,12 @@ pub mod in_config {
 
 #[cfg(feature = "cloud")]
 pub mod in_cloud {
-    use crate::cloud::{OpenedStore, TransferBudget, UncachedStore};
+    use crate::cloud::{ObjectPrefetcher, ObjectReader, OpenedStore, TransferBudget, UncachedStore};
 
     alias! {
         Below => UncachedStore;
+        ObjectRead => ObjectReader;
+        ObjectsRead => ObjectPrefetcher;
         Opened => OpenedStore;
         Share => TransferBudget;
     }

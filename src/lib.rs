@@ -69,8 +69,8 @@ pub mod check {
 #[cfg(feature = "cloud")]
 pub mod cloud {
     pub use nexus_drivers::object_store::{
-        Bucket, ObjectInfo, ObjectPrefetcher, ObjectRead, ObjectReader, ObjectsRead, PAGE_KEYS, Page, ProbeStep,
-        Properties, Ranges, TransferMemory,
+        Bucket, ObjectInfo, ObjectPrefetcher, ObjectReader, PAGE_KEYS, Page, ProbeStep, Properties, Ranges,
+        TransferMemory,
     };
 
     #[allow(deprecated, reason = "these are the deprecated names")]

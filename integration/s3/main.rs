@@ -1,4 +1,4 @@
-//! `nexus-s3-server PORT FOLDER [DELAY_MS]`: an S3 server on 127.0.0.1 whose buckets are the subdirectories of FOLDER.
+//! `nexus-s3-server PORT DIR [DELAY_MS]`: an S3 server on 127.0.0.1 whose buckets are the subdirectories of DIR.
 //!
 //! The access key and the secret key are both `nexus-test`; [`rules`] lists the errors that it simulates. It exits when
 //! its standard input closes, so it never outlives a test. DELAY_MS delays each request, to simulate latency.
@@ -17,7 +17,7 @@ use tokio::net::TcpListener;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut arguments = std::env::args().skip(1);
-    let usage = "usage: nexus-s3-server PORT FOLDER [DELAY_MS]";
+    let usage = "usage: nexus-s3-server PORT DIR [DELAY_MS]";
     let port: u16 = arguments.next().ok_or(usage)?.parse()?;
     let dir = arguments.next().ok_or(usage)?;
     let delay = Duration::from_millis(arguments.next().map_or(Ok(0), |millis| millis.parse())?);

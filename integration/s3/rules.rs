@@ -51,7 +51,7 @@ impl S3Access for Rules {
             tokio::time::sleep(self.delay).await;
         }
         let header = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        let Some(who) = request.credentials() else {
+        let Some(credentials) = request.credentials() else {
             return Err(s3_error!(AccessDenied, "Anonymous access is forbidden."));
         };
         let now = OffsetDateTime::now_utc();
@@ -71,7 +71,7 @@ impl S3Access for Rules {
             return Err(s3_error!(AuthorizationHeaderMalformed, "The region is wrong; expecting '{region}'"));
         }
         let reads = ["Get", "Head", "List"].iter().any(|begins| operation.starts_with(begins));
-        if who.access_key == "nexus-reader" && !reads {
+        if credentials.access_key == "nexus-reader" && !reads {
             return Err(s3_error!(AccessDenied, "Access Denied"));
         }
         Ok(())

@@ -206,7 +206,7 @@ impl Report {
         let title = |&(a, b): &(usize, usize)| format!("{}/{}", self.name(a), self.name(b));
         for &i in &own {
             header.extend(against(i, &peers).iter().map(title));
-            header.push(if own.len() == 1 { "standing".to_owned() } else { format!("{} stands", self.name(i)) });
+            header.push(if own.len() == 1 { "standing".to_owned() } else { format!("{} standing", self.name(i)) });
         }
         let to_local: Vec<_> = peers.iter().filter_map(|&peer| self.local().map(|local| (peer, local))).collect();
         header.extend(to_local.iter().map(title));

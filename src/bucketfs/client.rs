@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use nexus_drivers::object_store::{Bucket, ObjectInfo, ObjectRead, ObjectsRead, PAGE_KEYS, Page, Ranges};
+use nexus_drivers::object_store::{Bucket, ObjectInfo, ObjectPrefetcher, ObjectReader, PAGE_KEYS, Page, Ranges};
 use nexus_kernel::{Error, Result};
 use parking_lot::Mutex;
 
@@ -27,7 +27,7 @@ pub struct Client {
 /// Reads one version of an object.
 pub struct ObjectReader {
     state: Arc<ObjectVersion>,
-    read: ObjectRead,
+    read: ObjectReader,
 }
 
 struct ObjectVersion {
@@ -71,7 +71,7 @@ impl Client {
 
 impl ObjectReader {
     /// Creates a reader for this version of `object`.
-    pub fn new(client: &Arc<Client>, object: &ObjectInfo, prefetcher: &Arc<ObjectsRead>) -> ObjectReader {
+    pub fn new(client: &Arc<Client>, object: &ObjectInfo, prefetcher: &Arc<ObjectPrefetcher>) -> ObjectReader {
         let (key, etag) = (Mutex::new(object.key.clone()), object.etag.clone());
         let state = Arc::new(ObjectVersion { client: client.clone(), key, etag });
         ObjectReader { read: prefetcher.open(object.size, state.clone()), state }

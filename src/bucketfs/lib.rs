@@ -12,13 +12,13 @@
 //!
 //! ```
 //! use nexus_bucketfs::{BucketConfig, BucketFs};
-//! use nexus_drivers::object_store::{Bucket, ObjectsRead, TransferMemory};
+//! use nexus_drivers::object_store::{Bucket, ObjectPrefetcher, TransferMemory};
 //! use nexus_kernel::FileId;
 //! use nexus_kernel::vfs::{FileSystem, OpenFlags, Position, RequestContext};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let staging = tempfile::tempdir()?;
-//! let prefetcher = ObjectsRead::new(TransferMemory::new(32 << 20).share())?;
+//! let prefetcher = ObjectPrefetcher::new(TransferMemory::new(32 << 20).share())?;
 //! let fs = BucketFs::start(Bucket::in_memory()?, BucketConfig::new(staging.path()), prefetcher)?;
 //!
 //! let ctx = &RequestContext::ROOT;
@@ -55,7 +55,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nexus_drivers::object_store::{Bucket, ObjectsRead, StoreLimits};
+use nexus_drivers::object_store::{Bucket, ObjectPrefetcher, StoreLimits};
 use nexus_kernel::ports::object_store::StoreStats;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::LocalLocks;
@@ -73,7 +73,7 @@ pub struct BucketFs {
 impl BucketFs {
     /// Serves `bucket`, resumes the uploads kept in the staging directory, and starts the thread that retries failed
     /// ones. Deletes all other files in that directory. The prefetcher may be shared with other buckets.
-    pub fn start(bucket: Bucket, config: BucketConfig, prefetcher: Arc<ObjectsRead>) -> io::Result<BucketFs> {
+    pub fn start(bucket: Bucket, config: BucketConfig, prefetcher: Arc<ObjectPrefetcher>) -> io::Result<BucketFs> {
         let fs = BucketFs::without_retries(bucket, config, prefetcher);
         let context = |what: String| move |error: io::Error| io::Error::new(error.kind(), format!("{what}: {error}"));
         let dir = printable(&fs.state.config.staging_dir);
@@ -86,7 +86,7 @@ impl BucketFs {
 
     /// Serves `bucket` without a background thread. Files whose upload fails stay in the staging directory for a later
     /// [`BucketFs::start`].
-    pub fn without_retries(bucket: Bucket, config: BucketConfig, prefetcher: Arc<ObjectsRead>) -> BucketFs {
+    pub fn without_retries(bucket: Bucket, config: BucketConfig, prefetcher: Arc<ObjectPrefetcher>) -> BucketFs {
         BucketFs { state: Arc::new(State::new(bucket, config, prefetcher)), locks: LocalLocks::default() }
     }
 

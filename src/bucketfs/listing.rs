@@ -113,8 +113,8 @@ impl State {
         {
             let inodes = self.inodes.lock();
             for (id, key) in inodes.local_below(&key) {
-                if let (Some(name), Some(node)) = (below(&key), inodes.get(id)) {
-                    local.push(ListedEntry { name, found: node.found.clone() });
+                if let (Some(name), Some(inode)) = (below(&key), inodes.get(id)) {
+                    local.push(ListedEntry { name, found: inode.found.clone() });
                 }
             }
         }

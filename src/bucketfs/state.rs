@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use nexus_drivers::object_store::{Bucket, ObjectInfo, ObjectsRead};
+use nexus_drivers::object_store::{Bucket, ObjectInfo, ObjectPrefetcher};
 use nexus_kernel::fs::Attr;
 use nexus_kernel::model::{FileKind, Inode, InodeFlags};
 use nexus_kernel::ports::clock::Timestamp;
@@ -70,7 +70,7 @@ pub(crate) struct OpenFile {
 /// numbers here.
 pub struct State {
     pub(crate) client: Arc<Client>,
-    prefetcher: Arc<ObjectsRead>,
+    prefetcher: Arc<ObjectPrefetcher>,
     sequential: Mutex<SequentialReads>,
     pub(crate) config: BucketConfig,
     pub(crate) inodes: Mutex<InodeTable>,
@@ -95,7 +95,7 @@ type Hook = Box<dyn FnOnce(&Bucket) + Send>;
 
 impl State {
     /// Creates the state of `bucket`. The prefetcher may be shared with other buckets.
-    pub fn new(bucket: Bucket, config: BucketConfig, prefetcher: Arc<ObjectsRead>) -> State {
+    pub fn new(bucket: Bucket, config: BucketConfig, prefetcher: Arc<ObjectPrefetcher>) -> State {
         State {
             client: Arc::new(Client::new(bucket)),
             prefetcher,

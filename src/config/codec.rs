@@ -8,7 +8,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nexus_drivers::object_store::{CodedStore, Compression, KeyRing};
+use nexus_drivers::object_store::{Compression, KeyRing, TransformStore};
 use nexus_kernel::ObjectStore;
 
 use super::input;
@@ -197,7 +197,7 @@ impl Codec {
         keys: Option<KeyRing>,
         scratch: &Path,
     ) -> Result<Arc<dyn ObjectStore>, String> {
-        let coded = CodedStore::new(store, self.compression, keys, scratch).map_err(|error| error.to_string())?;
+        let coded = TransformStore::new(store, self.compression, keys, scratch).map_err(|error| error.to_string())?;
         Ok(Arc::new(coded))
     }
 }

@@ -9,7 +9,7 @@
 //! metastore = "redb"         # NEXUS_METASTORE     --metastore      redb, memory
 //! object_store = "local"     # NEXUS_OBJECT_STORE  --object-store   local, memory
 //! store = "s3://bucket/dir"  # NEXUS_STORE         --store          sealed content in the cloud, or file:///path
-//! endpoint = "http://h:9000" # NEXUS_ENDPOINT      --endpoint       where that answers, if elsewhere
+//! endpoint = "http://h:9000" # NEXUS_ENDPOINT      --endpoint       the service's URL, if not the default
 //! region = "eu-west-1"       # NEXUS_REGION        --region
 //! no_fencing = true          # NEXUS_NO_FENCING    --no-fencing     for services without conditional writes
 //! store_cache = "10G"        # NEXUS_STORE_CACHE   --store-cache    how much of it is kept on this disk

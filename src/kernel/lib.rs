@@ -7,12 +7,12 @@
 //!
 //! use nexus_kernel::command::NewKind;
 //! use nexus_kernel::fs::Caller;
-//! use nexus_kernel::{NodeId, Metastore, NexusFs, Result};
+//! use nexus_kernel::{FileId, Metastore, NexusFs, Result};
 //!
-//! fn make_directory(metastore: Arc<dyn Metastore>) -> Result<NodeId> {
+//! fn make_directory(metastore: Arc<dyn Metastore>) -> Result<FileId> {
 //!     let fs = NexusFs::builder(metastore).build()?;
-//!     fs.mknod(&Caller::ROOT, NodeId::ROOT, b"docs", NewKind::Directory, 0o755)?;
-//!     Ok(fs.lookup(NodeId::ROOT, b"docs")?.node)
+//!     fs.mknod(&Caller::ROOT, FileId::ROOT, b"docs", NewKind::Directory, 0o755)?;
+//!     Ok(fs.lookup(FileId::ROOT, b"docs")?.node)
 //! }
 //! ```
 //!

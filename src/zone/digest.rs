@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use nexus_kernel::model::keys;
-use nexus_kernel::zone::APPLIED_KEY;
+use nexus_kernel::ports::zone::APPLIED_KEY;
 use nexus_kernel::{MetaRead, Result, Table};
 use xxhash_rust::xxh3::Xxh3;
 

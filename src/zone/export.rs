@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
 
 use nexus_kernel::machine::MOUNT_PREFIX;
-use nexus_kernel::metastore::{Key, MetaRead};
 use nexus_kernel::model::{self, Blob, Dentry, Extent, FileKind, Inode, Placement, Usage, keys};
+use nexus_kernel::ports::metastore::{Key, MetaRead};
 use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Table};
 
 /// The approximate size of each emitted batch.

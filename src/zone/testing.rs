@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use fastrand::Rng;
 use nexus_drivers::disk::SimDisk;
-use nexus_kernel::content::{ContentSync, JournalLimits, JournaledData};
-use nexus_kernel::disk::{Disk, DiskFile};
 use nexus_kernel::model::BlobSlice;
+use nexus_kernel::ports::content::{ContentSync, JournalLimits, JournaledData};
+use nexus_kernel::ports::disk::{Disk, DiskFile};
 use nexus_kernel::{BlobId, Clock, Error, Result, Timestamp};
 use parking_lot::{Condvar, Mutex};
 

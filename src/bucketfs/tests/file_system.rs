@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
-use nexus_drivers::object_store::{Bucket, ObjectsRead, TransferMemory};
+use nexus_drivers::object_store::{Bucket, ObjectPrefetcher, TransferMemory};
 use nexus_kernel::command::NewKind;
 use nexus_kernel::vfs::{CachePolicy, FileSystem, Groups, OpenFlags, Position, RequestContext};
 use nexus_kernel::{Error, FileId, conformance};
@@ -17,7 +17,7 @@ const ROOT: FileId = FileId::ROOT;
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn start(staging_dir: &Path, refresh: Duration) -> BucketFs {
-    let prefetcher = ObjectsRead::new(TransferMemory::new(32 << 20).share()).unwrap();
+    let prefetcher = ObjectPrefetcher::new(TransferMemory::new(32 << 20).share()).unwrap();
     let config = BucketConfig { refresh, ..BucketConfig::new(staging_dir) };
     BucketFs::start(Bucket::in_memory().unwrap(), config, prefetcher).unwrap()
 }
@@ -78,7 +78,7 @@ fn a_flush_from_an_unknown_process_of_a_mount_leaves_the_upload_to_the_release()
 #[test]
 fn a_failed_flush_is_reported_and_resumed_after_a_restart() {
     let staging = tempfile::tempdir().unwrap();
-    let prefetcher = ObjectsRead::new(TransferMemory::new(32 << 20).share()).unwrap();
+    let prefetcher = ObjectPrefetcher::new(TransferMemory::new(32 << 20).share()).unwrap();
     let fs = BucketFs::without_retries(Bucket::in_memory().unwrap(), BucketConfig::new(staging.path()), prefetcher);
     let (file, opened) = fs.create(CTX, ROOT, b"f", 0o644, OpenFlags::WRITE).unwrap();
     assert_eq!(opened.version, None);

@@ -5,7 +5,7 @@ mod properties;
 
 use std::time::{Duration, Instant};
 
-use nexus_drivers::object_store::{Bucket, ObjectsRead, TransferMemory};
+use nexus_drivers::object_store::{Bucket, ObjectPrefetcher, TransferMemory};
 use nexus_kernel::Error;
 use nexus_kernel::command::RenameMode;
 use nexus_kernel::vfs::{Position, SetAttr};
@@ -25,7 +25,11 @@ fn bucket_state(staging_dir: &std::path::Path) -> State {
         gid: 0,
         staging_dir: staging_dir.to_owned(),
     };
-    State::new(Bucket::in_memory().unwrap(), config, ObjectsRead::new(TransferMemory::new(32 << 20).share()).unwrap())
+    State::new(
+        Bucket::in_memory().unwrap(),
+        config,
+        ObjectPrefetcher::new(TransferMemory::new(32 << 20).share()).unwrap(),
+    )
 }
 
 /// Opens a file as `O_CREAT | O_TRUNC` does.

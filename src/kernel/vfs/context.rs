@@ -1,4 +1,4 @@
-//! [`RequestContext`]: who makes a call.
+//! [`RequestContext`]: the identity of a caller.
 
 use crate::fs::{Caller, LockTicket};
 use crate::util::interrupt;
@@ -53,22 +53,22 @@ impl<'a> RequestContext<'a> {
         }
     }
 
-    /// The same caller as a thread on this machine, with that thread's supplementary groups.
+    /// Returns this caller as a thread on this machine, with that thread's supplementary groups.
     pub fn with_process(self, pid: u32) -> Self {
         RequestContext { pid, groups: Groups::OfProcess, ..self }
     }
 
-    /// The same caller with another umask.
+    /// Returns this caller with another umask.
     pub fn with_umask(self, umask: u32) -> Self {
         RequestContext { umask, ..self }
     }
 
-    /// The same caller with or without `CAP_FSETID`.
+    /// Returns this caller with or without `CAP_FSETID`.
     pub fn with_drops_privileges(self, drops_privileges: bool) -> Self {
         RequestContext { drops_privileges, ..self }
     }
 
-    /// The same caller with a cancellation token.
+    /// Returns this caller with a cancellation token.
     pub fn with_cancel(self, token: &'a LockTicket) -> Self {
         RequestContext { cancel: Some(token), ..self }
     }

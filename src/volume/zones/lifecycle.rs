@@ -79,7 +79,7 @@ impl Lifecycle<'_> {
             return Ok(Unmounted::Elsewhere);
         }
         // Witnesses do not count, because they have none of the files.
-        if joined.zone().group().status().membership.another_keeper(joined.member()).is_none() {
+        if joined.zone().group().status().membership.other_data_voter(joined.member()).is_none() {
             self.trash(&joined)?;
             return Ok(Unmounted::InTrash);
         }

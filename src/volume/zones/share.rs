@@ -154,7 +154,7 @@ impl Conversion<'_> {
         let root = &self.engine.root;
         let mut failure = None;
         let mut inner = None;
-        let done = root.give_away(|| {
+        let done = root.replace_subtree(|| {
             let mut filled = Ok(());
             root.read(&mut |state| {
                 filled = self.fill(state);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use nexus_kernel::metastore::Key;
+use nexus_kernel::ports::metastore::Key;
 use nexus_kernel::{Error, Result, Table};
 use serde::{Deserialize, Serialize};
 

@@ -19,9 +19,9 @@ use std::io::{self, Read, Write};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use nexus_kernel::metastore::{Durability, Key, WriteBatch};
 use nexus_kernel::model::{self, keys};
-use nexus_kernel::zone::APPLIED_KEY;
+use nexus_kernel::ports::metastore::{Durability, Key, WriteBatch};
+use nexus_kernel::ports::zone::APPLIED_KEY;
 use nexus_kernel::{Error, Lsn, MetaRead, Metastore, Result, Table, Timestamp};
 use serde::{Deserialize, Serialize};
 

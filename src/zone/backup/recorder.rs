@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use nexus_kernel::metastore::{Durability, MetaSnapshot, MetastoreStats, WriteBatch};
+use nexus_kernel::ports::metastore::{Durability, MetaSnapshot, MetastoreStats, WriteBatch};
 use nexus_kernel::{Metastore, Result};
 use parking_lot::Mutex;
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use fastrand::Rng;
 use nexus_drivers::metastore::MemoryMetastore;
-use nexus_kernel::metastore::{Durability, Key, WriteBatch};
 use nexus_kernel::model::keys;
-use nexus_kernel::zone::APPLIED_KEY;
+use nexus_kernel::ports::metastore::{Durability, Key, WriteBatch};
+use nexus_kernel::ports::zone::APPLIED_KEY;
 use nexus_kernel::{Metastore, Table, Timestamp};
 
 use super::{Changes, Header, Recorder, apply, read_header, verify, write};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nexus_kernel::locks::LockSessions;
+use nexus_kernel::ports::lock_sessions::LockSessions;
 use nexus_kernel::{ReadSet, Result};
 
 pub use crate::cluster::raft::*;

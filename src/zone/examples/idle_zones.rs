@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use nexus_drivers::disk::RealDisk;
 use nexus_drivers::metastore::MemoryMetastore;
-use nexus_kernel::content::NoContent;
+use nexus_kernel::ports::content::NoContent;
 use nexus_kernel::{Command, Ino, Metastore, Result, SystemClock, Zone, ZoneIndex};
+use nexus_zone::cluster::node::{JoinedZone, Listeners, NewRoot, NodeParts, ZoneMetastores, ZoneNode};
 use nexus_zone::cluster::raft::{GroupConfig, Listener, Metastores, NoopListener, RaftZoneConfig, ReplicaConfig};
-use nexus_zone::node::{JoinedZone, Listeners, NewRoot, NodeParts, ZoneMetastores, ZoneNode};
 use nexus_zone::{Wal, WalConfig};
 use parking_lot::Mutex;
 
@@ -68,13 +68,13 @@ impl Listeners for NoListeners {
     }
 }
 
-fn node(folder: &std::path::Path, writer: u32) -> Arc<ZoneNode> {
-    let folder = folder.join(writer.to_string());
+fn node(dir: &std::path::Path, writer: u32) -> Arc<ZoneNode> {
+    let dir = dir.join(writer.to_string());
     let (disk, content) = (Arc::new(RealDisk::new()), Arc::new(NoContent));
-    let log = Wal::open(disk.clone(), &folder.join("log"), content.clone(), WalConfig::default()).unwrap();
+    let log = Wal::open(disk.clone(), &dir.join("log"), content.clone(), WalConfig::default()).unwrap();
     let node = ZoneNode::new(NodeParts {
-        folder: folder.join("zones"),
-        mirror: folder.join("mirror"),
+        folder: dir.join("zones"),
+        mirror: dir.join("mirror"),
         disk,
         log,
         content,
@@ -129,8 +129,8 @@ fn measure(what: &str, for_s: u64) {
 fn main() {
     let number = |place| std::env::args().nth(place).and_then(|text| text.parse().ok());
     let (zones, seconds): (u64, u64) = (number(1).unwrap_or(100), number(2).unwrap_or(20));
-    let folder = tempfile::tempdir().unwrap();
-    let nodes: Vec<Arc<ZoneNode>> = (1..=3).map(|writer| node(folder.path(), writer)).collect();
+    let dir = tempfile::tempdir().unwrap();
+    let nodes: Vec<Arc<ZoneNode>> = (1..=3).map(|writer| node(dir.path(), writer)).collect();
     let root = |seed| NewRoot { hash_seed: seed, mode: 0o755, uid: 0, gid: 0, within: None };
     let began = Instant::now();
     let founded: Vec<Arc<JoinedZone>> =

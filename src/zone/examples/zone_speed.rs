@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use nexus_drivers::disk::RealDisk;
 use nexus_drivers::metastore::{RedbMetastore, RedbOptions};
 use nexus_kernel::command::{AttrChange, NewKind, SmallBytes};
-use nexus_kernel::content::ContentSync;
 use nexus_kernel::model::BlobSlice;
+use nexus_kernel::ports::content::ContentSync;
 use nexus_kernel::{BlobId, Clock, Command, Ino, Name, Result, StoreId, SystemClock, Zone, ZoneIndex};
 use nexus_zone::{Background, LocalZone, NewZone, Wal, WalConfig, ZoneConfig, ZoneParts};
 

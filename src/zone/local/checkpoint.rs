@@ -5,9 +5,9 @@
 
 use std::sync::atomic::Ordering;
 
-use nexus_kernel::metastore::{Durability, Key, WriteBatch};
 use nexus_kernel::model::{self, keys};
-use nexus_kernel::zone::APPLIED_KEY;
+use nexus_kernel::ports::metastore::{Durability, Key, WriteBatch};
+use nexus_kernel::ports::zone::APPLIED_KEY;
 use nexus_kernel::{Error, Lsn, MetaRead, Result, Table};
 
 use super::config::Access;

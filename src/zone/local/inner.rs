@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use nexus_kernel::clock::SteadyTime;
 use nexus_kernel::machine::{self, Applied};
+use nexus_kernel::ports::clock::SteadyTime;
 use nexus_kernel::{Clock, Command, Error, Lsn, Outcome, Result, Timestamp, ZoneIndex};
 use parking_lot::Mutex;
 

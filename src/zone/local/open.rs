@@ -3,12 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use nexus_kernel::clock::SteadyTime;
-use nexus_kernel::machine;
-use nexus_kernel::metastore::{Durability, WriteBatch};
 use nexus_kernel::model::{self, keys};
-use nexus_kernel::zone::APPLIED_KEY;
-use nexus_kernel::{Command, Error, Lsn, MetaRead, Metastore, Result, Table};
+use nexus_kernel::ports::clock::SteadyTime;
+use nexus_kernel::ports::metastore::{Durability, WriteBatch};
+use nexus_kernel::ports::zone::APPLIED_KEY;
+use nexus_kernel::{Command, Error, Lsn, MetaRead, Metastore, Result, Table, machine};
 use parking_lot::Mutex;
 
 use super::backpressure::Backpressure;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use nexus_kernel::model::{Dentry, Inode, Usage, ZoneInfo};
-use nexus_kernel::zone::ZoneStats;
+use nexus_kernel::ports::zone::ZoneStats;
 use nexus_kernel::{Command, Error, Ino, Lsn, MetaRead, Name, Outcome, Result, Timestamp, Zone};
 use parking_lot::Mutex;
 

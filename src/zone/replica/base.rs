@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nexus_kernel::metastore::{MetaSnapshot, Visitor};
+use nexus_kernel::ports::metastore::{MetaSnapshot, Visitor};
 use nexus_kernel::{Error, MetaRead, Metastore, Result, Table};
 
 /// A read transaction on the metastore that falls back to a newer one if it fails.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use nexus_kernel::metastore::Key;
+use nexus_kernel::ports::metastore::Key;
 use nexus_kernel::{Lsn, Table};
 
 /// The measured memory per entry, excluding the value's bytes: the key and the value's handle in a B-tree node that is

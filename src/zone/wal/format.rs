@@ -1,6 +1,6 @@
 //! Encodes and validates WAL segment headers and records, without any I/O. [`crate::wal`] documents the layout.
 
-use nexus_kernel::content::JournaledData;
+use nexus_kernel::ports::content::JournaledData;
 use nexus_kernel::{BlobId, Lsn, ZoneIndex};
 
 /// Version of the segment format that this build writes.

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use nexus_kernel::disk::{Disk, DiskFile};
 use nexus_kernel::error::{Error, Result};
+use nexus_kernel::ports::disk::{Disk, DiskFile};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::config::{Preallocate, WalConfig};

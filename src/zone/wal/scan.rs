@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use nexus_kernel::content::ContentSync;
-use nexus_kernel::disk::Disk;
 use nexus_kernel::error::{Error, Result};
+use nexus_kernel::ports::content::ContentSync;
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Command, Lsn, ZoneIndex};
 
 use super::format::{

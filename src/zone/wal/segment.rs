@@ -4,8 +4,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use nexus_kernel::Lsn;
-use nexus_kernel::disk::Disk;
 use nexus_kernel::error::Result;
+use nexus_kernel::ports::disk::Disk;
 
 use super::format::{ALIGN, HEADER_BYTES, RECORD_HEADER_BYTES, RecordHeader, SegmentHeader};
 

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use nexus_kernel::content::JournaledData;
-use nexus_kernel::disk::{Disk, DiskFile};
 use nexus_kernel::error::{Error, Result};
+use nexus_kernel::ports::content::JournaledData;
+use nexus_kernel::ports::disk::{Disk, DiskFile};
 use nexus_kernel::{Lsn, ZoneIndex};
 
 use super::config::WalConfig;

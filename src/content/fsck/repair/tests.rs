@@ -235,14 +235,14 @@ fn reading_a_lost_range_fails() {
     let (metastore, clock) = (std::sync::Arc::new(memory.clone()), volume.rig.clock.clone());
     let zone = DirectZone::open_or_format(metastore, volume.rig.store.clone(), clock, (0, 0)).unwrap();
     let fs = NexusFs::with_zone(std::sync::Arc::new(zone), volume.rig.store.clone(), FsOptions::default()).unwrap();
-    let node = nexus_kernel::FileId::new(nexus_kernel::ZoneIndex(0), volume.file);
+    let file = nexus_kernel::FileId::new(nexus_kernel::ZoneIndex(0), volume.file);
     let mut buffer = [7; 1000];
-    assert!(matches!(fs.read(node, 0, 500, &mut buffer), Err(Error::Io(text)) if text.contains("are lost")));
-    assert_eq!(fs.read(node, 0, 12_000, &mut buffer), Ok(1000), "a hole");
+    assert!(matches!(fs.read(file, 0, 500, &mut buffer), Err(Error::Io(text)) if text.contains("are lost")));
+    assert_eq!(fs.read(file, 0, 12_000, &mut buffer), Ok(1000), "a hole");
     assert_eq!(buffer, [0; 1000]);
-    assert_eq!(fs.read(node, 0, 20_000, &mut buffer), Ok(1000));
+    assert_eq!(fs.read(file, 0, 20_000, &mut buffer), Ok(1000));
     assert_eq!(buffer, [2; 1000]);
-    assert_eq!(fs.seek(node, 0, Seek::Data), Ok(0), "the lost range is treated as a hole");
+    assert_eq!(fs.seek(file, 0, Seek::Data), Ok(0), "the lost range is treated as a hole");
     let mut state = None;
     volume
         .rig

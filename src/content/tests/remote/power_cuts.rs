@@ -52,7 +52,7 @@ impl RemoteStore {
         Arc::new(remote)
     }
 
-    fn answers(&self) -> Result<()> {
+    fn check_reachable(&self) -> Result<()> {
         if self.unreachable.load(Ordering::SeqCst) { Err(Error::Unavailable("away".into())) } else { Ok(()) }
     }
 
@@ -70,7 +70,7 @@ impl RemoteStore {
 impl ObjectStore for RemoteStore {
     fn put<'a>(&'a self, id: BlobId, source: &'a mut dyn BlobSource) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            self.answers()?;
+            self.check_reachable()?;
             let mut all = Vec::new();
             loop {
                 let piece = source.next(7_000)?;
@@ -88,14 +88,14 @@ impl ObjectStore for RemoteStore {
 
     fn get<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
         Box::pin(async move {
-            self.answers()?;
+            self.check_reachable()?;
             self.blobs.get(id, range).await
         })
     }
 
     fn head<'a>(&'a self, id: BlobId) -> BoxFuture<'a, Result<BlobInfo>> {
         Box::pin(async move {
-            self.answers()?;
+            self.check_reachable()?;
             self.blobs.head(id).await
         })
     }
@@ -106,7 +106,7 @@ impl ObjectStore for RemoteStore {
 
     fn list<'a>(&'a self, after: BlobId, limit: usize) -> BoxFuture<'a, Result<Vec<Listed>>> {
         Box::pin(async move {
-            self.answers()?;
+            self.check_reachable()?;
             self.blobs.list(after, limit).await
         })
     }

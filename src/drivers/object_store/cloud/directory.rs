@@ -246,9 +246,9 @@ mod tests {
                 Err(Error::AlreadyExists { .. })
             ));
             for round in 0..20 {
-                let tries = (0..8).map(|who| {
+                let tries = (0..8).map(|writer| {
                     let (store, key, version) = (DirectoryStore::new(dir.path()), key.clone(), now.clone());
-                    let text = format!("{round} {who}");
+                    let text = format!("{round} {writer}");
                     tokio::spawn(
                         async move { store.put_opts(&key, text.into(), PutMode::Update(version).into()).await },
                     )

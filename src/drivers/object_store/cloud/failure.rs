@@ -168,7 +168,8 @@ mod tests {
                 Error::NotFound
             );
         }
-        let full = object_store::Error::Generic { store: "a folder", source: io::Error::from_raw_os_error(28).into() };
+        let full =
+            object_store::Error::Generic { store: "a directory", source: io::Error::from_raw_os_error(28).into() };
         assert_eq!(explain("file:///a", &full).to_string(), "file:///a: its disk is full: free some space");
     }
 

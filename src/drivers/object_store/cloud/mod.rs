@@ -201,8 +201,8 @@ impl CloudStore {
             Err(_) => {}
         }
         // The previous owner can no longer write to the directory.
-        if let (Ok(()), Some(folder)) = (&claimed, &self.leftovers) {
-            folder.sweep();
+        if let (Ok(()), Some(directory)) = (&claimed, &self.leftovers) {
+            directory.sweep();
         }
         if claimed.is_ok() {
             self.abort_unfinished_uploads();

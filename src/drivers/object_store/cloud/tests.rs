@@ -31,8 +31,8 @@ fn at(url: &str, dir: &std::path::Path, volume: &str, word: &str) -> Result<Clou
 #[test]
 fn directory_and_memory_stores_conform() {
     let scratch = tempfile::tempdir().unwrap();
-    for url in [format!("file://{}/a folder", scratch.path().display()), "memory://".to_owned()] {
-        std::fs::create_dir_all(scratch.path().join("a folder")).unwrap();
+    for url in [format!("file://{}/a directory", scratch.path().display()), "memory://".to_owned()] {
+        std::fs::create_dir_all(scratch.path().join("a directory")).unwrap();
         let claims = tempfile::tempdir().unwrap();
         let store = at(&url, claims.path(), "v", "w").unwrap();
         run(&store, scratch.path());
@@ -47,7 +47,7 @@ fn directory_and_memory_stores_conform() {
         assert_eq!(store.owner(), Ok(None));
         assert!(block_on(store.put(id, &mut Memory::new("x"))).is_err(), "{url}: stored without a claim");
     }
-    assert_eq!(std::fs::read_dir(scratch.path().join("a folder")).unwrap().count(), 0);
+    assert_eq!(std::fs::read_dir(scratch.path().join("a directory")).unwrap().count(), 0);
 }
 
 #[test]

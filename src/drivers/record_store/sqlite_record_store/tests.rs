@@ -133,8 +133,8 @@ fn corruption_is_reported_as_such() {
     let result = store.query("SELECT body FROM t", &[]);
     assert!(matches!(result, Err(Error::Corrupt(_))), "{result:?}");
 
-    let error = SqliteRecordStore::open(&dir.path().join("no folder/records.db")).err().unwrap();
-    assert!(matches!(&error, Error::Io(text) if text.contains("no folder/records.db")), "{error:?}");
+    let error = SqliteRecordStore::open(&dir.path().join("missing/records.db")).err().unwrap();
+    assert!(matches!(&error, Error::Io(text) if text.contains("missing/records.db")), "{error:?}");
 }
 
 #[test]

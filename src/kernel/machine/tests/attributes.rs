@@ -36,10 +36,10 @@ fn changes_only_ctime_agrees_with_the_state_machine() {
         state.run(set(AttrChange { mode: Some(first), ..AttrChange::default() })).unwrap();
         let before = state.clone();
         state.run(set(change)).unwrap();
-        let expected = Inode { ctime: at(12 + case as i64), ..before.node(2) };
-        let is_same = state.node(2) == expected && state.0.len() == before.0.len();
-        if change.changes_only_ctime(&before.node(2)) {
-            assert!(is_same, "{change:?} applied to {:?} gave {:?}", before.node(2), state.node(2));
+        let expected = Inode { ctime: at(12 + case as i64), ..before.stored_inode(2) };
+        let is_same = state.stored_inode(2) == expected && state.0.len() == before.0.len();
+        if change.changes_only_ctime(&before.stored_inode(2)) {
+            assert!(is_same, "{change:?} applied to {:?} gave {:?}", before.stored_inode(2), state.stored_inode(2));
             ctime_only += 1;
         }
     }

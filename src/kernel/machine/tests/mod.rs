@@ -100,13 +100,13 @@ impl State {
         self.run(Command::Unlink { parent: Ino(parent), name: small(name), keep, now: at(30) })
     }
 
-    fn node(&self, ino: u64) -> Inode {
+    fn stored_inode(&self, ino: u64) -> Inode {
         self.inode(Ino(ino)).unwrap().unwrap()
     }
 
     fn find(&self, parent: u64, name: &str) -> Option<u64> {
         let slow = find_dentry(self, 99, Ino(parent), name.as_bytes()).unwrap();
-        let fast = find_dentry_in(self, 99, (Ino(parent), &self.node(parent)), name.as_bytes()).unwrap();
+        let fast = find_dentry_in(self, 99, (Ino(parent), &self.stored_inode(parent)), name.as_bytes()).unwrap();
         assert_eq!(slow, fast);
         slow.map(|(_, dentry)| dentry.ino.0)
     }
@@ -162,7 +162,7 @@ impl State {
             }
         }
         for (_, dentry) in &dentries {
-            assert_eq!(self.node(dentry.ino.0).kind, dentry.kind);
+            assert_eq!(self.stored_inode(dentry.ino.0).kind, dentry.kind);
         }
     }
 }
@@ -197,9 +197,9 @@ fn create_inherits_group_and_mode() {
     state.run(Command::SetAttr { ino: Ino(2), change, now: at(1) }).unwrap();
     state.make(2, "f", 3, NewKind::Regular).unwrap();
     state.make(2, "e", 4, NewKind::Directory).unwrap();
-    assert_eq!((state.node(3).gid, state.node(3).mode), (42, 0o644));
-    assert_eq!((state.node(4).gid, state.node(4).mode), (42, 0o2644));
-    assert_eq!(state.node(2).nlink, 3);
+    assert_eq!((state.stored_inode(3).gid, state.stored_inode(3).mode), (42, 0o644));
+    assert_eq!((state.stored_inode(4).gid, state.stored_inode(4).mode), (42, 0o2644));
+    assert_eq!(state.stored_inode(2).nlink, 3);
     state.check();
 }
 
@@ -225,7 +225,7 @@ fn default_acls_reach_new_files_and_chmod_moves_the_mask() {
     state.run(set(2, "system.posix_acl_default")).unwrap();
     state.make(2, "f", 3, NewKind::Regular).unwrap();
     // The requested mode applies but the umask does not. The group bits show the mask.
-    assert_eq!(state.node(3).mode, 0o660);
+    assert_eq!(state.stored_inode(3).mode, 0o660);
     let change = AttrChange { mode: Some(0o640), ..AttrChange::default() };
     state.run(Command::SetAttr { ino: Ino(3), change, now: at(3) }).unwrap();
     let stored = state.get(Table::Xattr, &keys::xattr(Ino(3), b"system.posix_acl_access")).unwrap().unwrap();
@@ -258,7 +258,7 @@ fn rename_follows_posix() {
     // Exchange a file and a directory that have different parents.
     state.rename((1, "g"), (2, "b"), Exchange).unwrap();
     assert_eq!((state.find(1, "g"), state.find(2, "b")), (Some(3), Some(4)));
-    assert_eq!((state.node(2).nlink, state.node(3).parent), (2, Ino(1)));
+    assert_eq!((state.stored_inode(2).nlink, state.stored_inode(3).parent), (2, Ino(1)));
     // Two names of one file: nothing happens.
     state.run(Command::Link { ino: Ino(4), parent: Ino(1), name: small("h"), now: at(5) }).unwrap();
     state.rename((1, "h"), (2, "b"), Replace).unwrap();
@@ -282,7 +282,7 @@ fn whiteout_leaves_a_device_behind() {
             now: at(1),
         })
         .unwrap();
-    let left = state.node(state.find(1, "f").unwrap());
+    let left = state.stored_inode(state.find(1, "f").unwrap());
     assert_eq!((left.kind, left.rdev), (FileKind::CharDevice, 0));
     assert_eq!(state.find(1, "g"), Some(2));
     state.check();
@@ -365,7 +365,7 @@ enum Byte {
 }
 
 fn bytes_of(state: &State, ino: u64) -> Vec<Byte> {
-    let mut bytes = vec![Byte::Hole; state.node(ino).size as usize];
+    let mut bytes = vec![Byte::Hole; state.stored_inode(ino).size as usize];
     for (start, extent) in extents(state, Ino(ino), 0, u64::MAX, usize::MAX).unwrap() {
         for i in 0..extent.len {
             if let Some(byte) = bytes.get_mut((start + i) as usize) {

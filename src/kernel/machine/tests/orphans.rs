@@ -9,7 +9,7 @@ fn unlinked_files_wait_for_their_last_user() {
     write(&mut state, 2, 0, 10, BlobId(1), 0).unwrap();
     let removed = state.unlink(1, "f", true).unwrap().removed.unwrap();
     assert!(removed.orphaned);
-    assert_eq!(state.node(2).nlink, 0);
+    assert_eq!(state.stored_inode(2).nlink, 0);
     state.check();
     assert_eq!(
         state.run(Command::Link { ino: Ino(2), parent: Ino(1), name: small("g"), now: at(1) }),
@@ -39,11 +39,11 @@ fn a_tmpfile_cannot_be_linked_again_after_unlink() {
     let link = |name| Command::Link { ino: Ino(2), parent: Ino(1), name: small(name), now: at(1) };
     let outcome = state.run(unnamed(2)).unwrap();
     assert!(outcome.removed.unwrap().orphaned);
-    assert_eq!((state.node(2).nlink, state.node(2).mode), (0, 0o644));
+    assert_eq!((state.stored_inode(2).nlink, state.stored_inode(2).mode), (0, 0o644));
     state.check();
     assert_eq!(state.run(unnamed(2)), Err(Error::Conflict));
     state.run(link("f")).unwrap();
-    assert_eq!(state.node(2).nlink, 1);
+    assert_eq!(state.stored_inode(2).nlink, 1);
     assert_eq!(state.run(Command::Reap { inos: vec![Ino(2)], budget: 8 }).unwrap().count, 0);
     assert_eq!(state.find(1, "f"), Some(2), "it is no longer an orphan");
     state.check();

@@ -177,7 +177,7 @@ impl JoinedZone {
             links: links.clone(),
             content: parts.content.clone(),
             grants: grants.clone(),
-            patience: parts.zone.patience.clone(),
+            quorum_timeout: parts.zone.patience.clone(),
         };
         let copies = Arc::new(Replicator::start(copies, node.handle.clone()));
         if membership.members.contains_key(&record.member) {

@@ -157,9 +157,9 @@ impl ZoneCa {
     ) -> Result<Vec<u8>, PkiError> {
         let request = parse_csr(csr)?;
         let mut params = params(&self.zone.member_dns_name(member), clock, node_validity())?;
-        let vouchers = prove(&Fingerprint::of(request.public_key.der_bytes()));
-        if vouchers != MembershipProofs::default() {
-            params.distinguished_name.push(DnType::OrganizationalUnitName, vouchers.to_string());
+        let proofs = prove(&Fingerprint::of(request.public_key.der_bytes()));
+        if proofs != MembershipProofs::default() {
+            params.distinguished_name.push(DnType::OrganizationalUnitName, proofs.to_string());
         }
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn truncation_and_corruption_are_told_apart() {
+    fn truncation_and_corruption_are_distinguished() {
         let text = invite().to_text().unwrap();
         for cut in 1..text.len() {
             assert_eq!(Invite::parse(&text[..cut], at(0)), Err(InviteError::Cut), "{}", &text[..cut]);

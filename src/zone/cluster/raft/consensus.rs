@@ -75,7 +75,7 @@ pub trait Consensus: Send + Sync {
     /// before this call. Leader only.
     fn read_index(&self) -> BoxFuture<'static, std::result::Result<u64, Refusal>>;
 
-    /// Performs [`Consensus::read_index`] and also grants `member` a read lease (a "pledge"). The flag says whether the
+    /// Performs [`Consensus::read_index`] and also grants `member` a read lease. The flag says whether the
     /// lease was granted. While it lasts, the leader commits no entry that `member` lacks.
     fn pledge(&self, member: MemberId) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>>;
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use nexus_kernel::Result;
-use nexus_kernel::metastore::MetaSnapshot;
+use nexus_kernel::ports::metastore::MetaSnapshot;
 
 use super::log::entry::{Entry, Member, MemberId, Position, Vote};
 use super::state::replica::AppliedState;
@@ -111,7 +111,7 @@ pub trait Link: Send + Sync {
     /// Sends a ReadIndex request to the leader. Returns one past the last index that a reader must have applied.
     fn read_index(&self) -> BoxFuture<'static, std::result::Result<u64, Refusal>>;
 
-    /// Sends a ReadIndex request that also asks for a read lease (a "pledge"). The flag says whether the lease was
+    /// Sends a ReadIndex request that also asks for a read lease. The flag says whether the lease was
     /// granted. While it lasts, the leader commits no entry that the caller lacks.
     fn pledge(&self) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>>;
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nexus_kernel::model::{Dentry, FileKind, keys};
-use nexus_kernel::scan::detached;
+use nexus_kernel::query::scan::detached;
 use nexus_kernel::{Command, Error, Ino, ReadSet, Result, Table, Zone};
 use parking_lot::{Condvar, Mutex};
 

@@ -192,14 +192,14 @@ impl Quiescence {
         &self,
         (me, vote): (MemberId, Vote),
         membership: Membership,
-        answers: Option<Vec<(MemberId, ProcessId)>>,
+        replies: Option<Vec<(MemberId, ProcessId)>>,
         now: Instant,
     ) -> bool {
         let mut state = self.state.lock();
         if !matches!(state.phase, Phase::Agreeing { .. }) {
             return false;
         }
-        let followers = answers.into_iter().flatten();
+        let followers = replies.into_iter().flatten();
         let followers: Vec<_> = followers.map(|(id, process)| Follower { id, process, acked: now }).collect();
         if majority_silent(me, &membership, &followers, now).is_none_or(|silent| silent > Duration::ZERO) {
             state.active = now;

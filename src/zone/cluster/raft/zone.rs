@@ -10,12 +10,12 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use nexus_kernel::behind::WriteBehind;
-use nexus_kernel::clock::SteadyTime;
-use nexus_kernel::content::ContentSync;
-use nexus_kernel::locks::LockSessions;
 use nexus_kernel::model::{Dentry, Inode, Usage, ZoneInfo};
-use nexus_kernel::zone::ZoneStats;
+use nexus_kernel::ports::clock::SteadyTime;
+use nexus_kernel::ports::content::ContentSync;
+use nexus_kernel::ports::lock_sessions::LockSessions;
+use nexus_kernel::ports::write_behind::WriteBehind;
+use nexus_kernel::ports::zone::ZoneStats;
 use nexus_kernel::{
     BlobId, Clock, Command, Error, Ino, Lsn, MetaRead, Name, Outcome, ReadSet, Result, Timestamp, Zone,
 };

@@ -87,7 +87,7 @@ pub struct ReplicatorDeps {
     /// The blob ranges that the zone may read.
     pub grants: Arc<BlobGrants>,
     /// How long a writer waits for a member to accept a copy.
-    pub patience: Arc<QuorumTimeout>,
+    pub quorum_timeout: Arc<QuorumTimeout>,
 }
 
 struct Shared {
@@ -303,7 +303,7 @@ impl Shared {
     /// If too few respond, one copy is enough and the repair task makes the rest later. No copy is required if this
     /// node and the witnesses form a quorum and no other data member is alive.
     async fn copy(self: &Arc<Self>, spans: &[Span]) -> Result<()> {
-        let until = Instant::now() + self.parts.patience.get();
+        let until = Instant::now() + self.parts.quorum_timeout.get();
         let has_quorum_without_data_peers = self.has_quorum_without_data_peers();
         if has_quorum_without_data_peers && self.unreplicated.load(Ordering::Acquire) {
             self.record_shortfall(spans);

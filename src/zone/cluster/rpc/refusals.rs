@@ -100,7 +100,7 @@ impl Refusals {
     }
 
     /// Counts a refusal and logs it, at most once per [`LOG_EVERY`] for each reason.
-    pub(super) fn note(&self, reason: Reason, who: impl fmt::Display, text: impl fmt::Display) {
+    pub(super) fn note(&self, reason: Reason, client: impl fmt::Display, text: impl fmt::Display) {
         let Some((_, logged)) = self.slots.get(reason as usize) else { return };
         let mut logged = logged.lock();
         self.add(reason);
@@ -111,6 +111,6 @@ impl Refusals {
         let more = std::mem::take(&mut logged.since);
         logged.at = Some(Instant::now());
         drop(logged);
-        tracing::warn!("refused {who}: {}: {text} ({more} similar messages suppressed)", reason.as_str());
+        tracing::warn!("refused {client}: {}: {text} ({more} similar messages suppressed)", reason.as_str());
     }
 }

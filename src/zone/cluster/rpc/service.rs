@@ -50,8 +50,8 @@ impl Connection {
     pub(super) fn refuse(&self, reason: Reason, text: &str) -> Status {
         match &self.caller {
             Some((caller, _)) => {
-                let who = format_args!("member {} of zone {} at {}", caller.member, self.zone, self.remote);
-                self.shared.refusals.note(reason, who, text);
+                let client = format_args!("member {} of zone {} at {}", caller.member, self.zone, self.remote);
+                self.shared.refusals.note(reason, client, text);
             }
             None => self.shared.refusals.note(reason, self.remote, text),
         }

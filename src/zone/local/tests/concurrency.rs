@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use nexus_drivers::disk::RealDisk;
 use nexus_drivers::metastore::MemoryMetastore;
-use nexus_kernel::content::NoContent;
-use nexus_kernel::metastore::{Durability, MetaSnapshot, MetastoreStats, Visitor, WriteBatch};
+use nexus_kernel::ports::content::NoContent;
+use nexus_kernel::ports::metastore::{Durability, MetaSnapshot, MetastoreStats, Visitor, WriteBatch};
 use nexus_kernel::{Error, Name};
 
 use super::*;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
-use nexus_kernel::disk::Disk;
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Error, Lsn};
 use parking_lot::Mutex;
 
@@ -105,9 +105,9 @@ fn propose_noting(zone: &LocalZone, command: &Command, history: &Mutex<History>)
 
 fn digest_after(
     state: &dyn MetaRead,
-    writes: Vec<(Table, nexus_kernel::metastore::Key, Option<bytes::Bytes>)>,
+    writes: Vec<(Table, nexus_kernel::ports::metastore::Key, Option<bytes::Bytes>)>,
 ) -> u128 {
-    use nexus_kernel::metastore::{Durability, WriteBatch};
+    use nexus_kernel::ports::metastore::{Durability, WriteBatch};
     let copy = nexus_drivers::metastore::MemoryMetastore::new();
     let mut batch = WriteBatch::default();
     for table in Table::ALL {

@@ -15,8 +15,8 @@ use fastrand::Rng;
 use nexus_drivers::disk::SimDisk;
 use nexus_drivers::metastore::{RedbMetastore, RedbOptions};
 use nexus_kernel::command::{AttrChange, NewKind, RangeOp, RenameMode, SmallBytes, XattrMode};
-use nexus_kernel::content::ContentSync;
 use nexus_kernel::model::{BlobSlice, Extent, keys};
+use nexus_kernel::ports::content::ContentSync;
 use nexus_kernel::{Command, Ino, MetaRead, Metastore, Result, StoreId, Table, Timestamp, Zone, ZoneIndex};
 
 use crate::testing::{FileContent, Ticks};

@@ -3,8 +3,8 @@
 
 use nexus_drivers::disk::SimDisk;
 use nexus_drivers::metastore::MemoryMetastore;
-use nexus_kernel::content::NoContent;
-use nexus_kernel::direct_zone::DirectZone;
+use nexus_kernel::ports::content::NoContent;
+use nexus_kernel::ports::direct_zone::DirectZone;
 use nexus_kernel::{Name, SystemClock};
 
 use super::*;

@@ -2,7 +2,7 @@
 
 use nexus_drivers::metastore::MemoryMetastore;
 use nexus_kernel::Error;
-use nexus_kernel::metastore::{Durability, MetaSnapshot, MetastoreStats, WriteBatch};
+use nexus_kernel::ports::metastore::{Durability, MetaSnapshot, MetastoreStats, WriteBatch};
 use parking_lot::Mutex;
 
 use super::*;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nexus_kernel::machine::Applied;
-use nexus_kernel::metastore::Visitor;
 use nexus_kernel::model::{self, Inode, Usage, ZoneInfo, keys};
+use nexus_kernel::ports::metastore::Visitor;
 use nexus_kernel::query::overlay::{self, Direction};
 use nexus_kernel::{Ino, Lsn, MetaRead, Result, Table};
 

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use fastrand::Rng;
 use nexus_drivers::metastore::MemoryMetastore;
 use nexus_kernel::Metastore;
-use nexus_kernel::metastore::{Durability, Key, WriteBatch};
+use nexus_kernel::ports::metastore::{Durability, Key, WriteBatch};
 
 use super::*;
 

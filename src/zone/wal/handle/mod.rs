@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
-use nexus_kernel::content::{ContentSync, JournalLimits, JournaledData};
-use nexus_kernel::disk::Disk;
 use nexus_kernel::error::{Error, Result};
+use nexus_kernel::ports::content::{ContentSync, JournalLimits, JournaledData};
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Command, Lsn, ZoneIndex};
 use parking_lot::{Mutex, MutexGuard};
 

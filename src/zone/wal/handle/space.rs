@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use nexus_kernel::disk::Disk;
 use nexus_kernel::error::{Error, Result};
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Lsn, ZoneIndex};
 
 use super::{NO_RETENTION, State, Wal, closed};

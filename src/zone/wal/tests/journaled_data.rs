@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use fastrand::Rng;
 use nexus_drivers::disk::SimDisk;
-use nexus_kernel::content::ContentSync;
-use nexus_kernel::disk::Disk;
 use nexus_kernel::model::BlobSlice;
+use nexus_kernel::ports::content::ContentSync;
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Command, Error, Ino, Lsn, StoreId, Timestamp, ZoneIndex};
 use parking_lot::Mutex;
 

@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use fastrand::Rng;
 use nexus_drivers::disk::{RealDisk, SimDisk};
-use nexus_kernel::content::{ContentSync, NoContent};
-use nexus_kernel::disk::Disk;
 use nexus_kernel::model::BlobSlice;
+use nexus_kernel::ports::content::{ContentSync, NoContent};
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Command, Error, Ino, Lsn, Result, StoreId, Timestamp, ZoneIndex};
 
 use super::format::{HEADER_BYTES, NO_ZONE, RecordHeader, SegmentHeader};

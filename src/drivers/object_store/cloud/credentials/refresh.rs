@@ -177,9 +177,9 @@ mod tests {
 
     #[test]
     fn requests_do_not_wait_for_a_renewal_while_their_keys_last() {
-        let (answer, answers) = std::sync::mpsc::channel();
-        let answers = Mutex::new(answers);
-        let renewed = RefreshingCredentials::new(move || answers.lock().recv().map_err(|error| error.to_string()));
+        let (answer, replies) = std::sync::mpsc::channel();
+        let replies = Mutex::new(replies);
+        let renewed = RefreshingCredentials::new(move || replies.lock().recv().map_err(|error| error.to_string()));
         let (now, at) = (SystemTime::now(), Instant::now() - PAUSE);
         *renewed.last.lock() =
             Some(Cached { keys: Ok(keys("old", Validity::Until(now + LONGEST))), at, renew_at: now });

@@ -1,4 +1,4 @@
-//! [`RateLimiter`]: a fair bandwidth limiter. It never sleeps or reads the clock: callers pass the time and are told how long
+//! [`RateLimiter`]: a fair bandwidth limiter. It never sleeps or reads the clock: callers pass the time and learn how long
 //! to wait.
 
 use std::collections::{BTreeSet, VecDeque};

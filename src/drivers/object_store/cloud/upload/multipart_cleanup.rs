@@ -143,7 +143,7 @@ mod tests {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = format!("http://{}", server.local_addr().unwrap());
         let (sent, requests) = mpsc::channel();
-        let answers = std::thread::spawn(move || {
+        let server_thread = std::thread::spawn(move || {
             for _ in 0..2 {
                 let (mut stream, _) = server.accept().unwrap();
                 let (mut text, mut part) = (String::new(), [0; 4096]);
@@ -170,7 +170,7 @@ mod tests {
         let found = runtime.block_on(multipart_cleanup.list()).unwrap();
         assert_eq!(found.len(), 2);
         runtime.block_on(multipart_cleanup.abort(&found[0])).unwrap();
-        answers.join().unwrap();
+        server_thread.join().unwrap();
         let sent: Vec<_> = requests.iter().collect();
         let list = "GET /b?uploads=&prefix=p%2Fblobs%2F&max-uploads=1000 HTTP/1.1";
         let abort = "DELETE /b/p/blobs/00000abc00000001?uploadId=one.two_3-4 HTTP/1.1";

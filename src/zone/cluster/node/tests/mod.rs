@@ -262,10 +262,10 @@ fn queries_see_all_acknowledged_changes() {
     assert_eq!(names.len(), 30);
     assert!(ask(Query::Extents(Ino::ROOT, 0, 9)).records.is_empty());
     // Both the local and a remote feed report the changes after the query's index.
-    create(&**a.zone(), "told").unwrap();
+    create(&**a.zone(), "watched").unwrap();
     for by in [None, Some(a.member())] {
         let events = b.changes(Some(seen), by, Duration::from_secs(20)).unwrap();
-        let named = events.iter().flat_map(|event| &event.names).any(|named| &named.name[..] == b"told");
+        let named = events.iter().flat_map(|event| &event.names).any(|named| &named.name[..] == b"watched");
         assert!(named && !events.iter().any(|event| event.fell_behind), "{events:?}");
     }
     nodes.iter().for_each(|node| node.close().unwrap());

@@ -31,9 +31,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nexus_kernel::command::ReadSet;
-use nexus_kernel::locks::LockSignal;
 use nexus_kernel::machine::Applied;
 use nexus_kernel::model::{self, Dentry, Inode, keys};
+use nexus_kernel::ports::lock_sessions::LockSignal;
 use nexus_kernel::{Command, Error, Ino, MetaRead, Name, Outcome, Result, Table, machine};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use nexus_kernel::machine::Applied;
-use nexus_kernel::metastore::Visitor;
 use nexus_kernel::model::{self, Inode, Usage, ZoneInfo, keys};
+use nexus_kernel::ports::metastore::Visitor;
 use nexus_kernel::query::overlay::{self, Direction};
 use nexus_kernel::{Ino, MetaRead, Result, Table};
 use parking_lot::RwLock;
@@ -158,8 +158,8 @@ mod tests {
     use fastrand::Rng;
     use nexus_drivers::metastore::MemoryMetastore;
     use nexus_kernel::command::{NewKind, SmallBytes};
-    use nexus_kernel::content::NoContent;
-    use nexus_kernel::direct_zone::DirectZone;
+    use nexus_kernel::ports::content::NoContent;
+    use nexus_kernel::ports::direct_zone::DirectZone;
     use nexus_kernel::{Command, Timestamp, Zone, machine};
 
     use super::*;

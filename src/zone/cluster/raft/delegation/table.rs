@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use nexus_kernel::command::ReadSet;
-use nexus_kernel::locks::LockSignal;
 use nexus_kernel::model::{self, Inode, keys};
+use nexus_kernel::ports::lock_sessions::LockSignal;
 use nexus_kernel::{Command, Error, Ino, Result, Table};
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};

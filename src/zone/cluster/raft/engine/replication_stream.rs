@@ -275,7 +275,7 @@ async fn open_stream(
 mod tests {
     use futures_util::FutureExt;
     use futures_util::future::BoxFuture;
-    use nexus_kernel::metastore::MetaSnapshot;
+    use nexus_kernel::ports::metastore::MetaSnapshot;
 
     use super::*;
     use crate::cluster::raft::{AppliedState, Entry, Refusal, TransferLeader, Vote, VoteReply, VoteRequest};

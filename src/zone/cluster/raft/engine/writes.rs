@@ -58,9 +58,9 @@ impl Writes {
 
 async fn commit(raft: Inner, round: Vec<Write>) {
     let (batches, waiting): (Vec<_>, Vec<_>) = round.into_iter().unzip();
-    let Ok(mut answers) = raft.client_write_many(batches).await else { return };
+    let Ok(mut replies) = raft.client_write_many(batches).await else { return };
     for sender in waiting {
-        let Some(Ok(answer)) = answers.next().await else { return };
+        let Some(Ok(answer)) = replies.next().await else { return };
         // The proposer may have given up.
         let _ = sender.send(answer);
     }

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use nexus_kernel::content::ContentSync;
 use nexus_kernel::model::{Inode, keys};
+use nexus_kernel::ports::content::ContentSync;
 use nexus_kernel::{Command, Error, Ino, Outcome, Result, Table};
 use parking_lot::Mutex;
 use smallvec::SmallVec;

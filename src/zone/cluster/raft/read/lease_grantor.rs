@@ -2,7 +2,7 @@
 //!
 //! A lease is the promise that, for [`LEASE_DURATION`] after the holder requested it, no entry commits that the
 //! holder's log lacks. A holder that has applied its own log therefore sees every acknowledged change and can read
-//! locally. The RPCs call a lease a "pledge".
+//! locally. The RPCs call a lease a `pledge`.
 //!
 //! - The leader enforces leases by withholding each follower's acknowledgement from Raft until every holder has
 //!   acknowledged the entry too, or its lease has expired ([`ReadLeaseGrantor::wait_for_holders`]). With more than one

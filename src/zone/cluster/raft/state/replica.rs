@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
-use nexus_kernel::locks::LockSignal;
 use nexus_kernel::machine::{self, Applied};
-use nexus_kernel::metastore::{Durability, Key, MetaSnapshot, WriteBatch};
 use nexus_kernel::model::{self, keys};
-use nexus_kernel::zone::APPLIED_KEY;
+use nexus_kernel::ports::lock_sessions::LockSignal;
+use nexus_kernel::ports::metastore::{Durability, Key, MetaSnapshot, WriteBatch};
+use nexus_kernel::ports::zone::APPLIED_KEY;
 use nexus_kernel::{Command, Error, Ino, Lsn, MetaRead, Metastore, Outcome, Result, Table};
 use parking_lot::{Condvar, Mutex, RwLock};
 use serde::{Deserialize, Serialize};

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nexus_kernel::metastore::{Durability, Key, MetaSnapshot, WriteBatch};
+use nexus_kernel::ports::metastore::{Durability, Key, MetaSnapshot, WriteBatch};
 use nexus_kernel::{Error, Metastore, Result, Table};
 use serde::{Deserialize, Serialize};
 

@@ -4,8 +4,8 @@
 //! of the zone's files. It keeps only the `sys` records about members, which it needs to know whom to serve and which
 //! certificates to accept.
 
-use nexus_kernel::metastore::Key;
-use nexus_kernel::zone::APPLIED_KEY;
+use nexus_kernel::ports::metastore::Key;
+use nexus_kernel::ports::zone::APPLIED_KEY;
 use nexus_kernel::{Command, Table};
 
 /// The command version that introduced witnesses.

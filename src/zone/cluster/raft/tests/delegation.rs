@@ -4,8 +4,8 @@ use std::ops::ControlFlow;
 
 use fastrand::Rng;
 use nexus_kernel::command::{COMMAND_VERSION, RenameMode};
-use nexus_kernel::direct_zone::DirectZone;
 use nexus_kernel::model::{self, keys};
+use nexus_kernel::ports::direct_zone::DirectZone;
 use nexus_kernel::{MetaRead, Outcome, Table};
 
 use super::*;

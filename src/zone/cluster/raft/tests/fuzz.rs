@@ -8,8 +8,8 @@ use bytes::Bytes;
 use fastrand::Rng;
 use nexus_drivers::disk::SimDisk;
 use nexus_drivers::metastore::MemoryMetastore;
-use nexus_kernel::content::NoContent;
-use nexus_kernel::metastore::{Durability, Key, WriteBatch};
+use nexus_kernel::ports::content::NoContent;
+use nexus_kernel::ports::metastore::{Durability, Key, WriteBatch};
 use nexus_kernel::{Command, Error, Metastore, Table, ZoneIndex};
 
 use crate::cluster::raft::log::entry::{decode, encode};

@@ -10,11 +10,11 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
 use nexus_drivers::metastore::MemoryMetastore;
-use nexus_kernel::behind::FileWrite;
 use nexus_kernel::command::{AttrChange, NewKind, SmallBytes};
-use nexus_kernel::content::NoContent;
-use nexus_kernel::metastore::MetaSnapshot;
 use nexus_kernel::model::BlobSlice;
+use nexus_kernel::ports::content::NoContent;
+use nexus_kernel::ports::metastore::MetaSnapshot;
+use nexus_kernel::ports::write_behind::FileWrite;
 use nexus_kernel::{BlobId, Command, Error, Ino, Metastore, ReadSet, Result, StoreId, SystemClock, Timestamp, Zone};
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, Runtime};
@@ -500,9 +500,9 @@ fn changes_wait_while_a_zone_is_paused_and_none_is_lost() {
     let target = nexus_kernel::model::encode(&target).unwrap().to_vec();
     let (parent, name, now) = (Ino::ROOT, SmallBytes::from_slice(b"dir"), a.now());
     pause.end_with(|mark| Command::MountFilled { parent, name, mark, target, now }).unwrap();
-    let answers: Vec<_> = waiting.into_iter().map(|waiting| waiting.join().unwrap().map(drop)).collect();
+    let replies: Vec<_> = waiting.into_iter().map(|waiting| waiting.join().unwrap().map(drop)).collect();
     assert_eq!(
-        answers,
+        replies,
         [Ok(()), Err(Error::Stale), Err(Error::Stale)],
         "paths into the shared directory must be looked up again"
     );

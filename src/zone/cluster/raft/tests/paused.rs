@@ -111,8 +111,8 @@ fn in_flight_change_to_a_directory_that_became_a_zone_is_stale() {
         })
         .collect();
     gate.open();
-    let answers: Vec<_> = handed.into_iter().map(|thread| thread.join().unwrap()).collect();
-    assert_eq!(answers, [Ok(()), Ok(()), Err(Error::Stale), Ok(())]);
+    let replies: Vec<_> = handed.into_iter().map(|thread| thread.join().unwrap()).collect();
+    assert_eq!(replies, [Ok(()), Ok(()), Err(Error::Stale), Ok(())]);
     assert_eq!(zone.usage().unwrap().inodes, inodes, "a file was created in the detached directory");
     zone.close().unwrap();
 }
@@ -127,16 +127,16 @@ fn batched_change_to_a_directory_that_became_a_zone_is_stale() {
     let links = Arc::new(NetLinks { net: cluster.net.clone(), from: MemberId(1) });
     let (replica, group) = (zone.replica().clone(), zone.group().clone());
     let proposer = Proposer::start(replica.clone(), group, links, cluster.handle());
-    let patience = Arc::new(QuorumTimeout::new(Duration::from_secs(10)));
-    let proposals = ProposalQueue::new(replica, proposer, Arc::new(NoContent), Arc::new(NoCopies), patience);
+    let timeout = Arc::new(QuorumTimeout::new(Duration::from_secs(10)));
+    let proposals = ProposalQueue::new(replica, proposer, Arc::new(NoContent), Arc::new(NoCopies), timeout);
     let commands = [
         pause(),
         create_command(&zone, dir, "late"),
         fill(&zone, "dir"),
         create_command(&zone, Ino::ROOT, "elsewhere"),
     ];
-    let answers: Vec<_> = proposals.propose_all(&commands).into_iter().map(|answer| answer.map(drop)).collect();
-    assert_eq!(answers, [Ok(()), Err(Error::Stale), Ok(()), Ok(())]);
+    let replies: Vec<_> = proposals.propose_all(&commands).into_iter().map(|answer| answer.map(drop)).collect();
+    assert_eq!(replies, [Ok(()), Err(Error::Stale), Ok(()), Ok(())]);
     assert_eq!(zone.usage().unwrap().inodes, inodes + 1);
     proposals.proposer().stop();
     zone.close().unwrap();

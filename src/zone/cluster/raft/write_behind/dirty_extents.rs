@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use nexus_kernel::behind::FileWrite;
 use nexus_kernel::command::{AttrChange, FileRange};
 use nexus_kernel::model::{BlobSlice, Extent, FileKind, Inode};
+use nexus_kernel::ports::write_behind::FileWrite;
 use nexus_kernel::{Command, Ino, StoreId, Timestamp};
 use smallvec::SmallVec;
 
@@ -102,7 +102,7 @@ impl DirtyExtents {
         if !follows {
             return false;
         }
-        let crc = nexus_kernel::checksum::combine(piece.crc, next.crc, next.len);
+        let crc = nexus_kernel::util::checksum::combine(piece.crc, next.crc, next.len);
         *piece = BlobSlice { len: piece.len + next.len, crc, ..*piece };
         true
     }

@@ -20,8 +20,8 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use nexus_kernel::behind::{FileWrite, WriteBehind};
 use nexus_kernel::model::Inode;
+use nexus_kernel::ports::write_behind::{FileWrite, WriteBehind};
 use nexus_kernel::{Command, Error, Ino, MetaRead, Outcome, Result, Timestamp};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use smallvec::SmallVec;

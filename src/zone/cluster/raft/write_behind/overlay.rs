@@ -4,8 +4,8 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nexus_kernel::metastore::Visitor;
 use nexus_kernel::model::{self, Extent, Inode, Usage, ZoneInfo, keys};
+use nexus_kernel::ports::metastore::Visitor;
 use nexus_kernel::{Error, Ino, MetaRead, Result, Table};
 
 use super::Layers;

@@ -7,10 +7,10 @@ use std::sync::atomic::AtomicBool;
 use fastrand::Rng;
 use nexus_drivers::metastore::MemoryMetastore;
 use nexus_kernel::command::{AttrChange, COMMAND_VERSION, NewKind, RangeOp, SmallBytes};
-use nexus_kernel::content::NoContent;
-use nexus_kernel::direct_zone::DirectZone;
 use nexus_kernel::machine::extents;
 use nexus_kernel::model::{BlobSlice, Extent, keys};
+use nexus_kernel::ports::content::NoContent;
+use nexus_kernel::ports::direct_zone::DirectZone;
 use nexus_kernel::{BlobId, StoreId, Table, Timestamp, Zone};
 
 use super::dirty_extents::MAX_BYTES;

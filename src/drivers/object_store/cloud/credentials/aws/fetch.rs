@@ -161,7 +161,7 @@ async fn instance(settings: &Settings<'_>) -> Result<Keys, String> {
 fn reason(error: &(dyn Error + 'static), token: Option<&str>) -> String {
     let innermost = std::iter::successors(Some(error), |error| Error::source(*error)).last().unwrap_or(error);
     let mut text = match innermost.downcast_ref::<ErrorMetadata>() {
-        Some(reply) if reply.code().is_none() => "the service answered with an error".into(),
+        Some(reply) if reply.code().is_none() => "the service returned an error".into(),
         Some(reply) => reply.code().into_iter().chain(reply.message()).collect::<Vec<_>>().join(": "),
         None => innermost.to_string(),
     };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use nexus_drivers::disk::SimDisk;
 use nexus_drivers::metastore::MemoryMetastore;
-use nexus_kernel::content::NoContent;
+use nexus_kernel::ports::content::NoContent;
 use nexus_kernel::{Metastore, Result, ZoneIndex};
 use openraft::StorageError;
 use openraft::storage::RaftLogStorage;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use fastrand::Rng;
 use nexus_drivers::disk::SimDisk;
 use nexus_kernel::Command;
-use nexus_kernel::content::NoContent;
+use nexus_kernel::ports::content::NoContent;
 
 use super::*;
 use crate::cluster::raft::log::entry::{MemberId, Payload};

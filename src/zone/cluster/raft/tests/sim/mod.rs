@@ -247,7 +247,7 @@ impl World {
         let since = self.common.now();
         // One more change through each member forces it to catch up.
         for running in self.running().cloned().collect::<Vec<_>>() {
-            let key = format!("mended/{}", running.replica.me());
+            let key = format!("healed/{}", running.replica.me());
             let command = Command::SetSys { key, value: Some(vec![1]) };
             let done = tokio::time::timeout(LIVENESS, client::propose(&running, &command, false)).await;
             let late = done.as_ref().map_or(true, |result| *result != Some(Ok(())));

@@ -11,7 +11,7 @@ use fastrand::Rng;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
-use nexus_kernel::metastore::MetaSnapshot;
+use nexus_kernel::ports::metastore::MetaSnapshot;
 use nexus_kernel::{Error, Result};
 use parking_lot::Mutex;
 
