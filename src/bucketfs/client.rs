@@ -25,7 +25,7 @@ pub struct Client {
 }
 
 /// Reads one version of an object.
-pub struct ObjectReader {
+pub struct VersionReader {
     state: Arc<ObjectVersion>,
     read: ObjectReader,
 }
@@ -69,12 +69,12 @@ impl Client {
     }
 }
 
-impl ObjectReader {
+impl VersionReader {
     /// Creates a reader for this version of `object`.
-    pub fn new(client: &Arc<Client>, object: &ObjectInfo, prefetcher: &Arc<ObjectPrefetcher>) -> ObjectReader {
+    pub fn new(client: &Arc<Client>, object: &ObjectInfo, prefetcher: &Arc<ObjectPrefetcher>) -> VersionReader {
         let (key, etag) = (Mutex::new(object.key.clone()), object.etag.clone());
         let state = Arc::new(ObjectVersion { client: client.clone(), key, etag });
-        ObjectReader { read: prefetcher.open(object.size, state.clone()), state }
+        VersionReader { read: prefetcher.open(object.size, state.clone()), state }
     }
 
     /// Starts to prefetch the whole object. Returns `false` if there is not enough memory.

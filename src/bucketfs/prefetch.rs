@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use nexus_drivers::object_store::ObjectInfo;
 
-use crate::client::ObjectReader;
+use crate::client::VersionReader;
 use crate::stat_cache::StatCache;
 
 /// The most objects that are prefetched, and the largest size of each.
@@ -26,12 +26,12 @@ pub struct SequentialReads {
     /// The number of files read in order so far.
     count: usize,
     /// Prefetched objects that nobody has opened yet, with the time of the prefetch.
-    ready: VecDeque<(ObjectInfo, ObjectReader, Instant)>,
+    ready: VecDeque<(ObjectInfo, VersionReader, Instant)>,
 }
 
 impl SequentialReads {
     /// Records a read of `object`. Returns the objects to prefetch, and this one's reader if it was prefetched.
-    pub fn read(&mut self, object: &ObjectInfo, cache: &StatCache) -> (Vec<ObjectInfo>, Option<ObjectReader>) {
+    pub fn read(&mut self, object: &ObjectInfo, cache: &StatCache) -> (Vec<ObjectInfo>, Option<VersionReader>) {
         let is_sequential = cache.after(&self.last).take(MAX_SKIP).any(|next| next.key == object.key);
         self.count = if is_sequential { self.count + 1 } else { 0 };
         self.last.clone_from(&object.key);
@@ -49,9 +49,9 @@ impl SequentialReads {
     }
 
     /// Holds a prefetched object until it is opened. Returns the readers that have expired.
-    pub fn keep(&mut self, object: ObjectInfo, content: ObjectReader) -> Vec<ObjectReader> {
+    pub fn keep(&mut self, object: ObjectInfo, content: VersionReader) -> Vec<VersionReader> {
         self.ready.push_back((object, content, Instant::now()));
-        let is_old = |(.., since): &(ObjectInfo, ObjectReader, Instant)| since.elapsed() > PREFETCH_TTL;
+        let is_old = |(.., since): &(ObjectInfo, VersionReader, Instant)| since.elapsed() > PREFETCH_TTL;
         let mut old = Vec::new();
         while self.ready.len() > 2 * MAX_PREFETCHED || self.ready.front().is_some_and(is_old) {
             old.extend(self.ready.pop_front().map(|(_, content, _)| content));

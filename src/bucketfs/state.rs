@@ -15,7 +15,7 @@ use nexus_kernel::ports::clock::Timestamp;
 use nexus_kernel::{Error, FileId, Ino, NexusFs, Result};
 use parking_lot::Mutex;
 
-use crate::client::{Client, ObjectReader};
+use crate::client::{Client, VersionReader};
 use crate::close::Writer;
 use crate::inodes::{BucketInode, InodeTable, ROOT, Target};
 use crate::key_locks::KeyLocks;
@@ -63,7 +63,7 @@ pub(crate) struct OpenFile {
     pub(crate) inode: u64,
     pub(crate) writes: bool,
     pub(crate) writer: OnceLock<Writer>,
-    content: OnceLock<ObjectReader>,
+    content: OnceLock<VersionReader>,
 }
 
 /// Everything that a [`BucketFs`](crate::BucketFs) shares with its background threads. Inodes and handles are plain
@@ -412,7 +412,7 @@ impl State {
 
     /// Returns the reader for an opened object. If the directory's files are being read in order, prefetches the next
     /// ones.
-    fn content(&self, object: &ObjectInfo) -> ObjectReader {
+    fn content(&self, object: &ObjectInfo) -> VersionReader {
         let (next, prefetched) = self.sequential.lock().read(object, &self.client.cache.lock());
         for next in next {
             let content = self.reader_of(&next);
@@ -425,8 +425,8 @@ impl State {
         prefetched.unwrap_or_else(|| self.reader_of(object))
     }
 
-    pub(crate) fn reader_of(&self, object: &ObjectInfo) -> ObjectReader {
-        ObjectReader::new(&self.client, object, &self.prefetcher)
+    pub(crate) fn reader_of(&self, object: &ObjectInfo) -> VersionReader {
+        VersionReader::new(&self.client, object, &self.prefetcher)
     }
 
     /// Turns an error that means the object has changed into `Stale`, and makes the next open revalidate it.
