@@ -102,10 +102,6 @@ pub mod in_root {
     pub mod residency {
         pub use crate::content::{Cursor, Residency};
     }
-
-    // UNRELEASED
-    #[doc(hidden)]
-    pub use crate::config::input;
 }
 
 pub mod in_backup {
@@ -169,9 +165,6 @@ impl Volume {
         fn cache_limit() -> Option<u64> => cache_manager.limit_bytes;
         fn room_policy() -> DiskFullPolicy => cache_manager.disk_full_policy;
         fn set_room_policy(policy: DiskFullPolicy) => cache_manager.set_disk_full_policy;
-        // UNRELEASED
-        fn add_store_with(name: &str, location: StoreLocation, fsync: FsyncLevel, limits: StoreLimits, fencing: bool)
-            -> Result<()> => store_manager.add;
     }
 
     #[doc(hidden)]
@@ -190,7 +183,6 @@ pub mod in_zones {
     use nexus_kernel::{FileId, NexusFs};
     use nexus_zone::cluster::node::ZoneNode;
 
-    use crate::state::Condition;
     // A type alias cannot construct a tuple struct.
     #[doc(hidden)]
     pub use crate::zones::ZoneListeners as Hearing;
@@ -252,10 +244,6 @@ pub mod in_zones {
             fn mend_shares() -> bool => zone_manager.sharing.recover_interrupted;
             fn mend_missing() => zone_manager.content_repair.missing_blobs;
             fn mend_damaged() -> bool => zone_manager.content_repair.damaged_ranges;
-            // UNRELEASED
-            fn probe_members() => zone_manager.probe_members;
-            // UNRELEASED
-            fn zone_health() -> (Vec<ZoneReport>, Vec<Condition>) => zone_manager.health;
         }
     }
 }
