@@ -49,6 +49,9 @@ struct Arguments {
     /// Test in a zone of three daemons, and send the model test's calls to each in turn.
     #[arg(long, conflicts_with_all = ["store", "no_mount", "zone", "zone_async"])]
     zone_spread: bool,
+    /// Test a further mount of a volume that has three, and send the model test's calls to each in turn.
+    #[arg(long, conflicts_with_all = ["no_mount", "zone", "zone_async", "zone_spread"])]
+    further_mount: bool,
     /// The first seed of randomised tests. Each test prints the seeds that it uses.
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -98,6 +101,7 @@ fn run(arguments: Arguments) -> Check<bool> {
         zone: arguments.zone || arguments.zone_async || arguments.zone_spread,
         zone_async: arguments.zone_async,
         zone_spread: arguments.zone_spread,
+        further_mount: arguments.further_mount,
         soak: arguments.soak,
         seed: arguments.seed,
         seconds: arguments.seconds,

@@ -46,6 +46,8 @@ pub struct Lab {
     pub zone_async: bool,
     /// Whether the model test sends its calls to all three members in turn.
     pub zone_spread: bool,
+    /// Whether targets are a further mount of a volume that has three. The model test sends its calls to each in turn.
+    pub further_mount: bool,
     /// Whether to use the sizes and durations of a soak test.
     pub soak: bool,
     /// The first seed of randomised tests.
@@ -116,15 +118,20 @@ impl Lab {
         if let Some(options) = options {
             mount = mount.with_options(options);
         }
-        mount.start()?;
-        let root = mount.point().to_owned();
-        let elsewhere = Vec::new();
-        Ok(Target { root, elsewhere, mount: Some(mount), zone: None, _server: server, scratch, _stand_in: None })
+        let first = mount.point().to_owned();
+        let (root, elsewhere) = match self.further_mount {
+            true => (scratch.subdir("b")?, vec![first, scratch.subdir("c")?]),
+            false => (first, Vec::new()),
+        };
+        let mut target =
+            Target { root, elsewhere, mount: Some(mount), zone: None, _server: server, scratch, _stand_in: None };
+        target.start()?;
+        Ok(target)
     }
 
-    /// Whether targets are local mounts, with no store and no zone.
+    /// Whether targets are the only mount of a local volume, with no store and no zone.
     pub fn is_plain(&self) -> bool {
-        self.host_dir.is_none() && !self.store && !self.zone
+        self.host_dir.is_none() && !self.store && !self.zone && !self.further_mount
     }
 
     /// Prepares, but does not start, a mount of `data` with its mount point and log in `scratch`.
@@ -170,7 +177,7 @@ impl Target {
         &self.root
     }
 
-    /// The same directory on the other zone members, if calls are spread over them.
+    /// The same directory on the other zone members or in the other mounts, if calls are spread over them.
     pub fn elsewhere(&self) -> &[PathBuf] {
         &self.elsewhere
     }
@@ -185,6 +192,15 @@ impl Target {
         self.mount.as_mut()
     }
 
+    /// Starts the daemon, and adds the further mounts.
+    fn start(&mut self) -> Check {
+        let Some(mount) = &mut self.mount else { return Ok(()) };
+        mount.start()?;
+        let first = mount.point().to_owned();
+        let mut further = std::iter::once(&self.root).chain(&self.elsewhere).filter(|point| **point != first);
+        further.try_for_each(|point| mount.add(point, ""))
+    }
+
     /// Unmounts, runs fsck, and mounts again.
     pub fn remount(&mut self) -> Check {
         if let Some(zone) = &self.zone {
@@ -194,7 +210,7 @@ impl Target {
             Some(mount) => {
                 mount.stop()?;
                 mount.fsck()?;
-                mount.start()
+                self.start()
             }
             None => Ok(()),
         }
@@ -209,7 +225,7 @@ impl Target {
             Some(mount) => {
                 mount.kill()?;
                 mount.fsck()?;
-                mount.start()
+                self.start()
             }
             None => Ok(()),
         }

@@ -22,6 +22,8 @@ pub struct Mount {
     binary: PathBuf,
     data: PathBuf,
     point: PathBuf,
+    /// The mount points that [`Mount::add`] has used.
+    further: Vec<PathBuf>,
     options: Option<String>,
     arguments: Vec<String>,
     environment: Vec<(String, String)>,
@@ -38,6 +40,7 @@ impl Mount {
             binary: binary.to_owned(),
             data: data.to_owned(),
             point: point.to_owned(),
+            further: Vec::new(),
             options: None,
             arguments: Vec::new(),
             environment: Vec::new(),
@@ -176,6 +179,15 @@ impl Mount {
         Ok(())
     }
 
+    /// Has the running daemon mount its volume at `point` too. [`Mount::stop`] and [`Mount::kill`] remove that mount as
+    /// well, and [`Mount::start`] does not restore it.
+    pub fn add(&mut self, point: &Path, options: &str) -> Check {
+        ensure!(self.is_running()?, "the daemon is not running");
+        self.further.push(point.to_owned());
+        let tool = self.program().args(["mount", "--data"]).arg(&self.data).arg(point);
+        if options.is_empty() { tool } else { tool.args(["-o", options]) }.ok().map(drop)
+    }
+
     /// The daemon's process id.
     pub fn pid(&self) -> Check<u32> {
         match &self.daemon {
@@ -216,14 +228,12 @@ impl Mount {
     /// Unmounts with umount(2). The daemon must then exit successfully.
     pub fn stop(&mut self) -> Check {
         ensure!(self.is_running()?, "the daemon exited early: {}", self.log_tail());
-        let point = self.point.clone();
-        wait_until("the mount is no longer busy", TIMEOUT, || {
-            match rustix::mount::unmount(&point, UnmountFlags::empty()) {
-                Ok(()) => Ok(true),
-                Err(rustix::io::Errno::BUSY) => Ok(false),
-                Err(error) => Err(error.into()),
+        for point in self.further.iter().rev() {
+            if is_mount_point(point)? {
+                unmount(point)?;
             }
-        })?;
+        }
+        unmount(&self.point)?;
         self.ended()
     }
 
@@ -283,8 +293,10 @@ impl Mount {
     }
 
     fn detach(&self) -> Check {
-        while is_mount_point(&self.point)? {
-            rustix::mount::unmount(&self.point, UnmountFlags::DETACH).during("cannot detach the dead mount")?;
+        for point in self.further.iter().rev().chain([&self.point]) {
+            while is_mount_point(point)? {
+                rustix::mount::unmount(point, UnmountFlags::DETACH).during("cannot detach the dead mount")?;
+            }
         }
         Ok(())
     }
@@ -298,6 +310,15 @@ impl Drop for Mount {
             eprintln!("cannot clean up {}: {error:?}", self.point.display());
         }
     }
+}
+
+/// Unmounts `point` with umount(2), as soon as it is not busy.
+fn unmount(point: &Path) -> Check {
+    wait_until("the mount is no longer busy", TIMEOUT, || match rustix::mount::unmount(point, UnmountFlags::empty()) {
+        Ok(()) => Ok(true),
+        Err(rustix::io::Errno::BUSY) => Ok(false),
+        Err(error) => Err(error.into()),
+    })
 }
 
 /// Whether something is mounted on `point`.

@@ -12,6 +12,7 @@ mod history;
 mod limits;
 pub mod matrix;
 mod model;
+mod mounts;
 mod network;
 mod pjdfstest;
 mod programs;
@@ -50,6 +51,8 @@ pub enum Suite {
     Clouds,
     /// Existing buckets attached as directories.
     Attach,
+    /// Several mounts of one volume, and zones and buckets in an ordinary user's mount.
+    Mounts,
     /// Directories replicated among several daemons.
     Zones,
     /// A zone with members of the released build and of this one.
@@ -77,6 +80,7 @@ impl Suite {
             Suite::Store => store::cases(),
             Suite::Clouds => clouds::cases(),
             Suite::Attach => attach::cases(),
+            Suite::Mounts => mounts::cases(),
             Suite::Zones => zones::cases(),
             Suite::Upgrade => zones::released::cases(),
             Suite::History => history::cases(lab),

@@ -5,7 +5,7 @@ use nexus_harness::lab::Lab;
 use nexus_harness::transport::Transport;
 
 use crate::Suite;
-use Variant::{Plain, Store, Via, Zone, ZoneAsync, ZoneSpread};
+use Variant::{FurtherMount, Plain, Store, Via, Zone, ZoneAsync, ZoneSpread};
 
 /// A configuration of the file system under test.
 #[derive(Clone, Copy)]
@@ -22,6 +22,8 @@ enum Variant {
     ZoneAsync,
     /// A zone whose members receive the calls in turn.
     ZoneSpread,
+    /// A further mount of a volume that has three.
+    FurtherMount,
 }
 
 const DEVICE: Variant = Via(Transport::Device);
@@ -36,6 +38,9 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Fsx, &[(DEVICE, 6), (RING, 2), (FUSER, 2), (Store, 0), (Zone, 0), (ZoneAsync, 0)]),
     (Suite::Model, &[(DEVICE, 0), (RING, 0), (FUSER, 0), (Store, 0), (Zone, 0), (ZoneAsync, 0), (ZoneSpread, 0)]),
     (Suite::Model, &[(Plain, ALL)]),
+    (Suite::Pjdfstest, &[(FurtherMount, 0)]),
+    (Suite::Fsx, &[(FurtherMount, 0)]),
+    (Suite::Model, &[(FurtherMount, 0)]),
     (Suite::Storm, &[(Plain, ALL), (DEVICE, 0), (RING, 0), (FUSER, 0)]),
     // The six zone cases, and the three of the first seed.
     (Suite::Crash, &[(Plain, 9)]),
@@ -46,6 +51,7 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Network, &[(Plain, ALL)]),
     (Suite::Clouds, &[(Plain, ALL)]),
     (Suite::Attach, &[(Plain, ALL)]),
+    (Suite::Mounts, &[(Plain, ALL)]),
     (Suite::Programs, &[(Plain, ALL)]),
     (Suite::Limits, &[(Plain, ALL)]),
 ];
@@ -92,6 +98,7 @@ impl Variant {
             Zone => ("::zone".to_owned(), Lab { zone: true, ..lab }),
             ZoneAsync => ("::zone_async".to_owned(), Lab { zone: true, zone_async: true, ..lab }),
             ZoneSpread => ("::zone_spread".to_owned(), Lab { zone: true, zone_spread: true, ..lab }),
+            FurtherMount => ("::further_mount".to_owned(), Lab { further_mount: true, ..lab }),
         }
     }
 }

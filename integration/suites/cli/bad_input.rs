@@ -196,8 +196,13 @@ fn a_volume_or_mount_point_in_use_is_rejected() {
     sandbox.ok(&["mount", "m", "--data", "d"]);
     let point = sandbox.at("m").display().to_string();
     let pid = sandbox.pid("d").unwrap().as_raw_nonzero().to_string();
-    sandbox.run(&["mount", "m2", "--data", "d"]).failed(1, &["is in use by process", &pid, &point, "umount"]);
+    // In the foreground it would be a second daemon.
+    let in_use = ["is in use by process", &pid, &point, "umount"];
+    sandbox.run(&["mount", "m2", "--data", "d", "--foreground"]).failed(1, &in_use);
     assert!(!sandbox.at("m2").exists());
+    sandbox.ok(&["mount", "m2", "--data", "d"]);
+    assert_eq!(sandbox.pid("d").unwrap().as_raw_nonzero().to_string(), pid);
+    sandbox.ok(&["umount", "m2"]);
     sandbox.run(&["mount", "m", "--data", "d2"]).failed(1, &["is already mounted on", &point]);
     assert!(!sandbox.at("d2").exists());
     fs::write(sandbox.at("m/file"), "still served").unwrap();

@@ -92,7 +92,7 @@ fn allow_other_needs_user_allow_other() {
 }
 
 #[test]
-fn without_allow_other_nested_mounts_are_refused_before_anything_changes() {
+fn without_allow_other_zones_are_served_within_the_mount() {
     let sandbox = Sandbox::new();
     let ended = as_nobody(
         &sandbox,
@@ -100,14 +100,24 @@ fn without_allow_other_nested_mounts_are_refused_before_anything_changes() {
         r#"
         nexus-fuse mount m --listen 127.0.0.1:0
         trap 'fusermount3 -uz m' EXIT
-        mkdir m/p m/empty; echo content > m/p/file
+        mkdir m/p; echo content > m/p/file
+        nexus-fuse share m/p
         nexus-fuse zone create z --mount m
-        for words in "share m/p" "join m/empty" "zone mount z m/new" "attach s3://bucket/x m/empty --endpoint http://127.0.0.1:1"; do
-            nexus-fuse $words 2>&1 | grep -- "-o allow_other.*user_allow_other"
-        done
-        test "$(cat m/p/file)" = content
-        test ! -e m/new
+        nexus-fuse zone mount z m/new
+        echo more > m/new/file
+        test "$(cat m/p/file m/new/file | xargs)" = "content more"
+        test "$(grep -c " $HOME/m[ /]" /proc/mounts)" = 1
         "#,
     );
     assert_eq!(ended.status, 0, "{ended:?}");
+}
+
+#[test]
+fn a_volume_that_another_user_has_mounted_is_rejected() {
+    let sandbox = Sandbox::new();
+    sandbox.ok(&["mount", "m", "--data", "d"]);
+    // Leave the daemon's lock as the only obstacle.
+    let ended = as_nobody(&sandbox, r#"chown -R 65534 "$BOX/d""#, r#"nexus-fuse mount m --data "$BOX/d""#);
+    ended.failed(1, &["is in use by process"]);
+    assert!(!sandbox.at("home/m").exists());
 }

@@ -140,8 +140,8 @@ fn one_seed(lab: &Lab, fixture: &mut Option<Fixture>, seed: u64, for_root: bool)
     if for_root {
         ops.iter_mut().for_each(|op| op.user = User::Root);
     }
-    if lab.zone_spread {
-        // Linux cannot tell that a file on two mounts is the same one, and each node has its own FIFOs.
+    if lab.zone_spread || lab.further_mount {
+        // Linux cannot tell that a file on two mounts is the same one, and each mount has its own FIFOs.
         ops.retain(|op| !matches!(op.call, Call::CopyRange { .. } | Call::MakeNode { node: Node::Fifo, .. }));
     }
     let difference = attempt(current, seed, &ops)?;
