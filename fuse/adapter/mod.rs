@@ -11,6 +11,7 @@ mod view;
 
 #[doc(hidden)]
 pub use crate::compat::adapter::*;
+pub(crate) use handler::AppendGate;
 pub use handler::{BlockingInvalidator, FuseHandler, HandlerOptions};
 pub use lock_waits::MAX_LOCK_WAITS;
 pub use view::{Coherence, Ownership, View};

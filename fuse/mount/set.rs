@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::helper::{Helper, Target};
 use super::serve::{apply_options, start_on};
 use super::{MountError, MountOptions, MountSpec, Mounted, is_root};
-use crate::adapter::{Coherence, FuseHandler};
+use crate::adapter::{AppendGate, Coherence, FuseHandler};
 
 /// How long RELEASE requests may trail the close(2) calls of a program that has just exited.
 const RELEASE_DELAY: Duration = Duration::from_millis(500);
@@ -25,6 +25,7 @@ const RELEASE_DELAY: Duration = Duration::from_millis(500);
 pub struct MountSet {
     volume: Arc<NexusFs>,
     attached: Arc<AttachedFileSystems>,
+    appends: Arc<AppendGate>,
     state: Mutex<State>,
 }
 
@@ -94,7 +95,7 @@ struct State {
 impl MountSet {
     /// An empty set.
     pub fn new(volume: Arc<NexusFs>) -> MountSet {
-        MountSet { volume, attached: Arc::default(), state: Mutex::default() }
+        MountSet { volume, attached: Arc::default(), appends: Arc::default(), state: Mutex::default() }
     }
 
     /// The buckets that mounts with a mount table show.
@@ -167,6 +168,7 @@ impl MountSet {
             fs.remove_invalidation_sinks();
             self.settle(&mut state);
         })?;
+        handler.share_appends(&self.appends);
         let (is_first, has_mount_table) = (state.first_root.is_none(), !is_plain);
         let mounted = Arc::new(VolumeMount {
             mounted: Arc::new(mounted),

@@ -1,5 +1,6 @@
 //! [`FuseHandler`]: serves one FUSE connection from a [`FileSystem`].
 
+mod appends;
 mod caching;
 mod chattr;
 mod listing;
@@ -9,7 +10,7 @@ mod zones;
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use nexus_fuse_transport::abi::{ROOT_ID, init};
 use nexus_fuse_transport::{Bulk, Errno, Forget, Handler, Header, Notifier, Operation, Reply, Settings};
@@ -24,6 +25,7 @@ use super::lock_waits::LockWaits;
 use super::readdir32::Cookies;
 use super::translate::context;
 use super::view::{Coherence, View};
+pub(crate) use appends::AppendGate;
 pub use sink::BlockingInvalidator;
 use sink::ZoneSink;
 
@@ -76,6 +78,8 @@ pub struct FuseHandler {
     /// Another mount can change the local files.
     has_other_mounts: AtomicBool,
     blocking: RwLock<Option<Arc<dyn BlockingInvalidator>>>,
+    /// Set if the mount belongs to a [`MountSet`](crate::mount::MountSet).
+    appends: OnceLock<Arc<AppendGate>>,
     /// Unguessable, so that only the daemon's own helper can use [`FuseHandler::alias_prefix`].
     alias_prefix: String,
 }
@@ -111,6 +115,7 @@ impl FuseHandler {
             sinks: RwLock::default(),
             has_other_mounts: AtomicBool::new(false),
             blocking: RwLock::default(),
+            appends: OnceLock::new(),
             alias_prefix: format!(".nexus-{:016x}{:016x}-", random(), random()),
             fs,
             volume,
@@ -126,6 +131,11 @@ impl FuseHandler {
         self.callers.set_notifier(notifier.clone());
         self.writeback.connect(notifier.clone());
         self.invalidator.set_notifier(notifier);
+    }
+
+    /// Orders this mount's appends with those of the other mounts that use `gate`.
+    pub(crate) fn share_appends(&self, gate: &Arc<AppendGate>) {
+        self.appends.get_or_init(|| gate.clone());
     }
 
     /// The capabilities to ask Linux for. Left out on purpose:

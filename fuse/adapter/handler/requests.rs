@@ -206,7 +206,11 @@ impl FuseHandler {
             policy => matches!(policy, Some(CachePolicy::Replicated { .. })),
         };
         let at = if is_contended { Position::End } else { Position::At(offset) };
-        let written = self.change_content(file, ctx.drops_privileges, || self.fs.write(ctx, file, handle, at, data));
+        let write = || self.change_content(file, ctx.drops_privileges, || self.fs.write(ctx, file, handle, at, data));
+        let written = match self.appends.get().filter(|_| is_contended && policy == Some(CachePolicy::Local)) {
+            Some(gate) => gate.run(file, self.caches_local_files().then_some((offset, data.len())), write),
+            None => write(),
+        };
         let range = offset..offset.saturating_add(data.len() as u64);
         let is_cached_append = is_contended && policy == Some(CachePolicy::Local) && self.caches_local_files();
         // The cache must not keep data that was refused, or that went to another offset.

@@ -103,7 +103,12 @@ impl FuseHandler {
         let Some(blocking) = blocking.or_else(fallback).filter(|_| self.lookups.has(node)) else { return };
         match change {
             Invalidation::Attributes(_) => {}
-            Invalidation::Content(_, range) => blocking.pages(node, range.clone()),
+            Invalidation::Content(_, range) => {
+                if let Some(gate) = self.appends.get() {
+                    gate.release(file);
+                }
+                blocking.pages(node, range.clone());
+            }
             Invalidation::Entry { name, .. } => {
                 let inode = previous.and_then(|previous| self.fs.cache().peek(previous));
                 blocking.entry(node, name, inode.is_some_and(|inode| inode.is_dir() && inode.nlink > 0));
