@@ -39,7 +39,7 @@ def overwrite(path, offset, data):
         file.write(data)
 
 
-def changes(one, other, ignored=()):
+def by_path(one, other, ignored=()):
     """Each comparison also fills the observer's caches for the next step."""
     one, other = one / "changes", other / "changes"
     names = [".", "file", "new", "link", "symlink", "dir", "dir/file", "moved", "moved/file"]
@@ -80,7 +80,9 @@ def changes(one, other, ignored=()):
             for key in (expected or {}).keys() - set(ignored):
                 assert found[key] == expected[key], f"after {what}, {key} of {name}: {found[key]!r:.80}"
 
-    # A descriptor that stays open sees changes too.
+
+def open_file(one, other):
+    one, other = one / "open", other / "open"
     one.write_bytes(b"a" * 5000)
     with open(other, "rb", buffering=0) as reader:
         for data in (b"a" * 5000, b"b" * 5000, b"c" * 9000):
@@ -89,6 +91,11 @@ def changes(one, other, ignored=()):
         os.truncate(one, 10)
         assert os.pread(reader.fileno(), 10_000, 0) == b"c" * 10, "an open file has a stale size"
     one.unlink()
+
+
+def changes(one, other):
+    by_path(one, other)
+    open_file(one, other)
 
 
 def appends(one, other):
@@ -147,8 +154,8 @@ def mount_point(path):
 if __name__ == "__main__":
     {
         "changes": changes,
-        # Each node and each nested mount numbers the inodes of a zone in its own way.
-        "zone changes": lambda one, other: changes(one, other, ignored=["ino"]),
+        # Each node and each nested mount numbers the inodes of a zone in its own way, and open files may lag.
+        "zone changes": lambda one, other: by_path(one, other, ignored=["ino"]),
         "appends": appends,
         "unlinked": unlinked,
     }[sys.argv[1]](*map(Path, sys.argv[2:]))

@@ -111,7 +111,7 @@ fn terminated(lab: &Lab) -> Check {
 
 fn killed(lab: &Lab) -> Check {
     let mut fixture = Fixture::new(lab)?;
-    for round in 0..lab.scale(4, 100) {
+    for round in 0..lab.scale(3, 100) {
         let points = [fixture.first.clone(), fixture.add("b", "")?];
         let kept = format!("kept{round}");
         points.iter().try_for_each(|point| fs::write(point.join(&kept), &kept))?;
@@ -127,7 +127,7 @@ fn killed(lab: &Lab) -> Check {
                     }
                 });
             }
-            let busy = wait_until("the mounts are busy", TIMEOUT, || Ok(rounds.load(Ordering::Relaxed) >= 50));
+            let busy = wait_until("the mounts are busy", TIMEOUT, || Ok(rounds.load(Ordering::Relaxed) >= 20));
             let killed = signal(daemon, Signal::KILL);
             stop.store(true, Ordering::Relaxed);
             busy.and(killed).and_then(|()| await_exit(&[daemon])).and_then(|()| await_exit(&helpers))

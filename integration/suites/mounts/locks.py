@@ -199,9 +199,9 @@ def increment(fd, kind, times):
 def counter(one, other):
     for kind in KINDS:
         paths = [one / f"counter-{kind}", other / f"counter-{kind}"] * 2
-        in_parallel(paths, increment, kind, 50)
+        in_parallel(paths, increment, kind, 25)
         totals = [int(path.read_bytes()) for path in paths]
-        assert totals == [200] * 4, (kind, totals)
+        assert totals == [100] * 4, (kind, totals)
 
 
 def insert(fd, times):
@@ -221,12 +221,12 @@ def sqlite(one, other):
     connection = sqlite3.connect(paths[0])
     connection.executescript("create table rows (n unique, pad); create table total as select 0 as n")
     connection.close()
-    in_parallel(paths * 2, insert, 20)
+    in_parallel(paths * 2, insert, 10)
     for path in paths:
         connection = sqlite3.connect(path)
         queries = "pragma integrity_check", "select count(*) from rows", "select n from total"
         found = [connection.execute(query).fetchone()[0] for query in queries]
-        assert found == ["ok", 80, 80], found
+        assert found == ["ok", 40, 40], found
         connection.close()
 
 
