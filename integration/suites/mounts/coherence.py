@@ -104,8 +104,7 @@ def appends(one, other):
 
     def append(writer):
         with open((one, other)[writer % 2] / "log", "ab", buffering=0) as file:
-            for record in records(writer):
-                file.write(record + b"\n")
+            file.writelines(record + b"\n" for record in records(writer))
 
     (one / "log").touch()
     with ThreadPoolExecutor(4) as pool:
