@@ -89,13 +89,14 @@ fn imports_point_one_way() {
     assert!(imports(&members["nexus"]).len() >= 5, "the check reads manifests");
 }
 
-/// Only the root crate may choose drivers. The crates above it see only traits.
+/// Only the root crate may choose drivers. The crates above it see only traits. The bucket file system is itself a
+/// driver of `FileSystem`, built on the bucket client.
 #[test]
 fn only_the_root_crate_imports_drivers() {
     for (name, manifest) in members() {
         let reaches =
             ["nexus-drivers", "nexus-content", "nexus-zone"].iter().any(|driver| imports(&manifest).contains(*driver));
-        assert_eq!(reaches, name == "nexus", "{name}");
+        assert_eq!(reaches, name == "nexus" || name == "nexus-bucketfs", "{name}");
     }
 }
 
