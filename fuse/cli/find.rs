@@ -28,6 +28,14 @@ pub struct Volume {
 }
 
 impl Volume {
+    /// Fails if the volume was found through a read-only mount. The daemon knows only whether all its mounts are.
+    pub fn check_writable(&self) -> Result<(), String> {
+        match self.mount.as_ref().is_some_and(Entry::is_read_only) {
+            true => Err(nexus::Error::ReadOnly(self.mount.iter().map(|mount| &mount.target).collect()).to_string()),
+            false => Ok(()),
+        }
+    }
+
     /// Sends a request to its daemon.
     pub fn ask(&self, request: &Request, timeout: Duration) -> Result<Reply, ControlError> {
         match &self.data {
@@ -78,11 +86,16 @@ pub fn is_same_file_system(target: &Path, entry: &Entry) -> bool {
     matches!(table::mount_at(target), Ok(Some(other)) if other.device == entry.device)
 }
 
+/// All Nexus mounts in this namespace, oldest first. A bind mount is left out while an older mount of it exists.
+pub fn without_bind_mounts() -> Result<Vec<Volume>, String> {
+    let (mut devices, mut volumes) = (std::collections::HashSet::new(), with_bind_mounts()?);
+    volumes.retain(|volume| devices.insert(volume.mount.as_ref().map(|mount| mount.device)));
+    Ok(volumes)
+}
+
 /// The oldest mount of each volume in this namespace.
 pub fn mounted() -> Result<Vec<Volume>, String> {
-    let (mut devices, mut directories) = (std::collections::HashSet::new(), std::collections::HashSet::new());
-    let mut volumes = with_bind_mounts()?;
-    volumes.retain(|volume| devices.insert(volume.mount.as_ref().map(|mount| mount.device)));
+    let (mut directories, mut volumes) = (std::collections::HashSet::new(), without_bind_mounts()?);
     volumes.retain(|volume| volume.data.as_deref().is_none_or(|data| directories.insert(resolve(data))));
     Ok(volumes)
 }

@@ -67,7 +67,15 @@ impl DaemonHandler {
             transport: mounted.transport().to_string(),
             transport_note: mounted.why_not_ring().map(str::to_owned),
         };
-        let in_set = |mount: &Arc<VolumeMount>| status(&mount.mounted, &mount.options, mount.fs.is_read_only());
+        let in_set = |mount: &Arc<VolumeMount>| {
+            let mut status = status(&mount.mounted, &mount.options, mount.fs.is_read_only());
+            if mount.has_mount_table && MountOptions::parse(&mount.options).is_ok_and(|given| given.transport.is_none())
+            {
+                status.transport_note =
+                    Some("this mount also serves zones and buckets, whose calls could fill a ring".into());
+            }
+            status
+        };
         match &self.mounts {
             Some(mounts) => mounts.set.all().iter().map(in_set).collect(),
             None => vec![status(&self.mounted, &self.config.options, self.volume.fs().is_read_only())],
@@ -220,6 +228,12 @@ impl DaemonHandler {
         }
         if let Some(policy) = options.atime {
             fs.set_atime_policy(policy);
+        }
+        // Linux cannot change `dirsync` at a remount.
+        if options.sync.is_some() {
+            let original = mount.as_ref().map_or(&self.config.options, |(_, mount)| &mount.options);
+            let original = MountOptions::parse(original).unwrap_or_default();
+            fs.set_sync_policy(MountOptions { sync: options.sync, ..original }.sync_policy());
         }
         if let Some(consistency) = options.consistency {
             fs.set_consistency(consistency);

@@ -18,8 +18,8 @@ pub(super) struct Mounts {
     pub zones: Arc<ZoneMounts>,
     pub attachments: Arc<Attachments>,
     volume: Arc<Volume>,
-    /// Inode numbers are the same in all mounts, so they all have the first one's `readdir32`.
-    readdir32: bool,
+    /// The first mount's options, some of which apply to the whole volume.
+    first_options: MountOptions,
     events: Sender<Event>,
     /// Orders updates of the data directory's list of mount points.
     recording: Mutex<()>,
@@ -38,7 +38,7 @@ impl Mounts {
             attachments: Arc::new(Attachments::for_set(volume, set.clone(), options)),
             set,
             volume: volume.clone(),
-            readdir32: options.readdir32,
+            first_options: options.clone(),
             events,
             recording: Mutex::default(),
         })
@@ -54,10 +54,13 @@ impl Mounts {
     /// Mounts the volume once more. Returns the resolved mount point.
     pub fn add(self: &Arc<Self>, target: &Path, source: &str, text: &str) -> Result<PathBuf, String> {
         let mut options = MountOptions::parse(text).map_err(|error| error.to_string())?;
-        if options.readdir32 && !self.readdir32 {
-            return Err("readdir32 changes inode numbers, so the volume's first mount must have it too".to_owned());
+        if let Some(name) = options.conflict_with(&self.first_options) {
+            return Err(format!(
+                "{name} applies to the whole volume, and its first mount has set it otherwise: leave it out"
+            ));
         }
-        options.readdir32 = self.readdir32;
+        // Inode numbers are the same in all mounts.
+        options.readdir32 = self.first_options.readdir32;
         mount::check_able(&options).map_err(|error| error.to_string())?;
         let point = mount::prepare(target, options.nonempty).map_err(|error| error.to_string())?;
         let mounted = check_not_hidden(self.volume.path(), &point.target)
@@ -97,6 +100,9 @@ impl Mounts {
                 if !mount.has_mount_table {
                     // The other mounts go on showing what was mounted inside this one.
                     mounts.unmount_nested();
+                }
+                // `umount` suspends them, which matters only while there is a plain mount.
+                if mounts.set.all().iter().all(|mount| mount.has_mount_table) {
                     mounts.zones.resume();
                 }
                 return mounts.record();

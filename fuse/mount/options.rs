@@ -6,7 +6,7 @@ use std::time::Duration;
 use nexus::config::{ByteSize, input};
 use nexus::{DiskFullPolicy, WhenFull};
 use nexus_fuse_transport::Choice;
-use nexus_kernel::fs::{AtimePolicy, Consistency};
+use nexus_kernel::fs::{AtimePolicy, Consistency, SyncPolicy};
 use rustix::mount::MountFlags;
 use thiserror::Error;
 
@@ -261,6 +261,40 @@ impl MountOptions {
     /// Whether the mount is read-only.
     pub fn is_read_only(&self) -> bool {
         self.read_only == Some(true)
+    }
+
+    /// Returns the mounted directory as a path relative to the volume's root.
+    pub fn relative_subdir(&self) -> PathBuf {
+        let parts = self.subdir.iter().flat_map(|path| path.components());
+        parts.filter(|part| matches!(part, std::path::Component::Normal(_))).collect()
+    }
+
+    /// Returns the name of an option that applies to the whole volume, and that is set here but not equally in `first`.
+    pub fn conflict_with(&self, first: &MountOptions) -> Option<&'static str> {
+        fn differs<T: PartialEq>(wanted: Option<T>, used: Option<T>) -> bool {
+            wanted.is_some() && wanted != used
+        }
+        let conflicts = [
+            ("listen", differs(self.listen, first.listen)),
+            ("advertise", !self.advertise.is_empty() && self.advertise != first.advertise),
+            ("zone_timeout", differs(self.zone_timeout, first.zone_timeout)),
+            ("zone_commit", differs(self.zone_async, first.zone_async)),
+            ("backlog", differs(self.backlog_bytes, first.backlog_bytes)),
+            ("full", differs(self.when_full, first.when_full)),
+            ("memory", differs(self.memory_bytes, first.memory_bytes)),
+            ("cache_size", differs(self.cache_bytes, first.cache_bytes)),
+            ("readdir32", self.readdir32 && !first.readdir32),
+        ];
+        conflicts.into_iter().find_map(|(name, conflicts)| conflicts.then_some(name))
+    }
+
+    /// Returns which changes are durable before they return.
+    pub fn sync_policy(&self) -> SyncPolicy {
+        match (self.sync, self.dirsync) {
+            (Some(true), _) => SyncPolicy::Metadata,
+            (_, Some(true)) => SyncPolicy::Names,
+            _ => SyncPolicy::OnRequest,
+        }
     }
 
     /// When reads update the access time.

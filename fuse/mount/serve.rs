@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::thread;
 
 use nexus_fuse_transport::{Handler, Session, SessionError, Settings, Transport};
-use nexus_kernel::fs::{AtimePolicy, SyncPolicy};
+use nexus_kernel::fs::AtimePolicy;
 use nexus_kernel::vfs::CachePolicy;
 use nexus_kernel::{FileId, FileSystem, NexusFs};
 
@@ -167,11 +167,7 @@ pub(super) fn apply_options(fs: &NexusFs, options: &MountOptions) {
     fs.set_atime_policy(options.atime_policy());
     fs.set_consistency(options.consistency.unwrap_or_default());
     fs.set_no_majority_read_only(options.zone_read_only == Some(true));
-    fs.set_sync_policy(match (options.sync, options.dirsync) {
-        (Some(true), _) => SyncPolicy::Metadata,
-        (_, Some(true)) => SyncPolicy::Names,
-        _ => SyncPolicy::OnRequest,
-    });
+    fs.set_sync_policy(options.sync_policy());
 }
 
 /// Mounts the directory `root` of `fs`, which is `volume` or something on top of it.

@@ -62,22 +62,13 @@ pub(crate) struct Location {
 impl Location {
     /// A plain mount that is not part of a set.
     pub fn plain(target: &Path, options: &MountOptions, fs: &Arc<NexusFs>) -> Location {
-        Location { target: target.to_owned(), subdir: subdir_of(options), fs: fs.clone(), is_plain: true }
+        Location { target: target.to_owned(), subdir: options.relative_subdir(), fs: fs.clone(), is_plain: true }
     }
 
     /// Where this mount shows a path of the volume, if it does.
     pub fn show(&self, path: &Path) -> Option<PathBuf> {
         path.strip_prefix(&self.subdir).ok().map(|rest| self.target.iter().chain(rest).collect())
     }
-}
-
-fn subdir_of(options: &MountOptions) -> PathBuf {
-    options
-        .subdir
-        .iter()
-        .flat_map(|path| path.components())
-        .filter(|part| matches!(part, Component::Normal(_)))
-        .collect()
 }
 
 #[derive(Default)]
@@ -145,7 +136,7 @@ impl MountSet {
             let error = std::io::Error::other("the volume's daemon is exiting; try again");
             return Err(MountError::Session { target: spec.target, error });
         }
-        let subdir = subdir_of(&spec.options);
+        let subdir = spec.options.relative_subdir();
         let fs = Arc::new(self.volume.new_mount());
         apply_options(&fs, &spec.options);
         fs.set_mount_read_only(spec.options.is_read_only());
@@ -205,14 +196,15 @@ impl MountSet {
         Ok(())
     }
 
-    /// Has the mounts with a mount table look a directory up again, because a zone or bucket was mounted on it or unmounted
-    /// from it. This waits for its parent's lock, so it must not be called from a request.
+    /// Has a first mount with a mount table look a directory up again, because a zone or bucket was mounted on it or
+    /// unmounted from it. Further mounts cache no names. This waits for the lock of the directory's parent, and so for
+    /// any change in it.
     pub fn invalidate_mount_point(&self, mount_point: FileId) {
-        let mounts: Vec<_> = self.all().into_iter().filter(|mount| mount.has_mount_table).collect();
-        if !mounts.is_empty()
+        let first = self.state.lock().first().filter(|first| first.has_mount_table).cloned();
+        if let Some(first) = first
             && let Ok((dir, name)) = self.volume.parent_and_name(mount_point)
         {
-            mounts.iter().for_each(|mount| mount.handler.invalidate_mount_point(dir, &name));
+            first.handler.invalidate_mount_point(dir, &name);
         }
     }
 

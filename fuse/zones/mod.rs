@@ -395,7 +395,11 @@ impl ZoneMounts {
     /// Mounts a zone over the directory that it is about to replace, so that programs always see one of the two.
     fn show(&self, dir: FileId, index: ZoneIndex) {
         self.set.attached().cover_with_zone(dir, index);
-        self.set.invalidate_mount_point(dir);
+        // Changes are blocked now, and one of them may hold the lock that the invalidation waits for.
+        let set = self.set.clone();
+        if let Err(error) = std::thread::Builder::new().spawn(move || set.invalidate_mount_point(dir)) {
+            tracing::warn!("zone {index} will appear only when the share is complete: {error}");
+        }
         let bases = match dir.zone() {
             ZoneIndex(0) => self.plain().map(|plain| plain.target).into_iter().collect(),
             outer => self.nested_places(outer),

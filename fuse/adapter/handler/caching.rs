@@ -91,7 +91,7 @@ impl FuseHandler {
             }
             // Where others append too, Linux does not know at which offset its data ends up. And when another node
             // extends a file, a reader finds zeros in a last page that was cached before the new size arrived.
-            CachePolicy::Local | CachePolicy::Replicated { .. } if flags.append => None,
+            _ if flags.append => None,
             CachePolicy::Replicated { strict: true } => None,
             CachePolicy::Replicated { .. } => Some(!self.sink(file.zone()).is_shared()),
             CachePolicy::Local | CachePolicy::Expires { .. } => Some(!self.options.note_every_read),

@@ -203,7 +203,7 @@ impl FuseHandler {
         let policy = append.then(|| self.policy(file));
         let is_contended = match policy {
             Some(CachePolicy::Local) => self.has_other_mounts() || !self.caches_local_files(),
-            policy => matches!(policy, Some(CachePolicy::Replicated { .. })),
+            policy => policy.is_some(),
         };
         let at = if is_contended { Position::End } else { Position::At(offset) };
         let write = || self.change_content(file, ctx.drops_privileges, || self.fs.write(ctx, file, handle, at, data));

@@ -32,6 +32,7 @@ pub struct MigrateArgs {
 /// Runs the command.
 pub fn run(args: &MigrateArgs) -> CommandResult {
     let (volume, path) = find::containing(&args.path)?;
+    volume.check_writable()?;
     let store = &args.store;
     let step = |inodes: &[u64]| match volume
         .request(&Request::Migrate { inodes: inodes.to_vec(), store: store.clone() }, STEP_TIMEOUT)?

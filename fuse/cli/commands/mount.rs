@@ -347,6 +347,14 @@ fn start(plan: &Plan) -> Result<Ready, String> {
     {
         return daemon::start(plan);
     }
+    if let Some(url) = plan.config.cloud.as_ref().map(|store| store.url.to_string())
+        && status.store.as_ref().is_none_or(|store| store.url != url)
+    {
+        return Err(format!(
+            "the volume is mounted already, and its store is not {}: leave out --store",
+            printable(&url)
+        ));
+    }
     let request = Request::Mount {
         target: plan.target.clone(),
         source: plan.source.clone(),

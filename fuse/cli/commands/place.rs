@@ -48,6 +48,7 @@ pub fn run(args: &PlaceArgs) -> CommandResult {
     if args.store.is_none() && fsync.is_none() {
         return show(&volume, &path, args.format);
     }
+    volume.check_writable()?;
     let (mut total, mut changed) = (0u64, 0u64);
     let progress = Progress::spinner("setting the placement");
     walk(&path, &mut |inodes, _| {

@@ -12,7 +12,8 @@ use super::zone::{parse_replicas, parse_ttl, send, text_of};
 use crate::cli::output::Format;
 use crate::cli::progress::Progress;
 use crate::cli::{CommandResult, find};
-use crate::control::ZoneRequest;
+use crate::control::{MountStatus, Reply, Request, ZoneRequest};
+use crate::mount::MountOptions;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -54,6 +55,7 @@ pub struct ShareArgs {
 /// Runs the command.
 pub fn run(args: &ShareArgs) -> CommandResult {
     let (volume, path) = find::containing_zones(&args.path)?;
+    volume.check_writable()?;
     let metadata = path.symlink_metadata().map_err(|error| format!("{}: {error}", path.display()))?;
     if !metadata.is_dir() {
         return Err(format!("{} is not a directory", path.display()));
@@ -69,7 +71,8 @@ pub fn run(args: &ShareArgs) -> CommandResult {
         return Err(format!("{what} is mounted at {at}, which the zone would hide: detach or unmount it first"));
     }
     let progress = Progress::spinner("looking for open files");
-    let users = processes_using(&path);
+    let paths = in_every_mount(&volume, &path)?;
+    let users = processes_using(&paths);
     if let Some(user) = users.first() {
         return Err(format!(
             "{} is in use by {user}{}: stop it first, because its later writes would fail",
@@ -79,8 +82,10 @@ pub fn run(args: &ShareArgs) -> CommandResult {
     }
     // Write back dirty pages of memory-mapped files, so that the zone includes them.
     progress.set_phase("flushing");
-    let synced = std::fs::File::open(&path).and_then(|dir| Ok(rustix::fs::syncfs(&dir)?));
-    synced.map_err(|error| format!("cannot flush {}: {error}", path.display()))?;
+    for path in &paths {
+        let synced = std::fs::File::open(path).and_then(|dir| Ok(rustix::fs::syncfs(&dir)?));
+        synced.map_err(|error| format!("cannot flush {}: {error}", path.display()))?;
+    }
     let (inode, ttl_sec, replicas) = (metadata.ino(), args.ttl.as_secs(), args.replicas);
     let request = ZoneRequest::Share { inode, name: name.clone(), ttl_sec, replicas, open: args.open };
     progress.set_phase(&format!("moving the files into zone {name}"));
@@ -94,8 +99,35 @@ pub fn run(args: &ShareArgs) -> CommandResult {
     args.format.print(&[invite], &json)
 }
 
-/// The processes, visible to this user, that have an open file or their working directory at or below `path`.
-fn processes_using(path: &Path) -> Vec<String> {
+/// The paths of the directory `path` in all mounts of its volume. Fails if it contains the root of one.
+fn in_every_mount(volume: &find::Volume, path: &Path) -> Result<Vec<PathBuf>, String> {
+    let mut paths = vec![path.to_owned()];
+    let Reply::Status(status) = volume.request(&Request::Status, Duration::from_secs(30))? else { return Ok(paths) };
+    let subdir = |mount: &MountStatus| MountOptions::parse(&mount.options).unwrap_or_default().relative_subdir();
+    let own = status.mounts.iter().filter_map(|mount| Some((mount, path.strip_prefix(&mount.target).ok()?)));
+    let Some((own, rest)) = own.min_by_key(|(_, rest)| rest.as_os_str().len()) else { return Ok(paths) };
+    let in_volume = subdir(own).join(rest);
+    // The daemon refuses the volume's root itself.
+    for mount in status.mounts.iter().filter(|_| in_volume.file_name().is_some()) {
+        if subdir(mount).starts_with(&in_volume) {
+            return Err(format!(
+                "{} is a mount of that directory or one in it: unmount it first",
+                printable(&mount.target)
+            ));
+        }
+        paths.extend(
+            in_volume
+                .strip_prefix(subdir(mount))
+                .map(|rest| mount.target.join(rest))
+                .ok()
+                .filter(|other| other != path),
+        );
+    }
+    Ok(paths)
+}
+
+/// The processes, visible to this user, that have an open file or their working directory at or below one of `paths`.
+fn processes_using(paths: &[PathBuf]) -> Vec<String> {
     let own = std::process::id().to_string();
     let mut found = Vec::new();
     for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -105,7 +137,10 @@ fn processes_using(path: &Path) -> Vec<String> {
         }
         let links = std::fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
         let links = links.map(|entry| entry.path()).chain([process.path().join("cwd")]);
-        if links.filter_map(|link| std::fs::read_link(link).ok()).any(|target| target.starts_with(path)) {
+        if links
+            .filter_map(|link| std::fs::read_link(link).ok())
+            .any(|target| paths.iter().any(|path| target.starts_with(path)))
+        {
             let name = std::fs::read_to_string(process.path().join("comm")).unwrap_or_default();
             found.push(format!("{} (process {pid})", name.trim()));
         }

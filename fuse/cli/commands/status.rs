@@ -69,12 +69,18 @@ pub(super) enum VolumeState {
 
 /// Queries the volume that `target` names or is inside, or else all mounted volumes.
 pub(super) fn query_all(target: Option<&Path>) -> Result<Vec<VolumeState>, String> {
-    let containing = |path| find::containing_zones(path).map(|(volume, _)| volume);
+    // A path in an attached bucket counts as the directory around that.
+    let containing =
+        |path: &Path| Some(path.canonicalize().ok()?.ancestors().find_map(|dir| find::containing_zones(dir).ok())?.0);
     let volumes = match target {
-        Some(path) => vec![find::by_name(target, None).or_else(|error| containing(path).map_err(|_| error))?],
-        None => find::mounted()?,
+        Some(path) => vec![find::by_name(target, None).or_else(|error| containing(path).ok_or(error))?],
+        None => find::without_bind_mounts()?,
     };
-    Ok(volumes.iter().map(query).collect())
+    // A daemon reports all its mounts at once.
+    let mut states: Vec<_> = volumes.iter().map(query).collect();
+    let mut seen = std::collections::HashSet::new();
+    states.retain(|state| !matches!(state, VolumeState::Running(status) if !seen.insert(status.data.clone())));
+    Ok(states)
 }
 
 fn query(volume: &find::Volume) -> VolumeState {
@@ -84,6 +90,9 @@ fn query(volume: &find::Volume) -> VolumeState {
         return VolumeState::Foreign { name: volume.name() };
     }
     let problem = match volume.ask(&Request::Status, TIMEOUT) {
+        Ok(Reply::Status(status)) if is_left_over(volume, &status) => {
+            "a daemon that died left this mount behind; mount it again, or unmount it".to_owned()
+        }
         Ok(Reply::Status(status)) => return VolumeState::Running(status),
         Ok(other) => find::unexpected(&other),
         Err(ControlError::NotOurs(_)) => return VolumeState::Foreign { name: volume.name() },
@@ -97,6 +106,12 @@ fn query(volume: &find::Volume) -> VolumeState {
     };
     let health = Health::from(vec![Condition::new(ConditionKind::DaemonUnreachable, &problem)]);
     VolumeState::Unresponsive { name: volume.name(), data: volume.data.clone(), problem, health }
+}
+
+/// Whether the volume was found through a dead mount, while another daemon serves it.
+fn is_left_over(volume: &find::Volume, status: &Status) -> bool {
+    let unknown = volume.mount.as_ref().filter(|entry| status.mounts.iter().all(|mount| mount.target != entry.target));
+    unknown.is_some_and(|entry| rustix::fs::statfs(&entry.target).err() == Some(rustix::io::Errno::NOTCONN))
 }
 
 fn describe(state: &VolumeState, verbose: bool) -> Vec<String> {
@@ -197,6 +212,9 @@ fn internals(status: &Status) -> Vec<String> {
     let mut lines = vec![String::new()];
     for mount in &status.mounts {
         let options = if mount.options.is_empty() { "none" } else { &mount.options };
+        if status.mounts.len() > 1 {
+            lines.push(field("Mount", mount.target.display()));
+        }
         lines.push(field("Source", format!("{} (options: {options})", mount.source)));
         let note = mount.transport_note.as_ref().map(|why| format!("; not io_uring: {why}")).unwrap_or_default();
         lines.push(field("Transport", format!("{}{note}", mount.transport)));

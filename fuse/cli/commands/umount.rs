@@ -115,8 +115,9 @@ fn unmount(target: &Path, lazy: bool) -> Result<(), String> {
     let how = if lazy { Unmount::Lazy } else { Unmount::WhenIdle };
     let volume = find::by_mount_point(target)?;
     let others = volume.as_ref().map(other_mounts).transpose()?.unwrap_or_default();
-    if !others.is_empty() && volume.as_ref().is_some_and(|volume| !is_original(volume)) {
-        // The daemon, its zones and its attached buckets are not affected by removing a bind mount.
+    let has_company = |volume| !others.is_empty() || !live_mounts(volume).is_empty();
+    if volume.as_ref().is_some_and(|volume| !is_original(volume) && has_company(volume)) {
+        // A bind mount, or a mount that a dead daemon left, does not concern the daemon and what it has mounted.
         return mount::unmount(target, how).map_err(|error| error.to_string());
     }
     if let Some(volume) = &volume

@@ -1,6 +1,6 @@
 //! The daemon's side of the helper process.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io::{self, BufRead, BufReader};
 use std::ops::Range;
 use std::os::fd::OwnedFd;
@@ -11,7 +11,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use nexus_fuse_transport::Notifier;
-use nexus_kernel::model::FileLock;
+use nexus_kernel::model::{FileLock, LockOwner};
 use nexus_kernel::vfs::LockMirror;
 use nexus_kernel::{Error, FileId, Result};
 use parking_lot::Mutex;
@@ -31,6 +31,8 @@ pub(in crate::mount) struct Helper {
     /// The socket, and the number of the last request.
     socket: Mutex<(UnixStream, u64)>,
     waiters: Arc<Waiters>,
+    /// The owners that hold mirrored locks.
+    holders: Mutex<HashSet<(FileId, LockOwner)>>,
     /// For invalidations after the helper has died.
     notifier: Notifier,
 }
@@ -46,7 +48,8 @@ impl Helper {
         let mut child = command.stdin(OwnedFd::from(theirs)).stdout(notifier.clone_device()?).spawn()?;
         drop(command);
         let waiters = Arc::new(Mutex::new(Some(HashMap::new())));
-        let helper = Helper { socket: Mutex::new((socket, 0)), waiters: waiters.clone(), notifier };
+        let helper =
+            Helper { socket: Mutex::new((socket, 0)), waiters: waiters.clone(), holders: Mutex::default(), notifier };
         std::thread::Builder::new().name("mount-helper".into()).spawn(move || {
             let parse = |line: io::Result<String>| serde_json::from_str::<(u64, Response)>(&line.ok()?).ok();
             for (number, response) in responses.lines().map_while(parse) {
@@ -123,13 +126,26 @@ impl BlockingInvalidator for Helper {
 
 impl LockMirror for Helper {
     fn try_lock(&self, file: FileId, lock: &FileLock) -> Result<()> {
-        match self.lock_call(file, &Request::TryLock { file, lock: *lock })? {
-            Response::Conflict(_) => Err(Error::Conflict),
-            _ => Ok(()),
+        match self.lock_call(file, &Request::TryLock { file, lock: *lock }) {
+            Ok(Response::Conflict(_)) => Err(Error::Conflict),
+            Ok(_) => {
+                self.holders.lock().insert((file, lock.owner));
+                Ok(())
+            }
+            Err(error) => {
+                // After a timeout the helper may still take the lock, and no unlock would ever follow.
+                if !self.holders.lock().contains(&(file, lock.owner)) {
+                    let _ = send(&self.socket.lock().0, &(0, Request::Unlock { file, range: *lock, is_last: true }));
+                }
+                Err(error)
+            }
         }
     }
 
     fn unlock(&self, file: FileId, range: &FileLock, is_last: bool) {
+        if is_last {
+            self.holders.lock().remove(&(file, range.owner));
+        }
         self.call(&Request::Unlock { file, range: *range, is_last });
     }
 

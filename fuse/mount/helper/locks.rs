@@ -57,14 +57,12 @@ impl MirroredLocks {
             Entry::Vacant(entry) => {
                 // An exclusive fcntl(2) lock needs a writable descriptor, and a shared one may become exclusive.
                 let writable = if lock.owner.flock { None } else { Some(open_writable(&self.target, file)) };
-                let opened = match writable {
+                let fd = match writable {
                     Some(result) if result.is_ok() || lock.exclusive => result?,
                     _ => open(&self.target, file, OFlags::RDONLY)?,
                 };
-                if let Some(fd) = opened {
-                    take(&fd)?;
-                    entry.insert(fd);
-                }
+                take(&fd)?;
+                entry.insert(fd);
             }
         }
         Ok(Response::Done)
@@ -81,9 +79,10 @@ impl MirroredLocks {
 
     fn test(&self, file: FileId, lock: &FileLock) -> io::Result<Response> {
         // The owner's own description, if there is one, so that its own locks do not count.
-        let own = self.files.get(&(file, lock.owner));
-        let opened = if own.is_none() { open(&self.target, file, OFlags::RDONLY)? } else { None };
-        let Some(fd) = own.or(opened.as_ref()) else { return Ok(Response::Done) };
+        let fd = match self.files.get(&(file, lock.owner)) {
+            Some(own) => own,
+            None => &open(&self.target, file, OFlags::RDONLY)?,
+        };
         let mut found = ofd_lock(lock, kind(lock));
         fcntl(fd, FcntlArg::F_OFD_GETLK(&mut found))?;
         if i32::from(found.l_type) == libc::F_UNLCK {
@@ -111,19 +110,15 @@ fn ofd_lock(range: &FileLock, kind: i32) -> libc::flock {
     }
 }
 
-/// Opens a file by its alias. `None` if the mount is not there any more, so that there is nothing to mirror into.
-fn open(target: &Target, file: FileId, access: OFlags) -> io::Result<Option<OwnedFd>> {
+/// Opens a file by its alias. This fails after a lazy unmount, when programs may still hold locks in the mount.
+fn open(target: &Target, file: FileId, access: OFlags) -> io::Result<OwnedFd> {
     let path = target.path().join(format!("{}{file}", target.alias_prefix));
-    match rustix::fs::open(&path, access | OFlags::CLOEXEC | OFlags::NOFOLLOW, Mode::empty()) {
-        Ok(fd) => Ok(Some(fd)),
-        Err(_) if crate::mount::table::mounts()?.iter().all(|entry| entry.device != target.device) => Ok(None),
-        Err(errno) => Err(errno.into()),
-    }
+    Ok(rustix::fs::open(&path, access | OFlags::CLOEXEC | OFlags::NOFOLLOW, Mode::empty())?)
 }
 
 /// Opens a file for writing. If the mount is read-only, root does so through a writable copy of it in a private mount
 /// namespace. The original keeps its own read-only flag, and the daemon refuses changes through either.
-fn open_writable(target: &Target, file: FileId) -> io::Result<Option<OwnedFd>> {
+fn open_writable(target: &Target, file: FileId) -> io::Result<OwnedFd> {
     let through_copy = || {
         nix::sched::unshare(CloneFlags::CLONE_NEWNS)?;
         rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;

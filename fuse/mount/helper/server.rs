@@ -29,6 +29,8 @@ struct Server {
 
 /// Serves the daemon on standard input until it exits.
 pub fn run() -> io::Result<()> {
+    // Otherwise ps(1) and fuser(1) would call it `exe`.
+    rustix::thread::set_name(c"nexus-helper")?;
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut lines = BufReader::new(socket.try_clone()?).lines();
     let target: Arc<Target> = Arc::new(serde_json::from_str(&lines.next().transpose()?.unwrap_or_default())?);

@@ -37,6 +37,9 @@ pub fn cases() -> Vec<Case> {
     let mut cases = vec![
         Case::new("a change is visible in the other mounts at once", |lab| each_pair(lab, COHERENCE, "changes")),
         Case::new("concurrent appends are all kept", |lab| each_pair(lab, COHERENCE, "appends")),
+        Case::new("appends to an object through two mounts are all kept", bucket_appends),
+        Case::new("share refuses a directory that is in use through another mount", share_in_use),
+        Case::new("a dead mount is reported and unmounted without the new daemon", left_over),
         Case::new("an unlinked file lives until another mount closes it", |lab| each_pair(lab, COHERENCE, "unlinked")),
         Case::new("locks conflict across mounts", |lab| each_pair(lab, LOCKS, "conflicts")),
         Case::new("a lock protects a counter across mounts", |lab| each_pair(lab, LOCKS, "counter")),
@@ -133,6 +136,54 @@ fn each_pair(lab: &Lab, program: &str, test: &str) -> Check {
         run_pair(program, test, (&one.join(name), &other.join(name)))?;
     }
     fixture.finish()
+}
+
+fn bucket_appends(lab: &Lab) -> Check {
+    let mut fixture = Fixture::new(lab)?;
+    let (first, further) = (fixture.first.clone(), fixture.add("b", "")?);
+    fixture.nest(&first)?;
+    let open = |point: &Path| fs::OpenOptions::new().append(true).open(point.join("over/bucket/marker"));
+    let mut files = [open(&first)?, open(&further)?];
+    for (file, text) in files.iter_mut().zip(["1", "2"]) {
+        io::Write::write_all(file, text.as_bytes())?;
+    }
+    files.into_iter().try_for_each(|file| file.sync_all())?;
+    has_content(&fixture.objects().join("marker"), "bucket12")?;
+    fixture.command(&["umount"], &further).ok()?;
+    fixture.finish_with(&first)
+}
+
+fn share_in_use(lab: &Lab) -> Check {
+    let mut fixture = Fixture::new(lab)?;
+    let (first, further) = (fixture.first.clone(), fixture.add("b", "")?);
+    fs::create_dir_all(first.join("dir/inner"))?;
+    let refused = |fixture: &Fixture, point: &Path, message: &str| -> Check {
+        let ended = fixture.command(&["share"], &point.join("dir")).run()?;
+        ensure!(ended.code == 1 && ended.err.contains(message), "{ended:?}");
+        Ok(())
+    };
+    for (one, other) in [(&first, &further), (&further, &first)] {
+        let _open = fs::File::create(other.join("dir/file"))?;
+        refused(&fixture, one, "in use by")?;
+    }
+    fixture.add("c", "subdir=/dir/inner")?;
+    refused(&fixture, &first, "unmount it first")?;
+    fixture.finish()
+}
+
+fn left_over(lab: &Lab) -> Check {
+    let mut fixture = Fixture::new(lab)?;
+    let (first, dead) = (fixture.first.clone(), fixture.scratch.path().join("dead"));
+    // The harness does not know of this mount, so it leaves it behind at the kill.
+    fixture.command(&["mount"], &dead).arg("--data").arg(fixture.mount.data()).ok()?;
+    fixture.mount.kill()?;
+    fixture.mount.start()?;
+    fixture.nest(&first)?;
+    let status = fixture.command(&["status"], &dead).run()?;
+    ensure!(status.code == 1 && status.out.contains("left this mount behind"), "{status:?}");
+    fixture.command(&["umount"], &dead).ok()?;
+    shows_nested(&first)?;
+    fixture.finish_with(&first)
 }
 
 fn locks_within(lab: &Lab) -> Check {

@@ -39,6 +39,11 @@ fn read_only(lab: &Lab) -> Check {
         Ok(())
     };
     only_writable(&[&a, &b])?;
+    for command in [&["share"][..], &["place", "--fsync", "local"], &["store", "rm", "any", "--mount"]] {
+        let path = if command.contains(&"--mount") { c.clone() } else { c.join("over") };
+        let ended = fixture.command(command, &path).run()?;
+        ensure!(ended.code == 1 && ended.err.contains("is mounted read-only"), "{command:?}: {ended:?}");
+    }
     let steps: [(&Path, &str, &[&Path]); 5] =
         [(&b, "ro", &[&a]), (&c, "rw", &[&a, &c]), (&a, "ro", &[&c]), (&c, "ro", &[]), (&a, "rw", &[&a])];
     for (point, mode, writable) in steps {
@@ -103,6 +108,7 @@ fn bad_input(lab: &Lab) -> Check {
         (&new, "subdir=/file", "subdir=/file"),
         (&new, "subdir=/..", "subdir"),
         (&new, "readdir32", "first mount"),
+        (&new, "zone_commit=async", "whole volume"),
         (&new, "frobnicate", "unknown mount option"),
         (&around_data, "nonempty", "hide"),
     ] {

@@ -53,7 +53,12 @@ zones() {
     mkdir a/project
     echo before >a/project/file
     echo local >a/local
+    # These hold the lock of the directory in which the zone is about to appear.
+    (until [ -e shared ]; do mkdir a/busy && rmdir a/busy; done) &
+    busy=$!
     invitation=$(nexus-fuse share a/project)
+    touch shared
+    wait "$busy"
     nexus-fuse join "$invitation" b/project
     holds a/project/file before
     holds b/project/file before

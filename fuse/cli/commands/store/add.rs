@@ -62,6 +62,7 @@ pub struct AddArgs {
 /// Runs the command.
 pub fn run(args: &AddArgs) -> CommandResult {
     let volume = find::by_name(args.mount.as_deref(), None)?;
+    volume.check_writable()?;
     let (name, location) = (&args.name, &args.location);
     let (url, credentials) = (&location.url, location.credentials()?);
     let request = Request::StoreAdd {

@@ -33,6 +33,7 @@ pub struct RmArgs {
 /// Runs the command.
 pub fn run(args: &RmArgs) -> CommandResult {
     let volume = find::by_name(args.mount.as_deref(), None)?;
+    volume.check_writable()?;
     let request = Request::StoreRemove { name: args.name.clone() };
     let note = match Progress::during("emptying the store", || volume.request(&request, TIMEOUT))? {
         Reply::Text { text } => text,

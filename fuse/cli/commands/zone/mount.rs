@@ -112,6 +112,7 @@ pub fn on_empty_directory(
 /// volume, canonical path and inode number.
 fn empty_directory(wanted: &Path) -> Result<(find::Volume, PathBuf, u64), String> {
     let (volume, path) = find::containing_zones(wanted)?;
+    volume.check_writable()?;
     if volume.mount.as_ref().is_some_and(|mount| mount.is_zone() && mount.target == path) {
         return Err(format!("a zone is mounted at {} already: see `nexus-fuse zone ls`", path.display()));
     }
