@@ -191,7 +191,12 @@ impl FuseHandler {
 
     fn errno(&self, header: &Header, error: &Error) -> Errno {
         if error.is_indeterminate() || matches!(error, Error::Corrupt(_) | Error::UnknownVersion(_)) {
-            tracing::error!("{} of inode {} failed: {error}", header.name(), header.node);
+            let (request, file) = (header.name(), self.view.node(header.node));
+            match self.policy(file) {
+                // An outage of somebody else's bucket is no fault of the volume.
+                CachePolicy::Expires { .. } => tracing::warn!("{request} in an attached bucket failed: {error}"),
+                _ => tracing::error!("{request} of inode {} failed: {error}", header.node),
+            }
         }
         Errno::new(self.fs.errno(error) as i32)
     }
