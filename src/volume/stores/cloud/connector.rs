@@ -52,7 +52,7 @@ impl Connector {
         let created = dir_store::prepare(&store.place, dir.path())?;
         match super::owner(dir.path(), &store.place)? {
             Some(owner) if owner != id_text(&dir.identity().id) => {
-                return Err(refused(format!("volume {owner} has its content in {url}: choose a prefix of its own")));
+                return Err(refused(format!("volume {owner} has its content in {url}: choose a separate prefix")));
             }
             // A claim file means that an earlier attempt to add this same store was interrupted.
             Some(_) if !layout.claim_of(store.id).exists() => {

@@ -249,7 +249,7 @@ pub fn check_new(config: &Config) -> Result<()> {
             place: format!("store {}", location.url),
             problem: format!(
                 "volume {} has its content there. If its data directory is lost, `nexus-fuse restore {}` brings it back \
-                 (with the same --data or --volume, --endpoint and --store-key); for a new volume, choose a prefix of its own",
+                 (with the same --data or --volume, --endpoint and --store-key); for a new volume, choose a separate prefix",
                 nexus_kernel::util::text::printable(&volume),
                 location.url
             ),
