@@ -119,11 +119,11 @@ pub fn within(lab: &Lab) -> Check {
     };
     whole(a)?;
     expect(&inner.join("sub/deep/file"), b"deep down")?;
-    fs::write(inner.join("after"), "x")?;
+    fs::write(inner.join("after"), "x").during("writing in the new zone")?;
     // A non-member sees the mount point, and advice on joining.
     let place = b.path("inner");
     wait_until("non-members get EREMOTE", TIMEOUT, || Ok(list(&place) == remote()))?;
-    ensure!(fs::metadata(&place)?.is_dir(), "the mount point is gone");
+    ensure!(fs::metadata(&place).during("examining the mount point")?.is_dir(), "the mount point is gone");
     ensure!(errno(fs::metadata(place.join("of a")).map(drop)) == remote(), "a file of it is seen");
     ensure!(errno(fs::write(place.join("new"), "x")) == remote(), "a file was created in its place");
     let status = b.mount.program().arg("status").arg(b.mount.point()).ok()?;
@@ -143,16 +143,16 @@ pub fn within(lab: &Lab) -> Check {
     let deep = a.zone(&["invite", "deep"]).ok()?;
     join(b, deep.trim(), &place.join("sub/deep"))?;
     expect(&place.join("sub/deep/file"), b"deep down")?;
-    fs::write(place.join("sub/deep/of b"), "x")?;
+    fs::write(place.join("sub/deep/of b"), "x").during("writing in the innermost zone")?;
     expect(&inner.join("sub/deep/of b"), b"x")?;
     // A zone cannot be mounted inside itself.
     let outer = a.zone(&["invite", "zone"]).ok()?;
-    fs::create_dir(place.join("sub/deep/loop"))?;
+    fs::create_dir(place.join("sub/deep/loop")).during("mkdir in the innermost zone")?;
     let looped = b.mount.program().arg("join").arg(outer.trim()).arg(place.join("sub/deep/loop")).run()?;
     ensure!(looped.code != 0 && looped.err.contains("within itself"), "{looped:?}");
     // A non-member of the inner zone keeps full use of the outer one.
     c.zone(&["digest", "zone"]).ok()?;
-    fs::write(c.path("beside").join("of c"), "x")?;
+    fs::write(c.path("beside").join("of c"), "x").during("writing as a non-member")?;
     nodes.agree()?;
     // The node that wrote the small files is lost for good. The inner zone does not depend on it.
     let mut nodes = nodes;
