@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
+use nexus_fuse_transport::abi::ROOT_ID;
 use nexus_kernel::fs::InvalidationSink;
 use nexus_kernel::model::MAX_FILE_BYTES;
 use nexus_kernel::vfs::{CachePolicy, Invalidation};
-use nexus_kernel::{FileId, ZoneIndex};
+use nexus_kernel::{FileId, Ino, ZoneIndex};
 
 use super::FuseHandler;
 
@@ -62,7 +63,7 @@ impl FuseHandler {
         }
         let mut sinks = self.sinks.write();
         find(&sinks).unwrap_or_else(|| {
-            let is_local = self.policy(FileId::new(zone, nexus_kernel::Ino::ROOT)) == CachePolicy::Local;
+            let is_local = self.policy(FileId::new(zone, Ino::ROOT)) == CachePolicy::Local;
             let sink = Arc::new(ZoneSink { handler: self.this.clone(), zone, is_local, is_shared: false.into() });
             if let Some(volume) = &self.volume {
                 volume.add_invalidation_sink(Arc::downgrade(&sink) as _);
@@ -154,7 +155,10 @@ impl InvalidationSink for ZoneSink {
     fn renamed(&self, files: &[FileId]) {
         self.with(|handler| {
             if !self.is_local {
-                let cached = || handler.nodes(files).filter(|node| handler.lookups.has(*node));
+                // An import reports the zone's root too, but no path to a root can be stale.
+                let named =
+                    || files.iter().filter(|file| file.ino() != Ino::ROOT).map(|file| handler.view.fuse_id(*file));
+                let cached = || named().filter(|node| *node != ROOT_ID && handler.lookups.has(*node));
                 handler.stale_names.note(cached(), Instant::now());
                 handler.stale_paths.note(cached(), Instant::now());
             }
