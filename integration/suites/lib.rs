@@ -16,6 +16,7 @@ mod mounts;
 mod network;
 mod pjdfstest;
 mod programs;
+mod snapshots;
 mod soak;
 mod store;
 mod storm;
@@ -53,6 +54,8 @@ pub enum Suite {
     Attach,
     /// Several mounts of one volume, and zones and buckets in an ordinary user's mount.
     Mounts,
+    /// Snapshots and branches, with diff, merge and restore.
+    Snapshots,
     /// Directories replicated among several daemons.
     Zones,
     /// A zone with members of the released build and of this one.
@@ -81,6 +84,7 @@ impl Suite {
             Suite::Clouds => clouds::cases(),
             Suite::Attach => attach::cases(),
             Suite::Mounts => mounts::cases(),
+            Suite::Snapshots => snapshots::cases(),
             Suite::Zones => zones::cases(),
             Suite::Upgrade => zones::released::cases(),
             Suite::History => history::cases(lab),

@@ -52,6 +52,7 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Clouds, &[(Plain, ALL)]),
     (Suite::Attach, &[(Plain, ALL)]),
     (Suite::Mounts, &[(Plain, ALL)]),
+    (Suite::Snapshots, &[(Plain, ALL)]),
     (Suite::Programs, &[(Plain, ALL)]),
     (Suite::Limits, &[(Plain, ALL)]),
 ];
