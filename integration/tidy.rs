@@ -25,7 +25,7 @@ const MAX_IMPL_FILES: usize = 6;
 const WIDE_TYPES: [(&str, usize, &str); 7] = [
     ("FuseHandler", 7, "one session's handler, with a file for each group of FUSE requests"),
     ("JoinedZone", 8, "the public handle of a zone: each membership procedure adds its entry point"),
-    ("NexusFs", 18, "the POSIX call surface, with a file for each family of calls"),
+    ("NexusFs", 19, "the POSIX call surface, with a file for each family of calls"),
     ("Reclaimer", 12, "the steps of a GC pass share its state, with a file for each step"),
     ("State", 7, "the operations on an attached bucket share its caches and staged files"),
     ("Txn", 7, "the state machine's transaction, with a file for each family of commands"),

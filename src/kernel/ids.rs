@@ -47,6 +47,14 @@ id!(
     /// The id of a file on this node: the zone index in the high 16 bits and the inode number in the low 48.
     FileId(u64)
 );
+id!(
+    /// The id of a snapshot within a zone or branch, which is also the epoch that it began. Ids rise and are never reused.
+    SnapshotId(u64)
+);
+id!(
+    /// The random id of a branch.
+    BranchId(u64)
+);
 
 impl Ino {
     /// The root directory of every zone.

@@ -44,7 +44,7 @@ pub use command::{Command, Outcome, ReadSet};
 pub use compat::root::*;
 pub use error::{Error, Result};
 pub use fs::NexusFs;
-pub use ids::{BlobId, FileId, Ino, Lsn, StoreId, ZoneIndex};
+pub use ids::{BlobId, BranchId, FileId, Ino, Lsn, SnapshotId, StoreId, ZoneIndex};
 pub use model::Name;
 pub use ports::clock::{Clock, SystemClock, Timestamp};
 pub use ports::content::ContentStore;

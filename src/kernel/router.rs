@@ -1,23 +1,48 @@
 //! [`VfsRouter`]: maps file ids to zones. A zone's index in the table forms the high bits of its file ids.
 
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
 
 use crate::error::{Error, Result};
-use crate::ids::{FileId, Ino, ZoneIndex};
+use crate::ids::{BranchId, FileId, Ino, SnapshotId, ZoneIndex};
 use crate::ports::zone::Zone;
+
+/// The indexes of views. Those below belong to zones, and those above to attached file systems.
+const VIEW_INDEXES: Range<u16> = 0x4000..0xC000;
+
+/// A tree that is served like a zone, under an index that it gets when it is first used.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum View {
+    /// A branch.
+    Branch(BranchId),
+    /// A snapshot in the zone or branch at an index.
+    Snapshot(ZoneIndex, SnapshotId),
+    /// The `.snapshots` directories of the zone or branch at an index. Each has the inode number of its parent.
+    SnapshotLists(ZoneIndex),
+}
+
+#[derive(Default)]
+struct Views {
+    by_index: BTreeMap<u16, (View, Arc<dyn Zone>)>,
+    indexes: HashMap<View, u16>,
+    /// The index that was assigned last. Indexes are assigned in a circle, so that reuse comes as late as possible.
+    last: u16,
+}
 
 /// The table of open zones. Index 0 is the root zone, which is always present.
 pub struct VfsRouter {
     zones: RwLock<Vec<Option<Arc<dyn Zone>>>>,
     closed: RwLock<Vec<Option<[u8; 16]>>>,
+    views: RwLock<Views>,
 }
 
 impl VfsRouter {
     /// Creates a table with `root` as its only zone.
     pub fn new(root: Arc<dyn Zone>) -> VfsRouter {
-        VfsRouter { zones: RwLock::new(vec![Some(root)]), closed: RwLock::default() }
+        VfsRouter { zones: RwLock::new(vec![Some(root)]), closed: RwLock::default(), views: RwLock::default() }
     }
 
     /// Records the joined zones that failed to open. `None` stands for a zone whose id is unknown.
@@ -33,7 +58,8 @@ impl VfsRouter {
     /// Adds a zone at the next index. Indexes are never reused, so a stale file id cannot name a file in a new zone.
     pub fn attach(&self, zone: Arc<dyn Zone>) -> Result<ZoneIndex> {
         let mut zones = self.zones.write();
-        let index = u16::try_from(zones.len()).map_err(|_| Error::NoSpace)?;
+        let index =
+            u16::try_from(zones.len()).ok().filter(|index| *index < VIEW_INDEXES.start).ok_or(Error::NoSpace)?;
         zones.push(Some(zone));
         Ok(ZoneIndex(index))
     }
@@ -41,6 +67,9 @@ impl VfsRouter {
     /// Adds a zone at a given index. Fails with [`Error::Exists`] if the index is taken.
     pub fn attach_at(&self, index: ZoneIndex, zone: Arc<dyn Zone>) -> Result<()> {
         let mut zones = self.zones.write();
+        if self.is_view(index) {
+            return Err(Error::NoSpace);
+        }
         let slot = usize::from(index.0);
         if zones.len() <= slot {
             zones.resize(slot + 1, None);
@@ -59,6 +88,7 @@ impl VfsRouter {
         if index == ZoneIndex(0) {
             return Err(Error::Invalid);
         }
+        self.detach_view(index);
         self.zones.write().get_mut(usize::from(index.0)).and_then(Option::take).ok_or(Error::Stale)
     }
 
@@ -67,12 +97,55 @@ impl VfsRouter {
         Ok((self.zone(file.zone())?, file.ino()))
     }
 
-    /// Returns the zone at an index.
+    /// Returns whether an index is in the range that is reserved for views.
+    pub fn is_view(&self, index: ZoneIndex) -> bool {
+        VIEW_INDEXES.contains(&index.0)
+    }
+
+    /// Returns the view at an index, if there is one.
+    pub fn view(&self, index: ZoneIndex) -> Option<View> {
+        if self.is_view(index) { self.views.read().by_index.get(&index.0).map(|(view, _)| *view) } else { None }
+    }
+
+    /// Returns all views with their indexes.
+    pub fn views(&self) -> Vec<(ZoneIndex, View)> {
+        self.views.read().by_index.iter().map(|(index, (view, _))| (ZoneIndex(*index), *view)).collect()
+    }
+
+    /// Returns the index of a view. If it has none, adds the zone that `open` returns.
+    pub fn attach_view(&self, view: View, open: impl FnOnce() -> Arc<dyn Zone>) -> Result<ZoneIndex> {
+        let mut views = self.views.write();
+        if let Some(index) = views.indexes.get(&view) {
+            return Ok(ZoneIndex(*index));
+        }
+        let next = VIEW_INDEXES.start.max(views.last + 1);
+        let mut candidates = (next..VIEW_INDEXES.end).chain(VIEW_INDEXES.start..next);
+        let index = candidates.find(|index| !views.by_index.contains_key(index)).ok_or(Error::NoSpace)?;
+        views.by_index.insert(index, (view, open()));
+        views.indexes.insert(view, index);
+        views.last = index;
+        Ok(ZoneIndex(index))
+    }
+
+    /// Removes the view at an index, and the views of the snapshots there.
+    pub fn detach_view(&self, index: ZoneIndex) {
+        let Views { by_index, indexes, .. } = &mut *self.views.write();
+        let is_of_index = |view: &View| matches!(view, View::Snapshot(of, _) | View::SnapshotLists(of) if *of == index);
+        by_index.retain(|at, (view, _)| {
+            let stays = *at != index.0 && !is_of_index(view);
+            stays || indexes.remove(view).is_none()
+        });
+    }
+
+    /// Returns the zone or view at an index.
     pub fn zone(&self, index: ZoneIndex) -> Result<Arc<dyn Zone>> {
+        if self.is_view(index) {
+            return self.views.read().by_index.get(&index.0).map(|(_, zone)| zone.clone()).ok_or(Error::Stale);
+        }
         self.zones.read().get(usize::from(index.0)).cloned().flatten().ok_or(Error::Stale)
     }
 
-    /// Returns all zones with their indexes.
+    /// Returns all zones with their indexes. Views are not among them.
     pub fn zones(&self) -> Vec<(ZoneIndex, Arc<dyn Zone>)> {
         (0u16..).zip(self.zones.read().iter()).filter_map(|(i, z)| z.clone().map(|z| (ZoneIndex(i), z))).collect()
     }

@@ -2,6 +2,7 @@
 //!
 //! - [`Wal`] makes commands durable. All zones of a node share one.
 //! - [`LocalZone`] is a zone on a single node: the WAL, a memtable, and a metastore as its checkpoint.
+//! - [`BranchZone`] is a writable copy of a snapshot, stored in another zone.
 //! - [`backup`] writes and reads backups of a zone's metadata.
 //! - `cluster` replicates zones between nodes with Raft over gRPC. It is behind the default feature `cluster`; without
 //!   it, the crate needs no async runtime, gRPC or TLS.
@@ -11,6 +12,7 @@
 #![cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "parts of the shared modules serve only `cluster`"))]
 
 pub mod backup;
+mod branch;
 #[cfg(feature = "cluster")]
 pub mod cluster;
 mod compat;
@@ -23,6 +25,7 @@ mod replica;
 mod testing;
 mod wal;
 
+pub use crate::branch::{BranchCache, BranchZone};
 #[allow(deprecated, reason = "these are the deprecated names")]
 pub use crate::compat::*;
 pub use crate::digest::digest;

@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 /// A command is encoded with the oldest version that has it, so that older builds can keep reading for as long as
 /// possible. Versions 8 to 10 add no commands and only signal capabilities: 8 witnesses, 9 read leases, and 10 write
 /// delegations.
-pub const COMMAND_VERSION: u8 = 11;
+pub const COMMAND_VERSION: u8 = 12;
 /// The environment variable with which tests pin a process to an older version. It works only in builds with debug
 /// assertions.
 const VERSION_VARIABLE: &str = "NEXUS_COMMAND_VERSION";
@@ -51,6 +51,7 @@ impl Command {
             Command::Fenced { command, .. } => command.version().max(6),
             Command::WriteMany { .. } => 7,
             Command::SetProtection { .. } => crate::machine::PROTECTION_VERSION,
+            Command::History(_) => super::HISTORY_VERSION,
             _ => 1,
         }
     }

@@ -3,6 +3,7 @@
 //! A command carries everything that applying it needs: the time, new inode numbers and the caller's ids.
 
 mod encoding;
+mod history;
 mod read_set;
 #[cfg(test)]
 mod tests;
@@ -19,6 +20,9 @@ use crate::ports::clock::Timestamp;
 #[doc(hidden)]
 pub use crate::compat::command::*;
 pub use encoding::{COMMAND_VERSION, known_version};
+pub use history::{
+    BranchWrite, HISTORY_VERSION, HistoryOp, NewSnapshot, Patch, PatchInode, PatchName, Piece, StagingId,
+};
 pub use read_set::ReadSet;
 
 /// The bytes of a file name or attribute name.
@@ -124,7 +128,7 @@ pub enum XattrMode {
 /// The move of one extent by compaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Relocation {
-    /// The file.
+    /// The file, or 0 for bytes that are only pinned.
     pub ino: Ino,
     /// The offset in the file.
     pub offset: u64,
@@ -201,7 +205,8 @@ pub enum Command {
     SealBlob { blob: BlobId, len: u64 },
     /// Removes the record of a sealed, unreferenced blob. Its data can be deleted once this command is durable.
     DropBlob { blob: BlobId },
-    /// Moves extents out of blob `from`, for compaction. Extents that have changed in the meantime are skipped.
+    /// Moves extents out of blob `from`, for compaction. Extents that have changed in the meantime are skipped. Pins of the
+    /// same bytes move too.
     Relocate { from: BlobId, store: StoreId, moves: Vec<Relocation> },
     /// Sets or removes a key in the `sys` table.
     SetSys { key: String, value: Option<Vec<u8>> },
@@ -245,6 +250,14 @@ pub enum Command {
     WriteMany { ino: Ino, writes: Vec<FileRange>, store: StoreId, kill_privileges: bool, now: Timestamp },
     /// Sets the immutable and append-only attributes of a file or directory. Since version 11.
     SetProtection { ino: Ino, protection: Protection, now: Timestamp },
+    /// Changes snapshots or branches, or applies a merge or restore. Since version 12.
+    History(Box<HistoryOp>),
+}
+
+impl From<HistoryOp> for Command {
+    fn from(op: HistoryOp) -> Command {
+        Command::History(Box::new(op))
+    }
 }
 
 /// One write in a [`Command::WriteMany`].
@@ -312,6 +325,7 @@ impl Command {
             Command::UnmountZone { .. } | Command::EndLocks { .. } => true,
             Command::SetLock { change, .. } => matches!(change, LockChange::Release | LockChange::Cancel(_)),
             Command::Fenced { command, .. } => command.frees_space(),
+            Command::History(op) => op.frees_space(),
         }
     }
 
@@ -371,7 +385,8 @@ impl Command {
             | Command::CompareSys { .. }
             | Command::Import { .. }
             | Command::Pause { .. }
-            | Command::EndLocks { .. } => SmallVec::new(),
+            | Command::EndLocks { .. }
+            | Command::History(_) => SmallVec::new(),
         }
     }
 
@@ -381,6 +396,7 @@ impl Command {
             Command::Unlink { .. } | Command::RemoveDir { .. } | Command::Rename { .. } | Command::Import { .. } => {
                 true
             }
+            Command::History(op) => op.changes_files(),
             command => command.moves_mounts(),
         }
     }
@@ -407,6 +423,7 @@ impl Command {
             Command::Write { pieces, .. } | Command::Append { pieces, .. } => (pieces, &[], &[]),
             Command::WriteMany { writes, .. } => (&[], writes, &[]),
             Command::Relocate { moves, .. } => (&[], &[], moves),
+            Command::History(op) => (op.pieces(), &[], &[]),
             _ => (&[], &[], &[]),
         };
         let ranges = ranges.iter().flat_map(|range| range.pieces.iter());

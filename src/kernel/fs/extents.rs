@@ -66,10 +66,14 @@ pub(super) fn plan(state: &dyn MetaRead, ino: Ino, from: u64, to: u64, limit: us
     if !covered && after < to {
         state.scan(Table::Extent, &keys::extent(ino, after), &keys::extent(ino, to), &mut take)?;
     }
-    match bad {
-        Some(error) => Err(error),
-        None => Ok(plan),
+    bad.map_or(Ok(()), Err)?;
+    for (mut offset, stored) in std::mem::take(&mut plan.runs) {
+        for extent in state.locate(stored)? {
+            push(&mut plan.runs, offset, extent);
+            offset += extent.len;
+        }
     }
+    Ok(plan)
 }
 
 /// Returns the end of the longest prefix of `[from, to)` that overlaps at most `limit` extents.

@@ -360,8 +360,10 @@ impl FileSystem for NexusFs {
 impl CacheControl for NexusFs {
     fn policy(&self, file: FileId) -> CachePolicy {
         match self.router.zone(file.zone()) {
+            Ok(_) if self.listed_zone(file.zone()).is_some() => CachePolicy::UNCACHED,
             Ok(zone) if !zone.is_replicated() => CachePolicy::Local,
-            // Only replicated zones are ever removed.
+            Err(_) if self.router.is_view(file.zone()) => CachePolicy::UNCACHED,
+            // Of the zones, only replicated ones are ever removed.
             _ => CachePolicy::Replicated { strict: self.is_strict() },
         }
     }

@@ -84,7 +84,7 @@ pub struct ChangeEvent<'a> {
 pub(super) struct InvalidationSinks(RwLock<Vec<(u64, Weak<dyn InvalidationSink>)>>);
 
 impl InvalidationSinks {
-    fn of(&self, index: ZoneIndex) -> Vec<Arc<dyn InvalidationSink>> {
+    pub(super) fn of(&self, index: ZoneIndex) -> Vec<Arc<dyn InvalidationSink>> {
         let all = self.0.read();
         all.iter().filter_map(|(_, sink)| sink.upgrade()).filter(|sink| sink.zone() == index).collect()
     }
@@ -177,8 +177,9 @@ impl NexusFs {
     /// because it issued them.
     pub fn notify_change(&self, index: ZoneIndex, event: &ChangeEvent<'_>) {
         let sinks = self.sinks.of(index);
-        // Mount changes never come from a sink, so they are always reported.
-        if sinks.is_empty() || event.ours && sinks.len() == 1 && !event.command.moves_mounts() {
+        // Mount changes and patches never come from a sink, so they are always reported.
+        let is_from_sink = !event.command.moves_mounts() && !matches!(event.command, Command::History(_));
+        if sinks.is_empty() || event.ours && sinks.len() == 1 && is_from_sink {
             return;
         }
         let files = |inodes: &mut dyn Iterator<Item = Ino>| -> SmallVec<[FileId; 4]> {

@@ -15,6 +15,7 @@ mod options;
 mod prefetch;
 mod privileges;
 mod reaper;
+mod snapshots;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]
@@ -29,12 +30,12 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::command::{Outcome, ReadSet};
 use crate::error::{Errno, Error, Result};
-use crate::ids::{FileId, Ino, ZoneIndex};
+use crate::ids::{BranchId, FileId, Ino, ZoneIndex};
 use crate::model::{FileKind, Inode, InodeFlags};
 use crate::ports::content::ContentStore;
 use crate::ports::metastore::Metastore;
 use crate::ports::zone::Zone;
-use crate::router::VfsRouter;
+use crate::router::{VfsRouter, View};
 use crate::vfs::LocalLocks;
 
 use handles::OpenCounts;
@@ -52,6 +53,7 @@ pub use invalidation::{ChangeEvent, InvalidationSink};
 pub use locks::{LockFound, LockRequest, LockTicket};
 pub use ops::mount_points::ZoneMount;
 pub use options::{AtimePolicy, Consistency, FsOptions, SyncPolicy};
+pub use snapshots::SnapshotZone;
 pub use types::{Attr, Caller, DirEntry, FsStats, OpenOptions, Seek, XattrFlags};
 
 /// The number of orphans from an earlier run that are queued at once.
@@ -170,6 +172,26 @@ impl NexusFs {
         let index = self.router.attach(zone)?;
         self.sweep(index)?;
         Ok(index)
+    }
+
+    /// Adds a branch that is not attached, and frees the orphans that it was left with.
+    pub fn attach_branch(&self, id: BranchId, branch: Arc<dyn Zone>) -> Result<ZoneIndex> {
+        let index = self.router.attach_view(View::Branch(id), || branch)?;
+        self.sweep(index)?;
+        Ok(index)
+    }
+
+    /// Frees all orphans of a branch whose last client has gone without forgetting its files.
+    pub fn sweep_branch(&self, index: ZoneIndex) -> Result<()> {
+        self.reaper.detached(index);
+        self.sweep(index)
+    }
+
+    /// Removes a branch, which makes its file ids stale.
+    pub fn detach_branch(&self, index: ZoneIndex) {
+        self.unswept.lock().retain(|other| *other != index);
+        self.router.detach_view(index);
+        self.reaper.detached(index);
     }
 
     /// Adds a replicated zone at a given index. The zone reaps its own orphans, because other nodes may be using them.
@@ -336,7 +358,7 @@ impl NexusFs {
     fn touch(&self, zone: &dyn Zone, ino: Ino, inode: &Inode) {
         let policy = AtimePolicy::from_byte(self.mount.atime.load(Ordering::Relaxed));
         // In a replicated zone, each update would cost a consensus round.
-        if policy == AtimePolicy::Never || self.is_read_only() || zone.is_replicated() {
+        if policy == AtimePolicy::Never || self.is_read_only() || zone.is_replicated() || zone.is_read_only() {
             return;
         }
         let now = zone.now();

@@ -145,6 +145,16 @@ impl Reaper {
         }
     }
 
+    /// Forgets the orphans of a zone, whether they are in use or queued.
+    pub(super) fn detached(&self, index: ZoneIndex) {
+        let _no_batch = self.shared.reaping.lock();
+        let mut orphans = self.shared.orphans.lock();
+        orphans.retain(|file, _| file.zone() != index);
+        self.shared.count.store(orphans.len(), Ordering::Release);
+        drop(orphans);
+        self.shared.queue.lock().files.retain(|file| file.zone() != index);
+    }
+
     /// Returns at most `limit` orphans from an earlier run, with numbers above `after`. Call it before the zone accepts
     /// changes in this run.
     pub(super) fn stale_orphans(
@@ -281,7 +291,8 @@ impl Shared {
     /// Frees orphans that all belong to one zone.
     fn reap(&self, files: &[FileId]) -> Result<()> {
         let Some(first) = files.first() else { return Ok(()) };
-        let zone = self.router.zone(first.zone())?;
+        // A branch that has been detached in the meantime is swept when it is attached again.
+        let Ok(zone) = self.router.zone(first.zone()) else { return Ok(()) };
         let command = Command::Reap { inos: files.iter().map(|file| file.ino()).collect(), budget: EXTENT_BUDGET };
         while zone.propose(&command)?.count > 0 {}
         Ok(())

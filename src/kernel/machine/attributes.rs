@@ -174,6 +174,7 @@ impl Txn<'_> {
 
     pub(super) fn set_sys(&mut self, key: &str, value: Option<&[u8]>) -> Result<Outcome> {
         if key.is_empty()
+            || crate::model::history_keys::is_reserved(key.as_bytes())
             || key.len() > 255
             || [Usage::KEY, ZoneInfo::KEY, crate::ports::zone::APPLIED_KEY].contains(&key)
         {
@@ -189,7 +190,7 @@ impl Txn<'_> {
 
 /// Returns the inode flag for an attribute. `XATTR` covers all attributes without their own flag and is never cleared:
 /// it only avoids lookups for inodes that never had any.
-fn flag_of(name: &[u8]) -> InodeFlags {
+pub(super) fn flag_of(name: &[u8]) -> InodeFlags {
     match name {
         XATTR_ACL_ACCESS => InodeFlags::ACL_ACCESS,
         XATTR_ACL_DEFAULT => InodeFlags::ACL_DEFAULT,

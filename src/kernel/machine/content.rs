@@ -7,8 +7,11 @@ use smallvec::SmallVec;
 use crate::command::{FileRange, Outcome, RangeOp, Relocation};
 use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino, StoreId};
+use crate::machine::history;
 use crate::machine::txn::Txn;
-use crate::model::{self, Blob, BlobSlice, BlobState, Extent, FileKind, Inode, MAX_FILE_BYTES, Placement, keys};
+use crate::model::{
+    self, Blob, BlobSlice, BlobState, Extent, FileKind, Inode, MAX_FILE_BYTES, Placement, history_keys, keys,
+};
 use crate::ports::clock::Timestamp;
 use crate::ports::metastore::{MetaRead, Table};
 
@@ -202,14 +205,9 @@ impl Txn<'_> {
             return Err(Error::Conflict);
         }
         self.put_blob(blob, None);
-        let (start, end) = keys::prefix(blob.0);
-        let mut refs = Vec::new();
-        self.scan(Table::BlobRef, &start, &end, &mut |key, _| {
-            refs.push(key.into());
-            ControlFlow::Continue(())
-        })?;
-        for key in refs {
-            self.delete(Table::BlobRef, key);
+        self.delete_range(Table::BlobRef, keys::prefix(blob.0))?;
+        if self.head().is_some() {
+            self.delete_range(Table::Sys, history_keys::range(history_keys::PIN_REF, &[blob.0]))?;
         }
         Ok(Outcome::default())
     }
@@ -235,6 +233,11 @@ impl Txn<'_> {
             }
             self.put_inode(relocation.ino, Some(inode));
         }
+        if self.head().is_some() {
+            // Saving the old extents pins the old location. Those pins have to move too, or the bytes would be kept twice.
+            history::save_old_values(self)?;
+            moved += history::pins::relocate(self, from, store, moves)?;
+        }
         Ok(Outcome { count: moved, ..Outcome::default() })
     }
 
@@ -259,15 +262,7 @@ impl Txn<'_> {
             self.delete(Table::Symlink, keys::ino(ino));
         }
         if inode.flags.placed(Placement::default()).0 != 0 {
-            let (start, end) = keys::prefix(ino.0);
-            let mut names = Vec::new();
-            self.scan(Table::Xattr, &start, &end, &mut |key, _| {
-                names.push(key.into());
-                ControlFlow::Continue(())
-            })?;
-            for key in names {
-                self.delete(Table::Xattr, key);
-            }
+            self.delete_range(Table::Xattr, keys::prefix(ino.0))?;
         }
         self.put_inode(ino, None);
         let usage = self.usage_mut()?;
@@ -360,7 +355,7 @@ impl Txn<'_> {
 
     /// Adds an extent in a hole, given the preceding extent. Returns the possibly merged extent that holds the new
     /// range.
-    fn add_extent_after(
+    pub(super) fn add_extent_after(
         &mut self,
         before: Option<Placed>,
         ino: Ino,
@@ -369,16 +364,9 @@ impl Txn<'_> {
         extent: Extent,
     ) -> Result<Placed> {
         inode.allocated += extent.len;
-        self.usage_mut()?.allocated += extent.len;
-        if extent.blob.is_some() {
-            let mut blob = self
-                .find_blob(extent.blob)?
-                .ok_or_else(|| Error::Corrupt(format!("inode {ino} refers to unknown blob {}", extent.blob)))?;
-            blob.live += extent.len;
-            self.put_blob(extent.blob, Some(blob));
-            if before.is_none_or(|(_, before)| before.blob != extent.blob) {
-                self.put(Table::BlobRef, keys::blob_ref(extent.blob, ino), bytes::Bytes::new());
-            }
+        self.count_bytes(&extent)?;
+        if extent.blob.is_some() && self.counts_blobs() && before.is_none_or(|(_, before)| before.blob != extent.blob) {
+            self.put(Table::BlobRef, keys::blob_ref(extent.blob, ino), bytes::Bytes::new());
         }
         let placed = match before {
             Some((start, last)) if start + last.len == at && last.continues_with(&extent) => {
@@ -399,9 +387,27 @@ impl Txn<'_> {
     /// Subtracts an extent's length from the inode, zone and blob counters.
     fn release(&mut self, inode: &mut Inode, extent: &Extent) -> Result<()> {
         inode.allocated = inode.allocated.saturating_sub(extent.len);
+        self.uncount_bytes(extent)
+    }
+
+    /// Adds the length of an extent or pin to the zone and blob counters.
+    pub(super) fn count_bytes(&mut self, extent: &Extent) -> Result<()> {
+        self.usage_mut()?.allocated += extent.len;
+        if extent.blob.is_some() && self.counts_blobs() {
+            let mut blob = self
+                .find_blob(extent.blob)?
+                .ok_or_else(|| Error::Corrupt(format!("an extent refers to unknown blob {}", extent.blob)))?;
+            blob.live += extent.len;
+            self.put_blob(extent.blob, Some(blob));
+        }
+        Ok(())
+    }
+
+    /// Subtracts the length of an extent or pin from the zone and blob counters.
+    pub(super) fn uncount_bytes(&mut self, extent: &Extent) -> Result<()> {
         let usage = self.usage_mut()?;
         usage.allocated = usage.allocated.saturating_sub(extent.len);
-        if extent.blob.is_some() {
+        if extent.blob.is_some() && self.counts_blobs() {
             let mut blob = self
                 .find_blob(extent.blob)?
                 .ok_or_else(|| Error::Corrupt(format!("an extent refers to unknown blob {}", extent.blob)))?;
@@ -415,7 +421,10 @@ impl Txn<'_> {
     }
 
     /// Creates or extends the blob record for newly written data.
-    fn register_blob(&mut self, extent: &Extent, store: StoreId) -> Result<()> {
+    pub(super) fn register_blob(&mut self, extent: &Extent, store: StoreId) -> Result<()> {
+        if !self.counts_blobs() {
+            return Ok(());
+        }
         let end = end_of(extent.blob_offset, extent.len)?;
         let blob = match self.find_blob(extent.blob)? {
             Some(blob) if blob.state == BlobState::Open => Blob { len: blob.len.max(end), ..blob },

@@ -5,10 +5,12 @@
 
 mod attributes;
 mod content;
+mod history;
 mod locks;
 mod mounts;
 mod namespace;
 mod protection;
+mod slots;
 #[cfg(test)]
 mod tests;
 mod txn;
@@ -25,6 +27,7 @@ use crate::ports::metastore::{Key, MetaRead, Table};
 
 pub use attributes::{MAX_XATTR_BYTES, MAX_XATTR_NAME_BYTES};
 pub use content::extents;
+pub use history::pinned_extent;
 pub use locks::{lock_sessions, locks_ended, locks_of};
 pub use mounts::{DETACHED_PREFIX, FILLING_KEY, MOUNT_PREFIX, PAUSED_KEY};
 pub(crate) use protection::PROTECTION_VERSION;
@@ -45,7 +48,7 @@ pub struct Applied {
 
 /// Applies `command` to `state`. An error means that the command changes nothing.
 pub fn apply(state: &dyn MetaRead, command: &Command) -> Result<Applied> {
-    let mut txn = Txn::new(state);
+    let mut txn = Txn::new(state)?;
     let outcome = txn.run(command)?;
     txn.finish(outcome)
 }

@@ -169,14 +169,14 @@ impl Txn<'_> {
     }
 
     /// Rejects an inode number that is out of range or in use.
-    fn check_unused(&mut self, ino: Ino) -> Result<()> {
+    pub(super) fn check_unused(&mut self, ino: Ino) -> Result<()> {
         if ino <= Ino::ROOT || ino > Ino::MAX || self.find_inode(ino)?.is_some() {
             return Err(Error::Conflict);
         }
         Ok(())
     }
 
-    fn count_inode(&mut self, ino: Ino) -> Result<()> {
+    pub(super) fn count_inode(&mut self, ino: Ino) -> Result<()> {
         let usage = self.usage_mut()?;
         usage.inodes += 1;
         usage.next_ino = usage.next_ino.max(Ino(ino.0 + 1));
@@ -414,14 +414,16 @@ impl Txn<'_> {
             if at == ino {
                 return Err(Error::Invalid);
             }
-            if at == Ino::ROOT {
-                return Ok(());
-            }
             // Do not cache the ancestors, or a deep path would bloat the transaction.
-            at = match self.cached_inode(at) {
+            let parent = match self.cached_inode(at) {
                 Some(inode) => inode.parent,
                 None => MetaRead::inode(self, at)?.ok_or(Error::Stale)?.parent,
             };
+            // The root of a zone and the top of a branch are their own parents.
+            if parent == at {
+                return Ok(());
+            }
+            at = parent;
         }
     }
 
@@ -431,7 +433,7 @@ impl Txn<'_> {
     }
 
     /// Inserts an entry at the first free position for its hash.
-    fn add_entry(&mut self, parent: Ino, dir: &mut Inode, dentry: Dentry) -> Result<()> {
+    pub(super) fn add_entry(&mut self, parent: Ino, dir: &mut Inode, dentry: Dentry) -> Result<()> {
         let first = name_hash(self.hash_seed()?, &dentry.name);
         let position = self.free_position(parent, first)?;
         if position != first {
@@ -442,7 +444,7 @@ impl Txn<'_> {
         Ok(())
     }
 
-    fn remove_entry(&mut self, parent: Ino, dir: &mut Inode, position: u64) {
+    pub(super) fn remove_entry(&mut self, parent: Ino, dir: &mut Inode, position: u64) {
         self.delete(Table::Dentry, keys::dentry(parent, position));
         dir.size = dir.size.saturating_sub(1);
     }

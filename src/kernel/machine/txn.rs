@@ -10,17 +10,15 @@ use smallvec::SmallVec;
 use crate::command::{Command, Outcome};
 use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino};
-use crate::machine::Applied;
+use crate::machine::slots::Slots;
 use crate::machine::writes::Writes;
-use crate::model::{self, Blob, Dentry, Inode, InodeFlags, SLOT_BITS, Usage, ZoneInfo, keys, name_hash};
+use crate::machine::{Applied, history};
+use crate::model::{
+    self, Blob, Dentry, HistoryHead, Inode, InodeFlags, SLOT_BITS, Usage, ZoneInfo, history_keys, keys, name_hash,
+};
 use crate::ports::metastore::{Key, MetaRead, Table, Visitor};
+use crate::query::history::head;
 use crate::query::overlay::{self, Direction};
-
-/// A decoded record and its dirty flag.
-struct Slot<T> {
-    value: Option<T>,
-    dirty: bool,
-}
 
 /// The transaction in which one command is applied.
 pub struct Txn<'a> {
@@ -28,21 +26,16 @@ pub struct Txn<'a> {
     writes: Writes,
     /// The directory position that the last lookup found free.
     free: Option<(Ino, u64)>,
-    inodes: SmallVec<[(Ino, Slot<Inode>); 4]>,
-    blobs: SmallVec<[(BlobId, Slot<Blob>); 4]>,
+    inodes: Slots<Ino, Inode>,
+    blobs: Slots<BlobId, Blob>,
     usage: Option<Usage>,
+    head: Option<HistoryHead>,
 }
 
 impl<'a> Txn<'a> {
-    pub(super) fn new(base: &'a dyn MetaRead) -> Txn<'a> {
-        Txn {
-            base,
-            writes: Writes::default(),
-            free: None,
-            inodes: SmallVec::new(),
-            blobs: SmallVec::new(),
-            usage: None,
-        }
+    pub(super) fn new(base: &'a dyn MetaRead) -> Result<Txn<'a>> {
+        let (inodes, blobs, head) = (Slots::new(), Slots::new(), head(base)?);
+        Ok(Txn { base, writes: Writes::default(), free: None, inodes, blobs, usage: None, head })
     }
 
     /// Runs the command. After an error, the transaction must be discarded.
@@ -106,24 +99,21 @@ impl<'a> Txn<'a> {
             Command::WriteMany { ino, writes, store, kill_privileges, now } => {
                 self.write_many(*ino, writes, *store, *kill_privileges, *now)
             }
+            Command::History(op) => history::run(self, op),
         }
     }
 
     /// Returns the changes, encoding each dirty record once.
     pub(super) fn finish(mut self, outcome: Outcome) -> Result<Applied> {
         let mut inodes = SmallVec::new();
-        for (ino, slot) in std::mem::take(&mut self.inodes) {
-            if slot.dirty {
-                let value = slot.value.as_ref().map(model::encode).transpose()?;
-                self.writes.insert(Table::Inode, keys::ino(ino), value);
-                inodes.push((ino, slot.value));
-            }
+        for (ino, inode) in self.inodes.take_dirty() {
+            self.writes.insert(Table::Inode, keys::ino(ino), inode.as_ref().map(model::encode).transpose()?);
+            inodes.push((ino, inode));
         }
-        for (blob, slot) in std::mem::take(&mut self.blobs) {
-            if slot.dirty {
-                let value = slot.value.as_ref().map(model::encode).transpose()?;
-                self.writes.insert(Table::Blob, keys::blob(blob), value);
-            }
+        history::index_changed_names(&mut self)?;
+        history::save_old_values(&mut self)?;
+        for (id, blob) in self.blobs.take_dirty() {
+            self.writes.insert(Table::Blob, keys::blob(id), blob.as_ref().map(model::encode).transpose()?);
         }
         if let Some(usage) = self.usage {
             self.writes.insert(Table::Sys, keys::sys(Usage::KEY), Some(model::encode(&usage)?));
@@ -144,11 +134,11 @@ impl<'a> Txn<'a> {
 
     /// Returns an inode, or `None` if it does not exist.
     pub(super) fn find_inode(&mut self, ino: Ino) -> Result<Option<Inode>> {
-        if let Some((_, slot)) = self.inodes.iter().find(|(i, _)| *i == ino) {
-            return Ok(slot.value);
+        if let Some(value) = self.inodes.get(ino) {
+            return Ok(value);
         }
         let value = self.base.inode(ino)?;
-        self.inodes.push((ino, Slot { value, dirty: false }));
+        self.inodes.set(ino, value, false);
         Ok(value)
     }
 
@@ -168,35 +158,64 @@ impl<'a> Txn<'a> {
 
     /// Returns an inode only if this command has already read or changed it.
     pub(super) fn cached_inode(&self, ino: Ino) -> Option<Inode> {
-        self.inodes.iter().find(|(i, _)| *i == ino).and_then(|(_, slot)| slot.value)
+        self.inodes.get(ino).flatten()
     }
 
     pub(super) fn put_inode(&mut self, ino: Ino, inode: Option<Inode>) {
-        let slot = Slot { value: inode, dirty: true };
-        match self.inodes.iter_mut().find(|(i, _)| *i == ino) {
-            Some((_, old)) => *old = slot,
-            None => self.inodes.push((ino, slot)),
-        }
+        self.inodes.set(ino, inode, true);
     }
 
     pub(super) fn find_blob(&mut self, blob: BlobId) -> Result<Option<Blob>> {
-        if let Some((_, slot)) = self.blobs.iter().find(|(b, _)| *b == blob) {
-            return Ok(slot.value);
+        if let Some(value) = self.blobs.get(blob) {
+            return Ok(value);
         }
         let value = match self.base.get(Table::Blob, &keys::blob(blob))? {
             Some(bytes) => Some(model::decode::<Blob>("blob", &bytes)?),
             None => None,
         };
-        self.blobs.push((blob, Slot { value, dirty: false }));
+        self.blobs.set(blob, value, false);
         Ok(value)
     }
 
     pub(super) fn put_blob(&mut self, blob: BlobId, value: Option<Blob>) {
-        let slot = Slot { value, dirty: true };
-        match self.blobs.iter_mut().find(|(b, _)| *b == blob) {
-            Some((_, old)) => *old = slot,
-            None => self.blobs.push((blob, slot)),
+        self.blobs.set(blob, value, true);
+    }
+
+    pub(super) fn head(&self) -> Option<HistoryHead> {
+        self.head
+    }
+
+    pub(super) fn set_head(&mut self, head: HistoryHead) -> Result<()> {
+        if self.head.replace(head) != Some(head) {
+            self.put(Table::Sys, Key::from_slice(&[history_keys::HEAD]), model::encode(&head)?);
         }
+        Ok(())
+    }
+
+    /// Returns whether the state has blob records. That of a branch has none.
+    pub(super) fn counts_blobs(&self) -> bool {
+        self.head.is_none_or(|head| !head.is_branch)
+    }
+
+    /// Returns the value that a key had before this command.
+    pub(super) fn original(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
+        self.base.get(table, key)
+    }
+
+    /// Returns this command's changes to the keys of a table below `end`.
+    pub(super) fn written(&self, table: Table, end: &[u8]) -> Vec<(Key, Option<Bytes>)> {
+        self.writes.range(table, &[], end).map(|(key, value)| (Key::from_slice(key), value.clone())).collect()
+    }
+
+    /// Deletes all keys in a range.
+    pub(super) fn delete_range(&mut self, table: Table, (start, end): (Key, Key)) -> Result<()> {
+        let mut found = Vec::new();
+        self.scan(table, &start, &end, &mut |key, _| {
+            found.push(Key::from_slice(key));
+            ControlFlow::Continue(())
+        })?;
+        found.into_iter().for_each(|key| self.delete(table, key));
+        Ok(())
     }
 
     /// Returns the zone's counters for modification.
@@ -256,6 +275,10 @@ impl MetaRead for Txn<'_> {
     fn scan_back(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         let base = |visit: &mut Visitor<'_>| self.base.scan_back(table, start, end, visit);
         overlay::merge(self.writes.range(table, start, end).rev(), Direction::Backward, base, visit)
+    }
+
+    fn usage(&self) -> Result<Usage> {
+        self.usage.map_or_else(|| self.base.usage(), Ok)
     }
 }
 

@@ -39,6 +39,11 @@ impl Dentry {
         let Borrowed { ino, kind, name } = codec::decode_borrowed("dentry", bytes)?;
         Ok(Dentry { ino, kind, name: bytes.slice_ref(name) })
     }
+
+    /// Returns the file type of an encoded entry.
+    pub(crate) fn kind_of(bytes: &[u8]) -> Result<FileKind> {
+        codec::decode_borrowed::<Borrowed<'_>>("dentry", bytes).map(|entry| entry.kind)
+    }
 }
 
 /// The width of the hash. This crate's tests use few bits, so that all of them exercise collisions.

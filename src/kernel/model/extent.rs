@@ -15,7 +15,26 @@ pub struct Extent {
     pub blob_offset: u64,
 }
 
+/// Marks the `blob_offset` of an inherited extent. No blob is this long.
+const INHERITED: u64 = 1 << 62;
+
 impl Extent {
+    /// Returns whether this extent of a snapshot or branch comes from a snapshot of a zone, which keeps its content
+    /// alive. The others were written by a branch.
+    pub fn is_inherited(&self) -> bool {
+        self.blob_offset & INHERITED != 0
+    }
+
+    /// Marks the extent as inherited, unless it has no blob.
+    pub fn as_inherited(self) -> Extent {
+        if self.blob.is_some() { Extent { blob_offset: self.blob_offset | INHERITED, ..self } } else { self }
+    }
+
+    /// Removes the mark of an inherited extent.
+    pub fn as_own(self) -> Extent {
+        Extent { blob_offset: self.blob_offset & !INHERITED, ..self }
+    }
+
     /// Returns the sub-extent of `len` bytes that starts `skip` bytes into this one.
     pub fn part(&self, skip: u64, len: u64) -> Extent {
         let blob_offset = if self.blob.is_some() { self.blob_offset + skip } else { 0 };

@@ -5,6 +5,7 @@ mod blob;
 mod codec;
 mod dentry;
 mod extent;
+pub mod history_keys;
 mod inode;
 pub mod keys;
 mod locator;
@@ -13,6 +14,7 @@ mod mount;
 mod name;
 mod placement;
 mod protection;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 mod usage;
@@ -31,4 +33,8 @@ pub use mount::MountTarget;
 pub use name::Name;
 pub use placement::{FsyncLevel, Placement};
 pub use protection::Protection;
+pub use snapshot::{
+    Branch, BranchParent, BranchRole, HistoryHead, Hold, MAX_BRANCH_DEPTH, MAX_SNAPSHOTS, NameIndex, Pin,
+    SNAPSHOTS_NAME, Schedule, Snapshot, SnapshotKind, SnapshotPoint,
+};
 pub use usage::{Usage, ZoneInfo};

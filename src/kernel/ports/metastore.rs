@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 
 use crate::error::Result;
 use crate::ids::Ino;
-use crate::model::{self, Inode, Usage, ZoneInfo, keys};
+use crate::model::{self, Extent, Inode, Usage, ZoneInfo, keys};
 
 /// The tables of a metastore, each a separate key space. The numbers are part of the on-disk format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -32,7 +32,7 @@ pub enum Table {
     BlobRef = 7,
     /// `<ino>`: an unlinked inode that is kept until its last user is gone.
     Orphan = 8,
-    /// Settings and zone bookkeeping, by name.
+    /// Settings and zone bookkeeping, by name; and [snapshots and branches](model::history_keys).
     Sys = 9,
 }
 
@@ -68,6 +68,9 @@ impl Table {
 
 /// A key; every fixed-size key of the model fits inline.
 pub type Key = SmallVec<[u8; 24]>;
+
+/// The blob ranges that hold an extent's bytes, in order.
+pub type Located = SmallVec<[Extent; 1]>;
 
 /// The callback that a scan calls for each key-value pair, in key order.
 pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
@@ -120,6 +123,12 @@ pub trait MetaRead {
             Some(bytes) => model::decode("usage", &bytes),
             None => Ok(Usage::default()),
         }
+    }
+
+    /// Returns where the bytes of one of this state's extents, or of a part of one, can be read now. Compaction rewrites
+    /// the extents of a zone, but not those of snapshots and branches.
+    fn locate(&self, extent: Extent) -> Result<Located> {
+        Ok(Located::from_buf([extent]))
     }
 }
 

@@ -2,7 +2,11 @@
 //!
 //! Every change to a zone's metadata is a command proposed to it, and every read sees a prefix of the commands.
 
-use crate::command::{Command, Outcome, ReadSet};
+use std::hash::{BuildHasher, RandomState};
+
+use bytes::Bytes;
+
+use crate::command::{Command, HistoryOp, Outcome, ReadSet, StagingId};
 use crate::error::Result;
 use crate::ids::{BlobId, Ino, Lsn};
 use crate::model::Name;
@@ -18,6 +22,9 @@ pub const APPLIED_KEY: &str = "applied";
 
 /// A `sys` key that never exists. [`Zone::settle`] deletes it as a no-op command.
 pub const SETTLED_KEY: &str = "settled";
+
+/// The maximum size of one part of a staged command.
+const PART_BYTES: usize = 256 << 10;
 
 /// Log positions and sizes of a zone, for `status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,6 +56,31 @@ pub struct ZoneStats {
 pub trait Zone: Send + Sync {
     /// Orders and applies a command.
     fn propose(&self, command: &Command) -> Result<Outcome>;
+
+    /// Applies a [`HistoryOp::Patch`] or [`HistoryOp::WriteBranch`] of any size atomically. One that is too large for a
+    /// log record is staged in parts first.
+    fn propose_large(&self, command: &Command) -> Result<Outcome> {
+        let bytes = Bytes::from(command.encode()?);
+        if bytes.len() <= PART_BYTES {
+            return self.propose(command);
+        }
+        let id = StagingId { started_secs: self.now().sec.unsigned_abs(), nonce: RandomState::new().hash_one(0) };
+        let mut parts = (0..).zip(bytes.chunks(PART_BYTES));
+        let stage = |(number, part)| HistoryOp::Stage { id, number, bytes: bytes.slice_ref(part) };
+        let staged = parts.try_for_each(|part| self.propose(&stage(part).into()).map(drop));
+        let run = HistoryOp::RunStaged { id, pieces: command.pieces().copied().collect() };
+        staged.and_then(|()| self.propose(&run.into())).inspect_err(|error| {
+            // Parts that stay are discarded later.
+            if !error.is_indeterminate() {
+                let _ = self.propose(&HistoryOp::DiscardStaged { id }.into());
+            }
+        })
+    }
+
+    /// Returns whether every change is rejected, as in a snapshot.
+    fn is_read_only(&self) -> bool {
+        false
+    }
 
     /// Runs `read` in a read transaction. `read` must not propose, and should be short.
     fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()>;

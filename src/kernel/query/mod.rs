@@ -1,5 +1,7 @@
 //! Read-only queries over a zone's metadata, shared by file operations, GC, fsck and replication.
 
 pub mod coverage;
+pub mod history;
+pub mod names;
 pub mod overlay;
 pub mod scan;

@@ -6,9 +6,10 @@ use std::ops::ControlFlow;
 use crate::error::Result;
 use crate::ids::{BlobId, Ino};
 use crate::machine::{DETACHED_PREFIX, MOUNT_PREFIX};
-use crate::model::{self, Blob, BlobLocator, Extent, MountTarget, keys};
+use crate::model::{self, Blob, BlobLocator, Extent, MountTarget, Pin, keys};
 use crate::ports::metastore::{MetaRead, Table, TryVisitor};
 use crate::ports::zone::Zone;
+use crate::query::history;
 
 /// The number of records per read transaction, which keeps each transaction short.
 const PAGE: usize = 2048;
@@ -16,7 +17,7 @@ const PAGE: usize = 2048;
 /// A file extent that refers to a given blob.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BlobExtent {
-    /// The file.
+    /// The file, or 0 for a pin.
     pub ino: Ino,
     /// The offset in the file.
     pub offset: u64,
@@ -106,7 +107,7 @@ pub fn zone_blobs(zone: &dyn Zone) -> Result<BTreeMap<BlobId, Blob>> {
     Ok(found)
 }
 
-/// Returns up to about `limit` of the zone's extents that refer to `blob`, and whether the list is complete. Files that
+/// Returns up to about `limit` of the zone's extents and pins that refer to `blob`, and whether the list is complete. Files that
 /// no longer refer to the blob do not count towards the limit.
 pub fn blob_extents(zone: &dyn Zone, blob: BlobId, limit: usize) -> Result<(Vec<BlobExtent>, bool)> {
     let mut found = Vec::new();
@@ -117,7 +118,7 @@ pub fn blob_extents(zone: &dyn Zone, blob: BlobId, limit: usize) -> Result<(Vec<
             inos.push(Ino(keys::parse_pair(key)?.1));
             Ok(if inos.len() < PAGE { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
         })?;
-        let Some(seen) = inos.last() else { return Ok((found, true)) };
+        let Some(seen) = inos.last() else { break };
         from = Ino(seen.0.saturating_add(1));
         for ino in inos {
             let (start, end) = (keys::extent(ino, 0), keys::extent(ino, u64::MAX));
@@ -134,6 +135,11 @@ pub fn blob_extents(zone: &dyn Zone, blob: BlobId, limit: usize) -> Result<(Vec<
             }
         }
     }
+    let pins = history::read(zone, |state| history::pins_in(state, blob))?;
+    let is_complete = found.len() + pins.len() <= limit;
+    let pinned = |(_, pin): (_, Pin)| BlobExtent { ino: Ino(0), offset: 0, blob_offset: pin.blob_offset, len: pin.len };
+    found.extend(pins.into_iter().take(limit - found.len()).map(pinned));
+    Ok((found, is_complete))
 }
 
 /// Visits the records of a table whose keys start with a number in `from..to`.

@@ -5,7 +5,7 @@ use crate::error::{Error, Result};
 use crate::fs::extents::plan;
 use crate::fs::locks::Fence;
 use crate::fs::{Consistency, NexusFs, regular, regular_inode};
-use crate::ids::{BlobId, FileId, Ino};
+use crate::ids::{BlobId, FileId, Ino, ZoneIndex};
 use crate::model::{Inode, MAX_FILE_BYTES};
 use crate::ports::content::{SecurityDomain, Staged, WriteHint};
 use crate::ports::write_behind::{FileWrite, WriteBehind};
@@ -29,6 +29,13 @@ impl NexusFs {
             self.touch(&*zone, ino, &inode);
         }
         Ok(len)
+    }
+
+    /// Reads from a file of any zone, snapshot or branch, whether or not it is attached, without updating atime. Returns
+    /// the number of bytes read, which is short only at the end of the file.
+    pub fn read_from(&self, zone: &dyn Zone, ino: Ino, offset: u64, out: &mut [u8]) -> Result<usize> {
+        // No zone has this index, so the read counts towards no open file's prefetching.
+        self.read_into(zone, (FileId::new(ZoneIndex(u16::MAX), ino), ino), offset, out).map(|(_, len)| len)
     }
 
     fn read_into(
@@ -58,7 +65,7 @@ impl NexusFs {
             {
                 self.prefetch(zone, (file, ino), &(offset..end), inode.size, remote.blob);
             }
-            if plan.is_fragmented() && !zone.is_replicated() {
+            if plan.is_fragmented() && file.zone() == ZoneIndex(0) {
                 self.content.scattered(ino, at..end);
             }
             for (run_offset, extent) in &plan.runs {
@@ -109,6 +116,9 @@ impl NexusFs {
         self.check_locks(file, handle)?;
         let (zone, ino) = self.router.resolve(file)?;
         let mut inode = regular_inode(&*zone, ino)?;
+        if zone.is_read_only() {
+            return Err(Error::ReadOnly);
+        }
         if data.is_empty() {
             return Ok(0);
         }

@@ -18,7 +18,7 @@ use crate::ports::zone::Zone;
 /// The cookie of ".".
 const DOT: u64 = 1;
 /// The cookie of "..".
-const DOT_DOT: u64 = 2;
+pub(crate) const DOT_DOT: u64 = 2;
 /// Entries per read transaction. Pages start small, because the sink may accept only a few, and then grow.
 const FIRST_PAGE: usize = 64;
 const LARGEST_PAGE: usize = 512;
@@ -64,6 +64,9 @@ impl NexusFs {
             return Ok(());
         }
         let mut after = cookie.max(DOT_DOT);
+        if let Some(of) = self.listed_zone(file.zone()) {
+            return self.list_snapshots(FileId::new(of, file.ino()), after, sink);
+        }
         let (mut page_len, mut emitted) = (FIRST_PAGE, 0);
         while emitted < CALL_ENTRIES {
             let page = entries(zone, file.ino(), after, page_len)?;

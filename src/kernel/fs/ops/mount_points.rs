@@ -13,6 +13,7 @@ use crate::model::Name;
 use crate::model::{self, Dentry, InodeFlags, MountTarget, keys};
 use crate::ports::metastore::{MetaRead, Table};
 use crate::ports::zone::Zone;
+use crate::query::names::names_of;
 use crate::router::VfsRouter;
 
 /// The maximum directory depth when walking up to the root.
@@ -128,8 +129,11 @@ fn target_at(zone: &dyn Zone, ino: Ino) -> Result<Option<MountTarget>> {
 /// Returns the path components of a directory, from the root.
 fn path_of(state: &dyn MetaRead, ino: Ino) -> Result<Vec<Bytes>> {
     let (mut path, mut at) = (Vec::new(), ino);
-    while at != Ino::ROOT {
+    loop {
         let parent = state.inode(at)?.ok_or(Error::Stale)?.parent;
+        if parent == at {
+            break;
+        }
         path.push(name_of(state, parent, at)?.ok_or(Error::Stale)?);
         at = parent;
         if path.len() > MAX_DEPTH {
@@ -142,6 +146,9 @@ fn path_of(state: &dyn MetaRead, ino: Ino) -> Result<Vec<Bytes>> {
 
 /// Returns the name of `ino` in `parent`.
 fn name_of(state: &dyn MetaRead, parent: Ino, ino: Ino) -> Result<Option<Bytes>> {
+    if let Some(indexed) = names_of(state, ino)?.into_iter().find(|name| name.parent == parent) {
+        return Ok(Some(indexed.name));
+    }
     let mut found = None;
     let (start, end) = keys::prefix(parent.0);
     state.try_scan(Table::Dentry, &start, &end, &mut |_, value| {

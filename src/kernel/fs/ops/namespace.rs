@@ -8,7 +8,7 @@ use crate::fs::{Attr, Caller, NexusFs, directory_inode, existing_inode, outcome_
 use crate::ids::{FileId, Ino, ZoneIndex};
 use crate::machine;
 use crate::model::Name;
-use crate::model::{Dentry, FileKind, keys};
+use crate::model::{Dentry, FileKind, SNAPSHOTS_NAME, keys};
 use crate::ports::metastore::Table;
 use crate::ports::zone::Zone;
 
@@ -27,6 +27,9 @@ impl NexusFs {
         }
         let name = Name::new(name)?;
         let index = parent.zone();
+        if let Some(of) = self.listed_zone(index) {
+            return self.lookup_snapshot(FileId::new(of, dir), name);
+        }
         let is_fresh = self.revalidate_if_strict(&*zone, ReadSet::Name(dir, name.as_bytes()))?;
         let removal_pending = zone.is_renaming(Some((dir, name.as_bytes())));
         let mut found = zone.lookup(dir, name)?;
@@ -38,7 +41,9 @@ impl NexusFs {
             found = zone.lookup(dir, name)?;
         }
         directory_inode(&self.router, &*zone, dir)?;
-        let (_, dentry) = found.ok_or(Error::NotFound)?;
+        let Some((_, dentry)) = found else {
+            return if name.as_bytes() == SNAPSHOTS_NAME { self.snapshot_list(parent) } else { Err(Error::NotFound) };
+        };
         let file = child(index, &dentry);
         self.revalidate_if_strict(&*zone, ReadSet::Inode(dentry.ino))?;
         match zone.inode(dentry.ino)? {
@@ -73,6 +78,11 @@ impl NexusFs {
         let inode = existing_inode(&*zone, ino)?;
         if !inode.is_dir() {
             return Err(Error::NotDirectory);
+        }
+        if inode.parent == ino
+            && let Some(parent) = self.parent_of_view(file)?
+        {
+            return Ok(parent);
         }
         Ok(FileId::new(file.zone(), if inode.parent == Ino(0) { ino } else { inode.parent }))
     }

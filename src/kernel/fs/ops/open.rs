@@ -21,6 +21,9 @@ impl NexusFs {
     /// Opens a file for writing by calling `open`. Waits and retries while the zone is paused for sharing a directory.
     pub fn open_to_write(&self, file: FileId, open: impl Fn() -> Result<u64>) -> Result<u64> {
         let (zone, ino) = self.router.resolve(file)?;
+        if zone.is_read_only() {
+            return Err(Error::ReadOnly);
+        }
         loop {
             // Open before checking, so that either the sharing side sees the open file or this side sees the pause.
             let handle = open()?;

@@ -78,17 +78,20 @@ impl NexusFs {
     fn each_blob(&self, zone: &dyn Zone, ino: Ino, visit: &mut dyn FnMut(BlobId, u64)) -> Result<()> {
         let mut at = 0;
         loop {
-            let mut found = Vec::new();
+            let (mut found, mut located) = (Vec::new(), Vec::new());
             zone.read(&mut |state| {
                 let inode = state.inode(ino)?.ok_or(Error::Stale)?;
                 if inode.kind == FileKind::Regular {
                     found = machine::extents(state, ino, at, u64::MAX, EXTENTS)?;
                 }
+                for (_, extent) in &found {
+                    located.extend(state.locate(*extent)?);
+                }
                 Ok(())
             })?;
             let Some((start, last)) = found.last() else { return Ok(()) };
             at = start + last.len;
-            found.iter().filter(|(_, extent)| extent.blob.is_some()).for_each(|(_, e)| visit(e.blob, e.len));
+            located.iter().filter(|extent| extent.blob.is_some()).for_each(|extent| visit(extent.blob, extent.len));
             if found.len() < EXTENTS {
                 return Ok(());
             }

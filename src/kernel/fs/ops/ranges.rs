@@ -173,7 +173,9 @@ fn is_in_other_store(zone: &dyn Zone, (from, offset, len): (Ino, u64, u64), to: 
     zone.read(&mut |state| {
         let store = state.inode(to)?.ok_or(Error::Stale)?.flags.placement().store;
         let extents = machine::extents(state, from, offset, offset + len, STEP_EXTENTS + 1)?;
-        found = extents.iter().any(|(_, extent)| extent.blob.is_some() && extent.blob.store() != store);
+        for (_, extent) in extents {
+            found |= state.locate(extent)?.iter().any(|extent| extent.blob.is_some() && extent.blob.store() != store);
+        }
         Ok(())
     })?;
     Ok(found)

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nexus_kernel::machine::Applied;
+use nexus_kernel::model::history_keys::HEAD;
 use nexus_kernel::model::{self, Inode, Usage, ZoneInfo, keys};
 use nexus_kernel::ports::metastore::Visitor;
 use nexus_kernel::query::overlay::{self, Direction};
@@ -24,13 +25,16 @@ pub struct View {
     first_new_ino: u64,
     usage: Usage,
     info: Option<ZoneInfo>,
+    /// The encoded history head, which every command reads.
+    head: Option<Bytes>,
 }
 
 impl View {
     /// Starts from `base`, with empty memtables.
     pub fn new(base: Base) -> Result<View> {
         let (usage, info) = (base.usage()?, base.zone_info()?);
-        Ok(View { active: MemTable::default(), frozen: None, base, first_new_ino: usage.next_ino.0, usage, info })
+        let head = base.get(Table::Sys, &[HEAD])?;
+        Ok(View { active: MemTable::default(), frozen: None, base, first_new_ino: usage.next_ino.0, usage, info, head })
     }
 
     /// The zone's counters.
@@ -83,6 +87,8 @@ impl View {
             self.usage = change.map(|value| model::decode("usage", value)).transpose()?.unwrap_or_default();
         } else if key == ZoneInfo::KEY.as_bytes() {
             self.info = change.map(|value| model::decode("zone", value)).transpose()?;
+        } else if key == [HEAD] {
+            self.head = change.cloned();
         }
         Ok(())
     }
@@ -126,6 +132,9 @@ pub struct Reader<'a> {
 
 impl MetaRead for Reader<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
+        if table == Table::Sys && key == [HEAD] {
+            return Ok(self.view.head.clone());
+        }
         let is_new = self.view.is_newer_than_base(table, key);
         let place = if table == Table::Dentry && !is_new { keys::parse_pair(key).ok() } else { None };
         if let Some(cached) = place.and_then(|place: Place| self.caches.dentry(place)) {

@@ -104,6 +104,7 @@ impl AccessSet {
     pub fn of(command: &Command) -> AccessSet {
         match command {
             Command::Pause { .. } | Command::Import { .. } => AccessSet::Everything,
+            Command::History(op) if op.reads_files() => AccessSet::Everything,
             command => AccessSet::Inodes(command.inodes()),
         }
     }
@@ -245,6 +246,7 @@ pub fn respects_delegations(command: &Command) -> bool {
     match command {
         Command::Pause { mark, .. } => mark.is_some(),
         Command::Reap { .. } => false,
+        Command::History(op) => op.reads_files(),
         command => !command.passes_pause() && !command.is_maintenance(),
     }
 }
@@ -285,7 +287,8 @@ pub fn can_speculate(command: &Command) -> bool {
         | Command::SetProtection { .. }
         | Command::SetLock { .. }
         | Command::EndLocks { .. }
-        | Command::Fenced { .. } => false,
+        | Command::Fenced { .. }
+        | Command::History(_) => false,
     }
 }
 

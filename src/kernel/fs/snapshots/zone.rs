@@ -1,0 +1,126 @@
+//! [`SnapshotZone`]: a snapshot, served as a read-only zone.
+
+use std::sync::Arc;
+
+use crate::command::{Command, Outcome};
+use crate::error::{Error, Result};
+use crate::ids::Ino;
+use crate::machine::find_dentry_in;
+use crate::model::history_keys::{self, SNAPSHOT};
+use crate::model::{Dentry, Inode, InodeFlags, Name, SnapshotPoint, Usage, ZoneInfo};
+use crate::ports::clock::Timestamp;
+use crate::ports::metastore::{MetaRead, Table};
+use crate::ports::zone::{Zone, ZoneStats};
+use crate::query::history::{SnapshotView, head, read};
+
+/// The permission bits that `.snapshots` takes from its parent.
+const READ_AND_SEARCH: u32 = 0o555;
+
+/// A snapshot of a zone or branch. Once the snapshot is removed, reads fail with [`Error::Stale`].
+pub struct SnapshotZone {
+    live: Arc<dyn Zone>,
+    /// `None` for the zone of the `.snapshots` directories, which has only their attributes.
+    point: Option<SnapshotPoint>,
+    of_branch: bool,
+    may_vanish: bool,
+}
+
+impl SnapshotZone {
+    /// Opens a snapshot of `live`.
+    pub fn open(live: Arc<dyn Zone>, point: SnapshotPoint) -> Result<SnapshotZone> {
+        let of_branch = read(&*live, head)?.is_some_and(|head| head.is_branch);
+        Ok(SnapshotZone { live, point: Some(point), of_branch, may_vanish: true })
+    }
+
+    /// Opens a snapshot that a branch holds. Only another member can remove it, by force, so reads in a local zone need
+    /// not check that it exists.
+    pub fn open_held(live: Arc<dyn Zone>, point: SnapshotPoint) -> Result<SnapshotZone> {
+        let may_vanish = live.is_replicated();
+        Ok(SnapshotZone { may_vanish, ..SnapshotZone::open(live, point)? })
+    }
+
+    pub(super) fn lists(live: Arc<dyn Zone>) -> SnapshotZone {
+        SnapshotZone { live, point: None, of_branch: false, may_vanish: true }
+    }
+
+    /// The zone or branch that the snapshot was taken in.
+    pub fn live(&self) -> &Arc<dyn Zone> {
+        &self.live
+    }
+}
+
+impl Zone for SnapshotZone {
+    fn propose(&self, _: &Command) -> Result<Outcome> {
+        Err(Error::ReadOnly)
+    }
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+
+    fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
+        self.live.read(&mut |live| {
+            let Some(point) = self.point else {
+                // An empty state: a snapshot from before the first inode.
+                let point = SnapshotPoint { id: Default::default(), top: Ino(0), usage: Usage::default() };
+                return read(&SnapshotView::new(live, point, false));
+            };
+            if self.may_vanish && live.get(Table::Sys, &history_keys::key(SNAPSHOT, &[point.id.0]))?.is_none() {
+                return Err(Error::Stale);
+            }
+            read(&SnapshotView::new(live, point, self.of_branch))
+        })
+    }
+
+    fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
+        if self.point.is_some() {
+            return read(self, |state| state.inode(ino));
+        }
+        // A link count of 1 tells programs that the number of subdirectories is unknown.
+        let list = |dir: Inode| Inode {
+            mode: dir.mode & READ_AND_SEARCH,
+            nlink: 1,
+            size: 0,
+            parent: ino,
+            flags: InodeFlags::default(),
+            ..dir
+        };
+        Ok(self.live.inode(ino)?.map(list))
+    }
+
+    fn lookup(&self, parent: Ino, name: Name<'_>) -> Result<Option<(u64, Dentry)>> {
+        let seed = self.info().hash_seed;
+        read(self, |state| match state.inode(parent)? {
+            Some(dir) => find_dentry_in(state, seed, (parent, &dir), name.as_bytes()),
+            None => Ok(None),
+        })
+    }
+
+    fn sync(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn checkpoint(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn allocate_ino(&self) -> Result<Ino> {
+        Err(Error::ReadOnly)
+    }
+
+    fn now(&self) -> Timestamp {
+        self.live.now()
+    }
+
+    fn info(&self) -> ZoneInfo {
+        self.live.info()
+    }
+
+    fn usage(&self) -> Result<Usage> {
+        self.live.usage()
+    }
+
+    fn stats(&self) -> Result<ZoneStats> {
+        self.live.stats()
+    }
+}

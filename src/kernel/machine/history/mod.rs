@@ -1,0 +1,46 @@
+//! The part of the state machine that keeps snapshots and branches. docs/internals/snapshots.md explains the design.
+
+mod branches;
+mod patch;
+pub(super) mod pins;
+mod saving;
+mod snapshots;
+mod staged;
+
+use super::txn::Txn;
+use crate::command::{HISTORY_VERSION, HistoryOp, Outcome};
+use crate::error::Result;
+use crate::model::HistoryHead;
+
+pub use branches::pinned_extent;
+pub(super) use saving::{index_changed_names, save_old_values};
+
+/// Applies a command.
+pub(super) fn run(txn: &mut Txn<'_>, op: &HistoryOp) -> Result<Outcome> {
+    let more = |more: bool| Outcome { count: u64::from(more), ..Outcome::default() };
+    match op {
+        HistoryOp::CreateSnapshot(new) => snapshots::create(txn, new)?,
+        HistoryOp::RemoveSnapshot { id, force } => snapshots::remove(txn, *id, *force)?,
+        HistoryOp::SetHold { id, hold, held } => snapshots::set_hold(txn, *id, *hold, *held)?,
+        HistoryOp::Rehome { from, to } => snapshots::rehome(txn, *from, *to)?,
+        HistoryOp::SetSchedule { dir, schedule } => snapshots::set_schedule(txn, *dir, schedule.as_ref())?,
+        HistoryOp::IndexNames { budget } => return saving::index_existing_names(txn, *budget).map(more),
+        HistoryOp::Prune { keys } => saving::prune(txn, keys)?,
+        HistoryOp::PutBranch(branch) => branches::put(txn, branch)?,
+        HistoryOp::WriteBranch(write) => branches::write(txn, write)?,
+        HistoryOp::SweepBranch { id, budget } => return branches::sweep(txn, *id, *budget).map(more),
+        HistoryOp::Patch(patch) => patch::apply(txn, patch)?,
+        HistoryOp::Stage { id, number, bytes } => staged::stage(txn, *id, *number, bytes),
+        HistoryOp::RunStaged { id, .. } => return staged::take(txn, *id).and_then(|op| run(txn, &op)),
+        HistoryOp::DiscardStaged { id } => drop(staged::discard(txn, *id)?),
+    }
+    Ok(Outcome::default())
+}
+
+/// Changes the head. Creating it closes the zone to builds that would change files without saving their history.
+fn update_head(txn: &mut Txn<'_>, change: impl FnOnce(&mut HistoryHead)) -> Result<()> {
+    let mut head = txn.head().unwrap_or_default();
+    change(&mut head);
+    txn.set_head(head)?;
+    txn.require_version(HISTORY_VERSION)
+}

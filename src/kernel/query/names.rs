@@ -1,0 +1,34 @@
+//! Queries on the name index, which leads from an inode to its directory entries.
+
+use bytes::Bytes;
+
+use super::history::collect;
+use crate::error::Result;
+use crate::ids::Ino;
+use crate::model::history_keys::{self, NAME};
+use crate::model::{Dentry, keys};
+use crate::ports::metastore::{MetaRead, Table};
+
+/// One name of an inode.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct InodeName {
+    /// The directory.
+    pub parent: Ino,
+    /// The name in it.
+    pub name: Bytes,
+}
+
+/// Returns the names of an inode that the index has and the directories confirm. Once the index is
+/// [complete](crate::model::NameIndex::Complete), those are all of them.
+pub fn names_of(state: &dyn MetaRead, ino: Ino) -> Result<Vec<InodeName>> {
+    let mut names = Vec::new();
+    let range = history_keys::range(NAME, &[ino.0]);
+    for [_, parent, position] in collect(state, range, usize::MAX, |key, _| history_keys::numbers(key))? {
+        let entry =
+            state.get(Table::Dentry, &keys::pair(parent, position))?.as_ref().map(Dentry::decode).transpose()?;
+        names.extend(
+            entry.filter(|entry| entry.ino == ino).map(|entry| InodeName { parent: Ino(parent), name: entry.name }),
+        );
+    }
+    Ok(names)
+}

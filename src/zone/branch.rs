@@ -1,0 +1,272 @@
+//! [`BranchZone`]: a writable copy of a snapshot, which stores only what it changes.
+//!
+//! Commands run through the usual state machine, on the branch's overlay above its base snapshot. Their effects are then
+//! proposed to the *host*, the local zone that stores the overlay, so a branch is exactly as durable as that zone.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use nexus_kernel::command::{BranchWrite, HistoryOp, SmallBytes};
+use nexus_kernel::fs::SnapshotZone;
+use nexus_kernel::machine::{self, Applied};
+use nexus_kernel::model::history_keys::{self, HEAD};
+use nexus_kernel::model::{
+    self, Branch, BranchParent, Dentry, Extent, Inode, InodeFlags, Usage, ZoneInfo, keys, name_hash,
+};
+use nexus_kernel::ports::metastore::{Located, Visitor};
+use nexus_kernel::ports::zone::ZoneStats;
+use nexus_kernel::query::history::{BranchView, read};
+use nexus_kernel::query::scan::pages_between;
+use nexus_kernel::{BranchId, Command, Error, Ino, MetaRead, Name, Outcome, Result, StoreId, Table, Timestamp, Zone};
+use parking_lot::Mutex;
+use quick_cache::Weighter;
+use quick_cache::sync::{Cache, GuardResult};
+
+/// The memory per cached record, excluding its value.
+const RECORD_BYTES: u64 = 160;
+
+/// A branch, a table, and the one or two numbers of a key.
+type CacheKey = (BranchId, Table, u64, u64);
+
+#[derive(Clone)]
+struct RecordWeight;
+
+impl Weighter<CacheKey, Option<Bytes>> for RecordWeight {
+    fn weight(&self, _: &CacheKey, value: &Option<Bytes>) -> u64 {
+        RECORD_BYTES + value.as_ref().map_or(0, |value| value.len() as u64)
+    }
+}
+
+/// A bounded write-through cache of the most used records. All branches of a volume share one.
+pub struct BranchCache(Cache<CacheKey, Option<Bytes>, RecordWeight>);
+
+impl BranchCache {
+    /// Creates a cache with a capacity of `bytes`.
+    pub fn new(bytes: u64) -> BranchCache {
+        BranchCache(Cache::with_weighter((bytes / RECORD_BYTES / 4) as usize, bytes, RecordWeight))
+    }
+}
+
+/// A branch. There must be only one of these for it at a time.
+pub struct BranchZone {
+    id: BranchId,
+    host: Arc<dyn Zone>,
+    base: SnapshotZone,
+    /// No inode of the base has this number or a higher one.
+    first_new_ino: Ino,
+    /// Whether the inode numbers come from the host, which must then learn which are used.
+    draws_from_host: bool,
+    cache: Arc<BranchCache>,
+    /// Serializes commands, and says whether the branch has been closed.
+    is_closed: Mutex<bool>,
+}
+
+impl BranchZone {
+    /// Opens a branch that `host` stores. `parent` has its base snapshot, and `origin` is where its chain of parents ends.
+    pub fn open(
+        record: &Branch,
+        host: Arc<dyn Zone>,
+        (parent, origin): (Arc<dyn Zone>, BranchParent),
+        cache: Arc<BranchCache>,
+    ) -> Result<BranchZone> {
+        Ok(BranchZone {
+            id: record.id,
+            host,
+            base: SnapshotZone::open_held(parent, record.base)?,
+            first_new_ino: record.base.usage.next_ino,
+            draws_from_host: origin == BranchParent::Host,
+            cache,
+            is_closed: Mutex::new(false),
+        })
+    }
+
+    /// The snapshot that the branch started from.
+    pub fn base(&self) -> &SnapshotZone {
+        &self.base
+    }
+
+    /// Waits for the command in flight, and rejects all later ones with [`Error::Stale`].
+    pub fn close(&self) {
+        *self.is_closed.lock() = true;
+    }
+
+    /// Returns the inodes whose records or names may differ from the base.
+    pub fn changed_inodes(&self) -> Result<BTreeSet<Ino>> {
+        let bound = |ino| history_keys::overlay(self.id, Table::Inode, &keys::ino(Ino(ino)));
+        let mut found = BTreeSet::new();
+        pages_between(&*self.host, Table::Sys, bound(0).to_vec(), &bound(u64::MAX), &mut |stored, _| {
+            found.insert(Ino(keys::parse_one(history_keys::parse_inner(stored)?.1)?));
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(found)
+    }
+
+    fn with_view<T>(&self, mut query: impl FnMut(&BranchView<'_>) -> Result<T>) -> Result<T> {
+        read(&*self.host, |host| read(&self.base, |base| query(&BranchView { host, id: self.id, base })))
+    }
+
+    fn cache_key(&self, table: Table, key: &[u8]) -> Option<CacheKey> {
+        let (high, low) = match table {
+            Table::Inode => (keys::parse_one(key).ok()?, 0),
+            Table::Dentry => keys::parse_pair(key).ok()?,
+            Table::Sys if key == [HEAD] => (0, 0),
+            Table::Sys if key == Usage::KEY.as_bytes() => (1, 0),
+            _ => return None,
+        };
+        Some((self.id, table, high, low))
+    }
+
+    /// Returns a record from the cache or from `load`. A loaded value is cached only if no command has changed the record
+    /// since `load` started.
+    fn cached(&self, table: Table, key: &[u8], load: impl FnOnce() -> Result<Option<Bytes>>) -> Result<Option<Bytes>> {
+        let Some(place) = self.cache_key(table, key) else { return load() };
+        match self.cache.0.get_value_or_guard(&place, Some(Duration::ZERO)) {
+            GuardResult::Value(value) => Ok(value),
+            GuardResult::Guard(guard) => load().inspect(|loaded| drop(guard.insert(loaded.clone()))),
+            GuardResult::Timeout => load(),
+        }
+    }
+
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
+        self.cached(table, key, || self.with_view(|view| view.get(table, key)))
+    }
+
+    /// Translates a command's effects into overlay records.
+    fn to_write(&self, command: &Command, applied: &Applied, base: &dyn MetaRead) -> Result<BranchWrite> {
+        let mut records = Vec::with_capacity(applied.writes.len());
+        for (table, key, value) in &applied.writes {
+            let may_be_in_base = history_keys::owner(*table, key).is_some_and(|ino| ino < self.first_new_ino);
+            // The base's name index may gain an entry later, while it is being built.
+            let is_needed =
+                value.is_some() || may_be_in_base && (*table == Table::Sys || base.get(*table, key)?.is_some());
+            records.push((
+                *table as u8,
+                SmallBytes::from_slice(key),
+                is_needed.then(|| history_keys::wrap(value.as_deref())),
+            ));
+        }
+        let store = match command {
+            Command::Write { store, .. } | Command::Append { store, .. } | Command::WriteMany { store, .. } => *store,
+            _ => StoreId(0),
+        };
+        let highest = applied.inodes.iter().map(|(ino, _)| *ino).max().filter(|_| self.draws_from_host);
+        let next_ino = highest.map_or(Ino(0), |ino| Ino(ino.0 + 1));
+        let pieces = command.pieces().copied().collect();
+        Ok(BranchWrite { id: self.id, records, pieces, store, next_ino, frees_space: command.frees_space() })
+    }
+}
+
+impl Zone for BranchZone {
+    fn propose(&self, command: &Command) -> Result<Outcome> {
+        let is_closed = self.is_closed.lock();
+        if *is_closed {
+            return Err(Error::Stale);
+        }
+        let (applied, write) = self.with_view(|view| {
+            let applied = machine::apply(&CachedView { branch: self, view }, command)?;
+            let write = self.to_write(command, &applied, view.base)?;
+            Ok((applied, write))
+        })?;
+        if !applied.writes.is_empty() {
+            self.host.propose_large(&HistoryOp::WriteBranch(write).into())?;
+        }
+        for (table, key, value) in applied.writes {
+            self.cache_key(table, &key).into_iter().for_each(|place| self.cache.0.insert(place, value.clone()));
+        }
+        Ok(applied.outcome)
+    }
+
+    /// Only the command's effects are logged.
+    fn propose_large(&self, command: &Command) -> Result<Outcome> {
+        self.propose(command)
+    }
+
+    fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
+        self.with_view(|view| read(view))
+    }
+
+    fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
+        self.get(Table::Inode, &keys::ino(ino))?.map(|value| model::decode("inode", &value)).transpose()
+    }
+
+    fn lookup(&self, parent: Ino, name: Name<'_>) -> Result<Option<(u64, Dentry)>> {
+        let Some(dir) = self.inode(parent)? else { return Ok(None) };
+        let (seed, name) = (self.info().hash_seed, name.as_bytes());
+        if dir.flags.has(InodeFlags::COLLIDED) {
+            return self.with_view(|view| machine::find_dentry(view, seed, parent, name));
+        }
+        let position = name_hash(seed, name);
+        let entry =
+            self.get(Table::Dentry, &keys::dentry(parent, position))?.as_ref().map(Dentry::decode).transpose()?;
+        Ok(entry.filter(|entry| entry.name == name).map(|entry| (position, entry)))
+    }
+
+    fn sync(&self) -> Result<()> {
+        self.host.sync()
+    }
+
+    fn settle(&self) -> Result<()> {
+        self.host.settle()
+    }
+
+    fn checkpoint(&self) -> Result<()> {
+        self.host.checkpoint()
+    }
+
+    /// A branch and all its relatives draw from one supply, so a file keeps its number when it is merged.
+    fn allocate_ino(&self) -> Result<Ino> {
+        self.base.live().allocate_ino()
+    }
+
+    fn now(&self) -> Timestamp {
+        self.host.now()
+    }
+
+    fn info(&self) -> ZoneInfo {
+        self.base.info()
+    }
+
+    fn usage(&self) -> Result<Usage> {
+        self.host.usage()
+    }
+
+    fn stats(&self) -> Result<ZoneStats> {
+        self.host.stats()
+    }
+}
+
+/// A branch's state with its cache in front. Only between commands are the two consistent.
+struct CachedView<'a> {
+    branch: &'a BranchZone,
+    view: &'a BranchView<'a>,
+}
+
+impl MetaRead for CachedView<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
+        self.branch.cached(table, key, || self.view.get(table, key))
+    }
+
+    fn scan(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+        self.view.scan(table, start, end, visit)
+    }
+
+    fn scan_back(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+        self.view.scan_back(table, start, end, visit)
+    }
+
+    fn zone_info(&self) -> Result<Option<ZoneInfo>> {
+        self.view.zone_info()
+    }
+
+    fn usage(&self) -> Result<Usage> {
+        let changed = self.get(Table::Sys, Usage::KEY.as_bytes())?;
+        changed.map_or_else(|| self.view.base.usage(), |value| model::decode("usage", &value))
+    }
+
+    fn locate(&self, extent: Extent) -> Result<Located> {
+        self.view.locate(extent)
+    }
+}
