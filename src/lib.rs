@@ -99,6 +99,15 @@ pub mod repair {
     pub use crate::volume::repair::{LOG, RepairReport, dry_run, repair};
 }
 
+/// Snapshots and branches. [`SnapshotManager`](snapshots::SnapshotManager) is the entry point.
+pub mod snapshots {
+    pub use nexus_kernel::model::{MAX_BRANCH_DEPTH, MAX_SNAPSHOTS, SnapshotKind};
+
+    pub use crate::volume::snapshots::{
+        BranchInfo, FrontEnd, OpenBranch, Place, Schedule, Selector, SnapshotInfo, SnapshotManager,
+    };
+}
+
 /// The usage and health of an open volume.
 pub mod state {
     pub use crate::volume::health::{Condition, ConditionKind, Severity, problems};

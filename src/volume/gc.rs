@@ -8,6 +8,8 @@ use parking_lot::Mutex;
 
 use super::backup::BackupManager;
 use super::engine::Engine;
+use super::snapshots::catalog::Catalog;
+use super::snapshots::maintenance;
 use super::tuning;
 use crate::error::Result;
 
@@ -20,12 +22,13 @@ const SCRUB_STEP_BYTES: u64 = 64 << 20;
 pub struct GarbageCollector {
     thread: Mutex<Option<ReclaimHandle>>,
     backups: Arc<BackupManager>,
+    catalog: Arc<Catalog>,
     engine: Arc<Engine>,
 }
 
 impl GarbageCollector {
-    pub(super) fn new(engine: Arc<Engine>, backups: Arc<BackupManager>) -> GarbageCollector {
-        GarbageCollector { thread: Mutex::new(None), backups, engine }
+    pub(super) fn new(engine: Arc<Engine>, backups: Arc<BackupManager>, catalog: Arc<Catalog>) -> GarbageCollector {
+        GarbageCollector { thread: Mutex::new(None), backups, catalog, engine }
     }
 
     /// Starts the background thread.
@@ -45,6 +48,7 @@ impl GarbageCollector {
     pub fn reclaim(&self) -> Result<u64> {
         let engine = &self.engine;
         engine.fs.reap_now().map_err(|error| engine.error("free the unlinked files of", error))?;
+        maintenance::collect(&self.catalog)?;
         engine.checkpoint()?;
         let reclaimer = engine.reclaimer(ReclaimConfig { drop_grace_ms: 0, idle_seal_ms: 0, ..self.config() });
         let freed = self.run_passes(&reclaimer)?;

@@ -6,6 +6,7 @@
 //! PlacementManager   CacheManager     where content goes; what is kept on this disk
 //! StoreManager                        the object stores and their limits
 //! GarbageCollector                    compaction, deletion and scrubbing
+//! SnapshotManager                     snapshots, branches and merges
 //! BackupManager      ZoneManager      metadata backups; replicated zones
 //! Engine                              file system, root zone, WAL, content store
 //! DataDir                             the locked data directory
@@ -27,6 +28,7 @@ pub(crate) mod repair;
 #[cfg(feature = "cloud")]
 pub(crate) mod restore;
 mod root_zone;
+pub(crate) mod snapshots;
 pub(crate) mod state;
 pub(crate) mod stores;
 pub(crate) mod tuning;
@@ -47,6 +49,7 @@ use self::data_dir::{DataDir, Identity};
 use self::engine::Engine;
 use self::gc::GarbageCollector;
 use self::placement::PlacementManager;
+use self::snapshots::SnapshotManager;
 use self::state::VolumeState;
 use self::stores::StoreManager;
 use self::zones::ZoneManager;
@@ -60,6 +63,7 @@ pub struct Volume {
     // Fields drop in this order: threads stop before the storage closes, the file system before the zones that it
     // uses, and the directory is unlocked last.
     services: ServiceRegistry,
+    snapshots: SnapshotManager,
     placement: PlacementManager,
     cache: CacheManager,
     stores: Arc<StoreManager>,
@@ -79,6 +83,11 @@ impl Volume {
     /// The background services.
     pub fn services(&self) -> &ServiceRegistry {
         &self.services
+    }
+
+    /// Takes snapshots and creates branches, and compares, merges and restores them.
+    pub fn snapshots(&self) -> &SnapshotManager {
+        &self.snapshots
     }
 
     /// Lists, adds, removes and limits object stores.
@@ -176,6 +185,7 @@ impl Volume {
         self.services.unload_all();
         self.backups.stop();
         self.zones.begin_closing();
+        self.snapshots.stop();
         self.gc.stop();
         if !engine.fs.is_read_only()
             && let Err(error) = engine.fs.reap_now()

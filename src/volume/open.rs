@@ -16,9 +16,12 @@ use super::engine::Engine;
 use super::gc::GarbageCollector;
 use super::placement::PlacementManager;
 use super::recovery::{Purpose, Storage, failed, recover};
+use super::snapshots::SnapshotManager;
+use super::snapshots::catalog::Catalog;
 use super::stores::StoreManager;
 use super::zones::ZoneStartup;
 use crate::config::Config;
+use crate::config::memory::MemoryPlan;
 use crate::error::Result;
 
 /// How often the usage log reports.
@@ -69,15 +72,21 @@ fn open(mut dir: DataDir, config: &Config, options: FsOptions, purpose: Purpose)
     let engine = Arc::new(Engine { fs, root, all_content, wal, content, zones, clock, dir: dir.clone() });
     let zones = Arc::new(startup.finish(engine.clone()).map_err(failed(path, "mount a zone"))?);
     let backups = Arc::new(BackupManager::start(engine.clone(), remote_backup, local_backup, config.store_backup)?);
-    let gc = Arc::new(GarbageCollector::new(engine.clone(), backups.clone()));
+    // Branches get half as much cache as the volume's own zone, out of the share of the process.
+    let catalog =
+        Arc::new(Catalog::new(engine.clone(), MemoryPlan::divide(config.memory, config.cache).inode_cache / 2));
+    let snapshots = SnapshotManager::new(catalog.clone());
+    let gc = Arc::new(GarbageCollector::new(engine.clone(), backups.clone(), catalog));
     let stores = Arc::new(StoreManager::new(stores, engine.clone(), gc.clone(), backups.clone()));
     let services = ServiceRegistry::new(Context { router: engine.fs.router().clone() });
     if is_serving {
         gc.start().map_err(failed(path, "start the garbage collector"))?;
+        snapshots.start()?;
         services.load(Arc::new(UsageLog::new(USAGE_INTERVAL))).map_err(failed(path, "start the usage log"))?;
     }
     Ok(Volume {
         services,
+        snapshots,
         placement: PlacementManager::new(engine.clone(), stores.clone(), gc.clone()),
         cache: CacheManager::new(engine.clone(), stores.clone(), backups.clone(), zones.clone()),
         stores,

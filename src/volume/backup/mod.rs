@@ -8,7 +8,7 @@ pub(super) mod chain_state;
 pub(super) mod local;
 pub(crate) mod remote;
 pub(super) mod repository;
-mod worker;
+pub(super) mod worker;
 
 use std::sync::Arc;
 use std::time::Duration;

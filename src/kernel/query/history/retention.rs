@@ -12,8 +12,8 @@ use smallvec::SmallVec;
 use super::{SnapshotView, all_snapshots, collect, head, read};
 use crate::error::Result;
 use crate::ids::{Ino, SnapshotId};
-use crate::model::SnapshotPoint;
 use crate::model::history_keys::{self, NAME, SAVED, SNAPSHOT};
+use crate::model::{NameIndex, SnapshotPoint};
 use crate::ports::metastore::{Key, MetaRead, Table};
 use crate::ports::zone::Zone;
 use crate::query::names::names_of;
@@ -38,8 +38,8 @@ pub struct SavedValue {
 }
 
 /// Passes the values that were saved in epoch `since` or later, of one table or of all, to `visit` in key order. No read
-/// transaction is open during `visit`, which is also called with no values, so that it can stop a long scan. The zone's
-/// name index must be complete, unless it has no snapshots.
+/// transaction is open during `visit`, which is also called with no values, so that it can stop a long scan. Nothing is
+/// visited while a zone's name index is being built. For a branch, the caller has to wait for that of its zone.
 pub fn visit_saved_values(
     zone: &dyn Zone,
     (table, since): (Option<Table>, SnapshotId),
@@ -48,6 +48,9 @@ pub fn visit_saved_values(
     let Some((head, snapshots)) = read(zone, |state| Ok(head(state)?.zip(Some(all_snapshots(state)?))))? else {
         return Ok(());
     };
+    if head.snapshots > 0 && head.names != NameIndex::Complete {
+        return Ok(());
+    }
     let mut scope = Scope { of_branch: head.is_branch, ..Scope::default() };
     for snapshot in snapshots {
         scope.by_top.entry(snapshot.point.top).or_default().insert(snapshot.point.id, snapshot.point);

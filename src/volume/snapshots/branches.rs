@@ -1,0 +1,266 @@
+//! Creates, opens and removes branches.
+//!
+//! A branch's hold on its base is taken before its record is written and released after that is gone, so a crash leaves
+//! at most a hold without a branch, which maintenance releases.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::Path;
+use std::sync::{Arc, Weak};
+
+use nexus_kernel::command::HistoryOp;
+use nexus_kernel::model::{Branch, BranchParent, BranchRole, Hold, MAX_BRANCH_DEPTH, Snapshot, SnapshotKind};
+use nexus_kernel::query::history::{self, read};
+use nexus_kernel::router::View;
+use nexus_kernel::{BranchId, Error as KernelError, FileId, Result as KernelResult};
+
+use super::catalog::{Catalog, Timeline};
+use super::names::{self, subject};
+use super::{BranchInfo, Selector, SnapshotManager};
+use crate::error::{Error, Result};
+
+/// A branch that is in use, and so cannot be removed. [`Volume::fs`](crate::Volume::fs) serves its files.
+///
+/// When the last of these is dropped, the branch's unlinked files are freed even if they are still open.
+pub struct OpenBranch {
+    catalog: Weak<Catalog>,
+    id: BranchId,
+    root: FileId,
+}
+
+impl OpenBranch {
+    /// The branch's root directory.
+    pub fn root(&self) -> FileId {
+        self.root
+    }
+}
+
+impl Drop for OpenBranch {
+    fn drop(&mut self) {
+        let Some(catalog) = self.catalog.upgrade() else { return };
+        let mut users = catalog.users.lock();
+        match users.get_mut(&self.id) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => {
+                users.remove(&self.id);
+                if let Err(error) = catalog.engine.fs.sweep_branch(self.root.zone()) {
+                    tracing::debug!("the unlinked files of a branch stay until it is opened again: {error}");
+                }
+            }
+        }
+    }
+}
+
+impl SnapshotManager {
+    /// Durably creates a branch, in constant time: of a snapshot, or else of the current state of `dir`. With both, the
+    /// snapshot must be one of `dir`.
+    pub fn create_branch(&self, dir: Option<FileId>, name: &str, from: Option<&Selector>) -> Result<BranchInfo> {
+        let catalog = &self.catalog;
+        let _exclusive = catalog.begin_change()?;
+        names::check_free(catalog, name)?;
+        let failed = |error| catalog.error("create the branch", error);
+        let (parent, snapshot) = self.find_start(dir, from)?;
+        let depth = parent.branch.as_ref().map_or(0, |(record, _)| record.depth) + 1;
+        if depth > MAX_BRANCH_DEPTH {
+            let problem = format!("branches can be nested at most {MAX_BRANCH_DEPTH} deep");
+            return Err(Error::setting(subject("branch", name), problem));
+        }
+        let hold = Hold { host: catalog.host_id(), branch: BranchId(names::random()) };
+        let base = match (snapshot, dir) {
+            (Some(snapshot), _) => {
+                catalog
+                    .propose(&parent, HistoryOp::SetHold { id: snapshot.point.id, hold, held: true })
+                    .map_err(failed)?;
+                snapshot.point
+            }
+            (None, dir) => catalog.take_internal(&parent, dir.map_or(parent.top, FileId::ino), Some(hold))?.point,
+        };
+        let record = Branch {
+            id: hold.branch,
+            name: name.to_owned(),
+            role: BranchRole::Working,
+            parent: parent.id,
+            base,
+            depth,
+            created: parent.zone.now(),
+            mount_point: None,
+        };
+        if let Err(error) = catalog.propose(&catalog.host(), HistoryOp::PutBranch(record.clone())) {
+            let _ = catalog.propose(&parent, HistoryOp::SetHold { id: base.id, hold, held: false });
+            return Err(failed(error));
+        }
+        catalog.engine.sync()?;
+        self.branch_info(record).map_err(failed)
+    }
+
+    /// Returns where a new branch starts: at a snapshot, or at the current state.
+    fn find_start(&self, dir: Option<FileId>, from: Option<&Selector>) -> Result<(Timeline, Option<Snapshot>)> {
+        let (catalog, failed) = (&self.catalog, |error| self.catalog.error("create the branch", error));
+        match (from, dir) {
+            (Some(from), _) => {
+                let (timeline, snapshot) = catalog.find_snapshot(from)?;
+                let home = timeline.find_home(snapshot.home, &snapshot.path).map_err(failed)?;
+                if dir.is_some() && dir != home.map(|home| FileId::new(timeline.index, home)) {
+                    return Err(Error::setting(subject("snapshot", &from.name), "it was taken of another directory"));
+                }
+                Ok((timeline, Some(snapshot)))
+            }
+            (None, Some(dir)) => match catalog.engine.fs.router().view(dir.zone()) {
+                Some(View::Snapshot(of, id)) => {
+                    let timeline = catalog.timeline_of(FileId::new(of, dir.ino()))?;
+                    let snapshot = read(&*timeline.zone, |state| history::snapshot(state, id)).map_err(failed)?;
+                    let problem = || Error::setting("the directory", "only the whole of a snapshot can be branched");
+                    Ok((timeline, Some(snapshot.filter(|found| found.point.top == dir.ino()).ok_or_else(problem)?)))
+                }
+                _ => Ok((catalog.timeline_of(dir)?, None)),
+            },
+            (None, None) => Err(Error::setting("the branch", "it needs a directory or a snapshot to start from")),
+        }
+    }
+
+    /// Lists this node's branches, oldest first.
+    pub fn branches(&self) -> Result<Vec<BranchInfo>> {
+        let mut records = self.catalog.records()?;
+        records.retain(|record| record.role == BranchRole::Working);
+        records.sort_by_key(|record| record.created);
+        let infos = records.into_iter().map(|record| self.branch_info(record));
+        infos.collect::<KernelResult<_>>().map_err(|error| self.catalog.error("list the branches", error))
+    }
+
+    fn branch_info(&self, record: Branch) -> KernelResult<BranchInfo> {
+        let base = self.base_of(&record)?;
+        let parent =
+            base.as_ref().map(|(parent, base)| self.catalog.place(parent, base.home, &base.path)).transpose()?;
+        Ok(BranchInfo {
+            parent,
+            from: base.filter(|(_, base)| base.kind != SnapshotKind::Internal).map(|(_, base)| base.name),
+            in_use: self.catalog.users.lock().contains_key(&record.id),
+            mount_point: record.mount_point.map(|path| OsString::from_vec(path).into()),
+            name: record.name,
+            created: record.created,
+            depth: record.depth,
+        })
+    }
+
+    /// Returns a branch's parent and its base snapshot there, if they are available.
+    fn base_of(&self, record: &Branch) -> KernelResult<Option<(Timeline, Snapshot)>> {
+        let Some(parent) = self.catalog.timeline(record.parent)? else { return Ok(None) };
+        let find = || read(&*parent.zone, |state| history::snapshot(state, record.base.id));
+        // After a restart, a replica may not have reached the snapshot yet.
+        let base = match find()? {
+            None => {
+                parent.catch_up();
+                find()?
+            }
+            found => found,
+        };
+        Ok(base.map(|base| (parent, base)))
+    }
+
+    fn record_named(&self, name: &str) -> Result<Branch> {
+        let unknown =
+            || Error::setting(subject("branch", name), "there is none of that name: `nexus-fuse branch ls` lists them");
+        self.catalog.branch_named(name)?.ok_or_else(unknown)
+    }
+
+    /// Returns a working branch, its parent, and its base snapshot there.
+    pub(super) fn find_branch(&self, name: &str) -> Result<(Timeline, Timeline, Snapshot)> {
+        let (record, failed) = (self.record_named(name)?, |error| self.catalog.error("open the branch", error));
+        let branch = self.catalog.timeline(BranchParent::Branch(record.id)).map_err(failed)?;
+        let problem = match (branch, self.base_of(&record).map_err(failed)?) {
+            (Some(branch), Some((parent, base))) => return Ok((branch, parent, base)),
+            (Some(_), None) => {
+                "its zone does not have the snapshot that it started from: another member has removed it"
+            }
+            (None, _) => "the zone that it was made from is not open on this node",
+        };
+        Err(Error::setting(subject("branch", name), problem))
+    }
+
+    /// Returns the merge base of a working branch: a hidden branch of the same snapshot, which gets everything that is
+    /// merged. There is none before the first merge, unless `create` is set.
+    pub(super) fn merge_base(&self, branch: &Timeline, create: bool) -> Result<Option<Timeline>> {
+        let (catalog, failed) = (&self.catalog, |error| self.catalog.error("open the merge base", error));
+        let (working, _) = branch.branch.as_ref().ok_or(KernelError::Invalid).map_err(failed)?;
+        let role = BranchRole::MergeBase(working.id);
+        let id = match catalog.records()?.into_iter().find(|record| record.role == role) {
+            Some(record) => record.id,
+            None if create => {
+                let id = BranchId(names::random());
+                let record = Branch { id, role, mount_point: None, ..Branch::clone(working) };
+                catalog.propose(&catalog.host(), HistoryOp::PutBranch(record)).map(|_| id).map_err(failed)?
+            }
+            None => return Ok(None),
+        };
+        catalog.timeline(BranchParent::Branch(id)).map_err(failed)
+    }
+
+    /// Opens a branch, so that its files can be used.
+    pub fn open_branch(&self, name: &str) -> Result<OpenBranch> {
+        let (id, (branch, ..)) = (self.record_named(name)?.id, self.find_branch(name)?);
+        let mut users = self.catalog.users.lock();
+        // Removal happens under this lock.
+        if self.record_named(name)?.id != id {
+            return Err(self.catalog.error("open the branch", KernelError::Conflict));
+        }
+        *users.entry(id).or_default() += 1;
+        Ok(OpenBranch { catalog: Arc::downgrade(&self.catalog), id, root: FileId::new(branch.index, branch.top) })
+    }
+
+    /// Records where a branch is mounted.
+    pub fn set_mount_point(&self, name: &str, mount_point: Option<&Path>) -> Result<()> {
+        let (record, mount_point) =
+            (self.record_named(name)?, mount_point.map(|path| path.as_os_str().as_bytes().to_vec()));
+        if record.mount_point == mount_point {
+            return Ok(());
+        }
+        self.catalog.engine.check_writable()?;
+        let put = self.catalog.propose(&self.catalog.host(), HistoryOp::PutBranch(Branch { mount_point, ..record }));
+        put.map(drop).map_err(|error| self.catalog.error("record the mount point", error))
+    }
+
+    /// Fails if a branch cannot be removed even when it is not in use.
+    pub fn check_removable(&self, name: &str) -> Result<()> {
+        self.catalog.engine.check_writable()?;
+        let parent = BranchParent::Branch(self.record_named(name)?.id);
+        match self.catalog.records()?.iter().find(|other| other.parent == parent && other.role == BranchRole::Working) {
+            Some(child) => {
+                let problem = format!("{} depends on it: remove that first", subject("branch", &child.name));
+                Err(Error::setting(subject("branch", name), problem))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Removes a branch with its snapshots and all changes that have not been merged. Its space is freed shortly
+    /// afterwards.
+    pub fn remove_branch(&self, name: &str) -> Result<()> {
+        let catalog = &self.catalog;
+        let _exclusive = catalog.begin_change()?;
+        self.check_removable(name)?;
+        let (record, users) = (self.record_named(name)?, catalog.users.lock());
+        if users.contains_key(&record.id) {
+            return Err(Error::setting(subject("branch", name), "it is in use: unmount it first"));
+        }
+        catalog.mark_removed(&record).map_err(|error| catalog.error("remove the branch", error))?;
+        drop(users);
+        // The hold must outlive the record, also across a power loss.
+        catalog.engine.sync()?;
+        let hold = Hold { host: catalog.host_id(), branch: record.id };
+        let release =
+            |parent: Timeline| catalog.propose(&parent, HistoryOp::SetHold { id: record.base.id, hold, held: false });
+        if let Err(error) = catalog.timeline(record.parent).and_then(|parent| parent.map(release).transpose()) {
+            tracing::debug!("the base of a removed branch will be released later: {error}");
+        }
+        Ok(())
+    }
+}
+
+impl Catalog {
+    /// Closes a branch and marks it for maintenance to delete.
+    pub(super) fn mark_removed(&self, record: &Branch) -> KernelResult<()> {
+        self.propose(&self.host(), HistoryOp::PutBranch(Branch { role: BranchRole::Removed, ..record.clone() }))?;
+        self.close(record.id);
+        Ok(())
+    }
+}

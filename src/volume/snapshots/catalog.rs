@@ -1,0 +1,274 @@
+//! [`Catalog`]: finds a volume's snapshots and branches, and keeps the branches open.
+
+use std::collections::HashMap;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::sync::Arc;
+
+use nexus_kernel::command::HistoryOp;
+use nexus_kernel::fs::SnapshotZone;
+use nexus_kernel::model::{Branch, BranchParent, BranchRole, FileKind, NameIndex, Snapshot};
+use nexus_kernel::query::history::{self, read};
+use nexus_kernel::router::View;
+use nexus_kernel::{
+    BranchId, Error as KernelError, FileId, Ino, Name, Outcome, ReadSet, Result as KernelResult, SnapshotId, Zone,
+    ZoneIndex,
+};
+use nexus_zone::{BranchCache, BranchZone};
+use parking_lot::{Mutex, MutexGuard};
+
+use super::names::subject;
+use super::{Place, Selector};
+use crate::error::{Error, Result};
+use crate::volume::engine::Engine;
+
+/// The number of directory entries that one command adds to the name index. Other changes wait for it.
+const INDEX_STEP_ENTRIES: u32 = 1024;
+
+/// A zone or a branch: something that changes and can have snapshots.
+#[derive(Clone)]
+pub(in crate::volume) struct Timeline {
+    /// What a branch of it calls it.
+    pub id: BranchParent,
+    /// The zone at the end of its chain of parents.
+    pub origin: BranchParent,
+    pub index: ZoneIndex,
+    pub zone: Arc<dyn Zone>,
+    /// Its root directory.
+    pub top: Ino,
+    /// If it is a branch: its record as of when it was opened, and the same object as `zone`.
+    pub branch: Option<(Arc<Branch>, Arc<BranchZone>)>,
+}
+
+impl Timeline {
+    /// Waits for other members' changes, unless the zone has no quorum.
+    pub fn catch_up(&self) {
+        // Any inode would do: no command on snapshots is disjoint from it, and this recalls few delegations.
+        let _ = self.zone.catch_up(ReadSet::Inode(Ino(0)));
+    }
+
+    /// Opens one of its snapshots, without giving it an index.
+    pub fn open_snapshot(&self, snapshot: &Snapshot) -> KernelResult<SnapshotZone> {
+        SnapshotZone::open(self.zone.clone(), snapshot.point)
+    }
+
+    /// Returns the directory `home`, or if that has been removed, the one that is at `path` now.
+    pub fn find_home(&self, home: Ino, path: &[u8]) -> KernelResult<Option<Ino>> {
+        if self.zone.inode(home)?.is_some_and(|inode| inode.nlink > 0) {
+            return Ok(Some(home));
+        }
+        let mut dir = self.top;
+        for name in components(path) {
+            match self.zone.lookup(dir, Name::new(name)?)? {
+                Some((_, entry)) if entry.kind == FileKind::Directory => dir = entry.ino,
+                _ => return Ok(None),
+            }
+        }
+        Ok(Some(dir))
+    }
+}
+
+/// Splits a stored path.
+pub(super) fn components(path: &[u8]) -> impl Iterator<Item = &[u8]> {
+    path.split(|byte| *byte == b'/').filter(|name| !name.is_empty())
+}
+
+/// The state that the snapshot manager, its thread and the garbage collector share.
+pub(in crate::volume) struct Catalog {
+    /// The branches that have been opened.
+    open: Mutex<HashMap<BranchId, Timeline>>,
+    /// The number of [`OpenBranch`](super::OpenBranch)es of each branch.
+    pub(super) users: Mutex<HashMap<BranchId, usize>>,
+    cache: Arc<BranchCache>,
+    /// Held by each change that consists of several commands, so that it is not mistaken for an interrupted one.
+    pub(super) changing: Mutex<()>,
+    pub(super) engine: Arc<Engine>,
+}
+
+impl Catalog {
+    /// Creates a catalog whose branches share a cache of `cache_bytes`.
+    pub fn new(engine: Arc<Engine>, cache_bytes: u64) -> Catalog {
+        let cache = Arc::new(BranchCache::new(cache_bytes));
+        Catalog { open: Mutex::default(), users: Mutex::default(), cache, changing: Mutex::default(), engine }
+    }
+
+    /// Excludes other changes to snapshots and branches. Fails if the volume is read-only.
+    pub fn begin_change(&self) -> Result<MutexGuard<'_, ()>> {
+        self.engine.check_writable().map(|()| self.changing.lock())
+    }
+
+    /// Wraps a kernel error.
+    pub(super) fn error(&self, action: &str, error: KernelError) -> Error {
+        Error::kernel(self.engine.path(), action, error)
+    }
+
+    /// The id of the volume's own zone, which stores the branches.
+    pub(super) fn host_id(&self) -> [u8; 16] {
+        self.engine.root.info().id
+    }
+
+    /// The volume's own zone.
+    pub(super) fn host(&self) -> Timeline {
+        zone_timeline(ZoneIndex(0), self.engine.root.clone())
+    }
+
+    /// Proposes a command to a zone or branch.
+    pub(super) fn propose(&self, timeline: &Timeline, op: HistoryOp) -> KernelResult<Outcome> {
+        timeline.zone.propose(&op.into())
+    }
+
+    /// The records of all branches, whatever their role.
+    pub fn records(&self) -> Result<Vec<Branch>> {
+        read(&*self.engine.root, history::all_branches).map_err(|error| self.error("list the branches", error))
+    }
+
+    /// The open zones, and the working branches whose zones are open.
+    pub fn timelines(&self) -> Result<Vec<Timeline>> {
+        let mut found = self.zones();
+        for record in self.records()?.iter().filter(|record| record.role == BranchRole::Working) {
+            found.extend(
+                self.timeline(BranchParent::Branch(record.id)).map_err(|error| self.error("open a branch", error))?,
+            );
+        }
+        Ok(found)
+    }
+
+    fn zones(&self) -> Vec<Timeline> {
+        self.engine.fs.router().zones().into_iter().map(|(index, zone)| zone_timeline(index, zone)).collect()
+    }
+
+    /// Returns a zone or branch, or `None` if it has been removed or its zone is not open.
+    pub fn timeline(&self, id: BranchParent) -> KernelResult<Option<Timeline>> {
+        let BranchParent::Branch(branch) = id else { return Ok(self.zones().into_iter().find(|zone| zone.id == id)) };
+        let record = read(&*self.engine.root, |state| history::branch(state, branch))?;
+        let Some(record) = record.filter(|record| record.role != BranchRole::Removed) else { return Ok(None) };
+        let Some(parent) = self.timeline(record.parent)? else {
+            self.close(branch);
+            return Ok(None);
+        };
+        let mut open = self.open.lock();
+        match open.get(&branch) {
+            Some(found @ Timeline { branch: Some((_, zone)), .. }) if Arc::ptr_eq(zone.base().live(), &parent.zone) => {
+                return Ok(Some(found.clone()));
+            }
+            // Its zone has been opened again.
+            _ => open.remove(&branch).into_iter().for_each(|old| self.detach(&old)),
+        }
+        let (host, origin) = (self.engine.root.clone(), parent.origin);
+        let zone = Arc::new(BranchZone::open(&record, host, (parent.zone, origin), self.cache.clone())?);
+        let index = self.engine.fs.attach_branch(branch, zone.clone())?;
+        let timeline = Timeline {
+            id,
+            origin,
+            index,
+            zone: zone.clone(),
+            top: record.base.top,
+            branch: Some((Arc::new(record), zone)),
+        };
+        Ok(Some(open.entry(branch).or_insert(timeline).clone()))
+    }
+
+    /// Closes a branch if it is open.
+    pub(super) fn close(&self, branch: BranchId) {
+        self.open.lock().remove(&branch).into_iter().for_each(|old| self.detach(&old));
+    }
+
+    fn detach(&self, timeline: &Timeline) {
+        self.engine.fs.detach_branch(timeline.index);
+        timeline.branch.iter().for_each(|(_, zone)| zone.close());
+    }
+
+    /// Returns the zone or branch that has a file.
+    pub(super) fn timeline_of(&self, file: FileId) -> Result<Timeline> {
+        let router = self.engine.fs.router();
+        let found = match router.view(file.zone()) {
+            Some(View::Branch(id)) => {
+                self.timeline(BranchParent::Branch(id)).map_err(|error| self.error("open the branch", error))?
+            }
+            Some(_) => return Err(Error::setting("the directory", "it is part of a snapshot, which never changes")),
+            None => router.zone(file.zone()).ok().map(|zone| zone_timeline(file.zone(), zone)),
+        };
+        found.ok_or(Error::setting("the directory", "it is not in the volume, one of its zones or a branch"))
+    }
+
+    /// Returns the working branch with this name.
+    pub(super) fn branch_named(&self, name: &str) -> Result<Option<Branch>> {
+        Ok(self.records()?.into_iter().find(|record| record.role == BranchRole::Working && record.name == name))
+    }
+
+    /// Returns the working branches of this node that depend on a snapshot.
+    pub(super) fn dependents(&self, timeline: &Timeline, snapshot: SnapshotId) -> Result<Vec<Branch>> {
+        let mut found = self.records()?;
+        found.retain(|record| {
+            (record.role, record.parent, record.base.id) == (BranchRole::Working, timeline.id, snapshot)
+        });
+        Ok(found)
+    }
+
+    /// Returns all snapshots with this name, as far as this node knows.
+    pub(super) fn snapshots_named(&self, name: &str) -> Result<Vec<(Timeline, Snapshot)>> {
+        let mut found = Vec::new();
+        for timeline in self.timelines()? {
+            let snapshot = read(&*timeline.zone, |state| history::snapshot_named(state, name.as_bytes()));
+            found.extend(
+                snapshot.map_err(|error| self.error("find the snapshot", error))?.map(|snapshot| (timeline, snapshot)),
+            );
+        }
+        Ok(found)
+    }
+
+    /// Returns the one snapshot that a selector names.
+    pub(super) fn find_snapshot(&self, Selector { name, dir }: &Selector) -> Result<(Timeline, Snapshot)> {
+        let mut found = self.snapshots_named(name)?;
+        if found.iter().all(|(timeline, _)| timeline.zone.is_replicated()) {
+            self.zones().iter().for_each(Timeline::catch_up);
+            found = self.snapshots_named(name)?;
+        }
+        if let Some(dir) = dir {
+            found.retain(|(timeline, _)| timeline.index == dir.zone());
+        }
+        let problem = match (found.pop(), found.is_empty()) {
+            (Some(only), true) => return Ok(only),
+            (Some(_), false) => "several zones have one of that name: give it as DIR/.snapshots/NAME",
+            (None, _) if self.branch_named(name)?.is_some() => "that is the name of a branch",
+            (None, _) => "there is none of that name: `nexus-fuse snapshot ls` lists them",
+        };
+        Err(Error::setting(subject("snapshot", name), problem))
+    }
+
+    /// Describes the directory `home`, which was once at `path`.
+    pub(super) fn place(&self, timeline: &Timeline, home: Ino, path: &[u8]) -> KernelResult<Place> {
+        let dir = timeline.find_home(home, path)?.map(|dir| FileId::new(timeline.index, dir));
+        let current = dir.and_then(|dir| self.engine.fs.path_in_zone(dir).ok()).map(|names| names.join(&b'/'));
+        let path = OsString::from_vec(current.unwrap_or_else(|| path.to_vec())).into();
+        let branch = timeline.branch.as_ref().map(|(record, _)| record.name.clone());
+        Ok(Place { zone: timeline.index, branch, dir, path })
+    }
+
+    /// Builds the name index that a zone or branch needs, for as long as `go_on` says. Returns whether it is complete.
+    /// A read-only volume builds nothing.
+    pub(super) fn build_index(&self, timeline: &Timeline, go_on: &mut dyn FnMut() -> bool) -> KernelResult<bool> {
+        let origin = self.timeline(timeline.origin)?.ok_or(KernelError::Stale)?;
+        while let Some(NameIndex::Building(..)) = read(&*origin.zone, history::head)?.map(|head| head.names) {
+            if self.engine.fs.is_read_only() || !go_on() {
+                return Ok(false);
+            }
+            self.propose(&origin, HistoryOp::IndexNames { budget: INDEX_STEP_ENTRIES })?;
+        }
+        Ok(true)
+    }
+
+    /// Completes the name index, which comparing trees needs.
+    pub(super) fn require_index(&self, timeline: &Timeline) -> Result<()> {
+        match self.build_index(timeline, &mut || true) {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(Error::ReadOnly(self.engine.path().to_owned())),
+            Err(error) => Err(self.error("build the name index", error)),
+        }
+    }
+}
+
+fn zone_timeline(index: ZoneIndex, zone: Arc<dyn Zone>) -> Timeline {
+    let id = if index == ZoneIndex(0) { BranchParent::Host } else { BranchParent::Zone(zone.info().id) };
+    Timeline { id, origin: id, index, zone, top: Ino::ROOT, branch: None }
+}

@@ -1,0 +1,298 @@
+//! The background work on snapshots and branches: schedules, expiry, the name index, and freeing what nothing needs.
+//!
+//! Every step infers its work from the stored state and can be repeated, so it may be interrupted anywhere, and all
+//! members of a zone may run it.
+
+use std::collections::{HashMap, HashSet};
+use std::ops::ControlFlow;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use nexus_kernel::command::HistoryOp;
+use nexus_kernel::model::{BranchParent, BranchRole, HistoryHead, Hold, Snapshot, SnapshotKind};
+use nexus_kernel::query::history::{self, read, visit_saved_values};
+use nexus_kernel::router::View;
+use nexus_kernel::{Error as KernelError, Ino, Lsn, Result as KernelResult, SnapshotId, Timestamp};
+
+use super::catalog::{Catalog, Timeline};
+use crate::error::Result;
+use crate::volume::backup::worker::Stop;
+
+const TICK: Duration = Duration::from_secs(1);
+/// How long a zone or branch is left alone after an error. Waiting for a quorum would delay the others.
+const ERROR_BACKOFF: Duration = Duration::from_secs(30);
+/// The minimum time between two searches for unneeded history, if no snapshot has been removed.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(3);
+/// A search is followed by a pause this many times as long, which bounds its share of a core.
+const PRUNE_PAUSE_FACTOR: u32 = 30;
+/// How often holds and staged commands are checked for leftovers of a crash.
+const LEFTOVER_INTERVAL: Duration = Duration::from_secs(60);
+/// After this long, a staged command is taken to be abandoned.
+const STAGING_TIMEOUT_SECS: u64 = 3600;
+/// The number of records of a removed branch that one command deletes.
+const SWEEP_STEP_RECORDS: u32 = 1024;
+
+/// Tells a long step whether to continue.
+type GoOn<'a> = &'a mut dyn FnMut() -> bool;
+
+/// What the thread remembers about a zone or branch, to keep an idle tick cheap.
+#[derive(Default)]
+struct Progress {
+    /// The head when the following two were computed.
+    head: Option<HistoryHead>,
+    /// When the newest automatic snapshot of each directory was taken.
+    latest: HashMap<Ino, Timestamp>,
+    next_expiry: Option<Timestamp>,
+    /// The head and the log position when the last search for unneeded history began.
+    pruned: Option<(HistoryHead, Lsn)>,
+    prune_after: Option<Instant>,
+    leftovers_after: Option<Instant>,
+    retry_after: Option<Instant>,
+}
+
+/// Runs until it is stopped.
+pub(super) fn run(catalog: &Catalog, stop: &Stop) {
+    let mut progress = HashMap::<BranchParent, Progress>::new();
+    let started = catalog.host().zone.now();
+    while !stop.wait(TICK) {
+        if catalog.engine.fs.is_read_only() {
+            continue;
+        }
+        let go_on = &mut || !stop.wait(Duration::ZERO) && !catalog.engine.fs.is_read_only();
+        let timelines = sweep_removed(catalog, go_on).and_then(|()| catalog.timelines()).unwrap_or_else(|error| {
+            tracing::warn!("{error}");
+            stop.wait(ERROR_BACKOFF);
+            Vec::new()
+        });
+        let mut previous = std::mem::take(&mut progress);
+        for timeline in timelines {
+            let progress = progress.entry(timeline.id).or_insert(previous.remove(&timeline.id).unwrap_or_default());
+            if is_due(progress.retry_after)
+                && go_on()
+                && let Err(error) = tick(catalog, &timeline, progress, started, go_on)
+            {
+                tracing::warn!("{error}");
+                *progress = Progress { retry_after: Some(Instant::now() + ERROR_BACKOFF), ..Progress::default() };
+            }
+        }
+    }
+}
+
+/// Releases all content that no snapshot or branch needs, before returning. A replicated zone that fails is skipped.
+pub(in crate::volume) fn collect(catalog: &Catalog) -> Result<()> {
+    if catalog.engine.fs.is_read_only() {
+        return Ok(());
+    }
+    sweep_removed(catalog, &mut || true)?;
+    for timeline in catalog.timelines()? {
+        let collected = read(&*timeline.zone, history::head).and_then(|head| match head {
+            None => Ok(()),
+            Some(_) => {
+                remove_leftovers(catalog, &timeline, 0)?;
+                expire(catalog, &timeline)?;
+                prune(catalog, &timeline, SnapshotId(0), &mut || true)
+            }
+        });
+        match collected {
+            Err(error) if timeline.origin != BranchParent::Host => {
+                tracing::warn!("cannot free a zone's history: {error}")
+            }
+            collected => collected.map_err(|error| catalog.error("free the history of snapshots", error))?,
+        }
+    }
+    Ok(())
+}
+
+fn is_due(time: Option<Instant>) -> bool {
+    time.is_none_or(|time| time <= Instant::now())
+}
+
+fn tick(
+    catalog: &Catalog,
+    timeline: &Timeline,
+    progress: &mut Progress,
+    started: Timestamp,
+    go_on: GoOn<'_>,
+) -> Result<()> {
+    let failed = |error| catalog.error("maintain snapshots", error);
+    let Some(head) = read(&*timeline.zone, history::head).map_err(failed)? else { return Ok(()) };
+    if progress.head != Some(head) {
+        summarize(timeline, progress).map_err(failed)?;
+        detach_removed(catalog, timeline).map_err(failed)?;
+        progress.head = Some(head);
+    }
+    // First, because it makes room at the limit.
+    if progress.next_expiry.is_some_and(|expiry| expiry <= timeline.zone.now()) {
+        expire(catalog, timeline).map_err(failed)?;
+    }
+    // A full disk stops new snapshots, but must not stop the steps that free space.
+    let taken = take_scheduled(catalog, timeline, progress);
+    if is_due(progress.leftovers_after) {
+        let staged_before = if timeline.zone.is_replicated() { 0 } else { started.sec.unsigned_abs() };
+        if remove_leftovers(catalog, timeline, staged_before).map_err(failed)? {
+            progress.leftovers_after = Some(Instant::now() + LEFTOVER_INTERVAL);
+        }
+    }
+    prune_if_due(catalog, timeline, head, progress, go_on).map_err(failed).and(taken)
+}
+
+fn summarize(timeline: &Timeline, progress: &mut Progress) -> KernelResult<()> {
+    let snapshots = read(&*timeline.zone, history::all_snapshots)?;
+    let automatic = snapshots.iter().filter(|snapshot| snapshot.kind == SnapshotKind::Automatic);
+    progress.latest = automatic.map(|snapshot| (snapshot.home, snapshot.created)).collect();
+    progress.next_expiry = snapshots.iter().filter_map(|snapshot| snapshot.expires).min();
+    Ok(())
+}
+
+/// Frees the indexes of snapshots that have been removed.
+fn detach_removed(catalog: &Catalog, timeline: &Timeline) -> KernelResult<()> {
+    let router = catalog.engine.fs.router();
+    for (index, view) in router.views() {
+        if let View::Snapshot(of, id) = view
+            && of == timeline.index
+            && read(&*timeline.zone, |state| history::snapshot(state, id))?.is_none()
+        {
+            router.detach_view(index);
+        }
+    }
+    Ok(())
+}
+
+fn take_scheduled(catalog: &Catalog, timeline: &Timeline, progress: &mut Progress) -> Result<()> {
+    let failed = |error| catalog.error("take an automatic snapshot", error);
+    for (dir, schedule) in read(&*timeline.zone, history::schedules).map_err(failed)? {
+        // A clock that has been set back must not stop the schedule.
+        let is_recent = |progress: &Progress| {
+            progress
+                .latest
+                .get(&dir)
+                .is_some_and(|latest| timeline.zone.now().sec.abs_diff(latest.sec) < schedule.every_secs)
+        };
+        if is_recent(progress) {
+            continue;
+        }
+        let Some(home) = timeline.find_home(dir, &schedule.path).map_err(failed)? else { continue };
+        // Another member may just have taken it.
+        timeline.catch_up();
+        summarize(timeline, progress).map_err(failed)?;
+        if home != dir {
+            catalog.propose(timeline, HistoryOp::Rehome { from: dir, to: home }).map_err(failed)?;
+        } else if !is_recent(progress) {
+            match catalog.take_automatic(timeline, dir, schedule.keep_secs) {
+                Err(_) if summarize(timeline, progress).is_ok() && is_recent(progress) => {}
+                taken => drop(taken?),
+            }
+        }
+    }
+    Ok(())
+}
+
+fn expire(catalog: &Catalog, timeline: &Timeline) -> KernelResult<()> {
+    let now = timeline.zone.now();
+    let has_expired =
+        |snapshot: &&Snapshot| snapshot.holds.is_empty() && snapshot.expires.is_some_and(|expiry| expiry <= now);
+    for snapshot in read(&*timeline.zone, history::all_snapshots)?.iter().filter(has_expired) {
+        propose_if_needed(catalog, timeline, HistoryOp::RemoveSnapshot { id: snapshot.point.id, force: false })?;
+    }
+    Ok(())
+}
+
+/// Proposes a command on a snapshot that somebody else may have removed or taken a hold on.
+fn propose_if_needed(catalog: &Catalog, timeline: &Timeline, op: HistoryOp) -> KernelResult<()> {
+    match catalog.propose(timeline, op) {
+        Ok(_) | Err(KernelError::NotFound | KernelError::Busy) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Removes what interrupted changes have left: holds without a branch, internal snapshots without a hold, and commands
+/// that were staged long ago or before `staged_before_secs`. Returns `false` if a change is in progress.
+fn remove_leftovers(catalog: &Catalog, timeline: &Timeline, staged_before_secs: u64) -> KernelResult<bool> {
+    let Some(exclusive) = catalog.changing.try_lock() else { return Ok(false) };
+    let records = read(&*catalog.engine.root, history::all_branches)?;
+    let working: HashSet<_> =
+        records.iter().filter(|record| record.role == BranchRole::Working).map(|record| record.id).collect();
+    let snapshots = read(&*timeline.zone, history::all_snapshots)?;
+    drop(exclusive);
+    let is_stale = |hold: &&Hold| hold.host == catalog.host_id() && !working.contains(&hold.branch);
+    for Snapshot { point, kind, holds, .. } in snapshots {
+        for hold in holds.iter().filter(is_stale) {
+            // The branch's removal has to be durable first.
+            nexus_kernel::Zone::sync(&*catalog.engine.root)?;
+            propose_if_needed(catalog, timeline, HistoryOp::SetHold { id: point.id, hold: *hold, held: false })?;
+        }
+        if kind == SnapshotKind::Internal && holds.is_empty() {
+            propose_if_needed(catalog, timeline, HistoryOp::RemoveSnapshot { id: point.id, force: false })?;
+        }
+    }
+    let before = timeline.zone.now().sec.unsigned_abs().saturating_sub(STAGING_TIMEOUT_SECS).max(staged_before_secs);
+    for id in read(&*timeline.zone, history::staged_commands)?.into_iter().filter(|id| id.started_secs < before) {
+        catalog.propose(timeline, HistoryOp::DiscardStaged { id })?;
+    }
+    Ok(true)
+}
+
+/// Deletes the records of removed branches and of their merge bases.
+fn sweep_removed(catalog: &Catalog, go_on: GoOn<'_>) -> Result<()> {
+    let (records, failed) = (catalog.records()?, |error| catalog.error("delete a removed branch", error));
+    let is_working = |id| records.iter().any(|record| record.id == id && record.role == BranchRole::Working);
+    for record in &records {
+        match record.role {
+            BranchRole::MergeBase(of) if !is_working(of) => match catalog.mark_removed(record) {
+                Ok(()) | Err(KernelError::Stale) => {}
+                Err(error) => return Err(failed(error)),
+            },
+            BranchRole::Removed => catalog.close(record.id),
+            BranchRole::Working | BranchRole::MergeBase(_) => continue,
+        }
+        let step = || HistoryOp::SweepBranch { id: record.id, budget: SWEEP_STEP_RECORDS };
+        while go_on() && catalog.propose(&catalog.host(), step()).map_err(failed)?.count > 0 {}
+    }
+    Ok(())
+}
+
+fn prune_if_due(
+    catalog: &Catalog,
+    timeline: &Timeline,
+    head: HistoryHead,
+    progress: &mut Progress,
+    go_on: GoOn<'_>,
+) -> KernelResult<()> {
+    let removals = |head: &HistoryHead| head.epoch.0 - u64::from(head.snapshots);
+    let pruned = progress.pruned.filter(|(then, _)| removals(then) == removals(&head));
+    if pruned.is_some() && head.snapshots == 0 || !is_due(progress.prune_after) {
+        return Ok(());
+    }
+    let position = timeline.zone.stats()?.last;
+    if pruned.is_some_and(|(_, then)| then == position) {
+        return Ok(());
+    }
+    // While the index is built, schedules must go on.
+    let began = Instant::now();
+    if head.snapshots > 0 && !catalog.build_index(timeline, &mut || began.elapsed() < TICK && go_on())? {
+        return Ok(());
+    }
+    let began = Instant::now();
+    // Without a removal, only values that were saved since the last search can be unneeded.
+    prune(catalog, timeline, pruned.map_or(SnapshotId(0), |(then, _)| then.epoch), go_on)?;
+    let pause =
+        if pruned.is_some() { PRUNE_INTERVAL.max(began.elapsed() * PRUNE_PAUSE_FACTOR) } else { began.elapsed() };
+    (progress.pruned, progress.prune_after) = (Some((head, position)), Some(Instant::now() + pause));
+    Ok(())
+}
+
+/// Deletes the values that were saved in epoch `since` or later and that no snapshot needs.
+fn prune(catalog: &Catalog, timeline: &Timeline, since: SnapshotId, go_on: GoOn<'_>) -> KernelResult<()> {
+    let has_snapshots = read(&*timeline.zone, history::head)?.is_some_and(|head| head.snapshots > 0);
+    if (has_snapshots || timeline.branch.is_some()) && !catalog.build_index(timeline, go_on)? {
+        return Ok(());
+    }
+    visit_saved_values(&*timeline.zone, (None, since), &mut |values| {
+        let unneeded = values.iter().filter(|value| value.needed_by.is_empty());
+        let keys: Vec<_> = unneeded.map(|value| Bytes::copy_from_slice(&value.key)).collect();
+        if !keys.is_empty() {
+            catalog.propose(timeline, HistoryOp::Prune { keys })?;
+        }
+        Ok(if go_on() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+    })
+}

@@ -1,0 +1,274 @@
+//! [`SnapshotManager`]: a volume's snapshots and branches. docs/internals/snapshots.md explains how they are stored.
+
+mod branches;
+pub(super) mod catalog;
+pub(super) mod maintenance;
+mod names;
+mod space;
+mod types;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use nexus_kernel::command::{HistoryOp, NewSnapshot, Patch, PatchInode, PatchName};
+use nexus_kernel::model::{self, Hold, Inode, InodeFlags, MAX_SNAPSHOTS, Snapshot, SnapshotKind};
+use nexus_kernel::query::history::{all_snapshots, read, schedules};
+use nexus_kernel::{Error as KernelError, FileId, Ino, Name, Timestamp};
+use parking_lot::{Mutex, RwLock};
+
+use self::catalog::{Catalog, Timeline};
+use super::backup::worker::Worker;
+use crate::error::{Error, Result};
+
+pub use branches::OpenBranch;
+pub use types::{BranchInfo, FrontEnd, Place, Schedule, Selector, SnapshotInfo};
+
+/// The mode of a directory that a restore creates above the one that it restores.
+const PARENT_MODE: u32 = 0o755;
+
+/// Takes, lists and removes snapshots and branches, and compares, merges and restores them.
+pub struct SnapshotManager {
+    worker: Mutex<Option<Worker>>,
+    front_end: RwLock<Arc<dyn FrontEnd>>,
+    catalog: Arc<Catalog>,
+}
+
+impl SnapshotManager {
+    pub(super) fn new(catalog: Arc<Catalog>) -> SnapshotManager {
+        SnapshotManager { worker: Mutex::new(None), front_end: RwLock::new(Arc::new(types::NoFrontEnd)), catalog }
+    }
+
+    /// Starts the thread that takes and expires automatic snapshots, and frees what no snapshot needs.
+    pub(super) fn start(&self) -> Result<()> {
+        let catalog = self.catalog.clone();
+        let worker = Worker::spawn("nexus-snapshots", move |stop| maintenance::run(&catalog, stop));
+        *self.worker.lock() = Some(worker.map_err(|error| Error::io("start the snapshot thread", error))?);
+        Ok(())
+    }
+
+    /// Stops that thread.
+    pub(super) fn stop(&self) {
+        self.worker.lock().take();
+    }
+
+    /// Sets the front end whose caches merges and restores have to respect.
+    pub fn set_front_end(&self, front_end: Arc<dyn FrontEnd>) {
+        *self.front_end.write() = front_end;
+    }
+
+    /// Durably takes a snapshot of a directory, in constant time. Without a name, it is named after the time.
+    pub fn create(&self, dir: FileId, name: Option<&str>) -> Result<SnapshotInfo> {
+        let catalog = &self.catalog;
+        let _exclusive = catalog.begin_change()?;
+        let timeline = catalog.timeline_of(dir)?;
+        let name = match name {
+            Some(name) => names::check_free(catalog, name).map(|()| name.to_owned())?,
+            None => names::from_time(catalog, "", timeline.zone.now())?,
+        };
+        let snapshot = catalog.take(&timeline, catalog.describe(&timeline, dir.ino(), name, SnapshotKind::Manual)?)?;
+        timeline.zone.sync().map_err(|error| catalog.error("sync the snapshot", error))?;
+        self.info(&timeline, snapshot, None)
+    }
+
+    /// Lists all snapshots, oldest first. `with_space` also computes the space that each alone holds, which takes time
+    /// proportional to the changes since the oldest.
+    pub fn list(&self, with_space: bool) -> Result<Vec<SnapshotInfo>> {
+        let (mut found, failed) = (Vec::new(), |error| self.catalog.error("list the snapshots", error));
+        for timeline in self.catalog.timelines()? {
+            timeline.catch_up();
+            let snapshots = read(&*timeline.zone, all_snapshots).map_err(failed)?;
+            let space = match with_space && !snapshots.is_empty() {
+                true => space::exclusive_bytes(&self.catalog, &timeline).map_err(failed)?,
+                false => None,
+            };
+            for snapshot in snapshots {
+                let bytes = space.as_ref().map(|space| space.get(&snapshot.point.id).copied().unwrap_or(0));
+                found.push(self.info(&timeline, snapshot, bytes)?);
+            }
+        }
+        found.sort_by_key(|info| info.created);
+        Ok(found)
+    }
+
+    /// Removes a snapshot. Its space is freed shortly afterwards. `force` removes it even if branches on other members of
+    /// its zone depend on it, which makes them unreadable.
+    pub fn remove(&self, snapshot: &Selector, force: bool) -> Result<()> {
+        let catalog = &self.catalog;
+        let _exclusive = catalog.begin_change()?;
+        let (timeline, found) = catalog.find_snapshot(snapshot)?;
+        let subject = names::subject("snapshot", &found.name);
+        let own = catalog.dependents(&timeline, found.point.id)?;
+        if let Some(branch) = own.first() {
+            let branch = names::subject("branch", &branch.name);
+            return Err(Error::setting(subject, format!("{branch} depends on it: remove the branch first")));
+        }
+        let force = force || found.holds.iter().all(|hold| hold.host == catalog.host_id());
+        match catalog.propose(&timeline, HistoryOp::RemoveSnapshot { id: found.point.id, force }) {
+            Err(KernelError::Busy) => Err(Error::setting(
+                subject,
+                "a branch on another member of the zone depends on it: remove that branch, or use --force if the member \
+                 is gone",
+            )),
+            removed => {
+                removed.and_then(|_| timeline.zone.sync()).map_err(|error| catalog.error("remove the snapshot", error))
+            }
+        }
+    }
+
+    /// Sets or removes the schedule of a directory's automatic snapshots. Setting it takes the first one. Those that
+    /// exist keep their expiry time.
+    pub fn set_schedule(&self, dir: FileId, schedule: Option<Schedule>) -> Result<()> {
+        let catalog = &self.catalog;
+        let _exclusive = catalog.begin_change()?;
+        let timeline = catalog.timeline_of(dir)?;
+        let failed = |error| catalog.error("change the schedule", error);
+        let Some(Schedule { every, keep }) = schedule else {
+            let all = read(&*timeline.zone, schedules).map_err(failed)?;
+            let is_here =
+                |(home, found): &(Ino, model::Schedule)| timeline.find_home(*home, &found.path) == Ok(Some(dir.ino()));
+            let (dir, _) =
+                all.into_iter().find(is_here).ok_or(Error::setting("the directory", "it has no schedule"))?;
+            return catalog
+                .propose(&timeline, HistoryOp::SetSchedule { dir, schedule: None })
+                .map(drop)
+                .map_err(failed);
+        };
+        let (every_secs, keep_secs) = (every.as_secs(), keep.as_secs());
+        if every_secs == 0 || keep < every {
+            return Err(Error::setting("the schedule", "--every must be at least 1s, and --keep at least as long"));
+        }
+        if keep_secs / every_secs >= u64::from(MAX_SNAPSHOTS) {
+            let problem =
+                format!("it would keep {} snapshots, and the limit is {MAX_SNAPSHOTS}", keep_secs / every_secs + 1);
+            return Err(Error::setting("the schedule", problem));
+        }
+        let path = catalog.take_automatic(&timeline, dir.ino(), keep_secs)?.path;
+        let schedule = Some(model::Schedule { every_secs, keep_secs, path });
+        catalog.propose(&timeline, HistoryOp::SetSchedule { dir: dir.ino(), schedule }).map_err(failed)?;
+        timeline.zone.sync().map_err(failed)
+    }
+
+    /// Lists the directories that have automatic snapshots.
+    pub fn schedules(&self) -> Result<Vec<(Place, Schedule)>> {
+        let (mut found, failed) = (Vec::new(), |error| self.catalog.error("list the schedules", error));
+        for timeline in self.catalog.timelines()? {
+            timeline.catch_up();
+            for (dir, stored) in read(&*timeline.zone, schedules).map_err(failed)? {
+                let (every, keep) = (Duration::from_secs(stored.every_secs), Duration::from_secs(stored.keep_secs));
+                found.push((
+                    self.catalog.place(&timeline, dir, &stored.path).map_err(failed)?,
+                    Schedule { every, keep },
+                ));
+            }
+        }
+        Ok(found)
+    }
+
+    fn info(&self, timeline: &Timeline, snapshot: Snapshot, exclusive_bytes: Option<u64>) -> Result<SnapshotInfo> {
+        let Snapshot { name, kind, home, path, created, expires, holds, .. } = snapshot;
+        let place =
+            self.catalog.place(timeline, home, &path).map_err(|error| self.catalog.error("find a snapshot", error))?;
+        Ok(SnapshotInfo { name, kind, created, expires, place, exclusive_bytes, branches: holds.len() })
+    }
+
+    /// Applies a patch in a way that keeps the front end's caches coherent.
+    fn apply(&self, timeline: &Timeline, patch: Patch) -> nexus_kernel::Result<()> {
+        let (front_end, mut patch) = (self.front_end.read().clone(), Some(patch));
+        let mut commit =
+            || self.catalog.engine.fs.apply_patch(timeline.index, patch.take().ok_or(KernelError::Invalid)?);
+        front_end.apply(timeline.index, &mut commit)
+    }
+
+    /// Returns the live directory of a snapshot. If that has been removed, its successor is the directory at the same
+    /// path, which is created if there is none.
+    fn restore_home(&self, timeline: &Timeline, snapshot: &Snapshot) -> nexus_kernel::Result<Ino> {
+        let home = match timeline.find_home(snapshot.home, &snapshot.path)? {
+            Some(home) => home,
+            None => self.create_home(timeline, snapshot)?,
+        };
+        if home != snapshot.home {
+            self.catalog.propose(timeline, HistoryOp::Rehome { from: snapshot.home, to: home })?;
+        }
+        Ok(home)
+    }
+
+    fn create_home(&self, timeline: &Timeline, snapshot: &Snapshot) -> nexus_kernel::Result<Ino> {
+        let (zone, now) = (&timeline.zone, timeline.zone.now());
+        let top = timeline.open_snapshot(snapshot)?;
+        let top = nexus_kernel::Zone::inode(&top, snapshot.point.top)?.ok_or(KernelError::Stale)?;
+        let flags = InodeFlags::default().placed(top.flags.placement());
+        let attributes = Inode { mode: PARENT_MODE, flags, atime: now, mtime: now, btime: now, ..top };
+        let (mut patch, mut parent) = (Patch { now, ..Patch::default() }, timeline.top);
+        for name in catalog::components(&snapshot.path) {
+            parent = match zone.lookup(parent, Name::new(name)?)? {
+                Some((_, entry)) if entry.kind == model::FileKind::Directory => entry.ino,
+                Some(_) => return Err(KernelError::NotDirectory),
+                None => {
+                    let ino = zone.allocate_ino()?;
+                    patch.inodes.push(PatchInode {
+                        ino,
+                        is_new: true,
+                        attributes,
+                        target: None,
+                        xattrs: None,
+                        content: None,
+                    });
+                    patch.link.push(PatchName { parent, name: name.to_vec().into(), ino });
+                    ino
+                }
+            };
+        }
+        // The directory must never be more open than it was.
+        patch.inodes.last_mut().into_iter().for_each(|last| last.attributes.mode = top.mode);
+        self.apply(timeline, patch).map(|()| parent)
+    }
+}
+
+impl Catalog {
+    /// Describes a snapshot of a directory that is to be taken now.
+    fn describe(&self, timeline: &Timeline, dir: Ino, name: String, kind: SnapshotKind) -> Result<NewSnapshot> {
+        let failed = |error| self.error("take the snapshot", error);
+        if !timeline.zone.inode(dir).and_then(|inode| inode.ok_or(KernelError::Stale)).map_err(failed)?.is_dir() {
+            return Err(Error::setting("the path", "it is not a directory: snapshots and branches are of directories"));
+        }
+        let path = self.engine.fs.path_in_zone(FileId::new(timeline.index, dir)).map_err(failed)?.join(&b'/');
+        Ok(NewSnapshot { dir, name, kind, path, created: timeline.zone.now(), expires: None, hold: None })
+    }
+
+    /// Takes a snapshot that includes this node's buffered writes. In a local zone it is not durable yet.
+    fn take(&self, timeline: &Timeline, new: NewSnapshot) -> Result<Snapshot> {
+        let (zone, name) = (&*timeline.zone, new.name.clone());
+        let taken = zone.behind().map_or(Ok(()), |behind| behind.flush_all()).and_then(|()| {
+            self.propose(timeline, HistoryOp::CreateSnapshot(new))?;
+            read(zone, |state| nexus_kernel::query::history::snapshot_named(state, name.as_bytes()))?
+                .ok_or(KernelError::Stale)
+        });
+        taken.map_err(|error| self.snapshot_error(&name, error))
+    }
+
+    /// Explains why a snapshot could not be taken.
+    fn snapshot_error(&self, name: &str, error: KernelError) -> Error {
+        match error {
+            KernelError::Exists => Error::setting(names::subject("snapshot", name), "it already exists"),
+            KernelError::TooManyLinks => Error::setting(
+                "cannot take another snapshot",
+                format!("the limit is {MAX_SNAPSHOTS} in one volume, zone or branch: remove some first"),
+            ),
+            error => self.error("take the snapshot", error),
+        }
+    }
+
+    /// Takes a hidden snapshot: for a branch if there is a hold, and otherwise for the caller, who has to remove it before
+    /// ending its change.
+    fn take_internal(&self, timeline: &Timeline, dir: Ino, hold: Option<Hold>) -> Result<Snapshot> {
+        let name = format!("internal-{:016x}", hold.map_or_else(names::random, |hold| hold.branch.0));
+        self.take(timeline, NewSnapshot { hold, ..self.describe(timeline, dir, name, SnapshotKind::Internal)? })
+    }
+
+    fn take_automatic(&self, timeline: &Timeline, dir: Ino, keep_secs: u64) -> Result<Snapshot> {
+        let name = names::from_time(self, "auto-", timeline.zone.now())?;
+        let new = self.describe(timeline, dir, name, SnapshotKind::Automatic)?;
+        let expires = Timestamp { sec: new.created.sec.saturating_add_unsigned(keep_secs), ..new.created };
+        self.take(timeline, NewSnapshot { expires: Some(expires), ..new })
+    }
+}
