@@ -104,7 +104,9 @@ pub mod snapshots {
     pub use nexus_kernel::model::{MAX_BRANCH_DEPTH, MAX_SNAPSHOTS, SnapshotKind};
 
     pub use crate::volume::snapshots::{
-        BranchInfo, FrontEnd, OpenBranch, Place, Schedule, Selector, SnapshotInfo, SnapshotManager,
+        BranchInfo, ChangeStatus, Conflict, ConflictKind, Diff, DiffRequest, FrontEnd, MAX_TEXT_BYTES, MergeOptions,
+        MergeReport, OpenBranch, PathChange, PathFilter, Place, RestoreReport, Schedule, Selector, Side, SnapshotInfo,
+        SnapshotManager,
     };
 }
 

@@ -2,6 +2,7 @@
 
 mod branches;
 pub(super) mod catalog;
+mod changes;
 pub(super) mod maintenance;
 mod names;
 mod space;
@@ -21,6 +22,10 @@ use super::backup::worker::Worker;
 use crate::error::{Error, Result};
 
 pub use branches::OpenBranch;
+pub use changes::{
+    ChangeStatus, Conflict, ConflictKind, Diff, DiffRequest, MAX_TEXT_BYTES, MergeOptions, MergeReport, PathChange,
+    PathFilter, RestoreReport, Side,
+};
 pub use types::{BranchInfo, FrontEnd, Place, Schedule, Selector, SnapshotInfo};
 
 /// The mode of a directory that a restore creates above the one that it restores.

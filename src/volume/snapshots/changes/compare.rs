@@ -1,0 +1,88 @@
+//! Compares the content and attributes of two files, reading as few bytes as possible.
+
+use nexus_kernel::model::{Extent, FileKind, Inode};
+use nexus_kernel::{BlobId, Error, Ino, Result};
+
+use super::view::{View, Xattrs};
+
+/// How many bytes are compared at a time.
+const CHUNK_BYTES: u64 = 256 << 10;
+
+/// A file on one side.
+#[derive(Clone, Copy)]
+pub struct Version<'a> {
+    pub view: &'a View,
+    pub ino: Ino,
+    pub inode: &'a Inode,
+}
+
+/// The attributes that diff shows and merge combines.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Attributes {
+    pub mode: u32,
+    pub uid: u32,
+    pub gid: u32,
+    pub xattrs: Xattrs,
+}
+
+impl Version<'_> {
+    pub fn attributes(self) -> Result<Attributes> {
+        let Inode { mode, uid, gid, .. } = *self.inode;
+        Ok(Attributes { mode, uid, gid, xattrs: self.view.xattrs(self.ino)? })
+    }
+
+    pub fn text(self) -> Result<Option<Vec<u8>>> {
+        self.view.text(self.ino, self.inode)
+    }
+
+    /// Returns whether the files agree in type, content and attributes. Times do not count.
+    pub fn is_same(self, other: Version<'_>) -> Result<bool> {
+        Ok(self.attributes()? == other.attributes()? && self.has_same_content(other)?)
+    }
+
+    /// Returns whether the files have the same type, and the same bytes, link target or device number.
+    pub fn has_same_content(self, other: Version<'_>) -> Result<bool> {
+        let compared = match self.inode.kind {
+            kind if kind != other.inode.kind => Ok(false),
+            FileKind::Regular if self.inode.size != other.inode.size => Ok(false),
+            FileKind::Regular => self.has_same_bytes(other),
+            FileKind::Symlink => {
+                self.view.link_target(self.ino).and_then(|target| Ok(target == other.view.link_target(other.ino)?))
+            }
+            _ => Ok(self.inode.rdev == other.inode.rdev),
+        };
+        // A live file can be deleted at any time.
+        if compared == Err(Error::Stale) { Ok(false) } else { compared }
+    }
+
+    /// Reads only the ranges that the files map to different places, so shared extents and holes cost nothing.
+    fn has_same_bytes(self, other: Version<'_>) -> Result<bool> {
+        let (mine, others) = (self.view.located_extents(self.ino)?, other.view.located_extents(other.ino)?);
+        let mut at = 0;
+        while at < self.inode.size {
+            let (a, b) = (run_at(&mine, at), run_at(&others, at));
+            let mut len = a.len.min(b.len).min(self.inode.size - at);
+            if a.part(0, len) != b.part(0, len) {
+                len = len.min(CHUNK_BYTES);
+                if a.blob == BlobId::LOST
+                    || b.blob == BlobId::LOST
+                    || self.view.read(self.ino, at, len)? != other.view.read(other.ino, at, len)?
+                {
+                    return Ok(false);
+                }
+            }
+            at += len;
+        }
+        Ok(true)
+    }
+}
+
+/// Returns the rest of the extent or hole at `offset`. A hole is returned as reserved zeros.
+fn run_at(extents: &[(u64, Extent)], offset: u64) -> Extent {
+    let hole = |len| Extent { len, blob: BlobId::NONE, blob_offset: 0 };
+    match extents.get(extents.partition_point(|(start, extent)| start + extent.len <= offset)) {
+        Some((start, extent)) if *start <= offset => extent.part(offset - start, start + extent.len - offset),
+        Some((start, _)) => hole(start - offset),
+        None => hole(u64::MAX),
+    }
+}

@@ -1,0 +1,88 @@
+//! [`Diff`]: the differences between two trees, as a list and as a patch.
+
+use std::path::PathBuf;
+use std::{fmt, io};
+
+use imara_diff::Algorithm;
+use nexus_kernel::model::FileKind;
+use nexus_kernel::{Error, Ino, Result};
+
+use super::delta::{Change, Delta, Purpose};
+use super::tree::Tree;
+use super::types::PathChange;
+use super::view::View;
+use super::{patch_text, path, text};
+
+/// The differences between two trees. File content is read only when it is asked for.
+pub struct Diff {
+    /// The changes, sorted by path.
+    pub changes: Vec<PathChange>,
+    /// The top-most ignored paths that have changed, and the mount points of zones and attached buckets.
+    pub left_out: Vec<PathBuf>,
+    old: Tree,
+    new: Tree,
+    delta: Delta,
+}
+
+impl fmt::Debug for Diff {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Diff").field("changes", &self.changes).field("left_out", &self.left_out).finish_non_exhaustive()
+    }
+}
+
+impl Diff {
+    pub(super) fn new(old: Tree, new: Tree, changed: impl IntoIterator<Item = Ino>) -> Result<Diff> {
+        let delta = Delta::new(&old, &new, changed, Purpose::Compare)?;
+        let mut changes = Vec::new();
+        for change in &delta.changes {
+            // A merge keeps a deleted directory for the sake of the hidden files in it, so it would be listed forever.
+            if let Change::Deleted(dir) = change
+                && dir.is_dir()
+                && holds_only_hidden_files(&old, dir)?
+            {
+                continue;
+            }
+            changes.extend(change.reported());
+        }
+        let left_out = delta.left_out.iter().map(|path| path::reported(path)).collect();
+        Ok(Diff { changes, left_out, old, new, delta })
+    }
+
+    /// Writes the changes as a patch that `git apply` accepts. A change that such a patch cannot express, as that of
+    /// a binary file, becomes a comment line.
+    pub fn write_patch(&self, out: &mut dyn io::Write) -> crate::Result<()> {
+        patch_text::write(&self.old, &self.new, &self.delta, out)
+    }
+
+    /// Returns the numbers of lines that a change adds and removes, or `None` if a side is not text or is unreadable.
+    pub fn line_counts(&self, change: &PathChange) -> Option<(u64, u64)> {
+        let read = |view, ino: Option<Ino>| ino.map_or(Some(Vec::new()), |ino| lines_of(view, ino).ok().flatten());
+        let (old, new) = (read(&self.old.view, change.old)?, read(&self.new.view, change.new)?);
+        let edits = text::edits(Algorithm::Histogram, &old, &new);
+        Some(edits.iter().fold((0, 0), |sum, edit| (sum.0 + edit.new.len() as u64, sum.1 + edit.old.len() as u64)))
+    }
+}
+
+fn lines_of(view: &View, ino: Ino) -> Result<Option<Vec<u8>>> {
+    let inode = view.inode(ino)?.ok_or(Error::Stale)?;
+    match inode.kind {
+        FileKind::Directory => Ok(Some(Vec::new())),
+        FileKind::Symlink => Ok(Some(view.link_target(ino)?.to_vec())),
+        _ => view.text(ino, &inode),
+    }
+}
+
+/// Returns whether a subtree has hidden entries, and no others except directories.
+fn holds_only_hidden_files(tree: &Tree, dir: &super::tree::Entry) -> Result<bool> {
+    let (mut pending, mut has_hidden) = (vec![dir.clone()], false);
+    while let Some(dir) = pending.pop() {
+        for entry in tree.list(&dir)? {
+            match (entry.scope.is_visible(), entry.is_dir()) {
+                (false, _) => has_hidden = true,
+                (true, true) => pending.push(entry),
+                (true, false) => return Ok(false),
+            }
+        }
+    }
+    Ok(has_hidden)
+}

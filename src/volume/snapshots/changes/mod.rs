@@ -1,0 +1,27 @@
+//! Diff, merge and restore. docs/internals/merge.md explains the rules.
+//!
+//! Each side is a [`tree`] over a [`view`]. A [`delta`] compares two of them, a [`plan`] carries it over to a third, and
+//! the state machine applies the result as one patch. `operations` connects these steps.
+
+mod compare;
+mod delta;
+mod diff;
+mod filter;
+mod matcher;
+mod operations;
+mod patch_text;
+mod path;
+mod plan;
+#[cfg(test)]
+mod tests;
+mod text;
+mod tree;
+mod types;
+mod view;
+
+pub use diff::Diff;
+pub use types::{
+    ChangeStatus, Conflict, ConflictKind, DiffRequest, MergeOptions, MergeReport, PathChange, PathFilter,
+    RestoreReport, Side,
+};
+pub use view::MAX_TEXT_BYTES;

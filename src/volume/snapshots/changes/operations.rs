@@ -1,0 +1,336 @@
+//! The methods of [`SnapshotManager`] that compare, merge and restore: they find the sides, and apply the plans.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+
+use nexus_kernel::command::{HistoryOp, Patch};
+use nexus_kernel::model::{Snapshot, SnapshotKind};
+use nexus_kernel::query::history::changed_inodes;
+use nexus_kernel::{Error as KernelError, FileId, Ino, ReadSet, Result as KernelResult, Zone};
+
+use super::delta::{Change, Delta, Purpose};
+use super::diff::Diff;
+use super::filter::Filter;
+use super::path;
+use super::plan::{Goal, Plan, Sides, Staging};
+use super::tree::Tree;
+use super::types::{DiffRequest, MergeOptions, MergeReport, PathFilter, RestoreReport, Side};
+use super::view::View;
+use crate::error::{Error, Result};
+use crate::volume::snapshots::catalog::Timeline;
+use crate::volume::snapshots::{Selector, SnapshotManager, names};
+
+/// How often an operation starts over because the files that it concerns have changed since it read them.
+const MAX_ATTEMPTS: usize = 16;
+
+/// Why an attempt failed.
+enum Failure {
+    Kernel(KernelError),
+    /// An error that is ready for the user.
+    Refused(Error),
+}
+
+impl From<KernelError> for Failure {
+    fn from(error: KernelError) -> Failure {
+        Failure::Kernel(error)
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        Failure::Refused(error)
+    }
+}
+
+type Attempt<T> = std::result::Result<T, Failure>;
+
+/// Two views, and a superset of the inodes that differ between them.
+struct Comparison {
+    old: View,
+    new: View,
+    changed: BTreeSet<Ino>,
+    mount_points: Vec<Vec<u8>>,
+}
+
+impl Comparison {
+    fn trees(&self, filter: &PathFilter) -> Attempt<(Tree, Tree)> {
+        let filter = Arc::new(Filter::new(filter, &self.old, &self.new, self.mount_points.clone())?);
+        Ok((Tree::new(self.old.clone(), filter.clone())?, Tree::new(self.new.clone(), filter)?))
+    }
+}
+
+/// A branch and what it merges with.
+struct Fork {
+    branch: Timeline,
+    parent: Timeline,
+    /// The snapshot of the parent that the branch started from.
+    start: Snapshot,
+    /// The merge base, if it has been created. Until then it is `start`.
+    base: Option<Timeline>,
+}
+
+impl SnapshotManager {
+    /// Compares a snapshot with the current state or with another snapshot, or a branch with what has been merged of it.
+    /// It takes time proportional to the changes, except for snapshots of different zones or branches.
+    pub fn diff(&self, request: &DiffRequest) -> Result<Diff> {
+        self.retry("compare the files", || {
+            let comparison = match &request.to {
+                Some(to) => self.compare_snapshots(&request.from, to)?,
+                None if request.from.dir.is_none() && self.catalog.branch_named(&request.from.name)?.is_some() => {
+                    self.compare_with_base(&self.fork(&request.from.name)?, None)?
+                }
+                None => {
+                    let (timeline, snapshot) = self.catalog.find_snapshot(&request.from)?;
+                    self.compare_with_live(&timeline, &snapshot)?
+                }
+            };
+            let (old, new) = comparison.trees(&request.filter)?;
+            Ok(Diff::new(old, new, comparison.changed)?)
+        })
+    }
+
+    /// Merges a branch into the directory that it was made from, durably and all or nothing. Conflicts are no error: the
+    /// report lists them, and nothing is changed. The branch stays, and a later merge takes only what is new.
+    pub fn merge(&self, branch: &str, options: &MergeOptions) -> Result<MergeReport> {
+        let (catalog, action) = (&self.catalog, format!("merge {}", names::subject("branch", branch)));
+        if options.dry_run {
+            return self.retry(&action, || self.try_merge(&self.fork(branch)?, None, options));
+        }
+        let _exclusive = catalog.begin_change()?;
+        let mut fork = self.fork(branch)?;
+        fork.base = self.merge_base(&fork.branch, true)?;
+        // Programs may go on writing to the branch.
+        let theirs = catalog.take_internal(&fork.branch, fork.branch.top, None)?;
+        let report = self.retry(&action, || self.try_merge(&fork, Some(&theirs), options));
+        if let Err(error) =
+            catalog.propose(&fork.branch, HistoryOp::RemoveSnapshot { id: theirs.point.id, force: false })
+        {
+            tracing::debug!("the snapshot of a merge will be removed later: {error}");
+        }
+        report
+    }
+
+    /// Makes a snapshot's directory, or one path in it, equal to the snapshot, durably and all or nothing. The same step
+    /// takes a snapshot of the state before it.
+    pub fn restore(&self, snapshot: &Selector, path: Option<&Path>) -> Result<RestoreReport> {
+        let _exclusive = self.catalog.begin_change()?;
+        let filter =
+            PathFilter { paths: path.into_iter().map(Path::to_owned).collect(), exclude: Vec::new(), all: true };
+        let action = format!("restore {}", names::subject("snapshot", &snapshot.name));
+        self.retry(&action, || self.try_restore(snapshot, &filter))
+    }
+
+    fn retry<T>(&self, action: &str, mut attempt: impl FnMut() -> Attempt<T>) -> Result<T> {
+        let refuse = |problem| Err(Error::setting(format!("cannot {action}"), problem));
+        for _ in 0..MAX_ATTEMPTS {
+            return match attempt() {
+                Ok(done) => Ok(done),
+                Err(Failure::Kernel(KernelError::Conflict | KernelError::Stale)) => continue,
+                Err(Failure::Kernel(KernelError::NotPermitted)) => {
+                    refuse("it would change a file that is immutable or append-only: clear that with chattr first")
+                }
+                Err(Failure::Kernel(error)) => Err(self.catalog.error(action, error)),
+                Err(Failure::Refused(error)) => Err(error),
+            };
+        }
+        refuse("the files keep changing: stop the programs that write to them, and try again")
+    }
+
+    /// Plans a merge, and applies it if `theirs`, a snapshot of the branch, is given.
+    fn try_merge(&self, fork: &Fork, theirs: Option<&Snapshot>, options: &MergeOptions) -> Attempt<MergeReport> {
+        let (parent, is_dry_run) = (&fork.parent, theirs.is_none());
+        make_current(parent, !is_dry_run)?;
+        let home = parent.find_home(fork.start.home, &fork.start.path)?.ok_or_else(|| {
+            let dir = format!("directory {}", path::quoted(&path::reported(&fork.start.path)));
+            Error::setting(dir, "the branch was made from it, and it has been deleted: restore or create it first")
+        })?;
+        let comparison = self.compare_with_base(fork, theirs)?;
+        let (base, theirs) = comparison.trees(&options.filter)?;
+        let ours = Tree::new(self.view(parent.zone.clone(), home), base.filter.clone())?;
+        let delta = Delta::new(&base, &theirs, comparison.changed, Purpose::Compare)?;
+        let sides = Sides::new(Goal::Merge, &base, &ours, &theirs);
+        let plan = Plan::new(&sides, &delta, options.prefer)?;
+        check_mount_points(&plan)?;
+        let report = MergeReport {
+            changes: delta.changes.iter().filter(|change| plan.applies(change)).filter_map(Change::reported).collect(),
+            conflicts: plan.conflicts(),
+            resolved: plan.resolved(),
+            left_out: delta.left_out.iter().map(|path| path::reported(path)).collect(),
+        };
+        if is_dry_run || !report.conflicts.is_empty() || delta.changes.is_empty() {
+            return Ok(report);
+        }
+
+        // Prepared first, so that little can fail once the target has changed.
+        let advance = self.plan_advance(&base, &theirs, &delta)?;
+        if !plan.is_empty() {
+            let mut staging = Staging::new(&self.catalog.engine.fs, Some(FileId::new(parent.index, home)));
+            self.apply(parent, Patch { source: Some(fork.start.point.id), ..plan.patch(&mut staging)? })?;
+        }
+        self.record_merge(fork, advance).map_err(|error| {
+            self.catalog.error("record the merge, although the files have been merged: run it again", error)
+        })?;
+        Ok(report)
+    }
+
+    /// Returns the patch that makes the merged changes part of the merge base.
+    fn plan_advance(&self, base: &Tree, theirs: &Tree, delta: &Delta) -> KernelResult<Patch> {
+        let sides = Sides::new(Goal::AdvanceBase, base, base, theirs);
+        let mut plan = Plan::new(&sides, delta, Some(Side::Theirs))?;
+        if !plan.conflicts().is_empty() {
+            // Something that the filter hides is in the way. The changes that it blocks stay unmerged.
+            plan = Plan::new(&sides, delta, Some(Side::Ours))?;
+        }
+        plan.patch(&mut Staging::new(&self.catalog.engine.fs, None))
+    }
+
+    /// Advances the merge base, and makes the merge durable.
+    fn record_merge(&self, fork: &Fork, advance: Patch) -> KernelResult<()> {
+        // The base must never be ahead of the target. All but replicated zones share one log, which ensures that.
+        if fork.parent.zone.is_replicated() {
+            fork.parent.zone.sync()?;
+        }
+        let base = fork.base.as_ref().ok_or(KernelError::Stale)?;
+        let advanced = self.catalog.engine.fs.apply_patch(base.index, advance);
+        self.catalog.engine.root.sync().and(advanced)
+    }
+
+    fn try_restore(&self, selector: &Selector, filter: &PathFilter) -> Attempt<RestoreReport> {
+        let catalog = &self.catalog;
+        let (timeline, snapshot) = catalog.find_snapshot(selector)?;
+        make_current(&timeline, true)?;
+        if timeline.find_home(snapshot.home, &snapshot.path)? != Some(snapshot.home) {
+            // A bad path must be refused before the directory is created again.
+            self.compare_with_live(&timeline, &snapshot)?.trees(filter)?;
+        }
+        let home = self.restore_home(&timeline, &snapshot)?;
+        let comparison = self.compare_with_live(&timeline, &Snapshot { home, ..snapshot.clone() })?;
+        let (saved, live) = comparison.trees(filter)?;
+        let delta = Delta::new(&live, &saved, comparison.changed, Purpose::Restore)?;
+        let sides = Sides::new(Goal::Restore, &live, &live, &saved);
+        let plan = Plan::new(&sides, &delta, Some(Side::Theirs))?;
+        check_mount_points(&plan)?;
+        if let Some(conflict) = plan.conflicts().first() {
+            let problem = format!("{} is no longer a directory: restore that as a whole", path::quoted(&conflict.path));
+            return Err(Error::setting("cannot restore the path", problem).into());
+        }
+        if plan.is_empty() {
+            return Ok(RestoreReport::default());
+        }
+        let name = names::from_time(catalog, "before-restore-", timeline.zone.now())?;
+        let undo = catalog.describe(&timeline, home, name.clone(), SnapshotKind::BeforeRestore)?;
+        let patch = plan.patch(&mut Staging::new(&catalog.engine.fs, None))?;
+        match self.apply(&timeline, Patch { snapshot: Some(undo), source: Some(snapshot.point.id), ..patch }) {
+            // Another member has taken the name.
+            Err(KernelError::Exists) => return Err(KernelError::Conflict.into()),
+            Err(error @ KernelError::TooManyLinks) => return Err(catalog.snapshot_error(&name, error).into()),
+            applied => applied?,
+        }
+        timeline.zone.sync().map_err(|error| catalog.error("sync the restored files", error))?;
+        let is_counted = |change: &&Change| !change.entry().is_dir() || change.reported().is_some();
+        Ok(RestoreReport { undo: Some(name), changed: delta.changes.iter().filter(is_counted).count() as u64 })
+    }
+
+    fn fork(&self, name: &str) -> Result<Fork> {
+        let (branch, parent, start) = self.find_branch(name)?;
+        self.catalog.require_index(&parent)?;
+        Ok(Fork { base: self.merge_base(&branch, false)?, branch, parent, start })
+    }
+
+    /// Compares a branch's merge base with a snapshot of the branch, or else with its current state.
+    fn compare_with_base(&self, fork: &Fork, snapshot: Option<&Snapshot>) -> KernelResult<Comparison> {
+        let Fork { branch, parent, start, base } = fork;
+        let mut changed = BTreeSet::new();
+        for (_, overlay) in base.iter().chain([branch]).filter_map(|timeline| timeline.branch.as_ref()) {
+            changed.append(&mut overlay.changed_inodes()?);
+        }
+        let old = match base {
+            Some(base) => self.view(base.zone.clone(), base.top),
+            None => self.snapshot_view(parent, start)?,
+        };
+        let new = match snapshot {
+            Some(snapshot) => {
+                // The branch keeps no trace of a file that it created, and has deleted since the snapshot.
+                changed.append(&mut changed_inodes(&*branch.zone, snapshot.point.id, None)?);
+                self.snapshot_view(branch, snapshot)?
+            }
+            None => self.view(branch.zone.clone(), branch.top),
+        };
+        let home = parent.find_home(start.home, &start.path)?;
+        let mount_points = home.map_or(Ok(Vec::new()), |home| self.mount_points(parent, home))?;
+        Ok(Comparison { old, new, changed, mount_points })
+    }
+
+    /// Compares a snapshot with its directory. One that has been deleted counts as empty.
+    fn compare_with_live(&self, timeline: &Timeline, snapshot: &Snapshot) -> Attempt<Comparison> {
+        make_current(timeline, false)?;
+        self.catalog.require_index(timeline)?;
+        let old = self.snapshot_view(timeline, snapshot)?;
+        let Some(home) = timeline.find_home(snapshot.home, &snapshot.path)? else {
+            let changed = old.list(old.root)?.iter().map(|entry| entry.ino).collect();
+            return Ok(Comparison {
+                new: View { is_empty: true, ..old.clone() },
+                old,
+                changed,
+                mount_points: Vec::new(),
+            });
+        };
+        let changed = changed_inodes(&*timeline.zone, snapshot.point.id, None)?;
+        let (new, mount_points) = (self.view(timeline.zone.clone(), home), self.mount_points(timeline, home)?);
+        Ok(Comparison { old, new, changed, mount_points })
+    }
+
+    fn compare_snapshots(&self, from: &Selector, to: &Selector) -> Attempt<Comparison> {
+        let ((timeline, from), (other, to)) = (self.catalog.find_snapshot(from)?, self.catalog.find_snapshot(to)?);
+        self.catalog.require_index(&timeline)?;
+        self.catalog.require_index(&other)?;
+        let (old, new) = (self.snapshot_view(&timeline, &from)?, self.snapshot_view(&other, &to)?);
+        let (from, to) = (from.point.id, to.point.id);
+        let changed = match timeline.id == other.id {
+            true => changed_inodes(&*timeline.zone, from.min(to), Some(from.max(to)))?,
+            false => old.all_inodes()?.into_iter().chain(new.all_inodes()?).collect(),
+        };
+        Ok(Comparison { old, new, changed, mount_points: Vec::new() })
+    }
+
+    /// Returns the paths of the zones and attached buckets below a live directory.
+    fn mount_points(&self, timeline: &Timeline, dir: Ino) -> KernelResult<Vec<Vec<u8>>> {
+        let front_end = self.front_end.read().clone();
+        let mut mounted = front_end.covered(timeline.index);
+        if timeline.branch.is_none() {
+            mounted.extend(self.catalog.engine.fs.zone_mounts(timeline.index)?.iter().map(|mount| mount.node));
+        }
+        let tree = Tree::new(self.view(timeline.zone.clone(), dir), Arc::default())?;
+        let mut paths = Vec::new();
+        for mount_point in mounted.into_iter().filter(|mount_point| mount_point.ino() != dir) {
+            paths.extend(tree.dir(mount_point.ino())?.map(|entry| entry.path.clone()));
+        }
+        Ok(paths)
+    }
+
+    fn view(&self, zone: Arc<dyn Zone>, root: Ino) -> View {
+        View { fs: self.catalog.engine.fs.clone(), zone, root, is_empty: false }
+    }
+
+    fn snapshot_view(&self, timeline: &Timeline, snapshot: &Snapshot) -> KernelResult<View> {
+        Ok(self.view(Arc::new(timeline.open_snapshot(snapshot)?), snapshot.point.top))
+    }
+}
+
+/// Makes reads of a replicated zone see the other members' changes, and with `flush`, this node's buffered writes.
+fn make_current(timeline: &Timeline, flush: bool) -> KernelResult<()> {
+    if flush && timeline.zone.is_replicated() {
+        timeline.zone.sync()?;
+    }
+    timeline.zone.catch_up(ReadSet::Anything).map(drop)
+}
+
+fn check_mount_points(plan: &Plan<'_>) -> Result<()> {
+    plan.displaced_mount_point().map_or(Ok(()), |mount_point| {
+        let subject = format!("path {}", path::quoted(&path::reported(mount_point)));
+        let problem = "a zone or bucket is mounted there, and a directory above it would be moved or removed: unmount \
+                       it, or name the other paths";
+        Err(Error::setting(subject, problem))
+    })
+}

@@ -1,0 +1,245 @@
+//! Writes a [`Delta`] in git's patch format, one file at a time.
+
+use std::collections::HashSet;
+use std::io::{self, Write};
+
+use imara_diff::Algorithm;
+use nexus_kernel::model::FileKind;
+
+use super::delta::{Change, Delta, Pair};
+use super::path;
+use super::text::{self, Edit};
+use super::tree::{Entry, Slot, Tree};
+use crate::error::{Error, Result};
+
+/// The number of unchanged lines around each edit.
+const CONTEXT_LINES: usize = 3;
+
+pub fn write(old: &Tree, new: &Tree, delta: &Delta, out: &mut dyn Write) -> Result<()> {
+    let mut writer = Writer { old, new, out, occupied: HashSet::new(), kept: HashSet::new() };
+    // The new entries that do not simply move with a renamed directory.
+    let mut listed: HashSet<&Slot> = HashSet::new();
+    for change in &delta.changes {
+        match change {
+            // Deletions come first, because one that the patch cannot express keeps its path occupied.
+            Change::Deleted(old) if !old.is_dir() => writer.file(Some(old), None)?,
+            Change::Deleted(_) => {}
+            Change::Paired(Pair { new, moved: false, .. }) if new.is_dir() => {}
+            Change::Added(new) | Change::Paired(Pair { new, .. }) => drop(listed.insert(&new.slot)),
+        }
+    }
+    for change in &delta.changes {
+        match change {
+            Change::Added(new) if !new.is_dir() => writer.file(None, Some(new))?,
+            Change::Paired(Pair { old, new, .. }) if !new.is_dir() => writer.file(Some(old), Some(new))?,
+            Change::Paired(Pair { old, new, moved: true, .. }) => writer.renamed_dir(old, new, &listed)?,
+            Change::Added(_) | Change::Deleted(_) | Change::Paired(_) => {}
+        }
+    }
+    Ok(())
+}
+
+struct Writer<'a> {
+    old: &'a Tree,
+    new: &'a Tree,
+    out: &'a mut dyn Write,
+    /// Files that the patch should delete but cannot.
+    kept: HashSet<Vec<u8>>,
+    /// The directories above them.
+    occupied: HashSet<Vec<u8>>,
+}
+
+/// One side of a file's patch.
+struct File<'a> {
+    path: &'a [u8],
+    /// The mode as git records it.
+    mode: u32,
+    text: &'a [u8],
+}
+
+impl Writer<'_> {
+    /// Writes a rename for each file that moved with a directory and has no change of its own in `listed`.
+    fn renamed_dir(&mut self, old: &Entry, new: &Entry, listed: &HashSet<&Slot>) -> Result<()> {
+        let mut pending = vec![(old.clone(), new.clone())];
+        while let Some((old_dir, new_dir)) = pending.pop() {
+            for new in self.new.list(&new_dir).map_err(|error| unreadable(&new_dir, error))? {
+                let old = self.old.lookup(&old_dir, &new.slot.name).map_err(|error| unreadable(&new, error))?;
+                let Some(old) = old.filter(|old| old.is_dir() == new.is_dir()) else { continue };
+                if !old.scope.is_selected() || !new.scope.is_selected() || listed.contains(&new.slot) {
+                    continue;
+                }
+                if new.is_dir() {
+                    pending.push((old, new));
+                } else {
+                    self.file(Some(&old), Some(&new))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn file(&mut self, old: Option<&Entry>, new: Option<&Entry>) -> Result<()> {
+        let Some(entry) = new.or(old) else { return Ok(()) };
+        if old.into_iter().chain(new).any(|entry| path::names(&entry.path).any(|name| name == b".git")) {
+            return self.omit("file in .git", old, new);
+        }
+        if old.into_iter().chain(new).any(|entry| git_mode(entry).is_none()) {
+            return self.omit("special file", old, new);
+        }
+        if new.is_some_and(|new| self.is_blocked(&new.path)) {
+            return self.omit("file in place of one that the patch cannot delete", old, new);
+        }
+        let same_content = match old.zip(new) {
+            Some((old, new)) => self.old.version(old).has_same_content(self.new.version(new)),
+            None => Ok(false),
+        };
+        let texts = same_content.and_then(|same| match same {
+            true => Ok(Some((Vec::new(), Vec::new()))),
+            false => Ok(read(self.old, old)?.zip(read(self.new, new)?)),
+        });
+        let (old_text, new_text) = match texts {
+            Ok(Some(texts)) => texts,
+            Ok(None) => return self.omit("binary or large file", old, new),
+            Err(nexus_kernel::Error::Stale) => return self.omit("file that was deleted during the diff", old, new),
+            Err(error) => return Err(unreadable(entry, error)),
+        };
+        let changes_type = old.zip(new).is_some_and(|(old, new)| old.inode.kind != new.inode.kind);
+        let (old, new) = (side(old, &old_text), side(new, &new_text));
+        let written = match changes_type {
+            true => write_file(self.out, old, None).and_then(|()| write_file(self.out, None, new)),
+            false => write_file(self.out, old, new),
+        };
+        written.map_err(unwritable)
+    }
+
+    fn is_blocked(&self, path: &[u8]) -> bool {
+        self.occupied.contains(path) || path::ancestors(path).any(|(dir, _)| self.kept.contains(dir))
+    }
+
+    /// Writes a comment, which `git apply` skips. It would reject the whole patch for a "Binary files differ" line.
+    fn omit(&mut self, what: &str, old: Option<&Entry>, new: Option<&Entry>) -> Result<()> {
+        let name = |entry: &Entry| quote("", &entry.path);
+        let (verb, names) = match (old, new) {
+            (Some(old), Some(new)) if old.path == new.path => ("changed", name(new)),
+            (Some(old), Some(new)) => ("renamed", format!("{} -> {}", name(old), name(new))),
+            (Some(old), None) => ("deleted", name(old)),
+            (None, Some(new)) => ("added", name(new)),
+            (None, None) => return Ok(()),
+        };
+        if let Some(old) = old {
+            self.kept.insert(old.path.clone());
+            self.occupied.extend(path::ancestors(&old.path).map(|(dir, _)| dir.to_vec()));
+        }
+        writeln!(self.out, "# {verb} {what}: {names}").map_err(unwritable)
+    }
+}
+
+fn unreadable(entry: &Entry, error: nexus_kernel::Error) -> Error {
+    Error::Kernel { what: format!("read {}", path::quoted(&path::reported(&entry.path))), error }
+}
+
+fn unwritable(error: io::Error) -> Error {
+    Error::io("write the patch", error)
+}
+
+fn side<'a>(entry: Option<&'a Entry>, text: &'a [u8]) -> Option<File<'a>> {
+    Some(File { path: &entry?.path, mode: git_mode(entry?)?, text })
+}
+
+fn git_mode(entry: &Entry) -> Option<u32> {
+    match entry.inode.kind {
+        FileKind::Regular if entry.inode.mode & 0o100 != 0 => Some(0o100_755),
+        FileKind::Regular => Some(0o100_644),
+        FileKind::Symlink => Some(0o120_000),
+        _ => None,
+    }
+}
+
+/// Returns what a patch shows as a file's lines, or `None` if the file is not text.
+fn read(tree: &Tree, entry: Option<&Entry>) -> nexus_kernel::Result<Option<Vec<u8>>> {
+    match entry {
+        None => Ok(Some(Vec::new())),
+        Some(entry) if entry.inode.kind == FileKind::Symlink => Ok(Some(tree.view.link_target(entry.ino)?.to_vec())),
+        Some(entry) => tree.version(entry).text(),
+    }
+}
+
+fn write_file(out: &mut dyn Write, old: Option<File<'_>>, new: Option<File<'_>>) -> io::Result<()> {
+    let (Some(first), Some(last)) = (old.as_ref().or(new.as_ref()), new.as_ref().or(old.as_ref())) else {
+        return Ok(());
+    };
+    if old.is_some() && new.is_some() && (first.path, first.mode, first.text) == (last.path, last.mode, last.text) {
+        return Ok(());
+    }
+    writeln!(out, "diff --git {} {}", quote("a/", first.path), quote("b/", last.path))?;
+    if old.is_none() {
+        writeln!(out, "new file mode {:o}", last.mode)?;
+    } else if new.is_none() {
+        writeln!(out, "deleted file mode {:o}", first.mode)?;
+    } else if first.mode != last.mode {
+        writeln!(out, "old mode {:o}\nnew mode {:o}", first.mode, last.mode)?;
+    }
+    if first.path != last.path {
+        writeln!(out, "rename from {}\nrename to {}", quote("", first.path), quote("", last.path))?;
+    }
+    let [old_text, new_text] = [&old, &new].map(|file| file.as_ref().map_or(&[][..], |file| file.text));
+    if old_text == new_text {
+        return Ok(());
+    }
+    let label = |prefix, file: &Option<File<'_>>| match file {
+        // A tab ends a name that contains spaces.
+        Some(file) if file.path.contains(&b' ') => quote(prefix, file.path) + "\t",
+        Some(file) => quote(prefix, file.path),
+        None => "/dev/null".to_owned(),
+    };
+    writeln!(out, "--- {}\n+++ {}", label("a/", &old), label("b/", &new))?;
+    let (old_lines, new_lines) = (text::lines(old_text), text::lines(new_text));
+    let edits = text::edits(Algorithm::Histogram, old_text, new_text);
+    let mut hunks = edits.chunk_by(|a, b| b.old.start - a.old.end <= 2 * CONTEXT_LINES);
+    hunks.try_for_each(|edits| write_hunk(out, edits, &old_lines, &new_lines))
+}
+
+fn write_hunk(out: &mut dyn Write, edits: &[Edit], old: &[&[u8]], new: &[&[u8]]) -> io::Result<()> {
+    let (Some(first), Some(last)) = (edits.first(), edits.last()) else { return Ok(()) };
+    let (before, after) = (first.old.start.min(CONTEXT_LINES), (old.len() - last.old.end).min(CONTEXT_LINES));
+    let range = |start: usize, end: usize| match (start - before, end + after - (start - before)) {
+        (start, 0) => format!("{start},0"),
+        (start, 1) => format!("{}", start + 1),
+        (start, count) => format!("{},{count}", start + 1),
+    };
+    writeln!(out, "@@ -{} +{} @@", range(first.old.start, last.old.end), range(first.new.start, last.new.end))?;
+    let mut at = first.old.start - before;
+    for edit in edits {
+        write_lines(out, b" ", old.get(at..edit.old.start))?;
+        write_lines(out, b"-", old.get(edit.old.clone()))?;
+        write_lines(out, b"+", new.get(edit.new.clone()))?;
+        at = edit.old.end;
+    }
+    write_lines(out, b" ", old.get(at..at + after))
+}
+
+fn write_lines(out: &mut dyn Write, marker: &[u8], lines: Option<&[&[u8]]>) -> io::Result<()> {
+    for line in lines.unwrap_or_default() {
+        out.write_all(marker)?;
+        out.write_all(line)?;
+        if !line.ends_with(b"\n") {
+            out.write_all(b"\n\\ No newline at end of file\n")?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns a path as git writes it: in quotes and with C escapes, unless it is plain ASCII.
+fn quote(prefix: &str, path: &[u8]) -> String {
+    let mut escaped = String::from(prefix);
+    for byte in path {
+        match byte {
+            b'"' | b'\\' => escaped.extend(['\\', char::from(*byte)]),
+            b'\t' => escaped.push_str("\\t"),
+            b'\n' => escaped.push_str("\\n"),
+            b' '..=b'~' => escaped.push(char::from(*byte)),
+            _ => escaped.push_str(&format!("\\{byte:03o}")),
+        }
+    }
+    if escaped.len() == prefix.len() + path.len() { escaped } else { format!("\"{escaped}\"") }
+}

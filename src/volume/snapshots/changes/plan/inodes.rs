@@ -1,0 +1,299 @@
+//! Decides the content and attributes of the files that a merge changes or adds, and which inodes hold them.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use nexus_kernel::model::{FileKind, Inode, XATTR_ACL_ACCESS};
+use nexus_kernel::{Ino, Result, Timestamp};
+
+use super::draft::{Draft, Node};
+use super::{Conflicts, Goal, Sides};
+use crate::volume::snapshots::changes::compare::Attributes;
+use crate::volume::snapshots::changes::delta::{Change, Delta, Pair, selected_paths};
+use crate::volume::snapshots::changes::text;
+use crate::volume::snapshots::changes::tree::{Entry, Slot};
+use crate::volume::snapshots::changes::types::ConflictKind;
+use crate::volume::snapshots::changes::view::Xattrs;
+
+/// Where a file's content comes from.
+#[derive(Clone)]
+pub enum Content {
+    /// Ours stays, and equals theirs.
+    Same,
+    /// Ours stays, and differs from theirs.
+    Ours,
+    Theirs,
+    /// The merged text of these entries and theirs. It is computed again when needed, which bounds memory.
+    Merged {
+        base: Entry,
+        ours: Entry,
+    },
+}
+
+/// An inode to create or update.
+pub struct PlannedInode {
+    pub theirs: Entry,
+    /// Supplies the attributes other than the size.
+    pub inode: Inode,
+    pub xattrs: Option<Xattrs>,
+    pub content: Content,
+    /// Whether the modification time becomes the time of the patch.
+    pub touch: bool,
+}
+
+#[derive(Default)]
+pub struct Inodes {
+    /// By our inode number, or by placeholder.
+    pub planned: BTreeMap<Ino, PlannedInode>,
+    /// The ctimes of our inodes that are overwritten or lose a name.
+    pub expect: BTreeMap<Ino, Timestamp>,
+}
+
+/// Plans the inodes, and replaces every [`Node::Copy`] in the draft.
+pub fn plan(sides: &Sides<'_>, delta: &Delta, draft: &mut Draft<'_>, conflicts: &mut Conflicts) -> Result<Inodes> {
+    let mut planner = Planner { sides, draft, inodes: Inodes::default(), shared: HashMap::new() };
+    for change in &delta.changes {
+        if let Change::Paired(pair) = change
+            && let Some(ours) = sides.ours_of(&pair.old)?
+        {
+            planner.update(pair, &ours, conflicts)?;
+        }
+    }
+    for (slot, node) in planner.draft.added.clone() {
+        match node {
+            Node::NewDir(ino, theirs) => planner.copy_to(ino, &theirs, false)?,
+            Node::Copy(theirs) => {
+                let ino = planner.inode_for(&theirs, planner.draft.removed.contains_key(&slot))?;
+                planner.draft.add(slot, Node::Inode(ino));
+            }
+            Node::Moved(_) | Node::Inode(_) => {}
+        }
+    }
+    planner.time_directories()?;
+    let Planner { mut inodes, draft, .. } = planner;
+    for ours in draft.removed.values().filter(|ours| !ours.is_dir()) {
+        inodes.expect.entry(ours.ino).or_insert(ours.inode.ctime);
+    }
+    Ok(inodes)
+}
+
+/// Returns the line-by-line merge of three files, unless one is not text or the edits conflict.
+pub fn merged_text(sides: &Sides<'_>, base: &Entry, ours: &Entry, theirs: &Entry) -> Result<Option<Vec<u8>>> {
+    let Some(base) = sides.base.version(base).text()? else { return Ok(None) };
+    let Some(ours) = sides.ours.version(ours).text()? else { return Ok(None) };
+    Ok(sides.theirs.version(theirs).text()?.and_then(|theirs| text::merge(&base, &ours, &theirs)))
+}
+
+struct Planner<'a, 'b> {
+    sides: &'a Sides<'a>,
+    draft: &'a mut Draft<'b>,
+    inodes: Inodes,
+    /// The inode that all names of one of their files get, which keeps hard links. A file that mixes both sides is
+    /// shared only by the names that had the same one of our inodes.
+    shared: HashMap<(Ino, Option<Ino>), Ino>,
+}
+
+impl Planner<'_, '_> {
+    fn update(&mut self, pair: &Pair, ours: &Entry, conflicts: &mut Conflicts) -> Result<()> {
+        let (sides, theirs) = (self.sides, &pair.new);
+        if sides.goal == Goal::Merge && !pair.modified && !pair.relinked {
+            return Ok(());
+        }
+        let (our_attributes, their_attributes) =
+            (sides.ours.version(ours).attributes()?, sides.theirs.version(theirs).attributes()?);
+        let is_same_content = sides.ours.version(ours).has_same_content(sides.theirs.version(theirs))?;
+        let whole = || (their_attributes.clone(), if is_same_content { Content::Same } else { Content::Theirs });
+        let (attributes, content) = match sides.goal {
+            Goal::Merge => match self.merge(pair, ours, (&our_attributes, &their_attributes), is_same_content)? {
+                Some(merged) => merged,
+                None if conflicts.theirs_wins(&theirs.path, ConflictKind::BothChanged) => whole(),
+                None => return Ok(()),
+            },
+            Goal::Restore | Goal::AdvanceBase => whole(),
+        };
+        let Some(slot) = self.draft.final_slot(ours) else { return Ok(()) };
+
+        let changes_content = matches!(content, Content::Theirs | Content::Merged { .. });
+        let changes_time = sides.goal == Goal::Restore && ours.inode.mtime != theirs.inode.mtime;
+        let is_change = changes_content || changes_time || attributes != our_attributes;
+        if !is_change && !pair.relinked {
+            return Ok(());
+        }
+        let is_all_theirs = attributes == their_attributes && matches!(content, Content::Same | Content::Theirs);
+        let in_place = matches!(content, Content::Ours) || self.keeps_inode(pair, ours, changes_content)?;
+        let Attributes { mode, uid, gid, xattrs } = attributes;
+        let mtime = if sides.goal == Goal::Merge { ours.inode.mtime } else { theirs.inode.mtime };
+        let touch = sides.goal == Goal::Merge && changes_content;
+        if in_place {
+            if !is_change {
+                return Ok(());
+            }
+            let inode = Inode { mode, uid, gid, mtime, ..ours.inode };
+            let xattrs = (xattrs != our_attributes.xattrs).then_some(xattrs);
+            self.inodes
+                .planned
+                .insert(ours.ino, PlannedInode { theirs: theirs.clone(), inode, xattrs, content, touch });
+            self.inodes.expect.entry(ours.ino).or_insert(ours.inode.ctime);
+        } else if is_all_theirs {
+            let ino = self.inode_for(theirs, changes_content)?;
+            self.replace(ours, slot, ino);
+        } else {
+            let ino = *self.shared.entry((theirs.ino, Some(ours.ino))).or_insert_with(|| self.draft.placeholder());
+            let (theirs, inode) = (theirs.clone(), Inode { mode, uid, gid, mtime, ..theirs.inode });
+            self.inodes.planned.insert(ino, PlannedInode { theirs, inode, xattrs: Some(xattrs), content, touch });
+            self.replace(ours, slot, ino);
+        }
+        self.draft.taken.insert(theirs.path.clone());
+        Ok(())
+    }
+
+    /// Merges a file's attributes and content. Returns `None` on a conflict.
+    fn merge(
+        &self,
+        Pair { old: base, new: theirs, .. }: &Pair,
+        ours: &Entry,
+        (our_attributes, their_attributes): (&Attributes, &Attributes),
+        is_same_content: bool,
+    ) -> Result<Option<(Attributes, Content)>> {
+        let sides = self.sides;
+        let original = sides.base.version(base);
+        let base_attributes = original.attributes()?;
+        if ours.inode.kind != theirs.inode.kind {
+            // The attributes of different file types do not mix.
+            return Ok(match original.is_same(sides.theirs.version(theirs))? {
+                true => Some((our_attributes.clone(), Content::Ours)),
+                false if sides.is_modified(base, ours)? => None,
+                false => Some((their_attributes.clone(), Content::Theirs)),
+            });
+        }
+        let Some(attributes) = merge_attributes(&base_attributes, our_attributes, their_attributes) else {
+            return Ok(None);
+        };
+        let content = if is_same_content {
+            Content::Same
+        } else if original.has_same_content(sides.ours.version(ours))? {
+            Content::Theirs
+        } else if original.has_same_content(sides.theirs.version(theirs))? {
+            Content::Ours
+        } else {
+            match merged_text(sides, base, ours, theirs)? {
+                None => return Ok(None),
+                Some(merged) if sides.ours.version(ours).text()?.is_some_and(|ours| ours == merged) => Content::Ours,
+                Some(_) => Content::Merged { base: base.clone(), ours: ours.clone() },
+            }
+        };
+        Ok(Some((attributes, content)))
+    }
+
+    /// Returns whether a file can be updated in place, where programs that have it open see the result. That must not
+    /// change what another hard link refers to, unless it is the same file in theirs too.
+    fn keeps_inode(&self, pair: &Pair, ours: &Entry, changes_content: bool) -> Result<bool> {
+        let theirs = &pair.new;
+        if ours.inode.kind != theirs.inode.kind || changes_content && ours.inode.kind != FileKind::Regular {
+            return Ok(false);
+        }
+        if ours.is_dir() || ours.ino == pair.old.ino && ours.ino == theirs.ino {
+            return Ok(true);
+        }
+        // The base follows their inode numbers, so that their later renames are recognised.
+        if self.sides.goal == Goal::AdvanceBase {
+            return Ok(false);
+        }
+        if ours.inode.nlink == 1 && theirs.inode.nlink == 1
+            || self.inodes.planned.get(&ours.ino).is_some_and(|planned| planned.theirs.ino == theirs.ino)
+        {
+            return Ok(true);
+        }
+        if self.shared.contains_key(&(theirs.ino, None)) {
+            return Ok(false);
+        }
+        let paths = selected_paths(self.sides.ours, ours.ino)?;
+        Ok(paths.len() == ours.inode.nlink as usize && paths == selected_paths(self.sides.theirs, theirs.ino)?)
+    }
+
+    fn replace(&mut self, ours: &Entry, slot: Slot, ino: Ino) {
+        self.draft.remove(ours);
+        self.draft.add(slot, Node::Inode(ino));
+    }
+
+    /// Returns the inode for a name of one of their files: ours if it is the same file, and otherwise a copy.
+    fn inode_for(&mut self, theirs: &Entry, replaces_content: bool) -> Result<Ino> {
+        let touch = replaces_content && self.sides.goal == Goal::Merge;
+        if let Some(&ino) = self.shared.get(&(theirs.ino, None)) {
+            if let Some(copy) = self.inodes.planned.get_mut(&ino).filter(|_| Draft::is_placeholder(ino)) {
+                copy.touch |= touch;
+            }
+            return Ok(ino);
+        }
+        let ino = match self.our_inode(theirs)? {
+            Some(ino) => ino,
+            None => {
+                let ino = self.draft.placeholder();
+                self.copy_to(ino, theirs, touch)?;
+                ino
+            }
+        };
+        self.shared.insert((theirs.ino, None), ino);
+        Ok(ino)
+    }
+
+    /// Returns our inode that is the same file as theirs, because it has a name that leads to it on all three sides.
+    fn our_inode(&self, theirs: &Entry) -> Result<Option<Ino>> {
+        if theirs.inode.nlink > 1 {
+            for name in self.sides.theirs.entries_of(theirs.ino)? {
+                if name.scope.is_selected()
+                    && let Some(base) = self.sides.to_theirs.old_of(&name)?.filter(|base| base.ino == theirs.ino)
+                    && self.sides.ours_of(&base)?.is_some_and(|ours| ours.ino == theirs.ino)
+                {
+                    return Ok(Some(theirs.ino));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn copy_to(&mut self, ino: Ino, theirs: &Entry, touch: bool) -> Result<()> {
+        let xattrs = Some(self.sides.theirs.view.xattrs(theirs.ino)?);
+        let copy =
+            PlannedInode { theirs: theirs.clone(), inode: theirs.inode, xattrs, content: Content::Theirs, touch };
+        self.inodes.planned.insert(ino, copy);
+        Ok(())
+    }
+
+    /// Sets the modification times of our directories whose entries change: a restore keeps those of the snapshot.
+    fn time_directories(&mut self) -> Result<()> {
+        let slots = self.draft.removed.keys().chain(self.draft.added.keys());
+        let dirs: BTreeSet<Ino> = slots.map(|slot| slot.parent).filter(|dir| !Draft::is_placeholder(*dir)).collect();
+        for dir in dirs {
+            if let Some(planned) = self.inodes.planned.get_mut(&dir) {
+                planned.touch = self.sides.goal == Goal::Merge;
+            } else if self.sides.goal == Goal::Restore
+                && let Some(ours) = self.sides.ours.dir(dir)?.filter(|ours| ours.scope.is_selected())
+                && let Some(theirs) = self.sides.to_theirs.new_of(&ours)?
+            {
+                let inode = Inode { mtime: theirs.inode.mtime, ..ours.inode };
+                let planned = PlannedInode { theirs, inode, xattrs: None, content: Content::Same, touch: false };
+                self.inodes.planned.insert(dir, planned);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the value of the side that changed it, or `None` if both did, differently.
+fn three_way<T: PartialEq>(base: T, ours: T, theirs: T) -> Option<T> {
+    if theirs == base { Some(ours) } else { (ours == base || ours == theirs).then_some(theirs) }
+}
+
+fn merge_attributes(base: &Attributes, ours: &Attributes, theirs: &Attributes) -> Option<Attributes> {
+    // The mode and the access ACL must agree, so they come from the same side.
+    let [base_access, our_access, their_access] =
+        [base, ours, theirs].map(|side| (side.mode, side.xattrs.get(XATTR_ACL_ACCESS)));
+    let (mode, _) = three_way(base_access, our_access, their_access)?;
+    let mut xattrs = Xattrs::new();
+    for name in ours.xattrs.keys().chain(theirs.xattrs.keys()) {
+        let value = three_way(base.xattrs.get(name), ours.xattrs.get(name), theirs.xattrs.get(name))?;
+        xattrs.extend(value.map(|value| (name.clone(), value.clone())));
+    }
+    let (uid, gid) = (three_way(base.uid, ours.uid, theirs.uid)?, three_way(base.gid, ours.gid, theirs.gid)?);
+    Some(Attributes { mode, uid, gid, xattrs })
+}

@@ -1,0 +1,144 @@
+//! Plans a three-way merge: applies the delta from base to theirs to a draft of ours. Planning changes nothing.
+//!
+//! `names` decides where every file ends up, `inodes` decides what it holds, and `patch` turns that into a command.
+
+mod draft;
+mod inodes;
+mod names;
+mod patch;
+
+use std::collections::{BTreeMap, HashSet};
+
+use nexus_kernel::Result;
+
+use self::draft::Draft;
+use self::inodes::Inodes;
+pub use self::patch::Staging;
+use super::delta::{Change, Delta};
+use super::filter::Scope;
+use super::matcher::Matchers;
+use super::path;
+use super::tree::{Entry, Tree};
+use super::types::{Conflict, ConflictKind, Side};
+
+/// What a plan is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Goal {
+    /// Merge a branch into its parent.
+    Merge,
+    /// Make the live directory, which is both base and ours, equal to a snapshot.
+    Restore,
+    /// Record a merge in the branch's merge base, which is both base and ours.
+    AdvanceBase,
+}
+
+/// The three trees, and how their entries correspond.
+pub struct Sides<'a> {
+    goal: Goal,
+    base: &'a Tree,
+    ours: &'a Tree,
+    theirs: &'a Tree,
+    to_ours: Matchers<'a>,
+    to_theirs: Matchers<'a>,
+}
+
+impl<'a> Sides<'a> {
+    pub fn new(goal: Goal, base: &'a Tree, ours: &'a Tree, theirs: &'a Tree) -> Sides<'a> {
+        // The named paths select the branch's changes, not where ours has moved the files since.
+        let to_ours = Matchers::new(base, ours, |scope| scope.is_visible() || scope == Scope::Unselected);
+        Sides { goal, base, ours, theirs, to_ours, to_theirs: Matchers::new(base, theirs, Scope::is_selected) }
+    }
+
+    fn ours_of(&self, base: &Entry) -> Result<Option<Entry>> {
+        if self.goal != Goal::Merge {
+            return Ok(Some(base.clone()));
+        }
+        Ok(self.to_ours.new_of(base)?.filter(|ours| ours.scope != Scope::Mounted))
+    }
+
+    fn base_of(&self, ours: &Entry) -> Result<Option<Entry>> {
+        if self.goal == Goal::Merge { self.to_ours.old_of(ours) } else { Ok(Some(ours.clone())) }
+    }
+
+    /// Returns whether ours has changed the content or attributes of a file.
+    fn is_modified(&self, base: &Entry, ours: &Entry) -> Result<bool> {
+        Ok(self.goal == Goal::Merge && !self.base.version(base).is_same(self.ours.version(ours))?)
+    }
+}
+
+/// The conflicts that a plan has met, one for each path.
+#[derive(Default)]
+struct Conflicts {
+    prefer: Option<Side>,
+    open: BTreeMap<Vec<u8>, ConflictKind>,
+    resolved: BTreeMap<Vec<u8>, ConflictKind>,
+}
+
+impl Conflicts {
+    /// Records a conflict, and returns whether theirs wins it.
+    fn theirs_wins(&mut self, path: &[u8], kind: ConflictKind) -> bool {
+        let list = if self.prefer.is_some() { &mut self.resolved } else { &mut self.open };
+        let recorded = list.entry(path.to_vec()).or_insert(kind);
+        *recorded = kind.max(*recorded);
+        self.prefer == Some(Side::Theirs)
+    }
+
+    /// Records that theirs cannot have a conflict that it won.
+    fn reopen(&mut self, path: &[u8]) {
+        self.open.extend(self.resolved.remove_entry(path));
+    }
+}
+
+/// Everything that a merge would do.
+pub struct Plan<'a> {
+    sides: &'a Sides<'a>,
+    draft: Draft<'a>,
+    inodes: Inodes,
+    conflicts: Conflicts,
+}
+
+impl<'a> Plan<'a> {
+    pub fn new(sides: &'a Sides<'a>, delta: &Delta, prefer: Option<Side>) -> Result<Plan<'a>> {
+        let mut conflicts = Conflicts { prefer, ..Conflicts::default() };
+        let mut skipped = HashSet::new();
+        // A rename that loses leaves its file in place, where it may be in the way of others. Every round but the last
+        // skips at least one more rename.
+        let mut draft = loop {
+            let (draft, rejected) = names::plan(sides, delta, &skipped, &mut conflicts)?;
+            if prefer != Some(Side::Ours) || rejected.is_empty() {
+                break draft;
+            }
+            skipped.extend(rejected);
+        };
+        let inodes = inodes::plan(sides, delta, &mut draft, &mut conflicts)?;
+        Ok(Plan { sides, draft, inodes, conflicts })
+    }
+
+    /// The conflicts that prevent the merge.
+    pub fn conflicts(&self) -> Vec<Conflict> {
+        reported(&self.conflicts.open)
+    }
+
+    pub fn resolved(&self) -> Vec<Conflict> {
+        reported(&self.conflicts.resolved)
+    }
+
+    /// A mount point below a directory that the plan moves or removes. Such a plan must not be applied.
+    pub fn displaced_mount_point(&self) -> Option<&[u8]> {
+        self.draft.displaced_mount_point.as_deref()
+    }
+
+    /// Returns whether a change of the delta alters ours.
+    pub fn applies(&self, change: &Change) -> bool {
+        let paths = if matches!(change, Change::Deleted(_)) { &self.draft.deleted } else { &self.draft.taken };
+        paths.contains(&change.entry().path)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.draft.removed.is_empty() && self.draft.added.is_empty() && self.inodes.planned.is_empty()
+    }
+}
+
+fn reported(conflicts: &BTreeMap<Vec<u8>, ConflictKind>) -> Vec<Conflict> {
+    conflicts.iter().map(|(path, kind)| Conflict { path: path::reported(path), kind: *kind }).collect()
+}

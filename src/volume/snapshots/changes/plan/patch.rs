@@ -1,0 +1,170 @@
+//! Turns a [`Plan`] into a [`Patch`]: numbers the new inodes, and writes the content that cannot be shared.
+
+use std::collections::{HashMap, HashSet};
+
+use nexus_kernel::command::{Patch, PatchInode, PatchName, Piece};
+use nexus_kernel::fs::Caller;
+use nexus_kernel::model::FileKind;
+use nexus_kernel::{Error, FileId, Ino, NexusFs, Result, Timestamp};
+
+use super::draft::{Draft, Node};
+use super::inodes::{Content, PlannedInode, merged_text};
+use super::{Goal, Plan};
+use crate::volume::snapshots::changes::tree::Entry;
+
+/// How many bytes are copied at a time.
+const COPY_BYTES: u64 = 4 << 20;
+
+/// An unnamed file in the target that holds a patch's new bytes. It is created by the first write and freed on drop, so
+/// it must outlive the patch.
+pub struct Staging<'a> {
+    fs: &'a NexusFs,
+    /// The directory that the file inherits its store from. Without one, nothing can be staged.
+    dir: Option<FileId>,
+    file: Option<(FileId, u64)>,
+    len: u64,
+}
+
+impl<'a> Staging<'a> {
+    pub fn new(fs: &'a NexusFs, dir: Option<FileId>) -> Staging<'a> {
+        Staging { fs, dir, file: None, len: 0 }
+    }
+
+    fn append(&mut self, mut bytes: &[u8]) -> Result<Piece> {
+        let (file, handle) = match self.file {
+            Some(open) => open,
+            None => {
+                let (attr, handle) = self.fs.tmpfile(&Caller::ROOT, self.dir.ok_or(Error::Invalid)?, 0o600)?;
+                *self.file.insert((attr.node, handle))
+            }
+        };
+        let piece = Piece::Staged { offset: self.len, len: bytes.len() as u64 };
+        while !bytes.is_empty() {
+            let written = self.fs.write(file, handle, self.len, bytes, false)?;
+            bytes = bytes.get(written..).unwrap_or_default();
+            self.len += written as u64;
+        }
+        Ok(piece)
+    }
+
+    /// Makes the bytes durable, on other members too, and returns the file's inode number.
+    fn finish(&self) -> Result<Option<Ino>> {
+        let Some((file, handle)) = self.file else { return Ok(None) };
+        self.fs.sync_writes(file, handle)?;
+        self.fs.fsync(file, true)?;
+        Ok(Some(file.ino()))
+    }
+}
+
+impl Drop for Staging<'_> {
+    fn drop(&mut self) {
+        if let Some((file, handle)) = self.file {
+            // Releasing cannot fail. The reaper frees the file.
+            let _ = self.fs.release(file, handle);
+        }
+    }
+}
+
+impl Plan<'_> {
+    /// Returns the patch for our zone. The caller adds the snapshots that it takes and depends on.
+    pub fn patch(&self, staging: &mut Staging<'_>) -> Result<Patch> {
+        let numbers = self.number_new_inodes()?;
+        let number = |ino: Ino| numbers.get(&ino).copied().unwrap_or(ino);
+        let mut patch = Patch::default();
+        for (ino, planned) in &self.inodes.planned {
+            patch.inodes.push(self.patch_inode(number(*ino), Draft::is_placeholder(*ino), planned, staging)?);
+        }
+        for (slot, entry) in &self.draft.removed {
+            patch.unlink.push(PatchName { parent: slot.parent, name: slot.name.clone(), ino: entry.ino });
+        }
+        for (slot, node) in &self.draft.added {
+            let ino = match node {
+                Node::Moved(entry) => entry.ino,
+                Node::NewDir(ino, _) | Node::Inode(ino) => number(*ino),
+                Node::Copy(_) => return Err(Error::Invalid),
+            };
+            patch.link.push(PatchName { parent: number(slot.parent), name: slot.name.clone(), ino });
+        }
+        // A restore overwrites whatever is there, after saving it in the same step.
+        if self.sides.goal == Goal::Merge {
+            patch.expect = self.inodes.expect.iter().map(|(ino, ctime)| (*ino, *ctime)).collect();
+        }
+        patch.staging = staging.finish()?;
+        self.set_time(&mut patch, self.sides.ours.view.zone.now());
+        Ok(patch)
+    }
+
+    fn set_time(&self, patch: &mut Patch, now: Timestamp) {
+        patch.now = now;
+        for (inode, _) in patch.inodes.iter_mut().zip(self.inodes.planned.values()).filter(|(_, plan)| plan.touch) {
+            inode.attributes.mtime = now;
+        }
+    }
+
+    /// Returns a number for each placeholder. A zone never reuses one, so only a file that the branch created keeps its
+    /// number.
+    fn number_new_inodes(&self) -> Result<HashMap<Ino, Ino>> {
+        let (base, ours) = (&self.sides.base.view, &self.sides.ours.view);
+        let (mut numbers, mut used) = (HashMap::new(), HashSet::new());
+        for (placeholder, planned) in self.inodes.planned.iter().filter(|(ino, _)| Draft::is_placeholder(**ino)) {
+            let ino = planned.theirs.ino;
+            let keeps_number = self.sides.goal != Goal::Restore
+                && used.insert(ino)
+                && base.inode(ino)?.is_none()
+                && ours.inode(ino)?.is_none();
+            numbers.insert(*placeholder, if keeps_number { ino } else { ours.zone.allocate_ino()? });
+        }
+        Ok(numbers)
+    }
+
+    fn patch_inode(
+        &self,
+        ino: Ino,
+        is_new: bool,
+        planned: &PlannedInode,
+        staging: &mut Staging<'_>,
+    ) -> Result<PatchInode> {
+        let (theirs, mut attributes) = (&planned.theirs, planned.inode);
+        if self.sides.goal == Goal::AdvanceBase {
+            // An immutable file in the base would keep it from following the next merge.
+            attributes.flags = attributes.flags.inherited();
+        }
+        let content = match &planned.content {
+            _ if attributes.kind != FileKind::Regular => None,
+            Content::Same | Content::Ours if !is_new => None,
+            Content::Same | Content::Ours | Content::Theirs => {
+                attributes.size = theirs.inode.size;
+                Some(self.pieces_of(theirs, staging)?)
+            }
+            Content::Merged { base, ours } => {
+                let text = merged_text(self.sides, base, ours, theirs)?.ok_or(Error::Conflict)?;
+                attributes.size = text.len() as u64;
+                Some(if text.is_empty() { Vec::new() } else { vec![(0, staging.append(&text)?)] })
+            }
+        };
+        let is_new_link = is_new && attributes.kind == FileKind::Symlink;
+        let target = is_new_link.then(|| self.sides.theirs.view.link_target(theirs.ino)).transpose()?;
+        let xattrs = planned.xattrs.clone().filter(|xattrs| !is_new || !xattrs.is_empty());
+        let xattrs = xattrs.map(|xattrs| xattrs.into_iter().map(|(name, value)| (name.into(), value.into())).collect());
+        Ok(PatchInode { ino, is_new, attributes, target, xattrs, content })
+    }
+
+    /// Returns their file's content. What a branch wrote is only on this node, so a replicated zone needs a copy.
+    fn pieces_of(&self, theirs: &Entry, staging: &mut Staging<'_>) -> Result<Vec<(u64, Piece)>> {
+        let view = &self.sides.theirs.view;
+        let is_replicated = self.sides.goal == Goal::Merge && self.sides.ours.view.zone.is_replicated();
+        let mut pieces = Vec::new();
+        for (offset, extent) in view.extents(theirs.ino)? {
+            if !is_replicated || extent.is_inherited() || !extent.blob.is_some() {
+                pieces.push((offset, Piece::Extent(extent)));
+                continue;
+            }
+            let end = (offset + extent.len).min(theirs.inode.size);
+            for at in (offset..end).step_by(COPY_BYTES as usize) {
+                let bytes = view.read(theirs.ino, at, COPY_BYTES.min(end - at))?;
+                pieces.push((at, staging.append(&bytes)?));
+            }
+        }
+        Ok(pieces)
+    }
+}

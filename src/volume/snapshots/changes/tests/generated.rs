@@ -1,0 +1,104 @@
+//! Properties of merge and restore on random changes to a few names, where collisions of every kind are common.
+
+use super::*;
+
+/// Runs `count` random commands, and returns those that succeeded.
+pub fn scramble(dir: &Dir, rng: &mut fastrand::Rng, count: usize) -> String {
+    let mut script = String::new();
+    for _ in 0..count {
+        let mut existing: Vec<String> = dir.walk().into_keys().collect();
+        let name = |rng: &mut fastrand::Rng| rng.char('a'..='d');
+        existing.push(name(rng).into());
+        let old = rng.choice(&existing).unwrap();
+        let new = match rng.bool() {
+            true => format!("{}/{}", rng.choice(&existing).unwrap(), name(rng)),
+            false => name(rng).into(),
+        };
+        let text = format!("{},x,{},", rng.u8(..3), rng.u8(..3));
+        let command = match rng.u8(..18) {
+            0..3 => format!("{new}={text}"),
+            3..5 => format!("{old}={text}"),
+            5 => format!("save {old}={text}"),
+            6..9 => format!("mkdir {new}"),
+            9..12 => format!("mv {old} {new}"),
+            12 => format!("swap {old} {new}"),
+            13 => format!("rm {old}"),
+            14 => format!("ln {old} {new}"),
+            15 => format!("symlink {} {new}", name(rng)),
+            16 if dir.find(old).is_ok_and(|attr| attr.inode.kind != FileKind::Symlink) => format!("chmod 755 {old}"),
+            _ => format!("setx user.k {} {old}", name(rng)),
+        };
+        let outcome = if dir.try_run(&command).is_ok() { "" } else { " (failed)" };
+        script += &format!("{command}{outcome}; ");
+    }
+    script
+}
+
+#[test]
+fn merging_into_an_unchanged_directory_makes_it_equal_to_the_branch() {
+    let fixture = Fixture::new();
+    for seed in seeds(40) {
+        let (mut rng, name) = (fastrand::Rng::with_seed(seed), format!("seed{seed}"));
+        let dir = fixture.dir(&name, "");
+        let mut history = scramble(&dir, &mut rng, 25);
+        let branch = fixture.branch(&dir, &name);
+        for _ in 0..3 {
+            history += &format!("\n{}", scramble(&branch, &mut rng, 8));
+            let report = fixture.snapshots().merge(&name, &MergeOptions::default()).unwrap();
+            assert_eq!(report.conflicts, [], "{name}: {history}");
+            assert_eq!(dir.describe(false), branch.describe(false), "{name}: {history}");
+            assert_eq!(fixture.diff(&name, default()).changes, [], "{name}: {history}");
+        }
+    }
+    assert_consistent(&fixture);
+}
+
+#[test]
+fn a_preferred_side_resolves_every_conflict() {
+    let fixture = Fixture::new();
+    for seed in seeds(60) {
+        let (mut rng, name) = (fastrand::Rng::with_seed(seed), format!("seed{seed}"));
+        let dir = fixture.dir(&name, "");
+        let mut history = scramble(&dir, &mut rng, 25);
+        let branch = fixture.branch(&dir, &name);
+        for _ in 0..3 {
+            let prefer = rng.choice([Side::Ours, Side::Theirs]);
+            let (ours, theirs) = (scramble(&dir, &mut rng, 8), scramble(&branch, &mut rng, 8));
+            history += &format!("\nours: {ours}\ntheirs: {theirs}\n{prefer:?}");
+            let report = fixture.snapshots().merge(&name, &MergeOptions { prefer, ..Default::default() });
+            assert_eq!(
+                report.map(|report| report.conflicts).map_err(|error| error.to_string()),
+                Ok(vec![]),
+                "{name}: {history}"
+            );
+            assert_eq!(fixture.diff(&name, default()).changes, [], "{name}: {history}");
+        }
+    }
+    assert_consistent(&fixture);
+}
+
+#[test]
+fn a_restore_makes_the_directory_equal_to_the_snapshot() {
+    let fixture = Fixture::new();
+    for seed in seeds(30) {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let dir = fixture.dir(&format!("seed{seed}"), "");
+        let (mut history, mut saved) = (scramble(&dir, &mut rng, 25), Vec::new());
+        for round in 0..4 {
+            saved.push((format!("seed{seed}-{round}"), dir.describe(true)));
+            fixture.snapshot(&dir, &saved[round].0);
+            let (name, expected) = rng.choice(&saved).unwrap();
+            history += &format!("\nsnapshot {round}; {} restore {name}", scramble(&dir, &mut rng, 8));
+            fixture.restore(name, None);
+            assert_eq!(&dir.describe(true), expected, "{history}");
+            assert_eq!(fixture.restore(name, None).undo, None, "{history}");
+            history += &format!("\n{}", scramble(&dir, &mut rng, 4));
+        }
+    }
+    assert_consistent(&fixture);
+}
+
+fn assert_consistent(fixture: &Fixture) {
+    let report = fixture.volume.check(false).unwrap();
+    assert!(report.findings.is_empty(), "{report:?}");
+}

@@ -1,0 +1,237 @@
+//! Merges without conflicts.
+
+use super::*;
+
+#[test]
+fn independent_changes_merge() {
+    let fixture = Fixture::new();
+    let cases = [
+        ["a=1; b=2; c=3", "a=o; n=o", "b=t; rm c; m=t", "a=o b=t m=t n=o"],
+        ["a=1,2,3,", "save a=o,2,3,", "save a=1,2,t,", "a=o,2,t,"],
+        ["a=1,2,3,", "a=o,2,3,", "mv a b; b=1,2,t,", "b=o,2,t,"],
+        ["a=1", "mv a d/b", "save a=t", "d/b=t"],
+        ["d/a=1", "d/a=o; d/n=o", "mv d e; e/m=t", "e/a=o e/m=t e/n=o"],
+        ["d/a=1; d/b=2", "mv d e", "d/a=t; rm d/b; d/s/m=t", "e/a=t e/s/m=t"],
+        ["a=text", "a=o", "rm a; b=text", "b=o"],
+        // Paths count before inodes.
+        ["a=1", "a=o", "mv a a~; a=1", "a=o a~=1"],
+        ["d/a=1", "d/a=o", "mv d old; d/a=1", "d/a=o old/a=1"],
+        ["a/x=1; b/y=2", "", "swap a b", "a/y=2 b/x=1"],
+        ["a/b/x=1", "a/b/x=o", "mv a/b b; mv a b/a", "b/a/ b/x=o"],
+        ["a=1; d/x=2", "", "rm a; a/n=t; rm d; d=t", "a/n=t d=t"],
+        ["a=1; symlink x l", "", "rm a; symlink y a; rm l; symlink z l; mkfifo p", "a->y l->z p|"],
+        // Identical changes.
+        [
+            "a=1; b=2; c=3; d/x=4",
+            "a=5; rm b; mv c e; mv d f; n/m=6",
+            "a=5; rm b; mv c e; mv d f; n/m=6",
+            "a=5 e=3 f/x=4 n/m=6",
+        ],
+        ["d/a=1; d/b=2", "rm d/a", "rm d", ""],
+        ["a=1", "touch 5 a", "rm a", ""],
+    ];
+    for (number, [base, ours, theirs, result]) in cases.into_iter().enumerate() {
+        let name = format!("case{number}");
+        let dir = fixture.dir(&name, base);
+        let branch = fixture.branch(&dir, &name);
+        dir.run(ours);
+        branch.run(theirs);
+        let report = fixture.snapshots().merge(&name, &MergeOptions::default()).unwrap();
+        assert_eq!((report.conflicts, dir.show()), (vec![], result.to_owned()), "{base} | {ours} | {theirs}");
+    }
+}
+
+#[test]
+fn attributes_merge_one_by_one() {
+    let fixture = Fixture::new();
+    let base = "a=1; setx user.gone 1 a; mkdir d";
+    let (ours, theirs) =
+        ("chmod 600 a; setx user.o 1 a; chown 7 d", "a=t; chown 9 a; rmx user.gone a; setx user.t 2 a; chmod 700 d");
+    let (dir, _branch) = fixture.fork(base, ours, theirs);
+    fixture.merge(default());
+    assert_eq!(dir.describe(false), fixture.dir("expected", &format!("{base}; {ours}; {theirs}")).describe(false));
+}
+
+#[test]
+fn programs_that_have_a_file_open_see_the_result() {
+    let fixture = Fixture::new();
+    let (dir, _branch) = fixture.fork("a=1; b=1,2,3", "b=o,2,3", "save a=t; save b=1,2,t");
+    let (a, b) = (dir.stat("a").node, dir.stat("b").node);
+    fixture.merge(default());
+    assert_eq!((dir.read_file(a, 0, 9), dir.read_file(b, 0, 9)), (b"t".to_vec(), b"o\n2\nt".to_vec()));
+    assert_eq!((dir.stat("a").node, dir.stat("b").node), (a, b));
+}
+
+#[test]
+fn changed_files_get_a_new_mtime_and_added_or_renamed_files_keep_theirs() {
+    let fixture = Fixture::new();
+    let (dir, _branch) = fixture.fork("a=1; r=2; touch 10 r", "built=o", "a=t; touch 20 a; n=t; touch 30 n; mv r s");
+    fixture.merge(default());
+    assert!(dir.stat("a").inode.mtime >= dir.stat("built").inode.mtime);
+    assert_eq!((dir.stat("s").inode.mtime.sec, dir.stat("n").inode.mtime.sec), (10, 30));
+}
+
+#[test]
+fn hard_links_are_kept() {
+    let fixture = Fixture::new();
+    let base = "a=1; ln a a2; b=2; ln b b2; c=3; e=4";
+    let (ours, theirs) = ("c=o", "a=t; save b2=t; ln c c2; n=5; ln n d/n2; rm e; ln a e");
+    let (dir, _branch) = fixture.fork(base, ours, theirs);
+    fixture.merge(default());
+    assert_eq!(dir.describe(false), fixture.dir("expected", &format!("{base}; {theirs}; {ours}")).describe(false));
+}
+
+#[test]
+fn a_file_that_is_linked_from_outside_is_replaced_and_not_overwritten() {
+    let fixture = Fixture::new();
+    let (dir, _branch) = fixture.fork("a=1", "", "save a=t");
+    fixture.root().run("ln top/a store");
+    fixture.merge(default());
+    assert_eq!((dir.show(), fixture.root().read("store")), ("a=t".into(), b"1".to_vec()));
+}
+
+#[test]
+fn sparse_files_stay_sparse() {
+    let fixture = Fixture::new();
+    let (dir, branch) = fixture.fork("", "", "");
+    branch.write_at("a", 1 << 40, b"far", false).unwrap();
+    fixture.merge(default());
+    branch.write_at("a", 1 << 30, b"near", false).unwrap();
+    assert_eq!(statuses(&fixture.merge(default()).changes), "M:a");
+    let Attr { node, inode } = dir.stat("a");
+    assert_eq!((inode.size, inode.allocated), ((1 << 40) + 3, 7));
+    assert_eq!(dir.read_file(node, (1 << 30) - 1, 6), b"\0near\0");
+    assert_eq!(dir.read_file(node, 1 << 40, 6), b"far");
+}
+
+#[test]
+fn a_dry_run_reports_the_same_and_writes_nothing() {
+    let fixture = Fixture::new();
+    let (dir, _branch) = fixture.fork("a=1,2,3; b=2; c=3", "a=o,2,3; c=4", "a=1,2,t; mv b d/b; c=4");
+    let zone = fixture.volume.fs().router().zone(FileId::ROOT.zone()).unwrap();
+    fixture.diff("b", default());
+    fixture.volume.fs().set_read_only(true).unwrap();
+    let last = zone.stats().unwrap().last;
+    let planned = fixture.snapshots().merge("b", &MergeOptions { dry_run: true, ..Default::default() }).unwrap();
+    assert_eq!(statuses(&fixture.diff("b", default()).changes), "M:a M:c A:d R:b>d/b");
+    assert_eq!(zone.stats().unwrap().last, last);
+    let refused = fixture.snapshots().merge("b", &MergeOptions::default());
+    assert!(matches!(refused, Err(crate::Error::ReadOnly(_))), "{refused:?}");
+    fixture.volume.fs().set_read_only(false).unwrap();
+    assert_eq!(statuses(&planned.changes), "M:a A:d R:b>d/b");
+    assert_eq!(fixture.merge(default()), planned);
+    assert_eq!(dir.show(), "a=o,2,t c=4 d/b=2");
+}
+
+#[test]
+fn git_and_ignored_files_are_left_out_unless_asked_for() {
+    let fixture = Fixture::new();
+    let base = ".gitignore=/target,*.o,!keep.o; .git/HEAD=1; same.o=1; d/.gitignore=local";
+    let theirs = ".git/HEAD=2; target/x/y.o=t; d/a.o=t; d/keep.o=t; d/local=t; local=t";
+    let (dir, branch) = fixture.fork(base, "", theirs);
+    branch.read("same.o");
+    let report = fixture.merge(default());
+    assert_eq!(statuses(&report.changes), "A:d/keep.o A:local");
+    assert_eq!(report.left_out, [".git", "d/a.o", "d/local", "target"].map(PathBuf::from));
+    assert_eq!(statuses(&fixture.merge(only(&["d", "target"])).changes), "A:target A:target/x A:target/x/y.o");
+    assert_eq!(statuses(&fixture.merge(all()).changes), "M:.git/HEAD A:d/a.o A:d/local");
+    assert_eq!(dir.describe(false), branch.describe(false));
+}
+
+#[test]
+fn a_deleted_directory_stays_for_the_ignored_files_in_it() {
+    let fixture = Fixture::new();
+    let (dir, _branch) = fixture.fork(".gitignore=*.o; d/e/a=1; d/e/a.o=2", "", "rm d");
+    assert_eq!(statuses(&fixture.merge(default()).changes), "D:d/e/a");
+    assert_eq!(dir.show(), ".gitignore=*.o d/e/a.o=2");
+    assert_eq!(fixture.diff("b", default()).changes, []);
+}
+
+#[test]
+fn a_file_that_a_renamed_directory_takes_under_an_ignore_rule_is_not_deleted() {
+    let fixture = Fixture::new();
+    let (dir, _branch) = fixture.fork(".gitignore=/e/a; d/a=1", "", "mv d e; e/a=t");
+    assert_eq!(fixture.merge(default()).left_out, [PathBuf::from("e/a")]);
+    assert_eq!(dir.show(), ".gitignore=/e/a e/a=1");
+}
+
+#[test]
+fn a_partial_merge_leaves_the_rest_for_later() {
+    let fixture = Fixture::new();
+    let (dir, branch) = fixture.fork("a=1; d/b=2; d/c=3", "", "mv a n/m/a; n/x=t; d/b=t; d/c=t; x.log=t");
+    fixture.merge(only(&["./d/b", "n/m/"]));
+    assert_eq!(dir.show(), "a=1 d/b=t d/c=3 n/m/a=1");
+    assert_eq!(statuses(&fixture.diff("b", default()).changes), "D:a M:d/c A:n/x A:x.log");
+    fixture.merge(PathFilter { exclude: vec!["*.log".into(), "/d".into()], ..default() });
+    assert_eq!(dir.show(), "d/b=t d/c=3 n/m/a=1 n/x=t");
+    fixture.merge(default());
+    assert_eq!(dir.show(), branch.show());
+}
+
+#[test]
+fn a_repeated_merge_takes_only_what_is_new() {
+    let fixture = Fixture::new();
+    let (dir, branch) = fixture.fork("a=1,2,3; b=1", "", "a=t,2,3; rm b; n=t; m=t");
+    fixture.merge(default());
+    dir.run("a=o,2,3; b=o; rm n; mv m k");
+    branch.run("a=t,2,T; m=T");
+    assert_eq!(statuses(&fixture.merge(default()).changes), "M:a M:m");
+    assert_eq!(dir.show(), "a=o,2,T b=o k=T");
+    branch.run("a=t,2,3");
+    fixture.merge(default());
+    assert_eq!(dir.show(), "a=o,2,3 b=o k=T");
+    assert_eq!(fixture.snapshots().branches().unwrap().len(), 1);
+}
+
+#[test]
+fn a_branch_of_a_branch_merges_into_that_branch() {
+    let fixture = Fixture::new();
+    let (dir, branch) = fixture.fork("a=1,2,3,4,5", "a=o,2,3,4,5", "a=1,2,b,4,5; n=b");
+    let inner = fixture.branch(&branch, "inner");
+    inner.run("a=1,2,b,4,i; mv n d/n; m=i");
+    branch.run("a=1,2,B,4,5");
+    assert_eq!(fixture.snapshots().merge("inner", &MergeOptions::default()).unwrap().conflicts, []);
+    assert_eq!((branch.show(), dir.show()), ("a=1,2,B,4,i d/n=b m=i".into(), "a=o,2,3,4,5".into()));
+    drop(inner);
+    fixture.snapshots().remove_branch("inner").unwrap();
+    fixture.merge(default());
+    drop(branch);
+    fixture.snapshots().remove_branch("b").unwrap();
+    assert_eq!(dir.show(), "a=o,2,B,4,i d/n=b m=i");
+}
+
+#[test]
+fn bad_requests_are_refused_and_change_nothing() {
+    let fixture = Fixture::new();
+    let (dir, _branch) = fixture.fork("a=1", "", "a=t");
+    let error = |name, filter| {
+        fixture.snapshots().merge(name, &MergeOptions { filter, ..Default::default() }).unwrap_err().to_string()
+    };
+    assert!(error("unknown", default()).contains("unknown"));
+    assert_eq!(error("b", only(&["a", "x\n"])), "path \"x\\n\": no such file or directory on either side");
+    assert!(error("b", only(&["../a"])).contains("expected a path relative to the top directory"));
+    assert!(error("b", PathFilter { exclude: vec![String::new()], ..default() }).contains("the pattern is empty"));
+    assert_eq!(dir.show(), "a=1");
+    fixture.root().run("rm top");
+    assert!(error("b", default()).contains("deleted"), "{}", error("b", default()));
+}
+
+#[test]
+fn attached_buckets_are_left_out_and_never_displaced() {
+    struct Covered(FileId);
+    impl FrontEnd for Covered {
+        fn covered(&self, zone: nexus_kernel::ZoneIndex) -> Vec<FileId> {
+            if zone == self.0.zone() { vec![self.0] } else { Vec::new() }
+        }
+    }
+    let fixture = Fixture::new();
+    let (dir, branch) = fixture.fork("mkdir d/bucket", "", "d/bucket/x=t; d/y=t");
+    fixture.snapshots().set_front_end(Arc::new(Covered(dir.stat("d/bucket").node)));
+    assert_eq!(fixture.merge(all()).left_out, [PathBuf::from("d/bucket")]);
+    for script in ["mv d e", "rm e"] {
+        branch.run(script);
+        let error = fixture.snapshots().merge("b", &MergeOptions::default()).unwrap_err().to_string();
+        assert!(error.contains("\"d/bucket\""), "{error}");
+    }
+    assert_eq!(dir.show(), "d/bucket/ d/y=t");
+}

@@ -1,0 +1,83 @@
+//! Line diffs, and the three-way merge of text.
+
+use std::ops::Range;
+
+use imara_diff::{Algorithm, InternedInput};
+
+/// Replaces a range of old lines with a range of new ones.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Edit {
+    pub old: Range<usize>,
+    pub new: Range<usize>,
+}
+
+/// Splits text into lines, each with its line feed. The last may have none.
+pub fn lines(text: &[u8]) -> Vec<&[u8]> {
+    text.split_inclusive(|byte| *byte == b'\n').collect()
+}
+
+/// Returns the edits that turn `old` into `new`, in order. At least one unchanged line separates any two.
+pub fn edits(algorithm: Algorithm, old: &[u8], new: &[u8]) -> Vec<Edit> {
+    let input = InternedInput::new(old, new);
+    let mut diff = imara_diff::Diff::compute(algorithm, &input);
+    diff.postprocess_no_heuristic(&input);
+    let widen = |range: Range<u32>| range.start as usize..range.end as usize;
+    diff.hunks().map(|hunk| Edit { old: widen(hunk.before), new: widen(hunk.after) }).collect()
+}
+
+/// Combines the edits of both sides. Returns `None` if different edits overlap or touch.
+pub fn merge(base: &[u8], ours: &[u8], theirs: &[u8]) -> Option<Vec<u8>> {
+    merge_with(Algorithm::Histogram, base, ours, theirs)
+}
+
+fn merge_with(algorithm: Algorithm, base: &[u8], ours: &[u8], theirs: &[u8]) -> Option<Vec<u8>> {
+    let (base_lines, our_lines, their_lines) = (lines(base), lines(ours), lines(theirs));
+    let mut replacements = Vec::new();
+    for (text, lines) in [(ours, &our_lines), (theirs, &their_lines)] {
+        for edit in edits(algorithm, base, text) {
+            replacements.push((edit.old, lines.get(edit.new)?));
+        }
+    }
+    replacements.sort_by_key(|(old, _)| (old.start, old.end));
+    replacements.dedup();
+    let mut merged = Vec::new();
+    let mut previous_end = None;
+    for (old, new) in replacements {
+        if previous_end.is_some_and(|end| old.start <= end) {
+            return None;
+        }
+        merged.extend_from_slice(base_lines.get(previous_end.unwrap_or(0)..old.start)?);
+        merged.extend_from_slice(new);
+        previous_end = Some(old.end);
+    }
+    merged.extend_from_slice(base_lines.get(previous_end.unwrap_or(0)..)?);
+    Some(merged.concat())
+}
+
+#[cfg(test)]
+mod tests {
+    fn merge(base: &str, ours: &str, theirs: &str) -> Option<String> {
+        let merged = super::merge(base.as_bytes(), ours.as_bytes(), theirs.as_bytes());
+        assert_eq!(merged, super::merge(base.as_bytes(), theirs.as_bytes(), ours.as_bytes()));
+        merged.map(|text| String::from_utf8(text).unwrap())
+    }
+
+    #[test]
+    fn separate_edits_merge() {
+        assert_eq!(merge("a\nb\nc\n", "A\nb\nc\n", "a\nb\nC").unwrap(), "A\nb\nC");
+        assert_eq!(merge("a\r\nb\r\n", "0\r\na\r\nb\r\n", "a\r\n").unwrap(), "0\r\na\r\n");
+    }
+
+    #[test]
+    fn an_edit_that_both_sides_made_is_applied_once() {
+        assert_eq!(merge("a\nb\nc\n", "a\nx\nb\nc\n", "a\nx\nb\nC\n").unwrap(), "a\nx\nb\nC\n");
+    }
+
+    #[test]
+    fn edits_that_overlap_or_touch_conflict() {
+        assert_eq!(merge("a\nb\n", "x\nb\n", "y\nb\n"), None);
+        assert_eq!(merge("a\nb\n", "A\nb\n", "a\nB\n"), None);
+        assert_eq!(merge("a\n", "a\nx\n", "a\ny\n"), None);
+        assert_eq!(merge("", "x\n", "y\n"), None);
+    }
+}

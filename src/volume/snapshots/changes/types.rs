@@ -1,0 +1,142 @@
+//! The requests and reports of diff, merge and restore.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use nexus_kernel::Ino;
+use nexus_kernel::model::FileKind;
+
+use crate::volume::snapshots::Selector;
+
+/// What to compare.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DiffRequest {
+    /// A snapshot, which is the old side; or a branch, which is compared with its merge base.
+    pub from: Selector,
+    /// The snapshot that is the new side. By default it is the current state.
+    pub to: Option<Selector>,
+    /// The paths to compare.
+    pub filter: PathFilter,
+}
+
+/// The paths that a diff or merge covers. The default is everything except `.git` and what `.gitignore` files ignore.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PathFilter {
+    /// Only these files and subtrees, relative to the top directory. A path named here is covered even if it is
+    /// ignored.
+    pub paths: Vec<PathBuf>,
+    /// Patterns in the syntax of `.gitignore`, without negation. What they match is never covered.
+    pub exclude: Vec<String>,
+    /// Also cover `.git` and ignored files.
+    pub all: bool,
+}
+
+/// What happened to a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChangeStatus {
+    /// It exists only on the new side.
+    Added,
+    /// It exists only on the old side.
+    Deleted,
+    /// Its content, mode, owner or extended attributes differ.
+    Modified,
+    /// It was moved, and may also have been modified. A directory moves with all that it holds.
+    Renamed,
+    /// A non-directory was replaced by one of another type.
+    TypeChanged,
+}
+
+/// One changed file or directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PathChange {
+    /// What happened.
+    pub status: ChangeStatus,
+    /// The path from the top directory, which itself is `.`. It is the new path, unless the file was deleted.
+    pub path: PathBuf,
+    /// The old path of a renamed file.
+    pub old_path: Option<PathBuf>,
+    /// The file type, on the new side if the file exists there.
+    pub kind: FileKind,
+    /// The file's inode on the old side.
+    pub(super) old: Option<Ino>,
+    /// The file's inode on the new side.
+    pub(super) new: Option<Ino>,
+}
+
+/// A side of a merge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Side {
+    /// The directory that is merged into.
+    Ours,
+    /// The branch.
+    Theirs,
+}
+
+/// How to merge.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MergeOptions {
+    /// The paths to merge.
+    pub filter: PathFilter,
+    /// The side that wins conflicts. Changes that do not conflict are merged either way.
+    pub prefer: Option<Side>,
+    /// Only report what would happen.
+    pub dry_run: bool,
+}
+
+/// Why two changes cannot be merged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ConflictKind {
+    /// Both sides changed the file, or put different files at the path.
+    BothChanged,
+    /// One side deleted the file or its directory, and the other changed, renamed or added it.
+    ChangedAndDeleted,
+    /// The sides gave the file different new names.
+    TwoRenames,
+    /// The renames of both sides together would put a directory inside itself.
+    RenameCycle,
+    /// One side has a directory at the path, and the other a file.
+    FileAndDirectory,
+}
+
+impl fmt::Display for ConflictKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            ConflictKind::BothChanged => "both changed",
+            ConflictKind::ChangedAndDeleted => "changed against deleted",
+            ConflictKind::TwoRenames => "two renames",
+            ConflictKind::RenameCycle => "rename cycle",
+            ConflictKind::FileAndDirectory => "file against directory",
+        })
+    }
+}
+
+/// A path at which the sides of a merge disagree.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Conflict {
+    /// The path from the top directory.
+    pub path: PathBuf,
+    /// The kind of disagreement.
+    pub kind: ConflictKind,
+}
+
+/// The result of a merge. Every list is sorted by path.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MergeReport {
+    /// The branch's changes that alter the target.
+    pub changes: Vec<PathChange>,
+    /// If there are any, nothing was changed.
+    pub conflicts: Vec<Conflict>,
+    /// The conflicts that [`MergeOptions::prefer`] decided.
+    pub resolved: Vec<Conflict>,
+    /// The top-most ignored paths that the branch changed, and the mount points in the target.
+    pub left_out: Vec<PathBuf>,
+}
+
+/// The result of a restore.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RestoreReport {
+    /// The snapshot of the state before the restore, or `None` if there was nothing to restore.
+    pub undo: Option<String>,
+    /// The number of files and directories that were added, removed, renamed or changed.
+    pub changed: u64,
+}

@@ -1,0 +1,148 @@
+//! [`View`]: reads one side of a comparison by inode number, without changing access times.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use nexus_kernel::model::{self, Dentry, Extent, FileKind, Inode, Name, keys};
+use nexus_kernel::ports::metastore::{Table, TryVisitor};
+use nexus_kernel::query::history::read;
+use nexus_kernel::query::names::{InodeName, names_of};
+use nexus_kernel::query::scan;
+use nexus_kernel::{Error, Ino, NexusFs, Result, Zone};
+
+use super::path;
+
+/// The size of the largest file that is compared and merged line by line.
+pub const MAX_TEXT_BYTES: u64 = 8 << 20;
+
+/// Extended attributes by name.
+pub type Xattrs = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// A directory in a live zone, a snapshot or a branch.
+#[derive(Clone)]
+pub struct View {
+    pub fs: Arc<NexusFs>,
+    pub zone: Arc<dyn Zone>,
+    pub root: Ino,
+    /// Hides everything below the root. It stands for a directory that has been deleted.
+    pub is_empty: bool,
+}
+
+impl View {
+    pub fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
+        self.zone.inode(ino)
+    }
+
+    pub fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Option<Ino>> {
+        let (Ok(name), false) = (Name::new(name), self.is_empty) else { return Ok(None) };
+        Ok(self.zone.lookup(parent, name)?.map(|(_, dentry)| dentry.ino))
+    }
+
+    /// Returns the inode at a path from the root. Symbolic links are not followed.
+    pub fn resolve(&self, path: &[u8]) -> Result<Option<Ino>> {
+        let mut at = self.root;
+        for name in path::names(path) {
+            match self.lookup(at, name)? {
+                Some(ino) => at = ino,
+                None => return Ok(None),
+            }
+        }
+        Ok(Some(at))
+    }
+
+    /// Returns a directory's entries, sorted by name.
+    pub fn list(&self, dir: Ino) -> Result<Vec<Dentry>> {
+        let mut entries = Vec::new();
+        if self.is_empty {
+            return Ok(entries);
+        }
+        self.scan(Table::Dentry, dir, &mut |_, value| {
+            entries.push(Dentry::decode(&Bytes::copy_from_slice(value))?);
+            Ok(ControlFlow::Continue(()))
+        })?;
+        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(entries)
+    }
+
+    /// Returns an inode's parents and names. The parents need not be reachable from the root.
+    pub fn names(&self, ino: Ino) -> Result<Vec<InodeName>> {
+        if self.is_empty { Ok(Vec::new()) } else { read(&*self.zone, |state| names_of(state, ino)) }
+    }
+
+    /// Returns every inode below the root.
+    pub fn all_inodes(&self) -> Result<Vec<Ino>> {
+        let (mut found, mut dirs) = (Vec::new(), vec![self.root]);
+        while let Some(dir) = dirs.pop() {
+            for entry in self.list(dir)? {
+                found.push(entry.ino);
+                dirs.extend((entry.kind == FileKind::Directory).then_some(entry.ino));
+            }
+        }
+        Ok(found)
+    }
+
+    pub fn xattrs(&self, ino: Ino) -> Result<Xattrs> {
+        let mut xattrs = Xattrs::new();
+        self.scan(Table::Xattr, ino, &mut |key, value| {
+            xattrs.insert(keys::parse_xattr_name(key)?.to_vec(), value.to_vec());
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(xattrs)
+    }
+
+    pub fn link_target(&self, ino: Ino) -> Result<Bytes> {
+        read(&*self.zone, |state| state.get(Table::Symlink, &keys::ino(ino)))?.ok_or(Error::Stale)
+    }
+
+    /// Returns a file's extents as they are stored, by file offset.
+    pub fn extents(&self, ino: Ino) -> Result<Vec<(u64, Extent)>> {
+        let mut extents = Vec::new();
+        self.scan(Table::Extent, ino, &mut |key, value| {
+            extents.push((keys::parse_pair(key)?.1, model::decode("extent", value)?));
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(extents)
+    }
+
+    /// Returns the blob ranges that hold a file's bytes now, by file offset.
+    pub fn located_extents(&self, ino: Ino) -> Result<Vec<(u64, Extent)>> {
+        let extents = self.extents(ino)?;
+        read(&*self.zone, |state| {
+            let mut located = Vec::new();
+            for (mut offset, extent) in extents.iter().copied() {
+                for part in state.locate(extent)? {
+                    located.push((offset, part));
+                    offset += part.len;
+                }
+            }
+            Ok(located)
+        })
+    }
+
+    /// Returns `len` bytes of a regular file, or fewer at its end.
+    pub fn read(&self, ino: Ino, offset: u64, len: u64) -> Result<Vec<u8>> {
+        let mut bytes = vec![0; usize::try_from(len).map_err(|_| Error::FileTooLarge)?];
+        let count = self.fs.read_from(&*self.zone, ino, offset, &mut bytes)?;
+        bytes.truncate(count);
+        Ok(bytes)
+    }
+
+    /// Returns a regular file's content if it is text: at most [`MAX_TEXT_BYTES`] without a NUL byte.
+    pub fn text(&self, ino: Ino, inode: &Inode) -> Result<Option<Vec<u8>>> {
+        /// Most binary files have a NUL this early, which saves fetching the rest.
+        const PROBE_BYTES: u64 = 8 << 10;
+        if inode.kind != FileKind::Regular || inode.size > MAX_TEXT_BYTES {
+            return Ok(None);
+        }
+        if inode.size > PROBE_BYTES && self.read(ino, 0, PROBE_BYTES)?.contains(&0) {
+            return Ok(None);
+        }
+        Ok(Some(self.read(ino, 0, inode.size)?).filter(|bytes| !bytes.contains(&0)))
+    }
+
+    fn scan(&self, table: Table, ino: Ino, visit: &mut TryVisitor<'_>) -> Result<()> {
+        scan::pages(&*self.zone, table, ino.0, ino.0 + 1, visit)
+    }
+}
