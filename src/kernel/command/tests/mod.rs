@@ -1,6 +1,8 @@
 //! Golden encodings of every released format version. Commands and records written by older builds must always decode
 //! to the same values.
 
+mod history;
+
 use proptest::prelude::*;
 
 use crate::command::{AttrChange, Command, FileRange, NewKind, RangeOp, Relocation, RenameMode, SmallBytes, XattrMode};

@@ -1,6 +1,6 @@
 //! The conformance suite for [`Zone`]. Crash recovery is covered by each implementation's own tests.
 
-mod commands;
+pub(crate) mod commands;
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;

@@ -6,6 +6,8 @@ pub(super) mod pins;
 mod saving;
 mod snapshots;
 mod staged;
+#[cfg(test)]
+mod tests;
 
 use super::txn::Txn;
 use crate::command::{HISTORY_VERSION, HistoryOp, Outcome};

@@ -546,7 +546,7 @@ fn a_scan_of_a_transaction_sees_its_own_changes() {
     for n in [1, 3, 5] {
         state.0.insert((Table::Sys, key(n)), Bytes::from_static(b"old"));
     }
-    let mut txn = crate::machine::Txn::new(&state);
+    let mut txn = crate::machine::Txn::new(&state).unwrap();
     txn.delete(Table::Sys, key(3));
     for n in [0, 5, 7] {
         txn.put(Table::Sys, key(n), Bytes::from_static(b"new"));
