@@ -45,7 +45,7 @@ mod zones;
 #[allow(deprecated, reason = "the released names stay available")]
 pub use compat::*;
 pub use config::{ContentConfig, ReclaimConfig};
-pub use fsck::check::{CheckSummary, Finding, NO_FILE, Reading, Scope, Severity, check, check_state};
+pub use fsck::check::{CheckSummary, Finding, NO_FILE, Reading, Scope, Severity, check, check_branches, check_state};
 pub use fsck::repair::{RepairPlan, plan_repair};
 pub use gc::{Garbage, Migrated, Progress, ReclaimHandle, Reclaimer, Scrubbed};
 pub use read::residency::{Cursor, OthersContent, Residency};

@@ -1,4 +1,6 @@
 //! Offline consistency checking ([`check`]) and repair ([`repair`]) of a zone and its content.
 
 pub(crate) mod check;
+pub(crate) mod history;
+mod holders;
 pub(crate) mod repair;

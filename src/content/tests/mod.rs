@@ -2,6 +2,7 @@
 
 mod basic;
 mod gc;
+mod history;
 pub(crate) mod random;
 mod recovery;
 mod remote;

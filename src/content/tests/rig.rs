@@ -61,6 +61,7 @@ pub fn eager() -> ReclaimConfig {
 
 pub const ROOT: &str = "/vol";
 
+#[derive(Clone)]
 pub struct Rig {
     pub disk: SimDisk,
     pub clock: Arc<TestClock>,
@@ -207,7 +208,12 @@ impl Rig {
             let mut extents = Vec::new();
             self.zone.read(&mut |state| {
                 inode = state.inode(ino)?;
-                extents = machine::extents(state, ino, 0, u64::MAX, usize::MAX)?;
+                for (mut at, extent) in machine::extents(state, ino, 0, u64::MAX, usize::MAX)? {
+                    for part in state.locate(extent)? {
+                        extents.push((at, part));
+                        at += part.len;
+                    }
+                }
                 Ok(())
             })?;
             let mut content = vec![0; inode.ok_or(Error::Stale)?.size as usize];

@@ -58,6 +58,11 @@ fn check_zone(engine: &Engine, name: &str, checker: &mut Checker, reading: &mut 
             checker.add(&prefix, &finding);
         }
     })?;
+    reading(&mut |zone| {
+        engine
+            .root
+            .read(&mut |host| nexus_content::check_branches(host, zone, &mut |finding| checker.add(&prefix, &finding)))
+    })?;
     checker.add_checked(prefix + &describe(&summary));
     Ok(())
 }

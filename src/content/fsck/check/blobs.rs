@@ -36,6 +36,9 @@ impl Checker<'_> {
                 _ => store.reader.blob_len(id),
             };
             let present = self.check_file(store, id, &blob, len)?;
+            if !present {
+                self.suspects.insert(id);
+            }
             if !present || !self.scope.deep {
                 continue;
             }

@@ -1,13 +1,14 @@
 //! The consistency check. It changes nothing.
 //!
-//! `names` and `files` check the metadata against itself, and `blobs` checks it against the stored content. Memory use
-//! is a few bytes per inode plus the list of blobs.
+//! `names`, `files` and `pins` check the metadata against itself, and `blobs` checks it against the stored content.
+//! Memory use is a few bytes per inode, plus the lists of blobs and pins.
 
 mod blobs;
 mod files;
 mod finding;
 mod marks;
 mod names;
+mod pins;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -15,10 +16,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::ControlFlow;
 
-use nexus_kernel::model::Blob;
+use nexus_kernel::model::{Blob, Extent};
 use nexus_kernel::ports::metastore::MetaRead;
 use nexus_kernel::{BlobId, Error, Result, Table, Zone};
 
+use super::history;
 use crate::SegmentStore;
 use marks::Marks;
 
@@ -63,23 +65,41 @@ pub fn check_state(
         marks: Marks::default(),
         blobs: BTreeMap::new(),
         damaged: BTreeMap::new(),
+        suspects: BTreeSet::new(),
+        pinned_bytes: 0,
     };
     reading(&mut |state| {
         checker.list_blobs(state)?;
         checker.list_inodes(state)?;
         checker.check_extents(state)?;
+        checker.check_pins(state)?;
         checker.check_dentries(state)?;
         checker.check_inodes(state)?;
         checker.check_attributes(state)?;
         checker.check_live(state)?;
-        checker.check_settings(state)
+        checker.check_settings(state)?;
+        history::inspect(state, &mut |_, text| checker.damage(text))
     })?;
     checker.check_content(store)?;
     if !checker.damaged.is_empty() {
         reading(&mut |state| checker.find_damaged(state, store))?;
-        checker.report_damaged();
     }
+    if !checker.damaged.is_empty() || !checker.suspects.is_empty() {
+        // Only local blobs can be verified in part.
+        let is_corrupt = |part: &Extent| {
+            let range = part.blob_offset..part.blob_offset.saturating_add(part.len);
+            store.stores.is_remote(part.blob) || store.reader.verify_local(part.blob, range).is_err()
+        };
+        reading(&mut |state| checker.report_holders(state, &is_corrupt))?;
+    }
+    checker.report_damaged();
     Ok(checker.summary)
+}
+
+/// Checks the files of the branches that `host` stores of the replicated zone `origin`. The check of neither zone alone
+/// covers them.
+pub fn check_branches(host: &dyn MetaRead, origin: &dyn MetaRead, report: &mut dyn FnMut(Finding)) -> Result<()> {
+    history::inspect_branches(host, origin, &mut |_, text| report(Finding { severity: Severity::Damage, text }))
 }
 
 /// The state of a check in progress.
@@ -88,10 +108,14 @@ struct Checker<'a> {
     scope: Scope,
     summary: CheckSummary,
     marks: Marks,
-    /// Each blob's record, and the live bytes counted from its extents.
+    /// Each blob's record, and the live bytes counted from its extents and pins.
     blobs: BTreeMap<BlobId, (Blob, u64)>,
     /// Each corrupt blob's error message, and the inodes affected.
     damaged: BTreeMap<BlobId, (String, BTreeSet<u64>)>,
+    /// The blobs that are missing or too short, or whose pins are damaged.
+    suspects: BTreeSet<BlobId>,
+    /// The total length of the pins.
+    pinned_bytes: u64,
 }
 
 impl Checker<'_> {

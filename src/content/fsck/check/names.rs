@@ -153,7 +153,7 @@ impl Checker<'_> {
 
     pub(super) fn check_inodes(&mut self, state: &dyn MetaRead) -> Result<()> {
         let mut highest = Ino::ROOT;
-        let mut allocated = 0u64;
+        let mut allocated = self.pinned_bytes;
         if self.marks.get(Ino::ROOT).kind != Some(FileKind::Directory) {
             self.damage("the root directory is missing");
         }

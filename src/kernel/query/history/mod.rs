@@ -22,7 +22,7 @@ use crate::query::scan::pages_between;
 
 pub use branch_view::BranchView;
 pub use pins::{PlacedPins, follow_pins, pins_between, pins_in};
-pub use retention::{SavedValue, visit_saved_values};
+pub use retention::{SavedValue, SnapshotScope, visit_saved_values};
 pub use snapshot_view::SnapshotView;
 
 /// Runs `query` in a read transaction of `zone` and returns its result.

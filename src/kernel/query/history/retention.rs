@@ -51,10 +51,7 @@ pub fn visit_saved_values(
     if head.snapshots > 0 && head.names != NameIndex::Complete {
         return Ok(());
     }
-    let mut scope = Scope { of_branch: head.is_branch, ..Scope::default() };
-    for snapshot in snapshots {
-        scope.by_top.entry(snapshot.point.top).or_default().insert(snapshot.point.id, snapshot.point);
-    }
+    let mut scope = SnapshotScope::new(snapshots.iter().map(|snapshot| snapshot.point), head.is_branch);
     let (mut start, end) = match table {
         Some(table) => (Key::from_slice(&[SAVED, table as u8]), Key::from_slice(&[SAVED, table as u8 + 1])),
         None => history_keys::range(SAVED, &[]),
@@ -87,9 +84,9 @@ pub fn visit_saved_values(
     }
 }
 
-/// Decides which snapshots contain an inode.
+/// Decides which snapshots contain an inode, as far as the name index tells.
 #[derive(Default)]
-struct Scope {
+pub struct SnapshotScope {
     of_branch: bool,
     by_top: HashMap<Ino, BTreeMap<SnapshotId, SnapshotPoint>>,
     /// The directories in which a directory has ever had a name.
@@ -100,9 +97,18 @@ struct Scope {
     contained: HashMap<(SnapshotId, Ino), bool>,
 }
 
-impl Scope {
+impl SnapshotScope {
+    /// Creates the scope of some snapshots of a zone, or with `of_branch` of a branch.
+    pub fn new(snapshots: impl Iterator<Item = SnapshotPoint>, of_branch: bool) -> SnapshotScope {
+        let mut scope = SnapshotScope { of_branch, ..SnapshotScope::default() };
+        for point in snapshots {
+            scope.by_top.entry(point.top).or_default().insert(point.id, point);
+        }
+        scope
+    }
+
     /// Returns at most two of the snapshots in `(after, until]` that contain `ino`.
-    fn containing(
+    pub fn containing(
         &mut self,
         state: &dyn MetaRead,
         ino: Ino,
