@@ -192,6 +192,7 @@ impl ZoneMounts {
                          puts it in the trash, or have another node join first"
                     ));
                 }
+                self.volume.zone_manager().check_no_branches(&joined).map_err(text)?;
                 self.take_down(joined.index())?;
                 let left = self.volume.zone_manager().membership().leave(&joined).map_err(text);
                 self.refresh();
@@ -281,6 +282,9 @@ impl ZoneMounts {
                 "zone {name} still has a quorum, and this node would remain a member: use `nexus-fuse zone leave` instead"
             ));
         }
+        if !here {
+            self.volume.zone_manager().check_no_branches(&joined).map_err(text)?;
+        }
         // Keeps `end_zones` from deleting the zone concurrently.
         let _guard = self.ended.lock();
         self.take_down(joined.index())?;
@@ -329,6 +333,7 @@ impl ZoneMounts {
                  `nexus-fuse zone remove-member`"
             ));
         }
+        self.volume.zone_manager().check_no_branch_in_use(&joined).map_err(text)?;
         let lost: Vec<String> = plan.lost.iter().map(|(id, name)| format!("{name} ({id})")).collect();
         let at = |index: Option<u64>| index.map_or_else(|| "none".to_owned(), |index| index.to_string());
         if !yes {

@@ -70,11 +70,11 @@ fn open(mut dir: DataDir, config: &Config, options: FsOptions, purpose: Purpose)
 
     let dir = Arc::new(dir);
     let engine = Arc::new(Engine { fs, root, all_content, wal, content, zones, clock, dir: dir.clone() });
-    let zones = Arc::new(startup.finish(engine.clone()).map_err(failed(path, "mount a zone"))?);
-    let backups = Arc::new(BackupManager::start(engine.clone(), remote_backup, local_backup, config.store_backup)?);
     // Branches get half as much cache as the volume's own zone, out of the share of the process.
     let catalog =
         Arc::new(Catalog::new(engine.clone(), MemoryPlan::divide(config.memory, config.cache).inode_cache / 2));
+    let zones = Arc::new(startup.finish(engine.clone(), catalog.clone()).map_err(failed(path, "mount a zone"))?);
+    let backups = Arc::new(BackupManager::start(engine.clone(), remote_backup, local_backup, config.store_backup)?);
     let snapshots = SnapshotManager::new(catalog.clone());
     let gc = Arc::new(GarbageCollector::new(engine.clone(), backups.clone(), catalog));
     let stores = Arc::new(StoreManager::new(stores, engine.clone(), gc.clone(), backups.clone()));

@@ -218,7 +218,14 @@ impl Zone for BranchZone {
 
     /// A branch and all its relatives draw from one supply, so a file keeps its number when it is merged.
     fn allocate_ino(&self) -> Result<Ino> {
-        self.base.live().allocate_ino()
+        // A member of a zone may hold numbers that it reserved before the snapshot. Once such a file was merged, later
+        // changes to it would show through the base, which keeps no history of files outside it.
+        loop {
+            let ino = self.base.live().allocate_ino()?;
+            if ino >= self.first_new_ino {
+                return Ok(ino);
+            }
+        }
     }
 
     fn now(&self) -> Timestamp {

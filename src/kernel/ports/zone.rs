@@ -92,6 +92,12 @@ pub trait Zone: Send + Sync {
         self.read(read)
     }
 
+    /// Runs `read` on the state without the changes that this node has acknowledged under a write delegation but not yet
+    /// committed. Every snapshot is complete in it.
+    fn read_committed(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
+        self.read(read)
+    }
+
     /// Returns an inode, including the effect of this node's buffered writes.
     fn inode(&self, ino: Ino) -> Result<Option<Inode>>;
 
@@ -153,6 +159,16 @@ pub trait Zone: Send + Sync {
     fn be_current(&self, read_set: ReadSet<'_>) -> Result<()> {
         let _ = read_set;
         Ok(())
+    }
+
+    /// Fails within a few seconds if the zone has no quorum, which a proposal reports only after the quorum timeout.
+    fn confirm_quorum(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns whether this node believes that it leads the zone. Good only for avoiding duplicate work.
+    fn is_leader(&self) -> bool {
+        true
     }
 
     /// Returns whether other nodes also hold and change this zone.

@@ -90,6 +90,12 @@ impl SnapshotManager {
             return Err(failed(error));
         }
         catalog.engine.sync()?;
+        if parent.origin != BranchParent::Host
+            && let Ok(Some(branch)) = catalog.timeline(BranchParent::Branch(record.id))
+        {
+            // Reserves a block of inode numbers, so that files can be created when the zone has no quorum.
+            let _ = branch.zone.allocate_ino();
+        }
         self.branch_info(record).map_err(failed)
     }
 
@@ -170,7 +176,8 @@ impl SnapshotManager {
         let problem = match (branch, self.base_of(&record).map_err(failed)?) {
             (Some(branch), Some((parent, base))) => return Ok((branch, parent, base)),
             (Some(_), None) => {
-                "its zone does not have the snapshot that it started from: another member has removed it"
+                "its zone does not have the snapshot that it started from: another member has removed it, or this node \
+                 cannot catch up without a quorum"
             }
             (None, _) => "the zone that it was made from is not open on this node",
         };

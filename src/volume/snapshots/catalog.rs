@@ -78,11 +78,11 @@ pub(in crate::volume) struct Catalog {
     /// The branches that have been opened.
     open: Mutex<HashMap<BranchId, Timeline>>,
     /// The number of [`OpenBranch`](super::OpenBranch)es of each branch.
-    pub(super) users: Mutex<HashMap<BranchId, usize>>,
+    pub users: Mutex<HashMap<BranchId, usize>>,
     cache: Arc<BranchCache>,
     /// Held by each change that consists of several commands, so that it is not mistaken for an interrupted one.
-    pub(super) changing: Mutex<()>,
-    pub(super) engine: Arc<Engine>,
+    pub changing: Mutex<()>,
+    pub engine: Arc<Engine>,
 }
 
 impl Catalog {
@@ -98,7 +98,7 @@ impl Catalog {
     }
 
     /// Wraps a kernel error.
-    pub(super) fn error(&self, action: &str, error: KernelError) -> Error {
+    pub fn error(&self, action: &str, error: KernelError) -> Error {
         Error::kernel(self.engine.path(), action, error)
     }
 
@@ -112,8 +112,9 @@ impl Catalog {
         zone_timeline(ZoneIndex(0), self.engine.root.clone())
     }
 
-    /// Proposes a command to a zone or branch.
+    /// Proposes a command to a zone or branch. A zone without a quorum fails it early, because other work waits.
     pub(super) fn propose(&self, timeline: &Timeline, op: HistoryOp) -> KernelResult<Outcome> {
+        timeline.zone.confirm_quorum()?;
         timeline.zone.propose(&op.into())
     }
 
@@ -179,7 +180,7 @@ impl Catalog {
     }
 
     /// Returns the zone or branch that has a file.
-    pub(super) fn timeline_of(&self, file: FileId) -> Result<Timeline> {
+    pub fn timeline_of(&self, file: FileId) -> Result<Timeline> {
         let router = self.engine.fs.router();
         let found = match router.view(file.zone()) {
             Some(View::Branch(id)) => {
@@ -237,7 +238,7 @@ impl Catalog {
     }
 
     /// Describes the directory `home`, which was once at `path`.
-    pub(super) fn place(&self, timeline: &Timeline, home: Ino, path: &[u8]) -> KernelResult<Place> {
+    pub fn place(&self, timeline: &Timeline, home: Ino, path: &[u8]) -> KernelResult<Place> {
         let dir = timeline.find_home(home, path)?.map(|dir| FileId::new(timeline.index, dir));
         let current = dir.and_then(|dir| self.engine.fs.path_in_zone(dir).ok()).map(|names| names.join(&b'/'));
         let path = OsString::from_vec(current.unwrap_or_else(|| path.to_vec())).into();

@@ -1,7 +1,7 @@
 //! The background work on snapshots and branches: schedules, expiry, the name index, and freeing what nothing needs.
 //!
 //! Every step infers its work from the stored state and can be repeated, so it may be interrupted anywhere, and all
-//! members of a zone may run it.
+//! members of a zone may run it. The work that is the same for all of them is normally left to the leader.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -29,6 +29,10 @@ const PRUNE_PAUSE_FACTOR: u32 = 30;
 const LEFTOVER_INTERVAL: Duration = Duration::from_secs(60);
 /// After this long, a staged command is taken to be abandoned.
 const STAGING_TIMEOUT_SECS: u64 = 3600;
+/// How often a follower looks for work that the leader has left, as one that is mounted read-only does.
+const FOLLOWER_INTERVAL: Duration = Duration::from_secs(60);
+/// How long an automatic snapshot must be overdue for a follower to take it.
+const FOLLOWER_DELAY_SECS: u64 = 30;
 /// The number of records of a removed branch that one command deletes.
 const SWEEP_STEP_RECORDS: u32 = 1024;
 
@@ -47,6 +51,7 @@ struct Progress {
     pruned: Option<(HistoryHead, Lsn)>,
     prune_after: Option<Instant>,
     leftovers_after: Option<Instant>,
+    follower_after: Option<Instant>,
     retry_after: Option<Instant>,
 }
 
@@ -121,18 +126,30 @@ fn tick(
         detach_removed(catalog, timeline).map_err(failed)?;
         progress.head = Some(head);
     }
-    // First, because it makes room at the limit.
-    if progress.next_expiry.is_some_and(|expiry| expiry <= timeline.zone.now()) {
-        expire(catalog, timeline).map_err(failed)?;
+    // A proposal would wait for the end of the pause.
+    if timeline.zone.is_paused().map_err(failed)? {
+        return Ok(());
     }
-    // A full disk stops new snapshots, but must not stop the steps that free space.
-    let taken = take_scheduled(catalog, timeline, progress);
     if is_due(progress.leftovers_after) {
         let staged_before = if timeline.zone.is_replicated() { 0 } else { started.sec.unsigned_abs() };
         if remove_leftovers(catalog, timeline, staged_before).map_err(failed)? {
             progress.leftovers_after = Some(Instant::now() + LEFTOVER_INTERVAL);
         }
     }
+    let is_leader = timeline.zone.is_leader();
+    if !is_leader {
+        let next = Instant::now() + FOLLOWER_INTERVAL;
+        if !is_due(Some(*progress.follower_after.get_or_insert(next))) {
+            return Ok(());
+        }
+        progress.follower_after = Some(next);
+    }
+    // First, because it makes room at the limit.
+    if progress.next_expiry.is_some_and(|expiry| expiry <= timeline.zone.now()) {
+        expire(catalog, timeline).map_err(failed)?;
+    }
+    // A full disk stops new snapshots, but must not stop the steps that free space.
+    let taken = take_scheduled(catalog, timeline, progress, if is_leader { 0 } else { FOLLOWER_DELAY_SECS });
     prune_if_due(catalog, timeline, head, progress, go_on).map_err(failed).and(taken)
 }
 
@@ -158,15 +175,13 @@ fn detach_removed(catalog: &Catalog, timeline: &Timeline) -> KernelResult<()> {
     Ok(())
 }
 
-fn take_scheduled(catalog: &Catalog, timeline: &Timeline, progress: &mut Progress) -> Result<()> {
+fn take_scheduled(catalog: &Catalog, timeline: &Timeline, progress: &mut Progress, delay_secs: u64) -> Result<()> {
     let failed = |error| catalog.error("take an automatic snapshot", error);
     for (dir, schedule) in read(&*timeline.zone, history::schedules).map_err(failed)? {
+        let every_secs = schedule.every_secs.saturating_add(delay_secs);
         // A clock that has been set back must not stop the schedule.
         let is_recent = |progress: &Progress| {
-            progress
-                .latest
-                .get(&dir)
-                .is_some_and(|latest| timeline.zone.now().sec.abs_diff(latest.sec) < schedule.every_secs)
+            progress.latest.get(&dir).is_some_and(|latest| timeline.zone.now().sec.abs_diff(latest.sec) < every_secs)
         };
         if is_recent(progress) {
             continue;

@@ -11,8 +11,9 @@ mod types;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nexus_kernel::command::{HistoryOp, NewSnapshot, Patch, PatchInode, PatchName};
+use nexus_kernel::command::{HISTORY_VERSION, HistoryOp, NewSnapshot, Patch, PatchInode, PatchName};
 use nexus_kernel::model::{self, Hold, Inode, InodeFlags, MAX_SNAPSHOTS, Snapshot, SnapshotKind};
+use nexus_kernel::ports::write_behind::WriteBehind;
 use nexus_kernel::query::history::{all_snapshots, read, schedules};
 use nexus_kernel::{Error as KernelError, FileId, Ino, Name, Timestamp};
 use parking_lot::{Mutex, RwLock};
@@ -178,6 +179,7 @@ impl SnapshotManager {
 
     /// Applies a patch in a way that keeps the front end's caches coherent.
     fn apply(&self, timeline: &Timeline, patch: Patch) -> nexus_kernel::Result<()> {
+        timeline.zone.confirm_quorum()?;
         let (front_end, mut patch) = (self.front_end.read().clone(), Some(patch));
         let mut commit =
             || self.catalog.engine.fs.apply_patch(timeline.index, patch.take().ok_or(KernelError::Invalid)?);
@@ -243,7 +245,8 @@ impl Catalog {
     /// Takes a snapshot that includes this node's buffered writes. In a local zone it is not durable yet.
     fn take(&self, timeline: &Timeline, new: NewSnapshot) -> Result<Snapshot> {
         let (zone, name) = (&*timeline.zone, new.name.clone());
-        let taken = zone.behind().map_or(Ok(()), |behind| behind.flush_all()).and_then(|()| {
+        let flush = |behind: &dyn WriteBehind| zone.confirm_quorum().and_then(|()| behind.flush_all());
+        let taken = zone.behind().map_or(Ok(()), flush).and_then(|()| {
             self.propose(timeline, HistoryOp::CreateSnapshot(new))?;
             read(zone, |state| nexus_kernel::query::history::snapshot_named(state, name.as_bytes()))?
                 .ok_or(KernelError::Stale)
@@ -259,6 +262,16 @@ impl Catalog {
                 "cannot take another snapshot",
                 format!("the limit is {MAX_SNAPSHOTS} in one volume, zone or branch: remove some first"),
             ),
+            KernelError::NotSupported => Error::setting(
+                "the zone cannot have snapshots or branches yet",
+                format!(
+                    "a member runs a build older than command version {HISTORY_VERSION}: upgrade nexus-fuse on every \
+                     member and witness, or remove that member"
+                ),
+            ),
+            KernelError::Remote => {
+                Error::setting("the directory", "it is the mount point of a zone, or has just moved into one")
+            }
             error => self.error("take the snapshot", error),
         }
     }

@@ -20,7 +20,7 @@ pub(super) fn open_zones(engine: &Engine, node: &ZoneNode, checker: &mut Checker
     for joined in node.zones() {
         match joined.is_witness() {
             true => skip_witness(joined.name(), checker),
-            false => check_zone(engine, joined.name(), checker, &mut |read| joined.zone().read(read))?,
+            false => check_zone(engine, joined.name(), checker, &mut |read| joined.zone().read_committed(read))?,
         }
     }
     for zone in node.failed_zones() {

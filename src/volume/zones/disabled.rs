@@ -12,6 +12,7 @@ use super::check::Checker;
 use super::data_dir::DataDir;
 use super::engine::Engine;
 use super::health::Condition;
+use super::snapshots::catalog::Catalog;
 use crate::config::Config;
 
 /// The state of a replicated zone. This build has none.
@@ -39,7 +40,7 @@ impl ZoneStartup {
 
     pub fn connect(&self, _: &Arc<NexusFs>) {}
 
-    pub fn finish(self, _: Arc<Engine>) -> Result<ZoneManager> {
+    pub fn finish(self, _: Arc<Engine>, _: Arc<Catalog>) -> Result<ZoneManager> {
         Ok(ZoneManager)
     }
 }

@@ -43,13 +43,16 @@ impl Listener for ZoneListener {
         if let Some(fs) = events.fs() {
             fs.notify_change(self.index, &ChangeEvent { command, outcome, inodes, ours });
         }
-        let Some(watcher) = events.watcher.read().clone().filter(|_| !ours) else { return };
+        // The front end does not see this node's own merges and restores either.
+        let is_patch = matches!(command, Command::History(op) if op.changes_files());
+        let Some(watcher) = events.watcher.read().clone().filter(|_| !ours || is_patch) else { return };
         watcher.changed(self.index, inodes);
         // Renaming a directory moves the mount points below it.
         let moves_dir =
             matches!(command, Command::Rename { .. }) && outcome.inode.is_some_and(|(_, inode)| inode.is_dir());
         // A change of zone settings can announce that the zone is destroyed.
         if moves_dir
+            || is_patch
             || matches!(
                 command,
                 Command::MountZone { .. }

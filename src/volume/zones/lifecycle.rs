@@ -49,6 +49,7 @@ impl Lifecycle<'_> {
 
     /// Mounts a zone at the empty directory `dir`, in addition to its other mount points, and takes it out of the trash.
     pub fn mount(&self, joined: &JoinedZone, dir: FileId) -> Result<()> {
+        self.zones.snapshot_checks().check_live(dir)?;
         if joined.is_witness() {
             return Err(refused(
                 joined,
@@ -119,8 +120,10 @@ impl Lifecycle<'_> {
 
     /// Deletes a zone on all members. Returns the names of the members that were unreachable and still have their copy.
     pub fn destroy(&self, joined: &Arc<JoinedZone>) -> Result<Vec<String>> {
-        let node = self.zones.node()?;
+        let (node, exclusive) = (self.zones.node()?, self.zones.catalog.changing.lock());
+        self.zones.check_no_branches(joined)?;
         node.announce_end(joined).map_err(|error| self.engine.error("destroy a zone of", error))?;
+        drop(exclusive);
         self.zones.mount_points().remove_all(joined.id())?;
         let unreachable = node.wait_for_end(joined);
         self.delete_local(joined)?;

@@ -37,6 +37,7 @@ impl Membership<'_> {
 
     /// Joins the zone of an invitation and mounts it at `dir`, which must be empty or already its mount point.
     pub fn join(&self, invite: &Invite, dir: FileId) -> Result<Arc<JoinedZone>> {
+        self.zones.snapshot_checks().check_live(dir)?;
         let mounts = self.zones.mount_points();
         let is_mounted = mounts.is_at(invite.zone, dir)?;
         if !is_mounted {
@@ -74,6 +75,7 @@ impl Membership<'_> {
     /// Joins the zone that is mounted at `dir` inside another zone, without an invitation. The inner zone must be open
     /// to the members of the outer one.
     pub fn join_nested(&self, dir: FileId) -> Result<Arc<JoinedZone>> {
+        self.zones.snapshot_checks().check_live(dir)?;
         let target = self.engine.fs.mounted_at(dir).map_err(|error| self.join_failed(error))?;
         let target = target.ok_or_else(|| Error::setting("join", "no zone is mounted there: give an invitation"))?;
         let node = self.zones.node()?;
@@ -98,7 +100,10 @@ impl Membership<'_> {
             return self.zones.node()?.leave(joined).map_err(failed);
         }
         let zone: Arc<dyn Zone> = joined.zone().clone();
+        let exclusive = self.zones.catalog.changing.lock();
+        self.zones.check_no_branches(joined)?;
         let detached = fs.router().detach(joined.index()).map_err(failed)?;
+        drop(exclusive);
         if let Err(error) = self.zones.node()?.leave(joined) {
             // This node is still a member.
             fs.attach_at(joined.index(), detached).map_err(failed)?;
@@ -121,6 +126,7 @@ impl Membership<'_> {
         if joined.is_witness() {
             return Err(refused(joined, "a witness has none of its files: recover it on a member that has them"));
         }
+        self.zones.check_no_branch_in_use(joined)?;
         let members = joined.zone().group().status().membership.members;
         let (index, old): (_, Arc<dyn Zone>) = (joined.index(), joined.zone().clone());
         // The zone is closed briefly, and its references are unknown during that time.

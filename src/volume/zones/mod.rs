@@ -19,6 +19,7 @@ mod path_join;
 mod replicas;
 mod share;
 mod share_recovery;
+mod snapshot_checks;
 mod startup;
 
 use std::net::SocketAddr;
@@ -41,11 +42,13 @@ pub use self::metastores::RedbZones;
 use self::mount_points::MountPoints;
 use self::replicas::Replicas;
 pub use self::share::Sharing;
+use self::snapshot_checks::SnapshotChecks;
 use self::startup::NodeDeps;
 pub(super) use self::startup::ZoneStartup;
 use super::check::Checker;
 use super::engine::Engine;
 use super::health::Condition;
+use super::snapshots::catalog::Catalog;
 use crate::error::{Error, Result};
 
 /// The shortest prefix of a zone id that can stand for the zone's name.
@@ -53,8 +56,9 @@ const MIN_ID_PREFIX: usize = 4;
 
 /// Manages the replicated zones of an open volume.
 pub struct ZoneManager {
-    // First, so that the file system is dropped before the node.
+    // These two are first, so that the file system is dropped before the node.
     engine: Arc<Engine>,
+    catalog: Arc<Catalog>,
     node: Mutex<Option<Arc<ZoneNode>>>,
     deps: NodeDeps,
     /// Held while a directory is being turned into a zone.
@@ -131,6 +135,16 @@ impl ZoneManager {
         Err(Error::setting(format!("zone {name}"), problem))
     }
 
+    /// Fails if this node has branches of a zone, in which case it can neither leave nor destroy it.
+    pub fn check_no_branches(&self, joined: &JoinedZone) -> Result<()> {
+        self.snapshot_checks().check_no_branches(joined)
+    }
+
+    /// Fails if a branch of a zone is in use, in which case the zone cannot be recovered.
+    pub fn check_no_branch_in_use(&self, joined: &JoinedZone) -> Result<()> {
+        self.snapshot_checks().check_no_branch_in_use(joined)
+    }
+
     /// The zones that failed to open.
     pub fn failed(&self) -> Vec<FailedZone> {
         self.running_node().map(|node| node.failed_zones()).unwrap_or_default()
@@ -191,6 +205,10 @@ impl ZoneManager {
 
     fn mount_points(&self) -> MountPoints<'_> {
         MountPoints { engine: &self.engine }
+    }
+
+    fn snapshot_checks(&self) -> SnapshotChecks<'_> {
+        SnapshotChecks { catalog: &self.catalog }
     }
 }
 

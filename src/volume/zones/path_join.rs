@@ -25,6 +25,7 @@ impl Membership<'_> {
     /// zone of this node that has a member at `address`. Every zone along it must be open to the members of the
     /// previous one.
     pub fn join_by_path(&self, address: &str, names: &[Vec<u8>], dir: FileId) -> Result<Arc<JoinedZone>> {
+        self.zones.snapshot_checks().check_live(dir)?;
         let node = self.zones.node()?;
         let has_member_at_address = |joined: &&Arc<JoinedZone>| {
             let members = joined.zone().group().status().membership.members;

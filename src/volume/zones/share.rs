@@ -18,6 +18,7 @@ use nexus_zone::{ExportError, export};
 
 use super::ZoneManager;
 use super::metastores::inodes_below_root;
+use super::snapshot_checks::SnapshotChecks;
 use crate::error::{Error, Result};
 use crate::volume::engine::Engine;
 
@@ -30,6 +31,8 @@ enum ShareError {
     Linked(String),
     /// The named member of the enclosing zone has a file open.
     InUse(String),
+    /// A check failed, and nothing has changed.
+    Refused(Error),
     /// An operation failed, and nothing has changed.
     Failed(nexus_kernel::Error),
     /// It is unknown whether the mount point was committed.
@@ -74,6 +77,7 @@ impl Sharing<'_> {
     /// the mount point is committed, and must make the zone visible to programs at that path.
     pub fn share(&self, dir: FileId, name: &str, show: &dyn Fn(&Arc<JoinedZone>)) -> Result<Arc<JoinedZone>> {
         self.engine.check_writable()?;
+        self.zones.snapshot_checks().check_live(dir)?;
         let refused = |problem: String| Error::setting(name, problem);
         let failed = |error| self.engine.error("share a directory of", error);
         if dir.ino() == Ino::ROOT {
@@ -84,10 +88,12 @@ impl Sharing<'_> {
             ));
         }
         let _guard = self.zones.share_lock.lock();
+        let _exclusive = self.zones.catalog.begin_change()?;
         let inode = self.engine.fs.getattr(dir).map_err(failed)?.inode;
         if !inode.is_dir() {
             return Err(refused("not a directory".to_owned()));
         }
+        self.zones.snapshot_checks().check_shareable(dir)?;
         let (enclosing, _) = self.engine.fs.router().resolve(dir).map_err(failed)?;
         let node = self.zones.node()?;
         let outer = node.zones().into_iter().find(|joined| joined.index() == dir.zone());
@@ -104,7 +110,7 @@ impl Sharing<'_> {
         self.engine.zones.add(joined.zone().clone());
         let conversion = Conversion { engine: self.engine, node: node.clone(), dir, joined: joined.clone(), show };
         let shared = match &outer {
-            Some(outer) => conversion.convert_in_replicated_zone(outer, &enclosing),
+            Some(outer) => conversion.convert_in_replicated_zone(outer, &enclosing, &self.zones.snapshot_checks()),
             None => conversion.convert_in_root_zone(),
         };
         if let Err(failure) = shared {
@@ -122,6 +128,7 @@ impl Sharing<'_> {
                     "a file in it is open on {member}: stop the program that uses it first, or its later writes would \
                      be lost"
                 )),
+                ShareError::Refused(error) => error,
                 ShareError::Failed(error) => failed(error),
                 ShareError::Indeterminate(error) => refused(format!(
                     "it is not known whether the directory is a zone now ({error}): check `nexus-fuse zone ls` once \
@@ -187,6 +194,7 @@ impl Conversion<'_> {
         &self,
         outer: &Arc<JoinedZone>,
         enclosing: &Arc<dyn Zone>,
+        checks: &SnapshotChecks<'_>,
     ) -> std::result::Result<(), ShareError> {
         // Copy most of the content before pausing, to keep the pause short.
         let (_, state) = outer.zone().replica().snapshot(true)?;
@@ -205,6 +213,8 @@ impl Conversion<'_> {
             }
             other => other,
         })?;
+        // Other members could take snapshots until now.
+        checks.check_shareable(self.dir).map_err(ShareError::Refused)?;
         let (_, state) = outer.zone().replica().snapshot(true)?;
         self.fill(&*state)?;
         let inner: Arc<dyn Zone> = self.joined.zone().clone();

@@ -21,6 +21,7 @@ use super::metastores::RedbZones;
 use crate::config::Config;
 use crate::volume::data_dir::{DataDir, has_zones};
 use crate::volume::engine::Engine;
+use crate::volume::snapshots::catalog::Catalog;
 
 /// How long the members of a zone that this node joins may take to connect back to it.
 const CONNECT_BACK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -142,7 +143,7 @@ impl ZoneStartup {
     }
 
     /// Adds the open zones to the file system.
-    pub fn finish(self, engine: Arc<Engine>) -> Result<ZoneManager> {
+    pub fn finish(self, engine: Arc<Engine>, catalog: Arc<Catalog>) -> Result<ZoneManager> {
         let (rewriter, fs) = (engine.rewriter(), Arc::downgrade(&engine.fs));
         self.deps.events.set_adopter(Arc::new(move |index, writer| {
             let fs = fs.upgrade().ok_or(Error::Stale)?;
@@ -151,7 +152,7 @@ impl ZoneStartup {
         for joined in &self.joined {
             engine.fs.attach_at(joined.index(), joined.zone().clone())?;
         }
-        Ok(ZoneManager { engine, node: Mutex::new(self.node), deps: self.deps, share_lock: Mutex::new(()) })
+        Ok(ZoneManager { engine, catalog, node: Mutex::new(self.node), deps: self.deps, share_lock: Mutex::new(()) })
     }
 }
 

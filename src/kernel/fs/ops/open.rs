@@ -110,19 +110,20 @@ impl NexusFs {
     pub fn tmpfile(&self, caller: &Caller, parent: FileId, mode: u32) -> Result<(Attr, u64)> {
         self.writable()?;
         let (zone, dir) = self.router.resolve(parent)?;
+        let file = FileId::new(parent.zone(), zone.allocate_ino()?);
         let command = Command::CreateUnnamed {
             parent: dir,
-            ino: zone.allocate_ino()?,
+            ino: file.ino(),
             mode,
             umask: caller.umask,
             uid: caller.uid,
             gid: caller.gid,
             now: zone.now(),
         };
-        let outcome = zone.propose(&command)?;
-        let attr = outcome_attr(parent.zone(), &outcome)?;
-        // Count the handle before the reaper learns of the orphan, or it would be freed at once.
-        self.handles.open(attr.node);
+        // Count the handle before the reaper or a zone's leader can learn of the orphan, or it would be freed at once.
+        self.handles.open(file);
+        let created = zone.propose(&command).and_then(|outcome| Ok((outcome_attr(parent.zone(), &outcome)?, outcome)));
+        let (attr, outcome) = created.inspect_err(|_| _ = self.handles.close(file))?;
         self.after_removal(parent.zone(), &*zone, &outcome);
         Ok((attr, self.next_handle.fetch_add(1, Ordering::Relaxed)))
     }

@@ -59,7 +59,8 @@ impl Zone for SnapshotZone {
     }
 
     fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
-        self.live.read(&mut |live| {
+        // Speculative changes may be lost, and their pins miss what other members have relocated or pruned since.
+        self.live.read_committed(&mut |live| {
             let Some(point) = self.point else {
                 // An empty state: a snapshot from before the first inode.
                 let point = SnapshotPoint { id: Default::default(), top: Ino(0), usage: Usage::default() };

@@ -9,10 +9,15 @@ mod staged;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
 use super::txn::Txn;
 use crate::command::{HISTORY_VERSION, HistoryOp, Outcome};
 use crate::error::Result;
+use crate::ids::Ino;
 use crate::model::HistoryHead;
+use crate::query::names::names_of;
+use crate::query::scan::detached;
 
 pub use branches::pinned_extent;
 pub(super) use saving::{index_changed_names, save_old_values};
@@ -45,4 +50,23 @@ fn update_head(txn: &mut Txn<'_>, change: impl FnOnce(&mut HistoryHead)) -> Resu
     change(&mut head);
     txn.set_head(head)?;
     txn.require_version(HISTORY_VERSION)
+}
+
+/// Returns whether any of these inodes is in the old copy of a directory that has become a zone. Until that is emptied,
+/// a change to it would succeed and be lost.
+fn is_any_detached(txn: &mut Txn<'_>, inodes: impl IntoIterator<Item = Ino>) -> Result<bool> {
+    let tops = detached(txn)?;
+    if tops.is_empty() {
+        return Ok(false);
+    }
+    let (mut pending, mut seen) = (Vec::from_iter(inodes), BTreeSet::new());
+    while let Some(ino) = pending.pop() {
+        match txn.find_inode(ino)?.filter(|_| seen.insert(ino)) {
+            Some(_) if tops.contains(&ino) => return Ok(true),
+            Some(inode) if inode.is_dir() => pending.push(inode.parent),
+            Some(_) => pending.extend(names_of(txn, ino)?.into_iter().map(|name| name.parent)),
+            None => {}
+        }
+    }
+    Ok(false)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::snapshots;
+use super::{is_any_detached, snapshots};
 use crate::command::{Patch, PatchInode, PatchName, Piece};
 use crate::error::{Error, Result};
 use crate::ids::Ino;
@@ -20,6 +20,10 @@ use crate::query::history::{follow_pins, snapshot};
 pub(super) fn apply(txn: &mut Txn<'_>, patch: &Patch) -> Result<()> {
     if let Some(source) = patch.source {
         snapshot(txn, source)?.ok_or(Error::Conflict)?;
+    }
+    let parents = patch.unlink.iter().chain(&patch.link).map(|name| name.parent);
+    if is_any_detached(txn, parents.chain(patch.inodes.iter().map(|inode| inode.ino)))? {
+        return Err(Error::Conflict);
     }
     if let Some(new) = &patch.snapshot {
         snapshots::create(txn, new)?;

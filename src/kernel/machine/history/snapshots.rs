@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::update_head;
+use super::{is_any_detached, update_head};
 use crate::command::NewSnapshot;
 use crate::error::{Error, Result};
 use crate::ids::{Ino, SnapshotId};
@@ -16,7 +16,7 @@ use crate::query::history::{all_snapshots, snapshot};
 
 pub(super) fn create(txn: &mut Txn<'_>, new: &NewSnapshot) -> Result<()> {
     Name::new(new.name.as_bytes())?;
-    if txn.directory(new.dir)?.flags.has(InodeFlags::MOUNT) {
+    if txn.directory(new.dir)?.flags.has(InodeFlags::MOUNT) || is_any_detached(txn, [new.dir])? {
         return Err(Error::Remote);
     }
     if txn.get(Table::Sys, &keys::snapshot_name(new.name.as_bytes()))?.is_some() {

@@ -59,7 +59,7 @@ pub fn visit_saved_values(
     let mut previous = (Key::new(), SnapshotId(0));
     loop {
         let (mut values, mut is_last) = (Vec::new(), true);
-        zone.read(&mut |state| {
+        zone.read_committed(&mut |state| {
             let copy =
                 |key: &[u8], record: &[u8]| Ok((Key::from_slice(key), record.get(1..).map(Bytes::copy_from_slice)));
             let page = collect(state, (start.clone(), end.clone()), PAGE_RECORDS, copy)?;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
-use nexus_kernel::command::RenameMode;
+use nexus_kernel::command::{HistoryOp, PatchName, RenameMode};
 use nexus_kernel::machine;
 use nexus_kernel::model::{self, keys};
 use nexus_kernel::{Command, Error, Ino, MetaRead, Name, Outcome, ReadSet, Result, Table, Zone};
@@ -71,7 +71,9 @@ impl Ring {
             }
         }
         building.names.extend(names(change.command, change.outcome));
-        if building.inodes.len() > MAX_CHANGES || building.names.len() > MAX_CHANGES {
+        // The names in a staged patch are not known here.
+        let is_staged = matches!(change.command, Command::History(op) if matches!(**op, HistoryOp::RunStaged { .. }));
+        if is_staged || building.inodes.len() > MAX_CHANGES || building.names.len() > MAX_CHANGES {
             *building = WatchEvent { fell_behind: true, ..WatchEvent::default() };
         }
     }
@@ -125,6 +127,11 @@ fn names(command: &Command, outcome: &Outcome) -> Vec<NamedChange> {
             let stays = *mode == RenameMode::Exchange;
             let source = if stays { None } else { changed };
             vec![named(parent, name, source, !stays), named(new_parent, new_name, changed, false)]
+        }
+        Command::History(op) => {
+            let HistoryOp::Patch(patch) = &**op else { return Vec::new() };
+            let listed = |removed| move |entry: &PatchName| named(&entry.parent, &entry.name, Some(entry.ino), removed);
+            patch.unlink.iter().map(listed(true)).chain(patch.link.iter().map(listed(false))).collect()
         }
         _ => Vec::new(),
     }

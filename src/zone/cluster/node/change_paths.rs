@@ -1,7 +1,7 @@
 //! Turns watch events, which carry inode numbers, into paths.
 //!
-//! The metadata has no index from inode to name. A name comes from, in this order: a later event that removed it,
-//! a bounded cache whose entries are verified before use, or a scan of the directory entries.
+//! A name comes from, in this order: a later event that removed it, a bounded cache whose entries are verified before
+//! use, the name index of a zone that has had a snapshot, or a scan of the directory entries.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nexus_kernel::model::{Dentry, keys};
+use nexus_kernel::query::history::read;
+use nexus_kernel::query::names::names_of;
 use nexus_kernel::{Ino, Name, Result, Table, Zone};
 use parking_lot::Mutex;
 
@@ -190,10 +192,15 @@ impl Resolver<'_> {
         self.current.insert(ino, Some(link));
     }
 
-    /// Searches for the names of the unknown inodes: a directory's in its parent, all files' in one scan.
+    /// Searches for the names of the unknown inodes: in the index, or else a directory's in its parent and all files' in
+    /// one scan.
     fn find_unknown(&mut self) -> Result<()> {
         let mut files = HashSet::new();
         for ino in std::mem::take(&mut self.unknown) {
+            if let Some(indexed) = read(self.zone, |state| names_of(state, ino))?.into_iter().next() {
+                self.found(ino, (indexed.parent, indexed.name));
+                continue;
+            }
             self.current.insert(ino, None);
             match self.zone.inode(ino)?.filter(|inode| inode.nlink > 0) {
                 Some(inode) if inode.is_dir() => {

@@ -8,6 +8,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use nexus_kernel::command::known_version;
 use nexus_kernel::model::BlobLocator;
 use nexus_kernel::model::{self, LockSession, keys};
+use nexus_kernel::query::history;
 use nexus_kernel::query::scan::find_blob;
 use nexus_kernel::{BlobId, Command, Error, Ino, ReadSet, Result, Table, Zone};
 
@@ -449,11 +450,10 @@ impl ZoneNode {
             return Err(denied("some members of the zone do not support witnesses: upgrade them first"));
         }
         let mut used = zone.replica().command_version().min(known_version());
-        let lower_to_required = zone.read(&mut |state| {
-            used = used.min(nexus_kernel::machine::required_version(state)?);
-            Ok(())
-        });
-        lower_to_required.map_err(failed)?;
+        // A witness does not know which features the zone uses.
+        if !joined.is_witness() {
+            used = used.min(history::read(&**zone, nexus_kernel::machine::required_version).map_err(failed)?);
+        }
         if request.commands < used {
             return Err(denied(&format!(
                 "the zone uses command version {used}, but the joining node supports only up to {}: it must be \

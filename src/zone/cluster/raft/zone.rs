@@ -22,7 +22,7 @@ use nexus_kernel::{
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 
-use super::consensus::Consensus;
+use super::consensus::{Consensus, Role};
 use super::copies::{Copies, Span};
 use super::delegation::{AccessSet, Delegate};
 use super::failover::FastFailover;
@@ -295,6 +295,9 @@ impl Shared {
 impl Zone for RaftZone {
     fn propose(&self, command: &Command) -> Result<Outcome> {
         // A file's buffered writes precede any other change to it. If they fail, the error goes to their writers.
+        if matches!(command, Command::History(op) if op.reads_files()) {
+            let _ = self.behind.flush_all();
+        }
         let together = match command {
             Command::SetAttr { ino, change, .. } if change.size.is_none() => self.behind.settle_with(*ino, command),
             _ => None,
@@ -320,6 +323,10 @@ impl Zone for RaftZone {
 
     fn read_written(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
         self.behind.read(|read| self.delegate.read(read), read)
+    }
+
+    fn read_committed(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
+        self.replica().state().read(read)
     }
 
     fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
@@ -393,6 +400,17 @@ impl Zone for RaftZone {
         self.await_entries(interest)?;
         // Another member may hold acknowledged but uncommitted changes under a delegation.
         self.proposals.recall(&AccessSet::read(interest))
+    }
+
+    fn confirm_quorum(&self) -> Result<()> {
+        let confirmed = self.proposals.proposer().read_index(Instant::now() + self.config.read_patience);
+        confirmed
+            .map(drop)
+            .map_err(|_| Error::NoMajority("the zone has no quorum: see `nexus-fuse zone status`".into()))
+    }
+
+    fn is_leader(&self) -> bool {
+        self.group().status().role == Role::Leader
     }
 
     fn is_replicated(&self) -> bool {

@@ -13,6 +13,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::types::{RaftLogId, StoredMembershipOf, TypeConfig, entry, io_error, log_id, position, stored_membership};
 use crate::cluster::raft::log::entry::Payload;
+use crate::cluster::raft::proposal::batch::Batch;
 use crate::cluster::raft::state::replica::{AppliedState, Replica};
 use crate::cluster::raft::state::snapshot::{Incoming, Outgoing};
 
@@ -88,7 +89,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
             let (theirs, responder) = next?;
             let entry = entry(&theirs);
             // Handing this thread's tasks to another thread costs more than applying most entries.
-            let is_quick = !matches!(&entry.payload, Payload::Proposals(bytes) if bytes.len() > QUICK);
+            let is_slow = |batch: &[u8]| batch.len() > QUICK || Batch::may_run_staged(batch);
+            let is_quick = !matches!(&entry.payload, Payload::Proposals(batch) if is_slow(batch));
             let applied = match is_quick && self.0.has_memtable_space() {
                 true => self.0.apply(&entry),
                 false => in_place(|| self.0.apply(&entry)),

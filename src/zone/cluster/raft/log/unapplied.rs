@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use nexus_kernel::command::ReadSet;
+use nexus_kernel::command::{HistoryOp, ReadSet};
 use nexus_kernel::{Command, Ino};
 use parking_lot::Mutex;
 
@@ -96,6 +96,12 @@ impl UnappliedEntries {
             Command::Rename { parent, name, new_parent, new_name, .. } => {
                 wanted.is_none_or(|wanted| wanted == (parent, &name) || wanted == (new_parent, &new_name))
             }
+            Command::History(op) => match *op {
+                HistoryOp::Patch(patch) => {
+                    patch.unlink.iter().any(|gone| wanted.is_none_or(|wanted| wanted == (gone.parent, &gone.name)))
+                }
+                other => other.changes_files(),
+            },
             _ => false,
         };
         entries.iter().any(|entry| {
@@ -103,7 +109,8 @@ impl UnappliedEntries {
             let has =
                 |batch: Batch| batch.commands.iter().any(|(_, command)| Command::decode(command).is_ok_and(takes));
             Batch::proposer(batch) != Some(self.me)
-                && wanted.is_none_or(|(_, name)| memchr::memmem::find(batch, name).is_some())
+                && wanted
+                    .is_none_or(|(_, name)| memchr::memmem::find(batch, name).is_some() || Batch::may_run_staged(batch))
                 && Batch::decode(batch).is_ok_and(has)
         })
     }
@@ -143,7 +150,7 @@ fn batch_is_disjoint(batch: &Batch, interest: ReadSet<'_>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use nexus_kernel::command::{NewKind, SmallBytes};
+    use nexus_kernel::command::{NewKind, Patch, PatchName, SmallBytes, StagingId};
 
     use super::*;
     use crate::cluster::raft::{MemberId, Position};
@@ -160,9 +167,27 @@ mod tests {
             gid: 0,
             now: Default::default(),
         };
+        entry(index, &command)
+    }
+
+    fn entry(index: u64, command: &Command) -> Entry {
         let commands = vec![(index, command.encode().unwrap().into())];
         let batch = Batch { member: MemberId(1), session: 1, floor: 0, commands };
         Entry { position: Position { term: 1, index }, payload: Payload::Proposals(batch.encode().unwrap()) }
+    }
+
+    #[test]
+    fn a_patch_takes_the_names_that_it_removes_and_a_staged_one_may_take_any() {
+        let tail = UnappliedEntries::default();
+        let unlink = vec![PatchName { parent: Ino(7), name: "gone".into(), ino: Ino(8) }];
+        tail.appended(&[entry(5, &HistoryOp::Patch(Patch { unlink, ..Patch::default() }).into())], 5);
+        let takes = |parent, name: &str| tail.renames(5, Some((Ino(parent), name.as_bytes())));
+        assert!(takes(7, "gone") && tail.renames(5, None) && !takes(9, "gone") && !takes(7, "other"));
+        let id = StagingId { started_secs: 1 << 30, nonce: 77 };
+        tail.appended(&[entry(6, &HistoryOp::DiscardStaged { id }.into())], 5);
+        assert!(!takes(7, "other") && !tail.renames(6, None));
+        tail.appended(&[entry(7, &HistoryOp::RunStaged { id, pieces: Vec::new() }.into())], 5);
+        assert!(takes(7, "other"));
     }
 
     #[test]

@@ -4,9 +4,12 @@
 //! records which sequence numbers it has applied, and skips duplicates. Each batch carries a floor below which the
 //! member awaits no result, which keeps that record small.
 
+use std::sync::LazyLock;
+
 use bytes::Bytes;
+use nexus_kernel::command::{HistoryOp, StagingId};
 use nexus_kernel::model;
-use nexus_kernel::{Error, Result};
+use nexus_kernel::{Command, Error, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::raft::log::entry::{MemberId, decode, encode};
@@ -39,6 +42,17 @@ impl Batch {
     pub fn proposer(bytes: &[u8]) -> Option<MemberId> {
         let (_version, rest) = bytes.split_first()?;
         postcard::take_from_bytes(rest).ok().map(|(member, _)| member)
+    }
+
+    /// Whether an encoded batch may contain a [`HistoryOp::RunStaged`], which is small but can change any number of
+    /// files. Does not decode the batch.
+    pub fn may_run_staged(bytes: &[u8]) -> bool {
+        /// The command's version and its two variant numbers.
+        static START: LazyLock<Vec<u8>> = LazyLock::new(|| {
+            let run = HistoryOp::RunStaged { id: StagingId { started_secs: 0, nonce: 0 }, pieces: Vec::new() };
+            Command::from(run).encode().unwrap_or_default().into_iter().take(3).collect()
+        });
+        memchr::memmem::find(bytes, &START).is_some()
     }
 }
 
