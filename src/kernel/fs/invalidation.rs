@@ -2,6 +2,7 @@
 //!
 //! Clients learn about changes made by other nodes and other clients, and report which unlinked files they still use.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -79,14 +80,20 @@ pub struct ChangeEvent<'a> {
     pub ours: bool,
 }
 
-/// All registered sinks, each with the id of its mount.
+/// The registered sinks of each zone. Every change consults them, so those of other zones must cost it nothing.
 #[derive(Default)]
-pub(super) struct InvalidationSinks(RwLock<Vec<(u64, Weak<dyn InvalidationSink>)>>);
+pub(super) struct InvalidationSinks(RwLock<BTreeMap<ZoneIndex, Vec<Registered>>>);
+
+/// A sink, and the id of its mount.
+type Registered = (u64, Weak<dyn InvalidationSink>);
+
+fn alive<'a>(sinks: impl IntoIterator<Item = &'a Registered>) -> impl Iterator<Item = Arc<dyn InvalidationSink>> {
+    sinks.into_iter().filter_map(|(_, sink)| sink.upgrade())
+}
 
 impl InvalidationSinks {
     pub(super) fn of(&self, index: ZoneIndex) -> Vec<Arc<dyn InvalidationSink>> {
-        let all = self.0.read();
-        all.iter().filter_map(|(_, sink)| sink.upgrade()).filter(|sink| sink.zone() == index).collect()
+        alive(self.0.read().get(&index).into_iter().flatten()).collect()
     }
 
     /// Notifies a zone's sinks of the inode that a command unlinked.
@@ -98,8 +105,7 @@ impl InvalidationSinks {
 
     /// Returns whether any sink holds a reference to the file.
     pub(super) fn have(&self, file: FileId) -> bool {
-        let all = self.0.read();
-        all.iter().filter_map(|(_, sink)| sink.upgrade()).any(|sink| sink.zone() == file.zone() && sink.has(file))
+        alive(self.0.read().get(&file.zone()).into_iter().flatten()).any(|sink| sink.has(file))
     }
 
     /// Invalidates a file's attributes in all sinks.
@@ -114,7 +120,7 @@ impl InvalidationSinks {
 
     /// Invalidates everything in the sinks of one zone, or of all zones.
     pub(super) fn replaced(&self, index: Option<ZoneIndex>) {
-        let all: Vec<_> = self.0.read().iter().filter_map(|(_, sink)| sink.upgrade()).collect();
+        let all: Vec<_> = alive(self.0.read().values().flatten()).collect();
         let affected = all.iter().filter(|sink| index.is_none_or(|index| sink.zone() == index));
         affected.for_each(|sink| sink.replaced());
     }
@@ -123,25 +129,26 @@ impl InvalidationSinks {
 impl NexusFs {
     /// Registers a sink. It stays registered until it is dropped.
     pub fn add_invalidation_sink(&self, sink: Weak<dyn InvalidationSink>) {
+        let Some(new) = sink.upgrade() else { return };
         let mut all = self.sinks.0.write();
-        all.retain(|(_, other)| other.strong_count() > 0);
-        if let Some(new) = sink.upgrade() {
-            let others = all.iter().filter_map(|(_, sink)| sink.upgrade()).filter(|other| other.zone() == new.zone());
-            for other in others.collect::<Vec<_>>() {
-                other.accompanied();
-                new.accompanied();
-            }
+        let of_zone = all.entry(new.zone()).or_default();
+        of_zone.retain(|(_, other)| other.strong_count() > 0);
+        for other in alive(&*of_zone) {
+            other.accompanied();
+            new.accompanied();
         }
-        all.push((self.mount.id, sink));
+        of_zone.push((self.mount.id, sink));
     }
 
     /// Unregisters the sinks of this mount.
     pub fn remove_invalidation_sinks(&self) {
-        let mut all = self.sinks.0.write();
-        all.retain(|(mount, _)| *mount != self.mount.id);
-        let remaining: Vec<_> = all.iter().filter_map(|(_, sink)| sink.upgrade()).collect();
-        let is_alone = |zone| remaining.iter().filter(|other| other.zone() == zone).count() == 1;
-        remaining.iter().filter(|sink| is_alone(sink.zone())).for_each(|sink| sink.alone());
+        self.sinks.0.write().retain(|_, of_zone| {
+            of_zone.retain(|(mount, _)| *mount != self.mount.id);
+            if let [only] = alive(&*of_zone).collect::<Vec<_>>().as_slice() {
+                only.alone();
+            }
+            !of_zone.is_empty()
+        });
     }
 
     /// Returns the sinks of other mounts that this mount must notify when it changes `file`. Replicated zones notify
@@ -149,9 +156,9 @@ impl NexusFs {
     pub(super) fn other_mounts(&self, file: FileId) -> Vec<Arc<dyn InvalidationSink>> {
         let mut others: Vec<_> = {
             let all = self.sinks.0.read();
-            all.iter().filter(|(mount, _)| *mount != self.mount.id).filter_map(|(_, sink)| sink.upgrade()).collect()
+            alive(all.get(&file.zone()).into_iter().flatten().filter(|(mount, _)| *mount != self.mount.id)).collect()
         };
-        others.retain(|sink| sink.zone() == file.zone() && !self.is_replicated(file));
+        others.retain(|_| !self.is_replicated(file));
         others
     }
 
