@@ -77,12 +77,16 @@ impl Zone for SnapshotZone {
         if self.point.is_some() {
             return read(self, |state| state.inode(ino));
         }
+        // Linux keeps a cached listing until the directory's mtime changes. Each creation and removal raises this number.
+        let version =
+            read(&*self.live, head)?.map_or(0, |head| (2 * head.epoch.0).saturating_sub(head.snapshots.into()));
         // A link count of 1 tells programs that the number of subdirectories is unknown.
         let list = |dir: Inode| Inode {
             mode: dir.mode & READ_AND_SEARCH,
             nlink: 1,
             size: 0,
             parent: ino,
+            mtime: Timestamp { nsec: (version % 1_000_000_000) as u32, ..dir.mtime },
             flags: InodeFlags::default(),
             ..dir
         };
