@@ -9,4 +9,5 @@ mod compat;
 pub mod control;
 pub mod daemon;
 pub mod mount;
+mod snapshots;
 pub mod zones;

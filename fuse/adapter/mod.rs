@@ -11,7 +11,10 @@ mod view;
 
 #[doc(hidden)]
 pub use crate::compat::adapter::*;
+pub use coherence::Outdated;
+pub(crate) use coherence::PatchChanges;
 pub(crate) use handler::AppendGate;
 pub use handler::{BlockingInvalidator, FuseHandler, HandlerOptions};
 pub use lock_waits::MAX_LOCK_WAITS;
+pub(crate) use view::NAME_TTL;
 pub use view::{Coherence, Ownership, View};

@@ -17,6 +17,11 @@ const INDEXES: u64 = (1 << 31) - FIRST_INDEX;
 /// Most positions in one generation of the table. A directory of ten million entries needs about 47,000.
 const GENERATION: usize = 1 << 16;
 
+/// The first inode number that stands for a file outside the volume's own zone.
+const NARROW: u64 = 1 << 31;
+/// The bits of such a number that tell the files of one zone apart.
+const INO_BITS: u32 = 24;
+
 /// Translates between positions and cookies for one mount.
 #[derive(Default)]
 pub struct Cookies(Mutex<Table>);
@@ -66,13 +71,31 @@ impl Cookies {
     }
 }
 
+/// Inode numbers for the files of one mount's snapshots, which have too many indexes for [`swap_ino`].
+///
+/// They are handed out in blocks from the 2^24 numbers above 2^31, which no zone uses. Once those are used up, further
+/// files keep their wide numbers.
+#[derive(Default)]
+pub struct NarrowInos(Mutex<HashMap<u64, u64>>);
+
+impl NarrowInos {
+    /// The number that is shown for `file`. It stays the same for the life of the mount.
+    pub fn narrow(&self, file: FileId) -> u64 {
+        const BLOCK: u64 = 256;
+        let mut blocks = self.0.lock();
+        let next = blocks.len() as u64;
+        if next >= (1 << INO_BITS) / BLOCK && !blocks.contains_key(&(file.0 / BLOCK)) {
+            return file.0;
+        }
+        NARROW + *blocks.entry(file.0 / BLOCK).or_insert(next) * BLOCK + file.0 % BLOCK
+    }
+}
+
 /// Converts a node id to the inode number that is shown, or back: the function is its own inverse.
 ///
 /// Node ids in zones have the zone's index above bit 48. The first 2^24 inodes of the first 127 zones swap places
 /// with numbers from 2^31 up, which the volume itself reaches last. All other numbers stay as they are.
 pub fn swap_ino(number: u64) -> u64 {
-    const NARROW: u64 = 1 << 31;
-    const INO_BITS: u32 = 24;
     let (node, zones) = (FileId(number), 1..NARROW >> INO_BITS);
     let zone = u64::from(node.zone().0);
     if zones.contains(&zone) && node.ino().0 >> INO_BITS == 0 {
@@ -114,6 +137,17 @@ mod tests {
         assert_eq!(cookies.position(first), Ok(256));
         (0..GENERATION as u64).for_each(|step| _ = cookie((1 << 20) + step));
         assert_eq!(cookies.position(first), Err(Error::Invalid));
+    }
+
+    #[test]
+    fn inode_numbers_of_snapshots_are_distinct_and_fit_until_they_run_out() {
+        let inos = NarrowInos::default();
+        let shown = |view, ino| inos.narrow(FileId::new(ZoneIndex(view), Ino(ino)));
+        let first = [shown(0x4000, 5), shown(0x4000, 6), shown(0x4001, 5)];
+        assert_eq!(first, [NARROW + 5, NARROW + 6, NARROW + 256 + 5]);
+        let last = (2..1 << 16).map(|block| shown(0x4002, block * 256 + 255)).max();
+        assert_eq!(last, Some(swap_ino(FileId::new(ZoneIndex(1), Ino(0)).0) - 1));
+        assert!(shown(0x4003, 5) > u64::from(u32::MAX) && shown(0x4000, 5) == NARROW + 5);
     }
 
     #[test]

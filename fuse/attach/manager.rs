@@ -172,6 +172,19 @@ impl Attachments {
         active.iter().filter_map(|active| active.in_table).any(|(covered, _)| tree.is_within(covered, dir))
     }
 
+    /// The directories that buckets are attached to.
+    pub(crate) fn covered(&self) -> Vec<FileId> {
+        self.active.lock().iter().filter_map(|active| Some(active.in_table?.0)).collect()
+    }
+
+    /// Whether `device` is the nested mount of an attached bucket.
+    pub(crate) fn is_mounted_on(&self, device: (u32, u32)) -> bool {
+        self.active
+            .lock()
+            .iter()
+            .any(|active| active.mounted.as_ref().is_some_and(|(mount, _)| mount.device() == device))
+    }
+
     /// All attachments, with the paths that their directories have now.
     fn active(&self) -> MutexGuard<'_, Vec<Active>> {
         let mut active = self.active.lock();

@@ -11,9 +11,10 @@ use nexus_kernel::vfs::is_attached;
 use nexus_kernel::{FileId, ZoneIndex};
 
 use super::output::warn;
-use crate::control::{Client, ControlError, Reply, Request, Status};
+use crate::control::{Client, ControlError, Parts, Reply, Request, Status};
 use crate::mount::table::{self, Entry};
 use crate::mount::through_parent;
+use crate::snapshots::SNAPSHOTS_DIR;
 
 /// The timeout for one step of a long operation, which may transfer several segments over a slow network.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -38,8 +39,12 @@ impl Volume {
 
     /// Sends a request to its daemon.
     pub fn ask(&self, request: &Request, timeout: Duration) -> Result<Reply, ControlError> {
+        self.client()?.ask(request, timeout)
+    }
+
+    fn client(&self) -> Result<Client, ControlError> {
         match &self.data {
-            Some(data) => Client::new(&Layout::of(data).socket).ask(request, timeout),
+            Some(data) => Ok(Client::new(&Layout::of(data).socket)),
             None => Err(ControlError::Refused(
                 "the mount belongs to another user, and only that user can query its daemon".to_owned(),
             )),
@@ -48,13 +53,22 @@ impl Volume {
 
     /// Sends a request to its daemon, and turns a failure into a message for the user.
     pub fn request(&self, request: &Request, timeout: Duration) -> Result<Reply, String> {
-        self.ask(request, timeout).map_err(|error| match error {
+        self.ask(request, timeout).map_err(|error| self.explain(error))
+    }
+
+    /// Sends a request whose result is streamed to `parts`, and turns a failure into a message for the user.
+    pub fn stream(&self, request: &Request, timeout: Duration, parts: &mut Parts<'_>) -> Result<Reply, String> {
+        self.client().and_then(|client| client.stream(request, timeout, parts)).map_err(|error| self.explain(error))
+    }
+
+    fn explain(&self, error: ControlError) -> String {
+        match error {
             ControlError::NobodyThere(_) if self.mount.is_some() => {
                 format!("the daemon of {} is not running: mount the volume again", self.name())
             }
             ControlError::NobodyThere(_) => format!("{} is not mounted: mount it first", self.name()),
             error => error.to_string(),
-        })
+        }
     }
 
     /// Requests its daemon's status.
@@ -126,6 +140,36 @@ pub fn by_mount_point(target: &Path) -> Result<Option<Volume>, String> {
         .find(|volume| volume.mount.as_ref().is_some_and(|mount| mount.target == target)))
 }
 
+/// The volume that `path` is in, also through a zone, an attached bucket or a branch. `path` is absolute and has no
+/// symbolic links.
+pub fn around(path: &Path) -> Option<Volume> {
+    let (entry, volumes) = (mount_containing(path).ok()?.filter(Entry::is_ours)?, with_bind_mounts().ok()?);
+    let rank = |volume: &Volume| {
+        let mount = volume.mount.as_ref()?;
+        match entry.is_branch() {
+            true => (mount.source == entry.source).then_some(usize::from(mount.is_read_only() == entry.is_read_only())),
+            false => path.starts_with(&mount.target).then(|| mount.target.components().count()),
+        }
+    };
+    let own = || Volume { data: data_of(&Environment::of_process(), &entry), mount: Some(entry.clone()) };
+    let found = volumes.into_iter().filter(|volume| rank(volume).is_some()).max_by_key(rank);
+    found.or_else(|| (entry.is_branch() || entry.is_zone()).then(own))
+}
+
+/// Whether `entry` is a mount of `volume`, or of one of its zones or branches.
+pub fn is_mount_of(volume: &Volume, entry: &Entry) -> bool {
+    let data = || data_of(&Environment::of_process(), entry).as_deref().map(resolve);
+    (entry.is_nexus() || entry.is_zone() || entry.is_branch())
+        && (volume.mount.as_ref().is_some_and(|mount| mount.source == entry.source && mount.source.contains('/'))
+            || volume.data.is_some() && data() == volume.data.as_deref().map(resolve))
+}
+
+/// The volume of the branch that is mounted at `target`.
+pub fn by_branch_mount_point(target: &Path) -> Option<Volume> {
+    let target = resolve(target);
+    table::mount_at(&target).ok()?.filter(Entry::is_branch).and_then(|_| around(&target))
+}
+
 /// The volume's mount that contains `path`, and the canonical path. Fails for a path in a zone or attached bucket.
 pub fn containing(path: &Path) -> Result<(Volume, PathBuf), String> {
     within(path, false)
@@ -140,6 +184,10 @@ fn within(path: &Path, accepts_zones: bool) -> Result<(Volume, PathBuf), String>
     let path = path.canonicalize().map_err(|error| format!("cannot access {}: {error}", path.display()))?;
     let entry = mount_containing(&path)?.filter(Entry::is_ours);
     let entry = entry.ok_or_else(|| format!("{} is not on a Nexus mount", path.display()))?;
+    if entry.is_branch() {
+        let (path, target) = (path.display(), entry.target.display());
+        return Err(format!("{path} is in the branch that is mounted at {target}: use the volume's own mount"));
+    }
     // In a mount with a mount table, the inode number tells zones and buckets from the volume's own files.
     let id = |path: &Path| path.symlink_metadata().map_or(FileId::ROOT, |metadata| FileId(metadata.ino()));
     let (is_zone, top) = match Some(&path).filter(|_| entry.is_nexus()).map(|path| id(path)) {
@@ -148,6 +196,9 @@ fn within(path: &Path, accepts_zones: bool) -> Result<(Volume, PathBuf), String>
         Some(file) => (!is_attached(file), path.ancestors().take_while(|dir| id(dir).zone() == file.zone()).last()),
     };
     match top {
+        Some(top) if top.parent().is_some_and(|dir| dir.ends_with(SNAPSHOTS_DIR)) && !accepts_zones => {
+            Err(format!("{} is in a snapshot, which is read-only", path.display()))
+        }
         Some(top) if !(is_zone && accepts_zones) => Err(nested_error(&path, top, is_zone)),
         _ => Ok((Volume { data: data_of(&Environment::of_process(), &entry), mount: Some(entry) }, path)),
     }
@@ -155,9 +206,7 @@ fn within(path: &Path, accepts_zones: bool) -> Result<(Volume, PathBuf), String>
 
 /// The mount that contains `path`: the deepest, and the newest of those on the same mount point.
 fn mount_containing(path: &Path) -> Result<Option<Entry>, String> {
-    let entries = table::mounts().map_err(|error| format!("cannot read the mount table: {error}"))?;
-    let over = entries.into_iter().enumerate().filter(|(_, entry)| path.starts_with(&entry.target));
-    Ok(over.max_by_key(|(place, entry)| (entry.target.components().count(), *place)).map(|(_, entry)| entry))
+    table::containing(path).map_err(|error| format!("cannot read the mount table: {error}"))
 }
 
 /// The error for a path in a zone or attached bucket, where the command does not apply.
@@ -173,18 +222,11 @@ fn nested_error(path: &Path, top: &Path, is_zone: bool) -> String {
     }
 }
 
-/// The mount that contains the current directory, also from within a zone or an attached bucket; else the only mount.
+/// The mount that contains the current directory, also from within a zone, an attached bucket or a branch; else the
+/// only mount.
 pub fn nearest() -> Result<Volume, String> {
     let here = std::env::current_dir().unwrap_or_default();
-    let depth = |volume: &Volume| {
-        volume
-            .mount
-            .as_ref()
-            .filter(|mount| here.starts_with(&mount.target))
-            .map(|mount| mount.target.components().count())
-    };
-    let around = with_bind_mounts()?.into_iter().filter(|volume| depth(volume).is_some()).max_by_key(depth);
-    match (around, mounted()?.as_slice()) {
+    match (enclosing(&here)?, mounted()?.as_slice()) {
         (Some(volume), _) => Ok(announced(volume)),
         (None, [only]) => Ok(announced(only.clone())),
         (None, []) => Err("no volume is mounted".to_owned()),
@@ -192,13 +234,21 @@ pub fn nearest() -> Result<Volume, String> {
     }
 }
 
+/// The volume that `path` is in, or below whose mount point it is on another file system.
+fn enclosing(path: &Path) -> Result<Option<Volume>, String> {
+    if let Some(volume) = around(path) {
+        return Ok(Some(volume));
+    }
+    let contains = |volume: &Volume| volume.mount.as_ref().is_some_and(|mount| path.starts_with(&mount.target));
+    let depth = |volume: &Volume| volume.mount.as_ref().map(|mount| mount.target.components().count());
+    Ok(with_bind_mounts()?.into_iter().filter(contains).max_by_key(depth))
+}
+
 /// Checks that `path`, which need not exist yet, is on a mount of the volume `name`.
 pub fn check_within(name: &Path, path: &Path) -> Result<(), String> {
     let real = |volume: &Volume| volume.data.as_deref().map(resolve);
     let (named, resolved) = (by_name(Some(name), None)?, resolve(path));
-    let contains = |volume: &Volume| volume.mount.as_ref().is_some_and(|mount| resolved.starts_with(&mount.target));
-    let depth = |volume: &Volume| volume.mount.as_ref().map(|mount| mount.target.components().count());
-    match with_bind_mounts()?.into_iter().filter(contains).max_by_key(depth) {
+    match enclosing(&resolved)? {
         Some(volume) if real(&volume) == real(&named) => Ok(()),
         _ => Err(format!("{} is not in {}, the volume that --mount names", path.display(), named.name())),
     }
@@ -233,7 +283,7 @@ pub fn by_name(name: Option<&Path>, file: Option<&Path>) -> Result<Volume, Strin
         return unnamed(file, |data| matches!(DataDir::holder(data), Ok(Some(_))));
     };
     let name = &nexus::config::input::path(name)?;
-    if let Some(volume) = by_mount_point(name)? {
+    if let Some(volume) = by_mount_point(name)?.or_else(|| by_branch_mount_point(name)) {
         return Ok(volume);
     }
     let by_path = std::path::absolute(name).map_err(|error| format!("cannot access {}: {error}", name.display()))?;
@@ -253,7 +303,7 @@ fn existing(data: PathBuf) -> Result<Volume, String> {
     let is_absent = || data.symlink_metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound);
     let neither = || match mount_containing(&resolve(&data)) {
         Ok(Some(entry)) if entry.is_ours() && is_absent() => format!("{} does not exist", data.display()),
-        Ok(Some(entry)) if entry.is_nexus() => {
+        Ok(Some(entry)) if entry.is_nexus() || entry.is_branch() => {
             format!("{} is in the mount {}: give the mount point instead", data.display(), entry.target.display())
         }
         Ok(Some(entry)) if entry.is_ours() => nested_error(&data, &entry.target, entry.is_zone()),

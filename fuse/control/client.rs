@@ -1,11 +1,11 @@
 //! The client of the control socket: one connection for each request.
 
-use std::io::{self, Write};
+use std::io::{self, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::protocol::{MAX_REPLY_BYTES, Reply, ReplyLine, Request, RequestLine, VERSION, VersionOnly};
-use super::socket;
+use super::{Parts, socket};
 
 /// A client for one daemon.
 #[derive(Clone, Debug)]
@@ -43,6 +43,11 @@ impl Client {
 
     /// Sends a request and waits up to `timeout` for the reply.
     pub fn ask(&self, request: &Request, timeout: Duration) -> Result<Reply, ControlError> {
+        self.stream(request, timeout, &mut |_| Err("the daemon has streamed a result unasked".to_owned()))
+    }
+
+    /// Sends a request, and passes the parts of its result to `parts` as they arrive. `timeout` applies to each.
+    pub fn stream(&self, request: &Request, timeout: Duration, parts: &mut Parts<'_>) -> Result<Reply, ControlError> {
         let failed = |error: io::Error| ControlError::Io { socket: self.socket.clone(), error };
         let mut stream = socket::connect(&self.socket).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused | io::ErrorKind::NotADirectory => {
@@ -57,7 +62,21 @@ impl Client {
             .map_err(|error| failed(error.into()))?;
         line.push(b'\n');
         stream.write_all(&line).map_err(failed)?;
-        let line = match socket::read_line(&stream, MAX_REPLY_BYTES) {
+        let mut lines = BufReader::new(stream);
+        loop {
+            let line = self.receive(&mut lines, timeout)?;
+            match (line.part, line.reply, line.error) {
+                (_, _, Some(error)) => return Err(ControlError::Refused(error)),
+                (_, Some(reply), None) => return Ok(reply),
+                (Some(part), None, None) => parts(part).map_err(ControlError::Refused)?,
+                (None, None, None) => return Err(failed(io::Error::new(io::ErrorKind::InvalidData, "empty reply"))),
+            }
+        }
+    }
+
+    fn receive(&self, lines: &mut impl io::BufRead, timeout: Duration) -> Result<ReplyLine, ControlError> {
+        let failed = |error: io::Error| ControlError::Io { socket: self.socket.clone(), error };
+        let line = match socket::read_line(lines, MAX_REPLY_BYTES) {
             Ok(Some(line)) => line,
             Ok(None) => {
                 return Err(failed(io::Error::new(io::ErrorKind::UnexpectedEof, "connection closed without a reply")));
@@ -77,11 +96,6 @@ impl Client {
                 "the daemon speaks version {version} of the control protocol, but this nexus-fuse speaks version {VERSION}"
             )));
         }
-        let line: ReplyLine = serde_json::from_slice(&line).map_err(bad)?;
-        match (line.reply, line.error) {
-            (Some(reply), None) => Ok(reply),
-            (_, Some(error)) => Err(ControlError::Refused(error)),
-            (None, None) => Err(failed(io::Error::new(io::ErrorKind::InvalidData, "empty reply"))),
-        }
+        serde_json::from_slice(&line).map_err(bad)
     }
 }

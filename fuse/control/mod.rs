@@ -5,6 +5,7 @@ mod client;
 mod health;
 mod protocol;
 mod server;
+mod snapshots;
 mod socket;
 #[cfg(test)]
 mod tests;
@@ -18,5 +19,10 @@ pub use protocol::{
     AttachmentStatus, BackupStatus, ContentStatus, MountStatus, Reply, Request, SpaceStatus, Status, StoreLimitsText,
     StorePlace, StoreStatus, VERSION, ZoneStatus,
 };
-pub use server::{Handler, Server};
+pub use server::{Handler, Parts, Server};
+pub use snapshots::{
+    BranchStatus, ChangeReport, ChangedPath, ConflictStatus, DiffDetail, DirectoryStatus, FileRef, MergeSide, NameRef,
+    PathArgument, PathSelection, RawPath, ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest,
+    SnapshotStatus,
+};
 pub use zones::{FailedZoneStatus, SharedZoneStatus, UnjoinedZone, ZoneChange, ZoneMember, ZoneRequest};

@@ -5,6 +5,8 @@
 //! < {"version":1,"reply":{"is":"status", ...}}
 //! < {"version":1,"error":"what went wrong"}
 //! ```
+//!
+//! A result of unbounded size is streamed: any number of lines with a `part` come before the reply or error.
 
 use std::path::PathBuf;
 
@@ -192,6 +194,11 @@ pub enum Request {
         /// The options to change.
         options: String,
     },
+    /// A request about snapshots or branches. Returns [`Reply::Snapshots`].
+    Snapshots {
+        /// The request.
+        ask: super::SnapshotRequest,
+    },
 }
 
 /// A store's location and encoding. Keys and credentials are referred to, never sent.
@@ -363,6 +370,11 @@ pub enum Reply {
         findings: Vec<String>,
         /// A summary of what was checked.
         checked: String,
+    },
+    /// Reply to [`Request::Snapshots`].
+    Snapshots {
+        /// The reply.
+        answer: super::SnapshotReply,
     },
 }
 
@@ -596,10 +608,12 @@ pub(super) struct VersionOnly {
     pub version: u32,
 }
 
-/// A reply on the wire. Exactly one of `reply` and `error` is set.
+/// A reply on the wire. Exactly one of `part`, `reply` and `error` is set.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ReplyLine {
     pub version: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub part: Option<Reply>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reply: Option<Reply>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

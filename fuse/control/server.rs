@@ -1,6 +1,6 @@
 //! The server of the control socket: an accept thread, and one thread for each connection up to a limit.
 
-use std::io::{self, PipeReader, PipeWriter, Write};
+use std::io::{self, BufReader, PipeReader, PipeWriter, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,14 +16,23 @@ use super::protocol::{
 use super::{ZoneRequest, socket};
 
 /// Maximum concurrent connections. Further ones get an error.
-const MAX_CONNECTIONS: usize = 16;
+const MAX_CONNECTIONS: usize = 128;
 /// How long a client may take to send its request or read the reply.
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Receives the parts of a streamed result. It blocks while the receiver is behind, and fails once that is gone.
+pub type Parts<'a> = dyn FnMut(Reply) -> Result<(), String> + 'a;
 
 /// Executes control requests. Called from several threads at once.
 pub trait Handler: Send + Sync {
     /// Returns the reply, or an error message for the user.
     fn handle(&self, request: Request) -> Result<Reply, String>;
+
+    /// Handles a request whose result may be streamed to `parts` before the reply.
+    fn stream(&self, request: Request, parts: &mut Parts<'_>) -> Result<Reply, String> {
+        let _ = parts;
+        self.handle(request)
+    }
 }
 
 /// A listening socket. Dropping it removes the socket and joins the accept thread. Requests in flight run to
@@ -114,11 +123,13 @@ impl Drop for ConnectionGuard {
 fn serve(stream: &UnixStream, handler: &dyn Handler) -> io::Result<()> {
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
-    match socket::read_line(stream, MAX_REQUEST_BYTES) {
+    let mut parts = |part| send_part(stream, part).map_err(|error| format!("cannot send the result: {error}"));
+    match socket::read_line(&mut BufReader::new(stream), MAX_REQUEST_BYTES) {
         Ok(None) => Ok(()),
-        Ok(Some(line)) => {
-            send_reply(stream, parse(&line).inspect(log_request).and_then(|request| handler.handle(request)))
-        }
+        Ok(Some(line)) => send_reply(
+            stream,
+            parse(&line).inspect(log_request).and_then(|request| handler.stream(request, &mut parts)),
+        ),
         Err(error) => send_reply(stream, Err(error.to_string())),
     }
 }
@@ -145,10 +156,18 @@ fn parse(line: &[u8]) -> Result<Request, String> {
     serde_json::from_slice::<RequestLine>(line).map(|line| line.request).map_err(bad)
 }
 
+fn send_part(mut stream: &UnixStream, part: Reply) -> io::Result<()> {
+    // The client may be printing into a pager, which reads only when its user scrolls.
+    stream.set_write_timeout(None)?;
+    let mut bytes = serde_json::to_vec(&ReplyLine { version: VERSION, part: Some(part), reply: None, error: None })?;
+    bytes.push(b'\n');
+    stream.write_all(&bytes)
+}
+
 fn send_reply(mut stream: &UnixStream, result: Result<Reply, String>) -> io::Result<()> {
     let line = match result {
-        Ok(reply) => ReplyLine { version: VERSION, reply: Some(reply), error: None },
-        Err(error) => ReplyLine { version: VERSION, reply: None, error: Some(error) },
+        Ok(reply) => ReplyLine { version: VERSION, part: None, reply: Some(reply), error: None },
+        Err(error) => ReplyLine { version: VERSION, part: None, reply: None, error: Some(error) },
     };
     let mut bytes = serde_json::to_vec(&line)?;
     bytes.push(b'\n');

@@ -2,7 +2,7 @@
 //! descriptor of its directory, which avoids changing the working directory.
 
 use std::fs::{File, Permissions};
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, BufRead, Read};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -37,9 +37,9 @@ pub(super) fn connect(path: &Path) -> io::Result<UnixStream> {
 }
 
 /// Reads one line of at most `max` bytes. Returns `None` if the peer sent nothing.
-pub(super) fn read_line(stream: &UnixStream, max: u64) -> io::Result<Option<Vec<u8>>> {
+pub(super) fn read_line(stream: &mut impl BufRead, max: u64) -> io::Result<Option<Vec<u8>>> {
     let mut line = Vec::new();
-    BufReader::new(stream).take(max).read_until(b'\n', &mut line)?;
+    stream.take(max).read_until(b'\n', &mut line)?;
     match line.last() {
         None => Ok(None),
         Some(b'\n') => Ok(Some(line)),

@@ -24,6 +24,13 @@ impl Handler for Echo {
             other => Err(format!("no {other:?} today")),
         }
     }
+
+    fn stream(&self, request: Request, parts: &mut Parts<'_>) -> Result<Reply, String> {
+        if let Request::Scrub { after } = request {
+            (0..after).try_for_each(|bytes| parts(Reply::Reclaimed { bytes }))?;
+        }
+        self.handle(request)
+    }
 }
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -47,6 +54,19 @@ fn requests_are_answered_at_a_path_of_any_length() {
     drop(server);
     assert!(!path.exists());
     assert!(matches!(client.ask(&Request::Sync, TIMEOUT), Err(ControlError::NobodyThere(_))));
+}
+
+#[test]
+fn parts_arrive_in_order_before_the_result() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("control.sock");
+    let (_server, mut parts) = (Server::start(&path, Arc::new(Echo)).unwrap(), Vec::new());
+    let result = Client::new(&path).stream(&Request::Scrub { after: 1000 }, TIMEOUT, &mut |part| {
+        parts.push(part);
+        Ok(())
+    });
+    assert_eq!(parts, (0..1000).map(|bytes| Reply::Reclaimed { bytes }).collect::<Vec<_>>());
+    assert_eq!(result.unwrap_err().to_string(), "no Scrub { after: 1000 } today");
 }
 
 #[test]

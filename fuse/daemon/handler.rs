@@ -20,10 +20,11 @@ use super::mounts::Mounts;
 use super::run::check_outside;
 use crate::attach::Attachments;
 use crate::control::{
-    AttachmentStatus, BackupStatus, ContentStatus, Handler, Health, MountStatus, Reply, Request, SpaceStatus, Status,
-    StoreLimitsText, StorePlace, StoreStatus, ZoneRequest, ZoneStatus,
+    AttachmentStatus, BackupStatus, ContentStatus, Handler, Health, MountStatus, Parts, Reply, Request, SpaceStatus,
+    Status, StoreLimitsText, StorePlace, StoreStatus, ZoneRequest, ZoneStatus,
 };
-use crate::mount::{MountOptions, Mounted, Unmount, VolumeMount};
+use crate::mount::{MountError, MountOptions, Mounted, Unmount, VolumeMount};
+use crate::snapshots;
 use crate::zones::ZoneMounts;
 
 /// Handles control requests.
@@ -252,13 +253,51 @@ impl DaemonHandler {
             .set_disk_full_policy(options.room_policy(self.volume.cache_manager().disk_full_policy()));
         if mount.as_ref().is_none_or(|(_, mount)| !mount.has_mount_table) {
             self.zones.remount(&options);
+            self.mounts.iter().for_each(|mounts| mounts.branches.inherit(&options));
         }
         Ok(Reply::Done)
+    }
+
+    fn mounts(&self) -> Result<&Arc<Mounts>, String> {
+        self.mounts.as_ref().ok_or_else(|| "this daemon serves one mount only".to_owned())
+    }
+
+    /// Whether a branch is mounted at or below a directory.
+    fn has_branch_within(&self, dir: FileId) -> bool {
+        let within = |mounts: &Arc<Mounts>| {
+            mounts.branches.covered().iter().any(|covered| mounts.set.tree().is_within(*covered, dir))
+        };
+        self.mounts.as_ref().is_some_and(within)
+    }
+
+    /// Unmounts everything, or nothing if a mount is in use.
+    fn unmount(&self) -> Result<(), String> {
+        let Some(mounts) = &self.mounts else {
+            return self.unmount_with_nested(|| self.mounted.unmount(Unmount::WhenIdle));
+        };
+        let changing = mounts.branches.change();
+        let branches =
+            changing.unmount(&mounts.branches.entries().into_keys().collect::<Vec<_>>(), Unmount::WhenIdle)?;
+        let unmount_all =
+            || mounts.set.all().iter().rev().try_for_each(|mount| mount.mounted.unmount(Unmount::WhenIdle));
+        self.unmount_with_nested(unmount_all).inspect_err(|_| changing.mount_again(&branches))
+    }
+
+    fn unmount_with_nested(&self, unmount: impl FnOnce() -> Result<(), MountError>) -> Result<(), String> {
+        self.suspend(Unmount::WhenIdle)?;
+        unmount().map_err(|error| {
+            self.resume();
+            error.to_string()
+        })
     }
 }
 
 impl Handler for DaemonHandler {
     fn handle(&self, request: Request) -> Result<Reply, String> {
+        self.stream(request, &mut |_| Err("the result of this request is streamed".to_owned()))
+    }
+
+    fn stream(&self, request: Request, parts: &mut Parts<'_>) -> Result<Reply, String> {
         let text = |error: nexus::Error| error.to_string();
         match request {
             Request::Status => Ok(Reply::Status(Box::new(self.status()))),
@@ -348,27 +387,22 @@ impl Handler for DaemonHandler {
             {
                 Err("a bucket is attached in that directory: detach it first".to_owned())
             }
+            Request::Zone { ask: ZoneRequest::Share { inode, .. } }
+                if self.has_branch_within(self.mounted.node(inode)) =>
+            {
+                Err("a branch is mounted in that directory: unmount it first".to_owned())
+            }
+            Request::Snapshots { ask } => {
+                snapshots::handle(&self.mounts()?.served, ask, parts).map(|answer| Reply::Snapshots { answer })
+            }
             Request::Zone { ask } => self.zones.handle(ask, |inode| self.mounted.node(inode)),
             Request::Remount { options } => self.remount(None, &options),
             Request::RemountAt { target, options } => self.remount(Some(&target), &options),
-            Request::Mount { target, source, options } => {
-                let mounts = self.mounts.as_ref().ok_or("this daemon serves one mount only")?;
-                mounts.add(&target, &source, &options).map(|mount| Reply::Text { text: mount.display().to_string() })
-            }
-            Request::Unmount => {
-                self.suspend(Unmount::WhenIdle)?;
-                let unmount_all = |mounts: &Arc<Mounts>| {
-                    mounts.set.all().iter().rev().try_for_each(|mount| mount.mounted.unmount(Unmount::WhenIdle))
-                };
-                self.mounts
-                    .as_ref()
-                    .map_or_else(|| self.mounted.unmount(Unmount::WhenIdle), unmount_all)
-                    .map(|()| Reply::Done)
-                    .map_err(|error| {
-                        self.resume();
-                        error.to_string()
-                    })
-            }
+            Request::Mount { target, source, options } => self
+                .mounts()?
+                .add(&target, &source, &options)
+                .map(|mount| Reply::Text { text: mount.display().to_string() }),
+            Request::Unmount => self.unmount().map(|()| Reply::Done),
         }
     }
 }

@@ -9,4 +9,5 @@ mod panics;
 mod run;
 
 pub use launch::{Ready, Reporter, start};
+pub(crate) use run::check_mount_point;
 pub use run::{Failure, Plan, run};

@@ -7,16 +7,19 @@ use std::sync::mpsc::Sender;
 use nexus::Volume;
 use parking_lot::Mutex;
 
-use super::run::{Event, check_not_hidden, check_outside};
+use super::run::{Event, check_mount_point};
 use crate::attach::Attachments;
 use crate::mount::{self, MountOptions, MountSet, MountSpec, Unmount, VolumeMount};
+use crate::snapshots::{BranchMounts, Served};
 use crate::zones::ZoneMounts;
 
-/// A volume's mounts, and the zones and buckets inside them.
+/// A volume's mounts, the zones and buckets inside them, and its mounted branches.
 pub(super) struct Mounts {
     pub set: Arc<MountSet>,
     pub zones: Arc<ZoneMounts>,
     pub attachments: Arc<Attachments>,
+    pub branches: Arc<BranchMounts>,
+    pub served: Arc<Served>,
     volume: Arc<Volume>,
     /// The first mount's options, some of which apply to the whole volume.
     first_options: MountOptions,
@@ -33,9 +36,18 @@ impl Mounts {
         options: &MountOptions,
         events: Sender<Event>,
     ) -> Arc<Mounts> {
-        Arc::new(Mounts {
+        let served = Served {
             zones: ZoneMounts::for_set(volume.clone(), set.clone(), &first.mounted, options),
             attachments: Arc::new(Attachments::for_set(volume, set.clone(), options)),
+            branches: BranchMounts::new(volume.clone(), set.clone(), &first.mounted, options),
+            volume: volume.clone(),
+            set: set.clone(),
+        };
+        Arc::new(Mounts {
+            zones: served.zones.clone(),
+            attachments: served.attachments.clone(),
+            branches: served.branches.clone(),
+            served: served.register(),
             set,
             volume: volume.clone(),
             first_options: options.clone(),
@@ -63,8 +75,7 @@ impl Mounts {
         options.readdir32 = self.first_options.readdir32;
         mount::check_able(&options).map_err(|error| error.to_string())?;
         let point = mount::prepare(target, options.nonempty).map_err(|error| error.to_string())?;
-        let mounted = check_not_hidden(self.volume.path(), &point.target)
-            .and_then(|()| check_outside(&self.volume.store_manager().directories(), Some(&point.target)))
+        let mounted = check_mount_point(&self.volume, &point.target)
             .and_then(|()| Ok(self.set.mount(MountSpec { options, ..MountSpec::new(source, &point.target) }, text)?));
         let mounted = mounted.map_err(|failure| {
             if point.created {
@@ -107,6 +118,9 @@ impl Mounts {
                 }
                 return mounts.record();
             }
+            // As after a lazy unmount, programs that are using a branch keep the volume open.
+            mounts.branches.close();
+            mounts.branches.wait_until_all_ended();
             // Before the volume closes: these keep its files open.
             drop((mount, mounts));
             let _ = events.send(Event::Ended(ended));
@@ -136,22 +150,22 @@ impl Mounts {
 
     /// Unmounts everything, newest first. A mount that is in use is synced and detached.
     pub fn unmount_all(&self) {
+        self.branches.entries().values().for_each(|entry| flush(&entry.target));
+        self.branches.close();
         self.unmount_nested();
         for mount in self.set.all().iter().rev() {
             let target = mount.mounted.target();
             tracing::info!("asked to exit: unmounting {}", target.display());
             let Err(error) = mount.mounted.unmount(Unmount::WhenIdle) else { continue };
             tracing::warn!("{error}; detaching it");
-            // Has Linux write back what programs wrote through mappings.
-            if let Err(error) = std::fs::File::open(target).and_then(|dir| Ok(rustix::fs::syncfs(&dir)?)) {
-                tracing::warn!("cannot flush {}: {error}", target.display());
-            }
+            flush(target);
             detach(mount);
         }
     }
 
     /// Detaches every mount at once.
     pub fn detach_all(&self) {
+        self.branches.close();
         self.set.all().iter().rev().for_each(|mount| detach(mount));
     }
 }
@@ -159,5 +173,12 @@ impl Mounts {
 fn detach(mount: &VolumeMount) {
     if let Err(error) = mount.mounted.unmount(Unmount::Lazy) {
         tracing::error!("{error}");
+    }
+}
+
+/// Has Linux write back what programs wrote through mappings.
+fn flush(target: &Path) {
+    if let Err(error) = std::fs::File::open(target).and_then(|dir| Ok(rustix::fs::syncfs(&dir)?)) {
+        tracing::warn!("cannot flush {}: {error}", target.display());
     }
 }

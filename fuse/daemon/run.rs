@@ -203,6 +203,7 @@ fn run_on(
         notes,
     });
     let ended = supervise(&receiver, &mounts);
+    mounts.branches.close();
     mounts.unmount_nested();
     mounts.zones.stop();
     drop(server);
@@ -215,7 +216,7 @@ fn run_on(
         }
         ended => close(&volume).and(ended),
     };
-    if mounts.set.all().iter().any(|mount| mount.mounted.is_served()) {
+    if mounts.set.all().iter().any(|mount| mount.mounted.is_served()) || mounts.branches.is_any_served() {
         // Threads that still serve a detached mount keep the volume's files open, so the data directory must stay
         // locked until the process exits.
         std::mem::forget(volume);
@@ -224,8 +225,14 @@ fn run_on(
     closed
 }
 
+/// Refuses a mount point that contains the data directory or a store of an open volume.
+pub(crate) fn check_mount_point(volume: &Volume, target: &Path) -> Result<(), Failure> {
+    check_not_hidden(volume.path(), target)?;
+    check_outside(&volume.store_manager().directories(), Some(target))
+}
+
 /// Refuses a mount point that contains the data directory, which need not exist yet.
-pub(super) fn check_not_hidden(data: &Path, target: &Path) -> Result<(), Failure> {
+fn check_not_hidden(data: &Path, target: &Path) -> Result<(), Failure> {
     match data.ancestors().find_map(|part| part.canonicalize().ok()) {
         Some(existing) if existing.starts_with(target) => {
             Err(Failure::Hidden { data: data.to_owned(), target: target.to_owned() })
@@ -236,7 +243,8 @@ pub(super) fn check_not_hidden(data: &Path, target: &Path) -> Result<(), Failure
 
 /// Rejects store directories inside a Nexus mount, or inside the one about to be made at `target`. They could deadlock.
 pub(super) fn check_outside(folders: &[PathBuf], target: Option<&Path>) -> Result<(), Failure> {
-    let table = mount::table::nexus_mounts().unwrap_or_default();
+    let mut table = mount::table::mounts().unwrap_or_default();
+    table.retain(|entry| entry.is_nexus() || entry.is_branch());
     for folder in folders {
         let mut mounts = table.iter().map(|entry| entry.target.as_path()).chain(target);
         if let Some(mount) = mounts.find(|mount| folder.starts_with(mount)) {

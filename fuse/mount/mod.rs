@@ -10,6 +10,7 @@ mod error;
 mod fusermount;
 pub mod helper;
 mod options;
+mod patch;
 mod point;
 mod serve;
 mod set;
@@ -20,9 +21,11 @@ use nexus_fuse_transport::Choice;
 pub use change::{Unmount, remount, unmount};
 pub use error::MountError;
 pub use options::{MountOptions, OptionError};
+pub(crate) use patch::{Connection, apply_patch};
+pub(crate) use point::detach_if_dead;
 pub use point::{MountPoint, prepare, through_parent};
-pub(crate) use serve::serve_bucket;
 pub use serve::{MountSpec, Mounted, serve, serve_attached};
+pub(crate) use serve::{serve_branch, serve_bucket};
 pub(crate) use set::Location;
 pub use set::{MountSet, VolumeMount, resolve_subdir};
 pub use table::Entry;
@@ -35,6 +38,9 @@ pub const ATTACHED_TYPE: &str = "fuse.nexus-attached";
 
 /// File system type of a zone that is mounted inside a mount.
 pub const ZONE_TYPE: &str = "fuse.nexus-zone";
+
+/// File system type of a mounted branch.
+pub const BRANCH_TYPE: &str = "fuse.nexus-branch";
 
 /// Whether this process can call mount(2) and umount(2) directly.
 fn is_root() -> bool {

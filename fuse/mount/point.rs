@@ -84,6 +84,15 @@ fn clear(target: &Path, entry: &Entry) -> Result<bool, MountError> {
     }
 }
 
+/// Detaches the mount on `target` if its connection has ended.
+pub(crate) fn detach_if_dead(target: &Path) {
+    if probe(target) == Liveness::Dead
+        && let Err(error) = detach_stale(target)
+    {
+        tracing::warn!("{error}");
+    }
+}
+
 /// Probes the mount with statfs(2), which Linux cannot serve from its cache.
 fn probe(target: &Path) -> Liveness {
     let (sender, receiver) = mpsc::sync_channel(1);

@@ -3,20 +3,23 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::thread;
 
 use nexus_fuse_transport::{Handler, Session, SessionError, Settings, Transport};
 use nexus_kernel::fs::AtimePolicy;
 use nexus_kernel::vfs::CachePolicy;
-use nexus_kernel::{FileId, FileSystem, NexusFs};
+use nexus_kernel::{FileId, FileSystem, NexusFs, ZoneIndex};
 
 use super::change::{Unmount, unmount};
 use super::error::MountError;
+use super::helper::Target;
 use super::options::MountOptions;
-use super::point::{MountPoint, prepare};
+use super::patch::Connection;
+use super::point::{MountPoint, detach_if_dead, prepare};
 use super::table::{Entry, mount_at};
-use super::{direct, fusermount, is_root};
+use super::{BRANCH_TYPE, direct, fusermount, is_root};
 use crate::adapter::readdir32::swap_ino;
 use crate::adapter::{Coherence, FuseHandler, HandlerOptions, MAX_LOCK_WAITS, Ownership, View};
 
@@ -61,6 +64,11 @@ pub struct Mounted {
     device: (u32, u32),
     view: View,
     readdir32: bool,
+    is_branch: bool,
+    /// Set if it serves files of the volume.
+    handler: Weak<FuseHandler>,
+    /// It is known to be unmounted. Another mount may have its mount point and its device number by now.
+    is_gone: AtomicBool,
     session: Session,
 }
 
@@ -93,10 +101,25 @@ impl Mounted {
 
     /// The file for which `stat` reports this inode number.
     pub fn node(&self, st_ino: u64) -> FileId {
-        self.view.node(if self.readdir32 { swap_ino(st_ino) } else { st_ino })
+        match FileId(st_ino) {
+            file if self.is_branch && file.zone() == ZoneIndex(0) => FileId::new(self.view.root.zone(), file.ino()),
+            _ => self.view.node(if self.readdir32 { swap_ino(st_ino) } else { st_ino }),
+        }
     }
 
-    pub(super) fn device(&self) -> (u32, u32) {
+    /// Its connection, while that serves files of the volume.
+    pub(crate) fn connection(&self) -> Option<Connection> {
+        let (handler, notifier) = (self.handler.upgrade()?, self.notifier());
+        let target = Target {
+            path: self.target.clone().into(),
+            device: self.device,
+            alias_prefix: handler.alias_prefix().to_owned(),
+            can_expire: notifier.expires(),
+        };
+        Some(Connection { handler, target, notifier })
+    }
+
+    pub(crate) fn device(&self) -> (u32, u32) {
         self.device
     }
 
@@ -138,9 +161,19 @@ impl Mounted {
         unmount(&self.target, how)
     }
 
+    /// Detaches it if its connection was aborted, and leaves its mount point alone from now on. Call it once the
+    /// connection has ended.
+    pub(crate) fn clear_if_dead(&self) {
+        if self.is_here() {
+            detach_if_dead(&self.target);
+        }
+        self.is_gone.store(true, Ordering::Relaxed);
+    }
+
     /// Whether the topmost mount on the mount point is this one.
     fn is_here(&self) -> bool {
-        matches!(mount_at(&self.target), Ok(Some(entry)) if entry.device == self.device && entry.is_ours())
+        !self.is_gone.load(Ordering::Relaxed)
+            && matches!(mount_at(&self.target), Ok(Some(entry)) if entry.device == self.device && entry.is_ours())
     }
 }
 
@@ -160,6 +193,14 @@ pub fn serve(spec: MountSpec, fs: Arc<NexusFs>, root: FileId) -> Result<Mounted,
     }
     let is_further = spec.coherence == Coherence::Shared && fs.cache().policy(root) == CachePolicy::Local;
     Ok(start_on(spec, fs.clone(), fs, (root, is_further.then_some(root)))?.0)
+}
+
+/// Mounts the branch whose root is `root` as a plain mount. `fs` must be a new handle to the volume.
+pub(crate) fn serve_branch(spec: MountSpec, fs: Arc<NexusFs>, root: FileId) -> Result<Mounted, MountError> {
+    fs.set_atime_policy(spec.options.atime_policy());
+    fs.set_sync_policy(spec.options.sync_policy());
+    fs.set_mount_read_only(spec.options.is_read_only());
+    Ok(start_on(spec, fs.clone(), fs, (root, None))?.0)
 }
 
 /// Applies a mount's options to its handle to the volume.
@@ -184,10 +225,13 @@ pub(super) fn start_on(
         root_only: options.root_only,
         readdir32: options.readdir32,
         first_mount_root,
+        is_branch: spec.fs_type == BRANCH_TYPE,
     };
     let handler = FuseHandler::new(fs, Some(volume), view, handler_options);
     let numbering = View { root: first_mount_root.unwrap_or(root), ..view };
-    let mounted = start(spec.fs_type, spec.source, options, (point, numbering), handler.clone(), &handler.settings())?;
+    let mut mounted =
+        start(spec.fs_type, spec.source, options, (point, numbering), handler.clone(), &handler.settings())?;
+    mounted.handler = Arc::downgrade(&handler);
     handler.connect(mounted.notifier());
     Ok((mounted, handler))
 }
@@ -238,7 +282,10 @@ fn start(
     let choice = options.transport.unwrap_or_default();
     // Extra threads keep blocked lock requests from starving the others.
     let max_threads = if view.coherence == Coherence::Shared { MAX_THREADS + MAX_LOCK_WAITS } else { MAX_THREADS };
-    let started = Session::start(device, handler, settings, choice, default_threads(), max_threads);
+    // There can be hundreds of branch mounts, and only a pool's first threads keep their buffers.
+    let is_branch = fs_type == BRANCH_TYPE;
+    let threads = if is_branch { 1 } else { default_threads() };
+    let started = Session::start(device, handler, settings, choice, threads, max_threads);
     let session = started.map_err(|error| {
         undo(&target);
         MountError::Session { target: target.clone(), error: cause(error) }
@@ -250,6 +297,9 @@ fn start(
         device: table_entry.map(|entry| entry.device).unwrap_or_default(),
         view,
         readdir32: options.readdir32,
+        is_branch,
+        handler: Weak::new(),
+        is_gone: AtomicBool::new(false),
         session,
     };
     // Check that the session responds. Any error other than a dead connection counts as a response.

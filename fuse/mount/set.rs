@@ -10,7 +10,7 @@ use nexus_kernel::vfs::{AttachedFileSystems, Follow, MountTable, walk};
 use nexus_kernel::{Error, FileId, FileSystem, NexusFs, RequestContext, ZoneIndex};
 use parking_lot::Mutex;
 
-use super::helper::{Helper, Target};
+use super::helper::Helper;
 use super::serve::{apply_options, start_on};
 use super::{MountError, MountOptions, MountSpec, Mounted, is_root};
 use crate::adapter::{AppendGate, Coherence, FuseHandler};
@@ -215,14 +215,8 @@ impl MountSet {
 
     fn start_helper(&self, state: &mut State, target: &Path) -> Result<(), MountError> {
         let Some(first) = state.first().filter(|_| state.helper.is_none()) else { return Ok(()) };
-        let notifier = first.mounted.notifier();
-        let first_mount = Target {
-            path: first.mounted.target().into(),
-            device: first.mounted.device(),
-            alias_prefix: first.handler.alias_prefix().to_owned(),
-            can_expire: notifier.expires(),
-        };
-        let helper = Helper::start(&first_mount, notifier)
+        let Some(connection) = first.mounted.connection() else { return Ok(()) };
+        let helper = Helper::start(&connection.target, connection.notifier)
             .map_err(|error| MountError::Session { target: target.to_owned(), error })?;
         let helper = Arc::new(helper);
         first.handler.set_blocking_invalidator(Some(helper.clone()));

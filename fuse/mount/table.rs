@@ -31,14 +31,19 @@ impl Entry {
         self.fs_type == super::FS_TYPE
     }
 
-    /// Whether this is a mount of a Nexus volume, zone or attached bucket.
+    /// Whether this is a mount of a Nexus volume, zone, branch or attached bucket.
     pub fn is_ours(&self) -> bool {
-        self.is_nexus() || [super::ATTACHED_TYPE, super::ZONE_TYPE].contains(&self.fs_type.as_str())
+        self.is_nexus() || [super::ATTACHED_TYPE, super::ZONE_TYPE, super::BRANCH_TYPE].contains(&self.fs_type.as_str())
     }
 
     /// Whether this is a nested mount of a zone.
     pub fn is_zone(&self) -> bool {
         self.fs_type == super::ZONE_TYPE
+    }
+
+    /// Whether this is a mount of a branch.
+    pub fn is_branch(&self) -> bool {
+        self.fs_type == super::BRANCH_TYPE
     }
 
     /// Whether Linux checks permissions on this mount. It does not with `root_only`.
@@ -89,6 +94,12 @@ pub fn nexus_mounts() -> io::Result<Vec<Entry>> {
 /// The topmost mount on `target`, which must be a canonical path.
 pub fn mount_at(target: &Path) -> io::Result<Option<Entry>> {
     Ok(mounts()?.into_iter().rev().find(|entry| entry.target == target))
+}
+
+/// The mount that contains the canonical `path`: the deepest, and the newest of those on the same mount point.
+pub fn containing(path: &Path) -> io::Result<Option<Entry>> {
+    let over = mounts()?.into_iter().filter(|entry| path.starts_with(&entry.target));
+    Ok(over.max_by_key(|entry| entry.target.components().count()))
 }
 
 /// Parses the whole file, skipping malformed lines.

@@ -472,11 +472,22 @@ impl ZoneMounts {
     }
 
     /// The paths at which a zone can be used.
-    fn places(&self, index: ZoneIndex) -> Vec<PathBuf> {
+    pub(crate) fn places(&self, index: ZoneIndex) -> Vec<PathBuf> {
         let has_table = self.locations().iter().any(|location| !location.is_plain);
         let crossed = if has_table { self.survey() } else { Vec::new() };
         let crossed = crossed.into_iter().filter(|place| !place.is_nested && place.joined == Some(index));
         self.nested_places(index).into_iter().chain(crossed.map(|place| place.path)).collect()
+    }
+
+    /// The file with this inode number, if `device` is the nested mount of a zone.
+    pub(crate) fn node(&self, device: (u32, u32), inode: u64) -> Option<FileId> {
+        self.mounted.lock().values().find(|(_, mount)| mount.device() == device).map(|(_, mount)| mount.node(inode))
+    }
+
+    /// The connections of a zone's nested mounts.
+    pub(crate) fn connections(&self, index: ZoneIndex) -> Vec<mount::Connection> {
+        let mounted = self.mounted.lock();
+        mounted.values().filter(|(other, _)| *other == index).filter_map(|(_, mount)| mount.connection()).collect()
     }
 
     fn nested_places(&self, index: ZoneIndex) -> Vec<PathBuf> {

@@ -58,7 +58,7 @@ struct Shared {
 
 /// A position in the sequence of changes.
 #[derive(Clone, Copy)]
-pub struct Since(u64);
+pub struct Since(pub(super) u64);
 
 /// Numbers changes and invalidations, and records the latest number for each inode.
 struct Changes {
@@ -154,6 +154,11 @@ impl Invalidator {
         Some(self.shared.changes.now())
     }
 
+    /// Returns a position that is later than all before.
+    pub fn advance(&self) -> Since {
+        Since(self.shared.changes.next())
+    }
+
     /// Whether Linux may cache attributes of `node` that were read after `since`. `is_certain` is false for a directory
     /// entry, which is only sent if it fits in the reply.
     pub fn may_keep(&self, node: u64, since: Option<Since>, is_certain: bool) -> bool {
@@ -219,6 +224,18 @@ impl Invalidator {
                 .is_ok()
         });
         self.shared.wake_up.notify_one();
+    }
+
+    /// Sends everything that is queued, without waiting for the background thread.
+    pub fn send_queued(&self) {
+        let Some(notifier) = self.notifier.get() else { return };
+        self.shared.deliver(notifier);
+        // The background thread may have taken names from the queue. It schedules their repeats before it prunes them.
+        let state = self.shared.state.lock();
+        let names: Vec<u64> =
+            state.renamed.iter().copied().chain(state.repeats.iter().map(|(_, node)| *node)).collect();
+        drop(state);
+        self.shared.prune_names(notifier, &names);
     }
 
     /// Sends all pending attribute invalidations. Call before replying to a request for `node`.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use nexus_fuse_transport::abi::fopen;
 use nexus_fuse_transport::{Attr, Entry};
-use nexus_kernel::model::FileKind;
+use nexus_kernel::model::{FileKind, SNAPSHOTS_NAME};
 use nexus_kernel::vfs::{CachePolicy, OpenFlags, Opened};
 use nexus_kernel::{FileId, fs};
 
@@ -30,6 +30,9 @@ impl FuseHandler {
         match self.options.readdir32 {
             // A bucket that has a device to itself needs no index in its numbers.
             _ if self.is_bucket => file.ino().0,
+            // Nor does a branch. Its files keep the numbers of the originals, which git compares with its index.
+            _ if self.options.is_branch && file.zone() == self.view.root.zone() => file.ino().0,
+            true if self.snapshot_view(file).is_some() => self.snapshot_inos.narrow(file),
             true => swap_ino(ino),
             false => ino,
         }
@@ -55,7 +58,8 @@ impl FuseHandler {
         let is_current = || self.invalidator.may_keep(node, since, is_sent);
         match self.policy(file) {
             CachePolicy::Expires { ttl, .. } => ttl,
-            CachePolicy::Local if !self.caches_local_files() => Duration::ZERO,
+            CachePolicy::Local if self.is_in_snapshot(file) => LONG_TTL,
+            CachePolicy::Local if !self.caches_local_files() || self.patches.may_have_changed(since) => Duration::ZERO,
             CachePolicy::Local if !self.has_other_mounts() => LONG_TTL,
             CachePolicy::Local if is_current() => FILE_TTL,
             CachePolicy::Local => Duration::ZERO,
@@ -71,11 +75,14 @@ impl FuseHandler {
         }
     }
 
-    /// How long Linux may cache the absence of a name in `dir`, if at all.
-    pub(super) fn negative_ttl(&self, dir: FileId) -> Option<Duration> {
+    /// How long Linux may cache the absence of a name in `dir`, if at all. It was looked up after `since`.
+    pub(super) fn negative_ttl(&self, dir: FileId, name: &[u8], since: Option<Since>) -> Option<Duration> {
         match self.policy(dir) {
             CachePolicy::Expires { negative_ttl, .. } => Some(negative_ttl),
-            CachePolicy::Local if !self.caches_local_files() => None,
+            CachePolicy::Local if self.is_in_snapshot(dir) => Some(LONG_TTL),
+            // It appears with the directory's first snapshot.
+            CachePolicy::Local if name == SNAPSHOTS_NAME => None,
+            CachePolicy::Local if !self.caches_local_files() || self.patches.may_have_changed(since) => None,
             CachePolicy::Local if self.has_other_mounts() => Some(FILE_TTL),
             CachePolicy::Local => Some(LONG_TTL),
             CachePolicy::Replicated { .. } => None,
@@ -86,6 +93,7 @@ impl FuseHandler {
     pub(super) fn open_flags(&self, file: FileId, flags: OpenFlags, opened: Opened) -> u32 {
         let node = self.view.fuse_id(file);
         let may_keep = match self.policy(file) {
+            CachePolicy::Local if self.is_in_snapshot(file) => return fopen::KEEP_CACHE,
             CachePolicy::Local if self.caches_local_files() => {
                 return if self.options.note_every_read { 0 } else { fopen::KEEP_CACHE };
             }
@@ -108,7 +116,8 @@ impl FuseHandler {
 
     /// The flags of the reply to OPENDIR.
     pub(super) fn opendir_flags(&self, dir: FileId) -> u32 {
-        let is_cached = self.policy(dir) == CachePolicy::Local && self.caches_local_files();
+        let is_cached =
+            self.policy(dir) == CachePolicy::Local && (self.caches_local_files() || self.is_in_snapshot(dir));
         if is_cached { fopen::CACHE_DIR | fopen::KEEP_CACHE } else { 0 }
     }
 

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use nexus_fuse_transport::{Entry, Header, Listing, ListingEntry};
 use nexus_kernel::Result;
 use nexus_kernel::fs::DirEntry;
-use nexus_kernel::vfs::{CachePolicy, Handle};
+use nexus_kernel::vfs::{Handle, is_attached};
 
 use super::FuseHandler;
 use crate::adapter::translate::context;
@@ -40,7 +40,7 @@ impl FuseHandler {
             if added { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         };
         // The cookies of an attached bucket are small already.
-        let cookies32 = self.cookies32.as_ref().filter(|_| !matches!(self.policy(dir), CachePolicy::Expires { .. }));
+        let cookies32 = self.cookies32.as_ref().filter(|_| !is_attached(dir));
         let Some(cookies) = cookies32 else {
             self.fs.readdir(ctx, dir, handle, cookie, with_attr, &mut |entry| add(&entry, entry.cookie))?;
             return Ok(listing.len());

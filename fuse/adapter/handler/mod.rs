@@ -15,14 +15,14 @@ use std::sync::{Arc, OnceLock, Weak};
 use nexus_fuse_transport::abi::{ROOT_ID, init};
 use nexus_fuse_transport::{Bulk, Errno, Forget, Handler, Header, Notifier, Operation, Reply, Settings};
 use nexus_kernel::util::interrupt::Requests;
-use nexus_kernel::vfs::{CachePolicy, Handle, HandleTable};
-use nexus_kernel::{Error, FileId, FileSystem, NexusFs, Result, ZoneIndex};
+use nexus_kernel::vfs::{CachePolicy, Handle, HandleTable, is_attached};
+use nexus_kernel::{Error, FileId, FileSystem, NexusFs, Result, ZoneIndex, router};
 use parking_lot::{Mutex, RwLock};
 
 use super::cancel::Callers;
-use super::coherence::{InFlight, Invalidator, LookupCounts, Pages, StaleNames, StalePaths, Writeback};
+use super::coherence::{InFlight, Invalidator, LookupCounts, Pages, Patches, StaleNames, StalePaths, Writeback};
 use super::lock_waits::LockWaits;
-use super::readdir32::Cookies;
+use super::readdir32::{Cookies, NarrowInos};
 use super::translate::context;
 use super::view::{Coherence, View};
 pub(crate) use appends::AppendGate;
@@ -44,6 +44,8 @@ pub struct HandlerOptions {
     /// Only the first mount caches the names of local files. Invalidating a name takes the directory's lock, so two
     /// mounts that invalidated each other's names could deadlock.
     pub first_mount_root: Option<FileId>,
+    /// The mount's root is that of a branch.
+    pub is_branch: bool,
 }
 
 /// The [`Handler`] of every Nexus mount.
@@ -61,11 +63,14 @@ pub struct FuseHandler {
     callers: Arc<Callers>,
     /// Present with `readdir32`.
     cookies32: Option<Cookies>,
+    /// Used with `readdir32`.
+    snapshot_inos: NarrowInos,
 
     lookups: Arc<LookupCounts>,
     in_flight: InFlight,
     pages: Mutex<Pages>,
     invalidator: Invalidator,
+    patches: Patches,
     writeback: Writeback,
     stale_names: StaleNames,
     stale_paths: StalePaths,
@@ -104,10 +109,12 @@ impl FuseHandler {
             lock_waits: LockWaits::default(),
             callers: Arc::default(),
             cookies32: options.readdir32.then(Cookies::default),
+            snapshot_inos: NarrowInos::default(),
             invalidator: Invalidator::new(lookups.clone()),
             lookups,
             in_flight: InFlight::default(),
             pages: Mutex::default(),
+            patches: Patches::default(),
             writeback: Writeback::default(),
             stale_names: StaleNames::default(),
             stale_paths: StalePaths::default(),
@@ -182,7 +189,19 @@ impl FuseHandler {
     }
 
     fn policy(&self, file: FileId) -> CachePolicy {
-        if self.is_plain() { CachePolicy::Local } else { self.fs.cache().policy(file) }
+        let is_own = self.is_plain() && file.zone() == self.view.root.zone();
+        if is_own { CachePolicy::Local } else { self.fs.cache().policy(file) }
+    }
+
+    /// The snapshot or the `.snapshots` directories that `file` belongs to, if any.
+    fn snapshot_view(&self, file: FileId) -> Option<router::View> {
+        let volume = self.volume.as_ref().filter(|_| !self.options.is_branch || file.zone() != self.view.root.zone());
+        volume?.router().view(file.zone())
+    }
+
+    /// Whether `file` is in a snapshot, and so never changes.
+    fn is_in_snapshot(&self, file: FileId) -> bool {
+        matches!(self.snapshot_view(file), Some(router::View::Snapshot(..)))
     }
 
     fn is_replicated(&self, node: u64) -> bool {
@@ -194,7 +213,9 @@ impl FuseHandler {
             let (request, file) = (header.name(), self.view.node(header.node));
             match self.policy(file) {
                 // An outage of somebody else's bucket is no fault of the volume.
-                CachePolicy::Expires { .. } => tracing::warn!("{request} in an attached bucket failed: {error}"),
+                CachePolicy::Expires { .. } if is_attached(file) => {
+                    tracing::warn!("{request} in an attached bucket failed: {error}")
+                }
                 _ => tracing::error!("{request} of inode {} failed: {error}", header.node),
             }
         }
@@ -256,7 +277,7 @@ impl Handler for FuseHandler {
         self.requests.end();
         self.lock_waits.end();
         // Linux sends no FORGET for what it held at the end. That matters only if the daemon goes on.
-        let goes_on = !self.is_plain() || self.has_other_mounts();
+        let goes_on = !self.is_plain() || self.has_other_mounts() || self.options.is_branch;
         self.lookups.drain(|node, count| {
             if goes_on && node != ROOT_ID {
                 self.fs.forget(self.view.node(node), count);

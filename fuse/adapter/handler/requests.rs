@@ -135,6 +135,9 @@ impl FuseHandler {
                 Ok(Reply::Lock(translate::lock_answer(&request.lock, found)))
             }
             Operation::Setlk { request, wait } => self.set_lock(header, &request, wait).map(done),
+            Operation::Access { mask } if Access(mask & 2) == Access::WRITE && self.snapshot_view(file).is_some() => {
+                Err(Error::ReadOnly)
+            }
             Operation::Access { mask } if self.options.root_only => {
                 check_access(fs, &RequestContext::ROOT, &fs.getattr(ctx, file, None)?, Access(mask & 7)).map(done)
             }
@@ -158,7 +161,11 @@ impl FuseHandler {
         }
         let found = self.view.lookup(&*self.fs, ctx, dir, name)?;
         self.stale_names.looked_up(header.pid, header.node, found.as_ref().map(leads_on));
-        match (found, self.negative_ttl(dir)) {
+        match (found, self.negative_ttl(dir, name, since)) {
+            // The name of a snapshot can go at any time, unlike what is below it.
+            (Some(attr), _) if attr.node.zone() != dir.zone() && self.is_in_snapshot(attr.node) => {
+                Ok(Reply::Entry(Entry { ttl: Default::default(), ..self.entry(&attr, since) }))
+            }
             // The result of a retry holds for this call alone.
             (Some(attr), _) => Ok(Reply::Entry(self.entry(&attr, since.filter(|_| !is_retry)))),
             (None, Some(ttl)) => Ok(Reply::Entry(Entry { ttl, ..Entry::default() })),
@@ -202,7 +209,9 @@ impl FuseHandler {
         // Linux computes the offset of an append from the size that it has cached, which others may have outdated.
         let policy = append.then(|| self.policy(file));
         let is_contended = match policy {
-            Some(CachePolicy::Local) => self.has_other_mounts() || !self.caches_local_files(),
+            Some(CachePolicy::Local) => {
+                self.has_other_mounts() || !self.caches_local_files() || self.patches.may_have_changed(None)
+            }
             policy => policy.is_some(),
         };
         let at = if is_contended { Position::End } else { Position::At(offset) };
@@ -214,7 +223,7 @@ impl FuseHandler {
         let range = offset..offset.saturating_add(data.len() as u64);
         let is_cached_append = is_contended && policy == Some(CachePolicy::Local) && self.caches_local_files();
         // The cache must not keep data that was refused, or that went to another offset.
-        if written == Err(Error::NotPermitted)
+        if matches!(written, Err(Error::NotPermitted | Error::ReadOnly))
             || is_cached_append && self.fs.cache().peek(file).is_some_and(|inode| inode.size != range.end)
         {
             self.writeback.start(self.view.fuse_id(file), range);

@@ -1,5 +1,6 @@
 //! Receives the changes that other nodes and other mounts make, and invalidates what Linux has cached of them.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -12,6 +13,7 @@ use nexus_kernel::vfs::{CachePolicy, Invalidation};
 use nexus_kernel::{FileId, Ino, ZoneIndex};
 
 use super::FuseHandler;
+use crate::adapter::coherence::{Outdated, PatchChanges};
 
 /// Sends the invalidations that wait for a lock inside Linux.
 ///
@@ -24,6 +26,16 @@ pub trait BlockingInvalidator: Send + Sync {
     /// Drops a name and the listing of its directory. `expire_only` keeps the dentry until it is next used, and with it
     /// whatever is mounted below.
     fn entry(&self, dir: u64, name: &[u8], expire_only: bool);
+
+    /// Drops many things, however long that takes.
+    fn all(&self, batch: &[Outdated]) {
+        for outdated in batch {
+            match outdated {
+                Outdated::Name(dir, name, expire_only) => self.entry(*dir, name, *expire_only),
+                Outdated::Pages(node) => self.pages(*node, 0..MAX_FILE_BYTES),
+            }
+        }
+    }
 }
 
 /// The [`InvalidationSink`] of one zone in one connection.
@@ -83,6 +95,56 @@ impl FuseHandler {
         self.invalidator.unnamed(self.view.fuse_id(dir), name);
     }
 
+    /// Whether Linux has seen files of a zone or branch through this connection.
+    pub(crate) fn serves(&self, zone: ZoneIndex) -> bool {
+        self.sinks.read().iter().any(|sink| sink.zone == zone)
+    }
+
+    /// Collects the changes that the calling thread reports from now on, instead of invalidating them one by one.
+    pub(crate) fn begin_patch(&self) {
+        self.patches.begin();
+    }
+
+    /// Returns the changes since [`FuseHandler::begin_patch`].
+    pub(crate) fn end_patch(&self) -> PatchChanges {
+        self.patches.end(|| self.invalidator.advance())
+    }
+
+    /// Invalidates the attributes that a patch has changed, and returns what else Linux may have cached of its changes.
+    /// `is_repeat` leaves out file content, whose reads an invalidation waits for.
+    pub(crate) fn outdated_by(&self, changes: &PatchChanges, is_repeat: bool) -> Vec<Outdated> {
+        let known = |file: &FileId| Some(self.view.fuse_id(*file)).filter(|node| self.lookups.has(*node));
+        self.invalidator.changed(changes.attributes.iter().map(|file| self.view.fuse_id(*file)), false);
+        self.invalidator.deliver(ROOT_ID);
+        let mut outdated = Vec::new();
+        if self.caches_local_files() {
+            let mut dirs = BTreeSet::new();
+            for (dir, name, previous) in &changes.entries {
+                let Some(dir) = known(dir) else { continue };
+                outdated.push(Outdated::Name(dir, name.clone(), is_repeat || self.is_linked_directory(*previous)));
+                dirs.insert(dir);
+            }
+            outdated.extend(dirs.into_iter().map(Outdated::Pages));
+        } else {
+            // Everything is revalidated anyway. But an unlinked file takes space until Linux drops its dentry.
+            self.invalidator
+                .changed(changes.entries.iter().filter_map(|(_, _, previous)| known(previous.as_ref()?)), true);
+        }
+        outdated.extend(changes.contents.iter().filter(|_| !is_repeat).filter_map(known).map(Outdated::Pages));
+        outdated
+    }
+
+    /// Sends the invalidations that changes in replicated zones have queued.
+    pub(crate) fn send_queued_invalidations(&self) {
+        self.invalidator.send_queued();
+    }
+
+    /// Whether a file that has lost a name is a directory that was moved. Programs may be working in it.
+    fn is_linked_directory(&self, file: Option<FileId>) -> bool {
+        let file = file.filter(|file| self.lookups.has(self.view.fuse_id(*file)));
+        file.and_then(|file| self.fs.cache().peek(file)).is_some_and(|inode| inode.is_dir() && inode.nlink > 0)
+    }
+
     fn nodes(&self, files: &[FileId]) -> impl Iterator<Item = u64> {
         files.iter().map(|file| self.view.fuse_id(*file))
     }
@@ -111,8 +173,7 @@ impl FuseHandler {
                 blocking.pages(node, range.clone());
             }
             Invalidation::Entry { name, .. } => {
-                let inode = previous.and_then(|previous| self.fs.cache().peek(previous));
-                blocking.entry(node, name, inode.is_some_and(|inode| inode.is_dir() && inode.nlink > 0));
+                blocking.entry(node, name, self.is_linked_directory(previous));
             }
         }
     }
@@ -189,6 +250,10 @@ impl InvalidationSink for ZoneSink {
     }
 
     fn invalidate(&self, change: &Invalidation<'_>) {
-        self.with(|handler| handler.invalidate_local(change));
+        self.with(|handler| {
+            if !handler.patches.record(change) {
+                handler.invalidate_local(change);
+            }
+        });
     }
 }

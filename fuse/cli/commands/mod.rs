@@ -1,8 +1,10 @@
 //! The commands. Each file holds one command's arguments, help and action.
 
 mod attach;
+mod branch;
 mod completions;
 mod detach;
+mod diff;
 mod du;
 mod evict;
 mod flush;
@@ -10,6 +12,7 @@ mod fsck;
 mod gc;
 mod join;
 mod man;
+mod merge;
 pub mod metrics;
 mod migrate;
 pub mod mount;
@@ -17,6 +20,7 @@ mod place;
 mod restore;
 mod scrub;
 mod share;
+mod snapshot;
 mod status;
 mod store;
 pub mod umount;
@@ -36,6 +40,7 @@ const NOT_CHECKED: u8 = 2;
 /// The headings of `--help`.
 pub const GROUPS: Groups = &[
     ("Volumes", &["mount", "umount", "status", "metrics"]),
+    ("Snapshots and branches", &["snapshot", "branch", "diff", "merge"]),
     ("Object storage", &["store", "place", "migrate", "flush", "attach", "detach"]),
     ("Local cache", &["warmup", "evict", "du"]),
     ("Sharing", &["share", "join", "zone"]),
@@ -51,6 +56,10 @@ pub enum Command {
     Umount(umount::UmountArgs),
     Status(status::StatusArgs),
     Metrics(metrics::MetricsArgs),
+    Snapshot(snapshot::SnapshotArgs),
+    Branch(branch::BranchArgs),
+    Diff(diff::DiffArgs),
+    Merge(merge::MergeArgs),
     Store(Box<store::StoreArgs>),
     Place(place::PlaceArgs),
     Migrate(migrate::MigrateArgs),
@@ -79,6 +88,10 @@ impl Command {
             Command::Umount(args) => umount::run(args),
             Command::Status(args) => status::run(args),
             Command::Metrics(args) => metrics::run(args),
+            Command::Snapshot(args) => snapshot::run(args),
+            Command::Branch(args) => branch::run(args),
+            Command::Diff(args) => diff::run(args),
+            Command::Merge(args) => merge::run(args),
             Command::Store(args) => store::run(args),
             Command::Place(args) => place::run(args),
             Command::Migrate(args) => migrate::run(args),

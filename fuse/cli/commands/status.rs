@@ -69,9 +69,8 @@ pub(super) enum VolumeState {
 
 /// Queries the volume that `target` names or is inside, or else all mounted volumes.
 pub(super) fn query_all(target: Option<&Path>) -> Result<Vec<VolumeState>, String> {
-    // A path in an attached bucket counts as the directory around that.
-    let containing =
-        |path: &Path| Some(path.canonicalize().ok()?.ancestors().find_map(|dir| find::containing_zones(dir).ok())?.0);
+    // A path on another file system counts as the directory around that.
+    let containing = |path: &Path| path.canonicalize().ok()?.ancestors().find_map(find::around);
     let volumes = match target {
         Some(path) => vec![find::by_name(target, None).or_else(|error| containing(path).ok_or(error))?],
         None => find::without_bind_mounts()?,

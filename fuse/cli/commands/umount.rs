@@ -10,7 +10,7 @@ use nexus::data_dir::{DataDir, Layout};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify;
 
-use super::flush;
+use super::{branch, flush};
 use crate::cli::mount_helper::{UmountCall, enter_namespace};
 use crate::cli::output::{count, size, warn};
 use crate::cli::progress::Progress;
@@ -39,9 +39,11 @@ Without --wait, content that has not been uploaded stays safe on the local disk 
 after the next mount; the command prints how much. With --wait, the volume stays mounted if you
 press Ctrl-C or the store does not respond.
 
-umount(8) and fusermount3 -u also work; the daemon then closes the volume in the background.";
+Unmounting a volume's last mount also unmounts its branches, and fails if one of them is in use.
+umount(8) and fusermount3 -u also work; the daemon then detaches the branches, and closes the volume
+in the background.";
 
-/// Unmount a volume, and wait until it is closed
+/// Unmount a volume or a branch, and wait until the volume is closed
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
 pub struct UmountArgs {
@@ -80,7 +82,7 @@ pub fn run_helper(call: &UmountCall) -> Result<(), String> {
 
 /// Waits for all pending uploads, including those of writes that arrive meanwhile, up to a limit.
 fn upload_all(target: &Path) -> Result<(), String> {
-    let Some(volume) = find::by_mount_point(target)? else {
+    let Some(volume) = find::by_mount_point(target)?.or_else(|| find::by_branch_mount_point(target)) else {
         return Err(mount::MountError::NotMounted(target.to_owned()).to_string());
     };
     for _ in 0..MAX_FLUSH_ROUNDS {
@@ -110,11 +112,23 @@ fn pending_files(volume: &find::Volume) -> u64 {
     }
 }
 
-/// Unmounts `target`, and waits until its daemon has closed the volume.
+/// Unmounts `target` and the branches that depend on it, and waits until its daemon has closed the volume.
 fn unmount(target: &Path, lazy: bool) -> Result<(), String> {
     let how = if lazy { Unmount::Lazy } else { Unmount::WhenIdle };
-    let volume = find::by_mount_point(target)?;
-    let others = volume.as_ref().map(other_mounts).transpose()?.unwrap_or_default();
+    let Some(volume) = find::by_mount_point(target)? else { return unmount_volume(target, None, &[], how) };
+    let others = other_mounts(&volume)?;
+    let is_last = is_original(&volume) && others.is_empty() && live_mounts(&volume).len() < 2;
+    let branches = branch::unmount_with_volume(&volume, is_last, how)?;
+    unmount_volume(target, Some(volume.clone()), &others, how).inspect_err(|_| branch::mount_again(&volume, branches))
+}
+
+/// `others` are the bind mounts of `target`.
+fn unmount_volume(
+    target: &Path,
+    volume: Option<find::Volume>,
+    others: &[find::Volume],
+    how: Unmount,
+) -> Result<(), String> {
     let has_company = |volume| !others.is_empty() || !live_mounts(volume).is_empty();
     if volume.as_ref().is_some_and(|volume| !is_original(volume) && has_company(volume)) {
         // A bind mount, or a mount that a dead daemon left, does not concern the daemon and what it has mounted.

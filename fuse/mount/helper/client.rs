@@ -17,7 +17,7 @@ use nexus_kernel::{Error, FileId, Result};
 use parking_lot::Mutex;
 
 use super::{PROCESS_NAME, Request, Response, Target, send};
-use crate::adapter::BlockingInvalidator;
+use crate::adapter::{BlockingInvalidator, Outdated};
 
 /// How long a call waits for the helper. An invalidation takes this long only behind a stalled request of the first
 /// mount, and still happens afterwards.
@@ -71,6 +71,10 @@ impl Helper {
 
     /// `None` if the helper has exited or does not respond in time.
     fn call(&self, request: &Request) -> Option<Response> {
+        self.call_within(request, TIMEOUT)
+    }
+
+    fn call_within(&self, request: &Request, timeout: Duration) -> Option<Response> {
         let (waiter, response) = mpsc::channel();
         let mut socket = self.socket.lock();
         socket.1 += 1;
@@ -78,7 +82,7 @@ impl Helper {
         self.waiters.lock().as_mut()?.insert(number, waiter);
         let sent = send(&socket.0, &(number, request));
         drop(socket);
-        let response = sent.ok().and_then(|()| response.recv_timeout(TIMEOUT).ok());
+        let response = sent.ok().and_then(|()| response.recv_timeout(timeout).ok());
         self.waiters.lock().as_mut().map(|waiters| waiters.remove(&number));
         response
     }
@@ -120,6 +124,12 @@ impl BlockingInvalidator for Helper {
         if self.call(&Request::InvalidateEntry { dir, name: name.to_vec(), expire_only }).is_none() && self.has_exited()
         {
             self.notifier.entry(dir, name, expire_only);
+        }
+    }
+
+    fn all(&self, batch: &[Outdated]) {
+        if self.call_within(&Request::InvalidateAll(batch.to_vec()), Duration::MAX).is_none() {
+            self.notifier.all(batch);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The helper process that acts on a volume's first mount on behalf of its other mounts.
+//! The helper process that acts on a volume's first mount on behalf of its other mounts, and on any mount after a
+//! merge or restore.
 //!
 //! It does two things that can make a thread wait, unkillably, for a reply of the daemon. A daemon that did them itself
 //! could never exit after SIGKILL.
@@ -18,6 +19,8 @@ use std::path::PathBuf;
 use nexus_kernel::FileId;
 use nexus_kernel::model::FileLock;
 use serde::{Deserialize, Serialize};
+
+use crate::adapter::Outdated;
 
 pub(super) use client::Helper;
 pub use server::run;
@@ -55,6 +58,7 @@ enum Request {
         name: Vec<u8>,
         expire_only: bool,
     },
+    InvalidateAll(Vec<Outdated>),
     TryLock {
         file: FileId,
         lock: FileLock,

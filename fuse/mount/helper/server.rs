@@ -41,6 +41,7 @@ pub fn run() -> io::Result<()> {
         match request {
             Request::InvalidatePages { node, start, end } => notifier.pages(node, start..end),
             Request::InvalidateEntry { dir, name, expire_only } => notifier.entry(dir, &name, expire_only),
+            Request::InvalidateAll(batch) => notifier.all(&batch),
             _ => {}
         }
         Response::Done
@@ -53,7 +54,9 @@ pub fn run() -> io::Result<()> {
         let Ok((number, request)) = serde_json::from_str(&line) else { break };
         let queue = match request {
             Request::Exit => return Ok(()),
-            Request::InvalidatePages { .. } | Request::InvalidateEntry { .. } => &invalidations,
+            Request::InvalidatePages { .. } | Request::InvalidateEntry { .. } | Request::InvalidateAll(_) => {
+                &invalidations
+            }
             Request::TryLock { .. } | Request::Unlock { .. } | Request::TestLock { .. } => &locks,
         };
         server.in_progress.fetch_add(1, Ordering::SeqCst);

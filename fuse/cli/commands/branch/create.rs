@@ -1,0 +1,60 @@
+//! `nexus-fuse branch create`: makes a writable copy of a directory or snapshot.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::{mount_point, mounted_at};
+use crate::cli::CommandResult;
+use crate::cli::args::typed_path;
+use crate::cli::snapshots::{CommonArgs, ask, directory, hints, name, split_snapshot_path, unexpected};
+use crate::control::{SnapshotReply, SnapshotRequest};
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse branch create /mnt/nexus/project attempt --at /mnt/attempt
+  nexus-fuse branch create /mnt/nexus/project old --from before-upgrade --at /mnt/old
+  nexus-fuse branch create /mnt/attempt variant --at /mnt/variant    # a branch of a branch
+
+A branch copies no content, and keeps times and hard links, so build output stays fresh. It survives
+restarts; `nexus-fuse branch mount NAME` mounts it again.";
+
+/// Make a writable copy of a directory, and mount it
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct CreateArgs {
+    /// A directory in a volume, zone or branch. With --from, it need not exist any more
+    dir: PathBuf,
+    /// The branch's name
+    name: String,
+    /// Mount the branch on this empty directory, which is created if it is missing
+    #[arg(long, value_name = "MOUNTPOINT", value_parser = typed_path())]
+    at: Option<PathBuf>,
+    /// Start from this snapshot of DIR instead of its current state
+    #[arg(long, value_name = "SNAPSHOT")]
+    from: Option<PathBuf>,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Runs the command.
+pub fn run(args: &CreateArgs) -> CommandResult {
+    let (dir, from) = match &args.from {
+        Some(from) if !args.dir.exists() => (None, Some(name(from)?)),
+        None if split_snapshot_path(&args.dir).is_some() => (None, Some(name(&args.dir)?)),
+        from => (Some(directory(&args.dir)?), from.as_deref().map(name).transpose()?),
+    };
+    let volume =
+        args.common.volume(dir.iter().map(|dir| dir.path.0.as_path()).chain(hints(&from, &[])).chain([&*args.dir]))?;
+    volume.check_writable()?;
+    let at = args.at.as_deref().map(mount_point).transpose()?;
+    let branch = match ask(&volume, SnapshotRequest::CreateBranch { dir, name: args.name.clone(), from, at })? {
+        SnapshotReply::Branch(branch) => branch,
+        other => return Err(unexpected(other)),
+    };
+    let line = match mounted_at(&branch) {
+        Some(point) => format!("created branch {}, mounted at {point}", branch.name),
+        None => format!("created branch {0}; `nexus-fuse branch mount {0} MOUNTPOINT` mounts it", branch.name),
+    };
+    args.common.format.print(&[line], &branch)
+}

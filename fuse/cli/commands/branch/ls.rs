@@ -1,0 +1,43 @@
+//! `nexus-fuse branch ls`: lists the branches of a volume.
+
+use clap::Args;
+
+use super::mounted_at;
+use crate::cli::CommandResult;
+use crate::cli::output::{duration, table};
+use crate::cli::snapshots::{CommonArgs, ask, describe, unexpected};
+use crate::control::{BranchStatus, SnapshotReply, SnapshotRequest};
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse branch ls
+  nexus-fuse branch ls --mount /mnt/nexus --json";
+
+/// List the branches of a volume
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct LsArgs {
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Runs the command.
+pub fn run(args: &LsArgs) -> CommandResult {
+    match ask(&args.common.volume([])?, SnapshotRequest::Branches)? {
+        SnapshotReply::Branches(branches) => {
+            let lines = table(["NAME", "PARENT", "FROM", "AGE", "MOUNTED AT"], branches.iter().map(row));
+            args.common.format.print(&lines, &branches)
+        }
+        other => Err(unexpected(other)),
+    }
+}
+
+fn row(branch: &BranchStatus) -> [String; 5] {
+    [
+        branch.name.clone(),
+        branch.parent.as_ref().map_or("(in a zone that is not open)".to_owned(), describe),
+        branch.from.clone().unwrap_or("-".to_owned()),
+        duration(branch.age_sec),
+        mounted_at(branch).unwrap_or("-".to_owned()),
+    ]
+}

@@ -1,0 +1,74 @@
+//! `nexus-fuse diff`: shows what has changed since a snapshot, or in a branch.
+
+mod patch;
+pub(super) mod summary;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Args;
+use serde_json::json;
+
+use crate::cli::CommandResult;
+use crate::cli::snapshots::{CommonArgs, FilterArgs, ask_for_report, hints, name, warn_of_left_out};
+use crate::control::{DiffDetail, SnapshotRequest};
+use patch::PatchPrinter;
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse diff before-upgrade             # a snapshot against the current files
+  nexus-fuse diff attempt --stat             # a branch against its base
+  nexus-fuse diff monday tuesday --name-status
+  nexus-fuse diff attempt -- src docs | git apply
+
+Changes in .git and in files that .gitignore ignores are left out, unless --all or a PATH includes
+them. In JSON, a path that is not UTF-8 is an array of bytes.";
+
+/// Show what has changed since a snapshot, between two snapshots, or in a branch
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct DiffArgs {
+    /// A snapshot, to compare with the current files; or a branch, to compare with its base
+    name: PathBuf,
+    /// A second snapshot, to compare with instead of the current files
+    name2: Option<PathBuf>,
+    /// Print the number of changed lines of each file, instead of a patch
+    #[arg(long, conflicts_with_all = ["name_status", "json"])]
+    stat: bool,
+    /// Print each path and whether it was added, deleted, modified, renamed or changed in type (A, D, M, R, T)
+    #[arg(long, conflicts_with = "json")]
+    name_status: bool,
+    #[command(flatten)]
+    filter: FilterArgs,
+    #[command(flatten)]
+    common: CommonArgs,
+    /// Compare only these paths. Outside the directory and the branch, a relative path starts at their top
+    #[arg(value_name = "PATH", last = true)]
+    paths: Vec<PathBuf>,
+}
+
+/// Runs the command.
+pub fn run(args: &DiffArgs) -> CommandResult {
+    let (from, to) = (name(&args.name)?, args.name2.as_deref().map(name).transpose()?);
+    let (volume, format) =
+        (args.common.volume(hints([&from].into_iter().chain(&to), &args.paths))?, args.common.format);
+    let detail = match args {
+        DiffArgs { name_status: true, .. } => DiffDetail::Names,
+        _ if args.stat || format.json => DiffDetail::Lines,
+        _ => DiffDetail::Patch,
+    };
+    let request = SnapshotRequest::Diff { from, to, selection: args.filter.select(&args.paths), detail };
+    let mut printer = PatchPrinter::new();
+    let report = ask_for_report(&volume, request, |part| printer.print(part))?;
+    printer.finish()?;
+    if format.json {
+        return format.print(&[], &json!({ "changes": report.changes, "left_out": report.left_out }));
+    }
+    match detail {
+        DiffDetail::Names => report.changes.iter().for_each(|change| println!("{}", summary::name_status(change))),
+        DiffDetail::Lines => summary::stat(&report.changes).iter().for_each(|line| println!("{line}")),
+        DiffDetail::Patch => {}
+    }
+    warn_of_left_out(&report.left_out);
+    Ok(ExitCode::SUCCESS)
+}

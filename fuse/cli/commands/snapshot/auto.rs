@@ -1,0 +1,66 @@
+//! `nexus-fuse snapshot auto`: schedules automatic snapshots, or lists the schedules.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use nexus::config::input;
+
+use crate::cli::CommandResult;
+use crate::cli::output::{duration, table};
+use crate::cli::snapshots::{CommonArgs, ask, describe, directory, unexpected};
+use crate::control::{ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest};
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse snapshot auto /mnt/nexus/project --every 15m --keep 7d
+  nexus-fuse snapshot auto                            # list the schedules
+  nexus-fuse snapshot auto /mnt/nexus/project --off
+
+Automatic snapshots serve as a trash: after a mistaken `rm -rf`, find the latest one with
+`nexus-fuse snapshot ls`, and bring the files back with `nexus-fuse snapshot restore NAME PATH`.";
+
+/// Take snapshots of a directory at an interval, or list the schedules
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct AutoArgs {
+    /// The directory
+    dir: Option<PathBuf>,
+    /// The interval between snapshots, such as 15m or 1h
+    #[arg(long, value_name = "DURATION", value_parser = seconds, requires_all = ["dir", "keep"])]
+    every: Option<u64>,
+    /// How long each snapshot is kept, such as 12h or 7d
+    #[arg(long, value_name = "DURATION", value_parser = seconds, requires = "every")]
+    keep: Option<u64>,
+    /// Take no more snapshots. The existing ones still expire
+    #[arg(long, requires = "dir", conflicts_with_all = ["every", "keep"])]
+    off: bool,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+fn seconds(text: &str) -> Result<u64, String> {
+    input::whole_seconds(text, input::duration_with_unit(text)?)
+}
+
+/// Runs the command. It prints the schedules that are in effect afterwards.
+pub fn run(args: &AutoArgs) -> CommandResult {
+    let dir = args.dir.as_deref().map(directory).transpose()?;
+    let volume = args.common.volume(dir.iter().map(|dir| dir.path.0.as_path()))?;
+    let schedule = args.every.zip(args.keep).map(|(every_sec, keep_sec)| ScheduleTimes { every_sec, keep_sec });
+    if let Some(dir) = dir.clone().filter(|_| args.off || schedule.is_some()) {
+        volume.check_writable()?;
+        ask(&volume, SnapshotRequest::SetSchedule { dir, schedule })?;
+    }
+    let schedules = match ask(&volume, SnapshotRequest::Schedules { dir })? {
+        SnapshotReply::Schedules(schedules) => schedules,
+        other => return Err(unexpected(other)),
+    };
+    let row = |ScheduleStatus { of, times }: &ScheduleStatus| {
+        [describe(of), duration(times.every_sec), duration(times.keep_sec)]
+    };
+    let lines = match schedules.is_empty() {
+        true => vec!["no automatic snapshots are scheduled".to_owned()],
+        false => table(["DIRECTORY", "EVERY", "KEEP"], schedules.iter().map(row)),
+    };
+    args.common.format.print(&lines, &schedules)
+}

@@ -1,0 +1,44 @@
+//! `nexus-fuse snapshot create`: takes a snapshot of a directory.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use nexus_kernel::util::text::printable;
+
+use crate::cli::CommandResult;
+use crate::cli::snapshots::{CommonArgs, ask, unexpected};
+use crate::control::{SnapshotReply, SnapshotRequest};
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse snapshot create /mnt/nexus/project before-upgrade
+  nexus-fuse snapshot create .    # named after the time
+
+The snapshot holds every write that has returned on this machine, and copies no content. It appears,
+read-only, as DIR/.snapshots/NAME. Zones and attached buckets below DIR are not part of it.";
+
+/// Take a snapshot of a directory
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct CreateArgs {
+    /// A directory in a volume, zone or branch
+    dir: PathBuf,
+    /// The snapshot's name [default: the current time]
+    name: Option<String>,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Runs the command.
+pub fn run(args: &CreateArgs) -> CommandResult {
+    let (volume, dir) = args.common.directory(&args.dir)?;
+    volume.check_writable()?;
+    let path = dir.path.0.clone();
+    match ask(&volume, SnapshotRequest::Create { dir, name: args.name.clone() })? {
+        SnapshotReply::Snapshot(snapshot) => {
+            let line = format!("created snapshot {} of {}", snapshot.name, printable(&path));
+            args.common.format.print(&[line], &snapshot)
+        }
+        other => Err(unexpected(other)),
+    }
+}

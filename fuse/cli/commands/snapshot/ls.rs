@@ -1,0 +1,54 @@
+//! `nexus-fuse snapshot ls`: lists snapshots.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use crate::cli::CommandResult;
+use crate::cli::output::{duration, size, table};
+use crate::cli::snapshots::{CommonArgs, ask, describe, directory, unexpected};
+use crate::control::{SnapshotReply, SnapshotRequest, SnapshotStatus};
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse snapshot ls
+  nexus-fuse snapshot ls /mnt/nexus/project --json
+
+EXCLUSIVE is the content that only this snapshot holds, and that removing it would free.";
+
+/// List snapshots, with their age and the space that each alone holds
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct LsArgs {
+    /// List only the snapshots of this directory and of the directories below it
+    dir: Option<PathBuf>,
+    /// Also list the internal snapshots that branches are based on
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Runs the command.
+pub fn run(args: &LsArgs) -> CommandResult {
+    let dir = args.dir.as_deref().map(directory).transpose()?;
+    let volume = args.common.volume(dir.iter().map(|dir| dir.path.0.as_path()))?;
+    match ask(&volume, SnapshotRequest::List { dir, all: args.all })? {
+        SnapshotReply::Snapshots(snapshots) => {
+            let lines = table(["NAME", "DIRECTORY", "AGE", "EXCLUSIVE", "EXPIRES"], snapshots.iter().map(row));
+            args.common.format.print(&lines, &snapshots)
+        }
+        other => Err(unexpected(other)),
+    }
+}
+
+fn row(snapshot: &SnapshotStatus) -> [String; 5] {
+    let left = |expires: i64| expires.abs_diff(snapshot.created).saturating_sub(snapshot.age_sec);
+    [
+        snapshot.name.clone(),
+        describe(&snapshot.of),
+        duration(snapshot.age_sec),
+        snapshot.exclusive_bytes.map_or("-".to_owned(), size),
+        snapshot.expires.map_or("never".to_owned(), |expires| format!("in {}", duration(left(expires)))),
+    ]
+}

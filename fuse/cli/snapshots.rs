@@ -1,0 +1,215 @@
+//! What the snapshot, branch, diff and merge commands share: finding their volume, and resolving their arguments.
+
+use std::ffi::OsStr;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
+
+use clap::Args;
+use nexus_kernel::util::text::printable;
+
+use super::find::{self, STEP_TIMEOUT, Volume};
+use super::output::{Format, count, warn};
+use crate::control::{
+    ChangeReport, DirectoryStatus, FileRef, NameRef, PathArgument, PathSelection, RawPath, Reply, Request,
+    SnapshotReply, SnapshotRequest,
+};
+use crate::mount::table;
+use crate::snapshots::SNAPSHOTS_DIR;
+
+/// How many of the paths that were left out are named.
+const NAMED_LEFT_OUT: usize = 5;
+
+/// The flags that all these commands have.
+#[derive(Args, Debug, Clone)]
+pub struct CommonArgs {
+    /// A mount point, data directory or volume name [default: the volume of the paths, else that of the current
+    /// directory, else the only mount]
+    #[arg(long, value_name = "VOLUME")]
+    mount: Option<PathBuf>,
+    #[command(flatten)]
+    pub format: Format,
+}
+
+impl CommonArgs {
+    /// Finds the volume: by `--mount`, the first of `paths` that is on a mount, the current directory, or the only
+    /// mount.
+    pub fn volume<'a>(&self, paths: impl IntoIterator<Item = &'a Path>) -> Result<Volume, String> {
+        let by_path = paths.into_iter().filter_map(resolve).find_map(|path| Some((find::around(&path)?, path)));
+        match (&self.mount, by_path) {
+            (Some(name), Some((volume, path))) => find::check_within(name, &path).map(|()| volume),
+            (Some(name), None) => find::by_name(Some(name), None),
+            (None, Some((volume, _))) => Ok(volume),
+            (None, None) => find::nearest(),
+        }
+    }
+
+    /// Finds a directory on a Nexus mount, and its volume.
+    pub fn directory(&self, path: &Path) -> Result<(Volume, FileRef), String> {
+        let dir = directory(path)?;
+        Ok((self.volume([dir.path.0.as_path()])?, dir))
+    }
+}
+
+/// The flags that leave paths out of a diff or merge.
+#[derive(Args, Debug, Clone)]
+pub struct FilterArgs {
+    /// Leave out the paths that match this pattern, in the syntax of .gitignore. Can be repeated
+    #[arg(long, value_name = "GLOB")]
+    exclude: Vec<String>,
+    /// Include .git and the files that .gitignore files ignore
+    #[arg(long)]
+    all: bool,
+}
+
+impl FilterArgs {
+    /// These flags and `paths`, in the form of the control protocol.
+    pub fn select(&self, paths: &[PathBuf]) -> PathSelection {
+        let paths = paths.iter().map(|path| path_argument(path)).collect();
+        PathSelection { paths, exclude: self.exclude.clone(), all: self.all }
+    }
+}
+
+/// Identifies a directory on a Nexus mount.
+pub fn directory(typed: &Path) -> Result<FileRef, String> {
+    let inaccessible = |error| format!("cannot access {}: {error}", printable(typed));
+    let path = typed.canonicalize().map_err(inaccessible)?;
+    let metadata = path.metadata().map_err(inaccessible)?;
+    if !metadata.is_dir() {
+        return Err(format!("{} is not a directory", printable(typed)));
+    }
+    if find::around(&path).is_none() {
+        return Err(format!("{} is not on a Nexus mount", printable(typed)));
+    }
+    let device = (rustix::fs::major(metadata.dev()), rustix::fs::minor(metadata.dev()));
+    Ok(FileRef { device, inode: metadata.ino(), path: RawPath(path) })
+}
+
+/// Splits `DIR/.snapshots/NAME` into the directory and the name.
+pub fn split_snapshot_path(path: &Path) -> Option<(&Path, &OsStr)> {
+    let dir = path.parent().filter(|parent| parent.file_name() == Some(OsStr::new(SNAPSHOTS_DIR)))?.parent()?;
+    Some((if dir.as_os_str().is_empty() { Path::new(".") } else { dir }, path.file_name()?))
+}
+
+/// Parses a name, or the path `DIR/.snapshots/NAME`.
+pub fn name(typed: &Path) -> Result<NameRef, String> {
+    let (dir, name) = split_snapshot_path(typed).map_or((None, typed.as_os_str()), |(dir, name)| (Some(dir), name));
+    let name = name.to_str().ok_or_else(|| format!("invalid name {}: it must be UTF-8", printable(name)))?;
+    Ok(NameRef { name: name.to_owned(), dir: dir.map(directory).transpose()? })
+}
+
+/// The arguments that say which volume is meant: the directories of `names`, and the absolute ones of `paths`.
+pub fn hints<'a>(names: impl IntoIterator<Item = &'a NameRef>, paths: &'a [PathBuf]) -> impl Iterator<Item = &'a Path> {
+    let dirs = names.into_iter().filter_map(|name| Some(&name.dir.as_ref()?.path.0));
+    dirs.chain(paths.iter().filter(|path| path.is_absolute())).map(PathBuf::as_path)
+}
+
+/// A PATH argument in the form of the control protocol.
+pub fn path_argument(typed: &Path) -> PathArgument {
+    PathArgument { typed: RawPath(typed.to_owned()), absolute: resolve(typed).map(RawPath) }
+}
+
+/// The absolute form of a path that need not exist. Symbolic links are followed, except in the last component.
+fn resolve(path: &Path) -> Option<PathBuf> {
+    let absolute = std::path::absolute(path).ok()?;
+    let mut existing = absolute.ancestors().skip(usize::from(absolute.file_name().is_some()));
+    let (typed, mut resolved) = existing.find_map(|dir| Some((dir, dir.canonicalize().ok()?)))?;
+    for part in absolute.strip_prefix(typed).ok()?.components() {
+        match part {
+            Component::ParentDir => drop(resolved.pop()),
+            part => resolved.push(part),
+        }
+    }
+    Some(resolved)
+}
+
+/// Sends a request to the volume's daemon.
+pub fn ask(volume: &Volume, ask: SnapshotRequest) -> Result<SnapshotReply, String> {
+    unwrap(volume.request(&Request::Snapshots { ask }, STEP_TIMEOUT)?)
+}
+
+/// Sends a request for a diff or merge, and collects its report. `patch` receives the parts of a patch.
+pub fn ask_for_report(
+    volume: &Volume,
+    ask: SnapshotRequest,
+    mut patch: impl FnMut(&str) -> Result<(), String>,
+) -> Result<ChangeReport, String> {
+    let mut report = ChangeReport::default();
+    volume.stream(&Request::Snapshots { ask }, STEP_TIMEOUT, &mut |part| match unwrap(part)? {
+        SnapshotReply::Report(part) => {
+            report.extend(part);
+            Ok(())
+        }
+        SnapshotReply::Patch(bytes) => patch(&bytes),
+        other => Err(unexpected(other)),
+    })?;
+    Ok(report)
+}
+
+fn unwrap(reply: Reply) -> Result<SnapshotReply, String> {
+    match reply {
+        Reply::Snapshots { answer } => Ok(answer),
+        other => Err(find::unexpected(&other)),
+    }
+}
+
+/// The error for a reply that does not match its request.
+pub fn unexpected(answer: SnapshotReply) -> String {
+    find::unexpected(&Reply::Snapshots { answer })
+}
+
+/// Has Linux write back what programs have stored through shared mappings. Written back after a merge or restore, such
+/// a page would overwrite the result. The daemon must not wait on its own mounts, so the command does it.
+pub fn write_back_mappings(volume: &Volume) {
+    let mounts = table::mounts().unwrap_or_default();
+    for entry in mounts.iter().filter(|entry| !entry.is_read_only() && find::is_mount_of(volume, entry)) {
+        // syncfs(2) may only start the writes. The reply to statfs(2) shows that the daemon has received them.
+        let sync = |dir: std::fs::File| rustix::fs::syncfs(&dir).and_then(|()| rustix::fs::fstatfs(&dir));
+        let _ = std::fs::File::open(&entry.target).map(sync);
+    }
+}
+
+/// Says on standard error which changed paths a diff or merge has left out.
+pub fn warn_of_left_out(paths: &[RawPath]) {
+    if paths.is_empty() {
+        return;
+    }
+    let mut named: Vec<_> = paths.iter().take(NAMED_LEFT_OUT).map(|path| printable(&path.0).to_string()).collect();
+    named.extend((paths.len() > NAMED_LEFT_OUT).then(|| "...".to_owned()));
+    warn(&format!(
+        "left out {}: {} (--all includes .git and ignored files)",
+        count(paths.len() as u64, "path"),
+        named.join(", ")
+    ));
+}
+
+/// A directory as a table cell.
+pub fn describe(dir: &DirectoryStatus) -> String {
+    let branch = dir.in_branch.as_ref().map(|branch| format!(" (branch {branch})")).unwrap_or_default();
+    format!("{}{branch}{}", printable(&dir.directory.0), if dir.directory_deleted { " (deleted)" } else { "" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_is_resolved_as_far_as_it_exists() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path().canonicalize().unwrap();
+        std::fs::create_dir(dir.join("real")).unwrap();
+        std::os::unix::fs::symlink("real", dir.join("link")).unwrap();
+        for (typed, resolved) in
+            [("link", "link"), ("link/gone/file", "real/gone/file"), ("gone/../x", "x"), ("real/..", "")]
+        {
+            assert_eq!(resolve(&dir.join(typed)), Some(dir.join(resolved)), "{typed}");
+        }
+    }
+
+    #[test]
+    fn only_a_name_in_the_snapshots_directory_is_a_snapshot_path() {
+        let split = |path| split_snapshot_path(Path::new(path));
+        assert_eq!(split("d/.snapshots/x/"), Some((Path::new("d"), OsStr::new("x"))));
+        assert_eq!(split(".snapshots/x"), Some((Path::new("."), OsStr::new("x"))));
+        assert_eq!([split("x"), split("d/x"), split("d/.snapshots/x/y")], [None; 3]);
+    }
+}

@@ -1,0 +1,303 @@
+//! The requests and replies about snapshots and branches.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+/// A request about snapshots or branches.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
+#[allow(missing_docs, reason = "the fields are the arguments of the commands")]
+pub enum SnapshotRequest {
+    /// Take a snapshot. Returns [`SnapshotReply::Snapshot`].
+    Create { dir: FileRef, name: Option<String> },
+    /// List the snapshots of one directory or of all. Returns [`SnapshotReply::Snapshots`].
+    List { dir: Option<FileRef>, all: bool },
+    /// Restore a snapshot, or one path of it. Returns [`SnapshotReply::Restored`].
+    Restore { snapshot: NameRef, path: Option<PathArgument> },
+    /// Remove snapshots.
+    Remove { snapshots: Vec<NameRef>, force: bool },
+    /// Start, change or stop automatic snapshots of a directory.
+    SetSchedule { dir: FileRef, schedule: Option<ScheduleTimes> },
+    /// List the schedules of one directory or of all. Returns [`SnapshotReply::Schedules`].
+    Schedules { dir: Option<FileRef> },
+    /// Create a branch, and mount it if `at` is set. Returns [`SnapshotReply::Branch`].
+    CreateBranch { dir: Option<FileRef>, name: String, from: Option<NameRef>, at: Option<RawPath> },
+    /// List the branches. Returns [`SnapshotReply::Branches`].
+    Branches,
+    /// Mount a branch, by default where it was last. Returns [`SnapshotReply::Branch`].
+    MountBranch { name: String, at: Option<RawPath>, read_only: bool },
+    /// Unmount and remove branches.
+    RemoveBranches { names: Vec<String> },
+    /// Unmount all branches, or those below a directory, unless one is in use. Returns them as
+    /// [`SnapshotReply::Branches`].
+    UnmountBranches { below: Option<RawPath>, lazy: bool },
+    /// Compare. The result is streamed as [`SnapshotReply::Patch`] and [`SnapshotReply::Report`] parts.
+    Diff { from: NameRef, to: Option<NameRef>, selection: PathSelection, detail: DiffDetail },
+    /// Merge a branch into its parent. The result is streamed as [`SnapshotReply::Report`] parts.
+    Merge { name: String, selection: PathSelection, prefer: Option<MergeSide>, dry_run: bool },
+}
+
+/// The reply to a [`SnapshotRequest`], or a part of it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SnapshotReply {
+    /// Success, with nothing more to report.
+    Done,
+    /// One snapshot.
+    Snapshot(SnapshotStatus),
+    /// Snapshots, oldest first.
+    Snapshots(Vec<SnapshotStatus>),
+    /// The result of a restore.
+    Restored {
+        /// The snapshot that holds the previous state, or `None` if nothing had to change.
+        undo: Option<String>,
+        /// The number of changes.
+        changed: u64,
+    },
+    /// Schedules of automatic snapshots.
+    Schedules(Vec<ScheduleStatus>),
+    /// One branch.
+    Branch(BranchStatus),
+    /// Branches.
+    Branches(Vec<BranchStatus>),
+    /// The next bytes of a patch, in Base64.
+    Patch(String),
+    /// The next items of the result of a diff or merge.
+    Report(ChangeReport),
+}
+
+/// A path of any bytes. In JSON it is a string if it is UTF-8, and an array of bytes otherwise.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(from = "Encoded", into = "Encoded")]
+pub struct RawPath(pub PathBuf);
+
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum Encoded {
+    Text(String),
+    Bytes(Vec<u8>),
+}
+
+impl From<RawPath> for Encoded {
+    fn from(path: RawPath) -> Encoded {
+        path.0.into_os_string().into_string().map_or_else(|raw| Encoded::Bytes(raw.as_bytes().into()), Encoded::Text)
+    }
+}
+
+impl From<Encoded> for RawPath {
+    fn from(encoded: Encoded) -> RawPath {
+        RawPath(match encoded {
+            Encoded::Text(text) => text.into(),
+            Encoded::Bytes(bytes) => OsString::from_vec(bytes).into(),
+        })
+    }
+}
+
+/// A file on one of the daemon's mounts, as stat(2) identifies it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FileRef {
+    /// The major and minor device number.
+    pub device: (u32, u32),
+    /// The inode number.
+    pub inode: u64,
+    /// Its path, for messages.
+    pub path: RawPath,
+}
+
+/// A snapshot or branch.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct NameRef {
+    /// Its name.
+    pub name: String,
+    /// The directory, if the snapshot was named as `DIR/.snapshots/NAME`.
+    pub dir: Option<FileRef>,
+}
+
+/// A path in a snapshot or branch, which need not exist. Only the daemon knows which of its two forms applies.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PathArgument {
+    /// The path as the user gave it.
+    pub typed: RawPath,
+    /// The path resolved from the user's current directory, if that still exists.
+    pub absolute: Option<RawPath>,
+}
+
+/// The paths that a diff or merge covers.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct PathSelection {
+    /// Only these, or everything if there are none.
+    pub paths: Vec<PathArgument>,
+    /// Patterns to leave out.
+    pub exclude: Vec<String>,
+    /// Include `.git` and ignored files.
+    pub all: bool,
+}
+
+/// What a diff reports.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DiffDetail {
+    /// The changed paths. No content is read.
+    Names,
+    /// The changed paths and their line counts.
+    Lines,
+    /// The patch.
+    Patch,
+}
+
+/// The side that wins the conflicts of a merge.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MergeSide {
+    /// The parent.
+    Ours,
+    /// The branch.
+    Theirs,
+}
+
+/// How often automatic snapshots are taken, and how long they are kept.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ScheduleTimes {
+    /// The interval, in seconds.
+    pub every_sec: u64,
+    /// The lifetime of each snapshot, in seconds.
+    pub keep_sec: u64,
+}
+
+/// The directory that a snapshot, schedule or branch was made of.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DirectoryStatus {
+    /// Its absolute path in a mount. If no mount shows it, its path from the root of its zone or branch.
+    pub directory: RawPath,
+    /// The branch that it is in.
+    pub in_branch: Option<String>,
+    /// Whether it has been deleted.
+    pub directory_deleted: bool,
+}
+
+/// A snapshot.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SnapshotStatus {
+    /// Its name.
+    pub name: String,
+    /// `manual`, `automatic`, `before_restore` or `internal`.
+    pub kind: String,
+    /// Its directory.
+    #[serde(flatten)]
+    pub of: DirectoryStatus,
+    /// When it was taken, in seconds since the Unix epoch.
+    pub created: i64,
+    /// Its age in seconds.
+    pub age_sec: u64,
+    /// When it will be removed, in seconds since the Unix epoch.
+    pub expires: Option<i64>,
+    /// The content that only it holds. Only listings report it.
+    pub exclusive_bytes: Option<u64>,
+    /// The number of branches that depend on it.
+    pub branches: usize,
+}
+
+/// The automatic snapshots of a directory.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ScheduleStatus {
+    /// The directory.
+    #[serde(flatten)]
+    pub of: DirectoryStatus,
+    /// The schedule.
+    #[serde(flatten)]
+    pub times: ScheduleTimes,
+}
+
+/// A branch.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BranchStatus {
+    /// Its name.
+    pub name: String,
+    /// The directory that it merges into, or `None` if that directory's zone is not open.
+    pub parent: Option<DirectoryStatus>,
+    /// The snapshot that it was made from, if one was named.
+    pub from: Option<String>,
+    /// When it was created, in seconds since the Unix epoch.
+    pub created: i64,
+    /// Its age in seconds.
+    pub age_sec: u64,
+    /// 1 for a branch of a directory, 2 for a branch of that branch, and so on.
+    pub depth: u32,
+    /// Where it is mounted, or was last.
+    pub mount_point: Option<RawPath>,
+    /// Whether it is mounted.
+    pub mounted: bool,
+    /// Whether it is mounted read-only.
+    pub read_only: bool,
+}
+
+/// The result of a diff or merge.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ChangeReport {
+    /// The changes.
+    pub changes: Vec<ChangedPath>,
+    /// The conflicts that prevent a merge.
+    pub conflicts: Vec<ConflictStatus>,
+    /// The conflicts that were decided for one side.
+    pub resolved: Vec<ConflictStatus>,
+    /// Changed paths that were left out, because they are in `.git` or ignored.
+    pub left_out: Vec<RawPath>,
+}
+
+impl ChangeReport {
+    /// Adds the items of a later part.
+    pub fn extend(&mut self, part: ChangeReport) {
+        self.changes.extend(part.changes);
+        self.conflicts.extend(part.conflicts);
+        self.resolved.extend(part.resolved);
+        self.left_out.extend(part.left_out);
+    }
+}
+
+/// A change of one path.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ChangedPath {
+    /// `added`, `deleted`, `modified`, `renamed` or `type_changed`.
+    pub status: String,
+    /// The path, relative to the top of the snapshot or branch.
+    pub path: RawPath,
+    /// The previous path of a renamed file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub old_path: Option<RawPath>,
+    /// `file`, `directory`, `symlink` or `special`.
+    pub kind: String,
+    /// Added lines, if they were counted and the file is text.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub added_lines: Option<u64>,
+    /// Deleted lines, if they were counted and the file is text.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deleted_lines: Option<u64>,
+}
+
+/// A conflict of a merge.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ConflictStatus {
+    /// The path, relative to the top of the branch.
+    pub path: RawPath,
+    /// The kind of conflict, such as `both_changed`.
+    pub kind: String,
+    /// The kind in words.
+    pub message: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_of_any_bytes_survive_json() {
+        for (bytes, json) in [(&b"caf\xc3\xa9\n"[..], r#""café\n""#), (b"a\xff", "[97,255]")] {
+            let path = RawPath(OsString::from_vec(bytes.to_vec()).into());
+            assert_eq!(serde_json::to_string(&path).unwrap(), json);
+            assert_eq!(serde_json::from_str::<RawPath>(json).unwrap(), path);
+        }
+    }
+}

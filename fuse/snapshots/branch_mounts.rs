@@ -1,0 +1,307 @@
+//! [`BranchMounts`]: mounts and unmounts a daemon's branches.
+//!
+//! A branch is mounted in one place at a time. All its changes therefore pass through one connection, which can be a
+//! plain mount, as fast as the volume's first one.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use nexus::Volume;
+use nexus::snapshots::OpenBranch;
+use nexus_fuse_transport::{Choice, Transport};
+use nexus_kernel::util::text::printable;
+use nexus_kernel::vfs::PinnedDir;
+use nexus_kernel::{FileId, NexusFs, ZoneIndex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
+
+use crate::daemon::check_mount_point;
+use crate::mount::table::{self, Entry};
+use crate::mount::{self, BRANCH_TYPE, Connection, MountError, MountOptions, MountSet, MountSpec, Mounted, Unmount};
+
+/// How long a connection may take to end after its unmount.
+const END_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most io_uring queues of all branch mounts. Each mount needs one per CPU, with up to three idle threads, so
+/// further mounts use the device.
+const MAX_RING_QUEUES: usize = 128;
+
+/// The mounted branches of a daemon.
+pub(crate) struct BranchMounts {
+    volume: Arc<Volume>,
+    set: Arc<MountSet>,
+    source: String,
+    /// What branches inherit from the volume's first mount.
+    options: Mutex<MountOptions>,
+    /// Held while branches are mounted, unmounted or removed.
+    changing: Mutex<()>,
+    state: Mutex<State>,
+    ended: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    /// By the branch's name. A mount stays until its connection has ended and the branch is closed.
+    mounts: BTreeMap<String, Arc<BranchMount>>,
+    /// The daemon is exiting.
+    is_closed: bool,
+}
+
+struct BranchMount {
+    mounted: Mounted,
+    root: FileId,
+    /// The directory of the volume that it is mounted on, if any.
+    covered: Option<(FileId, PinnedDir)>,
+}
+
+/// The right to mount and unmount branches. Only one exists at a time.
+pub(crate) struct Changing<'a> {
+    branches: &'a Arc<BranchMounts>,
+    _guard: MutexGuard<'a, ()>,
+}
+
+impl BranchMounts {
+    /// For the volume whose first mount is `first`, with `options`.
+    pub fn new(volume: Arc<Volume>, set: Arc<MountSet>, first: &Mounted, options: &MountOptions) -> Arc<BranchMounts> {
+        let MountOptions { root_only, max_read, transport, .. } = *options;
+        Arc::new(BranchMounts {
+            volume,
+            set,
+            source: first.source().to_owned(),
+            options: Mutex::new(MountOptions { root_only, max_read, transport, ..options.within() }),
+            changing: Mutex::default(),
+            state: Mutex::default(),
+            ended: Condvar::new(),
+        })
+    }
+
+    /// Waits for the right to mount and unmount.
+    pub fn change(self: &Arc<Self>) -> Changing<'_> {
+        Changing { branches: self, _guard: self.changing.lock() }
+    }
+
+    /// Applies a remount of the volume's first mount to the branches that are mounted from now on.
+    pub fn inherit(&self, change: &MountOptions) {
+        let mut options = self.options.lock();
+        *options = options.remounted(change);
+    }
+
+    /// The entries of the mounted branches in the mount table, by name. Renaming a directory moves the mounts below it,
+    /// so only the table knows where they are.
+    pub fn entries(&self) -> BTreeMap<String, Entry> {
+        let mounts = self.state.lock().mounts.clone();
+        let table = if mounts.is_empty() { Vec::new() } else { table::mounts().unwrap_or_default() };
+        mounts.into_iter().filter_map(|(name, mount)| Some((name, mount.entries(&table).next()?.clone()))).collect()
+    }
+
+    /// The file with this inode number, if `device` is a branch mount.
+    pub fn node(&self, device: (u32, u32), inode: u64) -> Option<FileId> {
+        let state = self.state.lock();
+        let mount = state.mounts.values().find(|mount| mount.mounted.device() == device && mount.mounted.is_served());
+        mount.map(|mount| mount.mounted.node(inode))
+    }
+
+    /// The connection of the branch at `index`, if it is mounted.
+    pub fn connection(&self, index: ZoneIndex) -> Option<Connection> {
+        self.state.lock().mounts.values().find(|mount| mount.root.zone() == index)?.mounted.connection()
+    }
+
+    /// The directories of the volume on which branches are mounted.
+    pub fn covered(&self) -> Vec<FileId> {
+        self.state.lock().mounts.values().filter_map(|mount| Some(mount.covered.as_ref()?.0)).collect()
+    }
+
+    /// Detaches all branches, even those in use, and refuses to mount any more.
+    pub fn close(&self) {
+        self.state.lock().is_closed = true;
+        for entry in self.entries().values().rev() {
+            if let Err(error) = mount::unmount(&entry.target, Unmount::Lazy) {
+                tracing::warn!("{error}");
+            }
+        }
+    }
+
+    /// Waits until no branch is served any more.
+    pub fn wait_until_all_ended(&self) {
+        self.ended.wait_while(&mut self.state.lock(), |state| !state.mounts.is_empty());
+    }
+
+    /// Whether programs may still have files of a branch open.
+    pub fn is_any_served(&self) -> bool {
+        !self.state.lock().mounts.is_empty()
+    }
+
+    /// Waits until a branch that is not in the mount table is closed.
+    fn await_end(&self, name: &str) -> Result<(), String> {
+        let (mut state, deadline) = (self.state.lock(), Instant::now() + END_TIMEOUT);
+        self.ended.wait_while_until(&mut state, |state| state.mounts.contains_key(name), deadline);
+        match state.mounts.contains_key(name) {
+            false => Ok(()),
+            true => Err(format!(
+                "branch {name} is in use: it was detached while files were open, or is still mounted in another mount \
+                 namespace"
+            )),
+        }
+    }
+
+    fn options(&self, read_only: bool) -> MountOptions {
+        let mut options = self.options.lock().clone();
+        options.read_only = Some(read_only || self.volume.fs().is_read_only());
+        let uses_ring = |mount: &&Arc<BranchMount>| mount.mounted.transport() == Transport::Ring;
+        let rings = self.state.lock().mounts.values().filter(uses_ring).count();
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        if rings > 0 && (rings + 1) * cpus > MAX_RING_QUEUES {
+            options.transport = Some(Choice::Only(Transport::Device));
+        }
+        options
+    }
+
+    /// The directory of the volume that `point` is, if it is in the volume. Only the plain mount's own directories can
+    /// be mounted on: elsewhere, Linux would detach the branch after changes that the daemon cannot prevent.
+    fn directory_in_volume(&self, point: &Path) -> Result<Option<FileId>, String> {
+        let around = table::containing(point).map_err(|error| format!("cannot read the mount table: {error}"))?;
+        let Some(around) = around.filter(Entry::is_ours) else { return Ok(None) };
+        let mount = self.set.all().into_iter().find(|mount| mount.mounted.device() == around.device);
+        if mount.is_none() && around.is_nexus() {
+            return Ok(None);
+        }
+        let plain = mount.filter(|mount| !mount.has_mount_table);
+        let dir = plain.and_then(|plain| Some(plain.mounted.node(point.metadata().ok()?.ino())));
+        match dir.filter(|dir| dir.zone() == ZoneIndex(0)) {
+            Some(dir) => Ok(Some(dir)),
+            None => Err(format!(
+                "cannot mount a branch inside {}: choose a directory outside that mount",
+                printable(&around.target)
+            )),
+        }
+    }
+
+    /// Waits for the end of a mount, and then closes its branch.
+    fn watch(this: &Weak<Self>, name: &str, mount: Arc<BranchMount>, (branch, fs): (OpenBranch, Arc<NexusFs>)) {
+        if let Err(error) = mount.mounted.wait() {
+            tracing::error!("{error}");
+        }
+        mount.mounted.clear_if_dead();
+        fs.remove_invalidation_sinks();
+        // Closing the branch frees its unlinked files.
+        drop((mount, branch, fs));
+        tracing::info!("branch {name} is unmounted");
+        if let Some(this) = this.upgrade() {
+            this.state.lock().mounts.remove(name);
+            this.ended.notify_all();
+        }
+    }
+}
+
+impl Changing<'_> {
+    /// Mounts a branch, and records where.
+    pub fn mount(&self, name: &str, target: &Path, read_only: bool) -> Result<(), String> {
+        let branches = self.branches;
+        if branches.state.lock().mounts.contains_key(name) {
+            if let Some(entry) = branches.entries().get(name) {
+                return Err(format!("branch {name} is already mounted at {}", printable(&entry.target)));
+            }
+            branches.await_end(name)?;
+        }
+        let branch = branches.volume.snapshots().open_branch(name).map_err(|error| error.to_string())?;
+        let point = mount::prepare(target, false).map_err(|error| error.to_string())?;
+        self.serve(name, branch, &point.target, read_only).inspect_err(|_| {
+            if point.created {
+                let _ = std::fs::remove_dir(&point.target);
+            }
+        })?;
+        tracing::info!("branch {name} is mounted at {}", printable(&point.target));
+        // A read-only volume cannot record it, and the mount works without that.
+        if let Err(error) = branches.volume.snapshots().set_mount_point(name, Some(&point.target)) {
+            tracing::info!("cannot record the mount point of branch {name}: {error}");
+        }
+        Ok(())
+    }
+
+    fn serve(&self, name: &str, branch: OpenBranch, point: &Path, read_only: bool) -> Result<(), String> {
+        let branches = self.branches;
+        check_mount_point(&branches.volume, point).map_err(|failure| failure.to_string())?;
+        let covered = branches.directory_in_volume(point)?.map(|dir| (dir, branches.set.attached().pin(dir)));
+        let (fs, root) = (Arc::new(branches.volume.fs().new_mount()), branch.root());
+        let spec = MountSpec {
+            options: branches.options(read_only),
+            fs_type: BRANCH_TYPE,
+            ..MountSpec::new(&branches.source, point)
+        };
+        let mounted = mount::serve_branch(spec, fs.clone(), root).map_err(|error| error.to_string())?;
+        let mount = Arc::new(BranchMount { mounted, root, covered });
+        let mut state = branches.state.lock();
+        if state.is_closed {
+            return Err("the volume's daemon is exiting".to_owned());
+        }
+        let (this, watched, owned_name) = (Arc::downgrade(branches), mount.clone(), name.to_owned());
+        let watch = move || BranchMounts::watch(&this, &owned_name, watched, (branch, fs));
+        let spawned = std::thread::Builder::new().name("branch-watch".into()).spawn(watch);
+        spawned.map_err(|error| format!("cannot start a thread: {error}"))?;
+        state.mounts.insert(name.to_owned(), mount);
+        Ok(())
+    }
+
+    /// Unmounts those of the branches that are mounted, or none if one is in use. Returns where they were.
+    pub fn unmount(&self, names: &[String], how: Unmount) -> Result<Vec<(String, Entry)>, String> {
+        let mut unmounted = Vec::new();
+        let result = names.iter().try_for_each(|name| {
+            unmounted.extend(self.unmount_one(name, how)?.map(|entry| (name.clone(), entry)));
+            Ok(())
+        });
+        result.inspect_err(|_| self.mount_again(&unmounted)).map(|()| unmounted)
+    }
+
+    fn unmount_one(&self, name: &str, how: Unmount) -> Result<Option<Entry>, String> {
+        let Some(mount) = self.branches.state.lock().mounts.get(name).cloned() else { return Ok(None) };
+        let table = table::mounts().map_err(|error| format!("cannot read the mount table: {error}"))?;
+        let entries: Vec<Entry> = mount.entries(&table).cloned().collect();
+        drop(mount);
+        if let (Some(other), Unmount::WhenIdle) = (entries.get(1), how) {
+            return Err(format!(
+                "branch {name} is in use: unmount its bind mount at {} first",
+                printable(&other.target)
+            ));
+        }
+        let entry = entries.into_iter().next();
+        match entry.as_ref().map(|entry| mount::unmount(&entry.target, how)) {
+            Some(Err(MountError::Busy(target))) => Err(format!(
+                "branch {name} is in use: close its open files first (`fuser -vm {}` lists the processes)",
+                printable(&target)
+            )),
+            Some(Err(error)) => Err(error.to_string()),
+            _ => Ok(entry),
+        }
+    }
+
+    /// Waits until unmounted branches are closed.
+    pub fn await_closed(&self, names: &[String]) -> Result<(), String> {
+        names.iter().try_for_each(|name| self.branches.await_end(name))
+    }
+
+    /// Undoes [`Changing::unmount`].
+    pub fn mount_again(&self, unmounted: &[(String, Entry)]) {
+        for (name, entry) in unmounted {
+            if let Err(problem) = self.mount(name, &entry.target, entry.is_read_only()) {
+                tracing::warn!("cannot mount branch {name} again: {problem}");
+            }
+        }
+    }
+
+    /// Detaches the mount that a killed daemon has left on the last mount point of a removed branch.
+    pub fn clear(&self, point: PathBuf) {
+        if matches!(table::mount_at(&point), Ok(Some(entry)) if entry.is_branch()) {
+            mount::detach_if_dead(&point);
+        }
+    }
+}
+
+impl BranchMount {
+    /// Its entries in the mount table: the daemon's own, and then any bind mounts.
+    fn entries<'a>(&'a self, table: &'a [Entry]) -> impl Iterator<Item = &'a Entry> {
+        // Linux reuses the device number of a mount that is gone.
+        let is_served = self.mounted.is_served();
+        table.iter().filter(move |entry| is_served && entry.is_branch() && entry.device == self.mounted.device())
+    }
+}

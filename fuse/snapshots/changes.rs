@@ -1,0 +1,156 @@
+//! Executes diff, merge and restore, and streams their results to the command line.
+
+use std::io::{self, BufWriter, Write};
+use std::path::PathBuf;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use nexus::snapshots::{
+    ChangeStatus, Conflict, ConflictKind, DiffRequest, MergeOptions, PathChange, PathFilter, Selector, Side,
+};
+use nexus_kernel::model::FileKind;
+
+use super::Served;
+use super::places::{Places, relative, selector};
+use super::requests::text;
+use crate::control::{
+    ChangeReport, ChangedPath, ConflictStatus, DiffDetail, MergeSide, NameRef, Parts, PathArgument, PathSelection,
+    RawPath, Reply, SnapshotReply,
+};
+
+/// The most items in one part of a report. Even the longest paths keep it below the size limit of a reply.
+const ITEMS_PER_PART: usize = 256;
+/// The most bytes of a patch in one part.
+const PATCH_PART_BYTES: usize = 256 << 10;
+
+pub fn restore(served: &Served, snapshot: &NameRef, path: Option<&PathArgument>) -> Result<SnapshotReply, String> {
+    let snapshot = selector(served, snapshot)?;
+    let path = resolve(served, &[&snapshot], path.into_iter())?.pop().filter(|path| !path.as_os_str().is_empty());
+    let report = served.volume.snapshots().restore(&snapshot, path.as_deref()).map_err(text)?;
+    Ok(SnapshotReply::Restored { undo: report.undo, changed: report.changed })
+}
+
+pub fn diff(
+    served: &Served,
+    (from, to): (&NameRef, Option<&NameRef>),
+    selection: &PathSelection,
+    detail: DiffDetail,
+    parts: &mut Parts<'_>,
+) -> Result<SnapshotReply, String> {
+    let (from, to) = (selector(served, from)?, to.map(|to| selector(served, to)).transpose()?);
+    let filter = filter(served, &[&from].into_iter().chain(&to).collect::<Vec<_>>(), selection)?;
+    let diff = served.volume.snapshots().diff(&DiffRequest { from, to, filter }).map_err(text)?;
+    if detail == DiffDetail::Patch {
+        let mut out = BufWriter::with_capacity(PATCH_PART_BYTES, PatchSender(parts));
+        diff.write_patch(&mut out).map_err(text)?;
+        out.flush().map_err(|error| error.to_string())?;
+    } else {
+        let lines = |change: &PathChange| (detail == DiffDetail::Lines).then(|| diff.line_counts(change)).flatten();
+        let changes = diff.changes.iter().map(|change| changed_path(change, lines(change)));
+        send(parts, changes, |report| &mut report.changes)?;
+    }
+    send(parts, diff.left_out.iter().cloned().map(RawPath), |report| &mut report.left_out)?;
+    Ok(SnapshotReply::Done)
+}
+
+pub fn merge(
+    served: &Served,
+    name: &str,
+    selection: &PathSelection,
+    (prefer, dry_run): (Option<MergeSide>, bool),
+    parts: &mut Parts<'_>,
+) -> Result<SnapshotReply, String> {
+    let prefer = prefer.map(|side| if side == MergeSide::Ours { Side::Ours } else { Side::Theirs });
+    let options = MergeOptions { filter: filter(served, &[&Selector::from(name)], selection)?, prefer, dry_run };
+    let merged = served.volume.snapshots().merge(name, &options).map_err(text)?;
+    send(parts, merged.changes.iter().map(|change| changed_path(change, None)), |report| &mut report.changes)?;
+    send(parts, merged.conflicts.into_iter().map(conflict_status), |report| &mut report.conflicts)?;
+    send(parts, merged.resolved.into_iter().map(conflict_status), |report| &mut report.resolved)?;
+    send(parts, merged.left_out.into_iter().map(RawPath), |report| &mut report.left_out)?;
+    Ok(SnapshotReply::Done)
+}
+
+/// Makes paths relative to the top of the snapshots or the branch `names`.
+fn resolve<'a>(
+    served: &Served,
+    names: &[&Selector],
+    paths: impl ExactSizeIterator<Item = &'a PathArgument>,
+) -> Result<Vec<PathBuf>, String> {
+    let Some(first) = names.first().filter(|_| paths.len() > 0) else { return Ok(Vec::new()) };
+    let mut places = Places::new(served);
+    let tops = names.iter().map(|name| places.tops(name)).collect::<Result<Vec<_>, _>>()?.concat();
+    paths.map(|path| relative(path, &tops, &first.name)).collect()
+}
+
+fn filter(served: &Served, names: &[&Selector], selection: &PathSelection) -> Result<PathFilter, String> {
+    let mut paths = resolve(served, names, selection.paths.iter())?;
+    if paths.iter().any(|path| path.as_os_str().is_empty()) {
+        // The top directory covers the others.
+        paths.clear();
+    }
+    Ok(PathFilter { paths, exclude: selection.exclude.clone(), all: selection.all })
+}
+
+/// Sends `items` as one list of a report.
+fn send<T>(
+    parts: &mut Parts<'_>,
+    items: impl Iterator<Item = T>,
+    list: fn(&mut ChangeReport) -> &mut Vec<T>,
+) -> Result<(), String> {
+    let mut items = items.peekable();
+    while items.peek().is_some() {
+        let mut report = ChangeReport::default();
+        list(&mut report).extend(items.by_ref().take(ITEMS_PER_PART));
+        parts(Reply::Snapshots { answer: SnapshotReply::Report(report) })?;
+    }
+    Ok(())
+}
+
+/// Sends what is written to it as the parts of a patch.
+struct PatchSender<'a, 'b>(&'a mut Parts<'b>);
+
+impl Write for PatchSender<'_, '_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let part = bytes.get(..PATCH_PART_BYTES).unwrap_or(bytes);
+        let answer = SnapshotReply::Patch(BASE64_STANDARD.encode(part));
+        (self.0)(Reply::Snapshots { answer }).map(|()| part.len()).map_err(io::Error::other)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn changed_path(change: &PathChange, lines: Option<(u64, u64)>) -> ChangedPath {
+    let status = match change.status {
+        ChangeStatus::Added => "added",
+        ChangeStatus::Deleted => "deleted",
+        ChangeStatus::Modified => "modified",
+        ChangeStatus::Renamed => "renamed",
+        ChangeStatus::TypeChanged => "type_changed",
+    };
+    let kind = match change.kind {
+        FileKind::Regular => "file",
+        FileKind::Directory | FileKind::Mount => "directory",
+        FileKind::Symlink => "symlink",
+        FileKind::Fifo | FileKind::Socket | FileKind::CharDevice | FileKind::BlockDevice => "special",
+    };
+    ChangedPath {
+        status: status.to_owned(),
+        path: RawPath(change.path.clone()),
+        old_path: change.old_path.clone().map(RawPath),
+        kind: kind.to_owned(),
+        added_lines: lines.map(|(added, _)| added),
+        deleted_lines: lines.map(|(_, deleted)| deleted),
+    }
+}
+
+fn conflict_status(conflict: Conflict) -> ConflictStatus {
+    let kind = match conflict.kind {
+        ConflictKind::BothChanged => "both_changed",
+        ConflictKind::ChangedAndDeleted => "changed_and_deleted",
+        ConflictKind::TwoRenames => "two_renames",
+        ConflictKind::RenameCycle => "rename_cycle",
+        ConflictKind::FileAndDirectory => "file_and_directory",
+    };
+    ConflictStatus { path: RawPath(conflict.path), kind: kind.to_owned(), message: conflict.kind.to_string() }
+}

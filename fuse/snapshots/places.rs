@@ -1,0 +1,130 @@
+//! Translates between the paths that users see and the files and places of the library.
+
+use std::collections::BTreeMap;
+use std::path::{Component, Path, PathBuf};
+
+use nexus::snapshots::{Place, Selector};
+use nexus_kernel::util::text::printable;
+use nexus_kernel::vfs::is_attached;
+use nexus_kernel::{FileId, ZoneIndex};
+
+use super::{SNAPSHOTS_DIR, Served};
+use crate::control::{DirectoryStatus, FileRef, NameRef, PathArgument, RawPath};
+use crate::mount::table::Entry;
+
+/// Where the daemon's mounts show zones and branches, for the duration of one request.
+pub struct Places<'a> {
+    served: &'a Served,
+    /// The mounted branches.
+    pub branches: BTreeMap<String, Entry>,
+    /// The mount points of the zones that were asked for.
+    zones: BTreeMap<ZoneIndex, Vec<PathBuf>>,
+}
+
+impl<'a> Places<'a> {
+    pub fn new(served: &'a Served) -> Places<'a> {
+        Places { served, branches: served.branches.entries(), zones: BTreeMap::new() }
+    }
+
+    /// The absolute paths of a directory, oldest mount first. The directory need not exist any more.
+    pub fn paths(&mut self, place: &Place) -> Vec<PathBuf> {
+        let below = |root: &PathBuf| root.iter().chain(&place.path).collect();
+        match (&place.branch, place.zone) {
+            (Some(branch), _) => self.branches.get(branch).map(|entry| below(&entry.target)).into_iter().collect(),
+            (None, ZoneIndex(0)) => {
+                self.served.set.locations().iter().filter_map(|location| location.show(&place.path)).collect()
+            }
+            (None, zone) => {
+                self.zones.entry(zone).or_insert_with(|| self.served.zones.places(zone)).iter().map(below).collect()
+            }
+        }
+    }
+
+    pub fn describe(&mut self, place: &Place) -> DirectoryStatus {
+        let unmounted = || Path::new(".").iter().chain(&place.path).collect();
+        DirectoryStatus {
+            directory: RawPath(self.paths(place).into_iter().next().unwrap_or_else(unmounted)),
+            in_branch: place.branch.clone(),
+            directory_deleted: place.dir.is_none(),
+        }
+    }
+
+    /// The absolute paths at which the top of the snapshot or branch `name`, or the directory that it was made of, can
+    /// be seen.
+    pub fn tops(&mut self, name: &Selector) -> Result<Vec<PathBuf>, String> {
+        let manager = self.served.volume.snapshots();
+        let branches = manager.branches().map_err(|error| error.to_string())?;
+        if let Some(branch) = branches.iter().find(|branch| branch.name == name.name && name.dir.is_none()) {
+            let own = self.branches.get(&branch.name).map(|entry| entry.target.clone()).or(branch.mount_point.clone());
+            return Ok(own.into_iter().chain(branch.parent.iter().flat_map(|parent| self.paths(parent))).collect());
+        }
+        let mut snapshots = manager.list(false).map_err(|error| error.to_string())?;
+        snapshots
+            .retain(|snapshot| snapshot.name == name.name && (name.dir.is_none() || snapshot.place.dir == name.dir));
+        let dirs: Vec<PathBuf> = snapshots.iter().flat_map(|snapshot| self.paths(&snapshot.place)).collect();
+        if snapshots.is_empty() {
+            return Err(format!("there is no snapshot or branch named {}", name.name));
+        }
+        Ok(dirs.iter().map(|dir| dir.join(SNAPSHOTS_DIR).join(&name.name)).chain(dirs.clone()).collect())
+    }
+}
+
+/// The directory that the command line has found on one of the daemon's mounts.
+pub fn directory(served: &Served, dir: &FileRef) -> Result<FileId, String> {
+    let in_volume = served.set.all().into_iter().find(|mount| mount.mounted.device() == dir.device);
+    let found = (in_volume.map(|mount| mount.mounted.node(dir.inode)))
+        .or_else(|| served.branches.node(dir.device, dir.inode))
+        .or_else(|| served.zones.node(dir.device, dir.inode));
+    let path = printable(&dir.path.0);
+    match found {
+        Some(file) if !is_attached(file) => Ok(file),
+        None if !served.attachments.is_mounted_on(dir.device) => Err(format!("{path} is not in this volume")),
+        _ => Err(format!("{path} is in an attached bucket, which has no snapshots or branches")),
+    }
+}
+
+/// The library's form of a name.
+pub fn selector(served: &Served, name: &NameRef) -> Result<Selector, String> {
+    let dir = name.dir.as_ref().map(|dir| directory(served, dir)).transpose()?;
+    Ok(Selector { name: name.name.clone(), dir })
+}
+
+/// A path relative to the top of a snapshot or branch, which is visible at `tops`. The path counts from the user's
+/// current directory if that leads to one of them, and otherwise from the top.
+pub fn relative(path: &PathArgument, tops: &[PathBuf], name: &str) -> Result<PathBuf, String> {
+    let inside = tops.iter().filter_map(|top| path.absolute.as_ref()?.0.strip_prefix(top).ok());
+    if let Some(rest) = inside.min_by_key(|rest| rest.components().count()) {
+        return Ok(rest.to_owned());
+    }
+    let parts = path.typed.0.components().filter(|part| *part != Component::CurDir);
+    match parts.clone().all(|part| matches!(part, Component::Normal(_))) && parts.clone().next().is_some() {
+        true => Ok(parts.collect()),
+        false => Err(format!("{} is outside the directory of {name}", printable(&path.typed.0))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn resolve(typed: &str, absolute: &str) -> Result<PathBuf, String> {
+        let path = PathArgument { typed: RawPath(typed.into()), absolute: Some(RawPath(absolute.into())) };
+        relative(&path, &["/v/dir".into(), "/v/dir/.snapshots/s".into()], "s")
+    }
+
+    #[test]
+    fn a_path_counts_from_the_current_directory_only_if_that_leads_inside() {
+        assert_eq!(resolve("b", "/v/dir/sub/b"), Ok("sub/b".into()));
+        assert_eq!(resolve("dir/a", "/v/dir/a"), Ok("a".into()));
+        assert_eq!(resolve("./sub/b", "/home/sub/b"), Ok("sub/b".into()));
+        assert_eq!(resolve(".snapshots/s/a", "/v/dir/.snapshots/s/a"), Ok("a".into()));
+        assert_eq!(resolve(".", "/v/dir"), Ok("".into()));
+    }
+
+    #[test]
+    fn a_path_outside_is_refused() {
+        for (typed, absolute) in [("/v/dirt", "/v/dirt"), ("../a", "/v/a"), (".", "/home")] {
+            assert_eq!(resolve(typed, absolute), Err(format!("{typed} is outside the directory of s")));
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! Executes the control requests about snapshots and branches.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use nexus::snapshots::{BranchInfo, Place, Schedule, SnapshotInfo, SnapshotKind};
+use nexus_kernel::{Clock, FileId, SystemClock, Timestamp};
+
+use super::places::{Places, directory, selector};
+use super::{Served, changes};
+use crate::control::{
+    BranchStatus, FileRef, NameRef, Parts, RawPath, ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest,
+    SnapshotStatus,
+};
+use crate::mount::Unmount;
+
+/// Executes a request. A long result goes to `parts`.
+pub fn handle(served: &Served, request: SnapshotRequest, parts: &mut Parts<'_>) -> Result<SnapshotReply, String> {
+    let manager = served.volume.snapshots();
+    let optional = |dir: Option<FileRef>| dir.map(|dir| directory(served, &dir)).transpose();
+    match request {
+        SnapshotRequest::Create { dir, name } => {
+            let created = manager.create(directory(served, &dir)?, name.as_deref()).map_err(text)?;
+            Ok(SnapshotReply::Snapshot(snapshot_status(&mut Places::new(served), created)))
+        }
+        SnapshotRequest::List { dir, all } => {
+            let (dir, mut places) = (optional(dir)?, Places::new(served));
+            let mut snapshots = manager.list(true).map_err(text)?;
+            snapshots.retain(|one| (all || one.kind != SnapshotKind::Internal) && is_below(served, &one.place, dir));
+            Ok(SnapshotReply::Snapshots(snapshots.into_iter().map(|one| snapshot_status(&mut places, one)).collect()))
+        }
+        SnapshotRequest::Remove { snapshots, force } => remove(served, &snapshots, force),
+        SnapshotRequest::SetSchedule { dir, schedule } => {
+            let schedule = schedule.map(|times| Schedule {
+                every: Duration::from_secs(times.every_sec),
+                keep: Duration::from_secs(times.keep_sec),
+            });
+            manager.set_schedule(directory(served, &dir)?, schedule).map(|_| SnapshotReply::Done).map_err(text)
+        }
+        SnapshotRequest::Schedules { dir } => {
+            let (dir, mut places) = (optional(dir)?, Places::new(served));
+            let wanted =
+                manager.schedules().map_err(text)?.into_iter().filter(|(place, _)| is_below(served, place, dir));
+            let status = |(place, schedule): (Place, Schedule)| ScheduleStatus {
+                of: places.describe(&place),
+                times: ScheduleTimes { every_sec: schedule.every.as_secs(), keep_sec: schedule.keep.as_secs() },
+            };
+            Ok(SnapshotReply::Schedules(wanted.map(status).collect()))
+        }
+        SnapshotRequest::CreateBranch { dir, name, from, at } => {
+            let from = from.map(|from| selector(served, &from)).transpose()?;
+            let created = manager.create_branch(optional(dir)?, &name, from.as_ref()).map_err(text)?;
+            if let Some(at) = at {
+                served.branches.change().mount(&name, &at.0, false).map_err(|problem| {
+                    match manager.remove_branch(&name) {
+                        Ok(()) => problem,
+                        Err(error) => format!("{problem}; branch {name} remains: {error}"),
+                    }
+                })?;
+            }
+            Ok(SnapshotReply::Branch(branch_status(&mut Places::new(served), created)))
+        }
+        SnapshotRequest::Branches => {
+            let (branches, mut places) = (manager.branches().map_err(text)?, Places::new(served));
+            Ok(SnapshotReply::Branches(branches.into_iter().map(|one| branch_status(&mut places, one)).collect()))
+        }
+        SnapshotRequest::MountBranch { name, at, read_only } => {
+            let branch = named(manager.branches().map_err(text)?.iter(), &name)?.clone();
+            let at = at.map(|at| at.0).or(branch.mount_point.clone());
+            let at = at.ok_or_else(|| format!("branch {name} has never been mounted: give a mount point"))?;
+            served.branches.change().mount(&name, &at, read_only)?;
+            Ok(SnapshotReply::Branch(branch_status(&mut Places::new(served), branch)))
+        }
+        SnapshotRequest::RemoveBranches { names } => remove_branches(served, &names),
+        SnapshotRequest::UnmountBranches { below, lazy } => {
+            let how = if lazy { Unmount::Lazy } else { Unmount::WhenIdle };
+            unmount_branches(served, below.as_ref().map_or(Path::new("/"), |below| &below.0), how)
+        }
+        SnapshotRequest::Restore { snapshot, path } => changes::restore(served, &snapshot, path.as_ref()),
+        SnapshotRequest::Diff { from, to, selection, detail } => {
+            changes::diff(served, (&from, to.as_ref()), &selection, detail, parts)
+        }
+        SnapshotRequest::Merge { name, selection, prefer, dry_run } => {
+            changes::merge(served, &name, &selection, (prefer, dry_run), parts)
+        }
+    }
+}
+
+pub(super) fn text(error: nexus::Error) -> String {
+    error.to_string()
+}
+
+/// Whether a place is `dir` or below it. Every place is if there is no `dir`.
+fn is_below(served: &Served, place: &Place, dir: Option<FileId>) -> bool {
+    let Some(dir) = dir else { return true };
+    let starts_with_dir = || {
+        let names = served.volume.fs().path_in_zone(dir).ok()?;
+        let mut path = place.path.iter();
+        Some(names.iter().all(|name| path.next().is_some_and(|part| part.as_encoded_bytes() == name)))
+    };
+    place.dir == Some(dir) || place.zone == dir.zone() && starts_with_dir() == Some(true)
+}
+
+/// Removes snapshots. With several, the errors that can be foreseen come before the first removal.
+fn remove(served: &Served, snapshots: &[NameRef], force: bool) -> Result<SnapshotReply, String> {
+    let manager = served.volume.snapshots();
+    let mut selectors = snapshots.iter().map(|name| selector(served, name)).collect::<Result<Vec<_>, _>>()?;
+    let mut seen = BTreeSet::new();
+    selectors.retain(|selector| seen.insert((selector.name.clone(), selector.dir)));
+    if selectors.len() > 1 {
+        let all = manager.list(false).map_err(text)?;
+        // Those that will fail go first.
+        selectors.sort_by_key(|selector| {
+            let is_it = |one: &&SnapshotInfo| {
+                one.name == selector.name && selector.dir.is_none_or(|dir| one.place.dir == Some(dir))
+            };
+            all.iter().find(is_it).map(|found| found.branches == 0)
+        });
+    }
+    selectors.iter().try_for_each(|selector| manager.remove(selector, force)).map_err(text)?;
+    Ok(SnapshotReply::Done)
+}
+
+fn named<'a>(mut branches: impl Iterator<Item = &'a BranchInfo>, name: &str) -> Result<&'a BranchInfo, String> {
+    let unknown = || format!("there is no branch named {name}: `nexus-fuse branch ls` lists the branches");
+    branches.find(|branch| branch.name == name).ok_or_else(unknown)
+}
+
+fn remove_branches(served: &Served, names: &[String]) -> Result<SnapshotReply, String> {
+    let (manager, changing) = (served.volume.snapshots(), served.branches.change());
+    let all = manager.branches().map_err(text)?;
+    let unique: BTreeSet<_> = names.iter().collect();
+    let mut doomed = unique.into_iter().map(|name| named(all.iter(), name)).collect::<Result<Vec<_>, _>>()?;
+    for child in all.iter().filter(|other| !names.contains(&other.name)) {
+        if let Some(parent) =
+            child.parent.as_ref().and_then(|place| place.branch.as_ref()).filter(|of| names.contains(of))
+        {
+            return Err(format!("branch {} depends on branch {parent}: remove it first", child.name));
+        }
+    }
+    doomed.sort_by_key(|branch| std::cmp::Reverse(branch.depth));
+    let mut unmounted = changing.unmount(names, Unmount::WhenIdle)?;
+    let removed = changing.await_closed(names).and_then(|()| {
+        doomed.into_iter().try_for_each(|branch| {
+            manager.remove_branch(&branch.name).map_err(text)?;
+            unmounted.retain(|(name, _)| *name != branch.name);
+            branch.mount_point.clone().into_iter().for_each(|point| changing.clear(point));
+            Ok(())
+        })
+    });
+    removed.inspect_err(|_| changing.mount_again(&unmounted)).map(|()| SnapshotReply::Done)
+}
+
+/// Unmounts the branches below `dir`, and describes them as they were.
+fn unmount_branches(served: &Served, dir: &Path, how: Unmount) -> Result<SnapshotReply, String> {
+    let (changing, mut places) = (served.branches.change(), Places::new(served));
+    let mut branches = served.volume.snapshots().branches().map_err(text)?;
+    branches.retain(|branch| places.branches.get(&branch.name).is_some_and(|entry| entry.target.starts_with(dir)));
+    changing.unmount(&branches.iter().map(|branch| branch.name.clone()).collect::<Vec<_>>(), how)?;
+    Ok(SnapshotReply::Branches(branches.into_iter().map(|branch| branch_status(&mut places, branch)).collect()))
+}
+
+fn age_sec(created: Timestamp) -> u64 {
+    u64::try_from(SystemClock.now().sec - created.sec).unwrap_or(0)
+}
+
+fn snapshot_status(places: &mut Places<'_>, snapshot: SnapshotInfo) -> SnapshotStatus {
+    let kind = match snapshot.kind {
+        SnapshotKind::Manual => "manual",
+        SnapshotKind::Automatic => "automatic",
+        SnapshotKind::BeforeRestore => "before_restore",
+        SnapshotKind::Internal => "internal",
+    };
+    SnapshotStatus {
+        kind: kind.to_owned(),
+        of: places.describe(&snapshot.place),
+        created: snapshot.created.sec,
+        age_sec: age_sec(snapshot.created),
+        expires: snapshot.expires.map(|expires| expires.sec),
+        exclusive_bytes: snapshot.exclusive_bytes,
+        branches: snapshot.branches,
+        name: snapshot.name,
+    }
+}
+
+fn branch_status(places: &mut Places<'_>, branch: BranchInfo) -> BranchStatus {
+    let entry = places.branches.get(&branch.name).cloned();
+    BranchStatus {
+        parent: branch.parent.map(|parent| places.describe(&parent)),
+        from: branch.from,
+        created: branch.created.sec,
+        age_sec: age_sec(branch.created),
+        depth: branch.depth,
+        mounted: entry.is_some(),
+        read_only: entry.as_ref().is_some_and(|entry| entry.is_read_only()),
+        mount_point: entry.map(|entry| entry.target).or(branch.mount_point).map(RawPath),
+        name: branch.name,
+    }
+}
