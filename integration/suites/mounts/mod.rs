@@ -22,6 +22,8 @@ use rustix::io::Errno;
 
 use crate::model;
 
+pub use ordinary_user::as_ordinary_user;
+
 const COHERENCE: &str = include_str!("coherence.py");
 const LOCKS: &str = include_str!("locks.py");
 /// The tests of locks within one mount.

@@ -38,17 +38,20 @@ pub fn cases() -> Vec<Case> {
     tests.map(|(name, test)| Case::new(name, move |lab| run(lab, test)).alone()).into()
 }
 
+/// A tool that runs its arguments as an ordinary user, in a home directory below `scratch`. `nexus-fuse` is in `PATH`.
+pub fn as_ordinary_user(lab: &Lab, scratch: &Scratch) -> Tool {
+    let tool = Tool::new("unshare").args(["--mount", "--propagation", "private", "sh", "-euc", AS_NOBODY, "sh"]);
+    tool.within(scratch.path()).env("PROGRAM", &lab.binary)
+}
+
 fn run(lab: &Lab, test: &str) -> Check {
     let scratch = Scratch::new(&lab.scratch, "user")?;
     let server = Server::start(lab, &scratch)?;
     let objects = server.dir().join("bucket/shared");
     fs::create_dir(&objects)?;
     fs::write(objects.join("marker"), "bucket")?;
-    let ended = Tool::new("unshare")
-        .args(["--mount", "--propagation", "private", "sh", "-euc", AS_NOBODY, "sh"])
+    let ended = as_ordinary_user(lab, &scratch)
         .args(["bash", "-c", include_str!("ordinary_user.sh"), "bash", test])
-        .within(scratch.path())
-        .env("PROGRAM", &lab.binary)
         .env("COHERENCE", COHERENCE)
         .env("LOCKS", LOCKS)
         .env("LOCAL_LOCKS", LOCAL_LOCKS)

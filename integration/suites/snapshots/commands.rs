@@ -1,30 +1,222 @@
-//! Each command, its JSON output, and its bad input.
+//! The snapshot and branch commands: their output, how they find their volume, and their bad input.
 
 use std::fs;
+use std::time::Duration;
 
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
+use nexus_harness::s3::Server;
+use nexus_harness::scratch::Scratch;
+use nexus_harness::tool::wait_until;
 use rustix::io::Errno;
+use serde_json::json;
 
 use super::fixture::{Fixture, column, fails_with, has_content, has_names};
 
 pub fn cases() -> Vec<Case> {
-    vec![Case::new("a snapshot is created, listed, branched and removed", lifecycle)]
+    vec![
+        Case::new("snapshots are created, listed and removed", snapshots),
+        Case::new("branches are created, listed, mounted and removed", branches),
+        Case::new("commands find their volume by flag, path or current directory", finding),
+        Case::new("bad input gets a clear error and changes nothing", bad_input),
+        Case::new("a read-only mount refuses the commands that change things", read_only),
+        Case::new("a directory in an attached bucket is refused", bucket),
+        Case::new("automatic snapshots are taken and expire", automatic),
+    ]
 }
 
-fn lifecycle(lab: &Lab) -> Check {
-    let mut fixture = Fixture::new(lab)?;
-    let further = fixture.add_mount("further", "")?;
-    fixture.ok("snapshot create project first")?;
-    fs::write(fixture.project.join("a"), "changed\n")?;
-    has_content(&further.join("project/.snapshots/first/a"), "one\n")?;
-    has_names(&fixture.project.join(".snapshots"), &["first"])?;
+fn snapshots(lab: &Lab) -> Check {
+    let fixture = Fixture::new(lab)?;
+    fs::write(fixture.project.join("big"), vec![7; 1 << 20])?;
+    let created = fixture.json("snapshot create project first")?;
+    ensure!(created["name"] == "first" && created["directory"] == json!(fixture.project), "{created}");
+    fs::remove_file(fixture.project.join("big"))?;
+    let unnamed = fixture.json("snapshot create project/sub")?;
+    let unnamed = unnamed["name"].as_str().unwrap_or_default();
+    fixture.ok("branch create project try")?;
+
     let listed = fixture.json("snapshot ls")?;
-    ensure!(column(&listed, "name") == ["first"], "{listed}");
-    fixture.refuses("snapshot create project first", "first")?;
-    has_content(&fixture.branch(&fixture.project, "try")?.join("a"), "changed\n")?;
-    fixture.ok("snapshot rm first")?;
-    fails_with(Errno::NOENT, fs::metadata(fixture.project.join(".snapshots")))?;
+    ensure!(column(&listed, "name") == ["first", unnamed] && column(&listed, "kind") == ["manual"; 2], "{listed}");
+    ensure!(column(&fixture.json("snapshot ls project/sub")?, "name") == [unnamed], "DIR does not select");
+    ensure!(column(&fixture.json("snapshot ls --all")?, "kind").contains(&"internal".to_owned()), "none is internal");
+    wait_until("the removed file counts as the snapshot's own", Duration::from_secs(30), || {
+        let table = fixture.ok("snapshot ls")?;
+        Ok(table.lines().any(|line| line.starts_with("first") && line.contains("1 MiB") && line.ends_with("never")))
+    })?;
+
+    let removed = fixture.json(&format!("snapshot rm project/.snapshots/first {unnamed}"))?;
+    ensure!(removed == json!({ "removed": ["first", unnamed] }), "{removed}");
+    ensure!(fixture.json("snapshot ls")? == json!([]), "a snapshot remains");
+    fixture.finish()
+}
+
+fn branches(lab: &Lab) -> Check {
+    let fixture = Fixture::new(lab)?;
+    fixture.ok("snapshot create project old")?;
+    fs::write(fixture.project.join("a"), "new\n")?;
+    let created = fixture.json("branch create project past --from old --at ../past")?;
+    let past = fixture.outside("past");
+    ensure!(
+        created["from"] == "old" && created["mounted"] == true && created["mount_point"] == json!(past),
+        "{created}"
+    );
+    has_content(&past.join("a"), "one\n")?;
+    let nested = fixture.branch(&past.join("sub"), "nested")?;
+    has_names(&nested, &["b"])?;
+    fixture.ok("branch create project/.snapshots/old idle")?;
+    fixture.refuses("branch mount idle", "give a mount point")?;
+
+    let listed = fixture.json("branch ls")?;
+    ensure!(column(&listed, "name") == ["past", "nested", "idle"], "{listed}");
+    ensure!(column(&listed, "mounted") == ["true", "true", "false"], "{listed}");
+    ensure!(listed[1]["parent"]["directory"] == json!(past.join("sub")) && listed[1]["depth"] == 2, "{listed}");
+    ensure!(fixture.ok("branch ls")?.contains("(branch past)"), "the table does not name the parent branch");
+
+    fixture.refuses("branch mount past ../second", "already mounted")?;
+    fixture.ok("umount ../past")?;
+    has_names(&past, &[])?;
+    ensure!(fixture.json("branch mount past")?["mount_point"] == json!(past), "not mounted where it was");
+    fixture.ok("branch mount idle --at ../idle")?;
+    has_content(&fixture.outside("idle/a"), "one\n")?;
+
+    fixture.refuses("branch rm past", "nested depends on")?;
+    has_content(&past.join("a"), "one\n")?;
+    fixture.json("branch rm past idle nested")?;
+    ensure!(fixture.json("branch ls")? == json!([]), "a branch remains");
+    has_names(&nested, &[])?;
+    fixture.finish()
+}
+
+fn finding(lab: &Lab) -> Check {
+    let (fixture, other) = (Fixture::new(lab)?, Fixture::new(lab)?);
+    let branch = fixture.branch(&fixture.project, "try")?;
+    let from_other = |words: &[&str]| fixture.command(words).within(&other.root);
+    from_other(&["snapshot", "create"]).arg(branch.join("sub")).arg("inner").ok()?;
+    has_content(&branch.join("sub/.snapshots/inner/b"), "two\n")?;
+    ensure!(other.json("snapshot ls")? == json!([]), "the other volume has the snapshot");
+    for named in [&*fixture.root, &branch, fixture.mount.data()] {
+        let listed = from_other(&["snapshot", "ls", "--mount"]).arg(named).ok()?;
+        ensure!(listed.contains("inner"), "--mount {}: {listed}", named.display());
+    }
+    ensure!(
+        fixture.command(["branch", "ls"]).within(branch.join("sub")).ok()?.contains("try"),
+        "not found from a branch"
+    );
+    ensure!(fixture.command(["status"]).arg(branch.join("sub")).ok()?.contains("healthy"), "no status of a branch");
+    let mixed = from_other(&["snapshot", "create", "project", "--mount"]).arg(&fixture.root).run()?;
+    ensure!(mixed.code == 1 && mixed.err.contains("the volume that --mount names"), "{mixed:?}");
+    let unsure = fixture.command(["snapshot", "ls"]).within("/").run()?;
+    ensure!(unsure.code == 1 && unsure.err.contains("--mount"), "{unsure:?}");
+    other.finish()?;
+    fixture.finish()
+}
+
+fn bad_input(lab: &Lab) -> Check {
+    let fixture = Fixture::new(lab)?;
+    for line in ["snapshot create project base", "snapshot create project spare"] {
+        fixture.ok(line)?;
+    }
+    fixture.ok("branch create project try --from base --at ../try")?;
+    let idle = fixture.branch(&fixture.project, "idle")?;
+    let state = || -> Check<_> {
+        let (snapshots, branches) = (fixture.json("snapshot ls --all")?, fixture.json("branch ls")?);
+        Ok([column(&snapshots, "name"), column(&branches, "name"), column(&branches, "mounted")])
+    };
+    let (before, open) = (state()?, fs::File::open(fixture.outside("try/a"))?);
+    for (line, message) in [
+        ("snapshot create project base", "already exists"),
+        ("snapshot create project try", "already exists"),
+        ("branch create project base", "already exists"),
+        ("branch create project try --at ../again", "already exists"),
+        ("snapshot create project a/b", "slash"),
+        ("branch create project a/b", "slash"),
+        ("snapshot create project a\x1b[2J", "a\\x1b[2J"),
+        ("branch create project a\nb", "control characters"),
+        ("snapshot create project/a new", "not a directory"),
+        ("branch create project/a new", "not a directory"),
+        ("snapshot auto project/a --every 1h --keep 1d", "not a directory"),
+        ("snapshot create missing new", "cannot access missing"),
+        ("snapshot create .. new", "not on a Nexus mount"),
+        ("snapshot create project/.snapshots/base new", "snapshot"),
+        ("snapshot auto project --every 1d --keep 1h", "--keep"),
+        ("snapshot rm spare unknown", "unknown"),
+        ("snapshot rm spare base", "depends on it"),
+        ("branch create project new --from unknown", "unknown"),
+        ("branch create project/sub new --from base", "another directory"),
+        ("branch create project new --at project", "not empty"),
+        ("branch create project new --at project/a", "not a directory"),
+        ("branch create project new --at ../try", "already mounted"),
+        ("branch create project new --at ../try/inner", "outside that mount"),
+        ("branch mount unknown ../unknown", "no branch named unknown"),
+        ("branch rm idle unknown", "no branch named unknown"),
+        ("branch rm idle try", "try is in use"),
+        ("place ../try", "in the branch"),
+        ("place project/.snapshots/base/a", "in a snapshot"),
+    ] {
+        fixture.refuses(line, message)?;
+    }
+    ensure!(state()? == before, "{before:?} became {:?}", state()?);
+    has_content(&idle.join("a"), "one\n")?;
+    for name in ["again", "unknown", "try/inner"] {
+        fails_with(Errno::NOENT, fs::metadata(fixture.outside(name)))?;
+    }
+    drop(open);
+    fixture.finish()
+}
+
+fn read_only(lab: &Lab) -> Check {
+    let mut fixture = Fixture::new(lab)?;
+    fixture.ok("snapshot create project base")?;
+    fixture.ok("branch create project try")?;
+    fixture.root = fixture.add_mount("view", "ro")?;
+    for line in [
+        "snapshot create project new",
+        "snapshot rm base",
+        "snapshot restore base",
+        "snapshot auto project --every 1h --keep 1d",
+        "branch create project new",
+        "branch rm try",
+        "merge try",
+    ] {
+        fixture.refuses(line, "read-only")?;
+    }
+    ensure!(fixture.ok("snapshot ls")?.contains("base"), "no listing");
+    fixture.ok("branch mount try ../try")?;
+    fails_with(Errno::ROFS, fs::write(fixture.outside("try/a"), ""))?;
+    fixture.finish()
+}
+
+fn bucket(lab: &Lab) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "server")?;
+    let server = Server::start(lab, &scratch)?;
+    let mut fixture = Fixture::with(lab, |mount| server.credentials(mount))?;
+    fixture.add_mount("further", "")?;
+    fs::create_dir(fixture.project.join("bucket"))?;
+    fixture.ok(&format!("attach --endpoint {} {} project/bucket", server.endpoint(), server.url("shared")))?;
+    for dir in ["project/bucket", "../further/project/bucket"] {
+        fixture.refuses(&format!("snapshot create {dir}"), "attached bucket")?;
+        fixture.refuses(&format!("branch create {dir} try"), "attached bucket")?;
+    }
+    fixture.ok("snapshot create project around")?;
+    has_names(&fixture.project.join(".snapshots/around/bucket"), &[])?;
+    fixture.ok("detach project/bucket")?;
+    fixture.finish()
+}
+
+fn automatic(lab: &Lab) -> Check {
+    let fixture = Fixture::new(lab)?;
+    let set = fixture.json("snapshot auto project --every 1s --keep 2s")?;
+    ensure!(set[0]["every_sec"] == 1 && set[0]["keep_sec"] == 2 && set == fixture.json("snapshot auto")?, "{set}");
+    let listed = fixture.json("snapshot ls")?;
+    ensure!(listed[0]["kind"] == "automatic" && listed[0]["expires"].is_i64(), "{listed}");
+    let first = fixture.project.join(".snapshots").join(listed[0]["name"].as_str().unwrap_or_default());
+    has_content(&first.join("a"), "one\n")?;
+    fs::write(fixture.project.join("a"), "later\n")?;
+    wait_until("a later snapshot has replaced the first", Duration::from_secs(30), || {
+        let mut listed = fs::read_dir(fixture.project.join(".snapshots")).into_iter().flatten().flatten();
+        Ok(!first.exists() && listed.any(|entry| has_content(&entry.path().join("a"), "later\n").is_ok()))
+    })?;
+    ensure!(fixture.json("snapshot auto project --off")? == json!([]), "the schedule remains");
     fixture.finish()
 }

@@ -1,7 +1,11 @@
 //! Snapshots and branches through real mounts: the commands, `.snapshots`, branch mounts, and Linux's caches after a
 //! merge or restore.
 
+mod branch_mounts;
+mod changes;
+mod coherence;
 mod commands;
+mod directory;
 mod fixture;
 
 use nexus_harness::case::Case;
@@ -10,5 +14,9 @@ use nexus_harness::case::Case;
 pub fn cases() -> Vec<Case> {
     let mut cases = Vec::new();
     cases.extend(commands::cases());
+    cases.extend(directory::cases());
+    cases.extend(branch_mounts::cases());
+    cases.extend(changes::cases());
+    cases.extend(coherence::cases());
     cases
 }
