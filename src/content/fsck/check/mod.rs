@@ -78,7 +78,7 @@ pub fn check_state(
         checker.check_attributes(state)?;
         checker.check_live(state)?;
         checker.check_settings(state)?;
-        history::inspect(state, &mut |_, text| checker.damage(text))
+        history::inspect(state, &mut |problem| checker.damage(problem.text))
     })?;
     checker.check_content(store)?;
     if !checker.damaged.is_empty() {
@@ -99,7 +99,9 @@ pub fn check_state(
 /// Checks the files of the branches that `host` stores of the replicated zone `origin`. The check of neither zone alone
 /// covers them.
 pub fn check_branches(host: &dyn MetaRead, origin: &dyn MetaRead, report: &mut dyn FnMut(Finding)) -> Result<()> {
-    history::inspect_branches(host, origin, &mut |_, text| report(Finding { severity: Severity::Damage, text }))
+    history::inspect_branches(host, origin, &mut |problem| {
+        report(Finding { severity: Severity::Damage, text: problem.text })
+    })
 }
 
 /// The state of a check in progress.

@@ -1,9 +1,11 @@
 //! Finds the problems in the snapshots and branches of a zone. The check reports them, and the repair acts on them.
 //!
-//! `records` checks the bookkeeping of a zone or branch, and `trees` the files that its snapshots and overlay show.
+//! `records` checks the bookkeeping of a zone or branch, `trees` visits what its snapshots and overlay have changed, and
+//! `files` checks each such file.
 //! Whatever maintenance removes in due course is no problem: history that no snapshot needs, removed branches, holds
 //! without a branch, and staged commands.
 
+mod files;
 mod records;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -14,11 +16,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use nexus_kernel::model::history_keys::{self, BRANCH, END, HEAD, OVERLAY, SCHEDULE};
 use nexus_kernel::model::{self, Branch, BranchParent, BranchRole, MAX_BRANCH_DEPTH, NameIndex, Snapshot};
-use nexus_kernel::ports::metastore::{MetaRead, Visitor};
+use nexus_kernel::ports::metastore::{Key, MetaRead, Visitor};
 use nexus_kernel::query::history::{self, BranchView, SnapshotView};
 use nexus_kernel::{BranchId, Result, SnapshotId, Table};
 
 use super::holders::{branch_title, damage_of, scan_prefix};
+
+pub(super) use records::{validate_overlay, validate_saved};
 
 /// What a problem concerns.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -31,8 +35,19 @@ pub(super) enum Subject {
     Branch(BranchId),
 }
 
-/// Receives each problem with its description.
-pub(super) type Report<'a> = dyn FnMut(Subject, String) + 'a;
+/// A record to set or delete.
+pub(super) type Write = (Table, Key, Option<Bytes>);
+
+/// Damage to a snapshot, a branch or their bookkeeping.
+pub(super) struct Problem {
+    pub subject: Subject,
+    pub text: String,
+    /// The writes to the subject's state that correct it, if any are known.
+    pub fix: Vec<Write>,
+}
+
+/// Receives each problem.
+pub(super) type Report<'a> = dyn FnMut(Problem) + 'a;
 
 /// Finds the problems in a zone's snapshots and in the branches that it stores. Of branches of other zones, only the
 /// records are examined.
@@ -77,6 +92,8 @@ struct Inspector<'a, 'r> {
     origin: &'a dyn MetaRead,
     /// Whether the origin's name index is complete.
     has_index: bool,
+    /// The seed of the origin's name hashes.
+    seed: Option<u64>,
     /// The branches whose records can be decoded.
     branches: BTreeMap<BranchId, Branch>,
     report: &'a mut Report<'r>,
@@ -91,7 +108,12 @@ impl<'a, 'r> Inspector<'a, 'r> {
         })?;
         let head = damage_of(history::head(origin))?.unwrap_or_default();
         let has_index = head.is_some_and(|head| head.names == NameIndex::Complete);
-        Ok(Inspector { host, origin, has_index, branches, report })
+        let seed = origin.zone_info()?.map(|info| info.hash_seed);
+        Ok(Inspector { host, origin, has_index, seed, branches, report })
+    }
+
+    fn problem(&mut self, subject: Subject, text: String) {
+        (self.report)(Problem { subject, text, fix: Vec::new() });
     }
 
     /// Returns whether a branch is in use, as opposed to waiting for its deletion.
@@ -108,7 +130,7 @@ impl<'a, 'r> Inspector<'a, 'r> {
         let host = self.host;
         scan_prefix(host, &[BRANCH], |key, value| {
             if parse_branch(key, value).is_none() {
-                (self.report)(Subject::Records, "the record of a branch is unreadable".into());
+                self.problem(Subject::Records, "the record of a branch is unreadable".into());
             }
             Ok(())
         })?;
@@ -123,7 +145,7 @@ impl<'a, 'r> Inspector<'a, 'r> {
                 },
             };
             if reported.insert(id) {
-                (self.report)(subject, text);
+                self.problem(subject, text);
             }
             Ok(())
         })?;
@@ -144,16 +166,16 @@ impl<'a, 'r> Inspector<'a, 'r> {
                 _ => None,
             };
             if let Some(problem) = problem {
-                (self.report)(Subject::Branch(branch.id), timeline.prefix() + problem);
+                self.problem(Subject::Branch(branch.id), timeline.prefix() + problem);
             }
             self.records(&timeline)?;
         }
         let has_head = host.get(Table::Sys, &[HEAD])?.is_some();
         if !self.branches.is_empty() && !has_head {
-            (self.report)(Subject::Records, "there are branches, but the history head is missing".into());
+            self.problem(Subject::Records, "there are branches, but the history head is missing".into());
         }
         host.scan(Table::Sys, &[SCHEDULE + 1], &[END], &mut |_, _| {
-            (self.report)(Subject::Records, "a record of snapshots or branches is of an unknown kind".into());
+            self.problem(Subject::Records, "a record of snapshots or branches is of an unknown kind".into());
             std::ops::ControlFlow::Break(())
         })
     }
@@ -170,13 +192,13 @@ impl<'a, 'r> Inspector<'a, 'r> {
                 // A replica may be behind, and another member may have removed the snapshot by force.
                 if !matches!(id, BranchParent::Zone(_)) {
                     let text = timeline.prefix() + "the snapshot that it started from does not exist";
-                    (self.report)(Subject::Branch(branch.id), text);
+                    self.problem(Subject::Branch(branch.id), text);
                 }
                 continue;
             };
             let is_held = snapshot.holds.iter().any(|hold| Some(hold.host) == host_id && hold.branch == branch.id);
             if branch.role == BranchRole::Working && !is_held && !matches!(id, BranchParent::Zone(_)) {
-                (self.report)(Subject::Records, timeline.prefix() + "has no hold on the snapshot that it started from");
+                self.problem(Subject::Records, timeline.prefix() + "has no hold on the snapshot that it started from");
             }
             self.branch_tree(&timeline, &branch)?;
             let mut own = Snapshots::new();

@@ -16,7 +16,7 @@ impl Inspector<'_, '_> {
     /// Returns the snapshots whose records can be decoded.
     pub(super) fn records(&mut self, timeline: &Timeline<'_>) -> Result<Snapshots> {
         let (state, prefix) = (timeline.state, timeline.prefix());
-        let report = &mut |text: String| (self.report)(Subject::Records, format!("{prefix}{text}"));
+        let report = &mut |text: String| self.problem(Subject::Records, format!("{prefix}{text}"));
         let head = damage_of(history::head(state))?.unwrap_or_else(|text| {
             report(text);
             None
@@ -156,10 +156,10 @@ fn each(
 }
 
 /// Fails with a description of damage unless `condition` holds.
-pub(super) fn require(condition: bool, text: impl FnOnce() -> String) -> Result<()> {
+fn require(condition: bool, text: impl FnOnce() -> String) -> Result<()> {
     if condition { Ok(()) } else { Err(Error::Corrupt(text())) }
 }
 
-pub(super) fn problem(text: impl Into<String>) -> Error {
+fn problem(text: impl Into<String>) -> Error {
     Error::Corrupt(text.into())
 }

@@ -64,7 +64,7 @@ pub fn history() -> History {
 }
 
 impl History {
-    fn set(&self, key: impl AsRef<[u8]>, value: Option<Bytes>) {
+    pub fn set(&self, key: impl AsRef<[u8]>, value: Option<Bytes>) {
         self.volume.set(Table::Sys, Key::from_slice(key.as_ref()), value);
     }
 
@@ -79,7 +79,7 @@ impl History {
         found
     }
 
-    fn set_first(&self, prefix: &[u8], value: Option<&'static [u8]>) {
+    pub fn set_first(&self, prefix: &[u8], value: Option<&'static [u8]>) {
         self.set(&self.records(prefix)[0].0, value.map(Bytes::from_static));
     }
 
@@ -90,7 +90,7 @@ impl History {
         self.set(key, Some(model::encode(&value).unwrap()));
     }
 
-    fn saved(&self, table: Table, key: &[u8]) -> Key {
+    pub fn saved(&self, table: Table, key: &[u8]) -> Key {
         history_keys::saved(table, key, self.point.id)
     }
 
@@ -115,13 +115,35 @@ impl History {
         pin.blob
     }
 
+    /// Empties the files of all blobs.
+    pub fn lose_content(&self) {
+        let rig = &self.volume.rig;
+        rig.collect().unwrap();
+        let blobs = rig.content_files().into_iter().filter(|path| path.extension().is_none());
+        blobs.for_each(|path| rig.disk.open_in_place(&path).unwrap().set_len(0).unwrap());
+    }
+
+    /// The content of some files in the snapshot and in both branches.
+    pub fn contents(&self) -> Vec<Vec<u8>> {
+        let snapshot = self.volume.rig.at(self.point);
+        let files = [
+            (&snapshot, self.deleted),
+            (&snapshot, self.volume.file),
+            (&self.branch, self.deleted),
+            (&self.branch, self.volume.file),
+            (&self.branch, self.added),
+            (&self.nested, self.added),
+        ];
+        files.iter().map(|(rig, ino)| rig.read(*ino).unwrap()).collect()
+    }
+
     pub fn damage(&self, deep: bool) -> Vec<String> {
         let findings = self.volume.rig.findings(deep).into_iter();
         findings.filter(|finding| finding.severity == Severity::Damage).map(|finding| finding.text).collect()
     }
 }
 
-const GARBAGE: Option<&[u8]> = Some(&[1, 1, 200]);
+pub const GARBAGE: Option<&[u8]> = Some(&[1, 1, 200]);
 
 pub type Damage = (&'static str, fn(&History));
 
@@ -182,6 +204,7 @@ pub const TREE_DAMAGES: &[Damage] = &[
         let record = history_keys::wrap(Some(&model::encode(&extent).unwrap()));
         h.set(history_keys::overlay(WORK, Table::Extent, &keys::extent(h.added, 0)), Some(record));
     }),
+    ("affects branch \"nested\", branch \"work\", snapshot \"before\"", History::lose_content),
 ];
 
 #[test]

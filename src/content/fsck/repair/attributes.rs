@@ -6,7 +6,7 @@ use nexus_kernel::model::{Acl, FileKind, InodeFlags, XATTR_ACL_ACCESS, XATTR_ACL
 use super::Repair;
 
 /// The replacement for a lost symlink target.
-const LOST_TARGET: &[u8] = b"#lost";
+pub(in crate::fsck) const LOST_TARGET: &[u8] = b"#lost";
 /// The mode bits that hold an access ACL's mask. Without the ACL they would become the group's permissions.
 const GROUP_BITS: u32 = 0o070;
 

@@ -29,6 +29,14 @@ impl BlobLookup<'_> {
         BlobLookup { store, known: RefCell::default() }
     }
 
+    /// Returns how many of an extent's first bytes its blob contains. An extent without a blob lacks none.
+    pub fn present_bytes(&self, extent: &Extent) -> Result<u64> {
+        if !extent.blob.is_some() {
+            return Ok(extent.len);
+        }
+        Ok(self.of(extent.blob)?.map_or(0, |stored| stored.len).saturating_sub(extent.blob_offset).min(extent.len))
+    }
+
     /// Returns `None` only if the blob definitely does not exist.
     fn of(&self, blob: BlobId) -> Result<Option<StoredBlob>> {
         if let Some(known) = self.known.borrow().get(&blob) {
@@ -59,7 +67,7 @@ struct Need {
 }
 
 impl Repair {
-    /// Repairs extents that are invalid or whose data is missing, and then the blob records.
+    /// Repairs extents that are invalid or whose data is missing.
     pub(super) fn extents(&mut self, unreadable: &Unreadable, lookup: &BlobLookup<'_>) -> Result<()> {
         self.mark_unreadable(unreadable);
         let mut inos: Vec<u64> = self.model.extents.keys().map(|(ino, _)| *ino).collect();
@@ -87,7 +95,7 @@ impl Repair {
             self.forget_extents(ino);
             self.file(home, &extents, lookup)?;
         }
-        self.blobs(lookup)
+        Ok(())
     }
 
     /// Marks the range of each undecodable extent as lost, up to the next extent or the end of the file.
@@ -168,14 +176,16 @@ impl Repair {
         Ok(())
     }
 
-    /// Rebuilds blob records and back references from the extents and the stored content.
-    fn blobs(&mut self, lookup: &BlobLookup<'_>) -> Result<()> {
+    /// Rebuilds blob records and back references from the extents, the `pinned` ranges and the stored content.
+    pub(super) fn blobs(&mut self, pinned: &[Extent], lookup: &BlobLookup<'_>) -> Result<()> {
         let mut needs: BTreeMap<BlobId, Need> = BTreeMap::new();
         let mut missing = Vec::new();
-        for ((ino, _), extent) in self.model.extents.iter().filter(|(_, extent)| extent.blob.is_some()) {
+        for extent in self.model.extents.values().chain(pinned).filter(|extent| extent.blob.is_some()) {
             let need = needs.entry(extent.blob).or_default();
             need.live = need.live.saturating_add(extent.len);
             need.end = need.end.max(extent.blob_offset.saturating_add(extent.len));
+        }
+        for ((ino, _), extent) in self.model.extents.iter().filter(|(_, extent)| extent.blob.is_some()) {
             if !self.model.refs.contains(&(extent.blob.0, *ino)) {
                 missing.push((extent.blob.0, *ino));
             }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use nexus_kernel::Ino;
-use nexus_kernel::model::{FileKind, InodeFlags, Usage};
+use nexus_kernel::model::{Extent, FileKind, InodeFlags, Usage};
 
 use super::Repair;
 
@@ -33,11 +33,9 @@ impl Repair {
         }
         let allocated = self.allocated();
         let mut messages = Vec::new();
-        let mut total = 0u64;
         for (ino, inode) in &mut self.model.inodes {
             let orphan = self.model.orphans.contains(ino);
             let bytes = allocated.get(ino).copied().unwrap_or(0);
-            total = total.saturating_add(bytes);
             let mut set = |what: &str, old: &mut u64, new: u64| {
                 if std::mem::replace(old, new) != new {
                     messages.push(format!("inode {ino}: set its {what} to {new}"));
@@ -59,6 +57,11 @@ impl Repair {
             inode.nlink = u32::try_from(nlink).unwrap_or(u32::MAX);
         }
         messages.into_iter().for_each(|text| self.report(text));
+    }
+
+    /// Recomputes the zone's usage, which includes the `pinned` ranges.
+    pub(super) fn usage(&mut self, pinned: &[Extent]) {
+        let total = self.model.extents.values().chain(pinned).fold(0u64, |sum, extent| sum.saturating_add(extent.len));
         let old = self.model.usage;
         let next_ino = old.next_ino.max(Ino(self.highest().0 + 1));
         let new = Usage { inodes: self.model.inodes.len() as u64, allocated: total, next_ino };

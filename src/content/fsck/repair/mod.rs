@@ -8,10 +8,13 @@
 //! - An inode without a name is linked into `/lost+found`.
 //! - Data without an inode gets a new one.
 //! - A range whose data is gone is marked with [`BlobId::LOST`], so that reading it fails instead of returning zeros.
+//!
+//! The exception is a snapshot or branch that is beyond repair; see `history`.
 
 mod attributes;
 mod content;
 mod counts;
+mod history;
 mod model;
 mod mounts;
 mod names;
@@ -27,6 +30,7 @@ use nexus_kernel::ports::metastore::Key;
 use nexus_kernel::{BlobId, Error, Ino, Result, Table, Timestamp, Zone};
 
 use crate::SegmentStore;
+pub(super) use attributes::LOST_TARGET;
 use content::BlobLookup;
 use model::Model;
 
@@ -37,7 +41,7 @@ pub struct RepairPlan {
     pub writes: Vec<(Table, Key, Option<Bytes>)>,
     /// One message for each repair.
     pub repairs: Vec<String>,
-    /// Sorted paths of the files that have lost data.
+    /// Sorted paths of the files that have lost data, followed by the snapshots and branches that have.
     pub lossy: Vec<String>,
 }
 
@@ -64,11 +68,9 @@ pub fn plan_repair(zone: &dyn Zone, store: &SegmentStore) -> Result<RepairPlan> 
         repair.counts();
         repair.model.put_mounts_back();
         let lossy: std::collections::BTreeSet<String> = repair.lossy.keys().map(|ino| repair.path(*ino)).collect();
-        plan = RepairPlan {
-            writes: repair.model.changes(state)?,
-            repairs: repair.messages,
-            lossy: lossy.into_iter().collect(),
-        };
+        let (writes, holders) = history::finish(&mut repair, state, &lookup)?;
+        let lossy = lossy.into_iter().chain(holders.into_iter().map(|title| format!("files in {title}"))).collect();
+        plan = RepairPlan { writes, repairs: repair.messages, lossy };
         Ok(())
     })?;
     Ok(plan)

@@ -97,10 +97,10 @@ impl Model {
         self.mounts = mounts;
     }
 
-    /// The writes that turn `state` into this model.
-    pub fn changes(&self, state: &dyn MetaRead) -> Result<Vec<(Table, Key, Option<Bytes>)>> {
+    /// The writes that turn some tables of `state` into this model.
+    pub fn changes(&self, state: &dyn MetaRead, tables: &[Table]) -> Result<Vec<(Table, Key, Option<Bytes>)>> {
         let mut changes = Vec::new();
-        for table in Table::ALL.into_iter().filter(|table| *table != Table::Sys) {
+        for table in tables.iter().copied().filter(|table| *table != Table::Sys) {
             let mut wanted = self.records(table)?;
             state.scan(table, &[], &[0xff; 300], &mut |key, value| {
                 let key = Key::from_slice(key);
@@ -112,6 +112,9 @@ impl Model {
                 ControlFlow::Continue(())
             })?;
             changes.extend(wanted.into_iter().map(|(key, value)| (table, key, Some(value))));
+        }
+        if !tables.contains(&Table::Sys) {
+            return Ok(changes);
         }
         if state.usage()? != self.usage {
             changes.push((Table::Sys, keys::sys(Usage::KEY), Some(model::encode(&self.usage)?)));

@@ -16,12 +16,12 @@ use crate::tests::rig::Metadata;
 /// The only unrepairable damage: the hash seed that positions all names is lost.
 const UNREPAIRABLE: &str = "id record is missing";
 
-fn plan(volume: &Volume) -> RepairPlan {
+pub(super) fn plan(volume: &Volume) -> RepairPlan {
     plan_repair(&*volume.rig.zone, &volume.rig.store).unwrap()
 }
 
 /// Plans and applies a repair, and asserts that the checker then finds no damage.
-fn repair(volume: &Volume, context: &str) -> RepairPlan {
+pub(super) fn repair(volume: &Volume, context: &str) -> RepairPlan {
     let plan = plan(volume);
     let Metadata::Memory(memory) = &volume.rig.metadata else { panic!("not in memory") };
     let batch = WriteBatch { expect: Vec::new(), writes: plan.writes.clone() };
