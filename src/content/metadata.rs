@@ -1,14 +1,18 @@
 //! Queries over the zones' blob records and extents.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use nexus_kernel::model::{self, BlobState, Extent, keys};
-use nexus_kernel::query::scan::pages_between;
-use nexus_kernel::{BlobId, Ino, Result, Table, Zone};
+use nexus_kernel::model::{BlobState, Extent};
+use nexus_kernel::query::history::{head, pins_in, read};
+use nexus_kernel::{BlobId, Ino, Result, Zone, machine};
 
 pub use nexus_kernel::query::scan::{BlobExtent, blob_extents, find_blob, zone_blobs};
+
+/// The number of a file's extents per read transaction.
+const PAGE_EXTENTS: usize = 1024;
+/// A blob with more extents and pins than this is judged by its counter.
+const MAX_COUNTED_EXTENTS: usize = 1 << 16;
 
 /// A blob's records, combined over all zones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -17,7 +21,7 @@ pub struct KnownBlob {
     pub state: BlobState,
     /// The minimum length that the blob must have.
     pub len: u64,
-    /// Bytes that extents refer to, in all zones.
+    /// Bytes that extents and pins refer to, in all zones.
     pub live: u64,
 }
 
@@ -44,24 +48,65 @@ pub fn known_blobs(zones: &[Arc<dyn Zone>]) -> Result<BTreeMap<BlobId, KnownBlob
     Ok(known)
 }
 
+/// Like [`known_blobs`], but a byte that is both pinned and in a live file counts once, if that may put its blob below
+/// `percent`. This reads the pins of every blob, and the extents of those blobs.
+pub fn known_blobs_exactly(zones: &[Arc<dyn Zone>], percent: u64) -> Result<BTreeMap<BlobId, KnownBlob>> {
+    let mut known = known_blobs(zones)?;
+    for zone in zones {
+        if read(&**zone, head)?.is_none() {
+            continue;
+        }
+        for (id, blob) in zone_blobs(&**zone)?.into_iter().filter(|(_, blob)| blob.live > 0) {
+            let pinned: u64 = read(&**zone, |state| pins_in(state, id))?.iter().map(|(_, pin)| pin.len).sum();
+            let overlap = pinned.min(blob.live.saturating_sub(pinned));
+            let Some(all) = known.get_mut(&id).filter(|_| overlap > 0) else { continue };
+            if !(KnownBlob { live: all.live.saturating_sub(overlap), ..*all }).is_below(percent) {
+                continue;
+            }
+            if let (extents, true) = blob_extents(&**zone, id, MAX_COUNTED_EXTENTS)? {
+                all.live = all.live.saturating_sub(blob.live).saturating_add(covered_bytes(extents));
+            }
+        }
+    }
+    Ok(known)
+}
+
+/// The number of a blob's bytes that any of the extents refers to.
+fn covered_bytes(mut extents: Vec<BlobExtent>) -> u64 {
+    extents.sort_unstable_by_key(|extent| extent.blob_offset);
+    let (mut bytes, mut end) = (0, 0);
+    for extent in extents {
+        let stop = extent.blob_offset + extent.len;
+        bytes += stop.saturating_sub(extent.blob_offset.max(end));
+        end = end.max(stop);
+    }
+    bytes
+}
+
 /// Lists a file's extents that start at or after `from` and are in blobs that `choose` selects, up to about `limit`.
-/// Also returns whether the list is complete.
+/// Also returns whether the list is complete. Those of a snapshot or branch are located.
 pub fn file_extents(
     zone: &dyn Zone,
     (ino, from): (Ino, u64),
     choose: impl Fn(BlobId) -> bool,
     limit: usize,
 ) -> Result<(Vec<(BlobId, BlobExtent)>, bool)> {
-    let mut found = Vec::new();
-    let (start, end) = (keys::extent(ino, from), keys::extent(ino, u64::MAX));
-    pages_between(zone, Table::Extent, start.to_vec(), &end, &mut |key, value| {
-        let extent: Extent = model::decode("extent", value)?;
-        if extent.blob.is_some() && choose(extent.blob) {
-            let offset = keys::parse_pair(key)?.1;
-            found.push((extent.blob, BlobExtent { ino, offset, blob_offset: extent.blob_offset, len: extent.len }));
-        }
-        Ok(if found.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
-    })?;
+    let (mut found, mut next) = (Vec::new(), Some(from));
+    while let Some(start) = next.filter(|_| found.len() < limit) {
+        zone.read(&mut |state| {
+            let page = machine::extents(state, ino, start, u64::MAX, PAGE_EXTENTS)?;
+            next = page.last().filter(|_| page.len() >= PAGE_EXTENTS).map(|(at, extent)| at + extent.len);
+            for (mut offset, extent) in page {
+                for Extent { len, blob, blob_offset } in state.locate(extent)? {
+                    if offset >= from && found.len() < limit && blob.is_some() && choose(blob) {
+                        found.push((blob, BlobExtent { ino, offset, blob_offset, len }));
+                    }
+                    offset += len;
+                }
+            }
+            Ok(())
+        })?;
+    }
     let complete = found.len() < limit;
     Ok((found, complete))
 }

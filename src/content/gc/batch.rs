@@ -122,7 +122,8 @@ impl Reclaimer {
                 self.note_unavailable(&*zone, error);
             })?;
             reach("relocate.told");
-            progress.moved_bytes += outcome.count;
+            // The count includes the pins that moved along with the extents of files.
+            progress.moved_bytes += outcome.count.min(copied);
             progress.missed_bytes += copied.saturating_sub(outcome.count);
         }
         drop(staged);

@@ -13,7 +13,7 @@ use nexus_kernel::{BlobId, Error, Result, Zone};
 
 use super::batch::{Batch, Batches};
 use super::{GcState, LAST_RESORT_LIVE_PERCENT, Progress, Reclaimer, Urgency};
-use crate::metadata::{BlobExtent, KnownBlob, blob_extents, find_blob, known_blobs};
+use crate::metadata::{BlobExtent, KnownBlob, blob_extents, find_blob, known_blobs, known_blobs_exactly};
 
 /// Maximum bytes copied at a time, and so held in memory.
 const COPY_BYTES: u64 = 1 << 20;
@@ -42,7 +42,10 @@ impl Reclaimer {
         if self.zones.holds_everything() {
             return Ok(());
         }
-        let known = known_blobs(&self.zones.all())?;
+        let known = match urgency {
+            Urgency::Routine => known_blobs(&self.zones.all())?,
+            _ => known_blobs_exactly(&self.zones.all(), self.compact_below(urgency))?,
+        };
         let headroom = self.store.space.copy_headroom()?;
         let (local, remote): (Vec<_>, Vec<_>) =
             self.sparse(urgency, headroom, &known, state).into_iter().partition(|id| !self.store.stores.is_remote(*id));

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use nexus_kernel::query::history::{head, read};
 use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Zone};
 
 use super::batch::Batch;
@@ -26,7 +27,7 @@ pub struct Migrated {
 
 impl Reclaimer {
     /// Moves up to about `budget` bytes of `inos` to `target`, staging them on this disk. Bytes count as moved only
-    /// once a remote target has them. Data shared among the files stays shared.
+    /// once a remote target has them. Data shared among the files, or with snapshots and branches, stays shared.
     ///
     /// The files may change concurrently; new writes follow each file's placement. An interrupted migration loses
     /// nothing, and calling again resumes it. On a full disk it moves what fits, and fails with [`Error::NoSpace`] if
@@ -83,7 +84,9 @@ impl Reclaimer {
             None if is_full && progress.moved_bytes == 0 => Err(Error::NoSpace),
             None => {
                 let migrated = Migrated { bytes: progress.moved_bytes, more: more || is_full || left == 0 };
-                Ok((migrated, progress.missed_bytes == 0))
+                // Pins that moved along can make up for missed extents in the count.
+                let may_hide_misses = listed > 0 && read(&**zone, head)?.is_some();
+                Ok((migrated, progress.missed_bytes == 0 && !may_hide_misses))
             }
         }
     }

@@ -4,7 +4,7 @@ use nexus_kernel::model::BlobState;
 use nexus_kernel::{BlobId, Error, Result};
 
 use super::Reclaimer;
-use crate::metadata::known_blobs;
+use crate::metadata::{known_blobs, known_blobs_exactly};
 use crate::segment::table::BlobPhase;
 
 /// What GC would free.
@@ -41,7 +41,8 @@ impl Reclaimer {
     /// Reports what GC would free, without changing anything.
     pub fn estimate_garbage(&self) -> Result<Garbage> {
         let mut found = Garbage { unknown: self.store.deletions.condemned().len() as u64, ..Garbage::default() };
-        for (_, blob) in known_blobs(&self.zones.all())?.into_iter().filter(|(id, _)| self.is_own(*id)) {
+        let known = known_blobs_exactly(&self.zones.all(), self.compact_below(super::Urgency::Full))?;
+        for (_, blob) in known.into_iter().filter(|(id, _)| self.is_own(*id)) {
             let percent = u128::from(self.config.compact_below_percent);
             if blob.live == 0 {
                 found.dead += 1;

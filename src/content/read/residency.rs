@@ -59,8 +59,8 @@ impl ResidencyManager {
         ResidencyManager { ctx, stores, segments }
     }
 
-    fn is_foreign(&self, zone: &dyn Zone, blob: BlobId) -> bool {
-        zone.is_replicated() && !crate::zones::is_own(self.ctx.config.writer, blob)
+    fn is_foreign(&self, blob: BlobId) -> bool {
+        !crate::zones::is_own(self.ctx.config.writer, blob)
     }
 
     /// See [`crate::SegmentStore::residency`].
@@ -71,7 +71,7 @@ impl ResidencyManager {
                 let (blob, extent) = extent?;
                 found.bytes += extent.len;
                 let range = extent.blob_offset..extent.blob_offset + extent.len;
-                if self.is_foreign(zone, blob) {
+                if self.is_foreign(blob) {
                     found.of_others += extent.len;
                     found.cached += others.has(blob, range)?;
                     continue;
@@ -107,7 +107,7 @@ impl ResidencyManager {
                     return others.keep(theirs).map(|()| (done, Some(Cursor { file, offset: extent.offset })));
                 }
                 done += extent.len;
-                if self.is_foreign(zone, blob) {
+                if self.is_foreign(blob) {
                     theirs.push((blob, extent.blob_offset..extent.blob_offset + extent.len));
                     continue;
                 }
@@ -146,7 +146,7 @@ impl ResidencyManager {
         }
         let mut bytes = 0;
         for blob in blobs {
-            if !self.is_foreign(zone, blob) && !self.segments.contains(blob) {
+            if !self.is_foreign(blob) && !self.segments.contains(blob) {
                 bytes += self.stores.of(blob)?.objects.evict(blob);
             }
         }

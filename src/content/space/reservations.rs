@@ -13,9 +13,10 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
-use nexus_kernel::model::{self, Blob, Extent, keys};
+use nexus_kernel::model::history_keys::{self, PIN};
+use nexus_kernel::model::{self, Blob, Extent, Pin, keys};
 use nexus_kernel::ports::disk::DiskFile;
-use nexus_kernel::query::scan::pages;
+use nexus_kernel::query::scan::{pages, pages_between};
 use nexus_kernel::{BlobId, Error, Result, Table, Zone};
 use parking_lot::Mutex;
 
@@ -223,6 +224,12 @@ impl Reservations {
             pages(&*zone, Table::Extent, 0, u64::MAX, &mut |_, value| {
                 let extent: Extent = model::decode("extent", value)?;
                 lost_bytes = lost_bytes.saturating_add(if extent.blob == BlobId::LOST { extent.len } else { 0 });
+                Ok(ControlFlow::Continue(()))
+            })?;
+            let (start, end) = history_keys::range(PIN, &[]);
+            pages_between(&*zone, Table::Sys, start.to_vec(), &end, &mut |_, value| {
+                let pin: Pin = model::decode("pin", value)?;
+                lost_bytes = lost_bytes.saturating_add(if pin.blob == BlobId::LOST { pin.len } else { 0 });
                 Ok(ControlFlow::Continue(()))
             })?;
             if let Some(holding) = self.holdings.lock().get_mut(&id) {

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::LAST_RESORT_LIVE_PERCENT;
 use crate::context::Context;
-use crate::metadata::known_blobs;
+use crate::metadata::known_blobs_exactly;
 use crate::segment::table::SegmentTable;
 use crate::space::deletion::DeletionQueue;
 use crate::space::gc_signal::{Changes, GcSignal, Waiter};
@@ -265,7 +265,7 @@ impl SpaceWaiter {
 
     /// Dead bytes in local blobs that are less than `percent` live.
     pub fn garbage_bytes(&self, percent: u64) -> Result<u64> {
-        let known = known_blobs(&self.zones.all())?;
+        let known = known_blobs_exactly(&self.zones.all(), percent)?;
         let local = known.iter().filter(|(id, _)| is_own(self.ctx.config.writer, **id) && !self.stores.is_remote(**id));
         Ok(local.filter(|(_, blob)| blob.is_below(percent)).map(|(_, blob)| blob.len.saturating_sub(blob.live)).sum())
     }

@@ -317,7 +317,7 @@ impl NexusFs {
     pub fn forget(&self, files: &[FileId]) {
         // For a client that opens files without an OPEN request, this is the only sign that they are closed.
         for file in files {
-            self.content.closed(file.ino());
+            self.content.closed(self.content_ino(*file));
         }
         self.reaper.forgotten(files);
     }

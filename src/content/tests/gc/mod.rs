@@ -3,5 +3,6 @@
 mod adopt;
 mod compaction;
 mod concurrency;
+mod history;
 mod holds;
 mod unavailable_zone;

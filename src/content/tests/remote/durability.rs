@@ -376,3 +376,19 @@ fn a_copied_data_directory_reads_objects_uploaded_after_the_copy() {
     assert_eq!(goes_on.read(late).unwrap(), data[..5_000]);
     goes_on.assert_consistent("going on");
 }
+
+#[test]
+fn small_objects_that_only_snapshots_hold_are_merged() {
+    let (rig, bucket) = volume();
+    let mut model = Model::default();
+    let files: Vec<_> = (0..40).map(|seed| write_and_sync(&rig, &mut model, seed, 100)).collect();
+    let point = rig.snapshot(Ino::ROOT, "s");
+    files.into_iter().for_each(|ino| rig.unlink(ino).unwrap());
+    assert_eq!(bucket.all().len(), 40);
+    rig.collect().unwrap();
+    assert!(bucket.all().len() < 16, "{}", bucket.all().len());
+    model.assert_same(&rig.at(point), "merged");
+    rig.remove_snapshot(point);
+    rig.collect().unwrap();
+    assert_eq!(bucket.all(), []);
+}

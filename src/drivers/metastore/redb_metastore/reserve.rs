@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nexus_kernel::error::Error;
+use nexus_kernel::model::history_keys::{OVERLAY, PIN, SAVED, SNAPSHOT, STAGED};
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::ports::metastore::{Table, WriteBatch};
 
@@ -65,8 +66,14 @@ impl Reserve {
 
     /// Releases the reserve if `batch` frees space. Returns whether anything was released.
     pub fn release_for(&mut self, batch: &WriteBatch) -> bool {
-        let frees = |table: &Table| matches!(table, Table::Inode | Table::Extent | Table::Blob);
-        self.held && batch.writes.iter().any(|(table, _, value)| value.is_none() && frees(table)) && self.release()
+        let frees = |table: &Table, key: &[u8]| match table {
+            Table::Inode | Table::Extent | Table::Blob => true,
+            Table::Sys => matches!(key.first(), Some(&(SNAPSHOT | SAVED | PIN | OVERLAY | STAGED))),
+            _ => false,
+        };
+        self.held
+            && batch.writes.iter().any(|(table, key, value)| value.is_none() && frees(table, key))
+            && self.release()
     }
 
     fn release(&mut self) -> bool {
@@ -86,6 +93,15 @@ impl Reserve {
 mod tests {
     use super::*;
     use crate::disk::RealDisk;
+
+    #[test]
+    fn freeing_history_releases_the_reserve() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut reserve = Reserve::open(Arc::new(RealDisk::new()), &dir.path().join("meta"), 1 << 20);
+        let delete = |key: &[u8]| WriteBatch { expect: Vec::new(), writes: vec![(Table::Sys, key.into(), None)] };
+        assert!(!reserve.release_for(&delete(b"lock/1")));
+        assert!(reserve.release_for(&delete(&[SAVED, 1])));
+    }
 
     #[test]
     fn a_reserve_that_a_copy_turned_into_a_hole_is_allocated_again() {

@@ -137,11 +137,17 @@ impl NexusFs {
         let mut written = 0;
         for chunk in data.chunks(WRITE_CHUNK) {
             let at = offset + written as u64;
-            let hint = WriteHint { ino, offset: at, size: inode.size, store, audience: SecurityDomain::of(&*zone) };
+            let hint = WriteHint {
+                ino: self.content_ino(file),
+                offset: at,
+                size: inode.size,
+                store,
+                audience: SecurityDomain::of(&*zone),
+            };
             let fence = self.fence(file);
             let written_chunk = match self.behind(&*zone, fence).filter(|_| !clears_privileges) {
                 Some(behind) => self.write_buffered(&*zone, behind, (handle, hint), chunk, kill_privileges),
-                None => self.write_chunk(&*zone, fence, hint, chunk, kill_privileges),
+                None => self.write_chunk(&*zone, fence, (ino, hint), chunk, kill_privileges),
             };
             match self.fenced(&*zone, fence, written_chunk) {
                 Ok(size) => inode.size = size,
@@ -165,7 +171,13 @@ impl NexusFs {
         for chunk in data.chunks(WRITE_CHUNK) {
             // The real offset is known only when the command is applied. An estimate is good enough for the hint.
             let offset = inode.size + written as u64;
-            let hint = WriteHint { ino, offset, size: inode.size, store, audience: SecurityDomain::of(&*zone) };
+            let hint = WriteHint {
+                ino: self.content_ino(file),
+                offset,
+                size: inode.size,
+                store,
+                audience: SecurityDomain::of(&*zone),
+            };
             let staged = self.content.write(hint, chunk)?;
             let (pieces, store) = (staged.pieces, staged.store);
             let command = Command::Append { ino, pieces, store, kill_privileges, now: zone.now() };
@@ -185,11 +197,11 @@ impl NexusFs {
         &self,
         zone: &dyn Zone,
         fence: Fence,
-        hint: WriteHint,
+        (ino, hint): (Ino, WriteHint),
         data: &[u8],
         kill_privileges: bool,
     ) -> Result<u64> {
-        let WriteHint { ino, offset, size, .. } = hint;
+        let WriteHint { offset, size, .. } = hint;
         let staged = self.content.write(hint, data)?;
         let (pieces, store) = (staged.pieces, staged.store);
         let command = Command::Write { ino, offset, pieces, store, kill_privileges, now: zone.now() };

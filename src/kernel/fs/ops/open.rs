@@ -155,7 +155,7 @@ impl NexusFs {
 
     fn close(&self, file: FileId) {
         if self.handles.close(file) {
-            self.content.closed(file.ino());
+            self.content.closed(self.content_ino(file));
             self.reaper.closed(file);
         }
     }

@@ -33,7 +33,7 @@ impl NexusFs {
         let _reservation = match op {
             // Zeroing reserves the range's data too, but in exchange for the space that it frees.
             RangeOp::Allocate | RangeOp::AllocateKeepSize | RangeOp::ZeroRange | RangeOp::ZeroRangeKeepSize => {
-                Some(self.content.reserve(&*zone, Coverage::of(&*zone, ino, offset..end)?.hole_bytes)?)
+                Some(self.reserve(&*zone, file, Coverage::of(&*zone, ino, offset..end)?.hole_bytes)?)
             }
             RangeOp::PunchHole => None,
             RangeOp::Collapse | RangeOp::Insert => {
@@ -132,6 +132,17 @@ impl NexusFs {
         Ok(copied)
     }
 
+    /// Sets space aside for a file. Reservations follow a zone's counters, which leave out the holes that its branches
+    /// have reserved, so for a file of a branch this only checks that the space is free now.
+    fn reserve(&self, zone: &dyn Zone, file: FileId, len: u64) -> Result<Box<dyn Send>> {
+        match self.router.is_view(file.zone()) {
+            true if zone.is_read_only() => Err(Error::ReadOnly),
+            true if len == 0 => Ok(Box::new(())),
+            true => self.content.check_space(len).map(|()| Box::new(()) as Box<dyn Send>),
+            false => self.content.reserve(zone, len),
+        }
+    }
+
     fn clone_step(&self, zone: &dyn Zone, from: (FileId, u64), to: (FileId, u64), len: u64) -> Result<u64> {
         let in_source = bounded_end(zone, from.0.ino(), from.1, from.1 + len)? - from.1;
         let in_target = bounded_end(zone, to.0.ino(), to.1, to.1 + in_source)? - to.1;
@@ -142,7 +153,7 @@ impl NexusFs {
         let reserved = Coverage::of(zone, from.0.ino(), from.1..from.1 + in_target)?.reserved_bytes;
         let _reservation = if reserved > 0 {
             let replaced = Coverage::of(zone, to.0.ino(), to.1..to.1 + in_target)?.reserved_bytes;
-            Some(self.content.reserve(zone, reserved.saturating_sub(replaced))?)
+            Some(self.reserve(zone, to.0, reserved.saturating_sub(replaced))?)
         } else {
             None
         };

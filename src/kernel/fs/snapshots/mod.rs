@@ -75,6 +75,12 @@ impl NexusFs {
         Ok(())
     }
 
+    /// Returns the number by which the content store knows a file. A branch shares its inode numbers with its zone, but
+    /// its writes must not continue the streams or use up the reservations of the zone's files.
+    pub(super) fn content_ino(&self, file: FileId) -> Ino {
+        if self.router.is_view(file.zone()) { Ino(file.0) } else { file.ino() }
+    }
+
     /// Returns the zone or branch whose `.snapshots` directories are at `index`.
     pub(super) fn listed_zone(&self, index: ZoneIndex) -> Option<ZoneIndex> {
         match self.router.view(index) {
