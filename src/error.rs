@@ -29,7 +29,7 @@ pub enum Error {
     NoVolume(PathBuf),
     /// The volume was written by another version of Nexus.
     #[error(
-        "{} has volume format {found:?}, but this nexus-fuse reads format {known}: use the version of Nexus that created it",
+        "{} has volume format {found:?}, but this nexus-fuse reads format {known} and, with snapshots, format 2: use the version of Nexus that created it",
         path.display()
     )]
     OtherVersion {

@@ -27,7 +27,7 @@ pub struct Flushed {
 
 /// Uploads content that is only on this disk, and fetches or evicts content that is stored elsewhere.
 ///
-/// The files passed to one call must all be in the same zone.
+/// The files passed to one call must all be in the same zone, snapshot or branch.
 pub struct CacheManager {
     stores: Arc<StoreManager>,
     backups: Arc<BackupManager>,
@@ -82,7 +82,7 @@ impl CacheManager {
 
     /// Reports how much of the content of `files` is on this disk.
     pub fn residency(&self, files: &[FileId]) -> Result<Residency> {
-        let mut replicas = self.zones.replicas(zone_index(files));
+        let mut replicas = self.zones.replicas(self.origin_of(files)?);
         let residency = self.engine.content.residency(&*self.zone_of(files)?, &mut replicas, &inos(files));
         residency.map_err(|error| self.engine.error("locate content of", error))
     }
@@ -90,7 +90,7 @@ impl CacheManager {
     /// Fetches a batch of the content of `files` to this disk. Returns the bytes covered, and the cursor for the next
     /// step if there is more.
     pub fn warm(&self, files: &[FileId], from: Cursor) -> Result<(u64, Option<Cursor>)> {
-        let replicas = self.zones.replicas(zone_index(files));
+        let replicas = self.zones.replicas(self.origin_of(files)?);
         let warmed = self.engine.content.warm(&*self.zone_of(files)?, &replicas, &inos(files), from, WARM_STEP_BYTES);
         warmed.map_err(|error| self.engine.error("fetch content of", error))
     }
@@ -115,6 +115,13 @@ impl CacheManager {
     /// Changes the disk-full policy, including for writes that are already waiting.
     pub fn set_disk_full_policy(&self, policy: DiskFullPolicy) {
         self.engine.content.set_disk_full_policy(policy);
+    }
+
+    /// Returns the zone that the files are in, or that their snapshot or branch was made from.
+    fn origin_of(&self, files: &[FileId]) -> Result<ZoneIndex> {
+        let id = self.zone_of(files)?.info().id;
+        let origin = self.engine.fs.router().zones().into_iter().find(|(_, zone)| zone.info().id == id);
+        Ok(origin.map_or(ZoneIndex(0), |(index, _)| index))
     }
 
     fn zone_of(&self, files: &[FileId]) -> Result<Arc<dyn Zone>> {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nexus_kernel::fs::FsOptions;
+use nexus_kernel::query::history::{head, read};
 use nexus_kernel::{NexusFs, Zone, ZoneIndex};
 use nexus_services::{Context, ServiceRegistry, UsageLog};
 
@@ -68,6 +69,11 @@ fn open(mut dir: DataDir, config: &Config, options: FsOptions, purpose: Purpose)
         dir.finish()?;
     }
 
+    // A restored volume starts in the first format, and a crash can keep a member of a zone from raising it.
+    if is_serving && zones.all().iter().any(|zone| matches!(read(&**zone, head), Ok(Some(_)))) {
+        dir.format().allow_history().map_err(failed(path, "raise the volume format"))?;
+    }
+
     let dir = Arc::new(dir);
     let engine = Arc::new(Engine { fs, root, all_content, wal, content, zones, clock, dir: dir.clone() });
     // Branches get half as much cache as the volume's own zone, out of the share of the process.
@@ -76,8 +82,8 @@ fn open(mut dir: DataDir, config: &Config, options: FsOptions, purpose: Purpose)
     let zones = Arc::new(startup.finish(engine.clone(), catalog.clone()).map_err(failed(path, "mount a zone"))?);
     let backups = Arc::new(BackupManager::start(engine.clone(), remote_backup, local_backup, config.store_backup)?);
     let snapshots = SnapshotManager::new(catalog.clone());
-    let gc = Arc::new(GarbageCollector::new(engine.clone(), backups.clone(), catalog));
-    let stores = Arc::new(StoreManager::new(stores, engine.clone(), gc.clone(), backups.clone()));
+    let gc = Arc::new(GarbageCollector::new(engine.clone(), backups.clone(), catalog.clone()));
+    let stores = Arc::new(StoreManager::new(stores, engine.clone(), gc.clone(), backups.clone(), catalog));
     let services = ServiceRegistry::new(Context { router: engine.fs.router().clone() });
     if is_serving {
         gc.start().map_err(failed(path, "start the garbage collector"))?;

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use nexus_content::{Migrated, ReclaimConfig};
 use nexus_kernel::model::{FsyncLevel, Placement};
-use nexus_kernel::{FileId, Ino, Zone};
+use nexus_kernel::{FileId, Ino, Zone, ZoneIndex};
 
 use super::engine::Engine;
 use super::gc::GarbageCollector;
 use super::stores::StoreManager;
 use super::tuning;
 use crate::config::fsync_name;
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 /// The maximum number of bytes that one migration step moves.
 const MIGRATE_STEP_BYTES: u64 = 32 << 20;
@@ -43,6 +43,9 @@ impl PlacementManager {
     pub fn set(&self, files: &[FileId], store: Option<&str>, fsync: Option<FsyncLevel>) -> Result<u64> {
         let engine = &self.engine;
         engine.check_writable()?;
+        if files.iter().any(|file| engine.fs.router().zone(file.zone()).is_ok_and(|zone| zone.is_read_only())) {
+            return Err(Error::setting("cannot place", "the path is in a snapshot, which never changes"));
+        }
         // The lock keeps the store from being removed meanwhile.
         let stores = self.stores.list();
         let store = store.map(|name| stores.require(name)).transpose()?;
@@ -67,6 +70,17 @@ impl PlacementManager {
     pub fn migrate(&self, files: &[FileId], store: &str) -> Result<Migrated> {
         let engine = &self.engine;
         engine.check_writable()?;
+        if files.iter().any(|file| engine.fs.router().is_view(file.zone())) {
+            let problem = "the path is in a snapshot or branch: migrate the directory that it was made from, which also \
+                           moves the content that they share; `nexus-fuse store rm` moves the rest";
+            return Err(Error::setting("cannot migrate", problem));
+        }
+        if files.iter().any(|file| file.zone() != ZoneIndex(0)) {
+            return Err(Error::setting(
+                "cannot migrate",
+                "the path is in a zone, whose content stays in the default store",
+            ));
+        }
         let failed = |error| engine.error("migrate content of", error);
         let target = self.stores.list().require(store)?;
         let reclaimer =

@@ -1,15 +1,22 @@
 //! The `FORMAT` file, which identifies a volume and its drivers.
 
-use std::path::Path;
+use std::fs;
+use std::path::{Path, PathBuf};
 
+use parking_lot::Mutex;
+
+use super::Layout;
 use crate::config::{
     Codec, Compression, Drivers, KeyUse, ObjectStoreKind, StoreLocation, check_endpoint, compression_name,
     parse_compression,
 };
 use crate::error::{Error, Result};
+use crate::volume::backup::chain_state::write_atomically;
 
-/// The volume format that this build reads and writes.
+/// The format of a volume that has never had a snapshot, a schedule or a branch.
 pub const FORMAT_VERSION: u32 = 1;
+/// The format of all other volumes. A build that knows only the first would change files without saving their history.
+const HISTORY_FORMAT_VERSION: u32 = 2;
 
 pub(crate) const FORMAT: &str = "FORMAT";
 pub(super) const FORMAT_NEW: &str = "FORMAT.new";
@@ -60,6 +67,39 @@ pub(super) fn format_text(identity: &Identity) -> String {
     text
 }
 
+/// Raises a volume's format before it gets its first history. There is one for each locked data directory.
+#[derive(Debug)]
+pub(crate) struct FormatGate {
+    dir: PathBuf,
+    is_raised: Mutex<bool>,
+}
+
+impl FormatGate {
+    pub(super) fn new(dir: PathBuf) -> FormatGate {
+        FormatGate { dir, is_raised: Mutex::new(false) }
+    }
+
+    /// Durably sets `FORMAT` and its copy to the format with history, unless that has been done.
+    pub fn allow_history(&self) -> nexus_kernel::Result<()> {
+        let mut is_raised = self.is_raised.lock();
+        if *is_raised {
+            return Ok(());
+        }
+        let (format, copy) = (self.dir.join(FORMAT), Layout::of(&self.dir).format_copy());
+        let old = fs::read_to_string(&format).map_err(|error| nexus_kernel::Error::from_io("read FORMAT", &error))?;
+        let new = format!("{FORMAT_TITLE}{HISTORY_FORMAT_VERSION}\n{}", old.split_once('\n').unwrap_or_default().1);
+        // The copy is first, so that a repair never brings the old format back.
+        if fs::read(&copy).is_ok_and(|text| text != new.as_bytes()) {
+            write_atomically(&copy, new.as_bytes())?;
+        }
+        if old != new {
+            write_atomically(&format, new.as_bytes())?;
+        }
+        *is_raised = true;
+        Ok(())
+    }
+}
+
 /// Formats an id as a 36-character UUID.
 pub fn id_text(id: &[u8; 16]) -> String {
     let mut text = String::with_capacity(36);
@@ -80,7 +120,7 @@ pub(crate) fn parse_format(path: &Path, text: &[u8]) -> Result<Identity> {
         .next()
         .and_then(|line| line.strip_prefix(FORMAT_TITLE))
         .ok_or_else(|| damaged("does not begin with \"nexus volume format\""))?;
-    if version != FORMAT_VERSION.to_string() {
+    if [FORMAT_VERSION, HISTORY_FORMAT_VERSION].iter().all(|known| version != known.to_string()) {
         return Err(Error::OtherVersion { path: path.to_owned(), found: version.to_owned(), known: FORMAT_VERSION });
     }
     let mut field = |name: &str| -> Result<&str> {

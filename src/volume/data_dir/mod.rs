@@ -1,7 +1,7 @@
 //! [`DataDir`]: creates, identifies and locks a volume's data directory.
 //!
 //! ```text
-//! FORMAT        "nexus volume format 1", the volume id, the writer id, the drivers and the default store
+//! FORMAT        "nexus volume format 1" (2 with snapshots), the ids, the drivers and the default store
 //! LOCK          locked with flock(2) by the process that has the volume open; holds its pid and mount points
 //! log/          the WAL
 //! meta/         a redb file for each zone
@@ -34,9 +34,10 @@ use std::io::{self, Read, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use format::{FORMAT, parse_format};
+pub(crate) use format::{FORMAT, FormatGate, parse_format};
 use format::{FORMAT_NEW, format_text};
 pub use format::{FORMAT_VERSION, Identity, id_text};
 pub use layout::Layout;
@@ -80,6 +81,7 @@ pub struct DataDir {
     lock: File,
     identity: Identity,
     finished: bool,
+    format: Arc<FormatGate>,
 }
 
 impl DataDir {
@@ -151,7 +153,7 @@ impl DataDir {
             Found::Unfinished(identity) => (identity, false),
             Found::Nothing => (begin_creation(&path, drivers, cloud)?, false),
         };
-        let dir = DataDir { path, lock, identity, finished };
+        let dir = DataDir { format: Arc::new(FormatGate::new(path.clone())), path, lock, identity, finished };
         dir.record_mounts(&[])?;
         Ok(dir)
     }
@@ -206,6 +208,11 @@ impl DataDir {
     /// The absolute path of the directory, with symlinks resolved.
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Raises the format of the volume, whose creation must be complete.
+    pub(crate) fn format(&self) -> &Arc<FormatGate> {
+        &self.format
     }
 
     /// The volume's id and drivers.

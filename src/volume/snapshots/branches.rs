@@ -242,6 +242,10 @@ impl SnapshotManager {
     /// Removes a branch with its snapshots and all changes that have not been merged. Its space is freed shortly
     /// afterwards.
     pub fn remove_branch(&self, name: &str) -> Result<()> {
+        self.remove_branch_record(name).map(|()| super::maintenance::collect_if_space_is_low(&self.catalog))
+    }
+
+    fn remove_branch_record(&self, name: &str) -> Result<()> {
         let catalog = &self.catalog;
         let _exclusive = catalog.begin_change()?;
         self.check_removable(name)?;

@@ -11,8 +11,8 @@ use nexus_kernel::model::{Branch, BranchParent, BranchRole, FileKind, NameIndex,
 use nexus_kernel::query::history::{self, read};
 use nexus_kernel::router::View;
 use nexus_kernel::{
-    BranchId, Error as KernelError, FileId, Ino, Name, Outcome, ReadSet, Result as KernelResult, SnapshotId, Zone,
-    ZoneIndex,
+    BranchId, Command, ContentStore, Error as KernelError, FileId, Ino, Name, Outcome, ReadSet, Result as KernelResult,
+    SnapshotId, Zone, ZoneIndex, machine,
 };
 use nexus_zone::{BranchCache, BranchZone};
 use parking_lot::{Mutex, MutexGuard};
@@ -115,7 +115,29 @@ impl Catalog {
     /// Proposes a command to a zone or branch. A zone without a quorum fails it early, because other work waits.
     pub(super) fn propose(&self, timeline: &Timeline, op: HistoryOp) -> KernelResult<Outcome> {
         timeline.zone.confirm_quorum()?;
-        timeline.zone.propose(&op.into())
+        let starts_history = matches!(
+            op,
+            HistoryOp::CreateSnapshot(_)
+                | HistoryOp::SetHold { held: true, .. }
+                | HistoryOp::SetSchedule { schedule: Some(_), .. }
+        );
+        let command = op.into();
+        if starts_history {
+            self.admit(timeline, Some(&command))?;
+        }
+        timeline.zone.propose(&command)
+    }
+
+    /// Prepares for a command that adds history: fails on a full disk, and raises the volume's format. A `command` that
+    /// would be the first, and that the state would refuse, fails here, so that it leaves the format alone.
+    pub(super) fn admit(&self, timeline: &Timeline, command: Option<&Command>) -> KernelResult<()> {
+        self.engine.content.check_space(1)?;
+        read(&*timeline.zone, |state| match (command, history::head(state)?) {
+            (Some(command), None) if !timeline.zone.is_replicated() => machine::apply(state, command).map(drop),
+            _ => Ok(()),
+        })?;
+        // Other members may refuse the first command too. The zone's listener raises the format when it is applied.
+        if timeline.zone.is_replicated() { Ok(()) } else { self.engine.dir.format().allow_history() }
     }
 
     /// The records of all branches, whatever their role.

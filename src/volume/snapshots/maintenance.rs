@@ -35,6 +35,8 @@ const FOLLOWER_INTERVAL: Duration = Duration::from_secs(60);
 const FOLLOWER_DELAY_SECS: u64 = 30;
 /// The number of records of a removed branch that one command deletes.
 const SWEEP_STEP_RECORDS: u32 = 1024;
+/// With less free space than this, a removal does not leave the freeing to the background.
+const LOW_SPACE_BYTES: u64 = 1 << 30;
 
 /// Tells a long step whether to continue.
 type GoOn<'a> = &'a mut dyn FnMut() -> bool;
@@ -106,6 +108,16 @@ pub(in crate::volume) fn collect(catalog: &Catalog) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Releases content at once if the disk is nearly full, so that the write that follows a removal finds the space.
+pub(super) fn collect_if_space_is_low(catalog: &Catalog) {
+    let space = nexus_kernel::ContentStore::space(&*catalog.engine.content);
+    if space.is_ok_and(|space| space.available < LOW_SPACE_BYTES.min(space.total / 4))
+        && let Err(error) = collect(catalog)
+    {
+        tracing::warn!("{error}");
+    }
 }
 
 fn is_due(time: Option<Instant>) -> bool {

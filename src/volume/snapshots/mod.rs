@@ -99,6 +99,10 @@ impl SnapshotManager {
     /// Removes a snapshot. Its space is freed shortly afterwards. `force` removes it even if branches on other members of
     /// its zone depend on it, which makes them unreadable.
     pub fn remove(&self, snapshot: &Selector, force: bool) -> Result<()> {
+        self.remove_record(snapshot, force).map(|()| maintenance::collect_if_space_is_low(&self.catalog))
+    }
+
+    fn remove_record(&self, snapshot: &Selector, force: bool) -> Result<()> {
         let catalog = &self.catalog;
         let _exclusive = catalog.begin_change()?;
         let (timeline, found) = catalog.find_snapshot(snapshot)?;
@@ -180,6 +184,7 @@ impl SnapshotManager {
     /// Applies a patch in a way that keeps the front end's caches coherent.
     fn apply(&self, timeline: &Timeline, patch: Patch) -> nexus_kernel::Result<()> {
         timeline.zone.confirm_quorum()?;
+        self.catalog.admit(timeline, None)?;
         let (front_end, mut patch) = (self.front_end.read().clone(), Some(patch));
         let mut commit =
             || self.catalog.engine.fs.apply_patch(timeline.index, patch.take().ok_or(KernelError::Invalid)?);

@@ -22,6 +22,7 @@ use crate::volume::backup::BackupManager;
 use crate::volume::data_dir::Layout;
 use crate::volume::engine::Engine;
 use crate::volume::gc::GarbageCollector;
+use crate::volume::snapshots::catalog::Catalog;
 use crate::volume::tuning;
 
 /// A store counts as lagging once content has waited this long for it.
@@ -48,6 +49,7 @@ pub struct StoreManager {
     startup_warnings: Vec<String>,
     gc: Arc<GarbageCollector>,
     backups: Arc<BackupManager>,
+    catalog: Arc<Catalog>,
     engine: Arc<Engine>,
 }
 
@@ -57,9 +59,19 @@ impl StoreManager {
         engine: Arc<Engine>,
         gc: Arc<GarbageCollector>,
         backups: Arc<BackupManager>,
+        catalog: Arc<Catalog>,
     ) -> StoreManager {
         let StoreOpener { list, connector, memory, warnings, .. } = opener;
-        StoreManager { list: Mutex::new(list), connector, memory, startup_warnings: warnings, gc, backups, engine }
+        StoreManager {
+            list: Mutex::new(list),
+            connector,
+            memory,
+            startup_warnings: warnings,
+            gc,
+            backups,
+            catalog,
+            engine,
+        }
     }
 
     /// The stores other than the default store.
@@ -154,7 +166,8 @@ impl StoreManager {
     }
 
     /// Removes a store that holds no content of the volume and that no placement names, and deletes the volume's
-    /// ownership marker in it. Returns a warning if the marker had to stay.
+    /// ownership marker in it. Content that only snapshots and branches have is first moved to the default
+    /// store. Returns a warning if the marker had to stay.
     pub fn remove(&self, name: &str) -> Result<Option<String>> {
         let engine = &self.engine;
         engine.check_writable()?;
@@ -169,6 +182,20 @@ impl StoreManager {
         usage::evacuate_zones(engine, id).map_err(|error| engine.error("move content of the zones of", error))?;
         // Garbage must not count as content.
         self.gc.reclaim()?;
+        if self.usage(id)?.placed_inodes == 0 {
+            if let Some((branch, path)) = usage::placed_in_branch(&self.catalog, engine, id)? {
+                let problem = format!(
+                    "branch {branch:?} has files that are placed there, such as {path:?}: place them elsewhere with \
+                     `nexus-fuse place`, or remove the branch"
+                );
+                return Err(refused(name, problem));
+            }
+            if usage::evacuate_history(engine, id)
+                .map_err(|error| engine.error("move content of the snapshots of", error))?
+            {
+                self.gc.reclaim()?;
+            }
+        }
         let mut list = self.list();
         self.check_unused(name, id)?;
         // Check again once no new content can go there.

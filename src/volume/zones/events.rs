@@ -10,6 +10,8 @@ use nexus_zone::cluster::node::Listeners;
 use nexus_zone::cluster::raft::{Change, Listener};
 use parking_lot::RwLock;
 
+use crate::volume::data_dir::FormatGate;
+
 /// Receives the changes that other nodes make, so that a front end can invalidate its caches and update its mounts.
 pub trait Watcher: Send + Sync {
     /// Another node changed these inodes of a zone.
@@ -26,6 +28,7 @@ pub struct ZoneEvents {
     fs: OnceLock<Weak<NexusFs>>,
     adopter: RwLock<Option<Adopter>>,
     content: OnceLock<Arc<dyn ContentSync>>,
+    format: OnceLock<Arc<FormatGate>>,
 }
 
 /// Rewrites the content that the given writer has in a zone into this node's blobs.
@@ -40,6 +43,9 @@ impl Listener for ZoneListener {
     fn applied(&self, change: &Change<'_>) {
         let Some(events) = self.events.upgrade() else { return };
         let Change { command, outcome, inodes, ours } = *change;
+        if matches!(command, Command::History(_)) {
+            events.allow_history();
+        }
         if let Some(fs) = events.fs() {
             fs.notify_change(self.index, &ChangeEvent { command, outcome, inodes, ours });
         }
@@ -95,6 +101,10 @@ impl Listener for ZoneListener {
         }
     }
 
+    fn receives_history(&self) {
+        self.events.upgrade().into_iter().for_each(|events| events.allow_history());
+    }
+
     fn lost(&self, ino: Ino) {
         if let Some(fs) = self.events.upgrade().and_then(|events| events.fs()) {
             fs.writes_lost(self.index, ino);
@@ -135,6 +145,20 @@ impl Listeners for ZoneListeners {
 impl ZoneEvents {
     fn fs(&self) -> Option<Arc<NexusFs>> {
         self.fs.get().and_then(Weak::upgrade)
+    }
+
+    /// Raises the volume's format. After a failure, the next command or start tries again.
+    fn allow_history(&self) {
+        if let Some(Err(error)) = self.format.get().map(|format| format.allow_history()) {
+            tracing::warn!(
+                "cannot record that the volume has snapshots, so do not mount it with an older build: {error}"
+            );
+        }
+    }
+
+    /// Sets what raises the volume's format. Must be called before any zone opens.
+    pub(super) fn set_format(&self, format: Arc<FormatGate>) {
+        let _ = self.format.set(format);
     }
 
     /// Sets the receiver of other nodes' changes.

@@ -105,6 +105,7 @@ impl ZoneStartup {
             writer,
             zone_memory_bytes: config.memory / ZONE_MEMORY_DIVISOR,
         };
+        deps.events.set_format(dir.format().clone());
         deps.events.set_content(deps.shared.clone());
         ZoneStartup { node: None, joined: Vec::new(), failed: Vec::new(), deps }
     }

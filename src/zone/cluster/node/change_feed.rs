@@ -221,6 +221,10 @@ impl Listener for FeedListener {
         self.listener.inherited(command);
     }
 
+    fn receives_history(&self) {
+        self.listener.receives_history();
+    }
+
     fn publishes(&self, command: Option<&Command>) {
         self.listener.publishes(command);
     }

@@ -17,6 +17,7 @@ use crate::error::Error as VolumeError;
 
 mod frozen_copy;
 mod outdated_copies;
+mod snapshots;
 
 struct Fixture {
     dir: tempfile::TempDir,

@@ -15,6 +15,9 @@ pub trait Listener: Send + Sync {
     /// content may become visible, as with a Raft snapshot.
     fn publishes(&self, _command: Option<&Command>) {}
 
+    /// Called before a Raft snapshot that has snapshots of directories replaces the state.
+    fn receives_history(&self) {}
+
     /// Called after a Raft snapshot replaced the state, so that anything may have changed.
     fn replaced(&self);
 

@@ -527,6 +527,9 @@ impl Replica {
         if mark.applied != expect {
             return Err(Error::Corrupt("a zone's Raft snapshot does not end at the position that it claims".into()));
         }
+        if nexus_kernel::query::history::head(&*staged.snapshot()?)?.is_some() {
+            self.listener.receives_history();
+        }
         let _guard = self.flush_lock.lock();
         let mut applying = self.applying.lock();
         self.metastores.promote(staged)?;
