@@ -20,7 +20,7 @@ pub enum Limit {
 /// The limits of one row.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Bar {
-    /// The row's name.
+    /// The row's name. A name that ends with a colon covers every row that starts with it.
     pub row: &'static str,
     /// The limits, all of which must hold.
     pub limits: &'static [Limit],
@@ -31,7 +31,7 @@ pub const MAX_MEMORY_MIB: f64 = 256.0;
 
 /// The bar of a row, if it has one.
 pub fn bar(row: &str) -> Option<&'static Bar> {
-    BARS.iter().find(|bar| bar.row == row)
+    BARS.iter().find(|bar| bar.row == row || bar.row.ends_with(':') && row.starts_with(bar.row))
 }
 
 const fn row(row: &'static str, limits: &'static [Limit]) -> Bar {
@@ -88,6 +88,16 @@ pub const BARS: &[Bar] = &[
     row("zone: from unlink to ENOENT on another member", &[Millis(20.0)]),
     row("zone: slowest file while a member is killed", &[Millis(3000.0)]),
     row("metadata beside a writer, p99.99", &[Millis(50.0)]),
+    // These four are compared with the smallest tree. The factors allow for noise and for a deeper B-tree.
+    row("snapshot create", &[Millis(20.0), Local(1.25)]),
+    row("diff of a branch, 100 changes", &[Millis(100.0), Local(2.0)]),
+    row("diff of a snapshot, 100 changes", &[Millis(100.0), Local(2.0)]),
+    row("merge, 100 changes", &[Millis(100.0), Local(2.0)]),
+    row("branch create --at", &[Millis(35.0)]),
+    row("branch:", &[Local(1.15)]),
+    row("snapshots:", &[Local(1.15)]),
+    // "Unchanged", with an allowance for noise.
+    row("no snapshot:", &[Local(1.05)]),
 ];
 
 impl Limit {
@@ -150,6 +160,13 @@ mod tests {
         assert_eq!(Limit::BelowLocal.holds(0.99, Some(1.0), None), Some(true));
         assert_eq!(Limit::Millis(50.0).holds(0.05, None, None), Some(true));
         assert_eq!([0.001, 0.002].map(|each| Limit::Rate(800.0).holds(each, None, None)), [Some(true), Some(false)]);
+    }
+
+    #[test]
+    fn only_a_name_that_ends_with_a_colon_covers_other_rows() {
+        assert_eq!(bar("branch: untar").unwrap().limits, [Local(1.15)]);
+        assert_eq!(bar("untar").unwrap().limits, [Local(3.5)]);
+        assert_eq!(bar("snapshot create, the first of a volume"), None);
     }
 
     #[test]

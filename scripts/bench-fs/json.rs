@@ -11,14 +11,26 @@ use crate::report::{Report, Role, Row, Unit};
 /// Nexus its ratio of medians to every other one: 2.0 takes twice as long. A workload's rate is
 /// `amount / median_s`, in what `unit` says.
 pub fn json(report: &Report, facts: &[(String, String)]) -> Value {
-    let subjects: Vec<Value> = report
-        .subjects
-        .iter()
-        .map(|subject| json!({ "name": subject.name, "role": role(subject.role), "transport": subject.transport }))
-        .collect();
-    let facts: Vec<Value> = facts.iter().map(|(what, fact)| json!({ "what": what, "fact": fact })).collect();
-    let rows: Vec<Value> = report.rows.iter().map(|row| row_json(report, row)).collect();
-    json!({ "format": 1, "facts": facts, "subjects": subjects, "rows": rows })
+    json!({ "format": 1, "facts": facts_json(facts), "subjects": subjects_json(report), "rows": rows_json(report) })
+}
+
+/// Facts and several titled reports as one JSON object. Each of its `tables` has the `subjects` and `rows` of [`json()`].
+pub fn json_of_tables(tables: &[(String, Report)], facts: &[(String, String)]) -> Value {
+    let table = |(title, report): &(String, Report)| json!({ "title": title, "subjects": subjects_json(report), "rows": rows_json(report) });
+    json!({ "format": 1, "facts": facts_json(facts), "tables": tables.iter().map(table).collect::<Value>() })
+}
+
+fn facts_json(facts: &[(String, String)]) -> Value {
+    facts.iter().map(|(what, fact)| json!({ "what": what, "fact": fact })).collect()
+}
+
+fn subjects_json(report: &Report) -> Value {
+    let subjects = report.subjects.iter();
+    subjects.map(|one| json!({ "name": one.name, "role": role(one.role), "transport": one.transport })).collect()
+}
+
+fn rows_json(report: &Report) -> Value {
+    report.rows.iter().map(|row| row_json(report, row)).collect()
 }
 
 fn row_json(report: &Report, row: &Row) -> Value {

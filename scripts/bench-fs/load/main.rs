@@ -5,6 +5,7 @@ mod cluster;
 mod interrupt;
 mod machine;
 mod publish;
+mod snapshots;
 mod subject;
 mod worker;
 mod workloads;
@@ -13,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Instant;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Parser, Subcommand, ValueEnum};
 use nexus_bench::{Context, Failure, Report, Role};
 
 use crate::cloud::{Part, Store};
@@ -49,6 +50,8 @@ Examples:
   scripts/bench --store s3 --peers               content in S3, against JuiceFS, s3fs and rclone
   scripts/bench --cluster --peers                three daemons, against GlusterFS and MooseFS
   scripts/bench --cluster --runs 5 --json results.json --markdown results.md
+  scripts/bench --snapshots --peers              snapshots and branches, against cp, git, JuiceFS and btrfs
+  scripts/bench --snapshots overhead --baseline OLD/nexus-fuse
   scripts/bench --no-build --only floor,ext4     skip the build, and measure only these two
 
 Run it as root on an idle machine. With --peers, missing file systems are installed first
@@ -62,14 +65,9 @@ struct Run {
     /// What to compare: nexus, floor, ext4 (the file system under --dir), bindfs, juicefs.
     #[arg(long, value_delimiter = ',', default_value = "nexus,floor,ext4")]
     only: Vec<String>,
-    /// The workload groups to run.
-    #[arg(
-        long,
-        value_enum,
-        value_delimiter = ',',
-        default_value = "files,names,tree,programs,big,sync,sqlite,latency"
-    )]
-    groups: Vec<Group>,
+    /// The workload groups to run [default: all, or files,tree,big,sync with --snapshots].
+    #[arg(long, value_enum, value_delimiter = ',')]
+    groups: Option<Vec<Group>>,
     /// The FUSE transport of nexus and the floor. If FUSE over io_uring is disabled in Linux, it is enabled for the
     /// duration of the run.
     #[arg(long, value_enum, default_value = "auto")]
@@ -78,7 +76,7 @@ struct Run {
     #[arg(long)]
     root_only: bool,
     /// Also measure other file systems, and print a table of Nexus against them: bindfs and JuiceFS; with --store,
-    /// JuiceFS, s3fs and rclone; with --cluster, GlusterFS and MooseFS.
+    /// JuiceFS, s3fs and rclone; with --cluster, GlusterFS and MooseFS; with --snapshots, JuiceFS and btrfs.
     #[arg(long)]
     peers: bool,
     /// Seconds per run of the latency group [default: 60, or 3 with --quick].
@@ -97,10 +95,16 @@ struct Run {
     /// Measure a zone of three daemons on this machine, against a single daemon. Ignores --only and --groups.
     #[arg(long, conflicts_with = "store")]
     cluster: bool,
+    /// Measure snapshots and branches: these parts, or all if none is named. Ignores --only.
+    #[arg(long, value_enum, value_name = "PARTS", value_delimiter = ',', num_args = 0.., conflicts_with_all = ["store", "cluster"])]
+    snapshots: Option<Vec<snapshots::Part>>,
+    /// Another build of nexus-fuse. The overhead part of --snapshots compares a volume without snapshots with it.
+    #[arg(long, value_name = "PROGRAM", requires = "snapshots")]
+    baseline: Option<PathBuf>,
     /// MiB of the large file with --store or --cluster [default: 512, or 64 with --quick].
     #[arg(long)]
     large_mib: Option<u64>,
-    /// Runs of each workload; the table gives medians [default: 5, or 3 with --store or --cluster].
+    /// Runs of each workload; the table gives medians [default: 5, or 3 with --store, --cluster or --snapshots].
     #[arg(long)]
     runs: Option<usize>,
     /// Do one run with small sizes, as a smoke test. Its numbers are meaningless.
@@ -160,7 +164,7 @@ impl Run {
         let load = machine::load_average();
         let mut sizes = if self.quick { Sizes::QUICK } else { Sizes::FULL };
         sizes.latency_s = self.latency_s.unwrap_or(sizes.latency_s);
-        let default = if self.store.is_some() || self.cluster { 3 } else { 5 };
+        let default = if self.store.is_some() || self.cluster || self.snapshots.is_some() { 3 } else { 5 };
         let runs = if self.quick { 1 } else { self.runs.unwrap_or(default).max(1) };
         eprintln!("working in {}, seed {}", directory.path().display(), self.seed);
         if self.store.is_some() {
@@ -168,6 +172,9 @@ impl Run {
         }
         if self.cluster {
             return self.run_on_cluster(directory.path(), runs, load, &interrupt);
+        }
+        if let Some(parts) = &self.snapshots {
+            return self.run_on_snapshots(parts, directory.path(), runs, load, &interrupt);
         }
 
         let inputs = Inputs::make(directory.path(), sizes, self.seed, &interrupt)?;
@@ -179,7 +186,7 @@ impl Run {
         let subjects = self.subjects(directory.path(), &transports, &interrupt, &mut failed)?;
         let mut report = Report::new(subjects.iter().map(|subject| subject.column.clone()).collect());
         for run in 0..runs {
-            for &group in &self.groups {
+            for &group in self.groups.as_deref().unwrap_or(Group::value_variants()) {
                 // Rotate which subject goes first.
                 let order = (0..subjects.len()).map(|i| (i + run) % subjects.len());
                 for (i, subject) in order.filter_map(|i| subjects.get(i).map(|s| (i, s))) {
@@ -225,6 +232,31 @@ impl Run {
         let mut facts = self.facts(&outcome.report, &[], directory, runs, load, outcome.failed);
         facts.extend(outcome.facts);
         self.publish(&outcome.report, &facts)
+    }
+
+    fn run_on_snapshots(
+        &self,
+        parts: &[snapshots::Part],
+        directory: &Path,
+        runs: usize,
+        load: Option<f64>,
+        interrupt: &Interrupt,
+    ) -> Result<(), Failure> {
+        let program = self.nexus_program()?;
+        let sizes = if self.quick { snapshots::Sizes::QUICK } else { snapshots::Sizes::FULL };
+        let switch = Switch::turn_on_for(self.transport)?;
+        let &[transport] = switch.transports(self.transport)?.as_slice() else {
+            return Err(Failure::new("--snapshots measures one transport at a time"));
+        };
+        let bench = snapshots::Bench { options: self, program: &program, directory, transport, interrupt, sizes, runs };
+        let outcome = bench.run(if parts.is_empty() { snapshots::Part::value_variants() } else { parts })?;
+        let is_complete = outcome.failed.is_empty();
+        let none = Report::default();
+        let first = outcome.tables.first().map_or(&none, |(_, report)| report);
+        let mut facts = self.facts(first, &[], directory, runs, load, outcome.failed);
+        facts.extend(outcome.facts);
+        self.publish_tables(&outcome.tables, &facts)?;
+        if is_complete { Ok(()) } else { Err(Failure::new("a part failed, so the tables are incomplete")) }
     }
 
     fn run_on_cluster(

@@ -4,7 +4,8 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
-use nexus_bench::{Context, Failure, MAX_MEMORY_MIB, Report, Role};
+use nexus_bench::{Context, Failure, MAX_MEMORY_MIB, Report, Role, Table};
+use serde_json::Value;
 
 use crate::Run;
 use crate::machine;
@@ -62,28 +63,36 @@ impl Run {
 
     /// Prints the facts and tables, and writes the files that the options name.
     pub fn publish(&self, report: &Report, facts: &[(String, String)]) -> Result<(), Failure> {
-        let (main, peers) = (report.main(), report.peers());
+        let mut tables = vec![(None, report.main())];
+        tables.extend(report.peers().map(|peers| (Some("Against peers"), peers)));
+        self.write(facts, &tables, &nexus_bench::json(report, facts))
+    }
+
+    /// Prints the facts and the main table of each titled report, and writes the files that the options name.
+    pub fn publish_tables(&self, reports: &[(String, Report)], facts: &[(String, String)]) -> Result<(), Failure> {
+        let tables: Vec<_> = reports.iter().map(|(title, report)| (Some(title.as_str()), report.main())).collect();
+        self.write(facts, &tables, &nexus_bench::json_of_tables(reports, facts))
+    }
+
+    fn write(&self, facts: &[(String, String)], tables: &[(Option<&str>, Table)], json: &Value) -> Result<(), Failure> {
+        let mut markdown = String::new();
         for (what, fact) in facts {
             println!("{what}: {fact}");
+            let _ = writeln!(markdown, "- {what}: {}", fact.trim_end().replace('\n', " "));
         }
-        println!("\nRatios compare times: 2.00 takes twice as long.\n\n{}", main.text());
-        if let Some(peers) = &peers {
-            println!("Against peers:\n\n{}", peers.text());
-        }
-        if let Some(path) = &self.markdown {
-            let mut out = String::new();
-            for (what, fact) in facts {
-                let _ = writeln!(out, "- {what}: {}", fact.trim_end().replace('\n', " "));
+        println!("\nRatios compare times: 2.00 takes twice as long.\n");
+        for (title, table) in tables {
+            if let Some(title) = title {
+                println!("{title}:\n");
+                let _ = write!(markdown, "\n### {title}\n");
             }
-            let _ = write!(out, "\n{}", main.markdown());
-            if let Some(peers) = &peers {
-                let _ = write!(out, "\n### Against peers\n\n{}", peers.markdown());
-            }
-            fs::write(path, out).during(|| format!("writing {}", path.display()))?;
+            println!("{}", table.text());
+            let _ = write!(markdown, "\n{}", table.markdown());
         }
-        if let Some(path) = &self.json {
-            let text = format!("{:#}\n", nexus_bench::json(report, facts));
-            fs::write(path, text).during(|| format!("writing {}", path.display()))?;
+        for (path, text) in [(&self.markdown, markdown), (&self.json, format!("{json:#}\n"))] {
+            if let Some(path) = path {
+                fs::write(path, text).during(|| format!("writing {}", path.display()))?;
+            }
         }
         Ok(())
     }

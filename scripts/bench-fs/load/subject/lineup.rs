@@ -102,13 +102,7 @@ impl Run {
         let full = if one_of_many { format!("{name}-{transport}") } else { name.to_owned() };
         let paths = Paths::below(directory, &full);
         let (role, mut command) = if name == "nexus" {
-            let mut command = Command::new(self.nexus_program()?);
-            command.arg("mount").arg(&paths.target).arg("--data").arg(&paths.data).arg("-f");
-            command.args(["--transport", transport]).args(&self.nexus_arg);
-            if self.root_only {
-                command.args(["-o", "root_only"]);
-            }
-            (Role::Nexus, command)
+            (Role::Nexus, self.mount_command(&self.nexus_program()?, &paths, transport))
         } else {
             let mut command = Command::new(sibling_program("floor-fs")?);
             command.arg(&paths.target).args(["--transport", transport]).args(&self.floor_arg);
@@ -119,6 +113,29 @@ impl Run {
         };
         let column = nexus_bench::Subject { name: full, role, transport: transport.to_owned() };
         Subject::mounted(column, paths.target, &paths.log, &mut command, interrupt)
+    }
+
+    /// Mounts a new volume with `program`, a build of `nexus-fuse`. Its mount point and data are in `directory`.
+    pub fn start_nexus(
+        &self,
+        program: &Path,
+        column: nexus_bench::Subject,
+        directory: &Path,
+        interrupt: &Interrupt,
+    ) -> Result<Subject, Failure> {
+        let paths = Paths::below(directory, "nexus");
+        let mut command = self.mount_command(program, &paths, &column.transport);
+        Subject::mounted(column, paths.target, &paths.log, &mut command, interrupt)
+    }
+
+    fn mount_command(&self, program: &Path, paths: &Paths, transport: &str) -> Command {
+        let mut command = Command::new(program);
+        command.arg("mount").arg(&paths.target).arg("--data").arg(&paths.data).arg("-f");
+        command.args(["--transport", transport]).args(&self.nexus_arg);
+        if self.root_only {
+            command.args(["-o", "root_only"]);
+        }
+        command
     }
 
     /// The column name of the local file system.
@@ -147,7 +164,7 @@ fn bindfs(directory: &Path, interrupt: &Interrupt) -> Result<Subject, Failure> {
 }
 
 /// JuiceFS with its content on local disk.
-fn juicefs(directory: &Path, interrupt: &Interrupt) -> Result<Subject, Failure> {
+pub fn juicefs(directory: &Path, interrupt: &Interrupt) -> Result<Subject, Failure> {
     peers::JUICEFS.check()?;
     let paths = Paths::below(directory, "juicefs");
     paths.make_data()?;

@@ -38,6 +38,8 @@ pub struct Subject {
 pub struct Usage {
     /// Peak resident memory.
     pub peak_rss_kib: u64,
+    /// Current resident memory.
+    pub rss_kib: u64,
     /// User and system CPU time.
     pub cpu: Duration,
 }
@@ -69,13 +71,19 @@ impl Subject {
     /// The usage so far of the daemon and its children.
     pub fn usage(&self) -> Option<Usage> {
         let pids = self.processes();
-        let peak = |pid: &u32| {
+        let kib = |pid: &u32, field: &str| {
             let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-            let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
-            peak.trim().trim_end_matches(" kB").parse::<u64>().ok()
+            let value = status.lines().find_map(|line| line.strip_prefix(field))?;
+            value.trim().trim_end_matches(" kB").parse::<u64>().ok()
         };
-        let peak_rss_kib = pids.iter().filter_map(peak).sum();
-        (!pids.is_empty()).then(|| Usage { peak_rss_kib, cpu: self.cpu() })
+        let sum = |field: &str| pids.iter().filter_map(|pid| kib(pid, field)).sum();
+        (!pids.is_empty()).then(|| Usage { peak_rss_kib: sum("VmHWM:"), rss_kib: sum("VmRSS:"), cpu: self.cpu() })
+    }
+
+    /// Resets the daemon's peak memory to its current memory.
+    pub fn reset_peak_memory(&self) -> Result<(), Failure> {
+        let reset = |pid: u32| fs::write(format!("/proc/{pid}/clear_refs"), "5");
+        self.processes().into_iter().try_for_each(reset).during(|| "resetting the daemon's peak memory".to_owned())
     }
 
     fn cpu(&self) -> Duration {
@@ -101,8 +109,8 @@ impl Subject {
 }
 
 /// Waits up to 30 seconds for all daemons to finish background work, so that it does not slow the next subject.
-pub fn wait_until_idle(subjects: &[Subject]) {
-    wait_for_idle_cpu(|| subjects.iter().map(Subject::cpu).collect());
+pub fn wait_until_idle<'a>(subjects: impl IntoIterator<Item = &'a Subject> + Clone) {
+    wait_for_idle_cpu(|| subjects.clone().into_iter().map(Subject::cpu).collect());
 }
 
 /// Syncs, then waits up to 30 seconds for the CPU times that `cpu` returns to stop growing.

@@ -22,6 +22,8 @@ pub struct Peer {
 pub const BINDFS: Peer = Peer { name: "bindfs", programs: &["bindfs"], version: ("bindfs", "--version") };
 /// JuiceFS.
 pub const JUICEFS: Peer = Peer { name: "juicefs", programs: &["juicefs"], version: ("juicefs", "--version") };
+/// btrfs, on a loop device.
+pub const BTRFS: Peer = Peer { name: "btrfs", programs: &["btrfs", "mkfs.btrfs"], version: ("btrfs", "--version") };
 /// s3fs, which presents objects as files.
 pub const S3FS: Peer = Peer { name: "s3fs", programs: &["s3fs"], version: ("s3fs", "--version") };
 /// rclone, which presents objects as files and writes through a cache.

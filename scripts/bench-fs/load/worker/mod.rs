@@ -67,6 +67,8 @@ pub enum Task {
     Vanish,
     /// Create 4 KiB files for `count` seconds, and report their latencies.
     Steady,
+    /// Create `count` empty files, in directories of a hundred.
+    Populate,
 }
 
 /// The work of one process.
@@ -87,6 +89,7 @@ pub struct Work {
 pub const BLOCK: usize = 4096;
 const MIB: usize = 1 << 20;
 const BIG: &str = "big";
+const FILES_PER_DIRECTORY: u64 = 100;
 
 impl Work {
     /// Prepares, waits for the start signal, and runs the task.
@@ -143,6 +146,13 @@ impl Work {
                 time_visibility(self.task, order, other)
             }
             Task::Steady => steady(Duration::from_secs(self.count)),
+            Task::Populate => each(order, |i| {
+                if i % FILES_PER_DIRECTORY == 0 {
+                    mkdirat(CWD, name('d', i / FILES_PER_DIRECTORY), Mode::from_raw_mode(0o755))?;
+                }
+                let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
+                openat(CWD, populated_path(i), flags, Mode::from_raw_mode(0o644)).map(drop)
+            }),
             Task::SyncFiles => {
                 let mut data = [0; BLOCK];
                 Rng::with_seed(self.seed).fill(&mut data);
@@ -198,6 +208,11 @@ pub fn send_line(word: &str) -> Result<(), Failure> {
 /// The name of a file.
 pub fn name(kind: char, i: u64) -> String {
     format!("{kind}{i:06}")
+}
+
+/// The path of a file of [`Task::Populate`].
+pub fn populated_path(i: u64) -> String {
+    format!("{}/{}", name('d', i / FILES_PER_DIRECTORY), name('f', i))
 }
 
 fn each(order: &[u64], mut act: impl FnMut(u64) -> rustix::io::Result<()>) -> Result<(), Failure> {

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use nexus_bench::{Context, CrateTree, Failure, History, Tree, Unit};
 
@@ -13,12 +14,13 @@ use crate::workloads::{Bench, Cache, Record, Sizes};
 /// The programs' inputs, generated once outside the subjects.
 pub struct Inputs {
     /// The tree as a tar archive, so that every subject unpacks the same files.
-    archive: PathBuf,
+    pub archive: PathBuf,
     /// A bare repository.
-    repository: Option<PathBuf>,
+    pub repository: Option<PathBuf>,
     /// Where scripts are written.
     directory: PathBuf,
-    has_cargo: bool,
+    /// Whether cargo is installed.
+    pub has_cargo: bool,
 }
 
 /// Variables that would redirect git or cargo, or change their work.
@@ -36,7 +38,8 @@ const IGNORED_VARIABLES: [&str; 11] = [
     "RUSTC_WORKSPACE_WRAPPER",
 ];
 
-fn program(name: &str) -> Command {
+/// Returns a command that is independent of the user's settings for git and cargo.
+pub fn program(name: &str) -> Command {
     let mut command = Command::new(name);
     for variable in IGNORED_VARIABLES {
         command.env_remove(variable);
@@ -134,26 +137,37 @@ impl Bench {
             let mut clone = program("git");
             clone.args(["clone", "--quiet", &url, "clone"]).current_dir(dir);
             let (time, _) = time_program(&self.interrupt, &mut clone)?;
-            let mut status = program("git");
-            status.args(["status", "--porcelain"]).current_dir(dir.join("clone"));
-            let (_, output) = time_program(&self.interrupt, &mut status)?;
-            if !output.stdout.is_empty() {
-                let words = String::from_utf8_lossy(&output.stdout).into_owned();
-                return Err(Failure::new(format!("git reports changes in a fresh clone: {words}")));
-            }
+            self.git_status(&dir.join("clone"))?;
             record("git clone", Unit::Seconds, time);
         }
         if self.inputs.has_cargo {
             let root = dir.join("crates");
             self.sizes.crates.write(&root).during(|| format!("writing crates to {}", root.display()))?;
-            Cache::AsIs.prepare()?;
-            let mut build = program("cargo");
-            build.args(["build", "--offline", "--quiet", "--target-dir", "target"]).current_dir(&root);
-            let (time, _) = time_program(&self.interrupt, &mut build)?;
-            time_program(&self.interrupt, &mut Command::new(root.join("target/debug").join(CrateTree::PROGRAM)))?;
-            record("cargo build", Unit::Seconds, time);
+            record("cargo build", Unit::Seconds, self.cargo_build(&root)?);
         }
         Ok(())
+    }
+
+    /// Times `git status` in a clone, which must have no changes.
+    pub fn git_status(&self, clone: &Path) -> Result<Duration, Failure> {
+        let mut status = program("git");
+        status.args(["status", "--porcelain"]).current_dir(clone);
+        let (time, output) = time_program(&self.interrupt, &mut status)?;
+        if !output.stdout.is_empty() {
+            let words = String::from_utf8_lossy(&output.stdout).into_owned();
+            return Err(Failure::new(format!("git reports changes in a fresh clone: {words}")));
+        }
+        Ok(time)
+    }
+
+    /// Times the build of the generated crates in `root`, and runs their program.
+    pub fn cargo_build(&self, root: &Path) -> Result<Duration, Failure> {
+        Cache::AsIs.prepare()?;
+        let mut build = program("cargo");
+        build.args(["build", "--offline", "--quiet", "--target-dir", "target"]).current_dir(root);
+        let (time, _) = time_program(&self.interrupt, &mut build)?;
+        time_program(&self.interrupt, &mut Command::new(root.join("target/debug").join(CrateTree::PROGRAM)))?;
+        Ok(time)
     }
 
     /// Times one insert per transaction, in the given SQLite journal mode.

@@ -1,0 +1,222 @@
+//! The benchmark of snapshots and branches. It times whole `nexus-fuse` commands, and programs on real mounts.
+
+mod commands;
+mod copies;
+mod memory;
+mod overhead;
+mod tree;
+mod volume;
+
+use std::path::Path;
+use std::time::Instant;
+
+use clap::ValueEnum;
+use nexus_bench::{Context, CrateTree, Failure, Report, Role};
+use tempfile::TempDir;
+
+use self::commands::Project;
+use crate::interrupt::Interrupt;
+use crate::{Run, workloads};
+
+/// A part of the benchmark that can be run alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Part {
+    /// snapshot create, branch create, diff and merge on 1,000, 100,000 and 1,000,000 files.
+    Scale,
+    /// The commands on 100,000 files, beside cp -a and git worktree add; with --peers also JuiceFS and btrfs.
+    Copies,
+    /// The daemon's memory with 100 mounted idle branches.
+    Idle,
+    /// The time and memory of snapshot restore after rm -rf of 100,000 files.
+    Restore,
+    /// untar, git status and cargo build in a branch, against a plain mount.
+    Branch,
+    /// The workloads of --groups with 100 snapshots, against none; with --baseline also against that build.
+    Overhead,
+}
+
+/// The size of each workload.
+#[derive(Clone, Copy)]
+pub struct Sizes {
+    /// Files of the small, the medium and the large tree.
+    trees: [u64; 3],
+    /// How often each run repeats the commands that take milliseconds.
+    repeats: usize,
+    /// Branches that are mounted at once.
+    idle_branches: usize,
+    /// Snapshots that exist before the workloads start.
+    snapshots: usize,
+    /// The sizes of the main benchmark's workloads.
+    workloads: workloads::Sizes,
+}
+
+impl Sizes {
+    /// The sizes of the published tables.
+    pub const FULL: Sizes = Sizes {
+        trees: [1_000, 100_000, 1_000_000],
+        repeats: 3,
+        idle_branches: 100,
+        snapshots: 100,
+        workloads: workloads::Sizes {
+            files: 10_000,
+            tree_files: 5_000,
+            big_mib: 256,
+            cold_reads: 2_000,
+            random_writes: 10_000,
+            sync_files: 500,
+            clone_files: 5_000,
+            clone_commits: 10,
+            crates: CrateTree { libraries: 4, modules: 2 },
+            ..workloads::Sizes::FULL
+        },
+    };
+    /// The sizes of a smoke test.
+    pub const QUICK: Sizes = Sizes {
+        trees: [200, 1_000, 4_000],
+        repeats: 2,
+        idle_branches: 10,
+        snapshots: 10,
+        workloads: workloads::Sizes::QUICK,
+    };
+}
+
+/// What all parts share.
+pub struct Bench<'a> {
+    /// The command line.
+    pub options: &'a Run,
+    /// The path of `nexus-fuse`.
+    pub program: &'a Path,
+    /// The working directory.
+    pub directory: &'a Path,
+    /// The FUSE transport of all volumes.
+    pub transport: &'a str,
+    /// Signals that the user wants to stop.
+    pub interrupt: &'a Interrupt,
+    /// The size of each workload.
+    pub sizes: Sizes,
+    /// Runs of each workload.
+    pub runs: usize,
+}
+
+/// The benchmark's results.
+#[derive(Default)]
+pub struct Outcome {
+    /// The tables, with their titles.
+    pub tables: Vec<(String, Report)>,
+    /// Results that are not times, and why a peer is missing.
+    pub facts: Vec<(String, String)>,
+    /// Messages about parts that failed.
+    pub failed: Vec<String>,
+}
+
+impl Bench<'_> {
+    /// Runs `parts`. One that fails is reported in the outcome, and the others still run.
+    pub fn run(&self, parts: &[Part]) -> Result<Outcome, Failure> {
+        let mut outcome = Outcome::default();
+        outcome.facts.push(("transport".to_owned(), self.transport.to_owned()));
+        if parts.iter().any(|part| matches!(part, Part::Scale | Part::Copies | Part::Idle | Part::Restore)) {
+            self.attempt("parts on trees", &mut outcome, |outcome| self.on_trees(parts, outcome))?;
+        }
+        if parts.contains(&Part::Branch) {
+            self.attempt("branch", &mut outcome, |outcome| overhead::of_a_branch(self, outcome))?;
+        }
+        if parts.contains(&Part::Overhead) {
+            self.attempt("overhead", &mut outcome, |outcome| overhead::of_snapshots(self, outcome))?;
+        }
+        Ok(outcome)
+    }
+
+    /// Runs the parts that share the trees, and one table with a column for each tree.
+    fn on_trees(&self, parts: &[Part], outcome: &mut Outcome) -> Result<(), Failure> {
+        let [small, medium, large] = self.sizes.trees;
+        let (trees, medium_column) = match parts.contains(&Part::Scale) {
+            true => (vec![(small, Role::Local), (medium, Role::Nexus), (large, Role::Nexus)], 1),
+            false => (vec![(medium, Role::Nexus)], 0),
+        };
+        let columns: Vec<_> = trees.iter().map(|&(files, role)| self.column(&file_count(files), role)).collect();
+        let mut report = Report::new(columns.clone());
+        let mut projects = Vec::new();
+        for (i, (&(files, _), column)) in trees.iter().zip(columns).enumerate() {
+            projects
+                .push(Project::create(self, column, files, &mut |row, unit, time| report.record(row, unit, i, time))?);
+        }
+        if parts.contains(&Part::Scale) || parts.contains(&Part::Copies) {
+            self.attempt("commands", outcome, |_| commands::measure(self, &projects, &mut report))?;
+        }
+        for project in &projects {
+            let peak = format!("peak memory {:.0} MiB", project.volume.memory()?.peak_mib);
+            outcome.facts.push((format!("daemon of {}", project.volume.subject.column.name), peak));
+        }
+        let project = projects.swap_remove(medium_column);
+        drop(projects);
+        let record = &mut |row: &str, unit, time| report.record(row, unit, medium_column, time);
+        if parts.contains(&Part::Copies) {
+            self.attempt("copies", outcome, |outcome| copies::measure(self, project.tree, record, &mut outcome.facts))?;
+        }
+        if parts.contains(&Part::Idle) {
+            self.attempt("idle", outcome, |outcome| memory::idle_branches(self, &project, &mut outcome.facts))?;
+        }
+        if parts.contains(&Part::Restore) {
+            self.attempt("restore", outcome, |outcome| memory::restore(self, &project, record, &mut outcome.facts))?;
+        }
+        outcome.tables.push(("Whole commands, on trees of empty files".to_owned(), report));
+        Ok(())
+    }
+
+    /// Runs a part, and adds its failure to the outcome. Fails only on interruption.
+    fn attempt(
+        &self,
+        name: &str,
+        outcome: &mut Outcome,
+        part: impl FnOnce(&mut Outcome) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let started = Instant::now();
+        if let Err(failure) = part(outcome).during(|| name.to_owned()) {
+            self.interrupt.check()?;
+            eprintln!("{failure}");
+            outcome.failed.push(failure.to_string());
+        }
+        eprintln!("{name}: {:.1} s", started.elapsed().as_secs_f64());
+        Ok(())
+    }
+
+    fn column(&self, name: &str, role: Role) -> nexus_bench::Subject {
+        nexus_bench::Subject { name: name.to_owned(), role, transport: self.transport.to_owned() }
+    }
+
+    /// Creates a directory that is removed on drop.
+    fn scratch(&self) -> Result<TempDir, Failure> {
+        tempfile::tempdir_in(self.directory).during(|| format!("creating a directory in {}", self.directory.display()))
+    }
+}
+
+/// Returns the subjects with their indexes, in an order that rotates with `run`.
+fn in_turn<T>(subjects: &[T], run: usize) -> impl Iterator<Item = (usize, &T)> {
+    subjects.iter().enumerate().cycle().skip(run).take(subjects.len())
+}
+
+/// Formats a number of files with thousands separators.
+fn file_count(files: u64) -> String {
+    let mut digits = files.to_string();
+    for position in (1..digits.len()).rev().skip(2).step_by(3) {
+        digits.insert(position, ',');
+    }
+    format!("{digits} files")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_counts_have_thousands_separators() {
+        let counts = [200, 1_000, 100_000, 1_000_000].map(file_count);
+        assert_eq!(counts, ["200 files", "1,000 files", "100,000 files", "1,000,000 files"]);
+    }
+
+    #[test]
+    fn each_run_starts_with_the_next_subject() {
+        let order = |run| in_turn(&['a', 'b', 'c'], run).map(|(i, _)| i).collect::<Vec<_>>();
+        assert_eq!([0, 1, 5].map(order), [[0, 1, 2], [1, 2, 0], [2, 0, 1]]);
+    }
+}
