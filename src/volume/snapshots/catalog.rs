@@ -115,6 +115,10 @@ impl Catalog {
     /// Proposes a command to a zone or branch. A zone without a quorum fails it early, because other work waits.
     pub(super) fn propose(&self, timeline: &Timeline, op: HistoryOp) -> KernelResult<Outcome> {
         timeline.zone.confirm_quorum()?;
+        // The branch of a replicated zone is the first history of the zone that stores it.
+        if matches!(op, HistoryOp::PutBranch(_)) {
+            self.engine.dir.format().allow_history()?;
+        }
         let starts_history = matches!(
             op,
             HistoryOp::CreateSnapshot(_)

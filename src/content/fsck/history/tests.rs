@@ -1,5 +1,7 @@
 //! The checker finds each kind of damage to snapshots and branches, and none in healthy ones.
 
+use std::cell::Cell;
+
 use bytes::Bytes;
 use nexus_kernel::command::{HistoryOp, NewKind, StagingId};
 use nexus_kernel::model::history_keys::{
@@ -9,9 +11,9 @@ use nexus_kernel::model::{
     self, Branch, BranchParent, BranchRole, Extent, HistoryHead, Hold, Inode, Pin, Snapshot, SnapshotPoint, keys,
 };
 use nexus_kernel::ports::disk::Disk;
-use nexus_kernel::ports::metastore::Key;
+use nexus_kernel::ports::metastore::{Key, MetaRead, Visitor};
 use nexus_kernel::query::history::{self, read};
-use nexus_kernel::{BlobId, BranchId, Command, Ino, Table};
+use nexus_kernel::{BlobId, BranchId, Command, Ino, Result, Table};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -258,4 +260,44 @@ fn a_deep_check_names_the_snapshot_whose_content_is_corrupt() {
     assert_eq!(rig.findings(false), []);
     let findings = rig.findings(true);
     assert!(findings.iter().any(|finding| finding.text.ends_with("affects snapshot \"only\"")), "{findings:?}");
+}
+
+#[test]
+fn the_check_does_not_list_a_directory_once_per_snapshot() {
+    let count = if std::env::var_os("NEXUS_TEST_FULL").is_some() { 10_000 } else { 100 };
+    let rig = Rig::new();
+    for number in 0..count {
+        rig.create().unwrap();
+        rig.snapshot(Ino::ROOT, &number.to_string());
+    }
+    let mut reads = 0;
+    let mut counted = |live: &dyn MetaRead| {
+        let state = Counted(live, Cell::new(0));
+        super::inspect(&state, &mut |problem| panic!("{}", problem.text))?;
+        reads = state.1.get();
+        Ok(())
+    };
+    rig.zone.read(&mut counted).unwrap();
+    assert!(reads < 80 * count, "{reads} records were read");
+}
+
+/// A state that counts the records that are read.
+struct Counted<'a>(&'a dyn MetaRead, Cell<u64>);
+
+impl MetaRead for Counted<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
+        self.1.set(self.1.get() + 1);
+        self.0.get(table, key)
+    }
+
+    fn scan(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+        self.0.scan(table, start, end, &mut |key, value| {
+            self.1.set(self.1.get() + 1);
+            visit(key, value)
+        })
+    }
+
+    fn scan_back(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+        self.0.scan_back(table, start, end, visit)
+    }
 }

@@ -194,3 +194,32 @@ fn fallocate_in_a_branch_leaves_the_reservations_of_its_zone_alone() {
     assert_eq!(volume.fs().fallocate(copy, RangeOp::Allocate, 0, 1 << 50), Err(Error::NoSpace));
     assert_healthy(&volume);
 }
+
+#[test]
+#[cfg(feature = "cluster")]
+fn a_snapshot_in_a_zone_raises_the_format_and_its_branch_is_checked() {
+    let fixture = Fixture::new();
+    let volume = fixture.open("data");
+    volume.zone_manager().listen("127.0.0.1:0".parse().unwrap(), Vec::new()).unwrap();
+    let dir = mkdir(&volume, "dir");
+    write_in(&volume, dir, "file", &[1; 5000]);
+    let zone = volume.zone_manager().sharing().share(dir, "zone", &|_| {}).unwrap().index();
+    let top = FileId::new(zone, nexus_kernel::Ino::ROOT);
+    assert_eq!(format_of(&volume), ["nexus volume format 1"; 2]);
+    volume.snapshots().create(top, Some("s")).unwrap();
+    assert_eq!(format_of(&volume), ["nexus volume format 2"; 2]);
+
+    volume.snapshots().create_branch(None, "b", Some(&"s".into())).unwrap();
+    let branch = volume.snapshots().open_branch("b").unwrap();
+    let copy = find(&volume, branch.root(), "file");
+    volume.fs().fallocate(copy, RangeOp::PunchHole, 1000, 1000).unwrap();
+    write_in(&volume, branch.root(), "new", &[2; 3000]);
+    delete(&volume, top, "file");
+    assert_eq!(volume.cache_manager().residency(&[copy]).unwrap().bytes, 4000);
+    assert_healthy(&volume);
+    drop(branch);
+    volume.close().unwrap();
+    drop(volume);
+    let (report, check) = crate::volume::repair::repair(&fixture.config("data"), true).unwrap();
+    assert!(report.repairs.is_empty() && check.findings.is_empty(), "{report:?} {check:?}");
+}
