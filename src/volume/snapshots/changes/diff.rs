@@ -8,7 +8,7 @@ use nexus_kernel::model::FileKind;
 use nexus_kernel::{Error, Ino, Result};
 
 use super::delta::{Change, Delta, Purpose};
-use super::tree::Tree;
+use super::tree::{Entry, Tree};
 use super::types::PathChange;
 use super::view::View;
 use super::{patch_text, path, text};
@@ -73,7 +73,7 @@ fn lines_of(view: &View, ino: Ino) -> Result<Option<Vec<u8>>> {
 }
 
 /// Returns whether a subtree has hidden entries, and no others except directories.
-fn holds_only_hidden_files(tree: &Tree, dir: &super::tree::Entry) -> Result<bool> {
+fn holds_only_hidden_files(tree: &Tree, dir: &Entry) -> Result<bool> {
     let (mut pending, mut has_hidden) = (vec![dir.clone()], false);
     while let Some(dir) = pending.pop() {
         for entry in tree.list(&dir)? {

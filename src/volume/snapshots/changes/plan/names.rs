@@ -11,6 +11,7 @@ use super::draft::{Draft, Node, Occupant};
 use super::{Conflicts, Sides};
 use crate::volume::snapshots::changes::delta::{Change, Delta, Pair};
 use crate::volume::snapshots::changes::filter::Scope;
+use crate::volume::snapshots::changes::matcher::Matchers;
 use crate::volume::snapshots::changes::path;
 use crate::volume::snapshots::changes::tree::{Entry, Slot};
 use crate::volume::snapshots::changes::types::ConflictKind;
@@ -60,6 +61,12 @@ pub fn plan<'a>(
     Ok((planner.draft, planner.rejected))
 }
 
+/// Names the conflict over an entry of the base that the side behind `to_deleter` has deleted, or replaced.
+fn deletion_conflict(to_deleter: &Matchers<'_>, base: &Entry) -> Result<ConflictKind> {
+    let is_replaced = to_deleter.forward.in_slot(base)?.is_some_and(|found| found.is_dir() != base.is_dir());
+    Ok(if is_replaced { ConflictKind::FileAndDirectory } else { ConflictKind::ChangedAndDeleted })
+}
+
 /// An entry that needs the slot that it has in theirs.
 struct Arrival {
     theirs: Entry,
@@ -88,7 +95,8 @@ impl Planner<'_, '_> {
     fn delete(&mut self, old: &Entry) -> Result<()> {
         let Some(ours) = self.sides.ours_of(old)?.filter(|ours| !self.draft.is_removed(ours)) else { return Ok(()) };
         let is_changed = self.sides.to_ours.is_moved(old, &ours)? || self.sides.is_modified(old, &ours)?;
-        let may_delete = !is_changed || self.conflicts.theirs_wins(&old.path, ConflictKind::ChangedAndDeleted);
+        let may_delete =
+            !is_changed || self.conflicts.theirs_wins(&old.path, deletion_conflict(&self.sides.to_theirs, old)?);
         if may_delete && (!ours.is_dir() || self.empty(&ours)?) {
             self.draft.remove(&ours);
             self.draft.deleted.insert(old.path.clone());
@@ -155,8 +163,7 @@ impl Planner<'_, '_> {
         if !moved && !modified || self.has_copy_of(new)? {
             return Ok(());
         }
-        let is_replaced = self.sides.to_ours.forward.in_slot(old)?.is_some_and(|ours| ours.is_dir() != old.is_dir());
-        let kind = if is_replaced && !moved { ConflictKind::FileAndDirectory } else { ConflictKind::ChangedAndDeleted };
+        let kind = if *moved { ConflictKind::ChangedAndDeleted } else { deletion_conflict(&self.sides.to_ours, old)? };
         if !self.conflicts.theirs_wins(&new.path, kind) {
             self.dirs.extend(new.is_dir().then_some((new.ino, None)));
             return Ok(());

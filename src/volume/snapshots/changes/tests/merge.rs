@@ -235,3 +235,50 @@ fn attached_buckets_are_left_out_and_never_displaced() {
     }
     assert_eq!(dir.show(), "d/bucket/ d/y=t");
 }
+
+/// A front end that runs a script between the planning and the commit of each patch, while it has any.
+struct Interloper {
+    dir: Dir,
+    scripts: parking_lot::Mutex<Vec<String>>,
+}
+
+impl FrontEnd for Interloper {
+    fn apply(&self, _: nexus_kernel::ZoneIndex, commit: &mut dyn FnMut() -> Result<()>) -> Result<()> {
+        self.dir.run(&self.scripts.lock().pop().unwrap_or_default());
+        commit()
+    }
+}
+
+fn interfere(fixture: &Fixture, dir: &Dir, scripts: Vec<String>) {
+    fixture.snapshots().set_front_end(Arc::new(Interloper { dir: dir.at(""), scripts: scripts.into() }));
+}
+
+#[test]
+fn a_change_during_a_merge_is_never_overwritten() {
+    let fixture = Fixture::new();
+    let (dir, branch) = fixture.fork("a=1,2,3; b=1", "", "a=1,2,t; n=t");
+    interfere(&fixture, &dir, vec!["a=o,2,3".into()]);
+    fixture.merge(default());
+    assert_eq!(dir.show(), "a=o,2,t b=1 n=t");
+
+    branch.run("rm b");
+    interfere(&fixture, &dir, vec!["b=o".into()]);
+    let conflicts = fixture.snapshots().merge("b", &MergeOptions::default()).unwrap().conflicts;
+    assert_eq!(conflicts, [Conflict { path: "b".into(), kind: ConflictKind::ChangedAndDeleted }]);
+
+    interfere(&fixture, &dir, vec!["b=busy".into(); 100]);
+    let error = fixture.snapshots().merge("b", &MergeOptions { prefer: Some(Side::Theirs), ..Default::default() });
+    assert!(error.unwrap_err().to_string().contains("the files keep changing"));
+    assert_eq!(dir.show(), "a=o,2,t b=busy n=t");
+}
+
+#[test]
+fn a_write_during_a_restore_is_saved_in_its_undo_snapshot() {
+    let fixture = Fixture::new();
+    let dir = fixture.dir("top", "a=1");
+    fixture.snapshot(&dir, "s");
+    dir.run("a=2");
+    interfere(&fixture, &dir, vec!["a=busy".into(); 100]);
+    let undo = fixture.restore("s", None).undo.unwrap();
+    assert_eq!((dir.show(), dir.at(&format!(".snapshots/{undo}")).show()), ("a=1".into(), "a=busy".into()));
+}

@@ -6,6 +6,8 @@ mod diff;
 mod generated;
 mod merge;
 mod restore;
+#[cfg(feature = "cluster")]
+mod zones;
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

@@ -1,0 +1,57 @@
+//! Merging and restoring in a replicated zone, and around one.
+
+use super::*;
+
+/// Turns a directory into a zone, and returns the zone's root.
+fn share(fixture: &Fixture, dir: &Dir) -> Dir {
+    let zones = fixture.volume.zone_manager();
+    zones.listen("127.0.0.1:0".parse().unwrap(), Vec::new()).unwrap();
+    let index = zones.sharing().share(dir.id, "zone", &|_| {}).unwrap().index();
+    Dir { fs: dir.fs.clone(), id: FileId::new(index, nexus_kernel::Ino::ROOT), _branch: None }
+}
+
+#[test]
+fn a_merge_into_a_zone_copies_only_what_the_branch_wrote() {
+    let fixture = Fixture::new();
+    let zone = share(&fixture, &fixture.dir("shared", "a=1,2,3"));
+    let mut large = vec![1; 1 << 20];
+    zone.write("large", &large).unwrap();
+    let branch = fixture.branch(&zone, "b");
+    zone.run("a=o,2,3");
+    branch.run("a=1,2,t; d/n=t");
+    branch.write_at("large", 1000, &[2; 100], false).unwrap();
+    large[1000..1100].fill(2);
+    let extents = || {
+        let view = fixture.volume.fs().router().zone(zone.id.zone()).unwrap();
+        let view = super::super::view::View { fs: zone.fs.clone(), zone: view, root: zone.id.ino(), is_empty: false };
+        view.extents(zone.stat("large").node.ino()).unwrap()
+    };
+    let before = extents()[0].1;
+
+    fixture.merge(default());
+    assert_eq!(extents()[0].1, before.part(0, 1000));
+    assert_eq!(fixture.diff("b", default()).changes, []);
+    drop(branch);
+    fixture.snapshots().remove_branch("b").unwrap();
+    fixture.volume.reclaim().unwrap();
+    assert_eq!((zone.read("a"), zone.read("d/n")), (b"o\n2\nt".to_vec(), b"t".to_vec()));
+    assert!(zone.read("large") == large);
+    fixture.volume.close().unwrap();
+}
+
+#[test]
+fn a_restore_leaves_a_zone_in_the_directory_alone() {
+    let fixture = Fixture::new();
+    let dir = fixture.dir("top", "a=1; d/shared/x=1");
+    let zone = share(&fixture, &dir.at("d/shared"));
+    fixture.snapshot(&dir, "s");
+    dir.run("rm a");
+    zone.run("x=2");
+    let diff = fixture.diff("s", default());
+    assert_eq!((statuses(&diff.changes), diff.left_out), ("D:a".into(), vec!["d/shared".into()]));
+    fixture.restore("s", None);
+    assert_eq!((dir.read("a"), zone.show()), (b"1".to_vec(), "x=2".into()));
+    let error = fixture.snapshots().restore(&"s".into(), Some("d/shared/x".as_ref())).unwrap_err().to_string();
+    assert!(error.contains("another zone"), "{error}");
+    fixture.volume.close().unwrap();
+}
