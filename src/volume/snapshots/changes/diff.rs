@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::{fmt, io};
 
-use imara_diff::Algorithm;
 use nexus_kernel::model::FileKind;
 use nexus_kernel::{Error, Ino, Result};
 
@@ -58,7 +57,7 @@ impl Diff {
     pub fn line_counts(&self, change: &PathChange) -> Option<(u64, u64)> {
         let read = |view, ino: Option<Ino>| ino.map_or(Some(Vec::new()), |ino| lines_of(view, ino).ok().flatten());
         let (old, new) = (read(&self.old.view, change.old)?, read(&self.new.view, change.new)?);
-        let edits = text::edits(Algorithm::Histogram, &old, &new);
+        let edits = text::edits(&text::lines(&old), &text::lines(&new));
         Some(edits.iter().fold((0, 0), |sum, edit| (sum.0 + edit.new.len() as u64, sum.1 + edit.old.len() as u64)))
     }
 }

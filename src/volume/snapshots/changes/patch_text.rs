@@ -3,7 +3,6 @@
 use std::collections::HashSet;
 use std::io::{self, Write};
 
-use imara_diff::Algorithm;
 use nexus_kernel::model::FileKind;
 
 use super::delta::{Change, Delta, Pair};
@@ -194,7 +193,7 @@ fn write_file(out: &mut dyn Write, old: Option<File<'_>>, new: Option<File<'_>>)
     };
     writeln!(out, "--- {}\n+++ {}", label("a/", &old), label("b/", &new))?;
     let (old_lines, new_lines) = (text::lines(old_text), text::lines(new_text));
-    let edits = text::edits(Algorithm::Histogram, old_text, new_text);
+    let edits = text::edits(&old_lines, &new_lines);
     let mut hunks = edits.chunk_by(|a, b| b.old.start - a.old.end <= 2 * CONTEXT_LINES);
     hunks.try_for_each(|edits| write_hunk(out, edits, &old_lines, &new_lines))
 }

@@ -17,25 +17,41 @@ pub fn lines(text: &[u8]) -> Vec<&[u8]> {
 }
 
 /// Returns the edits that turn `old` into `new`, in order. At least one unchanged line separates any two.
-pub fn edits(algorithm: Algorithm, old: &[u8], new: &[u8]) -> Vec<Edit> {
-    let input = InternedInput::new(old, new);
+pub fn edits(old: &[&[u8]], new: &[&[u8]]) -> Vec<Edit> {
+    edits_with(Algorithm::Histogram, old, new)
+}
+
+fn edits_with(algorithm: Algorithm, old: &[&[u8]], new: &[&[u8]]) -> Vec<Edit> {
+    let mut input = InternedInput::<&[u8]>::default();
+    input.update_before(old.iter().copied());
+    input.update_after(new.iter().copied());
     let mut diff = imara_diff::Diff::compute(algorithm, &input);
     diff.postprocess_no_heuristic(&input);
     let widen = |range: Range<u32>| range.start as usize..range.end as usize;
     diff.hunks().map(|hunk| Edit { old: widen(hunk.before), new: widen(hunk.after) }).collect()
 }
 
-/// Combines the edits of both sides. Returns `None` if different edits overlap or touch.
+/// Combines the edits of both sides. Returns `None` if different edits overlap or touch, or if the result is ambiguous.
+///
+/// Where lines repeat, several diffs are valid, and they can put an edit into different copies of a block. So two
+/// algorithms must agree, and neither may give another result when it reads the files backwards.
 pub fn merge(base: &[u8], ours: &[u8], theirs: &[u8]) -> Option<Vec<u8>> {
-    merge_with(Algorithm::Histogram, base, ours, theirs)
+    let mut sides = [base, ours, theirs].map(lines);
+    let mut merged = merge_with(Algorithm::Histogram, &sides)?;
+    if merge_with(Algorithm::Myers, &sides)? != merged {
+        return None;
+    }
+    let text = merged.concat();
+    sides.iter_mut().chain([&mut merged]).for_each(|lines| lines.reverse());
+    let agrees = |algorithm| merge_with(algorithm, &sides).is_none_or(|backwards| backwards == merged);
+    (agrees(Algorithm::Histogram) && agrees(Algorithm::Myers)).then_some(text)
 }
 
-fn merge_with(algorithm: Algorithm, base: &[u8], ours: &[u8], theirs: &[u8]) -> Option<Vec<u8>> {
-    let (base_lines, our_lines, their_lines) = (lines(base), lines(ours), lines(theirs));
+fn merge_with<'a>(algorithm: Algorithm, [base, ours, theirs]: &[Vec<&'a [u8]>; 3]) -> Option<Vec<&'a [u8]>> {
     let mut replacements = Vec::new();
-    for (text, lines) in [(ours, &our_lines), (theirs, &their_lines)] {
-        for edit in edits(algorithm, base, text) {
-            replacements.push((edit.old, lines.get(edit.new)?));
+    for side in [ours, theirs] {
+        for edit in edits_with(algorithm, base, side) {
+            replacements.push((edit.old, side.get(edit.new)?));
         }
     }
     replacements.sort_by_key(|(old, _)| (old.start, old.end));
@@ -46,12 +62,12 @@ fn merge_with(algorithm: Algorithm, base: &[u8], ours: &[u8], theirs: &[u8]) -> 
         if previous_end.is_some_and(|end| old.start <= end) {
             return None;
         }
-        merged.extend_from_slice(base_lines.get(previous_end.unwrap_or(0)..old.start)?);
+        merged.extend_from_slice(base.get(previous_end.unwrap_or(0)..old.start)?);
         merged.extend_from_slice(new);
         previous_end = Some(old.end);
     }
-    merged.extend_from_slice(base_lines.get(previous_end.unwrap_or(0)..)?);
-    Some(merged.concat())
+    merged.extend_from_slice(base.get(previous_end.unwrap_or(0)..)?);
+    Some(merged)
 }
 
 #[cfg(test)]
@@ -71,6 +87,11 @@ mod tests {
     #[test]
     fn an_edit_that_both_sides_made_is_applied_once() {
         assert_eq!(merge("a\nb\nc\n", "a\nx\nb\nc\n", "a\nx\nb\nC\n").unwrap(), "a\nx\nb\nC\n");
+    }
+
+    #[test]
+    fn an_edit_of_a_block_that_the_other_side_duplicated_conflicts() {
+        assert_eq!(merge("0\na\nb\nc\n9\n", "0\na\nB\nc\n9\n", "0\na\nb\nc\na\nb\nc\n9\n"), None);
     }
 
     #[test]
