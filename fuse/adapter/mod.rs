@@ -5,6 +5,7 @@ mod cancel;
 mod coherence;
 mod handler;
 mod lock_waits;
+pub(crate) mod patch;
 pub(crate) mod readdir32;
 pub mod translate;
 mod view;
@@ -12,9 +13,8 @@ mod view;
 #[doc(hidden)]
 pub use crate::compat::adapter::*;
 pub use coherence::Outdated;
-pub(crate) use coherence::PatchChanges;
+use coherence::PatchChanges;
 pub(crate) use handler::AppendGate;
 pub use handler::{BlockingInvalidator, FuseHandler, HandlerOptions};
 pub use lock_waits::MAX_LOCK_WAITS;
-pub(crate) use view::NAME_TTL;
 pub use view::{Coherence, Ownership, View};

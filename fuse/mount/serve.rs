@@ -14,14 +14,13 @@ use nexus_kernel::{FileId, FileSystem, NexusFs, ZoneIndex};
 
 use super::change::{Unmount, unmount};
 use super::error::MountError;
-use super::helper::Target;
+use super::helper::{Helper, Target};
 use super::options::MountOptions;
-use super::patch::Connection;
 use super::point::{MountPoint, detach_if_dead, prepare};
 use super::table::{Entry, mount_at};
 use super::{BRANCH_TYPE, direct, fusermount, is_root};
 use crate::adapter::readdir32::swap_ino;
-use crate::adapter::{Coherence, FuseHandler, HandlerOptions, MAX_LOCK_WAITS, Ownership, View};
+use crate::adapter::{BlockingInvalidator, Coherence, FuseHandler, HandlerOptions, MAX_LOCK_WAITS, Ownership, View};
 
 /// Read-ahead of the mount, in KiB: two requests of the largest size, so that one is read while the other is copied.
 const READ_AHEAD_KIB: u32 = 2048;
@@ -107,16 +106,19 @@ impl Mounted {
         }
     }
 
-    /// Its connection, while that serves files of the volume.
-    pub(crate) fn connection(&self) -> Option<Connection> {
-        let (handler, notifier) = (self.handler.upgrade()?, self.notifier());
-        let target = Target {
+    /// Its handler, while that serves files of the volume.
+    pub(crate) fn handler(&self) -> Option<Arc<FuseHandler>> {
+        self.handler.upgrade()
+    }
+
+    /// What a helper process needs to act on this mount, which `handler` serves.
+    pub(super) fn helper_target(&self, handler: &FuseHandler) -> Target {
+        Target {
             path: self.target.clone().into(),
             device: self.device,
             alias_prefix: handler.alias_prefix().to_owned(),
-            can_expire: notifier.expires(),
-        };
-        Some(Connection { handler, target, notifier })
+            can_expire: self.notifier().expires(),
+        }
     }
 
     pub(crate) fn device(&self) -> (u32, u32) {
@@ -232,6 +234,16 @@ pub(super) fn start_on(
     let mut mounted =
         start(spec.fs_type, spec.source, options, (point, numbering), handler.clone(), &handler.settings())?;
     mounted.handler = Arc::downgrade(&handler);
+    let (target, notifier) = (mounted.helper_target(&handler), mounted.notifier());
+    handler.set_helper_factory(Box::new(move || -> Arc<dyn BlockingInvalidator> {
+        match Helper::start(&target, notifier.clone()) {
+            Ok(helper) => Arc::new(helper),
+            Err(error) => {
+                tracing::warn!("cannot start the mount helper process: {error}");
+                Arc::new(notifier.clone())
+            }
+        }
+    }));
     handler.connect(mounted.notifier());
     Ok((mounted, handler))
 }

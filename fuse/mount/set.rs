@@ -215,8 +215,7 @@ impl MountSet {
 
     fn start_helper(&self, state: &mut State, target: &Path) -> Result<(), MountError> {
         let Some(first) = state.first().filter(|_| state.helper.is_none()) else { return Ok(()) };
-        let Some(connection) = first.mounted.connection() else { return Ok(()) };
-        let helper = Helper::start(&connection.target, connection.notifier)
+        let helper = Helper::start(&first.mounted.helper_target(&first.handler), first.mounted.notifier())
             .map_err(|error| MountError::Session { target: target.to_owned(), error })?;
         let helper = Arc::new(helper);
         first.handler.set_blocking_invalidator(Some(helper.clone()));

@@ -17,9 +17,10 @@ use nexus_kernel::vfs::PinnedDir;
 use nexus_kernel::{FileId, NexusFs, ZoneIndex};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
+use crate::adapter::FuseHandler;
 use crate::daemon::check_mount_point;
 use crate::mount::table::{self, Entry};
-use crate::mount::{self, BRANCH_TYPE, Connection, MountError, MountOptions, MountSet, MountSpec, Mounted, Unmount};
+use crate::mount::{self, BRANCH_TYPE, MountError, MountOptions, MountSet, MountSpec, Mounted, Unmount};
 
 /// How long a connection may take to end after its unmount.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
@@ -102,9 +103,9 @@ impl BranchMounts {
         mount.map(|mount| mount.mounted.node(inode))
     }
 
-    /// The connection of the branch at `index`, if it is mounted.
-    pub fn connection(&self, index: ZoneIndex) -> Option<Connection> {
-        self.state.lock().mounts.values().find(|mount| mount.root.zone() == index)?.mounted.connection()
+    /// The handler of the branch at `index`, if it is mounted.
+    pub fn handler(&self, index: ZoneIndex) -> Option<Arc<FuseHandler>> {
+        self.state.lock().mounts.values().find(|mount| mount.root.zone() == index)?.mounted.handler()
     }
 
     /// The directories of the volume on which branches are mounted.

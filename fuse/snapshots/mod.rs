@@ -12,9 +12,9 @@ use nexus::Volume;
 use nexus::snapshots::FrontEnd;
 use nexus_kernel::{FileId, ZoneIndex};
 
-use crate::adapter::NAME_TTL;
+use crate::adapter::{FuseHandler, patch};
 use crate::attach::Attachments;
-use crate::mount::{self, MountSet};
+use crate::mount::MountSet;
 use crate::zones::ZoneMounts;
 
 pub(crate) use branch_mounts::BranchMounts;
@@ -40,12 +40,12 @@ impl Served {
         served
     }
 
-    /// The connections through which Linux has seen files of a zone or branch.
-    fn connections(&self, zone: ZoneIndex) -> Vec<mount::Connection> {
-        let mut all: Vec<_> = self.set.all().iter().filter_map(|mount| mount.mounted.connection()).collect();
-        all.extend(self.zones.connections(zone));
-        all.extend(self.branches.connection(zone));
-        all.retain(|connection| connection.handler.serves(zone));
+    /// The handlers of the connections through which Linux has seen files of a zone or branch.
+    fn handlers(&self, zone: ZoneIndex) -> Vec<Arc<FuseHandler>> {
+        let mut all: Vec<_> = self.set.all().iter().filter_map(|mount| mount.mounted.handler()).collect();
+        all.extend(self.zones.handlers(zone));
+        all.extend(self.branches.handler(zone));
+        all.retain(|handler| handler.serves(zone));
         all
     }
 }
@@ -62,15 +62,9 @@ impl FrontEnd for MountedFrontEnd {
 
     fn apply(&self, zone: ZoneIndex, commit: &mut dyn FnMut() -> nexus_kernel::Result<()>) -> nexus_kernel::Result<()> {
         let Some(served) = self.0.upgrade() else { return commit() };
-        let connections = served.connections(zone);
-        if !served.volume.fs().router().zone(zone)?.is_replicated() {
-            return mount::apply_patch(connections, commit);
+        match served.volume.fs().router().zone(zone)?.is_replicated() {
+            true => patch::apply_replicated(&served.handlers(zone), commit),
+            false => patch::apply_local(&served.handlers(zone), commit),
         }
-        // As on every member, applying the patch queues invalidations. Here the caller also waits for them, and for the
-        // names that Linux cannot be made to drop.
-        commit()?;
-        connections.iter().for_each(|connection| connection.handler.send_queued_invalidations());
-        std::thread::sleep(2 * NAME_TTL);
-        Ok(())
     }
 }

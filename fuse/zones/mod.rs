@@ -24,7 +24,7 @@ use nexus_kernel::vfs::PinnedDir;
 use nexus_kernel::{FileId, Ino, ZoneIndex};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use crate::adapter::Coherence;
+use crate::adapter::{Coherence, FuseHandler};
 use crate::control::UnjoinedZone;
 use crate::mount::{self, Location, MountOptions, MountSet, MountSpec, Mounted, Unmount, ZONE_TYPE};
 
@@ -484,10 +484,10 @@ impl ZoneMounts {
         self.mounted.lock().values().find(|(_, mount)| mount.device() == device).map(|(_, mount)| mount.node(inode))
     }
 
-    /// The connections of a zone's nested mounts.
-    pub(crate) fn connections(&self, index: ZoneIndex) -> Vec<mount::Connection> {
+    /// The handlers of a zone's nested mounts.
+    pub(crate) fn handlers(&self, index: ZoneIndex) -> Vec<Arc<FuseHandler>> {
         let mounted = self.mounted.lock();
-        mounted.values().filter(|(other, _)| *other == index).filter_map(|(_, mount)| mount.connection()).collect()
+        mounted.values().filter(|(other, _)| *other == index).filter_map(|(_, mount)| mount.handler()).collect()
     }
 
     fn nested_places(&self, index: ZoneIndex) -> Vec<PathBuf> {

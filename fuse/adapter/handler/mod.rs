@@ -22,12 +22,13 @@ use parking_lot::{Mutex, RwLock};
 use super::cancel::Callers;
 use super::coherence::{InFlight, Invalidator, LookupCounts, Pages, Patches, StaleNames, StalePaths, Writeback};
 use super::lock_waits::LockWaits;
+use super::patch::Progress;
 use super::readdir32::{Cookies, NarrowInos};
 use super::translate::context;
 use super::view::{Coherence, View};
 pub(crate) use appends::AppendGate;
 pub use sink::BlockingInvalidator;
-use sink::ZoneSink;
+use sink::{HelperFactory, ZoneSink};
 
 /// The options of a mount that concern its handler.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -83,6 +84,10 @@ pub struct FuseHandler {
     /// Another mount can change the local files.
     has_other_mounts: AtomicBool,
     blocking: RwLock<Option<Arc<dyn BlockingInvalidator>>>,
+    /// Starts a helper process for the invalidations of a merge or restore.
+    helper_factory: OnceLock<HelperFactory>,
+    /// The page invalidations of the latest merge or restore in a replicated zone.
+    dropping_pages: Mutex<Option<Progress>>,
     /// Set if the mount belongs to a [`MountSet`](crate::mount::MountSet).
     appends: OnceLock<Arc<AppendGate>>,
     /// Unguessable, so that only the daemon's own helper can use [`FuseHandler::alias_prefix`].
@@ -122,6 +127,8 @@ impl FuseHandler {
             sinks: RwLock::default(),
             has_other_mounts: AtomicBool::new(false),
             blocking: RwLock::default(),
+            helper_factory: OnceLock::new(),
+            dropping_pages: Mutex::default(),
             appends: OnceLock::new(),
             alias_prefix: format!(".nexus-{:016x}{:016x}-", random(), random()),
             fs,

@@ -14,6 +14,7 @@ use nexus_kernel::{FileId, Ino, ZoneIndex};
 
 use super::FuseHandler;
 use crate::adapter::coherence::{Outdated, PatchChanges};
+use crate::adapter::patch::{self, Progress};
 
 /// Sends the invalidations that wait for a lock inside Linux.
 ///
@@ -37,6 +38,9 @@ pub trait BlockingInvalidator: Send + Sync {
         }
     }
 }
+
+/// Starts a [`BlockingInvalidator`], which ends when it is dropped.
+pub(super) type HelperFactory = Box<dyn Fn() -> Arc<dyn BlockingInvalidator> + Send + Sync>;
 
 /// The [`InvalidationSink`] of one zone in one connection.
 pub struct ZoneSink {
@@ -101,18 +105,18 @@ impl FuseHandler {
     }
 
     /// Collects the changes that the calling thread reports from now on, instead of invalidating them one by one.
-    pub(crate) fn begin_patch(&self) {
+    pub(in crate::adapter) fn begin_patch(&self) {
         self.patches.begin();
     }
 
     /// Returns the changes since [`FuseHandler::begin_patch`].
-    pub(crate) fn end_patch(&self) -> PatchChanges {
+    pub(in crate::adapter) fn end_patch(&self) -> PatchChanges {
         self.patches.end(|| self.invalidator.advance())
     }
 
     /// Invalidates the attributes that a patch has changed, and returns what else Linux may have cached of its changes.
     /// `is_repeat` leaves out file content, whose reads an invalidation waits for.
-    pub(crate) fn outdated_by(&self, changes: &PatchChanges, is_repeat: bool) -> Vec<Outdated> {
+    pub(in crate::adapter) fn outdated_by(&self, changes: &PatchChanges, is_repeat: bool) -> Vec<Outdated> {
         let known = |file: &FileId| Some(self.view.fuse_id(*file)).filter(|node| self.lookups.has(*node));
         self.invalidator.changed(changes.attributes.iter().map(|file| self.view.fuse_id(*file)), false);
         self.invalidator.deliver(ROOT_ID);
@@ -134,9 +138,20 @@ impl FuseHandler {
         outdated
     }
 
-    /// Sends the invalidations that changes in replicated zones have queued.
-    pub(crate) fn send_queued_invalidations(&self) {
+    /// Sends the invalidations that a patch of a replicated zone has queued. Returns the progress of those that block.
+    pub(in crate::adapter) fn finish_replicated_patch(&self) -> Option<Progress> {
         self.invalidator.send_queued();
+        self.dropping_pages.lock().take()
+    }
+
+    /// Sets how the sender of a patch's blocking invalidations is started.
+    pub(crate) fn set_helper_factory(&self, factory: HelperFactory) {
+        let _ = self.helper_factory.set(factory);
+    }
+
+    /// Starts a sender of blocking invalidations. There is none until the connection is mounted.
+    pub(in crate::adapter) fn start_helper(&self) -> Option<Arc<dyn BlockingInvalidator>> {
+        self.helper_factory.get().map(|start| start())
     }
 
     /// Whether a file that has lost a name is a directory that was moved. Programs may be working in it.
@@ -247,6 +262,16 @@ impl InvalidationSink for ZoneSink {
 
     fn alone(&self) {
         self.set_shared(false);
+    }
+
+    fn rewritten(&self, files: &[FileId]) {
+        let Some(handler) = self.handler.upgrade() else { return };
+        // The next open of any other file finds a new version, and drops its pages.
+        let open = files.iter().filter(|file| handler.handles.is_open(**file));
+        let pages: Vec<_> = open.map(|file| Outdated::Pages(handler.view.fuse_id(*file))).collect();
+        if !pages.is_empty() {
+            *handler.dropping_pages.lock() = Some(patch::drop_pages(handler.clone(), pages));
+        }
     }
 
     fn invalidate(&self, change: &Invalidation<'_>) {

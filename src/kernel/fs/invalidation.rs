@@ -55,6 +55,12 @@ pub trait InvalidationSink: Send + Sync {
     /// The sink is the only one of its zone again.
     fn alone(&self) {}
 
+    /// A merge or restore in a replicated zone may have replaced the content of these files without changing their size
+    /// or mtime. Must not block.
+    fn rewritten(&self, files: &[FileId]) {
+        let _ = files;
+    }
+
     /// Another mount has changed a file that is not replicated. Its call returns when this does, so a sink that has
     /// dropped its cache by then gives close-to-open consistency. May block.
     fn invalidate(&self, change: &Invalidation<'_>) {
@@ -202,6 +208,9 @@ impl NexusFs {
         }
         let changed = files(&mut event.inodes.iter().copied());
         sinks.iter().for_each(|sink| sink.changed(&changed));
+        if matches!(event.command, Command::History(op) if op.changes_files()) {
+            sinks.iter().for_each(|sink| sink.rewritten(&changed));
+        }
     }
 
     /// Invalidates a file's attributes after its buffered writes were lost.

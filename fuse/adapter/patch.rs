@@ -1,0 +1,79 @@
+//! Makes the mounts of a zone or branch show the result of a merge or restore.
+
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use super::view::NAME_TTL;
+use super::{FuseHandler, Outdated, PatchChanges};
+
+/// Invalidations per request to the helper process.
+const BATCH: usize = 2048;
+/// How long a patch waits for the next batch. A batch takes this long only behind a stalled request, and the rest still
+/// follow afterwards.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay before names and attributes are invalidated again. Linux stores a reply on its caller's thread, which can
+/// happen after the first invalidation even though the reply was sent before the patch.
+const REPEAT_DELAY: Duration = Duration::from_millis(100);
+
+/// Receives a message for each batch of invalidations, and is disconnected after the last.
+pub(super) type Progress = mpsc::Receiver<()>;
+
+/// Runs `commit`, which applies a patch to a local zone or a branch and reports its changes on this thread. Returns once
+/// Linux has dropped what the connections of `handlers` had cached of them.
+pub(crate) fn apply_local<T>(handlers: &[Arc<FuseHandler>], commit: impl FnOnce() -> T) -> T {
+    handlers.iter().for_each(|handler| handler.begin_patch());
+    let result = commit();
+    let start = |handler: &Arc<FuseHandler>| {
+        let (changes, handler) = (handler.end_patch(), handler.clone());
+        in_background(move |progress| refresh(&handler, &changes, progress))
+    };
+    handlers.iter().map(start).collect::<Vec<_>>().iter().for_each(wait);
+    result
+}
+
+/// Runs `commit`, which applies a patch to a replicated zone. That starts invalidations on every member; this waits for
+/// those of `handlers`, and for the expiry of the names that Linux cannot be made to drop.
+pub(crate) fn apply_replicated<T>(handlers: &[Arc<FuseHandler>], commit: impl FnOnce() -> T) -> T {
+    let result = commit();
+    handlers.iter().filter_map(|handler| handler.finish_replicated_patch()).for_each(|progress| wait(&progress));
+    std::thread::sleep(2 * NAME_TTL);
+    result
+}
+
+/// Starts dropping the cached content of files.
+pub(super) fn drop_pages(handler: Arc<FuseHandler>, pages: Vec<Outdated>) -> Progress {
+    in_background(move |progress| {
+        let helper = handler.start_helper();
+        for batch in pages.chunks(BATCH) {
+            helper.iter().for_each(|helper| helper.all(batch));
+            let _ = progress.send(());
+        }
+    })
+}
+
+fn refresh(handler: &FuseHandler, changes: &PatchChanges, progress: mpsc::Sender<()>) {
+    let helper = std::cell::LazyCell::new(|| handler.start_helper());
+    let send = |batch: &[Outdated]| helper.iter().for_each(|helper| helper.all(batch));
+    for batch in handler.outdated_by(changes, false).chunks(BATCH) {
+        send(batch);
+        let _ = progress.send(());
+    }
+    drop(progress);
+    std::thread::sleep(REPEAT_DELAY);
+    handler.outdated_by(changes, true).chunks(BATCH).for_each(send);
+}
+
+fn in_background(invalidate: impl FnOnce(mpsc::Sender<()>) + Send + 'static) -> Progress {
+    let (sender, progress) = mpsc::channel();
+    if let Err(error) = std::thread::Builder::new().name("patch-notices".into()).spawn(move || invalidate(sender)) {
+        tracing::error!("cannot start a thread, so a mount may show old files until it is mounted again: {error}");
+    }
+    progress
+}
+
+fn wait(progress: &Progress) {
+    let end = std::iter::repeat_with(|| progress.recv_timeout(STALL_TIMEOUT)).find_map(Result::err);
+    if end == Some(mpsc::RecvTimeoutError::Timeout) {
+        tracing::warn!("a stalled request delays the result of a merge or restore in one of the mounts");
+    }
+}
