@@ -147,7 +147,7 @@ pub fn around(path: &Path) -> Option<Volume> {
     let rank = |volume: &Volume| {
         let mount = volume.mount.as_ref()?;
         match entry.is_branch() {
-            true => (mount.source == entry.source).then_some(usize::from(mount.is_read_only() == entry.is_read_only())),
+            true => (mount.source == entry.source && mount.is_read_only() == entry.is_read_only()).then_some(0),
             false => path.starts_with(&mount.target).then(|| mount.target.components().count()),
         }
     };

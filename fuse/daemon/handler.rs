@@ -262,14 +262,6 @@ impl DaemonHandler {
         self.mounts.as_ref().ok_or_else(|| "this daemon serves one mount only".to_owned())
     }
 
-    /// Whether a branch is mounted at or below a directory.
-    fn has_branch_within(&self, dir: FileId) -> bool {
-        let within = |mounts: &Arc<Mounts>| {
-            mounts.branches.covered().iter().any(|covered| mounts.set.tree().is_within(*covered, dir))
-        };
-        self.mounts.as_ref().is_some_and(within)
-    }
-
     /// Unmounts everything, or nothing if a mount is in use.
     fn unmount(&self) -> Result<(), String> {
         let Some(mounts) = &self.mounts else {
@@ -386,11 +378,6 @@ impl Handler for DaemonHandler {
                 if self.attachments.is_any_within(self.mounted.node(inode)) =>
             {
                 Err("a bucket is attached in that directory: detach it first".to_owned())
-            }
-            Request::Zone { ask: ZoneRequest::Share { inode, .. } }
-                if self.has_branch_within(self.mounted.node(inode)) =>
-            {
-                Err("a branch is mounted in that directory: unmount it first".to_owned())
             }
             Request::Snapshots { ask } => {
                 snapshots::handle(&self.mounts()?.served, ask, parts).map(|answer| Reply::Snapshots { answer })

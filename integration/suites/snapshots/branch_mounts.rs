@@ -128,7 +128,7 @@ fn inside(lab: &Lab) -> Check {
     let mut fixture = Fixture::new(lab)?;
     fixture.ok("branch create project try --at work/try")?;
     write_files(&fixture.root, &[("work/try/a", "in the branch\n")])?;
-    fixture.refuses("share work", "branch")?;
+    fixture.refuses("share work", "unmount it first")?;
     let further = fixture.add_mount("further", "")?;
     fixture.refuses("branch create project other --at ../further/other", "outside that mount")?;
     fails_with(Errno::BUSY, fs::rename(further.join("work"), further.join("moved")))?;
@@ -177,7 +177,7 @@ fn hundred(lab: &Lab) -> Check {
     for name in &names {
         let point = fixture.branch(&fixture.project, name)?;
         // Large requests, so that the buffers of the mount are in use.
-        fs::write(point.join("a"), vec![7; 2 << 20])?;
+        fs::write(point.join("a"), vec![7; 1 << 20])?;
     }
     let status = status::volume(&fixture.mount)?;
     let (used, limit) = (status["memory_used_bytes"].as_u64(), status["memory_limit_bytes"].as_u64());

@@ -147,11 +147,15 @@ fn trash(lab: &Lab) -> Check {
 fn restore_around_mount(lab: &Lab) -> Check {
     let fixture = Fixture::new(lab)?;
     fixture.ok("snapshot create project old")?;
-    fixture.ok("branch create project try --at project/work/try")?;
-    write_files(&fixture.project, &[("a", "changed\n"), ("work/try/a", "in the branch\n")])?;
+    fixture.ok("branch create project try --at project/try")?;
+    write_files(&fixture.project, &[("a", "changed\n"), ("try/a", "in the branch\n")])?;
+    fixture.ok("branch create project deep --at project/new/deep")?;
+    fixture.refuses("snapshot restore old", "is mounted there")?;
+    has_content(&fixture.project.join("a"), "changed\n")?;
+    fixture.ok("branch rm deep")?;
     fixture.ok("snapshot restore old")?;
     has_content(&fixture.project.join("a"), "one\n")?;
-    has_content(&fixture.project.join("work/try/a"), "in the branch\n")?;
+    has_content(&fixture.project.join("try/a"), "in the branch\n")?;
     fixture.ok("branch rm try")?;
     fixture.finish()
 }

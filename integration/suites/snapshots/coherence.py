@@ -155,7 +155,8 @@ def race() -> None:
 
 
 def many() -> None:
-    names = [f"{number // 100}/{number}" for number in range(int(os.environ.get("NEXUS_TEST_FILES", "3000")))]
+    """More names than one batch of invalidations holds."""
+    names = [f"{number // 100}/{number}" for number in range(2100)]
     TOP.mkdir()
     nexus("snapshot", "create", TOP, NAME)
     for name in names:

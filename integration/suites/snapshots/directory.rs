@@ -9,6 +9,7 @@ use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::ports;
 use nexus_harness::tool::Tool;
+use rustix::fs::Access;
 use rustix::io::Errno;
 
 use super::fixture::{Fixture, fails_with, has_content, has_names, write_files};
@@ -24,7 +25,10 @@ pub fn cases() -> Vec<Case> {
         Case::new(".snapshots works with root_only and strictatime", |lab| {
             let fixture = Fixture::with(lab, |mount| mount.with_options("root_only,strictatime"))?;
             follows(&fixture, &fixture.project)?;
+            fs::write(fixture.project.join("a"), "one\n")?;
             read_only(&fixture, &fixture.project)?;
+            let writable = rustix::fs::access(fixture.project.join(".snapshots/project-1/a"), Access::WRITE_OK);
+            fails_with(Errno::ROFS, writable.map_err(Into::into))?;
             fixture.finish()
         }),
     ]

@@ -329,7 +329,7 @@ fn make_current(timeline: &Timeline, flush: bool) -> KernelResult<()> {
 fn check_mount_points(plan: &Plan<'_>) -> Result<()> {
     plan.displaced_mount_point().map_or(Ok(()), |mount_point| {
         let subject = format!("path {}", path::quoted(&path::reported(mount_point)));
-        let problem = "a zone or bucket is mounted there, and a directory above it would be moved or removed: unmount \
+        let problem = "a zone, bucket or branch is mounted there, and a directory above it would be moved or removed: unmount \
                        it, or name the other paths";
         Err(Error::setting(subject, problem))
     })
