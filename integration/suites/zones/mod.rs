@@ -8,6 +8,7 @@ mod consistency;
 mod content;
 mod membership;
 mod nodes;
+mod snapshots;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -114,6 +115,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("reports show a lost quorum", reports::quorum_lost),
         Case::new("fsck checks zones", fsck::checks_zones),
     ];
+    cases.extend(snapshots::cases());
     cases.extend(stress::cases());
     cases
 }

@@ -23,7 +23,7 @@ fn nodes(lab: &Lab, count: usize) -> Check<Nodes> {
 }
 
 /// Creates files until the node holds a delegation, so that many changes share one log entry.
-fn warm_up(nodes: &Nodes, index: usize) -> Check {
+pub fn warm_up(nodes: &Nodes, index: usize) -> Check {
     let node = nodes.at(index)?;
     let mut round = 0;
     wait_until("the node holds a delegation", TIMEOUT, || {

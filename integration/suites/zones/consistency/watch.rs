@@ -12,13 +12,13 @@ use nexus_harness::status;
 use serde_json::Value;
 
 /// A running `zone watch` and its output lines.
-struct Watcher {
+pub struct Watcher {
     child: Child,
     lines: Receiver<String>,
 }
 
 impl Watcher {
-    fn begin(lab: &Lab, arguments: &[&str]) -> Check<Watcher> {
+    pub fn begin(lab: &Lab, arguments: &[&str]) -> Check<Watcher> {
         let mut child = Command::new(&lab.binary)
             .args(["zone", "watch"])
             .args(arguments)
@@ -43,7 +43,7 @@ impl Watcher {
         Ok(Watcher { child, lines })
     }
 
-    fn next(&self) -> Check<String> {
+    pub fn next(&self) -> Check<String> {
         match self.lines.recv_timeout(TIMEOUT) {
             Ok(line) => Ok(line),
             Err(_) => fail!("no change was reported"),
@@ -51,7 +51,7 @@ impl Watcher {
     }
 
     /// Waits for a line that ends with `end`, and returns its resume index.
-    fn await_line(&self, end: &str) -> Check<u64> {
+    pub fn await_line(&self, end: &str) -> Check<u64> {
         loop {
             let line = self.next()?;
             ensure!(!line.contains("missed"), "{line}");

@@ -8,7 +8,7 @@ use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
 
-fn bytes(seed: u32, len: u32) -> Vec<u8> {
+pub fn bytes(seed: u32, len: u32) -> Vec<u8> {
     (0..len).map(|n| ((n ^ seed).wrapping_mul(2_654_435_761) >> 24) as u8).collect()
 }
 

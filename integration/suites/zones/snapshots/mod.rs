@@ -1,0 +1,82 @@
+//! Snapshots, branches, merges and restores in zones.
+
+mod changes;
+mod content;
+mod refusals;
+
+use std::fs;
+use std::path::PathBuf;
+
+use nexus_harness::case::Case;
+use nexus_harness::failure::{Check, During, ensure};
+use nexus_harness::tool::Tool;
+
+use crate::zones::Node;
+
+/// The cases of this module.
+pub fn cases() -> Vec<Case> {
+    vec![
+        Case::new("snapshots are the same on every member, and on one that joins later", changes::everywhere),
+        Case::new("snapshots include the changes made under a delegation", changes::delegated),
+        Case::new("snapshots on a schedule are taken once for all members", changes::scheduled),
+        Case::new("snapshots are restored by another member", changes::restored),
+        Case::new("snapshots and branches: a branch is private until it is merged", changes::merged),
+        Case::new("snapshots keep content that its writer has compacted", content::compacted),
+        Case::new("snapshots keep the content of a removed member", content::adopted),
+        Case::new("snapshots and branches stay usable without a quorum", content::without_quorum),
+        Case::new("snapshots wait until all members support them", refusals::older_builds),
+        Case::new("snapshots and branches block a share or leave that would strand them", refusals::stranded),
+    ]
+}
+
+impl Node {
+    /// A command whose words are separated by spaces, run in the volume's root, so that `zone` names the zone.
+    fn command(&self, line: &str) -> Tool {
+        self.mount.program().args(line.split(' ')).within(self.mount.point())
+    }
+
+    /// Runs a command, and returns its output.
+    fn ok(&self, line: &str) -> Check<String> {
+        self.command(line).ok().during(line)
+    }
+
+    /// Checks that a command fails, and that its error contains `message`.
+    fn refuses(&self, line: &str, message: &str) -> Check {
+        let ended = self.command(line).run()?;
+        ensure!(ended.code == 1 && ended.err.contains(message), "{line}: expected {message:?}, got {ended:?}");
+        Ok(())
+    }
+
+    /// Creates a branch of `dir`, and returns its mount point, which is outside the volume.
+    fn branch(&self, dir: &str, name: &str) -> Check<Branch> {
+        let point = self.mount.point().with_file_name(name);
+        self.command(&format!("branch create {dir} {name} --at")).arg(&point).ok()?;
+        Ok(Branch(point))
+    }
+
+    /// The sorted names in a directory of the zone.
+    fn names(&self, dir: &str) -> Check<Vec<String>> {
+        let mut names = Vec::new();
+        for entry in fs::read_dir(self.path(dir)).during(dir)? {
+            names.push(entry?.file_name().to_string_lossy().into_owned());
+        }
+        names.sort();
+        Ok(names)
+    }
+}
+
+/// The mount point of a branch.
+struct Branch(PathBuf);
+
+impl Branch {
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.join(name)
+    }
+}
+
+impl Drop for Branch {
+    /// Detaches what a failed case has left mounted, so that the scratch directory can be removed.
+    fn drop(&mut self) {
+        let _ = rustix::mount::unmount(&self.0, rustix::mount::UnmountFlags::DETACH);
+    }
+}

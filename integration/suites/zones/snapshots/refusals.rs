@@ -1,0 +1,65 @@
+//! The operations that snapshots and branches rule out, and the builds that rule them out.
+
+use std::fs;
+
+use nexus_harness::failure::{Check, ensure, fail};
+use nexus_harness::lab::Lab;
+use nexus_harness::tool::wait_until;
+
+use crate::zones::{Node, Nodes, TIMEOUT, expect};
+
+/// Caps a daemon at the last command version without snapshots.
+const OLDER: (&str, &str) = ("NEXUS_COMMAND_VERSION", "11");
+
+pub fn older_builds(lab: &Lab) -> Check {
+    let mut nodes = Nodes::of(vec![Node::new(lab, "alice")?, Node::with_variable(lab, "bob", OLDER)?], &[])?;
+    for line in ["snapshot create zone first", "branch create zone try", "snapshot auto zone --every 1h --keep 1h"] {
+        nodes.at(0)?.refuses(line, "upgrade nexus-fuse on every member")?;
+    }
+    let bob = nodes.at_mut(1)?;
+    bob.stop()?;
+    bob.mount.remove_variable(OLDER.0);
+    bob.mount.start()?;
+    let alice = nodes.at(0)?;
+    wait_until("all members support snapshots", TIMEOUT, || Ok(alice.status()?.commands > 11))?;
+    alice.ok("snapshot create zone first")?;
+    let carol = Node::with_variable(lab, "carol", OLDER)?;
+    carol.refuses(&format!("join {} zone", alice.zone(&["invite", "zone"]).ok()?.trim()), "must be upgraded")?;
+    drop(carol);
+    nodes.agree()?;
+    nodes.finish()
+}
+
+pub fn stranded(lab: &Lab) -> Check {
+    let (a, b) = (Node::new(lab, "alice")?, Node::new(lab, "bob")?);
+    fs::create_dir_all(a.path("sub/empty"))?;
+    fs::write(a.path("sub/file"), "saved")?;
+    a.ok("snapshot create zone/sub below")?;
+    a.ok("branch create zone try")?;
+    a.refuses("share zone", "snapshot \"below\", branch \"try\"")?;
+    a.ok("snapshot rm below")?;
+    a.ok("branch rm try")?;
+    a.ok("snapshot create . above")?;
+    let nodes = Nodes::of(vec![a, b], &[])?;
+    let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
+    // A snapshot above keeps the old content, and restoring it leaves the zone alone.
+    fs::write(b.path("sub/file"), "changed")?;
+    fs::write(a.mount.point().join("added"), "x")?;
+    a.ok("snapshot restore above")?;
+    ensure!(!a.mount.point().join("added").exists(), "nothing was restored");
+    expect(&a.mount.point().join(".snapshots/above/zone/sub/file"), b"saved")?;
+    expect(&a.path("sub/file"), b"changed")?;
+
+    let branch = b.branch("zone/sub", "private")?;
+    a.refuses("share zone/sub", "another member's branch")?;
+    b.refuses("zone leave zone", "branch \"private\"")?;
+    b.refuses("zone destroy zone --yes", "branch \"private\"")?;
+    a.refuses("share .snapshots/above/zone/sub", "branch or snapshot")?;
+    b.refuses(&format!("share {}", branch.path("empty").display()), "branch")?;
+    b.refuses(&format!("zone mount zone {}", branch.path("empty").display()), "branch")?;
+    expect(&branch.path("file"), b"changed")?;
+    b.ok("branch rm private")?;
+    b.ok("zone leave zone")?;
+    a.ok("share zone/sub")?;
+    nodes.finish()
+}
