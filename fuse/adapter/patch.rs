@@ -11,8 +11,11 @@ const BATCH: usize = 2048;
 /// How long a patch waits for the next batch. A batch takes this long only behind a stalled request, and the rest still
 /// follow afterwards.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The delay before names and attributes are invalidated again. Linux stores a reply on its caller's thread, which can
+/// The delay before names and listings are invalidated again. Linux stores a reply on its caller's thread, which can
 /// happen after the first invalidation even though the reply was sent before the patch.
+///
+/// Files' attributes must not be invalidated again. Linux discards a reply that crosses an invalidation, so a read that
+/// has asked for the new size would end at the old one.
 const REPEAT_DELAY: Duration = Duration::from_millis(100);
 
 /// Receives a message for each batch of invalidations, and is disconnected after the last.
@@ -35,8 +38,8 @@ pub(crate) fn apply_local<T>(handlers: &[Arc<FuseHandler>], commit: impl FnOnce(
 /// those of `handlers`, and for the expiry of the names that Linux cannot be made to drop.
 pub(crate) fn apply_replicated<T>(handlers: &[Arc<FuseHandler>], commit: impl FnOnce() -> T) -> T {
     let result = commit();
-    handlers.iter().filter_map(|handler| handler.finish_replicated_patch()).for_each(|progress| wait(&progress));
     std::thread::sleep(2 * NAME_TTL);
+    handlers.iter().filter_map(|handler| handler.finish_replicated_patch()).for_each(|progress| wait(&progress));
     result
 }
 
@@ -54,13 +57,13 @@ pub(super) fn drop_pages(handler: Arc<FuseHandler>, pages: Vec<Outdated>) -> Pro
 fn refresh(handler: &FuseHandler, changes: &PatchChanges, progress: mpsc::Sender<()>) {
     let helper = std::cell::LazyCell::new(|| handler.start_helper());
     let send = |batch: &[Outdated]| helper.iter().for_each(|helper| helper.all(batch));
-    for batch in handler.outdated_by(changes, false).chunks(BATCH) {
+    for batch in handler.outdated_by(changes).chunks(BATCH) {
         send(batch);
         let _ = progress.send(());
     }
     drop(progress);
     std::thread::sleep(REPEAT_DELAY);
-    handler.outdated_by(changes, true).chunks(BATCH).for_each(send);
+    handler.outdated_names(changes, true).chunks(BATCH).for_each(send);
 }
 
 fn in_background(invalidate: impl FnOnce(mpsc::Sender<()>) + Send + 'static) -> Progress {

@@ -226,14 +226,14 @@ impl Invalidator {
         self.shared.wake_up.notify_one();
     }
 
-    /// Sends everything that is queued, without waiting for the background thread.
+    /// Sends everything that is queued, including the repeats that are not due yet.
     pub fn send_queued(&self) {
         let Some(notifier) = self.notifier.get() else { return };
         self.shared.deliver(notifier);
         // The background thread may have taken names from the queue. It schedules their repeats before it prunes them.
-        let state = self.shared.state.lock();
-        let names: Vec<u64> =
-            state.renamed.iter().copied().chain(state.repeats.iter().map(|(_, node)| *node)).collect();
+        let mut state = self.shared.state.lock();
+        let mut names: Vec<u64> = state.renamed.drain(..).collect();
+        names.extend(state.repeats.drain(..).map(|(_, node)| node));
         drop(state);
         self.shared.prune_names(notifier, &names);
     }

@@ -32,6 +32,10 @@ impl FuseHandler {
                     let added = listing.add_plus(&line, &Entry { node, attr: self.shown(attr), ttl });
                     if added {
                         self.lookups.add(node);
+                        // A patch that has come since the TTL was chosen may not have seen this count.
+                        if !ttl.is_zero() && self.patches.may_have_changed(since) {
+                            self.invalidate_attributes(file);
+                        }
                     }
                     added
                 }

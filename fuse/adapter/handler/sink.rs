@@ -115,27 +115,38 @@ impl FuseHandler {
     }
 
     /// Invalidates the attributes that a patch has changed, and returns what else Linux may have cached of its changes.
-    /// `is_repeat` leaves out file content, whose reads an invalidation waits for.
-    pub(in crate::adapter) fn outdated_by(&self, changes: &PatchChanges, is_repeat: bool) -> Vec<Outdated> {
-        let known = |file: &FileId| Some(self.view.fuse_id(*file)).filter(|node| self.lookups.has(*node));
+    pub(in crate::adapter) fn outdated_by(&self, changes: &PatchChanges) -> Vec<Outdated> {
         self.invalidator.changed(changes.attributes.iter().map(|file| self.view.fuse_id(*file)), false);
-        self.invalidator.deliver(ROOT_ID);
-        let mut outdated = Vec::new();
-        if self.caches_local_files() {
-            let mut dirs = BTreeSet::new();
-            for (dir, name, previous) in &changes.entries {
-                let Some(dir) = known(dir) else { continue };
-                outdated.push(Outdated::Name(dir, name.clone(), is_repeat || self.is_linked_directory(*previous)));
-                dirs.insert(dir);
-            }
-            outdated.extend(dirs.into_iter().map(Outdated::Pages));
-        } else {
-            // Everything is revalidated anyway. But an unlinked file takes space until Linux drops its dentry.
-            self.invalidator
-                .changed(changes.entries.iter().filter_map(|(_, _, previous)| known(previous.as_ref()?)), true);
+        if !self.caches_local_files() {
+            // Names are revalidated anyway. But an unlinked file takes space until Linux drops its dentry.
+            let is_unlinked = |file: &FileId| self.fs.cache().peek(*file).is_some_and(|inode| inode.nlink == 0);
+            let known = changes
+                .entries
+                .iter()
+                .filter_map(|(_, _, previous)| previous.filter(|file| self.known(*file).is_some()));
+            self.invalidator.changed(known.filter(is_unlinked).map(|file| self.view.fuse_id(file)), true);
         }
-        outdated.extend(changes.contents.iter().filter(|_| !is_repeat).filter_map(known).map(Outdated::Pages));
+        self.invalidator.deliver(ROOT_ID);
+        let mut outdated = self.outdated_names(changes, false);
+        outdated.extend(changes.contents.iter().filter_map(|file| self.known(*file)).map(Outdated::Pages));
         outdated
+    }
+
+    /// The names and listings that a patch has changed, as far as Linux may have cached them.
+    pub(in crate::adapter) fn outdated_names(&self, changes: &PatchChanges, expire_only: bool) -> Vec<Outdated> {
+        let (mut outdated, mut dirs) = (Vec::new(), BTreeSet::new());
+        for (dir, name, previous) in changes.entries.iter().filter(|_| self.caches_local_files()) {
+            let Some(dir) = self.known(*dir) else { continue };
+            outdated.push(Outdated::Name(dir, name.clone(), expire_only || self.is_linked_directory(*previous)));
+            dirs.insert(dir);
+        }
+        outdated.extend(dirs.into_iter().map(Outdated::Pages));
+        outdated
+    }
+
+    /// The node id of a file that Linux holds.
+    fn known(&self, file: FileId) -> Option<u64> {
+        Some(self.view.fuse_id(file)).filter(|node| self.lookups.has(*node))
     }
 
     /// Sends the invalidations that a patch of a replicated zone has queued. Returns the progress of those that block.
@@ -156,7 +167,7 @@ impl FuseHandler {
 
     /// Whether a file that has lost a name is a directory that was moved. Programs may be working in it.
     fn is_linked_directory(&self, file: Option<FileId>) -> bool {
-        let file = file.filter(|file| self.lookups.has(self.view.fuse_id(*file)));
+        let file = file.filter(|file| self.known(*file).is_some());
         file.and_then(|file| self.fs.cache().peek(file)).is_some_and(|inode| inode.is_dir() && inode.nlink > 0)
     }
 
