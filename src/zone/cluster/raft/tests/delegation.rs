@@ -24,7 +24,7 @@ impl Listener for Undone {
 }
 
 /// Three members that may all take delegations.
-fn three(cluster: &Cluster) -> [RaftZone; 3] {
+pub(super) fn three(cluster: &Cluster) -> [RaftZone; 3] {
     three_with_listener(cluster, Arc::new(NoopListener))
 }
 
@@ -45,7 +45,7 @@ fn is_delegated(zone: &RaftZone) -> bool {
 }
 
 /// Creates files until the member holds a delegation. Returns how many it created.
-fn acquire(zone: &RaftZone, name: &str) -> usize {
+pub(super) fn acquire(zone: &RaftZone, name: &str) -> usize {
     let until = Instant::now() + Duration::from_secs(20);
     for n in 0.. {
         create(zone, &format!("{name} {n}")).unwrap();

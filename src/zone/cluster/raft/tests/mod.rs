@@ -24,6 +24,7 @@ use super::*;
 
 mod delegation;
 mod fuzz;
+mod history;
 mod paused;
 mod sim;
 
