@@ -102,6 +102,69 @@ pub fn beside_a_store(lab: &Lab) -> Check {
     mount.fsck()
 }
 
+/// Snapshots, branches, merges and restores are refused on a full disk. Removing works, and frees the space.
+pub fn with_snapshots(lab: &Lab) -> Check {
+    const HELD_BYTES: usize = 24 << 20;
+    lab.needs_mount()?;
+    let scratch = Scratch::new(&lab.scratch, "disk-full")?;
+    let image = Image::new(&scratch, ImageKind::Ext4, IMAGE_MIB / 2)?;
+    let mut mount = lab.mount_on(&image.path().join("data"), &scratch)?;
+    mount.start()?;
+    let (dir, filler, branch) =
+        (mount.point().join("dir"), mount.point().join("filler"), scratch.path().join("branch"));
+    [&dir, &filler, &branch].into_iter().try_for_each(fs::create_dir)?;
+    let command = |line: &str| mount.program().args(line.split(' ')).within(&dir);
+    let (mut random, mut files) = (Random::new(lab.seed), BTreeMap::new());
+    write(&dir.join("old"), &random.bytes(HELD_BYTES))?;
+    command("snapshot create . before").ok()?;
+    fs::remove_file(dir.join("old"))?;
+    let _detach = Detach(&branch);
+    command("branch create . work --at").arg(&branch).ok()?;
+    ["one", "two"].into_iter().try_for_each(|name| write(&branch.join(name), &random.bytes(HELD_BYTES)))?;
+    fill(&filler, &mut random, &mut files)?;
+
+    // GC may still free a little, so another program takes most of the reserve. The daemon notices within a second.
+    let ballast = image.path().join("ballast");
+    let space = rustix::fs::statvfs(image.path())?;
+    write(&ballast, &vec![1; (space.f_bavail * space.f_frsize).saturating_sub(2 << 20) as usize])?;
+    wait_until("the disk is full", Duration::from_secs(60), || {
+        Ok(write(&mount.point().join("probe"), b"x").is_err_and(|error| is_full(&error)))
+    })?;
+    let listed =
+        || Ok::<_, std::io::Error>((fs::read_dir(&dir)?.count(), fs::read_dir(dir.join(".snapshots"))?.count()));
+    let before = listed()?;
+    for line in ["snapshot create . new", "branch create . new", "merge work", "snapshot restore before"] {
+        let ended = command(line).run()?;
+        ensure!(ended.code != 0 && ended.err.contains("space left"), "`{line}` on a full disk: {}", ended.tail());
+    }
+    ensure!(listed()? == before, "a refused command has changed the directory or its snapshots");
+    fs::remove_file(&ballast)?;
+
+    let small = random.bytes(HELD_BYTES / 4);
+    command("snapshot rm before").ok()?;
+    write(&dir.join("after-snapshot"), &small).during("after removing the snapshot")?;
+    fill(&filler, &mut random, &mut files)?;
+    fs::remove_file(branch.join("one")).during("deleting in a branch on a full disk")?;
+    wait_until("the deleted file's space comes back", Duration::from_secs(60), || {
+        Ok(write(&dir.join("after-unlink"), &small).is_ok())
+    })?;
+    fill(&filler, &mut random, &mut files)?;
+    command("branch rm work").ok()?;
+    write(&dir.join("after-branch"), &small).during("after removing the branch")?;
+    check(&filler, &files)?;
+    mount.stop()?;
+    mount.fsck()
+}
+
+/// Detaches a mount that a failed case has left.
+struct Detach<'a>(&'a Path);
+
+impl Drop for Detach<'_> {
+    fn drop(&mut self) {
+        let _ = rustix::mount::unmount(self.0, rustix::mount::UnmountFlags::DETACH);
+    }
+}
+
 /// Writes files until one fails, and records those that were written and synced.
 fn fill(point: &Path, random: &mut Random, files: &mut BTreeMap<String, Vec<u8>>) -> Check {
     for _ in 0..((2 * IMAGE_MIB) << 20) / FILE_BYTES as u64 {

@@ -24,6 +24,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("sparse-8-tib", files::sparse),
         Case::new("disk-full", disk_full::run),
         Case::new("disk-full-beside-a-store", disk_full::beside_a_store),
+        Case::new("disk-full-with-snapshots", disk_full::with_snapshots),
         Case::new("overwrite-on-a-small-disk", space::overwrite),
         Case::new("fallocate-holds-space", space::fallocate),
         Case::new("full-xfs-after-a-reflink-copy", space::reflink_copy),

@@ -7,6 +7,7 @@ use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, Stop, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
+use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, wait_until};
 use nexus_harness::{ports, tree};
 use rustix::fs::{FlockOperation, flock};
@@ -33,11 +34,42 @@ pub fn cases() -> Vec<Case> {
     vec![
         case("a zone created by the released build", [Released, Current, Released]),
         case("a zone created by the current build", [Current, Released, Current]),
+        Case::new("the released build refuses a volume with snapshots, and its backup", refuses_snapshots)
+            .requires(|lab| released(lab).map(drop)),
     ]
 }
 
 fn released(lab: &Lab) -> Check<PathBuf> {
     lab.released_binary.clone().ok_or_else(|| Stop::Skipped("needs a build of commit de83ad5".to_owned()))
+}
+
+fn refuses_snapshots(lab: &Lab) -> Check {
+    lab.needs_mount()?;
+    let (old, scratch) = (released(lab)?, Scratch::new(&lab.scratch, "format")?);
+    if old == lab.binary {
+        return Err(Stop::Skipped("the current build cannot stand in for the release here".to_owned()));
+    }
+    let store = scratch.path().join("store");
+    fs::create_dir(&store)?;
+    let (store, data) = (format!("file://{}", store.display()), scratch.path().join("data"));
+    let mut mount = lab.mount_on(&data, &scratch)?.with_arguments(&["--store", &store]);
+    mount.start()?;
+    fs::write(mount.point().join("file"), "content")?;
+    mount.stop()?;
+    mount.set_binary(&old);
+    mount.fsck().during("before the first snapshot")?;
+    mount.set_binary(&lab.binary);
+    mount.start()?;
+    mount.program().args(["snapshot", "create"]).arg(mount.point()).ok()?;
+    mount.program().arg("flush").arg(mount.point()).ok()?;
+    mount.stop()?;
+    mount.set_binary(&old);
+    let restore = mount.program().args(["restore", &store, "--data"]).arg(scratch.path().join("restored"));
+    for ended in [mount.program().arg("fsck").arg(&data).run()?, restore.run()?] {
+        let is_refused = ended.code != 0 && ended.tail().contains("volume format \"2\"");
+        ensure!(is_refused, "the released build did not refuse the format: {}", ended.tail());
+    }
+    Ok(())
 }
 
 fn run(lab: &Lab, builds: [Build; 3]) -> Check {
