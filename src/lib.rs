@@ -48,6 +48,8 @@ pub use error::{Error, Result};
 #[cfg(feature = "cloud")]
 pub use nexus_bucketfs as bucketfs;
 pub use nexus_content::{DiskFullPolicy, WhenFull};
+#[doc(hidden)]
+pub use volume::simulation::Simulation;
 pub use volume::{Volume, data_dir};
 
 /// Metadata backups in the default store, and restoring a volume from them.

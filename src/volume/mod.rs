@@ -28,6 +28,7 @@ pub(crate) mod repair;
 #[cfg(feature = "cloud")]
 pub(crate) mod restore;
 mod root_zone;
+pub(crate) mod simulation;
 pub(crate) mod snapshots;
 pub(crate) mod state;
 pub(crate) mod stores;

@@ -17,6 +17,7 @@ use super::engine::Engine;
 use super::gc::GarbageCollector;
 use super::placement::PlacementManager;
 use super::recovery::{Purpose, Storage, failed, recover};
+use super::simulation::Simulation;
 use super::snapshots::SnapshotManager;
 use super::snapshots::catalog::Catalog;
 use super::stores::StoreManager;
@@ -32,19 +33,25 @@ impl Volume {
     /// Opens the volume in `dir`, and finishes creating it if it is new. Most programs use
     /// [`VolumeBuilder`](crate::VolumeBuilder), which also locks or creates the directory.
     pub fn open(dir: DataDir, config: &Config, options: FsOptions) -> Result<Volume> {
-        open(dir, config, options, Purpose::Serve)
+        open(dir, config, options, Purpose::Serve, None)
     }
 
     /// Opens the volume in `dir` read-only. Changes that are only in the WAL are visible, but nothing is written.
     pub fn open_to_check(dir: DataDir, config: &Config) -> Result<Volume> {
-        open(dir, config, FsOptions { read_only: true, ..FsOptions::default() }, Purpose::Check)
+        open(dir, config, FsOptions { read_only: true, ..FsOptions::default() }, Purpose::Check, None)
     }
 }
 
-fn open(mut dir: DataDir, config: &Config, options: FsOptions, purpose: Purpose) -> Result<Volume> {
+pub(super) fn open(
+    mut dir: DataDir,
+    config: &Config,
+    options: FsOptions,
+    purpose: Purpose,
+    simulation: Option<&Simulation>,
+) -> Result<Volume> {
     let (path, is_serving) = (&dir.path().to_owned(), purpose == Purpose::Serve);
     let Storage { clock, content, stores, wal, root, remote_backup, local_backup, .. } =
-        recover(&dir, config, purpose)?;
+        recover(&dir, config, purpose, simulation)?;
 
     let mut startup = ZoneStartup::new(&dir, config, &wal, &content, &clock);
     if is_serving {
@@ -85,7 +92,7 @@ fn open(mut dir: DataDir, config: &Config, options: FsOptions, purpose: Purpose)
     let gc = Arc::new(GarbageCollector::new(engine.clone(), backups.clone(), catalog.clone()));
     let stores = Arc::new(StoreManager::new(stores, engine.clone(), gc.clone(), backups.clone(), catalog));
     let services = ServiceRegistry::new(Context { router: engine.fs.router().clone() });
-    if is_serving {
+    if is_serving && simulation.is_none() {
         gc.start().map_err(failed(path, "start the garbage collector"))?;
         snapshots.start()?;
         services.load(Arc::new(UsageLog::new(USAGE_INTERVAL))).map_err(failed(path, "start the usage log"))?;

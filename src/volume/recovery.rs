@@ -9,12 +9,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use nexus_content::{ContentConfig, SegmentStore};
 use nexus_drivers::disk::RealDisk;
 use nexus_kernel::model::FsyncLevel;
-use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Clock, Metastore, SystemClock, ZoneIndex};
 use nexus_zone::{Access, LocalZone, Truncation, Wal, WalConfig, ZoneConfig, ZoneParts};
 
 use super::backup::{local, remote};
 use super::data_dir::{DataDir, Layout, has_zones};
+use super::simulation::Simulation;
 use super::stores::{StoreList, StoreOpener};
 use super::{root_zone, tuning};
 use crate::config::memory::MemoryPlan;
@@ -63,7 +63,12 @@ pub(super) fn check_features(dir: &DataDir) -> Result<()> {
 }
 
 /// Opens the storage of the volume in `dir`, creating what a new volume lacks.
-pub(super) fn recover(dir: &DataDir, config: &Config, purpose: Purpose) -> Result<Storage> {
+pub(super) fn recover(
+    dir: &DataDir,
+    config: &Config,
+    purpose: Purpose,
+    simulation: Option<&Simulation>,
+) -> Result<Storage> {
     check_features(dir)?;
     let (path, identity, layout) = (dir.path(), dir.identity(), Layout::of(dir.path()));
     let (is_serving, is_durable) = (purpose == Purpose::Serve, !identity.is_ephemeral());
@@ -71,8 +76,18 @@ pub(super) fn recover(dir: &DataDir, config: &Config, purpose: Purpose) -> Resul
         root_zone::clear(&layout)?;
     }
     let memory = MemoryPlan::divide(config.memory, config.cache);
-    let clock: Arc<dyn Clock> = Arc::new(SystemClock);
-    let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
+    let real = || Simulation {
+        disk: Arc::new(RealDisk::new()),
+        clock: Arc::new(SystemClock),
+        content: tuning::content_config_for(identity.drivers),
+        wal: WalConfig::default(),
+        zone: ZoneConfig {
+            memtable_bytes: memory.pending / 3,
+            cache_bytes: memory.inode_cache,
+            ..ZoneConfig::default()
+        },
+    };
+    let Simulation { disk, clock, content, wal: wal_config, zone } = simulation.cloned().unwrap_or_else(real);
 
     let mut stores = StoreOpener::new(dir, config, memory.content, is_serving)?;
     let (objects, uncached) = stores.open_default(dir, config, disk.clone())?;
@@ -81,14 +96,14 @@ pub(super) fn recover(dir: &DataDir, config: &Config, purpose: Purpose) -> Resul
         restored_below: layout.restored_below()?,
         look_only: !is_serving,
         fsync_uploads: config.store_fsync != FsyncLevel::Local,
-        ..tuning::content_config_for(identity.drivers)
+        ..content
     };
     let content = SegmentStore::open(disk.clone(), objects, clock.clone(), path, content_config)
         .map_err(failed(path, "open the content store"))?;
     stores.mount_added(dir, &content)?;
 
     let mut metastore = root_zone::open_metastore(dir, &layout, &disk, &memory)?;
-    let has_local_backup = is_durable && identity.drivers.metastore == MetastoreKind::Redb;
+    let has_local_backup = is_durable && identity.drivers.metastore == MetastoreKind::Redb && simulation.is_none();
     let local_backup = match has_local_backup && is_serving {
         true => local::Parts::open(&layout, identity.id, &mut metastore)
             .inspect_err(|error| tracing::warn!("local metadata backups are off until the next start: {error}"))
@@ -100,7 +115,6 @@ pub(super) fn recover(dir: &DataDir, config: &Config, purpose: Purpose) -> Resul
         _ => None,
     };
 
-    let wal_config = WalConfig::default();
     let (wal, truncation) = match purpose {
         // A WAL that zones share is never truncated: other members rely on the entries that this node acknowledged.
         Purpose::PlanRepair | Purpose::Repair if !has_zones(path) => LocalZone::applied(&*metastore)
@@ -116,12 +130,7 @@ pub(super) fn recover(dir: &DataDir, config: &Config, purpose: Purpose) -> Resul
         local::keep(&layout, &wal).map_err(failed(path, "read the local metadata backups"))?;
     }
 
-    let zone_config = ZoneConfig {
-        access: if is_writable { Access::ReadWrite } else { Access::ReadOnly },
-        memtable_bytes: memory.pending / 3,
-        cache_bytes: memory.inode_cache,
-        ..ZoneConfig::default()
-    };
+    let zone_config = ZoneConfig { access: if is_writable { Access::ReadWrite } else { Access::ReadOnly }, ..zone };
     let parts = ZoneParts { zone: ZoneIndex(0), log: wal.clone(), metastore: metastore.clone(), clock: clock.clone() };
     let root = Arc::new(root_zone::open_zone(dir, parts, zone_config)?);
     Ok(Storage { clock, content, stores, metastore, wal, truncation, root, remote_backup, local_backup })

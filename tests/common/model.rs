@@ -168,7 +168,8 @@ pub fn tree_of(fs: &NexusFs) -> Result<(Tree, BTreeMap<String, FileId>)> {
     Ok((tree, nodes))
 }
 
-fn names_in(fs: &NexusFs, dir: FileId) -> Result<Vec<(String, FileId)>> {
+/// Lists a directory.
+pub fn names_in(fs: &NexusFs, dir: FileId) -> Result<Vec<(String, FileId)>> {
     let mut names = Vec::new();
     let mut cookie = 0;
     loop {

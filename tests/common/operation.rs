@@ -49,6 +49,13 @@ pub enum Operation {
         offset: u64,
         len: u64,
     },
+    /// Collapses a range, or inserts one. [`Operation::random`] does not choose it.
+    Shift {
+        file: Id,
+        offset: u64,
+        len: u64,
+        inserts: bool,
+    },
     Clone {
         from: Id,
         from_offset: u64,
@@ -222,6 +229,10 @@ impl Operation {
                 let end = (offset + len).min(bytes.len() as u64);
                 bytes[*offset as usize..end as usize].fill(0);
             }
+            Operation::Shift { file, offset, len, inserts } => {
+                let (start, (removed, added)) = (*offset as usize, if *inserts { (0, *len) } else { (*len, 0) });
+                model.content_mut(*file).splice(start..start + removed as usize, vec![0; added as usize]);
+            }
             Operation::Clone { from, from_offset, to, to_offset, len } => {
                 let source = model.content(*from)[*from_offset as usize..(from_offset + len) as usize].to_vec();
                 overwrite(model.content_mut(*to), *to_offset, &source);
@@ -284,6 +295,14 @@ impl Operation {
             }
             Operation::Punch { file, offset, len } => {
                 fs.fallocate(at(nodes, file), RangeOp::PunchHole, *offset, *len)?;
+            }
+            Operation::Shift { file, offset, len, inserts } => {
+                fs.fallocate(
+                    at(nodes, file),
+                    if *inserts { RangeOp::Insert } else { RangeOp::Collapse },
+                    *offset,
+                    *len,
+                )?;
             }
             Operation::Clone { from, from_offset, to, to_offset, len } => {
                 let copied = fs.copy_file_range(at(nodes, from), *from_offset, at(nodes, to), *to_offset, *len)?;

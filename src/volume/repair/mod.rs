@@ -98,7 +98,7 @@ pub(super) fn repair_metadata(
     before_apply: Option<&mut BeforeRepair<'_>>,
 ) -> Result<RepairPlan> {
     let purpose = if before_apply.is_some() { Purpose::Repair } else { Purpose::PlanRepair };
-    let storage = recovery::recover(dir, config, purpose)?;
+    let storage = recovery::recover(dir, config, purpose, None)?;
     let failed = |error| Error::kernel(dir.path(), format!("repair {}", dir.path().display()), error);
     if before_apply.is_some() {
         storage.root.checkpoint().map_err(failed)?;
