@@ -52,6 +52,12 @@ struct Arguments {
     /// Test a further mount of a volume that has three, and send the model test's calls to each in turn.
     #[arg(long, conflicts_with_all = ["no_mount", "zone", "zone_async", "zone_spread"])]
     further_mount: bool,
+    /// Test a branch of the volume. fsx and the model test start from files that it inherits.
+    #[arg(long, conflicts_with_all = ["no_mount", "zone", "zone_async", "zone_spread", "further_mount"])]
+    branch: bool,
+    /// Take and remove snapshots continuously.
+    #[arg(long, conflicts_with_all = ["no_mount", "zone", "zone_async", "zone_spread", "branch"])]
+    snapshots: bool,
     /// The first seed of randomised tests. Each test prints the seeds that it uses.
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -102,6 +108,8 @@ fn run(arguments: Arguments) -> Check<bool> {
         zone_async: arguments.zone_async,
         zone_spread: arguments.zone_spread,
         further_mount: arguments.further_mount,
+        branch: arguments.branch,
+        snapshots: arguments.snapshots,
         soak: arguments.soak,
         seed: arguments.seed,
         seconds: arguments.seconds,

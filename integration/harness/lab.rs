@@ -4,17 +4,22 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::cluster::Cluster;
-use crate::failure::{Check, Stop};
+use crate::failure::{Check, Stop, ensure};
 use crate::mount::Mount;
 use crate::s3::Server;
 use crate::scratch::Scratch;
+use crate::snapshotter::Snapshotter;
 use crate::transport::Transport;
+use crate::tree::{self, Tree};
 
 /// A cache so small that most reads go to the server.
 const TINY_CACHE: &str = "4M";
 
 /// The zone member whose mount is tested. It is not node 0, which creates the zone and is its first leader.
 const IN_ZONE: usize = 1;
+
+/// The name of the branch under test.
+const BRANCH: &str = "tested";
 
 /// The mount option that enables write delegation: a node acknowledges changes before it replicates them.
 pub const ASYNC: &str = "zone_commit=async";
@@ -48,6 +53,10 @@ pub struct Lab {
     pub zone_spread: bool,
     /// Whether targets are a further mount of a volume that has three. The model test sends its calls to each in turn.
     pub further_mount: bool,
+    /// Whether targets are a branch of the volume's root.
+    pub branch: bool,
+    /// Whether snapshots of targets are taken and removed continuously.
+    pub snapshots: bool,
     /// Whether to use the sizes and durations of a soak test.
     pub soak: bool,
     /// The first seed of randomised tests.
@@ -60,12 +69,23 @@ pub struct Lab {
 pub struct Target {
     root: PathBuf,
     elsewhere: Vec<PathBuf>,
+    history: History,
     mount: Option<Mount>,
     zone: Option<Cluster>,
     // Dropped after the mount, which needs it until the end.
     _server: Option<Server>,
     scratch: Scratch,
     _stand_in: Option<Scratch>,
+}
+
+/// The state of a target that is a branch, or of which snapshots are taken.
+#[derive(Default)]
+struct History {
+    /// What the branch's parent holds, and must keep.
+    base: Option<Tree>,
+    /// The program that takes snapshots, and the number of the next one.
+    snapshots: Option<(PathBuf, u64)>,
+    snapshotter: Option<Snapshotter>,
 }
 
 impl Lab {
@@ -82,6 +102,7 @@ impl Lab {
             return Ok(Target {
                 root: stand_in.path().to_owned(),
                 elsewhere: Vec::new(),
+                history: History::default(),
                 mount: None,
                 zone: None,
                 _server: None,
@@ -103,6 +124,7 @@ impl Lab {
             return Ok(Target {
                 root,
                 elsewhere,
+                history: History::default(),
                 mount: None,
                 zone: Some(zone),
                 _server: None,
@@ -121,17 +143,31 @@ impl Lab {
         let first = mount.point().to_owned();
         let (root, elsewhere) = match self.further_mount {
             true => (scratch.subdir("b")?, vec![first, scratch.subdir("c")?]),
+            false if self.branch => (scratch.subdir("b")?, Vec::new()),
             false => (first, Vec::new()),
         };
-        let mut target =
-            Target { root, elsewhere, mount: Some(mount), zone: None, _server: server, scratch, _stand_in: None };
+        let history = History {
+            base: self.branch.then(Tree::new),
+            snapshots: self.snapshots.then(|| (self.binary.clone(), 0)),
+            snapshotter: None,
+        };
+        let mut target = Target {
+            root,
+            elsewhere,
+            history,
+            mount: Some(mount),
+            zone: None,
+            _server: server,
+            scratch,
+            _stand_in: None,
+        };
         target.start()?;
         Ok(target)
     }
 
     /// Whether targets are the only mount of a local volume, with no store and no zone.
     pub fn is_plain(&self) -> bool {
-        self.host_dir.is_none() && !self.store && !self.zone && !self.further_mount
+        self.host_dir.is_none() && !self.store && !self.zone && !self.further_mount && !self.branch
     }
 
     /// Prepares, but does not start, a mount of `data` with its mount point and log in `scratch`.
@@ -198,11 +234,61 @@ impl Target {
         mount.start()?;
         let first = mount.point().to_owned();
         let mut further = std::iter::once(&self.root).chain(&self.elsewhere).filter(|point| **point != first);
-        further.try_for_each(|point| mount.add(point, ""))
+        match &mut self.history.base {
+            None => further.try_for_each(|point| mount.add(point, ""))?,
+            // Only the first start finds it empty: a tree has at least its root.
+            Some(base) if base.is_empty() => {
+                *base = tree::read(&first)?;
+                mount.add_branch(Some(&first), BRANCH, &self.root)?;
+            }
+            Some(_) => mount.add_branch(None, BRANCH, &self.root)?,
+        }
+        let History { snapshots, snapshotter, .. } = &mut self.history;
+        *snapshotter = snapshots.as_ref().map(|(binary, next)| Snapshotter::start(binary, &self.root, *next));
+        Ok(())
+    }
+
+    /// Stops taking snapshots, and checks that a branch has not changed its parent.
+    fn pause(&mut self) -> Check {
+        if let (Some(snapshotter), Some((_, next))) = (self.history.snapshotter.take(), &mut self.history.snapshots) {
+            *next = snapshotter.stop()?;
+        }
+        if let (Some(base), Some(mount)) = (&self.history.base, &self.mount) {
+            let differences = tree::differences(base, &tree::read(mount.point())?, |a, b| a.mtime == b.mtime);
+            ensure!(differences.is_empty(), "the branch has changed its parent: {}", differences.join("; "));
+        }
+        Ok(())
+    }
+
+    /// Lets `prepare` create files in a directory, which the target then has. A branch is replaced by a new one that
+    /// inherits them.
+    pub fn inherit<T>(&mut self, prepare: impl FnOnce(&Path) -> Check<T>) -> Check<T> {
+        if self.history.base.is_some() {
+            self.pause()?;
+        }
+        let (Some(base), Some(mount)) = (&mut self.history.base, &mut self.mount) else { return prepare(&self.root) };
+        let parent = mount.point().to_owned();
+        mount.remove_branch(BRANCH, &self.root)?;
+        let prepared = prepare(&parent)?;
+        *base = tree::read(&parent)?;
+        mount.add_branch(Some(&parent), BRANCH, &self.root).map(|()| prepared)
+    }
+
+    /// If the target is a branch, merges all of it, and lets `check` read and change the parent.
+    pub fn merge<T>(&mut self, check: impl FnOnce(&Path) -> Check<T>) -> Check<Option<T>> {
+        if self.history.base.is_some() {
+            self.pause()?;
+        }
+        let (Some(base), Some(mount)) = (&mut self.history.base, &self.mount) else { return Ok(None) };
+        mount.program().within(mount.point()).args(["merge", "--all", BRANCH]).ok()?;
+        let checked = check(mount.point())?;
+        *base = tree::read(mount.point())?;
+        Ok(Some(checked))
     }
 
     /// Unmounts, runs fsck, and mounts again.
     pub fn remount(&mut self) -> Check {
+        self.pause()?;
         if let Some(zone) = &self.zone {
             return zone.restart(IN_ZONE, false);
         }
@@ -218,6 +304,7 @@ impl Target {
 
     /// Kills the daemon with SIGKILL, runs fsck, and mounts again.
     pub fn kill_and_remount(&mut self) -> Check {
+        self.pause()?;
         if let Some(zone) = &self.zone {
             return zone.restart(IN_ZONE, true);
         }
@@ -233,6 +320,7 @@ impl Target {
 
     /// Unmounts, checks the log and runs fsck. Call it at the end of a case that passed.
     pub fn finish(mut self) -> Check {
+        self.pause()?;
         if let Some(zone) = self.zone.take() {
             zone.agree(ZONE_TIMEOUT)?;
             return zone.finish();

@@ -188,6 +188,25 @@ impl Mount {
         if options.is_empty() { tool } else { tool.args(["-o", options]) }.ok().map(drop)
     }
 
+    /// Mounts a branch at `point`, as [`Mount::add`] mounts the volume. With `of`, it is first created of that directory.
+    pub fn add_branch(&mut self, of: Option<&Path>, name: &str, point: &Path) -> Check {
+        if !self.further.iter().any(|known| known == point) {
+            self.further.push(point.to_owned());
+        }
+        let tool = self.program().within(&self.point).arg("branch");
+        let tool = match of {
+            Some(dir) => tool.arg("create").arg(dir),
+            None => tool.arg("mount"),
+        };
+        tool.args([name, "--at"]).arg(point).ok().map(drop)
+    }
+
+    /// Unmounts the branch at `point`, and removes it.
+    pub fn remove_branch(&self, name: &str, point: &Path) -> Check {
+        self.program().arg("umount").arg(point).ok()?;
+        self.program().within(&self.point).args(["branch", "rm", name]).ok().map(drop)
+    }
+
     /// The daemon's process id.
     pub fn pid(&self) -> Check<u32> {
         match &self.daemon {

@@ -79,6 +79,10 @@ fn run(lab: &Lab, profile: Profile, seed: u64) -> Check {
     let mut target = lab.target("fsx")?;
     let settings = target.outside().join("fsx.toml");
     fs::write(&settings, configuration(profile))?;
+    if lab.branch {
+        // fsx starts by truncating the file, which must not affect the branch's parent.
+        target.inherit(|dir| Ok(fs::write(dir.join("file"), vec![0xa5; 1 << 20])?))?;
+    }
     let file = target.root().join("file");
     // In a zone every change waits for a quorum.
     let share = if lab.zone { profile.share / 8.0 } else { profile.share };

@@ -5,7 +5,7 @@ use nexus_harness::lab::Lab;
 use nexus_harness::transport::Transport;
 
 use crate::Suite;
-use Variant::{FurtherMount, Plain, Store, Via, Zone, ZoneAsync, ZoneSpread};
+use Variant::{Branch, FurtherMount, Plain, Snapshots, Store, Via, Zone, ZoneAsync, ZoneSpread};
 
 /// A configuration of the file system under test.
 #[derive(Clone, Copy)]
@@ -24,6 +24,10 @@ enum Variant {
     ZoneSpread,
     /// A further mount of a volume that has three.
     FurtherMount,
+    /// A branch.
+    Branch,
+    /// A local volume whose snapshots are taken and removed continuously.
+    Snapshots,
 }
 
 const DEVICE: Variant = Via(Transport::Device);
@@ -41,6 +45,9 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Pjdfstest, &[(FurtherMount, 0)]),
     (Suite::Fsx, &[(FurtherMount, 0)]),
     (Suite::Model, &[(FurtherMount, 0)]),
+    (Suite::Pjdfstest, &[(Branch, 1), (Snapshots, 0)]),
+    (Suite::Fsx, &[(Branch, 1), (Snapshots, 1)]),
+    (Suite::Model, &[(Branch, ALL), (Snapshots, 0)]),
     (Suite::Storm, &[(Plain, ALL), (DEVICE, 0), (RING, 0), (FUSER, 0)]),
     // The six zone cases, and the three of the first seed.
     (Suite::Crash, &[(Plain, 9)]),
@@ -59,6 +66,8 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
 
 /// How long the suites that run for a fixed time take without `--full`.
 const SHORT_SECONDS: u64 = 35;
+/// In a branch, they take that time divided by this.
+const BRANCH_TIME_DIVISOR: u64 = 7;
 
 /// One case in one configuration.
 pub struct Entry {
@@ -100,6 +109,11 @@ impl Variant {
             ZoneAsync => ("::zone_async".to_owned(), Lab { zone: true, zone_async: true, ..lab }),
             ZoneSpread => ("::zone_spread".to_owned(), Lab { zone: true, zone_spread: true, ..lab }),
             FurtherMount => ("::further_mount".to_owned(), Lab { further_mount: true, ..lab }),
+            Branch => {
+                let seconds = lab.seconds.map(|seconds| seconds / BRANCH_TIME_DIVISOR);
+                ("::branch".to_owned(), Lab { branch: true, seconds, ..lab })
+            }
+            Snapshots => ("::snapshots".to_owned(), Lab { snapshots: true, ..lab }),
         }
     }
 }

@@ -15,9 +15,14 @@ use nexus_harness::tool::Tool;
 /// The users that the tests act as. They are created if missing.
 const USERS: [&str; 2] = ["nobody", "tests"];
 
-/// The writable run and, outside zones, the read-only run.
+/// The daemon owns the mounts of zones and branches, and a read-only volume takes no snapshots.
+fn can_remount(lab: &Lab) -> bool {
+    !lab.zone && !lab.branch && !lab.snapshots
+}
+
+/// The writable run and, where it is possible, the read-only run.
 pub fn cases(lab: &Lab) -> Vec<Case> {
-    let names = ["writable", "read-only"].into_iter().take(if lab.zone { 1 } else { 2 });
+    let names = ["writable", "read-only"].into_iter().take(if can_remount(lab) { 2 } else { 1 });
     let case = |name: &'static str| Case::new(name, move |lab| run(lab, &[name.to_owned()]).check());
     names.map(|name| case(name).requires(|lab| lab.needs_tool("bin/pjdfstest"))).collect()
 }
@@ -29,8 +34,7 @@ pub fn run(lab: &Lab, filter: &[String]) -> Tally {
         if !filter.is_empty() && !filter.iter().any(|part| part == name) {
             continue;
         }
-        // Only a top-level mount can be remounted read-only. The daemon owns a zone's mount.
-        if remount && lab.zone {
+        if remount && !can_remount(lab) {
             continue;
         }
         match one_run(lab, remount) {

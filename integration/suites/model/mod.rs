@@ -18,6 +18,7 @@ use nexus_harness::case::Tally;
 use nexus_harness::failure::{Check, Stop};
 use nexus_harness::lab::{Lab, Target};
 use nexus_harness::scratch::Scratch;
+use nexus_harness::tree;
 use op::{Call, Node, Op, User};
 
 /// Calls in one sequence.
@@ -82,6 +83,8 @@ struct Fixture {
     target: Target,
     oracle: Scratch,
     actors: Actors,
+    /// Whether the target is a branch.
+    is_branch: bool,
     runs: usize,
     /// The number of calls that succeeded in the last run.
     succeeded: usize,
@@ -94,6 +97,7 @@ impl Fixture {
             target,
             oracle: Scratch::new(&lab.scratch, "oracle")?,
             actors: Actors::new()?,
+            is_branch: lab.branch,
             runs: 0,
             succeeded: 0,
         })
@@ -109,12 +113,31 @@ impl Fixture {
         let name = format!("run{}", self.runs);
         let (ours, oracle) = (self.target.root().join(&name), self.oracle.path().join(&name));
         let elsewhere: Vec<_> = self.target.elsewhere().iter().map(|root| root.join(&name)).collect();
+        // A branch inherits the files that the first half of the calls leave.
+        let (inherited, own) = ops.split_at(if self.is_branch { ops.len() / 2 } else { 0 });
+        let mut difference = None;
+        if self.is_branch {
+            difference =
+                self.target.inherit(|base| Pair::new(&base.join(&name), &[], &oracle)?.run(&self.actors, inherited))?;
+        }
         let pair = Pair::new(&ours, &elsewhere, &oracle)?;
-        let mut difference = pair.run(&self.actors, ops)?;
+        if difference.is_none() {
+            let found = pair.run(&self.actors, own)?;
+            difference = found.map(|found| Difference { after: inherited.len() + found.after, ..found });
+        }
         self.succeeded = pair.succeeded();
         drop(pair);
         if difference.is_none() {
             difference = then(&mut self.target, &ours, &oracle)?.map(|what| Difference { after: ops.len(), what });
+        }
+        let merged = self.target.merge(|parent| {
+            // A merge ignores a change of times alone.
+            let (merged, expected) = (tree::read(&parent.join(&name))?, tree::read(&oracle)?);
+            fs::remove_dir_all(parent.join(&name))?;
+            Ok(tree::differences(&merged, &expected, |_, _| true))
+        })?;
+        if let Some(lines) = merged.filter(|lines| difference.is_none() && !lines.is_empty()) {
+            difference = Some(Difference { after: ops.len(), what: format!("after a merge: {}", lines.join("; ")) });
         }
         fs::remove_dir_all(&oracle)?;
         fs::remove_dir_all(&ours)?;

@@ -60,9 +60,10 @@ fn check_after_remount(mut target: Target, check: impl FnOnce(&Path) -> Check) -
     target.finish()
 }
 
-struct Git {
-    home: std::path::PathBuf,
-    dir: std::path::PathBuf,
+/// Runs git in `dir`, without the machine's configuration.
+pub struct Git {
+    pub home: std::path::PathBuf,
+    pub dir: std::path::PathBuf,
 }
 
 impl Git {
@@ -78,7 +79,7 @@ impl Git {
             .env("GIT_COMMITTER_EMAIL", "tester@example.org")
     }
 
-    fn run(&self, args: &[&str]) -> Check<String> {
+    pub fn run(&self, args: &[&str]) -> Check<String> {
         self.tool(args).ok()
     }
 }

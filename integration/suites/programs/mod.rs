@@ -1,5 +1,6 @@
 //! Real programs on a mount. Each case verifies the program's result.
 
+mod branches;
 mod cargo;
 mod chattr;
 mod copies;
@@ -17,6 +18,7 @@ pub fn cases() -> Vec<Case> {
     let mut cases = vec![
         Case::new("git", git::run),
         Case::new("cargo", cargo::run),
+        Case::new("cargo-in-branches", branches::run),
         Case::new("postgres", postgres::run),
         Case::new("postgres-daemon-killed", postgres::run_with_daemon_killed),
         Case::new("rsync", |lab| copies::run(lab, copies::RSYNC)),

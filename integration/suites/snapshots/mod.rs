@@ -7,6 +7,7 @@ mod coherence;
 mod commands;
 mod directory;
 mod fixture;
+mod kills;
 
 use nexus_harness::case::Case;
 
@@ -18,5 +19,6 @@ pub fn cases() -> Vec<Case> {
     cases.extend(branch_mounts::cases());
     cases.extend(changes::cases());
     cases.extend(coherence::cases());
+    cases.extend(kills::cases());
     cases
 }
