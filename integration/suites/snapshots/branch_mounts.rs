@@ -1,4 +1,5 @@
 //! The mounts of branches: their lifetime, their options, and what they cost.
+#![expect(clippy::indexing_slicing, reason = "reading a missing index of a JSON value gives null")]
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;

@@ -1,4 +1,5 @@
 //! The diff, merge and restore commands: their output, their PATH arguments and their bad input.
+#![expect(clippy::indexing_slicing, reason = "reading a missing index of a JSON value gives null")]
 
 use std::ffi::OsStr;
 use std::fs;

@@ -1,4 +1,5 @@
 //! The snapshot and branch commands: their output, how they find their volume, and their bad input.
+#![expect(clippy::indexing_slicing, reason = "reading a missing index of a JSON value gives null")]
 
 use std::fs;
 use std::time::Duration;
