@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use nexus_kernel::model::BlobState;
+use nexus_kernel::query::history::{pinned_blobs, read};
 use nexus_kernel::{BlobId, Error, ObjectStore, Result, StoreId, Zone, block_on};
 use parking_lot::Mutex;
 
@@ -120,6 +121,9 @@ impl Recovery {
         {
             let mut counter = self.segments.counter();
             known.keys().chain(sealed.keys()).for_each(|id| counter.observe(*id));
+            for zone in zones {
+                read(&**zone, pinned_blobs)?.into_iter().for_each(|id| counter.observe(id));
+            }
             sealed.keys().filter(|id| self.stores.is_remote(**id)).for_each(|id| counter.observe_remote(*id));
         }
         if set.holds_anything() || zones.iter().any(|zone| zone.is_replicated()) {

@@ -94,7 +94,7 @@ pub struct BranchWrite {
 /// changes an immutable or append-only file.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Patch {
-    /// A snapshot to take first.
+    /// A snapshot to take first. Every existing file that the patch changes must be in its directory.
     pub snapshot: Option<NewSnapshot>,
     /// The snapshot of the target that keeps the content of [`Piece::Extent`]s alive. It must still exist.
     pub source: Option<SnapshotId>,

@@ -177,7 +177,7 @@ impl NexusFs {
     /// Adds a branch that is not attached, and frees the orphans that it was left with.
     pub fn attach_branch(&self, id: BranchId, branch: Arc<dyn Zone>) -> Result<ZoneIndex> {
         let index = self.router.attach_view(View::Branch(id), || branch)?;
-        self.sweep(index)?;
+        self.sweep(index).inspect_err(|_| self.detach_branch(index))?;
         Ok(index)
     }
 

@@ -172,14 +172,19 @@ impl SnapshotManager {
     /// Returns a working branch, its parent, and its base snapshot there.
     pub(super) fn find_branch(&self, name: &str) -> Result<(Timeline, Timeline, Snapshot)> {
         let (record, failed) = (self.record_named(name)?, |error| self.catalog.error("open the branch", error));
-        let branch = self.catalog.timeline(BranchParent::Branch(record.id)).map_err(failed)?;
-        let problem = match (branch, self.base_of(&record).map_err(failed)?) {
+        let open = || self.catalog.timeline(BranchParent::Branch(record.id)).map_err(failed);
+        if open()?.is_none() {
+            self.catalog.zones().iter().for_each(Timeline::catch_up);
+        }
+        let problem = match (open()?, self.base_of(&record).map_err(failed)?) {
             (Some(branch), Some((parent, base))) => return Ok((branch, parent, base)),
-            (Some(_), None) => {
+            _ if self.catalog.timeline(record.parent).map_err(failed)?.is_none() => {
+                "the zone or branch that it was made from is not open on this node"
+            }
+            _ => {
                 "its zone does not have the snapshot that it started from: another member has removed it, or this node \
                  cannot catch up without a quorum"
             }
-            (None, _) => "the zone that it was made from is not open on this node",
         };
         Err(Error::setting(subject("branch", name), problem))
     }

@@ -160,18 +160,25 @@ impl Catalog {
         Ok(found)
     }
 
-    fn zones(&self) -> Vec<Timeline> {
+    pub(super) fn zones(&self) -> Vec<Timeline> {
         self.engine.fs.router().zones().into_iter().map(|(index, zone)| zone_timeline(index, zone)).collect()
     }
 
-    /// Returns a zone or branch, or `None` if it has been removed or its zone is not open.
+    /// Returns a zone or branch, or `None` if it has been removed, its zone is not open, or that lacks its base.
     pub fn timeline(&self, id: BranchParent) -> KernelResult<Option<Timeline>> {
         let BranchParent::Branch(branch) = id else { return Ok(self.zones().into_iter().find(|zone| zone.id == id)) };
-        let record = read(&*self.engine.root, |state| history::branch(state, branch))?;
-        let Some(record) = record.filter(|record| record.role != BranchRole::Removed) else { return Ok(None) };
-        let Some(parent) = self.timeline(record.parent)? else {
-            self.close(branch);
-            return Ok(None);
+        let current = || {
+            let record = read(&*self.engine.root, |state| history::branch(state, branch));
+            record.map(|record| record.filter(|record| record.role != BranchRole::Removed))
+        };
+        let Some(record) = current()? else { return Ok(None) };
+        let has_base = |parent: &Timeline| read(&*parent.zone, |state| history::snapshot(state, record.base.id));
+        let parent = match self.timeline(record.parent)? {
+            Some(parent) if !parent.zone.is_replicated() || has_base(&parent)?.is_some() => parent,
+            _ => {
+                self.close(branch);
+                return Ok(None);
+            }
         };
         let mut open = self.open.lock();
         match open.get(&branch) {
@@ -180,6 +187,10 @@ impl Catalog {
             }
             // Its zone has been opened again.
             _ => open.remove(&branch).into_iter().for_each(|old| self.detach(&old)),
+        }
+        // A removal closes the branch under the same lock, after it has changed the record.
+        if current()?.is_none() {
+            return Ok(None);
         }
         let (host, origin) = (self.engine.root.clone(), parent.origin);
         let zone = Arc::new(BranchZone::open(&record, host, (parent.zone, origin), self.cache.clone())?);

@@ -29,8 +29,8 @@ pub use changes::{
 };
 pub use types::{BranchInfo, FrontEnd, Place, Schedule, Selector, SnapshotInfo};
 
-/// The mode of a directory that a restore creates above the one that it restores.
-const PARENT_MODE: u32 = 0o755;
+/// The mode of a directory that a restore creates above the one that it restores. Its old mode is not known.
+const PARENT_MODE: u32 = 0o700;
 
 /// Takes, lists and removes snapshots and branches, and compares, merges and restores them.
 pub struct SnapshotManager {
@@ -112,8 +112,15 @@ impl SnapshotManager {
             let branch = names::subject("branch", &branch.name);
             return Err(Error::setting(subject, format!("{branch} depends on it: remove the branch first")));
         }
-        let force = force || found.holds.iter().all(|hold| hold.host == catalog.host_id());
-        match catalog.propose(&timeline, HistoryOp::RemoveSnapshot { id: found.point.id, force }) {
+        // This node's remaining holds are those of removed branches. Releasing the last removes an internal snapshot.
+        let (id, mut stale) = (found.point.id, found.holds.iter().filter(|hold| hold.host == catalog.host_id()));
+        let release =
+            |hold: &Hold| catalog.propose(&timeline, HistoryOp::SetHold { id, hold: *hold, held: false }).map(drop);
+        match stale
+            .try_for_each(release)
+            .and_then(|()| catalog.propose(&timeline, HistoryOp::RemoveSnapshot { id, force }))
+        {
+            Err(KernelError::NotFound) => Ok(()),
             Err(KernelError::Busy) => Err(Error::setting(
                 subject,
                 "a branch on another member of the zone depends on it: remove that branch, or use --force if the member \
@@ -230,8 +237,9 @@ impl SnapshotManager {
                 }
             };
         }
-        // The directory must never be more open than it was.
-        patch.inodes.last_mut().into_iter().for_each(|last| last.attributes.mode = top.mode);
+        // The directory must never be more open than it was. With an ACL, the group's bits are only a mask.
+        let mode = if top.flags.has(InodeFlags::ACL_ACCESS) { top.mode & !0o077 } else { top.mode };
+        patch.inodes.last_mut().into_iter().for_each(|last| last.attributes.mode = mode);
         self.apply(timeline, patch).map(|()| parent)
     }
 }

@@ -82,7 +82,8 @@ impl Zone for SnapshotZone {
             read(&*self.live, head)?.map_or(0, |head| (2 * head.epoch.0).saturating_sub(head.snapshots.into()));
         // A link count of 1 tells programs that the number of subdirectories is unknown.
         let list = |dir: Inode| Inode {
-            mode: dir.mode & READ_AND_SEARCH,
+            // The parent's ACL has been checked on the way here, and its mode alone would misstate it.
+            mode: if dir.flags.has(InodeFlags::ACL_ACCESS) { READ_AND_SEARCH } else { dir.mode & READ_AND_SEARCH },
             nlink: 1,
             size: 0,
             parent: ino,

@@ -16,16 +16,19 @@ use crate::model::{Dentry, Extent, FileKind, Inode, InodeFlags, MAX_FILE_BYTES, 
 use crate::ports::clock::Timestamp;
 use crate::ports::metastore::Table;
 use crate::query::history::{follow_pins, snapshot};
+use crate::query::names::names_of;
 
 pub(super) fn apply(txn: &mut Txn<'_>, patch: &Patch) -> Result<()> {
     if let Some(source) = patch.source {
         snapshot(txn, source)?.ok_or(Error::Conflict)?;
     }
     let parents = patch.unlink.iter().chain(&patch.link).map(|name| name.parent);
-    if is_any_detached(txn, parents.chain(patch.inodes.iter().map(|inode| inode.ino)))? {
+    let changed = parents.chain(patch.inodes.iter().map(|inode| inode.ino));
+    if is_any_detached(txn, changed.clone())? {
         return Err(Error::Conflict);
     }
     if let Some(new) = &patch.snapshot {
+        check_within(txn, new.dir, changed)?;
         snapshots::create(txn, new)?;
     }
     for (ino, ctime) in &patch.expect {
@@ -39,6 +42,33 @@ pub(super) fn apply(txn: &mut Txn<'_>, patch: &Patch) -> Result<()> {
     patcher.orphan_unnamed()?;
     let mut rooted = BTreeSet::new();
     patch.link.iter().try_for_each(|name| patcher.check_rooted(name.parent, &mut rooted))
+}
+
+/// Fails unless those of the inodes that exist are in the directory `top`, so that a snapshot of it covers them.
+fn check_within(txn: &mut Txn<'_>, top: Ino, inodes: impl Iterator<Item = Ino>) -> Result<()> {
+    let mut within = BTreeSet::from([top]);
+    for ino in inodes {
+        let dirs = match txn.find_inode(ino)? {
+            None => continue,
+            Some(inode) if inode.is_dir() => vec![ino],
+            Some(_) => names_of(txn, ino)?.into_iter().map(|name| name.parent).collect(),
+        };
+        let mut is_within = false;
+        for mut dir in dirs {
+            let mut path = BTreeSet::new();
+            while !within.contains(&dir) && path.insert(dir) {
+                dir = txn.find_inode(dir)?.ok_or(Error::Conflict)?.parent;
+            }
+            if within.contains(&dir) {
+                within.extend(path);
+                is_within = true;
+            }
+        }
+        if !is_within {
+            return Err(Error::Conflict);
+        }
+    }
+    Ok(())
 }
 
 struct Patcher<'a, 'b> {

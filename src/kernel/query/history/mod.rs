@@ -21,7 +21,7 @@ use crate::ports::zone::Zone;
 use crate::query::scan::pages_between;
 
 pub use branch_view::BranchView;
-pub use pins::{PlacedPins, follow_pins, pins_between, pins_in};
+pub use pins::{PlacedPins, follow_pins, pinned_blobs, pins_between, pins_in};
 pub use retention::{SavedValue, SnapshotScope, visit_saved_values};
 pub use snapshot_view::SnapshotView;
 

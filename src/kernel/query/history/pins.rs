@@ -70,6 +70,16 @@ pub fn pins_in(state: &dyn MetaRead, blob: BlobId) -> Result<Vec<(Extent, Pin)>>
     Ok(found)
 }
 
+/// Returns the blobs whose addresses have pins, even if they have been dropped. Their ids must not be used again.
+pub fn pinned_blobs(state: &dyn MetaRead) -> Result<Vec<BlobId>> {
+    let (mut found, (mut start, end)) = (Vec::new(), history_keys::range(PIN, &[]));
+    while let Some([blob]) = collect(state, (start, end.clone()), 1, |key, _| history_keys::numbers(key))?.pop() {
+        found.push(BlobId(blob));
+        start = history_keys::range(PIN, &[blob]).1;
+    }
+    Ok(found)
+}
+
 fn parse(key: &[u8], value: &[u8]) -> Result<(u64, Pin)> {
     let [_, offset] = history_keys::numbers(key)?;
     Ok((offset, model::decode("pin", value)?))

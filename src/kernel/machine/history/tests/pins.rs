@@ -7,6 +7,7 @@ use crate::command::{AttrChange, Relocation};
 use crate::ids::{BlobId, StoreId};
 use crate::machine::extents;
 use crate::model::BlobSlice;
+use crate::query::history::{pinned_blobs, pins_in};
 use crate::query::scan::{blob_extents, zone_blobs};
 
 /// Blobs in which every written byte is a different number.
@@ -114,6 +115,12 @@ fn snapshots_keep_their_content_through_compaction_and_release_it_at_the_end() {
                 _ => rng.choice(blobs.content.keys().copied()).into_iter().for_each(|blob| blobs.compact(&zone, blob)),
             }
             blobs.drop_dead(&zone);
+            let pinned = read(&zone, pinned_blobs).unwrap();
+            for blob in blobs.content.keys() {
+                assert!(
+                    read(&zone, |live| pins_in(live, *blob)).unwrap().iter().all(|(at, _)| pinned.contains(&at.blob))
+                );
+            }
             for (id, content) in &snapshots {
                 let found =
                     files.map(|ino| read(&zone, |live| Ok(blobs.read(&SnapshotView::open(live, *id)?, ino))).unwrap());

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use nexus_kernel::model::mode::{S_ISGID, S_ISUID};
 use nexus_kernel::model::{FileKind, Inode, XATTR_ACL_ACCESS};
 use nexus_kernel::{Ino, Result, Timestamp};
 
@@ -13,6 +14,8 @@ use crate::volume::snapshots::changes::text;
 use crate::volume::snapshots::changes::tree::{Entry, Slot};
 use crate::volume::snapshots::changes::types::ConflictKind;
 use crate::volume::snapshots::changes::view::Xattrs;
+
+const XATTR_CAPABILITY: &[u8] = b"security.capability";
 
 /// Where a file's content comes from.
 #[derive(Clone)]
@@ -181,7 +184,12 @@ impl Planner<'_, '_> {
                 Some(_) => Content::Merged { base: base.clone(), ours: ours.clone() },
             }
         };
-        Ok(Some((attributes, content)))
+        // Privileges that one side granted must not reach the other side's content or owner.
+        let is_ours = attributes == *our_attributes && matches!(content, Content::Same | Content::Ours);
+        let is_theirs = attributes == *their_attributes && matches!(content, Content::Same | Content::Theirs);
+        let is_privileged = ours.inode.kind == FileKind::Regular
+            && (attributes.mode & (S_ISUID | S_ISGID) != 0 || attributes.xattrs.contains_key(XATTR_CAPABILITY));
+        Ok((!is_privileged || is_ours || is_theirs).then_some((attributes, content)))
     }
 
     /// Returns whether a file can be updated in place, where programs that have it open see the result. That must not

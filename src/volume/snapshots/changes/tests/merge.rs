@@ -282,3 +282,38 @@ fn a_write_during_a_restore_is_saved_in_its_undo_snapshot() {
     let undo = fixture.restore("s", None).undo.unwrap();
     assert_eq!((dir.show(), dir.at(&format!(".snapshots/{undo}")).show()), ("a=1".into(), "a=busy".into()));
 }
+
+#[test]
+fn a_restore_spares_files_that_leave_the_directory_while_it_is_planned() {
+    let fixture = Fixture::new();
+    let (dir, keep) = (fixture.dir("top", "a=1; d/b=1"), fixture.dir("keep", ""));
+    for (name, change, moved) in [("s", "a=2", "a"), ("t", "d/new=2", "d")] {
+        fixture.snapshot(&dir, name);
+        dir.run(change);
+        interfere(&fixture, &fixture.root(), vec![format!("mv top/{moved} keep/{moved}")]);
+        fixture.restore(name, None);
+        assert_eq!(dir.show(), "a=1 d/b=1");
+    }
+    assert_eq!(keep.show(), "a=2 d/b=1 d/new=2");
+}
+
+#[test]
+fn setuid_never_combines_with_the_other_sides_content_or_owner() {
+    for (ours, theirs) in
+        [("chown 7 a", "a=t; chmod 4755 a"), ("chmod 4755 a", "a=t"), ("setx security.capability x a", "a=t")]
+    {
+        let fixture = Fixture::new();
+        let _sides = fixture.fork("a=1", ours, theirs);
+        let conflicts = fixture.snapshots().merge("b", &MergeOptions::default()).unwrap().conflicts;
+        assert_eq!(conflicts, [Conflict { path: "a".into(), kind: ConflictKind::BothChanged }], "{ours} | {theirs}");
+    }
+}
+
+#[test]
+fn directories_that_a_restore_creates_above_its_own_are_private() {
+    let fixture = Fixture::new();
+    fixture.snapshot(&fixture.dir("home", "project/a=1").at("project"), "s");
+    fixture.root().run("rm home");
+    fixture.restore("s", None);
+    assert_eq!(["home", "home/project"].map(|path| fixture.root().stat(path).inode.mode), [0o700, 0o755]);
+}

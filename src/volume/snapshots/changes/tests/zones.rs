@@ -55,3 +55,24 @@ fn a_restore_leaves_a_zone_in_the_directory_alone() {
     assert!(error.contains("another zone"), "{error}");
     fixture.volume.close().unwrap();
 }
+
+#[test]
+fn branches_that_have_lost_their_base_hinder_nothing_and_can_be_removed() {
+    use nexus_kernel::command::HistoryOp;
+
+    let fixture = Fixture::new();
+    let (local, shared) = (fixture.dir("local", "a=1"), share(&fixture, &fixture.dir("shared", "a=1")));
+    drop(fixture.branch(&fixture.branch(&shared, "b"), "child"));
+    // As another member would.
+    let removal = HistoryOp::RemoveSnapshot { id: nexus_kernel::SnapshotId(1), force: true };
+    fixture.volume.fs().router().zone(shared.id.zone()).unwrap().propose(&removal.into()).unwrap();
+
+    fixture.snapshot(&local, "s");
+    assert_eq!((fixture.snapshots().list(true).unwrap().len(), fixture.snapshots().branches().unwrap().len()), (1, 2));
+    let error = fixture.snapshots().open_branch("b").err().unwrap().to_string();
+    assert!(error.contains("another member has removed it"), "{error}");
+    ["child", "b"].into_iter().for_each(|name| fixture.snapshots().remove_branch(name).unwrap());
+    fixture.volume.reclaim().unwrap();
+    assert_eq!(fixture.snapshots().branches().unwrap(), []);
+    fixture.volume.close().unwrap();
+}
