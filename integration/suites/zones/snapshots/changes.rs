@@ -65,7 +65,7 @@ pub fn scheduled(lab: &Lab) -> Check {
     nodes.at(2)?.ok("snapshot auto zone --off")?;
     let names = node.names(".snapshots")?;
     // Intervals are counted in whole seconds of the clock.
-    ensure!(names.len() as u64 <= 1 + (began.elapsed().as_secs() + 1) / 2, "too many: {names:?}");
+    ensure!(names.len() as u64 <= 1 + began.elapsed().as_secs().div_ceil(2), "too many: {names:?}");
     ensure!(names.iter().all(|name| name.ends_with('Z')), "two in one second: {names:?}");
     nodes.agree()?;
     nodes.finish()
