@@ -51,7 +51,8 @@ fn snapshots_up_to_the_limit_stay_correct_and_take_constant_time() {
     }
     let (early, late) = (median(&times[..200]), median(&times[times.len() - 200..]));
     println!("a snapshot takes {early:?} at first, and {late:?} with {count}");
-    assert!(late < early * 5, "a snapshot took {early:?} at first, and {late:?} at the end");
+    // The first ones are read from the memtable alone. Linear growth up to the limit would be a factor of over 100.
+    assert!(late < early * 20, "a snapshot took {early:?} at first, and {late:?} at the end");
     if count == MAX_SNAPSHOTS {
         let errors = [
             manager.create(dir, Some("more")).unwrap_err(),
