@@ -37,7 +37,7 @@ pub enum SnapshotRequest {
     /// Compare. The result is streamed as [`SnapshotReply::Patch`] and [`SnapshotReply::Report`] parts.
     Diff { from: NameRef, to: Option<NameRef>, selection: PathSelection, detail: DiffDetail },
     /// Merge a branch into its parent. The result is streamed as [`SnapshotReply::Report`] parts.
-    Merge { name: String, selection: PathSelection, prefer: Option<MergeSide>, dry_run: bool },
+    Merge { name: String, selection: PathSelection, prefer: Option<MergeSide>, dry_run: bool, again: bool },
 }
 
 /// The reply to a [`SnapshotRequest`], or a part of it.

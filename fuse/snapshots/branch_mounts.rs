@@ -206,7 +206,10 @@ impl Changing<'_> {
             branches.await_end(name)?;
         }
         let branch = branches.volume.snapshots().open_branch(name).map_err(|error| error.to_string())?;
-        let point = mount::prepare(target, false).map_err(|error| error.to_string())?;
+        let point = mount::prepare(target, false).map_err(|error| match error {
+            mount::MountError::NotEmpty(path) => format!("{} is not empty: choose an empty directory", path.display()),
+            error => error.to_string(),
+        })?;
         self.serve(name, branch, &point.target, read_only).inspect_err(|_| {
             if point.created {
                 let _ = std::fs::remove_dir(&point.target);

@@ -56,11 +56,11 @@ pub fn merge(
     served: &Served,
     name: &str,
     selection: &PathSelection,
-    (prefer, dry_run): (Option<MergeSide>, bool),
+    (prefer, dry_run, again): (Option<MergeSide>, bool, bool),
     parts: &mut Parts<'_>,
 ) -> Result<SnapshotReply, String> {
     let prefer = prefer.map(|side| if side == MergeSide::Ours { Side::Ours } else { Side::Theirs });
-    let options = MergeOptions { filter: filter(served, &[&Selector::from(name)], selection)?, prefer, dry_run };
+    let options = MergeOptions { filter: filter(served, &[&Selector::from(name)], selection)?, prefer, dry_run, again };
     let merged = served.volume.snapshots().merge(name, &options).map_err(text)?;
     send(parts, merged.changes.iter().map(|change| changed_path(change, None)), |report| &mut report.changes)?;
     send(parts, merged.conflicts.into_iter().map(conflict_status), |report| &mut report.conflicts)?;

@@ -81,8 +81,8 @@ pub fn handle(served: &Served, request: SnapshotRequest, parts: &mut Parts<'_>) 
         SnapshotRequest::Diff { from, to, selection, detail } => {
             changes::diff(served, (&from, to.as_ref()), &selection, detail, parts)
         }
-        SnapshotRequest::Merge { name, selection, prefer, dry_run } => {
-            changes::merge(served, &name, &selection, (prefer, dry_run), parts)
+        SnapshotRequest::Merge { name, selection, prefer, dry_run, again } => {
+            changes::merge(served, &name, &selection, (prefer, dry_run, again), parts)
         }
     }
 }

@@ -150,7 +150,7 @@ impl Action {
 }
 
 pub fn merge_options(prefer: Option<Side>) -> MergeOptions {
-    MergeOptions { filter: PathFilter::default(), prefer, dry_run: false }
+    MergeOptions { filter: PathFilter::default(), prefer, dry_run: false, again: false }
 }
 
 fn directories(model: &Model) -> Vec<(String, Id)> {

@@ -125,7 +125,7 @@ fn conflicts(lab: &Lab) -> Check {
     has_content(&fixture.project.join("new"), "new\n")?;
     fixture.ok("merge second --theirs")?;
     has_content(&fixture.project.join("a"), "theirs\n")?;
-    prints(&fixture, "merge second", "nothing to merge from second\n")?;
+    prints(&fixture, "merge second", "nothing to merge from second; --again repeats earlier merges\n")?;
     fixture.finish()
 }
 

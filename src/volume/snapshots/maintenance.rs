@@ -44,8 +44,10 @@ type GoOn<'a> = &'a mut dyn FnMut() -> bool;
 /// What the thread remembers about a zone or branch, to keep an idle tick cheap.
 #[derive(Default)]
 struct Progress {
-    /// The head when the following two were computed.
+    /// The head when the following three were computed.
     head: Option<HistoryHead>,
+    /// The directories that have snapshots, each with its path at the newest.
+    homes: HashMap<Ino, Vec<u8>>,
     /// When the newest automatic snapshot of each directory was taken.
     latest: HashMap<Ino, Timestamp>,
     next_expiry: Option<Timestamp>,
@@ -156,7 +158,13 @@ fn tick(
         }
         progress.follower_after = Some(next);
     }
-    // First, because it makes room at the limit.
+    for (dir, path) in &progress.homes {
+        if let Some(successor) = timeline.find_home(*dir, path).map_err(failed)?.filter(|home| home != dir) {
+            catalog.propose(timeline, HistoryOp::Rehome { from: *dir, to: successor }).map_err(failed)?;
+            progress.head = None;
+        }
+    }
+    // Before the schedules, because it makes room at the limit.
     if progress.next_expiry.is_some_and(|expiry| expiry <= timeline.zone.now()) {
         expire(catalog, timeline).map_err(failed)?;
     }
@@ -170,6 +178,7 @@ fn summarize(timeline: &Timeline, progress: &mut Progress) -> KernelResult<()> {
     let automatic = snapshots.iter().filter(|snapshot| snapshot.kind == SnapshotKind::Automatic);
     progress.latest = automatic.map(|snapshot| (snapshot.home, snapshot.created)).collect();
     progress.next_expiry = snapshots.iter().filter_map(|snapshot| snapshot.expires).min();
+    progress.homes = snapshots.into_iter().map(|snapshot| (snapshot.home, snapshot.path)).collect();
     Ok(())
 }
 

@@ -42,6 +42,9 @@ pub struct MergeArgs {
     /// Resolve conflicts in favour of the branch
     #[arg(long)]
     theirs: bool,
+    /// Forget the branch's earlier merges: merge again what has been undone or rejected since
+    #[arg(long)]
+    again: bool,
     #[command(flatten)]
     filter: FilterArgs,
     #[command(flatten)]
@@ -60,6 +63,7 @@ pub fn run(args: &MergeArgs) -> CommandResult {
         selection: args.filter.select(&args.paths),
         prefer: args.ours.then_some(MergeSide::Ours).or(args.theirs.then_some(MergeSide::Theirs)),
         dry_run: args.dry_run,
+        again: args.again,
     };
     let report = Progress::during("merging", || ask_for_report(&volume, request, |_| Ok(())))?;
     let ChangeReport { changes, conflicts, resolved, left_out } = &report;
@@ -91,7 +95,9 @@ fn print(args: &MergeArgs, report: &ChangeReport) {
         println!("resolved\t{}\t{}", printable(&conflict.path.0), printable(&conflict.message));
     }
     match (report.changes.len() as u64, args.dry_run) {
-        (0, _) => println!("nothing to merge from {name}"),
+        (0, _) if !report.resolved.is_empty() => println!("no changes taken from {name}"),
+        (0, _) if args.again => println!("nothing to merge from {name}"),
+        (0, _) => println!("nothing to merge from {name}; --again repeats earlier merges"),
         (changes, true) => println!("would merge {} from {name}", count(changes, "change")),
         (changes, false) => println!("merged {} from {name}", count(changes, "change")),
     }

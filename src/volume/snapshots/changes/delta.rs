@@ -8,11 +8,14 @@ use nexus_kernel::{Ino, Result};
 use super::filter::Scope;
 use super::matcher::Matchers;
 use super::path;
+use super::text::LineSet;
 use super::tree::{Entry, Slot, Tree};
 use super::types::{ChangeStatus, PathChange};
 
 /// The most pairs of a deleted and an added file whose content is compared in search of renames.
 const MAX_RENAME_COMPARISONS: usize = 4096;
+/// The most text that is read in search of files that were both renamed and rewritten.
+const MAX_SIMILARITY_BYTES: u64 = 4 << 20;
 
 /// One difference. An added or deleted directory comes with a change for everything in it.
 pub enum Change {
@@ -104,6 +107,7 @@ impl Delta {
         }
         if purpose == Purpose::Compare {
             builder.pair_copies()?;
+            builder.pair_similar()?;
         }
         let mut delta = builder.delta;
         let is_kept = |change: &Change| !matches!(change, Change::Deleted(_));
@@ -245,19 +249,65 @@ impl Builder<'_> {
                     }
                 }
             }
-            for &(old, new) in &equal {
-                if equal.iter().filter(|(a, b)| a.slot == old.slot || b.slot == new.slot).nth(1).is_none() {
-                    paired.extend([(Age::Old, old.slot.clone()), (Age::New, new.slot.clone())]);
-                    self.compare(old.clone(), new.clone())?;
+            self.pair_unique(&equal, &mut paired)?;
+        }
+        self.drop_paired(&paired);
+        Ok(())
+    }
+
+    /// Turns a deletion and an addition into a rename if the files share most of their text, and no others do. That is
+    /// what a rename looks like once an editor has replaced the inode.
+    fn pair_similar(&mut self) -> Result<()> {
+        let (mut deleted, mut added, mut bytes) = (Vec::new(), Vec::new(), 0u64);
+        for change in &self.delta.changes {
+            let inode = &change.entry().inode;
+            match change {
+                _ if inode.kind != FileKind::Regular || inode.nlink > 1 || inode.size > MAX_SIMILARITY_BYTES => {
+                    continue;
                 }
+                Change::Deleted(old) => deleted.push(old.clone()),
+                Change::Added(new) => added.push(new.clone()),
+                Change::Paired(_) => continue,
+            }
+            bytes += inode.size;
+        }
+        let pairs = deleted.len().saturating_mul(added.len());
+        if !(1..=MAX_RENAME_COMPARISONS).contains(&pairs) || bytes > MAX_SIMILARITY_BYTES {
+            return Ok(());
+        }
+        let read = |tree: &Tree, entries: &[Entry]| -> Result<Vec<Vec<u8>>> {
+            entries.iter().map(|entry| Ok(tree.version(entry).text()?.unwrap_or_default())).collect()
+        };
+        let (old_texts, new_texts) = (read(self.old, &deleted)?, read(self.new, &added)?);
+        let new_lines: Vec<_> = new_texts.iter().map(|text| LineSet::of(text)).collect();
+        let mut similar = Vec::new();
+        for (old, lines) in deleted.iter().zip(old_texts.iter().map(|text| LineSet::of(text))) {
+            let found = added.iter().zip(&new_lines).filter(|(_, other)| lines.is_similar(other));
+            similar.extend(found.map(|(new, _)| (old, new)));
+        }
+        let mut paired = HashSet::new();
+        self.pair_unique(&similar, &mut paired)?;
+        self.drop_paired(&paired);
+        Ok(())
+    }
+
+    /// Records as renames the candidates whose files are in no other candidate.
+    fn pair_unique(&mut self, candidates: &[(&Entry, &Entry)], paired: &mut HashSet<(Age, Slot)>) -> Result<()> {
+        for &(old, new) in candidates {
+            if candidates.iter().filter(|(a, b)| a.slot == old.slot || b.slot == new.slot).nth(1).is_none() {
+                paired.extend([(Age::Old, old.slot.clone()), (Age::New, new.slot.clone())]);
+                self.compare(old.clone(), new.clone())?;
             }
         }
+        Ok(())
+    }
+
+    fn drop_paired(&mut self, paired: &HashSet<(Age, Slot)>) {
         self.delta.changes.retain(|change| match change {
             Change::Deleted(old) => !paired.contains(&(Age::Old, old.slot.clone())),
             Change::Added(new) => !paired.contains(&(Age::New, new.slot.clone())),
             Change::Paired(_) => true,
         });
-        Ok(())
     }
 }
 

@@ -94,11 +94,25 @@ impl SnapshotManager {
     /// report lists them, and nothing is changed. The branch stays, and a later merge takes only what is new.
     pub fn merge(&self, branch: &str, options: &MergeOptions) -> Result<MergeReport> {
         let (catalog, action) = (&self.catalog, format!("merge {}", names::subject("branch", branch)));
+        let dry_run = || {
+            self.retry(&action, || {
+                let fork = self.fork(branch)?;
+                self.try_merge(&Fork { base: fork.base.filter(|_| !options.again), ..fork }, None, options)
+            })
+        };
         if options.dry_run {
-            return self.retry(&action, || self.try_merge(&self.fork(branch)?, None, options));
+            return dry_run();
         }
         let _exclusive = catalog.begin_change()?;
         let mut fork = self.fork(branch)?;
+        if let Some((old_base, _)) = fork.base.as_ref().filter(|_| options.again).and_then(|base| base.branch.as_ref())
+        {
+            let report = dry_run()?;
+            if !report.conflicts.is_empty() {
+                return Ok(report);
+            }
+            catalog.mark_removed(old_base).map_err(|error| catalog.error(&action, error))?;
+        }
         fork.base = self.merge_base(&fork.branch, true)?;
         // Programs may go on writing to the branch.
         let theirs = catalog.take_internal(&fork.branch, fork.branch.top, None)?;

@@ -1,5 +1,6 @@
 //! Line diffs, and the three-way merge of text.
 
+use std::collections::HashSet;
 use std::ops::Range;
 
 use imara_diff::{Algorithm, InternedInput};
@@ -14,6 +15,23 @@ pub struct Edit {
 /// Splits text into lines, each with its line feed. The last may have none.
 pub fn lines(text: &[u8]) -> Vec<&[u8]> {
     text.split_inclusive(|byte| *byte == b'\n').collect()
+}
+
+/// The distinct lines of a text.
+pub struct LineSet<'a>(HashSet<&'a [u8]>);
+
+impl<'a> LineSet<'a> {
+    pub fn of(text: &'a [u8]) -> LineSet<'a> {
+        LineSet(lines(text).into_iter().collect())
+    }
+
+    /// Returns whether both texts have at least three quarters of their lines in common. Git asks for half, but a wrong
+    /// match would carry an edit into an unrelated file.
+    pub fn is_similar(&self, other: &LineSet<'_>) -> bool {
+        let needed = (self.0.len().max(other.0.len()) * 3).div_ceil(4).max(2);
+        self.0.len().min(other.0.len()) >= needed
+            && self.0.iter().filter(|line| other.0.contains(*line)).count() >= needed
+    }
 }
 
 /// Returns the edits that turn `old` into `new`, in order. At least one unchanged line separates any two.

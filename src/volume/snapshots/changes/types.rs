@@ -81,6 +81,8 @@ pub struct MergeOptions {
     pub prefer: Option<Side>,
     /// Only report what would happen.
     pub dry_run: bool,
+    /// Forget the branch's earlier merges, so that what has been undone or rejected since is merged again.
+    pub again: bool,
 }
 
 /// Why two changes cannot be merged.

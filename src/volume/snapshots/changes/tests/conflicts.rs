@@ -117,7 +117,7 @@ fn preferring_theirs_never_deletes_a_repository_or_excluded_files() {
         let fixture = Fixture::new();
         let (dir, _branch) = fixture.fork("", ours, "a=t");
         let filter = PathFilter { exclude: vec![exclude.into()], ..default() };
-        let options = MergeOptions { filter, prefer: Some(Side::Theirs), dry_run: false };
+        let options = MergeOptions { filter, prefer: Some(Side::Theirs), ..Default::default() };
         let report = fixture.snapshots().merge("b", &options).unwrap();
         assert_eq!(report.conflicts, [Conflict { path: "a".into(), kind: ConflictKind::FileAndDirectory }]);
         assert_eq!(dir.show(), ours);

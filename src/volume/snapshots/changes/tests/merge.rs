@@ -317,3 +317,41 @@ fn directories_that_a_restore_creates_above_its_own_are_private() {
     fixture.restore("s", None);
     assert_eq!(["home", "home/project"].map(|path| fixture.root().stat(path).inode.mode), [0o700, 0o755]);
 }
+
+#[test]
+fn an_edit_follows_a_file_that_was_renamed_and_saved_anew() {
+    let fixture = Fixture::new();
+    let theirs = "mv a b; save b=t,2,3,4,5,; rm c; d=1,2,x,y,z,";
+    let (dir, _branch) = fixture.fork("a=1,2,3,4,5,; c=1,2,7,8,9,", "a=1,2,3,4,o,", theirs);
+    assert_eq!(statuses(&fixture.merge(default()).changes), "R:a>b D:c A:d");
+    assert_eq!(dir.show(), "b=t,2,3,4,o, d=1,2,x,y,z,");
+}
+
+#[test]
+fn a_merge_that_was_undone_can_be_done_again() {
+    let fixture = Fixture::new();
+    let (dir, _branch) = fixture.fork("a=1,2,3", "", "a=t,2,3; n=t");
+    fixture.snapshot(&dir, "s");
+    fixture.merge(default());
+    fixture.restore("s", None);
+    let again = || fixture.snapshots().merge("b", &MergeOptions { again: true, ..Default::default() }).unwrap();
+    dir.run("n=o");
+    assert_eq!(again().conflicts.len(), 1);
+    assert_eq!(fixture.merge(default()).changes, [], "a conflict forgets nothing");
+    dir.run("rm n");
+    assert_eq!(statuses(&again().changes), "M:a A:n");
+    assert_eq!((dir.show(), fixture.diff("b", default()).changes), ("a=t,2,3 n=t".into(), Vec::new()));
+}
+
+#[test]
+fn a_directory_that_is_created_again_shows_the_old_snapshots() {
+    let fixture = Fixture::new();
+    fixture.snapshot(&fixture.dir("top", "a=1"), "s");
+    fixture.root().run("rm top");
+    let (dir, began) = (fixture.dir("top", ""), std::time::Instant::now());
+    while dir.find(".snapshots").is_err() {
+        assert!(began.elapsed().as_secs() < 60, "the background thread has not noticed the directory");
+        std::thread::sleep(std::time::Duration::from_millis(20));
+    }
+    assert_eq!(dir.read(".snapshots/s/a"), b"1");
+}
