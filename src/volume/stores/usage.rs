@@ -95,7 +95,7 @@ pub(super) fn placed_in_branch(
     catalog: &Catalog,
     engine: &Engine,
     store: StoreId,
-) -> crate::Result<Option<(String, String)>> {
+) -> crate::error::Result<Option<(String, String)>> {
     let failed = |error| engine.error("look for placements in", error);
     let timelines = catalog.timelines()?;
     // A branch shows an inode as a zone has it now, as a snapshot has saved it, or as a branch has changed it.

@@ -49,7 +49,7 @@ impl Diff {
 
     /// Writes the changes as a patch that `git apply` accepts. A change that such a patch cannot express, as that of
     /// a binary file, becomes a comment line.
-    pub fn write_patch(&self, out: &mut dyn io::Write) -> crate::Result<()> {
+    pub fn write_patch(&self, out: &mut dyn io::Write) -> crate::error::Result<()> {
         patch_text::write(&self.old, &self.new, &self.delta, out)
     }
 

@@ -54,7 +54,12 @@ pub struct Filter {
 
 impl Filter {
     /// Checks `request` against the two sides. `mount_points` are the paths of zones and attached buckets.
-    pub fn new(request: &PathFilter, old: &View, new: &View, mount_points: Vec<Vec<u8>>) -> crate::Result<Filter> {
+    pub fn new(
+        request: &PathFilter,
+        old: &View,
+        new: &View,
+        mount_points: Vec<Vec<u8>>,
+    ) -> crate::error::Result<Filter> {
         let mut paths = Vec::new();
         for given in &request.paths {
             let refuse = |problem| Error::setting(format!("path {}", path::quoted(given)), problem);
@@ -77,7 +82,7 @@ impl Filter {
                 .ok_or_else(|| Error::setting("--exclude", "the pattern is empty: expected a glob such as \"*.log\""))
         });
         let ignore = (!request.all).then(|| IgnoreFiles { views: [new.clone(), old.clone()], rules: Mutex::default() });
-        Ok(Filter { paths, exclude: exclude.collect::<crate::Result<_>>()?, ignore, mount_points })
+        Ok(Filter { paths, exclude: exclude.collect::<crate::error::Result<_>>()?, ignore, mount_points })
     }
 
     pub fn root_scope(&self) -> Scope {
