@@ -187,7 +187,7 @@ fn special_operations(random: &mut Random, model: &Model, may_be_large: bool) ->
         26..=35 if blocks > 0 => {
             let first = random.below(blocks);
             let (offset, len) = (first * 4096, (1 + random.below(blocks - first)) * 4096);
-            Some(vec![Operation::Shift { file: id, offset, len, inserts: blocks < 16 && kind % 2 == 0 }])
+            Some(vec![Operation::Shift { file: id, offset, len, inserts: blocks < 16 && kind.is_multiple_of(2) }])
         }
         36..=37 => Some(vec![Operation::SetXattr { id, name: "user.x0".to_owned(), value: random.bytes(20) }]),
         // Together these are too large for one log record, so a patch that has them is staged.

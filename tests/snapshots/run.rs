@@ -280,7 +280,8 @@ impl<'a> Run<'a> {
     fn kill(&mut self) {
         self.log.push("kill".to_owned());
         self.count("kill");
-        self.recover(self.system().disk.fork(), &[self.reference.clone()]);
+        let allowed = [self.reference.clone()];
+        self.recover(self.system().disk.fork(), &allowed);
     }
 
     fn cut_power(&mut self) {
