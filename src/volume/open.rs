@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nexus_content::{ReclaimConfig, Reclaimer};
 use nexus_kernel::fs::FsOptions;
 use nexus_kernel::query::history::{head, read};
 use nexus_kernel::{NexusFs, Zone, ZoneIndex};
@@ -42,7 +43,20 @@ impl Volume {
     }
 }
 
-pub(super) fn open(
+impl Simulation {
+    /// Opens or creates the volume.
+    pub fn open(&self, config: &Config, options: FsOptions) -> Result<Volume> {
+        let dir = DataDir::open_or_create(&config.data, config.drivers, None)?;
+        open(dir, config, options, Purpose::Serve, Some(self))
+    }
+
+    /// Returns a reclaimer, whose passes take the place of the background garbage collector.
+    pub fn reclaimer(volume: &Volume, config: ReclaimConfig) -> Reclaimer {
+        volume.engine.reclaimer(config)
+    }
+}
+
+fn open(
     mut dir: DataDir,
     config: &Config,
     options: FsOptions,

@@ -18,13 +18,14 @@ use nexus_kernel::{BlobId, Metastore, StoreId, Table, Timestamp};
 use nexus_zone::backup::{Header, apply};
 
 use super::Volume;
-use super::backup::chain_state::{record_last_number, write_atomically};
+use super::backup::chain_state::record_last_number;
 use super::backup::repository::{BackupRepository, chain_of};
 use super::data_dir::{DataDir, Found, Identity, Layout, id_text, parse_format};
 use super::repair::repair_metadata;
 use super::stores::{StoreList, cloud};
 use crate::config::{BackupTimes, Config, StoreLocation};
 use crate::error::{Error, Result};
+use crate::volume::atomic_file::write_atomically;
 
 /// The subdirectory in which the volume is assembled.
 const WORK_DIR: &str = "restoring";

@@ -2,17 +2,10 @@
 
 use std::sync::Arc;
 
-use nexus_content::{ContentConfig, ReclaimConfig, Reclaimer};
+use nexus_content::ContentConfig;
 use nexus_kernel::Clock;
-use nexus_kernel::fs::FsOptions;
 use nexus_kernel::ports::disk::Disk;
 use nexus_zone::{WalConfig, ZoneConfig};
-
-use super::Volume;
-use super::data_dir::DataDir;
-use super::recovery::Purpose;
-use crate::config::Config;
-use crate::error::Result;
 
 /// Replaces the disk, the clock and the sizes of a local volume. The volume makes no backups, and does no background
 /// work except freeing unlinked inodes.
@@ -28,17 +21,4 @@ pub struct Simulation {
     pub wal: WalConfig,
     /// The settings of the root zone.
     pub zone: ZoneConfig,
-}
-
-impl Simulation {
-    /// Opens or creates the volume.
-    pub fn open(&self, config: &Config, options: FsOptions) -> Result<Volume> {
-        let dir = DataDir::open_or_create(&config.data, config.drivers, None)?;
-        super::open::open(dir, config, options, Purpose::Serve, Some(self))
-    }
-
-    /// Returns a reclaimer, whose passes take the place of the background garbage collector.
-    pub fn reclaimer(volume: &Volume, config: ReclaimConfig) -> Reclaimer {
-        volume.engine.reclaimer(config)
-    }
 }

@@ -2,7 +2,6 @@
 //! be incremental. The saved state is valid for one start only: after a crash, the next backup is a full one.
 
 use std::fs::{self, File};
-use std::io::Write;
 use std::path::Path;
 
 use nexus_kernel::model::{decode, encode};
@@ -10,6 +9,8 @@ use nexus_kernel::ports::zone::APPLIED_KEY;
 use nexus_kernel::{Error, Lsn, Metastore, Result, Table, Timestamp, model::keys};
 use nexus_zone::backup::Changes;
 use serde::{Deserialize, Serialize};
+
+use crate::volume::atomic_file::write_atomically;
 
 /// A full backup and the incremental backups that build on it.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -87,19 +88,6 @@ pub fn last_number(path: &Path) -> Result<u64> {
 /// store is therefore an outdated copy.
 pub fn record_last_number(path: &Path, number: u64) -> Result<()> {
     write_atomically(path, format!("{number}\n").as_bytes())
-}
-
-/// Writes a file atomically and durably.
-pub fn write_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
-    let temporary = path.with_extension("tmp");
-    let write = || -> std::io::Result<()> {
-        let mut file = File::create(&temporary)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)?;
-        File::open(path.parent().unwrap_or(path))?.sync_all()
-    };
-    write().map_err(|error| Error::from_io(format!("write {}", path.display()), &error))
 }
 
 /// Saves the chain and the changes since its newest backup. The metastore must not change afterwards.

@@ -11,7 +11,7 @@ use crate::config::{
     parse_compression,
 };
 use crate::error::{Error, Result};
-use crate::volume::backup::chain_state::write_atomically;
+use crate::volume::atomic_file::write_atomically;
 
 /// The format of a volume that has never had a snapshot, a schedule or a branch.
 pub const FORMAT_VERSION: u32 = 1;

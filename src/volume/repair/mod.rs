@@ -14,13 +14,14 @@ use nexus_kernel::ports::metastore::{Durability, WriteBatch};
 use nexus_zone::Truncation;
 
 pub use self::check::offline;
-use super::backup::chain_state::{self, write_atomically};
+use super::backup::chain_state;
 use super::backup::local::{self, Damage};
 use super::check::CheckReport;
 use super::data_dir::{DataDir, FORMAT, Layout, has_zones, parse_format};
 use super::recovery::{self, Purpose, unused_name};
 use crate::config::{Config, MetastoreKind};
 use crate::error::{Error, Result};
+use crate::volume::atomic_file::write_atomically;
 
 /// The file in the data directory that records repairs.
 pub const LOG: &str = "repair.log";

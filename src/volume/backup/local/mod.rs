@@ -29,9 +29,10 @@ use nexus_zone::backup::{Changes, Header, Recorder, read_header};
 use nexus_zone::{LocalZone, Wal};
 use parking_lot::Mutex;
 
-use super::chain_state::{Chain, load_state, save_state, write_atomically};
+use super::chain_state::{Chain, load_state, save_state};
 use super::repository::{BackupRepository, chain_of, write_file};
 use super::worker::Worker;
+use crate::volume::atomic_file::write_atomically;
 use crate::volume::data_dir::{FORMAT, Layout};
 
 pub(crate) use rebuild::{Damage, damage, problem, rebuild};
