@@ -1,0 +1,1 @@
+//! Relationship-based access control in OpenFGA's modelling language.
