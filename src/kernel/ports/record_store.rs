@@ -22,19 +22,34 @@ pub enum Value {
 /// A row, in the order of the statement's columns.
 pub type Row = Vec<Value>;
 
+/// The variant of SQL that a store understands.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Dialect {
+    /// SQLite. Parameters may also be written as a bare `?` each.
+    Sqlite,
+    /// PostgreSQL. Parameters may also be written as `$1`, `$2` and so on.
+    Postgres,
+}
+
 /// A relational store.
 ///
 /// Implementors guarantee:
-/// - Statements take parameters as `?1`, `?2` and so on.
+/// - Statements take parameters as `?1`, `?2` and so on, or in the form of the store's [`Dialect`].
 /// - A transaction is atomic and serializable, and it is durable when it returns `Ok`.
 /// - If the closure returns an error, the transaction is rolled back and the error is returned unchanged.
 /// - A violation of a unique key fails with [`Error::Exists`](crate::Error::Exists).
 /// - [`Error::Conflict`](crate::Error::Conflict) means that the transaction had no effect and can be retried.
+/// - [`Error::Unavailable`](crate::Error::Unavailable) means that the store's server cannot be reached. A transaction
+///   that fails this way while it commits may have taken effect.
 pub trait RecordStore: Send + Sync {
     /// Runs a read-only statement outside any explicit transaction.
     fn query(&self, sql: &str, params: &[Value]) -> Result<Vec<Row>>;
     /// Runs `work` in a transaction.
     fn transaction(&self, work: &mut dyn FnMut(&mut dyn RecordTransaction) -> Result<()>) -> Result<()>;
+    /// The variant of SQL that statements must be written in.
+    fn dialect(&self) -> Dialect {
+        Dialect::Sqlite
+    }
 }
 
 /// An open transaction. Implementors guarantee that its queries see its own changes.
