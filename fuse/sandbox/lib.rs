@@ -1,1 +1,93 @@
 //! Confines a command with Linux namespaces, Landlock and seccomp.
+//!
+//! The command sees the machine read-only, with a private `/tmp`, `/run`, `/dev`, `/proc` and home directory. It has no
+//! capabilities and cannot gain any. The network is not confined.
+//!
+//! ```no_run
+//! let mut sandbox = nexus_sandbox::Sandbox::new(vec!["make".into(), "test".into()]);
+//! sandbox.write.push("/srv/project".into());
+//! sandbox.hide.push("/srv/project/secrets".into());
+//! sandbox.working_dirs.push("/srv/project".into());
+//! let status = sandbox.run(|_device| Ok(()))?;
+//! # Ok::<(), nexus_sandbox::Error>(())
+//! ```
+//!
+//! Three processes take part. The caller (`supervisor`) stays outside and relays signals. Its child (`init`) is process
+//! 1 of the new namespaces: it decides what to mount (`plan`), mounts it (`mounts`), gives up its privileges
+//! (`restrict`, `seccomp`), and starts the command. When the command or the caller ends, so does init, and Linux removes
+//! every process and mount of the sandbox.
+
+mod channel;
+mod defaults;
+mod error;
+mod init;
+mod mount_table;
+mod mounts;
+mod plan;
+mod resolve;
+mod restrict;
+mod seccomp;
+mod supervisor;
+mod sys;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+
+pub use error::Error;
+pub use resolve::{Resolved, resolve};
+
+/// A command, and what it may reach. All paths are absolute, and mean the same inside the sandbox as outside.
+#[derive(Clone, Default)]
+pub struct Sandbox {
+    /// The program and its arguments. The program is looked up inside the sandbox.
+    pub command: Vec<OsString>,
+    /// The command's whole environment, except for `PWD`.
+    pub env: BTreeMap<OsString, OsString>,
+    /// The command starts in the first of these directories that the sandbox shows, or else in `/`.
+    pub working_dirs: Vec<PathBuf>,
+    /// Directories to replace with empty, writable ones. `read` and `write` can show parts of them.
+    pub homes: Vec<PathBuf>,
+    /// Paths to show read-only.
+    pub read: Vec<PathBuf>,
+    /// Paths to show read-only, unless they are missing, hidden or shown already.
+    pub read_if_present: Vec<PathBuf>,
+    /// Paths to show writable.
+    pub write: Vec<PathBuf>,
+    /// Paths that stay out of reach, also beneath a path that is shown and wherever else they are mounted.
+    pub hide: Vec<PathBuf>,
+    /// File system types, such as `fuse.sshfs`, whose mounts stay out of reach.
+    pub hide_fs_types: Vec<String>,
+    /// A FUSE file system to mount inside the sandbox.
+    pub fuse: Option<FuseMount>,
+}
+
+/// A FUSE mount that exists only inside the sandbox.
+#[derive(Clone, Debug)]
+pub struct FuseMount {
+    /// The mount point, without symbolic links. The mount replaces everything at and beneath it.
+    pub target: PathBuf,
+    /// The type, such as `fuse.sshfs`.
+    pub fs_type: String,
+    /// The source that the mount table shows.
+    pub source: String,
+}
+
+impl Sandbox {
+    /// A sandbox with the default profile: a few harmless variables of this process's environment, and a home directory
+    /// that holds only the user's toolchains, read-only and without their credentials.
+    pub fn new(command: Vec<OsString>) -> Sandbox {
+        Sandbox { command, ..defaults::profile(&std::env::vars_os().collect()) }
+    }
+
+    /// Runs the command on this process's standard streams, and returns its exit status, or 128 plus the number of the
+    /// signal that killed it.
+    ///
+    /// If there is a [`FuseMount`], `serve` gets its device once the rest of the sandbox is built. It must return only
+    /// when a server answers on the device, in another process: the calling process must have a single thread, because
+    /// it forks, and because it takes over the signals that it forwards.
+    pub fn run(&self, serve: impl FnOnce(OwnedFd) -> Result<(), String>) -> Result<u8, Error> {
+        supervisor::run(self, serve)
+    }
+}

@@ -1,0 +1,180 @@
+//! Process 1 of the sandbox: builds it, starts the command, delivers signals and reaps orphans.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use nix::sys::signal::{SigSet, Signal, kill};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::unistd::{Pid, getpgid};
+use rustix::process::{DumpableBehavior, WaitOptions, WaitStatus};
+
+use crate::channel::{Channel, Message};
+use crate::error::{Context, Error};
+use crate::mount_table::MountTable;
+use crate::plan::Plan;
+use crate::{Sandbox, mounts, restrict, sys};
+
+/// The exit status of init if the command did not start. The supervisor reports the error instead.
+const FAILED: u8 = 125;
+
+/// The signals that pass from the supervisor to the command.
+pub fn forwarded() -> SigSet {
+    use Signal::*;
+    let job_control = [SIGTSTP, SIGTTIN, SIGTTOU, SIGCONT];
+    [SIGHUP, SIGINT, SIGQUIT, SIGABRT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM, SIGWINCH]
+        .into_iter()
+        .chain(job_control)
+        .collect()
+}
+
+/// The caller's user and group, which the command keeps.
+#[derive(Clone, Copy)]
+pub struct Identity {
+    uid: u32,
+    gid: u32,
+}
+
+impl Identity {
+    pub fn current() -> Identity {
+        Identity { uid: rustix::process::geteuid().as_raw(), gid: rustix::process::getegid().as_raw() }
+    }
+
+    /// Root needs no user namespace.
+    pub fn is_root(self) -> bool {
+        self.uid == 0
+    }
+
+    /// The error for a step that fails if the machine does not let this user have namespaces.
+    pub fn refusal(self, action: &str, error: &io::Error) -> Error {
+        let advice = match error.raw_os_error() {
+            Some(libc::ENOSPC) => ". A limit in /proc/sys/user, such as max_user_namespaces, is zero or used up",
+            Some(libc::EPERM | libc::EACCES) if self.is_root() => ". Root needs CAP_SYS_ADMIN, also in a container",
+            Some(libc::EPERM | libc::EACCES) => {
+                ". Ordinary users need user namespaces: check the sysctls kernel.unprivileged_userns_clone and \
+                 kernel.apparmor_restrict_unprivileged_userns, or the container's seccomp profile"
+            }
+            _ => "",
+        };
+        Error::Confine(format!("failed to {action}: {error}{advice}"))
+    }
+
+    /// Maps the user and the group to themselves in the new user namespace.
+    fn map(self) -> io::Result<()> {
+        std::fs::write("/proc/self/setgroups", "deny")?;
+        std::fs::write("/proc/self/uid_map", format!("{0} {0} 1", self.uid))?;
+        std::fs::write("/proc/self/gid_map", format!("{0} {0} 1", self.gid))
+    }
+}
+
+/// Runs in the new namespaces, and returns the command's exit status.
+pub fn main(sandbox: &Sandbox, identity: Identity, channel: &Channel) -> u8 {
+    let status = confine(sandbox, identity, channel)
+        .and_then(|working_dir| start(sandbox, &working_dir, channel))
+        .and_then(|command| supervise(command, channel).context("wait for the command"));
+    status.unwrap_or_else(|error| {
+        let _ = channel.send(&Message::Failed(error), None);
+        FAILED
+    })
+}
+
+/// Confines this process, and returns the directory that it has entered.
+fn confine(sandbox: &Sandbox, identity: Identity, channel: &Channel) -> Result<PathBuf, Error> {
+    // If the supervisor has died already, the channel tells.
+    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
+        .context("tie the sandbox to its parent")?;
+    (forwarded() | Signal::SIGCHLD).thread_block().context("block signals")?;
+    if !identity.is_root() {
+        identity.map().map_err(|error| identity.refusal("map the user into its namespace", &error))?;
+    }
+    // This process holds the caller's environment, which the command must not read through /proc or ptrace.
+    rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable).context("protect the first process")?;
+    mounts::make_private().map_err(|error| identity.refusal("make the mounts private", &error))?;
+
+    // No mount can appear any more, so the plan misses none.
+    let plan = Plan::new(sandbox, &MountTable::read().context("read the mount table")?, identity.is_root())?;
+    let fuse = sandbox.fuse.as_ref().map(|fuse| mounts::open_fuse_device().map(|device| (fuse, device))).transpose()?;
+    mounts::build(&plan)?;
+    if let Some((fuse, device)) = fuse {
+        mounts::mount_fuse(fuse, &device, identity.uid, identity.gid)?;
+        channel.send(&Message::Serve, Some(device.as_fd())).context("pass on the FUSE device")?;
+        // A copy here would keep the connection open if its server died.
+        drop(device);
+        wait_for_supervisor(channel)?;
+    }
+    restrict::apply(plan.writable())?;
+    let entered = plan.working_dirs.into_iter().find(|dir| std::env::set_current_dir(dir).is_ok());
+    Ok(entered.unwrap_or_else(|| "/".into()))
+}
+
+fn wait_for_supervisor(channel: &Channel) -> Result<(), Error> {
+    match channel.receive().context("hear from the supervisor")? {
+        Some((Message::Continue, _)) => Ok(()),
+        _ => Err(Error::Confine("the supervisor has ended".to_owned())),
+    }
+}
+
+fn start(sandbox: &Sandbox, working_dir: &Path, channel: &Channel) -> Result<Pid, Error> {
+    let (program, arguments) = sandbox.command.split_first().ok_or(Error::NotFound("an empty command".to_owned()))?;
+    let mut command = Command::new(program);
+    command.args(arguments).env_clear().envs(&sandbox.env).env("PWD", working_dir);
+    sys::unblock_signals_in(&mut command);
+    channel.send(&Message::Ready, None).context("reach the supervisor")?;
+    wait_for_supervisor(channel)?;
+    // The command has missed the signals that the process group got so far, so `deliver` must not skip them.
+    take_pending(&forwarded());
+    let program = program.display().to_string();
+    match command.spawn() {
+        Ok(child) => Ok(Pid::from_raw(child.id() as i32)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(Error::NotFound(program)),
+        Err(error) => Err(Error::Exec { program, cause: error.to_string() }),
+    }
+}
+
+/// Waits until the command or the supervisor ends.
+fn supervise(command: Pid, channel: &Channel) -> io::Result<u8> {
+    let children = signal_fd(&Signal::SIGCHLD.into())?;
+    loop {
+        if channel.wait_with(&children)? {
+            match channel.receive()? {
+                Some((Message::Signal(signal), _)) => deliver(Signal::try_from(signal)?, command),
+                _ => return Ok(FAILED),
+            }
+        }
+        children.read_signal()?;
+        while let Some((pid, status)) = rustix::process::wait(WaitOptions::NOHANG | WaitOptions::UNTRACED)? {
+            if pid.as_raw_pid() != command.as_raw() {
+                continue;
+            }
+            if let Some(signal) = status.stopping_signal() {
+                channel.send(&Message::Stopped(signal), None)?;
+            } else if let Some(status) = exit_status(status) {
+                return Ok(status);
+            }
+        }
+    }
+}
+
+/// Sends the command a signal that the supervisor got, unless it went to the whole process group, as those of the
+/// terminal do. Then init got it too, and so did the command.
+fn deliver(signal: Signal, command: Pid) {
+    let went_to_group = take_pending(&signal.into());
+    if !(went_to_group && getpgid(Some(command)) == getpgid(None)) {
+        let _ = kill(command, signal);
+    }
+}
+
+pub fn signal_fd(signals: &SigSet) -> nix::Result<SignalFd> {
+    SignalFd::with_flags(signals, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
+}
+
+/// Discards those of the blocked `signals` that are pending. Returns whether one came from outside this PID namespace.
+pub fn take_pending(signals: &SigSet) -> bool {
+    signal_fd(signals).is_ok_and(|pending| pending.filter(|signal| signal.ssi_pid == 0).count() > 0)
+}
+
+/// The status that a shell reports for a process that has ended.
+pub fn exit_status(status: WaitStatus) -> Option<u8> {
+    status.exit_status().or(status.terminating_signal().map(|signal| 128 + signal)).map(|status| status as u8)
+}

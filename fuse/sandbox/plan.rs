@@ -1,0 +1,329 @@
+//! Decides what the sandbox has at each path. It reads the host's file system, and changes nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::FileType;
+use rustix::io::Errno;
+
+use crate::error::{Context, Error};
+use crate::mount_table::{MountTable, file_type};
+use crate::{Sandbox, resolve};
+
+const DEVICES: [&str; 6] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty"];
+const DEVICE_LINKS: [(&str, &str); 5] = [
+    ("/dev/fd", "/proc/self/fd"),
+    ("/dev/stdin", "/proc/self/fd/0"),
+    ("/dev/stdout", "/proc/self/fd/1"),
+    ("/dev/stderr", "/proc/self/fd/2"),
+    ("/dev/ptmx", "pts/ptmx"),
+];
+/// Files in /proc that tell uid 0 about the kernel's memory or other processes, even without capabilities.
+const MASKED_IN_PROC: [&str; 12] = [
+    "kcore",
+    "key-users",
+    "keys",
+    "kmsg",
+    "kpagecgroup",
+    "kpagecount",
+    "kpageflags",
+    "latency_stats",
+    "sched_debug",
+    "slabinfo",
+    "timer_list",
+    "vmallocinfo",
+];
+/// File systems that expose other processes or the kernel's state, wherever the host has mounted them.
+const HIDDEN_FS_TYPES: [&str; 7] = ["proc", "mqueue", "debugfs", "tracefs", "bpf", "pstore", "efivarfs"];
+/// A larger directory is not split, because each entry costs a mount.
+const MAX_SPLIT_ENTRIES: usize = 256;
+
+/// What the sandbox has at one path, and beneath it unless a deeper step says otherwise.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Step {
+    /// The host's file or tree at `source`.
+    Host {
+        source: PathBuf,
+        writable: bool,
+    },
+    /// An empty, writable directory in memory.
+    Private {
+        mode: u32,
+    },
+    /// An empty, read-only directory.
+    EmptyDir,
+    /// An empty, read-only file.
+    EmptyFile,
+    /// A plain directory inside an `EmptyDir`.
+    Dir,
+    Link(PathBuf),
+    Proc,
+    Pts,
+    /// The mount point of the FUSE mount.
+    Fuse,
+}
+
+impl Step {
+    fn host(path: &Path, writable: bool) -> Step {
+        Step::Host { source: path.to_owned(), writable }
+    }
+
+    /// Whether the sandbox owns this directory, and so may create mount points in it.
+    pub fn is_own_dir(&self) -> bool {
+        matches!(self, Step::Private { .. } | Step::EmptyDir | Step::Dir)
+    }
+}
+
+/// The sandbox's file system.
+#[derive(Default)]
+pub struct Plan {
+    /// By canonical path, so that parents come first.
+    pub steps: BTreeMap<PathBuf, Step>,
+    /// Mounts that the sandbox should hold no copy of. A copy keeps a file system alive after the host unmounts it.
+    pub released: BTreeSet<PathBuf>,
+    /// The candidates for the working directory that are shown.
+    pub working_dirs: Vec<PathBuf>,
+    hidden: BTreeSet<PathBuf>,
+    /// The symbolic links that lead to what is shown.
+    links: Vec<(PathBuf, PathBuf)>,
+}
+
+impl Plan {
+    /// `can_unmount` tells whether inherited mounts can be unmounted. In a user namespace they cannot.
+    pub fn new(sandbox: &Sandbox, table: &MountTable, can_unmount: bool) -> Result<Plan, Error> {
+        let mut plan = Plan::default();
+        plan.find_hidden(sandbox, table)?;
+        plan.add_system();
+        for home in &sandbox.homes {
+            plan.add_home(home, table)?;
+        }
+        for (paths, writable) in [(&sandbox.read, false), (&sandbox.write, true)] {
+            paths.iter().try_for_each(|path| plan.show(path, writable))?;
+        }
+        sandbox.read_if_present.iter().for_each(|path| plan.show_if_present(path));
+        for path in plan.hidden.clone() {
+            plan.mask(&path)?;
+        }
+        if let Some(fuse) = &sandbox.fuse {
+            plan.steps.retain(|path, _| !path.starts_with(&fuse.target));
+            plan.pin_ancestors(&fuse.target);
+            plan.steps.insert(fuse.target.clone(), Step::Fuse);
+        }
+        let is_shown = |dir: &&PathBuf| matches!(plan.step_at(dir), Some(Step::Host { .. } | Step::Fuse));
+        plan.working_dirs = sandbox.working_dirs.iter().filter(is_shown).cloned().collect();
+        plan.add_links();
+        if !can_unmount {
+            plan.split(Path::new("/"));
+        }
+        Ok(plan)
+    }
+
+    /// The step that decides about `path`: its own, or its nearest ancestor's.
+    pub fn step_at(&self, path: &Path) -> Option<&Step> {
+        path.ancestors().find_map(|path| self.steps.get(path))
+    }
+
+    /// The paths beneath which the command may write.
+    pub fn writable(&self) -> impl Iterator<Item = &Path> {
+        let is_writable = |step: &Step| {
+            matches!(step, Step::Host { writable: true, .. } | Step::Private { .. } | Step::Pts | Step::Fuse)
+        };
+        self.steps.iter().filter(move |(_, step)| is_writable(step)).map(|(path, _)| path.as_path())
+    }
+
+    fn find_hidden(&mut self, sandbox: &Sandbox, table: &MountTable) -> Result<(), Error> {
+        self.released = sandbox.hide_fs_types.iter().flat_map(|fs_type| table.of_type(fs_type)).collect();
+        self.hidden.extend(self.released.iter().cloned());
+        self.hidden.extend(HIDDEN_FS_TYPES.iter().flat_map(|fs_type| table.of_type(fs_type)));
+        for path in &sandbox.hide {
+            let Some(resolved) = if_reachable(resolve(path), path)? else { continue };
+            for part in table.beneath(&resolved.path).chain([resolved.path.as_path()]) {
+                self.hidden.extend(table.aliases(part));
+            }
+            self.hidden.insert(resolved.path);
+        }
+        Ok(())
+    }
+
+    fn add_system(&mut self) {
+        let mut add = |path: &str, step| self.steps.insert(path.into(), step);
+        add("/", Step::host(Path::new("/"), false));
+        add("/proc", Step::Proc);
+        for name in MASKED_IN_PROC {
+            add(&format!("/proc/{name}"), Step::EmptyFile);
+        }
+        add("/dev", Step::EmptyDir);
+        add("/dev/pts", Step::Pts);
+        add("/dev/shm", Step::Private { mode: 0o1777 });
+        for device in DEVICES {
+            add(device, Step::host(Path::new(device), true));
+        }
+        for (link, content) in DEVICE_LINKS {
+            add(link, Step::Link(content.into()));
+        }
+        // The terminal is not in the new /dev/pts, and ttyname(3) needs to find it somewhere in /dev.
+        let streams = crate::restrict::standard_streams();
+        if let Some(source) = streams.into_iter().find_map(|fd| nix::unistd::ttyname(fd).ok()) {
+            add("/dev/console", Step::Host { source, writable: true });
+        }
+        for (dir, mode) in [("/tmp", 0o1777), ("/run", 0o755)] {
+            if let Ok(resolved) = resolve(Path::new(dir)) {
+                self.steps.insert(resolved.path, Step::Private { mode });
+            }
+        }
+    }
+
+    fn add_home(&mut self, home: &Path, table: &MountTable) -> Result<(), Error> {
+        let Some(resolved) = if_reachable(resolve(home), home)? else { return Ok(()) };
+        table.aliases(&resolved.path).iter().try_for_each(|alias| self.mask(alias))?;
+        self.steps.insert(resolved.path, Step::Private { mode: 0o700 });
+        self.links.extend(resolved.links);
+        Ok(())
+    }
+
+    fn hidden_ancestor(&self, path: &Path) -> Option<&PathBuf> {
+        path.ancestors().find_map(|path| self.hidden.get(path))
+    }
+
+    fn show(&mut self, path: &Path, writable: bool) -> Result<(), Error> {
+        let resolved = resolve(path).map_err(|error| Error::path(path, error))?;
+        if let Some(hidden) = self.hidden_ancestor(&resolved.path) {
+            return Err(Error::path(path, format_args!("{} is always out of its reach", hidden.display())));
+        }
+        self.steps.insert(resolved.path.clone(), Step::host(&resolved.path, writable));
+        self.links.extend(resolved.links);
+        Ok(())
+    }
+
+    fn show_if_present(&mut self, path: &Path) {
+        let Ok(resolved) = resolve(path) else { return };
+        let is_covered =
+            !self.steps.contains_key(&resolved.path) && self.step_at(&resolved.path).is_some_and(Step::is_own_dir);
+        if is_covered && self.hidden_ancestor(&resolved.path).is_none() {
+            self.steps.insert(resolved.path.clone(), Step::host(&resolved.path, false));
+        }
+        self.links.extend(resolved.links);
+    }
+
+    /// Covers `path` with something empty, if it would be shown otherwise.
+    fn mask(&mut self, path: &Path) -> Result<(), Error> {
+        if matches!(self.step_at(path), Some(Step::Host { .. }))
+            && let Some(file_type) = if_reachable(file_type(path).map_err(io::Error::from), path)?
+        {
+            self.pin_ancestors(path);
+            let step = if file_type == FileType::Directory { Step::EmptyDir } else { Step::EmptyFile };
+            self.steps.insert(path.to_owned(), step);
+        }
+        Ok(())
+    }
+
+    /// Makes the writable directories above `path` mount points, which cannot be renamed. Otherwise the command could
+    /// move a hidden file to where the next sandbox shows it, and put its own in its place.
+    fn pin_ancestors(&mut self, path: &Path) {
+        for dir in path.ancestors().skip(1) {
+            if matches!(self.step_at(dir), Some(Step::Host { writable: true, .. })) {
+                self.steps.insert(dir.to_owned(), Step::host(dir, true));
+            }
+        }
+    }
+
+    /// Recreates the links that a private directory has covered.
+    fn add_links(&mut self) {
+        for (link, content) in std::mem::take(&mut self.links) {
+            if self.step_at(&link).is_some_and(Step::is_own_dir) && self.hidden_ancestor(&link).is_none() {
+                self.steps.entry(link).or_insert(Step::Link(content));
+            }
+        }
+    }
+
+    /// Shows the read-only `dir` entry by entry if a released mount is beneath it. A user namespace can bind a tree only
+    /// with all its mounts.
+    fn split(&mut self, dir: &Path) {
+        let has_released = self.released.iter().any(|mount| mount.starts_with(dir));
+        if !has_released || self.steps.get(dir) != Some(&Step::host(dir, false)) {
+            return;
+        }
+        let entries = dir.read_dir().and_then(|entries| entries.take(MAX_SPLIT_ENTRIES + 1).collect());
+        let Some(entries) = entries.ok().filter(|entries: &Vec<_>| entries.len() <= MAX_SPLIT_ENTRIES) else { return };
+        self.steps.insert(dir.to_owned(), if dir.parent().is_none() { Step::EmptyDir } else { Step::Dir });
+        for path in entries.iter().map(std::fs::DirEntry::path) {
+            if !self.steps.contains_key(&path) {
+                self.steps.insert(path.clone(), path.read_link().map_or_else(|_| Step::host(&path, false), Step::Link));
+                self.split(&path);
+            }
+        }
+    }
+}
+
+/// Whether an error means that there is nothing at a path that the command could reach.
+pub fn is_unreachable(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::NOTDIR | Errno::ACCESS | Errno::NOTCONN))
+}
+
+fn if_reachable<T>(result: io::Result<T>, path: &Path) -> Result<Option<T>, Error> {
+    match result {
+        Err(error) if is_unreachable(&error) => Ok(None),
+        result => result.map(Some).context(format_args!("hide {}", path.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A home directory with a few folders, and a sandbox that hides it.
+    fn fixture() -> (tempfile::TempDir, PathBuf, Sandbox) {
+        let temp = tempfile::tempdir().unwrap();
+        let home = temp.path().canonicalize().unwrap();
+        for dir in ["state/data/inner", "dotfiles/tool"] {
+            std::fs::create_dir_all(home.join(dir)).unwrap();
+        }
+        let sandbox = Sandbox { homes: vec![home.clone()], hide: vec![home.join("state/data")], ..Sandbox::default() };
+        (temp, home, sandbox)
+    }
+
+    fn plan(sandbox: &Sandbox) -> Result<Plan, Error> {
+        Plan::new(sandbox, &MountTable::read().unwrap(), true)
+    }
+
+    #[test]
+    fn a_hidden_path_beneath_a_writable_one_is_masked_and_cannot_be_moved() {
+        let (_temp, home, mut sandbox) = fixture();
+        assert_eq!(plan(&sandbox).unwrap().step_at(&home.join("state/data")), Some(&Step::Private { mode: 0o700 }));
+        sandbox.write.push(home.clone());
+        let steps = plan(&sandbox).unwrap().steps;
+        assert_eq!(steps[&home.join("state/data")], Step::EmptyDir);
+        assert_eq!(steps[&home.join("state")], Step::host(&home.join("state"), true));
+    }
+
+    #[test]
+    fn a_path_inside_a_hidden_one_is_refused_unless_it_is_optional() {
+        let (_temp, home, mut sandbox) = fixture();
+        let inner = home.join("state/data/inner");
+        sandbox.read_if_present.push(inner.clone());
+        assert!(!plan(&sandbox).unwrap().steps.contains_key(&inner));
+        for path in [inner, "/proc/1".into()] {
+            sandbox.read = vec![path];
+            assert!(plan(&sandbox).err().unwrap().to_string().ends_with("is always out of its reach"));
+        }
+    }
+
+    #[test]
+    fn a_covered_link_to_a_shown_path_is_recreated() {
+        let (_temp, home, mut sandbox) = fixture();
+        std::os::unix::fs::symlink("dotfiles/tool", home.join(".tool")).unwrap();
+        sandbox.read_if_present.push(home.join(".tool"));
+        let steps = plan(&sandbox).unwrap().steps;
+        assert_eq!(steps[&home.join(".tool")], Step::Link("dotfiles/tool".into()));
+        assert_eq!(steps[&home.join("dotfiles/tool")], Step::host(&home.join("dotfiles/tool"), false));
+    }
+
+    #[test]
+    fn only_shown_directories_can_be_the_working_directory() {
+        let (_temp, home, mut sandbox) = fixture();
+        sandbox.read.push(home.join("state"));
+        sandbox.working_dirs = vec![home.clone(), home.join("state/data"), home.join("state"), "/usr".into()];
+        assert_eq!(plan(&sandbox).unwrap().working_dirs, [home.join("state"), "/usr".into()]);
+    }
+}

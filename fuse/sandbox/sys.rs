@@ -1,0 +1,60 @@
+//! The system calls that have no safe wrapper. This is the crate's only unsafe code.
+#![allow(unsafe_code, reason = "these calls have no safe wrapper")]
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::unix::process::CommandExt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::process::Command;
+
+use nix::sched::CloneFlags;
+use nix::sys::signal::{SigHandler, SigSet, Signal};
+use nix::unistd::Pid;
+use rustix::mount::MountAttrFlags;
+
+/// The exit status of a child that failed outside its own error handling.
+const CHILD_FAILED: u8 = 125;
+
+fn check(result: libc::c_long) -> io::Result<libc::c_long> {
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
+}
+
+/// Forks into new `namespaces`. The child runs `child` and exits with its result.
+///
+/// The child keeps only the standard streams and `keep`, so `child` must use no other descriptor of the parent.
+pub fn fork_into(namespaces: CloneFlags, keep: BorrowedFd<'_>, child: impl FnOnce() -> u8) -> io::Result<Pid> {
+    if std::fs::read_dir("/proc/self/task")?.count() != 1 {
+        return Err(io::Error::other("the process has several threads"));
+    }
+    // An ignored SIGCHLD is inherited, and would make Linux discard exit statuses.
+    // SAFETY: the default action runs no code in this process.
+    unsafe { nix::sys::signal::signal(Signal::SIGCHLD, SigHandler::SigDfl) }?;
+    let flags = libc::c_long::from(namespaces.bits() | libc::SIGCHLD);
+    // SAFETY: without a stack or CLONE_VM this is fork(2), and there is no other thread that could hold a lock.
+    let pid = check(unsafe { libc::syscall(libc::SYS_clone, flags, 0_usize, 0_usize, 0_usize, 0_usize) })?;
+    if pid != 0 {
+        return Ok(Pid::from_raw(pid as libc::pid_t));
+    }
+    let keep = keep.as_raw_fd() as u32;
+    let mut others = [(3, keep.saturating_sub(1)), (keep + 1, u32::MAX)].into_iter().filter(|(from, to)| from <= to);
+    // SAFETY: the owners of these descriptors are in the callers' frames, to which the child never returns.
+    let closed = others.all(|(from, to)| unsafe { libc::syscall(libc::SYS_close_range, from, to, 0) } == 0);
+    let status = if closed { catch_unwind(AssertUnwindSafe(child)).unwrap_or(CHILD_FAILED) } else { CHILD_FAILED };
+    // SAFETY: ends the process without running the parent's destructors or flushing its buffers.
+    unsafe { libc::_exit(status.into()) }
+}
+
+/// Sets `attributes` on the mount that `mount` refers to, and if `recursive` on all mounts beneath it.
+pub fn restrict_mount(mount: impl AsFd, attributes: MountAttrFlags, recursive: bool) -> io::Result<()> {
+    let change = libc::mount_attr { attr_set: attributes.bits().into(), attr_clr: 0, propagation: 0, userns_fd: 0 };
+    let flags = libc::AT_EMPTY_PATH | if recursive { libc::AT_RECURSIVE } else { 0 };
+    let (fd, size) = (mount.as_fd().as_raw_fd(), size_of_val(&change));
+    // SAFETY: Linux only reads the empty path and `size` bytes of the structure.
+    check(unsafe { libc::syscall(libc::SYS_mount_setattr, fd, c"".as_ptr(), flags, &raw const change, size) }).map(drop)
+}
+
+/// Makes `command` start with no signal blocked.
+pub fn unblock_signals_in(command: &mut Command) {
+    // SAFETY: setting the signal mask is async-signal-safe.
+    unsafe { command.pre_exec(|| Ok(SigSet::empty().thread_set_mask()?)) };
+}
