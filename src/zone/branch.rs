@@ -148,7 +148,7 @@ impl BranchZone {
                 is_needed.then(|| history_keys::wrap(value.as_deref())),
             ));
         }
-        let store = match command {
+        let store = match command.without_author() {
             Command::Write { store, .. } | Command::Append { store, .. } | Command::WriteMany { store, .. } => *store,
             _ => StoreId(0),
         };

@@ -51,7 +51,7 @@ impl Command {
             Command::Fenced { command, .. } => command.version().max(6),
             Command::WriteMany { .. } => 7,
             Command::SetProtection { .. } => crate::machine::PROTECTION_VERSION,
-            Command::History(_) => super::HISTORY_VERSION,
+            Command::History(_) | Command::Authored { .. } | Command::Journal(_) => super::HISTORY_VERSION,
             _ => 1,
         }
     }
@@ -77,9 +77,19 @@ impl Command {
 
 /// The variant index of [`Command::Fenced`] in the encoding.
 const FENCED: u32 = 30;
+/// The variant index of [`Command::Authored`].
+const AUTHORED: u32 = 34;
 
-/// Returns whether an encoded command, without its version byte, is a nested fence. Checking before decoding prevents
-/// unbounded recursion.
+/// Returns whether an encoded command, without its version byte, has more wrappers than an author around a fence.
+/// Checking before decoding prevents unbounded recursion.
 fn is_nested(bytes: &[u8]) -> bool {
-    matches!(postcard::take_from_bytes::<(u32, u64, u64, u32)>(bytes), Ok(((FENCED, _, _, FENCED), _)))
+    let inner = match postcard::take_from_bytes::<u32>(bytes) {
+        Ok((AUTHORED, inner)) => inner,
+        _ => bytes,
+    };
+    matches!(postcard::take_from_bytes::<u32>(inner), Ok((AUTHORED, _)))
+        || matches!(
+            postcard::take_from_bytes::<(u32, u64, u64, u32)>(inner),
+            Ok(((FENCED, _, _, FENCED | AUTHORED), _))
+        )
 }

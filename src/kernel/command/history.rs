@@ -110,6 +110,8 @@ pub struct Patch {
     pub link: Vec<PatchName>,
     /// The new ctime of every changed inode, and the mtime of changed directories that are not in `inodes`.
     pub now: Timestamp,
+    /// The detail of its entries in the journal, such as `merge NAME`.
+    pub reason: String,
 }
 
 /// A directory entry in a [`Patch`].

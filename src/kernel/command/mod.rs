@@ -4,6 +4,7 @@
 
 mod encoding;
 mod history;
+mod journal;
 mod read_set;
 #[cfg(test)]
 mod tests;
@@ -14,7 +15,9 @@ use smallvec::SmallVec;
 #[cfg(doc)]
 use crate::error::Error;
 use crate::ids::{BlobId, Ino, StoreId};
-use crate::model::{BlobSlice, FileLock, Inode, InodeFlags, LockChange, LockSession, Placement, Protection, mode};
+use crate::model::{
+    Author, BlobSlice, FileLock, Inode, InodeFlags, LockChange, LockSession, Placement, Protection, mode,
+};
 use crate::ports::clock::Timestamp;
 
 #[doc(hidden)]
@@ -23,6 +26,7 @@ pub use encoding::{COMMAND_VERSION, known_version};
 pub use history::{
     BranchWrite, HISTORY_VERSION, HistoryOp, NewSnapshot, Patch, PatchInode, PatchName, Piece, StagingId,
 };
+pub use journal::JournalOp;
 pub use read_set::ReadSet;
 
 /// The bytes of a file name or attribute name.
@@ -252,6 +256,18 @@ pub enum Command {
     SetProtection { ino: Ino, protection: Protection, now: Timestamp },
     /// Changes snapshots or branches, or applies a merge or restore. Since version 12.
     History(Box<HistoryOp>),
+    /// Applies `command`, and records it in the journal as the change of `author`. Without one it records nothing,
+    /// because another entry covers the change. Fails with [`Error::QuotaExceeded`] if the journal is full. It can
+    /// contain a fence, but no wrapper can contain it. Since version 12.
+    Authored { command: Box<Command>, author: Option<Author> },
+    /// Changes the journal. Since version 12.
+    Journal(Box<JournalOp>),
+}
+
+impl From<JournalOp> for Command {
+    fn from(op: JournalOp) -> Command {
+        Command::Journal(Box::new(op))
+    }
 }
 
 impl From<HistoryOp> for Command {
@@ -324,14 +340,23 @@ impl Command {
             Command::Pause { mark, .. } => mark.is_none(),
             Command::UnmountZone { .. } | Command::EndLocks { .. } => true,
             Command::SetLock { change, .. } => matches!(change, LockChange::Release | LockChange::Cancel(_)),
-            Command::Fenced { command, .. } => command.frees_space(),
+            Command::Fenced { command, .. } | Command::Authored { command, .. } => command.frees_space(),
+            Command::Journal(op) => matches!(**op, JournalOp::Stop | JournalOp::Copied { .. }),
             Command::History(op) => op.frees_space(),
         }
     }
 
-    /// Returns the command inside a [`Command::Fenced`], or the command itself.
-    pub fn unfenced(&self) -> &Command {
+    /// Returns the command inside a [`Command::Authored`], or the command itself.
+    pub fn without_author(&self) -> &Command {
         match self {
+            Command::Authored { command, .. } => command,
+            other => other,
+        }
+    }
+
+    /// Returns the command inside a [`Command::Authored`] and a [`Command::Fenced`], or the command itself.
+    pub fn unfenced(&self) -> &Command {
+        match self.without_author() {
             Command::Fenced { command, .. } => command,
             other => other,
         }
@@ -347,7 +372,7 @@ impl Command {
                 | Command::Pause { .. }
                 | Command::MountFilled { .. }
                 | Command::EndLocks { .. }
-        )
+        ) || matches!(self, Command::Journal(op) if !matches!(**op, JournalOp::Written { .. }))
     }
 
     /// Returns the inodes that the command names explicitly.
@@ -374,7 +399,11 @@ impl Command {
             | Command::Place { ino, .. }
             | Command::SetProtection { ino, .. }
             | Command::SetLock { ino, .. } => SmallVec::from_slice(&[*ino]),
-            Command::Fenced { command, .. } => command.inodes(),
+            Command::Fenced { command, .. } | Command::Authored { command, .. } => command.inodes(),
+            Command::Journal(op) => match **op {
+                JournalOp::Written { ino, .. } => SmallVec::from_slice(&[ino]),
+                _ => SmallVec::new(),
+            },
             Command::Reap { inos, .. } => SmallVec::from_slice(inos),
             Command::Relocate { moves, .. } => moves.iter().map(|relocation| relocation.ino).collect(),
             Command::Format { .. }

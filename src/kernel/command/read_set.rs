@@ -19,8 +19,10 @@ impl Command {
     pub fn is_disjoint_from(&self, read_set: ReadSet<'_>) -> bool {
         match (self, read_set) {
             (_, ReadSet::Anything) => false,
-            (Command::Fenced { command, .. }, _) => command.is_disjoint_from(read_set),
-            (Command::ReserveInos { .. }, _) => true,
+            (Command::Fenced { command, .. } | Command::Authored { command, .. }, _) => {
+                command.is_disjoint_from(read_set)
+            }
+            (Command::ReserveInos { .. } | Command::Journal(_), _) => true,
             (Command::Create { parent, name, .. }, ReadSet::Name(dir, read)) => {
                 *parent != dir || name.as_slice() != read
             }

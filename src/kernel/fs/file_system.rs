@@ -214,6 +214,7 @@ impl FileSystem for NexusFs {
     }
 
     fn write(&self, ctx: &RequestContext, file: FileId, handle: Handle, at: Position, data: &[u8]) -> Result<usize> {
+        self.record_write(file, number(handle))?;
         if ctx.drops_privileges {
             self.drop_bare_setgid(ctx, file)?;
         }
@@ -241,6 +242,7 @@ impl FileSystem for NexusFs {
 
     fn release(&self, _: &RequestContext, file: FileId, handle: Handle) -> Result<()> {
         self.local_locks.release(file, handle);
+        self.forget_writes(number(handle));
         self.release(file, number(handle))
     }
 
@@ -261,6 +263,7 @@ impl FileSystem for NexusFs {
         (offset, len): (u64, u64),
     ) -> Result<()> {
         self.check_locks(file, number(handle))?;
+        self.record_write(file, number(handle))?;
         self.drop_privileges(ctx, file)?;
         self.fallocate(file, op, offset, len)?;
         self.changed(file, Some(offset..MAX_FILE_BYTES))
@@ -278,6 +281,7 @@ impl FileSystem for NexusFs {
         len: u64,
     ) -> Result<u64> {
         self.check_locks(to, number(to_handle))?;
+        self.record_write(to, number(to_handle))?;
         self.drop_privileges(ctx, to)?;
         let copied = self.copy_file_range(from, from_offset, to, to_offset, len)?;
         self.changed(to, Some(to_offset..to_offset.saturating_add(copied))).map(|()| copied)

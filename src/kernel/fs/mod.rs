@@ -3,6 +3,7 @@
 //! Each operation finds its zone and translates the call into reads and commands. [`crate::machine`] defines what
 //! commands do, and [`crate::ports::content`] stores the data. The operations are in `ops` and `locks`.
 
+mod author;
 mod builder;
 mod detached;
 mod extents;
@@ -92,6 +93,7 @@ pub struct NexusFs {
     /// Zones whose orphans from an earlier run have not been queued yet.
     unswept: Arc<Mutex<Vec<ZoneIndex>>>,
     mount: MountSettings,
+    authorship: Option<author::Authorship>,
     caching_client: bool,
     /// The last step of an fsync that waits for a remote store.
     backup: Arc<OnceLock<Backup>>,
@@ -125,6 +127,7 @@ impl NexusFs {
             read_only,
             unswept: Arc::default(),
             mount: MountSettings::new(0, options.atime),
+            authorship: None,
             caching_client: options.caching_client,
             backup: Arc::default(),
             open_gate: Arc::default(),
@@ -150,6 +153,7 @@ impl NexusFs {
             read_only: self.read_only.clone(),
             unswept: self.unswept.clone(),
             mount: MountSettings::new(self.next_handle.fetch_add(1, Ordering::Relaxed), AtimePolicy::default()),
+            authorship: None,
             caching_client: self.caching_client,
             backup: self.backup.clone(),
             open_gate: self.open_gate.clone(),

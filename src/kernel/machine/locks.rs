@@ -79,7 +79,7 @@ fn all_locks(state: &dyn MetaRead) -> Result<Vec<(Ino, FileLocks)>> {
 impl Txn<'_> {
     /// Runs a command only if the session's locks are still valid.
     pub(super) fn fenced(&mut self, session: LockSession, command: &Command) -> Result<Outcome> {
-        if matches!(command, Command::Fenced { .. }) {
+        if matches!(command, Command::Fenced { .. } | Command::Authored { .. }) {
             return Err(Error::Invalid);
         }
         if locks_ended(self, session)? { Err(Error::LockLost) } else { self.run(command) }

@@ -6,6 +6,7 @@
 mod attributes;
 mod content;
 mod history;
+mod journal;
 mod locks;
 mod mounts;
 mod namespace;
@@ -50,5 +51,6 @@ pub struct Applied {
 pub fn apply(state: &dyn MetaRead, command: &Command) -> Result<Applied> {
     let mut txn = Txn::new(state)?;
     let outcome = txn.run(command)?;
+    journal::record(&mut txn, command)?;
     txn.finish(outcome)
 }

@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino};
 use crate::machine::slots::Slots;
 use crate::machine::writes::Writes;
-use crate::machine::{Applied, history};
+use crate::machine::{Applied, history, journal};
 use crate::model::{
     self, Blob, Dentry, HistoryHead, Inode, InodeFlags, SLOT_BITS, Usage, ZoneInfo, history_keys, keys, name_hash,
 };
@@ -100,6 +100,9 @@ impl<'a> Txn<'a> {
                 self.write_many(*ino, writes, *store, *kill_privileges, *now)
             }
             Command::History(op) => history::run(self, op),
+            Command::Authored { command, .. } if matches!(**command, Command::Authored { .. }) => Err(Error::Invalid),
+            Command::Authored { command, .. } => self.run(command),
+            Command::Journal(op) => journal::run(self, op),
         }
     }
 
@@ -195,6 +198,11 @@ impl<'a> Txn<'a> {
     /// Returns whether the state has blob records. That of a branch has none.
     pub(super) fn counts_blobs(&self) -> bool {
         self.head.is_none_or(|head| !head.is_branch)
+    }
+
+    /// Returns the state before this command.
+    pub(super) fn before(&self) -> &'a dyn MetaRead {
+        self.base
     }
 
     /// Returns the value that a key had before this command.

@@ -35,6 +35,8 @@ pub const OVERLAY: u8 = 11;
 pub const STAGED: u8 = 12;
 /// `<directory>` to [`Schedule`](super::Schedule).
 pub const SCHEDULE: u8 = 13;
+/// The change journal; see [`JournalState`](super::JournalState).
+pub const JOURNAL: u8 = 14;
 /// All these keys start with a byte below this one.
 pub const END: u8 = 16;
 

@@ -27,6 +27,8 @@ pub struct HistoryHead {
     pub names: NameIndex,
     /// Whether this is the state of a branch. It has no blob records: the zone that stores it pins its content.
     pub is_branch: bool,
+    /// Whether changes without an author are recorded in the journal.
+    pub has_journal: bool,
 }
 
 /// The state of the index from inodes to their names.

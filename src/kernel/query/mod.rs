@@ -2,6 +2,7 @@
 
 pub mod coverage;
 pub mod history;
+pub mod journal;
 pub mod names;
 pub mod overlay;
 pub mod scan;

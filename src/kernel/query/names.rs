@@ -32,3 +32,12 @@ pub fn names_of(state: &dyn MetaRead, ino: Ino) -> Result<Vec<InodeName>> {
     }
     Ok(names)
 }
+
+/// Returns one name of an inode, if the index has any. It trusts the index, so it is not for the view of a snapshot.
+pub fn first_name(state: &dyn MetaRead, ino: Ino) -> Result<Option<InodeName>> {
+    let mut found = collect(state, history_keys::range(NAME, &[ino.0]), 1, |key, name| {
+        let [_, parent] = history_keys::numbers(key)?;
+        Ok(InodeName { parent: Ino(parent), name: Bytes::copy_from_slice(name) })
+    })?;
+    Ok(found.pop())
+}

@@ -43,7 +43,7 @@ impl Listener for ZoneListener {
     fn applied(&self, change: &Change<'_>) {
         let Some(events) = self.events.upgrade() else { return };
         let Change { command, outcome, inodes, ours } = *change;
-        if matches!(command, Command::History(_)) {
+        if matches!(command, Command::History(_) | Command::Journal(_)) {
             events.allow_history();
         }
         if let Some(fs) = events.fs() {
@@ -54,8 +54,8 @@ impl Listener for ZoneListener {
         let Some(watcher) = events.watcher.read().clone().filter(|_| !ours || is_patch) else { return };
         watcher.changed(self.index, inodes);
         // Renaming a directory moves the mount points below it.
-        let moves_dir =
-            matches!(command, Command::Rename { .. }) && outcome.inode.is_some_and(|(_, inode)| inode.is_dir());
+        let moves_dir = matches!(command.without_author(), Command::Rename { .. })
+            && outcome.inode.is_some_and(|(_, inode)| inode.is_dir());
         // A change of zone settings can announce that the zone is destroyed.
         if moves_dir
             || is_patch

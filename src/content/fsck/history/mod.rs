@@ -14,7 +14,7 @@ mod trees;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use nexus_kernel::model::history_keys::{self, BRANCH, END, HEAD, OVERLAY, SCHEDULE};
+use nexus_kernel::model::history_keys::{self, BRANCH, END, HEAD, JOURNAL, OVERLAY};
 use nexus_kernel::model::{self, Branch, BranchParent, BranchRole, MAX_BRANCH_DEPTH, NameIndex, Snapshot};
 use nexus_kernel::ports::metastore::{Key, MetaRead, Visitor};
 use nexus_kernel::query::history::{self, BranchView, SnapshotView};
@@ -174,7 +174,7 @@ impl<'a, 'r> Inspector<'a, 'r> {
         if !self.branches.is_empty() && !has_head {
             self.problem(Subject::Records, "there are branches, but the history head is missing".into());
         }
-        host.scan(Table::Sys, &[SCHEDULE + 1], &[END], &mut |_, _| {
+        host.scan(Table::Sys, &[JOURNAL + 1], &[END], &mut |_, _| {
             self.problem(Subject::Records, "a record of snapshots or branches is of an unknown kind".into());
             std::ops::ControlFlow::Break(())
         })

@@ -3,7 +3,9 @@
 use bytes::Bytes;
 
 use super::{NOW, assert_golden, hex, name, records};
-use crate::command::{BranchWrite, Command, HistoryOp, NewSnapshot, Patch, PatchInode, PatchName, Piece, StagingId};
+use crate::command::{
+    BranchWrite, Command, HistoryOp, JournalOp, NewSnapshot, Patch, PatchInode, PatchName, Piece, StagingId,
+};
 use crate::ids::{BlobId, BranchId, Ino, SnapshotId, StoreId};
 use crate::model::{
     self, BlobSlice, Branch, BranchParent, BranchRole, Extent, HistoryHead, Hold, NameIndex, Pin, Schedule, Snapshot,
@@ -81,12 +83,33 @@ fn commands_v12() -> Vec<Command> {
             inodes: vec![inode],
             link: entry(3),
             now: NOW,
+            reason: "r".into(),
         }),
         HistoryOp::Stage { id: staging, number: 1, bytes: text.clone() },
         HistoryOp::RunStaged { id: staging, pieces },
         HistoryOp::DiscardStaged { id: staging },
     ];
-    ops.map(Command::from).to_vec()
+    let author = model::Author { principal: "agent:a".into(), generation: 2 };
+    let note = model::JournalEntry {
+        time: NOW,
+        author: Some(author.clone()),
+        op: "open".into(),
+        ino: Ino(3),
+        replaced: Some(Ino(4)),
+        path: b"/a".to_vec(),
+        target: Some(b"/b".to_vec()),
+        detail: "d".into(),
+        zone: Some([9; 16]),
+    };
+    let journal = [
+        JournalOp::Start { capacity: 300 },
+        JournalOp::Stop,
+        JournalOp::Written { ino: Ino(3), author: author.clone(), now: NOW },
+        JournalOp::Note(note),
+        JournalOp::Copied { end: 5, keep: 6 },
+    ];
+    let authored = Command::Authored { command: Box::new(Command::DropBlob { blob: BlobId(1) }), author: Some(author) };
+    ops.map(Command::from).into_iter().chain(journal.map(Command::from)).chain([authored]).collect()
 }
 
 #[test]
@@ -95,9 +118,30 @@ fn version_12_commands_match_their_golden_bytes() {
 }
 
 #[test]
+fn only_an_author_around_a_fence_decodes() {
+    let session = postcard::from_bytes(&[1, 1]).unwrap();
+    let fenced = |command| Command::Fenced { session, command: Box::new(command) };
+    let authored = |command| Command::Authored { command: Box::new(command), author: None };
+    let plain = || Command::DropBlob { blob: BlobId(1) };
+    let decodes = |command: Command| Command::decode(&command.encode().unwrap()).is_ok();
+    assert!(decodes(authored(fenced(plain()))));
+    assert!(!decodes(authored(authored(plain()))));
+    assert!(!decodes(fenced(authored(plain()))));
+    assert!(!decodes(authored(fenced(authored(plain())))));
+    assert!(!decodes(authored(fenced(fenced(plain())))));
+}
+
+#[test]
 fn version_12_records_match_their_golden_bytes() {
     let names = NameIndex::Building(Ino(4), 5);
-    let head = HistoryHead { epoch: SnapshotId(1), first_new_ino: Ino(2), snapshots: 3, names, is_branch: true };
+    let head = HistoryHead {
+        epoch: SnapshotId(1),
+        first_new_ino: Ino(2),
+        snapshots: 3,
+        names,
+        is_branch: true,
+        has_journal: true,
+    };
     let (kind, path) = (SnapshotKind::Internal, b"a/b".to_vec());
     let snapshot = Snapshot {
         point: POINT,

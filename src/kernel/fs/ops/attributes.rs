@@ -4,7 +4,6 @@ use std::ops::ControlFlow;
 
 use crate::command::{AttrChange, Command, RangeOp, ReadSet};
 use crate::error::{Error, Result};
-use crate::fs::locks::Fence;
 use crate::fs::{Attr, Caller, FsStats, NexusFs, existing_inode, outcome_attr, regular};
 use crate::ids::{FileId, Ino};
 use crate::model::{Inode, MAX_FILE_BYTES, keys, mode};
@@ -39,21 +38,29 @@ impl NexusFs {
             }
             let fence = self.fence(file);
             let command = fence.guard(Command::SetAttr { ino, change: *change, now: zone.now() });
-            let cut = shrink_in_steps(&*zone, fence, (ino, &inode), size, change.kill_privileges);
-            let cut = cut.and_then(|()| zone.propose(&command));
+            let cut = shrink_in_steps(
+                &*zone,
+                &|step| self.covered(fence.guard(step)),
+                (ino, &inode),
+                size,
+                change.kill_privileges,
+            );
+            let cut = cut.and_then(|()| self.propose(&*zone, command));
             return outcome_attr(file.zone(), &self.fenced(&*zone, fence, cut)?);
         }
         if let Some(inode) = self.buffer_noop_setattr(&*zone, ino, change)? {
             return Ok(Attr { node: file, inode });
         }
-        let outcome = zone.propose(&Command::SetAttr { ino, change: *change, now: zone.now() })?;
+        let outcome = self.propose(&*zone, Command::SetAttr { ino, change: *change, now: zone.now() })?;
         outcome_attr(file.zone(), &outcome)
     }
 
     /// Buffers a setattr that changes only ctime, in zones with write-behind: tar makes two such calls per file.
     /// Returns `None` if the change has to be proposed.
     fn buffer_noop_setattr(&self, zone: &dyn Zone, ino: Ino, change: &AttrChange) -> Result<Option<Inode>> {
-        let Some(behind) = zone.behind().filter(|_| !self.is_strict()) else { return Ok(None) };
+        let Some(behind) = zone.behind().filter(|_| !self.is_strict() && self.authorship.is_none()) else {
+            return Ok(None);
+        };
         // Compare again after a read barrier, because another node may have changed the attributes.
         if !change.changes_only_ctime(&existing_inode(zone, ino)?) || zone.be_current(ReadSet::Inode(ino)).is_err() {
             return Ok(None);
@@ -80,7 +87,7 @@ impl NexusFs {
 /// Truncates a heavily fragmented file in steps, until few extents remain beyond `target`.
 fn shrink_in_steps(
     zone: &dyn Zone,
-    fence: Fence,
+    wrap: &dyn Fn(Command) -> Command,
     (ino, inode): (Ino, &Inode),
     target: u64,
     kill_privileges: bool,
@@ -98,7 +105,7 @@ fn shrink_in_steps(
             let len = MAX_FILE_BYTES - cut;
             Command::Range { ino, op: RangeOp::PunchHole, offset: cut, len, kill_privileges, now }
         };
-        zone.propose(&fence.guard(step))?;
+        zone.propose(&wrap(step))?;
     }
     Ok(())
 }

@@ -47,14 +47,14 @@ impl NexusFs {
                 if op == RangeOp::Insert && inode.size > MAX_FILE_BYTES - len {
                     return Err(Error::FileTooLarge);
                 }
-                let changed = propose_range(&*zone, fence, ino, op, (offset, len));
+                let changed = self.propose_range(&*zone, fence, ino, op, (offset, len));
                 return self.fenced(&*zone, fence, changed);
             }
         };
         let mut at = offset;
         while at < end {
             let next = bounded_end(&*zone, ino, at, end)?;
-            let changed = propose_range(&*zone, fence, ino, op, (at, next - at));
+            let changed = self.propose_range(&*zone, fence, ino, op, (at, next - at));
             self.fenced(&*zone, fence, changed)?;
             at = next;
         }
@@ -167,13 +167,20 @@ impl NexusFs {
             now: zone.now(),
         };
         let fence = self.fence(to.0);
-        Ok(self.fenced(zone, fence, zone.propose(&fence.guard(command)))?.count)
+        Ok(self.fenced(zone, fence, zone.propose(&self.covered(fence.guard(command))))?.count)
     }
-}
 
-fn propose_range(zone: &dyn Zone, fence: Fence, ino: Ino, op: RangeOp, (offset, len): (u64, u64)) -> Result<()> {
-    let command = Command::Range { ino, op, offset, len, kill_privileges: false, now: zone.now() };
-    zone.propose(&fence.guard(command)).map(|_| ())
+    fn propose_range(
+        &self,
+        zone: &dyn Zone,
+        fence: Fence,
+        ino: Ino,
+        op: RangeOp,
+        (offset, len): (u64, u64),
+    ) -> Result<()> {
+        let command = Command::Range { ino, op, offset, len, kill_privileges: false, now: zone.now() };
+        zone.propose(&self.covered(fence.guard(command))).map(|_| ())
+    }
 }
 
 /// Returns whether part of a range, which spans at most one step, is in a store other than that of `to`. Shared data

@@ -36,7 +36,7 @@ pub(super) fn run(txn: &mut Txn<'_>, op: &HistoryOp) -> Result<Outcome> {
         HistoryOp::PutBranch(branch) => branches::put(txn, branch)?,
         HistoryOp::WriteBranch(write) => branches::write(txn, write)?,
         HistoryOp::SweepBranch { id, budget } => return branches::sweep(txn, *id, *budget).map(more),
-        HistoryOp::Patch(patch) => patch::apply(txn, patch)?,
+        HistoryOp::Patch(patch) => patch::apply(txn, patch).and_then(|()| super::journal::record_patch(txn, patch))?,
         HistoryOp::Stage { id, number, bytes } => staged::stage(txn, *id, *number, bytes),
         HistoryOp::RunStaged { id, .. } => return staged::take(txn, *id).and_then(|op| run(txn, &op)),
         HistoryOp::DiscardStaged { id } => drop(staged::discard(txn, *id)?),
@@ -45,7 +45,7 @@ pub(super) fn run(txn: &mut Txn<'_>, op: &HistoryOp) -> Result<Outcome> {
 }
 
 /// Changes the head. Creating it closes the zone to builds that would change files without saving their history.
-fn update_head(txn: &mut Txn<'_>, change: impl FnOnce(&mut HistoryHead)) -> Result<()> {
+pub(super) fn update_head(txn: &mut Txn<'_>, change: impl FnOnce(&mut HistoryHead)) -> Result<()> {
     let mut head = txn.head().unwrap_or_default();
     change(&mut head);
     txn.set_head(head)?;

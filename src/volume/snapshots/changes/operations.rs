@@ -180,7 +180,10 @@ impl SnapshotManager {
         let advance = self.plan_advance(&base, &theirs, &delta)?;
         if !plan.is_empty() {
             let mut staging = Staging::new(&self.catalog.engine.fs, Some(FileId::new(parent.index, home)));
-            self.apply(parent, Patch { source: Some(fork.start.point.id), ..plan.patch(&mut staging)? })?;
+            self.apply(
+                parent,
+                Patch { source: Some(fork.start.point.id), reason: "merge".into(), ..plan.patch(&mut staging)? },
+            )?;
         }
         self.record_merge(fork, advance).map_err(|error| {
             self.catalog.error("record the merge, although the files have been merged: run it again", error)
@@ -235,7 +238,10 @@ impl SnapshotManager {
         let name = names::from_time(catalog, "before-restore-", timeline.zone.now())?;
         let undo = catalog.describe(&timeline, home, name.clone(), SnapshotKind::BeforeRestore)?;
         let patch = plan.patch(&mut Staging::new(&catalog.engine.fs, None))?;
-        match self.apply(&timeline, Patch { snapshot: Some(undo), source: Some(snapshot.point.id), ..patch }) {
+        match self.apply(
+            &timeline,
+            Patch { snapshot: Some(undo), source: Some(snapshot.point.id), reason: "restore".into(), ..patch },
+        ) {
             // Another member has taken the name.
             Err(KernelError::Exists) => return Err(KernelError::Conflict.into()),
             Err(error @ KernelError::TooManyLinks) => return Err(catalog.snapshot_error(&name, error).into()),

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use nexus_kernel::model::history_keys::{
-    self, BRANCH, CHANGE, END, HEAD, NAME, OVERLAY, SAVED, SCHEDULE, SNAPSHOT, SNAPSHOT_HOME, SNAPSHOT_NAME,
+    self, BRANCH, CHANGE, END, HEAD, JOURNAL, NAME, OVERLAY, SAVED, SCHEDULE, SNAPSHOT, SNAPSHOT_HOME, SNAPSHOT_NAME,
 };
 use nexus_kernel::model::{
     self, Branch, BranchParent, BranchRole, Dentry, HistoryHead, Hold, NameIndex, Schedule, Snapshot, SnapshotKind,
@@ -94,7 +94,7 @@ impl HistoryRepair<'_> {
     /// branch.
     pub(super) fn remove_unreadable(&mut self) -> Result<()> {
         let (branches, mut found) = (self.branches()?, Vec::new());
-        for kind in [BRANCH, OVERLAY].into_iter().chain(SCHEDULE + 1..END) {
+        for kind in [BRANCH, OVERLAY].into_iter().chain(JOURNAL + 1..END) {
             scan_prefix(&self.draft, &[kind], |key, value| {
                 let id = history_keys::numbers(key).map_or(BranchId(0), |[id]| BranchId(id));
                 let text = match (kind, branches.get(&id)) {

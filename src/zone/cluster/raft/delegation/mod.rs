@@ -139,7 +139,7 @@ impl State {
 
 /// The inode that a command creates.
 fn created(command: &Command) -> Option<Ino> {
-    match command {
+    match command.without_author() {
         Command::Create { ino, .. } | Command::CreateUnnamed { ino, .. } => Some(*ino),
         _ => None,
     }

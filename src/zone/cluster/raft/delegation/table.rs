@@ -271,6 +271,8 @@ pub fn can_speculate(command: &Command) -> bool {
         | Command::SetXattr { .. }
         | Command::RemoveXattr { .. }
         | Command::Place { .. } => true,
+        Command::Authored { command, .. } => can_speculate(command),
+        Command::Journal(op) => op.is_entry(),
         Command::Format { .. }
         | Command::Reap { .. }
         | Command::SealBlob { .. }
@@ -294,7 +296,7 @@ pub fn can_speculate(command: &Command) -> bool {
 
 /// Whether a command that cannot be speculated requires the holder to release its delegation first.
 pub fn ends_delegation(command: &Command) -> bool {
-    !matches!(command, Command::SetLock { .. } | Command::Fenced { .. })
+    !matches!(command.without_author(), Command::SetLock { .. } | Command::Fenced { .. } | Command::Journal(_))
 }
 
 #[cfg(test)]

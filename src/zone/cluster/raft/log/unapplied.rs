@@ -89,7 +89,7 @@ impl UnappliedEntries {
             let last = state.recent.iter().rev().take(MAX_ENTRIES as usize);
             last.take_while(|entry| entry.position.index >= applied).cloned().collect()
         };
-        let takes = |command: Command| match command {
+        let takes = |command: Command| match command.without_author().clone() {
             Command::Unlink { parent, name, .. } | Command::RemoveDir { parent, name, .. } => {
                 wanted == Some((parent, &name))
             }
