@@ -1,1 +1,43 @@
 //! Relationship-based access control in OpenFGA's modelling language.
+//!
+//! A [`Model`] defines types and their relations. [`Tuple`]s state which user has which relation to which object. An
+//! [`Engine`] answers questions from the two. Every input and every query is bounded by the [`limits`].
+//!
+//! ```
+//! use nexus_rebac::{Engine, MemoryTuples, Model, Tuple};
+//!
+//! let model = Model::parse(
+//!     "model
+//!        schema 1.1
+//!      type user
+//!      type folder
+//!        relations
+//!          define parent: [folder]
+//!          define viewer: [user] or viewer from parent",
+//! )?;
+//! let mut tuples = MemoryTuples::default();
+//! for (user, relation, object) in [("user:ann", "viewer", "folder:deals"), ("folder:deals", "parent", "folder:acme")] {
+//!     tuples.insert(Tuple { object: object.parse()?, relation: relation.into(), user: user.parse()?, condition: None });
+//! }
+//! assert!(Engine::new(&model, &tuples).check(&"user:ann".parse()?, "viewer", &"folder:acme".parse()?)?);
+//! # Ok::<(), nexus_rebac::Error>(())
+//! ```
+
+mod circuit;
+mod condition;
+mod engine;
+mod error;
+pub mod limits;
+mod model;
+mod source;
+mod store_file;
+#[cfg(test)]
+mod tests;
+mod tuple;
+
+pub use engine::Engine;
+pub use error::{Error, Result};
+pub use model::Model;
+pub use source::{MemoryTuples, TupleSource};
+pub use store_file::{TestReport, run_store_file};
+pub use tuple::{Condition, Context, Object, Tuple, User, UserFilter};
