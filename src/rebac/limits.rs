@@ -34,6 +34,8 @@ pub const MAX_CHECK_STEPS: u64 = 5_000_000;
 pub const MAX_LIST_STEPS: u64 = 100_000_000;
 /// The size of a store file, and of each file that it names.
 pub const MAX_FILE_BYTES: u64 = 64 << 20;
+/// Nested brackets and braces in a YAML file.
+pub const MAX_YAML_NESTING: usize = 128;
 
 /// Counts steps up to a limit.
 pub(crate) struct Budget {

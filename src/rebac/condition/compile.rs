@@ -36,8 +36,9 @@ fn parse(text: &str, parameters: Vec<&str>) -> Result<IdedExpr, CompileError> {
     let parser = cel::parser::Parser::new().max_recursion_depth(MAX_EXPRESSION_DEPTH as u16).error_recovery_limit(1);
     let (expression, source) = parser.parse_with_source_info(text).map_err(|errors| {
         let from_zero = |count: isize| usize::try_from(count - 1).unwrap_or(0);
-        // An error at line 0 only reports that the parser gave up.
-        match errors.errors.iter().find(|error| error.pos.0 > 0) {
+        // Errors without a line, and those about the parser's limits, come alone only if the nesting is too deep.
+        let is_limit = |message: &str| message.contains("Recursion limit") || message.contains("attempt limit");
+        match errors.errors.iter().find(|error| error.pos.0 > 0 && !is_limit(&error.msg)) {
             Some(error) => CompileError {
                 line: from_zero(error.pos.0),
                 column: from_zero(error.pos.1),

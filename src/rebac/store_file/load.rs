@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use super::csv;
 use super::format::{Store, TupleEntry};
 use crate::error::{Error, Result, printable};
-use crate::limits::MAX_FILE_BYTES;
+use crate::limits::{MAX_FILE_BYTES, MAX_YAML_NESTING};
 use crate::model::{Model, NO_MODULES};
 use crate::tuple::Tuple;
 
@@ -31,7 +31,7 @@ impl TextFile {
         }
         let text = decode(&bytes).map_err(|cause| file.error(cause))?;
         file.text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
-        if !file.text.ends_with('\n') {
+        if !file.text.is_empty() && !file.text.ends_with('\n') {
             file.text.push('\n');
         }
         Ok(file)
@@ -102,6 +102,20 @@ impl TextFile {
     }
 
     fn yaml<T: serde::de::DeserializeOwned>(&self) -> Result<T> {
+        // The YAML parser takes quadratic time in the nesting before it applies a limit of its own.
+        let mut depth = 0_usize;
+        let is_too_deep = |line: &str| {
+            line.bytes().any(|byte| {
+                depth += usize::from(matches!(byte, b'[' | b'{'));
+                depth = depth.saturating_sub(usize::from(matches!(byte, b']' | b'}')));
+                depth > MAX_YAML_NESTING
+            })
+        };
+        if let Some(index) = self.text.lines().position(is_too_deep) {
+            return Err(
+                self.error(format!("line {}: brackets are nested more than {MAX_YAML_NESTING} deep", index + 1))
+            );
+        }
         serde_norway::from_str(&self.text).map_err(|error| {
             let line = error.location().and_then(|location| self.text.lines().nth(location.line().checked_sub(1)?));
             let has_tab = line.is_some_and(|line| line.trim_start_matches(' ').starts_with('\t'));
