@@ -13,12 +13,14 @@ const ALLOWED_IMPORTS: [(&str, &[&str]); 14] = [
     ("nexus-drivers", &["nexus-kernel"]),
     ("nexus-content", &["nexus-kernel"]),
     ("nexus-zone", &["nexus-kernel", "nexus-proto"]),
-    ("nexus-services", &["nexus-kernel"]),
+    ("nexus-rebac", &[]),
+    ("nexus-services", &["nexus-kernel", "nexus-rebac"]),
     ("nexus-bucketfs", &["nexus-kernel", "nexus-drivers"]),
     ("nexus", &["nexus-kernel", "nexus-drivers", "nexus-content", "nexus-zone", "nexus-services", "nexus-bucketfs"]),
     // The FUSE protocol and its transports know nothing of Nexus.
     ("nexus-fuse-transport", &[]),
-    ("nexus-fuse", &["nexus", "nexus-kernel", "nexus-fuse-transport"]),
+    ("nexus-sandbox", &[]),
+    ("nexus-fuse", &["nexus", "nexus-kernel", "nexus-fuse-transport", "nexus-rebac", "nexus-sandbox", "nexus-services"]),
     // These use the daemon only through its command line and its mounts.
     ("nexus-integration", &["nexus-harness"]),
     ("nexus-harness", &[]),

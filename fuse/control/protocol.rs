@@ -199,6 +199,32 @@ pub enum Request {
         /// The request.
         ask: super::SnapshotRequest,
     },
+    /// A request to the services. Returns [`Reply::Services`].
+    Services {
+        /// The request.
+        ask: nexus_services::api::Request,
+    },
+    /// Like `Mount`, for the view of a user or agent.
+    MountView {
+        /// The mount point, as an absolute path.
+        target: PathBuf,
+        /// What /proc/mounts is to show as the source.
+        source: String,
+        /// Mount options, as after `-o`.
+        options: String,
+        /// Whose view it is.
+        principal: String,
+    },
+    /// Serves the view of a run on a FUSE connection that the client has mounted, and whose device it sends with the
+    /// request. The view ends with the mount.
+    ServeRun {
+        /// The agent's name.
+        agent: String,
+        /// The generation that the start of the run returned.
+        generation: u64,
+        /// The mount point of the volume that the view replaces.
+        replaces: PathBuf,
+    },
 }
 
 /// A store's location and encoding. Keys and credentials are referred to, never sent.
@@ -375,6 +401,11 @@ pub enum Reply {
     Snapshots {
         /// The reply.
         answer: super::SnapshotReply,
+    },
+    /// Reply to [`Request::Services`].
+    Services {
+        /// The reply.
+        answer: nexus_services::api::Response,
     },
 }
 

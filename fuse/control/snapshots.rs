@@ -1,9 +1,6 @@
 //! The requests and replies about snapshots and branches.
 
-use std::ffi::OsString;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::PathBuf;
-
+pub use nexus_services::api::RawPath;
 use serde::{Deserialize, Serialize};
 
 /// A request about snapshots or branches.
@@ -67,33 +64,6 @@ pub enum SnapshotReply {
     Patch(String),
     /// The next items of the result of a diff or merge.
     Report(ChangeReport),
-}
-
-/// A path of any bytes. In JSON it is a string if it is UTF-8, and an array of bytes otherwise.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(from = "Encoded", into = "Encoded")]
-pub struct RawPath(pub PathBuf);
-
-#[derive(Serialize, Deserialize)]
-#[serde(untagged)]
-enum Encoded {
-    Text(String),
-    Bytes(Vec<u8>),
-}
-
-impl From<RawPath> for Encoded {
-    fn from(path: RawPath) -> Encoded {
-        path.0.into_os_string().into_string().map_or_else(|raw| Encoded::Bytes(raw.as_bytes().into()), Encoded::Text)
-    }
-}
-
-impl From<Encoded> for RawPath {
-    fn from(encoded: Encoded) -> RawPath {
-        RawPath(match encoded {
-            Encoded::Text(text) => text.into(),
-            Encoded::Bytes(bytes) => OsString::from_vec(bytes).into(),
-        })
-    }
 }
 
 /// A file on one of the daemon's mounts, as stat(2) identifies it.
@@ -295,7 +265,7 @@ mod tests {
     #[test]
     fn paths_of_any_bytes_survive_json() {
         for (bytes, json) in [(&b"caf\xc3\xa9\n"[..], r#""café\n""#), (b"a\xff", "[97,255]")] {
-            let path = RawPath(OsString::from_vec(bytes.to_vec()).into());
+            let path = RawPath(<std::ffi::OsString as std::os::unix::ffi::OsStringExt>::from_vec(bytes.to_vec()).into());
             assert_eq!(serde_json::to_string(&path).unwrap(), json);
             assert_eq!(serde_json::from_str::<RawPath>(json).unwrap(), path);
         }

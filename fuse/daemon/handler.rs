@@ -389,6 +389,9 @@ impl Handler for DaemonHandler {
                 .mounts()?
                 .add(&target, &source, &options)
                 .map(|mount| Reply::Text { text: mount.display().to_string() }),
+            Request::Services { .. } | Request::MountView { .. } | Request::ServeRun { .. } => {
+                Err("this daemon has no services".to_owned())
+            }
             Request::Unmount => self.unmount().map(|()| Reply::Done),
         }
     }

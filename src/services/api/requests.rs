@@ -1,0 +1,127 @@
+//! [`Request`]: what the built-in services can be asked, and who may ask.
+
+use serde::{Deserialize, Serialize};
+
+#[cfg(doc)]
+use super::Response;
+use super::{Action, Level, LogFilter, OidcIdentity, OidcProvider, RawPath, Scope, TupleText};
+
+/// A request to the services. Unless it says otherwise, the reply is [`Response::Done`].
+///
+/// Paths are absolute and free of symbolic links, and lie below a mount point of the volume. A principal is
+/// `user:NAME`, `agent:NAME`, or a bare name if that is unambiguous.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
+#[allow(missing_docs, reason = "the fields are the arguments of the commands")]
+pub enum Request {
+    /// Returns [`Response::Services`].
+    ListServices,
+    /// Loads a service and those that it needs. Returns the newly loaded ones as [`Response::Names`].
+    Load { name: String },
+    /// Unloads a service and those that need it. Returns them as [`Response::Names`].
+    Unload { name: String },
+    /// Runs one of a loaded service's own commands. Returns [`Response::Text`].
+    Call { name: String, command: String },
+
+    /// Returns [`Response::Identity`].
+    WhoAmI,
+    /// Adds a user. A process with the user id `uid` needs no token.
+    AddUser { name: String, level: Level, uid: Option<u32>, oidc: Option<OidcIdentity> },
+    /// Changes what is given of a user.
+    ChangeUser { name: String, level: Option<Level>, uid: Option<u32>, oidc: Option<OidcIdentity> },
+    /// Removes a user with all grants, tokens and agents.
+    RemoveUser { name: String },
+    /// Returns [`Response::Users`].
+    ListUsers,
+    /// Creates a group if needed, and adds members: `NAME`, `user:NAME` or `group:NAME`.
+    AddMembers { group: String, members: Vec<String> },
+    /// Takes members out of a group.
+    RemoveMembers { group: String, members: Vec<String> },
+    /// Removes a group with its grants.
+    RemoveGroup { group: String },
+    /// Returns [`Response::Groups`].
+    ListGroups,
+    /// Returns [`Response::NewToken`]. Below admin, only for the caller or one of its agents.
+    CreateToken { principal: String, ttl_sec: u64, label: String },
+    /// Returns [`Response::Tokens`]: those that the caller could have created.
+    ListTokens { principal: Option<String> },
+    /// Revokes one of those.
+    RevokeToken { id: String },
+    /// Adds or replaces a provider.
+    AddProvider { provider: OidcProvider },
+    /// Removes a provider, and its link to users.
+    RemoveProvider { name: String },
+    /// Returns [`Response::Providers`].
+    ListProviders,
+
+    /// Gives `user` (`NAME`, `user:NAME`, `user:*`, `group:NAME` or any userset) a relation to a file. Below admin, it
+    /// needs the right to share the file. `condition` is as in [`TupleText`].
+    Grant { user: String, relation: String, path: RawPath, condition: Option<(String, String)> },
+    /// Takes one relation away, or all that `user` has on the file itself.
+    Revoke { user: String, relation: Option<String>, path: RawPath },
+    /// Returns [`Response::Grants`]: those on a file and on the directories above it.
+    ListGrants { path: RawPath },
+    /// Returns [`Response::Verdict`]. Below admin, only about the caller or one of its agents.
+    Why { principal: String, action: Action, path: RawPath },
+    /// Returns the model as [`Response::Text`].
+    GetModel,
+    /// Replaces the model, or goes back to the built-in one.
+    SetModel { text: Option<String> },
+    /// Adds and removes tuples of any type, all or nothing.
+    WriteTuples { add: Vec<TupleText>, remove: Vec<TupleText> },
+    /// Returns [`Response::Verdict`]. `context` is a JSON object of condition parameters.
+    Check { user: String, relation: String, object: String, context: Option<String> },
+    /// Returns [`Response::Names`]. Of files, only those that have tuples of their own are listed.
+    ListObjects { user: String, relation: String, kind: String, context: Option<String> },
+    /// Returns [`Response::Names`]. `filter` is a type, or a type and relation such as `group#member`.
+    ListRelated { object: String, relation: String, filter: String, context: Option<String> },
+
+    /// Registers an agent of `owner`, by default the caller. Below admin, the owner must be the caller or one of its
+    /// agents.
+    AddAgent { name: String, owner: Option<String>, scope: Scope, ttl_sec: Option<u64> },
+    /// Returns [`Response::Agents`]: one or all of those that the caller may manage, and the caller itself.
+    ListAgents { name: Option<String> },
+    /// Suspends or resumes an agent.
+    SetSuspended { name: String, suspended: bool },
+    /// Removes an agent with its sub-agents and tokens.
+    RemoveAgent { name: String },
+    /// Records that an agent, by default the caller, is alive.
+    Heartbeat { name: Option<String> },
+    /// Starts a new generation of an agent, which is registered if it is unknown. Takes snapshots of what it can write,
+    /// which expire after `keep_sec`, or creates a branch. Returns [`Response::Run`]. A registered agent keeps its own
+    /// limits, and `scope` may then be empty.
+    StartRun { agent: String, owner: Option<String>, scope: Scope, branch: Option<String>, keep_sec: u64 },
+    /// Undoes an agent's runs, newest first, or only its last. Returns [`Response::Undone`].
+    Undo { agent: String, last: bool, dry_run: bool },
+
+    /// Returns [`Response::Events`]: the next events after the cursor `after` that the caller may see, oldest first.
+    /// Without a cursor, it starts at the oldest. If there are none, it waits up to `wait_ms` for some.
+    ReadLog { filter: LogFilter, after: Option<u64>, wait_ms: u64 },
+    /// Returns [`Response::Events`] with no events and the cursor of the log's end.
+    LogEnd,
+    /// Checks the hash chains. Returns [`Response::Verified`].
+    VerifyLog,
+    /// Changes what is given, and returns [`Response::LogSettings`].
+    ConfigureLog { retention_sec: Option<u64>, spool_events: Option<u64> },
+}
+
+impl Request {
+    /// The lowest level that may send it. Most requests below admin also check rights on their files or agents.
+    pub fn level(&self) -> Level {
+        use Request::*;
+        match self {
+            WhoAmI | CreateToken { .. } | ListTokens { .. } | RevokeToken { .. } => Level::Agent,
+            Grant { .. } | Revoke { .. } | ListGrants { .. } | Why { .. } | ReadLog { .. } | LogEnd => Level::Agent,
+            AddAgent { .. } | ListAgents { .. } | SetSuspended { .. } | RemoveAgent { .. } => Level::Agent,
+            Heartbeat { .. } => Level::Agent,
+            ListServices | ListUsers | ListGroups | GetModel | StartRun { .. } | Undo { .. } => Level::Operator,
+            Load { .. } | Unload { .. } | Call { .. } | VerifyLog | ConfigureLog { .. } => Level::Admin,
+            AddUser { .. } | ChangeUser { .. } | RemoveUser { .. } => Level::Admin,
+            AddMembers { .. } | RemoveMembers { .. } | RemoveGroup { .. } => Level::Admin,
+            AddProvider { .. } | RemoveProvider { .. } | ListProviders => Level::Admin,
+            SetModel { .. } | WriteTuples { .. } | Check { .. } | ListObjects { .. } | ListRelated { .. } => {
+                Level::Admin
+            }
+        }
+    }
+}
