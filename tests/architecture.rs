@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The workspace crates that each crate may import.
-const ALLOWED_IMPORTS: [(&str, &[&str]); 14] = [
+const ALLOWED_IMPORTS: [(&str, &[&str]); 16] = [
     ("nexus-kernel", &[]),
     ("nexus-proto", &[]),
     ("nexus-drivers", &["nexus-kernel"]),
