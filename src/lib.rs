@@ -108,7 +108,7 @@ pub mod snapshots {
     pub use crate::volume::snapshots::{
         BranchInfo, ChangeStatus, Conflict, ConflictKind, Diff, DiffRequest, FrontEnd, MAX_TEXT_BYTES, MergeOptions,
         MergeReport, OpenBranch, PathChange, PathFilter, Place, RestoreReport, Schedule, Selector, Side, SnapshotInfo,
-        SnapshotManager,
+        SnapshotManager, Touched, UndoReport, UndoRequest,
     };
 }
 

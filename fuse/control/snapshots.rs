@@ -153,7 +153,7 @@ pub struct DirectoryStatus {
 pub struct SnapshotStatus {
     /// Its name.
     pub name: String,
-    /// `manual`, `automatic`, `before_restore` or `internal`.
+    /// `manual`, `automatic`, `before_restore`, `run` or `internal`.
     pub kind: String,
     /// Its directory.
     #[serde(flatten)]

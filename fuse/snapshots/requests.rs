@@ -171,6 +171,7 @@ fn snapshot_status(places: &mut Places<'_>, snapshot: SnapshotInfo) -> SnapshotS
         SnapshotKind::Automatic => "automatic",
         SnapshotKind::BeforeRestore => "before_restore",
         SnapshotKind::Internal => "internal",
+        SnapshotKind::Run => "run",
     };
     SnapshotStatus {
         kind: kind.to_owned(),

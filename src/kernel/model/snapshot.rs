@@ -54,6 +54,8 @@ pub enum SnapshotKind {
     BeforeRestore,
     /// As the base of a branch, or for the duration of a merge. `.snapshots` does not show it.
     Internal,
+    /// Before an agent's run, so that its changes can be undone. It expires.
+    Run,
 }
 
 /// A branch's claim on the snapshot that it is based on.

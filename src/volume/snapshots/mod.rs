@@ -9,13 +9,14 @@ mod space;
 mod types;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use nexus_kernel::command::{HISTORY_VERSION, HistoryOp, NewSnapshot, Patch, PatchInode, PatchName};
+use nexus_kernel::command::{HISTORY_VERSION, HistoryOp, JournalOp, NewSnapshot, Patch, PatchInode, PatchName};
 use nexus_kernel::model::{self, Hold, Inode, InodeFlags, MAX_SNAPSHOTS, Snapshot, SnapshotKind};
 use nexus_kernel::ports::write_behind::WriteBehind;
 use nexus_kernel::query::history::{all_snapshots, read, schedules};
-use nexus_kernel::{Error as KernelError, FileId, Ino, Name, Timestamp};
+use nexus_kernel::{Command, Error as KernelError, FileId, Ino, Name, Timestamp, ZoneIndex};
 use parking_lot::{Mutex, RwLock};
 
 use self::catalog::{Catalog, Timeline};
@@ -25,7 +26,7 @@ use crate::error::{Error, Result};
 pub use branches::OpenBranch;
 pub use changes::{
     ChangeStatus, Conflict, ConflictKind, Diff, DiffRequest, MAX_TEXT_BYTES, MergeOptions, MergeReport, PathChange,
-    PathFilter, RestoreReport, Side,
+    PathFilter, RestoreReport, Side, Touched, UndoReport, UndoRequest,
 };
 pub use types::{BranchInfo, FrontEnd, Place, Schedule, Selector, SnapshotInfo};
 
@@ -37,11 +38,13 @@ pub struct SnapshotManager {
     worker: Mutex<Option<Worker>>,
     front_end: RwLock<Arc<dyn FrontEnd>>,
     catalog: Arc<Catalog>,
+    is_stopped: AtomicBool,
 }
 
 impl SnapshotManager {
     pub(super) fn new(catalog: Arc<Catalog>) -> SnapshotManager {
-        SnapshotManager { worker: Mutex::new(None), front_end: RwLock::new(Arc::new(types::NoFrontEnd)), catalog }
+        let front_end: RwLock<Arc<dyn FrontEnd>> = RwLock::new(Arc::new(types::NoFrontEnd));
+        SnapshotManager { worker: Mutex::new(None), front_end, catalog, is_stopped: AtomicBool::new(false) }
     }
 
     /// Starts the thread that takes and expires automatic snapshots, and frees what no snapshot needs.
@@ -52,9 +55,37 @@ impl SnapshotManager {
         Ok(())
     }
 
-    /// Stops that thread.
+    /// Stops that thread, and ends every call of [`SnapshotManager::start_journal`] that is building a name index.
     pub(super) fn stop(&self) {
+        self.is_stopped.store(true, Ordering::Relaxed);
         self.worker.lock().take();
+    }
+
+    /// Starts the change journal of a zone or branch, or sets its capacity. The first call builds the name index, which
+    /// takes time proportional to the number of files.
+    pub(in crate::volume) fn start_journal(&self, zone: ZoneIndex, capacity: u64) -> Result<()> {
+        let catalog = &self.catalog;
+        catalog.engine.check_writable()?;
+        let timeline = catalog.timeline_of(FileId::new(zone, Ino::ROOT))?;
+        let failed = |error| match error {
+            KernelError::NotSupported => older_member("the zone cannot record changes yet"),
+            error => catalog.error("start the change journal", error),
+        };
+        let command = Command::from(JournalOp::Start { capacity });
+        // A branch counts its index as complete, but relies on that of its zone.
+        let mut needs_index = timeline.branch.is_some();
+        loop {
+            let go_on = &mut || !self.is_stopped.load(Ordering::Relaxed);
+            if needs_index && !catalog.build_index(&timeline, go_on).map_err(failed)? {
+                catalog.engine.check_writable()?;
+                return Err(Error::setting("cannot start the change journal", "the volume is closing"));
+            }
+            timeline.zone.confirm_quorum().and_then(|()| catalog.admit(&timeline, Some(&command))).map_err(failed)?;
+            needs_index = timeline.zone.propose(&command).map_err(failed)?.count > 0;
+            if !needs_index {
+                return Ok(());
+            }
+        }
     }
 
     /// Sets the front end whose caches merges and restores have to respect.
@@ -72,6 +103,20 @@ impl SnapshotManager {
             None => names::from_time(catalog, "", timeline.zone.now())?,
         };
         let snapshot = catalog.take(&timeline, catalog.describe(&timeline, dir.ino(), name, SnapshotKind::Manual)?)?;
+        timeline.zone.sync().map_err(|error| catalog.error("sync the snapshot", error))?;
+        self.info(&timeline, snapshot, None)
+    }
+
+    /// Durably takes a snapshot of the kind [`SnapshotKind::Run`], which is removed after `keep`. Its name is `prefix` and
+    /// the time, with a number if that is taken.
+    pub fn create_expiring(&self, dir: FileId, prefix: &str, keep: Duration) -> Result<SnapshotInfo> {
+        let catalog = &self.catalog;
+        let _exclusive = catalog.begin_change()?;
+        let timeline = catalog.timeline_of(dir)?;
+        let name = names::from_time(catalog, prefix, timeline.zone.now())?;
+        names::check_free(catalog, &name)?;
+        let new = catalog.describe(&timeline, dir.ino(), name, SnapshotKind::Run)?;
+        let snapshot = catalog.take(&timeline, expiring(new, keep.as_secs()))?;
         timeline.zone.sync().map_err(|error| catalog.error("sync the snapshot", error))?;
         self.info(&timeline, snapshot, None)
     }
@@ -275,13 +320,7 @@ impl Catalog {
                 "cannot take another snapshot",
                 format!("the limit is {MAX_SNAPSHOTS} in one volume, zone or branch: remove some first"),
             ),
-            KernelError::NotSupported => Error::setting(
-                "the zone cannot have snapshots or branches yet",
-                format!(
-                    "a member runs a build older than command version {HISTORY_VERSION}: upgrade nexus-fuse on every \
-                     member and witness, or remove that member"
-                ),
-            ),
+            KernelError::NotSupported => older_member("the zone cannot have snapshots or branches yet"),
             KernelError::Remote => {
                 Error::setting("the directory", "it is the mount point of a zone, or has just moved into one")
             }
@@ -299,7 +338,19 @@ impl Catalog {
     fn take_automatic(&self, timeline: &Timeline, dir: Ino, keep_secs: u64) -> Result<Snapshot> {
         let name = names::from_time(self, "auto-", timeline.zone.now())?;
         let new = self.describe(timeline, dir, name, SnapshotKind::Automatic)?;
-        let expires = Timestamp { sec: new.created.sec.saturating_add_unsigned(keep_secs), ..new.created };
-        self.take(timeline, NewSnapshot { expires: Some(expires), ..new })
+        self.take(timeline, expiring(new, keep_secs))
     }
+}
+
+fn expiring(new: NewSnapshot, keep_secs: u64) -> NewSnapshot {
+    let expires = Timestamp { sec: new.created.sec.saturating_add_unsigned(keep_secs), ..new.created };
+    NewSnapshot { expires: Some(expires), ..new }
+}
+
+fn older_member(subject: &'static str) -> Error {
+    let problem = format!(
+        "a member runs a build older than command version {HISTORY_VERSION}: upgrade nexus-fuse on every member and \
+         witness, or remove that member"
+    );
+    Error::setting(subject, problem)
 }

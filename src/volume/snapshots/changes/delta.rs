@@ -6,7 +6,7 @@ use nexus_kernel::model::FileKind;
 use nexus_kernel::{Ino, Result};
 
 use super::filter::Scope;
-use super::matcher::Matchers;
+use super::matcher::{Identity, Matchers};
 use super::path;
 use super::text::LineSet;
 use super::tree::{Entry, Slot, Tree};
@@ -76,6 +76,8 @@ pub enum Purpose {
     Compare,
     /// Modification times count.
     Restore,
+    /// Modification times count, and entries match by inode first.
+    Undo,
 }
 
 pub struct Delta {
@@ -83,21 +85,25 @@ pub struct Delta {
     pub changes: Vec<Change>,
     /// The top-most ignored paths with changes, and the mount points.
     pub left_out: BTreeSet<Vec<u8>>,
+    /// The old side's directories whose modification time an undo must not set back.
+    pub shared_dirs: HashSet<Ino>,
 }
 
 impl Delta {
     /// Compares two trees. `changed` must include every inode whose record or names differ, except those that differ
     /// only because a directory above them entered or left the tree.
     pub fn new(old: &Tree, new: &Tree, changed: impl IntoIterator<Item = Ino>, purpose: Purpose) -> Result<Delta> {
+        let identity = if purpose == Purpose::Undo { Identity::Inode } else { Identity::Path };
+        let left_out = old.filter.selected_mount_points().cloned().collect();
         let mut builder = Builder {
             old,
             new,
             purpose,
-            matchers: Matchers::new(old, new, Scope::is_selected),
+            matchers: Matchers::new(old, new, identity, Scope::is_selected),
             pending: vec![(Age::Old, old.root.clone())],
             seen: HashSet::new(),
             relinked: HashMap::new(),
-            delta: Delta { changes: Vec::new(), left_out: old.filter.selected_mount_points().cloned().collect() },
+            delta: Delta { changes: Vec::new(), left_out, shared_dirs: HashSet::new() },
         };
         builder.drain()?;
         for ino in changed {
@@ -187,7 +193,7 @@ impl Builder<'_> {
         let moved = self.matchers.is_moved(&old, &new)?;
         let modified = !self.old.version(&old).is_same(self.new.version(&new))?;
         let relinked = self.is_relinked(&old, &new)?;
-        let retimed = self.purpose == Purpose::Restore && old.inode.mtime != new.inode.mtime;
+        let retimed = self.purpose != Purpose::Compare && old.inode.mtime != new.inode.mtime;
         if moved || modified || relinked || retimed {
             self.delta.changes.push(Change::Paired(Pair { old, new, moved, modified, relinked }));
         }
@@ -201,9 +207,23 @@ impl Builder<'_> {
         if let Some(known) = self.relinked.get(&(old.ino, new.ino)) {
             return Ok(*known);
         }
-        let relinked = selected_paths(self.old, old.ino)? != selected_paths(self.new, new.ino)?;
+        let relinked = match self.purpose {
+            Purpose::Undo => !self.names_match(old.ino, new.ino)?,
+            _ => selected_paths(self.old, old.ino)? != selected_paths(self.new, new.ino)?,
+        };
         self.relinked.insert((old.ino, new.ino), relinked);
         Ok(relinked)
+    }
+
+    /// Returns whether the names of two inodes are each other's counterparts.
+    fn names_match(&self, old: Ino, new: Ino) -> Result<bool> {
+        let names = self.old.entries_of(old)?;
+        for name in &names {
+            if self.matchers.new_of(name)?.is_none_or(|other| other.ino != new) {
+                return Ok(false);
+            }
+        }
+        Ok(names.len() == self.new.entries_of(new)?.len())
     }
 
     /// Records that an ignored entry is left out, if it has changed.

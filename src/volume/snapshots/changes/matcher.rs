@@ -1,7 +1,8 @@
 //! [`Matcher`]: finds the entry of one tree that corresponds to an entry of another.
 //!
 //! The path decides first, because editors, git and `cp -r` replace inodes. The inode number decides next, which finds
-//! renames. Matching is symmetric and one to one.
+//! renames. An undo reverses that order, because it has to follow each file that somebody touched. Matching is symmetric
+//! and one to one.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -11,10 +12,18 @@ use nexus_kernel::{Ino, Result};
 use super::filter::Scope;
 use super::tree::{Entry, Tree};
 
+/// What decides first whether two entries are the same file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Identity {
+    Path,
+    Inode,
+}
+
 /// Matches entries in one direction.
 pub struct Matcher<'a> {
     from: &'a Tree,
     to: &'a Tree,
+    identity: Identity,
     /// A rename is recognised only if the scopes of both its names pass this test.
     follows: fn(Scope) -> bool,
     dirs: RefCell<HashMap<Ino, Option<Entry>>>,
@@ -29,10 +38,10 @@ pub struct Matchers<'a> {
 }
 
 impl<'a> Matchers<'a> {
-    pub fn new(old: &'a Tree, new: &'a Tree, follows: fn(Scope) -> bool) -> Matchers<'a> {
+    pub fn new(old: &'a Tree, new: &'a Tree, identity: Identity, follows: fn(Scope) -> bool) -> Matchers<'a> {
         let matcher = |from: &'a Tree, to: &'a Tree| {
             let dirs = RefCell::new(HashMap::from([(from.root.ino, Some(to.root.clone()))]));
-            Matcher { from, to, follows, dirs, renames: RefCell::default() }
+            Matcher { from, to, identity, follows, dirs, renames: RefCell::default() }
         };
         Matchers { forward: matcher(old, new), back: matcher(new, old) }
     }
@@ -49,7 +58,7 @@ impl<'a> Matchers<'a> {
 
     /// Returns whether two counterparts have different slots. Entries do not move when a directory above them does.
     pub fn is_moved(&self, old: &Entry, new: &Entry) -> Result<bool> {
-        if old.path == new.path {
+        if old.path == new.path && (self.forward.identity == Identity::Path || old.path.is_empty()) {
             return Ok(false);
         }
         let parent = self.forward.parent(old)?;
@@ -59,7 +68,7 @@ impl<'a> Matchers<'a> {
 
 impl Matcher<'_> {
     /// Returns the counterpart of an entry's directory.
-    fn parent(&self, entry: &Entry) -> Result<Option<Entry>> {
+    pub fn parent(&self, entry: &Entry) -> Result<Option<Entry>> {
         self.dir(&self.from.parent(entry)?)
     }
 
@@ -72,11 +81,26 @@ impl Matcher<'_> {
         if entry.is_dir() {
             return self.dir(entry);
         }
+        let found = self.file(entry, reverse)?;
+        if found.is_some() || self.identity == Identity::Path {
+            return Ok(found);
+        }
+        match self.in_slot(entry)? {
+            Some(other) if !other.is_dir() && reverse.file(&other, self)?.is_none() => Ok(Some(other)),
+            _ => Ok(None),
+        }
+    }
+
+    /// Matches a non-directory by [`Matcher::file_in_slot`], or else as a rename.
+    fn file(&self, entry: &Entry, reverse: &Matcher<'_>) -> Result<Option<Entry>> {
         if let Some(found) = self.file_in_slot(entry)? {
             return Ok(Some(found));
         }
         if !self.renames.borrow().contains_key(&entry.ino) {
             let gained = reverse.unmatched_names(entry.ino)?;
+            if gained.is_empty() && entry.inode.nlink == 1 {
+                return Ok(None);
+            }
             let lost = if gained.is_empty() { Vec::new() } else { self.unmatched_names(entry.ino)? };
             let renames = lost.iter().map(|name| name.path.clone()).zip(gained).collect();
             self.renames.borrow_mut().insert(entry.ino, renames);
@@ -85,7 +109,8 @@ impl Matcher<'_> {
     }
 
     fn file_in_slot(&self, entry: &Entry) -> Result<Option<Entry>> {
-        Ok(self.in_slot(entry)?.filter(|found| !found.is_dir()))
+        let is_match = |found: &Entry| !found.is_dir() && (self.identity == Identity::Path || found.ino == entry.ino);
+        Ok(self.in_slot(entry)?.filter(is_match))
     }
 
     /// Returns the names of a non-directory whose slots hold no such file in the other tree.
@@ -117,11 +142,12 @@ impl Matcher<'_> {
         Ok(found)
     }
 
-    /// Matches a directory by path, else by inode, else by its name in `parent`, the counterpart of its parent.
+    /// Matches a directory by path if that is its identity, else by inode, else by its name in `parent`, the counterpart
+    /// of its parent.
     fn match_dir(&self, dir: &Entry, parent: Option<&Entry>) -> Result<Option<Entry>> {
         let in_slot = parent.map_or(Ok(None), |parent| self.to.lookup(parent, &dir.slot.name))?;
         let in_slot = in_slot.filter(|found| found.is_dir());
-        if in_slot.as_ref().is_some_and(|found| found.path == dir.path) {
+        if self.identity == Identity::Path && in_slot.as_ref().is_some_and(|found| found.path == dir.path) {
             return Ok(in_slot);
         }
         // Directories with the same path always match. So if this one's path existed, it would have been in the slot.
@@ -130,7 +156,7 @@ impl Matcher<'_> {
         }
         match in_slot {
             Some(found)
-                if self.from.dir_at(&found.path)?.is_none()
+                if !self.matches_by_path(&found, self.from)?
                     && self.renamed_dir(&found, self.to, self.from)?.is_none() =>
             {
                 Ok(Some(found))
@@ -143,9 +169,14 @@ impl Matcher<'_> {
     fn renamed_dir(&self, dir: &Entry, here: &Tree, there: &Tree) -> Result<Option<Entry>> {
         match there.dir(dir.ino)? {
             Some(found) if (self.follows)(dir.scope) && (self.follows)(found.scope) => {
-                Ok(here.dir_at(&found.path)?.is_none().then_some(found))
+                Ok((!self.matches_by_path(&found, here)?).then_some(found))
             }
             _ => Ok(None),
         }
+    }
+
+    /// Returns whether a directory's path alone gives it a counterpart in `other`. The roots always match.
+    fn matches_by_path(&self, dir: &Entry, other: &Tree) -> Result<bool> {
+        Ok(dir.path.is_empty() || self.identity == Identity::Path && other.dir_at(&dir.path)?.is_some())
     }
 }

@@ -1,4 +1,4 @@
-//! Diff, merge and restore. docs/internals/merge.md explains the rules.
+//! Diff, merge, restore and undo. docs/internals/merge.md explains the rules.
 //!
 //! Each side is a [`tree`] over a [`view`]. A [`delta`] compares two of them, a [`plan`] carries it over to a third, and
 //! the state machine applies the result as one patch. `operations` connects these steps.
@@ -17,11 +17,13 @@ mod tests;
 mod text;
 mod tree;
 mod types;
+mod undo;
 mod view;
 
 pub use diff::Diff;
 pub use types::{
     ChangeStatus, Conflict, ConflictKind, DiffRequest, MergeOptions, MergeReport, PathChange, PathFilter,
-    RestoreReport, Side,
+    RestoreReport, Side, UndoReport, UndoRequest,
 };
+pub use undo::Touched;
 pub use view::MAX_TEXT_BYTES;

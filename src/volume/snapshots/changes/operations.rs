@@ -1,4 +1,4 @@
-//! The methods of [`SnapshotManager`] that compare, merge and restore: they find the sides, and apply the plans.
+//! The methods of [`SnapshotManager`] that compare, merge, restore and undo: they find the sides, and apply the plans.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -15,7 +15,8 @@ use super::filter::Filter;
 use super::path;
 use super::plan::{Goal, Plan, Sides, Staging};
 use super::tree::Tree;
-use super::types::{DiffRequest, MergeOptions, MergeReport, PathFilter, RestoreReport, Side};
+use super::types::{DiffRequest, MergeOptions, MergeReport, PathFilter, RestoreReport, Side, UndoReport, UndoRequest};
+use super::undo::{Footprint, Selection, Undo};
 use super::view::View;
 use crate::error::{Error, Result};
 use crate::volume::snapshots::catalog::Timeline;
@@ -135,6 +136,16 @@ impl SnapshotManager {
         self.retry(&action, || self.try_restore(snapshot, &filter))
     }
 
+    /// Restores those differences between a snapshot and its directory that one agent alone caused, durably and all or
+    /// nothing. What others have changed, even while this runs, stays. The same step takes a snapshot of the state
+    /// before it.
+    pub fn undo(&self, request: &UndoRequest<'_>) -> Result<UndoReport> {
+        let _exclusive = (!request.dry_run).then(|| self.catalog.begin_change()).transpose()?;
+        let action = format!("undo the changes since {}", names::subject("snapshot", &request.snapshot.name));
+        let mut new_home = None;
+        self.retry(&action, || self.try_undo(request, &action, &mut new_home))
+    }
+
     fn retry<T>(&self, action: &str, mut attempt: impl FnMut() -> Attempt<T>) -> Result<T> {
         let refuse = |problem| Err(Error::setting(format!("cannot {action}"), problem));
         for _ in 0..MAX_ATTEMPTS {
@@ -178,12 +189,12 @@ impl SnapshotManager {
 
         // Prepared first, so that little can fail once the target has changed.
         let advance = self.plan_advance(&base, &theirs, &delta)?;
+        drop(delta);
         if !plan.is_empty() {
             let mut staging = Staging::new(&self.catalog.engine.fs, Some(FileId::new(parent.index, home)));
-            self.apply(
-                parent,
-                Patch { source: Some(fork.start.point.id), reason: "merge".into(), ..plan.patch(&mut staging)? },
-            )?;
+            let patch = plan.patch(&mut staging)?;
+            drop(plan);
+            self.apply(parent, Patch { source: Some(fork.start.point.id), reason: "merge".into(), ..patch })?;
         }
         self.record_merge(fork, advance).map_err(|error| {
             self.catalog.error("record the merge, although the files have been merged: run it again", error)
@@ -214,8 +225,7 @@ impl SnapshotManager {
     }
 
     fn try_restore(&self, selector: &Selector, filter: &PathFilter) -> Attempt<RestoreReport> {
-        let catalog = &self.catalog;
-        let (timeline, snapshot) = catalog.find_snapshot(selector)?;
+        let (timeline, snapshot) = self.catalog.find_snapshot(selector)?;
         make_current(&timeline, true)?;
         if timeline.find_home(snapshot.home, &snapshot.path)? != Some(snapshot.home) {
             // A bad path must be refused before the directory is created again.
@@ -235,21 +245,68 @@ impl SnapshotManager {
         if plan.is_empty() {
             return Ok(RestoreReport::default());
         }
+        let is_counted = |change: &&Change| !change.entry().is_dir() || change.reported().is_some();
+        let changed = delta.changes.iter().filter(is_counted).count() as u64;
+        drop(delta);
+        let patch = Patch { reason: "restore".into(), ..plan.patch(&mut Staging::new(&self.catalog.engine.fs, None))? };
+        drop(plan);
+        Ok(RestoreReport { undo: Some(self.apply_restore(&timeline, &snapshot, home, patch)?), changed })
+    }
+
+    /// `new_home` is the top directory, if an earlier attempt had to create it again.
+    fn try_undo(&self, request: &UndoRequest<'_>, action: &str, new_home: &mut Option<Ino>) -> Attempt<UndoReport> {
+        let (timeline, snapshot) = self.catalog.find_snapshot(request.snapshot)?;
+        make_current(&timeline, !request.dry_run)?;
+        let comparison = self.compare_with_live(&timeline, &snapshot)?;
+        let (saved, live) = comparison.trees(&PathFilter { all: true, ..PathFilter::default() })?;
+        let delta = Delta::new(&live, &saved, comparison.changed, Purpose::Undo)?;
+        // In this order, a change is either among the touched, or later than the ctime that the patch expects.
+        let (agent, others) = (request.touched)().map_err(|why| Error::setting(format!("cannot {action}"), why))?;
+
+        let place = self.catalog.place(&timeline, snapshot.home, &snapshot.path)?;
+        let tops = [place.path.as_os_str().as_encoded_bytes(), &snapshot.path];
+        let sides = Sides::new(Goal::Undo, &live, &live, &saved);
+        let undo = Undo {
+            live: &live,
+            saved: &saved,
+            matchers: &sides.to_theirs,
+            agent: Footprint::new(&agent, tops),
+            others: Footprint::new(&others, tops),
+            since: snapshot.created,
+            new_home: *new_home,
+        };
+        if live.view.is_empty && !request.dry_run && undo.restores_top() {
+            *new_home = Some(self.restore_home(&timeline, &snapshot)?);
+            return Err(KernelError::Stale.into());
+        }
+        let selection = Selection::new(&undo, delta)?;
+        let plan = Plan::new(&sides, &selection.delta, Some(Side::Ours))?;
+        check_mount_points(&plan)?;
+        let report = selection.report(&undo, &plan, &place.path)?;
+        if request.dry_run || plan.is_empty() {
+            return Ok(report);
+        }
+        drop(selection);
+        let patch =
+            Patch { reason: request.reason.clone(), ..plan.patch(&mut Staging::new(&self.catalog.engine.fs, None))? };
+        drop(plan);
+        Ok(UndoReport { undo: Some(self.apply_restore(&timeline, &snapshot, live.root.ino, patch)?), ..report })
+    }
+
+    /// Durably applies a patch that restores files of `source` in `home`. Returns the name of the snapshot that it takes
+    /// first.
+    fn apply_restore(&self, timeline: &Timeline, source: &Snapshot, home: Ino, patch: Patch) -> Attempt<String> {
+        let catalog = &self.catalog;
         let name = names::from_time(catalog, "before-restore-", timeline.zone.now())?;
-        let undo = catalog.describe(&timeline, home, name.clone(), SnapshotKind::BeforeRestore)?;
-        let patch = plan.patch(&mut Staging::new(&catalog.engine.fs, None))?;
-        match self.apply(
-            &timeline,
-            Patch { snapshot: Some(undo), source: Some(snapshot.point.id), reason: "restore".into(), ..patch },
-        ) {
+        let before = catalog.describe(timeline, home, name.clone(), SnapshotKind::BeforeRestore)?;
+        match self.apply(timeline, Patch { snapshot: Some(before), source: Some(source.point.id), ..patch }) {
             // Another member has taken the name.
             Err(KernelError::Exists) => return Err(KernelError::Conflict.into()),
             Err(error @ KernelError::TooManyLinks) => return Err(catalog.snapshot_error(&name, error).into()),
             applied => applied?,
         }
         timeline.zone.sync().map_err(|error| catalog.error("sync the restored files", error))?;
-        let is_counted = |change: &&Change| !change.entry().is_dir() || change.reported().is_some();
-        Ok(RestoreReport { undo: Some(name), changed: delta.changes.iter().filter(is_counted).count() as u64 })
+        Ok(name)
     }
 
     fn fork(&self, name: &str) -> Result<Fork> {

@@ -1,4 +1,4 @@
-//! The requests and reports of diff, merge and restore.
+//! The requests and reports of diff, merge, restore and undo.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use nexus_kernel::Ino;
 use nexus_kernel::model::FileKind;
 
+use super::undo::Touched;
 use crate::volume::snapshots::Selector;
 
 /// What to compare.
@@ -141,4 +142,30 @@ pub struct RestoreReport {
     pub undo: Option<String>,
     /// The number of files and directories that were added, removed, renamed or changed.
     pub changed: u64,
+}
+
+/// What to undo.
+pub struct UndoRequest<'a> {
+    /// The snapshot from before the agent's changes.
+    pub snapshot: &'a Selector,
+    /// The detail of the undo's own entries in the journal.
+    pub reason: String,
+    /// Only report what would happen.
+    pub dry_run: bool,
+    /// Returns what the agent, and what everybody else, has touched in the whole zone since the snapshot, or else why
+    /// that is not known. Each attempt calls it after reading the files, and it must cover every change made before the
+    /// call. It must not take or remove snapshots.
+    pub touched: &'a dyn Fn() -> Result<(Touched, Touched), String>,
+}
+
+/// The result of an undo. Paths are sorted, start at the zone's root with a slash, and use the names that directories
+/// have after the undo.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UndoReport {
+    /// What was brought back, removed, renamed back or changed back.
+    pub restored: Vec<PathBuf>,
+    /// The agent's changes that stay, because undoing them would lose or revert somebody else's.
+    pub kept: Vec<PathBuf>,
+    /// The snapshot of the state before the undo, or `None` if nothing was changed.
+    pub undo: Option<String>,
 }

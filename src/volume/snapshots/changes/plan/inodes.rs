@@ -1,6 +1,6 @@
 //! Decides the content and attributes of the files that a merge changes or adds, and which inodes hold them.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use nexus_kernel::model::mode::{S_ISGID, S_ISUID};
 use nexus_kernel::model::{FileKind, Inode, XATTR_ACL_ACCESS};
@@ -53,7 +53,8 @@ pub struct Inodes {
 
 /// Plans the inodes, and replaces every [`Node::Copy`] in the draft.
 pub fn plan(sides: &Sides<'_>, delta: &Delta, draft: &mut Draft<'_>, conflicts: &mut Conflicts) -> Result<Inodes> {
-    let mut planner = Planner { sides, draft, inodes: Inodes::default(), shared: HashMap::new() };
+    let mut planner =
+        Planner { sides, draft, shared_dirs: &delta.shared_dirs, inodes: Inodes::default(), shared: HashMap::new() };
     for change in &delta.changes {
         if let Change::Paired(pair) = change
             && let Some(ours) = sides.ours_of(&pair.old)?
@@ -73,7 +74,8 @@ pub fn plan(sides: &Sides<'_>, delta: &Delta, draft: &mut Draft<'_>, conflicts: 
     }
     planner.time_directories()?;
     let Planner { mut inodes, draft, .. } = planner;
-    for ours in draft.removed.values().filter(|ours| !ours.is_dir()) {
+    let is_checked = |ours: &&Entry| !ours.is_dir() || sides.goal == Goal::Undo && draft.final_slot(ours).is_none();
+    for ours in draft.removed.values().filter(is_checked) {
         inodes.expect.entry(ours.ino).or_insert(ours.inode.ctime);
     }
     Ok(inodes)
@@ -89,6 +91,7 @@ pub fn merged_text(sides: &Sides<'_>, base: &Entry, ours: &Entry, theirs: &Entry
 struct Planner<'a, 'b> {
     sides: &'a Sides<'a>,
     draft: &'a mut Draft<'b>,
+    shared_dirs: &'a HashSet<Ino>,
     inodes: Inodes,
     /// The inode that all names of one of their files get, which keeps hard links. A file that mixes both sides is
     /// shared only by the names that had the same one of our inodes.
@@ -111,12 +114,13 @@ impl Planner<'_, '_> {
                 None if conflicts.theirs_wins(&theirs.path, ConflictKind::BothChanged) => whole(),
                 None => return Ok(()),
             },
-            Goal::Restore | Goal::AdvanceBase => whole(),
+            Goal::Restore | Goal::Undo | Goal::AdvanceBase => whole(),
         };
         let Some(slot) = self.draft.final_slot(ours) else { return Ok(()) };
 
         let changes_content = matches!(content, Content::Theirs | Content::Merged { .. });
-        let changes_time = sides.goal == Goal::Restore && ours.inode.mtime != theirs.inode.mtime;
+        let mtime = if self.keeps_time(ours.ino) { ours.inode.mtime } else { theirs.inode.mtime };
+        let changes_time = sides.goal.restores() && ours.inode.mtime != mtime;
         let is_change = changes_content || changes_time || attributes != our_attributes;
         if !is_change && !pair.relinked {
             return Ok(());
@@ -124,7 +128,6 @@ impl Planner<'_, '_> {
         let is_all_theirs = attributes == their_attributes && matches!(content, Content::Same | Content::Theirs);
         let in_place = matches!(content, Content::Ours) || self.keeps_inode(pair, ours, changes_content)?;
         let Attributes { mode, uid, gid, xattrs } = attributes;
-        let mtime = if sides.goal == Goal::Merge { ours.inode.mtime } else { theirs.inode.mtime };
         let touch = sides.goal == Goal::Merge && changes_content;
         if in_place {
             if !is_change {
@@ -147,6 +150,11 @@ impl Planner<'_, '_> {
         }
         self.draft.taken.insert(theirs.path.clone());
         Ok(())
+    }
+
+    /// Returns whether one of our files keeps its own modification time instead of taking theirs.
+    fn keeps_time(&self, ino: Ino) -> bool {
+        self.sides.goal == Goal::Merge || self.shared_dirs.contains(&ino)
     }
 
     /// Merges a file's attributes and content. Returns `None` on a conflict.
@@ -211,7 +219,8 @@ impl Planner<'_, '_> {
         {
             return Ok(true);
         }
-        if self.shared.contains_key(&(theirs.ino, None)) {
+        // An undo may leave some of the names as they are.
+        if self.sides.goal == Goal::Undo || self.shared.contains_key(&(theirs.ino, None)) {
             return Ok(false);
         }
         let paths = selected_paths(self.sides.ours, ours.ino)?;
@@ -272,15 +281,18 @@ impl Planner<'_, '_> {
         let slots = self.draft.removed.keys().chain(self.draft.added.keys());
         let dirs: BTreeSet<Ino> = slots.map(|slot| slot.parent).filter(|dir| !Draft::is_placeholder(*dir)).collect();
         for dir in dirs {
+            let keeps_time = self.keeps_time(dir);
             if let Some(planned) = self.inodes.planned.get_mut(&dir) {
-                planned.touch = self.sides.goal == Goal::Merge;
-            } else if self.sides.goal == Goal::Restore
+                planned.touch = keeps_time;
+            } else if self.sides.goal.restores()
+                && !keeps_time
                 && let Some(ours) = self.sides.ours.dir(dir)?.filter(|ours| ours.scope.is_selected())
                 && let Some(theirs) = self.sides.to_theirs.new_of(&ours)?
             {
                 let inode = Inode { mtime: theirs.inode.mtime, ..ours.inode };
                 let planned = PlannedInode { theirs, inode, xattrs: None, content: Content::Same, touch: false };
                 self.inodes.planned.insert(dir, planned);
+                self.inodes.expect.insert(dir, ours.inode.ctime);
             }
         }
         Ok(())

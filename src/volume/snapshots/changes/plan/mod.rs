@@ -16,7 +16,7 @@ use self::inodes::Inodes;
 pub use self::patch::Staging;
 use super::delta::{Change, Delta};
 use super::filter::Scope;
-use super::matcher::Matchers;
+use super::matcher::{Identity, Matchers};
 use super::path;
 use super::tree::{Entry, Tree};
 use super::types::{Conflict, ConflictKind, Side};
@@ -28,8 +28,17 @@ pub enum Goal {
     Merge,
     /// Make the live directory, which is both base and ours, equal to a snapshot.
     Restore,
+    /// Restore some of the differences, and overwrite nothing that changes meanwhile.
+    Undo,
     /// Record a merge in the branch's merge base, which is both base and ours.
     AdvanceBase,
+}
+
+impl Goal {
+    /// Returns whether theirs is an earlier state of ours.
+    fn restores(self) -> bool {
+        matches!(self, Goal::Restore | Goal::Undo)
+    }
 }
 
 /// The three trees, and how their entries correspond.
@@ -39,14 +48,23 @@ pub struct Sides<'a> {
     ours: &'a Tree,
     theirs: &'a Tree,
     to_ours: Matchers<'a>,
-    to_theirs: Matchers<'a>,
+    pub to_theirs: Matchers<'a>,
 }
 
 impl<'a> Sides<'a> {
     pub fn new(goal: Goal, base: &'a Tree, ours: &'a Tree, theirs: &'a Tree) -> Sides<'a> {
         // The named paths select the branch's changes, not where ours has moved the files since.
-        let to_ours = Matchers::new(base, ours, |scope| scope.is_visible() || scope == Scope::Unselected);
-        Sides { goal, base, ours, theirs, to_ours, to_theirs: Matchers::new(base, theirs, Scope::is_selected) }
+        let to_ours =
+            Matchers::new(base, ours, Identity::Path, |scope| scope.is_visible() || scope == Scope::Unselected);
+        let identity = if goal == Goal::Undo { Identity::Inode } else { Identity::Path };
+        Sides {
+            goal,
+            base,
+            ours,
+            theirs,
+            to_ours,
+            to_theirs: Matchers::new(base, theirs, identity, Scope::is_selected),
+        }
     }
 
     fn ours_of(&self, base: &Entry) -> Result<Option<Entry>> {
@@ -132,6 +150,11 @@ impl<'a> Plan<'a> {
     pub fn applies(&self, change: &Change) -> bool {
         let paths = if matches!(change, Change::Deleted(_)) { &self.draft.deleted } else { &self.draft.taken };
         paths.contains(&change.entry().path)
+    }
+
+    /// Returns whether one of our entries loses its name.
+    pub fn removes(&self, ours: &Entry) -> bool {
+        self.draft.is_removed(ours)
     }
 
     pub fn is_empty(&self) -> bool {

@@ -86,7 +86,7 @@ impl Plan<'_> {
             patch.link.push(PatchName { parent: number(slot.parent), name: slot.name.clone(), ino });
         }
         // A restore overwrites whatever is there, after saving it in the same step.
-        if self.sides.goal == Goal::Merge {
+        if matches!(self.sides.goal, Goal::Merge | Goal::Undo) {
             patch.expect = self.inodes.expect.iter().map(|(ino, ctime)| (*ino, *ctime)).collect();
         }
         patch.staging = staging.finish()?;
@@ -108,7 +108,7 @@ impl Plan<'_> {
         let (mut numbers, mut used) = (HashMap::new(), HashSet::new());
         for (placeholder, planned) in self.inodes.planned.iter().filter(|(ino, _)| Draft::is_placeholder(**ino)) {
             let ino = planned.theirs.ino;
-            let keeps_number = self.sides.goal != Goal::Restore
+            let keeps_number = !self.sides.goal.restores()
                 && used.insert(ino)
                 && base.inode(ino)?.is_none()
                 && ours.inode(ino)?.is_none();

@@ -98,7 +98,7 @@ fn a_restore_makes_the_directory_equal_to_the_snapshot() {
     assert_consistent(&fixture);
 }
 
-fn assert_consistent(fixture: &Fixture) {
+pub fn assert_consistent(fixture: &Fixture) {
     let report = fixture.volume.check(false).unwrap();
     assert!(report.findings.is_empty(), "{report:?}");
 }

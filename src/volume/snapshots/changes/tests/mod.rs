@@ -1,4 +1,4 @@
-//! Tests of diff, merge and restore on a real volume, and the small script language that they share.
+//! Tests of diff, merge, restore and undo on a real volume, and the small script language that they share.
 
 mod against_git;
 mod conflicts;
@@ -6,6 +6,8 @@ mod diff;
 mod generated;
 mod merge;
 mod restore;
+mod undo;
+mod undo_generated;
 #[cfg(feature = "cluster")]
 mod zones;
 

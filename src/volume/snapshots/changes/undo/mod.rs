@@ -1,0 +1,156 @@
+//! Decides who caused each difference between the live directory and a snapshot, so that an undo restores only the
+//! agent's. In the delta, the live directory is the old side.
+
+mod selection;
+mod touched;
+
+use nexus_kernel::{Ino, Result, Timestamp};
+
+pub use self::selection::Selection;
+pub use self::touched::{Footprint, Touched};
+use super::delta::Change;
+use super::matcher::Matchers;
+use super::path;
+use super::tree::{Entry, Tree};
+
+/// What happens to a difference.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Restore,
+    /// The agent had a part in it, but it stays.
+    Keep,
+    /// It is not the agent's.
+    Ignore,
+}
+
+/// The two trees, and who touched what.
+pub struct Undo<'a> {
+    pub live: &'a Tree,
+    pub saved: &'a Tree,
+    /// From the live tree to the saved one.
+    pub matchers: &'a Matchers<'a>,
+    pub agent: Footprint<'a>,
+    pub others: Footprint<'a>,
+    /// When the snapshot was taken.
+    pub since: Timestamp,
+    /// The top directory, if this undo has created it. The journal shows that as somebody else's change.
+    pub new_home: Option<Ino>,
+}
+
+/// Returns the live and the saved entry of a change.
+fn entries(change: &Change) -> (Option<&Entry>, Option<&Entry>) {
+    match change {
+        Change::Deleted(live) => (Some(live), None),
+        Change::Added(saved) => (None, Some(saved)),
+        Change::Paired(pair) => (Some(&pair.old), Some(&pair.new)),
+    }
+}
+
+/// Returns whether a change is only that of a directory's modification time, which follows from its entries.
+fn is_directory_time(change: &Change) -> bool {
+    matches!(change, Change::Paired(pair) if pair.old.is_dir() && !pair.moved && !pair.modified)
+}
+
+impl Undo<'_> {
+    /// Returns whether the top directory, if it has been deleted, is to come back.
+    pub fn restores_top(&self) -> bool {
+        let top = self.saved.root.ino;
+        self.agent.has_inode(top) && !self.others.has_inode(top)
+    }
+
+    fn judge(&self, change: &Change) -> Result<Verdict> {
+        let (live, saved) = entries(change);
+        if live.is_some_and(|live| Some(live.ino) == self.new_home) {
+            return Ok(Verdict::Restore);
+        }
+        let paths = self.paths(live, saved)?;
+        let has_inode = |who: &Footprint<'_>| live.iter().chain(&saved).any(|entry| who.has_inode(entry.ino));
+        let has_path = |who: &Footprint<'_>| paths.iter().any(|path| who.has_path(path));
+        let (mut by_agent, mut by_others) = (has_inode(&self.agent), has_inode(&self.others) || has_path(&self.others));
+        let is_replaced = live.map(|live| live.ino) != saved.map(|saved| saved.ino);
+        if let Some(saved) = saved.filter(|_| is_replaced) {
+            // A directory that leaves the tree takes its entries along, and the journal does not name them.
+            let gone = self.gone_dirs_above(saved)?;
+            let is_alive = || self.live.view.inode(saved.ino).map(|inode| inode.is_some_and(|inode| inode.nlink > 0));
+            by_agent |= gone.iter().any(|dir| self.agent.has_inode(*dir)) && (!by_others || is_alive()?);
+            by_others |= gone.iter().any(|dir| self.others.has_inode(*dir));
+        }
+        Ok(match live {
+            _ if by_others && (by_agent || has_path(&self.agent)) => Verdict::Keep,
+            _ if by_others => Verdict::Ignore,
+            _ if !by_agent && is_directory_time(change) => self.judge_directory_time(live)?,
+            _ if !by_agent => Verdict::Ignore,
+            Some(live) if is_replaced && !self.is_disposable(live)? => Verdict::Keep,
+            None if self.live.view.is_empty && !self.restores_top() => Verdict::Keep,
+            _ => Verdict::Restore,
+        })
+    }
+
+    /// Below a directory that others have renamed, the journal may have their changes under any path.
+    fn judge_directory_time(&self, dir: Option<&Entry>) -> Result<Verdict> {
+        let mut at = dir.cloned();
+        while let Some(dir) = at.filter(|dir| !dir.path.is_empty()) {
+            if self.others.has_inode(dir.ino) {
+                return Ok(Verdict::Ignore);
+            }
+            at = Some(self.live.parent(&dir)?);
+        }
+        Ok(Verdict::Restore)
+    }
+
+    /// Returns the paths of the entries, also as they would be under the names that their directories have on the other
+    /// side.
+    fn paths(&self, live: Option<&Entry>, saved: Option<&Entry>) -> Result<Vec<Vec<u8>>> {
+        let mut paths = Vec::new();
+        for (entry, tree, matcher) in
+            [(live, self.live, &self.matchers.forward), (saved, self.saved, &self.matchers.back)]
+        {
+            let Some(entry) = entry else { continue };
+            paths.push(entry.path.clone());
+            let mut at = entry.clone();
+            for (_, rest) in path::ancestors(&entry.path) {
+                if let Some(dir) = matcher.parent(&at)? {
+                    paths.push(path::join(&dir.path, rest));
+                    break;
+                }
+                at = tree.parent(&at)?;
+            }
+        }
+        paths.dedup();
+        Ok(paths)
+    }
+
+    /// Returns the saved directories directly above an entry whose inodes are no longer in the live tree.
+    fn gone_dirs_above(&self, saved: &Entry) -> Result<Vec<Ino>> {
+        let (mut gone, mut at) = (Vec::new(), saved.clone());
+        while !at.path.is_empty() {
+            at = self.saved.parent(&at)?;
+            if !self.live.view.is_empty && self.live.dir(at.ino)?.is_some() {
+                break;
+            }
+            gone.push(at.ino);
+        }
+        Ok(gone)
+    }
+
+    /// Returns whether a live entry can be removed or overwritten without losing somebody else's data. A file that the
+    /// agent moved in from outside is in no snapshot, so it must keep a name.
+    fn is_disposable(&self, live: &Entry) -> Result<bool> {
+        if !self.agent.has_inode(live.ino) {
+            return Ok(false);
+        }
+        if live.inode.btime >= self.since {
+            return Ok(true);
+        }
+        Ok(!live.is_dir()
+            && (self.saved.entries_of(live.ino)?.iter().any(|name| name.scope.is_selected())
+                || self.live.entries_of(live.ino)?.len() < live.inode.nlink as usize))
+    }
+
+    /// Returns whether others have touched a live directory or, as far as paths tell, one of its entries.
+    fn is_shared(&self, dir: &Entry) -> Result<bool> {
+        let saved = self.matchers.new_of(dir)?;
+        let is_touched = |dir: &Entry| self.others.has_inode(dir.ino) || self.others.has_path_in(&dir.path);
+        Ok(Some(dir.ino) != self.new_home && (is_touched(dir) || saved.as_ref().is_some_and(is_touched)))
+    }
+}

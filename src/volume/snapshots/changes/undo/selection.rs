@@ -1,0 +1,137 @@
+//! [`Selection`]: the part of a delta that an undo restores, and the report of what became of it.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::path::{Path, PathBuf};
+
+use nexus_kernel::{Error, Ino, Result};
+
+use super::{Undo, Verdict, entries, is_directory_time};
+use crate::volume::snapshots::changes::delta::{Change, Delta, Pair};
+use crate::volume::snapshots::changes::path;
+use crate::volume::snapshots::changes::plan::Plan;
+use crate::volume::snapshots::changes::tree::{Entry, Slot};
+use crate::volume::snapshots::changes::types::UndoReport;
+
+pub struct Selection {
+    /// The changes to plan. The plan may still find some of them blocked.
+    pub delta: Delta,
+    /// The agent's changes that stay.
+    kept: Vec<Change>,
+}
+
+impl Selection {
+    pub fn new(undo: &Undo<'_>, mut delta: Delta) -> Result<Selection> {
+        // The saved directories that do not come back, and the live files that stay as they are under all their names.
+        let (mut absent, mut held) = (HashSet::new(), HashSet::new());
+        let mut judged = Vec::with_capacity(delta.changes.len());
+        for change in std::mem::take(&mut delta.changes) {
+            let mut verdict = undo.judge(&change)?;
+            if verdict == Verdict::Restore
+                && entries(&change).1.is_some_and(|saved| absent.contains(&saved.slot.parent))
+            {
+                verdict = Verdict::Keep;
+            }
+            match &change {
+                _ if verdict == Verdict::Restore => {}
+                Change::Added(saved) if saved.is_dir() => drop(absent.insert(saved.ino)),
+                Change::Paired(Pair { old, new, .. }) if old.ino == new.ino => drop(held.insert(old.ino)),
+                _ => {}
+            }
+            judged.push((change, verdict));
+        }
+
+        let (mut kept, mut dirs) = (Vec::new(), HashMap::new());
+        for (change, verdict) in judged {
+            let (live, saved) = entries(&change);
+            let is_restored =
+                verdict == Verdict::Restore && !live.iter().chain(&saved).any(|entry| held.contains(&entry.ino));
+            for dir in renamed_in(undo, &change)? {
+                delta.shared_dirs.extend((!is_restored).then_some(dir.ino));
+                dirs.insert(dir.ino, dir);
+            }
+            dirs.extend(live.filter(|live| live.is_dir()).map(|dir| (dir.ino, dir.clone())));
+            if is_restored {
+                delta.changes.push(change);
+            } else if verdict != Verdict::Ignore {
+                kept.push(change);
+            }
+        }
+        for (ino, dir) in dirs {
+            delta.shared_dirs.extend(undo.is_shared(&dir)?.then_some(ino));
+        }
+        Ok(Selection { delta, kept })
+    }
+
+    /// Describes the outcome of a plan for this selection. `top` is the live directory's path in its zone.
+    pub fn report(&self, undo: &Undo<'_>, plan: &Plan<'_>, top: &Path) -> Result<UndoReport> {
+        let moves = self.delta.changes.iter().filter_map(|change| match change {
+            Change::Paired(Pair { old, new, moved: true, .. }) if plan.removes(old) => Some((&old.slot, new)),
+            _ => None,
+        });
+        let outcome = Outcome { undo, moves: moves.collect() };
+        let planned = self.delta.changes.iter().map(|change| match change {
+            Change::Paired(pair) => (change, !pair.moved || plan.removes(&pair.old)),
+            _ => (change, plan.applies(change)),
+        });
+        let (mut restored, mut kept) = (BTreeSet::new(), BTreeSet::new());
+        for (change, is_restored) in planned.chain(self.kept.iter().map(|change| (change, false))) {
+            if !is_directory_time(change) {
+                if is_restored { &mut restored } else { &mut kept }.insert(outcome.path(change)?);
+            }
+        }
+        let top = top.as_os_str().as_encoded_bytes();
+        let whole = |path: &Vec<u8>| -> PathBuf { path::reported(&[b"/", &*path::join(top, path)].concat()) };
+        Ok(UndoReport {
+            restored: restored.difference(&kept).map(whole).collect(),
+            kept: kept.iter().map(whole).collect(),
+            undo: None,
+        })
+    }
+}
+
+/// Returns the live directories whose entries differ because of a change.
+fn renamed_in(undo: &Undo<'_>, change: &Change) -> Result<Vec<Entry>> {
+    if matches!(change, Change::Paired(pair) if pair.old.path.is_empty() || !pair.moved && pair.old.ino == pair.new.ino)
+    {
+        return Ok(Vec::new());
+    }
+    let (live, saved) = entries(change);
+    let live = live.map(|live| undo.live.parent(live)).transpose()?;
+    let saved = saved.map_or(Ok(None), |saved| undo.matchers.back.parent(saved))?;
+    Ok(live.into_iter().chain(saved).collect())
+}
+
+/// The live tree as it is after a plan.
+struct Outcome<'a> {
+    undo: &'a Undo<'a>,
+    /// The saved entry whose place each moving live entry takes.
+    moves: HashMap<&'a Slot, &'a Entry>,
+}
+
+impl Outcome<'_> {
+    /// Returns where the file of a change is, or would be.
+    fn path(&self, change: &Change) -> Result<Vec<u8>> {
+        let (mut at, mut is_live) =
+            entries(change).0.map_or((change.entry().clone(), false), |live| (live.clone(), true));
+        let (mut names, mut seen) = (Vec::new(), HashSet::<(Ino, bool)>::new());
+        while !at.path.is_empty() {
+            // Directories that move while they are read can appear to form a loop.
+            if !seen.insert((at.ino, is_live)) {
+                return Err(Error::Conflict);
+            }
+            if let Some(saved) = self.moves.get(&at.slot).filter(|_| is_live) {
+                (at, is_live) = ((*saved).clone(), false);
+            }
+            names.push(at.slot.name.clone());
+            (at, is_live) = match is_live {
+                true => (self.undo.live.parent(&at)?, true),
+                false => match self.undo.matchers.back.parent(&at)? {
+                    Some(live) => (live, true),
+                    None => (self.undo.saved.parent(&at)?, false),
+                },
+            };
+        }
+        names.reverse();
+        Ok(names.join(&b'/'))
+    }
+}
