@@ -20,7 +20,10 @@ const ALLOWED_IMPORTS: [(&str, &[&str]); 16] = [
     // The FUSE protocol and its transports know nothing of Nexus.
     ("nexus-fuse-transport", &[]),
     ("nexus-sandbox", &[]),
-    ("nexus-fuse", &["nexus", "nexus-kernel", "nexus-fuse-transport", "nexus-rebac", "nexus-sandbox", "nexus-services"]),
+    (
+        "nexus-fuse",
+        &["nexus", "nexus-kernel", "nexus-fuse-transport", "nexus-rebac", "nexus-sandbox", "nexus-services"],
+    ),
     // These use the daemon only through its command line and its mounts.
     ("nexus-integration", &["nexus-harness"]),
     ("nexus-harness", &[]),

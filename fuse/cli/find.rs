@@ -11,7 +11,7 @@ use nexus_kernel::vfs::is_attached;
 use nexus_kernel::{FileId, ZoneIndex};
 
 use super::output::warn;
-use crate::control::{Client, ControlError, Parts, Reply, Request, Status};
+use crate::control::{Client, ControlError, Parts, Reply, Request, Status, Token};
 use crate::mount::table::{self, Entry};
 use crate::mount::through_parent;
 use crate::snapshots::SNAPSHOTS_DIR;
@@ -19,10 +19,17 @@ use crate::snapshots::SNAPSHOTS_DIR;
 /// The timeout for one step of a long operation, which may transfer several segments over a slow network.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
 
+const SHARED_SOCKET_ADVICE: &str = "if its daemon has a shared socket, set NEXUS_SOCKET to that";
+
+/// The socket that `NEXUS_SOCKET` names.
+fn shared_socket() -> Option<PathBuf> {
+    std::path::absolute(std::env::var_os("NEXUS_SOCKET")?).ok()
+}
+
 /// A volume, a mount, or both.
 #[derive(Clone, Debug)]
 pub struct Volume {
-    /// The data directory, or `None` if another user mounted the volume by name.
+    /// The data directory, or `None` if another user mounted the volume by name, or only its shared socket is known.
     pub data: Option<PathBuf>,
     /// The mount, if it was found that way.
     pub mount: Option<Entry>,
@@ -42,12 +49,24 @@ impl Volume {
         self.client()?.ask(request, timeout)
     }
 
-    fn client(&self) -> Result<Client, ControlError> {
-        match &self.data {
-            Some(data) => Ok(Client::new(&Layout::of(data).socket)),
-            None => Err(ControlError::Refused(
-                "the mount belongs to another user, and only that user can query its daemon".to_owned(),
-            )),
+    /// A client for its daemon. The socket in `NEXUS_SOCKET` stands in for a data directory that is not this user's.
+    pub fn client(&self) -> Result<Client, ControlError> {
+        let user = rustix::process::geteuid().as_raw();
+        let owner = self.data.as_ref().and_then(|data| data.metadata().ok()).map(|data| data.uid());
+        let is_named = self.data.is_some() && self.mount.is_none();
+        let refuse = |problem: &str| Err(ControlError::Refused(format!("{problem}: {SHARED_SOCKET_ADVICE}")));
+        match (&self.data, shared_socket().filter(|_| !is_named && owner != Some(user))) {
+            (_, Some(socket)) => Ok(Client::new(&socket)),
+            (None, None) => refuse("the mount belongs to another user, and only that user can query its daemon"),
+            // Anybody can make a mount whose source leads to a socket of theirs.
+            (Some(_), None)
+                if !is_named
+                    && owner.is_some_and(|uid| uid != user && uid != 0)
+                    && matches!(Token::of_process(), Ok(Some(_))) =>
+            {
+                refuse("the mount belongs to another user, so the token was not sent")
+            }
+            (Some(data), None) => Ok(Client::new(&Layout::of(data).socket)),
         }
     }
 
@@ -63,6 +82,10 @@ impl Volume {
 
     fn explain(&self, error: ControlError) -> String {
         match error {
+            ControlError::NobodyThere(ref socket) if Some(socket) == shared_socket().as_ref() => {
+                format!("{error}: check NEXUS_SOCKET, and that the volume is mounted with --shared-socket")
+            }
+            ControlError::NotOurs(_) if shared_socket().is_none() => format!("{error}: {SHARED_SOCKET_ADVICE}"),
             ControlError::NobodyThere(_) if self.mount.is_some() => {
                 format!("the daemon of {} is not running: mount the volume again", self.name())
             }
@@ -82,7 +105,7 @@ impl Volume {
     /// Its mount point or data directory, for messages.
     pub fn name(&self) -> String {
         let path = self.mount.as_ref().map(|mount| &mount.target).or(self.data.as_ref());
-        path.map_or_else(String::new, |path| printable(path).to_string())
+        path.cloned().or_else(shared_socket).map_or_else(String::new, |path| printable(&path).to_string())
     }
 }
 
@@ -223,11 +246,12 @@ fn nested_error(path: &Path, top: &Path, is_zone: bool) -> String {
 }
 
 /// The mount that contains the current directory, also from within a zone, an attached bucket or a branch; else the
-/// only mount.
+/// volume behind `NEXUS_SOCKET`; else the only mount.
 pub fn nearest() -> Result<Volume, String> {
     let here = std::env::current_dir().unwrap_or_default();
     match (enclosing(&here)?, mounted()?.as_slice()) {
         (Some(volume), _) => Ok(announced(volume)),
+        (None, _) if shared_socket().is_some() => Ok(Volume { data: None, mount: None }),
         (None, [only]) => Ok(announced(only.clone())),
         (None, []) => Err("no volume is mounted".to_owned()),
         (None, _) => Err("several volumes are mounted: select one with --mount".to_owned()),
@@ -263,6 +287,9 @@ fn announced(volume: Volume) -> Volume {
 
 /// The default volume if it exists and `is_usable`, as in earlier releases; else [`nearest`].
 fn unnamed(file: Option<&Path>, is_usable: fn(&Path) -> bool) -> Result<Volume, String> {
+    if file.is_none() && shared_socket().is_some() {
+        return nearest();
+    }
     let config = nexus::Config::load(file, nexus::Settings::default()).map_err(|error| error.to_string())?;
     let default = existing(config.data.clone());
     if file.is_some() || default.is_ok() && is_usable(&config.data) || mounted()?.is_empty() {

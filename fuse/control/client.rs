@@ -1,13 +1,16 @@
 //! The client of the control socket: one connection for each request.
 
-use std::io::{self, BufReader, Write};
+use std::io::{self, BufReader};
+use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::protocol::{MAX_REPLY_BYTES, Reply, ReplyLine, Request, RequestLine, VERSION, VersionOnly};
-use super::{Parts, socket};
+use super::protocol::{
+    MAX_REPLY_BYTES, MAX_REQUEST_BYTES, Reply, ReplyLine, Request, RequestLine, VERSION, VersionOnly,
+};
+use super::{Parts, Token, socket};
 
-/// A client for one daemon.
+/// A client for one daemon. It presents the token of [`Token::of_process`], if there is one.
 #[derive(Clone, Debug)]
 pub struct Client {
     socket: PathBuf,
@@ -43,13 +46,35 @@ impl Client {
 
     /// Sends a request and waits up to `timeout` for the reply.
     pub fn ask(&self, request: &Request, timeout: Duration) -> Result<Reply, ControlError> {
-        self.stream(request, timeout, &mut |_| Err("the daemon has streamed a result unasked".to_owned()))
+        self.exchange(request, None, timeout, &mut refuse_part)
+    }
+
+    /// Sends a request together with a copy of the descriptor `fd`, and waits up to `timeout` for the reply.
+    pub fn ask_with_fd(&self, request: &Request, fd: BorrowedFd<'_>, timeout: Duration) -> Result<Reply, ControlError> {
+        self.exchange(request, Some(fd), timeout, &mut refuse_part)
     }
 
     /// Sends a request, and passes the parts of its result to `parts` as they arrive. `timeout` applies to each.
     pub fn stream(&self, request: &Request, timeout: Duration, parts: &mut Parts<'_>) -> Result<Reply, ControlError> {
+        self.exchange(request, None, timeout, parts)
+    }
+
+    fn exchange(
+        &self,
+        request: &Request,
+        fd: Option<BorrowedFd<'_>>,
+        timeout: Duration,
+        parts: &mut Parts<'_>,
+    ) -> Result<Reply, ControlError> {
         let failed = |error: io::Error| ControlError::Io { socket: self.socket.clone(), error };
-        let mut stream = socket::connect(&self.socket).map_err(|error| match error.kind() {
+        let token = Token::of_process().map_err(ControlError::Refused)?;
+        let mut line = serde_json::to_vec(&RequestLine { version: VERSION, request: request.clone(), token })
+            .map_err(|error| failed(error.into()))?;
+        line.push(b'\n');
+        if line.len() as u64 > MAX_REQUEST_BYTES {
+            return Err(ControlError::Refused(format!("the request is longer than {MAX_REQUEST_BYTES} bytes")));
+        }
+        let stream = socket::connect(&self.socket).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused | io::ErrorKind::NotADirectory => {
                 ControlError::NobodyThere(self.socket.clone())
             }
@@ -58,10 +83,11 @@ impl Client {
         })?;
         stream.set_read_timeout(Some(timeout)).map_err(failed)?;
         stream.set_write_timeout(Some(timeout)).map_err(failed)?;
-        let mut line = serde_json::to_vec(&RequestLine { version: VERSION, request: request.clone() })
-            .map_err(|error| failed(error.into()))?;
-        line.push(b'\n');
-        stream.write_all(&line).map_err(failed)?;
+        match socket::send(&stream, &line, fd) {
+            // A daemon that turns the connection away has said why.
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => return Err(failed(error)),
+            _ => {}
+        }
         let mut lines = BufReader::new(stream);
         loop {
             let line = self.receive(&mut lines, timeout)?;
@@ -98,4 +124,8 @@ impl Client {
         }
         serde_json::from_slice(&line).map_err(bad)
     }
+}
+
+fn refuse_part(_: Reply) -> Result<(), String> {
+    Err("the daemon has streamed a result unasked".to_owned())
 }

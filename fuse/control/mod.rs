@@ -1,5 +1,5 @@
 //! The control protocol between the command line and the daemon: one line of JSON each way, over a Unix socket in the
-//! data directory that only its owner can use.
+//! data directory that only its owner can use, or over a shared socket that every local user can reach.
 
 mod client;
 mod health;
@@ -9,6 +9,7 @@ mod snapshots;
 mod socket;
 #[cfg(test)]
 mod tests;
+mod token;
 mod zones;
 
 #[expect(deprecated, reason = "the released names")]
@@ -19,10 +20,13 @@ pub use protocol::{
     AttachmentStatus, BackupStatus, ContentStatus, MountStatus, Reply, Request, SpaceStatus, Status, StoreLimitsText,
     StorePlace, StoreStatus, VERSION, ZoneStatus,
 };
-pub use server::{Handler, Parts, Server};
+pub use server::{Handler, Parts, Peer, Server};
 pub use snapshots::{
     BranchStatus, ChangeReport, ChangedPath, ConflictStatus, DiffDetail, DirectoryStatus, FileRef, MergeSide, NameRef,
     PathArgument, PathSelection, RawPath, ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest,
     SnapshotStatus,
 };
+pub use socket::Listener;
+pub(crate) use token::TOKEN_VARIABLE;
+pub use token::Token;
 pub use zones::{FailedZoneStatus, SharedZoneStatus, UnjoinedZone, ZoneChange, ZoneMember, ZoneRequest};

@@ -7,6 +7,8 @@
 //! ```
 //!
 //! A result of unbounded size is streamed: any number of lines with a `part` come before the reply or error.
+//!
+//! A request line may also have a `token`, and a descriptor (`SCM_RIGHTS`) may accompany its first byte.
 
 use std::path::PathBuf;
 
@@ -15,7 +17,7 @@ use serde::{Deserialize, Serialize};
 /// The protocol version. Both sides reject any other.
 pub const VERSION: u32 = 1;
 /// Maximum size of a request, including its newline.
-pub const MAX_REQUEST_BYTES: u64 = 64 << 10;
+pub const MAX_REQUEST_BYTES: u64 = 1 << 20;
 /// Maximum size of a reply, including its newline.
 pub const MAX_REPLY_BYTES: u64 = 16 << 20;
 
@@ -225,6 +227,8 @@ pub enum Request {
         /// The mount point of the volume that the view replaces.
         replaces: PathBuf,
     },
+    /// List the files outside the volume that hold its data or secrets. Returns [`Reply::Paths`].
+    PrivatePaths,
 }
 
 /// A store's location and encoding. Keys and credentials are referred to, never sent.
@@ -406,6 +410,11 @@ pub enum Reply {
     Services {
         /// The reply.
         answer: nexus_services::api::Response,
+    },
+    /// Reply to [`Request::PrivatePaths`].
+    Paths {
+        /// Files and directories that exist, as absolute paths without symbolic links.
+        paths: Vec<super::RawPath>,
     },
 }
 
@@ -631,6 +640,8 @@ pub struct SpaceStatus {
 pub(super) struct RequestLine {
     pub version: u32,
     pub request: Request,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<super::Token>,
 }
 
 /// The version alone, parsed first to distinguish a version mismatch from a malformed message.

@@ -1,27 +1,47 @@
 //! The server of the control socket: an accept thread, and one thread for each connection up to a limit.
 
 use std::io::{self, BufReader, PipeReader, PipeWriter, Write};
-use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::{Path, PathBuf};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
 
 use super::protocol::{
     MAX_REPLY_BYTES, MAX_REQUEST_BYTES, Reply, ReplyLine, Request, RequestLine, VERSION, VersionOnly,
 };
-use super::{ZoneRequest, socket};
+use super::socket::{self, Listener, Receiver};
+use super::{Token, ZoneRequest};
 
-/// Maximum concurrent connections. Further ones get an error.
+/// Maximum concurrent connections to one socket. Further ones get an error.
 const MAX_CONNECTIONS: usize = 128;
+/// How many connections to a shared socket one Unix user may have.
+pub(super) const MAX_CONNECTIONS_PER_USER: usize = 64;
 /// How long a client may take to send its request or read the reply.
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Receives the parts of a streamed result. It blocks while the receiver is behind, and fails once that is gone.
 pub type Parts<'a> = dyn FnMut(Reply) -> Result<(), String> + 'a;
+
+/// What is known about the sender of a request.
+#[derive(Debug)]
+pub struct Peer {
+    /// The effective user id of the process that connected, as Linux reports it.
+    pub uid: u32,
+    /// The token that came with the request.
+    pub token: Option<Token>,
+}
+
+impl Peer {
+    /// Whether it is the volume's owner: root or the daemon's user, without a token.
+    pub fn is_owner(&self) -> bool {
+        self.token.is_none() && (self.uid == 0 || self.uid == rustix::process::geteuid().as_raw())
+    }
+}
 
 /// Executes control requests. Called from several threads at once.
 pub trait Handler: Send + Sync {
@@ -33,12 +53,26 @@ pub trait Handler: Send + Sync {
         let _ = parts;
         self.handle(request)
     }
+
+    /// Handles a request of `peer`, which may have sent a descriptor with it. By default, only the owner is served.
+    fn serve(
+        &self,
+        peer: &Peer,
+        request: Request,
+        fd: Option<OwnedFd>,
+        parts: &mut Parts<'_>,
+    ) -> Result<Reply, String> {
+        drop(fd);
+        match peer.is_owner() {
+            true => self.stream(request, parts),
+            false => Err("permission denied: this daemon serves only the volume's owner, without a token".to_owned()),
+        }
+    }
 }
 
 /// A listening socket. Dropping it removes the socket and joins the accept thread. Requests in flight run to
 /// completion.
 pub struct Server {
-    path: PathBuf,
     stop: Option<PipeWriter>,
     thread: Option<JoinHandle<()>>,
 }
@@ -46,18 +80,21 @@ pub struct Server {
 impl Server {
     /// Listens on `path`, replacing a stale socket.
     pub fn start(path: &Path, handler: Arc<dyn Handler>) -> io::Result<Server> {
-        let listener = socket::listen(path)?;
+        Server::on(Listener::private(path)?, handler)
+    }
+
+    /// Serves a bound socket. Each server has its own threads and limits, so none can starve another.
+    pub fn on(listener: Listener, handler: Arc<dyn Handler>) -> io::Result<Server> {
         let (stopped, stop) = io::pipe()?;
         let thread = std::thread::Builder::new()
             .name("control".to_owned())
             .spawn(move || accept_all(&listener, &stopped, &handler))?;
-        Ok(Server { path: path.to_owned(), stop: Some(stop), thread: Some(thread) })
+        Ok(Server { stop: Some(stop), thread: Some(thread) })
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.path);
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -66,10 +103,11 @@ impl Drop for Server {
 }
 
 /// Accepts until the other end of `stopped` is closed.
-fn accept_all(listener: &UnixListener, stopped: &PipeReader, handler: &Arc<dyn Handler>) {
-    let serving = Arc::new(AtomicUsize::new(0));
+fn accept_all(listener: &Listener, stopped: &PipeReader, handler: &Arc<dyn Handler>) {
+    let serving = Arc::default();
+    let per_user = if listener.is_shared { MAX_CONNECTIONS_PER_USER } else { MAX_CONNECTIONS };
     loop {
-        let mut waiting = [PollFd::new(listener, PollFlags::IN), PollFd::new(stopped, PollFlags::IN)];
+        let mut waiting = [PollFd::new(&listener.socket, PollFlags::IN), PollFd::new(stopped, PollFlags::IN)];
         match poll(&mut waiting, None) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(error) => {
@@ -84,23 +122,22 @@ fn accept_all(listener: &UnixListener, stopped: &PipeReader, handler: &Arc<dyn H
         if listening.revents().is_empty() {
             continue;
         }
-        let stream = match listener.accept() {
-            Ok((stream, _)) => stream,
+        let identify = |(stream, _)| Ok((rustix::net::sockopt::socket_peercred(&stream)?.uid.as_raw(), stream));
+        let (uid, stream) = match listener.socket.accept().and_then(identify) {
+            Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!("the control socket cannot accept: {error}");
                 std::thread::sleep(Duration::from_millis(100));
                 continue;
             }
         };
-        if serving.fetch_add(1, Ordering::AcqRel) >= MAX_CONNECTIONS {
-            serving.fetch_sub(1, Ordering::AcqRel);
+        let Some(guard) = ConnectionGuard::admit(&serving, uid, per_user) else {
             let _ = send_reply(&stream, Err("too many requests at once: try again".to_owned()));
             continue;
-        }
-        let guard = ConnectionGuard(serving.clone());
+        };
         let handler = handler.clone();
         let spawned = std::thread::Builder::new().name("control-request".to_owned()).spawn(move || {
-            if let Err(error) = serve(&stream, handler.as_ref()) {
+            if let Err(error) = serve(&stream, uid, handler.as_ref()) {
                 tracing::debug!("a control connection failed: {error}");
             }
             drop(guard);
@@ -112,26 +149,45 @@ fn accept_all(listener: &UnixListener, stopped: &PipeReader, handler: &Arc<dyn H
 }
 
 /// Counts a connection for as long as it is served.
-struct ConnectionGuard(Arc<AtomicUsize>);
+struct ConnectionGuard {
+    /// The user id of each connection.
+    serving: Arc<Mutex<Vec<u32>>>,
+    uid: u32,
+}
 
-impl Drop for ConnectionGuard {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::AcqRel);
+impl ConnectionGuard {
+    fn admit(serving: &Arc<Mutex<Vec<u32>>>, uid: u32, per_user: usize) -> Option<ConnectionGuard> {
+        let mut all = serving.lock();
+        (all.len() < MAX_CONNECTIONS && all.iter().filter(|other| **other == uid).count() < per_user).then(|| {
+            all.push(uid);
+            ConnectionGuard { serving: serving.clone(), uid }
+        })
     }
 }
 
-fn serve(stream: &UnixStream, handler: &dyn Handler) -> io::Result<()> {
-    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+impl Drop for ConnectionGuard {
+    fn drop(&mut self) {
+        let mut all = self.serving.lock();
+        if let Some(index) = all.iter().position(|uid| *uid == self.uid) {
+            all.swap_remove(index);
+        }
+    }
+}
+
+fn serve(stream: &UnixStream, uid: u32, handler: &dyn Handler) -> io::Result<()> {
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
     let mut parts = |part| send_part(stream, part).map_err(|error| format!("cannot send the result: {error}"));
-    match socket::read_line(&mut BufReader::new(stream), MAX_REQUEST_BYTES) {
-        Ok(None) => Ok(()),
-        Ok(Some(line)) => send_reply(
-            stream,
-            parse(&line).inspect(log_request).and_then(|request| handler.stream(request, &mut parts)),
-        ),
-        Err(error) => send_reply(stream, Err(error.to_string())),
-    }
+    let mut receiver = Receiver { stream, deadline: Instant::now() + IO_TIMEOUT, fd: None };
+    let line = socket::read_line(&mut BufReader::new(&mut receiver), MAX_REQUEST_BYTES);
+    let result = match line {
+        Ok(None) => return Ok(()),
+        Ok(Some(line)) => parse(&line).and_then(|RequestLine { request, token, .. }| {
+            log_request(&request);
+            handler.serve(&Peer { uid, token }, request, receiver.fd, &mut parts)
+        }),
+        Err(error) => Err(error.to_string()),
+    };
+    send_reply(stream, result)
 }
 
 /// Logs a request, leaving out invitations and key commands, which are secret.
@@ -145,7 +201,11 @@ fn log_request(request: &Request) {
     }
 }
 
-fn parse(line: &[u8]) -> Result<Request, String> {
+fn parse(line: &[u8]) -> Result<RequestLine, String> {
+    if !line.trim_ascii_start().starts_with(b"{") {
+        // The parser would quote the line, which may be a token.
+        return Err("invalid request: expected a JSON object".to_owned());
+    }
     let bad = |error: serde_json::Error| format!("invalid request: {error}");
     let VersionOnly { version } = serde_json::from_slice(line).map_err(bad)?;
     if version != VERSION {
@@ -153,7 +213,7 @@ fn parse(line: &[u8]) -> Result<Request, String> {
             "the daemon speaks version {VERSION} of the control protocol, but the command line speaks version {version}: use the same nexus-fuse for both"
         ));
     }
-    serde_json::from_slice::<RequestLine>(line).map(|line| line.request).map_err(bad)
+    serde_json::from_slice(line).map_err(bad)
 }
 
 fn send_part(mut stream: &UnixStream, part: Reply) -> io::Result<()> {

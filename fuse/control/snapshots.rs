@@ -265,7 +265,8 @@ mod tests {
     #[test]
     fn paths_of_any_bytes_survive_json() {
         for (bytes, json) in [(&b"caf\xc3\xa9\n"[..], r#""café\n""#), (b"a\xff", "[97,255]")] {
-            let path = RawPath(<std::ffi::OsString as std::os::unix::ffi::OsStringExt>::from_vec(bytes.to_vec()).into());
+            let path =
+                RawPath(<std::ffi::OsString as std::os::unix::ffi::OsStringExt>::from_vec(bytes.to_vec()).into());
             assert_eq!(serde_json::to_string(&path).unwrap(), json);
             assert_eq!(serde_json::from_str::<RawPath>(json).unwrap(), path);
         }

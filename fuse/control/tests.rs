@@ -92,7 +92,7 @@ fn malformed_requests_are_rejected_and_the_server_survives() {
         (b"{\"version\":1,\"request\":{\"do\":\"check\"}}\n", "missing field"),
         (b"{\"version\":1,\"request\":{\"do\":\"sync\"}}", "truncated message"),
         (b"\xff\xfe\n", "invalid request"),
-        (&too_long, "longer than 65536"),
+        (&too_long, "longer than 1048576"),
     ];
     for (line, expected) in cases {
         let mut stream = UnixStream::connect(&path).unwrap();

@@ -1,5 +1,7 @@
 //! Handles the control requests that the command line sends to the daemon.
 
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -17,11 +19,12 @@ use nexus_kernel::{BlobId, Clock, FileId, StoreId, SystemClock, Timestamp};
 
 use super::health::{StoreMonitor, attachment_conditions};
 use super::mounts::Mounts;
+use super::private_paths;
 use super::run::check_outside;
 use crate::attach::Attachments;
 use crate::control::{
-    AttachmentStatus, BackupStatus, ContentStatus, Handler, Health, MountStatus, Parts, Reply, Request, SpaceStatus,
-    Status, StoreLimitsText, StorePlace, StoreStatus, ZoneRequest, ZoneStatus,
+    AttachmentStatus, BackupStatus, ContentStatus, Handler, Health, MountStatus, Parts, Peer, Reply, Request,
+    SpaceStatus, Status, StoreLimitsText, StorePlace, StoreStatus, ZoneRequest, ZoneStatus,
 };
 use crate::mount::{MountError, MountOptions, Mounted, Unmount, VolumeMount};
 use crate::snapshots;
@@ -37,6 +40,8 @@ pub struct DaemonHandler {
     attachments: Arc<Attachments>,
     zones: Arc<ZoneMounts>,
     config: Config,
+    /// The configuration file that `--config` named.
+    config_file: Option<PathBuf>,
     stores: Arc<StoreMonitor>,
     started: Instant,
 }
@@ -51,12 +56,27 @@ impl DaemonHandler {
         config: Config,
     ) -> DaemonHandler {
         let stores = StoreMonitor::start(&volume, &attachments);
-        DaemonHandler { volume, mounted, mounts: None, attachments, zones, config, stores, started: Instant::now() }
+        DaemonHandler {
+            volume,
+            mounted,
+            mounts: None,
+            attachments,
+            zones,
+            config,
+            config_file: None,
+            stores,
+            started: Instant::now(),
+        }
     }
 
     /// Lets the handler add and change mounts.
     pub(super) fn with_mounts(self, mounts: Arc<Mounts>) -> DaemonHandler {
         DaemonHandler { mounts: Some(mounts), ..self }
+    }
+
+    /// Tells the handler which configuration file the settings came from.
+    pub(super) fn with_config_file(self, config_file: Option<PathBuf>) -> DaemonHandler {
+        DaemonHandler { config_file, ..self }
     }
 
     fn mount_statuses(&self) -> Vec<MountStatus> {
@@ -290,9 +310,32 @@ impl Handler for DaemonHandler {
     }
 
     fn stream(&self, request: Request, parts: &mut Parts<'_>) -> Result<Reply, String> {
+        self.execute(request, None, parts)
+    }
+
+    fn serve(
+        &self,
+        peer: &Peer,
+        request: Request,
+        fd: Option<OwnedFd>,
+        parts: &mut Parts<'_>,
+    ) -> Result<Reply, String> {
+        match peer.is_owner() {
+            true => self.execute(request, fd, parts),
+            false => Err("permission denied: this daemon serves only the volume's owner, without a token".to_owned()),
+        }
+    }
+}
+
+impl DaemonHandler {
+    /// Executes a request that is allowed. `fd` is the descriptor that came with it.
+    fn execute(&self, request: Request, fd: Option<OwnedFd>, parts: &mut Parts<'_>) -> Result<Reply, String> {
         let text = |error: nexus::Error| error.to_string();
         match request {
             Request::Status => Ok(Reply::Status(Box::new(self.status()))),
+            Request::PrivatePaths => Ok(Reply::Paths {
+                paths: private_paths::list(&self.volume, &self.config, self.config_file.as_deref(), &self.attachments),
+            }),
             Request::Sync => self.volume.sync().map(|()| Reply::Done).map_err(text),
             Request::Checkpoint => self.volume.checkpoint().map(|()| Reply::Done).map_err(text),
             Request::Gc => self.volume.reclaim().map(|bytes| Reply::Reclaimed { bytes }).map_err(text),
@@ -390,6 +433,7 @@ impl Handler for DaemonHandler {
                 .add(&target, &source, &options)
                 .map(|mount| Reply::Text { text: mount.display().to_string() }),
             Request::Services { .. } | Request::MountView { .. } | Request::ServeRun { .. } => {
+                drop(fd);
                 Err("this daemon has no services".to_owned())
             }
             Request::Unmount => self.unmount().map(|()| Reply::Done),

@@ -92,6 +92,7 @@ fn command(plan: &Plan) -> Command {
     command.env(TUNABLES.0, tunables(std::env::var_os(TUNABLES.0)));
     // Credentials are looked up under HOME, which is unset when /etc/fstab is mounted at boot.
     command.envs(std::env::home_dir().map(|home| ("HOME", home)));
+    command.env_remove(crate::control::TOKEN_VARIABLE);
     command.arg("--data").arg(&config.data);
     command.arg("--metastore").arg(config.drivers.metastore.to_string());
     match &config.cloud {
@@ -130,6 +131,11 @@ fn command(plan: &Plan) -> Command {
     command.arg("--memory").arg(config.memory.to_string());
     if let Some(cache) = config.cache {
         command.arg("--cache").arg(cache.to_string());
+    }
+    for (flag, path) in [("--config", &plan.config_file), ("--shared-socket", &config.shared_socket)] {
+        if let Some(path) = path {
+            command.arg(flag).arg(path);
+        }
     }
     command.arg("--log").arg(config.log.to_string());
     if !config.options.is_empty() {

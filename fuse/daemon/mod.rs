@@ -6,6 +6,7 @@ mod launch;
 pub mod logger;
 mod mounts;
 mod panics;
+mod private_paths;
 mod run;
 
 pub use launch::{Ready, Reporter, start};

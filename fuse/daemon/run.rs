@@ -17,7 +17,7 @@ use super::handler::DaemonHandler;
 use super::launch::Ready;
 use super::mounts::Mounts;
 use super::{logger, panics};
-use crate::control::Server;
+use crate::control::{Listener, Server};
 use crate::mount::{self, MountError, MountOptions, MountSet, MountSpec, Mounted};
 
 /// How long to wait for a daemon that is shutting down to release the data directory.
@@ -36,6 +36,8 @@ pub struct Plan {
     pub source: String,
     /// All settings.
     pub config: Config,
+    /// The configuration file that `--config` named, as an absolute path.
+    pub config_file: Option<PathBuf>,
     /// Whether to log to the data directory instead of standard error.
     pub log_to_file: bool,
 }
@@ -67,6 +69,8 @@ pub enum Failure {
         data.display()
     )]
     Hidden { data: PathBuf, target: PathBuf },
+    #[error("cannot create the shared socket {}: {error}", path.display())]
+    SharedSocket { path: PathBuf, error: std::io::Error },
     #[error("cannot {0}: {1}")]
     System(&'static str, std::io::Error),
     #[error("the daemon stopped after an internal error; no acknowledged change is lost, so mount again")]
@@ -145,6 +149,7 @@ fn run_on(
     }
     check_not_hidden(&plan.config.data, &point.target)?;
     let folder = open_data_dir(&plan.config)?;
+    let shared = plan.config.shared_socket.as_deref().map(|path| listen_shared(path, &point.target)).transpose()?;
     if plan.log_to_file {
         logger::to_file(&Layout::of(folder.path()).daemon_log)
             .map_err(|error| Failure::System("open the log", error))?;
@@ -175,12 +180,16 @@ fn run_on(
     }
     mounts.attachments.restore();
     let (attachments, zones, config) = (mounts.attachments.clone(), mounts.zones.clone(), plan.config.clone());
-    let handler =
-        DaemonHandler::new(volume.clone(), mounted.clone(), attachments, zones, config).with_mounts(mounts.clone());
+    let handler = DaemonHandler::new(volume.clone(), mounted.clone(), attachments, zones, config);
+    let handler = Arc::new(handler.with_mounts(mounts.clone()).with_config_file(plan.config_file.clone()));
     notes.extend(handler.unmounted());
     // The mount works and can be unmounted without a socket, but commands cannot reach the daemon.
-    let server = Server::start(&Layout::of(volume.path()).socket, Arc::new(handler))
+    let server = Server::start(&Layout::of(volume.path()).socket, handler.clone())
         .inspect_err(|error| tracing::error!("cannot create the control socket: {error}"));
+    let shared = shared.map(move |listener| Server::on(listener, handler));
+    if let Some(Err(error)) = &shared {
+        notes.push(format!("cannot serve the shared socket: {error}"));
+    }
     notes.extend(volume.store_manager().startup_warnings().iter().cloned());
     for name in volume.store_manager().volatile_in_use() {
         let note = format!("store {name} was in memory: its content is lost, and reading it gives EIO");
@@ -206,7 +215,7 @@ fn run_on(
     mounts.branches.close();
     mounts.unmount_nested();
     mounts.zones.stop();
-    drop(server);
+    drop((shared, server));
     signals.end();
     let closed = match ended {
         Err(Failure::Panicked) => {
@@ -223,6 +232,15 @@ fn run_on(
     }
     tracing::info!("the daemon is exiting");
     closed
+}
+
+/// Binds the shared socket of a volume that is about to be mounted at `target`.
+fn listen_shared(path: &Path, target: &Path) -> Result<Listener, Failure> {
+    let listener = match path.parent().and_then(|dir| dir.canonicalize().ok()) {
+        Some(dir) if dir.starts_with(target) => Err(std::io::Error::other("the mount would hide it")),
+        _ => Listener::shared(path),
+    };
+    listener.map_err(|error| Failure::SharedSocket { path: path.to_owned(), error })
 }
 
 /// Refuses a mount point that contains the data directory or a store of an open volume.

@@ -23,6 +23,7 @@
 //! memory = "512M"            # NEXUS_MEMORY        --memory
 //! cache = "96M"              # NEXUS_CACHE         --cache
 //! log = "info"               # NEXUS_LOG           --log
+//! shared_socket = "/run/nexus.sock" # NEXUS_SHARED_SOCKET --shared-socket   a control socket for other users
 //! options = "noatime"        # NEXUS_OPTIONS       -o
 //! ```
 //!

@@ -67,6 +67,8 @@ pub struct Config {
     pub log: log::LevelFilter,
     /// Mount options for every mount, comma-separated.
     pub options: String,
+    /// The absolute path of a second control socket, which every local user can reach.
+    pub shared_socket: Option<PathBuf>,
 }
 
 /// The settings from one source. `None` leaves a value to another source or to the default.
@@ -139,6 +141,9 @@ pub struct Settings {
     /// See [`Config::options`].
     #[serde(default, deserialize_with = "list")]
     pub options: Option<String>,
+    /// See [`Config::shared_socket`].
+    #[serde(default)]
+    pub shared_socket: Option<PathBuf>,
 }
 
 impl Settings {
@@ -189,6 +194,7 @@ impl Settings {
                 .map(|level| parse_level(&level).map_err(|problem| setting("NEXUS_LOG", problem)))
                 .transpose()?,
             options: text("NEXUS_OPTIONS")?,
+            shared_socket: get("NEXUS_SHARED_SOCKET").map(PathBuf::from),
         })
     }
 
@@ -213,6 +219,9 @@ impl Settings {
         if let Some(key) = text.parse::<toml::Table>().map_err(refused)?.get("store_key").and_then(|key| key.as_str()) {
             let source = KeySource::parse_from(key, directory.as_deref());
             settings.store_key = Some(source.map_err(|problem| setting(path.display(), problem))?);
+        }
+        if let (Some(socket), Some(directory)) = (&mut settings.shared_socket, &directory) {
+            *socket = directory.join(&socket);
         }
         let may_be_relative = settings.data.as_ref().is_some_and(|data| data.is_relative())
             || settings.options.as_ref().is_some_and(|options| options.contains("data"));
@@ -272,6 +281,7 @@ impl Settings {
             store_key: overrides.store_key.or(self.store_key),
             memory: overrides.memory.or(self.memory),
             cache: overrides.cache.or(self.cache),
+            shared_socket: overrides.shared_socket.or(self.shared_socket),
             log: overrides.log.or(self.log),
             options: match (self.options, overrides.options) {
                 (Some(weak), Some(strong)) => Some(format!("{weak},{strong}")),
@@ -351,6 +361,8 @@ impl Settings {
             region: region.clone(),
             credentials: None,
         });
+        let shared_socket = self.shared_socket.map(std::path::absolute).transpose();
+        let shared_socket = shared_socket.map_err(|error| setting("shared_socket", error.to_string()))?;
         Ok(Config {
             data,
             drivers: Drivers { metastore, object_store },
@@ -372,6 +384,7 @@ impl Settings {
             store_key: self.store_key,
             memory,
             cache,
+            shared_socket,
             log: self.log.unwrap_or(log::LevelFilter::Info),
             options: {
                 let fencing = self.no_fencing.map(|is_off| if is_off { NO_FENCING } else { FENCING });

@@ -131,6 +131,10 @@ pub struct MountArgs {
     /// Mount options, comma-separated: ro, allow_other, noatime, ... (--help lists them all)
     #[arg(short = 'o', long = "options", value_name = "OPTIONS", long_help = options_help())]
     pub options: Vec<String>,
+    /// Also listen for commands on this socket, which every local user can reach by setting `NEXUS_SOCKET`. What they
+    /// may do depends on their token or user id
+    #[arg(long, value_name = "PATH", value_parser = typed_path())]
+    pub shared_socket: Option<PathBuf>,
     /// Stay in the foreground and log to standard error
     #[arg(short, long)]
     pub foreground: bool,
@@ -252,6 +256,7 @@ impl VolumeArgs {
             cache: self.cache,
             log: self.log,
             options: None,
+            shared_socket: None,
         })
     }
 }
@@ -269,7 +274,7 @@ impl MountArgs {
     /// The settings that these flags give.
     pub fn settings(&self) -> nexus::Result<Settings> {
         let options = Some(self.all_options()).filter(|options| !options.is_empty());
-        Ok(Settings { options, ..self.volume.settings()? })
+        Ok(Settings { options, shared_socket: self.shared_socket.clone(), ..self.volume.settings()? })
     }
 }
 
@@ -316,6 +321,7 @@ pub fn run_helper(call: &MountCall) -> Result<(), String> {
         listen: None,
         advertise: Vec::new(),
         options: vec![options],
+        shared_socket: None,
         foreground: false,
         daemon: None,
     };
@@ -428,7 +434,8 @@ fn plan(args: &MountArgs) -> Result<Plan, String> {
     if let Some(path) = [&target, &config.data].into_iter().find(|path| !args.foreground && path.to_str().is_none()) {
         return Err(format!("{} is not UTF-8: choose another name", printable(path)));
     }
-    Ok(Plan { target, source, config, log_to_file: true })
+    let config_file = args.volume.config.as_deref().and_then(|file| file.canonicalize().ok());
+    Ok(Plan { target, source, config, config_file, log_to_file: true })
 }
 
 /// The source to show in /proc/mounts: the volume as the user named it.

@@ -1,0 +1,81 @@
+//! [`Token`]: the secret that a client presents, and where the client finds it.
+
+use std::fmt;
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+use std::sync::OnceLock;
+
+use nexus_kernel::util::text::printable;
+use serde::{Deserialize, Serialize};
+
+/// The environment variable that holds a token.
+pub const TOKEN_VARIABLE: &str = "NEXUS_TOKEN";
+/// The environment variable that names a file with a token.
+const FILE_VARIABLE: &str = "NEXUS_TOKEN_FILE";
+/// The longest token. An OIDC token with many claims has a few kilobytes.
+const MAX_TOKEN_BYTES: usize = 64 << 10;
+
+/// An API token or an OIDC bearer token. Its `Debug` form leaves the secret out.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Token(String);
+
+impl Token {
+    /// The secret.
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+
+    /// The token in `NEXUS_TOKEN`, or else in the file that `NEXUS_TOKEN_FILE` names. Empty variables count as unset.
+    pub fn of_process() -> Result<Option<Token>, String> {
+        // The file may be a pipe, which can be read only once.
+        static TOKEN: OnceLock<Result<Option<Token>, String>> = OnceLock::new();
+        let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+        let find = || match (variable(TOKEN_VARIABLE), variable(FILE_VARIABLE)) {
+            (Some(token), _) => Token::parse(token.as_encoded_bytes(), TOKEN_VARIABLE).map(Some),
+            (None, Some(file)) => Token::read(Path::new(&file)).map(Some),
+            (None, None) => Ok(None),
+        };
+        TOKEN.get_or_init(find).clone()
+    }
+
+    fn read(path: &Path) -> Result<Token, String> {
+        // The message leaves the path out until it has proved to be one: it may be a token in the wrong variable.
+        let mut bytes = Vec::new();
+        File::open(path)
+            .and_then(|file| file.take(MAX_TOKEN_BYTES as u64 + 1).read_to_end(&mut bytes))
+            .map_err(|error| format!("cannot read the file that {FILE_VARIABLE} names: {error}"))?;
+        Token::parse(&bytes, &printable(path).to_string())
+    }
+
+    fn parse(bytes: &[u8], place: &str) -> Result<Token, String> {
+        let token = bytes.trim_ascii();
+        match bytes.len() <= MAX_TOKEN_BYTES && !token.is_empty() && token.iter().all(u8::is_ascii_graphic) {
+            true => Ok(Token(String::from_utf8_lossy(token).into_owned())),
+            false => Err(format!("invalid token in {place}: expected one word, as `nexus-fuse token create` prints")),
+        }
+    }
+}
+
+impl fmt::Debug for Token {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("Token(..)")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_one_word_and_is_never_printed() {
+        let token = Token::parse(b" secret\r\n", "here").unwrap();
+        assert_eq!((token.expose(), format!("{token:?}").as_str()), ("secret", "Token(..)"));
+        for bad in [&b"\n"[..], b"secret and more", b"secret\xff", &b"secret".repeat(MAX_TOKEN_BYTES)] {
+            let error = Token::parse(bad, "here").unwrap_err();
+            assert!(error.starts_with("invalid token in here") && !error.contains("secret"), "{error}");
+        }
+        assert!(!Token::read(Path::new("secret")).unwrap_err().contains("secret"));
+    }
+}

@@ -1,0 +1,58 @@
+//! The files outside the volume that hold its data or secrets, which `run` hides from its command.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use nexus::config::{Environment, KeySource};
+use nexus::{Config, Volume};
+
+use crate::attach::Attachments;
+use crate::control::RawPath;
+
+/// The variables that name the files of the daemon's own store credentials.
+const CREDENTIALS_VARIABLES: &[&str] = &[
+    "AWS_CONFIG_FILE",
+    "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
+    "AWS_SHARED_CREDENTIALS_FILE",
+    "AWS_WEB_IDENTITY_TOKEN_FILE",
+    "AZURE_FEDERATED_TOKEN_FILE",
+    "GOOGLE_APPLICATION_CREDENTIALS",
+    "GOOGLE_SERVICE_ACCOUNT",
+    "GOOGLE_SERVICE_ACCOUNT_PATH",
+];
+/// Where those files are by default, in the daemon's home directory.
+const CREDENTIALS_IN_HOME: &[&str] =
+    &[".aws/config", ".aws/credentials", ".config/gcloud/application_default_credentials.json"];
+
+/// The paths that exist, sorted and with symbolic links resolved. `config_file` is the one that `--config` named.
+pub(super) fn list(
+    volume: &Volume,
+    config: &Config,
+    config_file: Option<&Path>,
+    attachments: &Attachments,
+) -> Vec<RawPath> {
+    let key_file = |source: &KeySource| match source {
+        KeySource::File(path) => Some(path.clone()),
+        KeySource::Environment(_) | KeySource::Command(_) => None,
+    };
+    let mut paths = vec![volume.path().to_owned()];
+    paths.extend(config_file.map(Path::to_owned));
+    paths.extend(Environment::of_process().config_file());
+    paths.extend(config.shared_socket.clone());
+    paths.extend(config.store_key.as_ref().and_then(key_file));
+    paths.extend(volume.store_manager().directories());
+    let added = volume.store_manager().added();
+    for place in added.iter().map(|state| &state.store.place).chain(&volume.identity().cloud) {
+        paths.extend(place.coding.key.as_ref().and_then(|key| key_file(&key.source)));
+        paths.extend(place.credentials.as_ref().map(|credentials| credentials.file.clone()));
+    }
+    for attached in attachments.list() {
+        let url = attached.spec.url.parse::<nexus::config::StoreUrl>().ok();
+        paths.extend(url.as_ref().and_then(|url| url.folder()).map(Path::to_owned));
+        paths.extend(attached.spec.credentials);
+    }
+    paths.extend(CREDENTIALS_VARIABLES.iter().filter_map(std::env::var_os).map(PathBuf::from));
+    paths.extend(std::env::home_dir().iter().flat_map(|home| CREDENTIALS_IN_HOME.iter().map(|file| home.join(file))));
+    let existing: BTreeSet<_> = paths.iter().filter_map(|path| path.canonicalize().ok()).collect();
+    existing.into_iter().map(RawPath).collect()
+}
