@@ -16,10 +16,11 @@
 //!          define viewer: [user] or viewer from parent",
 //! )?;
 //! let mut tuples = MemoryTuples::default();
-//! for (user, relation, object) in [("user:ann", "viewer", "folder:deals"), ("folder:deals", "parent", "folder:acme")] {
-//!     tuples.insert(Tuple { object: object.parse()?, relation: relation.into(), user: user.parse()?, condition: None });
+//! for (user, relation, object) in [("user:ann", "viewer", "folder:a"), ("folder:a", "parent", "folder:b")] {
+//!     let (user, relation, object) = (user.parse()?, relation.to_owned(), object.parse()?);
+//!     tuples.insert(Tuple { object, relation, user, condition: None });
 //! }
-//! assert!(Engine::new(&model, &tuples).check(&"user:ann".parse()?, "viewer", &"folder:acme".parse()?)?);
+//! assert!(Engine::new(&model, &tuples).check(&"user:ann".parse()?, "viewer", &"folder:b".parse()?)?);
 //! # Ok::<(), nexus_rebac::Error>(())
 //! ```
 

@@ -104,7 +104,8 @@ fn is_part(text: &str, max_bytes: usize) -> bool {
 
 fn malformed(what: &str, text: &str, forms: &str) -> Error {
     Error::Invalid(format!(
-        "invalid {what} {text:?}: expected {forms}, where an id has 1 to {MAX_ID_BYTES} bytes and no space, \":\" or \"#\""
+        "invalid {what} {text:?}: expected {forms}, where an id has 1 to {MAX_ID_BYTES} bytes and no space, \
+         \":\" or \"#\""
     ))
 }
 

@@ -17,9 +17,10 @@ use crate::{Engine, Error, Model};
 /// The duration if `NEXUS_FUZZ_SECONDS` is not set.
 const DEFAULT_SECONDS: u64 = 1;
 const TOKENS: &str = "type relations define condition or and but not from with user group module viewer parent \
-                      list< map< > ( ) [ ] { } : , * # \" ' ''' \\ \\u12 r' b' // \n \r \t \0 é \u{feff} ? . .? ! - && `";
-const ATOMS: &str = "x x.a x.b x.c 0 -1 9223372036854775807 18446744073709551615u 1e308 '' 'é' '(' b'\\xff' null true [] \
-                     {} int timestamp('0001-01-01T00:00:00Z') duration('1e30h') duration('-1ns') ipaddress('::1')";
+                      list< map< > ( ) [ ] { } : , * # \" ' ''' \\ \\u12 r' b' // \n \r \t \0 é \u{feff} \
+                      ? . .? ! - && `";
+const ATOMS: &str = "x x.a x.b x.c 0 -1 9223372036854775807 18446744073709551615u 1e308 '' 'é' '(' b'\\xff' null true \
+                     [] {} int timestamp('0001-01-01T00:00:00Z') duration('1e30h') duration('-1ns') ipaddress('::1')";
 const FORMS: &str = "(@+@) (@-@) (@*@) (@/@) (@%@) (@<@) (@==@) (@||@) (@?@:@) (@)in(@) -(@) !(@) [@,@] {@:@} (@)[@] \
                      has((@).a) (@).map(x,@) (@).all(x,@) (@).exists_one(x,@) (@).filter(x,@) int(@) uint(@) double(@) \
                      string(@) bytes(@) timestamp(@) duration(@) type(@) size(@) (@).matches(@) (@).in_cidr(@) \
