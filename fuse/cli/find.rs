@@ -1,7 +1,7 @@
 //! Finds the volume that the user means (by mount point, data directory, name or default), and talks to its daemon.
 
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use nexus::config::Environment;
@@ -268,6 +268,17 @@ fn enclosing(path: &Path) -> Result<Option<Volume>, String> {
     Ok(with_bind_mounts()?.into_iter().filter(contains).max_by_key(depth))
 }
 
+/// The volume that `name` names, else that of the first of `paths` that is on a mount, else [`nearest`].
+pub fn by_paths<'a>(name: Option<&Path>, paths: impl IntoIterator<Item = &'a Path>) -> Result<Volume, String> {
+    let by_path = paths.into_iter().filter_map(resolve_parents).find_map(|path| Some((around(&path)?, path)));
+    match (name, by_path) {
+        (Some(name), Some((volume, path))) => check_within(name, &path).map(|()| volume),
+        (Some(name), None) => by_name(Some(name), None),
+        (None, Some((volume, _))) => Ok(volume),
+        (None, None) => nearest(),
+    }
+}
+
 /// Checks that `path`, which need not exist yet, is on a mount of the volume `name`.
 pub fn check_within(name: &Path, path: &Path) -> Result<(), String> {
     let real = |volume: &Volume| volume.data.as_deref().map(resolve);
@@ -349,4 +360,36 @@ fn existing(data: PathBuf) -> Result<Volume, String> {
 /// `path` as the mount table shows it. The root of a dead mount cannot be canonicalised, but its parent can.
 fn resolve(path: &Path) -> PathBuf {
     path.canonicalize().ok().or_else(|| through_parent(path)).unwrap_or_else(|| path.to_owned())
+}
+
+/// The absolute form of a path that need not exist. Symbolic links are followed, except in the last component.
+pub fn resolve_parents(path: &Path) -> Option<PathBuf> {
+    let absolute = std::path::absolute(path).ok()?;
+    let mut existing = absolute.ancestors().skip(usize::from(absolute.file_name().is_some()));
+    let (typed, mut resolved) = existing.find_map(|dir| Some((dir, dir.canonicalize().ok()?)))?;
+    for part in absolute.strip_prefix(typed).ok()?.components() {
+        match part {
+            Component::ParentDir => drop(resolved.pop()),
+            part => resolved.push(part),
+        }
+    }
+    Some(resolved)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_is_resolved_as_far_as_it_exists() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path().canonicalize().unwrap();
+        std::fs::create_dir(dir.join("real")).unwrap();
+        std::os::unix::fs::symlink("real", dir.join("link")).unwrap();
+        for (typed, resolved) in
+            [("link", "link"), ("link/gone/file", "real/gone/file"), ("gone/../x", "x"), ("real/..", "")]
+        {
+            assert_eq!(resolve_parents(&dir.join(typed)), Some(dir.join(resolved)), "{typed}");
+        }
+    }
 }

@@ -10,6 +10,7 @@ mod help;
 mod mount_helper;
 mod output;
 mod progress;
+mod services;
 mod snapshots;
 #[cfg(test)]
 mod tests;

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nexus_kernel::util::text::printable;
@@ -34,13 +34,7 @@ impl CommonArgs {
     /// Finds the volume: by `--mount`, the first of `paths` that is on a mount, the current directory, or the only
     /// mount.
     pub fn volume<'a>(&self, paths: impl IntoIterator<Item = &'a Path>) -> Result<Volume, String> {
-        let by_path = paths.into_iter().filter_map(resolve).find_map(|path| Some((find::around(&path)?, path)));
-        match (&self.mount, by_path) {
-            (Some(name), Some((volume, path))) => find::check_within(name, &path).map(|()| volume),
-            (Some(name), None) => find::by_name(Some(name), None),
-            (None, Some((volume, _))) => Ok(volume),
-            (None, None) => find::nearest(),
-        }
+        find::by_paths(self.mount.as_deref(), paths)
     }
 
     /// Finds a directory on a Nexus mount, and its volume.
@@ -105,21 +99,7 @@ pub fn hints<'a>(names: impl IntoIterator<Item = &'a NameRef>, paths: &'a [PathB
 
 /// A PATH argument in the form of the control protocol.
 pub fn path_argument(typed: &Path) -> PathArgument {
-    PathArgument { typed: RawPath(typed.to_owned()), absolute: resolve(typed).map(RawPath) }
-}
-
-/// The absolute form of a path that need not exist. Symbolic links are followed, except in the last component.
-fn resolve(path: &Path) -> Option<PathBuf> {
-    let absolute = std::path::absolute(path).ok()?;
-    let mut existing = absolute.ancestors().skip(usize::from(absolute.file_name().is_some()));
-    let (typed, mut resolved) = existing.find_map(|dir| Some((dir, dir.canonicalize().ok()?)))?;
-    for part in absolute.strip_prefix(typed).ok()?.components() {
-        match part {
-            Component::ParentDir => drop(resolved.pop()),
-            part => resolved.push(part),
-        }
-    }
-    Some(resolved)
+    PathArgument { typed: RawPath(typed.to_owned()), absolute: find::resolve_parents(typed).map(RawPath) }
 }
 
 /// Sends a request to the volume's daemon.
@@ -191,19 +171,6 @@ pub fn describe(dir: &DirectoryStatus) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_path_is_resolved_as_far_as_it_exists() {
-        let dir = tempfile::tempdir().unwrap();
-        let dir = dir.path().canonicalize().unwrap();
-        std::fs::create_dir(dir.join("real")).unwrap();
-        std::os::unix::fs::symlink("real", dir.join("link")).unwrap();
-        for (typed, resolved) in
-            [("link", "link"), ("link/gone/file", "real/gone/file"), ("gone/../x", "x"), ("real/..", "")]
-        {
-            assert_eq!(resolve(&dir.join(typed)), Some(dir.join(resolved)), "{typed}");
-        }
-    }
 
     #[test]
     fn only_a_name_in_the_snapshots_directory_is_a_snapshot_path() {

@@ -67,6 +67,8 @@ pub struct MountOptions {
     pub gid: Option<u32>,
     /// `subdir=PATH`: mount this directory of the volume instead of its root.
     pub subdir: Option<PathBuf>,
+    /// `as=PRINCIPAL`: mount the view of this user or agent.
+    pub principal: Option<String>,
     /// `data=PATH`: the volume's data directory.
     pub data: Option<PathBuf>,
     /// `cache_size=SIZE`, bytes.
@@ -142,6 +144,7 @@ impl MountOptions {
             "uid" => self.uid = Some(input::user_id(needed(name, value)?).map_err(|why| bad(name, value, &why))?),
             "gid" => self.gid = Some(input::group_id(needed(name, value)?).map_err(|why| bad(name, value, &why))?),
             "subdir" => self.subdir = Some(needed(name, value)?.into()),
+            "as" => self.principal = Some(needed(name, value)?.to_owned()),
             "data" => self.data = Some(needed(name, value)?.into()),
             "cache_size" => self.cache_bytes = Some(size(name, value)?),
             "memory" => self.memory_bytes = Some(size(name, value)?),

@@ -1,5 +1,7 @@
 //! The commands. Each file holds one command's arguments, help and action.
 
+mod access;
+mod agent;
 mod attach;
 mod branch;
 mod completions;
@@ -10,20 +12,25 @@ mod evict;
 mod flush;
 mod fsck;
 mod gc;
+mod identity;
 mod join;
+mod log;
 mod man;
 mod merge;
 pub mod metrics;
 mod migrate;
 pub mod mount;
 mod place;
+mod rebac;
 mod restore;
 mod scrub;
+mod service;
 mod share;
 mod snapshot;
 mod status;
 mod store;
 pub mod umount;
+mod undo;
 mod warmup;
 pub mod zone;
 
@@ -39,8 +46,11 @@ const NOT_CHECKED: u8 = 2;
 
 /// The headings of `--help`.
 pub const GROUPS: Groups = &[
-    ("Volumes", &["mount", "umount", "status", "metrics"]),
+    ("Volumes", &["mount", "umount", "status", "metrics", "service"]),
     ("Snapshots and branches", &["snapshot", "branch", "diff", "merge"]),
+    ("Agents and auditing", &["agent", "log", "undo"]),
+    ("Identity", &["user", "group", "token", "oidc", "whoami"]),
+    ("Access control", &["grant", "revoke", "grants", "why", "rebac"]),
     ("Object storage", &["store", "place", "migrate", "flush", "attach", "detach"]),
     ("Local cache", &["warmup", "evict", "du"]),
     ("Sharing", &["share", "join", "zone"]),
@@ -56,10 +66,24 @@ pub enum Command {
     Umount(umount::UmountArgs),
     Status(status::StatusArgs),
     Metrics(metrics::MetricsArgs),
+    Service(service::ServiceArgs),
     Snapshot(snapshot::SnapshotArgs),
     Branch(branch::BranchArgs),
     Diff(diff::DiffArgs),
     Merge(merge::MergeArgs),
+    Agent(agent::AgentArgs),
+    Log(log::LogArgs),
+    Undo(undo::UndoArgs),
+    User(identity::user::UserArgs),
+    Group(identity::group::GroupArgs),
+    Token(identity::token::TokenArgs),
+    Oidc(identity::oidc::OidcArgs),
+    Whoami(identity::whoami::WhoamiArgs),
+    Grant(access::grant::GrantArgs),
+    Revoke(access::revoke::RevokeArgs),
+    Grants(access::grants::GrantsArgs),
+    Why(access::why::WhyArgs),
+    Rebac(rebac::RebacArgs),
     Store(Box<store::StoreArgs>),
     Place(place::PlaceArgs),
     Migrate(migrate::MigrateArgs),
@@ -88,10 +112,24 @@ impl Command {
             Command::Umount(args) => umount::run(args),
             Command::Status(args) => status::run(args),
             Command::Metrics(args) => metrics::run(args),
+            Command::Service(args) => service::run(args),
             Command::Snapshot(args) => snapshot::run(args),
             Command::Branch(args) => branch::run(args),
             Command::Diff(args) => diff::run(args),
             Command::Merge(args) => merge::run(args),
+            Command::Agent(args) => agent::run(args),
+            Command::Log(args) => log::run(args),
+            Command::Undo(args) => undo::run(args),
+            Command::User(args) => identity::user::run(args),
+            Command::Group(args) => identity::group::run(args),
+            Command::Token(args) => identity::token::run(args),
+            Command::Oidc(args) => identity::oidc::run(args),
+            Command::Whoami(args) => identity::whoami::run(args),
+            Command::Grant(args) => access::grant::run(args),
+            Command::Revoke(args) => access::revoke::run(args),
+            Command::Grants(args) => access::grants::run(args),
+            Command::Why(args) => access::why::run(args),
+            Command::Rebac(args) => rebac::run(args),
             Command::Store(args) => store::run(args),
             Command::Place(args) => place::run(args),
             Command::Migrate(args) => migrate::run(args),

@@ -20,7 +20,7 @@ use crate::cli::mount_helper::{MountCall, enter_namespace};
 use crate::cli::output::{field, warn};
 use crate::cli::progress::Progress;
 use crate::cli::{CommandResult, find};
-use crate::control::{Reply, Request};
+use crate::control::{ControlError, Reply, Request};
 use crate::daemon::{self, Plan, Ready, Reporter, logger};
 use crate::mount::table::Entry;
 use crate::mount::{self, MountError, MountOptions};
@@ -35,6 +35,7 @@ Examples:
   nexus-fuse mount ./work --data ~/work.nexus     # a volume by data directory
   nexus-fuse mount /mnt/nexus -f --log debug      # stay in the foreground, with a detailed log
   nexus-fuse mount /mnt/nexus -o ro,allow_other
+  nexus-fuse mount /srv/bob --as bob              # only what bob may read, of a volume that is mounted
   nexus-fuse mount /mnt/nexus --volume far --store s3://bucket/prefix --region eu-west-1
   NEXUS_METASTORE=memory nexus-fuse mount /mnt/scratch --data /tmp/scratch
 
@@ -78,6 +79,7 @@ pub const MOUNT_OPTIONS: &[(&str, &str)] = &[
     ("default_permissions", "Linux checks mode bits and ACLs. Always on, except with root_only"),
     ("uid=N, gid=N", "Show all files as owned by this user or group"),
     ("subdir=PATH", "Mount this directory of the volume instead of its root"),
+    ("as=PRINCIPAL", "The same as --as: mount the view of this user or agent. The volume must be mounted already"),
     ("nocreate", "Fail if the volume does not exist. Implied by ro and subdir"),
     ("nonempty", "Allow a mount point that is not empty"),
     ("data=DIR, memory=SIZE, cache_size=SIZE", "The same as --data, --memory and --cache"),
@@ -118,6 +120,10 @@ pub struct MountArgs {
     /// The volume and its settings.
     #[command(flatten)]
     pub volume: VolumeArgs,
+    /// Mount the view of this user or agent, in which only what it may read exists. The volume must be mounted already.
+    /// The same as -o as=
+    #[arg(long = "as", value_name = "PRINCIPAL", conflicts_with = "foreground")]
+    pub principal: Option<String>,
     /// The FUSE transport: auto (io_uring if Linux offers it), device, io_uring or fuser. The same as -o transport=
     #[arg(long, value_name = "TRANSPORT")]
     pub transport: Option<Choice>,
@@ -268,6 +274,7 @@ impl MountArgs {
         options.extend(self.transport.map(|choice| format!("transport={choice}")));
         options.extend(self.listen.map(|address| format!("listen={address}")));
         options.extend(self.advertise.iter().map(|address| format!("advertise={address}")));
+        options.extend(self.principal.iter().map(|principal| format!("as={principal}")));
         options.join(",")
     }
 
@@ -284,7 +291,12 @@ pub fn run(args: &MountArgs) -> CommandResult {
         return Ok(run_daemon(args));
     }
     let options = args.all_options();
-    if parse(&options)?.remount {
+    let parsed = parse(&options)?;
+    // An open quote or a final backslash in -o would swallow the option, and the mount would show everything.
+    if args.principal.is_some() && parsed.principal != args.principal {
+        return Err(format!("invalid principal or mount options in {options:?}: check the commas and quotes"));
+    }
+    if parsed.remount {
         return remount(&args.target, &options).map(|()| ExitCode::SUCCESS);
     }
     let plan = plan(args)?;
@@ -317,6 +329,7 @@ pub fn run_helper(call: &MountCall) -> Result<(), String> {
     let args = MountArgs {
         target: call.target.clone(),
         volume,
+        principal: None,
         transport: None,
         listen: None,
         advertise: Vec::new(),
@@ -340,6 +353,9 @@ pub fn run_helper(call: &MountCall) -> Result<(), String> {
 /// Has the volume's daemon add the mount, or starts a daemon if there is none.
 fn start(plan: &Plan) -> Result<Ready, String> {
     let volume = find::Volume { data: Some(plan.config.data.clone()), mount: None };
+    if let Some(principal) = parse(&plan.config.options)?.principal {
+        return mount_view(&volume, plan, principal);
+    }
     let Ok(Reply::Status(status)) = volume.ask(&Request::Status, REMOUNT_TIMEOUT) else { return daemon::start(plan) };
     let mounted = mount::table::nexus_mounts().unwrap_or_default();
     let is_mounted = status.mounts.iter().any(|mount| mounted.iter().any(|entry| entry.target == mount.target));
@@ -375,6 +391,33 @@ fn start(plan: &Plan) -> Result<Ready, String> {
         status.pid
     );
     Ok(Ready { pid: status.pid, target, data: status.data, made: false, throwaway: false, notes: vec![note] })
+}
+
+/// Has the volume's daemon mount a view. It never starts a daemon, whose first mount would show everything.
+fn mount_view(volume: &find::Volume, plan: &Plan, principal: String) -> Result<Ready, String> {
+    let status = match volume.ask(&Request::Status, REMOUNT_TIMEOUT) {
+        Ok(Reply::Status(status)) => status,
+        Ok(other) => return Err(find::unexpected(&other)),
+        Err(ControlError::NobodyThere(_)) => {
+            return Err(format!(
+                "cannot mount a view of {}, which is not mounted: mount the volume first, or name another with \
+                 --volume or --data",
+                volume.name()
+            ));
+        }
+        Err(error) => return Err(error.to_string()),
+    };
+    if super::umount::is_in_other_namespace(status.pid) {
+        return Err("the volume's daemon is in another mount namespace: mount the view there".to_owned());
+    }
+    let notes = vec![format!("this is the view of {principal}")];
+    let (target, source, options) = (plan.target.clone(), plan.source.clone(), plan.config.options.clone());
+    match volume.request(&Request::MountView { target, source, options, principal }, find::STEP_TIMEOUT)? {
+        Reply::Text { text } => {
+            Ok(Ready { pid: status.pid, target: text.into(), data: status.data, made: false, throwaway: false, notes })
+        }
+        other => Err(find::unexpected(&other)),
+    }
 }
 
 /// Runs as the background daemon that `daemon::start` spawned.
@@ -424,7 +467,22 @@ fn plan(args: &MountArgs) -> Result<Plan, String> {
         settings.cache = options.cache_bytes.map(ByteSize).or(settings.cache);
         settings.resolve(&environment).map_err(text)?
     };
-    let source = source(args, &config, &environment);
+    let mut source = source(args, &config, &environment);
+    let options = parse(&config.options)?;
+    if options.principal.is_some() {
+        if args.foreground || args.daemon.is_some() {
+            return Err("the volume's running daemon serves a view: leave out --foreground".to_owned());
+        }
+        // Like other commands on a mounted volume, it falls back from the default volume to the nearest.
+        let is_named = args.volume.volume.is_some() || args.volume.data.is_some() || options.data.is_some();
+        if !is_named
+            && source == DEFAULT_VOLUME
+            && let Ok(find::Volume { data: Some(data), mount: Some(mount) }) =
+                find::by_name(None, args.volume.config.as_deref())
+        {
+            (config.data, source) = (data, mount.source);
+        }
+    }
     let target = std::path::absolute(nexus::config::input::path(&args.target)?)
         .map_err(|error| format!("cannot access {}: {error}", args.target.display()))?;
     if args.daemon.is_none() {
@@ -501,6 +559,7 @@ fn check_transport_unchanged(target: &Path, wanted: Choice, used: &str) -> Resul
 fn check_fixed_options_unchanged(target: &Path, wanted: &MountOptions, used: &MountOptions) -> Result<(), String> {
     let changed = [
         ("subdir", wanted.subdir.is_some() && wanted.subdir != used.subdir),
+        ("as", wanted.principal.is_some() && wanted.principal != used.principal),
         ("uid", wanted.uid.is_some() && wanted.uid != used.uid),
         ("gid", wanted.gid.is_some() && wanted.gid != used.gid),
         ("memory", wanted.memory_bytes.is_some() && wanted.memory_bytes != used.memory_bytes),
@@ -517,7 +576,9 @@ fn check_fixed_options_unchanged(target: &Path, wanted: &MountOptions, used: &Mo
 
 /// Drops unknown options, for `mount -s`.
 fn known_only(options: &str) -> String {
-    let known = |option: &&str| MountOptions::parse(option).is_ok();
+    // An invalid `as=` must fail the mount, which would show everything without it.
+    let is_view = |option: &str| option.split('=').next().map(input::clean) == Some("as");
+    let known = |option: &&str| MountOptions::parse(option).is_ok() || is_view(option);
     let mut quoted = false;
     let is_separator = |c: char| {
         quoted ^= c == '"';
@@ -554,6 +615,7 @@ mod tests {
     fn sloppy_mode_drops_unknown_options() {
         assert_eq!(known_only("ro,frobnicate,noatime,uid=x"), "ro,noatime");
         assert_eq!(known_only(""), "");
+        assert_eq!(known_only("x,as=bob,as="), "as=bob,as=");
         assert_eq!(known_only(r#"x,context="a,b""#), r#"context="a,b""#);
     }
 
@@ -579,6 +641,7 @@ mod tests {
         }
         for (wanted, used, name) in [
             ("uid=7", "", "uid"),
+            ("as=bob", "", "as"),
             ("gid=8", "gid=7", "gid"),
             ("subdir=b", "subdir=a", "subdir"),
             ("memory=1G", "memory=2G", "memory"),

@@ -1,0 +1,59 @@
+//! `nexus-fuse agent ls` and `agent show`: print agents.
+
+use nexus_kernel::util::text::printable;
+use nexus_services::api::{AgentInfo, Request, Response, Scope};
+
+use crate::cli::CommandResult;
+use crate::cli::find::Volume;
+use crate::cli::output::{Format, field, table};
+use crate::cli::services::{ask, or_dash, time, unexpected};
+
+/// Prints a table of all agents that the caller may see.
+pub fn all(volume: &Volume, format: Format) -> CommandResult {
+    let agents = list(volume, None)?;
+    let row = |agent: &AgentInfo| {
+        let [owner, state, generation, _, heartbeat, expires] = facts(agent).map(|(_, value)| value);
+        [agent.name.clone(), owner, state, generation, heartbeat, expires]
+    };
+    let header = ["NAME", "OWNER", "STATE", "GENERATION", "HEARTBEAT", "EXPIRES"];
+    format.print(&table(header, agents.iter().map(row)), &agents)
+}
+
+/// Prints one agent in full.
+pub fn one(volume: &Volume, name: &str, format: Format) -> CommandResult {
+    let agent = list(volume, Some(name.to_owned()))?.into_iter().find(|agent| agent.name == name);
+    let agent = agent.ok_or_else(|| format!("unknown agent {name}: `nexus-fuse agent ls` lists the agents"))?;
+    let mut lines = vec![format!("agent:{name}")];
+    lines.extend(facts(&agent).map(|(label, value)| field(label, value)));
+    for (title, scope) in [("Scope", &agent.scope), ("Scope of the current run", &agent.run_scope)] {
+        if let Some(scope) = scope {
+            lines.extend([String::new(), title.to_owned()].into_iter().chain(rules(scope)));
+        }
+    }
+    format.print(&lines, &agent)
+}
+
+fn list(volume: &Volume, name: Option<String>) -> Result<Vec<AgentInfo>, String> {
+    match ask(volume, Request::ListAgents { name })? {
+        Response::Agents(agents) => Ok(agents),
+        other => Err(unexpected(other)),
+    }
+}
+
+fn facts(agent: &AgentInfo) -> [(&'static str, String); 6] {
+    [
+        ("Owner", agent.owner.clone()),
+        ("State", agent.state.clone()),
+        ("Generation", agent.generation.to_string()),
+        ("Created", time(agent.created)),
+        ("Heartbeat", or_dash(agent.heartbeat.map(time))),
+        ("Expires", agent.expires.map_or_else(|| "never".to_owned(), time)),
+    ]
+}
+
+fn rules(scope: &Scope) -> impl Iterator<Item = String> {
+    let read = scope.read.iter().map(|path| field("Read", printable(&path.0)));
+    read.chain(scope.write.iter().map(|path| field("Write", printable(&path.0))))
+        .chain(scope.hide.iter().map(|pattern| field("Hide", pattern)))
+        .chain(scope.read_only.iter().map(|pattern| field("Read-only", pattern)))
+}

@@ -1,0 +1,29 @@
+//! `nexus-fuse whoami`: shows whom the daemon takes the caller for.
+
+use clap::Args;
+use nexus_services::api::{Request, Response};
+use serde_json::json;
+
+use crate::cli::CommandResult;
+use crate::cli::output::Format;
+use crate::cli::services::{MountFlag, ask, unexpected};
+
+/// Show your principal and privilege level
+#[derive(Args, Debug, Clone)]
+#[command(after_help = "Examples:\n  nexus-fuse whoami")]
+pub struct WhoamiArgs {
+    #[command(flatten)]
+    mount: MountFlag,
+    #[command(flatten)]
+    format: Format,
+}
+
+/// Runs the command.
+pub fn run(args: &WhoamiArgs) -> CommandResult {
+    match ask(&args.mount.volume()?, Request::WhoAmI)? {
+        Response::Identity { principal, level } => {
+            args.format.print(&[format!("{principal} ({level})")], &json!({ "principal": principal, "level": level }))
+        }
+        other => Err(unexpected(other)),
+    }
+}

@@ -1,0 +1,166 @@
+//! `nexus-fuse log`: prints, follows, summarises, verifies and configures the audit log.
+
+mod changes;
+mod line;
+mod read;
+mod summary;
+#[cfg(test)]
+mod tests;
+
+use std::path::PathBuf;
+
+use clap::builder::PossibleValuesParser;
+use clap::{ArgGroup, Args};
+use nexus::config::input;
+use nexus_kernel::util::text::printable;
+use nexus_services::api::{Event, LogFilter, Request, Response};
+
+use crate::cli::CommandResult;
+use crate::cli::find::Volume;
+use crate::cli::output::{Format, check_status, count, duration, field, section, table};
+use crate::cli::progress::Progress;
+use crate::cli::services::{MountFlag, absolute, agent_name, ask, ttl, unexpected};
+use read::Reader;
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse log --agent fixer --summary
+  nexus-fuse log --path /mnt/nexus/deals --op unlink,rename --since 10m
+  nexus-fuse log --follow --json
+  nexus-fuse log --follow --after 1042    # resume after the line that began with 1042
+  nexus-fuse log --verify
+  nexus-fuse log --retention 90d
+
+Each line has a cursor, the time, the principal, the operation and the path. --json prints one
+CloudEvents object per line. `gap` stands for events that were not recorded, and `missed` for events
+after the cursor that retention has removed.
+
+The log starts when the event-log service is loaded. Reads through the owner's mounts are not recorded.";
+
+/// Print, follow, summarise or verify the audit log
+#[derive(Args, Debug, Clone)]
+#[command(
+    after_help = EXAMPLES,
+    group = ArgGroup::new("reading")
+        .args(["agent", "user", "path", "op", "since", "after", "follow", "summary"])
+        .multiple(true),
+    group = ArgGroup::new("configuring").args(["retention", "spool", "settings"]).multiple(true).conflicts_with("reading")
+)]
+pub struct LogArgs {
+    /// Only the events of this agent and its sub-agents
+    #[arg(long, value_name = "NAME", value_parser = agent_name)]
+    agent: Option<String>,
+    /// Only the events of this user, or with `owner`, those of the volume's owner
+    #[arg(long, value_name = "NAME", conflicts_with = "agent")]
+    user: Option<String>,
+    /// Only the events at or below this path, which need not exist any more
+    #[arg(long)]
+    path: Option<PathBuf>,
+    /// Only these operations, comma-separated or repeated
+    #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(Event::OPS))]
+    op: Vec<String>,
+    /// Only the events since this long ago, such as 10m, or since a time such as 2026-01-31T09:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_since(text, now_sec()))]
+    since: Option<i64>,
+    /// Start after the event with this cursor
+    #[arg(long, value_name = "CURSOR", value_parser = input::count)]
+    after: Option<u64>,
+    /// Wait for new events. Starts at the end of the log, unless --after or --since is given
+    #[arg(short, long)]
+    follow: bool,
+    /// Count the events, and list the paths that were created, modified, deleted, renamed, read or denied
+    #[arg(long, conflicts_with = "follow")]
+    summary: bool,
+    /// Check the hash chains and print their heads. The exit status is 1 if the log is damaged
+    #[arg(long, conflicts_with_all = ["reading", "configuring"])]
+    verify: bool,
+    /// Set how long events are kept
+    #[arg(long, value_name = "DURATION", value_parser = ttl)]
+    retention: Option<u64>,
+    /// Set how many events of a zone may wait for the record store before views refuse changes
+    #[arg(long, value_name = "EVENTS", value_parser = input::count)]
+    spool: Option<u64>,
+    /// Print the retention and the size of the spool
+    #[arg(long)]
+    settings: bool,
+    #[command(flatten)]
+    mount: MountFlag,
+    #[command(flatten)]
+    format: Format,
+}
+
+impl LogArgs {
+    fn filter(&self) -> Result<LogFilter, String> {
+        let user = self.user.as_deref().map(|name| match name {
+            "owner" => name.to_owned(),
+            _ => format!("user:{}", name.strip_prefix("user:").unwrap_or(name)),
+        });
+        Ok(LogFilter {
+            principal: self.agent.as_ref().map(|name| format!("agent:{name}")).or(user),
+            path: self.path.as_deref().map(absolute).transpose()?,
+            ops: self.op.clone(),
+            since_sec: self.since,
+        })
+    }
+}
+
+/// Runs the command.
+pub fn run(args: &LogArgs) -> CommandResult {
+    let filter = args.filter()?;
+    let volume = args.mount.volume_of(&filter.path)?;
+    if args.verify {
+        return verify(&volume, args.format);
+    }
+    if args.settings || args.retention.is_some() || args.spool.is_some() {
+        return configure(&volume, args);
+    }
+    let mut reader = Reader { volume, filter, after: args.after };
+    if args.summary {
+        return reader.summarise(args.format);
+    }
+    if args.follow && args.after.is_none() && args.since.is_none() {
+        reader.skip_to_end()?;
+    }
+    reader.print(args.follow, args.format)
+}
+
+fn verify(volume: &Volume, format: Format) -> CommandResult {
+    let result = match Progress::during("verifying the log", || ask(volume, Request::VerifyLog))? {
+        Response::Verified(result) => result,
+        other => return Err(unexpected(other)),
+    };
+    let (events, mut lines) = (count(result.events, "event"), result.problems.clone());
+    lines.push(match result.problems.len() {
+        0 => format!("verified {events}: the log is intact"),
+        problems => format!("checked {events}: the log is damaged, with {}", count(problems as u64, "problem")),
+    });
+    let heads = result.heads.iter().map(|head| [head.node.clone(), head.hash.clone()]);
+    lines.extend(section(table(["NODE", "HEAD"], heads)));
+    format.print(&lines, &result).map(|_| check_status(result.problems.is_empty()))
+}
+
+fn configure(volume: &Volume, args: &LogArgs) -> CommandResult {
+    match ask(volume, Request::ConfigureLog { retention_sec: args.retention, spool_events: args.spool })? {
+        Response::LogSettings(settings) => {
+            let retention = field("Retention", duration(settings.retention_sec));
+            args.format.print(&[retention, field("Spool", count(settings.spool_events, "event"))], &settings)
+        }
+        other => Err(unexpected(other)),
+    }
+}
+
+/// Parses a time, or a duration before `now_sec`, into seconds since 1970.
+fn parse_since(text: &str, now_sec: i64) -> Result<i64, String> {
+    let text = input::clean(text);
+    // No duration has a hyphen, and every date has.
+    if !text.contains('-') {
+        return Ok(now_sec.saturating_sub_unsigned(input::duration_with_unit(text)?.as_secs()));
+    }
+    chrono::DateTime::parse_from_rfc3339(text).map(|time| time.timestamp()).map_err(|_| {
+        format!("invalid time {}: expected a date, time and offset, such as 2026-01-31T09:00:00Z", printable(text))
+    })
+}
+
+fn now_sec() -> i64 {
+    std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs().cast_signed())
+}

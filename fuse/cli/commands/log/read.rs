@@ -1,0 +1,87 @@
+//! Reads the log page by page, to print or summarise it.
+
+use std::io::{ErrorKind, Write};
+use std::process::ExitCode;
+
+use nexus_services::api::{EventPage, LogFilter, Request, Response};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use super::line;
+use super::summary::Tally;
+use crate::cli::CommandResult;
+use crate::cli::find::Volume;
+use crate::cli::output::{Format, warn};
+use crate::cli::services::{ask, unexpected};
+
+/// How long one request waits for an event, and so how long a closed pipe can go unnoticed.
+const WAIT_MS: u64 = 2000;
+
+/// A position in the filtered log of a volume.
+pub struct Reader {
+    pub volume: Volume,
+    pub filter: LogFilter,
+    /// The cursor. `None` is before the oldest event.
+    pub after: Option<u64>,
+}
+
+impl Reader {
+    /// Moves to the end of the log, and says on standard error that later events will be seen.
+    pub fn skip_to_end(&mut self) -> Result<(), String> {
+        let end = self.advance(Request::LogEnd)?.next;
+        warn(&format!("following the log after event {end}"));
+        Ok(())
+    }
+
+    /// Prints the events up to the end of the log, or with `follow`, until the output is closed.
+    pub fn print(&mut self, follow: bool, format: Format) -> CommandResult {
+        let mut out = std::io::stdout().lock();
+        loop {
+            let after = self.after;
+            let page = self.next(if follow { WAIT_MS } else { 0 }).map_err(|problem| match after {
+                Some(after) if follow => format!("{problem}; resume with --after {after}"),
+                _ => problem,
+            })?;
+            let missed = (page.missed > 0).then(|| line::missed(after.unwrap_or(0), page.missed, format));
+            let lines = missed.into_iter().chain(page.events.iter().map(|event| line::event(event, format)));
+            let text: String = lines.map(|line| line + "\n").collect();
+            match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+                Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(ExitCode::SUCCESS),
+                Err(error) => return Err(format!("cannot write the events: {error}")),
+                Ok(()) if !(page.more || follow) || is_closed(&out) => return Ok(ExitCode::SUCCESS),
+                Ok(()) => {}
+            }
+        }
+    }
+
+    /// Prints a summary of the events up to the end of the log.
+    pub fn summarise(&mut self, format: Format) -> CommandResult {
+        let mut tally = Tally::default();
+        loop {
+            let page = self.next(0)?;
+            tally.add(&page);
+            if !page.more {
+                let summary = tally.finish();
+                return format.print(&summary.lines(), &summary);
+            }
+        }
+    }
+
+    fn next(&mut self, wait_ms: u64) -> Result<EventPage, String> {
+        self.advance(Request::ReadLog { filter: self.filter.clone(), after: self.after, wait_ms })
+    }
+
+    fn advance(&mut self, request: Request) -> Result<EventPage, String> {
+        match ask(&self.volume, request)? {
+            Response::Events(page) => {
+                self.after = Some(page.next);
+                Ok(page)
+            }
+            other => Err(unexpected(other)),
+        }
+    }
+}
+
+/// Whether a pipe has lost its reader, or a terminal has hung up. Linux reports both unasked.
+fn is_closed(out: &impl std::os::fd::AsFd) -> bool {
+    poll(&mut [PollFd::new(out, PollFlags::empty())], Some(&Timespec::default())) == Ok(1)
+}
