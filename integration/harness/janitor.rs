@@ -8,6 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering};
 
 use crate::failure::{Check, During};
 use crate::hosts::Hosts;
@@ -23,11 +24,23 @@ impl Janitor {
     pub fn start(parent: &Path) -> Check<Janitor> {
         // The name is short because socket paths below it are limited to 107 bytes.
         let path = parent.canonicalize().during(parent.display())?.join(format!("nx.{:06x}", std::process::id()));
+        Janitor::watch(path, &Hosts::prefix())
+    }
+
+    /// Creates one more directory, in the system's temporary directory. Sweeping it leaves the process's others alone.
+    pub fn temporary() -> Check<Janitor> {
+        static NEXT: AtomicU16 = AtomicU16::new(0);
+        // The width is fixed because the sweep also matches longer paths that start with this one.
+        let name = format!("nxt.{:06x}.{:04x}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        Janitor::watch(std::env::temp_dir().canonicalize()?.join(name), "")
+    }
+
+    fn watch(path: PathBuf, network_prefix: &str) -> Check<Janitor> {
         fs::create_dir(&path).during(format!("cannot create {}", path.display()))?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
         let mut command = Command::new("bash");
         command.args(["-c", concat!("read -r _\n", include_str!("sweep"))]);
-        command.env("SCRATCH", &path).env("NETWORK_PREFIX", Hosts::prefix());
+        command.env("SCRATCH", &path).env("NETWORK_PREFIX", network_prefix);
         // Its own process group protects it from the signals that end the test.
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
         Ok(Janitor { path, watchdog: command.spawn().during("cannot start bash")? })

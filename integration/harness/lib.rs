@@ -14,6 +14,7 @@ pub mod ports;
 pub mod random;
 pub mod s3;
 pub mod scratch;
+pub mod servers;
 pub mod snapshotter;
 pub mod status;
 pub mod tool;

@@ -9,5 +9,5 @@ mod compat;
 pub mod disk;
 pub mod metastore;
 pub mod object_store;
-#[cfg(feature = "sqlite")]
 pub mod record_store;
+pub mod server;

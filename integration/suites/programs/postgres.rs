@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use rustix::process::{Signal, test_kill_process};
 
-use nexus_harness::failure::{Check, During, Stop, ensure};
+use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::signal;
 use nexus_harness::scratch::Scratch;
+use nexus_harness::servers::postgres_programs;
 use nexus_harness::tool::{Tool, wait_until};
 
 /// Stops the server in immediate mode after a load, and verifies its recovery.
@@ -75,7 +76,7 @@ struct Server {
 impl Server {
     fn new(lab: &Lab, root: &Path) -> Check<Server> {
         let server = Server {
-            programs: programs()?,
+            programs: postgres_programs()?,
             dir: root.join("postgres"),
             sockets: Scratch::new(&lab.scratch, "socket")?,
         };
@@ -160,16 +161,4 @@ fn end(pid: u32) -> Check {
         signal(pid, Signal::QUIT)?;
     }
     wait_until("the server exits", Duration::from_secs(60), || Ok(!lives()))
-}
-
-/// Debian's directory for the programs of the newest installed server.
-fn programs() -> Check<PathBuf> {
-    let mut versions: Vec<PathBuf> = Vec::new();
-    if let Ok(listing) = fs::read_dir("/usr/lib/postgresql") {
-        for version in listing {
-            versions.push(version?.path().join("bin"));
-        }
-    }
-    versions.sort();
-    versions.pop().ok_or_else(|| Stop::Failed("PostgreSQL is not installed".to_owned()))
 }

@@ -1,6 +1,7 @@
 //! The conformance suite for [`CacheStore`].
 //!
-//! Any value may be evicted early, so even a store that keeps nothing passes [`run`]. Real stores use [`run_keeping`].
+//! Any value may be evicted early, so even a store that keeps nothing passes [`run`]. Real stores use [`run_keeping`],
+//! or [`run_shared`] if they have a server.
 
 use std::sync::mpsc::TryRecvError;
 use std::time::Duration;
@@ -45,6 +46,35 @@ pub fn run_keeping(store: &dyn CacheStore, advance: &dyn Fn(Duration)) {
     time_to_live(store, advance);
     channels(store);
     slow_subscriber(store);
+}
+
+/// Also checks the guarantees of a store on a server, which has its own clock and delivers messages with a delay.
+/// `store` and `other` must be clients of the same, empty server.
+pub fn run_shared(store: &dyn CacheStore, other: &dyn CacheStore) {
+    const DELIVERY: Duration = Duration::from_secs(60);
+    run(store);
+    let (key, large) = (b"\0\r\n\xff", Bytes::from_iter((0..=255).cycle().take(1 << 20)));
+    for (value, ttl) in [(Bytes::new(), LONG), (large, Duration::MAX)] {
+        store.set(key, value.clone(), ttl).unwrap();
+        assert!(other.get(key).unwrap() == Some(value), "a value did not round-trip");
+    }
+    let short = Duration::from_millis(20);
+    store.set(key, Bytes::from_static(b"s"), short).unwrap();
+    std::thread::sleep(2 * short);
+    assert_eq!(other.get(key).unwrap(), None, "a value outlived its TTL");
+
+    let message = |n: usize| Bytes::copy_from_slice(&n.to_be_bytes());
+    store.publish("news", Bytes::from_static(b"before")).unwrap();
+    let (prompt, slow) = (store.subscribe("news").unwrap(), other.subscribe("news").unwrap());
+    let count = 2 * SUBSCRIBER_QUEUE;
+    for n in 0..count {
+        assert_eq!(store.publish("news", message(n)).unwrap(), 2);
+        assert_eq!(prompt.recv_timeout(DELIVERY).unwrap(), message(n));
+    }
+    for n in 0..SUBSCRIBER_QUEUE {
+        assert_eq!(slow.recv_timeout(DELIVERY).unwrap(), message(n), "the oldest messages are kept, in order");
+    }
+    assert_ne!(slow.try_recv(), Ok(message(SUBSCRIBER_QUEUE)), "the queue of a subscriber is bounded");
 }
 
 fn time_to_live(store: &dyn CacheStore, advance: &dyn Fn(Duration)) {

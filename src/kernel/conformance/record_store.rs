@@ -1,10 +1,10 @@
-//! The conformance suite for [`RecordStore`]. It uses plain SQL with the column types INTEGER, REAL, TEXT and BLOB.
+//! The conformance suite for [`RecordStore`]. It uses the SQL that all dialects share, except for column types.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::error::{Error, Result};
-use crate::ports::record_store::{RecordStore, RecordTransaction, Row, Value};
+use crate::ports::record_store::{Dialect, RecordStore, RecordTransaction, Row, Value};
 
 /// How often each thread increments the counter.
 const ADDITIONS: i64 = 100;
@@ -13,19 +13,22 @@ const ADDITIONS: i64 = 100;
 pub fn run(new: &dyn Fn() -> Arc<dyn RecordStore>) {
     values(&*new());
     parameters(&*new());
+    native_parameters(&*new());
     rows_changed(&*new());
     commits_are_atomic(&*new());
     failed_transactions_leave_nothing(&*new());
     unique_keys(&*new());
     transactions_are_serializable(&*new());
     bad_statements(&*new());
+    let store = new();
+    migrate_concurrently(&[&*store, &*store]);
 }
 
 /// Checks the guarantees of a persistent store. `open` must reopen the same, initially empty store; the previous
 /// instance is always dropped first.
 pub fn run_durable(open: &dyn Fn() -> Arc<dyn RecordStore>) {
     let store = open();
-    execute(&*store, "CREATE TABLE kept (id INTEGER PRIMARY KEY, body BLOB)", &[]);
+    execute(&*store, &format!("CREATE TABLE kept (id INTEGER PRIMARY KEY, body {})", blob_type(&*store)), &[]);
     let blob = Value::Blob((0..=255).cycle().take(100_000).collect());
     execute(&*store, "INSERT INTO kept VALUES (?1, ?2)", &[int(1), blob.clone()]);
     let failed = store.transaction(&mut |transaction| {
@@ -39,6 +42,13 @@ pub fn run_durable(open: &dyn Fn() -> Arc<dyn RecordStore>) {
     execute(&*store, "UPDATE kept SET body = NULL", &[]);
     drop(store);
     assert_eq!(open().query("SELECT id, body FROM kept", &[]).unwrap(), [[int(1), Value::Null]]);
+}
+
+fn blob_type(store: &dyn RecordStore) -> &'static str {
+    match store.dialect() {
+        Dialect::Sqlite => "BLOB",
+        Dialect::Postgres => "BYTEA",
+    }
 }
 
 fn int(value: i64) -> Value {
@@ -69,15 +79,18 @@ fn one(rows: Vec<Row>) -> Value {
 fn values(store: &dyn RecordStore) {
     let long = "ä\u{10ffff}".repeat(50_000);
     let kinds: [(&str, Vec<Value>); 4] = [
-        ("INTEGER", [0, 1, -1, i64::MAX, i64::MIN].map(int).to_vec()),
+        ("BIGINT", [0, 1, -1, i64::MAX, i64::MIN].map(int).to_vec()),
         (
-            "REAL",
+            "FLOAT8",
             [0.0, 1.0, -1.5, 0.1, 9_007_199_254_740_993.0, f64::MAX, f64::MIN_POSITIVE, 5e-324, f64::NEG_INFINITY]
                 .map(Value::Real)
                 .to_vec(),
         ),
-        ("TEXT", ["", "a", "12", "1e3", "it's \"quoted\"", "nul \0 within", "NULL", &long].map(text).to_vec()),
-        ("BLOB", [vec![], vec![0], vec![0xff; 3], b"text".to_vec(), vec![7; 1 << 20]].map(Value::Blob).to_vec()),
+        ("TEXT", ["", "a", "12", "1e3", "it's \"quoted\"", "NULL", &long].map(text).to_vec()),
+        (
+            blob_type(store),
+            [vec![], vec![0], vec![0xff; 3], b"text".to_vec(), vec![7; 1 << 20]].map(Value::Blob).to_vec(),
+        ),
     ];
     for (kind, mut values) in kinds {
         values.push(Value::Null);
@@ -90,15 +103,18 @@ fn values(store: &dyn RecordStore) {
         let expected: Vec<Row> = values.into_iter().map(|value| vec![value]).collect();
         assert!(rows == expected, "a value of type {kind} did not round-trip");
     }
-    let id = int(100);
-    let kept = store.transaction(&mut |transaction| {
-        let sql = "INSERT INTO of_REAL (id, value) VALUES (?1, ?2)";
-        transaction.execute(sql, &[id.clone(), Value::Real(f64::NAN)]).map(|_| ())
-    });
-    let rows = store.query("SELECT value FROM of_REAL WHERE id = ?1", &[id]).unwrap();
-    match kept {
-        Ok(()) => assert!(matches!(one(rows), Value::Real(real) if real.is_nan()), "NaN became something else"),
-        Err(_) => assert_eq!(rows, Vec::<Row>::new()),
+    // A store may reject these, but not change them.
+    for (kind, value) in [("FLOAT8", Value::Real(f64::NAN)), ("TEXT", text("nul \0 within"))] {
+        let kept = store.transaction(&mut |transaction| {
+            let sql = format!("INSERT INTO of_{kind} (id, value) VALUES (?1, ?2)");
+            transaction.execute(&sql, &[int(100), value.clone()]).map(|_| ())
+        });
+        let rows = store.query(&format!("SELECT value FROM of_{kind} WHERE id = ?1"), &[int(100)]).unwrap();
+        match kept {
+            // NaN is not equal to itself.
+            Ok(()) => assert_eq!(format!("{:?}", one(rows)), format!("{value:?}")),
+            Err(_) => assert_eq!(rows, Vec::<Row>::new()),
+        }
     }
 }
 
@@ -114,6 +130,57 @@ fn parameters(store: &dyn RecordStore) {
         assert!(result.is_err(), "{} parameters for one: {result:?}", params.len());
     }
     assert_eq!(store.query("SELECT a FROM p WHERE a IS NULL", &[]).unwrap(), Vec::<Row>::new());
+}
+
+/// The statements that a query builder writes for the store's dialect.
+fn native_parameters(store: &dyn RecordStore) {
+    let p = |number: usize| match store.dialect() {
+        Dialect::Sqlite => "?".to_owned(),
+        Dialect::Postgres => format!("${number}"),
+    };
+    execute(store, &format!("CREATE TABLE q (id BIGINT PRIMARY KEY, name TEXT, body {})", blob_type(store)), &[]);
+    let maximum = || store.query("SELECT COUNT(*), MAX(id) FROM q", &[]).unwrap();
+    assert_eq!(maximum(), [[int(0), Value::Null]]);
+    let rows: Vec<_> = (0..2000).map(|n| format!("({}, {}, {})", p(3 * n + 1), p(3 * n + 2), p(3 * n + 3))).collect();
+    let body = |id| if id % 2 == 0 { Value::Null } else { Value::Blob(vec![id as u8]) };
+    let params: Vec<Value> = (0..2000).flat_map(|id| [int(id), text("?1 $1"), body(id)]).collect();
+    let insert = format!("INSERT INTO q VALUES {} ON CONFLICT (id) DO NOTHING", rows.join(", "));
+    assert_eq!([execute(store, &insert, &params), execute(store, &insert, &params)], [2000, 0]);
+    assert_eq!(maximum(), [[int(2000), int(1999)]]);
+    let upsert = format!("INSERT INTO q VALUES {} ON CONFLICT (id) DO UPDATE SET name = excluded.name", rows[0]);
+    for name in [Value::Null, text("new")] {
+        assert_eq!(execute(store, &upsert, &[int(1), name, Value::Null]), 1);
+    }
+    let select = format!("SELECT {}, '?1', name, body FROM q WHERE id > {} ORDER BY id LIMIT {}", p(1), p(2), p(3));
+    let found = store.query(&select, &[int(7), int(0), int(2)]).unwrap();
+    assert_eq!(found, [[int(7), text("?1"), text("new"), body(1)], [int(7), text("?1"), text("?1 $1"), body(2)]]);
+}
+
+/// Applies the same numbered changes to the schema from one thread per element of `stores`, and checks that each is
+/// applied once. All elements must be connections to the same, empty store.
+pub fn migrate_concurrently(stores: &[&dyn RecordStore]) {
+    const VERSIONS: i64 = 5;
+    let migrate = |transaction: &mut dyn RecordTransaction, version: i64| {
+        transaction.execute("CREATE TABLE IF NOT EXISTS versions (version BIGINT PRIMARY KEY)", &[])?;
+        if transaction.query("SELECT version FROM versions WHERE version = ?1", &[int(version)])?.is_empty() {
+            transaction.execute(&format!("CREATE TABLE v{version} (id BIGINT)"), &[])?;
+            transaction.execute(&format!("CREATE INDEX v{version}_id ON v{version} (id)"), &[])?;
+            transaction.execute("INSERT INTO versions VALUES (?1)", &[int(version)])?;
+        }
+        Ok(())
+    };
+    let start = std::sync::Barrier::new(stores.len());
+    std::thread::scope(|scope| {
+        for store in stores {
+            scope.spawn(|| {
+                let connected = store.query("SELECT 1", &[]);
+                start.wait();
+                connected.unwrap();
+                (0..VERSIONS).for_each(|version| retried(*store, &mut |transaction| migrate(transaction, version)));
+            });
+        }
+    });
+    assert_eq!(one(stores[0].query("SELECT COUNT(*) FROM versions", &[]).unwrap()), int(VERSIONS));
 }
 
 fn rows_changed(store: &dyn RecordStore) {

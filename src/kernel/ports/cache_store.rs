@@ -18,6 +18,9 @@ pub type Message = Bytes;
 /// - A value is never returned after its time to live. Any value may be evicted earlier.
 /// - A subscriber receives, in order, the messages that one publisher sends after `subscribe` has returned.
 /// - A subscriber that falls more than [`SUBSCRIBER_QUEUE`] messages behind loses the newest ones.
+/// - While a store's server is unreachable, calls fail with [`Error::Unavailable`](crate::Error::Unavailable) and
+///   messages are lost. Subscriptions continue once it is back. A message that is sent as a connection breaks may arrive
+///   twice.
 pub trait CacheStore: Send + Sync {
     /// Returns the value at `key`, unless it has expired or been evicted.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
@@ -25,7 +28,8 @@ pub trait CacheStore: Send + Sync {
     fn set(&self, key: &[u8], value: Bytes, ttl: Duration) -> Result<()>;
     /// Removes `key`.
     fn delete(&self, key: &[u8]) -> Result<()>;
-    /// Sends a message to all subscribers of `channel`. Returns how many accepted it.
+    /// Sends a message to all subscribers of `channel`. Returns how many accepted it. A server also counts those that
+    /// are too far behind to keep it.
     fn publish(&self, channel: &str, message: Message) -> Result<usize>;
     /// Subscribes to messages published on `channel` from now on, until the receiver is dropped.
     fn subscribe(&self, channel: &str) -> Result<Receiver<Message>>;

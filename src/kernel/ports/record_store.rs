@@ -13,7 +13,7 @@ pub enum Value {
     Integer(i64),
     /// 64-bit float. A store may reject NaN.
     Real(f64),
-    /// UTF-8 text.
+    /// UTF-8 text. A store may reject the character U+0000.
     Text(String),
     /// Bytes.
     Blob(Vec<u8>),
@@ -53,6 +53,8 @@ pub trait RecordStore: Send + Sync {
 }
 
 /// An open transaction. Implementors guarantee that its queries see its own changes.
+///
+/// A statement that fails may abort the transaction. All later statements and the commit then fail too.
 pub trait RecordTransaction {
     /// Runs a statement and returns the number of rows changed.
     fn execute(&mut self, sql: &str, params: &[Value]) -> Result<u64>;

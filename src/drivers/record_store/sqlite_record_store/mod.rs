@@ -1,249 +1,180 @@
-//! A record store in a SQLite database, with one connection that threads take turns to use.
+//! A record store in a SQLite database, with one connection for transactions and a few for queries.
 //!
 //! Transactions take the write lock when they begin, so they wait for other processes instead of hitting a conflict
-//! halfway.
+//! halfway. The database is in WAL mode, so queries never wait for them.
 
-use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+mod session;
+
+use std::fs::File;
+use std::io::{self, Read, Seek};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ports::record_store::{RecordStore, RecordTransaction, Row, Value};
-use parking_lot::ReentrantMutex;
-use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
-use rusqlite::types::{ToSqlOutput, ValueRef};
-use rusqlite::{Connection, ErrorCode, OpenFlags, Statement, ffi, params_from_iter};
+use parking_lot::{Mutex, ReentrantMutex, ReentrantMutexGuard};
+use rusqlite::{Connection, OpenFlags};
 
-/// How long a statement waits for another process that uses the database.
-const BUSY_WAIT: Duration = Duration::from_secs(10);
+use self::session::Session;
 
-/// The only pragmas that callers may use. Others could weaken durability.
-const PRAGMAS: [&str; 2] = ["table_info", "user_version"];
+/// The most queries that run at once. Each connection has a page cache of 2 MB.
+const READERS: usize = 4;
+/// The size that the write-ahead log shrinks back to after a large transaction.
+const WAL_LIMIT_BYTES: i64 = 16 << 20;
 
 /// A record store in SQLite.
 ///
 /// A closure of [`RecordStore::transaction`] must use the transaction it is given: the store
 /// itself refuses to be used from within one.
 pub struct SqliteRecordStore {
-    name: String,
+    /// `None` for a database in memory, which only the writer can reach.
+    path: Option<PathBuf>,
+    /// Opened on demand.
+    readers: [Mutex<Option<Session>>; READERS],
     /// Reentrant, so that use from within a transaction is an error instead of a deadlock.
-    connection: ReentrantMutex<Connection>,
-    /// Whether the running statement is the driver's own rather than a caller's.
-    own: Arc<AtomicBool>,
+    writer: ReentrantMutex<Session>,
+    commits: AtomicU64,
+    /// The database file, once it has been copied. It is closed last, because closing any descriptor of a file releases
+    /// the POSIX locks that SQLite holds on it.
+    file: Mutex<Option<File>>,
 }
 
 impl SqliteRecordStore {
-    /// Opens the database at `path`, creating it if necessary. Fails with [`Error::Corrupt`] if the file is not a
-    /// database.
+    /// Opens the database at `path`, creating it with mode 0600 if necessary. Fails with [`Error::Corrupt`] if the file
+    /// is not a database.
     pub fn open(path: &Path) -> Result<SqliteRecordStore> {
-        let name = path.display().to_string();
-        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let connection = Connection::open_with_flags(path, flags).map_err(|error| translate(&name, error))?;
-        let store = SqliteRecordStore::new(name, connection)?;
-        let mode: String = store
-            .own(|connection| connection.pragma_update_and_check(None, "journal_mode", "WAL", |row| row.get(0)))?;
-        if mode != "wal" {
-            return Err(store.refuse(format_args!("cannot keep a write-ahead log here, only \"{mode}\"")));
+        let failed = |error| Error::from_io(format!("record store {}", path.display()), &error);
+        // SQLite gives its other files the mode of this one.
+        if let Err(error) = File::options().write(true).create_new(true).mode(0o600).open(path)
+            && error.kind() != io::ErrorKind::AlreadyExists
+        {
+            return Err(failed(error));
         }
-        store.own(|connection| connection.pragma_update(None, "synchronous", "FULL"))?;
-        Ok(store)
+        let path = path.canonicalize().map_err(failed)?;
+        let writer = connect(&path)?;
+        let mode: String = writer.own(|connection| {
+            connection.pragma_update(None, "journal_size_limit", WAL_LIMIT_BYTES)?;
+            connection.pragma_update_and_check(None, "journal_mode", "WAL", |row| row.get(0))
+        })?;
+        if mode != "wal" {
+            return Err(writer.refuse(format_args!("cannot keep a write-ahead log here, only \"{mode}\"")));
+        }
+        Ok(SqliteRecordStore::new(Some(path), writer))
     }
 
     /// Opens an empty store in memory, which is lost when it is dropped.
     pub fn open_in_memory() -> Result<SqliteRecordStore> {
-        let name = "in memory".to_owned();
-        let connection = Connection::open_in_memory().map_err(|error| translate(&name, error))?;
-        SqliteRecordStore::new(name, connection)
+        Ok(SqliteRecordStore::new(None, Session::new("in memory".to_owned(), Connection::open_in_memory())?))
     }
 
-    fn new(name: String, connection: Connection) -> Result<SqliteRecordStore> {
-        let own = Arc::new(AtomicBool::new(false));
-        let seen = own.clone();
-        connection.authorizer(Some(move |context: AuthContext<'_>| match seen.load(Ordering::Relaxed) {
-            true => Authorization::Allow,
-            false => permit(&context),
-        }));
-        let store = SqliteRecordStore { name, connection: ReentrantMutex::new(connection), own };
-        store.own(|connection| {
-            connection.busy_timeout(BUSY_WAIT)?;
-            connection.pragma_update(None, "foreign_keys", true)
+    fn new(path: Option<PathBuf>, writer: Session) -> SqliteRecordStore {
+        let (readers, commits, file) = Default::default();
+        SqliteRecordStore { path, readers, writer: ReentrantMutex::new(writer), commits, file }
+    }
+
+    /// The number of transactions that this instance has committed.
+    pub fn commits(&self) -> u64 {
+        self.commits.load(Ordering::SeqCst)
+    }
+
+    /// Lets `read` read the database file as it is now, with all committed transactions in it. Transactions continue
+    /// meanwhile. Pages keep their positions from one copy to the next, so copies can be incremental.
+    pub fn copy<T>(&self, read: impl FnOnce(&mut dyn Read) -> Result<T>) -> Result<T> {
+        let path = self.path.as_deref().ok_or(Error::NotSupported)?;
+        let failed = |error| Error::from_io(format!("copy {}", path.display()), &error);
+        let mut slot = self.file.lock();
+        let file = match slot.take() {
+            Some(file) => slot.insert(file),
+            None => slot.insert(File::open(path).map_err(failed)?),
+        };
+        // A read transaction that begins while the log is empty keeps checkpoints from writing to the file.
+        let pin = connect(path)?;
+        let writer = self.writer()?;
+        writer.own(|connection| connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())))?;
+        pin.own(|connection| {
+            connection.execute_batch("BEGIN")?;
+            connection.query_row("SELECT COUNT(*) FROM sqlite_schema", [], |_| Ok(()))
         })?;
-        Ok(store)
-    }
-
-    /// Runs the driver's own statements, which bypass the authorizer.
-    fn own<T>(&self, work: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Result<T> {
-        let connection = self.connection.lock();
-        self.own.store(true, Ordering::Relaxed);
-        let result = work(&connection);
-        self.own.store(false, Ordering::Relaxed);
-        result.map_err(|error| self.error(error))
-    }
-
-    fn prepare<'a>(&self, connection: &'a Connection, sql: &str, params: &[Value]) -> Result<Statement<'a>> {
-        if params.iter().any(|value| matches!(value, Value::Real(real) if real.is_nan())) {
-            // SQLite would store NULL instead.
-            return Err(self.refuse("a parameter is not a number"));
+        let mut log = path.as_os_str().to_owned();
+        log.push("-wal");
+        if std::fs::metadata(log).map_err(failed)?.len() > 0 {
+            return Err(writer.refuse("cannot be copied while another program is using it"));
         }
-        if sql.contains('\0') {
-            // SQLite would ignore everything after it.
-            return Err(self.refuse("a statement with a zero byte"));
+        drop(writer);
+        file.rewind().map_err(failed)?;
+        read(file)
+    }
+
+    fn writer(&self) -> Result<ReentrantMutexGuard<'_, Session>> {
+        let writer = self.writer.lock();
+        match writer.is_in_transaction() {
+            true => Err(writer.refuse("used from within its own transaction")),
+            false => Ok(writer),
         }
-        connection.prepare(sql).map_err(|error| self.error(error))
     }
+}
 
-    fn rows(&self, statement: &mut Statement<'_>, params: &[Value]) -> Result<Vec<Row>> {
-        let columns = statement.column_count();
-        let mut rows =
-            statement.query(params_from_iter(params.iter().map(bound))).map_err(|error| self.error(error))?;
-        let mut all = Vec::new();
-        while let Some(row) = rows.next().map_err(|error| self.error(error))? {
-            let value = |column| self.value(row.get_ref(column).map_err(|error| self.error(error))?);
-            all.push((0..columns).map(value).collect::<Result<Row>>()?);
-        }
-        Ok(all)
-    }
-
-    fn value(&self, value: ValueRef<'_>) -> Result<Value> {
-        Ok(match value {
-            ValueRef::Null => Value::Null,
-            ValueRef::Integer(integer) => Value::Integer(integer),
-            ValueRef::Real(real) => Value::Real(real),
-            ValueRef::Text(text) => match std::str::from_utf8(text) {
-                Ok(text) => Value::Text(text.to_owned()),
-                Err(error) => return Err(Error::Corrupt(format!("record store {}: a text: {error}", self.name))),
-            },
-            ValueRef::Blob(bytes) => Value::Blob(bytes.to_vec()),
-        })
-    }
-
-    fn error(&self, error: rusqlite::Error) -> Error {
-        translate(&self.name, error)
-    }
-
-    fn refuse(&self, what: impl std::fmt::Display) -> Error {
-        Error::Io(format!("record store {}: {what}", self.name))
-    }
+fn connect(path: &Path) -> Result<Session> {
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    Session::new(path.display().to_string(), Connection::open_with_flags(path, flags))
 }
 
 impl RecordStore for SqliteRecordStore {
     fn query(&self, sql: &str, params: &[Value]) -> Result<Vec<Row>> {
-        let connection = self.connection.lock();
-        if !connection.is_autocommit() {
-            return Err(self.refuse("used from within its own transaction"));
+        let Some(path) = self.path.as_deref().filter(|_| !self.writer.is_owned_by_current_thread()) else {
+            return self.writer()?.query(sql, params);
+        };
+        let any = || fastrand::choice(&self.readers).map(Mutex::lock);
+        let mut slot = self.readers.iter().find_map(Mutex::try_lock).or_else(any).ok_or(Error::Invalid)?;
+        match &mut *slot {
+            Some(reader) => reader.query(sql, params),
+            None => slot.insert(connect(path)?).query(sql, params),
         }
-        let mut statement = self.prepare(&connection, sql, params)?;
-        if !statement.readonly() {
-            return Err(self.refuse("a statement that changes something needs a transaction"));
-        }
-        self.rows(&mut statement, params)
     }
 
     fn transaction(&self, work: &mut dyn FnMut(&mut dyn RecordTransaction) -> Result<()>) -> Result<()> {
-        let connection = self.connection.lock();
-        if !connection.is_autocommit() {
-            return Err(self.refuse("used from within its own transaction"));
-        }
-        self.own(|connection| connection.execute_batch("BEGIN IMMEDIATE"))?;
-        let mut transaction = Transaction { store: self, connection: &connection };
+        let writer = self.writer()?;
+        writer.own(|connection| connection.execute_batch("BEGIN IMMEDIATE"))?;
+        let mut transaction = Transaction(&writer);
         work(&mut transaction)?;
-        transaction.check()?;
-        self.own(|connection| connection.execute_batch("COMMIT"))
+        transaction.session()?.own(|connection| connection.execute_batch("COMMIT"))?;
+        self.commits.fetch_add(1, Ordering::SeqCst);
+        Ok(())
     }
 }
 
 /// An open transaction. It is rolled back on drop unless it was committed.
-struct Transaction<'a> {
-    store: &'a SqliteRecordStore,
-    connection: &'a Connection,
-}
+struct Transaction<'a>(&'a Session);
 
 impl Transaction<'_> {
     /// Fails if a statement or an error has rolled the transaction back. Later statements would otherwise commit
     /// without the earlier ones.
-    fn check(&self) -> Result<()> {
-        match self.connection.is_autocommit() {
-            true => Err(self.store.refuse("the transaction was rolled back by an earlier error")),
-            false => Ok(()),
+    fn session(&self) -> Result<&Session> {
+        match self.0.is_in_transaction() {
+            true => Ok(self.0),
+            false => Err(self.0.refuse("the transaction was rolled back by an earlier error")),
         }
     }
 }
 
 impl RecordTransaction for Transaction<'_> {
     fn execute(&mut self, sql: &str, params: &[Value]) -> Result<u64> {
-        self.check()?;
-        let mut statement = self.store.prepare(self.connection, sql, params)?;
-        if statement.column_count() > 0 {
-            return Err(self.store.refuse("a statement that returns rows must be run as a query"));
-        }
-        let before = self.connection.total_changes();
-        let params = params_from_iter(params.iter().map(bound));
-        let changed = statement.execute(params).map_err(|error| self.store.error(error))?;
-        // For statements such as CREATE, SQLite reports the previous statement's count.
-        let counted = self.connection.total_changes() != before;
-        Ok(if counted { changed as u64 } else { 0 })
+        self.session()?.execute(sql, params)
     }
 
     fn query(&mut self, sql: &str, params: &[Value]) -> Result<Vec<Row>> {
-        self.check()?;
-        let mut statement = self.store.prepare(self.connection, sql, params)?;
-        self.store.rows(&mut statement, params)
+        self.session()?.query(sql, params)
     }
 }
 
 impl Drop for Transaction<'_> {
     fn drop(&mut self) {
-        if !self.connection.is_autocommit()
-            && let Err(error) = self.store.own(|connection| connection.execute_batch("ROLLBACK"))
+        if self.0.is_in_transaction()
+            && let Err(error) = self.0.own(|connection| connection.execute_batch("ROLLBACK"))
         {
-            tracing::error!("{error}: while rolling back; the store refuses all use until it is opened again");
+            tracing::error!("{error}: while rolling back; the store refuses all changes until it is opened again");
         }
-    }
-}
-
-/// Authorises a caller's statement. Only the driver may control transactions, settings and attached files.
-fn permit(context: &AuthContext<'_>) -> Authorization {
-    match context.action {
-        AuthAction::Transaction { .. }
-        | AuthAction::Savepoint { .. }
-        | AuthAction::Attach { .. }
-        | AuthAction::Detach { .. } => Authorization::Deny,
-        AuthAction::Pragma { pragma_name, .. } if !PRAGMAS.contains(&pragma_name) => Authorization::Deny,
-        _ => Authorization::Allow,
-    }
-}
-
-fn bound(value: &Value) -> ToSqlOutput<'_> {
-    ToSqlOutput::Borrowed(match value {
-        Value::Null => ValueRef::Null,
-        Value::Integer(integer) => ValueRef::Integer(*integer),
-        Value::Real(real) => ValueRef::Real(*real),
-        Value::Text(text) => ValueRef::Text(text.as_bytes()),
-        Value::Blob(bytes) => ValueRef::Blob(bytes),
-    })
-}
-
-/// Translates a SQLite error.
-fn translate(name: &str, error: rusqlite::Error) -> Error {
-    let text = format!("record store {name}: {error}");
-    let Some(cause) = error.sqlite_error() else { return Error::Io(text) };
-    match cause.code {
-        ErrorCode::DiskFull => Error::NoSpace,
-        ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase => Error::Corrupt(text),
-        ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked | ErrorCode::FileLockingProtocolFailed => Error::Conflict,
-        ErrorCode::ReadOnly => Error::ReadOnly,
-        ErrorCode::PermissionDenied => Error::AccessDenied,
-        ErrorCode::TooBig => Error::TooLong,
-        ErrorCode::ConstraintViolation
-            if matches!(
-                cause.extended_code,
-                ffi::SQLITE_CONSTRAINT_UNIQUE | ffi::SQLITE_CONSTRAINT_PRIMARYKEY | ffi::SQLITE_CONSTRAINT_ROWID
-            ) =>
-        {
-            Error::Exists
-        }
-        _ => Error::Io(text),
     }
 }
 

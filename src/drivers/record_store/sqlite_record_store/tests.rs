@@ -1,6 +1,10 @@
 //! Tests of the SQLite driver: conformance, concurrent connections, corruption, a full database and forbidden
 //! statements.
 
+use std::os::unix::fs::PermissionsExt;
+use std::sync::Arc;
+use std::time::Duration;
+
 use super::*;
 use nexus_kernel::conformance::record_store::{add_concurrently, run, run_durable};
 use tempfile::TempDir;
@@ -56,7 +60,7 @@ fn a_writer_elsewhere_is_a_conflict() {
     let dir = TempDir::new().unwrap();
     let (first, second) = (store_with_table(&dir), SqliteRecordStore::open(&dir.path().join("records.db")));
     let second = second.unwrap();
-    second.own(|connection| connection.busy_timeout(Duration::ZERO)).unwrap();
+    second.writer.lock().own(|connection| connection.busy_timeout(Duration::ZERO)).unwrap();
     first
         .transaction(&mut |transaction| {
             transaction.execute("INSERT INTO t (id) VALUES (1)", &[])?;
@@ -66,6 +70,45 @@ fn a_writer_elsewhere_is_a_conflict() {
         })
         .unwrap();
     assert_eq!(count(&second), Value::Integer(1));
+}
+
+#[test]
+fn queries_do_not_wait_for_a_transaction() {
+    let dir = TempDir::new().unwrap();
+    let store = store_with_table(&dir);
+    store
+        .transaction(&mut |transaction| {
+            transaction.execute("INSERT INTO t (id) VALUES (1)", &[])?;
+            assert_eq!(std::thread::scope(|scope| scope.spawn(|| count(&store)).join().unwrap()), Value::Integer(0));
+            assert!(store.query("SELECT id FROM t", &[]).is_err(), "its own thread would miss its changes");
+            Ok(())
+        })
+        .unwrap();
+    assert_eq!(count(&store), Value::Integer(1));
+}
+
+#[test]
+fn only_the_owner_can_read_the_files() {
+    let dir = TempDir::new().unwrap();
+    let _store = store_with_table(&dir);
+    for name in ["records.db", "records.db-wal", "records.db-shm"] {
+        assert_eq!(std::fs::metadata(dir.path().join(name)).unwrap().permissions().mode() & 0o777, 0o600, "{name}");
+    }
+}
+
+#[test]
+fn a_copy_is_consistent_while_transactions_continue() {
+    let dir = TempDir::new().unwrap();
+    let (store, copy) = (store_with_table(&dir), dir.path().join("copy.db"));
+    done(&store, "INSERT INTO t (id) VALUES (1)").unwrap();
+    let copied = store.copy(|file| {
+        // Large enough to start an automatic checkpoint.
+        done(&store, "INSERT INTO t (body) VALUES (zeroblob(6000000))")?;
+        Ok(io::copy(file, &mut File::create(&copy).unwrap()).unwrap())
+    });
+    assert!(copied.unwrap() < 1 << 20);
+    assert_eq!(count(&SqliteRecordStore::open(&copy).unwrap()), Value::Integer(1));
+    assert_eq!(count(&store), Value::Integer(2));
 }
 
 #[test]
@@ -91,19 +134,18 @@ fn what_is_committed_survives_a_kill() {
 fn every_commit_is_synced() {
     let dir = TempDir::new().unwrap();
     let store = store_with_table(&dir);
+    use rusqlite::types::Value as Setting;
     let ask = |name: &str| {
-        store.own(|connection| {
-            connection.pragma_query_value(None, name, |row| Ok(store.value(row.get_ref(0)?).unwrap()))
-        })
+        store.writer.lock().own(|connection| connection.pragma_query_value(None, name, |row| row.get::<_, Setting>(0)))
     };
-    assert_eq!(ask("synchronous").unwrap(), Value::Integer(2));
-    assert_eq!(ask("journal_mode").unwrap(), Value::Text("wal".into()));
-    assert_eq!(ask("foreign_keys").unwrap(), Value::Integer(1));
+    assert_eq!(ask("synchronous").unwrap(), Setting::Integer(2));
+    assert_eq!(ask("journal_mode").unwrap(), Setting::Text("wal".into()));
+    assert_eq!(ask("foreign_keys").unwrap(), Setting::Integer(1));
     for sql in ["PRAGMA synchronous = OFF", "PRAGMA journal_mode = MEMORY", "ATTACH ':memory:' AS other"] {
         assert!(matches!(store.query(sql, &[]), Err(Error::Io(_))), "{sql}");
         assert!(matches!(done(&store, sql), Err(Error::Io(_))), "{sql}");
     }
-    assert_eq!(ask("synchronous").unwrap(), Value::Integer(2));
+    assert_eq!(ask("synchronous").unwrap(), Setting::Integer(2));
     done(&store, "PRAGMA user_version = 3").unwrap();
     assert_eq!(store.query("PRAGMA user_version", &[]).unwrap(), [[Value::Integer(3)]]);
 }
@@ -149,7 +191,11 @@ fn a_full_database_reports_no_space_and_stays_usable() {
     let dir = TempDir::new().unwrap();
     let store = store_with_table(&dir);
     let limit = |pages: u32| {
-        store.own(|connection| connection.pragma_update_and_check(None, "max_page_count", pages, |_| Ok(()))).unwrap();
+        store
+            .writer
+            .lock()
+            .own(|connection| connection.pragma_update_and_check(None, "max_page_count", pages, |_| Ok(())))
+            .unwrap();
     };
     limit(20);
     let result = store.transaction(&mut |transaction| {

@@ -1,0 +1,126 @@
+//! A PostgreSQL server with password authentication.
+
+use std::fs;
+use std::os::unix::fs::chown;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::Command;
+
+use nix::unistd::{Uid, User};
+use rustix::process::Signal;
+
+use super::Authority;
+use super::process::Process;
+use crate::failure::{Check, During, Stop, ensure};
+use crate::janitor::Janitor;
+
+/// A PostgreSQL server with one empty database. It does not sync, so it survives a kill but not a power loss.
+pub struct Postgres {
+    process: Process,
+    port: u16,
+    authority: Option<Authority>,
+    _dir: Janitor,
+}
+
+impl Postgres {
+    /// The password in [`Postgres::url`], for tests that check that it is never shown.
+    pub const PASSWORD: &str = "postgres-test-password";
+
+    /// Starts a server without TLS.
+    pub fn start() -> Check<Postgres> {
+        Postgres::create(None)
+    }
+
+    /// Starts a server that also offers TLS, with a certificate from [`Postgres::authority`].
+    pub fn start_with_tls() -> Check<Postgres> {
+        Postgres::create(Some(Authority::new()?))
+    }
+
+    fn create(authority: Option<Authority>) -> Check<Postgres> {
+        let (dir, port, programs) = (Janitor::temporary()?, crate::ports::own()?, postgres_programs()?);
+        // The server refuses to run as root.
+        let user = match Uid::effective().is_root() {
+            true => User::from_name("postgres")?,
+            false => None,
+        };
+        let (uid, gid) = user.map(|user| (user.uid.as_raw(), user.gid.as_raw())).unzip();
+        let command = |program: &str| {
+            let mut command = Command::new(programs.join(program));
+            command.current_dir(dir.path()).arg("-D").arg(dir.path().join("data"));
+            if let (Some(uid), Some(gid)) = (uid, gid) {
+                command.uid(uid).gid(gid);
+            }
+            command
+        };
+        fs::write(dir.path().join("password"), Postgres::PASSWORD)?;
+        chown(dir.path(), uid, gid)?;
+        chown(dir.path().join("password"), uid, gid)?;
+        let options = ["-U", "nexus", "-A", "scram-sha-256", "--pwfile=password", "-E", "UTF8", "--locale=C", "-N"];
+        let created = command("initdb").args(options).output().during("cannot start initdb")?;
+        ensure!(created.status.success(), "initdb failed: {}", String::from_utf8_lossy(&created.stderr));
+
+        let mut server = command("postgres");
+        server.args(["-h", "127.0.0.1", "-p", &port.to_string(), "-k", "", "-F"]);
+        server.args(["--shared_buffers=16MB", "--dynamic_shared_memory_type=mmap"]);
+        // The sweep finds processes by the directory in their command line, and children show this name in theirs.
+        server.arg(format!("--cluster_name={}", dir.path().display()));
+        if let Some((certificate, key)) = authority.as_ref().map(Authority::server_files) {
+            chown(&key, uid, gid)?;
+            server.arg("--ssl=on").arg(format!("--ssl_cert_file={}", certificate.display()));
+            server.arg(format!("--ssl_key_file={}", key.display()));
+        }
+        let process = Process::start(server, dir.path().join("log"), "ready to accept connections")?;
+        Ok(Postgres { process, port, authority, _dir: dir })
+    }
+
+    /// The URL of the database, with the password and without parameters.
+    pub fn url(&self) -> String {
+        format!("postgres://nexus:{}@127.0.0.1:{}/postgres", Postgres::PASSWORD, self.port)
+    }
+
+    /// The authority that issued the server's certificate, if it has one.
+    pub fn authority(&self) -> Option<&Authority> {
+        self.authority.as_ref()
+    }
+
+    /// Shuts the server down, which ends its sessions with an error message.
+    pub fn stop(&mut self) -> Check {
+        self.process.stop(Signal::INT)
+    }
+
+    /// Kills the server, as in a crash.
+    pub fn kill(&mut self) -> Check {
+        self.process.kill()
+    }
+
+    /// Starts the server again, with the same port and data.
+    pub fn restart(&mut self) -> Check {
+        self.process.restart()
+    }
+
+    /// Suspends the server. Connections stay open, and new ones get no response.
+    pub fn pause(&self) -> Check {
+        self.process.pause()
+    }
+
+    /// Lets a suspended server continue.
+    pub fn resume(&self) -> Check {
+        self.process.resume()
+    }
+}
+
+impl Drop for Postgres {
+    fn drop(&mut self) {
+        // Unlike SIGKILL, an immediate shutdown removes the server's System V shared memory.
+        if let Err(error) = self.process.stop(Signal::QUIT) {
+            eprintln!("cannot stop PostgreSQL: {error:?}");
+        }
+    }
+}
+
+/// Debian's directory for the programs of the newest installed server.
+pub fn postgres_programs() -> Check<PathBuf> {
+    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let newest = versions.map(|version| version.path().join("bin")).filter(|bin| bin.join("initdb").exists()).max();
+    newest.ok_or_else(|| Stop::Failed("PostgreSQL is not installed: apt-get install postgresql".to_owned()))
+}

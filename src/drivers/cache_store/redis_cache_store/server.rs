@@ -1,0 +1,77 @@
+//! [`Server`]: connects to a Redis server, and interprets its errors.
+
+use std::time::Duration;
+
+use nexus_kernel::error::Error;
+use redis::{
+    Client, Cmd, Connection, ConnectionAddr, ConnectionInfo, FromRedisValue, IntoConnectionInfo, ProtocolVersion,
+    RedisError, TlsCertificates,
+};
+
+use crate::server::ServerUrl;
+use crate::server::pool::{Attempt, Failure};
+
+/// The limit for connecting, and for each read and write. A cache that is slower is of no use.
+pub const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The address and credentials of a server.
+pub struct Server {
+    /// The server, as errors call it.
+    pub name: String,
+    client: Client,
+}
+
+/// Parses a URL into the connection settings and the path of the file of certificate authorities.
+pub fn parse(url: &ServerUrl) -> Result<(ConnectionInfo, Option<String>), String> {
+    let mut url = url.clone();
+    let roots = url.take_parameter("sslrootcert");
+    let info = url.expose().into_connection_info().map_err(|error| error.to_string())?;
+    match info.addr() {
+        ConnectionAddr::TcpTls { insecure: true, .. } => {
+            return Err("#insecure is not supported: name the server's authority with ?sslrootcert=FILE".to_owned());
+        }
+        ConnectionAddr::TcpTls { .. } => {}
+        _ if roots.is_some() => return Err("sslrootcert needs TLS: use rediss://".to_owned()),
+        _ => {}
+    }
+    // Subscriptions rely on the replies of version 2, which every server supports.
+    let settings = info.redis_settings().clone().set_protocol(ProtocolVersion::RESP2);
+    Ok((info.set_redis_settings(settings), roots))
+}
+
+impl Server {
+    /// Prepares connections to `url`.
+    pub fn new(name: String, url: &ServerUrl) -> Result<Server, String> {
+        // The client uses the process's default provider. This fails only if there is one already.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let client = match parse(url)? {
+            (info, None) => Client::open(info),
+            (info, Some(path)) => {
+                let pem = std::fs::read(&path).map_err(|error| format!("cannot read sslrootcert {path}: {error}"))?;
+                Client::build_with_tls(info, TlsCertificates { client_tls: None, root_cert: Some(pem) })
+            }
+        };
+        Ok(Server { name, client: client.map_err(|error| error.to_string())? })
+    }
+
+    /// Opens a connection.
+    pub fn connect(&self) -> Attempt<Connection> {
+        let connection = self.client.get_connection_with_timeout(TIMEOUT).map_err(broken)?;
+        connection.set_read_timeout(Some(TIMEOUT)).map_err(broken)?;
+        connection.set_write_timeout(Some(TIMEOUT)).map_err(broken)?;
+        Ok(connection)
+    }
+
+    /// Runs a command.
+    pub fn run<T: FromRedisValue>(&self, connection: &mut Connection, command: &Cmd) -> Attempt<T> {
+        command.query(connection).map_err(|error| match error.code() {
+            // After a failover, the address may lead to the new primary.
+            None | Some("READONLY" | "LOADING" | "NOAUTH") => broken(error),
+            Some(_) => Failure::Rejected(Error::Io(format!("{}: {error}", self.name))),
+        })
+    }
+}
+
+fn broken(error: RedisError) -> Failure {
+    if error.is_timeout() { Failure::TimedOut } else { Failure::Disconnected(error.to_string()) }
+}

@@ -1,0 +1,145 @@
+//! Tests of the PostgreSQL driver against a real server: conformance, schema changes, TLS and outages.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nexus_harness::servers::Postgres;
+use nexus_harness::tool::wait_until;
+use nexus_kernel::conformance::record_store::{migrate_concurrently, run, run_durable};
+
+use super::*;
+
+fn open(url: &str) -> PostgresRecordStore {
+    PostgresRecordStore::new(&url.parse().unwrap()).unwrap()
+}
+
+fn execute(store: &PostgresRecordStore, sql: &str) -> Result<()> {
+    store.transaction(&mut |transaction| transaction.execute(sql, &[]).map(drop))
+}
+
+fn one(store: &PostgresRecordStore, sql: &str) -> Result<Value> {
+    Ok(store.query(sql, &[])?.remove(0).remove(0))
+}
+
+fn await_recovery(store: &PostgresRecordStore) {
+    wait_until("the store reconnects", Duration::from_secs(60), || Ok(one(store, "SELECT 1").is_ok())).unwrap();
+}
+
+#[track_caller]
+fn assert_unavailable<T: std::fmt::Debug>(result: Result<T>, cause: &str) {
+    let Err(Error::Unavailable(message)) = result else { panic!("{result:?}") };
+    assert!(message.contains(cause) && !message.contains(Postgres::PASSWORD), "{message}");
+}
+
+#[test]
+fn conforms() {
+    let server = Postgres::start().unwrap();
+    let (admin, schemas) = (open(&server.url()), Cell::new(0));
+    let empty_schema = || {
+        schemas.set(schemas.get() + 1);
+        execute(&admin, &format!("CREATE SCHEMA s{}", schemas.get())).unwrap();
+        format!("{}?options=-csearch_path%3Ds{}", server.url(), schemas.get())
+    };
+    run(&|| Arc::new(open(&empty_schema())));
+    let url = empty_schema();
+    run_durable(&|| Arc::new(open(&url)));
+    let url = empty_schema();
+    migrate_concurrently(&[&open(&url), &open(&url), &open(&url)]);
+}
+
+#[test]
+fn an_ignored_error_fails_the_commit() {
+    let server = Postgres::start().unwrap();
+    let store = open(&server.url());
+    execute(&store, "CREATE TABLE t (id BIGINT PRIMARY KEY)").unwrap();
+    let result = store.transaction(&mut |transaction| {
+        transaction.execute("INSERT INTO t VALUES (1)", &[])?;
+        assert_eq!(transaction.execute("INSERT INTO t VALUES (1)", &[]), Err(Error::Exists));
+        Ok(())
+    });
+    assert!(matches!(&result, Err(Error::Io(text)) if text.contains("rolled back")), "{result:?}");
+    assert_eq!(one(&store, "SELECT COUNT(*) FROM t"), Ok(Value::Integer(0)));
+}
+
+#[test]
+fn tls_verifies_what_the_mode_asks_for() {
+    let (server, other) = (Postgres::start_with_tls().unwrap(), nexus_harness::servers::Authority::new().unwrap());
+    let (root, other) = (server.authority().unwrap().certificate(), other.certificate());
+    let (root, other) = (root.display(), other.display());
+    let encrypted = |url: &str, parameters: &str| {
+        one(&open(&format!("{url}?{parameters}")), "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()")
+    };
+    let (url, yes) = (server.url(), Ok(Value::Integer(1)));
+    assert_eq!(encrypted(&url, "sslmode=disable"), Ok(Value::Integer(0)));
+    assert_eq!(encrypted(&url, ""), yes);
+    assert_eq!(encrypted(&url, "sslmode=require&channel_binding=require"), yes);
+    assert_eq!(encrypted(&url, &format!("sslmode=verify-full&sslrootcert={root}")), yes);
+    for mode in ["require", "verify-ca", "verify-full"] {
+        assert_unavailable(encrypted(&url, &format!("sslmode={mode}&sslrootcert={other}")), "invalid peer certificate");
+    }
+    // With `hostaddr`, the name is only compared with the certificate, and not looked up.
+    let misnamed = url.replace("127.0.0.1", "other.invalid");
+    let with_mode = |mode| encrypted(&misnamed, &format!("hostaddr=127.0.0.1&sslmode={mode}&sslrootcert={root}"));
+    assert_eq!(with_mode("verify-ca"), yes);
+    assert_unavailable(with_mode("verify-full"), "not valid for name");
+    let unreadable = PostgresRecordStore::new(&format!("{url}?sslrootcert={root}.missing").parse().unwrap());
+    assert!(unreadable.err().unwrap().to_string().contains("cannot read sslrootcert"));
+}
+
+#[test]
+fn a_refused_connection_says_why() {
+    let server = Postgres::start().unwrap();
+    assert_unavailable(one(&open(&format!("{}?sslmode=require", server.url())), "SELECT 1"), "does not support TLS");
+    let wrong = server.url().replace(Postgres::PASSWORD, &format!("{}2", Postgres::PASSWORD));
+    assert_unavailable(one(&open(&wrong), "SELECT 1"), "password authentication failed");
+}
+
+#[test]
+fn the_store_reconnects() {
+    let mut server = Postgres::start().unwrap();
+    let store = open(&server.url());
+    execute(&store, "CREATE TABLE t (id BIGINT)").unwrap();
+    // Connections that died while idle fail neither a query nor a transaction.
+    server.stop().unwrap();
+    server.restart().unwrap();
+    assert_eq!(one(&store, "SELECT COUNT(*) FROM t"), Ok(Value::Integer(0)));
+    server.kill().unwrap();
+    server.restart().unwrap();
+    execute(&store, "INSERT INTO t VALUES (1)").unwrap();
+
+    let interrupted = store.transaction(&mut |transaction| {
+        transaction.execute("INSERT INTO t VALUES (2)", &[])?;
+        server.kill().unwrap();
+        Ok(())
+    });
+    assert_unavailable(interrupted, "is unavailable");
+    let late = open(&server.url());
+    assert_unavailable(one(&late, "SELECT 1"), "refused");
+    server.restart().unwrap();
+    for store in [&store, &late] {
+        await_recovery(store);
+        assert_eq!(one(store, "SELECT COUNT(*) FROM t"), Ok(Value::Integer(1)));
+    }
+}
+
+#[test]
+fn a_silent_server_times_out_and_later_calls_fail_at_once() {
+    let server = Postgres::start().unwrap();
+    let url = format!("{}?connect_timeout=1&query_timeout=1", server.url());
+    let (connected, new) = (open(&url), open(&url));
+    await_recovery(&connected);
+    assert_unavailable(one(&connected, "SELECT pg_sleep(60)"), "query_timeout");
+    await_recovery(&connected);
+    server.pause().unwrap();
+    for store in [&connected, &new] {
+        let start = Instant::now();
+        assert_unavailable(one(store, "SELECT 1"), "did not respond");
+        let first = start.elapsed();
+        assert_unavailable(execute(store, "CREATE TABLE t (id BIGINT)"), "did not respond");
+        assert!(first < Duration::from_secs(10) && start.elapsed() < first + Duration::from_millis(900), "{first:?}");
+    }
+    server.resume().unwrap();
+    await_recovery(&connected);
+    await_recovery(&new);
+}
