@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use nexus_kernel::fs::FsOptions;
 
-use crate::config::{Config, Environment, Settings};
+use crate::config::{Config, Environment, ServiceStoreConfig, Settings};
 use crate::error::{Error, Result};
 use crate::volume::Volume;
 use crate::volume::data_dir::DataDir;
@@ -16,6 +16,7 @@ use crate::volume::stores::cloud;
 pub struct VolumeBuilder {
     config: Config,
     options: FsOptions,
+    service_stores: ServiceStoreConfig,
 }
 
 impl VolumeBuilder {
@@ -31,7 +32,7 @@ impl VolumeBuilder {
 
     /// Starts from a resolved configuration.
     pub fn with_config(config: Config) -> VolumeBuilder {
-        VolumeBuilder { config, options: FsOptions::default() }
+        VolumeBuilder { config, options: FsOptions::default(), service_stores: ServiceStoreConfig::default() }
     }
 
     /// Sets the options of the file system.
@@ -39,11 +40,16 @@ impl VolumeBuilder {
         VolumeBuilder { options, ..self }
     }
 
+    /// Sets the stores of the services. The default is the embedded database and no cache.
+    pub fn service_stores(self, service_stores: ServiceStoreConfig) -> VolumeBuilder {
+        VolumeBuilder { service_stores, ..self }
+    }
+
     /// Locks the data directory and opens the volume. Fails if another process has it open.
     pub fn open(self) -> Result<Volume> {
-        let VolumeBuilder { config, options } = self;
+        let VolumeBuilder { config, options, service_stores } = self;
         let location = cloud::prepare_new_volume(&config)?;
         let dir = DataDir::open_or_create(&config.data, config.drivers, location)?;
-        Volume::open(dir, &config, options)
+        Volume::open_with(dir, &config, &service_stores, options)
     }
 }

@@ -1,9 +1,11 @@
 //! Arguments that several commands share.
 
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
-use clap::{Arg, Args};
+use clap::error::ErrorKind;
+use clap::{Arg, Args, Command};
 use nexus::config::{Count, CredentialsFile, LimitsChange, Rate, StoreUrl, input};
 
 use crate::control::StoreLimitsText;
@@ -106,6 +108,18 @@ impl LimitArgs {
             upload: self.upload_limit.map(|rate| rate.to_string()),
             download: self.download_limit.map(|rate| rate.to_string()),
         }
+    }
+}
+
+/// Parses a value that may contain a password. Unlike clap's own parsers, it does not repeat the value in errors.
+#[derive(Clone)]
+pub struct Confidential<T>(pub fn(&str) -> Result<T, String>);
+
+impl<T: Clone + Send + Sync + 'static> TypedValueParser for Confidential<T> {
+    type Value = T;
+
+    fn parse_ref(&self, command: &Command, _: Option<&Arg>, value: &OsStr) -> Result<T, clap::Error> {
+        self.0(&value.to_string_lossy()).map_err(|problem| command.clone().error(ErrorKind::ValueValidation, problem))
     }
 }
 

@@ -9,6 +9,7 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Stdio};
 
+use nexus::config::ServiceStoreConfig;
 use rustix::io::FdFlags;
 use serde::{Deserialize, Serialize};
 
@@ -47,10 +48,17 @@ enum Report {
 
 /// Starts a daemon and waits until its mount is ready. On an error, no daemon is left running.
 pub fn start(plan: &Plan) -> Result<Ready, String> {
+    start_with(plan, &ServiceStoreConfig::default())
+}
+
+/// Starts a daemon as [`start`] does, with a choice of stores for its services. Their URLs may contain passwords, so
+/// they go into its environment, which other users cannot read, and not into its arguments.
+pub fn start_with(plan: &Plan, stores: &ServiceStoreConfig) -> Result<Ready, String> {
     let cannot = |error: io::Error| format!("cannot start the daemon: {error}");
     close_inherited_fds_on_exec().map_err(cannot)?;
     let (reports, pipe) = io::pipe().map_err(cannot)?;
-    let mut child = command(plan).stdin(Stdio::null()).stdout(pipe).spawn().map_err(cannot)?;
+    let mut child =
+        command(plan).envs(stores.to_environment()).stdin(Stdio::null()).stdout(pipe).spawn().map_err(cannot)?;
     let mut line = Vec::new();
     // The `Command` that held the pipe's write end has been dropped, so the read ends if the daemon dies.
     let read = BufReader::new(reports).take(MAX_REPORT_BYTES).read_until(b'\n', &mut line);

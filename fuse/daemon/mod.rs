@@ -9,6 +9,6 @@ mod panics;
 mod private_paths;
 mod run;
 
-pub use launch::{Ready, Reporter, start};
+pub use launch::{Ready, Reporter, start, start_with};
 pub(crate) use run::check_mount_point;
-pub use run::{Failure, Plan, run};
+pub use run::{Failure, Plan, run, run_with};

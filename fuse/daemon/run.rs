@@ -6,6 +6,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use nexus::config::ServiceStoreConfig;
 use nexus::data_dir::{DataDir, Found, Layout};
 use nexus::{Config, DiskFullPolicy, Volume};
 use nexus_kernel::fs::FsOptions;
@@ -102,12 +103,17 @@ fn raise_file_limit() {
 
 /// Runs a daemon in this process until its last mount is gone. Calls `ready` once the first mount responds.
 pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> Result<(), Failure> {
+    run_with(plan, &ServiceStoreConfig::default(), ready)
+}
+
+/// Runs a daemon as [`run`] does, with a choice of stores for its services.
+pub fn run_with(plan: &Plan, stores: &ServiceStoreConfig, ready: &mut dyn FnMut(&Ready)) -> Result<(), Failure> {
     raise_file_limit();
     let options = MountOptions::parse(&plan.config.options).map_err(MountError::from)?;
     mount::check_able(&options)?;
     check_may_create(&plan.config, &options)?;
     let point = mount::prepare(&plan.target, options.nonempty)?;
-    let result = run_on(plan, options, &point, ready);
+    let result = run_on(plan, stores, options, &point, ready);
     if result.is_err() && point.created {
         // This removes the directory only if it is still empty.
         let _ = std::fs::remove_dir(&point.target);
@@ -137,6 +143,7 @@ fn check_may_create(config: &Config, options: &MountOptions) -> Result<(), nexus
 
 fn run_on(
     plan: &Plan,
+    stores: &ServiceStoreConfig,
     options: MountOptions,
     point: &mount::MountPoint,
     ready: &mut dyn FnMut(&Ready),
@@ -160,7 +167,7 @@ fn run_on(
     let made = !folder.is_finished();
     let fs_options =
         FsOptions { atime: options.atime_policy(), read_only: options.is_read_only(), caching_client: true };
-    let volume = Arc::new(Volume::open(folder, &plan.config, fs_options)?);
+    let volume = Arc::new(Volume::open_with(folder, &plan.config, stores, fs_options)?);
     volume.cache_manager().set_disk_full_policy(options.room_policy(DiskFullPolicy::default()));
     if let Err(problem) = check_outside(&volume.store_manager().directories(), Some(&point.target)) {
         close(&volume)?;

@@ -20,6 +20,8 @@
 //! store_max_requests = 8     # NEXUS_STORE_MAX_REQUESTS   --store-max-requests   at once; none for no limit
 //! store_upload_limit = "10M" # NEXUS_STORE_UPLOAD_LIMIT   --store-upload-limit   bytes a second
 //! store_download_limit = "none" # NEXUS_STORE_DOWNLOAD_LIMIT --store-download-limit
+//! record_store = "sqlite"    # NEXUS_RECORD_STORE  --record-store   or postgres://USER@HOST/DATABASE
+//! cache_store = "none"       # NEXUS_CACHE_STORE   --cache-store    or memory, or redis://HOST
 //! memory = "512M"            # NEXUS_MEMORY        --memory
 //! cache = "96M"              # NEXUS_CACHE         --cache
 //! log = "info"               # NEXUS_LOG           --log
@@ -36,6 +38,7 @@ pub mod input;
 mod limits;
 mod location;
 pub mod memory;
+mod service_stores;
 mod settings;
 mod units;
 mod values;
@@ -47,6 +50,8 @@ pub use limits::{Count, LimitsChange, Rate};
 pub(crate) use location::check_endpoint;
 pub use location::{FENCING, NO_FENCING, StoreLocation};
 pub use nexus_drivers::object_store::{Compression, CredentialsFile, StoreLimits, StoreUrl};
+pub use nexus_drivers::server::ServerUrl;
+pub use service_stores::{CacheStoreLocation, RecordStoreLocation, ServiceStoreConfig};
 pub use settings::{Config, DEFAULT_STORE_CACHE, DEFAULT_VOLUME, Settings};
 pub use units::{BackupTimes, ByteSize, DEFAULT_BACKUP_INTERVAL};
 pub use values::{fsync_name, parse_fsync, parse_level};

@@ -18,6 +18,7 @@ use super::input::{self, DataPath};
 use super::limits::{Count, LimitsChange, Rate};
 use super::location::{FENCING, NO_FENCING, StoreLocation};
 use super::memory::{self, MemoryPlan};
+use super::service_stores::{CacheStoreLocation, RecordStoreLocation, ServiceStoreConfig};
 use super::units::{BackupTimes, ByteSize};
 use super::values::{compression, fsync_level, level, list, parse_fsync, parse_level, parsed, store_url};
 use crate::error::{Error, Result};
@@ -129,6 +130,12 @@ pub struct Settings {
     /// See [`Config::store_key`].
     #[serde(default, deserialize_with = "parsed")]
     pub store_key: Option<KeySource>,
+    /// See [`ServiceStoreConfig::record_store`].
+    #[serde(default, deserialize_with = "parsed")]
+    pub record_store: Option<RecordStoreLocation>,
+    /// See [`ServiceStoreConfig::cache_store`].
+    #[serde(default, deserialize_with = "parsed")]
+    pub cache_store: Option<CacheStoreLocation>,
     /// See [`Config::memory`].
     #[serde(default, deserialize_with = "parsed")]
     pub memory: Option<ByteSize>,
@@ -188,6 +195,8 @@ impl Settings {
             store_max_requests: parse_variable("NEXUS_STORE_MAX_REQUESTS", text("NEXUS_STORE_MAX_REQUESTS")?)?,
             store_upload_limit: parse_variable("NEXUS_STORE_UPLOAD_LIMIT", text("NEXUS_STORE_UPLOAD_LIMIT")?)?,
             store_download_limit: parse_variable("NEXUS_STORE_DOWNLOAD_LIMIT", text("NEXUS_STORE_DOWNLOAD_LIMIT")?)?,
+            record_store: parse_variable("NEXUS_RECORD_STORE", text("NEXUS_RECORD_STORE")?)?,
+            cache_store: parse_variable("NEXUS_CACHE_STORE", text("NEXUS_CACHE_STORE")?)?,
             memory: parse_variable("NEXUS_MEMORY", text("NEXUS_MEMORY")?)?,
             cache: parse_variable("NEXUS_CACHE", text("NEXUS_CACHE")?)?,
             log: text("NEXUS_LOG")?
@@ -279,6 +288,8 @@ impl Settings {
             store_download_limit: overrides.store_download_limit.or(self.store_download_limit),
             store_compression: overrides.store_compression.or(self.store_compression),
             store_key: overrides.store_key.or(self.store_key),
+            record_store: overrides.record_store.or(self.record_store),
+            cache_store: overrides.cache_store.or(self.cache_store),
             memory: overrides.memory.or(self.memory),
             cache: overrides.cache.or(self.cache),
             shared_socket: overrides.shared_socket.or(self.shared_socket),
@@ -296,6 +307,15 @@ impl Settings {
             Some(data) => input::data_path(data, self.data_base.as_deref(), environment)
                 .map_err(|problem| setting("data", problem)),
             None => Ok(DataPath { path: environment.volume(Path::new(DEFAULT_VOLUME))?, warning: None }),
+        }
+    }
+
+    /// The stores of the services, with defaults filled in. They are not part of [`Config`]; pass them to
+    /// [`VolumeBuilder::service_stores`](crate::VolumeBuilder::service_stores).
+    pub fn service_stores(&self) -> ServiceStoreConfig {
+        ServiceStoreConfig {
+            record_store: self.record_store.clone().unwrap_or_default(),
+            cache_store: self.cache_store.clone().unwrap_or_default(),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Replaces a small file in the data directory in one step.
+//! Replaces a small file, or creates a directory, in the data directory in one durable step.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -17,4 +17,12 @@ pub fn write_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
         File::open(path.parent().unwrap_or(path))?.sync_all()
     };
     write().map_err(|error| Error::from_io(format!("write {}", path.display()), &error))
+}
+
+/// Durably creates a directory with mode 0700, unless it exists.
+#[cfg(any(feature = "cloud", feature = "services"))]
+pub fn create_private_dir(path: &Path) -> std::io::Result<()> {
+    use std::os::unix::fs::DirBuilderExt;
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+    File::open(path.parent().unwrap_or(path))?.sync_all()
 }

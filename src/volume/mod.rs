@@ -29,6 +29,8 @@ pub(crate) mod repair;
 #[cfg(feature = "cloud")]
 pub(crate) mod restore;
 mod root_zone;
+#[cfg_attr(not(feature = "services"), path = "service_stores/disabled.rs")]
+pub(crate) mod service_stores;
 pub(crate) mod simulation;
 pub(crate) mod snapshots;
 pub(crate) mod state;
@@ -51,6 +53,7 @@ use self::data_dir::{DataDir, Identity};
 use self::engine::Engine;
 use self::gc::GarbageCollector;
 use self::placement::PlacementManager;
+use self::service_stores::ServiceStores;
 use self::snapshots::SnapshotManager;
 use self::state::VolumeState;
 use self::stores::StoreManager;
@@ -71,6 +74,7 @@ pub struct Volume {
     stores: Arc<StoreManager>,
     gc: Arc<GarbageCollector>,
     backups: Arc<BackupManager>,
+    service_stores: Arc<ServiceStores>,
     engine: Arc<Engine>,
     zones: Arc<ZoneManager>,
     dir: Arc<DataDir>,

@@ -18,13 +18,14 @@ use super::engine::Engine;
 use super::gc::GarbageCollector;
 use super::placement::PlacementManager;
 use super::recovery::{Purpose, Storage, failed, recover};
+use super::service_stores::ServiceStores;
 use super::simulation::Simulation;
 use super::snapshots::SnapshotManager;
 use super::snapshots::catalog::Catalog;
 use super::stores::StoreManager;
 use super::zones::ZoneStartup;
-use crate::config::Config;
 use crate::config::memory::MemoryPlan;
+use crate::config::{Config, ServiceStoreConfig};
 use crate::error::Result;
 
 /// How often the usage log reports.
@@ -34,12 +35,18 @@ impl Volume {
     /// Opens the volume in `dir`, and finishes creating it if it is new. Most programs use
     /// [`VolumeBuilder`](crate::VolumeBuilder), which also locks or creates the directory.
     pub fn open(dir: DataDir, config: &Config, options: FsOptions) -> Result<Volume> {
-        open(dir, config, options, Purpose::Serve, None)
+        Volume::open_with(dir, config, &ServiceStoreConfig::default(), options)
+    }
+
+    /// Opens the volume in `dir` as [`Volume::open`] does, with a choice of stores for its services.
+    pub fn open_with(dir: DataDir, config: &Config, stores: &ServiceStoreConfig, options: FsOptions) -> Result<Volume> {
+        open(dir, config, stores, options, Purpose::Serve, None)
     }
 
     /// Opens the volume in `dir` read-only. Changes that are only in the WAL are visible, but nothing is written.
     pub fn open_to_check(dir: DataDir, config: &Config) -> Result<Volume> {
-        open(dir, config, FsOptions { read_only: true, ..FsOptions::default() }, Purpose::Check, None)
+        let options = FsOptions { read_only: true, ..FsOptions::default() };
+        open(dir, config, &ServiceStoreConfig::default(), options, Purpose::Check, None)
     }
 }
 
@@ -47,7 +54,7 @@ impl Simulation {
     /// Opens or creates the volume.
     pub fn open(&self, config: &Config, options: FsOptions) -> Result<Volume> {
         let dir = DataDir::open_or_create(&config.data, config.drivers, None)?;
-        open(dir, config, options, Purpose::Serve, Some(self))
+        open(dir, config, &ServiceStoreConfig::default(), options, Purpose::Serve, Some(self))
     }
 
     /// Returns a reclaimer, whose passes take the place of the background garbage collector.
@@ -59,11 +66,15 @@ impl Simulation {
 fn open(
     mut dir: DataDir,
     config: &Config,
+    service_stores: &ServiceStoreConfig,
     options: FsOptions,
     purpose: Purpose,
     simulation: Option<&Simulation>,
 ) -> Result<Volume> {
     let (path, is_serving) = (&dir.path().to_owned(), purpose == Purpose::Serve);
+    let service_stores =
+        ServiceStores::new(&dir, service_stores).map_err(failed(path, "set up the services' stores"))?;
+    let service_stores = Arc::new(service_stores);
     let Storage { clock, content, stores, wal, root, remote_backup, local_backup, .. } =
         recover(&dir, config, purpose, simulation)?;
 
@@ -101,7 +112,9 @@ fn open(
     let catalog =
         Arc::new(Catalog::new(engine.clone(), MemoryPlan::divide(config.memory, config.cache).inode_cache / 2));
     let zones = Arc::new(startup.finish(engine.clone(), catalog.clone()).map_err(failed(path, "mount a zone"))?);
-    let backups = Arc::new(BackupManager::start(engine.clone(), remote_backup, local_backup, config.store_backup)?);
+    let backups =
+        BackupManager::start(engine.clone(), remote_backup, local_backup, service_stores.clone(), config.store_backup);
+    let backups = Arc::new(backups?);
     let snapshots = SnapshotManager::new(catalog.clone());
     let gc = Arc::new(GarbageCollector::new(engine.clone(), backups.clone(), catalog.clone()));
     let stores = Arc::new(StoreManager::new(stores, engine.clone(), gc.clone(), backups.clone(), catalog));
@@ -119,6 +132,7 @@ fn open(
         stores,
         gc,
         backups,
+        service_stores,
         engine,
         zones,
         dir,

@@ -19,13 +19,14 @@ use nexus_zone::backup::{Header, apply};
 
 use super::Volume;
 use super::backup::chain_state::record_last_number;
+use super::backup::remote::{LOADED_SERVICES, database};
 use super::backup::repository::{BackupRepository, chain_of};
 use super::data_dir::{DataDir, Found, Identity, Layout, id_text, parse_format};
 use super::repair::repair_metadata;
 use super::stores::{StoreList, cloud};
 use crate::config::{BackupTimes, Config, StoreLocation};
 use crate::error::{Error, Result};
-use crate::volume::atomic_file::write_atomically;
+use crate::volume::atomic_file::{create_private_dir, write_atomically};
 
 /// The subdirectory in which the volume is assembled.
 const WORK_DIR: &str = "restoring";
@@ -111,7 +112,9 @@ fn restore_into(
         return Err(store_error(format!("the backup there is of volume {}, not of {owner}", id_text(&identity.id))));
     }
     for (name, bytes) in header.files.iter().filter(|(name, _)| name != "FORMAT") {
-        let path = work.join(Path::new(name).file_name().unwrap_or_default());
+        let dir = if name == LOADED_SERVICES { layout.services() } else { work.to_owned() };
+        create_private_dir(&dir).map_err(|error| Error::io(format!("create {}", dir.display()), error))?;
+        let path = dir.join(Path::new(name).file_name().unwrap_or_default());
         write_atomically(&path, bytes).map_err(failed)?;
     }
     let dir = DataDir::create_as(work, identity)?;
@@ -194,7 +197,8 @@ fn identity_of(header: &Header, location: &StoreLocation, work: &Path) -> Result
     Ok(identity)
 }
 
-/// Applies the backup chain to a new metastore, and sets the blob counter above every id that may have been used.
+/// Applies the backup chain to a new metastore and the services' database, and sets the blob counter above every id that
+/// may have been used.
 fn apply_chain(
     disk: &Arc<dyn Disk>,
     layout: &Layout,
@@ -204,9 +208,13 @@ fn apply_chain(
 ) -> nexus_kernel::Result<()> {
     disk.create_dir_all(&layout.meta)?;
     let metastore = RedbMetastore::open_or_create(disk.clone(), &layout.root_meta, RedbOptions::default())?;
+    let mut database_hash = None;
     for number in chain {
-        apply(&mut BufReader::with_capacity(1 << 20, repository.open(*number)?), &metastore)?;
+        let mut backup = BufReader::with_capacity(1 << 20, repository.open(*number)?);
+        apply(&mut backup, &metastore)?;
+        database_hash = database::restore::apply(&mut backup, layout)?.or(database_hash);
     }
+    database_hash.map_or(Ok(()), |hash| database::restore::verify(layout, hash))?;
     let mut highest = 0;
     metastore.snapshot()?.scan(Table::Blob, &[], &[0xff; 9], &mut |key, _| {
         let (by, counter) = key.try_into().map_or((0, 0), |id| BlobId(u64::from_be_bytes(id)).origin());

@@ -7,15 +7,16 @@ use std::time::Duration;
 use clap::Args;
 use nexus::config::input::{self, HostPort};
 use nexus::config::{
-    BackupTimes, ByteSize, Compression, Count, DEFAULT_VOLUME, Environment, KeySource, MetastoreKind, ObjectStoreKind,
-    Rate, StoreUrl, parse_compression, parse_fsync, parse_level,
+    BackupTimes, ByteSize, CacheStoreLocation, Compression, Count, DEFAULT_VOLUME, Environment, KeySource,
+    MetastoreKind, ObjectStoreKind, Rate, RecordStoreLocation, ServiceStoreConfig, StoreUrl, parse_compression,
+    parse_fsync, parse_level,
 };
 use nexus::{Config, Settings};
 use nexus_fuse_transport::Choice;
 use nexus_kernel::model::FsyncLevel;
 use nexus_kernel::util::text::printable;
 
-use crate::cli::args::{NO_FENCING_HELP, hidden_mount_flag, typed_path};
+use crate::cli::args::{Confidential, NO_FENCING_HELP, hidden_mount_flag, typed_path};
 use crate::cli::mount_helper::{MountCall, enter_namespace};
 use crate::cli::output::{field, warn};
 use crate::cli::progress::Progress;
@@ -144,12 +145,13 @@ pub struct MountArgs {
     /// Stay in the foreground and log to standard error
     #[arg(short, long)]
     pub foreground: bool,
-    /// Marks the daemon that `mount` starts: all settings are given as flags, and it reports on standard output.
+    /// Marks the daemon that `mount` starts: it reads no configuration file, and it reports on standard output.
     #[arg(long, hide = true, value_name = "SOURCE")]
     pub daemon: Option<String>,
 }
 
 const STORE_OPTIONS: &str = "Store options";
+const SERVICE_OPTIONS: &str = "Service options";
 
 /// The flags that select a volume and its settings.
 #[derive(Args, Debug, Clone, Default)]
@@ -221,6 +223,15 @@ pub struct VolumeArgs {
     /// Download bandwidth in bytes per second, or none. Saved with the volume
     #[arg(long, value_name = "RATE", help_heading = STORE_OPTIONS)]
     pub store_download_limit: Option<Rate>,
+    /// The database of users, grants and the audit log: sqlite (in the data directory) or
+    /// postgres://USER@HOST/DATABASE. Other users can see flags, so give a password in the environment or the
+    /// configuration file [default: sqlite]
+    #[arg(long, value_name = "STORE", value_parser = Confidential::<RecordStoreLocation>(str::parse), help_heading = SERVICE_OPTIONS)]
+    pub record_store: Option<RecordStoreLocation>,
+    /// The cache of the services: none, memory, or a Valkey or Redis server (redis://HOST, rediss://HOST for TLS, or
+    /// unix:///PATH) [default: none]
+    #[arg(long, value_name = "STORE", value_parser = Confidential::<CacheStoreLocation>(str::parse), help_heading = SERVICE_OPTIONS)]
+    pub cache_store: Option<CacheStoreLocation>,
     /// The log level: off, error, warn, info, debug or trace [default: info]
     #[arg(long, value_name = "LEVEL", value_parser = parse_level)]
     pub log: Option<log::LevelFilter>,
@@ -258,6 +269,8 @@ impl VolumeArgs {
             store_max_requests: self.store_max_requests,
             store_upload_limit: self.store_upload_limit,
             store_download_limit: self.store_download_limit,
+            record_store: self.record_store.clone(),
+            cache_store: self.cache_store.clone(),
             memory: self.memory,
             cache: self.cache,
             log: self.log,
@@ -299,15 +312,15 @@ pub fn run(args: &MountArgs) -> CommandResult {
     if parsed.remount {
         return remount(&args.target, &options).map(|()| ExitCode::SUCCESS);
     }
-    let plan = plan(args)?;
+    let (plan, stores) = plan(args)?;
     if args.foreground {
         logger::init(plan.config.log);
         let plan = Plan { log_to_file: false, ..plan };
-        return daemon::run(&plan, &mut |ready| println!("{}", announce(ready)))
+        return daemon::run_with(&plan, &stores, &mut |ready| println!("{}", announce(ready)))
             .map(|()| ExitCode::SUCCESS)
             .map_err(|failure| failure.to_string());
     }
-    let ready = Progress::during("opening the volume", || start(&plan))?;
+    let ready = Progress::during("opening the volume", || start(&plan, &stores))?;
     println!("{}", announce(&ready));
     Ok(ExitCode::SUCCESS)
 }
@@ -338,7 +351,8 @@ pub fn run_helper(call: &MountCall) -> Result<(), String> {
         foreground: false,
         daemon: None,
     };
-    let ready = start(&plan(&args)?)?;
+    let (plan, stores) = plan(&args)?;
+    let ready = start(&plan, &stores)?;
     if call.verbose {
         println!("{}", announce(&ready));
     } else {
@@ -351,12 +365,14 @@ pub fn run_helper(call: &MountCall) -> Result<(), String> {
 }
 
 /// Has the volume's daemon add the mount, or starts a daemon if there is none.
-fn start(plan: &Plan) -> Result<Ready, String> {
+fn start(plan: &Plan, stores: &ServiceStoreConfig) -> Result<Ready, String> {
     let volume = find::Volume { data: Some(plan.config.data.clone()), mount: None };
     if let Some(principal) = parse(&plan.config.options)?.principal {
         return mount_view(&volume, plan, principal);
     }
-    let Ok(Reply::Status(status)) = volume.ask(&Request::Status, REMOUNT_TIMEOUT) else { return daemon::start(plan) };
+    let Ok(Reply::Status(status)) = volume.ask(&Request::Status, REMOUNT_TIMEOUT) else {
+        return daemon::start_with(plan, stores);
+    };
     let mounted = mount::table::nexus_mounts().unwrap_or_default();
     let is_mounted = status.mounts.iter().any(|mount| mounted.iter().any(|entry| entry.target == mount.target));
     // The daemon mounts as its own user and in its own namespace. Otherwise a new one reports the volume as in use, or
@@ -367,7 +383,7 @@ fn start(plan: &Plan) -> Result<Ready, String> {
         || owner.ok() != Some(rustix::process::geteuid().as_raw())
         || super::umount::is_in_other_namespace(status.pid)
     {
-        return daemon::start(plan);
+        return daemon::start_with(plan, stores);
     }
     if let Some(url) = plan.config.cloud.as_ref().map(|store| store.url.to_string())
         && status.store.as_ref().is_none_or(|store| store.url != url)
@@ -423,9 +439,9 @@ fn mount_view(volume: &find::Volume, plan: &Plan, principal: String) -> Result<R
 /// Runs as the background daemon that `daemon::start` spawned.
 fn run_daemon(args: &MountArgs) -> ExitCode {
     let reporter = Reporter::begin();
-    let result = plan(args).and_then(|plan| {
+    let result = plan(args).and_then(|(plan, stores)| {
         logger::init(plan.config.log);
-        daemon::run(&plan, &mut |ready| reporter.ready(ready)).map_err(|failure| failure.to_string())
+        daemon::run_with(&plan, &stores, &mut |ready| reporter.ready(ready)).map_err(|failure| failure.to_string())
     });
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -442,12 +458,15 @@ fn parse(options: &str) -> Result<MountOptions, String> {
 }
 
 /// Resolves and validates all settings, without changing anything on disk.
-fn plan(args: &MountArgs) -> Result<Plan, String> {
+fn plan(args: &MountArgs) -> Result<(Plan, ServiceStoreConfig), String> {
     let text = |error: nexus::Error| error.to_string();
     let flags = args.settings().map_err(text)?;
     let environment = Environment::of_process();
-    let mut config = if args.daemon.is_some() {
-        flags.resolve(&environment).map_err(text)?
+    let (stores, mut config) = if args.daemon.is_some() {
+        // These come in the environment, because they may contain passwords.
+        let names = ServiceStoreConfig::default().to_environment().map(|(name, _)| name);
+        let variables = Settings::from_environment(|name| std::env::var_os(name).filter(|_| names.contains(&name)));
+        (variables.map_err(text)?.service_stores(), flags.resolve(&environment).map_err(text)?)
     } else {
         let (variables, file) = Settings::sources(args.volume.config.as_deref()).map_err(text)?;
         let names_data = |settings: &Settings| {
@@ -465,7 +484,7 @@ fn plan(args: &MountArgs) -> Result<Plan, String> {
         }
         settings.memory = options.memory_bytes.map(ByteSize).or(settings.memory);
         settings.cache = options.cache_bytes.map(ByteSize).or(settings.cache);
-        settings.resolve(&environment).map_err(text)?
+        (settings.service_stores(), settings.resolve(&environment).map_err(text)?)
     };
     let mut source = source(args, &config, &environment);
     let options = parse(&config.options)?;
@@ -493,7 +512,7 @@ fn plan(args: &MountArgs) -> Result<Plan, String> {
         return Err(format!("{} is not UTF-8: choose another name", printable(path)));
     }
     let config_file = args.volume.config.as_deref().and_then(|file| file.canonicalize().ok());
-    Ok(Plan { target, source, config, config_file, log_to_file: true })
+    Ok((Plan { target, source, config, config_file, log_to_file: true }, stores))
 }
 
 /// The source to show in /proc/mounts: the volume as the user named it.

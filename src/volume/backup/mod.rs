@@ -21,6 +21,7 @@ use self::remote::Backups;
 use self::worker::{Stop, Worker};
 use super::data_dir::Layout;
 use super::engine::Engine;
+use super::service_stores::ServiceStores;
 use crate::config::BackupTimes;
 use crate::error::{Error, Result};
 
@@ -42,9 +43,11 @@ impl BackupManager {
         engine: Arc<Engine>,
         remote: Option<remote::Parts>,
         local: Option<Arc<LocalBackups>>,
+        services: Arc<ServiceStores>,
         schedule: BackupTimes,
     ) -> Result<BackupManager> {
-        let remote = remote.map(|parts| Arc::new(Backups::new(parts, engine.root.clone(), engine.content.clone())));
+        let remote =
+            remote.map(|parts| Arc::new(Backups::new(parts, engine.root.clone(), engine.content.clone(), services)));
         let mut workers = Vec::new();
         if let Some(remote) = &remote {
             if schedule == BackupTimes::Fsync {

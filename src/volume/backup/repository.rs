@@ -144,14 +144,19 @@ pub(crate) fn chain_of(repository: &BackupRepository, newest: u64) -> Result<(Ve
     Ok((chain, header))
 }
 
-/// Writes a backup to an unlinked temporary file, which is briefly named `path`. Without a base, it is a full backup.
-pub(crate) fn write_file(path: &Path, header: &Header, changes: &Changes, state: &dyn MetaRead) -> Result<File> {
+/// Creates an unlinked temporary file, which is briefly named `path`.
+pub(crate) fn temporary_file(path: &Path) -> Result<File> {
     let make = || {
         let file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
         std::fs::remove_file(path)?;
         Ok(file)
     };
-    let file = make().map_err(|error: std::io::Error| Error::from_io(format!("create {}", path.display()), &error))?;
+    make().map_err(|error: std::io::Error| Error::from_io(format!("create {}", path.display()), &error))
+}
+
+/// Writes a backup to a [`temporary_file`]. Without a base, it is a full backup.
+pub(crate) fn write_file(path: &Path, header: &Header, changes: &Changes, state: &dyn MetaRead) -> Result<File> {
+    let file = temporary_file(path)?;
     let mut out = BufWriter::new(&file);
     match header.base {
         Some(_) => nexus_zone::backup::write(&mut out, header, changes, state)?,

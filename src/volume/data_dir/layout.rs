@@ -70,6 +70,21 @@ impl Layout {
         self.rescue.join(FORMAT)
     }
 
+    /// The directory of the services' files.
+    pub(crate) fn services(&self) -> PathBuf {
+        self.folder.join("services")
+    }
+
+    /// The embedded database of the services.
+    pub(crate) fn records(&self) -> PathBuf {
+        self.services().join("records.db")
+    }
+
+    /// The hashes of the embedded database in the newest backup, saved while the volume is closed.
+    pub(crate) fn database_hashes(&self) -> PathBuf {
+        self.folder.join("backup.sums")
+    }
+
     /// The blob counter below which blobs predate a restore; 0 if the volume was never restored.
     pub(crate) fn restored_below(&self) -> Result<u64> {
         match std::fs::read_to_string(&self.restored) {

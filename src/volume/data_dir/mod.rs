@@ -14,8 +14,10 @@
 //! cache.N       the cache of store N; store.N.claim is its claim
 //! backup        the state of the backup chain, saved while the volume is closed
 //! backup.last   the number of the last backup that was started from this directory
+//! backup.sums   hashes of the parts of the services' database in the newest backup
 //! rescue/       local metadata backups, and a copy of FORMAT
 //! restored      in a restored volume, the blob counter below which blobs predate the restore
+//! services/     the services' files: records.db, the embedded database, and loaded, the list of loaded services
 //! zones/        this node's membership in replicated zones
 //! mirror/       copies of other members' content
 //! control.sock  the socket on which the daemon takes commands

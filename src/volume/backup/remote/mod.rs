@@ -8,7 +8,10 @@
 //!   weeks.
 //! - Content that the newest backup refers to is not deleted until there is a newer backup (`SegmentStore::retain`).
 //! - The first backup of a chain is full. Each later one holds the changes since its predecessor.
+//! - The services' database in a backup is no newer than the metadata. Its grants name inodes, and after a restore the
+//!   numbers of newer ones would go to other files.
 
+pub(crate) mod database;
 mod parts;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,13 +35,17 @@ use parking_lot::{Mutex, MutexGuard};
 pub(crate) use parts::Parts;
 pub use parts::UncachedStore;
 
+use self::database::{DatabaseBackup, Delta};
 use super::chain_state::{Chain, last_number, record_last_number, save_state};
 use super::repository::{BackupRepository, write_file};
 use super::worker::{Stop, Worker};
 use crate::volume::data_dir::Layout;
+use crate::volume::service_stores::ServiceStores;
 
 /// The configuration files of the data directory that each backup includes.
-const FILES: [&str; 3] = ["FORMAT", "stores", "attachments.json"];
+const FILES: [&str; 4] = ["FORMAT", "stores", "attachments.json", LOADED_SERVICES];
+/// The list of loaded services, the only one of those files that is in a subdirectory.
+pub(crate) const LOADED_SERVICES: &str = "services/loaded";
 /// The maximum number of states that one backup tries. A state is discarded if it refers to content that was deleted
 /// before its upload, which can keep happening in a busy volume.
 const MAX_ATTEMPTS: u32 = 10;
@@ -64,6 +71,7 @@ pub struct Backups {
     parts: Parts,
     root: Arc<LocalZone>,
     content: Arc<SegmentStore>,
+    database: DatabaseBackup,
     /// Locked while a backup is being made.
     chain: Mutex<Chain>,
     newest: Mutex<Option<Timestamp>>,
@@ -82,6 +90,15 @@ pub struct Backups {
     failure: Mutex<Option<String>>,
 }
 
+/// Who is waiting for a backup.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Occasion {
+    /// An fsync, which needs only the metadata, and must not wait for a scan of the services' database.
+    Fsync,
+    /// The timer or a user.
+    Regular,
+}
+
 /// A store that content is waiting for.
 #[derive(Clone, Copy)]
 struct Lag {
@@ -98,13 +115,33 @@ impl Lag {
 
 impl Backups {
     /// Must be called before the volume's GC starts.
-    pub(crate) fn new(parts: Parts, root: Arc<LocalZone>, content: Arc<SegmentStore>) -> Backups {
+    pub(crate) fn new(
+        parts: Parts,
+        root: Arc<LocalZone>,
+        content: Arc<SegmentStore>,
+        services: Arc<ServiceStores>,
+    ) -> Backups {
         content.retain();
         let (chain, newest) = (parts.chain, parts.chain.newest.map(|(_, taken)| taken));
+        let database = DatabaseBackup::new(services, Layout::of(&parts.dir), chain.newest.map(|(number, _)| number));
         let is_newest = AtomicBool::new(parts.is_newest);
         let (chain, newest, is_outdated) = (Mutex::new(chain), Mutex::new(newest), AtomicBool::new(false));
         let (taken, stored, urgent, late, failure) = Default::default();
-        Backups { parts, root, content, chain, newest, is_newest, is_outdated, taken, stored, urgent, late, failure }
+        Backups {
+            parts,
+            root,
+            content,
+            database,
+            chain,
+            newest,
+            is_newest,
+            is_outdated,
+            taken,
+            stored,
+            urgent,
+            late,
+            failure,
+        }
     }
 
     /// The time of the state that a restore would recover now.
@@ -133,7 +170,7 @@ impl Backups {
     /// [`Error::Interrupted`] when `stop` fires.
     pub fn make(&self, stop: &Stop) -> Result<()> {
         let mut chain = self.lock_chain(stop)?;
-        self.make_next(&mut chain, stop)
+        self.make_next(&mut chain, stop, Occasion::Regular)
     }
 
     /// Ensures that the store has a backup of the current state or a later one. Callers that arrive during a backup
@@ -143,7 +180,11 @@ impl Backups {
         self.urgent.fetch_add(1, Ordering::SeqCst);
         let stop = Stop::after(FSYNC_TIMEOUT);
         let made = self.lock_chain(&stop).and_then(|mut chain| {
-            if self.stored.load(Ordering::SeqCst) > before { Ok(()) } else { self.make_next(&mut chain, &stop) }
+            if self.stored.load(Ordering::SeqCst) > before {
+                Ok(())
+            } else {
+                self.make_next(&mut chain, &stop, Occasion::Fsync)
+            }
         });
         self.urgent.fetch_sub(1, Ordering::SeqCst);
         made.map_err(|error| match error {
@@ -162,7 +203,7 @@ impl Backups {
         let mut seen = (None, None);
         while !stop.wait(interval) {
             let now = (self.root.stats().map(|stats| stats.last).ok(), self.files().ok());
-            if now == seen && self.content.retained().is_empty() {
+            if now == seen && self.content.retained().is_empty() && !self.database.may_have_changed() {
                 continue;
             }
             match self.make(stop) {
@@ -178,16 +219,20 @@ impl Backups {
         }
     }
 
-    fn make_next(&self, chain: &mut Chain, stop: &Stop) -> Result<()> {
+    fn make_next(&self, chain: &mut Chain, stop: &Stop, occasion: Occasion) -> Result<()> {
         for state in 1..=MAX_ATTEMPTS {
             let number = self.taken.fetch_add(1, Ordering::SeqCst) + 1;
             // No state taken from now on refers to these blobs.
             let free = self.content.retained();
+            let (delta, left_out) = self.capture_database(chain, occasion);
             self.root.checkpoint()?;
-            if self.back_up_metastore(chain, stop, state == MAX_ATTEMPTS)? {
+            if self.back_up_metastore(chain, delta, stop, state == MAX_ATTEMPTS)? {
                 self.stored.store(number, Ordering::SeqCst);
-                *self.failure.lock() = None;
                 self.content.release_retained(free);
+                if let Some(error) = left_out.filter(|_| occasion == Occasion::Regular) {
+                    return Err(error);
+                }
+                *self.failure.lock() = None;
                 return Ok(());
             }
             if stop.wait(POLL_INTERVAL) {
@@ -195,6 +240,19 @@ impl Backups {
             }
         }
         Ok(())
+    }
+
+    /// Copies what the next backup needs of the services' database. If that fails, the metadata is backed up without it,
+    /// and the error is returned for reporting.
+    fn capture_database(&self, chain: &Chain, occasion: Occasion) -> (Option<Delta>, Option<Error>) {
+        let is_full = chain.base().is_none();
+        if occasion == Occasion::Fsync && !is_full {
+            return (None, None);
+        }
+        match self.database.capture(is_full) {
+            Ok(delta) => (delta, None),
+            Err(error) => (None, Some(Error::Io(format!("the backup lacks the database of the services: {error}")))),
+        }
     }
 
     /// Locks the chain. The wait can be cancelled, because the holder may be waiting for an unreachable store.
@@ -231,19 +289,20 @@ impl Backups {
     fn make_last(&self) -> Result<()> {
         let mut chain = self.chain.lock();
         let is_quick = chain.newest.is_some() || self.root.usage()?.inodes <= QUICK_BACKUP_INODES;
-        if is_quick
-            && self.content.unsealed_bytes(u64::MAX) == 0
-            && let Err(error) = self.back_up_metastore(&mut chain, &Stop::default(), true)
-        {
-            tracing::warn!("the final metadata backup failed, so the store lacks the newest changes: {error}");
+        if is_quick && self.content.unsealed_bytes(u64::MAX) == 0 {
+            let (delta, left_out) = self.capture_database(&chain, Occasion::Regular);
+            if let Some(error) = self.back_up_metastore(&mut chain, delta, &Stop::default(), true).err().or(left_out) {
+                tracing::warn!("the final metadata backup failed, so the store lacks the newest changes: {error}");
+            }
         }
+        chain.newest.map_or(Ok(()), |(number, _)| self.database.save(number))?;
         let path = Layout::of(&self.parts.dir).backup;
         save_state(&path, &*self.parts.recorder, *chain, &self.parts.recorder.changes())
     }
 
     /// Backs up what the metastore holds. Returns `false` if that state refers to content that will never be uploaded;
     /// with `is_last`, it is stored anyway.
-    fn back_up_metastore(&self, chain: &mut Chain, stop: &Stop, is_last: bool) -> Result<bool> {
+    fn back_up_metastore(&self, chain: &mut Chain, delta: Option<Delta>, stop: &Stop, is_last: bool) -> Result<bool> {
         if !self.is_newest.load(Ordering::Relaxed) {
             // The store was unreachable when the volume was opened.
             if is_outdated(&self.parts.dir, &self.parts.repository.numbers()?)? {
@@ -256,10 +315,11 @@ impl Backups {
         // The files are read after the state is taken, so that the store list names every store that the state refers
         // to.
         let made = self.files().and_then(|files| {
-            if changes.is_empty() && chain.newest.is_some() && chain.files == hash_files(&files) {
+            let is_changed = !changes.is_empty() || delta.as_ref().is_some_and(|delta| delta.is_changed);
+            if !is_changed && chain.newest.is_some() && chain.files == hash_files(&files) {
                 return Ok(true);
             }
-            self.store(chain, files, &changes, state, stop, is_last)
+            self.store(chain, (files, delta), &changes, state, stop, is_last)
         });
         if !matches!(made, Ok(true)) {
             self.parts.recorder.put_back(changes);
@@ -270,7 +330,7 @@ impl Backups {
     fn store(
         &self,
         chain: &mut Chain,
-        files: Vec<(String, Vec<u8>)>,
+        (files, delta): (Vec<(String, Vec<u8>)>, Option<Delta>),
         changes: &Changes,
         state: Arc<dyn MetaSnapshot>,
         stop: &Stop,
@@ -283,11 +343,13 @@ impl Backups {
         let blobs = open_blobs(&*state)?;
         // The read transaction keeps the metastore from reusing space, and the wait below may be long.
         drop(state);
+        delta.iter().try_for_each(|delta| delta.append_to(&file))?;
         if !self.await_content(&blobs, stop, is_last)? {
             return Ok(false);
         }
         let (number, bytes) = self.put(chain, file)?;
         *chain = chain.with((number, header.taken), bytes, hash_files(&header.files), base.is_some());
+        self.database.record(delta, base.is_none());
         *self.newest.lock() = Some(header.taken);
         if base.is_none() && number > 1 {
             self.parts.repository.delete_before(number);

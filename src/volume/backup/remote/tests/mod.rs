@@ -17,6 +17,8 @@ use crate::error::Error as VolumeError;
 
 mod frozen_copy;
 mod outdated_copies;
+#[cfg(feature = "services")]
+mod services;
 mod snapshots;
 
 struct Fixture {
