@@ -67,11 +67,38 @@ need_nextest() {
         >"$LOGS/nextest.log" 2>&1 || { tail -20 "$LOGS/nextest.log" >&2; die "cannot build cargo-nextest"; }
 }
 
-# Sets FEATURES to the optional cargo features that this machine can build. Building everything with one set of
-# features compiles each crate once.
-choose_features() {
-    FEATURES=(--features nexus-drivers/sqlite)
-    pkg-config --exists sqlite3 2>/dev/null || FEATURES=()
+# The servers that the tests of the record and cache stores start. Debian 12 has no Valkey.
+need_servers() {
+    need '/usr/lib/postgresql/*/bin/initdb:postgresql' openssl:openssl
+    command -v valkey-server >/dev/null || command -v redis-server >/dev/null && return 0
+    if apt-cache show valkey-server >/dev/null 2>&1; then
+        need valkey-server:valkey-server
+    else
+        need redis-server:redis-server
+    fi
+}
+
+declare -A BACKGROUND=()
+
+# Starts one of the functions here in the background. It must not use apt, which allows one user at a time, and the
+# variables that it sets are lost. It gets a process group, so that clean_up can end all that it starts.
+in_background() {
+    set -m
+    "$1" </dev/null >"$LOGS/$1.out" 2>&1 &
+    BACKGROUND[$1]=$!
+    set +m
+}
+
+# Waits for the functions in the background and shows their output. Each that failed counts as one failure.
+await_background() {
+    local name status
+    for name in "${!BACKGROUND[@]}"; do
+        status=0
+        wait "${BACKGROUND[$name]}" || status=$?
+        unset "BACKGROUND[$name]"
+        cat "$LOGS/$name.out"
+        [ "$status" = 0 ] || { FAILED=$((FAILED + 1)) && BAD+=("$name"); }
+    done
 }
 
 # Sets NEXUS_RELEASED_BINARY, unless it is set, to the released nexus-fuse, which is built once from git history.
@@ -94,12 +121,11 @@ need_released() {
     export NEXUS_RELEASED_BINARY=$dir/nexus-fuse
 }
 
-# Azurite, into target/tools/azurite.
+# Azurite, into target/tools/azurite. It needs node and npm.
 need_azurite() {
     local there=target/tools/azurite/node_modules/azurite/package.json
     grep -qs "\"version\": \"$AZURITE_VERSION\"" "$there" && return 0
     echo "installing azurite@$AZURITE_VERSION"
-    need node:nodejs npm:npm
     mkdir -p target/tools/azurite
     npm install --prefix target/tools/azurite --no-audit --no-fund --ignore-scripts "azurite@$AZURITE_VERSION" \
         >"$LOGS/azurite.log" 2>&1 || { tail -20 "$LOGS/azurite.log" >&2; die "cannot install azurite@$AZURITE_VERSION"; }
@@ -153,8 +179,9 @@ make_scratch() {
 
 # Leaves no process, mount, loop device or folder behind, however a suite ended.
 clean_up() {
-    local status=$?
+    local status=$? group
     trap - EXIT
+    for group in "${BACKGROUND[@]}"; do { kill -- "-$group" && wait "$group"; } 2>/dev/null || true; done
     bash integration/harness/sweep || true
     [ -z "${SWITCH-}" ] || echo "$SWITCH_WAS" >"$SWITCH"
     exit "$status"
