@@ -347,6 +347,14 @@ pub fn is_mount_point(point: &Path) -> Check<bool> {
     Ok(table.lines().any(|line| line.split(' ').nth(1) == Some(wanted.as_str())))
 }
 
+/// Waits until Linux has ended the connection of a mount whose daemon was killed. The daemon's helper process and its
+/// rings hold the connection a little longer, and a call that starts meanwhile fails with ECONNABORTED, not ENOTCONN.
+pub fn wait_until_disconnected(point: &Path) -> Check {
+    wait_until("the mount is disconnected", TIMEOUT, || {
+        Ok(rustix::fs::statfs(point).err() == Some(rustix::io::Errno::NOTCONN))
+    })
+}
+
 /// Sends a signal to a process that we started.
 pub fn signal(pid: u32, signal: Signal) -> Check {
     match Pid::from_raw(pid as i32) {

@@ -110,7 +110,9 @@ fn query(volume: &find::Volume) -> VolumeState {
 /// Whether the volume was found through a dead mount, while another daemon serves it.
 fn is_left_over(volume: &find::Volume, status: &Status) -> bool {
     let unknown = volume.mount.as_ref().filter(|entry| status.mounts.iter().all(|mount| mount.target != entry.target));
-    unknown.is_some_and(|entry| rustix::fs::statfs(&entry.target).err() == Some(rustix::io::Errno::NOTCONN))
+    unknown.is_some_and(|entry| {
+        matches!(rustix::fs::statfs(&entry.target), Err(rustix::io::Errno::NOTCONN | rustix::io::Errno::CONNABORTED))
+    })
 }
 
 fn describe(state: &VolumeState, verbose: bool) -> Vec<String> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
-use nexus_harness::mount::{is_mount_point, signal};
+use nexus_harness::mount::{is_mount_point, signal, wait_until_disconnected};
 use nexus_harness::scratch::Scratch;
 use nexus_harness::status;
 use nexus_harness::tool::{Tool, wait_until};
@@ -41,6 +41,7 @@ fn survives(lab: &Lab) -> Check {
     let (point, doomed) = (fixture.branch(&fixture.project, "try")?, fixture.branch(&fixture.project, "doomed")?);
     write_files(&point, &[("a", "before the kill\n")])?;
     fixture.mount.kill()?;
+    wait_until_disconnected(&point)?;
     fails_with(Errno::NOTCONN, File::create(point.join("new")))?;
     fixture.mount.start()?;
     fixture.ok("branch mount try")?;

@@ -237,8 +237,8 @@ def hold(path, signals):
     try:
         os.close(fd)
     except OSError as error:
-        # The daemon may have been killed meanwhile.
-        assert error.errno == errno.ENOTCONN, error
+        # The daemon may have been killed meanwhile. A call that is in flight when its connection ends is aborted.
+        assert error.errno in (errno.ENOTCONN, errno.ECONNABORTED), error
 
 
 def reach(signals, name):
