@@ -22,4 +22,5 @@ mod queries;
 mod repair;
 mod root_only;
 mod sandbox;
+mod service_stores;
 mod transports;

@@ -54,7 +54,9 @@ impl Sandbox {
     /// A command that inherits none of the user's Nexus settings.
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new(program);
-        for name in ["DATA", "METASTORE", "OBJECT_STORE", "MEMORY", "CACHE", "LOG", "OPTIONS"] {
+        for name in
+            ["DATA", "METASTORE", "OBJECT_STORE", "MEMORY", "CACHE", "LOG", "OPTIONS", "RECORD_STORE", "CACHE_STORE"]
+        {
             command.env_remove(format!("NEXUS_{name}"));
         }
         command.env("HOME", self.path()).stdin(Stdio::null()).current_dir(self.path());

@@ -64,7 +64,9 @@ impl FromSql<'_> for Column {
             Type::BYTEA => Value::Blob(raw.to_vec()),
             Type::VOID => Value::Null,
             _ => {
-                return Err(format!("the type {kind} is not supported: cast it to bigint, float8, text or bytea").into());
+                return Err(
+                    format!("the type {kind} is not supported: cast it to bigint, float8, text or bytea").into()
+                );
             }
         }))
     }
