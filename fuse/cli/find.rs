@@ -22,8 +22,12 @@ pub const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
 const SHARED_SOCKET_ADVICE: &str = "if its daemon has a shared socket, set NEXUS_SOCKET to that";
 
 /// The socket that `NEXUS_SOCKET` names.
-fn shared_socket() -> Option<PathBuf> {
+pub fn shared_socket() -> Option<PathBuf> {
     std::path::absolute(std::env::var_os("NEXUS_SOCKET")?).ok()
+}
+
+fn own_uid() -> u32 {
+    rustix::process::geteuid().as_raw()
 }
 
 /// A volume, a mount, or both.
@@ -49,25 +53,31 @@ impl Volume {
         self.client()?.ask(request, timeout)
     }
 
-    /// A client for its daemon. The socket in `NEXUS_SOCKET` stands in for a data directory that is not this user's.
+    /// A client for its daemon.
     pub fn client(&self) -> Result<Client, ControlError> {
-        let user = rustix::process::geteuid().as_raw();
-        let owner = self.data.as_ref().and_then(|data| data.metadata().ok()).map(|data| data.uid());
-        let is_named = self.data.is_some() && self.mount.is_none();
         let refuse = |problem: &str| Err(ControlError::Refused(format!("{problem}: {SHARED_SOCKET_ADVICE}")));
-        match (&self.data, shared_socket().filter(|_| !is_named && owner != Some(user))) {
+        // Anybody can make a mount whose source leads to a socket of theirs.
+        let is_untrusted = || self.mount.is_some() && self.owner().is_some_and(|uid| uid != own_uid() && uid != 0);
+        match (&self.data, self.shared_socket()) {
             (_, Some(socket)) => Ok(Client::new(&socket)),
             (None, None) => refuse("the mount belongs to another user, and only that user can query its daemon"),
-            // Anybody can make a mount whose source leads to a socket of theirs.
-            (Some(_), None)
-                if !is_named
-                    && owner.is_some_and(|uid| uid != user && uid != 0)
-                    && matches!(Token::of_process(), Ok(Some(_))) =>
-            {
+            (Some(_), None) if matches!(Token::of_process(), Ok(Some(_))) && is_untrusted() => {
                 refuse("the mount belongs to another user, so the token was not sent")
             }
             (Some(data), None) => Ok(Client::new(&Layout::of(data).socket)),
         }
+    }
+
+    /// The socket in `NEXUS_SOCKET`, unless the data directory was named or is this user's. That socket may belong to
+    /// any volume, whereas the one in the data directory is certain to be the right one.
+    pub fn shared_socket(&self) -> Option<PathBuf> {
+        let is_named = self.data.is_some() && self.mount.is_none();
+        shared_socket().filter(|_| !is_named && self.owner() != Some(own_uid()))
+    }
+
+    /// The owner of the data directory.
+    fn owner(&self) -> Option<u32> {
+        Some(self.data.as_ref()?.metadata().ok()?.uid())
     }
 
     /// Sends a request to its daemon, and turns a failure into a message for the user.
@@ -80,9 +90,10 @@ impl Volume {
         self.client().and_then(|client| client.stream(request, timeout, parts)).map_err(|error| self.explain(error))
     }
 
-    fn explain(&self, error: ControlError) -> String {
+    /// Turns a failed request into a message for the user.
+    pub fn explain(&self, error: ControlError) -> String {
         match error {
-            ControlError::NobodyThere(ref socket) if Some(socket) == shared_socket().as_ref() => {
+            ControlError::NobodyThere(_) if self.shared_socket().is_some() => {
                 format!("{error}: check NEXUS_SOCKET, and that the volume is mounted with --shared-socket")
             }
             ControlError::NotOurs(_) if shared_socket().is_none() => format!("{error}: {SHARED_SOCKET_ADVICE}"),
@@ -146,7 +157,7 @@ pub fn with_bind_mounts() -> Result<Vec<Volume>, String> {
 
 /// The data directory of a mount, derived from its source. A bare name is relative to the user who mounted it.
 fn data_of(environment: &Environment, entry: &Entry) -> Option<PathBuf> {
-    let user = rustix::process::geteuid().as_raw().to_string();
+    let user = own_uid().to_string();
     let is_mine = entry.super_options.split(',').filter_map(|word| word.strip_prefix("user_id=")).any(|id| id == user);
     if !is_mine && !entry.source.contains('/') {
         return None;

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// Inodes per batch. A control request is limited to 64 KiB.
+/// Inodes per batch. A control request is limited to 1 MiB.
 const BATCH: usize = 1024;
 
 /// The type of the inodes in a batch.

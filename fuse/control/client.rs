@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::protocol::{
-    MAX_REPLY_BYTES, MAX_REQUEST_BYTES, Reply, ReplyLine, Request, RequestLine, VERSION, VersionOnly,
+    DENIED, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, Reply, ReplyLine, Request, RequestLine, VERSION, VersionOnly,
 };
 use super::{Parts, Token, socket};
 
@@ -36,6 +36,13 @@ pub enum ControlError {
     /// The daemon returned an error.
     #[error("{0}")]
     Refused(String),
+}
+
+impl ControlError {
+    /// Whether the daemon did not accept the caller, or the caller lacks a right.
+    pub fn is_denial(&self) -> bool {
+        matches!(self, ControlError::Refused(error) if error.starts_with(DENIED))
+    }
 }
 
 impl Client {

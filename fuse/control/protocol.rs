@@ -10,12 +10,15 @@
 //!
 //! A request line may also have a `token`, and a descriptor (`SCM_RIGHTS`) may accompany its first byte.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
 /// The protocol version. Both sides reject any other.
 pub const VERSION: u32 = 1;
+/// How an error starts if the caller is unknown or lacks a right.
+pub const DENIED: &str = "permission denied";
 /// Maximum size of a request, including its newline.
 pub const MAX_REQUEST_BYTES: u64 = 1 << 20;
 /// Maximum size of a reply, including its newline.
@@ -466,6 +469,9 @@ pub struct Status {
     pub memory_used_bytes: u64,
     /// The names of the loaded services.
     pub services: Vec<String>,
+    /// The metrics of the loaded services, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub service_metrics: BTreeMap<String, u64>,
     /// The zones that it shares with other nodes, with their members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shared_zones: Vec<super::zones::SharedZoneStatus>,

@@ -1,12 +1,13 @@
 //! Tests of both sides of the control socket.
 
 use std::io::{Read, Write};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::protocol::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES};
+use super::protocol::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES, RequestLine};
 use super::*;
 
 struct Echo;
@@ -103,6 +104,94 @@ fn malformed_requests_are_rejected_and_the_server_survives() {
         assert!(answer.contains(expected), "{:?}: {answer}", String::from_utf8_lossy(line));
     }
     assert_eq!(Client::new(&path).ask(&Request::Sync, TIMEOUT).unwrap(), Reply::Done);
+}
+
+/// Writes the sender's user id to the descriptor that it is sent.
+struct Reporter;
+
+impl Handler for Reporter {
+    fn handle(&self, _: Request) -> Result<Reply, String> {
+        Ok(Reply::Done)
+    }
+
+    fn serve(&self, peer: &Peer, _: Request, fd: Option<OwnedFd>, _: &mut Parts<'_>) -> Result<Reply, String> {
+        let fd = fd.ok_or("no descriptor")?;
+        assert_eq!(rustix::io::fcntl_getfd(&fd), Ok(rustix::io::FdFlags::CLOEXEC));
+        write!(std::fs::File::from(fd), "{}", peer.uid).unwrap();
+        Ok(Reply::Done)
+    }
+}
+
+#[test]
+fn a_descriptor_arrives_with_a_request_of_any_length_and_is_then_closed() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("control.sock");
+    let (_server, client) = (Server::start(&path, Arc::new(Reporter)).unwrap(), Client::new(&path));
+    let (mut reader, writer) = std::io::pipe().unwrap();
+    let request = |length| Request::Remount { options: "x".repeat(length) };
+    assert_eq!(client.ask_with_fd(&request(1_000_000), writer.as_fd(), TIMEOUT).unwrap(), Reply::Done);
+    drop(writer);
+    let mut text = String::new();
+    reader.read_to_string(&mut text).unwrap();
+    assert_eq!(text, rustix::process::geteuid().as_raw().to_string());
+    assert_eq!(client.ask(&request(1), TIMEOUT).unwrap_err().to_string(), "no descriptor");
+    assert!(client.ask(&request(1 << 20), TIMEOUT).unwrap_err().to_string().contains("longer than 1048576"));
+}
+
+#[test]
+fn a_request_without_a_token_has_the_released_form() {
+    let line = RequestLine { version: VERSION, request: Request::Status, token: None };
+    assert_eq!(serde_json::to_string(&line).unwrap(), r#"{"version":1,"request":{"do":"status"}}"#);
+}
+
+#[test]
+fn a_handler_that_knows_no_users_refuses_tokens_and_no_error_repeats_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("control.sock");
+    let _server = Server::start(&path, Arc::new(Echo)).unwrap();
+    for (line, expected) in [
+        (r#"{"version":1,"request":{"do":"sync"},"token":"secret"}"#, "permission denied"),
+        (r#"{"version":1,"request":{"do":"sync"},"token":["secret"]}"#, "invalid request"),
+        (r#"{"version":1,"token":"secret"#, "invalid request"),
+        (r#""secret""#, "invalid request"),
+    ] {
+        let mut stream = UnixStream::connect(&path).unwrap();
+        writeln!(stream, "{line}").unwrap();
+        let answer = std::io::read_to_string(stream).unwrap();
+        assert!(answer.contains(expected) && !answer.contains("secret"), "{line}: {answer}");
+    }
+}
+
+#[test]
+fn a_shared_socket_replaces_only_a_stale_socket_and_removes_only_itself() {
+    let dir = tempfile::tempdir().unwrap();
+    let (path, link) = (dir.path().join("shared.sock"), dir.path().join("link"));
+    let refusal = |path| Listener::shared(path).err().unwrap().to_string();
+    let other = UnixListener::bind(&path).unwrap();
+    assert_eq!(refusal(&path), "another program is listening on it");
+    // Another test's child process may have a copy of the descriptor for a moment.
+    rustix::net::shutdown(&other, rustix::net::Shutdown::Both).unwrap();
+    std::os::unix::fs::symlink(&path, &link).unwrap();
+    assert_eq!(refusal(&link), "it exists and is not a socket");
+    let listener = Listener::shared(&path).unwrap();
+    assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o666);
+    std::fs::remove_file(&path).unwrap();
+    std::fs::write(&path, "text").unwrap();
+    drop(listener);
+    assert_eq!(refusal(&path), "it exists and is not a socket");
+    assert_eq!(std::fs::read_to_string(&path).unwrap(), "text");
+}
+
+#[test]
+fn idle_connections_to_the_shared_socket_do_not_hold_up_the_owner() {
+    let dir = tempfile::tempdir().unwrap();
+    let (private, shared) = (dir.path().join("control.sock"), dir.path().join("shared.sock"));
+    let _private = Server::start(&private, Arc::new(Echo)).unwrap();
+    let _shared = Server::on(Listener::shared(&shared).unwrap(), Arc::new(Echo)).unwrap();
+    let _idle: Vec<_> = (0..server::MAX_CONNECTIONS_PER_USER).map(|_| UnixStream::connect(&shared).unwrap()).collect();
+    let error = Client::new(&shared).ask(&Request::Sync, TIMEOUT).unwrap_err();
+    assert_eq!(error.to_string(), "too many requests at once: try again");
+    assert_eq!(Client::new(&private).ask(&Request::Sync, TIMEOUT).unwrap(), Reply::Done);
 }
 
 proptest::proptest! {

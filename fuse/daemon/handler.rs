@@ -1,7 +1,6 @@
 //! Handles the control requests that the command line sends to the daemon.
 
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -20,7 +19,7 @@ use nexus_kernel::{BlobId, Clock, FileId, StoreId, SystemClock, Timestamp};
 use super::health::{StoreMonitor, attachment_conditions};
 use super::mounts::Mounts;
 use super::private_paths;
-use super::run::check_outside;
+use super::run::{Extras, check_outside};
 use crate::attach::Attachments;
 use crate::control::{
     AttachmentStatus, BackupStatus, ContentStatus, Handler, Health, MountStatus, Parts, Peer, Reply, Request,
@@ -40,8 +39,7 @@ pub struct DaemonHandler {
     attachments: Arc<Attachments>,
     zones: Arc<ZoneMounts>,
     config: Config,
-    /// The configuration file that `--config` named.
-    config_file: Option<PathBuf>,
+    extras: Extras,
     stores: Arc<StoreMonitor>,
     started: Instant,
 }
@@ -63,7 +61,7 @@ impl DaemonHandler {
             attachments,
             zones,
             config,
-            config_file: None,
+            extras: Extras::default(),
             stores,
             started: Instant::now(),
         }
@@ -74,9 +72,9 @@ impl DaemonHandler {
         DaemonHandler { mounts: Some(mounts), ..self }
     }
 
-    /// Tells the handler which configuration file the settings came from.
-    pub(super) fn with_config_file(self, config_file: Option<PathBuf>) -> DaemonHandler {
-        DaemonHandler { config_file, ..self }
+    /// Tells the handler the daemon's further settings.
+    pub(super) fn with_extras(self, extras: Extras) -> DaemonHandler {
+        DaemonHandler { extras, ..self }
     }
 
     fn mount_statuses(&self) -> Vec<MountStatus> {
@@ -153,6 +151,7 @@ impl DaemonHandler {
             space: SpaceStatus { total_bytes: state.space.total, available_bytes: state.space.available },
             memory_limit_bytes: self.config.memory,
             memory_used_bytes: memory_used(),
+            service_metrics: Default::default(),
             services: self.volume.services().list(),
         }
     }
@@ -334,7 +333,7 @@ impl DaemonHandler {
         match request {
             Request::Status => Ok(Reply::Status(Box::new(self.status()))),
             Request::PrivatePaths => Ok(Reply::Paths {
-                paths: private_paths::list(&self.volume, &self.config, self.config_file.as_deref(), &self.attachments),
+                paths: private_paths::list(&self.volume, &self.config, &self.extras, &self.attachments),
             }),
             Request::Sync => self.volume.sync().map(|()| Reply::Done).map_err(text),
             Request::Checkpoint => self.volume.checkpoint().map(|()| Reply::Done).map_err(text),

@@ -9,11 +9,10 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Stdio};
 
-use nexus::config::ServiceStoreConfig;
 use rustix::io::FdFlags;
 use serde::{Deserialize, Serialize};
 
-use super::run::Plan;
+use super::run::{Extras, Plan};
 
 /// Maximum size of the report.
 const MAX_REPORT_BYTES: u64 = 64 << 10;
@@ -48,17 +47,16 @@ enum Report {
 
 /// Starts a daemon and waits until its mount is ready. On an error, no daemon is left running.
 pub fn start(plan: &Plan) -> Result<Ready, String> {
-    start_with(plan, &ServiceStoreConfig::default())
+    start_with(plan, &Extras::default())
 }
 
-/// Starts a daemon as [`start`] does, with a choice of stores for its services. Their URLs may contain passwords, so
+/// Starts a daemon as [`start`] does, with further settings. The URLs of the services' stores may contain passwords, so
 /// they go into its environment, which other users cannot read, and not into its arguments.
-pub fn start_with(plan: &Plan, stores: &ServiceStoreConfig) -> Result<Ready, String> {
+pub fn start_with(plan: &Plan, extras: &Extras) -> Result<Ready, String> {
     let cannot = |error: io::Error| format!("cannot start the daemon: {error}");
     close_inherited_fds_on_exec().map_err(cannot)?;
     let (reports, pipe) = io::pipe().map_err(cannot)?;
-    let mut child =
-        command(plan).envs(stores.to_environment()).stdin(Stdio::null()).stdout(pipe).spawn().map_err(cannot)?;
+    let mut child = command(plan, extras).stdin(Stdio::null()).stdout(pipe).spawn().map_err(cannot)?;
     let mut line = Vec::new();
     // The `Command` that held the pipe's write end has been dropped, so the read ends if the daemon dies.
     let read = BufReader::new(reports).take(MAX_REPORT_BYTES).read_until(b'\n', &mut line);
@@ -93,14 +91,14 @@ fn close_inherited_fds_on_exec() -> io::Result<()> {
     Ok(())
 }
 
-fn command(plan: &Plan) -> Command {
+fn command(plan: &Plan, extras: &Extras) -> Command {
     let config = &plan.config;
     let mut command = Command::new("/proc/self/exe");
     command.arg0("nexus-fuse").arg("mount").arg("--daemon").arg(&plan.source);
     command.env(TUNABLES.0, tunables(std::env::var_os(TUNABLES.0)));
     // Credentials are looked up under HOME, which is unset when /etc/fstab is mounted at boot.
     command.envs(std::env::home_dir().map(|home| ("HOME", home)));
-    command.env_remove(crate::control::TOKEN_VARIABLE);
+    command.envs(extras.stores.to_environment()).env_remove(crate::control::TOKEN_VARIABLE);
     command.arg("--data").arg(&config.data);
     command.arg("--metastore").arg(config.drivers.metastore.to_string());
     match &config.cloud {
@@ -140,7 +138,7 @@ fn command(plan: &Plan) -> Command {
     if let Some(cache) = config.cache {
         command.arg("--cache").arg(cache.to_string());
     }
-    for (flag, path) in [("--config", &plan.config_file), ("--shared-socket", &config.shared_socket)] {
+    for (flag, path) in [("--config", &extras.config_file), ("--shared-socket", &extras.shared_socket)] {
         if let Some(path) = path {
             command.arg(flag).arg(path);
         }

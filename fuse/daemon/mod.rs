@@ -11,4 +11,4 @@ mod run;
 
 pub use launch::{Ready, Reporter, start, start_with};
 pub(crate) use run::check_mount_point;
-pub use run::{Failure, Plan, run, run_with};
+pub use run::{Extras, Failure, Plan, run, run_with};

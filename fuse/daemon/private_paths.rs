@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use nexus::config::{Environment, KeySource};
 use nexus::{Config, Volume};
 
+use super::run::Extras;
 use crate::attach::Attachments;
 use crate::control::RawPath;
 
 /// The variables that name the files of the daemon's own store credentials.
 const CREDENTIALS_VARIABLES: &[&str] = &[
     "AWS_CONFIG_FILE",
-    "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
     "AWS_SHARED_CREDENTIALS_FILE",
     "AWS_WEB_IDENTITY_TOKEN_FILE",
     "AZURE_FEDERATED_TOKEN_FILE",
@@ -24,21 +24,17 @@ const CREDENTIALS_VARIABLES: &[&str] = &[
 const CREDENTIALS_IN_HOME: &[&str] =
     &[".aws/config", ".aws/credentials", ".config/gcloud/application_default_credentials.json"];
 
-/// The paths that exist, sorted and with symbolic links resolved. `config_file` is the one that `--config` named.
-pub(super) fn list(
-    volume: &Volume,
-    config: &Config,
-    config_file: Option<&Path>,
-    attachments: &Attachments,
-) -> Vec<RawPath> {
+/// The paths that exist, sorted and with symbolic links resolved.
+pub(super) fn list(volume: &Volume, config: &Config, extras: &Extras, attachments: &Attachments) -> Vec<RawPath> {
     let key_file = |source: &KeySource| match source {
         KeySource::File(path) => Some(path.clone()),
         KeySource::Environment(_) | KeySource::Command(_) => None,
     };
     let mut paths = vec![volume.path().to_owned()];
-    paths.extend(config_file.map(Path::to_owned));
+    paths.extend(extras.config_file.clone());
     paths.extend(Environment::of_process().config_file());
-    paths.extend(config.shared_socket.clone());
+    paths.extend(extras.shared_socket.clone());
+    paths.extend(extras.stores.cache_store.to_string().split_once("unix://").map(|(_, socket)| socket.into()));
     paths.extend(config.store_key.as_ref().and_then(key_file));
     paths.extend(volume.store_manager().directories());
     let added = volume.store_manager().added();

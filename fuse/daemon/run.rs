@@ -37,8 +37,6 @@ pub struct Plan {
     pub source: String,
     /// All settings.
     pub config: Config,
-    /// The configuration file that `--config` named, as an absolute path.
-    pub config_file: Option<PathBuf>,
     /// Whether to log to the data directory instead of standard error.
     pub log_to_file: bool,
 }
@@ -48,6 +46,17 @@ impl Plan {
     pub fn daemon_log(&self) -> PathBuf {
         Layout::of(&self.config.data).daemon_log
     }
+}
+
+/// The settings of a daemon that are not part of a [`Plan`].
+#[derive(Clone, Debug, Default)]
+pub struct Extras {
+    /// The stores of the services.
+    pub stores: ServiceStoreConfig,
+    /// The absolute path of a second control socket, which every local user can reach.
+    pub shared_socket: Option<PathBuf>,
+    /// The absolute path of the configuration file that `--config` named.
+    pub config_file: Option<PathBuf>,
 }
 
 /// Why the daemon failed to mount, or failed later.
@@ -103,17 +112,17 @@ fn raise_file_limit() {
 
 /// Runs a daemon in this process until its last mount is gone. Calls `ready` once the first mount responds.
 pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> Result<(), Failure> {
-    run_with(plan, &ServiceStoreConfig::default(), ready)
+    run_with(plan, &Extras::default(), ready)
 }
 
-/// Runs a daemon as [`run`] does, with a choice of stores for its services.
-pub fn run_with(plan: &Plan, stores: &ServiceStoreConfig, ready: &mut dyn FnMut(&Ready)) -> Result<(), Failure> {
+/// Runs a daemon as [`run`] does, with further settings.
+pub fn run_with(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) -> Result<(), Failure> {
     raise_file_limit();
     let options = MountOptions::parse(&plan.config.options).map_err(MountError::from)?;
     mount::check_able(&options)?;
     check_may_create(&plan.config, &options)?;
     let point = mount::prepare(&plan.target, options.nonempty)?;
-    let result = run_on(plan, stores, options, &point, ready);
+    let result = run_on(plan, extras, options, &point, ready);
     if result.is_err() && point.created {
         // This removes the directory only if it is still empty.
         let _ = std::fs::remove_dir(&point.target);
@@ -143,7 +152,7 @@ fn check_may_create(config: &Config, options: &MountOptions) -> Result<(), nexus
 
 fn run_on(
     plan: &Plan,
-    stores: &ServiceStoreConfig,
+    extras: &Extras,
     options: MountOptions,
     point: &mount::MountPoint,
     ready: &mut dyn FnMut(&Ready),
@@ -156,7 +165,7 @@ fn run_on(
     }
     check_not_hidden(&plan.config.data, &point.target)?;
     let folder = open_data_dir(&plan.config)?;
-    let shared = plan.config.shared_socket.as_deref().map(|path| listen_shared(path, &point.target)).transpose()?;
+    let shared = extras.shared_socket.as_deref().map(|path| listen_shared(path, &point.target)).transpose()?;
     if plan.log_to_file {
         logger::to_file(&Layout::of(folder.path()).daemon_log)
             .map_err(|error| Failure::System("open the log", error))?;
@@ -167,7 +176,7 @@ fn run_on(
     let made = !folder.is_finished();
     let fs_options =
         FsOptions { atime: options.atime_policy(), read_only: options.is_read_only(), caching_client: true };
-    let volume = Arc::new(Volume::open_with(folder, &plan.config, stores, fs_options)?);
+    let volume = Arc::new(Volume::open_with(folder, &plan.config, &extras.stores, fs_options)?);
     volume.cache_manager().set_disk_full_policy(options.room_policy(DiskFullPolicy::default()));
     if let Err(problem) = check_outside(&volume.store_manager().directories(), Some(&point.target)) {
         close(&volume)?;
@@ -188,7 +197,7 @@ fn run_on(
     mounts.attachments.restore();
     let (attachments, zones, config) = (mounts.attachments.clone(), mounts.zones.clone(), plan.config.clone());
     let handler = DaemonHandler::new(volume.clone(), mounted.clone(), attachments, zones, config);
-    let handler = Arc::new(handler.with_mounts(mounts.clone()).with_config_file(plan.config_file.clone()));
+    let handler = Arc::new(handler.with_mounts(mounts.clone()).with_extras(extras.clone()));
     notes.extend(handler.unmounted());
     // The mount works and can be unmounted without a socket, but commands cannot reach the daemon.
     let server = Server::start(&Layout::of(volume.path()).socket, handler.clone())

@@ -68,8 +68,6 @@ pub struct Config {
     pub log: log::LevelFilter,
     /// Mount options for every mount, comma-separated.
     pub options: String,
-    /// The absolute path of a second control socket, which every local user can reach.
-    pub shared_socket: Option<PathBuf>,
 }
 
 /// The settings from one source. `None` leaves a value to another source or to the default.
@@ -148,7 +146,7 @@ pub struct Settings {
     /// See [`Config::options`].
     #[serde(default, deserialize_with = "list")]
     pub options: Option<String>,
-    /// See [`Config::shared_socket`].
+    /// A second control socket of the daemon, which every local user can reach. It is not part of [`Config`].
     #[serde(default)]
     pub shared_socket: Option<PathBuf>,
 }
@@ -381,8 +379,6 @@ impl Settings {
             region: region.clone(),
             credentials: None,
         });
-        let shared_socket = self.shared_socket.map(std::path::absolute).transpose();
-        let shared_socket = shared_socket.map_err(|error| setting("shared_socket", error.to_string()))?;
         Ok(Config {
             data,
             drivers: Drivers { metastore, object_store },
@@ -404,7 +400,6 @@ impl Settings {
             store_key: self.store_key,
             memory,
             cache,
-            shared_socket,
             log: self.log.unwrap_or(log::LevelFilter::Info),
             options: {
                 let fencing = self.no_fencing.map(|is_off| if is_off { NO_FENCING } else { FENCING });

@@ -22,7 +22,7 @@ use crate::cli::output::{field, warn};
 use crate::cli::progress::Progress;
 use crate::cli::{CommandResult, find};
 use crate::control::{ControlError, Reply, Request};
-use crate::daemon::{self, Plan, Ready, Reporter, logger};
+use crate::daemon::{self, Extras, Plan, Ready, Reporter, logger};
 use crate::mount::table::Entry;
 use crate::mount::{self, MountError, MountOptions};
 
@@ -312,15 +312,15 @@ pub fn run(args: &MountArgs) -> CommandResult {
     if parsed.remount {
         return remount(&args.target, &options).map(|()| ExitCode::SUCCESS);
     }
-    let (plan, stores) = plan(args)?;
+    let (plan, extras) = plan(args)?;
     if args.foreground {
         logger::init(plan.config.log);
         let plan = Plan { log_to_file: false, ..plan };
-        return daemon::run_with(&plan, &stores, &mut |ready| println!("{}", announce(ready)))
+        return daemon::run_with(&plan, &extras, &mut |ready| println!("{}", announce(ready)))
             .map(|()| ExitCode::SUCCESS)
             .map_err(|failure| failure.to_string());
     }
-    let ready = Progress::during("opening the volume", || start(&plan, &stores))?;
+    let ready = Progress::during("opening the volume", || start(&plan, &extras))?;
     println!("{}", announce(&ready));
     Ok(ExitCode::SUCCESS)
 }
@@ -351,8 +351,8 @@ pub fn run_helper(call: &MountCall) -> Result<(), String> {
         foreground: false,
         daemon: None,
     };
-    let (plan, stores) = plan(&args)?;
-    let ready = start(&plan, &stores)?;
+    let (plan, extras) = plan(&args)?;
+    let ready = start(&plan, &extras)?;
     if call.verbose {
         println!("{}", announce(&ready));
     } else {
@@ -365,13 +365,15 @@ pub fn run_helper(call: &MountCall) -> Result<(), String> {
 }
 
 /// Has the volume's daemon add the mount, or starts a daemon if there is none.
-fn start(plan: &Plan, stores: &ServiceStoreConfig) -> Result<Ready, String> {
+fn start(plan: &Plan, extras: &Extras) -> Result<Ready, String> {
     let volume = find::Volume { data: Some(plan.config.data.clone()), mount: None };
     if let Some(principal) = parse(&plan.config.options)?.principal {
         return mount_view(&volume, plan, principal);
     }
-    let Ok(Reply::Status(status)) = volume.ask(&Request::Status, REMOUNT_TIMEOUT) else {
-        return daemon::start_with(plan, stores);
+    let status = match volume.ask(&Request::Status, REMOUNT_TIMEOUT) {
+        Ok(Reply::Status(status)) => status,
+        Err(error) if error.is_denial() => return Err(error.to_string()),
+        _ => return daemon::start_with(plan, extras),
     };
     let mounted = mount::table::nexus_mounts().unwrap_or_default();
     let is_mounted = status.mounts.iter().any(|mount| mounted.iter().any(|entry| entry.target == mount.target));
@@ -383,7 +385,7 @@ fn start(plan: &Plan, stores: &ServiceStoreConfig) -> Result<Ready, String> {
         || owner.ok() != Some(rustix::process::geteuid().as_raw())
         || super::umount::is_in_other_namespace(status.pid)
     {
-        return daemon::start_with(plan, stores);
+        return daemon::start_with(plan, extras);
     }
     if let Some(url) = plan.config.cloud.as_ref().map(|store| store.url.to_string())
         && status.store.as_ref().is_none_or(|store| store.url != url)
@@ -439,9 +441,9 @@ fn mount_view(volume: &find::Volume, plan: &Plan, principal: String) -> Result<R
 /// Runs as the background daemon that `daemon::start` spawned.
 fn run_daemon(args: &MountArgs) -> ExitCode {
     let reporter = Reporter::begin();
-    let result = plan(args).and_then(|(plan, stores)| {
+    let result = plan(args).and_then(|(plan, extras)| {
         logger::init(plan.config.log);
-        daemon::run_with(&plan, &stores, &mut |ready| reporter.ready(ready)).map_err(|failure| failure.to_string())
+        daemon::run_with(&plan, &extras, &mut |ready| reporter.ready(ready)).map_err(|failure| failure.to_string())
     });
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -458,15 +460,19 @@ fn parse(options: &str) -> Result<MountOptions, String> {
 }
 
 /// Resolves and validates all settings, without changing anything on disk.
-fn plan(args: &MountArgs) -> Result<(Plan, ServiceStoreConfig), String> {
+fn plan(args: &MountArgs) -> Result<(Plan, Extras), String> {
     let text = |error: nexus::Error| error.to_string();
     let flags = args.settings().map_err(text)?;
     let environment = Environment::of_process();
-    let (stores, mut config) = if args.daemon.is_some() {
+    let (stores, shared_socket, mut config) = if args.daemon.is_some() {
         // These come in the environment, because they may contain passwords.
         let names = ServiceStoreConfig::default().to_environment().map(|(name, _)| name);
         let variables = Settings::from_environment(|name| std::env::var_os(name).filter(|_| names.contains(&name)));
-        (variables.map_err(text)?.service_stores(), flags.resolve(&environment).map_err(text)?)
+        (
+            variables.map_err(text)?.service_stores(),
+            flags.shared_socket.clone(),
+            flags.resolve(&environment).map_err(text)?,
+        )
     } else {
         let (variables, file) = Settings::sources(args.volume.config.as_deref()).map_err(text)?;
         let names_data = |settings: &Settings| {
@@ -484,7 +490,7 @@ fn plan(args: &MountArgs) -> Result<(Plan, ServiceStoreConfig), String> {
         }
         settings.memory = options.memory_bytes.map(ByteSize).or(settings.memory);
         settings.cache = options.cache_bytes.map(ByteSize).or(settings.cache);
-        (settings.service_stores(), settings.resolve(&environment).map_err(text)?)
+        (settings.service_stores(), settings.shared_socket.clone(), settings.resolve(&environment).map_err(text)?)
     };
     let mut source = source(args, &config, &environment);
     let options = parse(&config.options)?;
@@ -512,7 +518,9 @@ fn plan(args: &MountArgs) -> Result<(Plan, ServiceStoreConfig), String> {
         return Err(format!("{} is not UTF-8: choose another name", printable(path)));
     }
     let config_file = args.volume.config.as_deref().and_then(|file| file.canonicalize().ok());
-    Ok((Plan { target, source, config, config_file, log_to_file: true }, stores))
+    let shared_socket = shared_socket.map(std::path::absolute).transpose();
+    let shared_socket = shared_socket.map_err(|error| format!("invalid path of the shared socket: {error}"))?;
+    Ok((Plan { target, source, config, log_to_file: true }, Extras { stores, shared_socket, config_file }))
 }
 
 /// The source to show in /proc/mounts: the volume as the user named it.

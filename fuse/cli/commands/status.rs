@@ -71,32 +71,40 @@ pub(super) enum VolumeState {
 pub(super) fn query_all(target: Option<&Path>) -> Result<Vec<VolumeState>, String> {
     // A path on another file system counts as the directory around that.
     let containing = |path: &Path| path.canonicalize().ok()?.ancestors().find_map(find::around);
-    let volumes = match target {
+    let mut volumes = match target {
         Some(path) => vec![find::by_name(target, None).or_else(|error| containing(path).ok_or(error))?],
         None => find::without_bind_mounts()?,
     };
+    if volumes.is_empty() && find::shared_socket().is_some() {
+        volumes.push(find::Volume { data: None, mount: None });
+    }
     // A daemon reports all its mounts at once.
-    let mut states: Vec<_> = volumes.iter().map(query).collect();
+    let mut states = volumes.iter().map(query).collect::<Result<Vec<_>, _>>()?;
     let mut seen = std::collections::HashSet::new();
     states.retain(|state| !matches!(state, VolumeState::Running(status) if !seen.insert(status.data.clone())));
     Ok(states)
 }
 
-fn query(volume: &find::Volume) -> VolumeState {
+/// Fails only if the daemon refuses the caller, or nobody listens on the shared socket.
+fn query(volume: &find::Volume) -> Result<VolumeState, String> {
     /// A daemon that takes longer is considered hung.
     const TIMEOUT: Duration = Duration::from_secs(10);
-    if volume.data.is_none() {
-        return VolumeState::Foreign { name: volume.name() };
+    if volume.client().is_err() {
+        return Ok(VolumeState::Foreign { name: volume.name() });
     }
     let problem = match volume.ask(&Request::Status, TIMEOUT) {
         Ok(Reply::Status(status)) if is_left_over(volume, &status) => {
             "a daemon that died left this mount behind; mount it again, or unmount it".to_owned()
         }
-        Ok(Reply::Status(status)) => return VolumeState::Running(status),
+        Ok(Reply::Status(status)) => return Ok(VolumeState::Running(status)),
         Ok(other) => find::unexpected(&other),
-        Err(ControlError::NotOurs(_)) => return VolumeState::Foreign { name: volume.name() },
+        Err(error) if error.is_denial() => return Err(error.to_string()),
+        Err(ControlError::NotOurs(_)) => return Ok(VolumeState::Foreign { name: volume.name() }),
+        Err(error @ ControlError::NobodyThere(_)) if volume.shared_socket().is_some() => {
+            return Err(volume.explain(error));
+        }
         Err(ControlError::NobodyThere(_)) if volume.mount.is_none() => {
-            return VolumeState::NotMounted { name: volume.name() };
+            return Ok(VolumeState::NotMounted { name: volume.name() });
         }
         Err(ControlError::NobodyThere(_)) => {
             "its daemon is dead or unreachable; mount the volume again to recover it".to_owned()
@@ -104,7 +112,7 @@ fn query(volume: &find::Volume) -> VolumeState {
         Err(error) => error.to_string(),
     };
     let health = Health::from(vec![Condition::new(ConditionKind::DaemonUnreachable, &problem)]);
-    VolumeState::Unresponsive { name: volume.name(), data: volume.data.clone(), problem, health }
+    Ok(VolumeState::Unresponsive { name: volume.name(), data: volume.data.clone(), problem, health })
 }
 
 /// Whether the volume was found through a dead mount, while another daemon serves it.

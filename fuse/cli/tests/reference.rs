@@ -225,7 +225,7 @@ fn condition_meaning(kind: ConditionKind) -> &'static str {
 fn the_metrics_page_is_current() {
     let metrics = METRICS.iter().map(|metric| {
         let subject = match metric.source {
-            Source::Volume(_) | Source::Health(_) => None,
+            Source::Volume(_) | Source::Health(_) | Source::Service => None,
             Source::Conditions => Some("kind, severity"),
             Source::Store(_) | Source::StoreHealth | Source::Attachment(_) => Some("store"),
             Source::Zone(_) => Some("zone, zone_id"),
@@ -254,7 +254,9 @@ store that the volume was created with. Content in the data directory is not rep
 requests. An attached bucket appears as a store named after its directory, with no cache and no waiting bytes.
 
 {}
-Reads served by Linux's page cache never reach the daemon, so they are neither hits nor misses.
+Reads served by Linux's page cache never reach the daemon, so they are neither hits nor misses. The metrics of
+the audit log, views, denials and logins appear only while their services are loaded; `status --json` has them in
+`service_metrics`.
 
 ## Health
 

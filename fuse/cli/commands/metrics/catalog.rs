@@ -24,6 +24,8 @@ pub enum Source {
     /// Also reported for a mount whose daemon does not respond.
     Health(fn(&Health) -> Vec<Sample>),
     Conditions,
+    /// Reported under the same name by a service, while it is loaded.
+    Service,
     StoreHealth,
     Attachment(fn(&AttachmentStatus) -> Vec<Sample>),
     Zone(fn(&SharedZoneStatus) -> Vec<Sample>),
@@ -210,6 +212,27 @@ pub const METRICS: &[Metric] = &[
         help: "The store's limit on concurrent requests, if set",
         source: Source::Store(|store| optional(store.max_requests.map(u64::from))),
     },
+    Metric {
+        name: "nexus_audit_events_total",
+        help: "Events that this node has added to the audit log",
+        source: Source::Service,
+    },
+    Metric {
+        name: "nexus_audit_spooled_events",
+        help: "Audit events that wait for the record store",
+        source: Source::Service,
+    },
+    Metric { name: "nexus_views", help: "Views that are being served", source: Source::Service },
+    Metric {
+        name: "nexus_access_denials_total",
+        help: "Operations that were denied for lack of rights",
+        source: Source::Service,
+    },
+    Metric {
+        name: "nexus_login_failures_total",
+        help: "Tokens and user ids that were not accepted",
+        source: Source::Service,
+    },
 ];
 
 fn one(value: u64) -> Vec<Sample> {
@@ -220,7 +243,7 @@ pub(super) fn flag(value: bool) -> Vec<Sample> {
     one(value.into())
 }
 
-fn optional(value: Option<u64>) -> Vec<Sample> {
+pub(super) fn optional(value: Option<u64>) -> Vec<Sample> {
     value.map(one).unwrap_or_default()
 }
 

@@ -22,7 +22,7 @@ use crate::cli::CommandResult;
 use crate::cli::args::{VolumeSelector, all_mounts_by_default, typed_path};
 use crate::cli::output::Format;
 
-use catalog::{METRICS, Number, Sample, Source, flag};
+use catalog::{METRICS, Metric, Number, Sample, Source, flag, optional};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -105,7 +105,7 @@ impl Report {
             name: metric.name,
             help: metric.help,
             kind: metric.kind(),
-            series: volumes.iter().flat_map(|volume| series(&metric.source, volume)).collect(),
+            series: volumes.iter().flat_map(|volume| series(metric, volume)).collect(),
         });
         Report(families.filter(|family| !family.series.is_empty()).collect())
     }
@@ -161,7 +161,7 @@ fn escape_controls(text: &str) -> String {
 }
 
 /// The values of a metric for one volume.
-fn series(source: &Source, volume: &VolumeState) -> Vec<(Labels, Number)> {
+fn series(metric: &Metric, volume: &VolumeState) -> Vec<(Labels, Number)> {
     let (id, mount, health, status) = match volume {
         VolumeState::Running(status) => {
             let mount = status.mounts.first().map(|mount| mount.target.to_string_lossy()).unwrap_or_default();
@@ -179,13 +179,16 @@ fn series(source: &Source, volume: &VolumeState) -> Vec<(Labels, Number)> {
     };
     let stores = status.into_iter().flat_map(remote_stores);
     let zones = status.iter().flat_map(|status| &status.shared_zones);
-    match source {
+    match &metric.source {
         Source::Health(read) => add(&[], read(health)),
         Source::Conditions => {
             let unique: BTreeSet<_> = health.conditions.iter().map(condition_labels).collect();
             unique.iter().for_each(|labels| add(labels, flag(true)));
         }
         Source::Volume(read) => status.iter().for_each(|status| add(&[], read(status))),
+        Source::Service => {
+            add(&[], optional(status.and_then(|status| status.service_metrics.get(metric.name).copied())))
+        }
         Source::Store(read) => stores.for_each(|store| add(&[("store", &store.name)], read(store))),
         Source::StoreHealth => {
             let is_healthy = |name| !health.conditions.iter().any(|c| c.is_error() && c.store.as_ref() == Some(name));
