@@ -25,10 +25,12 @@ pub enum Message {
     Ready,
     /// From init: the command will not start.
     Failed(Error),
-    /// From init: this signal has stopped the command.
+    /// From init: this signal has stopped the command. Suspend the job, then send `Resumed`.
     Stopped(i32),
     /// From the supervisor.
     Continue,
+    /// From the supervisor: its process group runs again.
+    Resumed,
     /// From the supervisor: it has received this signal.
     Signal(i32),
 }

@@ -69,10 +69,10 @@ impl Identity {
 }
 
 /// Runs in the new namespaces, and returns the command's exit status.
-pub fn main(sandbox: &Sandbox, identity: Identity, channel: &Channel) -> u8 {
+pub fn main(sandbox: &Sandbox, identity: Identity, has_job_control: bool, channel: &Channel) -> u8 {
     let status = confine(sandbox, identity, channel)
         .and_then(|working_dir| start(sandbox, &working_dir, channel))
-        .and_then(|command| supervise(command, channel).context("wait for the command"));
+        .and_then(|command| supervise(command, has_job_control, channel).context("wait for the command"));
     status.unwrap_or_else(|error| {
         let _ = channel.send(&Message::Failed(error), None);
         FAILED
@@ -133,11 +133,20 @@ fn start(sandbox: &Sandbox, working_dir: &Path, channel: &Channel) -> Result<Pid
 }
 
 /// Waits until the command or the supervisor ends.
-fn supervise(command: Pid, channel: &Channel) -> io::Result<u8> {
+fn supervise(command: Pid, has_job_control: bool, channel: &Channel) -> io::Result<u8> {
     let children = signal_fd(&Signal::SIGCHLD.into())?;
+    let mut is_suspended = false;
     loop {
         if channel.wait_with(&children)? {
             match channel.receive()? {
+                // It could arrive after the shell has resumed the job, and stop the command again.
+                Some((Message::Signal(libc::SIGTSTP | libc::SIGTTIN | libc::SIGTTOU), _)) if is_suspended => {}
+                Some((Message::Resumed, _)) => {
+                    is_suspended = false;
+                    if !shares_group(command) {
+                        let _ = kill(command, Signal::SIGCONT);
+                    }
+                }
                 Some((Message::Signal(signal), _)) => deliver(Signal::try_from(signal)?, command),
                 _ => return Ok(FAILED),
             }
@@ -147,7 +156,8 @@ fn supervise(command: Pid, channel: &Channel) -> io::Result<u8> {
             if pid.as_raw_pid() != command.as_raw() {
                 continue;
             }
-            if let Some(signal) = status.stopping_signal() {
+            if let Some(signal) = status.stopping_signal().filter(|_| has_job_control) {
+                is_suspended = true;
                 channel.send(&Message::Stopped(signal), None)?;
             } else if let Some(status) = exit_status(status) {
                 return Ok(status);
@@ -160,9 +170,14 @@ fn supervise(command: Pid, channel: &Channel) -> io::Result<u8> {
 /// terminal do. Then init got it too, and so did the command.
 fn deliver(signal: Signal, command: Pid) {
     let went_to_group = take_pending(&signal.into());
-    if !(went_to_group && getpgid(Some(command)) == getpgid(None)) {
+    if !(went_to_group && shares_group(command)) {
         let _ = kill(command, signal);
     }
+}
+
+/// Whether the command is still in the supervisor's process group. An interactive shell makes its own.
+fn shares_group(command: Pid) -> bool {
+    getpgid(Some(command)) == getpgid(None)
 }
 
 pub fn signal_fd(signals: &SigSet) -> nix::Result<SignalFd> {

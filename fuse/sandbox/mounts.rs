@@ -28,9 +28,9 @@ pub fn make_private() -> io::Result<()> {
 
 /// Replaces the root, and the working directory, with the tree that `plan` describes.
 pub fn build(plan: &Plan) -> Result<(), Error> {
-    for mount in plan.released.iter().rev() {
-        // This fails in a user namespace, for which the plan has other means.
-        let _ = rustix::mount::unmount(mount, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
+    for mount in &plan.released {
+        // Mounts may be stacked. This fails at once in a user namespace, for which the plan has other means.
+        while rustix::mount::unmount(mount, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).is_ok() {}
     }
     let umask = rustix::process::umask(Mode::from_raw_mode(0o022));
     enter_scratch_root().context("change the root directory")?;

@@ -138,6 +138,10 @@ impl Plan {
         self.hidden.extend(HIDDEN_FS_TYPES.iter().flat_map(|fs_type| table.of_type(fs_type)));
         for path in &sandbox.hide {
             let Some(resolved) = if_reachable(resolve(path), path)? else { continue };
+            // Settings often name /dev/null to mean that there is no such file.
+            if DEVICES.iter().any(|device| resolved.path == Path::new(device)) {
+                continue;
+            }
             for part in table.beneath(&resolved.path).chain([resolved.path.as_path()]) {
                 self.hidden.extend(table.aliases(part));
             }
@@ -307,6 +311,13 @@ mod tests {
             sandbox.read = vec![path];
             assert!(plan(&sandbox).err().unwrap().to_string().ends_with("is always out of its reach"));
         }
+    }
+
+    #[test]
+    fn the_standard_devices_cannot_be_hidden() {
+        let null = Path::new("/dev/null");
+        let sandbox = Sandbox { hide: vec![null.to_owned()], ..Sandbox::default() };
+        assert_eq!(plan(&sandbox).unwrap().steps[null], Step::host(null, true));
     }
 
     #[test]

@@ -22,16 +22,17 @@ pub fn run(sandbox: &Sandbox, serve: impl FnOnce(OwnedFd) -> Result<(), String>)
     check_standard_streams()?;
     restrict::check_support()?;
     let (channel, theirs) = Channel::pair().context("create a socket")?;
-    let identity = Identity::current();
+    let (identity, terminal) = (Identity::current(), Terminal::open());
+    // Without a terminal there is no job control, and nobody would resume this process.
+    let has_job_control = terminal.is_some();
     let mut namespaces = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWIPC;
     namespaces.set(CloneFlags::CLONE_NEWUSER, !identity.is_root());
-    let init = sys::fork_into(namespaces, theirs.as_fd(), || init::main(sandbox, identity, &theirs))
+    let init = sys::fork_into(namespaces, theirs.as_fd(), || init::main(sandbox, identity, has_job_control, &theirs))
         .map_err(|error| identity.refusal("create namespaces", &error))?;
     drop(theirs);
 
-    let terminal = Terminal::open();
     let mask = SigSet::thread_get_mask().context("read the signal mask")?;
-    let result = set_up(&channel, serve).and_then(|()| relay(&channel, terminal.as_ref()));
+    let result = set_up(&channel, serve).and_then(|()| relay(&channel));
     if result.is_err() {
         let _ = kill(init, Signal::SIGKILL);
     }
@@ -72,18 +73,21 @@ fn set_up(channel: &Channel, serve: impl FnOnce(OwnedFd) -> Result<(), String>) 
 }
 
 /// Lets the command start, then forwards signals to it and mirrors its stops until init ends.
-fn relay(channel: &Channel, terminal: Option<&Terminal>) -> Result<(), Error> {
+fn relay(channel: &Channel) -> Result<(), Error> {
     let forwarded = init::forwarded();
     forwarded.thread_block().context("block signals")?;
     let signals = init::signal_fd(&forwarded).context("receive signals")?;
     channel.send(&Message::Continue, None).context("reach the sandbox")?;
     loop {
         if channel.wait_with(&signals).context("wait for the sandbox")? {
-            match (channel.receive().context("hear from the sandbox")?, terminal) {
-                (None, _) => return Ok(()),
-                (Some((Message::Failed(error), _)), _) => return Err(error),
-                // Without a terminal there is no job control, and nobody would resume this process.
-                (Some((Message::Stopped(signal), _)), Some(_)) => suspend_job(signal).context("suspend the job")?,
+            match channel.receive().context("hear from the sandbox")? {
+                None => return Ok(()),
+                Some((Message::Failed(error), _)) => return Err(error),
+                Some((Message::Stopped(signal), _)) => {
+                    suspend_job(signal).context("suspend the job")?;
+                    init::take_pending(&Signal::SIGCONT.into());
+                    channel.send(&Message::Resumed, None).context("reach the sandbox")?;
+                }
                 _ => {}
             }
         } else if let Some(signal) = signals.read_signal().context("receive signals")? {
