@@ -23,6 +23,7 @@ pub mod mount;
 mod place;
 mod rebac;
 mod restore;
+mod run;
 mod scrub;
 mod service;
 mod share;
@@ -48,7 +49,7 @@ const NOT_CHECKED: u8 = 2;
 pub const GROUPS: Groups = &[
     ("Volumes", &["mount", "umount", "status", "metrics", "service"]),
     ("Snapshots and branches", &["snapshot", "branch", "diff", "merge"]),
-    ("Agents and auditing", &["agent", "log", "undo"]),
+    ("Agents and auditing", &["run", "agent", "log", "undo"]),
     ("Identity", &["user", "group", "token", "oidc", "whoami"]),
     ("Access control", &["grant", "revoke", "grants", "why", "rebac"]),
     ("Object storage", &["store", "place", "migrate", "flush", "attach", "detach"]),
@@ -71,6 +72,7 @@ pub enum Command {
     Branch(branch::BranchArgs),
     Diff(diff::DiffArgs),
     Merge(merge::MergeArgs),
+    Run(Box<run::RunArgs>),
     Agent(agent::AgentArgs),
     Log(log::LogArgs),
     Undo(undo::UndoArgs),
@@ -117,6 +119,7 @@ impl Command {
             Command::Branch(args) => branch::run(args),
             Command::Diff(args) => diff::run(args),
             Command::Merge(args) => merge::run(args),
+            Command::Run(args) => run::run(args),
             Command::Agent(args) => agent::run(args),
             Command::Log(args) => log::run(args),
             Command::Undo(args) => undo::run(args),
@@ -153,7 +156,11 @@ impl Command {
 
     /// The exit status if the command returns an error.
     pub fn error_status(&self) -> u8 {
-        if matches!(self, Command::Fsck(_) | Command::Scrub(_)) { NOT_CHECKED } else { 1 }
+        match self {
+            Command::Fsck(_) | Command::Scrub(_) => NOT_CHECKED,
+            Command::Run(_) => run::FAILED,
+            _ => 1,
+        }
     }
 
     /// For a command whose paths already determine the volume, checks that `--mount` names the same one.

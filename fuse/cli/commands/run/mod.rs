@@ -1,0 +1,135 @@
+//! `nexus-fuse run`: runs a command in a sandbox, in which an agent's view replaces the volume.
+
+mod paths;
+mod rules;
+
+use std::ffi::OsString;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Args;
+use nexus_sandbox::{Error, FuseMount, Sandbox};
+use nexus_services::api::{self, Scope};
+
+use self::rules::{Rules, Variable};
+use crate::cli::args::typed_path;
+use crate::cli::find::{STEP_TIMEOUT, Volume, unexpected};
+use crate::cli::output::warn;
+use crate::cli::{CommandResult, services};
+use crate::control::{Reply, Request};
+use crate::mount::{ATTACHED_TYPE, BRANCH_TYPE, FS_TYPE, ZONE_TYPE};
+
+/// The exit status if `run` itself fails. This and the next two are those of env(1).
+pub const FAILED: u8 = 125;
+const NOT_EXECUTABLE: u8 = 126;
+const NOT_FOUND: u8 = 127;
+
+const DEFAULT_AGENT: &str = "run";
+const DEFAULT_KEEP_SEC: u64 = 7 * 24 * 3600;
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse run --agent fixer --write /mnt/nexus/app --hide '**/.env' -- bash
+  nexus-fuse run --branch attempt --write . --write ~/.config/my-agent --env API_KEY -- my-agent
+  nexus-fuse run --profile fixer.toml -- cargo test
+
+The command sees only the given paths of the volume. The rest of the machine is read-only, and the home
+directory is hidden except for toolchains. The network is not confined. `nexus-fuse undo --agent NAME`
+reverts the changes in the volume.
+
+The exit status is the command's, or 125 if it could not be confined.";
+
+/// Run a command as an agent, confined to a view of the volume
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct RunArgs {
+    #[command(flatten)]
+    rules: Rules,
+    /// Read more rules from this TOML file, whose keys are the flags above
+    #[arg(long, value_name = "FILE", value_parser = typed_path())]
+    profile: Option<PathBuf>,
+    /// A mount point, data directory or volume name [default: the volume of the paths, else that of the current
+    /// directory, else the only mount]
+    #[arg(long, value_name = "VOLUME")]
+    mount: Option<PathBuf>,
+    /// The program and its arguments
+    #[arg(required = true, trailing_var_arg = true)]
+    command: Vec<OsString>,
+}
+
+/// Runs the command.
+pub fn run(args: &RunArgs) -> CommandResult {
+    let profile = args.profile.as_deref().map(Rules::from_file).transpose()?;
+    let rules = args.rules.clone().over(profile.unwrap_or_default());
+    let agent = &services::agent_name(rules.agent.as_deref().unwrap_or(DEFAULT_AGENT))?;
+    let (volume, mount) = paths::volume(&rules, args.mount.as_deref())?;
+
+    let mut sandbox = Sandbox::new(args.command.clone());
+    let scope = paths::divide(&rules, &mount.target, &mut sandbox)?;
+    sandbox.hide.extend(paths::private_to_nexus()?);
+    sandbox.hide.extend(private_to_daemon(&volume)?);
+    sandbox.hide_fs_types = [FS_TYPE, ZONE_TYPE, BRANCH_TYPE, ATTACHED_TYPE].map(str::to_owned).into();
+    sandbox.fuse = Some(FuseMount { target: mount.target.clone(), fs_type: FS_TYPE.to_owned(), source: mount.source });
+    sandbox.working_dirs.extend(std::env::current_dir());
+    sandbox.working_dirs.extend(paths_of(&volume, agent, &scope).chain([mount.target.clone()]));
+    for Variable { name, value } in &rules.env {
+        let value = value.as_ref().map(OsString::from).or_else(|| std::env::var_os(name));
+        sandbox.env.extend(value.map(|value| (name.into(), value)));
+    }
+
+    // The run starts only once the sandbox stands, so that a refusal leaves no snapshot or branch, and fences nobody.
+    let result = sandbox.run(|device| {
+        let generation = start(&volume, agent, &rules, scope)?;
+        serve(&volume, agent, generation, &mount.target, &device)
+    });
+    Ok(ExitCode::from(result.unwrap_or_else(|error| {
+        warn(&error.to_string());
+        match error {
+            Error::NotFound(_) => NOT_FOUND,
+            Error::Exec { .. } => NOT_EXECUTABLE,
+            Error::Confine(_) | Error::Path { .. } | Error::Serve(_) => FAILED,
+        }
+    })))
+}
+
+/// The host's files that hold the volume's data and secrets.
+fn private_to_daemon(volume: &Volume) -> Result<Vec<PathBuf>, String> {
+    match volume.request(&Request::PrivatePaths, STEP_TIMEOUT)? {
+        Reply::Paths { paths } => Ok(paths.into_iter().map(|path| path.0).collect()),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// The run's writable and then readable paths in the volume. Without any, those that the agent was registered with.
+fn paths_of(volume: &Volume, agent: &str, scope: &Scope) -> impl Iterator<Item = PathBuf> {
+    let registered = || match services::ask(volume, api::Request::ListAgents { name: Some(agent.to_owned()) }) {
+        Ok(api::Response::Agents(mut agents)) => agents.pop()?.scope,
+        _ => None,
+    };
+    let has_paths = !scope.write.is_empty() || !scope.read.is_empty();
+    let scope = if has_paths { scope.clone() } else { registered().unwrap_or_default() };
+    scope.write.into_iter().chain(scope.read).map(|path| path.0)
+}
+
+/// Starts a new generation of the agent, with its snapshot or branch, and returns its number.
+fn start(volume: &Volume, agent: &str, rules: &Rules, scope: Scope) -> Result<u64, String> {
+    let ask = api::Request::StartRun {
+        agent: agent.to_owned(),
+        owner: rules.owner.clone(),
+        scope,
+        branch: rules.branch.clone(),
+        keep_sec: rules.keep_snapshot.map_or(DEFAULT_KEEP_SEC, |keep| keep.sec),
+    };
+    match services::ask(volume, ask)? {
+        api::Response::Run(run) => Ok(run.generation),
+        other => Err(services::unexpected(other)),
+    }
+}
+
+/// Has the daemon serve the run's view on `device`.
+fn serve(volume: &Volume, agent: &str, generation: u64, replaces: &Path, device: &OwnedFd) -> Result<(), String> {
+    let request = Request::ServeRun { agent: agent.to_owned(), generation, replaces: replaces.to_owned() };
+    let reply = volume.client().and_then(|client| client.ask_with_fd(&request, device.as_fd(), STEP_TIMEOUT));
+    reply.map(drop).map_err(|error| error.to_string())
+}

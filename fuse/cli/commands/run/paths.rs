@@ -1,0 +1,125 @@
+//! Finds the volume of a run, and sorts the paths of its rules into those of the volume and those of the host.
+
+use std::path::{Path, PathBuf};
+
+use nexus::config::{Environment, input};
+use nexus_sandbox::{Resolved, Sandbox};
+use nexus_services::api::{RawPath, Scope};
+
+use super::rules::Rules;
+use crate::cli::find::{self, Volume};
+use crate::mount::Entry;
+
+/// The volume and the mount that the view replaces: that of the first path in a volume, else the one called `name`,
+/// else that of the current directory, else the only one.
+pub fn volume(rules: &Rules, name: Option<&Path>) -> Result<(Volume, Entry), String> {
+    let paths = rules.write.iter().chain(&rules.read).filter_map(|path| path.canonicalize().ok());
+    // Where the choice is obvious, it is not announced: standard error belongs to the command.
+    let defaults = std::env::current_dir().into_iter().chain(only_mount_point()?).filter(|_| name.is_none());
+    let candidates: Vec<_> = paths.chain(defaults).collect();
+    let volume = find::by_paths(name, candidates.iter().map(PathBuf::as_path))?;
+    let mut mounts = find::with_bind_mounts()?.into_iter().filter_map(|mounted| mounted.mount);
+    match volume.mount.clone().or_else(|| mounts.find(|entry| find::is_mount_of(&volume, entry))) {
+        Some(entry) => Ok((volume, entry)),
+        None => Err(format!("{} is not mounted: mount it first", volume.name())),
+    }
+}
+
+fn only_mount_point() -> Result<Option<PathBuf>, String> {
+    let only = <[Volume; 1]>::try_from(find::mounted()?).ok();
+    Ok(only.and_then(|[volume]| volume.mount).map(|mount| mount.target))
+}
+
+/// Adds the host's paths to `sandbox`, and returns the rules for the volume at `mount_point`.
+pub fn divide(rules: &Rules, mount_point: &Path, sandbox: &mut Sandbox) -> Result<Scope, String> {
+    let mut scope = Scope::default();
+    for (paths, in_volume, on_host) in
+        [(&rules.read, &mut scope.read, &mut sandbox.read), (&rules.write, &mut scope.write, &mut sandbox.write)]
+    {
+        for typed in paths {
+            match resolve(typed, mount_point)? {
+                path if path.starts_with(mount_point) => in_volume.push(RawPath(path)),
+                // As typed, so that the sandbox has the links on the way too.
+                _ => on_host.push(std::path::absolute(typed).map_err(|error| inaccessible(typed, &error))?),
+            }
+        }
+    }
+    for pattern in &rules.hide {
+        match classify(pattern, mount_point)? {
+            Pattern::Volume(pattern) => scope.hide.push(pattern),
+            Pattern::Host(path) => sandbox.hide.push(path),
+        }
+    }
+    for pattern in &rules.read_only {
+        match classify(pattern, mount_point)? {
+            Pattern::Volume(pattern) => scope.read_only.push(pattern),
+            Pattern::Host(path) => make_read_only(&resolve(&path, mount_point)?, sandbox),
+        }
+    }
+    Ok(scope)
+}
+
+/// Takes write access to a canonical host path away, without showing anything more.
+fn make_read_only(path: &Path, sandbox: &mut Sandbox) {
+    let canonical = |path: &PathBuf| path.canonicalize().unwrap_or_else(|_| path.clone());
+    if sandbox.write.iter().any(|writable| path.starts_with(canonical(writable))) {
+        sandbox.read.push(path.to_owned());
+    }
+    sandbox.read.extend(sandbox.write.extract_if(.., |writable| canonical(writable).starts_with(path)));
+}
+
+fn inaccessible(path: &Path, error: &std::io::Error) -> String {
+    format!("cannot access {}: {error}", path.display())
+}
+
+/// The canonical path. An earlier command may have planted links in the volume, so none may lead to the host.
+fn resolve(typed: &Path, mount_point: &Path) -> Result<PathBuf, String> {
+    let Resolved { path, links } = nexus_sandbox::resolve(typed).map_err(|error| inaccessible(typed, &error))?;
+    match links.iter().find(|(link, _)| link.starts_with(mount_point)) {
+        Some((link, _)) if !path.starts_with(mount_point) => Err(format!(
+            "the link {} leads out of the volume: name {} itself if the command should have it",
+            link.display(),
+            path.display()
+        )),
+        _ => Ok(path),
+    }
+}
+
+/// An argument of `--hide` or `--read-only`.
+enum Pattern {
+    Volume(String),
+    Host(PathBuf),
+}
+
+fn classify(pattern: &str, mount_point: &Path) -> Result<Pattern, String> {
+    if !pattern.starts_with('/') && !pattern.starts_with("~/") {
+        return Ok(Pattern::Volume(pattern.to_owned()));
+    }
+    let typed = input::path(Path::new(pattern))?;
+    let resolved = typed.ancestors().find_map(|dir| Some((dir.canonicalize().ok()?, typed.strip_prefix(dir).ok()?)));
+    let (existing, rest) = resolved.ok_or_else(|| format!("cannot access {pattern}"))?;
+    let path: PathBuf = existing.components().chain(rest.components()).collect();
+    match (typed.starts_with(mount_point), path.starts_with(mount_point), path.to_str()) {
+        // It is the name that is meant, also if that is a link today.
+        (true, ..) => Ok(Pattern::Volume(typed.display().to_string())),
+        (_, true, Some(path)) => Ok(Pattern::Volume(path.to_owned())),
+        (_, false, _) if rest.as_os_str().is_empty() => Ok(Pattern::Host(typed)),
+        _ => Err(format!(
+            "{pattern} is outside the volume at {}: name a path that exists, without wildcards",
+            mount_point.display()
+        )),
+    }
+}
+
+/// The data directories, with their control sockets, and the configuration of all volumes that can be found from here.
+pub fn private_to_nexus() -> Result<Vec<PathBuf>, String> {
+    let mut paths: Vec<_> = find::with_bind_mounts()?.into_iter().filter_map(|volume| volume.data).collect();
+    let named = ["NEXUS_SOCKET", "NEXUS_TOKEN_FILE"].into_iter().filter_map(std::env::var_os);
+    paths.extend(named.filter_map(|path| std::path::absolute(path).ok()));
+    for root in [true, false] {
+        let environment = Environment { root, ..Environment::of_process() };
+        paths.extend(environment.volumes());
+        paths.extend(environment.config_file().as_deref().and_then(Path::parent).map(Path::to_owned));
+    }
+    Ok(paths)
+}
