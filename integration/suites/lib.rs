@@ -16,6 +16,7 @@ mod mounts;
 mod network;
 mod pjdfstest;
 mod programs;
+mod run;
 mod snapshots;
 mod soak;
 mod store;
@@ -56,6 +57,8 @@ pub enum Suite {
     Mounts,
     /// Snapshots and branches, with diff, merge and restore.
     Snapshots,
+    /// Commands confined by `nexus-fuse run`, as root and as an ordinary user.
+    Run,
     /// Directories replicated among several daemons.
     Zones,
     /// A zone with members of the released build and of this one.
@@ -85,6 +88,7 @@ impl Suite {
             Suite::Attach => attach::cases(),
             Suite::Mounts => mounts::cases(),
             Suite::Snapshots => snapshots::cases(),
+            Suite::Run => run::cases(),
             Suite::Zones => zones::cases(),
             Suite::Upgrade => zones::released::cases(),
             Suite::History => history::cases(lab),

@@ -60,6 +60,7 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Attach, &[(Plain, ALL)]),
     (Suite::Mounts, &[(Plain, ALL)]),
     (Suite::Snapshots, &[(Plain, ALL)]),
+    (Suite::Run, &[(Plain, ALL)]),
     (Suite::Programs, &[(Plain, ALL)]),
     (Suite::Limits, &[(Plain, ALL)]),
 ];

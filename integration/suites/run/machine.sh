@@ -1,0 +1,43 @@
+#!/usr/bin/env bash
+# Prepares a private mount namespace, and runs the case $2 in it as the user $1. Everything that the case reads or tries
+# to change is in /mnt, which is the scratch directory:
+#   /mnt/home    the home directory       /mnt/nexus   the volume, which the case mounts
+#   /mnt/host    the user's other files   /mnt/host/state/data   the volume's data directory
+#   /mnt/alias   a bind mount of /mnt/host
+set -euo pipefail
+uid=$1 case=$2
+
+chmod 755 .
+mkdir -p bin dev home host/state nexus alias second
+chown -R "$uid:$uid" home host nexus second
+touch bin/nexus-fuse
+mount --bind "$PROGRAM" bin/nexus-fuse
+mount --rbind . /mnt
+cd /mnt
+mount --bind host alias
+
+# /dev/fuse may be restricted to root.
+mount -t tmpfs none dev
+mknod -m 666 dev/fuse c 10 229
+mount --bind dev/fuse /dev/fuse
+mount -t tmpfs -o mode=1777 none /tmp
+mount -t tmpfs -o mode=1777 none /run
+
+if [ "$case" = name_resolution_survives_a_private_run_directory ]; then
+    mkdir -p /run/resolve /run/etc/upper /run/etc/work
+    echo 'nameserver 127.0.0.53' >/run/resolve/stub.conf
+    touch /run/resolve/other
+    ln -s ../run/resolve/stub.conf /run/etc/upper/resolv.conf
+    mount -t overlay -o lowerdir=/etc,upperdir=/run/etc/upper,workdir=/run/etc/work none /etc
+fi
+if [ "$case" = cargo_works ]; then
+    export CARGO_HOME=${CARGO_HOME:-$HOME/.cargo} RUSTUP_HOME=${RUSTUP_HOME:-$HOME/.rustup}
+else
+    unset CARGO_HOME RUSTUP_HOME PYENV_ROOT NVM_DIR
+    PATH=/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin
+fi
+
+unset XDG_CONFIG_HOME XDG_STATE_HOME
+export HOME=/mnt/home PATH=/mnt/bin:$PATH
+cd home
+exec setpriv --reuid "$uid" --regid "$uid" --clear-groups bash -c "$CASES" bash "$case"

@@ -1,0 +1,63 @@
+//! `nexus-fuse run` on real mounts. Each case is a function of `cases.sh`, and runs as root and as an ordinary user.
+
+use nexus_harness::case::Case;
+use nexus_harness::failure::Check;
+use nexus_harness::lab::Lab;
+use nexus_harness::scratch::Scratch;
+use nexus_harness::tool::Tool;
+
+const ROOT: u32 = 0;
+const NOBODY: u32 = 65534;
+
+/// The names of the functions, with spaces for underscores.
+const CASES: [&str; 24] = [
+    "an agent is let loose and only its work is undone",
+    "work on a branch is reviewed and merged",
+    "the view replaces the volume",
+    "the machine is read only",
+    "tmp run and dev are private",
+    "the home directory is hidden except for toolchains",
+    "paths outside the volume are shown on request",
+    "the data directory and other mounts are out of reach",
+    "other processes are out of reach",
+    "the command has no privileges",
+    "the environment is scrubbed",
+    "no descriptor is inherited",
+    "landlock covers what mounts do not",
+    "the exit status passes through",
+    "signals pass through",
+    "the terminal passes through but takes no typing",
+    "nothing is left after a kill",
+    "a run keeps no other volume mounted",
+    "the working directory is kept if it is shown",
+    "a profile holds the rules",
+    "bad arguments are refused",
+    "a machine that cannot confine is refused",
+    "name resolution survives a private run directory",
+    "git and python work",
+];
+
+pub fn cases() -> Vec<Case> {
+    let for_both = CASES.into_iter().flat_map(|name| [(name, ROOT), (name, NOBODY)]);
+    let case = |(name, uid): (&'static str, u32)| {
+        let user = if uid == ROOT { "root" } else { "an ordinary user" };
+        // The namespace has copies of other cases' mounts, which would keep their daemons from exiting.
+        Case::new(format!("{name}, as {user}"), move |lab| run(lab, name, uid)).alone()
+    };
+    // Only root can reach the toolchain, which is in its home directory.
+    for_both.chain([("cargo works", ROOT)]).map(case).collect()
+}
+
+fn run(lab: &Lab, name: &str, uid: u32) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "run")?;
+    Tool::new("unshare")
+        .args(["--mount", "--propagation", "private", "bash", "-c", include_str!("machine.sh"), "bash"])
+        .args([uid.to_string(), name.replace(' ', "_")])
+        .within(scratch.path())
+        .env("PROGRAM", &lab.binary)
+        .env("CASES", include_str!("cases.sh"))
+        .env("TERMINAL", include_str!("terminal.py"))
+        .timeout_s(120)
+        .run()?
+        .check()
+}
