@@ -8,6 +8,7 @@ mod delta;
 mod diff;
 mod filter;
 mod matcher;
+mod memory;
 mod operations;
 mod patch_text;
 mod path;

@@ -12,6 +12,7 @@ use nexus_kernel::{Error as KernelError, FileId, Ino, ReadSet, Result as KernelR
 use super::delta::{Change, Delta, Purpose};
 use super::diff::Diff;
 use super::filter::Filter;
+use super::memory::Trim;
 use super::path;
 use super::plan::{Goal, Plan, Sides, Staging};
 use super::tree::Tree;
@@ -148,6 +149,7 @@ impl SnapshotManager {
 
     fn retry<T>(&self, action: &str, mut attempt: impl FnMut() -> Attempt<T>) -> Result<T> {
         let refuse = |problem| Err(Error::setting(format!("cannot {action}"), problem));
+        let _trim = Trim::on_drop();
         for _ in 0..MAX_ATTEMPTS {
             return match attempt() {
                 Ok(done) => Ok(done),
@@ -260,7 +262,9 @@ impl SnapshotManager {
         let comparison = self.compare_with_live(&timeline, &snapshot)?;
         let (saved, live) = comparison.trees(&PathFilter { all: true, ..PathFilter::default() })?;
         let delta = Delta::new(&live, &saved, comparison.changed, Purpose::Undo)?;
-        // In this order, a change is either among the touched, or later than the ctime that the patch expects.
+        // In this order, a change is either among the touched, or later than the ctime that the patch expects. A buffered
+        // write shows in the ctime before it reaches the journal.
+        make_current(&timeline, !request.dry_run)?;
         let (agent, others) = (request.touched)().map_err(|why| Error::setting(format!("cannot {action}"), why))?;
 
         let place = self.catalog.place(&timeline, snapshot.home, &snapshot.path)?;

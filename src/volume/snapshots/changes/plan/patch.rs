@@ -70,7 +70,12 @@ impl Plan<'_> {
     pub fn patch(&self, staging: &mut Staging<'_>) -> Result<Patch> {
         let numbers = self.number_new_inodes()?;
         let number = |ino: Ino| numbers.get(&ino).copied().unwrap_or(ino);
-        let mut patch = Patch::default();
+        let mut patch = Patch {
+            inodes: Vec::with_capacity(self.inodes.planned.len()),
+            unlink: Vec::with_capacity(self.draft.removed.len()),
+            link: Vec::with_capacity(self.draft.added.len()),
+            ..Patch::default()
+        };
         for (ino, planned) in &self.inodes.planned {
             patch.inodes.push(self.patch_inode(number(*ino), Draft::is_placeholder(*ino), planned, staging)?);
         }

@@ -4,6 +4,7 @@ mod against_git;
 mod conflicts;
 mod diff;
 mod generated;
+mod journal;
 mod merge;
 mod restore;
 mod undo;

@@ -149,7 +149,7 @@ fn an_undo_leaves_a_name_to_whoever_took_it() {
         ["a=1", "rm a | a=O", "a=O", "a"],
         ["a=1", "mv a b | a=O", "a=O b=1", "a b"],
         ["a=1; b=2", "rm a | mv b a", "a=2", "a"],
-        ["d/a=1", "mv d e; e/a=A | d=O", "d=O e/a=1", "e"],
+        ["d/a=1", "mv d e; e/a=A | d=O", "d=O e/a=1", "d e"],
         ["d/a=1", "rm d | d=O", "d=O", "d d/a"],
         ["d/a=1", "rm d | d/n=O", "d/a=1 d/n=O", ""],
         ["a=1", "rm a; a/x=A | a/n=O", "a/n=O", "a"],

@@ -1,5 +1,8 @@
 //! Merging and restoring in a replicated zone, and around one.
 
+use nexus_kernel::query::history::{head, read};
+use nexus_kernel::query::journal::journal_state;
+
 use super::*;
 
 /// Turns a directory into a zone, and returns the zone's root.
@@ -53,6 +56,23 @@ fn a_restore_leaves_a_zone_in_the_directory_alone() {
     assert_eq!((dir.read("a"), zone.show()), (b"1".to_vec(), "x=2".into()));
     let error = fixture.snapshots().restore(&"s".into(), Some("d/shared/x".as_ref())).unwrap_err().to_string();
     assert!(error.contains("another zone"), "{error}");
+    fixture.volume.close().unwrap();
+}
+
+#[test]
+fn a_shared_directory_starts_without_the_journal_and_supports_undo() {
+    let fixture = Fixture::new();
+    fixture.snapshots().start_journal(FileId::ROOT.zone(), 1000).unwrap();
+    let shared = share(&fixture, &fixture.dir("shared", "a=1; b=2; c=3"));
+    let zone = shared.fs.router().zone(shared.id.zone()).unwrap();
+    assert_eq!(read(&*zone, |state| Ok((head(state)?, journal_state(state)?))).unwrap(), Default::default());
+
+    let run = super::undo::Run::start(&fixture, shared);
+    run.agent.run("rm a; b=A; c=A");
+    run.owner.run("b=O");
+    assert_eq!(run.undo(false).kept, [PathBuf::from("/b")]);
+    assert_eq!(run.owner.show(), "a=1 b=O c=3");
+    super::generated::assert_consistent(&fixture);
     fixture.volume.close().unwrap();
 }
 
