@@ -18,8 +18,8 @@ use nexus_kernel::{BlobId, Clock, FileId, StoreId, SystemClock, Timestamp};
 
 use super::health::{StoreMonitor, attachment_conditions};
 use super::mounts::Mounts;
-use super::private_paths;
 use super::run::{Extras, check_outside};
+use super::{private_paths, views};
 use crate::attach::Attachments;
 use crate::control::{
     AttachmentStatus, BackupStatus, ContentStatus, Handler, Health, MountStatus, Parts, Peer, Reply, Request,
@@ -221,6 +221,9 @@ impl DaemonHandler {
 
     /// Unmounts the nested mounts: attached buckets and zones.
     fn suspend(&self, how: Unmount) -> Result<(), String> {
+        if how == Unmount::WhenIdle && self.mounts.as_ref().is_some_and(|mounts| mounts.set.has_runs()) {
+            return Err("the volume is in use by `nexus-fuse run`: end its commands first".to_owned());
+        }
         self.attachments.suspend(how)?;
         self.zones.suspend(how).inspect_err(|_| self.attachments.resume())
     }
@@ -421,6 +424,10 @@ impl DaemonHandler {
             {
                 Err("a bucket is attached in that directory: detach it first".to_owned())
             }
+            Request::Zone { ask: ask @ ZoneRequest::Share { inode, .. } } => {
+                let share = || self.zones.handle(ask, |inode| self.mounted.node(inode));
+                self.volume.service_manager().carrying_over(self.mounted.node(inode), share)
+            }
             Request::Snapshots { ask } => {
                 snapshots::handle(&self.mounts()?.served, ask, parts).map(|answer| Reply::Snapshots { answer })
             }
@@ -429,11 +436,14 @@ impl DaemonHandler {
             Request::RemountAt { target, options } => self.remount(Some(&target), &options),
             Request::Mount { target, source, options } => self
                 .mounts()?
-                .add(&target, &source, &options)
+                .add(&target, &source, &options, None)
                 .map(|mount| Reply::Text { text: mount.display().to_string() }),
-            Request::Services { .. } | Request::MountView { .. } | Request::ServeRun { .. } => {
-                drop(fd);
-                Err("this daemon has no services".to_owned())
+            Request::Services { ask } => views::ask(&self.volume, self.mounts()?, &nexus_services::Caller::OWNER, &ask),
+            Request::MountView { target, source, options, principal } => {
+                views::mount(&self.volume, self.mounts()?, (&target, &source, &options), &principal)
+            }
+            Request::ServeRun { agent, generation, replaces } => {
+                views::serve_run(&self.volume, self.mounts()?, (&agent, generation), &replaces, fd)
             }
             Request::Unmount => self.unmount().map(|()| Reply::Done),
         }

@@ -8,6 +8,7 @@ mod mounts;
 mod panics;
 mod private_paths;
 mod run;
+mod views;
 
 pub use launch::{Ready, Reporter, start, start_with};
 pub(crate) use run::check_mount_point;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
 use nexus::Volume;
+use nexus_services::View;
 use parking_lot::Mutex;
 
 use super::run::{Event, check_mount_point};
@@ -63,8 +64,14 @@ impl Mounts {
         found.ok_or_else(|| "the volume is not mounted there".to_owned())
     }
 
-    /// Mounts the volume once more. Returns the resolved mount point.
-    pub fn add(self: &Arc<Self>, target: &Path, source: &str, text: &str) -> Result<PathBuf, String> {
+    /// Mounts the volume once more, or a view of it. Returns the resolved mount point.
+    pub fn add(
+        self: &Arc<Self>,
+        target: &Path,
+        source: &str,
+        text: &str,
+        view: Option<&View>,
+    ) -> Result<PathBuf, String> {
         let mut options = MountOptions::parse(text).map_err(|error| error.to_string())?;
         if let Some(name) = options.conflict_with(&self.first_options) {
             return Err(format!(
@@ -75,8 +82,9 @@ impl Mounts {
         options.readdir32 = self.first_options.readdir32;
         mount::check_able(&options).map_err(|error| error.to_string())?;
         let point = mount::prepare(target, options.nonempty).map_err(|error| error.to_string())?;
-        let mounted = check_mount_point(&self.volume, &point.target)
-            .and_then(|()| Ok(self.set.mount(MountSpec { options, ..MountSpec::new(source, &point.target) }, text)?));
+        let mounted = check_mount_point(&self.volume, &point.target).and_then(|()| {
+            Ok(self.set.mount_view(MountSpec { options, ..MountSpec::new(source, &point.target) }, text, view)?)
+        });
         let mounted = mounted.map_err(|failure| {
             if point.created {
                 let _ = std::fs::remove_dir(&point.target);

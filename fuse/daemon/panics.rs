@@ -37,9 +37,9 @@ pub fn watch(events: Sender<Event>) {
 }
 
 /// Whether a panic in this source file is caught. redb panics on a damaged page, and its driver turns that into an
-/// error.
+/// error. The ReBAC engine does the same for the libraries that evaluate conditions.
 fn is_caught(file: &str) -> bool {
-    file.contains("/redb-")
+    ["/redb-", "/cel-", "/antlr4rust-"].iter().any(|library| file.contains(library))
 }
 
 fn describe(info: &PanicHookInfo<'_>) -> String {

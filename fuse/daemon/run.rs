@@ -241,7 +241,10 @@ fn run_on(
         }
         ended => close(&volume).and(ended),
     };
-    if mounts.set.all().iter().any(|mount| mount.mounted.is_served()) || mounts.branches.is_any_served() {
+    if mounts.set.all().iter().any(|mount| mount.mounted.is_served())
+        || mounts.branches.is_any_served()
+        || mounts.set.has_runs()
+    {
         // Threads that still serve a detached mount keep the volume's files open, so the data directory must stay
         // locked until the process exits.
         std::mem::forget(volume);

@@ -2,12 +2,13 @@
 
 use std::fs;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::thread;
 
-use nexus_fuse_transport::{Handler, Session, SessionError, Settings, Transport};
+use nexus_fuse_transport::{Choice, Handler, Session, SessionError, Settings, Transport};
 use nexus_kernel::fs::AtimePolicy;
 use nexus_kernel::vfs::CachePolicy;
 use nexus_kernel::{FileId, FileSystem, NexusFs, ZoneIndex};
@@ -221,15 +222,7 @@ pub(super) fn start_on(
     (root, first_mount_root): (FileId, Option<FileId>),
 ) -> Result<(Mounted, Arc<FuseHandler>), MountError> {
     let (options, point) = (&spec.options, prepare(&spec.target, spec.options.nonempty)?);
-    let view = View { root, owner: Ownership { uid: options.uid, gid: options.gid }, coherence: spec.coherence };
-    let handler_options = HandlerOptions {
-        note_every_read: options.atime_policy() == AtimePolicy::Strict,
-        root_only: options.root_only,
-        readdir32: options.readdir32,
-        first_mount_root,
-        is_branch: spec.fs_type == BRANCH_TYPE,
-    };
-    let handler = FuseHandler::new(fs, Some(volume), view, handler_options);
+    let (handler, view) = new_handler(&spec, (fs, volume), (root, first_mount_root));
     let numbering = View { root: first_mount_root.unwrap_or(root), ..view };
     let mut mounted =
         start(spec.fs_type, spec.source, options, (point, numbering), handler.clone(), &handler.settings())?;
@@ -246,6 +239,39 @@ pub(super) fn start_on(
     }));
     handler.connect(mounted.notifier());
     Ok((mounted, handler))
+}
+
+/// Serves a connection that another process has mounted as `spec` says.
+pub(super) fn start_on_device(
+    spec: &MountSpec,
+    tree: (Arc<dyn FileSystem>, Arc<NexusFs>),
+    (root, first_mount_root): (FileId, FileId),
+    device: OwnedFd,
+) -> Result<(Session, Arc<FuseHandler>), MountError> {
+    let (handler, _) = new_handler(spec, tree, (root, Some(first_mount_root)));
+    let (settings, transport) = (handler.settings(), Choice::Only(Transport::Device));
+    // There can be many runs, and only a pool's first threads keep their buffers.
+    let started = Session::start(device, handler.clone(), &settings, transport, 1, MAX_THREADS + MAX_LOCK_WAITS);
+    let session = started.map_err(|error| MountError::Session { target: spec.target.clone(), error: cause(error) })?;
+    handler.connect(session.notifier());
+    Ok((session, handler))
+}
+
+fn new_handler(
+    spec: &MountSpec,
+    (fs, volume): (Arc<dyn FileSystem>, Arc<NexusFs>),
+    (root, first_mount_root): (FileId, Option<FileId>),
+) -> (Arc<FuseHandler>, View) {
+    let options = &spec.options;
+    let view = View { root, owner: Ownership { uid: options.uid, gid: options.gid }, coherence: spec.coherence };
+    let handler_options = HandlerOptions {
+        note_every_read: options.atime_policy() == AtimePolicy::Strict,
+        root_only: options.root_only,
+        readdir32: options.readdir32,
+        first_mount_root,
+        is_branch: spec.fs_type == BRANCH_TYPE,
+    };
+    (FuseHandler::new(fs, Some(volume), view, handler_options), view)
 }
 
 /// Mounts the attached bucket whose root in `tree` is `root` on the empty directory `target`.

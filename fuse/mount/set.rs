@@ -1,17 +1,19 @@
 //! [`MountSet`]: the mounts of one volume, kept coherent with each other.
 
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nexus_fuse_transport::{Choice, Transport};
+use nexus_fuse_transport::{Choice, Session, Transport};
 use nexus_kernel::vfs::{AttachedFileSystems, Follow, MountTable, walk};
 use nexus_kernel::{Error, FileId, FileSystem, NexusFs, RequestContext, ZoneIndex};
+use nexus_services::View;
 use parking_lot::Mutex;
 
 use super::helper::Helper;
-use super::serve::{apply_options, start_on};
+use super::serve::{apply_options, start_on, start_on_device};
 use super::{MountError, MountOptions, MountSpec, Mounted, is_root};
 use crate::adapter::{AppendGate, Coherence, FuseHandler};
 
@@ -46,6 +48,13 @@ pub struct VolumeMount {
     handler: Arc<FuseHandler>,
 }
 
+/// The view of a run. It is mounted in the run's own namespace, so the daemon knows only its connection.
+pub(crate) struct RunView {
+    pub session: Session,
+    fs: Arc<NexusFs>,
+    handler: Arc<FuseHandler>,
+}
+
 /// Where a mount shows which part of the volume.
 #[derive(Clone)]
 pub(crate) struct Location {
@@ -75,6 +84,9 @@ impl Location {
 struct State {
     /// Oldest first.
     mounts: Vec<Arc<VolumeMount>>,
+    runs: Vec<Arc<RunView>>,
+    /// The runs that have a view or are getting one.
+    run_count: usize,
     /// The root of the first mount, which decides the inode numbers of all of them, even after it is gone.
     first_root: Option<FileId>,
     /// Runs while the first mount and another one exist.
@@ -114,7 +126,34 @@ impl MountSet {
     /// a mount's root.
     pub fn is_in_use(&self, index: ZoneIndex) -> bool {
         let (mounts, deadline) = (self.all(), Instant::now() + RELEASE_DELAY);
-        while mounts.iter().any(|mount| mount.root.zone() == index || mount.handler.has_open_files_in(index)) {
+        let handlers = self.handlers();
+        while mounts.iter().any(|mount| mount.root.zone() == index)
+            || handlers.iter().any(|one| one.has_open_files_in(index))
+        {
+            if Instant::now() >= deadline {
+                return true;
+            }
+            std::thread::sleep(RELEASE_DELAY / 50);
+        }
+        false
+    }
+
+    /// The handlers of all mounts and runs.
+    pub(crate) fn handlers(&self) -> Vec<Arc<FuseHandler>> {
+        let state = self.state.lock();
+        state
+            .mounts
+            .iter()
+            .map(|mount| &mount.handler)
+            .chain(state.runs.iter().map(|run| &run.handler))
+            .cloned()
+            .collect()
+    }
+
+    /// Whether a command is running under `nexus-fuse run`. The connection of one that has just exited gets time to end.
+    pub(crate) fn has_runs(&self) -> bool {
+        let deadline = Instant::now() + RELEASE_DELAY * 4;
+        while self.state.lock().run_count > 0 {
             if Instant::now() >= deadline {
                 return true;
             }
@@ -130,18 +169,27 @@ impl MountSet {
 
     /// Mounts the volume, or the directory that `subdir=` names. Returns once the mount answers. `spec.coherence` is
     /// ignored, and `options` is the text that `spec.options` was parsed from.
-    pub fn mount(&self, mut spec: MountSpec, options: &str) -> Result<Arc<VolumeMount>, MountError> {
+    pub fn mount(&self, spec: MountSpec, options: &str) -> Result<Arc<VolumeMount>, MountError> {
+        self.mount_view(spec, options, None)
+    }
+
+    /// Like [`MountSet::mount`], or with `view` for what a user or agent may see.
+    pub(crate) fn mount_view(
+        &self,
+        mut spec: MountSpec,
+        options: &str,
+        view: Option<&View>,
+    ) -> Result<Arc<VolumeMount>, MountError> {
         let mut state = self.state.lock();
         if state.is_closed {
-            let error = std::io::Error::other("the volume's daemon is exiting; try again");
-            return Err(MountError::Session { target: spec.target, error });
+            return Err(refusal(&spec.target, "the volume's daemon is exiting; try again"));
+        }
+        // The first mount caches names, which a view must not.
+        if spec.options.principal.is_some() && view.is_none() || view.is_some() && state.first_root.is_none() {
+            return Err(refusal(&spec.target, "a view needs the volume to be mounted first"));
         }
         let subdir = spec.options.relative_subdir();
-        let fs = Arc::new(self.volume.new_mount());
-        apply_options(&fs, &spec.options);
-        fs.set_mount_read_only(spec.options.is_read_only());
-        let table = MountTable::new(fs.clone(), self.attached.clone());
-        let root = resolve_root(&table, spec.options.subdir.as_deref().unwrap_or(Path::new("/")))?;
+        let (fs, tree, root) = self.prepare(&spec, view)?;
         // fusermount3 runs as root, and Linux keeps even root out of a user's mount without `allow_other`.
         let can_nest = is_root() || spec.options.lets_others_in(false);
         let is_plain = state.first_root.is_none() && can_nest && root.zone() == ZoneIndex(0);
@@ -150,7 +198,7 @@ impl MountSet {
             // Over io_uring, a call that waits for another machine holds up those queued behind it.
             spec.options.transport = Some(Choice::Only(Transport::Device));
         }
-        let served: Arc<dyn FileSystem> = if is_plain { fs.clone() } else { Arc::new(table) };
+        let served: Arc<dyn FileSystem> = if is_plain { fs.clone() } else { tree };
         let mounted = self
             .start_helper(&mut state, &spec.target)
             .and_then(|()| self.allow_changes(!spec.options.is_read_only(), &spec.target))
@@ -174,6 +222,57 @@ impl MountSet {
         state.first_root.get_or_insert(root);
         state.mounts.push(mounted.clone());
         Ok(mounted)
+    }
+
+    /// Returns a new handle to the volume, the tree to serve on top of it, and the directory to mount.
+    fn prepare(
+        &self,
+        spec: &MountSpec,
+        view: Option<&View>,
+    ) -> Result<(Arc<NexusFs>, Arc<dyn FileSystem>, FileId), MountError> {
+        let fs = Arc::new(view.map_or_else(|| self.volume.new_mount(), |view| self.volume.new_mount_as(view.author())));
+        apply_options(&fs, &spec.options);
+        fs.set_mount_read_only(spec.options.is_read_only());
+        let table = Arc::new(MountTable::new(fs.clone(), self.attached.clone()));
+        let dir = spec.options.subdir.as_deref().unwrap_or(Path::new("/"));
+        let root = resolve_root(&*table, dir)?;
+        let Some(view) = view else { return Ok((fs, table, root)) };
+        let (tree, root) = view.wrap(table, dir).map_err(|error| refusal(&spec.target, &error.to_string()))?;
+        Ok((fs, tree, root))
+    }
+
+    /// Serves the view of a run on `device`, which its sandbox has mounted as `spec` says.
+    pub(crate) fn serve_run(&self, spec: &MountSpec, view: &View, device: OwnedFd) -> Result<Arc<RunView>, MountError> {
+        let (fs, tree, root) = self.prepare(spec, Some(view))?;
+        let first_root = {
+            let mut state = self.state.lock();
+            let first_root = state.first_root.filter(|_| !state.is_closed);
+            let first_root = first_root.ok_or_else(|| refusal(&spec.target, "the volume's daemon is exiting"))?;
+            self.start_helper(&mut state, &spec.target)?;
+            state.run_count += 1;
+            first_root
+        };
+        // Without the lock, because the handshake waits for the client.
+        let started = start_on_device(spec, (tree, fs.clone()), (root, first_root), device);
+        let (session, handler) = started.inspect_err(|_| self.forget_run(&fs))?;
+        handler.share_appends(&self.appends);
+        view.branch().map(|branch| handler.sink(branch));
+        let run = Arc::new(RunView { session, fs, handler });
+        self.state.lock().runs.push(run.clone());
+        Ok(run)
+    }
+
+    /// Takes the view of a run out of the set, once its connection has ended.
+    pub(crate) fn remove_run(&self, run: &RunView) {
+        self.forget_run(&run.fs);
+    }
+
+    fn forget_run(&self, fs: &Arc<NexusFs>) {
+        let mut state = self.state.lock();
+        state.runs.retain(|run| !Arc::ptr_eq(&run.fs, fs));
+        state.run_count -= 1;
+        fs.remove_invalidation_sinks();
+        self.settle(&mut state);
     }
 
     /// Takes a mount that has ended out of the set. Returns how many remain.
@@ -228,7 +327,7 @@ impl MountSet {
 
     /// Stops the helper if it is no longer needed, and makes the volume read-only if no mount can change it.
     fn settle(&self, state: &mut State) {
-        if (state.first().is_none() || state.mounts.len() < 2) && state.helper.take().is_some() {
+        if (state.first().is_none() || state.mounts.len() + state.run_count < 2) && state.helper.take().is_some() {
             self.volume.local_locks().set_mirror(None);
             state.first().inspect(|first| first.handler.set_blocking_invalidator(None));
         }
@@ -244,6 +343,10 @@ impl State {
     fn first(&self) -> Option<&Arc<VolumeMount>> {
         self.mounts.first().filter(|mount| mount.is_first)
     }
+}
+
+fn refusal(target: &Path, reason: &str) -> MountError {
+    MountError::Session { target: target.to_owned(), error: std::io::Error::other(reason) }
 }
 
 /// The directory that `subdir=` names. Symbolic links are not followed.

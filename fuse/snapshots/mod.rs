@@ -42,7 +42,7 @@ impl Served {
 
     /// The handlers of the connections through which Linux has seen files of a zone or branch.
     fn handlers(&self, zone: ZoneIndex) -> Vec<Arc<FuseHandler>> {
-        let mut all: Vec<_> = self.set.all().iter().filter_map(|mount| mount.mounted.handler()).collect();
+        let mut all = self.set.handlers();
         all.extend(self.zones.handlers(zone));
         all.extend(self.branches.handler(zone));
         all.retain(|handler| handler.serves(zone));

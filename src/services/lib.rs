@@ -1,10 +1,47 @@
 //! Services: optional components that are loaded and unloaded while a volume is open. They depend only on the kernel
-//! crate, never on a particular driver or kind of zone.
+//! crate, never on a particular driver or kind of zone. docs/internals/services.md explains the built-in ones.
 
-#[cfg(feature = "builtin")]
-pub mod api;
 mod registry;
 mod usage_log;
 
-pub use registry::{Context, Service, ServiceRegistry};
+pub use registry::{Context, Metric, Service, ServiceRegistry};
 pub use usage_log::UsageLog;
+
+#[cfg(feature = "builtin")]
+mod agents;
+#[cfg(feature = "builtin")]
+pub mod api;
+#[cfg(feature = "builtin")]
+mod auth;
+#[cfg(feature = "builtin")]
+mod db;
+#[cfg(feature = "builtin")]
+mod error;
+#[cfg(feature = "builtin")]
+mod event_bus;
+#[cfg(feature = "builtin")]
+mod event_log;
+#[cfg(feature = "builtin")]
+mod host;
+#[cfg(feature = "builtin")]
+mod manager;
+#[cfg(feature = "builtin")]
+mod namespaces;
+#[cfg(feature = "builtin")]
+mod principal;
+#[cfg(feature = "builtin")]
+mod rebac;
+#[cfg(feature = "builtin")]
+mod tree;
+#[cfg(feature = "builtin")]
+mod util;
+
+#[cfg(feature = "builtin")]
+pub use {
+    auth::Credential,
+    error::{Error, Result},
+    host::{Host, MountMap, OpenedBranch, Undone},
+    manager::Services,
+    namespaces::View,
+    principal::Caller,
+};

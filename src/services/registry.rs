@@ -1,7 +1,9 @@
 //! [`ServiceRegistry`]: starts, stops and lists services.
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
 
+use nexus_kernel::vfs::Layer;
 use nexus_kernel::{Error, Result, VfsRouter};
 use parking_lot::Mutex;
 
@@ -27,46 +29,143 @@ pub trait Service: Send + Sync {
     fn start(&self, context: &Context) -> Result<()>;
     /// Stops the service and waits for it.
     fn stop(&self);
+
+    /// What the service does, in a few words.
+    fn summary(&self) -> &str {
+        ""
+    }
+    /// The services that must be loaded before it, and for as long as it is.
+    fn needs(&self) -> &[&str] {
+        &[]
+    }
+    /// A layer for a view of `principal` that is being opened. The view closes when the service is unloaded.
+    fn layer(&self, principal: &str) -> Option<Box<dyn Layer>> {
+        let _ = principal;
+        None
+    }
+    /// Runs one of the service's own commands for an admin, and returns the output.
+    fn command(&self, command: &str) -> Result<String> {
+        let _ = command;
+        Err(Error::NotSupported)
+    }
+    /// The service's current figures.
+    fn metrics(&self) -> Vec<Metric> {
+        Vec::new()
+    }
+}
+
+/// One figure of a service.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Metric {
+    /// Its name in the Prometheus format.
+    pub name: &'static str,
+    /// What it measures.
+    pub help: &'static str,
+    /// Whether it only grows.
+    pub is_counter: bool,
+    /// Its value.
+    pub value: u64,
 }
 
 /// The loaded services. Dropping the registry unloads them in reverse order.
 pub struct ServiceRegistry {
     context: Context,
     loaded: Mutex<Vec<Arc<dyn Service>>>,
+    /// The services that can be loaded by name. Each comes after those that it needs.
+    offered: Mutex<Vec<Arc<dyn Service>>>,
+    /// What [`ServiceRegistry::watch`] refers to, for each loaded service.
+    lives: Mutex<HashMap<String, Arc<()>>>,
 }
 
 impl ServiceRegistry {
     /// Creates an empty registry.
     pub fn new(context: Context) -> ServiceRegistry {
-        ServiceRegistry { context, loaded: Mutex::new(Vec::new()) }
+        ServiceRegistry { context, loaded: Mutex::default(), offered: Mutex::default(), lives: Mutex::default() }
     }
 
-    /// Starts `service` and registers it. Fails with [`Error::Exists`] if its name is taken. A service must not load or
-    /// unload others from `start` or `stop`.
+    /// Makes a service available to [`ServiceRegistry::load_named`]. Fails with [`Error::Exists`] if its name is taken,
+    /// and with [`Error::NotFound`] unless those that it needs have been offered, which rules out cycles.
+    pub fn offer(&self, service: Arc<dyn Service>) -> Result<()> {
+        let mut offered = self.offered.lock();
+        if find(&offered, service.name()).is_some() {
+            return Err(Error::Exists);
+        }
+        service.needs().iter().try_for_each(|name| find(&offered, name).map(drop).ok_or(Error::NotFound))?;
+        offered.push(service);
+        Ok(())
+    }
+
+    /// Loads an offered service and those that it needs. Returns the names of those that were not loaded before.
+    pub fn load_named(&self, name: &str) -> Result<Vec<String>> {
+        if self.get(name).is_some() {
+            return Ok(Vec::new());
+        }
+        let service = find(&self.offered.lock(), name).ok_or(Error::NotFound)?;
+        let mut names = service.needs().iter().map(|name| self.load_named(name)).collect::<Result<Vec<_>>>()?.concat();
+        match self.load(service) {
+            Err(Error::Exists) if self.get(name).is_some() => {}
+            loaded => loaded.map(|()| names.push(name.to_owned()))?,
+        }
+        Ok(names)
+    }
+
+    /// Returns a loaded service.
+    pub fn get(&self, name: &str) -> Option<Arc<dyn Service>> {
+        find(&self.loaded.lock(), name)
+    }
+
+    /// Returns a reference that is alive until the service is unloaded, and stays dead if it is loaded again.
+    pub fn watch(&self, name: &str) -> Weak<()> {
+        self.lives.lock().get(name).map_or_else(Weak::new, Arc::downgrade)
+    }
+
+    /// The loaded services, in the order of loading.
+    pub fn loaded(&self) -> Vec<Arc<dyn Service>> {
+        self.loaded.lock().clone()
+    }
+
+    /// The services that can be loaded by name.
+    pub fn offered(&self) -> Vec<Arc<dyn Service>> {
+        self.offered.lock().clone()
+    }
+
+    /// Starts `service` and registers it. Fails with [`Error::Exists`] if its name is taken, and with
+    /// [`Error::NotFound`] if one that it needs is not loaded. A service must not use the registry from `start` or `stop`.
     pub fn load(&self, service: Arc<dyn Service>) -> Result<()> {
         let mut loaded = self.loaded.lock();
         if loaded.iter().any(|other| other.name() == service.name()) {
             return Err(Error::Exists);
         }
+        service.needs().iter().try_for_each(|name| find(&loaded, name).map(drop).ok_or(Error::NotFound))?;
         service.start(&self.context)?;
         tracing::info!("service {} is loaded", service.name());
+        self.lives.lock().insert(service.name().to_owned(), Arc::default());
         loaded.push(service);
         Ok(())
     }
 
-    /// Stops a service and unregisters it. Fails with [`Error::NotFound`] if it is not loaded.
+    /// Stops a service and unregisters it, after those that need it. Fails with [`Error::NotFound`] if it is not loaded.
     pub fn unload(&self, name: &str) -> Result<()> {
         let mut loaded = self.loaded.lock();
-        let position = loaded.iter().position(|service| service.name() == name).ok_or(Error::NotFound)?;
-        let service = loaded.remove(position);
-        service.stop();
-        tracing::info!("service {name} is unloaded");
+        let mut doomed = vec![find(&loaded, name).ok_or(Error::NotFound)?];
+        for service in loaded.iter() {
+            if service.needs().iter().any(|needed| find(&doomed, needed).is_some()) {
+                doomed.push(service.clone());
+            }
+        }
+        self.lives.lock().retain(|name, _| find(&doomed, name).is_none());
+        for service in doomed.iter().rev() {
+            loaded.retain(|other| other.name() != service.name());
+            service.stop();
+            tracing::info!("service {} is unloaded", service.name());
+        }
         Ok(())
     }
 
     /// Stops all services, in reverse order of loading.
     pub fn unload_all(&self) {
         let mut loaded = self.loaded.lock();
+        self.lives.lock().clear();
         while let Some(service) = loaded.pop() {
             service.stop();
         }
@@ -76,6 +175,10 @@ impl ServiceRegistry {
     pub fn list(&self) -> Vec<String> {
         self.loaded.lock().iter().map(|service| service.name().to_owned()).collect()
     }
+}
+
+fn find(services: &[Arc<dyn Service>], name: &str) -> Option<Arc<dyn Service>> {
+    services.iter().find(|service| service.name() == name).cloned()
 }
 
 impl Drop for ServiceRegistry {

@@ -38,6 +38,10 @@ impl Service for UsageLog {
         "usage-log"
     }
 
+    fn summary(&self) -> &str {
+        "writes the size of each zone to the daemon's log"
+    }
+
     fn start(&self, context: &Context) -> Result<()> {
         let mut running = self.running.lock();
         if running.is_some() {

@@ -29,6 +29,8 @@ pub(crate) mod repair;
 #[cfg(feature = "cloud")]
 pub(crate) mod restore;
 mod root_zone;
+#[cfg(feature = "services")]
+mod service_host;
 #[cfg_attr(not(feature = "services"), path = "service_stores/disabled.rs")]
 pub(crate) mod service_stores;
 pub(crate) mod simulation;
@@ -53,7 +55,6 @@ use self::data_dir::{DataDir, Identity};
 use self::engine::Engine;
 use self::gc::GarbageCollector;
 use self::placement::PlacementManager;
-use self::service_stores::ServiceStores;
 use self::snapshots::SnapshotManager;
 use self::state::VolumeState;
 use self::stores::StoreManager;
@@ -67,14 +68,17 @@ use crate::error::Result;
 pub struct Volume {
     // Fields drop in this order: threads stop before the storage closes, the file system before the zones that it
     // uses, and the directory is unlocked last.
-    services: ServiceRegistry,
-    snapshots: SnapshotManager,
+    #[cfg(feature = "services")]
+    service_manager: nexus_services::Services,
+    services: Arc<ServiceRegistry>,
+    snapshots: Arc<SnapshotManager>,
     placement: PlacementManager,
     cache: CacheManager,
     stores: Arc<StoreManager>,
     gc: Arc<GarbageCollector>,
     backups: Arc<BackupManager>,
-    service_stores: Arc<ServiceStores>,
+    #[cfg(test)]
+    service_stores: Arc<service_stores::ServiceStores>,
     engine: Arc<Engine>,
     zones: Arc<ZoneManager>,
     dir: Arc<DataDir>,
@@ -89,6 +93,12 @@ impl Volume {
     /// The background services.
     pub fn services(&self) -> &ServiceRegistry {
         &self.services
+    }
+
+    /// Users, grants, agents, views and the audit log.
+    #[cfg(feature = "services")]
+    pub fn service_manager(&self) -> &nexus_services::Services {
+        &self.service_manager
     }
 
     /// Takes snapshots and creates branches, and compares, merges and restores them.
@@ -188,10 +198,11 @@ impl Volume {
     pub fn close(&self) -> Result<()> {
         let engine = &self.engine;
         self.stores.begin_closing();
-        self.services.unload_all();
         self.backups.stop();
         self.zones.begin_closing();
         self.snapshots.stop();
+        // After those, which end what a service may be waiting for: a quorum, or the name index.
+        self.services.unload_all();
         self.gc.stop();
         if !engine.fs.is_read_only()
             && let Err(error) = engine.fs.reap_now()
@@ -203,6 +214,14 @@ impl Volume {
         engine.root.close().map_err(|error| engine.error("close the root zone of", error))?;
         self.backups.close()?;
         engine.wal.close().map_err(|error| engine.error("close the WAL of", error))
+    }
+}
+
+impl Drop for Volume {
+    /// The threads of services use the other managers, so they stop first.
+    fn drop(&mut self) {
+        self.snapshots.stop();
+        self.services.unload_all();
     }
 }
 

@@ -35,18 +35,19 @@ impl Volume {
     /// Opens the volume in `dir`, and finishes creating it if it is new. Most programs use
     /// [`VolumeBuilder`](crate::VolumeBuilder), which also locks or creates the directory.
     pub fn open(dir: DataDir, config: &Config, options: FsOptions) -> Result<Volume> {
-        Volume::open_with(dir, config, &ServiceStoreConfig::default(), options)
+        open(dir, config, None, options, Purpose::Serve, None)
     }
 
-    /// Opens the volume in `dir` as [`Volume::open`] does, with a choice of stores for its services.
+    /// Opens the volume in `dir` as [`Volume::open`] does, and loads the services that it last had, on these
+    /// stores.
     pub fn open_with(dir: DataDir, config: &Config, stores: &ServiceStoreConfig, options: FsOptions) -> Result<Volume> {
-        open(dir, config, stores, options, Purpose::Serve, None)
+        open(dir, config, Some(stores), options, Purpose::Serve, None)
     }
 
     /// Opens the volume in `dir` read-only. Changes that are only in the WAL are visible, but nothing is written.
     pub fn open_to_check(dir: DataDir, config: &Config) -> Result<Volume> {
         let options = FsOptions { read_only: true, ..FsOptions::default() };
-        open(dir, config, &ServiceStoreConfig::default(), options, Purpose::Check, None)
+        open(dir, config, None, options, Purpose::Check, None)
     }
 }
 
@@ -54,7 +55,7 @@ impl Simulation {
     /// Opens or creates the volume.
     pub fn open(&self, config: &Config, options: FsOptions) -> Result<Volume> {
         let dir = DataDir::open_or_create(&config.data, config.drivers, None)?;
-        open(dir, config, &ServiceStoreConfig::default(), options, Purpose::Serve, Some(self))
+        open(dir, config, None, options, Purpose::Serve, Some(self))
     }
 
     /// Returns a reclaimer, whose passes take the place of the background garbage collector.
@@ -66,14 +67,16 @@ impl Simulation {
 fn open(
     mut dir: DataDir,
     config: &Config,
-    service_stores: &ServiceStoreConfig,
+    service_stores: Option<&ServiceStoreConfig>,
     options: FsOptions,
     purpose: Purpose,
     simulation: Option<&Simulation>,
 ) -> Result<Volume> {
     let (path, is_serving) = (&dir.path().to_owned(), purpose == Purpose::Serve);
-    let service_stores =
-        ServiceStores::new(&dir, service_stores).map_err(failed(path, "set up the services' stores"))?;
+    #[cfg(feature = "services")]
+    let resumes_services = service_stores.is_some();
+    let service_stores = ServiceStores::new(&dir, service_stores.unwrap_or(&ServiceStoreConfig::default()))
+        .map_err(failed(path, "set up the services' stores"))?;
     let service_stores = Arc::new(service_stores);
     let Storage { clock, content, stores, wal, root, remote_backup, local_backup, .. } =
         recover(&dir, config, purpose, simulation)?;
@@ -115,16 +118,26 @@ fn open(
     let backups =
         BackupManager::start(engine.clone(), remote_backup, local_backup, service_stores.clone(), config.store_backup);
     let backups = Arc::new(backups?);
-    let snapshots = SnapshotManager::new(catalog.clone());
+    let snapshots = Arc::new(SnapshotManager::new(catalog.clone()));
     let gc = Arc::new(GarbageCollector::new(engine.clone(), backups.clone(), catalog.clone()));
     let stores = Arc::new(StoreManager::new(stores, engine.clone(), gc.clone(), backups.clone(), catalog));
-    let services = ServiceRegistry::new(Context { router: engine.fs.router().clone() });
+    let services = Arc::new(ServiceRegistry::new(Context { router: engine.fs.router().clone() }));
+    let usage_log = Arc::new(UsageLog::new(USAGE_INTERVAL));
+    services.offer(usage_log.clone()).map_err(failed(path, "offer the usage log"))?;
     if is_serving && simulation.is_none() {
         gc.start().map_err(failed(path, "start the garbage collector"))?;
         snapshots.start()?;
-        services.load(Arc::new(UsageLog::new(USAGE_INTERVAL))).map_err(failed(path, "start the usage log"))?;
+        services.load(usage_log).map_err(failed(path, "start the usage log"))?;
     }
+    #[cfg(feature = "services")]
+    let service_manager = {
+        let parts = (engine.clone(), snapshots.clone(), service_stores.clone());
+        let started = super::service_host::VolumeHost::start(parts, services.clone(), is_serving && resumes_services);
+        started.map_err(|error| crate::error::Error::setting("the services", error.to_string()))?
+    };
     Ok(Volume {
+        #[cfg(feature = "services")]
+        service_manager,
         services,
         snapshots,
         placement: PlacementManager::new(engine.clone(), stores.clone(), gc.clone()),
@@ -132,6 +145,7 @@ fn open(
         stores,
         gc,
         backups,
+        #[cfg(test)]
         service_stores,
         engine,
         zones,

@@ -15,8 +15,9 @@ pub enum JournalOp {
     Start { capacity: u64 },
     /// Stops recording changes that have no author.
     Stop,
-    /// Records that an author is about to write through a handle for the first time.
-    Written { ino: Ino, author: Author, now: Timestamp },
+    /// Records that an author is about to write through a handle for the first time, or with `continues`, for the first
+    /// time since a snapshot.
+    Written { ino: Ino, author: Author, continues: bool, now: Timestamp },
     /// Adds an entry that stands for no change of this zone.
     Note(JournalEntry),
     /// Marks the entries below `end` as copied, and deletes some of them, sparing the newest `keep` for other members.

@@ -1,21 +1,22 @@
 //! Attributes the changes of one mount to a user or agent, so that the journal records them as theirs.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 
 use parking_lot::Mutex;
 
 use super::NexusFs;
 use crate::command::{Command, JournalOp, Outcome};
 use crate::error::Result;
-use crate::ids::FileId;
+use crate::ids::{FileId, SnapshotId};
 use crate::model::Author;
 use crate::ports::zone::Zone;
+use crate::query::history::{head, read};
 
 /// The author of a mount's changes.
 pub(super) struct Authorship {
     author: Author,
-    /// The open handles whose first write has been recorded.
-    written: Mutex<HashSet<u64>>,
+    /// The open handles that have written, each with the epoch of its last entry.
+    written: Mutex<HashMap<u64, SnapshotId>>,
 }
 
 impl NexusFs {
@@ -45,15 +46,17 @@ impl NexusFs {
         }
     }
 
-    /// Records a handle's first change of content. The entry precedes the change, so a crash cannot leave that out.
+    /// Records a handle's first change of content, and its first after each snapshot, which undo must know of. The entry
+    /// precedes the change, so a crash cannot leave that out.
     pub(super) fn record_write(&self, file: FileId, handle: u64) -> Result<()> {
         let Some(Authorship { author, written }) = &self.authorship else { return Ok(()) };
-        let mut written = written.lock();
-        if !written.contains(&handle) {
+        let ((zone, ino), mut written) = (self.router.resolve(file)?, written.lock());
+        let (epoch, last) = (read(&*zone, head)?.unwrap_or_default().epoch, written.get(&handle).copied());
+        if last != Some(epoch) {
             self.writable()?;
-            let (zone, ino) = self.router.resolve(file)?;
-            zone.propose(&JournalOp::Written { ino, author: author.clone(), now: zone.now() }.into())?;
-            written.insert(handle);
+            let (author, continues) = (author.clone(), last.is_some());
+            zone.propose(&JournalOp::Written { ino, author, continues, now: zone.now() }.into())?;
+            written.insert(handle, epoch);
         }
         Ok(())
     }

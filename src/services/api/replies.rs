@@ -13,11 +13,17 @@ pub enum Response {
     Text(String),
     Names(Vec<String>),
     Services(Vec<ServiceInfo>),
-    Identity { principal: String, level: Level },
+    Identity {
+        principal: String,
+        level: Level,
+    },
     Users(Vec<UserInfo>),
     Groups(Vec<GroupInfo>),
     /// The secret is not stored, and cannot be shown again.
-    NewToken { secret: String, token: TokenInfo },
+    NewToken {
+        secret: String,
+        token: TokenInfo,
+    },
     Tokens(Vec<TokenInfo>),
     Providers(Vec<OidcProvider>),
     Grants(Vec<GrantInfo>),
@@ -183,10 +189,12 @@ pub struct Event {
 }
 
 impl Event {
-    /// All operations. A `gap` stands for events that were not recorded.
-    pub const OPS: [&str; 20] = [
+    /// All operations. `continue` is the first write since a snapshot through a descriptor that wrote before it. A
+    /// `gap` stands for events that were not recorded.
+    pub const OPS: [&str; 21] = [
         "open",
         "write",
+        "continue",
         "create",
         "mkdir",
         "symlink",

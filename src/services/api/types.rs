@@ -15,7 +15,7 @@ pub enum Level {
     /// File operations in the caller's view, and the commands about the caller's own agents, tokens and grants.
     #[default]
     Agent,
-    /// Also status, snapshots, sharing and `run`.
+    /// Also status, snapshots, sharing and undo.
     Operator,
     /// Everything.
     Admin,

@@ -133,6 +133,17 @@ impl SnapshotManager {
         infos.collect::<KernelResult<_>>().map_err(|error| self.catalog.error("list the branches", error))
     }
 
+    /// Returns the name of the branch at an index, and the path of its directory in its parent.
+    #[cfg(feature = "services")]
+    pub(in crate::volume) fn describe_branch(
+        &self,
+        index: nexus_kernel::ZoneIndex,
+    ) -> Option<(String, std::path::PathBuf)> {
+        let (record, _) = self.catalog.timeline_of(FileId::new(index, nexus_kernel::Ino::ROOT)).ok()?.branch?;
+        let info = self.branch_info((*record).clone()).ok()?;
+        Some((info.name, info.parent?.path))
+    }
+
     fn branch_info(&self, record: Branch) -> KernelResult<BranchInfo> {
         let base = self.base_of(&record)?;
         let parent =

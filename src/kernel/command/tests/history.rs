@@ -104,7 +104,7 @@ fn commands_v12() -> Vec<Command> {
     let journal = [
         JournalOp::Start { capacity: 300 },
         JournalOp::Stop,
-        JournalOp::Written { ino: Ino(3), author: author.clone(), now: NOW },
+        JournalOp::Written { ino: Ino(3), author: author.clone(), continues: true, now: NOW },
         JournalOp::Note(note),
         JournalOp::Copied { end: 5, keep: 6 },
     ];

@@ -44,8 +44,9 @@ pub(super) fn run(txn: &mut Txn<'_>, op: &JournalOp) -> Result<Outcome> {
         }
         JournalOp::Stop if !is_recording(txn) => return Ok(Outcome::default()),
         JournalOp::Stop => update_head(txn, |head| head.has_journal = false)?,
-        JournalOp::Written { ino, author, now } => {
-            let entry = Describer::new(txn.before(), txn.hash_seed()?, *now).of_file(WRITE, *ino, String::new())?;
+        JournalOp::Written { ino, author, continues, now } => {
+            let op = if *continues { "continue" } else { WRITE };
+            let entry = Describer::new(txn.before(), txn.hash_seed()?, *now).of_file(op, *ino, String::new())?;
             append(txn, &mut state, &JournalEntry { author: Some(author.clone()), ..entry })?;
         }
         JournalOp::Note(entry) => append(txn, &mut state, entry)?,

@@ -124,6 +124,21 @@ fn the_owners_writes_share_an_entry_but_not_across_a_snapshot() {
 }
 
 #[test]
+fn a_handle_that_goes_on_after_a_snapshot_is_recorded_again() {
+    let fixture = Fixture::new(100);
+    let fs: &dyn FileSystem = &fixture.agent;
+    let (attr, opened) = fs.create(CTX, FileId::ROOT, b"f", 0o644, OpenFlags::WRITE).unwrap();
+    let write = || fs.write(CTX, attr.node, opened.handle, Position::End, b"x").unwrap();
+    let (name, kind, created) = ("s".into(), SnapshotKind::Manual, fixture.zone.now());
+    let snapshot = NewSnapshot { dir: Ino::ROOT, name, kind, path: Vec::new(), created, expires: None, hold: None };
+    write();
+    fixture.zone.propose(&HistoryOp::CreateSnapshot(snapshot).into()).unwrap();
+    write();
+    write();
+    assert_eq!(fixture.lines(), ["0 a create /f", "1 a write /f", "2 a continue /f"]);
+}
+
+#[test]
 fn a_full_journal_stops_authors_and_leaves_a_gap_for_the_owner() {
     let fixture = Fixture::new(1);
     mkdir(&fixture.agent, FileId::ROOT, "a").unwrap();

@@ -1,0 +1,149 @@
+//! [`Agents`]: the registry of agents, and their runs.
+
+mod runs;
+mod scope;
+pub mod store;
+
+use std::sync::Arc;
+
+use sea_query::ExprTrait;
+
+use crate::api::AgentInfo;
+use crate::auth::{Auth, users};
+use crate::db::{Db, Revision, Sql, column};
+use crate::error::{Result, invalid};
+use crate::event_log::EventLog;
+use crate::host::Host;
+use crate::principal::{Principal, checked_name};
+use crate::registry::{Context, Service};
+use crate::tree::Tree;
+use crate::util::{now_ns, now_sec};
+
+pub use runs::NewRun;
+pub use scope::{Anchor, Limits, Rule};
+use store::{Agent, MAX_CHAIN, Record};
+
+/// An agent counts as running for this long after a heartbeat.
+const HEARTBEAT_SEC: i64 = 30;
+/// The most agents, with their sub-agents, of one user.
+const MAX_FAMILY: usize = 10_000;
+
+/// Registers agents, and starts and undoes their runs.
+pub struct Agents {
+    host: Arc<dyn Host>,
+    tree: Tree,
+    db: Arc<Db>,
+    revision: Arc<Revision>,
+    log: Arc<EventLog>,
+}
+
+impl Agents {
+    pub const NAME: &str = "agents";
+
+    pub fn new(host: Arc<dyn Host>, db: Arc<Db>, revision: Arc<Revision>, log: Arc<EventLog>) -> Agents {
+        Agents { tree: Tree::new(host.clone()), host, db, revision, log }
+    }
+
+    pub fn add(&self, name: &str, owner: &Principal, limits: &Limits, ttl_sec: Option<u64>) -> Result<()> {
+        if ttl_sec == Some(0) {
+            return Err(invalid!("an agent's lifetime must be at least 1s"));
+        }
+        self.revision.change(|sql| {
+            let mut agent = new_agent(sql, name, owner)?;
+            agent.record.expires = ttl_sec.map(|ttl| now_sec().saturating_add_unsigned(ttl));
+            agent.record.limits = Some(limits.clone());
+            store::put(sql, &agent)
+        })
+    }
+
+    pub fn list(&self) -> Result<Vec<AgentInfo>> {
+        let mut agents = store::all(&mut self.db.read()?)?;
+        agents.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(agents.into_iter().map(describe).collect())
+    }
+
+    pub fn set_suspended(&self, name: &str, is_suspended: bool) -> Result<()> {
+        self.revision.change(|sql| {
+            let mut agent = store::require(sql, name)?;
+            agent.record.fence += u64::from(is_suspended);
+            agent.record.is_suspended = is_suspended;
+            store::put(sql, &agent)
+        })
+    }
+
+    /// Removes an agent. Its runs can still be undone.
+    pub fn remove(&self, name: &str) -> Result<()> {
+        self.revision.change(|sql| {
+            let agent = store::require(sql, name)?;
+            store::remove_dependents(sql, &agent.principal())?;
+            sql.delete("agents", column("name").eq(agent.name)).map(drop)
+        })
+    }
+}
+
+/// Checks that an agent can be registered, and returns it without limits.
+fn new_agent(sql: &mut Sql<'_>, name: &str, owner: &Principal) -> Result<Agent> {
+    let name = checked_name("agent", name)?.to_owned();
+    if store::named(sql, &name)?.is_some() {
+        return Err(invalid!("agent {name:?} already exists"));
+    }
+    let top = match owner {
+        Principal::Owner => Principal::Owner,
+        Principal::User(user) => users::require(sql, user).map(|_| owner.clone())?,
+        Principal::Agent(parent) => match store::chain(sql, parent)? {
+            chain if chain.len() >= MAX_CHAIN => return Err(invalid!("agents can be nested at most {MAX_CHAIN} deep")),
+            mut chain => chain.pop().map_or(Principal::Owner, |top| top.owner),
+        },
+    };
+    // The owner is trusted, and counting takes time.
+    if *owner != Principal::Owner && store::family(sql, &top)?.len() > MAX_FAMILY {
+        return Err(invalid!("{top} has {MAX_FAMILY} agents, which is the limit: remove some"));
+    }
+    Ok(Agent { name, owner: owner.clone(), record: Record { id: now_ns(), ..Record::default() }, heartbeat: 0 })
+}
+
+fn is_running(agent: &Agent) -> bool {
+    let ended = agent.record.run.as_ref().and_then(|run| run.ended);
+    now_sec() - agent.heartbeat < HEARTBEAT_SEC && ended.is_none_or(|ended| ended < agent.heartbeat)
+}
+
+fn describe(agent: Agent) -> AgentInfo {
+    let state = match agent.check_active() {
+        Err(_) if agent.record.is_suspended => "suspended",
+        Err(_) => "expired",
+        Ok(()) if is_running(&agent) => "running",
+        Ok(()) => "idle",
+    };
+    let Agent { name, owner, record, heartbeat } = agent;
+    AgentInfo {
+        name,
+        owner: owner.to_string(),
+        state: state.to_owned(),
+        generation: record.generation,
+        created: record.id / 1_000_000_000,
+        expires: record.expires,
+        heartbeat: (heartbeat != 0).then_some(heartbeat),
+        scope: record.limits.map(|limits| limits.given),
+        run_scope: record.run.and_then(|run| run.limits).map(|limits| limits.given),
+    }
+}
+
+impl Service for Agents {
+    fn name(&self) -> &str {
+        Agents::NAME
+    }
+
+    fn summary(&self) -> &str {
+        "agents, their scopes and their runs"
+    }
+
+    fn needs(&self) -> &[&str] {
+        &[Auth::NAME]
+    }
+
+    fn start(&self, _: &Context) -> nexus_kernel::Result<()> {
+        Ok(())
+    }
+
+    fn stop(&self) {}
+}

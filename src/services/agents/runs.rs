@@ -1,0 +1,317 @@
+//! Starts, ends and undoes runs. A run leaves a checkpoint in each zone that it can change.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use nexus_kernel::{FileId, Ino, ZoneIndex};
+use sea_query::{ExprTrait, Order};
+use serde::{Deserialize, Serialize};
+
+use super::store::{self, Agent, Run};
+use super::{Agents, Anchor, Limits, is_running, new_agent};
+use crate::api::{RawPath, RunInfo, UndoInfo};
+use crate::db::{Fields, Sql, column, select, to_json};
+use crate::error::{Result, invalid};
+use crate::event_log;
+use crate::host::{MountMap, join};
+use crate::principal::{Principal, checked_name};
+use crate::tree::FileKey;
+use crate::util::{now_ns, now_sec};
+
+/// The most paths of each kind in the report of an undo.
+const MAX_REPORTED: usize = 1000;
+
+/// A run to start.
+pub struct NewRun<'a> {
+    pub agent: &'a str,
+    /// The owner, if the agent has to be registered.
+    pub owner: &'a Principal,
+    /// Limits beyond those that the agent was registered with.
+    pub limits: Option<Limits>,
+    pub branch: Option<&'a str>,
+    pub keep_sec: u64,
+}
+
+/// What is needed to undo a run.
+#[derive(Serialize, Deserialize)]
+struct Undoable {
+    id: i64,
+    generation: u64,
+    expires: i64,
+    /// All events of the run follow this one.
+    after_event: u64,
+    checkpoints: Vec<Checkpoint>,
+}
+
+/// A snapshot, and the first entry of its zone's journal that may be newer.
+#[derive(Clone, Serialize, Deserialize)]
+struct Checkpoint {
+    dir: FileKey,
+    snapshot: String,
+    first_entry: u64,
+}
+
+impl Undoable {
+    /// An agent's runs, newest first.
+    fn all(sql: &mut Sql<'_>, agent: &str) -> Result<Vec<Undoable>> {
+        let mut query = select("runs", &["record"]);
+        sql.rows(query.and_where(column("agent").eq(agent)).order_by("id", Order::Desc), Fields::json)
+    }
+
+    /// Stores the run, or removes it if nothing is left to undo.
+    fn save(&self, sql: &mut Sql<'_>, agent: &str) -> Result<()> {
+        let hold = format!("run:{agent}:{}", self.id);
+        if self.checkpoints.is_empty() {
+            sql.delete("runs", column("agent").eq(agent).and(column("id").eq(self.id)))?;
+            return event_log::release(sql, &hold);
+        }
+        let row = vec![agent.into(), self.id.into(), to_json(self)?.into(), self.expires.into()];
+        sql.put("runs", (&["agent", "id", "record", "expires"], 2), vec![row])?;
+        event_log::hold(sql, &hold, self.after_event, self.expires)
+    }
+}
+
+impl Agents {
+    /// Starts a new generation of an agent, which fences the older ones.
+    pub fn start_run(&self, run: &NewRun<'_>, mounts: &MountMap) -> Result<RunInfo> {
+        let name = checked_name("agent", run.agent)?;
+        let (existing, after_event) = {
+            let mut sql = self.db.read()?;
+            (store::named(&mut sql, name)?, event_log::end(&mut sql)?)
+        };
+        existing.iter().try_for_each(Agent::check_active)?;
+        let limits = run.limits.as_ref().or(existing.as_ref().and_then(|agent| agent.record.limits.as_ref()));
+        let limits = limits
+            .ok_or_else(|| invalid!("agent {name:?} has no scope: give --read or --write with a path in the volume"))?;
+        if run.keep_sec == 0 {
+            return Err(invalid!("a run's snapshot must be kept for at least 1s"));
+        }
+        let (dirs, expires) = (self.writable_dirs(limits)?, now_sec().saturating_add_unsigned(run.keep_sec));
+        let mut undoable = Undoable { id: now_ns(), generation: 0, expires, after_event, checkpoints: Vec::new() };
+        let prepared = match (run.branch, dirs.first()) {
+            (None, _) => dirs.iter().try_for_each(|dir| {
+                self.checkpoint(*dir, name, run.keep_sec).map(|checkpoint| undoable.checkpoints.push(checkpoint))
+            }),
+            (Some(branch), Some(dir)) if self.writes_only_in(limits, dir.zone()) => {
+                Ok(self.host.create_branch(*dir, branch)?)
+            }
+            (Some(_), _) => return Err(invalid!("--branch needs --write paths, all in one zone")),
+        };
+        let started = prepared.and_then(|()| {
+            self.revision.change(|sql| {
+                let mut agent = match store::named(sql, name)? {
+                    Some(agent) if existing.as_ref().is_some_and(|known| known.record.id == agent.record.id) => agent,
+                    _ => new_agent(sql, name, run.owner)?,
+                };
+                (agent.record.generation, agent.record.fence) = (agent.record.generation + 1, agent.record.fence + 1);
+                let branch = run.branch.map(str::to_owned);
+                agent.record.run = Some(Run { limits: run.limits.clone(), branch, ended: None });
+                (agent.heartbeat, undoable.generation) = (now_sec(), agent.record.generation);
+                store::put(sql, &agent)?;
+                sql.delete("runs", column("expires").lt(now_sec()))?;
+                undoable.save(sql, name)
+            })
+        });
+        if let Err(error) = started {
+            undoable.checkpoints.iter().for_each(|checkpoint| self.discard(checkpoint));
+            run.branch.into_iter().for_each(|branch| drop(self.host.remove_branch(branch)));
+            return Err(error);
+        }
+        Ok(RunInfo {
+            agent: name.to_owned(),
+            generation: undoable.generation,
+            snapshots: undoable.checkpoints.into_iter().map(|checkpoint| checkpoint.snapshot).collect(),
+            paths: limits
+                .anchors
+                .iter()
+                .filter_map(|anchor| self.anchor_path(anchor))
+                .map(|path| mounts.show(&path))
+                .collect(),
+        })
+    }
+
+    /// Notes that a run's command has exited, and removes the snapshots of the zones that no view has changed since.
+    pub fn end_run(&self, name: &str, generation: u64) -> Result<()> {
+        self.revision.change(|sql| {
+            let is_in_progress = |agent: &Agent| {
+                agent.record.generation == generation
+                    && agent.record.run.as_ref().is_some_and(|run| run.ended.is_none())
+            };
+            let Some(mut agent) = store::named(sql, name)?.filter(is_in_progress) else { return Ok(()) };
+            let is_registered = agent.record.limits.is_some();
+            let last = agent.record.run.take().filter(|_| !is_registered);
+            let (limits, branch) = last.map_or((None, None), |run| (run.limits, run.branch));
+            agent.record.run = Some(Run { limits, branch, ended: Some(now_sec()) });
+            store::put(sql, &agent)
+        })?;
+        self.log.copy()?;
+        let runs = Undoable::all(&mut self.db.read()?, name)?;
+        let Some(mut run) = runs.into_iter().find(|run| run.generation == generation) else { return Ok(()) };
+        let is_unused = |checkpoint: &mut Checkpoint| {
+            !self.log.has_view_changes(&checkpoint.dir.zone, (run.after_event, checkpoint.first_entry)).unwrap_or(true)
+        };
+        let unused: Vec<_> = run.checkpoints.extract_if(.., is_unused).collect();
+        if !unused.is_empty() {
+            self.db.transact(|sql| run.save(sql, name))?;
+        }
+        unused.iter().for_each(|checkpoint| self.discard(checkpoint));
+        Ok(())
+    }
+
+    /// Undoes an agent's runs, newest first. `authorize` is asked about each directory first.
+    pub fn undo(
+        &self,
+        name: &str,
+        (last, dry_run): (bool, bool),
+        authorize: &dyn Fn(FileId) -> Result<()>,
+        mounts: &MountMap,
+    ) -> Result<UndoInfo> {
+        let (name, mut sql) = (checked_name("agent", name)?, self.db.read()?);
+        let (agent, mut runs) = (store::named(&mut sql, name)?, Undoable::all(&mut sql, name)?);
+        if agent.is_none() && runs.is_empty() {
+            return Err(store::unknown(name));
+        }
+        runs.truncate(if last { 1 } else { usize::MAX });
+        let dirs =
+            runs.iter().flat_map(|run| &run.checkpoints).flat_map(|checkpoint| self.tree.candidates(&checkpoint.dir));
+        dirs.into_iter().try_for_each(authorize)?;
+        let family = store::family(&mut sql, &Principal::Agent(name.to_owned()))?;
+        let mut undo = Undo {
+            agents: self,
+            family: family.iter().map(Principal::to_string).collect(),
+            reason: format!("undo agent:{name}"),
+            dry_run,
+            outcomes: BTreeMap::new(),
+            info: UndoInfo::default(),
+        };
+        for mut run in runs {
+            let (checkpoints, mut is_counted) = (std::mem::take(&mut run.checkpoints), false);
+            for checkpoint in checkpoints {
+                match undo.revert(&checkpoint, run.after_event) {
+                    Ok(is_done) => is_counted |= is_done,
+                    Err(error) => {
+                        let Checkpoint { snapshot, .. } = &checkpoint;
+                        let done = undo.outcomes.values().filter(|is_restored| **is_restored).count();
+                        let so_far = if done > 0 && !dry_run {
+                            format!(" ({done} paths had been restored before)")
+                        } else {
+                            String::new()
+                        };
+                        return Err(invalid!(
+                            "cannot undo run {}{so_far}: {error}; snapshot {snapshot} has the state before it",
+                            run.generation
+                        ));
+                    }
+                }
+                run.checkpoints.extend(self.tree.zone_index(&checkpoint.dir.zone).is_none().then_some(checkpoint));
+            }
+            undo.info.runs += u64::from(is_counted);
+            if agent.as_ref().is_some_and(|agent| agent.record.generation == run.generation && is_running(agent)) {
+                undo.info.notes.push(format!("agent {name} is still running, and can make further changes"));
+            } else if !dry_run {
+                self.db.transact(|sql| run.save(sql, name))?;
+            }
+        }
+        Ok(undo.finish(mounts))
+    }
+
+    /// Returns the smallest directory of each zone that holds all that the limits let an agent change there.
+    fn writable_dirs(&self, limits: &Limits) -> Result<Vec<FileId>> {
+        let (sites, mut common) = (self.tree.zone_sites()?, BTreeMap::<ZoneIndex, PathBuf>::new());
+        for anchor in limits.anchors.iter().filter(|anchor| anchor.is_writable) {
+            let Some((dir, path)) = self.anchor_dir(anchor) else { continue };
+            let below = sites.iter().filter(|(_, site)| anchor.name.is_none() && site.path.starts_with(&path));
+            for (index, path) in below.map(|(index, site)| (*index, &site.path)).chain([(dir.zone(), &path)]) {
+                let shared = common.entry(index).or_insert_with(|| path.clone());
+                *shared = shared.iter().zip(path).take_while(|(one, other)| one == other).map(|(one, _)| one).collect();
+            }
+        }
+        let mut paths = Vec::from_iter(common.into_values());
+        paths.sort();
+        paths.iter().map(|path| Ok(self.tree.resolve(path)?.node)).collect()
+    }
+
+    fn writes_only_in(&self, limits: &Limits, zone: ZoneIndex) -> bool {
+        let mut writable = limits.anchors.iter().filter(|anchor| anchor.is_writable);
+        writable.all(|anchor| self.tree.zone_index(&anchor.dir.zone) == Some(zone))
+    }
+
+    fn anchor_dir(&self, anchor: &Anchor) -> Option<(FileId, PathBuf)> {
+        let dir = self.tree.candidates(&anchor.dir).pop()?;
+        Some((dir, self.tree.path(dir).ok()?))
+    }
+
+    fn anchor_path(&self, anchor: &Anchor) -> Option<PathBuf> {
+        Some(join(&self.anchor_dir(anchor)?.1, anchor.name.as_deref().unwrap_or_default()))
+    }
+
+    fn checkpoint(&self, dir: FileId, agent: &str, keep_sec: u64) -> Result<Checkpoint> {
+        // An open gap would hide what is lost from now on.
+        if self.tree.journal(dir.zone())?.ends_in_gap {
+            self.log.copy_zone(dir.zone())?;
+        }
+        let first_entry = self.log.committed_end(dir.zone())?;
+        let snapshot = self.host.take_snapshot(dir, &format!("run-{agent}-"), Duration::from_secs(keep_sec))?;
+        Ok(Checkpoint { dir: self.tree.key(dir)?, snapshot, first_entry })
+    }
+
+    fn discard(&self, checkpoint: &Checkpoint) {
+        let zone = self.tree.zone_index(&checkpoint.dir.zone);
+        if let Some(Err(error)) = zone.map(|zone| self.host.remove_snapshot(zone, &checkpoint.snapshot)) {
+            tracing::debug!("the snapshot of a run stays until it expires: {error}");
+        }
+    }
+}
+
+/// One `undo` command.
+struct Undo<'a> {
+    agents: &'a Agents,
+    /// The agent and its sub-agents.
+    family: Vec<String>,
+    /// Marks the undo's own changes, which count as the agent's when an older run is undone.
+    reason: String,
+    dry_run: bool,
+    /// Whether each path was restored or kept.
+    outcomes: BTreeMap<PathBuf, bool>,
+    info: UndoInfo,
+}
+
+impl Undo<'_> {
+    /// Undoes a run in one zone. Returns whether that was possible here.
+    fn revert(&mut self, checkpoint: &Checkpoint, after_event: u64) -> Result<bool> {
+        let Agents { tree, log, host, .. } = self.agents;
+        let Some(zone) = tree.zone_index(&checkpoint.dir.zone) else {
+            self.info.notes.push(format!("snapshot {} is on another node: run undo there too", checkpoint.snapshot));
+            return Ok(false);
+        };
+        let owner = Principal::Owner.to_string();
+        let is_mine = |who: &str, detail: &str| {
+            self.family.iter().any(|member| member == who) || who == owner && detail == self.reason
+        };
+        let changes = || {
+            tree.journal(zone)?;
+            log.copy_zone(zone)?;
+            log.changes(&checkpoint.dir.zone, (after_event, checkpoint.first_entry), &is_mine)
+        };
+        let Some(undone) = host.undo((zone, &checkpoint.snapshot), &self.reason, self.dry_run, &changes)? else {
+            self.info.notes.push(format!("snapshot {} is gone, so its run cannot be undone", checkpoint.snapshot));
+            return Ok(false);
+        };
+        let root = tree.path(FileId::new(zone, Ino::ROOT)).unwrap_or_else(|_| "/".into());
+        let place = |path: &Path| join(&root, path.as_os_str().as_encoded_bytes());
+        self.outcomes.extend(undone.restored.iter().map(|path| (place(path), true)));
+        self.outcomes.extend(undone.kept.iter().map(|path| (place(path), false)));
+        self.info.snapshots.extend(undone.snapshot);
+        Ok(true)
+    }
+
+    fn finish(self, mounts: &MountMap) -> UndoInfo {
+        let paths = |restored: bool| -> (u64, Vec<RawPath>) {
+            let found = self.outcomes.iter().filter(|(_, outcome)| **outcome == restored).map(|(path, _)| path);
+            (found.clone().count() as u64, found.take(MAX_REPORTED).map(|path| mounts.show(path)).collect())
+        };
+        let ((restored_count, restored), (kept_count, kept)) = (paths(true), paths(false));
+        UndoInfo { restored_count, restored, kept_count, kept, ..self.info }
+    }
+}

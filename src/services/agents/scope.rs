@@ -1,0 +1,99 @@
+//! [`Limits`]: an agent's [`Scope`] with its paths resolved to files, so that it follows renames.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use nexus_kernel::FileId;
+use serde::{Deserialize, Serialize};
+
+use crate::api::{Action, Scope};
+use crate::error::{Error, Result, invalid};
+use crate::host::MountMap;
+use crate::namespaces::{Rules, Viewpoint};
+use crate::tree::{FileKey, Tree};
+
+/// The most paths, and the most patterns, in one scope.
+const MAX_ENTRIES: usize = 256;
+
+/// What an agent may use.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Limits {
+    /// What the user asked for.
+    pub given: Scope,
+    pub anchors: Vec<Anchor>,
+    pub rules: Vec<Rule>,
+}
+
+/// A directory, or a name in it. Other files are anchored by name, because editors replace their inodes.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Anchor {
+    pub dir: FileKey,
+    pub name: Option<Vec<u8>>,
+    pub is_writable: bool,
+}
+
+/// A pattern that hides files or makes them read-only.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Rule {
+    /// The directory that the pattern starts from. Without one, it matches at any depth.
+    pub base: Option<FileKey>,
+    pub pattern: String,
+    pub hides: bool,
+}
+
+impl Limits {
+    /// Resolves a scope as the caller sees it. For a sub-agent, it must not exceed the rights of the `parent` agent.
+    pub fn new(given: &Scope, caller: &Viewpoint, parent: Option<&Viewpoint>, mounts: &MountMap) -> Result<Limits> {
+        if given.read.len() + given.write.len() > MAX_ENTRIES || given.hide.len() + given.read_only.len() > MAX_ENTRIES
+        {
+            return Err(invalid!("an agent has at most {MAX_ENTRIES} paths and {MAX_ENTRIES} patterns"));
+        }
+        let (mut anchors, mut dirs, tree) = (Vec::new(), Vec::new(), caller.tree());
+        let paths = given.write.iter().map(|path| (path, true)).chain(given.read.iter().map(|path| (path, false)));
+        for (path, is_writable) in paths {
+            let path = mounts.to_volume(&path.0)?;
+            let file = caller.resolve(&path, mounts)?;
+            let action = if is_writable { Action::Write } else { Action::Read };
+            if let Some(parent) = parent.filter(|parent| !parent.rights(file.node).is_ok_and(|has| has.allows(action)))
+            {
+                let (parent, path) = (parent.principal(), mounts.text(&path));
+                return Err(Error::Denied(format!("{parent} cannot {action} {path}, so its sub-agents cannot")));
+            }
+            let (dir, name) = match path.parent().filter(|_| !file.inode.is_dir()) {
+                Some(dir) => (tree.resolve(dir)?.node, path.file_name().map(|name| name.as_bytes().to_vec())),
+                None => (file.node, None),
+            };
+            dirs.extend(name.is_none().then_some((path, dir)));
+            anchors.push(Anchor { dir: tree.key(dir)?, name, is_writable });
+        }
+        let patterns =
+            given.hide.iter().map(|text| (text, true)).chain(given.read_only.iter().map(|text| (text, false)));
+        let rules =
+            patterns.map(|(text, hides)| Rule::new(text, hides, &dirs, tree, mounts)).collect::<Result<Vec<_>>>()?;
+        Rules::compile(&rules)?;
+        Ok(Limits { given: given.clone(), anchors, rules })
+    }
+
+    pub(super) fn keys_mut(&mut self) -> impl Iterator<Item = &mut FileKey> {
+        self.anchors
+            .iter_mut()
+            .map(|anchor| &mut anchor.dir)
+            .chain(self.rules.iter_mut().flat_map(|rule| &mut rule.base))
+    }
+}
+
+impl Rule {
+    /// An absolute pattern starts from the outermost directory of the scope that contains it. It then follows that
+    /// directory as the scope does.
+    fn new(text: &str, hides: bool, dirs: &[(PathBuf, FileId)], tree: &Tree, mounts: &MountMap) -> Result<Rule> {
+        if !text.starts_with('/') {
+            return Ok(Rule { base: None, pattern: text.to_owned(), hides });
+        }
+        let (path, root) = (mounts.to_volume(Path::new(text))?, (PathBuf::from("/"), FileId::ROOT));
+        let around = dirs.iter().filter(|(dir, _)| path.starts_with(dir) && path != *dir);
+        let (dir, id) = around.min_by_key(|(dir, _)| dir.as_os_str().len()).unwrap_or(&root);
+        let pattern = path.strip_prefix(dir).ok().and_then(Path::to_str);
+        let pattern = pattern.ok_or_else(|| invalid!("invalid pattern {text:?}: its directory's name is not UTF-8"))?;
+        Ok(Rule { base: Some(tree.key(*id)?), pattern: pattern.to_owned(), hides })
+    }
+}

@@ -1,0 +1,144 @@
+//! Stores agents.
+
+use sea_query::{Expr, ExprTrait, Query};
+use serde::{Deserialize, Serialize};
+
+use super::scope::Limits;
+use crate::db::{Fields, Sql, column, select, to_json};
+use crate::error::{Error, Result, invalid};
+use crate::principal::{Principal, checked_name};
+use crate::tree::FileKey;
+use crate::util::now_sec;
+
+const COLUMNS: [&str; 4] = ["name", "owner", "record", "heartbeat"];
+/// The longest chain of agents and sub-agents.
+pub const MAX_CHAIN: usize = 8;
+
+/// A stored agent.
+pub struct Agent {
+    pub name: String,
+    pub owner: Principal,
+    pub record: Record,
+    /// In seconds since 1970, or 0.
+    pub heartbeat: i64,
+}
+
+/// The fields that no query selects by.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Record {
+    /// When it was registered, in nanoseconds since 1970. It tells the agent from an earlier one of the same name.
+    pub id: i64,
+    pub generation: u64,
+    /// Grows with each run and each suspension. A descriptor works only under the value that it was opened under.
+    pub fence: u64,
+    pub is_suspended: bool,
+    pub expires: Option<i64>,
+    /// The limits that it was registered with, unless a run registered it.
+    pub limits: Option<Limits>,
+    pub run: Option<Run>,
+}
+
+/// An agent's latest run.
+#[derive(Serialize, Deserialize)]
+pub struct Run {
+    pub limits: Option<Limits>,
+    /// The branch that it works on. Outside that, the agent and its sub-agents can only read.
+    pub branch: Option<String>,
+    /// When it ended, in seconds since 1970.
+    pub ended: Option<i64>,
+}
+
+impl Agent {
+    pub fn principal(&self) -> Principal {
+        Principal::Agent(self.name.clone())
+    }
+
+    /// All limits that the agent itself has.
+    pub fn limits(&self) -> impl Iterator<Item = &Limits> {
+        self.record.limits.iter().chain(self.record.run.iter().flat_map(|run| &run.limits))
+    }
+
+    pub fn check_active(&self) -> Result<()> {
+        match &self.record {
+            Record { is_suspended: true, .. } => Err(Error::Denied(format!("{} is suspended", self.principal()))),
+            record if record.expires.is_some_and(|expires| expires <= now_sec()) => {
+                Err(Error::Denied(format!("{} has expired", self.principal())))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn parse(row: &mut Fields) -> Result<Agent> {
+    Ok(Agent { name: row.text()?, owner: Principal::parse(&row.text()?)?, record: row.json()?, heartbeat: row.int()? })
+}
+
+fn matching(sql: &mut Sql<'_>, condition: Option<Expr>) -> Result<Vec<Agent>> {
+    sql.rows(select("agents", &COLUMNS).and_where_option(condition), parse)
+}
+
+pub fn all(sql: &mut Sql<'_>) -> Result<Vec<Agent>> {
+    matching(sql, None)
+}
+
+pub fn named(sql: &mut Sql<'_>, name: &str) -> Result<Option<Agent>> {
+    Ok(matching(sql, Some(column("name").eq(checked_name("agent", name)?)))?.pop())
+}
+
+pub fn unknown(name: &str) -> Error {
+    invalid!("there is no agent {name:?}: `nexus-fuse agent ls` lists them")
+}
+
+pub fn require(sql: &mut Sql<'_>, name: &str) -> Result<Agent> {
+    named(sql, name)?.ok_or_else(|| unknown(name))
+}
+
+/// Returns an agent, followed by the agents above it.
+pub fn chain(sql: &mut Sql<'_>, name: &str) -> Result<Vec<Agent>> {
+    let mut chain = vec![require(sql, name)?];
+    while let Some(Principal::Agent(owner)) = chain.last().map(|agent| &agent.owner) {
+        if chain.len() >= MAX_CHAIN {
+            return Err(invalid!("agent {name:?} is nested more than {MAX_CHAIN} deep"));
+        }
+        chain.push(require(sql, owner)?);
+    }
+    Ok(chain)
+}
+
+/// Returns a principal, followed by its agents and all their sub-agents.
+pub fn family(sql: &mut Sql<'_>, principal: &Principal) -> Result<Vec<Principal>> {
+    let (mut found, mut next) = (vec![principal.clone()], 0);
+    while let Some(owner) = found.get(next) {
+        let owned = matching(sql, Some(column("owner").eq(owner.to_string())))?;
+        found.extend(owned.iter().map(Agent::principal).filter(|agent| agent != principal));
+        next += 1;
+    }
+    Ok(found)
+}
+
+pub fn put(sql: &mut Sql<'_>, agent: &Agent) -> Result<()> {
+    let texts = [agent.name.clone(), agent.owner.to_string(), to_json(&agent.record)?].map(sea_query::Value::from);
+    sql.put("agents", (&COLUMNS, 1), vec![texts.into_iter().chain([agent.heartbeat.into()]).collect()])
+}
+
+pub fn set_heartbeat(sql: &mut Sql<'_>, name: &str) -> Result<()> {
+    sql.run(Query::update().table("agents").value("heartbeat", now_sec()).and_where(column("name").eq(name))).map(drop)
+}
+
+/// Removes a principal's tokens, and its agents with theirs.
+pub fn remove_dependents(sql: &mut Sql<'_>, principal: &Principal) -> Result<()> {
+    family(sql, principal)?.iter().map(Principal::to_string).try_for_each(|member| {
+        sql.delete("tokens", column("principal").eq(&member))?;
+        sql.delete("agents", column("owner").eq(member)).map(drop)
+    })
+}
+
+/// Makes the agents' limits follow files that have got new keys.
+pub fn move_anchors(sql: &mut Sql<'_>, moved: &dyn Fn(&FileKey) -> Option<FileKey>) -> Result<()> {
+    all(sql)?.into_iter().try_for_each(|mut agent| {
+        let Record { limits, run, .. } = &mut agent.record;
+        let keys = limits.iter_mut().chain(run.iter_mut().flat_map(|run| &mut run.limits)).flat_map(Limits::keys_mut);
+        let changed = keys.filter_map(|key| moved(key).map(|new| *key = new)).count();
+        if changed > 0 { put(sql, &agent) } else { Ok(()) }
+    })
+}

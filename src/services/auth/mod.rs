@@ -1,0 +1,123 @@
+//! [`Auth`]: users, groups, and the credentials that identify a caller.
+
+mod groups;
+mod limiter;
+mod oidc;
+mod tokens;
+pub mod users;
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::agents::store as agents;
+use crate::api::Level;
+use crate::db::{Db, Revision};
+use crate::error::{Error, Result};
+use crate::event_log::EventLog;
+use crate::principal::{Caller, Principal};
+use crate::registry::{Context, Metric, Service};
+
+pub use groups::require_group;
+
+/// What a caller presents.
+#[derive(Clone, Copy)]
+pub enum Credential<'a> {
+    /// An API token, or the bearer token of an OpenID Connect provider.
+    Token(&'a str),
+    /// A user id that the operating system vouches for.
+    Uid(u32),
+}
+
+impl fmt::Debug for Credential<'_> {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Credential::Token(_) => out.write_str("Token(..)"),
+            Credential::Uid(uid) => write!(out, "Uid({uid})"),
+        }
+    }
+}
+
+/// Keeps identities, and authenticates callers.
+pub struct Auth {
+    db: Arc<Db>,
+    revision: Arc<Revision>,
+    log: Arc<EventLog>,
+    limiter: limiter::Limiter,
+    keys: oidc::KeyCache,
+    failures: AtomicU64,
+}
+
+impl Auth {
+    pub const NAME: &str = "auth";
+
+    pub fn new(db: Arc<Db>, revision: Arc<Revision>, log: Arc<EventLog>) -> Auth {
+        Auth { db, revision, log, limiter: Default::default(), keys: Default::default(), failures: AtomicU64::new(0) }
+    }
+
+    /// Identifies a caller. `source` says where the attempt comes from; one that fails too often has to wait.
+    pub fn authenticate(&self, credential: Credential<'_>, source: &str) -> Result<Caller> {
+        if let Some(wait) = self.limiter.wait(source) {
+            self.failures.fetch_add(1, Ordering::Relaxed);
+            return Err(Error::Denied(format!("too many failed attempts: try again in {} s", wait.as_secs() + 1)));
+        }
+        self.identify(credential).inspect_err(|error| {
+            if let Error::Denied(reason) = error {
+                self.failures.fetch_add(1, Ordering::Relaxed);
+                self.limiter.failed(source);
+                tracing::warn!("authentication of {source} failed: {reason}");
+                self.log.note_action("anonymous", "login-failed", format!("{source}: {reason}"));
+            }
+        })
+    }
+
+    fn identify(&self, credential: Credential<'_>) -> Result<Caller> {
+        let mut sql = self.db.read()?;
+        let (principal, generation) = match credential {
+            Credential::Token(token) if token.starts_with(tokens::PREFIX) => tokens::verify(&mut sql, token)?,
+            Credential::Token(token) => (Principal::User(self.verify_bearer(token)?), 0),
+            Credential::Uid(uid) => {
+                let unknown = || Error::Denied(format!("no user has uid {uid}: set NEXUS_TOKEN, or ask an admin"));
+                (Principal::User(users::with_uid(&mut sql, uid)?.ok_or_else(unknown)?.info.name), 0)
+            }
+        };
+        let level = match &principal {
+            Principal::User(name) => users::require(&mut sql, name)?.info.level,
+            Principal::Agent(name) => {
+                let chain = agents::chain(&mut sql, name)?;
+                chain.iter().try_for_each(agents::Agent::check_active)?;
+                if chain.first().is_none_or(|agent| agent.record.generation != generation) {
+                    return Err(Error::Denied(format!("the token is of an earlier generation of {principal}")));
+                }
+                Level::Agent
+            }
+            Principal::Owner => return Err(Error::Denied("the volume's owner has no tokens".into())),
+        };
+        Ok(Caller { principal: Some(principal.to_string()), level })
+    }
+}
+
+impl Service for Auth {
+    fn name(&self) -> &str {
+        Auth::NAME
+    }
+
+    fn summary(&self) -> &str {
+        "users, groups, tokens and OpenID Connect"
+    }
+
+    fn needs(&self) -> &[&str] {
+        &[EventLog::NAME]
+    }
+
+    fn start(&self, _: &Context) -> nexus_kernel::Result<()> {
+        Ok(())
+    }
+
+    fn stop(&self) {}
+
+    fn metrics(&self) -> Vec<Metric> {
+        let (name, help) = ("nexus_login_failures_total", "Attempts to authenticate that were refused.");
+        vec![Metric { name, help, is_counter: true, value: self.failures.load(Ordering::Relaxed) }]
+    }
+}

@@ -1,0 +1,104 @@
+//! API tokens. One is `nxs_ID_SECRET`, and only the SHA-256 hash of the whole is stored.
+
+use nexus_kernel::util::text::printable;
+use ring::digest;
+use ring::rand::{SecureRandom, SystemRandom};
+use sea_query::ExprTrait;
+
+use super::{Auth, users};
+use crate::agents::store as agents;
+use crate::api::TokenInfo;
+use crate::db::{Fields, Sql, column, select};
+use crate::error::{Error, Result, invalid};
+use crate::principal::Principal;
+use crate::util::{hex, now_sec};
+
+pub(super) const PREFIX: &str = "nxs_";
+const COLUMNS: [&str; 7] = ["id", "principal", "label", "created", "expires", "generation", "hash"];
+const MAX_TTL_SEC: u64 = 10 * 366 * 24 * 3600;
+const MAX_LABEL_BYTES: usize = 256;
+const MAX_TOKENS_PER_PRINCIPAL: usize = 1000;
+/// How long an expired token is kept, so that its holder gets a clear error.
+const KEEP_EXPIRED_SEC: i64 = 7 * 24 * 3600;
+
+fn parse(row: &mut Fields) -> Result<TokenInfo> {
+    Ok(TokenInfo {
+        id: row.text()?,
+        principal: row.text()?,
+        label: row.text()?,
+        created: row.int()?,
+        expires: row.int()?,
+    })
+}
+
+fn hash(token: &str) -> Vec<u8> {
+    digest::digest(&digest::SHA256, token.as_bytes()).as_ref().to_vec()
+}
+
+fn random_hex<const BYTES: usize>() -> Result<String> {
+    let mut bytes = [0; BYTES];
+    SystemRandom::new().fill(&mut bytes).map_err(|_| invalid!("the system has no source of random numbers"))?;
+    Ok(hex(&bytes))
+}
+
+/// Returns whom a token stands for, and the generation that it was issued to.
+pub(super) fn verify(sql: &mut Sql<'_>, token: &str) -> Result<(Principal, u64)> {
+    let unknown = || Error::Denied("the token is unknown, or has been revoked".into());
+    let id =
+        token.split('_').nth(1).filter(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit())).ok_or_else(unknown)?;
+    let query = select("tokens", &COLUMNS).and_where(column("id").eq(id)).take();
+    let found = sql.row(&query, |row| Ok((parse(row)?, row.count()?, row.bytes()?)))?;
+    // The time that comparing hashes takes tells nothing about a secret.
+    let (info, generation, _) = found.filter(|(_, _, stored)| *stored == hash(token)).ok_or_else(unknown)?;
+    if info.expires <= now_sec() {
+        return Err(Error::Denied(format!("token {id} expired {} s ago: create a new one", now_sec() - info.expires)));
+    }
+    Ok((Principal::parse(&info.principal)?, generation))
+}
+
+impl Auth {
+    /// Returns a new token and its description.
+    pub fn create_token(&self, principal: &Principal, ttl_sec: u64, label: &str) -> Result<(String, TokenInfo)> {
+        if !(1..=MAX_TTL_SEC).contains(&ttl_sec) {
+            return Err(invalid!("a token's lifetime must be between a second and ten years"));
+        }
+        if label.len() > MAX_LABEL_BYTES || printable(label).to_string() != label {
+            return Err(invalid!("a label has at most {MAX_LABEL_BYTES} bytes, and no control characters"));
+        }
+        let (id, created) = (random_hex::<8>()?, now_sec());
+        let secret = format!("{PREFIX}{id}_{}", random_hex::<32>()?);
+        let expires = created.saturating_add_unsigned(ttl_sec);
+        let info = TokenInfo { id, principal: principal.to_string(), label: label.to_owned(), created, expires };
+        self.db.transact(|sql| {
+            let generation = match principal {
+                Principal::User(name) => users::require(sql, name).map(|_| 0)?,
+                Principal::Agent(name) => agents::require(sql, name)?.record.generation,
+                Principal::Owner => {
+                    return Err(invalid!("the volume's owner has no tokens: add a user with --level admin"));
+                }
+            };
+            sql.delete("tokens", column("expires").lt(created - KEEP_EXPIRED_SEC))?;
+            let existing = select("tokens", &["id"]).and_where(column("principal").eq(&info.principal)).take();
+            if sql.rows(&existing, Fields::text)?.len() >= MAX_TOKENS_PER_PRINCIPAL {
+                return Err(invalid!(
+                    "{principal} has {MAX_TOKENS_PER_PRINCIPAL} tokens, which is the limit: revoke some"
+                ));
+            }
+            let texts = [&*info.id, &info.principal, label].map(sea_query::Value::from);
+            let rest = [created.into(), expires.into(), generation.into(), hash(&secret).into()];
+            sql.insert("tokens", &COLUMNS, vec![texts.into_iter().chain(rest).collect()])
+        })?;
+        Ok((secret, info))
+    }
+
+    /// All tokens, oldest first.
+    pub fn tokens(&self) -> Result<Vec<TokenInfo>> {
+        let mut tokens = self.db.read()?.rows(&select("tokens", &COLUMNS), parse)?;
+        tokens.sort_by_key(|token| token.created);
+        Ok(tokens)
+    }
+
+    pub fn revoke_token(&self, id: &str) -> Result<()> {
+        self.db.transact(|sql| sql.delete("tokens", column("id").eq(id)).map(drop))
+    }
+}

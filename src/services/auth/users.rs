@@ -1,0 +1,106 @@
+//! Stores users.
+
+use sea_query::{Expr, ExprTrait};
+
+use super::{Auth, oidc};
+use crate::agents::store as agents;
+use crate::api::{Level, OidcIdentity, UserInfo};
+use crate::db::{Fields, Sql, column, select, to_json};
+use crate::error::{Error, Result, invalid};
+use crate::principal::{Principal, checked_name};
+use crate::util::now_ns;
+
+const COLUMNS: [&str; 5] = ["name", "level", "uid", "oidc", "id"];
+
+/// A stored user.
+pub struct User {
+    pub info: UserInfo,
+    /// Tells the user from an earlier one of the same name.
+    pub id: i64,
+}
+
+fn parse(row: &mut Fields) -> Result<User> {
+    let (name, level) = (row.text()?, row.text()?.parse().map_err(Error::Invalid)?);
+    let uid = row.optional(Fields::count)?.and_then(|uid| uid.try_into().ok());
+    Ok(User { info: UserInfo { name, level, uid, oidc: row.optional(Fields::json)? }, id: row.int()? })
+}
+
+fn find(sql: &mut Sql<'_>, condition: Expr) -> Result<Option<User>> {
+    sql.row(select("users", &COLUMNS).and_where(condition), parse)
+}
+
+pub fn named(sql: &mut Sql<'_>, name: &str) -> Result<Option<User>> {
+    find(sql, column("name").eq(checked_name("user", name)?))
+}
+
+pub fn require(sql: &mut Sql<'_>, name: &str) -> Result<User> {
+    named(sql, name)?.ok_or_else(|| invalid!("there is no user {name:?}: `nexus-fuse user add` adds one"))
+}
+
+pub(super) fn with_uid(sql: &mut Sql<'_>, uid: u32) -> Result<Option<User>> {
+    find(sql, column("uid").eq(uid))
+}
+
+pub(super) fn with_identity(sql: &mut Sql<'_>, identity: &OidcIdentity) -> Result<Option<User>> {
+    find(sql, column("oidc").eq(to_json(identity)?))
+}
+
+pub(super) fn all(sql: &mut Sql<'_>) -> Result<Vec<User>> {
+    let mut users = sql.rows(&select("users", &COLUMNS), parse)?;
+    users.sort_by(|one, other| one.info.name.cmp(&other.info.name));
+    Ok(users)
+}
+
+pub(super) fn put(sql: &mut Sql<'_>, User { info, id }: &User) -> Result<()> {
+    let mut others = Vec::from_iter(info.uid.map(|uid| with_uid(sql, uid)).transpose()?.flatten());
+    if let Some(identity) = &info.oidc {
+        oidc::require_provider(sql, &identity.provider)?;
+        others.extend(with_identity(sql, identity)?);
+    }
+    if let Some(other) = others.iter().find(|other| other.info.name != info.name) {
+        return Err(invalid!("user {:?} has that uid or OIDC identity already", other.info.name));
+    }
+    let oidc = info.oidc.as_ref().map(to_json).transpose()?;
+    let row =
+        vec![info.name.as_str().into(), info.level.to_string().into(), info.uid.into(), oidc.into(), (*id).into()];
+    sql.put("users", (&COLUMNS, 1), vec![row])
+}
+
+impl Auth {
+    pub fn users(&self) -> Result<Vec<UserInfo>> {
+        Ok(all(&mut self.db.read()?)?.into_iter().map(|user| user.info).collect())
+    }
+
+    pub fn add_user(&self, info: UserInfo) -> Result<()> {
+        let user = User { info: UserInfo { name: checked_name("user", &info.name)?.to_owned(), ..info }, id: now_ns() };
+        self.revision.change(|sql| match named(sql, &user.info.name)? {
+            Some(_) => Err(invalid!("user {:?} already exists", user.info.name)),
+            None => put(sql, &user),
+        })
+    }
+
+    pub fn change_user(
+        &self,
+        name: &str,
+        level: Option<Level>,
+        uid: Option<u32>,
+        oidc: Option<OidcIdentity>,
+    ) -> Result<()> {
+        self.revision.change(|sql| {
+            let User { info, id } = require(sql, name)?;
+            let (level, uid, oidc) = (level.unwrap_or(info.level), uid.or(info.uid), oidc.clone().or(info.oidc));
+            put(sql, &User { info: UserInfo { name: info.name, level, uid, oidc }, id })
+        })
+    }
+
+    /// Removes a user with all that refers to it, so that a later user of that name starts with nothing.
+    pub fn remove_user(&self, name: &str) -> Result<()> {
+        self.revision.change(|sql| {
+            let name = require(sql, name)?.info.name;
+            sql.delete("users", column("name").eq(&name))?;
+            let principal = Principal::User(name);
+            sql.delete("tuples", column("subject_object").eq(principal.to_string()))?;
+            agents::remove_dependents(sql, &principal)
+        })
+    }
+}

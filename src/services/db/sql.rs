@@ -1,0 +1,210 @@
+//! [`Sql`]: renders statements for the store's dialect, and reads their results.
+
+use nexus_kernel::Error as KernelError;
+use nexus_kernel::ports::record_store::{Dialect, RecordStore, RecordTransaction, Row, Value};
+use sea_query::{
+    Expr, ExprTrait, OnConflict, PostgresQueryBuilder, Query, QueryStatementWriter, SchemaStatementBuilder,
+    SelectStatement, SqliteQueryBuilder,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::error::{Error, Result};
+
+/// The most rows in one statement. Full statements have the same text, so the drivers prepare them once.
+const INSERT_ROWS: usize = 64;
+
+type Name = &'static str;
+
+/// A transaction, or the store itself for queries.
+pub struct Sql<'a> {
+    target: Target<'a>,
+    dialect: Dialect,
+}
+
+enum Target<'a> {
+    Store(&'a dyn RecordStore),
+    Transaction(&'a mut dyn RecordTransaction),
+}
+
+/// Starts a query.
+pub fn select(table: Name, columns: &[Name]) -> SelectStatement {
+    Query::select().columns(columns.iter().copied()).from(table).take()
+}
+
+pub fn column(name: Name) -> Expr {
+    Expr::col(name)
+}
+
+impl<'a> Sql<'a> {
+    pub(super) fn reading(store: &'a dyn RecordStore) -> Sql<'a> {
+        Sql { dialect: store.dialect(), target: Target::Store(store) }
+    }
+
+    pub(super) fn writing(transaction: &'a mut dyn RecordTransaction, dialect: Dialect) -> Sql<'a> {
+        Sql { dialect, target: Target::Transaction(transaction) }
+    }
+
+    /// Runs a query, and parses each row.
+    pub fn rows<T>(&mut self, query: &SelectStatement, parse: impl Fn(&mut Fields) -> Result<T>) -> Result<Vec<T>> {
+        let (text, values) = self.render(query)?;
+        let rows = match &mut self.target {
+            Target::Store(store) => store.query(&text, &values),
+            Target::Transaction(transaction) => transaction.query(&text, &values),
+        };
+        rows.map_err(Error::Store)?.into_iter().map(|row: Row| parse(&mut Fields(row.into_iter()))).collect()
+    }
+
+    /// Runs a query that has at most one row.
+    pub fn row<T>(&mut self, query: &SelectStatement, parse: impl Fn(&mut Fields) -> Result<T>) -> Result<Option<T>> {
+        self.rows(query, parse).map(|mut rows| rows.pop())
+    }
+
+    /// Runs a change, and returns the number of rows that it affected.
+    pub fn run(&mut self, statement: &impl QueryStatementWriter) -> Result<u64> {
+        let (text, values) = self.render(statement)?;
+        self.execute(&text, &values)
+    }
+
+    pub(super) fn define(&mut self, statement: &impl SchemaStatementBuilder) -> Result<()> {
+        let text = match self.dialect {
+            Dialect::Sqlite => statement.build(SqliteQueryBuilder),
+            Dialect::Postgres => statement.build(PostgresQueryBuilder),
+        };
+        self.execute(&text, &[]).map(drop)
+    }
+
+    pub fn insert(&mut self, table: Name, columns: &[Name], rows: Vec<Vec<sea_query::Value>>) -> Result<()> {
+        self.insert_rows(table, columns, rows, None)
+    }
+
+    /// Inserts rows, or replaces those that have the same first `keys` columns.
+    pub fn put(
+        &mut self,
+        table: Name,
+        (columns, keys): (&[Name], usize),
+        rows: Vec<Vec<sea_query::Value>>,
+    ) -> Result<()> {
+        let (keys, others) = columns.split_at(keys);
+        let mut replace = OnConflict::columns(keys.iter().copied());
+        replace.update_columns(others.iter().copied());
+        self.insert_rows(table, columns, rows, Some(replace))
+    }
+
+    pub fn delete(&mut self, table: Name, condition: Expr) -> Result<u64> {
+        self.run(Query::delete().from_table(table).and_where(condition))
+    }
+
+    /// Returns a named number.
+    pub fn counter(&mut self, name: &str) -> Result<Option<u64>> {
+        self.row(select("counters", &["value"]).and_where(column("name").eq(name)), Fields::count)
+    }
+
+    pub fn set_counter(&mut self, name: &str, value: u64) -> Result<()> {
+        self.put("counters", (&["name", "value"], 1), vec![vec![name.into(), value.into()]])
+    }
+
+    fn insert_rows(
+        &mut self,
+        table: Name,
+        columns: &[Name],
+        rows: Vec<Vec<sea_query::Value>>,
+        on_conflict: Option<OnConflict>,
+    ) -> Result<()> {
+        let mut rows = rows.into_iter().peekable();
+        while rows.peek().is_some() {
+            let mut statement = Query::insert();
+            statement.into_table(table).columns(columns.iter().copied());
+            for row in rows.by_ref().take(INSERT_ROWS) {
+                statement.values(row.into_iter().map(Expr::from)).map_err(|error| malformed(&error.to_string()))?;
+            }
+            on_conflict.clone().map(|on_conflict| statement.on_conflict(on_conflict));
+            self.run(&statement)?;
+        }
+        Ok(())
+    }
+
+    fn execute(&mut self, text: &str, values: &[Value]) -> Result<u64> {
+        match &mut self.target {
+            Target::Store(_) => Err(Error::Store(KernelError::ReadOnly)),
+            Target::Transaction(transaction) => transaction.execute(text, values).map_err(Error::Store),
+        }
+    }
+
+    fn render(&self, statement: &impl QueryStatementWriter) -> Result<(String, Vec<Value>)> {
+        let (text, values) = match self.dialect {
+            Dialect::Sqlite => statement.build(SqliteQueryBuilder),
+            Dialect::Postgres => statement.build(PostgresQueryBuilder),
+        };
+        Ok((text, values.into_iter().map(parameter).collect::<Result<_>>()?))
+    }
+}
+
+fn parameter(value: sea_query::Value) -> Result<Value> {
+    use sea_query::Value::{BigInt, BigUnsigned, Bytes, String, Unsigned};
+    let value = match value {
+        BigInt(number) => number.map(Value::Integer),
+        Unsigned(number) => number.map(|number| Value::Integer(number.into())),
+        BigUnsigned(number) => number.map(|number| Value::Integer(number.try_into().unwrap_or(i64::MAX))),
+        String(Some(text)) if text.contains('\0') => return Err(Error::Invalid("text cannot contain NUL".into())),
+        String(text) => text.map(Value::Text),
+        Bytes(bytes) => bytes.map(Value::Blob),
+        _ => return Err(malformed("a parameter of an unsupported type")),
+    };
+    Ok(value.unwrap_or(Value::Null))
+}
+
+/// The remaining columns of a row.
+pub struct Fields(std::vec::IntoIter<Value>);
+
+impl Fields {
+    pub fn int(&mut self) -> Result<i64> {
+        match self.0.next() {
+            Some(Value::Integer(number)) => Ok(number),
+            _ => Err(malformed("a column that should be a number")),
+        }
+    }
+
+    pub fn count(&mut self) -> Result<u64> {
+        self.int()?.try_into().map_err(|_| malformed("a negative count"))
+    }
+
+    pub fn text(&mut self) -> Result<String> {
+        match self.0.next() {
+            Some(Value::Text(text)) => Ok(text),
+            _ => Err(malformed("a column that should be text")),
+        }
+    }
+
+    pub fn bytes(&mut self) -> Result<Vec<u8>> {
+        match self.0.next() {
+            Some(Value::Blob(bytes)) => Ok(bytes),
+            _ => Err(malformed("a column that should be bytes")),
+        }
+    }
+
+    pub fn json<T: DeserializeOwned>(&mut self) -> Result<T> {
+        from_json(&self.text()?)
+    }
+
+    /// Reads a column that may be NULL.
+    pub fn optional<T>(&mut self, read: impl FnOnce(&mut Fields) -> Result<T>) -> Result<Option<T>> {
+        if self.0.as_slice().first() != Some(&Value::Null) {
+            return read(self).map(Some);
+        }
+        self.0.next();
+        Ok(None)
+    }
+}
+
+pub fn to_json(value: &impl Serialize) -> Result<String> {
+    serde_json::to_string(value).map_err(|error| malformed(&error.to_string()))
+}
+
+pub fn from_json<T: DeserializeOwned>(text: &str) -> Result<T> {
+    serde_json::from_str(text).map_err(|error| malformed(&error.to_string()))
+}
+
+fn malformed(what: &str) -> Error {
+    Error::Store(KernelError::Corrupt(format!("malformed record: {what}")))
+}

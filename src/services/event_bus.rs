@@ -1,0 +1,118 @@
+//! [`EventBus`]: tells this node and others that the record store has changed. A lost message only delays them.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use nexus_kernel::ports::cache_store::{CacheStore, Message};
+use parking_lot::Mutex;
+
+use crate::host::Host;
+use crate::registry::{Context, Service};
+use crate::util::{Stop, Worker};
+
+const CHANNEL: &str = "nexus:changes";
+/// How long the listener waits for a message before it checks whether to stop.
+const POLL: Duration = Duration::from_millis(100);
+/// The pause after a subscription has failed or ended.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// What has changed.
+#[derive(Clone, Copy)]
+pub enum Topic {
+    Rights,
+    Log,
+}
+
+/// Counts the changes that this node has heard of.
+pub struct EventBus {
+    host: Arc<dyn Host>,
+    counts: Arc<Counts>,
+    is_running: AtomicBool,
+    worker: Mutex<Option<Worker>>,
+}
+
+#[derive(Default)]
+struct Counts {
+    rights: AtomicU64,
+    log: AtomicU64,
+}
+
+impl Counts {
+    fn of(&self, topic: Topic) -> &AtomicU64 {
+        match topic {
+            Topic::Rights => &self.rights,
+            Topic::Log => &self.log,
+        }
+    }
+}
+
+impl EventBus {
+    pub const NAME: &str = "event-bus";
+
+    pub fn new(host: Arc<dyn Host>) -> EventBus {
+        EventBus { host, counts: Arc::default(), is_running: AtomicBool::new(false), worker: Mutex::default() }
+    }
+
+    /// A number that grows with each change that this node makes or hears of.
+    pub fn count(&self, topic: Topic) -> u64 {
+        self.counts.of(topic).load(Ordering::SeqCst)
+    }
+
+    /// Announces a change that has been committed.
+    pub fn signal(&self, topic: Topic) {
+        self.counts.of(topic).fetch_add(1, Ordering::SeqCst);
+        if self.is_running.load(Ordering::Relaxed)
+            && let Err(error) = self.host.cache().publish(CHANNEL, Bytes::from(vec![topic as u8]))
+        {
+            tracing::debug!("other nodes will learn of a change by polling: {error}");
+        }
+    }
+}
+
+fn listen(cache: &dyn CacheStore, counts: &Counts, stop: &Stop) {
+    let receive = |messages: Receiver<Message>| {
+        while !stop.is_due() {
+            let topic = match messages.recv_timeout(POLL) {
+                Ok(message) if *message == [Topic::Log as u8] => Topic::Log,
+                Ok(_) => Topic::Rights,
+                Err(RecvTimeoutError::Timeout) => continue,
+                Err(RecvTimeoutError::Disconnected) => break,
+            };
+            counts.of(topic).fetch_add(1, Ordering::SeqCst);
+        }
+    };
+    loop {
+        match cache.subscribe(CHANNEL) {
+            Ok(messages) => receive(messages),
+            Err(error) => tracing::debug!("cannot subscribe to the cache store: {error}"),
+        }
+        if !stop.sleep(RETRY) {
+            return;
+        }
+    }
+}
+
+impl Service for EventBus {
+    fn name(&self) -> &str {
+        EventBus::NAME
+    }
+
+    fn summary(&self) -> &str {
+        "tells other nodes of changes through the cache store"
+    }
+
+    fn start(&self, _: &Context) -> nexus_kernel::Result<()> {
+        let (cache, counts) = (self.host.cache(), self.counts.clone());
+        *self.worker.lock() = Some(Worker::spawn(EventBus::NAME, move |stop| listen(&*cache, &counts, stop))?);
+        self.is_running.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn stop(&self) {
+        self.is_running.store(false, Ordering::Relaxed);
+        self.worker.lock().take();
+    }
+}

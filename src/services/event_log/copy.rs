@@ -1,0 +1,267 @@
+//! Copies the journals of zones and branches to the record store, exactly once, and does the log's other background work.
+
+use std::collections::HashMap;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use nexus_kernel::command::JournalOp;
+use nexus_kernel::model::{JournalEntry, JournalState};
+use nexus_kernel::query::history::read;
+use nexus_kernel::query::journal::{journal_entries, journal_state};
+use nexus_kernel::router::View;
+use nexus_kernel::{MetaRead, Zone, ZoneIndex};
+
+use super::EventLog;
+use super::chain::{self, PAGE, Stored};
+use crate::error::{Error, Result};
+use crate::event_bus::Topic;
+use crate::host::join;
+use crate::principal::Principal;
+use crate::util::{Stop, hex, nanoseconds, now_ns};
+
+/// The interval between copies. Each syncs the zones that have changed.
+const TICK: Duration = Duration::from_secs(1);
+/// The interval between checks of the settings and the retention.
+const SETTINGS_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a zone is left alone after an error, because waiting for its quorum delays the others.
+const ERROR_BACKOFF: Duration = Duration::from_secs(10);
+
+/// For each journal, the number below which this node knows its entries to be in the record store.
+pub(super) type Cursors = HashMap<String, u64>;
+
+/// A journal.
+struct Source {
+    index: ZoneIndex,
+    zone: Arc<dyn Zone>,
+    /// The name of its cursor in the record store.
+    key: String,
+    is_branch: bool,
+}
+
+impl Source {
+    /// Reads what no leader change can take back.
+    fn committed<T>(&self, query: impl Fn(&dyn MetaRead) -> nexus_kernel::Result<T>) -> Result<T> {
+        let mut found = None;
+        self.zone.read_committed(&mut |state| query(state).map(|result| found = Some(result)))?;
+        Ok(found.ok_or(nexus_kernel::Error::Stale)?)
+    }
+
+    /// Lets the zone delete the entries below `end`. A replicated zone keeps some for members that have their own log.
+    fn acknowledge(&self, end: u64) -> Result<()> {
+        loop {
+            let state = self.committed(journal_state)?;
+            let keep = if self.zone.is_replicated() { state.capacity / 4 } else { 0 };
+            let end = end.min(state.next);
+            if state.copied >= end && state.first >= end.min(state.next.saturating_sub(keep)) {
+                return Ok(());
+            }
+            self.zone.confirm_quorum()?;
+            self.zone.propose(&JournalOp::Copied { end, keep }.into())?;
+            if self.committed(journal_state)?.first == state.first {
+                return Ok(());
+            }
+        }
+    }
+}
+
+impl EventLog {
+    fn sources(&self) -> Vec<Source> {
+        let router = self.host.fs().router();
+        let zones = router.zones().into_iter().map(|(index, zone)| {
+            let key = format!("journal:{}", hex(&zone.info().id));
+            Source { index, zone, key, is_branch: false }
+        });
+        let branches = router.views().into_iter().filter_map(|(index, view)| {
+            let View::Branch(id) = view else { return None };
+            Some(Source {
+                index,
+                zone: router.zone(index).ok()?,
+                key: format!("journal:{:016x}", id.0),
+                is_branch: true,
+            })
+        });
+        zones.chain(branches).collect()
+    }
+
+    /// Copies all that this node has applied. Only a failure of the record store is an error.
+    pub fn copy(&self) -> Result<()> {
+        for source in self.sources() {
+            match self.copy_source(&source) {
+                Err(error @ Error::Store(_)) => return Err(error),
+                Err(error) => tracing::debug!("cannot copy a journal: {error}"),
+                Ok(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies all that this node has applied of one zone, and lets the zone delete it.
+    pub fn copy_zone(&self, index: ZoneIndex) -> Result<()> {
+        let source = self.source(index)?;
+        source.acknowledge(self.copy_source(&source)?)
+    }
+
+    /// Returns a number that no later entry of a zone's journal is below.
+    pub fn committed_end(&self, index: ZoneIndex) -> Result<u64> {
+        Ok(self.source(index)?.committed(journal_state)?.next)
+    }
+
+    fn source(&self, index: ZoneIndex) -> Result<Source> {
+        Ok(self.sources().into_iter().find(|source| source.index == index).ok_or(nexus_kernel::Error::Stale)?)
+    }
+
+    /// Returns the number below which the source's entries are in the record store.
+    fn copy_source(&self, source: &Source) -> Result<u64> {
+        let mut cursors = self.cursors.lock();
+        let state = source.committed(journal_state)?;
+        if state.capacity == 0 || cursors.get(&source.key) == Some(&state.next) {
+            return Ok(state.next);
+        }
+        // The log must not have events of changes that a power loss can take back.
+        if !source.zone.is_replicated() {
+            source.zone.sync()?;
+        }
+        let branch = source.is_branch.then(|| self.host.describe_branch(source.index).unwrap_or_default());
+        loop {
+            let (cursor, count) = self.db.transact(|sql| {
+                let (cursor, events) = page(source, &state, sql.counter(&source.key)?, branch.as_ref())?;
+                let count = events.len() as u64;
+                if count > 0 {
+                    sql.set_counter(&source.key, cursor)?;
+                    chain::append(sql, &self.host.node(), events)?;
+                }
+                Ok((cursor, count))
+            })?;
+            if count > 0 {
+                self.copied.fetch_add(count, Ordering::Relaxed);
+                self.bus.signal(Topic::Log);
+            }
+            if cursor >= state.next {
+                cursors.insert(source.key.clone(), state.next);
+                return Ok(state.next);
+            }
+        }
+    }
+
+    /// Gives the journals their configured capacity, and removes old events for as long as `go_on` says.
+    pub(super) fn apply_settings(&self, go_on: &dyn Fn() -> bool) -> Result<()> {
+        let settings = self.settings()?;
+        for source in self.sources() {
+            let capacity = read(&*source.zone, journal_state).map_or(0, |state| state.capacity);
+            // Members with a record store each could undo each other's setting forever.
+            if ![0, settings.spool_events].contains(&capacity) && source.zone.is_leader() {
+                self.host.start_journal(source.index, settings.spool_events)?;
+            }
+        }
+        let age_ns = i64::try_from(settings.retention_sec).unwrap_or(i64::MAX).saturating_mul(1_000_000_000);
+        while go_on() && self.db.transact(|sql| chain::remove_old(sql, now_ns().saturating_sub(age_ns)))? {}
+        Ok(())
+    }
+
+    /// The background thread.
+    pub(super) fn run(&self, stop: &Stop) {
+        let (mut retry_at, mut settings_at) = (HashMap::<String, Instant>::new(), Instant::now());
+        let mut is_store_away = false;
+        loop {
+            retry_at.retain(|_, time| *time > Instant::now());
+            let mut result = Ok(());
+            for source in self.sources().iter().filter(|_| !self.host.fs().is_read_only() && !stop.is_due()) {
+                match self.tend(source, retry_at.contains_key(&source.key)) {
+                    Err(error @ Error::Store(_)) => result = Err(error),
+                    Err(error) => {
+                        tracing::warn!("the audit log cannot follow a zone for now: {error}");
+                        retry_at.insert(source.key.clone(), Instant::now() + ERROR_BACKOFF);
+                    }
+                    Ok(()) => {}
+                }
+            }
+            if result.is_ok() && settings_at <= Instant::now() && !self.host.fs().is_read_only() {
+                settings_at = Instant::now() + SETTINGS_INTERVAL;
+                result = self.apply_settings(&|| !stop.is_due());
+            }
+            if let Some(error) = result.as_ref().err().filter(|_| !is_store_away) {
+                tracing::warn!("audit events wait in the spool: {error}");
+            }
+            is_store_away = result.is_err();
+            if !stop.sleep(TICK) {
+                return;
+            }
+        }
+    }
+
+    /// Keeps a zone's journal started, copied and trimmed. A zone that has just failed is only read.
+    fn tend(&self, source: &Source, has_failed: bool) -> Result<()> {
+        if has_failed {
+            return self.copy_source(source).map(drop);
+        }
+        if !source.is_branch {
+            self.tree.journal(source.index)?;
+        }
+        source.acknowledge(self.copy_source(source)?)
+    }
+}
+
+/// Returns the next events of a journal after the stored cursor, and the new cursor.
+fn page(
+    source: &Source,
+    state: &JournalState,
+    stored: Option<u64>,
+    branch: Option<&(String, PathBuf)>,
+) -> Result<(u64, Vec<Stored>)> {
+    let zone = hex(&source.zone.info().id);
+    let (name, base) = branch.map_or((String::new(), Path::new("")), |(name, base)| (name.clone(), &**base));
+    let blank = Stored { zone, branch: name, principal: Principal::Owner.to_string(), ..Stored::default() };
+    let gap = |entry: u64, detail: &str| {
+        let (op, path) = ("gap".to_owned(), b"/".to_vec());
+        Stored { op, path, entry, detail: detail.to_owned(), time_ns: now_ns(), ..blank.clone() }
+    };
+    let lost = "events were not recorded: the spool was full, or the log was not loaded";
+    let (mut cursor, mut events) = (stored.unwrap_or(state.first), Vec::new());
+    if cursor > state.next && !source.zone.is_replicated() {
+        events.push(gap(cursor, "the volume has gone back to an earlier state"));
+        cursor = state.next;
+    }
+    let entries = source.committed(|read| journal_entries(read, cursor..state.next, PAGE as usize))?;
+    let is_last = (entries.len() as u64) < PAGE;
+    for (number, entry) in entries {
+        events.extend((number > cursor).then(|| gap(number, lost)));
+        cursor = number + 1;
+        events.push(stored_event(entry, cursor, base, &blank));
+    }
+    if is_last && cursor < state.next {
+        cursor = state.next;
+        events.push(gap(cursor, lost));
+    }
+    Ok((cursor, events))
+}
+
+fn stored_event(entry: JournalEntry, number: u64, base: &Path, blank: &Stored) -> Stored {
+    let place = |path: Vec<u8>| match path.is_empty() || base.as_os_str().is_empty() {
+        true => path,
+        false => join(&Path::new("/").join(base), &path).into_os_string().into_vec(),
+    };
+    // Only the notes of services name a zone, or have no file.
+    let is_change = entry.zone.is_none() && entry.ino.0 != 0;
+    let (principal, generation) =
+        entry.author.map_or((blank.principal.clone(), 0), |author| (author.principal, author.generation));
+    // PostgreSQL has no NUL in text, and an entry that it refused would block the log.
+    let text = |text: String| if text.contains('\0') { text.replace('\0', "\u{fffd}") } else { text };
+    Stored {
+        time_ns: nanoseconds(entry.time),
+        principal: text(principal),
+        generation: generation.min(i64::MAX as u64),
+        op: text(entry.op),
+        zone: entry.zone.map_or_else(|| blank.zone.clone(), |zone| hex(&zone)),
+        branch: blank.branch.clone(),
+        entry: if is_change { number } else { 0 },
+        ino: entry.ino.0,
+        replaced: entry.replaced.map_or(0, |ino| ino.0),
+        path: place(entry.path),
+        target: place(entry.target.unwrap_or_default()),
+        detail: if entry.replaced.is_some() { "replaced".into() } else { text(entry.detail) },
+        ..Stored::default()
+    }
+}

@@ -1,0 +1,181 @@
+//! [`EventLog`]: the audit log. docs/internals/audit.md explains how changes get from the zones' journals into it.
+
+mod chain;
+mod copy;
+mod read;
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use nexus_kernel::ZoneIndex;
+use nexus_kernel::command::JournalOp;
+use nexus_kernel::model::{Author, JournalEntry};
+use nexus_kernel::query::history::{self, head};
+use nexus_kernel::query::journal::journal_state;
+use parking_lot::Mutex;
+
+use crate::api::LogSettings;
+use crate::db::Db;
+use crate::error::{Result, invalid};
+use crate::event_bus::EventBus;
+use crate::host::Host;
+use crate::principal::Principal;
+use crate::registry::{Context, Metric, Service};
+use crate::tree::{DEFAULT_SPOOL_EVENTS, Tree};
+use crate::util::Worker;
+
+pub use chain::{end, hold, release};
+pub use read::Selection;
+
+const DEFAULT_RETENTION_SEC: u64 = 90 * 24 * 3600;
+const RETENTION: &str = "log_retention_sec";
+const SPOOL: &str = "log_spool_events";
+/// A smaller spool would fill up between two copies.
+const MIN_SPOOL_EVENTS: u64 = 10;
+/// The longest detail of a note, in characters.
+const MAX_DETAIL: usize = 1024;
+
+/// Records events, and copies them to the record store.
+pub struct EventLog {
+    this: Weak<EventLog>,
+    host: Arc<dyn Host>,
+    tree: Tree,
+    db: Arc<Db>,
+    bus: Arc<EventBus>,
+    cursors: Mutex<copy::Cursors>,
+    copied: AtomicU64,
+    is_running: AtomicBool,
+    worker: Mutex<Option<Worker>>,
+}
+
+impl EventLog {
+    pub const NAME: &str = "event-log";
+
+    pub fn new(host: Arc<dyn Host>, db: Arc<Db>, bus: Arc<EventBus>) -> Arc<EventLog> {
+        Arc::new_cyclic(|this| EventLog {
+            this: this.clone(),
+            tree: Tree::new(host.clone()),
+            host,
+            db,
+            bus,
+            cursors: Mutex::default(),
+            copied: AtomicU64::new(0),
+            is_running: AtomicBool::new(false),
+            worker: Mutex::default(),
+        })
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.is_running.load(Ordering::SeqCst)
+    }
+
+    /// Records something that is no change of a zone. It is as durable as a change, and waits in the same spool.
+    pub fn note(&self, entry: JournalEntry) -> Result<()> {
+        let root = self.tree.zone(ZoneIndex(0))?;
+        let detail = entry.detail.chars().take(MAX_DETAIL).collect();
+        root.propose(&JournalOp::Note(JournalEntry { time: root.now(), detail, ..entry }).into())?;
+        Ok(())
+    }
+
+    /// Records an administrative action or a refusal, if the log is loaded.
+    pub fn note_action(&self, principal: &str, op: &str, detail: String) {
+        let author =
+            (principal != Principal::Owner.to_string()).then(|| Author { principal: principal.into(), generation: 0 });
+        let entry = JournalEntry { author, op: op.to_owned(), detail: detail.clone(), ..JournalEntry::default() };
+        if self.is_running()
+            && let Err(error) = self.note(entry)
+        {
+            tracing::warn!("the audit log cannot take this event ({error}): {principal} {op} {detail:?}");
+        }
+    }
+
+    /// Stops recording. Other members of a zone that keep a log start its journal again.
+    pub fn stop_journals(&self) {
+        if let Err(error) = self.copy() {
+            tracing::warn!("the last events stay in the spool until the event log is loaded again: {error}");
+        }
+        for (_, zone) in self.host.fs().router().zones() {
+            let stopped =
+                history::read(&*zone, head).and_then(|head| match head.is_some_and(|head| head.has_journal) {
+                    true => zone.confirm_quorum().and_then(|()| zone.propose(&JournalOp::Stop.into())).map(drop),
+                    false => Ok(()),
+                });
+            if let Err(error) = stopped {
+                tracing::warn!("cannot stop the journal of a zone: {error}");
+            }
+        }
+    }
+
+    pub fn settings(&self) -> Result<LogSettings> {
+        let mut sql = self.db.read()?;
+        Ok(LogSettings {
+            retention_sec: sql.counter(RETENTION)?.unwrap_or(DEFAULT_RETENTION_SEC),
+            spool_events: sql.counter(SPOOL)?.unwrap_or(DEFAULT_SPOOL_EVENTS),
+        })
+    }
+
+    /// Changes the settings, and applies them on this node. Others follow within a minute.
+    pub fn configure(&self, retention_sec: Option<u64>, spool_events: Option<u64>) -> Result<LogSettings> {
+        if retention_sec == Some(0) || spool_events.is_some_and(|events| events < MIN_SPOOL_EVENTS) {
+            return Err(invalid!(
+                "the retention must be at least 1s, and the spool at least {MIN_SPOOL_EVENTS} events"
+            ));
+        }
+        if retention_sec.or(spool_events).is_some() {
+            self.db.transact(|sql| {
+                retention_sec.map_or(Ok(()), |value| sql.set_counter(RETENTION, value))?;
+                spool_events.map_or(Ok(()), |value| sql.set_counter(SPOOL, value))
+            })?;
+            self.copy()?;
+            self.apply_settings(&|| true)?;
+        }
+        self.settings()
+    }
+}
+
+impl Service for EventLog {
+    fn name(&self) -> &str {
+        EventLog::NAME
+    }
+
+    fn summary(&self) -> &str {
+        "the audit log"
+    }
+
+    fn needs(&self) -> &[&str] {
+        &[EventBus::NAME]
+    }
+
+    /// Only the volume's own journal is started here. A zone may have to wait for a quorum.
+    fn start(&self, _: &Context) -> nexus_kernel::Result<()> {
+        let this = self.this.upgrade().ok_or(nexus_kernel::Error::Stale)?;
+        self.tree.journal(ZoneIndex(0)).map_err(|error| nexus_kernel::Error::Io(error.to_string()))?;
+        *self.worker.lock() = Some(Worker::spawn(EventLog::NAME, move |stop| this.run(stop))?);
+        self.is_running.store(true, Ordering::SeqCst);
+        Ok(())
+    }
+
+    /// The journals go on, so that a restart leaves no gap.
+    fn stop(&self) {
+        self.is_running.store(false, Ordering::SeqCst);
+        self.worker.lock().take();
+    }
+
+    fn metrics(&self) -> Vec<Metric> {
+        let states = self.host.fs().router().zones().into_iter().map(|(_, zone)| history::read(&*zone, journal_state));
+        vec![
+            Metric {
+                name: "nexus_audit_events_total",
+                help: "Events that this daemon has added to the audit log.",
+                is_counter: true,
+                value: self.copied.load(Ordering::Relaxed),
+            },
+            Metric {
+                name: "nexus_audit_spooled_events",
+                help: "Events that wait for the record store.",
+                is_counter: false,
+                value: states.flatten().map(|state| state.next.saturating_sub(state.copied)).sum(),
+            },
+        ]
+    }
+}

@@ -1,0 +1,174 @@
+//! Reads the log: pages for subscribers, and the changes that an undo must know of.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use nexus_kernel::Ino;
+use nexus_kernel::model::JournalEntry;
+use nexus_kernel::query::journal::Touched;
+use sea_query::{Expr, ExprTrait};
+
+use super::EventLog;
+use super::chain::{self, PAGE, Stored};
+use crate::api::{Event, EventPage, RawPath, Verification};
+use crate::db::column;
+use crate::error::{Result, invalid};
+use crate::event_bus::Topic;
+use crate::host::{MountMap, join};
+use crate::principal::Principal;
+use crate::tree::FileKey;
+use crate::util::hex;
+
+/// How often a waiting subscriber looks at this node's journals.
+const WAIT_STEP: Duration = Duration::from_millis(50);
+/// How often it asks the record store, if the bus has not announced events.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_WAIT: Duration = Duration::from_secs(30);
+/// A page ends after this many bytes of paths and details.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// Which events a reader gets. Empty lists select everything.
+pub struct Selection<'a> {
+    pub principals: Vec<String>,
+    pub ops: &'a [String],
+    pub since_sec: Option<i64>,
+    /// A path from the volume's root.
+    pub below: Option<PathBuf>,
+    /// For a reader with a view: whether it shows a file, given as its key and its path at the time.
+    pub is_visible: Option<&'a dyn Fn(&FileKey, &Path) -> bool>,
+}
+
+impl EventLog {
+    /// Returns the next selected events, and waits up to `wait` if there are none.
+    pub fn read(
+        &self,
+        selection: &Selection<'_>,
+        after: Option<u64>,
+        wait: Duration,
+        mounts: &MountMap,
+    ) -> Result<EventPage> {
+        if let Some(op) = selection.ops.iter().find(|op| !Event::OPS.contains(&op.as_str())) {
+            return Err(invalid!("unknown operation {op:?}: expected one of {}", Event::OPS.join(", ")));
+        }
+        let (deadline, mut after) = (Instant::now() + wait.min(MAX_WAIT), after);
+        self.copy()?;
+        loop {
+            let (signals, asked) = (self.bus.count(Topic::Log), Instant::now());
+            let page = self.page(selection, after, mounts)?;
+            if !page.events.is_empty() || page.more || page.missed > 0 || asked >= deadline || !self.is_running() {
+                return Ok(page);
+            }
+            after = Some(page.next);
+            while self.bus.count(Topic::Log) == signals && Instant::now() < deadline.min(asked + POLL_INTERVAL) {
+                std::thread::sleep(WAIT_STEP);
+                self.copy()?;
+            }
+        }
+    }
+
+    /// Returns the cursor after everything that has happened on this node.
+    pub fn end(&self) -> Result<u64> {
+        self.copy()?;
+        chain::end(&mut self.db.read()?)
+    }
+
+    pub fn verify(&self) -> Result<Verification> {
+        self.copy()?;
+        chain::verify(&self.db)
+    }
+
+    fn page(&self, selection: &Selection<'_>, after: Option<u64>, mounts: &MountMap) -> Result<EventPage> {
+        let mut sql = self.db.read()?;
+        let last = chain::end(&mut sql)?;
+        if after.is_some_and(|after| after > last) {
+            return Err(invalid!("the cursor is beyond the end of the log, which is at {last}"));
+        }
+        let mut query = Stored::after(after.unwrap_or(0));
+        query.and_where(column("seq").lte(last));
+        // Whatever else is selected, a gap may hide some of it.
+        for (name, values) in [("principal", &*selection.principals), ("op", selection.ops)] {
+            let wanted = column(name).is_in(values.iter().cloned()).or(column("op").eq("gap"));
+            query.and_where_option((!values.is_empty()).then_some(wanted));
+        }
+        query.and_where_option(selection.since_sec.map(|sec| column("time_ns").gte(sec.saturating_mul(1_000_000_000))));
+        let rows = sql.rows(&query, Stored::parse)?;
+        let missed =
+            after.map_or(Ok(0), |after| chain::removed(&mut sql).map(|removed| removed.saturating_sub(after)))?;
+        let sites: HashMap<_, _> = self.tree.zone_sites()?.into_values().map(|site| (hex(&site.id), site)).collect();
+        let next = rows.last().filter(|_| rows.len() as u64 == PAGE).map_or(last, |row| row.seq);
+        let (mut page, mut bytes) = (EventPage { next, missed, ..EventPage::default() }, 0);
+        for row in rows {
+            let site = sites.get(&row.zone);
+            let place = |path: &[u8]| {
+                let path = join(site.map_or(Path::new(&row.zone), |site| &site.path), path);
+                let key = site.map(|site| FileKey { zone: site.id, ino: row.ino });
+                selection.is_visible.is_none_or(|shows| key.is_some_and(|key| shows(&key, &path))).then_some(path)
+            };
+            let [path, target] = [&row.path, &row.target].map(|path| (!path.is_empty()).then(|| place(path)).flatten());
+            let mut paths = path.iter().chain(&target);
+            let is_selected = match &selection.below {
+                Some(dir) => paths.any(|path| path.starts_with(dir)),
+                None => selection.is_visible.is_none() || paths.next().is_some(),
+            };
+            if !is_selected && row.op != "gap" {
+                continue;
+            }
+            bytes += row.path.len() + row.target.len() + row.detail.len();
+            let Stored { seq, node, time_ns, principal, generation, op, branch, detail, .. } = row;
+            let [path, target]: [Option<RawPath>; 2] = [path, target].map(|path| Some(mounts.show(&path?)));
+            let branch = Some(branch).filter(|name| !name.is_empty());
+            page.events.push(Event { seq, node, time_ns, principal, generation, op, path, target, branch, detail });
+            if bytes > PAGE_BYTES {
+                page.next = seq;
+                break;
+            }
+        }
+        Ok(EventPage { more: page.next < last, ..page })
+    }
+
+    /// Returns whether a user or agent may have changed a zone. The position is as in [`EventLog::changes`].
+    pub fn has_view_changes(&self, zone: &[u8; 16], (after, first_entry): (u64, u64)) -> Result<bool> {
+        let is_view = column("principal").ne(Principal::Owner.to_string());
+        let query = Stored::after(after).and_where(changes_of(zone, first_entry).and(is_view)).limit(1).take();
+        Ok(self.db.read()?.row(&query, Stored::parse)?.is_some())
+    }
+
+    /// Returns what has changed in a zone from its journal entry `first_entry` on, all of which follow the event
+    /// `after`: the changes that `is_mine` accepts by their principal and detail, and all others.
+    pub fn changes(
+        &self,
+        zone: &[u8; 16],
+        (mut after, first_entry): (u64, u64),
+        is_mine: &dyn Fn(&str, &str) -> bool,
+    ) -> Result<(Touched, Touched)> {
+        let (mut mine, mut others, mut sql) = (Touched::default(), Touched::default(), self.db.read()?);
+        let (start, mut has_gap) = (after, false);
+        loop {
+            let page = sql.rows(Stored::after(after).and_where(changes_of(zone, first_entry)), Stored::parse)?;
+            let Some(last) = page.last() else { break };
+            after = last.seq;
+            for event in page {
+                has_gap |= event.op == "gap";
+                let (ino, replaced) = (Ino(event.ino), (event.replaced != 0).then_some(Ino(event.replaced)));
+                let target = Some(event.target).filter(|target| !target.is_empty());
+                let entry = JournalEntry { ino, replaced, path: event.path, target, ..JournalEntry::default() };
+                if is_mine(&event.principal, &event.detail) {
+                    mine.add(&entry);
+                    others.follow(&entry);
+                } else {
+                    others.add(&entry);
+                }
+            }
+        }
+        if has_gap || chain::removed(&mut sql)? > start {
+            return Err(invalid!("the audit log has a gap since the run, so it cannot tell who changed what"));
+        }
+        Ok((mine, others))
+    }
+}
+
+/// Selects the changes and gaps of a zone, from its journal entry `first_entry` on.
+fn changes_of(zone: &[u8; 16], first_entry: u64) -> Expr {
+    column("zone").eq(hex(zone)).and(column("branch").eq("")).and(column("entry").gt(first_entry))
+}

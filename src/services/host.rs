@@ -1,0 +1,124 @@
+//! What the services need from the volume and its front end.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use nexus_kernel::ports::cache_store::CacheStore;
+use nexus_kernel::ports::record_store::RecordStore;
+use nexus_kernel::query::journal::Touched;
+use nexus_kernel::util::text::printable;
+use nexus_kernel::{FileId, NexusFs, ZoneIndex};
+
+use crate::api::RawPath;
+use crate::error::{Result, invalid};
+
+/// The open volume, as the services see it. It checks no rights.
+pub trait Host: Send + Sync {
+    /// The volume's id.
+    fn node(&self) -> String;
+    /// The file system.
+    fn fs(&self) -> &Arc<NexusFs>;
+    /// The record store, which is opened on first use.
+    fn records(&self) -> nexus_kernel::Result<Arc<dyn RecordStore>>;
+    /// Whether services have ever stored anything for this volume.
+    fn has_records(&self) -> bool;
+    /// The cache store.
+    fn cache(&self) -> Arc<dyn CacheStore>;
+    /// Durably notes the services to load at the next start.
+    fn remember(&self, services: &[String]) -> Result<()>;
+    /// Starts the journal of a zone or branch, after building the name index if necessary.
+    fn start_journal(&self, zone: ZoneIndex, capacity: u64) -> Result<()>;
+
+    /// Takes a snapshot that expires, and returns its name.
+    fn take_snapshot(&self, dir: FileId, prefix: &str, keep: Duration) -> Result<String>;
+    /// Removes a snapshot.
+    fn remove_snapshot(&self, zone: ZoneIndex, name: &str) -> Result<()>;
+    /// Reverts to a snapshot what only one party has changed since. `changes` returns that party's changes and those of
+    /// all others, and `reason` goes into the journal. Returns `None` if the snapshot is gone.
+    fn undo(
+        &self,
+        snapshot: (ZoneIndex, &str),
+        reason: &str,
+        dry_run: bool,
+        changes: &dyn Fn() -> Result<(Touched, Touched)>,
+    ) -> Result<Option<Undone>>;
+
+    /// Creates a branch of a directory.
+    fn create_branch(&self, dir: FileId, name: &str) -> Result<()>;
+    /// Removes a branch.
+    fn remove_branch(&self, name: &str) -> Result<()>;
+    /// Opens a branch.
+    fn open_branch(&self, name: &str) -> Result<OpenedBranch>;
+    /// The name of the branch at an index, and the path of the directory that it was made of, in its zone.
+    fn describe_branch(&self, index: ZoneIndex) -> Option<(String, PathBuf)>;
+}
+
+/// A branch that is in use.
+pub struct OpenedBranch {
+    /// The directory that it was made of.
+    pub home: FileId,
+    /// Its own top directory.
+    pub root: FileId,
+    /// Keeps it open.
+    pub guard: Box<dyn Send + Sync>,
+}
+
+/// The result of [`Host::undo`], with paths from the zone's root.
+pub struct Undone {
+    /// What was reverted.
+    pub restored: Vec<PathBuf>,
+    /// What both parties had changed.
+    pub kept: Vec<PathBuf>,
+    /// The snapshot of the state before, if anything changed.
+    pub snapshot: Option<String>,
+}
+
+/// Translates between the paths that a caller sees and paths from the volume's root.
+#[derive(Clone, Debug)]
+pub struct MountMap(Vec<(PathBuf, PathBuf)>);
+
+impl MountMap {
+    /// Takes mount points, each with the directory that it shows, relative to the volume's root. Paths are reported
+    /// below the first that shows them.
+    pub fn new(mounts: impl IntoIterator<Item = (PathBuf, PathBuf)>) -> MountMap {
+        MountMap(mounts.into_iter().map(|(point, dir)| (point, Path::new("/").join(dir))).collect())
+    }
+
+    /// For a caller whose paths start at the volume's root.
+    pub fn identity() -> MountMap {
+        MountMap::new([("/".into(), PathBuf::new())])
+    }
+
+    pub(crate) fn to_volume(&self, path: &Path) -> Result<PathBuf> {
+        let inside = self.0.iter().filter_map(|(point, dir)| Some((dir, path.strip_prefix(point).ok()?)));
+        match inside.min_by_key(|(_, rest)| rest.as_os_str().len()) {
+            Some((dir, rest)) if rest.components().all(|part| matches!(part, Component::Normal(_))) => {
+                Ok(dir.iter().chain(rest).collect())
+            }
+            _ => Err(invalid!("{} is not in the volume", printable(path))),
+        }
+    }
+
+    pub(crate) fn show(&self, path: &Path) -> RawPath {
+        let mut below = self.0.iter().filter_map(|(point, dir)| Some((point, path.strip_prefix(dir).ok()?)));
+        RawPath(below.next().map_or_else(|| path.to_owned(), |(point, rest)| point.iter().chain(rest).collect()))
+    }
+
+    /// Returns a path for a message.
+    pub(crate) fn text(&self, path: &Path) -> String {
+        printable(&self.show(path).0).to_string()
+    }
+}
+
+/// The names along a path from the root.
+pub(crate) fn names(path: &Path) -> impl Iterator<Item = &[u8]> {
+    path.as_os_str().as_bytes().split(|byte| *byte == b'/').filter(|name| !name.is_empty())
+}
+
+/// Appends a path that may start with a slash.
+pub(crate) fn join(dir: &Path, rest: &[u8]) -> PathBuf {
+    dir.iter().chain(names(Path::new(OsStr::from_bytes(rest))).map(OsStr::from_bytes)).collect()
+}

@@ -1,0 +1,118 @@
+//! What a caller may do with principals and files, beyond its level.
+
+use std::path::{Path, PathBuf};
+
+use nexus_rebac::{Object, User};
+
+use super::Services;
+use crate::agents::{Limits, store};
+use crate::api::{Action, GrantInfo, RawPath, Scope};
+use crate::auth::users;
+use crate::error::{Error, Result, invalid};
+use crate::host::MountMap;
+use crate::namespaces::Viewpoint;
+use crate::principal::{Caller, Principal};
+use crate::rebac::tuples::{self, file_object};
+
+impl Services {
+    /// Parses `user:NAME`, `agent:NAME`, or a name that only one of them has.
+    pub(super) fn principal(&self, text: &str) -> Result<Principal> {
+        if text.contains(':') {
+            return Principal::parse(text);
+        }
+        let mut sql = self.db.read()?;
+        match (users::named(&mut sql, text)?, store::named(&mut sql, text)?) {
+            (Some(_), Some(_)) => {
+                Err(invalid!("there is a user and an agent {text:?}: write user:{text} or agent:{text}"))
+            }
+            (None, Some(agent)) => Ok(agent.principal()),
+            (None, None) if text == "owner" => Ok(Principal::Owner),
+            _ => Ok(Principal::User(users::require(&mut sql, text)?.info.name)),
+        }
+    }
+
+    /// The caller with its agents and their sub-agents, or `None` for an admin, who acts for everybody.
+    pub(super) fn family(&self, caller: &Caller) -> Result<Option<Vec<String>>> {
+        let family =
+            (!caller.is_admin()).then(|| store::family(&mut self.db.read()?, &caller.identity()?)).transpose()?;
+        Ok(family.map(|family| family.iter().map(Principal::to_string).collect()))
+    }
+
+    /// Parses a principal that the caller can act for: itself or one of its agents.
+    pub(super) fn represented(&self, caller: &Caller, text: &str) -> Result<Principal> {
+        let principal = self.principal(text)?;
+        match self.family(caller)?.is_none_or(|family| family.contains(&principal.to_string())) {
+            true => Ok(principal),
+            false => Err(Error::Denied(format!("{principal} is neither you nor one of your agents"))),
+        }
+    }
+
+    /// Parses the name of an agent that is below the caller.
+    pub(super) fn managed_agent(&self, caller: &Caller, name: &str) -> Result<Principal> {
+        let agent = self.represented(caller, &format!("agent:{name}"))?;
+        if agent == caller.identity()? { Err(Error::Denied("an agent cannot manage itself".into())) } else { Ok(agent) }
+    }
+
+    /// The caller's rights. An admin has all.
+    pub(super) fn viewpoint(&self, caller: &Caller) -> Result<Viewpoint> {
+        self.namespaces.viewpoint(&if caller.is_admin() { Principal::Owner } else { caller.identity()? })
+    }
+
+    /// Resolves a path on which the caller has a right, and returns it from the volume's root.
+    pub(super) fn file(
+        &self,
+        caller: &Caller,
+        path: &RawPath,
+        action: Action,
+        mounts: &MountMap,
+    ) -> Result<(Object, PathBuf)> {
+        let (view, path) = (self.viewpoint(caller)?, mounts.to_volume(&path.0)?);
+        let file = view.resolve(&path, mounts)?.node;
+        if !view.rights(file)?.allows(action) {
+            return Err(Error::Denied(format!("{} cannot {action} {}", view.principal(), mounts.text(&path))));
+        }
+        // A grant is inherited, so it must not reach what the granter is kept out of.
+        if action == Action::Share {
+            self.require_subtree(caller, file, action)?;
+        }
+        Ok((file_object(&self.tree.key(file)?), path))
+    }
+
+    pub(super) fn limits(
+        &self,
+        caller: &Caller,
+        owner: &Principal,
+        scope: &Scope,
+        mounts: &MountMap,
+    ) -> Result<Limits> {
+        let parent = matches!(owner, Principal::Agent(_)).then(|| self.namespaces.viewpoint(owner)).transpose()?;
+        Limits::new(scope, &self.viewpoint(caller)?, parent.as_ref(), mounts)
+    }
+
+    /// The grants on a file and on the directories above it, from the top down.
+    pub(super) fn grants(&self, path: &Path, mounts: &MountMap) -> Result<Vec<GrantInfo>> {
+        let mut found = Vec::new();
+        for path in path.ancestors() {
+            let object = file_object(&self.tree.key(self.tree.resolve(path)?.node)?);
+            found.extend(tuples::on(&mut self.db.read()?, &object)?.into_iter().map(|tuple| {
+                GrantInfo {
+                    user: match &tuple.user {
+                        User::Userset(group, relation) if group.kind == "group" && relation == "member" => {
+                            group.to_string()
+                        }
+                        user => user.to_string(),
+                    },
+                    relation: tuple.relation,
+                    path: mounts.show(path),
+                    condition: tuple
+                        .condition
+                        .map(|condition| (condition.name, serde_json::Value::from(condition.context).to_string())),
+                }
+            }));
+        }
+        found.sort_by(|one, other| {
+            (&one.path.0, &one.user, &one.relation).cmp(&(&other.path.0, &other.user, &other.relation))
+        });
+        Ok(found)
+    }
+}

@@ -1,0 +1,290 @@
+//! Answers requests: checks the caller's level, loads the service, carries the request out, and records it.
+
+use std::path::Path;
+use std::time::Duration;
+
+use nexus_rebac::Tuple;
+
+use super::Services;
+use crate::agents::{Agents, NewRun, store};
+use crate::api::{Action, EventPage, LogFilter, Request, Response, Scope, TupleText, UserInfo};
+use crate::auth::Auth;
+use crate::error::{Error, Result, invalid};
+use crate::event_log::{EventLog, Selection};
+use crate::host::MountMap;
+use crate::namespaces::Namespaces;
+use crate::principal::{Caller, Principal, checked_name};
+use crate::rebac::{Rebac, parse_condition, parse_grantee};
+use crate::tree::FileKey;
+
+/// The service that a request needs, and whether the request changes anything that the log should show.
+fn classify(request: &Request) -> (Option<&'static str>, bool) {
+    use Request::*;
+    match request {
+        ListServices | WhoAmI => (None, false),
+        Load { .. } | Unload { .. } | Call { .. } => (None, true),
+        ListUsers | ListGroups | ListTokens { .. } | ListProviders => (Some(Auth::NAME), false),
+        AddUser { .. } | ChangeUser { .. } | RemoveUser { .. } | CreateToken { .. } | RevokeToken { .. } => {
+            (Some(Auth::NAME), true)
+        }
+        AddMembers { .. } | RemoveMembers { .. } | RemoveGroup { .. } | AddProvider { .. } | RemoveProvider { .. } => {
+            (Some(Auth::NAME), true)
+        }
+        ListGrants { .. } | GetModel | Check { .. } | ListObjects { .. } | ListRelated { .. } => {
+            (Some(Rebac::NAME), false)
+        }
+        Grant { .. } | Revoke { .. } | SetModel { .. } | WriteTuples { .. } => (Some(Rebac::NAME), true),
+        ListAgents { .. } | Heartbeat { .. } => (Some(Agents::NAME), false),
+        AddAgent { .. } | SetSuspended { .. } | RemoveAgent { .. } => (Some(Agents::NAME), true),
+        Undo { dry_run, .. } => (Some(Agents::NAME), !dry_run),
+        Why { .. } | EndRun { .. } => (Some(Namespaces::NAME), false),
+        StartRun { .. } => (Some(Namespaces::NAME), true),
+        ReadLog { .. } | LogEnd | VerifyLog => (Some(EventLog::NAME), false),
+        ConfigureLog { retention_sec, spool_events } => {
+            (Some(EventLog::NAME), retention_sec.or(*spool_events).is_some())
+        }
+    }
+}
+
+/// Describes a request for the log, as its operation and its arguments. None of them is secret.
+fn describe(request: &Request) -> String {
+    let serde_json::Value::Object(mut fields) = serde_json::to_value(request).unwrap_or_default() else {
+        return String::new();
+    };
+    let op = fields.remove("op").and_then(|op| op.as_str().map(str::to_owned));
+    let arguments = fields.iter().filter(|(_, value)| !value.is_null()).map(|(name, value)| format!("{name}={value}"));
+    op.into_iter().chain(arguments).collect::<Vec<_>>().join(" ")
+}
+
+impl Services {
+    /// Answers a request of `caller`, whose paths `mounts` translates.
+    pub fn handle(&self, caller: &Caller, request: &Request, mounts: &MountMap) -> Result<Response> {
+        let (service, is_change) = classify(request);
+        let is_unload = matches!(request, Request::Unload { .. });
+        let result = if caller.level < request.level() {
+            Err(Error::Denied(format!("this needs the level {}, and you have {}", request.level(), caller.level)))
+        } else {
+            // Afterwards there may be no log.
+            is_unload.then(|| self.record_command(caller, &describe(request), None));
+            service
+                .map_or(Ok(()), |name| self.load_for(caller, name))
+                .and_then(|()| self.dispatch(caller, request, mounts))
+        };
+        match &result {
+            Err(Error::Denied(reason)) => self.record_command(caller, &describe(request), Some(reason)),
+            Ok(_) if is_change && !is_unload => self.record_command(caller, &describe(request), None),
+            _ => {}
+        }
+        result
+    }
+
+    fn dispatch(&self, caller: &Caller, request: &Request, mounts: &MountMap) -> Result<Response> {
+        let (auth, rebac, agents, done) = (&self.auth, &self.rebac, &self.agents, |()| Response::Done);
+        let owner_or_caller = |owner: &Option<String>| {
+            owner.as_ref().map_or_else(|| caller.identity(), |text| self.represented(caller, text))
+        };
+        match request {
+            Request::ListServices => Ok(Response::Services(self.list())),
+            Request::Load { name } => self.load(name).map(Response::Names),
+            Request::Unload { name } => self.unload(name).map(Response::Names),
+            Request::Call { name, command } => {
+                let service = self.registry.get(name).ok_or_else(|| invalid!("the service {name:?} is not loaded"))?;
+                service.command(command).map(Response::Text).map_err(|error| invalid!("{name}: {error}"))
+            }
+
+            Request::WhoAmI => {
+                Ok(Response::Identity { principal: caller.identity()?.to_string(), level: caller.level })
+            }
+            Request::AddUser { name, level, uid, oidc } => {
+                auth.add_user(UserInfo { name: name.clone(), level: *level, uid: *uid, oidc: oidc.clone() }).map(done)
+            }
+            Request::ChangeUser { name, level, uid, oidc } => {
+                auth.change_user(name, *level, *uid, oidc.clone()).map(done)
+            }
+            Request::RemoveUser { name } => auth.remove_user(name).map(done),
+            Request::ListUsers => auth.users().map(Response::Users),
+            Request::AddMembers { group, members } => auth.add_members(group, members).map(done),
+            Request::RemoveMembers { group, members } => auth.remove_members(group, members).map(done),
+            Request::RemoveGroup { group } => auth.remove_group(group).map(done),
+            Request::ListGroups => auth.groups().map(Response::Groups),
+            Request::CreateToken { principal, ttl_sec, label } => {
+                let (secret, token) = auth.create_token(&self.represented(caller, principal)?, *ttl_sec, label)?;
+                Ok(Response::NewToken { secret, token })
+            }
+            Request::ListTokens { principal } => {
+                let only =
+                    principal.as_ref().map(|text| self.represented(caller, text).map(|one| vec![one.to_string()]));
+                let (wanted, mut tokens) = (only.transpose()?.or(self.family(caller)?), auth.tokens()?);
+                tokens.retain(|token| wanted.as_ref().is_none_or(|wanted| wanted.contains(&token.principal)));
+                Ok(Response::Tokens(tokens))
+            }
+            Request::RevokeToken { id } => {
+                let (family, found) = (self.family(caller)?, auth.tokens()?.into_iter().find(|token| token.id == *id));
+                // The id is not repeated, in case the whole token was given.
+                let found = found.filter(|token| family.is_none_or(|family| family.contains(&token.principal)));
+                let found = found
+                    .ok_or_else(|| invalid!("there is no token with that id: `nexus-fuse token ls` lists them"))?;
+                auth.revoke_token(&found.id).map(done)
+            }
+            Request::AddProvider { provider } => auth.add_provider(provider).map(done),
+            Request::RemoveProvider { name } => auth.remove_provider(name).map(done),
+            Request::ListProviders => auth.providers().map(Response::Providers),
+
+            Request::Grant { user, relation, path, condition } => {
+                let (object, _) = self.file(caller, path, Action::Share, mounts)?;
+                let (user, condition) = (parse_grantee(user)?, parse_condition(condition.as_ref())?);
+                rebac.write(vec![Tuple { object, relation: relation.clone(), user, condition }], &[]).map(done)
+            }
+            Request::Revoke { user, relation, path } => {
+                let (object, _) = self.file(caller, path, Action::Share, mounts)?;
+                rebac.write(Vec::new(), &[(object, relation.clone(), parse_grantee(user)?)]).map(done)
+            }
+            Request::ListGrants { path } => {
+                self.grants(&self.file(caller, path, Action::Read, mounts)?.1, mounts).map(Response::Grants)
+            }
+            Request::Why { principal, action, path } => {
+                let (principal, path) = (self.represented(caller, principal)?, mounts.to_volume(&path.0)?);
+                self.viewpoint(caller)?.resolve(&path, mounts)?;
+                self.namespaces.viewpoint(&principal)?.why(rebac, *action, &path, mounts).map(Response::Verdict)
+            }
+            Request::GetModel => rebac.model_text(&mut self.db.read()?).map(Response::Text),
+            Request::SetModel { text } => rebac.set_model(text.as_deref()).map(done),
+            Request::WriteTuples { add, remove } => {
+                let parse =
+                    |texts: &[TupleText]| texts.iter().map(|text| self.tuple(text, mounts)).collect::<Result<Vec<_>>>();
+                let remove = parse(remove)?.into_iter().map(|tuple| (tuple.object, Some(tuple.relation), tuple.user));
+                rebac.write(parse(add)?, &remove.collect::<Vec<_>>()).map(done)
+            }
+            Request::Check { user, relation, object, context } => {
+                let question = (&user.parse()?, &**relation, &rebac.parse_object(object, mounts)?);
+                rebac.check(question, context.as_deref(), mounts).map(Response::Verdict)
+            }
+            Request::ListObjects { user, relation, kind, context } => {
+                rebac.list_objects((&user.parse()?, relation, kind), context.as_deref(), mounts).map(Response::Names)
+            }
+            Request::ListRelated { object, relation, filter, context } => rebac
+                .list_users(&rebac.parse_object(object, mounts)?, relation, filter, context.as_deref())
+                .map(Response::Names),
+
+            Request::AddAgent { name, owner, scope, ttl_sec } => {
+                let owner = owner_or_caller(owner)?;
+                agents.add(name, &owner, &self.limits(caller, &owner, scope, mounts)?, *ttl_sec).map(done)
+            }
+            Request::ListAgents { name } => {
+                let (family, mut found) = (self.family(caller)?, agents.list()?);
+                found.retain(|agent| {
+                    family.as_ref().is_none_or(|family| family.contains(&format!("agent:{}", agent.name)))
+                });
+                let Some(name) = name.as_deref().map(|name| checked_name("agent", name)).transpose()? else {
+                    return Ok(Response::Agents(found));
+                };
+                let found = found.into_iter().find(|agent| agent.name == name).ok_or_else(|| store::unknown(name))?;
+                Ok(Response::Agents(vec![found]))
+            }
+            Request::SetSuspended { name, suspended } => {
+                self.managed_agent(caller, name).and_then(|_| agents.set_suspended(name, *suspended)).map(done)
+            }
+            Request::RemoveAgent { name } => {
+                self.managed_agent(caller, name).and_then(|_| agents.remove(name)).map(done)
+            }
+            Request::Heartbeat { name } => match name
+                .as_ref()
+                .map_or_else(|| caller.identity(), |name| self.represented(caller, &format!("agent:{name}")))?
+            {
+                Principal::Agent(name) => self
+                    .db
+                    .transact(|sql| store::require(sql, &name).and_then(|_| store::set_heartbeat(sql, &name)))
+                    .map(done),
+                _ => Err(invalid!("only an agent has a heartbeat: name one")),
+            },
+            Request::StartRun { agent, owner, scope, branch, keep_sec } => {
+                let (owner, limits) = self.run_limits(
+                    caller,
+                    agent,
+                    owner.as_ref().map(|_| owner_or_caller(owner)).transpose()?,
+                    scope,
+                    mounts,
+                )?;
+                let run = NewRun { agent, owner: &owner, limits, branch: branch.as_deref(), keep_sec: *keep_sec };
+                agents.start_run(&run, mounts).map(Response::Run)
+            }
+            Request::EndRun { agent, generation } => self.namespaces.end_run(agent, *generation).map(done),
+            Request::Undo { agent, last, dry_run } => {
+                self.managed_agent(caller, agent)?;
+                let authorize = |dir| self.require_subtree(caller, dir, Action::Write);
+                agents.undo(agent, (*last, *dry_run), &authorize, mounts).map(Response::Undone)
+            }
+
+            Request::ReadLog { filter, after, wait_ms } => {
+                self.read_log(caller, filter, (*after, Duration::from_millis(*wait_ms)), mounts).map(Response::Events)
+            }
+            Request::LogEnd => Ok(Response::Events(EventPage { next: self.log.end()?, ..EventPage::default() })),
+            Request::VerifyLog => self.log.verify().map(Response::Verified),
+            Request::ConfigureLog { retention_sec, spool_events } => {
+                self.log.configure(*retention_sec, *spool_events).map(Response::LogSettings)
+            }
+        }
+    }
+
+    fn tuple(&self, text: &TupleText, mounts: &MountMap) -> Result<Tuple> {
+        let (object, condition) =
+            (self.rebac.parse_object(&text.object, mounts)?, parse_condition(text.condition.as_ref())?);
+        Ok(Tuple { object, relation: text.relation.clone(), user: parse_grantee(&text.user)?, condition })
+    }
+
+    /// Returns the owner of the agent that is to run, and the run's own limits.
+    fn run_limits(
+        &self,
+        caller: &Caller,
+        name: &str,
+        owner: Option<Principal>,
+        scope: &Scope,
+        mounts: &MountMap,
+    ) -> Result<(Principal, Option<crate::agents::Limits>)> {
+        let Some(agent) = store::named(&mut self.db.read()?, name)? else {
+            let owner = owner.map_or_else(|| caller.identity(), Ok)?;
+            let has_paths = !scope.read.is_empty() || !scope.write.is_empty();
+            return Ok((owner.clone(), has_paths.then(|| self.limits(caller, &owner, scope, mounts)).transpose()?));
+        };
+        if owner.is_some_and(|owner| owner != agent.owner) {
+            return Err(invalid!("agent {name:?} belongs to {}: leave --for out, or choose another name", agent.owner));
+        }
+        if !scope.read.is_empty() || !scope.write.is_empty() {
+            return Ok((agent.owner.clone(), Some(self.limits(caller, &agent.owner, scope, mounts)?)));
+        }
+        // Without paths, a run's patterns add to the registered scope.
+        let Some(registered) = agent.record.limits else { return Ok((agent.owner, None)) };
+        let rules = self.limits(caller, &agent.owner, scope, mounts)?;
+        Ok((agent.owner, Some(crate::agents::Limits { anchors: registered.anchors, ..rules })))
+    }
+
+    fn read_log(
+        &self,
+        caller: &Caller,
+        filter: &LogFilter,
+        (after, wait): (Option<u64>, Duration),
+        mounts: &MountMap,
+    ) -> Result<EventPage> {
+        let principals = match filter.principal.as_deref().map(Principal::parse).transpose()? {
+            Some(agent @ Principal::Agent(_)) => store::family(&mut self.db.read()?, &agent)?,
+            other => Vec::from_iter(other),
+        };
+        let view = (!caller.is_admin()).then(|| self.viewpoint(caller)).transpose()?;
+        let shows =
+            |key: &FileKey, path: &Path| view.as_ref().is_some_and(|view| view.could_read(key, path) == Ok(true));
+        let selection = Selection {
+            principals: principals.iter().map(Principal::to_string).collect(),
+            ops: &filter.ops,
+            since_sec: filter.since_sec,
+            below: filter.path.as_ref().map(|path| mounts.to_volume(&path.0)).transpose()?,
+            is_visible: view.is_some().then_some(&shows),
+        };
+        // A viewpoint does not follow revocations, so it must not outlive one for long.
+        self.log.read(
+            &selection,
+            after,
+            if view.is_some() { wait.min(Duration::from_millis(500)) } else { wait },
+            mounts,
+        )
+    }
+}

@@ -1,0 +1,200 @@
+//! [`Services`]: builds the built-in services, loads them when they are needed, and answers requests to them.
+
+mod access;
+mod dispatch;
+
+use std::sync::Arc;
+
+use nexus_kernel::{Error as KernelError, FileId, Ino};
+use parking_lot::Mutex;
+
+use crate::agents::Agents;
+use crate::api::{Action, ServiceInfo};
+use crate::auth::{Auth, Credential};
+use crate::db::{Db, Revision};
+use crate::error::{Error, Result, invalid};
+use crate::event_bus::EventBus;
+use crate::event_log::EventLog;
+use crate::host::Host;
+use crate::namespaces::{Namespaces, View};
+use crate::principal::{Caller, Principal};
+use crate::rebac::Rebac;
+use crate::registry::{Metric, Service, ServiceRegistry};
+use crate::tree::Tree;
+
+/// The built-in services of an open volume. Until one is loaded, they run nothing and store nothing.
+pub struct Services {
+    registry: Arc<ServiceRegistry>,
+    host: Arc<dyn Host>,
+    tree: Tree,
+    db: Arc<Db>,
+    log: Arc<EventLog>,
+    auth: Arc<Auth>,
+    rebac: Arc<Rebac>,
+    agents: Arc<Agents>,
+    namespaces: Arc<Namespaces>,
+    /// The services to load at the next start. Held while any are loaded or unloaded.
+    remembered: Mutex<Vec<String>>,
+}
+
+impl Services {
+    /// Offers the built-in services to `registry`.
+    pub fn new(host: Arc<dyn Host>, registry: Arc<ServiceRegistry>) -> Result<Services> {
+        let (tree, db) = (Tree::new(host.clone()), Arc::new(Db::new(host.clone())));
+        let bus = Arc::new(EventBus::new(host.clone()));
+        let revision = Arc::new(Revision::new(db.clone(), bus.clone()));
+        let log = EventLog::new(host.clone(), db.clone(), bus.clone());
+        let auth = Arc::new(Auth::new(db.clone(), revision.clone(), log.clone()));
+        let rebac = Arc::new(Rebac::new(db.clone(), revision.clone(), tree.clone()));
+        let agents = Arc::new(Agents::new(host.clone(), db.clone(), revision.clone(), log.clone()));
+        let namespaces =
+            Namespaces::new(host.clone(), (db.clone(), revision), (log.clone(), rebac.clone(), agents.clone()));
+        let all: [Arc<dyn Service>; 6] =
+            [bus, log.clone(), auth.clone(), rebac.clone(), agents.clone(), namespaces.clone()];
+        all.into_iter().try_for_each(|service| registry.offer(service))?;
+        Ok(Services { registry, host, tree, db, log, auth, rebac, agents, namespaces, remembered: Mutex::default() })
+    }
+
+    /// Loads the services that were loaded when the volume was last open. One that fails stays remembered.
+    pub fn resume(&self, names: Vec<String>) {
+        let mut remembered = self.remembered.lock();
+        for name in &names {
+            if let Err(error) = self.registry.load_named(name) {
+                tracing::error!("cannot load the service {name:?}: {error}");
+            }
+        }
+        *remembered = names;
+    }
+
+    /// Loads a service and those that it needs, also at later starts. Returns those that were not loaded before.
+    pub fn load(&self, name: &str) -> Result<Vec<String>> {
+        if self.registry.watch(name).strong_count() > 0 {
+            return Ok(Vec::new());
+        }
+        let mut remembered = self.remembered.lock();
+        self.require_known(name)?;
+        let loaded =
+            self.registry.load_named(name).map_err(|error| invalid!("cannot load the service {name}: {error}"))?;
+        let new: Vec<_> = loaded.iter().filter(|name| !remembered.contains(name)).cloned().collect();
+        remembered.extend(new);
+        self.host.remember(&remembered).map(|()| loaded)
+    }
+
+    /// Unloads a service and those that need it, which closes their views for good. Returns their names.
+    pub fn unload(&self, name: &str) -> Result<Vec<String>> {
+        let mut remembered = self.remembered.lock();
+        self.require_known(name)?;
+        let mut gone = self.registry.list();
+        match self.registry.unload(name) {
+            Ok(()) | Err(KernelError::NotFound) => gone.retain(|name| self.registry.get(name).is_none()),
+            Err(error) => return Err(error.into()),
+        }
+        remembered.retain(|other| other != name && !gone.contains(other));
+        self.host.remember(&remembered)?;
+        if gone.iter().any(|name| name == EventLog::NAME) {
+            self.log.stop_journals();
+        }
+        Ok(gone)
+    }
+
+    fn require_known(&self, name: &str) -> Result<()> {
+        let is_known = self.list().iter().any(|service| service.name == name);
+        is_known
+            .then_some(())
+            .ok_or_else(|| invalid!("there is no service {name:?}: `nexus-fuse service ls` lists them"))
+    }
+
+    fn list(&self) -> Vec<ServiceInfo> {
+        let (mut all, loaded) = (self.registry.offered(), self.registry.loaded());
+        let is_in = |services: &[Arc<dyn Service>], name: &str| services.iter().any(|other| other.name() == name);
+        all.extend(loaded.iter().filter(|service| !is_in(&all, service.name())).cloned().collect::<Vec<_>>());
+        let describe = |service: &Arc<dyn Service>| ServiceInfo {
+            name: service.name().to_owned(),
+            loaded: is_in(&loaded, service.name()),
+            needs: service.needs().iter().map(|name| (*name).to_owned()).collect(),
+            summary: service.summary().to_owned(),
+        };
+        all.iter().map(describe).collect()
+    }
+
+    /// The figures of all loaded services.
+    pub fn metrics(&self) -> Vec<Metric> {
+        self.registry.loaded().iter().flat_map(|service| service.metrics()).collect()
+    }
+
+    /// Identifies a caller. `source`, such as `uid 1001`, is what failed attempts are counted and logged by.
+    pub fn authenticate(&self, credential: Credential<'_>, source: &str) -> Result<Caller> {
+        // A stranger must not be able to load it.
+        if self.registry.watch(Auth::NAME).strong_count() == 0 {
+            return Err(Error::Denied(
+                "only the volume's owner is admitted while the service auth is not loaded".into(),
+            ));
+        }
+        self.auth.authenticate(credential, source)
+    }
+
+    /// Fails unless the caller is an admin, or has a right on a file and on everything below it.
+    pub fn require_subtree(&self, caller: &Caller, dir: FileId, action: Action) -> Result<()> {
+        if caller.is_admin() {
+            return Ok(());
+        }
+        self.load_for(caller, Namespaces::NAME)?;
+        match self.namespaces.viewpoint(&caller.identity()?)?.allows_everywhere(dir, action) {
+            Ok(true) => Ok(()),
+            Ok(false) | Err(Error::Volume(_)) => {
+                Err(Error::Denied(format!("this needs the right to {action} the directory and everything below it")))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Records a command that has changed something or has been refused, if the event log is loaded.
+    pub fn record_command(&self, caller: &Caller, description: &str, refusal: Option<&str>) {
+        let who = caller.principal.clone().unwrap_or_else(|| Principal::Owner.to_string());
+        match refusal {
+            None => self.log.note_action(&who, "admin", description.to_owned()),
+            Some(reason) => self.log.note_action(&who, "denied", format!("{description}: {reason}")),
+        }
+    }
+
+    /// Opens the view of a user or agent, or that of one `run` of an agent. It is for admins only.
+    pub fn open_view(&self, principal: &str, run: Option<u64>) -> Result<View> {
+        self.load(Namespaces::NAME)?;
+        self.namespaces.open(self.principal(principal)?, run, &self.registry)
+    }
+
+    /// Runs `share`, which turns the directory `dir` into a zone, and carries grants and scopes over to that zone.
+    pub fn carrying_over<T, E: From<String>>(&self, dir: FileId, share: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+        if !self.host.has_records() {
+            return share();
+        }
+        let before = || -> Result<_> {
+            self.db.read()?.counter("schema")?;
+            let (parent, name) = self.host.fs().parent_and_name(dir)?;
+            Ok((self.tree.key(dir)?, parent, name))
+        };
+        let (top, parent, name) = match before() {
+            Err(error @ Error::Store(_)) => {
+                return Err(format!("cannot carry the directory's grants over: {error}").into());
+            }
+            Err(_) => return share(),
+            Ok(found) => found,
+        };
+        let shared = share()?;
+        let carried = self.tree.child(parent, &name).and_then(|root| {
+            let first_new = self.tree.zone(dir.zone())?.usage()?.next_ino;
+            if root.node.ino() == Ino::ROOT { self.rebac.carry_over(top, first_new, root.node.zone()) } else { Ok(()) }
+        });
+        carried.map_err(|error| format!("the directory is a zone now, but its grants must be given again: {error}"))?;
+        Ok(shared)
+    }
+
+    /// Loads the service that a request needs. An agent cannot undo an admin's decision to unload it.
+    fn load_for(&self, caller: &Caller, name: &str) -> Result<()> {
+        let is_agent = matches!(caller.identity()?, Principal::Agent(_));
+        if is_agent && self.registry.watch(name).strong_count() == 0 {
+            return Err(Error::Denied(format!("the service {name} is not loaded")));
+        }
+        self.load(name).map(drop)
+    }
+}

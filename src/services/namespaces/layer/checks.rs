@@ -1,0 +1,170 @@
+//! [`Checker`]: the decisions of one call, made from one viewpoint.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use nexus_kernel::fs::Attr;
+use nexus_kernel::model::{FileKind, Inode};
+use nexus_kernel::vfs::{Handle, is_attached};
+use nexus_kernel::{Error, FileId, RequestContext, Result};
+
+use super::ViewFs;
+use crate::api::Action;
+use crate::namespaces::viewpoint::{Place, Viewpoint};
+
+pub struct Checker<'a> {
+    fs: &'a ViewFs,
+    /// The operation, for the record of a denial.
+    op: &'static str,
+    pub view: Arc<Viewpoint>,
+}
+
+/// Turns a failure to decide into a denial.
+fn decide<T>(fs: &ViewFs, result: crate::Result<T>) -> Result<T> {
+    result.map_err(|error| match error {
+        crate::Error::Volume(error) => error,
+        error => {
+            fs.session.record_denial(None, &error.to_string());
+            Error::AccessDenied
+        }
+    })
+}
+
+/// Leaves out what a directory's attributes say about its entries.
+pub fn bare(attr: Attr) -> Attr {
+    let time = attr.inode.btime;
+    Attr { inode: Inode { nlink: 1, size: 0, atime: time, mtime: time, ctime: time, ..attr.inode }, ..attr }
+}
+
+/// Returns attributes as the view shows them.
+pub fn present(attr: Attr, place: &Place) -> Attr {
+    if place.standing.rights.read { attr } else { bare(attr) }
+}
+
+impl<'a> Checker<'a> {
+    pub(super) fn new(fs: &'a ViewFs, op: &'static str) -> Result<Checker<'a>> {
+        Ok(Checker { view: decide(fs, fs.session.viewpoint())?, fs, op })
+    }
+
+    pub fn decide<T>(&self, result: crate::Result<T>) -> Result<T> {
+        decide(self.fs, result)
+    }
+
+    /// Records a denial, and returns `error`.
+    pub fn deny(&self, place: &Place, error: Error) -> Error {
+        self.fs.session.record_denial(Some(place), self.op);
+        error
+    }
+
+    pub fn require(&self, place: &Place, action: Action) -> Result<()> {
+        if place.standing.rights.allows(action) { Ok(()) } else { Err(self.deny(place, Error::AccessDenied)) }
+    }
+
+    /// Fails if the descriptor is fenced.
+    pub fn through(self, file: FileId, handle: Handle) -> Result<Self> {
+        let open = self
+            .fs
+            .open
+            .lock()
+            .get(&file)
+            .and_then(|open| Some((open.place.clone(), open.handles.get(&handle)?.fence)));
+        let (place, fence) = open.ok_or(Error::BadHandle)?;
+        if fence == self.view.policy.fence() { Ok(self) } else { Err(self.deny(&place, Error::AccessDenied)) }
+    }
+
+    /// Fails with `NotFound` unless the view shows the place.
+    pub fn shown(&self, place: Arc<Place>) -> Result<Arc<Place>> {
+        let is_shown = place.id == self.fs.root || self.decide(self.view.shows(&place))?;
+        if is_shown { Ok(place) } else { Err(self.deny(&place, Error::NotFound)) }
+    }
+
+    pub fn directory(&self, dir: FileId) -> Result<Arc<Place>> {
+        self.shown(self.decide(self.view.directory(dir))?)
+    }
+
+    /// Returns the place of a file that the view shows, or that is open through it.
+    pub fn visible(&self, file: FileId) -> Result<Arc<Place>> {
+        let opened_at = || self.fs.open.lock().get(&file).map(|open| open.place.clone());
+        match self.decide(self.view.locate(file)) {
+            Ok(place) if place.standing.rights.read || opened_at().is_some() => Ok(place),
+            Ok(place) => self.shown(place),
+            Err(Error::NotFound) if self.fs.inner.cache().peek(file).is_none_or(|inode| inode.nlink == 0) => {
+                // The directories that it was in may be gone too.
+                let last = opened_at().ok_or(Error::NotFound)?;
+                let dir =
+                    last.upward().skip(1).find_map(|dir| self.view.directory(dir.id).ok()).ok_or(Error::NotFound)?;
+                self.decide(self.view.entry(&dir, last.name.clone(), Some(file).filter(|file| !is_attached(*file))))
+                    .map(|place| Arc::new(place.of(file)))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the place of a file on which the principal has a right.
+    pub fn file(&self, file: FileId, action: Action) -> Result<Arc<Place>> {
+        let place = self.visible(file)?;
+        self.require(&place, action).map(|()| place)
+    }
+
+    /// Looks up a name without keeping a reference, and says whether the view shows it.
+    pub fn find(&self, ctx: &RequestContext, dir: &Arc<Place>, name: &[u8]) -> Result<Option<(Place, Attr, bool)>> {
+        let (inner, tree) = (&self.fs.inner, self.view.tree());
+        let mut attr = match inner.lookup(ctx, dir.id, name) {
+            Err(Error::NotFound) => return Ok(None),
+            found => found?,
+        };
+        if is_attached(attr.node) {
+            inner.forget(attr.node, 1);
+        } else if tree.shown(attr.node) != attr.node {
+            attr = inner.getattr(ctx, tree.shown(attr.node), None)?;
+        }
+        let place = match self.decide(self.view.existing(dir, Bytes::copy_from_slice(name), attr.node)) {
+            Err(Error::NotFound) => return Ok(None),
+            place => place?,
+        };
+        let is_shown = self.decide(self.view.shows(&place))?;
+        Ok(Some((place, attr, is_shown)))
+    }
+
+    /// Looks up a name that the view shows.
+    pub fn named(&self, ctx: &RequestContext, dir: &Arc<Place>, name: &[u8]) -> Result<(Place, Attr)> {
+        match self.find(ctx, dir, name)? {
+            Some((place, attr, true)) => Ok((place, attr)),
+            Some((place, ..)) => Err(self.deny(&place, Error::NotFound)),
+            None => Err(Error::NotFound),
+        }
+    }
+
+    /// Checks that a name can be removed.
+    pub fn removable(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<(Place, Attr)> {
+        let dir = self.directory(dir)?;
+        let (place, attr) = self.named(ctx, &dir, name)?;
+        let is_allowed = dir.standing.rights.write && place.standing.rights.write;
+        if is_allowed { Ok((place, attr)) } else { Err(self.deny(&place, Error::AccessDenied)) }
+    }
+
+    /// Checks that a name can be given to `file`, or to a new file.
+    pub fn new_name(&self, (dir, name): (FileId, &[u8]), file: Option<FileId>, is_symlink: bool) -> Result<Place> {
+        let dir = self.directory(dir)?;
+        let place = self.decide(self.view.entry(&dir, Bytes::copy_from_slice(name), file))?;
+        // A link named `.git` would let `.git/config` be written at another path.
+        let evades = is_symlink && place.standing.rules.leads_to_read_only;
+        let is_allowed = dir.standing.rights.write && place.standing.rights.write && !evades;
+        if is_allowed { Ok(place) } else { Err(self.deny(&place, Error::AccessDenied)) }
+    }
+
+    /// Checks that a file can get another name without gaining rights or leaving a rule. EXDEV makes programs copy it.
+    pub fn carry(&self, (source, attr): (&Place, &Attr), to: (FileId, &[u8])) -> Result<Place> {
+        if source.id.zone() != to.0.zone() {
+            self.directory(to.0)?;
+            return Err(if attr.node.ino() == nexus_kernel::Ino::ROOT { Error::Busy } else { Error::CrossZone });
+        }
+        let target = self.new_name(to, Some(source.id), attr.inode.kind == FileKind::Symlink)?;
+        let (old, new) = (&source.standing, &target.standing);
+        if attr.inode.is_dir() && !old.rules.continues_like(&new.rules) {
+            return Err(self.deny(source, Error::AccessDenied));
+        }
+        let gains = !old.rights.write || new.user.share && !old.user.share;
+        if gains { Err(self.deny(source, Error::CrossZone)) } else { Ok(target) }
+    }
+}

@@ -1,0 +1,431 @@
+//! The layer that enforces a view: it hides, authorizes, and records opens and denials. All three need the same walk
+//! from a file to the root, so one layer does them.
+
+mod checks;
+
+use std::collections::HashMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use nexus_kernel::command::{NewKind, RangeOp, RenameMode};
+use nexus_kernel::fs::{Attr, DirEntry, LockFound, LockRequest, Seek, XattrFlags};
+use nexus_kernel::model::{FileKind, InodeFlags, Protection, XATTR_ACL_ACCESS};
+use nexus_kernel::vfs::{DirSink, Handle, Layer, OpenFlags, Opened, Position, SetAttr, Stage, is_attached};
+use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result, forward};
+use parking_lot::Mutex;
+
+use super::session::Session;
+use super::viewpoint::{Place, Viewpoint};
+use crate::api::Action;
+use checks::{Checker, present};
+
+pub struct ViewLayer {
+    pub session: Arc<Session>,
+    /// The directory that the front end serves.
+    pub root: FileId,
+}
+
+impl Layer for ViewLayer {
+    fn stage(&self) -> Stage {
+        Stage::Authorization
+    }
+
+    fn wrap(&self, inner: Arc<dyn FileSystem>) -> Arc<dyn FileSystem> {
+        Arc::new(ViewFs { inner, session: self.session.clone(), root: self.root, open: Mutex::default() })
+    }
+}
+
+struct ViewFs {
+    inner: Arc<dyn FileSystem>,
+    session: Arc<Session>,
+    root: FileId,
+    open: Mutex<HashMap<FileId, OpenFile>>,
+}
+
+/// A file that is open through the view.
+struct OpenFile {
+    /// Where it was last opened. That place decides its rights once it has no name.
+    place: Arc<Place>,
+    handles: HashMap<Handle, OpenHandle>,
+}
+
+struct OpenHandle {
+    /// The policy's fence at the open.
+    fence: u64,
+    has_written: bool,
+}
+
+impl ViewFs {
+    /// Starts the checks of one call.
+    fn check(&self, op: &'static str) -> Result<Checker<'_>> {
+        Checker::new(self, op)
+    }
+
+    fn track(&self, view: &Viewpoint, place: Arc<Place>, handle: Handle) {
+        let mut open = self.open.lock();
+        let file = open.entry(place.id).or_insert_with(|| OpenFile { place: place.clone(), handles: HashMap::new() });
+        file.place = place;
+        file.handles.insert(handle, OpenHandle { fence: view.policy.fence(), has_written: false });
+    }
+
+    /// Counts a reference to a file of an attached bucket, and remembers its name.
+    fn note_name(&self, file: FileId, dir: FileId, name: &[u8], references: u64) {
+        if is_attached(file) {
+            let link = crate::tree::Link { dir, name: Bytes::copy_from_slice(name) };
+            let mut names = self.session.bucket_names.lock();
+            let count = names.get(&file).map_or(0, |(_, count)| *count) + references;
+            (count > 0).then(|| names.insert(file, (link, count)));
+        }
+    }
+
+    /// Records a change in an attached bucket, which has no journal.
+    fn changed(&self, op: &str, place: &Place, target: Option<&Place>) {
+        if is_attached(place.id)
+            && let Err(error) = self.session.record(op, place, target, "")
+        {
+            tracing::debug!("cannot record a change in an attached bucket: {error}");
+        }
+    }
+
+    /// Checks a change of a file's attributes, and makes it.
+    fn change<T>(&self, op: &'static str, file: FileId, change: impl FnOnce() -> Result<T>) -> Result<T> {
+        let place = self.check(op)?.file(file, Action::Write)?;
+        change().inspect(|_| self.changed(op, &place, None))
+    }
+
+    /// Checks a change of content. Rights are checked each time, so that a revocation stops open descriptors.
+    fn check_write(&self, file: FileId, handle: Handle) -> Result<()> {
+        let place = self.check("write")?.through(file, handle)?.file(file, Action::Write)?;
+        let mut open = self.open.lock();
+        let state = open.get_mut(&file).and_then(|open| open.handles.get_mut(&handle));
+        if state.is_some_and(|state| !std::mem::replace(&mut state.has_written, true)) {
+            drop(open);
+            self.changed("write", &place, None);
+        }
+        Ok(())
+    }
+
+    fn remove(
+        &self,
+        op: &'static str,
+        ctx: &RequestContext,
+        (dir, name): (FileId, &[u8]),
+        remove: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        let (place, _) = self.check(op)?.removable(ctx, dir, name)?;
+        remove().inspect(|()| self.changed(op, &place, None))
+    }
+
+    /// Returns an entry of a listing as the view shows it, if it does.
+    fn listed(
+        &self,
+        check: &Checker<'_>,
+        ctx: &RequestContext,
+        dir: &Arc<Place>,
+        mut entry: DirEntry,
+    ) -> Result<Option<DirEntry>> {
+        if matches!(&*entry.name, b"." | b"..") {
+            return Ok(Some(entry));
+        }
+        let is_dir = matches!(entry.kind, FileKind::Directory | FileKind::Mount);
+        let is_mount_point =
+            || self.inner.cache().peek(entry.node).is_some_and(|inode| inode.flags.has(InodeFlags::MOUNT));
+        if is_dir && (self.session.tree.shown(entry.node) != entry.node || is_mount_point()) {
+            let found = check.find(ctx, dir, &entry.name)?;
+            return Ok(found.filter(|(.., is_shown)| *is_shown).map(|_| DirEntry { attr: None, ..entry }));
+        }
+        let place = check.decide(check.view.existing(dir, entry.name.clone(), entry.node))?;
+        entry.attr = entry.attr.map(|attr| present(attr, &place));
+        Ok((place.standing.rights.read || is_dir && check.decide(check.view.shows(&place))?).then_some(entry))
+    }
+}
+
+impl FileSystem for ViewFs {
+    // Closing, syncing and unlocking must work for a fenced descriptor, and change nothing that was not allowed before.
+    forward!(inner: flush, fsync, releasedir, fsyncdir, statfs, unlock, errno, cache);
+
+    fn lookup(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<Attr> {
+        let check = self.check("lookup")?;
+        if matches!(name, b"." | b"..") {
+            let place = check.decide(check.view.locate(dir)).and_then(|place| check.shown(place))?;
+            let place = place.parent.clone().filter(|_| name == b".." && dir != self.root).unwrap_or(place);
+            let attr = self.inner.lookup(ctx, place.id, b".")?;
+            place.parent.iter().for_each(|parent| self.note_name(attr.node, parent.id, &place.name, 1));
+            return Ok(present(attr, &place));
+        }
+        let (place, attr) = check.named(ctx, &check.directory(dir)?, name)?;
+        // Only buckets count references, and the check has returned its own.
+        if !is_attached(attr.node) {
+            return Ok(present(attr, &place));
+        }
+        let attr = self.inner.lookup(ctx, dir, name)?;
+        self.note_name(attr.node, dir, name, 1);
+        Ok(present(attr, &place))
+    }
+
+    fn forget(&self, file: FileId, count: u64) {
+        if is_attached(file) {
+            let mut names = self.session.bucket_names.lock();
+            match names.get_mut(&file) {
+                Some((_, left)) if *left > count => *left -= count,
+                _ => drop(names.remove(&file)),
+            }
+        }
+        self.inner.forget(file, count);
+    }
+
+    fn getattr(&self, ctx: &RequestContext, file: FileId, handle: Option<Handle>) -> Result<Attr> {
+        if file == self.root {
+            // A mount whose root fails cannot even be unmounted by its path.
+            let place = self.session.viewpoint().and_then(|view| view.directory(file));
+            let attr = self.inner.getattr(ctx, file, handle)?;
+            return Ok(place.map_or_else(|_| checks::bare(attr), |place| present(attr, &place)));
+        }
+        let check = self.check("stat")?;
+        let shown = check.decide(check.view.locate(file)).and_then(|place| check.shown(place));
+        let attr = self.inner.getattr(ctx, file, handle)?;
+        match shown {
+            Ok(place) => Ok(present(attr, &place)),
+            Err(Error::NotFound) if self.open.lock().contains_key(&file) => Ok(attr),
+            // A removed directory can still be somebody's working directory.
+            Err(Error::NotFound) if attr.inode.nlink == 0 => Ok(attr),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn setattr(&self, ctx: &RequestContext, file: FileId, handle: Option<Handle>, change: &SetAttr) -> Result<Attr> {
+        let op = if change.size.is_some() { "truncate" } else { "setattr" };
+        if let Some(handle) = handle.filter(|_| change.size.is_some()) {
+            self.check(op)?.through(file, handle)?;
+        }
+        self.change(op, file, || self.inner.setattr(ctx, file, handle, change))
+    }
+
+    fn set_protection(&self, ctx: &RequestContext, file: FileId, protection: Protection) -> Result<()> {
+        self.change("setattr", file, || self.inner.set_protection(ctx, file, protection))
+    }
+
+    fn readlink(&self, ctx: &RequestContext, file: FileId) -> Result<Bytes> {
+        self.check("readlink")?.file(file, Action::Read)?;
+        self.inner.readlink(ctx, file)
+    }
+
+    fn mknod(&self, ctx: &RequestContext, dir: FileId, name: &[u8], kind: NewKind, mode: u32) -> Result<Attr> {
+        let op = match kind {
+            NewKind::Directory => "mkdir",
+            NewKind::Symlink(_) => "symlink",
+            _ => "create",
+        };
+        let place = self.check(op)?.new_name((dir, name), None, op == "symlink")?;
+        let attr = self.inner.mknod(ctx, dir, name, kind, mode)?;
+        self.note_name(attr.node, dir, name, 1);
+        self.changed(op, &place, None);
+        Ok(attr)
+    }
+
+    fn link(&self, ctx: &RequestContext, file: FileId, dir: FileId, name: &[u8]) -> Result<Attr> {
+        let check = self.check("link")?;
+        let source = check.file(file, Action::Read)?;
+        check.carry((&source, &self.inner.getattr(ctx, file, None)?), (dir, name))?;
+        self.inner.link(ctx, file, dir, name).inspect(|attr| self.note_name(attr.node, dir, name, 1))
+    }
+
+    fn unlink(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<()> {
+        self.remove("unlink", ctx, (dir, name), || self.inner.unlink(ctx, dir, name))
+    }
+
+    fn rmdir(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<()> {
+        self.remove("rmdir", ctx, (dir, name), || self.inner.rmdir(ctx, dir, name))
+    }
+
+    fn rename(
+        &self,
+        ctx: &RequestContext,
+        from: (FileId, &[u8]),
+        to: (FileId, &[u8]),
+        mode: RenameMode,
+        whiteout: bool,
+    ) -> Result<()> {
+        let check = self.check("rename")?;
+        let (source, attr) = check.removable(ctx, from.0, from.1)?;
+        let target = check.carry((&source, &attr), to)?;
+        let replaced = check.find(ctx, &check.directory(to.0)?, to.1)?;
+        if let Some((place, attr, _)) = replaced.as_ref().filter(|_| mode != RenameMode::NoReplace) {
+            check.require(place, Action::Write)?;
+            if mode == RenameMode::Exchange {
+                check.carry((place, attr), from)?;
+            }
+        }
+        self.inner.rename(ctx, from, to, mode, whiteout)?;
+        self.note_name(attr.node, to.0, to.1, 0);
+        self.changed("rename", &source, Some(&target));
+        Ok(())
+    }
+
+    fn open(&self, ctx: &RequestContext, file: FileId, flags: OpenFlags) -> Result<Opened> {
+        let check = self.check("open")?;
+        let place = check.file(file, if flags.write || flags.truncate { Action::Write } else { Action::Read })?;
+        let opened = self.inner.open(ctx, file, flags)?;
+        let access =
+            [("read", flags.read), ("write", flags.write)].into_iter().filter_map(|(word, is)| is.then_some(word));
+        let recorded = self.session.record("open", &place, None, &access.collect::<Vec<_>>().join(" "));
+        check.decide(recorded).inspect_err(|_| drop(self.inner.release(ctx, file, opened.handle)))?;
+        self.track(&check.view, place, opened.handle);
+        Ok(opened)
+    }
+
+    fn create(
+        &self,
+        ctx: &RequestContext,
+        dir: FileId,
+        name: &[u8],
+        mode: u32,
+        flags: OpenFlags,
+    ) -> Result<(Attr, Opened)> {
+        let check = self.check("create")?;
+        let place = check.new_name((dir, name), None, false)?;
+        let (attr, opened) = match self.inner.create(ctx, dir, name, mode, flags) {
+            // The caller would go on to open a file that it cannot find.
+            Err(Error::Exists) if matches!(check.find(ctx, &check.directory(dir)?, name)?, Some((.., false))) => {
+                return Err(check.deny(&place, Error::AccessDenied));
+            }
+            created => created?,
+        };
+        self.note_name(attr.node, dir, name, 1);
+        self.changed("create", &place, None);
+        self.track(&check.view, Arc::new(place.of(attr.node)), opened.handle);
+        Ok((attr, opened))
+    }
+
+    fn tmpfile(&self, ctx: &RequestContext, dir: FileId, mode: u32) -> Result<(Attr, Opened)> {
+        let check = self.check("create")?;
+        let place = check.new_name((dir, b""), None, false)?;
+        let (attr, opened) = self.inner.tmpfile(ctx, dir, mode)?;
+        self.track(&check.view, Arc::new(place.of(attr.node)), opened.handle);
+        Ok((attr, opened))
+    }
+
+    fn read(&self, ctx: &RequestContext, file: FileId, handle: Handle, offset: u64, out: &mut [u8]) -> Result<usize> {
+        self.check("read")?.through(file, handle)?;
+        self.inner.read(ctx, file, handle, offset, out)
+    }
+
+    fn write(&self, ctx: &RequestContext, file: FileId, handle: Handle, at: Position, data: &[u8]) -> Result<usize> {
+        self.check_write(file, handle)?;
+        self.inner.write(ctx, file, handle, at, data)
+    }
+
+    fn release(&self, ctx: &RequestContext, file: FileId, handle: Handle) -> Result<()> {
+        let mut open = self.open.lock();
+        if open.get_mut(&file).is_some_and(|open| open.handles.remove(&handle).is_some() && open.handles.is_empty()) {
+            open.remove(&file);
+        }
+        drop(open);
+        self.inner.release(ctx, file, handle)
+    }
+
+    fn fallocate(
+        &self,
+        ctx: &RequestContext,
+        file: FileId,
+        handle: Handle,
+        op: RangeOp,
+        range: (u64, u64),
+    ) -> Result<()> {
+        self.check_write(file, handle)?;
+        self.inner.fallocate(ctx, file, handle, op, range)
+    }
+
+    fn seek(&self, ctx: &RequestContext, file: FileId, handle: Handle, offset: u64, what: Seek) -> Result<u64> {
+        self.check("read")?.through(file, handle)?;
+        self.inner.seek(ctx, file, handle, offset, what)
+    }
+
+    fn copy_file_range(
+        &self,
+        ctx: &RequestContext,
+        from: (FileId, Handle, u64),
+        to: (FileId, Handle, u64),
+        len: u64,
+    ) -> Result<u64> {
+        self.check("read")?.through(from.0, from.1)?;
+        self.check_write(to.0, to.1)?;
+        self.inner.copy_file_range(ctx, from, to, len)
+    }
+
+    fn opendir(&self, ctx: &RequestContext, dir: FileId) -> Result<Handle> {
+        self.check("list")?.directory(dir)?;
+        self.inner.opendir(ctx, dir)
+    }
+
+    fn readdir(
+        &self,
+        ctx: &RequestContext,
+        dir: FileId,
+        handle: Handle,
+        mut cookie: u64,
+        with_attr: bool,
+        sink: &mut DirSink<'_>,
+    ) -> Result<()> {
+        let check = self.check("list")?;
+        let place = check.directory(dir)?;
+        // A call that passes nothing marks the end, so it must go on past pages of hidden entries.
+        loop {
+            let (start, mut has_passed, mut failed) = (cookie, false, Ok(()));
+            self.inner.readdir(ctx, dir, handle, start, with_attr, &mut |entry| {
+                let (file, name, has_reference) = (entry.node, entry.name.clone(), entry.attr.is_some());
+                cookie = entry.cookie;
+                match self.listed(&check, ctx, &place, entry) {
+                    Ok(Some(entry)) => {
+                        has_passed = true;
+                        sink(entry)?;
+                        self.note_name(file, dir, &name, u64::from(has_reference));
+                    }
+                    Ok(None) if has_reference && is_attached(file) => self.inner.forget(file, 1),
+                    Ok(None) => {}
+                    Err(error) => {
+                        failed = Err(error);
+                        return ControlFlow::Break(());
+                    }
+                }
+                ControlFlow::Continue(())
+            })?;
+            // After an error, the next call meets it again.
+            if has_passed || failed.is_err() || cookie == start {
+                return if has_passed { Ok(()) } else { failed };
+            }
+        }
+    }
+
+    fn getxattr(&self, ctx: &RequestContext, file: FileId, name: &[u8]) -> Result<Bytes> {
+        // Linux needs the ACL of a bare directory to let anybody through it.
+        match self.check("getxattr")?.visible(file)?.standing.rights.read || name == XATTR_ACL_ACCESS {
+            true => self.inner.getxattr(ctx, file, name),
+            false => Err(Error::NoAttribute),
+        }
+    }
+
+    fn setxattr(&self, ctx: &RequestContext, file: FileId, name: &[u8], value: &[u8], flags: XattrFlags) -> Result<()> {
+        self.change("setxattr", file, || self.inner.setxattr(ctx, file, name, value, flags))
+    }
+
+    fn listxattr(&self, ctx: &RequestContext, file: FileId) -> Result<Vec<u8>> {
+        let is_readable = self.check("listxattr")?.visible(file)?.standing.rights.read;
+        if is_readable { self.inner.listxattr(ctx, file) } else { Ok(Vec::new()) }
+    }
+
+    fn removexattr(&self, ctx: &RequestContext, file: FileId, name: &[u8]) -> Result<()> {
+        self.change("removexattr", file, || self.inner.removexattr(ctx, file, name))
+    }
+
+    fn test_lock(&self, ctx: &RequestContext, file: FileId, lock: &LockRequest) -> Result<Option<LockFound>> {
+        self.check("lock")?.file(file, Action::Read)?;
+        self.inner.test_lock(ctx, file, lock)
+    }
+
+    fn lock(&self, ctx: &RequestContext, file: FileId, handle: Handle, lock: &LockRequest, wait: bool) -> Result<()> {
+        self.check("lock")?.through(file, handle)?.file(file, Action::Read)?;
+        self.inner.lock(ctx, file, handle, lock, wait)
+    }
+}

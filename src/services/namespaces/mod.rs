@@ -1,0 +1,209 @@
+//! [`Namespaces`]: each principal's view, in which what it may not read does not exist.
+
+mod ancestors;
+mod layer;
+mod policy;
+mod rules;
+mod session;
+mod viewpoint;
+mod why;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use nexus_kernel::model::Author;
+use nexus_kernel::vfs::{Layer, chain};
+use nexus_kernel::{Error as KernelError, FileId, FileSystem, ZoneIndex};
+use parking_lot::Mutex;
+
+use crate::agents::{Agents, store};
+use crate::db::{Db, Revision};
+use crate::error::{Result, invalid};
+use crate::event_log::EventLog;
+use crate::host::Host;
+use crate::principal::Principal;
+use crate::rebac::Rebac;
+use crate::registry::{Context, Metric, Service, ServiceRegistry};
+use crate::tree::Tree;
+use crate::util::Worker;
+
+use policy::Policy;
+pub use rules::Rules;
+use session::Session;
+pub use viewpoint::Viewpoint;
+
+/// The interval between the heartbeats of agents whose run has a view.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Opens views.
+pub struct Namespaces {
+    this: Weak<Namespaces>,
+    host: Arc<dyn Host>,
+    db: Arc<Db>,
+    revision: Arc<Revision>,
+    log: Arc<EventLog>,
+    rebac: Arc<Rebac>,
+    agents: Arc<Agents>,
+    sessions: Mutex<Vec<Weak<Session>>>,
+    denials: AtomicU64,
+    worker: Mutex<Option<Worker>>,
+}
+
+/// The view of a user or agent, ready to be served.
+pub struct View {
+    session: Arc<Session>,
+    /// The layers of other services.
+    layers: Vec<Box<dyn Layer>>,
+}
+
+impl View {
+    /// The file system below the view must be a handle of this author's, from
+    /// [`NexusFs::new_mount_as`](nexus_kernel::NexusFs::new_mount_as).
+    pub fn author(&self) -> Author {
+        self.session.author.clone()
+    }
+
+    /// The branch that the view shows in place of its directory, if any.
+    pub fn branch(&self) -> Option<ZoneIndex> {
+        self.session.tree.branch()
+    }
+
+    /// Returns the part of `base` that is below `dir`, a path from the volume's root, as the principal sees it, and the id
+    /// of that directory.
+    pub fn wrap(&self, base: Arc<dyn FileSystem>, dir: &Path) -> Result<(Arc<dyn FileSystem>, FileId)> {
+        let root = self.session.tree.resolve(dir)?;
+        if !root.inode.is_dir() {
+            return Err(KernelError::NotDirectory.into());
+        }
+        let own = layer::ViewLayer { session: self.session.clone(), root: root.node };
+        let layers: Vec<&dyn Layer> = self.layers.iter().map(|layer| &**layer).chain([&own as &dyn Layer]).collect();
+        Ok((chain(base, &layers), root.node))
+    }
+
+    /// Returns the function to call when the view is no longer served. It closes the view, and ends its run.
+    pub fn closer(&self) -> impl FnOnce() + Send + 'static {
+        let session = self.session.clone();
+        move || session.close()
+    }
+}
+
+impl Namespaces {
+    pub const NAME: &str = "namespaces";
+
+    pub fn new(
+        host: Arc<dyn Host>,
+        (db, revision): (Arc<Db>, Arc<Revision>),
+        (log, rebac, agents): (Arc<EventLog>, Arc<Rebac>, Arc<Agents>),
+    ) -> Arc<Namespaces> {
+        Arc::new_cyclic(|this| Namespaces {
+            this: this.clone(),
+            host,
+            db,
+            revision,
+            log,
+            rebac,
+            agents,
+            sessions: Mutex::default(),
+            denials: AtomicU64::new(0),
+            worker: Mutex::default(),
+        })
+    }
+
+    /// Returns a principal's rights as they are now.
+    pub fn viewpoint(&self, principal: &Principal) -> Result<Viewpoint> {
+        let policy = if *principal == Principal::Owner { Policy::unlimited() } else { self.policy(principal)? };
+        Ok(Viewpoint::new(policy, Tree::new(self.host.clone()), Arc::default()))
+    }
+
+    fn policy(&self, principal: &Principal) -> Result<Policy> {
+        Policy::load(&mut self.db.read()?, &self.rebac, principal)
+    }
+
+    /// Opens the view of a principal, or that of one `run` of an agent.
+    pub fn open(self: &Arc<Self>, principal: Principal, run: Option<u64>, registry: &ServiceRegistry) -> Result<View> {
+        if principal == Principal::Owner {
+            return Err(invalid!("the volume's owner has no view: mount it without --as"));
+        }
+        let (mut layers, mut needs) = (Vec::new(), vec![registry.watch(Namespaces::NAME)]);
+        for service in registry.loaded() {
+            if let Some(layer) = service.layer(&principal.to_string()) {
+                needs.push(registry.watch(service.name()));
+                layers.push(layer);
+            }
+        }
+        let session = Arc::new(Session::open(self.clone(), principal, run, needs)?);
+        let mut sessions = self.sessions.lock();
+        sessions.retain(|session| session.strong_count() > 0);
+        sessions.push(Arc::downgrade(&session));
+        Ok(View { session, layers })
+    }
+
+    /// Closes the views of a run, and records its end.
+    pub fn end_run(&self, agent: &str, generation: u64) -> Result<()> {
+        let author = Author { principal: Principal::Agent(agent.to_owned()).to_string(), generation };
+        let mut views: Vec<_> = self.sessions.lock().iter().filter_map(Weak::upgrade).collect();
+        views.retain(|session| session.author == author && generation > 0);
+        views.iter().for_each(|session| session.close());
+        if views.is_empty() { self.agents.end_run(agent, generation) } else { Ok(()) }
+    }
+
+    fn open_sessions(&self) -> Vec<Arc<Session>> {
+        let all: Vec<_> = self.sessions.lock().iter().filter_map(Weak::upgrade).collect();
+        all.into_iter().filter(|session| session.is_open()).collect()
+    }
+
+    fn send_heartbeats(&self) -> Result<()> {
+        let sessions = self.open_sessions();
+        let running: BTreeSet<_> = sessions.iter().filter_map(|session| session.running_agent()).collect();
+        if running.is_empty() {
+            return Ok(());
+        }
+        self.db.transact(|sql| running.iter().try_for_each(|name| store::set_heartbeat(sql, name)))
+    }
+}
+
+impl Service for Namespaces {
+    fn name(&self) -> &str {
+        Namespaces::NAME
+    }
+
+    fn summary(&self) -> &str {
+        "the views of users and agents"
+    }
+
+    fn needs(&self) -> &[&str] {
+        &[Rebac::NAME, Agents::NAME]
+    }
+
+    fn start(&self, _: &Context) -> nexus_kernel::Result<()> {
+        let this = self.this.upgrade().ok_or(KernelError::Stale)?;
+        *self.worker.lock() = Some(Worker::spawn(Namespaces::NAME, move |stop| {
+            while stop.sleep(HEARTBEAT_INTERVAL) {
+                if let Err(error) = this.send_heartbeats() {
+                    tracing::debug!("cannot record the heartbeats of runs: {error}");
+                }
+            }
+        })?);
+        Ok(())
+    }
+
+    fn stop(&self) {
+        self.worker.lock().take();
+    }
+
+    fn metrics(&self) -> Vec<Metric> {
+        let (views, denials) = (self.open_sessions().len() as u64, self.denials.load(Ordering::Relaxed));
+        vec![
+            Metric { name: "nexus_views", help: "Open views of users and agents.", is_counter: false, value: views },
+            Metric {
+                name: "nexus_access_denials_total",
+                help: "File operations that a view has denied.",
+                is_counter: true,
+                value: denials,
+            },
+        ]
+    }
+}

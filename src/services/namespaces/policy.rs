@@ -1,0 +1,143 @@
+//! [`Policy`]: what decides a principal's rights at one revision, and how they follow from a directory's to its entries'.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::rules::{RuleState, Rules};
+use crate::agents::Anchor;
+use crate::agents::store::{self, Agent};
+use crate::auth::users;
+use crate::db::Sql;
+use crate::error::Result;
+use crate::principal::Principal;
+use crate::rebac::{Lineage, Rebac, Relations, Rights};
+use crate::tree::FileKey;
+
+/// A user's relations, intersected with the limits of each agent from the user down to the principal.
+pub struct Policy {
+    pub principal: Principal,
+    /// Tells the principal from an earlier one of the same name.
+    pub id: i64,
+    /// The principal if it is an agent, and the agents above it.
+    pub agents: Vec<Agent>,
+    /// `None` if the chain ends at the volume's owner, who may do everything.
+    pub relations: Option<Relations>,
+    /// The anchors of each set of limits, by directory.
+    pub scopes: Vec<HashMap<FileKey, Vec<Anchor>>>,
+    pub rules: Rules,
+}
+
+/// Everything that a policy knows about one path.
+#[derive(Clone, Default)]
+pub struct Standing {
+    pub lineage: Lineage,
+    /// What each scope allows.
+    pub reach: Arc<[Rights]>,
+    pub rules: RuleState,
+    /// The rights of the user at the top of the chain.
+    pub user: Rights,
+    /// The principal's rights.
+    pub rights: Rights,
+}
+
+impl Policy {
+    pub fn load(sql: &mut Sql<'_>, rebac: &Rebac, principal: &Principal) -> Result<Policy> {
+        let agents = match principal {
+            Principal::Agent(name) => store::chain(sql, name)?,
+            _ => Vec::new(),
+        };
+        let user = match agents.last().map_or(principal, |top| &top.owner) {
+            Principal::User(name) => Some(users::require(sql, name)?),
+            _ => None,
+        };
+        let by_dir = |anchors: &[Anchor]| {
+            let mut found = HashMap::<_, Vec<_>>::new();
+            anchors.iter().for_each(|anchor| found.entry(anchor.dir).or_default().push(anchor.clone()));
+            found
+        };
+        let mut scopes: Vec<_> = agents.iter().flat_map(Agent::limits).map(|limits| by_dir(&limits.anchors)).collect();
+        scopes.extend(agents.iter().filter(|agent| agent.limits().next().is_none()).map(|_| HashMap::new()));
+        Ok(Policy {
+            principal: principal.clone(),
+            id: agents.first().map(|agent| agent.record.id).or(user.as_ref().map(|user| user.id)).unwrap_or(0),
+            relations: user.map(|user| rebac.relations(sql, &user.info.name)).transpose()?,
+            rules: Rules::compile(agents.iter().flat_map(Agent::limits).flat_map(|limits| &limits.rules))?,
+            scopes,
+            agents,
+        })
+    }
+
+    /// The policy of the volume's owner.
+    pub fn unlimited() -> Policy {
+        let (principal, rules) = (Principal::Owner, Rules::default());
+        Policy { principal, id: 0, agents: Vec::new(), relations: None, scopes: Vec::new(), rules }
+    }
+
+    /// Changes whenever the descriptors that are open have to stop working.
+    pub fn fence(&self) -> u64 {
+        self.agents.iter().map(|agent| agent.record.fence).sum()
+    }
+
+    /// The branch outside which nothing may be changed.
+    pub fn branch(&self) -> Option<&str> {
+        self.agents.iter().find_map(|agent| agent.record.run.as_ref()?.branch.as_deref())
+    }
+
+    /// Returns the standing of the volume's root.
+    pub fn root(&self, key: FileKey) -> Result<Standing> {
+        let above = Standing { reach: vec![Rights::NONE; self.scopes.len()].into(), ..Standing::default() };
+        self.derive(&above, None, Some(key), self.rules.root(key))
+    }
+
+    /// Returns the standing of a name in a directory. `key` is that of the file that has or is to get the name.
+    pub fn descend(
+        &self,
+        (dir, dir_key): (&Standing, Option<FileKey>),
+        name: &[u8],
+        key: Option<FileKey>,
+    ) -> Result<Standing> {
+        self.derive(dir, dir_key.map(|dir| (dir, name)), key, self.rules.descend(&dir.rules, name, key))
+    }
+
+    fn derive(
+        &self,
+        dir: &Standing,
+        link: Option<(FileKey, &[u8])>,
+        key: Option<FileKey>,
+        rules: RuleState,
+    ) -> Result<Standing> {
+        let (lineage, user) = match &self.relations {
+            Some(relations) => {
+                let lineage = relations.descend(&dir.lineage, key);
+                (lineage.clone(), relations.rights(&lineage)?)
+            }
+            None => (dir.lineage.clone(), Rights::ALL),
+        };
+        let reach = self.scopes.iter().zip(&*dir.reach).map(|(scope, inherited)| {
+            let named = |key: FileKey, name: Option<&[u8]>| {
+                scope
+                    .get(&key)
+                    .into_iter()
+                    .flatten()
+                    .filter(move |anchor| anchor.name.as_deref() == name)
+                    .collect::<Vec<_>>()
+            };
+            let anchors =
+                key.map(|key| named(key, None)).into_iter().chain(link.map(|(dir, name)| named(dir, Some(name))));
+            let own = anchors.flatten().map(|anchor| if anchor.is_writable { Rights::WRITE } else { Rights::READ });
+            own.reduce(Rights::or).unwrap_or(*inherited)
+        });
+        let reach = if reach.clone().eq(dir.reach.iter().copied()) { dir.reach.clone() } else { reach.collect() };
+        let rights = reach.iter().copied().fold(user, Rights::and).and(allowed_by(&rules));
+        Ok(Standing { lineage, reach, rules, user, rights })
+    }
+}
+
+/// The most that the rules leave of any rights.
+pub fn allowed_by(rules: &RuleState) -> Rights {
+    match rules {
+        RuleState { hidden_by: Some(_), .. } => Rights::NONE,
+        RuleState { read_only_by: Some(_), .. } => Rights::READ,
+        _ => Rights::ALL,
+    }
+}

@@ -1,0 +1,184 @@
+//! [`Session`]: one open view. It keeps its viewpoint current, and records what the view opens and denies.
+
+use std::os::unix::ffi::OsStringExt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use nexus_kernel::Ino;
+use nexus_kernel::model::{Author, JournalEntry, MAX_JOURNAL_PATH_BYTES};
+use parking_lot::{Mutex, RwLock};
+
+use super::Namespaces;
+use super::viewpoint::{BucketNames, Place, Viewpoint};
+use crate::agents::store::Agent;
+use crate::error::{Error, Result};
+use crate::principal::Principal;
+use crate::tree::Tree;
+
+/// How long the answers of conditions are used, since they can depend on the time.
+const CONDITION_LIFETIME: Duration = Duration::from_millis(500);
+/// Within this time, a denial that repeats the last one is not recorded. One system call can cause several.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+pub struct Session {
+    pub author: Author,
+    pub tree: Tree,
+    pub bucket_names: Arc<BucketNames>,
+    service: Arc<Namespaces>,
+    principal: Principal,
+    /// The principal's id when the view was opened.
+    id: i64,
+    /// The generation, if this is the view of a run.
+    run: Option<u64>,
+    /// The view is closed once one of these services has been unloaded.
+    needs: Vec<Weak<()>>,
+    is_closed: AtomicBool,
+    branch: Mutex<Option<Box<dyn Send + Sync>>>,
+    current: RwLock<Current>,
+    last_denial: Mutex<Option<(JournalEntry, Instant)>>,
+}
+
+struct Current {
+    revision: u64,
+    loaded: Instant,
+    viewpoint: Arc<Viewpoint>,
+}
+
+impl Current {
+    fn at(&self, revision: u64) -> Option<Arc<Viewpoint>> {
+        let has_conditions = self.viewpoint.policy.relations.as_ref().is_some_and(|relations| relations.has_conditions);
+        let is_valid = self.revision == revision && !(has_conditions && self.loaded.elapsed() > CONDITION_LIFETIME);
+        is_valid.then(|| self.viewpoint.clone())
+    }
+}
+
+impl Session {
+    pub fn open(
+        service: Arc<Namespaces>,
+        principal: Principal,
+        run: Option<u64>,
+        needs: Vec<Weak<()>>,
+    ) -> Result<Session> {
+        let (mut tree, bucket_names) = (Tree::new(service.host.clone()), Arc::<BucketNames>::default());
+        let (revision, policy) = (service.revision.current()?, service.policy(&principal)?);
+        let own_run = policy.agents.first().and_then(|agent| agent.record.run.as_ref()).filter(|_| run.is_some());
+        if run.is_some() && own_run.is_none_or(|run| run.ended.is_some()) {
+            return Err(Error::Denied(format!("{principal} has no run in progress")));
+        }
+        let branch =
+            own_run.and_then(|run| run.branch.as_ref()).map(|name| service.host.open_branch(name)).transpose()?;
+        if let Some(branch) = &branch {
+            tree = tree.with_branch(branch.home, branch.root);
+            tree.journal(branch.root.zone())?;
+        }
+        let (id, viewpoint) = (policy.id, Arc::new(Viewpoint::new(policy, tree.clone(), bucket_names.clone())));
+        let session = Session {
+            author: Author { principal: principal.to_string(), generation: run.unwrap_or(0) },
+            tree,
+            bucket_names,
+            service,
+            principal,
+            id,
+            run,
+            needs,
+            is_closed: AtomicBool::new(false),
+            branch: Mutex::new(branch.map(|branch| branch.guard)),
+            current: RwLock::new(Current { revision, loaded: Instant::now(), viewpoint }),
+            last_denial: Mutex::default(),
+        };
+        session.viewpoint().map(|_| session)
+    }
+
+    pub fn is_open(&self) -> bool {
+        !self.is_closed.load(Ordering::SeqCst) && self.needs.iter().all(|service| service.strong_count() > 0)
+    }
+
+    /// The agent whose current run this is the view of.
+    pub fn running_agent(&self) -> Option<&str> {
+        let Principal::Agent(name) = &self.principal else { return None };
+        (self.run.is_some() && self.viewpoint().is_ok()).then_some(name)
+    }
+
+    /// Closes the view, and ends its run. A second caller waits for the first.
+    pub fn close(&self) {
+        let mut branch = self.branch.lock();
+        let was_open = self.is_open();
+        self.is_closed.store(true, Ordering::SeqCst);
+        // The branch can be removed from now on, and its journal with it.
+        let copied = if was_open && self.tree.branch().is_some() { self.service.log.copy() } else { Ok(()) };
+        branch.take();
+        if let (true, Principal::Agent(name), Some(generation)) = (was_open, &self.principal, self.run)
+            && let Err(error) = copied.and_then(|()| self.service.agents.end_run(name, generation))
+        {
+            tracing::warn!("cannot record the end of a run of {}: {error}", self.principal);
+        }
+    }
+
+    /// Returns the principal's current rights. Fails if it has none at all, or if they cannot be confirmed.
+    pub fn viewpoint(&self) -> Result<Arc<Viewpoint>> {
+        if !self.is_open() {
+            return Err(Error::Denied("the view is closed, because a service that it needs was unloaded".into()));
+        }
+        let revision = self.service.revision.current()?;
+        let cached = self.current.read().at(revision);
+        let viewpoint = cached.map_or_else(|| self.reload(revision), Ok)?;
+        let policy = &viewpoint.policy;
+        policy.agents.iter().try_for_each(Agent::check_active)?;
+        let generation = policy.agents.first().map(|agent| agent.record.generation);
+        if policy.id != self.id || self.run.is_some() && self.run != generation {
+            return Err(Error::Denied(format!("{} has started a new generation", self.principal)));
+        }
+        Ok(viewpoint)
+    }
+
+    fn reload(&self, revision: u64) -> Result<Arc<Viewpoint>> {
+        let mut current = self.current.write();
+        if let Some(viewpoint) = current.at(revision) {
+            return Ok(viewpoint);
+        }
+        let policy = self.service.policy(&self.principal)?;
+        let viewpoint = Arc::new(Viewpoint::new(policy, self.tree.clone(), self.bucket_names.clone()));
+        *current = Current { revision, loaded: Instant::now(), viewpoint: viewpoint.clone() };
+        Ok(viewpoint)
+    }
+
+    /// Records an event that no journal sees by itself: an open, or a change in an attached bucket.
+    pub fn record(&self, op: &str, place: &Place, target: Option<&Place>, detail: &str) -> Result<()> {
+        let entry = self.entry(op, Some(place), detail);
+        self.service.log.note(JournalEntry { target: target.map(|target| path_in_zone(target).1), ..entry })
+    }
+
+    /// Records a denial, unless the spool is full.
+    pub fn record_denial(&self, place: Option<&Place>, detail: &str) {
+        self.service.denials.fetch_add(1, Ordering::Relaxed);
+        let (entry, mut last) = (self.entry("denied", place, detail), self.last_denial.lock());
+        let is_repeat = last.as_ref().is_some_and(|(last, at)| *last == entry && at.elapsed() < REPEAT_INTERVAL);
+        if !is_repeat && self.service.log.is_running() {
+            *last = Some((entry.clone(), Instant::now()));
+            if let Err(error) = self.service.log.note(entry) {
+                tracing::debug!("cannot record a denial: {error}");
+            }
+        }
+    }
+
+    fn entry(&self, op: &str, place: Option<&Place>, detail: &str) -> JournalEntry {
+        let (zone, path) = place.map(path_in_zone).unzip();
+        JournalEntry {
+            author: Some(self.author.clone()),
+            op: op.to_owned(),
+            ino: Ino(place.and_then(|place| place.key).map_or(0, |key| key.ino)),
+            path: path.unwrap_or_default(),
+            detail: detail.to_owned(),
+            zone,
+            ..JournalEntry::default()
+        }
+    }
+}
+
+fn path_in_zone(place: &Place) -> ([u8; 16], Vec<u8>) {
+    let (zone, path) = place.in_zone();
+    let mut path = path.into_os_string().into_vec();
+    path.truncate(MAX_JOURNAL_PATH_BYTES);
+    (zone, path)
+}

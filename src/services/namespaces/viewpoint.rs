@@ -1,0 +1,273 @@
+//! [`Viewpoint`]: applies a policy to the directory tree as it is now.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use nexus_kernel::fs::Attr;
+use nexus_kernel::vfs::{CacheControl, is_attached};
+use nexus_kernel::{Error as KernelError, FileId, Ino, ZoneIndex};
+use parking_lot::Mutex;
+use quick_cache::sync::Cache;
+
+use super::ancestors::Ancestors;
+use super::policy::{Policy, Standing, allowed_by};
+use crate::api::Action;
+use crate::error::{Error, Result, invalid};
+use crate::host::{MountMap, join, names};
+use crate::principal::Principal;
+use crate::rebac::Rights;
+use crate::tree::{FileKey, Link, MAX_DEPTH, Tree};
+
+const CACHED_DIRECTORIES: usize = 2048;
+/// How many levels of files without tuples stand for all deeper ones.
+const PLAIN_LEVELS: usize = 5;
+
+/// The names by which a view has reached the files of attached buckets, which have no index, and its references to them.
+pub type BucketNames = Mutex<HashMap<FileId, (Link, u64)>>;
+
+/// A file at one of its paths.
+pub struct Place {
+    pub id: FileId,
+    /// `None` inside an attached bucket.
+    pub key: Option<FileKey>,
+    pub parent: Option<Arc<Place>>,
+    pub name: Bytes,
+    pub standing: Standing,
+    depth: usize,
+    /// The zones that the path runs through, each with its layout from before the path was read.
+    layouts: Arc<[(ZoneIndex, u64)]>,
+}
+
+impl Place {
+    /// Returns the place of a new name, now that `file` has it.
+    pub fn of(self, file: FileId) -> Place {
+        Place { id: file, ..self }
+    }
+
+    /// This place, and the directories above it.
+    pub fn upward(&self) -> impl Iterator<Item = &Place> {
+        std::iter::successors(Some(self), |place| place.parent.as_deref())
+    }
+
+    /// The id of the innermost zone on the path, and the path from that zone's root.
+    pub fn in_zone(&self) -> ([u8; 16], PathBuf) {
+        let root_of = |place: &Place| place.key.filter(|key| key.ino == Ino::ROOT.0).map(|key| key.zone);
+        let below: Vec<_> = self.upward().take_while(|place| root_of(place).is_none()).collect();
+        let path = below.iter().rev().fold("/".into(), |path: PathBuf, place| join(&path, &place.name));
+        (self.upward().find_map(root_of).unwrap_or_default(), path)
+    }
+}
+
+/// A principal's rights on every file.
+pub struct Viewpoint {
+    pub(super) policy: Policy,
+    pub(super) ancestors: Ancestors,
+    tree: Tree,
+    bucket_names: Arc<BucketNames>,
+    directories: Cache<FileId, Arc<Place>>,
+}
+
+impl Viewpoint {
+    pub(super) fn new(policy: Policy, tree: Tree, bucket_names: Arc<BucketNames>) -> Viewpoint {
+        Viewpoint {
+            ancestors: Ancestors::new(&policy),
+            policy,
+            tree,
+            bucket_names,
+            directories: Cache::new(CACHED_DIRECTORIES),
+        }
+    }
+
+    pub fn principal(&self) -> &Principal {
+        &self.policy.principal
+    }
+
+    pub fn tree(&self) -> &Tree {
+        &self.tree
+    }
+
+    /// Returns the place of a directory. Fails with `NotFound` if it is not in the tree.
+    pub(super) fn directory(&self, dir: FileId) -> Result<Arc<Place>> {
+        let (mut steps, mut at) = (Vec::new(), dir);
+        let mut place = loop {
+            if let Some(place) = self.cached(at) {
+                break place;
+            }
+            let layouts = self.layouts(at)?;
+            if at == self.tree.root() {
+                let key = self.tree.key(at)?;
+                let standing = self.confine(self.policy.root(key)?, at.zone());
+                let (name, layouts) = (Bytes::new(), layouts.into());
+                let root = Arc::new(Place { id: at, key: Some(key), parent: None, name, standing, depth: 0, layouts });
+                self.directories.insert(at, root.clone());
+                break root;
+            }
+            let link = self.links(at, false)?.pop().filter(|_| steps.len() < MAX_DEPTH).ok_or(KernelError::NotFound)?;
+            steps.push((std::mem::replace(&mut at, link.dir), link.name, layouts));
+        };
+        for (id, name, own) in steps.into_iter().rev() {
+            let child = self.entry(&place, name, Some(id))?;
+            let is_covered = own.iter().all(|layout| place.layouts.contains(layout));
+            let layouts = if is_covered { child.layouts.clone() } else { [&child.layouts[..], &own].concat().into() };
+            place = Arc::new(Place { layouts, ..child });
+            if !is_attached(id) {
+                self.directories.insert(id, place.clone());
+            }
+        }
+        Ok(place)
+    }
+
+    fn cached(&self, dir: FileId) -> Option<Arc<Place>> {
+        let is_current =
+            |(zone, layout): &(ZoneIndex, u64)| self.tree.journal(*zone).is_ok_and(|now| now.layout == *layout);
+        self.directories.get(&dir).filter(|place| place.layouts.iter().all(is_current))
+    }
+
+    /// The layouts that a directory's name depends on.
+    fn layouts(&self, dir: FileId) -> Result<Vec<(ZoneIndex, u64)>> {
+        self.tree.naming_zones(dir)?.into_iter().map(|zone| Ok((zone, self.tree.journal(zone)?.layout))).collect()
+    }
+
+    pub(super) fn links(&self, file: FileId, all: bool) -> Result<Vec<Link>> {
+        match is_attached(file) {
+            true => Ok(Vec::from_iter(self.bucket_names.lock().get(&file).map(|(link, _)| link.clone()))),
+            false => self.tree.links(file, all),
+        }
+    }
+
+    /// Returns the place that `file`, or a new file, has or would have under a name in `dir`.
+    pub(super) fn entry(&self, dir: &Arc<Place>, name: Bytes, file: Option<FileId>) -> Result<Place> {
+        if dir.depth >= MAX_DEPTH {
+            return Err(KernelError::NameTooLong.into());
+        }
+        let key = match (file, dir.key) {
+            (Some(file), Some(_)) if is_attached(file) && !is_attached(dir.id) => {
+                Some(self.tree.key(self.tree.fs().lookup(dir.id, &name)?.node)?)
+            }
+            (Some(file), _) if is_attached(file) => None,
+            (Some(file), Some(key)) if file.zone() == dir.id.zone() => Some(FileKey { ino: file.ino().0, ..key }),
+            (Some(file), _) => Some(self.tree.key(file)?),
+            (None, _) => None,
+        };
+        let id = file.unwrap_or(FileId::new(dir.id.zone(), Ino(0)));
+        let standing = self.confine(self.policy.descend((&dir.standing, dir.key), &name, key)?, id.zone());
+        Ok(Place {
+            id,
+            key,
+            parent: Some(dir.clone()),
+            name,
+            standing,
+            depth: dir.depth + 1,
+            layouts: dir.layouts.clone(),
+        })
+    }
+
+    /// Keeps an agent that works on a branch from changing anything else.
+    fn confine(&self, mut standing: Standing, zone: ZoneIndex) -> Standing {
+        standing.rights.write &= self.policy.branch().is_none() || self.tree.branch() == Some(zone);
+        standing
+    }
+
+    /// Returns the best place of a file, with the rights that all its names together give. Fails with `NotFound` if it
+    /// has no name in the tree.
+    pub(super) fn locate(&self, file: FileId) -> Result<Arc<Place>> {
+        if let Some(place) = self.cached(file) {
+            return Ok(place);
+        }
+        if file == self.tree.root() {
+            return self.directory(file);
+        }
+        let first = self.places(file, false)?.pop();
+        let is_settled =
+            first.as_ref().is_some_and(|first| first.standing.rights.write && self.policy.rules.is_empty());
+        let mut places =
+            if is_settled || !self.has_several_names(file) { Vec::from_iter(first) } else { self.places(file, true)? };
+        let granted = places.iter().fold(Rights::NONE, |rights, place| rights.or(place.standing.rights));
+        let rights = places.iter().fold(granted, |rights, place| rights.and(allowed_by(&place.standing.rules)));
+        places.sort_by_key(|place| (place.standing.rights.read, place.standing.rights.write));
+        let mut best = places.pop().ok_or(KernelError::NotFound)?;
+        best.standing.rights = rights;
+        Ok(Arc::new(best))
+    }
+
+    pub(super) fn places(&self, file: FileId, all: bool) -> Result<Vec<Place>> {
+        let places = self
+            .links(file, all)?
+            .into_iter()
+            .map(|link| self.entry(&self.directory(link.dir)?, link.name, Some(file)));
+        places.filter(|place| !matches!(place, Err(Error::Volume(KernelError::NotFound)))).collect()
+    }
+
+    fn has_several_names(&self, file: FileId) -> bool {
+        self.tree.fs().peek(file).is_some_and(|inode| inode.nlink > 1 && !inode.is_dir())
+    }
+
+    /// Like [`Viewpoint::entry`] for a file that has the name, but with the rules that match its other names.
+    pub(super) fn existing(&self, dir: &Arc<Place>, name: Bytes, file: FileId) -> Result<Place> {
+        let mut place = self.entry(dir, name, Some(file))?;
+        if file.zone() != dir.id.zone() && !is_attached(file) {
+            // A snapshot, or a zone at another mount point than its first.
+            if self.links(file, false)?.pop() != Some(Link { dir: dir.id, name: place.name.clone() }) {
+                return Err(KernelError::NotFound.into());
+            }
+        } else if place.standing.rights.read && !self.policy.rules.is_empty() && self.has_several_names(file) {
+            place.standing.rights = place.standing.rights.and(self.locate(file)?.standing.rights);
+        }
+        Ok(place)
+    }
+
+    /// Whether the view shows a file: it is readable, or a directory on the way to one that is.
+    pub(super) fn shows(&self, place: &Place) -> Result<bool> {
+        let is_dir = || self.tree.fs().peek(place.id).is_some_and(|inode| inode.is_dir());
+        Ok(place.standing.rights.read
+            || place.parent.is_none()
+            || is_dir() && self.ancestors.contains(self, place.id)?)
+    }
+
+    pub fn rights(&self, file: FileId) -> Result<Rights> {
+        Ok(self.locate(file)?.standing.rights)
+    }
+
+    /// Resolves a path from the volume's root. What the view hides is reported like what does not exist.
+    pub fn resolve(&self, path: &Path, mounts: &MountMap) -> Result<Attr> {
+        let shown = self.tree.resolve(path).and_then(|attr| Ok(self.shows(&*self.locate(attr.node)?)?.then_some(attr)));
+        match shown {
+            Ok(Some(attr)) => Ok(attr),
+            Ok(None) | Err(Error::Volume(_)) => Err(invalid!(
+                "{}: no such file or directory in the volume or its zones (attached buckets inherit from their mount points)",
+                mounts.text(path)
+            )),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Whether the principal may read what was at `path`, by today's rights. The file may have moved or be gone.
+    pub fn could_read(&self, key: &FileKey, path: &Path) -> Result<bool> {
+        let mut place = self.directory(self.tree.root())?;
+        for name in names(path) {
+            let file = self.tree.child(place.id, name).ok().map(|attr| attr.node);
+            place = Arc::new(self.entry(&place, Bytes::copy_from_slice(name), file)?);
+        }
+        let mut elsewhere = self.tree.candidates(key).into_iter().filter_map(|file| self.locate(file).ok());
+        Ok(place.standing.rights.read && elsewhere.all(|place| place.standing.rights.read))
+    }
+
+    /// Whether the principal has a right on a directory, and on everything that is or will be below it.
+    pub fn allows_everywhere(&self, dir: FileId, action: Action) -> Result<bool> {
+        let has_rules =
+            if action == Action::Read { self.policy.rules.hides_any() } else { !self.policy.rules.is_empty() };
+        let mut special = self.ancestors.special_places(self)?;
+        special.retain(|place| place.upward().any(|above| above.id == dir));
+        for mut place in special.into_iter().chain([self.locate(dir)?]) {
+            for _ in 0..=PLAIN_LEVELS {
+                if !place.standing.rights.allows(action) {
+                    return Ok(false);
+                }
+                place = Arc::new(self.entry(&place, Bytes::new(), None)?);
+            }
+        }
+        Ok(!has_rules)
+    }
+}

@@ -1,0 +1,118 @@
+//! The queries of an admin, on objects of any type. Unlike the checks of views, they read tuples from the store.
+
+use std::borrow::Cow;
+use std::ffi::OsStr;
+use std::path::Path;
+
+use nexus_kernel::util::text::printable;
+use nexus_rebac::{Engine, Object, Tuple, TupleSource, User};
+
+use super::relations::{is_parent, parent_tuple};
+use super::tuples::{self, FILE, MAX_TUPLES, file_key, file_object};
+use super::{MAX_DEPTH, Rebac, base_context, parse_context};
+use crate::api::Verdict;
+use crate::error::{Error, Result, invalid};
+use crate::host::MountMap;
+
+impl TupleSource for Rebac {
+    fn read(&self, object: &Object, relation: &str) -> nexus_rebac::Result<Cow<'_, [Tuple]>> {
+        let read = || -> Result<Vec<Tuple>> {
+            if !is_parent(object, relation) {
+                let found = tuples::on(&mut self.db.read()?, object)?;
+                return Ok(found.into_iter().filter(|tuple| tuple.relation == relation).collect());
+            }
+            let Some(file) = file_key(object).and_then(|key| self.tree.candidates(&key).pop()) else {
+                return Ok(Vec::new());
+            };
+            let dirs = self.tree.links(file, true)?.into_iter().map(|link| self.tree.key(link.dir));
+            dirs.map(|dir| Ok(parent_tuple(object.clone(), file_object(&dir?)))).collect()
+        };
+        read().map(Cow::Owned).map_err(store_error)
+    }
+
+    fn objects(&self, kind: &str) -> nexus_rebac::Result<Vec<Object>> {
+        let mut found = Vec::new();
+        tuples::each_object(&mut self.db.read().map_err(store_error)?, |_, object| {
+            found.extend((object.kind == kind).then_some(object));
+            if found.len() > MAX_TUPLES {
+                Err(invalid!("there are more than {MAX_TUPLES} objects of that type"))
+            } else {
+                Ok(())
+            }
+        })
+        .map_err(store_error)?;
+        Ok(found)
+    }
+}
+
+fn store_error(error: Error) -> nexus_rebac::Error {
+    nexus_rebac::Error::Store(error.to_string())
+}
+
+impl Rebac {
+    /// Parses an object, which may be `file:PATH`.
+    pub fn parse_object(&self, text: &str, mounts: &MountMap) -> Result<Object> {
+        let Some((FILE, path)) = text.split_once(':') else { return Ok(text.parse()?) };
+        let found = self.tree.resolve(&mounts.to_volume(Path::new(path))?);
+        let file = found.map_err(|error| invalid!("{}: {error}", printable(path)))?.node;
+        Ok(file_object(&self.tree.key(file)?))
+    }
+
+    /// Returns the path of a file object that still exists, and any other object as it is.
+    pub fn show_object(&self, object: &Object, mounts: &MountMap) -> Option<String> {
+        let Some(key) = file_key(object) else { return Some(printable(&object.to_string()).to_string()) };
+        self.tree.candidates(&key).into_iter().find_map(|file| self.tree.path(file).ok()).map(|path| mounts.text(&path))
+    }
+
+    /// Describes a tuple in a sentence.
+    pub fn show_tuple(&self, Tuple { object, relation, user, condition }: &Tuple, mounts: &MountMap) -> String {
+        let show = |object: &Object| self.show_object(object, mounts).unwrap_or_else(|| object.to_string());
+        let user = match user {
+            User::Object(object) => show(object),
+            user => printable(OsStr::new(&user.to_string())).to_string(),
+        };
+        let condition =
+            condition.as_ref().map(|condition| format!(", under the condition {}", printable(&condition.name)));
+        format!("{user} is {} of {}{}", printable(relation), show(object), condition.unwrap_or_default())
+    }
+
+    pub fn check(
+        &self,
+        (user, relation, object): (&User, &str, &Object),
+        context: Option<&str>,
+        mounts: &MountMap,
+    ) -> Result<Verdict> {
+        let proof = self.with_engine(context, |engine| engine.explain(user, relation, object))?;
+        let reasons = proof.iter().flatten().rev().map(|tuple| self.show_tuple(tuple, mounts)).collect();
+        Ok(Verdict { allowed: proof.is_some(), reasons })
+    }
+
+    pub fn list_objects(
+        &self,
+        (user, relation, kind): (&User, &str, &str),
+        context: Option<&str>,
+        mounts: &MountMap,
+    ) -> Result<Vec<String>> {
+        let found = self.with_engine(context, |engine| engine.list_objects(user, relation, kind))?;
+        let prefix = if kind == FILE { "file:" } else { "" };
+        Ok(found.iter().filter_map(|object| Some(format!("{prefix}{}", self.show_object(object, mounts)?))).collect())
+    }
+
+    pub fn list_users(
+        &self,
+        object: &Object,
+        relation: &str,
+        filter: &str,
+        context: Option<&str>,
+    ) -> Result<Vec<String>> {
+        let filters = [filter.parse()?];
+        let found = self.with_engine(context, |engine| engine.list_users(object, relation, &filters))?;
+        Ok(found.iter().map(User::to_string).collect())
+    }
+
+    fn with_engine<T>(&self, given: Option<&str>, ask: impl FnOnce(Engine<'_>) -> nexus_rebac::Result<T>) -> Result<T> {
+        let (model, mut context) = (self.model(&mut self.db.read()?)?, base_context());
+        context.extend(given.map(parse_context).transpose()?.unwrap_or_default());
+        Ok(ask(Engine::new(&model, self).with_context(&context).with_max_depth(MAX_DEPTH))?)
+    }
+}

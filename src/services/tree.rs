@@ -1,0 +1,231 @@
+//! [`Tree`]: finds files by path and by stable key, and leads from a file to the directories above it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use nexus_kernel::fs::Attr;
+use nexus_kernel::model::{InodeFlags, JournalState};
+use nexus_kernel::query::history::{head, read};
+use nexus_kernel::query::journal::journal_state;
+use nexus_kernel::query::names::{first_name, names_of};
+use nexus_kernel::vfs::is_attached;
+use nexus_kernel::{Error as KernelError, FileId, Ino, NexusFs, Zone, ZoneIndex};
+use serde::{Deserialize, Serialize};
+
+use crate::error::Result;
+use crate::host::{Host, join, names};
+use crate::util::hex;
+
+/// The deepest directory that a view shows. A path of 4,096 bytes cannot lead deeper.
+pub const MAX_DEPTH: usize = 2048;
+/// How many events of a zone may wait for the record store, unless that has been configured.
+pub const DEFAULT_SPOOL_EVENTS: u64 = 250_000;
+
+/// Identifies a file on every node and across renames. A file has the same key in a branch.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+pub struct FileKey {
+    pub zone: [u8; 16],
+    pub ino: u64,
+}
+
+impl FileKey {
+    pub fn parse(text: &str) -> Option<FileKey> {
+        let (zone, ino) = text.split_once('-')?;
+        Some(FileKey { zone: u128::from_str_radix(zone, 16).ok()?.to_be_bytes(), ino: ino.parse().ok()? })
+    }
+}
+
+impl fmt::Display for FileKey {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}-{}", hex(&self.zone), self.ino)
+    }
+}
+
+/// A name of a file.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Link {
+    pub dir: FileId,
+    pub name: Bytes,
+}
+
+/// Where the volume shows a zone. Of several mount points, only the first counts, so that each directory has one path.
+pub struct ZoneSite {
+    pub id: [u8; 16],
+    pub mount_point: FileId,
+    pub path: PathBuf,
+}
+
+/// The volume with its zones, but without snapshots and attached buckets.
+#[derive(Clone)]
+pub struct Tree {
+    host: Arc<dyn Host>,
+    /// A directory, and the top of the branch that is shown in its place.
+    graft: Option<(FileId, FileId)>,
+}
+
+impl Tree {
+    pub fn new(host: Arc<dyn Host>) -> Tree {
+        Tree { host, graft: None }
+    }
+
+    /// Returns this tree with a branch in place of the directory `home`.
+    pub fn with_branch(&self, home: FileId, root: FileId) -> Tree {
+        Tree { host: self.host.clone(), graft: Some((home, root)) }
+    }
+
+    pub fn fs(&self) -> &NexusFs {
+        self.host.fs()
+    }
+
+    pub fn zone(&self, index: ZoneIndex) -> Result<Arc<dyn Zone>> {
+        Ok(self.fs().router().zone(index)?)
+    }
+
+    pub fn branch(&self) -> Option<ZoneIndex> {
+        self.graft.map(|(_, root)| root.zone())
+    }
+
+    /// Returns the file that the tree shows in place of `file`.
+    pub fn shown(&self, file: FileId) -> FileId {
+        self.graft.filter(|(home, _)| *home == file).map_or(file, |(_, root)| root)
+    }
+
+    pub fn root(&self) -> FileId {
+        self.shown(FileId::ROOT)
+    }
+
+    pub fn key(&self, file: FileId) -> Result<FileKey> {
+        Ok(FileKey { zone: self.zone(file.zone())?.info().id, ino: file.ino().0 })
+    }
+
+    pub fn zone_index(&self, id: &[u8; 16]) -> Option<ZoneIndex> {
+        self.fs().router().zones().into_iter().find(|(_, zone)| zone.info().id == *id).map(|(index, _)| index)
+    }
+
+    /// Returns the ids that a file may have in this tree. It need not exist.
+    pub fn candidates(&self, key: &FileKey) -> Vec<FileId> {
+        let live = self.zone_index(&key.zone);
+        let in_branch = self.graft.filter(|(home, _)| Some(home.zone()) == live).map(|(_, root)| root.zone());
+        in_branch.into_iter().chain(live).map(|index| FileId::new(index, Ino(key.ino))).collect()
+    }
+
+    /// Returns the state of a zone's journal. It starts the journal if necessary, since that also keeps the name index.
+    pub fn journal(&self, index: ZoneIndex) -> Result<JournalState> {
+        let zone = self.zone(index)?;
+        let (is_on, state) =
+            read(&*zone, |state| Ok((head(state)?.is_some_and(|head| head.has_journal), journal_state(state)?)))?;
+        if is_on {
+            return Ok(state);
+        }
+        self.host.start_journal(index, if state.capacity > 0 { state.capacity } else { DEFAULT_SPOOL_EVENTS })?;
+        Ok(read(&*zone, journal_state)?)
+    }
+
+    /// Returns the names of a file, or only one. The root has none, and so has whatever is outside the tree.
+    pub fn links(&self, file: FileId, all: bool) -> Result<Vec<Link>> {
+        let named = match self.graft {
+            Some((home, root)) if file == root => home,
+            Some((home, _)) if file == home => return Ok(Vec::new()),
+            _ => file,
+        };
+        let is_branch = Some(named.zone()) == self.branch();
+        if named == FileId::ROOT || !is_branch && self.fs().router().is_view(named.zone()) {
+            return Ok(Vec::new());
+        }
+        let named = match named.ino() == Ino::ROOT && !is_branch {
+            true => self.zone_sites()?.get(&named.zone()).map(|site| site.mount_point),
+            false => Some(named),
+        };
+        let Some(named) = named else { return Ok(Vec::new()) };
+        let (zone, ino) = self.fs().router().resolve(named)?;
+        // A branch's index also has arbitrary names of files outside it, which only the directories can refute.
+        let find = || {
+            read(&*zone, |state| match all || is_branch {
+                true => names_of(state, ino),
+                false => first_name(state, ino).map(Vec::from_iter),
+            })
+        };
+        let mut found = find()?;
+        if found.is_empty() {
+            self.journal(named.zone())?;
+            found = find()?;
+        }
+        Ok(found.into_iter().map(|one| Link { dir: FileId::new(named.zone(), one.parent), name: one.name }).collect())
+    }
+
+    /// Returns the zones whose layout decides the name of a directory and of those in it. Fails for a snapshot, and for a
+    /// branch that the tree does not show.
+    pub fn naming_zones(&self, dir: FileId) -> Result<Vec<ZoneIndex>> {
+        match self.graft {
+            _ if is_attached(dir) => Ok(Vec::new()),
+            Some((home, root)) if dir == root => Ok([self.naming_zones(home)?, vec![dir.zone()]].concat()),
+            _ if self.fs().router().is_view(dir.zone()) && Some(dir.zone()) != self.branch() => {
+                Err(KernelError::NotFound.into())
+            }
+            _ if dir.ino() == Ino::ROOT && dir != FileId::ROOT => {
+                let outer = self.zone_sites()?.get(&dir.zone()).map(|site| site.mount_point.zone());
+                Ok(outer.into_iter().chain([dir.zone()]).collect())
+            }
+            _ => Ok(vec![dir.zone()]),
+        }
+    }
+
+    /// Returns where each zone is mounted.
+    pub fn zone_sites(&self) -> Result<BTreeMap<ZoneIndex, ZoneSite>> {
+        let root = ZoneSite { id: self.key(FileId::ROOT)?.zone, mount_point: FileId::ROOT, path: "/".into() };
+        let (mut pending, mut sites) =
+            (vec![(ZoneIndex(0), root.path.clone())], BTreeMap::from([(ZoneIndex(0), root)]));
+        while let Some((outer, base)) = pending.pop() {
+            let mut mounts = self.fs().zone_mounts(outer)?;
+            mounts.sort_by_key(|mount| mount.node);
+            for mount in mounts {
+                if let Some(index) = self.zone_index(&mount.target.zone).filter(|index| !sites.contains_key(index)) {
+                    let path = join(&base, &mount.path.join(&b'/'));
+                    pending.push((index, path.clone()));
+                    sites.insert(index, ZoneSite { id: mount.target.zone, mount_point: mount.node, path });
+                }
+            }
+        }
+        Ok(sites)
+    }
+
+    /// Looks up a name, and crosses into the zone or branch that is shown there.
+    pub fn child(&self, dir: FileId, name: &[u8]) -> Result<Attr> {
+        let found = self.fs().lookup(dir, name)?;
+        if found.node.zone() != dir.zone() {
+            return Err(KernelError::NotFound.into());
+        }
+        let mut file = found.node;
+        if found.inode.flags.has(InodeFlags::MOUNT) {
+            let index = self.fs().mounted_at(file)?.and_then(|target| self.zone_index(&target.zone));
+            file = FileId::new(index.ok_or(KernelError::Remote)?, Ino::ROOT);
+        }
+        let file = self.shown(file);
+        Ok(if file == found.node { found } else { self.fs().getattr(file)? })
+    }
+
+    /// Resolves a path from the volume's root. Symbolic links are not followed.
+    pub fn resolve(&self, path: &Path) -> Result<Attr> {
+        names(path).try_fold(self.fs().getattr(self.root())?, |dir, name| self.child(dir.node, name))
+    }
+
+    /// Returns a file and the directories above it, each with its name, up to but without the root.
+    pub fn ancestry(&self, mut file: FileId) -> Result<Vec<(FileId, Bytes)>> {
+        let mut found = Vec::new();
+        while file != self.root() {
+            let link =
+                self.links(file, false)?.pop().filter(|_| found.len() < MAX_DEPTH).ok_or(KernelError::NotFound)?;
+            found.push((file, link.name));
+            file = link.dir;
+        }
+        Ok(found)
+    }
+
+    /// Returns one path of a file, from the volume's root.
+    pub fn path(&self, file: FileId) -> Result<PathBuf> {
+        Ok(self.ancestry(file)?.iter().rev().fold("/".into(), |path: PathBuf, (_, name)| join(&path, name)))
+    }
+}

@@ -1,0 +1,136 @@
+//! [`VolumeHost`]: gives the built-in services the parts of the volume that they use.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use nexus_kernel::ports::cache_store::CacheStore;
+use nexus_kernel::ports::record_store::RecordStore;
+use nexus_kernel::{FileId, Ino, NexusFs, ZoneIndex};
+use nexus_services::{Error, Host, OpenedBranch, Result, ServiceRegistry, Services, Undone};
+
+use super::atomic_file::{create_private_dir, write_atomically};
+use super::data_dir::id_text;
+use super::engine::Engine;
+use super::service_stores::ServiceStores;
+use super::snapshots::{Selector, SnapshotManager, Touched, UndoRequest};
+
+/// The file that lists the services to load, one per line.
+const LOADED: &str = "loaded";
+
+pub(super) struct VolumeHost {
+    stores: Arc<ServiceStores>,
+    snapshots: Arc<SnapshotManager>,
+    engine: Arc<Engine>,
+    has_records: AtomicBool,
+}
+
+impl VolumeHost {
+    /// Builds the services. With `resume`, it loads those that were loaded when the volume was last open.
+    pub fn start(
+        (engine, snapshots, stores): (Arc<Engine>, Arc<SnapshotManager>, Arc<ServiceStores>),
+        registry: Arc<ServiceRegistry>,
+        resume: bool,
+    ) -> Result<Services> {
+        let path = stores.state_dir().map(|dir| dir.join(LOADED));
+        let remembered = path.and_then(|path| match std::fs::read(&path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+            read => Some(read.inspect_err(|error| tracing::error!("{}: {error}", path.display())).unwrap_or_default()),
+        });
+        let host = VolumeHost { stores, snapshots, engine, has_records: remembered.is_some().into() };
+        let services = Services::new(Arc::new(host), registry)?;
+        if let Some(names) = remembered.filter(|_| resume) {
+            services.resume(String::from_utf8_lossy(&names).split_whitespace().map(str::to_owned).collect());
+        }
+        Ok(services)
+    }
+}
+
+fn refused(error: crate::error::Error) -> Error {
+    Error::Invalid(error.to_string())
+}
+
+fn selector(zone: ZoneIndex, name: &str) -> Selector {
+    Selector { name: name.to_owned(), dir: Some(FileId::new(zone, Ino::ROOT)) }
+}
+
+impl Host for VolumeHost {
+    fn node(&self) -> String {
+        id_text(&self.engine.dir.identity().id)
+    }
+
+    fn fs(&self) -> &Arc<NexusFs> {
+        &self.engine.fs
+    }
+
+    fn records(&self) -> nexus_kernel::Result<Arc<dyn RecordStore>> {
+        self.stores.records()
+    }
+
+    fn has_records(&self) -> bool {
+        self.has_records.load(Ordering::SeqCst)
+    }
+
+    fn cache(&self) -> Arc<dyn CacheStore> {
+        self.stores.cache()
+    }
+
+    fn remember(&self, services: &[String]) -> Result<()> {
+        self.has_records.store(true, Ordering::SeqCst);
+        let Some(dir) = self.stores.state_dir() else { return Ok(()) };
+        create_private_dir(&dir)
+            .map_err(|error| nexus_kernel::Error::from_io(format!("create {}", dir.display()), &error))?;
+        let lines: String = services.iter().flat_map(|name| [name, "\n"]).collect();
+        Ok(write_atomically(&dir.join(LOADED), lines.as_bytes())?)
+    }
+
+    fn start_journal(&self, zone: ZoneIndex, capacity: u64) -> Result<()> {
+        self.snapshots.start_journal(zone, capacity).map_err(refused)
+    }
+
+    fn take_snapshot(&self, dir: FileId, prefix: &str, keep: Duration) -> Result<String> {
+        Ok(self.snapshots.create_expiring(dir, prefix, keep).map_err(refused)?.name)
+    }
+
+    fn remove_snapshot(&self, zone: ZoneIndex, name: &str) -> Result<()> {
+        self.snapshots.remove(&selector(zone, name), false).map_err(refused)
+    }
+
+    fn undo(
+        &self,
+        (zone, name): (ZoneIndex, &str),
+        reason: &str,
+        dry_run: bool,
+        changes: &dyn Fn() -> Result<(Touched, Touched)>,
+    ) -> Result<Option<Undone>> {
+        if !self.snapshots.list(false).map_err(refused)?.iter().any(|one| one.name == name && one.place.zone == zone) {
+            return Ok(None);
+        }
+        let touched = || changes().map_err(|error| error.to_string());
+        let request =
+            UndoRequest { snapshot: &selector(zone, name), reason: reason.to_owned(), dry_run, touched: &touched };
+        let report = self.snapshots.undo(&request).map_err(refused)?;
+        Ok(Some(Undone { restored: report.restored, kept: report.kept, snapshot: report.undo }))
+    }
+
+    fn create_branch(&self, dir: FileId, name: &str) -> Result<()> {
+        self.snapshots.create_branch(Some(dir), name, None).map(drop).map_err(refused)
+    }
+
+    fn remove_branch(&self, name: &str) -> Result<()> {
+        self.snapshots.remove_branch(name).map_err(refused)
+    }
+
+    fn open_branch(&self, name: &str) -> Result<OpenedBranch> {
+        let branch = self.snapshots.open_branch(name).map_err(refused)?;
+        let found = self.snapshots.branches().map_err(refused)?.into_iter().find(|other| other.name == name);
+        let home = found.and_then(|found| found.parent?.dir);
+        let home = home.ok_or_else(|| Error::Invalid(format!("the directory of branch {name:?} has been deleted")))?;
+        Ok(OpenedBranch { home, root: branch.root(), guard: Box::new(branch) })
+    }
+
+    fn describe_branch(&self, index: ZoneIndex) -> Option<(String, PathBuf)> {
+        self.snapshots.describe_branch(index)
+    }
+}
