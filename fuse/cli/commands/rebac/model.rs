@@ -20,7 +20,8 @@ Examples:
   nexus-fuse rebac model --set model.fga
   nexus-fuse rebac model --reset
 
-The type `file` must keep the relations `can_read`, `can_write` and `can_share`.";
+The type `file` must keep the relations `parent`, `can_read`, `can_write` and `can_share`, and `group`
+must keep `member`.";
 
 /// Print or replace the authorization model
 #[derive(Args, Debug, Clone)]
