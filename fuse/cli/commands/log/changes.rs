@@ -42,7 +42,7 @@ impl Changes {
         let Some(path) = event.path.as_ref().map(|path| path.0.as_path()) else { return };
         match (event.op.as_str(), event.target.as_ref().map(|target| target.0.as_path())) {
             ("create" | "mkdir" | "symlink" | "link", _) => drop(self.files.insert(path.into(), File::default())),
-            ("write" | "truncate" | "setattr" | "setxattr" | "removexattr", _) => {
+            ("write" | "continue" | "truncate" | "setattr" | "setxattr" | "removexattr", _) => {
                 self.files.insert(path.into(), File { origin: self.origin(path), is_modified: true });
             }
             ("unlink" | "rmdir", _) => self.remove(path),

@@ -66,7 +66,7 @@ fn files_are_followed_through_renames() {
     assert_eq!(net("rename /a /b; write /b; unlink /b"), "Deleted /a");
     assert_eq!(net("rename /a /b replaced"), "Deleted /b Renamed /a -> /b");
     assert_eq!(net("exchange /a /b"), "Renamed /b -> /a /a -> /b");
-    assert_eq!(net("write /d.x; rename /d /e"), "Modified /d.x Renamed /d -> /e");
+    assert_eq!(net("continue /d.x; rename /d /e"), "Modified /d.x Renamed /d -> /e");
 }
 
 #[test]

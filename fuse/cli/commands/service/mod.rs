@@ -22,7 +22,7 @@ const UNLOAD: &str = "\
 Examples:
   nexus-fuse service unload rebac
 
-Its records are kept. Views that depend on it deny all access.";
+Its records are kept. Views that depend on it deny all access until they are mounted again.";
 
 /// List, load and unload the daemon's services
 #[derive(Args, Debug, Clone)]
