@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::protocol::{
-    DENIED, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, Reply, ReplyLine, Request, RequestLine, VERSION, VersionOnly,
+    DENIED, Envelope, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, Reply, ReplyLine, Request, RequestLine, VERSION,
 };
 use super::{Parts, Token, socket};
 
@@ -123,7 +123,7 @@ impl Client {
             Err(error) => return Err(failed(error)),
         };
         let bad = |error: serde_json::Error| failed(error.into());
-        let VersionOnly { version } = serde_json::from_slice(&line).map_err(bad)?;
+        let Envelope { version, .. } = serde_json::from_slice(&line).map_err(bad)?;
         if version != VERSION {
             return Err(ControlError::Refused(format!(
                 "the daemon speaks version {version} of the control protocol, but this nexus-fuse speaks version {VERSION}"

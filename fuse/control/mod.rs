@@ -3,6 +3,7 @@
 
 mod client;
 mod health;
+mod privileges;
 mod protocol;
 mod server;
 mod snapshots;
@@ -16,6 +17,7 @@ mod zones;
 pub use crate::compat::{ClosedView, ElsewhereView, ZoneAsk, ZoneView};
 pub use client::{Client, ControlError};
 pub use health::Health;
+pub(crate) use protocol::DENIED;
 pub use protocol::{
     AttachmentStatus, BackupStatus, ContentStatus, MountStatus, Reply, Request, SpaceStatus, Status, StoreLimitsText,
     StorePlace, StoreStatus, VERSION, ZoneStatus,

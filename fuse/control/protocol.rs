@@ -650,10 +650,12 @@ pub(super) struct RequestLine {
     pub token: Option<super::Token>,
 }
 
-/// The version alone, parsed first to distinguish a version mismatch from a malformed message.
+/// The part of a message that is parsed first, to distinguish a version mismatch from a malformed message.
 #[derive(Debug, Deserialize)]
-pub(super) struct VersionOnly {
+pub(super) struct Envelope {
     pub version: u32,
+    #[serde(default)]
+    pub token: Option<super::Token>,
 }
 
 /// A reply on the wire. Exactly one of `part`, `reply` and `error` is set.

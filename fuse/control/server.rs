@@ -8,14 +8,15 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use nexus_services::Caller;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
 
+use super::Token;
 use super::protocol::{
-    MAX_REPLY_BYTES, MAX_REQUEST_BYTES, Reply, ReplyLine, Request, RequestLine, VERSION, VersionOnly,
+    DENIED, Envelope, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, Reply, ReplyLine, Request, RequestLine, VERSION,
 };
 use super::socket::{self, Listener, Receiver};
-use super::{Token, ZoneRequest};
 
 /// Maximum concurrent connections to one socket. Further ones get an error.
 const MAX_CONNECTIONS: usize = 128;
@@ -54,18 +55,24 @@ pub trait Handler: Send + Sync {
         self.handle(request)
     }
 
-    /// Handles a request of `peer`, which may have sent a descriptor with it. By default, only the owner is served.
+    /// Finds out who `peer` is, before its request is parsed. By default, only the owner is admitted.
+    fn authenticate(&self, peer: &Peer) -> Result<Caller, String> {
+        let refusal = || format!("{DENIED}: this daemon serves only the volume's owner, without a token");
+        peer.is_owner().then_some(Caller::OWNER).ok_or_else(refusal)
+    }
+
+    /// Handles a request of `caller`, who may have sent a descriptor with it. By default, only admins are served.
     fn serve(
         &self,
-        peer: &Peer,
+        caller: &Caller,
         request: Request,
         fd: Option<OwnedFd>,
         parts: &mut Parts<'_>,
     ) -> Result<Reply, String> {
         drop(fd);
-        match peer.is_owner() {
+        match caller.is_admin() {
             true => self.stream(request, parts),
-            false => Err("permission denied: this daemon serves only the volume's owner, without a token".to_owned()),
+            false => Err(format!("{DENIED}: this daemon serves only admins")),
         }
     }
 }
@@ -181,39 +188,30 @@ fn serve(stream: &UnixStream, uid: u32, handler: &dyn Handler) -> io::Result<()>
     let line = socket::read_line(&mut BufReader::new(&mut receiver), MAX_REQUEST_BYTES);
     let result = match line {
         Ok(None) => return Ok(()),
-        Ok(Some(line)) => parse(&line).and_then(|RequestLine { request, token, .. }| {
-            log_request(&request);
-            handler.serve(&Peer { uid, token }, request, receiver.fd, &mut parts)
+        Ok(Some(line)) => parse(&line, uid, handler).and_then(|(caller, request)| {
+            tracing::debug!("control request: {}", request.describe());
+            handler.serve(&caller, request, receiver.fd, &mut parts)
         }),
         Err(error) => Err(error.to_string()),
     };
     send_reply(stream, result)
 }
 
-/// Logs a request, leaving out invitations and key commands, which are secret.
-fn log_request(request: &Request) {
-    match request {
-        Request::Zone { ask: ZoneRequest::Join { .. } | ZoneRequest::Witness { .. } } => {
-            tracing::debug!("control request: join a zone");
-        }
-        Request::StoreAdd { name, .. } => tracing::debug!("control request: add store {name}"),
-        _ => tracing::debug!("control request: {request:?}"),
-    }
-}
-
-fn parse(line: &[u8]) -> Result<RequestLine, String> {
+/// Authenticates the sender before it parses the request, which can take many times the line's size in memory.
+fn parse(line: &[u8], uid: u32, handler: &dyn Handler) -> Result<(Caller, Request), String> {
     if !line.trim_ascii_start().starts_with(b"{") {
         // The parser would quote the line, which may be a token.
         return Err("invalid request: expected a JSON object".to_owned());
     }
     let bad = |error: serde_json::Error| format!("invalid request: {error}");
-    let VersionOnly { version } = serde_json::from_slice(line).map_err(bad)?;
+    let Envelope { version, token } = serde_json::from_slice(line).map_err(bad)?;
     if version != VERSION {
         return Err(format!(
             "the daemon speaks version {VERSION} of the control protocol, but the command line speaks version {version}: use the same nexus-fuse for both"
         ));
     }
-    serde_json::from_slice(line).map_err(bad)
+    let caller = handler.authenticate(&Peer { uid, token })?;
+    Ok((caller, serde_json::from_slice::<RequestLine>(line).map_err(bad)?.request))
 }
 
 fn send_part(mut stream: &UnixStream, part: Reply) -> io::Result<()> {

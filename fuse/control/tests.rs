@@ -7,6 +7,8 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nexus_services::Caller;
+
 use super::protocol::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES, RequestLine};
 use super::*;
 
@@ -106,7 +108,7 @@ fn malformed_requests_are_rejected_and_the_server_survives() {
     assert_eq!(Client::new(&path).ask(&Request::Sync, TIMEOUT).unwrap(), Reply::Done);
 }
 
-/// Writes the sender's user id to the descriptor that it is sent.
+/// Writes to the descriptor that it is sent.
 struct Reporter;
 
 impl Handler for Reporter {
@@ -114,10 +116,10 @@ impl Handler for Reporter {
         Ok(Reply::Done)
     }
 
-    fn serve(&self, peer: &Peer, _: Request, fd: Option<OwnedFd>, _: &mut Parts<'_>) -> Result<Reply, String> {
+    fn serve(&self, _: &Caller, _: Request, fd: Option<OwnedFd>, _: &mut Parts<'_>) -> Result<Reply, String> {
         let fd = fd.ok_or("no descriptor")?;
         assert_eq!(rustix::io::fcntl_getfd(&fd), Ok(rustix::io::FdFlags::CLOEXEC));
-        write!(std::fs::File::from(fd), "{}", peer.uid).unwrap();
+        write!(std::fs::File::from(fd), "received").unwrap();
         Ok(Reply::Done)
     }
 }
@@ -133,7 +135,7 @@ fn a_descriptor_arrives_with_a_request_of_any_length_and_is_then_closed() {
     drop(writer);
     let mut text = String::new();
     reader.read_to_string(&mut text).unwrap();
-    assert_eq!(text, rustix::process::geteuid().as_raw().to_string());
+    assert_eq!(text, "received");
     assert_eq!(client.ask(&request(1), TIMEOUT).unwrap_err().to_string(), "no descriptor");
     assert!(client.ask(&request(1 << 20), TIMEOUT).unwrap_err().to_string().contains("longer than 1048576"));
 }

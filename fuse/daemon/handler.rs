@@ -15,7 +15,9 @@ use nexus::{Config, Volume};
 use nexus_kernel::ports::object_store::StoreStats;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{BlobId, Clock, FileId, StoreId, SystemClock, Timestamp};
+use nexus_services::Caller;
 
+use super::access::{self, Access};
 use super::health::{StoreMonitor, attachment_conditions};
 use super::mounts::Mounts;
 use super::run::{Extras, check_outside};
@@ -151,7 +153,13 @@ impl DaemonHandler {
             space: SpaceStatus { total_bytes: state.space.total, available_bytes: state.space.available },
             memory_limit_bytes: self.config.memory,
             memory_used_bytes: memory_used(),
-            service_metrics: Default::default(),
+            service_metrics: self
+                .volume
+                .service_manager()
+                .metrics()
+                .iter()
+                .map(|metric| (metric.name.to_owned(), metric.value))
+                .collect(),
             services: self.volume.services().list(),
         }
     }
@@ -312,26 +320,46 @@ impl Handler for DaemonHandler {
     }
 
     fn stream(&self, request: Request, parts: &mut Parts<'_>) -> Result<Reply, String> {
-        self.execute(request, None, parts)
+        self.serve(&Caller::OWNER, request, None, parts)
+    }
+
+    fn authenticate(&self, peer: &Peer) -> Result<Caller, String> {
+        access::authenticate(&self.volume, peer)
     }
 
     fn serve(
         &self,
-        peer: &Peer,
+        caller: &Caller,
         request: Request,
         fd: Option<OwnedFd>,
         parts: &mut Parts<'_>,
     ) -> Result<Reply, String> {
-        match peer.is_owner() {
-            true => self.execute(request, fd, parts),
-            false => Err("permission denied: this daemon serves only the volume's owner, without a token".to_owned()),
+        let (access, services) = (Access::new(&self.volume, caller), self.volume.service_manager());
+        let allowed = access.check(&request, &self.mounted, self.mounts.as_ref().map(|mounts| &*mounts.served));
+        allowed.inspect_err(|refusal| services.record_command(caller, &request.describe(), Some(refusal)))?;
+        let mut description = request.is_recorded().then(|| request.describe());
+        // Once the mounts are gone, the event log closes.
+        if let Some(description) = description.take_if(|_| request == Request::Unmount) {
+            services.record_command(caller, &description, None);
         }
+        let result = self.execute(caller, request, fd, parts);
+        if let Some(description) = description {
+            // A failed request may have changed something. Its error may repeat a secret.
+            services.record_command(caller, &(description + if result.is_ok() { "" } else { " (failed)" }), None);
+        }
+        result.map(|reply| access.filter(reply))
     }
 }
 
 impl DaemonHandler {
     /// Executes a request that is allowed. `fd` is the descriptor that came with it.
-    fn execute(&self, request: Request, fd: Option<OwnedFd>, parts: &mut Parts<'_>) -> Result<Reply, String> {
+    fn execute(
+        &self,
+        caller: &Caller,
+        request: Request,
+        fd: Option<OwnedFd>,
+        parts: &mut Parts<'_>,
+    ) -> Result<Reply, String> {
         let text = |error: nexus::Error| error.to_string();
         match request {
             Request::Status => Ok(Reply::Status(Box::new(self.status()))),
@@ -429,7 +457,10 @@ impl DaemonHandler {
                 self.volume.service_manager().carrying_over(self.mounted.node(inode), share)
             }
             Request::Snapshots { ask } => {
-                snapshots::handle(&self.mounts()?.served, ask, parts).map(|answer| Reply::Snapshots { answer })
+                let access = Access::new(&self.volume, caller);
+                let may_read: &dyn Fn(FileId) -> bool = &|dir| access.may_read(dir);
+                snapshots::handle(&self.mounts()?.served, ask, (!caller.is_admin()).then_some(may_read), parts)
+                    .map(|answer| Reply::Snapshots { answer })
             }
             Request::Zone { ask } => self.zones.handle(ask, |inode| self.mounted.node(inode)),
             Request::Remount { options } => self.remount(None, &options),
@@ -438,7 +469,7 @@ impl DaemonHandler {
                 .mounts()?
                 .add(&target, &source, &options, None)
                 .map(|mount| Reply::Text { text: mount.display().to_string() }),
-            Request::Services { ask } => views::ask(&self.volume, self.mounts()?, &nexus_services::Caller::OWNER, &ask),
+            Request::Services { ask } => views::ask(&self.volume, self.mounts()?, caller, &ask),
             Request::MountView { target, source, options, principal } => {
                 views::mount(&self.volume, self.mounts()?, (&target, &source, &options), &principal)
             }

@@ -1,5 +1,6 @@
 //! The daemon: opens a volume, serves and supervises its mounts, and shuts down cleanly.
 
+mod access;
 mod handler;
 mod health;
 mod launch;

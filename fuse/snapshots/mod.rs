@@ -5,6 +5,7 @@ mod branch_mounts;
 mod changes;
 mod places;
 mod requests;
+mod rights;
 
 use std::sync::{Arc, Weak};
 
@@ -19,6 +20,7 @@ use crate::zones::ZoneMounts;
 
 pub(crate) use branch_mounts::BranchMounts;
 pub(crate) use requests::handle;
+pub(crate) use rights::check_rights;
 
 /// The hidden directory that holds a directory's snapshots.
 pub(crate) const SNAPSHOTS_DIR: &str = ".snapshots";

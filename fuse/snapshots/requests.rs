@@ -8,6 +8,7 @@ use nexus::snapshots::{BranchInfo, Place, Schedule, SnapshotInfo, SnapshotKind};
 use nexus_kernel::{Clock, FileId, SystemClock, Timestamp};
 
 use super::places::{Places, directory, selector};
+use super::rights::guarding_dir;
 use super::{Served, changes};
 use crate::control::{
     BranchStatus, FileRef, NameRef, Parts, RawPath, ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest,
@@ -15,8 +16,15 @@ use crate::control::{
 };
 use crate::mount::Unmount;
 
-/// Executes a request. A long result goes to `parts`.
-pub fn handle(served: &Served, request: SnapshotRequest, parts: &mut Parts<'_>) -> Result<SnapshotReply, String> {
+/// Executes a request. A long result goes to `parts`. `may_read` limits what lists show; an admin has none.
+pub fn handle(
+    served: &Served,
+    request: SnapshotRequest,
+    may_read: Option<&dyn Fn(FileId) -> bool>,
+    parts: &mut Parts<'_>,
+) -> Result<SnapshotReply, String> {
+    let shows =
+        |place: Option<&Place>| may_read.is_none_or(|may_read| place.and_then(guarding_dir).is_some_and(may_read));
     let manager = served.volume.snapshots();
     let optional = |dir: Option<FileRef>| dir.map(|dir| directory(served, &dir)).transpose();
     match request {
@@ -28,6 +36,7 @@ pub fn handle(served: &Served, request: SnapshotRequest, parts: &mut Parts<'_>) 
             let (dir, mut places) = (optional(dir)?, Places::new(served));
             let mut snapshots = manager.list(true).map_err(text)?;
             snapshots.retain(|one| (all || one.kind != SnapshotKind::Internal) && is_below(served, &one.place, dir));
+            snapshots.retain(|one| shows(Some(&one.place)));
             Ok(SnapshotReply::Snapshots(snapshots.into_iter().map(|one| snapshot_status(&mut places, one)).collect()))
         }
         SnapshotRequest::Remove { snapshots, force } => remove(served, &snapshots, force),
@@ -40,8 +49,11 @@ pub fn handle(served: &Served, request: SnapshotRequest, parts: &mut Parts<'_>) 
         }
         SnapshotRequest::Schedules { dir } => {
             let (dir, mut places) = (optional(dir)?, Places::new(served));
-            let wanted =
-                manager.schedules().map_err(text)?.into_iter().filter(|(place, _)| is_below(served, place, dir));
+            let wanted = manager
+                .schedules()
+                .map_err(text)?
+                .into_iter()
+                .filter(|(place, _)| is_below(served, place, dir) && shows(Some(place)));
             let status = |(place, schedule): (Place, Schedule)| ScheduleStatus {
                 of: places.describe(&place),
                 times: ScheduleTimes { every_sec: schedule.every.as_secs(), keep_sec: schedule.keep.as_secs() },
@@ -62,7 +74,8 @@ pub fn handle(served: &Served, request: SnapshotRequest, parts: &mut Parts<'_>) 
             Ok(SnapshotReply::Branch(branch_status(&mut Places::new(served), created)))
         }
         SnapshotRequest::Branches => {
-            let (branches, mut places) = (manager.branches().map_err(text)?, Places::new(served));
+            let (mut branches, mut places) = (manager.branches().map_err(text)?, Places::new(served));
+            branches.retain(|one| shows(one.parent.as_ref()));
             Ok(SnapshotReply::Branches(branches.into_iter().map(|one| branch_status(&mut places, one)).collect()))
         }
         SnapshotRequest::MountBranch { name, at, read_only } => {

@@ -18,6 +18,7 @@ mod helpers;
 mod lifecycle;
 mod ordinary_user;
 mod package;
+mod privileges;
 mod queries;
 mod repair;
 mod root_only;

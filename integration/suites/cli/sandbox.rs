@@ -59,6 +59,9 @@ impl Sandbox {
         {
             command.env_remove(format!("NEXUS_{name}"));
         }
+        for name in ["TOKEN", "TOKEN_FILE", "SOCKET", "SHARED_SOCKET"] {
+            command.env_remove(format!("NEXUS_{name}"));
+        }
         command.env("HOME", self.path()).stdin(Stdio::null()).current_dir(self.path());
         command
     }

@@ -214,7 +214,7 @@ pub const METRICS: &[Metric] = &[
     },
     Metric {
         name: "nexus_audit_events_total",
-        help: "Events that this node has added to the audit log",
+        help: "Events that this daemon has added to the audit log",
         source: Source::Service,
     },
     Metric {
@@ -225,7 +225,7 @@ pub const METRICS: &[Metric] = &[
     Metric { name: "nexus_views", help: "Views that are being served", source: Source::Service },
     Metric {
         name: "nexus_access_denials_total",
-        help: "Operations that were denied for lack of rights",
+        help: "File operations that a view has denied",
         source: Source::Service,
     },
     Metric {

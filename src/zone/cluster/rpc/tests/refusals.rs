@@ -73,6 +73,31 @@ fn without_a_certificate_only_joining_and_resolving_is_allowed() {
 }
 
 #[test]
+fn every_rpc_needs_a_certificate_unless_it_is_documented_as_open() {
+    use tonic::codegen::{Service, http};
+    let fixture = Fixture::new();
+    let mut channel = anonymous_channel(&fixture);
+    let page = include_str!("../../../../../docs/reference/privileges.md");
+    for (service, source) in [
+        ("ZoneApiService", include_str!("../../../../../proto/zone_api.proto")),
+        ("ZoneTransportService", include_str!("../../../../../proto/zone_transport.proto")),
+    ] {
+        for (method, _) in source.lines().filter_map(|line| line.trim().strip_prefix("rpc ")?.split_once('(')) {
+            let row = page.lines().find(|row| row.contains(&format!("`{method}`")));
+            let is_open = row.unwrap_or_else(|| panic!("{method} is not documented")).starts_with("| anybody |");
+            let request = http::Request::post(format!("/nexus.zone.v1.{service}/{method}"));
+            let response = fixture.runtime.block_on(async {
+                std::future::poll_fn(|context| channel.poll_ready(context)).await.unwrap();
+                channel.call(request.body(tonic::body::Body::empty()).unwrap()).await.unwrap()
+            });
+            let code = tonic::Status::from_header_map(response.headers()).unwrap().code();
+            // An open call gets as far as missing its message.
+            assert_eq!(code, if is_open { Code::Internal } else { Code::Unauthenticated }, "{method}");
+        }
+    }
+}
+
+#[test]
 fn a_certificate_of_another_zone_or_ca_is_refused() {
     let fixture = Fixture::new();
     for zone in [ZoneId([0xcc; 16]), ZONE] {

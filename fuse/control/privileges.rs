@@ -1,0 +1,114 @@
+//! The privilege level of each request, and what the audit log records of it.
+//!
+//! The matches have no wildcard, so that a new request does not compile until it is declared here. The reasons for the
+//! levels are in `docs/reference/privileges.md`.
+
+use nexus_services::api::Level;
+use serde_json::Value;
+
+use super::{Request, SnapshotRequest, ZoneRequest};
+
+/// The arguments that a description has. All others are left out, since invitations, URLs and key commands are secret.
+const DESCRIBED_ARGUMENTS: &[&str] =
+    &["agent", "at", "inode", "member", "name", "names", "open", "options", "path", "principal", "store", "target"];
+/// The longest description, in bytes.
+const MAX_DESCRIPTION_BYTES: usize = 1024;
+
+impl Request {
+    /// The lowest level that may send it. Below admin, a request about files also needs rights on them.
+    pub fn level(&self) -> Level {
+        use Request::*;
+        match self {
+            Status | Sync | Flush { .. } => Level::Operator,
+            FlushFiles { .. } | Residency { .. } | Warm { .. } | Evict { .. } => Level::Operator,
+            Placement { .. } | Place { .. } | Migrate { .. } => Level::Operator,
+            Checkpoint | Gc | Garbage | Scrub { .. } | Check { .. } => Level::Admin,
+            StoreAdd { .. } | StoreSet { .. } | StoreRemove { .. } => Level::Admin,
+            Attach { .. } | AttachKeepingMtime { .. } | AttachmentSet { .. } | Detach { .. } => Level::Admin,
+            Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } => Level::Admin,
+            Suspend { .. } | Resume | Unmount | ServeRun { .. } | PrivatePaths => Level::Admin,
+            Zone { ask } => zone_level(ask),
+            Snapshots { ask } => snapshot_level(ask),
+            Services { ask } => ask.level(),
+        }
+    }
+
+    /// Whether the daemon records it in the audit log when it is allowed. The services record their own requests.
+    pub(crate) fn is_recorded(&self) -> bool {
+        use Request::*;
+        match self {
+            Status | PrivatePaths | Garbage | Scrub { .. } | Check { .. } | Placement { .. } | Residency { .. } => {
+                false
+            }
+            Sync | Checkpoint | Flush { .. } | FlushFiles { .. } | Warm { .. } | Evict { .. } => false,
+            Services { .. } | ServeRun { .. } => false,
+            Gc | Place { .. } | Migrate { .. } | StoreAdd { .. } | StoreSet { .. } | StoreRemove { .. } => true,
+            Attach { .. } | AttachKeepingMtime { .. } | AttachmentSet { .. } | Detach { .. } => true,
+            Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } => true,
+            Suspend { .. } | Resume | Unmount => true,
+            Zone { ask } => !matches!(
+                ask,
+                ZoneRequest::List
+                    | ZoneRequest::Probe
+                    | ZoneRequest::Audit
+                    | ZoneRequest::Changes { .. }
+                    | ZoneRequest::Digest { .. }
+                    | ZoneRequest::Recover { yes: false, .. }
+            ),
+            Snapshots { ask } => !matches!(
+                ask,
+                SnapshotRequest::List { .. }
+                    | SnapshotRequest::Schedules { .. }
+                    | SnapshotRequest::Branches
+                    | SnapshotRequest::Diff { .. }
+                    | SnapshotRequest::Merge { dry_run: true, .. }
+            ),
+        }
+    }
+
+    /// Its name in the protocol, such as `status` or `zone share`.
+    pub(crate) fn name(&self) -> String {
+        let json = serde_json::to_value(self).unwrap_or_default();
+        let words = ["/do", "/ask/zone", "/ask/op"].into_iter().filter_map(|tag| json.pointer(tag)?.as_str());
+        words.collect::<Vec<_>>().join(" ")
+    }
+
+    /// Its name and those of its arguments that are never secret, on one line.
+    pub(crate) fn describe(&self) -> String {
+        let mut text = self.name();
+        add_arguments(&mut text, &serde_json::to_value(self).unwrap_or_default());
+        text.truncate(text.floor_char_boundary(MAX_DESCRIPTION_BYTES));
+        text
+    }
+}
+
+fn zone_level(request: &ZoneRequest) -> Level {
+    use ZoneRequest::*;
+    match request {
+        List | Probe | Share { .. } | Invite { .. } => Level::Operator,
+        Join { .. } | JoinByPath { .. } | Witness { .. } | Leave { .. } => Level::Admin,
+        Create { .. } | Mount { .. } | Unmount { .. } | Destroy { .. } | Recover { .. } => Level::Admin,
+        Open { .. } | RemoveMember { .. } | TransferLeader { .. } | Locate { .. } | SetReplicas { .. } => Level::Admin,
+        Audit | Changes { .. } | Digest { .. } => Level::Admin,
+    }
+}
+
+fn snapshot_level(request: &SnapshotRequest) -> Level {
+    use SnapshotRequest::*;
+    match request {
+        Create { .. } | List { .. } | Restore { .. } | Remove { .. } | Diff { .. } => Level::Operator,
+        SetSchedule { .. } | Schedules { .. } => Level::Operator,
+        CreateBranch { at: None, .. } | Branches | RemoveBranches { .. } | Merge { .. } => Level::Operator,
+        CreateBranch { at: Some(_), .. } | MountBranch { .. } | UnmountBranches { .. } => Level::Admin,
+    }
+}
+
+fn add_arguments(text: &mut String, json: &Value) {
+    json.as_array().into_iter().flatten().for_each(|item| add_arguments(text, item));
+    for (key, value) in json.as_object().into_iter().flatten() {
+        match DESCRIBED_ARGUMENTS.contains(&key.as_str()) && !value.is_null() && !value.is_object() {
+            true => text.push_str(&format!(" {key}={value}")),
+            false => add_arguments(text, value),
+        }
+    }
+}

@@ -1,0 +1,276 @@
+//! Decides what the sender of a control request may do and see, so that no command is a way around a view.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use nexus::Volume;
+use nexus::state::{Condition, ConditionKind};
+use nexus::zones::ZoneId;
+use nexus_kernel::{FileId, Ino, ZoneIndex};
+use nexus_services::api::Action;
+use nexus_services::{Caller, Credential};
+
+use crate::control::{
+    DENIED, Health, MountStatus, Peer, Reply, Request, SharedZoneStatus, SnapshotReply, Status, ZoneRequest,
+};
+use crate::mount::{MountOptions, Mounted, resolve_subdir};
+use crate::snapshots::{self, Served};
+
+/// Finds out who `peer` is. For the volume's owner, no service is involved.
+pub(super) fn authenticate(volume: &Volume, peer: &Peer) -> Result<Caller, String> {
+    if peer.is_owner() {
+        return Ok(Caller::OWNER);
+    }
+    let credential = peer.token.as_ref().map_or(Credential::Uid(peer.uid), |token| Credential::Token(token.expose()));
+    volume.service_manager().authenticate(credential, &format!("uid {}", peer.uid)).map_err(denial)
+}
+
+fn denial(cause: impl ToString) -> String {
+    let cause = cause.to_string();
+    if cause.starts_with(DENIED) { cause } else { format!("{DENIED}: {cause}") }
+}
+
+/// Fails if the caller's level is too low for a request.
+fn check_level(caller: &Caller, request: &Request) -> Result<(), String> {
+    let (who, needed) = (caller.principal.as_deref().unwrap_or("the caller"), request.level());
+    match caller.level >= needed {
+        true => Ok(()),
+        false => Err(denial(format!(
+            "{} needs the level {needed}, and {who} has the level {}",
+            request.name(),
+            caller.level
+        ))),
+    }
+}
+
+/// The rights of a caller, for the duration of one request.
+pub(super) struct Access<'a> {
+    volume: &'a Volume,
+    caller: &'a Caller,
+    /// The results of [`Access::may_read`]. Many snapshots have the same directory.
+    readable: RefCell<BTreeMap<FileId, bool>>,
+    /// The results of [`has_one_path`].
+    zones: RefCell<BTreeMap<ZoneIndex, bool>>,
+}
+
+impl<'a> Access<'a> {
+    pub fn new(volume: &'a Volume, caller: &'a Caller) -> Access<'a> {
+        Access { volume, caller, readable: RefCell::default(), zones: RefCell::default() }
+    }
+
+    /// Fails unless the caller has the level for a request, and the rights on the files that it is about. The request's
+    /// inode numbers are those of `mounted`.
+    pub fn check(&self, request: &Request, mounted: &Mounted, served: Option<&Served>) -> Result<(), String> {
+        check_level(self.caller, request)?;
+        if self.caller.is_admin() {
+            return Ok(());
+        }
+        let on_each =
+            |inodes: &[u64], action| inodes.iter().try_for_each(|ino| self.require(mounted.node(*ino), action));
+        match (request, served) {
+            // These name no file. Their replies go through `filter`.
+            (Request::Status | Request::Sync | Request::Flush { .. }, _) => Ok(()),
+            (Request::Zone { ask: ZoneRequest::List | ZoneRequest::Probe }, _) => Ok(()),
+            // The services check the rights on their files and agents.
+            (Request::Services { .. }, _) => Ok(()),
+            (Request::Placement { inode }, _) => on_each(&[*inode], Action::Read),
+            (
+                Request::Residency { inodes }
+                | Request::Warm { inodes, .. }
+                | Request::Evict { inodes }
+                | Request::FlushFiles { inodes, .. },
+                _,
+            ) => on_each(inodes, Action::Read),
+            (Request::Place { inodes, .. } | Request::Migrate { inodes, .. }, _) => on_each(inodes, Action::Write),
+            (Request::Zone { ask: ZoneRequest::Share { inode, .. } }, _) => on_each(&[*inode], Action::Share),
+            (Request::Zone { ask: ZoneRequest::Invite { name, .. } }, _) => {
+                let root = self.volume.zone_manager().find(name).ok().map(|zone| FileId::new(zone.index(), Ino::ROOT));
+                let allowed = root.and_then(|root| self.require(root, Action::Share).ok());
+                allowed.ok_or_else(|| denial(format!("there is no zone {name:?} that you may share")))
+            }
+            (Request::Snapshots { ask }, Some(served)) => {
+                snapshots::check_rights(served, ask, &|dir, action| self.require(dir, action)).map_err(denial)
+            }
+            // A request whose level is lowered stays closed until it has a rule above.
+            _ => Err(denial(format!("only an admin may send {}", request.name()))),
+        }
+    }
+
+    /// Fails unless the caller may read `file` and everything below it, and has the right for `action` on all of it.
+    fn require(&self, file: FileId, action: Action) -> Result<(), String> {
+        let require = |action| self.volume.service_manager().require_subtree(self.caller, file, action).map_err(denial);
+        require(Action::Read)?;
+        if action != Action::Read {
+            require(action)?;
+        }
+        // Rights come from a zone's first mount point, but replies and errors may name any of them.
+        match *self.zones.borrow_mut().entry(file.zone()).or_insert_with(|| has_one_path(self.volume, file.zone())) {
+            true => Ok(()),
+            false => Err(denial("the zone is mounted in several places, so only an admin may do this")),
+        }
+    }
+
+    /// Whether the caller may read `dir` and everything below it.
+    pub fn may_read(&self, dir: FileId) -> bool {
+        *self.readable.borrow_mut().entry(dir).or_insert_with(|| self.require(dir, Action::Read).is_ok())
+    }
+
+    /// Takes out of a reply what the caller may not see. Lists of snapshots and branches are filtered as they are made.
+    pub fn filter(&self, mut reply: Reply) -> Reply {
+        match &mut reply {
+            _ if self.caller.is_admin() => {}
+            Reply::Status(status) => self.filter_status(status),
+            // A branch may be mounted inside the volume.
+            Reply::Snapshots { answer: SnapshotReply::Branches(branches) } => {
+                branches.iter_mut().for_each(|branch| branch.mount_point = None);
+            }
+            Reply::Zones { zones, closed, elsewhere } => {
+                self.filter_zones(zones);
+                closed.clear();
+                elsewhere.clear();
+            }
+            _ => {}
+        }
+        reply
+    }
+
+    fn filter_status(&self, status: &mut Status) {
+        status.mounts.retain(|mount| self.shows_mount(mount));
+        status.attachments.clear();
+        status.elsewhere.clear();
+        status.zones.retain(|zone| zone.index == 0 || self.may_read(FileId::new(ZoneIndex(zone.index), Ino::ROOT)));
+        self.filter_zones(&mut status.shared_zones);
+        let mut conditions = std::mem::take(&mut status.health.conditions);
+        for condition in &mut conditions {
+            let mut stores = status.store.iter().chain(&status.stores);
+            let is_shown = match &condition.zone_id {
+                Some(id) => status.shared_zones.iter().any(|zone| zone.id == *id),
+                None => stores.any(|store| condition.store.as_ref() == Some(&store.name)),
+            };
+            if !is_shown || names_paths(condition) {
+                redact(condition);
+            }
+        }
+        status.health = Health::from(conditions);
+    }
+
+    /// Whether the options of a mount name no directory that is hidden from the caller.
+    fn shows_mount(&self, mount: &MountStatus) -> bool {
+        MountOptions::parse(&mount.options).is_ok_and(|options| {
+            options
+                .subdir
+                .is_none_or(|path| resolve_subdir(self.volume.fs(), &path).is_ok_and(|dir| self.may_read(dir)))
+        })
+    }
+
+    fn filter_zones(&self, zones: &mut Vec<SharedZoneStatus>) {
+        let open = self.volume.fs().router().zones();
+        zones.retain(|zone| {
+            let found = open.iter().find(|(_, other)| ZoneId(other.info().id).to_string() == zone.id);
+            found.is_some_and(|(index, _)| self.may_read(FileId::new(*index, Ino::ROOT)))
+        });
+        zones.iter_mut().flat_map(|zone| &mut zone.conditions).filter(|found| names_paths(found)).for_each(redact);
+    }
+}
+
+/// Whether a condition of a zone may name a path outside that zone.
+fn names_paths(condition: &Condition) -> bool {
+    condition.kind == ConditionKind::ZoneNotMounted
+}
+
+/// Leaves only the kind and severity of a condition.
+fn redact(condition: &mut Condition) {
+    let Condition { kind, store, zone, zone_id, member, member_id, message, .. } = condition;
+    [store, zone, zone_id, member, member_id].into_iter().for_each(|subject| *subject = None);
+    *message = format!("{}: an admin can see the details", kind.as_str());
+}
+
+/// Whether a zone, and each zone around it, has exactly one mount point in the volume.
+fn has_one_path(volume: &Volume, mut zone: ZoneIndex) -> bool {
+    let (fs, all) = (volume.fs(), volume.fs().router().zones());
+    // A longer chain has a cycle.
+    for _ in 0..all.len() {
+        if zone == ZoneIndex(0) {
+            return true;
+        }
+        let Ok(id) = fs.router().zone(zone).map(|zone| zone.info().id) else { return false };
+        let mut around = Vec::new();
+        for (index, _) in &all {
+            let Ok(mounts) = fs.zone_mounts(*index) else { return false };
+            around.extend(mounts.iter().filter(|mount| mount.target.zone == id).map(|_| *index));
+        }
+        let [outer] = around[..] else { return false };
+        zone = outer;
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use nexus_services::api::Level;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn samples() -> impl Iterator<Item = (Request, Value)> {
+        include_str!("../control/samples.jsonl").lines().map(|line| {
+            let request = serde_json::from_str(line).unwrap_or_else(|error| panic!("{line}: {error}"));
+            (request, serde_json::from_str(line).unwrap())
+        })
+    }
+
+    /// The variants that the parser expects in place of an unknown one.
+    fn variants(unknown: Value) -> Vec<String> {
+        let error = serde_json::from_value::<Request>(unknown).unwrap_err().to_string();
+        error.split_once("expected one of").unwrap().1.split('`').skip(1).step_by(2).map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn every_request_has_a_sample() {
+        let mut all = BTreeSet::from_iter(variants(json!({ "do": "?" })));
+        for (group, tag) in [("zone", "zone"), ("snapshots", "op"), ("services", "op")] {
+            assert!(all.remove(group));
+            all.extend(
+                variants(json!({ "do": group, "ask": { tag: "?" } })).iter().map(|name| format!("{group} {name}")),
+            );
+        }
+        assert_eq!(samples().map(|(request, _)| request.name()).collect::<BTreeSet<_>>(), all);
+    }
+
+    #[test]
+    fn each_level_may_send_exactly_the_documented_requests() {
+        let mut documented = BTreeMap::new();
+        for row in include_str!("../../docs/reference/privileges.md").lines() {
+            if let ["", level, _, names, _, ""] = row.split('|').map(str::trim).collect::<Vec<_>>()[..]
+                && let Ok(level) = level.parse::<Level>()
+            {
+                for name in names.split('`').skip(1).step_by(2) {
+                    assert_eq!(documented.insert(name, level), None, "{name} is documented twice");
+                }
+            }
+        }
+        for (request, json) in samples() {
+            let name = request.name() + if json["ask"]["at"].is_string() { " at" } else { "" };
+            let needed = documented.remove(&*name).unwrap_or_else(|| panic!("{name} is not documented"));
+            for level in [Level::Agent, Level::Operator, Level::Admin] {
+                let caller = Caller { principal: Some("user:bob".to_owned()), level };
+                assert_eq!(check_level(&caller, &request).is_ok(), level >= needed, "{name} as {level}");
+            }
+            assert_eq!(check_level(&Caller::OWNER, &request), Ok(()));
+        }
+        assert!(documented.is_empty(), "no such requests: {documented:?}");
+    }
+
+    #[test]
+    fn descriptions_name_their_subject_and_no_secret() {
+        let all: Vec<_> = samples().map(|(request, _)| request.describe()).collect();
+        assert!(all.iter().all(|text| !text.contains("SECRET")), "{all:?}");
+        for expected in [r#"store_add name="x""#, "zone join inode=1", r#"snapshots remove name="x""#] {
+            assert!(all.iter().any(|text| text == expected), "no {expected} in {all:?}");
+        }
+        let text = Request::StoreRemove { name: "\né".repeat(1000) }.describe();
+        assert!(text.len() <= 1024 && !text.contains('\n'), "{text}");
+    }
+}

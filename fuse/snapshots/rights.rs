@@ -1,0 +1,64 @@
+//! The rights that a request about snapshots or branches needs, if its sender is not an admin.
+
+use nexus::snapshots::Place;
+use nexus_kernel::FileId;
+use nexus_services::api::Action;
+
+use super::Served;
+use super::places::{directory, selector};
+use super::requests::text;
+use crate::control::{FileRef, NameRef, SnapshotRequest};
+
+/// Fails unless the caller has a right on a directory and on everything below it.
+pub type Require<'a> = dyn Fn(FileId, Action) -> Result<(), String> + 'a;
+
+/// Fails unless the caller has the rights on all directories that a request is about. A snapshot or branch that is
+/// hidden from the caller gets the same error as one that does not exist.
+pub fn check_rights(served: &Served, request: &SnapshotRequest, require: &Require<'_>) -> Result<(), String> {
+    let on_dir = |dir: &FileRef, action| require(directory(served, dir)?, action);
+    let on_name = |name: &NameRef, action| {
+        let dirs = directories(served, name)?;
+        match !dirs.is_empty() && dirs.iter().all(|dir| dir.is_some_and(|dir| require(dir, action).is_ok())) {
+            true => Ok(()),
+            false => {
+                Err(format!("there is no snapshot or branch {:?} of a directory that you may {action}", name.name))
+            }
+        }
+    };
+    let on_branch = |name: &String| on_name(&NameRef { name: name.clone(), dir: None }, Action::Write);
+    match request {
+        // These leave out what the caller may not read.
+        SnapshotRequest::List { .. } | SnapshotRequest::Schedules { .. } | SnapshotRequest::Branches => Ok(()),
+        SnapshotRequest::Create { dir, .. } => on_dir(dir, Action::Read),
+        SnapshotRequest::Diff { from, to, .. } => {
+            [from].into_iter().chain(to).try_for_each(|name| on_name(name, Action::Read))
+        }
+        SnapshotRequest::SetSchedule { dir, .. } => on_dir(dir, Action::Write),
+        SnapshotRequest::Restore { snapshot, .. } => on_name(snapshot, Action::Write),
+        SnapshotRequest::Remove { snapshots, .. } => snapshots.iter().try_for_each(|name| on_name(name, Action::Write)),
+        SnapshotRequest::CreateBranch { dir, from, at: None, .. } => {
+            dir.iter().try_for_each(|dir| on_dir(dir, Action::Write))?;
+            from.iter().try_for_each(|from| on_name(from, Action::Write))
+        }
+        SnapshotRequest::RemoveBranches { names } => names.iter().try_for_each(on_branch),
+        SnapshotRequest::Merge { name, .. } => on_branch(name),
+        SnapshotRequest::CreateBranch { at: Some(_), .. }
+        | SnapshotRequest::MountBranch { .. }
+        | SnapshotRequest::UnmountBranches { .. } => Err("only an admin may mount and unmount branches".to_owned()),
+    }
+}
+
+/// The directory whose rights apply to a place. A deleted directory has none, and neither has one inside a branch.
+pub fn guarding_dir(place: &Place) -> Option<FileId> {
+    place.dir.filter(|_| place.branch.is_none())
+}
+
+/// The [`guarding_dir`] of every snapshot and branch that `name` can stand for.
+fn directories(served: &Served, name: &NameRef) -> Result<Vec<Option<FileId>>, String> {
+    let (manager, zone) = (served.volume.snapshots(), selector(served, name)?.dir.map(FileId::zone));
+    let (mut snapshots, mut branches) = (manager.list(false).map_err(text)?, manager.branches().map_err(text)?);
+    snapshots.retain(|snapshot| snapshot.name == name.name && zone.is_none_or(|zone| snapshot.place.zone == zone));
+    branches.retain(|branch| branch.name == name.name && zone.is_none());
+    let of_branches = branches.iter().map(|branch| branch.parent.as_ref().and_then(guarding_dir));
+    Ok(snapshots.iter().map(|snapshot| guarding_dir(&snapshot.place)).chain(of_branches).collect())
+}
