@@ -164,8 +164,11 @@ fn run_on(
         )?;
     }
     check_not_hidden(&plan.config.data, &point.target)?;
+    // A bad socket must leave no new volume behind. An existing volume's last daemon may listen until it has closed.
+    let listen = || extras.shared_socket.as_deref().map(|path| listen_shared(path, &point.target)).transpose();
+    let early = matches!(DataDir::inspect(&plan.config.data), Ok(Found::Nothing)).then(listen).transpose()?;
     let folder = open_data_dir(&plan.config)?;
-    let shared = extras.shared_socket.as_deref().map(|path| listen_shared(path, &point.target)).transpose()?;
+    let shared = early.map_or_else(listen, Ok)?;
     if plan.log_to_file {
         logger::to_file(&Layout::of(folder.path()).daemon_log)
             .map_err(|error| Failure::System("open the log", error))?;

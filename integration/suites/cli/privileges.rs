@@ -120,7 +120,7 @@ fn snapshots_and_branches_are_no_way_around_a_view() {
         "merge try-docs",
         "branch create m/vault mine",
         "branch create m/team mine --at b",
-        "du m/vault",
+        "du --cached m/vault",
         "place m/docs --fsync local",
     ] {
         as_bob(&sandbox, line).failed(1, &["permission denied"]);
@@ -129,7 +129,7 @@ fn snapshots_and_branches_are_no_way_around_a_view() {
         "snapshot create m/docs",
         "snapshot restore of-team",
         "merge try-team",
-        "du m/docs",
+        "du --cached m/docs",
         "place m/team --fsync local",
     ] {
         output(as_bob(&sandbox, line));
@@ -187,6 +187,7 @@ fn the_shared_socket_is_a_setting_and_is_among_the_private_paths() {
     fs::write(sandbox.at("taken"), "text").unwrap();
     sandbox.run(&["mount", "m", "--data", "d", "--shared-socket", "taken"]).failed(1, &["taken", "is not a socket"]);
     sandbox.run(&["mount", "m", "--data", "d", "--shared-socket", "m/s"]).failed(1, &["would hide it"]);
+    assert!(!sandbox.at("d").exists());
     script(
         &sandbox,
         "mkdir etc store; printf k:%064d 7 > key; chmod 600 key
