@@ -25,7 +25,7 @@ pub fn one(volume: &Volume, name: &str, format: Format) -> CommandResult {
     let agent = agent.ok_or_else(|| format!("unknown agent {name}: `nexus-fuse agent ls` lists the agents"))?;
     let mut lines = vec![format!("agent:{name}")];
     lines.extend(facts(&agent).map(|(label, value)| field(label, value)));
-    for (title, scope) in [("Scope", &agent.scope), ("Scope of the current run", &agent.run_scope)] {
+    for (title, scope) in [("Scope", &agent.scope), ("Scope of the latest run", &agent.run_scope)] {
         if let Some(scope) = scope {
             lines.extend([String::new(), title.to_owned()].into_iter().chain(rules(scope)));
         }

@@ -38,7 +38,6 @@ fn text(event: &Event, time: &str) -> String {
         event.path.as_ref().map(|path| printable(&path.0).to_string()),
         event.target.as_ref().map(|target| format!("-> {}", printable(&target.0))),
         event.branch.as_ref().map(|branch| format!("[branch {branch}]")),
-        (event.op == "gap").then(|| "events were not recorded here".to_owned()),
         (!event.detail.is_empty()).then(|| format!("({})", event.detail)),
     ];
     let rest = parts.into_iter().flatten().collect::<Vec<_>>().join(" ");

@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use super::changes::{Changes, Kind};
 use crate::cli::output::{count, section, table};
+use crate::cli::services::time;
 
 /// The most lines of each list in the text. The JSON is complete.
 const MAX_LINES: usize = 20;
@@ -22,6 +23,8 @@ pub struct Tally {
     /// By branch.
     changes: BTreeMap<Option<String>, Changes>,
     missed: u64,
+    /// When the last gap was logged, in seconds since 1970.
+    last_gap: Option<i64>,
 }
 
 /// What a part of the log amounts to.
@@ -29,6 +32,7 @@ pub struct Tally {
 pub struct Summary {
     events: u64,
     missed: u64,
+    last_gap: Option<i64>,
     counts: Vec<Count>,
     created: Vec<Entry>,
     modified: Vec<Entry>,
@@ -59,6 +63,9 @@ impl Tally {
     pub fn add(&mut self, page: &EventPage) {
         self.missed += page.missed;
         for event in &page.events {
+            if event.op == "gap" {
+                self.last_gap = Some(event.time_ns / 1_000_000_000);
+            }
             *self.counts.entry((event.principal.clone(), event.op.clone())).or_default() += 1;
             self.changes.entry(event.branch.clone()).or_default().add(event);
         }
@@ -66,7 +73,8 @@ impl Tally {
 
     /// The summary of all pages.
     pub fn finish(self) -> Summary {
-        let mut summary = Summary { events: self.counts.values().sum(), missed: self.missed, ..Summary::default() };
+        let (events, missed, last_gap) = (self.counts.values().sum(), self.missed, self.last_gap);
+        let mut summary = Summary { events, missed, last_gap, ..Summary::default() };
         summary.counts.extend(self.counts.into_iter().map(|((principal, op), events)| Count { principal, op, events }));
         for (branch, changes) in self.changes {
             for (kind, path, target) in changes.finish() {
@@ -92,8 +100,8 @@ impl Summary {
         if self.missed > 0 {
             lines.push(format!("incomplete: retention has removed {}", count(self.missed, "event")));
         }
-        if self.counts.iter().any(|count| count.op == "gap") {
-            lines.push("incomplete: some events were not recorded (see --op gap)".to_owned());
+        if let Some(gap) = self.last_gap {
+            lines.push(format!("events before {} may be missing: the log has a gap", time(gap)));
         }
         let row = |count: &Count| [count.principal.clone(), count.op.clone(), count.events.to_string()];
         lines

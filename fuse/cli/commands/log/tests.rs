@@ -87,7 +87,7 @@ fn a_summary_is_bounded_and_admits_gaps() {
     assert!(lines.len() < 40, "{lines:?}");
     for expected in [
         "2002 events",
-        "incomplete: some events were not recorded (see --op gap)",
+        "events before 2023-11-14T22:13:20Z may be missing: the log has a gap",
         "  agent:fixer  unlink     1000",
         "  /data (and 1000 below it)",
         "  and 980 more (--json lists all)",

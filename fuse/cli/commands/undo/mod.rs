@@ -58,6 +58,7 @@ fn report(agent: &str, undone: &UndoInfo, dry_run: bool) -> Vec<String> {
     let (restored, left) = if dry_run { ("would restore", "would leave") } else { ("restored", "left") };
     let runs = format!("{} of agent {agent}", count(undone.runs, "run"));
     let mut lines = vec![match undone.restored_count {
+        0 if undone.runs == 0 => format!("agent {agent} has no run to undo"),
         0 => format!("nothing to restore from {runs}"),
         paths => format!("{restored} {} from {runs}:", count(paths, "path")),
     }];
