@@ -58,6 +58,12 @@ struct Arguments {
     /// Take and remove snapshots continuously.
     #[arg(long, conflicts_with_all = ["no_mount", "zone", "zone_async", "zone_spread", "branch"])]
     snapshots: bool,
+    /// Test the view of a user who has all rights.
+    #[arg(long, conflicts_with_all = ["no_mount", "zone", "zone_async", "zone_spread", "further_mount", "branch", "snapshots"])]
+    view: bool,
+    /// Run the services suite on PostgreSQL and Valkey, without the cases that choose their own stores.
+    #[arg(long)]
+    servers: bool,
     /// The first seed of randomised tests. Each test prints the seeds that it uses.
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -110,6 +116,8 @@ fn run(arguments: Arguments) -> Check<bool> {
         further_mount: arguments.further_mount,
         branch: arguments.branch,
         snapshots: arguments.snapshots,
+        view: arguments.view,
+        servers: arguments.servers,
         soak: arguments.soak,
         seed: arguments.seed,
         seconds: arguments.seconds,

@@ -21,6 +21,9 @@ const IN_ZONE: usize = 1;
 /// The name of the branch under test.
 const BRANCH: &str = "tested";
 
+/// The user whose view is under test.
+const USER: &str = "tester";
+
 /// The mount option that enables write delegation: a node acknowledges changes before it replicates them.
 pub const ASYNC: &str = "zone_commit=async";
 /// How long the members of a zone may take to converge.
@@ -57,6 +60,10 @@ pub struct Lab {
     pub branch: bool,
     /// Whether snapshots of targets are taken and removed continuously.
     pub snapshots: bool,
+    /// Whether targets are the view of a user who has all rights.
+    pub view: bool,
+    /// Whether the services suite uses PostgreSQL and Valkey instead of SQLite and no cache.
+    pub servers: bool,
     /// Whether to use the sizes and durations of a soak test.
     pub soak: bool,
     /// The first seed of randomised tests.
@@ -69,6 +76,7 @@ pub struct Lab {
 pub struct Target {
     root: PathBuf,
     elsewhere: Vec<PathBuf>,
+    is_view: bool,
     history: History,
     mount: Option<Mount>,
     zone: Option<Cluster>,
@@ -102,6 +110,7 @@ impl Lab {
             return Ok(Target {
                 root: stand_in.path().to_owned(),
                 elsewhere: Vec::new(),
+                is_view: false,
                 history: History::default(),
                 mount: None,
                 zone: None,
@@ -124,6 +133,7 @@ impl Lab {
             return Ok(Target {
                 root,
                 elsewhere,
+                is_view: false,
                 history: History::default(),
                 mount: None,
                 zone: Some(zone),
@@ -143,7 +153,7 @@ impl Lab {
         let first = mount.point().to_owned();
         let (root, elsewhere) = match self.further_mount {
             true => (scratch.subdir("b")?, vec![first, scratch.subdir("c")?]),
-            false if self.branch => (scratch.subdir("b")?, Vec::new()),
+            false if self.branch || self.view => (scratch.subdir("b")?, Vec::new()),
             false => (first, Vec::new()),
         };
         let history = History {
@@ -154,6 +164,7 @@ impl Lab {
         let mut target = Target {
             root,
             elsewhere,
+            is_view: self.view,
             history,
             mount: Some(mount),
             zone: None,
@@ -167,7 +178,7 @@ impl Lab {
 
     /// Whether targets are the only mount of a local volume, with no store and no zone.
     pub fn is_plain(&self) -> bool {
-        self.host_dir.is_none() && !self.store && !self.zone && !self.further_mount && !self.branch
+        self.host_dir.is_none() && !self.store && !self.zone && !self.further_mount && !self.branch && !self.view
     }
 
     /// Prepares, but does not start, a mount of `data` with its mount point and log in `scratch`.
@@ -235,6 +246,14 @@ impl Target {
         let first = mount.point().to_owned();
         let mut further = std::iter::once(&self.root).chain(&self.elsewhere).filter(|point| **point != first);
         match &mut self.history.base {
+            None if self.is_view => {
+                let command = |words: [&str; 3]| mount.program().within(&first).args(words);
+                if !command(["user", "ls", "--json"]).ok()?.contains(USER) {
+                    command(["user", "add", USER]).ok()?;
+                    command(["grant", USER, "owner"]).arg(&first).ok()?;
+                }
+                mount.add(&self.root, &format!("as={USER}"))?;
+            }
             None => further.try_for_each(|point| mount.add(point, ""))?,
             // Only the first start finds it empty: a tree has at least its root.
             Some(base) if base.is_empty() => {

@@ -17,6 +17,7 @@ mod network;
 mod pjdfstest;
 mod programs;
 mod run;
+mod services;
 mod snapshots;
 mod soak;
 mod store;
@@ -59,6 +60,8 @@ pub enum Suite {
     Snapshots,
     /// Commands confined by `nexus-fuse run`, as root and as an ordinary user.
     Run,
+    /// Users, grants, views, agents, the audit log and undo, on each record and cache store.
+    Services,
     /// Directories replicated among several daemons.
     Zones,
     /// A zone with members of the released build and of this one.
@@ -89,6 +92,7 @@ impl Suite {
             Suite::Mounts => mounts::cases(),
             Suite::Snapshots => snapshots::cases(),
             Suite::Run => run::cases(),
+            Suite::Services => services::cases(lab),
             Suite::Zones => zones::cases(),
             Suite::Upgrade => zones::released::cases(),
             Suite::History => history::cases(lab),

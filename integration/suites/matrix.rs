@@ -5,7 +5,7 @@ use nexus_harness::lab::Lab;
 use nexus_harness::transport::Transport;
 
 use crate::Suite;
-use Variant::{Branch, FurtherMount, Plain, Snapshots, Store, Via, Zone, ZoneAsync, ZoneSpread};
+use Variant::{Branch, FurtherMount, Plain, Servers, Snapshots, Store, Via, View, Zone, ZoneAsync, ZoneSpread};
 
 /// A configuration of the file system under test.
 #[derive(Clone, Copy)]
@@ -28,6 +28,10 @@ enum Variant {
     Branch,
     /// A local volume whose snapshots are taken and removed continuously.
     Snapshots,
+    /// The view of a user who has all rights.
+    View,
+    /// The services use PostgreSQL and Valkey.
+    Servers,
 }
 
 const DEVICE: Variant = Via(Transport::Device);
@@ -48,6 +52,9 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Pjdfstest, &[(Branch, 1), (Snapshots, 0)]),
     (Suite::Fsx, &[(Branch, 1), (Snapshots, 1)]),
     (Suite::Model, &[(Branch, ALL), (Snapshots, 0)]),
+    (Suite::Pjdfstest, &[(View, 1)]),
+    (Suite::Fsx, &[(View, 1)]),
+    (Suite::Model, &[(View, 0)]),
     (Suite::Storm, &[(Plain, ALL), (DEVICE, 0), (RING, 0), (FUSER, 0)]),
     // The six zone cases, and the three of the first seed.
     (Suite::Crash, &[(Plain, 9)]),
@@ -61,6 +68,7 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Mounts, &[(Plain, ALL)]),
     (Suite::Snapshots, &[(Plain, ALL)]),
     (Suite::Run, &[(Plain, ALL)]),
+    (Suite::Services, &[(Plain, ALL), (Servers, 0)]),
     (Suite::Programs, &[(Plain, ALL)]),
     (Suite::Limits, &[(Plain, ALL)]),
 ];
@@ -115,6 +123,8 @@ impl Variant {
                 ("::branch".to_owned(), Lab { branch: true, seconds, ..lab })
             }
             Snapshots => ("::snapshots".to_owned(), Lab { snapshots: true, ..lab }),
+            View => ("::view".to_owned(), Lab { view: true, ..lab }),
+            Servers => ("::servers".to_owned(), Lab { servers: true, ..lab }),
         }
     }
 }

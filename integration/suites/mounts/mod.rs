@@ -24,8 +24,8 @@ use crate::model;
 
 pub use ordinary_user::as_ordinary_user;
 
-const COHERENCE: &str = include_str!("coherence.py");
-const LOCKS: &str = include_str!("locks.py");
+pub const COHERENCE: &str = include_str!("coherence.py");
+pub const LOCKS: &str = include_str!("locks.py");
 /// The tests of locks within one mount.
 const LOCAL_LOCKS: &str = include_str!("../programs/locks.py");
 
@@ -124,7 +124,7 @@ impl Fixture {
 }
 
 /// Runs a test of a Python program on one directory, as two mounts show it.
-fn run_pair(program: &str, test: &str, (one, other): (&Path, &Path)) -> Check {
+pub fn run_pair(program: &str, test: &str, (one, other): (&Path, &Path)) -> Check {
     let tool = Tool::python(program).arg(test).arg(one).arg(other).timeout_s(2 * TIMEOUT.as_secs());
     tool.ok().map(drop).during(format!("{test} from {} to {}", one.display(), other.display()))
 }

@@ -6,7 +6,7 @@ mod changes;
 mod coherence;
 mod commands;
 mod directory;
-mod fixture;
+pub mod fixture;
 mod kills;
 
 use nexus_harness::case::Case;

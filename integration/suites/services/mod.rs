@@ -1,0 +1,43 @@
+//! The services on real mounts: identities, grants, views, agents, the audit log and undo.
+
+mod agents;
+mod audit;
+mod auth;
+mod background;
+mod dir;
+mod edges;
+mod events;
+mod fixture;
+mod model;
+mod nodes;
+mod outages;
+mod registry;
+mod story;
+mod undo;
+mod views;
+
+use std::time::Duration;
+
+use nexus_harness::case::Case;
+use nexus_harness::lab::Lab;
+
+/// The longest that anything is waited for.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The cases of this suite.
+pub fn cases(lab: &Lab) -> Vec<Case> {
+    let mut cases = vec![
+        views::cases(),
+        edges::cases(),
+        agents::cases(),
+        auth::cases(),
+        model::cases(),
+        audit::cases(),
+        undo::cases(),
+    ];
+    // These choose their own stores.
+    if !lab.servers {
+        cases.extend([story::cases(), registry::cases(), outages::cases(), nodes::cases()]);
+    }
+    cases.into_iter().flatten().collect()
+}

@@ -1,0 +1,96 @@
+"""Logs in with the tokens of an OpenID Connect provider on loopback. Arguments: the program, and a mount point."""
+
+import base64
+import hmac
+import json
+import os
+import subprocess
+import sys
+import threading
+import time
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+program, mount = sys.argv[1:]
+documents: dict[str, object] = {}
+
+
+class Provider(BaseHTTPRequestHandler):
+    def do_GET(self):
+        body = json.dumps(documents[self.path]).encode()
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+
+def openssl(*arguments, data=b""):
+    return subprocess.run(["openssl", *arguments], input=data, capture_output=True, check=True).stdout
+
+
+def encode(data):
+    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
+
+
+def token(algorithm="RS256", key="good.pem", **changes):
+    """A token with valid claims, except for `changes`. A claim that is None is left out."""
+    claims = {"iss": issuer, "aud": "nexus", "sub": "1234", "exp": int(time.time()) + 600, **changes}
+    parts = {"alg": algorithm, "kid": "one"}, {name: value for name, value in claims.items() if value is not None}
+    text = ".".join(encode(json.dumps(part).encode()) for part in parts)
+    signature = b""
+    if algorithm == "RS256":
+        signature = openssl("dgst", "-sha256", "-sign", key, data=text.encode())
+    elif algorithm == "HS256":
+        signature = hmac.digest(openssl("rsa", "-in", key, "-pubout"), text.encode(), "sha256")
+    return f"{text}.{encode(signature)}"
+
+
+def command(*arguments, **variables):
+    environment = {**os.environ, **variables}
+    return subprocess.run(
+        [program, *arguments], cwd=mount, env=environment, capture_output=True, text=True, check=False
+    )
+
+
+def succeeds(*arguments, **variables):
+    ended = command(*arguments, **variables)
+    assert ended.returncode == 0, (arguments, ended.stderr)
+    return ended.stdout
+
+
+def is_refused(bearer, reason):
+    ended = command("whoami", NEXUS_TOKEN=bearer)
+    assert ended.returncode == 1 and reason in ended.stderr, (reason, ended)
+
+
+for name in "good.pem", "other.pem":
+    openssl("genrsa", "-out", name, "2048")
+modulus = bytes.fromhex(openssl("rsa", "-in", "good.pem", "-noout", "-modulus").decode().partition("=")[2])
+server = HTTPServer(("127.0.0.1", 0), Provider)
+issuer = f"http://127.0.0.1:{server.server_port}"
+documents["/.well-known/openid-configuration"] = {"issuer": issuer, "jwks_uri": f"{issuer}/keys"}
+documents["/keys"] = {"keys": [{"kty": "RSA", "kid": "one", "n": encode(modulus), "e": "AQAB"}]}
+threading.Thread(target=server.serve_forever, daemon=True).start()
+
+succeeds("oidc", "add", "corp", "--issuer", issuer, "--audience", "nexus")
+succeeds("user", "add", "dana", "--oidc", "corp:1234")
+good = token()
+assert succeeds("whoami", NEXUS_TOKEN=good) == "user:dana (agent)\n"
+
+# These and the last are fewer than the rate limit allows.
+is_refused(token(exp=int(time.time()) - 600), "expired")
+is_refused(token(exp=None), "lacks")
+is_refused(token(aud="other"), "audience")
+is_refused(token(iss=f"{issuer}/other"), "issuer")
+is_refused(token(sub="5678"), "no user")
+is_refused(token(key="other.pem"), "signature")
+is_refused(token("none"), "signed")
+is_refused(token("HS256"), "signature")
+
+# The keys are cached.
+server.shutdown()
+server.server_close()
+succeeds("whoami", NEXUS_TOKEN=good)
+
+succeeds("oidc", "rm", "corp")
+is_refused(good, "issuer")
+assert good.rpartition(".")[2] not in succeeds("log")
