@@ -28,8 +28,8 @@ const ALLOWED_IMPORTS: [(&str, &[&str]); 16] = [
     ("nexus-integration", &["nexus-harness"]),
     ("nexus-harness", &[]),
     ("nexus-s3-server", &[]),
-    // The benchmark's no-op file system uses the same transports.
-    ("nexus-bench", &["nexus-fuse-transport"]),
+    // The benchmark's no-op file system uses the same transports, and its database servers are those of the tests.
+    ("nexus-bench", &["nexus-fuse-transport", "nexus-harness"]),
 ];
 
 /// Crates that the kernel must never need.

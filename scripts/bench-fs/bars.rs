@@ -98,6 +98,13 @@ pub const BARS: &[Bar] = &[
     row("snapshots:", &[Local(1.15)]),
     // "Unchanged", with an allowance for noise.
     row("no snapshot:", &[Local(1.05)]),
+    row("run:", &[Millis(100.0)]),
+    row("view: untar", &[Local(1.5)]),
+    row("view: cargo build", &[Local(1.1)]),
+    row("filtered:", &[Local(1.5)]),
+    row("this node, longest from the return:", &[Millis(0.0)]),
+    row("other node, longest from the return: PostgreSQL", &[Millis(1000.0)]),
+    row("other node, longest from the return: PostgreSQL and a cache", &[Millis(100.0)]),
 ];
 
 impl Limit {

@@ -84,6 +84,8 @@ impl Row {
         let samples = self.samples.get(subject);
         match (self.median_s(subject), samples.and_then(Samples::spread)) {
             (Some(median), Some(spread)) => format!("{} ±{:.0}%", self.unit.show(median), spread * 100.0),
+            // A median of zero has no relative spread.
+            (Some(median), None) => self.unit.show(median),
             _ => "-".to_owned(),
         }
     }

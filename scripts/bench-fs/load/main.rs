@@ -5,6 +5,8 @@ mod cluster;
 mod interrupt;
 mod machine;
 mod publish;
+mod scenario;
+mod services;
 mod snapshots;
 mod subject;
 mod worker;
@@ -19,6 +21,7 @@ use nexus_bench::{Context, Failure, Report, Role};
 
 use crate::cloud::{Part, Store};
 use crate::interrupt::Interrupt;
+use crate::scenario::Outcome;
 use crate::subject::transport::{Switch, Wanted};
 use crate::subject::wait_until_idle;
 use crate::worker::Work;
@@ -52,6 +55,7 @@ Examples:
   scripts/bench --cluster --runs 5 --json results.json --markdown results.md
   scripts/bench --snapshots --peers              snapshots and branches, against cp, git, JuiceFS and btrfs
   scripts/bench --snapshots overhead --baseline OLD/nexus-fuse
+  scripts/bench --services                       views, the audit log, revocations and `run`
   scripts/bench --no-build --only floor,ext4     skip the build, and measure only these two
 
 Run it as root on an idle machine. With --peers, missing file systems are installed first
@@ -98,13 +102,18 @@ struct Run {
     /// Measure snapshots and branches: these parts, or all if none is named. Ignores --only.
     #[arg(long, value_enum, value_name = "PARTS", value_delimiter = ',', num_args = 0.., conflicts_with_all = ["store", "cluster"])]
     snapshots: Option<Vec<snapshots::Part>>,
+    /// Measure views, the audit log and `run`: these parts, or all if none is named. Ignores --only and --groups.
+    /// Unless --no-build or --quick is given, scripts/bench then also times a check with 1,000,000 tuples.
+    #[arg(long, value_enum, value_name = "PARTS", value_delimiter = ',', num_args = 0.., conflicts_with_all = ["store", "cluster", "snapshots", "peers"])]
+    services: Option<Vec<services::Part>>,
     /// Another build of nexus-fuse. The overhead part of --snapshots compares a volume without snapshots with it.
     #[arg(long, value_name = "PROGRAM", requires = "snapshots")]
     baseline: Option<PathBuf>,
     /// MiB of the large file with --store or --cluster [default: 512, or 64 with --quick].
     #[arg(long)]
     large_mib: Option<u64>,
-    /// Runs of each workload; the table gives medians [default: 5, or 3 with --store, --cluster or --snapshots].
+    /// Runs of each workload; the table gives medians [default: 5, or 3 with --store, --cluster, --snapshots or
+    /// --services].
     #[arg(long)]
     runs: Option<usize>,
     /// Do one run with small sizes, as a smoke test. Its numbers are meaningless.
@@ -164,7 +173,8 @@ impl Run {
         let load = machine::load_average();
         let mut sizes = if self.quick { Sizes::QUICK } else { Sizes::FULL };
         sizes.latency_s = self.latency_s.unwrap_or(sizes.latency_s);
-        let default = if self.store.is_some() || self.cluster || self.snapshots.is_some() { 3 } else { 5 };
+        let is_scenario = self.snapshots.is_some() || self.services.is_some();
+        let default = if self.store.is_some() || self.cluster || is_scenario { 3 } else { 5 };
         let runs = if self.quick { 1 } else { self.runs.unwrap_or(default).max(1) };
         eprintln!("working in {}, seed {}", directory.path().display(), self.seed);
         if self.store.is_some() {
@@ -174,7 +184,14 @@ impl Run {
             return self.run_on_cluster(directory.path(), runs, load, &interrupt);
         }
         if let Some(parts) = &self.snapshots {
-            return self.run_on_snapshots(parts, directory.path(), runs, load, &interrupt);
+            let parts = if parts.is_empty() { snapshots::Part::value_variants() } else { parts };
+            let sizes = if self.quick { snapshots::Sizes::QUICK } else { snapshots::Sizes::FULL };
+            return self.run_scenario(directory.path(), runs, load, &interrupt, sizes, |bench| bench.run(parts));
+        }
+        if let Some(parts) = &self.services {
+            let parts = if parts.is_empty() { services::Part::value_variants() } else { parts };
+            let sizes = if self.quick { services::Sizes::QUICK } else { services::Sizes::FULL };
+            return self.run_scenario(directory.path(), runs, load, &interrupt, sizes, |bench| bench.run(parts));
         }
 
         let inputs = Inputs::make(directory.path(), sizes, self.seed, &interrupt)?;
@@ -234,26 +251,28 @@ impl Run {
         self.publish(&outcome.report, &facts)
     }
 
-    fn run_on_snapshots(
+    /// Runs the benchmark of snapshots or of services, which `measure` starts.
+    fn run_scenario<S>(
         &self,
-        parts: &[snapshots::Part],
         directory: &Path,
         runs: usize,
         load: Option<f64>,
         interrupt: &Interrupt,
+        sizes: S,
+        measure: impl FnOnce(&scenario::Bench<'_, S>) -> Result<Outcome, Failure>,
     ) -> Result<(), Failure> {
         let program = self.nexus_program()?;
-        let sizes = if self.quick { snapshots::Sizes::QUICK } else { snapshots::Sizes::FULL };
         let switch = Switch::turn_on_for(self.transport)?;
         let &[transport] = switch.transports(self.transport)?.as_slice() else {
-            return Err(Failure::new("--snapshots measures one transport at a time"));
+            return Err(Failure::new("--snapshots and --services measure one transport at a time"));
         };
-        let bench = snapshots::Bench { options: self, program: &program, directory, transport, interrupt, sizes, runs };
-        let outcome = bench.run(if parts.is_empty() { snapshots::Part::value_variants() } else { parts })?;
+        let bench = scenario::Bench { options: self, program: &program, directory, transport, interrupt, sizes, runs };
+        let outcome = measure(&bench)?;
         let is_complete = outcome.failed.is_empty();
         let none = Report::default();
         let first = outcome.tables.first().map_or(&none, |(_, report)| report);
         let mut facts = self.facts(first, &[], directory, runs, load, outcome.failed);
+        facts.push(("transport".to_owned(), transport.to_owned()));
         facts.extend(outcome.facts);
         self.publish_tables(&outcome.tables, &facts)?;
         if is_complete { Ok(()) } else { Err(Failure::new("a part failed, so the tables are incomplete")) }

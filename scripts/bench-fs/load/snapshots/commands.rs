@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 
 use nexus_bench::{Context, Failure, Report, Unit};
 
+use super::Bench;
 use super::tree::{Change, Tree, verify_listing};
-use super::volume::Volume;
-use super::{Bench, in_turn};
+use crate::scenario::in_turn;
+use crate::scenario::volume::Volume;
 use crate::subject::wait_until_idle;
 use crate::workloads::{Cache, Record};
 

@@ -11,7 +11,7 @@ use nexus_bench::{Context, Failure, Unit};
 
 use super::Bench;
 use super::tree::Tree;
-use super::volume::MountPoint;
+use crate::scenario::volume::MountPoint;
 use crate::subject::{lineup, peers, wait_until_idle};
 use crate::worker::group::time_program;
 use crate::workloads::programs::program;

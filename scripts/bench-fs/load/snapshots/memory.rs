@@ -7,7 +7,6 @@ use nexus_bench::{Context, Failure, MAX_MEMORY_MIB, Unit};
 use super::Bench;
 use super::commands::Project;
 use super::tree::Tree;
-use super::volume::Memory;
 use crate::subject::wait_until_idle;
 use crate::worker::group::time_program;
 use crate::workloads::Record;
@@ -32,7 +31,7 @@ pub fn idle_branches(
     }
     wait_until_idle([&volume.subject]);
     let what = format!("memory with {} mounted idle branches of {}", branches.len(), volume.subject.column.name);
-    facts.push((what, describe(before, volume.memory()?)));
+    facts.push((what, volume.memory()?.describe(before, MAX_MEMORY_MIB)));
     branches.into_iter().try_for_each(|branch| volume.remove(branch))
 }
 
@@ -60,14 +59,6 @@ pub fn restore(
     }
     let highest = runs.into_iter().max_by(|(_, a), (_, b)| a.peak_mib.total_cmp(&b.peak_mib));
     let what = format!("memory for the restore of {}", volume.subject.column.name);
-    facts.extend(highest.map(|(before, after)| (what, describe(before, after))));
+    facts.extend(highest.map(|(before, after)| (what, after.describe(before, MAX_MEMORY_MIB))));
     Ok(())
-}
-
-fn describe(before: Memory, after: Memory) -> String {
-    let met = if after.peak_mib <= MAX_MEMORY_MIB { "met" } else { "not met" };
-    format!(
-        "{:.0} MiB before, {:.0} MiB after, peak {:.0} MiB; ≤{MAX_MEMORY_MIB:.0} MiB {met}",
-        before.now_mib, after.now_mib, after.peak_mib
-    )
 }

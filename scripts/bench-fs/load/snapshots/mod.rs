@@ -5,18 +5,13 @@ mod copies;
 mod memory;
 mod overhead;
 mod tree;
-mod volume;
-
-use std::path::Path;
-use std::time::Instant;
 
 use clap::ValueEnum;
-use nexus_bench::{Context, CrateTree, Failure, Report, Role};
-use tempfile::TempDir;
+use nexus_bench::{CrateTree, Failure, Report, Role};
 
 use self::commands::Project;
-use crate::interrupt::Interrupt;
-use crate::{Run, workloads};
+use crate::scenario::{self, Outcome, file_count};
+use crate::workloads;
 
 /// A part of the benchmark that can be run alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -80,40 +75,12 @@ impl Sizes {
     };
 }
 
-/// What all parts share.
-pub struct Bench<'a> {
-    /// The command line.
-    pub options: &'a Run,
-    /// The path of `nexus-fuse`.
-    pub program: &'a Path,
-    /// The working directory.
-    pub directory: &'a Path,
-    /// The FUSE transport of all volumes.
-    pub transport: &'a str,
-    /// Signals that the user wants to stop.
-    pub interrupt: &'a Interrupt,
-    /// The size of each workload.
-    pub sizes: Sizes,
-    /// Runs of each workload.
-    pub runs: usize,
-}
-
-/// The benchmark's results.
-#[derive(Default)]
-pub struct Outcome {
-    /// The tables, with their titles.
-    pub tables: Vec<(String, Report)>,
-    /// Results that are not times, and why a peer is missing.
-    pub facts: Vec<(String, String)>,
-    /// Messages about parts that failed.
-    pub failed: Vec<String>,
-}
+type Bench<'a> = scenario::Bench<'a, Sizes>;
 
 impl Bench<'_> {
     /// Runs `parts`. One that fails is reported in the outcome, and the others still run.
     pub fn run(&self, parts: &[Part]) -> Result<Outcome, Failure> {
         let mut outcome = Outcome::default();
-        outcome.facts.push(("transport".to_owned(), self.transport.to_owned()));
         if parts.iter().any(|part| matches!(part, Part::Scale | Part::Copies | Part::Idle | Part::Restore)) {
             self.attempt("parts on trees", &mut outcome, |outcome| self.on_trees(parts, outcome))?;
         }
@@ -161,62 +128,5 @@ impl Bench<'_> {
         }
         outcome.tables.push(("Whole commands, on trees of empty files".to_owned(), report));
         Ok(())
-    }
-
-    /// Runs a part, and adds its failure to the outcome. Fails only on interruption.
-    fn attempt(
-        &self,
-        name: &str,
-        outcome: &mut Outcome,
-        part: impl FnOnce(&mut Outcome) -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
-        let started = Instant::now();
-        if let Err(failure) = part(outcome).during(|| name.to_owned()) {
-            self.interrupt.check()?;
-            eprintln!("{failure}");
-            outcome.failed.push(failure.to_string());
-        }
-        eprintln!("{name}: {:.1} s", started.elapsed().as_secs_f64());
-        Ok(())
-    }
-
-    fn column(&self, name: &str, role: Role) -> nexus_bench::Subject {
-        nexus_bench::Subject { name: name.to_owned(), role, transport: self.transport.to_owned() }
-    }
-
-    /// Creates a directory that is removed on drop.
-    fn scratch(&self) -> Result<TempDir, Failure> {
-        tempfile::tempdir_in(self.directory).during(|| format!("creating a directory in {}", self.directory.display()))
-    }
-}
-
-/// Returns the subjects with their indexes, in an order that rotates with `run`.
-fn in_turn<T>(subjects: &[T], run: usize) -> impl Iterator<Item = (usize, &T)> {
-    subjects.iter().enumerate().cycle().skip(run).take(subjects.len())
-}
-
-/// Formats a number of files with thousands separators.
-fn file_count(files: u64) -> String {
-    let mut digits = files.to_string();
-    for position in (1..digits.len()).rev().skip(2).step_by(3) {
-        digits.insert(position, ',');
-    }
-    format!("{digits} files")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn file_counts_have_thousands_separators() {
-        let counts = [200, 1_000, 100_000, 1_000_000].map(file_count);
-        assert_eq!(counts, ["200 files", "1,000 files", "100,000 files", "1,000,000 files"]);
-    }
-
-    #[test]
-    fn each_run_starts_with_the_next_subject() {
-        let order = |run| in_turn(&['a', 'b', 'c'], run).map(|(i, _)| i).collect::<Vec<_>>();
-        assert_eq!([0, 1, 5].map(order), [[0, 1, 2], [1, 2, 0], [2, 0, 1]]);
     }
 }

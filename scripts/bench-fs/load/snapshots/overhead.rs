@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use nexus_bench::{Context, Failure, Report, Role, Unit};
 
-use super::volume::Volume;
-use super::{Bench, Outcome, in_turn};
+use super::Bench;
+use crate::scenario::volume::Volume;
+use crate::scenario::{Outcome, in_turn};
 use crate::subject::wait_until_idle;
 use crate::worker::group::time_program;
 use crate::workloads::programs::{Inputs, program};
-use crate::workloads::{self, Cache, Group, Record, small};
+use crate::workloads::{self, Cache, Group, Record};
 
 /// The groups that run unless `--groups` names others.
 const GROUPS: [Group; 4] = [Group::Files, Group::Tree, Group::Big, Group::Sync];
@@ -69,7 +70,6 @@ fn use_project(
     repeats: usize,
     record: &mut Record<'_>,
 ) -> Result<(), Failure> {
-    let remove = |path: &str| fs::remove_dir_all(root.join(path)).during(|| format!("removing {path}"));
     if workloads.inputs.repository.is_some() {
         // Linux has cached nothing of a new branch, so the plain mount starts cold too. `--version` reloads git itself.
         Cache::NoInodes.prepare()?;
@@ -79,19 +79,7 @@ fn use_project(
             record("git status", Unit::Latency, workloads.git_status(&root.join("clone"))?);
         }
     }
-    Cache::AsIs.prepare()?;
-    record(
-        "untar",
-        Unit::Seconds,
-        time_program(&workloads.interrupt, &mut small::unpack(&workloads.inputs.archive, root))?.0,
-    );
-    if workloads.inputs.has_cargo {
-        // Reloads the compiler, which would otherwise be read from disk during the timed build.
-        time_program(&workloads.interrupt, program("rustc").arg("--version"))?;
-        record("cargo build", Unit::Seconds, workloads.cargo_build(&root.join("crates"))?);
-        remove("crates/target")?;
-    }
-    remove("tree")
+    workloads.untar_and_build(root, record)
 }
 
 /// Times the main benchmark's workloads with many snapshots, with none, and on the baseline build.

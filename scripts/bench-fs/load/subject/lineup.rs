@@ -121,10 +121,12 @@ impl Run {
         program: &Path,
         column: nexus_bench::Subject,
         directory: &Path,
+        configure: &dyn Fn(&mut Command),
         interrupt: &Interrupt,
     ) -> Result<Subject, Failure> {
         let paths = Paths::below(directory, "nexus");
         let mut command = self.mount_command(program, &paths, &column.transport);
+        configure(&mut command);
         Subject::mounted(column, paths.target, &paths.log, &mut command, interrupt)
     }
 
@@ -147,6 +149,11 @@ impl Run {
     pub fn nexus_program(&self) -> Result<PathBuf, Failure> {
         self.bin.clone().map_or_else(|| sibling_program("nexus-fuse"), Ok)
     }
+}
+
+/// The data directory of the volume that [`Run::start_nexus`] has mounted in `directory`.
+pub fn nexus_data(directory: &Path) -> PathBuf {
+    Paths::below(directory, "nexus").data
 }
 
 fn peer(name: &str, paths: Paths, command: &mut Command, interrupt: &Interrupt) -> Result<Subject, Failure> {

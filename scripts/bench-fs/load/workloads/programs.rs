@@ -9,7 +9,7 @@ use nexus_bench::{Context, CrateTree, Failure, History, Tree, Unit};
 
 use crate::interrupt::Interrupt;
 use crate::worker::group::time_program;
-use crate::workloads::{Bench, Cache, Record, Sizes};
+use crate::workloads::{Bench, Cache, Record, Sizes, small};
 
 /// The programs' inputs, generated once outside the subjects.
 pub struct Inputs {
@@ -146,6 +146,24 @@ impl Bench {
             record("cargo build", Unit::Seconds, self.cargo_build(&root)?);
         }
         Ok(())
+    }
+
+    /// Times untar in `root`, and the build of the generated crates in its directory `crates`. Removes what both wrote.
+    pub fn untar_and_build(&self, root: &Path, record: &mut Record<'_>) -> Result<(), Failure> {
+        let remove = |path: &str| fs::remove_dir_all(root.join(path)).during(|| format!("removing {path}"));
+        Cache::AsIs.prepare()?;
+        record(
+            "untar",
+            Unit::Seconds,
+            time_program(&self.interrupt, &mut small::unpack(&self.inputs.archive, root))?.0,
+        );
+        if self.inputs.has_cargo {
+            // Reloads the compiler, which would otherwise be read from disk during the timed build.
+            time_program(&self.interrupt, program("rustc").arg("--version"))?;
+            record("cargo build", Unit::Seconds, self.cargo_build(&root.join("crates"))?);
+            remove("crates/target")?;
+        }
+        remove("tree")
     }
 
     /// Times `git status` in a clone, which must have no changes.

@@ -13,17 +13,21 @@ use tempfile::TempDir;
 use super::Bench;
 use crate::interrupt::Interrupt;
 use crate::subject::Subject;
+use crate::subject::lineup::nexus_data;
 use crate::worker::group::time_program;
+
+/// The name of the working directory, in every mount of a volume.
+pub const WORK: &str = "work";
 
 /// A new volume with a daemon of its own. It is unmounted and deleted on drop.
 pub struct Volume<'a> {
     /// The mount.
     pub subject: Subject,
-    /// The directory of which snapshots and branches are made.
+    /// The directory in which the workloads run.
     pub work: PathBuf,
     program: &'a Path,
     interrupt: &'a Interrupt,
-    /// How many snapshots and branches have been named.
+    /// How many snapshots, branches and mounts have been named.
     names: Cell<u64>,
     /// Holds the data and all mount points, so it must drop after `subject`.
     directory: TempDir,
@@ -49,12 +53,33 @@ pub struct Memory {
     pub peak_mib: f64,
 }
 
+impl Memory {
+    /// Describes the change since `before`, and whether the peak is within `limit_mib`.
+    pub fn describe(self, before: Memory, limit_mib: f64) -> String {
+        let met = if self.peak_mib <= limit_mib { "met" } else { "not met" };
+        format!(
+            "{:.0} MiB before, {:.0} MiB after, peak {:.0} MiB; ≤{limit_mib:.0} MiB {met}",
+            before.now_mib, self.now_mib, self.peak_mib
+        )
+    }
+}
+
 impl<'a> Volume<'a> {
     /// Mounts a new volume with `program`.
-    pub fn start(bench: &Bench<'a>, program: &'a Path, column: nexus_bench::Subject) -> Result<Self, Failure> {
+    pub fn start<S>(bench: &Bench<'a, S>, program: &'a Path, column: nexus_bench::Subject) -> Result<Self, Failure> {
+        Volume::start_with(bench, program, column, &|_| {})
+    }
+
+    /// Mounts a new volume with `program`, after `configure` has added to the daemon's command.
+    pub fn start_with<S>(
+        bench: &Bench<'a, S>,
+        program: &'a Path,
+        column: nexus_bench::Subject,
+        configure: &dyn Fn(&mut Command),
+    ) -> Result<Self, Failure> {
         let directory = bench.scratch()?;
-        let subject = bench.options.start_nexus(program, column, directory.path(), bench.interrupt)?;
-        let work = subject.root.join("work");
+        let subject = bench.options.start_nexus(program, column, directory.path(), configure, bench.interrupt)?;
+        let work = subject.root.join(WORK);
         fs::create_dir(&work).during(|| format!("creating {}", work.display()))?;
         Ok(Volume { subject, work, program, interrupt: bench.interrupt, names: Cell::new(0), directory })
     }
@@ -65,6 +90,15 @@ impl<'a> Volume<'a> {
         command.args(arguments).arg("--mount").arg(&self.subject.root);
         let (time, output) = time_program(self.interrupt, &mut command)?;
         Ok((time, String::from_utf8_lossy(&output.stdout).into_owned()))
+    }
+
+    /// Adds a mount of the volume: the view of `principal`, or an unfiltered one.
+    pub fn mount_again(&self, principal: Option<&str>) -> Result<MountPoint, Failure> {
+        let at = MountPoint(self.directory.path().join(self.new_name("mount")));
+        let mut command = Command::new(self.program);
+        command.arg("mount").arg(&at.0).arg("--data").arg(nexus_data(self.directory.path()));
+        command.args(principal.iter().flat_map(|principal| ["--as", principal]));
+        time_program(self.interrupt, &mut command).map(|_| at)
     }
 
     /// Takes a snapshot of the working directory, and returns the command's time and the snapshot's name.
