@@ -21,7 +21,7 @@ use crate::cli::mount_helper::{MountCall, enter_namespace};
 use crate::cli::output::{field, warn};
 use crate::cli::progress::Progress;
 use crate::cli::{CommandResult, find};
-use crate::control::{ControlError, Reply, Request};
+use crate::control::{ControlError, Reply, Request, Token};
 use crate::daemon::{self, Extras, Plan, Ready, Reporter, logger};
 use crate::mount::table::Entry;
 use crate::mount::{self, MountError, MountOptions};
@@ -372,7 +372,7 @@ fn start(plan: &Plan, extras: &Extras) -> Result<Ready, String> {
     }
     let status = match volume.ask(&Request::Status, REMOUNT_TIMEOUT) {
         Ok(Reply::Status(status)) => status,
-        Err(error) if error.is_denial() => return Err(error.to_string()),
+        Err(error) if error.is_denial() && matches!(Token::of_process(), Ok(Some(_))) => return Err(error.to_string()),
         _ => return daemon::start_with(plan, extras),
     };
     let mounted = mount::table::nexus_mounts().unwrap_or_default();
