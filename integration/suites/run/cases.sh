@@ -112,6 +112,16 @@ END
     inside <<<'lists /mnt/nexus'
 }
 
+the_volume_may_be_beneath_a_private_directory() {
+    for point in /tmp/volume '/run/user/a volume' ~/volume; do
+        mkdir -p "$point"
+        nexus-fuse mount --data $data "$point"
+        inside --write "$point/app" --env "point=$point" <<<'[ "$PWD" = "$point/app" ]; put TODO "$point"; lists /mnt/nexus'
+        holds $app/TODO "$point"
+        nexus-fuse umount "$point"
+    done
+}
+
 the_machine_is_read_only() {
     put /mnt/host/file text
     inside <<'END'
@@ -321,6 +331,8 @@ the_working_directory_is_kept_if_it_is_shown() {
     starts_in $app ~ --read /mnt/nexus/docs --write $app
     starts_in $app /mnt/nexus/docs --read $app
     starts_in /mnt/nexus /tmp
+    nexus-fuse agent add registered --write $app
+    starts_in $app /tmp --agent registered
 }
 
 a_profile_holds_the_rules() {

@@ -10,10 +10,11 @@ const ROOT: u32 = 0;
 const NOBODY: u32 = 65534;
 
 /// The names of the functions, with spaces for underscores.
-const CASES: [&str; 24] = [
+const CASES: &[&str] = &[
     "an agent is let loose and only its work is undone",
     "work on a branch is reviewed and merged",
     "the view replaces the volume",
+    "the volume may be beneath a private directory",
     "the machine is read only",
     "tmp run and dev are private",
     "the home directory is hidden except for toolchains",
@@ -38,7 +39,7 @@ const CASES: [&str; 24] = [
 ];
 
 pub fn cases() -> Vec<Case> {
-    let for_both = CASES.into_iter().flat_map(|name| [(name, ROOT), (name, NOBODY)]);
+    let for_both = CASES.iter().flat_map(|&name| [(name, ROOT), (name, NOBODY)]);
     let case = |(name, uid): (&'static str, u32)| {
         let user = if uid == ROOT { "root" } else { "an ordinary user" };
         // The namespace has copies of other cases' mounts, which would keep their daemons from exiting.
