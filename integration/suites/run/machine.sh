@@ -7,6 +7,11 @@
 set -euo pipefail
 uid=$1 case=$2
 
+# The case's volume must be the only one. This detaches only this namespace's copies of the others.
+awk '$3 ~ /^fuse\.nexus/ { print $2 }' /proc/self/mounts | tac | while read -r point; do
+    umount --lazy --no-canonicalize --internal-only "$(printf %b "${point//\\/\\0}")" || true
+done
+
 chmod 755 .
 mkdir -p bin dev home host/state nexus alias second
 chown -R "$uid:$uid" home host nexus second

@@ -79,10 +79,17 @@ pub fn run(args: &RunArgs) -> CommandResult {
     }
 
     // The run starts only once the sandbox stands, so that a refusal leaves no snapshot or branch, and fences nobody.
+    let mut started = None;
     let result = sandbox.run(|device| {
-        let generation = start(&volume, agent, &rules, scope)?;
+        let generation = *started.insert(start(&volume, agent, &rules, scope)?);
         serve(&volume, agent, generation, &mount.target, &device)
     });
+    // The daemon notices the end by itself too, but perhaps only after the next command, such as `undo`.
+    if let Some(generation) = started
+        && let Err(problem) = services::ask(&volume, api::Request::EndRun { agent: agent.clone(), generation })
+    {
+        warn(&format!("cannot end the run: {problem}"));
+    }
     Ok(ExitCode::from(result.unwrap_or_else(|error| {
         warn(&error.to_string());
         match error {

@@ -13,7 +13,7 @@ use crate::mount::Entry;
 /// The volume and the mount that the view replaces: that of the first path in a volume, else the one called `name`,
 /// else that of the current directory, else the only one.
 pub fn volume(rules: &Rules, name: Option<&Path>) -> Result<(Volume, Entry), String> {
-    let paths = rules.write.iter().chain(&rules.read).filter_map(|path| path.canonicalize().ok());
+    let paths = rules.write.iter().chain(&rules.read).map(|path| path.canonicalize().unwrap_or_else(|_| path.clone()));
     // Where the choice is obvious, it is not announced: standard error belongs to the command.
     let defaults = std::env::current_dir().into_iter().chain(only_mount_point()?).filter(|_| name.is_none());
     let candidates: Vec<_> = paths.chain(defaults).collect();
