@@ -21,6 +21,12 @@ const FUSE_DEVICE: (u32, u32) = (10, 229);
 pub(super) fn ask(volume: &Volume, mounts: &Mounts, caller: &Caller, request: &api::Request) -> Result<Reply, String> {
     let paths = MountMap::new(mounts.set.locations().into_iter().map(|location| (location.target, location.subdir)));
     let answer = volume.service_manager().handle(caller, request, &paths).map_err(|error| error.to_string())?;
+    // Of the changes, these can take rights away. Views must not go on showing directories that they have cached.
+    if answer == api::Response::Done && !matches!(request, api::Request::EndRun { .. } | api::Request::Heartbeat { .. })
+        || matches!(request, api::Request::Unload { .. })
+    {
+        mounts.set.handlers().iter().for_each(|handler| handler.await_leases());
+    }
     Ok(Reply::Services { answer })
 }
 
@@ -49,9 +55,10 @@ pub(super) fn serve_run(
     if options.principal.is_some() {
         return Err(format!("{} is a view: give paths in the volume's own mount, and --for", printable(replaces)));
     }
-    let options = MountOptions { read_only: Some(replaced.fs.is_read_only()), root_only: false, ..options };
+    let (principal, read_only) = (format!("agent:{agent}"), Some(replaced.fs.is_read_only()));
+    let options = MountOptions { principal: Some(principal.clone()), read_only, root_only: false, ..options };
     let spec = MountSpec { options, coherence: Coherence::Shared, ..MountSpec::new(agent, replaces) };
-    let view = volume.service_manager().open_view(&format!("agent:{agent}"), Some(generation));
+    let view = volume.service_manager().open_view(&principal, Some(generation));
     let view = view.map_err(|error| error.to_string())?;
     let run = mounts.set.serve_run(&spec, &view, device).map_err(|error| error.to_string())?;
     let (set, watched, close) = (mounts.set.clone(), run.clone(), view.closer());

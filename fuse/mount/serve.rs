@@ -270,6 +270,7 @@ fn new_handler(
         readdir32: options.readdir32,
         first_mount_root,
         is_branch: spec.fs_type == BRANCH_TYPE,
+        is_view: options.principal.is_some(),
     };
     (FuseHandler::new(fs, Some(volume), view, handler_options), view)
 }

@@ -188,6 +188,7 @@ impl MountSet {
         if spec.options.principal.is_some() && view.is_none() || view.is_some() && state.first_root.is_none() {
             return Err(refusal(&spec.target, "a view needs the volume to be mounted first"));
         }
+        spec.options.principal = view.map(|view| view.author().principal);
         let subdir = spec.options.relative_subdir();
         let (fs, tree, root) = self.prepare(&spec, view)?;
         // fusermount3 runs as root, and Linux keeps even root out of a user's mount without `allow_other`.

@@ -10,7 +10,7 @@ use nexus_kernel::ports::cache_store::CacheStore;
 use nexus_kernel::ports::record_store::RecordStore;
 use nexus_kernel::query::journal::Touched;
 use nexus_kernel::util::text::printable;
-use nexus_kernel::{FileId, NexusFs, ZoneIndex};
+use nexus_kernel::{FileId, Ino, NexusFs, ZoneIndex};
 
 use crate::api::RawPath;
 use crate::error::{Result, invalid};
@@ -72,6 +72,8 @@ pub struct Undone {
     pub restored: Vec<PathBuf>,
     /// What both parties had changed.
     pub kept: Vec<PathBuf>,
+    /// The inodes that are gone for good, each with the one that has its file now.
+    pub successors: Vec<(Ino, Ino)>,
     /// The snapshot of the state before, if anything changed.
     pub snapshot: Option<String>,
 }

@@ -1,5 +1,6 @@
 //! What Linux has cached for one mount, and the means to invalidate it.
 
+mod directory_leases;
 mod in_flight;
 mod invalidator;
 mod lookup_count;
@@ -9,6 +10,7 @@ mod stale_names;
 mod stale_paths;
 mod writeback;
 
+pub use directory_leases::DirectoryLeases;
 pub use in_flight::InFlight;
 pub use invalidator::{Invalidator, Since};
 pub use lookup_count::LookupCounts;

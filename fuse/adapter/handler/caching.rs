@@ -59,7 +59,12 @@ impl FuseHandler {
         match self.policy(file) {
             CachePolicy::Expires { ttl, .. } => ttl,
             CachePolicy::Local if self.is_in_snapshot(file) => LONG_TTL,
-            CachePolicy::Local if !self.caches_local_files() || self.patches.may_have_changed(since) => Duration::ZERO,
+            CachePolicy::Local if self.patches.may_have_changed(since) => Duration::ZERO,
+            CachePolicy::Local if !self.caches_local_files() => {
+                // Granted first: a change from now on either finds the lease, or is found here.
+                let leases = self.leases.as_ref().filter(|_| is_sent && attr.inode.is_dir());
+                leases.map(|leases| leases.grant(node)).filter(|_| is_current()).unwrap_or_default()
+            }
             CachePolicy::Local if !self.has_other_mounts() => LONG_TTL,
             CachePolicy::Local if is_current() => FILE_TTL,
             CachePolicy::Local => Duration::ZERO,

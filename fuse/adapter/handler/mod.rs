@@ -20,7 +20,9 @@ use nexus_kernel::{Error, FileId, FileSystem, NexusFs, Result, ZoneIndex, router
 use parking_lot::{Mutex, RwLock};
 
 use super::cancel::Callers;
-use super::coherence::{InFlight, Invalidator, LookupCounts, Pages, Patches, StaleNames, StalePaths, Writeback};
+use super::coherence::{
+    DirectoryLeases, InFlight, Invalidator, LookupCounts, Pages, Patches, StaleNames, StalePaths, Writeback,
+};
 use super::lock_waits::LockWaits;
 use super::patch::Progress;
 use super::readdir32::{Cookies, NarrowInos};
@@ -47,6 +49,8 @@ pub struct HandlerOptions {
     pub first_mount_root: Option<FileId>,
     /// The mount's root is that of a branch.
     pub is_branch: bool,
+    /// The mount is the view of a user or agent.
+    pub is_view: bool,
 }
 
 /// The [`Handler`] of every Nexus mount.
@@ -71,6 +75,8 @@ pub struct FuseHandler {
     in_flight: InFlight,
     pages: Mutex<Pages>,
     invalidator: Invalidator,
+    /// Present in a view.
+    leases: Option<DirectoryLeases>,
     patches: Patches,
     writeback: Writeback,
     stale_names: StaleNames,
@@ -119,6 +125,7 @@ impl FuseHandler {
             lookups,
             in_flight: InFlight::default(),
             pages: Mutex::default(),
+            leases: options.is_view.then(DirectoryLeases::default),
             patches: Patches::default(),
             writeback: Writeback::default(),
             stale_names: StaleNames::default(),

@@ -99,6 +99,11 @@ impl FuseHandler {
         self.invalidator.unnamed(self.view.fuse_id(dir), name);
     }
 
+    /// Waits until a view has dropped the directories that it has cached.
+    pub(crate) fn await_leases(&self) {
+        self.leases.iter().for_each(|leases| leases.wait(None));
+    }
+
     /// Whether Linux has seen files of a zone or branch through this connection.
     pub(crate) fn serves(&self, zone: ZoneIndex) -> bool {
         self.sinks.read().iter().any(|sink| sink.zone == zone)
@@ -127,6 +132,7 @@ impl FuseHandler {
             self.invalidator.changed(known.filter(is_unlinked).map(|file| self.view.fuse_id(file)), true);
         }
         self.invalidator.deliver(ROOT_ID);
+        self.await_leases();
         let mut outdated = self.outdated_names(changes, false);
         outdated.extend(changes.contents.iter().filter_map(|file| self.known(*file)).map(Outdated::Pages));
         outdated
@@ -183,7 +189,18 @@ impl FuseHandler {
         let node = self.view.fuse_id(file);
         if !self.caches_local_files() {
             // Everything is revalidated anyway. But an unlinked file takes space until Linux drops its dentry.
-            return self.invalidator.changed(self.nodes(previous.as_slice()), true);
+            self.invalidator.changed(self.nodes(previous.as_slice()), true);
+            if let Some(leases) = self.leases.as_ref().filter(|_| !matches!(change, Invalidation::Content(..))) {
+                self.invalidator.changed([node].into_iter(), false);
+                self.invalidator.deliver(node);
+                let is_dir = |file: &FileId| self.fs.cache().peek(*file).is_none_or(|inode| inode.is_dir());
+                previous
+                    .filter(is_dir)
+                    .and_then(|dir| self.known(dir))
+                    .into_iter()
+                    .for_each(|dir| leases.wait(Some(dir)));
+            }
+            return;
         }
         self.invalidator.changed(self.nodes(previous.as_slice()).chain([node]), false);
         self.invalidator.deliver(node);

@@ -250,8 +250,14 @@ impl Served {
     pub fn new(Adapter { volume, view, options }: Adapter) -> Served {
         let AdapterOptions { note_every_read, root_only, .. } = options;
         let first_mount_root = (view.coherence == Coherence::Shared).then_some(view.root);
-        let options =
-            HandlerOptions { note_every_read, root_only, readdir32: false, first_mount_root, is_branch: false };
+        let options = HandlerOptions {
+            note_every_read,
+            root_only,
+            readdir32: false,
+            first_mount_root,
+            is_branch: false,
+            is_view: false,
+        };
         let handler = FuseHandler::new(volume, None, view, options);
         Served(handler.clone(), handler.sink(view.root.zone()))
     }

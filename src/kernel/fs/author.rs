@@ -1,59 +1,54 @@
-//! Attributes the changes of one mount to a user or agent, so that the journal records them as theirs.
+//! [`Authorship`]: attributes the changes of one mount to a user or agent, so that the journal records them as theirs.
 
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
 
-use super::NexusFs;
 use crate::command::{Command, JournalOp, Outcome};
 use crate::error::Result;
 use crate::ids::{FileId, SnapshotId};
 use crate::model::Author;
 use crate::ports::zone::Zone;
 use crate::query::history::{head, read};
+use crate::router::VfsRouter;
 
-/// The author of a mount's changes.
+/// Whose changes a mount makes. The default is the volume's owner, whose commands stay as they are.
+#[derive(Default)]
 pub(super) struct Authorship {
-    author: Author,
+    author: Option<Author>,
     /// The open handles that have written, each with the epoch of its last entry.
     written: Mutex<HashMap<u64, SnapshotId>>,
 }
 
-impl NexusFs {
-    /// Like [`NexusFs::new_mount`], for a handle whose changes are recorded as those of `author`. They fail in a zone
-    /// whose journal has never been started, and do not use write-behind, which would lose the author.
-    pub fn new_mount_as(&self, author: Author) -> NexusFs {
-        let mut fs = self.new_mount();
-        fs.authorship = Some(Authorship { author, written: Mutex::default() });
-        fs
+impl Authorship {
+    pub fn of(author: Author) -> Authorship {
+        Authorship { author: Some(author), written: Mutex::default() }
+    }
+
+    pub fn is_owner(&self) -> bool {
+        self.author.is_none()
     }
 
     /// Proposes a change of names or attributes.
-    pub(super) fn propose(&self, zone: &dyn Zone, command: Command) -> Result<Outcome> {
-        match &self.authorship {
+    pub fn propose(&self, zone: &dyn Zone, command: Command) -> Result<Outcome> {
+        match &self.author {
             None => zone.propose(&command),
-            Some(Authorship { author, .. }) => {
-                zone.propose(&Command::Authored { command: Box::new(command), author: Some(author.clone()) })
-            }
+            author => zone.propose(&Command::Authored { command: Box::new(command), author: author.clone() }),
         }
     }
 
     /// Prepares a command for which an author's change gets no entry, because it is part of one that has.
-    pub(super) fn covered(&self, command: Command) -> Command {
-        match self.authorship {
-            None => command,
-            Some(_) => Command::Authored { command: Box::new(command), author: None },
-        }
+    pub fn covered(&self, command: Command) -> Command {
+        if self.is_owner() { command } else { Command::Authored { command: Box::new(command), author: None } }
     }
 
     /// Records a handle's first change of content, and its first after each snapshot, which undo must know of. The entry
     /// precedes the change, so a crash cannot leave that out.
-    pub(super) fn record_write(&self, file: FileId, handle: u64) -> Result<()> {
-        let Some(Authorship { author, written }) = &self.authorship else { return Ok(()) };
-        let ((zone, ino), mut written) = (self.router.resolve(file)?, written.lock());
+    pub fn record_write(&self, router: &VfsRouter, file: FileId, handle: u64) -> Result<()> {
+        let Some(author) = &self.author else { return Ok(()) };
+        let ((zone, ino), mut written) = (router.resolve(file)?, self.written.lock());
         let (epoch, last) = (read(&*zone, head)?.unwrap_or_default().epoch, written.get(&handle).copied());
         if last != Some(epoch) {
-            self.writable()?;
             let (author, continues) = (author.clone(), last.is_some());
             zone.propose(&JournalOp::Written { ino, author, continues, now: zone.now() }.into())?;
             written.insert(handle, epoch);
@@ -62,9 +57,9 @@ impl NexusFs {
     }
 
     /// Forgets a handle that has been released.
-    pub(super) fn forget_writes(&self, handle: u64) {
-        if let Some(authorship) = &self.authorship {
-            authorship.written.lock().remove(&handle);
+    pub fn release(&self, handle: u64) {
+        if !self.is_owner() {
+            self.written.lock().remove(&handle);
         }
     }
 }

@@ -74,6 +74,10 @@ impl NexusFs {
         Ok(result)
     }
 
+    fn record_write(&self, file: FileId, handle: u64) -> Result<()> {
+        if self.is_read_only() { Ok(()) } else { self.authorship.record_write(&self.router, file, handle) }
+    }
+
     fn timestamp(&self, file: FileId, time: Option<SetTime>) -> Result<Option<Timestamp>> {
         Ok(match time {
             None => None,
@@ -242,7 +246,7 @@ impl FileSystem for NexusFs {
 
     fn release(&self, _: &RequestContext, file: FileId, handle: Handle) -> Result<()> {
         self.local_locks.release(file, handle);
-        self.forget_writes(number(handle));
+        self.authorship.release(number(handle));
         self.release(file, number(handle))
     }
 

@@ -32,13 +32,14 @@ use parking_lot::{Mutex, RwLock};
 use crate::command::{Outcome, ReadSet};
 use crate::error::{Errno, Error, Result};
 use crate::ids::{BranchId, FileId, Ino, ZoneIndex};
-use crate::model::{FileKind, Inode, InodeFlags};
+use crate::model::{Author, FileKind, Inode, InodeFlags};
 use crate::ports::content::ContentStore;
 use crate::ports::metastore::Metastore;
 use crate::ports::zone::Zone;
 use crate::router::{VfsRouter, View};
 use crate::vfs::LocalLocks;
 
+use author::Authorship;
 use handles::OpenCounts;
 use invalidation::InvalidationSinks;
 use locks::HeldLocks;
@@ -93,7 +94,7 @@ pub struct NexusFs {
     /// Zones whose orphans from an earlier run have not been queued yet.
     unswept: Arc<Mutex<Vec<ZoneIndex>>>,
     mount: MountSettings,
-    authorship: Option<author::Authorship>,
+    authorship: Authorship,
     caching_client: bool,
     /// The last step of an fsync that waits for a remote store.
     backup: Arc<OnceLock<Backup>>,
@@ -127,7 +128,7 @@ impl NexusFs {
             read_only,
             unswept: Arc::default(),
             mount: MountSettings::new(0, options.atime),
-            authorship: None,
+            authorship: Authorship::default(),
             caching_client: options.caching_client,
             backup: Arc::default(),
             open_gate: Arc::default(),
@@ -153,11 +154,17 @@ impl NexusFs {
             read_only: self.read_only.clone(),
             unswept: self.unswept.clone(),
             mount: MountSettings::new(self.next_handle.fetch_add(1, Ordering::Relaxed), AtimePolicy::default()),
-            authorship: None,
+            authorship: Authorship::default(),
             caching_client: self.caching_client,
             backup: self.backup.clone(),
             open_gate: self.open_gate.clone(),
         }
+    }
+
+    /// Like [`NexusFs::new_mount`], for a handle whose changes are recorded as those of `author`. They fail in a zone
+    /// whose journal has never been started, and do not use write-behind, which would lose the author.
+    pub fn new_mount_as(&self, author: Author) -> NexusFs {
+        NexusFs { authorship: Authorship::of(author), ..self.new_mount() }
     }
 
     /// Returns the lock table of the files that are not in a replicated zone.

@@ -87,6 +87,7 @@ fn new_agent(sql: &mut Sql<'_>, name: &str, owner: &Principal) -> Result<Agent> 
     if store::named(sql, &name)?.is_some() {
         return Err(invalid!("agent {name:?} already exists"));
     }
+    runs::check_name_is_free(sql, &name, owner)?;
     let top = match owner {
         Principal::Owner => Principal::Owner,
         Principal::User(user) => users::require(sql, user).map(|_| owner.clone())?,

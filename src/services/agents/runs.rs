@@ -1,6 +1,6 @@
 //! Starts, ends and undoes runs. A run leaves a checkpoint in each zone that it can change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use crate::error::{Result, invalid};
 use crate::event_log;
 use crate::host::{MountMap, join};
 use crate::principal::{Principal, checked_name};
+use crate::rebac::tuples;
 use crate::tree::FileKey;
 use crate::util::{now_ns, now_sec};
 
@@ -28,7 +29,7 @@ pub struct NewRun<'a> {
     /// The owner, if the agent has to be registered.
     pub owner: &'a Principal,
     /// Limits beyond those that the agent was registered with.
-    pub limits: Option<Limits>,
+    pub limits: Limits,
     pub branch: Option<&'a str>,
     pub keep_sec: u64,
 }
@@ -37,6 +38,8 @@ pub struct NewRun<'a> {
 #[derive(Serialize, Deserialize)]
 struct Undoable {
     id: i64,
+    /// The agent's owner, who alone can give its name to another while the run can be undone.
+    owner: String,
     generation: u64,
     expires: i64,
     /// All events of the run follow this one.
@@ -72,6 +75,14 @@ impl Undoable {
     }
 }
 
+/// Fails if an agent of that name and of another owner has left runs, whose undo would include a new agent's work.
+pub(super) fn check_name_is_free(sql: &mut Sql<'_>, name: &str, owner: &Principal) -> Result<()> {
+    match Undoable::all(sql, name)?.iter().any(|run| run.owner != owner.to_string() && run.expires > now_sec()) {
+        true => Err(invalid!("the runs of a removed agent {name:?} can still be undone: choose another name")),
+        false => Ok(()),
+    }
+}
+
 impl Agents {
     /// Starts a new generation of an agent, which fences the older ones.
     pub fn start_run(&self, run: &NewRun<'_>, mounts: &MountMap) -> Result<RunInfo> {
@@ -81,14 +92,19 @@ impl Agents {
             (store::named(&mut sql, name)?, event_log::end(&mut sql)?)
         };
         existing.iter().try_for_each(Agent::check_active)?;
-        let limits = run.limits.as_ref().or(existing.as_ref().and_then(|agent| agent.record.limits.as_ref()));
-        let limits = limits
-            .ok_or_else(|| invalid!("agent {name:?} has no scope: give --read or --write with a path in the volume"))?;
+        let limits = &run.limits;
         if run.keep_sec == 0 {
             return Err(invalid!("a run's snapshot must be kept for at least 1s"));
         }
         let (dirs, expires) = (self.writable_dirs(limits)?, now_sec().saturating_add_unsigned(run.keep_sec));
-        let mut undoable = Undoable { id: now_ns(), generation: 0, expires, after_event, checkpoints: Vec::new() };
+        let mut undoable = Undoable {
+            id: now_ns(),
+            owner: run.owner.to_string(),
+            generation: 0,
+            expires,
+            after_event,
+            checkpoints: Vec::new(),
+        };
         let prepared = match (run.branch, dirs.first()) {
             (None, _) => dirs.iter().try_for_each(|dir| {
                 self.checkpoint(*dir, name, run.keep_sec).map(|checkpoint| undoable.checkpoints.push(checkpoint))
@@ -106,7 +122,7 @@ impl Agents {
                 };
                 (agent.record.generation, agent.record.fence) = (agent.record.generation + 1, agent.record.fence + 1);
                 let branch = run.branch.map(str::to_owned);
-                agent.record.run = Some(Run { limits: run.limits.clone(), branch, ended: None });
+                agent.record.run = Some(Run { limits: Some(limits.clone()), branch, ended: None });
                 (agent.heartbeat, undoable.generation) = (now_sec(), agent.record.generation);
                 store::put(sql, &agent)?;
                 sql.delete("runs", column("expires").lt(now_sec()))?;
@@ -145,12 +161,9 @@ impl Agents {
             agent.record.run = Some(Run { limits, branch, ended: Some(now_sec()) });
             store::put(sql, &agent)
         })?;
-        self.log.copy()?;
         let runs = Undoable::all(&mut self.db.read()?, name)?;
         let Some(mut run) = runs.into_iter().find(|run| run.generation == generation) else { return Ok(()) };
-        let is_unused = |checkpoint: &mut Checkpoint| {
-            !self.log.has_view_changes(&checkpoint.dir.zone, (run.after_event, checkpoint.first_entry)).unwrap_or(true)
-        };
+        let is_unused = |checkpoint: &mut Checkpoint| self.is_unused(checkpoint, run.after_event) == Ok(true);
         let unused: Vec<_> = run.checkpoints.extract_if(.., is_unused).collect();
         if !unused.is_empty() {
             self.db.transact(|sql| run.save(sql, name))?;
@@ -256,6 +269,15 @@ impl Agents {
         Ok(Checkpoint { dir: self.tree.key(dir)?, snapshot, first_entry })
     }
 
+    fn is_unused(&self, checkpoint: &Checkpoint, after_event: u64) -> Result<bool> {
+        let Some(index) = self.tree.zone_index(&checkpoint.dir.zone) else { return Ok(false) };
+        // Under a write delegation, the run's changes may not be committed yet.
+        let zone = self.tree.zone(index)?;
+        zone.confirm_quorum().and_then(|()| if zone.is_replicated() { zone.sync() } else { Ok(()) })?;
+        self.log.copy_zone(index)?;
+        self.log.has_view_changes(&checkpoint.dir.zone, (after_event, checkpoint.first_entry)).map(|has| !has)
+    }
+
     fn discard(&self, checkpoint: &Checkpoint) {
         let zone = self.tree.zone_index(&checkpoint.dir.zone);
         if let Some(Err(error)) = zone.map(|zone| self.host.remove_snapshot(zone, &checkpoint.snapshot)) {
@@ -280,7 +302,7 @@ struct Undo<'a> {
 impl Undo<'_> {
     /// Undoes a run in one zone. Returns whether that was possible here.
     fn revert(&mut self, checkpoint: &Checkpoint, after_event: u64) -> Result<bool> {
-        let Agents { tree, log, host, .. } = self.agents;
+        let Agents { tree, log, host, revision, .. } = self.agents;
         let Some(zone) = tree.zone_index(&checkpoint.dir.zone) else {
             self.info.notes.push(format!("snapshot {} is on another node: run undo there too", checkpoint.snapshot));
             return Ok(false);
@@ -303,6 +325,16 @@ impl Undo<'_> {
         self.outcomes.extend(undone.restored.iter().map(|path| (place(path), true)));
         self.outcomes.extend(undone.kept.iter().map(|path| (place(path), false)));
         self.info.snapshots.extend(undone.snapshot);
+        let key = |ino: Ino| FileKey { ino: ino.0, ..checkpoint.dir };
+        let keys: HashMap<_, _> = undone.successors.into_iter().map(|(old, new)| (key(old), key(new))).collect();
+        let follow = |sql: &mut Sql<'_>| {
+            tuples::move_files(sql, &keys).and_then(|()| store::move_anchors(sql, &|key| keys.get(key).copied()))
+        };
+        if !keys.is_empty()
+            && let Err(error) = revision.change(follow)
+        {
+            self.info.notes.push(format!("the files that came back have lost their own grants: {error}"));
+        }
         Ok(true)
     }
 

@@ -4,6 +4,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use nexus_kernel::FileId;
+use nexus_kernel::util::text::printable;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{Action, Scope};
@@ -48,7 +49,7 @@ impl Limits {
         {
             return Err(invalid!("an agent has at most {MAX_ENTRIES} paths and {MAX_ENTRIES} patterns"));
         }
-        let (mut anchors, mut dirs, tree) = (Vec::new(), Vec::new(), caller.tree());
+        let (mut anchors, mut dirs, mut all, tree) = (Vec::new(), Vec::new(), Vec::new(), caller.tree());
         let paths = given.write.iter().map(|path| (path, true)).chain(given.read.iter().map(|path| (path, false)));
         for (path, is_writable) in paths {
             let path = mounts.to_volume(&path.0)?;
@@ -63,13 +64,23 @@ impl Limits {
                 Some(dir) => (tree.resolve(dir)?.node, path.file_name().map(|name| name.as_bytes().to_vec())),
                 None => (file.node, None),
             };
+            all.push((path.clone(), is_writable));
             dirs.extend(name.is_none().then_some((path, dir)));
             anchors.push(Anchor { dir: tree.key(dir)?, name, is_writable });
         }
         let patterns =
             given.hide.iter().map(|text| (text, true)).chain(given.read_only.iter().map(|text| (text, false)));
-        let rules =
+        let mut rules =
             patterns.map(|(text, hides)| Rule::new(text, hides, &dirs, tree, mounts)).collect::<Result<Vec<_>>>()?;
+        // An anchor alone would not keep the agent from moving a directory above it aside, and making another.
+        let writable = || all.iter().filter(|(_, is_writable)| *is_writable).map(|(path, _)| path);
+        for (path, _) in all.iter().filter(|(path, _)| !writable().any(|inner| inner.starts_with(path))) {
+            if writable().any(|outer| path.starts_with(outer)) {
+                let literal = |c| ['\\'].into_iter().filter(move |_| "*?[]{},\\".contains(c)).chain([c]);
+                let rule = Rule::below_scope(path, false, &dirs, tree)?;
+                rules.push(Rule { pattern: rule.pattern.chars().flat_map(literal).collect(), ..rule });
+            }
+        }
         Rules::compile(&rules)?;
         Ok(Limits { given: given.clone(), anchors, rules })
     }
@@ -83,17 +94,22 @@ impl Limits {
 }
 
 impl Rule {
-    /// An absolute pattern starts from the outermost directory of the scope that contains it. It then follows that
-    /// directory as the scope does.
     fn new(text: &str, hides: bool, dirs: &[(PathBuf, FileId)], tree: &Tree, mounts: &MountMap) -> Result<Rule> {
-        if !text.starts_with('/') {
-            return Ok(Rule { base: None, pattern: text.to_owned(), hides });
+        match text.starts_with('/') {
+            true => Rule::below_scope(&mounts.to_volume(Path::new(text))?, hides, dirs, tree),
+            false => Ok(Rule { base: None, pattern: text.to_owned(), hides }),
         }
-        let (path, root) = (mounts.to_volume(Path::new(text))?, (PathBuf::from("/"), FileId::ROOT));
-        let around = dirs.iter().filter(|(dir, _)| path.starts_with(dir) && path != *dir);
+    }
+
+    /// A pattern from the volume's root starts at the outermost directory of the scope that contains it. It then follows
+    /// that directory as the scope does.
+    fn below_scope(path: &Path, hides: bool, dirs: &[(PathBuf, FileId)], tree: &Tree) -> Result<Rule> {
+        let root = (PathBuf::from("/"), FileId::ROOT);
+        let around = dirs.iter().filter(|(dir, _)| path.starts_with(dir) && path != dir);
         let (dir, id) = around.min_by_key(|(dir, _)| dir.as_os_str().len()).unwrap_or(&root);
         let pattern = path.strip_prefix(dir).ok().and_then(Path::to_str);
-        let pattern = pattern.ok_or_else(|| invalid!("invalid pattern {text:?}: its directory's name is not UTF-8"))?;
+        let pattern =
+            pattern.ok_or_else(|| invalid!("{} cannot be part of a pattern: it is not UTF-8", printable(path)))?;
         Ok(Rule { base: Some(tree.key(*id)?), pattern: pattern.to_owned(), hides })
     }
 }

@@ -105,6 +105,11 @@ pub fn chain(sql: &mut Sql<'_>, name: &str) -> Result<Vec<Agent>> {
     Ok(chain)
 }
 
+/// A number that changes when any agent of a chain starts a new generation.
+pub fn generations(chain: &[Agent]) -> u64 {
+    chain.iter().map(|agent| agent.record.generation).sum()
+}
+
 /// Returns a principal, followed by its agents and all their sub-agents.
 pub fn family(sql: &mut Sql<'_>, principal: &Principal) -> Result<Vec<Principal>> {
     let (mut found, mut next) = (vec![principal.clone()], 0);

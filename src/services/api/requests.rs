@@ -41,9 +41,9 @@ pub enum Request {
     RemoveGroup { group: String },
     /// Returns [`Response::Groups`].
     ListGroups,
-    /// Returns [`Response::NewToken`]. Below admin, only for the caller or one of its agents.
+    /// Returns [`Response::NewToken`]. Below admin, only for one of the caller's agents.
     CreateToken { principal: String, ttl_sec: u64, label: String },
-    /// Returns [`Response::Tokens`]: those that the caller could have created.
+    /// Returns [`Response::Tokens`]: below admin, those of the caller and its agents.
     ListTokens { principal: Option<String> },
     /// Revokes one of those.
     RevokeToken { id: String },

@@ -86,7 +86,7 @@ impl Auth {
             Principal::Agent(name) => {
                 let chain = agents::chain(&mut sql, name)?;
                 chain.iter().try_for_each(agents::Agent::check_active)?;
-                if chain.first().is_none_or(|agent| agent.record.generation != generation) {
+                if agents::generations(&chain) != generation {
                     return Err(Error::Denied(format!("the token is of an earlier generation of {principal}")));
                 }
                 Level::Agent

@@ -72,7 +72,7 @@ impl Auth {
         self.db.transact(|sql| {
             let generation = match principal {
                 Principal::User(name) => users::require(sql, name).map(|_| 0)?,
-                Principal::Agent(name) => agents::require(sql, name)?.record.generation,
+                Principal::Agent(name) => agents::generations(&agents::chain(sql, name)?),
                 Principal::Owner => {
                     return Err(invalid!("the volume's owner has no tokens: add a user with --level admin"));
                 }

@@ -168,7 +168,7 @@ impl EventLog {
         loop {
             retry_at.retain(|_, time| *time > Instant::now());
             let mut result = Ok(());
-            for source in self.sources().iter().filter(|_| !self.host.fs().is_read_only() && !stop.is_due()) {
+            for source in self.sources().iter().filter(|_| !stop.is_due()) {
                 match self.tend(source, retry_at.contains_key(&source.key)) {
                     Err(error @ Error::Store(_)) => result = Err(error),
                     Err(error) => {
@@ -197,7 +197,7 @@ impl EventLog {
         if has_failed {
             return self.copy_source(source).map(drop);
         }
-        if !source.is_branch {
+        if !source.is_branch && !self.host.fs().is_read_only() {
             self.tree.journal(source.index)?;
         }
         source.acknowledge(self.copy_source(source)?)

@@ -6,7 +6,7 @@ use std::time::Duration;
 use nexus_rebac::Tuple;
 
 use super::Services;
-use crate::agents::{Agents, NewRun, store};
+use crate::agents::{Agents, Limits, NewRun, store};
 use crate::api::{Action, EventPage, LogFilter, Request, Response, Scope, TupleText, UserInfo};
 use crate::auth::Auth;
 use crate::error::{Error, Result, invalid};
@@ -108,7 +108,12 @@ impl Services {
             Request::RemoveGroup { group } => auth.remove_group(group).map(done),
             Request::ListGroups => auth.groups().map(Response::Groups),
             Request::CreateToken { principal, ttl_sec, label } => {
-                let (secret, token) = auth.create_token(&self.represented(caller, principal)?, *ttl_sec, label)?;
+                let principal = self.represented(caller, principal)?;
+                // Otherwise a token could outlive its expiry and its revocation in another.
+                if !caller.is_admin() && principal == caller.identity()? {
+                    return Err(Error::Denied("only an admin can create a token for you".into()));
+                }
+                let (secret, token) = auth.create_token(&principal, *ttl_sec, label)?;
                 Ok(Response::NewToken { secret, token })
             }
             Request::ListTokens { principal } => {
@@ -240,22 +245,23 @@ impl Services {
         owner: Option<Principal>,
         scope: &Scope,
         mounts: &MountMap,
-    ) -> Result<(Principal, Option<crate::agents::Limits>)> {
-        let Some(agent) = store::named(&mut self.db.read()?, name)? else {
-            let owner = owner.map_or_else(|| caller.identity(), Ok)?;
-            let has_paths = !scope.read.is_empty() || !scope.write.is_empty();
-            return Ok((owner.clone(), has_paths.then(|| self.limits(caller, &owner, scope, mounts)).transpose()?));
+    ) -> Result<(Principal, Limits)> {
+        let (owner, registered) = match store::named(&mut self.db.read()?, name)? {
+            None => (owner.map_or_else(|| caller.identity(), Ok)?, None),
+            Some(agent) if owner.is_none_or(|owner| owner == agent.owner) => (agent.owner, agent.record.limits),
+            Some(agent) => {
+                return Err(invalid!(
+                    "agent {name:?} belongs to {}: leave --for out, or choose another name",
+                    agent.owner
+                ));
+            }
         };
-        if owner.is_some_and(|owner| owner != agent.owner) {
-            return Err(invalid!("agent {name:?} belongs to {}: leave --for out, or choose another name", agent.owner));
-        }
-        if !scope.read.is_empty() || !scope.write.is_empty() {
-            return Ok((agent.owner.clone(), Some(self.limits(caller, &agent.owner, scope, mounts)?)));
-        }
+        let limits = self.limits(caller, &owner, scope, mounts)?;
         // Without paths, a run's patterns add to the registered scope.
-        let Some(registered) = agent.record.limits else { return Ok((agent.owner, None)) };
-        let rules = self.limits(caller, &agent.owner, scope, mounts)?;
-        Ok((agent.owner, Some(crate::agents::Limits { anchors: registered.anchors, ..rules })))
+        Ok(match registered.filter(|_| limits.anchors.is_empty()) {
+            Some(registered) => (owner, Limits { anchors: registered.anchors, ..limits }),
+            None => (owner, limits),
+        })
     }
 
     fn read_log(

@@ -73,6 +73,10 @@ impl Services {
         }
         let mut remembered = self.remembered.lock();
         self.require_known(name)?;
+        // Building the name index can take long, and the registry is locked while a service starts.
+        if [EventLog::NAME, Auth::NAME, Rebac::NAME, Agents::NAME, Namespaces::NAME].contains(&name) {
+            self.tree.journal(FileId::ROOT.zone())?;
+        }
         let loaded =
             self.registry.load_named(name).map_err(|error| invalid!("cannot load the service {name}: {error}"))?;
         let new: Vec<_> = loaded.iter().filter(|name| !remembered.contains(name)).cloned().collect();

@@ -4,7 +4,7 @@ mod queries;
 mod relations;
 pub mod tuples;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use nexus_kernel::{FileId, Ino, ZoneIndex};
@@ -22,7 +22,7 @@ use crate::registry::{Context, Service};
 use crate::tree::{FileKey, Tree};
 
 pub use relations::{Lineage, Relations, Rights};
-use tuples::{FILE, file_key, file_object};
+use tuples::{FILE, file_key};
 
 const BUILT_IN_MODEL: &str = include_str!("files.fga");
 /// The relation from a file to its directory.
@@ -132,7 +132,7 @@ impl Rebac {
                     ));
                 }
             }
-            let (model, mut known) = (self.model(sql)?, std::collections::HashSet::new());
+            let (model, mut known) = (self.model(sql)?, HashSet::new());
             for tuple in &add {
                 if known.insert(&tuple.user) {
                     check_user(sql, &tuple.user)?;
@@ -148,12 +148,11 @@ impl Rebac {
     pub fn carry_over(&self, top: FileKey, first_new: Ino, to: ZoneIndex) -> Result<()> {
         let moved = self.moved_key(top, first_new, to)?;
         self.revision.change(|sql| {
-            tuples::each_object(sql, |sql, old| {
-                let Some(new) = file_key(&old).and_then(|key| moved(&key)) else { return Ok(()) };
-                let found =
-                    tuples::on(sql, &old)?.into_iter().map(|tuple| Tuple { object: file_object(&new), ..tuple });
-                tuples::put(sql, &found.collect::<Vec<_>>())?;
-                sql.delete("tuples", column("object").eq(old.to_string())).map(drop)
+            tuples::each_object(sql, |sql, object| {
+                match file_key(&object).and_then(|old| Some((old, moved(&old)?))) {
+                    Some(keys) => tuples::move_files(sql, &HashMap::from([keys])),
+                    None => Ok(()),
+                }
             })?;
             crate::agents::store::move_anchors(sql, &moved)
         })
@@ -190,6 +189,13 @@ fn check_tuple(model: &Model, tuple: &Tuple) -> Result<()> {
     }
     if tuple.object.to_string().len() + tuple.relation.len() + tuple.user.to_string().len() > MAX_TUPLE_BYTES {
         return Err(invalid!("a tuple's user, relation and object have at most {MAX_TUPLE_BYTES} bytes together"));
+    }
+    if !model.has_relation(&tuple.object.kind, &tuple.relation) {
+        return Err(invalid!(
+            "type {:?} has no relation {:?}: `nexus-fuse rebac model` lists them",
+            tuple.object.kind,
+            tuple.relation
+        ));
     }
     Ok(model.validate_tuple(tuple)?)
 }

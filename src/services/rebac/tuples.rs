@@ -1,5 +1,7 @@
 //! Stores relationship tuples.
 
+use std::collections::HashMap;
+
 use nexus_rebac::{Object, Tuple, User};
 use sea_query::{ExprTrait, Order};
 
@@ -87,4 +89,16 @@ pub fn put(sql: &mut Sql<'_>, tuples: &[Tuple]) -> Result<()> {
 pub fn remove(sql: &mut Sql<'_>, object: &Object, relation: Option<&str>, user: &User) -> Result<u64> {
     let both = column("object").eq(object.to_string()).and(column("subject").eq(user.to_string()));
     sql.delete("tuples", relation.into_iter().fold(both, |both, relation| both.and(column("relation").eq(relation))))
+}
+
+/// Gives the tuples of files to the new keys that those have got.
+pub fn move_files(sql: &mut Sql<'_>, keys: &HashMap<FileKey, FileKey>) -> Result<()> {
+    let objects: Vec<_> = keys.keys().map(|key| file_object(key).to_string()).collect();
+    objects.chunks(QUERY_SUBJECTS).try_for_each(|some| {
+        let on_them = || column("object").is_in(some.iter().cloned());
+        let found = sql.rows(select("tuples", &COLUMNS).and_where(on_them()), parse)?;
+        let moved = |tuple: Tuple| Some(Tuple { object: file_object(keys.get(&file_key(&tuple.object)?)?), ..tuple });
+        sql.delete("tuples", on_them())?;
+        put(sql, &found.into_iter().filter_map(moved).collect::<Vec<_>>())
+    })
 }

@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use crate::command::{AttrChange, Command, RangeOp, ReadSet};
+use crate::command::{AttrChange, Command, Outcome, RangeOp, ReadSet};
 use crate::error::{Error, Result};
 use crate::fs::{Attr, Caller, FsStats, NexusFs, existing_inode, outcome_attr, regular};
 use crate::ids::{FileId, Ino};
@@ -37,28 +37,28 @@ impl NexusFs {
                 return Err(Error::FileTooLarge);
             }
             let fence = self.fence(file);
-            let command = fence.guard(Command::SetAttr { ino, change: *change, now: zone.now() });
-            let cut = shrink_in_steps(
-                &*zone,
-                &|step| self.covered(fence.guard(step)),
-                (ino, &inode),
-                size,
-                change.kill_privileges,
-            );
-            let cut = cut.and_then(|()| self.propose(&*zone, command));
+            let command = Command::SetAttr { ino, change: *change, now: zone.now() };
+            // The first step gets the author's entry, so that no data is cut without one.
+            let mut is_first = true;
+            let mut propose = |step| match std::mem::take(&mut is_first) {
+                true => self.authorship.propose(&*zone, fence.guard(step)),
+                false => zone.propose(&self.authorship.covered(fence.guard(step))),
+            };
+            let cut = shrink_in_steps(&*zone, &mut propose, (ino, &inode), size, change.kill_privileges);
+            let cut = cut.and_then(|()| propose(command));
             return outcome_attr(file.zone(), &self.fenced(&*zone, fence, cut)?);
         }
         if let Some(inode) = self.buffer_noop_setattr(&*zone, ino, change)? {
             return Ok(Attr { node: file, inode });
         }
-        let outcome = self.propose(&*zone, Command::SetAttr { ino, change: *change, now: zone.now() })?;
+        let outcome = self.authorship.propose(&*zone, Command::SetAttr { ino, change: *change, now: zone.now() })?;
         outcome_attr(file.zone(), &outcome)
     }
 
     /// Buffers a setattr that changes only ctime, in zones with write-behind: tar makes two such calls per file.
     /// Returns `None` if the change has to be proposed.
     fn buffer_noop_setattr(&self, zone: &dyn Zone, ino: Ino, change: &AttrChange) -> Result<Option<Inode>> {
-        let Some(behind) = zone.behind().filter(|_| !self.is_strict() && self.authorship.is_none()) else {
+        let Some(behind) = zone.behind().filter(|_| !self.is_strict() && self.authorship.is_owner()) else {
             return Ok(None);
         };
         // Compare again after a read barrier, because another node may have changed the attributes.
@@ -87,7 +87,7 @@ impl NexusFs {
 /// Truncates a heavily fragmented file in steps, until few extents remain beyond `target`.
 fn shrink_in_steps(
     zone: &dyn Zone,
-    wrap: &dyn Fn(Command) -> Command,
+    propose: &mut dyn FnMut(Command) -> Result<Outcome>,
     (ino, inode): (Ino, &Inode),
     target: u64,
     kill_privileges: bool,
@@ -105,7 +105,7 @@ fn shrink_in_steps(
             let len = MAX_FILE_BYTES - cut;
             Command::Range { ino, op: RangeOp::PunchHole, offset: cut, len, kill_privileges, now }
         };
-        zone.propose(&wrap(step))?;
+        propose(step)?;
     }
     Ok(())
 }

@@ -182,7 +182,7 @@ impl NexusFs {
             let (pieces, store) = (staged.pieces, staged.store);
             let command = Command::Append { ino, pieces, store, kill_privileges, now: zone.now() };
             let fence = self.fence(file);
-            let appended = propose_content(&*zone, &self.covered(fence.guard(command)), staged.pin);
+            let appended = propose_content(&*zone, &self.authorship.covered(fence.guard(command)), staged.pin);
             match self.fenced(&*zone, fence, appended) {
                 Ok(_) => written += chunk.len(),
                 Err(_) if written > 0 => return Ok(written),
@@ -205,7 +205,7 @@ impl NexusFs {
         let staged = self.content.write(hint, data)?;
         let (pieces, store) = (staged.pieces, staged.store);
         let command = Command::Write { ino, offset, pieces, store, kill_privileges, now: zone.now() };
-        let outcome = propose_content(zone, &self.covered(fence.guard(command)), staged.pin)?;
+        let outcome = propose_content(zone, &self.authorship.covered(fence.guard(command)), staged.pin)?;
         Ok(outcome.inode.map_or(size, |(_, inode)| inode.size))
     }
 }
@@ -229,7 +229,7 @@ impl NexusFs {
     /// Returns the zone's write-behind buffer if this write may use it. Strict consistency, writes under a lock and
     /// those of an author may not.
     fn behind<'a>(&self, zone: &'a dyn Zone, fence: Fence) -> Option<&'a dyn WriteBehind> {
-        let may_buffer = self.consistency() != Consistency::Strict && !fence.is_held() && self.authorship.is_none();
+        let may_buffer = self.consistency() != Consistency::Strict && !fence.is_held() && self.authorship.is_owner();
         zone.behind().filter(|_| may_buffer)
     }
 }

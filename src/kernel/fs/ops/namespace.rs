@@ -129,7 +129,7 @@ impl NexusFs {
             gid: caller.gid,
             now: zone.now(),
         };
-        outcome_attr(parent.zone(), &self.propose(&*zone, command)?)
+        outcome_attr(parent.zone(), &self.authorship.propose(&*zone, command)?)
     }
 
     /// Removes a name of a non-directory.
@@ -154,7 +154,7 @@ impl NexusFs {
         let checked_name = checked_name(name)?;
         let _gate = (!self.caching_client).then(|| self.open_gate.write());
         let keep = self.must_keep_inode(&*zone, parent, name)?;
-        let outcome = self.propose(&*zone, command(dir, checked_name, keep, zone.now()))?;
+        let outcome = self.authorship.propose(&*zone, command(dir, checked_name, keep, zone.now()))?;
         self.after_removal(parent.zone(), &*zone, &outcome);
         Ok(())
     }
@@ -190,7 +190,7 @@ impl NexusFs {
             keep,
             now: zone.now(),
         };
-        let outcome = self.propose(&*zone, command)?;
+        let outcome = self.authorship.propose(&*zone, command)?;
         self.after_removal(parent.zone(), &*zone, &outcome);
         Ok(())
     }
@@ -203,7 +203,7 @@ impl NexusFs {
         }
         let (zone, ino) = self.router.resolve(file)?;
         let command = Command::Link { ino, parent: new_parent.ino(), name: checked_name(new_name)?, now: zone.now() };
-        let outcome = self.propose(&*zone, command)?;
+        let outcome = self.authorship.propose(&*zone, command)?;
         if outcome.inode.is_some_and(|(_, inode)| inode.nlink == 1) {
             self.reaper.named(file);
         }

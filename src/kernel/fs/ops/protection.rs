@@ -16,7 +16,7 @@ impl NexusFs {
         if existing_inode(&*zone, ino)?.protection() == protection {
             return Ok(());
         }
-        self.propose(&*zone, Command::SetProtection { ino, protection, now: zone.now() }).map(drop)
+        self.authorship.propose(&*zone, Command::SetProtection { ino, protection, now: zone.now() }).map(drop)
     }
 
     /// Sets atime and mtime to the current time: the only change of times that an append-only inode allows.
@@ -25,6 +25,6 @@ impl NexusFs {
         let (zone, ino) = self.router.resolve(file)?;
         let now = zone.now();
         let change = AttrChange { atime: Some(now), mtime: Some(now), ..AttrChange::default() };
-        outcome_attr(file.zone(), &self.propose(&*zone, Command::SetAttr { ino, change, now })?)
+        outcome_attr(file.zone(), &self.authorship.propose(&*zone, Command::SetAttr { ino, change, now })?)
     }
 }

@@ -167,7 +167,7 @@ impl NexusFs {
             now: zone.now(),
         };
         let fence = self.fence(to.0);
-        Ok(self.fenced(zone, fence, zone.propose(&self.covered(fence.guard(command))))?.count)
+        Ok(self.fenced(zone, fence, zone.propose(&self.authorship.covered(fence.guard(command))))?.count)
     }
 
     fn propose_range(
@@ -179,7 +179,7 @@ impl NexusFs {
         (offset, len): (u64, u64),
     ) -> Result<()> {
         let command = Command::Range { ino, op, offset, len, kill_privileges: false, now: zone.now() };
-        zone.propose(&self.covered(fence.guard(command))).map(|_| ())
+        zone.propose(&self.authorship.covered(fence.guard(command))).map(|_| ())
     }
 }
 

@@ -104,7 +104,7 @@ impl NexusFs {
             kill_setgid: flags.kill_setgid,
             now: zone.now(),
         };
-        self.propose(&*zone, command).map(|_| ())
+        self.authorship.propose(&*zone, command).map(|_| ())
     }
 
     /// Returns the value of an extended attribute.
@@ -159,6 +159,6 @@ impl NexusFs {
         let (zone, ino) = self.router.resolve(file)?;
         namespace.check_change(&existing_inode(&*zone, ino)?)?;
         let command = Command::RemoveXattr { ino, name: SmallBytes::from_slice(name), now: zone.now() };
-        self.propose(&*zone, command).map(|_| ())
+        self.authorship.propose(&*zone, command).map(|_| ())
     }
 }

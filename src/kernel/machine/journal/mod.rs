@@ -130,12 +130,12 @@ fn change_layout(state: &mut JournalState, now: Timestamp) {
     state.layout = state.layout.wrapping_add(1 + u64::from(now.nsec));
 }
 
-/// Adds an entry. A full journal refuses the change of an author, but must not stop the volume's owner.
+/// Adds an entry. A full journal refuses an author's use of a file, but must stop neither the volume's owner nor an admin.
 fn append(txn: &mut Txn<'_>, state: &mut JournalState, entry: &JournalEntry) -> Result<()> {
     let waiting = state.next.saturating_sub(state.copied);
-    match entry.author {
-        Some(_) if waiting >= state.capacity => return Err(Error::QuotaExceeded),
-        None if waiting / 2 >= state.capacity => skip(state),
+    match entry.author.is_some() && (entry.ino != Ino(0) || !entry.path.is_empty()) {
+        true if waiting >= state.capacity => return Err(Error::QuotaExceeded),
+        false if waiting / 2 >= state.capacity => skip(state),
         _ => {
             txn.put(Table::Sys, JournalState::entry_key(state.next), model::encode(entry)?);
             (state.next, state.ends_in_gap) = (state.next + 1, false);

@@ -13,7 +13,7 @@ use crate::ports::direct_zone::DirectZone;
 use crate::ports::zone::Zone;
 use crate::query::history::{collect, read};
 use crate::query::journal::{journal_entries, journal_state};
-use crate::vfs::{FileSystem, OpenFlags, Position, RequestContext};
+use crate::vfs::{FileSystem, OpenFlags, Position, RequestContext, SetAttr};
 
 const CTX: &RequestContext = &RequestContext::ROOT;
 
@@ -149,6 +149,28 @@ fn a_full_journal_stops_authors_and_leaves_a_gap_for_the_owner() {
     fixture.run(JournalOp::Copied { end: fixture.state().next, keep: 9 });
     mkdir(&fixture.agent, FileId::ROOT, "e").unwrap();
     assert_eq!(fixture.lines(), ["0 a mkdir /a", "1 - mkdir /b", "3 a mkdir /e"]);
+}
+
+#[test]
+fn a_truncation_in_steps_has_one_entry_and_cuts_nothing_without_it() {
+    let fixture = Fixture::new(5);
+    let (owner, agent): (&dyn FileSystem, &dyn FileSystem) = (&fixture.owner, &fixture.agent);
+    fixture.run(JournalOp::Stop);
+    let file = owner.mknod(CTX, FileId::ROOT, b"f", NewKind::Regular, 0o644).unwrap().node;
+    let pieces = || {
+        [crate::model::BlobSlice { blob: crate::ids::BlobId(9), blob_offset: 0, len: 1, crc: 0 }].into_iter().collect()
+    };
+    let writes = (0..4100).map(|number| crate::command::FileRange { offset: 2 * number, pieces: pieces() }).collect();
+    let (store, now) = (crate::ids::StoreId(0), fixture.zone.now());
+    fixture.zone.propose(&Command::WriteMany { ino: file.ino(), writes, store, kill_privileges: false, now }).unwrap();
+    let truncate = || agent.setattr(CTX, file, None, &SetAttr { size: Some(0), ..SetAttr::default() }).map(drop);
+
+    fixture.run(JournalOp::Start { capacity: 1 });
+    assert_eq!(truncate(), Err(Error::QuotaExceeded));
+    assert_eq!(owner.getattr(CTX, file, None).unwrap().size(), 8199);
+    fixture.run(JournalOp::Start { capacity: 5 });
+    truncate().unwrap();
+    assert_eq!(fixture.lines(), ["1 a truncate /f"]);
 }
 
 #[test]

@@ -293,8 +293,12 @@ impl SnapshotManager {
         drop(selection);
         let patch =
             Patch { reason: request.reason.clone(), ..plan.patch(&mut Staging::new(&self.catalog.engine.fs, None))? };
+        let mut successors = plan.renumbered(&patch);
         drop(plan);
-        Ok(UndoReport { undo: Some(self.apply_restore(&timeline, &snapshot, live.root.ino, patch)?), ..report })
+        let undo = Some(self.apply_restore(&timeline, &snapshot, live.root.ino, patch)?);
+        successors.extend(new_home.map(|home| (saved.root.ino, home)));
+        successors.retain(|(old, _)| timeline.zone.inode(*old).is_ok_and(|old| old.is_none_or(|old| old.nlink == 0)));
+        Ok(UndoReport { undo, successors, ..report })
     }
 
     /// Durably applies a patch that restores files of `source` in `home`. Returns the name of the snapshot that it takes

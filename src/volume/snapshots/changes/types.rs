@@ -166,6 +166,8 @@ pub struct UndoReport {
     pub restored: Vec<PathBuf>,
     /// The agent's changes that stay, because undoing them would lose or revert somebody else's.
     pub kept: Vec<PathBuf>,
+    /// The inodes that are gone for good, each with the one that has its file now.
+    pub successors: Vec<(Ino, Ino)>,
     /// The snapshot of the state before the undo, or `None` if nothing was changed.
     pub undo: Option<String>,
 }

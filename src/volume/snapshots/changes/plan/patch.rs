@@ -99,6 +99,13 @@ impl Plan<'_> {
         Ok(patch)
     }
 
+    /// Returns the inodes of theirs that `patch` gives other numbers, each with that number.
+    pub fn renumbered(&self, patch: &Patch) -> Vec<(Ino, Ino)> {
+        let pairs =
+            self.inodes.planned.values().zip(&patch.inodes).map(|(planned, inode)| (planned.theirs.ino, inode.ino));
+        pairs.filter(|(theirs, ours)| theirs != ours).collect()
+    }
+
     fn set_time(&self, patch: &mut Patch, now: Timestamp) {
         patch.now = now;
         for (inode, _) in patch.inodes.iter_mut().zip(self.inodes.planned.values()).filter(|(_, plan)| plan.touch) {

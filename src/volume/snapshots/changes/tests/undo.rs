@@ -83,7 +83,7 @@ fn check(cases: &[[&str; 4]]) {
         assert_eq!(run.owner.describe(true), before, "{scripts}");
         let report = run.undo(false);
         assert_eq!((&*run.owner.show(), &*listed(&report.kept)), (*expected, *kept), "{scripts}");
-        assert_eq!(predicted, UndoReport { undo: None, ..report }, "{scripts}");
+        assert_eq!(predicted, UndoReport { undo: None, successors: Vec::new(), ..report }, "{scripts}");
         let again = run.undo(false);
         assert_eq!((again.restored, &*run.owner.show()), (vec![], *expected), "{scripts}");
         fixture.root().run("rm top; rm out");

@@ -140,11 +140,24 @@ impl Undo<'_> {
             return Ok(false);
         }
         if live.inode.btime >= self.since {
-            return Ok(true);
+            return self.is_in_moved_in_dir(live).map(|is| !is);
         }
         Ok(!live.is_dir()
             && (self.saved.entries_of(live.ino)?.iter().any(|name| name.scope.is_selected())
                 || self.live.entries_of(live.ino)?.len() < live.inode.nlink as usize))
+    }
+
+    /// Returns whether an entry is below a directory that came from outside. The snapshot lacks the files that were in it,
+    /// so a new one there may be the only successor of somebody else's.
+    fn is_in_moved_in_dir(&self, live: &Entry) -> Result<bool> {
+        let mut at = self.live.parent(live)?;
+        while !at.path.is_empty() {
+            if at.inode.btime < self.since && self.saved.dir(at.ino)?.is_none() {
+                return Ok(true);
+            }
+            at = self.live.parent(&at)?;
+        }
+        Ok(false)
     }
 
     /// Returns whether others have touched a live directory or, as far as paths tell, one of its entries.

@@ -82,6 +82,7 @@ impl Selection {
         let top = top.as_os_str().as_encoded_bytes();
         let whole = |path: &Vec<u8>| -> PathBuf { path::reported(&[b"/", &*path::join(top, path)].concat()) };
         Ok(UndoReport {
+            successors: Vec::new(),
             restored: restored.difference(&kept).map(whole).collect(),
             kept: kept.iter().map(whole).collect(),
             undo: None,

@@ -1,5 +1,8 @@
 //! [`VolumeHost`]: gives the built-in services the parts of the volume that they use.
 
+#[cfg(test)]
+mod tests;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -111,7 +114,12 @@ impl Host for VolumeHost {
         let request =
             UndoRequest { snapshot: &selector(zone, name), reason: reason.to_owned(), dry_run, touched: &touched };
         let report = self.snapshots.undo(&request).map_err(refused)?;
-        Ok(Some(Undone { restored: report.restored, kept: report.kept, snapshot: report.undo }))
+        Ok(Some(Undone {
+            restored: report.restored,
+            kept: report.kept,
+            successors: report.successors,
+            snapshot: report.undo,
+        }))
     }
 
     fn create_branch(&self, dir: FileId, name: &str) -> Result<()> {

@@ -1,0 +1,90 @@
+//! Tests of the services on a real volume, without a mount.
+
+mod model;
+mod registry;
+mod runs;
+mod speed;
+
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+
+use nexus_kernel::command::NewKind;
+use nexus_kernel::vfs::{Handle, MountTable};
+use nexus_kernel::{FileId, FileSystem, RequestContext};
+use nexus_services::api::{Level, RawPath, Request, Response};
+use nexus_services::{Caller, MountMap};
+
+use crate::config::ServiceStoreConfig;
+use crate::testing::config;
+use crate::{Volume, VolumeBuilder};
+
+const CTX: &RequestContext = &RequestContext::ROOT;
+
+struct Fixture {
+    volume: Volume,
+    _dir: tempfile::TempDir,
+}
+
+impl Fixture {
+    fn new(record_store: &str) -> Fixture {
+        let dir = tempfile::tempdir().unwrap();
+        let stores = ServiceStoreConfig { record_store: record_store.parse().unwrap(), ..Default::default() };
+        Fixture {
+            volume: VolumeBuilder::with_config(config(dir.path())).service_stores(stores).open().unwrap(),
+            _dir: dir,
+        }
+    }
+
+    fn owner(&self) -> &dyn FileSystem {
+        &**self.volume.fs()
+    }
+
+    fn try_ask(&self, request: Request) -> nexus_services::Result<Response> {
+        self.volume.service_manager().handle(&Caller::OWNER, &request, &MountMap::identity())
+    }
+
+    #[track_caller]
+    fn ask(&self, request: Request) -> Response {
+        self.try_ask(request).unwrap()
+    }
+
+    fn add_user(&self, name: &str) {
+        self.ask(Request::AddUser { name: name.into(), level: Level::Agent, uid: None, oidc: None });
+    }
+
+    fn grant(&self, user: &str, relation: &str, path: &str) {
+        self.ask(Request::Grant { user: user.into(), relation: relation.into(), path: raw(path), condition: None });
+    }
+
+    fn view(&self, principal: &str) -> Arc<dyn FileSystem> {
+        let view = self.volume.service_manager().open_view(principal, None).unwrap();
+        let table = MountTable::new(Arc::new(self.volume.fs().new_mount_as(view.author())), Arc::default());
+        view.wrap(Arc::new(table), Path::new("/")).unwrap().0
+    }
+}
+
+fn raw(path: &str) -> RawPath {
+    RawPath(path.into())
+}
+
+fn mkdir(fs: &dyn FileSystem, dir: FileId, name: &str) -> FileId {
+    fs.mknod(CTX, dir, name.as_bytes(), NewKind::Directory, 0o755).unwrap().node
+}
+
+/// The entries of a directory, without the dots.
+fn list(fs: &dyn FileSystem, dir: FileId) -> nexus_kernel::Result<Vec<(String, FileId)>> {
+    let (mut found, mut cookie) = (Vec::new(), 0);
+    loop {
+        let before = cookie;
+        fs.readdir(CTX, dir, Handle::NONE, before, true, &mut |entry| {
+            cookie = entry.cookie;
+            found.push((String::from_utf8_lossy(&entry.name).into_owned(), entry.node));
+            ControlFlow::Continue(())
+        })?;
+        if cookie == before {
+            found.retain(|(name, _)| name != "." && name != "..");
+            return Ok(found);
+        }
+    }
+}
