@@ -109,7 +109,8 @@ put $app/new file
 END
     holds $app/new file
     holds /mnt/nexus/docs/guide text
-    inside <<<'lists /mnt/nexus'
+    put /mnt/nexus/.top text
+    inside <<<'lists /mnt/nexus; fails "No such file" cat $app/TODO; fails "No such file" cat /mnt/nexus/.top'
 }
 
 the_volume_may_be_beneath_a_private_directory() {
