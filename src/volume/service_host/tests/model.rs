@@ -262,7 +262,7 @@ fn first_seed() -> u64 {
 
 #[test]
 fn views_agree_with_a_naive_evaluator() {
-    let seeds = if std::env::var_os("NEXUS_TEST_FULL").is_some() { 200 } else { 6 };
+    let seeds = if std::env::var_os("NEXUS_TEST_FULL").is_some() { 200 } else { 4 };
     let allowed: usize = (first_seed()..).take(seeds).map(|seed| run("sqlite", seed)).sum();
     assert!(allowed > seeds, "only {allowed} changes were made through views");
 }

@@ -277,6 +277,8 @@ impl SnapshotManager {
             agent: Footprint::new(&agent, tops),
             others: Footprint::new(&others, tops),
             since: snapshot.created,
+            first_new_ino: snapshot.point.usage.next_ino,
+            removed_unsaved_file: Default::default(),
             new_home: *new_home,
         };
         if live.view.is_empty && !request.dry_run && undo.restores_top() {

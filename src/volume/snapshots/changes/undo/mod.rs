@@ -4,6 +4,8 @@
 mod selection;
 mod touched;
 
+use std::cell::OnceCell;
+
 use nexus_kernel::{Ino, Result, Timestamp};
 
 pub use self::selection::Selection;
@@ -33,6 +35,10 @@ pub struct Undo<'a> {
     pub others: Footprint<'a>,
     /// When the snapshot was taken.
     pub since: Timestamp,
+    /// No file that existed then has this number or a higher one.
+    pub first_new_ino: Ino,
+    /// Computed on first use.
+    pub removed_unsaved_file: OnceCell<Result<bool>>,
     /// The top directory, if this undo has created it. The journal shows that as somebody else's change.
     pub new_home: Option<Ino>,
 }
@@ -140,15 +146,29 @@ impl Undo<'_> {
             return Ok(false);
         }
         if live.inode.btime >= self.since {
-            return self.is_in_moved_in_dir(live).map(|is| !is);
+            return Ok(!self.is_in_moved_in_dir(live)? || !self.has_removed_unsaved_file()?);
         }
         Ok(!live.is_dir()
             && (self.saved.entries_of(live.ino)?.iter().any(|name| name.scope.is_selected())
                 || self.live.entries_of(live.ino)?.len() < live.inode.nlink as usize))
     }
 
-    /// Returns whether an entry is below a directory that came from outside. The snapshot lacks the files that were in it,
-    /// so a new one there may be the only successor of somebody else's.
+    /// Returns whether the agent has removed or replaced an old file that the snapshot lacks. A new file in a directory that
+    /// came from outside may then be all that is left of somebody else's.
+    fn has_removed_unsaved_file(&self) -> Result<bool> {
+        let search = || {
+            for ino in self.agent.inodes().filter(|ino| *ino < self.first_new_ino) {
+                let is_gone = self.live.view.inode(ino)?.is_none_or(|inode| inode.nlink == 0);
+                if is_gone && self.saved.entries_of(ino)?.is_empty() {
+                    return Ok(true);
+                }
+            }
+            Ok(false)
+        };
+        self.removed_unsaved_file.get_or_init(search).clone()
+    }
+
+    /// Returns whether an entry is below a directory that came from outside.
     fn is_in_moved_in_dir(&self, live: &Entry) -> Result<bool> {
         let mut at = self.live.parent(live)?;
         while !at.path.is_empty() {

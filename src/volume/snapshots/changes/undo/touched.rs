@@ -26,6 +26,10 @@ impl<'a> Footprint<'a> {
         Footprint { touched, parents, tops }
     }
 
+    pub fn inodes(&self) -> impl Iterator<Item = Ino> {
+        self.touched.inodes.iter().copied()
+    }
+
     pub fn has_inode(&self, ino: Ino) -> bool {
         self.touched.inodes.contains(&ino)
     }
