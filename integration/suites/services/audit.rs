@@ -163,7 +163,7 @@ fn follow(lab: &Lab) -> Check {
     bob.create(&["team/handled"])?;
     let cursor = volume.cursor()?.to_string();
     bob.create(&["team/pending"])?;
-    let follower = Background::start(lab, &volume, &["log", "--follow", "--op", "create", "--after", &cursor])?;
+    let mut follower = Background::start(lab, &volume, &["log", "--follow", "--op", "create", "--after", &cursor])?;
     follower.await_text("team/pending")?;
     volume.root.create(&["team/live"])?;
     let printed = follower.await_text("team/live")?;

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
 
-use nexus_harness::failure::{Check, During};
+use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{wait_until, without_credentials};
 
@@ -27,10 +27,12 @@ impl Background {
     }
 
     /// Waits until the command has printed `text`, and returns all that it has printed.
-    pub fn await_text(&self, text: &str) -> Check<String> {
+    pub fn await_text(&mut self, text: &str) -> Check<String> {
         let mut printed = String::new();
         wait_until(&format!("the command prints {text:?}"), TIMEOUT, || {
+            let status = self.child.try_wait()?;
             printed = String::from_utf8_lossy(&fs::read(&self.output)?).into_owned();
+            ensure!(printed.contains(text) || status.is_none(), "it has ended with {status:?}");
             Ok(printed.contains(text))
         })
         .during(format!("after {printed:?}"))?;

@@ -25,6 +25,7 @@ pub fn cases() -> Vec<Case> {
         case("an open directory that is moved out of the view is closed", moved_out),
         case("a file handle is checked like a path", handles),
         case("an unnamed file is checked when it is created and linked", unnamed),
+        Case::new("renaming a directory frees nothing from an absolute pattern or an inner path", anchored),
         Case::new("renames and links between grants gain no rights", between_grants),
     ]
 }
@@ -194,6 +195,28 @@ fn unnamed(volume: &mut Volume, view: &Dir) -> Check {
     let reopened = File::options().write(true).open(format!("/proc/self/fd/{}", old.as_raw_fd()));
     ensure!(reopened.is_err(), "a read-only file can be written once it is unlinked");
     Ok(())
+}
+
+fn anchored(lab: &Lab) -> Check {
+    let mut volume = Volume::new(lab)?;
+    volume.root.create(&["app/deploy/keys/prod", "app/lib/vendor/file", "app/etc/settings", "app/free/keys/test"])?;
+    let keys = volume.root.path("app/deploy/keys");
+    let scope = "--write app --read app/lib/vendor --read app/etc/settings";
+    volume.ok(&format!("agent add fixer {scope} --hide {}/*", keys.display()))?;
+    let view = volume.view("agent:fixer")?;
+    view.lists("app/deploy/keys", &[])?;
+    view.shows(&["app/free/keys/test"])?;
+    fails_with(Errno::ACCESS, view.rename("app/deploy", "app/shown"))?;
+    fails_with(Errno::ACCESS, view.rename("app/deploy/keys", "app/shown"))?;
+    fails_with(Errno::ACCESS, exchange(&view, "app/free", "app/deploy"))?;
+
+    is_refused(view.rename("app/lib/vendor/file", "app/taken"))?;
+    is_refused(view.rename("app/etc/settings", "app/taken"))?;
+    fails_with(Errno::ACCESS, view.rename("app/free/keys/test", "app/etc/settings"))?;
+    volume.root.sh("mv app/lib app/lib2; mv app/etc app/etc2; echo saved > draft; mv draft app/etc2/settings")?;
+    view.protects_file("app/lib2/vendor/file")?;
+    view.protects_file("app/etc2/settings")?;
+    volume.finish()
 }
 
 fn between_grants(lab: &Lab) -> Check {

@@ -77,7 +77,7 @@ fn shared(lab: &Lab) -> Check {
     far.lists("zone", &["team"])?;
     far.hides(&["local"]).during("a grant outside the zone is for its own volume")?;
 
-    let follower = Background::start(lab, &one, &["log", "--follow", "--op", "mkdir", "--after", "0"])?;
+    let mut follower = Background::start(lab, &one, &["log", "--follow", "--op", "mkdir", "--after", "0"])?;
     for (dir, name) in [(&near, "a"), (&far, "b"), (&one.root, "c"), (&other.root, "d")] {
         fs::create_dir(dir.path("zone/team").join(name))?;
     }
@@ -118,7 +118,7 @@ fn separate(lab: &Lab, options: &str) -> Check {
     let bob = other.view("bob")?;
     bob.hides(&["zone/secret"])?;
 
-    let follower = Background::start(lab, &one, &["log", "--follow", "--after", "0"])?;
+    let mut follower = Background::start(lab, &one, &["log", "--follow", "--after", "0"])?;
     bob.sh("cd zone/team; mkdir {1..40}; echo text > new; mv new last")?;
     follower.await_text("zone/team/last")?;
     drop(follower);

@@ -69,7 +69,8 @@ fn outage(lab: &Lab, begin: Step<Postgres>, end: Step<Postgres>) -> Check {
 fn start_without(lab: &Lab) -> Check {
     let (mut server, mut volume) = on_postgres(lab)?;
     bobs_view(&mut volume)?;
-    volume.ok("log --spool 50")?;
+    // The owner's events may take twice as much.
+    volume.ok("log --spool 25")?;
     server.stop()?;
     volume.restart()?;
     volume.root.sh("mkdir team/{1..100}")?;

@@ -72,7 +72,8 @@ fn story(volume: &mut Volume) -> Check {
     let (letter, notes) = ("agent:reviewer open deals/acme/loi.docx", "agent:reviewer open deals/acme/notes");
     volume.logged("--agent reviewer --op open", &[letter, notes, letter])?;
     let denied = volume.lines("--agent reviewer --op denied")?;
-    ensure!(denied.first().is_some_and(|line| line.ends_with(LETTER)), "the denials are {denied:?}");
+    let has = |path: &str| denied.contains(&format!("agent:reviewer denied {path}"));
+    ensure!(has(LETTER) && has("payroll"), "the denials are {denied:?}");
     let actions = volume.events("--op admin")?;
     let about = |word: &str| actions.iter().filter(|event| event.detail.contains(word)).count();
     ensure!(about("legal") == 3 && about("reviewer") >= 1, "the administrative events are {actions:?}");

@@ -82,7 +82,7 @@ fn killed_run(lab: &Lab) -> Check {
     for (seed, kills_daemon) in seeds(lab).zip([true, false].into_iter().cycle()) {
         populate(&volume, "app", seed)?;
         let (before, words) = (state(&volume)?, workload(&volume, "app", seed, u64::MAX));
-        let run = Background::start(lab, &volume, &words.iter().map(String::as_str).collect::<Vec<_>>())?;
+        let mut run = Background::start(lab, &volume, &words.iter().map(String::as_str).collect::<Vec<_>>())?;
         run.await_text(&format!("call {}\n", 50 + Random::new(seed).below(100)))?;
         if kills_daemon {
             volume.kill()?;

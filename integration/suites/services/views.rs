@@ -10,6 +10,7 @@ use nexus_harness::lab::Lab;
 use nexus_harness::ports;
 use nexus_harness::s3::Server;
 use nexus_harness::scratch::Scratch;
+use rustix::fs::{FallocateFlags, copy_file_range, fallocate};
 use rustix::io::Errno;
 
 use super::dir::{Dir, fails_with};
@@ -105,6 +106,10 @@ fn revoked(lab: &Lab) -> Check {
         volume.ok(take)?;
         fails_with(Errno::ACCESS, file.write(b"late")).during(take)?;
         fails_with(Errno::ACCESS, file.set_len(0)).during(take)?;
+        let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        fails_with(Errno::ACCESS, fallocate(&file, punch, 0, 4).map_err(Into::into)).during(take)?;
+        let copied = copy_file_range(&file, Some(&mut 0), &file, Some(&mut 5), 4);
+        fails_with(Errno::ACCESS, copied.map_err(Into::into)).during(take)?;
         ensure!(bob.open("team/file").is_err(), "the file can be opened after {take}");
         volume.root.shows(&["team/file"])?;
     }
