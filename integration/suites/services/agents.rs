@@ -8,6 +8,7 @@ use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
 use rustix::io::Errno;
 
+use super::background::Background;
 use super::dir::fails_with;
 use super::fixture::{Volume, refuses};
 
@@ -91,15 +92,22 @@ fn ended(lab: &Lab) -> Check {
     let mut brief_file = brief.open_to_write("app/file")?;
 
     volume.ok("agent add worker --write app")?;
-    let endings: [&[&str]; 2] = [&["run --agent worker -- true"], &["agent rm worker", "agent add worker --write app"]];
-    for ending in endings {
-        let (view, token) = (volume.view("agent:worker")?, volume.token("agent:worker")?);
-        let mut file = view.open_to_write("app/file")?;
-        volume.all(ending)?;
-        fails_with(Errno::ACCESS, view.open("app/file")).during(format!("{ending:?}"))?;
-        fails_with(Errno::ACCESS, file.write(b"late")).during(format!("{ending:?}"))?;
+    let script =
+        format!("echo started; while cat {} >/dev/null; do sleep 0.05; done", volume.root.path("app/file").display());
+    let mut earlier = Background::start(lab, &volume, &["run", "--agent", "worker", "--", "sh", "-c", &script])?;
+    earlier.await_text("started")?;
+    let view = volume.view("agent:worker")?;
+    for ending in ["run --agent worker -- true", "agent rm worker"] {
+        let token = volume.token("agent:worker")?;
+        let mut file = view.open_to_write("app/file").during(format!("before {ending}"))?;
+        volume.ok(ending)?;
+        fails_with(Errno::ACCESS, file.write(b"late")).during(ending)?;
         refuses(volume.with_token(&token, "whoami"), "the token is")?;
+        earlier.await_text("Permission denied")?;
     }
+    drop(earlier);
+    volume.ok("agent add worker --write app")?;
+    fails_with(Errno::ACCESS, view.open("app/file")).during("the view of a removed agent")?;
 
     brief.await_error("app/file", Errno::ACCESS)?;
     fails_with(Errno::ACCESS, brief_file.write(b"late"))?;

@@ -22,6 +22,7 @@ impl Background {
     pub fn start(lab: &Lab, volume: &Volume, words: &[&str]) -> Check<Background> {
         let output = volume.outside("background.out");
         let (file, mut command) = (File::create(&output)?, without_credentials(&lab.binary));
+        command.env("LC_ALL", "C");
         command.args(words).current_dir(&volume.root.0).stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
         Ok(Background { child: command.spawn()?, output })
     }

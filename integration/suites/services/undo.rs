@@ -8,10 +8,9 @@ use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::ports;
 use nexus_harness::random::Random;
-use nexus_harness::tool::{Tool, wait_until};
+use nexus_harness::tool::Tool;
 use nexus_harness::tree::{self, Tree};
 
-use super::TIMEOUT;
 use super::background::Background;
 use super::fixture::Volume;
 
@@ -73,7 +72,7 @@ fn random_workloads(lab: &Lab) -> Check {
         volume.ok("undo --agent fixer --dry-run")?;
         restores(&volume, UNDO, &before).during(format!("seed {seed}"))?;
     }
-    volume.prints(UNDO, &["nothing to restore"])?;
+    volume.prints(UNDO, &["no run to undo"])?;
     volume.finish()
 }
 
@@ -90,10 +89,9 @@ fn killed_run(lab: &Lab) -> Check {
         }
         drop(run);
         // The processes of a run end a moment after it.
-        wait_until("the run is over", TIMEOUT, || {
-            Ok(!volume.ok("undo --agent fixer --dry-run")?.contains("still running"))
-        })?;
+        volume.ok("agent suspend fixer")?;
         restores(&volume, UNDO, &before).during(format!("seed {seed}"))?;
+        volume.ok("agent resume fixer")?;
     }
     volume.finish()
 }
