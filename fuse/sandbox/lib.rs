@@ -14,8 +14,8 @@
 //!
 //! Three processes take part. The caller (`supervisor`) stays outside and relays signals. Its child (`init`) is process
 //! 1 of the new namespaces: it decides what to mount (`plan`), mounts it (`mounts`), gives up its privileges
-//! (`restrict`, `seccomp`), and starts the command. When the command or the caller ends, so does init, and Linux removes
-//! every process and mount of the sandbox.
+//! (`restrict`, `seccomp`), and starts the command. When the command or the caller ends, so does init, and Linux
+//! removes every process and mount of the sandbox.
 
 mod channel;
 mod defaults;

@@ -241,8 +241,8 @@ impl Plan {
         }
     }
 
-    /// Shows the read-only `dir` entry by entry if a released mount is beneath it. A user namespace can bind a tree only
-    /// with all its mounts.
+    /// Shows the read-only `dir` entry by entry if a released mount is beneath it. A user namespace can bind a tree
+    /// only with all its mounts.
     fn split(&mut self, dir: &Path) {
         let has_released = self.released.iter().any(|mount| mount.starts_with(dir));
         if !has_released || self.steps.get(dir) != Some(&Step::host(dir, false)) {
