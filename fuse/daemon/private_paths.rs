@@ -37,9 +37,12 @@ pub(super) fn list(volume: &Volume, config: &Config, extras: &Extras, attachment
     paths.extend(extras.stores.cache_store.to_string().split_once("unix://").map(|(_, socket)| socket.into()));
     // With peer authentication, PostgreSQL's socket would let a command rewrite its own grants.
     for (_, url) in extras.stores.to_environment() {
-        let dirs = url.split(['?', '&']).filter_map(|part| part.strip_prefix("host=")).map(|dir| dir.replace("%2F", "/"));
+        let dirs =
+            url.split(['?', '&']).filter_map(|part| part.strip_prefix("host=")).map(|dir| dir.replace("%2F", "/"));
         let files = dirs.filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten();
-        paths.extend(files.filter(|file| file.file_name().as_encoded_bytes().starts_with(b".s.PGSQL")).map(|file| file.path()));
+        paths.extend(
+            files.filter(|file| file.file_name().as_encoded_bytes().starts_with(b".s.PGSQL")).map(|file| file.path()),
+        );
     }
     paths.extend(config.store_key.as_ref().and_then(key_file));
     paths.extend(volume.store_manager().directories());

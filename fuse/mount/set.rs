@@ -48,6 +48,9 @@ pub struct VolumeMount {
     handler: Arc<FuseHandler>,
 }
 
+/// A new handle to the volume, the tree on top of it, and the directory to mount.
+type Prepared = (Arc<NexusFs>, Arc<dyn FileSystem>, FileId);
+
 /// The view of a run. It is mounted in the run's own namespace, so the daemon knows only its connection.
 pub(crate) struct RunView {
     pub session: Session,
@@ -225,12 +228,8 @@ impl MountSet {
         Ok(mounted)
     }
 
-    /// Returns a new handle to the volume, the tree to serve on top of it, and the directory to mount.
-    fn prepare(
-        &self,
-        spec: &MountSpec,
-        view: Option<&View>,
-    ) -> Result<(Arc<NexusFs>, Arc<dyn FileSystem>, FileId), MountError> {
+    /// Builds what a mount serves.
+    fn prepare(&self, spec: &MountSpec, view: Option<&View>) -> Result<Prepared, MountError> {
         let fs = Arc::new(view.map_or_else(|| self.volume.new_mount(), |view| self.volume.new_mount_as(view.author())));
         apply_options(&fs, &spec.options);
         fs.set_mount_read_only(spec.options.is_read_only());

@@ -100,7 +100,8 @@ impl MountMap {
             Some((dir, rest)) if rest.components().all(|part| matches!(part, Component::Normal(_))) => {
                 Ok(dir.iter().chain(rest).collect())
             }
-            _ => Err(invalid!("{} is not in the volume", printable(path))),
+            Some(_) => Err(invalid!("{}: expected a path without \"..\"", printable(path))),
+            None => Err(invalid!("{} is not in the volume", printable(path))),
         }
     }
 

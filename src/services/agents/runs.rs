@@ -193,7 +193,6 @@ impl Agents {
         let mut undo = Undo {
             agents: self,
             family: family.iter().map(Principal::to_string).collect(),
-            reason: format!("undo agent:{name}"),
             dry_run,
             outcomes: BTreeMap::new(),
             info: UndoInfo::default(),
@@ -201,23 +200,15 @@ impl Agents {
         for mut run in runs {
             let (checkpoints, mut is_counted) = (std::mem::take(&mut run.checkpoints), false);
             for checkpoint in checkpoints {
-                match undo.revert(&checkpoint, run.after_event) {
-                    Ok(is_done) => is_counted |= is_done,
-                    Err(error) => {
-                        let Checkpoint { snapshot, .. } = &checkpoint;
-                        let done = undo.outcomes.values().filter(|is_restored| **is_restored).count();
-                        let so_far = if done > 0 && !dry_run {
-                            format!(" ({done} paths had been restored before)")
-                        } else {
-                            String::new()
-                        };
-                        return Err(invalid!(
-                            "cannot undo run {}{so_far}: {error}; snapshot {snapshot} has the state before it",
-                            run.generation
-                        ));
+                let reason = event_log::undo_detail(name, run.generation);
+                let outcome = undo.revert(&checkpoint, run.after_event, &reason).map_err(|error| {
+                    match undo.outcomes.values().filter(|is_restored| **is_restored && !dry_run).count() {
+                        0 => error,
+                        done => invalid!("{error} ({done} paths of later runs or other zones have been restored)"),
                     }
-                }
-                run.checkpoints.extend(self.tree.zone_index(&checkpoint.dir.zone).is_none().then_some(checkpoint));
+                })?;
+                is_counted |= matches!(outcome, Outcome::Undone | Outcome::Partial);
+                run.checkpoints.extend(matches!(outcome, Outcome::Partial | Outcome::Elsewhere).then_some(checkpoint));
             }
             undo.info.runs += u64::from(is_counted);
             if agent.as_ref().is_some_and(|agent| agent.record.generation == run.generation && is_running(agent)) {
@@ -286,13 +277,21 @@ impl Agents {
     }
 }
 
+/// What an undo has done with a checkpoint.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Undone,
+    /// Others have changed some of the files too. Once their runs are undone, another attempt gets further.
+    Partial,
+    Elsewhere,
+    Expired,
+}
+
 /// One `undo` command.
 struct Undo<'a> {
     agents: &'a Agents,
     /// The agent and its sub-agents.
     family: Vec<String>,
-    /// Marks the undo's own changes, which count as the agent's when an older run is undone.
-    reason: String,
     dry_run: bool,
     /// Whether each path was restored or kept.
     outcomes: BTreeMap<PathBuf, bool>,
@@ -300,25 +299,21 @@ struct Undo<'a> {
 }
 
 impl Undo<'_> {
-    /// Undoes a run in one zone. Returns whether that was possible here.
-    fn revert(&mut self, checkpoint: &Checkpoint, after_event: u64) -> Result<bool> {
+    /// Undoes a run in one zone.
+    fn revert(&mut self, checkpoint: &Checkpoint, after_event: u64, reason: &str) -> Result<Outcome> {
         let Agents { tree, log, host, revision, .. } = self.agents;
         let Some(zone) = tree.zone_index(&checkpoint.dir.zone) else {
             self.info.notes.push(format!("snapshot {} is on another node: run undo there too", checkpoint.snapshot));
-            return Ok(false);
-        };
-        let owner = Principal::Owner.to_string();
-        let is_mine = |who: &str, detail: &str| {
-            self.family.iter().any(|member| member == who) || who == owner && detail == self.reason
+            return Ok(Outcome::Elsewhere);
         };
         let changes = || {
             tree.journal(zone)?;
             log.copy_zone(zone)?;
-            log.changes(&checkpoint.dir.zone, (after_event, checkpoint.first_entry), &is_mine)
+            log.changes(&checkpoint.dir.zone, (after_event, checkpoint.first_entry), &self.family)
         };
-        let Some(undone) = host.undo((zone, &checkpoint.snapshot), &self.reason, self.dry_run, &changes)? else {
+        let Some(undone) = host.undo((zone, &checkpoint.snapshot), reason, self.dry_run, &changes)? else {
             self.info.notes.push(format!("snapshot {} is gone, so its run cannot be undone", checkpoint.snapshot));
-            return Ok(false);
+            return Ok(Outcome::Expired);
         };
         let root = tree.path(FileId::new(zone, Ino::ROOT)).unwrap_or_else(|_| "/".into());
         let place = |path: &Path| join(&root, path.as_os_str().as_encoded_bytes());
@@ -335,7 +330,11 @@ impl Undo<'_> {
         {
             self.info.notes.push(format!("the files that came back have lost their own grants: {error}"));
         }
-        Ok(true)
+        if undone.kept.is_empty() {
+            return Ok(Outcome::Undone);
+        }
+        self.info.notes.push(format!("snapshot {} has the earlier state of what was left alone", checkpoint.snapshot));
+        Ok(Outcome::Partial)
     }
 
     fn finish(self, mounts: &MountMap) -> UndoInfo {

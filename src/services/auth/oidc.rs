@@ -30,9 +30,12 @@ const MAX_TOKEN_BYTES: usize = 16 << 10;
 /// How far the provider's clock may be off, in seconds.
 const LEEWAY_SEC: u64 = 30;
 
-/// The outcome and time of the last fetch, by issuer and address.
+/// The outcome and the time of a fetch.
+type Fetch = (Result<Vec<Jwk>>, Instant);
+
+/// The last fetch of each issuer and address.
 #[derive(Default)]
-pub(super) struct KeyCache(Mutex<HashMap<(String, Option<String>), (Result<Vec<Jwk>>, Instant)>>);
+pub(super) struct KeyCache(Mutex<HashMap<(String, Option<String>), Fetch>>);
 
 impl KeyCache {
     /// Returns the provider's keys that may have signed a token with this key id.

@@ -34,7 +34,10 @@ pub fn named(sql: &mut Sql<'_>, name: &str) -> Result<Option<User>> {
 }
 
 pub fn require(sql: &mut Sql<'_>, name: &str) -> Result<User> {
-    named(sql, name)?.ok_or_else(|| invalid!("there is no user {name:?}: `nexus-fuse user add` adds one"))
+    named(sql, name)?.ok_or_else(|| match super::require_group(sql, name) {
+        Ok(group) => invalid!("there is no user {name:?}: for the group, write {group}"),
+        Err(_) => invalid!("there is no user {name:?}: `nexus-fuse user add` adds one"),
+    })
 }
 
 pub(super) fn with_uid(sql: &mut Sql<'_>, uid: u32) -> Result<Option<User>> {
@@ -73,6 +76,9 @@ impl Auth {
 
     pub fn add_user(&self, info: UserInfo) -> Result<()> {
         let user = User { info: UserInfo { name: checked_name("user", &info.name)?.to_owned(), ..info }, id: now_ns() };
+        if user.info.name == Principal::Owner.to_string() {
+            return Err(invalid!("the name \"owner\" stands for the volume's owner: choose another"));
+        }
         self.revision.change(|sql| match named(sql, &user.info.name)? {
             Some(_) => Err(invalid!("user {:?} already exists", user.info.name)),
             None => put(sql, &user),

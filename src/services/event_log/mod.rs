@@ -25,7 +25,7 @@ use crate::tree::{DEFAULT_SPOOL_EVENTS, Tree};
 use crate::util::Worker;
 
 pub use chain::{end, hold, release};
-pub use read::Selection;
+pub use read::{Selection, undo_detail};
 
 const DEFAULT_RETENTION_SEC: u64 = 90 * 24 * 3600;
 const RETENTION: &str = "log_retention_sec";

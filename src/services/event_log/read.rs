@@ -28,6 +28,9 @@ const MAX_WAIT: Duration = Duration::from_secs(30);
 /// A page ends after this many bytes of paths and details.
 const PAGE_BYTES: usize = 1 << 20;
 
+/// Says whether a view shows a file, given as its key and its path at the time.
+type IsVisible<'a> = dyn Fn(&FileKey, &Path) -> bool + 'a;
+
 /// Which events a reader gets. Empty lists select everything.
 pub struct Selection<'a> {
     pub principals: Vec<String>,
@@ -35,8 +38,8 @@ pub struct Selection<'a> {
     pub since_sec: Option<i64>,
     /// A path from the volume's root.
     pub below: Option<PathBuf>,
-    /// For a reader with a view: whether it shows a file, given as its key and its path at the time.
-    pub is_visible: Option<&'a dyn Fn(&FileKey, &Path) -> bool>,
+    /// For a reader with a view.
+    pub is_visible: Option<&'a IsVisible<'a>>,
 }
 
 impl EventLog {
@@ -134,38 +137,78 @@ impl EventLog {
         Ok(self.db.read()?.row(&query, Stored::parse)?.is_some())
     }
 
-    /// Returns what has changed in a zone from its journal entry `first_entry` on, all of which follow the event
-    /// `after`: the changes that `is_mine` accepts by their principal and detail, and all others.
+    /// Returns whether the log has an event of a principal.
+    pub fn mentions(&self, principal: &Principal) -> Result<bool> {
+        self.copy()?;
+        let query = Stored::after(0).and_where(column("principal").eq(principal.to_string())).limit(1).take();
+        Ok(self.db.read()?.row(&query, Stored::parse)?.is_some())
+    }
+
+    /// Returns what has changed in a zone from its journal entry `first_entry` on, all of which follow the event `after`:
+    /// the changes of `family`, with those that undid its runs, and the changes of all others that are not undone.
     pub fn changes(
         &self,
         zone: &[u8; 16],
-        (mut after, first_entry): (u64, u64),
-        is_mine: &dyn Fn(&str, &str) -> bool,
+        (after, first_entry): (u64, u64),
+        family: &[String],
     ) -> Result<(Touched, Touched)> {
-        let (mut mine, mut others, mut sql) = (Touched::default(), Touched::default(), self.db.read()?);
-        let (start, mut has_gap) = (after, false);
-        loop {
-            let page = sql.rows(Stored::after(after).and_where(changes_of(zone, first_entry)), Stored::parse)?;
-            let Some(last) = page.last() else { break };
-            after = last.seq;
-            for event in page {
-                has_gap |= event.op == "gap";
-                let (ino, replaced) = (Ino(event.ino), (event.replaced != 0).then_some(Ino(event.replaced)));
-                let target = Some(event.target).filter(|target| !target.is_empty());
-                let entry = JournalEntry { ino, replaced, path: event.path, target, ..JournalEntry::default() };
-                if is_mine(&event.principal, &event.detail) {
-                    mine.add(&entry);
-                    others.follow(&entry);
-                } else {
-                    others.add(&entry);
-                }
+        let is_mine = |principal: &str| family.iter().any(|member| member == principal);
+        // For each run, the last event that undid a change of an inode or at a path.
+        let (mut undone_inodes, mut undone_paths) = (HashMap::new(), HashMap::new());
+        self.each_change(after, changes_of(zone, first_entry).and(column("detail").like("undo %")), |event| {
+            if let Some(run) = undone_run(&event) {
+                undone_inodes.insert((run.clone(), event.ino), event.seq);
+                undone_paths.insert((run, event.path), event.seq);
             }
-        }
-        if has_gap || chain::removed(&mut sql)? > start {
+        })?;
+        let is_undone = |event: &Stored| {
+            let run = || (event.principal.clone(), event.generation);
+            let by_path = || undone_paths.get(&(run(), event.path.clone()));
+            undone_inodes.get(&(run(), event.ino)).or_else(by_path).is_some_and(|undo| *undo > event.seq)
+        };
+        let (mut mine, mut others, mut has_gap) = (Touched::default(), Touched::default(), false);
+        self.each_change(after, changes_of(zone, first_entry), |event| {
+            has_gap |= event.op == "gap";
+            let undone = undone_run(&event);
+            let is_own = is_mine(undone.as_ref().map_or(&event.principal, |(agent, _)| agent));
+            if !is_own && (undone.is_some() || !undone_inodes.is_empty() && is_undone(&event)) {
+                return;
+            }
+            let (ino, replaced) = (Ino(event.ino), (event.replaced != 0).then_some(Ino(event.replaced)));
+            let target = Some(event.target).filter(|target| !target.is_empty());
+            let entry = JournalEntry { ino, replaced, path: event.path, target, ..JournalEntry::default() };
+            if is_own {
+                mine.add(&entry);
+                others.follow(&entry);
+            } else {
+                others.add(&entry);
+            }
+        })?;
+        if has_gap || chain::removed(&mut self.db.read()?)? > after {
             return Err(invalid!("the audit log has a gap since the run, so it cannot tell who changed what"));
         }
         Ok((mine, others))
     }
+
+    fn each_change(&self, mut after: u64, wanted: Expr, mut visit: impl FnMut(Stored)) -> Result<()> {
+        loop {
+            let page = self.db.read()?.rows(Stored::after(after).and_where(wanted.clone()), Stored::parse)?;
+            let Some(last) = page.last() else { return Ok(()) };
+            after = last.seq;
+            page.into_iter().for_each(&mut visit);
+        }
+    }
+}
+
+/// The detail of the changes that undo a run.
+pub fn undo_detail(agent: &str, generation: u64) -> String {
+    format!("undo agent:{agent} run {generation}")
+}
+
+/// The agent and the generation whose run an event undoes.
+fn undone_run(event: &Stored) -> Option<(String, u64)> {
+    let (agent, generation) = event.detail.strip_prefix("undo ")?.split_once(" run ")?;
+    (event.principal == Principal::Owner.to_string()).then_some((agent.to_owned(), generation.parse().ok()?))
 }
 
 /// Selects the changes and gaps of a zone, from its journal entry `first_entry` on.

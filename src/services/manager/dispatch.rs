@@ -8,7 +8,7 @@ use nexus_rebac::Tuple;
 use super::Services;
 use crate::agents::{Agents, Limits, NewRun, store};
 use crate::api::{Action, EventPage, LogFilter, Request, Response, Scope, TupleText, UserInfo};
-use crate::auth::Auth;
+use crate::auth::{Auth, users};
 use crate::error::{Error, Result, invalid};
 use crate::event_log::{EventLog, Selection};
 use crate::host::MountMap;
@@ -271,7 +271,18 @@ impl Services {
         (after, wait): (Option<u64>, Duration),
         mounts: &MountMap,
     ) -> Result<EventPage> {
-        let principals = match filter.principal.as_deref().map(Principal::parse).transpose()? {
+        let principal = filter.principal.as_deref().map(Principal::parse).transpose()?;
+        // A misspelt name must not look like a clean record. A subscriber may be waiting for a new one.
+        if let Some(principal) = principal.as_ref().filter(|_| after.is_none() && wait.is_zero())
+            && !self.log.mentions(principal)?
+        {
+            match principal {
+                Principal::User(name) => drop(users::require(&mut self.db.read()?, name)?),
+                Principal::Agent(name) => drop(store::require(&mut self.db.read()?, name)?),
+                Principal::Owner => {}
+            }
+        }
+        let principals = match principal {
             Some(agent @ Principal::Agent(_)) => store::family(&mut self.db.read()?, &agent)?,
             other => Vec::from_iter(other),
         };

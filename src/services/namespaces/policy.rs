@@ -84,18 +84,13 @@ impl Policy {
     }
 
     /// Returns the standing of the volume's root.
-    pub fn root(&self, key: FileKey) -> Result<Standing> {
+    pub fn root(&self, key: FileKey) -> Standing {
         let above = Standing { reach: vec![Rights::NONE; self.scopes.len()].into(), ..Standing::default() };
         self.derive(&above, None, Some(key), self.rules.root(key))
     }
 
     /// Returns the standing of a name in a directory. `key` is that of the file that has or is to get the name.
-    pub fn descend(
-        &self,
-        (dir, dir_key): (&Standing, Option<FileKey>),
-        name: &[u8],
-        key: Option<FileKey>,
-    ) -> Result<Standing> {
+    pub fn descend(&self, (dir, dir_key): (&Standing, Option<FileKey>), name: &[u8], key: Option<FileKey>) -> Standing {
         self.derive(dir, dir_key.map(|dir| (dir, name)), key, self.rules.descend(&dir.rules, name, key))
     }
 
@@ -105,11 +100,11 @@ impl Policy {
         link: Option<(FileKey, &[u8])>,
         key: Option<FileKey>,
         rules: RuleState,
-    ) -> Result<Standing> {
+    ) -> Standing {
         let (lineage, user) = match &self.relations {
             Some(relations) => {
                 let lineage = relations.descend(&dir.lineage, key);
-                (lineage.clone(), relations.rights(&lineage)?)
+                (lineage.clone(), relations.rights(&lineage))
             }
             None => (dir.lineage.clone(), Rights::ALL),
         };
@@ -129,7 +124,7 @@ impl Policy {
         });
         let reach = if reach.clone().eq(dir.reach.iter().copied()) { dir.reach.clone() } else { reach.collect() };
         let rights = reach.iter().copied().fold(user, Rights::and).and(allowed_by(&rules));
-        Ok(Standing { lineage, reach, rules, user, rights })
+        Standing { lineage, reach, rules, user, rights }
     }
 }
 

@@ -31,6 +31,8 @@ pub struct Session {
     id: i64,
     /// The generation, if this is the view of a run.
     run: Option<u64>,
+    /// The generation that the view ends with: that of its run, or of the run whose scope is all that the agent has.
+    generation: Option<u64>,
     /// The view is closed once one of these services has been unloaded.
     needs: Vec<Weak<()>>,
     is_closed: AtomicBool,
@@ -72,6 +74,8 @@ impl Session {
             tree = tree.with_branch(branch.home, branch.root);
             tree.journal(branch.root.zone())?;
         }
+        let unregistered = policy.agents.first().filter(|agent| agent.record.limits.is_none());
+        let generation = run.or(unregistered.map(|agent| agent.record.generation));
         let (id, viewpoint) = (policy.id, Arc::new(Viewpoint::new(policy, tree.clone(), bucket_names.clone())));
         let session = Session {
             author: Author { principal: principal.to_string(), generation: run.unwrap_or(0) },
@@ -81,6 +85,7 @@ impl Session {
             principal,
             id,
             run,
+            generation,
             needs,
             is_closed: AtomicBool::new(false),
             branch: Mutex::new(branch.map(|branch| branch.guard)),
@@ -126,7 +131,7 @@ impl Session {
         let policy = &viewpoint.policy;
         policy.agents.iter().try_for_each(Agent::check_active)?;
         let generation = policy.agents.first().map(|agent| agent.record.generation);
-        if policy.id != self.id || self.run.is_some() && self.run != generation {
+        if policy.id != self.id || self.generation.is_some() && self.generation != generation {
             return Err(Error::Denied(format!("{} has started a new generation", self.principal)));
         }
         Ok(viewpoint)

@@ -98,7 +98,7 @@ impl Viewpoint {
             let layouts = self.layouts(at)?;
             if at == self.tree.root() {
                 let key = self.tree.key(at)?;
-                let standing = self.confine(self.policy.root(key)?, at.zone());
+                let standing = self.confine(self.policy.root(key), at.zone());
                 let (name, layouts) = (Bytes::new(), layouts.into());
                 let root = Arc::new(Place { id: at, key: Some(key), parent: None, name, standing, depth: 0, layouts });
                 self.directories.insert(at, root.clone());
@@ -152,7 +152,7 @@ impl Viewpoint {
             (None, _) => None,
         };
         let id = file.unwrap_or(FileId::new(dir.id.zone(), Ino(0)));
-        let standing = self.confine(self.policy.descend((&dir.standing, dir.key), &name, key)?, id.zone());
+        let standing = self.confine(self.policy.descend((&dir.standing, dir.key), &name, key), id.zone());
         Ok(Place {
             id,
             key,

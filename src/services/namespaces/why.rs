@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use nexus_kernel::util::text::printable;
+
 use super::Viewpoint;
 use crate::api::{Action, Verdict};
 use crate::error::Result;
@@ -33,6 +35,11 @@ impl Viewpoint {
         }
         if let Some(rule) = standing.rules.read_only_by.filter(|_| action != Action::Read) {
             return denied(format!("the pattern {:?} makes {shown} read-only", policy.rules.pattern(rule)));
+        }
+        if let Some(Err(error)) =
+            policy.relations.as_ref().map(|relations| relations.explain(&standing.lineage, action))
+        {
+            return denied(printable(&error.to_string()).to_string());
         }
         if !standing.rights.allows(action) {
             return denied(match policy.branch() {

@@ -190,9 +190,12 @@ fn check_tuple(model: &Model, tuple: &Tuple) -> Result<()> {
     if tuple.object.to_string().len() + tuple.relation.len() + tuple.user.to_string().len() > MAX_TUPLE_BYTES {
         return Err(invalid!("a tuple's user, relation and object have at most {MAX_TUPLE_BYTES} bytes together"));
     }
+    if tuple.condition.as_ref().is_some_and(|condition| condition.context.contains_key("current_time")) {
+        return Err(invalid!("a grant cannot set current_time: each check supplies it"));
+    }
     if !model.has_relation(&tuple.object.kind, &tuple.relation) {
         return Err(invalid!(
-            "type {:?} has no relation {:?}: `nexus-fuse rebac model` lists them",
+            "the model has no type {:?} with a relation {:?}: `nexus-fuse rebac model` prints it",
             tuple.object.kind,
             tuple.relation
         ));

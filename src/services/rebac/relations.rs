@@ -113,13 +113,17 @@ impl Relations {
         Lineage(parent.0.iter().copied().chain([file]).collect())
     }
 
-    /// Returns the user's rights on a file. A file that the user cannot read gives none, whatever the model says.
-    pub fn rights(&self, lineage: &Lineage) -> Result<Rights> {
-        self.answers.get_or_insert_with(lineage, || {
+    /// Returns the user's rights on a file. A file that the user cannot read gives none, whatever the model says. A check that
+    /// fails denies only that file, and [`Relations::explain`] returns its error.
+    pub fn rights(&self, lineage: &Lineage) -> Rights {
+        self.answers.get(lineage).unwrap_or_else(|| {
             let source = Source::new(&self.tuples, lineage);
-            let check = |action| self.engine(&source).check(&self.user, relation_of(action), &source.file);
-            let read = check(Action::Read)?;
-            Ok(Rights { read, write: read && check(Action::Write)?, share: read && check(Action::Share)? })
+            let check =
+                |action| self.engine(&source).check(&self.user, relation_of(action), &source.file).unwrap_or(false);
+            let read = check(Action::Read);
+            let rights = Rights { read, write: read && check(Action::Write), share: read && check(Action::Share) };
+            self.answers.insert(lineage.clone(), rights);
+            rights
         })
     }
 

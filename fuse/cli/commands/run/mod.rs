@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use nexus_sandbox::{Error, FuseMount, Sandbox};
-use nexus_services::api::{self, RawPath, Scope};
+use nexus_services::api::{self, Scope};
 
 use self::rules::{Rules, Variable};
 use crate::cli::args::typed_path;
@@ -66,13 +66,13 @@ pub fn run(args: &RunArgs) -> CommandResult {
     let (volume, mount) = paths::volume(&rules, args.mount.as_deref())?;
 
     let mut sandbox = Sandbox::new(args.command.clone());
-    let mut scope = paths::divide(&rules, &mount.target, &mut sandbox)?;
+    let scope = paths::divide(&rules, &mount.target, &mut sandbox)?;
     sandbox.hide.extend(paths::private_to_nexus()?);
     sandbox.hide.extend(private_to_daemon(&volume)?);
     sandbox.hide_fs_types = [FS_TYPE, ZONE_TYPE, BRANCH_TYPE, ATTACHED_TYPE].map(str::to_owned).into();
     sandbox.fuse = Some(FuseMount { target: mount.target.clone(), fs_type: FS_TYPE.to_owned(), source: mount.source });
     sandbox.working_dirs.extend(std::env::current_dir());
-    sandbox.working_dirs.extend(complete(&mut scope, &volume, agent, &mount.target));
+    sandbox.working_dirs.extend(paths_in_volume(&scope, &volume, agent));
     sandbox.working_dirs.push(mount.target.clone());
     for Variable { name, value } in &rules.env {
         let value = value.as_ref().map(OsString::from).or_else(|| std::env::var_os(name));
@@ -110,18 +110,16 @@ fn private_to_daemon(volume: &Volume) -> Result<Vec<PathBuf>, String> {
 }
 
 /// The run's writable and then readable paths in the volume. If `scope` has none, they are those that the agent was
-/// registered with. Without those either, `scope` becomes that of an empty view.
-fn complete(scope: &mut Scope, volume: &Volume, agent: &str, mount_point: &Path) -> Vec<PathBuf> {
+/// registered with.
+fn paths_in_volume(scope: &Scope, volume: &Volume, agent: &str) -> Vec<PathBuf> {
     let paths = |scope: &Scope| scope.write.iter().chain(&scope.read).map(|path| path.0.clone()).collect();
-    if scope.write.is_empty() && scope.read.is_empty() {
-        if let Ok(api::Response::Agents(agents)) =
+    if scope.write.is_empty()
+        && scope.read.is_empty()
+        && let Ok(api::Response::Agents(agents)) =
             services::ask(volume, api::Request::ListAgents { name: Some(agent.to_owned()) })
-            && let Some(registered) = agents.first().and_then(|agent| agent.scope.as_ref())
-        {
-            return paths(registered);
-        }
-        scope.read.push(RawPath(mount_point.to_owned()));
-        scope.hide.push("*".to_owned());
+        && let Some(registered) = agents.first().and_then(|agent| agent.scope.as_ref())
+    {
+        return paths(registered);
     }
     paths(scope)
 }

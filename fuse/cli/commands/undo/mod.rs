@@ -68,9 +68,9 @@ fn report(agent: &str, undone: &UndoInfo, dry_run: bool) -> Vec<String> {
         lines.extend(list(&undone.kept, undone.kept_count));
     }
     lines.extend(undone.notes.iter().map(|note| format!("note: {note}")));
-    lines.extend(
-        undone.snapshots.iter().map(|name| format!("`nexus-fuse snapshot restore {name}` takes the undo back")),
-    );
+    lines.extend(undone.snapshots.iter().map(|name| {
+        format!("`nexus-fuse snapshot restore {name}` takes the undo back, and all later changes with it")
+    }));
     lines
 }
 
@@ -102,7 +102,7 @@ mod tests {
             "  and 2 more",
             "left alone 1 path that others changed too:",
             "  /m/TODO",
-            "`nexus-fuse snapshot restore before` takes the undo back",
+            "`nexus-fuse snapshot restore before` takes the undo back, and all later changes with it",
         ];
         assert_eq!(report("fixer", &undone, false), expected);
         assert!(report("fixer", &undone, true)[0].starts_with("would restore 3 paths"));

@@ -1,6 +1,7 @@
 //! Tests of runs, undo and tokens in their rarer cases. The mount suites have the common ones.
 
 use nexus_kernel::command::{NewKind, RenameMode};
+use nexus_kernel::vfs::SetAttr;
 use nexus_kernel::{Error, FileId};
 use nexus_services::api::{Action, Request, Response, Scope};
 use nexus_services::{Credential, MountMap};
@@ -102,4 +103,47 @@ fn the_name_of_an_agent_with_runs_does_not_pass_to_another_owner() {
         |owner| fixture.try_ask(Request::AddAgent { name: "fixer".into(), owner, scope: writing("/"), ttl_sec: None });
     assert!(add(Some("bob".into())).unwrap_err().to_string().contains("can still be undone"));
     add(None).unwrap();
+}
+
+#[test]
+fn the_runs_of_two_agents_on_one_file_can_be_undone_newest_first_even_after_a_wrong_attempt() {
+    let fixture = Fixture::new("sqlite");
+    let file = fixture.owner().mknod(CTX, FileId::ROOT, b"f", NewKind::Regular, 0o644).unwrap().node;
+    for (agent, mode) in [("first", 0o600), ("second", 0o400)] {
+        fixture.start_run(agent, writing("/"));
+        let view = fixture.volume.service_manager().open_view(&format!("agent:{agent}"), Some(1)).unwrap();
+        let fs: &dyn nexus_kernel::FileSystem = &fixture.volume.fs().new_mount_as(view.author());
+        fs.setattr(CTX, file, None, &SetAttr { mode: Some(mode), ..SetAttr::default() }).unwrap();
+        view.closer()();
+    }
+    for (agent, mode) in [("first", 0o400), ("second", 0o600), ("first", 0o644)] {
+        fixture.undo(agent);
+        assert_eq!(fixture.owner().getattr(CTX, file, None).unwrap().inode.mode, mode, "after the undo of {agent}");
+    }
+}
+
+#[test]
+fn a_view_does_not_get_the_scope_of_a_later_run() {
+    let fixture = Fixture::new("sqlite");
+    mkdir(fixture.owner(), FileId::ROOT, "app");
+    fixture.start_run("fixer", writing("/app"));
+    let view = fixture.view("agent:fixer");
+    assert_eq!(list(&*view, FileId::ROOT).unwrap().len(), 1);
+    fixture.start_run("fixer", writing("/"));
+    assert_eq!(list(&*view, FileId::ROOT), Err(Error::AccessDenied));
+}
+
+#[test]
+fn a_condition_that_fails_denies_only_its_own_file() {
+    let fixture = Fixture::new("sqlite");
+    let [good, _] = ["good", "bad"].map(|name| mkdir(fixture.owner(), FileId::ROOT, name));
+    let Response::Text(model) = fixture.ask(Request::GetModel) else { panic!() };
+    let model = model.replace("viewer: [user,", "viewer: [user, user with big,")
+        + "condition big(size: int) {\n  size > 1\n}\n";
+    fixture.ask(Request::SetModel { text: Some(model) });
+    fixture.add_user("bob");
+    fixture.grant("bob", "viewer", "/good");
+    let condition = Some(("big".into(), "{}".into()));
+    fixture.ask(Request::Grant { user: "bob".into(), relation: "viewer".into(), path: raw("/bad"), condition });
+    assert_eq!(list(&*fixture.view("bob"), FileId::ROOT).unwrap(), [("good".to_owned(), good)]);
 }

@@ -280,3 +280,23 @@ fn snapshots_for_undo_get_unique_names_and_expire() {
     crate::volume::snapshots::maintenance::collect(&fixture.snapshots().catalog).unwrap();
     assert_eq!(fixture.snapshots().list(false).unwrap(), [lasting]);
 }
+
+#[test]
+fn an_undo_removes_nothing_that_the_git_commands_of_others_may_depend_on() {
+    let fixture = Fixture::new();
+    for (base, scripts, left) in [
+        (
+            ".git/HEAD=1",
+            ".git/objects/ab/c=A; .git/ORIG=A | .git/index=O",
+            ".git/HEAD=1 .git/index=O .git/objects/ab/c=A",
+        ),
+        (".git/HEAD=1", ".git/objects/ab/c=A | a=O", ".git/HEAD=1 a=O"),
+        ("", ".git/HEAD=A | .git/index=O", ".git/HEAD=A .git/index=O"),
+    ] {
+        let run = Run::start(&fixture, fixture.dir("top", base));
+        run.play(scripts);
+        run.undo(false);
+        assert_eq!(run.owner.show(), left, "{scripts}");
+        fixture.root().run("rm top");
+    }
+}

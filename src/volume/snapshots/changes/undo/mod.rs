@@ -69,6 +69,9 @@ impl Undo<'_> {
         if live.is_some_and(|live| Some(live.ino) == self.new_home) {
             return Ok(Verdict::Restore);
         }
+        if saved.is_none() && live.map_or(Ok(false), |live| self.is_needed_by_git(live))? {
+            return Ok(Verdict::Ignore);
+        }
         let paths = self.paths(live, saved)?;
         let has_inode = |who: &Footprint<'_>| live.iter().chain(&saved).any(|entry| who.has_inode(entry.ino));
         let has_path = |who: &Footprint<'_>| paths.iter().any(|path| who.has_path(path));
@@ -90,6 +93,17 @@ impl Undo<'_> {
             None if self.live.view.is_empty && !self.restores_top() => Verdict::Keep,
             _ => Verdict::Restore,
         })
+    }
+
+    /// Returns whether a new entry belongs to a git repository that others have used since, and could not do without. Their
+    /// commits and their index can refer to any object. If the repository is new, they need all of it.
+    fn is_needed_by_git(&self, live: &Entry) -> Result<bool> {
+        let is_git = |dir: &[u8]| path::names(dir).last() == Some(b".git");
+        let Some((git, rest)) = path::ancestors(&live.path).filter(|(dir, _)| is_git(dir)).last() else {
+            return Ok(false);
+        };
+        Ok(self.others.has_used_git(git)
+            && (path::names(rest).any(|name| name == b"objects") || self.saved.view.resolve(git)?.is_none()))
     }
 
     /// Below a directory that others have renamed, the journal may have their changes under any path.

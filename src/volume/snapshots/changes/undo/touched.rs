@@ -13,6 +13,8 @@ pub struct Footprint<'a> {
     touched: &'a Touched,
     /// The directories of the touched paths.
     parents: HashSet<&'a [u8]>,
+    /// The `.git` directories above the touched paths.
+    repositories: HashSet<&'a [u8]>,
     /// The paths that the snapshot's directory has now and had at first.
     tops: Vec<&'a [u8]>,
 }
@@ -23,7 +25,8 @@ impl<'a> Footprint<'a> {
         let parents = parents.map(|(dir, _)| if dir.is_empty() { b"/" } else { dir }).collect();
         let mut tops = tops.to_vec();
         tops.dedup();
-        Footprint { touched, parents, tops }
+        let above = touched.paths.iter().flat_map(|path| path::ancestors(path)).map(|(dir, _)| dir);
+        Footprint { touched, parents, repositories: above.filter(|dir| dir.ends_with(b"/.git")).collect(), tops }
     }
 
     pub fn inodes(&self) -> impl Iterator<Item = Ino> {
@@ -41,6 +44,11 @@ impl<'a> Footprint<'a> {
     /// Returns whether an entry of the directory was touched.
     pub fn has_path_in(&self, dir: &[u8]) -> bool {
         self.journal_paths(dir).any(|dir| self.parents.contains(&*dir))
+    }
+
+    /// Returns whether anything below a `.git` directory was touched.
+    pub fn has_used_git(&self, dir: &[u8]) -> bool {
+        self.journal_paths(dir).any(|dir| self.repositories.contains(&*dir))
     }
 
     fn journal_paths(&self, path: &[u8]) -> impl Iterator<Item = Vec<u8>> {
