@@ -35,11 +35,14 @@ pub struct Touched {
     pub inodes: HashSet<Ino>,
     /// Their paths as in journal entries: such as `/a/b`, from the zone's root, at the time of the change.
     pub paths: HashSet<Vec<u8>>,
+    /// Those of the inodes that were created. An undo or a restore creates inodes with old birth times.
+    pub created: HashSet<Ino>,
 }
 
 impl Touched {
     /// Adds what a journal entry changed.
     pub fn add(&mut self, entry: &JournalEntry) {
+        self.created.extend(matches!(&*entry.op, "create" | "mkdir" | "symlink").then_some(entry.ino));
         self.inodes.extend([entry.ino].into_iter().chain(entry.replaced));
         self.paths.extend([&entry.path].into_iter().chain(&entry.target).cloned());
     }

@@ -176,7 +176,8 @@ impl EventLog {
             }
             let (ino, replaced) = (Ino(event.ino), (event.replaced != 0).then_some(Ino(event.replaced)));
             let target = Some(event.target).filter(|target| !target.is_empty());
-            let entry = JournalEntry { ino, replaced, path: event.path, target, ..JournalEntry::default() };
+            let entry =
+                JournalEntry { op: event.op, ino, replaced, path: event.path, target, ..JournalEntry::default() };
             if is_own {
                 mine.add(&entry);
                 others.follow(&entry);

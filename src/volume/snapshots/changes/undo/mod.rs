@@ -162,6 +162,10 @@ impl Undo<'_> {
         if live.inode.btime >= self.since {
             return Ok(!self.is_in_moved_in_dir(live)? || !self.has_removed_unsaved_file()?);
         }
+        // The undo of a later run has brought it back.
+        if self.agent.has_created(live.ino) && !self.has_removed_unsaved_file()? {
+            return Ok(true);
+        }
         Ok(!live.is_dir()
             && (self.saved.entries_of(live.ino)?.iter().any(|name| name.scope.is_selected())
                 || self.live.entries_of(live.ino)?.len() < live.inode.nlink as usize))
@@ -171,7 +175,7 @@ impl Undo<'_> {
     /// came from outside may then be all that is left of somebody else's.
     fn has_removed_unsaved_file(&self) -> Result<bool> {
         let search = || {
-            for ino in self.agent.inodes().filter(|ino| *ino < self.first_new_ino) {
+            for ino in self.agent.inodes().filter(|ino| *ino < self.first_new_ino && !self.agent.has_created(*ino)) {
                 let is_gone = self.live.view.inode(ino)?.is_none_or(|inode| inode.nlink == 0);
                 if is_gone && self.saved.entries_of(ino)?.is_empty() {
                     return Ok(true);
@@ -186,7 +190,7 @@ impl Undo<'_> {
     fn is_in_moved_in_dir(&self, live: &Entry) -> Result<bool> {
         let mut at = self.live.parent(live)?;
         while !at.path.is_empty() {
-            if at.inode.btime < self.since && self.saved.dir(at.ino)?.is_none() {
+            if at.inode.btime < self.since && !self.agent.has_created(at.ino) && self.saved.dir(at.ino)?.is_none() {
                 return Ok(true);
             }
             at = self.live.parent(&at)?;

@@ -33,6 +33,10 @@ impl<'a> Footprint<'a> {
         self.touched.inodes.iter().copied()
     }
 
+    pub fn has_created(&self, ino: Ino) -> bool {
+        self.touched.created.contains(&ino)
+    }
+
     pub fn has_inode(&self, ino: Ino) -> bool {
         self.touched.inodes.contains(&ino)
     }
