@@ -223,7 +223,8 @@ mod tests {
 
     #[test]
     fn patterns_match_paths_and_all_below_them() {
-        let cases: [(&str, &[&[u8]], &[&[u8]]); 6] = [
+        type Paths = &'static [&'static [u8]];
+        let cases: [(&str, Paths, Paths); 6] = [
             ("**/.env", &[b".env", b"a/b/.env", b".env/x"], &[b"a.env", b"a/.envy"]),
             ("*.key", &[b"a/b.key", b".key", b"\xff\n.key"], &[b"key", b"a.keys"]),
             ("**/.git/{hooks/**,config}", &[b"a/.git/config", b".git/hooks/a/b"], &[b".git/hooks", b"config"]),
