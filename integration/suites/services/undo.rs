@@ -23,7 +23,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("undo restores bytes, modes, links and attributes after random workloads", random_workloads),
         Case::new("undo restores everything after the command or the daemon is killed", killed_run),
         Case::new("an undo is all or nothing when the daemon is killed", killed_undo),
-        Case::new("undo takes back the last run or all runs, and keeps what others changed", several_runs),
+        Case::new("undo takes back the last of several runs, or all", several_runs),
+        Case::new("undo keeps what others changed too", shared_files),
         Case::new("undo covers a zone below the directory", with_zone),
     ]
 }
@@ -43,6 +44,12 @@ fn workload(volume: &Volume, dir: &str, seed: u64, calls: u64) -> Vec<String> {
     let dir = volume.root.path(dir).display().to_string();
     let command = ["python3", "-c", WORKLOAD, &dir, &seed.to_string(), &calls.to_string()].map(str::to_owned);
     RUN.map(str::to_owned).into_iter().chain(command).collect()
+}
+
+/// Lets the agent run a script in `app`.
+fn run_script(volume: &Volume, script: &str) -> Check {
+    let script = format!("cd {}; {script}", volume.root.path("app").display());
+    volume.command(RUN).args(["bash", "-ec", &script]).ok().map(drop)
 }
 
 fn state(volume: &Volume) -> Check<Tree> {
@@ -133,12 +140,22 @@ fn several_runs(lab: &Lab) -> Check {
     restores(&volume, "undo --agent fixer --last", &third)?;
     restores(&volume, UNDO, &first)?;
 
+    // Undoing the second run brings the files back as new inodes, which the first run has never touched.
+    volume.root.create(&["app/changed", "app/renamed", "app/dir/file"])?;
+    let before = state(&volume)?;
+    run_script(&volume, "echo more | tee -a changed dir/file; chmod 700 dir; mv renamed moved")?;
+    run_script(&volume, "rm -r changed moved dir")?;
+    restores(&volume, UNDO, &before)?;
+    volume.finish()
+}
+
+fn shared_files(lab: &Lab) -> Check {
+    let volume = Volume::new(lab)?;
     let (agent, both, early) = ("app/agent", "app/both", "app/opened-early");
     volume.root.create(&[agent, both, early])?;
     let mut file = volume.root.open_to_write(early)?;
     file.write_all(b"app")?;
-    let script = "cd app; echo -n 1 | tee agent both opened-early; mkdir new; touch new/by-agent";
-    volume.command(RUN).args(["bash", "-ec", &format!("cd {}; {script}", volume.root.0.display())]).ok()?;
+    run_script(&volume, "echo -n 1 | tee agent both opened-early; mkdir new; touch new/by-agent")?;
     volume.root.sh("echo -n 2 >> app/both; touch app/new/by-owner")?;
     file.write_all(b"2")?;
     drop(file);
