@@ -186,24 +186,19 @@ fn follow(lab: &Lab) -> Check {
 }
 
 fn tampered(lab: &Lab) -> Check {
-    let (mut volume, bob) = with_team(lab)?;
+    let (volume, bob) = with_team(lab)?;
     bob.sh("mkdir team/{1..10}")?;
     let last = volume.cursor()?;
     let middle = last - 5;
-    volume.stop()?;
     volume.sql("CREATE TABLE saved AS SELECT * FROM events")?;
     for (statement, problem) in [
         (format!("UPDATE events SET principal = 'user:eve' WHERE seq = {middle}"), format!("event {middle} ")),
         (format!("DELETE FROM events WHERE seq = {middle}"), format!("events {middle} to {middle} are missing")),
-        (format!("DELETE FROM events WHERE seq > {middle}"), format!("events {} to", middle + 1)),
+        (format!("DELETE FROM events WHERE seq > {middle}"), format!("events {} to {last} are missing", middle + 1)),
     ] {
         volume.sql(&statement)?;
-        volume.mount.start()?;
         volume.refuses("log --verify", &problem).during(&statement)?;
-        volume.stop()?;
-        volume
-            .sql("DELETE FROM events WHERE seq IN (SELECT seq FROM saved); INSERT INTO events SELECT * FROM saved")?;
+        volume.sql("DELETE FROM events; INSERT INTO events SELECT * FROM saved")?;
     }
-    volume.mount.start()?;
     volume.finish()
 }

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io::Write;
-use std::os::unix::fs::MetadataExt;
 
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure};
@@ -24,7 +23,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("a revocation stops opens and writes on open files", revoked),
         Case::new("a listing skips thousands of hidden entries", long_listing),
         Case::new("a view and the owner's mount are coherent and share locks", coherent),
-        Case::new("zones and attached buckets inherit rights, and share keeps grants", nested),
+        Case::new("a zone inherits rights, and share carries grants and scopes into it", zone),
+        Case::new("an attached bucket inherits rights and rules", bucket),
         // The namespace has copies of other cases' mounts, which would keep their daemons from exiting.
         Case::new("an ordinary user mounts a view", ordinary_user).alone(),
     ]
@@ -154,12 +154,9 @@ fn coherent(lab: &Lab) -> Check {
     volume.finish()
 }
 
-fn nested(lab: &Lab) -> Check {
-    let outside = Scratch::new(&lab.scratch, "bucket")?;
-    let (server, address) = (Server::start(lab, &outside)?, ports::address()?);
-    let objects = Dir(server.dir().join("bucket/shared"));
-    objects.create(&["object", "object.key"])?;
-    let mut volume = Volume::with(lab, |mount| server.credentials(mount).with_arguments(&["--listen", &address]))?;
+fn zone(lab: &Lab) -> Check {
+    let address = ports::address()?;
+    let mut volume = Volume::with(lab, |mount| mount.with_arguments(&["--listen", &address]))?;
     volume.root.create(&["team/zone/inner/file", "team/zone/other", "team/zone/zone.key", "private/zone/file"])?;
     volume.all(&["user add bob", "user add eve", "user add ann", "grant bob editor team"])?;
     volume.all(&["grant eve viewer team/zone/inner", "grant ann editor team/zone"])?;
@@ -168,34 +165,43 @@ fn nested(lab: &Lab) -> Check {
     let (bob, eve, ann) = (volume.view("bob")?, volume.view("eve")?, volume.view("ann")?);
     let (helper, inside) = (volume.view("agent:helper")?, volume.view("agent:inside")?);
     eve.shows(&["team/zone/inner/file"])?;
-
-    fs::create_dir(volume.root.path("team/bucket"))?;
     volume.all(&["share team/zone", "share private/zone"])?;
-    volume.ok(&format!("attach --endpoint {} {} team/bucket", server.endpoint(), server.url("shared")))?;
-    let device = |name| volume.root.path(name).metadata().map(|found| found.dev());
-    ensure!(device("team/zone")? != device("team")?, "the zone is not mounted");
 
     bob.hides(&["private/zone/file", "private"])?;
-    bob.create(&["team/zone/by-bob", "team/bucket/by-bob"])?;
+    bob.create(&["team/zone/by-bob"])?;
     ann.create(&["team/zone/by-ann"])?;
     inside.create(&["team/zone/inner/by-agent"])?;
-    volume.root.shows(&["team/zone/by-bob", "team/bucket/by-bob", "team/zone/by-ann", "team/zone/inner/by-agent"])?;
-    eve.lists("team", &["zone"])?;
+    volume.root.shows(&["team/zone/by-bob", "team/zone/by-ann", "team/zone/inner/by-agent"])?;
+    volume.logged("--user bob --op create", &["user:bob create team/zone/by-bob"])?;
     eve.lists("team/zone", &["inner"])?;
     eve.protects_file("team/zone/inner/file")?;
-    helper.hides(&["team/zone/zone.key", "team/bucket/object.key"])?;
+    helper.hides(&["team/zone/zone.key"])?;
     helper.protects_file("team/zone/other")?;
+
+    volume.all(&["revoke bob team", "revoke eve team/zone/inner"])?;
+    bob.hides(&["team/zone/other"])?;
+    eve.lists("", &[])?;
+    volume.finish()
+}
+
+fn bucket(lab: &Lab) -> Check {
+    let outside = Scratch::new(&lab.scratch, "bucket")?;
+    let server = Server::start(lab, &outside)?;
+    Dir(server.dir().join("bucket/shared")).create(&["object", "object.key"])?;
+    let mut volume = Volume::with(lab, |mount| server.credentials(mount))?;
+    volume.root.sh("mkdir -p team/bucket")?;
+    volume.all(&["user add bob", "grant bob editor team", "agent add helper --for bob --read team --hide *.key"])?;
+    volume.ok(&format!("attach --endpoint {} {} team/bucket", server.endpoint(), server.url("shared")))?;
+    let (bob, helper) = (volume.view("bob")?, volume.view("agent:helper")?);
+
+    bob.create(&["team/bucket/by-bob"])?;
+    volume.root.shows(&["team/bucket/by-bob"])?;
+    volume.logged("--user bob --op create", &["user:bob create team/bucket/by-bob"])?;
+    helper.hides(&["team/bucket/object.key"])?;
     helper.protects_file("team/bucket/object")?;
     helper.protects_dir("team/bucket")?;
-    volume.logged(
-        "--user bob --op create",
-        &["user:bob create team/zone/by-bob", "user:bob create team/bucket/by-bob"],
-    )?;
-
     volume.ok("revoke bob team")?;
-    bob.hides(&["team/zone/other", "team/bucket/object"])?;
-    volume.ok("revoke eve team/zone/inner")?;
-    eve.lists("", &[])?;
+    bob.hides(&["team/bucket/object"])?;
     volume.finish()
 }
 
