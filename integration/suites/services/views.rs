@@ -24,6 +24,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a listing skips thousands of hidden entries", long_listing),
         Case::new("a view and the owner's mount are coherent and share locks", coherent),
         Case::new("a zone inherits rights, and share carries grants and scopes into it", zone),
+        Case::new("the owner's commands work on what a view hides or denies", owners_commands),
         Case::new("an attached bucket inherits rights and rules", bucket),
         // The namespace has copies of other cases' mounts, which would keep their daemons from exiting.
         Case::new("an ordinary user mounts a view", ordinary_user).alone(),
@@ -158,6 +159,7 @@ fn zone(lab: &Lab) -> Check {
     let address = ports::address()?;
     let mut volume = Volume::with(lab, |mount| mount.with_arguments(&["--listen", &address]))?;
     volume.root.create(&["team/zone/inner/file", "team/zone/other", "team/zone/zone.key", "private/zone/file"])?;
+    volume.ok("share private/zone")?;
     volume.all(&["user add bob", "user add eve", "user add ann", "grant bob editor team"])?;
     volume.all(&["grant eve viewer team/zone/inner", "grant ann editor team/zone"])?;
     volume.ok("agent add helper --for bob --read team --hide *.key")?;
@@ -165,7 +167,7 @@ fn zone(lab: &Lab) -> Check {
     let (bob, eve, ann) = (volume.view("bob")?, volume.view("eve")?, volume.view("ann")?);
     let (helper, inside) = (volume.view("agent:helper")?, volume.view("agent:inside")?);
     eve.shows(&["team/zone/inner/file"])?;
-    volume.all(&["share team/zone", "share private/zone"])?;
+    volume.ok("share team/zone")?;
 
     bob.hides(&["private/zone/file", "private"])?;
     bob.create(&["team/zone/by-bob"])?;
@@ -181,6 +183,26 @@ fn zone(lab: &Lab) -> Check {
     volume.all(&["revoke bob team", "revoke eve team/zone/inner"])?;
     bob.hides(&["team/zone/other"])?;
     eve.lists("", &[])?;
+    volume.finish()
+}
+
+fn owners_commands(lab: &Lab) -> Check {
+    let address = ports::address()?;
+    let mut volume = Volume::with(lab, |mount| mount.with_arguments(&["--listen", &address]))?;
+    volume.root.create(&["private/file"])?;
+    volume.all(&["user add bob", "agent add stopped --write private"])?;
+    volume.view("bob")?;
+    volume.view("agent:stopped")?;
+    volume.all(&[
+        "agent suspend stopped",
+        "status",
+        "flush",
+        "du --cached private",
+        "snapshot create private saved",
+    ])?;
+    volume.root.write("private/file", "changed")?;
+    volume.all(&["snapshot restore saved", "share private"])?;
+    volume.root.shows(&["private/file"])?;
     volume.finish()
 }
 
