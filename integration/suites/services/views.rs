@@ -209,7 +209,7 @@ fn owners_commands(lab: &Lab) -> Check {
 fn bucket(lab: &Lab) -> Check {
     let outside = Scratch::new(&lab.scratch, "bucket")?;
     let server = Server::start(lab, &outside)?;
-    Dir(server.dir().join("bucket/shared")).create(&["object", "object.key"])?;
+    Dir(server.dir().join("bucket/shared")).create(&["dir/object", "object", "object.key"])?;
     let mut volume = Volume::with(lab, |mount| server.credentials(mount))?;
     volume.root.sh("mkdir -p team/bucket")?;
     volume.all(&["user add bob", "grant bob editor team", "agent add helper --for bob --read team --hide *.key"])?;
@@ -219,6 +219,9 @@ fn bucket(lab: &Lab) -> Check {
     bob.create(&["team/bucket/by-bob"])?;
     volume.root.shows(&["team/bucket/by-bob"])?;
     volume.logged("--user bob --op create", &["user:bob create team/bucket/by-bob"])?;
+    helper.lists("team/bucket", &["by-bob", "dir", "object"])?;
+    helper.lists("team/bucket/dir", &["object"])?;
+    helper.has("team/bucket/dir/object", "dir/object")?;
     helper.hides(&["team/bucket/object.key"])?;
     helper.protects_file("team/bucket/object")?;
     helper.protects_dir("team/bucket")?;
