@@ -1,5 +1,6 @@
 //! `nexus-fuse share`: shares a directory with other machines, as a zone that they can join.
 
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -82,9 +83,17 @@ pub fn run(args: &ShareArgs) -> CommandResult {
     }
     // Write back dirty pages of memory-mapped files, so that the zone includes them.
     progress.set_phase("flushing");
-    for path in &paths {
-        let synced = std::fs::File::open(path).and_then(|dir| Ok(rustix::fs::syncfs(&dir)?));
-        synced.map_err(|error| format!("cannot flush {}: {error}", path.display()))?;
+    for shown in &paths {
+        let synced = match std::fs::File::open(shown) {
+            // A view that hides the directory, or that is closed, cannot write to it.
+            Err(error)
+                if *shown != path && matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) =>
+            {
+                Ok(())
+            }
+            dir => dir.and_then(|dir| Ok(rustix::fs::syncfs(&dir)?)),
+        };
+        synced.map_err(|error| format!("cannot flush {}: {error}", shown.display()))?;
     }
     let (inode, ttl_sec, replicas) = (metadata.ino(), args.ttl.as_secs(), args.replicas);
     let request = ZoneRequest::Share { inode, name: name.clone(), ttl_sec, replicas, open: args.open };
