@@ -71,7 +71,7 @@ impl ViewFs {
 
     /// Counts a reference to a file of an attached bucket, and remembers its name.
     fn note_name(&self, file: FileId, dir: FileId, name: &[u8], references: u64) {
-        if is_attached(file) {
+        if is_attached(file) && !matches!(name, b"." | b"..") {
             let link = crate::tree::Link { dir, name: Bytes::copy_from_slice(name) };
             let mut names = self.session.bucket_names.lock();
             let count = names.get(&file).map_or(0, |(_, count)| *count) + references;
