@@ -89,6 +89,15 @@ in_background() {
     set +m
 }
 
+# Like in_background, for a name and a command that gets only the processor time that nothing else wants. Linux shares that
+# time between sessions first, so the command has one of its own, with the lowest weight.
+when_idle() {
+    local name=$1
+    shift
+    setsid chrt --idle 0 bash -c '{ echo 19 >/proc/self/autogroup; } 2>/dev/null; exec "$@"' - "$@" </dev/null >"$LOGS/$name.out" 2>&1 &
+    BACKGROUND[$name]=$!
+}
+
 # Waits for the functions in the background and shows their output. Each that failed counts as one failure.
 await_background() {
     local name status
