@@ -189,7 +189,7 @@ fn zone(lab: &Lab) -> Check {
 fn owners_commands(lab: &Lab) -> Check {
     let address = ports::address()?;
     let mut volume = Volume::with(lab, |mount| mount.with_arguments(&["--listen", &address]))?;
-    volume.root.create(&["private/file"])?;
+    volume.root.create(&["private/file", "shared/file"])?;
     volume.all(&["user add bob", "agent add stopped --write private"])?;
     volume.view("bob")?;
     volume.view("agent:stopped")?;
@@ -201,8 +201,8 @@ fn owners_commands(lab: &Lab) -> Check {
         "snapshot create private saved",
     ])?;
     volume.root.write("private/file", "changed")?;
-    volume.all(&["snapshot restore saved", "share private"])?;
-    volume.root.shows(&["private/file"])?;
+    volume.all(&["snapshot restore saved", "share shared"])?;
+    volume.root.shows(&["private/file", "shared/file"])?;
     volume.finish()
 }
 
