@@ -89,10 +89,12 @@ impl EventLog {
     /// Copies all that this node has applied. Only a failure of the record store is an error.
     pub fn copy(&self) -> Result<()> {
         for source in self.sources() {
-            match self.copy_source(&source) {
+            // Making room at once lets views go on after an outage. In a replicated zone it could wait for a quorum.
+            let make_room = |end| if source.zone.is_replicated() { Ok(()) } else { source.acknowledge(end) };
+            match self.copy_source(&source).and_then(make_room) {
                 Err(error @ Error::Store(_)) => return Err(error),
                 Err(error) => tracing::debug!("cannot copy a journal: {error}"),
-                Ok(_) => {}
+                Ok(()) => {}
             }
         }
         Ok(())
