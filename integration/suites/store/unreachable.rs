@@ -2,7 +2,7 @@
 //! metrics.
 
 use std::fs;
-use std::io::Read;
+use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -194,14 +194,13 @@ fn unmounting(lab: &Lab) -> Check {
     let mut waiting = Command::new(&lab.binary);
     waiting.args(["umount", "--wait"]).arg(far.mount.point());
     let mut waiting = waiting.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
-    let puts = || far.counter("puts");
-    let before = puts()?;
-    let begun = wait_until("an upload completes", TIMEOUT, || Ok(puts()? > before || waiting.try_wait()?.is_some()));
+    // The first line of progress comes when the upload starts. Its parts may all complete at once, at its end.
+    let (mut errors, mut output) = (waiting.stderr.take().map(BufReader::new), String::new());
+    let begun = errors.as_mut().map(|errors| errors.read_line(&mut output)).transpose();
     signal(waiting.id(), Signal::INT)?;
     let ended = waiting.wait()?;
     begun?;
-    let mut output = String::new();
-    waiting.stderr.take().map(|mut err| err.read_to_string(&mut output)).transpose()?;
+    errors.map(|mut errors| errors.read_to_string(&mut output)).transpose()?;
     ensure!(ended.code() == Some(130), "Ctrl-C ended it with {ended:?}: {output}");
     ensure!(output.contains(" sent") && output.contains("pending upload"), "unexpected output: {output:?}");
     ensure!(is_mount_point(far.mount.point())?, "it is not mounted any more");
