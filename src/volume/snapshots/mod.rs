@@ -63,6 +63,7 @@ impl SnapshotManager {
 
     /// Starts the change journal of a zone or branch, or sets its capacity. The first call builds the name index, which
     /// takes time proportional to the number of files.
+    #[cfg_attr(not(feature = "services"), allow(dead_code, reason = "only services start journals"))]
     pub(in crate::volume) fn start_journal(&self, zone: ZoneIndex, capacity: u64) -> Result<()> {
         let catalog = &self.catalog;
         catalog.engine.check_writable()?;
