@@ -1,12 +1,12 @@
 //! Generates the code for the messages and services; needs no protoc binary.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let files = ["zone_transport.proto", "zone_api.proto"];
+    let files = ["fs.proto", "zone_transport.proto", "zone_api.proto"];
     for file in files {
         println!("cargo:rerun-if-changed={file}");
     }
     let descriptors = protox::compile(files, ["."])?;
     // `Bytes` fields share the received message's buffer instead of copying it.
-    tonic_prost_build::configure().bytes(".nexus.zone.v1").build_transport(false).compile_fds(descriptors)?;
+    tonic_prost_build::configure().bytes(".nexus").build_transport(false).compile_fds(descriptors)?;
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The workspace crates that each crate may import.
-const ALLOWED_IMPORTS: [(&str, &[&str]); 16] = [
+const ALLOWED_IMPORTS: [(&str, &[&str]); 18] = [
     ("nexus-kernel", &[]),
     ("nexus-proto", &[]),
     ("nexus-drivers", &["nexus-kernel"]),
@@ -16,13 +16,35 @@ const ALLOWED_IMPORTS: [(&str, &[&str]); 16] = [
     ("nexus-rebac", &[]),
     ("nexus-services", &["nexus-kernel", "nexus-rebac"]),
     ("nexus-bucketfs", &["nexus-kernel", "nexus-drivers"]),
-    ("nexus", &["nexus-kernel", "nexus-drivers", "nexus-content", "nexus-zone", "nexus-services", "nexus-bucketfs"]),
+    (
+        "nexus",
+        &[
+            "nexus-kernel",
+            "nexus-drivers",
+            "nexus-content",
+            "nexus-zone",
+            "nexus-services",
+            "nexus-bucketfs",
+            "nexus-remote",
+        ],
+    ),
+    ("nexus-remote", &["nexus-kernel", "nexus-proto"]),
+    ("nexus-mcp", &["nexus"]),
     // The FUSE protocol and its transports know nothing of Nexus.
     ("nexus-fuse-transport", &[]),
     ("nexus-sandbox", &[]),
     (
         "nexus-fuse",
-        &["nexus", "nexus-kernel", "nexus-fuse-transport", "nexus-rebac", "nexus-sandbox", "nexus-services"],
+        &[
+            "nexus",
+            "nexus-kernel",
+            "nexus-fuse-transport",
+            "nexus-rebac",
+            "nexus-sandbox",
+            "nexus-services",
+            "nexus-remote",
+            "nexus-mcp",
+        ],
     ),
     // These use the daemon only through its command line and its mounts.
     ("nexus-integration", &["nexus-harness"]),

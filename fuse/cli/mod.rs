@@ -10,10 +10,12 @@ mod help;
 mod mount_helper;
 mod output;
 mod progress;
+mod remote_mount;
 mod services;
 mod snapshots;
 #[cfg(test)]
 mod tests;
+mod volume_args;
 mod walk;
 
 use std::ffi::OsString;

@@ -14,6 +14,8 @@ pub struct Case {
     pub name: String,
     /// Whether no other case may run at the same time.
     pub is_alone: bool,
+    /// Whether the matrix runs it only with `--full`.
+    pub is_long: bool,
     requirements: Vec<Step>,
     body: Step,
 }
@@ -21,13 +23,19 @@ pub struct Case {
 impl Case {
     /// Creates a case that runs `body`.
     pub fn new(name: impl Into<String>, body: impl Fn(&Lab) -> Check + Send + 'static) -> Case {
-        Case { name: name.into(), is_alone: false, requirements: Vec::new(), body: Box::new(body) }
+        Case { name: name.into(), is_alone: false, is_long: false, requirements: Vec::new(), body: Box::new(body) }
     }
 
     /// Keeps other cases from running at the same time. Use it for a case that measures time, or that changes or
     /// depends on machine-wide state such as the page cache.
     pub fn alone(mut self) -> Case {
         self.is_alone = true;
+        self
+    }
+
+    /// Leaves the case to `--full`.
+    pub fn long(mut self) -> Case {
+        self.is_long = true;
         self
     }
 

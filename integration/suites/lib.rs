@@ -16,6 +16,7 @@ mod mounts;
 mod network;
 mod pjdfstest;
 mod programs;
+mod remote;
 mod run;
 mod services;
 mod snapshots;
@@ -62,6 +63,8 @@ pub enum Suite {
     Run,
     /// Users, grants, views, agents, the audit log and undo, on each record and cache store.
     Services,
+    /// Servers and their clients: remote mounts, commands, MCP and distros.
+    Remote,
     /// Directories replicated among several daemons.
     Zones,
     /// A zone with members of the released build and of this one.
@@ -93,6 +96,7 @@ impl Suite {
             Suite::Snapshots => snapshots::cases(),
             Suite::Run => run::cases(),
             Suite::Services => services::cases(lab),
+            Suite::Remote => remote::cases(lab),
             Suite::Zones => zones::cases(),
             Suite::Upgrade => zones::released::cases(),
             Suite::History => history::cases(lab),

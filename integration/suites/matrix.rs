@@ -69,6 +69,7 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Snapshots, &[(Plain, ALL)]),
     (Suite::Run, &[(Plain, ALL)]),
     (Suite::Services, &[(Plain, ALL), (Servers, 0)]),
+    (Suite::Remote, &[(Plain, ALL)]),
     (Suite::Programs, &[(Plain, ALL)]),
     (Suite::Limits, &[(Plain, ALL)]),
 ];
@@ -100,7 +101,8 @@ pub fn entries(base: &Lab, full: bool) -> Vec<Entry> {
             for (index, case) in suite.cases(&lab).into_iter().enumerate() {
                 let alone = if case.is_alone { "::alone" } else { "" };
                 let name = format!("{suite}{label}{alone}::{}", case.name);
-                entries.push(Entry { name, case, lab: lab.clone(), needs_full: index >= *by_default });
+                let needs_full = index >= *by_default || case.is_long;
+                entries.push(Entry { name, case, lab: lab.clone(), needs_full });
             }
         }
     }

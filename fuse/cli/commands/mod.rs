@@ -5,10 +5,12 @@ mod agent;
 mod attach;
 mod branch;
 mod completions;
+mod config;
 mod detach;
 mod diff;
 mod du;
 mod evict;
+mod files;
 mod flush;
 mod fsck;
 mod gc;
@@ -16,6 +18,7 @@ mod identity;
 mod join;
 mod log;
 mod man;
+mod mcp;
 mod merge;
 pub mod metrics;
 mod migrate;
@@ -25,6 +28,7 @@ mod rebac;
 mod restore;
 mod run;
 mod scrub;
+mod serve;
 mod service;
 mod share;
 mod snapshot;
@@ -47,7 +51,8 @@ const NOT_CHECKED: u8 = 2;
 
 /// The headings of `--help`.
 pub const GROUPS: Groups = &[
-    ("Volumes", &["mount", "umount", "status", "metrics", "service"]),
+    ("Volumes", &["mount", "umount", "status", "metrics", "service", "config"]),
+    ("Servers and clients", &["serve", "mcp", "ls", "cat", "cp", "rm"]),
     ("Snapshots and branches", &["snapshot", "branch", "diff", "merge"]),
     ("Agents and auditing", &["run", "agent", "log", "undo"]),
     ("Identity", &["user", "group", "token", "oidc", "whoami"]),
@@ -68,6 +73,13 @@ pub enum Command {
     Status(status::StatusArgs),
     Metrics(metrics::MetricsArgs),
     Service(service::ServiceArgs),
+    Serve(Box<serve::ServeArgs>),
+    Mcp(Box<mcp::McpArgs>),
+    Config(Box<config::ConfigArgs>),
+    Ls(Box<files::LsArgs>),
+    Cat(Box<files::CatArgs>),
+    Cp(Box<files::CpArgs>),
+    Rm(Box<files::RmArgs>),
     Snapshot(snapshot::SnapshotArgs),
     Branch(branch::BranchArgs),
     Diff(diff::DiffArgs),
@@ -115,6 +127,13 @@ impl Command {
             Command::Status(args) => status::run(args),
             Command::Metrics(args) => metrics::run(args),
             Command::Service(args) => service::run(args),
+            Command::Serve(args) => serve::run(args),
+            Command::Mcp(args) => mcp::run(args),
+            Command::Config(args) => config::run(args),
+            Command::Ls(args) => files::ls(args),
+            Command::Cat(args) => files::cat(args),
+            Command::Cp(args) => files::cp(args),
+            Command::Rm(args) => files::rm(args),
             Command::Snapshot(args) => snapshot::run(args),
             Command::Branch(args) => branch::run(args),
             Command::Diff(args) => diff::run(args),
@@ -176,7 +195,7 @@ impl Command {
             Command::Evict(args) => args.paths.iter().collect(),
             Command::Du(args) => args.paths.iter().collect(),
             Command::Zone(args) => args.mount_point().into_iter().collect(),
-            Command::Mount(_) | Command::Restore(_) => {
+            Command::Mount(_) | Command::Serve(_) | Command::Restore(_) => {
                 return Err("--mount selects a volume that is already mounted: use --data or --volume".to_owned());
             }
             _ => Vec::new(),

@@ -6,21 +6,17 @@ use std::time::Duration;
 
 use clap::Args;
 use nexus::config::input::{self, HostPort};
-use nexus::config::{
-    BackupTimes, ByteSize, CacheStoreLocation, Compression, Count, DEFAULT_VOLUME, Environment, KeySource,
-    MetastoreKind, ObjectStoreKind, Rate, RecordStoreLocation, ServiceStoreConfig, StoreUrl, parse_compression,
-    parse_fsync, parse_level,
-};
+use nexus::config::{DEFAULT_VOLUME, Environment, ServiceStoreConfig};
 use nexus::{Config, Settings};
 use nexus_fuse_transport::Choice;
-use nexus_kernel::model::FsyncLevel;
 use nexus_kernel::util::text::printable;
 
-use crate::cli::args::{Confidential, NO_FENCING_HELP, hidden_mount_flag, typed_path};
+use crate::cli::args::{hidden_mount_flag, typed_path};
 use crate::cli::mount_helper::{MountCall, enter_namespace};
 use crate::cli::output::{field, warn};
 use crate::cli::progress::Progress;
-use crate::cli::{CommandResult, find};
+use crate::cli::volume_args::VolumeArgs;
+use crate::cli::{CommandResult, find, remote_mount};
 use crate::control::{ControlError, Reply, Request, Token};
 use crate::daemon::{self, Extras, Plan, Ready, Reporter, logger};
 use crate::mount::table::Entry;
@@ -142,6 +138,9 @@ pub struct MountArgs {
     /// may do depends on their token or user id
     #[arg(long, value_name = "PATH", value_parser = typed_path())]
     pub shared_socket: Option<PathBuf>,
+    /// The server to mount.
+    #[command(flatten)]
+    pub remote: remote_mount::RemoteArgs,
     /// Stay in the foreground and log to standard error
     #[arg(short, long)]
     pub foreground: bool,
@@ -150,134 +149,8 @@ pub struct MountArgs {
     pub daemon: Option<String>,
 }
 
-const STORE_OPTIONS: &str = "Store options";
-const SERVICE_OPTIONS: &str = "Service options";
-
-/// The flags that select a volume and its settings.
-#[derive(Args, Debug, Clone, Default)]
-pub struct VolumeArgs {
-    /// The volume's data directory [default: that of the volume named "default"]
-    #[arg(long, value_name = "DIR", conflicts_with = "volume")]
-    pub data: Option<PathBuf>,
-    /// The volume's name. Its data directory is /var/lib/nexus/NAME for root, otherwise ~/.local/state/nexus/NAME
-    #[arg(long, value_name = "NAME")]
-    pub volume: Option<PathBuf>,
-    /// Read this configuration file instead of the default one
-    #[arg(long, value_name = "FILE", value_parser = typed_path())]
-    pub config: Option<PathBuf>,
-    /// The daemon's memory limit, at least 32M [default: 256M]
-    #[arg(long, value_name = "SIZE")]
-    pub memory: Option<ByteSize>,
-    /// Memory for caches, at most half of --memory [default: 3/8 of --memory]
-    #[arg(long, value_name = "SIZE")]
-    pub cache: Option<ByteSize>,
-    /// The metadata driver: redb or memory [default: redb]
-    #[arg(long, value_name = "DRIVER")]
-    pub metastore: Option<MetastoreKind>,
-    /// The driver for sealed content: local or memory [default: local]
-    #[arg(long, value_name = "DRIVER")]
-    pub object_store: Option<ObjectStoreKind>,
-    /// Keep a new volume's content in a bucket (s3://BUCKET/PREFIX, gs://... or az://...), a directory (file:///PATH)
-    /// or memory (memory://). Saved with the volume
-    #[arg(long, value_name = "URL", conflicts_with = "object_store", value_parser = input::store_url, help_heading = STORE_OPTIONS)]
-    pub store: Option<StoreUrl>,
-    /// Allow a volume whose content is in memory (--store memory://), and so is lost when the daemon exits
-    #[arg(long, help_heading = STORE_OPTIONS)]
-    pub volatile: bool,
-    /// Continue from an outdated copy of a data directory, and delete what was uploaded to its stores after the copy
-    /// was made. Backups are deleted, and resume at the next mount
-    #[arg(long, help_heading = STORE_OPTIONS)]
-    pub accept_outdated: bool,
-    /// The URL of the store's service, if it is not the provider's default
-    #[arg(long, value_name = "URL", help_heading = STORE_OPTIONS)]
-    pub endpoint: Option<String>,
-    /// The store's region, if the service needs one
-    #[arg(long, value_name = "REGION", help_heading = STORE_OPTIONS)]
-    pub region: Option<String>,
-    /// Whether to use the store without conditional writes.
-    #[arg(long, help = NO_FENCING_HELP, help_heading = STORE_OPTIONS)]
-    pub no_fencing: bool,
-    /// The size of the local disk cache of the store's content [default: 10G]
-    #[arg(long, value_name = "SIZE", help_heading = STORE_OPTIONS)]
-    pub store_cache: Option<ByteSize>,
-    /// Compress content before upload: none, lz4, zstd or zstd:LEVEL (1 to 19) [default: none]
-    #[arg(long, value_name = "ALGORITHM", value_parser = parse_compression, help_heading = STORE_OPTIONS)]
-    pub store_compression: Option<Compression>,
-    /// Encrypt content with the key from file:/PATH, env:NAME or command:COMMAND. A command times out after 30 seconds
-    /// (command+90s:COMMAND allows 90)
-    #[arg(long, value_name = "SOURCE", help_heading = STORE_OPTIONS)]
-    pub store_key: Option<KeySource>,
-    /// What fsync waits for: remote (the upload) or local (the local disk only) [default: remote]
-    #[arg(long, value_name = "LEVEL", value_parser = parse_fsync, help_heading = STORE_OPTIONS)]
-    pub store_fsync: Option<FsyncLevel>,
-    /// How often to back up changed metadata to the store: a time such as 30s, 5m or 1h; none; or fsync, which also
-    /// backs up before each fsync returns. See `nexus-fuse help restore` [default: 1m]
-    #[arg(long, value_name = "TIME", help_heading = STORE_OPTIONS)]
-    pub store_backup: Option<BackupTimes>,
-    /// Maximum concurrent requests to the store, or none. Saved with the volume
-    #[arg(long, value_name = "COUNT", help_heading = STORE_OPTIONS)]
-    pub store_max_requests: Option<Count>,
-    /// Upload bandwidth in bytes per second, such as 10M, or none. Saved with the volume
-    #[arg(long, value_name = "RATE", help_heading = STORE_OPTIONS)]
-    pub store_upload_limit: Option<Rate>,
-    /// Download bandwidth in bytes per second, or none. Saved with the volume
-    #[arg(long, value_name = "RATE", help_heading = STORE_OPTIONS)]
-    pub store_download_limit: Option<Rate>,
-    /// The database of users, grants and the audit log: sqlite (in the data directory) or
-    /// postgres://USER@HOST/DATABASE. Other users can see flags, so give a password in the environment or the
-    /// configuration file [default: sqlite]
-    #[arg(long, value_name = "STORE", value_parser = Confidential::<RecordStoreLocation>(str::parse), help_heading = SERVICE_OPTIONS)]
-    pub record_store: Option<RecordStoreLocation>,
-    /// The cache of the services: none, memory, or a Valkey or Redis server (redis://HOST, rediss://HOST for TLS, or
-    /// unix:///PATH) [default: none]
-    #[arg(long, value_name = "STORE", value_parser = Confidential::<CacheStoreLocation>(str::parse), help_heading = SERVICE_OPTIONS)]
-    pub cache_store: Option<CacheStoreLocation>,
-    /// The log level: off, error, warn, info, debug or trace [default: info]
-    #[arg(long, value_name = "LEVEL", value_parser = parse_level)]
-    pub log: Option<log::LevelFilter>,
-}
-
 fn parse_advertise(text: &str) -> Result<String, String> {
     HostPort::of_peer(text).map(|address| address.to_string())
-}
-
-impl VolumeArgs {
-    /// The settings that these flags give.
-    pub fn settings(&self) -> nexus::Result<Settings> {
-        let data = match &self.volume {
-            // A path stays as typed until the settings are resolved, which expands `~`.
-            Some(path) if path.as_os_str().as_encoded_bytes().contains(&b'/') => Some(path.clone()),
-            Some(name) => Some(Environment::of_process().volume(name)?),
-            None => self.data.clone(),
-        };
-        Ok(Settings {
-            data,
-            data_base: None,
-            metastore: self.metastore,
-            object_store: self.object_store,
-            store: self.store.clone(),
-            endpoint: self.endpoint.clone(),
-            region: self.region.clone(),
-            no_fencing: self.no_fencing.then_some(true),
-            volatile: self.volatile,
-            accept_outdated: self.accept_outdated,
-            store_cache: self.store_cache,
-            store_fsync: self.store_fsync,
-            store_backup: self.store_backup,
-            store_compression: self.store_compression,
-            store_key: self.store_key.clone(),
-            store_max_requests: self.store_max_requests,
-            store_upload_limit: self.store_upload_limit,
-            store_download_limit: self.store_download_limit,
-            record_store: self.record_store.clone(),
-            cache_store: self.cache_store.clone(),
-            memory: self.memory,
-            cache: self.cache,
-            log: self.log,
-            options: None,
-            shared_socket: None,
-        })
-    }
 }
 
 impl MountArgs {
@@ -300,6 +173,9 @@ impl MountArgs {
 
 /// Runs the command.
 pub fn run(args: &MountArgs) -> CommandResult {
+    if let Some(result) = remote_mount::run(args) {
+        return result;
+    }
     if args.daemon.is_some() {
         return Ok(run_daemon(args));
     }
@@ -330,6 +206,9 @@ pub fn run_helper(call: &MountCall) -> Result<(), String> {
     if let Some(namespace) = &call.namespace {
         enter_namespace(namespace)?;
     }
+    if let Some(result) = remote_mount::run_helper(call) {
+        return result;
+    }
     let options = if call.sloppy { known_only(&call.options) } else { call.options.clone() };
     let parsed = parse(&options)?;
     if call.fake {
@@ -348,6 +227,7 @@ pub fn run_helper(call: &MountCall) -> Result<(), String> {
         advertise: Vec::new(),
         options: vec![options],
         shared_socket: None,
+        remote: Default::default(),
         foreground: false,
         daemon: None,
     };

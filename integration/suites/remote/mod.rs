@@ -1,0 +1,19 @@
+//! Servers and their clients: remote mounts under faults, commands against a server, MCP and distros.
+
+mod distros;
+mod faults;
+mod files;
+mod mcp;
+mod mounting;
+mod serving;
+
+use nexus_harness::case::Case;
+use nexus_harness::lab::Lab;
+
+/// The cases of this suite.
+pub fn cases(lab: &Lab) -> Vec<Case> {
+    [distros::cases, faults::cases, files::cases, mcp::cases, mounting::cases, serving::cases]
+        .iter()
+        .flat_map(|cases| cases(lab))
+        .collect()
+}
