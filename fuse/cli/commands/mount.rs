@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use nexus::config::input::{self, HostPort};
-use nexus::config::{DEFAULT_VOLUME, Environment, ServiceStoreConfig};
+use nexus::config::{ByteSize, DEFAULT_VOLUME, Environment, ServiceStoreConfig};
 use nexus::{Config, Settings};
 use nexus_fuse_transport::Choice;
 use nexus_kernel::util::text::printable;

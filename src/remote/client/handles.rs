@@ -1,0 +1,181 @@
+//! [`Handles`]: what the server holds for this client, as its replies have shown, and what a lost session has cost.
+
+use std::collections::HashMap;
+
+use nexus_kernel::model::{FileLock, FileLocks, LAST_BYTE, LockOwner};
+use nexus_kernel::{Error, FileId, Result};
+
+use crate::wire::{self, Operation, pb};
+
+struct Open {
+    file: FileId,
+    /// `None` for a directory.
+    flags: Option<pb::OpenFlags>,
+    writes_through: bool,
+    /// It has written something that the end of the server's process or machine could still undo.
+    is_dirty: bool,
+    /// No descriptor of it has been closed yet, so a close is still to come.
+    awaits_close: bool,
+    /// Those who have taken locks through it.
+    owners: Vec<LockOwner>,
+    /// A write has failed after write(2) returned. Every close reports it, until an fsync has.
+    write_error: Option<Error>,
+    /// Why it can no longer be used.
+    lost: Option<Error>,
+}
+
+#[derive(Default)]
+struct File {
+    handles: Vec<u64>,
+    locks: FileLocks,
+    /// Changes whenever content that was read before may be outdated.
+    generation: u64,
+}
+
+#[derive(Default)]
+pub struct Handles {
+    open: HashMap<u64, Open>,
+    files: HashMap<FileId, File>,
+}
+
+impl Handles {
+    /// Fails if the handle is unknown or lost.
+    pub fn check(&self, handle: u64) -> Result<()> {
+        self.open.get(&handle).ok_or(Error::BadHandle)?.lost.clone().map_or(Ok(()), Err)
+    }
+
+    /// Fails unless a write through the handle can be expected to succeed.
+    pub fn check_write(&self, handle: u64) -> Result<()> {
+        self.check(handle)?;
+        let open = self.open.get(&handle).filter(|open| open.flags.is_some_and(|flags| flags.write));
+        open.ok_or(Error::BadHandle)?.write_error.clone().map_or(Ok(()), Err)
+    }
+
+    /// Whether closing a descriptor of the handle has anything to publish, report or unlock.
+    pub fn needs_flush(&self, handle: u64) -> bool {
+        let has_locks = |open: &Open| self.files.get(&open.file).is_some_and(|file| !file.locks.is_empty());
+        self.open.get(&handle).is_some_and(|open| open.flags.is_some_and(|flags| flags.write) || has_locks(open))
+    }
+
+    /// Whether a close is still to come that would report a failed change of the file.
+    pub fn is_being_written(&self, file: FileId) -> bool {
+        let handles = self.files.get(&file).into_iter().flat_map(|file| &file.handles);
+        let mut open = handles.filter_map(|handle| self.open.get(handle));
+        open.any(|open| open.awaits_close && open.lost.is_none() && open.flags.is_some_and(|flags| flags.write))
+    }
+
+    pub fn generation(&self, file: FileId) -> u64 {
+        self.files.get(&file).map_or(0, |file| file.generation)
+    }
+
+    pub fn changed(&mut self, file: FileId) {
+        self.files.entry(file).and_modify(|file| file.generation += 1);
+    }
+
+    pub fn all_changed(&mut self) {
+        self.files.values_mut().for_each(|file| file.generation += 1);
+    }
+
+    /// Records that a change which was reported as done has failed. As in Linux, all handles of the file report it.
+    pub fn write_failed(&mut self, file: FileId, error: &Error) {
+        for handle in self.files.get(&file).into_iter().flat_map(|file| &file.handles) {
+            self.open.entry(*handle).and_modify(|open| open.write_error = Some(error.clone()));
+        }
+    }
+
+    /// Follows a request that has succeeded. Fails if it has to report an earlier error.
+    pub fn succeeded(&mut self, request: &pb::Request, reply: &pb::Reply) -> Result<()> {
+        let (file, handle) = (FileId(request.file), request.handle);
+        let new_file = FileId(reply.attr.map_or(0, |attr| attr.file));
+        let writes_through = reply.opened.is_some_and(|opened| opened.writes_through);
+        let read_write = Some(pb::OpenFlags { read: true, write: true, ..Default::default() });
+        match &request.operation {
+            Some(Operation::Open(open)) => self.insert(handle, (file, open.flags), writes_through),
+            Some(Operation::Create(create)) => self.insert(handle, (new_file, create.flags), writes_through),
+            Some(Operation::Tmpfile(_)) => self.insert(handle, (new_file, read_write), writes_through),
+            Some(Operation::Opendir(_)) => self.insert(handle, (file, None), true),
+            Some(Operation::Unlock(lock)) => self.unlock(file, &wire::lock_from_wire(lock)),
+            Some(Operation::Flush(owner)) => self.unlock(file, &whole_file(*owner)),
+            _ => {}
+        }
+        let Some(open) = self.open.get_mut(&handle) else { return Ok(()) };
+        match &request.operation {
+            Some(Operation::Write(_) | Operation::Fallocate(_) | Operation::Copy(_)) => open.is_dirty = true,
+            Some(Operation::Lock(lock)) => {
+                let lock = wire::lock_from_wire(lock);
+                self.files.entry(file).and_modify(|file| file.locks.set(lock));
+                let locks = self.files.get(&file).map(|file| &file.locks);
+                open.owners.retain(|owner| *owner != lock.owner && locks.is_some_and(|locks| locks.has(owner)));
+                open.owners.push(lock.owner);
+            }
+            Some(Operation::Flush(_)) if open.flags.is_some_and(|flags| flags.write) => {
+                (open.is_dirty, open.awaits_close) = (open.is_dirty && open.writes_through, false);
+                return open.write_error.clone().map_or(Ok(()), Err);
+            }
+            Some(Operation::Fsync(_)) => {
+                open.is_dirty = false;
+                return open.write_error.take().map_or(Ok(()), Err);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn insert(&mut self, handle: u64, (file, flags): (FileId, Option<pb::OpenFlags>), writes_through: bool) {
+        let open = Open {
+            file,
+            flags,
+            writes_through,
+            is_dirty: false,
+            awaits_close: true,
+            owners: Vec::new(),
+            write_error: None,
+            lost: None,
+        };
+        self.open.insert(handle, open);
+        self.files.entry(file).or_default().handles.push(handle);
+    }
+
+    fn unlock(&mut self, file: FileId, range: &FileLock) {
+        self.files.entry(file).and_modify(|file| file.locks.clear(range));
+    }
+
+    pub fn remove(&mut self, handle: u64) {
+        let Some(open) = self.open.remove(&handle) else { return };
+        let Some(file) = self.files.get_mut(&open.file) else { return };
+        open.owners.iter().for_each(|owner| file.locks.clear(&FileLock { owner: *owner, ..whole_file(0) }));
+        file.handles.retain(|other| *other != handle);
+        if file.handles.is_empty() {
+            self.files.remove(&open.file);
+        }
+    }
+
+    /// The handles for a new session to open again.
+    pub fn to_reopen(&self) -> Vec<pb::OpenHandle> {
+        let usable = self.open.iter().filter(|(_, open)| open.lost.is_none());
+        usable.map(|(handle, open)| pb::OpenHandle { handle: *handle, file: open.file.0, flags: open.flags }).collect()
+    }
+
+    /// Records the start of a new session, which could not open `lost` again. `is_same_storage` means that the server
+    /// has kept what it had not synced.
+    pub fn session_lost(&mut self, lost: &[u64], is_same_storage: bool) {
+        for handle in lost {
+            self.open.entry(*handle).and_modify(|open| open.lost = Some(Error::Stale));
+        }
+        for open in self.open.values_mut() {
+            let locks = self.files.get(&open.file).map(|file| &file.locks);
+            if open.owners.drain(..).any(|owner| locks.is_some_and(|locks| locks.has(&owner))) {
+                open.lost = Some(Error::LockLost);
+            }
+            if open.is_dirty && !(open.writes_through && is_same_storage) {
+                open.write_error = Some(Error::Io("the server may have lost writes that were not synced".to_owned()));
+            }
+        }
+        self.files.values_mut().for_each(|file| file.locks = FileLocks::default());
+    }
+}
+
+/// All fcntl(2) locks of an owner.
+fn whole_file(owner: u64) -> FileLock {
+    wire::lock_from_wire(&pb::Lock { owner, end: LAST_BYTE, ..Default::default() })
+}

@@ -1,0 +1,244 @@
+//! [`Link`]: keeps a session connected, and lets threads wait for its calls.
+
+use std::collections::VecDeque;
+use std::os::unix::ffi::OsStrExt;
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use nexus_kernel::{Error, RequestContext, Result};
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use pb::client_message::Body;
+use tokio::runtime::Runtime;
+use tokio::sync::Notify;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::Streaming;
+
+use super::ConnectOptions;
+use super::endpoint::{ConnectError, ConnectErrorKind, Dialer, most_telling, new_runtime};
+use super::state::{Answer, Pending, State};
+use crate::wire::pb;
+
+/// How often a waiting thread checks for cancellation and for its timeout.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a server may take to start a session, which opens all handles again.
+const WELCOME_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest time between renewals. Their answers also keep the connection from looking dead.
+const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+/// The first and the longest delay between rounds of attempts to connect.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// The delay after a refusal, which may be lifted.
+const REFUSAL_BACKOFF: Duration = Duration::from_secs(10);
+/// How long closing waits for the server to end the session.
+const GOODBYE_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub struct Link {
+    shared: Arc<Shared>,
+    runtime: Option<Runtime>,
+    timeout: Duration,
+}
+
+struct Shared {
+    state: Mutex<State>,
+    /// Signalled after each message, and when the connection ends.
+    progress: Condvar,
+    new_batch: Notify,
+    dialer: Dialer,
+    subdir: Bytes,
+    read_only: bool,
+}
+
+/// A connection whose session has started.
+struct Connection {
+    name: String,
+    messages: Streaming<pb::ServerMessage>,
+    lease: Duration,
+}
+
+impl Link {
+    pub fn connect(dialer: Dialer, options: &ConnectOptions) -> std::result::Result<Link, ConnectError> {
+        let (subdir, read_only) = (Bytes::copy_from_slice(options.subdir.as_os_str().as_bytes()), options.read_only);
+        let (state, progress, new_batch) = Default::default();
+        let shared = Arc::new(Shared { state, progress, new_batch, dialer, subdir, read_only });
+        let (runtime, (sender, first)) = (new_runtime()?, mpsc::channel());
+        runtime.spawn(shared.clone().stay_connected(sender));
+        runtime.spawn(shared.clone().send_batches());
+        let link = Link { shared, runtime: Some(runtime), timeout: options.timeout };
+        first.recv().unwrap_or_else(|error| Err(ConnectError::new(ConnectErrorKind::Unreachable, error))).map(|()| link)
+    }
+
+    pub fn state(&self) -> MutexGuard<'_, State> {
+        self.shared.state.lock()
+    }
+
+    /// Has a batch of writes sent once it is due.
+    pub fn schedule_batch(&self) {
+        self.shared.new_batch.notify_one();
+    }
+
+    /// Waits for a call that goes on if the caller gives up.
+    pub fn watch(&self, ctx: &RequestContext, pending: &Pending) -> Result<Result<Answer>> {
+        let start = Instant::now();
+        loop {
+            if let Some(result) = pending.completion.wait_for(POLL_INTERVAL) {
+                return Ok(result);
+            }
+            let is_cancelled = ctx.is_cancelled();
+            let mut state = self.state();
+            state.check_outage(start, self.timeout)?;
+            // Only the server knows whether a lock was granted first.
+            if is_cancelled && !state.cancel(pending.sequence) {
+                return Err(Error::Interrupted);
+            }
+        }
+    }
+
+    /// Waits for a call, and abandons it if the caller gives up.
+    pub fn wait(&self, ctx: &RequestContext, pending: &Pending) -> Result<Answer> {
+        self.watch(ctx, pending).unwrap_or_else(|error| {
+            let mut state = self.state();
+            pending.completion.wait_for(Duration::ZERO).unwrap_or_else(|| {
+                state.abandon(pending.sequence);
+                Err(error)
+            })
+        })
+    }
+
+    /// Returns the state once more may be written.
+    pub fn state_for_writing(&self, ctx: &RequestContext) -> Result<MutexGuard<'_, State>> {
+        let (start, mut state) = (Instant::now(), self.state());
+        while state.writes.is_congested() {
+            state.check_outage(start, self.timeout)?;
+            let is_idle = self.shared.progress.wait_for(&mut state, POLL_INTERVAL).timed_out();
+            if is_idle && MutexGuard::unlocked(&mut state, || ctx.is_cancelled()) {
+                return Err(Error::Interrupted);
+            }
+        }
+        Ok(state)
+    }
+
+    /// Ends the session, which closes its handles.
+    pub fn close(&self) {
+        let mut state = self.state();
+        if !std::mem::replace(&mut state.is_closed, true) {
+            state.send(Body::Goodbye(pb::Empty {}));
+            self.shared.progress.wait_while_for(&mut state, |state| state.outage.is_none(), GOODBYE_TIMEOUT);
+        }
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+    }
+}
+
+impl Shared {
+    /// Reports the first round of attempts to `first`, and gives up only if that fails.
+    async fn stay_connected(self: Arc<Self>, first: mpsc::Sender<std::result::Result<(), ConnectError>>) {
+        let (mut first, mut index, mut backoff) = (Some(first), 0, BACKOFF.0);
+        while !self.state.lock().is_closed {
+            let started = Instant::now();
+            let error = match (self.connect_to_any(&mut index).await, first.take()) {
+                (Err(error), Some(first)) => return drop(first.send(Err(error))),
+                (Err(error), None) => error,
+                (Ok(connection), first) => {
+                    first.map(|first| first.send(Ok(())));
+                    let error = self.receive_all(connection).await;
+                    backoff = if started.elapsed() > BACKOFF.1 { Duration::ZERO } else { backoff };
+                    error
+                }
+            };
+            let delay = if error.kind == ConnectErrorKind::Refused { REFUSAL_BACKOFF } else { backoff };
+            self.disconnected(error);
+            tokio::time::sleep(delay.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
+            backoff = (backoff * 2).clamp(BACKOFF.0, BACKOFF.1);
+        }
+    }
+
+    fn disconnected(&self, error: ConnectError) {
+        let mut state = self.state.lock();
+        if !state.is_closed && state.outage.as_ref().is_none_or(|(_, last)| last.message != error.message) {
+            tracing::warn!("{error}; trying again");
+        }
+        state.disconnected(error);
+        self.progress.notify_all();
+    }
+
+    /// Tries each address once. The last one that worked comes first, because it may still have the session.
+    async fn connect_to_any(&self, index: &mut usize) -> std::result::Result<Connection, ConnectError> {
+        let mut errors = Vec::new();
+        for next in (0..self.dialer.count()).map(|offset| (*index + offset) % self.dialer.count()).collect::<Vec<_>>() {
+            let late = |_| ConnectError::unreachable(&self.dialer.name(next), "it does not start a session");
+            match tokio::time::timeout(WELCOME_TIMEOUT, self.connect(next)).await.map_err(late).flatten() {
+                Ok(connection) => {
+                    *index = next;
+                    return Ok(connection);
+                }
+                Err(error) => errors.push(error),
+            }
+        }
+        Err(most_telling(errors))
+    }
+
+    async fn connect(&self, index: usize) -> std::result::Result<Connection, ConnectError> {
+        let (name, mut client) = (self.dialer.name(index), self.dialer.dial(index).await?);
+        let failed = |status| ConnectError::of_status(&name, &status);
+        let (sender, outgoing) = tokio::sync::mpsc::unbounded_channel();
+        let (sent, hello) = (Instant::now(), self.state.lock().hello(self.subdir.clone(), self.read_only));
+        let _ = sender.send(pb::ClientMessage { body: Some(Body::Hello(hello)) });
+        let call = client.session(self.dialer.request(UnboundedReceiverStream::new(outgoing)));
+        let mut messages = call.await.map_err(failed)?.into_inner();
+        let mut message = messages.message().await.map_err(failed)?.unwrap_or_default();
+        let welcome = message.welcome.take().ok_or_else(|| ConnectError::unreachable(&name, "it sent no welcome"))?;
+        // A margin for clocks that run at different rates.
+        let lease = Duration::from_millis(welcome.lease_ms.into()).mul_f64(0.9);
+        let mut state = self.state.lock();
+        if state.outage.is_some() {
+            tracing::info!("connected to {name} again");
+        }
+        state.receive(message);
+        state.cache.extend_lease(sent + lease);
+        state.connected(name.clone(), &welcome, sender);
+        Ok(Connection { name, messages, lease })
+    }
+
+    /// Applies messages and renews the lease until the connection ends.
+    async fn receive_all(&self, Connection { name, mut messages, lease }: Connection) -> ConnectError {
+        let mut renewal = tokio::time::interval((lease / 4).clamp(Duration::from_millis(10), MAX_RENEWAL_INTERVAL));
+        renewal.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let (mut renewals, mut count) = (VecDeque::new(), 0);
+        loop {
+            let message = tokio::select! {
+                message = messages.message() => message,
+                _ = renewal.tick() => {
+                    count += 1;
+                    renewals.retain(|(_, sent): &(u64, Instant)| sent.elapsed() < lease);
+                    renewals.push_back((count, Instant::now()));
+                    self.state.lock().send(Body::Renew(count));
+                    continue;
+                }
+            };
+            let message = match message {
+                Ok(Some(message)) => message,
+                Ok(None) => return ConnectError::unreachable(&name, "it has ended the session"),
+                Err(status) => return ConnectError::of_status(&name, &status),
+            };
+            let renewed = renewals.iter().find(|(number, _)| *number == message.renewed).map(|(_, sent)| *sent);
+            let mut state = self.state.lock();
+            state.receive(message);
+            renewed.into_iter().for_each(|sent| state.cache.extend_lease(sent + lease));
+            self.progress.notify_all();
+        }
+    }
+
+    async fn send_batches(self: Arc<Self>) {
+        loop {
+            let next = self.state.lock().send_due_batches();
+            match next {
+                Some(due) => tokio::time::sleep_until(due.into()).await,
+                None => self.new_batch.notified().await,
+            }
+        }
+    }
+}

@@ -1,0 +1,272 @@
+//! [`State`]: the client's side of a session, without any I/O. It has the calls in flight, and applies what the server
+//! sends in the order of the stream.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use nexus_kernel::{Error, FileId, Result};
+use parking_lot::{Condvar, Mutex};
+use pb::client_message::Body;
+use tokio::sync::mpsc::UnboundedSender;
+
+use super::cache::Cache;
+use super::endpoint::{ConnectError, ConnectErrorKind};
+use super::handles::Handles;
+use super::writes::Writes;
+use crate::wire::{self, Code, Operation, pb};
+
+/// The most slots that the client uses, whatever the server offers.
+const MAX_SLOTS: u32 = 1024;
+
+/// A successful reply.
+#[derive(Clone)]
+pub struct Answer {
+    pub reply: Arc<pb::Reply>,
+    /// The file's generation when the reply arrived, if the server reports its next change.
+    pub generation: Option<u64>,
+}
+
+/// The result of a call, for any number of waiters.
+#[derive(Default)]
+pub struct Completion {
+    result: Mutex<Option<Result<Answer>>>,
+    done: Condvar,
+}
+
+impl Completion {
+    pub fn wait_for(&self, timeout: Duration) -> Option<Result<Answer>> {
+        let mut result = self.result.lock();
+        self.done.wait_while_for(&mut result, |result| result.is_none(), timeout);
+        result.clone()
+    }
+}
+
+/// A call that has been submitted.
+#[derive(Clone)]
+pub struct Pending {
+    pub sequence: u64,
+    pub completion: Arc<Completion>,
+}
+
+/// Who learns the result of a call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Audience {
+    /// A thread that waits.
+    Caller(u64),
+    /// The next close or fsync of the file, since the call was reported as done.
+    File,
+    /// Nobody. What the call opens or locks is given back.
+    Nobody,
+}
+
+struct Call {
+    /// It has a ticket once it has been sent.
+    request: pb::Request,
+    audience: Audience,
+    completion: Arc<Completion>,
+    is_cancelled: bool,
+}
+
+#[derive(Default)]
+pub struct State {
+    pub cache: Cache,
+    pub handles: Handles,
+    pub writes: Writes,
+    pub server: String,
+    pub principal: String,
+    /// Since when, and why, there is no connection.
+    pub outage: Option<(Instant, ConnectError)>,
+    pub connections: u64,
+    pub is_closed: bool,
+    /// The number of calls so far.
+    pub sequence: u64,
+
+    sender: Option<UnboundedSender<pb::ClientMessage>>,
+    calls: BTreeMap<u64, Call>,
+    unsent: VecDeque<u64>,
+    free_slots: Vec<u32>,
+    session: Bytes,
+    storage_epoch: Bytes,
+    zones: HashMap<u32, Bytes>,
+}
+
+impl State {
+    pub fn send(&self, body: Body) {
+        // If the connection has just broken, the call is sent again on the next.
+        if let Some(sender) = &self.sender {
+            let _ = sender.send(pb::ClientMessage { body: Some(body) });
+        }
+    }
+
+    /// Queues a call. Calls are sent in this order.
+    pub fn submit(&mut self, request: pb::Request, audience: Audience) -> Pending {
+        self.sequence += 1;
+        let pending = Pending { sequence: self.sequence, completion: Arc::default() };
+        let call = Call { request, audience, completion: pending.completion.clone(), is_cancelled: false };
+        self.calls.insert(self.sequence, call);
+        self.unsent.push_back(self.sequence);
+        self.pump();
+        pending
+    }
+
+    fn pump(&mut self) {
+        while self.sender.is_some()
+            && let Some(slot) = self.free_slots.last().copied()
+            && let Some(sequence) = self.unsent.pop_front()
+        {
+            let Some(call) = self.calls.get_mut(&sequence) else { continue };
+            let is_release = matches!(call.request.operation, Some(Operation::Release(_)));
+            match self.handles.check(call.request.handle) {
+                // The server may have opened it again, but a lost lock must stop its writes.
+                Err(error) if error != Error::BadHandle && !is_release => self.complete(sequence, Err(error)),
+                _ => {
+                    self.free_slots.pop();
+                    call.request.ticket = Some(pb::Ticket { slot, sequence });
+                    let request = call.request.clone();
+                    self.send(Body::Request(request));
+                }
+            }
+        }
+    }
+
+    /// Records that nobody waits for a call any more. One that has not been sent never will be, unless it unlocks.
+    pub fn abandon(&mut self, sequence: u64) {
+        self.cancel(sequence);
+        let Some(call) = self.calls.get_mut(&sequence) else { return };
+        call.audience = Audience::Nobody;
+        let unlocks = matches!(call.request.operation, Some(Operation::Flush(_) | Operation::Unlock(_)));
+        if call.request.ticket.is_none() && !unlocks {
+            self.complete(sequence, Err(Error::Interrupted));
+        }
+    }
+
+    /// Asks the server to stop waiting for a lock. Returns whether it can answer.
+    pub fn cancel(&mut self, sequence: u64) -> bool {
+        let call =
+            self.calls.get_mut(&sequence).filter(|call| matches!(call.request.operation, Some(Operation::Lock(_))));
+        let Some((ticket, call)) = call.and_then(|call| Some((call.request.ticket?, call))) else { return false };
+        if !std::mem::replace(&mut call.is_cancelled, true) {
+            self.send(Body::Cancel(ticket));
+        }
+        self.sender.is_some()
+    }
+
+    fn complete(&mut self, sequence: u64, result: Result<pb::Reply>) {
+        let Some(Call { request, audience, completion, .. }) = self.calls.remove(&sequence) else { return };
+        let file = FileId(request.file);
+        let result = result.and_then(|reply| self.handles.succeeded(&request, &reply).map(|()| reply));
+        let undo =
+            |operation| pb::Request { ticket: None, resolved_at: None, operation: Some(operation), ..request.clone() };
+        match (audience, &result, &request.operation) {
+            (.., Some(Operation::Release(_))) => self.handles.remove(request.handle),
+            (Audience::File, Err(error), _) => {
+                tracing::warn!("a change of inode {} has failed after its call returned: {error}", file.0);
+                self.handles.write_failed(file, error);
+            }
+            (Audience::Nobody, Ok(_), Some(Operation::Lock(lock))) => {
+                self.submit(undo(Operation::Unlock(*lock)), Audience::Nobody);
+            }
+            (
+                Audience::Nobody,
+                Ok(_),
+                Some(Operation::Open(_) | Operation::Create(_) | Operation::Tmpfile(_) | Operation::Opendir(_)),
+            ) => drop(self.submit(undo(Operation::Release(pb::Empty {})), Audience::Nobody)),
+            _ => {}
+        }
+        if audience == Audience::File {
+            self.writes.completed(&request, sequence);
+        }
+        let generation = self.cache.attr(file).map(|_| self.handles.generation(file));
+        *completion.result.lock() = Some(result.map(|reply| Answer { reply: Arc::new(reply), generation }));
+        completion.done.notify_all();
+    }
+
+    /// Applies a message of the server.
+    pub fn receive(&mut self, message: pb::ServerMessage) {
+        let zones = message.zones.iter().filter(|zone| zone.index <= u16::MAX.into() && zone.id.len() == 16);
+        self.zones.extend(zones.map(|zone| (zone.index, Bytes::copy_from_slice(&zone.id))));
+        self.cache.revoke(&message);
+        if message.revoke_all {
+            self.handles.all_changed();
+        }
+        message.changed.iter().for_each(|file| self.handles.changed(FileId(*file)));
+        message.grants.iter().for_each(|grant| self.cache.grant(grant));
+        let Some((ticket, reply)) = message.reply.and_then(|reply| Some((reply.ticket?, reply))) else { return };
+        let Some(call) = self.calls.get(&ticket.sequence).filter(|call| call.request.ticket == Some(ticket)) else {
+            return;
+        };
+        if let (Audience::Caller(thread), Some(Code::StalePath)) =
+            (call.audience, reply.error.as_ref().map(pb::Error::code))
+        {
+            self.cache.refused(thread);
+        }
+        self.free_slots.push(ticket.slot);
+        self.complete(ticket.sequence, reply.error.as_ref().map(wire::error_from_wire).map_or(Ok(reply), Err));
+        self.pump();
+    }
+
+    /// The first message of a connection.
+    pub fn hello(&self, subdir: Bytes, read_only: bool) -> pb::Hello {
+        let zones = self.zones.iter().map(|(index, id)| pb::Zone { index: *index, id: id.clone() }).collect();
+        let (session, handles, moves) = (self.session.clone(), self.handles.to_reopen(), self.cache.moves());
+        pb::Hello { session, subdir, read_only, zones, handles, moves }
+    }
+
+    /// Goes on with the calls in flight on a new connection.
+    pub fn connected(&mut self, server: String, welcome: &pb::Welcome, sender: UnboundedSender<pb::ClientMessage>) {
+        let sent: Vec<_> = self.calls.values().filter_map(|call| call.request.ticket).collect();
+        let is_resumed = self.session == welcome.session;
+        if !is_resumed {
+            self.handles.session_lost(&welcome.lost_handles, self.storage_epoch == welcome.storage_epoch);
+            self.free_slots = (0..welcome.slots.min(MAX_SLOTS)).rev().collect();
+            sent.iter().rev().for_each(|ticket| self.restart(ticket.sequence));
+        }
+        (self.session, self.storage_epoch) = (welcome.session.to_vec().into(), welcome.storage_epoch.to_vec().into());
+        (self.server, self.principal) = (server, welcome.principal.clone());
+        (self.sender, self.outage, self.connections) = (Some(sender), None, self.connections + 1);
+        for (ticket, call) in
+            sent.iter().filter(|_| is_resumed).filter_map(|at| Some((*at, self.calls.get(&at.sequence)?)))
+        {
+            self.send(Body::Request(call.request.clone()));
+            if call.is_cancelled {
+                self.send(Body::Cancel(ticket));
+            }
+        }
+        self.pump();
+    }
+
+    /// Decides about a call whose session has ended before it was answered.
+    fn restart(&mut self, sequence: u64) {
+        let Some(call) = self.calls.get_mut(&sequence) else { return };
+        if call.request.operation.as_ref().is_some_and(wire::is_change) {
+            let unknown = "the session ended before the server answered, so the change may or may not have been made";
+            self.complete(sequence, Err(Error::Unavailable(unknown.to_owned())));
+        } else if call.is_cancelled {
+            self.complete(sequence, Err(Error::Interrupted));
+        } else {
+            call.request.ticket = None;
+            self.unsent.push_front(sequence);
+        }
+    }
+
+    pub fn disconnected(&mut self, error: ConnectError) {
+        self.sender = None;
+        self.outage = Some((self.outage.take().map_or_else(Instant::now, |(since, _)| since), error));
+        self.cache.end_lease();
+        self.handles.all_changed();
+    }
+
+    /// Fails if a call that began at `start` should stop waiting for a connection.
+    pub fn check_outage(&self, start: Instant, timeout: Duration) -> Result<()> {
+        match &self.outage {
+            _ if self.is_closed => Err(Error::Unavailable("the connection to the server is closed".to_owned())),
+            Some((_, error)) if error.kind == ConnectErrorKind::Refused => Err(Error::AccessDenied),
+            Some((since, error)) if start.max(*since).elapsed() >= timeout => {
+                Err(Error::Unavailable(error.to_string()))
+            }
+            _ => Ok(()),
+        }
+    }
+}

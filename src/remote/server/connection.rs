@@ -1,0 +1,131 @@
+//! [`Connection`]: HTTP/2 on one socket, and the admission of its client.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use parking_lot::Mutex;
+use pb::file_system_server::{FileSystemServer, SERVICE_NAME};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpListener;
+use tokio_rustls::TlsAcceptor;
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+use tonic_health::ServingStatus;
+use tower_service::Service;
+
+use super::quota::Ticket;
+use super::{Login, Refusal, Shared};
+use crate::wire::{FRAME_BYTES, KEEPALIVE, MAX_REQUEST_BYTES, WINDOW_BYTES, pb};
+
+/// How long a connection may stay open without a valid token.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most bytes of headers. A bearer token with many claims has a few kilobytes.
+const MAX_HEADER_BYTES: u32 = 80 << 10;
+
+pub struct Connection {
+    pub server: Arc<Shared>,
+    /// The client's IP address, or `local`.
+    pub address: String,
+    /// Set for a local client, which the daemon has identified.
+    local: Option<Arc<dyn Login>>,
+    /// What the connection counts against, and whether that is its principal's quota.
+    quota: Mutex<(Option<Ticket>, bool)>,
+}
+
+/// Accepts connections until the runtime stops.
+pub async fn accept_all(server: Arc<Shared>, listener: TcpListener, tls: TlsAcceptor) {
+    loop {
+        let (socket, peer) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!("cannot accept a client: {error}");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                continue;
+            }
+        };
+        let address = peer.ip().to_canonical().to_string();
+        let Some(quota) = server.anonymous.take(&address) else {
+            server.refusals.fetch_add(1, Ordering::Relaxed);
+            continue;
+        };
+        let quota = Mutex::new((Some(quota), false));
+        let (connection, tls) = (Connection { server: server.clone(), address, local: None, quota }, tls.clone());
+        tokio::spawn(async move {
+            let _ = socket.set_nodelay(true);
+            match tokio::time::timeout(LOGIN_TIMEOUT, tls.accept(socket)).await {
+                Ok(Ok(stream)) => connection.serve(stream).await,
+                _ => tracing::debug!("the TLS handshake with {} has failed", connection.address),
+            }
+        });
+    }
+}
+
+impl Connection {
+    pub fn local(server: Arc<Shared>, login: Arc<dyn Login>) -> Connection {
+        Connection { server, address: "local".to_owned(), local: Some(login), quota: Mutex::default() }
+    }
+
+    pub async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
+        let this = Arc::new(self);
+        let files = FileSystemServer::from_arc(this.clone()).max_decoding_message_size(MAX_REQUEST_BYTES);
+        let (reporter, health) = tonic_health::server::health_reporter();
+        reporter.set_service_status(SERVICE_NAME, ServingStatus::Serving).await;
+        let health = health.max_decoding_message_size(1024);
+        let route = service_fn(move |request: http::Request<hyper::body::Incoming>| {
+            match request.uri().path().starts_with("/grpc.health.") {
+                true => health.clone().call(request),
+                false => files.clone().call(request),
+            }
+        });
+        let mut http = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+        http.timer(TokioTimer::new()).keep_alive_interval(KEEPALIVE * 2).keep_alive_timeout(KEEPALIVE * 4);
+        http.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
+        // With one call at a time, the limits on connections also bound calls and their memory.
+        http.max_frame_size(FRAME_BYTES).max_header_list_size(MAX_HEADER_BYTES).max_concurrent_streams(1);
+        let mut serving = std::pin::pin!(http.serve_connection(TokioIo::new(stream), route));
+        let result = match tokio::time::timeout(LOGIN_TIMEOUT, &mut serving).await {
+            Ok(result) => result,
+            Err(_) if this.quota.lock().1 => serving.await,
+            Err(_) => Ok(()),
+        };
+        if let Err(error) = result {
+            tracing::debug!("the connection of {} has failed: {error}", this.address);
+        }
+    }
+
+    /// Identifies the caller, and counts the connection against its quota.
+    pub async fn admit(&self, headers: &MetadataMap) -> Result<Arc<dyn Login>, Status> {
+        let login = match &self.local {
+            Some(login) => login.clone(),
+            None => {
+                let header = headers.get("authorization").and_then(|value| value.to_str().ok());
+                let token = header.and_then(|value| value.strip_prefix("Bearer "));
+                let token = crate::tls::strip_pin(token.ok_or_else(|| Status::unauthenticated("a token is needed"))?);
+                let (backend, token, address) = (self.server.backend.clone(), token.to_owned(), self.address.clone());
+                blocking(move || backend.login(&token, &address).map_err(status_of)).await?
+            }
+        };
+        let (mut quota, connections) = (self.quota.lock(), &self.server.connections);
+        if !quota.1 {
+            let refusal = || Status::resource_exhausted(connections.explain(login.principal(), "connections"));
+            *quota = (Some(connections.take(login.principal()).ok_or_else(refusal)?), true);
+        }
+        Ok(login)
+    }
+}
+
+pub fn status_of(refusal: Refusal) -> Status {
+    match refusal {
+        Refusal::Denied(reason) => Status::unauthenticated(reason),
+        Refusal::Unavailable(reason) => Status::unavailable(reason),
+    }
+}
+
+pub async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    tokio::task::spawn_blocking(work).await.map_err(|_| Status::unavailable("the server is stopping"))?
+}

@@ -1,0 +1,430 @@
+//! [`Execution`]: validates one request, calls the file system, and collects the reply and its grants.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use nexus_kernel::command::NewKind;
+use nexus_kernel::fs::{Attr, DirEntry, LockRequest, LockTicket, Seek, XattrFlags};
+use nexus_kernel::model::mode::{S_ISGID, S_ISUID, S_IXGRP};
+use nexus_kernel::model::{FileKind, LAST_BYTE, MAX_FILE_BYTES, Protection};
+use nexus_kernel::vfs::{Barrier, CachePolicy, Groups, Handle, OpenFlags, Opened, Position, Resolved, is_attached};
+use nexus_kernel::{Error, FileId, RequestContext, Result};
+
+use super::files::{Files, Open};
+use super::outbox::{Offer, Since};
+use crate::wire::{self, Code, MAX_DATA_BYTES, Operation, pb};
+
+/// How much content the reply to a read-only open has.
+const INLINE_BYTES: usize = 128 << 10;
+/// The most entries in one reply.
+const PAGE_ENTRIES: usize = 512;
+/// The most that one copy moves, so that it occupies a thread only briefly.
+const MAX_COPY_BYTES: u64 = 1 << 30;
+
+/// The most memory that the reply to an operation takes.
+pub fn reply_bytes(operation: &Operation) -> usize {
+    match operation {
+        Operation::Read(range) => range.length.min(MAX_DATA_BYTES as u64) as usize,
+        Operation::Opendir(_) | Operation::Readdir(_) => PAGE_ENTRIES << 10,
+        Operation::Open(_) | Operation::Getxattr(_) | Operation::Listxattr(_) => INLINE_BYTES,
+        _ => 4096,
+    }
+}
+
+pub struct Execution<'a> {
+    files: &'a Files,
+    request: &'a pb::Request,
+    is_admin: bool,
+    /// From before the call.
+    start: Since,
+    is_path_stale: bool,
+    reply: pb::Reply,
+    offers: Vec<Offer>,
+}
+
+/// Runs a request. Returns its reply, and the arguments for [`Outbox::reply`](super::outbox::Outbox::reply).
+pub fn execute(
+    files: &Files,
+    request: &pb::Request,
+    is_admin: bool,
+    cancel: &LockTicket,
+) -> (pb::Reply, (Vec<Offer>, Since)) {
+    let (start, reply) = (files.outbox.lock().now(), pb::Reply::default());
+    let mut execution = Execution { files, request, is_admin, start, is_path_stale: false, reply, offers: Vec::new() };
+    let nobody = pb::Caller::default();
+    let caller = request.caller.as_ref().unwrap_or(&nobody);
+    let mut ctx = RequestContext::new(caller.uid, caller.gid).with_umask(caller.umask & 0o777).with_cancel(cancel);
+    (ctx.groups, ctx.drops_privileges) = (Groups::List(&caller.groups), caller.drops_privileges);
+    if let Err(error) = request.operation.as_ref().ok_or(Error::NotSupported).and_then(|op| execution.run(ctx, op)) {
+        if matches!(error, Error::Io(_) | Error::Corrupt(_) | Error::UnknownVersion(_) | Error::NoMajority(_)) {
+            tracing::error!("a client's request failed: {error}");
+        }
+        let mut error = wire::error_to_wire(&error);
+        if execution.is_path_stale {
+            error.set_code(Code::StalePath);
+        }
+        execution.reply = pb::Reply { error: Some(error), ..pb::Reply::default() };
+    }
+    (pb::Reply { ticket: request.ticket, ..execution.reply }, (execution.offers, start))
+}
+
+impl Execution<'_> {
+    fn run(&mut self, ctx: RequestContext<'_>, operation: &Operation) -> Result<()> {
+        use Operation as Op;
+        match operation {
+            Op::Release(_) => self.files.release(self.request.handle),
+            Op::Read(_) | Op::Write(_) | Op::Flush(_) | Op::Fallocate(_) | Op::Seek(_) | Op::Copy(_) | Op::Lock(_) => {
+                self.on_handle(ctx, self.files.handle(self.request.handle)?, operation)
+            }
+            _ => {
+                let file = self.files.resolve(self.request.file);
+                // Another file may be at the path by now, which is what the client wants.
+                if matches!(file, Err(Error::Stale)) && self.request.resolved_at.is_some() {
+                    self.is_path_stale = true;
+                }
+                self.on_file(&ctx, file?, operation)
+            }
+        }
+    }
+
+    fn on_file(&mut self, ctx: &RequestContext<'_>, file: FileId, operation: &Operation) -> Result<()> {
+        let (files, fs, number) = (self.files, self.files.fs(), self.request.handle);
+        let open = || files.handle(number).ok().filter(|open| open.file == file).ok_or(Error::BadHandle);
+        let handle = || (number != 0).then(|| open().map(|open| open.handle)).transpose();
+        if !matches!(operation, Operation::Lookup(_)) {
+            self.check_path(file)?;
+        }
+        match operation {
+            Operation::Lookup(name) => self.lookup(ctx, file, name)?,
+            Operation::Getattr(_) => {
+                let attr = fs.getattr(ctx, file, handle()?)?;
+                self.answer(&attr, 0)?;
+                // In a bucket, a handle keeps the version that it has opened.
+                if number == 0 || !is_attached(file) {
+                    self.offer(&attr, None, self.start);
+                }
+            }
+            Operation::Setattr(change) => {
+                let mut change = wire::set_attr_from_wire(change)?;
+                let is_dir = fs.cache().peek(file).is_some_and(|inode| inode.is_dir());
+                change.mode = change.mode.map(|mode| self.allowed_mode(mode, is_dir));
+                let ctx = if change.size.is_some() { self.writing(ctx) } else { *ctx };
+                let attr = self.change(&[file], || fs.setattr(&ctx, file, handle()?, &change))?;
+                self.answer(&attr, 0)?;
+            }
+            Operation::SetProtection(pb::Protection { immutable, append_only }) => {
+                self.require_admin(true)?;
+                let protection = Protection { immutable: *immutable, append_only: *append_only };
+                self.change(&[file], || fs.set_protection(ctx, file, protection))?;
+            }
+            Operation::Readlink(_) => self.reply.data = fs.readlink(ctx, file)?,
+            Operation::Mknod(mknod) => {
+                let kind = wire::new_kind_from_wire(mknod)?;
+                // The character device 0:0 is the whiteout of overlayfs, which anybody may create.
+                self.require_admin(matches!(kind, NewKind::BlockDevice(_) | NewKind::CharDevice(1..)))?;
+                let mode = self.allowed_mode(mknod.mode, kind == NewKind::Directory);
+                let attr = self.change(&[file], || fs.mknod(ctx, file, &mknod.name, kind, mode))?;
+                self.named(&attr, &mknod.name)?;
+            }
+            Operation::Link(to) => {
+                let dir = files.resolve(to.dir)?;
+                let attr = self.change(&[file, dir], || fs.link(ctx, file, dir, &to.name))?;
+                self.answer(&attr, 1)?;
+            }
+            Operation::Unlink(name) => self.remove(&[(file, name)], || fs.unlink(ctx, file, name))?,
+            Operation::Rmdir(name) => self.remove(&[(file, name)], || fs.rmdir(ctx, file, name))?,
+            Operation::Rename(rename) => {
+                let (to, mode) = (rename.to.as_ref().ok_or(Error::Invalid)?, wire::rename_from_wire(rename.mode)?);
+                let (from, to) = ((file, &*rename.name), (files.resolve(to.dir)?, &*to.name));
+                self.remove(&[from, to], || fs.rename(ctx, from, to, mode, rename.whiteout))?;
+            }
+            Operation::Open(open) => self.open(ctx, file, open)?,
+            Operation::Create(create) => {
+                files.check_new_handle(number)?;
+                let (mode, flags) = (self.allowed_mode(create.mode, false), wire::flags_from_wire(create.flags)?);
+                let (attr, opened) = self.change(&[file], || fs.create(ctx, file, &create.name, mode, flags))?;
+                self.opened(attr.node, opened, flags);
+                self.named(&attr, &create.name)?;
+            }
+            Operation::Tmpfile(mode) => {
+                files.check_new_handle(number)?;
+                let (attr, opened) = fs.tmpfile(ctx, file, self.allowed_mode(*mode, false))?;
+                self.opened(attr.node, opened, OpenFlags::READ_WRITE);
+                self.answer(&attr, 1)?;
+            }
+            Operation::Fsync(data_only) => match handle()? {
+                Some(handle) if open()?.flags.is_none() => fs.fsyncdir(ctx, file, handle)?,
+                handle => fs.fsync(ctx, file, handle.unwrap_or(Handle::NONE), *data_only)?,
+            },
+            Operation::Opendir(_) => {
+                files.check_new_handle(number)?;
+                let handle = fs.opendir(ctx, file)?;
+                files.insert(number, Open { file, handle, flags: None });
+                self.list(ctx, (file, handle), 0).inspect_err(|_| drop(files.release(number)))?;
+            }
+            Operation::Readdir(cookie) => self.list(ctx, (file, open()?.handle), *cookie)?,
+            Operation::Statfs(_) => self.reply.stats = Some(wire::stats_to_wire(fs.statfs(ctx, file)?)),
+            Operation::Getxattr(name) => self.reply.data = fs.getxattr(ctx, file, name)?,
+            Operation::Listxattr(_) => self.reply.data = fs.listxattr(ctx, file)?.into(),
+            Operation::Setxattr(set) => {
+                self.require_admin(is_privileged(&set.name))?;
+                let flags = XattrFlags { mode: wire::xattr_from_wire(set.mode)?, kill_setgid: set.kill_setgid };
+                self.change(&[file], || fs.setxattr(ctx, file, &set.name, &set.value, flags))?;
+            }
+            Operation::Removexattr(name) => {
+                self.require_admin(is_privileged(name) && name != "security.capability")?;
+                self.change(&[file], || fs.removexattr(ctx, file, name))?;
+            }
+            Operation::TestLock(lock) => {
+                let found = fs.test_lock(ctx, file, &self.lock(lock)?)?.map(|found| found.lock);
+                self.reply.conflict = found.map(|found| pb::Lock {
+                    exclusive: found.exclusive,
+                    start: found.start,
+                    end: found.end,
+                    ..pb::Lock::default()
+                });
+            }
+            Operation::Unlock(lock) => fs.unlock(ctx, file, &self.lock(lock)?)?,
+            _ => return Err(Error::NotSupported),
+        }
+        Ok(())
+    }
+
+    fn on_handle(&mut self, ctx: RequestContext<'_>, open: Open, operation: &Operation) -> Result<()> {
+        let (fs, Open { file, handle, flags }) = (self.files.fs(), open);
+        let (flags, ctx) = (flags.ok_or(Error::BadHandle)?, &self.writing(&ctx));
+        if wire::is_change(operation) && !flags.write {
+            return Err(Error::BadHandle);
+        }
+        match operation {
+            Operation::Read(range) => {
+                let length = usize::try_from(range.length).ok().filter(|length| *length <= MAX_DATA_BYTES);
+                self.files.outbox.lock().watch(file);
+                self.reply.data = self.read(ctx, open, range.offset, length.ok_or(Error::Invalid)?)?;
+            }
+            Operation::Write(write) => {
+                self.reply.number = self.change(&[file], || {
+                    let mut done = 0;
+                    // The client has told its caller that all of it is written.
+                    while let Some(rest) = write.data.get(done..).filter(|rest| !rest.is_empty()) {
+                        let at = write.offset.map(|offset| Position::At(offset.saturating_add(done as u64)));
+                        match fs.write(ctx, file, handle, at.unwrap_or(Position::End), rest)? {
+                            0 => return Err(Error::NoSpace),
+                            written => done += written,
+                        }
+                    }
+                    Ok(done as u64)
+                })?;
+            }
+            Operation::Flush(owner) => {
+                let flush = || fs.flush(ctx, file, handle, self.files.lock_owner(*owner));
+                // Closing a file in a bucket uploads it, which changes its attributes.
+                if flags.write && is_attached(file) { self.change(&[file], flush)? } else { flush()? }
+            }
+            Operation::Fallocate(fallocate) => {
+                let pb::Range { offset, length } = fallocate.range.ok_or(Error::Invalid)?;
+                let op = wire::range_op_from_wire(fallocate.mode)?;
+                self.change(&[file], || fs.fallocate(ctx, file, handle, op, (offset, length)))?;
+            }
+            Operation::Seek(seek) => {
+                let what = if seek.hole { Seek::Hole } else { Seek::Data };
+                self.reply.number = fs.seek(ctx, file, handle, seek.offset, what)?;
+            }
+            Operation::Copy(copy) => {
+                let (source, range) = (self.files.handle(copy.source_handle)?, copy.source.ok_or(Error::Invalid)?);
+                let (from, to) = ((source.file, source.handle, range.offset), (file, handle, copy.offset));
+                let length = range.length.min(MAX_COPY_BYTES);
+                self.reply.number = self.change(&[file], || fs.copy_file_range(ctx, from, to, length))?;
+            }
+            Operation::Lock(lock) => fs.lock(ctx, file, handle, &self.lock(lock)?, lock.wait)?,
+            _ => return Err(Error::NotSupported),
+        }
+        Ok(())
+    }
+
+    /// Fails if the client has reached `file` by a cached name that another one has moved since.
+    fn check_path(&mut self, file: FileId) -> Result<()> {
+        let Some(resolved_at) = self.request.resolved_at else { return Ok(()) };
+        self.files.fs().cache().catch_up(file, Barrier::Renames)?;
+        self.is_path_stale = self.files.outbox.lock().has_moved(file, resolved_at);
+        if self.is_path_stale { Err(Error::Stale) } else { Ok(()) }
+    }
+
+    fn lookup(&mut self, ctx: &RequestContext<'_>, dir: FileId, name: &[u8]) -> Result<()> {
+        let name = if dir == self.files.export.root && name == b".." { b"." } else { name };
+        // A path that is found is checked by the call that uses it.
+        let attr = match self.files.fs().lookup(ctx, dir, name) {
+            Err(error) => return self.check_path(dir).and(Err(error)),
+            Ok(attr) => attr,
+        };
+        self.answer(&attr, 1)?;
+        self.offer(&attr, Some(name), self.start);
+        Ok(())
+    }
+
+    fn open(&mut self, ctx: &RequestContext<'_>, file: FileId, open: &pb::Open) -> Result<()> {
+        let (files, flags) = (self.files, wire::flags_from_wire(open.flags)?);
+        files.check_new_handle(self.request.handle)?;
+        let writing = self.writing(ctx);
+        let call = || files.fs().open(&writing, file, flags);
+        let opened = if flags.truncate { self.change(&[file], call)? } else { call()? };
+        self.opened(file, opened, flags);
+        // The open has waited for the changes of other nodes.
+        if !flags.truncate {
+            self.check_path(file).inspect_err(|_| drop(files.release(self.request.handle)))?;
+        }
+        if flags.read && !flags.write && (open.cached_version.is_none() || open.cached_version != opened.version) {
+            let since = files.outbox.lock().now();
+            let data = self.read(ctx, Open { file, handle: opened.handle, flags: Some(flags) }, 0, INLINE_BYTES);
+            self.reply.is_complete = data.as_ref().is_ok_and(|data| data.len() < INLINE_BYTES);
+            self.reply.data = data.unwrap_or_default();
+            // The client keeps the content only if this is granted.
+            self.refresh(file, None, since);
+        } else {
+            let since = files.outbox.lock().now();
+            self.refresh(file, None, since);
+        }
+        Ok(())
+    }
+
+    fn opened(&mut self, file: FileId, opened: Opened, flags: OpenFlags) {
+        self.files.insert(self.request.handle, Open { file, handle: opened.handle, flags: Some(flags) });
+        let writes_through = self.files.fs().cache().policy(file) == CachePolicy::Local;
+        self.reply.opened = Some(pb::Opened { version: opened.version, writes_through });
+    }
+
+    fn read(&self, ctx: &RequestContext<'_>, open: Open, offset: u64, length: usize) -> Result<Bytes> {
+        let mut data = vec![0; length];
+        let read = self.files.fs().read(ctx, open.file, open.handle, offset.min(MAX_FILE_BYTES), &mut data)?;
+        data.truncate(read);
+        Ok(data.into())
+    }
+
+    fn list(&mut self, ctx: &RequestContext<'_>, (dir, handle): (FileId, Handle), mut cookie: u64) -> Result<()> {
+        let (files, mut entries) = (self.files, Vec::<DirEntry>::new());
+        let since = files.outbox.lock().now();
+        while !self.reply.is_complete && entries.len() < PAGE_ENTRIES {
+            let before = entries.len();
+            let listed = files.fs().readdir(ctx, dir, handle, cookie, true, &mut |entry| {
+                if entries.len() == PAGE_ENTRIES {
+                    return ControlFlow::Break(());
+                }
+                entries.push(entry);
+                ControlFlow::Continue(())
+            });
+            match listed {
+                // The next request meets the error again.
+                Err(_) if !entries.is_empty() => break,
+                listed => listed?,
+            }
+            self.reply.is_complete = entries.len() == before;
+            cookie = entries.last().map_or(cookie, |entry| entry.cookie);
+        }
+        for DirEntry { cookie, node, kind, name, attr } in entries {
+            let id = if attr.is_some() { files.hold(node, 1) } else { files.zones.to_client(node) };
+            let file = id.ok().filter(|_| dir != files.export.root || name != "..").unwrap_or(FileId::ROOT.0);
+            attr.inspect(|attr| self.offer(attr, Some(&name), self.start));
+            self.reply.entries.push(pb::DirEntry { cookie, file, kind: kind.mode_bits(), name });
+        }
+        self.refresh(dir, None, since);
+        Ok(())
+    }
+
+    /// Runs a change, and replaces the client's attributes of `files`. The volume tells only other sessions.
+    fn change<T>(&mut self, files: &[FileId], change: impl FnOnce() -> Result<T>) -> Result<T> {
+        let result = change();
+        let since = {
+            let mut outbox = self.files.outbox.lock();
+            files.iter().for_each(|file| outbox.changed(*file));
+            outbox.now()
+        };
+        files.iter().for_each(|file| self.refresh(*file, None, since));
+        result
+    }
+
+    /// Runs a change that may remove or replace these names.
+    fn remove(&mut self, entries: &[(FileId, &[u8])], change: impl FnOnce() -> Result<()>) -> Result<()> {
+        let files = self.files;
+        // Below the view, which would record a denial for a hidden name.
+        let find = |&(dir, name): &(FileId, &[u8])| match is_attached(dir) {
+            true => Resolved::lookup(files.fs(), &RequestContext::ROOT, dir, name).ok().map(|found| found.id()),
+            false => files.export.volume.lookup(dir, name).ok().map(|attr| attr.node),
+        };
+        let previous: Vec<_> = entries.iter().filter_map(find).collect();
+        let dirs: Vec<_> = entries.iter().map(|(dir, _)| *dir).collect();
+        self.change(&dirs, || {
+            let result = change();
+            if result.as_ref().is_ok() || result.as_ref().is_err_and(Error::is_indeterminate) {
+                for file in previous {
+                    files.outbox.lock().unnamed(file, true);
+                    // Frees a file that nobody holds.
+                    files.fs().forget(file, 0);
+                }
+            }
+            result
+        })
+    }
+
+    /// Puts attributes into the reply, for which the call has taken `references`.
+    fn answer(&mut self, attr: &Attr, references: u64) -> Result<()> {
+        self.reply.attr = Some(wire::attr_to_wire(self.files.hold(attr.node, references)?, &attr.inode));
+        Ok(())
+    }
+
+    /// Answers with a file that was just created. Its attributes are read again, because a zone reports the creation too.
+    fn named(&mut self, attr: &Attr, name: &[u8]) -> Result<()> {
+        self.answer(attr, 1)?;
+        let since = self.files.outbox.lock().now();
+        self.refresh(attr.node, Some(name), since);
+        Ok(())
+    }
+
+    fn refresh(&mut self, file: FileId, name: Option<&[u8]>, since: Since) {
+        if let Ok(attr) = self.files.fs().getattr(&RequestContext::ROOT, file, None) {
+            self.offer(&attr, name, since);
+        }
+    }
+
+    /// Offers to let the client cache attributes, and the file's name in the request's directory.
+    fn offer(&mut self, attr: &Attr, name: Option<&[u8]>, since: Since) {
+        let ttl_ms = match self.files.fs().cache().policy(attr.node) {
+            CachePolicy::Local | CachePolicy::Replicated { strict: false } => 0,
+            CachePolicy::Expires { ttl, .. } if ttl.as_millis() > 0 => ttl.as_millis().min(u32::MAX.into()) as u32,
+            _ => return,
+        };
+        let Ok(id) = self.files.zones.to_client(attr.node) else { return };
+        // The name of a snapshot goes without notice.
+        let is_snapshot = self.files.export.volume.router().is_view(attr.node.zone());
+        let name = name.filter(|name| !matches!(*name, b"." | b"..") && !is_snapshot).unwrap_or_default();
+        let (wire_attr, name) = (Some(wire::attr_to_wire(id, &attr.inode)), Bytes::copy_from_slice(name));
+        let grant = pb::Grant { attr: wire_attr, dir: self.request.file, name, ttl_ms };
+        let leads_on = matches!(attr.inode.kind, FileKind::Directory | FileKind::Symlink);
+        self.offers.push(Offer { file: attr.node, grant, since, leads_on });
+    }
+
+    fn lock(&self, lock: &pb::Lock) -> Result<LockRequest> {
+        let pb::Lock { owner, flock, exclusive, start, end, .. } = *lock;
+        let (owner, end) = (self.files.lock_owner(owner), end.min(LAST_BYTE));
+        // The client's process id would name another process here.
+        (start <= end).then_some(LockRequest { owner, flock, pid: 0, exclusive, start, end }).ok_or(Error::Invalid)
+    }
+
+    fn require_admin(&self, is_needed: bool) -> Result<()> {
+        if is_needed && !self.is_admin { Err(Error::NotPermitted) } else { Ok(()) }
+    }
+
+    /// A client can claim any user id, so a program that it writes must not run with that user's rights.
+    fn allowed_mode(&self, mode: u32, is_dir: bool) -> u32 {
+        let privileged = if mode & S_IXGRP == 0 { S_ISUID } else { S_ISUID | S_ISGID };
+        mode & 0o7777 & if self.is_admin || is_dir { !0 } else { !privileged }
+    }
+
+    /// The context for a change of content.
+    fn writing<'c>(&self, ctx: &RequestContext<'c>) -> RequestContext<'c> {
+        ctx.with_drops_privileges(ctx.drops_privileges || !self.is_admin)
+    }
+}
+
+fn is_privileged(xattr: &[u8]) -> bool {
+    xattr.starts_with(b"security.") || xattr.starts_with(b"trusted.")
+}

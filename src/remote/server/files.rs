@@ -1,0 +1,168 @@
+//! [`Files`]: the handles and references of one session. Dropping it releases them, and with them the session's locks.
+
+use std::collections::{HashMap, HashSet};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+
+use nexus_kernel::vfs::{Handle, OpenFlags, is_attached};
+use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result, ZoneIndex};
+use parking_lot::Mutex;
+
+use super::Export;
+use super::outbox::Outbox;
+use super::zones::ZoneMap;
+use crate::wire::{self, pb};
+
+const ROOT: &RequestContext = &RequestContext::ROOT;
+
+/// An open file, or without flags a directory.
+#[derive(Clone, Copy)]
+pub struct Open {
+    pub file: FileId,
+    pub handle: Handle,
+    pub flags: Option<OpenFlags>,
+}
+
+pub struct Files {
+    pub zones: ZoneMap,
+    pub outbox: Arc<Mutex<Outbox>>,
+    /// By the client's number.
+    handles: Mutex<HashMap<u64, Open>>,
+    max_handles: usize,
+    /// Keeps the client from naming the lock owners of others.
+    owner_key: RandomState,
+    pub export: Export,
+}
+
+impl Files {
+    pub fn new(export: Export, run: [u8; 16], hello: &pb::Hello, max_handles: usize) -> Result<Files> {
+        let outbox = Arc::new(Mutex::new(Outbox::new(hello.moves)));
+        let zones = ZoneMap::new((export.volume.clone(), export.root), run, &hello.zones, outbox.clone());
+        let files =
+            Files { zones, outbox, handles: Mutex::default(), max_handles, owner_key: RandomState::new(), export };
+        files.hold(files.export.root, 0).map(|_| files)
+    }
+
+    pub fn fs(&self) -> &dyn FileSystem {
+        &*self.export.fs
+    }
+
+    pub fn lock_owner(&self, owner: u64) -> u64 {
+        self.owner_key.hash_one(owner)
+    }
+
+    /// Records that the client gets to know a file, with `references` that a call has taken. Returns the client's id.
+    pub fn hold(&self, file: FileId, references: u64) -> Result<u64> {
+        let id = self.zones.to_client(file).inspect_err(|_| self.fs().forget(file, references))?;
+        if self.outbox.lock().is_full() {
+            let open: HashSet<_> = self.handles.lock().values().map(|open| open.file).collect();
+            self.release_all(|file| file == self.export.root || open.contains(&file));
+        }
+        self.outbox.lock().hold(file, id, references);
+        Ok(id)
+    }
+
+    fn release_all(&self, is_kept: impl Fn(FileId) -> bool) {
+        let released = self.outbox.lock().release_all(is_kept);
+        released.into_iter().for_each(|(file, references)| self.fs().forget(file, references));
+    }
+
+    /// Translates a client's id. One that the session does not know, as after a restart, must be visible.
+    pub fn resolve(&self, id: u64) -> Result<FileId> {
+        let file = self.zones.to_server(id)?;
+        if !self.outbox.lock().holds(file) {
+            match self.fs().lookup(ROOT, file, b".") {
+                Err(Error::NotFound) => return Err(Error::Stale),
+                found => self.hold(found?.node, 1)?,
+            };
+        }
+        Ok(file)
+    }
+
+    /// Lets go of the files that were removed a while ago and are not open, so that their space is freed.
+    pub fn release_removed(&self) {
+        let mut removed = self.outbox.lock().take_removed();
+        removed.retain(|file| self.is_removed(*file) || is_attached(*file) && self.fs().cache().peek(*file).is_none());
+        if removed.is_empty() {
+            return;
+        }
+        let open: HashSet<_> = self.handles.lock().values().map(|open| open.file).collect();
+        for file in removed.into_iter().filter(|file| !open.contains(file) && *file != self.export.root) {
+            let references = self.outbox.lock().release(file);
+            references.into_iter().for_each(|references| self.fs().forget(file, references));
+        }
+    }
+
+    fn is_removed(&self, file: FileId) -> bool {
+        self.fs().cache().peek(file).is_none_or(|inode| inode.nlink == 0)
+    }
+
+    pub fn handle(&self, number: u64) -> Result<Open> {
+        self.handles.lock().get(&number).copied().ok_or(Error::BadHandle)
+    }
+
+    pub fn handle_count(&self) -> usize {
+        self.handles.lock().len()
+    }
+
+    pub fn has_open_files_in(&self, zone: ZoneIndex) -> bool {
+        self.export.root.zone() == zone || self.handles.lock().values().any(|open| open.file.zone() == zone)
+    }
+
+    /// Fails unless the client may open something more under this number.
+    pub fn check_new_handle(&self, number: u64) -> Result<()> {
+        match self.max_handles {
+            _ if number == 0 => Err(Error::BadHandle),
+            max if self.handle_count() >= max => {
+                Err(Error::Unavailable(format!("too many open files: a client may have {max}")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub fn insert(&self, number: u64, open: Open) {
+        let replaced = self.handles.lock().insert(number, open);
+        replaced.into_iter().for_each(|replaced| self.close_quietly(replaced));
+    }
+
+    pub fn release(&self, number: u64) -> Result<()> {
+        let open = self.handles.lock().remove(&number);
+        self.close(open.ok_or(Error::BadHandle)?)
+    }
+
+    fn close(&self, Open { file, handle, flags }: Open) -> Result<()> {
+        let fs = self.fs();
+        let closed = if flags.is_some() { fs.release(ROOT, file, handle) } else { fs.releasedir(ROOT, file, handle) };
+        if self.is_removed(file) {
+            self.outbox.lock().closed(file);
+        }
+        closed
+    }
+
+    fn close_quietly(&self, open: Open) {
+        if let Err(error) = self.close(open) {
+            tracing::warn!("cannot close file {} of a client: {error}", open.file);
+        }
+    }
+
+    /// Opens a handle of the client's last session again, with today's rights.
+    pub fn reopen(&self, old: &pb::OpenHandle) -> Result<()> {
+        self.check_new_handle(old.handle)?;
+        let file = self.resolve(old.file)?;
+        let flags = wire::flags_from_wire(old.flags).ok().map(|flags| OpenFlags { truncate: false, ..flags });
+        let handle = match flags {
+            Some(flags) => self.fs().open(ROOT, file, flags)?.handle,
+            None => self.fs().opendir(ROOT, file)?,
+        };
+        self.insert(old.handle, Open { file, handle, flags });
+        Ok(())
+    }
+}
+
+impl Drop for Files {
+    fn drop(&mut self) {
+        std::mem::take(self.handles.get_mut()).into_values().for_each(|open| self.close_quietly(open));
+        self.release_all(|_| false);
+        self.export.volume.remove_invalidation_sinks();
+    }
+}

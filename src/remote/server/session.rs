@@ -1,0 +1,267 @@
+//! [`Session`]: schedules one client's requests, and runs each of them once however often it is sent.
+
+use std::collections::{HashSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use nexus_kernel::Error;
+use nexus_kernel::fs::LockTicket;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tonic::Status;
+
+use super::execute::{execute, reply_bytes};
+use super::files::Files;
+use super::outbox::Outbox;
+use super::quota::Ticket;
+use super::{Login, Refusal, Shared};
+use crate::wire::{self, Operation, pb};
+
+/// The most requests that a session has in flight.
+pub const SLOTS: usize = 256;
+/// The memory for a session's requests and their replies. Beyond it, the server stops reading from the client.
+const BUDGET_BYTES: usize = 8 << 20;
+/// The most threads that a session occupies, besides those that wait for locks.
+const MAX_RUNNING: usize = 8;
+const MAX_GROUPS: usize = 64;
+
+pub struct Session {
+    pub login: Arc<dyn Login>,
+    pub outbox: Arc<Mutex<Outbox>>,
+    budget: Arc<Semaphore>,
+    /// The last result of [`Login::check`].
+    rights: AtomicU64,
+    state: Mutex<State>,
+    _quota: Ticket,
+}
+
+struct State {
+    /// `None` once the session has ended. Requests that are running keep the files open.
+    files: Option<Arc<Files>>,
+    address: String,
+    last_heard: Instant,
+    slots: Vec<Slot>,
+    queue: VecDeque<Job>,
+    running: usize,
+    /// The files for which an ordered request is running.
+    busy: HashSet<u64>,
+}
+
+#[derive(Clone, Default)]
+struct Slot {
+    sequence: u64,
+    /// Set while the request is queued or running.
+    cancel: Option<Arc<LockTicket>>,
+    /// Kept unless the request can simply run again.
+    reply: Option<Box<pb::Reply>>,
+}
+
+struct Job {
+    request: pb::Request,
+    cancel: Arc<LockTicket>,
+    permit: OwnedSemaphorePermit,
+}
+
+impl Session {
+    pub fn new(login: Arc<dyn Login>, files: Files, quota: Ticket) -> Session {
+        Session {
+            rights: AtomicU64::new(login.check().unwrap_or_default()),
+            login,
+            outbox: files.outbox.clone(),
+            budget: Arc::new(Semaphore::new(BUDGET_BYTES)),
+            state: Mutex::new(State {
+                files: Some(Arc::new(files)),
+                address: String::new(),
+                last_heard: Instant::now(),
+                slots: vec![Slot::default(); SLOTS],
+                queue: VecDeque::new(),
+                running: 0,
+                busy: HashSet::new(),
+            }),
+            _quota: quota,
+        }
+    }
+
+    pub fn files(&self) -> Option<Arc<Files>> {
+        self.state.lock().files.clone()
+    }
+
+    pub fn address(&self) -> String {
+        self.state.lock().address.clone()
+    }
+
+    /// Moves the session to a connection. Returns `false` if it has ended.
+    pub fn connect(&self, connection: u64, address: &str, welcome: pb::Welcome) -> bool {
+        let mut state = self.state.lock();
+        (state.address, state.last_heard) = (address.to_owned(), Instant::now());
+        let Some(files) = &state.files else { return false };
+        self.outbox.lock().connect(connection, pb::ServerMessage { welcome: Some(welcome), ..Default::default() });
+        files.zones.announce_all();
+        true
+    }
+
+    pub fn renew(&self) {
+        self.state.lock().last_heard = Instant::now();
+    }
+
+    /// Ends the session. Blocks while its files are closed, unless a request is still using them.
+    pub fn end(&self, status: Status) {
+        let mut state = self.state.lock();
+        let files = state.files.take();
+        state.queue.clear();
+        state.slots.iter().filter_map(|slot| slot.cancel.as_ref()).for_each(|cancel| cancel.cancel());
+        drop(state);
+        self.budget.close();
+        if let Some(files) = files {
+            // First, so that a client that says goodbye finds its locks released.
+            drop(files);
+            self.outbox.lock().disconnect(status);
+        }
+    }
+
+    /// Revokes the grants if rights have changed. Returns why the session must end, if it must.
+    pub fn maintain(&self, lease: Duration) -> Option<Status> {
+        if self.state.lock().last_heard.elapsed() > lease {
+            return Some(Status::aborted("the lease has ended"));
+        }
+        match self.check_login() {
+            Err(Refusal::Denied(reason)) => return Some(Status::unauthenticated(reason)),
+            Err(Refusal::Unavailable(_)) | Ok(()) => {}
+        }
+        self.files().inspect(|files| files.release_removed());
+        None
+    }
+
+    fn check_login(&self) -> Result<(), Refusal> {
+        let checked = self.login.check();
+        let rights = *checked.as_ref().unwrap_or(&u64::MAX);
+        if self.rights.swap(rights, Ordering::SeqCst) != rights {
+            self.outbox.lock().revoke_all();
+        }
+        checked.map(drop)
+    }
+
+    pub fn cancel(&self, ticket: pb::Ticket) {
+        let state = self.state.lock();
+        let slot = state.slots.get(ticket.slot as usize).filter(|slot| slot.sequence == ticket.sequence);
+        slot.and_then(|slot| slot.cancel.as_ref()).inspect(|cancel| cancel.cancel());
+    }
+
+    /// Waits until there is memory for a request, and starts it.
+    pub async fn submit(self: &Arc<Self>, server: &Arc<Shared>, request: pb::Request) -> Result<(), Status> {
+        let cost = request.encoded_len() + request.operation.as_ref().map_or(4096, reply_bytes);
+        let mut acquire = std::pin::pin!(self.budget.clone().acquire_many_owned(cost as u32));
+        let permit = loop {
+            match tokio::time::timeout(server.limits.lease / 4, &mut acquire).await {
+                Ok(permit) => break permit.map_err(|_| Status::aborted("the session has ended"))?,
+                // Its renewals are stuck behind this request. The pings of HTTP/2 notice if it is gone.
+                Err(_) if self.outbox.lock().connection() == 0 => return Err(Status::aborted("disconnected")),
+                Err(_) => self.renew(),
+            }
+        };
+        let ticket = request.ticket.ok_or_else(|| Status::invalid_argument("a request needs a ticket"))?;
+        if request.caller.as_ref().is_some_and(|caller| caller.groups.len() > MAX_GROUPS) {
+            return Err(Status::invalid_argument(format!("a caller has at most {MAX_GROUPS} groups")));
+        }
+        let mut state = self.state.lock();
+        state.last_heard = Instant::now();
+        let too_many = || Status::resource_exhausted(format!("a client may have {SLOTS} requests in flight"));
+        let slot = state.slots.get_mut(ticket.slot as usize).ok_or_else(too_many)?;
+        match (ticket.sequence.cmp(&slot.sequence), &slot.cancel, &slot.reply) {
+            // From an earlier connection, or its reply is still to come.
+            (std::cmp::Ordering::Less, ..) | (std::cmp::Ordering::Equal, Some(_), _) => return Ok(()),
+            (std::cmp::Ordering::Greater, Some(_), _) => return Err(too_many()),
+            (std::cmp::Ordering::Equal, None, Some(reply)) => {
+                let mut outbox = self.outbox.lock();
+                let now = outbox.now();
+                outbox.reply((**reply).clone(), (Vec::new(), now), Some(permit));
+                return Ok(());
+            }
+            _ => {}
+        }
+        let cancel = Arc::<LockTicket>::default();
+        *slot = Slot { sequence: ticket.sequence, cancel: Some(cancel.clone()), reply: None };
+        server.requests.fetch_add(1, Ordering::Relaxed);
+        let (job, this) = (Job { request, cancel, permit }, self.clone());
+        if matches!(job.request.operation, Some(Operation::Lock(pb::Lock { wait: true, .. }))) {
+            drop(state);
+            match server.lock_waits.take(self.login.principal()) {
+                Some(quota) => drop(Handle::current().spawn_blocking(move || (this.run(job), drop(quota)))),
+                None => self.fail(job, &Error::NoLocks),
+            }
+            return Ok(());
+        }
+        let is_blocked = job.request.ordered && state.busy.contains(&job.request.file);
+        state.queue.push_back(job);
+        if state.running < MAX_RUNNING && !is_blocked {
+            state.running += 1;
+            Handle::current().spawn_blocking(move || this.work());
+        }
+        Ok(())
+    }
+
+    /// Runs queued requests until none can start.
+    fn work(&self) {
+        let mut state = self.state.lock();
+        loop {
+            let next =
+                state.queue.iter().position(|job| !job.request.ordered || !state.busy.contains(&job.request.file));
+            let Some(job) = next.and_then(|index| state.queue.remove(index)) else { break };
+            let lane = job.request.ordered.then_some(job.request.file);
+            state.busy.extend(lane);
+            parking_lot::MutexGuard::unlocked(&mut state, || self.run(job));
+            lane.inspect(|file| {
+                state.busy.remove(file);
+            });
+        }
+        state.running -= 1;
+    }
+
+    fn run(&self, job: Job) {
+        let Some(files) = self.files() else { return };
+        match self.check_login() {
+            // Closing must work, or the handle and its locks would stay.
+            Err(refusal) if !matches!(job.request.operation, Some(Operation::Release(_) | Operation::Unlock(_))) => {
+                let error = match refusal {
+                    Refusal::Denied(_) => Error::AccessDenied,
+                    Refusal::Unavailable(reason) => Error::Unavailable(reason),
+                };
+                self.fail(job, &error);
+            }
+            _ => {
+                let (reply, offers) = execute(&files, &job.request, self.login.is_admin(), &job.cancel);
+                drop(files);
+                self.finish(job, reply, |outbox, reply, permit| outbox.reply(reply, offers, permit));
+            }
+        }
+    }
+
+    fn fail(&self, job: Job, error: &Error) {
+        let reply =
+            pb::Reply { ticket: job.request.ticket, error: Some(wire::error_to_wire(error)), ..Default::default() };
+        self.finish(job, reply, |outbox, reply, permit| outbox.reply(reply, (Vec::new(), outbox.now()), permit));
+    }
+
+    /// Frees the slot and sends the reply in one step, so that a request that is sent again gets exactly one.
+    fn finish(
+        &self,
+        Job { request, permit, .. }: Job,
+        reply: pb::Reply,
+        send: impl FnOnce(&mut Outbox, pb::Reply, Option<OwnedSemaphorePermit>),
+    ) {
+        use Operation::{Getxattr, Listxattr, Opendir, Read, Readdir, Readlink};
+        let runs_again = matches!(
+            request.operation,
+            Some(Read(_) | Readlink(_) | Opendir(_) | Readdir(_) | Getxattr(_) | Listxattr(_))
+        );
+        let mut state = self.state.lock();
+        if let Some(slot) = request.ticket.and_then(|ticket| state.slots.get_mut(ticket.slot as usize)) {
+            let kept = || Box::new(pb::Reply { data: Default::default(), is_complete: false, ..reply.clone() });
+            (slot.cancel, slot.reply) = (None, (!runs_again).then(kept));
+        }
+        send(&mut self.outbox.lock(), reply, Some(permit));
+    }
+}

@@ -1,0 +1,166 @@
+//! [`ZoneMap`]: translates between the server's file ids and a client's, and watches the zones that the client has seen.
+//!
+//! A zone's index differs from one server to the next, and from one run to the next. The client's indexes stand for the
+//! zones' ids instead, so its file ids and inode numbers survive a restart and a failover.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use nexus_kernel::fs::InvalidationSink;
+use nexus_kernel::vfs::is_attached;
+use nexus_kernel::{Error, FileId, Ino, NexusFs, Result, ZoneIndex};
+use parking_lot::Mutex;
+
+use super::outbox::Outbox;
+use crate::wire::pb;
+
+type ZoneId = [u8; 16];
+
+/// The most zones that a client can know.
+const MAX_ZONES: usize = 4096;
+
+pub struct ZoneMap {
+    volume: Arc<NexusFs>,
+    root: FileId,
+    /// Random in each run of the server. It makes the ids of buckets and snapshots, which have none.
+    run: ZoneId,
+    outbox: Arc<Mutex<Outbox>>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// By the client's index.
+    ids: HashMap<u16, ZoneId>,
+    local: HashMap<u16, ZoneIndex>,
+    by_local: HashMap<ZoneIndex, (u16, Arc<Sink>)>,
+}
+
+impl ZoneMap {
+    pub fn new(
+        (volume, root): (Arc<NexusFs>, FileId),
+        run: ZoneId,
+        known: &[pb::Zone],
+        outbox: Arc<Mutex<Outbox>>,
+    ) -> ZoneMap {
+        let parse = |zone: &pb::Zone| Some((u16::try_from(zone.index).ok()?, ZoneId::try_from(&*zone.id).ok()?));
+        let ids = known.iter().take(MAX_ZONES).filter_map(parse).collect();
+        ZoneMap { volume, root, run, outbox, state: Mutex::new(State { ids, ..State::default() }) }
+    }
+
+    /// Tells the client all its zones, since it may have missed some.
+    pub fn announce_all(&self) {
+        let state = self.state.lock();
+        let zones = state.ids.iter().map(|(index, id)| announcement(*index, id));
+        self.outbox.lock().amend(|message| message.zones = zones.collect());
+    }
+
+    pub fn to_client(&self, file: FileId) -> Result<u64> {
+        let index = self.watch(&mut self.state.lock(), file.zone())?;
+        match FileId::new(ZoneIndex(index), file.ino()) {
+            _ if file == self.root => Ok(FileId::ROOT.0),
+            // A directory above the session's root.
+            FileId::ROOT => Err(Error::Stale),
+            translated => Ok(translated.0),
+        }
+    }
+
+    pub fn to_server(&self, file: u64) -> Result<FileId> {
+        let (file, mut state) = (FileId(file), self.state.lock());
+        if file == FileId::ROOT {
+            return Ok(self.root);
+        }
+        let zone = match state.local.get(&file.zone().0) {
+            Some(zone) => *zone,
+            None => state.ids.get(&file.zone().0).and_then(|id| self.find(id)).ok_or(Error::Stale)?,
+        };
+        self.watch(&mut state, zone).map(|_| FileId::new(zone, file.ino()))
+    }
+
+    /// Finds a zone or bucket. A snapshot can be reached only by its path.
+    fn find(&self, id: &ZoneId) -> Option<ZoneIndex> {
+        let [.., high, low] = *id;
+        let bucket = ZoneIndex(u16::from_be_bytes([high, low]));
+        if is_attached(FileId::new(bucket, Ino::ROOT)) && self.id_of(bucket).as_ref() == Ok(id) {
+            return Some(bucket);
+        }
+        self.volume.router().zones().into_iter().find(|(_, zone)| zone.info().id == *id).map(|(index, _)| index)
+    }
+
+    fn id_of(&self, zone: ZoneIndex) -> Result<ZoneId> {
+        if !is_attached(FileId::new(zone, Ino::ROOT)) && !self.volume.router().is_view(zone) {
+            return Ok(self.volume.router().zone(zone)?.info().id);
+        }
+        let mut id = self.run;
+        let [.., high, low] = &mut id;
+        [*high, *low] = zone.0.to_be_bytes();
+        Ok(id)
+    }
+
+    /// Returns the client's index of a zone. On first use, it announces the index and subscribes to the zone's changes.
+    fn watch(&self, state: &mut State, zone: ZoneIndex) -> Result<u16> {
+        if let Some((index, _)) = state.by_local.get(&zone) {
+            return Ok(*index);
+        }
+        let id = self.id_of(zone)?;
+        let known = state.ids.iter().find(|(_, other)| **other == id).map(|(index, _)| *index);
+        let free = || (0..MAX_ZONES as u16).find(|index| !state.ids.contains_key(index));
+        let index = known.or_else(free).ok_or(Error::NoSpace)?;
+        let sink = Arc::new(Sink { zone, outbox: self.outbox.clone() });
+        self.volume.add_invalidation_sink(Arc::downgrade(&sink) as _);
+        state.ids.insert(index, id);
+        state.local.insert(index, zone);
+        state.by_local.insert(zone, (index, sink));
+        let mut outbox = self.outbox.lock();
+        outbox.forget_order();
+        outbox.amend(|message| message.zones.push(announcement(index, &id)));
+        Ok(index)
+    }
+}
+
+fn announcement(index: u16, id: &ZoneId) -> pb::Zone {
+    pb::Zone { index: index.into(), id: Bytes::copy_from_slice(id) }
+}
+
+/// Turns the changes of other mounts, sessions and nodes into revocations.
+struct Sink {
+    zone: ZoneIndex,
+    outbox: Arc<Mutex<Outbox>>,
+}
+
+impl InvalidationSink for Sink {
+    fn zone(&self) -> ZoneIndex {
+        self.zone
+    }
+
+    fn has(&self, file: FileId) -> bool {
+        self.outbox.lock().holds(file)
+    }
+
+    /// A file that is freed during its lookup is stale, which the client survives.
+    fn settle(&self, _: Instant) -> bool {
+        true
+    }
+
+    fn changed(&self, files: &[FileId]) {
+        let mut outbox = self.outbox.lock();
+        files.iter().for_each(|file| outbox.changed(*file));
+    }
+
+    fn renamed(&self, files: &[FileId]) {
+        let mut outbox = self.outbox.lock();
+        files.iter().for_each(|file| outbox.unnamed(*file, false));
+    }
+
+    fn unnamed(&self, _: FileId, _: &[u8]) {
+        self.replaced();
+    }
+
+    fn replaced(&self) {
+        self.outbox.lock().revoke_all();
+    }
+
+    fn accompanied(&self) {}
+}
