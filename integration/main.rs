@@ -61,6 +61,9 @@ struct Arguments {
     /// Test the view of a user who has all rights.
     #[arg(long, conflicts_with_all = ["no_mount", "zone", "zone_async", "zone_spread", "further_mount", "branch", "snapshots"])]
     view: bool,
+    /// Test the remote mount of an admin who has all rights.
+    #[arg(long, conflicts_with_all = ["no_mount", "store", "zone", "zone_async", "zone_spread", "further_mount", "branch", "snapshots", "view"])]
+    remote: bool,
     /// Run the services suite on PostgreSQL and Valkey, without the cases that choose their own stores.
     #[arg(long)]
     servers: bool,
@@ -117,6 +120,7 @@ fn run(arguments: Arguments) -> Check<bool> {
         branch: arguments.branch,
         snapshots: arguments.snapshots,
         view: arguments.view,
+        remote: arguments.remote,
         servers: arguments.servers,
         soak: arguments.soak,
         seed: arguments.seed,

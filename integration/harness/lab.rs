@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::cluster::Cluster;
 use crate::failure::{Check, Stop, ensure};
 use crate::mount::Mount;
+use crate::remote;
 use crate::s3::Server;
 use crate::scratch::Scratch;
 use crate::snapshotter::Snapshotter;
@@ -62,6 +63,8 @@ pub struct Lab {
     pub snapshots: bool,
     /// Whether targets are the view of a user who has all rights.
     pub view: bool,
+    /// Whether targets are the remote mount of an admin who has all rights.
+    pub remote: bool,
     /// Whether the services suite uses PostgreSQL and Valkey instead of SQLite and no cache.
     pub servers: bool,
     /// Whether to use the sizes and durations of a soak test.
@@ -80,6 +83,8 @@ pub struct Target {
     history: History,
     mount: Option<Mount>,
     zone: Option<Cluster>,
+    /// The server of which `mount` is a client.
+    remote: Option<remote::Server>,
     // Dropped after the mount, which needs it until the end.
     _server: Option<Server>,
     scratch: Scratch,
@@ -114,6 +119,7 @@ impl Lab {
                 history: History::default(),
                 mount: None,
                 zone: None,
+                remote: None,
                 _server: None,
                 scratch,
                 _stand_in: Some(stand_in),
@@ -137,6 +143,26 @@ impl Lab {
                 history: History::default(),
                 mount: None,
                 zone: Some(zone),
+                remote: None,
+                _server: None,
+                scratch,
+                _stand_in: None,
+            });
+        }
+        if self.remote {
+            let server = remote::Server::start(self)?;
+            let options = format!("suid,dev,{}", options.unwrap_or_default());
+            let client = server.prepare_client(server.address(), &server.admin(USER)?, &options)?;
+            let mut client = client.with_transport(self.transport);
+            client.start()?;
+            return Ok(Target {
+                root: client.point().to_owned(),
+                elsewhere: Vec::new(),
+                is_view: false,
+                history: History::default(),
+                mount: Some(client),
+                zone: None,
+                remote: Some(server),
                 _server: None,
                 scratch,
                 _stand_in: None,
@@ -168,6 +194,7 @@ impl Lab {
             history,
             mount: Some(mount),
             zone: None,
+            remote: None,
             _server: server,
             scratch,
             _stand_in: None,
@@ -178,7 +205,8 @@ impl Lab {
 
     /// Whether targets are the only mount of a local volume, with no store and no zone.
     pub fn is_plain(&self) -> bool {
-        self.host_dir.is_none() && !self.store && !self.zone && !self.further_mount && !self.branch && !self.view
+        let is_indirect = self.further_mount || self.branch || self.view || self.remote;
+        self.host_dir.is_none() && !self.store && !self.zone && !is_indirect
     }
 
     /// Prepares, but does not start, a mount of `data` with its mount point and log in `scratch`.
@@ -242,6 +270,7 @@ impl Target {
     /// Starts the daemon, and adds the further mounts.
     fn start(&mut self) -> Check {
         let Some(mount) = &mut self.mount else { return Ok(()) };
+        self.remote.iter_mut().try_for_each(remote::Server::restart)?;
         mount.start()?;
         let first = mount.point().to_owned();
         let mut further = std::iter::once(&self.root).chain(&self.elsewhere).filter(|point| **point != first);
@@ -314,6 +343,7 @@ impl Target {
         match &mut self.mount {
             Some(mount) => {
                 mount.stop()?;
+                self.remote.iter_mut().try_for_each(|server| server.daemon.stop())?;
                 mount.fsck()?;
                 self.start()
             }
@@ -329,7 +359,11 @@ impl Target {
         }
         match &mut self.mount {
             Some(mount) => {
-                mount.kill()?;
+                match &mut self.remote {
+                    // A client batches changes, so only what it has sent must survive.
+                    Some(server) => mount.stop().and_then(|()| server.daemon.kill())?,
+                    None => mount.kill()?,
+                }
                 mount.fsck()?;
                 self.start()
             }
@@ -343,6 +377,9 @@ impl Target {
         if let Some(zone) = self.zone.take() {
             zone.agree(ZONE_TIMEOUT)?;
             return zone.finish();
+        }
+        if let Some(server) = self.remote.take() {
+            return server.finish(self.mount.take());
         }
         match &mut self.mount {
             Some(mount) => {

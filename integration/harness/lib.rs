@@ -12,6 +12,7 @@ pub mod lab;
 pub mod mount;
 pub mod ports;
 pub mod random;
+pub mod remote;
 pub mod s3;
 pub mod scratch;
 pub mod servers;

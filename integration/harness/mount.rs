@@ -17,8 +17,20 @@ use crate::transport::Transport;
 /// How long a daemon may take to start, recover or exit.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// What a daemon does.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Role {
+    /// It mounts a volume.
+    Volume,
+    /// It serves a volume to clients, and mounts nothing.
+    Server,
+    /// It mounts the files of a server, and opens no data directory.
+    Client,
+}
+
 /// A mount of the daemon under test, with its own data directory.
 pub struct Mount {
+    role: Role,
     binary: PathBuf,
     data: PathBuf,
     point: PathBuf,
@@ -37,6 +49,7 @@ impl Mount {
     /// Describes a mount of `data` on `point`; [`Mount::start`] mounts it. The daemon's output is appended to `log`.
     pub fn new(binary: &Path, data: &Path, point: &Path, log: &Path) -> Mount {
         Mount {
+            role: Role::Volume,
             binary: binary.to_owned(),
             data: data.to_owned(),
             point: point.to_owned(),
@@ -49,6 +62,12 @@ impl Mount {
             log: log.to_owned(),
             daemon: None,
         }
+    }
+
+    /// Sets what the daemon does. The arguments must name the address that it listens on or connects to.
+    pub fn with_role(mut self, role: Role) -> Mount {
+        self.role = role;
+        self
     }
 
     /// Sets the mount options, in the syntax of `-o`.
@@ -120,7 +139,17 @@ impl Mount {
 
     /// Starts the daemon and waits until the mount responds.
     pub fn start(&mut self) -> Check {
+        let logged = fs::metadata(&self.log).map_or(0, |log| log.len() as usize);
         self.launch()?;
+        if self.role != Role::Volume {
+            let ready = if self.role == Role::Server { "listening on " } else { "mounted at " };
+            return wait_until("the daemon is ready", TIMEOUT, || {
+                ensure!(self.is_running()?, "the daemon exited: {}", self.log_tail());
+                let log = fs::read(&self.log)?;
+                let mut lines = log.get(logged..).unwrap_or_default().split(|byte| *byte == b'\n');
+                Ok(lines.any(|line| line.starts_with(ready.as_bytes())))
+            });
+        }
         let point = self.point.clone();
         wait_until("the mount responds", TIMEOUT, || {
             ensure!(self.is_running()?, "the daemon exited: {}", self.log_tail());
@@ -164,11 +193,15 @@ impl Mount {
             }
             None => without_credentials(&self.binary),
         };
-        command.args(["mount", "-f", "--data"]).arg(&self.data).arg(&self.point);
-        command.arg("-o").arg(match &self.options {
+        let options = match &self.options {
             Some(more) => format!("allow_other,{more}"),
             None => "allow_other".to_owned(),
-        });
+        };
+        match self.role {
+            Role::Volume => command.args(["mount", "-f", "-o", &options, "--data"]).arg(&self.data).arg(&self.point),
+            Role::Server => command.args(["serve", "--data"]).arg(&self.data),
+            Role::Client => command.args(["mount", "-f", "-o", &options]).arg(&self.point),
+        };
         if let Some(transport) = self.transport {
             command.args(["--transport", &transport.to_string()]);
         }
@@ -244,9 +277,13 @@ impl Mount {
         self.detach()
     }
 
-    /// Unmounts with umount(2). The daemon must then exit successfully.
+    /// Unmounts with umount(2), or sends SIGTERM if nothing is mounted. The daemon must then exit successfully.
     pub fn stop(&mut self) -> Check {
         ensure!(self.is_running()?, "the daemon exited early: {}", self.log_tail());
+        if self.role == Role::Server {
+            signal(self.pid()?, Signal::TERM)?;
+            return self.ended();
+        }
         for point in self.further.iter().rev() {
             if is_mount_point(point)? {
                 unmount(point)?;
@@ -312,6 +349,14 @@ impl Mount {
     }
 
     fn detach(&self) -> Check {
+        if self.role == Role::Client {
+            // A killed client leaves its control socket behind, which is named after the mount's device.
+            let (table, point) = (fs::read_to_string("/proc/self/mountinfo")?, self.point.to_string_lossy());
+            let lines = table.lines().filter(|line| line.split(' ').nth(4) == Some(&point));
+            for device in lines.filter_map(|line| line.split(' ').nth(2)) {
+                let _ = fs::remove_file(format!("/run/nexus-remote/{device}.sock"));
+            }
+        }
         for point in self.further.iter().rev().chain([&self.point]) {
             while is_mount_point(point)? {
                 rustix::mount::unmount(point, UnmountFlags::DETACH).during("cannot detach the dead mount")?;

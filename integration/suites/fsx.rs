@@ -84,8 +84,15 @@ fn run(lab: &Lab, profile: Profile, seed: u64) -> Check {
         target.inherit(|dir| Ok(fs::write(dir.join("file"), vec![0xa5; 1 << 20])?))?;
     }
     let file = target.root().join("file");
-    // In a zone every change waits for a quorum.
-    let share = if lab.zone { profile.share / 8.0 } else { profile.share };
+    // In a zone every change waits for a quorum, and on a remote mount many wait for the server.
+    let share = profile.share
+        / if lab.zone {
+            8.0
+        } else if lab.remote {
+            2.0
+        } else {
+            1.0
+        };
     let operations = (lab.scale(8_000.0, 60_000.0) * share) as u64;
     Tool::new(lab.tools.join("fsx"))
         .timeout_s(lab.scale(300, 3600))

@@ -5,7 +5,7 @@ use nexus_harness::lab::Lab;
 use nexus_harness::transport::Transport;
 
 use crate::Suite;
-use Variant::{Branch, FurtherMount, Plain, Servers, Snapshots, Store, Via, View, Zone, ZoneAsync, ZoneSpread};
+use Variant::{Branch, FurtherMount, Plain, Remote, Servers, Snapshots, Store, Via, View, Zone, ZoneAsync, ZoneSpread};
 
 /// A configuration of the file system under test.
 #[derive(Clone, Copy)]
@@ -30,6 +30,8 @@ enum Variant {
     Snapshots,
     /// The view of a user who has all rights.
     View,
+    /// The remote mount of an admin who has all rights.
+    Remote,
     /// The services use PostgreSQL and Valkey.
     Servers,
 }
@@ -55,6 +57,9 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Pjdfstest, &[(View, 1)]),
     (Suite::Fsx, &[(View, 1)]),
     (Suite::Model, &[(View, 0)]),
+    (Suite::Pjdfstest, &[(Remote, ALL)]),
+    (Suite::Fsx, &[(Remote, 1)]),
+    (Suite::Model, &[(Remote, ALL)]),
     (Suite::Storm, &[(Plain, ALL), (DEVICE, 0), (RING, 0), (FUSER, 0)]),
     // The six zone cases, and the three of the first seed.
     (Suite::Crash, &[(Plain, 9)]),
@@ -76,8 +81,8 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
 
 /// How long the suites that run for a fixed time take without `--full`.
 const SHORT_SECONDS: u64 = 35;
-/// In a branch, they take that time divided by this.
-const BRANCH_TIME_DIVISOR: u64 = 7;
+/// In a branch and on a remote mount, they take that time divided by this.
+const BRIEF_TIME_DIVISOR: u64 = 7;
 
 /// One case in one configuration.
 pub struct Entry {
@@ -112,6 +117,7 @@ pub fn entries(base: &Lab, full: bool) -> Vec<Entry> {
 impl Variant {
     /// Returns the variant's part of a test name, and `lab` with its settings.
     fn apply(self, lab: Lab) -> (String, Lab) {
+        let brief = lab.seconds.map(|seconds| seconds / BRIEF_TIME_DIVISOR);
         match self {
             Plain => (String::new(), lab),
             Via(transport) => (format!("::{transport}"), Lab { transport: Some(transport), ..lab }),
@@ -120,10 +126,8 @@ impl Variant {
             ZoneAsync => ("::zone_async".to_owned(), Lab { zone: true, zone_async: true, ..lab }),
             ZoneSpread => ("::zone_spread".to_owned(), Lab { zone: true, zone_spread: true, ..lab }),
             FurtherMount => ("::further_mount".to_owned(), Lab { further_mount: true, ..lab }),
-            Branch => {
-                let seconds = lab.seconds.map(|seconds| seconds / BRANCH_TIME_DIVISOR);
-                ("::branch".to_owned(), Lab { branch: true, seconds, ..lab })
-            }
+            Branch => ("::branch".to_owned(), Lab { branch: true, seconds: brief, ..lab }),
+            Remote => ("::remote".to_owned(), Lab { remote: true, seconds: brief, ..lab }),
             Snapshots => ("::snapshots".to_owned(), Lab { snapshots: true, ..lab }),
             View => ("::view".to_owned(), Lab { view: true, ..lab }),
             Servers => ("::servers".to_owned(), Lab { servers: true, ..lab }),

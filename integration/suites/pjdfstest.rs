@@ -15,9 +15,10 @@ use nexus_harness::tool::Tool;
 /// The users that the tests act as. They are created if missing.
 const USERS: [&str; 2] = ["nobody", "tests"];
 
-/// The daemon owns the mounts of zones and branches, and a read-only volume takes no snapshots.
+/// The daemon owns the mounts of zones and branches, a read-only volume takes no snapshots, and mount(8) finds no
+/// helper for a remote mount that is not in fstab.
 fn can_remount(lab: &Lab) -> bool {
-    !lab.zone && !lab.branch && !lab.snapshots
+    !lab.zone && !lab.branch && !lab.snapshots && !lab.remote
 }
 
 /// The writable run and, where it is possible, the read-only run.

@@ -10,4 +10,5 @@ mod valkey;
 
 pub use authority::Authority;
 pub use postgres::{Postgres, postgres_programs};
+pub use process::Process;
 pub use valkey::Valkey;
