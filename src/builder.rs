@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use nexus_kernel::fs::FsOptions;
 
-use crate::config::{Config, Environment, ServiceStoreConfig, Settings};
+use crate::config::{Config, Environment, ServiceStoreConfig, Settings, memory};
 use crate::error::{Error, Result};
 use crate::volume::Volume;
 use crate::volume::data_dir::DataDir;
@@ -38,6 +38,12 @@ impl VolumeBuilder {
     /// Sets the options of the file system.
     pub fn fs_options(self, options: FsOptions) -> VolumeBuilder {
         VolumeBuilder { options, ..self }
+    }
+
+    /// Sets the memory limit. A limit below 16 MiB is raised to that.
+    pub fn memory_limit(mut self, bytes: u64) -> VolumeBuilder {
+        self.config.memory = bytes.max(memory::MIN_EMBEDDED_BYTES);
+        self
     }
 
     /// Sets the stores of the services. The default is the embedded database and no cache.

@@ -1,5 +1,6 @@
 //! [`Error`]: why a volume could not be configured, opened, administered or closed.
 
+use std::io::ErrorKind;
 use std::path::PathBuf;
 
 /// An error of this crate. Each message is written for the user: what failed, on what, and what to do next.
@@ -98,9 +99,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 fn hint(error: &std::io::Error) -> &'static str {
     match error.kind() {
-        std::io::ErrorKind::ReadOnlyFilesystem => {
-            ": the disk has to be mounted for writing, even to read or check a volume"
-        }
+        ErrorKind::ReadOnlyFilesystem => ": the disk has to be mounted for writing, even to read or check a volume",
         _ => "",
     }
 }
@@ -149,4 +148,47 @@ impl Error {
             error => Error::Kernel { what: what.into(), error },
         }
     }
+}
+
+/// Keeps the message, and the [`Error`] itself as the inner error.
+impl From<Error> for std::io::Error {
+    fn from(error: Error) -> std::io::Error {
+        let kind = match &error {
+            Error::Setting { problem, .. } => refusal_kind(problem),
+            Error::NotAVolume { .. } => ErrorKind::DirectoryNotEmpty,
+            Error::NoVolume(_) => ErrorKind::NotFound,
+            Error::OtherVersion { .. } => ErrorKind::Unsupported,
+            Error::InUse { .. } => ErrorKind::ResourceBusy,
+            Error::OtherDrivers { .. } => ErrorKind::InvalidInput,
+            Error::Damaged { .. } => ErrorKind::InvalidData,
+            Error::ReadOnly(_) => ErrorKind::ReadOnlyFilesystem,
+            Error::Io { error, .. } => error.kind(),
+            Error::Kernel { error, .. } => io_error(error.clone()).kind(),
+        };
+        std::io::Error::new(kind, error)
+    }
+}
+
+/// Converts the error of a file operation. An I/O error holds an errno or a message, and EIO alone would explain
+/// nothing.
+pub(crate) fn io_error(error: nexus_kernel::Error) -> std::io::Error {
+    match error.errno() {
+        nexus_kernel::error::Errno::EIO => std::io::Error::other(error),
+        errno => std::io::Error::from_raw_os_error(errno as i32),
+    }
+}
+
+/// Classifies a refusal by its wording, which is all that [`Error::Setting`] and the control protocol carry.
+pub(crate) fn refusal_kind(problem: &str) -> ErrorKind {
+    const KINDS: [(&str, ErrorKind); 8] = [
+        ("permission denied", ErrorKind::PermissionDenied),
+        ("there is none of that name", ErrorKind::NotFound),
+        ("there is no snapshot", ErrorKind::NotFound),
+        ("there is no branch", ErrorKind::NotFound),
+        ("already exists", ErrorKind::AlreadyExists),
+        ("it is in use", ErrorKind::ResourceBusy),
+        ("depends on", ErrorKind::ResourceBusy),
+        ("this build cannot use", ErrorKind::Unsupported),
+    ];
+    KINDS.iter().find(|(words, _)| problem.contains(words)).map_or(ErrorKind::InvalidInput, |(_, kind)| *kind)
 }

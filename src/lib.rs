@@ -1,37 +1,47 @@
-//! Nexus as a library: opens a [`Volume`], a POSIX file system in a data directory.
-//!
-//! This crate connects the kernel (`nexus-kernel`) to concrete drivers. It is the only crate that names them.
+//! Nexus as a library: a POSIX file system with snapshots and branches, in a data directory or on a server. It needs no
+//! mount and no privileges.
 //!
 //! ```
-//! use nexus::VolumeBuilder;
-//! use nexus_kernel::FileId;
-//! use nexus_kernel::fs::{Caller, OpenOptions};
+//! use std::io::{Read, Seek, SeekFrom};
 //!
-//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let dir = tempfile::tempdir()?;
-//! let volume = VolumeBuilder::new(dir.path())?.open()?;
+//! use nexus::{File, Fs};
 //!
-//! let fs = volume.fs();
-//! let (file, handle) = fs.create(&Caller::ROOT, FileId::ROOT, b"hello.txt", 0o644, OpenOptions::default())?;
-//! fs.write(file.node, handle, 0, b"hello", false)?;
-//! let mut buffer = [0; 5];
-//! fs.read(file.node, handle, 0, &mut buffer)?;
-//! assert_eq!(&buffer, b"hello");
-//! fs.release(file.node, handle)?;
+//! # fn main() -> std::io::Result<()> {
+//! # let dir = tempfile::tempdir()?;
+//! # let data_dir = dir.path();
+//! let fs = Fs::open(data_dir)?;
+//! fs.create_dir_all("notes/2026")?;
+//! fs.write("notes/2026/plan.txt", "first draft")?;
 //!
-//! volume.close()?;
-//! # Ok(())
+//! fs.create_snapshot("notes", "monday")?;
+//! fs.write("notes/2026/plan.txt", "second draft")?;
+//! assert_eq!(fs.open_snapshot("monday")?.read_to_string("2026/plan.txt")?, "first draft");
+//!
+//! let (mut file, mut word) = (File::open(&fs, "notes/2026/plan.txt")?, String::new());
+//! file.seek(SeekFrom::End(-5))?;
+//! file.read_to_string(&mut word)?;
+//! assert_eq!(word, "draft");
+//! file.close()?;
+//!
+//! fs.close()
 //! # }
 //! ```
 //!
+//! [`Fs`] is modelled on [`std::fs`]. Below it, a [`Volume`] manages stores, zones and services, and [`VolumeBuilder`]
+//! opens one with other settings. `nexus-fuse` mounts the same data directory.
+//!
 //! # Features
 //!
-//! Both are on by default. A build without one refuses to open a volume that needs it.
+//! All are on by default. Without them the crate has no async runtime, and [`Fs::open`] keeps to 16 MiB of memory. A
+//! build without `cloud` or `cluster` refuses to open a volume that needs it.
 //!
 //! - `cloud`: stores outside the data directory (S3, Google Cloud Storage, Azure, `file://`, `memory://`), metadata
 //!   backups in them, and attached buckets.
 //! - `cluster`: zones that are replicated to other machines with Raft.
+//! - `remote`: `Fs::connect`.
+//! - `services`: users, agents, grants and the audit log, and `Fs::as_principal`.
 
+mod api;
 mod builder;
 mod compat;
 pub mod config;
@@ -40,6 +50,7 @@ pub mod error;
 mod testing;
 mod volume;
 
+pub use api::{DirEntry, File, FileType, Fs, Metadata, OpenOptions, ReadDir};
 pub use builder::VolumeBuilder;
 #[allow(deprecated, reason = "these are the deprecated names")]
 pub use compat::in_root::*;
@@ -48,6 +59,10 @@ pub use error::{Error, Result};
 #[cfg(feature = "cloud")]
 pub use nexus_bucketfs as bucketfs;
 pub use nexus_content::{DiskFullPolicy, WhenFull};
+/// The traits and types below [`Fs`], such as [`FileSystem`](kernel::FileSystem).
+pub use nexus_kernel as kernel;
+/// The [`Service`](services::Service) trait, and the requests of the built-in services.
+pub use nexus_services as services;
 #[doc(hidden)]
 pub use volume::simulation::Simulation;
 pub use volume::{Volume, data_dir};
@@ -96,6 +111,14 @@ pub mod content {
     pub use crate::volume::placement::PlacementManager;
 }
 
+/// The client of a server, and the arguments of [`Fs::connect_to`].
+#[cfg(feature = "remote")]
+pub mod remote {
+    pub use nexus_remote::{
+        ClientState, ConnectError, ConnectErrorKind, ConnectOptions, DEFAULT_PORT, Endpoint, RemoteFs, control,
+    };
+}
+
 /// Repair of a volume that is not open (`fsck --repair`).
 pub mod repair {
     pub use crate::volume::repair::{LOG, RepairReport, dry_run, repair};
@@ -105,6 +128,7 @@ pub mod repair {
 pub mod snapshots {
     pub use nexus_kernel::model::{MAX_BRANCH_DEPTH, MAX_SNAPSHOTS, SnapshotKind};
 
+    pub use crate::api::{Change, Changes, Saved};
     pub use crate::volume::snapshots::{
         BranchInfo, ChangeStatus, Conflict, ConflictKind, Diff, DiffRequest, FrontEnd, MAX_TEXT_BYTES, MergeOptions,
         MergeReport, OpenBranch, PathChange, PathFilter, Place, RestoreReport, Schedule, Selector, Side, SnapshotInfo,

@@ -58,13 +58,33 @@ const ALLOWED_IMPORTS: [(&str, &[&str]); 18] = [
 const FOREIGN_TO_KERNEL: [&str; 8] =
     ["redb", "openraft", "fuser", "tonic", "tokio", "object_store", "rusqlite", "redis"];
 
+/// Crates that the library must not need without its default features.
+const OPTIONAL_TO_LIBRARY: [&str; 16] = [
+    "tokio",
+    "tonic",
+    "hyper",
+    "rustls",
+    "openraft",
+    "object_store",
+    "fuser",
+    "rusqlite",
+    "tokio-postgres",
+    "redis",
+    "sea-query",
+    "nexus-bucketfs",
+    "nexus-fuse-transport",
+    "nexus-proto",
+    "nexus-rebac",
+    "nexus-remote",
+];
+
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Names of the crates that `package` is built from, itself included.
-fn tree(package: &str) -> BTreeSet<String> {
-    let args = ["tree", "--package", package, "--edges", "normal,build", "--all-features", "--prefix", "none"];
+/// Names of the crates that `package` is built from, itself included. `features` is a flag of cargo.
+fn tree(package: &str, features: &str) -> BTreeSet<String> {
+    let args = ["tree", "--package", package, "--edges", "normal,build", features, "--prefix", "none"];
     let output = Command::new(env!("CARGO")).current_dir(root()).args(args).output().unwrap();
     assert!(output.status.success(), "cargo tree: {}", String::from_utf8_lossy(&output.stderr));
     let text = String::from_utf8(output.stdout).unwrap();
@@ -73,12 +93,22 @@ fn tree(package: &str) -> BTreeSet<String> {
 
 #[test]
 fn the_kernel_builds_alone() {
-    let crates = tree("nexus-kernel");
+    let crates = tree("nexus-kernel", "--all-features");
     assert!(crates.contains("nexus-kernel") && crates.contains("serde"), "not a tree of the kernel: {crates:?}");
     let foreign: Vec<_> = FOREIGN_TO_KERNEL.iter().filter(|name| crates.contains(**name)).collect();
     assert!(foreign.is_empty(), "the kernel crate needs {foreign:?}");
     let others: Vec<_> = crates.iter().filter(|name| name.starts_with("nexus") && *name != "nexus-kernel").collect();
     assert!(others.is_empty(), "the kernel crate needs {others:?}");
+}
+
+#[test]
+fn the_library_without_default_features_has_no_runtime_network_fuse_or_services() {
+    let (minimal, full) = (tree("nexus", "--no-default-features"), tree("nexus-fuse", "--all-features"));
+    assert!(minimal.contains("redb"), "not a tree of the library: {minimal:?}");
+    for name in OPTIONAL_TO_LIBRARY {
+        assert!(full.contains(name), "nothing uses {name} any more");
+        assert!(!minimal.contains(name), "the library needs {name} even without its default features");
+    }
 }
 
 /// The manifest of every member of the workspace, by package name.

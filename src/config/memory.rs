@@ -2,6 +2,8 @@
 
 /// The smallest memory limit that a volume accepts.
 pub const MIN_BYTES: u64 = 32 << 20;
+/// The smallest memory limit of a volume that is opened as a library, which needs no buffers for FUSE.
+pub const MIN_EMBEDDED_BYTES: u64 = 16 << 20;
 /// The default memory limit.
 pub const DEFAULT_BYTES: u64 = 256 << 20;
 

@@ -23,8 +23,8 @@ use super::simulation::Simulation;
 use super::snapshots::SnapshotManager;
 use super::snapshots::catalog::Catalog;
 use super::stores::StoreManager;
+use super::tuning;
 use super::zones::ZoneStartup;
-use crate::config::memory::MemoryPlan;
 use crate::config::{Config, ServiceStoreConfig};
 use crate::error::Result;
 
@@ -112,8 +112,7 @@ fn open(
     let dir = Arc::new(dir);
     let engine = Arc::new(Engine { fs, root, all_content, wal, content, zones, clock, dir: dir.clone() });
     // Branches get half as much cache as the volume's own zone, out of the share of the process.
-    let catalog =
-        Arc::new(Catalog::new(engine.clone(), MemoryPlan::divide(config.memory, config.cache).inode_cache / 2));
+    let catalog = Arc::new(Catalog::new(engine.clone(), tuning::memory_plan(config).inode_cache / 2));
     let zones = Arc::new(startup.finish(engine.clone(), catalog.clone()).map_err(failed(path, "mount a zone"))?);
     let backups =
         BackupManager::start(engine.clone(), remote_backup, local_backup, service_stores.clone(), config.store_backup);

@@ -10,14 +10,13 @@ use nexus_content::{ContentConfig, SegmentStore};
 use nexus_drivers::disk::RealDisk;
 use nexus_kernel::model::FsyncLevel;
 use nexus_kernel::{Clock, Metastore, SystemClock, ZoneIndex};
-use nexus_zone::{Access, LocalZone, Truncation, Wal, WalConfig, ZoneConfig, ZoneParts};
+use nexus_zone::{Access, LocalZone, Truncation, Wal, ZoneConfig, ZoneParts};
 
 use super::backup::{local, remote};
 use super::data_dir::{DataDir, Layout, has_zones};
 use super::simulation::Simulation;
 use super::stores::{StoreList, StoreOpener};
 use super::{root_zone, tuning};
-use crate::config::memory::MemoryPlan;
 use crate::config::{Config, MetastoreKind};
 use crate::error::{Error, Result};
 
@@ -75,12 +74,12 @@ pub(super) fn recover(
     if !is_durable {
         root_zone::clear(&layout)?;
     }
-    let memory = MemoryPlan::divide(config.memory, config.cache);
+    let memory = tuning::memory_plan(config);
     let real = || Simulation {
         disk: Arc::new(RealDisk::new()),
         clock: Arc::new(SystemClock),
         content: tuning::content_config_for(identity.drivers),
-        wal: WalConfig::default(),
+        wal: tuning::wal_config(config),
         zone: ZoneConfig {
             memtable_bytes: memory.pending / 3,
             cache_bytes: memory.inode_cache,

@@ -1,9 +1,11 @@
-//! Segment sizes and sealing delays for stores outside the data directory.
+//! Segment sizes and sealing delays for stores outside the data directory, and sizes for a small memory limit.
 
 use nexus_content::{ContentConfig, ReclaimConfig, StoreShape};
 use nexus_kernel::model::FsyncLevel;
+use nexus_zone::WalConfig;
 
-use crate::config::{Drivers, ObjectStoreKind, StoreLocation};
+use crate::config::memory::{MIN_BYTES, MemoryPlan};
+use crate::config::{Config, Drivers, ObjectStoreKind, StoreLocation};
 
 /// The content settings for a remote store: a segment is as large as one upload request. A large file is therefore
 /// uploaded in parallel while it is being written, small files share a request, and no multipart upload is needed.
@@ -37,4 +39,17 @@ pub(super) fn content_config_for(drivers: Drivers) -> ContentConfig {
 /// The GC settings for a volume's default store.
 pub(super) fn reclaim_config_for(drivers: Drivers) -> ReclaimConfig {
     if drivers.object_store == ObjectStoreKind::Cloud { reclaim_config() } else { ReclaimConfig::default() }
+}
+
+/// Divides the memory limit. Below [`MIN_BYTES`], the program and the buffers of fixed size take most of it.
+pub(super) fn memory_plan(config: &Config) -> MemoryPlan {
+    MemoryPlan::divide(if config.memory < MIN_BYTES { config.memory / 4 } else { config.memory }, config.cache)
+}
+
+/// The WAL settings for a memory limit. Recovery holds a whole segment and the journaled data in memory.
+pub(super) fn wal_config(config: &Config) -> WalConfig {
+    match config.memory < MIN_BYTES {
+        true => WalConfig { segment_bytes: 2 << 20, unsettled_bytes: 2 << 20, ..WalConfig::default() },
+        false => WalConfig::default(),
+    }
 }

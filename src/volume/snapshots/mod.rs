@@ -142,6 +142,13 @@ impl SnapshotManager {
         Ok(found)
     }
 
+    /// Returns the top directory of a snapshot, which [`Volume::fs`](crate::Volume::fs) serves until it is removed.
+    pub fn open_snapshot(&self, snapshot: &Selector) -> Result<FileId> {
+        let (catalog, (timeline, found)) = (&self.catalog, self.catalog.find_snapshot(snapshot)?);
+        let opened = catalog.engine.fs.open_snapshot(timeline.index, &found);
+        opened.map_err(|error| catalog.error("open the snapshot", error))
+    }
+
     /// Removes a snapshot. Its space is freed shortly afterwards. `force` removes it even if branches on other members of
     /// its zone depend on it, which makes them unreadable.
     pub fn remove(&self, snapshot: &Selector, force: bool) -> Result<()> {
