@@ -38,7 +38,7 @@ mod util;
 
 #[cfg(feature = "builtin")]
 pub use {
-    auth::Credential,
+    auth::{Credential, Login},
     error::{Error, Result},
     host::{Host, MountMap, OpenedBranch, Undone},
     manager::Services,

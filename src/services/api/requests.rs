@@ -8,7 +8,7 @@ use super::{Action, Level, LogFilter, OidcIdentity, OidcProvider, RawPath, Scope
 
 /// A request to the services. Unless it says otherwise, the reply is [`Response::Done`].
 ///
-/// Paths are absolute and free of symbolic links, and lie below a mount point of the volume. A principal is
+/// Paths are absolute and free of symbolic links, and lie below a mount point of the volume or, for a server, its root. A principal is
 /// `user:NAME`, `agent:NAME`, or a bare name if that is unambiguous.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]

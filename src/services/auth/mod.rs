@@ -2,7 +2,9 @@
 
 mod groups;
 mod limiter;
+mod login;
 mod oidc;
+mod server_key;
 mod tokens;
 pub mod users;
 
@@ -19,6 +21,7 @@ use crate::principal::{Caller, Principal};
 use crate::registry::{Context, Metric, Service};
 
 pub use groups::require_group;
+pub use login::Login;
 
 /// What a caller presents.
 #[derive(Clone, Copy)]
@@ -61,32 +64,46 @@ impl Auth {
             self.failures.fetch_add(1, Ordering::Relaxed);
             return Err(Error::Denied(format!("too many failed attempts: try again in {} s", wait.as_secs() + 1)));
         }
-        self.identify(credential).inspect_err(|error| {
-            if let Error::Denied(reason) = error {
-                self.failures.fetch_add(1, Ordering::Relaxed);
-                self.limiter.failed(source);
-                tracing::warn!("authentication of {source} failed: {reason}");
-                self.log.note_action("anonymous", "login-failed", format!("{source}: {reason}"));
-            }
-        })
+        self.identify(credential).map(|(caller, _)| caller).inspect_err(|error| self.note_failure(error, source))
     }
 
-    fn identify(&self, credential: Credential<'_>) -> Result<Caller> {
+    /// Counts a refusal, and logs it unless its source has failed too often.
+    fn note_failure(&self, error: &Error, source: &str) {
+        let Error::Denied(reason) = error else { return };
+        self.failures.fetch_add(1, Ordering::Relaxed);
+        if self.limiter.wait(source).is_none() {
+            self.limiter.failed(source);
+            tracing::warn!("authentication of {source} failed: {reason}");
+            self.log.note_action("anonymous", "login-failed", format!("{source}: {reason}"));
+        }
+    }
+
+    /// Returns whom a credential stands for, and when it expires if it is an API token.
+    fn identify(&self, credential: Credential<'_>) -> Result<(Caller, Option<i64>)> {
         let mut sql = self.db.read()?;
-        let (principal, generation) = match credential {
-            Credential::Token(token) if token.starts_with(tokens::PREFIX) => tokens::verify(&mut sql, token)?,
-            Credential::Token(token) => (Principal::User(self.verify_bearer(token)?), 0),
+        let (principal, generation, expires) = match credential {
+            Credential::Token(token) if token.starts_with(tokens::PREFIX) => {
+                let (principal, generation, expires) = tokens::verify(&mut sql, token)?;
+                (principal, Some(generation), Some(expires))
+            }
+            Credential::Token(token) => (Principal::User(self.verify_bearer(token)?), None, None),
             Credential::Uid(uid) => {
                 let unknown = || Error::Denied(format!("no user has uid {uid}: set NEXUS_TOKEN, or ask an admin"));
-                (Principal::User(users::with_uid(&mut sql, uid)?.ok_or_else(unknown)?.info.name), 0)
+                (Principal::User(users::with_uid(&mut sql, uid)?.ok_or_else(unknown)?.info.name), None, None)
             }
         };
-        let level = match &principal {
+        Ok((self.caller(&principal, generation)?, expires))
+    }
+
+    /// Looks up a principal's level. An agent must be active, and of `generation` if that is given.
+    fn caller(&self, principal: &Principal, generation: Option<u64>) -> Result<Caller> {
+        let mut sql = self.db.read()?;
+        let level = match principal {
             Principal::User(name) => users::require(&mut sql, name)?.info.level,
             Principal::Agent(name) => {
                 let chain = agents::chain(&mut sql, name)?;
                 chain.iter().try_for_each(agents::Agent::check_active)?;
-                if agents::generations(&chain) != generation {
+                if generation.is_some_and(|generation| agents::generations(&chain) != generation) {
                     return Err(Error::Denied(format!("the token is of an earlier generation of {principal}")));
                 }
                 Level::Agent

@@ -170,11 +170,11 @@ impl Auth {
             return Err(invalid!("a provider needs an issuer and an audience"));
         }
         let row = vec![provider.name.as_str().into(), to_json(&provider)?.into()];
-        self.db.transact(|sql| sql.put("providers", (&["name", "record"], 1), vec![row.clone()]))
+        self.revision.change(|sql| sql.put("providers", (&["name", "record"], 1), vec![row.clone()]))
     }
 
     pub fn remove_provider(&self, name: &str) -> Result<()> {
-        self.db.transact(|sql| {
+        self.revision.change(|sql| {
             require_provider(sql, name)?;
             for mut user in users::all(sql)? {
                 if user.info.oidc.take_if(|identity| identity.provider == name).is_some() {

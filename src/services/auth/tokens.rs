@@ -1,4 +1,5 @@
-//! API tokens. One is `nxs_ID_SECRET`, and only the SHA-256 hash of the whole is stored.
+//! API tokens. One is `nxs_ID_SECRET`, and only the SHA-256 hash of the whole is stored. It may be followed by a dot
+//! and the pin of the server's key, which only clients use.
 
 use nexus_kernel::util::text::printable;
 use ring::digest;
@@ -18,7 +19,7 @@ const COLUMNS: [&str; 7] = ["id", "principal", "label", "created", "expires", "g
 const MAX_TTL_SEC: u64 = 10 * 366 * 24 * 3600;
 const MAX_LABEL_BYTES: usize = 256;
 const MAX_TOKENS_PER_PRINCIPAL: usize = 1000;
-/// How long an expired token is kept, so that its holder gets a clear error.
+/// How long an expired or revoked token is kept, so that its holder gets a clear error.
 const KEEP_EXPIRED_SEC: i64 = 7 * 24 * 3600;
 
 fn parse(row: &mut Fields) -> Result<TokenInfo> {
@@ -41,19 +42,26 @@ fn random_hex<const BYTES: usize>() -> Result<String> {
     Ok(hex(&bytes))
 }
 
-/// Returns whom a token stands for, and the generation that it was issued to.
-pub(super) fn verify(sql: &mut Sql<'_>, token: &str) -> Result<(Principal, u64)> {
-    let unknown = || Error::Denied("the token is unknown, or has been revoked".into());
+/// Returns whom a token stands for, the generation that it was issued to, and when it expires.
+pub(super) fn verify(sql: &mut Sql<'_>, token: &str) -> Result<(Principal, u64, i64)> {
+    let unknown = || Error::Denied("the token is unknown: check that it is complete, and meant for this volume".into());
+    let token = token.split_once('.').map_or(token, |(token, _pin)| token);
     let id =
         token.split('_').nth(1).filter(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit())).ok_or_else(unknown)?;
     let query = select("tokens", &COLUMNS).and_where(column("id").eq(id)).take();
     let found = sql.row(&query, |row| Ok((parse(row)?, row.count()?, row.bytes()?)))?;
     // The time that comparing hashes takes tells nothing about a secret.
-    let (info, generation, _) = found.filter(|(_, _, stored)| *stored == hash(token)).ok_or_else(unknown)?;
+    let Some((info, generation, _)) = found.filter(|(_, _, stored)| *stored == hash(token)) else {
+        let revoked = sql.row(select("revoked_tokens", &["hash"]).and_where(column("id").eq(id)), Fields::bytes)?;
+        return Err(match revoked == Some(hash(token)) {
+            true => Error::Denied(format!("token {id} has been revoked: ask for a new one")),
+            false => unknown(),
+        });
+    };
     if info.expires <= now_sec() {
         return Err(Error::Denied(format!("token {id} expired {} s ago: create a new one", now_sec() - info.expires)));
     }
-    Ok((Principal::parse(&info.principal)?, generation))
+    Ok((Principal::parse(&info.principal)?, generation, info.expires))
 }
 
 impl Auth {
@@ -99,6 +107,12 @@ impl Auth {
     }
 
     pub fn revoke_token(&self, id: &str) -> Result<()> {
-        self.db.transact(|sql| sql.delete("tokens", column("id").eq(id)).map(drop))
+        self.revision.change(|sql| {
+            sql.delete("revoked_tokens", column("revoked").lt(now_sec() - KEEP_EXPIRED_SEC))?;
+            let hashes = sql.rows(select("tokens", &["hash"]).and_where(column("id").eq(id)), Fields::bytes)?;
+            let rows = hashes.into_iter().map(|hash| vec![id.into(), hash.into(), now_sec().into()]);
+            sql.insert("revoked_tokens", &["id", "hash", "revoked"], rows.collect())?;
+            sql.delete("tokens", column("id").eq(id)).map(drop)
+        })
     }
 }

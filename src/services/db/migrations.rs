@@ -7,7 +7,7 @@ use crate::error::{Result, invalid};
 
 /// The counter that holds the number of the last migration.
 const VERSION: &str = "schema";
-const MIGRATIONS: [fn(&mut Sql<'_>) -> Result<()>; 4] = [event_log, identities, relations, agents];
+const MIGRATIONS: [fn(&mut Sql<'_>) -> Result<()>; 5] = [event_log, identities, relations, agents, server];
 
 /// Applies the migrations that the database lacks.
 pub(super) fn run(sql: &mut Sql<'_>) -> Result<()> {
@@ -71,6 +71,12 @@ fn agents(sql: &mut Sql<'_>) -> Result<()> {
     sql.define(&table("agents", [text("name"), text("owner"), text("record"), number("heartbeat")], &["name"]))?;
     sql.define(Index::create().name("agents_by_owner").table("agents").col("owner"))?;
     sql.define(&table("runs", [text("agent"), number("id"), text("record"), number("expires")], &["agent", "id"]))
+}
+
+fn server(sql: &mut Sql<'_>) -> Result<()> {
+    sql.define(&table("server_keys", [text("name"), bytes("pkcs8")], &["name"]))?;
+    // A table of their own, so that a node that still runs an older build does not accept them.
+    sql.define(&table("revoked_tokens", [text("id"), bytes("hash"), number("revoked")], &["id"]))
 }
 
 fn table<const N: usize>(name: &'static str, columns: [ColumnDef; N], key: &[&'static str]) -> TableCreateStatement {

@@ -1,6 +1,7 @@
 //! [`Services`]: builds the built-in services, loads them when they are needed, and answers requests to them.
 
 mod access;
+mod clients;
 mod dispatch;
 
 use std::sync::Arc;
@@ -128,13 +129,16 @@ impl Services {
 
     /// Identifies a caller. `source`, such as `uid 1001`, is what failed attempts are counted and logged by.
     pub fn authenticate(&self, credential: Credential<'_>, source: &str) -> Result<Caller> {
-        // A stranger must not be able to load it.
-        if self.registry.watch(Auth::NAME).strong_count() == 0 {
-            return Err(Error::Denied(
-                "only the volume's owner is admitted while the service auth is not loaded".into(),
-            ));
-        }
+        self.require_auth()?;
         self.auth.authenticate(credential, source)
+    }
+
+    /// Fails unless the service `auth` is loaded. A stranger must not be able to load it.
+    fn require_auth(&self) -> Result<()> {
+        match self.registry.watch(Auth::NAME).strong_count() {
+            0 => Err(Error::Denied("only the volume's owner is admitted while the service auth is not loaded".into())),
+            _ => Ok(()),
+        }
     }
 
     /// Fails unless the caller is an admin, or has a right on a file and on everything below it.

@@ -1,0 +1,103 @@
+//! [`Login`]: the identity of a client that stays connected, which is verified again whenever it may have changed.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::{Auth, Credential};
+use crate::error::{Error, Result};
+use crate::principal::{Caller, Principal};
+use crate::util::now_sec;
+
+/// How long a verdict is used while the revision stays the same. Agents and bearer tokens expire without a change.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// An admitted client.
+pub struct Login {
+    auth: Arc<Auth>,
+    /// Alive while the service is loaded.
+    loaded: Weak<()>,
+    proof: Proof,
+    /// The principal that an admin acts as.
+    acts_as: Option<Principal>,
+    last: Mutex<Option<Verdict>>,
+}
+
+enum Proof {
+    Owner,
+    Token(String),
+    Uid(u32),
+}
+
+struct Verdict {
+    caller: Result<Caller>,
+    revision: u64,
+    until: Instant,
+    expires: Option<i64>,
+}
+
+impl Login {
+    /// Admits the holder of `credential`, or without one the volume's owner.
+    ///
+    /// Many clients can share one `source`, so its failures never lock out a valid credential. They only stop being
+    /// logged. A token has too many bits to be guessed.
+    pub(crate) fn new(
+        (auth, loaded): (Arc<Auth>, Weak<()>),
+        credential: Option<Credential<'_>>,
+        acts_as: Option<Principal>,
+        source: &str,
+    ) -> Result<Login> {
+        let proof = match credential {
+            None => Proof::Owner,
+            Some(Credential::Token(token)) => Proof::Token(token.to_owned()),
+            Some(Credential::Uid(uid)) => Proof::Uid(uid),
+        };
+        let login = Login { auth, loaded, proof, acts_as, last: Mutex::default() };
+        login.check().inspect_err(|error| login.auth.note_failure(error, source))?;
+        Ok(login)
+    }
+
+    /// Returns who the client is now, and a number that changes whenever rights may have changed. Fails with
+    /// [`Error::Denied`] if it is no longer admitted, and with another error if that cannot be found out.
+    pub fn check(&self) -> Result<(Caller, u64)> {
+        if self.loaded.strong_count() == 0 {
+            return Err(Error::Denied("the service auth has been unloaded".into()));
+        }
+        let (revision, mut last) = (self.auth.revision.current()?, self.last.lock());
+        let holds = |verdict: &&Verdict| {
+            verdict.revision == revision
+                && Instant::now() < verdict.until
+                && verdict.expires.is_none_or(|expires| now_sec() < expires)
+        };
+        if let Some(verdict) = last.as_ref().filter(holds) {
+            return Ok((verdict.caller.clone()?, revision));
+        }
+        let (caller, expires) = match self.identify() {
+            Ok((caller, expires)) => (Ok(caller), expires),
+            Err(denial @ Error::Denied(_)) => (Err(denial), None),
+            Err(error) => return Err(error),
+        };
+        *last = Some(Verdict { caller: caller.clone(), revision, until: Instant::now() + RECHECK_INTERVAL, expires });
+        Ok((caller?, revision))
+    }
+
+    fn identify(&self) -> Result<(Caller, Option<i64>)> {
+        let (caller, expires) = match &self.proof {
+            Proof::Owner => (Caller::OWNER, None),
+            Proof::Token(token) => self.auth.identify(Credential::Token(token))?,
+            Proof::Uid(uid) => self.auth.identify(Credential::Uid(*uid))?,
+        };
+        match &self.acts_as {
+            Some(other) if *other != caller.identity()? => match caller.is_admin() {
+                true => match self.auth.caller(other, None) {
+                    // It has been removed.
+                    Err(Error::Invalid(problem)) => Err(Error::Denied(problem)),
+                    found => Ok((found?, expires)),
+                },
+                false => Err(Error::Denied("only an admin may act as another principal".into())),
+            },
+            _ => Ok((caller, expires)),
+        }
+    }
+}
