@@ -59,7 +59,7 @@ impl Active {
         let mounted = self.mounted.as_ref().map(|(mounted, _)| mounted);
         mounted.map_or(Ok(()), |mounted| mounted.unmount(how)).map_err(|error| error.to_string())?;
         if let Some(attached) = &self.attached {
-            let has_tables = set.locations().iter().any(|location| !location.is_plain);
+            let has_tables = set.has_sessions() || set.locations().iter().any(|location| !location.is_plain);
             // Files that are open through a mount table stay open.
             if mounted.is_some() || how == Unmount::Lazy {
                 attached.keep_open_files(|| !has_tables && mounted.is_none_or(|mounted| !mounted.is_served()));

@@ -11,6 +11,7 @@ use nexus_kernel::vfs::is_attached;
 use nexus_kernel::{FileId, ZoneIndex};
 
 use super::output::warn;
+use super::{connect, rooted};
 use crate::control::{Client, ControlError, Parts, Reply, Request, Status, Token};
 use crate::mount::table::{self, Entry};
 use crate::mount::through_parent;
@@ -30,7 +31,7 @@ fn own_uid() -> u32 {
     rustix::process::geteuid().as_raw()
 }
 
-/// A volume, a mount, or both.
+/// A volume, a mount, or both. With neither, it is behind the server or the shared socket that the user has named.
 #[derive(Clone, Debug)]
 pub struct Volume {
     /// The data directory, or `None` if another user mounted the volume by name, or only its shared socket is known.
@@ -40,6 +41,22 @@ pub struct Volume {
 }
 
 impl Volume {
+    /// The volume of a command that is for a server.
+    pub const OF_SERVER: Volume = Volume { data: None, mount: None };
+
+    /// Whether it is reached through a server.
+    pub fn is_on_server(&self) -> bool {
+        self.data.is_none() && self.mount.is_none() && connect::has_server()
+    }
+
+    /// Whether `nexus-fuse serve` has it open. Every other daemon records a mount before it creates its socket.
+    pub fn is_served(&self) -> bool {
+        self.data.as_deref().filter(|_| self.mount.is_none()).is_some_and(|data| {
+            Layout::of(data).socket.exists()
+                && matches!(DataDir::holder(data), Ok(Some(holder)) if holder.mounts.is_empty())
+        })
+    }
+
     /// Fails if the volume was found through a read-only mount. The daemon knows only whether all its mounts are.
     pub fn check_writable(&self) -> Result<(), String> {
         match self.mount.as_ref().is_some_and(Entry::is_read_only) {
@@ -55,16 +72,26 @@ impl Volume {
 
     /// A client for its daemon.
     pub fn client(&self) -> Result<Client, ControlError> {
+        match self.is_on_server() {
+            true => connect::server_flags().endpoint().map(Client::of_endpoint).map_err(ControlError::Refused),
+            false => self.client_with(None),
+        }
+    }
+
+    /// A client for its local daemon, which presents `token` instead of that of the process.
+    pub fn client_with(&self, token: Option<Token>) -> Result<Client, ControlError> {
+        let has_token = token.is_some() || matches!(Token::of_process(), Ok(Some(_)));
+        let client = |socket: &Path| Ok(token.into_iter().fold(Client::new(socket), Client::with_token));
         let refuse = |problem: &str| Err(ControlError::Refused(format!("{problem}: {SHARED_SOCKET_ADVICE}")));
         // Anybody can make a mount whose source leads to a socket of theirs.
         let is_untrusted = || self.mount.is_some() && self.owner().is_some_and(|uid| uid != own_uid() && uid != 0);
         match (&self.data, self.shared_socket()) {
-            (_, Some(socket)) => Ok(Client::new(&socket)),
+            (_, Some(socket)) => client(&socket),
             (None, None) => refuse("the mount belongs to another user, and only that user can query its daemon"),
-            (Some(_), None) if matches!(Token::of_process(), Ok(Some(_))) && is_untrusted() => {
+            (Some(_), None) if has_token && is_untrusted() => {
                 refuse("the mount belongs to another user, so the token was not sent")
             }
-            (Some(data), None) => Ok(Client::new(&Layout::of(data).socket)),
+            (Some(data), None) => client(&Layout::of(data).socket),
         }
     }
 
@@ -113,8 +140,11 @@ impl Volume {
         }
     }
 
-    /// Its mount point or data directory, for messages.
+    /// Its mount point, data directory or server, for messages.
     pub fn name(&self) -> String {
+        if self.is_on_server() {
+            return printable(&connect::server_flags().addresses().unwrap_or_default().join(",")).to_string();
+        }
         let path = self.mount.as_ref().map(|mount| &mount.target).or(self.data.as_ref());
         path.cloned().or_else(shared_socket).map_or_else(String::new, |path| printable(&path).to_string())
     }
@@ -146,6 +176,19 @@ pub fn mounted() -> Result<Vec<Volume>, String> {
     let (mut directories, mut volumes) = (std::collections::HashSet::new(), without_bind_mounts()?);
     volumes.retain(|volume| volume.data.as_deref().is_none_or(|data| directories.insert(resolve(data))));
     Ok(volumes)
+}
+
+/// The volumes that `nexus-fuse serve` has open, among the default volume and this user's named ones.
+pub fn served() -> Vec<Volume> {
+    let named = Environment::of_process().volumes().ok().and_then(|dir| std::fs::read_dir(dir).ok());
+    let named = named.into_iter().flatten().flatten().map(|entry| entry.path());
+    let all: std::collections::BTreeSet<_> =
+        default_data().into_iter().chain(named).map(|data| resolve(&data)).collect();
+    all.into_iter().map(|data| Volume { data: Some(data), mount: None }).filter(Volume::is_served).collect()
+}
+
+fn default_data() -> Option<PathBuf> {
+    nexus::Config::load(None, nexus::Settings::default()).ok().map(|config| config.data)
 }
 
 /// All Nexus entries in the mount table, oldest first.
@@ -214,7 +257,15 @@ pub fn containing_zones(path: &Path) -> Result<(Volume, PathBuf), String> {
     within(path, true)
 }
 
+/// Like [`containing_zones`], but also for a volume without a mount, whose paths are not those of this machine.
+pub fn of_path(path: &Path) -> Result<(Volume, PathBuf), String> {
+    rooted::locate(path).map_or_else(|| containing_zones(path), Ok)
+}
+
 fn within(path: &Path, accepts_zones: bool) -> Result<(Volume, PathBuf), String> {
+    if let Some((volume, _)) = rooted::locate(path) {
+        return Err(format!("this command needs a path in a local mount, and {} is a server's volume", volume.name()));
+    }
     let path = path.canonicalize().map_err(|error| format!("cannot access {}: {error}", path.display()))?;
     let entry = mount_containing(&path)?.filter(Entry::is_ours);
     let entry = entry.ok_or_else(|| format!("{} is not on a Nexus mount", path.display()))?;
@@ -256,15 +307,30 @@ fn nested_error(path: &Path, top: &Path, is_zone: bool) -> String {
     }
 }
 
-/// The mount that contains the current directory, also from within a zone, an attached bucket or a branch; else the
-/// volume behind `NEXUS_SOCKET`; else the only mount.
+/// The server's volume; else the mount that contains the current directory, also from within a zone, an attached bucket
+/// or a branch; else the volume behind `NEXUS_SOCKET`; else the default volume if `serve` has it open; else the only
+/// mount; else the only served volume.
 pub fn nearest() -> Result<Volume, String> {
-    let here = std::env::current_dir().unwrap_or_default();
+    nearest_quietly()
+        .map(|volume| if volume.data.is_some() || volume.mount.is_some() { announced(volume) } else { volume })
+}
+
+/// Like [`nearest`], without reporting the choice.
+pub fn nearest_quietly() -> Result<Volume, String> {
+    if connect::has_server() {
+        return Ok(Volume::OF_SERVER);
+    }
+    let (here, default) = (std::env::current_dir().unwrap_or_default(), Volume { data: default_data(), mount: None });
     match (enclosing(&here)?, mounted()?.as_slice()) {
-        (Some(volume), _) => Ok(announced(volume)),
+        (Some(volume), _) => Ok(volume),
         (None, _) if shared_socket().is_some() => Ok(Volume { data: None, mount: None }),
-        (None, [only]) => Ok(announced(only.clone())),
-        (None, []) => Err("no volume is mounted".to_owned()),
+        (None, _) if default.is_served() => Ok(default),
+        (None, [only]) => Ok(only.clone()),
+        (None, []) => match served().as_slice() {
+            [only] => Ok(only.clone()),
+            [] => Err("no volume is mounted: select a served one with --mount, or a server with --server".to_owned()),
+            _ => Err("several volumes are served: select one with --mount".to_owned()),
+        },
         (None, _) => Err("several volumes are mounted: select one with --mount".to_owned()),
     }
 }
@@ -281,6 +347,12 @@ fn enclosing(path: &Path) -> Result<Option<Volume>, String> {
 
 /// The volume that `name` names, else that of the first of `paths` that is on a mount, else [`nearest`].
 pub fn by_paths<'a>(name: Option<&Path>, paths: impl IntoIterator<Item = &'a Path>) -> Result<Volume, String> {
+    if name.is_none() && connect::has_server() {
+        return Ok(Volume::OF_SERVER);
+    }
+    if let Some(served) = name.and_then(|name| by_name(Some(name), None).ok()).filter(Volume::is_served) {
+        return Ok(served);
+    }
     let by_path = paths.into_iter().filter_map(resolve_parents).find_map(|path| Some((around(&path)?, path)));
     match (name, by_path) {
         (Some(name), Some((volume, path))) => check_within(name, &path).map(|()| volume),
@@ -295,6 +367,8 @@ pub fn check_within(name: &Path, path: &Path) -> Result<(), String> {
     let real = |volume: &Volume| volume.data.as_deref().map(resolve);
     let (named, resolved) = (by_name(Some(name), None)?, resolve(path));
     match enclosing(&resolved)? {
+        // Its paths are not those of this machine.
+        _ if named.is_served() => Ok(()),
         Some(volume) if real(&volume) == real(&named) => Ok(()),
         _ => Err(format!("{} is not in {}, the volume that --mount names", path.display(), named.name())),
     }
@@ -309,12 +383,12 @@ fn announced(volume: Volume) -> Volume {
 
 /// The default volume if it exists and `is_usable`, as in earlier releases; else [`nearest`].
 fn unnamed(file: Option<&Path>, is_usable: fn(&Path) -> bool) -> Result<Volume, String> {
-    if file.is_none() && shared_socket().is_some() {
+    if connect::has_server() || file.is_none() && shared_socket().is_some() {
         return nearest();
     }
     let config = nexus::Config::load(file, nexus::Settings::default()).map_err(|error| error.to_string())?;
     let default = existing(config.data.clone());
-    if file.is_some() || default.is_ok() && is_usable(&config.data) || mounted()?.is_empty() {
+    if file.is_some() || default.is_ok() && is_usable(&config.data) || mounted()?.is_empty() && served().is_empty() {
         return default.map(announced);
     }
     nearest()
@@ -331,6 +405,9 @@ pub fn by_name(name: Option<&Path>, file: Option<&Path>) -> Result<Volume, Strin
     let Some(name) = name else {
         return unnamed(file, |data| matches!(DataDir::holder(data), Ok(Some(_))));
     };
+    if !connect::server_flags().server.is_empty() {
+        return Err(format!("a server has one volume: leave out {}, or --server", printable(name)));
+    }
     let name = &nexus::config::input::path(name)?;
     if let Some(volume) = by_mount_point(name)?.or_else(|| by_branch_mount_point(name)) {
         return Ok(volume);

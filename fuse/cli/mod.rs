@@ -5,12 +5,15 @@
 
 mod args;
 mod commands;
+mod connect;
 mod find;
 mod help;
 mod mount_helper;
 mod output;
 mod progress;
 mod remote_mount;
+mod rooted;
+mod server_args;
 mod services;
 mod snapshots;
 #[cfg(test)]
@@ -61,6 +64,8 @@ struct Cli {
     /// The volume to act on: a mount point, data directory or volume name. Path arguments must be inside it
     #[arg(long, value_name = "VOLUME", global = true)]
     mount: Option<PathBuf>,
+    #[command(flatten)]
+    server: connect::ServerFlags,
 }
 
 const HELP: &str = "\
@@ -90,8 +95,9 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
             exit(crate::mount::helper::run().map(|()| ExitCode::SUCCESS).map_err(|error| error.to_string()), 1)
         }
         _ => {
-            let Cli { command, mount } = parse(args);
-            match mount.map_or(Ok(()), |mount| command.check_mount_flag(&mount)) {
+            let Cli { command, mount, server } = parse(args);
+            let checked = connect::init(server, mount.clone()).and_then(|()| command.check_server_flag());
+            match checked.and_then(|()| mount.map_or(Ok(()), |mount| command.check_mount_flag(&mount))) {
                 Ok(()) => exit(command.run(), command.error_status()),
                 Err(problem) => exit(Err(problem), 1),
             }

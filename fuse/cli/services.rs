@@ -8,9 +8,9 @@ use nexus_kernel::ports::clock::Timestamp;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{RawPath, Request, Response, Verdict};
 
-use super::CommandResult;
 use super::find::{self, STEP_TIMEOUT, Volume};
 use super::output::{Format, check_status, print_line};
+use super::{CommandResult, rooted};
 use crate::control::{self, Reply};
 use crate::daemon::logger::rfc3339;
 
@@ -34,10 +34,10 @@ impl MountFlag {
         find::by_paths(self.mount.as_deref(), paths.into_iter().map(|path| path.0.as_path()))
     }
 
-    /// Resolves a path that must be on a Nexus mount, and finds its volume.
+    /// Resolves a path that must be on a Nexus mount or a server, and finds its volume.
     pub fn locate(&self, typed: &Path) -> Result<(Volume, RawPath), String> {
         let path = absolute(typed)?;
-        if find::around(&path.0).is_none() {
+        if rooted::locate(typed).is_none() && find::around(&path.0).is_none() {
             return Err(format!("{} is not on a Nexus mount", printable(typed)));
         }
         Ok((self.volume_of([&path])?, path))
@@ -102,8 +102,11 @@ pub fn unexpected(answer: Response) -> String {
     find::unexpected(&Reply::Services { answer })
 }
 
-/// Makes a path absolute, and follows its symbolic links as far as it exists.
+/// Makes a path absolute, and follows its symbolic links as far as it exists on this machine.
 pub fn absolute(typed: &Path) -> Result<RawPath, String> {
+    if let Some((_, path)) = rooted::locate(typed) {
+        return Ok(RawPath(path));
+    }
     let path = typed.canonicalize().ok().or_else(|| find::resolve_parents(typed));
     path.map(RawPath).ok_or_else(|| format!("cannot resolve {}: give an absolute path", printable(typed)))
 }

@@ -9,6 +9,7 @@ use nexus_kernel::util::text::printable;
 
 use super::find::{self, STEP_TIMEOUT, Volume};
 use super::output::{Format, count, warn};
+use super::rooted;
 use crate::control::{
     ChangeReport, DirectoryStatus, FileRef, NameRef, PathArgument, PathSelection, RawPath, Reply, Request,
     SnapshotReply, SnapshotRequest,
@@ -63,8 +64,11 @@ impl FilterArgs {
     }
 }
 
-/// Identifies a directory on a Nexus mount.
+/// Identifies a directory on a Nexus mount or a server.
 pub fn directory(typed: &Path) -> Result<FileRef, String> {
+    if let Some((_, path)) = rooted::locate(typed) {
+        return Ok(FileRef::by_path(&path));
+    }
     let inaccessible = |error| format!("cannot access {}: {error}", printable(typed));
     let path = typed.canonicalize().map_err(inaccessible)?;
     let metadata = path.metadata().map_err(inaccessible)?;
@@ -99,7 +103,8 @@ pub fn hints<'a>(names: impl IntoIterator<Item = &'a NameRef>, paths: &'a [PathB
 
 /// A PATH argument in the form of the control protocol.
 pub fn path_argument(typed: &Path) -> PathArgument {
-    PathArgument { typed: RawPath(typed.to_owned()), absolute: find::resolve_parents(typed).map(RawPath) }
+    let absolute = rooted::locate(typed).map(|(_, path)| path).or_else(|| find::resolve_parents(typed));
+    PathArgument { typed: RawPath(typed.to_owned()), absolute: absolute.map(RawPath) }
 }
 
 /// Sends a request to the volume's daemon.

@@ -1,9 +1,13 @@
-//! The client of the control socket: one connection for each request.
+//! The client of the control protocol: one connection for each request, to a socket or to a server.
 
 use std::io::{self, BufReader};
+use std::ops::ControlFlow;
 use std::os::fd::BorrowedFd;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+use nexus_remote::Endpoint;
 
 use super::protocol::{
     DENIED, Envelope, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, Reply, ReplyLine, Request, RequestLine, VERSION,
@@ -13,7 +17,23 @@ use super::{Parts, Token, socket};
 /// A client for one daemon. It presents the token of [`Token::of_process`], if there is one.
 #[derive(Clone, Debug)]
 pub struct Client {
-    socket: PathBuf,
+    route: Route,
+}
+
+#[derive(Clone)]
+enum Route {
+    /// A control socket, and the token to present instead of the process's.
+    Socket(PathBuf, Option<Token>),
+    Endpoint(Endpoint),
+}
+
+impl std::fmt::Debug for Route {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Route::Socket(path, _) => path.fmt(out),
+            Route::Endpoint(_) => out.write_str("Endpoint(..)"),
+        }
+    }
 }
 
 /// Why a request failed.
@@ -48,7 +68,20 @@ impl ControlError {
 impl Client {
     /// Creates a client for the daemon that listens on `socket`.
     pub fn new(socket: &Path) -> Client {
-        Client { socket: socket.to_owned() }
+        Client { route: Route::Socket(socket.to_owned(), None) }
+    }
+
+    /// Creates a client for a server. Its requests and their replies name files by paths from the volume's root.
+    pub fn of_endpoint(endpoint: Endpoint) -> Client {
+        Client { route: Route::Endpoint(endpoint) }
+    }
+
+    /// Makes the client of a socket present `token`. That of a server keeps the token of its endpoint.
+    pub(crate) fn with_token(mut self, token: Token) -> Client {
+        if let Route::Socket(_, presented) = &mut self.route {
+            *presented = Some(token);
+        }
+        self
     }
 
     /// Sends a request and waits up to `timeout` for the reply.
@@ -73,63 +106,102 @@ impl Client {
         timeout: Duration,
         parts: &mut Parts<'_>,
     ) -> Result<Reply, ControlError> {
-        let failed = |error: io::Error| ControlError::Io { socket: self.socket.clone(), error };
-        let token = Token::of_process().map_err(ControlError::Refused)?;
+        let token = match &self.route {
+            Route::Socket(_, Some(token)) => Some(token.clone()),
+            Route::Socket(_, None) => Token::of_process().map_err(ControlError::Refused)?,
+            Route::Endpoint(_) => None,
+        };
         let mut line = serde_json::to_vec(&RequestLine { version: VERSION, request: request.clone(), token })
-            .map_err(|error| failed(error.into()))?;
-        line.push(b'\n');
-        if line.len() as u64 > MAX_REQUEST_BYTES {
+            .map_err(|error| self.failed(error.into()))?;
+        if line.len() as u64 >= MAX_REQUEST_BYTES {
             return Err(ControlError::Refused(format!("the request is longer than {MAX_REQUEST_BYTES} bytes")));
         }
-        let stream = socket::connect(&self.socket).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused | io::ErrorKind::NotADirectory => {
-                ControlError::NobodyThere(self.socket.clone())
+        match &self.route {
+            Route::Socket(path, _) => {
+                line.push(b'\n');
+                let mut lines = BufReader::new(self.send(path, &line, fd, timeout)?);
+                loop {
+                    if let Some(reply) = self.accept(&self.receive(&mut lines, timeout)?, parts)? {
+                        return Ok(reply);
+                    }
+                }
             }
-            io::ErrorKind::PermissionDenied => ControlError::NotOurs(self.socket.clone()),
-            _ => failed(error),
-        })?;
-        stream.set_read_timeout(Some(timeout)).map_err(failed)?;
-        stream.set_write_timeout(Some(timeout)).map_err(failed)?;
-        match socket::send(&stream, &line, fd) {
-            // A daemon that turns the connection away has said why.
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => return Err(failed(error)),
-            _ => {}
-        }
-        let mut lines = BufReader::new(stream);
-        loop {
-            let line = self.receive(&mut lines, timeout)?;
-            match (line.part, line.reply, line.error) {
-                (_, _, Some(error)) => return Err(ControlError::Refused(error)),
-                (_, Some(reply), None) => return Ok(reply),
-                (Some(part), None, None) => parts(part).map_err(ControlError::Refused)?,
-                (None, None, None) => return Err(failed(io::Error::new(io::ErrorKind::InvalidData, "empty reply"))),
+            Route::Endpoint(endpoint) => {
+                let mut result = None;
+                let mut on_line = |line: &[u8]| {
+                    result = self.accept(line, parts).transpose();
+                    if result.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                };
+                let ended = nexus_remote::control(endpoint, &line, timeout, &mut on_line);
+                result.unwrap_or_else(|| {
+                    Err(ended.map_or_else(|error| ControlError::Refused(error.message), |()| self.closed()))
+                })
             }
         }
     }
 
-    fn receive(&self, lines: &mut impl io::BufRead, timeout: Duration) -> Result<ReplyLine, ControlError> {
-        let failed = |error: io::Error| ControlError::Io { socket: self.socket.clone(), error };
-        let line = match socket::read_line(lines, MAX_REPLY_BYTES) {
-            Ok(Some(line)) => line,
-            Ok(None) => {
-                return Err(failed(io::Error::new(io::ErrorKind::UnexpectedEof, "connection closed without a reply")));
+    fn send(
+        &self,
+        path: &Path,
+        line: &[u8],
+        fd: Option<BorrowedFd<'_>>,
+        timeout: Duration,
+    ) -> Result<UnixStream, ControlError> {
+        let failed = |error| self.failed(error);
+        let stream = socket::connect(path).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused | io::ErrorKind::NotADirectory => {
+                ControlError::NobodyThere(path.to_owned())
             }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                return Err(failed(io::Error::new(
-                    io::ErrorKind::TimedOut,
-                    format!("no reply within {} seconds", timeout.as_secs()),
-                )));
-            }
-            Err(error) => return Err(failed(error)),
-        };
-        let bad = |error: serde_json::Error| failed(error.into());
-        let Envelope { version, .. } = serde_json::from_slice(&line).map_err(bad)?;
+            io::ErrorKind::PermissionDenied => ControlError::NotOurs(path.to_owned()),
+            _ => failed(error),
+        })?;
+        stream.set_read_timeout(Some(timeout)).map_err(failed)?;
+        stream.set_write_timeout(Some(timeout)).map_err(failed)?;
+        match socket::send(&stream, line, fd) {
+            // A daemon that turns the connection away has said why.
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(failed(error)),
+            _ => Ok(stream),
+        }
+    }
+
+    fn receive(&self, lines: &mut impl io::BufRead, timeout: Duration) -> Result<Vec<u8>, ControlError> {
+        match socket::read_line(lines, MAX_REPLY_BYTES) {
+            Ok(line) => line.ok_or_else(|| self.closed()),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(self.failed(io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("no reply within {} seconds", timeout.as_secs()),
+            ))),
+            Err(error) => Err(self.failed(error)),
+        }
+    }
+
+    /// Returns the reply in a line, or passes its part to `parts`.
+    fn accept(&self, line: &[u8], parts: &mut Parts<'_>) -> Result<Option<Reply>, ControlError> {
+        let bad = |error: serde_json::Error| self.failed(error.into());
+        let Envelope { version, .. } = serde_json::from_slice(line).map_err(bad)?;
         if version != VERSION {
             return Err(ControlError::Refused(format!(
                 "the daemon speaks version {version} of the control protocol, but this nexus-fuse speaks version {VERSION}"
             )));
         }
-        serde_json::from_slice(&line).map_err(bad)
+        let line: ReplyLine = serde_json::from_slice(line).map_err(bad)?;
+        match (line.part, line.reply, line.error) {
+            (_, _, Some(error)) => Err(ControlError::Refused(error)),
+            (_, Some(reply), None) => Ok(Some(reply)),
+            (Some(part), None, None) => parts(part).map(|()| None).map_err(ControlError::Refused),
+            (None, None, None) => Err(self.failed(io::Error::new(io::ErrorKind::InvalidData, "empty reply"))),
+        }
+    }
+
+    fn closed(&self) -> ControlError {
+        self.failed(io::Error::new(io::ErrorKind::UnexpectedEof, "connection closed without a reply"))
+    }
+
+    fn failed(&self, error: io::Error) -> ControlError {
+        match &self.route {
+            Route::Socket(path, _) => ControlError::Io { socket: path.clone(), error },
+            Route::Endpoint(_) => ControlError::Refused(format!("request to the server failed: {error}")),
+        }
     }
 }
 

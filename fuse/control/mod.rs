@@ -1,5 +1,6 @@
 //! The control protocol between the command line and the daemon: one line of JSON each way, over a Unix socket in the
-//! data directory that only its owner can use, or over a shared socket that every local user can reach.
+//! data directory that only its owner can use, or over a shared socket that every local user can reach. The clients
+//! of a server send the same lines through it.
 
 mod client;
 mod health;
@@ -19,9 +20,10 @@ pub use client::{Client, ControlError};
 pub use health::Health;
 pub(crate) use protocol::DENIED;
 pub use protocol::{
-    AttachmentStatus, BackupStatus, ContentStatus, MountStatus, Reply, Request, SpaceStatus, Status, StoreLimitsText,
-    StorePlace, StoreStatus, VERSION, ZoneStatus,
+    AttachmentStatus, BackupStatus, ClientStatus, ContentStatus, MountStatus, Reply, Request, ServerStatus,
+    SpaceStatus, Status, StoreLimitsText, StorePlace, StoreStatus, VERSION, ZoneStatus,
 };
+pub(crate) use server::answer_line;
 pub use server::{Handler, Parts, Peer, Server};
 pub use snapshots::{
     BranchStatus, ChangeReport, ChangedPath, ConflictStatus, DiffDetail, DirectoryStatus, FileRef, MergeSide, NameRef,

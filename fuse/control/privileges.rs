@@ -3,7 +3,7 @@
 //! The matches have no wildcard, so that a new request does not compile until it is declared here. The reasons for the
 //! levels are in `docs/reference/privileges.md`.
 
-use nexus_services::api::Level;
+use nexus_services::api::{self, Level};
 use serde_json::Value;
 
 use super::{Request, SnapshotRequest, ZoneRequest};
@@ -19,6 +19,7 @@ impl Request {
     pub fn level(&self) -> Level {
         use Request::*;
         match self {
+            Connect { .. } | FindDirectory { .. } => Level::Agent,
             Status | Sync | Flush { .. } => Level::Operator,
             FlushFiles { .. } | Residency { .. } | Warm { .. } | Evict { .. } => Level::Operator,
             Placement { .. } | Place { .. } | Migrate { .. } => Level::Operator,
@@ -26,10 +27,33 @@ impl Request {
             StoreAdd { .. } | StoreSet { .. } | StoreRemove { .. } => Level::Admin,
             Attach { .. } | AttachKeepingMtime { .. } | AttachmentSet { .. } | Detach { .. } => Level::Admin,
             Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } => Level::Admin,
-            Suspend { .. } | Resume | Unmount | ServeRun { .. } | PrivatePaths => Level::Admin,
+            Suspend { .. } | Resume | Unmount | ServeRun { .. } | PrivatePaths | MakeDirectory { .. } => Level::Admin,
             Zone { ask } => zone_level(ask),
             Snapshots { ask } => snapshot_level(ask),
             Services { ask } => ask.level(),
+        }
+    }
+
+    /// Whether it is about paths, descriptors or credentials on the daemon's machine. The clients of a server cannot send
+    /// it, whatever their level.
+    pub(crate) fn is_local_only(&self) -> bool {
+        use Request::*;
+        match self {
+            Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } => true,
+            Suspend { .. } | Resume | Unmount | ServeRun { .. } | PrivatePaths | Connect { .. } => true,
+            Attach { .. } | AttachKeepingMtime { .. } | AttachmentSet { .. } | Detach { .. } | StoreAdd { .. } => true,
+            Status | Sync | Checkpoint | Flush { .. } | Gc | Garbage | Scrub { .. } | Check { .. } => false,
+            FlushFiles { .. } | Residency { .. } | Warm { .. } | Evict { .. } => false,
+            Placement { .. } | Place { .. } | Migrate { .. } | StoreSet { .. } | StoreRemove { .. } => false,
+            FindDirectory { .. } | MakeDirectory { .. } => false,
+            Zone { ask } => matches!(ask, ZoneRequest::Unmount { .. }),
+            Snapshots { ask } => matches!(
+                ask,
+                SnapshotRequest::CreateBranch { at: Some(_), .. }
+                    | SnapshotRequest::MountBranch { .. }
+                    | SnapshotRequest::UnmountBranches { .. }
+            ),
+            Services { ask } => matches!(ask, api::Request::StartRun { .. } | api::Request::EndRun { .. }),
         }
     }
 
@@ -41,11 +65,11 @@ impl Request {
                 false
             }
             Sync | Checkpoint | Flush { .. } | FlushFiles { .. } | Warm { .. } | Evict { .. } => false,
-            Services { .. } | ServeRun { .. } => false,
+            Services { .. } | ServeRun { .. } | Connect { .. } | FindDirectory { .. } => false,
             Gc | Place { .. } | Migrate { .. } | StoreAdd { .. } | StoreSet { .. } | StoreRemove { .. } => true,
             Attach { .. } | AttachKeepingMtime { .. } | AttachmentSet { .. } | Detach { .. } => true,
             Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } => true,
-            Suspend { .. } | Resume | Unmount => true,
+            Suspend { .. } | Resume | Unmount | MakeDirectory { .. } => true,
             Zone { ask } => !matches!(
                 ask,
                 ZoneRequest::List

@@ -232,6 +232,22 @@ pub enum Request {
     },
     /// List the files outside the volume that hold its data or secrets. Returns [`Reply::Paths`].
     PrivatePaths,
+    /// Serves the protocol of remote clients, without TLS, on the Unix stream that is sent with the request.
+    Connect {
+        /// Whom the client acts as, if not as the sender. Only an admin may name another.
+        #[serde(default)]
+        principal: Option<String>,
+    },
+    /// Finds a directory. Returns [`Reply::Directory`].
+    FindDirectory {
+        /// Its path from the volume's root.
+        path: super::RawPath,
+    },
+    /// Like `FindDirectory`, but creates the directory if it is missing.
+    MakeDirectory {
+        /// Its path from the volume's root.
+        path: super::RawPath,
+    },
 }
 
 /// A store's location and encoding. Keys and credentials are referred to, never sent.
@@ -419,6 +435,11 @@ pub enum Reply {
         /// Files and directories that exist, as absolute paths without symbolic links.
         paths: Vec<super::RawPath>,
     },
+    /// Reply to [`Request::FindDirectory`] and [`Request::MakeDirectory`].
+    Directory {
+        /// The number by which the sender's other requests name it.
+        inode: u64,
+    },
 }
 
 /// The state of a daemon and its volume. `status --json` prints it.
@@ -475,6 +496,35 @@ pub struct Status {
     /// The zones that it shares with other nodes, with their members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shared_zones: Vec<super::zones::SharedZoneStatus>,
+    /// Its server, if it listens for clients or has had a local one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server: Option<ServerStatus>,
+}
+
+/// The server for remote clients.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ServerStatus {
+    /// The address that it listens on, or `None` if it has only local clients.
+    pub address: Option<String>,
+    /// The sessions of its clients.
+    pub clients: Vec<ClientStatus>,
+    /// Requests since the daemon started.
+    pub requests: u64,
+    /// Connections and requests that it has refused.
+    pub refusals: u64,
+}
+
+/// The session of a client.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ClientStatus {
+    /// Whom it acts as.
+    pub principal: String,
+    /// Where it has connected from.
+    pub address: String,
+    /// `false` while the session waits for the client to come back.
+    pub connected: bool,
+    /// Its open files and directories.
+    pub handles: u64,
 }
 
 /// A mount.

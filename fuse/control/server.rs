@@ -75,6 +75,17 @@ pub trait Handler: Send + Sync {
             false => Err(format!("{DENIED}: this daemon serves only admins")),
         }
     }
+
+    /// Like [`Handler::serve`], for a handler that also needs the credential by which the caller was identified.
+    fn serve_peer(
+        &self,
+        (_, caller): (&Peer, &Caller),
+        request: Request,
+        fd: Option<OwnedFd>,
+        parts: &mut Parts<'_>,
+    ) -> Result<Reply, String> {
+        self.serve(caller, request, fd, parts)
+    }
 }
 
 /// A listening socket. Dropping it removes the socket and joins the accept thread. Requests in flight run to
@@ -183,54 +194,92 @@ impl Drop for ConnectionGuard {
 
 fn serve(stream: &UnixStream, uid: u32, handler: &dyn Handler) -> io::Result<()> {
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
-    let mut parts = |part| send_part(stream, part).map_err(|error| format!("cannot send the result: {error}"));
+    let mut parts = |part| send_part(stream, part).map_err(cannot_send);
     let mut receiver = Receiver { stream, deadline: Instant::now() + IO_TIMEOUT, fd: None };
     let line = socket::read_line(&mut BufReader::new(&mut receiver), MAX_REQUEST_BYTES);
     let result = match line {
         Ok(None) => return Ok(()),
-        Ok(Some(line)) => parse(&line, uid, handler).and_then(|(caller, request)| {
-            tracing::debug!("control request: {}", request.describe());
-            handler.serve(&caller, request, receiver.fd, &mut parts)
+        Ok(Some(line)) => parse_envelope(&line).and_then(|token| {
+            // The sender comes first, because the request can take many times the line's size in memory.
+            let peer = Peer { uid, token };
+            let caller = handler.authenticate(&peer)?;
+            handler.serve_peer((&peer, &caller), parse_request(&line)?, receiver.fd, &mut parts)
         }),
         Err(error) => Err(error.to_string()),
     };
     send_reply(stream, result)
 }
 
-/// Authenticates the sender before it parses the request, which can take many times the line's size in memory.
-fn parse(line: &[u8], uid: u32, handler: &dyn Handler) -> Result<(Caller, Request), String> {
+/// Answers a request line whose sender is known already. `send` gets each line of the answer, without its newline.
+pub(crate) fn answer_line(
+    line: &[u8],
+    send: &mut dyn FnMut(&[u8]) -> io::Result<()>,
+    execute: impl FnOnce(Request, &mut Parts<'_>) -> Result<Reply, String>,
+) -> io::Result<()> {
+    let mut parts = |part| encode_part(part).and_then(|line| send(&line)).map_err(cannot_send);
+    let result = match line.len() as u64 {
+        MAX_REQUEST_BYTES.. => Err(format!("a message is longer than {MAX_REQUEST_BYTES} bytes")),
+        _ => parse_envelope(line).and_then(|_| execute(parse_request(line)?, &mut parts)),
+    };
+    send(&encode_reply(result)?)
+}
+
+/// Checks the version of a request line, and returns its token.
+fn parse_envelope(line: &[u8]) -> Result<Option<Token>, String> {
     if !line.trim_ascii_start().starts_with(b"{") {
         // The parser would quote the line, which may be a token.
         return Err("invalid request: expected a JSON object".to_owned());
     }
-    let bad = |error: serde_json::Error| format!("invalid request: {error}");
-    let Envelope { version, token } = serde_json::from_slice(line).map_err(bad)?;
+    let Envelope { version, token } = serde_json::from_slice(line).map_err(invalid)?;
     if version != VERSION {
         return Err(format!(
             "the daemon speaks version {VERSION} of the control protocol, but the command line speaks version {version}: use the same nexus-fuse for both"
         ));
     }
-    let caller = handler.authenticate(&Peer { uid, token })?;
-    Ok((caller, serde_json::from_slice::<RequestLine>(line).map_err(bad)?.request))
+    Ok(token)
 }
 
-fn send_part(mut stream: &UnixStream, part: Reply) -> io::Result<()> {
+fn parse_request(line: &[u8]) -> Result<Request, String> {
+    let request = serde_json::from_slice::<RequestLine>(line).map_err(invalid)?.request;
+    tracing::debug!("control request: {}", request.describe());
+    Ok(request)
+}
+
+fn invalid(error: serde_json::Error) -> String {
+    format!("invalid request: {error}")
+}
+
+fn cannot_send(error: io::Error) -> String {
+    format!("cannot send the result: {error}")
+}
+
+fn send_part(stream: &UnixStream, part: Reply) -> io::Result<()> {
     // The client may be printing into a pager, which reads only when its user scrolls.
     stream.set_write_timeout(None)?;
-    let mut bytes = serde_json::to_vec(&ReplyLine { version: VERSION, part: Some(part), reply: None, error: None })?;
-    bytes.push(b'\n');
-    stream.write_all(&bytes)
+    send_line(stream, encode_part(part)?)
 }
 
-fn send_reply(mut stream: &UnixStream, result: Result<Reply, String>) -> io::Result<()> {
+fn send_reply(stream: &UnixStream, result: Result<Reply, String>) -> io::Result<()> {
+    send_line(stream, encode_reply(result)?)
+}
+
+fn send_line(mut stream: &UnixStream, mut line: Vec<u8>) -> io::Result<()> {
+    line.push(b'\n');
+    stream.write_all(&line)
+}
+
+fn encode_part(part: Reply) -> io::Result<Vec<u8>> {
+    Ok(serde_json::to_vec(&ReplyLine { version: VERSION, part: Some(part), reply: None, error: None })?)
+}
+
+fn encode_reply(result: Result<Reply, String>) -> io::Result<Vec<u8>> {
     let line = match result {
         Ok(reply) => ReplyLine { version: VERSION, part: None, reply: Some(reply), error: None },
         Err(error) => ReplyLine { version: VERSION, part: None, reply: None, error: Some(error) },
     };
-    let mut bytes = serde_json::to_vec(&line)?;
-    bytes.push(b'\n');
-    if bytes.len() as u64 > MAX_REPLY_BYTES {
-        bytes = format!("{{\"version\":{VERSION},\"error\":\"the reply is too long\"}}\n").into_bytes();
+    let bytes = serde_json::to_vec(&line)?;
+    match bytes.len() as u64 {
+        MAX_REPLY_BYTES.. => Ok(format!("{{\"version\":{VERSION},\"error\":\"the reply is too long\"}}").into_bytes()),
+        _ => Ok(bytes),
     }
-    stream.write_all(&bytes)
 }

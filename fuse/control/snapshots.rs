@@ -37,6 +37,24 @@ pub enum SnapshotRequest {
     Merge { name: String, selection: PathSelection, prefer: Option<MergeSide>, dry_run: bool, again: bool },
 }
 
+impl SnapshotRequest {
+    /// The directories that it names.
+    pub(crate) fn directories_mut(&mut self) -> Vec<&mut FileRef> {
+        use SnapshotRequest::*;
+        match self {
+            Create { dir, .. } | SetSchedule { dir, .. } => vec![dir],
+            List { dir, .. } | Schedules { dir } => dir.iter_mut().collect(),
+            Restore { snapshot, .. } => snapshot.dir.iter_mut().collect(),
+            Remove { snapshots, .. } => snapshots.iter_mut().flat_map(|name| &mut name.dir).collect(),
+            CreateBranch { dir, from, .. } => {
+                dir.iter_mut().chain(from.iter_mut().flat_map(|name| &mut name.dir)).collect()
+            }
+            Diff { from, to, .. } => [from].into_iter().chain(to).flat_map(|name| &mut name.dir).collect(),
+            Branches | MountBranch { .. } | RemoveBranches { .. } | UnmountBranches { .. } | Merge { .. } => Vec::new(),
+        }
+    }
+}
+
 /// The reply to a [`SnapshotRequest`], or a part of it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -66,7 +84,7 @@ pub enum SnapshotReply {
     Report(ChangeReport),
 }
 
-/// A file on one of the daemon's mounts, as stat(2) identifies it.
+/// A file on one of the daemon's mounts, as stat(2) identifies it, or a file that is named [by path](FileRef::by_path).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FileRef {
     /// The major and minor device number.
@@ -75,6 +93,20 @@ pub struct FileRef {
     pub inode: u64,
     /// Its path, for messages.
     pub path: RawPath,
+}
+
+impl FileRef {
+    /// No file system has this device number.
+    const NO_DEVICE: (u32, u32) = (0, 0);
+
+    /// Names a directory by its path from the volume's root. The daemon fills in the inode number.
+    pub fn by_path(path: &std::path::Path) -> FileRef {
+        FileRef { device: FileRef::NO_DEVICE, inode: 0, path: RawPath(path.to_owned()) }
+    }
+
+    pub(crate) fn is_by_path(&self) -> bool {
+        self.device == FileRef::NO_DEVICE
+    }
 }
 
 /// A snapshot or branch.

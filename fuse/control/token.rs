@@ -16,6 +16,9 @@ const FILE_VARIABLE: &str = "NEXUS_TOKEN_FILE";
 /// The longest token. An OIDC token with many claims has a few kilobytes.
 const MAX_TOKEN_BYTES: usize = 64 << 10;
 
+/// The token of this process. Its file may be a pipe, which can be read only once.
+static TOKEN: OnceLock<Result<Option<Token>, String>> = OnceLock::new();
+
 /// An API token or an OIDC bearer token. Its `Debug` form leaves the secret out.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -27,25 +30,34 @@ impl Token {
         &self.0
     }
 
-    /// The token in `NEXUS_TOKEN`, or else in the file that `NEXUS_TOKEN_FILE` names. Empty variables count as unset.
+    /// Takes a token that a client has presented.
+    pub(crate) fn presented(token: &str) -> Result<Token, String> {
+        Token::parse(token.as_bytes(), "the request")
+    }
+
+    /// Makes the token in the file that `--token-file` names that of this process.
+    pub(crate) fn use_file(path: &Path) -> Result<(), String> {
+        TOKEN.get_or_init(|| Token::read(path, "--token-file").map(Some)).clone().map(drop)
+    }
+
+    /// The token of `--token-file`, else that in `NEXUS_TOKEN`, else in the file that `NEXUS_TOKEN_FILE` names. Empty variables count as unset.
     pub fn of_process() -> Result<Option<Token>, String> {
-        // The file may be a pipe, which can be read only once.
-        static TOKEN: OnceLock<Result<Option<Token>, String>> = OnceLock::new();
         let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
         let find = || match (variable(TOKEN_VARIABLE), variable(FILE_VARIABLE)) {
             (Some(token), _) => Token::parse(token.as_encoded_bytes(), TOKEN_VARIABLE).map(Some),
-            (None, Some(file)) => Token::read(Path::new(&file)).map(Some),
+            (None, Some(file)) => Token::read(Path::new(&file), FILE_VARIABLE).map(Some),
             (None, None) => Ok(None),
         };
         TOKEN.get_or_init(find).clone()
     }
 
-    fn read(path: &Path) -> Result<Token, String> {
+    /// Reads the file that the flag or variable `named_by` names.
+    pub(crate) fn read(path: &Path, named_by: &str) -> Result<Token, String> {
         // The message leaves the path out until it has proved to be one: it may be a token in the wrong variable.
         let mut bytes = Vec::new();
         File::open(path)
             .and_then(|file| file.take(MAX_TOKEN_BYTES as u64 + 1).read_to_end(&mut bytes))
-            .map_err(|error| format!("cannot read the file that {FILE_VARIABLE} names: {error}"))?;
+            .map_err(|error| format!("cannot read the file that {named_by} names: {error}"))?;
         Token::parse(&bytes, &printable(path).to_string())
     }
 
@@ -76,6 +88,6 @@ mod tests {
             let error = Token::parse(bad, "here").unwrap_err();
             assert!(error.starts_with("invalid token in here") && !error.contains("secret"), "{error}");
         }
-        assert!(!Token::read(Path::new("secret")).unwrap_err().contains("secret"));
+        assert!(!Token::read(Path::new("secret"), FILE_VARIABLE).unwrap_err().contains("secret"));
     }
 }

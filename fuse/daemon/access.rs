@@ -10,10 +10,11 @@ use nexus_kernel::{FileId, Ino, ZoneIndex};
 use nexus_services::api::Action;
 use nexus_services::{Caller, Credential};
 
+use super::naming::Naming;
 use crate::control::{
     DENIED, Health, MountStatus, Peer, Reply, Request, SharedZoneStatus, SnapshotReply, Status, ZoneRequest,
 };
-use crate::mount::{MountOptions, Mounted, resolve_subdir};
+use crate::mount::{MountOptions, resolve_subdir};
 use crate::snapshots::{self, Served};
 
 /// Finds out who `peer` is. For the volume's owner, no service is involved.
@@ -21,11 +22,15 @@ pub(super) fn authenticate(volume: &Volume, peer: &Peer) -> Result<Caller, Strin
     if peer.is_owner() {
         return Ok(Caller::OWNER);
     }
-    let credential = peer.token.as_ref().map_or(Credential::Uid(peer.uid), |token| Credential::Token(token.expose()));
-    volume.service_manager().authenticate(credential, &format!("uid {}", peer.uid)).map_err(denial)
+    volume.service_manager().authenticate(credential(peer), &format!("uid {}", peer.uid)).map_err(denial)
 }
 
-fn denial(cause: impl ToString) -> String {
+/// What identifies a peer that is not the volume's owner.
+pub(super) fn credential(peer: &Peer) -> Credential<'_> {
+    peer.token.as_ref().map_or(Credential::Uid(peer.uid), |token| Credential::Token(token.expose()))
+}
+
+pub(super) fn denial(cause: impl ToString) -> String {
     let cause = cause.to_string();
     if cause.starts_with(DENIED) { cause } else { format!("{DENIED}: {cause}") }
 }
@@ -58,21 +63,20 @@ impl<'a> Access<'a> {
         Access { volume, caller, readable: RefCell::default(), zones: RefCell::default() }
     }
 
-    /// Fails unless the caller has the level for a request, and the rights on the files that it is about. The request's
-    /// inode numbers are those of `mounted`.
-    pub fn check(&self, request: &Request, mounted: &Mounted, served: Option<&Served>) -> Result<(), String> {
+    /// Fails unless the caller has the level for a request, and the rights on the files that it is about.
+    pub fn check(&self, request: &Request, naming: Naming<'_>, served: Option<&Served>) -> Result<(), String> {
         check_level(self.caller, request)?;
         if self.caller.is_admin() {
             return Ok(());
         }
         let on_each =
-            |inodes: &[u64], action| inodes.iter().try_for_each(|ino| self.require(mounted.node(*ino), action));
+            |inodes: &[u64], action| inodes.iter().try_for_each(|ino| self.require(naming.node(*ino), action));
         match (request, served) {
             // These name no file. Their replies go through `filter`.
             (Request::Status | Request::Sync | Request::Flush { .. }, _) => Ok(()),
             (Request::Zone { ask: ZoneRequest::List | ZoneRequest::Probe }, _) => Ok(()),
             // The services check the rights on their files and agents.
-            (Request::Services { .. }, _) => Ok(()),
+            (Request::Services { .. } | Request::Connect { .. } | Request::FindDirectory { .. }, _) => Ok(()),
             (Request::Placement { inode }, _) => on_each(&[*inode], Action::Read),
             (
                 Request::Residency { inodes }
@@ -136,6 +140,9 @@ impl<'a> Access<'a> {
 
     fn filter_status(&self, status: &mut Status) {
         status.mounts.retain(|mount| self.shows_mount(mount));
+        if let Some(server) = &mut status.server {
+            server.clients.retain(|client| self.caller.principal.as_ref() == Some(&client.principal));
+        }
         status.attachments.clear();
         status.elsewhere.clear();
         status.zones.retain(|zone| zone.index == 0 || self.may_read(FileId::new(ZoneIndex(zone.index), Ino::ROOT)));
@@ -261,6 +268,17 @@ mod tests {
             assert_eq!(check_level(&Caller::OWNER, &request), Ok(()));
         }
         assert!(documented.is_empty(), "no such requests: {documented:?}");
+    }
+
+    #[test]
+    fn the_clients_of_a_server_are_refused_exactly_the_documented_requests() {
+        let page = include_str!("../../docs/reference/privileges.md");
+        let list = page.split("\n\n").find(|paragraph| paragraph.starts_with("Local only:")).unwrap();
+        let name = |(request, json): (Request, Value)| {
+            request.is_local_only().then(|| request.name() + if json["ask"]["at"].is_string() { " at" } else { "" })
+        };
+        let documented: BTreeSet<_> = list.split('`').skip(1).step_by(2).map(str::to_owned).collect();
+        assert_eq!(samples().filter_map(name).collect::<BTreeSet<_>>(), documented);
     }
 
     #[test]

@@ -15,11 +15,13 @@ use nexus::{Config, Volume};
 use nexus_kernel::ports::object_store::StoreStats;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{BlobId, Clock, FileId, StoreId, SystemClock, Timestamp};
-use nexus_services::Caller;
+use nexus_services::{Caller, api};
 
 use super::access::{self, Access};
+use super::clients::Clients;
 use super::health::{StoreMonitor, attachment_conditions};
 use super::mounts::Mounts;
+use super::naming::{self, Naming};
 use super::run::{Extras, check_outside};
 use super::{private_paths, views};
 use crate::attach::Attachments;
@@ -28,16 +30,16 @@ use crate::control::{
     SpaceStatus, Status, StoreLimitsText, StorePlace, StoreStatus, ZoneRequest, ZoneStatus,
 };
 use crate::mount::{MountError, MountOptions, Mounted, Unmount, VolumeMount};
-use crate::snapshots;
+use crate::snapshots::{self, Served};
 use crate::zones::ZoneMounts;
 
 /// Handles control requests.
-pub struct DaemonHandler {
-    volume: Arc<Volume>,
+pub(super) struct DaemonHandler {
+    pub volume: Arc<Volume>,
     /// The first mount. It decides the inode numbers of all, even after it is gone.
-    mounted: Arc<Mounted>,
-    /// `None` if `mounted` is not part of a set.
-    mounts: Option<Arc<Mounts>>,
+    mounted: Option<Arc<Mounted>>,
+    pub mounts: Arc<Mounts>,
+    pub clients: Clients,
     attachments: Arc<Attachments>,
     zones: Arc<ZoneMounts>,
     config: Config,
@@ -47,60 +49,41 @@ pub struct DaemonHandler {
 }
 
 impl DaemonHandler {
-    /// A handler for a daemon that starts now.
-    pub fn new(
-        volume: Arc<Volume>,
-        mounted: Arc<Mounted>,
-        attachments: Arc<Attachments>,
-        zones: Arc<ZoneMounts>,
-        config: Config,
-    ) -> DaemonHandler {
-        let stores = StoreMonitor::start(&volume, &attachments);
-        DaemonHandler {
-            volume,
+    /// A handler for a daemon that starts now. `mounted` is its first mount, unless it is mountless.
+    pub fn start(
+        volume: &Arc<Volume>,
+        (mounts, mounted): (&Arc<Mounts>, Option<Arc<Mounted>>),
+        (config, extras): (&Config, &Extras),
+    ) -> Arc<DaemonHandler> {
+        Arc::new_cyclic(|this| DaemonHandler {
+            volume: volume.clone(),
             mounted,
-            mounts: None,
-            attachments,
-            zones,
-            config,
-            extras: Extras::default(),
-            stores,
+            mounts: mounts.clone(),
+            attachments: mounts.attachments.clone(),
+            zones: mounts.zones.clone(),
+            clients: Clients::new(this.clone(), extras.server.clone()),
+            config: config.clone(),
+            extras: extras.clone(),
+            stores: StoreMonitor::start(volume, &mounts.attachments),
             started: Instant::now(),
-        }
-    }
-
-    /// Lets the handler add and change mounts.
-    pub(super) fn with_mounts(self, mounts: Arc<Mounts>) -> DaemonHandler {
-        DaemonHandler { mounts: Some(mounts), ..self }
-    }
-
-    /// Tells the handler the daemon's further settings.
-    pub(super) fn with_extras(self, extras: Extras) -> DaemonHandler {
-        DaemonHandler { extras, ..self }
+        })
     }
 
     fn mount_statuses(&self) -> Vec<MountStatus> {
-        let status = |mounted: &Mounted, options: &str, read_only| MountStatus {
-            target: mounted.target().to_owned(),
-            source: mounted.source().to_owned(),
-            options: options.to_owned(),
-            read_only,
-            transport: mounted.transport().to_string(),
-            transport_note: mounted.why_not_ring().map(str::to_owned),
-        };
-        let in_set = |mount: &Arc<VolumeMount>| {
-            let mut status = status(&mount.mounted, &mount.options, mount.fs.is_read_only());
-            if mount.has_mount_table && MountOptions::parse(&mount.options).is_ok_and(|given| given.transport.is_none())
-            {
-                status.transport_note =
-                    Some("this mount also serves zones and buckets, whose calls could fill a ring".into());
+        let status = |mount: &Arc<VolumeMount>| {
+            let is_forced = mount.has_mount_table
+                && MountOptions::parse(&mount.options).is_ok_and(|given| given.transport.is_none());
+            let forced = is_forced.then_some("this mount also serves zones and buckets, whose calls could fill a ring");
+            MountStatus {
+                target: mount.mounted.target().to_owned(),
+                source: mount.mounted.source().to_owned(),
+                options: mount.options.clone(),
+                read_only: mount.fs.is_read_only(),
+                transport: mount.mounted.transport().to_string(),
+                transport_note: forced.or(mount.mounted.why_not_ring()).map(str::to_owned),
             }
-            status
         };
-        match &self.mounts {
-            Some(mounts) => mounts.set.all().iter().map(in_set).collect(),
-            None => vec![status(&self.mounted, &self.config.options, self.volume.fs().is_read_only())],
-        }
+        self.mounts.set.all().iter().map(status).collect()
     }
 
     fn status(&self) -> Status {
@@ -161,6 +144,7 @@ impl DaemonHandler {
                 .map(|metric| (metric.name.to_owned(), metric.value))
                 .collect(),
             services: self.volume.services().list(),
+            server: self.clients.status(),
         }
     }
 
@@ -213,23 +197,15 @@ impl DaemonHandler {
             .map_err(|e| e.to_string())
     }
 
-    fn nodes(&self, inodes: &[u64]) -> Vec<FileId> {
-        inodes.iter().map(|ino| self.mounted.node(*ino)).collect()
-    }
-
-    fn place(&self, inodes: &[u64], store: Option<&str>, fsync: Option<&str>) -> Result<Reply, String> {
+    fn place(&self, files: &[FileId], store: Option<&str>, fsync: Option<&str>) -> Result<Reply, String> {
         let fsync = fsync.map(parse_fsync).transpose()?;
-        let changed = self
-            .volume
-            .placement_manager()
-            .set(&self.nodes(inodes), store, fsync)
-            .map_err(|error| error.to_string())?;
+        let changed = self.volume.placement_manager().set(files, store, fsync).map_err(|error| error.to_string())?;
         Ok(Reply::Placed { changed })
     }
 
     /// Unmounts the nested mounts: attached buckets and zones.
     fn suspend(&self, how: Unmount) -> Result<(), String> {
-        if how == Unmount::WhenIdle && self.mounts.as_ref().is_some_and(|mounts| mounts.set.has_runs()) {
+        if how == Unmount::WhenIdle && self.mounts.set.has_runs() {
             return Err("the volume is in use by `nexus-fuse run`: end its commands first".to_owned());
         }
         self.attachments.suspend(how)?;
@@ -248,22 +224,17 @@ impl DaemonHandler {
     /// Changes the options of the mount at `target`, or of the oldest one.
     fn remount(&self, target: Option<&std::path::Path>, options: &str) -> Result<Reply, String> {
         let options = MountOptions::parse(options).map_err(|error| error.to_string())?;
-        let mount = self.mounts.as_ref().map(|mounts| mounts.find(target).map(|mount| (mounts, mount))).transpose()?;
-        let fs = mount.as_ref().map_or(self.volume.fs(), |(_, mount)| &mount.fs);
-        match (options.read_only, &mount) {
-            (None, _) => {}
-            (Some(on), Some((mounts, mount))) => {
-                mounts.set.set_read_only(mount, on).map_err(|error| error.to_string())?
-            }
-            (Some(on), None) => fs.set_read_only(on).map_err(|error| error.to_string())?,
+        let mount = self.mounts.find(target)?;
+        let fs = &mount.fs;
+        if let Some(on) = options.read_only {
+            self.mounts.set.set_read_only(&mount, on).map_err(|error| error.to_string())?;
         }
         if let Some(policy) = options.atime {
             fs.set_atime_policy(policy);
         }
         // Linux cannot change `dirsync` at a remount.
         if options.sync.is_some() {
-            let original = mount.as_ref().map_or(&self.config.options, |(_, mount)| &mount.options);
-            let original = MountOptions::parse(original).unwrap_or_default();
+            let original = MountOptions::parse(&mount.options).unwrap_or_default();
             fs.set_sync_policy(MountOptions { sync: options.sync, ..original }.sync_policy());
         }
         if let Some(consistency) = options.consistency {
@@ -281,22 +252,19 @@ impl DaemonHandler {
         self.volume
             .cache_manager()
             .set_disk_full_policy(options.room_policy(self.volume.cache_manager().disk_full_policy()));
-        if mount.as_ref().is_none_or(|(_, mount)| !mount.has_mount_table) {
+        if !mount.has_mount_table {
             self.zones.remount(&options);
-            self.mounts.iter().for_each(|mounts| mounts.branches.inherit(&options));
+            self.mounts.branches.inherit(&options);
         }
         Ok(Reply::Done)
     }
 
-    fn mounts(&self) -> Result<&Arc<Mounts>, String> {
-        self.mounts.as_ref().ok_or_else(|| "this daemon serves one mount only".to_owned())
-    }
-
     /// Unmounts everything, or nothing if a mount is in use.
     fn unmount(&self) -> Result<(), String> {
-        let Some(mounts) = &self.mounts else {
-            return self.unmount_with_nested(|| self.mounted.unmount(Unmount::WhenIdle));
-        };
+        let mounts = &self.mounts;
+        if mounts.set.is_mountless() {
+            return Err("the volume is served without a mount: stop `nexus-fuse serve` with SIGTERM".to_owned());
+        }
         let changing = mounts.branches.change();
         let branches =
             changing.unmount(&mounts.branches.entries().into_keys().collect::<Vec<_>>(), Unmount::WhenIdle)?;
@@ -334,28 +302,94 @@ impl Handler for DaemonHandler {
         fd: Option<OwnedFd>,
         parts: &mut Parts<'_>,
     ) -> Result<Reply, String> {
+        let naming = self.mounted.as_deref().map_or(Naming::Root, Naming::Mounts);
+        self.serve_named((caller, naming), request, fd, parts)
+    }
+
+    fn serve_peer(
+        &self,
+        (peer, caller): (&Peer, &Caller),
+        request: Request,
+        fd: Option<OwnedFd>,
+        parts: &mut Parts<'_>,
+    ) -> Result<Reply, String> {
+        let Request::Connect { principal } = &request else { return self.serve(caller, request, fd, parts) };
+        self.clients.connect((&self.volume, &self.mounts), (peer, principal.as_deref()), fd)?;
+        if principal.is_some() {
+            self.volume.service_manager().record_command(caller, &request.describe(), None);
+        }
+        Ok(Reply::Done)
+    }
+}
+
+impl DaemonHandler {
+    /// Handles a request of one of the server's clients.
+    pub(super) fn serve_client(
+        &self,
+        caller: &Caller,
+        request: Request,
+        parts: &mut Parts<'_>,
+    ) -> Result<Reply, String> {
+        if request.is_local_only() {
+            let refusal = access::denial(format!("{} works only on the server's own machine", request.name()));
+            self.volume.service_manager().record_command(caller, &request.describe(), Some(&refusal));
+            return Err(refusal);
+        }
+        let mut reply = self.serve_named((caller, Naming::Root), request, None, parts)?;
+        naming::paths_from_root(&mut reply, &self.mounts.set.locations());
+        Ok(reply)
+    }
+
+    /// Checks a request, executes it, records it, and filters its reply.
+    fn serve_named(
+        &self,
+        (caller, naming): (&Caller, Naming<'_>),
+        mut request: Request,
+        fd: Option<OwnedFd>,
+        parts: &mut Parts<'_>,
+    ) -> Result<Reply, String> {
         let (access, services) = (Access::new(&self.volume, caller), self.volume.service_manager());
-        let allowed = access.check(&request, &self.mounted, self.mounts.as_ref().map(|mounts| &*mounts.served));
+        let served = Some(&*self.mounts.served);
+        let allowed = self.resolve_paths(caller, &mut request).and_then(|()| access.check(&request, naming, served));
         allowed.inspect_err(|refusal| services.record_command(caller, &request.describe(), Some(refusal)))?;
         let mut description = request.is_recorded().then(|| request.describe());
         // Once the mounts are gone, the event log closes.
         if let Some(description) = description.take_if(|_| request == Request::Unmount) {
             services.record_command(caller, &description, None);
         }
-        let result = self.execute(caller, request, fd, parts);
+        let result = self.execute((caller, naming), request, fd, parts);
         if let Some(description) = description {
             // A failed request may have changed something. Its error may repeat a secret.
             services.record_command(caller, &(description + if result.is_ok() { "" } else { " (failed)" }), None);
         }
         result.map(|reply| access.filter(reply))
     }
-}
 
-impl DaemonHandler {
+    /// Fills in the directories that a request names by path, whatever numbers the sender has given them.
+    fn resolve_paths(&self, caller: &Caller, request: &mut Request) -> Result<(), String> {
+        let Request::Snapshots { ask } = request else { return Ok(()) };
+        for dir in ask.directories_mut().into_iter().filter(|dir| dir.is_by_path()) {
+            dir.inode = naming::find_directory(&self.volume, &self.mounts.set, caller, &dir.path.0)?.0;
+        }
+        Ok(())
+    }
+
+    /// Asks the services. A new token gets the pin of the server's key.
+    fn ask_services(&self, sender: (&Caller, Naming<'_>), request: &api::Request) -> Result<Reply, String> {
+        let mut answer = views::ask(&self.volume, &self.mounts, sender, request)?;
+        if let api::Response::NewToken { secret, .. } = &mut answer
+            && let Some(key) = self.clients.key_to_pin(&self.volume)?
+        {
+            *secret =
+                nexus_remote::tls::pin_token(secret, &key).map_err(|error| format!("cannot pin the key: {error}"))?;
+        }
+        Ok(Reply::Services { answer })
+    }
+
     /// Executes a request that is allowed. `fd` is the descriptor that came with it.
     fn execute(
         &self,
-        caller: &Caller,
+        (caller, naming): (&Caller, Naming<'_>),
         request: Request,
         fd: Option<OwnedFd>,
         parts: &mut Parts<'_>,
@@ -385,7 +419,7 @@ impl DaemonHandler {
             }
             Request::FlushFiles { inodes, mark, send } => {
                 let flushed =
-                    self.volume.cache_manager().flush_files(&self.nodes(&inodes), mark, send).map_err(text)?;
+                    self.volume.cache_manager().flush_files(&naming.nodes(&inodes), mark, send).map_err(text)?;
                 Ok(Reply::Flushed { left_bytes: flushed.left_bytes, mark: flushed.mark })
             }
             Request::Check { deep } => {
@@ -403,14 +437,16 @@ impl DaemonHandler {
                 let note = self.volume.store_manager().remove(&name).map_err(text)?;
                 Ok(note.map_or(Reply::Done, |text| Reply::Text { text }))
             }
-            Request::Place { inodes, store, fsync } => self.place(&inodes, store.as_deref(), fsync.as_deref()),
+            Request::Place { inodes, store, fsync } => {
+                self.place(&naming.nodes(&inodes), store.as_deref(), fsync.as_deref())
+            }
             Request::Placement { inode } => {
-                let (store, fsync) = self.volume.placement_manager().get(self.mounted.node(inode)).map_err(text)?;
+                let (store, fsync) = self.volume.placement_manager().get(naming.node(inode)).map_err(text)?;
                 Ok(Reply::Placement { store, fsync: fsync.to_owned() })
             }
             Request::Residency { inodes } => {
                 let Residency { bytes, cached, only_here, of_others } =
-                    self.volume.cache_manager().residency(&self.nodes(&inodes)).map_err(text)?;
+                    self.volume.cache_manager().residency(&naming.nodes(&inodes)).map_err(text)?;
                 Ok(Reply::Residency {
                     bytes,
                     cached,
@@ -421,15 +457,15 @@ impl DaemonHandler {
             }
             Request::Warm { inodes, file, offset } => {
                 let from = Cursor { file, offset };
-                let (bytes, next) = self.volume.cache_manager().warm(&self.nodes(&inodes), from).map_err(text)?;
+                let (bytes, next) = self.volume.cache_manager().warm(&naming.nodes(&inodes), from).map_err(text)?;
                 Ok(Reply::Warmed { bytes, next: next.map(|cursor| (cursor.file, cursor.offset)) })
             }
             Request::Evict { inodes } => {
-                let bytes = self.volume.cache_manager().evict(&self.nodes(&inodes)).map_err(text)?;
+                let bytes = self.volume.cache_manager().evict(&naming.nodes(&inodes)).map_err(text)?;
                 Ok(Reply::Evicted { bytes })
             }
             Request::Migrate { inodes, store } => {
-                let migrated = self.volume.placement_manager().migrate(&self.nodes(&inodes), &store).map_err(text)?;
+                let migrated = self.volume.placement_manager().migrate(&naming.nodes(&inodes), &store).map_err(text)?;
                 Ok(Reply::Migrated { bytes: migrated.bytes, more: migrated.more })
             }
             Request::Attach { target, spec } => self.attach(&target, spec, false),
@@ -448,34 +484,43 @@ impl DaemonHandler {
                 Ok(Reply::Done)
             }
             Request::Zone { ask: ZoneRequest::Share { inode, .. } }
-                if self.attachments.is_any_within(self.mounted.node(inode)) =>
+                if self.attachments.is_any_within(naming.node(inode)) =>
             {
                 Err("a bucket is attached in that directory: detach it first".to_owned())
             }
             Request::Zone { ask: ask @ ZoneRequest::Share { inode, .. } } => {
-                let share = || self.zones.handle(ask, |inode| self.mounted.node(inode));
-                self.volume.service_manager().carrying_over(self.mounted.node(inode), share)
+                let share = || self.zones.handle(ask, |inode| naming.node(inode));
+                self.volume.service_manager().carrying_over(naming.node(inode), share)
             }
             Request::Snapshots { ask } => {
                 let access = Access::new(&self.volume, caller);
                 let may_read: &dyn Fn(FileId) -> bool = &|dir| access.may_read(dir);
-                snapshots::handle(&self.mounts()?.served, ask, (!caller.is_admin()).then_some(may_read), parts)
+                let served = Served { paths_from_root: naming.is_root(), ..(*self.mounts.served).clone() };
+                snapshots::handle(&served, ask, (!caller.is_admin()).then_some(may_read), parts)
                     .map(|answer| Reply::Snapshots { answer })
             }
-            Request::Zone { ask } => self.zones.handle(ask, |inode| self.mounted.node(inode)),
+            Request::Zone { ask } => self.zones.handle(ask, |inode| naming.node(inode)),
             Request::Remount { options } => self.remount(None, &options),
             Request::RemountAt { target, options } => self.remount(Some(&target), &options),
             Request::Mount { target, source, options } => self
-                .mounts()?
+                .mounts
                 .add(&target, &source, &options, None)
                 .map(|mount| Reply::Text { text: mount.display().to_string() }),
-            Request::Services { ask } => views::ask(&self.volume, self.mounts()?, caller, &ask),
+            Request::Services { ask } => self.ask_services((caller, naming), &ask),
             Request::MountView { target, source, options, principal } => {
-                views::mount(&self.volume, self.mounts()?, (&target, &source, &options), &principal)
+                views::mount(&self.volume, &self.mounts, (&target, &source, &options), &principal)
             }
             Request::ServeRun { agent, generation, replaces } => {
-                views::serve_run(&self.volume, self.mounts()?, (&agent, generation), &replaces, fd)
+                views::serve_run(&self.volume, &self.mounts, (&agent, generation), &replaces, fd)
             }
+            Request::Connect { .. } => Err("the request must come through a control socket".to_owned()),
+            Request::FindDirectory { .. } | Request::MakeDirectory { .. } if !naming.is_root() => {
+                Err("the volume is mounted: give a path in its mount".to_owned())
+            }
+            Request::FindDirectory { path } => naming::find_directory(&self.volume, &self.mounts.set, caller, &path.0)
+                .map(|dir| Reply::Directory { inode: dir.0 }),
+            Request::MakeDirectory { path } => naming::make_directory(&self.volume, &self.mounts.set, &path.0)
+                .map(|dir| Reply::Directory { inode: dir.0 }),
             Request::Unmount => self.unmount().map(|()| Reply::Done),
         }
     }

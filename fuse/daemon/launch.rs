@@ -12,6 +12,7 @@ use std::process::{Command, ExitStatus, Stdio};
 use rustix::io::FdFlags;
 use serde::{Deserialize, Serialize};
 
+use super::ServerSettings;
 use super::run::{Extras, Plan};
 
 /// Maximum size of the report.
@@ -141,6 +142,16 @@ fn command(plan: &Plan, extras: &Extras) -> Command {
     for (flag, path) in [("--config", &extras.config_file), ("--shared-socket", &extras.shared_socket)] {
         if let Some(path) = path {
             command.arg(flag).arg(path);
+        }
+    }
+    if let Some(ServerSettings { address, limits, certificate }) = &extras.server {
+        command.arg("--serve").arg(address.to_string());
+        command.arg("--lease").arg(format!("{}ms", limits.lease.as_millis()));
+        command.arg("--max-connections").arg(limits.connections.to_string());
+        command.arg("--max-client-connections").arg(limits.connections_per_principal.to_string());
+        command.arg("--max-client-handles").arg(limits.handles.to_string());
+        if let Some((chain, key)) = certificate {
+            command.arg("--tls-cert").arg(chain).arg("--tls-key").arg(key);
         }
     }
     command.arg("--log").arg(config.log.to_string());

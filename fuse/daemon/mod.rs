@@ -1,16 +1,19 @@
 //! The daemon: opens a volume, serves and supervises its mounts, and shuts down cleanly.
 
 mod access;
+mod clients;
 mod handler;
 mod health;
 mod launch;
 pub mod logger;
 mod mounts;
+mod naming;
 mod panics;
 mod private_paths;
 mod run;
 mod views;
 
+pub use clients::ServerSettings;
 pub use launch::{Ready, Reporter, start, start_with};
 pub(crate) use run::check_mount_point;
-pub use run::{Extras, Failure, Plan, run, run_with};
+pub use run::{Extras, Failure, Plan, run, run_with, serve};

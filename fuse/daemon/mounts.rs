@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::run::{Event, check_mount_point};
 use crate::attach::Attachments;
-use crate::mount::{self, MountOptions, MountSet, MountSpec, Unmount, VolumeMount};
+use crate::mount::{self, MountOptions, MountSet, MountSpec, Mounted, Unmount, VolumeMount};
 use crate::snapshots::{BranchMounts, Served};
 use crate::zones::ZoneMounts;
 
@@ -23,24 +23,29 @@ pub(super) struct Mounts {
     pub served: Arc<Served>,
     volume: Arc<Volume>,
     /// The first mount's options, some of which apply to the whole volume.
-    first_options: MountOptions,
+    pub first_options: MountOptions,
     events: Sender<Event>,
     /// Orders updates of the data directory's list of mount points.
     recording: Mutex<()>,
 }
 
 impl Mounts {
-    /// Takes over a set that has its first mount, with `options`. Zones and buckets are not mounted yet.
+    /// Takes over a set that has its first mount, with `options`, or that is mountless. Zones and buckets are not mounted yet.
     pub fn new(
         volume: &Arc<Volume>,
-        (set, first): (Arc<MountSet>, &VolumeMount),
+        (set, first): (Arc<MountSet>, Option<&Mounted>),
         options: &MountOptions,
         events: Sender<Event>,
     ) -> Arc<Mounts> {
+        let source = first.map_or_else(|| volume.path().to_string_lossy(), |first| first.source().into());
         let served = Served {
-            zones: ZoneMounts::for_set(volume.clone(), set.clone(), &first.mounted, options),
+            zones: match first {
+                Some(first) => ZoneMounts::for_set(volume.clone(), set.clone(), first, options),
+                None => ZoneMounts::for_clients(volume.clone(), set.clone(), options),
+            },
             attachments: Arc::new(Attachments::for_set(volume, set.clone(), options)),
-            branches: BranchMounts::new(volume.clone(), set.clone(), &first.mounted, options),
+            branches: BranchMounts::new(volume.clone(), set.clone(), &source, options),
+            paths_from_root: false,
             volume: volume.clone(),
             set: set.clone(),
         };

@@ -34,6 +34,7 @@ pub(super) fn list(volume: &Volume, config: &Config, extras: &Extras, attachment
     paths.extend(extras.config_file.clone());
     paths.extend(Environment::of_process().config_file());
     paths.extend(extras.shared_socket.clone());
+    paths.extend(extras.server.iter().flat_map(|server| &server.certificate).map(|(_, key)| key.clone()));
     paths.extend(extras.stores.cache_store.to_string().split_once("unix://").map(|(_, socket)| socket.into()));
     // With peer authentication, PostgreSQL's socket would let a command rewrite its own grants.
     for (_, url) in extras.stores.to_environment() {

@@ -1,5 +1,6 @@
 //! The daemon's lifecycle: check, open, mount, serve, unmount, close.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
@@ -14,6 +15,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::{Handle, Signals};
 
+use super::clients::ServerSettings;
 use super::handler::DaemonHandler;
 use super::launch::Ready;
 use super::mounts::Mounts;
@@ -57,6 +59,8 @@ pub struct Extras {
     pub shared_socket: Option<PathBuf>,
     /// The absolute path of the configuration file that `--config` named.
     pub config_file: Option<PathBuf>,
+    /// Where and how to listen for remote clients.
+    pub server: Option<ServerSettings>,
 }
 
 /// Why the daemon failed to mount, or failed later.
@@ -81,6 +85,8 @@ pub enum Failure {
     Hidden { data: PathBuf, target: PathBuf },
     #[error("cannot create the shared socket {}: {error}", path.display())]
     SharedSocket { path: PathBuf, error: std::io::Error },
+    #[error("{0}")]
+    Server(String),
     #[error("cannot {0}: {1}")]
     System(&'static str, std::io::Error),
     #[error("the daemon stopped after an internal error; no acknowledged change is lost, so mount again")]
@@ -122,12 +128,25 @@ pub fn run_with(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) -> 
     mount::check_able(&options)?;
     check_may_create(&plan.config, &options)?;
     let point = mount::prepare(&plan.target, options.nonempty)?;
-    let result = run_on(plan, extras, options, &point, ready);
+    let result = run_on(plan, extras, options, Some(&point), &mut |mut report, address| {
+        report.notes.extend(address.map(|address| format!("listening on {address}")));
+        ready(&report);
+    });
     if result.is_err() && point.created {
         // This removes the directory only if it is still empty.
         let _ = std::fs::remove_dir(&point.target);
     }
     result
+}
+
+/// Runs a daemon without a mount, which serves clients until SIGTERM or SIGINT. Calls `ready` once it listens, with
+/// its address.
+pub fn serve(config: &Config, extras: &Extras, ready: &mut dyn FnMut(&Ready, SocketAddr)) -> Result<(), Failure> {
+    raise_file_limit();
+    let options = MountOptions::parse(&config.options).map_err(MountError::from)?;
+    check_may_create(config, &options)?;
+    let plan = Plan { target: "/".into(), source: String::new(), config: config.clone(), log_to_file: false };
+    run_on(&plan, extras, options, None, &mut |report, address| address.into_iter().for_each(|at| ready(&report, at)))
 }
 
 /// Refuses to create a volume for a mount that only makes sense with an existing one.
@@ -150,25 +169,31 @@ fn check_may_create(config: &Config, options: &MountOptions) -> Result<(), nexus
     }
 }
 
+/// Runs a daemon with its first mount at `point`, or with none.
 fn run_on(
     plan: &Plan,
     extras: &Extras,
     options: MountOptions,
-    point: &mount::MountPoint,
-    ready: &mut dyn FnMut(&Ready),
+    point: Option<&mount::MountPoint>,
+    ready: &mut dyn FnMut(Ready, Option<SocketAddr>),
 ) -> Result<(), Failure> {
-    if let Some(folder) = plan.config.cloud.as_ref().and_then(|place| place.url.folder()) {
-        check_outside(
-            &[nexus::stores::resolve_symlinks(folder).unwrap_or_else(|_| folder.to_owned())],
-            Some(&point.target),
-        )?;
+    let target = point.map(|point| &*point.target);
+    if extras.server.is_some() && (options.subdir.is_some() || options.principal.is_some()) {
+        let problem = "a server serves the whole volume: leave out subdir= and as=, and limit its clients with grants";
+        return Err(Failure::Server(problem.to_owned()));
     }
-    check_not_hidden(&plan.config.data, &point.target)?;
+    if let Some(folder) = plan.config.cloud.as_ref().and_then(|place| place.url.folder()) {
+        check_outside(&[nexus::stores::resolve_symlinks(folder).unwrap_or_else(|_| folder.to_owned())], target)?;
+    }
+    target.map_or(Ok(()), |target| check_not_hidden(&plan.config.data, target))?;
     // A bad socket must leave no new volume behind. An existing volume's last daemon may listen until it has closed.
-    let listen = || extras.shared_socket.as_deref().map(|path| listen_shared(path, &point.target)).transpose();
+    let listen = || -> Result<_, Failure> {
+        let for_clients = extras.server.as_ref().map(ServerSettings::bind).transpose().map_err(Failure::Server)?;
+        Ok((extras.shared_socket.as_deref().map(|path| listen_shared(path, target)).transpose()?, for_clients))
+    };
     let early = matches!(DataDir::inspect(&plan.config.data), Ok(Found::Nothing)).then(listen).transpose()?;
     let folder = open_data_dir(&plan.config)?;
-    let shared = early.map_or_else(listen, Ok)?;
+    let (shared, for_clients) = early.map_or_else(listen, Ok)?;
     if plan.log_to_file {
         logger::to_file(&Layout::of(folder.path()).daemon_log)
             .map_err(|error| Failure::System("open the log", error))?;
@@ -181,11 +206,11 @@ fn run_on(
         FsOptions { atime: options.atime_policy(), read_only: options.is_read_only(), caching_client: true };
     let volume = Arc::new(Volume::open_with(folder, &plan.config, &extras.stores, fs_options)?);
     volume.cache_manager().set_disk_full_policy(options.room_policy(DiskFullPolicy::default()));
-    if let Err(problem) = check_outside(&volume.store_manager().directories(), Some(&point.target)) {
+    if let Err(problem) = check_outside(&volume.store_manager().directories(), target) {
         close(&volume)?;
         return Err(problem);
     }
-    let (mounts, mounted, signals) = match serve(plan, &options, &volume, events) {
+    let (mounts, mounted, signals) = match start_mounts((plan, point.is_some()), &options, &volume, events) {
         Ok(served) => served,
         Err(failure) => {
             close(&volume)?;
@@ -198,14 +223,12 @@ fn run_on(
         notes.push(problem);
     }
     mounts.attachments.restore();
-    let (attachments, zones, config) = (mounts.attachments.clone(), mounts.zones.clone(), plan.config.clone());
-    let handler = DaemonHandler::new(volume.clone(), mounted.clone(), attachments, zones, config);
-    let handler = Arc::new(handler.with_mounts(mounts.clone()).with_extras(extras.clone()));
+    let handler = DaemonHandler::start(&volume, (&mounts, mounted.clone()), (&plan.config, extras));
     notes.extend(handler.unmounted());
     // The mount works and can be unmounted without a socket, but commands cannot reach the daemon.
     let server = Server::start(&Layout::of(volume.path()).socket, handler.clone())
         .inspect_err(|error| tracing::error!("cannot create the control socket: {error}"));
-    let shared = shared.map(move |listener| Server::on(listener, handler));
+    let shared = shared.map(|listener| Server::on(listener, handler.clone()));
     if let Some(Err(error)) = &shared {
         notes.push(format!("cannot serve the shared socket: {error}"));
     }
@@ -215,26 +238,37 @@ fn run_on(
         tracing::warn!("{note}");
         notes.push(note);
     }
-    if point.cleared > 0 {
+    if point.is_some_and(|point| point.cleared > 0) {
         notes.push("detached the mount that a dead daemon left behind".to_owned());
     }
     if let Err(error) = &server {
         notes.push(format!("cannot create the control socket ({error}), so status and fsck cannot reach the daemon"));
     }
-    tracing::info!("{} is mounted at {}", plan.source, mounted.target().display());
-    ready(&Ready {
+    if let Some(mounted) = &mounted {
+        tracing::info!("{} is mounted at {}", plan.source, mounted.target().display());
+    }
+    let report = Ready {
         pid: std::process::id(),
-        target: mounted.target().to_owned(),
+        target: mounted.as_deref().map_or(&*plan.target, Mounted::target).to_owned(),
         data: volume.path().to_owned(),
         made,
         throwaway: volume.identity().is_ephemeral(),
         notes,
-    });
-    let ended = supervise(&receiver, &mounts);
+    };
+    let ended = match for_clients.map(|listener| handler.clients.listen(&volume, &mounts, listener)).transpose() {
+        Ok(address) => {
+            ready(report, address);
+            supervise(&receiver, &handler, None)
+        }
+        Err(problem) => supervise(&receiver, &handler, Some(Event::Terminate)).and(Err(Failure::Server(problem))),
+    };
+    if !matches!(ended, Err(Failure::Panicked)) {
+        handler.clients.stop();
+    }
     mounts.branches.close();
     mounts.unmount_nested();
     mounts.zones.stop();
-    drop((shared, server));
+    drop((shared, server, handler));
     signals.end();
     let closed = match ended {
         Err(Failure::Panicked) => {
@@ -256,10 +290,12 @@ fn run_on(
     closed
 }
 
-/// Binds the shared socket of a volume that is about to be mounted at `target`.
-fn listen_shared(path: &Path, target: &Path) -> Result<Listener, Failure> {
+/// Binds the shared socket of a volume that is about to be mounted at `target`, or served.
+fn listen_shared(path: &Path, target: Option<&Path>) -> Result<Listener, Failure> {
     let listener = match path.parent().and_then(|dir| dir.canonicalize().ok()) {
-        Some(dir) if dir.starts_with(target) => Err(std::io::Error::other("the mount would hide it")),
+        Some(dir) if target.is_some_and(|target| dir.starts_with(target)) => {
+            Err(std::io::Error::other("the mount would hide it"))
+        }
         _ => Listener::shared(path),
     };
     listener.map_err(|error| Failure::SharedSocket { path: path.to_owned(), error })
@@ -316,30 +352,39 @@ fn is_closing(mounts: &[PathBuf]) -> bool {
     !mounts.is_empty() && !mounts.iter().any(|target| table.iter().any(|entry| entry.target == *target))
 }
 
-/// Makes the first mount, and has signals and the end of the last mount reported to `events`.
-fn serve(
-    plan: &Plan,
+/// A daemon's mounts, the first of them, and its signal handlers.
+type Started = (Arc<Mounts>, Option<Arc<Mounted>>, SignalWatch);
+
+/// Makes the first mount if the daemon has one, and has signals and the end of the last mount reported to `events`.
+fn start_mounts(
+    (plan, has_mount): (&Plan, bool),
     options: &MountOptions,
     volume: &Arc<Volume>,
     events: Sender<Event>,
-) -> Result<(Arc<Mounts>, Arc<Mounted>, SignalWatch), Failure> {
+) -> Result<Started, Failure> {
     let signals =
         SignalWatch::start(events.clone()).map_err(|error| Failure::System("install signal handlers", error))?;
+    if !has_mount {
+        let set = Arc::new(MountSet::mountless(volume.fs().clone()));
+        return Ok((Mounts::new(volume, (set, None), options, events), None, signals));
+    }
     let set = Arc::new(MountSet::new(volume.fs().clone()));
     let spec = MountSpec { options: options.clone(), ..MountSpec::new(&plan.source, &plan.target) };
     let first = set.mount(spec, &plan.config.options)?;
-    let mounts = Mounts::new(volume, (set, &first), options, events);
+    let mounts = Mounts::new(volume, (set, Some(&first.mounted)), options, events);
     mounts.watch(first.clone()).map_err(|error| Failure::System("watch the mount", error))?;
-    Ok((mounts, first.mounted.clone(), signals))
+    Ok((mounts, Some(first.mounted.clone()), signals))
 }
 
-/// Waits until the last mount is gone, and unmounts everything when a signal asks for it.
-fn supervise(receiver: &Receiver<Event>, mounts: &Mounts) -> Result<(), Failure> {
-    let mut deadline: Option<Instant> = None;
+/// Waits until the last mount is gone, and unmounts everything when a signal asks for it. `first` is handled before
+/// any other event.
+fn supervise(receiver: &Receiver<Event>, handler: &DaemonHandler, mut first: Option<Event>) -> Result<(), Failure> {
+    let (mounts, mut deadline) = (&handler.mounts, None::<Instant>);
     loop {
-        let event = match deadline {
-            None => receiver.recv().map_err(|_| RecvTimeoutError::Disconnected),
-            Some(deadline) => receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())),
+        let event = match (first.take(), deadline) {
+            (Some(event), _) => Ok(event),
+            (None, None) => receiver.recv().map_err(|_| RecvTimeoutError::Disconnected),
+            (None, Some(deadline)) => receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())),
         };
         match event {
             Ok(Event::Ended(Ok(()))) => return Ok(()),
@@ -351,7 +396,12 @@ fn supervise(receiver: &Receiver<Event>, mounts: &Mounts) -> Result<(), Failure>
                 return Err(Failure::Panicked);
             }
             Ok(Event::Terminate) if deadline.is_none() => {
+                // The locks of clients keep the plain mount busy.
+                handler.clients.stop();
                 mounts.unmount_all();
+                if mounts.set.is_mountless() {
+                    return Ok(());
+                }
                 deadline = Some(Instant::now() + DETACH_TIMEOUT);
             }
             Ok(Event::Terminate) => {}

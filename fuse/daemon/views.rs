@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use nexus::Volume;
 use nexus_kernel::util::text::printable;
-use nexus_services::{Caller, MountMap, api};
+use nexus_services::{Caller, api};
 use rustix::fs::{FileType, fstat, makedev};
 
 use super::mounts::Mounts;
+use super::naming::Naming;
 use crate::adapter::Coherence;
 use crate::control::Reply;
 use crate::mount::{MountOptions, MountSpec};
@@ -18,8 +19,13 @@ use crate::mount::{MountOptions, MountSpec};
 const FUSE_DEVICE: (u32, u32) = (10, 229);
 
 /// Answers a request to the services.
-pub(super) fn ask(volume: &Volume, mounts: &Mounts, caller: &Caller, request: &api::Request) -> Result<Reply, String> {
-    let paths = MountMap::new(mounts.set.locations().into_iter().map(|location| (location.target, location.subdir)));
+pub(super) fn ask(
+    volume: &Volume,
+    mounts: &Mounts,
+    (caller, naming): (&Caller, Naming<'_>),
+    request: &api::Request,
+) -> Result<api::Response, String> {
+    let paths = naming.mount_map(&mounts.set);
     let answer = volume.service_manager().handle(caller, request, &paths).map_err(|error| error.to_string())?;
     // Of the changes, these can take rights away. Views must not go on showing directories that they have cached.
     if answer == api::Response::Done && !matches!(request, api::Request::EndRun { .. } | api::Request::Heartbeat { .. })
@@ -27,7 +33,7 @@ pub(super) fn ask(volume: &Volume, mounts: &Mounts, caller: &Caller, request: &a
     {
         mounts.set.handlers().iter().for_each(|handler| handler.await_leases());
     }
-    Ok(Reply::Services { answer })
+    Ok(answer)
 }
 
 /// Mounts the view of a user or agent.

@@ -3,12 +3,13 @@
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use nexus_fuse_transport::{Choice, Session, Transport};
 use nexus_kernel::vfs::{AttachedFileSystems, Follow, MountTable, walk};
 use nexus_kernel::{Error, FileId, FileSystem, NexusFs, RequestContext, ZoneIndex};
+use nexus_remote::{Export, Refusal, Server};
 use nexus_services::View;
 use parking_lot::Mutex;
 
@@ -28,6 +29,10 @@ pub struct MountSet {
     volume: Arc<NexusFs>,
     attached: Arc<AttachedFileSystems>,
     appends: Arc<AppendGate>,
+    /// The daemon only serves clients, so its paths start at the volume's root.
+    is_mountless: bool,
+    /// The server, once it has started. Its sessions refer to the set.
+    server: OnceLock<Weak<Server>>,
     state: Mutex<State>,
 }
 
@@ -56,6 +61,24 @@ pub(crate) struct RunView {
     pub session: Session,
     fs: Arc<NexusFs>,
     handler: Arc<FuseHandler>,
+}
+
+/// Keeps the session of a client in a [`MountSet`].
+struct SessionGuard {
+    set: Arc<MountSet>,
+    fs: Arc<NexusFs>,
+    /// Holds a reference to `root`.
+    table: Arc<MountTable>,
+    root: FileId,
+}
+
+impl Drop for SessionGuard {
+    fn drop(&mut self) {
+        self.table.forget(self.root, 1);
+        let mut state = self.set.state.lock();
+        state.sessions.retain(|(fs, _)| !Arc::ptr_eq(fs, &self.fs));
+        self.set.settle(&mut state);
+    }
 }
 
 /// Where a mount shows which part of the volume.
@@ -90,9 +113,11 @@ struct State {
     runs: Vec<Arc<RunView>>,
     /// The runs that have a view or are getting one.
     run_count: usize,
+    /// The sessions of clients: each one's handle to the volume, and its root.
+    sessions: Vec<(Arc<NexusFs>, FileId)>,
     /// The root of the first mount, which decides the inode numbers of all of them, even after it is gone.
     first_root: Option<FileId>,
-    /// Runs while the first mount and another one exist.
+    /// Runs while the first mount and another mount, run or session exist.
     helper: Option<Arc<Helper>>,
     /// The last mount has ended, so the daemon is exiting.
     is_closed: bool,
@@ -101,7 +126,46 @@ struct State {
 impl MountSet {
     /// An empty set.
     pub fn new(volume: Arc<NexusFs>) -> MountSet {
-        MountSet { volume, attached: Arc::default(), appends: Arc::default(), state: Mutex::default() }
+        MountSet {
+            volume,
+            attached: Arc::default(),
+            appends: Arc::default(),
+            is_mountless: false,
+            server: OnceLock::new(),
+            state: Mutex::default(),
+        }
+    }
+
+    /// A set that has sessions, but never a mount.
+    pub(crate) fn mountless(volume: Arc<NexusFs>) -> MountSet {
+        MountSet { is_mountless: true, ..MountSet::new(volume) }
+    }
+
+    pub(crate) fn is_mountless(&self) -> bool {
+        self.is_mountless
+    }
+
+    /// Tells the set which server its sessions belong to.
+    pub(crate) fn set_server(&self, server: &Arc<Server>) {
+        let _ = self.server.set(Arc::downgrade(server));
+    }
+
+    fn server(&self) -> Option<Arc<Server>> {
+        self.server.get()?.upgrade()
+    }
+
+    /// Makes all clients drop what they have cached, because a zone or bucket was mounted or unmounted.
+    pub(crate) fn invalidate_sessions(&self) {
+        self.server().inspect(|server| server.revoke_all());
+    }
+
+    pub(crate) fn has_sessions(&self) -> bool {
+        !self.state.lock().sessions.is_empty()
+    }
+
+    /// The whole tree as clients see it, with paths from the volume's root.
+    pub(crate) fn root_location(&self) -> Location {
+        Location { target: "/".into(), subdir: PathBuf::new(), fs: self.volume.clone(), is_plain: false }
     }
 
     /// The buckets that mounts with a mount table show.
@@ -114,8 +178,11 @@ impl MountSet {
         self.state.lock().mounts.clone()
     }
 
-    /// The locations of all mounts, oldest first.
+    /// The locations of all mounts, oldest first. A mountless set has the root location instead.
     pub(crate) fn locations(&self) -> Vec<Location> {
+        if self.is_mountless {
+            return vec![self.root_location()];
+        }
         let locate = |mount: &Arc<VolumeMount>| Location {
             target: mount.mounted.target().to_owned(),
             subdir: mount.subdir.clone(),
@@ -126,12 +193,14 @@ impl MountSet {
     }
 
     /// Whether programs use a zone or attached bucket through a mount table: they have files of it open, or it holds
-    /// a mount's root.
+    /// the root of a mount or session.
     pub fn is_in_use(&self, index: ZoneIndex) -> bool {
         let (mounts, deadline) = (self.all(), Instant::now() + RELEASE_DELAY);
         let handlers = self.handlers();
         while mounts.iter().any(|mount| mount.root.zone() == index)
             || handlers.iter().any(|one| one.has_open_files_in(index))
+            || self.server().is_some_and(|server| server.has_open_files_in(index))
+            || self.has_session_in(index)
         {
             if Instant::now() >= deadline {
                 return true;
@@ -139,6 +208,10 @@ impl MountSet {
             std::thread::sleep(RELEASE_DELAY / 50);
         }
         false
+    }
+
+    fn has_session_in(&self, index: ZoneIndex) -> bool {
+        self.state.lock().sessions.iter().any(|(_, root)| root.zone() == index)
     }
 
     /// The handlers of all mounts and runs.
@@ -187,6 +260,11 @@ impl MountSet {
         if state.is_closed {
             return Err(refusal(&spec.target, "the volume's daemon is exiting; try again"));
         }
+        if self.is_mountless {
+            let reason =
+                "`nexus-fuse serve` has the volume open: mount it with --server, or serve it with `mount --serve`";
+            return Err(refusal(&spec.target, reason));
+        }
         // The first mount caches names, which a view must not.
         if spec.options.principal.is_some() && view.is_none() || view.is_some() && state.first_root.is_none() {
             return Err(refusal(&spec.target, "a view needs the volume to be mounted first"));
@@ -228,12 +306,17 @@ impl MountSet {
         Ok(mounted)
     }
 
+    /// A new handle to the volume, and the whole tree on top of it.
+    fn new_table(&self, options: &MountOptions, view: Option<&View>) -> (Arc<NexusFs>, Arc<MountTable>) {
+        let fs = Arc::new(view.map_or_else(|| self.volume.new_mount(), |view| self.volume.new_mount_as(view.author())));
+        apply_options(&fs, options);
+        fs.set_mount_read_only(options.is_read_only());
+        (fs.clone(), Arc::new(MountTable::new(fs, self.attached.clone())))
+    }
+
     /// Builds what a mount serves.
     fn prepare(&self, spec: &MountSpec, view: Option<&View>) -> Result<Prepared, MountError> {
-        let fs = Arc::new(view.map_or_else(|| self.volume.new_mount(), |view| self.volume.new_mount_as(view.author())));
-        apply_options(&fs, &spec.options);
-        fs.set_mount_read_only(spec.options.is_read_only());
-        let table = Arc::new(MountTable::new(fs.clone(), self.attached.clone()));
+        let (fs, table) = self.new_table(&spec.options, view);
         let dir = spec.options.subdir.as_deref().unwrap_or(Path::new("/"));
         let root = resolve_root(&*table, dir)?;
         let Some(view) = view else { return Ok((fs, table, root)) };
@@ -275,6 +358,36 @@ impl MountSet {
         self.settle(&mut state);
     }
 
+    /// Builds what the session of a client sees of `dir`: the whole tree, or `view`. The session is part of the set until
+    /// the result is dropped.
+    pub(crate) fn export(
+        self: &Arc<Self>,
+        view: Option<&View>,
+        dir: &Path,
+        options: &MountOptions,
+    ) -> Result<Export, Refusal> {
+        let (fs, table) = self.new_table(options, view);
+        let denied = |error: &dyn std::fmt::Display| Refusal::Denied(error.to_string());
+        let wrap = |dir| match view {
+            Some(view) => view.wrap(table.clone(), dir).map(|(tree, _)| tree).map_err(|error| denied(&error)),
+            None => Ok(table.clone() as Arc<dyn FileSystem>),
+        };
+        // Through the view, so that a hidden directory looks like a missing one.
+        let root = resolve_root(&*wrap(Path::new("/"))?, dir).map_err(|error| match error {
+            MountError::Subdir { error: Error::Unavailable(_), .. } => Refusal::Unavailable(error.to_string()),
+            _ => denied(&error),
+        })?;
+        let guard = SessionGuard { set: self.clone(), fs: fs.clone(), table: table.clone(), root };
+        let export = Export { fs: wrap(dir)?, volume: fs.clone(), root, guard: Box::new(guard) };
+        let mut state = self.state.lock();
+        if state.is_closed {
+            return Err(Refusal::Unavailable("the volume's daemon is exiting".to_owned()));
+        }
+        self.start_helper(&mut state, dir).map_err(|error| Refusal::Unavailable(error.to_string()))?;
+        state.sessions.push((fs, root));
+        Ok(export)
+    }
+
     /// Takes a mount that has ended out of the set. Returns how many remain.
     pub fn remove(&self, mount: &Arc<VolumeMount>) -> usize {
         let mut state = self.state.lock();
@@ -297,8 +410,9 @@ impl MountSet {
 
     /// Has a first mount with a mount table look a directory up again, because a zone or bucket was mounted on it or
     /// unmounted from it. Further mounts cache no names. This waits for the lock of the directory's parent, and so for
-    /// any change in it.
+    /// any change in it. Clients drop their caches too.
     pub fn invalidate_mount_point(&self, mount_point: FileId) {
+        self.invalidate_sessions();
         let first = self.state.lock().first().filter(|first| first.has_mount_table).cloned();
         if let Some(first) = first
             && let Ok((dir, name)) = self.volume.parent_and_name(mount_point)
@@ -327,7 +441,8 @@ impl MountSet {
 
     /// Stops the helper if it is no longer needed, and makes the volume read-only if no mount can change it.
     fn settle(&self, state: &mut State) {
-        if (state.first().is_none() || state.mounts.len() + state.run_count < 2) && state.helper.take().is_some() {
+        let users = state.mounts.len() + state.run_count + state.sessions.len();
+        if (state.first().is_none() || users < 2) && state.helper.take().is_some() {
             self.volume.local_locks().set_mirror(None);
             state.first().inspect(|first| first.handler.set_blocking_invalidator(None));
         }

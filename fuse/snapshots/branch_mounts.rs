@@ -63,13 +63,13 @@ pub(crate) struct Changing<'a> {
 }
 
 impl BranchMounts {
-    /// For the volume whose first mount is `first`, with `options`.
-    pub fn new(volume: Arc<Volume>, set: Arc<MountSet>, first: &Mounted, options: &MountOptions) -> Arc<BranchMounts> {
+    /// For the volume whose first mount has `source` and `options`.
+    pub fn new(volume: Arc<Volume>, set: Arc<MountSet>, source: &str, options: &MountOptions) -> Arc<BranchMounts> {
         let MountOptions { root_only, max_read, transport, .. } = *options;
         Arc::new(BranchMounts {
             volume,
             set,
-            source: first.source().to_owned(),
+            source: source.to_owned(),
             options: Mutex::new(MountOptions { root_only, max_read, transport, ..options.within() }),
             changing: Mutex::default(),
             state: Mutex::default(),

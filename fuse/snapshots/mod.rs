@@ -26,12 +26,15 @@ pub(crate) use rights::check_rights;
 pub(crate) const SNAPSHOTS_DIR: &str = ".snapshots";
 
 /// Everything of a daemon that shows files of its volume.
+#[derive(Clone)]
 pub(crate) struct Served {
     pub volume: Arc<Volume>,
     pub set: Arc<MountSet>,
     pub zones: Arc<ZoneMounts>,
     pub attachments: Arc<Attachments>,
     pub branches: Arc<BranchMounts>,
+    /// Whether requests and replies have paths from the volume's root, instead of paths in the daemon's mounts.
+    pub paths_from_root: bool,
 }
 
 impl Served {

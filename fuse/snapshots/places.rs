@@ -30,12 +30,16 @@ impl<'a> Places<'a> {
     pub fn paths(&mut self, place: &Place) -> Vec<PathBuf> {
         let below = |root: &PathBuf| root.iter().chain(&place.path).collect();
         match (&place.branch, place.zone) {
+            (Some(_), _) if self.served.paths_from_root => Vec::new(),
+            (None, ZoneIndex(0)) if self.served.paths_from_root => vec![below(&"/".into())],
             (Some(branch), _) => self.branches.get(branch).map(|entry| below(&entry.target)).into_iter().collect(),
             (None, ZoneIndex(0)) => {
                 self.served.set.locations().iter().filter_map(|location| location.show(&place.path)).collect()
             }
             (None, zone) => {
-                self.zones.entry(zone).or_insert_with(|| self.served.zones.places(zone)).iter().map(below).collect()
+                let Served { zones, paths_from_root, .. } = self.served;
+                let find = || if *paths_from_root { zones.places_from_root(zone) } else { zones.places(zone) };
+                self.zones.entry(zone).or_insert_with(find).iter().map(below).collect()
             }
         }
     }
@@ -56,6 +60,7 @@ impl<'a> Places<'a> {
         let branches = manager.branches().map_err(|error| error.to_string())?;
         if let Some(branch) = branches.iter().find(|branch| branch.name == name.name && name.dir.is_none()) {
             let own = self.branches.get(&branch.name).map(|entry| entry.target.clone()).or(branch.mount_point.clone());
+            let own = own.filter(|_| !self.served.paths_from_root);
             return Ok(own.into_iter().chain(branch.parent.iter().flat_map(|parent| self.paths(parent))).collect());
         }
         let mut snapshots = manager.list(false).map_err(|error| error.to_string())?;
@@ -69,10 +74,11 @@ impl<'a> Places<'a> {
     }
 }
 
-/// The directory that the command line has found on one of the daemon's mounts.
+/// The directory that the command line has found on one of the daemon's mounts, or that the daemon has found by path.
 pub fn directory(served: &Served, dir: &FileRef) -> Result<FileId, String> {
     let in_volume = served.set.all().into_iter().find(|mount| mount.mounted.device() == dir.device);
     let found = (in_volume.map(|mount| mount.mounted.node(dir.inode)))
+        .or_else(|| dir.is_by_path().then_some(FileId(dir.inode)))
         .or_else(|| served.branches.node(dir.device, dir.inode))
         .or_else(|| served.zones.node(dir.device, dir.inode));
     let path = printable(&dir.path.0);

@@ -45,6 +45,8 @@ pub struct ZoneMounts {
     standalone: Option<Location>,
     /// The mount points that mount tables have been told of, and the zone that each shows.
     crossings: Mutex<BTreeMap<FileId, Option<ZoneIndex>>>,
+    /// The same as `crossings`, for the whole tree that clients see.
+    exported: Mutex<BTreeMap<FileId, Option<ZoneIndex>>>,
     /// The mount points of `mounted`.
     pins: Mutex<Vec<PinnedDir>>,
     /// Why the last attempt to mount a zone failed, by directory.
@@ -100,7 +102,7 @@ impl ZoneMounts {
     pub fn new(volume: Arc<Volume>, mounted: &Mounted, options: &MountOptions) -> Arc<ZoneMounts> {
         let (set, location) =
             (MountSet::new(volume.fs().clone()), Location::plain(mounted.target(), options, volume.fs()));
-        ZoneMounts::build(volume, (Arc::new(set), Some(location)), mounted, options)
+        ZoneMounts::build(volume, (Arc::new(set), Some(location)), Some(mounted), options)
     }
 
     /// For all mounts of `set`. `first` is the first of them, and `options` are its options.
@@ -110,20 +112,25 @@ impl ZoneMounts {
         first: &Mounted,
         options: &MountOptions,
     ) -> Arc<ZoneMounts> {
-        ZoneMounts::build(volume, (set, None), first, options)
+        ZoneMounts::build(volume, (set, None), Some(first), options)
+    }
+
+    /// For a mountless `set`.
+    pub(crate) fn for_clients(volume: Arc<Volume>, set: Arc<MountSet>, options: &MountOptions) -> Arc<ZoneMounts> {
+        ZoneMounts::build(volume, (set, None), None, options)
     }
 
     fn build(
         volume: Arc<Volume>,
         (set, standalone): (Arc<MountSet>, Option<Location>),
-        mounted: &Mounted,
+        mounted: Option<&Mounted>,
         options: &MountOptions,
     ) -> Arc<ZoneMounts> {
         let kept = MountOptions {
             // Requests wait for other nodes, and must not block the requests behind them.
-            transport: Some(Choice::Only(match mounted.transport() {
+            transport: Some(Choice::Only(match mounted.map(Mounted::transport) {
                 // fuser can't list the narrow inode numbers of `readdir32`.
-                Transport::Fuser if !options.readdir32 => Transport::Fuser,
+                Some(Transport::Fuser) if !options.readdir32 => Transport::Fuser,
                 _ => Transport::Device,
             })),
             nonempty: true,
@@ -134,10 +141,11 @@ impl ZoneMounts {
             set,
             standalone,
             crossings: Mutex::default(),
+            exported: Mutex::default(),
             pins: Mutex::default(),
             failed: Mutex::default(),
             listen_error: Mutex::default(),
-            source: mounted.source().to_owned(),
+            source: mounted.map(Mounted::source).unwrap_or_default().to_owned(),
             options: Mutex::new(kept),
             mounted: Mutex::default(),
             logged: Mutex::default(),
@@ -208,7 +216,16 @@ impl ZoneMounts {
 
     /// The mount points of zones in all mounts, outer ones first.
     fn survey(&self) -> Vec<Place> {
-        let (mut found, locations) = (Vec::new(), self.locations());
+        self.survey_in(&self.locations())
+    }
+
+    /// The mount points of zones, as paths from the volume's root.
+    fn survey_from_root(&self) -> Vec<Place> {
+        self.survey_in(&[self.set.root_location()])
+    }
+
+    fn survey_in(&self, locations: &[Location]) -> Vec<Place> {
+        let mut found = Vec::new();
         let node = self.volume.zone_manager().running_node();
         let mut pending = vec![(PathBuf::new(), ZoneIndex(0), vec![ZoneIndex(0)])];
         while let Some((base, index, above)) = pending.pop() {
@@ -288,6 +305,7 @@ impl ZoneMounts {
         let places = self.survey();
         let elsewhere: BTreeSet<UnjoinedZone> = self.not_joined(&places).into_iter().collect();
         let mut lost = self.update_crossings(&places);
+        self.update_exported();
         let placed: BTreeSet<ZoneIndex> = places.iter().filter_map(|place| place.joined).collect();
         let nested = || places.iter().filter(|place| place.is_nested && place.joined.is_some());
         *self.pins.lock() = nested().map(|place| self.set.attached().pin(place.node)).collect();
@@ -333,6 +351,15 @@ impl ZoneMounts {
         let lost = changed.into_iter().filter_map(|dir| *old.get(dir)?).collect();
         *old = new;
         lost
+    }
+
+    fn update_exported(&self) {
+        let mut old = self.exported.lock();
+        let new = self.survey_from_root().into_iter().map(|place| (place.node, place.joined)).collect();
+        if *old != new {
+            *old = new;
+            self.set.invalidate_sessions();
+        }
     }
 
     fn joined_at(&self, index: ZoneIndex) -> Option<Arc<JoinedZone>> {
@@ -477,6 +504,15 @@ impl ZoneMounts {
         let crossed = if has_table { self.survey() } else { Vec::new() };
         let crossed = crossed.into_iter().filter(|place| !place.is_nested && place.joined == Some(index));
         self.nested_places(index).into_iter().chain(crossed.map(|place| place.path)).collect()
+    }
+
+    /// The paths of a zone from the volume's root.
+    pub(crate) fn places_from_root(&self, index: ZoneIndex) -> Vec<PathBuf> {
+        self.survey_from_root()
+            .into_iter()
+            .filter(|place| place.joined == Some(index))
+            .map(|place| place.path)
+            .collect()
     }
 
     /// The file with this inode number, if `device` is the nested mount of a zone.

@@ -417,6 +417,10 @@ impl ZoneMounts {
     }
 
     fn take_down_at(&self, place: &Path) -> Result<(), String> {
+        if self.set.is_mountless() {
+            // The path is not one of this machine.
+            return Ok(());
+        }
         let within = mount::table::mounts().map_err(|error| error.to_string())?;
         if within.iter().any(|entry| entry.target != place && entry.target.starts_with(place)) {
             return Err(format!("something is mounted below {}: unmount it first", place.display()));

@@ -11,7 +11,7 @@ use crate::attach::Spec;
 use crate::cli::args::{LimitArgs, LocationArgs};
 use crate::cli::output::print_line;
 use crate::cli::progress::Progress;
-use crate::cli::{CommandResult, find};
+use crate::cli::{CommandResult, find, rooted};
 use crate::control::{Reply, Request};
 
 const EXAMPLES: &str = "\
@@ -37,7 +37,7 @@ the limits.";
 pub struct AttachArgs {
     #[command(flatten)]
     location: LocationArgs,
-    /// An empty directory in a mounted volume
+    /// An empty directory in a mounted volume. In a volume of `serve`, it is created if missing
     pub target: PathBuf,
     /// How soon other clients' changes become visible: seconds, or a time such as 5m
     #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = input::seconds)]
@@ -76,6 +76,9 @@ pub fn run(args: &AttachArgs) -> CommandResult {
         false => Request::Attach { target: target.clone(), spec },
     };
 
+    if let Some((volume, _)) = rooted::locate(&args.target).filter(|(volume, _)| volume.is_served()) {
+        rooted::make_directory(&volume, &target)?;
+    }
     Progress::during("contacting the bucket", || send(&target, &request))?;
     print_line(&format!("{} is attached at {}", location.url, printable(&target)))
 }
@@ -90,6 +93,9 @@ fn existing_bucket(arg: Arg) -> Arg {
 
 /// Resolves an attachment's directory to its path in the mount table.
 pub(super) fn resolve(target: &Path) -> Result<PathBuf, String> {
+    if let Some((_, path)) = rooted::locate(target) {
+        return Ok(path);
+    }
     // Falls back to an ancestor: the root of an unreachable bucket can't be examined, and a deleted directory must still
     // be accepted so that it can be detached.
     let through = |path: &Path, above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
@@ -105,6 +111,9 @@ pub(super) fn resolve(target: &Path) -> Result<PathBuf, String> {
 pub(super) fn send(target: &Path, request: &Request) -> Result<Reply, String> {
     /// Longer than the daemon waits for a bucket to respond.
     const TIMEOUT: Duration = Duration::from_secs(60);
+    if let Some((volume, _)) = rooted::locate(target) {
+        return volume.request(request, TIMEOUT);
+    }
     let mounted = find::with_bind_mounts()?;
     let point = |volume: &find::Volume| volume.mount.as_ref().map(|mount| mount.target.clone());
     let containing = mounted.into_iter().filter(|volume| point(volume).is_some_and(|point| target.starts_with(point)));

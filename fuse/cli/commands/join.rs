@@ -7,9 +7,9 @@ use nexus::zones::Invite;
 use nexus_kernel::{Clock, SystemClock};
 
 use super::zone::{Outcome, check_on_mount, on_empty_directory, send, text_of, volume_of};
-use crate::cli::CommandResult;
 use crate::cli::output::Format;
 use crate::cli::progress::Progress;
+use crate::cli::{CommandResult, rooted};
 use crate::control::ZoneRequest;
 
 const EXAMPLES: &str = "\
@@ -40,11 +40,18 @@ pub struct JoinArgs {
     /// Join as a witness, which votes but stores no files. Takes only an invitation
     #[arg(long)]
     witness: bool,
-    /// With --witness: the volume that becomes the witness [default: the only mount]
-    #[arg(long, value_name = "VOLUME", requires = "witness")]
+    /// The volume that joins [default: that of the directory, else the only mount]
+    #[arg(long, value_name = "VOLUME")]
     mount: Option<PathBuf>,
     #[command(flatten)]
     format: Format,
+}
+
+impl JoinArgs {
+    /// The directory to mount the zone on. The last word is none if it is the invitation, which errors must not repeat.
+    pub fn directory(&self) -> Option<&PathBuf> {
+        self.places.last().filter(|last| !self.witness && (self.places.len() > 1 || last.exists()))
+    }
 }
 
 /// Runs the command.
@@ -67,7 +74,7 @@ pub fn run(args: &JoinArgs) -> CommandResult {
     let Some((directory, words)) = args.places.split_last() else {
         return Err("give an invitation and a directory, or the directory of a zone".to_owned());
     };
-    if words.is_empty() && !directory.exists() {
+    if words.is_empty() && !rooted::exists(directory) {
         // An invitation is a secret, so it is not repeated in the error.
         return Err(match Invite::parse_any_age(&directory.to_string_lossy()) {
             Ok(_) => "give a directory after the invitation: `nexus-fuse join INVITATION DIRECTORY`".to_owned(),

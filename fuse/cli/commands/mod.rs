@@ -44,7 +44,7 @@ use std::path::Path;
 use clap::Subcommand;
 
 use super::help::Groups;
-use super::{CommandResult, find};
+use super::{CommandResult, connect, find};
 
 /// The exit status of `fsck` and `scrub` when the volume could not be checked.
 const NOT_CHECKED: u8 = 2;
@@ -182,6 +182,20 @@ impl Command {
         }
     }
 
+    /// Refuses `--server` for a command that acts only on this machine.
+    pub fn check_server_flag(&self) -> Result<(), String> {
+        match self {
+            _ if connect::server_flags().server.is_empty() => Ok(()),
+            Command::Serve(_) => {
+                Err("--server names a server to use: give the address to serve on with --listen".into())
+            }
+            Command::Umount(_) | Command::Run(_) | Command::Restore(_) => {
+                Err("this command acts only on this machine: leave out --server".to_owned())
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// For a command whose paths already determine the volume, checks that `--mount` names the same one.
     pub fn check_mount_flag(&self, mount: &Path) -> Result<(), String> {
         let paths = match self {
@@ -191,6 +205,7 @@ impl Command {
             Command::Attach(args) => vec![&args.target],
             Command::Detach(args) => vec![&args.target],
             Command::Share(args) => vec![&args.path],
+            Command::Join(args) => args.directory().into_iter().collect(),
             Command::Warmup(args) => args.paths.iter().collect(),
             Command::Evict(args) => args.paths.iter().collect(),
             Command::Du(args) => args.paths.iter().collect(),

@@ -15,6 +15,7 @@ use crate::cli::args::{hidden_mount_flag, typed_path};
 use crate::cli::mount_helper::{MountCall, enter_namespace};
 use crate::cli::output::{field, warn};
 use crate::cli::progress::Progress;
+use crate::cli::server_args::{SERVER_OPTIONS, ServerArgs, listen_address};
 use crate::cli::volume_args::VolumeArgs;
 use crate::cli::{CommandResult, find, remote_mount};
 use crate::control::{ControlError, Reply, Request, Token};
@@ -138,6 +139,12 @@ pub struct MountArgs {
     /// may do depends on their token or user id
     #[arg(long, value_name = "PATH", value_parser = typed_path())]
     pub shared_socket: Option<PathBuf>,
+    /// Also serve the volume to remote clients on this address, such as 0.0.0.0:7421. See `nexus-fuse help serve`
+    #[arg(long, value_name = "ADDRESS", conflicts_with = "principal", value_parser = listen_address, help_heading = SERVER_OPTIONS)]
+    pub serve: Option<std::net::SocketAddr>,
+    /// The settings of `--serve`.
+    #[command(flatten)]
+    pub serving: ServerArgs,
     /// The server to mount.
     #[command(flatten)]
     pub remote: remote_mount::RemoteArgs,
@@ -149,7 +156,7 @@ pub struct MountArgs {
     pub daemon: Option<String>,
 }
 
-fn parse_advertise(text: &str) -> Result<String, String> {
+pub(super) fn parse_advertise(text: &str) -> Result<String, String> {
     HostPort::of_peer(text).map(|address| address.to_string())
 }
 
@@ -184,6 +191,9 @@ pub fn run(args: &MountArgs) -> CommandResult {
     // An open quote or a final backslash in -o would swallow the option, and the mount would show everything.
     if args.principal.is_some() && parsed.principal != args.principal {
         return Err(format!("invalid principal or mount options in {options:?}: check the commas and quotes"));
+    }
+    if args.serve.is_some() && (parsed.remount || parsed.principal.is_some()) {
+        return Err("--serve takes effect only when the volume's daemon starts: give it to the first mount".to_owned());
     }
     if parsed.remount {
         return remount(&args.target, &options).map(|()| ExitCode::SUCCESS);
@@ -227,6 +237,8 @@ pub fn run_helper(call: &MountCall) -> Result<(), String> {
         advertise: Vec::new(),
         options: vec![options],
         shared_socket: None,
+        serve: None,
+        serving: Default::default(),
         remote: Default::default(),
         foreground: false,
         daemon: None,
@@ -255,6 +267,12 @@ fn start(plan: &Plan, extras: &Extras) -> Result<Ready, String> {
         Err(error) if error.is_denial() && matches!(Token::of_process(), Ok(Some(_))) => return Err(error.to_string()),
         _ => return daemon::start_with(plan, extras),
     };
+    if volume.is_served() {
+        return Err(format!(
+            "`nexus-fuse serve` (process {}) has the volume open: mount it with --server, or stop that and use `mount --serve`",
+            status.pid
+        ));
+    }
     let mounted = mount::table::nexus_mounts().unwrap_or_default();
     let is_mounted = status.mounts.iter().any(|mount| mounted.iter().any(|entry| entry.target == mount.target));
     // The daemon mounts as its own user and in its own namespace. Otherwise a new one reports the volume as in use, or
@@ -266,6 +284,11 @@ fn start(plan: &Plan, extras: &Extras) -> Result<Ready, String> {
         || super::umount::is_in_other_namespace(status.pid)
     {
         return daemon::start_with(plan, extras);
+    }
+    if extras.server.is_some() {
+        return Err(
+            "the volume is mounted already, and --serve takes effect only at its first mount: unmount it".into()
+        );
     }
     if let Some(url) = plan.config.cloud.as_ref().map(|store| store.url.to_string())
         && status.store.as_ref().is_none_or(|store| store.url != url)
@@ -339,12 +362,11 @@ fn parse(options: &str) -> Result<MountOptions, String> {
     MountOptions::parse(options).map_err(|error| error.to_string())
 }
 
-/// Resolves and validates all settings, without changing anything on disk.
-fn plan(args: &MountArgs) -> Result<(Plan, Extras), String> {
-    let text = |error: nexus::Error| error.to_string();
-    let flags = args.settings().map_err(text)?;
-    let environment = Environment::of_process();
-    let (stores, shared_socket, mut config) = if args.daemon.is_some() {
+/// Combines `flags` with the environment and the configuration file. The background daemon has only its flags.
+pub(super) fn configure(flags: Settings, file: Option<&Path>, is_daemon: bool) -> Result<(Config, Extras), String> {
+    let (text, environment) = (|error: nexus::Error| error.to_string(), Environment::of_process());
+    let config_file = file.and_then(|file| file.canonicalize().ok());
+    let (stores, shared_socket, config) = if is_daemon {
         // These come in the environment, because they may contain passwords.
         let names = ServiceStoreConfig::default().to_environment().map(|(name, _)| name);
         let variables = Settings::from_environment(|name| std::env::var_os(name).filter(|_| names.contains(&name)));
@@ -354,7 +376,7 @@ fn plan(args: &MountArgs) -> Result<(Plan, Extras), String> {
             flags.resolve(&environment).map_err(text)?,
         )
     } else {
-        let (variables, file) = Settings::sources(args.volume.config.as_deref()).map_err(text)?;
+        let (variables, file) = Settings::sources(file).map_err(text)?;
         let names_data = |settings: &Settings| {
             parse(settings.options.as_deref().unwrap_or_default()).is_ok_and(|options| options.data.is_some())
         };
@@ -372,6 +394,15 @@ fn plan(args: &MountArgs) -> Result<(Plan, Extras), String> {
         settings.cache = options.cache_bytes.map(ByteSize).or(settings.cache);
         (settings.service_stores(), settings.shared_socket.clone(), settings.resolve(&environment).map_err(text)?)
     };
+    let shared_socket = shared_socket.map(std::path::absolute).transpose();
+    let shared_socket = shared_socket.map_err(|error| format!("invalid path of the shared socket: {error}"))?;
+    Ok((config, Extras { stores, shared_socket, config_file, server: None }))
+}
+
+/// Resolves and validates all settings, without changing anything on disk.
+fn plan(args: &MountArgs) -> Result<(Plan, Extras), String> {
+    let (flags, environment) = (args.settings().map_err(|error| error.to_string())?, Environment::of_process());
+    let (mut config, extras) = configure(flags, args.volume.config.as_deref(), args.daemon.is_some())?;
     let mut source = source(args, &config, &environment);
     let options = parse(&config.options)?;
     if options.principal.is_some() {
@@ -397,10 +428,8 @@ fn plan(args: &MountArgs) -> Result<(Plan, Extras), String> {
     if let Some(path) = [&target, &config.data].into_iter().find(|path| !args.foreground && path.to_str().is_none()) {
         return Err(format!("{} is not UTF-8: choose another name", printable(path)));
     }
-    let config_file = args.volume.config.as_deref().and_then(|file| file.canonicalize().ok());
-    let shared_socket = shared_socket.map(std::path::absolute).transpose();
-    let shared_socket = shared_socket.map_err(|error| format!("invalid path of the shared socket: {error}"))?;
-    Ok((Plan { target, source, config, log_to_file: true }, Extras { stores, shared_socket, config_file }))
+    let server = args.serve.map(|address| args.serving.settings(address)).transpose()?;
+    Ok((Plan { target, source, config, log_to_file: true }, Extras { server, ..extras }))
 }
 
 /// The source to show in /proc/mounts: the volume as the user named it.

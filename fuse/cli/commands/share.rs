@@ -12,7 +12,7 @@ use serde_json::json;
 use super::zone::{parse_replicas, parse_ttl, send, text_of};
 use crate::cli::output::Format;
 use crate::cli::progress::Progress;
-use crate::cli::{CommandResult, find};
+use crate::cli::{CommandResult, find, rooted};
 use crate::control::{MountStatus, Reply, Request, ZoneRequest};
 use crate::mount::MountOptions;
 
@@ -35,7 +35,7 @@ nodes both must be up, and with three, one may be down. The daemon listens on th
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
 pub struct ShareArgs {
-    /// A directory on a Nexus mount
+    /// A directory on a Nexus mount, or of a served volume
     pub path: PathBuf,
     /// The zone's name [default: the directory's name]
     #[arg(long)]
@@ -55,24 +55,43 @@ pub struct ShareArgs {
 
 /// Runs the command.
 pub fn run(args: &ShareArgs) -> CommandResult {
-    let (volume, path) = find::containing_zones(&args.path)?;
+    let (volume, path) = find::of_path(&args.path)?;
     volume.check_writable()?;
+    let dir_name = path.file_name().map(|name| name.to_string_lossy().into_owned());
+    let name =
+        args.name.clone().or(dir_name).ok_or("the root of a volume can't be shared: share a directory below it")?;
+    let progress = Progress::spinner("looking for open files");
+    let inode = match rooted::locate(&args.path) {
+        Some(_) => rooted::find_directory(&volume, &path)?,
+        None => prepare(&volume, &path, &progress)?,
+    };
+    let (ttl_sec, replicas) = (args.ttl.as_secs(), args.replicas);
+    let request = ZoneRequest::Share { inode, name: name.clone(), ttl_sec, replicas, open: args.open };
+    progress.set_phase(&format!("moving the files into zone {name}"));
+    let invite = text_of(send(&volume, request)?)?;
+    drop(progress);
+    if !args.format.json {
+        eprintln!("{} is now zone {}.", printable(&path), printable(&name));
+        eprintln!("On another machine, run `nexus-fuse join INVITATION DIRECTORY` with this single-use invitation:");
+    }
+    let json = json!({ "zone": name, "path": path.to_string_lossy(), "invitation": invite });
+    args.format.print(&[invite], &json)
+}
+
+/// Checks that nothing on this machine uses a directory of a mount, and flushes it. Returns its inode number.
+fn prepare(volume: &find::Volume, path: &Path, progress: &Progress) -> Result<u64, String> {
     let metadata = path.symlink_metadata().map_err(|error| format!("{}: {error}", path.display()))?;
     if !metadata.is_dir() {
         return Err(format!("{} is not a directory", path.display()));
     }
-    let dir_name = path.file_name().map(|name| name.to_string_lossy().into_owned());
-    let name =
-        args.name.clone().or(dir_name).ok_or("the root of a volume can't be shared: share a directory below it")?;
     let mounts = crate::mount::table::mounts().map_err(|error| format!("cannot read the mount table: {error}"))?;
     if let Some(inner) =
-        mounts.iter().find(|inner| !inner.is_zone() && inner.target != path && inner.target.starts_with(&path))
+        mounts.iter().find(|inner| !inner.is_zone() && inner.target != path && inner.target.starts_with(path))
     {
         let (what, at) = (&inner.source, inner.target.display());
         return Err(format!("{what} is mounted at {at}, which the zone would hide: detach or unmount it first"));
     }
-    let progress = Progress::spinner("looking for open files");
-    let paths = in_every_mount(&volume, &path)?;
+    let paths = in_every_mount(volume, path)?;
     let users = processes_using(&paths);
     if let Some(user) = users.first() {
         return Err(format!(
@@ -95,17 +114,7 @@ pub fn run(args: &ShareArgs) -> CommandResult {
         };
         synced.map_err(|error| format!("cannot flush {}: {error}", shown.display()))?;
     }
-    let (inode, ttl_sec, replicas) = (metadata.ino(), args.ttl.as_secs(), args.replicas);
-    let request = ZoneRequest::Share { inode, name: name.clone(), ttl_sec, replicas, open: args.open };
-    progress.set_phase(&format!("moving the files into zone {name}"));
-    let invite = text_of(send(&volume, request)?)?;
-    drop(progress);
-    if !args.format.json {
-        eprintln!("{} is now zone {}.", printable(&path), printable(&name));
-        eprintln!("On another machine, run `nexus-fuse join INVITATION DIRECTORY` with this single-use invitation:");
-    }
-    let json = json!({ "zone": name, "path": path.to_string_lossy(), "invitation": invite });
-    args.format.print(&[invite], &json)
+    Ok(metadata.ino())
 }
 
 /// The paths of the directory `path` in all mounts of its volume. Fails if it contains the root of one.

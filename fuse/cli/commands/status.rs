@@ -6,19 +6,21 @@ use std::time::Duration;
 use clap::Args;
 use nexus::state::{Condition, ConditionKind};
 use nexus::stores::DEFAULT_STORE;
+use nexus_kernel::util::text::printable;
 use serde::Serialize;
 
 use super::store::{describe_limits, store_table};
 use super::zone::zone_table;
 use crate::cli::args::{VolumeSelector, all_mounts_by_default};
 use crate::cli::output::{Format, check_status, count, duration, field, section, size, table};
-use crate::cli::{CommandResult, find};
-use crate::control::{AttachmentStatus, ControlError, Health, Reply, Request, Status, StoreStatus};
+use crate::cli::{CommandResult, connect, find};
+use crate::control::{AttachmentStatus, ControlError, Health, Reply, Request, ServerStatus, Status, StoreStatus};
 
 const EXAMPLES: &str = "\
 Examples:
   nexus-fuse status                 # all Nexus mounts on this machine
   nexus-fuse status /mnt/nexus      # one of them
+  nexus-fuse status --server hub    # a server, and its clients
   nexus-fuse status --verbose       # with request counters and storage internals
   nexus-fuse status --json | jq     # everything, for programs
 
@@ -67,13 +69,15 @@ pub(super) enum VolumeState {
     Unresponsive { name: String, data: Option<PathBuf>, problem: String, health: Health },
 }
 
-/// Queries the volume that `target` names or is inside, or else all mounted volumes.
+/// Queries the volume that `target` names or is inside, or else the server, or else all mounted and served volumes.
 pub(super) fn query_all(target: Option<&Path>) -> Result<Vec<VolumeState>, String> {
     // A path on another file system counts as the directory around that.
     let containing = |path: &Path| path.canonicalize().ok()?.ancestors().find_map(find::around);
     let mut volumes = match target {
+        Some(_) if !connect::server_flags().server.is_empty() => vec![find::by_name(target, None)?],
         Some(path) => vec![find::by_name(target, None).or_else(|error| containing(path).ok_or(error))?],
-        None => find::without_bind_mounts()?,
+        None if connect::has_server() => vec![find::Volume::OF_SERVER],
+        None => [find::without_bind_mounts()?, find::served()].concat(),
     };
     if volumes.is_empty() && find::shared_socket().is_some() {
         volumes.push(find::Volume { data: None, mount: None });
@@ -85,10 +89,13 @@ pub(super) fn query_all(target: Option<&Path>) -> Result<Vec<VolumeState>, Strin
     Ok(states)
 }
 
-/// Fails only if the daemon refuses the caller, or nobody listens on the shared socket.
+/// Fails only if the daemon refuses the caller, or a server or the shared socket cannot be reached.
 fn query(volume: &find::Volume) -> Result<VolumeState, String> {
     /// A daemon that takes longer is considered hung.
     const TIMEOUT: Duration = Duration::from_secs(10);
+    if volume.is_on_server() {
+        return volume.status(TIMEOUT).map(VolumeState::Running);
+    }
     if volume.client().is_err() {
         return Ok(VolumeState::Foreign { name: volume.name() });
     }
@@ -152,6 +159,9 @@ fn summary(status: &Status) -> Vec<String> {
     for mount in &status.mounts {
         lines.push(format!("{}: {health}{}", mount.target.display(), if mount.read_only { ", read-only" } else { "" }));
     }
+    if status.mounts.is_empty() {
+        lines.push(format!("{}: {health}", printable(&status.data)));
+    }
     // Older daemons report problems, but no conditions.
     lines.extend(problems.iter().map(|problem| field("Error", problem)));
     lines.extend(conditions.iter().filter(|condition| !condition.is_error()).map(condition_line));
@@ -173,6 +183,7 @@ fn summary(status: &Status) -> Vec<String> {
         lines.push(field("Backup", age + &late));
     }
     lines.push(field("Data", status.data.display()));
+    lines.extend(status.server.iter().flat_map(server_lines));
 
     lines.extend(section(store_table(status.store.iter().chain(&status.stores))));
     lines.extend(section(table(
@@ -181,6 +192,16 @@ fn summary(status: &Status) -> Vec<String> {
     )));
     lines.extend(section(zone_table(&status.shared_zones, &[], &[])));
     lines
+}
+
+fn server_lines(server: &ServerStatus) -> Vec<String> {
+    let clients = count(server.clients.len() as u64, "client");
+    let rows = server.clients.iter().map(|client| {
+        let state = if client.connected { "connected" } else { "disconnected" };
+        [client.principal.clone(), client.address.clone(), state.to_owned(), client.handles.to_string()]
+    });
+    let line = server.address.iter().map(|address| field("Server", format!("listening on {address}, {clients}")));
+    line.chain(section(table(["CLIENT", "ADDRESS", "STATE", "HANDLES"], rows))).collect()
 }
 
 /// The upload backlog, or `None` for a volume without stores or attached buckets.

@@ -29,7 +29,7 @@ impl Authority {
     }
 
     /// The PEM files of the server's certificate and key.
-    pub(super) fn server_files(&self) -> (PathBuf, PathBuf) {
+    pub fn server_files(&self) -> (PathBuf, PathBuf) {
         (self.0.path().join("server.crt"), self.0.path().join("server.key"))
     }
 }

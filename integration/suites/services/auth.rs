@@ -25,7 +25,7 @@ fn tokens(lab: &Lab) -> Check {
     let volume = Volume::with(lab, |mount| mount.with_arguments(&["--log", "debug"]))?;
     volume.all(&["user add bob", "user add eve"])?;
     let (brief, kept, orphan) =
-        (volume.token("bob --ttl 1s")?, volume.token("bob --label laptop")?, volume.token("eve")?);
+        (volume.token("bob --ttl 1s")?, volume.token("bob --label laptop --no-pin")?, volume.token("eve")?);
     let created = volume.json("token create bob")?;
     let revoked = text(&created, "/secret");
 
@@ -55,7 +55,8 @@ fn tokens(lab: &Lab) -> Check {
     for (place, content) in places {
         ensure!(place.ends_with("log") || content.contains("laptop"), "{place} lacks the token's label");
         for secret in [&brief, &kept, &orphan, revoked] {
-            // The start of a token is its public id.
+            // The start of a token is its public id, and a public pin may follow it.
+            let secret = secret.split('.').next().unwrap_or(secret);
             let end = secret.get(secret.len().saturating_sub(20)..).unwrap_or(secret);
             ensure!(!content.contains(end), "{place} holds a secret");
         }

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::{mount_point, mounted_at};
-use crate::cli::CommandResult;
 use crate::cli::args::typed_path;
 use crate::cli::snapshots::{CommonArgs, ask, directory, hints, name, split_snapshot_path, unexpected};
+use crate::cli::{CommandResult, rooted};
 use crate::control::{SnapshotReply, SnapshotRequest};
 
 const EXAMPLES: &str = "\
@@ -40,7 +40,7 @@ pub struct CreateArgs {
 /// Runs the command.
 pub fn run(args: &CreateArgs) -> CommandResult {
     let (dir, from) = match &args.from {
-        Some(from) if !args.dir.exists() => (None, Some(name(from)?)),
+        Some(from) if !rooted::exists(&args.dir) => (None, Some(name(from)?)),
         None if split_snapshot_path(&args.dir).is_some() => (None, Some(name(&args.dir)?)),
         from => (Some(directory(&args.dir)?), from.as_deref().map(name).transpose()?),
     };

@@ -1,10 +1,11 @@
 //! `nexus-fuse token`: creates, lists and revokes API tokens.
 
 use clap::{Args, Subcommand};
-use nexus_services::api::{Request, Response, TokenInfo};
+use nexus_services::api::{Level, Request, Response, TokenInfo};
 use serde_json::json;
 
 use crate::cli::CommandResult;
+use crate::cli::find::Volume;
 use crate::cli::output::{Format, table, warn};
 use crate::cli::services::{MountFlag, ask, change, or_dash, time, ttl, unexpected};
 
@@ -20,7 +21,11 @@ Examples:
   nexus-fuse token create agent:reviewer --ttl 2h
 
 Prints the secret, and nothing else, on standard output. Only its hash is stored, so it cannot be
-shown again.";
+shown again. It ends with the pin of the volume's TLS key, by which clients recognise the server,
+unless the daemon serves a certificate of --tls-cert.
+
+With user:NAME, an admin also adds that user if it is missing. A new user sees no files until it is
+granted some.";
 
 /// Create, list and revoke API tokens
 #[derive(Args, Debug, Clone)]
@@ -45,6 +50,9 @@ enum TokenCommand {
         /// A note for `token ls`
         #[arg(long, value_name = "TEXT")]
         label: Option<String>,
+        /// Leave the pin out, so that clients verify the server's certificate instead
+        #[arg(long)]
+        no_pin: bool,
         #[command(flatten)]
         format: Format,
     },
@@ -68,9 +76,11 @@ enum TokenCommand {
 pub fn run(args: &TokenArgs) -> CommandResult {
     let volume = args.mount.volume()?;
     match args.command.clone() {
-        TokenCommand::Create { principal, ttl, label, format } => {
+        TokenCommand::Create { principal, ttl, label, no_pin, format } => {
+            add_missing_user(&volume, &principal)?;
             match ask(&volume, Request::CreateToken { principal, ttl_sec: ttl, label: label.unwrap_or_default() })? {
                 Response::NewToken { secret, token } => {
+                    let secret = if no_pin { nexus_remote::tls::strip_pin(&secret).to_owned() } else { secret };
                     warn(&format!("created token {} for {}, until {}", token.id, token.principal, time(token.expires)));
                     format.print(std::slice::from_ref(&secret), &json!({ "secret": secret, "token": token }))
                 }
@@ -87,6 +97,22 @@ pub fn run(args: &TokenArgs) -> CommandResult {
         // The argument is not repeated: it could be a secret that was given by mistake.
         TokenCommand::Revoke { id } => change(&volume, Request::RevokeToken { id }, "revoked the token"),
     }
+}
+
+/// Adds the user of `user:NAME`. A bare name could mean an agent, so it adds nobody.
+fn add_missing_user(volume: &Volume, principal: &str) -> Result<(), String> {
+    let Some(name) = principal.strip_prefix("user:") else { return Ok(()) };
+    // A caller who may not list users is refused the token too, with the better message.
+    if let Ok(Response::Users(users)) = ask(volume, Request::ListUsers)
+        && users.iter().all(|user| user.name != name)
+    {
+        ask(volume, Request::AddUser { name: name.to_owned(), level: Level::Agent, uid: None, oidc: None })?;
+        let root = volume.mount.as_ref().map_or("/".into(), |mount| mount.target.to_string_lossy());
+        warn(&format!(
+            "added user {name}, who sees only what is granted: `nexus-fuse grant {name} editor {root}` shares all"
+        ));
+    }
+    Ok(())
 }
 
 fn row(token: &TokenInfo) -> [String; 5] {

@@ -233,6 +233,28 @@ pub const METRICS: &[Metric] = &[
         help: "Tokens and user ids that were not accepted",
         source: Source::Service,
     },
+    Metric {
+        name: "nexus_server_clients",
+        help: "Sessions of the server's clients, including those that wait for a reconnect",
+        source: Source::Volume(|status| optional(status.server.as_ref().map(|server| server.clients.len() as u64))),
+    },
+    Metric {
+        name: "nexus_server_handles",
+        help: "Files and directories that the server's clients have open",
+        source: Source::Volume(|status| {
+            optional(status.server.as_ref().map(|server| server.clients.iter().map(|client| client.handles).sum()))
+        }),
+    },
+    Metric {
+        name: "nexus_server_requests_total",
+        help: "Requests of the server's clients",
+        source: Source::Volume(|status| optional(status.server.as_ref().map(|server| server.requests))),
+    },
+    Metric {
+        name: "nexus_server_refusals_total",
+        help: "Connections and requests that the server has refused",
+        source: Source::Volume(|status| optional(status.server.as_ref().map(|server| server.refusals))),
+    },
 ];
 
 fn one(value: u64) -> Vec<Sample> {

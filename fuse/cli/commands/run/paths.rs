@@ -115,6 +115,7 @@ fn classify(pattern: &str, mount_point: &Path) -> Result<Pattern, String> {
 pub fn private_to_nexus() -> Result<Vec<PathBuf>, String> {
     let mut paths: Vec<_> = find::with_bind_mounts()?.into_iter().filter_map(|volume| volume.data).collect();
     let named = ["NEXUS_SOCKET", "NEXUS_TOKEN_FILE"].into_iter().filter_map(std::env::var_os);
+    let named = named.map(PathBuf::from).chain(crate::cli::connect::server_flags().token_file.clone());
     paths.extend(named.filter_map(|path| std::path::absolute(path).ok()));
     for root in [true, false] {
         let environment = Environment { root, ..Environment::of_process() };

@@ -7,7 +7,7 @@ use nexus_kernel::Timestamp;
 
 use super::{ZoneList, probe, volume_of};
 use crate::cli::output::{Format, table};
-use crate::cli::{CommandResult, find};
+use crate::cli::{CommandResult, connect, find};
 use crate::control::{FailedZoneStatus, SharedZoneStatus, UnjoinedZone};
 use crate::daemon::logger::rfc3339;
 
@@ -37,8 +37,8 @@ pub struct LsArgs {
 /// Runs the command.
 pub fn run(args: &LsArgs) -> CommandResult {
     let volumes = match (&args.path, &args.mount) {
-        (Some(path), _) => vec![find::containing_zones(path)?.0],
-        (None, None) if find::mounted()?.len() > 1 => find::mounted()?,
+        (Some(path), _) => vec![find::of_path(path)?.0],
+        (None, None) if !connect::has_server() && find::mounted()?.len() > 1 => find::mounted()?,
         (None, mount) => vec![volume_of(mount.as_deref())?],
     };
     let mut all = ZoneList::default();

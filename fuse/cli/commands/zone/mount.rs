@@ -8,7 +8,7 @@ use clap::Args;
 use super::{Outcome, Target, send};
 use crate::cli::output::Format;
 use crate::cli::progress::Progress;
-use crate::cli::{CommandResult, find};
+use crate::cli::{CommandResult, find, rooted};
 use crate::control::ZoneRequest;
 
 const EXAMPLES: &str = "\
@@ -85,15 +85,18 @@ impl ZoneAndPath {
 /// Fails unless the directory, or its parent if it is missing, is on a Nexus mount.
 pub fn check_on_mount(directory: &Path) -> Result<(), String> {
     let parent = directory.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    find::containing_zones(if directory.exists() { directory } else { parent }).map(drop)
+    find::of_path(if directory.exists() { directory } else { parent }).map(drop)
 }
 
 /// Calls `mount` with the volume, the path and the inode number of an empty directory. A missing directory is
-/// created, and removed again if that fails.
+/// created, and on a mount removed again if that fails.
 pub fn on_empty_directory(
     wanted: &Path,
     mount: impl FnOnce(&find::Volume, &Path, u64) -> Result<Outcome, String>,
 ) -> Result<Outcome, String> {
+    if let Some((volume, path)) = rooted::locate(wanted) {
+        return mount(&volume, &path, rooted::make_directory(&volume, &path)?);
+    }
     let is_new = !wanted.exists();
     if is_new {
         // Do not create a directory outside Nexus.

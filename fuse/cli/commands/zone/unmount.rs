@@ -28,7 +28,7 @@ pub struct UnmountArgs {
 pub fn run(args: &UnmountArgs) -> CommandResult {
     let ZoneSelector { zone, common } = &args.selector;
     // Try the argument as a path first: it may be the mount point of a zone that this node has not joined.
-    let by_path = zone.as_deref().and_then(|path| find::containing_zones(path).ok());
+    let by_path = zone.as_deref().and_then(|path| find::of_path(path).ok());
     let (volume, path) = match (by_path, Target::find(zone.as_deref(), common.mount.as_deref())) {
         (Some(directory), Err(_)) => directory,
         (Some((volume, path)), _) if list(&volume, ZoneRequest::List)?.has_zone_at(&path) => (volume, path),

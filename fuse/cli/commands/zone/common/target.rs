@@ -95,7 +95,7 @@ impl Target {
 
     /// The innermost zone that contains `path`. With `mount`, that mount's membership in the same zone.
     fn at(path: &Path, mount: Option<&Path>) -> Result<Target, String> {
-        let (volume, path) = find::containing_zones(path)?;
+        let (volume, path) = find::of_path(path)?;
         let (listed, path) = (list(&volume, ZoneRequest::List)?, PathBuf::from(&*path.to_string_lossy()));
         if let Some(not_joined) = listed.elsewhere.iter().find(|zone| zone.path == path) {
             return Err(not_joined.advice());

@@ -1,0 +1,65 @@
+//! Paths for a volume that is reached without a mount: on a server, or in a daemon of `serve`. They start at the
+//! volume's root, and the daemon resolves them.
+
+use std::path::{Component, Path, PathBuf};
+
+use super::connect;
+use super::find::{self, STEP_TIMEOUT, Volume};
+use crate::control::{RawPath, Reply, Request};
+
+/// The volume and the path from its root, unless the command takes `typed` for a path on this machine.
+pub fn locate(typed: &Path) -> Option<(Volume, PathBuf)> {
+    let volume = match connect::mount_flag() {
+        _ if connect::has_server() => Volume::OF_SERVER,
+        Some(name) => find::by_name(Some(name), None).ok().filter(Volume::is_served)?,
+        None if find::resolve_parents(typed).is_some_and(|path| find::around(&path).is_some()) => return None,
+        None => find::nearest_quietly().ok().filter(Volume::is_served)?,
+    };
+    Some((volume, from_root(typed)))
+}
+
+/// Makes a path absolute, with the root as the current directory.
+fn from_root(typed: &Path) -> PathBuf {
+    let mut path = PathBuf::from("/");
+    for part in typed.components() {
+        match part {
+            Component::ParentDir => drop(path.pop()),
+            part => path.push(part),
+        }
+    }
+    path.components().collect()
+}
+
+/// The inode number of a directory.
+pub fn find_directory(volume: &Volume, path: &Path) -> Result<u64, String> {
+    inode(volume, &Request::FindDirectory { path: RawPath(path.to_owned()) })
+}
+
+/// The inode number of a directory, which is created if it is missing.
+pub fn make_directory(volume: &Volume, path: &Path) -> Result<u64, String> {
+    inode(volume, &Request::MakeDirectory { path: RawPath(path.to_owned()) })
+}
+
+fn inode(volume: &Volume, request: &Request) -> Result<u64, String> {
+    match volume.request(request, STEP_TIMEOUT)? {
+        Reply::Directory { inode } => Ok(inode),
+        other => Err(find::unexpected(&other)),
+    }
+}
+
+/// Whether a directory exists, on this machine or from the volume's root.
+pub fn exists(typed: &Path) -> bool {
+    locate(typed).map_or_else(|| typed.exists(), |(volume, path)| find_directory(&volume, &path).is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_counts_from_the_root_and_cannot_leave_it() {
+        for (typed, path) in [("a/b", "/a/b"), ("/a//b/", "/a/b"), (".", "/"), ("./a/../b", "/b"), ("../../a", "/a")] {
+            assert_eq!(from_root(Path::new(typed)).as_os_str(), path, "{typed}");
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! How the sender of a request names files: as the daemon's mounts show them, or by paths from the volume's root.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+
+use nexus::Volume;
+use nexus_kernel::command::NewKind;
+use nexus_kernel::util::text::printable;
+use nexus_kernel::vfs::{Follow, walk};
+use nexus_kernel::{Error, FileId, FileSystem, RequestContext};
+use nexus_services::{Caller, MountMap};
+
+use crate::control::{Reply, SharedZoneStatus, UnjoinedZone};
+use crate::mount::{Location, MountSet, Mounted};
+
+/// What the paths and inode numbers of a request and its reply mean.
+#[derive(Clone, Copy)]
+pub(super) enum Naming<'a> {
+    /// Paths lead through the daemon's mounts, and inode numbers are those of this mount.
+    Mounts(&'a Mounted),
+    /// Paths start at the volume's root, and inode numbers are file ids.
+    Root,
+}
+
+impl Naming<'_> {
+    pub fn is_root(self) -> bool {
+        matches!(self, Naming::Root)
+    }
+
+    /// The file that has this inode number.
+    pub fn node(self, inode: u64) -> FileId {
+        match self {
+            Naming::Mounts(mounted) => mounted.node(inode),
+            Naming::Root => FileId(inode),
+        }
+    }
+
+    pub fn nodes(self, inodes: &[u64]) -> Vec<FileId> {
+        inodes.iter().map(|inode| self.node(*inode)).collect()
+    }
+
+    /// The translation of paths for the services.
+    pub fn mount_map(self, set: &MountSet) -> MountMap {
+        match self {
+            Naming::Mounts(_) => MountMap::new(set.locations().into_iter().map(|at| (at.target, at.subdir))),
+            Naming::Root => MountMap::identity(),
+        }
+    }
+}
+
+/// Finds a directory by its path from the volume's root, without following symbolic links. One that is hidden from the
+/// caller does not exist. For an admin, no service is involved.
+pub(super) fn find_directory(volume: &Volume, set: &MountSet, caller: &Caller, path: &Path) -> Result<FileId, String> {
+    check_path(path)?;
+    let found = match caller.is_admin() {
+        true => walk(&set.tree(), &RequestContext::ROOT, FileId::ROOT, path.as_os_str().as_bytes(), Follow::Never)
+            .map(|found| found.attr)
+            .map_err(|error| format!("cannot access {}: {error}", printable(path)))?,
+        false => volume.service_manager().resolve(caller, path).map_err(|error| error.to_string())?,
+    };
+    found.inode.is_dir().then_some(found.node).ok_or_else(|| format!("{} is not a directory", printable(path)))
+}
+
+/// Creates a directory of the daemon's user, unless its name exists.
+pub(super) fn make_directory(volume: &Volume, set: &MountSet, path: &Path) -> Result<FileId, String> {
+    check_path(path)?;
+    if let Some((parent, name)) = path.parent().zip(path.file_name()) {
+        let (tree, parent) = (set.tree(), find_directory(volume, set, &Caller::OWNER, parent)?);
+        let ctx = RequestContext::new(rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+        match tree.mknod(&ctx, parent, name.as_bytes(), NewKind::Directory, 0o755) {
+            Ok(created) => tree.forget(created.node, 1),
+            Err(Error::Exists) => {}
+            Err(error) => return Err(format!("cannot create {}: {error}", printable(path))),
+        }
+    }
+    find_directory(volume, set, &Caller::OWNER, path)
+}
+
+fn check_path(path: &Path) -> Result<(), String> {
+    match path.is_absolute() && !path.components().any(|part| part == Component::ParentDir) {
+        true => Ok(()),
+        false => Err(format!("invalid path {}: expected one from the volume's root, without \"..\"", printable(path))),
+    }
+}
+
+/// Turns the mount points of zones and buckets in a reply into paths from the volume's root.
+pub(super) fn paths_from_root(reply: &mut Reply, locations: &[Location]) {
+    let convert = |path: &mut PathBuf| {
+        let inside = locations.iter().filter_map(|at| Some((&at.subdir, path.strip_prefix(&at.target).ok()?)));
+        if let Some((subdir, rest)) = inside.min_by_key(|(_, rest)| rest.as_os_str().len()) {
+            *path = Path::new("/").iter().chain(subdir).chain(rest).collect();
+        }
+    };
+    let convert_all = |paths: &mut Vec<PathBuf>| {
+        paths.iter_mut().for_each(convert);
+        paths.sort();
+        paths.dedup();
+    };
+    let convert_zones = |zones: &mut [SharedZoneStatus], elsewhere: &mut Vec<UnjoinedZone>| {
+        zones.iter_mut().flat_map(|zone| [&mut zone.mounts, &mut zone.places]).for_each(convert_all);
+        elsewhere.iter_mut().for_each(|zone| convert(&mut zone.path));
+        elsewhere.sort();
+        elsewhere.dedup();
+    };
+    match reply {
+        Reply::Status(status) => {
+            convert_zones(&mut status.shared_zones, &mut status.elsewhere);
+            status.attachments.iter_mut().for_each(|attached| convert(&mut attached.target));
+        }
+        Reply::Zones { zones, closed, elsewhere } => {
+            convert_zones(zones, elsewhere);
+            closed.iter_mut().for_each(|zone| convert_all(&mut zone.places));
+        }
+        _ => {}
+    }
+}
