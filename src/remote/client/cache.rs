@@ -84,7 +84,10 @@ impl Cache {
                 self.names.remove(name);
             });
         }
-        if message.moves > self.moves {
+        if self.moves == 0 {
+            // The first session has just begun, and nothing was cached before.
+            self.moves = message.moves;
+        } else if message.moves > self.moves {
             self.forget_old_moves();
             self.recent_moves.push_back((Instant::now(), std::mem::replace(&mut self.moves, message.moves)));
         }

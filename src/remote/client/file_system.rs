@@ -390,8 +390,13 @@ impl FileSystem for RemoteFs {
     }
 
     fn test_lock(&self, ctx: &RequestContext, file: FileId, lock: &LockRequest) -> Result<Option<LockFound>> {
-        let reply = self.call(ctx, (file, NONE), Operation::TestLock(wire::lock_to_wire(lock, false)))?;
-        Ok(reply.conflict.map(|found| LockFound { lock: wire::lock_from_wire(&found), is_here: false }))
+        let lock = wire::lock_to_wire(lock, false);
+        let reply = self.call(ctx, (file, NONE), Operation::TestLock(lock))?;
+        // The server knows no process ids.
+        let own = self.link.state().handles.conflict(file, &wire::lock_from_wire(&lock));
+        Ok(reply
+            .conflict
+            .map(|found| LockFound { lock: own.unwrap_or(wire::lock_from_wire(&found)), is_here: own.is_some() }))
     }
 
     fn lock(&self, ctx: &RequestContext, file: FileId, handle: Handle, lock: &LockRequest, wait: bool) -> Result<()> {

@@ -64,6 +64,11 @@ impl Handles {
         open.any(|open| open.awaits_close && open.lost.is_none() && open.flags.is_some_and(|flags| flags.write))
     }
 
+    /// A lock of this client that conflicts with `lock`.
+    pub fn conflict(&self, file: FileId, lock: &FileLock) -> Option<FileLock> {
+        self.files.get(&file)?.locks.first_blocker(lock)
+    }
+
     pub fn generation(&self, file: FileId) -> u64 {
         self.files.get(&file).map_or(0, |file| file.generation)
     }

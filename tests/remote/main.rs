@@ -1,0 +1,8 @@
+//! A server and its clients in one process, on a real volume and over TLS.
+
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests")]
+
+mod caching;
+mod fixture;
+mod hostile;
+mod recovery;

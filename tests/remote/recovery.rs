@@ -1,0 +1,123 @@
+//! Lost connections, lost sessions, and locks.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use nexus_kernel::fs::LockTicket;
+use nexus_kernel::vfs::{OpenFlags, Position};
+use nexus_kernel::{Error, FileSystem};
+use nexus_remote::{ConnectOptions, Limits};
+
+use crate::fixture::*;
+
+#[test]
+fn a_change_whose_reply_was_lost_takes_effect_once() {
+    let hub = Hub::new();
+    let (client, proxy) = hub.proxied_client();
+    let (file, handle) = create(&client, "file");
+    proxy.stall(true);
+    client.write(CTX, file, handle, Position::End, b"once").unwrap();
+    wait_until(|| get(hub.local(), "file") == b"once");
+    proxy.cut();
+    proxy.stall(false);
+    close(&client, (file, handle)).unwrap();
+    assert_eq!((get(hub.local(), "file"), client.state().reconnects), (b"once".to_vec(), 1));
+}
+
+#[test]
+fn appends_and_locks_survive_many_cuts() {
+    let hub = Hub::new();
+    let ((client, proxy), is_done) = (hub.proxied_client(), AtomicBool::new(false));
+    let (file, handle) = create(&client, "log");
+    client.lock(CTX, file, handle, &WHOLE_FILE, false).unwrap();
+    let mut expected = Vec::new();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::SeqCst) {
+                let sent = proxy.switches.sent.load(Ordering::SeqCst);
+                wait_until(|| is_done.load(Ordering::SeqCst) || proxy.switches.sent.load(Ordering::SeqCst) > sent + 20);
+                proxy.cut();
+            }
+        });
+        for number in (0..).take_while(|_| client.state().reconnects < 5) {
+            let line = format!("{number}\n");
+            client.write(CTX, file, handle, Position::End, line.as_bytes()).unwrap();
+            expected.extend(line.bytes());
+            assert_eq!(client.getattr(CTX, file, None).unwrap().size(), expected.len() as u64);
+        }
+        is_done.store(true, Ordering::SeqCst);
+    });
+    assert!(hub.local().test_lock(CTX, find(hub.local(), "log").unwrap(), &WHOLE_FILE).unwrap().is_some());
+    close(&client, (file, handle)).unwrap();
+    assert!(get(hub.local(), "log") == expected);
+}
+
+#[test]
+fn after_a_restart_handles_reopen_and_lost_locks_fence_theirs() {
+    let mut hub = Hub::new();
+    let (client, _proxy) = hub.proxied_client();
+    let [plain, locked, unlocked] = ["plain", "locked", "unlocked"].map(|name| create(&client, name));
+    for (file, handle) in [locked, unlocked] {
+        client.lock(CTX, file, handle, &WHOLE_FILE, false).unwrap();
+    }
+    client.unlock(CTX, unlocked.0, &WHOLE_FILE).unwrap();
+    hub.restart();
+    wait_until(|| client.state().reconnects == 1);
+    for (file, handle) in [plain, unlocked] {
+        client.write(CTX, file, handle, Position::At(0), b"after").unwrap();
+        close(&client, (file, handle)).unwrap();
+    }
+    assert_eq!((find(&client, "plain"), get(hub.local(), "plain")), (Ok(plain.0), b"after".to_vec()));
+    assert_eq!(client.write(CTX, locked.0, locked.1, Position::At(0), b"x"), Err(Error::LockLost));
+    assert_eq!(close(&client, locked), Err(Error::LockLost));
+    wait_until(|| hub.server.clients()[0].handles == 0);
+}
+
+#[test]
+fn a_change_whose_outcome_is_unknown_fails_with_eio() {
+    let mut hub = Hub::new();
+    let (client, proxy) = hub.proxied_client();
+    let (file, handle) = create(&client, "file");
+    proxy.stall(true);
+    client.write(CTX, file, handle, Position::End, b"once").unwrap();
+    wait_until(|| get(hub.local(), "file") == b"once");
+    proxy.close(true);
+    hub.restart();
+    proxy.stall(false);
+    proxy.close(false);
+    assert!(matches!(close(&client, (file, handle)), Err(Error::Unavailable(_))));
+    assert_eq!(get(&client, "file"), b"once");
+}
+
+#[test]
+fn a_client_that_stays_away_times_out_and_loses_its_locks() {
+    let hub = Hub::with(Limits { lease: Duration::from_secs(3), ..Limits::default() });
+    let (client, proxy) =
+        hub.proxied_client_with(&ConnectOptions { timeout: Duration::from_secs(1), ..Default::default() });
+    let (file, handle) = create(&client, "file");
+    client.lock(CTX, file, handle, &WHOLE_FILE, false).unwrap();
+    let (same, local) = open(hub.local(), "file", OpenFlags::WRITE).unwrap();
+    assert_eq!(hub.local().lock(CTX, same, local, &WHOLE_FILE, false), Err(Error::Conflict));
+    proxy.close(true);
+    wait_until(|| client.state().problem.is_some());
+    assert!(matches!(client.unlink(CTX, ROOT, b"file"), Err(Error::Unavailable(_))));
+    hub.local().lock(CTX, same, local, &WHOLE_FILE, true).unwrap();
+    proxy.close(false);
+    wait_until(|| client.state().problem.is_none());
+    assert_eq!(client.fsync(CTX, file, handle, false), Err(Error::LockLost));
+    assert_eq!(find(&client, "file"), Ok(file), "a call that has timed out unsent is dropped");
+}
+
+#[test]
+fn a_wait_for_a_lock_can_be_cancelled_and_owners_of_two_clients_differ() {
+    let hub = Hub::new();
+    let (first, second, ticket) = (hub.client("admin"), hub.client("admin"), LockTicket::default());
+    let (file, handle) = create(&first, "file");
+    first.lock(CTX, file, handle, &WHOLE_FILE, false).unwrap();
+    let (same, other) = open(&second, "file", OpenFlags::WRITE).unwrap();
+    second.unlock(CTX, same, &WHOLE_FILE).unwrap();
+    ticket.cancel();
+    assert_eq!(second.lock(&CTX.with_cancel(&ticket), same, other, &WHOLE_FILE, true), Err(Error::Interrupted));
+    first.close();
+    assert_eq!(second.lock(CTX, same, other, &WHOLE_FILE, true), Ok(()));
+}
