@@ -10,6 +10,9 @@ AZURITE_VERSION=3.37.0
 NEXTEST_VERSION=0.9.143
 # The release that zones must stay compatible with.
 RELEASED_COMMIT=de83ad5
+# Compiles the workspace's crates and lints them in the same pass. `cargo clippy` would check every dependency again.
+# shellcheck disable=SC2034
+COMPILER=clippy-driver
 
 section() { printf '\n== %s\n' "$*"; }
 

@@ -32,7 +32,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend([
         Case::new("local changes reach the bucket", here_and_there),
         Case::new("external changes become visible", elsewhere),
-        Case::new("trees and large files are copied intact", copies),
+        Case::new("trees and large files are copied intact", copies).long(),
         Case::new("invalid attachments are rejected", refusals),
         Case::new("the server is down for a while", away),
         Case::new("the server does not respond", silent),

@@ -35,6 +35,8 @@ pub fn cases() -> Vec<Case> {
                 attached::behaves_like_a_directory(lab, cloud)
             }),
         ];
+        // Azurite is slow, so by default only the case below uses it.
+        let all = all.map(|case| if matches!(cloud, Cloud::Azure) { case.long() } else { case });
         cases.extend(all.map(|case| case.requires(move |lab| cloud.needs_server(lab))));
     }
     cases.push(

@@ -39,7 +39,9 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
     for options in ["", ASYNC] {
         for crash in [Crash::Kill, Crash::Power, Crash::AllPower] {
             let name = format!("{} seed={} {options}", crash.name(), lab.seed).trim_end().to_owned();
-            cases.push(Case::new(name, move |lab| member(lab, options, crash, lab.seed, rounds / 3)));
+            let case = Case::new(name, move |lab| member(lab, options, crash, lab.seed, rounds / 3));
+            let is_default = matches!((options, crash), ("", Crash::Power) | (ASYNC, Crash::Kill));
+            cases.push(if is_default { case } else { case.long() });
         }
     }
     for seed in lab.seed..lab.seed + lab.scale(3, 6) {

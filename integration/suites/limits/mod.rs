@@ -19,11 +19,11 @@ pub fn cases() -> Vec<Case> {
         Case::new("names", directory::names),
         Case::new("open-files", files::open_files)
             .requires(|_| needs_feature("a limit of 10200 open files", "ulimit -n 10200")),
-        Case::new("large-write", files::large_write),
+        Case::new("large-write", files::large_write).long(),
         Case::new("written-at-random", files::written_at_random),
         Case::new("sparse-8-tib", files::sparse),
         Case::new("disk-full", disk_full::run),
-        Case::new("disk-full-beside-a-store", disk_full::beside_a_store),
+        Case::new("disk-full-beside-a-store", disk_full::beside_a_store).long(),
         Case::new("disk-full-with-snapshots", disk_full::with_snapshots),
         Case::new("overwrite-on-a-small-disk", space::overwrite),
         Case::new("fallocate-holds-space", space::fallocate),

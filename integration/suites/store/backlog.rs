@@ -21,7 +21,7 @@ const SOON: Duration = Duration::from_secs(10);
 
 /// The cases of this module.
 pub fn cases() -> Vec<Case> {
-    vec![Case::new("a write beyond the backlog fails or blocks, as configured", bounded)]
+    vec![Case::new("a write beyond the backlog fails or blocks, as configured", bounded).long()]
 }
 
 fn dd(far: &RemoteVolume, name: &str) -> Check<Child> {

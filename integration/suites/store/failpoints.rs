@@ -17,7 +17,7 @@ use nexus_harness::tool::{Tool, wait_until};
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("the daemon crashes at every content failpoint", every_step),
-        Case::new("uploaded content stays in the bucket across a crash during compaction", stays_uploaded),
+        Case::new("uploaded content stays in the bucket across a crash during compaction", stays_uploaded).long(),
     ]
 }
 

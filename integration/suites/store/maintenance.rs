@@ -20,8 +20,8 @@ const COLLECTED: Duration = Duration::from_secs(180);
 /// The cases of this module.
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("mostly dead objects are compacted", emptied),
-        Case::new("fsck repairs a volume whose objects are lost", repaired),
+        Case::new("mostly dead objects are compacted", emptied).long(),
+        Case::new("fsck repairs a volume whose objects are lost", repaired).long(),
         Case::new("a prefix is free again once its store is removed", freed),
     ]
 }

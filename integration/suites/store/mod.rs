@@ -56,7 +56,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("small files share requests", requests),
         Case::new("the server is down for a while", away),
         Case::new("the server does not respond", silent),
-        Case::new("the daemon is killed during an upload", killed),
+        Case::new("the daemon is killed during an upload", killed).long(),
         Case::new("an object is damaged", damaged),
         Case::new("deleted content leaves the bucket", deleted),
         Case::new("an unusable store is rejected before anything is created", refusals),

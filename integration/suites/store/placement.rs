@@ -24,7 +24,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a prefix that is in use is rejected", taken),
         Case::new("a read-only mount does not move content", read_only),
         Case::new("fsync waits for the store as the placement says", fsync),
-        Case::new("the daemon is killed during a migration", killed),
+        Case::new("the daemon is killed during a migration", killed).long(),
         Case::new("content is warmed up and evicted on request", resident),
         Case::new("scrub bypasses the cache, and a gc dry run changes nothing", scrub_and_dry_run),
     ]

@@ -19,7 +19,7 @@ use nexus_harness::tree;
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("a lost volume is restored from its bucket", restored),
-        Case::new("a volume that is lost under load restores to a consistent state", lost_under_load),
+        Case::new("a volume that is lost under load restores to a consistent state", lost_under_load).long(),
         Case::new("synced files survive the loss of the machine", synced),
     ]
 }
