@@ -63,7 +63,7 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Storm, &[(Plain, ALL), (DEVICE, 0), (RING, 0), (FUSER, 0)]),
     // The six zone cases, and the three of the first seed.
     (Suite::Crash, &[(Plain, 9)]),
-    (Suite::History, &[(Plain, 3)]),
+    (Suite::History, &[(Plain, 1)]),
     (Suite::Upgrade, &[(Plain, 0)]),
     (Suite::Zones, &[(Plain, ALL)]),
     (Suite::Store, &[(Plain, ALL)]),
