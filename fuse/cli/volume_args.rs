@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use clap::Args;
 use nexus::Settings;
 use nexus::config::{
-    BackupTimes, ByteSize, CacheStoreLocation, Compression, Count, Environment, KeySource, MetastoreKind,
-    ObjectStoreKind, Rate, RecordStoreLocation, StoreUrl, input, parse_compression, parse_fsync, parse_level,
+    BackupTimes, ByteSize, CacheStoreLocation, Compression, Count, Distro, Environment, KeySource, MetastoreKind,
+    ObjectStoreKind, Rate, RecordStoreLocation, ServiceList, StoreUrl, input, parse_compression, parse_fsync,
+    parse_level,
 };
 use nexus_kernel::model::FsyncLevel;
 
@@ -27,6 +28,10 @@ pub struct VolumeArgs {
     /// Read this configuration file instead of the default one
     #[arg(long, value_name = "FILE", value_parser = typed_path())]
     pub config: Option<PathBuf>,
+    /// A preset that other settings override: embedded (no services), server (all services, on SQLite) or cloud (all
+    /// services; needs PostgreSQL, Valkey and a bucket, and checks them at start)
+    #[arg(long, value_name = "NAME")]
+    pub distro: Option<Distro>,
     /// The daemon's memory limit, at least 32M [default: 256M]
     #[arg(long, value_name = "SIZE")]
     pub memory: Option<ByteSize>,
@@ -85,6 +90,10 @@ pub struct VolumeArgs {
     /// Download bandwidth in bytes per second, or none. Saved with the volume
     #[arg(long, value_name = "RATE", help_heading = STORE_OPTIONS)]
     pub store_download_limit: Option<Rate>,
+    /// The services to load at start: all, none, or a list such as event-log,auth. Those that the volume had loaded
+    /// stay loaded [default: none]
+    #[arg(long, value_name = "LIST", help_heading = SERVICE_OPTIONS)]
+    pub services: Option<ServiceList>,
     /// The database of users, grants and the audit log: sqlite (in the data directory) or
     /// postgres://USER@HOST/DATABASE. Other users can see flags, so give a password in the environment or the
     /// configuration file [default: sqlite]
@@ -111,6 +120,8 @@ impl VolumeArgs {
         Ok(Settings {
             data,
             data_base: None,
+            distro: self.distro,
+            services: self.services.clone(),
             metastore: self.metastore,
             object_store: self.object_store,
             store: self.store.clone(),

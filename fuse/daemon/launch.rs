@@ -54,6 +54,7 @@ pub fn start(plan: &Plan) -> Result<Ready, String> {
 /// Starts a daemon as [`start`] does, with further settings. The URLs of the services' stores may contain passwords, so
 /// they go into its environment, which other users cannot read, and not into its arguments.
 pub fn start_with(plan: &Plan, extras: &Extras) -> Result<Ready, String> {
+    super::distro::check(&plan.config, &extras.stores, &extras.composition).map_err(|error| error.to_string())?;
     let cannot = |error: io::Error| format!("cannot start the daemon: {error}");
     close_inherited_fds_on_exec().map_err(cannot)?;
     let (reports, pipe) = io::pipe().map_err(cannot)?;
@@ -100,6 +101,7 @@ fn command(plan: &Plan, extras: &Extras) -> Command {
     // Credentials are looked up under HOME, which is unset when /etc/fstab is mounted at boot.
     command.envs(std::env::home_dir().map(|home| ("HOME", home)));
     command.envs(extras.stores.to_environment()).env_remove(crate::control::TOKEN_VARIABLE);
+    super::distro::pass_on(&extras.composition, &mut command);
     command.arg("--data").arg(&config.data);
     command.arg("--metastore").arg(config.drivers.metastore.to_string());
     match &config.cloud {

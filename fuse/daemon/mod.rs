@@ -2,6 +2,7 @@
 
 mod access;
 mod clients;
+mod distro;
 mod handler;
 mod health;
 mod launch;

@@ -7,7 +7,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use nexus::config::ServiceStoreConfig;
+use nexus::config::{Composition, ServiceStoreConfig};
 use nexus::data_dir::{DataDir, Found, Layout};
 use nexus::{Config, DiskFullPolicy, Volume};
 use nexus_kernel::fs::FsOptions;
@@ -19,7 +19,7 @@ use super::clients::ServerSettings;
 use super::handler::DaemonHandler;
 use super::launch::Ready;
 use super::mounts::Mounts;
-use super::{logger, panics};
+use super::{distro, logger, panics};
 use crate::control::{Listener, Server};
 use crate::mount::{self, MountError, MountOptions, MountSet, MountSpec, Mounted};
 
@@ -53,6 +53,8 @@ impl Plan {
 /// The settings of a daemon that are not part of a [`Plan`].
 #[derive(Clone, Debug, Default)]
 pub struct Extras {
+    /// The distro, and the services to load.
+    pub composition: Composition,
     /// The stores of the services.
     pub stores: ServiceStoreConfig,
     /// The absolute path of a second control socket, which every local user can reach.
@@ -127,6 +129,7 @@ pub fn run_with(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) -> 
     let options = MountOptions::parse(&plan.config.options).map_err(MountError::from)?;
     mount::check_able(&options)?;
     check_may_create(&plan.config, &options)?;
+    distro::check(&plan.config, &extras.stores, &extras.composition)?;
     let point = mount::prepare(&plan.target, options.nonempty)?;
     let result = run_on(plan, extras, options, Some(&point), &mut |mut report, address| {
         report.notes.extend(address.map(|address| format!("listening on {address}")));
@@ -145,6 +148,7 @@ pub fn serve(config: &Config, extras: &Extras, ready: &mut dyn FnMut(&Ready, Soc
     raise_file_limit();
     let options = MountOptions::parse(&config.options).map_err(MountError::from)?;
     check_may_create(config, &options)?;
+    distro::check(config, &extras.stores, &extras.composition)?;
     let plan = Plan { target: "/".into(), source: String::new(), config: config.clone(), log_to_file: false };
     run_on(&plan, extras, options, None, &mut |report, address| address.into_iter().for_each(|at| ready(&report, at)))
 }
@@ -206,18 +210,18 @@ fn run_on(
         FsOptions { atime: options.atime_policy(), read_only: options.is_read_only(), caching_client: true };
     let volume = Arc::new(Volume::open_with(folder, &plan.config, &extras.stores, fs_options)?);
     volume.cache_manager().set_disk_full_policy(options.room_policy(DiskFullPolicy::default()));
-    if let Err(problem) = check_outside(&volume.store_manager().directories(), target) {
-        close(&volume)?;
-        return Err(problem);
-    }
-    let (mounts, mounted, signals) = match start_mounts((plan, point.is_some()), &options, &volume, events) {
+    let start = || -> Result<_, Failure> {
+        check_outside(&volume.store_manager().directories(), target)?;
+        let notes = distro::load_services(&volume, &extras.stores, &extras.composition)?;
+        Ok((notes, start_mounts((plan, point.is_some()), &options, &volume, events)?))
+    };
+    let (mut notes, (mounts, mounted, signals)) = match start() {
         Ok(served) => served,
         Err(failure) => {
             close(&volume)?;
             return Err(failure);
         }
     };
-    let mut notes = Vec::new();
     if let Err(problem) = mounts.zones.begin(&options) {
         tracing::error!("{problem}");
         notes.push(problem);

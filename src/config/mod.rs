@@ -1,11 +1,14 @@
 //! Configuration: settings, their sources, and the value types that they are made of.
 //!
 //! A setting can come from the environment, the configuration file or a command-line flag; later sources in that list
-//! override earlier ones. [`Settings`] holds the values of one source, and [`Config`] the resolved result.
+//! override earlier ones, and all override a [`Distro`]. [`Settings`] holds the values of one source, and [`Config`] the
+//! resolved result.
 //!
 //! ```toml
 //! # /etc/nexus/config.toml for root, else $XDG_CONFIG_HOME/nexus/config.toml
 //! data = "/srv/nexus"        # NEXUS_DATA          --data
+//! distro = "server"          # NEXUS_DISTRO        --distro         embedded, server, cloud
+//! services = "event-log"     # NEXUS_SERVICES      --services       which to load at start: all, none, or a list
 //! metastore = "redb"         # NEXUS_METASTORE     --metastore      redb, memory
 //! object_store = "local"     # NEXUS_OBJECT_STORE  --object-store   local, memory
 //! store = "s3://bucket/dir"  # NEXUS_STORE         --store          sealed content in the cloud, or file:///path
@@ -32,6 +35,7 @@
 //! Values are parsed by [`input`]. A relative path in the file is relative to the file's directory.
 
 mod codec;
+mod distro;
 mod drivers;
 mod environment;
 pub mod input;
@@ -44,6 +48,7 @@ mod units;
 mod values;
 
 pub use codec::{Codec, KeyCommand, KeySource, KeyUse, compression_name, parse_compression};
+pub use distro::{Composition, Distro, ServiceList};
 pub use drivers::{Drivers, MetastoreKind, ObjectStoreKind};
 pub use environment::Environment;
 pub use limits::{Count, LimitsChange, Rate};

@@ -6,6 +6,8 @@ use std::str::FromStr;
 use nexus_drivers::server::ServerUrl;
 #[cfg(feature = "services")]
 use nexus_drivers::{cache_store::RedisCacheStore, record_store::PostgresRecordStore};
+#[cfg(feature = "services")]
+use nexus_kernel::ports::{cache_store::CacheStore, record_store::RecordStore};
 
 use super::input;
 
@@ -53,6 +55,28 @@ pub enum CacheStoreLocation {
     Memory,
     /// A server that speaks the Redis protocol.
     Redis(ServerUrl),
+}
+
+#[cfg(feature = "services")]
+impl RecordStoreLocation {
+    /// Checks that the server, if there is one, accepts the credentials and answers a query. It changes nothing.
+    pub fn ping(&self) -> nexus_kernel::Result<()> {
+        match self {
+            RecordStoreLocation::Postgres(url) => PostgresRecordStore::new(url)?.query("SELECT 1", &[]).map(drop),
+            RecordStoreLocation::Sqlite => Ok(()),
+        }
+    }
+}
+
+#[cfg(feature = "services")]
+impl CacheStoreLocation {
+    /// Checks that the server, if there is one, accepts the credentials and answers a request. It changes nothing.
+    pub fn ping(&self) -> nexus_kernel::Result<()> {
+        match self {
+            CacheStoreLocation::Redis(url) => RedisCacheStore::new(url)?.get(b"ping").map(drop),
+            CacheStoreLocation::None | CacheStoreLocation::Memory => Ok(()),
+        }
+    }
 }
 
 impl FromStr for RecordStoreLocation {

@@ -12,6 +12,7 @@ use nexus_kernel::model::FsyncLevel;
 use serde::Deserialize;
 
 use super::codec::{Codec, KeySource, KeyUse, parse_compression};
+use super::distro::{Distro, ServiceList};
 use super::drivers::{Drivers, MetastoreKind, ObjectStoreKind};
 use super::environment::Environment;
 use super::input::{self, DataPath};
@@ -20,7 +21,7 @@ use super::location::{FENCING, NO_FENCING, StoreLocation};
 use super::memory::{self, MemoryPlan};
 use super::service_stores::{CacheStoreLocation, RecordStoreLocation, ServiceStoreConfig};
 use super::units::{BackupTimes, ByteSize};
-use super::values::{compression, fsync_level, level, list, parse_fsync, parse_level, parsed, store_url};
+use super::values::{compression, fsync_level, level, list, parse_fsync, parse_level, parsed, parsed_list, store_url};
 use crate::error::{Error, Result};
 
 /// The maximum size of a configuration file.
@@ -80,6 +81,12 @@ pub struct Settings {
     /// Where a relative `data` starts: the directory of the configuration file, or `None` for the current one.
     #[serde(skip)]
     pub data_base: Option<PathBuf>,
+    /// See [`Composition::distro`](super::Composition::distro).
+    #[serde(default, deserialize_with = "parsed")]
+    pub distro: Option<Distro>,
+    /// See [`Composition::services`](super::Composition::services).
+    #[serde(default, deserialize_with = "parsed_list")]
+    pub services: Option<ServiceList>,
     /// See [`Drivers::metastore`].
     #[serde(default, deserialize_with = "parsed")]
     pub metastore: Option<MetastoreKind>,
@@ -165,6 +172,8 @@ impl Settings {
         Ok(Settings {
             data: get("NEXUS_DATA").map(PathBuf::from),
             data_base: None,
+            distro: parse_variable("NEXUS_DISTRO", text("NEXUS_DISTRO")?)?,
+            services: parse_variable("NEXUS_SERVICES", text("NEXUS_SERVICES")?)?,
             metastore: parse_variable("NEXUS_METASTORE", text("NEXUS_METASTORE")?)?,
             object_store: parse_variable("NEXUS_OBJECT_STORE", text("NEXUS_OBJECT_STORE")?)?,
             store: text("NEXUS_STORE")?
@@ -270,6 +279,8 @@ impl Settings {
         Settings {
             data_base: if overrides.data.is_some() { overrides.data_base } else { self.data_base },
             data: overrides.data.or(self.data),
+            distro: overrides.distro.or(self.distro),
+            services: overrides.services.or(self.services),
             metastore: overrides.metastore.or(self.metastore),
             object_store: overrides.object_store.or(self.object_store),
             store: overrides.store.or(self.store),

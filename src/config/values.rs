@@ -94,6 +94,10 @@ pub(super) fn list<'de, D: Deserializer<'de>>(value: D) -> Value<String, D::Erro
     value.deserialize_any(List).map(Some)
 }
 
+pub(super) fn parsed_list<'de, D: Deserializer<'de>, T: FromStr<Err = String>>(value: D) -> Value<T, D::Error> {
+    value.deserialize_any(List)?.parse().map(Some).map_err(D::Error::custom)
+}
+
 /// Parses a log level: `off`, `error`, `warn`, `info`, `debug` or `trace`.
 pub fn parse_level(text: &str) -> Result<log::LevelFilter, String> {
     let level = match input::keyword(text).as_str() {

@@ -73,9 +73,9 @@ pub enum Command {
     Status(status::StatusArgs),
     Metrics(metrics::MetricsArgs),
     Service(service::ServiceArgs),
+    Config(Box<config::ConfigArgs>),
     Serve(Box<serve::ServeArgs>),
     Mcp(Box<mcp::McpArgs>),
-    Config(Box<config::ConfigArgs>),
     Ls(Box<files::LsArgs>),
     Cat(Box<files::CatArgs>),
     Cp(Box<files::CpArgs>),
@@ -210,7 +210,7 @@ impl Command {
             Command::Evict(args) => args.paths.iter().collect(),
             Command::Du(args) => args.paths.iter().collect(),
             Command::Zone(args) => args.mount_point().into_iter().collect(),
-            Command::Mount(_) | Command::Serve(_) | Command::Restore(_) => {
+            Command::Mount(_) | Command::Serve(_) | Command::Config(_) | Command::Restore(_) => {
                 return Err("--mount selects a volume that is already mounted: use --data or --volume".to_owned());
             }
             _ => Vec::new(),

@@ -308,7 +308,7 @@ fn start(plan: &Plan, extras: &Extras) -> Result<Ready, String> {
         other => return Err(find::unexpected(&other)),
     };
     let note = format!(
-        "the volume's running daemon (process {}) serves this mount too, with the stores, limits and addresses that it has",
+        "the volume's running daemon (process {}) serves this mount too, with the stores, services, limits and addresses that it has",
         status.pid
     );
     Ok(Ready { pid: status.pid, target, data: status.data, made: false, throwaway: false, notes: vec![note] })
@@ -366,11 +366,12 @@ fn parse(options: &str) -> Result<MountOptions, String> {
 pub(super) fn configure(flags: Settings, file: Option<&Path>, is_daemon: bool) -> Result<(Config, Extras), String> {
     let (text, environment) = (|error: nexus::Error| error.to_string(), Environment::of_process());
     let config_file = file.and_then(|file| file.canonicalize().ok());
-    let (stores, shared_socket, config) = if is_daemon {
+    let (composition, stores, shared_socket, config) = if is_daemon {
         // These come in the environment, because they may contain passwords.
         let names = ServiceStoreConfig::default().to_environment().map(|(name, _)| name);
         let variables = Settings::from_environment(|name| std::env::var_os(name).filter(|_| names.contains(&name)));
         (
+            flags.composition(),
             variables.map_err(text)?.service_stores(),
             flags.shared_socket.clone(),
             flags.resolve(&environment).map_err(text)?,
@@ -392,11 +393,16 @@ pub(super) fn configure(flags: Settings, file: Option<&Path>, is_daemon: bool) -
         }
         settings.memory = options.memory_bytes.map(ByteSize).or(settings.memory);
         settings.cache = options.cache_bytes.map(ByteSize).or(settings.cache);
-        (settings.service_stores(), settings.shared_socket.clone(), settings.resolve(&environment).map_err(text)?)
+        (
+            settings.composition(),
+            settings.service_stores(),
+            settings.shared_socket.clone(),
+            settings.resolve(&environment).map_err(text)?,
+        )
     };
     let shared_socket = shared_socket.map(std::path::absolute).transpose();
     let shared_socket = shared_socket.map_err(|error| format!("invalid path of the shared socket: {error}"))?;
-    Ok((config, Extras { stores, shared_socket, config_file, server: None }))
+    Ok((config, Extras { composition, stores, shared_socket, config_file, server: None }))
 }
 
 /// Resolves and validates all settings, without changing anything on disk.

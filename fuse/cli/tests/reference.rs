@@ -170,7 +170,8 @@ fn the_settings_page_is_current() {
         "# Settings
 
 A setting can come from the environment, the configuration file or a flag of [`mount`](commands.md#mount). A flag
-overrides the file, and the file overrides the environment. Mount options from all three add up.
+overrides the file, the file overrides the environment, and all override a [distro](../guide/modes.md#distros). Mount
+options add up. [`nexus-fuse config`](commands.md#config) prints the result, and where each value came from.
 
 The file is TOML: `/etc/nexus/config.toml` for root, otherwise `~/.config/nexus/config.toml`, or the one that `--config`
 names.

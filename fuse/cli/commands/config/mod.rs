@@ -1,11 +1,58 @@
-//! `nexus-fuse config`.
+//! `nexus-fuse config`: prints the settings that a mount would use, and where each came from.
 
-use crate::cli::CommandResult;
+mod effective;
+#[cfg(test)]
+mod tests;
 
-/// Config
-#[derive(clap::Args, Debug)]
-pub struct ConfigArgs {}
+use clap::Args;
+use nexus::Settings;
+use nexus::config::Environment;
+use serde_json::json;
 
-pub fn run(_: &ConfigArgs) -> CommandResult {
-    Err("this command is not built yet".to_owned())
+use self::effective::{Row, Sources};
+use crate::cli::output::{Format, table};
+use crate::cli::{CommandResult, MountArgs};
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse config                               # for the default volume
+  nexus-fuse config --volume team --distro cloud
+  nexus-fuse config --config ./nexus.toml --json
+
+Takes the arguments of `mount`. Each value comes from a flag, the configuration file, a variable,
+the distro, what an existing volume has saved, or the default. The credentials and parameters in
+URLs and the text of a key command are not shown. It creates nothing and contacts no server.";
+
+/// Show the settings that a mount would use, and where each came from
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES, mut_arg("target", |target| target.required(false).default_value(".").hide(true)))]
+pub struct ConfigArgs {
+    #[command(flatten)]
+    mount: MountArgs,
+    #[command(flatten)]
+    format: Format,
+}
+
+/// Runs the command.
+pub fn run(args: &ConfigArgs) -> CommandResult {
+    let text = |error: nexus::Error| error.to_string();
+    let (environment, named) = (Environment::of_process(), &args.mount.volume.config);
+    let (variables, file) = Settings::sources(named.as_deref()).map_err(text)?;
+    let path = named.clone().or_else(|| environment.config_file()).filter(|path| path.exists());
+    let path = path.map(|path| path.display().to_string());
+    let sources = Sources {
+        variables,
+        file,
+        file_path: path.clone().unwrap_or_default(),
+        flags: args.mount.settings().map_err(text)?,
+        is_volume_named: args.mount.volume.volume.is_some(),
+    };
+    let rows = sources.explain(&environment)?;
+    let lines = table(["SETTING", "VALUE", "SOURCE"], rows.iter().map(cells));
+    args.format.print(&lines, &json!({ "file": path, "settings": rows }))
+}
+
+fn cells(row: &Row) -> [String; 3] {
+    let sources: Vec<String> = row.sources.iter().map(ToString::to_string).collect();
+    [row.key.to_owned(), row.value.clone().unwrap_or_else(|| "-".to_owned()), sources.join(", ")]
 }
