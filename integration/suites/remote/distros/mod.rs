@@ -13,7 +13,7 @@ use nexus_harness::scratch::Scratch;
 use nexus_harness::servers::{Postgres, Valkey};
 use nexus_harness::status;
 use nexus_harness::tool::Tool;
-use serde_json::json;
+use serde_json::{Value, json};
 
 const ALL: &str = "agents auth event-bus event-log namespaces rebac usage-log";
 
@@ -97,14 +97,14 @@ impl Drop for Shell {
         if is_mount_point(&self.path("mnt")).unwrap_or(false)
             && let Err(error) = self.ok("umount ./mnt")
         {
-            eprintln!("cannot unmount: {error}");
+            eprintln!("cannot unmount: {error:?}");
         }
     }
 }
 
 /// Checks the output of `service ls --json`. `expected` has the loaded services in alphabetical order.
 fn check_loaded(listing: &str, expected: &str) -> Check {
-    let services = status::parse(listing)?;
+    let services: Value = status::parse(listing)?;
     let loaded = services.as_array().into_iter().flatten().filter(|one| one.get("loaded") == Some(&json!(true)));
     let mut names: Vec<_> = loaded.filter_map(|one| one.get("name")?.as_str()).collect();
     names.sort_unstable();
@@ -200,7 +200,7 @@ fn config(lab: &Lab) -> Check {
     let (text, json) = (run("config --config config.toml")?, run("config mnt --config config.toml --log warn --json")?);
     ensure!(!format!("{text}{json}").contains(Postgres::PASSWORD), "a password is shown: {text}{json}");
     ensure!(text.lines().any(|line| line.split_whitespace().eq(["services", "all", "distro", "cloud"])), "{text}");
-    let json = status::parse(&json)?;
+    let json: Value = status::parse(&json)?;
     for (key, value, kind, name) in [
         ("distro", "cloud", "variable", "NEXUS_DISTRO"),
         ("record_store", "postgres://127.0.0.1/n", "file", "config.toml"),
