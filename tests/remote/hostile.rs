@@ -14,6 +14,7 @@ use pb::client_message::Body;
 use pb::request::Operation;
 use prost::Message;
 use tokio_stream::StreamExt;
+use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Streaming};
 use tonic_health::pb::HealthCheckRequest;
@@ -81,6 +82,25 @@ fn too_large_a_message_and_too_many_requests_are_refused() {
             let mut errors = send(&hub, vec![request]).await.filter_map(Result::err);
             assert_eq!(errors.next().await.unwrap().code(), code);
         }
+    });
+}
+
+#[test]
+fn a_request_that_crosses_its_reply_is_not_run_again() {
+    let (hub, (sender, outgoing)) = (Hub::new(), tokio::sync::mpsc::unbounded_channel());
+    let send = |body| sender.send(pb::ClientMessage { body: Some(body) }).unwrap();
+    runtime().block_on(async {
+        send(Body::Hello(pb::Hello::default()));
+        let mut client = pb::file_system_client::FileSystemClient::new(channel(&hub).await);
+        let messages = client.session(UnboundedReceiverStream::new(outgoing)).await.unwrap().into_inner();
+        let mut replies = messages.filter_map(|message| message.unwrap().reply);
+        let open = request(0, 1, Operation::Opendir(pb::Empty {}));
+        send(Body::Request(open.clone()));
+        replies.next().await.unwrap();
+        send(Body::Request(open));
+        let ticket = Some(pb::Ticket { slot: 0, sequence: 2 });
+        send(Body::Request(pb::Request { ticket, ..request(0, 1, Operation::Release(pb::Empty {})) }));
+        assert_eq!(replies.next().await.unwrap(), pb::Reply { ticket, ..Default::default() });
     });
 }
 

@@ -1,5 +1,6 @@
 //! [`Session`]: schedules one client's requests, and runs each of them once however often it is sent.
 
+use std::cmp;
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -57,6 +58,8 @@ struct Slot {
     cancel: Option<Arc<LockTicket>>,
     /// Kept unless the request can simply run again.
     reply: Option<Box<pb::Reply>>,
+    /// The connection that has got the reply.
+    answered_on: u64,
 }
 
 struct Job {
@@ -172,9 +175,11 @@ impl Session {
         let slot = state.slots.get_mut(ticket.slot as usize).ok_or_else(too_many)?;
         match (ticket.sequence.cmp(&slot.sequence), &slot.cancel, &slot.reply) {
             // From an earlier connection, or its reply is still to come.
-            (std::cmp::Ordering::Less, ..) | (std::cmp::Ordering::Equal, Some(_), _) => return Ok(()),
-            (std::cmp::Ordering::Greater, Some(_), _) => return Err(too_many()),
-            (std::cmp::Ordering::Equal, None, Some(reply)) => {
+            (cmp::Ordering::Less, ..) | (cmp::Ordering::Equal, Some(_), _) => return Ok(()),
+            (cmp::Ordering::Greater, Some(_), _) => return Err(too_many()),
+            // Its reply has crossed it, and the client may have reused the slot.
+            (cmp::Ordering::Equal, None, _) if slot.answered_on == self.outbox.lock().connection() => return Ok(()),
+            (cmp::Ordering::Equal, None, Some(reply)) => {
                 let mut outbox = self.outbox.lock();
                 let now = outbox.now();
                 outbox.reply((**reply).clone(), (Vec::new(), now), Some(permit));
@@ -183,7 +188,7 @@ impl Session {
             _ => {}
         }
         let cancel = Arc::<LockTicket>::default();
-        *slot = Slot { sequence: ticket.sequence, cancel: Some(cancel.clone()), reply: None };
+        *slot = Slot { sequence: ticket.sequence, cancel: Some(cancel.clone()), ..Slot::default() };
         server.requests.fetch_add(1, Ordering::Relaxed);
         let (job, this) = (Job { request, cancel, permit }, self.clone());
         if matches!(job.request.operation, Some(Operation::Lock(pb::Lock { wait: true, .. }))) {
@@ -257,11 +262,11 @@ impl Session {
             request.operation,
             Some(Read(_) | Readlink(_) | Opendir(_) | Readdir(_) | Getxattr(_) | Listxattr(_))
         );
-        let mut state = self.state.lock();
+        let (mut state, mut outbox) = (self.state.lock(), self.outbox.lock());
         if let Some(slot) = request.ticket.and_then(|ticket| state.slots.get_mut(ticket.slot as usize)) {
             let kept = || Box::new(pb::Reply { data: Default::default(), is_complete: false, ..reply.clone() });
-            (slot.cancel, slot.reply) = (None, (!runs_again).then(kept));
+            (slot.cancel, slot.reply, slot.answered_on) = (None, (!runs_again).then(kept), outbox.connection());
         }
-        send(&mut self.outbox.lock(), reply, Some(permit));
+        send(&mut outbox, reply, Some(permit));
     }
 }

@@ -88,3 +88,20 @@ fn list(fs: &dyn FileSystem, dir: FileId) -> nexus_kernel::Result<Vec<(String, F
         }
     }
 }
+
+#[test]
+fn a_file_that_is_replaced_after_its_lookup_can_still_be_opened() {
+    let fixture = Fixture::new("sqlite");
+    let (owner, read) = (fixture.owner(), nexus_kernel::vfs::OpenFlags::READ);
+    let [seen, unseen] = ["seen", "unseen"].map(|name| {
+        // The handle keeps the file, as the lookup of a mount would.
+        owner.create(CTX, FileId::ROOT, name.as_bytes(), 0o644, read).unwrap().0.node
+    });
+    fixture.add_user("bob");
+    fixture.grant("user:bob", "viewer", "/");
+    let view = fixture.view("user:bob");
+    view.lookup(CTX, FileId::ROOT, b"seen").unwrap();
+    ["seen", "unseen"].iter().for_each(|name| owner.unlink(CTX, FileId::ROOT, name.as_bytes()).unwrap());
+    assert!(view.open(CTX, seen, read).is_ok());
+    assert_eq!(view.open(CTX, unseen, read), Err(nexus_kernel::Error::NotFound));
+}
