@@ -81,6 +81,45 @@ fn writes_and_attribute_changes_do_not_wait_for_the_server() {
 }
 
 #[test]
+fn an_unlock_follows_the_writes_to_other_files() {
+    let hub = Hub::new();
+    let (client, proxy) = hub.proxied_client();
+    let ((lock, lock_handle), (data, handle)) = (create(&client, "lock"), create(&client, "data"));
+    client.lock(CTX, lock, lock_handle, &WHOLE_FILE, false).unwrap();
+    let is_locked = || hub.local().test_lock(CTX, find(hub.local(), "lock").unwrap(), &WHOLE_FILE).unwrap().is_some();
+    proxy.stall(true);
+    let before = client.state().requests;
+    client.write(CTX, data, handle, Position::At(0), b"new").unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| client.unlock(CTX, lock, &WHOLE_FILE).unwrap());
+        wait_until(|| client.state().requests == before + 2 && get(hub.local(), "data") == b"new");
+        let was_locked = is_locked();
+        proxy.stall(false);
+        assert!(was_locked, "the client does not know yet that the write is done");
+    });
+    assert!(!is_locked());
+}
+
+#[test]
+fn names_are_revoked_under_concurrent_replacements() {
+    let hub = Hub::new();
+    let (client, local) = (hub.client("admin"), hub.local());
+    for round in 0..50 {
+        let names = [0, 1, 2].map(|number| format!("{round}-{number}"));
+        names.iter().for_each(|name| _ = put(local, name, b""));
+        std::thread::scope(|scope| {
+            for name in &names {
+                scope.spawn(|| local.rename(CTX, (ROOT, name.as_bytes()), (ROOT, b"file"), RenameMode::Replace, false));
+                let _ = find(&client, "file");
+            }
+        });
+        // Its answer comes after the revocations.
+        client.statfs(CTX, ROOT).unwrap();
+        assert_eq!(find(&client, "file"), find(local, "file"), "round {round}");
+    }
+}
+
+#[test]
 fn a_failed_write_is_reported_by_close_and_once_by_fsync() {
     let hub = Hub::new();
     let (client, proxy) = hub.proxied_client();

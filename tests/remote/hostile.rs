@@ -149,6 +149,7 @@ fn only_an_admin_can_make_files_that_confer_privileges() {
     let hub = Hub::new();
     let (admin, bob) = (hub.client("admin"), hub.client("bob"));
     let (file, setuid) = (put(&bob, "program", b"x"), SetAttr { mode: Some(0o6755), ..SetAttr::default() });
+    assert_eq!(bob.setattr(CTX, file, None, &SetAttr { mode: Some(0o2644), ..setuid }).unwrap().inode.mode, 0o644);
     assert_eq!(bob.setattr(CTX, file, None, &setuid).unwrap().inode.mode, 0o755);
     assert_eq!(
         retrying(|| bob.mknod(CTX, ROOT, b"disk", NewKind::BlockDevice(0x800), 0o666)),
@@ -158,6 +159,14 @@ fn only_an_admin_can_make_files_that_confer_privileges() {
     assert_eq!(bob.setxattr(CTX, file, b"security.capability", b"x", flags), Err(Error::NotPermitted));
 
     assert_eq!(admin.setattr(CTX, find(&admin, "program").unwrap(), None, &setuid).unwrap().inode.mode, 0o6755);
+    let acl =
+        [&[2, 0, 0, 0][..], &[1, 0, 7, 0], &[255; 4], &[4, 0, 5, 0], &[255; 4], &[32, 0, 5, 0], &[255; 4]].concat();
+    assert_eq!(bob.setxattr(CTX, file, b"system.posix_acl_access", &acl, flags), Err(Error::NotPermitted));
+    admin.setxattr(CTX, file, b"trusted.x", b"x", flags).unwrap();
+    assert_eq!(
+        (bob.getxattr(CTX, file, b"trusted.x"), bob.listxattr(CTX, file)),
+        (Err(Error::NoAttribute), Ok(Vec::new()))
+    );
     let (file, handle) = open(&bob, "program", OpenFlags::WRITE).unwrap();
     bob.write(CTX, file, handle, Position::At(0), b"y").unwrap();
     assert_eq!(hub.local().lookup(CTX, ROOT, b"program").unwrap().inode.mode, 0o755, "although bob claims to be root");

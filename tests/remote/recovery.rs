@@ -121,3 +121,46 @@ fn a_wait_for_a_lock_can_be_cancelled_and_owners_of_two_clients_differ() {
     first.close();
     assert_eq!(second.lock(CTX, same, other, &WHOLE_FILE, true), Ok(()));
 }
+
+#[test]
+fn a_lock_that_is_granted_to_a_released_handle_is_given_back() {
+    let hub = Hub::new();
+    let client = hub.client("bob");
+    let (file, waiter) = create(&client, "file");
+    let (same, holder) = open(hub.local(), "file", OpenFlags::WRITE).unwrap();
+    hub.local().lock(CTX, same, holder, &WHOLE_FILE, false).unwrap();
+    std::thread::scope(|scope| {
+        let before = hub.server.stats().requests;
+        let waiting = scope.spawn(|| client.lock(CTX, file, waiter, &WHOLE_FILE, true));
+        wait_until(|| hub.server.stats().requests > before);
+        client.release(CTX, file, waiter).unwrap();
+        wait_until(|| hub.server.clients()[0].handles == 0);
+        hub.local().unlock(CTX, same, &WHOLE_FILE).unwrap();
+        assert_eq!(waiting.join().unwrap(), Err(Error::BadHandle));
+    });
+    assert_eq!(hub.local().lock(CTX, same, holder, &WHOLE_FILE, false), Ok(()));
+}
+
+#[test]
+fn a_lock_that_was_interrupted_during_an_outage_does_not_undo_its_retry() {
+    let hub = Hub::new();
+    let ((client, proxy), ticket) = (hub.proxied_client(), LockTicket::default());
+    let (file, handle) = create(&client, "file");
+    let is_locked = || hub.local().test_lock(CTX, find(hub.local(), "file").unwrap(), &WHOLE_FILE).unwrap().is_some();
+    proxy.stall(true);
+    std::thread::scope(|scope| {
+        let first = scope.spawn(|| client.lock(&CTX.with_cancel(&ticket), file, handle, &WHOLE_FILE, true));
+        wait_until(is_locked);
+        proxy.close(true);
+        proxy.stall(false);
+        ticket.cancel();
+        assert_eq!(first.join().unwrap(), Err(Error::Interrupted));
+        let before = client.state().requests;
+        let second = scope.spawn(|| client.lock(CTX, file, handle, &WHOLE_FILE, true));
+        wait_until(|| client.state().requests > before);
+        proxy.close(false);
+        assert_eq!(second.join().unwrap(), Ok(()));
+    });
+    client.fsync(CTX, file, handle, false).unwrap();
+    assert!(is_locked());
+}

@@ -176,8 +176,6 @@ impl FileSystem for RemoteFs {
         mode: RenameMode,
         whiteout: bool,
     ) -> Result<()> {
-        // A file that is renamed into place while it is open must have its content.
-        self.drain_all(ctx)?;
         let (name, to) = (bytes(from.1)?, Some(pb::Entry { dir: to.0.0, name: bytes(to.1)? }));
         let rename = pb::Rename { name, to, mode: wire::rename_to_wire(mode), whiteout };
         self.call(ctx, (from.0, NONE), Operation::Rename(rename)).map(drop)
@@ -273,9 +271,6 @@ impl FileSystem for RemoteFs {
     }
 
     fn fsync(&self, ctx: &RequestContext, file: FileId, handle: Handle, data_only: bool) -> Result<()> {
-        if handle == NONE {
-            self.drain_all(ctx)?;
-        }
         self.call(ctx, (file, handle), Operation::Fsync(data_only)).map(drop)
     }
 
@@ -400,8 +395,6 @@ impl FileSystem for RemoteFs {
     }
 
     fn lock(&self, ctx: &RequestContext, file: FileId, handle: Handle, lock: &LockRequest, wait: bool) -> Result<()> {
-        // A wait is not ordered, and turning an exclusive lock into a shared one lets readers in.
-        self.drain(ctx, file)?;
         self.call(ctx, (file, handle), Operation::Lock(wire::lock_to_wire(lock, wait))).map(drop)
     }
 

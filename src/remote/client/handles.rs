@@ -12,8 +12,6 @@ struct Open {
     /// `None` for a directory.
     flags: Option<pb::OpenFlags>,
     writes_through: bool,
-    /// It has written something that the end of the server's process or machine could still undo.
-    is_dirty: bool,
     /// No descriptor of it has been closed yet, so a close is still to come.
     awaits_close: bool,
     /// Those who have taken locks through it.
@@ -28,6 +26,8 @@ struct Open {
 struct File {
     handles: Vec<u64>,
     locks: FileLocks,
+    /// It has changes that the end of the server's process or machine could still undo.
+    is_dirty: bool,
     /// Changes whenever content that was read before may be outdated.
     generation: u64,
 }
@@ -53,8 +53,17 @@ impl Handles {
 
     /// Whether closing a descriptor of the handle has anything to publish, report or unlock.
     pub fn needs_flush(&self, handle: u64) -> bool {
-        let has_locks = |open: &Open| self.files.get(&open.file).is_some_and(|file| !file.locks.is_empty());
-        self.open.get(&handle).is_some_and(|open| open.flags.is_some_and(|flags| flags.write) || has_locks(open))
+        self.open
+            .get(&handle)
+            .is_some_and(|open| open.flags.is_some_and(|flags| flags.write) || self.has_locks(open.file))
+    }
+
+    pub fn has_locks(&self, file: FileId) -> bool {
+        self.files.get(&file).is_some_and(|file| !file.locks.is_empty())
+    }
+
+    pub fn is_locked_by(&self, file: FileId, owner: &LockOwner) -> bool {
+        self.files.get(&file).is_some_and(|file| file.locks.has(owner))
     }
 
     /// Whether a close is still to come that would report a failed change of the file.
@@ -88,8 +97,9 @@ impl Handles {
         }
     }
 
-    /// Follows a request that has succeeded. Fails if it has to report an earlier error.
-    pub fn succeeded(&mut self, request: &pb::Request, reply: &pb::Reply) -> Result<()> {
+    /// Follows a request that has succeeded. Fails if it has to report an earlier error. `is_heard` means that a
+    /// caller is waiting for that.
+    pub fn succeeded(&mut self, request: &pb::Request, reply: &pb::Reply, is_heard: bool) -> Result<()> {
         let (file, handle) = (FileId(request.file), request.handle);
         let new_file = FileId(reply.attr.map_or(0, |attr| attr.file));
         let writes_through = reply.opened.is_some_and(|opened| opened.writes_through);
@@ -103,23 +113,26 @@ impl Handles {
             Some(Operation::Flush(owner)) => self.unlock(file, &whole_file(*owner)),
             _ => {}
         }
+        let Some(state) = self.files.get_mut(&file) else { return Ok(()) };
+        state.is_dirty |= match &request.operation {
+            Some(Operation::Setattr(change)) => change.size.is_some(),
+            operation => matches!(operation, Some(Operation::Write(_) | Operation::Fallocate(_) | Operation::Copy(_))),
+        };
         let Some(open) = self.open.get_mut(&handle) else { return Ok(()) };
         match &request.operation {
-            Some(Operation::Write(_) | Operation::Fallocate(_) | Operation::Copy(_)) => open.is_dirty = true,
             Some(Operation::Lock(lock)) => {
                 let lock = wire::lock_from_wire(lock);
-                self.files.entry(file).and_modify(|file| file.locks.set(lock));
-                let locks = self.files.get(&file).map(|file| &file.locks);
-                open.owners.retain(|owner| *owner != lock.owner && locks.is_some_and(|locks| locks.has(owner)));
+                state.locks.set(lock);
+                open.owners.retain(|owner| *owner != lock.owner && state.locks.has(owner));
                 open.owners.push(lock.owner);
             }
             Some(Operation::Flush(_)) if open.flags.is_some_and(|flags| flags.write) => {
-                (open.is_dirty, open.awaits_close) = (open.is_dirty && open.writes_through, false);
+                (state.is_dirty, open.awaits_close) = (state.is_dirty && open.writes_through, false);
                 return open.write_error.clone().map_or(Ok(()), Err);
             }
             Some(Operation::Fsync(_)) => {
-                open.is_dirty = false;
-                return open.write_error.take().map_or(Ok(()), Err);
+                state.is_dirty = false;
+                return open.write_error.take_if(|_| is_heard).map_or(Ok(()), Err);
             }
             _ => {}
         }
@@ -127,16 +140,8 @@ impl Handles {
     }
 
     fn insert(&mut self, handle: u64, (file, flags): (FileId, Option<pb::OpenFlags>), writes_through: bool) {
-        let open = Open {
-            file,
-            flags,
-            writes_through,
-            is_dirty: false,
-            awaits_close: true,
-            owners: Vec::new(),
-            write_error: None,
-            lost: None,
-        };
+        let open =
+            Open { file, flags, writes_through, awaits_close: true, owners: Vec::new(), write_error: None, lost: None };
         self.open.insert(handle, open);
         self.files.entry(file).or_default().handles.push(handle);
     }
@@ -168,11 +173,11 @@ impl Handles {
             self.open.entry(*handle).and_modify(|open| open.lost = Some(Error::Stale));
         }
         for open in self.open.values_mut() {
-            let locks = self.files.get(&open.file).map(|file| &file.locks);
-            if open.owners.drain(..).any(|owner| locks.is_some_and(|locks| locks.has(&owner))) {
+            let Some(file) = self.files.get(&open.file) else { continue };
+            if open.owners.drain(..).any(|owner| file.locks.has(&owner)) {
                 open.lost = Some(Error::LockLost);
             }
-            if open.is_dirty && !(open.writes_through && is_same_storage) {
+            if file.is_dirty && !(open.writes_through && is_same_storage) {
                 open.write_error = Some(Error::Io("the server may have lost writes that were not synced".to_owned()));
             }
         }

@@ -98,8 +98,9 @@ impl Link {
         self.watch(ctx, pending).unwrap_or_else(|error| {
             let mut state = self.state();
             pending.completion.wait_for(Duration::ZERO).unwrap_or_else(|| {
-                state.abandon(pending.sequence);
-                Err(error)
+                // After EINTR, a program would make the change a second time.
+                let unknown = || Error::Unavailable(format!("{error}, so the change may or may not be made"));
+                Err(if state.abandon(pending.sequence) { unknown() } else { error.clone() })
             })
         })
     }

@@ -102,6 +102,9 @@ impl State {
 
     /// Queues a call. Calls are sent in this order.
     pub fn submit(&mut self, request: pb::Request, audience: Audience) -> Pending {
+        if self.publishes(&request) {
+            self.writes.dirty_files().into_iter().for_each(|file| drop(self.send_batch(file)));
+        }
         self.sequence += 1;
         let pending = Pending { sequence: self.sequence, completion: Arc::default() };
         let call = Call { request, audience, completion: pending.completion.clone(), is_cancelled: false };
@@ -111,16 +114,43 @@ impl State {
         pending
     }
 
+    /// Whether a request lets others go on, who must then find all that was written before, to any file.
+    pub fn publishes(&self, request: &pb::Request) -> bool {
+        match &request.operation {
+            Some(Operation::Lock(_) | Operation::Unlock(_) | Operation::Rename(_)) => true,
+            Some(Operation::Flush(_) | Operation::Release(_)) => self.handles.has_locks(FileId(request.file)),
+            Some(Operation::Fsync(_)) => request.handle == 0,
+            _ => false,
+        }
+    }
+
+    /// Whether a call must not be sent until earlier ones are done, for which nobody waits.
+    fn must_wait(&self, sequence: u64) -> bool {
+        let Some(Call { request, .. }) = self.calls.get(&sequence).filter(|call| self.publishes(&call.request)) else {
+            return false;
+        };
+        let is_lock = matches!(request.operation, Some(Operation::Lock(_)));
+        self.calls.range(..sequence).any(|(_, earlier)| match (earlier.audience, &earlier.request.operation) {
+            // The server keeps the order within a file.
+            (Audience::File, _) => earlier.request.file != request.file || !request.ordered || is_lock,
+            (Audience::Nobody, Some(Operation::Unlock(_) | Operation::Flush(_) | Operation::Release(_))) => {
+                is_lock && earlier.request.file == request.file
+            }
+            _ => false,
+        })
+    }
+
     fn pump(&mut self) {
         while self.sender.is_some()
             && let Some(slot) = self.free_slots.last().copied()
-            && let Some(sequence) = self.unsent.pop_front()
+            && let Some(sequence) = self.unsent.front().copied().filter(|sequence| !self.must_wait(*sequence))
         {
+            self.unsent.pop_front();
             let Some(call) = self.calls.get_mut(&sequence) else { continue };
             let is_release = matches!(call.request.operation, Some(Operation::Release(_)));
             match self.handles.check(call.request.handle) {
                 // The server may have opened it again, but a lost lock must stop its writes.
-                Err(error) if error != Error::BadHandle && !is_release => self.complete(sequence, Err(error)),
+                Err(error) if error != Error::BadHandle && !is_release => self.complete(sequence, Err(error), false),
                 _ => {
                     self.free_slots.pop();
                     call.request.ticket = Some(pb::Ticket { slot, sequence });
@@ -132,14 +162,29 @@ impl State {
     }
 
     /// Records that nobody waits for a call any more. One that has not been sent never will be, unless it unlocks.
-    pub fn abandon(&mut self, sequence: u64) {
+    /// Returns whether it is a change that may still take effect.
+    pub fn abandon(&mut self, sequence: u64) -> bool {
         self.cancel(sequence);
-        let Some(call) = self.calls.get_mut(&sequence) else { return };
+        let Some(call) = self.calls.get_mut(&sequence) else { return false };
         call.audience = Audience::Nobody;
         let unlocks = matches!(call.request.operation, Some(Operation::Flush(_) | Operation::Unlock(_)));
-        if call.request.ticket.is_none() && !unlocks {
-            self.complete(sequence, Err(Error::Interrupted));
+        if call.request.ticket.is_some() || unlocks {
+            return call.request.operation.as_ref().is_some_and(wire::is_change);
         }
+        self.complete(sequence, Err(Error::Interrupted), false);
+        self.pump();
+        false
+    }
+
+    /// Whether the owner of `lock` holds or wants any lock on the file.
+    fn is_locking(&self, file: u64, lock: &pb::Lock) -> bool {
+        let is_same = |call: &Call| match &call.request.operation {
+            Some(Operation::Lock(other)) => {
+                (call.request.file, other.owner, other.flock) == (file, lock.owner, lock.flock)
+            }
+            _ => false,
+        };
+        self.handles.is_locked_by(FileId(file), &wire::lock_from_wire(lock).owner) || self.calls.values().any(is_same)
     }
 
     /// Asks the server to stop waiting for a lock. Returns whether it can answer.
@@ -153,10 +198,14 @@ impl State {
         self.sender.is_some()
     }
 
-    fn complete(&mut self, sequence: u64, result: Result<pb::Reply>) {
+    /// `is_granted` means that the reply came with a grant on the call's file.
+    fn complete(&mut self, sequence: u64, result: Result<pb::Reply>, is_granted: bool) {
         let Some(Call { request, audience, completion, .. }) = self.calls.remove(&sequence) else { return };
         let file = FileId(request.file);
-        let result = result.and_then(|reply| self.handles.succeeded(&request, &reply).map(|()| reply));
+        // Unlocking the range would also take away what the owner has been told that it holds.
+        let is_locking = matches!(&request.operation, Some(Operation::Lock(lock)) if self.is_locking(file.0, lock));
+        let is_heard = audience != Audience::Nobody;
+        let result = result.and_then(|reply| self.handles.succeeded(&request, &reply, is_heard).map(|()| reply));
         let undo =
             |operation| pb::Request { ticket: None, resolved_at: None, operation: Some(operation), ..request.clone() };
         match (audience, &result, &request.operation) {
@@ -165,7 +214,7 @@ impl State {
                 tracing::warn!("a change of inode {} has failed after its call returned: {error}", file.0);
                 self.handles.write_failed(file, error);
             }
-            (Audience::Nobody, Ok(_), Some(Operation::Lock(lock))) => {
+            (Audience::Nobody, Ok(_), Some(Operation::Lock(lock))) if !is_locking => {
                 self.submit(undo(Operation::Unlock(*lock)), Audience::Nobody);
             }
             (
@@ -178,7 +227,7 @@ impl State {
         if audience == Audience::File {
             self.writes.completed(&request, sequence);
         }
-        let generation = self.cache.attr(file).map(|_| self.handles.generation(file));
+        let generation = is_granted.then(|| self.handles.generation(file));
         *completion.result.lock() = Some(result.map(|reply| Answer { reply: Arc::new(reply), generation }));
         completion.done.notify_all();
     }
@@ -202,8 +251,14 @@ impl State {
         {
             self.cache.refused(thread);
         }
+        let is_granted =
+            message.grants.iter().any(|grant| grant.attr.is_some_and(|attr| attr.file == call.request.file));
         self.free_slots.push(ticket.slot);
-        self.complete(ticket.sequence, reply.error.as_ref().map(wire::error_from_wire).map_or(Ok(reply), Err));
+        self.complete(
+            ticket.sequence,
+            reply.error.as_ref().map(wire::error_from_wire).map_or(Ok(reply), Err),
+            is_granted,
+        );
         self.pump();
     }
 
@@ -242,9 +297,9 @@ impl State {
         let Some(call) = self.calls.get_mut(&sequence) else { return };
         if call.request.operation.as_ref().is_some_and(wire::is_change) {
             let unknown = "the session ended before the server answered, so the change may or may not have been made";
-            self.complete(sequence, Err(Error::Unavailable(unknown.to_owned())));
+            self.complete(sequence, Err(Error::Unavailable(unknown.to_owned())), false);
         } else if call.is_cancelled {
-            self.complete(sequence, Err(Error::Interrupted));
+            self.complete(sequence, Err(Error::Interrupted), false);
         } else {
             call.request.ticket = None;
             self.unsent.push_front(sequence);

@@ -20,7 +20,7 @@ use super::quota::Ticket;
 use super::{Login, Refusal, Shared};
 use crate::wire::{FRAME_BYTES, KEEPALIVE, MAX_REQUEST_BYTES, WINDOW_BYTES, pb};
 
-/// How long a connection may stay open without a valid token.
+/// How long a connection may stay open without a session or a command.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most bytes of headers. A bearer token with many claims has a few kilobytes.
 const MAX_HEADER_BYTES: u32 = 80 << 10;
@@ -31,8 +31,18 @@ pub struct Connection {
     pub address: String,
     /// Set for a local client, which the daemon has identified.
     local: Option<Arc<dyn Login>>,
-    /// What the connection counts against, and whether that is its principal's quota.
-    quota: Mutex<(Option<Ticket>, bool)>,
+    /// Each session or command in progress has a clone.
+    pub activity: Arc<()>,
+    admission: Arc<Mutex<Admission>>,
+}
+
+#[derive(Default)]
+struct Admission {
+    /// What the connection counts against: its address at first, and then its principal.
+    quota: Option<Ticket>,
+    is_admitted: bool,
+    /// A login is running or has failed, so that no other may start.
+    is_blocked: bool,
 }
 
 /// Accepts connections until the runtime stops.
@@ -51,8 +61,10 @@ pub async fn accept_all(server: Arc<Shared>, listener: TcpListener, tls: TlsAcce
             server.refusals.fetch_add(1, Ordering::Relaxed);
             continue;
         };
-        let quota = Mutex::new((Some(quota), false));
-        let (connection, tls) = (Connection { server: server.clone(), address, local: None, quota }, tls.clone());
+        let admission = Arc::new(Mutex::new(Admission { quota: Some(quota), ..Admission::default() }));
+        let connection =
+            Connection { server: server.clone(), address, local: None, activity: Arc::default(), admission };
+        let tls = tls.clone();
         tokio::spawn(async move {
             let _ = socket.set_nodelay(true);
             match tokio::time::timeout(LOGIN_TIMEOUT, tls.accept(socket)).await {
@@ -65,7 +77,13 @@ pub async fn accept_all(server: Arc<Shared>, listener: TcpListener, tls: TlsAcce
 
 impl Connection {
     pub fn local(server: Arc<Shared>, login: Arc<dyn Login>) -> Connection {
-        Connection { server, address: "local".to_owned(), local: Some(login), quota: Mutex::default() }
+        Connection {
+            server,
+            address: "local".to_owned(),
+            local: Some(login),
+            activity: Arc::default(),
+            admission: Arc::default(),
+        }
     }
 
     pub async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
@@ -86,10 +104,17 @@ impl Connection {
         // With one call at a time, the limits on connections also bound calls and their memory.
         http.max_frame_size(FRAME_BYTES).max_header_list_size(MAX_HEADER_BYTES).max_concurrent_streams(1);
         let mut serving = std::pin::pin!(http.serve_connection(TokioIo::new(stream), route));
-        let result = match tokio::time::timeout(LOGIN_TIMEOUT, &mut serving).await {
-            Ok(result) => result,
-            Err(_) if this.quota.lock().1 => serving.await,
-            Err(_) => Ok(()),
+        let mut was_idle = true;
+        let result = loop {
+            if let Ok(result) = tokio::time::timeout(LOGIN_TIMEOUT, &mut serving).await {
+                break result;
+            }
+            // A call that has just ended gets time to deliver its last message.
+            let is_idle = Arc::strong_count(&this.activity) == 1;
+            if is_idle && was_idle {
+                break Ok(());
+            }
+            was_idle = is_idle;
         };
         if let Err(error) = result {
             tracing::debug!("the connection of {} has failed: {error}", this.address);
@@ -105,13 +130,20 @@ impl Connection {
                 let token = header.and_then(|value| value.strip_prefix("Bearer "));
                 let token = crate::tls::strip_pin(token.ok_or_else(|| Status::unauthenticated("a token is needed"))?);
                 let (backend, token, address) = (self.server.backend.clone(), token.to_owned(), self.address.clone());
-                blocking(move || backend.login(&token, &address).map_err(status_of)).await?
+                let admission = self.admission.clone();
+                if std::mem::replace(&mut admission.lock().is_blocked, true) {
+                    return Err(Status::unavailable("a login on this connection has failed: connect again"));
+                }
+                // It keeps the connection's quota even if the client goes away.
+                let login = move || backend.login(&token, &address).inspect(|_| admission.lock().is_blocked = false);
+                blocking(move || login().map_err(status_of)).await?
             }
         };
-        let (mut quota, connections) = (self.quota.lock(), &self.server.connections);
-        if !quota.1 {
+        let (mut admission, connections) = (self.admission.lock(), &self.server.connections);
+        if !admission.is_admitted {
             let refusal = || Status::resource_exhausted(connections.explain(login.principal(), "connections"));
-            *quota = (Some(connections.take(login.principal()).ok_or_else(refusal)?), true);
+            admission.quota = Some(connections.take(login.principal()).ok_or_else(refusal)?);
+            admission.is_admitted = true;
         }
         Ok(login)
     }

@@ -5,8 +5,8 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use nexus_kernel::command::NewKind;
 use nexus_kernel::fs::{Attr, DirEntry, LockRequest, LockTicket, Seek, XattrFlags};
-use nexus_kernel::model::mode::{S_ISGID, S_ISUID, S_IXGRP};
-use nexus_kernel::model::{FileKind, LAST_BYTE, MAX_FILE_BYTES, Protection};
+use nexus_kernel::model::mode::{S_ISGID, S_ISUID};
+use nexus_kernel::model::{FileKind, Inode, LAST_BYTE, MAX_FILE_BYTES, Protection, XATTR_ACL_ACCESS};
 use nexus_kernel::vfs::{Barrier, CachePolicy, Groups, Handle, OpenFlags, Opened, Position, Resolved, is_attached};
 use nexus_kernel::{Error, FileId, RequestContext, Result};
 
@@ -164,10 +164,18 @@ impl Execution<'_> {
             }
             Operation::Readdir(cookie) => self.list(ctx, (file, open()?.handle), *cookie)?,
             Operation::Statfs(_) => self.reply.stats = Some(wire::stats_to_wire(fs.statfs(ctx, file)?)),
+            Operation::Getxattr(name) if !self.may_see(name) => return Err(Error::NoAttribute),
             Operation::Getxattr(name) => self.reply.data = fs.getxattr(ctx, file, name)?,
-            Operation::Listxattr(_) => self.reply.data = fs.listxattr(ctx, file)?.into(),
+            Operation::Listxattr(_) => {
+                let all = fs.listxattr(ctx, file)?;
+                let shown = all.split_inclusive(|byte| *byte == 0).filter(|name| self.may_see(name));
+                self.reply.data = shown.flatten().copied().collect();
+            }
             Operation::Setxattr(set) => {
-                self.require_admin(is_privileged(&set.name))?;
+                // An ACL changes who may execute a file.
+                let is_set_id = |inode: Inode| !inode.is_dir() && inode.mode & (S_ISUID | S_ISGID) != 0;
+                let opens_up = set.name == XATTR_ACL_ACCESS && fs.cache().peek(file).is_some_and(is_set_id);
+                self.require_admin(is_privileged(&set.name) || opens_up)?;
                 let flags = XattrFlags { mode: wire::xattr_from_wire(set.mode)?, kill_setgid: set.kill_setgid };
                 self.change(&[file], || fs.setxattr(ctx, file, &set.name, &set.value, flags))?;
             }
@@ -236,7 +244,13 @@ impl Execution<'_> {
                 let length = range.length.min(MAX_COPY_BYTES);
                 self.reply.number = self.change(&[file], || fs.copy_file_range(ctx, from, to, length))?;
             }
-            Operation::Lock(lock) => fs.lock(ctx, file, handle, &self.lock(lock)?, lock.wait)?,
+            Operation::Lock(lock) => {
+                fs.lock(ctx, file, handle, &self.lock(lock)?, lock.wait)?;
+                // If the handle was released during the wait, nothing would ever release the lock.
+                if !self.files.handle(self.request.handle).is_ok_and(|now| now.handle == handle) {
+                    return fs.unlock(ctx, file, &self.lock(lock)?).and(Err(Error::BadHandle));
+                }
+            }
             _ => return Err(Error::NotSupported),
         }
         Ok(())
@@ -355,6 +369,7 @@ impl Execution<'_> {
         self.change(&dirs, || {
             let result = change();
             if result.as_ref().is_ok() || result.as_ref().is_err_and(Error::is_indeterminate) {
+                entries.iter().for_each(|(dir, name)| files.outbox.lock().entry_changed(*dir, name, true));
                 for file in previous {
                     files.outbox.lock().unnamed(file, true);
                     // Frees a file that nobody holds.
@@ -399,7 +414,8 @@ impl Execution<'_> {
         let (wire_attr, name) = (Some(wire::attr_to_wire(id, &attr.inode)), Bytes::copy_from_slice(name));
         let grant = pb::Grant { attr: wire_attr, dir: self.request.file, name, ttl_ms };
         let leads_on = matches!(attr.inode.kind, FileKind::Directory | FileKind::Symlink);
-        self.offers.push(Offer { file: attr.node, grant, since, leads_on });
+        let Ok(dir) = self.files.zones.to_server(self.request.file) else { return };
+        self.offers.push(Offer { file: attr.node, dir, grant, since, leads_on });
     }
 
     fn lock(&self, lock: &pb::Lock) -> Result<LockRequest> {
@@ -413,10 +429,13 @@ impl Execution<'_> {
         if is_needed && !self.is_admin { Err(Error::NotPermitted) } else { Ok(()) }
     }
 
+    fn may_see(&self, xattr: &[u8]) -> bool {
+        self.is_admin || !xattr.starts_with(b"trusted.")
+    }
+
     /// A client can claim any user id, so a program that it writes must not run with that user's rights.
     fn allowed_mode(&self, mode: u32, is_dir: bool) -> u32 {
-        let privileged = if mode & S_IXGRP == 0 { S_ISUID } else { S_ISUID | S_ISGID };
-        mode & 0o7777 & if self.is_admin || is_dir { !0 } else { !privileged }
+        mode & 0o7777 & if self.is_admin || is_dir { !0 } else { !(S_ISUID | S_ISGID) }
     }
 
     /// The context for a change of content.

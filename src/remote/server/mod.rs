@@ -168,7 +168,7 @@ impl Server {
     /// The sessions, ordered by principal and address.
     pub fn clients(&self) -> Vec<ClientInfo> {
         let describe = |session: Arc<Session>| ClientInfo {
-            principal: session.login.principal().to_owned(),
+            principal: session.login().principal().to_owned(),
             address: session.address(),
             handles: session.files().map_or(0, |files| files.handle_count()),
             is_connected: session.outbox.lock().connection() != 0,
@@ -237,7 +237,8 @@ async fn maintain(server: Arc<Shared>) {
         let pass = tokio::task::spawn_blocking(move || {
             for session in sessions {
                 let Some(status) = session.maintain(server.limits.lease) else { continue };
-                let (principal, reason) = (printable(session.login.principal()), printable(status.message()));
+                let login = session.login();
+                let (principal, reason) = (printable(login.principal()), printable(status.message()));
                 tracing::info!("ending the session of {principal} from {}: {reason}", session.address());
                 // Closing its files can wait for an upload.
                 server.sessions.lock().retain(|_, other| !Arc::ptr_eq(other, &session));

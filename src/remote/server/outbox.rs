@@ -4,6 +4,7 @@
 //! change ever waits for a client: a grant is revoked once, so the revocations of a client that does not read are bounded.
 
 use std::collections::{HashMap, VecDeque};
+use std::hash::{BuildHasher, RandomState};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,8 @@ pub struct Since(u64);
 /// What the client may cache, if it is still true.
 pub struct Offer {
     pub file: FileId,
+    /// The directory of the name in `grant`.
+    pub dir: FileId,
     pub grant: pb::Grant,
     /// From before the attributes were read.
     pub since: Since,
@@ -57,6 +60,9 @@ pub struct Outbox {
     waker: Option<Waker>,
 
     held: HashMap<FileId, Held>,
+    /// The granted names, by their hashes. Under concurrent renames, a change cannot tell which file it has replaced.
+    names: HashMap<u64, FileId>,
+    name_key: RandomState,
     /// Files that may have lost their last name, oldest first.
     removed: VecDeque<(Instant, FileId)>,
     clock: u64,
@@ -82,6 +88,8 @@ impl Outbox {
             ending: None,
             waker: None,
             held: HashMap::new(),
+            names: HashMap::new(),
+            name_key: RandomState::new(),
             removed: VecDeque::new(),
             clock: 0,
             changes: vec![(0, 0); SLOTS],
@@ -141,6 +149,9 @@ impl Outbox {
         (offers, named_since): (Vec<Offer>, Since),
         permit: Option<OwnedSemaphorePermit>,
     ) {
+        if self.names.len() >= 2 * MAX_GRANTED_FILES {
+            self.revoke_all();
+        }
         let grants = offers.into_iter().filter_map(|offer| self.grant(offer, named_since)).collect();
         self.amend(|message| (message.reply, message.grants) = (Some(reply), grants));
         if let Some(message) = self.take_next() {
@@ -148,15 +159,23 @@ impl Outbox {
         }
     }
 
-    fn grant(&mut self, Offer { file, mut grant, since, leads_on }: Offer, named_since: Since) -> Option<pb::Grant> {
-        if self.slot(file).1.max(self.all_changed) > named_since.0 {
+    fn grant(
+        &mut self,
+        Offer { file, dir, mut grant, since, leads_on }: Offer,
+        named_since: Since,
+    ) -> Option<pb::Grant> {
+        let name = self.name_key.hash_one((dir, &*grant.name));
+        if self.slot(file).1.max(self.slot(FileId(name)).1).max(self.all_changed) > named_since.0 {
             grant.name.clear();
             self.note_removal(file);
         }
         let is_current = !self.has_changed(file, since);
         let held = self.held.get_mut(&file).filter(|_| is_current)?;
         (held.has_attr, held.leads_on) = (true, leads_on);
-        held.has_name |= !grant.name.is_empty();
+        if !grant.name.is_empty() {
+            held.has_name = true;
+            self.names.insert(name, file);
+        }
         Some(grant)
     }
 
@@ -223,6 +242,16 @@ impl Outbox {
         self.amend(|message| message.unnamed.push(wire_id));
     }
 
+    /// A name was added, removed or replaced.
+    pub fn entry_changed(&mut self, dir: FileId, name: &[u8], is_own: bool) {
+        let name = self.name_key.hash_one((dir, name));
+        self.note(FileId(name), true);
+        self.changed(dir);
+        if let Some(file) = self.names.remove(&name) {
+            self.unnamed(file, is_own);
+        }
+    }
+
     fn note_removal(&mut self, file: FileId) {
         if let Some(held) = self.held.get_mut(&file).filter(|held| !held.is_removed) {
             held.is_removed = true;
@@ -244,6 +273,7 @@ impl Outbox {
     pub fn revoke_all(&mut self) {
         self.forget_order();
         self.held.values_mut().for_each(|held| (held.has_attr, held.has_name) = (false, false));
+        self.names = HashMap::new();
         self.moves += 1;
         self.last_path_move = self.moves;
         self.amend(|message| (message.revoke_all, message.changed, message.unnamed) = (true, Vec::new(), Vec::new()));

@@ -36,11 +36,12 @@ impl pb::file_system_server::FileSystem for Connection {
                 return Err(Status::invalid_argument("a session begins with Hello"));
             };
             let (server, address) = (self.server.clone(), self.address.clone());
-            blocking(move || start(&server, login, &address, &hello)).await
+            let activity = self.activity.clone();
+            blocking(move || start(&server, login, &address, &hello)).await.map(|started| (started, activity))
         };
-        let (session, connection) = started.await.inspect_err(|_| self.server.count_refusal())?;
+        let ((session, connection), _activity) = started.await.inspect_err(|_| self.server.count_refusal())?;
         let reader = tokio::spawn(read_all(self.server.clone(), session.clone(), connection, incoming)).abort_handle();
-        Ok(Response::new(Outgoing { session, connection, reader }))
+        Ok(Response::new(Outgoing { session, connection, reader, _activity }))
     }
 
     async fn control(&self, request: Request<pb::ControlLine>) -> Result<Response<Self::ControlStream>, Status> {
@@ -49,7 +50,7 @@ impl pb::file_system_server::FileSystem for Connection {
         let (commands, principal) = (&self.server.commands, login.principal());
         let refusal = || Status::resource_exhausted(commands.explain(principal, "commands"));
         let quota = commands.take(principal).ok_or_else(refusal)?;
-        let (sender, receiver) = mpsc::channel(1);
+        let ((sender, receiver), activity) = (mpsc::channel(1), self.activity.clone());
         tokio::task::spawn_blocking(move || {
             let mut send = |line: &[u8]| {
                 let line = pb::ControlLine { json: Bytes::copy_from_slice(line) };
@@ -58,7 +59,9 @@ impl pb::file_system_server::FileSystem for Connection {
             if let Err(error) = login.control(&request.get_ref().json, &mut send) {
                 let _ = sender.blocking_send(Err(Status::internal(error.to_string())));
             }
-            drop(quota);
+            // Until the client has taken the last line.
+            drop(nexus_kernel::block_on(sender.reserve()));
+            drop((quota, activity));
         });
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
@@ -81,9 +84,9 @@ pub fn start(
         slots: SLOTS as u32,
     };
     let old = server.sessions.lock().get(&*hello.session).cloned();
-    if let Some(session) = old.filter(|session| session.login.principal() == login.principal())
+    if let Some(session) = old.filter(|session| session.login().principal() == login.principal())
         && let Some(files) = session.files()
-        && session.connect(connection, address, welcome(&hello.session, &files, Vec::new()))
+        && session.connect(connection, (&login, address), welcome(&hello.session, &files, Vec::new()))
     {
         return Ok((session, connection));
     }
@@ -96,8 +99,8 @@ pub fn start(
     let lost = hello.handles.iter().filter(|old| files.reopen(old).is_err()).map(|old| old.handle).collect();
     let secret = random().map_err(|error| unavailable(&error))?;
     let welcome = welcome(&secret, &files, lost);
-    let session = Arc::new(Session::new(login, files, quota));
-    session.connect(connection, address, welcome);
+    let session = Arc::new(Session::new(login.clone(), files, quota));
+    session.connect(connection, (&login, address), welcome);
     let mut sessions = server.sessions.lock();
     if server.is_stopping.load(Ordering::SeqCst) {
         return Err(unavailable(&"the server is stopping"));
@@ -164,6 +167,7 @@ pub struct Outgoing {
     session: Arc<Session>,
     connection: u64,
     reader: AbortHandle,
+    _activity: Arc<()>,
 }
 
 impl Stream for Outgoing {

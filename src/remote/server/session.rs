@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use nexus_kernel::Error;
 use nexus_kernel::fs::LockTicket;
 use parking_lot::Mutex;
@@ -30,7 +31,8 @@ const MAX_RUNNING: usize = 8;
 const MAX_GROUPS: usize = 64;
 
 pub struct Session {
-    pub login: Arc<dyn Login>,
+    /// That of the latest connection.
+    login: Mutex<Arc<dyn Login>>,
     pub outbox: Arc<Mutex<Outbox>>,
     budget: Arc<Semaphore>,
     /// The last result of [`Login::check`].
@@ -72,7 +74,7 @@ impl Session {
     pub fn new(login: Arc<dyn Login>, files: Files, quota: Ticket) -> Session {
         Session {
             rights: AtomicU64::new(login.check().unwrap_or_default()),
-            login,
+            login: Mutex::new(login),
             outbox: files.outbox.clone(),
             budget: Arc::new(Semaphore::new(BUDGET_BYTES)),
             state: Mutex::new(State {
@@ -88,6 +90,10 @@ impl Session {
         }
     }
 
+    pub fn login(&self) -> Arc<dyn Login> {
+        self.login.lock().clone()
+    }
+
     pub fn files(&self) -> Option<Arc<Files>> {
         self.state.lock().files.clone()
     }
@@ -97,7 +103,8 @@ impl Session {
     }
 
     /// Moves the session to a connection. Returns `false` if it has ended.
-    pub fn connect(&self, connection: u64, address: &str, welcome: pb::Welcome) -> bool {
+    pub fn connect(&self, connection: u64, (login, address): (&Arc<dyn Login>, &str), welcome: pb::Welcome) -> bool {
+        *self.login.lock() = login.clone();
         let mut state = self.state.lock();
         (state.address, state.last_heard) = (address.to_owned(), Instant::now());
         let Some(files) = &state.files else { return false };
@@ -139,7 +146,7 @@ impl Session {
     }
 
     fn check_login(&self) -> Result<(), Refusal> {
-        let checked = self.login.check();
+        let checked = self.login().check();
         let rights = *checked.as_ref().unwrap_or(&u64::MAX);
         if self.rights.swap(rights, Ordering::SeqCst) != rights {
             self.outbox.lock().revoke_all();
@@ -155,7 +162,12 @@ impl Session {
 
     /// Waits until there is memory for a request, and starts it.
     pub async fn submit(self: &Arc<Self>, server: &Arc<Shared>, request: pb::Request) -> Result<(), Status> {
-        let cost = request.encoded_len() + request.operation.as_ref().map_or(4096, reply_bytes);
+        // A copy, because the fields share a buffer that can be far larger than they are.
+        let encoded = Bytes::from(request.encode_to_vec());
+        drop(request);
+        let request =
+            pb::Request::decode(encoded.clone()).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let cost = encoded.len() + request.operation.as_ref().map_or(4096, reply_bytes);
         let mut acquire = std::pin::pin!(self.budget.clone().acquire_many_owned(cost as u32));
         let permit = loop {
             match tokio::time::timeout(server.limits.lease / 4, &mut acquire).await {
@@ -193,7 +205,7 @@ impl Session {
         let (job, this) = (Job { request, cancel, permit }, self.clone());
         if matches!(job.request.operation, Some(Operation::Lock(pb::Lock { wait: true, .. }))) {
             drop(state);
-            match server.lock_waits.take(self.login.principal()) {
+            match server.lock_waits.take(self.login().principal()) {
                 Some(quota) => drop(Handle::current().spawn_blocking(move || (this.run(job), drop(quota)))),
                 None => self.fail(job, &Error::NoLocks),
             }
@@ -226,10 +238,11 @@ impl Session {
     }
 
     fn run(&self, job: Job) {
+        use Operation::{Flush, Release, Unlock};
         let Some(files) = self.files() else { return };
         match self.check_login() {
             // Closing must work, or the handle and its locks would stay.
-            Err(refusal) if !matches!(job.request.operation, Some(Operation::Release(_) | Operation::Unlock(_))) => {
+            Err(refusal) if !matches!(job.request.operation, Some(Flush(_) | Release(_) | Unlock(_))) => {
                 let error = match refusal {
                     Refusal::Denied(_) => Error::AccessDenied,
                     Refusal::Unavailable(reason) => Error::Unavailable(reason),
@@ -237,7 +250,7 @@ impl Session {
                 self.fail(job, &error);
             }
             _ => {
-                let (reply, offers) = execute(&files, &job.request, self.login.is_admin(), &job.cancel);
+                let (reply, offers) = execute(&files, &job.request, self.login().is_admin(), &job.cancel);
                 drop(files);
                 self.finish(job, reply, |outbox, reply, permit| outbox.reply(reply, offers, permit));
             }

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use nexus_kernel::fs::InvalidationSink;
-use nexus_kernel::vfs::is_attached;
+use nexus_kernel::vfs::{Invalidation, is_attached};
 use nexus_kernel::{Error, FileId, Ino, NexusFs, Result, ZoneIndex};
 use parking_lot::Mutex;
 
@@ -163,4 +163,15 @@ impl InvalidationSink for Sink {
     }
 
     fn accompanied(&self) {}
+
+    fn invalidate(&self, change: &Invalidation<'_>) {
+        let mut outbox = self.outbox.lock();
+        match *change {
+            Invalidation::Attributes(file) | Invalidation::Content(file, _) => outbox.changed(file),
+            Invalidation::Entry { dir, name, previous } => {
+                outbox.entry_changed(dir, name, false);
+                previous.into_iter().for_each(|file| outbox.unnamed(file, false));
+            }
+        }
+    }
 }
