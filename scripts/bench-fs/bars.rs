@@ -105,6 +105,10 @@ pub const BARS: &[Bar] = &[
     row("this node, longest from the return:", &[Millis(0.0)]),
     row("other node, longest from the return: PostgreSQL", &[Millis(1000.0)]),
     row("other node, longest from the return: PostgreSQL and a cache", &[Millis(100.0)]),
+    row("loopback:", &[Local(3.0)]),
+    row("change visible, loopback: median", &[Millis(5.0)]),
+    row("change visible, 10 ms: median", &[Millis(15.0)]),
+    row("library:", &[Local(1.0 / 3.0)]),
 ];
 
 impl Limit {

@@ -21,7 +21,8 @@ pub enum Unit {
 }
 
 impl Unit {
-    fn show(self, median_s: f64) -> String {
+    /// Formats the result of a run that took `median_s` seconds.
+    pub fn show(self, median_s: f64) -> String {
         match self {
             Unit::Operations(count) => {
                 let rate = count as f64 / median_s;

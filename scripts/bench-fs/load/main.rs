@@ -5,6 +5,7 @@ mod cluster;
 mod interrupt;
 mod machine;
 mod publish;
+mod remote;
 mod scenario;
 mod services;
 mod snapshots;
@@ -56,6 +57,7 @@ Examples:
   scripts/bench --snapshots --peers              snapshots and branches, against cp, git, JuiceFS and btrfs
   scripts/bench --snapshots overhead --baseline OLD/nexus-fuse
   scripts/bench --services                       views, the audit log, revocations and `run`
+  scripts/bench --remote                         remote mounts, against a local view, sshfs and JuiceFS
   scripts/bench --no-build --only floor,ext4     skip the build, and measure only these two
 
 Run it as root on an idle machine. With --peers, missing file systems are installed first
@@ -106,14 +108,17 @@ struct Run {
     /// Unless --no-build or --quick is given, scripts/bench then also times a check with 1,000,000 tuples.
     #[arg(long, value_enum, value_name = "PARTS", value_delimiter = ',', num_args = 0.., conflicts_with_all = ["store", "cluster", "snapshots", "peers"])]
     services: Option<Vec<services::Part>>,
+    /// Measure remote mounts and the library: these parts, or all if none is named. Implies --peers: sshfs and JuiceFS.
+    #[arg(long, value_enum, value_name = "PARTS", value_delimiter = ',', num_args = 0.., conflicts_with_all = ["store", "cluster", "snapshots", "services"])]
+    remote: Option<Vec<remote::Part>>,
     /// Another build of nexus-fuse. The overhead part of --snapshots compares a volume without snapshots with it.
     #[arg(long, value_name = "PROGRAM", requires = "snapshots")]
     baseline: Option<PathBuf>,
-    /// MiB of the large file with --store or --cluster [default: 512, or 64 with --quick].
+    /// MiB of the large file with --store, --cluster or --remote [default: 512, or 64 with --quick; half with --remote].
     #[arg(long)]
     large_mib: Option<u64>,
-    /// Runs of each workload; the table gives medians [default: 5, or 3 with --store, --cluster, --snapshots or
-    /// --services].
+    /// Runs of each workload; the table gives medians [default: 5, or 3 with --store, --cluster, --snapshots,
+    /// --services or --remote].
     #[arg(long)]
     runs: Option<usize>,
     /// Do one run with small sizes, as a smoke test. Its numbers are meaningless.
@@ -165,6 +170,9 @@ impl Run {
         if !rustix::process::geteuid().is_root() {
             return Err(Failure::new("mounting and dropping caches needs root"));
         }
+        if self.remote.is_some() {
+            remote::isolate()?;
+        }
         let interrupt = Interrupt::listen()?;
         let directory = tempfile::Builder::new()
             .prefix("nexus-bench-")
@@ -173,7 +181,7 @@ impl Run {
         let load = machine::load_average();
         let mut sizes = if self.quick { Sizes::QUICK } else { Sizes::FULL };
         sizes.latency_s = self.latency_s.unwrap_or(sizes.latency_s);
-        let is_scenario = self.snapshots.is_some() || self.services.is_some();
+        let is_scenario = self.snapshots.is_some() || self.services.is_some() || self.remote.is_some();
         let default = if self.store.is_some() || self.cluster || is_scenario { 3 } else { 5 };
         let runs = if self.quick { 1 } else { self.runs.unwrap_or(default).max(1) };
         eprintln!("working in {}, seed {}", directory.path().display(), self.seed);
@@ -192,6 +200,13 @@ impl Run {
             let parts = if parts.is_empty() { services::Part::value_variants() } else { parts };
             let sizes = if self.quick { services::Sizes::QUICK } else { services::Sizes::FULL };
             return self.run_scenario(directory.path(), runs, load, &interrupt, sizes, |bench| bench.run(parts));
+        }
+        if let Some(parts) = &self.remote {
+            let parts = if parts.is_empty() { remote::Part::value_variants() } else { parts };
+            let mut sizes = if self.quick { remote::Sizes::QUICK } else { remote::Sizes::FULL };
+            sizes.workloads.big_mib = self.large_mib.unwrap_or(sizes.workloads.big_mib).max(1);
+            return self
+                .run_scenario(directory.path(), runs, load, &interrupt, sizes, |bench| remote::run(bench, parts));
         }
 
         let inputs = Inputs::make(directory.path(), sizes, self.seed, &interrupt)?;
@@ -251,7 +266,7 @@ impl Run {
         self.publish(&outcome.report, &facts)
     }
 
-    /// Runs the benchmark of snapshots or of services, which `measure` starts.
+    /// Runs the benchmark of snapshots, services or remote mounts, which `measure` starts.
     fn run_scenario<S>(
         &self,
         directory: &Path,
@@ -264,7 +279,7 @@ impl Run {
         let program = self.nexus_program()?;
         let switch = Switch::turn_on_for(self.transport)?;
         let &[transport] = switch.transports(self.transport)?.as_slice() else {
-            return Err(Failure::new("--snapshots and --services measure one transport at a time"));
+            return Err(Failure::new("--snapshots, --services and --remote measure one transport at a time"));
         };
         let bench = scenario::Bench { options: self, program: &program, directory, transport, interrupt, sizes, runs };
         let outcome = measure(&bench)?;

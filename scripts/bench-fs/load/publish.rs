@@ -68,9 +68,14 @@ impl Run {
         self.write(facts, &tables, &nexus_bench::json(report, facts))
     }
 
-    /// Prints the facts and the main table of each titled report, and writes the files that the options name.
+    /// Prints the facts and the tables of each titled report, and writes the files that the options name.
     pub fn publish_tables(&self, reports: &[(String, Report)], facts: &[(String, String)]) -> Result<(), Failure> {
-        let tables: Vec<_> = reports.iter().map(|(title, report)| (Some(title.as_str()), report.main())).collect();
+        let mut tables = Vec::new();
+        for (title, report) in reports {
+            tables.push((Some(title.as_str()), report.main()));
+            let is_remote = self.remote.is_some();
+            tables.extend(report.peers().filter(|_| is_remote).map(|peers| (Some("Against peers"), peers)));
+        }
         self.write(facts, &tables, &nexus_bench::json_of_tables(reports, facts))
     }
 

@@ -3,7 +3,7 @@
 mod client;
 mod peer;
 mod peer_rows;
-mod server;
+pub mod server;
 mod volume;
 
 use std::fs::{self, File};

@@ -1,4 +1,4 @@
-//! What the benchmarks of snapshots and of services share. Each consists of parts that mount volumes of their own.
+//! What the benchmarks of snapshots, services and remote mounts share. Each consists of parts that mount volumes of their own.
 
 pub mod volume;
 

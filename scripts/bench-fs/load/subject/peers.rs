@@ -28,6 +28,9 @@ pub const BTRFS: Peer = Peer { name: "btrfs", programs: &["btrfs", "mkfs.btrfs"]
 pub const S3FS: Peer = Peer { name: "s3fs", programs: &["s3fs"], version: ("s3fs", "--version") };
 /// rclone, which presents objects as files and writes through a cache.
 pub const RCLONE: Peer = Peer { name: "rclone", programs: &["rclone"], version: ("rclone", "--version") };
+/// sshfs, with an OpenSSH server.
+pub const SSHFS: Peer =
+    Peer { name: "sshfs", programs: &["sshfs", "sshd", "ssh-keygen"], version: ("sshfs", "--version") };
 /// GlusterFS.
 pub const GLUSTERFS: Peer =
     Peer { name: "glusterfs", programs: &["glusterfs", "glusterd", "gluster"], version: ("glusterd", "--version") };
@@ -58,13 +61,18 @@ impl Peer {
         let (name, flag) = self.version;
         let output = command(name).arg(flag).output().ok()?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-        stdout.lines().next().map(|line| line.trim().to_owned()).filter(|line| !line.is_empty())
+        // sshfs prints the version of fusermount3 first.
+        stdout
+            .lines()
+            .find(|line| !line.starts_with("fusermount"))
+            .map(|line| line.trim().to_owned())
+            .filter(|line| !line.is_empty())
     }
 }
 
 /// Returns the versions of the peers whose names start one of the `columns`.
 pub fn versions<'a>(columns: impl Iterator<Item = &'a str>) -> Vec<(String, String)> {
-    const ALL: [&Peer; 6] = [&BINDFS, &JUICEFS, &S3FS, &RCLONE, &GLUSTERFS, &MOOSEFS];
+    const ALL: [&Peer; 7] = [&BINDFS, &SSHFS, &JUICEFS, &S3FS, &RCLONE, &GLUSTERFS, &MOOSEFS];
     let columns: Vec<&str> = columns.collect();
     let measured = ALL.into_iter().filter(|peer| columns.iter().any(|column| column.starts_with(peer.name)));
     measured.filter_map(|peer| Some((peer.name.to_owned(), peer.version()?))).collect()
