@@ -9,5 +9,6 @@ mod compat;
 pub mod control;
 pub mod daemon;
 pub mod mount;
+mod remote;
 mod snapshots;
 pub mod zones;

@@ -1,18 +1,193 @@
 //! `nexus-fuse mount --server`: mounts the files of a server.
 
-use super::mount_helper::MountCall;
-use super::{CommandResult, MountArgs};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
 
-/// The flags of a remote mount.
-#[derive(clap::Args, Debug, Clone, Default)]
-pub struct RemoteArgs {}
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, FromArgMatches};
+use log::LevelFilter;
+use nexus::config::{Environment, input};
+use nexus_kernel::util::text::printable;
+use nexus_remote::Endpoint;
+
+use super::commands::mount::quote;
+use super::connect::{ServerFlags, address, server_flags};
+use super::mount_helper::MountCall;
+use super::output::{field, warn};
+use super::progress::Progress;
+use super::{CommandResult, MountArgs, PROGRAM};
+use crate::control::TOKEN_VARIABLE;
+use crate::daemon::{self, Ready, Reporter, logger};
+use crate::mount::{self, MountError};
+use crate::remote::{self, Plan, RemoteMount, RemoteOptions};
+
+/// The arguments of `mount` that apply to a remote mount, by their ids. The others concern a volume.
+const APPLICABLE: [&str; 6] = ["target", "options", "transport", "log", "foreground", "daemon"];
+
+/// Which arguments of `mount` were given, so that a remote mount can refuse those that it would ignore.
+#[derive(Debug, Clone, Default)]
+pub struct RemoteArgs {
+    given: Vec<String>,
+}
+
+impl FromArgMatches for RemoteArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<RemoteArgs, clap::Error> {
+        let given = matches.ids().filter(|id| matches.value_source(id.as_str()) == Some(ValueSource::CommandLine));
+        Ok(RemoteArgs { given: given.map(ToString::to_string).collect() })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        RemoteArgs::from_arg_matches(matches).map(|args| *self = args)
+    }
+}
+
+impl Args for RemoteArgs {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        command
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        command
+    }
+}
+
+impl RemoteArgs {
+    fn check(&self) -> Result<(), String> {
+        let is_refused = |id: &str| !APPLICABLE.contains(&id) && self.given.iter().any(|given| given == id);
+        let command = MountArgs::augment_args(clap::Command::new(PROGRAM));
+        match command.get_arguments().find(|arg| is_refused(arg.get_id().as_str())).and_then(clap::Arg::get_long) {
+            Some(flag) => Err(format!("--{flag} does not apply to a remote mount: leave it out")),
+            None => Ok(()),
+        }
+    }
+}
 
 /// Runs `mount` if it is for a server.
-pub fn run(_: &MountArgs) -> Option<CommandResult> {
-    None
+pub fn run(args: &MountArgs) -> Option<CommandResult> {
+    let (flags, options) = (server_flags(), args.all_options());
+    let has_flags = !flags.server.is_empty() || flags.token_file.is_some() || flags.tls_ca.is_some();
+    (has_flags || is_for_remote(&args.target, &options)).then(|| mount(args, flags, &options))
 }
 
 /// Runs the helper of mount(8) if it is for a server.
-pub fn run_helper(_: &MountCall) -> Option<Result<(), String>> {
-    None
+pub fn run_helper(call: &MountCall) -> Option<Result<(), String>> {
+    (is_for_remote(&call.target, &call.options) || is_address(&call.name)).then(|| mount_for_helper(call))
+}
+
+fn is_for_remote(target: &Path, options: &str) -> bool {
+    let is_remount = || RemoteOptions::parse(options, true).is_ok_and(|options| options.mount.remount);
+    RemoteOptions::are_in(options) || is_remount() && RemoteMount::at(target).is_some()
+}
+
+/// Whether the source of an fstab line is `HOST:PORT`. An existing volume of that name takes precedence.
+fn is_address(source: &Path) -> bool {
+    let port = source.to_str().filter(|text| !text.contains('/')).and_then(|text| text.rsplit_once(':'));
+    port.is_some_and(|(_, port)| port.parse::<u16>().is_ok())
+        && !Environment::of_process().volume(source).is_ok_and(|data| data.exists())
+}
+
+fn mount(args: &MountArgs, flags: &ServerFlags, list: &str) -> CommandResult {
+    args.remote.check()?;
+    let level = args.volume.log.unwrap_or(LevelFilter::Info);
+    if let Some(source) = &args.daemon {
+        return Ok(run_daemon(source, &args.target, flags, list, level));
+    }
+    let options = RemoteOptions::parse(list, false)?;
+    if options.mount.remount {
+        return remount(&args.target, &options).map(|()| ExitCode::SUCCESS);
+    }
+    let plan = plan(&args.target, flags, options)?;
+    if args.foreground {
+        logger::init(level);
+        remote::run(&plan, &mut |ready| println!("{}", announce(ready)))?;
+    } else {
+        println!("{}", announce(&Progress::during("connecting", || start(&plan, list, level))?));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn mount_for_helper(call: &MountCall) -> Result<(), String> {
+    let (mut options, source) = (RemoteOptions::parse(&call.options, call.sloppy)?, call.name.to_string_lossy());
+    if call.fake {
+        return Ok(());
+    }
+    if options.mount.remount {
+        return remount(&call.target, &options);
+    }
+    if options.servers.is_empty() {
+        options.servers = source.split(',').map(str::to_owned).collect();
+    }
+    // mount(8) recognises a mounted fstab line by its source.
+    let plan = Plan { source: source.into_owned(), ..plan(&call.target, &ServerFlags::default(), options)? };
+    let ready = start(&plan, &call.options, LevelFilter::Info)?;
+    match call.verbose {
+        true => println!("{}", announce(&ready)),
+        false => ready.notes.iter().for_each(|note| warn(note)),
+    }
+    Ok(())
+}
+
+/// Combines the flags with the options, which they override, and reads the token.
+fn plan(target: &Path, flags: &ServerFlags, options: RemoteOptions) -> Result<Plan, String> {
+    let target = std::path::absolute(input::path(target)?)
+        .map_err(|error| format!("cannot access {}: {error}", printable(target)))?;
+    let servers = if flags.server.is_empty() { &options.servers } else { &flags.server };
+    let flags = ServerFlags {
+        server: servers.iter().map(|server| address(server)).collect::<Result<_, _>>()?,
+        token_file: flags.token_file.clone().or(options.token_file.clone()),
+        tls_ca: flags.tls_ca.clone().or(options.tls_ca.clone()),
+    };
+    if flags.server.is_empty() {
+        return Err("a remote mount needs a server: give --server HOST:PORT".to_owned());
+    }
+    Ok(Plan { target, source: flags.server.join(","), endpoint: flags.endpoint()?, options, log: None })
+}
+
+/// Starts the daemon in the background. `list` is the text of the plan's options.
+fn start(plan: &Plan, list: &str, level: LevelFilter) -> Result<Ready, String> {
+    // The daemon reports in JSON, which cannot hold such a path.
+    if plan.target.to_str().is_none() {
+        return Err(format!("{} is not UTF-8: choose another name", printable(&plan.target)));
+    }
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0(PROGRAM).args(["mount", "--daemon", &plan.source, "--log", level.as_str(), "-o", list]);
+    if let Endpoint::Servers { addresses, token, ca_file } = &plan.endpoint {
+        // Other users cannot read the environment, and the token's file may be a pipe that has been read.
+        command.env(TOKEN_VARIABLE, token).args(["--server", &addresses.join(",")]);
+        command.args(ca_file.iter().flat_map(|file| [PathBuf::from("--tls-ca"), file.clone()]));
+    }
+    command.arg("--").arg(&plan.target);
+    daemon::spawn(command, &remote::log_path(&plan.target).unwrap_or_default())
+}
+
+/// Runs as the background daemon that [`start`] spawned.
+fn run_daemon(source: &str, target: &Path, flags: &ServerFlags, list: &str, level: LevelFilter) -> ExitCode {
+    let reporter = Reporter::begin();
+    // The command has refused unknown options, unless it was told to skip them.
+    let result = RemoteOptions::parse(list, true).and_then(|options| {
+        let plan = plan(target, flags, RemoteOptions { token_file: None, ..options })?;
+        let plan = Plan { source: source.to_owned(), log: remote::log_path(&plan.target).ok(), ..plan };
+        logger::init(level);
+        remote::run(&plan, &mut |ready| reporter.ready(ready))
+    });
+    result.inspect_err(|problem| reporter.failed(problem)).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}
+
+/// Changes the flags that Linux enforces. The session with the server stays as it is.
+fn remount(target: &Path, options: &RemoteOptions) -> Result<(), String> {
+    let mounted = RemoteMount::at(target).ok_or_else(|| MountError::NotMounted(target.to_owned()).to_string())?;
+    if options.mount.read_only == Some(false) && mounted.entry.is_read_only() && mounted.info()?.is_read_only {
+        return Err(format!("{} was mounted read-only: unmount it, and mount it again with rw", printable(target)));
+    }
+    mount::remount(target, &options.mount).map(drop).map_err(|error| error.to_string())
+}
+
+/// The message for a successful mount. The report has the log file in the place of a data directory.
+fn announce(ready: &Ready) -> String {
+    let mut lines = vec![format!("mounted at {}", ready.target.display())];
+    lines.extend(ready.notes.iter().map(|note| field("Note", note)));
+    lines.extend(ready.data.file_name().map(|_| field("Log", ready.data.display())));
+    lines.push(field("Unmount", format!("nexus-fuse umount {}", quote(&ready.target))));
+    lines.iter().map(|line| printable(line).to_string()).collect::<Vec<_>>().join("\n")
 }

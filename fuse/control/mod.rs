@@ -8,7 +8,7 @@ mod privileges;
 mod protocol;
 mod server;
 mod snapshots;
-mod socket;
+pub(crate) mod socket;
 #[cfg(test)]
 mod tests;
 mod token;
@@ -18,11 +18,11 @@ mod zones;
 pub use crate::compat::{ClosedView, ElsewhereView, ZoneAsk, ZoneView};
 pub use client::{Client, ControlError};
 pub use health::Health;
-pub(crate) use protocol::DENIED;
 pub use protocol::{
     AttachmentStatus, BackupStatus, ClientStatus, ContentStatus, MountStatus, Reply, Request, ServerStatus,
     SpaceStatus, Status, StoreLimitsText, StorePlace, StoreStatus, VERSION, ZoneStatus,
 };
+pub(crate) use protocol::{DENIED, MAX_REQUEST_BYTES};
 pub(crate) use server::answer_line;
 pub use server::{Handler, Parts, Peer, Server};
 pub use snapshots::{

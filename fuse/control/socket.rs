@@ -33,7 +33,7 @@ fn alias(file: &impl AsRawFd) -> PathBuf {
 
 /// A bound socket. Dropping it removes its file.
 pub struct Listener {
-    pub(super) socket: UnixListener,
+    pub(crate) socket: UnixListener,
     /// Whether other users can connect.
     pub(super) is_shared: bool,
     path: PathBuf,
@@ -42,7 +42,7 @@ pub struct Listener {
 
 impl Listener {
     /// Listens on `path`, replacing any existing file. Only the owner can connect.
-    pub(super) fn private(path: &Path) -> io::Result<Listener> {
+    pub(crate) fn private(path: &Path) -> io::Result<Listener> {
         match std::fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             // Until the mode is set, the directory's own mode keeps other users out.
@@ -90,7 +90,7 @@ impl Drop for Listener {
 }
 
 /// Connects to the listener at `path`.
-pub(super) fn connect(path: &Path) -> io::Result<UnixStream> {
+pub(crate) fn connect(path: &Path) -> io::Result<UnixStream> {
     with_short_name(path, |short| UnixStream::connect(short))
 }
 
@@ -134,7 +134,7 @@ impl Read for Receiver<'_> {
 }
 
 /// Reads one line of at most `max` bytes. Returns `None` if the peer sent nothing.
-pub(super) fn read_line(stream: &mut impl BufRead, max: u64) -> io::Result<Option<Vec<u8>>> {
+pub(crate) fn read_line(stream: &mut impl BufRead, max: u64) -> io::Result<Option<Vec<u8>>> {
     let mut line = Vec::new();
     stream.take(max).read_until(b'\n', &mut line)?;
     match line.last() {

@@ -6,7 +6,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::BorrowedFd;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 
 use rustix::io::FdFlags;
@@ -55,10 +55,17 @@ pub fn start(plan: &Plan) -> Result<Ready, String> {
 /// they go into its environment, which other users cannot read, and not into its arguments.
 pub fn start_with(plan: &Plan, extras: &Extras) -> Result<Ready, String> {
     super::distro::check(&plan.config, &extras.stores, &extras.composition).map_err(|error| error.to_string())?;
+    spawn(command(plan, extras), &plan.daemon_log())
+}
+
+/// Starts the daemon that `command` describes and that logs to `log`, and waits for its report.
+pub(crate) fn spawn(mut command: Command, log: &Path) -> Result<Ready, String> {
+    command.env(TUNABLES.0, tunables(std::env::var_os(TUNABLES.0)));
     let cannot = |error: io::Error| format!("cannot start the daemon: {error}");
     close_inherited_fds_on_exec().map_err(cannot)?;
     let (reports, pipe) = io::pipe().map_err(cannot)?;
-    let mut child = command(plan, extras).stdin(Stdio::null()).stdout(pipe).spawn().map_err(cannot)?;
+    let mut child = command.stdin(Stdio::null()).stdout(pipe).spawn().map_err(cannot)?;
+    drop(command);
     let mut line = Vec::new();
     // The `Command` that held the pipe's write end has been dropped, so the read ends if the daemon dies.
     let read = BufReader::new(reports).take(MAX_REPORT_BYTES).read_until(b'\n', &mut line);
@@ -70,7 +77,7 @@ pub fn start_with(plan: &Plan, extras: &Extras) -> Result<Ready, String> {
         }
         _ => {
             let ended = child.wait().map_or_else(|error| error.to_string(), describe);
-            Err(format!("the daemon {ended} before the mount was ready; see {}", plan.daemon_log().display()))
+            Err(format!("the daemon {ended} before the mount was ready; see {}", log.display()))
         }
     }
 }
@@ -97,7 +104,6 @@ fn command(plan: &Plan, extras: &Extras) -> Command {
     let config = &plan.config;
     let mut command = Command::new("/proc/self/exe");
     command.arg0("nexus-fuse").arg("mount").arg("--daemon").arg(&plan.source);
-    command.env(TUNABLES.0, tunables(std::env::var_os(TUNABLES.0)));
     // Credentials are looked up under HOME, which is unset when /etc/fstab is mounted at boot.
     command.envs(std::env::home_dir().map(|home| ("HOME", home)));
     command.envs(extras.stores.to_environment()).env_remove(crate::control::TOKEN_VARIABLE);

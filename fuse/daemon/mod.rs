@@ -9,12 +9,13 @@ mod launch;
 pub mod logger;
 mod mounts;
 mod naming;
-mod panics;
+pub(crate) mod panics;
 mod private_paths;
-mod run;
+pub(crate) mod run;
 mod views;
 
 pub use clients::ServerSettings;
+pub(crate) use launch::spawn;
 pub use launch::{Ready, Reporter, start, start_with};
 pub(crate) use run::check_mount_point;
 pub use run::{Extras, Failure, Plan, run, run_with, serve};

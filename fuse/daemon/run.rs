@@ -28,7 +28,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay between attempts to lock the data directory.
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long programs get to close their files after a signal has detached the mounts.
-const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What to mount where.
 #[derive(Clone, Debug)]
@@ -426,13 +426,13 @@ fn close(volume: &Volume) -> Result<(), Failure> {
 }
 
 /// Turns signals into events.
-struct SignalWatch {
+pub(crate) struct SignalWatch {
     handle: Handle,
     thread: JoinHandle<()>,
 }
 
 impl SignalWatch {
-    fn start(events: Sender<Event>) -> std::io::Result<SignalWatch> {
+    pub(crate) fn start(events: Sender<Event>) -> std::io::Result<SignalWatch> {
         let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])?;
         let handle = signals.handle();
         let thread = std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
@@ -448,7 +448,7 @@ impl SignalWatch {
     }
 
     /// Stops handling signals.
-    fn end(self) {
+    pub(crate) fn end(self) {
         self.handle.close();
         let _ = self.thread.join();
     }

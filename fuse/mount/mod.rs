@@ -9,7 +9,7 @@ mod direct;
 mod error;
 mod fusermount;
 pub mod helper;
-mod options;
+pub(crate) mod options;
 mod point;
 mod serve;
 mod set;
@@ -23,7 +23,7 @@ pub use options::{MountOptions, OptionError};
 pub(crate) use point::detach_if_dead;
 pub use point::{MountPoint, prepare, through_parent};
 pub use serve::{MountSpec, Mounted, serve, serve_attached};
-pub(crate) use serve::{serve_branch, serve_bucket};
+pub(crate) use serve::{serve_branch, serve_bucket, serve_remote};
 pub(crate) use set::Location;
 pub use set::{MountSet, VolumeMount, resolve_subdir};
 pub use table::Entry;
@@ -39,6 +39,9 @@ pub const ZONE_TYPE: &str = "fuse.nexus-zone";
 
 /// File system type of a mounted branch.
 pub const BRANCH_TYPE: &str = "fuse.nexus-branch";
+
+/// File system type of a mount of a server's files.
+pub const REMOTE_TYPE: &str = "fuse.nexus-remote";
 
 /// Whether this process can call mount(2) and umount(2) directly.
 fn is_root() -> bool {

@@ -13,6 +13,9 @@ use thiserror::Error;
 /// The largest `zone_timeout`, in seconds.
 const MAX_ZONE_TIMEOUT_SEC: u64 = 3600;
 
+/// The options that only a remote mount takes.
+pub(crate) const REMOTE_OPTIONS: [&str; 4] = ["server", "token_file", "tls_ca", "server_timeout"];
+
 /// Why an option list is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum OptionError {
@@ -132,7 +135,7 @@ impl MountOptions {
         Ok(())
     }
 
-    fn set(&mut self, option: &str) -> Result<(), OptionError> {
+    pub(crate) fn set(&mut self, option: &str) -> Result<(), OptionError> {
         let (name, value) = match option.split_once('=') {
             Some((name, value)) => (input::clean(name), Some(value)),
             None => (input::clean(option), None),
@@ -206,6 +209,9 @@ impl MountOptions {
                 let bytes = size(name, value)?;
                 let bytes = u32::try_from(bytes).ok().filter(|bytes| *bytes >= 4096);
                 self.max_read = Some(bytes.ok_or_else(|| bad(name, value, "must be 4096 to 4294967295 bytes"))?);
+            }
+            _ if REMOTE_OPTIONS.contains(&name) => {
+                return Err(bad(name, value, "is for a remote mount, and only on the command line or in fstab"));
             }
             _ => {
                 if !self.set_flag(name) {
@@ -438,7 +444,7 @@ fn is_for_mount_only(name: &str) -> bool {
 }
 
 /// Splits at commas, except those after a backslash or in a quoted value.
-fn split(list: &str) -> Vec<String> {
+pub(crate) fn split(list: &str) -> Vec<String> {
     let mut parts = vec![String::new()];
     let mut chars = list.chars().peekable();
     while let Some(c) = chars.next() {
@@ -466,7 +472,7 @@ fn push(parts: &mut [String], c: char) {
     }
 }
 
-fn needed<'a>(name: &str, value: Option<&'a str>) -> Result<&'a str, OptionError> {
+pub(crate) fn needed<'a>(name: &str, value: Option<&'a str>) -> Result<&'a str, OptionError> {
     value.filter(|value| !value.is_empty()).ok_or_else(|| OptionError::MissingValue(name.to_owned()))
 }
 
@@ -474,7 +480,7 @@ fn size(name: &str, value: Option<&str>) -> Result<u64, OptionError> {
     needed(name, value)?.parse().map(|ByteSize(bytes)| bytes).map_err(|error: String| bad(name, value, &error))
 }
 
-fn bad(name: &str, value: Option<&str>, why: &str) -> OptionError {
+pub(crate) fn bad(name: &str, value: Option<&str>, why: &str) -> OptionError {
     OptionError::BadValue { name: name.to_owned(), value: value.unwrap_or_default().to_owned(), why: why.to_owned() }
 }
 

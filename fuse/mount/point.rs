@@ -67,7 +67,7 @@ fn clear(target: &Path, entry: &Entry) -> Result<bool, MountError> {
     if !entry.fs_type.starts_with("fuse") {
         return Ok(false);
     }
-    match (probe(target), entry.is_ours()) {
+    match (probe(target), entry.is_ours_or_remote()) {
         (Liveness::Alive, true) => {
             Err(MountError::AlreadyMounted { volume: entry.source.clone(), target: target.to_owned() })
         }

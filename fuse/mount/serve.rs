@@ -176,7 +176,7 @@ impl Mounted {
     /// Whether the topmost mount on the mount point is this one.
     fn is_here(&self) -> bool {
         !self.is_gone.load(Ordering::Relaxed)
-            && matches!(mount_at(&self.target), Ok(Some(entry)) if entry.device == self.device && entry.is_ours())
+            && matches!(mount_at(&self.target), Ok(Some(entry)) if entry.device == self.device && entry.is_ours_or_remote())
     }
 }
 
@@ -271,6 +271,7 @@ fn new_handler(
         first_mount_root,
         is_branch: spec.fs_type == BRANCH_TYPE,
         is_view: options.principal.is_some(),
+        is_remote: false,
     };
     (FuseHandler::new(fs, Some(volume), view, handler_options), view)
 }
@@ -285,6 +286,23 @@ pub(crate) fn serve_bucket(
     let view = View { root, owner: Ownership::default(), coherence: Coherence::Shared };
     let handler = FuseHandler::new(tree, None, view, HandlerOptions::default());
     let mounted = serve_attached(source, target, options, handler.clone(), &handler.settings())?;
+    handler.connect(mounted.notifier());
+    Ok(mounted)
+}
+
+/// Mounts the files of a server.
+pub(crate) fn serve_remote(
+    source: &str,
+    point: MountPoint,
+    options: &MountOptions,
+    fs: Arc<dyn FileSystem>,
+) -> Result<Mounted, MountError> {
+    let owner = Ownership { uid: options.uid, gid: options.gid };
+    let view = View { root: FileId::ROOT, owner, coherence: Coherence::Shared };
+    let handler_options = HandlerOptions { root_only: options.root_only, is_remote: true, ..HandlerOptions::default() };
+    let handler = FuseHandler::new(fs, None, view, handler_options);
+    let settings = handler.settings();
+    let mounted = start(super::REMOTE_TYPE, source.to_owned(), options, (point, view), handler.clone(), &settings)?;
     handler.connect(mounted.notifier());
     Ok(mounted)
 }
@@ -317,7 +335,7 @@ fn start(
     } else {
         (fusermount::mount(fs_type, &source, &target, options)?, |target| drop(fusermount::unmount(target, true)))
     };
-    let table_entry = mount_at(&target).ok().flatten().filter(Entry::is_ours);
+    let table_entry = mount_at(&target).ok().flatten().filter(Entry::is_ours_or_remote);
     let choice = options.transport.unwrap_or_default();
     // Extra threads keep blocked lock requests from starving the others.
     let max_threads = if view.coherence == Coherence::Shared { MAX_THREADS + MAX_LOCK_WAITS } else { MAX_THREADS };

@@ -36,6 +36,16 @@ impl Entry {
         self.is_nexus() || [super::ATTACHED_TYPE, super::ZONE_TYPE, super::BRANCH_TYPE].contains(&self.fs_type.as_str())
     }
 
+    /// Whether this is a mount of a server's files.
+    pub fn is_remote(&self) -> bool {
+        self.fs_type == super::REMOTE_TYPE
+    }
+
+    /// Whether any Nexus daemon has mounted this, be it that of a volume or a client.
+    pub(super) fn is_ours_or_remote(&self) -> bool {
+        self.is_ours() || self.is_remote()
+    }
+
     /// Whether this is a nested mount of a zone.
     pub fn is_zone(&self) -> bool {
         self.fs_type == super::ZONE_TYPE

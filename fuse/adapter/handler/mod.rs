@@ -51,6 +51,8 @@ pub struct HandlerOptions {
     pub is_branch: bool,
     /// The mount is the view of a user or agent.
     pub is_view: bool,
+    /// The files are those of a server. Its client's calls notice by themselves when their caller is killed.
+    pub is_remote: bool,
 }
 
 /// The [`Handler`] of every Nexus mount.
@@ -114,7 +116,9 @@ impl FuseHandler {
         let random = || RandomState::new().hash_one(());
         let handler = Arc::new_cyclic(|this| FuseHandler {
             skips_open: view.coherence == Coherence::Sole && !options.note_every_read,
-            is_bucket: matches!(fs.cache().policy(view.root), CachePolicy::Expires { .. }) && volume.is_none(),
+            is_bucket: matches!(fs.cache().policy(view.root), CachePolicy::Expires { .. })
+                && volume.is_none()
+                && !options.is_remote,
             handles: HandleTable::default(),
             requests: Requests::default(),
             lock_waits: LockWaits::default(),
@@ -183,7 +187,7 @@ impl FuseHandler {
         if !self.options.root_only {
             wanted |= init::POSIX_ACL;
         }
-        Settings { wanted, answers_early: !self.is_plain(), ..Settings::default() }
+        Settings { wanted, answers_early: self.answers_early(), ..Settings::default() }
     }
 
     /// A name in the mount's root that consists of this prefix and a [`FileId`] resolves to that regular file. It lets
@@ -200,6 +204,11 @@ impl FuseHandler {
     /// Whether this is the fast kind of connection, which serves local files only and leaves locks to Linux.
     fn is_plain(&self) -> bool {
         self.view.coherence == Coherence::Sole
+    }
+
+    /// Whether the connection can serve replicated zones, whose killed callers get an early reply.
+    fn answers_early(&self) -> bool {
+        !self.is_plain() && !self.is_bucket && !self.options.is_remote
     }
 
     fn policy(&self, file: FileId) -> CachePolicy {
@@ -226,6 +235,7 @@ impl FuseHandler {
         if error.is_indeterminate() || matches!(error, Error::Corrupt(_) | Error::UnknownVersion(_)) {
             let (request, file) = (header.name(), self.view.node(header.node));
             match self.policy(file) {
+                _ if self.options.is_remote => tracing::warn!("{request} of inode {} failed: {error}", header.node),
                 // An outage of somebody else's bucket is no fault of the volume.
                 CachePolicy::Expires { .. } if is_attached(file) => {
                     tracing::warn!("{request} in an attached bucket failed: {error}")
@@ -282,7 +292,7 @@ impl Handler for FuseHandler {
     fn interrupt(&self, unique: u64) {
         self.requests.interrupt(unique);
         self.lock_waits.interrupt(unique);
-        if !self.is_plain() && !self.is_bucket {
+        if self.answers_early() {
             self.callers.interrupt(unique);
         }
     }

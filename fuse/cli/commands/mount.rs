@@ -34,6 +34,7 @@ Examples:
   nexus-fuse mount /mnt/nexus -f --log debug      # stay in the foreground, with a detailed log
   nexus-fuse mount /mnt/nexus -o ro,allow_other
   nexus-fuse mount /srv/bob --as bob              # only what bob may read, of a volume that is mounted
+  nexus-fuse mount /mnt/team --server hub:7421 --token-file bob.token    # the files of a server
   nexus-fuse mount /mnt/nexus --volume far --store s3://bucket/prefix --region eu-west-1
   NEXUS_METASTORE=memory nexus-fuse mount /mnt/scratch --data /tmp/scratch
 
@@ -51,7 +52,8 @@ Store credentials come from where the provider's own tools look for them: `AWS_A
 `AWS_SECRET_ACCESS_KEY` or ~/.aws/credentials, `GOOGLE_APPLICATION_CREDENTIALS`, `AZURE_STORAGE_*`.
 
 In /etc/fstab, with the mount helper installed:
-  photos  /mnt/photos  fuse.nexus  nocreate,_netdev,x-systemd.requires-mounts-for=/var/lib/nexus  0  0";
+  photos  /mnt/photos  fuse.nexus  nocreate,_netdev,x-systemd.requires-mounts-for=/var/lib/nexus  0  0
+  hub:7421  /mnt/team  fuse.nexus  token_file=/etc/nexus/team.token,_netdev  0  0";
 
 /// The mount options and their meanings, for `--help` and the reference page.
 pub const MOUNT_OPTIONS: &[(&str, &str)] = &[
@@ -101,6 +103,11 @@ pub const MOUNT_OPTIONS: &[(&str, &str)] = &[
     ),
     ("zone_timeout=SECONDS", "How long a change in a zone waits for a quorum, 1 to 3600 [default: 30]"),
     ("zone_errno=EIO|EROFS", "The error that a change returns after zone_timeout [default: EIO]"),
+    (
+        "server=HOST:PORT, token_file=FILE, tls_ca=FILE",
+        "The same as the flags of these names: mount the files of a server. In fstab, the source is the server",
+    ),
+    ("server_timeout=SECONDS", "How long a call waits while no server is connected, before it fails [default: 60]"),
 ];
 
 /// The help of `-o` in `--help`. The short `-h` leaves the list out.
@@ -543,7 +550,7 @@ fn announce(ready: &Ready) -> String {
 }
 
 /// Quotes a path for a shell.
-fn quote(path: &Path) -> String {
+pub(crate) fn quote(path: &Path) -> String {
     let text = path.display().to_string();
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+,@%:=".contains(c);
     if text.chars().all(plain) { text } else { format!("'{}'", text.replace('\'', "'\\''")) }

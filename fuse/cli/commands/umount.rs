@@ -17,6 +17,7 @@ use crate::cli::progress::Progress;
 use crate::cli::{CommandResult, find};
 use crate::control::{ControlError, Reply, Request};
 use crate::mount::{self, Unmount};
+use crate::remote::RemoteMount;
 
 /// How long to wait for the daemon to close the volume.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -59,7 +60,7 @@ pub struct UmountArgs {
 
 /// Runs the command.
 pub fn run(args: &UmountArgs) -> CommandResult {
-    if args.wait {
+    if args.wait && RemoteMount::at(&args.target).is_none() {
         upload_all(&args.target)?;
     }
     unmount(&args.target, args.lazy).map(|()| ExitCode::SUCCESS)
@@ -115,11 +116,36 @@ fn pending_files(volume: &find::Volume) -> u64 {
 /// Unmounts `target` and the branches that depend on it, and waits until its daemon has closed the volume.
 fn unmount(target: &Path, lazy: bool) -> Result<(), String> {
     let how = if lazy { Unmount::Lazy } else { Unmount::WhenIdle };
+    if let Some(remote) = RemoteMount::at(target) {
+        return unmount_remote(&remote, how);
+    }
     let Some(volume) = find::by_mount_point(target)? else { return unmount_volume(target, None, &[], how) };
     let others = other_mounts(&volume)?;
     let is_last = is_original(&volume) && others.is_empty() && live_mounts(&volume).len() < 2;
     let branches = branch::unmount_with_volume(&volume, is_last, how)?;
     unmount_volume(target, Some(volume.clone()), &others, how).inspect_err(|_| branch::mount_again(&volume, branches))
+}
+
+/// Unmounts a server's files, and waits until the client daemon has sent what is pending.
+fn unmount_remote(remote: &RemoteMount, how: Unmount) -> Result<(), String> {
+    let daemon = remote.info().ok().filter(|_| how == Unmount::WhenIdle);
+    mount::unmount(&remote.entry.target, how).map_err(|error| error.to_string())?;
+    let (Some(daemon), start) = (daemon, Instant::now()) else { return Ok(()) };
+    let is_bound = |other: &RemoteMount| other.entry.device == remote.entry.device;
+    Progress::during("sending pending changes", || {
+        while let Some(now) = remote.info().ok().filter(|now| now.pid == daemon.pid) {
+            if now.is_mounted && (start.elapsed() > REQUEST_TIMEOUT || RemoteMount::all().iter().any(is_bound)) {
+                warn("the daemon keeps running, because its files are still mounted elsewhere");
+                break;
+            }
+            if start.elapsed() > CLOSE_TIMEOUT {
+                let problem = now.problem.unwrap_or_else(|| "the server does not answer".to_owned());
+                return Err(format!("unmounted, but the daemon (process {}) has not finished: {problem}", now.pid));
+            }
+            std::thread::sleep(CLOSE_POLL_INTERVAL);
+        }
+        Ok(())
+    })
 }
 
 /// `others` are the bind mounts of `target`.
@@ -289,7 +315,8 @@ fn wait_until_closed(data: &Path, pid: u32) -> Result<(), String> {
 /// Aborts the mount's connection, so that calls which wait for its daemon fail, and detaches it.
 fn force(target: &Path) -> Result<(), String> {
     use rustix::mount::UnmountFlags;
-    let Some(mount) = find::by_mount_point(target)?.and_then(|volume| volume.mount) else {
+    let remote = RemoteMount::at(target).map(|remote| remote.entry);
+    let Some(mount) = remote.or(find::by_mount_point(target)?.and_then(|volume| volume.mount)) else {
         return Err(format!("{} is not a Nexus mount point", target.display()));
     };
     rustix::mount::unmount(&mount.target, UnmountFlags::FORCE | UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)

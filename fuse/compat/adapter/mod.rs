@@ -257,6 +257,7 @@ impl Served {
             first_mount_root,
             is_branch: false,
             is_view: false,
+            is_remote: false,
         };
         let handler = FuseHandler::new(volume, None, view, options);
         Served(handler.clone(), handler.sink(view.root.zone()))

@@ -1,10 +1,10 @@
 //! Real programs on a mount. Each case verifies the program's result.
 
 mod branches;
-mod cargo;
+pub mod cargo;
 mod chattr;
 mod copies;
-mod git;
+pub mod git;
 mod postgres;
 mod readdir32;
 mod scripts;

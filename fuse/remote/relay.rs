@@ -1,0 +1,68 @@
+//! The client daemon's control socket. It forwards requests to the server with the mount's token, so only the daemon's
+//! user and root may use it.
+
+use std::io::{self, BufReader, Write};
+use std::ops::ControlFlow;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::Arc;
+use std::time::Duration;
+
+use nexus_remote::Endpoint;
+use serde_json::{Value, json};
+
+use super::Info;
+use crate::control::{DENIED, MAX_REQUEST_BYTES, Peer, VERSION, socket};
+
+/// The line that asks for the daemon's [`Info`].
+pub const INFO_REQUEST: &[u8] = b"info\n";
+
+/// How long a command may take to send its request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the server may take for each reply line. Commands apply shorter limits of their own.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The pause after a failed accept, which would fail again at once.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// What the socket answers with.
+pub struct Relay {
+    pub endpoint: Endpoint,
+    pub info: Box<dyn Fn() -> Option<Info> + Send + Sync>,
+}
+
+impl Relay {
+    /// Serves `listener` until the process exits, with a thread for each connection.
+    pub fn start(self, listener: UnixListener) -> io::Result<()> {
+        let relay = Arc::new(self);
+        let accept_all = move || {
+            for stream in listener.incoming() {
+                let relay = relay.clone();
+                let serve = |stream| std::thread::Builder::new().spawn(move || relay.serve(&stream));
+                if let Err(error) = stream.and_then(serve) {
+                    tracing::warn!("the control socket cannot accept: {error}");
+                    std::thread::sleep(ACCEPT_RETRY_DELAY);
+                }
+            }
+        };
+        std::thread::Builder::new().name("control".to_owned()).spawn(accept_all).map(drop)
+    }
+
+    fn serve(&self, stream: &UnixStream) -> io::Result<()> {
+        let send = |line: &[u8]| (&mut &*stream).write_all(&[line, b"\n"].concat());
+        let refuse = |error: &str| send(json!({ "version": VERSION, "error": error }).to_string().as_bytes());
+        if !(Peer { uid: rustix::net::sockopt::socket_peercred(stream)?.uid.as_raw(), token: None }).is_owner() {
+            return refuse(&format!("{DENIED}: the mount belongs to another user"));
+        }
+        stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+        let Some(line) = socket::read_line(&mut BufReader::new(stream), MAX_REQUEST_BYTES)? else { return Ok(()) };
+        if line == INFO_REQUEST {
+            return send(&serde_json::to_vec(&(self.info)())?);
+        }
+        // Whoever presents a token means to act with its rights, not with the mount's.
+        if serde_json::from_slice::<Value>(&line).is_ok_and(|line| line.get("token").is_some_and(Value::is_string)) {
+            return refuse("a remote mount sends requests with its own token: to use another, give --server too");
+        }
+        let mut forward = |reply: &[u8]| send(reply).map_or(ControlFlow::Break(()), ControlFlow::Continue);
+        nexus_remote::control(&self.endpoint, line.trim_ascii_end(), REPLY_TIMEOUT, &mut forward)
+            .or_else(|error| refuse(&error.to_string()))
+    }
+}
