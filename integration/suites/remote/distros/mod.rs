@@ -173,6 +173,7 @@ fn cloud(lab: &Lab) -> Check {
     shell.configure(&servers)?;
     shell.mount(&format!("--store {} --endpoint {}", s3.url("v"), s3.endpoint()))?;
     fs::write(shell.path("mnt/file"), "content")?;
+    shell.ok("flush --mount ./mnt")?;
     shell.ok("user add bob --mount ./mnt")?;
     shell.unmount_with(ALL)?;
     ensure!(!s3.blobs("v")?.is_empty(), "the content is not in the bucket");
@@ -190,7 +191,12 @@ fn cloud(lab: &Lab) -> Check {
 
     postgres.stop()?;
     valkey.stop()?;
-    s3.stop()?;
+    // A server that is down is retried for several seconds, whereas a missing bucket fails at once.
+    if lab.scale(false, true) {
+        s3.stop()?;
+    } else {
+        fs::remove_dir_all(s3.dir().join("bucket"))?;
+    }
     shell.refuses_to_start(&["mount mnt"], &broken)
 }
 
