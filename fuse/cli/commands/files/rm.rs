@@ -1,0 +1,62 @@
+//! `nexus-fuse rm`: removes files without a mount.
+
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use nexus::Fs;
+
+use super::{Access, Failures, cannot, in_nexus};
+use crate::cli::CommandResult;
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse rm /project/notes.txt
+  nexus-fuse --server hub:7421 --token-file bob.token rm -rf /project/build
+
+Symbolic links are removed, never followed. The root of the view cannot be removed.";
+
+/// Remove files of a server or of the local daemon, without a mount
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct RmArgs {
+    /// Files, as paths from the root of the view
+    #[arg(required = true)]
+    paths: Vec<PathBuf>,
+    /// Remove directories with everything in them
+    #[arg(short, short_alias = 'R', long)]
+    recursive: bool,
+    /// Ignore files that do not exist
+    #[arg(short, long)]
+    force: bool,
+    #[command(flatten)]
+    access: Access,
+}
+
+/// Runs the command.
+pub fn rm(args: &RmArgs) -> CommandResult {
+    let (fs, mut failures) = (args.access.connect(false)?, Failures::default());
+    for path in args.paths.iter().map(|path| in_nexus(path)) {
+        match remove(&fs, path, args.recursive) {
+            Err(error) if args.force && matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
+            removed => drop(failures.report(removed.map_err(cannot("remove", path)))),
+        }
+    }
+    failures.status()
+}
+
+fn remove(fs: &Fs, path: &Path, recursive: bool) -> io::Result<()> {
+    let last = path.as_os_str().as_bytes().rsplit(|byte| *byte == b'/').find(|name| !name.is_empty());
+    if matches!(last, None | Some(b"." | b"..")) {
+        return Err(io::Error::other("the root, . and .. cannot be removed"));
+    }
+    match fs.symlink_metadata(path)?.is_dir() {
+        false => fs.remove_file(path),
+        true if recursive => fs.remove_dir_all(path).map_err(|error| match error.kind() {
+            ErrorKind::NotADirectory => io::Error::other("it is a symbolic link: leave out the final slash"),
+            _ => error,
+        }),
+        true => Err(io::Error::other("it is a directory: use -r")),
+    }
+}
