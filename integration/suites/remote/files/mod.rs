@@ -1,8 +1,16 @@
-//! Files.
+//! Files without a mount: the library, through its examples, and the commands `ls`, `cat`, `cp` and `rm`.
+
+mod commands;
+mod library;
+mod minimal;
 
 use nexus_harness::case::Case;
 use nexus_harness::lab::Lab;
 
 pub fn cases(_: &Lab) -> Vec<Case> {
-    Vec::new()
+    [commands::cases(), library::cases(), minimal::cases()]
+        .into_iter()
+        .flatten()
+        .map(|case| case.requires(Lab::needs_mount))
+        .collect()
 }
