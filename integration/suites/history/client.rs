@@ -39,6 +39,10 @@ pub struct Shared {
     start_time: Instant,
     /// The source of unique values and names.
     next: AtomicU64,
+    /// The number of calls with a known result.
+    completed: AtomicU64,
+    /// Whether a lookup without an open may be out of date.
+    has_cached_lookups: bool,
     /// Set when the clients must stop.
     pub stop: AtomicBool,
     order: Order,
@@ -49,7 +53,18 @@ pub struct Shared {
 impl Shared {
     /// Starts a history. Except in [`Order::Mixed`], a result counts only once it is synced.
     pub fn new(order: Order, nodes: usize) -> Shared {
-        Shared { start_time: Instant::now(), next: AtomicU64::new(1), stop: AtomicBool::new(false), order, nodes }
+        let (next, completed, stop) = (AtomicU64::new(1), AtomicU64::new(0), AtomicBool::new(false));
+        Shared { start_time: Instant::now(), next, completed, has_cached_lookups: false, stop, order, nodes }
+    }
+
+    /// Has clients open each name that they look up, and disregard EEXIST, which Linux derives from a lookup.
+    pub fn with_cached_lookups(self) -> Shared {
+        Shared { has_cached_lookups: true, ..self }
+    }
+
+    /// The number of calls with a known result so far.
+    pub fn completed(&self) -> u64 {
+        self.completed.load(Ordering::Relaxed)
     }
 
     /// The node whose directory holds the key.
@@ -192,7 +207,7 @@ impl<'a> Client<'a> {
             (Key::Names(_), 4 | 5) => this.take(root, key, slot),
             (Key::Names(_), 6 | 7) => this.remove(root, key, slot),
             (Key::Names(_), 8) => this.step(root, key, slot),
-            (Key::Names(_), _) => this.look(root, key, slot, what < 10),
+            (Key::Names(_), _) => this.look(root, key, slot, what < 10 || this.shared.has_cached_lookups),
         });
     }
 
@@ -209,7 +224,15 @@ impl<'a> Client<'a> {
         let end = self.shared.now();
         self.root = matches!(done, Done::Completed(_)).then_some((home, root));
         let (call, end) = match done {
-            Done::Completed(call) => (call, end),
+            Done::Completed(Call::Make { won: false, .. } | Call::Move { answer: Moved::TargetThere, .. })
+                if self.shared.has_cached_lookups =>
+            {
+                return;
+            }
+            Done::Completed(call) => {
+                self.shared.completed.fetch_add(1, Ordering::Relaxed);
+                (call, end)
+            }
             Done::Indeterminate(call) => (call, NEVER),
             Done::NoEffect => {
                 self.refused += 1;

@@ -8,6 +8,7 @@ mod check;
 mod client;
 mod model;
 mod record;
+pub mod remote;
 mod schedule;
 
 use std::collections::BTreeSet;
@@ -141,16 +142,17 @@ fn run_with_faults(cluster: &Cluster, seed: u64, order: Order) -> Check {
             scope.spawn(|| client.read_all(&keys));
         }
     });
+    verify(&clients, &format!("seed {seed}: {} faults, all served {alive:.1?} after healing", events.len() / 2))?;
+    cluster.agree(LIVENESS)
+}
+
+/// Checks the clients' history, and prints a summary that starts with `run`.
+fn verify(clients: &[Client<'_>], run: &str) -> Check {
     let record: Vec<Operation> = clients.iter().flat_map(|client| client.record.iter().cloned()).collect();
     let indeterminate = record.iter().filter(|line| line.end == record::NEVER).count();
     let refused: usize = clients.iter().map(|client| client.refused).sum();
     let (key_count, wrong) = check::check(&record);
-    println!(
-        "    seed {seed}: {} faults, {} calls on {key_count} keys, {indeterminate} indeterminate, {refused} refused; \
-         all served {alive:.1?} after healing",
-        events.len() / 2,
-        record.len(),
-    );
+    println!("    {run}; {} calls on {key_count} keys, {indeterminate} indeterminate, {refused} refused", record.len());
     if let Some(first) = clients.iter().flat_map(|client| client.wrong.first()).next() {
         return Err(Stop::Failed(first.clone()));
     }
@@ -161,5 +163,5 @@ fn run_with_faults(cluster: &Cluster, seed: u64, order: Order) -> Check {
         return Err(Stop::Failed(format!("{} keys are not linearizable; {:?}: {}", wrong.len(), first.key, first.why)));
     }
     ensure!(record.len() > 500, "only {} calls completed", record.len());
-    cluster.agree(LIVENESS)
+    Ok(())
 }

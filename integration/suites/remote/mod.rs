@@ -1,7 +1,7 @@
 //! Servers and their clients: remote mounts under faults, commands against a server, MCP and distros.
 
 mod distros;
-mod faults;
+pub mod faults;
 mod files;
 mod mcp;
 mod mounting;
