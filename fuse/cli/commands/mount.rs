@@ -120,6 +120,9 @@ fn options_help() -> String {
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES, arg = hidden_mount_flag())]
 pub struct MountArgs {
+    /// Which arguments were given. It must come first, because clap removes each argument as it fills a field.
+    #[command(flatten)]
+    pub remote: remote_mount::RemoteArgs,
     /// The mount point; created if missing
     pub target: PathBuf,
     /// The volume and its settings.
@@ -152,9 +155,6 @@ pub struct MountArgs {
     /// The settings of `--serve`.
     #[command(flatten)]
     pub serving: ServerArgs,
-    /// The server to mount.
-    #[command(flatten)]
-    pub remote: remote_mount::RemoteArgs,
     /// Stay in the foreground and log to standard error
     #[arg(short, long)]
     pub foreground: bool,

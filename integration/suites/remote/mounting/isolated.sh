@@ -16,7 +16,11 @@ mount --bind "$PROGRAM" bin/nexus-fuse
 for dir in /run /var/log; do mount --no-mtab -t tmpfs none $dir; done
 export PATH=$work/bin:$PATH
 
-prints() { [[ $("${@:2}" 2>&1) == *"$1"* ]]; }
+prints() {
+    local output
+    output=$("${@:2}" 2>&1 || true)
+    [[ $output == *"$1"* ]] || { echo "${*:2} printed: $output" >&2; return 1; }
+}
 fails() { ! "$@" >/dev/null 2>&1; }
 soon() {
     local deadline=$((SECONDS + 60))
@@ -33,7 +37,7 @@ background() {
     prints "$SERVER fuse.nexus-remote rw,nosuid,nodev" findmnt --raw -no SOURCE,FSTYPE,OPTIONS mnt
     echo "by the client" >mnt/made
     grep -q "is mounted on" /var/log/nexus/*-mnt.log
-    [ -z "$(grep -lsFf "$TOKEN" /proc/[0-9]*/cmdline /var/log/nexus/*)" ]
+    [ -z "$(grep -lsFf "$TOKEN" /proc/[0-9]*/cmdline /var/log/nexus/* || true)" ]
     prints "already" nexus-fuse mount mnt --server "$SERVER" --token-file "$TOKEN"
     nexus-fuse status
     prints user:bob env --chdir mnt nexus-fuse whoami

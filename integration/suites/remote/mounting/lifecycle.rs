@@ -45,7 +45,7 @@ fn refusals(lab: &Lab) -> Check {
     for (arguments, message) in [
         ("--volume other", "--volume does not apply"),
         ("--memory 1G", "--memory does not apply"),
-        ("--as eve", "--as does not apply"),
+        ("--store-cache 1G", "--store-cache does not apply"),
         ("--serve 127.0.0.1:1", "--serve does not apply"),
         ("-o as=eve", "'as' does not apply"),
         ("-o zone_commit=async", "'zone_commit' does not apply"),

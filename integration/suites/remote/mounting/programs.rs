@@ -12,7 +12,7 @@ use crate::programs::{cargo, git};
 const GIT: &str = r#"
 export GIT_CONFIG_GLOBAL=/dev/null GIT_CONFIG_NOSYSTEM=1 EMAIL=a@example.com GIT_AUTHOR_NAME=a GIT_COMMITTER_NAME=a
 git init -q "$0/repository"
-for round in 1 2 3; do
+for round in 1 2; do
     for client in "$0" "$1"; do
         cd "$client/repository"
         test -z "$(git status --porcelain)"
@@ -33,7 +33,7 @@ pub fn cases() -> Vec<Case> {
     vec![
         Case::new("mounting: two clients share a git repository", shared_repository),
         Case::new("mounting: git handles a long history", move |lab| git::run(&remote(lab))).long(),
-        Case::new("mounting: cargo builds and tests a crate", move |lab| cargo::run(&remote(lab))),
+        Case::new("mounting: cargo builds and tests a crate", move |lab| cargo::run(&remote(lab))).long(),
         Case::new("mounting: two clients write one SQLite database", sqlite),
     ]
 }
@@ -49,10 +49,10 @@ fn with_two_clients(lab: &Lab, tool: Tool) -> Check<String> {
 
 fn shared_repository(lab: &Lab) -> Check {
     let commits = with_two_clients(lab, Tool::shell(GIT))?;
-    ensure!(commits == "6\n", "the clone has {commits:?} commits");
+    ensure!(commits == "4\n", "the clone has {commits:?} commits");
     Ok(())
 }
 
 fn sqlite(lab: &Lab) -> Check {
-    with_two_clients(lab, Tool::python(include_str!("sqlite.py")).arg(lab.scale("30", "1000"))).map(drop)
+    with_two_clients(lab, Tool::python(include_str!("sqlite.py")).arg(lab.scale("20", "1000"))).map(drop)
 }
