@@ -82,6 +82,7 @@ impl Request {
             Snapshots { ask } => !matches!(
                 ask,
                 SnapshotRequest::List { .. }
+                    | SnapshotRequest::ListNamed { .. }
                     | SnapshotRequest::Schedules { .. }
                     | SnapshotRequest::Branches
                     | SnapshotRequest::Diff { .. }
@@ -121,7 +122,7 @@ fn snapshot_level(request: &SnapshotRequest) -> Level {
     use SnapshotRequest::*;
     match request {
         Create { .. } | List { .. } | Restore { .. } | Remove { .. } | Diff { .. } => Level::Operator,
-        SetSchedule { .. } | Schedules { .. } => Level::Operator,
+        ListNamed { .. } | SetSchedule { .. } | Schedules { .. } => Level::Operator,
         CreateBranch { at: None, .. } | Branches | RemoveBranches { .. } | Merge { .. } => Level::Operator,
         CreateBranch { at: Some(_), .. } | MountBranch { .. } | UnmountBranches { .. } => Level::Admin,
     }

@@ -12,6 +12,8 @@ pub enum SnapshotRequest {
     Create { dir: FileRef, name: Option<String> },
     /// List the snapshots of one directory or of all. Returns [`SnapshotReply::Snapshots`].
     List { dir: Option<FileRef>, all: bool },
+    /// List the snapshots whose name starts with `prefix`, without their sizes. Returns [`SnapshotReply::Snapshots`].
+    ListNamed { prefix: String },
     /// Restore a snapshot, or one path of it. Returns [`SnapshotReply::Restored`].
     Restore { snapshot: NameRef, path: Option<PathArgument> },
     /// Remove snapshots.
@@ -50,6 +52,7 @@ impl SnapshotRequest {
                 dir.iter_mut().chain(from.iter_mut().flat_map(|name| &mut name.dir)).collect()
             }
             Diff { from, to, .. } => [from].into_iter().chain(to).flat_map(|name| &mut name.dir).collect(),
+            ListNamed { .. } => Vec::new(),
             Branches | MountBranch { .. } | RemoveBranches { .. } | UnmountBranches { .. } | Merge { .. } => Vec::new(),
         }
     }

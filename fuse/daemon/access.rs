@@ -7,15 +7,16 @@ use nexus::Volume;
 use nexus::state::{Condition, ConditionKind};
 use nexus::zones::ZoneId;
 use nexus_kernel::{FileId, Ino, ZoneIndex};
-use nexus_services::api::Action;
+use nexus_services::api::{Action, Level};
 use nexus_services::{Caller, Credential};
 
 use super::naming::Naming;
 use crate::control::{
-    DENIED, Health, MountStatus, Peer, Reply, Request, SharedZoneStatus, SnapshotReply, Status, ZoneRequest,
+    DENIED, Health, MountStatus, Peer, Reply, Request, SharedZoneStatus, SnapshotReply, SnapshotRequest, Status,
+    ZoneRequest,
 };
 use crate::mount::{MountOptions, resolve_subdir};
-use crate::snapshots::{self, Served};
+use crate::snapshots::{self, Served, own};
 
 /// Finds out who `peer` is. For the volume's owner, no service is involved.
 pub(super) fn authenticate(volume: &Volume, peer: &Peer) -> Result<Caller, String> {
@@ -65,7 +66,12 @@ impl<'a> Access<'a> {
 
     /// Fails unless the caller has the level for a request, and the rights on the files that it is about.
     pub fn check(&self, request: &Request, naming: Naming<'_>, served: Option<&Served>) -> Result<(), String> {
-        check_level(self.caller, request)?;
+        match (self.below_operator(), request) {
+            (Some(principal), Request::Snapshots { ask }) if own::covers(principal, ask) => {
+                own::check_limits(self.volume, principal, ask)?;
+            }
+            _ => check_level(self.caller, request)?,
+        }
         if self.caller.is_admin() {
             return Ok(());
         }
@@ -93,11 +99,19 @@ impl<'a> Access<'a> {
                 allowed.ok_or_else(|| denial(format!("there is no zone {name:?} that you may share")))
             }
             (Request::Snapshots { ask }, Some(served)) => {
-                snapshots::check_rights(served, ask, &|dir, action| self.require(dir, action)).map_err(denial)
+                // Whoever may take a snapshot of its own may also remove it.
+                let removes_own = self.below_operator().is_some() && matches!(ask, SnapshotRequest::Remove { .. });
+                let require = |dir, action| self.require(dir, if removes_own { Action::Read } else { action });
+                snapshots::check_rights(served, ask, &require).map_err(denial)
             }
             // A request whose level is lowered stays closed until it has a rule above.
             _ => Err(denial(format!("only an admin may send {}", request.name()))),
         }
+    }
+
+    /// The caller's principal, if its level limits it to its own snapshots.
+    fn below_operator(&self) -> Option<&str> {
+        self.caller.principal.as_deref().filter(|_| self.caller.level < Level::Operator)
     }
 
     /// Fails unless the caller may read `file` and everything below it, and has the right for `action` on all of it.
@@ -216,7 +230,6 @@ fn has_one_path(volume: &Volume, mut zone: ZoneIndex) -> bool {
 mod tests {
     use std::collections::BTreeSet;
 
-    use nexus_services::api::Level;
     use serde_json::{Value, json};
 
     use super::*;

@@ -3,6 +3,7 @@
 
 mod branch_mounts;
 mod changes;
+pub(crate) mod own;
 mod places;
 mod requests;
 mod rights;

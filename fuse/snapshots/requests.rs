@@ -39,6 +39,11 @@ pub fn handle(
             snapshots.retain(|one| shows(Some(&one.place)));
             Ok(SnapshotReply::Snapshots(snapshots.into_iter().map(|one| snapshot_status(&mut places, one)).collect()))
         }
+        SnapshotRequest::ListNamed { prefix } => {
+            let (mut snapshots, mut places) = (manager.list(false).map_err(text)?, Places::new(served));
+            snapshots.retain(|one| one.name.starts_with(&prefix) && shows(Some(&one.place)));
+            Ok(SnapshotReply::Snapshots(snapshots.into_iter().map(|one| snapshot_status(&mut places, one)).collect()))
+        }
         SnapshotRequest::Remove { snapshots, force } => remove(served, &snapshots, force),
         SnapshotRequest::SetSchedule { dir, schedule } => {
             let schedule = schedule.map(|times| Schedule {

@@ -28,7 +28,10 @@ pub fn check_rights(served: &Served, request: &SnapshotRequest, require: &Requir
     let on_branch = |name: &String| on_name(&NameRef { name: name.clone(), dir: None }, Action::Write);
     match request {
         // These leave out what the caller may not read.
-        SnapshotRequest::List { .. } | SnapshotRequest::Schedules { .. } | SnapshotRequest::Branches => Ok(()),
+        SnapshotRequest::List { .. }
+        | SnapshotRequest::ListNamed { .. }
+        | SnapshotRequest::Schedules { .. }
+        | SnapshotRequest::Branches => Ok(()),
         SnapshotRequest::Create { dir, .. } => on_dir(dir, Action::Read),
         SnapshotRequest::Diff { from, to, .. } => {
             [from].into_iter().chain(to).try_for_each(|name| on_name(name, Action::Read))
