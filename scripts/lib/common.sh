@@ -6,6 +6,9 @@ PJDFSTEST_VERSION=0.2.2
 FSX_VERSION=0.3.2
 # The server of Azure's blobs, from npm.
 AZURITE_VERSION=3.37.0
+# The official client of the Model Context Protocol and its reference filesystem server, from npm.
+MCP_SDK_VERSION=1.32.3
+MCP_FILESYSTEM_VERSION=2026.8.31
 # Installed only if cargo-nextest is missing.
 NEXTEST_VERSION=0.9.143
 # The release that zones must stay compatible with.
@@ -141,6 +144,19 @@ need_azurite() {
     mkdir -p target/tools/azurite
     npm install --prefix target/tools/azurite --no-audit --no-fund --ignore-scripts "azurite@$AZURITE_VERSION" \
         >"$LOGS/azurite.log" 2>&1 || { tail -20 "$LOGS/azurite.log" >&2; die "cannot install azurite@$AZURITE_VERSION"; }
+}
+
+# The MCP client and reference server, into target/tools/mcp. They need node and npm.
+need_mcp_tools() {
+    local scope=@modelcontextprotocol
+    local there=target/tools/mcp/node_modules/$scope
+    local packages=("$scope/sdk@$MCP_SDK_VERSION" "$scope/server-filesystem@$MCP_FILESYSTEM_VERSION")
+    grep -qs "\"version\": \"$MCP_SDK_VERSION\"" "$there/sdk/package.json" &&
+        grep -qs "\"version\": \"$MCP_FILESYSTEM_VERSION\"" "$there/server-filesystem/package.json" && return 0
+    echo "installing ${packages[*]}"
+    mkdir -p target/tools/mcp
+    npm install --prefix target/tools/mcp --no-audit --no-fund --ignore-scripts "${packages[@]}" \
+        >"$LOGS/mcp.log" 2>&1 || { tail -20 "$LOGS/mcp.log" >&2; die "cannot install ${packages[*]}"; }
 }
 
 # MinIO, into target/tools/minio, where micromamba can install it.

@@ -1,11 +1,131 @@
-//! `nexus-fuse mcp`.
+//! `nexus-fuse mcp`: serves a principal's view to agents over the Model Context Protocol.
 
-use crate::cli::CommandResult;
+mod control;
 
-/// Mcp
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nexus::Fs;
+use nexus_mcp::{Options, Refusal, Workspace};
+use nexus_remote::{ConnectOptions, Endpoint};
+
+use crate::cli::output::{print_line, warn};
+use crate::cli::{CommandResult, connect, find};
+use crate::control::Token;
+use crate::mount::MountOptions;
+use control::Daemon;
+
+const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
+
+const HELP: &str = "\
+Examples:
+  nexus-fuse mcp --as agent:fixer /app                     # from the local daemon
+  nexus-fuse mcp --server hub --token-file fixer.token     # from a server
+  nexus-fuse mcp --http 7422                               # at http://127.0.0.1:7422/mcp";
+
+/// Serve a view to agents over the Model Context Protocol
+///
+/// It has the tools of the reference filesystem server, and tools for snapshots and the agent's own log. The client
+/// talks on standard input and output, and gets the view of --as or of the token. The volume's owner is never served.
 #[derive(clap::Args, Debug)]
-pub struct McpArgs {}
+#[command(after_help = HELP)]
+pub struct McpArgs {
+    /// Serve only these directories, given from the volume's root or on its mount [default: the whole view]
+    #[arg(value_name = "DIR", value_parser = directory)]
+    dirs: Vec<PathBuf>,
+    /// Serve the view of this user or agent. It is for admins of a local daemon
+    #[arg(long = "as", value_name = "PRINCIPAL", conflicts_with = "http")]
+    principal: Option<String>,
+    /// Serve streamable HTTP on this port of 127.0.0.1, or on IP:PORT. Each request's bearer token selects the view
+    #[arg(long, value_name = "ADDRESS", value_parser = address)]
+    http: Option<SocketAddr>,
+    /// Also accept this name or IP address in the Host and Origin headers
+    #[arg(long, value_name = "HOST", requires = "http", value_parser = host)]
+    allow_host: Vec<String>,
+    /// Leave out the tools that change anything
+    #[arg(long)]
+    read_only: bool,
+}
 
-pub fn run(_: &McpArgs) -> CommandResult {
-    Err("this command is not built yet".to_owned())
+fn directory(text: &str) -> Result<PathBuf, &'static str> {
+    if text.starts_with('/') { Ok(text.into()) } else { Err("expected an absolute path") }
+}
+
+fn address(text: &str) -> Result<SocketAddr, &'static str> {
+    let on_loopback = text.parse().map(|port: u16| (Ipv4Addr::LOCALHOST, port).into());
+    on_loopback.or_else(|_| text.parse()).map_err(|_| "expected PORT or IP:PORT")
+}
+
+fn host(text: &str) -> Result<String, &'static str> {
+    let is_name =
+        !text.is_empty() && text.chars().all(|letter| letter.is_ascii_alphanumeric() || "-._".contains(letter));
+    match is_name || text.parse::<std::net::IpAddr>().is_ok() {
+        true => Ok(text.to_owned()),
+        false => Err("expected a host name or an IP address, without a port"),
+    }
+}
+
+pub fn run(args: &McpArgs) -> CommandResult {
+    let (volume, mounts) = if connect::has_server() { (None, Vec::new()) } else { local_volume(&args.dirs)? };
+    let options = Options { dirs: args.dirs.clone(), read_only: args.read_only, mounts };
+    let served = match args.http {
+        None => {
+            let endpoint = connect::endpoint(volume.as_deref(), args.principal.as_deref())?;
+            nexus_mcp::serve_stdio(open(endpoint, &options).map_err(|refusal| refusal.to_string())?)
+        }
+        Some(address) => {
+            let login = move |token: &str| {
+                open(connect::endpoint_with_token(volume.as_deref(), token).map_err(Refusal::Denied)?, &options)
+            };
+            nexus_mcp::serve_http(listen(address)?, &args.allow_host, Arc::new(login))
+        }
+    };
+    served.map(|()| ExitCode::SUCCESS).map_err(|error| format!("cannot serve MCP: {error}"))
+}
+
+/// Mount points, each with the directory of the volume that it shows.
+type Mounts = Vec<(PathBuf, PathBuf)>;
+
+/// Selects the volume once, so that later mounts cannot change the choice. Returns its name and its mounts.
+fn local_volume(dirs: &[PathBuf]) -> Result<(Option<PathBuf>, Mounts), String> {
+    let volume = find::by_paths(connect::mount_flag(), dirs.iter().map(PathBuf::as_path))?;
+    // The holder of a token may lack the level for this request, and would leave a refusal in the log.
+    let status = Token::of_process()?.is_none().then(|| volume.status(STATUS_TIMEOUT).ok()).flatten();
+    let mounts = status.into_iter().flat_map(|status| status.mounts).filter_map(|mount| {
+        let subdir = MountOptions::parse(&mount.options).ok()?.subdir.unwrap_or_default();
+        Some((mount.target, Path::new("/").join(subdir)))
+    });
+    Ok((volume.mount.map(|mount| mount.target).or(volume.data), mounts.collect()))
+}
+
+fn listen(address: SocketAddr) -> Result<TcpListener, String> {
+    let failed = |error| format!("cannot listen on {address}: {error}");
+    let listener = TcpListener::bind(address).map_err(failed)?;
+    if !address.ip().is_loopback() {
+        warn("HTTP is not encrypted, so tokens and files are exposed to the network: put a TLS proxy in front");
+    }
+    print_line(&format!("listening on http://{}/mcp", listener.local_addr().map_err(failed)?))?;
+    Ok(listener)
+}
+
+fn open(endpoint: Endpoint, options: &Options) -> Result<Workspace, Refusal> {
+    let daemon = Daemon::new(endpoint.clone())?;
+    let fs = Fs::connect_to(&endpoint, &ConnectOptions { read_only: options.read_only, ..ConnectOptions::default() })
+        .map_err(|error| Refusal::Unavailable(error.to_string()))?;
+    Workspace::new(fs, Box::new(daemon), options).map_err(Refusal::Forbidden)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_alone_is_on_loopback() {
+        assert_eq!(address("80").unwrap().to_string(), "127.0.0.1:80");
+        assert_eq!(address("[::]:80").unwrap().to_string(), "[::]:80");
+        assert!(address(":80").is_err() && address("").is_err());
+    }
 }

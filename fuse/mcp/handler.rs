@@ -1,0 +1,181 @@
+//! [`Session`]: translates between one client's MCP messages and the tools.
+
+use std::borrow::Cow;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use rmcp::model::{
+    CallToolRequestParams, CallToolResponse, Implementation, ListToolsResult, PaginatedRequestParams, ProtocolVersion,
+    ServerCapabilities, ServerConfig,
+};
+use rmcp::service::{NotificationContext, RequestContext, ServerInitializeError};
+use rmcp::{ErrorData, Peer, RoleServer, ServerHandler, ServiceError, ServiceExt};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::{Mutex, Semaphore};
+
+use crate::control::Refusal;
+use crate::scope::Scope;
+use crate::tools::{self, Answer};
+use crate::workspace::Workspace;
+
+/// The most calls of one workspace that run or wait. Further ones are refused.
+const MAX_CALLS: usize = 64;
+/// The most calls of one workspace that run at the same time.
+const MAX_RUNNING_CALLS: usize = 4;
+const MAX_ROOTS: usize = 256;
+/// How long a client may take to list its roots.
+const ROOTS_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Serves one client on standard input and output, until the input ends.
+pub fn serve_stdio(workspace: Workspace) -> io::Result<()> {
+    let (runtime, shared) = (runtime()?, Shared::new(workspace));
+    let result = runtime.block_on(async {
+        match Session::new(shared.clone()).serve(rmcp::transport::stdio()).await {
+            Ok(service) => service.waiting().await.map(drop).map_err(io::Error::other),
+            Err(ServerInitializeError::ConnectionClosed(_)) => Ok(()),
+            Err(_) => Err(io::Error::other("the client did not initialize an MCP session")),
+        }
+    });
+    // Exiting must not interrupt a change. A read of standard input cannot be cancelled, so it is left behind.
+    drop(runtime.block_on(shared.running.acquire_many(MAX_RUNNING_CALLS as u32)));
+    runtime.shutdown_background();
+    result
+}
+
+/// A runtime with one thread, on which messages start in the order of their arrival. A call therefore sees every
+/// change of roots that was announced before it.
+pub fn runtime() -> io::Result<Runtime> {
+    Builder::new_current_thread().enable_all().build()
+}
+
+/// A workspace, and the limits on its calls.
+pub struct Shared {
+    /// `None` only during the drop.
+    workspace: Option<Arc<Workspace>>,
+    admitted: Semaphore,
+    running: Arc<Semaphore>,
+}
+
+impl Shared {
+    pub fn new(workspace: Workspace) -> Arc<Shared> {
+        let (admitted, running) = (Semaphore::new(MAX_CALLS), Arc::new(Semaphore::new(MAX_RUNNING_CALLS)));
+        Arc::new(Shared { workspace: Some(Arc::new(workspace)), admitted, running })
+    }
+
+    /// Fails if the credential of the workspace is no longer valid.
+    pub async fn check(&self) -> Result<(), Refusal> {
+        self.run(|workspace| workspace.control.check()).await.map_err(Refusal::Unavailable)?
+    }
+
+    /// Runs blocking work on another thread.
+    async fn run<T: Send + 'static>(&self, work: impl FnOnce(&Workspace) -> T + Send + 'static) -> Result<T, String> {
+        let _admitted =
+            self.admitted.try_acquire().map_err(|_| format!("More than {MAX_CALLS} calls are in flight"))?;
+        let permit = self.running.clone().acquire_owned().await.map_err(|error| error.to_string())?;
+        let workspace = self.workspace.clone().ok_or("The session has ended")?;
+        let task = tokio::task::spawn_blocking(move || {
+            let _running = permit;
+            work(&workspace)
+        });
+        task.await.map_err(|error| error.to_string())
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        // Closing a connection to a server blocks, which the runtime's thread must not do.
+        if let (Ok(runtime), workspace) = (Handle::try_current(), self.workspace.take()) {
+            runtime.spawn_blocking(move || drop(workspace));
+        }
+    }
+}
+
+/// The state of one client.
+pub struct Session {
+    /// The allowed directories, once the client's roots have narrowed them. It is dropped before the workspace.
+    narrowed: Mutex<Option<Scope>>,
+    roots_are_outdated: AtomicBool,
+    shared: Arc<Shared>,
+}
+
+impl Session {
+    pub fn new(shared: Arc<Shared>) -> Session {
+        Session { narrowed: Mutex::new(None), roots_are_outdated: AtomicBool::new(true), shared }
+    }
+
+    /// Returns the narrowed scope. The roots are requested within the call that needs them, so none runs without them.
+    async fn scope(&self, client: &Peer<RoleServer>) -> Result<Option<Scope>, String> {
+        let mut narrowed = self.narrowed.lock().await;
+        let has_roots = client.peer_info().is_some_and(|info| info.capabilities.roots.is_some());
+        if has_roots && self.roots_are_outdated.swap(false, Ordering::Relaxed) {
+            let found = self.apply_roots(client).await.map_err(|problem| {
+                self.roots_are_outdated.store(true, Ordering::Relaxed);
+                format!("Cannot apply the client's roots: {problem}")
+            })?;
+            *narrowed = found.or(narrowed.take());
+        }
+        Ok(narrowed.clone())
+    }
+
+    #[expect(deprecated, reason = "roots are part of all protocol versions that are served")]
+    async fn apply_roots(&self, client: &Peer<RoleServer>) -> Result<Option<Scope>, String> {
+        let roots: Vec<String> = match tokio::time::timeout(ROOTS_TIMEOUT, client.list_roots()).await {
+            Ok(Ok(list)) if list.roots.len() > MAX_ROOTS => return Err(format!("there are more than {MAX_ROOTS}")),
+            Ok(Ok(list)) => list.roots.into_iter().map(|root| root.uri).collect(),
+            Ok(Err(ServiceError::McpError(error))) if error.code == rmcp::model::ErrorCode::METHOD_NOT_FOUND => vec![],
+            Ok(Err(error)) => return Err(error.to_string()),
+            Err(_) => return Err("the client did not list them".to_owned()),
+        };
+        self.shared.run(move |workspace| workspace.scope.narrowed(&roots)).await?.map_err(|error| error.to_string())
+    }
+
+    async fn call(&self, request: CallToolRequestParams, client: &Peer<RoleServer>) -> Result<Answer, String> {
+        let narrowed = self.scope(client).await?;
+        let call = move |workspace: &Workspace| {
+            let scope = narrowed.as_ref().unwrap_or(&workspace.scope);
+            tools::call(workspace, scope, &request.name, request.arguments.unwrap_or_default().into())
+        };
+        self.shared.run(call).await?
+    }
+}
+
+impl ServerHandler for Session {
+    fn get_info(&self) -> ServerConfig {
+        ServerConfig::new(ServerCapabilities::builder().enable_tools().build())
+            .with_server_info(Implementation::new("nexus", env!("CARGO_PKG_VERSION")))
+    }
+
+    /// Later versions have no sessions, and the server cannot ask for roots in them.
+    fn supported_protocol_versions(&self) -> Cow<'static, [ProtocolVersion]> {
+        Cow::Borrowed(ProtocolVersion::known_up_to(&ProtocolVersion::V_2025_11_25))
+    }
+
+    async fn list_tools(
+        &self,
+        _: Option<PaginatedRequestParams>,
+        _: RequestContext<RoleServer>,
+    ) -> Result<ListToolsResult, ErrorData> {
+        let read_only = self.shared.workspace.as_ref().is_none_or(|workspace| workspace.read_only);
+        typed(tools::describe(read_only)).map(ListToolsResult::with_all_items)
+    }
+
+    async fn call_tool(
+        &self,
+        request: CallToolRequestParams,
+        context: RequestContext<RoleServer>,
+    ) -> Result<CallToolResponse, ErrorData> {
+        typed(tools::result(self.call(request, &context.peer).await)).map(CallToolResponse::Complete)
+    }
+
+    async fn on_roots_list_changed(&self, _: NotificationContext<RoleServer>) {
+        self.roots_are_outdated.store(true, Ordering::Relaxed);
+    }
+}
+
+fn typed<T: DeserializeOwned>(json: Value) -> Result<T, ErrorData> {
+    serde_json::from_value(json).map_err(|error| ErrorData::internal_error(error.to_string(), None))
+}

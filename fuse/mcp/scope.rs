@@ -1,0 +1,160 @@
+//! [`Scope`]: the directories of a view that a session may use, and the resolution of paths inside them.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Component, Path, PathBuf};
+
+use nexus::Fs;
+
+use crate::tools::failure;
+use crate::workspace::Options;
+
+/// The longest path that a client may send, as on Linux.
+const MAX_PATH_BYTES: usize = 4096;
+
+/// A view, and its allowed directories.
+#[derive(Clone)]
+pub struct Scope {
+    pub fs: Fs,
+    /// Absolute paths without symbolic links.
+    dirs: Vec<PathBuf>,
+    mounts: Vec<(PathBuf, PathBuf)>,
+}
+
+impl Scope {
+    pub fn new(fs: Fs, options: &Options) -> Result<Scope, String> {
+        let whole = Scope { fs, dirs: vec!["/".into()], mounts: options.mounts.clone() };
+        let find = |dir: &PathBuf| whole.directory(dir).map_err(|error| format!("cannot serve {dir:?}: {error}"));
+        let dirs = options.dirs.iter().map(find).collect::<Result<Vec<_>, _>>()?;
+        Ok(if dirs.is_empty() { whole } else { Scope { dirs, ..whole } })
+    }
+
+    /// The part of this scope that is inside the client's roots, which are URIs. Returns `None` if no root is a
+    /// directory of the view: such roots are about the client's own machine.
+    pub fn narrowed(&self, roots: &[String]) -> io::Result<Option<Scope>> {
+        let mut found = Vec::new();
+        for root in roots.iter().filter_map(|uri| path_of_uri(uri)) {
+            match self.directory(&root) {
+                Ok(dir) => found.push(dir),
+                Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let mut dirs = Vec::new();
+        for (root, dir) in found.iter().flat_map(|root| self.dirs.iter().map(move |dir| (root, dir))) {
+            let (inner, outer) = if root.starts_with(dir) { (root, dir) } else { (dir, root) };
+            if inner.starts_with(outer) && !dirs.contains(inner) {
+                dirs.push(inner.clone());
+            }
+        }
+        Ok((!found.is_empty()).then(|| Scope { dirs, ..self.clone() }))
+    }
+
+    pub fn dirs(&self) -> &[PathBuf] {
+        &self.dirs
+    }
+
+    /// Whether an absolute path without symbolic links is at or below an allowed directory.
+    pub fn contains(&self, path: &Path) -> bool {
+        self.dirs.iter().any(|dir| path.starts_with(dir))
+    }
+
+    /// The absolute form of a client's path, without following symbolic links. A relative path starts at the first
+    /// allowed directory.
+    pub fn absolute(&self, typed: &str) -> Result<PathBuf, String> {
+        if typed.len() > MAX_PATH_BYTES || typed.contains('\0') {
+            return Err(format!("Invalid path: expected at most {MAX_PATH_BYTES} bytes, and no NUL"));
+        }
+        let path = match self.dirs.first() {
+            Some(first) if !typed.starts_with('/') => normalize(&first.join(typed)),
+            _ => self.in_view(Path::new(typed)),
+        };
+        self.require(path, "path")
+    }
+
+    /// The file that a client's path leads to, which need not exist.
+    pub fn resolve(&self, typed: &str) -> Result<PathBuf, String> {
+        self.follow(&self.absolute(typed)?)
+    }
+
+    /// Follows the symbolic links in an absolute path. A link that leads nowhere is refused, since creating a file
+    /// through it would reach a place that has not been checked.
+    pub fn follow(&self, path: &Path) -> Result<PathBuf, String> {
+        for (missing, existing) in path.ancestors().enumerate() {
+            match self.fs.canonicalize(existing) {
+                Ok(real) => {
+                    let rest = path.iter().skip(path.iter().count() - missing);
+                    return self.require(real.iter().chain(rest).collect(), "symlink target");
+                }
+                Err(error) if error.kind() == io::ErrorKind::NotFound => match self.fs.symlink_metadata(existing) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                    _ => return Err(failure(&error, "realpath", path)),
+                },
+                Err(error) => return Err(failure(&error, "realpath", path)),
+            }
+        }
+        Err(failure(&io::ErrorKind::NotFound.into(), "realpath", path))
+    }
+
+    fn require(&self, path: PathBuf, what: &str) -> Result<PathBuf, String> {
+        if self.contains(&path) {
+            return Ok(path);
+        }
+        let dirs: Vec<_> = self.dirs.iter().map(|dir| dir.to_string_lossy()).collect();
+        let dirs = if dirs.is_empty() { "the client's roots".to_owned() } else { dirs.join(", ") };
+        Err(format!("Access denied - {what} outside allowed directories: {} not in {dirs}", path.display()))
+    }
+
+    /// The directory of the view at `path`, whether or not it is allowed.
+    fn directory(&self, path: &Path) -> io::Result<PathBuf> {
+        let dir = self.fs.canonicalize(self.in_view(path))?;
+        if self.fs.metadata(&dir)?.is_dir() { Ok(dir) } else { Err(io::ErrorKind::NotADirectory.into()) }
+    }
+
+    /// Normalizes an absolute path, and translates it if it is below a mount point.
+    fn in_view(&self, path: &Path) -> PathBuf {
+        let path = normalize(path);
+        let inside = self.mounts.iter().filter_map(|(point, dir)| Some((dir, path.strip_prefix(point).ok()?)));
+        match inside.min_by_key(|(_, rest)| rest.as_os_str().len()) {
+            Some((dir, rest)) => normalize(&dir.join(rest)),
+            None => path,
+        }
+    }
+}
+
+/// Makes a path absolute and removes `.` and `..`, without looking at any file.
+fn normalize(path: &Path) -> PathBuf {
+    let mut result = PathBuf::from("/");
+    for part in path.components() {
+        match part {
+            Component::Normal(name) => result.push(name),
+            Component::ParentDir => _ = result.pop(),
+            _ => {}
+        }
+    }
+    result
+}
+
+/// The path of a `file:` URI on this host.
+fn path_of_uri(uri: &str) -> Option<PathBuf> {
+    let rest = uri.strip_prefix("file://")?;
+    let mut parts =
+        Some(rest.strip_prefix("localhost").unwrap_or(rest)).filter(|path| path.starts_with('/'))?.split('%');
+    let mut bytes = parts.next()?.as_bytes().to_vec();
+    for part in parts {
+        let (digits, plain) = part.split_at_checked(2)?;
+        bytes.push(u8::from_str_radix(digits, 16).ok()?);
+        bytes.extend(plain.as_bytes());
+    }
+    Some(OsString::from_vec(bytes).into())
+}
+
+/// The `file:` URI of an absolute path.
+pub fn uri_of_path(path: &Path) -> String {
+    let encode = |byte: &u8| match byte.is_ascii_alphanumeric() || b"/-._!$&'()*+,;=:@".contains(byte) {
+        true => char::from(*byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    format!("file://{}", path.as_os_str().as_encoded_bytes().iter().map(encode).collect::<String>())
+}
