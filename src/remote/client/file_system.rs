@@ -12,9 +12,10 @@ use nexus_kernel::vfs::{Barrier, CacheControl, CachePolicy, DirSink, Handle, Ope
 use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result};
 
 use super::cache::DIRECTORY_TTL;
+use super::caller::{retries_lookups, thread_of};
 use super::prefetch::{Chunk, Prefetcher};
 use super::state::Audience;
-use super::{Reader, RemoteFs, request, thread_of};
+use super::{Reader, RemoteFs, request};
 use crate::wire::{self, MAX_DATA_BYTES, Operation, pb};
 
 const NONE: Handle = Handle::NONE;
@@ -112,7 +113,13 @@ impl FileSystem for RemoteFs {
         }
         // The reply can be older than changes that were in flight when it was asked for.
         let dirty = self.link.state().writes.dirty_files();
-        let attr = attr_of(&*self.call(ctx, (dir, NONE), Operation::Lookup(name))?)?;
+        let reply = self.call(ctx, (dir, NONE), Operation::Lookup(name))?;
+        // The name is missing, but the path may lead to another directory by now.
+        if reply.error.is_some() && retries_lookups(ctx) {
+            self.link.state().cache.refused(thread_of(ctx));
+            return Err(Error::Stale);
+        }
+        let attr = if reply.error.is_some() { Err(Error::NotFound) } else { attr_of(&reply) }?;
         if dirty.contains(&attr.node) { self.getattr(ctx, attr.node, None) } else { Ok(attr) }
     }
 

@@ -9,6 +9,7 @@
 //! ```
 
 mod cache;
+mod caller;
 mod endpoint;
 mod file_system;
 mod handles;
@@ -18,7 +19,6 @@ mod state;
 mod writes;
 
 use std::collections::HashMap;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -31,6 +31,7 @@ use nexus_kernel::{FileId, RequestContext, Result};
 use parking_lot::Mutex;
 
 use crate::wire::{Operation, pb};
+use caller::thread_of;
 use endpoint::Dialer;
 pub use endpoint::{ConnectError, ConnectErrorKind, Endpoint, control};
 use link::Link;
@@ -177,12 +178,4 @@ fn request(state: &State, ctx: &RequestContext, file: FileId, handle: Handle) ->
     let RequestContext { uid, gid, umask, drops_privileges, .. } = *ctx;
     let caller = Some(pb::Caller { uid, gid, umask, groups, drops_privileges });
     pb::Request { caller, file: file.0, handle: handle.0, ..Default::default() }
-}
-
-/// Identifies the thread that resolves a path: the caller of a FUSE request, or else this one.
-fn thread_of(ctx: &RequestContext) -> u64 {
-    match ctx.pid {
-        0 => BuildHasherDefault::<DefaultHasher>::default().hash_one(std::thread::current().id()),
-        pid => pid.into(),
-    }
 }

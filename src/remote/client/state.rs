@@ -246,19 +246,17 @@ impl State {
         let Some(call) = self.calls.get(&ticket.sequence).filter(|call| call.request.ticket == Some(ticket)) else {
             return;
         };
-        if let (Audience::Caller(thread), Some(Code::StalePath)) =
-            (call.audience, reply.error.as_ref().map(pb::Error::code))
-        {
+        let is_path_stale = reply.error.as_ref().is_some_and(|error| error.code() == Code::StalePath);
+        // What that means for a lookup depends on its caller.
+        let is_left_to_caller = is_path_stale && matches!(call.request.operation, Some(Operation::Lookup(_)));
+        if let (Audience::Caller(thread), true) = (call.audience, is_path_stale && !is_left_to_caller) {
             self.cache.refused(thread);
         }
+        let error = reply.error.as_ref().filter(|_| !is_left_to_caller).map(wire::error_from_wire);
         let is_granted =
             message.grants.iter().any(|grant| grant.attr.is_some_and(|attr| attr.file == call.request.file));
         self.free_slots.push(ticket.slot);
-        self.complete(
-            ticket.sequence,
-            reply.error.as_ref().map(wire::error_from_wire).map_or(Ok(reply), Err),
-            is_granted,
-        );
+        self.complete(ticket.sequence, error.map_or(Ok(reply), Err), is_granted);
         self.pump();
     }
 

@@ -268,8 +268,8 @@ impl Execution<'_> {
         let name = if dir == self.files.export.root && name == b".." { b"." } else { name };
         // A path that is found is checked by the call that uses it.
         let attr = match self.files.fs().lookup(ctx, dir, name) {
-            Err(error) => return self.check_path(dir).and(Err(error)),
-            Ok(attr) => attr,
+            Err(error @ (Error::NotFound | Error::Stale)) => return self.check_path(dir).and(Err(error)),
+            found => found?,
         };
         self.answer(&attr, 1)?;
         self.offer(&attr, Some(name), self.start);
