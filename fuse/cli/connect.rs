@@ -123,6 +123,9 @@ pub fn endpoint_with_token(mount: Option<&Path>, token: &str) -> Result<Endpoint
 
 fn local(mount: Option<&Path>, principal: Option<&str>, token: Option<Token>) -> Result<Endpoint, String> {
     let volume = find::by_paths(mount, [])?;
+    if volume.remote().is_some() {
+        return Err(format!("{} is a remote mount: use its files directly, or give --server", volume.name()));
+    }
     let client = volume.client_with(token).map_err(|error| volume.explain(error))?;
     let request = Request::Connect { principal: principal.map(str::to_owned) };
     Ok(Endpoint::Local(Arc::new(move || {

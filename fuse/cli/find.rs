@@ -15,6 +15,7 @@ use super::{connect, rooted};
 use crate::control::{Client, ControlError, Parts, Reply, Request, Status, Token};
 use crate::mount::table::{self, Entry};
 use crate::mount::through_parent;
+use crate::remote::RemoteMount;
 use crate::snapshots::SNAPSHOTS_DIR;
 
 /// The timeout for one step of a long operation, which may transfer several segments over a slow network.
@@ -44,7 +45,17 @@ impl Volume {
     /// The volume of a command that is for a server.
     pub const OF_SERVER: Volume = Volume { data: None, mount: None };
 
-    /// Whether it is reached through a server.
+    /// The volume of a remote mount, whose daemon passes requests on to its server.
+    pub fn of_remote(remote: RemoteMount) -> Volume {
+        Volume { data: None, mount: Some(remote.entry) }
+    }
+
+    /// The remote mount through which it was found, if any.
+    pub fn remote(&self) -> Option<RemoteMount> {
+        self.mount.clone().filter(Entry::is_remote).map(|entry| RemoteMount { entry })
+    }
+
+    /// Whether it is on the server that the user has named.
     pub fn is_on_server(&self) -> bool {
         self.data.is_none() && self.mount.is_none() && connect::has_server()
     }
@@ -55,6 +66,11 @@ impl Volume {
             Layout::of(data).socket.exists()
                 && matches!(DataDir::holder(data), Ok(Some(holder)) if holder.mounts.is_empty())
         })
+    }
+
+    /// Whether its daemon takes paths from the volume's root, instead of paths on this machine.
+    pub fn has_paths_from_root(&self) -> bool {
+        self.is_on_server() || self.is_served() || self.remote().is_some()
     }
 
     /// Fails if the volume was found through a read-only mount. The daemon knows only whether all its mounts are.
@@ -72,9 +88,12 @@ impl Volume {
 
     /// A client for its daemon.
     pub fn client(&self) -> Result<Client, ControlError> {
-        match self.is_on_server() {
-            true => connect::server_flags().endpoint().map(Client::of_endpoint).map_err(ControlError::Refused),
-            false => self.client_with(None),
+        match self.remote() {
+            Some(remote) => remote.client().map_err(ControlError::Refused),
+            None if self.is_on_server() => {
+                connect::server_flags().endpoint().map(Client::of_endpoint).map_err(ControlError::Refused)
+            }
+            None => self.client_with(None),
         }
     }
 
@@ -307,8 +326,8 @@ fn nested_error(path: &Path, top: &Path, is_zone: bool) -> String {
     }
 }
 
-/// The server's volume; else the mount that contains the current directory, also from within a zone, an attached bucket
-/// or a branch; else the volume behind `NEXUS_SOCKET`; else the default volume if `serve` has it open; else the only
+/// The server's volume; else the mount that contains the current directory, also from within a zone, an attached bucket,
+/// a branch or a remote mount; else the volume behind `NEXUS_SOCKET`; else the default volume if `serve` has it open; else the only
 /// mount; else the only served volume.
 pub fn nearest() -> Result<Volume, String> {
     nearest_quietly()
@@ -321,7 +340,8 @@ pub fn nearest_quietly() -> Result<Volume, String> {
         return Ok(Volume::OF_SERVER);
     }
     let (here, default) = (std::env::current_dir().unwrap_or_default(), Volume { data: default_data(), mount: None });
-    match (enclosing(&here)?, mounted()?.as_slice()) {
+    let around_here = RemoteMount::around(&here).map(Volume::of_remote).or(enclosing(&here)?);
+    match (around_here, mounted()?.as_slice()) {
         (Some(volume), _) => Ok(volume),
         (None, _) if shared_socket().is_some() => Ok(Volume { data: None, mount: None }),
         (None, _) if default.is_served() => Ok(default),
@@ -350,10 +370,12 @@ pub fn by_paths<'a>(name: Option<&Path>, paths: impl IntoIterator<Item = &'a Pat
     if name.is_none() && connect::has_server() {
         return Ok(Volume::OF_SERVER);
     }
-    if let Some(served) = name.and_then(|name| by_name(Some(name), None).ok()).filter(Volume::is_served) {
-        return Ok(served);
+    let named = || name.and_then(|name| by_name(Some(name), None).ok());
+    if let Some(volume) = rooted::selected().or_else(|| named().filter(Volume::has_paths_from_root)) {
+        return Ok(volume);
     }
-    let by_path = paths.into_iter().filter_map(resolve_parents).find_map(|path| Some((around(&path)?, path)));
+    let volume_at = |path: &Path| around(path).or_else(|| RemoteMount::around(path).map(Volume::of_remote));
+    let by_path = paths.into_iter().filter_map(resolve_parents).find_map(|path| Some((volume_at(&path)?, path)));
     match (name, by_path) {
         (Some(name), Some((volume, path))) => check_within(name, &path).map(|()| volume),
         (Some(name), None) => by_name(Some(name), None),
@@ -368,7 +390,7 @@ pub fn check_within(name: &Path, path: &Path) -> Result<(), String> {
     let (named, resolved) = (by_name(Some(name), None)?, resolve(path));
     match enclosing(&resolved)? {
         // Its paths are not those of this machine.
-        _ if named.is_served() => Ok(()),
+        _ if named.has_paths_from_root() => Ok(()),
         Some(volume) if real(&volume) == real(&named) => Ok(()),
         _ => Err(format!("{} is not in {}, the volume that --mount names", path.display(), named.name())),
     }
@@ -383,7 +405,8 @@ fn announced(volume: Volume) -> Volume {
 
 /// The default volume if it exists and `is_usable`, as in earlier releases; else [`nearest`].
 fn unnamed(file: Option<&Path>, is_usable: fn(&Path) -> bool) -> Result<Volume, String> {
-    if connect::has_server() || file.is_none() && shared_socket().is_some() {
+    let is_in_remote = || std::env::current_dir().is_ok_and(|here| RemoteMount::around(&here).is_some());
+    if connect::has_server() || file.is_none() && (shared_socket().is_some() || is_in_remote()) {
         return nearest();
     }
     let config = nexus::Config::load(file, nexus::Settings::default()).map_err(|error| error.to_string())?;
@@ -411,6 +434,9 @@ pub fn by_name(name: Option<&Path>, file: Option<&Path>) -> Result<Volume, Strin
     let name = &nexus::config::input::path(name)?;
     if let Some(volume) = by_mount_point(name)?.or_else(|| by_branch_mount_point(name)) {
         return Ok(volume);
+    }
+    if let Some(remote) = RemoteMount::at(name) {
+        return Ok(Volume::of_remote(remote));
     }
     let by_path = std::path::absolute(name).map_err(|error| format!("cannot access {}: {error}", name.display()))?;
     match Environment::of_process().volume(name) {

@@ -1,21 +1,45 @@
-//! Paths for a volume that is reached without a mount: on a server, or in a daemon of `serve`. They start at the
-//! volume's root, and the daemon resolves them.
+//! Paths for a volume that is reached without a local mount: on a server, through a remote mount, or in a daemon of
+//! `serve`. They start at the volume's root, and the daemon resolves them.
 
 use std::path::{Component, Path, PathBuf};
+use std::sync::OnceLock;
 
 use super::connect;
 use super::find::{self, STEP_TIMEOUT, Volume};
 use crate::control::{RawPath, Reply, Request};
+use crate::remote::RemoteMount;
+
+/// The volume of the first path that was converted, which that path no longer tells.
+static SELECTED: OnceLock<Volume> = OnceLock::new();
 
 /// The volume and the path from its root, unless the command takes `typed` for a path on this machine.
 pub fn locate(typed: &Path) -> Option<(Volume, PathBuf)> {
-    let volume = match connect::mount_flag() {
+    let here = find::resolve_parents(typed);
+    let in_remote = here.as_deref().and_then(RemoteMount::around);
+    let volume = match (connect::mount_flag(), &in_remote) {
         _ if connect::has_server() => Volume::OF_SERVER,
-        Some(name) => find::by_name(Some(name), None).ok().filter(Volume::is_served)?,
-        None if find::resolve_parents(typed).is_some_and(|path| find::around(&path).is_some()) => return None,
-        None => find::nearest_quietly().ok().filter(Volume::is_served)?,
+        (Some(name), _) => find::by_name(Some(name), None).ok()?,
+        (None, Some(remote)) => Volume::of_remote(remote.clone()),
+        (None, None) if here.as_deref().is_some_and(|path| find::around(path).is_some()) => return None,
+        (None, None) => find::nearest_quietly().ok()?,
     };
-    Some((volume, from_root(typed)))
+    let path = match (volume.remote(), in_remote) {
+        (Some(named), Some(around)) if named.entry.device == around.entry.device => {
+            // The server follows no symbolic links.
+            let path = typed.canonicalize().ok().filter(|real| real.starts_with(&around.entry.target)).or(here)?;
+            from_root(&around.info().ok()?.subdir.join(path.strip_prefix(&around.entry.target).ok()?))
+        }
+        // A relative path that leaves the mount must not stand for the volume's root.
+        (Some(_), None) if typed.is_absolute() => from_root(typed),
+        (None, _) if volume.is_on_server() || volume.is_served() => from_root(typed),
+        _ => return None,
+    };
+    (SELECTED.get_or_init(|| volume.clone()).mount == volume.mount).then_some((volume, path))
+}
+
+/// The volume of the paths that [`locate`] has converted.
+pub fn selected() -> Option<Volume> {
+    SELECTED.get().cloned()
 }
 
 /// Makes a path absolute, with the root as the current directory.

@@ -15,6 +15,7 @@ use crate::cli::args::{VolumeSelector, all_mounts_by_default};
 use crate::cli::output::{Format, check_status, count, duration, field, section, size, table};
 use crate::cli::{CommandResult, connect, find};
 use crate::control::{AttachmentStatus, ControlError, Health, Reply, Request, ServerStatus, Status, StoreStatus};
+use crate::remote::{Info, RemoteMount};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -25,6 +26,9 @@ Examples:
   nexus-fuse status --json | jq     # everything, for programs
 
 Exits with 1 if a volume is unhealthy.";
+
+/// A daemon that takes longer is considered hung.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Show the health, space, pending uploads and zones of mounted volumes
 #[derive(Args, Debug, Clone)]
@@ -50,6 +54,7 @@ pub fn run(args: &StatusArgs) -> CommandResult {
     Ok(check_status(volumes.iter().all(|state| match state {
         VolumeState::Running(status) => status.health.ok,
         VolumeState::NotMounted { .. } | VolumeState::Foreign { .. } => true,
+        VolumeState::Remote { client, .. } => client.problem.is_none(),
         VolumeState::Unresponsive { .. } => false,
     })))
 }
@@ -60,6 +65,8 @@ pub fn run(args: &StatusArgs) -> CommandResult {
 pub(super) enum VolumeState {
     /// The daemon replied.
     Running(Box<Status>),
+    /// A remote mount, as its own daemon reports it.
+    Remote { name: String, client: Info },
     /// The volume is not mounted.
     NotMounted { name: String },
     /// The volume belongs to another user.
@@ -72,18 +79,27 @@ pub(super) enum VolumeState {
 /// Queries the volume that `target` names or is inside, or else the server, or else all mounted and served volumes.
 pub(super) fn query_all(target: Option<&Path>) -> Result<Vec<VolumeState>, String> {
     // A path on another file system counts as the directory around that.
-    let containing = |path: &Path| path.canonicalize().ok()?.ancestors().find_map(find::around);
+    let around = |path: &Path| find::around(path).or_else(|| RemoteMount::around(path).map(find::Volume::of_remote));
+    let containing = |path: &Path| path.canonicalize().ok()?.ancestors().find_map(around);
+    let remote = || RemoteMount::all().into_iter().map(find::Volume::of_remote).collect();
     let mut volumes = match target {
         Some(_) if !connect::server_flags().server.is_empty() => vec![find::by_name(target, None)?],
         Some(path) => vec![find::by_name(target, None).or_else(|error| containing(path).ok_or(error))?],
         None if connect::has_server() => vec![find::Volume::OF_SERVER],
-        None => [find::without_bind_mounts()?, find::served()].concat(),
+        None => [find::without_bind_mounts()?, find::served(), remote()].concat(),
     };
     if volumes.is_empty() && find::shared_socket().is_some() {
         volumes.push(find::Volume { data: None, mount: None });
     }
     // A daemon reports all its mounts at once.
     let mut states = volumes.iter().map(query).collect::<Result<Vec<_>, _>>()?;
+    // A named remote mount also stands for its server, which answers only operators.
+    if let [volume] = volumes.as_slice()
+        && target.is_some()
+        && matches!(states.first(), Some(VolumeState::Remote { client: Info { problem: None, .. }, .. }))
+    {
+        states.extend(volume.status(TIMEOUT).ok().map(VolumeState::Running));
+    }
     let mut seen = std::collections::HashSet::new();
     states.retain(|state| !matches!(state, VolumeState::Running(status) if !seen.insert(status.data.clone())));
     Ok(states)
@@ -91,13 +107,15 @@ pub(super) fn query_all(target: Option<&Path>) -> Result<Vec<VolumeState>, Strin
 
 /// Fails only if the daemon refuses the caller, or a server or the shared socket cannot be reached.
 fn query(volume: &find::Volume) -> Result<VolumeState, String> {
-    /// A daemon that takes longer is considered hung.
-    const TIMEOUT: Duration = Duration::from_secs(10);
     if volume.is_on_server() {
         return volume.status(TIMEOUT).map(VolumeState::Running);
     }
     if volume.client().is_err() {
         return Ok(VolumeState::Foreign { name: volume.name() });
+    }
+    if let Some(remote) = volume.remote() {
+        let state = remote.info().map(|client| VolumeState::Remote { name: volume.name(), client });
+        return Ok(state.unwrap_or_else(|problem| unresponsive(volume, problem)));
     }
     let problem = match volume.ask(&Request::Status, TIMEOUT) {
         Ok(Reply::Status(status)) if is_left_over(volume, &status) => {
@@ -118,8 +136,12 @@ fn query(volume: &find::Volume) -> Result<VolumeState, String> {
         }
         Err(error) => error.to_string(),
     };
+    Ok(unresponsive(volume, problem))
+}
+
+fn unresponsive(volume: &find::Volume, problem: String) -> VolumeState {
     let health = Health::from(vec![Condition::new(ConditionKind::DaemonUnreachable, &problem)]);
-    Ok(VolumeState::Unresponsive { name: volume.name(), data: volume.data.clone(), problem, health })
+    VolumeState::Unresponsive { name: volume.name(), data: volume.data.clone(), problem, health }
 }
 
 /// Whether the volume was found through a dead mount, while another daemon serves it.
@@ -134,6 +156,14 @@ fn describe(state: &VolumeState, verbose: bool) -> Vec<String> {
     match state {
         VolumeState::Running(status) if verbose => [summary(status), internals(status)].concat(),
         VolumeState::Running(status) => summary(status),
+        VolumeState::Remote { name, client } => {
+            let state = if client.problem.is_none() { "connected" } else { "DISCONNECTED" };
+            let mut lines = vec![format!("{name}: {state}")];
+            lines.extend(client.problem.iter().map(|problem| field("Error", problem)));
+            lines.push(field("Server", format!("{}, as {}", client.server, client.principal)));
+            lines.push(field("Directory", client.subdir.display()));
+            lines
+        }
         VolumeState::Foreign { name } => {
             vec![format!("{name}: belongs to another user, and only that user can query it")]
         }

@@ -168,7 +168,7 @@ fn series(metric: &Metric, volume: &VolumeState) -> Vec<(Labels, Number)> {
             (&*status.volume, mount, &status.health, Some(&**status))
         }
         VolumeState::Unresponsive { name, health, .. } => ("", name.into(), health, None),
-        VolumeState::NotMounted { .. } | VolumeState::Foreign { .. } => return Vec::new(),
+        VolumeState::NotMounted { .. } | VolumeState::Foreign { .. } | VolumeState::Remote { .. } => return Vec::new(),
     };
     let mut series = Vec::new();
     let mut add = |subject: &[(&'static str, &str)], samples: Vec<Sample>| {

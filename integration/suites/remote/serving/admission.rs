@@ -7,10 +7,11 @@ use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::remote::{Server, TIMEOUT};
+use nexus_harness::scratch::Scratch;
 use nexus_harness::servers::Authority;
 use nexus_harness::tool::{Tool, wait_until};
 
-use super::{Caller, contains, fails};
+use super::{Caller, contains, fails, sh};
 
 /// More failures than one address may have logged at once.
 const FAILURES: usize = 25;
@@ -20,6 +21,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("wrong, expired and revoked tokens each get their own message, and lock nobody out", tokens),
         Case::new("no open or write succeeds once token revoke has returned", revocation),
         Case::new("a client accepts only the pinned key, or a certificate that it can verify", certificates),
+        Case::new("the owner is a local client without any service, and only an admin acts as another", local_clients),
         Case::new("a client beyond its limits is refused, and others are not", limits),
     ]
 }
@@ -103,6 +105,29 @@ fn certificates(lab: &Lab) -> Check {
     server.restart()?;
     Caller(&server, &pinned).prints("whoami", "user:bob")?;
     server.finish([])
+}
+
+fn local_clients(lab: &Lab) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "local")?;
+    let mut mount = lab.mount_on(&scratch.path().join("data"), &scratch)?;
+    mount.start()?;
+    let command = |line: &str| mount.program().args(line.split(' ')).within(mount.point());
+    sh(mount.point(), "mkdir team vault; echo text > vault/file")?;
+    contains(&command("cat /vault/file").ok()?, "text")?;
+    ensure!(!mount.data().join("services").exists(), "the owner's client has loaded a service");
+
+    let token = command("token create user:bob").ok()?;
+    for line in ["user add eve", "grant bob viewer team", "grant eve viewer vault"] {
+        command(line).ok()?;
+    }
+    let as_bob = |line: &str| command(line).env("NEXUS_TOKEN", token.trim());
+    for listing in [command("ls / --as bob").ok()?, as_bob("ls /").ok()?, as_bob("ls / --as bob").ok()?] {
+        ensure!(listing == "team\n", "bob sees {listing:?}");
+    }
+    fails(as_bob("ls / --as eve"), "only an admin")?;
+    fails(as_bob("ls / --as owner"), "only an admin")?;
+    mount.stop()?;
+    mount.check_log()
 }
 
 fn limits(lab: &Lab) -> Check {

@@ -17,6 +17,7 @@ pub fn cases() -> Vec<Case> {
             levels(Server::mounted(lab)?)
         }),
         Case::new("a client snapshots, branches, diffs and merges by paths from the root", snapshots),
+        Case::new("a command in a remote mount goes to its server, with the mount's paths", through_mount),
         Case::new("no client may name a path on the server's machine", local_only),
     ]
 }
@@ -99,6 +100,26 @@ fn snapshots(lab: &Lab) -> Check {
     eve.ok("branch rm attempt")?;
     eve.ok("snapshot rm team/.snapshots/first")?;
     server.finish([])
+}
+
+fn through_mount(lab: &Lab) -> Check {
+    let server = Server::mounted(lab)?;
+    sh(&server.path("/"), "mkdir -p team/docs; echo old > team/docs/file; ln -s docs team/link")?;
+    let client = server.client_via(server.address(), &server.admin("root")?, "subdir=team")?;
+    let inside = |line: &str| client.program().args(line.split(' ')).within(client.point());
+    server.ok("user add bob")?;
+
+    contains(&inside("whoami").ok()?, "user:root")?;
+    contains(&inside("snapshot create docs first").ok()?, " /team/docs")?;
+    fs::write(client.point().join("docs/file"), "new\n")?;
+    contains(&inside("diff first -- docs/file").ok()?, "+new")?;
+    client.program().args(["grant", "bob", "viewer"]).arg(client.point().join("link")).ok()?;
+    contains(&client.program().args(["grants", "/team/docs", "--mount"]).arg(client.point()).ok()?, "user:bob")?;
+    fails(inside("grant bob viewer .."), "not on a Nexus mount")?;
+    fails(inside("ls /"), "give --server")?;
+    let status = inside("status .").ok()?;
+    contains(&status, ": connected").and(contains(&status, "listening on"))?;
+    server.finish([client])
 }
 
 fn local_only(lab: &Lab) -> Check {

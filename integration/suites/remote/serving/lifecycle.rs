@@ -10,16 +10,18 @@ use nexus_harness::lab::Lab;
 use nexus_harness::mount::{is_mount_point, signal};
 use nexus_harness::remote::Server;
 use nexus_harness::scratch::Scratch;
+use nexus_harness::servers::Authority;
 use nexus_harness::tool::Tool;
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::Signal;
 
-use super::{Caller, fails};
+use super::{Caller, contains, fails};
 
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("serve needs neither root nor FUSE, and commands find it by themselves", unprivileged),
         Case::new("a server with bad settings says why, and creates no volume", bad_settings),
+        Case::new("a mount in the background serves with its flags until it is unmounted", background),
         Case::new("SIGTERM ends a server whose client holds a lock", |lab| sigterm(Server::start(lab)?)),
         Case::new("SIGTERM ends a mounted server whose client holds a lock", |lab| sigterm(Server::mounted(lab)?)),
     ]
@@ -52,6 +54,22 @@ fn bad_settings(lab: &Lab) -> Check {
         ensure!(!scratch.path().join("data").exists(), "{line} has created a volume");
     }
     Ok(())
+}
+
+fn background(lab: &Lab) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "serve")?;
+    let authority = Authority::new()?;
+    let (chain, key) = authority.server_files();
+    let script = r#"
+        n() { "$PROGRAM" "$@"; }
+        mounted=$(n mount point --data ./data --serve 127.0.0.1:0 --lease 1500ms --tls-cert "$CHAIN" --tls-key "$KEY")
+        trap 'n umount point' EXIT
+        n token create user:bob --mount point > token
+        n whoami --server "$(sed -n 's/.*listening on //p' <<< "$mounted")" --token-file token --tls-ca "$CA"
+        n mount again --data ./data --serve 127.0.0.1:0 2>&1 || true"#;
+    let tool = Tool::shell(script).within(scratch.path()).env("PROGRAM", &lab.binary);
+    let output = tool.env("CHAIN", chain).env("KEY", key).env("CA", authority.certificate()).ok()?;
+    contains(&output, "user:bob").and(contains(&output, "only at its first mount"))
 }
 
 fn sigterm(mut server: Server) -> Check {
