@@ -48,7 +48,9 @@ fn levels(server: Server) -> Check {
     eve.ok("token create agent:helper")?;
     eve.prints("undo --agent helper", "no run to undo")?;
     eve.prints("log --path team", "/team/file")?;
-    ensure!(!eve.ok("log")?.contains("vault"), "the log shows a hidden directory");
+    root.prints("log", " /vault")?;
+    let log = eve.ok("log")?;
+    ensure!(!log.contains(" /vault"), "the log shows a hidden directory: {log}");
 
     for command in ["snapshot create", "snapshot ls", "grants", "share"] {
         let error = |dir: &str| Ok(eve.command(&format!("{command} /{dir}")).run()?.err.replace(dir, "DIR"));

@@ -23,7 +23,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("a server with bad settings says why, and creates no volume", bad_settings),
         Case::new("a mount in the background serves with its flags until it is unmounted", background),
         Case::new("SIGTERM ends a server whose client holds a lock", |lab| sigterm(Server::start(lab)?)),
-        Case::new("SIGTERM ends a mounted server whose client holds a lock", |lab| sigterm(Server::mounted(lab)?)),
+        Case::new("SIGTERM ends a mounted server whose client holds a lock", |lab| sigterm(Server::mounted(lab)?))
+            .long(),
     ]
 }
 
