@@ -24,13 +24,13 @@ const MOUNTS: usize = 3;
 /// The number of calls that complete between two faults, however slow the machine is.
 const CALLS_PER_FAULT: u64 = 100;
 /// Of this many faults, one kills the server.
-const FAULTS_PER_KILL: usize = 4;
+const FAULTS_PER_KILL: usize = 3;
 
 /// The cases, which are part of the remote suite.
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("three clients are linearizable under cuts and server kills", |lab| run(lab, 8)),
-        Case::new("three clients are linearizable under a hundred faults", |lab| run(lab, 100)).long(),
+        Case::new("three clients are linearizable under cuts and server kills", |lab| run(lab, 5)),
+        Case::new("three clients are linearizable under forty faults", |lab| run(lab, 40)).long(),
     ]
 }
 

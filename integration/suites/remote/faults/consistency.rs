@@ -15,7 +15,8 @@ const ROUND_TRIP: Duration = Duration::from_millis(8);
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("an open sees what was closed on any other mount", |lab| in_all_pairs(lab, close_to_open)),
-        Case::new("a name that another client has removed can be created again", |lab| in_all_pairs(lab, recreate)),
+        Case::new("a name that another client has removed can be created again", |lab| in_all_pairs(lab, recreate))
+            .long(),
         Case::new("new names can be made while another client moves directories", |lab| in_all_pairs(lab, make)),
         Case::new("a file that is replaced by rename is never missing", |lab| in_all_pairs(lab, replace)),
     ]

@@ -17,7 +17,7 @@ const SHORT_LEASE: &str = "4s";
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("fcntl locks hold across all mounts", |lab| in_all_pairs(lab, |a, b| contend("fcntl", a, b))),
-        Case::new("flock locks hold across all mounts", |lab| in_all_pairs(lab, |a, b| contend("flock", a, b))),
+        Case::new("flock locks hold across all mounts", |lab| in_all_pairs(lab, |a, b| contend("flock", a, b))).long(),
         Case::new("a suspended client holds nobody up, and keeps its lock within the lease", within_lease),
         Case::new("a client behind a stalled link loses its locks with its lease", |lab| past_lease(lab, false)),
         Case::new("a suspended client loses its locks with its lease", |lab| past_lease(lab, true)).long(),
