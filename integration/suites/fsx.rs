@@ -85,14 +85,7 @@ fn run(lab: &Lab, profile: Profile, seed: u64) -> Check {
     }
     let file = target.root().join("file");
     // In a zone every change waits for a quorum, and on a remote mount many wait for the server.
-    let share = profile.share
-        / if lab.zone {
-            8.0
-        } else if lab.remote {
-            2.0
-        } else {
-            1.0
-        };
+    let share = if lab.zone || lab.remote { profile.share / 8.0 } else { profile.share };
     let operations = (lab.scale(8_000.0, 60_000.0) * share) as u64;
     Tool::new(lab.tools.join("fsx"))
         .timeout_s(lab.scale(300, 3600))

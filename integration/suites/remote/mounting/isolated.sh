@@ -37,7 +37,7 @@ background() {
     prints "$SERVER fuse.nexus-remote rw,nosuid,nodev" findmnt --raw -no SOURCE,FSTYPE,OPTIONS mnt
     echo "by the client" >mnt/made
     grep -q "is mounted on" /var/log/nexus/*-mnt.log
-    [ -z "$(grep -lsFf "$TOKEN" /proc/[0-9]*/cmdline /var/log/nexus/* || true)" ]
+    fails grep -qsFf "$TOKEN" /proc/[0-9]*/cmdline /var/log/nexus/*
     prints "already" nexus-fuse mount mnt --server "$SERVER" --token-file "$TOKEN"
     nexus-fuse status
     prints user:bob env --chdir mnt nexus-fuse whoami
