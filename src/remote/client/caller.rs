@@ -1,10 +1,13 @@
 //! What the client needs to know about the thread that makes a call.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::time::{Duration, Instant};
 
 use libc::c_long;
 use nexus_kernel::RequestContext;
 
+/// How long a caller may take to fall asleep.
+const SLEEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The system calls that resolve their path again if its last component is stale. `mkdir` and its kin do not.
 const RETRYING: &[c_long] = &[
     libc::SYS_openat,
@@ -31,6 +34,15 @@ pub fn thread_of(ctx: &RequestContext) -> u64 {
 
 /// Whether the caller is known to try again if a lookup is stale.
 pub fn retries_lookups(ctx: &RequestContext) -> bool {
-    let call = || std::fs::read_to_string(format!("/proc/{}/syscall", ctx.pid)).ok()?.split(' ').next()?.parse().ok();
-    ctx.pid == 0 || call().is_some_and(|call| RETRYING.contains(&call))
+    if ctx.pid == 0 {
+        return true;
+    }
+    let start = Instant::now();
+    loop {
+        match std::fs::read_to_string(format!("/proc/{}/syscall", ctx.pid)).unwrap_or_default().split(' ').next() {
+            // It has sent the request, and is about to sleep until the reply.
+            Some("running\n") if start.elapsed() < SLEEP_TIMEOUT => std::thread::sleep(Duration::from_micros(200)),
+            call => return call.and_then(|call| call.parse().ok()).is_some_and(|call| RETRYING.contains(&call)),
+        }
+    }
 }
