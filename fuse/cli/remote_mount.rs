@@ -7,7 +7,7 @@ use std::process::{Command, ExitCode};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, FromArgMatches};
 use log::LevelFilter;
-use nexus::config::{Environment, input};
+use nexus::config::input;
 use nexus_kernel::util::text::printable;
 use nexus_remote::Endpoint;
 
@@ -72,19 +72,12 @@ pub fn run(args: &MountArgs) -> Option<CommandResult> {
 
 /// Runs the helper of mount(8) if it is for a server.
 pub fn run_helper(call: &MountCall) -> Option<Result<(), String>> {
-    (is_for_remote(&call.target, &call.options) || is_address(&call.name)).then(|| mount_for_helper(call))
+    is_for_remote(&call.target, &call.options).then(|| mount_for_helper(call))
 }
 
 fn is_for_remote(target: &Path, options: &str) -> bool {
     let is_remount = || RemoteOptions::parse(options, true).is_ok_and(|options| options.mount.remount);
     RemoteOptions::are_in(options) || is_remount() && RemoteMount::at(target).is_some()
-}
-
-/// Whether the source of an fstab line is `HOST:PORT`. An existing volume of that name takes precedence.
-fn is_address(source: &Path) -> bool {
-    let port = source.to_str().filter(|text| !text.contains('/')).and_then(|text| text.rsplit_once(':'));
-    port.is_some_and(|(_, port)| port.parse::<u16>().is_ok())
-        && !Environment::of_process().volume(source).is_ok_and(|data| data.exists())
 }
 
 fn mount(args: &MountArgs, flags: &ServerFlags, list: &str) -> CommandResult {

@@ -17,7 +17,7 @@ pub fn cases() -> Vec<Case> {
     vec![
         Case::new("open files go on after the server is killed and restarted", restart),
         Case::new("calls wait for the server, can be killed, and time out", absence),
-        Case::new("a client fails over to another member of the zone", failover).long(),
+        Case::new("a client fails over to another member of the zone", failover),
     ]
 }
 

@@ -58,7 +58,7 @@ fstab() {
     mount -t overlay none -o "lowerdir=$sbin,upperdir=over/up,workdir=over/work" "$sbin"
     ln -sf "$work/bin/nexus-fuse" /sbin/mount.fuse.nexus
     # Without a token, the address must not be taken for the name of a new volume.
-    prints token mount -t fuse.nexus "$SERVER" "$work/mnt"
+    prints token mount -t fuse.nexus -o server_timeout=30 "$SERVER" "$work/mnt"
     echo "$SERVER $work/mnt fuse.nexus token_file=$TOKEN,server_timeout=30,_netdev 0 0" >fstab
     mount --fstab fstab --all
     # The second run recognises the mount.
