@@ -78,7 +78,7 @@ pub(super) fn recover(
     let real = || Simulation {
         disk: Arc::new(RealDisk::new()),
         clock: Arc::new(SystemClock),
-        content: tuning::content_config_for(identity.drivers),
+        content: tuning::content_config_for(identity.drivers, config),
         wal: tuning::wal_config(config),
         zone: ZoneConfig {
             memtable_bytes: memory.pending / 3,
@@ -104,7 +104,7 @@ pub(super) fn recover(
     let mut metastore = root_zone::open_metastore(dir, &layout, &disk, &memory)?;
     let has_local_backup = is_durable && identity.drivers.metastore == MetastoreKind::Redb && simulation.is_none();
     let local_backup = match has_local_backup && is_serving {
-        true => local::Parts::open(&layout, identity.id, &mut metastore)
+        true => local::Parts::open(&layout, identity.id, &mut metastore, tuning::is_small(config))
             .inspect_err(|error| tracing::warn!("local metadata backups are off until the next start: {error}"))
             .ok(),
         false => None,

@@ -32,8 +32,13 @@ pub fn shape(fsync: FsyncLevel, location: &StoreLocation) -> StoreShape {
 }
 
 /// The content settings for a volume's default store.
-pub(super) fn content_config_for(drivers: Drivers) -> ContentConfig {
-    if drivers.object_store == ObjectStoreKind::Cloud { content_config() } else { ContentConfig::default() }
+pub(super) fn content_config_for(drivers: Drivers, config: &Config) -> ContentConfig {
+    match drivers.object_store {
+        ObjectStoreKind::Cloud => content_config(),
+        // Compaction holds the list of a segment's extents in memory.
+        _ if is_small(config) => ContentConfig { segment_bytes: 4 << 20, ..ContentConfig::default() },
+        _ => ContentConfig::default(),
+    }
 }
 
 /// The GC settings for a volume's default store.
@@ -41,15 +46,20 @@ pub(super) fn reclaim_config_for(drivers: Drivers) -> ReclaimConfig {
     if drivers.object_store == ObjectStoreKind::Cloud { reclaim_config() } else { ReclaimConfig::default() }
 }
 
-/// Divides the memory limit. Below [`MIN_BYTES`], the program and the buffers of fixed size take most of it.
+/// Whether the memory limit is below that of any daemon.
+pub(super) fn is_small(config: &Config) -> bool {
+    config.memory < MIN_BYTES
+}
+
+/// Divides the memory limit. The program and the buffers of fixed size take most of a small one.
 pub(super) fn memory_plan(config: &Config) -> MemoryPlan {
-    MemoryPlan::divide(if config.memory < MIN_BYTES { config.memory / 4 } else { config.memory }, config.cache)
+    MemoryPlan::divide(if is_small(config) { config.memory / 4 } else { config.memory }, config.cache)
 }
 
 /// The WAL settings for a memory limit. Recovery holds a whole segment and the journaled data in memory.
 pub(super) fn wal_config(config: &Config) -> WalConfig {
-    match config.memory < MIN_BYTES {
-        true => WalConfig { segment_bytes: 2 << 20, unsettled_bytes: 2 << 20, ..WalConfig::default() },
+    match is_small(config) {
+        true => WalConfig { segment_bytes: 2 << 20, unsettled_bytes: 1 << 20, ..WalConfig::default() },
         false => WalConfig::default(),
     }
 }

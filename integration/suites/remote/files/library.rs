@@ -66,7 +66,6 @@ fn volumes_are_shared(lab: &Lab) -> Check {
     mount.start()?;
     fs::write(mount.point().join("a/g"), "before the crash")?;
     mount.kill()?;
-    mount.clear()?;
     converse(shell()?, "cat a/g; rm a/g", &["before the crash"])?;
     mount.fsck()
 }

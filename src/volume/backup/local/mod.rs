@@ -47,6 +47,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Closing the volume makes a first, full backup only if it has at most this many inodes.
 const QUICK_BACKUP_INODES: u64 = 50_000;
+/// With little memory, WAL segments are an eighth of their usual size.
+const SMALL_SEGMENTS_PER_SEGMENT: u64 = 8;
 /// The name of the header entry that holds the last LSN that a backup covers.
 const APPLIED: &str = "applied";
 
@@ -67,20 +69,27 @@ pub(crate) struct Parts {
     layout: Layout,
     volume: [u8; 16],
     chain: Chain,
+    /// Whether every key always counts as changed, because tracking the changed ones takes up to 8 MiB.
+    saves_memory: bool,
 }
 
 impl Parts {
     /// Loads the chain state and wraps `metastore` in a change recorder. The metastore must be unchanged since it was
     /// opened.
-    pub fn open(layout: &Layout, volume: [u8; 16], metastore: &mut Arc<dyn Metastore>) -> Result<Parts> {
+    pub fn open(
+        layout: &Layout,
+        volume: [u8; 16],
+        metastore: &mut Arc<dyn Metastore>,
+        saves_memory: bool,
+    ) -> Result<Parts> {
         let repository = open_repository(layout)?;
         // The saved state is not deleted, so that a volume that fails to open is left unchanged.
         let (chain, changes) = load_state(&layout.rescue.join("known"), &**metastore)?;
         let is_current = newest(&repository).map(|(number, _)| number) == chain.newest.map(|(number, _)| number);
         let (chain, changes) = if is_current { (chain, changes) } else { (Chain::default(), Changes::all()) };
-        let recorder = Arc::new(Recorder::new(metastore.clone(), changes));
+        let recorder = Arc::new(Recorder::new(metastore.clone(), if saves_memory { Changes::all() } else { changes }));
         *metastore = recorder.clone();
-        Ok(Parts { repository, recorder, layout: layout.clone(), volume, chain })
+        Ok(Parts { repository, recorder, layout: layout.clone(), volume, chain, saves_memory })
     }
 }
 
@@ -114,7 +123,13 @@ impl LocalBackups {
             // A full disk ended the retention.
             self.is_whole.store(false, Ordering::Relaxed);
         }
-        !self.is_whole.load(Ordering::Relaxed) || self.log.kept_segments() >= segments
+        !self.is_whole.load(Ordering::Relaxed) || self.log.kept_segments() >= segments * self.spacing()
+    }
+
+    /// How many segments count as one. Backups that copy everything get rarer as they grow, to keep their cost linear.
+    fn spacing(&self) -> u64 {
+        let size = || self.root.usage().map_or(0, |usage| usage.inodes / QUICK_BACKUP_INODES);
+        if self.parts.saves_memory { size().max(SMALL_SEGMENTS_PER_SEGMENT) } else { 1 }
     }
 
     /// Backs up the current contents of the metastore.
@@ -128,6 +143,9 @@ impl LocalBackups {
             self.log.keep_after(Some(LocalZone::applied(&*self.parts.recorder)?));
         }
         let (changes, state) = self.parts.recorder.take()?;
+        if self.parts.saves_memory {
+            self.parts.recorder.put_back(Changes::all());
+        }
         match self.store(chain, &changes, &*state) {
             Ok(applied) => {
                 drop(state);
@@ -153,7 +171,7 @@ impl LocalBackups {
         let header = Header {
             volume: self.parts.volume,
             taken: self.root.now(),
-            base: chain.base(),
+            base: chain.base().filter(|_| !self.parts.saves_memory),
             inodes: state.usage()?.inodes,
             files: vec![(APPLIED.to_owned(), applied.0.to_string().into_bytes())],
         };
@@ -193,8 +211,8 @@ impl LocalBackups {
     pub fn close(&self) {
         // A full backup may be in progress. It is repeated after the next start.
         let Some(mut chain) = self.chain.try_lock_for(CLOSE_TIMEOUT) else { return };
-        let is_quick =
-            chain.newest.is_some() || self.root.usage().is_ok_and(|usage| usage.inodes <= QUICK_BACKUP_INODES);
+        let is_incremental = chain.newest.is_some() && !self.parts.saves_memory;
+        let is_quick = is_incremental || self.root.usage().is_ok_and(|usage| usage.inodes <= QUICK_BACKUP_INODES);
         if is_quick
             && self.is_due(1)
             && let Err(error) = self.make_next(&mut chain)

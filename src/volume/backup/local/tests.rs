@@ -36,9 +36,12 @@ const LOSSES: [fn(&Path); 4] = [
 
 #[test]
 fn losing_the_metastore_loses_no_changes() {
-    for (round, lose) in LOSSES.into_iter().enumerate() {
+    for (round, lose) in LOSSES.into_iter().cycle().take(LOSSES.len() + 2).enumerate() {
         let dir = tempfile::tempdir().unwrap();
-        let config = config(dir.path());
+        let mut config = config(dir.path());
+        if round >= LOSSES.len() {
+            config.memory = crate::config::memory::MIN_EMBEDDED_BYTES;
+        }
         let volume = open(&config);
         write(&volume, "first", b"its content");
         volume.close().unwrap();
@@ -64,7 +67,7 @@ fn losing_the_metastore_loses_no_changes() {
         let (report, after) = repair::repair(&config, true).unwrap();
         assert!(report.repairs.len() == 1 && report.lossy.is_empty(), "{report:?}");
         assert_eq!(after.findings, Vec::<String>::new());
-        assert_eq!(report.backup.unwrap().exists(), round > 0, "the damaged file is kept");
+        assert_eq!(report.backup.unwrap().exists(), round % LOSSES.len() > 0, "the damaged file is kept");
         assert!(repair::repair(&config, false).unwrap().0.repairs.is_empty(), "a second repair has nothing to do");
 
         let volume = open(&config);
