@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 use super::connect;
 use super::find::{self, STEP_TIMEOUT, Volume};
 use crate::control::{RawPath, Reply, Request};
+use crate::mount::table;
 use crate::remote::RemoteMount;
 
 /// The volume of the first path that was converted, which that path no longer tells.
@@ -27,14 +28,25 @@ pub fn locate(typed: &Path) -> Option<(Volume, PathBuf)> {
         (Some(named), Some(around)) if named.entry.device == around.entry.device => {
             // The server follows no symbolic links.
             let path = typed.canonicalize().ok().filter(|real| real.starts_with(&around.entry.target)).or(here)?;
-            from_root(&around.info().ok()?.subdir.join(path.strip_prefix(&around.entry.target).ok()?))
+            let top = around.info().ok()?.subdir.join(table::bound_directory(&around.entry)?);
+            from_root(&top.join(path.strip_prefix(&around.entry.target).ok()?))
         }
         // A relative path that leaves the mount must not stand for the volume's root.
         (Some(_), None) if typed.is_absolute() => from_root(typed),
-        (None, _) if volume.is_on_server() || volume.is_served() => from_root(typed),
+        // In a mount, `.` must not stand for the root of a server. That does not find the whole path, and says so.
+        (None, _) if volume.is_on_server() || volume.is_served() => match is_relative_to_a_mount(typed) {
+            true => from_root(&std::path::absolute(typed).ok()?),
+            false => from_root(typed),
+        },
         _ => return None,
     };
     (SELECTED.get_or_init(|| volume.clone()).mount == volume.mount).then_some((volume, path))
+}
+
+/// Whether a path is relative, and the current directory is in a Nexus mount.
+pub fn is_relative_to_a_mount(typed: &Path) -> bool {
+    let is_mounted = |dir: PathBuf| find::around(&dir).is_some() || RemoteMount::around(&dir).is_some();
+    typed.is_relative() && std::env::current_dir().is_ok_and(is_mounted)
 }
 
 /// The volume of the paths that [`locate`] has converted.

@@ -7,7 +7,7 @@ use nexus::Volume;
 use nexus::state::{Condition, ConditionKind};
 use nexus::zones::ZoneId;
 use nexus_kernel::{FileId, Ino, ZoneIndex};
-use nexus_services::api::{Action, Level};
+use nexus_services::api::{self, Action, Level};
 use nexus_services::{Caller, Credential};
 
 use super::naming::Naming;
@@ -81,6 +81,9 @@ impl<'a> Access<'a> {
             // These name no file. Their replies go through `filter`.
             (Request::Status | Request::Sync | Request::Flush { .. }, _) => Ok(()),
             (Request::Zone { ask: ZoneRequest::List | ZoneRequest::Probe }, _) => Ok(()),
+            (Request::Services { ask: api::Request::AddAgent { name, .. }, .. }, _) => {
+                own::check_name_is_free(self.volume, name)
+            }
             // The services check the rights on their files and agents.
             (Request::Services { .. } | Request::Connect { .. } | Request::FindDirectory { .. }, _) => Ok(()),
             (Request::Placement { inode }, _) => on_each(&[*inode], Action::Read),

@@ -109,6 +109,10 @@ impl Clients {
         self.server(mounts)?.accept_local(stream.into(), client).map_err(|error| format!("cannot connect: {error}"))
     }
 
+    pub fn is_listening(&self) -> bool {
+        self.address.get().is_some()
+    }
+
     /// The key that new tokens pin. With a real certificate they pin none, so that clients verify that one.
     pub fn key_to_pin(&self, volume: &Volume) -> Result<Option<Vec<u8>>, String> {
         let has_real = self.settings.as_ref().is_some_and(|settings| settings.certificate.is_some());

@@ -314,6 +314,10 @@ impl Handler for DaemonHandler {
         parts: &mut Parts<'_>,
     ) -> Result<Reply, String> {
         let Request::Connect { principal } = &request else { return self.serve(caller, request, fd, parts) };
+        let is_other_user = peer.uid != 0 && peer.uid != rustix::process::geteuid().as_raw();
+        if is_other_user && !caller.is_admin() && !self.clients.is_listening() {
+            return Err(access::denial("modes do not apply to clients, so other users are admitted only by a server"));
+        }
         self.clients.connect((&self.volume, &self.mounts), (peer, principal.as_deref()), fd)?;
         if principal.is_some() {
             self.volume.service_manager().record_command(caller, &request.describe(), None);

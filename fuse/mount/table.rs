@@ -112,6 +112,13 @@ pub fn containing(path: &Path) -> io::Result<Option<Entry>> {
     Ok(over.max_by_key(|entry| entry.target.components().count()))
 }
 
+/// The directory of its file system that a mount shows, without the leading slash. It is empty except in a bind mount.
+pub(crate) fn bound_directory(entry: &Entry) -> Option<PathBuf> {
+    let table = fs::read("/proc/self/mountinfo").ok()?;
+    let line = table.rsplit(|byte| *byte == b'\n').find(|line| parse_line(line).as_ref() == Some(entry))?;
+    Some(OsString::from_vec(unescape(line.split(|byte| *byte == b' ').nth(3)?.strip_prefix(b"/")?)).into())
+}
+
 /// Parses the whole file, skipping malformed lines.
 fn parse(text: &[u8]) -> Vec<Entry> {
     text.split(|byte| *byte == b'\n').filter_map(parse_line).collect()

@@ -17,6 +17,9 @@ use crate::mount::table::{self, Entry};
 pub use daemon::{Plan, run};
 pub use options::RemoteOptions;
 
+/// The directory with the control sockets of root's remote mounts.
+pub const ROOT_SOCKETS: &str = "/run/nexus-remote";
+
 /// How long the client daemon may take to report its state, for which it does not need the server.
 const INFO_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -103,7 +106,7 @@ impl RemoteMount {
 
 /// The control socket of this user's mount with the device number `major:minor`.
 fn socket_path((major, minor): (u32, u32)) -> Result<PathBuf, String> {
-    Ok(directory("/run/nexus-remote")?.join(format!("{major}:{minor}.sock")))
+    Ok(directory(ROOT_SOCKETS)?.join(format!("{major}:{minor}.sock")))
 }
 
 /// The log of this user's background daemon on the absolute path `target`.

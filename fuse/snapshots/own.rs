@@ -10,6 +10,8 @@ use super::requests::text;
 use crate::control::{NameRef, SnapshotRequest};
 
 const MAX_OWN_SNAPSHOTS: usize = 64;
+/// A user can have many agents, and together they must not use up the snapshots that a zone can have.
+const MAX_OF_ALL_PRINCIPALS: usize = 4096;
 /// Each restore leaves a snapshot that its sender cannot remove. They must not use up those that a zone can have.
 const MAX_BEFORE_RESTORE: usize = 1024;
 
@@ -41,12 +43,29 @@ pub fn check_limits(volume: &Volume, principal: &str, request: &SnapshotRequest)
         {
             Err(format!("{principal} has {MAX_OWN_SNAPSHOTS} snapshots already: remove one"))
         }
+        SnapshotRequest::Create { .. }
+            if all()?.filter(|one| one.name.starts_with("agent:") || one.name.starts_with("user:")).count()
+                >= MAX_OF_ALL_PRINCIPALS =>
+        {
+            Err(format!(
+                "users and agents have {MAX_OF_ALL_PRINCIPALS} snapshots already: an operator must remove some"
+            ))
+        }
         SnapshotRequest::Restore { .. }
             if all()?.filter(|one| one.kind == SnapshotKind::BeforeRestore).count() >= MAX_BEFORE_RESTORE =>
         {
             Err(format!("the volume has {MAX_BEFORE_RESTORE} before-restore snapshots: an operator must remove some"))
         }
         _ => Ok(()),
+    }
+}
+
+/// Fails if a new agent would inherit the snapshots of a removed one, and with them files that its owner may not read.
+pub fn check_name_is_free(volume: &Volume, agent: &str) -> Result<(), String> {
+    let prefix = prefix(&format!("agent:{agent}"));
+    match volume.snapshots().list(false).map_err(text)?.iter().any(|one| one.name.starts_with(&prefix)) {
+        true => Err(format!("an agent {agent:?} still has snapshots: choose another name")),
+        false => Ok(()),
     }
 }
 

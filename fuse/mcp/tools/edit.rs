@@ -27,7 +27,9 @@ pub(super) fn file(call: &Call<'_>) -> Result<Answer, String> {
         let (old, new) = (unix_lines(&edit.old_text), unix_lines(&edit.new_text));
         let edited =
             if text.contains(&old) { Some(text.replacen(&old, &new, 1)) } else { reindented(&text, &old, &new) };
-        edited.ok_or_else(|| format!("Could not find exact match for edit:\n{}", edit.old_text))
+        let edited = edited.ok_or_else(|| format!("Could not find exact match for edit:\n{}", edit.old_text))?;
+        let too_large = || format!("Cannot edit '{}': it would grow beyond {MAX_FILE_BYTES} bytes", path.display());
+        (edited.len() <= MAX_FILE_BYTES).then_some(edited).ok_or_else(too_large)
     })?;
     if !is_dry_run && after != before {
         let is_crlf = stored != before && stored.matches("\r\n").count() == stored.matches('\n').count();

@@ -172,6 +172,7 @@ fn another_unix_user_is_known_by_uid_on_the_shared_socket() {
     assert!(output(run(65534, "NEXUS_SOCKET=../s", "status .")).contains("healthy"));
     output(run(65534, "NEXUS_SOCKET=../s", "snapshot create team"));
     run(65534, "NEXUS_SOCKET=../s", "gc").failed(1, &["needs the level admin"]);
+    run(65534, "NEXUS_SOCKET=../s", "ls /").failed(1, &["modes do not apply"]);
     run(65534, "NEXUS_SOCKET=../none", "status .").failed(1, &["no daemon is listening", "NEXUS_SOCKET"]);
     run(65533, "NEXUS_SOCKET=../s", "status .").failed(1, &["permission denied"]);
     assert!(output(run(65533, "NEXUS_SOCKET=../s NEXUS_TOKEN=$(cat ../bob.token)", "whoami")).contains("bob"));

@@ -76,7 +76,7 @@ fn rate_limit(lab: &Lab) -> Check {
     ensure!(failures >= BURST, "only {failures} attempts were allowed");
     let logged = volume.events("--op login-failed")?.len();
     ensure!(logged == failures, "{logged} of {failures} failures are logged");
-    wait_until("a valid token works again", TIMEOUT, || Ok(volume.with_token(&token, "whoami").run()?.code == 0))?;
+    volume.with_token(&token, "whoami").ok()?;
     volume.finish()
 }
 

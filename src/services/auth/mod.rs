@@ -11,6 +11,7 @@ pub mod users;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use crate::agents::store as agents;
 use crate::api::Level;
@@ -58,13 +59,15 @@ impl Auth {
         Auth { db, revision, log, limiter: Default::default(), keys: Default::default(), failures: AtomicU64::new(0) }
     }
 
-    /// Identifies a caller. `source` says where the attempt comes from; one that fails too often has to wait.
+    /// Identifies a caller. `source` says where the attempt comes from. One that fails too often is no longer told why, but
+    /// is not locked out: a gateway such as the MCP server presents the tokens of many clients.
     pub fn authenticate(&self, credential: Credential<'_>, source: &str) -> Result<Caller> {
-        if let Some(wait) = self.limiter.wait(source) {
-            self.failures.fetch_add(1, Ordering::Relaxed);
-            return Err(Error::Denied(format!("too many failed attempts: try again in {} s", wait.as_secs() + 1)));
-        }
-        self.identify(credential).map(|(caller, _)| caller).inspect_err(|error| self.note_failure(error, source))
+        self.identify(credential).map(|(caller, _)| caller).map_err(|error| {
+            let wait = self.limiter.wait(source).filter(|_| matches!(error, Error::Denied(_)));
+            self.note_failure(&error, source);
+            let limited = |wait: Duration| format!("too many failed attempts: try again in {} s", wait.as_secs() + 1);
+            wait.map_or(error, |wait| Error::Denied(limited(wait)))
+        })
     }
 
     /// Counts a refusal, and logs it unless its source has failed too often.

@@ -23,7 +23,8 @@ Examples:
 
 Each file is written under a temporary name and renamed when it is complete. Symbolic links inside
 a directory are copied as links. Nothing is written through a link below the target, and nothing
-replaces a file of another type. Owners and times are not copied.";
+replaces a file of another type. Owners and times are not copied. A file that is replaced keeps
+its mode, but not its own grants, ACL, extended attributes or other names.";
 
 /// Stands for standard input or output.
 const STANDARD_STREAM: &str = "-";

@@ -6,9 +6,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nexus::Fs;
+use nexus_kernel::util::text::printable;
 
-use super::{Access, Failures, cannot, in_nexus};
+use super::{Access, Failures, after_prefix, cannot, in_nexus};
 use crate::cli::CommandResult;
+use crate::cli::rooted::is_relative_to_a_mount;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -36,6 +38,10 @@ pub struct RmArgs {
 
 /// Runs the command.
 pub fn rm(args: &RmArgs) -> CommandResult {
+    if let Some(path) = args.paths.iter().find(|path| after_prefix(path).is_none() && is_relative_to_a_mount(path)) {
+        let path = printable(path);
+        return Err(format!("{path} would count from the root of the view, not from here: give the whole path"));
+    }
     let (fs, mut failures) = (args.access.connect(false)?, Failures::default());
     for path in args.paths.iter().map(|path| in_nexus(path)) {
         match remove(&fs, path, args.recursive) {

@@ -18,7 +18,7 @@ use crate::cli::find::{STEP_TIMEOUT, Volume, unexpected};
 use crate::cli::output::warn;
 use crate::cli::{CommandResult, services};
 use crate::control::{Reply, Request};
-use crate::mount::{ATTACHED_TYPE, BRANCH_TYPE, FS_TYPE, ZONE_TYPE};
+use crate::mount::{ATTACHED_TYPE, BRANCH_TYPE, FS_TYPE, REMOTE_TYPE, ZONE_TYPE};
 
 /// The exit status if `run` itself fails. This and the next two are those of env(1).
 pub const FAILED: u8 = 125;
@@ -69,7 +69,7 @@ pub fn run(args: &RunArgs) -> CommandResult {
     let scope = paths::divide(&rules, &mount.target, &mut sandbox)?;
     sandbox.hide.extend(paths::private_to_nexus()?);
     sandbox.hide.extend(private_to_daemon(&volume)?);
-    sandbox.hide_fs_types = [FS_TYPE, ZONE_TYPE, BRANCH_TYPE, ATTACHED_TYPE].map(str::to_owned).into();
+    sandbox.hide_fs_types = [FS_TYPE, ZONE_TYPE, BRANCH_TYPE, ATTACHED_TYPE, REMOTE_TYPE].map(str::to_owned).into();
     sandbox.fuse = Some(FuseMount { target: mount.target.clone(), fs_type: FS_TYPE.to_owned(), source: mount.source });
     sandbox.working_dirs.extend(std::env::current_dir());
     sandbox.working_dirs.extend(paths_in_volume(&scope, &volume, agent));

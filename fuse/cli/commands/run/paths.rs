@@ -117,6 +117,7 @@ pub fn private_to_nexus() -> Result<Vec<PathBuf>, String> {
     let named = ["NEXUS_SOCKET", "NEXUS_TOKEN_FILE"].into_iter().filter_map(std::env::var_os);
     let named = named.map(PathBuf::from).chain(crate::cli::connect::server_flags().token_file.clone());
     paths.extend(named.filter_map(|path| std::path::absolute(path).ok()));
+    paths.push(crate::remote::ROOT_SOCKETS.into());
     for root in [true, false] {
         let environment = Environment { root, ..Environment::of_process() };
         paths.extend(environment.volumes());

@@ -44,4 +44,9 @@ scenario(async () => {
   assert.match(await setup.fails('snapshot', { path: '/other' }), /64 snapshots/);
   await setup.ok('delete_snapshot', { name: '1' });
   await setup.ok('snapshot', { path: '/other' });
+
+  // Nobody inherits the snapshots of a removed agent.
+  await reader.ok('snapshot', { path: '/app', name: 'left' });
+  owner('agent', 'rm', 'reader');
+  assert.match(refusal([...REMOTE, 'agent', 'add', 'reader', '--read', '/app'], env), /still has snapshots/);
 });

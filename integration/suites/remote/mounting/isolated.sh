@@ -41,6 +41,14 @@ background() {
     prints "already" nexus-fuse mount mnt --server "$SERVER" --token-file "$TOKEN"
     nexus-fuse status
     prints user:bob env --chdir mnt nexus-fuse whoami
+    # A path must never be taken for one nearer to the root.
+    mkdir -p mnt/dir/sub bound
+    mount --bind mnt/dir bound
+    nexus-fuse agent add bound --read bound/sub
+    umount bound
+    prints /dir/sub env --chdir mnt nexus-fuse agent show bound
+    fails env --chdir mnt/dir nexus-fuse --server "$SERVER" --token-file "$TOKEN" agent add wide --read .
+    prints "root of the view" env --chdir mnt/dir nexus-fuse --server "$SERVER" --token-file "$TOKEN" rm made
     nexus-fuse mount mnt -o remount,ro
     fails touch mnt/other
     nexus-fuse mount mnt -o remount,rw
@@ -57,7 +65,7 @@ fstab() {
     sbin=$(readlink -f /sbin)
     mount -t overlay none -o "lowerdir=$sbin,upperdir=over/up,workdir=over/work" "$sbin"
     ln -sf "$work/bin/nexus-fuse" /sbin/mount.fuse.nexus
-    # Without a token, the address must not be taken for the name of a new volume.
+    # An option of remote mounts makes the source an address, even without a token.
     prints token mount -t fuse.nexus -o server_timeout=30 "$SERVER" "$work/mnt"
     echo "$SERVER $work/mnt fuse.nexus token_file=$TOKEN,server_timeout=30,_netdev 0 0" >fstab
     mount --fstab fstab --all
