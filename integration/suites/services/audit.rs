@@ -150,7 +150,16 @@ fn killed(lab: &Lab) -> Check {
         let found = tree::read(&volume.root.path("team"))?.into_iter().filter(|(name, _)| !name.is_empty());
         let found: BTreeMap<String, bool> =
             found.map(|(name, entry)| (format!("team/{}", String::from_utf8_lossy(&name)), entry.size > 0)).collect();
-        if let Some(path) = logged.keys().chain(found.keys()).find(|path| logged.get(*path) != found.get(*path)) {
+        // The event of a write comes just before it, so the kill can fall between them in a worker's newest file.
+        let is_cut_off = |path: &String| {
+            let is_newer = |other: &String| {
+                other.rsplit_once('/').map(|(dir, _)| dir) == path.rsplit_once('/').map(|(dir, _)| dir)
+                    && (other.len(), other) > (path.len(), path)
+            };
+            (logged.get(path), found.get(path)) == (Some(&true), Some(&false)) && !found.keys().any(is_newer)
+        };
+        let differs = |path: &&String| logged.get(*path) != found.get(*path) && !is_cut_off(path);
+        if let Some(path) = logged.keys().chain(found.keys()).find(differs) {
             fail!("seed {seed}: {path} is {:?} in the log, and {:?} in the tree", logged.get(path), found.get(path));
         }
         bob = volume.view("bob")?;

@@ -54,7 +54,7 @@ fn outage(lab: &Lab, begin: Step<Postgres>, end: Step<Postgres>) -> Check {
     fails_with(Errno::ACCESS, bob.open("secret"))?;
     fails_with(Errno::ACCESS, file.write(b"late"))?;
     volume.root.create(&["team/meanwhile"])?;
-    volume.ok("status")?;
+    volume.ok("status .")?;
     volume.refuses("user add eve", "record store")?;
 
     end(&mut server)?;

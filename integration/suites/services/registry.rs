@@ -35,7 +35,7 @@ fn has_loaded(volume: &Volume, expected: &[&str]) -> Check {
 fn no_database(lab: &Lab) -> Check {
     let mut volume = Volume::new(lab)?;
     volume.root.create(&["dir/file"])?;
-    volume.all(&["status", "metrics", "snapshot create dir"])?;
+    volume.all(&["status .", "metrics .", "snapshot create dir"])?;
     volume.prints("whoami", &["owner", "admin"])?;
     has_loaded(&volume, &[])?;
     volume.restart()?;

@@ -32,7 +32,7 @@ fn on_stores(lab: &Lab, records: &str, cache: &str) -> Check {
     story(&mut volume)?;
     let has_file = volume.mount.data().join("services/records.db").exists();
     ensure!(has_file == postgres.is_none(), "with {records}, it is {has_file} that records.db exists");
-    let shown = volume.mount.log()? + &volume.ok("log")? + &volume.ok("status")?;
+    let shown = volume.mount.log()? + &volume.ok("log")? + &volume.ok("status .")?;
     ensure!(!shown.contains(Postgres::PASSWORD) && !shown.contains(Valkey::PASSWORD), "a password is shown: {shown}");
     volume.finish()
 }

@@ -195,7 +195,7 @@ fn owners_commands(lab: &Lab) -> Check {
     volume.view("agent:stopped")?;
     volume.all(&[
         "agent suspend stopped",
-        "status",
+        "status .",
         "flush",
         "du --cached private",
         "snapshot create private saved",
