@@ -164,3 +164,18 @@ fn a_lock_that_was_interrupted_during_an_outage_does_not_undo_its_retry() {
     client.fsync(CTX, file, handle, false).unwrap();
     assert!(is_locked());
 }
+
+#[test]
+fn closes_share_one_timeout_and_reach_the_server_later() {
+    let hub = Hub::new();
+    let timeout = Duration::from_secs(2);
+    let (client, proxy) = hub.proxied_client_with(&ConnectOptions { timeout, ..Default::default() });
+    let files: Vec<_> = (0..20).map(|number| create(&client, &number.to_string())).collect();
+    proxy.close(true);
+    wait_until(|| client.state().problem.is_some());
+    let start = std::time::Instant::now();
+    files.iter().for_each(|file| assert!(matches!(close(&client, *file), Err(Error::Unavailable(_)))));
+    assert!(start.elapsed() < timeout * 15);
+    proxy.close(false);
+    wait_until(|| hub.server.clients()[0].handles == 0);
+}

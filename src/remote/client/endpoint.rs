@@ -216,10 +216,10 @@ impl Dialer {
         };
         let problem = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
             Some(rustls::Error::InvalidCertificate(_)) if tls::is_pinned(token) => {
-                "it is not the one that the token pins. Is the token for another server?".to_owned()
+                "it is not the one that the token pins. Is the token cut off, or for another server?".to_owned()
             }
             Some(cause @ rustls::Error::InvalidCertificate(_)) => {
-                format!("{cause}. Use a token with a pin, or name the certificate's authority")
+                format!("{cause}. The token has no pin: check that it is complete, or name the certificate's authority")
             }
             _ => return Err(ConnectError::unreachable(name, format!("the TLS handshake failed: {error}"))),
         };

@@ -85,7 +85,8 @@ impl Link {
             }
             let is_cancelled = ctx.is_cancelled();
             let mut state = self.state();
-            state.check_outage(start, self.timeout)?;
+            // An exiting process closes its files one after another, and cannot be interrupted.
+            state.check_outage((!state.is_close(pending.sequence)).then_some(start), self.timeout)?;
             // Only the server knows whether a lock was granted first.
             if is_cancelled && !state.cancel(pending.sequence) {
                 return Err(Error::Interrupted);
@@ -109,7 +110,7 @@ impl Link {
     pub fn state_for_writing(&self, ctx: &RequestContext) -> Result<MutexGuard<'_, State>> {
         let (start, mut state) = (Instant::now(), self.state());
         while state.writes.is_congested() {
-            state.check_outage(start, self.timeout)?;
+            state.check_outage(Some(start), self.timeout)?;
             let is_idle = self.shared.progress.wait_for(&mut state, POLL_INTERVAL).timed_out();
             if is_idle && MutexGuard::unlocked(&mut state, || ctx.is_cancelled()) {
                 return Err(Error::Interrupted);

@@ -311,12 +311,18 @@ impl State {
         self.handles.all_changed();
     }
 
-    /// Fails if a call that began at `start` should stop waiting for a connection.
-    pub fn check_outage(&self, start: Instant, timeout: Duration) -> Result<()> {
+    /// Whether a call closes a descriptor.
+    pub fn is_close(&self, sequence: u64) -> bool {
+        self.calls.get(&sequence).is_some_and(|call| matches!(call.request.operation, Some(Operation::Flush(_))))
+    }
+
+    /// Fails if a call that began at `start` should stop waiting for a connection. Without a start, the timeout counts
+    /// from the beginning of the outage.
+    pub fn check_outage(&self, start: Option<Instant>, timeout: Duration) -> Result<()> {
         match &self.outage {
             _ if self.is_closed => Err(Error::Unavailable("the connection to the server is closed".to_owned())),
             Some((_, error)) if error.kind == ConnectErrorKind::Refused => Err(Error::AccessDenied),
-            Some((since, error)) if start.max(*since).elapsed() >= timeout => {
+            Some((since, error)) if start.unwrap_or(*since).max(*since).elapsed() >= timeout => {
                 Err(Error::Unavailable(error.to_string()))
             }
             _ => Ok(()),
