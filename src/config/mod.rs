@@ -35,6 +35,7 @@
 //! Values are parsed by [`input`]. A relative path in the file is relative to the file's directory.
 
 mod codec;
+mod composition;
 mod distro;
 mod drivers;
 mod environment;
@@ -48,7 +49,8 @@ mod units;
 mod values;
 
 pub use codec::{Codec, KeyCommand, KeySource, KeyUse, compression_name, parse_compression};
-pub use distro::{Composition, Distro, ServiceList};
+pub use composition::Composition;
+pub use distro::{Distro, ServiceList};
 pub use drivers::{Drivers, MetastoreKind, ObjectStoreKind};
 pub use environment::Environment;
 pub use limits::{Count, LimitsChange, Rate};
