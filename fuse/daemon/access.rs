@@ -64,14 +64,18 @@ impl<'a> Access<'a> {
         Access { volume, caller, readable: RefCell::default(), zones: RefCell::default() }
     }
 
-    /// Fails unless the caller has the level for a request, and the rights on the files that it is about.
-    pub fn check(&self, request: &Request, naming: Naming<'_>, served: Option<&Served>) -> Result<(), String> {
+    /// Fails unless the caller has the level for a request. No path has to be resolved for this.
+    pub fn check_level(&self, request: &Request) -> Result<(), String> {
         match (self.below_operator(), request) {
             (Some(principal), Request::Snapshots { ask }) if own::covers(principal, ask) => {
-                own::check_limits(self.volume, principal, ask)?;
+                own::check_limits(self.volume, principal, ask)
             }
-            _ => check_level(self.caller, request)?,
+            _ => check_level(self.caller, request),
         }
+    }
+
+    /// Fails unless the caller has the rights on the files that a request is about.
+    pub fn check_rights(&self, request: &Request, naming: Naming<'_>, served: Option<&Served>) -> Result<(), String> {
         if self.caller.is_admin() {
             return Ok(());
         }

@@ -354,7 +354,8 @@ impl DaemonHandler {
     ) -> Result<Reply, String> {
         let (access, services) = (Access::new(&self.volume, caller), self.volume.service_manager());
         let served = Some(&*self.mounts.served);
-        let allowed = self.resolve_paths(caller, &mut request).and_then(|()| access.check(&request, naming, served));
+        let allowed = access.check_level(&request).and_then(|()| self.resolve_paths(caller, &mut request));
+        let allowed = allowed.and_then(|()| access.check_rights(&request, naming, served));
         allowed.inspect_err(|refusal| services.record_command(caller, &request.describe(), Some(refusal)))?;
         let mut description = request.is_recorded().then(|| request.describe());
         // Once the mounts are gone, the event log closes.
