@@ -17,7 +17,7 @@ const WITHIN: f64 = 0.1;
 
 /// The cases of this module.
 pub fn cases() -> Vec<Case> {
-    vec![Case::new("rate limits are enforced, changed while mounted, and persisted", rates).alone()]
+    vec![Case::new("rate limits are enforced, changed while mounted, and persisted", rates).long().alone()]
 }
 
 fn set(lab: &Lab, far: &RemoteVolume, arguments: &[&str]) -> Check<String> {

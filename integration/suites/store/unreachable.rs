@@ -23,12 +23,12 @@ const PROMPT: Duration = Duration::from_secs(25);
 /// The cases of this module.
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("a store that is unreachable at mount is reported promptly", mounting).alone(),
+        Case::new("a store that is unreachable at mount is reported promptly", mounting).long().alone(),
         Case::new("a key command that hangs is killed", key_command),
         Case::new("an added store has its own credentials, and missing ones are reported", credentials),
         Case::new("expired credentials are refreshed without a remount", renewed),
-        Case::new("umount --wait waits for all uploads", unmounting),
-        Case::new("store counters appear in status and metrics", counters),
+        Case::new("umount --wait waits for all uploads", unmounting).long(),
+        Case::new("store counters appear in status and metrics", counters).long(),
     ]
 }
 
