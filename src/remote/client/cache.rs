@@ -13,8 +13,8 @@ use crate::wire::{self, MAX_GRANTED_FILES, pb};
 pub const DIRECTORY_TTL: Duration = Duration::from_millis(10);
 /// How long Linux may really do so, because it counts in ticks.
 const DIRECTORY_TTL_ROUNDED: Duration = Duration::from_millis(40);
-/// How long a thread has to repeat a call that was refused for its path.
-const RETRY_TIME: Duration = Duration::from_secs(2);
+/// How many lookups the retry of a refused call may take. A limit in time would run out during an outage.
+const RETRY_LOOKUPS: u32 = 128;
 /// The most cached names of one file.
 const MAX_NAMES: usize = 8;
 /// The most threads whose walks are remembered.
@@ -34,8 +34,9 @@ struct Node {
 enum Walk {
     /// It has used cached names since this count of moves.
     Since(u64),
-    /// Its call was refused at this time. Linux repeats a call only once, so the retry must not be refused.
-    Retry(Instant),
+    /// Its call was refused, and it has this many lookups left. Linux repeats a call only once, so the retry must not be
+    /// refused.
+    Retry(u32),
 }
 
 #[derive(Default)]
@@ -145,8 +146,13 @@ impl Cache {
 
     /// Resolves a name for a thread. The absence of a name is never cached, so that an open finds every new file.
     pub fn lookup(&mut self, thread: u64, dir: FileId, name: &Bytes) -> Option<Attr> {
-        if self.is_retrying(thread) {
-            return None;
+        match self.walks.get_mut(&thread) {
+            Some(Walk::Retry(0)) => drop(self.walks.remove(&thread)),
+            Some(Walk::Retry(left)) => {
+                *left -= 1;
+                return None;
+            }
+            _ => {}
         }
         let attr = self.attr(if name == "." { dir } else { *self.names.get(&(dir, name.clone()))? })?;
         if !self.walks.contains_key(&thread) {
@@ -156,14 +162,10 @@ impl Cache {
         Some(attr)
     }
 
-    fn is_retrying(&mut self, thread: u64) -> bool {
-        let Some(Walk::Retry(at)) = self.walks.get(&thread) else { return false };
-        at.elapsed() < RETRY_TIME || self.walks.remove(&thread).is_none()
-    }
-
     /// The value of `Request.resolved_at` for a thread's call. `is_last` means that the call ends its walk.
     pub fn resolved_at(&mut self, thread: u64, is_last: bool) -> Option<u64> {
-        let (is_retrying, latest) = (self.is_retrying(thread), self.moves_known_to_linux());
+        let (is_retrying, latest) =
+            (matches!(self.walks.get(&thread), Some(Walk::Retry(_))), self.moves_known_to_linux());
         let since = if let Some(Walk::Since(since)) = self.walks.get(&thread) { *since } else { latest };
         if is_last {
             self.walks.remove(&thread);
@@ -173,12 +175,16 @@ impl Cache {
 
     /// Records that a thread's call was refused for its path.
     pub fn refused(&mut self, thread: u64) {
-        self.remember(thread, Walk::Retry(Instant::now()));
+        self.remember(thread, Walk::Retry(RETRY_LOOKUPS));
     }
 
     fn remember(&mut self, thread: u64, walk: Walk) {
         if self.walks.len() >= MAX_WALKS {
-            self.walks.retain(|_, walk| matches!(walk, Walk::Retry(at) if at.elapsed() < RETRY_TIME));
+            // Retries go last. They pile up only from threads that have ended.
+            self.walks.retain(|_, walk| matches!(walk, Walk::Retry(_)));
+            if self.walks.len() >= MAX_WALKS / 2 {
+                self.walks.clear();
+            }
         }
         self.walks.insert(thread, walk);
     }
