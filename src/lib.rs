@@ -32,7 +32,7 @@
 //!
 //! # Features
 //!
-//! All are on by default. Without them the crate has no async runtime, and [`Fs::open`] keeps to 16 MiB of memory. A
+//! All are on by default. Without them the crate has no async runtime, and [`Fs::open`] aims at 16 MiB of memory. A
 //! build without `cloud` or `cluster` refuses to open a volume that needs it.
 //!
 //! - `cloud`: stores outside the data directory (S3, Google Cloud Storage, Azure, `file://`, `memory://`), metadata

@@ -12,7 +12,8 @@ use nexus_harness::tool::Tool;
 use serde_json::Value;
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-const LIMIT_KIB: u64 = 16 << 10;
+/// Each step with its limit in KiB. Removing everything is one of the exceptions that the guide lists.
+const STEPS: [(&str, u64); 3] = [("fill", 16 << 10), ("crash", 16 << 10), ("empty", 32 << 10)];
 
 pub fn cases() -> Vec<Case> {
     let is_checkout = |_: &Lab| match Path::new(REPOSITORY).join(".git").exists() {
@@ -43,10 +44,10 @@ fn run(lab: &Lab) -> Check {
     ensure!(warnings.is_empty(), "{}", warnings.concat());
 
     let data = scratch.path().join("data");
-    for step in ["fill", "crash", "empty"] {
+    for (step, limit_kib) in STEPS {
         let output = Tool::new(package.join("target/debug/minimal")).arg(&data).arg(step).timeout_s(1800).ok()?;
         println!("{step}: peak of {} KiB", output.trim());
-        ensure!(output.trim().parse().is_ok_and(|kib: u64| kib <= LIMIT_KIB), "{step} used {} KiB", output.trim());
+        ensure!(output.trim().parse().is_ok_and(|kib: u64| kib <= limit_kib), "{step} used {} KiB", output.trim());
     }
     lab.mount_on(&data, &scratch)?.fsck()
 }
