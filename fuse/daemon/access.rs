@@ -106,7 +106,7 @@ impl<'a> Access<'a> {
                 allowed.ok_or_else(|| denial(format!("there is no zone {name:?} that you may share")))
             }
             (Request::Snapshots { ask }, Some(served)) => {
-                // Whoever may take a snapshot of its own may also remove it.
+                // Removing an own snapshot needs the same right as taking it.
                 let removes_own = self.below_operator().is_some() && matches!(ask, SnapshotRequest::Remove { .. });
                 let require = |dir, action| self.require(dir, if removes_own { Action::Read } else { action });
                 snapshots::check_rights(served, ask, &require).map_err(denial)

@@ -192,7 +192,7 @@ impl Client {
         Ok(Client { handler, login, principal: principal.unwrap_or_else(|| "owner".to_owned()) })
     }
 
-    /// Who the client is now, and the revision of its rights.
+    /// Returns the client's current identity and the revision of its rights.
     fn identify(&self) -> Result<(Caller, u64), Refusal> {
         let Some(login) = &self.login else { return Ok((Caller::OWNER, 0)) };
         let (caller, revision) = login.check().map_err(refusal)?;

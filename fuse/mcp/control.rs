@@ -64,7 +64,7 @@ pub struct LogEvent {
     pub seq: u64,
     /// When it happened, in seconds since the Unix epoch.
     pub time_sec: i64,
-    /// Who did it.
+    /// The principal that caused the event.
     pub principal: String,
     /// The operation.
     pub operation: String,

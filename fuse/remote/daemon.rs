@@ -56,7 +56,7 @@ pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> Result<(), String> {
 }
 
 fn with_defaults(mut options: MountOptions) -> MountOptions {
-    // Whoever controls the server must not become root on its clients.
+    // A compromised server must not be able to gain root on its clients.
     options.nosuid.get_or_insert(true);
     options.nodev.get_or_insert(true);
     if matches!(options.transport, None | Some(Choice::Auto)) {

@@ -57,7 +57,7 @@ impl Relay {
         if line == INFO_REQUEST {
             return send(&serde_json::to_vec(&(self.info)())?);
         }
-        // Whoever presents a token means to act with its rights, not with the mount's.
+        // A caller that presents a token expects that token's rights, not the mount's.
         if serde_json::from_slice::<Value>(&line).is_ok_and(|line| line.get("token").is_some_and(Value::is_string)) {
             return refuse("a remote mount sends requests with its own token: to use another, give --server too");
         }

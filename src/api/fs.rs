@@ -39,8 +39,9 @@ impl Fs {
     /// Opens the volume in a data directory, or creates it if the directory is missing or empty. Fails with
     /// [`io::ErrorKind::ResourceBusy`] if the volume is mounted or open elsewhere.
     ///
-    /// The memory limit is 256 MiB, or 16 MiB without the `cloud`, `cluster` and `services` features. For other
-    /// settings, open the volume with a [`VolumeBuilder`] and pass it to [`Fs::from`].
+    /// The memory limit is 256 MiB, or 16 MiB without the `cloud`, `cluster` and `services` features. Removing
+    /// many files can exceed it. For other settings, open the volume with a [`VolumeBuilder`] and pass it to
+    /// [`Fs::from`].
     pub fn open(data_dir: impl AsRef<Path>) -> io::Result<Fs> {
         Ok(Fs::from(VolumeBuilder::new(data_dir.as_ref())?.memory_limit(MEMORY_BYTES).open()?))
     }

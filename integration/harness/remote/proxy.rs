@@ -10,7 +10,7 @@ use crate::failure::Check;
 
 /// The most bytes that are read at a time.
 const PIECE_BYTES: usize = 256 << 10;
-/// The most pieces that are on their way in one direction of a connection.
+/// The most chunks in flight in one direction of a connection.
 const MAX_PIECES: usize = 1024;
 
 /// The state of the network.

@@ -1,4 +1,4 @@
-//! [`Limiter`]: makes a source wait after too many failed attempts.
+//! [`Limiter`]: limits how many failed attempts of one source are logged and explained.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
