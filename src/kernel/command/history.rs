@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::SmallBytes;
 use crate::ids::{BranchId, Ino, SnapshotId, StoreId};
-use crate::model::{BlobSlice, Branch, Extent, Hold, Inode, Schedule, SnapshotKind};
+use crate::model::{Attempt, BlobSlice, Branch, Extent, Hold, Inode, Schedule, SnapshotKind};
 use crate::ports::clock::Timestamp;
 
 /// The command version that introduced snapshots and branches.
@@ -43,6 +43,10 @@ pub enum HistoryOp {
     RunStaged { id: StagingId, pieces: Vec<BlobSlice> },
     /// Deletes a staged command.
     DiscardStaged { id: StagingId },
+    /// Raises the mark of a job. Fails with `Exists` if an attempt has merged, and with `Conflict` if the mark is higher.
+    SetAttempt(Attempt),
+    /// Deletes the marks of jobs.
+    ForgetJobs { jobs: Vec<u64> },
 }
 
 /// Identifies a staged command.
@@ -112,6 +116,8 @@ pub struct Patch {
     pub now: Timestamp,
     /// The detail of its entries in the journal, such as `merge NAME`.
     pub reason: String,
+    /// The mark that a job must have. The patch changes it to say that the attempt has merged.
+    pub completes: Option<Attempt>,
 }
 
 /// A directory entry in a [`Patch`].
@@ -174,6 +180,7 @@ impl HistoryOp {
             HistoryOp::RemoveSnapshot { .. }
             | HistoryOp::Prune { .. }
             | HistoryOp::SweepBranch { .. }
+            | HistoryOp::ForgetJobs { .. }
             | HistoryOp::DiscardStaged { .. } => true,
             HistoryOp::SetHold { held, .. } => !held,
             HistoryOp::SetSchedule { schedule, .. } => schedule.is_none(),

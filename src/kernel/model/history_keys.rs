@@ -35,7 +35,7 @@ pub const OVERLAY: u8 = 11;
 pub const STAGED: u8 = 12;
 /// `<directory>` to [`Schedule`](super::Schedule).
 pub const SCHEDULE: u8 = 13;
-/// The change journal; see [`JournalState`](super::JournalState).
+/// What services keep in a zone: the [journal](super::JournalState), and the [marks of jobs](super::Attempt).
 pub const JOURNAL: u8 = 14;
 /// All these keys start with a byte below this one.
 pub const END: u8 = 16;

@@ -1,6 +1,7 @@
 //! The metadata model: the records in each table, their keys and their encoding.
 
 mod acl;
+mod attempt;
 mod blob;
 mod codec;
 mod dentry;
@@ -23,6 +24,7 @@ mod usage;
 #[doc(hidden)]
 pub use crate::compat::model::*;
 pub use acl::{Acl, AclEntry, AclTag, XATTR_ACL_ACCESS, XATTR_ACL_DEFAULT};
+pub use attempt::{Attempt, AttemptState};
 pub use blob::{Blob, BlobState};
 pub use codec::{decode, encode};
 pub use dentry::{Dentry, SLOT_BITS, name_hash};

@@ -144,6 +144,19 @@ impl SnapshotManager {
         Some((info.name, info.parent?.path))
     }
 
+    /// Durably changes the marks of jobs in a zone.
+    #[cfg(feature = "services")]
+    pub(in crate::volume) fn change_marks(&self, zone: nexus_kernel::ZoneIndex, op: HistoryOp) -> KernelResult<()> {
+        let timeline = self.catalog.timeline_of(FileId::new(zone, nexus_kernel::Ino::ROOT));
+        let timeline = timeline.map_err(|_| KernelError::Stale)?;
+        if matches!(op, HistoryOp::SetAttempt(_)) && !timeline.zone.is_replicated() {
+            self.catalog.engine.dir.format().allow_history()?;
+        }
+        let changed = self.catalog.propose(&timeline, op);
+        // A refusal is acted on too, so the mark that caused it must be durable.
+        timeline.zone.sync().and(changed).map(drop)
+    }
+
     fn branch_info(&self, record: Branch) -> KernelResult<BranchInfo> {
         let base = self.base_of(&record)?;
         let parent =

@@ -25,8 +25,8 @@ use crate::error::{Error, Result};
 
 pub use branches::OpenBranch;
 pub use changes::{
-    ChangeStatus, Conflict, ConflictKind, Diff, DiffRequest, MAX_TEXT_BYTES, MergeOptions, MergeReport, PathChange,
-    PathFilter, RestoreReport, Side, Touched, UndoReport, UndoRequest,
+    ChangeStatus, Conflict, ConflictKind, Diff, DiffRequest, MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport,
+    PathChange, PathFilter, RestoreReport, Side, Touched, UndoReport, UndoRequest,
 };
 pub use types::{BranchInfo, FrontEnd, Place, Schedule, Selector, SnapshotInfo};
 

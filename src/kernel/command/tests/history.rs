@@ -54,6 +54,7 @@ fn commands_v12() -> Vec<Command> {
     };
     let entry = |ino| vec![PatchName { parent: Ino(2), name: text.clone(), ino: Ino(ino) }];
     let records = vec![(1, name("k"), Some(text.clone())), (9, name("l"), None)];
+    let attempt = model::Attempt { job: 7, number: 2, state: model::AttemptState::Running };
     let ops = [
         HistoryOp::CreateSnapshot(new.clone()),
         HistoryOp::RemoveSnapshot { id, force: true },
@@ -84,10 +85,13 @@ fn commands_v12() -> Vec<Command> {
             link: entry(3),
             now: NOW,
             reason: "r".into(),
+            completes: Some(attempt),
         }),
         HistoryOp::Stage { id: staging, number: 1, bytes: text.clone() },
         HistoryOp::RunStaged { id: staging, pieces },
         HistoryOp::DiscardStaged { id: staging },
+        HistoryOp::SetAttempt(model::Attempt { state: model::AttemptState::Revoked, ..attempt }),
+        HistoryOp::ForgetJobs { jobs: vec![7] },
     ];
     let author = model::Author { principal: "agent:a".into(), generation: 2 };
     let note = model::JournalEntry {

@@ -1,5 +1,6 @@
 //! The part of the state machine that keeps snapshots and branches. docs/internals/snapshots.md explains the design.
 
+mod attempts;
 mod branches;
 mod patch;
 pub(super) mod pins;
@@ -40,6 +41,8 @@ pub(super) fn run(txn: &mut Txn<'_>, op: &HistoryOp) -> Result<Outcome> {
         HistoryOp::Stage { id, number, bytes } => staged::stage(txn, *id, *number, bytes),
         HistoryOp::RunStaged { id, .. } => return staged::take(txn, *id).and_then(|op| run(txn, &op)),
         HistoryOp::DiscardStaged { id } => drop(staged::discard(txn, *id)?),
+        HistoryOp::SetAttempt(attempt) => attempts::raise(txn, attempt)?,
+        HistoryOp::ForgetJobs { jobs } => attempts::forget(txn, jobs),
     }
     Ok(Outcome::default())
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::{is_any_detached, snapshots};
+use super::{attempts, is_any_detached, snapshots};
 use crate::command::{Patch, PatchInode, PatchName, Piece};
 use crate::error::{Error, Result};
 use crate::ids::Ino;
@@ -22,6 +22,7 @@ pub(super) fn apply(txn: &mut Txn<'_>, patch: &Patch) -> Result<()> {
     if let Some(source) = patch.source {
         snapshot(txn, source)?.ok_or(Error::Conflict)?;
     }
+    patch.completes.iter().try_for_each(|attempt| attempts::complete(txn, attempt))?;
     let parents = patch.unlink.iter().chain(&patch.link).map(|name| name.parent);
     let changed = parents.chain(patch.inodes.iter().map(|inode| inode.ino));
     if is_any_detached(txn, changed.clone())? {

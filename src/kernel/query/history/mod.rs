@@ -15,7 +15,7 @@ use crate::command::StagingId;
 use crate::error::{Error, Result};
 use crate::ids::{BranchId, Ino, SnapshotId};
 use crate::model::history_keys::{self, BRANCH, CHANGE, HEAD, SCHEDULE, SNAPSHOT, SNAPSHOT_HOME, STAGED};
-use crate::model::{self, Branch, Dentry, HistoryHead, Schedule, Snapshot, keys};
+use crate::model::{self, Attempt, Branch, Dentry, HistoryHead, Schedule, Snapshot, keys};
 use crate::ports::metastore::{Key, MetaRead, Table};
 use crate::ports::zone::Zone;
 use crate::query::scan::pages_between;
@@ -35,6 +35,11 @@ pub fn read<T>(zone: &dyn Zone, mut query: impl FnMut(&dyn MetaRead) -> Result<T
 /// Returns the head, if the zone has ever had a snapshot or stored a branch.
 pub fn head(state: &dyn MetaRead) -> Result<Option<HistoryHead>> {
     record(state, "history head", &[HEAD])
+}
+
+/// Returns the mark of a job.
+pub fn latest_attempt(state: &dyn MetaRead, job: u64) -> Result<Option<Attempt>> {
+    record(state, "job mark", &Attempt::key(job))
 }
 
 /// Returns a snapshot's record.

@@ -23,7 +23,7 @@ mod view;
 
 pub use diff::Diff;
 pub use types::{
-    ChangeStatus, Conflict, ConflictKind, DiffRequest, MergeOptions, MergeReport, PathChange, PathFilter,
+    ChangeStatus, Conflict, ConflictKind, DiffRequest, MergeOptions, MergeOrigin, MergeReport, PathChange, PathFilter,
     RestoreReport, Side, UndoReport, UndoRequest,
 };
 pub use undo::Touched;

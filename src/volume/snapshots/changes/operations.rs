@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use nexus_kernel::command::{HistoryOp, Patch};
 use nexus_kernel::model::{Snapshot, SnapshotKind};
-use nexus_kernel::query::history::changed_inodes;
+use nexus_kernel::query::history::{changed_inodes, latest_attempt, read};
 use nexus_kernel::{Error as KernelError, FileId, Ino, ReadSet, Result as KernelResult, Zone};
 
 use super::delta::{Change, Delta, Purpose};
@@ -16,7 +16,9 @@ use super::memory::Trim;
 use super::path;
 use super::plan::{Goal, Plan, Sides, Staging};
 use super::tree::Tree;
-use super::types::{DiffRequest, MergeOptions, MergeReport, PathFilter, RestoreReport, Side, UndoReport, UndoRequest};
+use super::types::{
+    DiffRequest, MergeOptions, MergeOrigin, MergeReport, PathFilter, RestoreReport, Side, UndoReport, UndoRequest,
+};
 use super::undo::{Footprint, Selection, Undo};
 use super::view::View;
 use crate::error::{Error, Result};
@@ -95,11 +97,16 @@ impl SnapshotManager {
     /// Merges a branch into the directory that it was made from, durably and all or nothing. Conflicts are no error: the
     /// report lists them, and nothing is changed. The branch stays, and a later merge takes only what is new.
     pub fn merge(&self, branch: &str, options: &MergeOptions) -> Result<MergeReport> {
+        self.merge_for(branch, options, &MergeOrigin::default())
+    }
+
+    /// Merges as [`SnapshotManager::merge`] does, on behalf of a principal or a job.
+    pub fn merge_for(&self, branch: &str, options: &MergeOptions, origin: &MergeOrigin) -> Result<MergeReport> {
         let (catalog, action) = (&self.catalog, format!("merge {}", names::subject("branch", branch)));
         let dry_run = || {
             self.retry(&action, || {
                 let fork = self.fork(branch)?;
-                self.try_merge(&Fork { base: fork.base.filter(|_| !options.again), ..fork }, None, options)
+                self.try_merge(&Fork { base: fork.base.filter(|_| !options.again), ..fork }, None, options, origin)
             })
         };
         if options.dry_run {
@@ -118,7 +125,7 @@ impl SnapshotManager {
         fork.base = self.merge_base(&fork.branch, true)?;
         // Programs may go on writing to the branch.
         let theirs = catalog.take_internal(&fork.branch, fork.branch.top, None)?;
-        let report = self.retry(&action, || self.try_merge(&fork, Some(&theirs), options));
+        let report = self.retry(&action, || self.try_merge(&fork, Some(&theirs), options, origin));
         if let Err(error) =
             catalog.propose(&fork.branch, HistoryOp::RemoveSnapshot { id: theirs.point.id, force: false })
         {
@@ -165,9 +172,21 @@ impl SnapshotManager {
     }
 
     /// Plans a merge, and applies it if `theirs`, a snapshot of the branch, is given.
-    fn try_merge(&self, fork: &Fork, theirs: Option<&Snapshot>, options: &MergeOptions) -> Attempt<MergeReport> {
+    fn try_merge(
+        &self,
+        fork: &Fork,
+        theirs: Option<&Snapshot>,
+        options: &MergeOptions,
+        origin: &MergeOrigin,
+    ) -> Attempt<MergeReport> {
         let (parent, is_dry_run) = (&fork.parent, theirs.is_none());
         make_current(parent, !is_dry_run)?;
+        let completes = origin.job.map(|(_, attempt)| attempt);
+        if let Some(attempt) = completes
+            && read(&*parent.zone, |state| latest_attempt(state, attempt.job))? != completes
+        {
+            return Err(Error::setting("cannot merge the job's result", "the attempt has been replaced").into());
+        }
         let home = parent.find_home(fork.start.home, &fork.start.path)?.ok_or_else(|| {
             let dir = format!("directory {}", path::quoted(&path::reported(&fork.start.path)));
             Error::setting(dir, "the branch was made from it, and it has been deleted: restore or create it first")
@@ -185,18 +204,19 @@ impl SnapshotManager {
             resolved: plan.resolved(),
             left_out: delta.left_out.iter().map(|path| path::reported(path)).collect(),
         };
-        if is_dry_run || !report.conflicts.is_empty() || delta.changes.is_empty() {
+        if is_dry_run || !report.conflicts.is_empty() || delta.changes.is_empty() && completes.is_none() {
             return Ok(report);
         }
 
         // Prepared first, so that little can fail once the target has changed.
         let advance = self.plan_advance(&base, &theirs, &delta)?;
         drop(delta);
-        if !plan.is_empty() {
+        if !plan.is_empty() || completes.is_some() {
             let mut staging = Staging::new(&self.catalog.engine.fs, Some(FileId::new(parent.index, home)));
             let patch = plan.patch(&mut staging)?;
             drop(plan);
-            self.apply(parent, Patch { source: Some(fork.start.point.id), reason: "merge".into(), ..patch })?;
+            let reason = origin.job.map_or_else(|| "merge".to_owned(), |(id, _)| format!("merge job {id}"));
+            self.apply(parent, Patch { source: Some(fork.start.point.id), reason, completes, ..patch })?;
         }
         self.record_merge(fork, advance).map_err(|error| {
             self.catalog.error("record the merge, although the files have been merged: run it again", error)

@@ -86,6 +86,15 @@ pub struct MergeOptions {
     pub again: bool,
 }
 
+/// On whose behalf a branch is merged.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MergeOrigin {
+    /// The user or agent. `None` for the volume's owner.
+    pub principal: Option<String>,
+    /// The number of the job whose result this is, and its attempt. The merge fails unless that is the job's mark.
+    pub job: Option<(u64, nexus_kernel::model::Attempt)>,
+}
+
 /// Why two changes cannot be merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConflictKind {

@@ -93,3 +93,27 @@ fn a_large_patch_is_staged_and_leaves_no_parts() {
     run(&zone, HistoryOp::Stage { id, number: 1, bytes }).unwrap();
     assert_eq!(run(&zone, HistoryOp::RunStaged { id, pieces: Vec::new() }), Err(Error::Conflict), "a part is missing");
 }
+
+#[test]
+fn only_the_latest_attempt_of_a_job_merges_and_only_once() {
+    use crate::model::{Attempt, AttemptState::*};
+    let zone = new_zone();
+    let file = create(&zone, Ino::ROOT, "file", NewKind::Regular);
+    let mark = |number, state| Attempt { job: 7, number, state };
+    let raise = |number, state| zone.propose(&HistoryOp::SetAttempt(mark(number, state)).into()).map(drop);
+    let merge = |number: u64, link: &str| {
+        let (link, completes) = (vec![name(Ino::ROOT, link, file)], Some(mark(number, Running)));
+        zone.propose(&HistoryOp::Patch(Patch { link, completes, ..Patch::default() }).into()).map(drop)
+    };
+    assert_eq!(merge(1, "unmarked"), Err(Error::Conflict));
+    raise(1, Running).and_then(|()| raise(1, Revoked)).unwrap();
+    assert_eq!((merge(1, "revoked"), raise(1, Running)), (Err(Error::Conflict), Err(Error::Conflict)));
+    raise(2, Running).and_then(|()| raise(3, Running)).unwrap();
+    assert_eq!(merge(2, "replaced"), Err(Error::Conflict));
+    assert_eq!(merge(3, "file"), Err(Error::Conflict), "a patch that fails leaves the mark");
+    assert_eq!((merge(3, "result"), merge(3, "again")), (Ok(()), Err(Error::Conflict)));
+    assert_eq!((raise(3, Revoked), raise(4, Running)), (Err(Error::Exists), Err(Error::Exists)));
+    assert_eq!(zone.inode(file).unwrap().unwrap().nlink, 2);
+    zone.propose(&HistoryOp::ForgetJobs { jobs: vec![7] }.into()).unwrap();
+    assert_eq!(merge(3, "forgotten"), Err(Error::Conflict));
+}
