@@ -5,6 +5,7 @@
 
 mod args;
 mod commands;
+mod confined;
 mod connect;
 mod find;
 mod help;

@@ -5,6 +5,7 @@
 //! seed or duration.
 
 mod attach;
+mod automation;
 mod clouds;
 mod crash;
 mod fsx;
@@ -63,6 +64,8 @@ pub enum Suite {
     Run,
     /// Users, grants, views, agents, the audit log and undo, on each record and cache store.
     Services,
+    /// Hooks, jobs, triggers, workers, context manifests, search and skills, on each record and cache store.
+    Automation,
     /// Servers and their clients: remote mounts, commands, MCP and distros.
     Remote,
     /// Directories replicated among several daemons.
@@ -95,6 +98,7 @@ impl Suite {
             Suite::Mounts => mounts::cases(),
             Suite::Snapshots => snapshots::cases(),
             Suite::Run => run::cases(),
+            Suite::Automation => automation::cases(lab),
             Suite::Services => services::cases(lab),
             Suite::Remote => remote::cases(lab),
             Suite::Zones => zones::cases(),

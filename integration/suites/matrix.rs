@@ -74,6 +74,7 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Snapshots, &[(Plain, ALL)]),
     (Suite::Run, &[(Plain, ALL)]),
     (Suite::Services, &[(Plain, ALL), (Servers, 0)]),
+    (Suite::Automation, &[(Plain, ALL), (Servers, 0)]),
     (Suite::Remote, &[(Plain, ALL)]),
     (Suite::Programs, &[(Plain, ALL)]),
     (Suite::Limits, &[(Plain, ALL)]),

@@ -6,7 +6,20 @@ use std::str::FromStr;
 use super::input;
 
 /// The built-in services. Each comes after those that it needs.
-const SERVICES: [&str; 7] = ["usage-log", "event-bus", "event-log", "auth", "rebac", "agents", "namespaces"];
+const SERVICES: [&str; 12] = [
+    "usage-log",
+    "event-bus",
+    "event-log",
+    "auth",
+    "rebac",
+    "agents",
+    "namespaces",
+    "hooks",
+    "search",
+    "skills",
+    "context",
+    "scheduler",
+];
 
 /// A named composition of drivers and services.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nexus_kernel::ports::cache_store::{CacheStore, Message};
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 
 use crate::host::Host;
 use crate::registry::{Context, Service};
@@ -24,6 +24,8 @@ const RETRY: Duration = Duration::from_secs(1);
 pub enum Topic {
     Rights,
     Log,
+    /// A job has become ready, has ended, or has been cancelled.
+    Jobs,
 }
 
 /// Counts the changes that this node has heard of.
@@ -38,6 +40,9 @@ pub struct EventBus {
 struct Counts {
     rights: AtomicU64,
     log: AtomicU64,
+    jobs: AtomicU64,
+    waiting: Mutex<()>,
+    changed: Condvar,
 }
 
 impl Counts {
@@ -45,7 +50,14 @@ impl Counts {
         match topic {
             Topic::Rights => &self.rights,
             Topic::Log => &self.log,
+            Topic::Jobs => &self.jobs,
         }
+    }
+
+    fn raise(&self, topic: Topic) {
+        self.of(topic).fetch_add(1, Ordering::SeqCst);
+        let _waiting = self.waiting.lock();
+        self.changed.notify_all();
     }
 }
 
@@ -61,9 +73,20 @@ impl EventBus {
         self.counts.of(topic).load(Ordering::SeqCst)
     }
 
+    /// Waits up to `timeout` for the count to differ from `seen`.
+    pub fn wait(&self, topic: Topic, seen: u64, timeout: Duration) {
+        let (deadline, mut waiting) = (Instant::now() + timeout, self.counts.waiting.lock());
+        while self.count(topic) == seen && !self.counts.changed.wait_until(&mut waiting, deadline).timed_out() {}
+    }
+
+    /// Wakes those who wait on this node.
+    pub fn wake(&self, topic: Topic) {
+        self.counts.raise(topic);
+    }
+
     /// Announces a change that has been committed.
     pub fn signal(&self, topic: Topic) {
-        self.counts.of(topic).fetch_add(1, Ordering::SeqCst);
+        self.counts.raise(topic);
         if self.is_running.load(Ordering::Relaxed)
             && let Err(error) = self.host.cache().publish(CHANNEL, Bytes::from(vec![topic as u8]))
         {
@@ -77,11 +100,12 @@ fn listen(cache: &dyn CacheStore, counts: &Counts, stop: &Stop) {
         while !stop.is_due() {
             let topic = match messages.recv_timeout(POLL) {
                 Ok(message) if *message == [Topic::Log as u8] => Topic::Log,
+                Ok(message) if *message == [Topic::Jobs as u8] => Topic::Jobs,
                 Ok(_) => Topic::Rights,
                 Err(RecvTimeoutError::Timeout) => continue,
                 Err(RecvTimeoutError::Disconnected) => break,
             };
-            counts.of(topic).fetch_add(1, Ordering::SeqCst);
+            counts.raise(topic);
         }
     };
     loop {

@@ -6,6 +6,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nexus_kernel::model::Attempt;
 use nexus_kernel::ports::cache_store::CacheStore;
 use nexus_kernel::ports::record_store::RecordStore;
 use nexus_kernel::query::journal::Touched;
@@ -46,14 +47,32 @@ pub trait Host: Send + Sync {
         changes: &dyn Fn() -> Result<(Touched, Touched)>,
     ) -> Result<Option<Undone>>;
 
-    /// Creates a branch of a directory.
-    fn create_branch(&self, dir: FileId, name: &str) -> Result<()>;
+    /// Creates a branch of a directory, or of one of its snapshots.
+    fn create_branch(&self, dir: FileId, name: &str, snapshot: Option<&str>) -> Result<()>;
+    /// The names of this node's branches.
+    fn branch_names(&self) -> Result<Vec<String>>;
     /// Removes a branch.
     fn remove_branch(&self, name: &str) -> Result<()>;
     /// Opens a branch.
     fn open_branch(&self, name: &str) -> Result<OpenedBranch>;
     /// The name of the branch at an index, and the path of the directory that it was made of, in its zone.
     fn describe_branch(&self, index: ZoneIndex) -> Option<(String, PathBuf)>;
+
+    /// Durably merges the whole branch of a job, given by its number, and marks the attempt as merged in the same change.
+    fn merge_job(&self, branch: &str, principal: Option<&str>, job: (u64, Attempt)) -> Result<Merged>;
+    /// Durably raises the mark of a job. Fails with `Exists` if an attempt has merged, and with `Conflict` if the mark is
+    /// higher.
+    fn set_attempt(&self, zone: ZoneIndex, attempt: Attempt) -> nexus_kernel::Result<()>;
+    /// Deletes the marks of jobs.
+    fn forget_jobs(&self, zone: ZoneIndex, jobs: Vec<u64>) -> nexus_kernel::Result<()>;
+}
+
+/// The result of [`Host::merge_job`].
+pub struct Merged {
+    /// The number of paths that the branch changed.
+    pub changes: u64,
+    /// If there are any, nothing was changed.
+    pub conflicts: Vec<PathBuf>,
 }
 
 /// A branch that is in use.
@@ -108,6 +127,11 @@ impl MountMap {
     pub(crate) fn show(&self, path: &Path) -> RawPath {
         let mut below = self.0.iter().filter_map(|(point, dir)| Some((point, path.strip_prefix(dir).ok()?)));
         RawPath(below.next().map_or_else(|| path.to_owned(), |(point, rest)| point.iter().chain(rest).collect()))
+    }
+
+    /// The mount point by which [`MountMap::show`] reports a path, and the directory that it shows.
+    pub(crate) fn mount_of(&self, path: &Path) -> Option<&(PathBuf, PathBuf)> {
+        self.0.iter().find(|(_, dir)| path.starts_with(dir))
     }
 
     /// Returns a path for a message.

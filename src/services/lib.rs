@@ -14,6 +14,8 @@ pub mod api;
 #[cfg(feature = "builtin")]
 mod auth;
 #[cfg(feature = "builtin")]
+mod context;
+#[cfg(feature = "builtin")]
 mod db;
 #[cfg(feature = "builtin")]
 mod error;
@@ -22,17 +24,33 @@ mod event_bus;
 #[cfg(feature = "builtin")]
 mod event_log;
 #[cfg(feature = "builtin")]
+mod hooks;
+#[cfg(feature = "builtin")]
 mod host;
 #[cfg(feature = "builtin")]
 mod manager;
 #[cfg(feature = "builtin")]
 mod namespaces;
 #[cfg(feature = "builtin")]
+mod parts;
+#[cfg(feature = "builtin")]
+mod pattern;
+#[cfg(feature = "builtin")]
 mod principal;
 #[cfg(feature = "builtin")]
 mod rebac;
 #[cfg(feature = "builtin")]
+mod scheduler;
+#[cfg(feature = "builtin")]
+mod search;
+#[cfg(feature = "builtin")]
+mod skills;
+#[cfg(feature = "builtin")]
+mod tasks;
+#[cfg(feature = "builtin")]
 mod tree;
+#[cfg(feature = "builtin")]
+mod triggers;
 #[cfg(feature = "builtin")]
 mod util;
 
@@ -40,8 +58,9 @@ mod util;
 pub use {
     auth::{Credential, Login},
     error::{Error, Result},
-    host::{Host, MountMap, OpenedBranch, Undone},
+    host::{Host, Merged, MountMap, OpenedBranch, Undone},
     manager::Services,
     namespaces::View,
     principal::Caller,
+    tasks::{Runner, Stream, Watcher},
 };

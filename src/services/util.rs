@@ -11,6 +11,11 @@ pub fn now_sec() -> i64 {
     SystemClock.now().sec
 }
 
+/// Milliseconds since 1970.
+pub fn now_ms() -> i64 {
+    now_ns() / 1_000_000
+}
+
 /// Nanoseconds since 1970.
 pub fn now_ns() -> i64 {
     nanoseconds(SystemClock.now())
@@ -23,6 +28,12 @@ pub fn nanoseconds(time: nexus_kernel::Timestamp) -> i64 {
 pub fn hex(bytes: &[u8]) -> String {
     let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
     digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
+}
+
+/// An unpredictable number.
+pub fn random() -> crate::Result<u64> {
+    let bytes = ring::rand::generate(&ring::rand::SystemRandom::new());
+    bytes.map(|bytes| u64::from_be_bytes(bytes.expose())).map_err(|_| crate::error::invalid!("cannot get random bytes"))
 }
 
 /// A thread that is told to stop, and waited for, when this is dropped.

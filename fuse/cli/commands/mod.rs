@@ -6,6 +6,7 @@ mod attach;
 mod branch;
 mod completions;
 mod config;
+mod context;
 mod detach;
 mod diff;
 mod du;
@@ -14,7 +15,10 @@ mod files;
 mod flush;
 mod fsck;
 mod gc;
+mod hook;
 mod identity;
+mod index;
+mod job;
 mod join;
 mod log;
 mod man;
@@ -28,21 +32,26 @@ mod rebac;
 mod restore;
 mod run;
 mod scrub;
+mod search;
 mod serve;
 mod service;
 mod share;
+mod skill;
 mod snapshot;
 mod status;
 mod store;
+mod trigger;
 pub mod umount;
 mod undo;
 mod warmup;
+mod worker;
 pub mod zone;
 
 use std::path::Path;
 
 use clap::Subcommand;
 
+pub use self::run::Variable;
 use super::help::Groups;
 use super::{CommandResult, connect, find};
 
@@ -55,6 +64,8 @@ pub const GROUPS: Groups = &[
     ("Servers and clients", &["serve", "mcp", "ls", "cat", "cp", "rm"]),
     ("Snapshots and branches", &["snapshot", "branch", "diff", "merge"]),
     ("Agents and auditing", &["run", "agent", "log", "undo"]),
+    ("Hooks and jobs", &["hook", "job", "trigger", "worker"]),
+    ("Context and skills", &["context", "index", "search", "skill"]),
     ("Identity", &["user", "group", "token", "oidc", "whoami"]),
     ("Access control", &["grant", "revoke", "grants", "why", "rebac"]),
     ("Object storage", &["store", "place", "migrate", "flush", "attach", "detach"]),
@@ -88,6 +99,14 @@ pub enum Command {
     Agent(agent::AgentArgs),
     Log(log::LogArgs),
     Undo(undo::UndoArgs),
+    Hook(Box<hook::HookArgs>),
+    Job(Box<job::JobArgs>),
+    Trigger(Box<trigger::TriggerArgs>),
+    Worker(Box<worker::WorkerArgs>),
+    Context(Box<context::ContextArgs>),
+    Index(Box<index::IndexArgs>),
+    Search(Box<search::SearchArgs>),
+    Skill(Box<skill::SkillArgs>),
     User(identity::user::UserArgs),
     Group(identity::group::GroupArgs),
     Token(identity::token::TokenArgs),
@@ -142,6 +161,14 @@ impl Command {
             Command::Agent(args) => agent::run(args),
             Command::Log(args) => log::run(args),
             Command::Undo(args) => undo::run(args),
+            Command::Hook(args) => hook::run(args),
+            Command::Job(args) => job::run(args),
+            Command::Trigger(args) => trigger::run(args),
+            Command::Worker(args) => worker::run(args),
+            Command::Context(args) => context::run(args),
+            Command::Index(args) => index::run(args),
+            Command::Search(args) => search::run(args),
+            Command::Skill(args) => skill::run(args),
             Command::User(args) => identity::user::run(args),
             Command::Group(args) => identity::group::run(args),
             Command::Token(args) => identity::token::run(args),

@@ -4,10 +4,10 @@ mod agents;
 mod audit;
 mod auth;
 mod background;
-mod dir;
+pub(crate) mod dir;
 mod edges;
 mod events;
-mod fixture;
+pub(crate) mod fixture;
 mod model;
 mod nodes;
 mod outages;
@@ -22,7 +22,7 @@ use nexus_harness::case::Case;
 use nexus_harness::lab::Lab;
 
 /// The longest that anything is waited for.
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The cases of this suite.
 pub fn cases(lab: &Lab) -> Vec<Case> {

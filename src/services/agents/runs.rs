@@ -110,7 +110,7 @@ impl Agents {
                 self.checkpoint(*dir, name, run.keep_sec).map(|checkpoint| undoable.checkpoints.push(checkpoint))
             }),
             (Some(branch), Some(dir)) if self.writes_only_in(limits, dir.zone()) => {
-                Ok(self.host.create_branch(*dir, branch)?)
+                Ok(self.host.create_branch(*dir, branch, None)?)
             }
             (Some(_), _) => return Err(invalid!("--branch needs --write paths, all in one zone")),
         };
@@ -234,6 +234,16 @@ impl Agents {
         let mut paths = Vec::from_iter(common.into_values());
         paths.sort();
         paths.iter().map(|path| Ok(self.tree.resolve(path)?.node)).collect()
+    }
+
+    /// Returns the directory that a branch for these limits is made of, or `None` if they allow no change.
+    pub fn branch_dir(&self, limits: &Limits) -> Result<Option<FileId>> {
+        match self.writable_dirs(limits)?.first() {
+            Some(dir) if !self.writes_only_in(limits, dir.zone()) => {
+                Err(invalid!("the command works on a branch, so all --write paths must be in one zone"))
+            }
+            dir => Ok(dir.copied()),
+        }
     }
 
     fn writes_only_in(&self, limits: &Limits, zone: ZoneIndex) -> bool {

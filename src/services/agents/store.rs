@@ -58,6 +58,14 @@ impl Agent {
         self.record.limits.iter().chain(self.record.run.iter().flat_map(|run| &run.limits))
     }
 
+    /// Leaves out the agent's runs, which neither narrow nor fence its jobs. An agent that a run registered keeps the
+    /// limits of its last run, since it has no others.
+    pub fn ignore_runs(&mut self) {
+        let run = self.record.run.take();
+        self.record.limits = self.record.limits.take().or(run.and_then(|run| run.limits));
+        self.record.fence = self.record.fence.saturating_sub(self.record.generation);
+    }
+
     pub fn check_active(&self) -> Result<()> {
         match &self.record {
             Record { is_suspended: true, .. } => Err(Error::Denied(format!("{} is suspended", self.principal()))),

@@ -1,7 +1,14 @@
 //! The requests that the built-in services answer, and their replies. Front ends carry them as JSON.
 
+pub mod context;
+pub mod hooks;
+pub mod jobs;
 mod replies;
 mod requests;
+pub mod search;
+pub mod skills;
+mod tasks;
+pub mod triggers;
 mod types;
 
 pub use replies::{
@@ -9,4 +16,5 @@ pub use replies::{
     TokenInfo, UndoInfo, UserInfo, Verdict, Verification,
 };
 pub use requests::Request;
+pub use tasks::{Blob, Bundle, BundleFile, CommandSpec, Exit, HostUser, Launch, RightsSpec, SkillRef};
 pub use types::{Action, Level, LogFilter, OidcIdentity, OidcProvider, RawPath, Scope, TupleText};

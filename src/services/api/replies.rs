@@ -34,6 +34,12 @@ pub enum Response {
     Events(EventPage),
     Verified(Verification),
     LogSettings(LogSettings),
+    Hooks(Box<super::hooks::HookResponse>),
+    Jobs(Box<super::jobs::JobResponse>),
+    Triggers(Box<super::triggers::TriggerResponse>),
+    Context(Box<super::context::ContextResponse>),
+    Search(Box<super::search::SearchResponse>),
+    Skills(Box<super::skills::SkillResponse>),
 }
 
 /// A service that is loaded or can be.

@@ -105,6 +105,19 @@ pub enum Request {
     VerifyLog,
     /// Changes what is given, and returns [`Response::LogSettings`].
     ConfigureLog { retention_sec: Option<u64>, spool_events: Option<u64> },
+
+    /// Returns [`Response::Hooks`].
+    Hooks { ask: Box<super::hooks::HookRequest> },
+    /// Returns [`Response::Jobs`].
+    Jobs { ask: Box<super::jobs::JobRequest> },
+    /// Returns [`Response::Triggers`].
+    Triggers { ask: Box<super::triggers::TriggerRequest> },
+    /// Returns [`Response::Context`].
+    Context { ask: Box<super::context::ContextRequest> },
+    /// Returns [`Response::Search`].
+    Search { ask: Box<super::search::SearchRequest> },
+    /// Returns [`Response::Skills`].
+    Skills { ask: Box<super::skills::SkillRequest> },
 }
 
 impl Request {
@@ -116,6 +129,12 @@ impl Request {
             Grant { .. } | Revoke { .. } | ListGrants { .. } | Why { .. } | ReadLog { .. } | LogEnd => Level::Agent,
             AddAgent { .. } | ListAgents { .. } | SetSuspended { .. } | RemoveAgent { .. } => Level::Agent,
             Heartbeat { .. } => Level::Agent,
+            Hooks { ask } => ask.level(),
+            Jobs { ask } => ask.level(),
+            Triggers { ask } => ask.level(),
+            Context { ask } => ask.level(),
+            Search { ask } => ask.level(),
+            Skills { ask } => ask.level(),
             ListServices | ListUsers | ListGroups | GetModel | Undo { .. } => Level::Operator,
             // Whoever mounts a run's view chooses the user ids that its requests carry.
             StartRun { .. } | EndRun { .. } => Level::Admin,

@@ -7,7 +7,19 @@ use crate::error::{Result, invalid};
 
 /// The counter that holds the number of the last migration.
 const VERSION: &str = "schema";
-const MIGRATIONS: [fn(&mut Sql<'_>) -> Result<()>; 5] = [event_log, identities, relations, agents, server];
+const MIGRATIONS: [fn(&mut Sql<'_>) -> Result<()>; 11] = [
+    event_log,
+    identities,
+    relations,
+    agents,
+    server,
+    crate::tasks::bundles::create_tables,
+    crate::hooks::create_tables,
+    crate::scheduler::create_tables,
+    crate::triggers::create_tables,
+    crate::search::create_tables,
+    crate::skills::create_tables,
+];
 
 /// Applies the migrations that the database lacks.
 pub(super) fn run(sql: &mut Sql<'_>) -> Result<()> {
@@ -79,7 +91,11 @@ fn server(sql: &mut Sql<'_>) -> Result<()> {
     sql.define(&table("revoked_tokens", [text("id"), bytes("hash"), number("revoked")], &["id"]))
 }
 
-fn table<const N: usize>(name: &'static str, columns: [ColumnDef; N], key: &[&'static str]) -> TableCreateStatement {
+pub fn table<const N: usize>(
+    name: &'static str,
+    columns: [ColumnDef; N],
+    key: &[&'static str],
+) -> TableCreateStatement {
     let (mut table, mut index) = (Table::create(), Index::create());
     for column in columns {
         table.col(column);
@@ -90,14 +106,14 @@ fn table<const N: usize>(name: &'static str, columns: [ColumnDef; N], key: &[&'s
     table.table(name).primary_key(&mut index).take()
 }
 
-fn text(name: &'static str) -> ColumnDef {
+pub fn text(name: &'static str) -> ColumnDef {
     ColumnDef::new(name).text().not_null().take()
 }
 
-fn number(name: &'static str) -> ColumnDef {
+pub fn number(name: &'static str) -> ColumnDef {
     ColumnDef::new(name).big_integer().not_null().take()
 }
 
-fn bytes(name: &'static str) -> ColumnDef {
+pub fn bytes(name: &'static str) -> ColumnDef {
     ColumnDef::new(name).blob().not_null().take()
 }

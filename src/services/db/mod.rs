@@ -1,6 +1,6 @@
 //! [`Db`]: runs `sea-query` statements on the record store, which it opens and migrates on first use.
 
-mod migrations;
+pub mod migrations;
 mod revision;
 mod sql;
 

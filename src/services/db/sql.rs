@@ -66,7 +66,7 @@ impl<'a> Sql<'a> {
         self.execute(&text, &values)
     }
 
-    pub(super) fn define(&mut self, statement: &impl SchemaStatementBuilder) -> Result<()> {
+    pub fn define(&mut self, statement: &impl SchemaStatementBuilder) -> Result<()> {
         let text = match self.dialect {
             Dialect::Sqlite => statement.build(SqliteQueryBuilder),
             Dialect::Postgres => statement.build(PostgresQueryBuilder),

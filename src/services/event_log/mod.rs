@@ -2,6 +2,7 @@
 
 mod chain;
 mod copy;
+mod feed;
 mod read;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,6 +26,7 @@ use crate::tree::{DEFAULT_SPOOL_EVENTS, Tree};
 use crate::util::Worker;
 
 pub use chain::{end, hold, release};
+pub use feed::{Change, Feed, FeedPage};
 pub use read::{Selection, undo_detail};
 
 const DEFAULT_RETENTION_SEC: u64 = 90 * 24 * 3600;

@@ -39,6 +39,12 @@ fn classify(request: &Request) -> (Option<&'static str>, bool) {
         Undo { dry_run, .. } => (Some(Agents::NAME), !dry_run),
         Why { .. } | EndRun { .. } => (Some(Namespaces::NAME), false),
         StartRun { .. } => (Some(Namespaces::NAME), true),
+        Hooks { ask } => (Some(crate::hooks::NAME), ask.describe().1),
+        Jobs { ask } => (Some(crate::scheduler::NAME), ask.describe().1),
+        Triggers { ask } => (Some(crate::scheduler::NAME), ask.describe().1),
+        Context { ask } => (Some(crate::context::NAME), ask.describe().1),
+        Search { ask } => (Some(crate::search::NAME), ask.describe().1),
+        Skills { ask } => (Some(crate::skills::NAME), ask.describe().1),
         ReadLog { .. } | LogEnd | VerifyLog => (Some(EventLog::NAME), false),
         ConfigureLog { retention_sec, spool_events } => {
             (Some(EventLog::NAME), retention_sec.or(*spool_events).is_some())
@@ -48,6 +54,15 @@ fn classify(request: &Request) -> (Option<&'static str>, bool) {
 
 /// Describes a request for the log, as its operation and its arguments. None of them is secret.
 fn describe(request: &Request) -> String {
+    match request {
+        Request::Hooks { ask } => return ask.describe().0,
+        Request::Jobs { ask } => return ask.describe().0,
+        Request::Triggers { ask } => return ask.describe().0,
+        Request::Context { ask } => return ask.describe().0,
+        Request::Search { ask } => return ask.describe().0,
+        Request::Skills { ask } => return ask.describe().0,
+        _ => {}
+    }
     let serde_json::Value::Object(mut fields) = serde_json::to_value(request).unwrap_or_default() else {
         return String::new();
     };
@@ -223,6 +238,14 @@ impl Services {
             Request::ReadLog { filter, after, wait_ms } => {
                 self.read_log(caller, filter, (*after, Duration::from_millis(*wait_ms)), mounts).map(Response::Events)
             }
+            Request::Hooks { ask } => self.answer_hooks(caller, ask, mounts).map(Box::new).map(Response::Hooks),
+            Request::Jobs { ask } => self.answer_jobs(caller, ask, mounts).map(Box::new).map(Response::Jobs),
+            Request::Triggers { ask } => {
+                self.answer_triggers(caller, ask, mounts).map(Box::new).map(Response::Triggers)
+            }
+            Request::Context { ask } => self.answer_context(caller, ask, mounts).map(Box::new).map(Response::Context),
+            Request::Search { ask } => self.answer_search(caller, ask, mounts).map(Box::new).map(Response::Search),
+            Request::Skills { ask } => self.answer_skills(caller, ask, mounts).map(Box::new).map(Response::Skills),
             Request::LogEnd => Ok(Response::Events(EventPage { next: self.log.end()?, ..EventPage::default() })),
             Request::VerifyLog => self.log.verify().map(Response::Verified),
             Request::ConfigureLog { retention_sec, spool_events } => {

@@ -2,7 +2,14 @@
 
 mod access;
 mod clients;
+mod context;
 mod dispatch;
+mod hooks;
+mod jobs;
+mod search;
+mod skills;
+mod tasks;
+mod triggers;
 
 use std::sync::Arc;
 
@@ -12,15 +19,22 @@ use parking_lot::Mutex;
 use crate::agents::Agents;
 use crate::api::{Action, ServiceInfo};
 use crate::auth::{Auth, Credential};
+use crate::context::Contexts;
 use crate::db::{Db, Revision};
 use crate::error::{Error, Result, invalid};
 use crate::event_bus::EventBus;
 use crate::event_log::EventLog;
+use crate::hooks::Hooks;
 use crate::host::Host;
 use crate::namespaces::{Namespaces, View};
+use crate::parts::Parts;
 use crate::principal::{Caller, Principal};
 use crate::rebac::Rebac;
 use crate::registry::{Metric, Service, ServiceRegistry};
+use crate::scheduler::Scheduler;
+use crate::search::Search;
+use crate::skills::Skills;
+use crate::tasks::Tasks;
 use crate::tree::Tree;
 
 /// The built-in services of an open volume. Until one is loaded, they run nothing and store nothing.
@@ -34,6 +48,12 @@ pub struct Services {
     rebac: Arc<Rebac>,
     agents: Arc<Agents>,
     namespaces: Arc<Namespaces>,
+    parts: Parts,
+    hooks: Arc<Hooks>,
+    search: Arc<Search>,
+    skills: Arc<Skills>,
+    contexts: Arc<Contexts>,
+    scheduler: Arc<Scheduler>,
     /// The services to load at the next start. Held while any are loaded or unloaded.
     remembered: Mutex<Vec<String>>,
 }
@@ -49,11 +69,48 @@ impl Services {
         let rebac = Arc::new(Rebac::new(db.clone(), revision.clone(), tree.clone()));
         let agents = Arc::new(Agents::new(host.clone(), db.clone(), revision.clone(), log.clone()));
         let namespaces =
-            Namespaces::new(host.clone(), (db.clone(), revision), (log.clone(), rebac.clone(), agents.clone()));
-        let all: [Arc<dyn Service>; 6] =
+            Namespaces::new(host.clone(), (db.clone(), revision.clone()), (log.clone(), rebac.clone(), agents.clone()));
+        let tasks =
+            Tasks::new(host.clone(), db.clone(), (agents.clone(), namespaces.clone()), Arc::downgrade(&registry));
+        let parts = Parts {
+            host: host.clone(),
+            tree: tree.clone(),
+            db: db.clone(),
+            bus: bus.clone(),
+            revision,
+            log: log.clone(),
+            agents: agents.clone(),
+            namespaces: namespaces.clone(),
+            tasks: Arc::new(tasks),
+        };
+        let (hooks, search, skills) =
+            (Hooks::new(parts.clone()), Search::new(parts.clone()), Skills::new(parts.clone()));
+        let contexts = Contexts::new(parts.clone(), search.clone());
+        let scheduler = Scheduler::new(parts.clone(), contexts.clone(), skills.clone());
+        let access: [Arc<dyn Service>; 6] =
             [bus, log.clone(), auth.clone(), rebac.clone(), agents.clone(), namespaces.clone()];
-        all.into_iter().try_for_each(|service| registry.offer(service))?;
-        Ok(Services { registry, host, tree, db, log, auth, rebac, agents, namespaces, remembered: Mutex::default() })
+        let work: [Arc<dyn Service>; 5] =
+            [hooks.clone(), search.clone(), skills.clone(), contexts.clone(), scheduler.clone()];
+        access.into_iter().chain(work).try_for_each(|service| registry.offer(service))?;
+        let remembered = Mutex::default();
+        Ok(Services {
+            registry,
+            host,
+            tree,
+            db,
+            log,
+            auth,
+            rebac,
+            agents,
+            namespaces,
+            parts,
+            hooks,
+            search,
+            skills,
+            contexts,
+            scheduler,
+            remembered,
+        })
     }
 
     /// Loads the services that were loaded when the volume was last open. One that fails stays remembered.
@@ -75,7 +132,7 @@ impl Services {
         let mut remembered = self.remembered.lock();
         self.require_known(name)?;
         // Building the name index can take long, and the registry is locked while a service starts.
-        if [EventLog::NAME, Auth::NAME, Rebac::NAME, Agents::NAME, Namespaces::NAME].contains(&name) {
+        if self.needs_log(name) {
             self.tree.journal(FileId::ROOT.zone())?;
         }
         let loaded =
@@ -100,6 +157,11 @@ impl Services {
             self.log.stop_journals();
         }
         Ok(gone)
+    }
+
+    fn needs_log(&self, name: &str) -> bool {
+        let service = self.registry.offered().into_iter().find(|service| service.name() == name);
+        name == EventLog::NAME || service.is_some_and(|service| service.needs().iter().any(|name| self.needs_log(name)))
     }
 
     fn require_known(&self, name: &str) -> Result<()> {

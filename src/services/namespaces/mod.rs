@@ -27,12 +27,13 @@ use crate::host::Host;
 use crate::principal::Principal;
 use crate::rebac::Rebac;
 use crate::registry::{Context, Metric, Service, ServiceRegistry};
+use crate::tasks::Task;
 use crate::tree::Tree;
 use crate::util::Worker;
 
 use policy::Policy;
 pub use rules::Rules;
-use session::Session;
+pub use session::Session;
 pub use viewpoint::Viewpoint;
 
 /// The interval between the heartbeats of agents whose run has a view.
@@ -48,8 +49,14 @@ pub struct Namespaces {
     rebac: Arc<Rebac>,
     agents: Arc<Agents>,
     sessions: Mutex<Vec<Weak<Session>>>,
+    extensions: Mutex<Vec<Weak<dyn ViewExtension>>>,
     denials: AtomicU64,
     worker: Mutex<Option<Worker>>,
+}
+
+/// A built-in service that has a layer in every view, also in those that are opened before it is loaded.
+pub trait ViewExtension: Send + Sync {
+    fn layer(self: Arc<Self>, session: &Arc<Session>) -> Option<Box<dyn Layer>>;
 }
 
 /// The view of a user or agent, ready to be served.
@@ -107,6 +114,7 @@ impl Namespaces {
             rebac,
             agents,
             sessions: Mutex::default(),
+            extensions: Mutex::default(),
             denials: AtomicU64::new(0),
             worker: Mutex::default(),
         })
@@ -114,12 +122,26 @@ impl Namespaces {
 
     /// Returns a principal's rights as they are now.
     pub fn viewpoint(&self, principal: &Principal) -> Result<Viewpoint> {
-        let policy = if *principal == Principal::Owner { Policy::unlimited() } else { self.policy(principal)? };
+        let policy = if *principal == Principal::Owner { Policy::unlimited() } else { self.policy(principal, None)? };
         Ok(Viewpoint::new(policy, Tree::new(self.host.clone()), Arc::default()))
     }
 
-    fn policy(&self, principal: &Principal) -> Result<Policy> {
-        Policy::load(&mut self.db.read()?, &self.rebac, principal)
+    /// Returns the rights of a task on the live files, as they are now.
+    pub fn task_viewpoint(&self, task: &Task) -> Result<Viewpoint> {
+        let policy = self.policy(&task.identity.principal()?, Some(task))?;
+        if policy.id != task.identity.id {
+            return Err(task.identity.removed());
+        }
+        policy.agents.iter().try_for_each(store::Agent::check_active)?;
+        Ok(Viewpoint::new(policy, Tree::new(self.host.clone()), Arc::default()))
+    }
+
+    fn policy(&self, principal: &Principal, task: Option<&Task>) -> Result<Policy> {
+        Policy::load(&mut self.db.read()?, &self.rebac, principal, task)
+    }
+
+    pub fn extend_views(&self, extension: Weak<dyn ViewExtension>) {
+        self.extensions.lock().push(extension);
     }
 
     /// Opens the view of a principal, or that of one `run` of an agent.
@@ -127,6 +149,20 @@ impl Namespaces {
         if principal == Principal::Owner {
             return Err(invalid!("the volume's owner has no view: mount it without --as"));
         }
+        self.open_session(principal, (run, None), registry)
+    }
+
+    /// Opens the view of a task.
+    pub fn open_task(self: &Arc<Self>, task: &Task, registry: &ServiceRegistry) -> Result<View> {
+        self.open_session(task.identity.principal()?, (None, Some(task.clone())), registry)
+    }
+
+    fn open_session(
+        self: &Arc<Self>,
+        principal: Principal,
+        purpose: (Option<u64>, Option<Task>),
+        registry: &ServiceRegistry,
+    ) -> Result<View> {
         let (mut layers, mut needs) = (Vec::new(), vec![registry.watch(Namespaces::NAME)]);
         for service in registry.loaded() {
             if let Some(layer) = service.layer(&principal.to_string()) {
@@ -134,7 +170,9 @@ impl Namespaces {
                 layers.push(layer);
             }
         }
-        let session = Arc::new(Session::open(self.clone(), principal, run, needs)?);
+        let session = Arc::new(Session::open(self.clone(), principal, purpose, needs)?);
+        let extensions: Vec<_> = self.extensions.lock().iter().filter_map(Weak::upgrade).collect();
+        layers.extend(extensions.into_iter().filter_map(|extension| extension.layer(&session)));
         let mut sessions = self.sessions.lock();
         sessions.retain(|session| session.strong_count() > 0);
         sessions.push(Arc::downgrade(&session));

@@ -11,6 +11,7 @@ use crate::db::Sql;
 use crate::error::Result;
 use crate::principal::Principal;
 use crate::rebac::{Lineage, Rebac, Relations, Rights};
+use crate::tasks::Task;
 use crate::tree::FileKey;
 
 /// A user's relations, intersected with the limits of each agent from the user down to the principal.
@@ -25,6 +26,9 @@ pub struct Policy {
     /// The anchors of each set of limits, by directory.
     pub scopes: Vec<HashMap<FileKey, Vec<Anchor>>>,
     pub rules: Rules,
+    /// Whether nothing may be changed outside the view's own branch.
+    pub is_confined: bool,
+    pub is_read_only: bool,
 }
 
 /// Everything that a policy knows about one path.
@@ -41,11 +45,15 @@ pub struct Standing {
 }
 
 impl Policy {
-    pub fn load(sql: &mut Sql<'_>, rebac: &Rebac, principal: &Principal) -> Result<Policy> {
-        let agents = match principal {
+    pub fn load(sql: &mut Sql<'_>, rebac: &Rebac, principal: &Principal, task: Option<&Task>) -> Result<Policy> {
+        let mut agents = match principal {
             Principal::Agent(name) => store::chain(sql, name)?,
             _ => Vec::new(),
         };
+        if let Some(agent) = agents.first_mut().filter(|_| task.is_some()) {
+            agent.ignore_runs();
+        }
+        let limits = || agents.iter().flat_map(Agent::limits).chain(task.into_iter().flat_map(|task| &task.limits));
         let user = match agents.last().map_or(principal, |top| &top.owner) {
             Principal::User(name) => Some(users::require(sql, name)?),
             _ => None,
@@ -55,13 +63,15 @@ impl Policy {
             anchors.iter().for_each(|anchor| found.entry(anchor.dir).or_default().push(anchor.clone()));
             found
         };
-        let mut scopes: Vec<_> = agents.iter().flat_map(Agent::limits).map(|limits| by_dir(&limits.anchors)).collect();
+        let mut scopes: Vec<_> = limits().map(|limits| by_dir(&limits.anchors)).collect();
         scopes.extend(agents.iter().filter(|agent| agent.limits().next().is_none()).map(|_| HashMap::new()));
         Ok(Policy {
             principal: principal.clone(),
             id: agents.first().map(|agent| agent.record.id).or(user.as_ref().map(|user| user.id)).unwrap_or(0),
             relations: user.map(|user| rebac.relations(sql, &user.info.name)).transpose()?,
-            rules: Rules::compile(agents.iter().flat_map(Agent::limits).flat_map(|limits| &limits.rules))?,
+            rules: Rules::compile(limits().flat_map(|limits| &limits.rules))?,
+            is_confined: task.is_some_and(|task| task.branch.is_some()) || branch_of(&agents).is_some(),
+            is_read_only: task.is_some_and(|task| task.is_read_only),
             scopes,
             agents,
         })
@@ -70,7 +80,16 @@ impl Policy {
     /// The policy of the volume's owner.
     pub fn unlimited() -> Policy {
         let (principal, rules) = (Principal::Owner, Rules::default());
-        Policy { principal, id: 0, agents: Vec::new(), relations: None, scopes: Vec::new(), rules }
+        Policy {
+            principal,
+            id: 0,
+            agents: Vec::new(),
+            relations: None,
+            scopes: Vec::new(),
+            rules,
+            is_confined: false,
+            is_read_only: false,
+        }
     }
 
     /// Changes whenever the descriptors that are open have to stop working.
@@ -80,7 +99,7 @@ impl Policy {
 
     /// The branch outside which nothing may be changed.
     pub fn branch(&self) -> Option<&str> {
-        self.agents.iter().find_map(|agent| agent.record.run.as_ref()?.branch.as_deref())
+        branch_of(&self.agents)
     }
 
     /// Returns the standing of the volume's root.
@@ -126,6 +145,10 @@ impl Policy {
         let rights = reach.iter().copied().fold(user, Rights::and).and(allowed_by(&rules));
         Standing { lineage, reach, rules, user, rights }
     }
+}
+
+fn branch_of(agents: &[Agent]) -> Option<&str> {
+    agents.iter().find_map(|agent| agent.record.run.as_ref()?.branch.as_deref())
 }
 
 /// The most that the rules leave of any rights.

@@ -14,6 +14,7 @@ use super::viewpoint::{BucketNames, Place, Viewpoint};
 use crate::agents::store::Agent;
 use crate::error::{Error, Result};
 use crate::principal::Principal;
+use crate::tasks::Task;
 use crate::tree::Tree;
 
 /// How long the answers of conditions are used, since they can depend on the time.
@@ -25,8 +26,10 @@ pub struct Session {
     pub author: Author,
     pub tree: Tree,
     pub bucket_names: Arc<BucketNames>,
+    /// What the view was opened for, if a service did that.
+    pub task: Option<Task>,
+    pub principal: Principal,
     service: Arc<Namespaces>,
-    principal: Principal,
     /// The principal's id when the view was opened.
     id: i64,
     /// The generation, if this is the view of a run.
@@ -59,26 +62,31 @@ impl Session {
     pub fn open(
         service: Arc<Namespaces>,
         principal: Principal,
-        run: Option<u64>,
+        (run, task): (Option<u64>, Option<Task>),
         needs: Vec<Weak<()>>,
     ) -> Result<Session> {
         let (mut tree, bucket_names) = (Tree::new(service.host.clone()), Arc::<BucketNames>::default());
-        let (revision, policy) = (service.revision.current()?, service.policy(&principal)?);
+        let (revision, policy) = (service.revision.current()?, service.policy(&principal, task.as_ref())?);
         let own_run = policy.agents.first().and_then(|agent| agent.record.run.as_ref()).filter(|_| run.is_some());
         if run.is_some() && own_run.is_none_or(|run| run.ended.is_some()) {
             return Err(Error::Denied(format!("{principal} has no run in progress")));
         }
-        let branch =
-            own_run.and_then(|run| run.branch.as_ref()).map(|name| service.host.open_branch(name)).transpose()?;
+        if let Some(task) = task.as_ref().filter(|task| task.identity.id != policy.id) {
+            return Err(task.identity.removed());
+        }
+        let branch = task.as_ref().map_or_else(|| own_run?.branch.as_ref(), |task| task.branch.as_ref());
+        let branch = branch.map(|name| service.host.open_branch(name)).transpose()?;
         if let Some(branch) = &branch {
             tree = tree.with_branch(branch.home, branch.root);
             tree.journal(branch.root.zone())?;
         }
-        let unregistered = policy.agents.first().filter(|agent| agent.record.limits.is_none());
+        let unregistered = policy.agents.first().filter(|agent| agent.record.limits.is_none() && task.is_none());
         let generation = run.or(unregistered.map(|agent| agent.record.generation));
         let (id, viewpoint) = (policy.id, Arc::new(Viewpoint::new(policy, tree.clone(), bucket_names.clone())));
+        let author = task.as_ref().and_then(|task| task.author.clone()).unwrap_or_else(|| principal.to_string());
         let session = Session {
-            author: Author { principal: principal.to_string(), generation: run.unwrap_or(0) },
+            task,
+            author: Author { principal: author, generation: run.unwrap_or(0) },
             tree,
             bucket_names,
             service,
@@ -142,7 +150,7 @@ impl Session {
         if let Some(viewpoint) = current.at(revision) {
             return Ok(viewpoint);
         }
-        let policy = self.service.policy(&self.principal)?;
+        let policy = self.service.policy(&self.principal, self.task.as_ref())?;
         let viewpoint = Arc::new(Viewpoint::new(policy, self.tree.clone(), self.bucket_names.clone()));
         *current = Current { revision, loaded: Instant::now(), viewpoint: viewpoint.clone() };
         Ok(viewpoint)

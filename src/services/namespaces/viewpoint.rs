@@ -166,7 +166,8 @@ impl Viewpoint {
 
     /// Keeps an agent that works on a branch from changing anything else.
     fn confine(&self, mut standing: Standing, zone: ZoneIndex) -> Standing {
-        standing.rights.write &= self.policy.branch().is_none() || self.tree.branch() == Some(zone);
+        standing.rights.write &=
+            !self.policy.is_read_only && (!self.policy.is_confined || self.tree.branch() == Some(zone));
         standing
     }
 

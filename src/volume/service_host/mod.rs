@@ -8,16 +8,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use nexus_kernel::command::HistoryOp;
+use nexus_kernel::model::Attempt;
 use nexus_kernel::ports::cache_store::CacheStore;
 use nexus_kernel::ports::record_store::RecordStore;
 use nexus_kernel::{FileId, Ino, NexusFs, ZoneIndex};
-use nexus_services::{Error, Host, OpenedBranch, Result, ServiceRegistry, Services, Undone};
+use nexus_services::{Error, Host, Merged, OpenedBranch, Result, ServiceRegistry, Services, Undone};
 
 use super::atomic_file::{create_private_dir, write_atomically};
 use super::data_dir::id_text;
 use super::engine::Engine;
 use super::service_stores::ServiceStores;
-use super::snapshots::{Selector, SnapshotManager, Touched, UndoRequest};
+use super::snapshots::{MergeOptions, MergeOrigin, PathFilter, Selector, SnapshotManager, Touched, UndoRequest};
 
 /// The file that lists the services to load, one per line.
 const LOADED: &str = "loaded";
@@ -122,8 +124,29 @@ impl Host for VolumeHost {
         }))
     }
 
-    fn create_branch(&self, dir: FileId, name: &str) -> Result<()> {
-        self.snapshots.create_branch(Some(dir), name, None).map(drop).map_err(refused)
+    fn create_branch(&self, dir: FileId, name: &str, snapshot: Option<&str>) -> Result<()> {
+        let from = snapshot.map(|snapshot| selector(dir.zone(), snapshot));
+        self.snapshots.create_branch(Some(dir), name, from.as_ref()).map(drop).map_err(refused)
+    }
+
+    fn branch_names(&self) -> Result<Vec<String>> {
+        Ok(self.snapshots.branches().map_err(refused)?.into_iter().map(|branch| branch.name).collect())
+    }
+
+    fn merge_job(&self, branch: &str, principal: Option<&str>, job: (u64, Attempt)) -> Result<Merged> {
+        let options = MergeOptions { filter: PathFilter { all: true, ..PathFilter::default() }, ..Default::default() };
+        let origin = MergeOrigin { principal: principal.map(str::to_owned), job: Some(job) };
+        let report = self.snapshots.merge_for(branch, &options, &origin).map_err(refused)?;
+        let conflicts = report.conflicts.into_iter().map(|conflict| conflict.path).collect();
+        Ok(Merged { changes: report.changes.len() as u64, conflicts })
+    }
+
+    fn set_attempt(&self, zone: ZoneIndex, attempt: Attempt) -> nexus_kernel::Result<()> {
+        self.snapshots.change_marks(zone, HistoryOp::SetAttempt(attempt))
+    }
+
+    fn forget_jobs(&self, zone: ZoneIndex, jobs: Vec<u64>) -> nexus_kernel::Result<()> {
+        self.snapshots.change_marks(zone, HistoryOp::ForgetJobs { jobs })
     }
 
     fn remove_branch(&self, name: &str) -> Result<()> {

@@ -12,7 +12,8 @@ use clap::Args;
 use nexus_sandbox::{Error, FuseMount, Sandbox};
 use nexus_services::api::{self, Scope};
 
-use self::rules::{Rules, Variable};
+use self::rules::Rules;
+pub use self::rules::Variable;
 use crate::cli::args::typed_path;
 use crate::cli::find::{STEP_TIMEOUT, Volume, unexpected};
 use crate::cli::output::warn;

@@ -1,0 +1,140 @@
+//! The arguments of the commands that the daemon starts: those of hooks, jobs and triggers.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use nexus_kernel::util::text::printable;
+use nexus_services::api::{Blob, CommandSpec, RawPath, RightsSpec, Scope};
+
+use super::args::typed_path;
+use super::commands::Variable;
+use super::services::{absolute, agent_name};
+use super::{connect, find};
+
+const MAX_SCRIPT_BYTES: u64 = 256 << 10;
+/// The programs whose first argument is a script. Digits and dots may follow these names.
+const INTERPRETERS: [&str; 9] = ["sh", "bash", "dash", "zsh", "python", "node", "perl", "ruby", "php"];
+
+/// The flags that give a command its rights.
+#[derive(Args, Debug, Clone, Default)]
+pub struct RightsArgs {
+    /// Act as this agent, which is registered if it is unknown [default: you]
+    #[arg(long, value_name = "NAME", value_parser = agent_name)]
+    pub agent: Option<String>,
+    /// Let the command read this path in the volume. Can be repeated
+    #[arg(long, value_name = "PATH", value_parser = typed_path())]
+    pub read: Vec<PathBuf>,
+    /// Let the command read and change this path in the volume. Can be repeated
+    #[arg(long, value_name = "PATH", value_parser = typed_path())]
+    pub write: Vec<PathBuf>,
+    /// Hide what matches this pattern. Can be repeated
+    #[arg(long, value_name = "GLOB")]
+    pub hide: Vec<String>,
+    /// Refuse changes to what matches this pattern. Can be repeated
+    #[arg(long, value_name = "GLOB")]
+    pub read_only: Vec<String>,
+}
+
+impl RightsArgs {
+    /// Resolves the paths. The current directory counts if it is on a Nexus mount.
+    pub fn spec(&self) -> Result<RightsSpec, String> {
+        let resolve = |paths: &[PathBuf]| paths.iter().map(|path| absolute(path)).collect::<Result<Vec<_>, _>>();
+        let (hide, read_only) = (self.hide.clone(), self.read_only.clone());
+        let scope = Scope { read: resolve(&self.read)?, write: resolve(&self.write)?, hide, read_only };
+        let dir = std::env::current_dir().ok().filter(|dir| !connect::has_server() && find::around(dir).is_some());
+        Ok(RightsSpec { agent: self.agent.clone(), scope, dir: dir.map(RawPath) })
+    }
+}
+
+/// The flag that gives a command its variables.
+#[derive(Args, Debug, Clone, Default)]
+pub struct EnvArgs {
+    /// Set this environment variable, or pass its current value on. It is stored unencrypted. Can be repeated
+    #[arg(long, value_name = "NAME[=VALUE]")]
+    env: Vec<Variable>,
+}
+
+impl EnvArgs {
+    /// Returns a command with these variables and the caller's `PATH`, and with its script, if it has one.
+    pub fn command(&self, argv: &[OsString]) -> Result<CommandSpec, String> {
+        let path = Variable { name: "PATH".into(), value: None };
+        let value = |Variable { name, value }: &Variable| {
+            Some((name.clone(), value.clone().or_else(|| std::env::var(name).ok())?))
+        };
+        let env = [&path].into_iter().chain(&self.env).filter_map(value).collect();
+        Ok(CommandSpec {
+            script: script(argv, Path::new(""))?,
+            argv: argv.iter().map(|word| RawPath(word.into())).collect(),
+            env,
+        })
+    }
+}
+
+/// Reads the script of a command, and returns it with its position. Relative paths start at `dir`.
+///
+/// The script is the program if that is given by a path, or the first argument of a known interpreter. A binary that is
+/// given by an absolute path outside all Nexus mounts is run where it is.
+pub fn script(argv: &[OsString], dir: &Path) -> Result<Option<(usize, Blob)>, String> {
+    let Some(program) = argv.first().map(Path::new) else { return Ok(None) };
+    let name = program.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    let is_interpreter = INTERPRETERS.contains(&name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.'));
+    let (position, typed) = match argv.get(1) {
+        Some(first) if is_interpreter && !first.as_encoded_bytes().starts_with(b"-") => (1, Path::new(first)),
+        _ if program.as_os_str().as_encoded_bytes().contains(&b'/') => (0, program),
+        _ => return Ok(None),
+    };
+    let (path, mut content) = (dir.join(typed), Vec::new());
+    File::open(&path)
+        .and_then(|file| file.take(MAX_SCRIPT_BYTES + 1).read_to_end(&mut content))
+        .map_err(|error| format!("cannot read the script {}: {error}", printable(typed)))?;
+    let is_installed = typed.is_absolute() && path.canonicalize().is_ok_and(|path| find::around(&path).is_none());
+    if content.starts_with(b"\x7fELF") && is_installed {
+        return Ok(None);
+    }
+    if content.len() as u64 > MAX_SCRIPT_BYTES {
+        return Err(format!(
+            "{} is too large to pin: the limit is 256 KiB. Install it, and give its absolute path",
+            printable(typed)
+        ));
+    }
+    let first_line = content.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    if position == 0
+        && (first_line.starts_with(b"\xef\xbb\xbf#!") || first_line.starts_with(b"#!") && first_line.ends_with(b"\r"))
+    {
+        // Linux would not find its interpreter, and a shell would take each carriage return for a part of a word.
+        let text = String::from_utf8(content)
+            .map_err(|_| format!("{}, line 1: the line ends in a carriage return", printable(typed)))?;
+        content = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").into_bytes();
+    }
+    Ok(Some((position, Blob(content))))
+}
+
+/// A command as one line, with quotes around the words that need them.
+pub fn command_line(argv: &[RawPath]) -> String {
+    let word = |word: &RawPath| match printable(&word.0).to_string() {
+        text if !text.is_empty() && text.chars().all(|c| c.is_alphanumeric() || "-_./=:,@%+".contains(c)) => text,
+        text => format!("'{}'", text.replace('\'', r"'\''")),
+    };
+    argv.iter().map(word).collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_script_is_the_program_or_the_argument_of_an_interpreter() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("a.sh"), "\u{feff}#!/bin/sh\r\ntrue\r\n").unwrap();
+        let find = |line: &str| script(&line.split(' ').map(OsString::from).collect::<Vec<_>>(), dir.path());
+        assert_eq!(find("./a.sh x"), Ok(Some((0, Blob(b"#!/bin/sh\ntrue\n".to_vec())))));
+        assert_eq!(find("/usr/bin/python3.12 a.sh").unwrap().unwrap().0, 1);
+        for line in ["cat a.sh", "sh -c a.sh", "/bin/sh"] {
+            assert_eq!(find(line), Ok(None), "{line}");
+        }
+        assert!(find("./missing.sh").unwrap_err().starts_with("cannot read the script ./missing.sh"));
+    }
+}

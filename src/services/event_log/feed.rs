@@ -1,0 +1,90 @@
+//! [`Feed`]: a durable position in the log, for the services that act on changes.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+
+use sea_query::ExprTrait;
+
+use super::chain::{self, PAGE, Stored};
+use crate::db::{Sql, column};
+use crate::error::Result;
+use crate::host::join;
+use crate::tree::Tree;
+use crate::util::hex;
+
+/// A subscriber's cursor. The nodes that share a record store share it.
+pub struct Feed(String);
+
+/// An event, with paths from the volume's root.
+#[derive(Clone)]
+pub struct Change {
+    pub seq: u64,
+    pub time_ns: i64,
+    pub principal: String,
+    pub op: String,
+    pub zone: [u8; 16],
+    pub ino: u64,
+    pub path: PathBuf,
+    /// The destination of a rename.
+    pub target: Option<PathBuf>,
+    /// The branch in which it happened.
+    pub branch: Option<String>,
+    pub detail: String,
+}
+
+/// The events after a cursor.
+pub struct FeedPage {
+    /// Those about files in the zones that this node shows, and the gaps of those zones.
+    pub changes: Vec<Change>,
+    pub from: u64,
+    /// The cursor after the page.
+    pub to: u64,
+    /// How many events the log has after the page.
+    pub backlog: u64,
+    /// How many events after `from` retention has removed.
+    pub missed: u64,
+}
+
+impl Feed {
+    pub fn new(kind: &str, name: &str) -> Feed {
+        Feed(format!("feed:{kind}:{name}"))
+    }
+
+    /// Starts at the end of the log.
+    pub fn create(&self, sql: &mut Sql<'_>) -> Result<()> {
+        chain::end(sql).and_then(|end| sql.set_counter(&self.0, end))
+    }
+
+    pub fn remove(&self, sql: &mut Sql<'_>) -> Result<()> {
+        sql.delete("counters", column("name").eq(&self.0)).map(drop)
+    }
+
+    /// Returns the next events, or `None` if there are none or the feed has been removed.
+    pub fn read(&self, sql: &mut Sql<'_>, tree: &Tree) -> Result<Option<FeedPage>> {
+        let last = chain::end(sql)?;
+        let Some(from) = sql.counter(&self.0)?.filter(|from| *from < last) else { return Ok(None) };
+        let rows = sql.rows(Stored::after(from).and_where(column("seq").lte(last)), Stored::parse)?;
+        let to = rows.last().filter(|_| rows.len() as u64 == PAGE).map_or(last, |row| row.seq);
+        let sites: HashMap<_, _> = tree.zone_sites()?.into_values().map(|site| (hex(&site.id), site)).collect();
+        let change = |row: Stored| {
+            let site = sites.get(&row.zone)?;
+            let place = |path: &[u8]| (!path.is_empty()).then(|| join(&site.path, path));
+            let (path, target) = (place(&row.path)?, place(&row.target));
+            let Stored { seq, time_ns, principal, op, ino, branch, detail, .. } = row;
+            let branch = Some(branch).filter(|name| !name.is_empty());
+            Some(Change { seq, time_ns, principal, op, zone: site.id, ino, path, target, branch, detail })
+        };
+        let (changes, missed) =
+            (rows.into_iter().filter_map(change).collect(), chain::removed(sql)?.saturating_sub(from));
+        Ok(Some(FeedPage { changes, from, to, backlog: last - to, missed }))
+    }
+
+    /// Moves the cursor, unless another node has moved or removed it. Returns whether it did.
+    pub fn advance(&self, sql: &mut Sql<'_>, from: u64, to: u64) -> Result<bool> {
+        let is_ours = sql.counter(&self.0)? == Some(from);
+        if is_ours {
+            sql.set_counter(&self.0, to)?;
+        }
+        Ok(is_ours)
+    }
+}

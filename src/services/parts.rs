@@ -1,0 +1,25 @@
+//! [`Parts`]: what hooks, jobs, manifests, search and skills are built on.
+
+use std::sync::Arc;
+
+use crate::agents::Agents;
+use crate::db::{Db, Revision};
+use crate::event_bus::EventBus;
+use crate::event_log::EventLog;
+use crate::host::Host;
+use crate::namespaces::Namespaces;
+use crate::tasks::Tasks;
+use crate::tree::Tree;
+
+#[derive(Clone)]
+pub struct Parts {
+    pub host: Arc<dyn Host>,
+    pub tree: Tree,
+    pub db: Arc<Db>,
+    pub bus: Arc<EventBus>,
+    pub revision: Arc<Revision>,
+    pub log: Arc<EventLog>,
+    pub agents: Arc<Agents>,
+    pub namespaces: Arc<Namespaces>,
+    pub tasks: Arc<Tasks>,
+}
