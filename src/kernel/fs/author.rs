@@ -25,6 +25,10 @@ impl Authorship {
         Authorship { author: Some(author), written: Mutex::default() }
     }
 
+    pub fn author(&self) -> Option<&Author> {
+        self.author.as_ref()
+    }
+
     pub fn is_owner(&self) -> bool {
         self.author.is_none()
     }

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
+use super::watch::WriteStep;
 use super::{Attr, FsStats, LockFound, LockRequest, LockTicket, NexusFs, OpenOptions, Seek, SyncPolicy, XattrFlags};
 use crate::command::{AttrChange, NewKind, RangeOp, RenameMode};
 use crate::error::{Errno, Error, Result};
@@ -54,6 +55,9 @@ impl NexusFs {
 
     /// Completes a change of a file's attributes, and of `content` if there is any.
     fn changed(&self, file: FileId, content: Option<Range<u64>>) -> Result<()> {
+        if content.is_some() {
+            self.report(WriteStep::Written(file));
+        }
         self.notify(file, &content.map_or(Invalidation::Attributes(file), |range| Invalidation::Content(file, range)));
         if self.syncs(SyncPolicy::Metadata) { self.fsync(file, false) } else { Ok(()) }
     }
@@ -87,6 +91,9 @@ impl NexusFs {
     }
 
     fn opened(&self, file: FileId, number: u64, flags: OpenFlags) -> Opened {
+        if flags.write {
+            self.watch.writers.open(file);
+        }
         Opened { handle: to_handle(number, flags.write), version: self.peek(file).as_ref().map(version) }
     }
 }
@@ -142,11 +149,17 @@ impl FileSystem for NexusFs {
     }
 
     fn mknod(&self, ctx: &RequestContext, dir: FileId, name: &[u8], kind: NewKind, mode: u32) -> Result<Attr> {
-        self.change_entries(&[(dir, name)], || self.mknod(&ctx.caller(), dir, name, kind, mode))
+        let is_regular = matches!(kind, NewKind::Regular);
+        let attr = self.change_entries(&[(dir, name)], || self.mknod(&ctx.caller(), dir, name, kind, mode))?;
+        if is_regular {
+            self.report(WriteStep::Created(attr.node));
+        }
+        Ok(attr)
     }
 
     fn link(&self, _: &RequestContext, file: FileId, dir: FileId, name: &[u8]) -> Result<Attr> {
         let attr = self.change_entries(&[(dir, name)], || self.link(file, dir, name))?;
+        self.report(WriteStep::Named(dir, name));
         self.notify(file, &Invalidation::Attributes(file));
         Ok(attr)
     }
@@ -167,7 +180,12 @@ impl FileSystem for NexusFs {
         mode: RenameMode,
         whiteout: bool,
     ) -> Result<()> {
-        self.change_entries(&[from, to], || self.rename(from.0, from.1, to.0, to.1, mode, whiteout))
+        self.change_entries(&[from, to], || self.rename(from.0, from.1, to.0, to.1, mode, whiteout))?;
+        self.report(WriteStep::Named(to.0, to.1));
+        if mode == RenameMode::Exchange {
+            self.report(WriteStep::Named(from.0, from.1));
+        }
+        Ok(())
     }
 
     fn open(&self, ctx: &RequestContext, file: FileId, flags: OpenFlags) -> Result<Opened> {
@@ -188,10 +206,12 @@ impl FileSystem for NexusFs {
             self.release(file, number)?;
             return Err(Error::NotPermitted);
         }
+        let opened = self.opened(file, number, flags);
         if flags.truncate {
+            self.report(WriteStep::Written(file));
             self.notify(file, &Invalidation::Content(file, WHOLE_FILE));
         }
-        Ok(self.opened(file, number, flags))
+        Ok(opened)
     }
 
     fn create(
@@ -205,6 +225,10 @@ impl FileSystem for NexusFs {
         let options = OpenOptions { exclusive: true, ..OpenOptions::default() };
         let (attr, number) =
             self.change_entries(&[(dir, name)], || self.create(&ctx.caller(), dir, name, mode, options))?;
+        if flags.write {
+            self.watch.writers.open(attr.node);
+        }
+        self.report(WriteStep::Created(attr.node));
         Ok((attr, Opened { handle: to_handle(number, flags.write), version: Some(version(&attr.inode)) }))
     }
 
@@ -232,6 +256,7 @@ impl FileSystem for NexusFs {
                 (self.append(file, number(handle), data, ctx.drops_privileges)?, old_size..MAX_FILE_BYTES)
             }
         };
+        self.report(WriteStep::Written(file));
         self.notify(file, &Invalidation::Content(file, range));
         Ok(written)
     }
@@ -247,6 +272,9 @@ impl FileSystem for NexusFs {
     fn release(&self, _: &RequestContext, file: FileId, handle: Handle) -> Result<()> {
         self.local_locks.release(file, handle);
         self.authorship.release(number(handle));
+        if can_write(handle) && self.watch.writers.close(file) {
+            self.report(WriteStep::Released(file));
+        }
         self.release(file, number(handle))
     }
 

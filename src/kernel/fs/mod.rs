@@ -22,6 +22,7 @@ pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 mod types;
+mod watch;
 mod writeback_errors;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -46,6 +47,7 @@ use locks::HeldLocks;
 use options::MountSettings;
 use prefetch::Prefetcher;
 use reaper::{Holder, Reaper};
+use watch::WriteWatch;
 use writeback_errors::WritebackErrors;
 
 #[doc(hidden)]
@@ -57,6 +59,7 @@ pub use ops::mount_points::ZoneMount;
 pub use options::{AtimePolicy, Consistency, FsOptions, SyncPolicy};
 pub use snapshots::SnapshotZone;
 pub use types::{Attr, Caller, DirEntry, FsStats, OpenOptions, Seek, XattrFlags};
+pub use watch::{WriteStep, WriteWatcher};
 
 /// The number of orphans from an earlier run that are queued at once.
 const STALE_ORPHAN_PAGE: usize = 65_536;
@@ -88,6 +91,7 @@ pub struct NexusFs {
     held: Arc<HeldLocks>,
     local_locks: Arc<LocalLocks>,
     sinks: Arc<InvalidationSinks>,
+    watch: Arc<WriteWatch>,
     writeback_errors: Arc<WritebackErrors>,
     prefetcher: Arc<Prefetcher>,
     read_only: Arc<AtomicBool>,
@@ -123,6 +127,7 @@ impl NexusFs {
             held: Arc::default(),
             local_locks: Arc::default(),
             sinks: Arc::default(),
+            watch: WriteWatch::new(),
             writeback_errors: Arc::default(),
             prefetcher: Arc::default(),
             read_only,
@@ -149,6 +154,7 @@ impl NexusFs {
             held: self.held.clone(),
             local_locks: self.local_locks.clone(),
             sinks: self.sinks.clone(),
+            watch: self.watch.clone(),
             writeback_errors: self.writeback_errors.clone(),
             prefetcher: self.prefetcher.clone(),
             read_only: self.read_only.clone(),
