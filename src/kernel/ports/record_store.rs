@@ -50,6 +50,11 @@ pub trait RecordStore: Send + Sync {
     fn dialect(&self) -> Dialect {
         Dialect::Sqlite
     }
+    /// Makes the SQL function `vector_distance(a, b)` available: the cosine distance of two vectors of equal length. In
+    /// SQLite a vector is a blob of little-endian 32-bit floats, and in PostgreSQL text such as `[1,2,3]`.
+    fn enable_vectors(&self) -> Result<()> {
+        Err(crate::Error::NotSupported)
+    }
 }
 
 /// An open transaction. Implementors guarantee that its queries see its own changes.

@@ -175,7 +175,7 @@ pub fn output(sql: &mut Sql<'_>, attempt: (u64, u64), offset: u64) -> Result<(u6
     let parts = sql.rows(&query, |row| Ok((row.count()?, row.bytes()?)))?;
     let end = parts.last().map_or(offset, |(end, _)| *end);
     let mut content: Vec<u8> = parts.into_iter().flat_map(|(_, content)| content).collect();
-    let len = (content.len() as u64).min(MAX_OUTPUT_BYTES).min(end - offset);
+    let len = Ord::min(content.len() as u64, Ord::min(MAX_OUTPUT_BYTES, end - offset));
     Ok((end - len, content.split_off(content.len() - len as usize)))
 }
 
@@ -205,7 +205,7 @@ pub fn configure(sql: &mut Sql<'_>, node: &str, change: &SettingsChange) -> Resu
     if [lease_sec, max_queued, retention_sec].contains(&Some(0)) || lease_sec.is_some_and(|sec| sec > 3600) {
         return Err(invalid!("the lease must be 1s to 1h, and the queue and the retention cannot be zero"));
     }
-    if concurrency.max(slots).is_some_and(|count| count > 1024) {
+    if Ord::max(concurrency, slots).is_some_and(|count| count > 1024) {
         return Err(invalid!("at most 1024 jobs can run at once"));
     }
     let mut values = setting_names(node).into_iter().zip([concurrency, slots, lease_sec, max_queued, retention_sec]);
