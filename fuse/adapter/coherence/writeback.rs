@@ -14,6 +14,8 @@ use nexus_kernel::{Error, Result};
 
 /// How long a request waits for write-back before it gives up.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the reply to a refused write waits for its pages to be dropped.
+const REFUSAL_TIMEOUT: Duration = Duration::from_millis(250);
 /// Most write-backs in flight for one mount. Each takes a thread.
 const MAX_IN_FLIGHT: usize = 64;
 
@@ -33,6 +35,13 @@ impl Writeback {
     /// Writes back the dirty pages of a range and drops its cached pages. Returns whether that has finished.
     pub fn force(&self, node: u64, range: Range<u64>) -> bool {
         self.start(node, range).recv_timeout(TIMEOUT) == Ok(true)
+    }
+
+    /// Drops the pages of a refused write before its caller can read them. Linux has copied the bytes into them already.
+    /// A page that was not cached before stays locked until the reply, so the wait may time out, but such a page is
+    /// never valid.
+    pub fn drop_refused(&self, node: u64, range: Range<u64>) {
+        let _ = self.start(node, range).recv_timeout(REFUSAL_TIMEOUT);
     }
 
     /// Starts [`Writeback::force`] on its own thread. The notification blocks until the WRITE requests that it causes

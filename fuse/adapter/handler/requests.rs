@@ -223,9 +223,9 @@ impl FuseHandler {
         let range = offset..offset.saturating_add(data.len() as u64);
         let is_cached_append = is_contended && policy == Some(CachePolicy::Local) && self.caches_local_files();
         // The cache must not keep data that was refused, or that went to another offset.
-        if matches!(written, Err(Error::NotPermitted | Error::ReadOnly))
-            || is_cached_append && self.fs.cache().peek(file).is_some_and(|inode| inode.size != range.end)
-        {
+        if matches!(written, Err(Error::NotPermitted | Error::ReadOnly)) {
+            self.writeback.drop_refused(self.view.fuse_id(file), range);
+        } else if is_cached_append && self.fs.cache().peek(file).is_some_and(|inode| inode.size != range.end) {
             self.writeback.start(self.view.fuse_id(file), range);
         }
         u32::try_from(written?).map_err(|_| Error::Invalid)

@@ -20,6 +20,7 @@ pub fn cases() -> Vec<Case> {
         Case::new(".snapshots is hidden from find, tar and rm -r", |lab| in_each_mount(lab, "", hidden)),
         Case::new("a real entry named .snapshots wins", |lab| in_each_mount(lab, "", real_entry)),
         Case::new("a snapshot is read-only", |lab| in_each_mount(lab, "", read_only)),
+        Case::new("a read never sees the bytes of a refused write", refused_bytes),
         Case::new("a snapshot's files have inode numbers of their own", |lab| in_each_mount(lab, "", own_inodes)),
         Case::new(".snapshots fits 32-bit programs with readdir32", |lab| in_each_mount(lab, "readdir32", narrow)),
         Case::new(".snapshots works with root_only and strictatime", |lab| {
@@ -130,6 +131,20 @@ fn read_only(fixture: &Fixture, dir: &Path) -> Check {
     ensure!(fs::hard_link(&file, dir.join("linked")).is_err(), "a snapshot's file was linked");
     ensure!(fs::rename(&file, dir.join("moved")).is_err(), "a snapshot's file was moved");
     has_content(&file, "one\n")
+}
+
+fn refused_bytes(lab: &Lab) -> Check {
+    let fixture = Fixture::with(lab, |mount| mount)?;
+    write_files(&fixture.project, &[("a", "one\n")])?;
+    let path = fixture.project.join(".snapshots").join(snapshot(&fixture, &fixture.project, "1")?).join("a");
+    let (file, mut seen) = (fs::OpenOptions::new().read(true).write(true).open(path)?, [0; 4]);
+    for round in 0..200 {
+        file.read_exact_at(&mut seen, 0)?;
+        ensure!(&seen == b"one\n", "the refused write of round {round} can be read");
+        fails_with(Errno::ROFS, file.write_all_at(b"ONE\n", 0))?;
+    }
+    drop(file);
+    fixture.finish()
 }
 
 fn own_inodes(fixture: &Fixture, dir: &Path) -> Check {
