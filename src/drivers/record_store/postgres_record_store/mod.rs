@@ -18,6 +18,11 @@ use crate::server::pool::{Attempt, Lease, Pool};
 
 /// The most connections that one store opens.
 const MAX_CONNECTIONS: usize = 8;
+/// The port's vector functions, in terms of pgvector.
+const VECTOR_FUNCTIONS: [(&str, &str); 2] = [
+    ("vec_f32(text)", "RETURNS vector AS 'SELECT $1::vector'"),
+    ("vec_distance_cosine(vector, vector)", "RETURNS float8 AS 'SELECT $1 <=> $2'"),
+];
 
 /// A record store in PostgreSQL. Its calls block, and must not be made from asynchronous code.
 ///
@@ -64,6 +69,27 @@ impl RecordStore for PostgresRecordStore {
 
     fn dialect(&self) -> Dialect {
         Dialect::Postgres
+    }
+
+    fn enable_vectors(&self) -> Result<()> {
+        let enabled = self.transaction(&mut |transaction| {
+            transaction.execute("CREATE EXTENSION IF NOT EXISTS vector", &[])?;
+            for (signature, definition) in VECTOR_FUNCTIONS {
+                let missing = "SELECT 1 WHERE to_regprocedure(?1) IS NULL";
+                if !transaction.query(missing, &[Value::Text(signature.to_owned())])?.is_empty() {
+                    let create = format!("CREATE FUNCTION {signature} {definition} LANGUAGE sql IMMUTABLE STRICT");
+                    transaction.execute(&create, &[])?;
+                }
+            }
+            Ok(())
+        });
+        enabled.map_err(|error| match error {
+            Error::Io(problem) => Error::Io(format!(
+                "{problem}; vectors need pgvector: install it on the server, and run CREATE EXTENSION vector in this \
+                 database as a superuser"
+            )),
+            error => error,
+        })
     }
 }
 

@@ -4,6 +4,7 @@
 //! halfway. The database is in WAL mode, so queries never wait for them.
 
 mod session;
+mod vectors;
 
 use std::fs::File;
 use std::io::{self, Read, Seek};
@@ -140,6 +141,11 @@ impl RecordStore for SqliteRecordStore {
         work(&mut transaction)?;
         transaction.session()?.own(|connection| connection.execute_batch("COMMIT"))?;
         self.commits.fetch_add(1, Ordering::SeqCst);
+        Ok(())
+    }
+
+    /// Every connection has the functions from the start.
+    fn enable_vectors(&self) -> Result<()> {
         Ok(())
     }
 }

@@ -42,6 +42,7 @@ impl Session {
         connection.set_prepared_statement_cache_capacity(MAX_CACHED_STATEMENTS);
         let session = Session { name, connection, own };
         session.own(|connection| {
+            super::vectors::register(connection)?;
             connection.busy_timeout(BUSY_WAIT)?;
             connection.pragma_update(None, "foreign_keys", true)?;
             connection.pragma_update(None, "synchronous", "FULL")
