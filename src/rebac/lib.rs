@@ -38,7 +38,7 @@ mod tuple;
 
 pub use engine::Engine;
 pub use error::{Error, Result};
-pub use model::Model;
+pub use model::{Expression, Model};
 pub use source::{MemoryTuples, TupleSource};
 pub use store_file::{TestReport, run_store_file};
 pub use tuple::{Condition, Context, Object, Tuple, User, UserFilter};

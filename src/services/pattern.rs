@@ -1,8 +1,11 @@
 //! [`PathPattern`]: a glob that means the same files on every member of its zone.
 
+use std::collections::HashMap;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use globset::{GlobBuilder, GlobMatcher};
+use globset::{GlobBuilder, GlobMatcher, GlobSet};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Result, invalid};
@@ -28,6 +31,32 @@ pub struct PathMatcher {
     /// The part before the first wildcard, from the volume's root. It need not exist.
     pub base: PathBuf,
     glob: Option<GlobMatcher>,
+}
+
+/// Many [`PathMatcher`]s, by base. A base without a set matches everything below it.
+pub struct PathSet(HashMap<OsString, Option<GlobSet>>);
+
+impl PathSet {
+    pub fn new<'a>(matchers: impl Iterator<Item = &'a PathMatcher>) -> PathSet {
+        let mut bases = HashMap::<_, Vec<_>>::new();
+        for matcher in matchers {
+            let base = if matcher.base.parent().is_some() { matcher.base.as_os_str() } else { OsStr::new("") };
+            bases.entry(base.to_owned()).or_default().push(matcher.glob.as_ref().map(GlobMatcher::glob));
+        }
+        let set = |globs: Vec<Option<&_>>| GlobSet::new(globs.into_iter().collect::<Option<Vec<&globset::Glob>>>()?).ok();
+        PathSet(bases.into_iter().map(|(base, globs)| (base, set(globs))).collect())
+    }
+
+    /// False only if none of them matches a path from the volume's root.
+    pub fn may_match(&self, path: &Path) -> bool {
+        let path = path.as_os_str().as_bytes();
+        let ends = || (0..=path.len()).filter(|at| path.get(*at).is_none_or(|byte| *byte == b'/'));
+        let part = |start, end| OsStr::from_bytes(path.get(start..end).unwrap_or_default());
+        ends().any(|base| match self.0.get(part(0, base)) {
+            Some(Some(globs)) => ends().any(|end| end > base && globs.is_match(part(base + 1, end))),
+            found => found.is_some(),
+        })
+    }
 }
 
 impl PathPattern {

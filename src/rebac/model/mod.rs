@@ -1,10 +1,12 @@
 //! Authorization models: their syntax, parser and validation.
 
+mod expression;
 mod parser;
 mod scanner;
 mod syntax;
 mod validate;
 
+pub use expression::Expression;
 pub(crate) use parser::NO_MODULES;
 pub(crate) use syntax::{Definitions, Relation, Rewrite};
 

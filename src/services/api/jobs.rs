@@ -147,6 +147,7 @@ macro_rules! keywords {
         }
     };
 }
+pub(super) use keywords;
 
 keywords! {
     /// How soon a job runs.

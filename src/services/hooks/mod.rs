@@ -1,25 +1,154 @@
 //! [`Hooks`]: guards before operations, and observers after them.
 
-use std::sync::Arc;
+mod adder;
+mod guard;
+mod hook;
+mod invoke;
+mod observers;
+mod rule;
+mod store;
+mod table;
+mod webhook;
 
-use crate::error::Result;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use nexus_kernel::vfs::Layer;
+use parking_lot::{Mutex, RwLock};
+
+pub use crate::api::hooks::{HookEvent, Phase};
+use crate::api::Bundle;
+use crate::api::hooks::{HookInfo, TestResult};
+use crate::error::{Result, invalid};
+use crate::host::MountMap;
+use crate::namespaces::{Namespaces, ViewExtension};
 use crate::parts::Parts;
-use crate::registry::{Context, Service};
+use crate::registry::{Context, Metric, Service};
+use crate::tasks::Identity;
+use crate::util::Worker;
+
+pub use adder::Standing;
+pub use guard::{Restored, describe};
+pub use hook::{Handler, Hook};
+pub use rule::Rule;
+pub use store::create_tables;
+pub use table::{Entry, Table};
+pub use webhook::Webhook;
 
 pub const NAME: &str = "hooks";
 
+/// The protocol of hooks. `owner` limits a call to the hooks that it has added.
+pub trait HookEngine {
+    /// Stores a hook with its script. It is in effect on this node when this returns.
+    fn add(&self, hook: &Hook, script: &Bundle, mounts: &MountMap) -> Result<HookInfo>;
+    fn list(&self, owner: Option<&Identity>, mounts: &MountMap) -> Result<Vec<HookInfo>>;
+    fn remove(&self, name: &str, owner: Option<&Identity>) -> Result<()>;
+    /// Runs a hook on the event that `make_up` returns for it.
+    fn test(
+        &self,
+        name: &str,
+        owner: Option<&Identity>,
+        make_up: &dyn Fn(&Entry) -> Result<HookEvent>,
+    ) -> Result<TestResult>;
+    /// The layer that applies guards to the volume's owner, who has no view.
+    fn owner_layer(&self) -> Arc<dyn Layer + Send + Sync>;
+    /// Asks the guards about a restore. `plan` is called only if there are any.
+    fn check_restore(&self, principal: &str, plan: &dyn Fn() -> Result<Restored>) -> Result<()>;
+}
+
 pub struct Hooks {
+    this: Weak<Hooks>,
     parts: Parts,
+    table: RwLock<Option<table::Cached>>,
+    /// Lets one thread load the table for all.
+    loading: Mutex<()>,
+    guards: guard::Shared,
+    poster: webhook::Poster,
+    calls: AtomicU64,
+    vetoes: AtomicU64,
+    worker: Mutex<Option<Worker>>,
 }
 
 impl Hooks {
     pub fn new(parts: Parts) -> Arc<Hooks> {
-        Arc::new(Hooks { parts })
+        let hooks = Arc::new_cyclic(|this| Hooks {
+            this: this.clone(),
+            parts,
+            table: RwLock::default(),
+            loading: Mutex::default(),
+            guards: guard::Shared::default(),
+            poster: webhook::Poster::default(),
+            calls: AtomicU64::new(0),
+            vetoes: AtomicU64::new(0),
+            worker: Mutex::default(),
+        });
+        hooks.parts.namespaces.extend_views(Arc::downgrade(&hooks) as Weak<dyn ViewExtension>);
+        hooks
+    }
+
+    fn describe(&self, hook: &Hook, mounts: &MountMap) -> Result<HookInfo> {
+        let inactive = match hook.pattern.matcher(&self.parts.tree)? {
+            None => Some("this node does not show its zone".to_owned()),
+            Some(matcher) => self.find_standing(hook, &matcher.base)?.lapse(),
+        };
+        Ok(HookInfo {
+            name: hook.name.clone(),
+            phase: hook.phase,
+            path: hook.pattern.show(&self.parts.tree, mounts)?,
+            principals: hook.principals.clone(),
+            priority: hook.priority,
+            timeout_sec: hook.timeout.as_secs(),
+            handler: hook.handler.describe(),
+            added_by: hook.added_by.name.clone(),
+            inactive,
+            observer: observers::status(&mut self.parts.db.read()?, hook)?,
+        })
     }
 }
 
-pub fn create_tables(_sql: &mut crate::db::Sql<'_>) -> Result<()> {
-    Ok(())
+impl HookEngine for Hooks {
+    fn add(&self, hook: &Hook, script: &Bundle, mounts: &MountMap) -> Result<HookInfo> {
+        // An observer must not get the events that are still in the spool.
+        if !hook.phase.is_guard() {
+            self.parts.log.copy()?;
+        }
+        self.parts.revision.change(|sql| store::add(sql, hook, script).and_then(|()| observers::added(sql, hook)))?;
+        self.describe(hook, mounts)
+    }
+
+    fn list(&self, owner: Option<&Identity>, mounts: &MountMap) -> Result<Vec<HookInfo>> {
+        let all = store::all(&mut self.parts.db.read()?)?;
+        all.iter().filter(|hook| hook.belongs_to(owner)).map(|hook| self.describe(hook, mounts)).collect()
+    }
+
+    fn remove(&self, name: &str, owner: Option<&Identity>) -> Result<()> {
+        self.parts.revision.change(|sql| {
+            let hook = store::require(sql, name, owner)?;
+            store::remove(sql, &hook).and_then(|()| observers::removed(sql, &hook))
+        })
+    }
+
+    fn test(
+        &self,
+        name: &str,
+        owner: Option<&Identity>,
+        make_up: &dyn Fn(&Entry) -> Result<HookEvent>,
+    ) -> Result<TestResult> {
+        let (hook, table) = (store::require(&mut self.parts.db.read()?, name, owner)?, self.table()?);
+        let entry = table.of(hook.phase).iter().find(|entry| entry.hook.id == hook.id);
+        let entry = entry.ok_or_else(|| invalid!("this node does not show the zone of hook {name:?}"))?;
+        let event = make_up(entry)?;
+        let reason = self.invoke(&entry.hook, &event, None, &|| true).err();
+        Ok(TestResult { phase: hook.phase, allowed: reason.is_none(), reason, matches: entry.concerns(&event) })
+    }
+
+    fn owner_layer(&self) -> Arc<dyn Layer + Send + Sync> {
+        Arc::new(guard::GuardLayer { hooks: self.this.clone(), session: None })
+    }
+
+    fn check_restore(&self, principal: &str, plan: &dyn Fn() -> Result<Restored>) -> Result<()> {
+        guard::check_restore(self, principal, plan)
+    }
 }
 
 impl Service for Hooks {
@@ -32,12 +161,27 @@ impl Service for Hooks {
     }
 
     fn needs(&self) -> &[&str] {
-        &[crate::namespaces::Namespaces::NAME]
+        &[Namespaces::NAME]
     }
 
     fn start(&self, _: &Context) -> nexus_kernel::Result<()> {
+        *self.worker.lock() = Some(observers::start(&self.this.upgrade().ok_or(nexus_kernel::Error::Stale)?)?);
         Ok(())
     }
 
-    fn stop(&self) {}
+    /// Guards hold whether or not the service is loaded.
+    fn stop(&self) {
+        self.worker.lock().take();
+    }
+
+    fn metrics(&self) -> Vec<Metric> {
+        let counter =
+            |name, help, value: &AtomicU64| Metric { name, help, is_counter: true, value: value.load(Ordering::Relaxed) };
+        let mut metrics = vec![
+            counter("nexus_hook_calls_total", "Events that the handlers of hooks were given.", &self.calls),
+            counter("nexus_hook_vetoes_total", "File operations that a guard has denied.", &self.vetoes),
+        ];
+        metrics.extend(observers::metrics(self));
+        metrics
+    }
 }
