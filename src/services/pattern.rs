@@ -43,7 +43,8 @@ impl PathSet {
             let base = if matcher.base.parent().is_some() { matcher.base.as_os_str() } else { OsStr::new("") };
             bases.entry(base.to_owned()).or_default().push(matcher.glob.as_ref().map(GlobMatcher::glob));
         }
-        let set = |globs: Vec<Option<&_>>| GlobSet::new(globs.into_iter().collect::<Option<Vec<&globset::Glob>>>()?).ok();
+        let set =
+            |globs: Vec<Option<&_>>| GlobSet::new(globs.into_iter().collect::<Option<Vec<&globset::Glob>>>()?).ok();
         PathSet(bases.into_iter().map(|(base, globs)| (base, set(globs))).collect())
     }
 

@@ -55,10 +55,11 @@ impl HookRequest {
 #[serde(rename_all = "snake_case")]
 #[allow(missing_docs, reason = "each request names its reply")]
 pub enum HookResponse {
-    /// `secret` is a webhook's, if it was generated. No other reply has it.
+    /// `secret` is a webhook's, if it was generated. No other reply has it. A daemon adds the owner's `mounts`.
     Added {
         hook: Box<HookInfo>,
         secret: Option<String>,
+        mounts: Vec<OwnerMount>,
     },
     Hooks(Vec<HookInfo>),
     Tested(TestResult),
@@ -177,6 +178,15 @@ pub enum HandlerInfo {
     Command { argv: Vec<RawPath>, runs_as: String, script_sha256: Option<String> },
     /// A webhook, with its URL up to the port. The rest may be secret.
     Webhook { origin: String },
+}
+
+/// A mount that is not a view.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct OwnerMount {
+    /// Its mount point.
+    pub path: RawPath,
+    /// Whether guards apply to it.
+    pub supervised: bool,
 }
 
 /// The progress of an observer.

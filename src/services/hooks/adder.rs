@@ -56,6 +56,7 @@ impl Hooks {
     pub fn may_share(&self, principal: &Principal, path: &Path) -> Result<bool> {
         let viewpoint = self.parts.namespaces.viewpoint(principal)?;
         let Some(top) = path.ancestors().find_map(|path| self.parts.tree.resolve(path).ok()) else { return Ok(false) };
-        Ok(viewpoint.allows_everywhere(top.node, Action::Share)? && viewpoint.allows_everywhere(top.node, Action::Read)?)
+        Ok(viewpoint.allows_everywhere(top.node, Action::Share)?
+            && viewpoint.allows_everywhere(top.node, Action::Read)?)
     }
 }

@@ -16,8 +16,8 @@ use std::sync::{Arc, Weak};
 use nexus_kernel::vfs::Layer;
 use parking_lot::{Mutex, RwLock};
 
-pub use crate::api::hooks::{HookEvent, Phase};
 use crate::api::Bundle;
+pub use crate::api::hooks::{HookEvent, Phase};
 use crate::api::hooks::{HookInfo, TestResult};
 use crate::error::{Result, invalid};
 use crate::host::MountMap;
@@ -175,8 +175,12 @@ impl Service for Hooks {
     }
 
     fn metrics(&self) -> Vec<Metric> {
-        let counter =
-            |name, help, value: &AtomicU64| Metric { name, help, is_counter: true, value: value.load(Ordering::Relaxed) };
+        let counter = |name, help, value: &AtomicU64| Metric {
+            name,
+            help,
+            is_counter: true,
+            value: value.load(Ordering::Relaxed),
+        };
         let mut metrics = vec![
             counter("nexus_hook_calls_total", "Events that the handlers of hooks were given.", &self.calls),
             counter("nexus_hook_vetoes_total", "File operations that a guard has denied.", &self.vetoes),

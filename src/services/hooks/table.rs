@@ -63,7 +63,8 @@ impl Entry {
                 // A file that keeps a matching name stays guarded.
                 Phase::PreOpen | Phase::PreSetattr => target != Some(true) && self.matcher.matches(path),
                 Phase::PreMerge | Phase::PostMerge if !event.changes.is_empty() => {
-                    let mut paths = event.changes.iter().flat_map(|change| change.old_path.iter().chain([&change.path]));
+                    let mut paths =
+                        event.changes.iter().flat_map(|change| change.old_path.iter().chain([&change.path]));
                     paths.any(|path| self.matcher.matches(&path.0))
                 }
                 _ => self.matcher.matches(path),

@@ -1,12 +1,13 @@
 //! [`Session`]: one open view. It keeps its viewpoint current, and records what the view opens and denies.
 
+use std::collections::VecDeque;
 use std::os::unix::ffi::OsStringExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use nexus_kernel::Ino;
 use nexus_kernel::model::{Author, JournalEntry, MAX_JOURNAL_PATH_BYTES};
+use nexus_kernel::{FileId, Ino};
 use parking_lot::{Mutex, RwLock};
 
 use super::Namespaces;
@@ -21,6 +22,8 @@ use crate::tree::Tree;
 const CONDITION_LIFETIME: Duration = Duration::from_millis(500);
 /// Within this time, a denial that repeats the last one is not recorded. One system call can cause several.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// How many lookups are remembered, and for how long, so that a file can be opened although it was replaced in between.
+const RECENT_LOOKUPS: (usize, Duration) = (256, Duration::from_secs(2));
 
 pub struct Session {
     pub author: Author,
@@ -42,6 +45,8 @@ pub struct Session {
     branch: Mutex<Option<Box<dyn Send + Sync>>>,
     current: RwLock<Current>,
     last_denial: Mutex<Option<(JournalEntry, Instant)>>,
+    /// The regular files that were looked up last.
+    recent: Mutex<VecDeque<(Instant, Arc<Place>)>>,
 }
 
 struct Current {
@@ -99,6 +104,7 @@ impl Session {
             branch: Mutex::new(branch.map(|branch| branch.guard)),
             current: RwLock::new(Current { revision, loaded: Instant::now(), viewpoint }),
             last_denial: Mutex::default(),
+            recent: Mutex::default(),
         };
         session.viewpoint().map(|_| session)
     }
@@ -154,6 +160,20 @@ impl Session {
         let viewpoint = Arc::new(Viewpoint::new(policy, self.tree.clone(), self.bucket_names.clone()));
         *current = Current { revision, loaded: Instant::now(), viewpoint: viewpoint.clone() };
         Ok(viewpoint)
+    }
+
+    /// Remembers where a regular file was found.
+    pub fn note_lookup(&self, place: Place) {
+        let mut recent = self.recent.lock();
+        recent.truncate(RECENT_LOOKUPS.0 - 1);
+        recent.push_front((Instant::now(), Arc::new(place)));
+    }
+
+    /// Where a file was found a moment ago.
+    pub fn recent_place(&self, file: FileId) -> Option<Arc<Place>> {
+        let recent = self.recent.lock();
+        let mut fresh = recent.iter().take_while(|(at, _)| at.elapsed() < RECENT_LOOKUPS.1);
+        fresh.find(|(_, place)| place.id == file).map(|(_, place)| place.clone())
     }
 
     /// Records an event that no journal sees by itself: an open, or a change in an attached bucket.

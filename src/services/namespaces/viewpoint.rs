@@ -1,6 +1,8 @@
 //! [`Viewpoint`]: applies a policy to the directory tree as it is now.
 
 use std::collections::HashMap;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -51,6 +53,14 @@ impl Place {
         std::iter::successors(Some(self), |place| place.parent.as_deref())
     }
 
+    /// The path from the volume's root.
+    pub fn path(&self) -> PathBuf {
+        let Some(parent) = &self.parent else { return "/".into() };
+        let names: Vec<_> = parent.upward().map(|place| &*place.name).collect();
+        let path = names.iter().rev().flat_map(|name| [*name, b"/"]).chain([&*self.name]).collect::<Vec<_>>().concat();
+        OsString::from_vec(path).into()
+    }
+
     /// The id of the innermost zone on the path, and the path from that zone's root.
     pub fn in_zone(&self) -> ([u8; 16], PathBuf) {
         let root_of = |place: &Place| place.key.filter(|key| key.ino == Ino::ROOT.0).map(|key| key.zone);
@@ -78,6 +88,11 @@ impl Viewpoint {
             bucket_names,
             directories: Cache::new(CACHED_DIRECTORIES),
         }
+    }
+
+    /// The viewpoint of the volume's owner on a tree.
+    pub fn unlimited(tree: Tree) -> Viewpoint {
+        Viewpoint::new(Policy::unlimited(), tree, Arc::default())
     }
 
     pub fn principal(&self) -> &Principal {
@@ -199,6 +214,19 @@ impl Viewpoint {
             .into_iter()
             .map(|link| self.entry(&self.directory(link.dir)?, link.name, Some(file)));
         places.filter(|place| !matches!(place, Err(Error::Volume(KernelError::NotFound)))).collect()
+    }
+
+    /// Returns all paths of a file from the volume's root, including those that the principal cannot see.
+    pub fn paths(&self, file: FileId) -> Result<Vec<PathBuf>> {
+        if let Some(place) = self.cached(file) {
+            return Ok(vec![place.path()]);
+        }
+        if file == self.tree.root() {
+            return Ok(vec!["/".into()]);
+        }
+        let links = self.links(file, self.has_several_names(file))?.into_iter();
+        let paths = links.map(|link| Ok(self.directory(link.dir)?.path().join(OsStr::from_bytes(&link.name))));
+        paths.filter(|path| !matches!(path, Err(Error::Volume(KernelError::NotFound)))).collect()
     }
 
     fn has_several_names(&self, file: FileId) -> bool {

@@ -90,7 +90,7 @@ impl<'a> Checker<'a> {
             Ok(place) => self.shown(place),
             Err(Error::NotFound) if self.fs.inner.cache().peek(file).is_none_or(|inode| inode.nlink == 0) => {
                 // The directories that it was in may be gone too.
-                let last = opened_at().or_else(|| self.fs.recent_place(file)).ok_or(Error::NotFound)?;
+                let last = opened_at().or_else(|| self.fs.session.recent_place(file)).ok_or(Error::NotFound)?;
                 let dir =
                     last.upward().skip(1).find_map(|dir| self.view.directory(dir.id).ok()).ok_or(Error::NotFound)?;
                 self.decide(self.view.entry(&dir, last.name.clone(), Some(file).filter(|file| !is_attached(*file))))

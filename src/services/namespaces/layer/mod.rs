@@ -3,10 +3,9 @@
 
 mod checks;
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nexus_kernel::command::{NewKind, RangeOp, RenameMode};
@@ -21,9 +20,6 @@ use super::viewpoint::{Place, Viewpoint};
 use crate::api::Action;
 use checks::{Checker, present};
 
-/// How many lookups are remembered, and for how long, so that a file can be opened although it was replaced in between.
-const RECENT_LOOKUPS: (usize, Duration) = (256, Duration::from_secs(2));
-
 pub struct ViewLayer {
     pub session: Arc<Session>,
     /// The directory that the front end serves.
@@ -37,7 +33,7 @@ impl Layer for ViewLayer {
 
     fn wrap(&self, inner: Arc<dyn FileSystem>) -> Arc<dyn FileSystem> {
         let (session, root) = (self.session.clone(), self.root);
-        Arc::new(ViewFs { inner, session, root, open: Mutex::default(), recent: Mutex::default() })
+        Arc::new(ViewFs { inner, session, root, open: Mutex::default() })
     }
 }
 
@@ -46,8 +42,6 @@ struct ViewFs {
     session: Arc<Session>,
     root: FileId,
     open: Mutex<HashMap<FileId, OpenFile>>,
-    /// The regular files that were looked up last.
-    recent: Mutex<VecDeque<(Instant, Arc<Place>)>>,
 }
 
 /// A file that is open through the view.
@@ -74,13 +68,6 @@ impl ViewFs {
         let file = open.entry(place.id).or_insert_with(|| OpenFile { place: place.clone(), handles: HashMap::new() });
         file.place = place;
         file.handles.insert(handle, OpenHandle { fence: view.policy.fence(), has_written: false });
-    }
-
-    /// Where a file was found a moment ago.
-    fn recent_place(&self, file: FileId) -> Option<Arc<Place>> {
-        let recent = self.recent.lock();
-        let mut fresh = recent.iter().take_while(|(at, _)| at.elapsed() < RECENT_LOOKUPS.1);
-        fresh.find(|(_, place)| place.id == file).map(|(_, place)| place.clone())
     }
 
     /// Counts a reference to a file of an attached bucket, and remembers its name.
@@ -173,9 +160,7 @@ impl FileSystem for ViewFs {
         if !is_attached(attr.node) {
             let shown = present(attr, &place);
             if attr.inode.kind == FileKind::Regular {
-                let mut recent = self.recent.lock();
-                recent.truncate(RECENT_LOOKUPS.0 - 1);
-                recent.push_front((Instant::now(), Arc::new(place)));
+                self.session.note_lookup(place);
             }
             return Ok(shown);
         }

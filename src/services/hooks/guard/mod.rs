@@ -1,0 +1,33 @@
+//! Guards of file operations: the layer that describes each operation, and the chain that judges it.
+
+mod chain;
+mod events;
+mod layer;
+mod paths;
+mod restore;
+mod slots;
+
+use std::sync::{Arc, OnceLock};
+
+use nexus_kernel::vfs::Layer;
+
+use super::Hooks;
+use crate::namespaces::{Session, ViewExtension, Viewpoint};
+
+pub use events::describe;
+pub use layer::GuardLayer;
+pub use restore::{Restored, check_restore};
+
+/// What the layers of a volume share.
+#[derive(Default)]
+pub struct Shared {
+    slots: slots::Slots,
+    /// Caches the paths of directories for the volume's owner.
+    whole_tree: OnceLock<Arc<Viewpoint>>,
+}
+
+impl ViewExtension for Hooks {
+    fn layer(self: Arc<Self>, session: &Arc<Session>) -> Option<Box<dyn Layer>> {
+        Some(Box::new(GuardLayer { hooks: Arc::downgrade(&self), session: Some(session.clone()) }))
+    }
+}
