@@ -86,6 +86,11 @@ impl Hooks {
         hooks
     }
 
+    /// False while the volume has never used services, and so must not open a record store.
+    fn may_exist(&self) -> bool {
+        self.parts.host.has_records() || self.parts.log.is_running()
+    }
+
     fn describe(&self, hook: &Hook, mounts: &MountMap) -> Result<HookInfo> {
         let inactive = match hook.pattern.matcher(&self.parts.tree)? {
             None => Some("this node does not show its zone".to_owned()),

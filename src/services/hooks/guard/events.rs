@@ -19,7 +19,7 @@ pub fn kind_name(kind: FileKind) -> String {
 
 /// Adds the facts about an existing file to an event.
 pub fn describe(event: HookEvent, inode: &Inode) -> HookEvent {
-    let mode = event.mode.or(Some(u32::from(inode.mode) & 0o7777));
+    let mode = event.mode.or(Some(inode.mode & 0o7777));
     HookEvent { kind: Some(kind_name(inode.kind)), size: Some(inode.size), mode, ..event }
 }
 

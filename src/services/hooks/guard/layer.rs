@@ -58,7 +58,7 @@ impl GuardFs {
         phases: &[Phase],
         ask: impl FnOnce(&Chain<'_>) -> crate::Result<()>,
     ) -> Result<()> {
-        let Some(hooks) = self.hooks.upgrade().filter(|hooks| hooks.parts.host.has_records()) else { return Ok(()) };
+        let Some(hooks) = self.hooks.upgrade().filter(|hooks| hooks.may_exist()) else { return Ok(()) };
         let judged = hooks.table().and_then(|table| {
             if phases.iter().all(|phase| table.of(*phase).is_empty()) {
                 return Ok(());

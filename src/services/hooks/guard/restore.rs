@@ -25,7 +25,7 @@ pub struct Restored {
 }
 
 pub fn check_restore(hooks: &Hooks, principal: &str, plan: &dyn Fn() -> Result<Restored>) -> Result<()> {
-    if !hooks.parts.host.has_records() {
+    if !hooks.may_exist() {
         return Ok(());
     }
     let (table, tree) = (hooks.table()?, &hooks.parts.tree);
