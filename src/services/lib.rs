@@ -58,6 +58,7 @@ mod util;
 pub use {
     auth::{Credential, Login},
     error::{Error, Result},
+    event_log::closes::WriterProbe,
     hooks::Restored,
     host::{Host, Merged, MountMap, OpenedBranch, Undone},
     manager::Services,

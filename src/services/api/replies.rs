@@ -197,10 +197,11 @@ pub struct Event {
 impl Event {
     /// All operations. `continue` is the first write since a snapshot through a descriptor that wrote before it. A
     /// `gap` stands for events that were not recorded.
-    pub const OPS: [&str; 21] = [
+    pub const OPS: [&str; 22] = [
         "open",
         "write",
         "continue",
+        "close",
         "create",
         "mkdir",
         "symlink",

@@ -106,6 +106,11 @@ impl EventLog {
         source.acknowledge(self.copy_source(&source)?)
     }
 
+    /// Copies all that this node has applied of one zone, and leaves the trimming to the background thread.
+    pub(super) fn copy_now(&self, index: ZoneIndex) -> Result<()> {
+        self.copy_source(&self.source(index)?).map(drop)
+    }
+
     /// Returns a number that no later entry of a zone's journal is below.
     pub fn committed_end(&self, index: ZoneIndex) -> Result<u64> {
         Ok(self.source(index)?.committed(journal_state)?.next)

@@ -59,6 +59,11 @@ impl Feed {
         sql.delete("counters", column("name").eq(&self.0)).map(drop)
     }
 
+    /// Returns the cursor, or `None` if the feed has been removed.
+    pub fn position(&self, sql: &mut Sql<'_>) -> Result<Option<u64>> {
+        sql.counter(&self.0)
+    }
+
     /// Returns the next events, or `None` if there are none or the feed has been removed.
     pub fn read(&self, sql: &mut Sql<'_>, tree: &Tree) -> Result<Option<FeedPage>> {
         let last = chain::end(sql)?;

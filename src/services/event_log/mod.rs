@@ -1,6 +1,7 @@
 //! [`EventLog`]: the audit log. docs/internals/audit.md explains how changes get from the zones' journals into it.
 
 mod chain;
+pub mod closes;
 mod copy;
 mod feed;
 mod read;
@@ -44,6 +45,7 @@ pub struct EventLog {
     tree: Tree,
     db: Arc<Db>,
     bus: Arc<EventBus>,
+    pub closes: closes::Closes,
     cursors: Mutex<copy::Cursors>,
     copied: AtomicU64,
     is_running: AtomicBool,
@@ -57,6 +59,7 @@ impl EventLog {
         Arc::new_cyclic(|this| EventLog {
             this: this.clone(),
             tree: Tree::new(host.clone()),
+            closes: closes::Closes::new(host.clone(), bus.clone()),
             host,
             db,
             bus,
@@ -152,7 +155,9 @@ impl Service for EventLog {
     fn start(&self, _: &Context) -> nexus_kernel::Result<()> {
         let this = self.this.upgrade().ok_or(nexus_kernel::Error::Stale)?;
         self.tree.journal(ZoneIndex(0)).map_err(|error| nexus_kernel::Error::Io(error.to_string()))?;
-        *self.worker.lock() = Some(Worker::spawn(EventLog::NAME, move |stop| this.run(stop))?);
+        self.closes.start(this.clone())?;
+        let worker = Worker::spawn(EventLog::NAME, move |stop| this.run(stop));
+        *self.worker.lock() = Some(worker.inspect_err(|_| self.stop())?);
         self.is_running.store(true, Ordering::SeqCst);
         Ok(())
     }
@@ -160,6 +165,7 @@ impl Service for EventLog {
     /// The journals go on, so that a restart leaves no gap.
     fn stop(&self) {
         self.is_running.store(false, Ordering::SeqCst);
+        self.closes.stop(&*self.host);
         self.worker.lock().take();
     }
 
@@ -177,6 +183,12 @@ impl Service for EventLog {
                 help: "Events that wait for the record store.",
                 is_counter: false,
                 value: states.flatten().map(|state| state.next.saturating_sub(state.copied)).sum(),
+            },
+            Metric {
+                name: "nexus_audit_unclosed_files",
+                help: "Written files whose close has not been recorded yet.",
+                is_counter: false,
+                value: self.closes.waiting(),
             },
         ]
     }

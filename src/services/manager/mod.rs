@@ -184,6 +184,11 @@ impl Services {
         all.iter().map(describe).collect()
     }
 
+    /// Sets who knows the writers of a front end that does not report its opens.
+    pub fn set_writer_probe(&self, probe: Arc<dyn crate::WriterProbe>) {
+        self.log.closes.set_probe(probe);
+    }
+
     /// The figures of all loaded services.
     pub fn metrics(&self) -> Vec<Metric> {
         self.registry.loaded().iter().flat_map(|service| service.metrics()).collect()
