@@ -222,6 +222,31 @@ pub const METRICS: &[Metric] = &[
         help: "Audit events that wait for the record store",
         source: Source::Service,
     },
+    Metric {
+        name: "nexus_audit_unclosed_files",
+        help: "Written files whose close has not been recorded yet",
+        source: Source::Service,
+    },
+    Metric {
+        name: "nexus_trigger_jobs_total",
+        help: "Jobs that triggers have submitted on this daemon",
+        source: Source::Service,
+    },
+    Metric {
+        name: "nexus_trigger_losses_total",
+        help: "Gaps, expired events and cut chains that triggers have met",
+        source: Source::Service,
+    },
+    Metric {
+        name: "nexus_triggers_waiting",
+        help: "Triggers that wait because of an error or a full queue",
+        source: Source::Service,
+    },
+    Metric {
+        name: "nexus_trigger_backlog_events",
+        help: "Events that the slowest trigger has yet to look at",
+        source: Source::Service,
+    },
     Metric { name: "nexus_views", help: "Views that are being served", source: Source::Service },
     Metric {
         name: "nexus_access_denials_total",

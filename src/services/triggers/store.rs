@@ -1,0 +1,92 @@
+//! The stored triggers. A [`Trigger`] never changes; its status does, in the transactions that submit its jobs.
+
+use std::collections::HashMap;
+
+use sea_query::{ExprTrait, Query};
+use serde::{Deserialize, Serialize};
+
+use crate::api::RawPath;
+use crate::api::triggers::{CronSpec, FileEvent, TriggerStatus};
+use crate::db::migrations::{table, text};
+use crate::db::{Fields, Sql, column, select, to_json};
+use crate::error::Result;
+use crate::event_log::Feed;
+use crate::pattern::PathPattern;
+use crate::scheduler::{Definition, NewJob, Origin};
+use crate::tasks::Identity;
+
+const TABLE: &str = "job_triggers";
+
+/// What a trigger waits for.
+#[derive(Serialize, Deserialize)]
+pub enum Source {
+    Files { on: Vec<FileEvent>, pattern: PathPattern },
+    Cron(CronSpec),
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Trigger {
+    pub name: String,
+    /// Tells it from a later trigger of the same name.
+    pub id: u64,
+    pub source: Source,
+    pub definition: Definition,
+}
+
+impl Trigger {
+    /// Names its row, its subscription and its hold on bundles.
+    pub fn key(&self) -> String {
+        format!("trigger:{:016x}", self.id)
+    }
+
+    pub fn feed(&self) -> Feed {
+        Feed::new("trigger", &format!("{:016x}", self.id))
+    }
+
+    pub fn belongs_to(&self, owner: Option<&Identity>) -> bool {
+        owner.is_none_or(|owner| self.definition.rights.added_by == *owner)
+    }
+
+    /// Returns a job of this trigger, to which the triggers `chain` have led.
+    pub fn job<const N: usize>(&self, mut chain: Vec<String>, names: [&str; N], values: [RawPath; N]) -> NewJob {
+        chain.push(self.name.clone());
+        let (variables, origin) =
+            (names.map(str::to_owned).into_iter().zip(values).collect(), Origin { triggers: chain });
+        NewJob { variables, origin: Some(origin), ..NewJob::of(self.definition.clone()) }
+    }
+}
+
+pub fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
+    sql.define(&table(TABLE, [text("id"), text("record"), text("status")], &["id"]))
+}
+
+/// Returns all triggers, sorted by name.
+pub fn all(sql: &mut Sql<'_>) -> Result<Vec<Trigger>> {
+    let mut all = sql.rows(&select(TABLE, &["record"]), Fields::json::<Trigger>)?;
+    all.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(all)
+}
+
+/// Returns the statuses by [`Trigger::key`].
+pub fn statuses(sql: &mut Sql<'_>) -> Result<HashMap<String, TriggerStatus>> {
+    sql.rows(&select(TABLE, &["id", "status"]), |row| Ok((row.text()?, row.json()?))).map(HashMap::from_iter)
+}
+
+/// Returns `None` if the trigger has been removed.
+pub fn status(sql: &mut Sql<'_>, trigger: &Trigger) -> Result<Option<TriggerStatus>> {
+    sql.row(select(TABLE, &["status"]).and_where(column("id").eq(trigger.key())), Fields::json)
+}
+
+pub fn set_status(sql: &mut Sql<'_>, trigger: &Trigger, status: &TriggerStatus) -> Result<()> {
+    let mut update = Query::update();
+    sql.run(update.table(TABLE).value("status", to_json(status)?).and_where(column("id").eq(trigger.key()))).map(drop)
+}
+
+pub fn insert(sql: &mut Sql<'_>, trigger: &Trigger, status: &TriggerStatus) -> Result<()> {
+    let row = vec![trigger.key().into(), to_json(trigger)?.into(), to_json(status)?.into()];
+    sql.insert(TABLE, &["id", "record", "status"], vec![row])
+}
+
+pub fn delete(sql: &mut Sql<'_>, trigger: &Trigger) -> Result<()> {
+    sql.delete(TABLE, column("id").eq(trigger.key())).map(drop)
+}
