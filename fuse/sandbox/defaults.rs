@@ -5,6 +5,8 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use nix::unistd::Uid;
+
 use crate::Sandbox;
 
 /// The variables that pass, besides `LC_*`.
@@ -75,7 +77,11 @@ pub fn profile(env: &BTreeMap<OsString, OsString>) -> Sandbox {
     let dir_in = |name: &str| env.get(OsStr::new(name)).map(PathBuf::from).filter(|dir| dir.is_absolute());
     let mut sandbox = Sandbox {
         env: env.clone().into_iter().filter(|(name, _)| passes(name)).collect(),
-        homes: dir_in("HOME").into_iter().chain(account_home()).filter(|dir| can_be_replaced(dir)).collect(),
+        homes: dir_in("HOME")
+            .into_iter()
+            .chain(account_home(Uid::effective()))
+            .filter(|dir| can_be_replaced(dir))
+            .collect(),
         read_if_present: SYSTEM_FILES.map(PathBuf::from).into(),
         hide: SYSTEM_SECRETS.map(PathBuf::from).into(),
         ..Sandbox::default()
@@ -95,9 +101,21 @@ pub fn profile(env: &BTreeMap<OsString, OsString>) -> Sandbox {
     sandbox
 }
 
+/// Takes what is the caller's own out of the default profile.
+pub fn switch_user(sandbox: &mut Sandbox, uid: u32) {
+    let is_general = |name: &str| ["PATH", "LANG", "LANGUAGE", "TZ"].contains(&name) || name.starts_with("LC_");
+    sandbox.env.retain(|name, _| name.to_str().is_some_and(is_general));
+    sandbox.env.insert("HOME".into(), "/tmp".into());
+    if let Ok(Some(account)) = nix::unistd::User::from_uid(uid.into()) {
+        sandbox.env.extend(["USER", "LOGNAME"].map(|name| (name.into(), account.name.clone().into())));
+    }
+    sandbox.homes.extend(account_home(uid.into()).filter(|dir| can_be_replaced(dir)));
+    // Root would follow the links in the user's toolchains, to places that the user cannot reach.
+    sandbox.read_if_present = SYSTEM_FILES.map(PathBuf::from).into();
+}
+
 /// The home directory in the user database. That of a system account may be a shared directory, such as /bin.
-fn account_home() -> Option<PathBuf> {
-    let uid = nix::unistd::geteuid();
+fn account_home(uid: Uid) -> Option<PathBuf> {
     let dir = nix::unistd::User::from_uid(uid).ok()??.dir;
     dir.metadata().is_ok_and(|metadata| metadata.uid() == uid.as_raw()).then_some(dir)
 }

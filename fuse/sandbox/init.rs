@@ -14,7 +14,7 @@ use crate::channel::{Channel, Message};
 use crate::error::{Context, Error};
 use crate::mount_table::MountTable;
 use crate::plan::Plan;
-use crate::{Sandbox, mounts, restrict, sys};
+use crate::{Sandbox, User, mounts, restrict, sys};
 
 /// The exit status of init if the command did not start. The supervisor reports the error instead.
 const FAILED: u8 = 125;
@@ -81,21 +81,18 @@ pub fn main(sandbox: &Sandbox, identity: Identity, has_job_control: bool, channe
 
 /// Confines this process, and returns the directory that it has entered.
 fn confine(sandbox: &Sandbox, identity: Identity, channel: &Channel) -> Result<PathBuf, Error> {
-    // If the supervisor has died already, the channel tells.
-    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
-        .context("tie the sandbox to its parent")?;
     (forwarded() | Signal::SIGCHLD).thread_block().context("block signals")?;
     if !identity.is_root() {
         identity.map().map_err(|error| identity.refusal("map the user into its namespace", &error))?;
     }
-    // This process holds the caller's environment, which the command must not read through /proc or ptrace.
-    rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable).context("protect the first process")?;
+    sandbox.user.as_ref().map_or(Ok(()), User::take_groups).context("switch to the user's groups")?;
+    protect()?;
     mounts::make_private().map_err(|error| identity.refusal("make the mounts private", &error))?;
 
     // No mount can appear any more, so the plan misses none.
     let plan = Plan::new(sandbox, &MountTable::read().context("read the mount table")?, identity.is_root())?;
     let fuse = sandbox.fuse.as_ref().map(|fuse| mounts::open_fuse_device().map(|device| (fuse, device))).transpose()?;
-    mounts::build(&plan)?;
+    mounts::build(&plan, sandbox)?;
     if let Some((fuse, device)) = fuse {
         mounts::mount_fuse(fuse, &device, identity.uid, identity.gid)?;
         channel.send(&Message::Serve, Some(device.as_fd())).context("pass on the FUSE device")?;
@@ -103,9 +100,19 @@ fn confine(sandbox: &Sandbox, identity: Identity, channel: &Channel) -> Result<P
         drop(device);
         wait_for_supervisor(channel)?;
     }
-    restrict::apply(plan.writable())?;
+    restrict::apply(plan.writable(), sandbox.user.as_ref())?;
+    protect()?;
     let entered = plan.working_dirs.into_iter().find(|dir| std::env::set_current_dir(dir).is_ok());
     Ok(entered.unwrap_or_else(|| "/".into()))
+}
+
+/// Ties this process to the supervisor's life, and shields it from the command. A change of its ids undoes both.
+fn protect() -> Result<(), Error> {
+    // If the supervisor has died already, the channel tells.
+    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
+        .context("tie the sandbox to its parent")?;
+    // This process holds the caller's environment, which the command must not read through /proc or ptrace.
+    rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable).context("protect the first process")
 }
 
 fn wait_for_supervisor(channel: &Channel) -> Result<(), Error> {

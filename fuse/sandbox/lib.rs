@@ -29,17 +29,19 @@ mod restrict;
 mod seccomp;
 mod supervisor;
 mod sys;
+mod user;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 pub use error::Error;
 pub use resolve::{Resolved, resolve};
+pub use user::User;
 
 /// A command, and what it may reach. All paths are absolute, and mean the same inside the sandbox as outside.
-#[derive(Clone, Default)]
+#[derive(Default)]
 pub struct Sandbox {
     /// The program and its arguments. The program is looked up inside the sandbox.
     pub command: Vec<OsString>,
@@ -61,12 +63,29 @@ pub struct Sandbox {
     pub hide_fs_types: Vec<String>,
     /// A FUSE file system to mount inside the sandbox.
     pub fuse: Option<FuseMount>,
+    /// Files that exist only inside the sandbox.
+    pub files: Option<Files>,
+    /// The user to run as instead of the caller, who must be root. See [`Sandbox::switch_to`].
+    pub user: Option<User>,
+    /// Whether SIGTERM to the caller kills the sandbox, instead of passing to the command.
+    pub is_killed_by_sigterm: bool,
 }
+
+/// A read-only directory in memory.
+pub struct Files {
+    /// Where the command sees it. It need not exist on the host.
+    pub dir: PathBuf,
+    /// Fills it.
+    pub write: Box<WriteFiles>,
+}
+
+/// Writes files into the empty directory that it is given.
+pub type WriteFiles = dyn Fn(&Path) -> Result<(), String>;
 
 /// A FUSE mount that exists only inside the sandbox.
 #[derive(Clone, Debug)]
 pub struct FuseMount {
-    /// The mount point, without symbolic links. The mount replaces everything at and beneath it.
+    /// The mount point, which need not exist on the host. The mount replaces everything at and beneath it.
     pub target: PathBuf,
     /// The type, such as `fuse.sshfs`.
     pub fs_type: String,
@@ -79,6 +98,12 @@ impl Sandbox {
     /// that holds only the user's toolchains, read-only and without their credentials.
     pub fn new(command: Vec<OsString>) -> Sandbox {
         Sandbox { command, ..defaults::profile(&std::env::vars_os().collect()) }
+    }
+
+    /// Has root run the command as another user, without the toolchains and the home directory of either.
+    pub fn switch_to(&mut self, user: User) {
+        defaults::switch_user(self, user.uid);
+        self.user = Some(user);
     }
 
     /// Runs the command on this process's standard streams, and returns its exit status, or 128 plus the number of the

@@ -14,7 +14,7 @@ use rustix::mount::{MountAttrFlags, MountFlags, MountPropagationFlags, MoveMount
 use crate::error::{Context, Error};
 use crate::mount_table::file_type;
 use crate::plan::{Plan, Step, is_unreachable};
-use crate::{FuseMount, sys};
+use crate::{FuseMount, Sandbox, sys};
 
 const OLD: &str = "/old";
 const NEW: &str = "/new";
@@ -27,9 +27,9 @@ pub fn make_private() -> io::Result<()> {
 }
 
 /// Replaces the root, and the working directory, with the tree that `plan` describes.
-pub fn build(plan: &Plan) -> Result<(), Error> {
+pub fn build(plan: &Plan, sandbox: &Sandbox) -> Result<(), Error> {
     for mount in &plan.released {
-        // Mounts may be stacked. This fails at once in a user namespace, for which the plan has other means.
+        // Mounts may be stacked.
         while rustix::mount::unmount(mount, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).is_ok() {}
     }
     let umask = rustix::process::umask(Mode::from_raw_mode(0o022));
@@ -40,10 +40,17 @@ pub fn build(plan: &Plan) -> Result<(), Error> {
         let creates = path.parent().and_then(|parent| plan.step_at(parent)).is_some_and(Step::is_own_dir);
         if has_subject(step, &target, creates) {
             apply(step, &target, creates).context(format_args!("mount {}", path.display()))?;
+            if let (Step::Private { .. }, Some(user)) = (step, &sandbox.user) {
+                std::os::unix::fs::chown(&target, Some(user.uid), None)
+                    .context(format_args!("change the owner of {}", path.display()))?;
+            }
             if *step == Step::EmptyDir {
                 empty_dirs.push(open(&target).context(format_args!("open {}", path.display()))?);
             }
         }
+    }
+    if let Some(files) = &sandbox.files {
+        (files.write)(&under(NEW, &files.dir)).map_err(Error::Confine)?;
     }
     // Only now, because they hold the mount points of later steps.
     for dir in empty_dirs {

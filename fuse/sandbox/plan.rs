@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
-use rustix::fs::FileType;
+use rustix::fs::{Access, FileType};
 use rustix::io::Errno;
 
 use crate::error::{Context, Error};
 use crate::mount_table::{MountTable, file_type};
-use crate::{Sandbox, resolve};
+use crate::user::may_access;
+use crate::{Sandbox, User, resolve};
 
 const DEVICES: [&str; 6] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty"];
 const DEVICE_LINKS: [(&str, &str); 5] = [
@@ -38,6 +39,8 @@ const MASKED_IN_PROC: [&str; 12] = [
 const HIDDEN_FS_TYPES: [&str; 7] = ["proc", "mqueue", "debugfs", "tracefs", "bpf", "pstore", "efivarfs"];
 /// A larger directory is not split, because each entry costs a mount.
 const MAX_SPLIT_ENTRIES: usize = 256;
+/// The same limit for a directory that has to be split, because it lacks a mount point.
+const MAX_EXTENDED_ENTRIES: usize = 8192;
 
 /// What the sandbox has at one path, and beneath it unless a deeper step says otherwise.
 #[derive(Clone, PartialEq, Debug)]
@@ -105,16 +108,24 @@ impl Plan {
         for path in plan.hidden.clone() {
             plan.mask(&path)?;
         }
-        if let Some(fuse) = &sandbox.fuse {
-            plan.steps.retain(|path, _| !path.starts_with(&fuse.target));
-            plan.pin_ancestors(&fuse.target);
-            plan.steps.insert(fuse.target.clone(), Step::Fuse);
-        }
-        let is_shown = |dir: &&PathBuf| matches!(plan.step_at(dir), Some(Step::Host { .. } | Step::Fuse));
+        let is_shown = |dir: &&PathBuf| {
+            matches!(plan.step_at(dir), Some(Step::Host { .. }))
+                || sandbox.fuse.as_ref().is_some_and(|fuse| dir.starts_with(&fuse.target))
+        };
         plan.working_dirs = sandbox.working_dirs.iter().filter(is_shown).cloned().collect();
         plan.add_links();
         if !can_unmount {
             plan.split(Path::new("/"));
+            plan.released.clear();
+        }
+        if let Some(files) = &sandbox.files {
+            plan.add_own_mount(&files.dir, Step::EmptyDir, sandbox.user.as_ref())?;
+        }
+        if let Some(fuse) = &sandbox.fuse {
+            if let Some(files) = sandbox.files.as_ref().filter(|files| files.dir.starts_with(&fuse.target)) {
+                return Err(Error::path(&fuse.target, format_args!("it would cover {}", files.dir.display())));
+            }
+            plan.add_own_mount(&fuse.target, Step::Fuse, sandbox.user.as_ref())?;
         }
         Ok(plan)
     }
@@ -232,6 +243,55 @@ impl Plan {
         }
     }
 
+    /// Mounts something at `target`, which the command can then reach whatever the host has there and on the way.
+    /// No hidden mount is entered, since its server may not answer.
+    fn add_own_mount(&mut self, target: &Path, step: Step, user: Option<&User>) -> Result<(), Error> {
+        if !target.is_absolute()
+            || target.parent().is_none()
+            || target.components().any(|it| it == Component::ParentDir)
+        {
+            return Err(Error::path(target, "a mount point must be an absolute path below /, without .."));
+        }
+        let allows = |dir: &Path, access| may_access(user, dir, access).context("check the command's rights");
+        let way: Vec<_> = target.ancestors().zip(target.ancestors().skip(1)).collect();
+        for (dir, parent) in way.into_iter().rev() {
+            match self.step_at(dir) {
+                Some(Step::Host { .. }) if file_type(dir) == Ok(FileType::Directory) => {
+                    if dir != target && !allows(dir, Access::EXEC_OK)? {
+                        self.pin_ancestors(dir);
+                        self.steps.insert(dir.to_owned(), Step::EmptyDir);
+                    }
+                }
+                Some(Step::Host { .. } | Step::Link(_) | Step::EmptyFile) => {
+                    if let Some(&Step::Host { writable, .. }) = self.step_at(parent) {
+                        self.steps.insert(parent.to_owned(), Step::EmptyDir);
+                        if allows(parent, Access::READ_OK)? {
+                            self.show_entries(parent, writable).map_err(|error| Error::path(target, error))?;
+                        }
+                    }
+                    self.steps.remove(dir);
+                }
+                _ => {}
+            }
+        }
+        self.steps.retain(|path, _| !path.starts_with(target));
+        self.pin_ancestors(target);
+        self.steps.insert(target.to_owned(), step);
+        Ok(())
+    }
+
+    /// Shows the entries that the host has in `dir`, except those that have a step already.
+    fn show_entries(&mut self, dir: &Path, writable: bool) -> io::Result<()> {
+        for (count, entry) in dir.read_dir()?.enumerate() {
+            if count == MAX_EXTENDED_ENTRIES {
+                return Err(io::Error::other(format!("{} has too many entries to add one: create it", dir.display())));
+            }
+            let show = |path: &PathBuf| path.read_link().map_or_else(|_| Step::host(path, writable), Step::Link);
+            self.steps.entry(entry?.path()).or_insert_with_key(show);
+        }
+        Ok(())
+    }
+
     /// Recreates the links that a private directory has covered.
     fn add_links(&mut self) {
         for (link, content) in std::mem::take(&mut self.links) {
@@ -311,6 +371,17 @@ mod tests {
             sandbox.read = vec![path];
             assert!(plan(&sandbox).err().unwrap().to_string().ends_with("is always out of its reach"));
         }
+    }
+
+    #[test]
+    fn a_missing_mount_point_is_made_in_a_copy_of_its_directory() {
+        let (_temp, home, mut sandbox) = fixture();
+        sandbox.read.push(home.join("dotfiles"));
+        let target = home.join("dotfiles/missing/mnt");
+        sandbox.fuse = Some(crate::FuseMount { target: target.clone(), fs_type: String::new(), source: String::new() });
+        let steps = plan(&sandbox).unwrap().steps;
+        assert_eq!((&steps[&home.join("dotfiles")], &steps[&target]), (&Step::EmptyDir, &Step::Fuse));
+        assert_eq!(steps[&home.join("dotfiles/tool")], Step::host(&home.join("dotfiles/tool"), false));
     }
 
     #[test]

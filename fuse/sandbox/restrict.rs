@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use rustix::thread::{CapabilitiesSecureBits, CapabilitySet, CapabilitySets};
 
 use crate::error::{Context, Error};
-use crate::seccomp;
+use crate::{User, seccomp};
 
 /// The first version that allows renames between directories (Linux 5.19).
 const OLDEST: ABI = ABI::V2;
@@ -37,10 +37,14 @@ pub fn check_support() -> Result<(), Error> {
 }
 
 /// Restricts this process and its descendants. They can write only beneath the `writable` paths.
-pub fn apply<'a>(writable: impl Iterator<Item = &'a Path>) -> Result<(), Error> {
+pub fn apply<'a>(writable: impl Iterator<Item = &'a Path>, user: Option<&User>) -> Result<(), Error> {
     rustix::thread::set_no_new_privs(true).context("set no_new_privs")?;
     apply_landlock(writable).map_err(io::Error::other).context("apply the Landlock rules")?;
-    drop_capabilities().context("drop capabilities")?;
+    forbid_capabilities().context("drop capabilities")?;
+    user.map_or(Ok(()), User::take_id).context("switch to the user")?;
+    let none = CapabilitySet::empty();
+    rustix::thread::set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })
+        .context("drop capabilities")?;
     seccompiler::apply_filter(&seccomp::filter()?).map_err(io::Error::other).context("install the seccomp filter")
 }
 
@@ -69,7 +73,8 @@ fn rights_of(stream: BorrowedFd<'_>) -> BitFlags<AccessFs> {
     }
 }
 
-fn drop_capabilities() -> rustix::io::Result<()> {
+/// Leaves no way to gain a capability again.
+fn forbid_capabilities() -> rustix::io::Result<()> {
     use CapabilitiesSecureBits as Bits;
     // Without these, uid 0 would regain its capabilities by executing a program.
     let no_root = Bits::NO_ROOT | Bits::NO_ROOT_LOCKED | Bits::NO_SETUID_FIXUP | Bits::NO_SETUID_FIXUP_LOCKED;
@@ -82,7 +87,5 @@ fn drop_capabilities() -> rustix::io::Result<()> {
             result => result?,
         }
     }
-    rustix::thread::clear_ambient_capability_set()?;
-    let none = CapabilitySet::empty();
-    rustix::thread::set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })
+    rustix::thread::clear_ambient_capability_set()
 }

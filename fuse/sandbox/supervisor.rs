@@ -32,7 +32,7 @@ pub fn run(sandbox: &Sandbox, serve: impl FnOnce(OwnedFd) -> Result<(), String>)
     drop(theirs);
 
     let mask = SigSet::thread_get_mask().context("read the signal mask")?;
-    let result = set_up(&channel, serve).and_then(|()| relay(&channel));
+    let result = set_up(&channel, serve).and_then(|()| relay(&channel, sandbox.is_killed_by_sigterm.then_some(init)));
     if result.is_err() {
         let _ = kill(init, Signal::SIGKILL);
     }
@@ -72,8 +72,9 @@ fn set_up(channel: &Channel, serve: impl FnOnce(OwnedFd) -> Result<(), String>) 
     }
 }
 
-/// Lets the command start, then forwards signals to it and mirrors its stops until init ends.
-fn relay(channel: &Channel) -> Result<(), Error> {
+/// Lets the command start, then forwards signals to it and mirrors its stops until init ends. SIGTERM kills
+/// `to_kill` instead, if there is one.
+fn relay(channel: &Channel, to_kill: Option<Pid>) -> Result<(), Error> {
     let forwarded = init::forwarded();
     forwarded.thread_block().context("block signals")?;
     let signals = init::signal_fd(&forwarded).context("receive signals")?;
@@ -91,7 +92,10 @@ fn relay(channel: &Channel) -> Result<(), Error> {
                 _ => {}
             }
         } else if let Some(signal) = signals.read_signal().context("receive signals")? {
-            channel.send(&Message::Signal(signal.ssi_signo as i32), None).context("reach the sandbox")?;
+            match (signal.ssi_signo as i32, to_kill) {
+                (libc::SIGTERM, Some(init)) => kill(init, Signal::SIGKILL).context("kill the sandbox")?,
+                (signal, _) => channel.send(&Message::Signal(signal), None).context("reach the sandbox")?,
+            }
         }
     }
 }
