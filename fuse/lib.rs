@@ -6,6 +6,7 @@ pub mod adapter;
 pub mod attach;
 pub mod cli;
 mod compat;
+mod confine;
 pub mod control;
 pub mod daemon;
 pub mod mount;

@@ -95,6 +95,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
         Some(crate::mount::helper::PROCESS_NAME) => {
             exit(crate::mount::helper::run().map(|()| ExitCode::SUCCESS).map_err(|error| error.to_string()), 1)
         }
+        Some(crate::confine::PROCESS_NAME) => crate::confine::child::main(commands::new_sandbox),
         _ => {
             let Cli { command, mount, server } = parse(args);
             let checked = connect::init(server, mount.clone()).and_then(|()| command.check_server_flag());

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use nexus_remote::Endpoint;
 
+use super::long_answers::Pieces;
 use super::protocol::{
     DENIED, Envelope, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, Reply, ReplyLine, Request, RequestLine, VERSION,
 };
@@ -86,7 +87,12 @@ impl Client {
 
     /// Sends a request and waits up to `timeout` for the reply.
     pub fn ask(&self, request: &Request, timeout: Duration) -> Result<Reply, ControlError> {
-        self.exchange(request, None, timeout, &mut refuse_part)
+        if !matches!(request, Request::Services { .. }) {
+            return self.exchange(request, None, timeout, &mut refuse_part);
+        }
+        let mut pieces = Pieces::default();
+        let reply = self.exchange(request, None, timeout, &mut |part| pieces.add(part))?;
+        pieces.finish(reply).map_err(|error| self.failed(error.into()))
     }
 
     /// Sends a request together with a copy of the descriptor `fd`, and waits up to `timeout` for the reply.

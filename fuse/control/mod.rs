@@ -4,6 +4,7 @@
 
 mod client;
 mod health;
+mod long_answers;
 mod privileges;
 mod protocol;
 mod server;
@@ -18,6 +19,7 @@ mod zones;
 pub use crate::compat::{ClosedView, ElsewhereView, ZoneAsk, ZoneView};
 pub use client::{Client, ControlError};
 pub use health::Health;
+pub(crate) use long_answers::reply_with;
 pub use protocol::{
     AttachmentStatus, BackupStatus, ClientStatus, ContentStatus, MountStatus, Reply, Request, ServerStatus,
     SpaceStatus, Status, StoreLimitsText, StorePlace, StoreStatus, VERSION, ZoneStatus,

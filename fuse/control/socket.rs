@@ -95,7 +95,7 @@ pub(crate) fn connect(path: &Path) -> io::Result<UnixStream> {
 }
 
 /// Sends `bytes`, and a descriptor with the first of them.
-pub(super) fn send(mut stream: &UnixStream, bytes: &[u8], fd: Option<BorrowedFd<'_>>) -> io::Result<()> {
+pub(crate) fn send(mut stream: &UnixStream, bytes: &[u8], fd: Option<BorrowedFd<'_>>) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if fd.is_some() {
@@ -107,7 +107,7 @@ pub(super) fn send(mut stream: &UnixStream, bytes: &[u8], fd: Option<BorrowedFd<
 }
 
 /// Reads from a connection until a deadline. Keeps the first descriptor that arrives, and closes any others.
-pub(super) struct Receiver<'a> {
+pub(crate) struct Receiver<'a> {
     pub stream: &'a UnixStream,
     pub deadline: Instant,
     pub fd: Option<OwnedFd>,

@@ -8,12 +8,14 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use nexus::Volume;
 use nexus_remote::{Backend, Export, Limits, Login, Refusal, Server, tls};
+use nexus_services::api::jobs::Assignment;
 use nexus_services::{Caller, Credential};
 use parking_lot::Mutex;
 use rustix::net::{AddressFamily, SocketType, sockopt};
 
 use super::handler::DaemonHandler;
 use super::mounts::Mounts;
+use super::tickets::TicketLogin;
 use crate::control::{ClientStatus, Peer, ServerStatus, answer_line};
 use crate::mount::MountOptions;
 
@@ -151,12 +153,12 @@ fn is_unix_stream(fd: &OwnedFd) -> bool {
     sockopt::socket_domain(fd) == Ok(AddressFamily::UNIX) && sockopt::socket_type(fd) == Ok(SocketType::STREAM)
 }
 
-fn running(handler: &Weak<DaemonHandler>) -> Result<Arc<DaemonHandler>, Refusal> {
+pub(super) fn running(handler: &Weak<DaemonHandler>) -> Result<Arc<DaemonHandler>, Refusal> {
     handler.upgrade().ok_or_else(|| Refusal::Unavailable(EXITING.to_owned()))
 }
 
 /// Only a denial is final. The cause of any other error stays on the server, since it may name hosts and files.
-fn refusal(error: nexus_services::Error) -> Refusal {
+pub(super) fn refusal(error: nexus_services::Error) -> Refusal {
     match error {
         nexus_services::Error::Denied(reason) => Refusal::Denied(reason),
         error => {
@@ -173,6 +175,9 @@ struct Admission(Weak<DaemonHandler>);
 
 impl Backend for Admission {
     fn login(&self, token: &str, source: &str) -> Result<Arc<dyn Login>, Refusal> {
+        if token.starts_with(Assignment::TICKET_PREFIX) {
+            return Ok(Arc::new(TicketLogin::new(&self.0, token)?));
+        }
         let login = running(&self.0)?.volume.service_manager().log_in(Some(Credential::Token(token)), None, source);
         Ok(Arc::new(login.and_then(|login| Client::new(self.0.clone(), Some(login))).map_err(refusal)?))
     }

@@ -23,11 +23,12 @@ use super::health::{StoreMonitor, attachment_conditions};
 use super::mounts::Mounts;
 use super::naming::{self, Naming};
 use super::run::{Extras, check_outside};
+use super::runner::TaskRunner;
 use super::{private_paths, views};
 use crate::attach::Attachments;
 use crate::control::{
-    AttachmentStatus, BackupStatus, ContentStatus, Handler, Health, MountStatus, Parts, Peer, Reply, Request,
-    SpaceStatus, Status, StoreLimitsText, StorePlace, StoreStatus, ZoneRequest, ZoneStatus,
+    AttachmentStatus, BackupStatus, ContentStatus, Handler, Health, MountStatus, Parts, Peer, RawPath, Reply, Request,
+    SpaceStatus, Status, StoreLimitsText, StorePlace, StoreStatus, ZoneRequest, ZoneStatus, reply_with,
 };
 use crate::mount::{MountError, MountOptions, Mounted, Unmount, VolumeMount};
 use crate::snapshots::{self, Served};
@@ -40,6 +41,7 @@ pub(super) struct DaemonHandler {
     mounted: Option<Arc<Mounted>>,
     pub mounts: Arc<Mounts>,
     pub clients: Clients,
+    pub runner: Arc<TaskRunner>,
     attachments: Arc<Attachments>,
     zones: Arc<ZoneMounts>,
     config: Config,
@@ -62,11 +64,17 @@ impl DaemonHandler {
             attachments: mounts.attachments.clone(),
             zones: mounts.zones.clone(),
             clients: Clients::new(this.clone(), extras.server.clone()),
+            runner: TaskRunner::new(this.clone()),
             config: config.clone(),
             extras: extras.clone(),
             stores: StoreMonitor::start(volume, &mounts.attachments),
             started: Instant::now(),
         })
+    }
+
+    /// The files that confined commands must not see.
+    pub fn private_paths(&self) -> Vec<RawPath> {
+        private_paths::list(&self.volume, &self.config, &self.extras, &self.attachments)
     }
 
     fn mount_statuses(&self) -> Vec<MountStatus> {
@@ -380,7 +388,7 @@ impl DaemonHandler {
     }
 
     /// Asks the services. A new token gets the pin of the server's key.
-    fn ask_services(&self, sender: (&Caller, Naming<'_>), request: &api::Request) -> Result<Reply, String> {
+    fn ask_services(&self, sender: (&Caller, Naming<'_>), request: &api::Request) -> Result<api::Response, String> {
         let mut answer = views::ask(&self.volume, &self.mounts, sender, request)?;
         if let api::Response::NewToken { secret, .. } = &mut answer
             && let Some(key) = self.clients.key_to_pin(&self.volume)?
@@ -388,7 +396,7 @@ impl DaemonHandler {
             *secret =
                 nexus_remote::tls::pin_token(secret, &key).map_err(|error| format!("cannot pin the key: {error}"))?;
         }
-        Ok(Reply::Services { answer })
+        Ok(answer)
     }
 
     /// Executes a request that is allowed. `fd` is the descriptor that came with it.
@@ -402,9 +410,7 @@ impl DaemonHandler {
         let text = |error: nexus::Error| error.to_string();
         match request {
             Request::Status => Ok(Reply::Status(Box::new(self.status()))),
-            Request::PrivatePaths => Ok(Reply::Paths {
-                paths: private_paths::list(&self.volume, &self.config, &self.extras, &self.attachments),
-            }),
+            Request::PrivatePaths => Ok(Reply::Paths { paths: self.private_paths() }),
             Request::Sync => self.volume.sync().map(|()| Reply::Done).map_err(text),
             Request::Checkpoint => self.volume.checkpoint().map(|()| Reply::Done).map_err(text),
             Request::Gc => self.volume.reclaim().map(|bytes| Reply::Reclaimed { bytes }).map_err(text),
@@ -511,7 +517,7 @@ impl DaemonHandler {
                 .mounts
                 .add(&target, &source, &options, None)
                 .map(|mount| Reply::Text { text: mount.display().to_string() }),
-            Request::Services { ask } => self.ask_services((caller, naming), &ask),
+            Request::Services { ask } => reply_with(self.ask_services((caller, naming), &ask)?, parts),
             Request::MountView { target, source, options, principal } => {
                 views::mount(&self.volume, &self.mounts, (&target, &source, &options), &principal)
             }

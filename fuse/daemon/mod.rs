@@ -12,6 +12,8 @@ mod naming;
 pub(crate) mod panics;
 mod private_paths;
 pub(crate) mod run;
+mod runner;
+mod tickets;
 mod views;
 
 pub use clients::ServerSettings;

@@ -108,7 +108,7 @@ pub enum Event {
 
 /// Raises the open file limit. Rings, segments, stores and peers all need descriptors, and the usual limit of 1024
 /// exists only for programs that use select(2).
-fn raise_file_limit() {
+pub(crate) fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, ..limit };
     if limit.current != limit.maximum
@@ -229,6 +229,7 @@ fn run_on(
     mounts.attachments.restore();
     let handler = DaemonHandler::start(&volume, (&mounts, mounted.clone()), (&plan.config, extras));
     notes.extend(handler.unmounted());
+    volume.service_manager().set_runner(Some(handler.runner.clone()));
     // The mount works and can be unmounted without a socket, but commands cannot reach the daemon.
     let server = Server::start(&Layout::of(volume.path()).socket, handler.clone())
         .inspect_err(|error| tracing::error!("cannot create the control socket: {error}"));
@@ -267,6 +268,7 @@ fn run_on(
         Err(problem) => supervise(&receiver, &handler, Some(Event::Terminate)).and(Err(Failure::Server(problem))),
     };
     if !matches!(ended, Err(Failure::Panicked)) {
+        handler.runner.stop();
         handler.clients.stop();
     }
     mounts.branches.close();
@@ -400,7 +402,8 @@ fn supervise(receiver: &Receiver<Event>, handler: &DaemonHandler, mut first: Opt
                 return Err(Failure::Panicked);
             }
             Ok(Event::Terminate) if deadline.is_none() => {
-                // The locks of clients keep the plain mount busy.
+                // The locks of commands and clients keep the plain mount busy.
+                handler.runner.stop();
                 handler.clients.stop();
                 mounts.unmount_all();
                 if mounts.set.is_mountless() {

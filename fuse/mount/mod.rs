@@ -23,8 +23,8 @@ pub use options::{MountOptions, OptionError};
 pub(crate) use point::detach_if_dead;
 pub use point::{MountPoint, prepare, through_parent};
 pub use serve::{MountSpec, Mounted, serve, serve_attached};
-pub(crate) use serve::{serve_branch, serve_bucket, serve_remote};
-pub(crate) use set::Location;
+pub(crate) use serve::{serve_branch, serve_bucket, serve_remote, serve_remote_on};
+pub(crate) use set::{Location, TaskView};
 pub use set::{MountSet, VolumeMount, resolve_subdir};
 pub use table::Entry;
 

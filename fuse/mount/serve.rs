@@ -222,7 +222,7 @@ pub(super) fn start_on(
     (root, first_mount_root): (FileId, Option<FileId>),
 ) -> Result<(Mounted, Arc<FuseHandler>), MountError> {
     let (options, point) = (&spec.options, prepare(&spec.target, spec.options.nonempty)?);
-    let (handler, view) = new_handler(&spec, (fs, volume), (root, first_mount_root));
+    let (handler, view) = new_handler(&spec, (fs, volume), (root, first_mount_root), false);
     let numbering = View { root: first_mount_root.unwrap_or(root), ..view };
     let mut mounted =
         start(spec.fs_type, spec.source, options, (point, numbering), handler.clone(), &handler.settings())?;
@@ -246,21 +246,34 @@ pub(super) fn start_on_device(
     spec: &MountSpec,
     tree: (Arc<dyn FileSystem>, Arc<NexusFs>),
     (root, first_mount_root): (FileId, FileId),
-    device: OwnedFd,
+    (device, drops_set_id): (OwnedFd, bool),
 ) -> Result<(Session, Arc<FuseHandler>), MountError> {
-    let (handler, _) = new_handler(spec, tree, (root, Some(first_mount_root)));
+    let (handler, _) = new_handler(spec, tree, (root, Some(first_mount_root)), drops_set_id);
+    let session = start_session(device, &handler);
+    Ok((session.map_err(|error| MountError::Session { target: spec.target.clone(), error })?, handler))
+}
+
+/// Serves the files of a server on a connection that another process has mounted.
+pub(crate) fn serve_remote_on(device: OwnedFd, owner: Ownership, fs: Arc<dyn FileSystem>) -> io::Result<Box<Session>> {
+    let view = View { root: FileId::ROOT, owner, coherence: Coherence::Shared };
+    let options = HandlerOptions { is_remote: true, ..HandlerOptions::default() };
+    start_session(device, &FuseHandler::new(fs, None, view, options)).map(Box::new)
+}
+
+fn start_session(device: OwnedFd, handler: &Arc<FuseHandler>) -> io::Result<Session> {
     let (settings, transport) = (handler.settings(), Choice::Only(Transport::Device));
     // There can be many runs, and only a pool's first threads keep their buffers.
     let started = Session::start(device, handler.clone(), &settings, transport, 1, MAX_THREADS + MAX_LOCK_WAITS);
-    let session = started.map_err(|error| MountError::Session { target: spec.target.clone(), error: cause(error) })?;
+    let session = started.map_err(cause)?;
     handler.connect(session.notifier());
-    Ok((session, handler))
+    Ok(session)
 }
 
 fn new_handler(
     spec: &MountSpec,
     (fs, volume): (Arc<dyn FileSystem>, Arc<NexusFs>),
     (root, first_mount_root): (FileId, Option<FileId>),
+    drops_set_id: bool,
 ) -> (Arc<FuseHandler>, View) {
     let options = &spec.options;
     let view = View { root, owner: Ownership { uid: options.uid, gid: options.gid }, coherence: spec.coherence };
@@ -272,6 +285,7 @@ fn new_handler(
         is_branch: spec.fs_type == BRANCH_TYPE,
         is_view: options.principal.is_some(),
         is_remote: false,
+        drops_set_id,
     };
     (FuseHandler::new(fs, Some(volume), view, handler_options), view)
 }

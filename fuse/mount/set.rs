@@ -63,6 +63,24 @@ pub(crate) struct RunView {
     handler: Arc<FuseHandler>,
 }
 
+/// Keeps the view of a hook's or job's command in a [`MountSet`]. Unlike a run, it does not make the volume busy.
+pub(crate) struct TaskView {
+    set: Arc<MountSet>,
+    run: Arc<RunView>,
+}
+
+impl AsRef<Session> for TaskView {
+    fn as_ref(&self) -> &Session {
+        &self.run.session
+    }
+}
+
+impl Drop for TaskView {
+    fn drop(&mut self) {
+        self.set.forget_run(&self.run.fs, true);
+    }
+}
+
 /// Keeps the session of a client in a [`MountSet`].
 struct SessionGuard {
     set: Arc<MountSet>,
@@ -113,6 +131,8 @@ struct State {
     runs: Vec<Arc<RunView>>,
     /// The runs that have a view or are getting one.
     run_count: usize,
+    /// The same for the commands of hooks and jobs, whose views are among `runs` too.
+    task_count: usize,
     /// The sessions of clients: each one's handle to the volume, and its root.
     sessions: Vec<(Arc<NexusFs>, FileId)>,
     /// The root of the first mount, which decides the inode numbers of all of them, even after it is gone.
@@ -143,6 +163,11 @@ impl MountSet {
 
     pub(crate) fn is_mountless(&self) -> bool {
         self.is_mountless
+    }
+
+    /// Whether the last mount has ended.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.state.lock().is_closed
     }
 
     /// Tells the set which server its sessions belong to.
@@ -326,18 +351,40 @@ impl MountSet {
 
     /// Serves the view of a run on `device`, which its sandbox has mounted as `spec` says.
     pub(crate) fn serve_run(&self, spec: &MountSpec, view: &View, device: OwnedFd) -> Result<Arc<RunView>, MountError> {
+        self.serve_device(spec, view, (device, false), false)
+    }
+
+    /// Serves the view of a task as [`MountSet::serve_run`] does. With `drops_set_id`, it can make no setuid file.
+    pub(crate) fn serve_task(
+        self: &Arc<Self>,
+        spec: &MountSpec,
+        view: &View,
+        device: OwnedFd,
+        drops_set_id: bool,
+    ) -> Result<TaskView, MountError> {
+        self.serve_device(spec, view, (device, drops_set_id), true).map(|run| TaskView { set: self.clone(), run })
+    }
+
+    fn serve_device(
+        &self,
+        spec: &MountSpec,
+        view: &View,
+        connection: (OwnedFd, bool),
+        is_task: bool,
+    ) -> Result<Arc<RunView>, MountError> {
         let (fs, tree, root) = self.prepare(spec, Some(view))?;
         let first_root = {
             let mut state = self.state.lock();
-            let first_root = state.first_root.filter(|_| !state.is_closed);
+            let first_root =
+                state.first_root.or(self.is_mountless.then_some(FileId::ROOT)).filter(|_| !state.is_closed);
             let first_root = first_root.ok_or_else(|| refusal(&spec.target, "the volume's daemon is exiting"))?;
             self.start_helper(&mut state, &spec.target)?;
-            state.run_count += 1;
+            *state.count(is_task) += 1;
             first_root
         };
         // Without the lock, because the handshake waits for the client.
-        let started = start_on_device(spec, (tree, fs.clone()), (root, first_root), device);
-        let (session, handler) = started.inspect_err(|_| self.forget_run(&fs))?;
+        let started = start_on_device(spec, (tree, fs.clone()), (root, first_root), connection);
+        let (session, handler) = started.inspect_err(|_| self.forget_run(&fs, is_task))?;
         handler.share_appends(&self.appends);
         view.branch().map(|branch| handler.sink(branch));
         let run = Arc::new(RunView { session, fs, handler });
@@ -347,13 +394,13 @@ impl MountSet {
 
     /// Takes the view of a run out of the set, once its connection has ended.
     pub(crate) fn remove_run(&self, run: &RunView) {
-        self.forget_run(&run.fs);
+        self.forget_run(&run.fs, false);
     }
 
-    fn forget_run(&self, fs: &Arc<NexusFs>) {
+    fn forget_run(&self, fs: &Arc<NexusFs>, is_task: bool) {
         let mut state = self.state.lock();
         state.runs.retain(|run| !Arc::ptr_eq(&run.fs, fs));
-        state.run_count -= 1;
+        *state.count(is_task) -= 1;
         fs.remove_invalidation_sinks();
         self.settle(&mut state);
     }
@@ -441,7 +488,7 @@ impl MountSet {
 
     /// Stops the helper if it is no longer needed, and makes the volume read-only if no mount can change it.
     fn settle(&self, state: &mut State) {
-        let users = state.mounts.len() + state.run_count + state.sessions.len();
+        let users = state.mounts.len() + state.run_count + state.task_count + state.sessions.len();
         if (state.first().is_none() || users < 2) && state.helper.take().is_some() {
             self.volume.local_locks().set_mirror(None);
             state.first().inspect(|first| first.handler.set_blocking_invalidator(None));
@@ -455,6 +502,10 @@ impl MountSet {
 }
 
 impl State {
+    fn count(&mut self, is_task: bool) -> &mut usize {
+        if is_task { &mut self.task_count } else { &mut self.run_count }
+    }
+
     fn first(&self) -> Option<&Arc<VolumeMount>> {
         self.mounts.first().filter(|mount| mount.is_first)
     }

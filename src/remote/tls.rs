@@ -23,8 +23,8 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStor
 
 /// The server name of the certificate that a server makes for itself.
 pub const PINNED_NAME: &str = "pinned.nexus.invalid";
-/// Only API tokens have pins. Those of an OpenID Connect provider contain dots of their own.
-const API_TOKEN_PREFIX: &str = "nxs_";
+/// Only API tokens and the tickets of jobs have pins. The tokens of an OpenID Connect provider contain dots of their own.
+const PINNED_PREFIXES: [&str; 2] = ["nxs_", "nxj_"];
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
@@ -46,7 +46,7 @@ pub fn pin_token(token: &str, key: &[u8]) -> io::Result<String> {
 }
 
 fn split_pin(token: &str) -> Option<(&str, &str)> {
-    token.split_once('.').filter(|_| token.starts_with(API_TOKEN_PREFIX))
+    token.split_once('.').filter(|_| PINNED_PREFIXES.iter().any(|prefix| token.starts_with(prefix)))
 }
 
 /// Returns a token without its pin.

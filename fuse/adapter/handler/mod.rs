@@ -53,6 +53,8 @@ pub struct HandlerOptions {
     pub is_view: bool,
     /// The files are those of a server. Its client's calls notice by themselves when their caller is killed.
     pub is_remote: bool,
+    /// Files cannot get the setuid and setgid bits, because their apparent owner may not be the stored one.
+    pub drops_set_id: bool,
 }
 
 /// The [`Handler`] of every Nexus mount.

@@ -5,6 +5,7 @@ use nexus_fuse_transport::abi::{ROOT_ID, fopen};
 use nexus_fuse_transport::{CopyRange, Entry, Errno, FsStat, Header, LockRequest, Opened, Operation, Reply};
 use nexus_kernel::command::NewKind;
 use nexus_kernel::fs::{Attr, XattrFlags};
+use nexus_kernel::model::mode::{S_ISGID, S_ISUID};
 use nexus_kernel::model::{FileKind, XATTR_ACL_ACCESS};
 use nexus_kernel::vfs::{self, Access, Barrier, CachePolicy, Handle, OpenFile, OpenFlags, Position, check_access};
 use nexus_kernel::{Error, FileId, Name, RequestContext, Result};
@@ -31,16 +32,19 @@ impl FuseHandler {
                 fs.getattr(ctx, file, None).map(|attr| Reply::Statx(self.shown(&attr), self.ttl(&attr, since, true)))
             }
             Operation::Setattr(set) => {
-                let change = translate::set_attr(&set, self.view.owner)?;
+                let mut change = translate::set_attr(&set, self.view.owner)?;
+                if self.options.drops_set_id && !fs.cache().peek(file).is_some_and(|inode| inode.is_dir()) {
+                    change.mode = change.mode.map(|mode| self.file_mode(mode));
+                }
                 fs.setattr(&dropping(set.kill_privileges), file, set.handle.map(Handle), &change).map(attributes)
             }
             Operation::Readlink => fs.readlink(ctx, file).map(Reply::Data),
             Operation::Symlink { name, target, .. } => {
                 fs.mknod(ctx, file, name, NewKind::Symlink(target.to_vec()), 0o777).map(entry)
             }
-            Operation::Mknod { name, mode, rdev, umask, .. } => {
-                fs.mknod(&masking(umask), file, name, translate::node_kind(mode, rdev)?, mode & 0o7777).map(entry)
-            }
+            Operation::Mknod { name, mode, rdev, umask, .. } => fs
+                .mknod(&masking(umask), file, name, translate::node_kind(mode, rdev)?, self.file_mode(mode))
+                .map(entry),
             Operation::Mkdir { name, mode, umask, .. } => {
                 fs.mknod(&masking(umask), file, name, NewKind::Directory, mode & 0o7777).map(entry)
             }
@@ -64,12 +68,12 @@ impl FuseHandler {
             Operation::Create { name, mode, umask, flags, kill_privileges, .. } => {
                 let (ctx, flags) =
                     (masking(umask).with_drops_privileges(kill_privileges), translate::open_flags(flags));
-                let (attr, opened) = self.view.create(fs, &ctx, (file, name), mode, flags)?;
+                let (attr, opened) = self.view.create(fs, &ctx, (file, name), self.file_mode(mode), flags)?;
                 let opened = self.track(attr.node, flags, opened)?;
                 Ok(Reply::Created(self.entry(&attr, since), opened))
             }
             Operation::Tmpfile { mode, umask, .. } => {
-                let (attr, opened) = fs.tmpfile(&masking(umask), file, mode & 0o7777)?;
+                let (attr, opened) = fs.tmpfile(&masking(umask), file, self.file_mode(mode))?;
                 let entry = self.entry(&attr, since);
                 if !self.skips_open {
                     return Ok(Reply::Created(entry, self.track(attr.node, OpenFlags::READ_WRITE, opened)?));
@@ -115,6 +119,10 @@ impl FuseHandler {
             }
             Operation::Statfs => self.statfs(ctx, file),
 
+            // An ACL changes who may execute a file.
+            Operation::Setxattr(set) if set.name == XATTR_ACL_ACCESS && self.has_forbidden_mode(file) => {
+                Err(Error::NotPermitted)
+            }
             Operation::Setxattr(set) => {
                 let flags = XattrFlags { mode: translate::xattr_mode(set.flags)?, kill_setgid: set.kill_setgid };
                 fs.setxattr(ctx, file, set.name, set.value, flags).map(|()| self.xattr_changed(file, set.name))
@@ -145,6 +153,16 @@ impl FuseHandler {
             Operation::Destroy => Ok(Reply::Done),
             Operation::Access { .. } | Operation::Unknown => Ok(Errno::ENOSYS.into()),
         }
+    }
+
+    /// The part of `mode` that a file other than a directory can get.
+    fn file_mode(&self, mode: u32) -> u32 {
+        mode & 0o7777 & if self.options.drops_set_id { !(S_ISUID | S_ISGID) } else { !0 }
+    }
+
+    fn has_forbidden_mode(&self, file: FileId) -> bool {
+        let inode = self.options.drops_set_id.then(|| self.fs.cache().peek(file)).flatten();
+        inode.is_some_and(|inode| !inode.is_dir() && self.file_mode(inode.mode) != inode.mode & 0o7777)
     }
 
     fn lookup(&self, header: &Header, name: &[u8], since: Option<Since>) -> Result<Reply> {

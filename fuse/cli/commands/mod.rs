@@ -51,7 +51,7 @@ use std::path::Path;
 
 use clap::Subcommand;
 
-pub use self::run::Variable;
+pub use self::run::{Variable, new_sandbox};
 use super::help::Groups;
 use super::{CommandResult, connect, find};
 

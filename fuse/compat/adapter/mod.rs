@@ -258,6 +258,7 @@ impl Served {
             is_branch: false,
             is_view: false,
             is_remote: false,
+            drops_set_id: false,
         };
         let handler = FuseHandler::new(volume, None, view, options);
         Served(handler.clone(), handler.sink(view.root.zone()))

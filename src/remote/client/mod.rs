@@ -130,6 +130,13 @@ impl RemoteFs {
         self.link.close();
     }
 
+    /// Closes like [`RemoteFs::close`], and fails unless the server has made every change that was reported as done.
+    pub fn finish(&self) -> Result<()> {
+        let drained = self.drain_all(&RequestContext::ROOT);
+        self.link.close();
+        drained.and(self.link.state().lost_change.clone().map_or(Ok(()), Err))
+    }
+
     /// Waits until the server has answered all changes of a file. Returns whether there were any.
     fn drain(&self, ctx: &RequestContext, file: FileId) -> Result<bool> {
         let last = self.link.state().send_batch(file);

@@ -80,6 +80,8 @@ pub struct State {
     pub outage: Option<(Instant, ConnectError)>,
     pub connections: u64,
     pub is_closed: bool,
+    /// The error of the first change that has failed after it was reported as done.
+    pub lost_change: Option<Error>,
     /// The number of calls so far.
     pub sequence: u64,
 
@@ -213,6 +215,7 @@ impl State {
             (Audience::File, Err(error), _) => {
                 tracing::warn!("a change of inode {} has failed after its call returned: {error}", file.0);
                 self.handles.write_failed(file, error);
+                self.lost_change.get_or_insert_with(|| error.clone());
             }
             (Audience::Nobody, Ok(_), Some(Operation::Lock(lock))) if !is_locking => {
                 self.submit(undo(Operation::Unlock(*lock)), Audience::Nobody);

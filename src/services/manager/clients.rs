@@ -38,6 +38,11 @@ impl Services {
         }
     }
 
+    /// Returns a number that changes whenever anybody's rights may have changed.
+    pub fn rights_revision(&self) -> Result<u64> {
+        self.parts.revision.current()
+    }
+
     /// Opens the caller's own view.
     pub fn open_own_view(&self, caller: &Caller) -> Result<View> {
         self.load_for(caller, Namespaces::NAME)?;

@@ -66,11 +66,9 @@ pub fn run(args: &RunArgs) -> CommandResult {
     let agent = &services::agent_name(rules.agent.as_deref().unwrap_or(DEFAULT_AGENT))?;
     let (volume, mount) = paths::volume(&rules, args.mount.as_deref())?;
 
-    let mut sandbox = Sandbox::new(args.command.clone());
+    let mut sandbox = new_sandbox(args.command.clone())?;
     let scope = paths::divide(&rules, &mount.target, &mut sandbox)?;
-    sandbox.hide.extend(paths::private_to_nexus()?);
     sandbox.hide.extend(private_to_daemon(&volume)?);
-    sandbox.hide_fs_types = [FS_TYPE, ZONE_TYPE, BRANCH_TYPE, ATTACHED_TYPE, REMOTE_TYPE].map(str::to_owned).into();
     sandbox.fuse = Some(FuseMount { target: mount.target.clone(), fs_type: FS_TYPE.to_owned(), source: mount.source });
     sandbox.working_dirs.extend(std::env::current_dir());
     sandbox.working_dirs.extend(paths_in_volume(&scope, &volume, agent));
@@ -100,6 +98,14 @@ pub fn run(args: &RunArgs) -> CommandResult {
             Error::Confine(_) | Error::Path { .. } | Error::Serve(_) => FAILED,
         }
     })))
+}
+
+/// A sandbox with the default profile, which hides the mounts, data and settings of all volumes.
+pub fn new_sandbox(command: Vec<OsString>) -> Result<Sandbox, String> {
+    let mut sandbox = Sandbox::new(command);
+    sandbox.hide.extend(paths::private_to_nexus()?);
+    sandbox.hide_fs_types = [FS_TYPE, ZONE_TYPE, BRANCH_TYPE, ATTACHED_TYPE, REMOTE_TYPE].map(str::to_owned).into();
+    Ok(sandbox)
 }
 
 /// The host's files that hold the volume's data and secrets.

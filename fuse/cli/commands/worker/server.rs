@@ -1,0 +1,71 @@
+//! [`Server`]: a worker's requests to one server.
+
+use std::fmt;
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use nexus_kernel::util::text::printable;
+use nexus_remote::{ConnectErrorKind, Endpoint, tls};
+use nexus_services::api::jobs::{Assignment, JobRequest, JobResponse};
+use nexus_services::api::{self, Response};
+
+use crate::cli::{find, services};
+use crate::control::{Client, ControlError, Reply, Request};
+
+/// How long the server holds a request for a job while it has none. It bounds the delay of a worker's exit.
+const TAKE_WAIT_MS: u64 = 1000;
+const TAKE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// One address, with the worker's token. An attempt exists only on the server that has given it.
+pub struct Server(Endpoint);
+
+impl Server {
+    pub fn each_of(endpoint: Endpoint) -> Vec<Server> {
+        let Endpoint::Servers { addresses, token, ca_file } = endpoint else { return vec![Server(endpoint)] };
+        let one =
+            |address| Endpoint::Servers { addresses: vec![address], token: token.clone(), ca_file: ca_file.clone() };
+        addresses.into_iter().map(one).map(Server).collect()
+    }
+
+    pub fn ask(&self, request: JobRequest, timeout: Duration) -> Result<JobResponse, ControlError> {
+        let request = Request::Services { ask: api::Request::Jobs { ask: Box::new(request) } };
+        match Client::of_endpoint(self.0.clone()).ask(&request, timeout)? {
+            Reply::Services { answer: Response::Jobs(answer) } => Ok(*answer),
+            other => Err(ControlError::Refused(find::unexpected(&other))),
+        }
+    }
+
+    /// Waits a moment for a job.
+    pub fn take(&self, worker: &str) -> Result<Option<Assignment>, ControlError> {
+        match self.ask(JobRequest::Take { worker: worker.to_owned(), wait_ms: TAKE_WAIT_MS }, TAKE_TIMEOUT)? {
+            JobResponse::Taken(taken) => Ok(taken),
+            other => Err(ControlError::Refused(services::unexpected(Response::Jobs(Box::new(other))))),
+        }
+    }
+
+    /// Whether a request has failed for a reason that no retry removes, such as a revoked token.
+    pub fn has_refused(&self, error: &ControlError) -> bool {
+        use ConnectErrorKind::{Certificate, Invalid, Refused};
+        // The error does not say why a login has failed. An empty request gets as far as that, and has no effect.
+        let log_in = || nexus_remote::control(&self.0, b"", TAKE_TIMEOUT, &mut |_| ControlFlow::Break(()));
+        error.is_denial() || log_in().is_err_and(|error| matches!(error.kind, Certificate | Refused | Invalid))
+    }
+
+    /// The endpoint of an attempt's view. It trusts the server as the worker's token does.
+    pub fn with_ticket(&self, ticket: &str) -> Endpoint {
+        let mut endpoint = self.0.clone();
+        if let Endpoint::Servers { token, .. } = &mut endpoint {
+            *token = token.replacen(tls::strip_pin(token), ticket, 1);
+        }
+        endpoint
+    }
+}
+
+impl fmt::Display for Server {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            Endpoint::Servers { addresses, .. } => write!(out, "{}", printable(&addresses.join(","))),
+            Endpoint::Local(_) => out.write_str("the daemon"),
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! The child process: builds the sandbox of one command, and waits for that to end.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Seek, Write};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::ExitCode;
+
+use nexus_sandbox::{Files, FuseMount, Sandbox, User};
+use nexus_services::api::{HostUser, Launch};
+use rustix::fs::{MemfdFlags, Mode};
+use rustix::process::{Resource, Rlimit, Signal};
+
+use super::{Order, effective_user, write_bundle};
+use crate::control::socket;
+use crate::mount::FS_TYPE;
+
+/// The usual soft limit on open files. The daemon has raised its own, which would break select(2).
+const OPEN_FILES: u64 = 1024;
+
+/// Makes the sandbox of `nexus-fuse run` for a program and its arguments.
+pub type NewSandbox = fn(Vec<OsString>) -> Result<Sandbox, String>;
+
+/// Runs as the child.
+pub fn main(new_sandbox: NewSandbox) -> ExitCode {
+    let Ok(parent) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return ExitCode::FAILURE };
+    run(&parent, new_sandbox).map(ExitCode::from).unwrap_or_else(|problem| {
+        let _ = (&parent).write_all(problem.as_bytes());
+        ExitCode::FAILURE
+    })
+}
+
+fn run(mut parent: &UnixStream, new_sandbox: NewSandbox) -> Result<u8, String> {
+    let failed = |error: io::Error| format!("cannot prepare the command's process: {error}");
+    let Order { launch, hide } = detach().and_then(|()| receive(parent)).map_err(failed)?;
+    let Launch { argv, env, mount_point, working_dirs, files, input, user, .. } = launch.into_owned();
+
+    let mut sandbox = new_sandbox(argv.into_iter().map(|word| word.0.into()).collect())?;
+    if let Some(user) = other_user(user)? {
+        // Otherwise the command could not open /dev/stdout and /dev/stderr.
+        let give = |pipe| std::os::unix::fs::fchown(pipe, Some(user.uid), None);
+        give(rustix::stdio::stdout()).and_then(|()| give(rustix::stdio::stderr())).map_err(failed)?;
+        sandbox.switch_to(user);
+    }
+    sandbox.hide.extend(hide.into_iter().map(|path| path.0));
+    sandbox.env.extend(env.into_iter().map(|(name, value)| (name.into(), value.0.into())));
+    sandbox.working_dirs = working_dirs.into_iter().map(|dir| dir.0).collect();
+    sandbox.fuse = Some(FuseMount { target: mount_point.0, fs_type: FS_TYPE.to_owned(), source: "nexus".to_owned() });
+    sandbox.is_killed_by_sigterm = true;
+    if !files.0.is_empty() {
+        let write = move |dir: &Path| write_bundle(&files, dir);
+        sandbox.files = Some(Files { dir: Launch::FILES.into(), write: Box::new(write) });
+    }
+    set_input(&input.0).map_err(failed)?;
+
+    let mut serve = |device: OwnedFd| {
+        socket::send(parent, &[0], Some(device.as_fd()))?;
+        drop(device);
+        parent.read_exact(&mut [0])
+    };
+    sandbox.run(|device| serve(device).map_err(failed)).map_err(|error| error.to_string())
+}
+
+/// Ties this process to its parent's life, and drops what it has inherited of that one's settings.
+fn detach() -> io::Result<()> {
+    // The parent's thread waits for this process. If it has died already, the socket tells.
+    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
+    rustix::process::setsid()?;
+    rustix::process::umask(Mode::from_raw_mode(0o022));
+    let limit = rustix::process::getrlimit(Resource::Nofile);
+    let current = limit.current.map(|current| current.min(OPEN_FILES));
+    Ok(rustix::process::setrlimit(Resource::Nofile, Rlimit { current, ..limit })?)
+}
+
+fn receive(parent: &UnixStream) -> io::Result<Order<'static>> {
+    let mut line = Vec::new();
+    BufReader::new(parent).read_until(b'\n', &mut line)?;
+    Ok(serde_json::from_slice(&line)?)
+}
+
+/// The user to switch to, unless it is this process's.
+fn other_user(user: HostUser) -> Result<Option<User>, String> {
+    let own = rustix::process::geteuid().as_raw();
+    let other = match effective_user(user) {
+        HostUser::Own => return Ok(None),
+        HostUser::Uid(uid) if uid == own => return Ok(None),
+        HostUser::Uid(uid) => User::of(uid),
+        HostUser::Nobody => User::NOBODY,
+    };
+    match own {
+        0 => Ok(Some(other)),
+        _ => Err(format!(
+            "it was not added by an admin, so it has to run as Unix user {}, and only a daemon or worker of root can \
+             switch to another user",
+            other.uid
+        )),
+    }
+}
+
+/// Makes a file in memory the standard input. Unlike a pipe, it needs no writer to wait for the command.
+fn set_input(content: &[u8]) -> io::Result<()> {
+    let mut file = File::from(rustix::fs::memfd_create("input", MemfdFlags::CLOEXEC)?);
+    file.write_all(content)?;
+    file.rewind()?;
+    Ok(rustix::stdio::dup2_stdin(&file)?)
+}

@@ -1,0 +1,180 @@
+//! The parent's side: starts the child, has its FUSE device served, passes on its output, and kills it.
+
+use std::borrow::Cow;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+use nexus_fuse_transport::Session;
+use nexus_services::api::{Exit, Launch, RawPath};
+use nexus_services::{Stream, Watcher};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+
+use super::{Order, PROCESS_NAME};
+use crate::control::socket::Receiver;
+
+/// The interval between the checks of the timeout and of the watcher.
+const STEP: Duration = Duration::from_millis(50);
+/// How long the child may take to read its order.
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the child gets to kill and reap the sandbox, before it is killed itself.
+const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the view's connection may outlast the child.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The most that is read from a pipe at once. No pipe of an unprivileged process holds more.
+const PIPE_BYTES: usize = 1 << 20;
+
+/// Runs a command, from which `hide` is hidden. `serve` starts to serve its view on a FUSE device, and its result is
+/// dropped once that connection has ended.
+///
+/// The calling thread must outlive the child, which dies with it. That holds because this returns only afterwards.
+pub fn run<S: AsRef<Session>>(
+    launch: &Launch,
+    hide: Vec<RawPath>,
+    serve: impl FnOnce(OwnedFd) -> Result<S, String>,
+    watcher: &mut dyn Watcher,
+) -> Exit {
+    let mut process = match Process::start() {
+        Ok(process) => process,
+        Err(error) => return Exit::Failed(format!("cannot start a process: {error}")),
+    };
+    let (mut serve, mut served) = (Some(serve), None);
+    let mut on_device = |device| {
+        served = serve.take().map(|serve| serve(device)).transpose()?;
+        Ok(())
+    };
+    let order = Order { launch: Cow::Borrowed(launch), hide };
+    if let Err(error) = process.send(&order).and_then(|()| process.follow(launch, &mut on_device, watcher)) {
+        process.stop(Exit::Failed(format!("lost contact with the sandbox: {error}")));
+        process.kill();
+    }
+    let exit = process.wait();
+    match served.map_or(Ok(()), |served| await_end(served.as_ref())) {
+        Err(problem) if matches!(exit, Exit::Status(_)) => Exit::Failed(problem),
+        _ => exit,
+    }
+}
+
+/// The connection ends with the sandbox's last process, unless that has passed a descriptor to one outside.
+fn await_end(session: &Session) -> Result<(), String> {
+    let start = Instant::now();
+    while session.is_served() {
+        if start.elapsed() > CLOSE_TIMEOUT {
+            return Err("its files are still in use after it has ended".to_owned());
+        }
+        std::thread::sleep((start.elapsed() / 4).clamp(Duration::from_micros(200), STEP));
+    }
+    session.wait().map_err(|problem| format!("its view has failed: {problem}"))
+}
+
+struct Process {
+    child: Child,
+    socket: UnixStream,
+    /// Those that are still open.
+    pipes: Vec<(Stream, File)>,
+    /// Why the command has not started, as the child tells it.
+    problem: Vec<u8>,
+    /// Why and when it was told to stop.
+    stopped: Option<(Exit, Instant)>,
+}
+
+impl Process {
+    fn start() -> io::Result<Process> {
+        let ((socket, theirs), output, errors) = (UnixStream::pair()?, io::pipe()?, io::pipe()?);
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0(PROCESS_NAME).current_dir("/").stdin(OwnedFd::from(theirs)).stdout(output.1).stderr(errors.1);
+        let pipes = [(Stream::Output, output.0), (Stream::Error, errors.0)];
+        let pipes = pipes.map(|(stream, pipe)| (stream, OwnedFd::from(pipe).into())).into();
+        Ok(Process { child: command.spawn()?, socket, pipes, problem: Vec::new(), stopped: None })
+    }
+
+    fn send(&mut self, order: &Order<'_>) -> io::Result<()> {
+        let mut line = serde_json::to_vec(order)?;
+        line.push(b'\n');
+        self.socket.set_write_timeout(Some(SEND_TIMEOUT))?;
+        self.socket.write_all(&line)
+    }
+
+    /// Returns once the child has closed its socket, which it does by exiting.
+    fn follow(
+        &mut self,
+        launch: &Launch,
+        on_device: &mut dyn FnMut(OwnedFd) -> Result<(), String>,
+        watcher: &mut dyn Watcher,
+    ) -> io::Result<()> {
+        let (started, timeout) = (Instant::now(), Duration::from_millis(launch.timeout_ms));
+        let (mut check_at, mut buffer) = (started, vec![0; PIPE_BYTES]);
+        loop {
+            if check_at <= Instant::now() {
+                check_at = Instant::now() + STEP;
+                match self.stopped.as_ref().map(|(_, at)| at.elapsed()) {
+                    Some(waited) if waited > KILL_TIMEOUT => self.kill(),
+                    None if !watcher.may_continue() => self.stop(Exit::Stopped),
+                    None if started.elapsed() >= timeout => self.stop(Exit::TimedOut),
+                    _ => {}
+                }
+            }
+            if !self.pass_output(check_at.saturating_duration_since(Instant::now()), &mut buffer, watcher)? {
+                continue;
+            }
+            let mut receiver = Receiver { stream: &self.socket, deadline: Instant::now() + SEND_TIMEOUT, fd: None };
+            match (receiver.read(&mut buffer), receiver.fd) {
+                (_, Some(device)) => match on_device(device) {
+                    // A child that has gone meanwhile shows at the next read.
+                    Ok(()) => drop(self.socket.write_all(&[0])),
+                    Err(problem) => self.stop(Exit::Failed(problem)),
+                },
+                (Ok(0), None) => return self.pass_output(Duration::ZERO, &mut buffer, watcher).map(drop),
+                (Ok(length), None) => self.problem.extend(buffer.iter().take(length)),
+                (Err(error), None) if error.kind() == io::ErrorKind::Interrupted => {}
+                (Err(error), None) => return Err(error),
+            }
+        }
+    }
+
+    /// Waits up to `wait` for output or a message, and passes on the output. Returns whether there is a message.
+    fn pass_output(&mut self, wait: Duration, buffer: &mut [u8], watcher: &mut dyn Watcher) -> io::Result<bool> {
+        let mut fds: Vec<_> = self.pipes.iter().map(|(_, pipe)| PollFd::new(pipe, PollFlags::IN)).collect();
+        fds.push(PollFd::new(&self.socket, PollFlags::IN));
+        let wait = Timespec::try_from(wait).map_err(io::Error::other)?;
+        rustix::io::retry_on_intr(|| poll(&mut fds, Some(&wait)))?;
+        let mut is_ready = fds.iter().map(|fd| !fd.revents().is_empty()).collect::<Vec<_>>().into_iter();
+        self.pipes.retain_mut(|(stream, pipe)| {
+            if is_ready.next() != Some(true) {
+                return true;
+            }
+            let bytes = pipe.read(buffer).ok().and_then(|length| buffer.get(..length));
+            bytes.filter(|bytes| !bytes.is_empty()).map(|bytes| watcher.output(*stream, bytes)).is_some()
+        });
+        Ok(is_ready.next() == Some(true))
+    }
+
+    /// Has the child kill the sandbox. The first reason counts.
+    fn stop(&mut self, why: Exit) {
+        self.stopped.get_or_insert((why, Instant::now()));
+        let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
+    }
+
+    /// Kills the child and the sandbox's first process, which is in its group.
+    fn kill(&mut self) {
+        let _ = self.child.kill();
+        let _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
+    }
+
+    fn wait(mut self) -> Exit {
+        match (self.child.wait(), self.stopped) {
+            (_, Some((why, _))) => why,
+            _ if !self.problem.is_empty() => Exit::Failed(String::from_utf8_lossy(&self.problem).into_owned()),
+            (Ok(status), None) => match status.code() {
+                Some(code) => Exit::Status(code as u8),
+                None => Exit::Failed(format!("its sandbox was killed ({status})")),
+            },
+            (Err(error), None) => Exit::Failed(format!("cannot wait for its sandbox: {error}")),
+        }
+    }
+}
