@@ -233,6 +233,9 @@ impl DaemonHandler {
     fn remount(&self, target: Option<&std::path::Path>, options: &str) -> Result<Reply, String> {
         let options = MountOptions::parse(options).map_err(|error| error.to_string())?;
         let mount = self.mounts.find(target)?;
+        if options.supervised && mount.is_supervised == Some(false) {
+            return Err("a remount cannot add the option supervised: unmount, and mount again".to_owned());
+        }
         let fs = &mount.fs;
         if let Some(on) = options.read_only {
             self.mounts.set.set_read_only(&mount, on).map_err(|error| error.to_string())?;
@@ -507,6 +510,10 @@ impl DaemonHandler {
                 let access = Access::new(&self.volume, caller);
                 let may_read: &dyn Fn(FileId) -> bool = &|dir| access.may_read(dir);
                 let served = Served { paths_from_root: naming.is_root(), ..(*self.mounts.served).clone() };
+                // An admin's own `snapshot restore` is how a guarded directory is repaired.
+                if !caller.is_admin() || naming.is_root() {
+                    snapshots::check_guards(&served, caller, &ask)?;
+                }
                 snapshots::handle(&served, ask, (!caller.is_admin()).then_some(may_read), parts)
                     .map(|answer| Reply::Snapshots { answer })
             }

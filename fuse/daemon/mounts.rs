@@ -85,6 +85,7 @@ impl Mounts {
         }
         // Inode numbers are the same in all mounts.
         options.readdir32 = self.first_options.readdir32;
+        prepare_supervision(&self.volume, &options)?;
         mount::check_able(&options).map_err(|error| error.to_string())?;
         let point = mount::prepare(target, options.nonempty).map_err(|error| error.to_string())?;
         let mounted = check_mount_point(&self.volume, &point.target).and_then(|()| {
@@ -181,6 +182,13 @@ impl Mounts {
         self.branches.close();
         self.set.all().iter().rev().for_each(|mount| detach(mount));
     }
+}
+
+/// Loads the audit log for a supervised mount. A node that has never loaded a service would not look for the hooks of
+/// other nodes.
+pub(super) fn prepare_supervision(volume: &Volume, options: &MountOptions) -> Result<(), String> {
+    let loaded = options.supervised.then(|| volume.service_manager().load("event-log"));
+    loaded.transpose().map(drop).map_err(|error| error.to_string())
 }
 
 fn detach(mount: &VolumeMount) {

@@ -370,11 +370,14 @@ fn start_mounts(
 ) -> Result<Started, Failure> {
     let signals =
         SignalWatch::start(events.clone()).map_err(|error| Failure::System("install signal handlers", error))?;
+    let guards = volume.service_manager().owner_guards();
+    super::mounts::prepare_supervision(volume, options)
+        .map_err(|problem| Failure::System("supervise the mount", std::io::Error::other(problem)))?;
     if !has_mount {
-        let set = Arc::new(MountSet::mountless(volume.fs().clone()));
+        let set = Arc::new(MountSet::mountless(volume.fs().clone()).with_guards(guards));
         return Ok((Mounts::new(volume, (set, None), options, events), None, signals));
     }
-    let set = Arc::new(MountSet::new(volume.fs().clone()));
+    let set = Arc::new(MountSet::new(volume.fs().clone()).with_guards(guards));
     let spec = MountSpec { options: options.clone(), ..MountSpec::new(&plan.source, &plan.target) };
     let first = set.mount(spec, &plan.config.options)?;
     let mounts = Mounts::new(volume, (set, Some(&first.mounted)), options, events);

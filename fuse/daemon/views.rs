@@ -5,7 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use nexus::Volume;
+use nexus_kernel::FileId;
 use nexus_kernel::util::text::printable;
+use nexus_services::api::hooks::{HookResponse, OwnerMount};
 use nexus_services::{Caller, api};
 use rustix::fs::{FileType, fstat, makedev};
 
@@ -26,7 +28,16 @@ pub(super) fn ask(
     request: &api::Request,
 ) -> Result<api::Response, String> {
     let paths = naming.mount_map(&mounts.set);
-    let answer = volume.service_manager().handle(caller, request, &paths).map_err(|error| error.to_string())?;
+    let mut answer = volume.service_manager().handle(caller, request, &paths).map_err(|error| error.to_string())?;
+    if let api::Response::Hooks(answer) = &mut answer
+        && let HookResponse::Added { mounts: listed, .. } = &mut **answer
+    {
+        // The name of a subdirectory's mount point could reveal what the caller cannot see.
+        let shown = mounts.set.all().into_iter().filter(|mount| caller.is_admin() || mount.root == FileId::ROOT);
+        listed.extend(shown.filter_map(|mount| {
+            Some(OwnerMount { path: api::RawPath(mount.mounted.target().to_owned()), supervised: mount.is_supervised? })
+        }));
+    }
     // Of the changes, these can take rights away. Views must not go on showing directories that they have cached.
     if answer == api::Response::Done && !matches!(request, api::Request::EndRun { .. } | api::Request::Heartbeat { .. })
         || matches!(request, api::Request::Unload { .. })

@@ -72,6 +72,8 @@ pub struct MountOptions {
     pub subdir: Option<PathBuf>,
     /// `as=PRINCIPAL`: mount the view of this user or agent.
     pub principal: Option<String>,
+    /// `supervised`: the guards of hooks apply although the mount is no view.
+    pub supervised: bool,
     /// `data=PATH`: the volume's data directory.
     pub data: Option<PathBuf>,
     /// `cache_size=SIZE`, bytes.
@@ -248,6 +250,7 @@ impl MountOptions {
             "dirsync" => self.dirsync = Some(true),
             "nonempty" => self.nonempty = true,
             "readdir32" => self.readdir32 = true,
+            "supervised" => self.supervised = true,
             "nocreate" => self.nocreate = true,
             "nosymfollow" => self.nosymfollow = Some(true),
             "symfollow" => self.nosymfollow = Some(false),
@@ -333,6 +336,7 @@ impl MountOptions {
             uid: self.uid,
             gid: self.gid,
             readdir32: self.readdir32,
+            supervised: self.supervised,
             ..MountOptions::default()
         }
     }

@@ -198,12 +198,17 @@ pub fn serve(spec: MountSpec, fs: Arc<NexusFs>, root: FileId) -> Result<Mounted,
     Ok(start_on(spec, fs.clone(), fs, (root, is_further.then_some(root)))?.0)
 }
 
-/// Mounts the branch whose root is `root` as a plain mount. `fs` must be a new handle to the volume.
-pub(crate) fn serve_branch(spec: MountSpec, fs: Arc<NexusFs>, root: FileId) -> Result<Mounted, MountError> {
+/// Mounts the branch whose root is `root`. `fs` must be a new handle to the volume, and `tree`
+/// that or a layer on top of it.
+pub(crate) fn serve_branch(
+    spec: MountSpec,
+    (tree, fs): (Arc<dyn FileSystem>, Arc<NexusFs>),
+    root: FileId,
+) -> Result<Mounted, MountError> {
     fs.set_atime_policy(spec.options.atime_policy());
     fs.set_sync_policy(spec.options.sync_policy());
     fs.set_mount_read_only(spec.options.is_read_only());
-    Ok(start_on(spec, fs.clone(), fs, (root, None))?.0)
+    Ok(start_on(spec, tree, fs, (root, None))?.0)
 }
 
 /// Applies a mount's options to its handle to the volume.

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use nexus_fuse_transport::{Choice, Session, Transport};
-use nexus_kernel::vfs::{AttachedFileSystems, Follow, MountTable, walk};
+use nexus_kernel::vfs::{AttachedFileSystems, Follow, Layer, MountTable, walk};
 use nexus_kernel::{Error, FileId, FileSystem, NexusFs, RequestContext, ZoneIndex};
 use nexus_remote::{Export, Refusal, Server};
 use nexus_services::View;
@@ -33,6 +33,8 @@ pub struct MountSet {
     is_mountless: bool,
     /// The server, once it has started. Its sessions refer to the set.
     server: OnceLock<Weak<Server>>,
+    /// Applies the guards of hooks to the owner's sessions and supervised mounts.
+    guards: Option<Arc<dyn Layer + Send + Sync>>,
     state: Mutex<State>,
 }
 
@@ -46,6 +48,8 @@ pub struct VolumeMount {
     pub root: FileId,
     /// Whether it serves zones and attached buckets within its own connection.
     pub has_mount_table: bool,
+    /// Whether the guards of hooks apply to it. `None` for a view, to which they always do.
+    pub is_supervised: Option<bool>,
     /// Its options, as the user gave them.
     pub options: String,
     subdir: PathBuf,
@@ -152,6 +156,7 @@ impl MountSet {
             appends: Arc::default(),
             is_mountless: false,
             server: OnceLock::new(),
+            guards: None,
             state: Mutex::default(),
         }
     }
@@ -191,6 +196,16 @@ impl MountSet {
     /// The whole tree as clients see it, with paths from the volume's root.
     pub(crate) fn root_location(&self) -> Location {
         Location { target: "/".into(), subdir: PathBuf::new(), fs: self.volume.clone(), is_plain: false }
+    }
+
+    /// Returns the set with the layer that guards the volume's owner.
+    pub(crate) fn with_guards(self, guards: Arc<dyn Layer + Send + Sync>) -> MountSet {
+        MountSet { guards: Some(guards), ..self }
+    }
+
+    /// Applies the guards of hooks to a tree that is no view.
+    pub(crate) fn guard(&self, tree: Arc<dyn FileSystem>) -> Arc<dyn FileSystem> {
+        self.guards.iter().fold(tree, |tree, guards| guards.wrap(tree))
     }
 
     /// The buckets that mounts with a mount table show.
@@ -299,7 +314,10 @@ impl MountSet {
         let (fs, tree, root) = self.prepare(&spec, view)?;
         // fusermount3 runs as root, and Linux keeps even root out of a user's mount without `allow_other`.
         let can_nest = is_root() || spec.options.lets_others_in(false);
-        let is_plain = state.first_root.is_none() && can_nest && root.zone() == ZoneIndex(0);
+        let is_supervised = view.is_none().then_some(spec.options.supervised);
+        // A plain mount sees no opens.
+        let is_plain =
+            state.first_root.is_none() && can_nest && root.zone() == ZoneIndex(0) && !spec.options.supervised;
         spec.coherence = if is_plain { Coherence::Sole } else { Coherence::Shared };
         if !is_plain && matches!(spec.options.transport, None | Some(Choice::Auto)) {
             // Over io_uring, a call that waits for another machine holds up those queued behind it.
@@ -323,6 +341,7 @@ impl MountSet {
             fs,
             root,
             has_mount_table,
+            is_supervised,
             is_first,
             handler,
         });
@@ -344,7 +363,9 @@ impl MountSet {
         let (fs, table) = self.new_table(&spec.options, view);
         let dir = spec.options.subdir.as_deref().unwrap_or(Path::new("/"));
         let root = resolve_root(&*table, dir)?;
-        let Some(view) = view else { return Ok((fs, table, root)) };
+        let Some(view) = view else {
+            return Ok((fs, if spec.options.supervised { self.guard(table) } else { table }, root));
+        };
         let (tree, root) = view.wrap(table, dir).map_err(|error| refusal(&spec.target, &error.to_string()))?;
         Ok((fs, tree, root))
     }
@@ -417,7 +438,7 @@ impl MountSet {
         let denied = |error: &dyn std::fmt::Display| Refusal::Denied(error.to_string());
         let wrap = |dir| match view {
             Some(view) => view.wrap(table.clone(), dir).map(|(tree, _)| tree).map_err(|error| denied(&error)),
-            None => Ok(table.clone() as Arc<dyn FileSystem>),
+            None => Ok(self.guard(table.clone())),
         };
         // Through the view, so that a hidden directory looks like a missing one.
         let root = resolve_root(&*wrap(Path::new("/"))?, dir).map_err(|error| match error {

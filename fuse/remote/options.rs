@@ -84,6 +84,7 @@ fn applicable(given: &MountOptions) -> MountOptions {
         sync: given.sync.filter(|sync| !sync),
         dirsync: None,
         readdir32: false,
+        supervised: false,
         subdir: given.subdir.clone(),
         max_read: given.max_read,
         transport: given.transport,

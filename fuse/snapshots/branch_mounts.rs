@@ -14,10 +14,10 @@ use nexus::snapshots::OpenBranch;
 use nexus_fuse_transport::{Choice, Transport};
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::PinnedDir;
-use nexus_kernel::{FileId, NexusFs, ZoneIndex};
+use nexus_kernel::{FileId, FileSystem, NexusFs, ZoneIndex};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use crate::adapter::FuseHandler;
+use crate::adapter::{Coherence, FuseHandler};
 use crate::daemon::check_mount_point;
 use crate::mount::table::{self, Entry};
 use crate::mount::{self, BRANCH_TYPE, MountError, MountOptions, MountSet, MountSpec, Mounted, Unmount};
@@ -228,12 +228,18 @@ impl Changing<'_> {
         check_mount_point(&branches.volume, point).map_err(|failure| failure.to_string())?;
         let covered = branches.directory_in_volume(point)?.map(|dir| (dir, branches.set.attached().pin(dir)));
         let (fs, root) = (Arc::new(branches.volume.fs().new_mount()), branch.root());
-        let spec = MountSpec {
+        let mut spec = MountSpec {
             options: branches.options(read_only),
             fs_type: BRANCH_TYPE,
             ..MountSpec::new(&branches.source, point)
         };
-        let mounted = mount::serve_branch(spec, fs.clone(), root).map_err(|error| error.to_string())?;
+        let mut tree: Arc<dyn FileSystem> = fs.clone();
+        if spec.options.supervised {
+            // Over io_uring, a call that waits for a guard would hold up those behind it.
+            spec.options.transport = Some(Choice::Only(Transport::Device));
+            (spec.coherence, tree) = (Coherence::Shared, branches.set.guard(tree));
+        }
+        let mounted = mount::serve_branch(spec, (tree, fs.clone()), root).map_err(|error| error.to_string())?;
         let mount = Arc::new(BranchMount { mounted, root, covered });
         let mut state = branches.state.lock();
         if state.is_closed {

@@ -8,13 +8,14 @@ use nexus::snapshots::{
     ChangeStatus, Conflict, ConflictKind, DiffRequest, MergeOptions, PathChange, PathFilter, Selector, Side,
 };
 use nexus_kernel::model::FileKind;
+use nexus_services::Caller;
 
 use super::Served;
 use super::places::{Places, relative, selector};
 use super::requests::text;
 use crate::control::{
     ChangeReport, ChangedPath, ConflictStatus, DiffDetail, MergeSide, NameRef, Parts, PathArgument, PathSelection,
-    RawPath, Reply, SnapshotReply,
+    RawPath, Reply, SnapshotReply, SnapshotRequest,
 };
 
 /// The most items in one part of a report. Even the longest paths keep it below the size limit of a reply.
@@ -22,9 +23,26 @@ const ITEMS_PER_PART: usize = 256;
 /// The most bytes of a patch in one part.
 const PATCH_PART_BYTES: usize = 256 << 10;
 
-pub fn restore(served: &Served, snapshot: &NameRef, path: Option<&PathArgument>) -> Result<SnapshotReply, String> {
+/// Fails if a request is a restore that the guard of a hook vetoes.
+pub fn check_guards(served: &Served, caller: &Caller, request: &SnapshotRequest) -> Result<(), String> {
+    let SnapshotRequest::Restore { snapshot, path } = request else { return Ok(()) };
+    let (snapshot, path) = restored(served, snapshot, path.as_ref())?;
+    served.volume.check_restore(caller, &snapshot, path.as_deref()).map_err(|error| error.to_string())
+}
+
+/// The snapshot of a restore, and the path in it unless all is restored.
+fn restored(
+    served: &Served,
+    snapshot: &NameRef,
+    path: Option<&PathArgument>,
+) -> Result<(Selector, Option<PathBuf>), String> {
     let snapshot = selector(served, snapshot)?;
     let path = resolve(served, &[&snapshot], path.into_iter())?.pop().filter(|path| !path.as_os_str().is_empty());
+    Ok((snapshot, path))
+}
+
+pub fn restore(served: &Served, snapshot: &NameRef, path: Option<&PathArgument>) -> Result<SnapshotReply, String> {
+    let (snapshot, path) = restored(served, snapshot, path)?;
     let report = served.volume.snapshots().restore(&snapshot, path.as_deref()).map_err(text)?;
     Ok(SnapshotReply::Restored { undo: report.undo, changed: report.changed })
 }

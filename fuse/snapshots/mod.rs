@@ -20,6 +20,7 @@ use crate::mount::MountSet;
 use crate::zones::ZoneMounts;
 
 pub(crate) use branch_mounts::BranchMounts;
+pub(crate) use changes::check_guards;
 pub(crate) use requests::handle;
 pub(crate) use rights::check_rights;
 

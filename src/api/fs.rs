@@ -98,10 +98,13 @@ impl Fs {
     }
 }
 
-/// The whole tree of a volume, with its zones. Modes and ACLs are checked as in a mount.
+/// The whole tree of a volume, with its zones. Modes and ACLs are checked as in a mount, and the guards of hooks apply.
 impl From<Volume> for Fs {
     fn from(volume: Volume) -> Fs {
-        let fs = PermissionCheck.wrap(Arc::new(MountTable::new(volume.fs().clone(), Arc::default())));
+        let fs = Arc::new(MountTable::new(volume.fs().clone(), Arc::default()));
+        #[cfg(feature = "services")]
+        let fs = volume.service_manager().owner_guards().wrap(fs);
+        let fs = PermissionCheck.wrap(fs);
         let origin = Origin { volume: Some(Arc::new(OpenVolume::new(volume))), ..Origin::default() };
         Fs::of(Tree::new(fs, FileId::ROOT, origin))
     }

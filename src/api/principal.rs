@@ -33,7 +33,7 @@ impl Fs {
     }
 }
 
-fn convert(error: Error) -> io::Error {
+pub(super) fn convert(error: Error) -> io::Error {
     match error {
         Error::Volume(error) => io_error(error),
         Error::Store(_) => io::Error::other(error),

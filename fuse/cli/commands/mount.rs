@@ -80,6 +80,7 @@ pub const MOUNT_OPTIONS: &[(&str, &str)] = &[
     ("uid=N, gid=N", "Show all files as owned by this user or group"),
     ("subdir=PATH", "Mount this directory of the volume instead of its root"),
     ("as=PRINCIPAL", "The same as --as: mount the view of this user or agent. The volume must be mounted already"),
+    ("supervised", "Apply the guards of hooks to this mount too. It is slower, because the daemon sees every open"),
     ("nocreate", "Fail if the volume does not exist. Implied by ro and subdir"),
     ("nonempty", "Allow a mount point that is not empty"),
     ("data=DIR, memory=SIZE, cache_size=SIZE", "The same as --data, --memory and --cache"),

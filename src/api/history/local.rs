@@ -23,6 +23,9 @@ impl History for Volume {
     }
 
     fn restore_snapshot(&self, name: &str) -> io::Result<RestoreReport> {
+        #[cfg(feature = "services")]
+        self.check_restore(&nexus_services::Caller::OWNER, &name.into(), None)
+            .map_err(crate::api::principal::convert)?;
         Ok(self.snapshots().restore(&name.into(), None)?)
     }
 

@@ -1,5 +1,6 @@
 //! [`VolumeHost`]: gives the built-in services the parts of the volume that they use.
 
+mod restore;
 #[cfg(test)]
 mod tests;
 

@@ -254,6 +254,16 @@ pub const METRICS: &[Metric] = &[
         source: Source::Service,
     },
     Metric {
+        name: "nexus_hook_calls_total",
+        help: "Events that the handlers of hooks were given",
+        source: Source::Service,
+    },
+    Metric {
+        name: "nexus_hook_vetoes_total",
+        help: "File operations that a guard has denied",
+        source: Source::Service,
+    },
+    Metric {
         name: "nexus_login_failures_total",
         help: "Tokens and user ids that were not accepted",
         source: Source::Service,

@@ -1,0 +1,126 @@
+//! `nexus-fuse hook add`.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use clap::{ArgGroup, Args};
+use nexus_kernel::util::text::printable;
+use nexus_services::api::hooks::{HandlerSpec, HookRequest, HookResponse, HookSpec, OwnerMount, Phase};
+use nexus_services::api::{Blob, RawPath};
+
+use super::{ask, unexpected};
+use crate::cli::CommandResult;
+use crate::cli::args::typed_path;
+use crate::cli::confined::{EnvArgs, RightsArgs};
+use crate::cli::output::Format;
+use crate::cli::services::{MountFlag, ttl};
+
+const WILDCARDS: [char; 5] = ['*', '?', '[', '{', '\\'];
+const MAX_SECRET_BYTES: u64 = 1024;
+const COMMAND_FLAGS: [&str; 6] = ["agent", "read", "write", "hide", "read_only", "env"];
+
+#[derive(Args, Debug, Clone)]
+#[command(group(ArgGroup::new("handler").required(true).args(["deny_if", "webhook", "command"])))]
+pub struct AddArgs {
+    /// The hook's name
+    name: String,
+    /// When it runs: pre- or post- with open, create, delete, rename, setattr or merge, or closed
+    #[arg(long, value_name = "PHASE")]
+    on: Phase,
+    /// The files that it is about, with everything below them. Quote wildcards
+    #[arg(long, value_name = "GLOB", value_parser = typed_path())]
+    path: PathBuf,
+    /// Only for this user or agent, and the agents below it. Can be repeated [default: everybody]
+    #[arg(long)]
+    principal: Vec<String>,
+    /// The highest runs first
+    #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
+    priority: i32,
+    /// A guard that takes longer denies [default: 10s for guards, 30m for pre-merge, 1m for observers]
+    #[arg(long, value_name = "DURATION", value_parser = ttl)]
+    timeout: Option<u64>,
+    /// Veto if this CEL expression is true
+    #[arg(long, value_name = "RULE", conflicts_with_all = COMMAND_FLAGS)]
+    deny_if: Option<String>,
+    /// Post each event to this URL, with a signature. A status other than 2xx vetoes. For admins
+    #[arg(long, value_name = "URL", conflicts_with_all = COMMAND_FLAGS)]
+    webhook: Option<String>,
+    /// Sign with the secret in this file [default: generate one, and print it once]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["deny_if", "command"], value_parser = typed_path())]
+    secret_file: Option<PathBuf>,
+    #[command(flatten)]
+    rights: RightsArgs,
+    #[command(flatten)]
+    env: EnvArgs,
+    #[command(flatten)]
+    format: Format,
+    /// The program and its arguments. A script is pinned: later edits do not change the hook
+    #[arg(last = true)]
+    command: Vec<OsString>,
+}
+
+pub fn run(mount: &MountFlag, args: &AddArgs) -> CommandResult {
+    let (literal, glob) = split(&args.path)?;
+    let (volume, RawPath(base)) = mount.locate(&literal)?;
+    // Symbolic links and the current directory bring in names that the user has not typed.
+    let base = base.to_str().filter(|base| !base.contains(WILDCARDS)).ok_or_else(|| {
+        format!("{} cannot start a pattern: it is not UTF-8, or has one of * ? [ {{ \\", printable(&base))
+    })?;
+    let pattern = if glob.is_empty() { base.to_owned() } else { format!("{}/{glob}", base.trim_end_matches('/')) };
+    let handler = match (&args.deny_if, &args.webhook) {
+        (Some(text), _) => HandlerSpec::Rule { text: text.clone() },
+        (_, Some(url)) => {
+            HandlerSpec::Webhook { url: url.clone(), secret: args.secret_file.as_deref().map(read_secret).transpose()? }
+        }
+        _ => HandlerSpec::Command { command: args.env.command(&args.command)?, rights: args.rights.spec()? },
+    };
+    let spec = HookSpec {
+        name: args.name.clone(),
+        phase: args.on,
+        pattern,
+        principals: args.principal.clone(),
+        priority: args.priority,
+        timeout_sec: args.timeout,
+        handler,
+    };
+    let (hook, secret, mounts) = match ask(&volume, HookRequest::Add { spec: Box::new(spec) })? {
+        HookResponse::Added { hook, secret, mounts } => (hook, secret, mounts),
+        other => return Err(unexpected(other)),
+    };
+    let mut lines = vec![format!("added hook {}: {} on {}", hook.name, hook.phase, printable(&hook.path))];
+    lines.extend(coverage(hook.phase, &mounts));
+    lines.extend(secret.iter().map(|secret| format!("its secret, which is not shown again: {secret}")));
+    args.format.print(&lines, &serde_json::json!({"hook": hook, "secret": secret, "mounts": mounts}))
+}
+
+/// Splits a pattern before the first name with a wildcard.
+fn split(typed: &Path) -> Result<(PathBuf, String), String> {
+    let text = typed.to_str().ok_or_else(|| format!("invalid pattern {}: it is not UTF-8", printable(typed)))?;
+    let Some(wildcard) = text.find(WILDCARDS) else { return Ok((typed.to_owned(), String::new())) };
+    let (literal, glob) = text.split_at(text.split_at(wildcard).0.rfind('/').map_or(0, |slash| slash + 1));
+    Ok((if literal.is_empty() { "." } else { literal }.into(), glob.to_owned()))
+}
+
+fn read_secret(path: &Path) -> Result<Blob, String> {
+    let mut content = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(MAX_SECRET_BYTES).read_to_end(&mut content));
+    read.map(|_| Blob(content)).map_err(|error| format!("cannot read {}: {error}", printable(path)))
+}
+
+/// Says whose operations a hook gets.
+fn coverage(phase: Phase, mounts: &[OwnerMount]) -> Vec<String> {
+    if matches!(phase, Phase::PreMerge | Phase::PostMerge) {
+        return vec!["it applies to every merge, including the owner's".to_owned()];
+    }
+    if !phase.is_guard() && phase != Phase::PostOpen {
+        return vec!["it applies to every mount and client, including the owner's plain mount".to_owned()];
+    }
+    let line = |OwnerMount { path, supervised }: &OwnerMount| match (printable(&path.0), supervised) {
+        (path, true) => format!("it covers the owner's mount {path}, which is supervised"),
+        (path, false) => format!("it does NOT cover the owner's plain mount {path}: mount that with -o supervised"),
+    };
+    let others = "it applies to views, runs, jobs, remote clients, MCP and the library".to_owned();
+    [others].into_iter().chain(mounts.iter().map(line)).collect()
+}
