@@ -2,7 +2,8 @@
 
 use std::io::ErrorKind;
 
-use nexus_services::api::{Level, LogFilter, RawPath, Request, Response};
+use nexus_services::api::hooks::{HandlerSpec, HookRequest, HookSpec, Phase};
+use nexus_services::api::{CommandSpec, Level, LogFilter, RawPath, Request, Response};
 use nexus_services::{Caller, MountMap};
 
 use super::{kind, names, volume};
@@ -39,4 +40,26 @@ fn a_principal_has_only_its_view_and_is_audited() {
 
     ask(&fs, Request::Revoke { user: "bob".into(), relation: None, path: RawPath("/work".into()) });
     assert_eq!(kind(bob.read("work/f")), ErrorKind::NotFound);
+}
+
+#[test]
+fn guards_apply_to_the_owner_and_a_command_denies_without_a_daemon() {
+    let (_dir, fs) = volume();
+    fs.create_dir("app").and(fs.write("app/kept", "old")).and(fs.write("app/scanned", "")).unwrap();
+    fs.create_snapshot("app", "before").and(fs.create_branch("app", "try")).unwrap();
+    fs.write("app/kept", "new").unwrap();
+    let command = CommandSpec { argv: vec![RawPath("true".into())], ..CommandSpec::default() };
+    for (name, phase, handler) in [
+        ("kept", Phase::PreSetattr, HandlerSpec::Rule { text: "true".into() }),
+        ("scanned", Phase::PreOpen, HandlerSpec::Command { command, rights: Default::default() }),
+    ] {
+        let (name, pattern) = (name.to_owned(), format!("/app/{name}"));
+        let spec = HookSpec { name, phase, pattern, principals: Vec::new(), priority: 0, timeout_sec: None, handler };
+        ask(&fs, Request::Hooks { ask: Box::new(HookRequest::Add { spec: Box::new(spec) }) });
+    }
+    assert_eq!(kind(fs.write("app/kept", "")), ErrorKind::PermissionDenied);
+    assert_eq!(kind(fs.open_branch("try").unwrap().write("kept", "")), ErrorKind::PermissionDenied);
+    assert_eq!(kind(fs.restore_snapshot("before")), ErrorKind::PermissionDenied);
+    assert_eq!(kind(fs.read("app/scanned")), ErrorKind::PermissionDenied);
+    assert_eq!(fs.read("app/kept").unwrap(), b"new");
 }
