@@ -6,7 +6,7 @@ mod auth;
 mod background;
 pub(crate) mod dir;
 mod edges;
-mod events;
+pub(crate) mod events;
 pub(crate) mod fixture;
 mod model;
 mod nodes;
