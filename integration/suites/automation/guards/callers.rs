@@ -106,7 +106,8 @@ pub fn nodes(lab: &Lab) -> Check {
     let mut postgres = Postgres::start()?;
     let start = |options: &str| {
         let (address, url) = (ports::address()?, postgres.url());
-        let configure = |mount: nexus_harness::mount::Mount| mount.with_options(options).with_variable(RECORD_STORE, &url);
+        let configure =
+            |mount: nexus_harness::mount::Mount| mount.with_options(options).with_variable(RECORD_STORE, &url);
         Volume::with(lab, |mount| configure(mount).with_arguments(&["--listen", &address]))
     };
     let (one, other) = (start("rw")?, start("supervised")?);

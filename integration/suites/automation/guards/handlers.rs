@@ -117,8 +117,11 @@ fn header<'a>(head: &'a [String], name: &str) -> &'a str {
 pub fn webhooks(lab: &Lab) -> Check {
     let (listener, proxy) = (TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?);
     listener.set_nonblocking(true)?;
-    let (url, proxy_url) = (format!("http://{}/hidden", listener.local_addr()?), format!("http://{}", proxy.local_addr()?));
-    let mut volume = Volume::with(lab, |mount| mount.with_variable("http_proxy", &proxy_url).with_variable("no_proxy", "none.invalid"))?;
+    let (url, proxy_url) =
+        (format!("http://{}/hidden", listener.local_addr()?), format!("http://{}", proxy.local_addr()?));
+    let mut volume = Volume::with(lab, |mount| {
+        mount.with_variable("http_proxy", &proxy_url).with_variable("no_proxy", "none.invalid")
+    })?;
     volume.root.create(&["app/f", "late/f"])?;
     volume.ok("agent add fixer --write app --write late")?;
     let view = volume.view("agent:fixer")?;
