@@ -58,7 +58,7 @@ pub fn operators(lab: &Lab) -> Check {
 }
 
 pub fn owner(lab: &Lab) -> Check {
-    let mut volume = Volume::new(lab)?;
+    let volume = Volume::new(lab)?;
     volume.root.create(&["app/a", "app/sub/b", "secret/f"])?;
     volume.ok("rm /app/a --mount .").and_then(|_| volume.ok("cat /secret/f --mount ."))?;
     ensure!(!volume.mount.data().join("services").exists(), "a volume without services has opened a record store");
