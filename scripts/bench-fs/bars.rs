@@ -105,6 +105,12 @@ pub const BARS: &[Bar] = &[
     row("this node, longest from the return:", &[Millis(0.0)]),
     row("other node, longest from the return: PostgreSQL", &[Millis(1000.0)]),
     row("other node, longest from the return: PostgreSQL and a cache", &[Millis(100.0)]),
+    row("untar with 100 hooks", &[Local(1.05)]),
+    row("untar with a rule", &[Local(1.2)]),
+    row("from close until the job starts", &[Millis(200.0)]),
+    // "As fast", with an allowance for noise.
+    row("take and run a job", &[Local(1.1)]),
+    row("resolve 1,000 files", &[Millis(300.0)]),
     row("loopback:", &[Local(3.0)]),
     row("change visible, loopback: median", &[Millis(5.0)]),
     row("change visible, 10 ms: median", &[Millis(15.0)]),

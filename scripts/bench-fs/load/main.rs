@@ -56,7 +56,7 @@ Examples:
   scripts/bench --cluster --runs 5 --json results.json --markdown results.md
   scripts/bench --snapshots --peers              snapshots and branches, against cp, git, JuiceFS and btrfs
   scripts/bench --snapshots overhead --baseline OLD/nexus-fuse
-  scripts/bench --services                       views, the audit log, revocations and `run`
+  scripts/bench --services                       views, the audit log, revocations, `run`, hooks and jobs
   scripts/bench --remote                         remote mounts, against a local view, sshfs and JuiceFS
   scripts/bench --no-build --only floor,ext4     skip the build, and measure only these two
 

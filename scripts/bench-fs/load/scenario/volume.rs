@@ -84,6 +84,11 @@ impl<'a> Volume<'a> {
         Ok(Volume { subject, work, program, interrupt: bench.interrupt, names: Cell::new(0), directory })
     }
 
+    /// The data directory.
+    pub fn data(&self) -> PathBuf {
+        nexus_data(self.directory.path())
+    }
+
     /// Runs `nexus-fuse` on this volume, and returns its time and standard output.
     pub fn run(&self, arguments: &[&str]) -> Result<(Duration, String), Failure> {
         let mut command = Command::new(self.program);

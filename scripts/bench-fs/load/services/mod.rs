@@ -1,6 +1,8 @@
 //! The benchmark of the services. It times whole `nexus-fuse` commands, and programs in views.
 
 mod audit;
+mod hooks;
+mod jobs;
 mod listing;
 mod revocation;
 mod runs;
@@ -27,6 +29,14 @@ pub enum Part {
     Revocation,
     /// The daemon's memory with 50 agents under `run` at once.
     Agents,
+    /// untar in a view with 100 hooks that do not match, and with a rule that does, against no hooks.
+    Hooks,
+    /// The time from closing a file until its job starts.
+    Trigger,
+    /// Taking jobs from a queue of 100,000, against one of 100.
+    Queue,
+    /// Resolving a manifest of 1,000 files.
+    Context,
 }
 
 /// The size of each workload.
@@ -34,7 +44,7 @@ pub enum Part {
 pub struct Sizes {
     /// How often each run repeats `run -- true` and a revocation.
     repeats: usize,
-    /// Visible entries of the directory that is listed.
+    /// Visible entries of the directory that is listed, and jobs in the long queue.
     entries: u64,
     /// Agents that run at once.
     agents: usize,
@@ -87,6 +97,10 @@ impl<'a> Bench<'a> {
                 Part::Listing => listing::measure(self, outcome),
                 Part::Revocation => revocation::measure(self, outcome),
                 Part::Agents => runs::many_agents(self, outcome),
+                Part::Hooks => hooks::measure(self, outcome),
+                Part::Trigger => jobs::trigger_delay(self, outcome),
+                Part::Queue => jobs::queue_length(self, outcome),
+                Part::Context => jobs::context(self, outcome),
             })?;
         }
         Ok(outcome)
