@@ -75,11 +75,20 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Cluster {
     /// Starts a zone of full members and witnesses, each in its own network namespace and mounted with `options`.
-    pub fn on_hosts(lab: &Lab, (with_files, witnesses): (usize, usize), options: &str) -> Check<Cluster> {
+    pub fn on_hosts(lab: &Lab, size: (usize, usize), options: &str) -> Check<Cluster> {
+        Cluster::on_hosts_with(lab, size, |mount| mount.with_options(options))
+    }
+
+    /// Starts a zone as [`Cluster::on_hosts`] does, whose daemons have the settings that `configure` adds.
+    pub fn on_hosts_with(
+        lab: &Lab,
+        (with_files, witnesses): (usize, usize),
+        configure: impl Fn(Mount) -> Mount,
+    ) -> Check<Cluster> {
         let count = with_files + witnesses;
         let hosts = Hosts::new(count)?;
         let address = |number| Ok(format!("{}:{PORT}", Hosts::address(number)));
-        let on_host = |mount: Mount, number| mount.with_options(options).in_network(&hosts.namespace(number));
+        let on_host = |mount: Mount, number| configure(mount).in_network(&hosts.namespace(number));
         let nodes = start(lab, count, address, on_host, |_| None)?;
         Cluster::of(nodes, with_files, Some(hosts))
     }
@@ -138,8 +147,13 @@ impl Cluster {
     }
 
     fn zone_tool(&self, number: usize, arguments: &[&str]) -> Tool {
+        self.command(number, &[&["zone"], arguments].concat())
+    }
+
+    /// A command to a node's daemon. Further arguments follow its `--mount`.
+    pub fn command(&self, number: usize, words: &[&str]) -> Tool {
         match self.nodes.get(number) {
-            Some(node) => node.program().arg("zone").args(arguments).arg("--mount").arg(&node.point),
+            Some(node) => node.program().args(words).arg("--mount").arg(&node.point),
             None => Tool::new("false"),
         }
     }

@@ -19,7 +19,7 @@ pub struct Postgres {
     process: Process,
     port: u16,
     authority: Option<Authority>,
-    _dir: Janitor,
+    dir: Janitor,
 }
 
 impl Postgres {
@@ -60,7 +60,7 @@ impl Postgres {
         ensure!(created.status.success(), "initdb failed: {}", String::from_utf8_lossy(&created.stderr));
 
         let mut server = command("postgres");
-        server.args(["-h", "127.0.0.1", "-p", &port.to_string(), "-k", "", "-F"]);
+        server.args(["-h", "127.0.0.1", "-p", &port.to_string(), "-F", "-k"]).arg(dir.path());
         server.args(["--shared_buffers=16MB", "--dynamic_shared_memory_type=mmap"]);
         // The sweep finds processes by the directory in their command line, and children show this name in theirs.
         server.arg(format!("--cluster_name={}", dir.path().display()));
@@ -70,12 +70,22 @@ impl Postgres {
             server.arg(format!("--ssl_key_file={}", key.display()));
         }
         let process = Process::start(server, dir.path().join("log"), "ready to accept connections")?;
-        Ok(Postgres { process, port, authority, _dir: dir })
+        Ok(Postgres { process, port, authority, dir })
     }
 
     /// The URL of the database, with the password and without parameters.
     pub fn url(&self) -> String {
         format!("postgres://nexus:{}@127.0.0.1:{}/postgres", Postgres::PASSWORD, self.port)
+    }
+
+    /// The URL of the database's Unix socket, which other network namespaces can reach too.
+    pub fn socket_url(&self) -> String {
+        format!(
+            "postgres://nexus:{}@/postgres?host={}&port={}",
+            Postgres::PASSWORD,
+            self.dir.path().display(),
+            self.port
+        )
     }
 
     /// The authority that issued the server's certificate, if it has one.

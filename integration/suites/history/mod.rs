@@ -9,7 +9,7 @@ mod client;
 mod model;
 mod record;
 pub mod remote;
-mod schedule;
+pub mod schedule;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;

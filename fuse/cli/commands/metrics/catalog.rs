@@ -245,6 +245,26 @@ pub const METRICS: &[Metric] = &[
     Metric {
         name: "nexus_trigger_backlog_events",
         help: "Events that the slowest trigger has yet to look at",
+    Metric { name: "nexus_jobs_queued", help: "Jobs that wait in the queue", source: Source::Service },
+    Metric {
+        name: "nexus_jobs_running",
+        help: "Jobs that this daemon and its workers are running",
+        source: Source::Service,
+    },
+    Metric { name: "nexus_jobs_dead", help: "Jobs that have used up their retries", source: Source::Service },
+    Metric {
+        name: "nexus_jobs_succeeded_total",
+        help: "Jobs whose success this daemon has recorded",
+        source: Source::Service,
+    },
+    Metric {
+        name: "nexus_job_failures_total",
+        help: "Attempts that failed, timed out or had a conflict",
+        source: Source::Service,
+    },
+    Metric {
+        name: "nexus_job_leases_lost_total",
+        help: "Attempts whose worker was not heard from in time",
         source: Source::Service,
     },
     Metric { name: "nexus_views", help: "Views that are being served", source: Source::Service },

@@ -355,3 +355,23 @@ fn a_directory_that_is_created_again_shows_the_old_snapshots() {
     }
     assert_eq!(dir.read(".snapshots/s/a"), b"1");
 }
+
+#[cfg(feature = "services")]
+#[test]
+fn the_branch_of_a_replaced_attempt_cannot_merge() {
+    use nexus_kernel::command::HistoryOp;
+    use nexus_kernel::model::{Attempt, AttemptState};
+    let fixture = Fixture::new();
+    let (dir, _branch) = fixture.fork("a=1", "", "a=t");
+    let attempt = |number| Attempt { job: 7, number, state: AttemptState::Running };
+    let start = |number| fixture.snapshots().change_marks(dir.id.zone(), HistoryOp::SetAttempt(attempt(number)));
+    let merge = |number| {
+        let origin = crate::snapshots::MergeOrigin { job: Some((1, attempt(number))), ..Default::default() };
+        fixture.snapshots().merge_for("b", &MergeOptions::default(), &origin)
+    };
+    start(1).and_then(|()| start(2)).unwrap();
+    assert!(merge(1).unwrap_err().to_string().contains("replaced"));
+    assert_eq!(dir.show(), "a=1");
+    merge(2).unwrap();
+    assert_eq!((dir.show(), start(3)), ("a=t".to_owned(), Err(nexus_kernel::Error::Exists)));
+}
