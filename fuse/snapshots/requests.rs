@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use nexus::snapshots::{BranchInfo, Place, Schedule, SnapshotInfo, SnapshotKind};
 use nexus_kernel::{Clock, FileId, SystemClock, Timestamp};
+use nexus_services::is_temporary_branch;
 
 use super::places::{Places, directory, selector};
 use super::rights::guarding_dir;
@@ -27,6 +28,7 @@ pub fn handle(
         |place: Option<&Place>| may_read.is_none_or(|may_read| place.and_then(guarding_dir).is_some_and(may_read));
     let manager = served.volume.snapshots();
     let optional = |dir: Option<FileRef>| dir.map(|dir| directory(served, &dir)).transpose();
+    check_not_temporary(&request, may_read.is_none())?;
     match request {
         SnapshotRequest::Create { dir, name } => {
             let created = manager.create(directory(served, &dir)?, name.as_deref()).map_err(text)?;
@@ -80,7 +82,8 @@ pub fn handle(
         }
         SnapshotRequest::Branches => {
             let (mut branches, mut places) = (manager.branches().map_err(text)?, Places::new(served));
-            branches.retain(|one| shows(one.parent.as_ref()));
+            branches
+                .retain(|one| shows(one.parent.as_ref()) && (may_read.is_none() || !is_temporary_branch(&one.name)));
             Ok(SnapshotReply::Branches(branches.into_iter().map(|one| branch_status(&mut places, one)).collect()))
         }
         SnapshotRequest::MountBranch { name, at, read_only } => {
@@ -103,6 +106,20 @@ pub fn handle(
             changes::merge(served, &name, &selection, (prefer, dry_run, again), parts)
         }
     }
+}
+
+/// Only the daemon may merge or remove the branch of a job or hook. An admin may look at it.
+fn check_not_temporary(request: &SnapshotRequest, is_admin: bool) -> Result<(), String> {
+    let names = match request {
+        SnapshotRequest::CreateBranch { name, .. }
+        | SnapshotRequest::MountBranch { name, .. }
+        | SnapshotRequest::Merge { name, .. } => std::slice::from_ref(name),
+        SnapshotRequest::RemoveBranches { names } => names,
+        SnapshotRequest::Diff { from, .. } if !is_admin => std::slice::from_ref(&from.name),
+        _ => &[],
+    };
+    let found = names.iter().find(|name| is_temporary_branch(name));
+    found.map_or(Ok(()), |name| Err(format!("the name {name} belongs to a job, hook or manifest")))
 }
 
 pub(super) fn text(error: nexus::Error) -> String {

@@ -35,6 +35,8 @@ pub trait Host: Send + Sync {
 
     /// Takes a snapshot that expires, and returns its name.
     fn take_snapshot(&self, dir: FileId, prefix: &str, keep: Duration) -> Result<String>;
+    /// Whether the name of any snapshot starts with `prefix`.
+    fn has_snapshots(&self, prefix: &str) -> Result<bool>;
     /// Removes a snapshot.
     fn remove_snapshot(&self, zone: ZoneIndex, name: &str) -> Result<()>;
     /// Reverts to a snapshot what only one party has changed since. `changes` returns that party's changes and those of

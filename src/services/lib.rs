@@ -64,5 +64,5 @@ pub use {
     manager::Services,
     namespaces::View,
     principal::Caller,
-    tasks::{Runner, Stream, Watcher},
+    tasks::{Runner, Stream, Watcher, is_temporary_branch},
 };

@@ -71,6 +71,8 @@ pub struct Metric {
 pub struct ServiceRegistry {
     context: Context,
     loaded: Mutex<Vec<Arc<dyn Service>>>,
+    /// Held while a service starts or stops. `loaded` is not, because the threads that `stop` waits for may read it.
+    changing: Mutex<()>,
     /// The services that can be loaded by name. Each comes after those that it needs.
     offered: Mutex<Vec<Arc<dyn Service>>>,
     /// What [`ServiceRegistry::watch`] refers to, for each loaded service.
@@ -80,7 +82,13 @@ pub struct ServiceRegistry {
 impl ServiceRegistry {
     /// Creates an empty registry.
     pub fn new(context: Context) -> ServiceRegistry {
-        ServiceRegistry { context, loaded: Mutex::default(), offered: Mutex::default(), lives: Mutex::default() }
+        ServiceRegistry {
+            context,
+            loaded: Mutex::default(),
+            changing: Mutex::default(),
+            offered: Mutex::default(),
+            lives: Mutex::default(),
+        }
     }
 
     /// Makes a service available to [`ServiceRegistry::load_named`]. Fails with [`Error::Exists`] if its name is taken,
@@ -130,9 +138,9 @@ impl ServiceRegistry {
     }
 
     /// Starts `service` and registers it. Fails with [`Error::Exists`] if its name is taken, and with
-    /// [`Error::NotFound`] if one that it needs is not loaded. A service must not use the registry from `start` or `stop`.
+    /// [`Error::NotFound`] if one that it needs is not loaded. A service must not load or unload from `start` or `stop`.
     pub fn load(&self, service: Arc<dyn Service>) -> Result<()> {
-        let mut loaded = self.loaded.lock();
+        let (_changing, loaded) = (self.changing.lock(), self.loaded());
         if loaded.iter().any(|other| other.name() == service.name()) {
             return Err(Error::Exists);
         }
@@ -140,13 +148,13 @@ impl ServiceRegistry {
         service.start(&self.context)?;
         tracing::info!("service {} is loaded", service.name());
         self.lives.lock().insert(service.name().to_owned(), Arc::default());
-        loaded.push(service);
+        self.loaded.lock().push(service);
         Ok(())
     }
 
     /// Stops a service and unregisters it, after those that need it. Fails with [`Error::NotFound`] if it is not loaded.
     pub fn unload(&self, name: &str) -> Result<()> {
-        let mut loaded = self.loaded.lock();
+        let (_changing, loaded) = (self.changing.lock(), self.loaded());
         let mut doomed = vec![find(&loaded, name).ok_or(Error::NotFound)?];
         for service in loaded.iter() {
             if service.needs().iter().any(|needed| find(&doomed, needed).is_some()) {
@@ -155,7 +163,7 @@ impl ServiceRegistry {
         }
         self.lives.lock().retain(|name, _| find(&doomed, name).is_none());
         for service in doomed.iter().rev() {
-            loaded.retain(|other| other.name() != service.name());
+            self.loaded.lock().retain(|other| other.name() != service.name());
             service.stop();
             tracing::info!("service {} is unloaded", service.name());
         }
@@ -164,11 +172,10 @@ impl ServiceRegistry {
 
     /// Stops all services, in reverse order of loading.
     pub fn unload_all(&self) {
-        let mut loaded = self.loaded.lock();
+        let _changing = self.changing.lock();
         self.lives.lock().clear();
-        while let Some(service) = loaded.pop() {
-            service.stop();
-        }
+        let loaded = std::mem::take(&mut *self.loaded.lock());
+        loaded.iter().rev().for_each(|service| service.stop());
     }
 
     /// The names of the services, in the order of loading.
@@ -257,6 +264,28 @@ pub(crate) mod tests {
         fn stop(&self) {
             self.events.lock().push(format!("stop {}", self.name));
         }
+    }
+
+    #[test]
+    fn a_service_that_is_stopping_can_read_the_registry() {
+        struct Reader(Weak<ServiceRegistry>, Mutex<Vec<Vec<String>>>);
+        impl Service for Reader {
+            fn name(&self) -> &str {
+                "reader"
+            }
+            fn start(&self, _: &Context) -> Result<()> {
+                Ok(())
+            }
+            fn stop(&self) {
+                self.1.lock().extend(self.0.upgrade().map(|registry| registry.list()));
+            }
+        }
+        let registry = Arc::new(ServiceRegistry::new(context(Arc::new(CountingZone::default()))));
+        let reader = Arc::new(Reader(Arc::downgrade(&registry), Mutex::default()));
+        registry.load(reader.clone()).and_then(|()| registry.unload("reader")).unwrap();
+        registry.load(reader.clone()).unwrap();
+        registry.unload_all();
+        assert_eq!(reader.1.lock().len(), 2);
     }
 
     #[test]

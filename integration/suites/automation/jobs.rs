@@ -179,8 +179,26 @@ fn rights(lab: &Lab) -> Check {
     ends_as(&volume, 4, "dead", &["failed"])?;
     volume.root.lists("app", &[".env", "by-bob", "code", "open"])?;
 
-    volume.all(&["user rm bob", "user add bob --level operator", "grant bob editor app", "job rerun 1"])?;
+    volume.ok("agent resume fixer")?;
+    submit(&volume, "--agent fixer", "touch app/resumed; echo ready; until test -e signals/5; do sleep 0.05; done")
+        .ok()?;
+    await_output(&volume, 5, "ready")?;
+    let branches = volume.ok("branch ls")?;
+    let branch = branches.split_whitespace().find(|word| word.starts_with("nexus-task")).unwrap_or_default();
+    volume.refuses(&format!("merge {branch}"), "belongs to a job")?;
+    ensure!(!volume.with_token(&bob, "branch ls").ok()?.contains(branch), "bob sees the branch of another's job");
+    volume.all(&["agent suspend fixer", "agent resume fixer"])?;
+    volume.root.create(&["signals/5"])?;
     ends_as(&volume, 5, "dead", &["failed"])?;
-    volume.prints("job show 5", &["user:bob has been removed"])?;
+
+    volume.all(&["job config --concurrency 0", "user add ann --level admin"])?;
+    submit(&volume, "--agent fixer", "true").env("NEXUS_TOKEN", volume.token("ann")?).ok()?;
+    volume.all(&["user set ann --level operator", "job config --concurrency 4"])?;
+    ends_as(&volume, 6, "dead", &["failed"])?;
+    volume.prints("job show 6", &["not an agent of user:ann"])?;
+
+    volume.all(&["user rm bob", "user add bob --level operator", "grant bob editor app", "job rerun 1"])?;
+    ends_as(&volume, 7, "dead", &["failed"])?;
+    volume.prints("job show 7", &["user:bob has been removed"])?;
     volume.finish()
 }

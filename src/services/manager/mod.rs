@@ -131,7 +131,7 @@ impl Services {
         }
         let mut remembered = self.remembered.lock();
         self.require_known(name)?;
-        // Building the name index can take long, and the registry is locked while a service starts.
+        // Building the name index can take long, and nothing else can be loaded while a service starts.
         if self.needs_log(name) {
             self.tree.journal(FileId::ROOT.zone())?;
         }

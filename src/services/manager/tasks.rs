@@ -9,7 +9,7 @@ use crate::api::{Action, RawPath, RightsSpec, Scope};
 use crate::error::{Result, invalid};
 use crate::event_bus::Topic;
 use crate::host::MountMap;
-use crate::principal::{Caller, Principal};
+use crate::principal::{Caller, Principal, checked_name};
 use crate::tasks::{Confinement, Identity, Runner};
 
 /// Where a command sees the volume if it was added by a client, whose paths start at the volume's root.
@@ -50,6 +50,9 @@ impl Services {
             Some((name, Some(_))) => self.represented(caller, &format!("agent:{name}"))?,
             Some((name, None)) => {
                 self.agents.branch_dir(&limits)?;
+                if self.host.has_snapshots(&format!("agent:{}:", checked_name("agent", name)?))? {
+                    return Err(invalid!("an agent {name:?} still has snapshots: choose another name"));
+                }
                 // Another request may have registered it meanwhile.
                 let added = self.agents.add(name, &adder, &limits, None);
                 self.represented(caller, &format!("agent:{name}")).map_err(|error| added.err().unwrap_or(error))?
@@ -88,9 +91,14 @@ impl Services {
         let viewpoint = self.namespaces.task_viewpoint(&task)?;
         let dir = spec.dir.as_ref().and_then(|dir| mounts.to_volume(&dir.0).ok());
         rights.dir.0 = dir.filter(|dir| viewpoint.resolve(dir, mounts).is_ok()).unwrap_or_else(|| home.clone());
-        let around = self.tree.zone_sites()?.into_values().filter(|site| home.starts_with(&site.path));
-        if let Some(site) = around.max_by_key(|site| site.path.as_os_str().len()) {
-            (rights.zone, rights.zone_path.0) = (site.id, site.path);
+        let sites = Vec::from_iter(self.tree.zone_sites()?.into_values());
+        let site_of = |path: &Path| {
+            sites.iter().filter(|site| path.starts_with(&site.path)).max_by_key(|site| site.path.as_os_str().len())
+        };
+        // On another node, a path outside the zone would name other files.
+        let mut paths = rights.scope.read.iter().chain(&rights.scope.write);
+        if let Some(site) = site_of(&home).filter(|site| paths.all(|path| path.0.starts_with(&site.path))) {
+            (rights.zone, rights.zone_path.0) = (site.id, site.path.clone());
         }
         if let Some((point, dir)) = mounts.mount_of(&home).filter(|(point, _)| point != Path::new("/")) {
             (rights.mount_point.0, rights.subdir.0) = (point.clone(), dir.clone());

@@ -99,6 +99,11 @@ impl Viewpoint {
         &self.policy.principal
     }
 
+    /// A number that changes when the principal's open files stop working.
+    pub fn fence(&self) -> u64 {
+        self.policy.fence()
+    }
+
     pub fn tree(&self) -> &Tree {
         &self.tree
     }

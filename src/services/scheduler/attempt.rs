@@ -38,7 +38,8 @@ struct End(Outcome, String);
 
 impl From<Error> for End {
     fn from(error: Error) -> End {
-        let is_transient = matches!(error, Error::Store(_) | Error::Volume(KernelError::Unavailable(_)));
+        let is_transient =
+            matches!(&error, Error::Volume(cause) if cause.is_indeterminate()) || matches!(error, Error::Store(_));
         End(if is_transient { Outcome::Interrupted } else { Outcome::Failed }, error.to_string())
     }
 }
@@ -110,6 +111,7 @@ impl Scheduler {
         let (job, tasks, host) = (&attempt.job, &self.parts.tasks, &self.parts.host);
         let (definition, rights) = (job.definition(), &job.definition().rights);
         let mut task = tasks.task(rights)?;
+        let fence = self.parts.namespaces.task_viewpoint(&task)?.fence();
         let home = tasks.writable_dir(rights, &task)?;
         let zone = home.map(|home| self.parts.tree.key(home)).transpose()?.map(|key| key.zone);
         let mark = Mark { job: job.mark, number: job.attempt(), state: AttemptState::Running };
@@ -134,7 +136,8 @@ impl Scheduler {
         let mut output = Output { scheduler: self, attempt, pending: Vec::new(), end: 0, stored: Instant::now() };
         let exit = match &attempt.worker {
             Some(worker) => worker.run(&task, launch, &mut output),
-            None => tasks.run(&task, &launch, &mut output),
+            None if !tasks.has_runner() => Exit::Stopped,
+            None => tasks.try_run(&task, &launch, &mut output)?,
         };
         output.store();
         match exit {
@@ -149,7 +152,9 @@ impl Scheduler {
         let Some(branch) = &branch else { return Ok(End(Outcome::Finished, String::new())) };
 
         // The work of an agent that has been suspended or removed meanwhile must not land.
-        self.parts.namespaces.task_viewpoint(&task)?;
+        if self.parts.namespaces.task_viewpoint(&task)?.fence() != fence {
+            return Err(End(Outcome::Failed, format!("{} has been suspended meanwhile", task.identity.name)));
+        }
         if store::get(&mut self.parts.db.read()?, job.id)?.is_some_and(|job| job.is_cancelling) {
             return Err(End(Outcome::Cancelled, String::new()));
         }

@@ -191,14 +191,14 @@ impl Scheduler {
         if heads.is_empty() || self.parts.host.fs().is_read_only() {
             return Ok(None);
         }
-        let running = store::running_owners(&mut sql)?;
+        let running = store::running_owners(&mut sql, now_ms())?;
         let heads = self.turns.lock().order(heads, &running, now_ms());
         let has_room = |running: &[String]| (running.len() as u64) < settings.concurrency;
         for head in heads.iter().filter(|head| has_room(&running) && self.can_change(&head.zone)) {
             let claimed = db.transact(|sql| {
                 let first = store::lock_first(sql, &head.lane, now_ms())?;
                 let Some(mut job) = first else { return Ok(None) };
-                if !has_room(&store::running_owners(sql)?) {
+                if !has_room(&store::running_owners(sql, now_ms())?) {
                     return Ok(None);
                 }
                 job.holder = self.holder;

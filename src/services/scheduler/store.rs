@@ -92,9 +92,12 @@ pub fn running(sql: &mut Sql<'_>) -> Result<Vec<Job>> {
     sql.rows(&jobs(in_state(JobState::Running)), Fields::json)
 }
 
-/// The owner of each running job.
-pub fn running_owners(sql: &mut Sql<'_>) -> Result<Vec<String>> {
-    sql.rows(select("jobs", &["owner"]).and_where(in_state(JobState::Running)), Fields::text)
+/// The owner of each job whose lease has not expired. A job that no node can take back must not block the others.
+pub fn running_owners(sql: &mut Sql<'_>, now_ms: i64) -> Result<Vec<String>> {
+    sql.rows(
+        select("jobs", &["owner"]).and_where(in_state(JobState::Running).and(column("due_ms").gte(now_ms))),
+        Fields::text,
+    )
 }
 
 pub fn count(sql: &mut Sql<'_>, state: JobState) -> Result<u64> {

@@ -116,16 +116,20 @@ impl Scheduler {
             is_here && job.holder != self.holder || job.due_ms < now_ms() && !(is_here && is_alive())
         };
         for job in store::running(&mut self.parts.db.read()?)?.iter().filter(|job| !stop.is_due() && has_expired(job)) {
-            let has_merged = match job.merge_zone() {
-                Some(zone) if !self.can_change(&zone) => continue,
-                Some(zone) => self.revoke(job, &zone)?,
-                None => false,
-            };
-            let outcome = if has_merged { Outcome::Merged } else { Outcome::LeaseLost };
-            // An attempt that has set its mark meanwhile has not been revoked.
-            self.conclude(job, |current| (current.marked == job.marked).then(|| (outcome, String::new())))?;
+            note("take a job back", self.take_back(job));
         }
         Ok(())
+    }
+
+    fn take_back(&self, job: &Job) -> Result<()> {
+        let has_merged = match job.merge_zone() {
+            Some(zone) if !self.can_change(&zone) => return Ok(()),
+            Some(zone) => self.revoke(job, &zone)?,
+            None => false,
+        };
+        let outcome = if has_merged { Outcome::Merged } else { Outcome::LeaseLost };
+        // An attempt that has set its mark meanwhile has not been revoked.
+        self.conclude(job, |current| (current.marked == job.marked).then(|| (outcome, String::new())))
     }
 
     fn clean_up(&self, stop: &Stop) -> Result<()> {
@@ -139,10 +143,13 @@ impl Scheduler {
             if old.is_empty() {
                 break;
             }
-            for (zone, mark) in
-                old.iter().filter_map(|job| Some((self.parts.tree.zone_index(&job.marked?.0)?, job.mark)))
-            {
-                marks.entry(zone).or_default().push(mark);
+            for job in old.iter().filter(|job| job.attempt() > 0) {
+                let zone = job.marked.map_or(job.definition().rights.zone, |(zone, _)| zone);
+                self.parts
+                    .tree
+                    .zone_index(&zone)
+                    .into_iter()
+                    .for_each(|zone| marks.entry(zone).or_default().push(job.mark));
             }
             marks.into_iter().try_for_each(|(zone, marks)| self.parts.host.forget_jobs(zone, marks))?;
         }

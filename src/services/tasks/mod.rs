@@ -18,7 +18,7 @@ use crate::agents::{Agents, Limits, store as agents};
 use crate::api::{Blob, Bundle, Exit, HostUser, Launch, Level, RawPath, Scope, SkillRef};
 use crate::auth::users;
 use crate::db::Db;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, invalid};
 use crate::host::Host;
 use crate::namespaces::{Namespaces, View};
 use crate::principal::{Caller, Principal};
@@ -31,6 +31,11 @@ pub use stored::{Confinement, Identity, Program};
 
 /// A temporary branch is named with this and 16 hexadecimal digits.
 const BRANCH_PREFIX: &str = "nexus-task-";
+
+/// Whether a name is reserved for the temporary branches of jobs, hooks and manifests.
+pub fn is_temporary_branch(name: &str) -> bool {
+    name.strip_prefix(BRANCH_PREFIX).is_some_and(|id| id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
 
 /// The rights of one piece of work on this node.
 #[derive(Clone)]
@@ -135,6 +140,15 @@ impl Tasks {
     /// Resolves stored rights against today's files.
     pub fn task(&self, rights: &Confinement) -> Result<Task> {
         let (adder, _) = self.adder(&rights.added_by)?;
+        // An admin can name anybody's agent, but may have been demoted since.
+        if let (false, Principal::Agent(name)) = (adder.is_admin(), rights.runs_as.principal()?)
+            && rights.runs_as != rights.added_by
+            && !agents::chain(&mut self.db.read()?, &name)?
+                .iter()
+                .any(|agent| agent.owner.to_string() == rights.added_by.name)
+        {
+            return Err(Error::Denied(format!("{} is not an agent of {}", rights.runs_as.name, rights.added_by.name)));
+        }
         let (mut scope, mut task) = (rights.scope.clone(), Task::new(rights.runs_as.clone()));
         if scope != Scope::default() {
             if scope.read.is_empty() && scope.write.is_empty() {
@@ -203,17 +217,18 @@ impl Tasks {
 
     /// Runs a command on a task's view.
     pub fn run(&self, task: &Task, launch: &Launch, watcher: &mut dyn Watcher) -> Exit {
-        let Some(runner) = self.runner.read().clone() else {
-            return Exit::Failed("this program cannot confine commands: only a running nexus-fuse daemon can".into());
-        };
-        match self.open(task) {
-            Ok(view) => {
-                let exit = runner.run(launch, &view, watcher);
-                view.closer()();
-                exit
-            }
-            Err(error) => Exit::Failed(error.to_string()),
-        }
+        self.try_run(task, launch, watcher).unwrap_or_else(|error| Exit::Failed(error.to_string()))
+    }
+
+    /// Runs a command, or fails if it cannot get its view.
+    pub fn try_run(&self, task: &Task, launch: &Launch, watcher: &mut dyn Watcher) -> Result<Exit> {
+        let runner = self.runner.read().clone();
+        let runner = runner
+            .ok_or_else(|| invalid!("this program cannot confine commands: only a running nexus-fuse daemon can"))?;
+        let view = self.open(task)?;
+        let exit = runner.run(launch, &view, watcher);
+        view.closer()();
+        Ok(exit)
     }
 
     /// Creates a temporary branch of a directory or of one of its snapshots. `author` is the task that will work on it.
@@ -235,12 +250,8 @@ impl Tasks {
 
     /// Removes the temporary branches that a crash or an error has left.
     pub fn sweep(&self) -> Result<()> {
-        let is_temporary = |name: &String| {
-            name.strip_prefix(BRANCH_PREFIX)
-                .is_some_and(|id| id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
-        };
         let mut names = self.host.branch_names()?;
-        names.retain(|name| is_temporary(name) && !self.branches.lock().contains_key(name));
+        names.retain(|name| is_temporary_branch(name) && !self.branches.lock().contains_key(name));
         names.iter().map(|name| self.host.remove_branch(name)).fold(Ok(()), Result::and)
     }
 }

@@ -57,7 +57,7 @@ pub struct Confinement {
     pub scope: Scope,
     /// The working directory.
     pub dir: RawPath,
-    /// The zone that the command changes, or else that of the working directory.
+    /// The innermost zone that has all its paths.
     pub zone: [u8; 16],
     pub zone_path: RawPath,
     pub mount_point: RawPath,

@@ -99,6 +99,10 @@ impl Host for VolumeHost {
         Ok(self.snapshots.create_expiring(dir, prefix, keep).map_err(refused)?.name)
     }
 
+    fn has_snapshots(&self, prefix: &str) -> Result<bool> {
+        Ok(self.snapshots.list(false).map_err(refused)?.iter().any(|snapshot| snapshot.name.starts_with(prefix)))
+    }
+
     fn remove_snapshot(&self, zone: ZoneIndex, name: &str) -> Result<()> {
         self.snapshots.remove(&selector(zone, name), false).map_err(refused)
     }

@@ -245,6 +245,8 @@ pub const METRICS: &[Metric] = &[
     Metric {
         name: "nexus_trigger_backlog_events",
         help: "Events that the slowest trigger has yet to look at",
+        source: Source::Service,
+    },
     Metric { name: "nexus_jobs_queued", help: "Jobs that wait in the queue", source: Source::Service },
     Metric {
         name: "nexus_jobs_running",
