@@ -257,10 +257,11 @@ impl Plan {
         for (dir, parent) in way.into_iter().rev() {
             match self.step_at(dir) {
                 Some(Step::Host { .. }) if file_type(dir) == Ok(FileType::Directory) => {
-                    if dir != target && !allows(dir, Access::EXEC_OK)? {
-                        self.pin_ancestors(dir);
-                        self.steps.insert(dir.to_owned(), Step::EmptyDir);
+                    if dir == target || allows(dir, Access::EXEC_OK)? {
+                        continue;
                     }
+                    self.pin_ancestors(dir);
+                    self.steps.insert(dir.to_owned(), Step::EmptyDir);
                 }
                 Some(Step::Host { .. } | Step::Link(_) | Step::EmptyFile) => {
                     if let Some(&Step::Host { writable, .. }) = self.step_at(parent) {
