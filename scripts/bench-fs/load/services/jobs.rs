@@ -9,6 +9,7 @@ use nexus_bench::{Context, Failure, Report, Role, Unit};
 use super::Bench;
 use crate::scenario::volume::Volume;
 use crate::scenario::{Outcome, in_turn};
+use crate::subject::wait_until_idle;
 use crate::worker::group::time_program;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
