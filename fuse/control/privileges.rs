@@ -53,6 +53,7 @@ impl Request {
                     | SnapshotRequest::MountBranch { .. }
                     | SnapshotRequest::UnmountBranches { .. }
             ),
+            Services { ask: api::Request::Search { ask } } => ask.is_local_only(),
             Services { ask } => matches!(ask, api::Request::StartRun { .. } | api::Request::EndRun { .. }),
         }
     }

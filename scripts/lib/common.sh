@@ -9,6 +9,11 @@ AZURITE_VERSION=3.37.0
 # The official client of the Model Context Protocol and its reference filesystem server, from npm.
 MCP_SDK_VERSION=1.32.3
 MCP_FILESYSTEM_VERSION=2026.8.31
+# PostgreSQL's vector extension, from conda-forge.
+PGVECTOR_VERSION=0.8.1
+# A real embedding model from Hugging Face, and what runs it, from PyPI.
+EMBEDDING_MODEL=Xenova/all-MiniLM-L6-v2
+EMBEDDING_PACKAGES=(huggingface_hub==2.8.0 numpy==2.4.6 onnxruntime==1.32.0 tokenizers==1.0.1)
 # Installed only if cargo-nextest is missing.
 NEXTEST_VERSION=0.9.143
 # The release that zones must stay compatible with.
@@ -168,6 +173,34 @@ need_minio() {
         tail -5 "$LOGS/minio.log" >&2
     fi
     echo "SKIPPED: there is no minio in the path; its cases do not run"
+}
+
+# A PostgreSQL server with pgvector, which Debian 12 lacks, into target/tools/pgvector, where micromamba can install it.
+need_pgvector() {
+    [ ! -e "target/tools/pgvector/share/extension/vector--$PGVECTOR_VERSION.sql" ] || return 0
+    if command -v micromamba >/dev/null; then
+        echo "installing pgvector $PGVECTOR_VERSION"
+        micromamba create -y -q -p "$PWD/target/tools/pgvector" -c conda-forge "pgvector=$PGVECTOR_VERSION" postgresql \
+            >"$LOGS/pgvector.log" 2>&1 && return 0
+        tail -5 "$LOGS/pgvector.log" >&2
+    fi
+    rm -rf target/tools/pgvector
+    echo "SKIPPED: micromamba is missing or cannot install pgvector; its cases do not run"
+}
+
+# The embedding model and its runtime, into target/tools/embeddings.
+need_embedding_model() {
+    local dir=target/tools/embeddings wanted="$EMBEDDING_MODEL ${EMBEDDING_PACKAGES[*]}"
+    local download='import sys, huggingface_hub as hub
+for name in "tokenizer.json", "onnx/model.onnx": hub.hf_hub_download(sys.argv[1], name, local_dir=sys.argv[2])'
+    grep -qsxF "$wanted" "$dir/installed" && return 0
+    echo "installing $wanted"
+    rm -rf "$dir"
+    {
+        python3 -m pip install --disable-pip-version-check --target "$dir/packages" "${EMBEDDING_PACKAGES[@]}" &&
+            PYTHONPATH=$dir/packages python3 -c "$download" "$EMBEDDING_MODEL" "$dir/model"
+    } >"$LOGS/embeddings.log" 2>&1 || { tail -20 "$LOGS/embeddings.log" >&2; die "cannot install $EMBEDDING_MODEL"; }
+    echo "$wanted" >"$dir/installed"
 }
 
 need_fuse() {

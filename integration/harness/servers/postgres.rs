@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::chown;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use nix::unistd::{Uid, User};
@@ -28,16 +28,21 @@ impl Postgres {
 
     /// Starts a server without TLS.
     pub fn start() -> Check<Postgres> {
-        Postgres::create(None)
+        Postgres::create(&postgres_programs()?, None)
+    }
+
+    /// Starts a server without TLS from another installation's directory of programs.
+    pub fn start_from(programs: &Path) -> Check<Postgres> {
+        Postgres::create(programs, None)
     }
 
     /// Starts a server that also offers TLS, with a certificate from [`Postgres::authority`].
     pub fn start_with_tls() -> Check<Postgres> {
-        Postgres::create(Some(Authority::new()?))
+        Postgres::create(&postgres_programs()?, Some(Authority::new()?))
     }
 
-    fn create(authority: Option<Authority>) -> Check<Postgres> {
-        let (dir, port, programs) = (Janitor::temporary()?, crate::ports::own()?, postgres_programs()?);
+    fn create(programs: &Path, authority: Option<Authority>) -> Check<Postgres> {
+        let (dir, port) = (Janitor::temporary()?, crate::ports::own()?);
         // The server refuses to run as root.
         let user = match Uid::effective().is_root() {
             true => User::from_name("postgres")?,

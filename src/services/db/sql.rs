@@ -169,6 +169,13 @@ impl Fields {
         self.int()?.try_into().map_err(|_| malformed("a negative count"))
     }
 
+    pub fn real(&mut self) -> Result<f64> {
+        match self.0.next() {
+            Some(Value::Real(number)) => Ok(number),
+            _ => Err(malformed("a column that should be a real number")),
+        }
+    }
+
     pub fn text(&mut self) -> Result<String> {
         match self.0.next() {
             Some(Value::Text(text)) => Ok(text),

@@ -1,14 +1,200 @@
-//! `nexus-fuse index`.
+//! `nexus-fuse index`: the subcommands that choose what `search` can find.
 
-use clap::Args;
+mod embeddings;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use nexus_kernel::util::text::printable;
+use nexus_services::api::search::{IndexInfo, SearchRequest, SearchResponse};
+use nexus_services::api::{RawPath, Request, Response};
 
 use crate::cli::CommandResult;
+use crate::cli::find::Volume;
+use crate::cli::output::{Format, check_status, count, size, table, warn};
+use crate::cli::services::{self, MountFlag, or_dash, ttl};
 
-/// Placeholder
+/// The exit status of `index wait` when its time is up, as that of timeout(1).
+const TIMED_OUT: u8 = 124;
+const FIRST_PAUSE: Duration = Duration::from_millis(20);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse index add /mnt/nexus/docs
+  nexus-fuse search notice period
+
+An index follows the changes to the text files in its directory.";
+
+const ADD: &str = "\
+Examples:
+  nexus-fuse index add /mnt/nexus/docs
+
+It waits until keyword search finds the files that are there. Interrupting it does not stop the work.";
+
+const WAIT: &str = "\
+Examples:
+  nexus-fuse index wait /mnt/nexus/docs --semantic --timeout 10m
+
+It compares the indexes with their files, so it also covers files that are still open. The exit status is
+1 if the work fails, and 124 if the time is up.";
+
+/// Keep the text files of directories searchable
 #[derive(Args, Debug, Clone)]
-pub struct IndexArgs {}
+#[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
+pub struct IndexArgs {
+    #[command(subcommand)]
+    command: IndexCommand,
+    #[command(flatten)]
+    mount: MountFlag,
+}
+
+#[derive(Subcommand, Debug, Clone)]
+enum IndexCommand {
+    /// Index a directory
+    #[command(after_help = ADD)]
+    Add {
+        /// The directory
+        dir: PathBuf,
+        /// Return before its files are indexed
+        #[arg(long)]
+        no_wait: bool,
+        #[command(flatten)]
+        format: Format,
+    },
+    /// List the indexes, with their state
+    #[command(after_help = "Examples:\n  nexus-fuse index ls")]
+    Ls {
+        #[command(flatten)]
+        format: Format,
+    },
+    /// Wait until searches see all changes so far
+    #[command(after_help = WAIT)]
+    Wait {
+        /// Only the indexes above, at and below this directory
+        dir: Option<PathBuf>,
+        /// Wait for semantic search too
+        #[arg(long)]
+        semantic: bool,
+        /// Give up after this time [default: never]
+        #[arg(long, value_name = "DURATION", value_parser = ttl)]
+        timeout: Option<u64>,
+        #[command(flatten)]
+        format: Format,
+    },
+    /// Remove an index. Its files stay
+    #[command(after_help = "Examples:\n  nexus-fuse index rm /mnt/nexus/docs")]
+    Rm {
+        /// The directory
+        dir: PathBuf,
+        #[command(flatten)]
+        format: Format,
+    },
+    Embeddings(embeddings::EmbeddingsArgs),
+}
 
 /// Runs the command.
-pub fn run(_args: &IndexArgs) -> CommandResult {
-    Err("not built".into())
+pub fn run(args: &IndexArgs) -> CommandResult {
+    match &args.command {
+        IndexCommand::Add { dir, no_wait, format } => {
+            let (volume, dir) = args.mount.locate(dir)?;
+            let added = ask_for_indexes(&volume, SearchRequest::Add { dir })?;
+            if *no_wait { print(&added, *format) } else { wait(&volume, added, (false, None), *format) }
+        }
+        IndexCommand::Ls { format } => print(&ask_for_indexes(&args.mount.volume()?, SearchRequest::List)?, *format),
+        IndexCommand::Wait { dir, semantic, timeout, format } => {
+            let (volume, dir) = locate(&args.mount, dir.as_deref())?;
+            wait(&volume, ask_for_indexes(&volume, SearchRequest::Scan { dir })?, (*semantic, *timeout), *format)
+        }
+        IndexCommand::Rm { dir, format } => {
+            let (volume, dir) = args.mount.locate(dir)?;
+            ask(&volume, SearchRequest::Remove { dir: dir.clone() })?;
+            format.print(&[format!("removed the index of {}", printable(&dir.0))], &serde_json::json!({"removed": dir}))
+        }
+        IndexCommand::Embeddings(own) => embeddings::run(own, &args.mount.volume()?),
+    }
+}
+
+/// Finds the volume of a command that may name a directory.
+pub fn locate(mount: &MountFlag, dir: Option<&Path>) -> Result<(Volume, Option<RawPath>), String> {
+    match dir {
+        Some(dir) => mount.locate(dir).map(|(volume, dir)| (volume, Some(dir))),
+        None => mount.volume().map(|volume| (volume, None)),
+    }
+}
+
+/// Sends a request about search.
+pub fn ask(volume: &Volume, request: SearchRequest) -> Result<SearchResponse, String> {
+    match services::ask(volume, Request::Search { ask: Box::new(request) })? {
+        Response::Search(answer) => Ok(*answer),
+        other => Err(services::unexpected(other)),
+    }
+}
+
+/// The error for a reply that does not match its request.
+pub fn unexpected(answer: SearchResponse) -> String {
+    services::unexpected(Response::Search(Box::new(answer)))
+}
+
+fn ask_for_indexes(volume: &Volume, request: SearchRequest) -> Result<Vec<IndexInfo>, String> {
+    match ask(volume, request)? {
+        SearchResponse::Indexes(indexes) => Ok(indexes),
+        other => Err(unexpected(other)),
+    }
+}
+
+fn wait(
+    volume: &Volume,
+    mut indexes: Vec<IndexInfo>,
+    (is_semantic, timeout): (bool, Option<u64>),
+    format: Format,
+) -> CommandResult {
+    let (started, mut pause) = (Instant::now(), FIRST_PAUSE);
+    let paths: Vec<_> = indexes.iter().map(|index| index.path.clone()).collect();
+    loop {
+        if is_semantic && indexes.iter().any(|index| index.files_to_embed.is_none()) {
+            return Err("semantic search needs an endpoint: see `nexus-fuse index embeddings --help`".into());
+        }
+        let has_failed =
+            indexes.iter().any(|index| index.error.is_some() || is_semantic && index.embedding_error.is_some());
+        if has_failed || !indexes.iter().any(|index| index.is_scanning || is_semantic && index.files_to_embed > Some(0))
+        {
+            return print(&indexes, format).map(|_| check_status(!has_failed));
+        }
+        if timeout.is_some_and(|timeout| started.elapsed().as_secs() >= timeout) {
+            warn("the index is not current yet");
+            return print(&indexes, format).map(|_| ExitCode::from(TIMED_OUT));
+        }
+        std::thread::sleep(pause);
+        pause = LONGEST_PAUSE.min(pause * 5 / 4);
+        indexes = ask_for_indexes(volume, SearchRequest::List)?;
+        indexes.retain(|index| paths.contains(&index.path));
+    }
+}
+
+fn print(indexes: &[IndexInfo], format: Format) -> CommandResult {
+    let row = |index: &IndexInfo| {
+        let keywords = match index {
+            IndexInfo { error: Some(_), .. } => "failing",
+            IndexInfo { is_scanning: true, .. } => "scanning",
+            IndexInfo { is_full: true, .. } => "full",
+            _ => "ready",
+        };
+        let semantic = index.files_to_embed.map(|files| match files {
+            0 => "ready".to_owned(),
+            _ if index.embedding_error.is_some() => format!("failing, {} to embed", count(files, "file")),
+            _ => format!("{} to embed", count(files, "file")),
+        });
+        let (path, files, skipped) =
+            (printable(&index.path.0).to_string(), index.files.to_string(), index.skipped.to_string());
+        [path, files, size(index.bytes), skipped, keywords.to_owned(), or_dash(semantic)]
+    };
+    let mut lines = table(["DIRECTORY", "FILES", "SIZE", "SKIPPED", "KEYWORDS", "SEMANTIC"], indexes.iter().map(row));
+    for index in indexes {
+        let errors = index.error.iter().chain(&index.embedding_error);
+        lines.extend(errors.map(|error| format!("{}: {error}", printable(&index.path.0))));
+    }
+    format.print(&lines, &indexes)
 }

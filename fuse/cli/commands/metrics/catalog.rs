@@ -212,6 +212,27 @@ pub const METRICS: &[Metric] = &[
         help: "The store's limit on concurrent requests, if set",
         source: Source::Store(|store| optional(store.max_requests.map(u64::from))),
     },
+    Metric { name: "nexus_searches_total", help: "Searches that this daemon has answered", source: Source::Service },
+    Metric {
+        name: "nexus_indexed_files_total",
+        help: "Files that this daemon has read into an index",
+        source: Source::Service,
+    },
+    Metric {
+        name: "nexus_index_failures_total",
+        help: "Updates of an index that failed, and files that could not be read",
+        source: Source::Service,
+    },
+    Metric {
+        name: "nexus_embedded_passages_total",
+        help: "Passages whose vectors this daemon has stored",
+        source: Source::Service,
+    },
+    Metric {
+        name: "nexus_embedding_failures_total",
+        help: "Failed attempts to embed passages or a query",
+        source: Source::Service,
+    },
     Metric {
         name: "nexus_audit_events_total",
         help: "Events that this daemon has added to the audit log",
