@@ -378,6 +378,7 @@ fn start_mounts(
         return Ok((Mounts::new(volume, (set, None), options, events), None, signals));
     }
     let set = Arc::new(MountSet::new(volume.fs().clone()).with_guards(guards));
+    volume.service_manager().set_writer_probe(mount::PlainMountProbe::new(&set));
     let spec = MountSpec { options: options.clone(), ..MountSpec::new(&plan.source, &plan.target) };
     let first = set.mount(spec, &plan.config.options)?;
     let mounts = Mounts::new(volume, (set, Some(&first.mounted)), options, events);

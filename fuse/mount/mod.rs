@@ -14,6 +14,7 @@ mod point;
 mod serve;
 mod set;
 pub mod table;
+mod writers;
 
 use nexus_fuse_transport::Choice;
 
@@ -27,6 +28,7 @@ pub(crate) use serve::{serve_branch, serve_bucket, serve_remote, serve_remote_on
 pub(crate) use set::{Location, TaskView};
 pub use set::{MountSet, VolumeMount, resolve_subdir};
 pub use table::Entry;
+pub(crate) use writers::PlainMountProbe;
 
 /// File system type of every mount, as /proc/mounts shows it.
 pub const FS_TYPE: &str = "fuse.nexus";

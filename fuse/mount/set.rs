@@ -52,7 +52,7 @@ pub struct VolumeMount {
     pub is_supervised: Option<bool>,
     /// Its options, as the user gave them.
     pub options: String,
-    subdir: PathBuf,
+    pub(super) subdir: PathBuf,
     is_first: bool,
     handler: Arc<FuseHandler>,
 }

@@ -203,6 +203,11 @@ impl FuseHandler {
         self.handles.has_any_in(index)
     }
 
+    /// Whether Linux may have opened a file without asking.
+    pub(crate) fn may_be_open_unseen(&self, file: FileId) -> bool {
+        self.skips_open && file.zone() == self.view.root.zone() && self.lookups.has(self.view.fuse_id(file))
+    }
+
     /// Whether this is the fast kind of connection, which serves local files only and leaves locks to Linux.
     fn is_plain(&self) -> bool {
         self.view.coherence == Coherence::Sole

@@ -87,7 +87,16 @@ impl Helper {
         response
     }
 
-    fn has_exited(&self) -> bool {
+    /// Says for each path below the mount point whether it is open for writing. While the helper is only slow, all are.
+    pub fn has_writers(&self, paths: Vec<std::ffi::OsString>) -> Vec<Option<bool>> {
+        let count = paths.len();
+        match self.call(&Request::HasWriters(paths)) {
+            Some(Response::Writers(answers)) => answers,
+            _ => vec![(!self.has_exited()).then_some(true); count],
+        }
+    }
+
+    pub fn has_exited(&self) -> bool {
         self.waiters.lock().is_none()
     }
 

@@ -1,11 +1,12 @@
 //! The helper process that acts on a volume's first mount on behalf of its other mounts, and on any mount after a
 //! merge or restore.
 //!
-//! It does two things that can make a thread wait, unkillably, for a reply of the daemon. A daemon that did them itself
+//! It does three things that can make a thread wait, unkillably, for a reply of the daemon. A daemon that did them itself
 //! could never exit after SIGKILL.
 //! - It invalidates names and pages, which takes locks that callers hold during their requests.
 //! - It mirrors locks. Linux keeps those of a plain mount itself, so the helper takes each lock of the other mounts
 //!   there too, through an open file description per owner.
+//! - It opens files of a plain mount, to ask Linux whether they have writers.
 //!
 //! The two sides exchange lines of JSON over the helper's standard input, a socket. Its standard output is the mount's
 //! FUSE device.
@@ -13,6 +14,7 @@
 mod client;
 mod locks;
 mod server;
+mod writers;
 
 use std::path::PathBuf;
 
@@ -72,6 +74,8 @@ enum Request {
         file: FileId,
         lock: FileLock,
     },
+    /// Takes paths below the mount point.
+    HasWriters(Vec<std::ffi::OsString>),
     /// Without this, the end of the input means that the daemon has died.
     Exit,
 }
@@ -81,6 +85,7 @@ enum Response {
     Done,
     /// The conflicting lock, if the request was a test.
     Conflict(Option<FileLock>),
+    Writers(Vec<Option<bool>>),
     Failed(String),
 }
 

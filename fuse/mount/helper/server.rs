@@ -8,11 +8,12 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use nexus_fuse_transport::Notifier;
+use nix::sys::signal::{SigSet, Signal};
 use parking_lot::Mutex;
 use rustix::mount::UnmountFlags;
 
 use super::locks::MirroredLocks;
-use super::{Request, Response, Target, send};
+use super::{Request, Response, Target, send, writers};
 use crate::adapter::BlockingInvalidator;
 use crate::mount::table::mount_at;
 
@@ -31,17 +32,21 @@ struct Server {
 pub fn run() -> io::Result<()> {
     // Otherwise ps(1) and fuser(1) would call it `exe`.
     rustix::thread::set_name(c"nexus-helper")?;
+    // Linux sends it if a program opens a file while that is being probed for writers.
+    SigSet::from(Signal::SIGIO).thread_block()?;
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut lines = BufReader::new(socket.try_clone()?).lines();
     let target: Arc<Target> = Arc::new(serde_json::from_str(&lines.next().transpose()?.unwrap_or_default())?);
     let notifier = Notifier::from_device(io::stdout().as_fd().try_clone_to_owned()?, target.can_expire);
     let server = Arc::new(Server { socket: Mutex::new(socket), in_progress: AtomicUsize::new(0) });
 
+    let probed = target.clone();
     let invalidations = server.start(INVALIDATION_THREADS, move |request| {
         match request {
             Request::InvalidatePages { node, start, end } => notifier.pages(node, start..end),
             Request::InvalidateEntry { dir, name, expire_only } => notifier.entry(dir, &name, expire_only),
             Request::InvalidateAll(batch) => notifier.all(&batch),
+            Request::HasWriters(paths) => return Response::Writers(writers::probe(&probed, &paths)),
             _ => {}
         }
         Response::Done
@@ -57,6 +62,7 @@ pub fn run() -> io::Result<()> {
             Request::InvalidatePages { .. } | Request::InvalidateEntry { .. } | Request::InvalidateAll(_) => {
                 &invalidations
             }
+            Request::HasWriters(_) => &invalidations,
             Request::TryLock { .. } | Request::Unlock { .. } | Request::TestLock { .. } => &locks,
         };
         server.in_progress.fetch_add(1, Ordering::SeqCst);

@@ -88,6 +88,8 @@ impl EventLog {
 
     /// Copies all that this node has applied. Only a failure of the record store is an error.
     pub fn copy(&self) -> Result<()> {
+        // A first subscriber copies before it subscribes, and must not get the closes of earlier writes.
+        self.has_closes_to_record();
         for source in self.sources() {
             // Making room at once lets views go on after an outage. In a replicated zone it could wait for a quorum.
             let make_room = |end| if source.zone.is_replicated() { Ok(()) } else { source.acknowledge(end) };

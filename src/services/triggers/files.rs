@@ -8,7 +8,7 @@ use super::Triggers;
 use super::store::Trigger;
 use crate::api::RawPath;
 use crate::api::triggers::FileEvent;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::event_log::closes::CLOSE;
 use crate::event_log::{Change, FeedPage};
 use crate::pattern::PathMatcher;
@@ -83,9 +83,11 @@ impl Triggers {
                     rights.mounts(&parts.tree)?,
                 )),
             };
-            if !viewpoint.could_read(&FileKey { zone: change.zone, ino: change.ino }, path)? {
-                continue;
-            }
+            match viewpoint.could_read(&FileKey { zone: change.zone, ino: change.ino }, path) {
+                // No view shows so deep a path, and waiting would not change that.
+                Ok(false) | Err(Error::Volume(nexus_kernel::Error::NameTooLong)) => continue,
+                readable => readable?,
+            };
             let text = |text: &dyn ToString| RawPath(text.to_string().into());
             let (name, shown) = (RawPath(path.file_name().unwrap_or_default().into()), mounts.show(path));
             let values = [text(&trigger.name), text(&event), text(&change.principal), text(&change.seq), name, shown];

@@ -1,14 +1,169 @@
-//! `nexus-fuse trigger`.
+//! `nexus-fuse trigger`: the subcommands that add, list and remove triggers.
 
-use clap::Args;
+use std::path::PathBuf;
 
+use clap::{ArgGroup, Args, Subcommand};
+use nexus_kernel::util::text::printable;
+use nexus_services::api::triggers::{CronSpec, FileEvent, Missed, TriggerInfo, TriggerRequest, TriggerResponse, When};
+use nexus_services::api::{Request, Response};
+
+use super::job::SpecArgs;
 use crate::cli::CommandResult;
+use crate::cli::args::typed_path;
+use crate::cli::confined::command_line;
+use crate::cli::find::Volume;
+use crate::cli::output::{Format, count, table};
+use crate::cli::services::{self, MountFlag, absolute, or_dash, time};
 
-/// Placeholder
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse trigger add triage --on closed --path '/mnt/nexus/inbox/*.pdf' -- ./triage.sh
+  nexus-fuse trigger ls
+  nexus-fuse trigger rm triage
+
+A trigger submits one job for each matching change, or for each run of its schedule.";
+
+const ADD: &str = "\
+Examples:
+  nexus-fuse trigger add triage --on closed --path '/mnt/nexus/inbox/*.pdf' \\
+      --agent clerk --context triage.toml --retries 3 -- ./triage.sh
+  nexus-fuse trigger add report --cron '0 6 * * MON-FRI' --timezone Europe/Berlin \\
+      --write /mnt/nexus/reports -- ./report.sh
+
+The job finds its file in $NEXUS_EVENT_PATH, or the time of its run in $NEXUS_EVENT_TIME. Without --read,
+--write or a registered --agent, it may change the directory before the pattern's first wildcard, or with
+--cron the current directory.";
+
+/// Submit jobs when files change, or on a schedule
 #[derive(Args, Debug, Clone)]
-pub struct TriggerArgs {}
+#[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
+pub struct TriggerArgs {
+    #[command(subcommand)]
+    command: TriggerCommand,
+    #[command(flatten)]
+    mount: MountFlag,
+}
+
+#[derive(Subcommand, Debug, Clone)]
+enum TriggerCommand {
+    /// Add a trigger
+    #[command(after_help = ADD)]
+    Add(Box<AddArgs>),
+    /// List triggers, with what they have fired and lost
+    #[command(after_help = "Examples:\n  nexus-fuse trigger ls --json")]
+    Ls {
+        #[command(flatten)]
+        format: Format,
+    },
+    /// Remove a trigger. The jobs that it has submitted stay
+    #[command(after_help = "Examples:\n  nexus-fuse trigger rm triage")]
+    Rm {
+        /// The trigger's name
+        name: String,
+        #[command(flatten)]
+        format: Format,
+    },
+}
+
+#[derive(Args, Debug, Clone)]
+#[command(group(ArgGroup::new("when").args(["on", "cron"]).required(true)))]
+struct AddArgs {
+    /// The trigger's name
+    name: String,
+    /// Fire when a file is closed, created, deleted or renamed. Takes several, separated by commas
+    #[arg(long, value_name = "EVENT", value_delimiter = ',', requires = "path")]
+    on: Vec<FileEvent>,
+    /// The files to watch. A directory stands for everything below it
+    #[arg(long, value_name = "GLOB", value_parser = typed_path(), conflicts_with = "cron")]
+    path: Option<PathBuf>,
+    /// Fire on this schedule: minute, hour, day of the month, month and day of the week
+    #[arg(long, value_name = "EXPR")]
+    cron: Option<String>,
+    /// The schedule's time zone, such as Europe/Berlin
+    #[arg(long, value_name = "ZONE", default_value = "UTC", conflicts_with = "on")]
+    timezone: String,
+    /// What to do about runs that are more than a minute late: run-once or skip
+    #[arg(long, value_name = "RULE", default_value = "run-once", conflicts_with = "on")]
+    missed: Missed,
+    #[command(flatten)]
+    format: Format,
+    #[command(flatten)]
+    spec: SpecArgs,
+}
 
 /// Runs the command.
-pub fn run(_args: &TriggerArgs) -> CommandResult {
-    Err("not built".into())
+pub fn run(args: &TriggerArgs) -> CommandResult {
+    match &args.command {
+        TriggerCommand::Add(add_args) => add(add_args, &args.mount),
+        TriggerCommand::Ls { format } => match ask(&args.mount.volume()?, TriggerRequest::List)? {
+            TriggerResponse::Triggers(triggers) => format.print(&list(&triggers), &triggers),
+            other => Err(unexpected(other)),
+        },
+        TriggerCommand::Rm { name, format } => {
+            ask(&args.mount.volume()?, TriggerRequest::Remove { name: name.clone() })?;
+            format.print(&[format!("removed trigger {name}")], &serde_json::json!({"removed": name}))
+        }
+    }
+}
+
+fn ask(volume: &Volume, request: TriggerRequest) -> Result<TriggerResponse, String> {
+    match services::ask(volume, Request::Triggers { ask: Box::new(request) })? {
+        Response::Triggers(answer) => Ok(*answer),
+        other => Err(services::unexpected(other)),
+    }
+}
+
+fn unexpected(answer: TriggerResponse) -> String {
+    services::unexpected(Response::Triggers(Box::new(answer)))
+}
+
+fn add(args: &AddArgs, mount: &MountFlag) -> CommandResult {
+    let (spec, path) = (Box::new(args.spec.spec()?), args.path.as_deref().map(absolute).transpose()?);
+    let volume = mount.volume_of(path.iter().chain(&spec.rights.scope.write).chain(&spec.rights.scope.read))?;
+    let when = match path {
+        Some(path) => {
+            let text = path.0.to_str().ok_or_else(|| format!("the pattern {} is not UTF-8", printable(&path.0)))?;
+            When::Files { on: args.on.clone(), path: text.to_owned() }
+        }
+        None => {
+            let (cron, timezone) = (args.cron.clone().unwrap_or_default(), args.timezone.clone());
+            When::Cron(CronSpec { cron, timezone, missed: args.missed })
+        }
+    };
+    match ask(&volume, TriggerRequest::Add { name: args.name.clone(), when, spec })? {
+        TriggerResponse::Trigger(added) => {
+            let next = added.status.next_sec.map(|sec| format!("; its first run is at {}", time(sec)));
+            args.format.print(&[format!("added trigger {}{}", added.name, next.unwrap_or_default())], &added)
+        }
+        other => Err(unexpected(other)),
+    }
+}
+
+fn list(triggers: &[TriggerInfo]) -> Vec<String> {
+    if triggers.is_empty() {
+        return vec!["no triggers".to_owned()];
+    }
+    let row = |trigger: &TriggerInfo| {
+        [
+            trigger.name.clone(),
+            printable(&trigger.when.to_string()).to_string(),
+            trigger.runs_as.clone(),
+            trigger.status.fired.to_string(),
+            or_dash(matches!(trigger.when, When::Files { .. }).then_some(trigger.backlog)),
+            or_dash(trigger.status.next_sec.map(time)),
+            command_line(&trigger.command),
+        ]
+    };
+    let mut lines = table(["NAME", "WHEN", "RUNS AS", "JOBS", "BACKLOG", "NEXT", "COMMAND"], triggers.iter().map(row));
+    for TriggerInfo { name, status, .. } in triggers {
+        let losses = [
+            (status.gaps, "gap", "in the audit log may have hidden changes"),
+            (status.expired, "event", "expired unread"),
+            (status.too_deep, "change", "came from too long a chain of triggers"),
+        ];
+        let losses = losses.into_iter().filter(|(number, ..)| *number > 0);
+        lines.extend(losses.map(|(number, noun, what)| format!("{name}: {} {what}", count(number, noun))));
+        lines.extend(status.error.as_ref().map(|error| format!("{name} is waiting: {}", printable(error))));
+    }
+    lines
 }

@@ -44,6 +44,15 @@ fn has_subscribers(sql: &mut Sql<'_>) -> Result<bool> {
     Ok(sql.row(query.and_where(column("name").like(format!("{SUBSCRIBER}%"))).limit(1), Fields::text)?.is_some())
 }
 
+impl EventLog {
+    /// Returns whether there are unclosed files and subscribers. Without subscribers, it forgets the files.
+    pub(super) fn has_closes_to_record(&self) -> bool {
+        let (unclosed, ask) =
+            (&self.closes.unclosed, || self.db.read().and_then(|mut sql| has_subscribers(&mut sql)).ok());
+        unclosed.count() > 0 && !self.host.fs().is_read_only() && unclosed.is_wanted(ask) == Some(true)
+    }
+}
+
 /// Asks a front end that does not report its opens.
 pub trait WriterProbe: Send + Sync {
     /// Says for each file, given with its path from the volume's root, whether a program has it open for writing, or

@@ -13,7 +13,7 @@ use nexus_kernel::query::journal::{journal_entries, journal_state};
 use nexus_kernel::{Error as KernelError, FileId, Ino, Zone, ZoneIndex};
 
 use super::unclosed::{File, Mark, Unclosed};
-use super::{CLOSE, RENAMED, has_subscribers};
+use super::{CLOSE, RENAMED};
 use crate::error::{Error, Result};
 use crate::event_log::EventLog;
 use crate::host::join;
@@ -51,9 +51,7 @@ impl Recorder {
         while let Some(due) = self.unclosed.take_due() {
             let waiting: Vec<_> = self.inherited.keys().filter_map(|id| self.log.tree.zone_index(id)).collect();
             waiting.into_iter().for_each(|index| self.in_zone(index, |this, zone| this.adopt(index, zone)));
-            let ask = || self.log.db.read().and_then(|mut sql| has_subscribers(&mut sql)).ok();
-            let is_idle = self.unclosed.count() == 0 || self.log.host.fs().is_read_only();
-            if is_idle || self.unclosed.is_wanted(ask) != Some(true) {
+            if !self.log.has_closes_to_record() {
                 continue;
             }
             let mut by_zone = BTreeMap::<_, Vec<_>>::new();
