@@ -17,8 +17,7 @@ use crate::cli::confined::{EnvArgs, RightsArgs};
 use crate::cli::output::Format;
 use crate::cli::services::{MountFlag, ttl};
 
-const USAGE: &str =
-    "nexus-fuse hook add [OPTIONS] <NAME> --on <PHASE> --path <GLOB> <--deny-if <RULE>|--webhook <URL>|-- <COMMAND>...>";
+const USAGE: &str = "nexus-fuse hook add [OPTIONS] <NAME> --on <PHASE> --path <GLOB> <--deny-if <RULE>|--webhook <URL>|-- <COMMAND>...>";
 const WILDCARDS: [char; 5] = ['*', '?', '[', '{', '\\'];
 const MAX_SECRET_BYTES: u64 = 1024;
 const COMMAND_FLAGS: [&str; 6] = ["agent", "read", "write", "hide", "read_only", "env"];

@@ -62,7 +62,7 @@ pub fn owner(lab: &Lab) -> Check {
     volume.root.create(&["app/a", "app/sub/b", "secret/f"])?;
     volume.ok("rm /app/a --mount .").and_then(|_| volume.ok("cat /secret/f --mount ."))?;
     ensure!(!volume.mount.data().join("services").exists(), "a volume without services has opened a record store");
-    volume.ok("agent add fixer --write app")?;
+    volume.all(&["agent add fixer --write app", "service load namespaces"])?;
     let token = volume.token("agent:fixer")?;
     let restore = || volume.with_token(&token, "snapshot restore agent:fixer:start");
     volume.with_token(&token, "snapshot create app agent:fixer:start").ok()?;
@@ -79,8 +79,11 @@ pub fn owner(lab: &Lab) -> Check {
     last_denial(&volume, &["owner denied app/sub/x.key"])?;
     volume.refuses("cat /secret/f --mount .", "not permitted")?;
     volume.root.shows(&["secret/f", "app/sub/x.key"])?;
+    volume.with_token(&token, "snapshot create app agent:fixer:later").ok()?;
+    volume.root.rename("app/sub", "app/moved")?;
+    refuses(volume.with_token(&token, "snapshot restore agent:fixer:later"), "pre-delete hook keep")?;
     volume.ok("snapshot restore agent:fixer:start")?;
-    volume.root.hides(&["app/sub/x.key"])?;
+    volume.root.hides(&["app/sub/x.key", "app/moved"])?;
     volume.finish()
 }
 

@@ -48,7 +48,7 @@ pub fn commands(lab: &Lab) -> Check {
     fs::write(&script, SCAN)?;
     add(&volume, "scan --on pre-delete --path app --timeout 1m --", &[]).arg(&script).ok()?;
     let run = volume.command("run --agent tester --write app --branch try -- sh -c".split(' '));
-    refuses(run.arg("echo virus > clean; rm clean").within(volume.root.path("app")), "not permitted")?;
+    refuses(run.arg("echo virus > app/clean; rm app/clean"), "not permitted")?;
     last_denial(&volume, &[r#""branch":"try""#])?;
 
     add(&volume, "lookup --on pre-open --path other --read rules --timeout 1m -- cat f ../rules/list", &[]).ok()?;
@@ -57,6 +57,17 @@ pub fn commands(lab: &Lab) -> Check {
     vetoed(view.open("other/f"))?;
     last_denial(&volume, &["hook lookup", "not permitted"])?;
     volume.logged("--op denied --path rules", &["hook:lookup denied rules/list"])?;
+
+    volume.root.create(&["other/0/f", "other/1/f", "other/2/f", "other/3/f"])?;
+    volume.ok("hook rm lookup")?;
+    for (this, next) in [(0, 1), (1, 2), (2, 3), (3, 0)] {
+        let hook = format!("nested{this} --on pre-open --path other/{this} --read other --timeout 1m");
+        add(&volume, &format!("{hook} -- cat ../{next}/f"), &[]).ok()?;
+    }
+    vetoed(view.open("other/0/f"))?;
+    volume.prints("log --op denied --path other/3", &["hook:nested2", "nested more than 3 deep"])?;
+    volume.ok("hook rm nested3")?;
+    view.shows(&["other/0/f"])?;
 
     for (name, command, reason) in [
         ("crash", &["1m", "--", "sh", "-c", "kill -KILL $$"][..], "exited with status 137"),
