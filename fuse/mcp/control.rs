@@ -21,6 +21,38 @@ pub trait Control: Send + Sync {
     fn restore(&self, name: &str, path: &Path) -> Result<u64, String>;
     /// The next events of the principal and its sub-agents after a cursor. An empty `operations` selects all.
     fn log(&self, after: Option<u64>, operations: &[String]) -> Result<LogPage, String>;
+
+    /// The names and descriptions of the principal's approved skills, by name.
+    fn skills(&self) -> Result<Vec<(String, String)>, String> {
+        Ok(Vec::new())
+    }
+
+    /// One of those skills.
+    fn skill(&self, name: &str) -> Result<Skill, String> {
+        Err(format!("there is no skill {name:?}"))
+    }
+}
+
+/// The approved version of a skill.
+#[derive(Clone, Debug)]
+pub struct Skill {
+    /// Its name.
+    pub name: String,
+    /// The fields at the top of its SKILL.md.
+    pub frontmatter: serde_json::Value,
+    /// Its files.
+    pub files: Vec<SkillFile>,
+}
+
+/// A file of a [`Skill`].
+#[derive(Clone, Debug)]
+pub struct SkillFile {
+    /// Its path in the skill.
+    pub path: PathBuf,
+    /// Its content.
+    pub content: Vec<u8>,
+    /// The SHA-256 of that, in hexadecimal.
+    pub sha256: String,
 }
 
 /// Why a principal is not served.

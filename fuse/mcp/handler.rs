@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rmcp::model::{
-    CallToolRequestParams, CallToolResponse, Implementation, ListToolsResult, PaginatedRequestParams, ProtocolVersion,
-    ServerCapabilities, ServerConfig,
+    CallToolRequestParams, CallToolResponse, GetSkillRequestParams, GetSkillResult, Implementation,
+    ListResourcesResult, ListSkillsResult, ListToolsResult, PaginatedRequestParams, ProtocolVersion,
+    ReadResourceRequestParams, ReadResourceResponse, ServerCapabilities, ServerConfig,
 };
 use rmcp::service::{NotificationContext, RequestContext, ServerInitializeError};
 use rmcp::{ErrorData, Peer, RoleServer, ServerHandler, ServiceError, ServiceExt};
@@ -17,8 +18,9 @@ use serde_json::Value;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Mutex, Semaphore};
 
-use crate::control::Refusal;
+use crate::control::{Control, Refusal};
 use crate::scope::Scope;
+use crate::skills;
 use crate::tools::{self, Answer};
 use crate::workspace::Workspace;
 
@@ -141,11 +143,19 @@ impl Session {
         };
         self.shared.run(call).await?
     }
+
+    /// Answers a request about skills. They are not files of the volume, so the allowed directories do not limit them.
+    async fn about_skills<T: DeserializeOwned>(
+        &self,
+        answer: impl FnOnce(&dyn Control) -> Result<Value, ErrorData> + Send + 'static,
+    ) -> Result<T, ErrorData> {
+        typed(self.shared.run(|workspace| answer(&*workspace.control)).await.map_err(skills::failed)??)
+    }
 }
 
 impl ServerHandler for Session {
     fn get_info(&self) -> ServerConfig {
-        ServerConfig::new(ServerCapabilities::builder().enable_tools().build())
+        ServerConfig::new(ServerCapabilities::builder().enable_tools().enable_resources().enable_skills().build())
             .with_server_info(Implementation::new("nexus", env!("CARGO_PKG_VERSION")))
     }
 
@@ -169,6 +179,38 @@ impl ServerHandler for Session {
         context: RequestContext<RoleServer>,
     ) -> Result<CallToolResponse, ErrorData> {
         typed(tools::result(self.call(request, &context.peer).await)).map(CallToolResponse::Complete)
+    }
+
+    async fn list_resources(
+        &self,
+        _: Option<PaginatedRequestParams>,
+        _: RequestContext<RoleServer>,
+    ) -> Result<ListResourcesResult, ErrorData> {
+        self.about_skills(skills::resources).await
+    }
+
+    async fn read_resource(
+        &self,
+        request: ReadResourceRequestParams,
+        _: RequestContext<RoleServer>,
+    ) -> Result<ReadResourceResponse, ErrorData> {
+        self.about_skills(move |control| skills::read(control, &request.uri)).await.map(ReadResourceResponse::Complete)
+    }
+
+    async fn list_skills(
+        &self,
+        request: Option<PaginatedRequestParams>,
+        _: RequestContext<RoleServer>,
+    ) -> Result<ListSkillsResult, ErrorData> {
+        self.about_skills(|control| skills::list(control, request.and_then(|request| request.cursor))).await
+    }
+
+    async fn get_skill(
+        &self,
+        request: GetSkillRequestParams,
+        _: RequestContext<RoleServer>,
+    ) -> Result<GetSkillResult, ErrorData> {
+        self.about_skills(move |control| skills::get(control, &request.uri)).await
     }
 
     async fn on_roots_list_changed(&self, _: NotificationContext<RoleServer>) {

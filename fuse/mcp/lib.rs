@@ -8,12 +8,13 @@ mod control;
 mod handler;
 mod http;
 mod scope;
+mod skills;
 #[cfg(test)]
 mod tests;
 mod tools;
 mod workspace;
 
-pub use control::{Control, LogEvent, LogPage, Refusal, Snapshot};
+pub use control::{Control, LogEvent, LogPage, Refusal, Skill, SkillFile, Snapshot};
 pub use handler::serve_stdio;
 pub use http::{Login, serve_http};
 pub use workspace::{Options, Workspace};

@@ -137,7 +137,7 @@ fn normalize(path: &Path) -> PathBuf {
 }
 
 /// The path of a `file:` URI on this host.
-fn path_of_uri(uri: &str) -> Option<PathBuf> {
+pub fn path_of_uri(uri: &str) -> Option<PathBuf> {
     let rest = uri.strip_prefix("file://")?;
     let mut parts =
         Some(rest.strip_prefix("localhost").unwrap_or(rest)).filter(|path| path.starts_with('/'))?.split('%');

@@ -14,6 +14,9 @@ PGVECTOR_VERSION=0.8.1
 # A real embedding model from Hugging Face, and what runs it, from PyPI.
 EMBEDDING_MODEL=Xenova/all-MiniLM-L6-v2
 EMBEDDING_PACKAGES=(huggingface_hub==2.8.0 numpy==2.4.6 onnxruntime==1.32.0 tokenizers==1.0.1)
+# The reference validator of the Agent Skills format, from PyPI, and the YAML parser that decides many of its verdicts.
+SKILLS_REF_VERSION=0.1.1
+STRICTYAML_VERSION=1.7.3
 # Installed only if cargo-nextest is missing.
 NEXTEST_VERSION=0.9.143
 # The release that zones must stay compatible with.
@@ -162,6 +165,16 @@ need_mcp_tools() {
     mkdir -p target/tools/mcp
     npm install --prefix target/tools/mcp --no-audit --no-fund --ignore-scripts "${packages[@]}" \
         >"$LOGS/mcp.log" 2>&1 || { tail -20 "$LOGS/mcp.log" >&2; die "cannot install ${packages[*]}"; }
+}
+
+# The reference validator of skills, into target/tools/skills-ref.
+need_skills_ref() {
+    local there=target/tools/skills-ref packages=("skills-ref==$SKILLS_REF_VERSION" "strictyaml==$STRICTYAML_VERSION")
+    [ -d "$there/skills_ref-$SKILLS_REF_VERSION.dist-info" ] && [ -d "$there/strictyaml-$STRICTYAML_VERSION.dist-info" ] && return 0
+    echo "installing ${packages[*]}"
+    rm -rf "$there"
+    python3 -m pip install --disable-pip-version-check --no-compile --target "$there" "${packages[@]}" \
+        >"$LOGS/skills-ref.log" 2>&1 || { tail -20 "$LOGS/skills-ref.log" >&2; die "cannot install ${packages[*]}"; }
 }
 
 # MinIO, into target/tools/minio, where micromamba can install it.

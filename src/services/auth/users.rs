@@ -48,7 +48,7 @@ pub(super) fn with_identity(sql: &mut Sql<'_>, identity: &OidcIdentity) -> Resul
     find(sql, column("oidc").eq(to_json(identity)?))
 }
 
-pub(super) fn all(sql: &mut Sql<'_>) -> Result<Vec<User>> {
+pub fn all(sql: &mut Sql<'_>) -> Result<Vec<User>> {
     let mut users = sql.rows(&select("users", &COLUMNS), parse)?;
     users.sort_by(|one, other| one.info.name.cmp(&other.info.name));
     Ok(users)

@@ -44,7 +44,9 @@ fn classify(request: &Request) -> (Option<&'static str>, bool) {
         Triggers { ask } => (Some(crate::scheduler::NAME), ask.describe().1),
         Context { ask } => (Some(crate::context::NAME), ask.describe().1),
         Search { ask } => (Some(crate::search::NAME), ask.describe().1),
-        Skills { ask } => (Some(crate::skills::NAME), ask.describe().1),
+        // An agent, which cannot load a service, gets its skills on every node that shares the record store.
+        Skills { ask } if !ask.describe().1 => (Some(Namespaces::NAME), false),
+        Skills { .. } => (Some(crate::skills::NAME), true),
         ReadLog { .. } | LogEnd | VerifyLog => (Some(EventLog::NAME), false),
         ConfigureLog { retention_sec, spool_events } => {
             (Some(EventLog::NAME), retention_sec.or(*spool_events).is_some())

@@ -57,6 +57,11 @@ pub struct Namespaces {
 /// A built-in service that has a layer in every view, also in those that are opened before it is loaded.
 pub trait ViewExtension: Send + Sync {
     fn layer(self: Arc<Self>, session: &Arc<Session>) -> Option<Box<dyn Layer>>;
+
+    /// A layer around all others, for a front end that serves the directory `top`.
+    fn outer_layer(self: Arc<Self>, _session: &Arc<Session>, _top: FileId) -> Option<Box<dyn Layer>> {
+        None
+    }
 }
 
 /// The view of a user or agent, ready to be served.
@@ -64,6 +69,7 @@ pub struct View {
     session: Arc<Session>,
     /// The layers of other services.
     layers: Vec<Box<dyn Layer>>,
+    extensions: Vec<Arc<dyn ViewExtension>>,
 }
 
 impl View {
@@ -86,7 +92,11 @@ impl View {
             return Err(KernelError::NotDirectory.into());
         }
         let own = layer::ViewLayer { session: self.session.clone(), root: root.node };
-        let layers: Vec<&dyn Layer> = self.layers.iter().map(|layer| &**layer).chain([&own as &dyn Layer]).collect();
+        let extensions = self.extensions.iter().cloned();
+        let outer: Vec<_> =
+            extensions.filter_map(|extension| extension.outer_layer(&self.session, root.node)).collect();
+        let others = outer.iter().chain(&self.layers).map(|layer| &**layer);
+        let layers: Vec<&dyn Layer> = others.chain([&own as &dyn Layer]).collect();
         Ok((chain(base, &layers), root.node))
     }
 
@@ -172,11 +182,11 @@ impl Namespaces {
         }
         let session = Arc::new(Session::open(self.clone(), principal, purpose, needs)?);
         let extensions: Vec<_> = self.extensions.lock().iter().filter_map(Weak::upgrade).collect();
-        layers.extend(extensions.into_iter().filter_map(|extension| extension.layer(&session)));
+        layers.extend(extensions.iter().cloned().filter_map(|extension| extension.layer(&session)));
         let mut sessions = self.sessions.lock();
         sessions.retain(|session| session.strong_count() > 0);
         sessions.push(Arc::downgrade(&session));
-        Ok(View { session, layers })
+        Ok(View { session, layers, extensions })
     }
 
     /// Closes the views of a run, and records its end.

@@ -15,6 +15,7 @@ use quick_cache::sync::Cache;
 
 use super::ancestors::Ancestors;
 use super::policy::{Policy, Standing, allowed_by};
+use crate::agents::Anchor;
 use crate::api::Action;
 use crate::error::{Error, Result, invalid};
 use crate::host::{MountMap, join, names};
@@ -262,6 +263,19 @@ impl Viewpoint {
 
     pub fn rights(&self, file: FileId) -> Result<Rights> {
         Ok(self.locate(file)?.standing.rights)
+    }
+
+    /// The zones of those paths in the principal's scopes that it can read.
+    pub fn working_zones(&self) -> Vec<[u8; 16]> {
+        let is_readable = |anchor: &&Anchor| {
+            self.tree.candidates(&anchor.dir).into_iter().any(|dir| {
+                let file =
+                    anchor.name.as_ref().map_or(Ok(dir), |name| self.tree.child(dir, name).map(|attr| attr.node));
+                file.and_then(|file| self.rights(file)).is_ok_and(|rights| rights.read)
+            })
+        };
+        let anchors = self.policy.scopes.iter().flat_map(HashMap::values).flatten();
+        anchors.filter(is_readable).map(|anchor| anchor.dir.zone).collect()
     }
 
     /// Resolves a path from the volume's root. What the view hides is reported like what does not exist.

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use nexus_kernel::util::text::printable;
-use nexus_mcp::{Control, LogEvent, LogPage, Refusal, Snapshot};
+use nexus_mcp::{Control, LogEvent, LogPage, Refusal, Skill, SkillFile, Snapshot};
 use nexus_remote::{ConnectErrorKind, Endpoint};
+use nexus_services::api::skills::{SkillRequest, SkillResponse};
 use nexus_services::api::{self, LogFilter, Response};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -20,6 +21,7 @@ use crate::control::{
 use crate::snapshots::own;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
+const UNEXPECTED: &str = "unexpected reply from the daemon";
 
 /// A daemon, as one user or agent reaches it.
 pub struct Daemon {
@@ -47,6 +49,13 @@ impl Daemon {
         self.client.ask(request, STEP_TIMEOUT).map_err(|error| error.to_string())
     }
 
+    fn ask_about_skills(&self, request: SkillRequest) -> Result<SkillResponse, String> {
+        match self.ask(&Request::Services { ask: api::Request::Skills { ask: Box::new(request) } })? {
+            Reply::Services { answer: Response::Skills(answer) } => Ok(*answer),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     fn own(&self, name: &str) -> NameRef {
         NameRef { name: own::prefix(&self.principal) + name, dir: None }
     }
@@ -69,7 +78,7 @@ fn identify(endpoint: &Endpoint) -> Result<String, Refusal> {
             _ => Err(Refusal::Denied(error.message)),
         },
         (_, _, Some(error)) if error.starts_with(DENIED) => Err(Refusal::Denied(error.to_owned())),
-        (_, _, error) => Err(Refusal::Unavailable(error.unwrap_or("unexpected reply from the daemon").to_owned())),
+        (_, _, error) => Err(Refusal::Unavailable(error.unwrap_or(UNEXPECTED).to_owned())),
     }
 }
 
@@ -165,5 +174,27 @@ impl Control for Daemon {
             detail: event.detail,
         };
         Ok(LogPage { next: page.more.then_some(page.next), events: page.events.into_iter().map(event).collect() })
+    }
+
+    fn skills(&self) -> Result<Vec<(String, String)>, String> {
+        // A user's list has the skills that it manages, which are for its agents.
+        if !self.principal.starts_with("agent:") {
+            return Ok(Vec::new());
+        }
+        let SkillResponse::Skills(skills) = self.ask_about_skills(SkillRequest::List { agent: None })? else {
+            return Err(UNEXPECTED.to_owned());
+        };
+        Ok(skills.into_iter().filter_map(|skill| Some((skill.name, skill.approved?.description))).collect())
+    }
+
+    fn skill(&self, name: &str) -> Result<Skill, String> {
+        let request = SkillRequest::Show { name: name.to_owned(), tier: None, agent: None, digest: None };
+        let SkillResponse::Content(content) = self.ask_about_skills(request)? else {
+            return Err(UNEXPECTED.to_owned());
+        };
+        let files = content.files.0.into_iter().zip(content.hashes);
+        let files =
+            files.map(|(file, sha256)| SkillFile { path: file.path.0, content: file.content.0, sha256 }).collect();
+        Ok(Skill { name: content.skill.name, frontmatter: content.frontmatter, files })
     }
 }

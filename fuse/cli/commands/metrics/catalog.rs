@@ -307,6 +307,16 @@ pub const METRICS: &[Metric] = &[
         source: Source::Service,
     },
     Metric {
+        name: "nexus_skill_approvals_total",
+        help: "Versions of skills that were approved",
+        source: Source::Service,
+    },
+    Metric {
+        name: "nexus_skill_opens_total",
+        help: "Files of skills that agents have opened",
+        source: Source::Service,
+    },
+    Metric {
         name: "nexus_login_failures_total",
         help: "Tokens and user ids that were not accepted",
         source: Source::Service,
