@@ -194,7 +194,7 @@ impl Scheduler {
                 return Ok(false);
             };
             context.map(|context| bundles::store(sql, &holder, context)).transpose()?;
-            inputs.skills.iter().try_for_each(|skill| bundles::hold(sql, &holder, &skill.digest))?;
+            inputs.skills.iter().try_for_each(|skill| bundles::hold_existing(sql, &holder, &skill.digest))?;
             job.marked = zone.map(|zone| (zone, job.attempt())).or(job.marked);
             job.attempts.last_mut().into_iter().for_each(|attempt| attempt.inputs = Some(inputs.clone()));
             store::put(sql, &job).map(|()| true)

@@ -106,6 +106,14 @@ pub fn hold(sql: &mut Sql<'_>, holder: &str, digest: &str) -> Result<()> {
     sql.insert("bundle_holds", &["holder", "digest"], vec![vec![holder.into(), digest.into()]])
 }
 
+/// Holds a bundle that was chosen before this transaction. Fails if its last holder has released it since.
+pub fn hold_existing(sql: &mut Sql<'_>, holder: &str, digest: &str) -> Result<()> {
+    match is_held(sql, digest)? {
+        true => hold(sql, holder, digest),
+        false => Err(invalid!("the pinned files {digest} have just been replaced or removed")),
+    }
+}
+
 /// Ends all holds of a holder, and deletes the bundles that nothing else holds.
 pub fn release(sql: &mut Sql<'_>, holder: &str) -> Result<()> {
     let held = sql.rows(select("bundle_holds", &["digest"]).and_where(column("holder").eq(holder)), Fields::text)?;

@@ -190,7 +190,7 @@ impl<'a> Parser<'a> {
         } else {
             let key = self.scalar(indent)?;
             if !self.is_at(":") || self.line > start.line {
-                return start.fail("expected `key: value`");
+                return start.fail("expected `key: value`, with an ordinary space after the colon");
             }
             if key == "<<" && start.peek() == '<' {
                 return start.fail("the merge key << is not allowed");
