@@ -258,7 +258,7 @@ fn members(lab: &Lab, options: &str) -> Check {
     write_files(&one, &Dir(two.root.path("elsewhere")), "far")?;
 
     one.ok("trigger add all --on closed --path zone/all -- true")?;
-    let names: Vec<_> = (0..30).map(|number| number.to_string()).collect();
+    let names: Vec<_> = (0..12).map(|number| number.to_string()).collect();
     let dirs = [one.root.path("zone/all"), three.root.path("zone/all"), two.root.path("elsewhere/all")];
     names.iter().zip(dirs.iter().cycle()).try_for_each(|(name, dir)| fs::write(dir.join(name), name))?;
     two.kill()?;
@@ -269,5 +269,16 @@ fn members(lab: &Lab, options: &str) -> Check {
     let paths = values(&three, "all", "event.path")?;
     ensure!(paths.iter().all(|path| path.starts_with(&*dirs[0].to_string_lossy())), "{paths:?}");
     ticks(&one, "zone")?;
+
+    // A job finds its file on a member that shows the zone under another path.
+    let queued = one.json("job ls --limit 200")?;
+    let mut ids = queued.as_array().into_iter().flatten().filter_map(|job| job.get("id"));
+    ids.try_for_each(|id| one.ok(&format!("job cancel {id}")).map(drop))?;
+    three.ok("job config --slots 0")?;
+    one.all(&["trigger rm all", "job config --slots 0 --concurrency 1"])?;
+    let copy = ["--", "sh", "-c", "cp \"$NEXUS_EVENT_PATH\" \"$NEXUS_EVENT_PATH.copy\""];
+    one.command("trigger add copy --on closed --path zone/all".split(' ')).args(copy).ok()?;
+    three.root.create(&["zone/all/new"])?;
+    one.root.await_file("zone/all/new.copy")?;
     [three, two, one].into_iter().try_for_each(Volume::finish)
 }

@@ -13,6 +13,7 @@ use super::remote::RemoteWorker;
 use super::{Scheduler, store};
 use crate::api::jobs::{Inputs, Outcome};
 use crate::api::{Bundle, Exit, Launch, RawPath};
+use crate::context::Variables;
 use crate::error::{Error, Result};
 use crate::event_bus::Topic;
 use crate::principal::Principal;
@@ -125,7 +126,7 @@ impl Scheduler {
             tasks.launch((&definition.program, script), rights, Duration::from_secs(definition.timeout_sec))?;
         let (inputs, context) = self.gather(attempt, &task)?;
         self.confirm(job, zone, &inputs, context.as_ref())?;
-        add_inputs(&mut launch, job, context);
+        add_inputs(&mut launch, job, &job.submitted.local_variables(&self.parts.tree)?, context);
         let branch = home
             .map(|home| tasks.branch(home, None, Some((task.clone(), launch.user))))
             .transpose()
@@ -178,7 +179,9 @@ impl Scheduler {
         }
         let resolve = |digest| {
             let rights = (&submitted.definition.rights, task);
-            self.contexts.resolve(&load(digest)?, rights, &submitted.variables, &|| self.may_continue(attempt))
+            self.contexts.resolve(&load(digest)?, rights, &submitted.local_variables(&self.parts.tree)?, &|| {
+                self.may_continue(attempt)
+            })
         };
         let context = submitted.definition.manifest.as_ref().map(resolve).transpose()?;
         let digest = context.as_ref().map(Bundle::digest).transpose()?;
@@ -204,11 +207,11 @@ impl Scheduler {
 }
 
 /// Gives a command its context, and its job's variables: `event.path` becomes `NEXUS_EVENT_PATH`.
-fn add_inputs(launch: &mut Launch, job: &Job, context: Option<Bundle>) {
+fn add_inputs(launch: &mut Launch, job: &Job, variables: &Variables, context: Option<Bundle>) {
     let numbers =
         [("job", job.id), ("attempt", job.attempt())].map(|(name, number)| (name, RawPath(number.to_string().into())));
     let context_dir = context.is_some().then(|| (CONTEXT_DIR, RawPath(Path::new(Launch::FILES).join(CONTEXT_DIR))));
-    let given = job.submitted.variables.iter().map(|(name, value)| (name.as_str(), value.clone()));
+    let given = variables.iter().map(|(name, value)| (name.as_str(), value.clone()));
     let variables = given.chain(numbers).chain(context_dir);
     launch
         .env

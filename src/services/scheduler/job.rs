@@ -4,7 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::jobs::{AttemptInfo, Inputs, JobInfo, JobState, Outcome, Priority};
 use crate::context::Variables;
+use crate::error::Result;
 use crate::tasks::{Confinement, Program};
+use crate::tree::Tree;
 
 /// How often a job may lose its worker. These attempts use up no retry, but the job may be what kills its workers.
 pub const MAX_INTERRUPTIONS: u64 = 20;
@@ -47,6 +49,15 @@ pub struct NewJob {
 impl NewJob {
     pub fn of(definition: Definition) -> NewJob {
         NewJob { definition, variables: Variables::new(), key: None, origin: None, rerun_of: None, inputs: None }
+    }
+
+    /// Its variables on this node, where its zone may have another path.
+    pub fn local_variables(&self, tree: &Tree) -> Result<Variables> {
+        let mut variables = self.variables.clone();
+        if let Some(path) = variables.get_mut("event.path") {
+            *path = self.definition.rights.import_path(&path.0, tree)?;
+        }
+        Ok(variables)
     }
 
     /// The digests of the bundles that it needs.

@@ -77,6 +77,21 @@ impl Confinement {
     pub fn mounts(&self, tree: &Tree) -> Result<MountMap> {
         Ok(MountMap::new([(self.mount_point.0.clone(), self.paths(tree)?.to_volume(&self.subdir.0)?)]))
     }
+
+    /// Returns a path of this node's volume as the command would see it on the node that it was added on.
+    pub fn export_path(&self, path: &Path, tree: &Tree) -> Result<RawPath> {
+        Ok(self.original_mounts().show(&self.paths(tree)?.show(path).0))
+    }
+
+    /// Returns a result of [`Confinement::export_path`] as the command sees it on this node.
+    pub fn import_path(&self, path: &Path, tree: &Tree) -> Result<RawPath> {
+        let Ok(original) = self.original_mounts().to_volume(path) else { return Ok(RawPath(path.into())) };
+        Ok(self.mounts(tree)?.show(&self.paths(tree)?.to_volume(&original)?))
+    }
+
+    fn original_mounts(&self) -> MountMap {
+        MountMap::new([(self.mount_point.0.clone(), self.subdir.0.clone())])
+    }
 }
 
 /// A command whose script is pinned.

@@ -76,12 +76,9 @@ impl Triggers {
             if chain.contains(&trigger.name) || is_merged_file && is_special() {
                 continue;
             }
-            let (viewpoint, mounts) = match &view {
-                Some(view) => view,
-                None => &*view.insert((
-                    parts.namespaces.task_viewpoint(&parts.tasks.task(rights)?)?,
-                    rights.mounts(&parts.tree)?,
-                )),
+            let viewpoint = match &view {
+                Some(viewpoint) => viewpoint,
+                None => &*view.insert(parts.namespaces.task_viewpoint(&parts.tasks.task(rights)?)?),
             };
             match viewpoint.could_read(&FileKey { zone: change.zone, ino: change.ino }, path) {
                 // No view shows so deep a path, and waiting would not change that.
@@ -89,7 +86,8 @@ impl Triggers {
                 readable => readable?,
             };
             let text = |text: &dyn ToString| RawPath(text.to_string().into());
-            let (name, shown) = (RawPath(path.file_name().unwrap_or_default().into()), mounts.show(path));
+            let (name, shown) =
+                (RawPath(path.file_name().unwrap_or_default().into()), rights.export_path(path, &parts.tree)?);
             let values = [text(&trigger.name), text(&event), text(&change.principal), text(&change.seq), name, shown];
             // A merge that moves and changes a file gives two events, with the same time.
             let key = is_merged_file.then(|| format!("{}:{}:{}", trigger.key(), change.time_ns, change.ino));
