@@ -188,16 +188,17 @@ need_minio() {
     echo "SKIPPED: there is no minio in the path; its cases do not run"
 }
 
-# A PostgreSQL server with pgvector, which Debian 12 lacks, into target/tools/pgvector, where micromamba can install it.
+# A PostgreSQL server with pgvector, which Debian 12 lacks, where micromamba can install it. It cannot be moved, and its
+# user may be unable to enter the checkout, so target/tools/pgvector is a link into $SCRATCH.
 need_pgvector() {
-    [ ! -e "target/tools/pgvector/share/extension/vector--$PGVECTOR_VERSION.sql" ] || return 0
+    mkdir -p target/tools
+    rm -f target/tools/pgvector
     if command -v micromamba >/dev/null; then
         echo "installing pgvector $PGVECTOR_VERSION"
-        micromamba create -y -q -p "$PWD/target/tools/pgvector" -c conda-forge "pgvector=$PGVECTOR_VERSION" postgresql \
-            >"$LOGS/pgvector.log" 2>&1 && return 0
+        micromamba create -y -q -p "$SCRATCH/pgvector" -c conda-forge "pgvector=$PGVECTOR_VERSION" postgresql \
+            >"$LOGS/pgvector.log" 2>&1 && ln -s "$SCRATCH/pgvector" target/tools/pgvector && return 0
         tail -5 "$LOGS/pgvector.log" >&2
     fi
-    rm -rf target/tools/pgvector
     echo "SKIPPED: micromamba is missing or cannot install pgvector; its cases do not run"
 }
 

@@ -22,10 +22,10 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The background thread.
 pub fn run(search: &Search) {
-    let mut cleaned = Instant::now();
+    let mut cleanup_at = Instant::now();
     work::run(search, Work::Vectors, embed, || {
-        if cleaned.elapsed() >= CLEANUP_INTERVAL {
-            cleaned = Instant::now();
+        if cleanup_at <= Instant::now() {
+            cleanup_at = Instant::now() + CLEANUP_INTERVAL;
             if let Err(error) = clean_up(search) {
                 tracing::debug!("cannot delete unused vectors: {error}");
             }

@@ -9,16 +9,13 @@ import numpy as np
 import onnxruntime
 from tokenizers import Tokenizer
 
-MAX_TOKENS = 256
-
-tokenizer = Tokenizer.from_file(f"{sys.argv[1]}/tokenizer.json")
+tokenizer = Tokenizer.from_file(f"{sys.argv[1]}/tokenizer.json").compile()
 session = onnxruntime.InferenceSession(f"{sys.argv[1]}/onnx/model.onnx")
 
 
 def embed(text: str) -> list[float]:
     """Returns the mean of the vectors of the text's tokens."""
-    encoded = tokenizer.encode(text)
-    ids = np.array([encoded.ids[: min(sum(encoded.attention_mask), MAX_TOKENS)]], dtype=np.int64)
+    ids = np.array([tokenizer.encode(text, padding=None).ids], dtype=np.int64)
     inputs = {"input_ids": ids, "attention_mask": np.ones_like(ids), "token_type_ids": np.zeros_like(ids)}
     return session.run(None, inputs)[0][0].mean(axis=0).tolist()
 

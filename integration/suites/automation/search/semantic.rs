@@ -7,7 +7,6 @@ use std::process::Stdio;
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
-use nexus_harness::scratch::Scratch;
 use nexus_harness::servers::Postgres;
 use nexus_harness::tool::{Tool, wait_until, without_credentials};
 
@@ -38,17 +37,17 @@ pub fn cases() -> Vec<Case> {
     let (has_pgvector, has_model) = (|lab: &Lab| lab.needs_tool(PGVECTOR), |lab: &Lab| lab.needs_tool(MODEL));
     vec![
         Case::new("semantic search on SQLite, and with a failing endpoint", |lab| {
-            let (volume, endpoint) = (Volume::new(lab)?, Endpoint::start()?);
-            ranks(&volume, &endpoint)?;
+            let (mut volume, endpoint) = (Volume::new(lab)?, Endpoint::start()?);
+            ranks(&mut volume, &endpoint, &Volume::sql)?;
             faults(volume, &endpoint)
         }),
-        Case::new("semantic search on PostgreSQL needs pgvector", |lab| on_postgres(lab, without_and_with_pgvector))
-            .requires(has_pgvector),
+        Case::new("semantic search on PostgreSQL needs pgvector", on_postgres).requires(has_pgvector),
         Case::new("semantic search with a real model on SQLite", |lab| real_model(lab, Volume::new(lab)?))
             .requires(has_model)
             .long(),
         Case::new("semantic search with a real model on PostgreSQL", |lab| {
-            on_postgres(lab, |volume, _| real_model(lab, volume))
+            let postgres = start_postgres(lab)?;
+            real_model(lab, Volume::with(lab, |mount| mount.with_variable(RECORD_STORE, &postgres.url()))?)
         })
         .requires(has_model)
         .requires(has_pgvector)
@@ -56,22 +55,22 @@ pub fn cases() -> Vec<Case> {
     ]
 }
 
-/// Runs `body` with a copy of the server that has pgvector. The server's user may be unable to reach the original.
-fn on_postgres(lab: &Lab, body: impl FnOnce(Volume, &Scratch) -> Check) -> Check {
-    let copy = Scratch::new(&lab.scratch, "pgvector")?;
-    let parts = ["bin", "lib", "share"].map(|part| lab.tools.with_file_name(PGVECTOR).join(part));
-    Tool::new("cp").arg("-a").args(parts).arg(copy.path()).ok()?;
-    let postgres = Postgres::start_from(&copy.path().join("bin"))?;
-    body(Volume::with(lab, |mount| mount.with_variable(RECORD_STORE, &postgres.url()))?, &copy)
+/// The server's user may be unable to reach the link that leads to the installation.
+fn start_postgres(lab: &Lab) -> Check<Postgres> {
+    Postgres::start_from(&lab.tools.with_file_name(PGVECTOR).canonicalize()?.join("bin"))
 }
 
-fn without_and_with_pgvector(volume: Volume, installation: &Scratch) -> Check {
-    let (control, endpoint) = (installation.path().join("share/extension/vector.control"), Endpoint::start()?);
-    let content = fs::read(&control)?;
-    fs::remove_file(&control)?;
-    volume.refuses(&configure(&volume, &endpoint, "plain")?, "vectors need pgvector")?;
-    fs::write(&control, content)?;
-    ranks(&volume, &endpoint)?;
+/// Nexus's role is no superuser, so it cannot create the extension.
+fn on_postgres(lab: &Lab) -> Check {
+    let (postgres, endpoint) = (start_postgres(lab)?, Endpoint::start()?);
+    let psql = lab.tools.with_file_name(PGVECTOR).join("bin/psql");
+    let as_superuser = |statements: &str| Tool::new(&psql).args(["-X", &postgres.url(), "-c", statements]).ok();
+    as_superuser(&format!("CREATE USER plain PASSWORD '{}'; GRANT ALL ON SCHEMA public TO plain", Postgres::PASSWORD))?;
+    let mut volume =
+        Volume::with(lab, |mount| mount.with_variable(RECORD_STORE, &postgres.url().replace("//nexus:", "//plain:")))?;
+    volume.refuses(&configure(&volume, &endpoint, "plain")?, "run CREATE EXTENSION vector")?;
+    as_superuser("CREATE EXTENSION vector")?;
+    ranks(&mut volume, &endpoint, &|_, statements| as_superuser(statements).map(drop))?;
     volume.finish()
 }
 
@@ -82,7 +81,7 @@ fn configure(volume: &Volume, endpoint: &Endpoint, model: &str) -> Check<String>
     Ok(format!("index embeddings --url http://{}/v1 --model {model} --key-file {}", endpoint.address, file.display()))
 }
 
-fn ranks(volume: &Volume, endpoint: &Endpoint) -> Check {
+fn ranks(volume: &mut Volume, endpoint: &Endpoint, sql: &dyn Fn(&Volume, &str) -> Check) -> Check {
     volume.root.sh("mkdir -p docs/{open,secret}; cd docs; echo indigestible > open/rejected
         for name in {1..40}; do echo cat number $name > secret/$name; done
         echo a cat on a ship > open/pets; { seq 600; echo; echo the ship; } > open/sea")?;
@@ -104,6 +103,14 @@ fn ranks(volume: &Volume, endpoint: &Endpoint) -> Check {
 
     volume.all(&[&configure(volume, endpoint, "reversed")?, "index wait --semantic"])?;
     finds(volume, "--semantic kitten --limit 1", &["docs/secret/1"])?;
+
+    volume.root.sh("rm -r docs/secret docs/moved/sea")?;
+    volume.ok("index wait")?;
+    volume.restart()?;
+    let fails_unless_one =
+        "CREATE TEMP TABLE t (n bigint CHECK (n = 1)); INSERT INTO t SELECT count(*) FROM search_vectors";
+    wait_until("the unused vectors are deleted", TIMEOUT, || Ok(sql(volume, fails_unless_one).is_ok()))?;
+    finds(volume, "--semantic kitten", &["docs/moved/pets"])?;
     volume.prints("index embeddings", &["reversed", "/v1/embeddings"])?;
     volume.ok("index embeddings --off")?;
     volume.refuses("search --semantic kitten", "needs an endpoint")
