@@ -39,6 +39,14 @@ pub trait Host: Send + Sync {
     fn has_snapshots(&self, prefix: &str) -> Result<bool>;
     /// Removes a snapshot.
     fn remove_snapshot(&self, zone: ZoneIndex, name: &str) -> Result<()>;
+    /// The live directories of the snapshots that have this name: at most one per zone.
+    fn snapshot_dirs(&self, name: &str) -> Result<Vec<FileId>>;
+    /// When the snapshot that a branch starts from was taken.
+    fn branch_point(&self, branch: &str) -> Result<nexus_kernel::Timestamp>;
+    /// Writes a patch as `diff` does.
+    fn write_patch(&self, request: &PatchRequest<'_>, out: &mut dyn std::io::Write) -> Result<()>;
+    /// The directories of a zone that an attached bucket or a mounted branch covers.
+    fn covered(&self, zone: ZoneIndex) -> Vec<FileId>;
     /// Reverts to a snapshot what only one party has changed since. `changes` returns that party's changes and those of
     /// all others, and `reason` goes into the journal. Returns `None` if the snapshot is gone.
     fn undo(
@@ -76,6 +84,18 @@ pub struct Merged {
     /// If there are any, nothing was changed.
     pub conflicts: Vec<PathBuf>,
 }
+
+/// The arguments of [`Host::write_patch`].
+pub struct PatchRequest<'a> {
+    /// A snapshot, and the path of a directory in it. That counts as empty if it is missing.
+    pub old: (ZoneIndex, &'a str, &'a Path),
+    /// A branch of the same zone, and the path of a directory in the snapshot that it starts from.
+    pub new: (&'a str, &'a Path),
+    /// Says whether a file that is no directory takes part. Its path starts at those directories.
+    pub shows: Arc<ShowsFile>,
+}
+
+type ShowsFile = dyn Fn(Ino, &[u8]) -> nexus_kernel::Result<bool> + Send + Sync;
 
 /// A branch that is in use.
 pub struct OpenedBranch {

@@ -60,7 +60,7 @@ pub use {
     error::{Error, Result},
     event_log::closes::WriterProbe,
     hooks::Restored,
-    host::{Host, Merged, MountMap, OpenedBranch, Undone},
+    host::{Host, Merged, MountMap, OpenedBranch, PatchRequest, Undone},
     manager::Services,
     namespaces::View,
     principal::Caller,

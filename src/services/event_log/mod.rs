@@ -5,6 +5,7 @@ pub mod closes;
 mod copy;
 mod feed;
 mod read;
+mod recent;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};

@@ -263,7 +263,7 @@ impl Services {
     }
 
     /// Returns the owner of the agent that is to run, and the run's own limits.
-    fn run_limits(
+    pub(super) fn run_limits(
         &self,
         caller: &Caller,
         name: &str,

@@ -13,7 +13,7 @@ use crate::principal::{Caller, Principal, checked_name};
 use crate::tasks::{Confinement, Identity, Runner};
 
 /// Where a command sees the volume if it was added by a client, whose paths start at the volume's root.
-const DEFAULT_MOUNT_POINT: &str = "/mnt/nexus";
+pub(super) const DEFAULT_MOUNT_POINT: &str = "/mnt/nexus";
 
 impl Services {
     /// Lets the services start commands, or stops them from starting more.

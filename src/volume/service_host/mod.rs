@@ -10,11 +10,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use nexus_kernel::command::HistoryOp;
-use nexus_kernel::model::Attempt;
+use nexus_kernel::model::{Attempt, SnapshotKind};
 use nexus_kernel::ports::cache_store::CacheStore;
 use nexus_kernel::ports::record_store::RecordStore;
 use nexus_kernel::{FileId, Ino, NexusFs, ZoneIndex};
-use nexus_services::{Error, Host, Merged, OpenedBranch, Result, ServiceRegistry, Services, Undone};
+use nexus_services::{Error, Host, Merged, OpenedBranch, PatchRequest, Result, ServiceRegistry, Services, Undone};
 
 use super::atomic_file::{create_private_dir, write_atomically};
 use super::data_dir::id_text;
@@ -105,6 +105,26 @@ impl Host for VolumeHost {
 
     fn remove_snapshot(&self, zone: ZoneIndex, name: &str) -> Result<()> {
         self.snapshots.remove(&selector(zone, name), false).map_err(refused)
+    }
+
+    fn snapshot_dirs(&self, name: &str) -> Result<Vec<FileId>> {
+        let mut found = self.snapshots.list(false).map_err(refused)?;
+        found.retain(|one| one.name == name && one.place.branch.is_none() && one.kind != SnapshotKind::Internal);
+        Ok(found.into_iter().filter_map(|one| one.place.dir).collect())
+    }
+
+    fn branch_point(&self, branch: &str) -> Result<nexus_kernel::Timestamp> {
+        self.snapshots.branch_point(branch).map_err(refused)
+    }
+
+    fn write_patch(&self, request: &PatchRequest<'_>, out: &mut dyn std::io::Write) -> Result<()> {
+        let PatchRequest { old: (zone, snapshot, old_dir), new, shows } = request;
+        let diff = self.snapshots.diff_subtree((&selector(*zone, snapshot), old_dir), *new, shows);
+        diff.and_then(|diff| diff.write_patch(out)).map_err(refused)
+    }
+
+    fn covered(&self, zone: ZoneIndex) -> Vec<FileId> {
+        self.snapshots.covered(zone)
     }
 
     fn undo(

@@ -144,6 +144,12 @@ impl SnapshotManager {
         Some((info.name, info.parent?.path))
     }
 
+    /// When the snapshot that a branch starts from was taken.
+    #[cfg(feature = "services")]
+    pub(in crate::volume) fn branch_point(&self, name: &str) -> Result<nexus_kernel::Timestamp> {
+        self.find_branch(name).map(|(.., base)| base.created)
+    }
+
     /// Durably changes the marks of jobs in a zone.
     #[cfg(feature = "services")]
     pub(in crate::volume) fn change_marks(&self, zone: nexus_kernel::ZoneIndex, op: HistoryOp) -> KernelResult<()> {

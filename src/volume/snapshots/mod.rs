@@ -94,6 +94,13 @@ impl SnapshotManager {
         *self.front_end.write() = front_end;
     }
 
+    /// See [`FrontEnd::covered`].
+    #[cfg(feature = "services")]
+    pub(super) fn covered(&self, zone: nexus_kernel::ZoneIndex) -> Vec<FileId> {
+        let front_end = self.front_end.read().clone();
+        front_end.covered(zone)
+    }
+
     /// Durably takes a snapshot of a directory, in constant time. Without a name, it is named after the time.
     pub fn create(&self, dir: FileId, name: Option<&str>) -> Result<SnapshotInfo> {
         let catalog = &self.catalog;

@@ -1,19 +1,199 @@
-//! `nexus-fuse context`.
+//! `nexus-fuse context`: the subcommands that check and resolve manifests.
 
-use clap::Args;
+mod manifest;
 
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+
+use clap::builder::{OsStringValueParser, TypedValueParser};
+use clap::{Args, Subcommand};
+use nexus_kernel::util::text::printable;
+use nexus_services::api::context::{ContextRequest, ContextResponse, Lock, LockedSource, ManifestSource, Reader};
+use nexus_services::api::{Bundle, RawPath, Request, Response};
+
+pub use self::manifest::read_manifest;
 use crate::cli::CommandResult;
+use crate::cli::args::typed_path;
+use crate::cli::find::Volume;
+use crate::cli::output::{Format, count, size, table};
+use crate::cli::services::{self, MountFlag, agent_name};
+use crate::confine::write_bundle;
 
-/// Placeholder
+/// The lock file's name until it is complete.
+const PARTIAL_LOCK: &str = ".context.lock.partial";
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse context check triage.toml --var event.path
+  nexus-fuse context resolve review.toml --out /tmp/review
+  nexus-fuse job submit --context review.toml -- ./review.sh
+
+A manifest lists what an agent needs before it starts:
+
+  [[source]]
+  name = \"docs\"
+  files = [\"README.md\", \"docs/**/*.md\"]
+
+  [[source]]
+  name = \"changes\"
+  diff = \"nightly\"
+  required = false
+
+The other kinds of source are `events = 50`, `command = [\"git\", \"log\"]` and `search = \"words\"`.";
+
+const RESOLVE: &str = "\
+Examples:
+  nexus-fuse context resolve review.toml --out /tmp/review --snapshot release
+  nexus-fuse context resolve triage.toml --out /tmp/88 --agent clerk --var event.path=/mnt/nexus/inbox/88.pdf
+
+The context is complete once the directory has the file context.lock.";
+
+/// Check and resolve manifests of an agent's inputs
 #[derive(Args, Debug, Clone)]
-pub struct ContextArgs {}
-
-/// Runs the command.
-pub fn run(_args: &ContextArgs) -> CommandResult {
-    Err("not built".into())
+#[command(after_help = EXAMPLES, subcommand_required = true, arg_required_else_help = true)]
+pub struct ContextArgs {
+    #[command(subcommand)]
+    command: ContextCommand,
+    #[command(flatten)]
+    mount: MountFlag,
 }
 
-/// Reads a manifest with the scripts that it names.
-pub fn read_manifest(_path: &std::path::Path) -> Result<nexus_services::api::context::ManifestSource, String> {
-    Ok(Default::default())
+#[derive(Subcommand, Debug, Clone)]
+enum ContextCommand {
+    /// Write a manifest's sources into a directory, and print their digest
+    #[command(after_help = RESOLVE)]
+    Resolve(ResolveArgs),
+    /// Check a manifest without reading its sources
+    #[command(after_help = "Examples:\n  nexus-fuse context check triage.toml --var event.path --var event.name")]
+    Check {
+        /// The manifest
+        #[arg(value_parser = typed_path())]
+        file: PathBuf,
+        /// A variable that it will get. Can be repeated
+        #[arg(long, value_name = "NAME")]
+        var: Vec<String>,
+        #[command(flatten)]
+        format: Format,
+    },
+}
+
+#[derive(Args, Debug, Clone)]
+struct ResolveArgs {
+    /// The manifest
+    #[arg(value_parser = typed_path())]
+    file: PathBuf,
+    /// The directory to write, which must be empty or missing
+    #[arg(long, value_name = "DIR", value_parser = typed_path())]
+    out: PathBuf,
+    /// Use the rights of this agent [default: yours]
+    #[arg(long, value_name = "NAME", value_parser = agent_name)]
+    agent: Option<String>,
+    /// Read this snapshot [default: a new, temporary one]
+    #[arg(long, value_name = "NAME")]
+    snapshot: Option<String>,
+    /// Set a variable. Can be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = OsStringValueParser::new().try_map(variable))]
+    var: Vec<(String, RawPath)>,
+    #[command(flatten)]
+    format: Format,
+}
+
+fn variable(text: OsString) -> Result<(String, RawPath), String> {
+    let mut parts = text.as_bytes().splitn(2, |byte| *byte == b'=');
+    match (parts.next().and_then(|name| str::from_utf8(name).ok()), parts.next()) {
+        (Some(name), Some(value)) if !name.is_empty() => {
+            Ok((name.to_owned(), RawPath(OsString::from_vec(value.into()).into())))
+        }
+        _ => Err("expected NAME=VALUE".to_owned()),
+    }
+}
+
+/// Runs the command.
+pub fn run(args: &ContextArgs) -> CommandResult {
+    match &args.command {
+        ContextCommand::Resolve(resolve) => resolve_into(&args.mount, resolve),
+        ContextCommand::Check { file, var, format } => {
+            let manifest = read_manifest(file)?;
+            let names: Vec<_> = manifest.sources.iter().map(|source| source.name.value.clone()).collect();
+            let variables = var.iter().filter_map(|text| text.split('=').next()).map(str::to_owned).collect();
+            let volume = args.mount.volume_of(&manifest::places(&manifest))?;
+            ask(&volume, ContextRequest::Check { manifest, variables })?;
+            let line = format!("the manifest is valid, with {}", count(names.len() as u64, "source"));
+            format.print(&[line], &serde_json::json!({"sources": names}))
+        }
+    }
+}
+
+fn ask(volume: &Volume, request: ContextRequest) -> Result<ContextResponse, String> {
+    match services::ask(volume, Request::Context { ask: Box::new(request) })? {
+        Response::Context(answer) => Ok(*answer),
+        other => Err(services::unexpected(other)),
+    }
+}
+
+/// Has the daemon resolve a manifest.
+pub fn resolve(
+    volume: &Volume,
+    (manifest, reader): (ManifestSource, Reader),
+    snapshot: Option<String>,
+    variables: BTreeMap<String, RawPath>,
+) -> Result<Bundle, String> {
+    match ask(volume, ContextRequest::Resolve { manifest, reader, snapshot, variables })? {
+        ContextResponse::Resolved(context) => Ok(context),
+        other => Err(services::unexpected(Response::Context(Box::new(other)))),
+    }
+}
+
+fn resolve_into(mount: &MountFlag, args: &ResolveArgs) -> CommandResult {
+    let (manifest, out) = (read_manifest(&args.file)?, &args.out);
+    require_empty(out)?;
+    let values = args.var.iter().map(|(_, value)| value).filter(|value| value.0.is_absolute());
+    let volume = mount.volume_of(manifest::places(&manifest).iter().chain(values))?;
+    let reader = args.agent.clone().map_or(Reader::Caller, Reader::Agent);
+    let context = resolve(&volume, (manifest, reader), args.snapshot.clone(), args.var.iter().cloned().collect())?;
+    let digest = context.digest().map_err(|error| error.to_string())?;
+    let lock: Lock = serde_json::from_slice(context.get(Lock::FILE).unwrap_or_default())
+        .map_err(|error| format!("cannot read the daemon's lock file: {error}"))?;
+    write(context, out)?;
+    let mut lines = table(["SOURCE", "KIND", "FILES", "SIZE", "STATE"], lock.sources.iter().map(row));
+    lines.push(format!("context {digest}"));
+    args.format.print(&lines, &serde_json::json!({"digest": digest, "sources": lock.sources}))
+}
+
+fn row(source: &LockedSource) -> [String; 5] {
+    let mut state = match &source.error {
+        Some(error) => format!("failed: {}", printable(error)),
+        None if source.truncated => "truncated".to_owned(),
+        None => "complete".to_owned(),
+    };
+    if !source.skipped.is_empty() {
+        state += &format!(", skipped {} (links or special files)", source.skipped.len());
+    }
+    let bytes = source.files.iter().map(|file| file.bytes).sum();
+    [source.name.clone(), source.kind.clone(), source.files.len().to_string(), size(bytes), state]
+}
+
+fn require_empty(dir: &Path) -> Result<(), String> {
+    match fs::read_dir(dir).map(|mut entries| entries.next().is_none()) {
+        Ok(false) => Err(format!("{} is not empty: name a new directory", printable(dir))),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(format!("cannot use {}: {error}", printable(dir))),
+        _ => Ok(()),
+    }
+}
+
+/// Writes a context. The lock file gets its name last.
+fn write(mut context: Bundle, dir: &Path) -> Result<(), String> {
+    require_empty(dir)?;
+    let mut lock = Bundle(context.0.extract_if(.., |file| file.path.0 == Path::new(Lock::FILE)).collect());
+    lock.0.iter_mut().for_each(|file| file.path.0 = PARTIAL_LOCK.into());
+    // Of two commands that write to one directory, only one can create it.
+    write_bundle(&lock, dir)?;
+    let rename = || fs::rename(dir.join(PARTIAL_LOCK), dir.join(Lock::FILE)).map_err(|error| error.to_string());
+    write_bundle(&context, dir)
+        .and_then(|()| rename())
+        .map_err(|problem| format!("{problem}. {} is incomplete: remove it", printable(dir)))
 }

@@ -291,6 +291,12 @@ pub const METRICS: &[Metric] = &[
         source: Source::Service,
     },
     Metric { name: "nexus_views", help: "Views that are being served", source: Source::Service },
+    Metric { name: "nexus_contexts_resolved_total", help: "Manifests that were resolved", source: Source::Service },
+    Metric {
+        name: "nexus_context_failures_total",
+        help: "Manifests that could not be resolved",
+        source: Source::Service,
+    },
     Metric {
         name: "nexus_access_denials_total",
         help: "File operations that a view has denied",

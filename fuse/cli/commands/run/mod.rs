@@ -9,15 +9,18 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use nexus_sandbox::{Error, FuseMount, Sandbox};
-use nexus_services::api::{self, Scope};
+use nexus_sandbox::{Error, Files, FuseMount, Sandbox};
+use nexus_services::api::context::Reader;
+use nexus_services::api::{self, Launch, Scope};
 
 use self::rules::Rules;
 pub use self::rules::Variable;
+use super::context;
 use crate::cli::args::typed_path;
 use crate::cli::find::{STEP_TIMEOUT, Volume, unexpected};
 use crate::cli::output::warn;
 use crate::cli::{CommandResult, services};
+use crate::confine::write_bundle;
 use crate::control::{Reply, Request};
 use crate::mount::{ATTACHED_TYPE, BRANCH_TYPE, FS_TYPE, REMOTE_TYPE, ZONE_TYPE};
 
@@ -76,6 +79,13 @@ pub fn run(args: &RunArgs) -> CommandResult {
     for Variable { name, value } in &rules.env {
         let value = value.as_ref().map(OsString::from).or_else(|| std::env::var_os(name));
         sandbox.env.extend(value.map(|value| (name.into(), value)));
+    }
+    if let Some(manifest) = &rules.context {
+        let reader = Reader::Run { agent: agent.clone(), owner: rules.owner.clone(), scope: scope.clone() };
+        let files = context::resolve(&volume, (context::read_manifest(manifest)?, reader), None, Default::default())?;
+        let dir = Path::new(Launch::FILES).join("context");
+        sandbox.env.insert("NEXUS_CONTEXT".into(), dir.clone().into());
+        sandbox.files = Some(Files { dir, write: Box::new(move |dir: &Path| write_bundle(&files, dir)) });
     }
 
     // The run starts only once the sandbox stands, so that a refusal leaves no snapshot or branch, and fences nobody.

@@ -42,6 +42,9 @@ pub struct Rules {
     /// Work on a new branch with this name, to be reviewed with `diff` and `merge`
     #[arg(long, value_name = "NAME")]
     pub branch: Option<String>,
+    /// Resolve this manifest with the run's rights, into the directory $NEXUS_CONTEXT
+    #[arg(long, value_name = "FILE", value_parser = typed_path())]
+    pub context: Option<PathBuf>,
     /// Pass this environment variable on, or set it. Can be repeated
     #[arg(long, value_name = "NAME[=VALUE]")]
     pub env: Vec<Variable>,
@@ -62,7 +65,7 @@ impl Rules {
             return Err(format!("{}: a profile must not be longer than 1 MiB", path.display()));
         }
         let mut rules = Rules::parse(&bytes).map_err(|problem| format!("{}, {problem}", path.display()))?;
-        for typed in rules.read.iter_mut().chain(&mut rules.write) {
+        for typed in rules.read.iter_mut().chain(&mut rules.write).chain(&mut rules.context) {
             *typed = input::path(typed).map_err(|problem| format!("{}: {problem}", path.display()))?;
         }
         Ok(rules)
@@ -90,6 +93,7 @@ impl Rules {
             hide: [self.hide, profile.hide].concat(),
             read_only: [self.read_only, profile.read_only].concat(),
             branch: self.branch.or(profile.branch),
+            context: self.context.or(profile.context),
             keep_snapshot: self.keep_snapshot.or(profile.keep_snapshot),
         }
     }

@@ -37,6 +37,9 @@ impl Layer for GuardLayer {
     fn wrap(&self, inner: Arc<dyn FileSystem>) -> Arc<dyn FileSystem> {
         let (hooks, session) = (self.hooks.clone(), self.session.clone());
         let principal = session.as_ref().map_or_else(|| "owner".to_owned(), |session| session.principal.to_string());
+        // The context of a run is read for an agent that may not exist yet.
+        let author = session.as_ref().map(|session| session.author.principal.clone());
+        let principal = author.filter(|author| author.starts_with("agent:")).unwrap_or(principal);
         Arc::new(GuardFs { inner, hooks, session, principal, writers: Mutex::default() })
     }
 }

@@ -42,6 +42,9 @@ impl Scope {
     }
 }
 
+/// Says whether a file that is no directory takes part, given its inode and its path.
+pub type Shows = Arc<dyn Fn(nexus_kernel::Ino, &[u8]) -> Result<bool> + Send + Sync>;
+
 /// A checked [`PathFilter`]. The default selects everything.
 #[derive(Default)]
 pub struct Filter {
@@ -50,6 +53,8 @@ pub struct Filter {
     exclude: Vec<Pattern>,
     ignore: Option<IgnoreFiles>,
     mount_points: Vec<Vec<u8>>,
+    /// What it does not show counts as excluded.
+    pub shows: Option<Shows>,
 }
 
 impl Filter {
@@ -82,7 +87,7 @@ impl Filter {
                 .ok_or_else(|| Error::setting("--exclude", "the pattern is empty: expected a glob such as \"*.log\""))
         });
         let ignore = (!request.all).then(|| IgnoreFiles { views: [new.clone(), old.clone()], rules: Mutex::default() });
-        Ok(Filter { paths, exclude: exclude.collect::<crate::error::Result<_>>()?, ignore, mount_points })
+        Ok(Filter { paths, exclude: exclude.collect::<crate::error::Result<_>>()?, ignore, mount_points, shows: None })
     }
 
     pub fn root_scope(&self) -> Scope {

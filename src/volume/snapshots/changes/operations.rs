@@ -94,6 +94,37 @@ impl SnapshotManager {
         })
     }
 
+    /// Compares a directory in a snapshot with one in the snapshot that a branch of the same zone starts from.
+    #[cfg(feature = "services")]
+    pub(in crate::volume) fn diff_subtree(
+        &self,
+        (snapshot, old_dir): (&Selector, &Path),
+        (branch, new_dir): (&str, &Path),
+        shows: &super::filter::Shows,
+    ) -> Result<Diff> {
+        self.retry("compare the files", || {
+            let ((timeline, from), (.., to)) = (self.catalog.find_snapshot(snapshot)?, self.find_branch(branch)?);
+            self.catalog.require_index(&timeline)?;
+            let enter = |snapshot, dir: &Path| -> KernelResult<View> {
+                let view = self.snapshot_view(&timeline, snapshot)?;
+                Ok(match view.resolve(dir.as_os_str().as_encoded_bytes())? {
+                    Some(root) if view.inode(root)?.is_some_and(|inode| inode.is_dir()) => View { root, ..view },
+                    _ => View { is_empty: true, ..view },
+                })
+            };
+            let (old, new) = (enter(&from, old_dir)?, enter(&to, new_dir)?);
+            let (from, to) = (from.point.id, to.point.id);
+            let mut changed = changed_inodes(&*timeline.zone, from.min(to), Some(from.max(to)))?;
+            if old.is_empty {
+                changed.extend(new.list(new.root)?.iter().map(|entry| entry.ino));
+            }
+            let mut filter = Filter::new(&PathFilter::default(), &old, &new, Vec::new())?;
+            filter.shows = Some(shows.clone());
+            let filter = Arc::new(filter);
+            Ok(Diff::new(Tree::new(old, filter.clone())?, Tree::new(new, filter)?, changed)?)
+        })
+    }
+
     /// Merges a branch into the directory that it was made from, durably and all or nothing. Conflicts are no error: the
     /// report lists them, and nothing is changed. The branch stays, and a later merge takes only what is new.
     pub fn merge(&self, branch: &str, options: &MergeOptions) -> Result<MergeReport> {

@@ -144,7 +144,10 @@ impl Tree {
 
     fn entry(&self, dir: &Entry, name: Bytes, ino: Ino, inode: Inode) -> Result<Entry> {
         let path = path::join(&dir.path, &name);
-        let scope = self.filter.scope(dir.scope, &path, inode.is_dir())?;
+        let scope = match &self.filter.shows {
+            Some(shows) if !inode.is_dir() && !shows(ino, &path)? => Scope::Excluded,
+            _ => self.filter.scope(dir.scope, &path, inode.is_dir())?,
+        };
         Ok(Arc::new(EntryData { slot: Slot { parent: dir.ino, name }, ino, inode, path, scope }))
     }
 }
