@@ -131,8 +131,8 @@ pub mod snapshots {
     pub use crate::api::{Change, Changes, Saved};
     pub use crate::volume::snapshots::{
         BranchInfo, ChangeStatus, Conflict, ConflictKind, Diff, DiffRequest, FrontEnd, MAX_TEXT_BYTES, MergeOptions,
-        MergeReport, OpenBranch, PathChange, PathFilter, Place, RestoreReport, Schedule, Selector, Side, SnapshotInfo,
-        SnapshotManager, Touched, UndoReport, UndoRequest,
+        MergeOrigin, MergeReport, OpenBranch, PathChange, PathFilter, Place, RestoreReport, Schedule, Selector, Side,
+        SnapshotInfo, SnapshotManager, Touched, UndoReport, UndoRequest,
     };
 }
 

@@ -119,7 +119,9 @@ pub fn ask_for_report(
     mut patch: impl FnMut(&str) -> Result<(), String>,
 ) -> Result<ChangeReport, String> {
     let mut report = ChangeReport::default();
-    volume.stream(&Request::Snapshots { ask }, STEP_TIMEOUT, &mut |part| match unwrap(part)? {
+    // A merge waits for its hooks, and for those of the merges before it.
+    let timeout = if matches!(ask, SnapshotRequest::Merge { .. }) { 24 * STEP_TIMEOUT } else { STEP_TIMEOUT };
+    volume.stream(&Request::Snapshots { ask }, timeout, &mut |part| match unwrap(part)? {
         SnapshotReply::Report(part) => {
             report.extend(part);
             Ok(())

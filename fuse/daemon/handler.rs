@@ -514,7 +514,8 @@ impl DaemonHandler {
                 if !caller.is_admin() || naming.is_root() {
                     snapshots::check_guards(&served, caller, &ask)?;
                 }
-                snapshots::handle(&served, ask, (!caller.is_admin()).then_some(may_read), parts)
+                let may_read = (!caller.is_admin()).then_some(may_read);
+                snapshots::handle(&served, ask, caller.principal.as_deref(), may_read, parts)
                     .map(|answer| Reply::Snapshots { answer })
             }
             Request::Zone { ask } => self.zones.handle(ask, |inode| naming.node(inode)),

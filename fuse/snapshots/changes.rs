@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use nexus::snapshots::{
-    ChangeStatus, Conflict, ConflictKind, DiffRequest, MergeOptions, PathChange, PathFilter, Selector, Side,
+    ChangeStatus, Conflict, ConflictKind, DiffRequest, MergeOptions, MergeOrigin, PathChange, PathFilter, Selector,
+    Side,
 };
 use nexus_kernel::model::FileKind;
 use nexus_services::Caller;
@@ -72,14 +73,15 @@ pub fn diff(
 
 pub fn merge(
     served: &Served,
-    name: &str,
+    (name, principal): (&str, Option<&str>),
     selection: &PathSelection,
     (prefer, dry_run, again): (Option<MergeSide>, bool, bool),
     parts: &mut Parts<'_>,
 ) -> Result<SnapshotReply, String> {
     let prefer = prefer.map(|side| if side == MergeSide::Ours { Side::Ours } else { Side::Theirs });
     let options = MergeOptions { filter: filter(served, &[&Selector::from(name)], selection)?, prefer, dry_run, again };
-    let merged = served.volume.snapshots().merge(name, &options).map_err(text)?;
+    let origin = MergeOrigin { principal: principal.map(str::to_owned), job: None };
+    let merged = served.volume.snapshots().merge_for(name, &options, &origin).map_err(text)?;
     send(parts, merged.changes.iter().map(|change| changed_path(change, None)), |report| &mut report.changes)?;
     send(parts, merged.conflicts.into_iter().map(conflict_status), |report| &mut report.conflicts)?;
     send(parts, merged.resolved.into_iter().map(conflict_status), |report| &mut report.resolved)?;

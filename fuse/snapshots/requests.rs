@@ -17,10 +17,11 @@ use crate::control::{
 };
 use crate::mount::Unmount;
 
-/// Executes a request. A long result goes to `parts`. `may_read` limits what lists show; an admin has none.
+/// Executes a request of `principal`. A long result goes to `parts`. `may_read` limits what lists show; an admin has none.
 pub fn handle(
     served: &Served,
     request: SnapshotRequest,
+    principal: Option<&str>,
     may_read: Option<&dyn Fn(FileId) -> bool>,
     parts: &mut Parts<'_>,
 ) -> Result<SnapshotReply, String> {
@@ -103,7 +104,7 @@ pub fn handle(
             changes::diff(served, (&from, to.as_ref()), &selection, detail, parts)
         }
         SnapshotRequest::Merge { name, selection, prefer, dry_run, again } => {
-            changes::merge(served, &name, &selection, (prefer, dry_run, again), parts)
+            changes::merge(served, (&name, principal), &selection, (prefer, dry_run, again), parts)
         }
     }
 }

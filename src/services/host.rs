@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use nexus_kernel::model::Attempt;
@@ -15,6 +15,7 @@ use nexus_kernel::{FileId, Ino, NexusFs, ZoneIndex};
 
 use crate::api::RawPath;
 use crate::error::{Result, invalid};
+use crate::merge_guard::MergeGuard;
 
 /// The open volume, as the services see it. It checks no rights.
 pub trait Host: Send + Sync {
@@ -59,8 +60,8 @@ pub trait Host: Send + Sync {
 
     /// Creates a branch of a directory, or of one of its snapshots.
     fn create_branch(&self, dir: FileId, name: &str, snapshot: Option<&str>) -> Result<()>;
-    /// The names of this node's branches.
-    fn branch_names(&self) -> Result<Vec<String>>;
+    /// The names and ids of this node's branches.
+    fn branch_ids(&self) -> Result<Vec<(String, u64)>>;
     /// Removes a branch.
     fn remove_branch(&self, name: &str) -> Result<()>;
     /// Opens a branch.
@@ -68,8 +69,17 @@ pub trait Host: Send + Sync {
     /// The name of the branch at an index, and the path of the directory that it was made of, in its zone.
     fn describe_branch(&self, index: ZoneIndex) -> Option<(String, PathBuf)>;
 
+    /// Sets what approves merges.
+    fn guard_merges(&self, guard: Weak<dyn MergeGuard>);
     /// Durably merges the whole branch of a job, given by its number, and marks the attempt as merged in the same change.
-    fn merge_job(&self, branch: &str, principal: Option<&str>, job: (u64, Attempt)) -> Result<Merged>;
+    /// `may_continue` can end the wait for its hooks.
+    fn merge_job(
+        &self,
+        branch: &str,
+        principal: Option<&str>,
+        job: (u64, Attempt),
+        may_continue: &dyn Fn() -> bool,
+    ) -> Result<Merged>;
     /// Durably raises the mark of a job. Fails with `Exists` if an attempt has merged, and with `Conflict` if the mark is
     /// higher.
     fn set_attempt(&self, zone: ZoneIndex, attempt: Attempt) -> nexus_kernel::Result<()>;

@@ -22,8 +22,10 @@ use crate::volume::snapshots::{ChangeStatus, Conflict, ConflictKind, MergeOption
 
 /// The version of the control protocol.
 const VERSION: u32 = 1;
-/// The least time that a reply may take. A large merge or restore sends nothing until it is done.
+/// The least time that a reply may take. A large restore sends nothing until it is done.
 const MIN_TIMEOUT: Duration = Duration::from_secs(600);
+/// A merge also waits for its hooks, and for those of the merges before it.
+const MERGE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// How an [`Fs`] reaches its server.
 pub(in crate::api) struct Server {
@@ -51,7 +53,8 @@ impl Server {
             };
             ControlFlow::Break(())
         };
-        let timeout = self.options.timeout.max(MIN_TIMEOUT);
+        let is_merge = ask.get("op").is_some_and(|op| op == "merge");
+        let timeout = self.options.timeout.max(if is_merge { MERGE_TIMEOUT } else { MIN_TIMEOUT });
         nexus_remote::control(&self.endpoint, request.as_bytes(), timeout, &mut on_line)
             .map_err(Into::<io::Error>::into)?;
         outcome.map(|answer| (parts, answer))

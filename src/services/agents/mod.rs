@@ -1,5 +1,6 @@
 //! [`Agents`]: the registry of agents, and their runs.
 
+pub mod branches;
 mod runs;
 mod scope;
 pub mod store;

@@ -9,7 +9,7 @@ use sea_query::{ExprTrait, Order};
 use serde::{Deserialize, Serialize};
 
 use super::store::{self, Agent, Run};
-use super::{Agents, Anchor, Limits, is_running, new_agent};
+use super::{Agents, Anchor, Limits, branches, is_running, new_agent};
 use crate::api::{RawPath, RunInfo, UndoInfo};
 use crate::db::{Fields, Sql, column, select, to_json};
 use crate::error::{Result, invalid};
@@ -17,6 +17,7 @@ use crate::event_log;
 use crate::host::{MountMap, join};
 use crate::principal::{Principal, checked_name};
 use crate::rebac::tuples;
+use crate::tasks::Identity;
 use crate::tree::FileKey;
 use crate::util::{now_ns, now_sec};
 
@@ -125,6 +126,10 @@ impl Agents {
                 agent.record.run = Some(Run { limits: Some(limits.clone()), branch, ended: None });
                 (agent.heartbeat, undoable.generation) = (now_sec(), agent.record.generation);
                 store::put(sql, &agent)?;
+                if let Some(branch) = run.branch {
+                    let agent = Identity { name: agent.principal().to_string(), id: agent.record.id };
+                    branches::record(sql, &*self.host, branch, agent, limits)?;
+                }
                 sql.delete("runs", column("expires").lt(now_sec()))?;
                 undoable.save(sql, name)
             })

@@ -265,6 +265,8 @@ pub struct HookEvent {
     pub seq: Option<u64>,
     /// What a merge changes.
     pub changes: Vec<MergedPath>,
+    /// Whether `changes` lacks some. That happens only after a merge.
+    pub truncated: bool,
     /// Whether `hook test` made it up.
     pub test: bool,
 }
@@ -289,6 +291,7 @@ impl HookEvent {
             write: false,
             seq: None,
             changes: Vec::new(),
+            truncated: false,
             test: false,
         }
     }

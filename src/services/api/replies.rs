@@ -197,7 +197,7 @@ pub struct Event {
 impl Event {
     /// All operations. `continue` is the first write since a snapshot through a descriptor that wrote before it. A
     /// `gap` stands for events that were not recorded.
-    pub const OPS: [&str; 22] = [
+    pub const OPS: [&str; 23] = [
         "open",
         "write",
         "continue",
@@ -217,6 +217,7 @@ impl Event {
         "mount",
         "unmount",
         "denied",
+        "dropped",
         "admin",
         "login-failed",
         "gap",

@@ -7,7 +7,7 @@ use crate::error::{Result, invalid};
 
 /// The counter that holds the number of the last migration.
 const VERSION: &str = "schema";
-const MIGRATIONS: [fn(&mut Sql<'_>) -> Result<()>; 11] = [
+const MIGRATIONS: [fn(&mut Sql<'_>) -> Result<()>; 12] = [
     event_log,
     identities,
     relations,
@@ -19,6 +19,7 @@ const MIGRATIONS: [fn(&mut Sql<'_>) -> Result<()>; 11] = [
     crate::triggers::create_tables,
     crate::search::create_tables,
     crate::skills::create_tables,
+    crate::agents::branches::create_tables,
 ];
 
 /// Applies the migrations that the database lacks.

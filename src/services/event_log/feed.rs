@@ -45,6 +45,13 @@ pub struct FeedPage {
     pub missed: u64,
 }
 
+impl FeedPage {
+    /// Whether it may have ended because of its size.
+    pub fn is_full(&self) -> bool {
+        self.to - self.from >= PAGE
+    }
+}
+
 impl Feed {
     pub fn new(kind: &str, name: &str) -> Feed {
         Feed(format!("feed:{kind}:{name}"))

@@ -4,6 +4,7 @@ mod adder;
 mod guard;
 mod hook;
 mod invoke;
+mod merges;
 mod observers;
 mod rule;
 mod store;
@@ -64,6 +65,8 @@ pub struct Hooks {
     loading: Mutex<()>,
     guards: guard::Shared,
     poster: webhook::Poster,
+    merges: merges::MergeQueue,
+    observed: observers::Counts,
     calls: AtomicU64,
     vetoes: AtomicU64,
     worker: Mutex<Option<Worker>>,
@@ -78,6 +81,8 @@ impl Hooks {
             loading: Mutex::default(),
             guards: guard::Shared::default(),
             poster: webhook::Poster::default(),
+            merges: merges::MergeQueue::default(),
+            observed: observers::Counts::default(),
             calls: AtomicU64::new(0),
             vetoes: AtomicU64::new(0),
             worker: Mutex::default(),
@@ -188,7 +193,7 @@ impl Service for Hooks {
         };
         let mut metrics = vec![
             counter("nexus_hook_calls_total", "Events that the handlers of hooks were given.", &self.calls),
-            counter("nexus_hook_vetoes_total", "File operations that a guard has denied.", &self.vetoes),
+            counter("nexus_hook_vetoes_total", "File operations and merges that a guard has denied.", &self.vetoes),
         ];
         metrics.extend(observers::metrics(self));
         metrics

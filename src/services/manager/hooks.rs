@@ -136,6 +136,12 @@ impl Services {
         if Phase::FILE_GUARDS.contains(&phase) && !given.scope.write.is_empty() {
             return Err(invalid!("the command of a {phase} hook cannot write: give --read instead of --write"));
         }
+        let has_paths = !(given.scope.read.is_empty() && given.scope.write.is_empty());
+        if phase == Phase::PreMerge && (has_paths || given.agent.is_some()) {
+            return Err(invalid!(
+                "a {phase} command has the rights of the branch's agent: leave out --agent, --read and --write"
+            ));
+        }
         let is_dir = |path: &&Path| self.tree.resolve(path).is_ok_and(|attr| attr.inode.is_dir());
         let dir = base.ancestors().find(is_dir).unwrap_or(Path::new("/"));
         let mut spec = RightsSpec { dir: Some(mounts.show(dir)), ..given.clone() };

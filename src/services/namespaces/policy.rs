@@ -50,10 +50,12 @@ impl Policy {
             Principal::Agent(name) => store::chain(sql, name)?,
             _ => Vec::new(),
         };
-        if let Some(agent) = agents.first_mut().filter(|_| task.is_some()) {
+        if let Some((agent, task)) = agents.first_mut().zip(task) {
+            agent.record.limits = agent.record.limits.take().or_else(|| task.run.clone());
             agent.ignore_runs();
         }
-        let limits = || agents.iter().flat_map(Agent::limits).chain(task.into_iter().flat_map(|task| &task.limits));
+        let of_task = || task.into_iter().flat_map(|task| task.limits.iter().chain(&task.run));
+        let limits = || agents.iter().flat_map(Agent::limits).chain(of_task());
         let user = match agents.last().map_or(principal, |top| &top.owner) {
             Principal::User(name) => Some(users::require(sql, name)?),
             _ => None,

@@ -161,7 +161,7 @@ impl Scheduler {
         }
         *merge_zone = zone;
         let principal = (task.identity.principal()? != Principal::Owner).then_some(&*task.identity.name);
-        let merged = host.merge_job(&branch.name, principal, (job.id, mark))?;
+        let merged = host.merge_job(&branch.name, principal, (job.id, mark), &|| self.may_continue(attempt))?;
         let conflicts: Vec<_> = merged.conflicts.iter().take(10).map(|path| printable(path).to_string()).collect();
         Ok(match merged.changes {
             _ if !conflicts.is_empty() => End(Outcome::Conflict, format!("in {}", conflicts.join(", "))),

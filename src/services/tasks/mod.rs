@@ -43,6 +43,8 @@ pub struct Task {
     pub identity: Identity,
     /// Each narrows the principal's rights.
     pub limits: Vec<Limits>,
+    /// The limits of an earlier run whose work it continues. They replace those of the agent's last run.
+    pub run: Option<Limits>,
     /// The branch that is shown in place of its directory. Nothing outside it can be changed.
     pub branch: Option<String>,
     pub is_read_only: bool,
@@ -60,6 +62,7 @@ impl Task {
         Task {
             identity,
             limits: Vec::new(),
+            run: None,
             branch: None,
             is_read_only: false,
             author: None,
@@ -250,7 +253,7 @@ impl Tasks {
 
     /// Removes the temporary branches that a crash or an error has left.
     pub fn sweep(&self) -> Result<()> {
-        let mut names = self.host.branch_names()?;
+        let mut names = Vec::from_iter(self.host.branch_ids()?.into_iter().map(|(name, _)| name));
         names.retain(|name| is_temporary_branch(name) && !self.branches.lock().contains_key(name));
         names.iter().map(|name| self.host.remove_branch(name)).fold(Ok(()), Result::and)
     }

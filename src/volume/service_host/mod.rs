@@ -5,8 +5,8 @@ mod restore;
 mod tests;
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use nexus_kernel::command::HistoryOp;
@@ -14,7 +14,9 @@ use nexus_kernel::model::{Attempt, SnapshotKind};
 use nexus_kernel::ports::cache_store::CacheStore;
 use nexus_kernel::ports::record_store::RecordStore;
 use nexus_kernel::{FileId, Ino, NexusFs, ZoneIndex};
-use nexus_services::{Error, Host, Merged, OpenedBranch, PatchRequest, Result, ServiceRegistry, Services, Undone};
+use nexus_services::{
+    Error, Host, MergeGuard, Merged, OpenedBranch, PatchRequest, Result, ServiceRegistry, Services, Undone,
+};
 
 use super::atomic_file::{create_private_dir, write_atomically};
 use super::data_dir::id_text;
@@ -154,14 +156,24 @@ impl Host for VolumeHost {
         self.snapshots.create_branch(Some(dir), name, from.as_ref()).map(drop).map_err(refused)
     }
 
-    fn branch_names(&self) -> Result<Vec<String>> {
-        Ok(self.snapshots.branches().map_err(refused)?.into_iter().map(|branch| branch.name).collect())
+    fn branch_ids(&self) -> Result<Vec<(String, u64)>> {
+        self.snapshots.branch_ids().map_err(refused)
     }
 
-    fn merge_job(&self, branch: &str, principal: Option<&str>, job: (u64, Attempt)) -> Result<Merged> {
+    fn guard_merges(&self, guard: Weak<dyn MergeGuard>) {
+        self.snapshots.merge_guard.get_or_init(|| guard);
+    }
+
+    fn merge_job(
+        &self,
+        branch: &str,
+        principal: Option<&str>,
+        job: (u64, Attempt),
+        may_continue: &dyn Fn() -> bool,
+    ) -> Result<Merged> {
         let options = MergeOptions { filter: PathFilter { all: true, ..PathFilter::default() }, ..Default::default() };
         let origin = MergeOrigin { principal: principal.map(str::to_owned), job: Some(job) };
-        let report = self.snapshots.merge_for(branch, &options, &origin).map_err(refused)?;
+        let report = self.snapshots.merge_while(branch, &options, &origin, may_continue).map_err(refused)?;
         let conflicts = report.conflicts.into_iter().map(|conflict| conflict.path).collect();
         Ok(Merged { changes: report.changes.len() as u64, conflicts })
     }

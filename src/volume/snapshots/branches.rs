@@ -133,6 +133,13 @@ impl SnapshotManager {
         infos.collect::<KernelResult<_>>().map_err(|error| self.catalog.error("list the branches", error))
     }
 
+    /// Lists the names and ids of this node's branches. It waits for no zone.
+    #[cfg(feature = "services")]
+    pub(in crate::volume) fn branch_ids(&self) -> Result<Vec<(String, u64)>> {
+        let working = self.catalog.records()?.into_iter().filter(|record| record.role == BranchRole::Working);
+        Ok(working.map(|record| (record.name, record.id.0)).collect())
+    }
+
     /// Returns the name of the branch at an index, and the path of its directory in its parent.
     #[cfg(feature = "services")]
     pub(in crate::volume) fn describe_branch(
@@ -265,6 +272,7 @@ impl SnapshotManager {
     pub fn check_removable(&self, name: &str) -> Result<()> {
         self.catalog.engine.check_writable()?;
         let parent = BranchParent::Branch(self.record_named(name)?.id);
+        self.catalog.check_not_in_review(parent, name)?;
         match self.catalog.records()?.iter().find(|other| other.parent == parent && other.role == BranchRole::Working) {
             Some(child) => {
                 let problem = format!("{} depends on it: remove that first", subject("branch", &child.name));

@@ -1,6 +1,6 @@
 //! [`Catalog`]: finds a volume's snapshots and branches, and keeps the branches open.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::sync::Arc;
@@ -82,6 +82,8 @@ pub(in crate::volume) struct Catalog {
     cache: Arc<BranchCache>,
     /// Held by each change that consists of several commands, so that it is not mistaken for an interrupted one.
     pub changing: Mutex<()>,
+    /// The branches whose merge has released `changing` to wait for its hooks. It changes only under that lock.
+    pub in_review: Mutex<HashSet<BranchParent>>,
     pub engine: Arc<Engine>,
 }
 
@@ -89,12 +91,27 @@ impl Catalog {
     /// Creates a catalog whose branches share a cache of `cache_bytes`.
     pub fn new(engine: Arc<Engine>, cache_bytes: u64) -> Catalog {
         let cache = Arc::new(BranchCache::new(cache_bytes));
-        Catalog { open: Mutex::default(), users: Mutex::default(), cache, changing: Mutex::default(), engine }
+        Catalog {
+            open: Mutex::default(),
+            users: Mutex::default(),
+            cache,
+            changing: Mutex::default(),
+            in_review: Mutex::default(),
+            engine,
+        }
     }
 
     /// Excludes other changes to snapshots and branches. Fails if the volume is read-only.
     pub fn begin_change(&self) -> Result<MutexGuard<'_, ()>> {
         self.engine.check_writable().map(|()| self.changing.lock())
+    }
+
+    /// Fails while a merge of a branch waits for its hooks.
+    pub(super) fn check_not_in_review(&self, branch: BranchParent, name: &str) -> Result<()> {
+        match self.in_review.lock().contains(&branch) {
+            true => Err(Error::setting(subject("branch", name), "it is in use by a merge that waits for its hooks")),
+            false => Ok(()),
+        }
     }
 
     /// Wraps a kernel error.

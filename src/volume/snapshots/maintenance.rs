@@ -245,6 +245,9 @@ fn propose_if_needed(catalog: &Catalog, timeline: &Timeline, op: HistoryOp) -> K
 /// that were staged long ago or before `staged_before_secs`. Returns `false` if a change is in progress.
 fn remove_leftovers(catalog: &Catalog, timeline: &Timeline, staged_before_secs: u64) -> KernelResult<bool> {
     let Some(exclusive) = catalog.changing.try_lock() else { return Ok(false) };
+    if catalog.in_review.lock().contains(&timeline.id) {
+        return Ok(false);
+    }
     let records = read(&*catalog.engine.root, history::all_branches)?;
     let working: HashSet<_> =
         records.iter().filter(|record| record.role == BranchRole::Working).map(|record| record.id).collect();

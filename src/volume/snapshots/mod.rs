@@ -8,8 +8,8 @@ mod names;
 mod space;
 mod types;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use nexus_kernel::command::{HISTORY_VERSION, HistoryOp, JournalOp, NewSnapshot, Patch, PatchInode, PatchName};
@@ -17,6 +17,7 @@ use nexus_kernel::model::{self, Hold, Inode, InodeFlags, MAX_SNAPSHOTS, Snapshot
 use nexus_kernel::ports::write_behind::WriteBehind;
 use nexus_kernel::query::history::{all_snapshots, read, schedules};
 use nexus_kernel::{Command, Error as KernelError, FileId, Ino, Name, Timestamp, ZoneIndex};
+use nexus_services::MergeGuard;
 use parking_lot::{Mutex, RwLock};
 
 use self::catalog::{Catalog, Timeline};
@@ -37,6 +38,7 @@ const PARENT_MODE: u32 = 0o700;
 pub struct SnapshotManager {
     worker: Mutex<Option<Worker>>,
     front_end: RwLock<Arc<dyn FrontEnd>>,
+    pub(super) merge_guard: OnceLock<Weak<dyn MergeGuard>>,
     catalog: Arc<Catalog>,
     is_stopped: AtomicBool,
 }
@@ -44,7 +46,13 @@ pub struct SnapshotManager {
 impl SnapshotManager {
     pub(super) fn new(catalog: Arc<Catalog>) -> SnapshotManager {
         let front_end: RwLock<Arc<dyn FrontEnd>> = RwLock::new(Arc::new(types::NoFrontEnd));
-        SnapshotManager { worker: Mutex::new(None), front_end, catalog, is_stopped: AtomicBool::new(false) }
+        SnapshotManager {
+            worker: Mutex::new(None),
+            front_end,
+            merge_guard: OnceLock::new(),
+            catalog,
+            is_stopped: AtomicBool::new(false),
+        }
     }
 
     /// Starts the thread that takes and expires automatic snapshots, and frees what no snapshot needs.

@@ -309,7 +309,22 @@ pub const METRICS: &[Metric] = &[
     },
     Metric {
         name: "nexus_hook_vetoes_total",
-        help: "File operations that a guard has denied",
+        help: "File operations and merges that a guard has denied",
+        source: Source::Service,
+    },
+    Metric {
+        name: "nexus_hook_deliveries_total",
+        help: "Events that observers have accepted",
+        source: Source::Service,
+    },
+    Metric {
+        name: "nexus_hook_delivery_failures_total",
+        help: "Failed deliveries to observers",
+        source: Source::Service,
+    },
+    Metric {
+        name: "nexus_hook_dropped_events_total",
+        help: "Events that observers will never get",
         source: Source::Service,
     },
     Metric {

@@ -13,6 +13,7 @@ mod operations;
 mod patch_text;
 mod path;
 mod plan;
+mod review;
 #[cfg(test)]
 mod tests;
 mod text;

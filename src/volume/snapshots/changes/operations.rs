@@ -8,6 +8,8 @@ use nexus_kernel::command::{HistoryOp, Patch};
 use nexus_kernel::model::{Snapshot, SnapshotKind};
 use nexus_kernel::query::history::{changed_inodes, latest_attempt, read};
 use nexus_kernel::{Error as KernelError, FileId, Ino, ReadSet, Result as KernelResult, Zone};
+use nexus_services::Approval;
+use parking_lot::MutexGuard;
 
 use super::delta::{Change, Delta, Purpose};
 use super::diff::Diff;
@@ -15,6 +17,7 @@ use super::filter::Filter;
 use super::memory::Trim;
 use super::path;
 use super::plan::{Goal, Plan, Sides, Staging};
+use super::review::Review;
 use super::tree::Tree;
 use super::types::{
     DiffRequest, MergeOptions, MergeOrigin, MergeReport, PathFilter, RestoreReport, Side, UndoReport, UndoRequest,
@@ -29,7 +32,7 @@ use crate::volume::snapshots::{Selector, SnapshotManager, names};
 const MAX_ATTEMPTS: usize = 16;
 
 /// Why an attempt failed.
-enum Failure {
+pub(super) enum Failure {
     Kernel(KernelError),
     /// An error that is ready for the user.
     Refused(Error),
@@ -65,13 +68,50 @@ impl Comparison {
 }
 
 /// A branch and what it merges with.
-struct Fork {
-    branch: Timeline,
-    parent: Timeline,
+pub(super) struct Fork {
+    pub branch: Timeline,
+    pub parent: Timeline,
     /// The snapshot of the parent that the branch started from.
     start: Snapshot,
     /// The merge base, if it has been created. Until then it is `start`.
     base: Option<Timeline>,
+}
+
+impl Fork {
+    /// Returns the directory that the branch merges into.
+    pub fn home(&self) -> Attempt<Ino> {
+        Ok(self.parent.find_home(self.start.home, &self.start.path)?.ok_or_else(|| {
+            let dir = format!("directory {}", path::quoted(&path::reported(&self.start.path)));
+            Error::setting(dir, "the branch was made from it, and it has been deleted: restore or create it first")
+        })?)
+    }
+}
+
+/// A request to merge.
+pub(super) struct Merge<'a> {
+    pub branch: &'a str,
+    pub options: &'a MergeOptions,
+    pub origin: &'a MergeOrigin,
+    pub may_continue: &'a dyn Fn() -> bool,
+    /// What errors call it.
+    pub action: String,
+}
+
+impl Merge<'_> {
+    pub fn refusal(&self, why: impl Into<String>) -> Error {
+        Error::setting(format!("cannot {}", self.action), why)
+    }
+}
+
+/// What to do with the plan for merging a snapshot of a branch.
+#[derive(Clone, Copy)]
+pub(super) enum Stage<'a> {
+    /// Only report it. Without a snapshot, it is that of the branch's current state.
+    Plan(Option<&'a Snapshot>),
+    /// Apply it to a branch of the target.
+    Rehearsal(&'a Snapshot, &'a Timeline),
+    /// Apply it to the target, with this detail in the journal.
+    Commit(&'a Snapshot, &'a str),
 }
 
 impl SnapshotManager {
@@ -127,42 +167,75 @@ impl SnapshotManager {
 
     /// Merges a branch into the directory that it was made from, durably and all or nothing. Conflicts are no error: the
     /// report lists them, and nothing is changed. The branch stays, and a later merge takes only what is new.
+    /// A pre-merge hook can refuse it, which is an error.
     pub fn merge(&self, branch: &str, options: &MergeOptions) -> Result<MergeReport> {
         self.merge_for(branch, options, &MergeOrigin::default())
     }
 
     /// Merges as [`SnapshotManager::merge`] does, on behalf of a principal or a job.
     pub fn merge_for(&self, branch: &str, options: &MergeOptions, origin: &MergeOrigin) -> Result<MergeReport> {
+        self.merge_while(branch, options, origin, &|| true)
+    }
+
+    /// Merges a branch, unless `may_continue` ends the wait for its hooks.
+    pub(in crate::volume) fn merge_while(
+        &self,
+        branch: &str,
+        options: &MergeOptions,
+        origin: &MergeOrigin,
+        may_continue: &dyn Fn() -> bool,
+    ) -> Result<MergeReport> {
         let (catalog, action) = (&self.catalog, format!("merge {}", names::subject("branch", branch)));
-        let dry_run = || {
-            self.retry(&action, || {
-                let fork = self.fork(branch)?;
-                self.try_merge(&Fork { base: fork.base.filter(|_| !options.again), ..fork }, None, options, origin)
-            })
-        };
+        let merge = Merge { branch, options, origin, may_continue, action };
+        let open = || self.fork(branch).map(|fork| Fork { base: fork.base.filter(|_| !options.again), ..fork });
         if options.dry_run {
-            return dry_run();
+            return self.retry(&merge.action, || self.try_merge(&open()?, &merge, Stage::Plan(None)));
         }
-        let _exclusive = catalog.begin_change()?;
-        let mut fork = self.fork(branch)?;
-        if let Some((old_base, _)) = fork.base.as_ref().filter(|_| options.again).and_then(|base| base.branch.as_ref())
-        {
-            let report = dry_run()?;
-            if !report.conflicts.is_empty() {
-                return Ok(report);
-            }
-            catalog.mark_removed(old_base).map_err(|error| catalog.error(&action, error))?;
-        }
-        fork.base = self.merge_base(&fork.branch, true)?;
+        let guard = self.guard_of(&merge)?;
+        let mut exclusive = catalog.begin_change()?;
+        let mut fork = open()?;
+        catalog.check_not_in_review(fork.branch.id, branch)?;
         // Programs may go on writing to the branch.
-        let theirs = catalog.take_internal(&fork.branch, fork.branch.top, None)?;
-        let report = self.retry(&action, || self.try_merge(&fork, Some(&theirs), options, origin));
-        if let Err(error) =
-            catalog.propose(&fork.branch, HistoryOp::RemoveSnapshot { id: theirs.point.id, force: false })
+        let (timeline, theirs) = (fork.branch.clone(), catalog.take_internal(&fork.branch, fork.branch.top, None)?);
+        // A merge into a branch changes no live file.
+        let review = guard.as_deref().filter(|_| fork.parent.branch.is_none()).map(|guard| {
+            catalog.in_review.lock().insert(timeline.id);
+            let review = MutexGuard::unlocked(&mut exclusive, || self.review(guard, &merge, (&fork, &theirs)));
+            catalog.in_review.lock().remove(&timeline.id);
+            review
+        });
+        let report = review.unwrap_or(Ok(Review::Approved(Approval::default()))).and_then(|review| match review {
+            Review::Approved(approval) => self.commit(&mut fork, &merge, &theirs, approval.detail.as_deref()),
+            Review::Conflicts(report) => Ok(report),
+        });
+        if let Err(error) = catalog.propose(&timeline, HistoryOp::RemoveSnapshot { id: theirs.point.id, force: false })
         {
             tracing::debug!("the snapshot of a merge will be removed later: {error}");
         }
         report
+    }
+
+    /// Merges the snapshot `theirs` of a branch. `detail` replaces the usual one in the journal.
+    fn commit(
+        &self,
+        fork: &mut Fork,
+        merge: &Merge<'_>,
+        theirs: &Snapshot,
+        detail: Option<&str>,
+    ) -> Result<MergeReport> {
+        let (catalog, action) = (&self.catalog, &merge.action);
+        catalog.engine.check_writable()?;
+        let old_base = self.merge_base(&fork.branch, false)?.filter(|_| merge.options.again);
+        if let Some((old_base, _)) = old_base.and_then(|base| base.branch) {
+            let report = self.retry(action, || self.try_merge(fork, merge, Stage::Plan(Some(theirs))))?;
+            if !report.conflicts.is_empty() {
+                return Ok(report);
+            }
+            catalog.mark_removed(&old_base).map_err(|error| catalog.error(action, error))?;
+        }
+        fork.base = self.merge_base(&fork.branch, true)?;
+        let usual = merge.origin.job.map_or_else(|| "merge".to_owned(), |(id, _)| format!("merge job {id}"));
+        self.retry(action, || self.try_merge(fork, merge, Stage::Commit(theirs, detail.unwrap_or(&usual))))
     }
 
     /// Makes a snapshot's directory, or one path in it, equal to the snapshot, durably and all or nothing. The same step
@@ -185,7 +258,7 @@ impl SnapshotManager {
         self.retry(&action, || self.try_undo(request, &action, &mut new_home))
     }
 
-    fn retry<T>(&self, action: &str, mut attempt: impl FnMut() -> Attempt<T>) -> Result<T> {
+    pub(super) fn retry<T>(&self, action: &str, mut attempt: impl FnMut() -> Attempt<T>) -> Result<T> {
         let refuse = |problem| Err(Error::setting(format!("cannot {action}"), problem));
         let _trim = Trim::on_drop();
         for _ in 0..MAX_ATTEMPTS {
@@ -202,29 +275,25 @@ impl SnapshotManager {
         refuse("the files keep changing: stop the programs that write to them, and try again")
     }
 
-    /// Plans a merge, and applies it if `theirs`, a snapshot of the branch, is given.
-    fn try_merge(
-        &self,
-        fork: &Fork,
-        theirs: Option<&Snapshot>,
-        options: &MergeOptions,
-        origin: &MergeOrigin,
-    ) -> Attempt<MergeReport> {
-        let (parent, is_dry_run) = (&fork.parent, theirs.is_none());
-        make_current(parent, !is_dry_run)?;
-        let completes = origin.job.map(|(_, attempt)| attempt);
+    /// Plans a merge, and applies it where `stage` says.
+    pub(super) fn try_merge(&self, fork: &Fork, merge: &Merge<'_>, stage: Stage<'_>) -> Attempt<MergeReport> {
+        let (parent, options) = (&fork.parent, merge.options);
+        let is_commit = matches!(stage, Stage::Commit(..));
+        make_current(parent, is_commit)?;
+        let completes = merge.origin.job.map(|(_, attempt)| attempt);
         if let Some(attempt) = completes
             && read(&*parent.zone, |state| latest_attempt(state, attempt.job))? != completes
         {
             return Err(Error::setting("cannot merge the job's result", "the attempt has been replaced").into());
         }
-        let home = parent.find_home(fork.start.home, &fork.start.path)?.ok_or_else(|| {
-            let dir = format!("directory {}", path::quoted(&path::reported(&fork.start.path)));
-            Error::setting(dir, "the branch was made from it, and it has been deleted: restore or create it first")
-        })?;
+        let (theirs, target, home) = match stage {
+            Stage::Plan(theirs) => (theirs, parent, fork.home()?),
+            Stage::Rehearsal(theirs, trial) => (Some(theirs), trial, trial.top),
+            Stage::Commit(theirs, _) => (Some(theirs), parent, fork.home()?),
+        };
         let comparison = self.compare_with_base(fork, theirs)?;
         let (base, theirs) = comparison.trees(&options.filter)?;
-        let ours = Tree::new(self.view(parent.zone.clone(), home), base.filter.clone())?;
+        let ours = Tree::new(self.view(target.zone.clone(), home), base.filter.clone())?;
         let delta = Delta::new(&base, &theirs, comparison.changed, Purpose::Compare)?;
         let sides = Sides::new(Goal::Merge, &base, &ours, &theirs);
         let plan = Plan::new(&sides, &delta, options.prefer)?;
@@ -235,18 +304,25 @@ impl SnapshotManager {
             resolved: plan.resolved(),
             left_out: delta.left_out.iter().map(|path| path::reported(path)).collect(),
         };
-        if is_dry_run || !report.conflicts.is_empty() || delta.changes.is_empty() && completes.is_none() {
-            return Ok(report);
-        }
+        let new_staging = || Staging::new(&self.catalog.engine.fs, Some(FileId::new(target.index, home)));
+        let reason = match stage {
+            _ if !report.conflicts.is_empty() || delta.changes.is_empty() && completes.is_none() => return Ok(report),
+            Stage::Plan(_) => return Ok(report),
+            Stage::Rehearsal(..) => {
+                let mut staging = new_staging();
+                self.apply(target, Patch { reason: "merge".into(), ..plan.patch(&mut staging)? })?;
+                return Ok(report);
+            }
+            Stage::Commit(_, detail) => detail.to_owned(),
+        };
 
         // Prepared first, so that little can fail once the target has changed.
         let advance = self.plan_advance(&base, &theirs, &delta)?;
         drop(delta);
         if !plan.is_empty() || completes.is_some() {
-            let mut staging = Staging::new(&self.catalog.engine.fs, Some(FileId::new(parent.index, home)));
+            let mut staging = new_staging();
             let patch = plan.patch(&mut staging)?;
             drop(plan);
-            let reason = origin.job.map_or_else(|| "merge".to_owned(), |(id, _)| format!("merge job {id}"));
             self.apply(parent, Patch { source: Some(fork.start.point.id), reason, completes, ..patch })?;
         }
         self.record_merge(fork, advance).map_err(|error| {

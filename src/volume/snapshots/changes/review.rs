@@ -1,0 +1,80 @@
+//! Lets the [`MergeGuard`] try a merge out and refuse it, while other snapshots, branches and merges go on.
+
+use std::cell::Cell;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use nexus_kernel::FileId;
+use nexus_kernel::model::{FileKind, Snapshot};
+use nexus_services::{Approval, ChangedPath, MergeGuard, PendingMerge};
+
+use super::operations::{Fork, Merge, Stage};
+use super::types::{ChangeStatus, DiffRequest, MergeReport, PathChange, PathFilter};
+use crate::error::{Error, Result};
+use crate::volume::snapshots::SnapshotManager;
+
+pub(super) enum Review<'a> {
+    Approved(Approval<'a>),
+    Conflicts(MergeReport),
+}
+
+impl SnapshotManager {
+    /// Returns the guard, if it wants to see a merge.
+    pub(super) fn guard_of(&self, merge: &Merge<'_>) -> Result<Option<Arc<dyn MergeGuard>>> {
+        let Some(guard) = self.merge_guard.get().and_then(|guard| guard.upgrade()) else { return Ok(None) };
+        Ok(guard.wants_merges().map_err(|why| merge.refusal(why))?.then_some(guard))
+    }
+
+    /// Asks `guard` about merging the snapshot `theirs`. The caller must not hold the catalog's lock.
+    pub(super) fn review<'a>(
+        &self,
+        guard: &'a dyn MergeGuard,
+        merge: &Merge<'_>,
+        (fork, theirs): (&Fork, &Snapshot),
+    ) -> Result<Review<'a>> {
+        let conflicts = Cell::new(None);
+        let rehearse = |name: &str| -> Result<Vec<ChangedPath>> {
+            let (trial, ..) = self.find_branch(name)?;
+            let report = self.retry(&merge.action, || self.try_merge(fork, merge, Stage::Rehearsal(theirs, &trial)))?;
+            if !report.conflicts.is_empty() {
+                conflicts.set(Some(report));
+                return Err(merge.refusal("it has conflicts"));
+            }
+            // The report has the branch's paths, which differ from the target's if that has renamed a directory.
+            let filter = PathFilter { all: true, ..PathFilter::default() };
+            let diff = self.diff(&DiffRequest { from: name.into(), to: None, filter })?;
+            Ok(diff.changes.into_iter().map(changed_path).collect())
+        };
+        let home = self.retry(&merge.action, || fork.home())?;
+        let approval = guard.review(&PendingMerge {
+            branch: merge.branch,
+            branch_id: fork.branch.branch.as_ref().map_or(0, |(record, _)| record.id.0),
+            target: FileId::new(fork.parent.index, home),
+            principal: merge.origin.principal.as_deref(),
+            job: merge.origin.job.map(|(id, _)| id),
+            rehearse: &|name| rehearse(name).map_err(|error| without_action(error, merge)),
+            may_continue: merge.may_continue,
+        });
+        match conflicts.take() {
+            Some(report) => Ok(Review::Conflicts(report)),
+            None => approval.map(Review::Approved).map_err(|why| merge.refusal(why)),
+        }
+    }
+}
+
+fn without_action(error: Error, merge: &Merge<'_>) -> String {
+    let text = error.to_string();
+    text.strip_prefix(&format!("cannot {}: ", merge.action)).unwrap_or(&text).to_owned()
+}
+
+fn changed_path(change: PathChange) -> ChangedPath {
+    let status = match change.status {
+        ChangeStatus::Added => "added",
+        ChangeStatus::Deleted => "deleted",
+        ChangeStatus::Modified => "modified",
+        ChangeStatus::Renamed => "renamed",
+        ChangeStatus::TypeChanged => "type_changed",
+    };
+    let path = if change.path == Path::new(".") { PathBuf::new() } else { change.path };
+    ChangedPath { status, path, old_path: change.old_path, is_dir: change.kind == FileKind::Directory }
+}
