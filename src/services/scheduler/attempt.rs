@@ -161,7 +161,9 @@ impl Scheduler {
         }
         *merge_zone = zone;
         let principal = (task.identity.principal()? != Principal::Owner).then_some(&*task.identity.name);
-        let merged = host.merge_job(&branch.name, principal, (job.id, mark), &|| self.may_continue(attempt))?;
+        let merged = host.merge_job(&branch.name, principal, (job.id, mark), &|| self.may_continue(attempt));
+        // A merge is refused while its hooks cannot be looked up, which is no failure of the job.
+        let merged = merged.map_err(|error| self.parts.revision.current().err().unwrap_or(error))?;
         let conflicts: Vec<_> = merged.conflicts.iter().take(10).map(|path| printable(path).to_string()).collect();
         Ok(match merged.changes {
             _ if !conflicts.is_empty() => End(Outcome::Conflict, format!("in {}", conflicts.join(", "))),
