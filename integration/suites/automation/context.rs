@@ -5,6 +5,8 @@ use std::fs;
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
+use nexus_harness::s3::Server;
+use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::Tool;
 use nexus_harness::{ports, status};
 use serde_json::Value;
@@ -18,6 +20,7 @@ pub fn cases(_: &Lab) -> Vec<Case> {
         Case::new("a context has only what its agent may read", rights),
         Case::new("runs and jobs get their context, and a job keeps it", runs_and_jobs),
         Case::new("members of a zone resolve a snapshot to the same context", members),
+        Case::new("a context cannot reach into an attached bucket", bucket).long(),
         Case::new("a context has at most 10,000 files", many_files).long(),
     ]
 }
@@ -160,7 +163,7 @@ fn sources(lab: &Lab) -> Check {
 
     volume.prints("context check app/m.toml --var name --var words", &["12 sources"])?;
     volume
-        .refuses("context check app/m.toml --var name", "app/m.toml, line 19, column 25: unknown variable \"words\"")?;
+        .refuses("context check app/m.toml --var name", "app/m.toml, line 18, column 25: unknown variable \"words\"")?;
     bad_input(&volume)?;
     finish(volume)
 }
@@ -189,6 +192,7 @@ fn bad_input(volume: &Volume) -> Check {
         "",
         "line 5, column 8: another source has this name",
     )?;
+    fails(volume, "", "", "bad.toml: there is no [[source]]")?;
     fails(volume, &"#".repeat(70_000), "", "at most 64 KiB")?;
     fails(volume, &manifest(&["a; files = ['in/{{x}}']"]), " --var x=../long", "\"..\" cannot")?;
     // The failure ends the other source.
@@ -207,7 +211,7 @@ fn rights(lab: &Lab) -> Check {
     root.sh("mkdir -p app/src app/vault other; for f in app/src/{open,.env,moved} app/vault/key other/file
          do echo \"needle $f\" > $f; done; ln app/vault/key app/src/twin; ln -s ../vault app/src/door")?;
     volume.all(&[
-        "agent add clerk --read app --hide .env --hide vault",
+        "agent add clerk --read app --hide .env --hide vault --hide *.toml",
         "user add bob --level operator",
         "grant bob viewer app/src",
         "snapshot create app start",
@@ -348,6 +352,19 @@ fn members(lab: &Lab) -> Check {
     Context::new(&one, "app/m.toml")?.holds("a/top")?;
     finish(other)?;
     one.finish()
+}
+
+fn bucket(lab: &Lab) -> Check {
+    let outside = Scratch::new(&lab.scratch, "bucket")?;
+    let server = Server::start(lab, &outside)?;
+    Dir(server.dir().join("bucket/shared")).create(&["object"])?;
+    let volume = Volume::with(lab, |mount| server.credentials(mount))?;
+    volume.root.sh("mkdir -p app/bucket")?;
+    volume.ok(&format!("attach --endpoint {} {} app/bucket", server.endpoint(), server.url("shared")))?;
+    fails(&volume, &manifest(&["a; files = ['bucket/object']"]), "", "it is in another zone or an attached bucket")?;
+    fails(&volume, &manifest(&["a; command = ['ls']"]), "", "it reaches into another zone or an attached bucket")?;
+    volume.ok("detach app/bucket")?;
+    finish(volume)
 }
 
 fn many_files(lab: &Lab) -> Check {

@@ -79,6 +79,9 @@ impl Parser<'_> {
     fn document(&self) -> Result<ManifestSource, String> {
         let Document { base, source } = toml::from_str(self.text)
             .map_err(|error| self.error(error.span().unwrap_or_default(), &error.message().replace('\n', ", ")))?;
+        if source.is_empty() {
+            return Err(format!("{}: there is no [[source]]", self.name));
+        }
         // A server's paths are not those of this machine.
         let is_in_volume =
             RemoteMount::around(self.dir).is_some() || !connect::has_server() && find::around(self.dir).is_some();
