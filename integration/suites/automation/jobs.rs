@@ -44,9 +44,9 @@ fn await_output(volume: &Volume, id: u64, text: &str) -> Check {
 fn results(lab: &Lab) -> Check {
     let volume = Volume::new(lab)?;
     volume.root.create(&["app/old", "app/.gitignore"])?;
-    volume.root.sh("echo built > app/.gitignore; printf '#!/bin/sh\\necho pinned >> count; rm -f old; touch built; echo out' > job.sh")?;
+    volume.root.sh("echo built > app/.gitignore; printf '#!/bin/sh\\ncd app; echo pinned >> count; rm -f old; touch built; echo out' > job.sh")?;
     volume.all(&["job config --concurrency 0", "job submit --agent fixer --write app -- ./job.sh"])?;
-    volume.root.write("job.sh", "#!/bin/sh\necho edited >> count")?;
+    volume.root.write("job.sh", "#!/bin/sh\necho edited >> app/count")?;
     volume.ok("job config --concurrency 4")?;
     ends_as(&volume, 1, "succeeded", &["merged"])?;
     volume.root.lists("app", &[".gitignore", "built", "count"])?;
