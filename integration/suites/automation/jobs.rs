@@ -13,6 +13,7 @@ pub fn cases(_: &Lab) -> Vec<Case> {
     vec![
         Case::new("a job's changes land together, once, and only if it succeeds", results),
         Case::new("a job can be cancelled, time out, conflict and be retried", endings),
+        Case::new("a job conflicts if its files have moved, or have become a zone", displaced),
         Case::new("the queue follows priorities, keys and its limits", queue),
         Case::new("a job has no more rights than its agent and its owner", rights),
     ]
@@ -112,6 +113,27 @@ fn endings(lab: &Lab) -> Check {
     ends_as(&volume, 1, "succeeded", &["cancelled", "merged"])?;
     ends_as(&volume, 3, "succeeded", &["conflict", "merged"])?;
     volume.root.lists("app", &["cancelled", "shared", "with-it"])?;
+    volume.finish()
+}
+
+fn displaced(lab: &Lab) -> Check {
+    let address = nexus_harness::ports::address()?;
+    let volume = Volume::with(lab, |mount| mount.with_arguments(&["--listen", &address]))?;
+    volume.root.create(&["app/draft", "app/approved/first", "app/data/first", "app/dir/first", "signals/first"])?;
+    volume.ok("job config --slots 4")?;
+    let changes = ["echo edit > app/draft", "touch app/dir/new", "touch app/data/new", "touch app/new"];
+    for (id, change) in (1..).zip(changes) {
+        let script = format!("{change}; echo ready; until test -e signals/go; do sleep 0.05; done");
+        submit(&volume, "--write app --read signals --read-only approved", &script).ok()?;
+        await_output(&volume, id, "ready")?;
+    }
+    volume.root.sh("mv app/draft app/dir app/approved")?;
+    volume.ok("share app/data")?;
+    volume.root.create(&["signals/go"])?;
+    (1..=3).try_for_each(|id| ends_as(&volume, id, "dead", &["conflict"]))?;
+    ends_as(&volume, 4, "succeeded", &["merged"])?;
+    volume.root.has("app/approved/draft", "app/draft")?;
+    volume.root.lists("app/approved/dir", &["first"])?;
     volume.finish()
 }
 

@@ -173,7 +173,11 @@ impl Host for VolumeHost {
     ) -> Result<Merged> {
         let options = MergeOptions { filter: PathFilter { all: true, ..PathFilter::default() }, ..Default::default() };
         let origin = MergeOrigin { principal: principal.map(str::to_owned), job: Some(job) };
-        let report = self.snapshots.merge_while(branch, &options, &origin, may_continue).map_err(refused)?;
+        let report =
+            self.snapshots.merge_while(branch, &options, &origin, may_continue).map_err(|error| match error {
+                crate::error::Error::Kernel { error, .. } if error.is_indeterminate() => error.into(),
+                error => refused(error),
+            })?;
         let conflicts = report.conflicts.into_iter().map(|conflict| conflict.path).collect();
         Ok(Merged { changes: report.changes.len() as u64, conflicts })
     }

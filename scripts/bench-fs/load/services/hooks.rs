@@ -12,7 +12,7 @@ use crate::subject::wait_until_idle;
 use crate::worker::group::time_program;
 
 const PHASES: [&str; 5] = ["pre-create", "pre-open", "pre-setattr", "pre-rename", "pre-delete"];
-const RULE: &str = "event.path.endsWith('.exe')";
+const RULE: &str = "path.endsWith('.exe')";
 
 /// Times untar in the views of three volumes in turn.
 pub fn measure(bench: &Bench<'_>, outcome: &mut Outcome) -> Result<(), Failure> {

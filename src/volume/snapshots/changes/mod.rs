@@ -7,6 +7,7 @@ mod compare;
 mod delta;
 mod diff;
 mod filter;
+mod job_conflicts;
 mod matcher;
 mod memory;
 mod operations;

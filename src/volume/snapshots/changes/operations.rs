@@ -15,15 +15,16 @@ use super::delta::{Change, Delta, Purpose};
 use super::diff::Diff;
 use super::filter::Filter;
 use super::memory::Trim;
-use super::path;
 use super::plan::{Goal, Plan, Sides, Staging};
 use super::review::Review;
 use super::tree::Tree;
 use super::types::{
-    DiffRequest, MergeOptions, MergeOrigin, MergeReport, PathFilter, RestoreReport, Side, UndoReport, UndoRequest,
+    Conflict, DiffRequest, MergeOptions, MergeOrigin, MergeReport, PathFilter, RestoreReport, Side, UndoReport,
+    UndoRequest,
 };
 use super::undo::{Footprint, Selection, Undo};
 use super::view::View;
+use super::{job_conflicts, path};
 use crate::error::{Error, Result};
 use crate::volume::snapshots::catalog::Timeline;
 use crate::volume::snapshots::{Selector, SnapshotManager, names};
@@ -64,6 +65,18 @@ impl Comparison {
     fn trees(&self, filter: &PathFilter) -> Attempt<(Tree, Tree)> {
         let filter = Arc::new(Filter::new(filter, &self.old, &self.new, self.mount_points.clone())?);
         Ok((Tree::new(self.old.clone(), filter.clone())?, Tree::new(self.new.clone(), filter)?))
+    }
+
+    /// Returns the differences at and below the mount points, as conflicts.
+    fn covered_changes(&self) -> Attempt<Vec<Conflict>> {
+        if self.mount_points.is_empty() {
+            return Ok(Vec::new());
+        }
+        let all = PathFilter { all: true, ..PathFilter::default() };
+        let filter = Arc::new(Filter::new(&all, &self.old, &self.new, Vec::new())?);
+        let (old, new) = (Tree::new(self.old.clone(), filter.clone())?, Tree::new(self.new.clone(), filter)?);
+        let delta = Delta::new(&old, &new, self.changed.iter().copied(), Purpose::Compare)?;
+        Ok(job_conflicts::below_mount_points(&delta, &self.mount_points))
     }
 }
 
@@ -294,13 +307,19 @@ impl SnapshotManager {
         let comparison = self.compare_with_base(fork, theirs)?;
         let (base, theirs) = comparison.trees(&options.filter)?;
         let ours = Tree::new(self.view(target.zone.clone(), home), base.filter.clone())?;
+        let covered = if completes.is_some() { comparison.covered_changes()? } else { Vec::new() };
         let delta = Delta::new(&base, &theirs, comparison.changed, Purpose::Compare)?;
         let sides = Sides::new(Goal::Merge, &base, &ours, &theirs);
         let plan = Plan::new(&sides, &delta, options.prefer)?;
         check_mount_points(&plan)?;
+        let mut conflicts = plan.conflicts();
+        if completes.is_some() && conflicts.is_empty() {
+            conflicts = [covered, job_conflicts::following_renames(&plan, &delta, &base, &ours)?].concat();
+            conflicts.sort();
+        }
         let report = MergeReport {
             changes: delta.changes.iter().filter(|change| plan.applies(change)).filter_map(Change::reported).collect(),
-            conflicts: plan.conflicts(),
+            conflicts,
             resolved: plan.resolved(),
             left_out: delta.left_out.iter().map(|path| path::reported(path)).collect(),
         };
