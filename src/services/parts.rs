@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use crate::agents::Agents;
 use crate::db::{Db, Revision};
 use crate::event_bus::EventBus;
 use crate::event_log::EventLog;
@@ -19,7 +18,6 @@ pub struct Parts {
     pub bus: Arc<EventBus>,
     pub revision: Arc<Revision>,
     pub log: Arc<EventLog>,
-    pub agents: Arc<Agents>,
     pub namespaces: Arc<Namespaces>,
     pub tasks: Arc<Tasks>,
 }

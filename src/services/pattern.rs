@@ -13,6 +13,7 @@ use crate::host::{MountMap, join};
 use crate::tree::Tree;
 
 const MAX_BYTES: usize = 4096;
+const MAX_BRACES: usize = 32;
 
 /// Matches the paths that its glob matches, and everything below them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -92,6 +93,10 @@ impl PathPattern {
     }
 
     fn compile(&self) -> Result<Option<GlobMatcher>> {
+        // Deeper nesting than the regular expressions allow would make `compile_matcher` panic.
+        if self.glob.matches('{').count() > MAX_BRACES {
+            return Err(invalid!("a pattern has at most {MAX_BRACES} braces"));
+        }
         let glob = (!self.glob.is_empty()).then(|| GlobBuilder::new(&self.glob).literal_separator(true).build());
         let glob = glob.transpose().map_err(|error| invalid!("invalid pattern {:?}: {}", self.glob, error.kind()))?;
         Ok(glob.map(|glob| glob.compile_matcher()))

@@ -144,7 +144,14 @@ fn outages(lab: &Lab) -> Check {
     let mut volume = Volume::new(lab)?;
     fs::create_dir(volume.root.path("in"))?;
     volume.all(&["job config --concurrency 0 --max-queued 2", "trigger add t --on closed --path in -- true"])?;
-    volume.root.create(&["in/a", "in/b", "in/c"])?;
+    let nested = format!("{}c{}", "{a,b".repeat(90), "}".repeat(90));
+    volume.refuses(&format!("trigger add nested --on closed --path in/{nested} -- true"), "at most 32 braces")?;
+    volume.root.create(&["in/a"])?;
+    fired(&volume, "t", "a")?;
+    // The file is still open when it gets a second name.
+    volume.root.sh("exec 3> in/b; echo text >&3; ln in/b elsewhere")?;
+    fired(&volume, "t", "a b")?;
+    volume.root.create(&["in/c"])?;
     await_listed(&volume, "t is waiting: the queue is full")?;
     fired(&volume, "t", "a b")?;
     volume.root.create(&["in/d"])?;

@@ -79,7 +79,6 @@ impl Services {
             bus: bus.clone(),
             revision,
             log: log.clone(),
-            agents: agents.clone(),
             namespaces: namespaces.clone(),
             tasks: Arc::new(tasks),
         };

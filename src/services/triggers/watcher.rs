@@ -81,7 +81,8 @@ impl Triggers {
         let (mut triggers, mut urgent) = (Vec::new(), Vec::new());
         for trigger in store::all(&mut self.parts.db.read()?)? {
             let armed = match &trigger.source {
-                Source::Cron(_) if self.parts.tree.zone_index(&trigger.definition.rights.zone).is_none() => continue,
+                // Such a node could not tell what the job may read.
+                _ if self.parts.tree.zone_index(&trigger.definition.rights.zone).is_none() => continue,
                 Source::Cron(spec) => Armed::Cron(Box::new(Schedule::parse(spec))),
                 Source::Files { on, pattern } => {
                     let Some(matcher) = pattern.matcher(&self.parts.tree)? else { continue };

@@ -30,7 +30,7 @@ const ERROR_BACKOFF: Duration = Duration::from_secs(3);
 pub struct Recorder {
     log: Arc<EventLog>,
     unclosed: Arc<Unclosed>,
-    /// The marks of an earlier run whose zones have not been reached yet.
+    /// The marks of an earlier run, or of a failed attempt, whose closes may be in the journal already.
     inherited: HashMap<[u8; 16], Vec<(FileKey, Mark)>>,
     retry_at: HashMap<ZoneIndex, Instant>,
 }
@@ -107,7 +107,7 @@ impl Recorder {
     }
 
     /// Records the closes of those files that no program is writing.
-    fn check(&self, index: ZoneIndex, zone: &dyn Zone, files: &[File]) -> Result<()> {
+    fn check(&mut self, index: ZoneIndex, zone: &dyn Zone, files: &[File]) -> Result<()> {
         zone.confirm_quorum()?;
         self.log.tree.journal(index)?;
         let (mut named, mut paths) = (Vec::new(), Vec::new());
@@ -131,8 +131,14 @@ impl Recorder {
             // After a rename, the probe may have seen another file.
             let Some((link, _)) = self.locate(file)?.filter(|(_, now)| *now == path) else { continue };
             if let Ok(in_zone) = path.strip_prefix(&site.path) {
-                is_urgent |= self.record(zone, file, link, in_zone)?
-                    && self.log.closes.urgent.read().iter().any(|matcher| matcher.matches(&path));
+                let others = self.other_paths(file, &link)?;
+                let names = others.iter().filter_map(|other| other.strip_prefix(&site.path).ok());
+                let recorded = self.record(zone, file, link, [in_zone].into_iter().chain(names));
+                // The entry may have been committed all the same, which `adopt` finds out.
+                if recorded.is_err() && self.unclosed.set_aside(file) {
+                    self.inherited.entry(file.key.zone).or_default().push((file.key, file.mark.clone()));
+                }
+                is_urgent |= recorded? && self.log.closes.urgent.read().iter().any(|matcher| matcher.matches(&path));
             }
         }
         if is_urgent && let Err(error) = self.log.copy_now(index) {
@@ -155,12 +161,27 @@ impl Recorder {
         }
     }
 
+    /// Returns the paths of a written file's further hard links.
+    fn other_paths(&self, file: &File, link: &Link) -> Result<Vec<PathBuf>> {
+        let tree = &self.log.tree;
+        let has_links = file.mark.is_written && tree.fs().peek(file.id).is_some_and(|inode| inode.nlink > 1);
+        let links = if has_links { tree.links(file.id, true)? } else { Vec::new() };
+        let others = links.into_iter().filter(|other| other != link).take(BATCH);
+        Ok(others.filter_map(|other| Some(join(&tree.path(other.dir).ok()?, &other.name))).collect())
+    }
+
     fn has_name(&self, file: FileId, link: &Link) -> bool {
         self.log.tree.child(link.dir, &link.name).is_ok_and(|found| found.node == file)
     }
 
     /// Returns `false` if the file is being written again.
-    fn record(&self, zone: &dyn Zone, file: &File, link: Link, path: &Path) -> Result<bool> {
+    fn record<'a>(
+        &self,
+        zone: &dyn Zone,
+        file: &File,
+        link: Link,
+        paths: impl Iterator<Item = &'a Path>,
+    ) -> Result<bool> {
         let commit = || if zone.is_replicated() { zone.sync_file(file.id.ino()) } else { Ok(()) };
         commit()?;
         // Until the mark is gone, the entry must stay in the journal. A replicated zone keeps its entries anyway.
@@ -168,13 +189,16 @@ impl Recorder {
         if self.log.host.fs().has_writers(file.id) || !self.unclosed.claim(file, link) {
             return Ok(false);
         }
-        let mut path = Path::new("/").join(path).into_os_string().into_vec();
-        if path.len() > MAX_JOURNAL_PATH_BYTES {
-            path.splice(MAX_JOURNAL_PATH_BYTES - 3.., *b"...");
+        for path in paths {
+            let mut path = Path::new("/").join(path).into_os_string().into_vec();
+            if path.len() > MAX_JOURNAL_PATH_BYTES {
+                path.splice(MAX_JOURNAL_PATH_BYTES - 3.., *b"...");
+            }
+            let (author, detail) =
+                (file.mark.author.clone(), if file.mark.is_written { "" } else { RENAMED }.to_owned());
+            let (op, ino) = (CLOSE.to_owned(), file.id.ino());
+            note(zone, JournalEntry { author, op, ino, path, detail, ..JournalEntry::default() })?;
         }
-        let (author, detail) = (file.mark.author.clone(), if file.mark.is_written { "" } else { RENAMED }.to_owned());
-        let (op, ino) = (CLOSE.to_owned(), file.id.ino());
-        note(zone, JournalEntry { author, op, ino, path, detail, ..JournalEntry::default() })?;
         commit()?;
         self.unclosed.remove(file);
         Ok(true)

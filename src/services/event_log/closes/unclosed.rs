@@ -42,7 +42,7 @@ pub struct Mark {
 #[derive(Clone)]
 pub struct File {
     pub id: FileId,
-    key: FileKey,
+    pub key: FileKey,
     pub mark: Mark,
     /// The name that it has got last.
     pub link: Option<Link>,
@@ -174,6 +174,12 @@ impl Unclosed {
             state.files.remove(&file.id);
             self.store(file.key, None);
         }
+    }
+
+    /// Forgets a file but keeps its mark, for [`Unclosed::adopt`]. Returns `false` if it has changed again.
+    pub fn set_aside(&self, file: &File) -> bool {
+        let mut state = self.state.lock();
+        state.is_unchanged(file) && state.files.remove(&file.id).is_some()
     }
 
     /// Sets or deletes a mark. The caller holds the lock, which orders the two.
