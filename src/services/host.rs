@@ -25,7 +25,7 @@ pub trait Host: Send + Sync {
     fn fs(&self) -> &Arc<NexusFs>;
     /// The record store, which is opened on first use.
     fn records(&self) -> nexus_kernel::Result<Arc<dyn RecordStore>>;
-    /// Whether services have ever stored anything for this volume.
+    /// Whether the record store may have anything: services have been loaded, or it is a server.
     fn has_records(&self) -> bool;
     /// The cache store.
     fn cache(&self) -> Arc<dyn CacheStore>;

@@ -205,6 +205,7 @@ impl Execution<'_> {
             return Err(Error::BadHandle);
         }
         match operation {
+            Operation::Read(_) if !flags.read => return Err(Error::BadHandle),
             Operation::Read(range) => {
                 let length = usize::try_from(range.length).ok().filter(|length| *length <= MAX_DATA_BYTES);
                 self.files.outbox.lock().watch(file);
@@ -240,6 +241,7 @@ impl Execution<'_> {
             }
             Operation::Copy(copy) => {
                 let (source, range) = (self.files.handle(copy.source_handle)?, copy.source.ok_or(Error::Invalid)?);
+                source.flags.filter(|flags| flags.read).ok_or(Error::BadHandle)?;
                 let (from, to) = ((source.file, source.handle, range.offset), (file, handle, copy.offset));
                 let length = range.length.min(MAX_COPY_BYTES);
                 self.reply.number = self.change(&[file], || fs.copy_file_range(ctx, from, to, length))?;

@@ -178,7 +178,18 @@ impl Review<'_> {
     fn place(&self, hook: &Hook, rights: &Confinement, trial: &TempBranch) -> Result<(Task, HostUser)> {
         let (tasks, db) = (&self.hooks.parts.tasks, &self.hooks.parts.db);
         let (mut task, user) = match self.author.clone() {
-            Some(author) => author,
+            Some(author) if self.merge.job.is_some() => author,
+            // The command also runs what the merger has put into the target.
+            Some((mut task, user)) => {
+                let merger = Identity::of(&mut db.read()?, &Principal::parse(&self.merger)?)?;
+                let (caller, theirs) = tasks.adder(&merger)?;
+                let family =
+                    (!caller.is_admin()).then(|| agents::family(&mut db.read()?, &merger.principal()?)).transpose()?;
+                if family.is_some_and(|family| !family.iter().any(|member| member.to_string() == task.identity.name)) {
+                    task.limits.push(self.within(&self.dir)?);
+                }
+                (task, weaker(user, theirs))
+            }
             None => {
                 let merger = Identity::of(&mut db.read()?, &Principal::parse(&self.merger)?)?;
                 let (caller, user) = tasks.adder(&merger)?;
@@ -233,12 +244,15 @@ fn is_match(Entry { matcher, .. }: &Entry, dir: &Path, change: &ChangedPath) -> 
     })
 }
 
+const NOBODY_UID: u32 = 65534;
+
 /// Returns a Unix user that can do no more than either.
 fn weaker(one: HostUser, other: HostUser) -> HostUser {
     match (one, other) {
         (HostUser::Own, user) | (user, HostUser::Own) => user,
         _ if one == other => one,
-        _ => HostUser::Nobody,
+        // `HostUser::Nobody` would own all files of its view.
+        _ => HostUser::Uid(NOBODY_UID),
     }
 }
 
@@ -259,9 +273,9 @@ mod tests {
 
     #[test]
     fn a_command_gets_no_unix_user_that_one_party_lacks() {
-        use HostUser::{Nobody, Own, Uid};
+        use HostUser::{Own, Uid};
         for (one, other, both) in
-            [(Own, Own, Own), (Own, Uid(1), Uid(1)), (Uid(1), Uid(1), Uid(1)), (Uid(1), Uid(2), Nobody)]
+            [(Own, Own, Own), (Own, Uid(1), Uid(1)), (Uid(1), Uid(1), Uid(1)), (Uid(1), Uid(2), Uid(NOBODY_UID))]
         {
             assert_eq!((weaker(one, other), weaker(other, one)), (both, both));
         }

@@ -46,7 +46,9 @@ impl VolumeHost {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             read => Some(read.inspect_err(|error| tracing::error!("{}: {error}", path.display())).unwrap_or_default()),
         });
-        let host = VolumeHost { stores, snapshots, engine, has_records: remembered.is_some().into() };
+        // Other nodes may have stored hooks that apply here too.
+        let has_records = (remembered.is_some() || stores.has_server()).into();
+        let host = VolumeHost { stores, snapshots, engine, has_records };
         let services = Services::new(Arc::new(host), registry)?;
         if let Some(names) = remembered.filter(|_| resume) {
             services.resume(String::from_utf8_lossy(&names).split_whitespace().map(str::to_owned).collect());

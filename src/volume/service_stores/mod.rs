@@ -49,6 +49,12 @@ impl ServiceStores {
         Ok(ServiceStores { layout, server, embedded: Mutex::default(), cache })
     }
 
+    /// Whether the record store is a server, which other nodes may share.
+    #[cfg(feature = "services")]
+    pub(super) fn has_server(&self) -> bool {
+        self.server.is_some()
+    }
+
     /// The record store. The first call creates or opens the embedded database, if that is the record store.
     pub(crate) fn records(&self) -> Result<Arc<dyn RecordStore>> {
         match &self.server {

@@ -116,8 +116,16 @@ impl GuardFs {
         complete: impl Fn(&mut HookEvent),
     ) -> Result<()> {
         self.guard((ctx, file), phases, |chain| {
-            let mut events = Vec::new();
-            for path in self.paths(chain, file)? {
+            let (mut events, paths) = (Vec::new(), self.paths(chain, file)?);
+            // No guard can tell whether a deleted file was one of its own. After a race, Linux looks the name up again.
+            if paths.is_empty()
+                && phases.contains(&PreOpen)
+                && chain.table.of(PreOpen).iter().any(|entry| entry.hook.applies_to(&self.principal))
+                && self.inner.getattr(ctx, file, None)?.inode.nlink == 0
+            {
+                return Err(Error::Stale.into());
+            }
+            for path in paths {
                 for phase in phases.iter().filter(|phase| chain.table.may_match(**phase, &path)) {
                     let attr = self.inner.getattr(ctx, file, None)?;
                     events.push(describe(chain.event(*phase, op, &path), &attr.inode));

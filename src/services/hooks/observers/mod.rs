@@ -208,7 +208,9 @@ impl Hooks {
             let mut continued = None;
             if hook.phase == Phase::PostMerge {
                 continued = queue::last_merge_ns(sql, hook.id)?;
-                queue::set_last_merge_ns(sql, hook.id, *last_ns)?;
+                // Only an event that says so may be cut. The rest of any other merge is a second event.
+                let is_marked = is_cut || continued == Some(*last_ns);
+                queue::set_last_merge_ns(sql, hook.id, if is_marked { *last_ns } else { 0 })?;
             }
             let new = found.iter().filter(|(time_ns, _)| Some(*time_ns) != continued);
             let mut events: Vec<_> =

@@ -69,7 +69,13 @@ pub fn events(entry: &Entry, changes: &[Change], is_file: &dyn Fn(&Change) -> bo
         };
         // Moving a directory above the pattern moves its matches.
         let may_move = matches!(hook.phase, Phase::PostRename | Phase::PostMerge);
-        let matches = |path: &PathBuf| matcher.matches(path) || may_move && matcher.base.starts_with(path);
+        let moves_tree =
+            hook.phase == Phase::PostMerge && (change.op == "rmdir" || change.op == "link" && !is_file(change));
+        let matches = |path: &PathBuf| {
+            matcher.matches(path)
+                || may_move && matcher.base.starts_with(path)
+                || moves_tree && matcher.may_match_below(path)
+        };
         if !(is_of_phase && hook.applies_to(principal) && change.target.iter().chain([&change.path]).any(matches)) {
             continue;
         }
