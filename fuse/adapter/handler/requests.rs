@@ -88,7 +88,9 @@ impl FuseHandler {
                 self.track(file, flags, opened).map(Reply::Opened)
             }
             Operation::Write { handle, offset, data, append, kill_privileges } => {
-                self.write(&dropping(kill_privileges), file, Handle(handle), (offset, append), data).map(Reply::Written)
+                // The write-back of a mapping never asks for it.
+                let ctx = dropping(kill_privileges || self.options.drops_set_id);
+                self.write(&ctx, file, Handle(handle), (offset, append), data).map(Reply::Written)
             }
             Operation::Flush { handle, owner } => fs.flush(ctx, file, Handle(handle), owner).map(done),
             Operation::Release { handle, .. } | Operation::Releasedir { handle } => {

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nexus_kernel::util::text::printable;
-use nexus_remote::{ConnectOptions, RemoteFs};
+use nexus_remote::{ConnectErrorKind, ConnectOptions, RemoteFs};
 use nexus_services::api::jobs::{Assignment, JobRequest, JobResponse};
 use nexus_services::api::{Blob, Exit, Launch, RawPath};
 use nexus_services::{Stream, Watcher};
@@ -99,6 +99,10 @@ impl<'a> Attempt<'a> {
         let options = ConnectOptions { subdir: launch.subdir.0.clone(), read_only: false, timeout: self.timeout() };
         let fs = match RemoteFs::connect(&self.server.with_ticket(&self.assignment.ticket), &options) {
             Ok(fs) => Arc::new(fs),
+            Err(error) if matches!(error.kind, ConnectErrorKind::Unreachable | ConnectErrorKind::Limit) => {
+                tracing::warn!("cannot open the view of job {}: {error}", self.assignment.job);
+                return Exit::Stopped;
+            }
             Err(error) => return Exit::Failed(format!("cannot open its view: {error}")),
         };
         // The worker's own id says nothing about who owns files on the server.
@@ -129,7 +133,7 @@ impl<'a> Attempt<'a> {
                 Ok(_) => state.is_lost = true,
                 Err(error)
                     if state.confirmed.elapsed() > self.lease()
-                        || is_last && self.is_stopping.load(Ordering::SeqCst) =>
+                        || state.exit.is_some() && self.is_stopping.load(Ordering::SeqCst) =>
                 {
                     tracing::warn!("giving up job {}: {error}", self.assignment.job);
                     state.is_lost = true;

@@ -5,6 +5,7 @@ mod server;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread::{self, Scope, ScopedJoinHandle};
@@ -13,10 +14,11 @@ use std::time::Duration;
 use clap::Args;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::RawPath;
+use signal_hook::consts::{SIGINT, SIGTERM};
 
 use self::attempt::Attempt;
 use self::server::Server;
-use crate::cli::args::hidden_mount_flag;
+use crate::cli::args::{hidden_mount_flag, typed_path};
 use crate::cli::{CommandResult, connect};
 use crate::daemon::run::{Event, SignalWatch, raise_file_limit};
 use crate::daemon::{logger, panics};
@@ -45,6 +47,9 @@ pub struct WorkerArgs {
     /// What `job show` calls this worker [default: the host name]
     #[arg(long, value_parser = name)]
     name: Option<String>,
+    /// Hide this path from the commands, such as the data directory of a server on this machine. Can be repeated
+    #[arg(long, value_name = "PATH", value_parser = typed_path())]
+    hide: Vec<PathBuf>,
 }
 
 fn name(text: &str) -> Result<String, String> {
@@ -58,18 +63,26 @@ pub fn run(args: &WorkerArgs) -> CommandResult {
     let token_files =
         flags.token_file.clone().into_iter().chain(std::env::var_os("NEXUS_TOKEN_FILE").map(PathBuf::from));
     let host_name = || name(&rustix::system::uname().nodename().to_string_lossy());
+    let resolve =
+        |path: &PathBuf| path.canonicalize().map_err(|error| format!("cannot access {}: {error}", printable(path)));
+    let hidden = args.hide.iter().map(resolve).collect::<Result<Vec<_>, _>>()?;
     let worker = Worker {
         servers: Server::each_of(flags.endpoint()?),
         name: args.name.clone().map_or_else(host_name, Ok).map_err(|why| format!("give --name: {why}"))?,
         slots: args.slots.map_or_else(|| thread::available_parallelism().map_or(1, usize::from), usize::from),
-        hide: token_files.filter_map(|file| file.canonicalize().ok()).map(RawPath).collect(),
-        is_stopping: AtomicBool::new(false),
+        hide: token_files.filter_map(|file| file.canonicalize().ok()).chain(hidden).map(RawPath).collect(),
+        is_stopping: Arc::default(),
     };
     logger::init(log::LevelFilter::Info);
     raise_file_limit();
     let (events, receiver) = mpsc::channel();
     panics::watch(events.clone());
-    let signals = SignalWatch::start(events).map_err(|error| format!("cannot install signal handlers: {error}"))?;
+    let failed = |error| format!("cannot install signal handlers: {error}");
+    // A signal to the whole control group ends the commands at once, which must not count as their failure.
+    for signal in [SIGTERM, SIGINT] {
+        signal_hook::flag::register(signal, worker.is_stopping.clone()).map_err(failed)?;
+    }
+    let signals = SignalWatch::start(events).map_err(failed)?;
     let result = thread::scope(|scope| {
         let result = worker.take_jobs(scope, &receiver);
         worker.is_stopping.store(true, Ordering::SeqCst);
@@ -85,7 +98,7 @@ struct Worker {
     slots: usize,
     /// The files that commands must not see.
     hide: Vec<RawPath>,
-    is_stopping: AtomicBool,
+    is_stopping: Arc<AtomicBool>,
 }
 
 impl Worker {
