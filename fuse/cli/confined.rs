@@ -80,7 +80,9 @@ impl EnvArgs {
 pub fn script(argv: &[OsString], dir: &Path) -> Result<Option<(usize, Blob)>, String> {
     let Some(program) = argv.first().map(Path::new) else { return Ok(None) };
     let name = program.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-    let is_interpreter = INTERPRETERS.contains(&name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.'));
+    let is_installed = program.is_absolute() || program.components().count() == 1;
+    let is_interpreter =
+        is_installed && INTERPRETERS.contains(&name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.'));
     let (position, typed) = match argv.get(1) {
         Some(first) if is_interpreter && !first.as_encoded_bytes().starts_with(b"-") => (1, Path::new(first)),
         _ if program.as_os_str().as_encoded_bytes().contains(&b'/') => (0, program),

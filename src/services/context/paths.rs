@@ -45,8 +45,7 @@ impl PathTemplate {
         if text.is_empty() || text.len() > MAX_PATH_BYTES || text.contains('\0') {
             return Err(invalid!("a path has 1 to {MAX_PATH_BYTES} bytes, and no NUL"));
         }
-        let is_wild =
-            |piece: &Piece<'_>| matches!(piece, Piece::Literal(text) if text.contains(['*', '?', '[', '{', '\\']));
+        let is_wild = |piece: &Piece<'_>| matches!(piece, Piece::Literal(text) if *text != "{{" && text.contains(['*', '?', '[', '{', '\\']));
         let has_wildcard =
             |name: &str| allows_glob && template::parse(name).is_ok_and(|pieces| pieces.iter().any(is_wild));
         let names: Vec<_> = text.split('/').filter(|name| !matches!(*name, "" | ".")).collect();

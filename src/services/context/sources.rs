@@ -124,8 +124,13 @@ impl<'a> Reading<'a> {
             SourceKind::Diff { since } => self.diff(dir()?.1, &substitute(&since.value)?.to_string_lossy(), output),
             SourceKind::Events { limit } => output.add_records(&self.events(dir()?.1, *limit)?, true),
             SourceKind::Command { argv, script, env } => {
-                let argv =
-                    argv.iter().map(|word| Ok(RawPath(substitute(&word.value)?.into()))).collect::<Result<_>>()?;
+                let (words, mut argv, mut bytes) = (argv, Vec::new(), 0);
+                for word in words {
+                    let word = substitute(&word.value)?;
+                    bytes += word.len();
+                    template::check_length(bytes)?;
+                    argv.push(RawPath(word.into()));
+                }
                 self.command(dir()?, &CommandSpec { argv, script: script.clone(), env: env.clone() }, output)
             }
             SourceKind::Search { query, limit, semantic } => {
@@ -228,7 +233,10 @@ impl<'a> Reading<'a> {
         // An embeddings endpoint may hang for longer than the timeout. Once the view is closed, the thread finds nothing.
         let find = move || {
             // The first check keeps the view from recording a denial for each hidden hit.
-            let is_visible = |path: &Path| files.shows(0, path) == Ok(true) && matches!(files.find(path), Ok(Some(_)));
+            let is_shown = |path: &Path| {
+                files.live.tree().resolve(path).is_ok_and(|live| files.shows(live.node.ino().0, path) == Ok(true))
+            };
+            let is_visible = |path: &Path| is_shown(path) && matches!(files.find(path), Ok(Some(_)));
             let _ = sender.send(index.find(&query, is_semantic, &top, limit, &is_visible));
         };
         let spawned = std::thread::Builder::new().name(super::NAME.into()).spawn(find);

@@ -54,7 +54,17 @@ pub fn substitute_with(text: &str, value: &dyn Fn(&str) -> Result<Vec<u8>>) -> R
         Piece::Literal(text) => Ok(text.as_bytes().to_vec()),
         Piece::Variable(name) => value(name),
     };
-    Ok(OsString::from_vec(parse(text)?.into_iter().map(bytes).collect::<Result<Vec<_>>>()?.concat()))
+    let mut all = Vec::new();
+    for piece in parse(text)? {
+        all.extend(bytes(piece)?);
+        check_length(all.len())?;
+    }
+    Ok(OsString::from_vec(all))
+}
+
+/// A short text can repeat a long value many times.
+pub fn check_length(bytes: usize) -> Result<()> {
+    (bytes <= 64 << 10).then_some(()).ok_or_else(|| invalid!("a text or command has at most 64 KiB with its variables"))
 }
 
 pub fn value<'a>(name: &str, variables: &'a Variables) -> Result<&'a [u8]> {
@@ -66,6 +76,12 @@ pub fn value<'a>(name: &str, variables: &'a Variables) -> Result<&'a [u8]> {
 mod tests {
     use super::*;
     use crate::api::RawPath;
+
+    #[test]
+    fn substitution_has_a_size_limit() {
+        let repeat = |count| substitute_with(&"{{x}}".repeat(count), &|_| Ok(vec![b'x'; 1024]));
+        assert!(repeat(64).is_ok() && repeat(65).is_err());
+    }
 
     #[test]
     fn variables_are_substituted_once() {

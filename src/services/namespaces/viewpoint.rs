@@ -207,11 +207,22 @@ impl Viewpoint {
         let mut places =
             if is_settled || !self.has_several_names(file) { Vec::from_iter(first) } else { self.places(file, true)? };
         let granted = places.iter().fold(Rights::NONE, |rights, place| rights.or(place.standing.rights));
-        let rights = places.iter().fold(granted, |rights, place| rights.and(allowed_by(&place.standing.rules)));
+        let outside = self.places_outside_branch(file)?;
+        let rights =
+            places.iter().chain(&outside).fold(granted, |rights, place| rights.and(allowed_by(&place.standing.rules)));
         places.sort_by_key(|place| (place.standing.rights.read, place.standing.rights.write));
         let mut best = places.pop().ok_or(KernelError::NotFound)?;
         best.standing.rights = rights;
         Ok(Arc::new(best))
+    }
+
+    /// Returns the hard links that a branch's file has outside the branch, if rules may match them.
+    fn places_outside_branch(&self, file: FileId) -> Result<Vec<Place>> {
+        if self.tree.branch() != Some(file.zone()) || self.policy.rules.is_empty() || !self.has_several_names(file) {
+            return Ok(Vec::new());
+        }
+        let live = self.tree.candidates(&self.tree.key(file)?).into_iter().find(|other| *other != file);
+        live.map_or(Ok(Vec::new()), |live| self.places(live, true))
     }
 
     pub(super) fn places(&self, file: FileId, all: bool) -> Result<Vec<Place>> {

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io::Read;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nexus::config::input;
@@ -51,6 +51,20 @@ struct Table {
     exclude: Option<Spanned<Vec<Spanned<String>>>>,
     limit: Option<Spanned<usize>>,
     semantic: Option<Spanned<bool>>,
+}
+
+/// A script is read with the caller's rights, and its command can print it. An agent that can edit the manifest must not
+/// get other files that way.
+fn check_script(dir: &Path, typed: &Path, content: &[u8]) -> Result<(), &'static str> {
+    const EXTENSIONS: [&str; 8] = ["sh", "bash", "py", "js", "mjs", "pl", "rb", "php"];
+    let top = dir.join(".").canonicalize().map_err(|_| "cannot resolve the manifest's directory")?;
+    let path: PathBuf = top.join(typed).components().collect();
+    if !path.starts_with(&top) || !path.canonicalize().is_ok_and(|real| real == path) {
+        return Err("a script must be below the manifest's directory, and its path must have no symbolic link");
+    }
+    let is_script =
+        content.starts_with(b"#!") || EXTENSIONS.iter().any(|known| path.extension() == Some(known.as_ref()));
+    is_script.then_some(()).ok_or("a script must start with #!, or have an extension such as .sh or .py")
 }
 
 /// Reads a manifest with the scripts that it names.
@@ -162,6 +176,11 @@ impl Parser<'_> {
         let error = |problem: &str| self.error(argv.first().map(Spanned::span).unwrap_or_default(), problem);
         let words: Vec<_> = argv.iter().map(|word| OsString::from(word.get_ref())).collect();
         let script = script(&words, self.dir).map_err(|problem| error(&problem))?;
+        if let Some((word, content)) =
+            script.as_ref().and_then(|(position, content)| Some((words.get(*position)?, content)))
+        {
+            check_script(self.dir, Path::new(word), &content.0).map_err(error)?;
+        }
         *room = room
             .checked_sub(script.as_ref().map_or(0, |(_, content)| content.0.len()))
             .ok_or_else(|| error("the scripts of a manifest have at most 256 KiB together"))?;
