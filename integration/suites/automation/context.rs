@@ -242,6 +242,10 @@ fn rights(lab: &Lab) -> Check {
     Context::new(&volume, "app/src.toml --agent clerk")?.holds("src/open")?;
     Context::new(&volume, "app/src.toml --agent clerk --snapshot start")?.holds("src/open")?;
     Context::new(&volume, "app/src.toml --snapshot start")?.holds("src/.env src/moved src/open src/twin")?;
+    fails(&volume, &manifest(&["a; command = ['cat', 'twin']; path = 'src'"]), " --agent clerk", "No such file")?;
+    for (script, message) in [("src/.env", "must start with #!"), ("/etc/passwd", "below the manifest's directory")] {
+        fails(&volume, &manifest(&[&format!("a; command = ['sh', '{script}']")]), " --agent clerk", message)?;
+    }
     let listing = manifest(&["a; command = ['ls']"]);
     fails(
         &volume,

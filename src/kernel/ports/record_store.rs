@@ -50,8 +50,8 @@ pub trait RecordStore: Send + Sync {
     fn dialect(&self) -> Dialect {
         Dialect::Sqlite
     }
-    /// Makes the SQL function `vector_distance(a, b)` available: the cosine distance of two vectors of equal length. In
-    /// SQLite a vector is a blob of little-endian 32-bit floats, and in PostgreSQL text such as `[1,2,3]`.
+    /// Makes the column type `vector` and two SQL functions available: `vec_f32(text)` turns text such as `[1,2,3]` into
+    /// a vector, and `vec_distance_cosine(a, b)` is the cosine distance of two vectors of equal length.
     fn enable_vectors(&self) -> Result<()> {
         Err(crate::Error::NotSupported)
     }

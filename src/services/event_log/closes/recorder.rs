@@ -10,6 +10,7 @@ use nexus_kernel::command::{JournalOp, ReadSet};
 use nexus_kernel::model::{JournalEntry, MAX_JOURNAL_PATH_BYTES};
 use nexus_kernel::query::history::read;
 use nexus_kernel::query::journal::{journal_entries, journal_state};
+use nexus_kernel::vfs::CacheControl;
 use nexus_kernel::{Error as KernelError, FileId, Ino, Zone, ZoneIndex};
 
 use super::unclosed::{File, Mark, Unclosed};
