@@ -75,7 +75,7 @@ impl EnvArgs {
 
 /// Reads the script of a command, and returns it with its position. Relative paths start at `dir`.
 ///
-/// The script is the program if that is given by a path, or the first argument of a known interpreter. A binary that is
+/// The script is the program if that is given by a path, or the file that a known interpreter runs. A binary that is
 /// given by an absolute path outside all Nexus mounts is run where it is.
 pub fn script(argv: &[OsString], dir: &Path) -> Result<Option<(usize, Blob)>, String> {
     let Some(program) = argv.first().map(Path::new) else { return Ok(None) };
@@ -83,8 +83,8 @@ pub fn script(argv: &[OsString], dir: &Path) -> Result<Option<(usize, Blob)>, St
     let is_installed = program.is_absolute() || program.components().count() == 1;
     let is_interpreter =
         is_installed && INTERPRETERS.contains(&name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.'));
-    let (position, typed) = match argv.get(1) {
-        Some(first) if is_interpreter && !first.as_encoded_bytes().starts_with(b"-") => (1, Path::new(first)),
+    let (position, typed) = match is_interpreter.then(|| script_argument(name, argv, dir)).flatten() {
+        Some(found) => found,
         _ if program.as_os_str().as_encoded_bytes().contains(&b'/') => (0, program),
         _ => return Ok(None),
     };
@@ -114,6 +114,29 @@ pub fn script(argv: &[OsString], dir: &Path) -> Result<Option<(usize, Blob)>, St
     Ok(Some((position, Blob(content))))
 }
 
+/// Finds the script among an interpreter's arguments. After an option, it is the first that names a file, since the
+/// others may be the values of options.
+fn script_argument<'a>(interpreter: &str, argv: &'a [OsString], dir: &Path) -> Option<(usize, &'a Path)> {
+    // The options that give the program's text or module instead.
+    let inline: &[u8] = match interpreter {
+        name if name.ends_with("sh") => b"cs",
+        name if name.starts_with("python") => b"cm",
+        name if name.starts_with("php") => b"r",
+        _ => b"eE",
+    };
+    for (position, word) in argv.iter().enumerate().skip(1) {
+        match word.as_encoded_bytes() {
+            b"-" | b"--eval" | b"--print" => break,
+            [b'-', b'-', ..] => {}
+            [b'-', letters @ ..] if letters.iter().any(|letter| inline.contains(letter)) => break,
+            [b'-', ..] => {}
+            _ if position == 1 || dir.join(word).is_file() => return Some((position, Path::new(word))),
+            _ => {}
+        }
+    }
+    None
+}
+
 /// A command as one line, with quotes around the words that need them.
 pub fn command_line(argv: &[RawPath]) -> String {
     let word = |word: &RawPath| match printable(&word.0).to_string() {
@@ -134,7 +157,8 @@ mod tests {
         let find = |line: &str| script(&line.split(' ').map(OsString::from).collect::<Vec<_>>(), dir.path());
         assert_eq!(find("./a.sh x"), Ok(Some((0, Blob(b"#!/bin/sh\ntrue\n".to_vec())))));
         assert_eq!(find("/usr/bin/python3.12 a.sh").unwrap().unwrap().0, 1);
-        for line in ["cat a.sh", "sh -c a.sh", "/bin/sh"] {
+        assert_eq!(find("bash -e -o pipefail a.sh").unwrap().unwrap().0, 4);
+        for line in ["cat a.sh", "sh -ec a.sh", "python3 -m pytest a.sh", "/bin/sh"] {
             assert_eq!(find(line), Ok(None), "{line}");
         }
         assert!(find("./missing.sh").unwrap_err().starts_with("cannot read the script ./missing.sh"));

@@ -39,7 +39,7 @@ pub fn run<S: AsRef<Session>>(
     serve: impl FnOnce(OwnedFd) -> Result<S, String>,
     watcher: &mut dyn Watcher,
 ) -> Exit {
-    let mut process = match Process::start() {
+    let mut process = match Process::start(launch.joins_output) {
         Ok(process) => process,
         Err(error) => return Exit::Failed(format!("cannot start a process: {error}")),
     };
@@ -84,10 +84,11 @@ struct Process {
 }
 
 impl Process {
-    fn start() -> io::Result<Process> {
+    fn start(joins_output: bool) -> io::Result<Process> {
         let ((socket, theirs), output, errors) = (UnixStream::pair()?, io::pipe()?, io::pipe()?);
         let mut command = Command::new("/proc/self/exe");
-        command.arg0(PROCESS_NAME).current_dir("/").stdin(OwnedFd::from(theirs)).stdout(output.1).stderr(errors.1);
+        let stderr = if joins_output { output.1.try_clone()? } else { errors.1 };
+        command.arg0(PROCESS_NAME).current_dir("/").stdin(OwnedFd::from(theirs)).stdout(output.1).stderr(stderr);
         let pipes = [(Stream::Output, output.0), (Stream::Error, errors.0)];
         let pipes = pipes.map(|(stream, pipe)| (stream, OwnedFd::from(pipe).into())).into();
         Ok(Process { child: command.spawn()?, socket, pipes, problem: Vec::new(), stopped: None })

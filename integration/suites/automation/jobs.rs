@@ -45,13 +45,13 @@ fn await_output(volume: &Volume, id: u64, text: &str) -> Check {
 fn results(lab: &Lab) -> Check {
     let volume = Volume::new(lab)?;
     volume.root.create(&["app/old", "app/.gitignore"])?;
-    volume.root.sh("echo built > app/.gitignore; printf '#!/bin/sh\\ncd app; echo pinned >> count; rm -f old; touch built; echo out' > job.sh")?;
+    volume.root.sh("echo built > app/.gitignore; printf '#!/bin/sh\\ncd app; echo pinned >> count; rm -f old; touch built; echo 1 >&2; echo 2; echo 3 >&2' > job.sh")?;
     volume.all(&["job config --concurrency 0", "job submit --agent fixer --write app -- ./job.sh"])?;
     volume.root.write("job.sh", "#!/bin/sh\necho edited >> app/count")?;
     volume.ok("job config --concurrency 4")?;
     ends_as(&volume, 1, "succeeded", &["merged"])?;
     volume.root.lists("app", &[".gitignore", "built", "count"])?;
-    volume.prints("job logs 1", &["out\n"])?;
+    volume.prints("job logs 1", &["1\n2\n3\n"])?;
     volume.prints("job show 1", &["agent:fixer", "attempt 1: merged (3 changes)"])?;
 
     // As if the daemon had died between the merge and its record.
@@ -178,6 +178,7 @@ fn rights(lab: &Lab) -> Check {
     submit(&volume, "--write . --wait", &format!("{hidden} && touch app/by-bob")).env("NEXUS_TOKEN", &bob).ok()?;
     refuses(submit(&volume, "--write secret", "true").env("NEXUS_TOKEN", &bob), "no such file")?;
     refuses(submit(&volume, "--agent fixer", "true").env("NEXUS_TOKEN", &bob), "nor one of your agents")?;
+    refuses(submit(&volume, "--agent fixer --read secret", "true"), "flags only narrow")?;
     refuses(submit(&volume, "--write app", "true").env("NEXUS_TOKEN", &tim), "operator")?;
     for line in ["job show 1", "job logs 1", "job cancel 1", "job rerun 1"] {
         refuses(volume.with_token(&eve, line), "there is no job 1")?;

@@ -101,6 +101,8 @@ pub struct Launch {
     pub files: Bundle,
     /// Its standard input.
     pub input: Blob,
+    /// Whether standard error goes to standard output, which keeps their order.
+    pub joins_output: bool,
     /// Its Unix user.
     pub user: HostUser,
     /// When it is killed.

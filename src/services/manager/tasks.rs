@@ -10,7 +10,7 @@ use crate::error::{Result, invalid};
 use crate::event_bus::Topic;
 use crate::host::MountMap;
 use crate::principal::{Caller, Principal, checked_name};
-use crate::tasks::{Confinement, Identity, Runner};
+use crate::tasks::{Confinement, Identity, Runner, Task};
 
 /// Where a command sees the volume if it was added by a client, whose paths start at the volume's root.
 pub(super) const DEFAULT_MOUNT_POINT: &str = "/mnt/nexus";
@@ -87,6 +87,15 @@ impl Services {
         let home = self.parts.tasks.writable_dir(&rights, &task)?.map(|dir| self.tree.path(dir)).transpose()?;
         let first = || self.first_path(&rights.scope, &runs_as).or(default.map(|(_, dir)| dir.to_owned()));
         let home = home.or_else(first).unwrap_or_else(|| "/".into());
+        let own = self.namespaces.task_viewpoint(&Task::new(rights.runs_as.clone()))?;
+        if let Some(path) =
+            rights.scope.read.iter().chain(&rights.scope.write).find(|path| own.resolve(&path.0, mounts).is_err())
+        {
+            let path = mounts.text(&path.0);
+            return Err(invalid!(
+                "{runs_as} cannot see {path}, and flags only narrow its scope: see `nexus-fuse agent show`"
+            ));
+        }
         // A working directory that the command cannot see is no error: it starts in its own files then.
         let viewpoint = self.namespaces.task_viewpoint(&task)?;
         let dir = spec.dir.as_ref().and_then(|dir| mounts.to_volume(&dir.0).ok());

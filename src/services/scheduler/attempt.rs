@@ -124,6 +124,7 @@ impl Scheduler {
         let script = definition.program.load_script(&mut self.parts.db.read()?)?;
         let mut launch =
             tasks.launch((&definition.program, script), rights, Duration::from_secs(definition.timeout_sec))?;
+        launch.joins_output = true;
         let (inputs, context) = self.gather(attempt, &task)?;
         self.confirm(job, zone, &inputs, context.as_ref())?;
         add_inputs(&mut launch, job, &job.submitted.local_variables(&self.parts.tree)?, context);

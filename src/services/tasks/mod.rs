@@ -208,6 +208,7 @@ impl Tasks {
             working_dirs: dirs.map(|dir| mounts.show(&dir)).chain([rights.mount_point.clone()]).collect(),
             files: script,
             input: Blob::default(),
+            joins_output: false,
             user,
             timeout_ms: timeout.as_millis().try_into().unwrap_or(u64::MAX),
         })

@@ -89,6 +89,12 @@ fn parse_expression(text: &str) -> Result<Cron> {
     }
     let parser = CronParser::builder().fixed_time_rule(FixedTimeRule::NoWildcard).build();
     let (fields, parse) = (Vec::from_iter(text.split_whitespace()), |text: &str| parser.parse(text).ok());
+    // A step counts within its field, so `*/90` would not mean every 90 minutes.
+    for (field, span) in fields.iter().rev().zip([7, 12, 31, 24, 60, 60]) {
+        if field.split(',').filter_map(|item| item.split_once('/')?.1.parse::<u64>().ok()).any(|step| step > span) {
+            return Err(invalid!("invalid cron expression {text:?}: the step of {field:?} can be at most {span}"));
+        }
+    }
     if let Some(cron) = parse(text).filter(|_| fields.len() <= FIELDS.len()) {
         return Ok(cron);
     }
@@ -156,6 +162,7 @@ mod tests {
 
     #[test]
     fn an_error_names_the_bad_field() {
+        assert!(parse_expression("*/90 * * * *").is_err_and(|error| error.to_string().contains("at most 60")));
         for (cron, problem) in [
             ("0 24 * * *", "field 2, the hour, is \"24\""),
             ("*/0 * * * *", "field 1, the minute"),
