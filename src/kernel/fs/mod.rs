@@ -26,7 +26,7 @@ mod watch;
 mod writeback_errors;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::{Mutex, RwLock};
 
@@ -229,6 +229,22 @@ impl NexusFs {
     /// Returns the content store.
     pub fn content(&self) -> &Arc<dyn ContentStore> {
         &self.content
+    }
+
+    /// Sets or removes the volume's one watcher.
+    pub fn watch_writes(&self, watcher: Option<Weak<dyn WriteWatcher>>) {
+        self.watch.set(watcher);
+    }
+
+    /// Returns whether a file has a writable handle. A client that opens files without asking has no handles.
+    pub fn has_writers(&self, file: FileId) -> bool {
+        self.watch.writers.is_open(file)
+    }
+
+    fn report(&self, step: WriteStep<'_>) {
+        if let Some(watcher) = self.watch.watcher() {
+            watcher.observe(step, self.authorship.author());
+        }
     }
 
     /// Returns whether changes through this handle are rejected.

@@ -5,7 +5,6 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::RwLock;
 
-use super::NexusFs;
 use super::handles::OpenCounts;
 use crate::ids::FileId;
 use crate::model::Author;
@@ -42,27 +41,14 @@ impl WriteWatch {
     pub fn new() -> Arc<WriteWatch> {
         Arc::new(WriteWatch { writers: OpenCounts::new(), is_watched: false.into(), watcher: RwLock::default() })
     }
-}
 
-impl NexusFs {
-    /// Sets or removes the volume's one watcher.
-    pub fn watch_writes(&self, watcher: Option<Weak<dyn WriteWatcher>>) {
-        let mut current = self.watch.watcher.write();
-        self.watch.is_watched.store(watcher.is_some(), Ordering::Release);
+    pub fn set(&self, watcher: Option<Weak<dyn WriteWatcher>>) {
+        let mut current = self.watcher.write();
+        self.is_watched.store(watcher.is_some(), Ordering::Release);
         *current = watcher;
     }
 
-    /// Returns whether a file has a writable handle. A client that opens files without asking has no handles.
-    pub fn has_writers(&self, file: FileId) -> bool {
-        self.watch.writers.is_open(file)
-    }
-
-    pub(super) fn report(&self, step: WriteStep<'_>) {
-        if self.watch.is_watched.load(Ordering::Acquire) {
-            let watcher = self.watch.watcher.read().as_ref().and_then(Weak::upgrade);
-            if let Some(watcher) = watcher {
-                watcher.observe(step, self.authorship.author());
-            }
-        }
+    pub fn watcher(&self) -> Option<Arc<dyn WriteWatcher>> {
+        self.is_watched.load(Ordering::Acquire).then(|| self.watcher.read().as_ref()?.upgrade()).flatten()
     }
 }

@@ -77,36 +77,32 @@ impl MergeGuard for Hooks {
     }
 
     fn review(&self, merge: &PendingMerge<'_>) -> Result<Approval<'_>, String> {
-        self.approve(merge).map_err(|error| error.to_string())
+        approve(self, merge).map_err(|error| error.to_string())
     }
 }
 
-impl Hooks {
-    fn approve(&self, merge: &PendingMerge<'_>) -> Result<Approval<'_>> {
-        let (parts, table) = (&self.parts, self.table()?);
-        let author = match parts.tasks.author_of(merge.branch) {
-            // Only admins start runs.
-            None => {
-                branches::author(&mut parts.db.read()?, &*parts.host, merge.branch_id)?.map(|run| (run, HostUser::Own))
-            }
-            job => job,
-        };
-        let merger = merge.principal.map_or_else(|| Principal::Owner.to_string(), str::to_owned);
-        let review = Review { hooks: self, merge, dir: parts.tree.path(merge.target)?, merger, author };
-        let is_observed = observers::all(&table).next().is_some();
-        let detail = is_observed.then(|| observers::merge_detail(merge, review.principal()));
-        let mut candidates = Vec::new();
-        for entry @ Entry { hook, matcher } in table.of(Phase::PreMerge) {
-            if matcher.may_match_below(&review.dir)
-                && (hook.applies_to(review.principal()) || hook.applies_to(&review.merger))
-                && self.standing(hook)?.lapse().is_none()
-            {
-                candidates.push(entry);
-            }
+fn approve<'a>(hooks: &'a Hooks, merge: &PendingMerge<'_>) -> Result<Approval<'a>> {
+    let (parts, table) = (&hooks.parts, hooks.table()?);
+    let author = match parts.tasks.author_of(merge.branch) {
+        // Only admins start runs.
+        None => branches::author(&mut parts.db.read()?, &*parts.host, merge.branch_id)?.map(|run| (run, HostUser::Own)),
+        job => job,
+    };
+    let merger = merge.principal.map_or_else(|| Principal::Owner.to_string(), str::to_owned);
+    let review = Review { hooks, merge, dir: parts.tree.path(merge.target)?, merger, author };
+    let is_observed = observers::all(&table).next().is_some();
+    let detail = is_observed.then(|| observers::merge_detail(merge, review.principal()));
+    let mut candidates = Vec::new();
+    for entry @ Entry { hook, matcher } in table.of(Phase::PreMerge) {
+        if matcher.may_match_below(&review.dir)
+            && (hook.applies_to(review.principal()) || hook.applies_to(&review.merger))
+            && hooks.standing(hook)?.lapse().is_none()
+        {
+            candidates.push(entry);
         }
-        let turn = if candidates.is_empty() { None } else { review.run(&self.merges, &candidates)? };
-        Ok(Approval { detail, turn: turn.map(|turn| Box::new(turn) as _) })
     }
+    let turn = if candidates.is_empty() { None } else { review.run(&hooks.merges, &candidates)? };
+    Ok(Approval { detail, turn: turn.map(|turn| Box::new(turn) as _) })
 }
 
 impl Review<'_> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use nexus_rebac::Tuple;
 
-use super::Services;
+use super::{Services, context, hooks, jobs, search, skills, triggers};
 use crate::agents::{Agents, Limits, NewRun, store};
 use crate::api::{Action, EventPage, LogFilter, Request, Response, Scope, TupleText, UserInfo};
 use crate::auth::{Auth, users};
@@ -240,14 +240,14 @@ impl Services {
             Request::ReadLog { filter, after, wait_ms } => {
                 self.read_log(caller, filter, (*after, Duration::from_millis(*wait_ms)), mounts).map(Response::Events)
             }
-            Request::Hooks { ask } => self.answer_hooks(caller, ask, mounts).map(Box::new).map(Response::Hooks),
-            Request::Jobs { ask } => self.answer_jobs(caller, ask, mounts).map(Box::new).map(Response::Jobs),
+            Request::Hooks { ask } => hooks::answer(self, caller, ask, mounts).map(Box::new).map(Response::Hooks),
+            Request::Jobs { ask } => jobs::answer(self, caller, ask, mounts).map(Box::new).map(Response::Jobs),
             Request::Triggers { ask } => {
-                self.answer_triggers(caller, ask, mounts).map(Box::new).map(Response::Triggers)
+                triggers::answer(self, caller, ask, mounts).map(Box::new).map(Response::Triggers)
             }
-            Request::Context { ask } => self.answer_context(caller, ask, mounts).map(Box::new).map(Response::Context),
-            Request::Search { ask } => self.answer_search(caller, ask, mounts).map(Box::new).map(Response::Search),
-            Request::Skills { ask } => self.answer_skills(caller, ask, mounts).map(Box::new).map(Response::Skills),
+            Request::Context { ask } => context::answer(self, caller, ask, mounts).map(Box::new).map(Response::Context),
+            Request::Search { ask } => search::answer(self, caller, ask, mounts).map(Box::new).map(Response::Search),
+            Request::Skills { ask } => skills::answer(self, caller, ask, mounts).map(Box::new).map(Response::Skills),
             Request::LogEnd => Ok(Response::Events(EventPage { next: self.log.end()?, ..EventPage::default() })),
             Request::VerifyLog => self.log.verify().map(Response::Verified),
             Request::ConfigureLog { retention_sec, spool_events } => {

@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use super::Services;
 use crate::api::jobs::{JobRequest, JobResponse, JobSpec};
-use crate::api::{Action, Blob, Bundle, HostUser};
+use crate::api::{Action, Blob, Bundle};
 use crate::context::ContextResolver;
 use crate::error::{Result, invalid};
 use crate::host::MountMap;
-use crate::namespaces::View;
 use crate::principal::Caller;
 use crate::scheduler::{Definition, NewJob};
 use crate::tasks::{Identity, Program};
@@ -17,88 +16,80 @@ use crate::tasks::{Identity, Program};
 const MAX_RETRIES: u64 = 100;
 const MAX_TIMEOUT_SEC: u64 = 30 * 24 * 3600;
 
-impl Services {
-    pub(super) fn answer_jobs(&self, caller: &Caller, request: &JobRequest, mounts: &MountMap) -> Result<JobResponse> {
-        let own = (!caller.is_admin()).then(|| Identity::of(&mut self.db.read()?, &caller.identity()?)).transpose()?;
-        let (scheduler, owner) = (&self.scheduler, own.as_ref());
-        let submitted = |(id, is_new)| JobResponse::Submitted { id, is_new };
-        let job = |job| JobResponse::Job(Box::new(job));
-        match request {
-            JobRequest::Submit { spec, key } => {
-                let dir = spec.rights.dir.as_ref().map(|dir| mounts.to_volume(&dir.0)).transpose()?;
-                let (definition, files) = self.job_definition(caller, spec, (dir.as_deref(), &[]), mounts)?;
-                scheduler.submit(&NewJob { key: key.clone(), ..NewJob::of(definition) }, &files).map(submitted)
-            }
-            JobRequest::List { state, before, limit } => {
-                scheduler.list(owner, (*state, *before), *limit).map(JobResponse::Jobs)
-            }
-            JobRequest::Show { id, wait_ms } => scheduler.show(*id, owner, Duration::from_millis(*wait_ms)).map(job),
-            JobRequest::Output { id, attempt, offset } => {
-                let job = scheduler.show(*id, owner, Duration::ZERO)?;
-                let found = job.attempts.iter().rfind(|found| attempt.is_none_or(|number| found.number == number));
-                let Some(found) = found else {
-                    return match attempt {
-                        Some(number) => Err(invalid!("job {id} has no attempt {number}")),
-                        None => Ok(JobResponse::Output {
-                            attempt: 0,
-                            offset: 0,
-                            bytes: Blob::default(),
-                            is_complete: job.state.has_ended(),
-                        }),
-                    };
+pub(super) fn answer(
+    services: &Services,
+    caller: &Caller,
+    request: &JobRequest,
+    mounts: &MountMap,
+) -> Result<JobResponse> {
+    let own = (!caller.is_admin()).then(|| Identity::of(&mut services.db.read()?, &caller.identity()?)).transpose()?;
+    let (scheduler, owner) = (&services.scheduler, own.as_ref());
+    let submitted = |(id, is_new)| JobResponse::Submitted { id, is_new };
+    let job = |job| JobResponse::Job(Box::new(job));
+    match request {
+        JobRequest::Submit { spec, key } => {
+            let dir = spec.rights.dir.as_ref().map(|dir| mounts.to_volume(&dir.0)).transpose()?;
+            let (definition, files) = job_definition(services, caller, spec, (dir.as_deref(), &[]), mounts)?;
+            scheduler.submit(&NewJob { key: key.clone(), ..NewJob::of(definition) }, &files).map(submitted)
+        }
+        JobRequest::List { state, before, limit } => {
+            scheduler.list(owner, (*state, *before), *limit).map(JobResponse::Jobs)
+        }
+        JobRequest::Show { id, wait_ms } => scheduler.show(*id, owner, Duration::from_millis(*wait_ms)).map(job),
+        JobRequest::Output { id, attempt, offset } => {
+            let job = scheduler.show(*id, owner, Duration::ZERO)?;
+            let found = job.attempts.iter().rfind(|found| attempt.is_none_or(|number| found.number == number));
+            let Some(found) = found else {
+                return match attempt {
+                    Some(number) => Err(invalid!("job {id} has no attempt {number}")),
+                    None => Ok(JobResponse::Output {
+                        attempt: 0,
+                        offset: 0,
+                        bytes: Blob::default(),
+                        is_complete: job.state.has_ended(),
+                    }),
                 };
-                let (offset, bytes) = scheduler.output((*id, found.number), *offset)?;
-                Ok(JobResponse::Output {
-                    attempt: found.number,
-                    offset,
-                    bytes: Blob(bytes),
-                    is_complete: found.outcome.is_some(),
-                })
-            }
-            JobRequest::Cancel { id } => scheduler.cancel(*id, owner).map(job),
-            JobRequest::Retry { id } => scheduler.retry(*id, owner).map(job),
-            JobRequest::Rerun { id, same_context } => scheduler.rerun(*id, owner, *same_context).map(submitted),
-            JobRequest::Configure { change } => scheduler.configure(change).map(JobResponse::Settings),
-            JobRequest::Take { worker, wait_ms } => {
-                scheduler.take(worker, Duration::from_millis(*wait_ms)).map(JobResponse::Taken)
-            }
-            JobRequest::Prepare { ticket } => Ok(scheduler.prepared(ticket)),
-            JobRequest::Report { ticket, output, exit } => {
-                Ok(JobResponse::MayContinue(scheduler.report(ticket, &output.0, exit.clone())))
-            }
+            };
+            let (offset, bytes) = scheduler.output((*id, found.number), *offset)?;
+            Ok(JobResponse::Output {
+                attempt: found.number,
+                offset,
+                bytes: Blob(bytes),
+                is_complete: found.outcome.is_some(),
+            })
+        }
+        JobRequest::Cancel { id } => scheduler.cancel(*id, owner).map(job),
+        JobRequest::Retry { id } => scheduler.retry(*id, owner).map(job),
+        JobRequest::Rerun { id, same_context } => scheduler.rerun(*id, owner, *same_context).map(submitted),
+        JobRequest::Configure { change } => scheduler.configure(change).map(JobResponse::Settings),
+        JobRequest::Take { worker, wait_ms } => {
+            scheduler.take(worker, Duration::from_millis(*wait_ms)).map(JobResponse::Taken)
+        }
+        JobRequest::Prepare { ticket } => Ok(scheduler.prepared(ticket)),
+        JobRequest::Report { ticket, output, exit } => {
+            Ok(JobResponse::MayContinue(scheduler.report(ticket, &output.0, exit.clone())))
         }
     }
+}
 
-    /// Checks a job, and returns it with the bundles to store for it. Without other rights it may change `default_dir`,
-    /// a path from the volume's root. `variables` are those that its manifest can use.
-    pub(super) fn job_definition(
-        &self,
-        caller: &Caller,
-        spec: &JobSpec,
-        (default_dir, variables): (Option<&Path>, &[&str]),
-        mounts: &MountMap,
-    ) -> Result<(Definition, Vec<Bundle>)> {
-        let JobSpec { priority, timeout_sec, retries, backoff_sec, .. } = *spec;
-        if retries > MAX_RETRIES || !(1..=MAX_TIMEOUT_SEC).contains(&timeout_sec) || backoff_sec > MAX_TIMEOUT_SEC {
-            return Err(invalid!(
-                "a job has at most {MAX_RETRIES} retries, and a timeout and a backoff of at most 30d"
-            ));
-        }
-        let (program, script) = Program::new(&spec.command)?;
-        let pinned = spec.context.as_ref().map(|source| self.contexts.pin(source, variables, mounts)).transpose()?;
-        let rights = self.confinement(caller, &spec.rights, default_dir.map(|dir| (Action::Write, dir)), mounts)?;
-        let manifest = pinned.as_ref().map(Bundle::digest).transpose()?;
-        let files = program.script.is_some().then_some(script).into_iter().chain(pinned).collect();
-        Ok((Definition { program, rights, manifest, priority, timeout_sec, retries, backoff_sec }, files))
+/// Checks a job, and returns it with the bundles to store for it. Without other rights it may change `default_dir`,
+/// a path from the volume's root. `variables` are those that its manifest can use.
+pub(super) fn job_definition(
+    services: &Services,
+    caller: &Caller,
+    spec: &JobSpec,
+    (default_dir, variables): (Option<&Path>, &[&str]),
+    mounts: &MountMap,
+) -> Result<(Definition, Vec<Bundle>)> {
+    let JobSpec { priority, timeout_sec, retries, backoff_sec, .. } = *spec;
+    if retries > MAX_RETRIES || !(1..=MAX_TIMEOUT_SEC).contains(&timeout_sec) || backoff_sec > MAX_TIMEOUT_SEC {
+        return Err(invalid!("a job has at most {MAX_RETRIES} retries, and a timeout and a backoff of at most 30d"));
     }
-
-    /// Returns the principal and the Unix user of the command that a worker's ticket stands for, while that may run.
-    pub fn ticket_holder(&self, ticket: &str) -> Result<(String, HostUser)> {
-        self.scheduler.ticket_holder(ticket)
-    }
-
-    /// Opens the view of that command, which closes when its attempt ends.
-    pub fn open_ticket_view(&self, ticket: &str) -> Result<View> {
-        self.scheduler.open_view(ticket)
-    }
+    let (program, script) = Program::new(&spec.command)?;
+    let pinned = spec.context.as_ref().map(|source| services.contexts.pin(source, variables, mounts)).transpose()?;
+    let rights =
+        super::tasks::confinement(services, caller, &spec.rights, default_dir.map(|dir| (Action::Write, dir)), mounts)?;
+    let manifest = pinned.as_ref().map(Bundle::digest).transpose()?;
+    let files = program.script.is_some().then_some(script).into_iter().chain(pinned).collect();
+    Ok((Definition { program, rights, manifest, priority, timeout_sec, retries, backoff_sec }, files))
 }

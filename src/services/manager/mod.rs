@@ -4,6 +4,7 @@ mod access;
 mod clients;
 mod context;
 mod dispatch;
+mod front_end;
 mod hooks;
 mod jobs;
 mod search;

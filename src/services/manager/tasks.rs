@@ -1,127 +1,114 @@
 //! Turns the rights that a caller asks for a command into their stored form.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use super::Services;
 use crate::agents::store;
 use crate::api::{Action, RawPath, RightsSpec, Scope};
 use crate::error::{Result, invalid};
-use crate::event_bus::Topic;
 use crate::host::MountMap;
 use crate::principal::{Caller, Principal, checked_name};
-use crate::tasks::{Confinement, Identity, Runner, Task};
+use crate::tasks::{Confinement, Identity, Task};
 
 /// Where a command sees the volume if it was added by a client, whose paths start at the volume's root.
 pub(super) const DEFAULT_MOUNT_POINT: &str = "/mnt/nexus";
 
-impl Services {
-    /// Lets the services start commands, or stops them from starting more.
-    pub fn set_runner(&self, runner: Option<Arc<dyn Runner>>) {
-        self.parts.tasks.set_runner(runner);
-        self.parts.bus.wake(Topic::Jobs);
+/// Checks the rights of a new command. Unless they name paths or a known agent, the command gets `default`: a right
+/// on one directory, given from the volume's root. An unknown agent is registered with the command's scope.
+pub(super) fn confinement(
+    services: &Services,
+    caller: &Caller,
+    spec: &RightsSpec,
+    default: Option<(Action, &Path)>,
+    mounts: &MountMap,
+) -> Result<Confinement> {
+    let agent =
+        spec.agent.as_deref().map(|name| store::named(&mut services.db.read()?, name).map(|found| (name, found)));
+    let (agent, mut given) = (agent.transpose()?, spec.scope.clone());
+    let registered = agent.as_ref().and_then(|(_, found)| found.as_ref());
+    if given.read.is_empty() && given.write.is_empty() && registered.is_none() {
+        let (action, dir) = default.ok_or_else(|| {
+            invalid!("the command has no files: give --write, --read or a registered --agent, or start in the volume")
+        })?;
+        if action == Action::Read { &mut given.read } else { &mut given.write }.push(mounts.show(dir));
     }
-
-    /// Checks the rights of a new command. Unless they name paths or a known agent, the command gets `default`: a right
-    /// on one directory, given from the volume's root. An unknown agent is registered with the command's scope.
-    pub(super) fn confinement(
-        &self,
-        caller: &Caller,
-        spec: &RightsSpec,
-        default: Option<(Action, &Path)>,
-        mounts: &MountMap,
-    ) -> Result<Confinement> {
-        let agent =
-            spec.agent.as_deref().map(|name| store::named(&mut self.db.read()?, name).map(|found| (name, found)));
-        let (agent, mut given) = (agent.transpose()?, spec.scope.clone());
-        let registered = agent.as_ref().and_then(|(_, found)| found.as_ref());
-        if given.read.is_empty() && given.write.is_empty() && registered.is_none() {
-            let (action, dir) = default.ok_or_else(|| {
-                invalid!(
-                    "the command has no files: give --write, --read or a registered --agent, or start in the volume"
-                )
-            })?;
-            if action == Action::Read { &mut given.read } else { &mut given.write }.push(mounts.show(dir));
-        }
-        let adder = caller.identity()?;
-        let limits = self.limits(caller, &adder, &given, mounts)?;
-        let runs_as = match &agent {
-            None => adder.clone(),
-            Some((name, Some(_))) => self.represented(caller, &format!("agent:{name}"))?,
-            Some((name, None)) => {
-                self.agents.branch_dir(&limits)?;
-                if self.host.has_snapshots(&format!("agent:{}:", checked_name("agent", name)?))? {
-                    return Err(invalid!("an agent {name:?} still has snapshots: choose another name"));
-                }
-                // Another request may have registered it meanwhile.
-                let added = self.agents.add(name, &adder, &limits, None);
-                self.represented(caller, &format!("agent:{name}")).map_err(|error| added.err().unwrap_or(error))?
+    let adder = caller.identity()?;
+    let limits = services.limits(caller, &adder, &given, mounts)?;
+    let runs_as = match &agent {
+        None => adder.clone(),
+        Some((name, Some(_))) => services.represented(caller, &format!("agent:{name}"))?,
+        Some((name, None)) => {
+            services.agents.branch_dir(&limits)?;
+            if services.host.has_snapshots(&format!("agent:{}:", checked_name("agent", name)?))? {
+                return Err(invalid!("an agent {name:?} still has snapshots: choose another name"));
             }
-        };
+            // Another request may have registered it meanwhile.
+            let added = services.agents.add(name, &adder, &limits, None);
+            services.represented(caller, &format!("agent:{name}")).map_err(|error| added.err().unwrap_or(error))?
+        }
+    };
 
-        let rooted = |paths: &[RawPath]| {
-            paths.iter().map(|path| mounts.to_volume(&path.0).map(RawPath)).collect::<Result<Vec<_>>>()
-        };
-        let pattern = |text: &String| match text.starts_with('/') {
-            true => mounts.to_volume(Path::new(text)).map(|path| path.display().to_string()),
-            false => Ok(text.clone()),
-        };
-        let scope = Scope {
-            read: rooted(&given.read)?,
-            write: rooted(&given.write)?,
-            hide: given.hide.iter().map(pattern).collect::<Result<_>>()?,
-            read_only: given.read_only.iter().map(pattern).collect::<Result<_>>()?,
-        };
-        let (root, mut sql) = (RawPath("/".into()), self.db.read()?);
-        let mut rights = Confinement {
-            added_by: Identity::of(&mut sql, &adder)?,
-            runs_as: Identity::of(&mut sql, &runs_as)?,
-            scope,
-            dir: root.clone(),
-            zone: self.tree.key(self.tree.root())?.zone,
-            zone_path: root.clone(),
-            mount_point: RawPath(DEFAULT_MOUNT_POINT.into()),
-            subdir: root,
-        };
-        let task = self.parts.tasks.task(&rights)?;
-        let home = self.parts.tasks.writable_dir(&rights, &task)?.map(|dir| self.tree.path(dir)).transpose()?;
-        let first = || self.first_path(&rights.scope, &runs_as).or(default.map(|(_, dir)| dir.to_owned()));
-        let home = home.or_else(first).unwrap_or_else(|| "/".into());
-        let own = self.namespaces.task_viewpoint(&Task::new(rights.runs_as.clone()))?;
-        if let Some(path) =
-            rights.scope.read.iter().chain(&rights.scope.write).find(|path| own.resolve(&path.0, mounts).is_err())
-        {
-            let path = mounts.text(&path.0);
-            return Err(invalid!(
-                "{runs_as} cannot see {path}, and flags only narrow its scope: see `nexus-fuse agent show`"
-            ));
-        }
-        // A working directory that the command cannot see is no error: it starts in its own files then.
-        let viewpoint = self.namespaces.task_viewpoint(&task)?;
-        let dir = spec.dir.as_ref().and_then(|dir| mounts.to_volume(&dir.0).ok());
-        rights.dir.0 = dir.filter(|dir| viewpoint.resolve(dir, mounts).is_ok()).unwrap_or_else(|| home.clone());
-        let sites = Vec::from_iter(self.tree.zone_sites()?.into_values());
-        let site_of = |path: &Path| {
-            sites.iter().filter(|site| path.starts_with(&site.path)).max_by_key(|site| site.path.as_os_str().len())
-        };
-        // On another node, a path outside the zone would name other files.
-        let mut paths = rights.scope.read.iter().chain(&rights.scope.write);
-        if let Some(site) = site_of(&home).filter(|site| paths.all(|path| path.0.starts_with(&site.path))) {
-            (rights.zone, rights.zone_path.0) = (site.id, site.path.clone());
-        }
-        if let Some((point, dir)) = mounts.mount_of(&home).filter(|(point, _)| point != Path::new("/")) {
-            (rights.mount_point.0, rights.subdir.0) = (point.clone(), dir.clone());
-        }
-        Ok(rights)
+    let rooted =
+        |paths: &[RawPath]| paths.iter().map(|path| mounts.to_volume(&path.0).map(RawPath)).collect::<Result<Vec<_>>>();
+    let pattern = |text: &String| match text.starts_with('/') {
+        true => mounts.to_volume(Path::new(text)).map(|path| path.display().to_string()),
+        false => Ok(text.clone()),
+    };
+    let scope = Scope {
+        read: rooted(&given.read)?,
+        write: rooted(&given.write)?,
+        hide: given.hide.iter().map(pattern).collect::<Result<_>>()?,
+        read_only: given.read_only.iter().map(pattern).collect::<Result<_>>()?,
+    };
+    let (root, mut sql) = (RawPath("/".into()), services.db.read()?);
+    let mut rights = Confinement {
+        added_by: Identity::of(&mut sql, &adder)?,
+        runs_as: Identity::of(&mut sql, &runs_as)?,
+        scope,
+        dir: root.clone(),
+        zone: services.tree.key(services.tree.root())?.zone,
+        zone_path: root.clone(),
+        mount_point: RawPath(DEFAULT_MOUNT_POINT.into()),
+        subdir: root,
+    };
+    let task = services.parts.tasks.task(&rights)?;
+    let home = services.parts.tasks.writable_dir(&rights, &task)?.map(|dir| services.tree.path(dir)).transpose()?;
+    let first = || first_path(services, &rights.scope, &runs_as).or(default.map(|(_, dir)| dir.to_owned()));
+    let home = home.or_else(first).unwrap_or_else(|| "/".into());
+    let own = services.namespaces.task_viewpoint(&Task::new(rights.runs_as.clone()))?;
+    if let Some(path) =
+        rights.scope.read.iter().chain(&rights.scope.write).find(|path| own.resolve(&path.0, mounts).is_err())
+    {
+        let path = mounts.text(&path.0);
+        return Err(invalid!(
+            "{runs_as} cannot see {path}, and flags only narrow its scope: see `nexus-fuse agent show`"
+        ));
     }
+    // A working directory that the command cannot see is no error: it starts in its own files then.
+    let viewpoint = services.namespaces.task_viewpoint(&task)?;
+    let dir = spec.dir.as_ref().and_then(|dir| mounts.to_volume(&dir.0).ok());
+    rights.dir.0 = dir.filter(|dir| viewpoint.resolve(dir, mounts).is_ok()).unwrap_or_else(|| home.clone());
+    let sites = Vec::from_iter(services.tree.zone_sites()?.into_values());
+    let site_of = |path: &Path| {
+        sites.iter().filter(|site| path.starts_with(&site.path)).max_by_key(|site| site.path.as_os_str().len())
+    };
+    // On another node, a path outside the zone would name other files.
+    let mut paths = rights.scope.read.iter().chain(&rights.scope.write);
+    if let Some(site) = site_of(&home).filter(|site| paths.all(|path| path.0.starts_with(&site.path))) {
+        (rights.zone, rights.zone_path.0) = (site.id, site.path.clone());
+    }
+    if let Some((point, dir)) = mounts.mount_of(&home).filter(|(point, _)| point != Path::new("/")) {
+        (rights.mount_point.0, rights.subdir.0) = (point.clone(), dir.clone());
+    }
+    Ok(rights)
+}
 
-    /// The first readable path of a scope, or else of the agent's own.
-    fn first_path(&self, scope: &Scope, runs_as: &Principal) -> Option<PathBuf> {
-        scope.read.first().map(|path| path.0.clone()).or_else(|| {
-            let Principal::Agent(name) = runs_as else { return None };
-            let agent = store::require(&mut self.db.read().ok()?, name).ok()?;
-            let anchor = agent.limits().next()?.anchors.first()?;
-            self.tree.path(self.tree.candidates(&anchor.dir).pop()?).ok()
-        })
-    }
+/// The first readable path of a scope, or else of the agent's own.
+fn first_path(services: &Services, scope: &Scope, runs_as: &Principal) -> Option<PathBuf> {
+    scope.read.first().map(|path| path.0.clone()).or_else(|| {
+        let Principal::Agent(name) = runs_as else { return None };
+        let agent = store::require(&mut services.db.read().ok()?, name).ok()?;
+        let anchor = agent.limits().next()?.anchors.first()?;
+        services.tree.path(services.tree.candidates(&anchor.dir).pop()?).ok()
+    })
 }

@@ -12,62 +12,61 @@ use crate::scheduler::Definition;
 use crate::tasks::Identity;
 use crate::triggers::{CRON_VARIABLES, FILE_VARIABLES, Schedule, Source, TriggerRegistry};
 
-impl Services {
-    pub(super) fn answer_triggers(
-        &self,
-        caller: &Caller,
-        request: &TriggerRequest,
-        mounts: &MountMap,
-    ) -> Result<TriggerResponse> {
-        let own = (!caller.is_admin()).then(|| Identity::of(&mut self.db.read()?, &caller.identity()?)).transpose()?;
-        let (triggers, owner): (&dyn TriggerRegistry, _) = (&*self.scheduler.triggers, own.as_ref());
-        match request {
-            TriggerRequest::Add { name, when, spec } => {
-                // First, because checking the job can register its agent.
-                triggers.check_room(checked_name("trigger", name)?, owner)?;
-                let (source, (definition, files)) = self.trigger_parts(caller, when, spec, mounts)?;
-                let added = triggers.add(checked_name("trigger", name)?, owner, (source, definition, &files), mounts);
-                added.map(Box::new).map(TriggerResponse::Trigger)
-            }
-            TriggerRequest::List => triggers.list(owner, mounts).map(TriggerResponse::Triggers),
-            TriggerRequest::Remove { name } => {
-                triggers.remove(checked_name("trigger", name)?, owner).map(|()| TriggerResponse::Done)
-            }
+pub(super) fn answer(
+    services: &Services,
+    caller: &Caller,
+    request: &TriggerRequest,
+    mounts: &MountMap,
+) -> Result<TriggerResponse> {
+    let own = (!caller.is_admin()).then(|| Identity::of(&mut services.db.read()?, &caller.identity()?)).transpose()?;
+    let (triggers, owner): (&dyn TriggerRegistry, _) = (&*services.scheduler.triggers, own.as_ref());
+    match request {
+        TriggerRequest::Add { name, when, spec } => {
+            // First, because checking the job can register its agent.
+            triggers.check_room(checked_name("trigger", name)?, owner)?;
+            let (source, (definition, files)) = trigger_parts(services, caller, when, spec, mounts)?;
+            let added = triggers.add(checked_name("trigger", name)?, owner, (source, definition, &files), mounts);
+            added.map(Box::new).map(TriggerResponse::Trigger)
+        }
+        TriggerRequest::List => triggers.list(owner, mounts).map(TriggerResponse::Triggers),
+        TriggerRequest::Remove { name } => {
+            triggers.remove(checked_name("trigger", name)?, owner).map(|()| TriggerResponse::Done)
         }
     }
+}
 
-    /// Checks what a trigger waits for, and its job.
-    fn trigger_parts(
-        &self,
-        caller: &Caller,
-        when: &When,
-        spec: &JobSpec,
-        mounts: &MountMap,
-    ) -> Result<(Source, (Definition, Vec<Bundle>))> {
-        let (mut on, path) = match when {
-            When::Files { on, .. } if on.is_empty() => return Err(invalid!("a trigger needs at least one event")),
-            When::Files { on, path } => (on.clone(), path),
-            When::Cron(cron) => {
-                let source = Source::Cron(Schedule::checked(cron)?);
-                let dir = spec.rights.dir.as_ref().map(|dir| mounts.to_volume(&dir.0)).transpose()?;
-                return Ok((source, self.job_definition(caller, spec, (dir.as_deref(), &CRON_VARIABLES), mounts)?));
-            }
-        };
-        on.sort();
-        on.dedup();
-        let pattern = PathPattern::new(path, &self.tree, mounts)?;
-        let base = pattern.matcher(&self.tree)?.ok_or(nexus_kernel::Error::Stale)?.base;
-        let adder = if caller.is_admin() { Principal::Owner } else { caller.identity()? };
-        let found = self.namespaces.viewpoint(&adder)?.resolve(&base, mounts).ok();
-        let dir = base.parent().filter(|_| found.as_ref().is_some_and(|found| !found.inode.is_dir())).unwrap_or(&base);
-        let job = self.job_definition(caller, spec, (Some(dir), &FILE_VARIABLES), mounts)?;
-        let viewpoint = self.namespaces.task_viewpoint(&self.parts.tasks.task(&job.0.rights)?)?;
-        if found.is_some() && viewpoint.resolve(&base, mounts).is_err() {
-            let base = mounts.text(&base);
-            return Err(invalid!(
-                "the trigger would never fire, because its job may not read {base}: give it that right"
+/// Checks what a trigger waits for, and its job.
+fn trigger_parts(
+    services: &Services,
+    caller: &Caller,
+    when: &When,
+    spec: &JobSpec,
+    mounts: &MountMap,
+) -> Result<(Source, (Definition, Vec<Bundle>))> {
+    let (mut on, path) = match when {
+        When::Files { on, .. } if on.is_empty() => return Err(invalid!("a trigger needs at least one event")),
+        When::Files { on, path } => (on.clone(), path),
+        When::Cron(cron) => {
+            let source = Source::Cron(Schedule::checked(cron)?);
+            let dir = spec.rights.dir.as_ref().map(|dir| mounts.to_volume(&dir.0)).transpose()?;
+            return Ok((
+                source,
+                super::jobs::job_definition(services, caller, spec, (dir.as_deref(), &CRON_VARIABLES), mounts)?,
             ));
         }
-        Ok((Source::Files { on, pattern }, job))
+    };
+    on.sort();
+    on.dedup();
+    let pattern = PathPattern::new(path, &services.tree, mounts)?;
+    let base = pattern.matcher(&services.tree)?.ok_or(nexus_kernel::Error::Stale)?.base;
+    let adder = if caller.is_admin() { Principal::Owner } else { caller.identity()? };
+    let found = services.namespaces.viewpoint(&adder)?.resolve(&base, mounts).ok();
+    let dir = base.parent().filter(|_| found.as_ref().is_some_and(|found| !found.inode.is_dir())).unwrap_or(&base);
+    let job = super::jobs::job_definition(services, caller, spec, (Some(dir), &FILE_VARIABLES), mounts)?;
+    let viewpoint = services.namespaces.task_viewpoint(&services.parts.tasks.task(&job.0.rights)?)?;
+    if found.is_some() && viewpoint.resolve(&base, mounts).is_err() {
+        let base = mounts.text(&base);
+        return Err(invalid!("the trigger would never fire, because its job may not read {base}: give it that right"));
     }
+    Ok((Source::Files { on, pattern }, job))
 }
