@@ -105,8 +105,8 @@ pub const BARS: &[Bar] = &[
     row("this node, longest from the return:", &[Millis(0.0)]),
     row("other node, longest from the return: PostgreSQL", &[Millis(1000.0)]),
     row("other node, longest from the return: PostgreSQL and a cache", &[Millis(100.0)]),
-    row("untar with 100 hooks", &[Local(1.05)]),
-    row("untar with a rule", &[Local(1.2)]),
+    row("guards: untar with 100 hooks", &[Local(1.05)]),
+    row("guards: untar with a rule", &[Local(1.2)]),
     row("from close until the job starts", &[Millis(200.0)]),
     // "As fast", with an allowance for noise.
     row("take and run a job", &[Local(1.1)]),

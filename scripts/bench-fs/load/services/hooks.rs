@@ -44,7 +44,7 @@ pub fn measure(bench: &Bench<'_>, outcome: &mut Outcome) -> Result<(), Failure> 
         RULE,
     ])?;
     let views = volumes.iter().map(mount_view).collect::<Result<Vec<_>, _>>()?;
-    let rows = ["untar with 100 hooks that do not match", "untar with a rule that matches"];
+    let rows = ["guards: untar with 100 hooks that do not match", "guards: untar with a rule that matches"];
     let mut report = Report::new(vec![bench.column("no hooks", Role::Local), bench.column("hooks", Role::Nexus)]);
     for run in 0..bench.runs {
         for (index, view) in in_turn(&views, run) {
