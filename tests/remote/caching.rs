@@ -135,6 +135,15 @@ fn a_failed_write_is_reported_by_close_and_once_by_fsync() {
 }
 
 #[test]
+fn a_handle_that_was_not_opened_for_reading_cannot_read() {
+    let hub = Hub::new();
+    let client = hub.client("admin");
+    put(&client, "file", b"content");
+    let (file, handle) = open(&client, "file", OpenFlags::WRITE).unwrap();
+    assert_eq!(client.read(CTX, file, handle, 0, &mut [0; 7]), Err(Error::BadHandle));
+}
+
+#[test]
 fn prefetched_content_is_right_and_is_dropped_when_the_file_changes() {
     let hub = Hub::new();
     let (client, mut random) = (hub.client("admin"), fastrand::Rng::with_seed(1));

@@ -176,6 +176,10 @@ fn rights(lab: &Lab) -> Check {
     let (bob, eve, tim) = (bob?, eve?, tim?);
     let hidden = "test ! -e secret && test ! -e ../secret";
     submit(&volume, "--write . --wait", &format!("{hidden} && touch app/by-bob")).env("NEXUS_TOKEN", &bob).ok()?;
+    volume.root.sh("chmod 4755 app/code")?;
+    let map = "import mmap; file = open('app/code', 'r+b'); mmap.mmap(file.fileno(), 0)[0] = 65";
+    volume.with_token(&bob, "job submit --write . --wait -- /usr/bin/python3 -c").arg(map).ok()?;
+    volume.root.sh("test ! -u app/code && grep -q ^App app/code")?;
     refuses(submit(&volume, "--write secret", "true").env("NEXUS_TOKEN", &bob), "no such file")?;
     refuses(submit(&volume, "--agent fixer", "true").env("NEXUS_TOKEN", &bob), "nor one of your agents")?;
     refuses(submit(&volume, "--agent fixer --read secret", "true"), "flags only narrow")?;
@@ -189,39 +193,39 @@ fn rights(lab: &Lab) -> Check {
     // Neither a run nor another job of the agent fences this job, but a suspension does.
     let script = "exec 3> app/open; echo ready; until test -e signals/$NEXUS_JOB; do sleep 0.05; done; echo late >&3";
     submit(&volume, "--agent fixer", script).ok()?;
-    await_output(&volume, 2, "ready")?;
+    await_output(&volume, 3, "ready")?;
     submit(&volume, "--agent fixer --wait", &format!("{hidden} && test ! -e app/.env && test -e app/code")).ok()?;
     volume.ok("run --agent fixer --read signals -- true")?;
-    volume.root.create(&["signals/2"])?;
-    ends_as(&volume, 2, "succeeded", &["merged"])?;
+    volume.root.create(&["signals/3"])?;
+    ends_as(&volume, 3, "succeeded", &["merged"])?;
     volume.root.has("app/open", "late\n")?;
     submit(&volume, "--agent fixer", "touch app/suspended; echo ready; while test -e app/code; do sleep 0.05; done")
         .ok()?;
-    await_output(&volume, 4, "ready")?;
+    await_output(&volume, 5, "ready")?;
     volume.ok("agent suspend fixer")?;
-    ends_as(&volume, 4, "dead", &["failed"])?;
+    ends_as(&volume, 5, "dead", &["failed"])?;
     volume.root.lists("app", &[".env", "by-bob", "code", "open"])?;
 
     volume.ok("agent resume fixer")?;
-    submit(&volume, "--agent fixer", "touch app/resumed; echo ready; until test -e signals/5; do sleep 0.05; done")
+    submit(&volume, "--agent fixer", "touch app/resumed; echo ready; until test -e signals/6; do sleep 0.05; done")
         .ok()?;
-    await_output(&volume, 5, "ready")?;
+    await_output(&volume, 6, "ready")?;
     let branches = volume.ok("branch ls")?;
     let branch = branches.split_whitespace().find(|word| word.starts_with("nexus-task")).unwrap_or_default();
     volume.refuses(&format!("merge {branch}"), "belongs to a job")?;
     ensure!(!volume.with_token(&bob, "branch ls").ok()?.contains(branch), "bob sees the branch of another's job");
     volume.all(&["agent suspend fixer", "agent resume fixer"])?;
-    volume.root.create(&["signals/5"])?;
-    ends_as(&volume, 5, "dead", &["failed"])?;
+    volume.root.create(&["signals/6"])?;
+    ends_as(&volume, 6, "dead", &["failed"])?;
 
     volume.all(&["job config --concurrency 0", "user add ann --level admin"])?;
     submit(&volume, "--agent fixer", "true").env("NEXUS_TOKEN", volume.token("ann")?).ok()?;
     volume.all(&["user set ann --level operator", "job config --concurrency 4"])?;
-    ends_as(&volume, 6, "dead", &["failed"])?;
-    volume.prints("job show 6", &["not an agent of user:ann"])?;
+    ends_as(&volume, 7, "dead", &["failed"])?;
+    volume.prints("job show 7", &["not an agent of user:ann"])?;
 
     volume.all(&["user rm bob", "user add bob --level operator", "grant bob editor app", "job rerun 1"])?;
-    ends_as(&volume, 7, "dead", &["failed"])?;
-    volume.prints("job show 7", &["user:bob has been removed"])?;
+    ends_as(&volume, 8, "dead", &["failed"])?;
+    volume.prints("job show 8", &["user:bob has been removed"])?;
     volume.finish()
 }

@@ -1,12 +1,14 @@
 //! Who may add guards, and whom they apply to.
 
 use std::fs;
+use std::os::fd::AsRawFd;
 
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::ports;
 use nexus_harness::servers::Postgres;
 use nexus_harness::tool::wait_until;
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 use super::{add_rule, last_denial, vetoed};
@@ -99,6 +101,10 @@ pub fn supervised(lab: &Lab) -> Check {
     vetoed(branch.open("sub/x.key"))?;
     branch.has("free", "app/free")?;
     branch.create(&["new/file"])?;
+    let unopened = rustix::fs::open(volume.root.path("app/sub/x.key"), OFlags::PATH, Mode::empty())?;
+    fs::remove_file(volume.root.path("app/sub/x.key"))?;
+    ensure!(fs::read(format!("/proc/self/fd/{}", unopened.as_raw_fd())).is_err(), "a deleted file was opened unasked");
+    drop(unopened);
     volume.all(&["branch rm try", "share up/zone"])?;
     add_rule(&volume, "zone --on pre-delete --path up/zone/*.key", "true")?;
     vetoed(fs::remove_file(volume.root.path("up/zone/x.key")))?;
@@ -121,6 +127,15 @@ pub fn nodes(lab: &Lab) -> Check {
     add_rule(&one, "shut --on pre-open --path zone/f", &format!("path == '{}'", one.root.path("zone/f").display()))?;
     other.root.await_error("joined/f", Errno::PERM)?;
     other.root.has("joined/free", "zone/free")?;
+    // This one has never loaded a service.
+    let third = start("rw")?;
+    third.command(["join", one.ok("zone invite zone")?.trim()]).arg(third.root.path("zone")).ok()?;
+    add_rule(&one, "frozen --on pre-merge --path zone", "true")?;
+    third.command(["branch", "create", "zone", "try", "--at"]).arg(third.outside("branch")).ok()?;
+    fs::write(third.outside("branch/new"), "")?;
+    third.refuses("merge try", "frozen")?;
+    third.ok("branch rm try")?;
+    third.finish()?;
     postgres.stop()?;
     other.root.await_error("joined/free", Errno::PERM)?;
     postgres.restart()?;
