@@ -15,7 +15,7 @@ use nexus_harness::status;
 use nexus_harness::tool::Tool;
 use serde_json::{Value, json};
 
-const ALL: &str = "agents auth event-bus event-log namespaces rebac usage-log";
+const ALL: &str = "agents auth context event-bus event-log hooks namespaces rebac scheduler search skills usage-log";
 
 pub fn cases(_: &Lab) -> Vec<Case> {
     vec![
