@@ -114,7 +114,7 @@ fn check_loaded(listing: &str, expected: &str) -> Check {
 
 fn serve(lab: &Lab) -> Check {
     let server = Server::with(lab, false, |daemon| daemon.with_variable("NEXUS_DISTRO", "embedded"))?;
-    check_loaded(&server.ok("service ls --json")?, ALL)?;
+    check_loaded(&server.ok("service ls --json")?, "agents auth event-bus event-log namespaces rebac usage-log")?;
     server.finish([])
 }
 
