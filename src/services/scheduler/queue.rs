@@ -18,6 +18,8 @@ use crate::util::{now_ms, random};
 
 const NEXT_ID: &str = "jobs_last_id";
 const MAX_KEY_BYTES: usize = 256;
+/// How far the estimate of the queue's length may lag behind, since a count can overwrite a submission.
+const ESTIMATE_MARGIN: u64 = 1000;
 const MAX_LISTED: u64 = 200;
 const MAX_DETAIL_CHARS: usize = 1024;
 const MAX_WAIT: Duration = Duration::from_secs(5);
@@ -57,10 +59,10 @@ fn owned(sql: &mut Sql<'_>, id: u64, owner: Option<&Identity>) -> Result<Job> {
 }
 
 impl Scheduler {
-    /// Counting is slow, so it is done only when the estimate reaches the limit.
+    /// Counting is slow, so it is done only when the estimate is near the limit.
     fn check_room(&self, sql: &mut Sql<'_>) -> Result<()> {
         let limit = store::settings(sql, &self.parts.host.node())?.max_queued;
-        if self.counts.queued.fetch_add(1, Ordering::Relaxed) >= limit {
+        if self.counts.queued.fetch_add(1, Ordering::Relaxed) + ESTIMATE_MARGIN >= limit {
             let queued = store::count(sql, JobState::Queued)?;
             self.counts.queued.store(queued + u64::from(queued < limit), Ordering::Relaxed);
             if queued >= limit {
