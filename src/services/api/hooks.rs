@@ -239,7 +239,7 @@ pub struct HookEvent {
     pub phase: Phase,
     /// The operation, by its name in the audit log.
     pub op: String,
-    /// Who does it.
+    /// The user or agent that acts.
     pub principal: String,
     /// The file, or the directory of a merge.
     pub path: RawPath,

@@ -78,7 +78,7 @@ pub struct RightsSpec {
 pub enum HostUser {
     /// That of the daemon or worker, for the commands of admins.
     Own,
-    /// The user id of whoever added the command.
+    /// The user id of the command's adder.
     Uid(u32),
     /// One that owns nothing on the machine.
     Nobody,

@@ -61,7 +61,7 @@ pub trait ContextResolver: Send + Sync {
     ) -> Result<Bundle>;
 }
 
-/// Resolves manifests. It stores nothing: whoever asks keeps the result.
+/// Resolves manifests. It stores nothing: the caller keeps the result.
 pub struct Contexts {
     parts: Parts,
     search: Arc<dyn SearchIndex>,

@@ -139,7 +139,7 @@ fn about(pattern: &Pattern, error: Error) -> Error {
     }
 }
 
-/// Returns the live directory of a snapshot that `fits`. Whoever added the manifest must be allowed to `diff` it,
+/// Returns the live directory of a snapshot that `fits`. The manifest's adder must be allowed to `diff` it,
 /// because it can hold files from before anybody's rights.
 fn named(parts: &Parts, rights: &Confinement, name: &str, fits: &dyn Fn(FileId, &Path) -> bool) -> Result<FileId> {
     let (adder, _) = parts.tasks.adder(&rights.added_by)?;

@@ -1,4 +1,4 @@
-//! Checks that whoever added a hook could still add it.
+//! Checks that a hook's adder could still add it.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

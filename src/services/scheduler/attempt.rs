@@ -191,8 +191,8 @@ impl Scheduler {
         Ok((Inputs { context: digest, skills: self.skills.approved(task)? }, context))
     }
 
-    /// Records an attempt's inputs and the zone of its mark, unless it has lost its lease. From now on, whoever takes the
-    /// job away has to revoke the mark first.
+    /// Records an attempt's inputs and the zone of its mark, unless it has lost its lease. From now on, a node that
+    /// takes the job away has to revoke the mark first.
     fn confirm(&self, job: &Job, zone: Option<[u8; 16]>, inputs: &Inputs, context: Option<&Bundle>) -> Result<(), End> {
         let holder = store::holder(job.id);
         let is_ours = self.parts.db.transact(|sql| {

@@ -109,7 +109,7 @@ impl<'a> Lease<'a> {
         lease.transact(&is_free, |_, _| Ok(()))?;
         let result = body(&mut lease);
         let released = lease.commit(|_, current| {
-            // Whoever has asked for a scan since is waiting for the next attempt.
+            // A later request for a scan is waiting for the next attempt.
             let is_news = |error: &&Error| **error != INTERRUPTED && current.scans_wanted == index.scans_wanted;
             *work.of(current) =
                 Progress { lease: None, error: result.as_ref().err().filter(is_news).map(Error::to_string) };

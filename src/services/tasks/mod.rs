@@ -120,7 +120,7 @@ impl Tasks {
         self.runner.read().is_some()
     }
 
-    /// Returns the current level of whoever added something, and the Unix user of its commands.
+    /// Returns the current level of a command's adder, and the Unix user of its commands.
     pub fn adder(&self, added_by: &Identity) -> Result<(Caller, HostUser)> {
         let (principal, mut sql) = (Some(added_by.name.clone()), self.db.read()?);
         match added_by.principal()? {

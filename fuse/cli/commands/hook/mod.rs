@@ -86,7 +86,7 @@ struct TestArgs {
     /// The new path of a rename
     #[arg(long, value_name = "PATH", value_parser = typed_path())]
     target: Option<PathBuf>,
-    /// Who does it [default: you]
+    /// The user or agent that acts [default: you]
     #[arg(long)]
     principal: Option<String>,
     /// The operation, such as mkdir or truncate [default: the phase's most common one]

@@ -1,4 +1,4 @@
-//! Reads a skill's folder, with the rights of whoever runs the command.
+//! Reads a skill's folder, with the rights of the caller.
 
 use std::ffi::OsStr;
 use std::fs::File;

@@ -34,7 +34,7 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
     cases.into_iter().chain(remote::cases()).collect()
 }
 
-/// Runs a bash script as a job that may change `dir`. `nexus` makes a command of whoever submits it.
+/// Runs a bash script as a job that may change `dir`. `nexus` makes a command of the submitting user.
 fn succeeds(nexus: &dyn Fn(&[&str]) -> Tool, dir: &str, script: &str, arguments: &[&str]) -> Check {
     let submit = nexus(&["job", "submit", "--wait", "--json", "--write", dir, "--", "bash", "-euc", script, "bash"]);
     let ended = submit.args(arguments).run()?;
