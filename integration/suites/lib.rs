@@ -16,6 +16,7 @@ mod model;
 mod mounts;
 mod network;
 mod pjdfstest;
+mod production;
 mod programs;
 mod remote;
 mod run;
@@ -68,6 +69,8 @@ pub enum Suite {
     Automation,
     /// Servers and their clients: remote mounts, commands, MCP and distros.
     Remote,
+    /// The dashboard, quotas, and restarts of the daemon.
+    Production,
     /// Directories replicated among several daemons.
     Zones,
     /// A zone with members of the released build and of this one.
@@ -101,6 +104,7 @@ impl Suite {
             Suite::Automation => automation::cases(lab),
             Suite::Services => services::cases(lab),
             Suite::Remote => remote::cases(lab),
+            Suite::Production => production::cases(),
             Suite::Zones => zones::cases(),
             Suite::Upgrade => zones::released::cases(),
             Suite::History => history::cases(lab),

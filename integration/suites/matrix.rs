@@ -95,6 +95,7 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Services, &[(Plain, ALL), (Servers, 0)]),
     (Suite::Automation, &[(Plain, ALL), (Servers, 0)]),
     (Suite::Remote, &[(Plain, ALL)]),
+    (Suite::Production, &[(Plain, ALL)]),
     (Suite::Programs, &[(Plain, ALL)]),
     (Suite::Limits, &[(Plain, ALL)]),
 ];
