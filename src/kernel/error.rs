@@ -31,7 +31,7 @@ pub enum Error {
     Busy,
     /// The directory is the mount point of a zone that this node has not joined.
     Remote,
-    /// The source and target are in different zones.
+    /// The source and target are in different zones, or a directory is too large to move across a quota's boundary.
     CrossZone,
     /// The extended attribute does not exist.
     NoAttribute,
@@ -47,7 +47,7 @@ pub enum Error {
     ReadOnly,
     /// The underlying disk is full, or the volume has reached its own limit.
     NoSpace,
-    /// The user's quota on the underlying disk is exhausted.
+    /// A quota is exhausted: that of a directory, branch or run, or the user's on the underlying disk.
     QuotaExceeded,
     /// There is no data at or after this offset.
     NoSuchOffset,

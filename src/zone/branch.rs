@@ -12,7 +12,7 @@ use bytes::Bytes;
 use nexus_kernel::command::{BranchWrite, HistoryOp, SmallBytes};
 use nexus_kernel::fs::SnapshotZone;
 use nexus_kernel::machine::{self, Applied};
-use nexus_kernel::model::history_keys::{self, HEAD};
+use nexus_kernel::model::history_keys::{self, HEAD, QUOTA};
 use nexus_kernel::model::{
     self, Branch, BranchParent, BranchRole, Dentry, Extent, Inode, InodeFlags, Usage, ZoneInfo, keys, name_hash,
 };
@@ -117,6 +117,7 @@ impl BranchZone {
             Table::Dentry => keys::parse_pair(key).ok()?,
             Table::Sys if key == [HEAD] => (0, 0),
             Table::Sys if key == Usage::KEY.as_bytes() => (1, 0),
+            Table::Sys if key == [QUOTA] => (2, 0),
             _ => return None,
         };
         Some((self.id, table, high, low))

@@ -3,4 +3,5 @@
 pub(crate) mod check;
 pub(crate) mod history;
 mod holders;
+mod quotas;
 pub(crate) mod repair;

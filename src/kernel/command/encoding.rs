@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 /// A command is encoded with the oldest version that has it, so that older builds can keep reading for as long as
 /// possible. Some versions add no commands and only signal capabilities: 8 witnesses, 9 read leases and 10 write
 /// delegations. Version 13 also stands for a zone's mode and its mapping of owners.
-pub const COMMAND_VERSION: u8 = 13;
+pub const COMMAND_VERSION: u8 = 14;
 /// The environment variable with which tests pin a process to an older version. It works only in builds with debug
 /// assertions.
 const VERSION_VARIABLE: &str = "NEXUS_COMMAND_VERSION";
@@ -52,6 +52,7 @@ impl Command {
             Command::WriteMany { .. } => 7,
             Command::SetProtection { .. } => crate::machine::PROTECTION_VERSION,
             Command::History(op) if matches!(**op, super::HistoryOp::PatchWithRecords { .. }) => 13,
+            Command::History(op) if matches!(**op, super::HistoryOp::Quota(_)) => super::QUOTA_VERSION,
             Command::History(_) | Command::Authored { .. } | Command::Journal(_) => super::HISTORY_VERSION,
             _ => 1,
         }

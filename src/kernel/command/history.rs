@@ -1,9 +1,9 @@
-//! [`HistoryOp`]: the commands of snapshots, branches and merges. All but one are of version 12.
+//! [`HistoryOp`]: the commands of snapshots, branches and merges. They are of version 12 unless noted.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::SmallBytes;
+use super::{QuotaOp, SmallBytes};
 use crate::ids::{BranchId, Ino, SnapshotId, StoreId};
 use crate::model::{Attempt, BlobSlice, Branch, Extent, Hold, Inode, Schedule, SnapshotKind};
 use crate::ports::clock::Timestamp;
@@ -47,8 +47,11 @@ pub enum HistoryOp {
     SetAttempt(Attempt),
     /// Deletes the marks of jobs.
     ForgetJobs { jobs: Vec<u64> },
-    /// Applies a patch and changes `sys` records, all or nothing. Since version 13.
+    /// Applies a patch and changes `sys` records, all or nothing. It carries offline work, which no quota refuses. Since
+    /// version 13.
     PatchWithRecords { patch: Patch, records: Vec<RecordChange> },
+    /// Changes quotas, which share the name index and the volume format with snapshots. Since version 14.
+    Quota(QuotaOp),
 }
 
 /// A compare-and-swap of a `sys` record.
@@ -193,7 +196,11 @@ impl HistoryOp {
 
     /// Returns whether the command depends on the current state of every file.
     pub fn reads_files(&self) -> bool {
-        self.changes_files() || matches!(self, HistoryOp::CreateSnapshot(_))
+        self.changes_files()
+            || matches!(
+                self,
+                HistoryOp::CreateSnapshot(_) | HistoryOp::Quota(QuotaOp::Set { .. } | QuotaOp::Remove { .. })
+            )
     }
 
     pub(super) fn frees_space(&self) -> bool {
@@ -202,6 +209,7 @@ impl HistoryOp {
             | HistoryOp::Prune { .. }
             | HistoryOp::SweepBranch { .. }
             | HistoryOp::ForgetJobs { .. }
+            | HistoryOp::Quota(QuotaOp::Remove { .. })
             | HistoryOp::DiscardStaged { .. } => true,
             HistoryOp::SetHold { held, .. } => !held,
             HistoryOp::SetSchedule { schedule, .. } => schedule.is_none(),

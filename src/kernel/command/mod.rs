@@ -5,6 +5,7 @@
 mod encoding;
 mod history;
 mod journal;
+mod quota;
 mod read_set;
 #[cfg(test)]
 mod tests;
@@ -27,6 +28,7 @@ pub use history::{
     BranchWrite, HISTORY_VERSION, HistoryOp, NewSnapshot, Patch, PatchInode, PatchName, Piece, RecordChange, StagingId,
 };
 pub use journal::JournalOp;
+pub use quota::{QUOTA_VERSION, QuotaOp};
 pub use read_set::ReadSet;
 
 /// The bytes of a file name or attribute name.

@@ -15,6 +15,7 @@ mod ops;
 mod options;
 mod prefetch;
 mod privileges;
+mod quota;
 mod reaper;
 mod snapshots;
 #[cfg(test)]

@@ -106,6 +106,14 @@ pub struct FsStats {
     pub free_inodes: u64,
 }
 
+impl FsStats {
+    /// Shows a quota in place of the disk. No more is available than before.
+    pub fn limited_to(self, limit_bytes: u64, used_bytes: u64) -> FsStats {
+        let free_bytes = limit_bytes.saturating_sub(used_bytes);
+        FsStats { total_bytes: limit_bytes, free_bytes, available_bytes: self.available_bytes.min(free_bytes), ..self }
+    }
+}
+
 /// The flags of `setxattr(2)`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct XattrFlags {

@@ -11,6 +11,7 @@ mod locks;
 mod mounts;
 mod namespace;
 mod protection;
+mod quota;
 mod slots;
 #[cfg(test)]
 mod tests;
@@ -49,8 +50,19 @@ pub struct Applied {
 
 /// Applies `command` to `state`. An error means that the command changes nothing.
 pub fn apply(state: &dyn MetaRead, command: &Command) -> Result<Applied> {
+    run(Txn::new(state)?, command)
+}
+
+/// Applies a command whose success has already been reported under a write delegation. It counts towards quotas, but
+/// they do not refuse it.
+pub fn apply_acknowledged(state: &dyn MetaRead, command: &Command) -> Result<Applied> {
     let mut txn = Txn::new(state)?;
+    txn.enforces_quotas = false;
+    run(txn, command)
+}
+
+fn run(mut txn: Txn<'_>, command: &Command) -> Result<Applied> {
     let outcome = txn.run(command)?;
     journal::record(&mut txn, command)?;
-    txn.finish(outcome)
+    txn.finish(command, outcome)
 }

@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino};
 use crate::machine::slots::Slots;
 use crate::machine::writes::Writes;
-use crate::machine::{Applied, history, journal};
+use crate::machine::{Applied, history, journal, quota};
 use crate::model::{
     self, Blob, Dentry, HistoryHead, Inode, InodeFlags, SLOT_BITS, Usage, ZoneInfo, history_keys, keys, name_hash,
 };
@@ -30,12 +30,14 @@ pub struct Txn<'a> {
     blobs: Slots<BlobId, Blob>,
     usage: Option<Usage>,
     head: Option<HistoryHead>,
+    /// Whether growth beyond a quota fails the command.
+    pub(super) enforces_quotas: bool,
 }
 
 impl<'a> Txn<'a> {
     pub(super) fn new(base: &'a dyn MetaRead) -> Result<Txn<'a>> {
         let (inodes, blobs, head) = (Slots::new(), Slots::new(), head(base)?);
-        Ok(Txn { base, writes: Writes::default(), free: None, inodes, blobs, usage: None, head })
+        Ok(Txn { base, writes: Writes::default(), free: None, inodes, blobs, usage: None, head, enforces_quotas: true })
     }
 
     /// Runs the command. After an error, the transaction must be discarded.
@@ -107,13 +109,14 @@ impl<'a> Txn<'a> {
     }
 
     /// Returns the changes, encoding each dirty record once.
-    pub(super) fn finish(mut self, outcome: Outcome) -> Result<Applied> {
+    pub(super) fn finish(mut self, command: &Command, outcome: Outcome) -> Result<Applied> {
         let mut inodes = SmallVec::new();
         for (ino, inode) in self.inodes.take_dirty() {
             self.writes.insert(Table::Inode, keys::ino(ino), inode.as_ref().map(model::encode).transpose()?);
             inodes.push((ino, inode));
         }
         history::index_changed_names(&mut self)?;
+        quota::account(&mut self, command, &inodes)?;
         history::save_old_values(&mut self)?;
         for (id, blob) in self.blobs.take_dirty() {
             self.writes.insert(Table::Blob, keys::blob(id), blob.as_ref().map(model::encode).transpose()?);
@@ -215,6 +218,11 @@ impl<'a> Txn<'a> {
         self.writes.range(table, &[], end).map(|(key, value)| (Key::from_slice(key), value.clone())).collect()
     }
 
+    /// Returns whether this command has changed a table whose keys start with an inode number.
+    pub(super) fn has_written(&self, table: Table) -> bool {
+        self.writes.range(table, &[], &keys::ino(Ino(u64::MAX))).next().is_some()
+    }
+
     /// Deletes all keys in a range.
     pub(super) fn delete_range(&mut self, table: Table, (start, end): (Key, Key)) -> Result<()> {
         let mut found = Vec::new();
@@ -283,6 +291,13 @@ impl MetaRead for Txn<'_> {
     fn scan_back(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         let base = |visit: &mut Visitor<'_>| self.base.scan_back(table, start, end, visit);
         overlay::merge(self.writes.range(table, start, end).rev(), Direction::Backward, base, visit)
+    }
+
+    fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
+        match self.writes.get(Table::Inode, &keys::ino(ino)) {
+            Some(value) => value.as_ref().map(|value| model::decode("inode", value)).transpose(),
+            None => self.base.inode(ino),
+        }
     }
 
     fn usage(&self) -> Result<Usage> {

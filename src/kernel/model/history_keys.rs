@@ -37,6 +37,9 @@ pub const STAGED: u8 = 12;
 pub const SCHEDULE: u8 = 13;
 /// What services keep in a zone: the [journal](super::JournalState), and the [marks of jobs](super::Attempt).
 pub const JOURNAL: u8 = 14;
+/// Alone, the list of directories with quotas. Also starts the keys of [`Quota`](super::Quota) and
+/// [`OrphanCharge`](super::OrphanCharge).
+pub const QUOTA: u8 = 15;
 /// All these keys start with a byte below this one.
 pub const END: u8 = 16;
 

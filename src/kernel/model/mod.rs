@@ -41,4 +41,5 @@ pub use snapshot::{
     Branch, BranchParent, BranchRole, HistoryHead, Hold, MAX_BRANCH_DEPTH, MAX_SNAPSHOTS, NameIndex, Pin,
     SNAPSHOTS_NAME, Schedule, Snapshot, SnapshotKind, SnapshotPoint,
 };
+pub use usage::quota::{Amount, MAX_QUOTAS, OrphanCharge, Quota, QuotaSet};
 pub use usage::{Usage, ZoneInfo};

@@ -5,4 +5,5 @@ pub mod history;
 pub mod journal;
 pub mod names;
 pub mod overlay;
+pub mod quota;
 pub mod scan;

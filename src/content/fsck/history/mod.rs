@@ -14,7 +14,7 @@ mod trees;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use nexus_kernel::model::history_keys::{self, BRANCH, END, HEAD, JOURNAL, OVERLAY};
+use nexus_kernel::model::history_keys::{self, BRANCH, HEAD, OVERLAY, QUOTA};
 use nexus_kernel::model::{self, Branch, BranchParent, BranchRole, MAX_BRANCH_DEPTH, NameIndex, Snapshot};
 use nexus_kernel::ports::metastore::{Key, MetaRead, Visitor};
 use nexus_kernel::query::history::{self, BranchView, SnapshotView};
@@ -56,6 +56,7 @@ pub(super) fn inspect(state: &dyn MetaRead, report: &mut Report<'_>) -> Result<(
     let zone = Timeline { state, branch: None };
     let snapshots = inspector.records(&zone)?;
     inspector.snapshot_trees(&zone, &snapshots)?;
+    inspector.quotas(&zone)?;
     inspector.branch_records()?;
     inspector.branches_of(BranchParent::Host, &zone, &snapshots)
 }
@@ -169,15 +170,24 @@ impl<'a, 'r> Inspector<'a, 'r> {
                 self.problem(Subject::Branch(branch.id), timeline.prefix() + problem);
             }
             self.records(&timeline)?;
+            self.quotas(&timeline)?;
         }
         let has_head = host.get(Table::Sys, &[HEAD])?.is_some();
         if !self.branches.is_empty() && !has_head {
             self.problem(Subject::Records, "there are branches, but the history head is missing".into());
         }
-        host.scan(Table::Sys, &[JOURNAL + 1], &[END], &mut |_, _| {
-            self.problem(Subject::Records, "a record of snapshots or branches is of an unknown kind".into());
-            std::ops::ControlFlow::Break(())
-        })
+        Ok(())
+    }
+
+    fn quotas(&mut self, timeline: &Timeline<'_>) -> Result<()> {
+        // The damage that prevents a count is reported where the files are checked.
+        for (text, _) in damage_of(super::quotas::corrections(timeline.state))?.unwrap_or_default() {
+            self.problem(Subject::Records, timeline.prefix() + &text);
+        }
+        if timeline.branch.is_none() && !self.has_index && timeline.state.get(Table::Sys, &[QUOTA])?.is_some() {
+            self.problem(Subject::Records, "there are quotas, but the name index is incomplete".into());
+        }
+        Ok(())
     }
 
     /// Checks the files of all branches that descend from `parent`.
@@ -228,7 +238,7 @@ pub(super) fn parse_snapshot(key: &[u8], value: &[u8]) -> Option<Snapshot> {
 }
 
 /// An empty state, as the base of a branch whose own records are wanted.
-struct Nothing;
+pub(super) struct Nothing;
 
 impl MetaRead for Nothing {
     fn get(&self, _: Table, _: &[u8]) -> Result<Option<Bytes>> {

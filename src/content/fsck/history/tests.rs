@@ -3,12 +3,14 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
-use nexus_kernel::command::{HistoryOp, NewKind, StagingId};
+use nexus_kernel::command::{HistoryOp, NewKind, QuotaOp, StagingId};
 use nexus_kernel::model::history_keys::{
-    self, BRANCH, CHANGE, HEAD, NAME, OVERLAY, PIN, PIN_REF, SAVED, SCHEDULE, SNAPSHOT, SNAPSHOT_HOME, SNAPSHOT_NAME,
+    self, BRANCH, CHANGE, HEAD, NAME, OVERLAY, PIN, PIN_REF, QUOTA, SAVED, SCHEDULE, SNAPSHOT, SNAPSHOT_HOME,
+    SNAPSHOT_NAME,
 };
 use nexus_kernel::model::{
-    self, Branch, BranchParent, BranchRole, Extent, HistoryHead, Hold, Inode, Pin, Snapshot, SnapshotPoint, keys,
+    self, Amount, Branch, BranchParent, BranchRole, Extent, HistoryHead, Hold, Inode, Pin, Quota, Snapshot,
+    SnapshotPoint, keys,
 };
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::ports::metastore::{Key, MetaRead, Visitor};
@@ -54,6 +56,10 @@ pub fn history() -> History {
     // Outside the snapshot's directory.
     rig.write(volume.other, 0, &[6; 10]).unwrap();
     let branch = rig.branch(WORK.0, "work", point);
+    for (rig, dir) in [(rig, volume.dir), (&branch, Quota::WHOLE_BRANCH)] {
+        let set = QuotaOp::Set { dir, bytes: None, inodes: Some(1000), base: Amount::default() };
+        assert_eq!(rig.zone.propose(&set.into()).unwrap().count, 0);
+    }
     let added = make(&branch, volume.sub, "added", NewKind::Regular);
     branch.write(added, 0, &[7; 2000]).unwrap();
     branch.write(volume.file, 0, &[8; 50]).unwrap();
@@ -181,7 +187,15 @@ pub const DERIVED_DAMAGES: &[Damage] = &[
     ("the name index has a name", |h| h.set(history_keys::key(NAME, &[3, 4, 5]), Some("x".into()))),
     ("schedule", |h| h.set(history_keys::key(SCHEDULE, &[1]), GARBAGE.map(Bytes::from_static))),
     ("has files, but no record", |h| h.set(history_keys::key(OVERLAY, &[99, 1]), Some(Bytes::new()))),
-    ("of an unknown kind", |h| h.set([15, 1], Some(Bytes::new()))),
+    ("is unreadable or stale", |h| h.set([QUOTA, 1], Some(Bytes::new()))),
+    ("is unreadable or stale", |h| h.set(Quota::key(h.volume.dir), GARBAGE.map(Bytes::from_static))),
+    ("the list of quotas is wrong", |h| h.set([QUOTA], None)),
+    ("counts 1 bytes in", |h| h.change_first(&Quota::key(h.volume.dir), |quota: &mut Quota| quota.total.bytes = 1)),
+    ("branch \"work\": the quota counts 0 bytes", |h| {
+        let quota = Quota { limit: Amount::UNLIMITED, total: Amount::default(), base: Amount::default(), cursor: None };
+        let record = history_keys::wrap(Some(&model::encode(&quota).unwrap()));
+        h.set(history_keys::overlay(WORK, Table::Sys, &Quota::key(Quota::WHOLE_BRANCH)), Some(record));
+    }),
     ("its depth is wrong", |h| h.change_first(&[BRANCH], |branch: &mut Branch| branch.depth = 5)),
 ];
 

@@ -122,6 +122,24 @@ fn version_12_commands_match_their_golden_bytes() {
 }
 
 #[test]
+fn quota_commands_and_records_match_their_golden_bytes() {
+    use crate::command::QuotaOp;
+    use crate::model::{Amount, OrphanCharge, Quota, encode};
+
+    let (dir, amount) = (Ino(2), |bytes| Amount { bytes, inodes: bytes + 1 });
+    let ops = [
+        QuotaOp::Set { dir, bytes: Some(3), inodes: None, base: amount(4) },
+        QuotaOp::Remove { dir },
+        QuotaOp::Count { dir, budget: 3 },
+        QuotaOp::Exempt { ino: dir },
+    ];
+    assert_golden(14, "0e211100020103000405\n0e21110102\n0e2111020203\n0e21110302", &ops.map(Command::from));
+    let quota = Quota { limit: amount(2), total: amount(4), base: amount(6), cursor: Some(Ino(8)) };
+    assert_eq!(*encode(&quota).unwrap(), [1, 2, 3, 4, 5, 6, 7, 1, 8]);
+    assert_eq!(*encode(&OrphanCharge { quotas: [dir][..].into(), base_bytes: 3 }).unwrap(), [1, 1, 2, 3]);
+}
+
+#[test]
 fn only_an_author_around_a_fence_decodes() {
     let session = postcard::from_bytes(&[1, 1]).unwrap();
     let fenced = |command| Command::Fenced { session, command: Box::new(command) };

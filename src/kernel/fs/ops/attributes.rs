@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use crate::command::{AttrChange, Command, Outcome, RangeOp, ReadSet};
 use crate::error::{Error, Result};
-use crate::fs::{Attr, Caller, FsStats, NexusFs, existing_inode, outcome_attr, regular};
+use crate::fs::{Attr, Caller, FsStats, NexusFs, existing_inode, outcome_attr, quota, regular};
 use crate::ids::{FileId, Ino};
 use crate::model::{Inode, MAX_FILE_BYTES, keys, mode};
 use crate::ports::metastore::Table;
@@ -67,19 +67,20 @@ impl NexusFs {
         if change.changes_only_ctime(&existing_inode(zone, ino)?) { behind.touch(ino, zone.now()) } else { Ok(None) }
     }
 
-    /// Returns space and inode counts for the zone that holds `file`.
+    /// Returns space and inode counts for the zone that holds `file`, or for its quota.
     pub fn statfs(&self, file: FileId) -> Result<FsStats> {
-        let (zone, _) = self.router.resolve(file)?;
+        let (zone, ino) = self.router.resolve(file)?;
         let (usage, space) = (zone.usage()?, self.content.space()?);
         let numbers_left = Ino::MAX.0.saturating_sub(usage.next_ino.0);
         let fit = if space.total == 0 { numbers_left } else { space.available / BYTES_PER_INODE };
-        Ok(FsStats {
+        let stats = FsStats {
             total_bytes: space.total,
             free_bytes: space.free,
             available_bytes: space.available,
             used_inodes: usage.inodes,
             free_inodes: fit.min(numbers_left),
-        })
+        };
+        quota::limit_stats(&*zone, ino, stats)
     }
 }
 

@@ -4,7 +4,7 @@ use crate::command::{Command, Outcome};
 use crate::error::{Error, Result};
 use crate::fs::extents::plan;
 use crate::fs::locks::Fence;
-use crate::fs::{Consistency, NexusFs, regular, regular_inode};
+use crate::fs::{Consistency, NexusFs, quota, regular, regular_inode};
 use crate::ids::{BlobId, FileId, Ino, ZoneIndex};
 use crate::model::{Inode, MAX_FILE_BYTES};
 use crate::ports::content::{SecurityDomain, Staged, WriteHint};
@@ -146,6 +146,10 @@ impl NexusFs {
             };
             let fence = self.fence(file);
             let written_chunk = match self.behind(&*zone, fence).filter(|_| !clears_privileges) {
+                // The sync reports an earlier write that was refused, so that this one does not leave a hole behind it.
+                Some(behind) if quota::is_near_limit(&*zone, ino) => behind
+                    .sync(ino, handle)
+                    .and_then(|()| self.write_chunk(&*zone, fence, (ino, hint), chunk, kill_privileges)),
                 Some(behind) => self.write_buffered(&*zone, behind, (handle, hint), chunk, kill_privileges),
                 None => self.write_chunk(&*zone, fence, (ino, hint), chunk, kill_privileges),
             };

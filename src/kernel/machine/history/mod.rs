@@ -39,6 +39,7 @@ pub(super) fn run(txn: &mut Txn<'_>, op: &HistoryOp) -> Result<Outcome> {
         HistoryOp::SweepBranch { id, budget } => return branches::sweep(txn, *id, *budget).map(more),
         HistoryOp::Patch(patch) => patch::apply(txn, patch).and_then(|()| super::journal::record_patch(txn, patch))?,
         HistoryOp::PatchWithRecords { patch, records } => {
+            txn.enforces_quotas = false;
             for record in records {
                 txn.compare_sys(&record.key, record.expect.as_deref(), record.value.as_deref())?;
             }
@@ -49,6 +50,7 @@ pub(super) fn run(txn: &mut Txn<'_>, op: &HistoryOp) -> Result<Outcome> {
         HistoryOp::DiscardStaged { id } => drop(staged::discard(txn, *id)?),
         HistoryOp::SetAttempt(attempt) => attempts::raise(txn, attempt)?,
         HistoryOp::ForgetJobs { jobs } => attempts::forget(txn, jobs),
+        HistoryOp::Quota(op) => return super::quota::run(txn, *op).map(more),
     }
     Ok(Outcome::default())
 }

@@ -1,5 +1,7 @@
 //! A zone's counters and constants, stored in its `sys` table.
 
+pub(super) mod quota;
+
 use serde::{Deserialize, Serialize};
 
 use crate::ids::Ino;

@@ -120,7 +120,7 @@ pub fn changed_inodes(zone: &dyn Zone, from: SnapshotId, to: Option<SnapshotId>)
     Ok(inodes)
 }
 
-fn record<T: DeserializeOwned>(state: &dyn MetaRead, what: &str, key: &[u8]) -> Result<Option<T>> {
+pub(super) fn record<T: DeserializeOwned>(state: &dyn MetaRead, what: &str, key: &[u8]) -> Result<Option<T>> {
     state.get(Table::Sys, key)?.map(|value| model::decode(what, &value)).transpose()
 }
 

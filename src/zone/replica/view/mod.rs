@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nexus_kernel::machine::Applied;
-use nexus_kernel::model::history_keys::HEAD;
+use nexus_kernel::model::history_keys::{HEAD, NAME, QUOTA};
 use nexus_kernel::model::{self, Inode, Usage, ZoneInfo, keys};
 use nexus_kernel::ports::metastore::Visitor;
 use nexus_kernel::query::overlay::{self, Direction};
@@ -27,14 +27,25 @@ pub struct View {
     info: Option<ZoneInfo>,
     /// The encoded history head, which every command reads.
     head: Option<Bytes>,
+    /// The list of directories with quotas, which most commands read.
+    quota_dirs: Option<Bytes>,
 }
 
 impl View {
     /// Starts from `base`, with empty memtables.
     pub fn new(base: Base) -> Result<View> {
         let (usage, info) = (base.usage()?, base.zone_info()?);
-        let head = base.get(Table::Sys, &[HEAD])?;
-        Ok(View { active: MemTable::default(), frozen: None, base, first_new_ino: usage.next_ino.0, usage, info, head })
+        let (head, quota_dirs) = (base.get(Table::Sys, &[HEAD])?, base.get(Table::Sys, &[QUOTA])?);
+        Ok(View {
+            active: MemTable::default(),
+            frozen: None,
+            base,
+            first_new_ino: usage.next_ino.0,
+            usage,
+            info,
+            head,
+            quota_dirs,
+        })
     }
 
     /// The zone's counters.
@@ -89,6 +100,8 @@ impl View {
             self.info = change.map(|value| model::decode("zone", value)).transpose()?;
         } else if key == [HEAD] {
             self.head = change.cloned();
+        } else if key == [QUOTA] {
+            self.quota_dirs = change.cloned();
         }
         Ok(())
     }
@@ -120,6 +133,14 @@ impl View {
         };
         of_inode && key.first_chunk::<8>().is_some_and(|ino| u64::from_be_bytes(*ino) >= self.first_new_ino)
     }
+
+    /// Whether the base has nothing in a range. That includes the name index of a new file, which quotas read at each write.
+    fn is_range_newer_than_base(&self, table: Table, start: &[u8], end: &[u8]) -> bool {
+        match (table, start, end) {
+            (Table::Sys, [NAME, ino @ ..], [NAME, ..]) => self.is_newer_than_base(Table::Inode, ino),
+            _ => self.is_newer_than_base(table, start),
+        }
+    }
 }
 
 /// A consistent reader of the state. Its borrow of the layers excludes changes.
@@ -132,8 +153,10 @@ pub struct Reader<'a> {
 
 impl MetaRead for Reader<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
-        if table == Table::Sys && key == [HEAD] {
-            return Ok(self.view.head.clone());
+        match (table, key) {
+            (Table::Sys, [HEAD]) => return Ok(self.view.head.clone()),
+            (Table::Sys, [QUOTA]) => return Ok(self.view.quota_dirs.clone()),
+            _ => {}
         }
         let is_new = self.view.is_newer_than_base(table, key);
         let place = if table == Table::Dentry && !is_new { keys::parse_pair(key).ok() } else { None };
@@ -155,7 +178,7 @@ impl MetaRead for Reader<'_> {
 
     fn scan(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         let View { active, frozen, base, .. } = self.view;
-        let below = |visit: &mut Visitor<'_>| match self.view.is_newer_than_base(table, start) {
+        let below = |visit: &mut Visitor<'_>| match self.view.is_range_newer_than_base(table, start, end) {
             true => Ok(()),
             false => base.scan(table, start, end, visit),
         };
@@ -168,7 +191,7 @@ impl MetaRead for Reader<'_> {
 
     fn scan_back(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         let View { active, frozen, base, .. } = self.view;
-        let below = |visit: &mut Visitor<'_>| match self.view.is_newer_than_base(table, start) {
+        let below = |visit: &mut Visitor<'_>| match self.view.is_range_newer_than_base(table, start, end) {
             true => Ok(()),
             false => base.scan_back(table, start, end, visit),
         };

@@ -70,6 +70,7 @@ pub(super) fn finish(
             break;
         }
     }
+    history.recount_quotas()?;
     history.remove_stray_references(&repair.model.blobs.keys().copied().collect())?;
     let lossy = match history.has_lost {
         true => holders(&history.draft, &mut |part| part.blob == BlobId::LOST)?.into_values().flatten().collect(),

@@ -5,19 +5,21 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use nexus_kernel::model::history_keys::{
-    self, BRANCH, CHANGE, END, HEAD, JOURNAL, NAME, OVERLAY, SAVED, SCHEDULE, SNAPSHOT, SNAPSHOT_HOME, SNAPSHOT_NAME,
+    self, BRANCH, CHANGE, HEAD, NAME, OVERLAY, QUOTA, SAVED, SCHEDULE, SNAPSHOT, SNAPSHOT_HOME, SNAPSHOT_NAME,
 };
 use nexus_kernel::model::{
     self, Branch, BranchParent, BranchRole, Dentry, HistoryHead, Hold, NameIndex, Schedule, Snapshot, SnapshotKind,
     keys,
 };
 use nexus_kernel::ports::metastore::{Key, MetaRead};
+use nexus_kernel::query::history::BranchView;
 use nexus_kernel::{BranchId, Ino, Result, SnapshotId, Table};
 
 use super::HistoryRepair;
 use super::draft::Records;
-use crate::fsck::history::{parse_branch, parse_snapshot, validate_overlay, validate_saved};
+use crate::fsck::history::{Nothing, parse_branch, parse_snapshot, validate_overlay, validate_saved};
 use crate::fsck::holders::{branch_title, scan_prefix};
+use crate::fsck::quotas;
 
 impl HistoryRepair<'_> {
     /// The branches whose records can be decoded.
@@ -90,21 +92,19 @@ impl HistoryRepair<'_> {
         Ok(())
     }
 
-    /// Removes the records of unknown kinds, unreadable branches, and the overlay records that are unreadable or have no
-    /// branch.
+    /// Removes unreadable branches, and the overlay records that are unreadable or have no branch.
     pub(super) fn remove_unreadable(&mut self) -> Result<()> {
         let (branches, mut found) = (self.branches()?, Vec::new());
-        for kind in [BRANCH, OVERLAY].into_iter().chain(JOURNAL + 1..END) {
+        for kind in [BRANCH, OVERLAY] {
             scan_prefix(&self.draft, &[kind], |key, value| {
                 let id = history_keys::numbers(key).map_or(BranchId(0), |[id]| BranchId(id));
                 let text = match (kind, branches.get(&id)) {
                     (BRANCH, _) if parse_branch(key, value).is_some() => return Ok(()),
                     (OVERLAY, Some(_)) if validate_overlay(key, value).is_ok() => return Ok(()),
                     (OVERLAY, Some(branch)) => format!("{}: removed unreadable changes", branch_title(&branch.name)),
-                    (BRANCH | OVERLAY, _) => {
+                    _ => {
                         format!("branch {:016x}: dropped, as its record and base are unknown", id.0)
                     }
-                    _ => "removed history records of an unknown kind".to_owned(),
                 };
                 found.push((Key::from_slice(key), text));
                 Ok(())
@@ -125,6 +125,23 @@ impl HistoryRepair<'_> {
             messages.extend(own.into_iter().map(|text| format!("{}: {text}", branch_title(&branch.name))));
         }
         self.messages.extend(messages.into_iter().filter(|_| report));
+        Ok(())
+    }
+
+    /// Corrects the quotas of the zone and of each branch, once their files are repaired.
+    pub(super) fn recount_quotas(&mut self) -> Result<()> {
+        let mut all = vec![(None, String::new(), quotas::corrections(&self.draft)?)];
+        for branch in self.branches()?.values().filter(|branch| branch.role == BranchRole::Working) {
+            let state = BranchView { host: &self.draft, id: branch.id, base: &Nothing };
+            all.push((Some(branch.id), branch_title(&branch.name) + ": ", quotas::corrections(&state)?));
+        }
+        for (of, prefix, corrections) in all {
+            for (text, write) in corrections {
+                self.messages
+                    .push(format!("{prefix}{text}; {} it", if write.2.is_some() { "corrected" } else { "removed" }));
+                self.draft.set(of, write);
+            }
+        }
         Ok(())
     }
 
@@ -171,10 +188,11 @@ impl HistoryRepair<'_> {
             history_keys::change(table, key, epoch).map(|change| keep(change, Bytes::new()));
             keep(saved.clone(), record);
         }
-        if of.is_some() || head.snapshots > 0 && head.names == NameIndex::Off {
+        let has_quotas = !self.draft.records(of, QUOTA)?.is_empty();
+        if of.is_some() || has_quotas || head.snapshots > 0 && head.names == NameIndex::Off {
             head.names = NameIndex::Complete;
         }
-        if needs_head || old_head.is_some() || !wanted.is_empty() {
+        if needs_head || has_quotas || old_head.is_some() || !wanted.is_empty() {
             wanted.entry(HEAD).or_default().insert(Key::from_slice(&[HEAD]), model::encode(&head)?);
         }
         let mut kinds = vec![

@@ -2,6 +2,7 @@
 
 mod patches;
 mod pins;
+mod quotas;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

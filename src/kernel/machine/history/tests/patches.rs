@@ -6,7 +6,7 @@ use crate::ids::BlobId;
 use crate::model::Protection;
 use crate::ports::clock::Timestamp;
 
-fn name(parent: Ino, name: &str, ino: Ino) -> PatchName {
+pub(super) fn name(parent: Ino, name: &str, ino: Ino) -> PatchName {
     PatchName { parent, name: name.to_owned().into(), ino }
 }
 

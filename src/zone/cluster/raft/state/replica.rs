@@ -345,6 +345,7 @@ impl Replica {
         let current = session.begin(batch);
         let ours = batch.member == self.me && batch.session == self.session;
         let (mut results, mut made, mut is_refused) = (Vec::new(), 0, false);
+        let mut is_delegated = false;
         for (seq, command) in batch.commands.iter().filter(|_| current) {
             if session.dedup(*seq) == DedupResult::Skip {
                 continue;
@@ -357,9 +358,10 @@ impl Replica {
                 if is_refused && respects_delegations(&command) {
                     return Err(Error::Paused);
                 }
-                let result = self.apply_command(&state, at, &command, batch.member, ours);
+                let result = self.apply_command(&state, at, &command, (batch.member, ours), is_delegated);
                 // If a delegation's condition fails, the rest of the batch came from a member that no longer holds it.
                 is_refused |= result.is_err() && is_delegation_guard(&command);
+                is_delegated |= is_delegation_guard(&command);
                 result
             });
             if let Err(error) = &result
@@ -389,8 +391,8 @@ impl Replica {
         state: &State,
         at: Position,
         command: &Command,
-        by: MemberId,
-        ours: bool,
+        (by, ours): (MemberId, bool),
+        is_delegated: bool,
     ) -> Result<Outcome> {
         if self.is_witness && !witness::takes(command) {
             return Ok(Outcome::default());
@@ -404,7 +406,10 @@ impl Replica {
         held.map_or(Ok(()), |held| held.admit(by, command, &[]))?;
         let applied = {
             let view = state.view.read_recursive();
-            machine::apply(&Reader { view: &view, caches: &state.caches }, command)?
+            // Another member may have used up a quota since the holder of the delegation replied.
+            let is_acknowledged = is_delegated && delegation::can_speculate(command);
+            let apply = if is_acknowledged { machine::apply_acknowledged } else { machine::apply };
+            apply(&Reader { view: &view, caches: &state.caches }, command)?
         };
         held.map_or(Ok(()), |held| held.admit(by, command, &applied.inodes))?;
         let outcome = applied.outcome.clone();
