@@ -4,6 +4,7 @@ mod cloud;
 mod cluster;
 mod interrupt;
 mod machine;
+mod production;
 mod publish;
 mod remote;
 mod scenario;
@@ -59,6 +60,7 @@ Examples:
   scripts/bench --snapshots overhead --baseline OLD/nexus-fuse
   scripts/bench --services                       views, the audit log, revocations, `run`, hooks and jobs
   scripts/bench --remote                         remote mounts, against a local view, sshfs and JuiceFS
+  scripts/bench --production                     the cost of metrics, quotas and zones; import against untar
   scripts/bench --no-build --only floor,ext4     skip the build, and measure only these two
 
 Run it as root on an idle machine. With --peers, missing file systems are installed first
@@ -119,6 +121,9 @@ struct Run {
     /// Measure remote mounts and the library: these parts, or all if none is named. Implies --peers: sshfs and JuiceFS.
     #[arg(long, value_enum, value_name = "PARTS", value_delimiter = ',', num_args = 0.., conflicts_with_all = ["store", "cluster", "snapshots", "services"])]
     remote: Option<Vec<remote::Part>>,
+    /// Measure metrics, quotas, archives and the memory of zones: these parts, or all if none is named.
+    #[arg(long, value_enum, value_name = "PARTS", value_delimiter = ',', num_args = 0.., conflicts_with_all = ["store", "cluster", "snapshots", "services", "remote", "peers"])]
+    production: Option<Vec<production::Part>>,
     /// Another build of nexus-fuse. The overhead part of --snapshots compares a volume without snapshots with it.
     #[arg(long, value_name = "PROGRAM", requires = "snapshots")]
     baseline: Option<PathBuf>,
@@ -209,6 +214,11 @@ impl Run {
             let sizes = if self.quick { services::Sizes::QUICK } else { services::Sizes::FULL };
             return self.run_scenario(directory.path(), runs, load, &interrupt, sizes, |bench| bench.run(parts));
         }
+        if let Some(parts) = &self.production {
+            let parts = if parts.is_empty() { production::Part::value_variants() } else { parts };
+            return self
+                .run_scenario(directory.path(), runs, load, &interrupt, sizes, |bench| production::run(bench, parts));
+        }
         if let Some(parts) = &self.remote {
             let parts = if parts.is_empty() { remote::Part::value_variants() } else { parts };
             let mut sizes = if self.quick { remote::Sizes::QUICK } else { remote::Sizes::FULL };
@@ -275,7 +285,7 @@ impl Run {
         self.publish(&outcome.report, &facts)
     }
 
-    /// Runs the benchmark of snapshots, services or remote mounts, which `measure` starts.
+    /// Runs a benchmark that consists of parts, which `measure` starts.
     fn run_scenario<S>(
         &self,
         directory: &Path,
@@ -289,7 +299,7 @@ impl Run {
         let wanted = self.transport.unwrap_or(Wanted::Device);
         let switch = Switch::turn_on_for(wanted)?;
         let &[transport] = switch.transports(wanted)?.as_slice() else {
-            return Err(Failure::new("--snapshots, --services and --remote measure one transport at a time"));
+            return Err(Failure::new("this benchmark measures one transport at a time"));
         };
         let bench = scenario::Bench { options: self, program: &program, directory, transport, interrupt, sizes, runs };
         let outcome = measure(&bench)?;
