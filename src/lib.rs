@@ -111,6 +111,13 @@ pub mod content {
     pub use crate::volume::placement::PlacementManager;
 }
 
+/// Quotas of directories and branches. [`Volume::quotas`] is the entry point.
+pub mod quotas {
+    pub use nexus_kernel::model::{Amount, MAX_QUOTAS};
+
+    pub use crate::volume::quotas::{QuotaChange, QuotaInfo, QuotaManager};
+}
+
 /// The client of a server, and the arguments of [`Fs::connect_to`].
 #[cfg(feature = "remote")]
 pub mod remote {

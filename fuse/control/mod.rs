@@ -8,6 +8,7 @@ mod long_answers;
 mod monitor;
 mod privileges;
 mod protocol;
+mod quotas;
 mod server;
 mod snapshots;
 pub(crate) mod socket;
@@ -27,6 +28,7 @@ pub use protocol::{
     SpaceStatus, Status, StoreLimitsText, StorePlace, StoreStatus, VERSION, ZoneStatus,
 };
 pub(crate) use protocol::{DENIED, MAX_REQUEST_BYTES};
+pub use quotas::{QuotaRequest, QuotaStatus};
 pub(crate) use server::answer_line;
 pub use server::{Handler, Parts, Peer, Server};
 pub use snapshots::{

@@ -7,7 +7,7 @@ use nexus::zones::ZoneIds;
 use nexus_services::api::{self, Level};
 use serde_json::Value;
 
-use super::{Request, SnapshotRequest, ZoneRequest};
+use super::{QuotaRequest, Request, SnapshotRequest, ZoneRequest};
 
 /// The arguments that a description has. All others are left out, since invitations, URLs and key commands are secret.
 const DESCRIBED_ARGUMENTS: &[&str] = &[
@@ -16,6 +16,8 @@ const DESCRIBED_ARGUMENTS: &[&str] = &[
     "discard",
     "inode",
     "keep",
+    "limit_bytes",
+    "limit_inodes",
     "member",
     "name",
     "names",
@@ -46,6 +48,8 @@ impl Request {
             Trace | Top { .. } => Level::Admin,
             Zone { ask } => zone_level(ask),
             Snapshots { ask } => snapshot_level(ask),
+            Quota { ask: QuotaRequest::List { .. } } => Level::Operator,
+            Quota { ask: QuotaRequest::Set { .. } | QuotaRequest::Remove { .. } } => Level::Admin,
             Services { ask } => ask.level(),
         }
     }
@@ -64,6 +68,7 @@ impl Request {
             FindDirectory { .. } | MakeDirectory { .. } => false,
             Trace | Top { .. } => true,
             Zone { ask } => matches!(ask, ZoneRequest::Unmount { .. }),
+            Quota { .. } => false,
             Snapshots { ask } => matches!(
                 ask,
                 SnapshotRequest::CreateBranch { at: Some(_), .. }
@@ -101,6 +106,7 @@ impl Request {
                     | ZoneRequest::Pins { .. }
                     | ZoneRequest::Recover { yes: false, .. }
             ),
+            Quota { ask } => !matches!(ask, QuotaRequest::List { .. }),
             Snapshots { ask } => !matches!(
                 ask,
                 SnapshotRequest::List { .. }

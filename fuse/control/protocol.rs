@@ -204,6 +204,11 @@ pub enum Request {
         /// The request.
         ask: super::SnapshotRequest,
     },
+    /// A request about quotas. Returns [`Reply::Quotas`].
+    Quota {
+        /// The request.
+        ask: super::QuotaRequest,
+    },
     /// A request to the services. Returns [`Reply::Services`].
     Services {
         /// The request.
@@ -229,6 +234,9 @@ pub enum Request {
         generation: u64,
         /// The mount point of the volume that the view replaces.
         replaces: PathBuf,
+        /// The most bytes that the run may add.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        quota_bytes: Option<u64>,
     },
     /// Stream the FUSE requests of all mounts as [`Reply::Trace`], until the daemon exits.
     Trace,
@@ -446,6 +454,11 @@ pub enum Reply {
     Snapshots {
         /// The reply.
         answer: super::SnapshotReply,
+    },
+    /// Reply to [`Request::Quota`].
+    Quotas {
+        /// The quotas that were set or asked for.
+        quotas: Vec<super::QuotaStatus>,
     },
     /// Reply to [`Request::Services`].
     Services {

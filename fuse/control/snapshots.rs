@@ -23,7 +23,14 @@ pub enum SnapshotRequest {
     /// List the schedules of one directory or of all. Returns [`SnapshotReply::Schedules`].
     Schedules { dir: Option<FileRef> },
     /// Create a branch, and mount it if `at` is set. Returns [`SnapshotReply::Branch`].
-    CreateBranch { dir: Option<FileRef>, name: String, from: Option<NameRef>, at: Option<RawPath> },
+    CreateBranch {
+        dir: Option<FileRef>,
+        name: String,
+        from: Option<NameRef>,
+        at: Option<RawPath>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        quota_bytes: Option<u64>,
+    },
     /// List the branches. Returns [`SnapshotReply::Branches`].
     Branches,
     /// Mount a branch, by default where it was last. Returns [`SnapshotReply::Branch`].

@@ -12,8 +12,8 @@ use nexus_services::{Caller, Credential};
 
 use super::naming::Naming;
 use crate::control::{
-    DENIED, Health, MountStatus, Peer, Reply, Request, SharedZoneStatus, SnapshotReply, SnapshotRequest, Status,
-    ZoneRequest,
+    DENIED, Health, MountStatus, Peer, QuotaRequest, Reply, Request, SharedZoneStatus, SnapshotReply, SnapshotRequest,
+    Status, ZoneRequest,
 };
 use crate::mount::{MountOptions, resolve_subdir};
 use crate::snapshots::{self, Served, own};
@@ -90,6 +90,8 @@ impl<'a> Access<'a> {
             }
             // The services check the rights on their files and agents.
             (Request::Services { .. } | Request::Connect { .. } | Request::FindDirectory { .. }, _) => Ok(()),
+            // The list leaves out what the caller may not read.
+            (Request::Quota { ask: QuotaRequest::List { .. } }, _) => Ok(()),
             (Request::Placement { inode }, _) => on_each(&[*inode], Action::Read),
             (
                 Request::Residency { inodes }
@@ -269,7 +271,7 @@ mod tests {
     #[test]
     fn every_request_has_a_sample() {
         let mut all = BTreeSet::from_iter(variants(json!({ "do": "?" })));
-        for (group, tag) in [("zone", "zone"), ("snapshots", "op"), ("services", "op")] {
+        for (group, tag) in [("zone", "zone"), ("snapshots", "op"), ("quota", "op"), ("services", "op")] {
             assert!(all.remove(group));
             all.extend(
                 variants(json!({ "do": group, "ask": { tag: "?" } })).iter().map(|name| format!("{group} {name}")),

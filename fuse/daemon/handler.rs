@@ -400,8 +400,12 @@ impl DaemonHandler {
 
     /// Fills in the directories that a request names by path, whatever numbers the sender has given them.
     fn resolve_paths(&self, caller: &Caller, request: &mut Request) -> Result<(), String> {
-        let Request::Snapshots { ask } = request else { return Ok(()) };
-        for dir in ask.directories_mut().into_iter().filter(|dir| dir.is_by_path()) {
+        let dirs = match request {
+            Request::Snapshots { ask } => ask.directories_mut(),
+            Request::Quota { ask } => ask.directory_mut().into_iter().collect(),
+            _ => Vec::new(),
+        };
+        for dir in dirs.into_iter().filter(|dir| dir.is_by_path()) {
             dir.inode = naming::find_directory(&self.volume, &self.mounts.set, caller, &dir.path.0)?.0;
         }
         Ok(())
@@ -540,6 +544,13 @@ impl DaemonHandler {
                 snapshots::handle(&served, ask, caller.principal.as_deref(), may_read, parts)
                     .map(|answer| Reply::Snapshots { answer })
             }
+            Request::Quota { ask } => {
+                let access = Access::new(&self.volume, caller);
+                let may_read: &dyn Fn(FileId) -> bool = &|dir| access.may_read(dir);
+                let served = Served { paths_from_root: naming.is_root(), ..(*self.mounts.served).clone() };
+                super::quotas::handle(&served, ask, (!caller.is_admin()).then_some(may_read))
+                    .map(|quotas| Reply::Quotas { quotas })
+            }
             Request::Zone { ask } => self.zones.handle(ask, |inode| naming.node(inode)),
             Request::Remount { options } => self.remount(None, &options),
             Request::RemountAt { target, options } => self.remount(Some(&target), &options),
@@ -551,8 +562,8 @@ impl DaemonHandler {
             Request::MountView { target, source, options, principal } => {
                 views::mount(&self.volume, &self.mounts, (&target, &source, &options), &principal)
             }
-            Request::ServeRun { agent, generation, replaces } => {
-                views::serve_run(&self.volume, &self.mounts, (&agent, generation), &replaces, fd)
+            Request::ServeRun { agent, generation, replaces, quota_bytes } => {
+                views::serve_run(&self.volume, &self.mounts, (&agent, generation), &replaces, quota_bytes, fd)
             }
             Request::Connect { .. } => Err("the request must come through a control socket".to_owned()),
             Request::FindDirectory { .. } | Request::MakeDirectory { .. } if !naming.is_root() => {

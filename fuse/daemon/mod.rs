@@ -11,6 +11,7 @@ mod mounts;
 mod naming;
 pub(crate) mod panics;
 mod private_paths;
+mod quotas;
 pub(crate) mod run;
 mod runner;
 mod tickets;

@@ -64,6 +64,7 @@ pub(super) fn serve_run(
     mounts: &Mounts,
     (agent, generation): (&str, u64),
     replaces: &Path,
+    quota_bytes: Option<u64>,
     device: Option<OwnedFd>,
 ) -> Result<Reply, String> {
     let device = device.filter(is_fuse).ok_or("the request needs a descriptor of /dev/fuse")?;
@@ -76,7 +77,7 @@ pub(super) fn serve_run(
     let options = MountOptions { principal: Some(principal.clone()), read_only, root_only: false, ..options };
     let spec = MountSpec { options, coherence: Coherence::Shared, ..MountSpec::new(agent, replaces) };
     let view = volume.service_manager().open_view(&principal, Some(generation));
-    let view = view.map_err(|error| error.to_string())?;
+    let view = view.map_err(|error| error.to_string())?.with_quota(quota_bytes);
     let run = mounts.set.serve_run(&spec, &view, device).map_err(|error| error.to_string())?;
     let (set, watched, close) = (mounts.set.clone(), run.clone(), view.closer());
     let watch = move || {

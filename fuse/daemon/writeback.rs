@@ -101,6 +101,7 @@ fn relation(request: &Request) -> Relation {
         Connect { .. } | MakeDirectory { .. } => Conflicts("access to files through the daemon"),
         Zone { ask: ZoneRequest::List | ZoneRequest::Probe | ZoneRequest::Audit } => Independent,
         Zone { .. } => Conflicts("zones"),
+        Quota { .. } => Reads,
         Snapshots { ask } => snapshot_relation(ask),
         Services { ask } => service_relation(ask),
     }

@@ -21,8 +21,9 @@ use crate::zones::ZoneMounts;
 
 pub(crate) use branch_mounts::BranchMounts;
 pub(crate) use changes::check_guards;
+pub(crate) use places::{Places, directory};
 pub(crate) use requests::handle;
-pub(crate) use rights::check_rights;
+pub(crate) use rights::{check_rights, guarding_dir};
 
 /// The hidden directory that holds a directory's snapshots.
 pub(crate) const SNAPSHOTS_DIR: &str = ".snapshots";

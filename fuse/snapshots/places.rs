@@ -85,7 +85,7 @@ pub fn directory(served: &Served, dir: &FileRef) -> Result<FileId, String> {
     match found {
         Some(file) if !is_attached(file) => Ok(file),
         None if !served.attachments.is_mounted_on(dir.device) => Err(format!("{path} is not in this volume")),
-        _ => Err(format!("{path} is in an attached bucket, which has no snapshots or branches")),
+        _ => Err(format!("{path} is in an attached bucket, which has no snapshots or branches, and no quotas")),
     }
 }
 

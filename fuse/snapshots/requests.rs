@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use nexus::quotas::QuotaChange;
 use nexus::snapshots::{BranchInfo, Place, Schedule, SnapshotInfo, SnapshotKind};
 use nexus_kernel::{Clock, FileId, SystemClock, Timestamp};
 use nexus_services::is_temporary_branch;
@@ -68,16 +69,20 @@ pub fn handle(
             };
             Ok(SnapshotReply::Schedules(wanted.map(status).collect()))
         }
-        SnapshotRequest::CreateBranch { dir, name, from, at } => {
+        SnapshotRequest::CreateBranch { dir, name, from, at, quota_bytes } => {
             let from = from.map(|from| selector(served, &from)).transpose()?;
             let created = manager.create_branch(optional(dir)?, &name, from.as_ref()).map_err(text)?;
+            let roll_back = |problem| match manager.remove_branch(&name) {
+                Ok(()) => problem,
+                Err(error) => format!("{problem}; branch {name} remains: {error}"),
+            };
+            if quota_bytes.is_some() {
+                let change = QuotaChange { bytes: quota_bytes, inodes: None };
+                let set = manager.open_branch(&name).and_then(|open| served.volume.quotas().set(open.root(), change));
+                set.map_err(text).map_err(roll_back)?;
+            }
             if let Some(at) = at {
-                served.branches.change().mount(&name, &at.0, false).map_err(|problem| {
-                    match manager.remove_branch(&name) {
-                        Ok(()) => problem,
-                        Err(error) => format!("{problem}; branch {name} remains: {error}"),
-                    }
-                })?;
+                served.branches.change().mount(&name, &at.0, false).map_err(roll_back)?;
             }
             Ok(SnapshotReply::Branch(branch_status(&mut Places::new(served), created)))
         }

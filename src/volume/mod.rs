@@ -6,7 +6,7 @@
 //! PlacementManager   CacheManager     where content goes; what is kept on this disk
 //! StoreManager                        the object stores and their limits
 //! GarbageCollector                    compaction, deletion and scrubbing
-//! SnapshotManager                     snapshots, branches and merges
+//! SnapshotManager    QuotaManager     snapshots, branches and merges; quotas
 //! BackupManager      ZoneManager      metadata backups; replicated zones
 //! Engine                              file system, root zone, WAL, content store
 //! DataDir                             the locked data directory
@@ -26,6 +26,7 @@ pub(crate) mod health;
 mod offline;
 mod open;
 pub(crate) mod placement;
+pub(crate) mod quotas;
 mod recovery;
 pub(crate) mod repair;
 #[cfg(feature = "cloud")]
@@ -59,6 +60,7 @@ use self::data_dir::{DataDir, Identity};
 use self::engine::Engine;
 use self::gc::GarbageCollector;
 use self::placement::PlacementManager;
+use self::quotas::QuotaManager;
 use self::snapshots::SnapshotManager;
 use self::state::VolumeState;
 use self::stores::StoreManager;
@@ -108,6 +110,11 @@ impl Volume {
     /// Takes snapshots and creates branches, and compares, merges and restores them.
     pub fn snapshots(&self) -> &SnapshotManager {
         &self.snapshots
+    }
+
+    /// Sets, lists and removes quotas.
+    pub fn quotas(&self) -> QuotaManager<'_> {
+        QuotaManager { catalog: &self.snapshots.catalog }
     }
 
     /// Lists, adds, removes and limits object stores.

@@ -29,6 +29,7 @@ mod metrics;
 mod migrate;
 pub mod mount;
 mod place;
+mod quota;
 mod rebac;
 mod restore;
 mod run;
@@ -75,7 +76,7 @@ pub const GROUPS: Groups = &[
     ("Object storage", &["store", "place", "migrate", "flush", "attach", "detach"]),
     ("Local cache", &["warmup", "evict", "du"]),
     ("Sharing", &["share", "join", "zone"]),
-    ("Maintenance", &["doctor", "fsck", "scrub", "gc", "restore"]),
+    ("Maintenance", &["quota", "doctor", "fsck", "scrub", "gc", "restore"]),
     ("Shell integration", &["completions", "man"]),
 ];
 
@@ -137,6 +138,7 @@ pub enum Command {
     Share(share::ShareArgs),
     Join(join::JoinArgs),
     Zone(zone::ZoneArgs),
+    Quota(quota::QuotaArgs),
     Doctor(doctor::DoctorArgs),
     Fsck(fsck::FsckArgs),
     Scrub(scrub::ScrubArgs),
@@ -166,6 +168,7 @@ impl Command {
             Command::Rm(args) => files::rm(args),
             Command::Export(args) => files::export(args),
             Command::Import(args) => files::import(args),
+            Command::Quota(args) => quota::run(args),
             Command::Snapshot(args) => snapshot::run(args),
             Command::Branch(args) => branch::run(args),
             Command::Diff(args) => diff::run(args),

@@ -3,6 +3,7 @@
 mod ancestors;
 mod layer;
 mod policy;
+mod quota;
 mod rules;
 mod session;
 mod viewpoint;
@@ -70,9 +71,15 @@ pub struct View {
     /// The layers of other services.
     layers: Vec<Box<dyn Layer>>,
     extensions: Vec<Arc<dyn ViewExtension>>,
+    quota_bytes: Option<u64>,
 }
 
 impl View {
+    /// Limits the bytes that can be added through the view.
+    pub fn with_quota(self, quota_bytes: Option<u64>) -> View {
+        View { quota_bytes, ..self }
+    }
+
     /// The file system below the view must be a handle of this author's, from
     /// [`NexusFs::new_mount_as`](nexus_kernel::NexusFs::new_mount_as).
     pub fn author(&self) -> Author {
@@ -97,6 +104,10 @@ impl View {
             extensions.filter_map(|extension| extension.outer_layer(&self.session, root.node)).collect();
         let others = outer.iter().chain(&self.layers).map(|layer| &**layer);
         let layers: Vec<&dyn Layer> = others.chain([&own as &dyn Layer]).collect();
+        let base = match self.quota_bytes {
+            Some(bytes) => Arc::new(quota::RunQuota::new(base, bytes)),
+            None => base,
+        };
         Ok((chain(base, &layers), root.node))
     }
 
@@ -186,7 +197,7 @@ impl Namespaces {
         let mut sessions = self.sessions.lock();
         sessions.retain(|session| session.strong_count() > 0);
         sessions.push(Arc::downgrade(&session));
-        Ok(View { session, layers, extensions })
+        Ok(View { session, layers, extensions, quota_bytes: None })
     }
 
     /// Closes the views of a run, and records its end.

@@ -13,7 +13,7 @@ use crate::config::{
 use crate::error::{Error, Result};
 use crate::volume::atomic_file::write_atomically;
 
-/// The format of a volume that has never had a snapshot, a schedule or a branch.
+/// The format of a volume that has never had a snapshot, a schedule, a branch or a quota.
 pub const FORMAT_VERSION: u32 = 1;
 /// The format of all other volumes. A build that knows only the first would change files without saving their history.
 const HISTORY_FORMAT_VERSION: u32 = 2;

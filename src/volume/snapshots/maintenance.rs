@@ -17,6 +17,7 @@ use nexus_kernel::{Error as KernelError, Ino, Lsn, Result as KernelResult, Snaps
 use super::catalog::{Catalog, Timeline};
 use crate::error::Result;
 use crate::volume::backup::worker::Stop;
+use crate::volume::quotas;
 
 const TICK: Duration = Duration::from_secs(1);
 /// How long a zone or branch is left alone after an error. Waiting for a quorum would delay the others.
@@ -25,7 +26,7 @@ const ERROR_BACKOFF: Duration = Duration::from_secs(30);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3);
 /// A search is followed by a pause this many times as long, which bounds its share of a core.
 const PRUNE_PAUSE_FACTOR: u32 = 30;
-/// How often holds and staged commands are checked for leftovers of a crash.
+/// How often holds, staged commands and quotas are checked for leftovers of a crash.
 const LEFTOVER_INTERVAL: Duration = Duration::from_secs(60);
 /// After this long, a staged command is taken to be abandoned.
 const STAGING_TIMEOUT_SECS: u64 = 3600;
@@ -146,6 +147,7 @@ fn tick(
         return Ok(());
     }
     if is_due(progress.leftovers_after) {
+        quotas::finish_counts(&*timeline.zone, go_on).map_err(failed)?;
         let staged_before = if timeline.zone.is_replicated() { 0 } else { started.sec.unsigned_abs() };
         if remove_leftovers(catalog, timeline, staged_before).map_err(failed)? {
             progress.leftovers_after = Some(Instant::now() + LEFTOVER_INTERVAL);

@@ -41,7 +41,7 @@ pub struct SnapshotManager {
     worker: Mutex<Option<Worker>>,
     front_end: RwLock<Arc<dyn FrontEnd>>,
     pub(super) merge_guard: OnceLock<Weak<dyn MergeGuard>>,
-    catalog: Arc<Catalog>,
+    pub(super) catalog: Arc<Catalog>,
     is_stopped: AtomicBool,
 }
 

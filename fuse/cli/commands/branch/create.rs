@@ -6,6 +6,7 @@ use clap::Args;
 
 use super::{mount_point, mounted_at};
 use crate::cli::args::typed_path;
+use crate::cli::commands::quota::SizeLimit;
 use crate::cli::snapshots::{CommonArgs, ask, directory, hints, name, split_snapshot_path, unexpected};
 use crate::cli::{CommandResult, rooted};
 use crate::control::{SnapshotReply, SnapshotRequest};
@@ -33,6 +34,9 @@ pub struct CreateArgs {
     /// Start from this snapshot of DIR instead of its current state
     #[arg(long, value_name = "SNAPSHOT")]
     from: Option<PathBuf>,
+    /// Let the branch grow by at most this much, such as 500M or 10G
+    #[arg(long, value_name = "SIZE")]
+    quota: Option<SizeLimit>,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -48,7 +52,8 @@ pub fn run(args: &CreateArgs) -> CommandResult {
         args.common.volume(dir.iter().map(|dir| dir.path.0.as_path()).chain(hints(&from, &[])).chain([&*args.dir]))?;
     volume.check_writable()?;
     let at = args.at.as_deref().map(mount_point).transpose()?;
-    let branch = match ask(&volume, SnapshotRequest::CreateBranch { dir, name: args.name.clone(), from, at })? {
+    let (name, quota_bytes) = (args.name.clone(), args.quota.and_then(SizeLimit::finite));
+    let branch = match ask(&volume, SnapshotRequest::CreateBranch { dir, name, from, at, quota_bytes })? {
         SnapshotReply::Branch(branch) => branch,
         other => return Err(unexpected(other)),
     };

@@ -16,6 +16,7 @@ use nexus_services::api::{self, Launch, Scope};
 use self::rules::Rules;
 pub use self::rules::Variable;
 use super::context;
+use super::quota::SizeLimit;
 use crate::cli::args::typed_path;
 use crate::cli::find::{STEP_TIMEOUT, Volume, unexpected};
 use crate::cli::output::warn;
@@ -92,7 +93,8 @@ pub fn run(args: &RunArgs) -> CommandResult {
     let mut started = None;
     let result = sandbox.run(|device| {
         let generation = *started.insert(start(&volume, agent, &rules, scope)?);
-        serve(&volume, agent, generation, &mount.target, &device)
+        let (replaces, quota_bytes) = (mount.target.clone(), rules.quota.and_then(SizeLimit::finite));
+        serve(&volume, &Request::ServeRun { agent: agent.clone(), generation, replaces, quota_bytes }, &device)
     });
     // The daemon notices the end by itself too, but perhaps only after the next command, such as `undo`.
     if let Some(generation) = started
@@ -157,8 +159,7 @@ fn start(volume: &Volume, agent: &str, rules: &Rules, scope: Scope) -> Result<u6
 }
 
 /// Has the daemon serve the run's view on `device`.
-fn serve(volume: &Volume, agent: &str, generation: u64, replaces: &Path, device: &OwnedFd) -> Result<(), String> {
-    let request = Request::ServeRun { agent: agent.to_owned(), generation, replaces: replaces.to_owned() };
-    let reply = volume.client().and_then(|client| client.ask_with_fd(&request, device.as_fd(), STEP_TIMEOUT));
+fn serve(volume: &Volume, request: &Request, device: &OwnedFd) -> Result<(), String> {
+    let reply = volume.client().and_then(|client| client.ask_with_fd(request, device.as_fd(), STEP_TIMEOUT));
     reply.map(drop).map_err(|error| error.to_string())
 }

@@ -10,6 +10,7 @@ use nexus::config::input;
 use serde::Deserialize;
 
 use crate::cli::args::typed_path;
+use crate::cli::commands::quota::SizeLimit;
 use crate::cli::services::ttl;
 
 const MAX_PROFILE_BYTES: u64 = 1 << 20;
@@ -42,6 +43,9 @@ pub struct Rules {
     /// Work on a new branch with this name, to be reviewed with `diff` and `merge`
     #[arg(long, value_name = "NAME")]
     pub branch: Option<String>,
+    /// Let the command add at most this much to the volume, such as 500M or 10G
+    #[arg(long, value_name = "SIZE")]
+    pub quota: Option<SizeLimit>,
     /// Resolve this manifest with the run's rights, into the directory $NEXUS_CONTEXT
     #[arg(long, value_name = "FILE", value_parser = typed_path())]
     pub context: Option<PathBuf>,
@@ -93,6 +97,7 @@ impl Rules {
             hide: [self.hide, profile.hide].concat(),
             read_only: [self.read_only, profile.read_only].concat(),
             branch: self.branch.or(profile.branch),
+            quota: self.quota.or(profile.quota),
             context: self.context.or(profile.context),
             keep_snapshot: self.keep_snapshot.or(profile.keep_snapshot),
         }

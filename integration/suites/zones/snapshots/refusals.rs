@@ -13,7 +13,12 @@ const OLDER: (&str, &str) = ("NEXUS_COMMAND_VERSION", "11");
 
 pub fn older_builds(lab: &Lab) -> Check {
     let mut nodes = Nodes::of(vec![Node::new(lab, "alice")?, Node::with_variable(lab, "bob", OLDER)?], &[])?;
-    for line in ["snapshot create zone first", "branch create zone try", "snapshot auto zone --every 1h --keep 1h"] {
+    for line in [
+        "snapshot create zone first",
+        "branch create zone try",
+        "snapshot auto zone --every 1h --keep 1h",
+        "quota set zone --size 1G",
+    ] {
         nodes.at(0)?.refuses(line, "upgrade nexus-fuse on every member")?;
     }
     let bob = nodes.at_mut(1)?;

@@ -35,7 +35,9 @@ impl<'a> Staging<'a> {
             Some(open) => open,
             None => {
                 let (attr, handle) = self.fs.tmpfile(&Caller::ROOT, self.dir.ok_or(Error::Invalid)?, 0o600)?;
-                *self.file.insert((attr.node, handle))
+                self.file = Some((attr.node, handle));
+                crate::volume::quotas::exempt(&*self.fs.router().zone(attr.node.zone())?, attr.node.ino())?;
+                (attr.node, handle)
             }
         };
         let piece = Piece::Staged { offset: self.len, len: bytes.len() as u64 };

@@ -1,0 +1,49 @@
+//! Parses the limits of quotas.
+
+use std::str::FromStr;
+
+use nexus::config::input;
+use serde::Deserialize;
+
+/// A limit of size, on the command line or in the profile of a run.
+#[derive(Deserialize, Debug, Clone, Copy, PartialEq)]
+#[serde(try_from = "String")]
+pub struct SizeLimit {
+    /// `u64::MAX` stands for no limit.
+    pub bytes: u64,
+}
+
+impl SizeLimit {
+    /// The limit, if there is one.
+    pub fn finite(self) -> Option<u64> {
+        (self.bytes != u64::MAX).then_some(self.bytes)
+    }
+}
+
+impl FromStr for SizeLimit {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<SizeLimit, String> {
+        limit(text, input::size).map(|bytes| SizeLimit { bytes })
+    }
+}
+
+impl TryFrom<String> for SizeLimit {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<SizeLimit, String> {
+        text.parse()
+    }
+}
+
+pub fn inodes(text: &str) -> Result<u64, String> {
+    limit(text, input::count)
+}
+
+/// Zero is refused, because other quota tools take it to mean no limit.
+fn limit(text: &str, parse: fn(&str) -> Result<u64, String>) -> Result<u64, String> {
+    match if input::is_unlimited(text) { u64::MAX } else { parse(text)? } {
+        0 => Err("a limit must be above zero: use `none` for no limit".to_owned()),
+        limit => Ok(limit),
+    }
+}

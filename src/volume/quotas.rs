@@ -1,0 +1,173 @@
+//! [`QuotaManager`]: sets, lists and removes the quotas of directories and branches.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+use nexus_kernel::command::{HistoryOp, QUOTA_VERSION, QuotaOp};
+use nexus_kernel::model::{Amount, MAX_QUOTAS, Quota};
+use nexus_kernel::query::history::read;
+use nexus_kernel::query::names::first_name;
+use nexus_kernel::query::quota::{all_quotas, orphan_charge, quota};
+use nexus_kernel::{Error as KernelError, FileId, Ino, MetaRead, Result as KernelResult, Zone};
+
+use super::snapshots::Place;
+use super::snapshots::catalog::{Catalog, INDEX_STEP_ENTRIES, Timeline};
+use crate::error::{Error, Result};
+
+/// The number of inodes that one command counts. Other changes wait for it.
+const COUNT_STEP_INODES: u32 = 2048;
+
+/// A change of limits. `None` keeps a limit as it is, and `u64::MAX` lifts it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct QuotaChange {
+    /// The limit of allocated bytes.
+    pub bytes: Option<u64>,
+    /// The limit of files of any type.
+    pub inodes: Option<u64>,
+}
+
+/// A quota and its usage.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct QuotaInfo {
+    /// Its directory, or the root of its branch.
+    pub place: Place,
+    /// The limits. `u64::MAX` stands for none.
+    pub limit: Amount,
+    /// What is below the directory, or by how much the branch has grown.
+    pub used: Amount,
+    /// Whether `used` still lacks files that are older than the quota.
+    pub is_counting: bool,
+}
+
+/// The quotas of a volume, its zones and its branches; see [`Volume::quotas`](crate::Volume::quotas).
+pub struct QuotaManager<'a> {
+    pub(super) catalog: &'a Catalog,
+}
+
+impl QuotaManager<'_> {
+    /// Durably limits what is below a directory, or how much the branch whose root it is may grow. Returns once the
+    /// existing files are counted.
+    pub fn set(&self, dir: FileId, change: QuotaChange) -> Result<QuotaInfo> {
+        let (timeline, dir) = self.find(dir)?;
+        let start = timeline.branch.as_ref().map(|(record, _)| record.base.usage).unwrap_or_default();
+        let (zone, base) = (&*timeline.zone, Amount { bytes: start.allocated, inodes: start.inodes });
+        let set = || {
+            zone.confirm_quorum()?;
+            // A full disk must not prevent it: that is when a directory has to be stopped.
+            if !zone.is_replicated() {
+                self.catalog.engine.dir.format().allow_history()?;
+            }
+            set_in(zone, dir, change, base)?;
+            zone.sync()?;
+            info(&timeline, dir, &read(zone, |state| quota(state, dir))?.ok_or(KernelError::Stale)?)
+        };
+        set().map_err(|error| {
+            let problem = match error {
+                KernelError::NotSupported => format!(
+                    "a member runs a build older than command version {QUOTA_VERSION}: upgrade nexus-fuse on every \
+                     member and witness, or remove that member"
+                ),
+                KernelError::TooManyLinks => format!("a zone can have at most {MAX_QUOTAS} quotas"),
+                error => return self.catalog.error("set the quota", error),
+            };
+            Error::setting("cannot set the quota", problem)
+        })
+    }
+
+    /// Durably removes a quota. Those below it stay.
+    pub fn remove(&self, dir: FileId) -> Result<()> {
+        let (Timeline { zone, .. }, dir) = self.find(dir)?;
+        let removed = zone.confirm_quorum().and_then(|()| zone.propose(&QuotaOp::Remove { dir }.into()));
+        removed.and_then(|_| zone.sync()).map_err(|error| match error {
+            KernelError::NotFound | KernelError::NotSupported => {
+                Error::setting("the directory", "it has no quota of its own: `nexus-fuse quota ls` lists the quotas")
+            }
+            error => self.catalog.error("remove the quota", error),
+        })
+    }
+
+    /// Lists all quotas.
+    pub fn list(&self) -> Result<Vec<QuotaInfo>> {
+        let (mut found, failed) = (Vec::new(), |error| self.catalog.error("list the quotas", error));
+        for timeline in self.catalog.timelines()? {
+            timeline.catch_up();
+            for (dir, quota) in read(&*timeline.zone, all_quotas).map_err(failed)? {
+                found.push(info(&timeline, dir, &quota).map_err(failed)?);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns where the quota of a directory is stored.
+    fn find(&self, dir: FileId) -> Result<(Timeline, Ino)> {
+        self.catalog.engine.check_writable()?;
+        match self.catalog.timeline_of(dir)? {
+            timeline if timeline.branch.is_none() => Ok((timeline, dir.ino())),
+            timeline if timeline.top == dir.ino() => Ok((timeline, Quota::WHOLE_BRANCH)),
+            _ => Err(Error::setting("the directory", "a branch has one quota for all its files: give its mount point")),
+        }
+    }
+}
+
+fn info(timeline: &Timeline, dir: Ino, quota: &Quota) -> KernelResult<QuotaInfo> {
+    let branch = timeline.branch.as_ref().map(|(record, _)| record.name.clone());
+    let (dir, path) = match branch {
+        Some(_) => (timeline.top, PathBuf::new()),
+        None => (dir, read(&*timeline.zone, |state| path_of(state, dir))?),
+    };
+    let place = Place { zone: timeline.index, branch, dir: Some(FileId::new(timeline.index, dir)), path };
+    Ok(QuotaInfo { place, limit: quota.limit, used: quota.used(), is_counting: quota.cursor.is_some() })
+}
+
+fn path_of(state: &dyn MetaRead, mut dir: Ino) -> KernelResult<PathBuf> {
+    let mut names = Vec::new();
+    for _ in 0..state.usage()?.inodes {
+        let Some(name) = first_name(state, dir)? else { break };
+        names.push(name.name);
+        dir = name.parent;
+    }
+    Ok(names.iter().rev().map(|name| OsStr::from_bytes(name)).collect())
+}
+
+fn set_in(zone: &dyn Zone, dir: Ino, QuotaChange { bytes, inodes }: QuotaChange, base: Amount) -> KernelResult<()> {
+    while zone.propose(&QuotaOp::Set { dir, bytes, inodes, base }.into())?.count > 0 {
+        while zone.propose(&HistoryOp::IndexNames { budget: INDEX_STEP_ENTRIES }.into())?.count > 0 {}
+    }
+    while count_step(zone, dir)? {}
+    Ok(())
+}
+
+fn count_step(zone: &dyn Zone, dir: Ino) -> KernelResult<bool> {
+    Ok(zone.propose(&QuotaOp::Count { dir, budget: COUNT_STEP_INODES }.into())?.count > 0)
+}
+
+/// Continues the counts that a crash has interrupted, for as long as `go_on` says.
+pub(super) fn finish_counts(zone: &dyn Zone, go_on: &mut dyn FnMut() -> bool) -> KernelResult<()> {
+    for (dir, _) in read(zone, all_quotas)?.into_iter().filter(|(_, quota)| quota.cursor.is_some()) {
+        zone.confirm_quorum()?;
+        while go_on() && count_step(zone, dir)? {}
+    }
+    Ok(())
+}
+
+/// Takes an unnamed file of a merge out of all quotas. Its content counts when it reaches the merged files.
+pub(super) fn exempt(zone: &dyn Zone, ino: Ino) -> KernelResult<()> {
+    match read(zone, |state| orphan_charge(state, ino))? {
+        Some(_) => zone.propose(&QuotaOp::Exempt { ino }.into()).map(drop),
+        None => Ok(()),
+    }
+}
+
+/// Gives `zone`, which is a copy of the directory `top` of `source`, the quotas at and below that directory.
+#[cfg(feature = "cluster")]
+pub(super) fn carry_over(source: &dyn MetaRead, top: Ino, zone: &dyn Zone) -> KernelResult<()> {
+    for (dir, Quota { limit, base, .. }) in all_quotas(source)?.into_iter().filter(|(dir, _)| *dir != Ino::ROOT) {
+        let dir = if dir == top { Ino::ROOT } else { dir };
+        if zone.inode(dir)?.is_some() {
+            set_in(zone, dir, QuotaChange { bytes: Some(limit.bytes), inodes: Some(limit.inodes) }, base)?;
+        }
+    }
+    Ok(())
+}
