@@ -8,6 +8,7 @@ use nexus_kernel::ports::content::ContentSync;
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Command, Lsn, ZoneIndex};
 
+use super::config::WalConfig;
 use super::format::{
     HEADER_BYTES, HEADER_USED, NO_ZONE, ParsedHeader, RecordKind, SegmentHeader, mask_image, parse_image,
 };
@@ -194,6 +195,14 @@ fn scan_files(disk: &dyn Disk, dir: &Path, damage: &mut Damage) -> Result<Found>
 
 fn candidate(disk: &dyn Disk, dir: &Path, number: u64, len: u64, damage: &mut Damage) -> Result<Candidate> {
     let path = segment_path(dir, number);
+    // Even a repair reads each segment into memory.
+    if len > WalConfig::MAX_SEGMENT_BYTES {
+        return Err(Error::Corrupt(format!(
+            "WAL segment {} is {len} bytes long, which no segment can be; check the disk, then truncate the file to \
+             the length of the others in its directory",
+            path.display()
+        )));
+    }
     let header = match read_file(disk, &path, len.min(HEADER_USED as u64)).map(|bytes| SegmentHeader::parse(&bytes))? {
         ParsedHeader::Good(header) if header.number != number => None,
         ParsedHeader::Good(header) if header.segment_bytes != len => {

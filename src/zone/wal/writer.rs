@@ -80,12 +80,10 @@ impl Writer {
     /// Starts a new epoch in a new segment, whose header is durable on return. Everything in `scan` must already be
     /// durable.
     pub fn start(disk: Arc<dyn Disk>, dir: &Path, config: &WalConfig, scan: &Scan, pool: &Pool) -> Result<Writer> {
+        let epoch = scan.epoch.checked_add(1).ok_or_else(|| overflowed("epoch"))?;
+        let last = scan.segments.last().map_or(0, |last| last.header.number);
+        let number = last.checked_add(1).ok_or_else(|| overflowed("segment"))?;
         let Spare { serial, file } = pool.take(SpaceClass::Reserved)?;
-        let epoch = scan
-            .epoch
-            .checked_add(1)
-            .ok_or_else(|| Error::Unavailable("the WAL's epoch counter has overflowed".into()))?;
-        let number = scan.segments.last().map_or(1, |last| last.header.number + 1);
         let durable = Lsn(scan.end.0 - 1);
         let header = SegmentHeader { epoch, number, first: scan.end, durable, segment_bytes: config.segment_bytes };
         file.write_at(&header.encode(), 0)?;
@@ -138,6 +136,7 @@ impl Writer {
         if payload.len() > self.config.max_payload() {
             return Err(Error::TooLong);
         }
+        let next = self.next.0.checked_add(1).ok_or_else(|| overflowed("record"))?;
         self.ensure_space(pool, class, stored_bytes(payload.len()) as u64, durable)?;
         let len = u32::try_from(payload.len()).map_err(|_| Error::TooLong)?;
         let record = RecordHeader { len, epoch: self.epoch, zone, kind, lsn: self.next, durable };
@@ -148,7 +147,7 @@ impl Writer {
         self.buffer = buffer;
         written?;
         self.offset += record.stored_bytes();
-        self.next = Lsn(record.lsn.0 + 1);
+        self.next = Lsn(next);
         if durable > self.recorded.0 {
             self.recorded = (durable, record.lsn);
         }
@@ -205,8 +204,8 @@ impl Writer {
 
     /// Switches to the next segment.
     fn roll(&mut self, pool: &Pool, class: SpaceClass, durable: Lsn) -> Result<()> {
+        let number = self.number.checked_add(1).ok_or_else(|| overflowed("segment"))?;
         let Spare { serial, file } = pool.take(class)?;
-        let number = self.number + 1;
         let header = SegmentHeader {
             epoch: self.epoch,
             number,
@@ -323,4 +322,9 @@ impl Writer {
         let current = Scanned { header: self.current_header(), end: self.next };
         self.full.iter().cloned().chain([current]).collect()
     }
+}
+
+/// The counters continue from values on the disk, so they can have any value.
+fn overflowed(counter: &str) -> Error {
+    Error::Unavailable(format!("the WAL's {counter} counter has overflowed"))
 }

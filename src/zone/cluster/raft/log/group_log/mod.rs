@@ -296,8 +296,8 @@ impl Content {
     /// Rejects an entry that would leave a gap in the log.
     fn check(&self, record: &Record) -> Result<()> {
         let Record::Entry(entry) = record else { return Ok(()) };
-        let Some(next) = self.last().map(|last| last.index + 1) else { return Ok(()) };
-        if entry.position.index != next {
+        let Some(next) = self.last().map(|last| u128::from(last.index) + 1) else { return Ok(()) };
+        if u128::from(entry.position.index) != next {
             return Err(Error::Corrupt(format!(
                 "gap in a Raft log: found entry {}, expected index {next}",
                 entry.position
