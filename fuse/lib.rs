@@ -15,3 +15,10 @@ pub mod mount;
 mod remote;
 mod snapshots;
 pub mod zones;
+
+/// Internals for the fuzz targets. Not a stable API.
+#[doc(hidden)]
+pub mod fuzz {
+    pub use crate::archive::tar;
+    pub use crate::remote::RemoteOptions;
+}

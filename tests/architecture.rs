@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The workspace crates that each crate may import.
-const ALLOWED_IMPORTS: [(&str, &[&str]); 18] = [
+const ALLOWED_IMPORTS: [(&str, &[&str]); 19] = [
     ("nexus-kernel", &[]),
     ("nexus-proto", &[]),
     ("nexus-drivers", &["nexus-kernel"]),
@@ -52,6 +52,20 @@ const ALLOWED_IMPORTS: [(&str, &[&str]); 18] = [
     ("nexus-s3-server", &[]),
     // The benchmark's no-op file system uses the same transports, and its database servers are those of the tests.
     ("nexus-bench", &["nexus-fuse-transport", "nexus-harness"]),
+    // The fuzz targets call each parser directly.
+    (
+        "nexus-fuzz",
+        &[
+            "nexus-kernel",
+            "nexus-proto",
+            "nexus-drivers",
+            "nexus-content",
+            "nexus-zone",
+            "nexus-remote",
+            "nexus-fuse-transport",
+            "nexus-fuse",
+        ],
+    ),
 ];
 
 /// Crates that the kernel must never need.
@@ -147,13 +161,13 @@ fn imports_point_one_way() {
 }
 
 /// Only the root crate may choose drivers. The crates above it see only traits. The bucket file system is itself a
-/// driver of `FileSystem`, built on the bucket client.
+/// driver of `FileSystem`, built on the bucket client, and the fuzz targets are tests.
 #[test]
 fn only_the_root_crate_imports_drivers() {
     for (name, manifest) in members() {
         let reaches =
             ["nexus-drivers", "nexus-content", "nexus-zone"].iter().any(|driver| imports(&manifest).contains(*driver));
-        assert_eq!(reaches, name == "nexus" || name == "nexus-bucketfs", "{name}");
+        assert_eq!(reaches, ["nexus", "nexus-bucketfs", "nexus-fuzz"].contains(&name.as_str()), "{name}");
     }
 }
 

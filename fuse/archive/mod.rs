@@ -5,7 +5,7 @@
 
 mod export;
 mod import;
-mod tar;
+pub mod tar;
 #[cfg(test)]
 mod tests;
 

@@ -38,3 +38,11 @@ pub use protocol::operation::{
 pub use protocol::reply::{Opened, Reply};
 pub use protocol::request::{Forget, Header, ParseError};
 pub use session::{Choice, Session, SessionError, Transport};
+
+/// Internals for the fuzz targets. Not a stable API.
+#[doc(hidden)]
+pub mod fuzz {
+    pub use crate::dispatch::{begin, finish};
+    pub use crate::protocol::init::{Negotiated, Offer};
+    pub use crate::protocol::request::Request;
+}

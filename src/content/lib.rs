@@ -55,3 +55,9 @@ pub use space::deletion::Sent;
 pub use space::waiter::{DiskFullPolicy, WhenFull};
 pub use store_table::StoreShape;
 pub use zones::{Held, ZoneSet, is_own};
+
+/// Internals for the fuzz targets. Not a stable API.
+#[doc(hidden)]
+pub mod fuzz {
+    pub use crate::checksum::format::{FrameChecksums, StreamVerifier};
+}
