@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
 use crate::ids::{BranchId, FileId, Ino, SnapshotId, ZoneIndex};
@@ -14,7 +15,7 @@ use crate::ports::zone::Zone;
 const VIEW_INDEXES: Range<u16> = 0x4000..0xC000;
 
 /// A tree that is served like a zone, under an index that it gets when it is first used.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum View {
     /// A branch.
     Branch(BranchId),
@@ -29,6 +30,15 @@ struct Views {
     by_index: BTreeMap<u16, (View, Arc<dyn Zone>)>,
     indexes: HashMap<View, u16>,
     /// The index that was assigned last. Indexes are assigned in a circle, so that reuse comes as late as possible.
+    last: u16,
+    /// The indexes that views had in the previous process, and get again.
+    reserved: HashMap<View, u16>,
+}
+
+/// The assignment of indexes to views.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ViewIndexes {
+    assigned: Vec<(View, u16)>,
     last: u16,
 }
 
@@ -120,11 +130,36 @@ impl VfsRouter {
         }
         let next = VIEW_INDEXES.start.max(views.last + 1);
         let mut candidates = (next..VIEW_INDEXES.end).chain(VIEW_INDEXES.start..next);
-        let index = candidates.find(|index| !views.by_index.contains_key(index)).ok_or(Error::NoSpace)?;
+        let reserved = views.reserved.remove(&view);
+        let is_free =
+            |index: &u16| !views.by_index.contains_key(index) && !views.reserved.values().any(|other| other == index);
+        let index = reserved.or_else(|| candidates.find(is_free)).ok_or(Error::NoSpace)?;
         views.by_index.insert(index, (view, open()));
         views.indexes.insert(view, index);
-        views.last = index;
+        if reserved.is_none() {
+            views.last = index;
+        }
         Ok(ZoneIndex(index))
+    }
+
+    pub(crate) fn view_indexes(&self) -> ViewIndexes {
+        let views = self.views.read();
+        ViewIndexes { assigned: views.indexes.clone().into_iter().collect(), last: views.last }
+    }
+
+    /// Makes views get the indexes that they had in another table. Call it before any is attached.
+    pub(crate) fn reserve(&self, saved: &ViewIndexes) {
+        let mut views = self.views.write();
+        views.reserved = saved.assigned.iter().copied().collect();
+        views.last = saved.last;
+    }
+
+    pub(crate) fn reserved_views(&self) -> Vec<View> {
+        self.views.read().reserved.keys().copied().collect()
+    }
+
+    pub(crate) fn clear_reservations(&self) {
+        self.views.write().reserved.clear();
     }
 
     /// Removes the view at an index, and the views of the snapshots there.

@@ -163,6 +163,11 @@ impl Volume {
         self.dir.record_mounts(mounts)
     }
 
+    /// Duplicates the lock of the data directory, for [`DataDir::inherit`].
+    pub fn clone_lock(&self) -> Result<std::fs::File> {
+        self.dir.clone_lock()
+    }
+
     /// Makes all changes to the root zone durable on this disk.
     pub fn sync(&self) -> Result<()> {
         self.engine.sync()

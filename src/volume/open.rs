@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nexus_content::{ReclaimConfig, Reclaimer};
-use nexus_kernel::fs::FsOptions;
+use nexus_kernel::fs::{FsOptions, SavedFs};
 use nexus_kernel::query::history::{head, read};
 use nexus_kernel::{NexusFs, Zone, ZoneIndex};
 use nexus_services::{Context, ServiceRegistry, UsageLog};
@@ -35,19 +35,31 @@ impl Volume {
     /// Opens the volume in `dir`, and finishes creating it if it is new. Most programs use
     /// [`VolumeBuilder`](crate::VolumeBuilder), which also locks or creates the directory.
     pub fn open(dir: DataDir, config: &Config, options: FsOptions) -> Result<Volume> {
-        open(dir, config, None, options, Purpose::Serve, None)
+        open(dir, config, None, options, Purpose::Serve, None, None)
     }
 
     /// Opens the volume in `dir` as [`Volume::open`] does, and loads the services that it last had, on these
     /// stores.
     pub fn open_with(dir: DataDir, config: &Config, stores: &ServiceStoreConfig, options: FsOptions) -> Result<Volume> {
-        open(dir, config, Some(stores), options, Purpose::Serve, None)
+        open(dir, config, Some(stores), options, Purpose::Serve, None, None)
+    }
+
+    /// Opens the volume in `dir` as [`Volume::open_with`] does, to go on serving the clients of the process that has
+    /// just closed it; see [`NexusFs::resume`].
+    pub fn resume(
+        dir: DataDir,
+        config: &Config,
+        stores: &ServiceStoreConfig,
+        options: FsOptions,
+        saved: &SavedFs,
+    ) -> Result<Volume> {
+        open(dir, config, Some(stores), options, Purpose::Serve, None, Some(saved))
     }
 
     /// Opens the volume in `dir` read-only. Changes that are only in the WAL are visible, but nothing is written.
     pub fn open_to_check(dir: DataDir, config: &Config) -> Result<Volume> {
         let options = FsOptions { read_only: true, ..FsOptions::default() };
-        open(dir, config, None, options, Purpose::Check, None)
+        open(dir, config, None, options, Purpose::Check, None, None)
     }
 }
 
@@ -55,7 +67,7 @@ impl Simulation {
     /// Opens or creates the volume.
     pub fn open(&self, config: &Config, options: FsOptions) -> Result<Volume> {
         let dir = DataDir::open_or_create(&config.data, config.drivers, None)?;
-        open(dir, config, None, options, Purpose::Serve, Some(self))
+        open(dir, config, None, options, Purpose::Serve, Some(self), None)
     }
 
     /// Returns a reclaimer, whose passes take the place of the background garbage collector.
@@ -71,6 +83,7 @@ fn open(
     options: FsOptions,
     purpose: Purpose,
     simulation: Option<&Simulation>,
+    saved: Option<&SavedFs>,
 ) -> Result<Volume> {
     let (path, is_serving) = (&dir.path().to_owned(), purpose == Purpose::Serve);
     #[cfg(feature = "services")]
@@ -83,11 +96,11 @@ fn open(
 
     let mut startup = ZoneStartup::new(&dir, config, &wal, &content, &clock);
     if is_serving {
-        startup.open_zones().map_err(failed(path, "open the replicated zones"))?;
+        startup.open_zones(saved.is_some()).map_err(failed(path, "open the replicated zones"))?;
     }
     let (zones, all_content) = (startup.zone_set(root.clone()), startup.content());
     content.recover_zone_set(&zones).map_err(failed(path, "recover the content store"))?;
-    let fs = NexusFs::with_zone(root.clone(), all_content.clone(), options);
+    let fs = NexusFs::resume(root.clone(), all_content.clone(), options, saved);
     let fs = Arc::new(fs.map_err(failed(path, "start the file system"))?);
     startup.connect(&fs);
     if is_serving

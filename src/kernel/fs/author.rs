@@ -17,7 +17,7 @@ use crate::router::VfsRouter;
 pub(super) struct Authorship {
     author: Option<Author>,
     /// The open handles that have written, each with the epoch of its last entry.
-    written: Mutex<HashMap<u64, SnapshotId>>,
+    pub written: Mutex<HashMap<u64, SnapshotId>>,
 }
 
 impl Authorship {

@@ -261,6 +261,10 @@ impl FileSystem for NexusFs {
     }
 
     fn open(&self, ctx: &RequestContext, file: FileId, flags: OpenFlags) -> Result<Opened> {
+        if let Some(handle) = ctx.reopens {
+            self.handles.open(file);
+            return Ok(self.opened(file, number(handle), flags));
+        }
         let kill_privileges = flags.truncate && ctx.drops_privileges;
         if kill_privileges {
             self.drop_bare_setgid(ctx, file)?;

@@ -9,6 +9,7 @@ mod detached;
 mod extents;
 mod file_system;
 mod handles;
+mod handover;
 mod invalidation;
 mod locks;
 mod ops;
@@ -55,6 +56,7 @@ use writeback_errors::WritebackErrors;
 pub use crate::compat::fs::*;
 pub use builder::FsBuilder;
 pub use handles::KeptOpen;
+pub use handover::{Handover, Leases, SavedFs, SavedMount};
 pub use invalidation::{ChangeEvent, InvalidationSink};
 pub use locks::{LockFound, LockRequest, LockTicket, OfflineLocks};
 pub use ops::mount_points::ZoneMount;
@@ -117,6 +119,17 @@ impl NexusFs {
 
     /// Starts a file system on an open root zone.
     pub fn with_zone(root: Arc<dyn Zone>, content: Arc<dyn ContentStore>, options: FsOptions) -> Result<NexusFs> {
+        NexusFs::resume(root, content, options, None)
+    }
+
+    /// Like [`NexusFs::with_zone`], or with `saved` for a file system that takes over the clients of another process.
+    /// Their ids and handles stay valid. [`NexusFs::handover`] has the further steps.
+    pub fn resume(
+        root: Arc<dyn Zone>,
+        content: Arc<dyn ContentStore>,
+        options: FsOptions,
+        saved: Option<&SavedFs>,
+    ) -> Result<NexusFs> {
         let router = Arc::new(VfsRouter::new(root));
         let handles = Arc::new(OpenCounts::new());
         let read_only = Arc::new(AtomicBool::new(options.read_only));
@@ -140,8 +153,18 @@ impl NexusFs {
             backup: Arc::default(),
             open_gate: Arc::default(),
         };
+        if let Some(saved) = saved {
+            fs.next_handle.store(saved.next_handle, Ordering::Relaxed);
+            fs.router.reserve(&saved.views);
+            fs.reaper.resume(&saved.orphans);
+        }
         fs.sweep(ZoneIndex(0))?;
         Ok(fs)
+    }
+
+    /// Saves or restores what is only in memory, for a change of process.
+    pub fn handover(&self) -> Handover<'_> {
+        Handover(self)
     }
 
     /// Returns another handle to the same volume, with default settings for read-only, atime, consistency and syncing.
@@ -202,6 +225,9 @@ impl NexusFs {
 
     /// Frees all orphans of a branch whose last client has gone without forgetting its files.
     pub fn sweep_branch(&self, index: ZoneIndex) -> Result<()> {
+        if self.reaper.is_resuming() {
+            return Ok(());
+        }
         self.reaper.detached(index);
         self.sweep(index)
     }

@@ -57,6 +57,8 @@ struct Shared {
     filled: Condvar,
     /// Held while a batch is being freed.
     reaping: Mutex<()>,
+    /// See [`Handover::is_resuming`](super::Handover::is_resuming).
+    is_resuming: AtomicBool,
 }
 
 /// Tracks the orphans in use and owns the thread that frees unused ones.
@@ -80,6 +82,7 @@ impl Reaper {
             queue: Mutex::new(Queue { files: VecDeque::new(), stopping: false }),
             filled: Condvar::new(),
             reaping: Mutex::new(()),
+            is_resuming: AtomicBool::new(false),
         });
         let worker = shared.clone();
         let thread = std::thread::Builder::new()
@@ -87,6 +90,25 @@ impl Reaper {
             .spawn(move || worker.run())
             .map_err(|error| Error::from_io("cannot start the reaper thread", &error))?;
         Ok(Reaper { shared, thread: Some(thread) })
+    }
+
+    /// Returns the orphans that are in use.
+    pub(super) fn used_orphans(&self) -> Vec<FileId> {
+        self.shared.orphans.lock().keys().copied().collect()
+    }
+
+    /// Keeps the orphans that were in use in the previous process.
+    pub(super) fn resume(&self, orphans: &[FileId]) {
+        self.shared.is_resuming.store(true, Ordering::Release);
+        orphans.iter().for_each(|file| self.orphaned(*file, Holder::Client));
+    }
+
+    pub(super) fn is_resuming(&self) -> bool {
+        self.shared.is_resuming.load(Ordering::Acquire)
+    }
+
+    pub(super) fn resumed(&self) {
+        self.shared.is_resuming.store(false, Ordering::Release);
     }
 
     /// Records that an inode has lost its last name.
@@ -117,7 +139,7 @@ impl Reaper {
     pub(super) fn forgotten(&self, files: &[FileId]) {
         let shared = &self.shared;
         for &file in files {
-            if shared.count.load(Ordering::Acquire) == 0 {
+            if shared.count.load(Ordering::Acquire) == 0 || self.is_resuming() {
                 return;
             }
             let mut orphans = shared.orphans.lock();
@@ -175,8 +197,9 @@ impl Reaper {
         Ok(found)
     }
 
-    /// Queues files to be freed.
-    pub(super) fn enqueue_all(&self, files: Vec<FileId>) {
+    /// Queues files to be freed, except those that are in use.
+    pub(super) fn enqueue_all(&self, mut files: Vec<FileId>) {
+        files.retain(|file| !self.shared.orphans.lock().contains_key(file));
         for file in files {
             self.shared.enqueue(file);
         }

@@ -7,6 +7,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use super::NexusFs;
 use crate::error::{Error, Result};
@@ -18,8 +19,8 @@ const MAX_FILES: usize = 65_536;
 const ALL: Ino = Ino(0);
 
 /// The latest loss of one file.
-#[derive(Default)]
-struct Loss {
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Loss {
     /// Handles below this number were open at the time of the loss.
     next_handle: u64,
     is_reported: bool,
@@ -34,6 +35,18 @@ pub(super) struct WritebackErrors {
 }
 
 impl WritebackErrors {
+    pub(super) fn save(&self) -> Vec<(FileId, Loss)> {
+        self.losses.lock().clone().into_iter().collect()
+    }
+
+    pub(super) fn restore(&self, saved: &[(FileId, Loss)]) {
+        let mut losses = self.losses.lock();
+        for (file, loss) in saved {
+            losses.entry(*file).or_insert_with(|| loss.clone());
+            self.has_errors.store(true, Ordering::Release);
+        }
+    }
+
     fn record(&self, file: FileId, next_handle: u64) {
         let mut losses = self.losses.lock();
         let file = if losses.len() < MAX_FILES { file } else { FileId::new(file.zone(), ALL) };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::model::LockSession;
 
 /// This node's lock sessions in one zone.
@@ -24,6 +24,14 @@ pub trait LockSessions: Send + Sync {
     /// Abandons a session, if it is the current one.
     #[doc(alias = "abandon")]
     fn give_up(&self, session: LockSession);
+
+    /// Renews a session now, and returns for how long it is valid, or `None` if it has been lost.
+    fn extend(&self, _session: LockSession) -> Result<Option<Duration>> {
+        Err(Error::NotSupported)
+    }
+
+    /// Continues a session of this node's previous process, which is valid for `lease` from now. Otherwise it is lost.
+    fn resume(&self, _session: LockSession, _lease: Duration) {}
 
     /// Returns the signal that is notified whenever locks change in this node's replica.
     fn signal(&self) -> Arc<LockSignal>;

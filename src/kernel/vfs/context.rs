@@ -1,5 +1,6 @@
 //! [`RequestContext`]: the identity of a caller.
 
+use super::Handle;
 use crate::fs::{Caller, LockTicket};
 use crate::util::interrupt;
 
@@ -24,6 +25,8 @@ pub struct RequestContext<'a> {
     pub drops_privileges: bool,
     /// Ends a wait for a lock.
     pub cancel: Option<&'a LockTicket>,
+    /// Makes `open` restore this handle, which an earlier process has allowed and recorded.
+    pub reopens: Option<Handle>,
 }
 
 /// Where a caller's supplementary groups come from.
@@ -50,6 +53,7 @@ impl<'a> RequestContext<'a> {
             umask: 0,
             drops_privileges: uid != 0,
             cancel: None,
+            reopens: None,
         }
     }
 

@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::{CacheControl, RequestContext};
 use crate::command::{NewKind, RangeOp, RenameMode};
@@ -16,7 +17,7 @@ use crate::ports::clock::Timestamp;
 const CREATE_ATTEMPTS: usize = 64;
 
 /// An open file or directory. File systems use the low 48 bits; the mount table uses the rest.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Handle(pub u64);
 
 impl Handle {

@@ -47,6 +47,11 @@ impl HandleTable {
         true
     }
 
+    /// All open handles.
+    pub fn all(&self) -> Vec<(Handle, OpenFile)> {
+        self.0.lock().handles.clone().into_iter().collect()
+    }
+
     /// Looks a handle up.
     pub fn get(&self, handle: Handle) -> Option<OpenFile> {
         self.0.lock().handles.get(&handle).copied()

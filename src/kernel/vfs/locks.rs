@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
+use serde::{Deserialize, Serialize};
 
 use super::{Handle, RequestContext};
 use crate::error::{Error, Result};
@@ -48,13 +49,14 @@ struct State {
     mirror: Option<Arc<dyn LockMirror>>,
 }
 
-#[derive(Default)]
-struct LockedFile {
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct LockedFile {
     locks: FileLocks,
     holders: Vec<Holder>,
 }
 
 /// An owner, and a handle through which it has taken a lock.
+#[derive(Clone, Serialize, Deserialize)]
 struct Holder {
     owner: LockOwner,
     handle: Handle,
@@ -63,6 +65,15 @@ struct Holder {
 }
 
 impl LocalLocks {
+    pub(crate) fn save(&self) -> Vec<(FileId, LockedFile)> {
+        self.state.lock().files.clone().into_iter().collect()
+    }
+
+    /// Adds locks that the mirror holds already.
+    pub(crate) fn restore(&self, saved: &[(FileId, LockedFile)]) {
+        self.state.lock().files.extend(saved.iter().cloned());
+    }
+
     /// Sets the mirror for locks that are taken from now on.
     pub fn set_mirror(&self, mirror: Option<Arc<dyn LockMirror>>) {
         self.state.lock().mirror = mirror;

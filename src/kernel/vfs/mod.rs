@@ -31,6 +31,7 @@ pub use context::{Groups, RequestContext};
 pub use file_system::{DirSink, FileSystem, Handle, OpenFlags, Opened, Position, SetAttr, SetTime, open_or_create};
 pub use handles::{HandleTable, OpenFile};
 pub use layer::{Layer, Stage, chain};
+pub(crate) use locks::LockedFile;
 pub use locks::{LocalLocks, LockMirror};
 pub use mount_table::{AttachedFileSystems, MountTable, PinnedDir, is_attached};
 pub use path::{Follow, Resolved, walk, walk_to_parent};

@@ -146,7 +146,24 @@ impl DataDir {
             .mode(0o600)
             .open(&lock_path)
             .map_err(|error| Error::io(format!("open {}", lock_path.display()), error))?;
-        acquire_lock(&lock, &lock_path, &path)?;
+        Self::with_lock(path, lock, drivers, cloud)
+    }
+
+    /// Opens the volume at `path` with the lock of its previous process, so that no other can open it in between.
+    pub fn inherit(path: &Path, lock: File) -> Result<DataDir> {
+        match Self::inspect(path)? {
+            Found::Volume(identity) => Self::with_lock(path.to_owned(), lock, identity.drivers, identity.cloud),
+            Found::Nothing | Found::Unfinished(_) => Err(Error::NoVolume(path.to_owned())),
+        }
+    }
+
+    /// Duplicates the lock, for [`DataDir::inherit`].
+    pub(crate) fn clone_lock(&self) -> Result<File> {
+        self.lock.try_clone().map_err(|error| Error::io(format!("share the lock of {}", self.path.display()), error))
+    }
+
+    fn with_lock(path: PathBuf, lock: File, drivers: Drivers, cloud: Option<StoreLocation>) -> Result<DataDir> {
+        acquire_lock(&lock, &path.join(LOCK), &path)?;
         // Inspect again under the lock, since another process may have created the volume meanwhile.
         let found = Self::inspect(&path)?;
         check_drivers(&path, &found, drivers, cloud.as_ref())?;

@@ -26,7 +26,7 @@ impl ZoneStartup {
         ZoneStartup(content.clone())
     }
 
-    pub fn open_zones(&mut self) -> Result<()> {
+    pub fn open_zones(&mut self, _: bool) -> Result<()> {
         Ok(())
     }
 

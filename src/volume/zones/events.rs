@@ -1,5 +1,6 @@
 //! Delivers the events of replicated zones to the file system, the content store and a [`Watcher`].
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -29,6 +30,8 @@ pub struct ZoneEvents {
     adopter: RwLock<Option<Adopter>>,
     content: OnceLock<Arc<dyn ContentSync>>,
     format: OnceLock<Arc<FormatGate>>,
+    /// The volume takes over the open files of another process.
+    pub(super) resumes: AtomicBool,
 }
 
 /// Rewrites the content that the given writer has in a zone into this node's blobs.
@@ -132,13 +135,23 @@ impl Listeners for ZoneListeners {
     }
 
     fn held(&self, index: ZoneIndex, inodes: &[Ino]) -> Vec<Ino> {
+        if self.is_resuming() {
+            return inodes.to_vec();
+        }
         let fs = self.0.fs();
         let is_open = |ino: &&Ino| fs.as_ref().is_some_and(|fs| fs.is_open(FileId::new(index, **ino)));
         inodes.iter().filter(is_open).copied().collect()
     }
 
     fn in_use(&self, index: ZoneIndex, inodes: &[Ino], at_most: Duration) -> Option<Vec<Ino>> {
+        if self.is_resuming() {
+            return None;
+        }
         self.0.fs().map_or_else(|| Some(Vec::new()), |fs| fs.in_use(index, inodes, at_most))
+    }
+
+    fn is_resuming(&self) -> bool {
+        self.0.resumes.load(Ordering::Acquire) && self.0.fs().is_none_or(|fs| fs.handover().is_resuming())
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use nexus_content::{Held, SegmentStore, ZoneSet};
@@ -111,8 +111,10 @@ impl ZoneStartup {
         ZoneStartup { node: None, joined: Vec::new(), failed: Vec::new(), deps }
     }
 
-    /// Starts the node and opens its zones, if the volume has any.
-    pub fn open_zones(&mut self) -> Result<()> {
+    /// Starts the node and opens its zones, if the volume has any. With `resumes`, they keep this node's locks and
+    /// unlinked files.
+    pub fn open_zones(&mut self, resumes: bool) -> Result<()> {
+        self.deps.events.resumes.store(resumes, Ordering::Release);
         if has_zones(&self.deps.path) {
             let node = self.deps.start_node()?;
             self.joined = node.open().into_iter().filter(|zone| !zone.is_witness()).collect();

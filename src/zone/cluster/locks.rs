@@ -352,6 +352,20 @@ impl LockSessions for LockSessionManager {
         }
     }
 
+    fn extend(&self, session: LockSession) -> Result<Option<Duration>> {
+        if !self.holds(session) || !self.parts.runtime.block_on(self.renew(session.number, REQUEST_TIMEOUT))? {
+            return Ok(None);
+        }
+        Ok(self.own.lock().until.map(|until| until.saturating_duration_since(Instant::now())))
+    }
+
+    fn resume(&self, session: LockSession, lease: Duration) {
+        let (mut own, now) = (self.own.lock(), Instant::now());
+        if session.member == self.me() && own.until.is_none() {
+            *own = OwnSession { number: session.number, until: Some(now + lease.min(LEASE)), used: now };
+        }
+    }
+
     fn signal(&self) -> Arc<LockSignal> {
         self.parts.replica.locks.clone()
     }
@@ -363,6 +377,10 @@ pub async fn run(zone: Weak<JoinedZone>) {
     loop {
         tokio::time::sleep(TICK).await;
         let Some(joined) = zone.upgrade() else { return };
+        // The previous process's session would be ended as that of a killed daemon.
+        if joined.listeners().is_resuming() {
+            continue;
+        }
         let lock_manager = joined.lock_manager().clone();
         let count = lock_manager.parts.replica.locks.count();
         if seen != Some(count) {

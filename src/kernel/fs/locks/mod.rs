@@ -10,13 +10,14 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 pub use self::offline::OfflineLocks;
 use self::releases::Releases;
 use super::NexusFs;
 use crate::command::{Command, ReadSet};
 use crate::error::{Error, Result};
-use crate::ids::{FileId, Ino};
+use crate::ids::{FileId, Ino, ZoneIndex};
 use crate::machine::{locks_ended, locks_of};
 use crate::model::{FileLock, LAST_BYTE, LockChange, LockOwner, LockSession};
 use crate::ports::lock_sessions::{LockSessions, LockSignal};
@@ -94,7 +95,8 @@ pub(super) struct HeldLocks {
     releases: Releases,
 }
 
-struct Held {
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Held {
     handle: u64,
     session: LockSession,
     owners: Vec<(u64, bool)>,
@@ -102,6 +104,21 @@ struct Held {
 }
 
 impl HeldLocks {
+    pub(super) fn save(&self) -> Vec<(FileId, Vec<Held>)> {
+        self.by_file.lock().clone().into_iter().collect()
+    }
+
+    pub(super) fn restore(&self, saved: &[(FileId, Vec<Held>)]) {
+        self.change(|by_file| by_file.extend(saved.iter().cloned()));
+    }
+
+    /// Returns the latest session in which this node may hold locks in a zone.
+    pub(super) fn newest_in(&self, zone: ZoneIndex) -> Option<LockSession> {
+        let by_file = self.by_file.lock();
+        let held = by_file.iter().filter(|(file, _)| file.zone() == zone).flat_map(|(_, held)| held);
+        held.filter(|held| !held.lost).map(|held| held.session).max()
+    }
+
     fn change<T>(&self, change: impl FnOnce(&mut HashMap<FileId, Vec<Held>>) -> T) -> T {
         let mut by_file = self.by_file.lock();
         let changed = change(&mut by_file);

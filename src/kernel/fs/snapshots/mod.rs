@@ -97,7 +97,7 @@ impl NexusFs {
         self.getattr(self.snapshot_list_id(dir)?)
     }
 
-    fn snapshot_list_id(&self, dir: FileId) -> Result<FileId> {
+    pub(super) fn snapshot_list_id(&self, dir: FileId) -> Result<FileId> {
         let lists = SnapshotZone::lists(self.router.zone(dir.zone())?);
         Ok(FileId::new(self.router.attach_view(View::SnapshotLists(dir.zone()), || Arc::new(lists))?, dir.ino()))
     }

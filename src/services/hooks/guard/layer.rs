@@ -317,6 +317,9 @@ impl FileSystem for GuardFs {
     }
 
     fn open(&self, ctx: &RequestContext, file: FileId, flags: OpenFlags) -> Result<Opened> {
+        if ctx.reopens.is_some() {
+            return self.inner.open(ctx, file, flags).inspect(|opened| self.track(file, flags, opened));
+        }
         let phases: &[Phase] = if flags.truncate { &[PreOpen, PreSetattr] } else { &[PreOpen] };
         self.guard_file((ctx, file), (phases, "open"), |event| match event.phase {
             PreOpen => (event.read, event.write) = (flags.read, flags.write || flags.truncate),

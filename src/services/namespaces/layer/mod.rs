@@ -270,6 +270,10 @@ impl FileSystem for ViewFs {
 
     fn open(&self, ctx: &RequestContext, file: FileId, flags: OpenFlags) -> Result<Opened> {
         let check = self.check("open")?;
+        if ctx.reopens.is_some() {
+            let place = check.decide(check.view.locate(file))?;
+            return self.inner.open(ctx, file, flags).inspect(|opened| self.track(&check.view, place, opened.handle));
+        }
         let place = check.file(file, if flags.write || flags.truncate { Action::Write } else { Action::Read })?;
         let opened = self.inner.open(ctx, file, flags)?;
         let access =

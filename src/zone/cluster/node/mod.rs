@@ -96,6 +96,11 @@ pub trait Listeners: Send + Sync {
     /// Returns those of `inodes` that programs on this node reference in any way, or `None` if that cannot be
     /// determined within `at_most`. An unlinked inode gains no new references.
     fn in_use(&self, index: ZoneIndex, inodes: &[Ino], at_most: Duration) -> Option<Vec<Ino>>;
+
+    /// Whether this node is still taking over the open files and locks of its previous process.
+    fn is_resuming(&self) -> bool {
+        false
+    }
 }
 
 /// The dependencies and settings of a [`ZoneNode`].
