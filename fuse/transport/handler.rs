@@ -64,4 +64,11 @@ pub trait Handler: Send + Sync + 'static {
     /// The connection has ended, because it was unmounted or aborted. No caller waits for the requests in flight, and
     /// open files will get no RELEASE. Called at least once, possibly from several threads.
     fn ended(&self) {}
+
+    /// The session is pausing, or goes on. While it pauses, a request that waits for a lock should return
+    /// [`Reply::Silence`], and is handled again afterwards. That requires
+    /// [`Settings::answers_early`](crate::Settings::answers_early).
+    fn set_paused(&self, is_paused: bool) {
+        let _ = is_paused;
+    }
 }

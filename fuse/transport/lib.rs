@@ -37,7 +37,7 @@ pub use protocol::operation::{
 };
 pub use protocol::reply::{Opened, Reply};
 pub use protocol::request::{Forget, Header, ParseError};
-pub use session::{Choice, Session, SessionError, Transport};
+pub use session::{Choice, SavedSession, Session, SessionError, Transport};
 
 /// Internals for the fuzz targets. Not a stable API.
 #[doc(hidden)]

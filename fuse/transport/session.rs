@@ -7,10 +7,13 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::time::Instant;
 
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::abi;
+use crate::device::pause::Pause;
 use crate::device::{DeviceQueue, read_first, write_reply};
 use crate::handler::{Errno, Handler};
 use crate::notify::Notifier;
@@ -123,6 +126,16 @@ pub struct Shared {
     pub negotiated: Negotiated,
     pub answers_early: bool,
     pub thread_group: Arc<ThreadGroup>,
+    pub pause: Pause,
+}
+
+/// What another process needs, besides the descriptor, to go on serving a paused connection. It may run a later release.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SavedSession {
+    negotiated: Negotiated,
+    answers_early: bool,
+    why_not_ring: Option<String>,
+    postponed: Vec<Vec<u8>>,
 }
 
 /// A FUSE connection that background threads serve until it is unmounted or aborted.
@@ -161,7 +174,8 @@ impl Session {
             (negotiated, if why_not_ring.is_none() { Transport::Ring } else { Transport::Device }, why_not_ring)
         };
         let (device, answers_early) = (Arc::new(device), settings.answers_early);
-        let shared = Arc::new(Shared { handler, device, negotiated, answers_early, thread_group });
+        let shared =
+            Arc::new(Shared { handler, device, negotiated, answers_early, thread_group, pause: Pause::default() });
         match transport {
             Transport::Device => DeviceQueue::start(&shared, threads, max_threads)?,
             Transport::Ring => {
@@ -173,6 +187,48 @@ impl Session {
             Transport::Fuser => {}
         }
         Ok(Session { shared, transport, why_not_ring })
+    }
+
+    /// Takes over a connection that another session has saved. It stays paused until [`Session::resume`].
+    pub fn adopt(
+        device: OwnedFd,
+        handler: Arc<dyn Handler>,
+        saved: SavedSession,
+        threads: usize,
+        max_threads: usize,
+    ) -> io::Result<Session> {
+        let SavedSession { negotiated, answers_early, why_not_ring, postponed } = saved;
+        let (device, pause) = (Arc::new(device), Pause::default());
+        pause.set_paused(true);
+        postponed.into_iter().for_each(|message| pause.postpone(message));
+        let shared =
+            Arc::new(Shared { handler, device, negotiated, answers_early, thread_group: Arc::default(), pause });
+        DeviceQueue::start(&shared, threads, max_threads)?;
+        Ok(Session { shared, transport: Transport::Device, why_not_ring })
+    }
+
+    /// Takes no more requests until [`Session::resume`], and returns whether those in flight have finished by the
+    /// deadline. Only [`Transport::Device`] can pause. It replaces the process's handler of SIGURG.
+    pub fn pause(&self, deadline: Instant) -> bool {
+        if self.transport != Transport::Device {
+            return false;
+        }
+        self.shared.pause.set_paused(true);
+        self.shared.handler.set_paused(true);
+        self.shared.pause.drain(deadline)
+    }
+
+    /// Takes requests again.
+    pub fn resume(&self) {
+        self.shared.handler.set_paused(false);
+        self.shared.pause.set_paused(false);
+    }
+
+    /// Returns the state of a paused session, and its descriptor.
+    pub fn save(&self) -> (SavedSession, Arc<OwnedFd>) {
+        let Shared { negotiated, answers_early, .. } = *self.shared;
+        let (why_not_ring, postponed) = (self.why_not_ring.clone(), self.shared.pause.postponed());
+        (SavedSession { negotiated, answers_early, why_not_ring, postponed }, self.shared.device.clone())
     }
 
     /// The transport in use.

@@ -22,6 +22,20 @@ pub fn clone_device(new: &OwnedFd, of: &OwnedFd) -> io::Result<()> {
     unsafe { rustix::ioctl::ioctl(new, request) }.map_err(io::Error::from)
 }
 
+/// Makes the blocking system call of a thread of this process fail with EINTR. It uses SIGURG, which is ignored by
+/// default.
+#[allow(unsafe_code, reason = "the system calls have no safe wrapper")]
+pub fn interrupt_thread(thread: rustix::thread::Pid) {
+    extern "C" fn ignore(_: libc::c_int) {}
+    // SAFETY: all zeros is a valid action, without SA_RESTART, and the handler does nothing. tgkill(2) takes only numbers.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        action.sa_sigaction = ignore as *const () as usize;
+        libc::sigaction(libc::SIGURG, &raw const action, std::ptr::null_mut());
+        libc::syscall(libc::SYS_tgkill, libc::getpid(), thread.as_raw_nonzero().get(), libc::SIGURG);
+    }
+}
+
 /// The shortest time slice that a thread can request.
 const SLICE_NS: u64 = 100_000;
 

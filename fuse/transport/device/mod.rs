@@ -1,13 +1,17 @@
 //! The classic transport: worker threads read requests from `/dev/fuse` and write replies to it.
 
+pub mod pause;
+
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno as Os;
 
+use self::pause::Phase;
 use crate::abi::{IN_HEADER, OUT_HEADER, init, opcode};
 use crate::dispatch::{Pending, begin, finish};
 use crate::pool::{MIN_IDLE_THREADS, Queue, WorkerPool};
@@ -80,9 +84,9 @@ impl DeviceQueue {
         if self.pool.join().is_none() {
             return Ok(());
         }
-        let queue = Arc::clone(self);
+        let (queue, phase) = (Arc::clone(self), self.shared.pause.add_worker());
         let started = self.shared.thread_group.spawn("fuse-device".to_owned(), move || {
-            let served = queue.serve(temporary);
+            let served = queue.serve(temporary, &phase);
             if served.is_err() || !temporary {
                 queue.pool.leave();
             }
@@ -95,13 +99,17 @@ impl DeviceQueue {
     }
 
     /// Serves requests until the connection ends. A temporary worker that returns `Ok` has released its pool slot.
-    fn serve(self: &Arc<Self>, temporary: bool) -> io::Result<()> {
+    fn serve(self: &Arc<Self>, temporary: bool, phase: &Mutex<Phase>) -> io::Result<()> {
         let cloned = if self.shared.answers_early { None } else { clone_device(&self.shared.device) };
         let device: &OwnedFd = cloned.as_ref().unwrap_or(&self.shared.device);
         // Holds the request and then its reply. Only the pages that are touched use memory.
         let mut buffer = Pages::new(self.shared.negotiated.payload() + HEADER_BYTES)?;
         loop {
-            let len = match read_message(device, buffer.bytes_mut())? {
+            let next = || match self.shared.pause.take_postponed(buffer.bytes_mut()) {
+                Some(len) => Ok(Message::Request(len)),
+                None => read_message(device, buffer.bytes_mut()),
+            };
+            let len = match self.shared.pause.read(phase, next)? {
                 Message::Request(len) => len,
                 Message::Again => continue,
                 Message::Gone => {
@@ -143,6 +151,9 @@ impl DeviceQueue {
             _ => Request::from_message(message),
         };
         let pending = begin(handler, request, header);
+        if header.opcode == opcode::SETLKW && matches!(pending, Pending::Replied(crate::Reply::Silence)) {
+            self.shared.pause.postpone(message.to_vec());
+        }
         if matches!(&pending, Pending::Fill(_, bulk) if bulk.size() as usize >= HUGE_PAGE_MIN_BYTES) {
             buffer.use_huge_pages();
         }

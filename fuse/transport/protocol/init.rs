@@ -1,5 +1,7 @@
 //! The INIT handshake: negotiates capabilities and limits with Linux.
 
+use serde::{Deserialize, Serialize};
+
 use crate::abi::{self, init};
 use crate::protocol::reader::Reader;
 use crate::protocol::request::{ParseError, Request};
@@ -62,7 +64,7 @@ impl Offer {
 }
 
 /// The parameters that both sides use after INIT.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Negotiated {
     pub minor: u32,
     pub flags: u64,

@@ -1,0 +1,108 @@
+//! Stops the workers of a connection between requests. Further requests then wait in Linux.
+//!
+//! Idle workers block in read(2), which only a signal ends. Polling first would cost a system call per request.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+use rustix::thread::{Pid, gettid};
+
+/// How often workers are checked and signalled. A signal that arrives just before the read has no effect.
+const POLL_INTERVAL: Duration = Duration::from_micros(500);
+
+/// What a worker is doing.
+#[derive(Clone, Copy)]
+pub enum Phase {
+    Busy,
+    Reading(Pid),
+    Stopped,
+}
+
+/// Whether a connection is paused, and the state of its workers.
+#[derive(Default)]
+pub struct Pause {
+    is_paused: AtomicBool,
+    workers: Mutex<Vec<Weak<Mutex<Phase>>>>,
+    resumed: Condvar,
+    /// Requests that were read but not answered. Workers take these before they read others.
+    postponed: Mutex<Vec<Vec<u8>>>,
+    has_postponed: AtomicBool,
+}
+
+impl Pause {
+    /// Registers a worker until the result is dropped.
+    pub fn add_worker(&self) -> Arc<Mutex<Phase>> {
+        let (phase, mut workers) = (Arc::new(Mutex::new(Phase::Busy)), self.workers.lock());
+        workers.retain(|worker| worker.strong_count() > 0);
+        workers.push(Arc::downgrade(&phase));
+        phase
+    }
+
+    /// Waits while the connection is paused, and then calls `read`, which a pause interrupts.
+    pub fn read<T>(&self, phase: &Mutex<Phase>, read: impl FnOnce() -> T) -> T {
+        thread_local!(static THREAD: Pid = gettid());
+        if self.is_paused() {
+            let mut workers = self.workers.lock();
+            *phase.lock() = Phase::Stopped;
+            self.resumed.wait_while(&mut workers, |_| self.is_paused());
+            *phase.lock() = Phase::Busy;
+        }
+        *phase.lock() = Phase::Reading(THREAD.with(|thread| *thread));
+        let result = read();
+        *phase.lock() = Phase::Busy;
+        if self.is_paused() {
+            // A system call delivers a signal that came after the read, before it can interrupt the handler.
+            std::thread::yield_now();
+        }
+        result
+    }
+
+    fn is_paused(&self) -> bool {
+        self.is_paused.load(Ordering::SeqCst)
+    }
+
+    pub fn set_paused(&self, is_paused: bool) {
+        let _workers = self.workers.lock();
+        self.is_paused.store(is_paused, Ordering::SeqCst);
+        self.resumed.notify_all();
+    }
+
+    /// Waits until all workers have stopped. Returns `false` at the deadline.
+    pub fn drain(&self, deadline: Instant) -> bool {
+        loop {
+            let mut is_drained = true;
+            for worker in self.workers.lock().iter().filter_map(Weak::upgrade) {
+                let phase = worker.lock();
+                if let Phase::Reading(thread) = *phase {
+                    crate::sys::interrupt_thread(thread);
+                }
+                is_drained &= matches!(*phase, Phase::Stopped);
+            }
+            if is_drained || Instant::now() >= deadline {
+                return is_drained;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    pub fn postpone(&self, message: Vec<u8>) {
+        let mut postponed = self.postponed.lock();
+        postponed.push(message);
+        self.has_postponed.store(true, Ordering::SeqCst);
+    }
+
+    pub fn postponed(&self) -> Vec<Vec<u8>> {
+        self.postponed.lock().clone()
+    }
+
+    /// Moves a postponed request into `buffer`, and returns its length.
+    pub fn take_postponed(&self, buffer: &mut [u8]) -> Option<usize> {
+        let mut postponed = self.has_postponed.load(Ordering::SeqCst).then(|| self.postponed.lock())?;
+        let message = postponed.pop()?;
+        self.has_postponed.store(!postponed.is_empty(), Ordering::SeqCst);
+        buffer.get_mut(..message.len())?.copy_from_slice(&message);
+        Some(message.len())
+    }
+}
