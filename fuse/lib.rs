@@ -13,6 +13,7 @@ pub mod daemon;
 mod monitor;
 pub mod mount;
 mod remote;
+mod restart;
 mod snapshots;
 pub mod zones;
 

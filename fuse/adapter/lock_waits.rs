@@ -1,6 +1,6 @@
 //! Tracks requests that block on a file lock, so that signals can interrupt them.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use nexus_kernel::fs::LockTicket;
@@ -24,6 +24,9 @@ struct Waiting {
     /// Interrupts that were read from the device before their request got here. Request ids are never reused.
     early: VecDeque<u64>,
     is_closed: bool,
+    is_paused: bool,
+    /// Requests whose wait was cancelled only for a pause.
+    postponed: HashSet<u64>,
 }
 
 impl LockWaits {
@@ -37,17 +40,45 @@ impl LockWaits {
             }
             if state.is_closed || state.early.contains(&unique) {
                 ticket.cancel();
+            } else if state.is_paused {
+                state.postponed.insert(unique);
+                ticket.cancel();
             }
             state.tickets.insert(unique, ticket.clone());
         }
         let done = work(&ticket);
-        self.state.lock().tickets.remove(&unique);
+        let mut state = self.state.lock();
+        state.tickets.remove(&unique);
+        if done != Err(Error::Interrupted) {
+            state.postponed.remove(&unique);
+        }
         done
+    }
+
+    /// While the connection is paused, cancels all waits so that they can be repeated later.
+    pub fn set_paused(&self, is_paused: bool) {
+        let state = &mut *self.state.lock();
+        state.is_paused = is_paused;
+        for (unique, ticket) in state.tickets.iter().filter(|(_, ticket)| is_paused && !ticket.is_cancelled()) {
+            state.postponed.insert(*unique);
+            ticket.cancel();
+        }
+    }
+
+    /// Whether a request's wait has ended for a pause, and not for a signal.
+    pub fn take_postponed(&self, unique: u64) -> bool {
+        self.state.lock().postponed.remove(&unique)
+    }
+
+    /// The interrupts that have found no waiting request.
+    pub fn interrupts(&self) -> Vec<u64> {
+        self.state.lock().early.iter().copied().collect()
     }
 
     /// Cancels the wait of request `unique`, whose caller received a signal.
     pub fn interrupt(&self, unique: u64) {
         let mut state = self.state.lock();
+        state.postponed.remove(&unique);
         if let Some(ticket) = state.tickets.get(&unique) {
             ticket.cancel();
             return;

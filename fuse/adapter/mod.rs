@@ -15,7 +15,7 @@ mod view;
 pub use crate::compat::adapter::*;
 pub use coherence::Outdated;
 use coherence::PatchChanges;
-pub(crate) use handler::{AppendGate, write_back};
+pub(crate) use handler::{AppendGate, SavedHandler, write_back};
 pub use handler::{BlockingInvalidator, FuseHandler, HandlerOptions};
 pub use lock_waits::MAX_LOCK_WAITS;
 pub(crate) use observed::Observed;

@@ -119,6 +119,10 @@ impl Handler for Observed {
         self.inner.interrupt(unique);
     }
 
+    fn set_paused(&self, is_paused: bool) {
+        self.inner.set_paused(is_paused);
+    }
+
     fn ended(&self) {
         self.inner.ended();
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::view::NAME_TTL;
 use super::{FuseHandler, Outdated, PatchChanges};
+use crate::restart::gate;
 
 /// Invalidations per request to the helper process.
 const BATCH: usize = 2048;
@@ -68,7 +69,14 @@ fn refresh(handler: &FuseHandler, changes: &PatchChanges, progress: mpsc::Sender
 
 fn in_background(invalidate: impl FnOnce(mpsc::Sender<()>) + Send + 'static) -> Progress {
     let (sender, progress) = mpsc::channel();
-    if let Err(error) = std::thread::Builder::new().name("patch-notices".into()).spawn(move || invalidate(sender)) {
+    // Only another node's patch can come during a restart, and the next daemon invalidates the zones anyway.
+    let entered = gate::try_enter();
+    let run = move || {
+        if let Some(_no_restart) = entered.or_else(gate::enter) {
+            invalidate(sender);
+        }
+    };
+    if let Err(error) = std::thread::Builder::new().name("patch-notices".into()).spawn(run) {
         tracing::error!("cannot start a thread, so a mount may show old files until it is mounted again: {error}");
     }
     progress

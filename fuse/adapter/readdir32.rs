@@ -8,6 +8,7 @@ use std::collections::HashMap;
 
 use nexus_kernel::{Error, FileId, Ino, Result, ZoneIndex};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 const BUCKET_SHIFT: u32 = 33;
 /// Cookies below this mean the start and the dot entries, as positions do.
@@ -27,8 +28,8 @@ const INO_BITS: u32 = 24;
 pub struct Cookies(Mutex<Table>);
 
 /// The current generation and the one before it. Older indexes have expired.
-#[derive(Default)]
-struct Table {
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Table {
     indexes: HashMap<u64, u64>,
     current: HashMap<u64, u64>,
     previous: HashMap<u64, u64>,
@@ -36,6 +37,14 @@ struct Table {
 }
 
 impl Cookies {
+    pub(super) fn save(&self) -> Table {
+        self.0.lock().clone()
+    }
+
+    pub(super) fn restore(&self, saved: Table) {
+        *self.0.lock() = saved;
+    }
+
     /// The cookie of the entry at `position`, which is followed by the entry at `next`.
     pub fn cookie(&self, position: u64, next: Option<u64>) -> u64 {
         let bucket = position >> BUCKET_SHIFT;
@@ -79,6 +88,14 @@ impl Cookies {
 pub struct NarrowInos(Mutex<HashMap<u64, u64>>);
 
 impl NarrowInos {
+    pub(super) fn save(&self) -> Vec<(u64, u64)> {
+        self.0.lock().clone().into_iter().collect()
+    }
+
+    pub(super) fn restore(&self, saved: Vec<(u64, u64)>) {
+        self.0.lock().extend(saved);
+    }
+
     /// The number that is shown for `file`. It stays the same for the life of the mount.
     pub fn narrow(&self, file: FileId) -> u64 {
         const BLOCK: u64 = 256;

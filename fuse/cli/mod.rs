@@ -30,6 +30,7 @@ use clap::Parser;
 use clap::error::{ContextKind, ContextValue};
 use nexus_kernel::util::text::printable;
 
+use crate::restart::{handover, program};
 use commands::{Command, mount, umount};
 use mount_helper::{MountCall, UmountCall};
 
@@ -83,6 +84,10 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     let args: Vec<OsString> = args.collect();
     let name = args.first().map(Path::new).and_then(Path::file_name).map(|name| name.to_string_lossy().into_owned());
     let rest = args.iter().skip(1).cloned();
+    program::remember();
+    if let Some(result) = run_restart_step(&args) {
+        return exit(result, 1);
+    }
     match name.as_deref() {
         Some("mount.fuse.nexus" | "mount.nexus") => match MountCall::parse(rest) {
             Ok(call) => exit(mount::run_helper(&call).map(|()| ExitCode::SUCCESS), MOUNT_FAILED),
@@ -105,6 +110,25 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
             }
         }
     }
+}
+
+/// Runs as one of the processes of a restart, if the first argument says so.
+fn run_restart_step(args: &[OsString]) -> Option<CommandResult> {
+    let plan = || match Cli::try_parse_from(args.iter().skip(1)).map_err(|error| error.to_string())?.command {
+        Command::Mount(args) => mount::plan(&args),
+        _ => Err("expected the arguments of `mount`".to_owned()),
+    };
+    let text = |error: std::io::Error| error.to_string();
+    Some(match args.get(1)?.to_str()? {
+        handover::FLAG => handover::run(args.get(2).map(OsString::as_os_str)).map_err(text),
+        program::PROBE_FLAG => program::answer_probe(plan().map(drop)).map(|()| ExitCode::SUCCESS).map_err(text),
+        program::TAKE_OVER_FLAG => plan().and_then(|(plan, extras)| {
+            crate::daemon::logger::init(plan.config.log);
+            let ended = crate::daemon::restart::take_over(plan, &extras);
+            ended.map(|()| ExitCode::SUCCESS).map_err(|failure| failure.to_string())
+        }),
+        _ => return None,
+    })
 }
 
 /// Parses the command line, or exits with a usage error in which the user's words are escaped.

@@ -13,6 +13,7 @@ use super::{QuotaRequest, Request, SnapshotRequest, ZoneRequest};
 const DESCRIBED_ARGUMENTS: &[&str] = &[
     "agent",
     "at",
+    "binary",
     "discard",
     "inode",
     "keep",
@@ -43,7 +44,7 @@ impl Request {
             Checkpoint | Gc | Garbage | Scrub { .. } | Check { .. } => Level::Admin,
             StoreAdd { .. } | StoreSet { .. } | StoreRemove { .. } => Level::Admin,
             Attach { .. } | AttachKeepingMtime { .. } | AttachmentSet { .. } | Detach { .. } => Level::Admin,
-            Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } => Level::Admin,
+            Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } | Restart { .. } => Level::Admin,
             Suspend { .. } | Resume | Unmount | ServeRun { .. } | PrivatePaths | MakeDirectory { .. } => Level::Admin,
             Trace | Top { .. } => Level::Admin,
             Zone { ask } => zone_level(ask),
@@ -59,7 +60,7 @@ impl Request {
     pub(crate) fn is_local_only(&self) -> bool {
         use Request::*;
         match self {
-            Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } => true,
+            Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } | Restart { .. } => true,
             Suspend { .. } | Resume | Unmount | ServeRun { .. } | PrivatePaths | Connect { .. } => true,
             Attach { .. } | AttachKeepingMtime { .. } | AttachmentSet { .. } | Detach { .. } | StoreAdd { .. } => true,
             Status | Sync | Checkpoint | Flush { .. } | Gc | Garbage | Scrub { .. } | Check { .. } => false,
@@ -91,7 +92,7 @@ impl Request {
             Services { .. } | ServeRun { .. } | Connect { .. } | FindDirectory { .. } => false,
             Gc | Place { .. } | Migrate { .. } | StoreAdd { .. } | StoreSet { .. } | StoreRemove { .. } => true,
             Attach { .. } | AttachKeepingMtime { .. } | AttachmentSet { .. } | Detach { .. } => true,
-            Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } => true,
+            Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } | Restart { .. } => true,
             Suspend { .. } | Resume | Unmount | MakeDirectory { .. } => true,
             Trace | Top { .. } => false,
             Zone { ask } => !matches!(

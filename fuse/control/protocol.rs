@@ -174,6 +174,15 @@ pub enum Request {
         /// The request.
         ask: super::zones::ZoneRequest,
     },
+    /// Hand the mounts over to a new daemon. The outcome is written to the socket that is sent with the request.
+    Restart {
+        /// The absolute path of its binary, if that is not where the running one was.
+        binary: Option<super::RawPath>,
+        /// The limit of each step.
+        timeout_sec: u32,
+        /// Whether to go ahead although clients have files open, or hooks or jobs are running.
+        force: bool,
+    },
     /// Unmount, close the volume and exit.
     Unmount,
     /// Attach a bucket, with modification times kept in object metadata. An older daemon refuses this request.

@@ -35,10 +35,15 @@ pub struct ServerSettings {
 impl ServerSettings {
     /// Checks the certificate, and binds the address. It needs no volume.
     pub(super) fn bind(&self) -> Result<TcpListener, String> {
+        self.check_certificate()?;
+        TcpListener::bind(self.address).map_err(|error| format!("cannot listen on {}: {error}", self.address))
+    }
+
+    pub(super) fn check_certificate(&self) -> Result<(), String> {
         if self.certificate.is_some() {
             self.identity(&tls::generate_key().map_err(|error| error.to_string())?)?;
         }
-        TcpListener::bind(self.address).map_err(|error| format!("cannot listen on {}: {error}", self.address))
+        Ok(())
     }
 
     fn identity(&self, key: &[u8]) -> Result<tls::Identity, String> {
@@ -109,6 +114,10 @@ impl Clients {
         let client = login.and_then(|login| Client::new(self.handler.clone(), login));
         let client = Arc::new(client.map_err(|error| error.to_string())?);
         self.server(mounts)?.accept_local(stream.into(), client).map_err(|error| format!("cannot connect: {error}"))
+    }
+
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.address.get().copied()
     }
 
     pub fn is_listening(&self) -> bool {

@@ -2,7 +2,7 @@
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use nexus::config::{
     Codec, CredentialsFile, KeyUse, LimitsChange, StoreLimits, StoreLocation, parse_compression, parse_fsync,
@@ -22,7 +22,8 @@ use super::clients::Clients;
 use super::health::{StoreMonitor, attachment_conditions};
 use super::mounts::Mounts;
 use super::naming::{self, Naming};
-use super::run::{Extras, check_outside};
+use super::restart::RestartRequest;
+use super::run::{Event, Extras, check_outside};
 use super::runner::TaskRunner;
 use super::{private_paths, views, writeback};
 use crate::attach::Attachments;
@@ -33,6 +34,7 @@ use crate::control::{
 use crate::monitor::counters::COUNTERS;
 use crate::monitor::watch::Watcher;
 use crate::mount::{MountError, MountOptions, Mounted, Unmount, VolumeMount};
+use crate::restart::gate;
 use crate::snapshots::{self, Served};
 use crate::zones::ZoneMounts;
 
@@ -243,8 +245,8 @@ impl DaemonHandler {
     }
 
     /// Changes the options of the mount at `target`, or of the oldest one.
-    fn remount(&self, target: Option<&std::path::Path>, options: &str) -> Result<Reply, String> {
-        let options = MountOptions::parse(options).map_err(|error| error.to_string())?;
+    fn remount(&self, target: Option<&std::path::Path>, text: &str) -> Result<Reply, String> {
+        let options = MountOptions::parse(text).map_err(|error| error.to_string())?;
         let mount = self.mounts.find(target)?;
         if options.supervised && mount.is_supervised == Some(false) {
             return Err("a remount cannot add the option supervised: unmount, and mount again".to_owned());
@@ -283,6 +285,7 @@ impl DaemonHandler {
             self.zones.remount(&options);
             self.mounts.branches.inherit(&options);
         }
+        self.mounts.record_remount(&mount, text);
         Ok(Reply::Done)
     }
 
@@ -340,6 +343,12 @@ impl Handler for DaemonHandler {
         fd: Option<OwnedFd>,
         parts: &mut Parts<'_>,
     ) -> Result<Reply, String> {
+        // An admin of the volume need not be allowed to run programs as the daemon's user.
+        if matches!(request, Request::Restart { binary: Some(_), .. }) && caller.is_admin() && !peer.is_owner() {
+            let refusal = access::denial("only root and the daemon's user, without a token, may choose its binary");
+            self.volume.service_manager().record_command(caller, &request.describe(), Some(&refusal));
+            return Err(refusal);
+        }
         let Request::Connect { principal } = &request else { return self.serve(caller, request, fd, parts) };
         let is_other_user = peer.uid != 0 && peer.uid != rustix::process::geteuid().as_raw();
         if is_other_user && !caller.is_admin() && !self.clients.is_listening() {
@@ -385,6 +394,8 @@ impl DaemonHandler {
         let allowed = access.check_level(&request).and_then(|()| self.resolve_paths(caller, &mut request));
         let allowed = allowed.and_then(|()| access.check_rights(&request, naming, served));
         allowed.inspect_err(|refusal| services.record_command(caller, &request.describe(), Some(refusal)))?;
+        let excludes_restart = request.is_recorded() || matches!(request, Request::ServeRun { .. });
+        let _no_restart = excludes_restart.then(|| gate::enter().ok_or(gate::RESTARTING)).transpose()?;
         let mut description = request.is_recorded().then(|| request.describe());
         // Once the mounts are gone, the event log closes.
         if let Some(description) = description.take_if(|_| request == Request::Unmount) {
@@ -440,6 +451,13 @@ impl DaemonHandler {
             Request::Trace => watcher()?.trace(parts),
             Request::Top { interval_ms, rows, order } => watcher()?.top(interval_ms, rows, order, parts),
             Request::PrivatePaths => Ok(Reply::Paths { paths: self.private_paths() }),
+            Request::Restart { binary, timeout_sec, force } => {
+                let requester = fd.ok_or("the request needs the descriptor of a socket")?.into();
+                let (binary, timeout) = (binary.map(|path| path.0), Duration::from_secs(timeout_sec.max(1).into()));
+                let sent =
+                    self.mounts.events.send(Event::Restart(RestartRequest { binary, timeout, force, requester }));
+                sent.map(|()| Reply::Done).map_err(|_| "the volume's daemon is exiting".to_owned())
+            }
             Request::Sync => self.volume.sync().map(|()| Reply::Done).map_err(text),
             Request::Checkpoint => self.volume.checkpoint().map(|()| Reply::Done).map_err(text),
             Request::Gc => self.volume.reclaim().map(|bytes| Reply::Reclaimed { bytes }).map_err(text),

@@ -54,8 +54,13 @@ pub fn start(plan: &Plan) -> Result<Ready, String> {
 /// Starts a daemon as [`start`] does, with further settings. The URLs of the services' stores may contain passwords, so
 /// they go into its environment, which other users cannot read, and not into its arguments.
 pub fn start_with(plan: &Plan, extras: &Extras) -> Result<Ready, String> {
+    start_with_flags(plan, extras, &[])
+}
+
+/// Starts a daemon as [`start_with`] does, with further flags of `mount`.
+pub(crate) fn start_with_flags(plan: &Plan, extras: &Extras, flags: &[&str]) -> Result<Ready, String> {
     super::distro::check(&plan.config, &extras.stores, &extras.composition).map_err(|error| error.to_string())?;
-    spawn(command(plan, extras), &plan.daemon_log())
+    spawn(command("/proc/self/exe".as_ref(), plan, extras, flags), &plan.daemon_log())
 }
 
 /// Starts the daemon that `command` describes and that logs to `log`, and waits for its report.
@@ -100,10 +105,20 @@ fn close_inherited_fds_on_exec() -> io::Result<()> {
     Ok(())
 }
 
-fn command(plan: &Plan, extras: &Extras) -> Command {
+/// Returns the settings without those that must act only once. The volume has recorded its limits and services, which
+/// commands may have changed since.
+pub(super) fn for_later_start(plan: &Plan, extras: &Extras) -> (Plan, Extras) {
+    let (mut plan, mut extras) = (plan.clone(), extras.clone());
+    plan.config.accept_outdated = false;
+    plan.config.store_limits = Default::default();
+    extras.composition.services = None;
+    (plan, extras)
+}
+
+pub(super) fn command(program: &Path, plan: &Plan, extras: &Extras, flags: &[&str]) -> Command {
     let config = &plan.config;
-    let mut command = Command::new("/proc/self/exe");
-    command.arg0("nexus-fuse").arg("mount").arg("--daemon").arg(&plan.source);
+    let mut command = Command::new(program);
+    command.arg0("nexus-fuse").arg("mount").arg("--daemon").arg(&plan.source).args(flags);
     // Credentials are looked up under HOME, which is unset when /etc/fstab is mounted at boot.
     command.envs(std::env::home_dir().map(|home| ("HOME", home)));
     command.envs(extras.stores.to_environment()).env_remove(crate::control::TOKEN_VARIABLE);
@@ -181,7 +196,7 @@ fn tunables(given: Option<OsString>) -> OsString {
     tunables
 }
 
-fn describe(status: ExitStatus) -> String {
+pub(super) fn describe(status: ExitStatus) -> String {
     use std::os::unix::process::ExitStatusExt;
     match (status.code(), status.signal()) {
         (_, Some(signal)) => format!("was killed by signal {signal}"),
@@ -191,7 +206,10 @@ fn describe(status: ExitStatus) -> String {
 }
 
 /// The daemon's end of the pipe.
-pub struct Reporter(());
+pub struct Reporter {
+    /// The daemon logs to the standard error of its supervisor.
+    pub(crate) keeps_stderr: bool,
+}
 
 impl Reporter {
     /// Starts a new session, detached from the terminal. Standard output is the pipe.
@@ -200,13 +218,14 @@ impl Reporter {
         let _ = rustix::process::setsid();
         // The process was started as /proc/self/exe, and would otherwise be named "exe".
         let _ = rustix::thread::set_name(c"nexus-fuse");
-        Reporter(())
+        Reporter { keeps_stderr: false }
     }
 
     /// Reports that the mount is ready, and releases the standard streams.
     pub fn ready(&self, ready: &Ready) {
         // Release everything but the pipe first, so that the daemon is fully detached when the command returns.
-        let null = detach_stdio().inspect_err(|error| tracing::warn!("cannot detach from the terminal: {error}"));
+        let null = detach_stdio(self.keeps_stderr)
+            .inspect_err(|error| tracing::warn!("cannot detach from the terminal: {error}"));
         self.send(&Report::Ready(ready.clone()));
         if let Ok(null) = null
             && let Err(error) = rustix::stdio::dup2_stdout(&null)
@@ -236,10 +255,12 @@ impl Reporter {
 
 /// Redirects standard input and error to /dev/null, and changes to `/` so that no file system is kept busy. Returns
 /// /dev/null.
-fn detach_stdio() -> io::Result<File> {
+fn detach_stdio(keeps_stderr: bool) -> io::Result<File> {
     let null = OpenOptions::new().read(true).write(true).open("/dev/null")?;
     rustix::stdio::dup2_stdin(&null)?;
-    rustix::stdio::dup2_stderr(&null)?;
+    if !keeps_stderr {
+        rustix::stdio::dup2_stderr(&null)?;
+    }
     std::env::set_current_dir("/")?;
     Ok(null)
 }

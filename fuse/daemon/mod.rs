@@ -12,6 +12,7 @@ mod naming;
 pub(crate) mod panics;
 mod private_paths;
 mod quotas;
+pub(crate) mod restart;
 pub(crate) mod run;
 mod runner;
 mod tickets;
@@ -19,7 +20,7 @@ mod views;
 mod writeback;
 
 pub use clients::ServerSettings;
-pub(crate) use launch::spawn;
 pub use launch::{Ready, Reporter, start, start_with};
+pub(crate) use launch::{spawn, start_with_flags};
 pub(crate) use run::check_mount_point;
 pub use run::{Extras, Failure, Plan, run, run_with, serve};

@@ -8,9 +8,10 @@ use nexus::Volume;
 use nexus_services::View;
 use parking_lot::Mutex;
 
+use super::restart::Remount;
 use super::run::{Event, check_mount_point};
 use crate::attach::Attachments;
-use crate::mount::{self, MountOptions, MountSet, MountSpec, Mounted, Unmount, VolumeMount};
+use crate::mount::{self, Connection, MountOptions, MountSet, MountSpec, Mounted, Unmount, VolumeMount};
 use crate::snapshots::{BranchMounts, Served};
 use crate::zones::ZoneMounts;
 
@@ -24,7 +25,9 @@ pub(super) struct Mounts {
     volume: Arc<Volume>,
     /// The first mount's options, some of which apply to the whole volume.
     pub first_options: MountOptions,
-    events: Sender<Event>,
+    pub events: Sender<Event>,
+    /// The distinct remounts so far, oldest first.
+    pub remounts: Mutex<Vec<Remount>>,
     /// Orders updates of the data directory's list of mount points.
     recording: Mutex<()>,
 }
@@ -58,8 +61,25 @@ impl Mounts {
             volume: volume.clone(),
             first_options: options.clone(),
             events,
+            remounts: Mutex::default(),
             recording: Mutex::default(),
         })
+    }
+
+    /// The connections of branches, zones and mounts. The first mount comes last: requests of the others wait for it.
+    pub fn connections(&self) -> Vec<Connection> {
+        let mut all = self.branches.connections();
+        all.extend(self.zones.connections().into_iter().map(|(_, connection)| connection));
+        all.extend(self.set.all().iter().rev().filter_map(|mount| mount.mounted.connection()));
+        all
+    }
+
+    /// Remembers a remount for the daemon that follows a restart.
+    pub fn record_remount(&self, mount: &VolumeMount, options: &str) {
+        let (new, mut all) =
+            (Remount { options: options.to_owned(), is_plain: !mount.has_mount_table }, self.remounts.lock());
+        all.retain(|earlier| *earlier != new);
+        all.push(new);
     }
 
     /// The mount at `target`, or the oldest one.

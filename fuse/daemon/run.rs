@@ -1,6 +1,6 @@
 //! The daemon's lifecycle: check, open, mount, serve, unmount, close.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
@@ -19,6 +19,7 @@ use super::clients::ServerSettings;
 use super::handler::DaemonHandler;
 use super::launch::Ready;
 use super::mounts::Mounts;
+use super::restart::{RestartRequest, Takeover, restart};
 use super::{distro, logger, panics, writeback};
 use crate::control::{Listener, Server};
 use crate::monitor::http::{Endpoint, Snapshot};
@@ -105,6 +106,8 @@ pub enum Event {
     Terminate,
     /// The last mount is gone.
     Ended(Result<(), String>),
+    /// `nexus-fuse restart` was called.
+    Restart(RestartRequest),
     /// A thread panicked.
     Panicked,
 }
@@ -195,21 +198,11 @@ fn run_on(
     }
     target.map_or(Ok(()), |target| check_not_hidden(&plan.config.data, target))?;
     // A bad socket must leave no new volume behind. An existing volume's last daemon may listen until it has closed.
-    let listen = || -> Result<_, Failure> {
-        let for_clients = extras.server.as_ref().map(ServerSettings::bind).transpose().map_err(Failure::Server)?;
-        let http = options.http.map(Endpoint::start).transpose().map_err(Failure::Server)?;
-        Ok((extras.shared_socket.as_deref().map(|path| listen_shared(path, target)).transpose()?, for_clients, http))
-    };
+    let listen = || listen(extras, options.http, target);
     let early = matches!(DataDir::inspect(&plan.config.data), Ok(Found::Nothing)).then(listen).transpose()?;
     let folder = open_data_dir(&plan.config)?;
-    let (shared, for_clients, http) = early.map_or_else(listen, Ok)?;
-    if plan.log_to_file {
-        logger::to_file(&Layout::of(folder.path()).daemon_log)
-            .map_err(|error| Failure::System("open the log", error))?;
-    }
-    tracing::info!("nexus-fuse {} is opening {}", env!("CARGO_PKG_VERSION"), folder.path().display());
-    let (events, receiver) = mpsc::channel();
-    panics::watch(events.clone());
+    let listeners = early.map_or_else(listen, Ok)?;
+    let (events, receiver) = begin(plan, &folder)?;
     let made = !folder.is_finished();
     let fs_options =
         FsOptions { atime: options.atime_policy(), read_only: options.is_read_only(), caching_client: true };
@@ -233,9 +226,61 @@ fn run_on(
         notes.push(problem);
     }
     mounts.attachments.restore();
+    if point.is_some_and(|point| point.cleared > 0) {
+        notes.push("detached the mount that a dead daemon left behind".to_owned());
+    }
+    let opened = Opened { volume, started: (mounts, mounted, signals), receiver, listeners, made, notes };
+    serve_opened((plan, extras), opened, None, ready)
+}
+
+/// The shared socket, the socket for clients, and the HTTP endpoint.
+type Listeners = (Option<Listener>, Option<TcpListener>, Option<Endpoint>);
+
+/// An open volume with its mounts.
+pub(super) struct Opened {
+    pub volume: Arc<Volume>,
+    pub started: Started,
+    pub receiver: Receiver<Event>,
+    pub listeners: Listeners,
+    /// Whether the volume was just created.
+    pub made: bool,
+    pub notes: Vec<String>,
+}
+
+/// Binds the sockets of a volume that is about to be mounted at `target`, or served.
+pub(super) fn listen(extras: &Extras, http: Option<SocketAddr>, target: Option<&Path>) -> Result<Listeners, Failure> {
+    let for_clients = extras.server.as_ref().map(ServerSettings::bind).transpose().map_err(Failure::Server)?;
+    let http = http.map(Endpoint::start).transpose().map_err(Failure::Server)?;
+    Ok((extras.shared_socket.as_deref().map(|path| listen_shared(path, target)).transpose()?, for_clients, http))
+}
+
+/// Starts to log and to watch for panics. Returns the channel of the main thread's events.
+pub(super) fn begin(plan: &Plan, folder: &DataDir) -> Result<(Sender<Event>, Receiver<Event>), Failure> {
+    if plan.log_to_file {
+        logger::to_file(&Layout::of(folder.path()).daemon_log)
+            .map_err(|error| Failure::System("open the log", error))?;
+    }
+    tracing::info!("nexus-fuse {} is opening {}", env!("CARGO_PKG_VERSION"), folder.path().display());
+    let (events, receiver) = mpsc::channel();
+    panics::watch(events.clone());
+    Ok((events, receiver))
+}
+
+/// Serves commands and clients until the daemon ends, and closes the volume. With `takeover`, the mounts are still paused.
+pub(super) fn serve_opened(
+    (plan, extras): (&Plan, &Extras),
+    opened: Opened,
+    mut takeover: Option<Takeover>,
+    ready: &mut dyn FnMut(Ready, Option<SocketAddr>),
+) -> Result<(), Failure> {
+    let Opened { volume, started: (mounts, mounted, signals), receiver, listeners, made, mut notes } = opened;
+    let (shared, for_clients, http) = listeners;
     let handler = DaemonHandler::start(&volume, (&mounts, mounted.clone()), (&plan.config, extras));
     notes.extend(handler.unmounted());
-    volume.service_manager().set_runner(Some(handler.runner.clone()));
+    let start_tasks = || volume.service_manager().set_runner(Some(handler.runner.clone()));
+    if takeover.is_none() {
+        start_tasks();
+    }
     // The mount works and can be unmounted without a socket, but commands cannot reach the daemon.
     let server = Server::start(&Layout::of(volume.path()).socket, handler.clone())
         .inspect_err(|error| tracing::error!("cannot create the control socket: {error}"));
@@ -248,9 +293,6 @@ fn run_on(
         let note = format!("store {name} was in memory: its content is lost, and reading it gives EIO");
         tracing::warn!("{note}");
         notes.push(note);
-    }
-    if point.is_some_and(|point| point.cleared > 0) {
-        notes.push("detached the mount that a dead daemon left behind".to_owned());
     }
     if let Err(error) = &server {
         notes.push(format!("cannot create the control socket ({error}), so status and fsck cannot reach the daemon"));
@@ -267,18 +309,24 @@ fn run_on(
         throwaway: volume.identity().is_ephemeral(),
         notes,
     };
-    let ended = match for_clients.map(|listener| handler.clients.listen(&volume, &mounts, listener)).transpose() {
+    let mut listening = for_clients.map(|listener| handler.clients.listen(&volume, &mounts, listener)).transpose();
+    if let Some(takeover) = &mut takeover {
+        listening = Ok(takeover.want(listening).flatten());
+    }
+    let ended = match listening {
         Ok(address) => {
             if let Some(http) = &http {
                 let handler = Arc::downgrade(&handler);
                 http.set_ready(move || Some(Snapshot::of(&handler.upgrade()?.status())));
             }
+            if let Some(takeover) = takeover {
+                takeover.finish(&volume, &mounts, start_tasks);
+            }
             ready(report, address);
-            supervise(&receiver, (&handler, http.as_ref()), None)
+            supervise(&receiver, (&handler, http.as_ref()), (plan, extras), None)
         }
-        Err(problem) => {
-            supervise(&receiver, (&handler, None), Some(Event::Terminate)).and(Err(Failure::Server(problem)))
-        }
+        Err(problem) => supervise(&receiver, (&handler, None), (plan, extras), Some(Event::Terminate))
+            .and(Err(Failure::Server(problem))),
     };
     drop(http);
     if !matches!(ended, Err(Failure::Panicked)) {
@@ -405,6 +453,7 @@ fn start_mounts(
 fn supervise(
     receiver: &Receiver<Event>,
     (handler, http): (&DaemonHandler, Option<&Endpoint>),
+    settings: (&Plan, &Extras),
     mut first: Option<Event>,
 ) -> Result<(), Failure> {
     let (mounts, mut deadline) = (&handler.mounts, None::<Instant>);
@@ -434,7 +483,10 @@ fn supervise(
                 }
                 deadline = Some(Instant::now() + DETACH_TIMEOUT);
             }
-            Ok(Event::Terminate) => {}
+            Ok(Event::Restart(request)) if deadline.is_none() => {
+                restart(request, (handler, http.map(Endpoint::address)), settings, receiver);
+            }
+            Ok(Event::Terminate | Event::Restart(_)) => {}
             Err(RecvTimeoutError::Timeout) => {
                 tracing::warn!("files are still open; their users will get errors");
                 mounts.write_back();

@@ -92,6 +92,7 @@ fn relation(request: &Request) -> Relation {
         StoreAdd { .. } | StoreSet { .. } | StoreRemove { .. } | AttachmentSet { .. } | Detach { .. } => Independent,
         // Linux unmounts, or turns read-only, only after the last writer has closed its file.
         Remount { .. } | RemountAt { .. } | Suspend { .. } | Resume | Unmount => Independent,
+        Restart { .. } => Independent,
         Flush { mark: Some(_) } | FlushFiles { mark: Some(_), .. } => Independent,
         Sync | Checkpoint | Flush { mark: None } | FlushFiles { mark: None, .. } => Reads,
         Place { .. } | Migrate { .. } | Residency { .. } => Reads,

@@ -4,6 +4,7 @@
 //! any process.
 
 mod change;
+mod connection;
 mod device;
 mod direct;
 mod error;
@@ -19,12 +20,13 @@ mod writers;
 use nexus_fuse_transport::Choice;
 
 pub use change::{Unmount, remount, unmount};
+pub(crate) use connection::{Connection, SavedConnection, SavedVolumeMount};
 pub use error::MountError;
 pub use options::{MountOptions, OptionError};
 pub(crate) use point::{Liveness, detach_if_dead, probe};
 pub use point::{MountPoint, prepare, through_parent};
 pub use serve::{MountSpec, Mounted, serve, serve_attached};
-pub(crate) use serve::{serve_branch, serve_bucket, serve_remote, serve_remote_on};
+pub(crate) use serve::{adopt, serve_branch, serve_bucket, serve_remote, serve_remote_on};
 pub(crate) use set::{Location, TaskView};
 pub use set::{MountSet, VolumeMount, resolve_subdir};
 pub use table::Entry;

@@ -14,6 +14,7 @@ use nexus_kernel::vfs::CachePolicy;
 use nexus_kernel::{FileId, FileSystem, NexusFs, ZoneIndex};
 
 use super::change::{Unmount, unmount};
+use super::connection::{Connection, SavedConnection};
 use super::error::MountError;
 use super::helper::{Helper, Target};
 use super::options::MountOptions;
@@ -22,7 +23,8 @@ use super::table::{Entry, mount_at};
 use super::{BRANCH_TYPE, direct, fusermount, is_root};
 use crate::adapter::readdir32::swap_ino;
 use crate::adapter::{
-    BlockingInvalidator, Coherence, FuseHandler, HandlerOptions, MAX_LOCK_WAITS, Observed, Ownership, View,
+    BlockingInvalidator, Coherence, FuseHandler, HandlerOptions, MAX_LOCK_WAITS, Observed, Ownership, SavedHandler,
+    View,
 };
 
 /// Read-ahead of the mount, in KiB: two requests of the largest size, so that one is read while the other is copied.
@@ -71,7 +73,7 @@ pub struct Mounted {
     handler: Weak<FuseHandler>,
     /// It is known to be unmounted. Another mount may have its mount point and its device number by now.
     is_gone: AtomicBool,
-    session: Session,
+    session: Arc<Session>,
 }
 
 impl Mounted {
@@ -112,6 +114,16 @@ impl Mounted {
     /// Its handler, while that serves files of the volume.
     pub(crate) fn handler(&self) -> Option<Arc<FuseHandler>> {
         self.handler.upgrade()
+    }
+
+    /// Its connection, while that serves files of the volume.
+    pub(crate) fn connection(&self) -> Option<Connection> {
+        Some(Connection {
+            target: self.target.clone(),
+            device: self.device,
+            session: self.session.clone(),
+            handler: self.handler()?,
+        })
     }
 
     /// What a helper process needs to act on this mount, which `handler` serves.
@@ -184,7 +196,10 @@ impl Mounted {
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        if let Err(error) = self.unmount(Unmount::Lazy) {
+        // During a restart, the mount is for another process to serve.
+        if crate::restart::gate::is_open()
+            && let Err(error) = self.unmount(Unmount::Lazy)
+        {
             tracing::warn!("{error}");
         }
     }
@@ -229,10 +244,44 @@ pub(super) fn start_on(
     (root, first_mount_root): (FileId, Option<FileId>),
 ) -> Result<(Mounted, Arc<FuseHandler>), MountError> {
     let (options, point) = (&spec.options, prepare(&spec.target, spec.options.nonempty)?);
-    let (handler, view) = new_handler(&spec, (fs, volume), (root, first_mount_root), false);
+    let (handler, view) = new_handler(&spec, (fs, volume), (root, first_mount_root), false, None);
     let numbering = View { root: first_mount_root.unwrap_or(root), ..view };
     let observed = Observed::new(handler.clone(), view, (&point.target, options.principal.clone()), false);
-    let mut mounted = start(spec.fs_type, spec.source, options, (point, numbering), observed, &handler.settings())?;
+    let mounted = start(spec.fs_type, spec.source, options, (point, numbering), observed, &handler.settings())?;
+    Ok(connect(mounted, handler))
+}
+
+/// Like [`start_on`], for a mount that the previous daemon has made. It stays paused, and is not accessed.
+pub(crate) fn adopt(
+    spec: MountSpec,
+    tree: (Arc<dyn FileSystem>, Arc<NexusFs>),
+    (root, first_mount_root): (FileId, Option<FileId>),
+    saved: SavedConnection,
+) -> Result<(Mounted, Arc<FuseHandler>), MountError> {
+    let failed = |error| MountError::Session { target: spec.target.clone(), error };
+    let (handler, view) = new_handler(&spec, tree, (root, first_mount_root), false, Some(&saved.handler));
+    saved.handler.restore(&handler).map_err(io::Error::other).map_err(failed)?;
+    let observed = Observed::new(handler.clone(), view, (&spec.target, spec.options.principal.clone()), false);
+    let is_branch = spec.fs_type == BRANCH_TYPE;
+    let (device, (threads, max_threads)) = (saved.descriptor.duplicate().map_err(failed)?, pool_size(view, is_branch));
+    let session = Session::adopt(device, observed, saved.session, threads, max_threads).map_err(failed)?;
+    let mounted = Mounted {
+        source: spec.source,
+        target: spec.target,
+        device: saved.device,
+        view: View { root: first_mount_root.unwrap_or(root), ..view },
+        readdir32: spec.options.readdir32,
+        is_branch,
+        handler: Weak::new(),
+        is_gone: AtomicBool::new(false),
+        session: Arc::new(session),
+    };
+    Ok(connect(mounted, handler))
+}
+
+/// Gives a handler the means to invalidate the caches of its mount.
+fn connect(mut mounted: Mounted, handler: Arc<FuseHandler>) -> (Mounted, Arc<FuseHandler>) {
+    Connection::register(&handler);
     mounted.handler = Arc::downgrade(&handler);
     let (target, notifier) = (mounted.helper_target(&handler), mounted.notifier());
     handler.set_helper_factory(Box::new(move || -> Arc<dyn BlockingInvalidator> {
@@ -245,7 +294,7 @@ pub(super) fn start_on(
         }
     }));
     handler.connect(mounted.notifier());
-    Ok((mounted, handler))
+    (mounted, handler)
 }
 
 /// Serves a connection that another process has mounted as `spec` says.
@@ -255,7 +304,7 @@ pub(super) fn start_on_device(
     (root, first_mount_root): (FileId, FileId),
     (device, drops_set_id): (OwnedFd, bool),
 ) -> Result<(Session, Arc<FuseHandler>), MountError> {
-    let (handler, view) = new_handler(spec, tree, (root, Some(first_mount_root)), drops_set_id);
+    let (handler, view) = new_handler(spec, tree, (root, Some(first_mount_root)), drops_set_id, None);
     let observed = Observed::new(handler.clone(), view, (&spec.target, spec.options.principal.clone()), true);
     let session = start_session(device, &handler, observed);
     Ok((session.map_err(|error| MountError::Session { target: spec.target.clone(), error })?, handler))
@@ -284,6 +333,7 @@ fn new_handler(
     (fs, volume): (Arc<dyn FileSystem>, Arc<NexusFs>),
     (root, first_mount_root): (FileId, Option<FileId>),
     drops_set_id: bool,
+    previous: Option<&SavedHandler>,
 ) -> (Arc<FuseHandler>, View) {
     let options = &spec.options;
     let view = View { root, owner: Ownership { uid: options.uid, gid: options.gid }, coherence: spec.coherence };
@@ -298,7 +348,7 @@ fn new_handler(
         drops_set_id,
         writeback: options.writeback,
     };
-    (FuseHandler::new(fs, Some(volume), view, handler_options), view)
+    (FuseHandler::succeeding(fs, Some(volume), view, handler_options, previous), view)
 }
 
 /// Mounts the attached bucket whose root in `tree` is `root` on the empty directory `target`.
@@ -363,11 +413,8 @@ fn start(
     };
     let table_entry = mount_at(&target).ok().flatten().filter(Entry::is_ours_or_remote);
     let choice = options.transport.unwrap_or_default();
-    // Extra threads keep blocked lock requests from starving the others.
-    let max_threads = if view.coherence == Coherence::Shared { MAX_THREADS + MAX_LOCK_WAITS } else { MAX_THREADS };
-    // There can be hundreds of branch mounts, and only a pool's first threads keep their buffers.
     let is_branch = fs_type == BRANCH_TYPE;
-    let threads = if is_branch { 1 } else { default_threads() };
+    let (threads, max_threads) = pool_size(view, is_branch);
     let started = Session::start(device, handler, settings, choice, threads, max_threads);
     let session = started.map_err(|error| {
         undo(&target);
@@ -383,7 +430,7 @@ fn start(
         is_branch,
         handler: Weak::new(),
         is_gone: AtomicBool::new(false),
-        session,
+        session: Arc::new(session),
     };
     // Check that the session responds. Any error other than a dead connection counts as a response.
     if let Err(errno @ (rustix::io::Errno::NOTCONN | rustix::io::Errno::CONNABORTED)) =
@@ -393,6 +440,14 @@ fn start(
     }
     widen_read_ahead(mounted.device);
     Ok(mounted)
+}
+
+/// The initial and the largest number of a mount's threads.
+fn pool_size(view: View, is_branch: bool) -> (usize, usize) {
+    // Extra threads keep blocked lock requests from starving the others.
+    let max_threads = if view.coherence == Coherence::Shared { MAX_THREADS + MAX_LOCK_WAITS } else { MAX_THREADS };
+    // There can be hundreds of branch mounts, and only a pool's first threads keep their buffers.
+    (if is_branch { 1 } else { default_threads() }, max_threads)
 }
 
 /// Converts a session error to an I/O error, unwrapping it if it is one.

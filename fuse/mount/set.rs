@@ -7,16 +7,18 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use nexus_fuse_transport::{Choice, Session, Transport};
+use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::{AttachedFileSystems, Follow, Layer, MountTable, walk};
 use nexus_kernel::{Error, FileId, FileSystem, NexusFs, RequestContext, ZoneIndex};
 use nexus_remote::{Export, Refusal, Server};
 use nexus_services::View;
 use parking_lot::Mutex;
 
-use super::helper::Helper;
-use super::serve::{apply_options, start_on, start_on_device};
-use super::{MountError, MountOptions, MountSpec, Mounted, is_root};
+use super::helper::{Helper, SavedHelper};
+use super::serve::{adopt, apply_options, start_on, start_on_device};
+use super::{MountError, MountOptions, MountSpec, Mounted, SavedVolumeMount, is_root};
 use crate::adapter::{AppendGate, Coherence, FuseHandler, write_back};
+use crate::restart::gate;
 
 /// How long RELEASE requests may trail the close(2) calls of a program that has just exited.
 const RELEASE_DELAY: Duration = Duration::from_millis(500);
@@ -54,6 +56,8 @@ pub struct VolumeMount {
     pub options: String,
     pub(super) subdir: PathBuf,
     is_first: bool,
+    /// Whose view it is.
+    principal: Option<String>,
     handler: Arc<FuseHandler>,
 }
 
@@ -358,6 +362,7 @@ impl MountSet {
             has_mount_table,
             is_supervised,
             is_first,
+            principal: view.map(|view| view.author().principal),
             handler,
         });
         state.first_root.get_or_insert(root);
@@ -449,6 +454,7 @@ impl MountSet {
         dir: &Path,
         options: &MountOptions,
     ) -> Result<Export, Refusal> {
+        let _no_restart = gate::enter().ok_or_else(|| Refusal::Unavailable(gate::RESTARTING.to_owned()))?;
         let (fs, table) = self.new_table(options, view);
         let denied = |error: &dyn std::fmt::Display| Refusal::Denied(error.to_string());
         let wrap = |dir| match view {
@@ -517,13 +523,17 @@ impl MountSet {
         }
         let helper = Helper::start(&first.mounted.helper_target(&first.handler), first.mounted.notifier())
             .map_err(|error| MountError::Session { target: target.to_owned(), error })?;
-        let helper = Arc::new(helper);
+        self.use_helper(state, helper);
+        Ok(())
+    }
+
+    fn use_helper(&self, state: &mut State, helper: Helper) {
+        let (Some(first), helper) = (state.first(), Arc::new(helper)) else { return };
         first.handler.set_blocking_invalidator(Some(helper.clone()));
         if !first.has_mount_table {
             self.volume.local_locks().set_mirror(Some(helper.clone()));
         }
         state.helper = Some(helper);
-        Ok(())
     }
 
     /// Stops the helper if it is no longer needed, and makes the volume read-only if no mount can change it.
@@ -538,6 +548,108 @@ impl MountSet {
             // Only the switch to writable can fail.
             let _ = self.volume.set_read_only(true);
         }
+    }
+}
+
+/// Restarts.
+impl MountSet {
+    /// Whether the command of a hook or job is running.
+    pub(crate) fn has_tasks(&self) -> bool {
+        self.state.lock().task_count > 0
+    }
+
+    pub(crate) fn helper(&self) -> Option<Arc<Helper>> {
+        self.state.lock().helper.clone()
+    }
+
+    /// Fails unless [`MountSet::adopt`] could rebuild every mount.
+    pub(crate) fn check_restart(&self, open_view: impl Fn(&str) -> nexus_services::Result<View>) -> Result<(), String> {
+        if !self.is_mountless && self.state.lock().first().is_none() {
+            return Err("the volume's first mount, which has the daemon's settings, is gone".to_owned());
+        }
+        for mount in self.all() {
+            let Some(principal) = &mount.principal else { continue };
+            let dir = Path::new("/").join(&mount.subdir);
+            let root = open_view(principal).and_then(|view| view.wrap(Arc::new(self.tree()), &dir));
+            if !mount.handler.can_list_root() || root.ok().map(|(_, root)| root) != Some(mount.root) {
+                let target = printable(mount.mounted.target());
+                return Err(format!("the view at {target} has lost its principal or directory: unmount it first"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the state of the mounts, which must be paused.
+    pub(crate) fn save(&self) -> Vec<SavedVolumeMount> {
+        let save = |mount: &Arc<VolumeMount>| {
+            Some(SavedVolumeMount {
+                connection: mount.mounted.connection()?.save(),
+                principal: mount.principal.clone(),
+                source: mount.mounted.source().to_owned(),
+                options: mount.options.clone(),
+                root: mount.root,
+                has_mount_table: mount.has_mount_table,
+                settings: mount.fs.handover().save_mount(),
+            })
+        };
+        self.all().iter().filter_map(save).collect()
+    }
+
+    /// Adds a mount of the previous daemon, oldest first. It stays paused.
+    pub(crate) fn adopt(
+        &self,
+        saved: SavedVolumeMount,
+        view: Option<&View>,
+        readdir32: bool,
+    ) -> Result<Arc<VolumeMount>, MountError> {
+        let SavedVolumeMount { connection, principal, source, options: text, root, has_mount_table, settings } = saved;
+        let options = MountOptions { principal: principal.clone(), readdir32, ..MountOptions::parse(&text)? };
+        let (subdir, is_supervised) = (options.relative_subdir(), view.is_none().then_some(options.supervised));
+        let coherence = if has_mount_table { Coherence::Shared } else { Coherence::Sole };
+        let spec = MountSpec { options, coherence, ..MountSpec::new(source, &connection.target.0) };
+        let (fs, table) = self.new_table(&spec.options, view);
+        fs.handover().restore_mount(&settings);
+        let tree: Arc<dyn FileSystem> = match view.map(|view| view.wrap(table.clone(), &Path::new("/").join(&subdir))) {
+            Some(Ok((tree, found))) if found == root => tree,
+            Some(_) => return Err(refusal(&spec.target, "the view has lost its directory")),
+            None if !has_mount_table => fs.clone(),
+            None if spec.options.supervised => self.guard(table),
+            None => table,
+        };
+        let first_root = self.state.lock().first_root;
+        let (mounted, handler) = adopt(spec, (tree, fs.clone()), (root, first_root), connection)?;
+        handler.share_appends(&self.appends);
+        let (mounted, is_first) = (Arc::new(mounted), first_root.is_none());
+        let mount = Arc::new(VolumeMount {
+            mounted,
+            options: text,
+            subdir,
+            fs,
+            root,
+            has_mount_table,
+            is_supervised,
+            is_first,
+            principal,
+            handler,
+        });
+        let mut state = self.state.lock();
+        state.first_root.get_or_insert(root);
+        state.mounts.push(mount.clone());
+        Ok(mount)
+    }
+
+    /// Takes over the helper of the first mount.
+    pub(crate) fn adopt_helper(&self, saved: SavedHelper) -> std::io::Result<()> {
+        let mut state = self.state.lock();
+        if let Some(notifier) = state.first().map(|first| first.mounted.notifier()) {
+            self.use_helper(&mut state, Helper::adopt(saved, notifier)?);
+        }
+        Ok(())
+    }
+
+    /// Stops the helper if only the previous daemon's tasks and clients needed it.
+    pub(crate) fn finish_adopting(&self) {
+        self.settle(&mut self.state.lock());
     }
 }
 

@@ -12,15 +12,19 @@ use std::time::{Duration, Instant};
 use nexus::Volume;
 use nexus::snapshots::OpenBranch;
 use nexus_fuse_transport::{Choice, Transport};
+use nexus_kernel::fs::SavedMount;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::PinnedDir;
 use nexus_kernel::{FileId, FileSystem, NexusFs, ZoneIndex};
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
 
 use crate::adapter::{Coherence, FuseHandler};
 use crate::daemon::check_mount_point;
 use crate::mount::table::{self, Entry};
-use crate::mount::{self, BRANCH_TYPE, MountError, MountOptions, MountSet, MountSpec, Mounted, Unmount};
+use crate::mount::{
+    self, BRANCH_TYPE, Connection, MountError, MountOptions, MountSet, MountSpec, Mounted, SavedConnection, Unmount,
+};
 
 /// How long a connection may take to end after its unmount.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,9 +55,19 @@ struct State {
 
 struct BranchMount {
     mounted: Mounted,
+    fs: Arc<NexusFs>,
     root: FileId,
     /// The directory of the volume that it is mounted on, if any.
     covered: Option<(FileId, PinnedDir)>,
+}
+
+/// The paused mount of a branch.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SavedBranch {
+    pub connection: SavedConnection,
+    name: String,
+    covered: Option<FileId>,
+    settings: SavedMount,
 }
 
 /// The right to mount and unmount branches. Only one exists at a time.
@@ -111,6 +125,19 @@ impl BranchMounts {
     /// The directories of the volume on which branches are mounted.
     pub fn covered(&self) -> Vec<FileId> {
         self.state.lock().mounts.values().filter_map(|mount| Some(mount.covered.as_ref()?.0)).collect()
+    }
+
+    pub fn connections(&self) -> Vec<Connection> {
+        self.state.lock().mounts.values().filter_map(|mount| mount.mounted.connection()).collect()
+    }
+
+    /// Returns the state of the mounts, which must be paused.
+    pub fn save(&self) -> Vec<SavedBranch> {
+        let save = |(name, mount): (&String, &Arc<BranchMount>)| {
+            let (covered, settings) = (mount.covered.as_ref().map(|(dir, _)| *dir), mount.fs.handover().save_mount());
+            Some(SavedBranch { connection: mount.mounted.connection()?.save(), name: name.clone(), covered, settings })
+        };
+        self.state.lock().mounts.iter().filter_map(save).collect()
     }
 
     /// Detaches all branches, even those in use, and refuses to mount any more.
@@ -210,7 +237,7 @@ impl Changing<'_> {
             mount::MountError::NotEmpty(path) => format!("{} is not empty: choose an empty directory", path.display()),
             error => error.to_string(),
         })?;
-        self.serve(name, branch, &point.target, read_only).inspect_err(|_| {
+        self.serve(name, branch, &point.target, read_only, None).inspect_err(|_| {
             if point.created {
                 let _ = std::fs::remove_dir(&point.target);
             }
@@ -223,10 +250,30 @@ impl Changing<'_> {
         Ok(())
     }
 
-    fn serve(&self, name: &str, branch: OpenBranch, point: &Path, read_only: bool) -> Result<(), String> {
+    /// Adds a mount of the previous daemon. It stays paused.
+    pub fn adopt(&self, saved: SavedBranch) -> Result<(), String> {
+        let (name, point) = (saved.name.clone(), saved.connection.target.0.clone());
+        let branch = self.branches.volume.snapshots().open_branch(&name).map_err(|error| error.to_string())?;
+        self.serve(&name, branch, &point, false, Some(saved))
+    }
+
+    fn serve(
+        &self,
+        name: &str,
+        branch: OpenBranch,
+        point: &Path,
+        read_only: bool,
+        saved: Option<SavedBranch>,
+    ) -> Result<(), String> {
         let branches = self.branches;
-        check_mount_point(&branches.volume, point).map_err(|failure| failure.to_string())?;
-        let covered = branches.directory_in_volume(point)?.map(|dir| (dir, branches.set.attached().pin(dir)));
+        let covered = match &saved {
+            Some(saved) => saved.covered,
+            None => {
+                check_mount_point(&branches.volume, point).map_err(|failure| failure.to_string())?;
+                branches.directory_in_volume(point)?
+            }
+        };
+        let covered = covered.map(|dir| (dir, branches.set.attached().pin(dir)));
         let (fs, root) = (Arc::new(branches.volume.fs().new_mount()), branch.root());
         let mut spec = MountSpec {
             options: branches.options(read_only),
@@ -239,8 +286,15 @@ impl Changing<'_> {
             spec.options.transport = Some(Choice::Only(Transport::Device));
             (spec.coherence, tree) = (Coherence::Shared, branches.set.guard(tree));
         }
-        let mounted = mount::serve_branch(spec, (tree, fs.clone()), root).map_err(|error| error.to_string())?;
-        let mount = Arc::new(BranchMount { mounted, root, covered });
+        let mounted = match saved {
+            Some(saved) => {
+                fs.handover().restore_mount(&saved.settings);
+                mount::adopt(spec, (tree, fs.clone()), (root, None), saved.connection).map(|(mounted, _)| mounted)
+            }
+            None => mount::serve_branch(spec, (tree, fs.clone()), root),
+        };
+        let mounted = mounted.map_err(|error| error.to_string())?;
+        let mount = Arc::new(BranchMount { mounted, fs: fs.clone(), root, covered });
         let mut state = branches.state.lock();
         if state.is_closed {
             return Err("the volume's daemon is exiting".to_owned());

@@ -19,7 +19,7 @@ use crate::attach::Attachments;
 use crate::mount::MountSet;
 use crate::zones::ZoneMounts;
 
-pub(crate) use branch_mounts::BranchMounts;
+pub(crate) use branch_mounts::{BranchMounts, SavedBranch};
 pub(crate) use changes::check_guards;
 pub(crate) use places::{Places, directory};
 pub(crate) use requests::handle;
@@ -70,6 +70,7 @@ impl FrontEnd for MountedFrontEnd {
 
     fn apply(&self, zone: ZoneIndex, commit: &mut dyn FnMut() -> nexus_kernel::Result<()>) -> nexus_kernel::Result<()> {
         let Some(served) = self.0.upgrade() else { return commit() };
+        let _no_restart = crate::restart::gate::enter().ok_or(nexus_kernel::Error::Busy)?;
         if zone == ZoneIndex(0) && served.set.has_writeback_cache() {
             return Err(nexus_kernel::Error::Busy);
         }

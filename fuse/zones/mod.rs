@@ -12,6 +12,7 @@ mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
+use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -27,7 +28,9 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::adapter::{Coherence, FuseHandler};
 use crate::control::UnjoinedZone;
-use crate::mount::{self, Location, MountOptions, MountSet, MountSpec, Mounted, Unmount, ZONE_TYPE};
+use crate::mount::{
+    self, Connection, Location, MountOptions, MountSet, MountSpec, Mounted, SavedConnection, Unmount, ZONE_TYPE,
+};
 
 /// Maximum nesting depth of mounted zones.
 const MAX_DEPTH: usize = 32;
@@ -164,12 +167,22 @@ impl ZoneMounts {
 
     /// Listens on the configured or the saved address, mounts the zones, and starts the maintenance thread.
     pub fn begin(self: &Arc<ZoneMounts>, options: &MountOptions) -> Result<(), String> {
-        // Reuse the saved address, because that is where the other members expect this node.
-        let address =
-            options.listen.map(|address| (address, options.advertise.clone())).or_else(|| self.saved_address());
         // Zones are mounted even if this fails, so that their files can be read.
+        let listening = self.start_listening(options.listen.map(|address| (address, options.advertise.clone())));
+        self.maintain().and(listening)
+    }
+
+    /// Listens on an address and advertises others, or else does so as last time.
+    pub(crate) fn start_listening(&self, address: Option<(SocketAddr, Vec<String>)>) -> Result<(), String> {
+        // Reuse the saved address, because that is where the other members expect this node.
+        let address = address.or_else(|| self.saved_address());
         let listening = address.map_or(Ok(()), |(address, advertised)| self.listen(address, advertised));
         *self.listen_error.lock() = listening.clone().err();
+        listening.map_err(|problem| format!("{problem}; other nodes can't reach this one"))
+    }
+
+    /// Mounts the zones, and starts the maintenance thread.
+    pub(crate) fn maintain(self: &Arc<ZoneMounts>) -> Result<(), String> {
         self.volume.zone_manager().sharing().recover_interrupted();
         self.refresh();
         let mounts = Arc::downgrade(self);
@@ -185,6 +198,7 @@ impl ZoneMounts {
                 }
                 let (is_stale, suspended) = (std::mem::take(&mut stale.is_stale), stale.suspended);
                 drop(stale);
+                let Some(_no_restart) = crate::restart::gate::enter() else { return };
                 if Instant::now() >= next_damage_check
                     && !mounts.volume.zone_manager().content_repair().damaged_ranges()
                 {
@@ -201,8 +215,27 @@ impl ZoneMounts {
                 mounts.end_zones();
             }
         });
-        spawned.map_err(|error| format!("cannot start the zone maintenance thread: {error}"))?;
-        listening.map_err(|problem| format!("{problem}; other nodes can't reach this one"))
+        spawned.map(drop).map_err(|error| format!("cannot start the zone maintenance thread: {error}"))
+    }
+
+    /// The connections of the nested mounts.
+    pub(crate) fn connections(&self) -> Vec<(ZoneIndex, Connection)> {
+        self.nested_mounts().values().filter_map(|(index, mount)| Some((*index, mount.connection()?))).collect()
+    }
+
+    /// Adds a nested mount of the previous daemon. It stays paused.
+    pub(crate) fn adopt(&self, index: ZoneIndex, saved: SavedConnection) -> Result<(), String> {
+        let (path, plain) = (saved.target.0.clone(), self.plain().filter(|_| self.joined_at(index).is_some()));
+        let fs = plain.ok_or_else(|| format!("the zone at {} did not open", path.display()))?.fs;
+        let adopted =
+            mount::adopt(self.spec(path.clone()), (fs.clone(), fs), (FileId::new(index, Ino::ROOT), None), saved);
+        self.mounted.lock().insert(path, (index, adopted.map_err(|error| error.to_string())?.0));
+        Ok(())
+    }
+
+    fn spec(&self, target: PathBuf) -> MountSpec {
+        let (source, options) = (self.source.clone(), self.options.lock().clone());
+        MountSpec { source, target, options, coherence: Coherence::Shared, fs_type: ZONE_TYPE }
     }
 
     /// The mounts that can show zones. A plain mount of a subdirectory cannot.
@@ -394,13 +427,7 @@ impl ZoneMounts {
 
     fn mount_nested(&self, mounted: &mut NestedMounts, path: PathBuf, index: ZoneIndex) {
         let Some(plain) = self.plain().filter(|_| !mounted.contains_key(&path)) else { return };
-        let spec = MountSpec {
-            source: self.source.clone(),
-            target: path.clone(),
-            options: self.options.lock().clone(),
-            coherence: Coherence::Shared,
-            fs_type: ZONE_TYPE,
-        };
+        let spec = self.spec(path.clone());
         match mount::serve(spec, plain.fs, FileId::new(index, Ino::ROOT)).map_err(|error| error.to_string()) {
             Ok(mount) => {
                 tracing::info!("zone {index} is mounted at {}", path.display());

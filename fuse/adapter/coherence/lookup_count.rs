@@ -96,6 +96,23 @@ impl LookupCounts {
         self.shards.iter().flat_map(|shard| shard.lock().counts().map(|(node, _)| node).collect::<Vec<_>>()).collect()
     }
 
+    /// All nodes with their counts.
+    pub fn counts(&self) -> Vec<(u64, u64)> {
+        self.shards.iter().flat_map(|shard| shard.lock().counts().collect::<Vec<_>>()).collect()
+    }
+
+    /// Sets the count of `node`, which must not be zero.
+    pub fn set(&self, node: u64, count: u64) {
+        self.with(node, |shard| {
+            shard.add(node);
+            let block = shard.blocks.get_mut(&(node / BLOCK));
+            if let Some(small) = block.and_then(|block| block.counts.get_mut((node % BLOCK) as usize)) {
+                *small = u8::try_from(count).unwrap_or(LARGE);
+                shard.large.extend((*small == LARGE).then_some((node, count)));
+            }
+        });
+    }
+
     /// Subtracts `times` lookups of `node`. Returns `true` if that released the last one.
     pub fn remove(&self, node: u64, times: u64) -> bool {
         self.with(node, |shard| shard.remove(node, times)).unwrap_or(false)

@@ -32,6 +32,11 @@ impl Writeback {
         let _ = self.notifier.set(notifier);
     }
 
+    /// Whether a write-back has not finished yet.
+    pub fn is_in_flight(&self) -> bool {
+        self.in_flight.load(Ordering::Relaxed) > 0
+    }
+
     /// Writes back the dirty pages of a range and drops its cached pages. Returns whether that has finished.
     pub fn force(&self, node: u64, range: Range<u64>) -> bool {
         self.start(node, range).recv_timeout(TIMEOUT) == Ok(true)

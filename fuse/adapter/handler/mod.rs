@@ -5,6 +5,7 @@ mod caching;
 mod chattr;
 mod listing;
 mod requests;
+mod saved;
 mod sink;
 mod writeback_cache;
 mod zones;
@@ -30,6 +31,7 @@ use super::readdir32::{Cookies, NarrowInos};
 use super::translate::context;
 use super::view::{Coherence, View};
 pub(crate) use appends::AppendGate;
+pub(crate) use saved::SavedHandler;
 pub use sink::BlockingInvalidator;
 use sink::{HelperFactory, ZoneSink};
 use writeback_cache::WritebackCache;
@@ -119,12 +121,24 @@ impl FuseHandler {
         view: View,
         options: HandlerOptions,
     ) -> Arc<FuseHandler> {
+        FuseHandler::succeeding(fs, volume, view, options, None)
+    }
+
+    /// Like [`FuseHandler::new`], optionally for the connection of a `previous` handler.
+    pub(crate) fn succeeding(
+        fs: Arc<dyn FileSystem>,
+        volume: Option<Arc<NexusFs>>,
+        view: View,
+        options: HandlerOptions,
+        previous: Option<&SavedHandler>,
+    ) -> Arc<FuseHandler> {
         let lookups = Arc::new(LookupCounts::new());
         // Linux holds the root without a lookup.
         lookups.add(ROOT_ID);
         let random = || RandomState::new().hash_one(());
+        let can_skip_open = view.coherence == Coherence::Sole && !options.note_every_read && !options.writeback;
         let handler = Arc::new_cyclic(|this| FuseHandler {
-            skips_open: view.coherence == Coherence::Sole && !options.note_every_read && !options.writeback,
+            skips_open: previous.map_or(can_skip_open, |previous| previous.skips_open),
             is_bucket: matches!(fs.cache().policy(view.root), CachePolicy::Expires { .. })
                 && volume.is_none()
                 && !options.is_remote,
@@ -151,7 +165,9 @@ impl FuseHandler {
             helper_factory: OnceLock::new(),
             dropping_pages: Mutex::default(),
             appends: OnceLock::new(),
-            alias_prefix: format!(".nexus-{:016x}{:016x}-", random(), random()),
+            alias_prefix: previous
+                .map(|previous| previous.alias_prefix.clone())
+                .unwrap_or_else(|| format!(".nexus-{:016x}{:016x}-", random(), random())),
             fs,
             volume,
             view,
@@ -212,6 +228,22 @@ impl FuseHandler {
     /// Whether a file or directory of a zone or attached bucket is open through this connection.
     pub fn has_open_files_in(&self, index: ZoneIndex) -> bool {
         self.handles.has_any_in(index)
+    }
+
+    /// Whether a thread waits inside Linux for requests of this connection.
+    pub(crate) fn is_forcing_writeback(&self) -> bool {
+        self.writeback.is_in_flight()
+    }
+
+    /// Whether the root can be opened. That of a closed view cannot.
+    pub(crate) fn can_list_root(&self) -> bool {
+        let (ctx, root) = (&nexus_kernel::RequestContext::ROOT, self.view.root);
+        self.fs.opendir(ctx, root).and_then(|handle| self.fs.releasedir(ctx, root, handle)).is_ok()
+    }
+
+    /// Whether the connection has ended.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.handles.is_closed()
     }
 
     /// Whether Linux caches writes.
@@ -318,6 +350,10 @@ impl Handler for FuseHandler {
         if self.answers_early() {
             self.callers.interrupt(unique);
         }
+    }
+
+    fn set_paused(&self, is_paused: bool) {
+        self.lock_waits.set_paused(is_paused);
     }
 
     fn ended(&self) {

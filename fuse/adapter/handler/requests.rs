@@ -148,7 +148,10 @@ impl FuseHandler {
                 let found = fs.test_lock(ctx, file, &translate::lock_request(&request, exclusive))?;
                 Ok(Reply::Lock(translate::lock_answer(&request.lock, found)))
             }
-            Operation::Setlk { request, wait } => self.set_lock(header, &request, wait).map(done),
+            Operation::Setlk { request, wait } => match self.set_lock(header, &request, wait) {
+                Err(Error::Interrupted) if wait && self.lock_waits.take_postponed(header.unique) => Ok(Reply::Silence),
+                result => result.map(done),
+            },
             Operation::Access { mask } if Access(mask & 2) == Access::WRITE && self.snapshot_view(file).is_some() => {
                 Err(Error::ReadOnly)
             }
@@ -207,7 +210,7 @@ impl FuseHandler {
     }
 
     /// Records an open file, which stays open until its RELEASE or the end of the mount.
-    fn track(&self, file: FileId, flags: OpenFlags, opened: vfs::Opened) -> Result<Opened> {
+    pub(super) fn track(&self, file: FileId, flags: OpenFlags, opened: vfs::Opened) -> Result<Opened> {
         if !self.handles.insert(opened.handle, OpenFile { file, flags, is_dir: false }) {
             self.fs.release(&RequestContext::ROOT, file, opened.handle)?;
         }

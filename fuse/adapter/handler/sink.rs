@@ -45,7 +45,7 @@ pub(super) type HelperFactory = Box<dyn Fn() -> Arc<dyn BlockingInvalidator> + S
 /// The [`InvalidationSink`] of one zone in one connection.
 pub struct ZoneSink {
     handler: Weak<FuseHandler>,
-    zone: ZoneIndex,
+    pub(super) zone: ZoneIndex,
     is_local: bool,
     is_shared: AtomicBool,
 }

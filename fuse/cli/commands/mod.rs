@@ -31,6 +31,7 @@ pub mod mount;
 mod place;
 mod quota;
 mod rebac;
+mod restart;
 mod restore;
 mod run;
 mod scrub;
@@ -63,7 +64,7 @@ const NOT_CHECKED: u8 = 2;
 
 /// The headings of `--help`.
 pub const GROUPS: Groups = &[
-    ("Volumes", &["mount", "umount", "status", "metrics", "service", "config"]),
+    ("Volumes", &["mount", "umount", "restart", "status", "metrics", "service", "config"]),
     ("Live activity", &["top", "trace"]),
     ("Servers and clients", &["serve", "mcp", "ls", "cat", "cp", "rm"]),
     ("Archives", &["export", "import"]),
@@ -86,6 +87,7 @@ pub enum Command {
     Mount(Box<mount::MountArgs>),
     #[command(visible_alias = "unmount")]
     Umount(umount::UmountArgs),
+    Restart(restart::RestartArgs),
     Status(status::StatusArgs),
     Metrics(metrics::MetricsArgs),
     Service(service::ServiceArgs),
@@ -154,6 +156,7 @@ impl Command {
         match self {
             Command::Mount(args) => mount::run(args),
             Command::Umount(args) => umount::run(args),
+            Command::Restart(args) => restart::run(args),
             Command::Status(args) => status::run(args),
             Command::Metrics(args) => metrics::run(args),
             Command::Top(args) => watch::top::run(args),
@@ -233,7 +236,7 @@ impl Command {
             Command::Serve(_) => {
                 Err("--server names a server to use: give the address to serve on with --listen".into())
             }
-            Command::Umount(_) | Command::Run(_) | Command::Restore(_) => {
+            Command::Umount(_) | Command::Restart(_) | Command::Run(_) | Command::Restore(_) => {
                 Err("this command acts only on this machine: leave out --server".to_owned())
             }
             _ => Ok(()),

@@ -169,6 +169,9 @@ pub struct MountArgs {
     /// Stay in the foreground and log to standard error
     #[arg(short, long)]
     pub foreground: bool,
+    /// Mount again if the daemon crashes. Files that were open then stay dead. Only for a volume's first mount
+    #[arg(long, conflicts_with = "principal")]
+    pub supervise: bool,
     /// Marks the daemon that `mount` starts: it reads no configuration file, and it reports on standard output.
     #[arg(long, hide = true, value_name = "SOURCE")]
     pub daemon: Option<String>,
@@ -214,18 +217,22 @@ pub fn run(args: &MountArgs) -> CommandResult {
     if args.serve.is_some() && (parsed.remount || parsed.principal.is_some()) {
         return Err("--serve takes effect only when the volume's daemon starts: give it to the first mount".to_owned());
     }
+    if args.supervise && (parsed.remount || parsed.principal.is_some()) {
+        return Err(
+            "--supervise takes effect only when the volume's daemon starts: give it to the first mount".to_owned()
+        );
+    }
     if parsed.remount {
         return remount(&args.target, &options).map(|()| ExitCode::SUCCESS);
     }
     let (plan, extras) = plan(args)?;
     if args.foreground {
-        logger::init(plan.config.log);
-        let plan = Plan { log_to_file: false, ..plan };
-        return daemon::run_with(&plan, &extras, &mut |ready| println!("{}", announce(ready)))
-            .map(|()| ExitCode::SUCCESS)
-            .map_err(|failure| failure.to_string());
+        return run_here(args, (plan, extras), &mut |ready| println!("{}", announce(ready)));
     }
-    let ready = Progress::during("opening the volume", || start(&plan, &extras))?;
+    let ready = Progress::during("opening the volume", || match args.supervise {
+        true => daemon::start_with_flags(&plan, &extras, &["--supervise"]),
+        false => start(&plan, &extras),
+    })?;
     println!("{}", announce(&ready));
     Ok(ExitCode::SUCCESS)
 }
@@ -261,6 +268,7 @@ pub fn run_helper(call: &MountCall) -> Result<(), String> {
         serving: Default::default(),
         remote: Default::default(),
         foreground: false,
+        supervise: false,
         daemon: None,
     };
     let (plan, extras) = plan(&args)?;
@@ -363,19 +371,26 @@ fn mount_view(volume: &find::Volume, plan: &Plan, principal: String) -> Result<R
 
 /// Runs as the background daemon that `daemon::start` spawned.
 fn run_daemon(args: &MountArgs) -> ExitCode {
-    let reporter = Reporter::begin();
-    let result = plan(args).and_then(|(plan, extras)| {
-        logger::init(plan.config.log);
-        daemon::run_with(&plan, &extras, &mut |ready| reporter.ready(ready)).map_err(|failure| failure.to_string())
-    });
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
+    let mut reporter = Reporter::begin();
+    reporter.keeps_stderr = args.foreground;
+    match plan(args).and_then(|settings| run_here(args, settings, &mut |ready| reporter.ready(ready))) {
+        Ok(status) => status,
         Err(problem) => {
             // Once the mount was ready nobody reads the pipe, but the log has the error.
             reporter.failed(&problem);
             ExitCode::FAILURE
         }
     }
+}
+
+/// Runs the daemon, or its supervisor, in this process.
+fn run_here(args: &MountArgs, (plan, extras): (Plan, Extras), ready: &mut dyn FnMut(&Ready)) -> CommandResult {
+    logger::init(plan.config.log);
+    let plan = Plan { log_to_file: !args.foreground, ..plan };
+    if args.supervise {
+        return daemon::restart::supervise(&plan, &extras, ready);
+    }
+    daemon::run_with(&plan, &extras, ready).map(|()| ExitCode::SUCCESS).map_err(|failure| failure.to_string())
 }
 
 fn parse(options: &str) -> Result<MountOptions, String> {
@@ -426,7 +441,7 @@ pub(super) fn configure(flags: Settings, file: Option<&Path>, is_daemon: bool) -
 }
 
 /// Resolves and validates all settings, without changing anything on disk.
-fn plan(args: &MountArgs) -> Result<(Plan, Extras), String> {
+pub fn plan(args: &MountArgs) -> Result<(Plan, Extras), String> {
     let (flags, environment) = (args.settings().map_err(|error| error.to_string())?, Environment::of_process());
     let (mut config, extras) = configure(flags, args.volume.config.as_deref(), args.daemon.is_some())?;
     let mut source = source(args, &config, &environment);
@@ -451,7 +466,9 @@ fn plan(args: &MountArgs) -> Result<(Plan, Extras), String> {
         config.data = std::path::absolute(&config.data).map_err(|error| error.to_string())?;
     }
     // The daemon reports in JSON, which cannot hold such a path.
-    if let Some(path) = [&target, &config.data].into_iter().find(|path| !args.foreground && path.to_str().is_none()) {
+    if let Some(path) =
+        [&target, &config.data].into_iter().find(|path| (!args.foreground || args.supervise) && path.to_str().is_none())
+    {
         return Err(format!("{} is not UTF-8: choose another name", printable(path)));
     }
     let server = args.serve.map(|address| args.serving.settings(address)).transpose()?;

@@ -51,6 +51,7 @@ fn every_query_accepts_json() {
         "fsck",
         "scrub",
         "gc -n",
+        "restart /mnt/nexus --timeout 5s",
         "du --cached p",
         "place p",
         "snapshot ls",

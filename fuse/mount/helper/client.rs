@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::process::Command;
+use std::process::{Child, Command};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -15,9 +15,11 @@ use nexus_kernel::model::{FileLock, LockOwner};
 use nexus_kernel::vfs::LockMirror;
 use nexus_kernel::{Error, FileId, Result};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use super::{PROCESS_NAME, Request, Response, Target, send};
 use crate::adapter::{BlockingInvalidator, Outdated};
+use crate::restart::descriptor::Descriptor;
 
 /// How long a call waits for the helper. An invalidation takes this long only behind a stalled request of the first
 /// mount, and still happens afterwards.
@@ -27,7 +29,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 type Waiters = Mutex<Option<HashMap<u64, mpsc::Sender<Response>>>>;
 
 /// A running helper process. It exits when this is dropped.
-pub(in crate::mount) struct Helper {
+pub(crate) struct Helper {
     /// The socket, and the number of the last request.
     socket: Mutex<(UnixStream, u64)>,
     waiters: Arc<Waiters>,
@@ -37,16 +39,43 @@ pub(in crate::mount) struct Helper {
     notifier: Notifier,
 }
 
+/// A helper that goes on during a restart, so that its locks are never released.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SavedHelper {
+    pub socket: Descriptor,
+    last_request: u64,
+    holders: HashSet<(FileId, LockOwner)>,
+}
+
 impl Helper {
-    pub fn start(target: &Target, notifier: Notifier) -> io::Result<Helper> {
+    pub(in crate::mount) fn start(target: &Target, notifier: Notifier) -> io::Result<Helper> {
         let (socket, theirs) = UnixStream::pair()?;
         socket.set_write_timeout(Some(TIMEOUT))?;
-        let responses = BufReader::new(socket.try_clone()?);
         let mut command = Command::new("/proc/self/exe");
         // In a group of its own, it does not get the Ctrl-C that is meant for a daemon in the foreground.
         command.arg0(PROCESS_NAME).current_dir("/").process_group(0);
-        let mut child = command.stdin(OwnedFd::from(theirs)).stdout(notifier.clone_device()?).spawn()?;
+        let child = command.stdin(OwnedFd::from(theirs)).stdout(notifier.clone_device()?).spawn()?;
         drop(command);
+        let helper = Helper::connect(socket, Some(child), notifier)?;
+        send(&helper.socket.lock().0, target)?;
+        Ok(helper)
+    }
+
+    pub fn save(&self) -> io::Result<SavedHelper> {
+        let holders = self.holders.lock().clone();
+        let (socket, last_request) = &*self.socket.lock();
+        Ok(SavedHelper { socket: Descriptor::new(socket.try_clone()?), last_request: *last_request, holders })
+    }
+
+    pub fn adopt(saved: SavedHelper, notifier: Notifier) -> io::Result<Helper> {
+        let helper = Helper::connect(saved.socket.duplicate()?, None, notifier)?;
+        helper.socket.lock().1 = saved.last_request;
+        *helper.holders.lock() = saved.holders;
+        Ok(helper)
+    }
+
+    fn connect(socket: UnixStream, child: Option<Child>, notifier: Notifier) -> io::Result<Helper> {
+        let responses = BufReader::new(socket.try_clone()?);
         let waiters = Arc::new(Mutex::new(Some(HashMap::new())));
         let helper =
             Helper { socket: Mutex::new((socket, 0)), waiters: waiters.clone(), holders: Mutex::default(), notifier };
@@ -58,14 +87,13 @@ impl Helper {
                 }
             }
             *waiters.lock() = None;
-            if let Some(status) = child.wait().ok().filter(|status| !status.success()) {
+            if let Some(status) = child.and_then(|mut child| child.wait().ok()).filter(|status| !status.success()) {
                 tracing::error!(
                     "the mount helper process ended ({status}): locks fail in the volume's further mounts until all \
                      of those have been unmounted"
                 );
             }
         })?;
-        send(&helper.socket.lock().0, target)?;
         Ok(helper)
     }
 

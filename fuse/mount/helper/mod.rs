@@ -9,7 +9,7 @@
 //! - It opens files of a plain mount, to ask Linux whether they have writers.
 //!
 //! The two sides exchange lines of JSON over the helper's standard input, a socket. Its standard output is the mount's
-//! FUSE device.
+//! FUSE device. A helper outlives a restart of the daemon, so the messages fall under `restart::VERSION`.
 
 mod client;
 mod locks;
@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::adapter::Outdated;
 
-pub(super) use client::Helper;
+pub(crate) use client::{Helper, SavedHelper};
 pub use server::run;
 
 /// The `argv[0]` that makes the program run as the helper.

@@ -55,10 +55,14 @@ pub fn run() -> io::Result<()> {
     let mirrored = Mutex::new(MirroredLocks::new(target.clone()));
     let locks = server.start(1, move |request| mirrored.lock().execute(&request))?;
 
+    let mut is_dismissed = false;
     for line in lines.map_while(Result::ok) {
         let Ok((number, request)) = serde_json::from_str(&line) else { break };
         let queue = match request {
-            Request::Exit => return Ok(()),
+            Request::Exit => {
+                is_dismissed = true;
+                break;
+            }
             Request::InvalidatePages { .. } | Request::InvalidateEntry { .. } | Request::InvalidateAll(_) => {
                 &invalidations
             }
@@ -71,7 +75,7 @@ pub fn run() -> io::Result<()> {
     let deadline = Instant::now() + STUCK_AFTER;
     while server.in_progress.load(Ordering::SeqCst) > 0 {
         if Instant::now() >= deadline {
-            return abort_connection(&target);
+            return if is_dismissed { Ok(()) } else { abort_connection(&target) };
         }
         std::thread::sleep(STUCK_AFTER / 50);
     }

@@ -29,6 +29,7 @@ const PRELUDE: &str = r#"
         ls "$1"/share/man/man1/nexus-fuse-mount.1* "$1"/share/zsh/*/_nexus-fuse "$1/share/nexus-fuse/alerts.yml" \
             "$1/share/bash-completion/completions/nexus-fuse" "$1/share/fish/vendor_completions.d/nexus-fuse.fish"
         grep "^ExecStart=$program mount " "$unit"
+        grep "^ExecReload=$program restart " "$unit"
         if command -v systemd-analyze; then systemd-analyze verify --man=no "$unit"; fi
 
         rm -rf volume

@@ -1,0 +1,121 @@
+//! [`SavedHandler`]: what Linux holds through one connection, for the process that takes the connection over.
+
+use std::sync::Arc;
+
+use nexus_kernel::vfs::{Handle, OpenFile, OpenFlags, is_attached};
+use nexus_kernel::{FileId, RequestContext, Result, ZoneIndex};
+use serde::{Deserialize, Serialize};
+
+use super::FuseHandler;
+use crate::adapter::readdir32::{Cookies, Table};
+use crate::adapter::{Outdated, patch};
+
+/// The next release reads this: see [`crate::restart::VERSION`].
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SavedHandler {
+    pub(super) alias_prefix: String,
+    /// Linux remembers this, whatever the options are by now.
+    pub(super) skips_open: bool,
+    /// Node ids and their counts.
+    lookups: Vec<(u64, u64)>,
+    handles: Vec<SavedHandle>,
+    zones: Vec<ZoneIndex>,
+    /// Requests whose callers were signalled. A postponed one may be among them.
+    interrupts: Vec<u64>,
+    cookies32: Option<Table>,
+    snapshot_inos: Vec<(u64, u64)>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct SavedHandle {
+    handle: Handle,
+    file: FileId,
+    is_dir: bool,
+    read: bool,
+    write: bool,
+    append: bool,
+}
+
+impl SavedHandler {
+    /// Fails if an open file could not be restored as it is.
+    pub fn check(handler: &FuseHandler) -> std::result::Result<(), &'static str> {
+        for (handle, OpenFile { file, flags, is_dir }) in handler.handles.all() {
+            if is_attached(file) {
+                return Err("a file of a skill is open");
+            }
+            if flags.write && handler.volume.as_ref().is_some_and(|fs| fs.handover().has_unreported_error(file, handle))
+            {
+                return Err("an open file has a write error that its program has not seen yet");
+            }
+            if handler.options.is_view && !is_dir {
+                if handler.fs.cache().peek(file).is_none_or(|inode| inode.nlink == 0) {
+                    return Err("an unlinked file is open, and a view needs a name to decide on its rights");
+                }
+                // Restoring a fenced handle would make it work again.
+                let read = handler.fs.read(&RequestContext::ROOT, file, handle, 0, &mut []);
+                if read.is_err() && handler.handles.get(handle).is_some() {
+                    return Err("a file is open that the view may no longer use");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends the queued invalidations of a paused connection, and returns its state.
+    pub fn of(handler: &FuseHandler) -> SavedHandler {
+        handler.invalidator.send_queued();
+        handler.await_leases();
+        let save = |(handle, OpenFile { file, flags, is_dir })| SavedHandle {
+            handle,
+            file,
+            is_dir,
+            read: flags.read,
+            write: flags.write,
+            append: flags.append,
+        };
+        SavedHandler {
+            alias_prefix: handler.alias_prefix.clone(),
+            skips_open: handler.skips_open,
+            lookups: handler.lookups.counts(),
+            handles: handler.handles.all().into_iter().map(save).collect(),
+            zones: handler.sinks.read().iter().map(|sink| sink.zone).collect(),
+            interrupts: handler.lock_waits.interrupts(),
+            cookies32: handler.cookies32.as_ref().map(Cookies::save),
+            snapshot_inos: handler.snapshot_inos.save(),
+        }
+    }
+
+    /// Gives a new handler the references and open files of the old one.
+    pub fn restore(self, handler: &FuseHandler) -> Result<()> {
+        self.lookups.into_iter().for_each(|(node, count)| handler.lookups.set(node, count));
+        self.zones.into_iter().for_each(|zone| drop(handler.sink(zone)));
+        self.interrupts.into_iter().for_each(|unique| handler.lock_waits.interrupt(unique));
+        handler.cookies32.iter().zip(self.cookies32).for_each(|(cookies, saved)| cookies.restore(saved));
+        handler.snapshot_inos.restore(self.snapshot_inos);
+        for SavedHandle { handle, file, is_dir, read, write, append } in self.handles {
+            let (mut ctx, flags) = (RequestContext::ROOT, OpenFlags { read, write, append, ..OpenFlags::default() });
+            ctx.reopens = Some(handle);
+            if is_dir {
+                // Listings go by cookie, so the file system keeps nothing for a directory's handle.
+                let _ = handler.handles.insert(handle, OpenFile { file, flags, is_dir });
+            } else {
+                handler.track(file, flags, handler.fs.open(&ctx, file, flags)?)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Invalidates what Linux has cached of replicated zones, whose changes no process has reported in between.
+    pub fn invalidate_zones(handler: &Arc<FuseHandler>) {
+        if handler.is_plain() {
+            return;
+        }
+        let mut nodes = handler.lookups.all();
+        nodes.retain(|node| handler.is_replicated(*node));
+        handler.invalidator.changed(nodes.iter().copied(), true);
+        nodes.retain(|node| handler.handles.is_open(handler.view.node(*node)));
+        if !nodes.is_empty() {
+            patch::drop_pages(handler.clone(), nodes.into_iter().map(Outdated::Pages).collect());
+        }
+    }
+}

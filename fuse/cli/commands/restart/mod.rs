@@ -1,0 +1,73 @@
+//! `nexus-fuse restart`: replaces a volume's daemon without unmounting.
+
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+
+use clap::Args;
+use nexus::config::input;
+use serde_json::json;
+
+use crate::cli::args::{VolumeSelector, typed_path};
+use crate::cli::output::{Format, warn};
+use crate::cli::{CommandResult, find};
+use crate::control::{ControlError, RawPath, Request};
+use crate::restart::{Outcome, Restarted};
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse restart /mnt/nexus    # after installing a new version
+  nexus-fuse restart /mnt/nexus --binary /opt/nexus/bin/nexus-fuse
+
+Programs see a short pause, and keep their open files, mappings and locks. If the new binary fails
+to start, the old one goes on. The mounts must use the transport `device`.";
+
+/// Replace a volume's daemon without unmounting
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct RestartArgs {
+    #[command(flatten)]
+    volume: VolumeSelector,
+    /// The new binary; only for root and the daemon's user [default: the file that is now at the daemon's own path]
+    #[arg(long, value_name = "PATH", value_parser = typed_path())]
+    binary: Option<PathBuf>,
+    /// How long to wait for the requests in flight, and for the new binary
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = timeout)]
+    timeout: u32,
+    /// Restart even if remote clients have files open, or hooks or jobs are running
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    format: Format,
+}
+
+fn timeout(text: &str) -> Result<u32, String> {
+    let seconds = u32::try_from(input::seconds(text)?).ok().filter(|seconds| (1..=3600).contains(seconds));
+    seconds.ok_or_else(|| "must be between 1s and 1h".to_owned())
+}
+
+/// Runs the command.
+pub fn run(args: &RestartArgs) -> CommandResult {
+    let volume = find::by_name(args.volume.name(), None)?;
+    if volume.is_on_server() || volume.remote().is_some() {
+        return Err("cannot restart a remote mount, or a server from another machine".to_owned());
+    }
+    let text = |error: std::io::Error| error.to_string();
+    let binary = args.binary.as_ref().map(std::path::absolute).transpose().map_err(text)?.map(RawPath);
+    let request = Request::Restart { binary, timeout_sec: args.timeout, force: args.force };
+    let (outcome, theirs) = UnixStream::pair().map_err(text)?;
+    match volume.client().and_then(|client| client.ask_with_fd(&request, theirs.as_fd(), find::STEP_TIMEOUT)) {
+        // The daemon may be gone before its reply is out.
+        Ok(_) | Err(ControlError::Io { .. }) => drop(theirs),
+        Err(ControlError::Refused(problem)) if problem.contains("unknown variant") => {
+            return Err("the running daemon is too old to restart: unmount, and mount again".to_owned());
+        }
+        Err(error) => return Err(volume.explain(error)),
+    }
+    let outcome: Outcome = serde_json::from_reader(outcome)
+        .map_err(|_| "the daemon has exited, or another restart came first: see `nexus-fuse status`")?;
+    let Restarted { pid, version, pause_ms, warnings } = outcome?;
+    warnings.iter().for_each(|warning| warn(warning));
+    let line = format!("restarted: version {version}, process {pid}, after a pause of {pause_ms} ms");
+    args.format.print(&[line], &json!({ "pid": pid, "version": version, "pause_ms": pause_ms }))
+}

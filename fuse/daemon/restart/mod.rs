@@ -1,0 +1,60 @@
+//! The daemon's side of restarts. [`crate::restart`] has the processes around it.
+
+mod checks;
+mod save;
+mod supervise;
+mod take_over;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use nexus_kernel::ZoneIndex;
+use nexus_kernel::fs::SavedFs;
+use serde::{Deserialize, Serialize};
+
+use crate::mount::helper::SavedHelper;
+use crate::mount::{SavedConnection, SavedVolumeMount};
+use crate::restart::descriptor::Descriptor;
+use crate::snapshots::SavedBranch;
+
+pub(crate) use save::RestartRequest;
+pub(super) use save::restart;
+pub(crate) use supervise::supervise;
+pub(super) use take_over::Takeover;
+pub(crate) use take_over::take_over;
+
+/// All that a daemon passes to the next, which may be of a later release: see [`crate::restart::VERSION`].
+#[derive(Serialize, Deserialize)]
+struct State {
+    /// A time before the leases in `fs` were renewed.
+    saved_at: Duration,
+    lock: Descriptor,
+    log_to_file: bool,
+    read_only: bool,
+    http: Option<SocketAddr>,
+    remounts: Vec<Remount>,
+    fs: SavedFs,
+    /// Oldest first.
+    mounts: Vec<SavedVolumeMount>,
+    zones: Vec<(ZoneIndex, SavedConnection)>,
+    branches: Vec<SavedBranch>,
+    helper: Option<SavedHelper>,
+}
+
+/// A remount, which may have changed settings of the whole volume.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Remount {
+    pub options: String,
+    /// Whether zones and branches inherit the options.
+    pub is_plain: bool,
+}
+
+impl State {
+    fn descriptors(&self) -> Vec<Descriptor> {
+        let mounts = self.mounts.iter().map(|mount| &mount.connection);
+        let zones = self.zones.iter().map(|(_, connection)| connection);
+        let connections = mounts.chain(zones).chain(self.branches.iter().map(|branch| &branch.connection));
+        let others = self.helper.iter().map(|helper| &helper.socket).chain([&self.lock]);
+        connections.map(|connection| &connection.descriptor).chain(others).cloned().collect()
+    }
+}

@@ -1,0 +1,142 @@
+//! The old daemon's steps: check, pause, save, close the volume, and turn into the handover process.
+
+use std::ffi::OsString;
+use std::io;
+use std::net::SocketAddr;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::mpsc::Receiver;
+use std::time::{Duration, Instant};
+
+use nexus_kernel::fs::Leases;
+
+use super::{State, checks};
+use crate::control::RawPath;
+use crate::daemon::handler::DaemonHandler;
+use crate::daemon::run::{Event, Extras, Plan};
+use crate::daemon::{launch, panics};
+use crate::mount::Connection;
+use crate::restart::descriptor::Descriptor;
+use crate::restart::handover::Handover;
+use crate::restart::{Outcome, gate, now, program, send, supervisor};
+
+/// A restart that has been allowed.
+#[derive(Debug)]
+pub struct RestartRequest {
+    pub binary: Option<PathBuf>,
+    /// The limit of each step.
+    pub timeout: Duration,
+    pub force: bool,
+    /// Where the [`Outcome`] goes.
+    pub requester: UnixStream,
+}
+
+/// A daemon that takes no requests, and has passed all checks.
+struct Paused {
+    gate: gate::Closed,
+    since: Duration,
+    leases: Leases,
+    lock: Descriptor,
+    new_program: PathBuf,
+    old_program: PathBuf,
+}
+
+/// Replaces this process. Returns only if the restart is refused, and the daemon then goes on unchanged.
+pub(in crate::daemon) fn restart(
+    request: RestartRequest,
+    (handler, http): (&DaemonHandler, Option<SocketAddr>),
+    (plan, extras): (&Plan, &Extras),
+    events: &Receiver<Event>,
+) {
+    let next = next_command(handler, plan, extras);
+    let arguments: Vec<OsString> = next.get_args().map(Into::into).collect();
+    let paused =
+        match checks::can_reopen(handler, &plan.config, extras).and_then(|()| pause(handler, &request, &arguments)) {
+            Ok(paused) => paused,
+            Err(problem) => {
+                tracing::warn!("cannot restart: {problem}");
+                let _ = send(&request.requester, &Outcome::Err(format!("cannot restart: {problem}")));
+                return;
+            }
+        };
+    tracing::info!("restarting with {}", paused.new_program.display());
+    paused.gate.seal();
+    let (volume, mounts) = (&handler.volume, &handler.mounts);
+    // It may still have invalidations of the tasks and clients to deliver, but would exit with the last of them.
+    let helper = mounts.set.helper();
+    handler.runner.stop();
+    handler.clients.stop();
+    mounts.zones.stop();
+    let (read_only, fs) = (volume.fs().is_read_only(), volume.fs().handover().save(paused.leases));
+    if let Err(error) = volume.close() {
+        tracing::warn!("{error}; the next daemon recovers the volume");
+    }
+    let exec = || -> io::Result<()> {
+        let state = State {
+            saved_at: paused.since,
+            lock: paused.lock,
+            log_to_file: plan.log_to_file,
+            read_only,
+            http,
+            remounts: mounts.remounts.lock().clone(),
+            fs,
+            mounts: mounts.set.save(),
+            zones: mounts.zones.connections().iter().map(|(index, zone)| (*index, zone.save())).collect(),
+            branches: mounts.branches.save(),
+            helper: helper.as_ref().map(|helper| helper.save()).transpose()?,
+        };
+        let handover = Handover {
+            new_program: RawPath(paused.new_program),
+            old_program: RawPath(paused.old_program),
+            arguments,
+            timeout: request.timeout,
+            paused_at: paused.since,
+            state: Descriptor::store(&state)?,
+            descriptors: state.descriptors(),
+            requester: Descriptor::new(request.requester),
+        };
+        // A blocked signal stays pending across execve(2).
+        supervisor::forwarded_signals().thread_block()?;
+        if events.try_iter().any(|event| matches!(event, Event::Terminate)) {
+            nix::sys::signal::raise(nix::sys::signal::SIGTERM)?;
+        }
+        handover.exec(&next)
+    };
+    if let Err(error) = exec() {
+        tracing::error!("cannot hand the mounts over: {error}");
+    }
+    std::process::exit(panics::EXIT_STATUS);
+}
+
+/// The command of a daemon with the settings that this one has resolved.
+fn next_command(handler: &DaemonHandler, plan: &Plan, extras: &Extras) -> Command {
+    let (mut plan, mut extras) = launch::for_later_start(plan, extras);
+    plan.config.data = handler.volume.path().to_owned();
+    if let Some((server, address)) = extras.server.as_mut().zip(handler.clients.address()) {
+        server.address = address;
+    }
+    launch::command(program::RUNNING.as_ref(), &plan, &extras, &[])
+}
+
+fn pause(handler: &DaemonHandler, request: &RestartRequest, arguments: &[OsString]) -> Result<Paused, String> {
+    let (volume, old_program) = (&handler.volume, program::installed()?);
+    let new_program = request.binary.clone().unwrap_or_else(|| old_program.clone());
+    program::check(&new_program, arguments, request.timeout)?;
+    let lock = Descriptor::new(volume.clone_lock().map_err(|error| error.to_string())?);
+    let deadline = Instant::now() + request.timeout;
+    let gate = gate::close(deadline).ok_or("another command is changing the volume: try again when it is done")?;
+    let connections = checks::connections(handler)?;
+    let settle = || -> Result<Leases, String> {
+        volume.sync().map_err(|error| error.to_string())?;
+        let leases = volume.fs().handover().prepare().map_err(|error| format!("a zone cannot commit: {error}"))?;
+        checks::activity(handler, &connections, request.force).map(|()| leases)
+    };
+    // Most of the work, and nearly every refusal, happens before programs have to wait.
+    settle()?;
+    volume.checkpoint().map_err(|error| error.to_string())?;
+    let since = now();
+    let leases = connections.iter().try_for_each(|connection| connection.pause(deadline)).and_then(|()| settle());
+    let leases = leases.inspect_err(|_| connections.iter().for_each(Connection::resume))?;
+    Ok(Paused { gate, since, leases, lock, new_program, old_program })
+}

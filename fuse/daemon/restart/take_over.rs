@@ -1,0 +1,156 @@
+//! The new daemon's steps: open the volume, adopt the paused connections, report, and resume them once confirmed.
+//!
+//! Until then nothing may access a mount, which would not respond, or release anything, which the old binary needs if
+//! this one fails. A failure therefore exits at once, without running destructors.
+
+use std::fmt::Display;
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
+use std::time::Instant;
+
+use nexus::data_dir::DataDir;
+use nexus::{DiskFullPolicy, Volume};
+use nexus_kernel::fs::FsOptions;
+use nexus_kernel::util::text::printable;
+
+use super::State;
+use crate::daemon::mounts::Mounts;
+use crate::daemon::run::{self, Event, Extras, Failure, Opened, Plan, SignalWatch};
+use crate::mount::{self, MountOptions, MountSet, Mounted, SavedVolumeMount};
+use crate::restart::descriptor::Descriptor;
+use crate::restart::handover::Offer;
+use crate::restart::{Outcome, Restarted, VERSION, gate, now, program, send};
+
+/// A takeover that has not been confirmed yet.
+pub struct Takeover {
+    parent: UnixStream,
+    /// This is the old binary, after the new one has failed.
+    is_fallback: bool,
+    warnings: Vec<String>,
+    gate: Option<gate::Closed>,
+}
+
+/// Runs a daemon on the connections of the previous one.
+pub fn take_over(plan: Plan, extras: &Extras) -> Result<(), Failure> {
+    let _ = rustix::thread::set_name(c"nexus-fuse");
+    let connect = || program::parent_socket().and_then(|parent| Ok((program::receive::<Offer>(&parent)?, parent)));
+    let (offer, parent) = connect().map_err(|error| Failure::System("reach the previous daemon", error))?;
+    let (is_fallback, gate) = (offer.failure.is_some(), gate::close(Instant::now()));
+    let mut takeover = Takeover { parent, is_fallback, warnings: Vec::new(), gate };
+    let state: State = takeover.require(match offer.version {
+        VERSION => Descriptor::try_from(offer.state).and_then(|state| state.load()),
+        other => Err(io::Error::other(format!("it cannot read version {other} of the daemon's state"))),
+    });
+    program::set_installed(offer.installed.0);
+    let plan = Plan { log_to_file: state.log_to_file, ..plan };
+    let opened = takeover.open(&plan, extras, state);
+    offer.failure.inspect(|failure| tracing::warn!("{failure}; the old binary goes on"));
+    run::serve_opened((&plan, extras), opened, Some(takeover), &mut |_, _| ())
+}
+
+impl Takeover {
+    /// Returns the value, or reports the error and exits.
+    fn require<T>(&self, result: Result<T, impl Display>) -> T {
+        result.unwrap_or_else(|problem| {
+            tracing::warn!("cannot take over: {problem}");
+            let _ = send(&self.parent, &Outcome::Err(problem.to_string()));
+            std::process::exit(1)
+        })
+    }
+
+    /// Like [`Takeover::require`], but the old binary goes on without the value, because nothing comes after it.
+    pub fn want<T>(&mut self, result: Result<T, impl Display>) -> Option<T> {
+        match result {
+            Err(problem) if self.is_fallback => {
+                tracing::error!("{problem}");
+                self.warnings.push(problem.to_string());
+                None
+            }
+            result => Some(self.require(result)),
+        }
+    }
+
+    fn open(&mut self, plan: &Plan, extras: &Extras, state: State) -> Opened {
+        let mut options = self.require(MountOptions::parse(&plan.config.options));
+        let mut policy = options.room_policy(DiskFullPolicy::default());
+        for remount in &state.remounts {
+            let change = self.require(MountOptions::parse(&remount.options));
+            options = if remount.is_plain { options.remounted(&change) } else { options };
+            options.zone_timeout = change.zone_timeout.or(options.zone_timeout);
+            options.zone_async = change.zone_async.or(options.zone_async);
+            policy = change.room_policy(policy);
+        }
+        let dir = self.require(DataDir::inherit(&plan.config.data, self.require(state.lock.duplicate())));
+        let (events, receiver) = self.require(run::begin(plan, &dir));
+        let signals = self.require(SignalWatch::start(events.clone()));
+        let listeners = self.want(run::listen(extras, state.http, None)).unwrap_or_default();
+        let fs_options = FsOptions { atime: options.atime_policy(), read_only: state.read_only, caching_client: true };
+        let volume = Arc::new(self.require(Volume::resume(dir, &plan.config, &extras.stores, fs_options, &state.fs)));
+        volume.cache_manager().set_disk_full_policy(policy);
+        volume.fs().handover().restore(&state.fs, now().saturating_sub(state.saved_at));
+        let (mounts, mounted) = self.adopt(&volume, &options, state, events);
+        Opened { volume, started: (mounts, mounted, signals), receiver, listeners, made: false, notes: Vec::new() }
+    }
+
+    fn adopt(
+        &mut self,
+        volume: &Arc<Volume>,
+        options: &MountOptions,
+        state: State,
+        events: Sender<Event>,
+    ) -> (Arc<Mounts>, Option<Arc<Mounted>>) {
+        let (fs, services) = (volume.fs(), volume.service_manager());
+        let set = if state.mounts.is_empty() { MountSet::mountless(fs.clone()) } else { MountSet::new(fs.clone()) };
+        let set = Arc::new(set.with_guards(services.owner_guards()));
+        let adopt = |saved: SavedVolumeMount| {
+            let target = saved.connection.target.0.clone();
+            let view = saved.principal.as_ref().map(|principal| services.open_view(principal, None)).transpose();
+            let adopted = view
+                .map_err(|error| error.to_string())
+                .and_then(|view| set.adopt(saved, view.as_ref(), options.readdir32).map_err(|error| error.to_string()));
+            adopted.map_err(|problem| format!("cannot take over {}: {problem}", printable(&target)))
+        };
+        self.want(fs.handover().reopen_snapshots());
+        let mut saved_mounts = state.mounts.into_iter();
+        let first = saved_mounts.next().map(|saved| self.require(adopt(saved)).mounted.clone());
+        if first.is_some() {
+            services.set_writer_probe(mount::PlainMountProbe::new(&set));
+        }
+        self.require(state.helper.map_or(Ok(()), |helper| set.adopt_helper(helper)));
+        let mounts = Mounts::new(volume, (set.clone(), first.as_deref()), options, events);
+        *mounts.remounts.lock() = state.remounts;
+        // A view may need the zones' other members. As at a mount, a failure leaves the zones readable.
+        self.warnings.extend(mounts.zones.start_listening(None).err());
+        for saved in saved_mounts {
+            self.want(adopt(saved));
+        }
+        for (index, saved) in state.zones {
+            self.want(mounts.zones.adopt(index, saved));
+        }
+        for saved in state.branches {
+            self.want(mounts.branches.change().adopt(saved));
+        }
+        self.want(fs.handover().reopen_snapshots());
+        self.require(set.all().into_iter().try_for_each(|mount| mounts.watch(mount)));
+        (mounts, first)
+    }
+
+    /// Reports that the daemon is ready, waits for the confirmation, and serves the mounts.
+    pub(in crate::daemon) fn finish(self, volume: &Volume, mounts: &Mounts, before_serving: impl FnOnce()) {
+        let (version, warnings) = (env!("CARGO_PKG_VERSION").to_owned(), self.warnings.clone());
+        let ready = Outcome::Ok(Restarted { pid: std::process::id(), version, pause_ms: 0, warnings });
+        self.require(send(&self.parent, &ready).and_then(|()| program::receive::<()>(&self.parent)));
+        volume.fs().handover().finish();
+        before_serving();
+        mounts.connections().iter().for_each(mount::Connection::resume_adopted);
+        drop(self.gate);
+        mounts.set.finish_adopting();
+        if let Err(problem) = mounts.zones.maintain() {
+            tracing::error!("{problem}");
+        }
+        mounts.attachments.restore();
+        tracing::info!("took over from the previous daemon");
+    }
+}

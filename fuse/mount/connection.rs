@@ -1,0 +1,112 @@
+//! [`Connection`]: a mount as a restart sees it.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use nexus_fuse_transport::{SavedSession, Session, Transport};
+use nexus_kernel::FileId;
+use nexus_kernel::util::text::printable;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::adapter::{FuseHandler, SavedHandler};
+use crate::control::RawPath;
+use crate::restart::descriptor::Descriptor;
+
+/// How long the first attempt to pause waits. Each further one waits twice as long.
+const FIRST_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long requests are taken again between two attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
+
+/// The handlers of this process's mounts of volumes, including detached mounts that nothing else refers to.
+static HANDLERS: Mutex<Vec<Weak<FuseHandler>>> = Mutex::new(Vec::new());
+
+/// The FUSE connection of a mount that shows files of the volume.
+pub(crate) struct Connection {
+    pub target: PathBuf,
+    pub(super) device: (u32, u32),
+    pub(super) session: Arc<Session>,
+    pub(super) handler: Arc<FuseHandler>,
+}
+
+/// A paused connection.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SavedConnection {
+    pub target: RawPath,
+    pub descriptor: Descriptor,
+    pub(super) device: (u32, u32),
+    pub(super) session: SavedSession,
+    pub(super) handler: SavedHandler,
+}
+
+/// A paused [`VolumeMount`](super::VolumeMount).
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SavedVolumeMount {
+    pub connection: SavedConnection,
+    pub principal: Option<String>,
+    pub(super) source: String,
+    pub(super) options: String,
+    pub(super) root: FileId,
+    pub(super) has_mount_table: bool,
+    pub(super) settings: nexus_kernel::fs::SavedMount,
+}
+
+impl Connection {
+    pub(super) fn register(handler: &Arc<FuseHandler>) {
+        let mut handlers = HANDLERS.lock();
+        handlers.retain(|handler| handler.strong_count() > 0);
+        handlers.push(Arc::downgrade(handler));
+    }
+
+    /// Whether this process serves a mount that is not among `known`.
+    pub fn exist_besides(known: &[Connection]) -> bool {
+        let is_known = |handler: &Arc<FuseHandler>| known.iter().any(|one| Arc::ptr_eq(&one.handler, handler));
+        HANDLERS.lock().iter().filter_map(Weak::upgrade).any(|handler| !handler.has_ended() && !is_known(&handler))
+    }
+
+    pub fn transport(&self) -> Transport {
+        self.session.transport()
+    }
+
+    /// Fails if an open file could not be handed over.
+    pub fn check_open_files(&self) -> Result<(), String> {
+        SavedHandler::check(&self.handler)
+            .map_err(|problem| format!("in {}, {problem}: close it first", printable(&self.target)))
+    }
+
+    /// Drains the requests in flight. It may take several attempts, because a request can depend on later ones, as a seek
+    /// does on the write-back of a mapping.
+    pub fn pause(&self, deadline: Instant) -> Result<(), String> {
+        let mut timeout = FIRST_DRAIN_TIMEOUT;
+        while !self.session.pause(deadline.min(Instant::now() + timeout)) || self.handler.is_forcing_writeback() {
+            self.session.resume();
+            if Instant::now() >= deadline {
+                return Err(format!(
+                    "a request in {} does not finish: see `nexus-fuse status`",
+                    printable(&self.target)
+                ));
+            }
+            timeout = (timeout * 2).min(deadline.saturating_duration_since(Instant::now()));
+            std::thread::sleep(RETRY_DELAY);
+        }
+        Ok(())
+    }
+
+    pub fn resume(&self) {
+        self.session.resume();
+    }
+
+    /// Resumes a connection that another process has paused.
+    pub fn resume_adopted(&self) {
+        SavedHandler::invalidate_zones(&self.handler);
+        self.resume();
+    }
+
+    /// Returns the state of a paused connection.
+    pub fn save(&self) -> SavedConnection {
+        let ((session, descriptor), handler) = (self.session.save(), SavedHandler::of(&self.handler));
+        let (target, descriptor) = (RawPath(self.target.clone()), Descriptor(descriptor));
+        SavedConnection { target, descriptor, device: self.device, session, handler }
+    }
+}

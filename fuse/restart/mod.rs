@@ -1,0 +1,45 @@
+//! The processes that replace a daemon: at `nexus-fuse restart`, and after a crash. `docs/internals/restart.md` has the
+//! protocol, and `daemon/restart/` saves and restores the state.
+
+pub mod descriptor;
+pub mod gate;
+pub mod handover;
+pub mod program;
+pub mod supervisor;
+
+use std::io::{self, Write};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// The version of all that one daemon passes to the next: state, messages, arguments and the mount helper's protocol.
+/// A release must accept the version of the release before it.
+pub const VERSION: u32 = 1;
+
+/// The report of a successful restart.
+#[derive(Serialize, Deserialize)]
+pub struct Restarted {
+    /// The new daemon's process id.
+    pub pid: u32,
+    /// Its release.
+    pub version: String,
+    /// For how long no requests were taken.
+    pub pause_ms: u64,
+    /// What it could not restore.
+    pub warnings: Vec<String>,
+}
+
+/// What `nexus-fuse restart` is told.
+pub type Outcome = Result<Restarted, String>;
+
+/// A time that processes can compare.
+pub fn now() -> Duration {
+    rustix::time::clock_gettime(rustix::time::ClockId::Boottime).try_into().unwrap_or_default()
+}
+
+/// Writes one line of JSON.
+pub fn send(mut to: impl Write, message: &impl Serialize) -> io::Result<()> {
+    let mut line = serde_json::to_vec(message)?;
+    line.push(b'\n');
+    to.write_all(&line)
+}

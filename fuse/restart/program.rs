@@ -1,0 +1,129 @@
+//! Chooses the binary of the next daemon, checks it, and talks to it.
+
+use std::ffi::{OsStr, OsString};
+use std::io::{self, BufRead, BufReader, Read};
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::time::Duration;
+
+use nexus_kernel::util::text::printable;
+use parking_lot::Mutex;
+use rustix::process::{Pid, Signal};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::mount::table;
+
+/// The first argument of a process that only says whether it accepts a version and the further arguments.
+pub const PROBE_FLAG: &str = "--can-take-over";
+/// The first argument of the next daemon.
+pub const TAKE_OVER_FLAG: &str = "--take-over";
+/// The running binary, even if its file has been replaced.
+pub const RUNNING: &str = "/proc/self/exe";
+const MAX_MESSAGE_BYTES: u64 = 1 << 20;
+
+/// Where upgrades of this program appear. It is not set in other programs that embed the daemon.
+static INSTALLED: Mutex<Option<PathBuf>> = Mutex::new(None);
+
+/// Records the path of the running binary, before an upgrade can rename it.
+pub fn remember() {
+    if let Ok(path) = std::env::current_exe() {
+        let path = path.as_os_str().as_bytes();
+        set_installed(OsStr::from_bytes(path.strip_suffix(b" (deleted)").unwrap_or(path)).into());
+    }
+}
+
+pub fn set_installed(path: PathBuf) {
+    *INSTALLED.lock() = Some(path);
+}
+
+pub fn installed() -> Result<PathBuf, String> {
+    INSTALLED.lock().clone().ok_or_else(|| "the daemon is part of another program".to_owned())
+}
+
+/// Checks that `path` can be trusted as much as the running binary, and that it can take over with `arguments`.
+pub fn check(path: &Path, arguments: &[OsString], timeout: Duration) -> Result<(), String> {
+    let check = || {
+        let text = |error: io::Error| error.to_string();
+        let real = path.canonicalize().map_err(text)?;
+        if table::containing(&real).map_err(text)?.is_some_and(|mount| mount.is_ours() || mount.is_remote()) {
+            return Err("it is inside a Nexus mount".to_owned());
+        }
+        let (file, running) = (real.metadata().map_err(text)?, std::fs::metadata(RUNNING).map_err(text)?);
+        if file.mode() & 0o002 != 0 || ![0, rustix::process::geteuid().as_raw(), running.uid()].contains(&file.uid()) {
+            return Err("another user can change it".to_owned());
+        }
+        Candidate::start(Command::new(path).arg(PROBE_FLAG).args(arguments))?.ask::<()>(&super::VERSION, timeout)
+    };
+    check().map_err(|problem: String| format!("{} cannot take over: {problem}", printable(path)))
+}
+
+/// A child with a socket as its standard input. Dropping it kills its process group, unless it was confirmed.
+pub struct Candidate {
+    child: Option<Child>,
+    socket: UnixStream,
+}
+
+impl Candidate {
+    pub fn start(command: &mut Command) -> Result<Candidate, String> {
+        let (socket, theirs) = UnixStream::pair().map_err(|error| error.to_string())?;
+        let spawned = command.arg0("nexus-fuse").process_group(0).stdin(OwnedFd::from(theirs)).spawn();
+        // Closes this process's copy of the child's end.
+        command.stdin(std::process::Stdio::null());
+        Ok(Candidate { child: Some(spawned.map_err(|error| error.to_string())?), socket })
+    }
+
+    /// Sends a message, and waits for the result.
+    pub fn ask<T: DeserializeOwned>(&self, message: &impl Serialize, timeout: Duration) -> Result<T, String> {
+        let sent = self.socket.set_read_timeout(Some(timeout)).and_then(|()| super::send(&self.socket, message));
+        sent.and_then(|()| receive(&self.socket)).unwrap_or_else(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => Err(format!("it did not respond within {} s", timeout.as_secs_f32())),
+            io::ErrorKind::InvalidData => Err(format!("its response is invalid ({error})")),
+            _ => Err("it exited without a response".to_owned()),
+        })
+    }
+
+    /// Tells the child to go ahead, and returns its process id.
+    pub fn confirm(mut self) -> Result<u32, String> {
+        let child = super::send(&self.socket, &()).ok().and_then(|()| self.child.take());
+        child.map(|child| child.id()).ok_or_else(|| "it exited before it served a request".to_owned())
+    }
+}
+
+impl Drop for Candidate {
+    fn drop(&mut self) {
+        if let Some(child) = &mut self.child {
+            let _ = rustix::process::kill_process_group(Pid::from_child(child), Signal::KILL);
+            let _ = child.kill().and_then(|()| child.wait());
+        }
+    }
+}
+
+/// Takes the socket of a [`Candidate`] away from this process's standard input.
+pub fn parent_socket() -> io::Result<UnixStream> {
+    let socket = rustix::stdio::stdin().try_clone_to_owned()?;
+    rustix::stdio::dup2_stdin(std::fs::File::open("/dev/null")?)?;
+    Ok(socket.into())
+}
+
+/// Reads one line of JSON, after which the sender must wait for a response.
+pub fn receive<T: DeserializeOwned>(socket: &UnixStream) -> io::Result<T> {
+    let mut line = Vec::new();
+    BufReader::new(socket.take(MAX_MESSAGE_BYTES)).read_until(b'\n', &mut line)?;
+    Ok(serde_json::from_slice(&line)?)
+}
+
+/// Responds to [`check`]. `parsed` says whether the arguments are valid.
+pub fn answer_probe(parsed: Result<(), String>) -> io::Result<()> {
+    let socket = parent_socket()?;
+    let accepted = match receive(&socket)? {
+        super::VERSION => parsed,
+        other => Err(format!("it cannot read version {other} of the daemon's state: unmount, and mount again")),
+    };
+    super::send(&socket, &accepted)
+}
