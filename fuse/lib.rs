@@ -10,6 +10,7 @@ mod compat;
 mod confine;
 pub mod control;
 pub mod daemon;
+mod dashboard;
 mod monitor;
 pub mod mount;
 mod remote;

@@ -22,7 +22,7 @@ pub use crate::compat::{ClosedView, ElsewhereView, ZoneAsk, ZoneView};
 pub use client::{Client, ControlError};
 pub use health::Health;
 pub(crate) use long_answers::reply_with;
-pub use monitor::{Activity, Load, OperationCounters, TopOrder, TopReport, TopRow, TracedRequest};
+pub use monitor::{Activity, Load, OperationCounters, TlsIdentity, TopOrder, TopReport, TopRow, TracedRequest};
 pub use protocol::{
     AttachmentStatus, BackupStatus, ClientStatus, ContentStatus, MountStatus, Reply, Request, ServerStatus,
     SpaceStatus, Status, StoreLimitsText, StorePlace, StoreStatus, VERSION, ZoneStatus,

@@ -1,4 +1,4 @@
-//! The control messages about what a daemon is doing: its counters, and the results of `top` and `trace`.
+//! The control messages about what a daemon is doing: its counters, `top`, `trace` and the dashboard.
 
 use std::collections::BTreeMap;
 
@@ -148,4 +148,19 @@ pub struct Load {
     pub total_ns: u64,
     /// The duration of the slowest.
     pub max_ns: u64,
+}
+
+/// The dashboard's certificate. The sender reads the files, so it cannot make the daemon open any.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TlsIdentity {
+    /// The certificate chain, in PEM format.
+    pub chain: String,
+    /// Its private key, in PEM format. The `Debug` form leaves it out.
+    pub key: String,
+}
+
+impl std::fmt::Debug for TlsIdentity {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("TlsIdentity").finish_non_exhaustive()
+    }
 }

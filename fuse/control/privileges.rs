@@ -11,6 +11,7 @@ use super::{QuotaRequest, Request, SnapshotRequest, ZoneRequest};
 
 /// The arguments that a description has. All others are left out, since invitations, URLs and key commands are secret.
 const DESCRIBED_ARGUMENTS: &[&str] = &[
+    "address",
     "agent",
     "at",
     "binary",
@@ -47,6 +48,8 @@ impl Request {
             Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } | Restart { .. } => Level::Admin,
             Suspend { .. } | Resume | Unmount | ServeRun { .. } | PrivatePaths | MakeDirectory { .. } => Level::Admin,
             Trace | Top { .. } => Level::Admin,
+            Ui { .. } => Level::Agent,
+            UiListen { .. } | UiStop => Level::Admin,
             Zone { ask } => zone_level(ask),
             Snapshots { ask } => snapshot_level(ask),
             Quota { ask: QuotaRequest::List { .. } } => Level::Operator,
@@ -68,6 +71,7 @@ impl Request {
             Placement { .. } | Place { .. } | Migrate { .. } | StoreSet { .. } | StoreRemove { .. } => false,
             FindDirectory { .. } | MakeDirectory { .. } => false,
             Trace | Top { .. } => true,
+            Ui { .. } | UiListen { .. } | UiStop => true,
             Zone { ask } => matches!(ask, ZoneRequest::Unmount { .. }),
             Quota { .. } => false,
             Snapshots { ask } => matches!(
@@ -95,6 +99,7 @@ impl Request {
             Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } | Restart { .. } => true,
             Suspend { .. } | Resume | Unmount | MakeDirectory { .. } => true,
             Trace | Top { .. } => false,
+            Ui { .. } | UiListen { .. } | UiStop => true,
             Zone { ask } => !matches!(
                 ask,
                 ZoneRequest::List

@@ -259,6 +259,23 @@ pub enum Request {
         #[serde(default)]
         order: super::TopOrder,
     },
+    /// Returns a one-time link to the dashboard as [`Reply::Text`]. If the dashboard has no port, it gets one on loopback.
+    Ui {
+        /// Whether the login may change nothing.
+        #[serde(default)]
+        read_only: bool,
+    },
+    /// Moves the dashboard to another address, which ends all its logins.
+    UiListen {
+        /// The address. Beyond loopback, it needs `tls`.
+        address: std::net::SocketAddr,
+        /// The name by which browsers reach it, if not by that address.
+        host: Option<String>,
+        /// Its certificate.
+        tls: Option<super::TlsIdentity>,
+    },
+    /// Closes the dashboard's port, which ends all its logins.
+    UiStop,
     /// List the files outside the volume that hold its data or secrets. Returns [`Reply::Paths`].
     PrivatePaths,
     /// Serves the protocol of remote clients, without TLS, on the Unix stream that is sent with the request.

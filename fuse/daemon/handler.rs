@@ -1,7 +1,7 @@
 //! Handles the control requests that the command line sends to the daemon.
 
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use nexus::config::{
@@ -31,6 +31,7 @@ use crate::control::{
     Activity, AttachmentStatus, BackupStatus, ContentStatus, Handler, Health, MountStatus, Parts, Peer, RawPath, Reply,
     Request, SpaceStatus, Status, StoreLimitsText, StorePlace, StoreStatus, ZoneRequest, ZoneStatus, reply_with,
 };
+use crate::dashboard::Dashboard;
 use crate::monitor::counters::COUNTERS;
 use crate::monitor::watch::Watcher;
 use crate::mount::{MountError, MountOptions, Mounted, Unmount, VolumeMount};
@@ -46,6 +47,7 @@ pub(super) struct DaemonHandler {
     pub mounts: Arc<Mounts>,
     pub clients: Clients,
     pub runner: Arc<TaskRunner>,
+    dashboard: Dashboard,
     attachments: Arc<Attachments>,
     zones: Arc<ZoneMounts>,
     config: Config,
@@ -69,6 +71,7 @@ impl DaemonHandler {
             zones: mounts.zones.clone(),
             clients: Clients::new(this.clone(), extras.server.clone()),
             runner: TaskRunner::new(this.clone()),
+            dashboard: Dashboard::new(Weak::<DaemonHandler>::clone(this)),
             config: config.clone(),
             extras: extras.clone(),
             stores: StoreMonitor::start(volume, &mounts.attachments),
@@ -349,6 +352,10 @@ impl Handler for DaemonHandler {
             self.volume.service_manager().record_command(caller, &request.describe(), Some(&refusal));
             return Err(refusal);
         }
+        if let Request::Ui { read_only } = request {
+            self.volume.service_manager().record_command(caller, &request.describe(), None);
+            return self.dashboard.link(peer, caller, read_only).map(|text| Reply::Text { text });
+        }
         let Request::Connect { principal } = &request else { return self.serve(caller, request, fd, parts) };
         let is_other_user = peer.uid != 0 && peer.uid != rustix::process::geteuid().as_raw();
         if is_other_user && !caller.is_admin() && !self.clients.is_listening() {
@@ -450,6 +457,13 @@ impl DaemonHandler {
             Request::Status => Ok(Reply::Status(Box::new(self.status()))),
             Request::Trace => watcher()?.trace(parts),
             Request::Top { interval_ms, rows, order } => watcher()?.top(interval_ms, rows, order, parts),
+            Request::UiListen { address, host, tls } => {
+                self.dashboard.listen(address, host, tls.as_ref()).map(|()| Reply::Done)
+            }
+            Request::UiStop => {
+                self.dashboard.stop();
+                Ok(Reply::Done)
+            }
             Request::PrivatePaths => Ok(Reply::Paths { paths: self.private_paths() }),
             Request::Restart { binary, timeout_sec, force } => {
                 let requester = fd.ok_or("the request needs the descriptor of a socket")?.into();
@@ -583,7 +597,9 @@ impl DaemonHandler {
             Request::ServeRun { agent, generation, replaces, quota_bytes } => {
                 views::serve_run(&self.volume, &self.mounts, (&agent, generation), &replaces, quota_bytes, fd)
             }
-            Request::Connect { .. } => Err("the request must come through a control socket".to_owned()),
+            Request::Connect { .. } | Request::Ui { .. } => {
+                Err("the request must come through a control socket".to_owned())
+            }
             Request::FindDirectory { .. } | Request::MakeDirectory { .. } if !naming.is_root() => {
                 Err("the volume is mounted: give a path in its mount".to_owned())
             }

@@ -88,6 +88,7 @@ fn relation(request: &Request) -> Relation {
     use Request::*;
     match request {
         Status | Trace | Top { .. } | PrivatePaths | FindDirectory { .. } | Placement { .. } => Independent,
+        Ui { .. } | UiListen { .. } | UiStop => Independent,
         Gc | Garbage | Scrub { .. } | Check { .. } | Warm { .. } | Evict { .. } => Independent,
         StoreAdd { .. } | StoreSet { .. } | StoreRemove { .. } | AttachmentSet { .. } | Detach { .. } => Independent,
         // Linux unmounts, or turns read-only, only after the last writer has closed its file.

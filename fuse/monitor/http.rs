@@ -3,52 +3,37 @@
 //! One thread serves all connections and never blocks. Another collects the daemon's status, once for all the requests
 //! that wait for it. Neither is a thread that handles file operations.
 
-use std::collections::VecDeque;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::thread::{Builder, JoinHandle};
+use std::thread::Builder;
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
-use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use hyper::body::{Body, Incoming};
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use nexus::config::input;
 use nexus::state::{Condition, ConditionKind};
 use parking_lot::Mutex;
-use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-use tower_service::Service;
 
 use super::metrics::{Report, Subject};
+use super::server::{Server, Site};
 use crate::control::Status;
 
-/// The most connections. A further one closes the oldest, so that idle clients cannot lock others out.
-const MAX_CONNECTIONS: usize = 64;
 /// The most requests that wait for the next collection. Even with those of the current one, connections stay free.
 const MAX_WAITING: usize = 16;
-/// The largest request. hyper allows no lower limit.
-const MAX_REQUEST_BYTES: usize = 8192;
-/// How long a client may take to send its request.
-const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a request waits for the status. Prometheus gives up after ten seconds.
 const COLLECT_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a connection may last, which bounds a client that does not read.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The pause after a collection, so that a flood of requests cannot keep the volume busy.
 const COLLECT_PAUSE: Duration = Duration::from_millis(200);
-/// The pause after a failed accept, which usually means that descriptors have run out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Parses the address to listen on. Without a host, it is on the loopback interface.
@@ -99,8 +84,7 @@ const STOPPING: Unavailable = "the daemon is stopping";
 pub struct Endpoint {
     address: SocketAddr,
     source: Arc<Mutex<Result<Source, Unavailable>>>,
-    stop: Option<oneshot::Sender<()>>,
-    thread: Option<JoinHandle<()>>,
+    _server: Server,
 }
 
 impl Endpoint {
@@ -116,16 +100,8 @@ impl Endpoint {
         let ((waiters, waiting), for_collector) = (sync_channel(MAX_WAITING), source.clone());
         Builder::new().name("http-collect".to_owned()).spawn(move || collect(&waiting, &for_collector))?;
 
-        listener.set_nonblocking(true)?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
-        let listener = {
-            let _context = runtime.enter();
-            tokio::net::TcpListener::from_std(listener)?
-        };
-        runtime.spawn(accept_all(listener, routes(waiters)));
-        let (stop, stopped) = oneshot::channel();
-        let thread = Builder::new().name("http".to_owned()).spawn(move || runtime.block_on(stopped).unwrap_or(()))?;
-        Ok(Endpoint { address, source, stop: Some(stop), thread: Some(thread) })
+        let site = Site { routes: routes(waiters), tls: None, connection_timeout: CONNECTION_TIMEOUT };
+        Ok(Endpoint { address, source, _server: Server::start(listener, site)? })
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -143,15 +119,6 @@ impl Endpoint {
     }
 }
 
-impl Drop for Endpoint {
-    fn drop(&mut self) {
-        drop(self.stop.take());
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
-    }
-}
-
 /// Answers the waiting requests with a snapshot that was taken after they arrived, until the routes are gone.
 fn collect(waiting: &Receiver<Waiter>, source: &Mutex<Result<Source, Unavailable>>) {
     while let Ok(first) = waiting.recv() {
@@ -166,51 +133,13 @@ fn collect(waiting: &Receiver<Waiter>, source: &Mutex<Result<Source, Unavailable
     }
 }
 
-async fn accept_all(listener: tokio::net::TcpListener, routes: Router) {
-    let mut connections = VecDeque::<tokio::task::JoinHandle<()>>::new();
-    loop {
-        let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_PAUSE).await;
-            continue;
-        };
-        connections.retain(|connection| !connection.is_finished());
-        if connections.len() >= MAX_CONNECTIONS
-            && let Some(oldest) = connections.pop_front()
-        {
-            oldest.abort();
-            let _ = oldest.await;
-        }
-        connections.push_back(tokio::spawn(serve(stream, routes.clone())));
-        // In a burst, a request that has arrived is answered before its connection can become the oldest.
-        tokio::task::yield_now().await;
-    }
-}
-
-/// Answers one request, and closes the connection.
-async fn serve(stream: TcpStream, routes: Router) {
-    let service = service_fn(move |request: Request<Incoming>| routes.clone().call(request));
-    let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(READ_TIMEOUT).max_buf_size(MAX_REQUEST_BYTES);
-    builder.keep_alive(false).half_close(true);
-    // An error only ends this client's connection.
-    let _ = timeout(CONNECTION_TIMEOUT, builder.serve_connection(TokioIo::new(stream), service)).await;
-}
-
 fn routes(waiters: SyncSender<Waiter>) -> Router {
     Router::new()
         .route("/metrics", get(metrics))
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(readiness))
         .fallback(|| async { (StatusCode::NOT_FOUND, "the paths are /metrics, /healthz and /readyz\n") })
-        .layer(from_fn(refuse_bodies))
         .with_state(waiters)
-}
-
-async fn refuse_bodies(request: Request, next: Next) -> Response {
-    if !request.body().is_end_stream() {
-        return (StatusCode::PAYLOAD_TOO_LARGE, "a request must have no body\n").into_response();
-    }
-    next.run(request).await
 }
 
 async fn metrics(State(waiters): State<SyncSender<Waiter>>) -> Result<Response, (StatusCode, String)> {
@@ -246,6 +175,7 @@ mod tests {
     use std::net::TcpStream;
 
     use super::*;
+    use crate::monitor::server::{MAX_CONNECTIONS, MAX_REQUEST_BYTES};
 
     fn endpoint() -> Endpoint {
         Endpoint::start(parse_address("0").unwrap()).unwrap()

@@ -9,6 +9,8 @@ AZURITE_VERSION=3.37.0
 # The official client of the Model Context Protocol and its reference filesystem server, from npm.
 MCP_SDK_VERSION=1.32.3
 MCP_FILESYSTEM_VERSION=2026.8.31
+# Drives Chromium in the dashboard's tests.
+PLAYWRIGHT_VERSION=1.64.1
 # PostgreSQL's vector extension, from conda-forge.
 PGVECTOR_VERSION=0.8.1
 # A real embedding model from Hugging Face, and what runs it, from PyPI.
@@ -165,6 +167,15 @@ need_mcp_tools() {
     mkdir -p target/tools/mcp
     npm install --prefix target/tools/mcp --no-audit --no-fund --ignore-scripts "${packages[@]}" \
         >"$LOGS/mcp.log" 2>&1 || { tail -20 "$LOGS/mcp.log" >&2; die "cannot install ${packages[*]}"; }
+}
+
+# Playwright without its browsers, into target/tools/playwright.
+need_playwright() {
+    local there=target/tools/playwright package=playwright-core@$PLAYWRIGHT_VERSION
+    grep -qs "\"version\": \"$PLAYWRIGHT_VERSION\"" "$there/node_modules/playwright-core/package.json" && return 0
+    echo "installing $package"
+    npm install --prefix "$there" --no-audit --no-fund --ignore-scripts "$package" \
+        >"$LOGS/playwright.log" 2>&1 || { tail -20 "$LOGS/playwright.log" >&2; die "cannot install $package"; }
 }
 
 # The reference validator of skills, into target/tools/skills-ref.

@@ -65,7 +65,7 @@ const NOT_CHECKED: u8 = 2;
 /// The headings of `--help`.
 pub const GROUPS: Groups = &[
     ("Volumes", &["mount", "umount", "restart", "status", "metrics", "service", "config"]),
-    ("Live activity", &["top", "trace"]),
+    ("Live activity", &["top", "trace", "ui"]),
     ("Servers and clients", &["serve", "mcp", "ls", "cat", "cp", "rm"]),
     ("Archives", &["export", "import"]),
     ("Snapshots and branches", &["snapshot", "branch", "diff", "merge"]),
@@ -94,6 +94,7 @@ pub enum Command {
     Config(Box<config::ConfigArgs>),
     Top(watch::top::TopArgs),
     Trace(watch::trace::TraceArgs),
+    Ui(watch::ui::UiArgs),
     Serve(Box<serve::ServeArgs>),
     Mcp(Box<mcp::McpArgs>),
     Ls(Box<files::LsArgs>),
@@ -161,6 +162,7 @@ impl Command {
             Command::Metrics(args) => metrics::run(args),
             Command::Top(args) => watch::top::run(args),
             Command::Trace(args) => watch::trace::run(args),
+            Command::Ui(args) => watch::ui::run(args),
             Command::Service(args) => service::run(args),
             Command::Serve(args) => serve::run(args),
             Command::Mcp(args) => mcp::run(args),

@@ -48,6 +48,7 @@ fn every_query_accepts_json() {
         "doctor",
         "top",
         "trace",
+        "ui --read-only",
         "fsck",
         "scrub",
         "gc -n",

@@ -2,6 +2,7 @@
 
 pub mod top;
 pub mod trace;
+pub mod ui;
 
 use std::io::{ErrorKind, Write};
 use std::process::ExitCode;

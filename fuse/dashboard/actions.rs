@@ -1,0 +1,62 @@
+//! What the buttons do: merge, discard, restore and undo.
+
+use maud::{Markup, html};
+
+use super::client::{Client, UNEXPECTED};
+use super::html::{link, text};
+use super::pages::Query;
+use crate::cli::count;
+use crate::control::{SnapshotReply, SnapshotRequest};
+
+/// Performs an action, and describes its result.
+pub fn perform(client: &Client, action: &str, query: &Query) -> Result<Markup, String> {
+    match action {
+        _ if client.read_only => Err("this login is read-only".to_owned()),
+        "merge" => merge(client, query),
+        "discard" => discard(client, query),
+        "restore" => restore(client, query),
+        "undo" => undo(client, query),
+        _ => Err("there is no such action".to_owned()),
+    }
+}
+
+fn merge(client: &Client, query: &Query) -> Result<Markup, String> {
+    client.write_back_mappings()?;
+    let (report, name) = (client.merge(&query.name, query.prefer, false)?, text(&query.name));
+    match report.conflicts.len() as u64 {
+        0 => Ok(html! { "Merged " (count(report.changes.len() as u64, "change")) " from " (name) "." }),
+        conflicts => Err(format!("cannot merge {name}: {}; nothing was changed", count(conflicts, "conflict"))),
+    }
+}
+
+fn discard(client: &Client, query: &Query) -> Result<Markup, String> {
+    client.snapshots(SnapshotRequest::RemoveBranches { names: vec![query.name.clone()] })?;
+    Ok(html! { "Discarded the branch " (text(&query.name)) "." })
+}
+
+fn restore(client: &Client, query: &Query) -> Result<Markup, String> {
+    client.write_back_mappings()?;
+    match client.snapshots(SnapshotRequest::Restore { snapshot: query.name_ref(), path: None })? {
+        SnapshotReply::Restored { undo: Some(saved), changed } => Ok(html! {
+            "Restored " (text(&query.name)) " with " (count(changed, "change")) ". " (previous_state(client, &saved, &query.dir))
+        }),
+        SnapshotReply::Restored { undo: None, .. } => Ok(html! { "Nothing to restore: the files are the same." }),
+        _ => Err(UNEXPECTED.into()),
+    }
+}
+
+fn undo(client: &Client, query: &Query) -> Result<Markup, String> {
+    client.write_back_mappings()?;
+    let undone = client.undo(&query.name, query.last, false)?;
+    Ok(html! {
+        "Restored " (count(undone.restored_count, "path")) " from " (count(undone.runs, "run")) ". "
+        @if undone.kept_count > 0 { "Kept " (count(undone.kept_count, "path")) " that others changed too. " }
+        @for note in &undone.notes { "Note: " (text(note)) ". " }
+        @for saved in &undone.snapshots { (previous_state(client, saved, "")) }
+    })
+}
+
+fn previous_state(client: &Client, snapshot: &str, dir: &str) -> Markup {
+    let page = client.is_operator().then(|| link("snapshot", &[("name", snapshot), ("dir", dir)]));
+    html! { "The previous state is saved in " a href=[page] { (text(snapshot)) } ". " }
+}

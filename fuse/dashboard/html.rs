@@ -1,0 +1,113 @@
+//! The elements that pages share. The templates escape every value, and nothing in the dashboard bypasses that.
+
+use std::ffi::OsStr;
+
+use chrono::{DateTime, SecondsFormat};
+use maud::{Markup, Render, html};
+use nexus_kernel::util::text::{Printable, printable};
+
+/// The most rows of a table.
+const MAX_ROWS: usize = 500;
+
+/// The cells of a table row, from anything that can be rendered.
+macro_rules! cells {
+    ($($cell:expr),* $(,)?) => { [$(maud::Render::render(&$cell)),*] };
+}
+pub(super) use cells;
+
+/// The colour of a badge or note.
+#[derive(Clone, Copy)]
+pub enum Tone {
+    Plain,
+    Good,
+    Warning,
+    Bad,
+}
+
+impl Render for Tone {
+    fn render_to(&self, class: &mut String) {
+        class.push_str(match self {
+            Tone::Plain => "plain",
+            Tone::Good => "good",
+            Tone::Warning => "warning",
+            Tone::Bad => "bad",
+        });
+    }
+}
+
+/// A name or message, with its control characters and invalid UTF-8 made visible.
+pub fn text(name: &(impl AsRef<OsStr> + ?Sized)) -> String {
+    printable(name).to_string()
+}
+
+/// Like [`text`], for a line of content, which keeps its tabs.
+pub fn line(bytes: &[u8]) -> String {
+    bytes.split(|byte| *byte == b'\t').map(|field| Printable(field).to_string()).collect::<Vec<_>>().join("\t")
+}
+
+pub fn code(name: &(impl AsRef<OsStr> + ?Sized)) -> Markup {
+    html! { code { (text(name)) } }
+}
+
+pub fn badge(tone: Tone, keyword: impl ToString) -> Markup {
+    html! { span.badge.(tone) { (keyword.to_string().replace('_', " ")) } }
+}
+
+pub fn note(tone: Tone, message: &str) -> Markup {
+    html! { p.note.(tone) { (text(message)) } }
+}
+
+/// A time in seconds since 1970. The script converts it to the browser's time zone.
+pub fn time(sec: i64) -> Markup {
+    let utc = DateTime::from_timestamp(sec, 0).unwrap_or_default().to_rfc3339_opts(SecondsFormat::Secs, true);
+    html! { time datetime=(utc) { (utc) } }
+}
+
+/// The name of a page or action, with its arguments.
+pub fn address(name: &str, query: &[(&str, &str)]) -> String {
+    format!("{name}?{}", serde_urlencoded::to_string(query).unwrap_or_default())
+}
+
+pub fn link(page: &str, query: &[(&str, &str)]) -> String {
+    format!("#/{}", address(page, query))
+}
+
+/// A button that asks for confirmation, and then posts to the [`address`] of an action.
+pub fn button(class: &str, label: &str, action: &str, question: &str) -> Markup {
+    html! { button.(class) type="button" data-action=(action) data-confirm=(text(question)) { (label) } }
+}
+
+pub fn heading(title: &str, summary: impl Render) -> Markup {
+    html! { hgroup { h1 tabindex="-1" { (text(title)) } p { (summary) } } }
+}
+
+pub fn card(title: &str, content: Markup) -> Markup {
+    html! { section.card { h2 { (text(title)) } (content) } }
+}
+
+/// Says why there is nothing to show, and which command changes that, if any does.
+pub fn empty(explanation: &str, command: Option<&str>) -> Markup {
+    html! { div.empty { p { (explanation) } @if let Some(command) = command { code { "nexus-fuse " (command) } } } }
+}
+
+pub fn facts<const N: usize>(labels: [&str; N], values: [Markup; N]) -> Markup {
+    html! { dl.facts { @for (label, value) in labels.iter().zip(values) { div { dt { (label) } dd { (value) } } } } }
+}
+
+/// A table, or `None` if it has no rows. On a narrow screen, each cell shows its own label.
+pub fn table<const N: usize>(labels: [&str; N], rows: impl ExactSizeIterator<Item = [Markup; N]>) -> Option<Markup> {
+    let total = rows.len();
+    (total > 0).then(|| {
+        html! {
+            table.list {
+                thead { tr { @for label in labels { th scope="col" { (label) } } } }
+                tbody {
+                    @for row in rows.take(MAX_ROWS) {
+                        tr { @for (label, cell) in labels.iter().zip(row) { td data-label=(label) { span { (cell) } } } }
+                    }
+                }
+            }
+            @if total > MAX_ROWS { p.hint { "Showing " (MAX_ROWS) " of " (total) ". The command line lists all." } }
+        }
+    })
+}

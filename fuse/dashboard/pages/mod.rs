@@ -1,0 +1,95 @@
+//! The pages, and the navigation between them.
+
+mod agents;
+mod feed;
+mod jobs;
+mod overview;
+mod snapshots;
+mod storage;
+
+use std::path::Path;
+
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use super::client::Client;
+use super::html::{Tone, badge, heading, note, text};
+use crate::control::{FileRef, MergeSide, NameRef};
+
+/// The page and label of each section, and whether it is of use only to operators.
+const SECTIONS: [(&str, &str, bool); 5] = [
+    ("overview", "Overview", true),
+    ("storage", "Storage", true),
+    ("agents", "Agents", false),
+    ("snapshots", "Snapshots", false),
+    ("jobs", "Jobs", true),
+];
+
+/// The arguments of all pages and actions. An empty text means none.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Query {
+    /// A snapshot, branch or agent.
+    pub name: String,
+    /// A snapshot's directory, since its name is unique only in its zone.
+    pub dir: String,
+    pub prefer: Option<MergeSide>,
+    /// Undo only the last run.
+    pub last: bool,
+    principal: String,
+    op: String,
+    search: String,
+    job: u64,
+    attempt: Option<u64>,
+    /// List the jobs before this one.
+    before: Option<u64>,
+}
+
+impl Query {
+    pub fn name_ref(&self) -> NameRef {
+        NameRef { name: self.name.clone(), dir: (!self.dir.is_empty()).then(|| FileRef::by_path(Path::new(&self.dir))) }
+    }
+}
+
+type Page = fn(&Client, &Query) -> Result<Markup, String>;
+
+/// Renders the parts of the document that the script replaces.
+pub fn render(client: &Client, name: &str, query: &Query) -> Result<Markup, String> {
+    // Previews do not refresh: they are expensive, and must not change while somebody reviews them.
+    let (section, page, refresh_sec): (_, Page, Option<u32>) = match name {
+        "home" => return render(client, if client.is_operator() { "overview" } else { "agents" }, query),
+        "overview" => (name, overview::page, Some(5)),
+        "storage" => (name, storage::page, Some(5)),
+        "agents" => (name, agents::list, Some(2)),
+        "undo" => ("agents", agents::undo, None),
+        "snapshots" => (name, snapshots::list, Some(5)),
+        "snapshot" => ("snapshots", snapshots::snapshot, None),
+        "branch" => ("snapshots", snapshots::branch, None),
+        "jobs" => (name, jobs::list, Some(2)),
+        "job" => ("jobs", jobs::job, Some(2)),
+        _ => ("", |_, _| Err("there is no such page".to_owned()), None),
+    };
+    let content = page(client, query);
+    Ok(html! {
+        nav {
+            @for (page, label, _) in SECTIONS.into_iter().filter(|(.., limited)| !limited || client.is_operator()) {
+                a href={ "#/" (page) } aria-current=[(page == section).then_some("page")] { (label) }
+            }
+        }
+        span #caller {
+            span { (text(client.principal())) }
+            (badge(Tone::Plain, client.caller.level))
+            @if client.read_only { (badge(Tone::Warning, "read-only")) }
+        }
+        // A denial would be logged again at each refresh.
+        main data-refresh=[refresh_sec.filter(|_| content.is_ok())] {
+            @match content {
+                Ok(content) => (content),
+                Err(problem) => {
+                    (heading("Cannot show this page", "Reload it to try again."))
+                    (note(Tone::Bad, &problem))
+                }
+            }
+        }
+    })
+}

@@ -1,0 +1,9 @@
+// The settings of eslint in scripts/lint.
+const js = require("@eslint/js");
+const globals = require("globals");
+
+module.exports = [
+  js.configs.recommended,
+  { files: ["fuse/**/*.js"], languageOptions: { globals: globals.browser } },
+  { files: ["integration/**/*.js"], languageOptions: { sourceType: "commonjs", globals: globals.node } },
+];
