@@ -542,7 +542,9 @@ impl ZoneNode {
             }
         }
         if let Some(server) = self.server.lock().take() {
-            self.handle.block_on(server.shutdown());
+            // With the zones closed, only replies remain to be sent. Peers would keep their idle streams open.
+            const REPLY_TIMEOUT: Duration = Duration::from_millis(100);
+            let _ = self.handle.block_on(async { tokio::time::timeout(REPLY_TIMEOUT, server.shutdown()).await });
         }
         self.zones.write().clear();
         self.flusher.stop();
