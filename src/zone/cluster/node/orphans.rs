@@ -104,6 +104,10 @@ impl Tracker {
         let is_new = self.used.len() > known;
         self.next = match self.next {
             _ if self.used.is_empty() => None,
+            // Rare polls could all fall into the pauses of a member that restarts several times.
+            _ if self.silent.values().any(|since| now < *since + SESSION_TIMEOUT) => {
+                Some((now + POLL_BACKOFF.0, POLL_BACKOFF.0))
+            }
             Some((at, _)) if !is_new && now < at => self.next,
             Some((_, pause)) if !is_new => {
                 let pause = (2 * pause).min(POLL_BACKOFF.1);
