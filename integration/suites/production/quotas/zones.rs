@@ -51,9 +51,10 @@ pub fn strong(lab: &Lab) -> Check {
 
 pub fn fast(lab: &Lab) -> Check {
     let cluster = Cluster::on_this_host(lab, 2, "zone_commit=async")?;
-    ok(&cluster, 0, "quota set . --size 8M")?;
+    fs::create_dir(cluster.zone(0).join("dir"))?;
+    ok(&cluster, 0, "quota set dir --size 8M")?;
     let fill = |member: usize| -> Check<usize> {
-        let dir = cluster.zone(member).join(member.to_string());
+        let dir = cluster.zone(member).join(format!("dir/{member}"));
         fs::create_dir(&dir)?;
         Ok(program(&dir, "fill file")?.trim().parse().unwrap_or(usize::MAX))
     };
@@ -65,12 +66,14 @@ pub fn fast(lab: &Lab) -> Check {
     let written = [first?, second?];
     for (member, count) in written.into_iter().enumerate() {
         for number in 0..count {
-            let path = cluster.zone(1 - member).join(format!("{member}/file{number}"));
+            let path = cluster.zone(1 - member).join(format!("dir/{member}/file{number}"));
             ensure!(fs::read(&path)?.len() == 16 << 10, "{} has lost its content", path.display());
         }
     }
     let bytes = written.iter().sum::<usize>() * (16 << 10);
-    ensure!((8 * MIB..=16 * MIB).contains(&bytes), "the members wrote {written:?} files");
+    println!("{bytes} bytes were written under a quota of 8 MiB");
+    // Each member has up to two rounds of 1,024 commands in flight, and a file takes two commands.
+    ensure!((8 * MIB..=40 * MIB).contains(&bytes), "the members wrote {written:?} files");
     has_column(&list(&cluster, 1)?, "used_bytes", &[&bytes.to_string()])?;
     cluster.agree(TIMEOUT)?;
     cluster.finish()
@@ -78,14 +81,15 @@ pub fn fast(lab: &Lab) -> Check {
 
 pub fn offline(lab: &Lab) -> Check {
     let cluster = Cluster::on_this_host(lab, 3, "")?;
-    ok(&cluster, 0, "quota set . --size 1M")?;
+    fs::create_dir(cluster.zone(0).join("dir"))?;
+    ok(&cluster, 0, "quota set dir --size 1M")?;
     cluster.make_eventual()?;
     ok(&cluster, 2, "zone offline zone")?;
-    fs::write(cluster.zone(2).join("big"), vec![1; 2 * MIB])?;
+    fs::write(cluster.zone(2).join("dir/big"), vec![1; 2 * MIB])?;
     ok(&cluster, 2, "zone online zone")?;
     cluster.sync()?;
-    ensure!(fs::read(cluster.zone(0).join("big"))? == vec![1; 2 * MIB], "the offline work is lost");
+    ensure!(fs::read(cluster.zone(0).join("dir/big"))? == vec![1; 2 * MIB], "the offline work is lost");
     has_column(&list(&cluster, 0)?, "used_bytes", &["2097152"])?;
-    fails_with(Errno::DQUOT, fs::write(cluster.zone(2).join("more"), "x"))?;
+    fails_with(Errno::DQUOT, fs::write(cluster.zone(2).join("dir/more"), "x"))?;
     cluster.finish()
 }

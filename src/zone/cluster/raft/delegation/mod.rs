@@ -34,6 +34,7 @@ use nexus_kernel::command::ReadSet;
 use nexus_kernel::machine::Applied;
 use nexus_kernel::model::{self, Dentry, Inode, keys};
 use nexus_kernel::ports::lock_sessions::LockSignal;
+use nexus_kernel::query::quota::quotas_at;
 use nexus_kernel::{Command, Error, Ino, MetaRead, Name, Outcome, Result, Table, machine};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
@@ -486,7 +487,11 @@ impl Shared {
         // An offline branch cannot take over the change of an author, so it must not be acknowledged early.
         let is_authored = commands.iter().any(|command| matches!(command, Command::Authored { .. }));
         let needs_quorum = is_authored && self.replica.settings().mode == ZoneMode::Eventual;
-        if !is_all || needs_quorum || !commands.iter().all(|command| can_speculate(command)) {
+        if !is_all
+            || needs_quorum
+            || !commands.iter().all(|command| can_speculate(command))
+            || self.is_quota_full(commands)
+        {
             return Step::CommitExclusive;
         }
         match &state.stuck {
@@ -495,6 +500,20 @@ impl Shared {
             None if self.proposals.proposer().lease().is_delegation_valid() => Step::Speculate,
             None => Step::Renew,
         }
+    }
+
+    /// Whether the committed state has no room under a quota of these commands. The speculative totals lack what other
+    /// members have added since this one began to speculate.
+    fn is_quota_full(&self, commands: &[&Command]) -> bool {
+        let mut is_full = false;
+        let read = self.replica.state().read(&mut |state| {
+            for ino in commands.iter().flat_map(|command| command.inodes()) {
+                is_full |=
+                    quotas_at(state, ino)?.iter().any(|(_, quota)| quota.room().bytes.min(quota.room().inodes) == 0);
+            }
+            Ok(())
+        });
+        is_full || read.is_err()
     }
 
     /// Whether a command creates an inode whose number is outside the delegation.
