@@ -13,7 +13,7 @@ pub const RESTARTING: &str = "the volume's daemon is restarting: try again";
 enum State {
     /// With the number of guards.
     Open(usize),
-    /// A restart is under way, but this process may still go on.
+    /// A restart is in progress, but this process may still go on.
     Closed,
     /// This process will serve nothing any more.
     Sealed,
@@ -56,7 +56,7 @@ pub fn close(deadline: Instant) -> Option<Closed> {
     })
 }
 
-/// Whether no restart is under way.
+/// Whether no restart is in progress.
 pub fn is_open() -> bool {
     matches!(*STATE.lock(), State::Open(_))
 }

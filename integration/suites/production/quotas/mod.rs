@@ -30,8 +30,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("quotas stay exact when the daemon is killed", killed),
         Case::new("quotas limit the growth of a branch, and its merge", branch),
         Case::new("quotas report cached writes at close and fsync", writeback),
-        // The sandbox has copies of other cases' mounts.
-        Case::new("quotas limit what a run adds", run).alone(),
+        Case::new("quotas limit what a run adds", run),
         Case::new("quotas hold through a remote mount, and only an admin sets them", remote),
         Case::new("quotas count a large tree in steps, and mv copies one", large).long(),
         Case::new("quotas hold on every member of a zone, and move into a new one", zones::strong),

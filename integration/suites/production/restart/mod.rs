@@ -17,7 +17,7 @@ const FILES: [(&str, &str); 4] = [
     ("load.py", include_str!("load.py")),
 ];
 
-const CASES: [&str; 12] = [
+const CASES: [&str; 11] = [
     "keeps what programs hold in every local mount",
     "keeps what programs hold in a zone",
     "keeps views and guards in force",
@@ -26,7 +26,6 @@ const CASES: [&str; 12] = [
     "leaves the old binary running if the new one fails",
     "lets only the owner choose the binary",
     "is refused for what it cannot carry over",
-    "works for an ordinary user",
     "works under a supervisor that mounts again after a crash",
     "works with content in a bucket",
     "frees unlinked files once they are closed",
@@ -37,6 +36,8 @@ pub fn cases() -> Vec<Case> {
     let case = |name: &'static str| Case::new(format!("restart {name}"), move |lab| run(lab, name));
     let under_load = |name| case(name).requires(|lab| lab.needs_tool("bin/fsx"));
     let special = [
+        // The namespace has copies of other cases' mounts, which would keep their daemons from exiting.
+        case("works for an ordinary user").alone(),
         case("is refused over io_uring").requires(|_| Transport::Ring.needed()),
         under_load("goes unnoticed under load"),
         under_load("goes unnoticed a hundred times").long(),
