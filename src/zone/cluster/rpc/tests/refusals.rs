@@ -23,9 +23,9 @@ use crate::cluster::rpc::convert;
 use crate::cluster::rpc::*;
 
 /// Waits until a refusal for `reason` has been counted.
-fn wait_for_refusal(fixture: &Fixture, reason: Reason) {
+fn wait_for_refusal(fixture: &Fixture, reason: Reason, count: u64) {
     let deadline = Instant::now() + TIMEOUT;
-    while fixture.count(reason) == 0 {
+    while fixture.count(reason) < count {
         assert!(Instant::now() < deadline, "{reason:?} is not counted");
         std::thread::sleep(Duration::from_millis(2));
     }
@@ -125,7 +125,7 @@ fn a_certificate_of_another_zone_or_ca_is_refused() {
         let client = fixture.client_of(&identity, SERVER);
         assert!(matches!(fixture.runtime.block_on(client.read_index(TIMEOUT)), Err(CallError::Unreachable(_))));
     }
-    wait_for_refusal(&fixture, Reason::BadCertificate);
+    wait_for_refusal(&fixture, Reason::BadCertificate, 1);
     assert!(fixture.fake.callers.lock().is_empty());
 }
 
@@ -166,6 +166,7 @@ fn an_expired_certificate_is_refused_on_old_connections_and_new() {
     fixture.zones.put(&renewed, &clock).unwrap();
     let refused = fixture.runtime.block_on(fixture.client().read_index(TIMEOUT));
     assert!(matches!(refused, Err(CallError::Unreachable(_))), "{refused:?}");
+    wait_for_refusal(&fixture, Reason::Expired, 2);
     assert_eq!(fixture.count(Reason::Expired), 2);
     let renewed = member(&fixture.fake.ca.lock(), CLIENT, &fixture.clock);
     assert_eq!(fixture.runtime.block_on(fixture.client_of(&renewed, SERVER).read_index(TIMEOUT)), Ok(77));
@@ -176,7 +177,7 @@ fn another_member_or_zone_is_not_found_here() {
     let fixture = Fixture::new();
     let refused = fixture.runtime.block_on(fixture.client_of(&fixture.identity, MemberId(99)).read_index(TIMEOUT));
     assert!(matches!(refused, Err(CallError::Unreachable(_))), "{refused:?}");
-    wait_for_refusal(&fixture, Reason::WrongName);
+    wait_for_refusal(&fixture, Reason::WrongName, 1);
     assert!(fixture.server().refusals().was_logged(Reason::WrongName));
     let client = fixture.client();
     assert_eq!(fixture.runtime.block_on(client.read_index(TIMEOUT)), Ok(77));
@@ -248,7 +249,7 @@ fn anonymous_connections_are_limited_in_number_and_lifetime() {
     let first = anonymous_channel(&fixture);
     assert!(resolve(first.clone()));
     assert!(!resolve(anonymous_channel(&fixture)), "the only anonymous slot is taken");
-    wait_for_refusal(&fixture, Reason::TooManyConnections);
+    wait_for_refusal(&fixture, Reason::TooManyConnections, 1);
     assert_eq!(fixture.runtime.block_on(fixture.client().read_index(TIMEOUT)), Ok(77), "members are not affected");
     let deadline = Instant::now() + TIMEOUT;
     while !resolve(anonymous_channel(&fixture)) {
