@@ -264,7 +264,8 @@ impl ZoneNode {
             guard: self.clone(),
             zones: self.served.clone(),
             clock: self.parts.clock.clone(),
-            limits: Limits::default(),
+            // The zones close first, so only replies remain to be sent. Peers would keep their idle streams open.
+            limits: Limits { shutdown: Duration::from_millis(100), ..Limits::default() },
         };
         let started = Server::start(listener, &self.handle, parts)
             .map_err(|error| Error::Io(format!("cannot serve other nodes at {address}: {error}")))?;
@@ -542,9 +543,7 @@ impl ZoneNode {
             }
         }
         if let Some(server) = self.server.lock().take() {
-            // With the zones closed, only replies remain to be sent. Peers would keep their idle streams open.
-            const REPLY_TIMEOUT: Duration = Duration::from_millis(100);
-            let _ = self.handle.block_on(async { tokio::time::timeout(REPLY_TIMEOUT, server.shutdown()).await });
+            self.handle.block_on(server.shutdown());
         }
         self.zones.write().clear();
         self.flusher.stop();
