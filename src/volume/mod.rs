@@ -43,6 +43,7 @@ pub(crate) mod stores;
 pub(crate) mod tuning;
 #[cfg(feature = "cluster")]
 mod units;
+mod zone_quotas;
 #[cfg_attr(not(feature = "cluster"), path = "zones/disabled.rs")]
 pub(crate) mod zones;
 

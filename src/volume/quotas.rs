@@ -4,19 +4,17 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-use nexus_kernel::command::{HistoryOp, QUOTA_VERSION, QuotaOp};
+use nexus_kernel::command::{QUOTA_VERSION, QuotaOp};
 use nexus_kernel::model::{Amount, MAX_QUOTAS, Quota};
 use nexus_kernel::query::history::read;
 use nexus_kernel::query::names::first_name;
-use nexus_kernel::query::quota::{all_quotas, orphan_charge, quota};
-use nexus_kernel::{Error as KernelError, FileId, Ino, MetaRead, Result as KernelResult, Zone};
+use nexus_kernel::query::quota::{all_quotas, quota};
+use nexus_kernel::{Error as KernelError, FileId, Ino, MetaRead, Result as KernelResult};
 
 use super::snapshots::Place;
-use super::snapshots::catalog::{Catalog, INDEX_STEP_ENTRIES, Timeline};
+use super::snapshots::catalog::{Catalog, Timeline};
+use super::zone_quotas;
 use crate::error::{Error, Result};
-
-/// The number of inodes that one command counts. Other changes wait for it.
-const COUNT_STEP_INODES: u32 = 2048;
 
 /// A change of limits. `None` keeps a limit as it is, and `u64::MAX` lifts it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -59,7 +57,7 @@ impl QuotaManager<'_> {
             if !zone.is_replicated() {
                 self.catalog.engine.dir.format().allow_history()?;
             }
-            set_in(zone, dir, change, base)?;
+            zone_quotas::set(zone, dir, (change.bytes, change.inodes), base)?;
             zone.sync()?;
             info(&timeline, dir, &read(zone, |state| quota(state, dir))?.ok_or(KernelError::Stale)?)
         };
@@ -129,45 +127,4 @@ fn path_of(state: &dyn MetaRead, mut dir: Ino) -> KernelResult<PathBuf> {
         dir = name.parent;
     }
     Ok(names.iter().rev().map(|name| OsStr::from_bytes(name)).collect())
-}
-
-fn set_in(zone: &dyn Zone, dir: Ino, QuotaChange { bytes, inodes }: QuotaChange, base: Amount) -> KernelResult<()> {
-    while zone.propose(&QuotaOp::Set { dir, bytes, inodes, base }.into())?.count > 0 {
-        while zone.propose(&HistoryOp::IndexNames { budget: INDEX_STEP_ENTRIES }.into())?.count > 0 {}
-    }
-    while count_step(zone, dir)? {}
-    Ok(())
-}
-
-fn count_step(zone: &dyn Zone, dir: Ino) -> KernelResult<bool> {
-    Ok(zone.propose(&QuotaOp::Count { dir, budget: COUNT_STEP_INODES }.into())?.count > 0)
-}
-
-/// Continues the counts that a crash has interrupted, for as long as `go_on` says.
-pub(super) fn finish_counts(zone: &dyn Zone, go_on: &mut dyn FnMut() -> bool) -> KernelResult<()> {
-    for (dir, _) in read(zone, all_quotas)?.into_iter().filter(|(_, quota)| quota.cursor.is_some()) {
-        zone.confirm_quorum()?;
-        while go_on() && count_step(zone, dir)? {}
-    }
-    Ok(())
-}
-
-/// Takes an unnamed file of a merge out of all quotas. Its content counts when it reaches the merged files.
-pub(super) fn exempt(zone: &dyn Zone, ino: Ino) -> KernelResult<()> {
-    match read(zone, |state| orphan_charge(state, ino))? {
-        Some(_) => zone.propose(&QuotaOp::Exempt { ino }.into()).map(drop),
-        None => Ok(()),
-    }
-}
-
-/// Gives `zone`, which is a copy of the directory `top` of `source`, the quotas at and below that directory.
-#[cfg(feature = "cluster")]
-pub(super) fn carry_over(source: &dyn MetaRead, top: Ino, zone: &dyn Zone) -> KernelResult<()> {
-    for (dir, Quota { limit, base, .. }) in all_quotas(source)?.into_iter().filter(|(dir, _)| *dir != Ino::ROOT) {
-        let dir = if dir == top { Ino::ROOT } else { dir };
-        if zone.inode(dir)?.is_some() {
-            set_in(zone, dir, QuotaChange { bytes: Some(limit.bytes), inodes: Some(limit.inodes) }, base)?;
-        }
-    }
-    Ok(())
 }

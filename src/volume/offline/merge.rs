@@ -126,7 +126,7 @@ pub fn carry_open_orphans(upload: &Upload) -> Result<()> {
                 shared.propose(&Command::CreateUnnamed { parent: Ino::ROOT, ino, mode, umask: 0, uid, gid, now })?;
             }
         }
-        crate::volume::quotas::exempt(shared, ino)?;
+        crate::volume::zone_quotas::exempt(shared, ino)?;
         for offset in (0..inode.size).step_by(COPY_BYTES as usize) {
             let mut bytes = vec![0; COPY_BYTES.min(inode.size - offset) as usize];
             upload.fs.read_from(&**branch, ino, offset, &mut bytes)?;

@@ -100,7 +100,7 @@ impl Upload {
                 let open = self.fs.keep_open(FileId::new(self.index, ino));
                 let (parent, now) = (Ino::ROOT, zone.now());
                 zone.propose(&Command::CreateUnnamed { parent, ino, mode: 0o600, umask: 0, uid: 0, gid: 0, now })?;
-                crate::volume::quotas::exempt(zone, ino)?;
+                crate::volume::zone_quotas::exempt(zone, ino)?;
                 self.file.insert((ino, open)).0
             }
         };

@@ -23,7 +23,7 @@ use crate::error::{Error, Result};
 use crate::volume::engine::Engine;
 
 /// The number of directory entries that one command adds to the name index. Other changes wait for it.
-pub(in crate::volume) const INDEX_STEP_ENTRIES: u32 = 1024;
+const INDEX_STEP_ENTRIES: u32 = 1024;
 
 /// A zone or a branch: something that changes and can have snapshots.
 #[derive(Clone)]

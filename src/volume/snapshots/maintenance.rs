@@ -17,7 +17,7 @@ use nexus_kernel::{Error as KernelError, Ino, Lsn, Result as KernelResult, Snaps
 use super::catalog::{Catalog, Timeline};
 use crate::error::Result;
 use crate::volume::backup::worker::Stop;
-use crate::volume::quotas;
+use crate::volume::zone_quotas;
 
 const TICK: Duration = Duration::from_secs(1);
 /// How long a zone or branch is left alone after an error. Waiting for a quorum would delay the others.
@@ -147,7 +147,7 @@ fn tick(
         return Ok(());
     }
     if is_due(progress.leftovers_after) {
-        quotas::finish_counts(&*timeline.zone, go_on).map_err(failed)?;
+        zone_quotas::finish_counts(&*timeline.zone, go_on).map_err(failed)?;
         let staged_before = if timeline.zone.is_replicated() { 0 } else { started.sec.unsigned_abs() };
         if remove_leftovers(catalog, timeline, staged_before).map_err(failed)? {
             progress.leftovers_after = Some(Instant::now() + LEFTOVER_INTERVAL);

@@ -298,7 +298,7 @@ impl Conversion<'_> {
         export(state, self.dir.ino(), &mut |pairs| zone.propose(&Command::Import { pairs, done: false }).map(drop))?;
         zone.propose(&Command::Import { pairs: Vec::new(), done: true })?;
         zone.settings().name_imported(state)?;
-        crate::volume::quotas::carry_over(state, self.dir.ino(), &**zone)?;
+        crate::volume::zone_quotas::carry_over(state, self.dir.ino(), &**zone)?;
         reach("share.filled");
         Ok(())
     }

@@ -36,7 +36,7 @@ impl<'a> Staging<'a> {
             None => {
                 let (attr, handle) = self.fs.tmpfile(&Caller::ROOT, self.dir.ok_or(Error::Invalid)?, 0o600)?;
                 self.file = Some((attr.node, handle));
-                crate::volume::quotas::exempt(&*self.fs.router().zone(attr.node.zone())?, attr.node.ino())?;
+                crate::volume::zone_quotas::exempt(&*self.fs.router().zone(attr.node.zone())?, attr.node.ino())?;
                 (attr.node, handle)
             }
         };
