@@ -43,6 +43,8 @@ fn run(lab: &Lab, scenario: &str) -> Check {
         .env("CERT", certificate)
         .env("KEY", key)
         .ok()?;
-    mount.stop()?;
+    // umount(2) alone would fail while a zone is mounted inside.
+    mount.program().arg("umount").arg(mount.point()).ok()?;
+    mount.ended()?;
     mount.check_log()
 }
