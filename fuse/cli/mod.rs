@@ -87,6 +87,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     let name = args.first().map(Path::new).and_then(Path::file_name).map(|name| name.to_string_lossy().into_owned());
     let rest = args.iter().skip(1).cloned();
     program::remember();
+    crate::mount::helper::set_available();
     if let Some(result) = run_restart_step(&args) {
         return exit(result, 1);
     }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::thread;
 
-use nexus_fuse_transport::{Choice, Handler, Session, SessionError, Settings, Transport};
+use nexus_fuse_transport::{Choice, Handler, Notifier, Session, SessionError, Settings, Transport};
 use nexus_kernel::fs::AtimePolicy;
 use nexus_kernel::vfs::CachePolicy;
 use nexus_kernel::{FileId, FileSystem, NexusFs, ZoneIndex};
@@ -140,7 +140,7 @@ impl Mounted {
         self.device
     }
 
-    pub(super) fn notifier(&self) -> nexus_fuse_transport::Notifier {
+    pub(super) fn notifier(&self) -> Notifier {
         self.session.notifier()
     }
 
@@ -293,8 +293,14 @@ fn connect(mut mounted: Mounted, handler: Arc<FuseHandler>) -> (Mounted, Arc<Fus
             }
         }
     }));
-    handler.connect(mounted.notifier());
+    set_notifier(&handler, mounted.notifier(), mounted.helper_target(&handler));
     (mounted, handler)
+}
+
+/// Gives a handler its connection's notifier, and a helper process for write-backs.
+fn set_notifier(handler: &FuseHandler, notifier: Notifier, target: Target) {
+    handler.connect(notifier.clone());
+    handler.set_writeback_helper(move || Helper::for_writeback(&target, notifier.clone()));
 }
 
 /// Serves a connection that another process has mounted as `spec` says.
@@ -321,10 +327,11 @@ pub(crate) fn serve_remote_on(device: OwnedFd, owner: Ownership, fs: Arc<dyn Fil
 /// Serves `device` with `outer`, which is `handler` or wraps it.
 fn start_session(device: OwnedFd, handler: &FuseHandler, outer: Arc<dyn Handler>) -> io::Result<Session> {
     let (settings, transport) = (handler.settings(), Choice::Only(Transport::Device));
+    let target = Target::foreign(&device);
     // There can be many runs, and only a pool's first threads keep their buffers.
     let started = Session::start(device, outer, &settings, transport, 1, MAX_THREADS + MAX_LOCK_WAITS);
     let session = started.map_err(cause)?;
-    handler.connect(session.notifier());
+    set_notifier(handler, session.notifier(), target);
     Ok(session)
 }
 
@@ -362,7 +369,7 @@ pub(crate) fn serve_bucket(
     let handler = FuseHandler::new(tree, None, view, HandlerOptions::default());
     let observed = Observed::new(handler.clone(), view, (target, None), false);
     let mounted = serve_attached(source, target, options, observed, &handler.settings())?;
-    handler.connect(mounted.notifier());
+    set_notifier(&handler, mounted.notifier(), mounted.helper_target(&handler));
     Ok(mounted)
 }
 
@@ -379,7 +386,7 @@ pub(crate) fn serve_remote(
     let handler = FuseHandler::new(fs, None, view, handler_options);
     let settings = handler.settings();
     let mounted = start(super::REMOTE_TYPE, source.to_owned(), options, (point, view), handler.clone(), &settings)?;
-    handler.connect(mounted.notifier());
+    set_notifier(&handler, mounted.notifier(), mounted.helper_target(&handler));
     Ok(mounted)
 }
 

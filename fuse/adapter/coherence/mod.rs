@@ -18,4 +18,4 @@ pub use pages::Pages;
 pub use patches::{Outdated, PatchChanges, Patches};
 pub use stale_names::StaleNames;
 pub use stale_paths::StalePaths;
-pub use writeback::{Writeback, seek_past_dirty_pages};
+pub use writeback::{Writeback, WritebackSender, seek_past_dirty_pages};

@@ -5,12 +5,13 @@
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::time::Duration;
 
 use nexus_fuse_transport::Notifier;
 use nexus_kernel::fs::Seek;
 use nexus_kernel::{Error, Result};
+use parking_lot::Mutex;
 
 /// How long a request waits for write-back before it gives up.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -18,11 +19,30 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(250);
 /// Most write-backs in flight for one mount. Each takes a thread.
 const MAX_IN_FLIGHT: usize = 64;
+/// How long a helper process is kept for further write-backs.
+const HELPER_LIFETIME: Duration = Duration::from_secs(10);
+
+/// Sends the notification for a write-back, which waits for pages that unanswered requests may have locked.
+pub trait WritebackSender: Send + Sync {
+    /// Returns once Linux has written back and dropped the pages, or `false` if that has failed.
+    fn write_back(&self, node: u64, range: Range<u64>) -> bool;
+}
+
+impl WritebackSender for Notifier {
+    fn write_back(&self, node: u64, range: Range<u64>) -> bool {
+        self.inode_changed(node, range.start as i64, (range.end - range.start) as i64).is_ok()
+    }
+}
+
+/// Starts a sender in another process, which ends when it is dropped.
+type StartHelper = dyn Fn() -> Option<Arc<dyn WritebackSender>> + Send + Sync;
 
 /// Forces write-back on one mount.
 #[derive(Default)]
 pub struct Writeback {
     notifier: OnceLock<Notifier>,
+    start_helper: OnceLock<Box<StartHelper>>,
+    helper: Mutex<Option<Weak<dyn WritebackSender>>>,
     in_flight: Arc<AtomicUsize>,
 }
 
@@ -30,6 +50,31 @@ impl Writeback {
     /// Sets the connection to Linux. Until then nothing is cached there.
     pub fn connect(&self, notifier: Notifier) {
         let _ = self.notifier.set(notifier);
+    }
+
+    /// Has another process send the notifications. A thread that waits in one cannot be killed, so it would keep this
+    /// process from exiting, and the requests that it waits for from failing.
+    pub fn use_helper(&self, start: Box<StartHelper>) {
+        let _ = self.start_helper.set(start);
+    }
+
+    fn sender(&self) -> Option<Arc<dyn WritebackSender>> {
+        self.helper().or_else(|| Some(Arc::new(self.notifier.get()?.clone())))
+    }
+
+    fn helper(&self) -> Option<Arc<dyn WritebackSender>> {
+        let mut current = self.helper.lock();
+        current.as_ref().and_then(Weak::upgrade).or_else(|| {
+            let helper = self.start_helper.get()?()?;
+            *current = Some(Arc::downgrade(&helper));
+            let kept = helper.clone();
+            // Without this thread, the helper only ends sooner.
+            let _ = std::thread::Builder::new().name("keep-helper".into()).spawn(move || {
+                std::thread::sleep(HELPER_LIFETIME);
+                drop(kept);
+            });
+            Some(helper)
+        })
     }
 
     /// Whether a write-back has not finished yet.
@@ -53,15 +98,15 @@ impl Writeback {
     /// are answered, so a request's thread must be free to stop waiting for it.
     pub fn start(&self, node: u64, range: Range<u64>) -> mpsc::Receiver<bool> {
         let (done, finished) = mpsc::channel();
-        let Some(notifier) = self.notifier.get().filter(|_| !range.is_empty()).cloned() else {
+        let Some(sender) = (!range.is_empty()).then(|| self.sender()).flatten() else {
             let _ = done.send(true);
             return finished;
         };
         let in_flight = self.in_flight.clone();
         let notify = move || {
-            let sent = notifier.inode_changed(node, range.start as i64, (range.end - range.start) as i64);
+            let succeeded = sender.write_back(node, range);
             in_flight.fetch_sub(1, Ordering::Relaxed);
-            let _ = done.send(sent.is_ok());
+            let _ = done.send(succeeded);
         };
         let has_slot = self.in_flight.fetch_add(1, Ordering::Relaxed) < MAX_IN_FLIGHT;
         if !has_slot || std::thread::Builder::new().name("fuse-writeback".into()).spawn(notify).is_err() {

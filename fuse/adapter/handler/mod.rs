@@ -184,6 +184,14 @@ impl FuseHandler {
         self.invalidator.set_notifier(notifier);
     }
 
+    /// Sets how the process that sends the notifications for write-backs is started.
+    pub(crate) fn set_writeback_helper(
+        &self,
+        start: impl Fn() -> Option<Arc<dyn super::WritebackSender>> + Send + Sync + 'static,
+    ) {
+        self.writeback.use_helper(Box::new(start));
+    }
+
     /// Orders this mount's appends with those of the other mounts that use `gate`.
     pub(crate) fn share_appends(&self, gate: &Arc<AppendGate>) {
         self.appends.get_or_init(|| gate.clone());

@@ -7,6 +7,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -17,8 +18,8 @@ use nexus_kernel::{Error, FileId, Result};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::{PROCESS_NAME, Request, Response, Target, send};
-use crate::adapter::{BlockingInvalidator, Outdated};
+use super::{IS_AVAILABLE, PROCESS_NAME, Request, Response, Target, send};
+use crate::adapter::{BlockingInvalidator, Outdated, WritebackSender};
 use crate::restart::descriptor::Descriptor;
 
 /// How long a call waits for the helper. An invalidation takes this long only behind a stalled request of the first
@@ -59,6 +60,15 @@ impl Helper {
         let helper = Helper::connect(socket, Some(child), notifier)?;
         send(&helper.socket.lock().0, target)?;
         Ok(helper)
+    }
+
+    /// Starts a helper for write-backs and waits until it is ready, so that its start does not use up their timeouts.
+    pub(in crate::mount) fn for_writeback(target: &Target, notifier: Notifier) -> Option<Arc<dyn WritebackSender>> {
+        let started = IS_AVAILABLE.load(Ordering::Relaxed).then(|| Helper::start(target, notifier))?;
+        let helper =
+            started.inspect_err(|error| tracing::warn!("cannot start the mount helper process: {error}")).ok()?;
+        helper.all(&[]);
+        Some(Arc::new(helper))
     }
 
     pub fn save(&self) -> io::Result<SavedHelper> {
@@ -167,6 +177,15 @@ impl BlockingInvalidator for Helper {
     fn all(&self, batch: &[Outdated]) {
         if self.call_within(&Request::InvalidateAll(batch.to_vec()), Duration::MAX).is_none() {
             self.notifier.all(batch);
+        }
+    }
+}
+
+impl WritebackSender for Helper {
+    fn write_back(&self, node: u64, range: Range<u64>) -> bool {
+        match self.call_within(&Request::WriteBack { node, start: range.start, end: range.end }, Duration::MAX) {
+            Some(response) => matches!(response, Response::Done),
+            None => self.notifier.write_back(node, range),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The helper process that acts on a volume's first mount on behalf of its other mounts, and on any mount after a
-//! merge or restore.
+//! The helper process that acts on a volume's first mount on behalf of its other mounts, and on any mount for a
+//! merge, a restore or a write-back.
 //!
 //! It does three things that can make a thread wait, unkillably, for a reply of the daemon. A daemon that did them itself
 //! could never exit after SIGKILL.
@@ -17,6 +17,7 @@ mod server;
 mod writers;
 
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use nexus_kernel::FileId;
 use nexus_kernel::model::FileLock;
@@ -30,10 +31,18 @@ pub use server::run;
 /// The `argv[0]` that makes the program run as the helper.
 pub const PROCESS_NAME: &str = "nexus-mount-helper";
 
+/// Whether the running program understands [`PROCESS_NAME`]. One that only links this crate does not.
+static IS_AVAILABLE: AtomicBool = AtomicBool::new(false);
+
+/// Declares that the running program calls [`run`] when it is started as [`PROCESS_NAME`].
+pub(crate) fn set_available() {
+    IS_AVAILABLE.store(true, Ordering::Relaxed);
+}
+
 /// The first message: the mount to act on.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Target {
-    /// The mount point, as bytes.
+    /// The mount point, as bytes. It is empty for a mount in another namespace.
     pub path: std::ffi::OsString,
     pub device: (u32, u32),
     /// See [`FuseHandler::alias_prefix`](crate::adapter::FuseHandler::alias_prefix).
@@ -43,6 +52,13 @@ pub(super) struct Target {
 }
 
 impl Target {
+    /// The target for a connection that another process has mounted. Before Linux 6.16, its device number is unknown.
+    pub fn foreign(device: &impl std::os::fd::AsRawFd) -> Target {
+        let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", device.as_raw_fd())).unwrap_or_default();
+        let minor = info.lines().find_map(|line| line.strip_prefix("fuse_connection:")?.trim().parse().ok());
+        Target { path: "".into(), device: (0, minor.unwrap_or(0)), alias_prefix: String::new(), can_expire: false }
+    }
+
     fn path(&self) -> PathBuf {
         self.path.clone().into()
     }
@@ -61,6 +77,12 @@ enum Request {
         expire_only: bool,
     },
     InvalidateAll(Vec<Outdated>),
+    /// Like `InvalidatePages`, but it waits for no other request, and reports a failure.
+    WriteBack {
+        node: u64,
+        start: u64,
+        end: u64,
+    },
     TryLock {
         file: FileId,
         lock: FileLock,

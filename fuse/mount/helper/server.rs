@@ -1,6 +1,7 @@
 //! The main loop of the helper process.
 
 use std::io::{self, BufRead, BufReader};
+use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,11 +11,12 @@ use std::time::{Duration, Instant};
 use nexus_fuse_transport::Notifier;
 use nix::sys::signal::{SigSet, Signal};
 use parking_lot::Mutex;
-use rustix::mount::UnmountFlags;
+use rustix::fs::{Mode, OFlags};
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, UnmountFlags};
 
 use super::locks::MirroredLocks;
 use super::{Request, Response, Target, send, writers};
-use crate::adapter::BlockingInvalidator;
+use crate::adapter::{BlockingInvalidator, WritebackSender};
 use crate::mount::table::mount_at;
 
 /// Threads for invalidations, so that one that waits for a busy directory does not hold up the others.
@@ -40,7 +42,7 @@ pub fn run() -> io::Result<()> {
     let notifier = Notifier::from_device(io::stdout().as_fd().try_clone_to_owned()?, target.can_expire);
     let server = Arc::new(Server { socket: Mutex::new(socket), in_progress: AtomicUsize::new(0) });
 
-    let probed = target.clone();
+    let (probed, for_writeback) = (target.clone(), notifier.clone());
     let invalidations = server.start(INVALIDATION_THREADS, move |request| {
         match request {
             Request::InvalidatePages { node, start, end } => notifier.pages(node, start..end),
@@ -62,6 +64,10 @@ pub fn run() -> io::Result<()> {
             Request::Exit => {
                 is_dismissed = true;
                 break;
+            }
+            Request::WriteBack { node, start, end } => {
+                server.write_back(number, for_writeback.clone(), node, start..end);
+                continue;
             }
             Request::InvalidatePages { .. } | Request::InvalidateEntry { .. } | Request::InvalidateAll(_) => {
                 &invalidations
@@ -97,25 +103,49 @@ impl Server {
             std::thread::Builder::new().spawn(move || {
                 let next = || shared.0.lock().recv().ok();
                 while let Some((number, request)) = next() {
-                    let response = shared.1(request);
-                    let _ = send(&server.socket.lock(), &(number, response));
-                    server.in_progress.fetch_sub(1, Ordering::SeqCst);
+                    server.finish(number, shared.1(request));
                 }
             })?;
         }
         Ok(queue)
+    }
+
+    /// Starts a write-back on a thread of its own, since each may wait for another file. The daemon bounds their number.
+    fn write_back(self: &Arc<Self>, number: u64, notifier: Notifier, node: u64, range: Range<u64>) {
+        self.in_progress.fetch_add(1, Ordering::SeqCst);
+        let server = self.clone();
+        let spawned = std::thread::Builder::new().spawn(move || match notifier.write_back(node, range) {
+            true => server.finish(number, Response::Done),
+            false => server.finish(number, Response::Failed("Linux has refused the notification".to_owned())),
+        });
+        if let Err(error) = spawned {
+            self.finish(number, Response::Failed(error.to_string()));
+        }
+    }
+
+    fn finish(&self, number: u64, response: Response) {
+        let _ = send(&self.socket.lock(), &(number, response));
+        self.in_progress.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
 /// Fails the requests that wait for the dead daemon. Linux would do so once the device is closed, but a stuck
 /// invalidation holds it open.
 fn abort_connection(target: &Target) -> io::Result<()> {
-    std::fs::write(format!("/sys/fs/fuse/connections/{}/abort", target.device.1), "1").or_else(|error| match mount_at(
-        &target.path(),
-    )?
-    .filter(|entry| entry.device == target.device)
-    {
+    let file = format!("{}/abort", target.device.1);
+    let aborted = std::fs::write(format!("/sys/fs/fuse/connections/{file}"), "1");
+    let Err(error) = aborted.or_else(|_| abort_through_own_fusectl(&file)) else { return Ok(()) };
+    match mount_at(&target.path())?.filter(|entry| entry.device == target.device) {
         Some(entry) => Ok(rustix::mount::unmount(&entry.target, UnmountFlags::FORCE)?),
         None => Err(error),
-    })
+    }
+}
+
+/// Containers often have no fusectl mounted. Root can make a mount of it that is attached nowhere.
+fn abort_through_own_fusectl(file: &str) -> io::Result<()> {
+    let context = rustix::mount::fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    rustix::mount::fsconfig_create(&context)?;
+    let root = rustix::mount::fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
+    rustix::io::write(rustix::fs::openat(root, file, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?, b"1")?;
+    Ok(())
 }

@@ -22,10 +22,9 @@ impl Connections {
         }
     }
 
-    /// Aborts the connection of the mount with this device number.
-    pub fn abort(&self, device: u64) -> Check {
-        let path = self.0.join(rustix::fs::minor(device).to_string()).join("abort");
-        fs::write(&path, "1").during(format!("cannot abort by {}", path.display()))
+    /// The connection of the mount with this device number.
+    pub fn of(&self, device: u64) -> Connection {
+        Connection(self.0.join(rustix::fs::minor(device).to_string()))
     }
 }
 
@@ -34,6 +33,18 @@ impl Drop for Connections {
         if let Err(error) = rustix::mount::unmount(&self.0, UnmountFlags::DETACH) {
             eprintln!("cannot unmount {}: {error}", self.0.display());
         }
+    }
+}
+
+/// The control files of one FUSE connection.
+#[derive(Clone)]
+pub struct Connection(PathBuf);
+
+impl Connection {
+    /// Fails all its requests.
+    pub fn abort(&self) -> Check {
+        let path = self.0.join("abort");
+        fs::write(&path, "1").during(format!("cannot abort by {}", path.display()))
     }
 }
 

@@ -8,6 +8,7 @@ mod client;
 mod clients;
 mod journal;
 mod linux;
+mod write_back;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,7 +22,7 @@ use rustix::process::Signal;
 
 use client::{ClientArgs, Workload};
 use clients::{Clients, Journals};
-use linux::{Connections, Dmesg};
+use linux::{Connection, Connections, Dmesg};
 use nexus_harness::case::{Case, Tally};
 use nexus_harness::failure::{Check, During, Stop, ensure};
 use nexus_harness::lab::Lab;
@@ -96,10 +97,14 @@ impl Teardown {
     }
 }
 
-/// All rounds as one case, because they share a volume.
+/// The cases of this suite. All rounds are one case, because they share a volume.
 pub fn cases() -> Vec<Case> {
     let needs_fusectl = |_: &Lab| needs_feature("fusectl", "unshare --mount mount -t fusectl fusectl /sys/fs/fuse");
-    vec![Case::new("teardown under load", |lab| run(lab, &[]).check()).alone().requires(needs_fusectl)]
+    let cases = [
+        Case::new("teardown under load", |lab| run(lab, &[]).check()),
+        Case::new("a daemon that is killed during a write-back exits", write_back::killed),
+    ];
+    cases.map(|case| case.alone().requires(needs_fusectl)).into()
 }
 
 /// Runs rounds until the time is up, and counts each. A non-empty `filter` lists the rounds to run.
@@ -253,29 +258,29 @@ impl<'a> Storm<'a> {
 
     /// Tears the mount down as `teardown` says, and returns its daemon.
     fn tear_down(&mut self, teardown: Teardown, device: u64, random: &mut Random) -> Check<OldDaemon> {
-        let mut old = OldDaemon(self.mount.take_daemon()?);
+        let mut old = OldDaemon { process: self.mount.take_daemon()?, connection: self.connections.of(device) };
         let point = self.mount.point().to_owned();
         let detach = || rustix::mount::unmount(&point, UnmountFlags::DETACH);
         match teardown {
             Teardown::Detach => detach()?,
             Teardown::Force => rustix::mount::unmount(&point, UnmountFlags::FORCE | UnmountFlags::DETACH)?,
-            Teardown::Abort => self.connections.abort(device)?,
-            Teardown::Kill => old.0.kill()?,
+            Teardown::Abort => old.connection.abort()?,
+            Teardown::Kill => old.process.kill()?,
             Teardown::Terminate => {
-                signal(old.0.id(), Signal::TERM)?;
+                signal(old.process.id(), Signal::TERM)?;
                 wait_until("the daemon unmounts", TIMEOUT, || Ok(!is_mount_point(&point)?))?;
             }
             Teardown::Suspended(then) => {
-                signal(old.0.id(), Signal::STOP)?;
+                signal(old.process.id(), Signal::STOP)?;
                 std::thread::sleep(Duration::from_millis(random.below(400)));
                 match then {
                     WhileSuspended::Detach => detach()?,
-                    WhileSuspended::Abort => self.connections.abort(device)?,
-                    WhileSuspended::Kill => old.0.kill()?,
+                    WhileSuspended::Abort => old.connection.abort()?,
+                    WhileSuspended::Kill => old.process.kill()?,
                 }
                 std::thread::sleep(Duration::from_millis(random.below(100)));
                 if then != WhileSuspended::Kill {
-                    signal(old.0.id(), Signal::CONT)?;
+                    signal(old.process.id(), Signal::CONT)?;
                 }
             }
         }
@@ -314,17 +319,20 @@ fn read_files(dir: &Path) -> Check<Option<BTreeMap<String, Vec<u8>>>> {
 }
 
 /// A daemon whose mount is being torn down. It is killed on drop.
-struct OldDaemon(Child);
+struct OldDaemon {
+    process: Child,
+    connection: Connection,
+}
 
 impl OldDaemon {
     /// Waits for the daemon to exit.
     fn wait_for_exit(mut self, teardown: Teardown) -> Check {
         let mut ended = None;
         let gone = wait_until("the daemon exits", TIMEOUT, || {
-            ended = self.0.try_wait()?;
+            ended = self.process.try_wait()?;
             Ok(ended.is_some())
         });
-        gone.map_err(|stop| stop.during(linux::describe_threads(self.0.id())))?;
+        gone.map_err(|stop| stop.during(linux::describe_threads(self.process.id())))?;
         match ended {
             Some(status) if status.success() || teardown.kills() => Ok(()),
             _ => Err(Stop::Failed(format!("the daemon exited with {ended:?}"))),
@@ -334,7 +342,11 @@ impl OldDaemon {
 
 impl Drop for OldDaemon {
     fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.process.kill();
+        // A thread that is stuck in a notification would make the test hang instead of fail.
+        if matches!(self.process.try_wait(), Ok(None)) {
+            let _ = self.connection.abort();
+        }
+        let _ = self.process.wait();
     }
 }
