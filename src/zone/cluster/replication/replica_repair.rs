@@ -49,7 +49,7 @@ pub async fn run(
     let start = zone.upgrade().map(|joined| (joined.copies().shortfall().clone(), joined.copies().target()));
     let Some((shortfall, mut seen)) = start else { return };
     let (mut due, mut sweep, mut retry) = (began + REPAIR_DELAY, began + SWEEP_INTERVAL, REPAIR_DELAY);
-    let mut members = BTreeSet::new();
+    let mut membership_changes = 0;
     loop {
         let pause = async {
             tokio::time::sleep(TICK).await;
@@ -67,11 +67,10 @@ pub async fn run(
         if seen != target {
             (seen, due, retry) = (target.clone(), now, REPAIR_DELAY);
         }
-        // The target ignores learners, and a voter is a learner just before it is removed. Its content needs adoption.
-        let current = joined.zone().group().status().membership.members.into_keys().collect();
-        let has_departure = !members.is_subset(&current);
-        members = current;
-        if joined.copies().take_repair_needed() || has_departure {
+        // The target misses a learner's removal, and a member that came and went between two ticks. Both can leave
+        // content that needs adoption.
+        let before = std::mem::replace(&mut membership_changes, joined.zone().replica().membership_changes());
+        if joined.copies().take_repair_needed() || membership_changes != before {
             due = due.min(now + REPAIR_DELAY);
         }
         if now >= due {

@@ -134,6 +134,23 @@ fn a_member_with_the_last_copy_cannot_leave() {
 }
 
 #[test]
+fn the_content_of_a_short_lived_member_is_reported_until_it_is_adopted() {
+    let (_machines, nodes, joined) = members::<3>();
+    joined[0].set_replicas(1).unwrap();
+    let machine = Machine { content: Arc::new(FilledStore(4, 7, false)), ..Machine::new(4) };
+    let (visitor, invite) = (machine.started(), nodes[0].invite(&joined[0], Duration::from_secs(60)).unwrap());
+    // The repair passes that follow the start would find the content by chance.
+    std::thread::sleep(Duration::from_secs(5));
+    let visit = visitor.join(&invite).unwrap();
+    refer(&visit, BlobId::new(4, 9));
+    nodes[0].remove_member(&joined[0], visit.member()).unwrap();
+    for member in &joined {
+        wait_until("the content is reported", || member.report().unwrap().lacking_bytes == 100);
+    }
+    nodes.iter().chain([&visitor]).for_each(|node| node.close().unwrap());
+}
+
+#[test]
 fn a_forged_extent_does_not_expose_ungranted_blobs() {
     let (machines, nodes, joined) = members::<2>();
     let blob = BlobId::new(1, 9);

@@ -160,6 +160,16 @@ fn has(zone: &dyn Zone, name: &str) -> bool {
     zone.lookup(Ino::ROOT, Name::new(name.as_bytes()).unwrap()).unwrap().is_some()
 }
 
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let until = Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < until, "not within {TIMEOUT:?}: {what}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
 fn wait_until_converged(zones: &[&Arc<JoinedZone>]) {
     let until = Instant::now() + Duration::from_secs(20);
     loop {

@@ -2,16 +2,6 @@
 
 use super::*;
 
-const TIMEOUT: Duration = Duration::from_secs(20);
-
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let until = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < until, "not within {TIMEOUT:?}: {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
-
 fn is_quiescent(joined: &Arc<JoinedZone>) -> bool {
     joined.zone().group().rest().is_quiescent()
 }

@@ -109,6 +109,8 @@ pub struct Replica {
     paused: AtomicBool,
     /// Counts the commands that changed `sys` records, such as members and settings.
     records: AtomicU64,
+    /// Counts the membership entries and snapshots that were applied.
+    memberships: AtomicU64,
     /// The newest command version that all members support.
     commands: AtomicU8,
     /// Whether the entry being applied announces a member's command version.
@@ -169,6 +171,7 @@ impl Replica {
             closed: AtomicBool::new(false),
             paused,
             records: AtomicU64::new(0),
+            memberships: AtomicU64::new(0),
             commands,
             announced: AtomicBool::new(false),
             settings,
@@ -198,6 +201,11 @@ impl Replica {
     /// The newest command version that all members support.
     pub fn command_version(&self) -> u8 {
         self.commands.load(Ordering::Acquire)
+    }
+
+    /// A number that grows whenever the membership may have changed, even if it has changed back since.
+    pub(crate) fn membership_changes(&self) -> u64 {
+        self.memberships.load(Ordering::Acquire)
     }
 
     /// The zone's settings, as of the last applied entry.
@@ -318,6 +326,7 @@ impl Replica {
             Payload::Membership(membership) => {
                 applying.mark.membership_at = Some(entry.position);
                 applying.mark.membership = membership.clone();
+                self.memberships.fetch_add(1, Ordering::AcqRel);
                 self.commands.store(agreed_version(&self.state(), membership)?, Ordering::Release);
                 Ok(())
             }
@@ -574,6 +583,7 @@ impl Replica {
         self.listener.replaced();
         self.applied.store(expect.map_or(0, |at| at.index + 1), Ordering::Release);
         self.records.fetch_add(1, Ordering::AcqRel);
+        self.memberships.fetch_add(1, Ordering::AcqRel);
         self.paused.store(pause_mark(&state)?.is_some(), Ordering::Release);
         self.held.reload(&state)?;
         self.commands.store(agreed_version(&state, &applying.mark.membership)?, Ordering::Release);
