@@ -56,6 +56,7 @@ pub fn import<'a>(
         failed: BTreeSet::new(),
     };
     let result = importer.run();
+    let result = result.map_err(|problem| format!("{problem}; the import stopped there, and the files before it stay"));
     result.and(importer.finish_directories()).map(|()| importer.tally.totals)
 }
 

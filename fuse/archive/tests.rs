@@ -172,7 +172,7 @@ fn a_failed_import_keeps_the_file_that_another_writer_created_meanwhile() {
     }
     let (fixture, bytes) = (Fixture::new(), archive(&[entry("file", Kind::File, 3 << 20)]));
     let (totals, _) = fixture.import(bytes[..2 << 20].chain(OtherWriter(&fixture)));
-    assert_eq!(totals.unwrap_err(), "cannot import file: the archive ends early");
+    assert!(totals.unwrap_err().starts_with("cannot import file: the archive ends early; the import stopped"));
     assert_eq!(fixture.names("target"), ["file"]);
     assert_eq!(fixture.fs.read_to_string("target/file").unwrap(), "theirs");
 }

@@ -71,12 +71,18 @@ impl Session {
                 false => Err(problem),
             })?,
         };
-        let path = match &mounted {
+        let (path, view) = match &mounted {
             Some((volume, path)) => {
                 (!read_only).then(|| volume.check_writable()).transpose()?;
                 path_from_root(volume, path)?
             }
-            None => Path::new("/").join(after_prefix(typed).unwrap_or(typed)),
+            None => (Path::new("/").join(after_prefix(typed).unwrap_or(typed)), None),
+        };
+        let principal = match (view.as_deref(), args.access.principal.as_deref()) {
+            (Some(_), Some(_)) => {
+                return Err(format!("{} is in a view, which has its own principal: leave out --as", printable(typed)));
+            }
+            (view, flag) => view.or(flag),
         };
         // A holder without a socket is no daemon, and opening the volume reports it.
         let has_no_socket = |data: &Path| matches!(Layout::of(data).socket.try_exists(), Ok(false));
@@ -86,7 +92,7 @@ impl Session {
             Some(data) => (open_here(args, data, read_only)?, None),
             None => {
                 let name = volume.mount.as_ref().map(|mount| mount.target.as_path()).or(volume.data.as_deref());
-                let endpoint = connect::endpoint(name, args.access.principal.as_deref())?;
+                let endpoint = connect::endpoint(name, principal)?;
                 let options = ConnectOptions { read_only, ..ConnectOptions::default() };
                 let fs = Fs::connect_to(&endpoint, &options).map_err(|error| error.to_string())?;
                 (fs, Some(Client::of_endpoint(endpoint)))
@@ -161,14 +167,14 @@ fn in_local_mount(typed: &Path) -> Result<Option<(find::Volume, PathBuf)>, Strin
     Ok(find::around(&path).map(|volume| (volume, path)))
 }
 
-/// Converts a path in the mount through which `volume` was found.
-fn path_from_root(volume: &find::Volume, path: &Path) -> Result<PathBuf, String> {
+/// Converts a path in the mount through which `volume` was found. If that is a view, also returns its principal.
+fn path_from_root(volume: &find::Volume, path: &Path) -> Result<(PathBuf, Option<String>), String> {
     let status = volume.status(STEP_TIMEOUT)?;
     let convert = |entry: &table::Entry| {
         let mount = status.mounts.iter().find(|mount| find::is_same_file_system(&mount.target, entry))?;
-        let (subdir, bound) =
-            (MountOptions::parse(&mount.options).ok()?.relative_subdir(), table::bound_directory(entry)?);
-        Some(Path::new("/").iter().chain(&subdir).chain(&bound).chain(path.strip_prefix(&entry.target).ok()?).collect())
+        let (options, bound) = (MountOptions::parse(&mount.options).ok()?, table::bound_directory(entry)?);
+        let (subdir, rest) = (options.relative_subdir(), path.strip_prefix(&entry.target).ok()?);
+        Some((Path::new("/").iter().chain(&subdir).chain(&bound).chain(rest).collect(), options.principal))
     };
     let unknown = || format!("cannot tell where {} is in its volume: write it as {PREFIX}/PATH", printable(path));
     volume.mount.as_ref().and_then(convert).ok_or_else(unknown)

@@ -150,6 +150,21 @@ sources() {
     refused 'not written to a terminal' on_terminal "$PROGRAM" export "$MNT/project"
 }
 
+views() {
+    nexus --mount "$MNT" user add bob
+    nexus grant bob editor "$MNT/project/sub"
+    nexus mount view --data "$DATA" --as bob
+    equal "$(nexus export view/project | entries)" './ ./sub/ ./sub/b'
+    mkdir new
+    echo replaced >new/a
+    tar -C new -cf new.tar a
+    refused 'cannot import a' nexus import view/project -f new.tar
+    refused 'leave out --as' nexus export view/project --as bob -f out.tar
+    nexus import view/project/sub -f new.tar
+    nexus umount view
+    equal "$(grep -rl replaced "$MNT")" "$MNT/project/sub/a"
+}
+
 on_terminal() {
     python3 -c 'import os, subprocess, sys; sys.exit(subprocess.call(sys.argv[1:], stdout=os.openpty()[1]))' "$@"
 }
