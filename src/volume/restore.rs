@@ -18,7 +18,7 @@ use nexus_kernel::{BlobId, Metastore, StoreId, Table, Timestamp};
 use nexus_zone::backup::{Header, apply};
 
 use super::Volume;
-use super::backup::chain_state::record_last_number;
+use super::backup::chain_state::{record_last_number, record_time};
 use super::backup::remote::{LOADED_SERVICES, database};
 use super::backup::repository::{BackupRepository, chain_of};
 use super::data_dir::{DataDir, Found, Identity, Layout, id_text, parse_format};
@@ -122,6 +122,7 @@ fn restore_into(
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     apply_chain(&disk, &layout, &repository, &chain, dir.identity().writer).map_err(failed)?;
     record_last_number(&layout.last_backup, *newest).map_err(failed)?;
+    record_time(&layout, Some(header.taken));
     adopt_claims(&dir, &location, &layout)?;
     let mut lossy = Vec::new();
     // Backups stay on whatever the setting: turning them off deletes them, and an interrupted restore could not be

@@ -2,7 +2,7 @@
 //! be incremental. The saved state is valid for one start only: after a crash, the next backup is a full one.
 
 use std::fs::{self, File};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nexus_kernel::model::{decode, encode};
 use nexus_kernel::ports::zone::APPLIED_KEY;
@@ -11,6 +11,7 @@ use nexus_zone::backup::Changes;
 use serde::{Deserialize, Serialize};
 
 use crate::volume::atomic_file::write_atomically;
+use crate::volume::data_dir::Layout;
 
 /// A full backup and the incremental backups that build on it.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -88,6 +89,24 @@ pub fn last_number(path: &Path) -> Result<u64> {
 /// store is therefore an outdated copy.
 pub fn record_last_number(path: &Path, number: u64) -> Result<()> {
     write_atomically(path, format!("{number}\n").as_bytes())
+}
+
+/// The file with the time of the newest backup's state. A crash loses the chain, but not this.
+fn time_path(layout: &Layout) -> PathBuf {
+    layout.backup.with_extension("time")
+}
+
+/// The time that [`record_time`] has kept.
+pub fn recorded_time(layout: &Layout) -> Option<Timestamp> {
+    decode("backup time", &fs::read(time_path(layout)).ok()?).ok().flatten()
+}
+
+/// Keeps the time of the newest backup's state, or that there is none. It is only reported, so it is not synced.
+pub fn record_time(layout: &Layout, taken: Option<Timestamp>) {
+    let write = |bytes| fs::write(time_path(layout), bytes).map_err(|error| Error::from_io("write a file", &error));
+    if let Err(error) = encode(&taken).and_then(write) {
+        tracing::warn!("cannot record the time of the backup: {error}");
+    }
 }
 
 /// Saves the chain and the changes since its newest backup. The metastore must not change afterwards.

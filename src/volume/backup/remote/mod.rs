@@ -36,7 +36,7 @@ pub(crate) use parts::Parts;
 pub use parts::UncachedStore;
 
 use self::database::{DatabaseBackup, Delta};
-use super::chain_state::{Chain, last_number, record_last_number, save_state};
+use super::chain_state::{Chain, last_number, record_last_number, record_time, recorded_time, save_state};
 use super::repository::{BackupRepository, write_file};
 use super::worker::{Stop, Worker};
 use crate::volume::data_dir::Layout;
@@ -122,8 +122,9 @@ impl Backups {
         services: Arc<ServiceStores>,
     ) -> Backups {
         content.retain();
-        let (chain, newest) = (parts.chain, parts.chain.newest.map(|(_, taken)| taken));
-        let database = DatabaseBackup::new(services, Layout::of(&parts.dir), chain.newest.map(|(number, _)| number));
+        let (chain, layout) = (parts.chain, Layout::of(&parts.dir));
+        let newest = chain.newest.map(|(_, taken)| taken).or_else(|| recorded_time(&layout));
+        let database = DatabaseBackup::new(services, layout, chain.newest.map(|(number, _)| number));
         let is_newest = AtomicBool::new(parts.is_newest);
         let (chain, newest, is_outdated) = (Mutex::new(chain), Mutex::new(newest), AtomicBool::new(false));
         let (taken, stored, urgent, late, failure) = Default::default();
@@ -351,6 +352,7 @@ impl Backups {
         *chain = chain.with((number, header.taken), bytes, hash_files(&header.files), base.is_some());
         self.database.record(delta, base.is_none());
         *self.newest.lock() = Some(header.taken);
+        record_time(&Layout::of(&self.parts.dir), Some(header.taken));
         if base.is_none() && number > 1 {
             self.parts.repository.delete_before(number);
         }

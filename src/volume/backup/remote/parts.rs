@@ -9,7 +9,7 @@ use nexus_zone::backup::Recorder;
 use super::delete_in_background;
 use crate::config::{BackupTimes, Config};
 use crate::error::{Error, Result};
-use crate::volume::backup::chain_state::{Chain, take_state};
+use crate::volume::backup::chain_state::{Chain, record_time, take_state};
 use crate::volume::backup::repository::BackupRepository;
 use crate::volume::data_dir::{DataDir, Layout};
 
@@ -49,6 +49,7 @@ impl Parts {
         let repository = repository.map_err(|problem| Error::Setting { place: "store_backup".to_owned(), problem })?;
         let (chain, changes) = take_state(&layout.backup, &**metastore).map_err(failed)?;
         if config.store_backup == BackupTimes::Never {
+            record_time(&layout, None);
             delete_in_background(repository);
             return Ok(None);
         }

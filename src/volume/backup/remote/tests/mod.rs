@@ -172,6 +172,24 @@ fn assert_restorable(fixture: &Fixture) {
 }
 
 #[test]
+fn the_time_of_the_newest_backup_survives_a_crash_and_a_restore() {
+    let (fixture, newest) = (Fixture::new(), |volume: &Volume| volume.backups().unwrap().newest());
+    let volume = fixture.open("first");
+    write(&volume, "file", b"content");
+    flush(&volume).unwrap();
+    volume.close().unwrap();
+    let taken = newest(&volume).unwrap();
+    // A crash leaves no saved chain.
+    std::fs::remove_file(Layout::of(volume.path()).backup).unwrap();
+    drop(volume);
+    let volume = fixture.open("first");
+    assert_eq!(newest(&volume), Some(taken));
+    lose(volume);
+    let restored = fixture.restore("second").unwrap();
+    assert_eq!(newest(&fixture.open("second")), Some(restored.taken));
+}
+
+#[test]
 fn a_lost_volume_is_restored_completely() {
     assert_restorable(&Fixture::new());
 }
