@@ -10,8 +10,8 @@ use nexus_services::api::{self, Level, Response, UndoInfo};
 
 use super::{Backend, WRITE_BACK_PROCESS};
 use crate::control::{
-    ChangeReport, DiffDetail, MergeSide, NameRef, Parts, PathSelection, Reply, Request, SnapshotReply, SnapshotRequest,
-    Status,
+    ChangeReport, DiffDetail, MergeSide, NameRef, Parts, PathSelection, QuotaRequest, QuotaStatus, Reply, Request,
+    SnapshotReply, SnapshotRequest, Status,
 };
 use crate::monitor::history::History;
 
@@ -52,6 +52,12 @@ impl Client {
     pub fn status(&self) -> Result<Status, String> {
         let Reply::Status(status) = self.ask(Request::Status)? else { return Err(UNEXPECTED.into()) };
         Ok(*status)
+    }
+
+    pub fn quotas(&self) -> Result<Vec<QuotaStatus>, String> {
+        let request = Request::Quota { ask: QuotaRequest::List { dir: None } };
+        let Reply::Quotas { quotas } = self.ask(request)? else { return Err(UNEXPECTED.into()) };
+        Ok(quotas)
     }
 
     pub fn services(&self, ask: api::Request) -> Result<Response, String> {

@@ -53,8 +53,16 @@ pub fn badge(tone: Tone, keyword: impl ToString) -> Markup {
     html! { span.badge.(tone) { (keyword.to_string().replace('_', " ")) } }
 }
 
+/// A message, with the commands that it quotes in backticks set as code.
 pub fn note(tone: Tone, message: &str) -> Markup {
-    html! { p.note.(tone) { (text(message)) } }
+    let (mut rest, mut parts) = (message, Vec::new());
+    while let Some((before, after)) = rest.split_once("`nexus-fuse ")
+        && let Some((arguments, after)) = after.split_once('`')
+    {
+        parts.push(html! { (text(before)) code { "nexus-fuse " (text(arguments)) } });
+        rest = after;
+    }
+    html! { p.note.(tone) { @for part in parts { (part) } (text(rest)) } }
 }
 
 /// A time in seconds since 1970. The script converts it to the browser's time zone.

@@ -86,7 +86,7 @@ pub fn render(client: &Client, name: &str, query: &Query) -> Result<Markup, Stri
             @match content {
                 Ok(content) => (content),
                 Err(problem) => {
-                    (heading("Cannot show this page", "Reload it to try again."))
+                    (heading("Cannot show this page", "The daemon gave this reason."))
                     (note(Tone::Bad, &problem))
                 }
             }

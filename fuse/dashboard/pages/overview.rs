@@ -16,7 +16,8 @@ const REQUESTS: [Series; 1] = [("All", |point| Some(point.requests_per_sec))];
 
 pub fn page(client: &Client, _: &Query) -> Result<Markup, String> {
     let (status, points) = (client.status()?, client.history.points());
-    let (free, total) = (status.space.available_bytes, status.space.total_bytes);
+    let total = status.space.total_bytes;
+    let used = total.saturating_sub(status.space.available_bytes);
     let (memory, limit) = (status.memory_used_bytes, status.memory_limit_bytes);
     let content = status.zones.iter().map(|zone| zone.content_bytes).sum();
     let inodes = status.zones.iter().map(|zone| zone.inodes).sum();
@@ -27,7 +28,7 @@ pub fn page(client: &Client, _: &Query) -> Result<Markup, String> {
         div.tiles {
             (health(&status.health))
             (tile("Files", content, &format!("in {}", count(inodes, "inode")), None))
-            (tile("Disk", free, &format!("free of {}", size(total)), Some((total.saturating_sub(free), total))))
+            (tile("Disk", used, &format!("used of {}", size(total)), Some((used, total))))
             (tile("Memory", memory, &format!("used of {}", size(limit)), Some((memory, limit))))
         }
         @for found in &status.health.conditions {

@@ -1,21 +1,22 @@
-//! The page of stores and zones.
+//! The page of stores, zones and quotas.
 
 use maud::{Markup, html};
 
 use super::Query;
 use crate::cli::{count, size};
-use crate::control::{SharedZoneStatus, StoreStatus, ZoneMember};
+use crate::control::{QuotaStatus, SharedZoneStatus, StoreStatus, ZoneMember};
 use crate::dashboard::client::Client;
 use crate::dashboard::html::{Tone, badge, card, cells, code, empty, facts, heading, note, table, text};
 
 const NO_STORES: &str = "All content is on the local disk. Add a store to keep some of it in a bucket.";
 const NO_ZONES: &str = "No zones to show. Share a directory to replicate it to other machines.";
+const NO_QUOTAS: &str = "No quotas to show. Set one to stop a directory from filling the disk.";
 
 pub fn page(client: &Client, _: &Query) -> Result<Markup, String> {
     let status = client.status()?;
     let conditions = status.health.conditions.iter().filter(|found| found.store.is_some() || found.zone.is_some());
     Ok(html! {
-        (heading("Storage", "Stores and zones. Requests are counted since the daemon started."))
+        (heading("Storage", "Stores, zones and quotas. Requests are counted since the daemon started."))
         @for found in conditions { (note(if found.is_error() { Tone::Bad } else { Tone::Warning }, &found.message)) }
         @for one in status.remote_stores() { (store(one)) }
         @if status.remote_stores().next().is_none() {
@@ -26,7 +27,35 @@ pub fn page(client: &Client, _: &Query) -> Result<Markup, String> {
         @for unjoined in &status.elsewhere {
             (note(Tone::Plain, &format!("This node has not joined zone {} at {}.", unjoined.name, text(&unjoined.path))))
         }
+        (card("Quotas", quotas(client)))
     })
+}
+
+/// A failure stays within the card, since this page is needed most when a zone has failed.
+fn quotas(client: &Client) -> Markup {
+    match client.quotas() {
+        Ok(all) => table(["Directory or branch", "Size", "Inodes"], all.iter().map(quota))
+            .unwrap_or_else(|| empty(NO_QUOTAS, Some("quota set DIR --size 10G"))),
+        Err(problem) => note(Tone::Bad, &problem),
+    }
+}
+
+fn quota(quota: &QuotaStatus) -> [Markup; 3] {
+    let usage = |used: u64, limit: Option<u64>, show: fn(u64) -> String| {
+        html! {
+            (show(used))
+            @if let Some(limit) = limit { " of " (show(limit)) " " @if used >= limit { (badge(Tone::Bad, "full")) } }
+        }
+    };
+    let name = match (&quota.branch, &quota.directory) {
+        (Some(branch), _) => html! { "Branch " (text(branch)) },
+        (None, directory) => directory.as_ref().map(|dir| code(&dir.0)).unwrap_or_default(),
+    };
+    [
+        name,
+        usage(quota.used_bytes, quota.limit_bytes, size),
+        usage(quota.used_inodes, quota.limit_inodes, |count| count.to_string()),
+    ]
 }
 
 fn store(store: &StoreStatus) -> Markup {

@@ -56,11 +56,12 @@ inBrowser(async ({ page, see, texts, follow }) => {
   await fits();
 
   sh(`mkdir bucket; nexus store add archive "file://$PWD/bucket"; nexus migrate "$MNT/big" archive; nexus flush "$MNT"
-      nexus share "$MNT/team"`);
+      nexus share "$MNT/team"; echo 123 > "$MNT/dir1/file"; nexus quota set "$MNT/dir1" --size 1M --inodes 1`);
   await follow("Storage");
   await see(".card", /Store archive.*Upload backlog0 B/);
   await see("[data-label=PUT]", /^[1-9]/);
   await see(".card", /Zone team.*has quorum.*leader.*this node/);
+  await see("tr", /^\/dir14 B of 1 MiB\s*1 of 1 full$/);
   await fits();
 
   // A snapshot in a zone is found through its directory.
@@ -69,6 +70,8 @@ inBrowser(async ({ page, see, texts, follow }) => {
   await page.locator("tr", { hasText: "daily/team" }).getByRole("link").click();
   await see(".file", "in-team");
   await fits();
+  await follow("Overview");
+  await see(".note code", /^nexus-fuse zone invite team$/);
 
   await page.click("#logout");
   await see(".login", "You have logged out");
