@@ -79,9 +79,10 @@ impl QuotaManager<'_> {
         let (Timeline { zone, .. }, dir) = self.find(dir)?;
         let removed = zone.confirm_quorum().and_then(|()| zone.propose(&QuotaOp::Remove { dir }.into()));
         removed.and_then(|_| zone.sync()).map_err(|error| match error {
-            KernelError::NotFound | KernelError::NotSupported => {
-                Error::setting("the directory", "it has no quota of its own: `nexus-fuse quota ls` lists the quotas")
-            }
+            KernelError::NotFound | KernelError::NotSupported => Error::setting(
+                "cannot remove the quota",
+                "the directory has no quota of its own: see `nexus-fuse quota ls`",
+            ),
             error => self.catalog.error("remove the quota", error),
         })
     }
@@ -104,7 +105,7 @@ impl QuotaManager<'_> {
         match self.catalog.timeline_of(dir)? {
             timeline if timeline.branch.is_none() => Ok((timeline, dir.ino())),
             timeline if timeline.top == dir.ino() => Ok((timeline, Quota::WHOLE_BRANCH)),
-            _ => Err(Error::setting("the directory", "a branch has one quota for all its files: give its mount point")),
+            _ => Err(Error::setting("a branch has one quota for all its files", "give its mount point")),
         }
     }
 }

@@ -230,11 +230,21 @@ pub fn run(args: &MountArgs) -> CommandResult {
         return run_here(args, (plan, extras), &mut |ready| println!("{}", announce(ready)));
     }
     let ready = Progress::during("opening the volume", || match args.supervise {
-        true => daemon::start_with_flags(&plan, &extras, &["--supervise"]),
+        true => start_supervised(&plan, &extras),
         false => start(&plan, &extras),
     })?;
     println!("{}", announce(&ready));
     Ok(ExitCode::SUCCESS)
+}
+
+fn start_supervised(plan: &Plan, extras: &Extras) -> Result<Ready, String> {
+    daemon::start_with_flags(plan, extras, &["--supervise"]).map_err(|problem| {
+        let volume = find::Volume { data: Some(plan.config.data.clone()), mount: None };
+        match volume.ask(&Request::Status, REMOUNT_TIMEOUT) {
+            Ok(_) => format!("{problem}. To add a further mount, leave out --supervise"),
+            Err(_) => problem,
+        }
+    })
 }
 
 /// Runs as the helper of mount(8), which prints only warnings and errors unless it is verbose.

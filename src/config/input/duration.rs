@@ -38,7 +38,7 @@ fn invalid(text: &str, why: &str) -> String {
 fn parse(text: &str, bare_is_seconds: bool) -> Result<Duration, &'static str> {
     let nanoseconds = match Decimal::split(text, EXPECTED) {
         Ok((number, "")) if bare_is_seconds => number.times(SECOND_NS)?,
-        Ok((_, "")) => return Err("it has no unit; add s, m, h or d"),
+        Ok((_, "")) => return Err("it has no unit; add ms, s, m, h or d"),
         _ if text.contains(':') => clock(text)?,
         _ => match text.strip_prefix(['P', 'p']) {
             Some(rest) => iso_8601(&rest.to_ascii_lowercase())?,

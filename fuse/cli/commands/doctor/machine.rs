@@ -29,7 +29,10 @@ fn fuse() -> Finding {
 
 fn io_uring() -> Finding {
     match Transport::Ring.unavailable_reason() {
-        None => Finding::ok("io_uring", "nothing prevents FUSE over io_uring"),
+        None => Finding::ok(
+            "io_uring",
+            "nothing prevents FUSE over io_uring; `nexus-fuse restart` needs mounts with --transport device",
+        ),
         Some(reason) => Finding::new(
             Level::Note,
             "io_uring",

@@ -69,7 +69,7 @@ fn mounts(target: Option<&Path>) -> Result<Vec<Finding>, String> {
             Liveness::Alive => return None,
             Liveness::Dead => (
                 "the mount is dead, because its daemon has ended",
-                format!("mount the volume again, or remove the mount with `umount -l {}`", quote(&name)),
+                format!("repeat the command that mounted it, or remove it with `umount -l {}`", quote(&name)),
             ),
             Liveness::Hung => (
                 "the mount does not respond",

@@ -244,6 +244,7 @@ def works_under_a_supervisor_that_mounts_again_after_a_crash():
     os.environ["BINARY"] = str(shutil.copy(original, installed))
     volume = Volume().mount("--supervise")
     supervisor = process_state(volume.pid())[1]
+    assert "leave out --supervise" in command("mount", HERE / "further", "--data", volume.data, "--supervise").stderr
     os.replace(shutil.copy(original, "upgrade"), installed)
     for _ in range(2):
         fd = os.open(volume.point / "file", os.O_RDWR | os.O_CREAT | os.O_APPEND)
