@@ -339,7 +339,8 @@ impl Inner {
     fn open_fallback(&self, writer: &mut Writer) -> Result<()> {
         let (database, held) =
             RedbDatabase::open_in_memory(writer.file.clone(), &self.path, &self.options, Verify::No)?;
-        if held > writer.newest {
+        // After a failed sync the file may hold that commit, and readers may see it, since no other can follow.
+        if held > writer.newest && writer.refused.is_none() {
             return Err(Error::Unavailable("the latest state of the metastore is unknown".into()));
         }
         self.replay(writer, &database, held)?;

@@ -364,6 +364,24 @@ fn reads_continue_while_the_disk_rejects_writes() {
     assert_eq!(value(&store, 3).unwrap(), vec![3; 200]);
 }
 
+/// If the disk fails at the last sync, the file holds the commit although that was reported as failed.
+#[test]
+fn reads_continue_wherever_in_a_commit_the_disk_fails() {
+    let simulated = filled();
+    for operations in 0.. {
+        let (disk, uncached) = (simulated.0.fork(), RedbOptions { cache_bytes: 0, ..options() });
+        let store = RedbMetastore::open(Arc::new(disk.clone()), Path::new(PATH), uncached).unwrap();
+        store.commit(&put(1, b"buffered"), Durability::Buffered).unwrap();
+        disk.fail_after(operations, Error::Io("gone".into()));
+        if store.commit(&put(0, b"late"), Durability::Durable).is_ok() {
+            assert!(operations > 3);
+            break;
+        }
+        assert_eq!(value(&store, 1).unwrap(), "buffered", "after {operations}");
+        (2..300).for_each(|key| assert_eq!(value(&store, key).unwrap(), vec![key as u8; 200], "after {operations}"));
+    }
+}
+
 fn bytes(disk: &SimDisk) -> Vec<u8> {
     let file = disk.open(Path::new(PATH)).unwrap();
     let mut bytes = vec![0; file.len().unwrap() as usize];
