@@ -3,6 +3,11 @@
 pub use fastrand::Rng;
 use proptest::test_runner::Config;
 
+/// The seeds of an expensive test: `count` of them with `NEXUS_TEST_FULL`, and otherwise a third.
+pub fn seeds(count: u64) -> std::ops::Range<u64> {
+    0..if std::env::var_os("NEXUS_TEST_FULL").is_some() { count } else { count.div_ceil(3) }
+}
+
 /// Random byte strings.
 pub trait RandomBytes {
     /// Exactly `len` random bytes.

@@ -3,12 +3,12 @@
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{ContentStore, Error};
 
-use crate::tests::random::{RandomBytes, Rng};
+use crate::tests::random::{RandomBytes, Rng, seeds};
 use crate::tests::rig::{Model, Rig};
 
 #[test]
 fn gc_never_changes_file_contents() {
-    for seed in 0..25 {
+    for seed in seeds(25) {
         let mut random = Rng::with_seed(seed);
         let mut rig = Rig::new();
         let mut model = Model::default();

@@ -6,7 +6,7 @@ use nexus_drivers::disk::SimDisk;
 use nexus_kernel::{ContentStore, Error};
 
 use crate::ContentConfig;
-use crate::tests::random::{RandomBytes, Rng};
+use crate::tests::random::{RandomBytes, Rng, seeds};
 use crate::tests::rig::{Metadata, Model, Rig, memory, small};
 
 /// A volume with segments to seal, blobs to drop and to compact, and a file to defragment.
@@ -123,7 +123,7 @@ fn a_segment_that_could_not_be_moved_is_moved_by_a_later_pass() {
 /// early.
 #[test]
 fn a_power_cut_at_any_sync_of_a_pass_loses_nothing_that_was_synced() {
-    for seed in 0..3 {
+    for seed in seeds(3) {
         let mut random = Rng::with_seed(seed);
         let mut rig = Rig::open(SimDisk::new(), Metadata::Logged, small()).unwrap();
         let mut model = Model::default();

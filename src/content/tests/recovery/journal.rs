@@ -7,7 +7,7 @@ use nexus_drivers::disk::SimDisk;
 use nexus_kernel::Error;
 use nexus_kernel::ports::content::{ContentStore, ContentSync};
 
-use crate::tests::random::{RandomBytes, Rng};
+use crate::tests::random::{RandomBytes, Rng, seeds};
 use crate::tests::rig::{Metadata, Model, ROOT, Rig, small};
 
 fn open(disk: SimDisk, context: &str) -> Rig {
@@ -52,7 +52,7 @@ fn a_small_write_needs_only_one_wal_sync() {
 /// of the following recovery, and once more afterwards.
 #[test]
 fn small_syncs_survive_power_cuts_and_power_cuts_while_recovering() {
-    for seed in 0..3 {
+    for seed in seeds(3) {
         let mut random = Rng::with_seed(seed);
         let mut rig = open(SimDisk::new(), "new");
         let mut model = Model::default();

@@ -13,7 +13,7 @@ use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed}
 use nexus_kernel::{BlobId, Error, Ino, ObjectStore, Result, block_on};
 use parking_lot::Mutex;
 
-use crate::tests::random::{RandomBytes, Rng};
+use crate::tests::random::{RandomBytes, Rng, seeds};
 use crate::tests::rig::{Metadata, Model, Rig, memory, small};
 
 /// The points of an upload at which power is cut, in addition to every sync.
@@ -157,7 +157,7 @@ impl Expected {
 #[test]
 fn a_power_cut_during_an_upload_loses_no_synced_data() {
     let (mut cuts, mut again) = (0, 0);
-    for seed in 0..3 {
+    for seed in seeds(3) {
         let mut random = Rng::with_seed(seed);
         let mut remote = Arc::<RemoteStore>::default();
         let mut rig = open(SimDisk::new(), &remote).unwrap();
@@ -204,7 +204,8 @@ fn a_power_cut_during_an_upload_loses_no_synced_data() {
             model.assert_same(&rig, &format!("seed {seed}, round {round}, cut after it"));
         }
     }
-    assert!(cuts > 100 && again > 50, "{cuts} cuts, {again} of them with something left to send");
+    let count = seeds(3).count();
+    assert!(cuts > 33 * count && again > 16 * count, "{cuts} cuts, {again} of them with something left to send");
 }
 
 /// Writes a file large enough to fill several segments.

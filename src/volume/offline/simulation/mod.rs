@@ -1,6 +1,6 @@
 //! A seeded simulation of members that work offline. Only the network and the disks are replaced.
 //!
-//! `NEXUS_TEST_SEED` selects one seed, and `NEXUS_TEST_FULL` runs 25 times as many.
+//! `NEXUS_TEST_SEED` selects one seed, and `NEXUS_TEST_FULL` runs 50 times as many.
 
 mod network;
 mod rules;
@@ -14,7 +14,7 @@ use network::Fault;
 use workload::Workload;
 use world::World;
 
-const SEEDS: u64 = 2000;
+const SEEDS: u64 = 1000;
 /// The number of tests that share the seeds.
 const SHARES: u64 = 4;
 const MAX_STEPS: usize = 48;
@@ -71,7 +71,7 @@ fn simulate(seed: u64) -> Result<Vec<String>, Vec<String>> {
 fn run_share(share: u64) {
     let seeds = match std::env::var("NEXUS_TEST_SEED").map(|seed| seed.parse::<u64>().unwrap()) {
         Ok(seed) => seed..seed + 1,
-        Err(_) => 0..if std::env::var_os("NEXUS_TEST_FULL").is_some() { SEEDS * 25 } else { SEEDS },
+        Err(_) => 0..if std::env::var_os("NEXUS_TEST_FULL").is_some() { SEEDS * 50 } else { SEEDS },
     };
     let failure = |seed| simulate(seed).err().map(|trace| (trace.len(), seed, trace.join("\n")));
     let failures: Vec<_> = seeds.filter(|seed| seed % SHARES == share).filter_map(failure).collect();
