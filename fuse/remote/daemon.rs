@@ -42,6 +42,7 @@ pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> Result<(), String> {
         subdir: Path::new("/").join(options.subdir.clone().unwrap_or_default()),
         read_only: options.is_read_only(),
         timeout: plan.options.timeout.unwrap_or(defaults.timeout),
+        ..defaults
     };
     let fs = Arc::new(RemoteFs::connect(&plan.endpoint, &wanted).map_err(|error| error.to_string())?);
     let point = mount::prepare(&plan.target, options.nonempty).map_err(|error| error.to_string())?;

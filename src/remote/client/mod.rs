@@ -47,11 +47,13 @@ pub struct ConnectOptions {
     pub read_only: bool,
     /// How long a call waits while there is no connection, before it fails with EIO.
     pub timeout: Duration,
+    /// Refuse a call whose path may have changed. Turn it off to work by ids, without ever repeating a call.
+    pub checks_paths: bool,
 }
 
 impl Default for ConnectOptions {
     fn default() -> ConnectOptions {
-        ConnectOptions { subdir: "/".into(), read_only: false, timeout: Duration::from_secs(60) }
+        ConnectOptions { subdir: "/".into(), read_only: false, timeout: Duration::from_secs(60), checks_paths: true }
     }
 }
 
@@ -74,11 +76,13 @@ pub struct ClientState {
 ///
 /// It departs from a local [`FileSystem`](nexus_kernel::FileSystem) in three ways:
 /// - A call fails with `Error::Stale`, and has no effect, if its path was resolved from cached names that another client
-///   has moved. The same thread must then resolve the path again and repeat the call, as Linux does.
+///   has moved. The same thread must then resolve the path again and repeat the call, as Linux does. See
+///   [`ConnectOptions::checks_paths`].
 /// - Writes are sent in the background. `flush` and `fsync` report their errors.
 /// - References do not keep a removed file. Only handles do.
 pub struct RemoteFs {
     link: Link,
+    checks_paths: bool,
     next_handle: AtomicU64,
     /// Locked after the link's state.
     readers: Mutex<HashMap<Handle, Reader>>,
@@ -102,6 +106,7 @@ impl RemoteFs {
         let link = Link::connect(Dialer::new(endpoint)?, options)?;
         Ok(RemoteFs {
             link,
+            checks_paths: options.checks_paths,
             next_handle: AtomicU64::new(1),
             readers: Mutex::default(),
             prefetched_bytes: Arc::default(),
@@ -160,6 +165,7 @@ impl RemoteFs {
             }
             _ => None,
         };
+        let resolved_at = resolved_at.filter(|_| self.checks_paths);
         let ordered = state.send_batch(file).is_some() || matches!(operation, Flush(_) | Fsync(_));
         let request =
             pb::Request { ordered, resolved_at, operation: Some(operation), ..request(&state, ctx, file, handle) };

@@ -93,7 +93,8 @@ impl Session {
             None => {
                 let name = volume.mount.as_ref().map(|mount| mount.target.as_path()).or(volume.data.as_deref());
                 let endpoint = connect::endpoint(name, principal)?;
-                let options = ConnectOptions { read_only, ..ConnectOptions::default() };
+                // Archives are walked by id, and any other client's arrival would make paths look stale.
+                let options = ConnectOptions { read_only, checks_paths: false, ..ConnectOptions::default() };
                 let fs = Fs::connect_to(&endpoint, &options).map_err(|error| error.to_string())?;
                 (fs, Some(Client::of_endpoint(endpoint)))
             }

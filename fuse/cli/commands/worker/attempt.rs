@@ -96,7 +96,8 @@ impl<'a> Attempt<'a> {
 
     /// Runs the command, and returns once the server has all its writes.
     fn execute(&self, launch: &Launch, hide: Vec<RawPath>) -> Exit {
-        let options = ConnectOptions { subdir: launch.subdir.0.clone(), read_only: false, timeout: self.timeout() };
+        let options =
+            ConnectOptions { subdir: launch.subdir.0.clone(), timeout: self.timeout(), ..ConnectOptions::default() };
         let fs = match RemoteFs::connect(&self.server.with_ticket(&self.assignment.ticket), &options) {
             Ok(fs) => Arc::new(fs),
             Err(error) if matches!(error.kind, ConnectErrorKind::Unreachable | ConnectErrorKind::Limit) => {

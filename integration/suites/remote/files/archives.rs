@@ -23,6 +23,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("archives: the formats of GNU tar and bsdtar are read, and both read ours", formats),
         Case::new("archives: a refused or failed import leaves nothing behind", |lab| scripted(lab, "failures")),
         Case::new("archives: paths and snapshots are found", |lab| scripted(lab, "sources")),
+        Case::new("archives: other clients do not disturb them", |lab| scripted(lab, "beside_other_clients")),
         Case::new("archives: a path in a view has the rights of its principal", |lab| scripted(lab, "views")),
         Case::new("archives: zones and buckets are exported or reported", mount_points),
         Case::new("archives: a server's client is confined to its rights", on_a_server),

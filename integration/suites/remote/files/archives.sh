@@ -150,6 +150,16 @@ sources() {
     refused 'not written to a terminal' on_terminal "$PROGRAM" export "$MNT/project"
 }
 
+beside_other_clients() {
+    mkdir many
+    (cd many && touch {1..500})
+    tar -C many -cf many.tar .
+    while [ ! -e finished ]; do nexus --mount "$MNT" ls / >/dev/null; done &
+    trap 'touch finished; wait' EXIT
+    nexus import "$MNT/many" -f many.tar
+    equal "$(nexus export "$MNT/many" | entries)" "$(entries many.tar)"
+}
+
 views() {
     nexus --mount "$MNT" user add bob
     nexus grant bob editor "$MNT/project/sub"
