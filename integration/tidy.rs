@@ -128,8 +128,10 @@ fn relative_links_in_markdown_resolve() {
     for file in files(".md") {
         let prose: String = file.text.split("```").step_by(2).flat_map(|part| part.split('`').step_by(2)).collect();
         for link in prose.split("](").skip(1).filter_map(|rest| rest.split([')', ' ']).next()) {
-            let path = link.split('#').next().unwrap_or_default();
-            if !link.contains(':') && !path.is_empty() && !root().join(&file.name).with_file_name(path).exists() {
+            let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let page = root().join(&file.name);
+            let target = if path.is_empty() { page } else { page.with_file_name(path) };
+            if !link.contains(':') && !(target.exists() && (anchor.is_empty() || has_anchor(&target, anchor))) {
                 broken.push(format!("{}: {link}", file.name));
             }
         }
@@ -173,6 +175,15 @@ fn retired_words_are_found_in_identifiers_and_comments_only() {
     for line in ["#[serde(rename = \"desk\")]", "// The key `desk`.", "let desktop = screw;", "peer.pledge()"] {
         assert_eq!(count(line), 0, "{line}");
     }
+}
+
+/// Whether a Markdown page has a heading with this anchor, by GitHub's rules.
+fn has_anchor(page: &Path, anchor: &str) -> bool {
+    let text = fs::read_to_string(page).expect("it is text");
+    let headings = text.split("```").step_by(2).flat_map(str::lines).filter(|line| line.starts_with('#'));
+    headings.map(|line| line.trim_start_matches(['#', ' ']).to_lowercase().replace(' ', "-")).any(|heading| {
+        heading.replace(|character: char| !character.is_alphanumeric() && !"-_".contains(character), "") == anchor
+    })
 }
 
 /// Returns the name of the type, if `line` opens a top-level `impl` block without a trait.
