@@ -64,6 +64,8 @@ pub struct ZoneMounts {
     logged: Mutex<BTreeSet<UnjoinedZone>>,
     /// Zones that other members have destroyed, and when this node learned of it.
     ended: Mutex<BTreeMap<[u8; 16], Instant>>,
+    /// Held during a refresh. One that acted on an older survey would undo the work of a later one.
+    refreshing: Mutex<()>,
     stale: Mutex<RefreshState>,
     changed: Condvar,
 }
@@ -154,6 +156,7 @@ impl ZoneMounts {
             mounted: Mutex::default(),
             logged: Mutex::default(),
             ended: Mutex::default(),
+            refreshing: Mutex::default(),
             stale: Mutex::default(),
             changed: Condvar::new(),
         });
@@ -336,6 +339,7 @@ impl ZoneMounts {
 
     /// Mounts the zones that are missing, and unmounts those that no longer belong.
     pub fn refresh(&self) {
+        let _exclusive = self.refreshing.lock();
         let places = self.survey();
         let elsewhere: BTreeSet<UnjoinedZone> = self.not_joined(&places).into_iter().collect();
         let mut lost = self.update_crossings(&places);

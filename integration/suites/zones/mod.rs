@@ -113,6 +113,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("an open nested zone is joined by path", open_join::by_path),
         Case::new("an open nested zone is joined by address and path", open_join::by_address),
         Case::new("a zone is created, mounted, trashed and destroyed", lifecycle::alone),
+        Case::new("concurrent mounts of a zone do not undo each other", lifecycle::concurrent_mounts),
         Case::new("a zone that fails to open can be discarded", lifecycle::discarded),
         Case::new("a zone is recovered after losing its quorum for good", recover::without_quorum),
         Case::new("reports name paths, and listings are current", reports::paths),

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::Path;
 
 use crate::zones::{Node, Nodes, TIMEOUT, errno, expect};
-use nexus_harness::failure::{Check, During, ensure};
+use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::status::{self, Zone};
 use nexus_harness::tool::{Tool, wait_until};
@@ -169,4 +169,22 @@ pub fn discarded(lab: &Lab) -> Check {
     expect(&node.mount.point().join("outside"), b"outside")?;
     ensure!(!node.mount.data().join("zones/1").exists(), "its files are still there");
     nodes.finish()
+}
+
+/// Each command makes the daemon compare its mounts with the mount points, and unmount those that it finds no point for.
+pub fn concurrent_mounts(lab: &Lab) -> Check {
+    let mut node = Node::new(lab, "alice")?;
+    node.zone(&["create", "notes"]).ok()?;
+    let add = |number: u32| -> Check {
+        let name = format!("place-{number}");
+        fs::create_dir(node.mount.point().join(&name))?;
+        mount(&node, "mount", "notes", &name).ok().map(drop)
+    };
+    std::thread::scope(|scope| {
+        let threads = Vec::from_iter((0..8).map(|first| scope.spawn(move || (first..64).step_by(8).try_for_each(add))));
+        threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|_| fail!("a thread has panicked")))
+    })?;
+    let mounts = node.mount.log()?.matches(" is mounted at ").count();
+    ensure!(mounts == 64 + 1, "the volume and 64 mount points were mounted {mounts} times");
+    node.stop()
 }
