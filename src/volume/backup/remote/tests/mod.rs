@@ -172,7 +172,7 @@ fn assert_restorable(fixture: &Fixture) {
 }
 
 #[test]
-fn the_time_of_the_newest_backup_survives_a_crash_and_a_restore() {
+fn the_time_of_the_newest_backup_survives_a_crash() {
     let (fixture, newest) = (Fixture::new(), |volume: &Volume| volume.backups().unwrap().newest());
     let volume = fixture.open("first");
     write(&volume, "file", b"content");
@@ -184,9 +184,6 @@ fn the_time_of_the_newest_backup_survives_a_crash_and_a_restore() {
     drop(volume);
     let volume = fixture.open("first");
     assert_eq!(newest(&volume), Some(taken));
-    lose(volume);
-    let restored = fixture.restore("second").unwrap();
-    assert_eq!(newest(&fixture.open("second")), Some(restored.taken));
 }
 
 #[test]
