@@ -213,6 +213,7 @@ fn snapshot_status(places: &mut Places<'_>, snapshot: SnapshotInfo) -> SnapshotS
         SnapshotKind::BeforeRestore => "before_restore",
         SnapshotKind::Internal => "internal",
         SnapshotKind::Run => "run",
+        SnapshotKind::Versions => "versions",
     };
     SnapshotStatus {
         kind: kind.to_owned(),

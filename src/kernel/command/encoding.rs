@@ -13,7 +13,9 @@ use crate::error::{Error, Result};
 /// A command is encoded with the oldest version that has it, so that older builds can keep reading for as long as
 /// possible. Some versions add no commands and only signal capabilities: 8 witnesses, 9 read leases and 10 write
 /// delegations. Version 13 also stands for a zone's mode and its mapping of owners.
-pub const COMMAND_VERSION: u8 = 14;
+pub const COMMAND_VERSION: u8 = SAFE_CHANGES_VERSION;
+/// The command version of release 0.2.0, whose commands keep merges, restores and undos from damaging work.
+pub const SAFE_CHANGES_VERSION: u8 = 15;
 /// The environment variable with which tests pin a process to an older version. It works only in builds with debug
 /// assertions.
 const VERSION_VARIABLE: &str = "NEXUS_COMMAND_VERSION";
@@ -53,6 +55,7 @@ impl Command {
             Command::SetProtection { .. } => crate::machine::PROTECTION_VERSION,
             Command::History(op) if matches!(**op, super::HistoryOp::PatchWithRecords { .. }) => 13,
             Command::History(op) if matches!(**op, super::HistoryOp::Quota(_)) => super::QUOTA_VERSION,
+            Command::Journal(op) if matches!(**op, super::JournalOp::KeepVersions { .. }) => SAFE_CHANGES_VERSION,
             Command::History(_) | Command::Authored { .. } | Command::Journal(_) => super::HISTORY_VERSION,
             _ => 1,
         }

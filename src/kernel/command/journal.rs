@@ -1,8 +1,8 @@
-//! [`JournalOp`]: the commands of the change journal. All are of version 12.
+//! [`JournalOp`]: the commands of the change journal. They are of version 12 unless noted.
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::Ino;
+use crate::ids::{Ino, SnapshotId};
 use crate::model::{Author, JournalEntry};
 use crate::ports::clock::Timestamp;
 
@@ -22,6 +22,9 @@ pub enum JournalOp {
     Note(JournalEntry),
     /// Marks the entries below `end` as copied, and deletes some of them, sparing the newest `keep` for other members.
     Copied { end: u64, keep: u64 },
+    /// From now on, takes a snapshot of a run's directory before a file in it passes from one author to another. That ends
+    /// with the directory's last snapshot of a run. Fails with `TooManyLinks` if the zone has too many. Since version 15.
+    KeepVersions { run: SnapshotId },
 }
 
 impl JournalOp {

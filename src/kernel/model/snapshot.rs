@@ -56,6 +56,8 @@ pub enum SnapshotKind {
     Internal,
     /// Before an agent's run, so that its changes can be undone. It expires.
     Run,
+    /// While a run can be undone, just before a file passed from one author to another. It expires with the run.
+    Versions,
 }
 
 /// A branch's claim on the snapshot that it is based on.
@@ -107,6 +109,16 @@ impl Snapshot {
     /// every inode, including those that it cannot reach.
     pub fn is_offline_base(&self) -> bool {
         self.kind == SnapshotKind::Internal && self.name.starts_with(Snapshot::OFFLINE_BASE_PREFIX)
+    }
+
+    /// Returns the name of a [`SnapshotKind::Versions`] of `dir` that precedes the journal entry `first_entry`.
+    pub(crate) fn versions_name(first_entry: u64, dir: Ino) -> String {
+        format!("versions-{first_entry}-{}", dir.0)
+    }
+
+    /// For a [`SnapshotKind::Versions`], returns the number of the first journal entry whose change it lacks.
+    pub fn first_entry_after(&self) -> Option<u64> {
+        self.name.split('-').nth(1).filter(|_| self.kind == SnapshotKind::Versions)?.parse().ok()
     }
 }
 

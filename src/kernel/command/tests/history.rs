@@ -140,6 +140,11 @@ fn quota_commands_and_records_match_their_golden_bytes() {
 }
 
 #[test]
+fn the_command_that_keeps_versions_matches_its_golden_bytes() {
+    assert_golden(15, "0f230507", &[JournalOp::KeepVersions { run: SnapshotId(7) }.into()]);
+}
+
+#[test]
 fn only_an_author_around_a_fence_decodes() {
     let session = postcard::from_bytes(&[1, 1]).unwrap();
     let fenced = |command| Command::Fenced { session, command: Box::new(command) };

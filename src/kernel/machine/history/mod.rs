@@ -5,7 +5,7 @@ mod branches;
 mod patch;
 pub(super) mod pins;
 mod saving;
-mod snapshots;
+pub(super) mod snapshots;
 mod staged;
 #[cfg(test)]
 mod tests;

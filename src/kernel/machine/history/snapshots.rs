@@ -6,6 +6,7 @@ use super::{is_any_detached, update_head};
 use crate::command::NewSnapshot;
 use crate::error::{Error, Result};
 use crate::ids::{Ino, SnapshotId};
+use crate::machine::journal::versions;
 use crate::machine::txn::Txn;
 use crate::model::history_keys::{self as keys, SCHEDULE, SNAPSHOT, SNAPSHOT_HOME};
 use crate::model::{
@@ -14,7 +15,8 @@ use crate::model::{
 use crate::ports::metastore::{MetaRead, Table};
 use crate::query::history::{all_snapshots, snapshot};
 
-pub(super) fn create(txn: &mut Txn<'_>, new: &NewSnapshot) -> Result<()> {
+/// Takes a snapshot of the state before the current command, whatever that has changed so far.
+pub(in crate::machine) fn create(txn: &mut Txn<'_>, new: &NewSnapshot) -> Result<()> {
     Name::new(new.name.as_bytes())?;
     if txn.directory(new.dir)?.flags.has(InodeFlags::MOUNT) || is_any_detached(txn, [new.dir])? {
         return Err(Error::Remote);
@@ -26,7 +28,7 @@ pub(super) fn create(txn: &mut Txn<'_>, new: &NewSnapshot) -> Result<()> {
     if head.snapshots >= MAX_SNAPSHOTS {
         return Err(Error::TooManyLinks);
     }
-    let point = SnapshotPoint { id: SnapshotId(head.epoch.0 + 1), top: new.dir, usage: txn.usage()? };
+    let point = SnapshotPoint { id: SnapshotId(head.epoch.0 + 1), top: new.dir, usage: txn.before().usage()? };
     update_head(txn, |head| {
         (head.epoch, head.first_new_ino) = (point.id, point.usage.next_ino);
         head.snapshots += 1;
@@ -44,6 +46,9 @@ pub(super) fn remove(txn: &mut Txn<'_>, id: SnapshotId, force: bool) -> Result<(
         return Err(Error::Busy);
     }
     delete(txn, &found);
+    if found.kind == SnapshotKind::Run {
+        versions::unwatch_if_unused(txn, found.home)?;
+    }
     update_head(txn, |head| head.snapshots = head.snapshots.saturating_sub(1))
 }
 
@@ -64,6 +69,7 @@ pub(super) fn rehome(txn: &mut Txn<'_>, from: Ino, to: Ino) -> Result<()> {
         delete(txn, &found);
         put(txn, &Snapshot { home: to, ..found })?;
     }
+    versions::rehome(txn, from, to)?;
     let (old, new) = (keys::key(SCHEDULE, &[from.0]), keys::key(SCHEDULE, &[to.0]));
     if let Some(schedule) = txn.get(Table::Sys, &old)? {
         txn.delete(Table::Sys, old);

@@ -136,7 +136,7 @@ impl<'a> Describer<'a> {
     }
 
     /// Returns the path of a file, or of `name` in it. It is empty if the file cannot be reached from the root.
-    fn path(&self, mut ino: Ino, name: Option<&[u8]>) -> Result<Vec<u8>> {
+    pub fn path(&self, mut ino: Ino, name: Option<&[u8]>) -> Result<Vec<u8>> {
         let mut names: Vec<Bytes> = name.map(Bytes::copy_from_slice).into_iter().collect();
         while names.len() < MAX_DEPTH {
             let (parent, name) = match self.added.get(&ino) {

@@ -3,6 +3,7 @@
 mod describe;
 #[cfg(test)]
 mod tests;
+pub(super) mod versions;
 
 use super::history::update_head;
 use super::txn::Txn;
@@ -15,6 +16,7 @@ use crate::ports::metastore::{MetaRead, Table};
 use crate::query::journal::{journal_entries, journal_state};
 
 use describe::{Describer, WRITE};
+use versions::Change;
 
 /// Writes without an author have no handle, so a file gets at most one entry in this many seconds.
 const WRITE_INTERVAL_SECS: u64 = 1;
@@ -47,6 +49,8 @@ pub(super) fn run(txn: &mut Txn<'_>, op: &JournalOp) -> Result<Outcome> {
         JournalOp::Written { ino, author, continues, now } => {
             let op = if *continues { "continue" } else { WRITE };
             let entry = Describer::new(txn.before(), txn.hash_seed()?, *now).of_file(op, *ino, String::new())?;
+            let change = Change { author: Some(author), time: *now, first_entry: state.next };
+            versions::note(txn, &change, [*ino].into_iter())?;
             append(txn, &mut state, &JournalEntry { author: Some(author.clone()), ..entry })?;
         }
         JournalOp::Note(entry) => append(txn, &mut state, entry)?,
@@ -55,7 +59,9 @@ pub(super) fn run(txn: &mut Txn<'_>, op: &JournalOp) -> Result<Outcome> {
             // A reader has passed the gap, and must learn of the next one too.
             state.ends_in_gap &= state.copied < state.next;
             trim(txn, &mut state, *keep)?;
+            versions::sweep(txn)?;
         }
+        JournalOp::KeepVersions { run } => versions::watch(txn, *run)?,
     }
     save(txn, &state).map(|()| Outcome::default())
 }
@@ -85,6 +91,8 @@ pub(super) fn record(txn: &mut Txn<'_>, command: &Command) -> Result<()> {
         change_layout(&mut state, entry.time);
     }
     let number = state.next;
+    let change = Change { author: author.as_ref(), time: entry.time, first_entry: number };
+    versions::note(txn, &change, [entry.ino].into_iter().chain(entry.replaced))?;
     append(txn, &mut state, &JournalEntry { author, ..entry })?;
     if let Some((ino, now)) = written.filter(|_| !state.ends_in_gap) {
         let last: LastWrite = (number, epoch(txn), now.sec);
@@ -100,6 +108,9 @@ pub(super) fn record_patch(txn: &mut Txn<'_>, patch: &Patch) -> Result<()> {
     }
     let mut state = journal_state(txn)?;
     change_layout(&mut state, patch.now);
+    let named = patch.unlink.iter().chain(&patch.link).map(|name| name.ino);
+    let change = Change { author: None, time: patch.now, first_entry: state.next };
+    versions::note(txn, &change, named.chain(patch.inodes.iter().map(|inode| inode.ino)))?;
     Describer::new(txn.before(), txn.hash_seed()?, patch.now)
         .patch(patch, &mut |entry| append(txn, &mut state, &entry))?;
     save(txn, &state)
