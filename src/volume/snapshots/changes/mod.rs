@@ -7,6 +7,7 @@ mod compare;
 mod delta;
 mod diff;
 mod filter;
+mod git;
 mod job_conflicts;
 mod matcher;
 mod memory;
@@ -23,6 +24,7 @@ mod text;
 mod tree;
 mod types;
 mod undo;
+mod unit;
 mod view;
 
 pub use diff::Diff;

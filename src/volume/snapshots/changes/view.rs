@@ -30,6 +30,13 @@ pub struct View {
     pub is_empty: bool,
 }
 
+/// A file of a [`View`].
+#[derive(Clone, Copy)]
+pub struct FoundFile {
+    pub ino: Ino,
+    pub inode: Inode,
+}
+
 impl View {
     pub fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
         self.zone.inode(ino)
@@ -42,7 +49,25 @@ impl View {
 
     /// Returns the inode at a path from the root. Symbolic links are not followed.
     pub fn resolve(&self, path: &[u8]) -> Result<Option<Ino>> {
-        let mut at = self.root;
+        self.resolve_from(self.root, path)
+    }
+
+    /// Returns the file at a path from the directory `dir`. Symbolic links are not followed.
+    pub fn find(&self, dir: Ino, path: &[u8]) -> Result<Option<FoundFile>> {
+        let Some(ino) = self.resolve_from(dir, path)? else { return Ok(None) };
+        Ok(self.inode(ino)?.map(|inode| FoundFile { ino, inode }))
+    }
+
+    /// Returns the content of the regular file at a path from `dir`, if there is one. Fails if it exceeds `max_bytes`.
+    pub fn read_small(&self, dir: Ino, path: &[u8], max_bytes: u64) -> Result<Option<Vec<u8>>> {
+        match self.find(dir, path)?.filter(|file| file.inode.kind == FileKind::Regular) {
+            Some(file) if file.inode.size > max_bytes => Err(Error::FileTooLarge),
+            Some(file) => self.read(file.ino, 0, file.inode.size).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    fn resolve_from(&self, mut at: Ino, path: &[u8]) -> Result<Option<Ino>> {
         for name in path::names(path) {
             match self.lookup(at, name)? {
                 Some(ino) => at = ino,

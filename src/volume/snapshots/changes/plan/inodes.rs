@@ -101,7 +101,7 @@ struct Planner<'a, 'b> {
 impl Planner<'_, '_> {
     fn update(&mut self, pair: &Pair, ours: &Entry, conflicts: &mut Conflicts) -> Result<()> {
         let (sides, theirs) = (self.sides, &pair.new);
-        if sides.goal == Goal::Merge && !pair.modified && !pair.relinked {
+        if sides.goal.is_three_way() && !pair.modified && !pair.relinked {
             return Ok(());
         }
         let (our_attributes, their_attributes) =
@@ -109,11 +109,13 @@ impl Planner<'_, '_> {
         let is_same_content = sides.ours.version(ours).has_same_content(sides.theirs.version(theirs))?;
         let whole = || (their_attributes.clone(), if is_same_content { Content::Same } else { Content::Theirs });
         let (attributes, content) = match sides.goal {
-            Goal::Merge => match self.merge(pair, ours, (&our_attributes, &their_attributes), is_same_content)? {
-                Some(merged) => merged,
-                None if conflicts.theirs_wins(&theirs.path, ConflictKind::BothChanged) => whole(),
-                None => return Ok(()),
-            },
+            Goal::Merge | Goal::Revert => {
+                match self.merge(pair, ours, (&our_attributes, &their_attributes), is_same_content)? {
+                    Some(merged) => merged,
+                    None if conflicts.theirs_wins(&theirs.path, ConflictKind::BothChanged) => whole(),
+                    None => return Ok(()),
+                }
+            }
             Goal::Restore | Goal::Undo | Goal::AdvanceBase => whole(),
         };
         let Some(slot) = self.draft.final_slot(ours) else { return Ok(()) };
@@ -128,7 +130,7 @@ impl Planner<'_, '_> {
         let is_all_theirs = attributes == their_attributes && matches!(content, Content::Same | Content::Theirs);
         let in_place = matches!(content, Content::Ours) || self.keeps_inode(pair, ours, changes_content)?;
         let Attributes { mode, uid, gid, xattrs } = attributes;
-        let touch = sides.goal == Goal::Merge && changes_content;
+        let touch = sides.goal.is_three_way() && changes_content;
         if in_place {
             if !is_change {
                 return Ok(());
@@ -154,7 +156,7 @@ impl Planner<'_, '_> {
 
     /// Returns whether one of our files keeps its own modification time instead of taking theirs.
     fn keeps_time(&self, ino: Ino) -> bool {
-        self.sides.goal == Goal::Merge || self.shared_dirs.contains(&ino)
+        self.sides.goal.is_three_way() || self.shared_dirs.contains(&ino)
     }
 
     /// Merges a file's attributes and content. Returns `None` on a conflict.
@@ -234,7 +236,7 @@ impl Planner<'_, '_> {
 
     /// Returns the inode for a name of one of their files: ours if it is the same file, and otherwise a copy.
     fn inode_for(&mut self, theirs: &Entry, replaces_content: bool) -> Result<Ino> {
-        let touch = replaces_content && self.sides.goal == Goal::Merge;
+        let touch = replaces_content && self.sides.goal.is_three_way();
         if let Some(&ino) = self.shared.get(&(theirs.ino, None)) {
             if let Some(copy) = self.inodes.planned.get_mut(&ino).filter(|_| Draft::is_placeholder(ino)) {
                 copy.touch |= touch;

@@ -32,6 +32,8 @@ pub enum Goal {
     Restore,
     /// Restore some of the differences, and overwrite nothing that changes meanwhile.
     Undo,
+    /// Take back changes that others have built on: theirs is an earlier state of the base, and ours a later one.
+    Revert,
     /// Record a merge in the branch's merge base, which is both base and ours.
     AdvanceBase,
 }
@@ -39,7 +41,12 @@ pub enum Goal {
 impl Goal {
     /// Returns whether theirs is an earlier state of ours.
     fn restores(self) -> bool {
-        matches!(self, Goal::Restore | Goal::Undo)
+        matches!(self, Goal::Restore | Goal::Undo | Goal::Revert)
+    }
+
+    /// Returns whether ours is another tree than the base, with changes of its own.
+    fn is_three_way(self) -> bool {
+        matches!(self, Goal::Merge | Goal::Revert)
     }
 }
 
@@ -70,19 +77,19 @@ impl<'a> Sides<'a> {
     }
 
     fn ours_of(&self, base: &Entry) -> Result<Option<Entry>> {
-        if self.goal != Goal::Merge {
+        if !self.goal.is_three_way() {
             return Ok(Some(base.clone()));
         }
         Ok(self.to_ours.new_of(base)?.filter(|ours| ours.scope != Scope::Mounted))
     }
 
     fn base_of(&self, ours: &Entry) -> Result<Option<Entry>> {
-        if self.goal == Goal::Merge { self.to_ours.old_of(ours) } else { Ok(Some(ours.clone())) }
+        if self.goal.is_three_way() { self.to_ours.old_of(ours) } else { Ok(Some(ours.clone())) }
     }
 
     /// Returns whether ours has changed the content or attributes of a file.
     fn is_modified(&self, base: &Entry, ours: &Entry) -> Result<bool> {
-        Ok(self.goal == Goal::Merge && !self.base.version(base).is_same(self.ours.version(ours))?)
+        Ok(self.goal.is_three_way() && !self.base.version(base).is_same(self.ours.version(ours))?)
     }
 }
 

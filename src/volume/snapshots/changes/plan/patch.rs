@@ -93,7 +93,7 @@ impl Plan<'_> {
             patch.link.push(PatchName { parent: number(slot.parent), name: slot.name.clone(), ino });
         }
         // A restore overwrites whatever is there, after saving it in the same step.
-        if matches!(self.sides.goal, Goal::Merge | Goal::Undo) {
+        if matches!(self.sides.goal, Goal::Merge | Goal::Undo | Goal::Revert) {
             patch.expect = self.inodes.expect.iter().map(|(ino, ctime)| (*ino, *ctime)).collect();
         }
         patch.staging = staging.finish()?;
