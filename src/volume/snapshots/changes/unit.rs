@@ -52,7 +52,7 @@ pub fn repository_of(tree: &Tree, entry: &Entry) -> Result<Option<Repository>> {
 
 /// Returns whether a directory passes git's own test for a repository: it has `HEAD`, `objects` and `refs`.
 pub fn has_git_layout(view: &View, dir: Ino) -> Result<bool> {
-    let kind_of = |name: &[u8]| Ok(view.find(dir, name)?.map(|file| file.inode.kind)) as Result<_>;
+    let kind_of = |name: &[u8]| view.find(dir, name).map(|found| found.map(|file| file.inode.kind));
     Ok(kind_of(b"HEAD")?.is_some_and(|kind| kind != FileKind::Directory)
         && kind_of(b"objects")? == Some(FileKind::Directory)
         && kind_of(b"refs")? == Some(FileKind::Directory))
