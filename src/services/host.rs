@@ -71,6 +71,10 @@ pub trait Host: Send + Sync {
 
     /// Sets what approves merges.
     fn guard_merges(&self, guard: Weak<dyn MergeGuard>);
+    /// Sets what keeps the grants of replaced files. A host that replaces no files needs none.
+    fn keep_grants(&self, keeper: Weak<dyn crate::GrantKeeper>) {
+        let _ = keeper;
+    }
     /// Durably merges the whole branch of a job, given by its number, and marks the attempt as merged in the same change.
     /// `may_continue` can end the wait for its hooks.
     fn merge_job(

@@ -1,10 +1,12 @@
 //! Services: optional components that are loaded and unloaded while a volume is open. They depend only on the kernel
 //! crate, never on a particular driver or kind of zone. docs/internals/services.md explains the built-in ones.
 
+mod grant_keeper;
 mod merge_guard;
 mod registry;
 mod usage_log;
 
+pub use grant_keeper::{GrantKeeper, Replacement};
 pub use merge_guard::{Approval, ChangedPath, MergeGuard, PendingMerge};
 pub use registry::{Context, Metric, Service, ServiceRegistry};
 pub use usage_log::UsageLog;

@@ -81,6 +81,11 @@ impl Tree {
         self.host.fs()
     }
 
+    /// Returns whether the record store may have anything.
+    pub fn has_records(&self) -> bool {
+        self.host.has_records()
+    }
+
     pub fn zone(&self, index: ZoneIndex) -> Result<Arc<dyn Zone>> {
         Ok(self.fs().router().zone(index)?)
     }

@@ -56,9 +56,9 @@ fn state(volume: &Volume) -> Check<Tree> {
     tree::read(&volume.root.path("app"))
 }
 
-/// The differences from `expected`. Of times, only those at which files were modified count.
+/// The differences from `expected`. Times do not count, since an undo gives changed files the current one.
 fn differences(volume: &Volume, expected: &Tree) -> Check<Vec<String>> {
-    Ok(tree::differences(expected, &state(volume)?, |one, other| one.size == 0 || one.mtime == other.mtime))
+    Ok(tree::differences(expected, &state(volume)?, |_, _| true))
 }
 
 /// Checks that the tree has changed, and that `command` brings it back to `expected`.

@@ -86,6 +86,7 @@ impl Services {
         let (hooks, search, skills) =
             (Hooks::new(parts.clone()), Search::new(parts.clone()), Skills::new(parts.clone()));
         host.guard_merges(Arc::<Hooks>::downgrade(&hooks));
+        host.keep_grants(Arc::<Rebac>::downgrade(&rebac));
         let contexts = Contexts::new(parts.clone(), search.clone());
         let scheduler = Scheduler::new(parts.clone(), contexts.clone(), skills.clone());
         let access: [Arc<dyn Service>; 6] =

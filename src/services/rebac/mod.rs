@@ -2,6 +2,7 @@
 
 mod queries;
 mod relations;
+mod replaced;
 pub mod tuples;
 
 use std::collections::{BTreeMap, HashMap, HashSet};

@@ -91,14 +91,30 @@ pub fn remove(sql: &mut Sql<'_>, object: &Object, relation: Option<&str>, user: 
     sql.delete("tuples", relation.into_iter().fold(both, |both, relation| both.and(column("relation").eq(relation))))
 }
 
+fn is_on(files: &[FileKey]) -> sea_query::Expr {
+    column("object").is_in(files.iter().map(|key| file_object(key).to_string()))
+}
+
+/// Returns the tuples of files.
+pub fn on_files(sql: &mut Sql<'_>, files: &[FileKey]) -> Result<Vec<Tuple>> {
+    files.chunks(QUERY_SUBJECTS).try_fold(Vec::new(), |mut found, some| {
+        found.extend(sql.rows(select("tuples", &COLUMNS).and_where(is_on(some)), parse)?);
+        Ok(found)
+    })
+}
+
+/// Removes the tuples of files.
+pub fn remove_files(sql: &mut Sql<'_>, files: &[FileKey]) -> Result<()> {
+    files.chunks(QUERY_SUBJECTS).try_for_each(|some| sql.delete("tuples", is_on(some)).map(drop))
+}
+
 /// Gives the tuples of files to the new keys that those have got.
 pub fn move_files(sql: &mut Sql<'_>, keys: &HashMap<FileKey, FileKey>) -> Result<()> {
-    let objects: Vec<_> = keys.keys().map(|key| file_object(key).to_string()).collect();
-    objects.chunks(QUERY_SUBJECTS).try_for_each(|some| {
-        let on_them = || column("object").is_in(some.iter().cloned());
-        let found = sql.rows(select("tuples", &COLUMNS).and_where(on_them()), parse)?;
+    let files: Vec<_> = keys.keys().copied().collect();
+    files.chunks(QUERY_SUBJECTS).try_for_each(|some| {
+        let found = on_files(sql, some)?;
         let moved = |tuple: Tuple| Some(Tuple { object: file_object(keys.get(&file_key(&tuple.object)?)?), ..tuple });
-        sql.delete("tuples", on_them())?;
+        remove_files(sql, some)?;
         put(sql, &found.into_iter().filter_map(moved).collect::<Vec<_>>())
     })
 }

@@ -166,6 +166,10 @@ impl Host for VolumeHost {
         self.snapshots.merge_guard.get_or_init(|| guard);
     }
 
+    fn keep_grants(&self, keeper: Weak<dyn nexus_services::GrantKeeper>) {
+        self.snapshots.grant_keeper.get_or_init(|| keeper);
+    }
+
     fn merge_job(
         &self,
         branch: &str,

@@ -17,7 +17,7 @@ use nexus_kernel::model::{self, Hold, Inode, InodeFlags, MAX_SNAPSHOTS, Snapshot
 use nexus_kernel::ports::write_behind::WriteBehind;
 use nexus_kernel::query::history::{all_snapshots, read, schedules};
 use nexus_kernel::{Command, Error as KernelError, FileId, Ino, Name, Timestamp, ZoneIndex};
-use nexus_services::MergeGuard;
+use nexus_services::{GrantKeeper, MergeGuard};
 use parking_lot::{Mutex, RwLock};
 
 use self::catalog::{Catalog, Timeline};
@@ -41,6 +41,7 @@ pub struct SnapshotManager {
     worker: Mutex<Option<Worker>>,
     front_end: RwLock<Arc<dyn FrontEnd>>,
     pub(super) merge_guard: OnceLock<Weak<dyn MergeGuard>>,
+    pub(super) grant_keeper: OnceLock<Weak<dyn GrantKeeper>>,
     pub(super) catalog: Arc<Catalog>,
     is_stopped: AtomicBool,
 }
@@ -52,6 +53,7 @@ impl SnapshotManager {
             worker: Mutex::new(None),
             front_end,
             merge_guard: OnceLock::new(),
+            grant_keeper: OnceLock::new(),
             catalog,
             is_stopped: AtomicBool::new(false),
         }

@@ -18,7 +18,7 @@ Examples:
   nexus-fuse snapshot restore before-upgrade /mnt/nexus/project/docs
 
 Files that were created since the snapshot are removed. The previous state is first saved in a new
-snapshot, so restoring that one undoes the restore. Programs that have files open see the result.";
+snapshot, so restoring that one undoes the restore. Running programs keep their code.";
 
 /// Return a directory, or one file or subtree of it, to the state of a snapshot
 #[derive(Args, Debug, Clone)]

@@ -49,6 +49,25 @@ fn a_directory_that_undo_brings_back_has_its_grants_and_scopes() {
 }
 
 #[test]
+fn a_file_that_a_restore_replaces_keeps_its_grants_until_they_are_revoked() {
+    let fixture = Fixture::new("sqlite");
+    let app = mkdir(fixture.owner(), FileId::ROOT, "app");
+    let program = fixture.owner().mknod(CTX, app, b"tool", NewKind::Regular, 0o755).unwrap().node;
+    fixture.add_user("bob");
+    fixture.grant("bob", "editor", "/app/tool");
+    let snapshots = fixture.volume.snapshots();
+    snapshots.create(app, Some("empty")).unwrap();
+    fixture.owner().setattr(CTX, program, None, &SetAttr { size: Some(9), ..SetAttr::default() }).unwrap();
+    let undo = snapshots.restore(&"empty".into(), None).unwrap().undo.unwrap();
+    assert_ne!(list(fixture.owner(), app).unwrap(), [("tool".to_owned(), program)]);
+    assert!(fixture.may("bob", Action::Write, "/app/tool"));
+
+    fixture.ask(Request::Revoke { user: "bob".into(), relation: None, path: raw("/app/tool") });
+    snapshots.restore(&undo.as_str().into(), None).unwrap();
+    assert!(!fixture.may("bob", Action::Read, "/app/tool"));
+}
+
+#[test]
 fn undo_keeps_a_replaced_file_in_a_directory_that_the_owner_moved_in() {
     let fixture = Fixture::new("sqlite");
     let [app, lib] = ["app", "lib"].map(|name| mkdir(fixture.owner(), FileId::ROOT, name));

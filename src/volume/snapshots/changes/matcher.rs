@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use nexus_kernel::{Ino, Result};
 
 use super::filter::Scope;
-use super::tree::{Entry, Tree};
+use super::tree::{Entry, Slot, Tree};
 
 /// What decides first whether two entries are the same file.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -29,6 +29,8 @@ pub struct Matcher<'a> {
     dirs: RefCell<HashMap<Ino, Option<Entry>>>,
     /// For each inode that lost names: its renames, as pairs of a path in `from` and an entry of `to`.
     renames: RefCell<HashMap<Ino, HashMap<Vec<u8>, Entry>>>,
+    /// The counterparts of files that only their content shows to be renamed.
+    paired: HashMap<Slot, Entry>,
 }
 
 /// The matchers for both directions between two trees.
@@ -41,9 +43,15 @@ impl<'a> Matchers<'a> {
     pub fn new(old: &'a Tree, new: &'a Tree, identity: Identity, follows: fn(Scope) -> bool) -> Matchers<'a> {
         let matcher = |from: &'a Tree, to: &'a Tree| {
             let dirs = RefCell::new(HashMap::from([(from.root.ino, Some(to.root.clone()))]));
-            Matcher { from, to, identity, follows, dirs, renames: RefCell::default() }
+            Matcher { from, to, identity, follows, dirs, renames: RefCell::default(), paired: HashMap::new() }
         };
         Matchers { forward: matcher(old, new), back: matcher(new, old) }
+    }
+
+    /// Makes two files counterparts. Neither may have another.
+    pub fn pair(&mut self, old: &Entry, new: &Entry) {
+        self.forward.paired.insert(old.slot.clone(), new.clone());
+        self.back.paired.insert(new.slot.clone(), old.clone());
     }
 
     /// Returns the new tree's counterpart of an old entry.
@@ -81,7 +89,7 @@ impl Matcher<'_> {
         if entry.is_dir() {
             return self.dir(entry);
         }
-        let found = self.file(entry, reverse)?;
+        let found = self.file(entry, reverse)?.or_else(|| self.paired.get(&entry.slot).cloned());
         if found.is_some() || self.identity == Identity::Path {
             return Ok(found);
         }

@@ -15,7 +15,7 @@ use super::delta::{Change, Delta, Purpose};
 use super::diff::Diff;
 use super::filter::Filter;
 use super::memory::Trim;
-use super::plan::{Goal, Plan, Sides, Staging};
+use super::plan::{CarriedGrants, Goal, Plan, Sides, Staging};
 use super::review::Review;
 use super::tree::Tree;
 use super::types::{
@@ -97,6 +97,15 @@ impl Fork {
             let dir = format!("directory {}", path::quoted(&path::reported(&self.start.path)));
             Error::setting(dir, "the branch was made from it, and it has been deleted: restore or create it first")
         })?)
+    }
+
+    /// Returns a superset of the inodes that differ between the merge base and the parent.
+    fn changed_in_parent(&self) -> KernelResult<BTreeSet<Ino>> {
+        let mut changed = changed_inodes(&*self.parent.zone, self.start.point.id, None)?;
+        if let Some((_, overlay)) = self.base.as_ref().and_then(|base| base.branch.as_ref()) {
+            changed.append(&mut overlay.changed_inodes()?);
+        }
+        Ok(changed)
     }
 }
 
@@ -309,7 +318,8 @@ impl SnapshotManager {
         let ours = Tree::new(self.view(target.zone.clone(), home), base.filter.clone())?;
         let covered = if completes.is_some() { comparison.covered_changes()? } else { Vec::new() };
         let delta = Delta::new(&base, &theirs, comparison.changed, Purpose::Compare)?;
-        let sides = Sides::new(Goal::Merge, &base, &ours, &theirs);
+        let mut sides = Sides::new(Goal::Merge, &base, &ours, &theirs);
+        sides.follow_our_renames(&delta, || fork.changed_in_parent())?;
         let plan = Plan::new(&sides, &delta, options.prefer)?;
         check_mount_points(&plan)?;
         let mut conflicts = plan.conflicts();
@@ -341,6 +351,7 @@ impl SnapshotManager {
         if !plan.is_empty() || completes.is_some() {
             let mut staging = new_staging();
             let patch = plan.patch(&mut staging)?;
+            let _grants = CarriedGrants::new(self, parent, &plan.replacements(&patch))?;
             drop(plan);
             self.apply(parent, Patch { source: Some(fork.start.point.id), reason, completes, ..patch })?;
         }
@@ -397,6 +408,7 @@ impl SnapshotManager {
         let changed = delta.changes.iter().filter(is_counted).count() as u64;
         drop(delta);
         let patch = Patch { reason: "restore".into(), ..plan.patch(&mut Staging::new(&self.catalog.engine.fs, None))? };
+        let _grants = CarriedGrants::new(self, &timeline, &plan.replacements(&patch))?;
         drop(plan);
         Ok(RestoreReport { undo: Some(self.apply_restore(&timeline, &snapshot, home, patch)?), changed })
     }
@@ -442,6 +454,7 @@ impl SnapshotManager {
         let patch =
             Patch { reason: request.reason.clone(), ..plan.patch(&mut Staging::new(&self.catalog.engine.fs, None))? };
         let mut successors = plan.renumbered(&patch);
+        let _grants = CarriedGrants::new(self, &timeline, &plan.replacements(&patch))?;
         drop(plan);
         let undo = Some(self.apply_restore(&timeline, &snapshot, live.root.ino, patch)?);
         successors.extend(new_home.map(|home| (saved.root.ino, home)));

@@ -104,6 +104,13 @@ impl<'a> Draft<'a> {
         self.added.insert(slot, node);
     }
 
+    /// Gives one of our entries another inode. `slot` is where the entry ends up.
+    pub fn replace(&mut self, entry: &Entry, slot: Slot, ino: Ino) {
+        self.remove(entry);
+        self.destinations.insert(entry.slot.clone(), slot.clone());
+        self.add(slot, Node::Inode(ino));
+    }
+
     /// Takes back the addition of a moved directory, whose old name stays removed.
     pub fn cancel_move(&mut self, dir: &Entry) {
         self.parents.remove(&dir.ino);

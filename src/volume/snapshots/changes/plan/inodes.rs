@@ -7,7 +7,8 @@ use nexus_kernel::model::{FileKind, Inode, XATTR_ACL_ACCESS};
 use nexus_kernel::{Ino, Result, Timestamp};
 
 use super::draft::{Draft, Node};
-use super::{Conflicts, Goal, Sides};
+use super::replace::{self, must_replace};
+use super::{Conflicts, Goal, Sides, times};
 use crate::volume::snapshots::changes::compare::Attributes;
 use crate::volume::snapshots::changes::delta::{Change, Delta, Pair, selected_paths};
 use crate::volume::snapshots::changes::text;
@@ -49,12 +50,20 @@ pub struct Inodes {
     pub planned: BTreeMap<Ino, PlannedInode>,
     /// The ctimes of our inodes that are overwritten or lose a name.
     pub expect: BTreeMap<Ino, Timestamp>,
+    /// The placeholder of the inode that takes the place of each of ours that is replaced.
+    pub successors: BTreeMap<Ino, Ino>,
 }
 
 /// Plans the inodes, and replaces every [`Node::Copy`] in the draft.
 pub fn plan(sides: &Sides<'_>, delta: &Delta, draft: &mut Draft<'_>, conflicts: &mut Conflicts) -> Result<Inodes> {
-    let mut planner =
-        Planner { sides, draft, shared_dirs: &delta.shared_dirs, inodes: Inodes::default(), shared: HashMap::new() };
+    let mut planner = Planner {
+        sides,
+        draft,
+        shared_dirs: &delta.shared_dirs,
+        inodes: Inodes::default(),
+        shared: HashMap::new(),
+        replaced: Vec::new(),
+    };
     for change in &delta.changes {
         if let Change::Paired(pair) = change
             && let Some(ours) = sides.ours_of(&pair.old)?
@@ -66,11 +75,15 @@ pub fn plan(sides: &Sides<'_>, delta: &Delta, draft: &mut Draft<'_>, conflicts: 
         match node {
             Node::NewDir(ino, theirs) => planner.copy_to(ino, &theirs, false)?,
             Node::Copy(theirs) => {
-                let ino = planner.inode_for(&theirs, planner.draft.removed.contains_key(&slot))?;
+                let ino = planner.inode_for(&theirs, sides.goal == Goal::Merge)?;
                 planner.draft.add(slot, Node::Inode(ino));
             }
             Node::Moved(_) | Node::Inode(_) => {}
         }
+    }
+    replace::renew(sides, &planner.replaced, planner.draft, &mut planner.inodes)?;
+    if sides.goal.touches() {
+        times::touch_substitutes(sides, planner.draft, &mut planner.inodes)?;
     }
     planner.time_directories()?;
     let Planner { mut inodes, draft, .. } = planner;
@@ -96,6 +109,8 @@ struct Planner<'a, 'b> {
     /// The inode that all names of one of their files get, which keeps hard links. A file that mixes both sides is
     /// shared only by the names that had the same one of our inodes.
     shared: HashMap<(Ino, Option<Ino>), Ino>,
+    /// Our inodes whose planned update goes to a new inode.
+    replaced: Vec<Ino>,
 }
 
 impl Planner<'_, '_> {
@@ -121,7 +136,7 @@ impl Planner<'_, '_> {
         let Some(slot) = self.draft.final_slot(ours) else { return Ok(()) };
 
         let changes_content = matches!(content, Content::Theirs | Content::Merged { .. });
-        let mtime = if self.keeps_time(ours.ino) { ours.inode.mtime } else { theirs.inode.mtime };
+        let mtime = if self.keeps_time(ours.ino, ours.is_dir()) { ours.inode.mtime } else { theirs.inode.mtime };
         let changes_time = sides.goal.restores() && ours.inode.mtime != mtime;
         let is_change = changes_content || changes_time || attributes != our_attributes;
         if !is_change && !pair.relinked {
@@ -130,10 +145,16 @@ impl Planner<'_, '_> {
         let is_all_theirs = attributes == their_attributes && matches!(content, Content::Same | Content::Theirs);
         let in_place = matches!(content, Content::Ours) || self.keeps_inode(pair, ours, changes_content)?;
         let Attributes { mode, uid, gid, xattrs } = attributes;
-        let touch = sides.goal.is_three_way() && changes_content;
+        let touch = sides.goal.touches() && changes_content;
         if in_place {
             if !is_change {
                 return Ok(());
+            }
+            if changes_content
+                && sides.goal != Goal::AdvanceBase
+                && must_replace(pair.old.ino != theirs.ino, &ours.slot.name, sides.ours.version(ours))
+            {
+                self.replaced.push(ours.ino);
             }
             let inode = Inode { mode, uid, gid, mtime, ..ours.inode };
             let xattrs = (xattrs != our_attributes.xattrs).then_some(xattrs);
@@ -142,7 +163,7 @@ impl Planner<'_, '_> {
                 .insert(ours.ino, PlannedInode { theirs: theirs.clone(), inode, xattrs, content, touch });
             self.inodes.expect.entry(ours.ino).or_insert(ours.inode.ctime);
         } else if is_all_theirs {
-            let ino = self.inode_for(theirs, changes_content)?;
+            let ino = self.inode_for(theirs, touch)?;
             self.replace(ours, slot, ino);
         } else {
             let ino = *self.shared.entry((theirs.ino, Some(ours.ino))).or_insert_with(|| self.draft.placeholder());
@@ -154,9 +175,10 @@ impl Planner<'_, '_> {
         Ok(())
     }
 
-    /// Returns whether one of our files keeps its own modification time instead of taking theirs.
-    fn keeps_time(&self, ino: Ino) -> bool {
-        self.sides.goal.is_three_way() || self.shared_dirs.contains(&ino)
+    /// Returns whether one of our files keeps its own modification time instead of taking theirs. An undo never sets
+    /// back that of a file, since a build may have used the file meanwhile.
+    fn keeps_time(&self, ino: Ino, is_dir: bool) -> bool {
+        self.sides.goal.is_three_way() || self.sides.goal.touches() && !is_dir || self.shared_dirs.contains(&ino)
     }
 
     /// Merges a file's attributes and content. Returns `None` on a conflict.
@@ -202,8 +224,8 @@ impl Planner<'_, '_> {
         Ok((!is_privileged || is_ours || is_theirs).then_some((attributes, content)))
     }
 
-    /// Returns whether a file can be updated in place, where programs that have it open see the result. That must not
-    /// change what another hard link refers to, unless it is the same file in theirs too.
+    /// Returns whether all names of a file can get the update together. That must not change what another hard link
+    /// refers to, unless it is the same file in theirs too.
     fn keeps_inode(&self, pair: &Pair, ours: &Entry, changes_content: bool) -> Result<bool> {
         let theirs = &pair.new;
         if ours.inode.kind != theirs.inode.kind || changes_content && ours.inode.kind != FileKind::Regular {
@@ -230,13 +252,14 @@ impl Planner<'_, '_> {
     }
 
     fn replace(&mut self, ours: &Entry, slot: Slot, ino: Ino) {
-        self.draft.remove(ours);
-        self.draft.add(slot, Node::Inode(ino));
+        self.draft.replace(ours, slot, ino);
+        if Draft::is_placeholder(ino) {
+            self.inodes.successors.insert(ours.ino, ino);
+        }
     }
 
     /// Returns the inode for a name of one of their files: ours if it is the same file, and otherwise a copy.
-    fn inode_for(&mut self, theirs: &Entry, replaces_content: bool) -> Result<Ino> {
-        let touch = replaces_content && self.sides.goal.is_three_way();
+    fn inode_for(&mut self, theirs: &Entry, touch: bool) -> Result<Ino> {
         if let Some(&ino) = self.shared.get(&(theirs.ino, None)) {
             if let Some(copy) = self.inodes.planned.get_mut(&ino).filter(|_| Draft::is_placeholder(ino)) {
                 copy.touch |= touch;
@@ -261,13 +284,21 @@ impl Planner<'_, '_> {
             for name in self.sides.theirs.entries_of(theirs.ino)? {
                 if name.scope.is_selected()
                     && let Some(base) = self.sides.to_theirs.old_of(&name)?.filter(|base| base.ino == theirs.ino)
-                    && self.sides.ours_of(&base)?.is_some_and(|ours| ours.ino == theirs.ino)
+                    && let Some(ours) = self.sides.ours_of(&base)?
+                    && (ours.ino == theirs.ino || self.is_earlier_successor(&base, &ours, theirs)?)
                 {
-                    return Ok(Some(theirs.ino));
+                    return Ok(Some(ours.ino));
                 }
             }
         }
         Ok(None)
+    }
+
+    /// Returns whether ours differs from the other sides only in its number, as after an earlier merge has replaced it.
+    fn is_earlier_successor(&self, base: &Entry, ours: &Entry, theirs: &Entry) -> Result<bool> {
+        Ok(ours.inode.nlink == base.inode.nlink
+            && !self.sides.is_modified(base, ours)?
+            && self.sides.ours.version(ours).is_same(self.sides.theirs.version(theirs))?)
     }
 
     fn copy_to(&mut self, ino: Ino, theirs: &Entry, touch: bool) -> Result<()> {
@@ -283,7 +314,7 @@ impl Planner<'_, '_> {
         let slots = self.draft.removed.keys().chain(self.draft.added.keys());
         let dirs: BTreeSet<Ino> = slots.map(|slot| slot.parent).filter(|dir| !Draft::is_placeholder(*dir)).collect();
         for dir in dirs {
-            let keeps_time = self.keeps_time(dir);
+            let keeps_time = self.keeps_time(dir, true);
             if let Some(planned) = self.inodes.planned.get_mut(&dir) {
                 planned.touch = keeps_time;
             } else if self.sides.goal.restores()

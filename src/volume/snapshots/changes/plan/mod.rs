@@ -1,22 +1,27 @@
 //! Plans a three-way merge: applies the delta from base to theirs to a draft of ours. Planning changes nothing.
 //!
-//! `names` decides where every file ends up, `inodes` decides what it holds, and `patch` turns that into a command.
+//! `names` decides where every file ends up, `inodes` decides what it holds, `replace` whether it keeps its inode and
+//! `times` whether it keeps its time, and `patch` turns that into a command.
 
 mod draft;
+mod grants;
 mod inodes;
 mod names;
 mod patch;
+pub mod replace;
+mod times;
 
 use std::collections::{BTreeMap, HashSet};
 
-use nexus_kernel::Result;
+use nexus_kernel::{Ino, Result};
 
 use self::draft::Draft;
+pub use self::grants::CarriedGrants;
 use self::inodes::Inodes;
 #[cfg(feature = "cluster")]
 pub use self::inodes::{XATTR_CAPABILITY, merge_attributes};
 pub use self::patch::Staging;
-use super::delta::{Change, Delta};
+use super::delta::{Change, Delta, Pair, Purpose};
 use super::filter::Scope;
 use super::matcher::{Identity, Matchers};
 use super::path;
@@ -44,6 +49,11 @@ impl Goal {
         matches!(self, Goal::Restore | Goal::Undo | Goal::Revert)
     }
 
+    /// Returns whether a file that gets other content gets the current time too.
+    fn touches(self) -> bool {
+        matches!(self, Goal::Merge | Goal::Undo | Goal::Revert)
+    }
+
     /// Returns whether ours is another tree than the base, with changes of its own.
     fn is_three_way(self) -> bool {
         matches!(self, Goal::Merge | Goal::Revert)
@@ -62,9 +72,7 @@ pub struct Sides<'a> {
 
 impl<'a> Sides<'a> {
     pub fn new(goal: Goal, base: &'a Tree, ours: &'a Tree, theirs: &'a Tree) -> Sides<'a> {
-        // The named paths select the branch's changes, not where ours has moved the files since.
-        let to_ours =
-            Matchers::new(base, ours, Identity::Path, |scope| scope.is_visible() || scope == Scope::Unselected);
+        let to_ours = Matchers::new(base, ours, Identity::Path, is_followed);
         let identity = if goal == Goal::Undo { Identity::Inode } else { Identity::Path };
         Sides {
             goal,
@@ -74,6 +82,40 @@ impl<'a> Sides<'a> {
             to_ours,
             to_theirs: Matchers::new(base, theirs, identity, Scope::is_selected),
         }
+    }
+
+    /// Finds the files that ours has renamed by writing them anew, as git does. That takes time proportional to our
+    /// changes, so it is done only if `delta` concerns a file that ours seems to have deleted. `changed` returns the inodes
+    /// that may differ between base and ours.
+    pub fn follow_our_renames<I>(&mut self, delta: &Delta, changed: impl FnOnce() -> Result<I>) -> Result<()>
+    where
+        I: IntoIterator<Item = Ino>,
+    {
+        if !self.lacks_a_changed_file(delta)? {
+            return Ok(());
+        }
+        for change in Delta::new(self.base, self.ours, changed()?, Purpose::Compare)?.changes {
+            if let Change::Paired(Pair { old, new, moved: true, .. }) = change
+                && !old.is_dir()
+                && self.to_ours.new_of(&old)?.is_none()
+                && self.to_ours.old_of(&new)?.is_none()
+            {
+                self.to_ours.pair(&old, &new);
+            }
+        }
+        Ok(())
+    }
+
+    fn lacks_a_changed_file(&self, delta: &Delta) -> Result<bool> {
+        for change in &delta.changes {
+            if let Change::Deleted(old) | Change::Paired(Pair { old, .. }) = change
+                && !old.is_dir()
+                && self.ours_of(old)?.is_none()
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     fn ours_of(&self, base: &Entry) -> Result<Option<Entry>> {
@@ -91,6 +133,12 @@ impl<'a> Sides<'a> {
     fn is_modified(&self, base: &Entry, ours: &Entry) -> Result<bool> {
         Ok(self.goal.is_three_way() && !self.base.version(base).is_same(self.ours.version(ours))?)
     }
+}
+
+/// Returns whether a file is followed to a name of ours. The named paths select the branch's changes, not where ours has
+/// moved the files since.
+fn is_followed(scope: Scope) -> bool {
+    scope.is_visible() || scope == Scope::Unselected
 }
 
 /// The conflicts that a plan has met, one for each path.
@@ -163,7 +211,7 @@ impl<'a> Plan<'a> {
 
     /// Returns whether one of our entries loses its name.
     pub fn removes(&self, ours: &Entry) -> bool {
-        self.draft.is_removed(ours)
+        self.draft.is_removed(ours) && self.draft.final_slot(ours).as_ref() != Some(&ours.slot)
     }
 
     pub fn is_empty(&self) -> bool {

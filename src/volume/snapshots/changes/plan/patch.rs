@@ -5,11 +5,12 @@ use std::collections::{HashMap, HashSet};
 use nexus_kernel::command::{Patch, PatchInode, PatchName, Piece};
 use nexus_kernel::fs::Caller;
 use nexus_kernel::model::FileKind;
-use nexus_kernel::{Error, FileId, Ino, NexusFs, Result, Timestamp};
+use nexus_kernel::{Error, FileId, Ino, NexusFs, Result};
+use nexus_services::Replacement;
 
 use super::draft::{Draft, Node};
 use super::inodes::{Content, PlannedInode, merged_text};
-use super::{Goal, Plan};
+use super::{Goal, Plan, times};
 use crate::volume::snapshots::changes::tree::Entry;
 
 /// How many bytes are copied at a time.
@@ -97,7 +98,7 @@ impl Plan<'_> {
             patch.expect = self.inodes.expect.iter().map(|(ino, ctime)| (*ino, *ctime)).collect();
         }
         patch.staging = staging.finish()?;
-        self.set_time(&mut patch, self.sides.ours.view.zone.now());
+        times::stamp(&self.inodes, &mut patch, self.sides.ours.view.zone.now());
         Ok(patch)
     }
 
@@ -108,11 +109,12 @@ impl Plan<'_> {
         pairs.filter(|(theirs, ours)| theirs != ours).collect()
     }
 
-    fn set_time(&self, patch: &mut Patch, now: Timestamp) {
-        patch.now = now;
-        for (inode, _) in patch.inodes.iter_mut().zip(self.inodes.planned.values()).filter(|(_, plan)| plan.touch) {
-            inode.attributes.mtime = now;
-        }
+    /// Returns our inodes that `patch` replaces, each with its successor.
+    pub fn replacements(&self, patch: &Patch) -> Vec<Replacement> {
+        let numbers: HashMap<_, _> = self.inodes.planned.keys().zip(&patch.inodes).collect();
+        let replacement =
+            |(old, placeholder): (&Ino, &Ino)| Some(Replacement { old: *old, new: numbers.get(placeholder)?.ino });
+        self.inodes.successors.iter().filter_map(replacement).collect()
     }
 
     /// Returns a number for each placeholder. A zone never reuses one, so only a file that the branch created keeps its

@@ -59,6 +59,9 @@ fn changed_against_deleted() {
             (["a=1", "a=o", "rm a"], "a", ["a=o", ""]),
             (["a=1", "rm a", "a=t"], "a", ["", "a=t"]),
             (["a=1", "mv a b", "rm a"], "a", ["b=1", ""]),
+            (["a=1", "rm a; b=1", "rm a"], "a", ["b=1", ""]),
+            // Either copy could be the renamed file.
+            (["a=1", "rm a; b=1; c=1", "a=t"], "a", ["b=1 c=1", "a=t b=1 c=1"]),
             (["a=1", "rm a", "mv a b"], "b", ["", "b=1"]),
             (["d/e/a=1; d/b=2", "d/e/a=o", "rm d"], "d/e/a", ["d/e/a=o", ""]),
             (["d/a=1", "d/n/b=o", "rm d"], "d/n", ["d/n/b=o", ""]),

@@ -13,6 +13,11 @@ fn independent_changes_merge() {
         ["d/a=1", "d/a=o; d/n=o", "mv d e; e/m=t", "e/a=o e/m=t e/n=o"],
         ["d/a=1; d/b=2", "mv d e", "d/a=t; rm d/b; d/s/m=t", "e/a=t e/s/m=t"],
         ["a=text", "a=o", "rm a; b=text", "b=o"],
+        // Git and editors write a renamed file anew.
+        ["a=1,2,3,", "rm a; d/b=1,2,3,", "a=1,2,t,", "d/b=1,2,t,"],
+        ["a=1,2,3,4,5,", "rm a; b=o,o,3,4,5,", "a=1,2,3,4,t,", "b=o,o,3,4,t,"],
+        ["a=1,2,3,4,", "rm a; b=o,2,3,4,", "rm a; b=1,2,3,t,", "b=o,2,3,t,"],
+        ["d/a=1,2,; d/b=1,2,", "rm d; e/a=1,2,; e/b=1,2,", "d/b=1,t,", "e/a=1,2, e/b=1,t,"],
         // Paths count before inodes.
         ["a=1", "a=o", "mv a a~; a=1", "a=o a~=1"],
         ["d/a=1", "d/a=o", "mv d old; d/a=1", "d/a=o old/a=1"],
@@ -50,25 +55,6 @@ fn attributes_merge_one_by_one() {
     let (dir, _branch) = fixture.fork(base, ours, theirs);
     fixture.merge(default());
     assert_eq!(dir.describe(false), fixture.dir("expected", &format!("{base}; {ours}; {theirs}")).describe(false));
-}
-
-#[test]
-fn programs_that_have_a_file_open_see_the_result() {
-    let fixture = Fixture::new();
-    let (dir, _branch) = fixture.fork("a=1; b=1,2,3", "b=o,2,3", "save a=t; save b=1,2,t");
-    let (a, b) = (dir.stat("a").node, dir.stat("b").node);
-    fixture.merge(default());
-    assert_eq!((dir.read_file(a, 0, 9), dir.read_file(b, 0, 9)), (b"t".to_vec(), b"o\n2\nt".to_vec()));
-    assert_eq!((dir.stat("a").node, dir.stat("b").node), (a, b));
-}
-
-#[test]
-fn changed_files_get_a_new_mtime_and_added_or_renamed_files_keep_theirs() {
-    let fixture = Fixture::new();
-    let (dir, _branch) = fixture.fork("a=1; r=2; touch 10 r", "built=o", "a=t; touch 20 a; n=t; touch 30 n; mv r s");
-    fixture.merge(default());
-    assert!(dir.stat("a").inode.mtime >= dir.stat("built").inode.mtime);
-    assert_eq!((dir.stat("s").inode.mtime.sec, dir.stat("n").inode.mtime.sec), (10, 30));
 }
 
 #[test]

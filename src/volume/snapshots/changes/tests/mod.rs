@@ -6,6 +6,7 @@ mod diff;
 mod generated;
 mod journal;
 mod merge;
+mod replace;
 mod restore;
 mod undo;
 mod undo_generated;

@@ -1,21 +1,18 @@
 //! [`Delta`]: the differences between two trees, found from the inodes that changed and not by walking the trees.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+mod renames;
+
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use nexus_kernel::model::FileKind;
 use nexus_kernel::{Ino, Result};
 
+use self::renames::Rename;
 use super::filter::Scope;
 use super::matcher::{Identity, Matchers};
 use super::path;
-use super::text::LineSet;
 use super::tree::{Entry, Slot, Tree};
 use super::types::{ChangeStatus, PathChange};
-
-/// The most pairs of a deleted and an added file whose content is compared in search of renames.
-const MAX_RENAME_COMPARISONS: usize = 4096;
-/// The most text that is read in search of files that were both renamed and rewritten.
-const MAX_SIMILARITY_BYTES: u64 = 4 << 20;
 
 /// One difference. An added or deleted directory comes with a change for everything in it.
 pub enum Change {
@@ -72,11 +69,11 @@ impl Change {
 /// What counts as a difference.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// Times do not count, and a deleted file with the content of an added one is a rename.
+    /// Times do not count, and a deleted file with much of the content of an added one is a rename.
     Compare,
     /// Modification times count.
     Restore,
-    /// Modification times count, and entries match by inode first.
+    /// The modification times of directories count, and entries match by inode first.
     Undo,
 }
 
@@ -112,8 +109,7 @@ impl Delta {
             builder.drain()?;
         }
         if purpose == Purpose::Compare {
-            builder.pair_copies()?;
-            builder.pair_similar()?;
+            builder.pair_by_content()?;
         }
         let mut delta = builder.delta;
         let is_kept = |change: &Change| !matches!(change, Change::Deleted(_));
@@ -193,7 +189,8 @@ impl Builder<'_> {
         let moved = self.matchers.is_moved(&old, &new)?;
         let modified = !self.old.version(&old).is_same(self.new.version(&new))?;
         let relinked = self.is_relinked(&old, &new)?;
-        let retimed = self.purpose != Purpose::Compare && old.inode.mtime != new.inode.mtime;
+        let time_counts = self.purpose == Purpose::Restore || self.purpose == Purpose::Undo && old.is_dir();
+        let retimed = time_counts && old.inode.mtime != new.inode.mtime;
         if moved || modified || relinked || retimed {
             self.delta.changes.push(Change::Paired(Pair { old, new, moved, modified, relinked }));
         }
@@ -244,90 +241,30 @@ impl Builder<'_> {
         Ok(())
     }
 
-    /// Turns a deletion and an addition into a rename if the files have the same content, and no others do.
-    fn pair_copies(&mut self) -> Result<()> {
-        let mut by_size: BTreeMap<u64, (Vec<Entry>, Vec<Entry>)> = BTreeMap::new();
+    /// Turns a deletion and an addition into a rename where the content shows that they are one.
+    fn pair_by_content(&mut self) -> Result<()> {
+        let mut deleted = Vec::new();
+        let mut added = Vec::new();
         for change in &self.delta.changes {
             let inode = &change.entry().inode;
             match change {
                 _ if inode.kind != FileKind::Regular || inode.size == 0 => {}
-                Change::Deleted(old) => by_size.entry(inode.size).or_default().0.push(old.clone()),
-                Change::Added(new) => by_size.entry(inode.size).or_default().1.push(new.clone()),
+                Change::Deleted(old) => deleted.push(old.clone()),
+                Change::Added(new) => added.push(new.clone()),
                 Change::Paired(_) => {}
             }
         }
-        let mut budget = MAX_RENAME_COMPARISONS;
         let mut paired = HashSet::new();
-        for (deleted, added) in by_size.into_values() {
-            let Some(rest) = budget.checked_sub(deleted.len().saturating_mul(added.len())) else { continue };
-            budget = rest;
-            let mut equal = Vec::new();
-            for old in &deleted {
-                for new in &added {
-                    if self.old.version(old).has_same_content(self.new.version(new))? {
-                        equal.push((old, new));
-                    }
-                }
-            }
-            self.pair_unique(&equal, &mut paired)?;
+        for Rename { old, new } in renames::find(self.old, self.new, deleted, added)? {
+            paired.extend([(Age::Old, old.slot.clone()), (Age::New, new.slot.clone())]);
+            self.compare(old, new)?;
         }
-        self.drop_paired(&paired);
-        Ok(())
-    }
-
-    /// Turns a deletion and an addition into a rename if the files share most of their text, and no others do. That is
-    /// what a rename looks like once an editor has replaced the inode.
-    fn pair_similar(&mut self) -> Result<()> {
-        let (mut deleted, mut added, mut bytes) = (Vec::new(), Vec::new(), 0u64);
-        for change in &self.delta.changes {
-            let inode = &change.entry().inode;
-            match change {
-                _ if inode.kind != FileKind::Regular || inode.nlink > 1 || inode.size > MAX_SIMILARITY_BYTES => {
-                    continue;
-                }
-                Change::Deleted(old) => deleted.push(old.clone()),
-                Change::Added(new) => added.push(new.clone()),
-                Change::Paired(_) => continue,
-            }
-            bytes += inode.size;
-        }
-        let pairs = deleted.len().saturating_mul(added.len());
-        if !(1..=MAX_RENAME_COMPARISONS).contains(&pairs) || bytes > MAX_SIMILARITY_BYTES {
-            return Ok(());
-        }
-        let read = |tree: &Tree, entries: &[Entry]| -> Result<Vec<Vec<u8>>> {
-            entries.iter().map(|entry| Ok(tree.version(entry).text()?.unwrap_or_default())).collect()
-        };
-        let (old_texts, new_texts) = (read(self.old, &deleted)?, read(self.new, &added)?);
-        let new_lines: Vec<_> = new_texts.iter().map(|text| LineSet::of(text)).collect();
-        let mut similar = Vec::new();
-        for (old, lines) in deleted.iter().zip(old_texts.iter().map(|text| LineSet::of(text))) {
-            let found = added.iter().zip(&new_lines).filter(|(_, other)| lines.is_similar(other));
-            similar.extend(found.map(|(new, _)| (old, new)));
-        }
-        let mut paired = HashSet::new();
-        self.pair_unique(&similar, &mut paired)?;
-        self.drop_paired(&paired);
-        Ok(())
-    }
-
-    /// Records as renames the candidates whose files are in no other candidate.
-    fn pair_unique(&mut self, candidates: &[(&Entry, &Entry)], paired: &mut HashSet<(Age, Slot)>) -> Result<()> {
-        for &(old, new) in candidates {
-            if candidates.iter().filter(|(a, b)| a.slot == old.slot || b.slot == new.slot).nth(1).is_none() {
-                paired.extend([(Age::Old, old.slot.clone()), (Age::New, new.slot.clone())]);
-                self.compare(old.clone(), new.clone())?;
-            }
-        }
-        Ok(())
-    }
-
-    fn drop_paired(&mut self, paired: &HashSet<(Age, Slot)>) {
         self.delta.changes.retain(|change| match change {
             Change::Deleted(old) => !paired.contains(&(Age::Old, old.slot.clone())),
             Change::Added(new) => !paired.contains(&(Age::New, new.slot.clone())),
             Change::Paired(_) => true,
         });
+        Ok(())
     }
 }
 
