@@ -137,9 +137,10 @@ pub mod snapshots {
 
     pub use crate::api::{Change, Changes, Saved};
     pub use crate::volume::snapshots::{
-        BranchInfo, ChangeStatus, Conflict, ConflictKind, Diff, DiffRequest, FrontEnd, MAX_TEXT_BYTES, MergeOptions,
-        MergeOrigin, MergeReport, OpenBranch, PathChange, PathFilter, Place, RestoreReport, Schedule, Selector, Side,
-        SnapshotInfo, SnapshotManager, Touched, UndoReport, UndoRequest,
+        BranchInfo, ChangeStatus, Conflict, ConflictKind, ConflictLines, Diff, DiffRequest, ExcludesFile, FrontEnd,
+        MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, Omission, OpenBranch, PathChange, PathFilter, Place,
+        RestorePreview, RestoreReport, Schedule, Selector, Side, SnapshotInfo, SnapshotManager, Touched, UndoReport,
+        UndoRequest, UnmergedWork,
     };
 }
 

@@ -121,6 +121,8 @@ impl Request {
                     | SnapshotRequest::Branches
                     | SnapshotRequest::Diff { .. }
                     | SnapshotRequest::Merge { dry_run: true, .. }
+                    | SnapshotRequest::MergeWithMarkers { dry_run: true, .. }
+                    | SnapshotRequest::PreviewRestore { .. }
             ),
         }
     }
@@ -162,6 +164,7 @@ fn snapshot_level(request: &SnapshotRequest) -> Level {
         Create { .. } | List { .. } | Restore { .. } | Remove { .. } | Diff { .. } => Level::Operator,
         ListNamed { .. } | SetSchedule { .. } | Schedules { .. } => Level::Operator,
         CreateBranch { at: None, .. } | Branches | RemoveBranches { .. } | Merge { .. } => Level::Operator,
+        MergeWithMarkers { .. } | PreviewRestore { .. } | DiscardBranches { .. } => Level::Operator,
         CreateBranch { at: Some(_), .. } | MountBranch { .. } | UnmountBranches { .. } => Level::Admin,
     }
 }

@@ -1,5 +1,8 @@
 //! The requests and replies about snapshots and branches.
 
+use std::collections::BTreeMap;
+
+use nexus::snapshots::ExcludesFile;
 pub use nexus_services::api::RawPath;
 use serde::{Deserialize, Serialize};
 
@@ -44,6 +47,18 @@ pub enum SnapshotRequest {
     Diff { from: NameRef, to: Option<NameRef>, selection: PathSelection, detail: DiffDetail },
     /// Merge a branch into its parent. The result is streamed as [`SnapshotReply::Report`] parts.
     Merge { name: String, selection: PathSelection, prefer: Option<MergeSide>, dry_run: bool, again: bool },
+    /// Merge as [`SnapshotRequest::Merge`] does, but write conflicting lines into text files, between markers.
+    MergeWithMarkers { name: String, selection: PathSelection, prefer: Option<MergeSide>, dry_run: bool, again: bool },
+    /// Report what a restore would do. Streams [`SnapshotReply::Report`] parts, and returns [`SnapshotReply::Restored`].
+    PreviewRestore { snapshot: NameRef, path: Option<PathArgument> },
+    /// Unmount and remove branches; with `if_merged`, only if none has unmerged work. `excludes_files` is by the name of the
+    /// branch. Returns [`SnapshotReply::Discarded`].
+    DiscardBranches {
+        names: Vec<String>,
+        if_merged: bool,
+        #[serde(default)]
+        excludes_files: BTreeMap<String, ExcludesFile>,
+    },
 }
 
 impl SnapshotRequest {
@@ -53,13 +68,13 @@ impl SnapshotRequest {
         match self {
             Create { dir, .. } | SetSchedule { dir, .. } => vec![dir],
             List { dir, .. } | Schedules { dir } => dir.iter_mut().collect(),
-            Restore { snapshot, .. } => snapshot.dir.iter_mut().collect(),
+            Restore { snapshot, .. } | PreviewRestore { snapshot, .. } => snapshot.dir.iter_mut().collect(),
             Remove { snapshots, .. } => snapshots.iter_mut().flat_map(|name| &mut name.dir).collect(),
             CreateBranch { dir, from, .. } => {
                 dir.iter_mut().chain(from.iter_mut().flat_map(|name| &mut name.dir)).collect()
             }
             Diff { from, to, .. } => [from].into_iter().chain(to).flat_map(|name| &mut name.dir).collect(),
-            ListNamed { .. } => Vec::new(),
+            ListNamed { .. } | MergeWithMarkers { .. } | DiscardBranches { .. } => Vec::new(),
             Branches | MountBranch { .. } | RemoveBranches { .. } | UnmountBranches { .. } | Merge { .. } => Vec::new(),
         }
     }
@@ -92,6 +107,13 @@ pub enum SnapshotReply {
     Patch(String),
     /// The next items of the result of a diff or merge.
     Report(ChangeReport),
+    /// The result of removing branches.
+    Discarded {
+        /// Whether they were removed. Otherwise none was, because of their unmerged work.
+        removed: bool,
+        /// The branches that have anything of their own.
+        unmerged: Vec<UnmergedStatus>,
+    },
 }
 
 /// A file on one of the daemon's mounts, as stat(2) identifies it, or a file that is named [by path](FileRef::by_path).
@@ -146,6 +168,9 @@ pub struct PathSelection {
     pub exclude: Vec<String>,
     /// Include `.git` and ignored files.
     pub all: bool,
+    /// The user's own ignore rules.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub excludes_file: Option<ExcludesFile>,
 }
 
 /// What a diff reports.
@@ -156,8 +181,10 @@ pub enum DiffDetail {
     Names,
     /// The changed paths and their line counts.
     Lines,
-    /// The patch.
+    /// The patch, in which a comment names each binary file.
     Patch,
+    /// The patch with the content of binary files, and the changes that it does not carry.
+    BinaryPatch,
 }
 
 /// The side that wins the conflicts of a merge.
@@ -257,6 +284,21 @@ pub struct ChangeReport {
     pub resolved: Vec<ConflictStatus>,
     /// Changed paths that were left out, because they are in `.git` or ignored.
     pub left_out: Vec<RawPath>,
+    /// The files that get conflict markers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub marked: Vec<RawPath>,
+    /// The first places at which lines conflict.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub conflict_lines: Vec<ConflictLinesStatus>,
+    /// The snapshot that undoes a merge.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub undo: Option<String>,
+    /// The changes that a patch does not carry.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted: Vec<OmittedPath>,
+    /// Warnings about ignore rules that could not be read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }
 
 impl ChangeReport {
@@ -266,6 +308,11 @@ impl ChangeReport {
         self.conflicts.extend(part.conflicts);
         self.resolved.extend(part.resolved);
         self.left_out.extend(part.left_out);
+        self.marked.extend(part.marked);
+        self.conflict_lines.extend(part.conflict_lines);
+        self.undo = self.undo.take().or(part.undo);
+        self.omitted.extend(part.omitted);
+        self.notes.extend(part.notes);
     }
 }
 
@@ -298,6 +345,59 @@ pub struct ConflictStatus {
     pub kind: String,
     /// The kind in words.
     pub message: String,
+}
+
+/// A place at which both sides of a merge have changed the lines of a file.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ConflictLinesStatus {
+    /// The path, relative to the top of the branch.
+    pub path: RawPath,
+    /// The number of the first line in the parent's file, from 1.
+    pub line: u64,
+    /// The parent's lines, shortened if they are long.
+    pub ours: Vec<String>,
+    /// The branch's lines, shortened if they are long.
+    pub theirs: Vec<String>,
+}
+
+/// A change that a patch does not carry, or only in part.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct OmittedPath {
+    /// The path, relative to the top of the snapshot or branch.
+    pub path: RawPath,
+    /// What is missing, in words.
+    pub what: String,
+}
+
+/// What only a branch has.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct UnmergedStatus {
+    /// The branch.
+    pub branch: String,
+    /// The paths that a merge would change, or at which it would conflict.
+    pub changes: PathSample,
+    /// The git refs whose commits its directory lacks, as paths such as `.git/refs/heads/main`.
+    pub refs: PathSample,
+    /// The ignored paths that it changed. They do not count as work.
+    pub ignored: PathSample,
+    /// Why all this is not known.
+    pub error: Option<String>,
+}
+
+impl UnmergedStatus {
+    /// Whether removing the branch may lose work.
+    pub fn has_work(&self) -> bool {
+        self.changes.count > 0 || self.refs.count > 0 || self.error.is_some()
+    }
+}
+
+/// A number of paths, and the first of them.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct PathSample {
+    /// How many there are.
+    pub count: u64,
+    /// At most 20 of them.
+    pub paths: Vec<RawPath>,
 }
 
 #[cfg(test)]

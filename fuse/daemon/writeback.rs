@@ -116,7 +116,8 @@ fn snapshot_relation(request: &SnapshotRequest) -> Relation {
         List { .. } | ListNamed { .. } | Remove { .. } | Schedules { .. } => Independent,
         Branches | MountBranch { .. } | RemoveBranches { .. } | UnmountBranches { .. } => Independent,
         Create { .. } | SetSchedule { .. } | CreateBranch { .. } | Diff { .. } | Merge { dry_run: true, .. } => Reads,
-        Merge { dry_run: false, .. } => Conflicts("merges"),
+        MergeWithMarkers { dry_run: true, .. } | PreviewRestore { .. } | DiscardBranches { .. } => Reads,
+        Merge { dry_run: false, .. } | MergeWithMarkers { dry_run: false, .. } => Conflicts("merges"),
         Restore { .. } => Conflicts("restores"),
     }
 }

@@ -24,7 +24,8 @@ fn merge(client: &Client, query: &Query) -> Result<Markup, String> {
     client.write_back_mappings()?;
     let (report, name) = (client.merge(&query.name, query.prefer, false)?, text(&query.name));
     match report.conflicts.len() as u64 {
-        0 => Ok(html! { "Merged " (count(report.changes.len() as u64, "change")) " from " (name) "." }),
+        0 => Ok(html! { "Merged " (count(report.changes.len() as u64, "change")) " from " (name) "."
+        @if let Some(saved) = &report.undo { " " (previous_state(client, saved, "")) } }),
         conflicts => Err(format!("cannot merge {name}: {}; nothing was changed", count(conflicts, "conflict"))),
     }
 }

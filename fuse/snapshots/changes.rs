@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use nexus::snapshots::{
-    ChangeStatus, Conflict, ConflictKind, DiffRequest, MergeOptions, MergeOrigin, PathChange, PathFilter, Selector,
-    Side,
+    ChangeStatus, Conflict, ConflictKind, ConflictLines, DiffRequest, ExcludesFile, MergeOptions, MergeOrigin,
+    PathChange, PathFilter, Selector, Side,
 };
 use nexus_kernel::model::FileKind;
 use nexus_services::Caller;
@@ -15,14 +15,16 @@ use super::Served;
 use super::places::{Places, relative, selector};
 use super::requests::text;
 use crate::control::{
-    ChangeReport, ChangedPath, ConflictStatus, DiffDetail, MergeSide, NameRef, Parts, PathArgument, PathSelection,
-    RawPath, Reply, SnapshotReply, SnapshotRequest,
+    ChangeReport, ChangedPath, ConflictLinesStatus, ConflictStatus, DiffDetail, MergeSide, NameRef, OmittedPath, Parts,
+    PathArgument, PathSample, PathSelection, RawPath, Reply, SnapshotReply, SnapshotRequest, UnmergedStatus,
 };
 
 /// The most items in one part of a report. Even the longest paths keep it below the size limit of a reply.
 const ITEMS_PER_PART: usize = 256;
 /// The most bytes of a patch in one part.
 const PATCH_PART_BYTES: usize = 256 << 10;
+/// The most paths of a [`PathSample`].
+const SAMPLED_PATHS: usize = 20;
 
 /// Fails if a request is a restore that the guard of a hook vetoes.
 pub fn check_guards(served: &Served, caller: &Caller, request: &SnapshotRequest) -> Result<(), String> {
@@ -48,6 +50,39 @@ pub fn restore(served: &Served, snapshot: &NameRef, path: Option<&PathArgument>)
     Ok(SnapshotReply::Restored { undo: report.undo, changed: report.changed })
 }
 
+pub fn preview_restore(
+    served: &Served,
+    snapshot: &NameRef,
+    path: Option<&PathArgument>,
+    parts: &mut Parts<'_>,
+) -> Result<SnapshotReply, String> {
+    let (snapshot, path) = restored(served, snapshot, path)?;
+    let preview = served.volume.snapshots().preview_restore(&snapshot, path.as_deref()).map_err(text)?;
+    send(parts, preview.changes.iter().map(|change| changed_path(change, None)), |report| &mut report.changes)?;
+    Ok(SnapshotReply::Restored { undo: None, changed: preview.changed })
+}
+
+/// Describes what only a branch has, if there is anything. A branch that cannot be read must still be removable.
+pub fn unmerged(served: &Served, name: &str, excludes_file: Option<ExcludesFile>) -> Option<UnmergedStatus> {
+    let sample = |paths: Vec<PathBuf>| PathSample {
+        count: paths.len() as u64,
+        paths: paths.into_iter().take(SAMPLED_PATHS).map(RawPath).collect(),
+    };
+    let branch = name.to_owned();
+    let status =
+        match served.volume.snapshots().unmerged_work(name, PathFilter { excludes_file, ..PathFilter::default() }) {
+            Ok(work) => UnmergedStatus {
+                branch,
+                changes: sample(work.paths),
+                refs: sample(work.refs),
+                ignored: sample(work.ignored),
+                error: None,
+            },
+            Err(error) => UnmergedStatus { branch, error: Some(text(error)), ..UnmergedStatus::default() },
+        };
+    (status.has_work() || status.ignored.count > 0).then_some(status)
+}
+
 pub fn diff(
     served: &Served,
     (from, to): (&NameRef, Option<&NameRef>),
@@ -58,34 +93,52 @@ pub fn diff(
     let (from, to) = (selector(served, from)?, to.map(|to| selector(served, to)).transpose()?);
     let filter = filter(served, &[&from].into_iter().chain(&to).collect::<Vec<_>>(), selection)?;
     let diff = served.volume.snapshots().diff(&DiffRequest { from, to, filter }).map_err(text)?;
-    if detail == DiffDetail::Patch {
+    if matches!(detail, DiffDetail::Patch | DiffDetail::BinaryPatch) {
         let mut out = BufWriter::with_capacity(PATCH_PART_BYTES, PatchSender(parts));
-        diff.write_patch(&mut out).map_err(text)?;
+        let omitted = match detail {
+            DiffDetail::BinaryPatch => diff.write_binary_patch(&mut out).map_err(text)?,
+            _ => diff.write_patch(&mut out).map(|()| Vec::new()).map_err(text)?,
+        };
         out.flush().map_err(|error| error.to_string())?;
+        drop(out);
+        let omitted = omitted.into_iter().map(|one| OmittedPath { path: RawPath(one.path), what: one.what.to_owned() });
+        send(parts, omitted, |report| &mut report.omitted)?;
     } else {
         let lines = |change: &PathChange| (detail == DiffDetail::Lines).then(|| diff.line_counts(change)).flatten();
         let changes = diff.changes.iter().map(|change| changed_path(change, lines(change)));
         send(parts, changes, |report| &mut report.changes)?;
     }
+    send(parts, diff.notes.iter().cloned(), |report| &mut report.notes)?;
     send(parts, diff.left_out.iter().cloned().map(RawPath), |report| &mut report.left_out)?;
     Ok(SnapshotReply::Done)
 }
 
+pub fn side(side: MergeSide) -> Side {
+    if side == MergeSide::Ours { Side::Ours } else { Side::Theirs }
+}
+
+/// Merges the paths of `selection`, which replaces the filter of `options`.
 pub fn merge(
     served: &Served,
     (name, principal): (&str, Option<&str>),
     selection: &PathSelection,
-    (prefer, dry_run, again): (Option<MergeSide>, bool, bool),
+    options: MergeOptions,
     parts: &mut Parts<'_>,
 ) -> Result<SnapshotReply, String> {
-    let prefer = prefer.map(|side| if side == MergeSide::Ours { Side::Ours } else { Side::Theirs });
-    let options = MergeOptions { filter: filter(served, &[&Selector::from(name)], selection)?, prefer, dry_run, again };
+    let options = MergeOptions { filter: filter(served, &[&Selector::from(name)], selection)?, ..options };
     let origin = MergeOrigin { principal: principal.map(str::to_owned), job: None };
     let merged = served.volume.snapshots().merge_for(name, &options, &origin).map_err(text)?;
     send(parts, merged.changes.iter().map(|change| changed_path(change, None)), |report| &mut report.changes)?;
     send(parts, merged.conflicts.into_iter().map(conflict_status), |report| &mut report.conflicts)?;
     send(parts, merged.resolved.into_iter().map(conflict_status), |report| &mut report.resolved)?;
     send(parts, merged.left_out.into_iter().map(RawPath), |report| &mut report.left_out)?;
+    send(parts, merged.marked.into_iter().map(RawPath), |report| &mut report.marked)?;
+    send(parts, merged.conflict_lines.into_iter().map(conflict_lines), |report| &mut report.conflict_lines)?;
+    send(parts, merged.notes.into_iter(), |report| &mut report.notes)?;
+    if merged.undo.is_some() {
+        let report = ChangeReport { undo: merged.undo, ..ChangeReport::default() };
+        parts(Reply::Snapshots { answer: SnapshotReply::Report(report) })?;
+    }
     Ok(SnapshotReply::Done)
 }
 
@@ -107,7 +160,12 @@ fn filter(served: &Served, names: &[&Selector], selection: &PathSelection) -> Re
         // The top directory covers the others.
         paths.clear();
     }
-    Ok(PathFilter { paths, exclude: selection.exclude.clone(), all: selection.all })
+    Ok(PathFilter {
+        paths,
+        exclude: selection.exclude.clone(),
+        all: selection.all,
+        excludes_file: selection.excludes_file.clone(),
+    })
 }
 
 /// Sends `items` as one list of a report.
@@ -162,6 +220,10 @@ fn changed_path(change: &PathChange, lines: Option<(u64, u64)>) -> ChangedPath {
         added_lines: lines.map(|(added, _)| added),
         deleted_lines: lines.map(|(_, deleted)| deleted),
     }
+}
+
+fn conflict_lines(ConflictLines { path, line, ours, theirs, .. }: ConflictLines) -> ConflictLinesStatus {
+    ConflictLinesStatus { path: RawPath(path), line, ours, theirs }
 }
 
 fn conflict_status(conflict: Conflict) -> ConflictStatus {

@@ -28,7 +28,9 @@ pub fn covers(principal: &str, request: &SnapshotRequest) -> bool {
             name.starts_with(&prefix(principal))
         }
         SnapshotRequest::Diff { from, to, .. } => is_own(from) && to.iter().all(is_own),
-        SnapshotRequest::Restore { snapshot, .. } => is_own(snapshot),
+        SnapshotRequest::Restore { snapshot, .. } | SnapshotRequest::PreviewRestore { snapshot, .. } => {
+            is_own(snapshot)
+        }
         SnapshotRequest::Remove { snapshots, force: false } => snapshots.iter().all(is_own),
         _ => false,
     }
@@ -83,6 +85,7 @@ mod tests {
                 SnapshotRequest::Diff { from: name("agent:a:x"), to: Some(name(other)), selection, detail },
                 SnapshotRequest::ListNamed { prefix: other.to_owned() },
                 SnapshotRequest::Restore { snapshot: name(other), path: None },
+                SnapshotRequest::PreviewRestore { snapshot: name(other), path: None },
                 SnapshotRequest::Remove { snapshots: vec![name("agent:a:x"), name(other)], force: false },
             ]
         };

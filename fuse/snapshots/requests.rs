@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use nexus::quotas::QuotaChange;
-use nexus::snapshots::{BranchInfo, Place, Schedule, SnapshotInfo, SnapshotKind};
+use nexus::snapshots::{BranchInfo, MergeOptions, Place, Schedule, SnapshotInfo, SnapshotKind};
 use nexus_kernel::{Clock, FileId, SystemClock, Timestamp};
 use nexus_services::is_temporary_branch;
 
@@ -14,7 +14,7 @@ use super::rights::guarding_dir;
 use super::{Served, changes};
 use crate::control::{
     BranchStatus, FileRef, NameRef, Parts, RawPath, ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest,
-    SnapshotStatus,
+    SnapshotStatus, UnmergedStatus,
 };
 use crate::mount::Unmount;
 
@@ -99,7 +99,9 @@ pub fn handle(
             served.branches.change().mount(&name, &at, read_only)?;
             Ok(SnapshotReply::Branch(branch_status(&mut Places::new(served), branch)))
         }
-        SnapshotRequest::RemoveBranches { names } => remove_branches(served, &names),
+        SnapshotRequest::RemoveBranches { names } => {
+            remove_branches(served, &names, &mut |_| true).map(|_| SnapshotReply::Done)
+        }
         SnapshotRequest::UnmountBranches { below, lazy } => {
             let how = if lazy { Unmount::Lazy } else { Unmount::WhenIdle };
             unmount_branches(served, below.as_ref().map_or(Path::new("/"), |below| &below.0), how)
@@ -109,7 +111,26 @@ pub fn handle(
             changes::diff(served, (&from, to.as_ref()), &selection, detail, parts)
         }
         SnapshotRequest::Merge { name, selection, prefer, dry_run, again } => {
-            changes::merge(served, (&name, principal), &selection, (prefer, dry_run, again), parts)
+            let options = MergeOptions { prefer: prefer.map(changes::side), dry_run, again, ..MergeOptions::default() };
+            changes::merge(served, (&name, principal), &selection, options, parts)
+        }
+        SnapshotRequest::MergeWithMarkers { name, selection, prefer, dry_run, again } => {
+            let prefer = prefer.map(changes::side);
+            let options = MergeOptions { prefer, dry_run, again, markers: true, ..MergeOptions::default() };
+            changes::merge(served, (&name, principal), &selection, options, parts)
+        }
+        SnapshotRequest::PreviewRestore { snapshot, path } => {
+            changes::preview_restore(served, &snapshot, path.as_ref(), parts)
+        }
+        SnapshotRequest::DiscardBranches { names, if_merged, excludes_files } => {
+            let mut unmerged = Vec::new();
+            let removed = remove_branches(served, &names, &mut |branches| {
+                unmerged.extend(branches.iter().filter_map(|branch| {
+                    changes::unmerged(served, &branch.name, excludes_files.get(&branch.name).cloned())
+                }));
+                !if_merged || !unmerged.iter().any(UnmergedStatus::has_work)
+            })?;
+            Ok(SnapshotReply::Discarded { removed, unmerged })
         }
     }
 }
@@ -119,8 +140,9 @@ fn check_not_temporary(request: &SnapshotRequest, is_admin: bool) -> Result<(), 
     let names = match request {
         SnapshotRequest::CreateBranch { name, .. }
         | SnapshotRequest::MountBranch { name, .. }
+        | SnapshotRequest::MergeWithMarkers { name, .. }
         | SnapshotRequest::Merge { name, .. } => std::slice::from_ref(name),
-        SnapshotRequest::RemoveBranches { names } => names,
+        SnapshotRequest::RemoveBranches { names } | SnapshotRequest::DiscardBranches { names, .. } => names,
         SnapshotRequest::Diff { from, .. } if !is_admin => std::slice::from_ref(&from.name),
         _ => &[],
     };
@@ -168,7 +190,12 @@ fn named<'a>(mut branches: impl Iterator<Item = &'a BranchInfo>, name: &str) -> 
     branches.find(|branch| branch.name == name).ok_or_else(unknown)
 }
 
-fn remove_branches(served: &Served, names: &[String]) -> Result<SnapshotReply, String> {
+/// Removes branches, if `approves` agrees once nothing can write to them any more. Returns whether it did.
+fn remove_branches(
+    served: &Served,
+    names: &[String],
+    approves: &mut dyn FnMut(&[&BranchInfo]) -> bool,
+) -> Result<bool, String> {
     let (manager, changing) = (served.volume.snapshots(), served.branches.change());
     let all = manager.branches().map_err(text)?;
     let unique: BTreeSet<_> = names.iter().collect();
@@ -183,14 +210,20 @@ fn remove_branches(served: &Served, names: &[String]) -> Result<SnapshotReply, S
     doomed.sort_by_key(|branch| std::cmp::Reverse(branch.depth));
     let mut unmounted = changing.unmount(names, Unmount::WhenIdle)?;
     let removed = changing.await_closed(names).and_then(|()| {
-        doomed.into_iter().try_for_each(|branch| {
+        if !approves(&doomed) {
+            return Ok(false);
+        }
+        for branch in doomed {
             manager.remove_branch(&branch.name).map_err(text)?;
             unmounted.retain(|(name, _)| *name != branch.name);
             branch.mount_point.clone().into_iter().for_each(|point| changing.clear(point));
-            Ok(())
-        })
+        }
+        Ok(true)
     });
-    removed.inspect_err(|_| changing.mount_again(&unmounted)).map(|()| SnapshotReply::Done)
+    if removed != Ok(true) {
+        changing.mount_again(&unmounted);
+    }
+    removed
 }
 
 /// Unmounts the branches below `dir`, and describes them as they were.

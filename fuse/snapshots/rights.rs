@@ -37,14 +37,18 @@ pub fn check_rights(served: &Served, request: &SnapshotRequest, require: &Requir
             [from].into_iter().chain(to).try_for_each(|name| on_name(name, Action::Read))
         }
         SnapshotRequest::SetSchedule { dir, .. } => on_dir(dir, Action::Write),
-        SnapshotRequest::Restore { snapshot, .. } => on_name(snapshot, Action::Write),
+        SnapshotRequest::Restore { snapshot, .. } | SnapshotRequest::PreviewRestore { snapshot, .. } => {
+            on_name(snapshot, Action::Write)
+        }
         SnapshotRequest::Remove { snapshots, .. } => snapshots.iter().try_for_each(|name| on_name(name, Action::Write)),
         SnapshotRequest::CreateBranch { dir, from, at: None, .. } => {
             dir.iter().try_for_each(|dir| on_dir(dir, Action::Write))?;
             from.iter().try_for_each(|from| on_name(from, Action::Write))
         }
-        SnapshotRequest::RemoveBranches { names } => names.iter().try_for_each(on_branch),
-        SnapshotRequest::Merge { name, .. } => on_branch(name),
+        SnapshotRequest::RemoveBranches { names } | SnapshotRequest::DiscardBranches { names, .. } => {
+            names.iter().try_for_each(on_branch)
+        }
+        SnapshotRequest::Merge { name, .. } | SnapshotRequest::MergeWithMarkers { name, .. } => on_branch(name),
         SnapshotRequest::CreateBranch { at: Some(_), .. }
         | SnapshotRequest::MountBranch { .. }
         | SnapshotRequest::UnmountBranches { .. } => Err("only an admin may mount and unmount branches".to_owned()),

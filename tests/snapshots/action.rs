@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use nexus::snapshots::{MergeOptions, MergeReport, PathFilter, RestoreReport, Selector, Side};
+use nexus::snapshots::{MergeOptions, MergeReport, RestoreReport, Selector, Side};
 
 use crate::common::Random;
 use crate::common::model::{Id, Kind, Model};
@@ -150,7 +150,7 @@ impl Action {
 }
 
 pub fn merge_options(prefer: Option<Side>) -> MergeOptions {
-    MergeOptions { filter: PathFilter::default(), prefer, dry_run: false, again: false }
+    MergeOptions { prefer, ..MergeOptions::default() }
 }
 
 fn directories(model: &Model) -> Vec<(String, Id)> {

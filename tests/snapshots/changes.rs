@@ -126,6 +126,13 @@ impl Change {
         let again = system.volume.snapshots().merge(name, &MergeOptions { dry_run: true, ..merge_options(None) });
         assert_eq!(again.unwrap(), MergeReport::default(), "something is left to merge after {report:?}");
         reference.fork(name).base = Some(theirs);
+        if let (Some(undo), Some((_, old))) = (report.undo.clone(), &self.home) {
+            reference.snapshots.push(Snapshot {
+                name: undo,
+                timeline: self.timeline.clone(),
+                image: Arc::new(old.clone()),
+            });
+        }
         match predicted {
             _ if report.changes.is_empty() && report.resolved.is_empty() => "empty merge",
             Some(_) => "predicted merge",

@@ -155,7 +155,8 @@ fn phases(lab: &Lab) -> Check {
     volume.root.await_file("in/$(a b).copy")?;
     volume.root.sh("chmod 700 in/dir; mv in/dir elsewhere/gone; rm in/link")?;
     volume.view("bob")?.sh("cat in/earlier; mkdir in/bobs")?;
-    let script = format!("cd {}/in; mkdir scratch; rmdir scratch; echo > merged; rm old", volume.root.0.display());
+    let work = "mkdir scratch; rmdir scratch; echo > merged; rm old; echo saved > new; mv new earlier";
+    let script = format!("cd {}/in; {work}", volume.root.0.display());
     with_script(&volume, "run --agent fixer --write in --branch work", &script)?;
     volume.ok("merge work")?;
     volume.root.await_file("in/merged.copy")?;
@@ -165,7 +166,7 @@ fn phases(lab: &Lab) -> Check {
         "post-create",
         &["create $(a b)", "mkdir dir", "symlink link", "mkdir bobs", "create merged", "create last"],
     )?;
-    receiver.gets("closed", &["close $(a b)", "create merged", "close last"])?;
+    receiver.gets("closed", &["close $(a b)", "write earlier", "create merged", "close last"])?;
     receiver.gets("post-delete", &["unlink link", "unlink old"])?;
     receiver.gets("post-rename", &["rename dir gone"])?;
     receiver.gets("post-setattr", &["setattr dir"])?;
@@ -174,7 +175,7 @@ fn phases(lab: &Lab) -> Check {
     ensure!(opens.first().is_some_and(|open| open.text("principal") == "user:bob"), "an open of the owner or a hook");
     for merge in receiver.gets("post-merge", &["merge in"])? {
         let facts = (merge.text("branch"), merge.text("principal"), merge.changes().len());
-        ensure!(facts == ("work", "agent:fixer", 2), "{}", merge.body);
+        ensure!(facts == ("work", "agent:fixer", 3), "{}", merge.body);
         let sign = "import base64, hmac, sys; key = base64.b64decode(sys.argv[1][6:])
 print('v1,' + base64.b64encode(hmac.digest(key, '.'.join(sys.argv[2:]).encode(), 'sha256')).decode())";
         let signed = [SECRET, merge.header("webhook-id"), merge.header("webhook-timestamp"), &merge.body];

@@ -8,6 +8,7 @@ mod commands;
 mod directory;
 pub mod fixture;
 mod kills;
+mod programs;
 
 use nexus_harness::case::Case;
 
@@ -20,5 +21,6 @@ pub fn cases() -> Vec<Case> {
     cases.extend(changes::cases());
     cases.extend(coherence::cases());
     cases.extend(kills::cases());
+    cases.extend(programs::cases());
     cases
 }

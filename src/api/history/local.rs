@@ -47,12 +47,12 @@ impl History for Volume {
 
     fn diff(&self, name: &str, filter: &PathFilter) -> io::Result<Changes> {
         let diff = self.snapshots().diff(&DiffRequest { from: name.into(), to: None, filter: filter.clone() })?;
-        Ok(Changes { changes: convert(diff.changes), conflicts: Vec::new(), left_out: diff.left_out })
+        Ok(Changes { changes: convert(diff.changes), left_out: diff.left_out, ..Changes::default() })
     }
 
     fn merge(&self, branch: &str, options: &MergeOptions) -> io::Result<Changes> {
-        let MergeReport { changes, conflicts, left_out, .. } = self.snapshots().merge(branch, options)?;
-        Ok(Changes { changes: convert(changes), conflicts, left_out })
+        let MergeReport { changes, conflicts, left_out, marked, undo, .. } = self.snapshots().merge(branch, options)?;
+        Ok(Changes { changes: convert(changes), conflicts, left_out, marked, undo })
     }
 }
 

@@ -47,6 +47,10 @@ pub struct Changes {
     pub conflicts: Vec<Conflict>,
     /// The changed paths that the filter left out, and the mount points of zones.
     pub left_out: Vec<PathBuf>,
+    /// The files that a merge gives conflict markers.
+    pub marked: Vec<PathBuf>,
+    /// The snapshot of the state before a merge that has resolved or marked conflicts.
+    pub undo: Option<String>,
 }
 
 /// Where the snapshots and branches are kept. The methods are those of [`Fs`], and `dir` is a path in `fs`.

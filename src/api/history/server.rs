@@ -53,7 +53,7 @@ impl Server {
             };
             ControlFlow::Break(())
         };
-        let is_merge = ask.get("op").is_some_and(|op| op == "merge");
+        let is_merge = ask.get("op").is_some_and(|op| op == "merge" || op == "merge_with_markers");
         let timeout = self.options.timeout.max(if is_merge { MERGE_TIMEOUT } else { MIN_TIMEOUT });
         nexus_remote::control(&self.endpoint, request.as_bytes(), timeout, &mut on_line)
             .map_err(Into::<io::Error>::into)?;
@@ -117,7 +117,7 @@ impl History for Server {
 
     fn merge(&self, branch: &str, options: &MergeOptions) -> io::Result<Changes> {
         let ask = json!({
-            "op": "merge",
+            "op": if options.markers { "merge_with_markers" } else { "merge" },
             "name": branch,
             "selection": selection(&options.filter),
             "prefer": options.prefer.map(|side| if side == Side::Ours { "ours" } else { "theirs" }),
@@ -130,20 +130,22 @@ impl History for Server {
 
 fn selection(filter: &PathFilter) -> Value {
     let paths: Vec<_> = filter.paths.iter().map(|path| json!({ "typed": encode(path) })).collect();
-    json!({ "paths": paths, "exclude": filter.exclude, "all": filter.all })
+    json!({ "paths": paths, "exclude": filter.exclude, "all": filter.all, "excludes_file": filter.excludes_file })
 }
 
 /// Joins the parts of a diff or merge.
 fn collect(parts: &[Value]) -> io::Result<Changes> {
     let mut all = Changes::default();
     for part in parts {
-        let Report { changes, conflicts, left_out } = field(part, "report")?;
+        let Report { changes, conflicts, left_out, marked, undo } = field(part, "report")?;
         all.changes.extend(changes.into_iter().map(|ChangedPath { status, path, old_path }| Change {
             status,
             path: path.into(),
             old_path: old_path.map(Into::into),
         }));
         all.conflicts.extend(conflicts.into_iter().map(|one| Conflict { path: one.path.into(), kind: one.kind }));
+        all.marked.extend(marked.into_iter().map(PathBuf::from));
+        all.undo = all.undo.or(undo);
         all.left_out.extend(left_out.into_iter().map(PathBuf::from));
     }
     Ok(all)
@@ -208,6 +210,9 @@ struct Report {
     changes: Vec<ChangedPath>,
     conflicts: Vec<ConflictAt>,
     left_out: Vec<RawPath>,
+    #[serde(default)]
+    marked: Vec<RawPath>,
+    undo: Option<String>,
 }
 
 #[derive(Deserialize)]

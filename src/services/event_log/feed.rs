@@ -1,7 +1,7 @@
 //! [`Feed`]: a durable position in the log, for the services that act on changes.
 
-use std::collections::HashMap;
-use std::path::PathBuf;
+use std::collections::{HashMap, HashSet};
+use std::path::{Path, PathBuf};
 
 use sea_query::ExprTrait;
 
@@ -49,6 +49,28 @@ impl FeedPage {
     /// Whether it may have ended because of its size.
     pub fn is_full(&self) -> bool {
         self.to - self.from >= PAGE
+    }
+
+    /// Makes one `write` of the `unlink` and `create` with which a merge, restore or undo has replaced a file, since
+    /// nothing was deleted. Such events have a detail and one time. Where the `create` may be beyond the page, it counts
+    /// whether the path has a file now.
+    pub fn fold_replacements(&mut self, tree: &Tree) {
+        let key = |change: &Change| (change.zone, change.time_ns, change.branch.clone(), change.path.clone());
+        let is_patched = |change: &Change, op: &str| change.op == op && !change.detail.is_empty();
+        let keys = |op| self.changes.iter().filter(|change| is_patched(change, op)).map(key).collect::<HashSet<_>>();
+        let removed = keys("unlink");
+        let created = keys("create");
+        let last_time = self.changes.last().filter(|_| self.is_full()).map(|change| change.time_ns);
+        let has_file = |path: &Path| tree.resolve(path).is_ok_and(|found| !found.inode.is_dir());
+        let is_replaced = |change: &Change| {
+            created.contains(&key(change)) || last_time == Some(change.time_ns) && has_file(&change.path)
+        };
+        self.changes.retain(|change| !(is_patched(change, "unlink") && is_replaced(change)));
+        for change in self.changes.iter_mut().filter(|change| is_patched(change, "create")) {
+            if removed.contains(&key(change)) {
+                "write".clone_into(&mut change.op);
+            }
+        }
     }
 }
 

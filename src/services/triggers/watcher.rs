@@ -146,7 +146,11 @@ impl Triggers {
         }
         let page = match pass.pages.entry(from) {
             Entry::Occupied(cached) => cached.into_mut(),
-            Entry::Vacant(new) => new.insert(feed.read(&mut db.read()?, &self.parts.tree)?),
+            Entry::Vacant(new) => {
+                let mut page = feed.read(&mut db.read()?, &self.parts.tree)?;
+                page.iter_mut().for_each(|page| page.fold_replacements(&self.parts.tree));
+                new.insert(page)
+            }
         };
         let Some(page) = page.as_ref().filter(|page| page.from == from) else { return Ok(()) };
         let effects = self.effects(armed, (page, BATCH), pass.queue)?;

@@ -17,7 +17,7 @@ impl Volume {
     }
 
     fn plan_restore(&self, snapshot: &Selector, path: Option<&Path>) -> Result<Restored> {
-        let filter = PathFilter { paths: Vec::from_iter(path.map(Path::to_owned)), exclude: Vec::new(), all: true };
+        let filter = PathFilter { paths: Vec::from_iter(path.map(Path::to_owned)), all: true, ..PathFilter::default() };
         let diff = self.snapshots().diff(&DiffRequest { from: snapshot.clone(), to: None, filter }).map_err(refused)?;
         let mut named = self.snapshots().list(false).map_err(refused)?;
         named.retain(|one| one.name == snapshot.name);

@@ -186,7 +186,7 @@ impl SnapshotManager {
     }
 
     /// Returns a branch's parent and its base snapshot there, if they are available.
-    fn base_of(&self, record: &Branch) -> KernelResult<Option<(Timeline, Snapshot)>> {
+    pub(super) fn base_of(&self, record: &Branch) -> KernelResult<Option<(Timeline, Snapshot)>> {
         let Some(parent) = self.catalog.timeline(record.parent)? else { return Ok(None) };
         let find = || read(&*parent.zone, |state| history::snapshot(state, record.base.id));
         // After a restart, a replica may not have reached the snapshot yet.

@@ -26,8 +26,9 @@ use crate::error::{Error, Result};
 
 pub use branches::OpenBranch;
 pub use changes::{
-    ChangeStatus, Conflict, ConflictKind, Diff, DiffRequest, MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport,
-    PathChange, PathFilter, RestoreReport, Side, Touched, UndoReport, UndoRequest,
+    ChangeStatus, Conflict, ConflictKind, ConflictLines, Diff, DiffRequest, ExcludesFile, MAX_TEXT_BYTES, MergeOptions,
+    MergeOrigin, MergeReport, Omission, PathChange, PathFilter, RestorePreview, RestoreReport, Side, Touched,
+    UndoReport, UndoRequest, UnmergedWork,
 };
 #[cfg(feature = "cluster")]
 pub(super) use changes::{ContentSource, Reconciliation};

@@ -4,16 +4,19 @@ use clap::Args;
 use serde_json::json;
 
 use crate::cli::CommandResult;
-use crate::cli::snapshots::{CommonArgs, ask};
-use crate::control::SnapshotRequest;
+use crate::cli::output::{check_status, count, warn};
+use crate::cli::snapshots::{
+    CommonArgs, ask, branch_directory, excludes, explain_unknown, first_paths, is_unknown_request, unexpected,
+};
+use crate::control::{PathSample, SnapshotReply, SnapshotRequest, UnmergedStatus};
 
 const EXAMPLES: &str = "\
 Examples:
   nexus-fuse branch rm attempt
-  nexus-fuse branch rm attempt-1 attempt-2
+  nexus-fuse branch rm --if-merged attempt-1 attempt-2
 
-Changes that were not merged are lost. A mounted branch is unmounted first. If one of the branches is
-in use, none is removed.";
+Changes and git commits that were not merged are lost, and the command names them. A mounted branch is
+unmounted first. If one of the branches is in use, none is removed.";
 
 /// Remove branches, with their unmerged changes
 #[derive(Args, Debug, Clone)]
@@ -22,6 +25,10 @@ pub struct RmArgs {
     /// The branches
     #[arg(value_name = "NAME", required = true)]
     names: Vec<String>,
+    /// Remove nothing, and exit with 1, if a branch has changes or git commits that its directory lacks. Ignored files
+    /// do not count
+    #[arg(long)]
+    if_merged: bool,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -30,7 +37,46 @@ pub struct RmArgs {
 pub fn run(args: &RmArgs) -> CommandResult {
     let volume = args.common.volume([])?;
     volume.check_writable()?;
-    ask(&volume, SnapshotRequest::RemoveBranches { names: args.names.clone() })?;
-    let lines: Vec<_> = args.names.iter().map(|name| format!("removed branch {name}")).collect();
-    args.common.format.print(&lines, &json!({ "removed": args.names }))
+    let names = args.names.clone();
+    let excludes_file =
+        |name: &String| (name.clone(), excludes::for_directory(&volume, || branch_directory(&volume, name)));
+    let excludes_files = names.iter().map(excludes_file).collect();
+    let request = SnapshotRequest::DiscardBranches { names: names.clone(), if_merged: args.if_merged, excludes_files };
+    let (removed, unmerged) = match ask(&volume, request) {
+        Ok(SnapshotReply::Discarded { removed, unmerged }) => (removed, unmerged),
+        Ok(other) => return Err(unexpected(other)),
+        Err(error) if is_unknown_request(&error) && !args.if_merged => {
+            ask(&volume, SnapshotRequest::RemoveBranches { names: names.clone() })?;
+            warn("the daemon runs version 0.1.0, which does not say whether unmerged work was dropped");
+            (true, Vec::new())
+        }
+        Err(error) => return Err(explain_unknown(error, "--if-merged")),
+    };
+    let names = if removed { names } else { Vec::new() };
+    let lines: Vec<_> = names.iter().map(|name| format!("removed branch {name}")).collect();
+    args.common.format.print(&lines, &json!({ "removed": names, "unmerged": unmerged }))?;
+    unmerged.iter().for_each(|status| warn_of_unmerged(status, removed));
+    if !removed {
+        warn("nothing was removed: merge that work first, or leave out --if-merged to drop it");
+    }
+    Ok(check_status(removed))
+}
+
+fn warn_of_unmerged(UnmergedStatus { branch, changes, refs, ignored, error }: &UnmergedStatus, removed: bool) {
+    let say = |sample: &PathSample, what: String| {
+        let paths = first_paths(&sample.paths, sample.count);
+        match removed {
+            _ if sample.count == 0 => {}
+            true => warn(&format!("dropped {what} of branch {branch}: {paths}")),
+            false => warn(&format!("branch {branch} has {what}: {paths}")),
+        }
+    };
+    say(changes, count(changes.count, "unmerged change"));
+    say(refs, format!("unmerged commits on {}", count(refs.count, "git ref")));
+    if removed {
+        say(ignored, format!("the changes to {}", count(ignored.count, "ignored path")));
+    }
+    if let Some(error) = error {
+        warn(&format!("it is not known whether all of branch {branch} was merged: {error}"));
+    }
 }

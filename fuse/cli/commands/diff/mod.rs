@@ -3,6 +3,8 @@
 mod patch;
 pub(super) mod summary;
 
+use std::collections::BTreeMap;
+use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -10,8 +12,12 @@ use clap::Args;
 use serde_json::json;
 
 use crate::cli::CommandResult;
-use crate::cli::snapshots::{CommonArgs, FilterArgs, ask_for_report, hints, name, warn_of_left_out};
-use crate::control::{DiffDetail, SnapshotRequest};
+use crate::cli::output::{count, warn};
+use crate::cli::snapshots::{
+    CommonArgs, FilterArgs, ask_for_report, branch_directory, first_paths, hints, is_unknown_request, name,
+    snapshot_directory, warn_of_left_out,
+};
+use crate::control::{DiffDetail, OmittedPath, RawPath, SnapshotRequest};
 use patch::PatchPrinter;
 
 const EXAMPLES: &str = "\
@@ -21,8 +27,9 @@ Examples:
   nexus-fuse diff monday tuesday --name-status
   nexus-fuse diff attempt -- src docs | git apply
 
-Changes in .git and in files that .gitignore ignores are left out, unless --all or a PATH includes
-them. In JSON, a path that is not UTF-8 is an array of bytes.";
+Unless it goes to a terminal, the patch includes binary files, and standard error names the changes
+that it cannot carry. Changes in .git and in files that git would ignore are left out, unless --all or a
+PATH includes them. In JSON, a path that is not UTF-8 is an array of bytes.";
 
 /// Show what has changed since a snapshot, between two snapshots, or in a branch
 #[derive(Args, Debug, Clone)]
@@ -55,20 +62,45 @@ pub fn run(args: &DiffArgs) -> CommandResult {
     let detail = match args {
         DiffArgs { name_status: true, .. } => DiffDetail::Names,
         _ if args.stat || format.json => DiffDetail::Lines,
-        _ => DiffDetail::Patch,
+        _ if std::io::stdout().is_terminal() => DiffDetail::Patch,
+        _ => DiffDetail::BinaryPatch,
     };
-    let request = SnapshotRequest::Diff { from, to, selection: args.filter.select(&args.paths), detail };
+    let dir =
+        || snapshot_directory(&volume, to.as_ref().unwrap_or(&from)).or_else(|| branch_directory(&volume, &from.name));
+    let selection = args.filter.select(&args.paths, &volume, dir);
     let mut printer = PatchPrinter::new();
-    let report = ask_for_report(&volume, request, |part| printer.print(part))?;
+    let mut ask = |detail| {
+        let request =
+            SnapshotRequest::Diff { from: from.clone(), to: to.clone(), selection: selection.clone(), detail };
+        ask_for_report(&volume, request, |part| printer.print(part))
+    };
+    let report = match ask(detail) {
+        Err(error) if is_unknown_request(&error) => {
+            warn("the daemon runs version 0.1.0, whose patches only name binary files in comments");
+            ask(DiffDetail::Patch)?
+        }
+        report => report?,
+    };
     printer.finish()?;
     if format.json {
-        return format.print(&[], &json!({ "changes": report.changes, "left_out": report.left_out }));
+        let json = json!({ "changes": report.changes, "left_out": report.left_out, "notes": report.notes });
+        return format.print(&[], &json);
     }
     match detail {
         DiffDetail::Names => report.changes.iter().for_each(|change| println!("{}", summary::name_status(change))),
         DiffDetail::Lines => summary::stat(&report.changes).iter().for_each(|line| println!("{line}")),
-        DiffDetail::Patch => {}
+        DiffDetail::Patch | DiffDetail::BinaryPatch => warn_of_omitted(&report.omitted),
     }
-    warn_of_left_out(&report.left_out);
+    warn_of_left_out(&report);
     Ok(ExitCode::SUCCESS)
+}
+
+/// Says on standard error what a patch lacks, with a line for each kind.
+fn warn_of_omitted(omitted: &[OmittedPath]) {
+    let mut kinds: BTreeMap<&str, Vec<&RawPath>> = BTreeMap::new();
+    omitted.iter().for_each(|one| kinds.entry(&one.what).or_default().push(&one.path));
+    for (what, paths) in kinds {
+        let total = paths.len() as u64;
+        warn(&format!("a patch cannot carry {} ({what}): {}", count(total, "change"), first_paths(paths, total)));
+    }
 }

@@ -10,19 +10,24 @@ use super::diff::summary::name_status;
 use crate::cli::CommandResult;
 use crate::cli::output::{check_status, count, warn};
 use crate::cli::progress::Progress;
-use crate::cli::snapshots::{CommonArgs, FilterArgs, ask_for_report, hints, warn_of_left_out, write_back_mappings};
-use crate::control::{ChangeReport, MergeSide, SnapshotRequest};
+use crate::cli::snapshots::{
+    CommonArgs, FilterArgs, ask_for_report, branch_directory, explain_unknown, hints, warn_of_left_out,
+    write_back_mappings,
+};
+use crate::control::{ChangeReport, ConflictLinesStatus, MergeSide, SnapshotRequest};
 
 const EXAMPLES: &str = "\
 Examples:
   nexus-fuse merge attempt --dry-run
   nexus-fuse merge attempt
+  nexus-fuse merge attempt --markers
   nexus-fuse merge attempt --theirs src/parser.rs
   nexus-fuse merge attempt --exclude '*.log'
 
 The merge is three-way, and all or nothing. If there are conflicts, it lists them, changes nothing and
-exits with 1. Changes in .git and in files that .gitignore ignores are left out, unless --all or a PATH
-includes them. The branch stays; `nexus-fuse branch rm` removes it.";
+exits with 1. A merge that resolves or marks conflicts first takes a snapshot, which undoes it. Changes
+in .git and in files that git would ignore are left out, unless --all or a PATH includes them. The
+branch stays; `nexus-fuse branch rm` removes it.";
 
 /// Apply the changes of a branch to the directory that it was made from
 #[derive(Args, Debug, Clone)]
@@ -42,6 +47,10 @@ pub struct MergeArgs {
     /// Resolve conflicts in favour of the branch
     #[arg(long)]
     theirs: bool,
+    /// Merge, and write conflicting lines into text files between git's markers; exit with 1 if there are any. Other
+    /// conflicts still stop the merge, unless --ours or --theirs decides them
+    #[arg(long)]
+    markers: bool,
     /// Forget the branch's earlier merges: merge again what has been undone or rejected since
     #[arg(long)]
     again: bool,
@@ -58,25 +67,28 @@ pub fn run(args: &MergeArgs) -> CommandResult {
         volume.check_writable()?;
     }
     write_back_mappings(&volume);
-    let request = SnapshotRequest::Merge {
-        name: args.name.clone(),
-        selection: args.filter.select(&args.paths),
-        prefer: args.ours.then_some(MergeSide::Ours).or(args.theirs.then_some(MergeSide::Theirs)),
-        dry_run: args.dry_run,
-        again: args.again,
+    let MergeArgs { dry_run, again, .. } = *args;
+    let name = args.name.clone();
+    let selection = args.filter.select(&args.paths, &volume, || branch_directory(&volume, &name));
+    let prefer = args.ours.then_some(MergeSide::Ours).or(args.theirs.then_some(MergeSide::Theirs));
+    let request = match args.markers {
+        true => SnapshotRequest::MergeWithMarkers { name, selection, prefer, dry_run, again },
+        false => SnapshotRequest::Merge { name, selection, prefer, dry_run, again },
     };
-    let report = Progress::during("merging", || ask_for_report(&volume, request, |_| Ok(())))?;
-    let ChangeReport { changes, conflicts, resolved, left_out } = &report;
+    let report = Progress::during("merging", || ask_for_report(&volume, request, |_| Ok(())));
+    let report = report.map_err(|error| explain_unknown(error, "--markers"))?;
+    let ChangeReport { changes, conflicts, resolved, left_out, marked, conflict_lines, undo, notes, .. } = &report;
     if args.common.format.json {
         let json = json!({
             "branch": args.name, "merged": conflicts.is_empty() && !args.dry_run, "dry_run": args.dry_run,
             "changes": changes, "conflicts": conflicts, "resolved": resolved, "left_out": left_out,
+            "marked": marked, "conflict_lines": conflict_lines, "undo": undo, "notes": notes,
         });
         args.common.format.print(&[], &json)?;
     } else {
         print(args, &report);
     }
-    Ok(check_status(conflicts.is_empty()))
+    Ok(check_status(conflicts.is_empty() && marked.is_empty()))
 }
 
 fn print(args: &MergeArgs, report: &ChangeReport) {
@@ -85,8 +97,11 @@ fn print(args: &MergeArgs, report: &ChangeReport) {
         println!("conflict\t{}\t{}", printable(&conflict.path.0), printable(&conflict.message));
     }
     if !report.conflicts.is_empty() {
+        print_conflict_lines(&report.conflict_lines);
+        let markers =
+            if args.markers || report.conflict_lines.is_empty() { "" } else { "write markers with --markers, " };
         return warn(&format!(
-            "cannot merge {name}: {}; nothing was changed. Edit the files, or choose a side with --ours or --theirs",
+            "cannot merge {name}: {}; nothing was changed. Edit the files, {markers}or choose a side with --ours or --theirs",
             count(report.conflicts.len() as u64, "conflict")
         ));
     }
@@ -94,6 +109,7 @@ fn print(args: &MergeArgs, report: &ChangeReport) {
     for conflict in &report.resolved {
         println!("resolved\t{}\t{}", printable(&conflict.path.0), printable(&conflict.message));
     }
+    report.marked.iter().for_each(|path| println!("marked\t{}", printable(&path.0)));
     match (report.changes.len() as u64, args.dry_run) {
         (0, _) if !report.resolved.is_empty() => println!("no changes taken from {name}"),
         (0, _) if args.again => println!("nothing to merge from {name}"),
@@ -101,5 +117,34 @@ fn print(args: &MergeArgs, report: &ChangeReport) {
         (changes, true) => println!("would merge {} from {name}", count(changes, "change")),
         (changes, false) => println!("merged {} from {name}", count(changes, "change")),
     }
-    warn_of_left_out(&report.left_out);
+    if let Some(undo) = &report.undo {
+        println!("`nexus-fuse snapshot restore {}` undoes it; then --again repeats the merge", printable(undo));
+    } else if !report.resolved.is_empty() && args.ours && !args.dry_run {
+        println!("the branch keeps its versions; `nexus-fuse merge {name} --again --theirs` takes them");
+    }
+    if !report.marked.is_empty() {
+        print_conflict_lines(&report.conflict_lines);
+        let files = count(report.marked.len() as u64, "file");
+        match args.dry_run {
+            true => warn(&format!("{files} would get conflict markers")),
+            false => warn(&format!("resolve the conflicts in {files}: edit the lines between <<<<<<< and >>>>>>>")),
+        }
+    }
+    warn_of_left_out(report);
+}
+
+/// Shows conflicting lines. They go to standard error, because standard output has one record on each line.
+fn print_conflict_lines(places: &[ConflictLinesStatus]) {
+    let print = |lines: &[String]| {
+        for line in lines {
+            eprintln!("  {}", printable(&line.trim_end_matches('\r').replace('\t', "    ")));
+        }
+    };
+    for ConflictLinesStatus { path, line, ours, theirs } in places {
+        eprintln!("{}:{line}:\n  <<<<<<< ours", printable(&path.0));
+        print(ours);
+        eprintln!("  =======");
+        print(theirs);
+        eprintln!("  >>>>>>> theirs");
+    }
 }

@@ -6,19 +6,26 @@ use clap::Args;
 use serde_json::json;
 
 use crate::cli::CommandResult;
+use crate::cli::commands::diff::summary::name_status;
+use crate::cli::find::Volume;
 use crate::cli::output::count;
 use crate::cli::progress::Progress;
-use crate::cli::snapshots::{CommonArgs, ask, hints, name, path_argument, unexpected, write_back_mappings};
-use crate::control::{SnapshotReply, SnapshotRequest};
+use crate::cli::snapshots::{
+    CommonArgs, ask, ask_with_report, describe, explain_unknown, hints, name, path_argument, snapshot_directory,
+    unexpected, write_back_mappings,
+};
+use crate::control::{DirectoryStatus, NameRef, PathArgument, SnapshotReply, SnapshotRequest};
 
 const EXAMPLES: &str = "\
 Examples:
   nexus-fuse snapshot restore before-upgrade                 # the whole directory
+  nexus-fuse snapshot restore before-upgrade --dry-run       # only list the changes
   nexus-fuse snapshot restore before-upgrade src/main.rs     # one file
   nexus-fuse snapshot restore before-upgrade /mnt/nexus/project/docs
 
 Files that were created since the snapshot are removed. The previous state is first saved in a new
-snapshot, so restoring that one undoes the restore. Running programs keep their code.";
+snapshot, so restoring that one undoes the restore. Running programs keep their code.
+A snapshot follows its directory: if that has been renamed, it is restored under its new name.";
 
 /// Return a directory, or one file or subtree of it, to the state of a snapshot
 #[derive(Args, Debug, Clone)]
@@ -29,6 +36,9 @@ pub struct RestoreArgs {
     /// Restore only this path, which need not exist any more. Outside the snapshot's directory, a relative path starts
     /// at the top of the snapshot
     path: Option<PathBuf>,
+    /// Only list the changes: A comes back, D is removed, M is changed, R is renamed, T changes its type
+    #[arg(short = 'n', long)]
+    dry_run: bool,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -37,19 +47,61 @@ pub struct RestoreArgs {
 pub fn run(args: &RestoreArgs) -> CommandResult {
     let snapshot = name(&args.name)?;
     let volume = args.common.volume(hints([&snapshot], args.path.as_slice()))?;
+    let path = args.path.as_deref().map(path_argument);
+    if args.dry_run {
+        return preview(args, &volume, &snapshot, path);
+    }
     volume.check_writable()?;
     write_back_mappings(&volume);
-    let name = snapshot.name.clone();
-    let request = SnapshotRequest::Restore { snapshot, path: args.path.as_deref().map(path_argument) };
+    let request = SnapshotRequest::Restore { snapshot: snapshot.clone(), path };
     let (undo, changed) = match Progress::during("restoring", || ask(&volume, request))? {
         SnapshotReply::Restored { undo, changed } => (undo, changed),
         other => return Err(unexpected(other)),
     };
+    let name = &snapshot.name;
+    let directory = snapshot_directory(&volume, &snapshot);
+    let place = location(directory.as_ref());
     let line = match &undo {
-        Some(undo) => {
-            format!("restored {name} with {}; `nexus-fuse snapshot restore {undo}` undoes it", count(changed, "change"))
-        }
-        None => format!("nothing to restore: the files are the same as in {name}"),
+        Some(undo) => format!(
+            "restored {name} with {}{place}; `nexus-fuse snapshot restore {undo}` undoes it",
+            count(changed, "change")
+        ),
+        None => format!("nothing to restore: the files{place} are the same as in {name}"),
     };
-    args.common.format.print(&[line], &json!({ "snapshot": name, "changed": changed, "undo": undo }))
+    let directory = directory.map(|dir| dir.directory);
+    let json = json!({ "snapshot": name, "directory": directory, "changed": changed, "undo": undo, "dry_run": false });
+    args.common.format.print(&[line], &json)
+}
+
+fn preview(args: &RestoreArgs, volume: &Volume, snapshot: &NameRef, path: Option<PathArgument>) -> CommandResult {
+    let request = SnapshotRequest::PreviewRestore { snapshot: snapshot.clone(), path };
+    let result = Progress::during("comparing", || ask_with_report(volume, request, |_| Ok(())));
+    let (changes, changed) = match result.map_err(|error| explain_unknown(error, "--dry-run"))? {
+        (report, SnapshotReply::Restored { changed, .. }) => (report.changes, changed),
+        (_, other) => return Err(unexpected(other)),
+    };
+    let name = &snapshot.name;
+    let directory = snapshot_directory(volume, snapshot);
+    let place = location(directory.as_ref());
+    let line = match changed.saturating_sub(changes.len() as u64) {
+        _ if changed == 0 => format!("nothing to restore: the files{place} are the same as in {name}"),
+        0 => format!("would restore {name} with {}{place}", count(changed, "change")),
+        unlisted => format!(
+            "would restore {name} with {}{place}, {unlisted} of them only of times or hard links",
+            count(changed, "change")
+        ),
+    };
+    if !args.common.format.json {
+        changes.iter().for_each(|change| println!("{}", name_status(change)));
+    }
+    let json = json!({
+        "snapshot": name, "directory": directory.map(|dir| dir.directory), "changed": changed, "undo": null,
+        "dry_run": true, "changes": changes,
+    });
+    args.common.format.print(&[line], &json)
+}
+
+/// Says where a restore takes place. A snapshot follows its directory, so that may not be where it was taken.
+fn location(directory: Option<&DirectoryStatus>) -> String {
+    directory.map(|dir| format!(" in {}", describe(dir))).unwrap_or_default()
 }

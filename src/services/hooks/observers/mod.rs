@@ -188,6 +188,7 @@ impl Hooks {
         }
         let (has_more, is_cut) =
             (page.is_full(), hook.phase == Phase::PostMerge && select::keep_merges_whole(&mut page));
+        page.fold_replacements(tree);
         let is_file = |change: &Change| {
             let file = tree.candidates(&FileKey { zone: change.zone, ino: change.ino }).pop();
             file.and_then(|file| tree.fs().peek(file)).is_some_and(|inode| inode.kind == FileKind::Regular)

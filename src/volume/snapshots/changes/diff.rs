@@ -7,10 +7,11 @@ use nexus_kernel::model::FileKind;
 use nexus_kernel::{Error, Ino, Result};
 
 use super::delta::{Change, Delta, Purpose};
+use super::patch_text::{self, BinaryFiles};
 use super::tree::{Entry, Tree};
-use super::types::PathChange;
+use super::types::{Omission, PathChange};
 use super::view::View;
-use super::{patch_text, path, text};
+use super::{path, text};
 
 /// The differences between two trees. File content is read only when it is asked for.
 pub struct Diff {
@@ -18,6 +19,8 @@ pub struct Diff {
     pub changes: Vec<PathChange>,
     /// The top-most ignored paths that have changed, and the mount points of zones and attached buckets.
     pub left_out: Vec<PathBuf>,
+    /// The sources of ignore rules that could not be read, in words for the user.
+    pub notes: Vec<String>,
     old: Tree,
     new: Tree,
     delta: Delta,
@@ -44,13 +47,19 @@ impl Diff {
             changes.extend(change.reported());
         }
         let left_out = delta.left_out.iter().map(|path| path::reported(path)).collect();
-        Ok(Diff { changes, left_out, old, new, delta })
+        Ok(Diff { changes, left_out, notes: old.filter.notes(), old, new, delta })
     }
 
     /// Writes the changes as a patch that `git apply` accepts. A change that such a patch cannot express, as that of
     /// a binary file, becomes a comment line.
     pub fn write_patch(&self, out: &mut dyn io::Write) -> crate::error::Result<()> {
-        patch_text::write(&self.old, &self.new, &self.delta, out)
+        patch_text::write(&self.old, &self.new, &self.delta, BinaryFiles::Named, out).map(drop)
+    }
+
+    /// Writes the changes as a patch with the content of binary files, as `git diff --binary` does. Returns the changes
+    /// that git's format cannot carry.
+    pub fn write_binary_patch(&self, out: &mut dyn io::Write) -> crate::error::Result<Vec<Omission>> {
+        patch_text::write(&self.old, &self.new, &self.delta, BinaryFiles::Included, out)
     }
 
     /// Returns the numbers of lines that a change adds and removes, or `None` if a side is not text or is unreadable.

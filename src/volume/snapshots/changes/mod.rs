@@ -31,8 +31,9 @@ pub use diff::Diff;
 #[cfg(feature = "cluster")]
 pub(in crate::volume) use reconcile::{ContentSource, Reconciliation};
 pub use types::{
-    ChangeStatus, Conflict, ConflictKind, DiffRequest, MergeOptions, MergeOrigin, MergeReport, PathChange, PathFilter,
-    RestoreReport, Side, UndoReport, UndoRequest,
+    ChangeStatus, Conflict, ConflictKind, ConflictLines, DiffRequest, ExcludesFile, MergeOptions, MergeOrigin,
+    MergeReport, Omission, PathChange, PathFilter, RestorePreview, RestoreReport, Side, UndoReport, UndoRequest,
+    UnmergedWork,
 };
 pub use undo::Touched;
 pub use view::MAX_TEXT_BYTES;

@@ -13,14 +13,15 @@ use parking_lot::MutexGuard;
 
 use super::delta::{Change, Delta, Purpose};
 use super::diff::Diff;
-use super::filter::Filter;
+use super::filter::{Filter, LiveTree};
+use super::git::unmerged::{Versions, unmerged_refs};
 use super::memory::Trim;
 use super::plan::{CarriedGrants, Goal, Plan, Sides, Staging};
 use super::review::Review;
 use super::tree::Tree;
 use super::types::{
-    Conflict, DiffRequest, MergeOptions, MergeOrigin, MergeReport, PathFilter, RestoreReport, Side, UndoReport,
-    UndoRequest,
+    Conflict, DiffRequest, MergeOptions, MergeOrigin, MergeReport, PathFilter, RestorePreview, RestoreReport, Side,
+    UndoReport, UndoRequest, UnmergedWork,
 };
 use super::undo::{Footprint, Selection, Undo};
 use super::view::View;
@@ -63,7 +64,12 @@ struct Comparison {
 
 impl Comparison {
     fn trees(&self, filter: &PathFilter) -> Attempt<(Tree, Tree)> {
-        let filter = Arc::new(Filter::new(filter, &self.old, &self.new, self.mount_points.clone())?);
+        self.trees_within(filter, LiveTree::default())
+    }
+
+    /// Returns the trees, under the ignore rules of the repository around them too.
+    fn trees_within(&self, filter: &PathFilter, live: LiveTree) -> Attempt<(Tree, Tree)> {
+        let filter = Arc::new(Filter::new(filter, &self.old, &self.new, self.mount_points.clone())?.within(live)?);
         Ok((Tree::new(self.old.clone(), filter.clone())?, Tree::new(self.new.clone(), filter)?))
     }
 
@@ -141,17 +147,23 @@ impl SnapshotManager {
     /// It takes time proportional to the changes, except for snapshots of different zones or branches.
     pub fn diff(&self, request: &DiffRequest) -> Result<Diff> {
         self.retry("compare the files", || {
-            let comparison = match &request.to {
-                Some(to) => self.compare_snapshots(&request.from, to)?,
+            let (comparison, live) = match &request.to {
+                Some(to) => {
+                    let (timeline, snapshot) = self.catalog.find_snapshot(to)?;
+                    let live = LiveTree::around(self, &timeline, snapshot.home, &snapshot.path)?;
+                    (self.compare_snapshots(&request.from, to)?, live)
+                }
                 None if request.from.dir.is_none() && self.catalog.branch_named(&request.from.name)?.is_some() => {
-                    self.compare_with_base(&self.fork(&request.from.name)?, None)?
+                    let fork = self.fork(&request.from.name)?;
+                    (self.compare_with_base(&fork, None)?, self.live_tree(&fork)?)
                 }
                 None => {
                     let (timeline, snapshot) = self.catalog.find_snapshot(&request.from)?;
-                    self.compare_with_live(&timeline, &snapshot)?
+                    let live = LiveTree::around(self, &timeline, snapshot.home, &snapshot.path)?;
+                    (self.compare_with_live(&timeline, &snapshot)?, live)
                 }
             };
-            let (old, new) = comparison.trees(&request.filter)?;
+            let (old, new) = comparison.trees_within(&request.filter, live)?;
             Ok(Diff::new(old, new, comparison.changed)?)
         })
     }
@@ -264,10 +276,62 @@ impl SnapshotManager {
     /// takes a snapshot of the state before it.
     pub fn restore(&self, snapshot: &Selector, path: Option<&Path>) -> Result<RestoreReport> {
         let _exclusive = self.catalog.begin_change()?;
-        let filter =
-            PathFilter { paths: path.into_iter().map(Path::to_owned).collect(), exclude: Vec::new(), all: true };
         let action = format!("restore {}", names::subject("snapshot", &snapshot.name));
-        self.retry(&action, || self.try_restore(snapshot, &filter))
+        self.retry(&action, || self.try_restore(snapshot, &restored_paths(path)))
+    }
+
+    /// Reports what [`SnapshotManager::restore`] would change, and changes nothing.
+    pub fn preview_restore(&self, snapshot: &Selector, path: Option<&Path>) -> Result<RestorePreview> {
+        self.retry(&format!("restore {}", names::subject("snapshot", &snapshot.name)), || {
+            let (timeline, snapshot) = self.catalog.find_snapshot(snapshot)?;
+            let comparison = self.compare_with_live(&timeline, &snapshot)?;
+            let (saved, live) = comparison.trees(&restored_paths(path))?;
+            let delta = Delta::new(&live, &saved, comparison.changed, Purpose::Restore)?;
+            let sides = Sides::new(Goal::Restore, &live, &live, &saved);
+            if plan_restore(&sides, &delta)?.is_empty() {
+                return Ok(RestorePreview::default());
+            }
+            let changes = delta.changes.iter().filter_map(Change::reported).collect();
+            Ok(RestorePreview { changes, changed: count_restored(&delta) })
+        })
+    }
+
+    /// Reports what would be lost with a branch: the changes within `filter` that its directory lacks, and the commits of its
+    /// git repositories that the directory's lack.
+    pub fn unmerged_work(&self, branch: &str, filter: PathFilter) -> Result<UnmergedWork> {
+        let options = MergeOptions { filter, dry_run: true, ..MergeOptions::default() };
+        let action = format!("find the unmerged work of {}", names::subject("branch", branch));
+        let merge =
+            Merge { branch, options: &options, origin: &MergeOrigin::default(), may_continue: &|| true, action };
+        self.retry(&merge.action, || {
+            let fork = self.fork(branch)?;
+            let home = fork.parent.find_home(fork.start.home, &fork.start.path)?;
+            let report = match home {
+                Some(_) => self.try_merge(&fork, &merge, Stage::Plan(None))?,
+                None => {
+                    let diff =
+                        self.diff(&DiffRequest { from: branch.into(), to: None, filter: options.filter.clone() })?;
+                    MergeReport { changes: diff.changes, left_out: diff.left_out, ..MergeReport::default() }
+                }
+            };
+            let parent = home.map(|home| self.view(fork.parent.zone.clone(), home));
+            let versions = Versions {
+                branch: &self.view(fork.branch.zone.clone(), fork.branch.top),
+                start: &self.snapshot_view(&fork.parent, &fork.start)?,
+                parent: parent.as_ref(),
+            };
+            let (repositories, ignored): (Vec<_>, _) =
+                report.left_out.into_iter().partition(|path| path.ends_with(".git"));
+            let mut refs = Vec::new();
+            for repository in repositories {
+                refs.extend(unmerged_refs(&versions, repository.as_os_str().as_encoded_bytes())?);
+            }
+            let changed = report.changes.into_iter().map(|change| change.path);
+            let paths: BTreeSet<_> =
+                changed.chain(report.conflicts.into_iter().map(|conflict| conflict.path)).collect();
+            let refs = refs.iter().map(|path| path::reported(path)).collect();
+            Ok(UnmergedWork { paths: Vec::from_iter(paths), refs, ignored })
+        })
     }
 
     /// Restores those differences between a snapshot and its directory that one agent alone caused, durably and all or
@@ -314,11 +378,12 @@ impl SnapshotManager {
             Stage::Commit(theirs, _) => (Some(theirs), parent, fork.home()?),
         };
         let comparison = self.compare_with_base(fork, theirs)?;
-        let (base, theirs) = comparison.trees(&options.filter)?;
+        let (base, theirs) = comparison.trees_within(&options.filter, self.live_tree(fork)?)?;
         let ours = Tree::new(self.view(target.zone.clone(), home), base.filter.clone())?;
         let covered = if completes.is_some() { comparison.covered_changes()? } else { Vec::new() };
         let delta = Delta::new(&base, &theirs, comparison.changed, Purpose::Compare)?;
         let mut sides = Sides::new(Goal::Merge, &base, &ours, &theirs);
+        sides.marks_conflicts = options.markers;
         sides.follow_our_renames(&delta, || fork.changed_in_parent())?;
         let plan = Plan::new(&sides, &delta, options.prefer)?;
         check_mount_points(&plan)?;
@@ -327,10 +392,14 @@ impl SnapshotManager {
             conflicts = [covered, job_conflicts::following_renames(&plan, &delta, &base, &ours)?].concat();
             conflicts.sort();
         }
-        let report = MergeReport {
+        let mut report = MergeReport {
             changes: delta.changes.iter().filter(|change| plan.applies(change)).filter_map(Change::reported).collect(),
             conflicts,
             resolved: plan.resolved(),
+            marked: plan.marked(),
+            conflict_lines: plan.conflict_lines()?,
+            undo: None,
+            notes: base.filter.notes(),
             left_out: delta.left_out.iter().map(|path| path::reported(path)).collect(),
         };
         let new_staging = || Staging::new(&self.catalog.engine.fs, Some(FileId::new(target.index, home)));
@@ -353,7 +422,12 @@ impl SnapshotManager {
             let patch = plan.patch(&mut staging)?;
             let _grants = CarriedGrants::new(self, parent, &plan.replacements(&patch))?;
             drop(plan);
-            self.apply(parent, Patch { source: Some(fork.start.point.id), reason, completes, ..patch })?;
+            let patch = Patch { source: Some(fork.start.point.id), reason, completes, ..patch };
+            if report.resolved.is_empty() && report.marked.is_empty() {
+                self.apply(parent, patch)?;
+            } else {
+                report.undo = Some(self.apply_with_snapshot(parent, home, "before-merge-", patch)?);
+            }
         }
         self.record_merge(fork, advance).map_err(|error| {
             self.catalog.error("record the merge, although the files have been merged: run it again", error)
@@ -395,17 +469,11 @@ impl SnapshotManager {
         let (saved, live) = comparison.trees(filter)?;
         let delta = Delta::new(&live, &saved, comparison.changed, Purpose::Restore)?;
         let sides = Sides::new(Goal::Restore, &live, &live, &saved);
-        let plan = Plan::new(&sides, &delta, Some(Side::Theirs))?;
-        check_mount_points(&plan)?;
-        if let Some(conflict) = plan.conflicts().first() {
-            let problem = format!("{} is no longer a directory: restore that as a whole", path::quoted(&conflict.path));
-            return Err(Error::setting("cannot restore the path", problem).into());
-        }
+        let plan = plan_restore(&sides, &delta)?;
         if plan.is_empty() {
             return Ok(RestoreReport::default());
         }
-        let is_counted = |change: &&Change| !change.entry().is_dir() || change.reported().is_some();
-        let changed = delta.changes.iter().filter(is_counted).count() as u64;
+        let changed = count_restored(&delta);
         drop(delta);
         let patch = Patch { reason: "restore".into(), ..plan.patch(&mut Staging::new(&self.catalog.engine.fs, None))? };
         let _grants = CarriedGrants::new(self, &timeline, &plan.replacements(&patch))?;
@@ -465,16 +533,23 @@ impl SnapshotManager {
     /// Durably applies a patch that restores files of `source` in `home`. Returns the name of the snapshot that it takes
     /// first.
     fn apply_restore(&self, timeline: &Timeline, source: &Snapshot, home: Ino, patch: Patch) -> Attempt<String> {
+        let patch = Patch { source: Some(source.point.id), ..patch };
+        let name = self.apply_with_snapshot(timeline, home, "before-restore-", patch)?;
+        timeline.zone.sync().map_err(|error| self.catalog.error("sync the restored files", error))?;
+        Ok(name)
+    }
+
+    /// Applies a patch that first takes a snapshot of `home`. Returns its name, which is `prefix` and the time.
+    fn apply_with_snapshot(&self, timeline: &Timeline, home: Ino, prefix: &str, patch: Patch) -> Attempt<String> {
         let catalog = &self.catalog;
-        let name = names::from_time(catalog, "before-restore-", timeline.zone.now())?;
+        let name = names::from_time(catalog, prefix, timeline.zone.now())?;
         let before = catalog.describe(timeline, home, name.clone(), SnapshotKind::BeforeRestore)?;
-        match self.apply(timeline, Patch { snapshot: Some(before), source: Some(source.point.id), ..patch }) {
+        match self.apply(timeline, Patch { snapshot: Some(before), ..patch }) {
             // Another member has taken the name.
             Err(KernelError::Exists) => return Err(KernelError::Conflict.into()),
             Err(error @ KernelError::TooManyLinks) => return Err(catalog.snapshot_error(&name, error).into()),
             applied => applied?,
         }
-        timeline.zone.sync().map_err(|error| catalog.error("sync the restored files", error))?;
         Ok(name)
     }
 
@@ -482,6 +557,13 @@ impl SnapshotManager {
         let (branch, parent, start) = self.find_branch(name)?;
         self.catalog.require_index(&parent)?;
         Ok(Fork { base: self.merge_base(&branch, false)?, branch, parent, start })
+    }
+
+    /// Returns the live files around the directory of a branch.
+    fn live_tree(&self, Fork { parent, start, .. }: &Fork) -> KernelResult<LiveTree> {
+        let mut live = LiveTree::around(self, parent, start.home, &start.path)?;
+        live.start = Some(self.snapshot_view(parent, start)?);
+        Ok(live)
     }
 
     /// Compares a branch's merge base with a snapshot of the branch, or else with its current state.
@@ -562,6 +644,25 @@ impl SnapshotManager {
     fn snapshot_view(&self, timeline: &Timeline, snapshot: &Snapshot) -> KernelResult<View> {
         Ok(self.view(Arc::new(timeline.open_snapshot(snapshot)?), snapshot.point.top))
     }
+}
+
+fn restored_paths(path: Option<&Path>) -> PathFilter {
+    PathFilter { paths: path.into_iter().map(Path::to_owned).collect(), all: true, ..PathFilter::default() }
+}
+
+fn plan_restore<'a>(sides: &'a Sides<'a>, delta: &Delta) -> Attempt<Plan<'a>> {
+    let plan = Plan::new(sides, delta, Some(Side::Theirs))?;
+    check_mount_points(&plan)?;
+    if let Some(conflict) = plan.conflicts().first() {
+        let problem = format!("{} is no longer a directory: restore that as a whole", path::quoted(&conflict.path));
+        return Err(Error::setting("cannot restore the path", problem).into());
+    }
+    Ok(plan)
+}
+
+/// Counts the changes of a restore. The time of a directory follows from its entries, and is none.
+fn count_restored(delta: &Delta) -> u64 {
+    delta.changes.iter().filter(|change| !change.entry().is_dir() || change.reported().is_some()).count() as u64
 }
 
 /// Makes reads of a replicated zone see the other members' changes, and with `flush`, this node's buffered writes.

@@ -24,6 +24,12 @@ pub fn is_within(path: &[u8], dir: &[u8]) -> bool {
     dir.is_empty() || path.strip_prefix(dir).is_some_and(|rest| matches!(rest.first(), None | Some(b'/')))
 }
 
+/// Returns the rest of `path`, if it is `dir` or lies below it.
+pub fn below<'a>(path: &'a [u8], dir: &[u8]) -> Option<&'a [u8]> {
+    let rest = path.strip_prefix(dir).filter(|_| is_within(path, dir))?;
+    Some(rest.strip_prefix(b"/").unwrap_or(rest))
+}
+
 /// Normalises a user's path. Returns `None` if it is absolute or contains `..`.
 pub fn parse(path: &Path) -> Option<Vec<u8>> {
     path.components().try_fold(Vec::new(), |parsed, component| match component {

@@ -20,7 +20,7 @@ pub struct DiffRequest {
     pub filter: PathFilter,
 }
 
-/// The paths that a diff or merge covers. The default is everything except `.git` and what `.gitignore` files ignore.
+/// The paths that a diff or merge covers. The default is everything except `.git` and what git would ignore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PathFilter {
     /// Only these files and subtrees, relative to the top directory. A path named here is covered even if it is
@@ -30,6 +30,18 @@ pub struct PathFilter {
     pub exclude: Vec<String>,
     /// Also cover `.git` and ignored files.
     pub all: bool,
+    /// The user's own ignore rules. Like git's, they apply only in a repository.
+    pub excludes_file: Option<ExcludesFile>,
+}
+
+/// The file that git's `core.excludesFile` names. The caller reads it, since it is outside the volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct ExcludesFile {
+    /// Its content.
+    pub rules: String,
+    /// Whether the caller has consulted the repository's own configuration too. If not, and that sets the key, the result
+    /// has a note.
+    pub is_of_repository: bool,
 }
 
 /// What happened to a path.
@@ -84,6 +96,8 @@ pub struct MergeOptions {
     pub dry_run: bool,
     /// Forget the branch's earlier merges, so that what has been undone or rejected since is merged again.
     pub again: bool,
+    /// Write both versions of conflicting lines into text files, between git's markers. It comes before `prefer`.
+    pub markers: bool,
 }
 
 /// On whose behalf a branch is merged.
@@ -143,6 +157,60 @@ pub struct MergeReport {
     pub resolved: Vec<Conflict>,
     /// The top-most ignored paths that the branch changed, and the mount points in the target.
     pub left_out: Vec<PathBuf>,
+    /// The files that get conflict markers because of [`MergeOptions::markers`].
+    pub marked: Vec<PathBuf>,
+    /// The first 200 places at which lines conflict, in the files of `conflicts` and `marked`.
+    pub conflict_lines: Vec<ConflictLines>,
+    /// The snapshot of the state before the merge. It is taken if conflicts were resolved or marked, and files changed.
+    pub undo: Option<String>,
+    /// The sources of ignore rules that could not be read, in words for the user.
+    pub notes: Vec<String>,
+}
+
+/// A place at which both sides have changed the lines of a file. A long line, and a long list of lines, ends with `...`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ConflictLines {
+    /// The path from the top directory.
+    pub path: PathBuf,
+    /// The number of the first line in the target's file, from 1.
+    pub line: u64,
+    /// The target's lines.
+    pub ours: Vec<String>,
+    /// The branch's lines.
+    pub theirs: Vec<String>,
+}
+
+/// What only a branch has, and is lost with it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UnmergedWork {
+    /// The paths that a merge would change, or at which it would conflict.
+    pub paths: Vec<PathBuf>,
+    /// The refs of its repositories whose commits the directory lacks, each as a path such as `.git/refs/heads/main`.
+    pub refs: Vec<PathBuf>,
+    /// The top-most ignored paths that it changed, other than repositories.
+    pub ignored: Vec<PathBuf>,
+}
+
+/// A change that a patch does not carry, or only in part.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Omission {
+    /// The path from the top directory.
+    pub path: PathBuf,
+    /// What is missing, such as `special file`.
+    pub what: &'static str,
+}
+
+/// What a restore would do.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RestorePreview {
+    /// The changes to the live directory, sorted by path.
+    pub changes: Vec<PathChange>,
+    /// As [`RestoreReport::changed`]. It also counts files that differ only in their times or hard links.
+    pub changed: u64,
 }
 
 /// The result of a restore.

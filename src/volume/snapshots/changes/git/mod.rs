@@ -5,3 +5,4 @@
 
 pub mod index;
 pub mod refs;
+pub mod unmerged;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use nexus_kernel::{Ino, Result};
 
+use super::text_sides::TextSides;
 use crate::volume::snapshots::changes::tree::{Entry, Slot, Tree};
 
 /// What an added name refers to.
@@ -49,6 +50,8 @@ pub struct Draft<'a> {
     /// Their paths whose addition, rename or modification alters ours.
     pub taken: HashSet<Vec<u8>>,
     pub displaced_mount_point: Option<Vec<u8>>,
+    /// The files that both sides added, and that get conflict markers.
+    pub both_added: Vec<TextSides>,
 }
 
 impl<'a> Draft<'a> {
@@ -63,6 +66,7 @@ impl<'a> Draft<'a> {
             deleted: HashSet::new(),
             taken: HashSet::new(),
             displaced_mount_point: None,
+            both_added: Vec::new(),
         }
     }
 

@@ -8,10 +8,10 @@ use nexus_kernel::{Ino, Result, Timestamp};
 
 use super::draft::{Draft, Node};
 use super::replace::{self, must_replace};
+use super::text_sides::TextSides;
 use super::{Conflicts, Goal, Sides, times};
 use crate::volume::snapshots::changes::compare::Attributes;
 use crate::volume::snapshots::changes::delta::{Change, Delta, Pair, selected_paths};
-use crate::volume::snapshots::changes::text;
 use crate::volume::snapshots::changes::tree::{Entry, Slot};
 use crate::volume::snapshots::changes::types::ConflictKind;
 use crate::volume::snapshots::changes::view::Xattrs;
@@ -26,10 +26,10 @@ pub enum Content {
     /// Ours stays, and differs from theirs.
     Ours,
     Theirs,
-    /// The merged text of these entries and theirs. It is computed again when needed, which bounds memory.
+    /// The merged text, with conflict markers if `is_marked`. It is computed again when needed, which bounds memory.
     Merged {
-        base: Entry,
-        ours: Entry,
+        texts: TextSides,
+        is_marked: bool,
     },
 }
 
@@ -71,6 +71,9 @@ pub fn plan(sides: &Sides<'_>, delta: &Delta, draft: &mut Draft<'_>, conflicts: 
             planner.update(pair, &ours, conflicts)?;
         }
     }
+    for texts in std::mem::take(&mut planner.draft.both_added) {
+        planner.mark_both_added(texts, conflicts);
+    }
     for (slot, node) in planner.draft.added.clone() {
         match node {
             Node::NewDir(ino, theirs) => planner.copy_to(ino, &theirs, false)?,
@@ -94,11 +97,9 @@ pub fn plan(sides: &Sides<'_>, delta: &Delta, draft: &mut Draft<'_>, conflicts: 
     Ok(inodes)
 }
 
-/// Returns the line-by-line merge of three files, unless one is not text or the edits conflict.
-pub fn merged_text(sides: &Sides<'_>, base: &Entry, ours: &Entry, theirs: &Entry) -> Result<Option<Vec<u8>>> {
-    let Some(base) = sides.base.version(base).text()? else { return Ok(None) };
-    let Some(ours) = sides.ours.version(ours).text()? else { return Ok(None) };
-    Ok(sides.theirs.version(theirs).text()?.and_then(|theirs| text::merge(&base, &ours, &theirs)))
+/// Returns whether a regular file with these attributes gives rights to whoever runs it.
+pub fn is_privileged(attributes: &Attributes) -> bool {
+    attributes.mode & (S_ISUID | S_ISGID) != 0 || attributes.xattrs.contains_key(XATTR_CAPABILITY)
 }
 
 struct Planner<'a, 'b> {
@@ -128,12 +129,20 @@ impl Planner<'_, '_> {
                 match self.merge(pair, ours, (&our_attributes, &their_attributes), is_same_content)? {
                     Some(merged) => merged,
                     None if conflicts.theirs_wins(&theirs.path, ConflictKind::BothChanged) => whole(),
-                    None => return Ok(()),
+                    None => {
+                        let texts =
+                            TextSides { base: Some(pair.old.clone()), ours: ours.clone(), theirs: theirs.clone() };
+                        conflicts.texts.insert(theirs.path.clone(), texts);
+                        return Ok(());
+                    }
                 }
             }
             Goal::Restore | Goal::Undo | Goal::AdvanceBase => whole(),
         };
         let Some(slot) = self.draft.final_slot(ours) else { return Ok(()) };
+        if let Content::Merged { texts, is_marked: true } = &content {
+            conflicts.mark(if slot == ours.slot { &ours.path } else { &theirs.path }, texts.clone());
+        }
 
         let changes_content = matches!(content, Content::Theirs | Content::Merged { .. });
         let mtime = if self.keeps_time(ours.ino, ours.is_dir()) { ours.inode.mtime } else { theirs.inode.mtime };
@@ -175,6 +184,23 @@ impl Planner<'_, '_> {
         Ok(())
     }
 
+    fn mark_both_added(&mut self, texts: TextSides, conflicts: &mut Conflicts) {
+        let TextSides { ours, theirs, .. } = texts.clone();
+        if self.draft.is_removed(&ours) {
+            return;
+        }
+        if must_replace(false, &ours.slot.name, self.sides.ours.version(&ours)) {
+            self.replaced.push(ours.ino);
+        }
+        conflicts.mark(&ours.path, texts.clone());
+        self.draft.taken.insert(theirs.path.clone());
+        let content = Content::Merged { texts, is_marked: true };
+        self.inodes
+            .planned
+            .insert(ours.ino, PlannedInode { theirs, inode: ours.inode, xattrs: None, content, touch: true });
+        self.inodes.expect.entry(ours.ino).or_insert(ours.inode.ctime);
+    }
+
     /// Returns whether one of our files keeps its own modification time instead of taking theirs. An undo never sets
     /// back that of a file, since a build may have used the file meanwhile.
     fn keeps_time(&self, ino: Ino, is_dir: bool) -> bool {
@@ -210,17 +236,19 @@ impl Planner<'_, '_> {
         } else if original.has_same_content(sides.theirs.version(theirs))? {
             Content::Ours
         } else {
-            match merged_text(sides, base, ours, theirs)? {
-                None => return Ok(None),
-                Some(merged) if sides.ours.version(ours).text()?.is_some_and(|ours| ours == merged) => Content::Ours,
-                Some(_) => Content::Merged { base: base.clone(), ours: ours.clone() },
+            let texts = TextSides { base: Some(base.clone()), ours: ours.clone(), theirs: theirs.clone() };
+            let Some(merged) = texts.merge(sides)? else { return Ok(None) };
+            let is_marked = !merged.conflicts.is_empty();
+            if is_marked && !texts.may_mark(sides)? {
+                return Ok(None);
             }
+            let is_unchanged = sides.ours.version(ours).text()?.is_some_and(|ours| ours == merged.text);
+            if is_unchanged { Content::Ours } else { Content::Merged { texts, is_marked } }
         };
         // Privileges that one side granted must not reach the other side's content or owner.
         let is_ours = attributes == *our_attributes && matches!(content, Content::Same | Content::Ours);
         let is_theirs = attributes == *their_attributes && matches!(content, Content::Same | Content::Theirs);
-        let is_privileged = ours.inode.kind == FileKind::Regular
-            && (attributes.mode & (S_ISUID | S_ISGID) != 0 || attributes.xattrs.contains_key(XATTR_CAPABILITY));
+        let is_privileged = ours.inode.kind == FileKind::Regular && is_privileged(&attributes);
         Ok((!is_privileged || is_ours || is_theirs).then_some((attributes, content)))
     }
 

@@ -9,9 +9,11 @@ mod inodes;
 mod names;
 mod patch;
 pub mod replace;
+mod text_sides;
 mod times;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::path::PathBuf;
 
 use nexus_kernel::{Ino, Result};
 
@@ -21,12 +23,16 @@ use self::inodes::Inodes;
 #[cfg(feature = "cluster")]
 pub use self::inodes::{XATTR_CAPABILITY, merge_attributes};
 pub use self::patch::Staging;
+use self::text_sides::TextSides;
 use super::delta::{Change, Delta, Pair, Purpose};
 use super::filter::Scope;
 use super::matcher::{Identity, Matchers};
 use super::path;
 use super::tree::{Entry, Tree};
-use super::types::{Conflict, ConflictKind, Side};
+use super::types::{Conflict, ConflictKind, ConflictLines, Side};
+
+/// The most places whose conflicting lines are reported.
+const MAX_CONFLICT_PLACES: usize = 200;
 
 /// What a plan is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -68,6 +74,8 @@ pub struct Sides<'a> {
     theirs: &'a Tree,
     to_ours: Matchers<'a>,
     pub to_theirs: Matchers<'a>,
+    /// Whether text files get markers around conflicting lines, instead of being conflicts.
+    pub marks_conflicts: bool,
 }
 
 impl<'a> Sides<'a> {
@@ -80,6 +88,7 @@ impl<'a> Sides<'a> {
             ours,
             theirs,
             to_ours,
+            marks_conflicts: false,
             to_theirs: Matchers::new(base, theirs, identity, Scope::is_selected),
         }
     }
@@ -147,6 +156,10 @@ struct Conflicts {
     prefer: Option<Side>,
     open: BTreeMap<Vec<u8>, ConflictKind>,
     resolved: BTreeMap<Vec<u8>, ConflictKind>,
+    /// The files that get conflict markers.
+    marked: BTreeSet<Vec<u8>>,
+    /// The versions of the files that both sides changed, in any of these lists.
+    texts: BTreeMap<Vec<u8>, TextSides>,
 }
 
 impl Conflicts {
@@ -156,6 +169,12 @@ impl Conflicts {
         let recorded = list.entry(path.to_vec()).or_insert(kind);
         *recorded = kind.max(*recorded);
         self.prefer == Some(Side::Theirs)
+    }
+
+    /// Records that the file at `path` gets conflict markers.
+    fn mark(&mut self, path: &[u8], texts: TextSides) {
+        self.marked.insert(path.to_vec());
+        self.texts.insert(path.to_vec(), texts);
     }
 
     /// Records that theirs cannot have a conflict that it won.
@@ -196,6 +215,23 @@ impl<'a> Plan<'a> {
 
     pub fn resolved(&self) -> Vec<Conflict> {
         reported(&self.conflicts.resolved)
+    }
+
+    /// The files that get conflict markers.
+    pub fn marked(&self) -> Vec<PathBuf> {
+        self.conflicts.marked.iter().map(|path| path::reported(path)).collect()
+    }
+
+    /// Returns the first places at which lines conflict or are marked.
+    pub fn conflict_lines(&self) -> Result<Vec<ConflictLines>> {
+        let Conflicts { open, marked, texts, .. } = &self.conflicts;
+        let mut places = Vec::new();
+        for (path, texts) in texts.iter().filter(|(path, _)| open.contains_key(*path) || marked.contains(*path)) {
+            if places.len() < MAX_CONFLICT_PLACES {
+                places.extend(texts.conflict_lines(self.sides, path, MAX_CONFLICT_PLACES - places.len())?);
+            }
+        }
+        Ok(places)
     }
 
     /// A mount point below a directory that the plan moves or removes. Such a plan must not be applied.

@@ -8,6 +8,8 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use nexus_kernel::{Ino, Result};
 
 use super::draft::{Draft, Node, Occupant};
+use super::inodes::is_privileged;
+use super::text_sides::TextSides;
 use super::{Conflicts, Sides};
 use crate::volume::snapshots::changes::delta::{Change, Delta, Pair};
 use crate::volume::snapshots::changes::filter::Scope;
@@ -261,6 +263,9 @@ impl Planner<'_, '_> {
                     self.dirs.extend(theirs.is_dir().then_some((theirs.ino, Some(occupant.ino))));
                     return Ok(true);
                 }
+                if ours.is_none() && self.mark_both_added(&occupant, theirs)? {
+                    return Ok(true);
+                }
                 if !self.displace(&occupant, &theirs.path, kind(occupant.is_dir()))? {
                     return Ok(false);
                 }
@@ -289,6 +294,22 @@ impl Planner<'_, '_> {
             return Ok(ours.is_dir() && theirs.is_dir() && ours.scope != Scope::Mounted);
         }
         self.sides.ours.version(ours).is_same(self.sides.theirs.version(theirs))
+    }
+
+    /// Deals with different files that the sides added at one path. Returns whether ours gets conflict markers.
+    fn mark_both_added(&mut self, ours: &Entry, theirs: &Entry) -> Result<bool> {
+        let sides = self.sides;
+        let texts = TextSides { base: None, ours: ours.clone(), theirs: theirs.clone() };
+        self.conflicts.texts.insert(theirs.path.clone(), texts.clone());
+        if !texts.may_mark(sides)? || ours.inode.nlink > 1 || sides.base_of(ours)?.is_some() {
+            return Ok(false);
+        }
+        let attributes = sides.ours.version(ours).attributes()?;
+        let is_marked = attributes == sides.theirs.version(theirs).attributes()?
+            && !is_privileged(&attributes)
+            && texts.merge(sides)?.is_some_and(|merged| !merged.conflicts.is_empty());
+        self.draft.both_added.extend(is_marked.then_some(texts));
+        Ok(is_marked)
     }
 
     /// Records a conflict at `path` with one of our entries, and evicts the entry if theirs wins. Returns whether it is

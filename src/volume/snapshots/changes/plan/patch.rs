@@ -9,7 +9,7 @@ use nexus_kernel::{Error, FileId, Ino, NexusFs, Result};
 use nexus_services::Replacement;
 
 use super::draft::{Draft, Node};
-use super::inodes::{Content, PlannedInode, merged_text};
+use super::inodes::{Content, PlannedInode};
 use super::{Goal, Plan, times};
 use crate::volume::snapshots::changes::tree::Entry;
 
@@ -152,8 +152,9 @@ impl Plan<'_> {
                 attributes.size = theirs.inode.size;
                 Some(self.pieces_of(theirs, staging)?)
             }
-            Content::Merged { base, ours } => {
-                let text = merged_text(self.sides, base, ours, theirs)?.ok_or(Error::Conflict)?;
+            Content::Merged { texts, is_marked } => {
+                let merged = texts.merge(self.sides)?.filter(|merged| *is_marked || merged.conflicts.is_empty());
+                let text = merged.ok_or(Error::Conflict)?.text;
                 attributes.size = text.len() as u64;
                 Some(if text.is_empty() { Vec::new() } else { vec![(0, staging.append(&text)?)] })
             }

@@ -119,7 +119,7 @@ impl Repository {
     /// Applies a diff to `old`, and returns the result.
     fn apply(&self, old: &Files, diff: &Diff) -> Files {
         let mut patch = Vec::new();
-        diff.write_patch(&mut patch).unwrap();
+        diff.write_binary_patch(&mut patch).unwrap();
         self.fill(old);
         if !patch.is_empty() {
             self.must("apply", &patch);
@@ -224,14 +224,13 @@ fn text_merges_as_in_git_even_where_lines_repeat() {
         let [base, ours, theirs] = sides.each_ref().map(String::as_bytes);
         Some((sides, lossy(&super::super::text::merge(base, ours, theirs)?)))
     });
-    // One merge of many files is much quicker than many merges. A file that conflicts in git has markers.
+    // One merge of many files is much quicker than many merges. A file that conflicts in git gets markers, and so differs.
     let merged: BTreeMap<_, _> = merged.enumerate().map(|(number, case)| (number.to_string(), case)).collect();
     let side = |side: usize| merged.iter().map(|(name, case)| (name.clone(), (PLAIN, case.0[side].clone()))).collect();
     let repository = Repository::new();
     repository.import([&[side(0), side(1), side(2)]].into_iter());
     repository.merge(0);
-    let mut expected = repository.work_tree();
-    expected.retain(|_, (_, text)| !text.contains("<<<<<<<"));
+    let expected = repository.work_tree();
     assert!(expected.len() * 3 > texts.len(), "both merged only {} of {}", expected.len(), texts.len());
     for (name, (_, text)) in expected {
         assert_eq!(merged[&name].1, text, "{:?}", merged[&name].0);
@@ -241,9 +240,10 @@ fn text_merges_as_in_git_even_where_lines_repeat() {
 #[test]
 fn git_apply_accepts_a_patch_of_every_kind_of_change() {
     let fixture = Fixture::new();
-    let base = "a=1,2; b=1,; gone=1,; empty=; emptied=1,; d/x=1,; d/s/y=2,; d/bin=\0; symlink a l; symlink a m; f=1,; k/z=3,; r=9,";
+    let base = "a=1,2; b=1,; gone=1,; empty=; emptied=1,; d/x=1,; d/s/y=2,; d/bin=\0; symlink a l; symlink a m; f=1,; k/z=3,; r=9,; b1=\0a; b2=\0bb; b3=text; b4=\0cccccccc,1,2,";
     let theirs = "a=1,2,; b=1; rm gone; rm empty; blank=; emptied=; mv d e; e/x=2,; rm l; symlink b l; rm m; m=1,; \
-                  rm f; f/n=4,; rm k; k=5,; chmod 755 b; mv r q/r; chmod 755 q/r";
+                  rm f; f/n=4,; rm k; k=5,; chmod 755 b; mv r q/r; chmod 755 q/r; \
+                  b1=text,; rm b2; symlink a b2; b3=\0; mv b4 b5; b5=\0cccccccc,1,3,; chmod 755 b5";
     let dir = fixture.dir("top", base);
     let odd_names = ["with space", "tab\there", "new\nline", "quo\"te\\", "ünï", "sp ace\"d", " edge "];
     odd_names.iter().for_each(|name| dir.write(name, b"a\r\nb\r\n").unwrap());
@@ -261,10 +261,14 @@ fn git_apply_accepts_a_patch_of_every_kind_of_change() {
 fn what_a_patch_cannot_express_does_not_stop_git_apply() {
     let fixture = Fixture::new();
     let theirs = "a=; bin=\0\0; mkfifo pipe; rm d; d=text,; rm f; f/x=1,; .git/x=1,; new=\0\0\0; z=2,";
-    let (dir, _branch) = fixture.fork("bin=\0; d/bin=\0; f=\0; z=1,", "", theirs);
-    let applied = Repository::new().apply(&files_of(&dir), &fixture.diff("b", all()));
-    dir.run("a=; z=2,");
+    let (dir, _branch) = fixture.fork("bin=\0; mkfifo d/pipe; f=\0old; z=1,", "", theirs);
+    let diff = fixture.diff("b", all());
+    let applied = Repository::new().apply(&files_of(&dir), &diff);
+    dir.run("a=; bin=\0\0; rm f; f/x=1,; new=\0\0\0; z=2,");
     assert_eq!(applied, files_of(&dir));
+    let omitted = diff.write_binary_patch(&mut std::io::sink()).unwrap();
+    let omitted: Vec<_> = omitted.iter().map(|omission| omission.path.to_str().unwrap()).collect();
+    assert_eq!(omitted, [".git/x", "d", "d/pipe", "pipe"]);
 }
 
 #[test]

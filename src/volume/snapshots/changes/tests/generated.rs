@@ -71,6 +71,9 @@ fn a_preferred_side_resolves_every_conflict() {
                 Ok(vec![]),
                 "{name}: {history}"
             );
+            let merged = dir.describe(true);
+            let again = fixture.snapshots().merge(&name, &MergeOptions { prefer, ..Default::default() });
+            assert_eq!((again.unwrap(), dir.describe(true)), (MergeReport::default(), merged), "{name}: {history}");
             assert_eq!(fixture.diff(&name, default()).changes, [], "{name}: {history}");
         }
     }

@@ -4,6 +4,7 @@ mod against_git;
 mod conflicts;
 mod diff;
 mod generated;
+mod ignored;
 mod journal;
 mod merge;
 mod replace;

@@ -1,13 +1,16 @@
 //! [`Filter`]: decides by path which entries take part in a diff, merge or restore.
 
-use std::collections::HashMap;
+mod ignore;
+mod live;
+
 use std::sync::Arc;
 
 use gix_ignore::glob::pattern::Case;
 use gix_ignore::glob::{Pattern, wildmatch};
 use nexus_kernel::Result;
-use parking_lot::Mutex;
 
+use self::ignore::IgnoreRules;
+pub use self::live::LiveTree;
 use super::path;
 use super::types::PathFilter;
 use super::view::View;
@@ -20,6 +23,8 @@ pub enum Scope {
     Selected,
     /// Takes part although it is ignored, because the user named it or a directory above it.
     Forced,
+    /// Takes part although it is ignored, because git tracks it or something in it. Its other entries are ignored.
+    Tracked,
     /// A directory on the way to a named path. It is created if needed, and otherwise left alone.
     Ancestor { ignored: bool },
     /// Hidden: outside the named paths.
@@ -34,7 +39,7 @@ pub enum Scope {
 
 impl Scope {
     pub fn is_selected(self) -> bool {
-        matches!(self, Scope::Selected | Scope::Forced)
+        matches!(self, Scope::Selected | Scope::Forced | Scope::Tracked)
     }
 
     pub fn is_visible(self) -> bool {
@@ -51,7 +56,7 @@ pub struct Filter {
     /// Empty if everything is selected.
     paths: Vec<Vec<u8>>,
     exclude: Vec<Pattern>,
-    ignore: Option<IgnoreFiles>,
+    ignore: Option<IgnoreRules>,
     mount_points: Vec<Vec<u8>>,
     /// What it does not show counts as excluded.
     pub shows: Option<Shows>,
@@ -86,8 +91,14 @@ impl Filter {
             Pattern::from_bytes_without_negation(glob.as_bytes())
                 .ok_or_else(|| Error::setting("--exclude", "the pattern is empty: expected a glob such as \"*.log\""))
         });
-        let ignore = (!request.all).then(|| IgnoreFiles { views: [new.clone(), old.clone()], rules: Mutex::default() });
+        let ignore = (!request.all).then(|| IgnoreRules::new(old, new, request.excludes_file.as_ref()));
         Ok(Filter { paths, exclude: exclude.collect::<crate::error::Result<_>>()?, ignore, mount_points, shows: None })
+    }
+
+    /// Also applies the rules of the repository that the live directory is in.
+    pub fn within(mut self, live: LiveTree) -> Result<Filter> {
+        self.ignore = self.ignore.map(|rules| rules.within(live)).transpose()?;
+        Ok(self)
     }
 
     pub fn root_scope(&self) -> Scope {
@@ -102,13 +113,10 @@ impl Filter {
         if !parent.is_visible() {
             return Ok(parent);
         }
-        let is_named = self.is_named(path);
+        let is_covered = self.paths.is_empty() || self.is_below_named(path);
         let is_on_the_way = is_dir && self.paths.iter().any(|named| path::is_within(named, path));
-        if !parent.is_selected() && !is_named && !is_on_the_way {
-            return Ok(match self.is_below_named(path) {
-                true => Scope::Ignored { top_len: path.len() },
-                false => Scope::Unselected,
-            });
+        if !is_covered && !is_on_the_way {
+            return Ok(Scope::Unselected);
         }
         if self.exclude.iter().any(|pattern| matches(pattern, path, is_dir)) {
             return Ok(Scope::Excluded);
@@ -116,14 +124,21 @@ impl Filter {
         if parent == Scope::Forced {
             return Ok(Scope::Forced);
         }
-        let ignored = parent == Scope::Ancestor { ignored: true }
-            || self.ignore.as_ref().map_or(Ok(false), |files| files.ignores(path, is_dir))?;
+        let ignored = matches!(parent, Scope::Ancestor { ignored: true } | Scope::Tracked)
+            || self.ignore.as_ref().map_or(Ok(false), |rules| rules.ignores(path, is_dir))?;
+        let is_tracked = || self.ignore.as_ref().map_or(Ok(false), |rules| rules.tracks(path));
         Ok(match ignored {
-            true if is_named => Scope::Forced,
-            false if is_named || parent.is_selected() => Scope::Selected,
+            true if self.is_named(path) => Scope::Forced,
+            false if is_covered => Scope::Selected,
+            true if is_covered && is_tracked()? => Scope::Tracked,
             _ if is_on_the_way => Scope::Ancestor { ignored },
             _ => Scope::Ignored { top_len: path.len() },
         })
+    }
+
+    /// Returns which sources of ignore rules could not be read so far, in words for the user.
+    pub fn notes(&self) -> Vec<String> {
+        self.ignore.as_ref().map(IgnoreRules::notes).unwrap_or_default()
     }
 
     /// Returns a mount point at or below `dir`, if there is one.
@@ -142,50 +157,6 @@ impl Filter {
 
     fn is_below_named(&self, path: &[u8]) -> bool {
         self.paths.iter().any(|named| path::is_within(path, named))
-    }
-}
-
-/// The `.gitignore` files of a tree, read on demand. One set of rules applies to all sides, so that a new rule does
-/// not make a file look deleted.
-struct IgnoreFiles {
-    /// Each file is read from the first of these that has it.
-    views: [View; 2],
-    /// The rules of each directory, by path.
-    rules: Mutex<HashMap<Vec<u8>, Arc<[Pattern]>>>,
-}
-
-impl IgnoreFiles {
-    fn ignores(&self, path: &[u8], is_dir: bool) -> Result<bool> {
-        if path::names(path).last() == Some(b".git") {
-            return Ok(true);
-        }
-        for (dir, rest) in path::ancestors(path) {
-            if let Some(rule) = self.rules_of(dir)?.iter().rev().find(|rule| matches(rule, rest, is_dir)) {
-                return Ok(!rule.is_negative());
-            }
-        }
-        Ok(false)
-    }
-
-    fn rules_of(&self, dir: &[u8]) -> Result<Arc<[Pattern]>> {
-        if let Some(rules) = self.rules.lock().get(dir) {
-            return Ok(rules.clone());
-        }
-        let text = self.read(&path::join(dir, b".gitignore"))?.unwrap_or_default();
-        let rules: Arc<[Pattern]> = gix_ignore::parse(&text, false).map(|(pattern, ..)| pattern).collect();
-        self.rules.lock().insert(dir.to_vec(), rules.clone());
-        Ok(rules)
-    }
-
-    fn read(&self, path: &[u8]) -> Result<Option<Vec<u8>>> {
-        for view in &self.views {
-            if let Some(ino) = view.resolve(path)?
-                && let Some(inode) = view.inode(ino)?
-            {
-                return view.text(ino, &inode);
-            }
-        }
-        Ok(None)
     }
 }
 

@@ -1,21 +1,46 @@
 //! Writes a [`Delta`] in git's patch format, one file at a time.
 
+mod binary;
+
 use std::collections::HashSet;
 use std::io::{self, Write};
 
 use nexus_kernel::model::FileKind;
 
+use self::binary::Blob;
+use super::compare::Attributes;
 use super::delta::{Change, Delta, Pair};
 use super::path;
 use super::text::{self, Edit};
 use super::tree::{Entry, Slot, Tree};
+use super::types::Omission;
 use crate::error::{Error, Result};
 
 /// The number of unchanged lines around each edit.
 const CONTEXT_LINES: usize = 3;
+const EXECUTE_BITS: u32 = 0o111;
+/// Setuid, setgid and sticky.
+const SPECIAL_BITS: u32 = 0o7000;
 
-pub fn write(old: &Tree, new: &Tree, delta: &Delta, out: &mut dyn Write) -> Result<()> {
-    let mut writer = Writer { old, new, out, occupied: HashSet::new(), kept: HashSet::new() };
+/// What a patch has of a file that is not text.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum BinaryFiles {
+    /// A comment.
+    Named,
+    /// Its content.
+    Included,
+}
+
+/// Writes a patch, and returns the changes that it does not carry.
+pub fn write(
+    old: &Tree,
+    new: &Tree,
+    delta: &Delta,
+    binary_files: BinaryFiles,
+    out: &mut dyn Write,
+) -> Result<Vec<Omission>> {
+    let mut writer =
+        Writer { old, new, out, binary_files, omissions: Vec::new(), occupied: HashSet::new(), kept: HashSet::new() };
     // The new entries that do not simply move with a renamed directory.
     let mut listed: HashSet<&Slot> = HashSet::new();
     for change in &delta.changes {
@@ -34,14 +59,20 @@ pub fn write(old: &Tree, new: &Tree, delta: &Delta, out: &mut dyn Write) -> Resu
             Change::Paired(Pair { old, new, moved: true, .. }) => writer.renamed_dir(old, new, &listed)?,
             Change::Added(_) | Change::Deleted(_) | Change::Paired(_) => {}
         }
+        if change.entry().is_dir() {
+            writer.note_directory(change)?;
+        }
     }
-    Ok(())
+    writer.omissions.sort_by(|a, b| a.path.cmp(&b.path));
+    Ok(writer.omissions)
 }
 
 struct Writer<'a> {
     old: &'a Tree,
     new: &'a Tree,
     out: &'a mut dyn Write,
+    binary_files: BinaryFiles,
+    omissions: Vec<Omission>,
     /// Files that the patch should delete but cannot.
     kept: HashSet<Vec<u8>>,
     /// The directories above them.
@@ -49,11 +80,14 @@ struct Writer<'a> {
 }
 
 /// One side of a file's patch.
+#[derive(Clone, Copy)]
 struct File<'a> {
+    entry: &'a Entry,
     path: &'a [u8],
     /// The mode as git records it.
     mode: u32,
-    text: &'a [u8],
+    /// `None` if the file is not text.
+    text: Option<&'a [u8]>,
 }
 
 impl Writer<'_> {
@@ -93,22 +127,86 @@ impl Writer<'_> {
             None => Ok(false),
         };
         let texts = same_content.and_then(|same| match same {
-            true => Ok(Some((Vec::new(), Vec::new()))),
-            false => Ok(read(self.old, old)?.zip(read(self.new, new)?)),
+            true => Ok((Some(Vec::new()), Some(Vec::new()))),
+            false => Ok((read(self.old, old)?, read(self.new, new)?)),
         });
         let (old_text, new_text) = match texts {
-            Ok(Some(texts)) => texts,
-            Ok(None) => return self.omit("binary or large file", old, new),
+            Ok(texts) => texts,
             Err(nexus_kernel::Error::Stale) => return self.omit("file that was deleted during the diff", old, new),
             Err(error) => return Err(unreadable(entry, error)),
         };
+        if old_text.is_none() || new_text.is_none() {
+            if self.binary_files == BinaryFiles::Named {
+                return self.omit("binary or large file", old, new);
+            }
+            if old.into_iter().chain(new).any(|entry| entry.inode.size > binary::MAX_FILE_BYTES) {
+                return self.omit("file larger than 256 MiB", old, new);
+            }
+        }
+        if let Some(new) = new {
+            self.note_attributes(old, new)?;
+        }
         let changes_type = old.zip(new).is_some_and(|(old, new)| old.inode.kind != new.inode.kind);
-        let (old, new) = (side(old, &old_text), side(new, &new_text));
-        let written = match changes_type {
-            true => write_file(self.out, old, None).and_then(|()| write_file(self.out, None, new)),
-            false => write_file(self.out, old, new),
+        let old = side(old, old_text.as_deref());
+        let new = side(new, new_text.as_deref());
+        if changes_type {
+            self.section(old, None)?;
+            self.section(None, new)
+        } else {
+            self.section(old, new)
+        }
+    }
+
+    /// Writes the patch of one file.
+    fn section(&mut self, old: Option<File<'_>>, new: Option<File<'_>>) -> Result<()> {
+        if old.iter().chain(&new).all(|file| file.text.is_some()) {
+            return write_text_file(self.out, old, new).map_err(unwritable);
+        }
+        write_header(self.out, old, new).map_err(unwritable)?;
+        let old = Blob { tree: self.old, file: old.map(|file| file.entry) };
+        binary::write(self.out, old, Blob { tree: self.new, file: new.map(|file| file.entry) })
+    }
+
+    /// Records the attributes that git does not know: those that changed, or the unusual ones of a new file.
+    fn note_attributes(&mut self, old: Option<&Entry>, new: &Entry) -> Result<()> {
+        let attributes =
+            |tree: &Tree, entry: &Entry| tree.version(entry).attributes().map_err(|error| unreadable(entry, error));
+        let after = attributes(self.new, new)?;
+        let is_lost = match old.filter(|old| old.inode.kind == new.inode.kind) {
+            Some(old) => {
+                let before = attributes(self.old, old)?;
+                let carried = if git_mode(old) == git_mode(new) { 0 } else { EXECUTE_BITS };
+                Attributes { mode: before.mode | carried, ..before }
+                    != Attributes { mode: after.mode | carried, ..after }
+            }
+            None => !after.xattrs.is_empty() || !new.is_dir() && after.mode & SPECIAL_BITS != 0,
         };
-        written.map_err(unwritable)
+        if is_lost {
+            self.note("permissions, owner or extended attributes", new);
+        }
+        if !new.is_dir() && new.inode.nlink > old.map_or(1, |old| old.inode.nlink) {
+            self.note("hard link, which becomes a copy", new);
+        }
+        Ok(())
+    }
+
+    /// Records what is lost of a change to a directory, which git creates and removes only for the files in it.
+    fn note_directory(&mut self, change: &Change) -> Result<()> {
+        let dir = change.entry();
+        let is_empty = dir.inode.size == 0;
+        match change {
+            Change::Added(_) | Change::Deleted(_) | Change::Paired(Pair { moved: true, .. }) if is_empty => {
+                self.note("empty directory", dir);
+                Ok(())
+            }
+            Change::Added(new) => self.note_attributes(None, new),
+            Change::Paired(Pair { old, new, .. }) => self.note_attributes(Some(old), new),
+            Change::Deleted(_) => Ok(()),
+        }
+    }
+
+    fn note(&mut self, what: &'static str, entry: &Entry) {
+        self.omissions.push(Omission { path: path::reported(&entry.path), what });
     }
 
     fn is_blocked(&self, path: &[u8]) -> bool {
@@ -116,7 +214,7 @@ impl Writer<'_> {
     }
 
     /// Writes a comment, which `git apply` skips. It would reject the whole patch for a "Binary files differ" line.
-    fn omit(&mut self, what: &str, old: Option<&Entry>, new: Option<&Entry>) -> Result<()> {
+    fn omit(&mut self, what: &'static str, old: Option<&Entry>, new: Option<&Entry>) -> Result<()> {
         let name = |entry: &Entry| quote("", &entry.path);
         let (verb, names) = match (old, new) {
             (Some(old), Some(new)) if old.path == new.path => ("changed", name(new)),
@@ -125,6 +223,9 @@ impl Writer<'_> {
             (None, Some(new)) => ("added", name(new)),
             (None, None) => return Ok(()),
         };
+        if let Some(entry) = new.or(old) {
+            self.note(what, entry);
+        }
         if let Some(old) = old {
             self.kept.insert(old.path.clone());
             self.occupied.extend(path::ancestors(&old.path).map(|(dir, _)| dir.to_vec()));
@@ -141,8 +242,8 @@ fn unwritable(error: io::Error) -> Error {
     Error::io("write the patch", error)
 }
 
-fn side<'a>(entry: Option<&'a Entry>, text: &'a [u8]) -> Option<File<'a>> {
-    Some(File { path: &entry?.path, mode: git_mode(entry?)?, text })
+fn side<'a>(entry: Option<&'a Entry>, text: Option<&'a [u8]>) -> Option<File<'a>> {
+    Some(File { entry: entry?, path: &entry?.path, mode: git_mode(entry?)?, text })
 }
 
 fn git_mode(entry: &Entry) -> Option<u32> {
@@ -163,13 +264,8 @@ fn read(tree: &Tree, entry: Option<&Entry>) -> nexus_kernel::Result<Option<Vec<u
     }
 }
 
-fn write_file(out: &mut dyn Write, old: Option<File<'_>>, new: Option<File<'_>>) -> io::Result<()> {
-    let (Some(first), Some(last)) = (old.as_ref().or(new.as_ref()), new.as_ref().or(old.as_ref())) else {
-        return Ok(());
-    };
-    if old.is_some() && new.is_some() && (first.path, first.mode, first.text) == (last.path, last.mode, last.text) {
-        return Ok(());
-    }
+fn write_header(out: &mut dyn Write, old: Option<File<'_>>, new: Option<File<'_>>) -> io::Result<()> {
+    let (Some(first), Some(last)) = (old.or(new), new.or(old)) else { return Ok(()) };
     writeln!(out, "diff --git {} {}", quote("a/", first.path), quote("b/", last.path))?;
     if old.is_none() {
         writeln!(out, "new file mode {:o}", last.mode)?;
@@ -181,7 +277,15 @@ fn write_file(out: &mut dyn Write, old: Option<File<'_>>, new: Option<File<'_>>)
     if first.path != last.path {
         writeln!(out, "rename from {}\nrename to {}", quote("", first.path), quote("", last.path))?;
     }
-    let [old_text, new_text] = [&old, &new].map(|file| file.as_ref().map_or(&[][..], |file| file.text));
+    Ok(())
+}
+
+fn write_text_file(out: &mut dyn Write, old: Option<File<'_>>, new: Option<File<'_>>) -> io::Result<()> {
+    if old.map(|file| (file.path, file.mode, file.text)) == new.map(|file| (file.path, file.mode, file.text)) {
+        return Ok(());
+    }
+    write_header(out, old, new)?;
+    let [old_text, new_text] = [old, new].map(|file| file.and_then(|file| file.text).unwrap_or_default());
     if old_text == new_text {
         return Ok(());
     }

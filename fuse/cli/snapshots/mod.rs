@@ -1,5 +1,7 @@
 //! What the snapshot, branch, diff and merge commands share: finding their volume, and resolving their arguments.
 
+pub mod excludes;
+
 use std::ffi::OsStr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -17,8 +19,8 @@ use crate::control::{
 use crate::mount::table;
 use crate::snapshots::SNAPSHOTS_DIR;
 
-/// How many of the paths that were left out are named.
-const NAMED_LEFT_OUT: usize = 5;
+/// How many paths a warning names.
+const NAMED_PATHS: usize = 5;
 
 /// The flags that all these commands have.
 #[derive(Args, Debug, Clone)]
@@ -51,16 +53,22 @@ pub struct FilterArgs {
     /// Leave out the paths that match this pattern, in the syntax of .gitignore. Can be repeated
     #[arg(long, value_name = "GLOB")]
     exclude: Vec<String>,
-    /// Include .git and the files that .gitignore files ignore
+    /// Include .git and the files that git would ignore
     #[arg(long)]
     all: bool,
 }
 
 impl FilterArgs {
-    /// These flags and `paths`, in the form of the control protocol.
-    pub fn select(&self, paths: &[PathBuf]) -> PathSelection {
+    /// These flags and `paths`, in the form of the control protocol. `dir` finds the directory that they are about.
+    pub fn select(
+        &self,
+        paths: &[PathBuf],
+        volume: &Volume,
+        dir: impl FnOnce() -> Option<DirectoryStatus>,
+    ) -> PathSelection {
         let paths = paths.iter().map(|path| path_argument(path)).collect();
-        PathSelection { paths, exclude: self.exclude.clone(), all: self.all }
+        let excludes_file = (!self.all).then(|| excludes::for_directory(volume, dir));
+        PathSelection { paths, exclude: self.exclude.clone(), all: self.all, excludes_file }
     }
 }
 
@@ -116,12 +124,22 @@ pub fn ask(volume: &Volume, ask: SnapshotRequest) -> Result<SnapshotReply, Strin
 pub fn ask_for_report(
     volume: &Volume,
     ask: SnapshotRequest,
-    mut patch: impl FnMut(&str) -> Result<(), String>,
+    patch: impl FnMut(&str) -> Result<(), String>,
 ) -> Result<ChangeReport, String> {
+    ask_with_report(volume, ask, patch).map(|(report, _)| report)
+}
+
+/// Sends a request whose result is streamed, and returns its report and the final reply.
+pub fn ask_with_report(
+    volume: &Volume,
+    ask: SnapshotRequest,
+    mut patch: impl FnMut(&str) -> Result<(), String>,
+) -> Result<(ChangeReport, SnapshotReply), String> {
     let mut report = ChangeReport::default();
     // A merge waits for its hooks, and for those of the merges before it.
-    let timeout = if matches!(ask, SnapshotRequest::Merge { .. }) { 24 * STEP_TIMEOUT } else { STEP_TIMEOUT };
-    volume.stream(&Request::Snapshots { ask }, timeout, &mut |part| match unwrap(part)? {
+    let is_merge = matches!(ask, SnapshotRequest::Merge { .. } | SnapshotRequest::MergeWithMarkers { .. });
+    let timeout = if is_merge { 24 * STEP_TIMEOUT } else { STEP_TIMEOUT };
+    let reply = volume.stream(&Request::Snapshots { ask }, timeout, &mut |part| match unwrap(part)? {
         SnapshotReply::Report(part) => {
             report.extend(part);
             Ok(())
@@ -129,7 +147,7 @@ pub fn ask_for_report(
         SnapshotReply::Patch(bytes) => patch(&bytes),
         other => Err(unexpected(other)),
     })?;
-    Ok(report)
+    Ok((report, unwrap(reply)?))
 }
 
 fn unwrap(reply: Reply) -> Result<SnapshotReply, String> {
@@ -155,18 +173,50 @@ pub fn write_back_mappings(volume: &Volume) {
     }
 }
 
-/// Says on standard error which changed paths a diff or merge has left out.
-pub fn warn_of_left_out(paths: &[RawPath]) {
-    if paths.is_empty() {
-        return;
+/// Says on standard error which changed paths a diff or merge has left out, and which ignore rules it could not read.
+pub fn warn_of_left_out(ChangeReport { left_out, notes, .. }: &ChangeReport) {
+    notes.iter().for_each(|note| warn(note));
+    if !left_out.is_empty() {
+        let total = left_out.len() as u64;
+        let named = first_paths(left_out, total);
+        warn(&format!("left out {}: {named} (--all includes .git and ignored files)", count(total, "path")));
     }
-    let mut named: Vec<_> = paths.iter().take(NAMED_LEFT_OUT).map(|path| printable(&path.0).to_string()).collect();
-    named.extend((paths.len() > NAMED_LEFT_OUT).then(|| "...".to_owned()));
-    warn(&format!(
-        "left out {}: {} (--all includes .git and ignored files)",
-        count(paths.len() as u64, "path"),
-        named.join(", ")
-    ));
+}
+
+/// Names the first of `total` paths.
+pub fn first_paths<'a>(paths: impl IntoIterator<Item = &'a RawPath>, total: u64) -> String {
+    let named = paths.into_iter().take(NAMED_PATHS).map(|path| printable(&path.0).to_string());
+    named.chain((total > NAMED_PATHS as u64).then(|| "...".to_owned())).collect::<Vec<_>>().join(", ")
+}
+
+/// Returns the directory of a snapshot, unless the daemon does not tell.
+pub fn snapshot_directory(volume: &Volume, snapshot: &NameRef) -> Option<DirectoryStatus> {
+    let request = SnapshotRequest::ListNamed { prefix: snapshot.name.clone() };
+    let Ok(SnapshotReply::Snapshots(mut found)) = ask(volume, request) else { return None };
+    found.retain(|one| one.name == snapshot.name);
+    if found.len() > 1 {
+        found.retain(|one| snapshot.dir.as_ref().is_some_and(|dir| dir.path == one.of.directory));
+    }
+    found.pop().map(|one| one.of)
+}
+
+/// Returns the directory that a branch merges into, unless the daemon does not tell.
+pub fn branch_directory(volume: &Volume, name: &str) -> Option<DirectoryStatus> {
+    let Ok(SnapshotReply::Branches(branches)) = ask(volume, SnapshotRequest::Branches) else { return None };
+    branches.into_iter().find(|branch| branch.name == name)?.parent
+}
+
+/// Returns whether a request was refused by a daemon of version 0.1.0 that does not know it. That has no error codes.
+pub fn is_unknown_request(error: &str) -> bool {
+    error.contains("invalid request: unknown variant")
+}
+
+/// Explains such a refusal, if it is one, as that of a flag.
+pub fn explain_unknown(error: String, flag: &str) -> String {
+    match is_unknown_request(&error) {
+        true => format!("{flag} needs version 0.2.0, and the daemon runs 0.1.0: upgrade it. Nothing was changed"),
+        false => error,
+    }
 }
 
 /// A directory as a table cell.
