@@ -1,14 +1,16 @@
-//! Data directories that the release wrote open with every byte and attribute, pass `fsck --deep`, and take changes.
+//! Data directories that the releases wrote open with every byte and attribute, pass `fsck --deep`, and take changes.
 
-use super::DIRECTORY;
+use super::{DIRECTORY, run_script};
 use crate::sandbox::{Ended, PROGRAM, Sandbox};
+
+const RELEASES: [&str; 2] = ["de83ad5", "cdc5c94e"];
 
 /// Shell functions for the scripts below.
 const FUNCTIONS: &str = r#"
     nexus() { "$PROGRAM" "$@"; }
     open() { name=$1; shift; nexus mount "./$name.mnt" --data "./$name" -o noatime "$@"; }
     manifest() { python3 "$COMPAT/manifest.py" "$1"; }
-    compare() { manifest "$1" | diff -u "$COMPAT/de83ad5/$FIXTURE.manifest" -; }
+    compare() { manifest "$1" | diff -u "$COMPAT/$RELEASE/$FIXTURE.manifest" -; }
     check() {
         nexus fsck --deep "./$1"
         open "$1"
@@ -24,16 +26,37 @@ const FUNCTIONS: &str = r#"
         manifest "$1.mnt" | diff -u changed -
         nexus umount "./$1.mnt"
     }
-    tar --extract --file "$COMPAT/de83ad5/$FIXTURE.tar.xz"
+    tar --extract --file "$COMPAT/$RELEASE/$FIXTURE.tar.xz"
 "#;
 
 fn run(fixture: &str, script: &str) {
-    let sandbox = Sandbox::new();
-    let mut command = sandbox.command(format!("{DIRECTORY}/isolated"));
-    command.args(["timeout", "300", "sh", "-euxc", &format!("{FUNCTIONS}{script}")]);
-    command.env("PROGRAM", PROGRAM).env("COMPAT", DIRECTORY).env("FIXTURE", fixture);
-    let ended = Ended::of(command.output().unwrap());
-    assert_eq!(ended.status, 0, "{}\n{}", ended.out, ended.err);
+    for release in RELEASES {
+        let sandbox = Sandbox::new();
+        let mut command = sandbox.command(format!("{DIRECTORY}/isolated"));
+        command.args(["timeout", "300", "sh", "-euxc", &format!("{FUNCTIONS}{script}")]);
+        command.env("PROGRAM", PROGRAM).env("COMPAT", DIRECTORY).env("RELEASE", release).env("FIXTURE", fixture);
+        let ended = Ended::of(command.output().unwrap());
+        assert_eq!(ended.status, 0, "{release}: {}\n{}", ended.out, ended.err);
+    }
+}
+
+fn use_service_fixture(name: &str) {
+    run_script("use-service-fixtures", &[PROGRAM, &format!("{DIRECTORY}/cdc5c94e/{name}.tar.xz")]);
+}
+
+#[test]
+fn history_and_the_records_of_all_services_open_whole_and_work() {
+    use_service_fixture("services");
+}
+
+#[test]
+fn records_in_postgresql_open_whole_and_work() {
+    use_service_fixture("postgres");
+}
+
+#[test]
+fn the_unsent_changes_of_an_offline_member_arrive() {
+    use_service_fixture("eventual");
 }
 
 #[test]

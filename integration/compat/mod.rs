@@ -1,6 +1,6 @@
-//! Compatibility with release de83ad5: its data directories open, and its output keeps every key.
+//! Compatibility with releases de83ad5 and cdc5c94e: their data directories open, and their output keeps every key.
 //!
-//! The files in `de83ad5/` were recorded from that release and are never edited. See docs/reference/compatibility.md.
+//! The files in the directories of those names were recorded from them, and are never edited. See docs/reference/compatibility.md.
 
 mod fixtures;
 
@@ -12,16 +12,33 @@ use crate::sandbox::{Ended, PROGRAM, Sandbox};
 /// The directory of this module.
 const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../integration/compat");
 
-#[test]
-fn every_json_key_and_metric_is_still_reported() {
+/// Runs a script of this directory, which must succeed, and returns its standard output.
+fn run_script(name: &str, arguments: &[&str]) -> String {
     let sandbox = Sandbox::new();
     let mut command = sandbox.command("timeout");
-    command.args(["300", &format!("{DIRECTORY}/list-output"), PROGRAM]);
+    command.args(["600", &format!("{DIRECTORY}/{name}")]).args(arguments);
     let ended = Ended::of(command.output().unwrap());
-    assert_eq!(ended.status, 0, "{}", ended.err);
-    let reported: BTreeSet<&str> = ended.out.lines().collect();
-    let missing: Vec<_> = include_str!("de83ad5/output.txt").lines().filter(|key| !reported.contains(key)).collect();
+    assert_eq!(ended.status, 0, "{}\n{}", ended.out, ended.err);
+    ended.out
+}
+
+fn assert_reports(output: &str, recorded: &str) {
+    let reported: BTreeSet<&str> = output.lines().collect();
+    let missing: Vec<_> = recorded.lines().filter(|key| !reported.contains(key)).collect();
     assert!(missing.is_empty(), "no longer reported: {missing:#?}");
+}
+
+#[test]
+fn every_json_key_and_metric_is_still_reported() {
+    let output = run_script("list-output", &[PROGRAM]);
+    assert_reports(&output, include_str!("de83ad5/output.txt"));
+    assert_reports(&output, include_str!("cdc5c94e/output.txt"));
+}
+
+#[test]
+fn every_json_key_metric_and_mcp_tool_of_the_services_is_still_reported() {
+    let output = run_script("list-service-output", &[PROGRAM, PROGRAM]);
+    assert_reports(&output, include_str!("cdc5c94e/service-output.txt"));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! its users' programs would break in the same way. See docs/reference/compatibility.md.
 #![allow(clippy::unwrap_used, deprecated, reason = "a test fails by panicking, and this one is never edited")]
 
+mod cdc5c94e;
 mod items;
 
 use std::ops::ControlFlow;

@@ -1,5 +1,6 @@
-//! Every command line, mount option and setting of release de83ad5 is still accepted.
+//! Every command line, mount option, setting, metric and RPC of releases de83ad5 and cdc5c94e still exists.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 
 use clap::Parser;
@@ -10,11 +11,16 @@ use crate::cli::Cli;
 use crate::cli::commands::Command;
 use crate::cli::mount_helper::{MountCall, UmountCall};
 use crate::control::{BackupStatus, MountStatus};
+use crate::monitor::metrics::catalog::METRICS;
 use crate::mount::MountOptions;
 
+/// A list of one release, or those of both.
 macro_rules! recorded {
+    ($release:literal, $name:literal) => {
+        include_str!(concat!("../../../integration/compat/", $release, "/", $name))
+    };
     ($name:literal) => {
-        include_str!(concat!("../../../integration/compat/de83ad5/", $name))
+        concat!(recorded!("de83ad5", $name), recorded!("cdc5c94e", $name))
     };
 }
 
@@ -87,7 +93,55 @@ fn json_keys_that_appear_only_in_rare_states_are_kept() {
 #[test]
 fn every_rpc_is_still_declared() {
     let declared = [include_str!("../../../proto/zone_api.proto"), include_str!("../../../proto/zone_transport.proto")];
-    for rpc in recorded!("rpcs.txt").lines() {
+    for rpc in recorded!("de83ad5", "rpcs.txt").lines() {
         assert!(declared.iter().any(|file| file.contains(rpc)), "{rpc}");
     }
+}
+
+/// The statements of .proto files, each after its package and the blocks around it.
+fn declarations(text: &str) -> BTreeSet<String> {
+    let mut all = BTreeSet::new();
+    let mut scope = Vec::new();
+    for line in text.lines().map(|line| line.split("//").next().unwrap().trim()).filter(|line| !line.is_empty()) {
+        match line {
+            "}" => drop(scope.pop()),
+            _ if line.starts_with("syntax ") => scope.clear(),
+            _ if line.starts_with("package ") || line.ends_with('{') => scope.push(line),
+            _ => drop(all.insert(format!("{} {line}", scope.join(" ")))),
+        }
+    }
+    all
+}
+
+#[test]
+fn every_rpc_and_field_keeps_its_name_type_and_number() {
+    let current = declarations(concat!(
+        include_str!("../../../proto/fs.proto"),
+        include_str!("../../../proto/zone_api.proto"),
+        include_str!("../../../proto/zone_transport.proto")
+    ));
+    let mut missing = declarations(recorded!("cdc5c94e", "protocols.txt"));
+    assert!(missing.len() > 400, "{missing:#?}");
+    // A message without fields may get some.
+    missing.retain(|declaration| !current.contains(declaration) && !declaration.ends_with("{}"));
+    assert!(missing.is_empty(), "{missing:#?}");
+}
+
+/// Their labels are checked on real mounts, where not every metric has a value.
+#[test]
+fn every_metric_keeps_its_name_and_type() {
+    let current: Vec<_> = METRICS.iter().map(|metric| format!("{} {}", metric.name, metric.kind().as_str())).collect();
+    for metric in recorded!("cdc5c94e", "metrics.txt").lines() {
+        assert!(current.iter().any(|known| known == metric), "{metric}");
+    }
+}
+
+#[test]
+fn the_setting_without_a_value_means_the_same_as_its_flag() {
+    let Command::Mount(args) = parse("mount /mnt/v --no-fencing").unwrap().command else { panic!("not a mount") };
+    let environment = Settings::from_environment(|name| (name == "NEXUS_NO_FENCING").then(|| "true".into()));
+    assert_eq!(environment.unwrap(), args.settings().unwrap());
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), "no_fencing = true\n").unwrap();
+    assert_eq!(Settings::from_file(file.path()).unwrap(), args.settings().unwrap());
 }
