@@ -1,21 +1,26 @@
 //! Creates the entries of an archive in a directory.
 //!
 //! A file is written without a name and linked when it is complete, so a failure or a kill leaves nothing of it. No
-//! existing file is ever opened for writing, and the only name that is ever removed is a random one that was just made.
+//! existing file is ever opened for writing, and no directory with entries is ever removed.
+//!
+//! What GNU tar extracts with at most a warning is adapted here too, and noted: absolute names, and attributes that
+//! cannot be set.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, RandomState};
 use std::io::Read;
 
 use nexus_kernel::command::{NewKind, RenameMode, XattrMode};
 use nexus_kernel::fs::{Attr, XattrFlags};
+use nexus_kernel::machine::MAX_XATTR_NAME_BYTES;
 use nexus_kernel::model::mode::{S_ISGID, S_ISUID};
 use nexus_kernel::model::{FileKind, XATTR_ACL_ACCESS, XATTR_ACL_DEFAULT};
 use nexus_kernel::vfs::{Position, Resolved, SetAttr, SetTime};
 use nexus_kernel::{Error, FileId};
 use parking_lot::Mutex;
 
-use super::tar::{Attributes, Entry, Kind, Reader, acl};
+use super::notes::Notes;
+use super::tar::{Attributes, Entry, Kind, NO_ID, Reader, acl};
 use super::{BUFFER_BYTES, Directory, Failure, Open, Report, Tally, Totals, join_device, refuse, show};
 
 /// The longest path of an entry.
@@ -24,6 +29,8 @@ const MAX_PATH_BYTES: usize = 64 << 10;
 const MAX_DEFERRED_BYTES: usize = 64 << 20;
 /// The bookkeeping of one deferred directory or attribute, roughly.
 const ITEM_BYTES: usize = 192;
+/// The most symbolic links on one path, as in Linux.
+const MAX_SYMLINKS: usize = 40;
 /// An import takes no locks.
 const NO_LOCK_OWNER: u64 = 0;
 
@@ -54,10 +61,20 @@ pub fn import<'a>(
         deferred: BTreeMap::new(),
         deferred_bytes: 0,
         failed: BTreeSet::new(),
+        notes: Notes::default(),
+        lacks_owners: false,
     };
     let result = importer.run();
     let result = result.map_err(|problem| format!("{problem}; the import stopped there, and the files before it stay"));
-    result.and(importer.finish_directories()).map(|()| importer.tally.totals)
+    let result = result.and(importer.finish_directories());
+    importer.notes.report(importer.tally.report);
+    if let Some(warning) = importer.archive.warning() {
+        (importer.tally.report)(warning);
+    }
+    if importer.lacks_owners {
+        importer.tally.problem("some files belong to you instead of their owners: give --no-same-owner to accept that");
+    }
+    result.map(|()| importer.tally.totals)
 }
 
 struct Importer<'a, 'r, R> {
@@ -74,6 +91,9 @@ struct Importer<'a, 'r, R> {
     deferred_bytes: usize,
     /// Hashes of the paths whose entries failed. A hard link to one would get the file that was there before.
     failed: BTreeSet<u64>,
+    notes: Notes,
+    /// Whether a change of owner was refused.
+    lacks_owners: bool,
 }
 
 /// After this many failed entries, no more are remembered and all hard links are refused.
@@ -108,6 +128,9 @@ impl<'a, R: Read> Importer<'a, '_, R> {
 
     fn add(&mut self, entry: &Entry) -> Result<(), Failure> {
         let path = components(&entry.path, "its path")?;
+        if entry.path.starts_with(b"/") {
+            self.notes.add("removed the leading / from the name", &entry.path);
+        }
         let device = |numbers| join_device(numbers).map_or_else(|| refuse("its device number is too large"), Ok);
         let (name, parents) = match (path.split_last(), &entry.kind) {
             (_, Kind::Directory) => return self.add_directory(&path, &entry.attributes),
@@ -128,7 +151,7 @@ impl<'a, R: Read> Importer<'a, '_, R> {
         };
         let (Directory { fs, ctx, .. }, dir) = (self.into, self.enter(parents, true)?);
         let mode = if matches!(kind, NewKind::Symlink(_)) { 0o777 } else { 0o600 };
-        let Some(file) = self.publish(dir, name, &|name| fs.mknod(ctx, dir, name, kind.clone(), mode))? else {
+        let Some(file) = self.publish(dir, parents, name, &|name| fs.mknod(ctx, dir, name, kind.clone(), mode))? else {
             return Ok(());
         };
         let _reference = Reference(self.into, file.node);
@@ -142,7 +165,13 @@ impl<'a, R: Read> Importer<'a, '_, R> {
             Some((name, parents)) => {
                 let dir = self.enter(parents, true)?;
                 // It stays private until it has its own mode.
-                self.make_directory(dir, name, 0o700)?
+                let mut is_new = self.make_directory(dir, name, 0o700)?;
+                if !is_new && !self.options.keeps_existing && !is_directory(&self.into.lookup(dir, name)?.attr) {
+                    self.into.fs.unlink(&self.into.ctx, dir, name)?;
+                    self.notes.add("replaced a file or link by a directory", &path.join(&b'/'));
+                    is_new = self.make_directory(dir, name, 0o700)?;
+                }
+                is_new
             }
         };
         self.enter(path, false)?;
@@ -182,7 +211,9 @@ impl<'a, R: Read> Importer<'a, '_, R> {
         let dir = self.enter(parents, true)?;
         // Renaming one name of a file over another would leave both.
         if !into.lookup(dir, name).is_ok_and(|existing| existing.id() == file.id()) {
-            let Some(linked) = self.publish(dir, name, &|name| into.fs.link(&into.ctx, file.id(), dir, name))? else {
+            let Some(linked) =
+                self.publish(dir, parents, name, &|name| into.fs.link(&into.ctx, file.id(), dir, name))?
+            else {
                 return Ok(());
             };
             into.fs.forget(linked.node, 1);
@@ -226,7 +257,7 @@ impl<'a, R: Read> Importer<'a, '_, R> {
             (link_name != name).then(|| fs.fsync(ctx, id, handle, false)).transpose()?;
             fs.link(ctx, id, dir, link_name)
         };
-        if self.publish(dir, name, &link)?.is_some() {
+        if self.publish(dir, parents, name, &link)?.is_some() {
             fs.forget(id, 1);
             self.tally.totals.entries += 1;
             self.tally.totals.bytes += entry.data_bytes();
@@ -237,8 +268,9 @@ impl<'a, R: Read> Importer<'a, '_, R> {
     /// Has `create` make `name`, or else a temporary name that then replaces it. Returns the file with a reference to it,
     /// or `None` if an existing one is kept.
     fn publish(
-        &self,
+        &mut self,
         dir: FileId,
+        parents: &[&[u8]],
         name: &[u8],
         create: &dyn Fn(&[u8]) -> Result<Attr, Error>,
     ) -> Result<Option<Attr>, Failure> {
@@ -249,7 +281,11 @@ impl<'a, R: Read> Importer<'a, '_, R> {
             created => return Ok(Some(created?)),
         }
         if self.into.lookup(dir, name).is_ok_and(|existing| is_directory(&existing.attr)) {
-            return refuse("a directory has its name");
+            if let Err(error) = fs.rmdir(ctx, dir, name) {
+                return refuse(format!("a directory has its name, and cannot be removed: {error}"));
+            }
+            self.deferred.remove(&[parents, &[name]].concat().join(&b'/'));
+            return Ok(Some(create(name)?));
         }
         // Such a directory would take the temporary name, and never give it up.
         if fs.getattr(ctx, dir, None)?.inode.protection().is_set() {
@@ -278,27 +314,42 @@ impl<'a, R: Read> Importer<'a, '_, R> {
         Ok(true)
     }
 
-    /// Returns the directory at `path`, which stays valid until the next call. No symbolic link is followed.
+    /// Returns the directory at `path`, which stays valid until the next call. A symbolic link is followed only as far as it
+    /// stays in the target.
     fn enter(&mut self, path: &[&[u8]], creates: bool) -> Result<FileId, Failure> {
         let shared = self.ancestors.iter().zip(path).take_while(|((entered, _), name)| entered == *name).count();
         self.ancestors.truncate(shared);
-        let (mut dir, mut walked) = (self.into.root, Vec::new());
-        for (depth, name) in path.iter().enumerate() {
-            walked.extend((depth > 0).then_some(b'/'));
-            walked.extend_from_slice(name);
-            if let Some((_, entered)) = self.ancestors.get(depth) {
-                dir = entered.id();
-                continue;
+        let mut pending: VecDeque<Vec<u8>> = path.iter().skip(shared).map(|name| name.to_vec()).collect();
+        let mut symlinks = 0;
+        loop {
+            let dir = self.ancestors.last().map_or(self.into.root, |(_, entered)| entered.id());
+            let Some(name) = pending.pop_front() else { return Ok(dir) };
+            if name == b".." {
+                match self.ancestors.pop() {
+                    Some(_) => continue,
+                    None => return refuse("a symbolic link on its path leads out of the target"),
+                }
             }
-            let found = match self.into.lookup(dir, name) {
+            let found = match self.into.lookup(dir, &name) {
                 Err(Error::NotFound) if creates => {
-                    self.make_directory(dir, name, 0o777)?;
-                    self.into.lookup(dir, name)?
+                    self.make_directory(dir, &name, 0o777)?;
+                    self.into.lookup(dir, &name)?
                 }
                 found => found?,
             };
+            let names = self.ancestors.iter().map(|(entered, _)| entered.as_slice());
+            let walked = names.chain([name.as_slice()]).collect::<Vec<_>>().join(&b'/');
             if found.attr.inode.kind == FileKind::Symlink {
-                return refuse(format!("{} is a symbolic link, which could lead out of the target", show(&walked)));
+                let target = self.into.fs.readlink(&self.into.ctx, found.id())?;
+                symlinks += 1;
+                if target.starts_with(b"/") {
+                    return refuse(format!("{} is a symbolic link that leads out of the target", show(&walked)));
+                }
+                if symlinks > MAX_SYMLINKS {
+                    return refuse("its path has too many symbolic links");
+                }
+                names_in(&target).rev().for_each(|name| pending.push_front(name.to_vec()));
+                continue;
             }
             if !is_directory(&found.attr) {
                 return refuse(format!("{} exists and is not a directory", show(&walked)));
@@ -306,10 +357,28 @@ impl<'a, R: Read> Importer<'a, '_, R> {
             if let Err(reason) = self.into.check_reachable(&walked, &found.attr) {
                 return refuse(format!("{} cannot be entered: {reason}", show(&walked)));
             }
-            dir = found.id();
-            self.ancestors.push((name.to_vec(), found));
+            self.ancestors.push((name, found));
         }
-        Ok(dir)
+    }
+
+    /// Gives a file the owner and group in `attributes`, and returns whether it has both.
+    fn restore_owner(&mut self, file: &Attr, path: &[u8], attributes: &Attributes) -> Result<bool, Failure> {
+        let Attributes { uid, gid, .. } = *attributes;
+        if (uid, gid) == (file.inode.uid, file.inode.gid) {
+            return Ok(true);
+        }
+        let valid = |id| (id != NO_ID).then_some(id);
+        let change = SetAttr { uid: valid(uid), gid: valid(gid), ..SetAttr::default() };
+        match self.into.fs.setattr(&self.into.ctx, file.node, None, &change).map_err(Failure::from) {
+            Ok(_) if change.uid.is_some() && change.gid.is_some() => return Ok(true),
+            Ok(_) => self.notes.add("ignored an owner or group that is not a valid id", path),
+            Err(Failure::Entry(reason)) => {
+                self.lacks_owners = true;
+                self.notes.add(&format!("cannot set the owner ({reason})"), path);
+            }
+            Err(fatal) => return Err(fatal),
+        }
+        Ok(false)
     }
 
     /// Sets a file's attributes. The order matters: a change of owner clears setuid and capabilities, the mode can
@@ -324,30 +393,37 @@ impl<'a, R: Read> Importer<'a, '_, R> {
         acls.extend(attributes.xattrs.iter().filter(|(name, _)| is_acl(name)).map(|(name, it)| (&**name, it.clone())));
         for (name, text) in &attributes.acls {
             if !acls.contains_key(name) {
-                acls.extend(acl::from_text(text).map_err(Failure::Entry)?.map(|value| (*name, value)));
+                let mut unknown =
+                    |who: &str| self.notes.add(&format!("left out the ACL entry of the unknown {who}"), path);
+                acls.extend(acl::from_text(text, &mut unknown).map_err(Failure::Entry)?.map(|value| (*name, value)));
             }
         }
 
-        let (uid, gid) = (attributes.uid, attributes.gid);
-        if self.options.restores_owners && (uid, gid) != (inode.uid, inode.gid) {
-            set(SetAttr { uid: Some(uid), gid: Some(gid), ..SetAttr::default() })?;
-        }
-        // Like setuid, a capability is a privilege that only a trusted archive may grant.
-        let is_trusted = self.options.restores_owners;
+        // Setuid and capabilities are privileges that only a trusted archive may grant, and only with their owner.
+        let is_trusted = self.options.restores_owners && self.restore_owner(file, path, attributes)?;
         let is_kept = |name: &[u8]| !is_acl(name) && (is_trusted || name != b"security.capability");
         for (name, value) in attributes.xattrs.iter().filter(|(name, _)| is_kept(name)) {
             match fs.setxattr(ctx, id, name, value, flags).map_err(Failure::from) {
                 Err(Failure::Entry(reason)) => {
-                    self.tally.problem(&format!("cannot set the attribute {} of {}: {reason}", show(name), show(path)));
+                    let name = show(name.get(..MAX_XATTR_NAME_BYTES).unwrap_or(name));
+                    self.notes.add(&format!("left out the extended attribute {name} ({reason})"), path);
                 }
                 result => result?,
             }
         }
-        let dropped = if self.options.restores_owners || inode.is_dir() { 0 } else { S_ISUID | S_ISGID };
-        let mode = (inode.kind != FileKind::Symlink).then_some(attributes.mode & !dropped);
+        let mut mode = attributes.mode;
+        if !is_trusted && !inode.is_dir() {
+            mode &= !(S_ISUID | S_ISGID);
+        }
+        // Programs on Windows give directories the modes of files, and only root could enter those.
+        if !is_trusted && inode.is_dir() && mode & 0o511 == 0o400 {
+            mode |= (mode & 0o444) >> 2;
+            self.notes.add("added the permission to enter a directory", path);
+        }
+        let mode = (inode.kind != FileKind::Symlink).then_some(mode);
         let changed = set(SetAttr { mode, mtime: Some(SetTime::At(attributes.mtime)), ..SetAttr::default() })?;
         if mode.is_some_and(|mode| mode & !changed.inode.mode & (S_ISUID | S_ISGID) != 0) {
-            self.tally.problem(&format!("cannot set the setuid or setgid bit of {}", show(path)));
+            self.notes.add("left out the setuid or setgid bit", path);
         }
         for (name, value) in acls.iter().filter(|_| mode.is_some()) {
             fs.setxattr(ctx, id, name, value, flags)?;
@@ -369,13 +445,16 @@ fn is_directory(file: &Attr) -> bool {
     matches!(file.inode.kind, FileKind::Directory | FileKind::Mount)
 }
 
-/// The names on a path that stays below its start. Messages call the path `what`.
+fn names_in(path: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> + Clone {
+    path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b"."))
+}
+
+/// The names on a path that stays below its start, where an absolute one starts too. Messages call the path `what`.
 fn components<'p>(path: &'p [u8], what: &str) -> Result<Vec<&'p [u8]>, Failure> {
-    let names = path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b"."));
+    let names = names_in(path);
     match path {
         _ if path.len() > MAX_PATH_BYTES => refuse(format!("{what} is too long")),
         _ if path.contains(&0) => refuse(format!("{what} contains a NUL byte")),
-        [b'/', ..] => refuse(format!("{what} is absolute, and would lead out of the target")),
         _ if names.clone().any(|name| name == b"..") => {
             refuse(format!("{what} contains .., which could lead out of the target"))
         }

@@ -1,10 +1,12 @@
 //! Writes a directory as a tar archive, and extracts one into a directory, through any [`FileSystem`].
 //!
-//! `tar/` is the format and knows no file system. Both directions descend by file id and follow no symbolic link, so
-//! neither an archive nor a concurrent writer can lead them out of their directory.
+//! `tar/` is the format and knows no file system. Both directions descend by file id and never let the file system follow
+//! a symbolic link, so neither an archive nor a concurrent writer can lead them out of their directory.
 
+mod decompress;
 mod export;
 mod import;
+mod notes;
 pub mod tar;
 #[cfg(test)]
 mod tests;
@@ -17,6 +19,7 @@ use nexus_kernel::util::text::Printable;
 use nexus_kernel::vfs::{Handle, Resolved};
 use nexus_kernel::{Error, FileId, FileSystem, RequestContext};
 
+pub use decompress::decompress;
 pub use export::export;
 pub use import::{ImportOptions, import};
 

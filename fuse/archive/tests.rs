@@ -109,6 +109,14 @@ fn an_archive_that_is_cut_before_its_end_marker_is_an_error() {
 }
 
 #[test]
+fn only_other_programs_may_leave_out_the_end_marker() {
+    let bytes = archive(&[entry("file", Kind::File, 700)]);
+    let (totals, messages) = Fixture::new().import(&bytes[..3 * 512]);
+    assert_eq!(totals.unwrap(), Totals { entries: 1, bytes: 700, problems: 0 });
+    assert!(matches!(&messages[..], [warning] if warning.contains("no end marker")), "{messages:?}");
+}
+
+#[test]
 fn damaged_archives_never_panic() {
     let (mut random, original) = (fastrand::Rng::with_seed(1), archive(&unusual_entries()));
     for _ in 0..5000 {
@@ -144,20 +152,24 @@ fn no_entry_lands_outside_the_target() {
     let refused = [
         entry("../escaped", Kind::File, 1),
         entry("a/../../escaped", Kind::File, 1),
-        entry("/escaped", Kind::File, 1),
+        entry("root/escaped", Kind::File, 1),
         entry("up/escaped", Kind::File, 1),
-        entry("up/", Kind::Directory, 0),
+        entry("up/escaped/", Kind::Directory, 0),
+        entry("loop/escaped", Kind::File, 1),
+        entry("around/escaped", Kind::File, 1),
         entry("one", Kind::HardLink(b"../secret".into()), 0),
         entry("two", Kind::HardLink(b"/secret".into()), 0),
         entry("three", Kind::HardLink(b"up/secret".into()), 0),
     ];
-    let links = [entry("up", Kind::Symlink(b"..".into()), 0), entry("link", Kind::Symlink(b"../secret".into()), 0)];
+    let links =
+        [("up", ".."), ("link", "../secret"), ("root", "/"), ("loop", "loop"), ("here", "."), ("around", "here/..")];
+    let links = links.map(|(name, target)| entry(name, Kind::Symlink(target.into()), 0));
     let replacements = [entry("link", Kind::File, 1), entry("shared", Kind::File, 1)];
     let (totals, messages) =
         fixture.import(archive(&[&links[..], &refused[..], &replacements[..]].concat()).as_slice());
-    assert_eq!((totals.unwrap().problems, messages.len()), (8, 8), "{messages:?}");
+    assert_eq!((totals.unwrap().problems, messages.len()), (10, 10), "{messages:?}");
     assert_eq!(fixture.names("/"), ["secret", "target"]);
-    assert_eq!(fixture.names("target"), ["link", "shared", "up"]);
+    assert_eq!(fixture.names("target"), ["around", "here", "link", "loop", "root", "shared", "up"]);
     assert_eq!(["secret", "target/link"].map(|path| fixture.fs.read_to_string(path).unwrap()), ["old", "x"]);
 }
 

@@ -25,12 +25,13 @@ pub fn to_text(acl: &Acl) -> Vec<u8> {
 }
 
 /// The attribute value for the text of an ACL, or `None` if it has no entries. Names without an id are looked up on this
-/// machine.
-pub fn from_text(text: &[u8]) -> Result<Option<Vec<u8>>, String> {
+/// machine. An entry for one that it lacks is left out, and passed to `unknown` as `user NAME` or `group NAME`.
+pub fn from_text(text: &[u8], unknown: &mut dyn FnMut(&str)) -> Result<Option<Vec<u8>>, String> {
     let text = String::from_utf8_lossy(text);
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default());
     let entries = lines.flat_map(|line| line.split(',')).map(str::trim).filter(|entry| !entry.is_empty());
-    let mut entries = entries.map(parse_entry).collect::<Result<Vec<_>, _>>()?;
+    let mut entries =
+        entries.filter_map(|entry| parse_entry(entry, unknown).transpose()).collect::<Result<Vec<_>, _>>()?;
     entries.sort_unstable();
     let mut value = XATTR_VERSION.to_le_bytes().to_vec();
     for (tag, id, bits) in entries {
@@ -40,7 +41,7 @@ pub fn from_text(text: &[u8]) -> Result<Option<Vec<u8>>, String> {
 }
 
 /// Parses `TAG:NAME:PERMISSIONS[:ID]` into Linux's number for the tag, the id and the permission bits.
-fn parse_entry(entry: &str) -> Result<(u16, u32, u16), String> {
+fn parse_entry(entry: &str, unknown: &mut dyn FnMut(&str)) -> Result<Option<(u16, u32, u16)>, String> {
     let malformed = || format!("its ACL has the invalid entry \"{}\"", printable(entry));
     let (tag, name, letters, id) = match *entry.splitn(5, ':').collect::<Vec<_>>() {
         [tag, letters] => (tag, "", letters, ""),
@@ -48,23 +49,25 @@ fn parse_entry(entry: &str) -> Result<(u16, u32, u16), String> {
         [tag, name, letters, id] => (tag, name, letters, id),
         _ => return Err(malformed()),
     };
-    let resolve = |by_name: fn(&str) -> Option<u32>| {
-        let unknown = || format!("its ACL names the {tag} {}, which this machine does not have", printable(name));
-        id.parse().ok().or_else(|| by_name(name)).ok_or_else(unknown)
-    };
-    let (tag, id) = match (tag, name) {
-        ("user" | "u", "") => (0x01, u32::MAX),
-        ("user" | "u", _) => (0x02, resolve(|name| Some(User::from_name(name).ok()??.uid.as_raw()))?),
-        ("group" | "g", "") => (0x04, u32::MAX),
-        ("group" | "g", _) => (0x08, resolve(|name| Some(Group::from_name(name).ok()??.gid.as_raw()))?),
-        ("mask" | "m", "") => (0x10, u32::MAX),
-        ("other" | "o", "") => (0x20, u32::MAX),
+    let user = || Some(User::from_name(name).ok()??.uid.as_raw());
+    let group = || Some(Group::from_name(name).ok()??.gid.as_raw());
+    let (number, id) = match (tag, name) {
+        ("user" | "u", "") => (0x01, Some(u32::MAX)),
+        ("user" | "u", _) => (0x02, id.parse().ok().or_else(user)),
+        ("group" | "g", "") => (0x04, Some(u32::MAX)),
+        ("group" | "g", _) => (0x08, id.parse().ok().or_else(group)),
+        ("mask" | "m", "") => (0x10, Some(u32::MAX)),
+        ("other" | "o", "") => (0x20, Some(u32::MAX)),
         _ => return Err(malformed()),
     };
     if !letters.chars().all(|letter| "rwx-".contains(letter)) {
         return Err(malformed());
     }
-    Ok((tag, id, PERMISSIONS.iter().filter(|(letter, _)| letters.contains(*letter)).map(|(_, bit)| bit).sum()))
+    if id.is_none() {
+        unknown(&format!("{tag} {}", printable(name)));
+    }
+    let bits = PERMISSIONS.iter().filter(|(letter, _)| letters.contains(*letter)).map(|(_, bit)| bit).sum();
+    Ok(id.map(|id| (number, id, bits)))
 }
 
 #[cfg(test)]
@@ -72,7 +75,7 @@ mod tests {
     use super::*;
 
     fn normalise(text: &str) -> Result<String, String> {
-        let value = from_text(text.as_bytes())?.unwrap();
+        let value = from_text(text.as_bytes(), &mut |name| assert_eq!(name, "user no-such-user"))?.unwrap();
         Ok(String::from_utf8(to_text(&Acl::parse(&value).unwrap().unwrap())).unwrap())
     }
 
@@ -85,8 +88,9 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_name_or_an_incomplete_acl_is_refused() {
-        assert!(normalise("user:no-such-user:rw-").unwrap_err().contains("does not have"));
+    fn an_unknown_name_is_left_out_and_an_incomplete_acl_is_refused() {
+        let known = "user::rw-,group::---,mask::rw-,other::---";
+        assert_eq!(normalise(&format!("{known},user:no-such-user:rw-")).unwrap(), known);
         assert!(normalise("user::rw-").unwrap_err().contains("invalid"));
     }
 }

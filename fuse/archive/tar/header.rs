@@ -49,9 +49,9 @@ impl Header {
     }
 
     pub fn path(&self) -> Vec<u8> {
-        // GNU's format keeps other fields in place of the prefix.
+        // GNU's format keeps other fields in place of the prefix. Some programs leave the version blank.
         match self.text(PREFIX) {
-            prefix if prefix.is_empty() || self.bytes(MAGIC) != USTAR => self.text(NAME).to_vec(),
+            prefix if prefix.is_empty() || self.text(MAGIC) != until_nul(USTAR) => self.text(NAME).to_vec(),
             prefix => [prefix, b"/", self.text(NAME)].concat(),
         }
     }
@@ -92,6 +92,11 @@ impl Header {
     }
 }
 
+/// Whether `block` is a header.
+pub fn is_header(block: &[u8]) -> bool {
+    block.try_into().is_ok_and(|block| Header(block).has_valid_checksum())
+}
+
 pub fn until_nul(bytes: &[u8]) -> &[u8] {
     bytes.split(|byte| *byte == 0).next().unwrap_or_default()
 }
@@ -103,7 +108,7 @@ pub fn parse_number<T: TryFrom<i128>>(field: &[u8]) -> io::Result<T> {
             let top = i128::from((first << 1).cast_signed() >> 1);
             Some(rest.iter().fold(top, |number, byte| number << 8 | i128::from(*byte)))
         }
-        _ => (until_nul(field).trim_ascii().iter())
+        _ => (until_nul(field).trim_ascii().iter().take_while(|byte| **byte != b' '))
             .try_fold(0, |number: i128, digit| Some(number * 8 + i128::from(char::from(*digit).to_digit(8)?))),
     };
     number.and_then(|number| T::try_from(number).ok()).ok_or_else(|| invalid("a header has an invalid number"))

@@ -15,6 +15,7 @@ use std::ops::Range;
 
 use nexus_kernel::Timestamp;
 
+pub use header::is_header;
 pub use reader::Reader;
 pub use writer::Writer;
 
@@ -22,6 +23,10 @@ pub use writer::Writer;
 pub const BLOCK_BYTES: u64 = 512;
 /// The most data ranges of a sparse file.
 pub const MAX_RANGES: usize = 1 << 20;
+/// Stands for an owner or group that Linux cannot represent.
+pub const NO_ID: u32 = u32::MAX;
+/// The name of the extended headers that [`Writer`] writes. Other programs put the entry's name into theirs.
+const OWN_HEADER_NAME: &[u8] = b"./PaxHeader";
 /// The most bytes in the extended headers of one entry.
 const MAX_EXTENSION_BYTES: u64 = 16 << 20;
 
@@ -37,7 +42,7 @@ pub enum Kind {
     /// With the major and minor number.
     CharDevice((u32, u32)),
     BlockDevice((u32, u32)),
-    /// Any other type flag.
+    /// A type flag whose content is not a whole file, such as the rest of one from another tape.
     Unsupported(u8),
 }
 

@@ -9,16 +9,18 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use nexus_kernel::Timestamp;
 use nexus_kernel::model::MAX_FILE_BYTES;
 
-use super::header::{self, Header, parse_number, until_nul};
-use super::{Attributes, Entry, Kind, MAX_EXTENSION_BYTES, MAX_RANGES, invalid, padding, pax};
+use super::header::{self, Header, is_header, parse_number, until_nul};
+use super::{
+    Attributes, BLOCK_BYTES, Entry, Kind, MAX_EXTENSION_BYTES, MAX_RANGES, NO_ID, OWN_HEADER_NAME, invalid, padding,
+    pax,
+};
 
 /// How much is read after the end marker, so that the writer of a pipe can finish its padding.
 const MAX_TRAILER_BYTES: u64 = 16 << 20;
 /// The most extended attributes of one entry.
 const MAX_XATTRS: usize = 1 << 16;
-/// The magic numbers of compressed streams, with the program for each.
-const COMPRESSORS: [(&[u8], &str); 4] =
-    [(b"\x1f\x8b", "gzip"), (b"\x28\xb5\x2f\xfd", "zstd"), (b"\xfd7zXZ", "xz"), (b"BZh", "bzip2")];
+/// Stands for an ACL of macOS or FreeBSD. No volume takes this attribute, so an import reports that it is left out.
+const NFS4_ACL: &[u8] = b"system.nfs4_acl";
 
 /// Reads an archive from a stream.
 pub struct Reader<R> {
@@ -28,6 +30,9 @@ pub struct Reader<R> {
     entry_end: u64,
     /// What global headers have set for all later entries.
     global: Inherited,
+    /// Whether `export` wrote the archive. It always writes an end marker, which some other programs leave out.
+    is_export: bool,
+    warning: Option<&'static str>,
 }
 
 /// The values that may come from a global header.
@@ -81,10 +86,11 @@ impl Extensions {
             b"path" => self.path = Some(value.to_vec()),
             b"linkpath" => self.link = Some(value.to_vec()),
             b"size" => self.size = Some(pax::decimal(value)?),
-            b"uid" => self.inherited.uid = Some(pax::decimal(value)?),
-            b"gid" => self.inherited.gid = Some(pax::decimal(value)?),
+            b"uid" => self.inherited.uid = Some(pax::decimal(value).unwrap_or(NO_ID)),
+            b"gid" => self.inherited.gid = Some(pax::decimal(value).unwrap_or(NO_ID)),
             b"mtime" => self.inherited.mtime = Some(pax::parse_time(value)?),
             b"RHT.security.selinux" => drop(self.xattrs.insert(b"security.selinux".to_vec(), value.to_vec())),
+            b"SCHILY.acl.ace" => drop(self.xattrs.insert(NFS4_ACL.to_vec(), value.to_vec())),
             b"GNU.sparse.name" => self.sparse_path = Some(value.to_vec()),
             b"GNU.sparse.size" | b"GNU.sparse.realsize" => self.sparse_size = Some(pax::decimal(value)?),
             b"GNU.sparse.major" => self.sparse_version = pax::decimal(value)?,
@@ -101,7 +107,12 @@ impl Extensions {
 
 impl<R: Read> Reader<R> {
     pub fn new(input: R) -> Reader<R> {
-        Reader { input, position: 0, entry_end: 0, global: Inherited::default() }
+        Reader { input, position: 0, entry_end: 0, global: Inherited::default(), is_export: false, warning: None }
+    }
+
+    /// What was unusual about the end of the archive, once that has been reached.
+    pub fn warning(&self) -> Option<&'static str> {
+        self.warning
     }
 
     /// The number of bytes read so far.
@@ -109,17 +120,25 @@ impl<R: Read> Reader<R> {
         self.position
     }
 
-    /// Skips what is left of the current entry, and returns the next one, or `None` at the end marker.
+    /// Skips what is left of the current entry, and returns the next one, or `None` at the end of the archive.
     pub fn next_entry(&mut self) -> io::Result<Option<Entry>> {
         let (mut extensions, mut allowed) = (Extensions::default(), MAX_EXTENSION_BYTES);
         extensions.inherited = self.global;
         loop {
             self.skip_content()?;
-            let Some(header) = self.header()? else {
-                let is_complete = allowed == MAX_EXTENSION_BYTES;
-                return if is_complete { self.check_trailer().map(|()| None) } else { Err(truncated()) };
+            let is_between_entries = allowed == MAX_EXTENSION_BYTES;
+            let header = match self.header()? {
+                Some(header) if !header.is_zero() => header,
+                Some(_) if is_between_entries => return self.check_trailer().map(|()| None),
+                None if is_between_entries && self.position > 0 && !self.is_export => {
+                    self.warning =
+                        Some("the archive has no end marker: if it was cut short, its last files are missing");
+                    return Ok(None);
+                }
+                _ => return Err(truncated()),
             };
             let flag = header.type_flag();
+            self.is_export |= flag == b'x' && header.path() == OWN_HEADER_NAME;
             if !matches!(flag, b'x' | b'X' | b'g' | b'L' | b'K' | b'V') {
                 return self.entry(&header, extensions).map(Some);
             }
@@ -167,30 +186,33 @@ impl<R: Read> Reader<R> {
         if skipped == rest { Ok(()) } else { Err(truncated()) }
     }
 
-    /// Reads a header, or the first block of the end marker.
+    /// Reads a header or a zero block, or returns `None` at the end of the input.
     fn header(&mut self) -> io::Result<Option<Header>> {
-        let (mut header, is_first) = (Header::ZERO, self.position == 0);
-        // A compressed archive can be shorter than a block.
-        let (magic, rest) = header.0.split_at_mut(8);
-        let result = self.read(magic).and_then(|()| self.read(rest));
-        if result.is_ok() && (header.is_zero() || header.has_valid_checksum()) {
-            return Ok((!header.is_zero()).then_some(header));
+        let is_first = self.position == 0;
+        let mut block = Vec::with_capacity(BLOCK_BYTES as usize);
+        self.position += self.input.by_ref().take(BLOCK_BYTES).read_to_end(&mut block)? as u64;
+        if block.is_empty() {
+            return Ok(None);
         }
-        match COMPRESSORS.iter().find(|(magic, _)| is_first && header.0.starts_with(magic)) {
-            Some((_, program)) => Err(invalid(format!("it is compressed: pipe it through `{program} -dc`"))),
-            None if is_first => result.and(Err(invalid("it is not a tar archive"))),
-            None => result.and(Err(invalid("a header has a wrong checksum"))),
+        match block.try_into().map(Header) {
+            Ok(header) if header.is_zero() || header.has_valid_checksum() => Ok(Some(header)),
+            _ if is_first => Err(invalid("it is not a tar archive")),
+            Ok(_) => Err(invalid("a header has a wrong checksum")),
+            Err(_) => Err(truncated()),
         }
     }
 
-    /// Data after a zero block is a second archive, or the rest of one in which a header was wiped.
+    /// Checks what follows the first zero block. Data right after it is an entry whose header was wiped, and a later header
+    /// starts a second archive. Anything else, such as a signature, is not part of the archive.
     fn check_trailer(&mut self) -> io::Result<()> {
         let mut trailer = Vec::new();
         self.input.by_ref().take(MAX_TRAILER_BYTES).read_to_end(&mut trailer)?;
-        match trailer.iter().all(|byte| *byte == 0) {
-            true => Ok(()),
-            false => Err(invalid("data follows its end marker: it is damaged, or several archives were joined")),
+        let Some(data_at) = trailer.iter().position(|byte| *byte != 0) else { return Ok(()) };
+        if data_at < BLOCK_BYTES as usize || trailer.chunks(BLOCK_BYTES as usize).any(is_header) {
+            return Err(invalid("data follows its end marker: it is damaged, or several archives were joined"));
         }
+        self.warning = Some("ignored the data that follows the archive's end marker");
+        Ok(())
     }
 
     fn entry(&mut self, header: &Header, mut extensions: Extensions) -> io::Result<Entry> {
@@ -200,14 +222,16 @@ impl<R: Read> Reader<R> {
         let flag = header.type_flag();
         let kind = match flag {
             b'0' | 0 if path.ends_with(b"/") => Kind::Directory,
-            b'0' | 0 | b'7' | b'S' => Kind::File,
             b'1' => Kind::HardLink(link),
             b'2' => Kind::Symlink(link),
             b'3' => Kind::CharDevice(device()?),
             b'4' => Kind::BlockDevice(device()?),
             b'5' | b'D' => Kind::Directory,
             b'6' => Kind::Fifo,
-            _ => Kind::Unsupported(flag),
+            // GNU's continued files and lists of names, and Solaris's ACLs, attributes and inodes.
+            b'M' | b'N' | b'A' | b'E' | b'I' => Kind::Unsupported(flag),
+            // POSIX has unknown types extracted as files.
+            _ => Kind::File,
         };
         let stored = match (flag, extensions.size) {
             // No content follows these, whatever their size field says.
@@ -223,14 +247,18 @@ impl<R: Read> Reader<R> {
         self.entry_end = end.ok_or_else(|| invalid("an entry is too large"))?;
         let (size, data) = if kind == Kind::File { self.layout(&mut extensions)? } else { (0, Vec::new()) };
 
-        let Extensions { inherited, xattrs, libarchive_xattrs, acls, .. } = extensions;
+        let Extensions { inherited, mut xattrs, libarchive_xattrs, acls, .. } = extensions;
+        if !libarchive_xattrs.is_empty() {
+            xattrs.retain(|name, _| name == NFS4_ACL);
+            xattrs.extend(libarchive_xattrs);
+        }
         let seconds = || header.number(header::MTIME).map(|sec| Timestamp { sec, nsec: 0 });
         let attributes = Attributes {
             mode: header.number::<u32>(header::MODE)? & 0o7777,
-            uid: inherited.uid.map_or_else(|| header.number(header::UID), Ok)?,
-            gid: inherited.gid.map_or_else(|| header.number(header::GID), Ok)?,
+            uid: inherited.uid.unwrap_or_else(|| header.number(header::UID).unwrap_or(NO_ID)),
+            gid: inherited.gid.unwrap_or_else(|| header.number(header::GID).unwrap_or(NO_ID)),
             mtime: inherited.mtime.map_or_else(seconds, Ok)?,
-            xattrs: if libarchive_xattrs.is_empty() { xattrs } else { libarchive_xattrs },
+            xattrs,
             acls,
         };
         Ok(Entry { path, kind, attributes, size, data })

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 
 use super::header::{self, Header};
-use super::{BLOCK_BYTES, Entry, Kind, MAX_EXTENSION_BYTES, padding, pax};
+use super::{BLOCK_BYTES, Entry, Kind, MAX_EXTENSION_BYTES, OWN_HEADER_NAME, padding, pax};
 
 /// Writes an archive to a stream.
 pub struct Writer<W> {
@@ -66,7 +66,7 @@ fn write_failed(error: io::Error) -> io::Error {
 
 fn extension_header(size: u64) -> Header {
     let mut header = Header::ZERO;
-    header.set_text(header::NAME, b"./PaxHeader");
+    header.set_text(header::NAME, OWN_HEADER_NAME);
     header.set_text(header::TYPE, b"x");
     let numbers = [(header::MODE, 0o644), (header::UID, 0), (header::GID, 0), (header::SIZE, size), (header::MTIME, 0)];
     for (field, number) in numbers {

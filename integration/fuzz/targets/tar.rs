@@ -79,8 +79,9 @@ pub fn run(input: &[u8]) -> bool {
 fn check(entry: &Entry) {
     assert!(entry.data.iter().flat_map(|range| [range.start, range.end]).chain([entry.size]).is_sorted());
     for text in entry.attributes.acls.values().filter(|text| !may_look_up_a_name(text)) {
-        if let Ok(Some(value)) = acl::from_text(text) {
-            assert_eq!(acl::from_text(&acl::to_text(&Acl::parse(&value).unwrap().unwrap())), Ok(Some(value)));
+        if let Ok(Some(value)) = acl::from_text(text, &mut |_| {}) {
+            let text = acl::to_text(&Acl::parse(&value).unwrap().unwrap());
+            assert_eq!(acl::from_text(&text, &mut |_| {}), Ok(Some(value)));
         }
     }
     if could_be_exported(entry) {

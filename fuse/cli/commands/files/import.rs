@@ -21,11 +21,12 @@ use crate::cli::output::warn;
 const EXAMPLES: &str = "\
 Examples:
   nexus-fuse import /mnt/nexus/project -f project.tar
-  zstd -dc backup.tar.zst | nexus-fuse import /mnt/nexus/restored
+  curl -s https://example.com/site.tar.gz | nexus-fuse import /mnt/nexus/site
   nexus-fuse --mount /srv/photos import / -f photos.tar    # a volume, mounted or not
 
-Reads the archives of `nexus-fuse export`, GNU tar and bsdtar. Each file appears only when it is
-complete, and then replaces any file of its name. An entry that could land outside the directory is
+Reads the archives that GNU tar reads, also compressed ones. Each file appears only when it is
+complete, and then replaces any file of its name. Extended attributes that cannot be set, such as
+those of macOS, are left out with a warning. An entry that could land outside the directory is
 refused. What is refused or cannot be created is reported, and the exit status is then 1.";
 
 /// Keeps a signal from ending the process while a temporary name exists.
@@ -63,6 +64,7 @@ pub fn import(args: &ImportArgs) -> CommandResult {
     if input.fill_buf().map_err(cannot("read", name))?.is_empty() {
         return Err(cannot("read", name)(io::Error::other("it is empty")));
     }
+    let input = archive::decompress(input).map_err(cannot("read", name))?;
     let session = Session::open(&args.session, &args.dir, false)?;
     let root = find_or_create(&session).map_err(cannot("import into", &session.path))?;
     on_signal(|| TEMPORARY_NAME.lock()).map_err(|error| format!("cannot handle signals: {error}"))?;

@@ -16,11 +16,15 @@ use crate::programs::copies::{make_sample, same};
 use crate::snapshots::fixture::Fixture;
 
 const STEPS: &str = include_str!("archives.sh");
+const FOREIGN_ARCHIVES: &str = include_str!("foreign_archives.py");
 
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("archives: every kind of file survives import and export, mounted or not", round_trip),
         Case::new("archives: the formats of GNU tar and bsdtar are read, and both read ours", formats),
+        Case::new("archives: those of ordinary tools import as GNU tar extracts them", |lab| {
+            scripted(lab, "ordinary_tools")
+        }),
         Case::new("archives: a refused or failed import leaves nothing behind", |lab| scripted(lab, "failures")),
         Case::new("archives: paths and snapshots are found", |lab| scripted(lab, "sources")),
         Case::new("archives: other clients do not disturb them", |lab| scripted(lab, "beside_other_clients")),
@@ -34,7 +38,7 @@ pub fn cases() -> Vec<Case> {
 fn step(lab: &Lab, fixture: &Fixture, name: &str) -> Check {
     let tool = Tool::new("bash").args(["-c", STEPS, "bash", name]).within(fixture.scratch.path()).timeout_s(300);
     let tool = tool.env("PROGRAM", &lab.binary).env("MNT", &fixture.root).env("DATA", fixture.mount.data());
-    tool.ok().map(drop).during(name)
+    tool.env("FOREIGN_ARCHIVES", FOREIGN_ARCHIVES).ok().map(drop).during(name)
 }
 
 fn scripted(lab: &Lab, name: &str) -> Check {

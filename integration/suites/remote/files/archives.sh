@@ -76,6 +76,73 @@ formats() {
     diff -r short "$MNT/ustar"
 }
 
+# The times of directories are left out, since an archive may have none.
+attributes() { find "$1" -type d -printf '%P %M %U:%G\n' -o -printf '%P %M %U:%G %n %s %T@ %l\n' | sort; }
+
+# Imports the archive $1, which must succeed, and compares the result with GNU tar's.
+like_gnu_tar() {
+    mkdir "gnu-$1"
+    tar -C "gnu-$1" --numeric-owner -xf "$1" 2>/dev/null
+    nexus import "$MNT/$1" -f "$1" 2>"$1.err" || { cat "$1.err" >&2; return 1; }
+    diff <(attributes "gnu-$1") <(attributes "$MNT/$1") >&2
+    diff -r --no-dereference "gnu-$1" "$MNT/$1" >&2
+}
+
+# Checks that the import of the archive $1 has printed one line, which contains $2.
+warned() { equal "$(wc -l <"$1.err") $(grep -cF -- "$2" "$1.err")" '1 1' || { cat "$1.err" >&2; return 1; }; }
+
+ordinary_tools() {
+    local archive format long
+    umask 022
+    long=$(printf 'd%.0s' {1..90})
+    mkdir -p tree/bin tree/empty "deep/$long/$long"
+    echo '{"name": "sample", "version": "1.0.0"}' >tree/package.json
+    echo 'echo run' >tree/bin/run
+    chmod 755 tree/bin/run
+    echo deep >"deep/$long/$long/grüße"
+    ln tree/bin/run tree/hard
+    ln -s bin tree/soft
+    # The first bytes of this archive look like bzip2's.
+    echo text >BZh91
+    tar -cf magic.tar BZh91
+    for format in v7 oldgnu; do tar --format=$format -cf "gnu-$format.tar" tree; done
+    for format in v7 ustar gnutar paxr; do bsdtar --format=$format -cf "bsd-$format.tar" tree; done
+    tar -cf incremental.tar --listed-incremental=state tree deep
+    tar -cf label.tar --label=backup tree
+    tar -cf no-directories.tar tree/bin/run "deep/$long/$long/grüße"
+    tar -cf through-link.tar tree/bin tree/soft tree/soft/run
+    tar -cPf absolute.tar "$PWD/tree"
+    tar -cf appended.tar tree tree/hard
+    echo changed >>tree/package.json
+    tar -rf appended.tar tree/package.json
+    busybox tar -cf busybox.tar tree deep
+    for format in gzip bzip2 xz lzma zstd; do tar "--$format" -cf "$format.tar.z" tree; done
+    bsdtar -Zcf compress.tar.z tree
+    git init -q tree
+    git -C tree add .
+    git -C tree -c user.name=A -c user.email=a@example.com commit -qm first
+    git -C tree archive --prefix="$long/$long/" -o ../git.tar HEAD
+    python3 -c "$FOREIGN_ARCHIVES"
+
+    for archive in *.tar *.tar.z; do like_gnu_tar "$archive"; done
+    warned macos.tar 'left out the extended attribute com.apple.provenance (operation not supported): site/0.html and 49 more'
+    equal "$(getfattr --only-values -n user.kept "$MNT/macos.tar/site/0.html" 2>/dev/null)" yes
+    warned absolute.tar 'removed the leading /'
+    warned no-end.tar 'no end marker'
+    warned signed.tar 'ignored the data'
+    warned unknown-acl.tar 'unknown user no-such-user'
+    warned nfs4-acl.tar 'system.nfs4_acl'
+    equal "$(cat git.tar.err busybox.tar.err gzip.tar.z.err)" ''
+
+    nexus import "$MNT/piped" <xz.tar.z
+    diff -r gnu-xz.tar.z "$MNT/piped"
+    nexus import "$MNT/unprivileged" -f windows.tar --no-same-owner
+    equal "$(stat -c %a "$MNT/unprivileged/package")" 777
+    # The checksum of a compressed stream comes after the end marker.
+    printf 'bad!' | dd of=gzip.tar.z bs=1 seek=$(($(stat -c %s gzip.tar.z) - 8)) conv=notrunc status=none
+    refused 'gzip could not decompress' nexus import "$MNT/damaged" -f gzip.tar.z
+}
+
 failures() {
     local dir=$MNT/project
     mkdir new
@@ -83,10 +150,13 @@ failures() {
     echo fresh >new/fresh
     tar -C new -cf new.tar a fresh
     head -c 2M new.tar >cut.tar
-    gzip -k new.tar
+    gzip <new.tar >cut.tar.gz
+    truncate -s 2M cut.tar.gz
 
     refused 'ends early' nexus import "$dir" -f cut.tar
-    refused 'gzip -dc' nexus import "$dir" -f new.tar.gz
+    refused 'gzip could not decompress' nexus import "$dir" -f cut.tar.gz
+    PATH=/nowhere "$PROGRAM" import "$MNT/unmade" -f cut.tar.gz 2>err && return 1
+    grep -q 'gzip cannot be started' err
     refused 'not a tar archive' nexus import "$dir" -f new/a
     refused 'it is empty' nexus import "$MNT/unmade" -f /dev/null
     tar -C new -cPf up.tar --transform 's,^,../,' fresh
