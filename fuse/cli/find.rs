@@ -173,8 +173,9 @@ impl Volume {
 pub fn unexpected(reply: &Reply) -> String {
     let reply = serde_json::to_value(reply).unwrap_or_default();
     format!(
-        "unexpected reply {} from the daemon: is it another version of nexus-fuse?",
-        reply.get("is").unwrap_or(&reply)
+        "unexpected reply {} from the daemon: does `nexus-fuse status` show another version than {}?",
+        reply.get("is").unwrap_or(&reply),
+        env!("CARGO_PKG_VERSION")
     )
 }
 
@@ -403,7 +404,19 @@ fn announced(volume: Volume) -> Volume {
     volume
 }
 
-/// The default volume if it exists and `is_usable`, as in earlier releases; else [`nearest`].
+/// Whoever runs a command inside another volume is unlikely to mean the default one.
+fn warn_if_within_another(default: &Volume) {
+    let real = |volume: &Volume| volume.data.as_deref().map(resolve);
+    let here = std::env::current_dir().ok().and_then(|here| around(&here));
+    if let Some(other) = here.filter(|other| real(other) != real(default)) {
+        let name = other.name();
+        warn(&format!(
+            "that is the default volume, not the one of the current directory: give --mount {name} for that"
+        ));
+    }
+}
+
+/// The default volume if it exists and `is_usable`, as in 0.1.0; else [`nearest`].
 fn unnamed(file: Option<&Path>, is_usable: fn(&Path) -> bool) -> Result<Volume, String> {
     let is_in_remote = || std::env::current_dir().is_ok_and(|here| RemoteMount::around(&here).is_some());
     if connect::has_server() || file.is_none() && (shared_socket().is_some() || is_in_remote()) {
@@ -412,7 +425,7 @@ fn unnamed(file: Option<&Path>, is_usable: fn(&Path) -> bool) -> Result<Volume, 
     let config = nexus::Config::load(file, nexus::Settings::default()).map_err(|error| error.to_string())?;
     let default = existing(config.data.clone());
     if file.is_some() || default.is_ok() && is_usable(&config.data) || mounted()?.is_empty() && served().is_empty() {
-        return default.map(announced);
+        return default.map(announced).inspect(warn_if_within_another);
     }
     nearest()
 }

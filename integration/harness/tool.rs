@@ -31,7 +31,7 @@ pub struct Ended {
     pub err: String,
 }
 
-/// Returns a command that inherits none of the user's cloud credentials.
+/// Returns a command that inherits none of the user's cloud credentials, and cannot reach their default volume.
 pub fn without_credentials(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
@@ -41,6 +41,8 @@ pub fn without_credentials(program: impl AsRef<OsStr>) -> Command {
     }
     // Ignore ~/.aws/config, and never ask the instance metadata service.
     command.env("AWS_CONFIG_FILE", "/dev/null").env("AWS_EC2_METADATA_DISABLED", "true");
+    // `store add` and others prefer a mounted default volume to the one that they run in.
+    command.env("NEXUS_DATA", "/dev/null/no-default-volume");
     command
 }
 

@@ -20,12 +20,18 @@ use super::{Fixture, TIMEOUT};
 
 const ALERTS: &str = include_str!("../../../scripts/packaging/alerts.yml");
 const ALERT_TESTS: &str = include_str!("alerts_test.yml");
+const STORE_METRICS: &str = "the first scrape after `store add` has the store";
 
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("the HTTP endpoint counts the operations of all mounts", endpoint),
         Case::new("promtool accepts the metrics and the alert rules", promtool)
             .requires(|_| needs_feature("promtool", "command -v promtool")),
+        Case::new(STORE_METRICS, store_metrics),
+        Case::new(
+            "a store is added to the test's volume, even if the machine has a default one",
+            beside_default_volume,
+        ),
         Case::new("an HTTP port in use is refused before anything is mounted", port_in_use),
         Case::new("trace shows the process, agent, path and result of each request", trace),
         Case::new("a slow trace loses requests and holds up nothing", slow_trace),
@@ -132,6 +138,31 @@ fn promtool(lab: &Lab) -> Check {
         .ok()?;
     mount.program().arg("umount").arg(mount.point()).ok()?;
     mount.ended()
+}
+
+/// Stands in for a machine whose default volume is mounted, by running a case in a process that inherits one.
+fn beside_default_volume(lab: &Lab) -> Check {
+    let default = Fixture::new(lab)?;
+    let inner = Tool::new(&lab.runner).args(["mounts", STORE_METRICS, "--binary"]).arg(&lab.binary);
+    inner.arg("--scratch").arg(&lab.scratch).env("NEXUS_DATA", default.mount.data()).ok()?;
+    let stores = default.mount.program().args(["store", "ls", "--json", "--mount"]).arg(&default.first).ok()?;
+    ensure!(!stores.contains("far"), "the store was added to the default volume: {stores}");
+
+    // Without the harness, a user in that place is told.
+    let other = Fixture::new(lab)?;
+    let listing = Tool::new(&lab.binary).args(["store", "ls"]).env("NEXUS_DATA", default.mount.data());
+    let listed = listing.within(&other.first).run()?;
+    ensure!(listed.err.contains(&format!("give --mount {}", other.first.display())), "{listed:?}");
+    other.finish()?;
+    default.finish()
+}
+
+fn store_metrics(lab: &Lab) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "http")?;
+    let (mut mount, port) = with_endpoint(lab, &scratch)?;
+    Tool::new(&lab.binary).args(["store", "add", "far", "memory://"]).within(mount.point()).ok()?;
+    ensure!(value(&get(port, "/metrics")?, "nexus_store_healthy", "far")? == 1.0, "the store is not healthy");
+    mount.stop()
 }
 
 fn port_in_use(lab: &Lab) -> Check {

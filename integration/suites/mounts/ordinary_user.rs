@@ -23,6 +23,7 @@ mount --bind dev /dev
 touch bin/nexus-fuse
 mount --bind "$PROGRAM" bin/nexus-fuse
 chown 65534:65534 home
+unset NEXUS_DATA
 export HOME=$PWD/home PATH=$PWD/bin:$PATH
 cd home
 exec setpriv --reuid 65534 --regid 65534 --clear-groups "$@"

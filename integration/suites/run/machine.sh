@@ -42,7 +42,7 @@ else
     PATH=/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin
 fi
 
-unset XDG_CONFIG_HOME XDG_STATE_HOME
+unset NEXUS_DATA XDG_CONFIG_HOME XDG_STATE_HOME
 export HOME=/mnt/home PATH=/mnt/bin:$PATH
 cd home
 exec setpriv --reuid "$uid" --regid "$uid" --clear-groups bash -c "$CASES" bash "$case"

@@ -44,6 +44,7 @@ mkdir dev home; mount -t tmpfs none dev
 mknod -m 666 dev/null c 1 3; mknod -m 666 dev/urandom c 1 9; mknod -m 666 dev/fuse c 10 229
 mount --bind dev /dev
 touch nexus-fuse; mount --bind "$BINARY" nexus-fuse
+unset NEXUS_DATA
 export BINARY=$PWD/nexus-fuse HOME=$PWD/home PATH=/usr/bin:/bin
 chown 65534:65534 home; cd home
 setpriv --reuid 65534 --regid 65534 --clear-groups python3 ../cases.py hold_and_restart

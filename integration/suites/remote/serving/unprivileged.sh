@@ -14,7 +14,7 @@ touch bin/nexus-fuse
 mount --bind "$PROGRAM" bin/nexus-fuse
 chown 65534:65534 home
 export HOME=$PWD/home PATH=$PWD/bin:$PATH
-unset XDG_STATE_HOME XDG_CONFIG_HOME
+unset NEXUS_DATA XDG_STATE_HOME XDG_CONFIG_HOME
 cd home
 
 nobody=(setpriv --reuid 65534 --regid 65534 --clear-groups nexus-fuse)

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # The tests of owners.rs, which runs them as root in a private mount namespace. The argument names one.
 set -Eeuo pipefail
+unset NEXUS_DATA
 trap 'tail -qn 3 ./*.log >&2; echo "line $LINENO failed: $BASH_COMMAND" >&2' ERR
 declare -A daemons users
 ANN=61001 BEN=61002 THIRD=61003
