@@ -22,9 +22,9 @@ struct Arguments {
     /// The daemon's binary.
     #[arg(long, default_value = "target/debug/nexus-fuse")]
     binary: PathBuf,
-    /// The daemon's binary of release de83ad5, for the upgrade suite.
-    #[arg(long, value_name = "BINARY")]
-    released_binary: Option<PathBuf>,
+    /// The directory that has COMMIT/nexus-fuse for each release, for the upgrade suite.
+    #[arg(long, default_value = "target/released")]
+    releases: PathBuf,
     /// The directory with the pjdfstest and fsx binaries. Other tools are installed next to it.
     #[arg(long, default_value = "target/tools/bin")]
     tools: PathBuf,
@@ -115,7 +115,7 @@ fn run(arguments: Arguments) -> Check<bool> {
     let janitor = Janitor::start(&arguments.scratch)?;
     let lab = Lab {
         binary: std::path::absolute(arguments.binary)?,
-        released_binary: arguments.released_binary.map(std::path::absolute).transpose()?,
+        releases: std::path::absolute(arguments.releases)?,
         runner: std::env::current_exe()?,
         tools: std::path::absolute(arguments.tools)?,
         scratch: janitor.path().to_owned(),

@@ -7,7 +7,6 @@
 //! | `NEXUS_TEST_FULL` | If set, the whole matrix runs. |
 //! | `NEXUS_TEST_DIR` | A directory on a disk for temporary files. The default is /var/tmp. |
 //! | `SEED` | The first seed of randomised tests. The default is 1. |
-//! | `NEXUS_RELEASED_BINARY` | `nexus-fuse` of release de83ad5, for the `upgrade` suite. |
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -29,7 +28,7 @@ fn main() -> ExitCode {
     let runner = PathBuf::from(env!("CARGO_BIN_EXE_nexus-suite"));
     let lab = Lab {
         binary: runner.with_file_name("nexus-fuse"),
-        released_binary: env::var_os("NEXUS_RELEASED_BINARY").map(PathBuf::from),
+        releases: Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("target/released"),
         runner,
         tools: Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("target/tools/bin"),
         scratch: env::var_os("NEXUS_TEST_DIR").map_or("/var/tmp".into(), PathBuf::from),

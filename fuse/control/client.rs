@@ -192,7 +192,7 @@ impl Client {
         }
         let line: ReplyLine = serde_json::from_slice(line).map_err(bad)?;
         match (line.part, line.reply, line.error) {
-            (_, _, Some(error)) => Err(ControlError::Refused(error)),
+            (_, _, Some(error)) => Err(ControlError::Refused(explain_unknown_request(error))),
             (_, Some(reply), None) => Ok(Some(reply)),
             (Some(part), None, None) => parts(part).map(|()| None).map_err(ControlError::Refused),
             (None, None, None) => Err(self.failed(io::Error::new(io::ErrorKind::InvalidData, "empty reply"))),
@@ -211,6 +211,36 @@ impl Client {
     }
 }
 
+/// A daemon refuses a request or field that it does not know with its parser's error, which lists all that it knows.
+fn explain_unknown_request(error: String) -> String {
+    let is_unknown =
+        ["variant", "field"].iter().any(|what| error.starts_with(&format!("invalid request: unknown {what} ")));
+    match error.split_once(", ") {
+        Some((cause, _)) if is_unknown => format!(
+            "{cause}: the daemon is older than this nexus-fuse {}, and lacks the command or one of its flags: upgrade \
+             it with `nexus-fuse restart`",
+            env!("CARGO_PKG_VERSION")
+        ),
+        _ => error,
+    }
+}
+
 fn refuse_part(_: Reply) -> Result<(), String> {
     Err("the daemon has streamed a result unasked".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_that_the_daemon_does_not_know_is_explained_with_this_version() {
+        for line in [r#"{"do":"later"}"#, r#"{"do":"check","deep":true,"later":1}"#] {
+            let error = serde_json::from_str::<Request>(line).unwrap_err();
+            let message = explain_unknown_request(format!("invalid request: {error}"));
+            let cause = concat!("`later`: the daemon is older than this nexus-fuse ", env!("CARGO_PKG_VERSION"));
+            assert!(message.contains(cause), "{message}");
+        }
+        assert_eq!(explain_unknown_request("no, thanks".to_owned()), "no, thanks");
+    }
 }

@@ -185,7 +185,7 @@ pub enum Request {
     },
     /// Unmount, close the volume and exit.
     Unmount,
-    /// Attach a bucket, with modification times kept in object metadata. An older daemon refuses this request.
+    /// Attach a bucket, with modification times kept in object metadata. 0.1.0 (de83ad5) refuses this request.
     AttachKeepingMtime {
         /// The absolute path of the directory.
         target: PathBuf,
@@ -320,7 +320,7 @@ pub struct StorePlace {
     /// The profile in that file.
     #[serde(default)]
     pub profile: Option<String>,
-    /// Whether to do without conditional writes. Left out if false, so that older daemons accept the request.
+    /// Whether to do without conditional writes. Left out if false, so that 0.1.0 (de83ad5) accepts the request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_fencing: bool,
 }
@@ -572,7 +572,7 @@ pub struct Status {
     /// Its server, if it listens for clients or has had a local one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server: Option<ServerStatus>,
-    /// What the daemon has done since it started. An older daemon does not report it.
+    /// What the daemon has done since it started. 0.1.0 (de83ad5) does not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub activity: Option<super::Activity>,
 }

@@ -36,8 +36,8 @@ const ZONE_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Lab {
     /// The daemon's binary.
     pub binary: PathBuf,
-    /// The daemon's binary of release de83ad5, if it was built.
-    pub released_binary: Option<PathBuf>,
+    /// The directory that has `COMMIT/nexus-fuse` for each release that was built.
+    pub releases: PathBuf,
     /// The `nexus-suite` binary, which also runs the storm's clients.
     pub runner: PathBuf,
     /// The directory with the pjdfstest and fsx binaries. Other tools are installed next to it.

@@ -73,7 +73,7 @@ pub enum Suite {
     Production,
     /// Directories replicated among several daemons.
     Zones,
-    /// A zone with members of the released build and of this one.
+    /// Commands, clients, servers and zone members of the releases, together with this build.
     Upgrade,
     /// Linearizability of a zone under partitions, suspensions and kills.
     History,

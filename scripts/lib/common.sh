@@ -21,8 +21,8 @@ SKILLS_REF_VERSION=0.1.1
 STRICTYAML_VERSION=1.7.3
 # Installed only if cargo-nextest is missing.
 NEXTEST_VERSION=0.9.143
-# The release that zones must stay compatible with.
-RELEASED_COMMIT=de83ad5
+# The releases that this build must work with.
+RELEASED_COMMITS=(de83ad5 cdc5c94e)
 # Compiles the workspace's crates and lints them in the same pass. `cargo clippy` would check every dependency again.
 # shellcheck disable=SC2034
 COMPILER=clippy-driver
@@ -126,24 +126,24 @@ await_background() {
     done
 }
 
-# Sets NEXUS_RELEASED_BINARY, unless it is set, to the released nexus-fuse, which is built once from git history.
+# The nexus-fuse of each release, built once from git history into target/released/COMMIT.
 need_released() {
-    local dir=$PWD/target/released/$RELEASED_COMMIT
-    [ -z "${NEXUS_RELEASED_BINARY-}" ] || return 0
-    if [ ! -x "$dir/nexus-fuse" ]; then
-        if ! git cat-file -e "$RELEASED_COMMIT^{commit}" 2>/dev/null; then
-            echo "SKIPPED: this checkout does not contain commit $RELEASED_COMMIT; the upgrade suite does not run"
-            return 0
+    local commit dir
+    for commit in "${RELEASED_COMMITS[@]}"; do
+        dir=$PWD/target/released/$commit
+        [ ! -x "$dir/nexus-fuse" ] || continue
+        if ! git cat-file -e "$commit^{commit}" 2>/dev/null; then
+            echo "SKIPPED: this checkout does not contain commit $commit; its cases of the upgrade suite do not run"
+            continue
         fi
-        echo "building $RELEASED_COMMIT"
+        echo "building $commit"
         mkdir -p "$dir/source"
-        git archive "$RELEASED_COMMIT" | tar -x -C "$dir/source"
+        git archive "$commit" | tar -x -C "$dir/source"
         (cd "$dir/source" && cargo build --locked --target-dir target -p nexus-fuse) >"$LOGS/released.log" 2>&1 ||
-            { tail -20 "$LOGS/released.log" >&2; die "cannot build $RELEASED_COMMIT"; }
+            { tail -20 "$LOGS/released.log" >&2; die "cannot build $commit"; }
         mv "$dir/source/target/debug/nexus-fuse" "$dir/"
         rm -rf "$dir/source"
-    fi
-    export NEXUS_RELEASED_BINARY=$dir/nexus-fuse
+    done
 }
 
 # Azurite, into target/tools/azurite. It needs node and npm.

@@ -64,8 +64,8 @@ impl QuotaManager<'_> {
         set().map_err(|error| {
             let problem = match error {
                 KernelError::NotSupported => format!(
-                    "a member runs a build older than command version {QUOTA_VERSION}: upgrade nexus-fuse on every \
-                     member and witness, or remove that member"
+                    "a member runs a build older than command version {QUOTA_VERSION}, such as 0.1.0 (de83ad5): \
+                     upgrade nexus-fuse on every member and witness, or remove that member"
                 ),
                 KernelError::TooManyLinks => format!("a zone can have at most {MAX_QUOTAS} quotas"),
                 error => return self.catalog.error("set the quota", error),

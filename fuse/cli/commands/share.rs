@@ -92,7 +92,7 @@ pub fn run(args: &ShareArgs) -> CommandResult {
     };
     let (ttl_sec, replicas, open, mode) = (args.ttl.as_secs(), args.replicas, args.open, args.mode.unwrap_or_default());
     let request = match args.ids {
-        // Older daemons know only this request.
+        // Daemons of 0.1.0 (de83ad5) know only this request.
         None if mode == ZoneMode::default() => {
             ZoneRequest::Share { inode, name: name.clone(), ttl_sec, replicas, open }
         }

@@ -192,7 +192,7 @@ fn summary(status: &Status) -> Vec<String> {
     if status.mounts.is_empty() {
         lines.push(format!("{}: {health}", printable(&status.data)));
     }
-    // Older daemons report problems, but no conditions.
+    // Daemons of 0.1.0 (de83ad5) report problems, but no conditions.
     lines.extend(problems.iter().map(|problem| field("Error", problem)));
     lines.extend(conditions.iter().filter(|condition| !condition.is_error()).map(condition_line));
     for zone in &status.shared_zones {

@@ -104,7 +104,7 @@ impl Reclaimer {
         known: &BTreeMap<BlobId, KnownBlob>,
         state: &GcState,
     ) -> Vec<BlobId> {
-        // Older builds made blobs that are larger than the reserve. They are split while their copies still fit.
+        // 0.1.0 (de83ad5) made blobs that are larger than the reserve. They are split while their copies still fit.
         let is_oversized = |id: BlobId, len: u64| {
             headroom / OVERSIZED_HEADROOM < len
                 && !self.store.stores.is_remote(id)

@@ -2,7 +2,7 @@
 //!
 //! The metadata is the record: a zone's reserved bytes are its allocated bytes less the live bytes of its blobs. The
 //! space is held by a placeholder file, `reserved/<zone id>`, so that other programs on the disk can't take it either.
-//! What no placeholder holds (the disk has no fallocate, or an older build promised too much) is only subtracted from
+//! What no placeholder holds (the disk has no fallocate, or 0.1.0 (de83ad5) promised too much) is only subtracted from
 //! the free space.
 //!
 //! A replicated zone may have far more reserved than a small member's disk holds. A member therefore holds only what

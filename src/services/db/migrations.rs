@@ -88,7 +88,7 @@ fn agents(sql: &mut Sql<'_>) -> Result<()> {
 
 fn server(sql: &mut Sql<'_>) -> Result<()> {
     sql.define(&table("server_keys", [text("name"), bytes("pkcs8")], &["name"]))?;
-    // A table of their own, so that a node that still runs an older build does not accept them.
+    // A table of their own, so that a node that does not know this migration does not accept them.
     sql.define(&table("revoked_tokens", [text("id"), bytes("hash"), number("revoked")], &["id"]))
 }
 

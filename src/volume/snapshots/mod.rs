@@ -377,8 +377,8 @@ fn expiring(new: NewSnapshot, keep_secs: u64) -> NewSnapshot {
 
 fn older_member(subject: &'static str) -> Error {
     let problem = format!(
-        "a member runs a build older than command version {HISTORY_VERSION}: upgrade nexus-fuse on every member and \
-         witness, or remove that member"
+        "a member runs a build older than command version {HISTORY_VERSION}, such as 0.1.0 (de83ad5): upgrade \
+         nexus-fuse on every member and witness, or remove that member"
     );
     Error::setting(subject, problem)
 }

@@ -164,7 +164,7 @@ impl ZoneEvents {
     fn allow_history(&self) {
         if let Some(Err(error)) = self.format.get().map(|format| format.allow_history()) {
             tracing::warn!(
-                "cannot record that the volume has snapshots, so do not mount it with an older build: {error}"
+                "cannot record that the volume has snapshots, so do not mount it with 0.1.0 (de83ad5): {error}"
             );
         }
     }

@@ -105,7 +105,7 @@ fn not_mounted(target: Option<&Path>) -> Vec<Finding> {
 /// The health conditions, and the state of everything that has none.
 fn running(status: &Status) -> Vec<Finding> {
     let mut problems: Vec<_> = status.health.conditions.iter().map(explain).collect();
-    // Older daemons report problems, but no conditions.
+    // Daemons of 0.1.0 (de83ad5) report problems, but no conditions.
     if problems.is_empty() {
         let bare = status.health.problems.iter().map(|problem| Condition::new(ConditionKind::Other, problem));
         problems.extend(bare.map(|condition| explain(&condition)));

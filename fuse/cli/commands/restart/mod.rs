@@ -60,7 +60,9 @@ pub fn run(args: &RestartArgs) -> CommandResult {
         // The daemon may be gone before its reply is out.
         Ok(_) | Err(ControlError::Io { .. }) => drop(theirs),
         Err(ControlError::Refused(problem)) if problem.contains("unknown variant") => {
-            return Err("the running daemon is too old to restart: unmount, and mount again".to_owned());
+            return Err(
+                "the daemon is older than 0.1.0 (cdc5c94e), and cannot restart: unmount, and mount again".to_owned()
+            );
         }
         Err(error) => return Err(volume.explain(error)),
     }

@@ -1,4 +1,4 @@
-//! Changes of an eventual zone's membership: removals, older builds and recovery.
+//! Changes of an eventual zone's membership: removals, builds below command version 13, and recovery.
 
 use std::fs;
 

@@ -1,4 +1,5 @@
-//! A zone whose members run release de83ad5 and the current build together, and are then upgraded one at a time.
+//! The releases together with the current build: zones whose members run both and are then upgraded one at a time, and the
+//! scripts in `integration/compat`.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -15,10 +16,30 @@ use rustix::io::Errno;
 
 use crate::zones::{FAILOVER, Node, Nodes, TIMEOUT, expect, write_during};
 
-/// The newest command version of the release. `chattr` needs the next one.
-const RELEASED_VERSION: u8 = 10;
-/// Caps a daemon's command version.
-const VERSION_CAP: &str = "NEXUS_COMMAND_VERSION";
+const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/compat");
+/// The command version that `chattr` needs.
+const CHATTR_VERSION: u8 = 11;
+
+/// A released commit.
+#[derive(Clone, Copy)]
+struct Release {
+    commit: &'static str,
+    command_version: u8,
+}
+
+const DE83AD5: Release = Release { commit: "de83ad5", command_version: 10 };
+const CDC5C94E: Release = Release { commit: "cdc5c94e", command_version: 14 };
+
+impl Release {
+    fn binary(self, lab: &Lab) -> Check<PathBuf> {
+        let binary = lab.releases.join(self.commit).join("nexus-fuse");
+        binary.canonicalize().map_err(|_| Stop::Skipped(format!("needs a build of commit {}", self.commit)))
+    }
+
+    fn case(self, name: &str, run: impl Fn(&Lab) -> Check + Send + 'static) -> Case {
+        Case::new(format!("{}: {name}", self.commit), run).requires(move |lab| self.binary(lab).map(drop))
+    }
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Build {
@@ -26,29 +47,65 @@ enum Build {
     Current,
 }
 
-/// The cases of the `upgrade` suite. Each member invites the next, so both cover invitations in both directions.
+/// The cases of the `upgrade` suite. Each member invites the next, so the zones cover invitations in both directions.
 pub fn cases() -> Vec<Case> {
     use Build::{Current, Released};
-    let case =
-        |name, builds| Case::new(name, move |lab| run(lab, builds)).alone().requires(|lab| released(lab).map(drop));
-    vec![
-        case("a zone created by the released build", [Released, Current, Released]),
-        case("a zone created by the current build", [Current, Released, Current]),
-        Case::new("the released build refuses a volume with snapshots, and its backup", refuses_snapshots)
-            .requires(|lab| released(lab).map(drop)),
-    ]
+    let mut cases = vec![DE83AD5.case("it refuses a volume with snapshots, and its backup", refuses_snapshots)];
+    for release in [DE83AD5, CDC5C94E] {
+        for (name, builds) in [
+            ("a zone that it created is upgraded", [Released, Current, Released]),
+            ("a zone that it joined is upgraded", [Current, Released, Current]),
+        ] {
+            cases.push(release.case(name, move |lab| run(lab, release, builds)).alone());
+        }
+    }
+    for (name, script, first) in [
+        ("its daemon takes the current commands", "commands", Released),
+        ("its commands control the current daemon", "commands", Current),
+        ("its daemon hands over to the current one", "restart", Released),
+        ("its server serves the current client, and is upgraded", "remote", Released),
+        ("its client uses the current server", "remote", Current),
+        ("members merge, restore and undo in its zone", "history", Released),
+        ("it merges, restores and undoes in a current zone", "history", Current),
+        ("members work offline in its zone", "offline", Released),
+        ("it works offline in a current zone", "offline", Current),
+    ] {
+        cases.push(CDC5C94E.case(name, move |lab| mixed_builds(lab, script, first)));
+    }
+    cases.push(
+        CDC5C94E.case("the commands of either build report every key from the other's daemon", reports_every_key),
+    );
+    cases
 }
 
-fn released(lab: &Lab) -> Check<PathBuf> {
-    lab.released_binary.clone().ok_or_else(|| Stop::Skipped("needs a build of commit de83ad5".to_owned()))
+fn script(name: &str) -> Tool {
+    Tool::new(format!("{SCRIPTS}/{name}")).timeout_s(600)
+}
+
+/// Runs a case of the script, with the build `first` and then the other.
+fn mixed_builds(lab: &Lab, case: &str, first: Build) -> Check {
+    let mut binaries = [CDC5C94E.binary(lab)?, lab.binary.clone()];
+    if first == Build::Current {
+        binaries.reverse();
+    }
+    script("mixed-builds").arg(case).args(binaries).ok().map(drop)
+}
+
+fn reports_every_key(lab: &Lab) -> Check {
+    let old = CDC5C94E.binary(lab)?;
+    let recorded = fs::read_to_string(format!("{SCRIPTS}/cdc5c94e/service-output.txt"))?;
+    for [client, daemon] in [[&old, &lab.binary], [&lab.binary, &old]] {
+        let output = script("list-service-output").arg(client).arg(daemon).ok().during(client.display())?;
+        let missing: Vec<_> = recorded.lines().filter(|key| !output.lines().any(|line| line == *key)).collect();
+        ensure!(missing.is_empty(), "{} does not report {missing:#?}", client.display());
+    }
+    Ok(())
 }
 
 fn refuses_snapshots(lab: &Lab) -> Check {
     lab.needs_mount()?;
-    let (old, scratch) = (released(lab)?, Scratch::new(&lab.scratch, "format")?);
-    if old == lab.binary {
-        return Err(Stop::Skipped("the current build cannot stand in for the release here".to_owned()));
-    }
+    let old = DE83AD5.binary(lab)?;
+    let scratch = Scratch::new(&lab.scratch, "format")?;
     let store = scratch.path().join("store");
     fs::create_dir(&store)?;
     let (store, data) = (format!("file://{}", store.display()), scratch.path().join("data"));
@@ -72,8 +129,8 @@ fn refuses_snapshots(lab: &Lab) -> Check {
     Ok(())
 }
 
-fn run(lab: &Lab, builds: [Build; 3]) -> Check {
-    let mut zone = MixedZone::start(lab, builds)?;
+fn run(lab: &Lab, release: Release, builds: [Build; 3]) -> Check {
+    let mut zone = MixedZone::start(lab, release, builds)?;
     let mut random = Random::new(lab.seed);
     for (leader, build) in builds.into_iter().enumerate() {
         let round = format!("led by node {leader} ({build:?})");
@@ -86,7 +143,7 @@ fn run(lab: &Lab, builds: [Build; 3]) -> Check {
     }
     let nodes = zone.nodes;
     for node in &nodes.0 {
-        wait_until("the command version is raised", TIMEOUT, || Ok(node.status()?.commands > RELEASED_VERSION))?;
+        wait_until("the command version is raised", TIMEOUT, || Ok(node.status()?.commands > release.command_version))?;
         for change in ["+a", "-a"] {
             Tool::new("chattr").arg(change).arg(node.path("before")).ok()?;
         }
@@ -97,33 +154,29 @@ fn run(lab: &Lab, builds: [Build; 3]) -> Check {
 
 /// Three members, with the build and the address of each.
 struct MixedZone {
+    release: Release,
     nodes: Nodes,
     builds: [Build; 3],
     addresses: Vec<String>,
 }
 
 impl MixedZone {
-    fn start(lab: &Lab, builds: [Build; 3]) -> Check<MixedZone> {
-        let old = Lab { binary: released(lab)?, ..lab.clone() };
+    fn start(lab: &Lab, release: Release, builds: [Build; 3]) -> Check<MixedZone> {
+        let old = Lab { binary: release.binary(lab)?, ..lab.clone() };
         let (mut nodes, mut addresses) = (Vec::new(), Vec::new());
         for (name, build) in ["alice", "bob", "carol"].into_iter().zip(builds) {
             let address = ports::address()?;
-            // The current build can stand in for the release, to try this test out without building that.
-            let is_stand_in = build == Build::Released && old.binary == lab.binary;
             let lab = if build == Build::Released { &old } else { lab };
-            nodes.push(Node::at_address(lab, name, &address, |mount| match is_stand_in {
-                true => mount.with_variable(VERSION_CAP, &RELEASED_VERSION.to_string()),
-                false => mount,
-            })?);
+            nodes.push(Node::at_address(lab, name, &address, |mount| mount)?);
             addresses.push(address);
         }
         let Some(first) = nodes.first() else { fail!("no nodes") };
         fs::create_dir(&first.zone)?;
         fs::write(first.path("before"), "from before")?;
-        Ok(MixedZone { nodes: Nodes::of(nodes, &[])?, builds, addresses })
+        Ok(MixedZone { release, nodes: Nodes::of(nodes, &[])?, builds, addresses })
     }
 
-    /// The members that run the current build. Only they print a zone's status as JSON.
+    /// The members that run the current build. Those of de83ad5 do not print a zone's status as JSON.
     fn current(&self) -> impl Iterator<Item = &Node> {
         self.nodes.0.iter().zip(self.builds).filter_map(|(node, build)| (build == Build::Current).then_some(node))
     }
@@ -197,7 +250,7 @@ impl MixedZone {
     }
 
     fn expect_chattr_is_rejected(&self) -> Check {
-        for node in self.current() {
+        for node in self.current().filter(|_| self.release.command_version < CHATTR_VERSION) {
             let output = Tool::new("chattr").arg("+a").arg(node.path("before")).run()?;
             ensure!(
                 output.code != 0 && output.err.contains("not supported"),
@@ -213,7 +266,6 @@ impl MixedZone {
             node.stop()?;
             node.mount.fsck()?;
             node.mount.set_binary(&lab.binary);
-            node.mount.remove_variable(VERSION_CAP);
             node.mount.fsck()
         })?;
         if let Some(build) = self.builds.get_mut(index) {

@@ -8,7 +8,7 @@ use crate::model::Protection;
 
 impl NexusFs {
     /// Sets the restrictions of a regular file or directory. The caller has checked the privilege to do so. Fails with
-    /// [`Error::NotSupported`](crate::Error::NotSupported) in a zone that has members of an older build.
+    /// [`Error::NotSupported`](crate::Error::NotSupported) in a zone that has members below command version 11.
     pub fn set_protection(&self, file: FileId, protection: Protection) -> Result<()> {
         self.writable()?;
         let (zone, ino) = self.router.resolve(file)?;

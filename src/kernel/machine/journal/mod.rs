@@ -174,7 +174,7 @@ fn trim(txn: &mut Txn<'_>, state: &mut JournalState, keep: u64) -> Result<()> {
 }
 
 fn save(txn: &mut Txn<'_>, state: &JournalState) -> Result<()> {
-    // A zone whose journal was never started has no head to keep older builds out.
+    // A zone whose journal was never started has no head to keep 0.1.0 (de83ad5) out.
     if state.capacity > 0 {
         txn.put(Table::Sys, JournalState::key(), model::encode(state)?);
     }

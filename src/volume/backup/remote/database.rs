@@ -1,7 +1,7 @@
 //! [`DatabaseBackup`]: adds the services' embedded database to the remote backups.
 //!
 //! The database file is divided into chunks of 64 KiB. A full backup has all of them, and an incremental one those that
-//! changed. They follow the checksum that ends the metadata, where earlier releases stop reading. All integers have
+//! changed. They follow the checksum that ends the metadata, where 0.1.0 (de83ad5) stops reading. All integers have
 //! 8 bytes and are big-endian.
 //!
 //! | Part | Content |

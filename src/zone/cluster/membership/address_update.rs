@@ -80,7 +80,7 @@ pub async fn run(zone: Weak<JoinedZone>, addresses: Arc<RwLock<Vec<String>>>) {
             Ok(Err(error)) => tracing::warn!("cannot announce this node's new addresses to zone {name} yet: {error}"),
             Err(_) => return,
         }
-        // Back off, because a leader with an older build ignores the announcement.
+        // Back off, because a leader from before 0.1.0 (de83ad5) ignores the announcement.
         pause = (pause * 2).min(MAX_BACKOFF);
     }
 }

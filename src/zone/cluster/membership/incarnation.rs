@@ -73,7 +73,7 @@ impl PeerIncarnations {
         };
         let requests = others.chain([(me, own)]).filter(|(_, other)| !is_silent(other)).map(|(id, other)| async move {
             let client = links.client(id, other).ok()?;
-            // An error is ignored: the peer may be an older build without this RPC.
+            // An error is ignored: the peer may be from before 0.1.0 (de83ad5), without this RPC.
             let reply = client.greet(incarnations, addresses, GREET_TIMEOUT).await;
             if let Err(crate::cluster::rpc::CallError::Unreachable(_) | crate::cluster::rpc::CallError::TimedOut) =
                 reply

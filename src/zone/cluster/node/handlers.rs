@@ -447,11 +447,14 @@ impl ZoneNode {
             return Err(denied("the invitation is for a witness: `nexus-fuse join INVITATION --witness`"));
         }
         if request.member.witness && zone.replica().command_version() < WITNESS_VERSION {
-            return Err(denied("some members of the zone do not support witnesses: upgrade them first"));
+            return Err(denied("some members of the zone do not support witnesses: upgrade them to 0.1.0 or later"));
         }
         if let Some(setting) = zone.settings().get().unsupported_by(request.commands) {
             return Err(denied(&format!(
-                "the zone uses {setting}, which the joining node's build does not support: it must be upgraded first"
+                "the zone uses {setting}, which the joining node's command version {} does not support: it must be \
+                 upgraded first, to {}",
+                request.commands,
+                env!("CARGO_PKG_VERSION")
             )));
         }
         let mut used = zone.replica().command_version().min(known_version());
@@ -462,8 +465,9 @@ impl ZoneNode {
         if request.commands < used {
             return Err(denied(&format!(
                 "the zone uses command version {used}, but the joining node supports only up to {}: it must be \
-                 upgraded first",
-                request.commands
+                 upgraded first, to {}",
+                request.commands,
+                env!("CARGO_PKG_VERSION")
             )));
         }
         let ca = ca.ok_or_else(|| refused(&Error::NotFound))?;

@@ -409,7 +409,7 @@ impl ZoneNode {
     /// Creates a single-use invitation that only a witness can redeem.
     pub fn invite_witness(&self, joined: &JoinedZone, ttl: Duration) -> Result<Invite> {
         if joined.zone().replica().command_version() < WITNESS_VERSION {
-            let why = "some members of the zone do not support witnesses: upgrade them first";
+            let why = "some members of the zone do not support witnesses: upgrade them to 0.1.0 or later";
             return Err(Error::Unavailable(why.into()));
         }
         let invite = self.invite(joined, ttl)?;

@@ -23,7 +23,7 @@ const MAX_AGE: Duration = Duration::from_secs(5);
 /// The result of probing a member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Probe {
-    /// It responded. Older builds do not report their health.
+    /// It responded. 0.1.0 (de83ad5) does not report its health.
     Reachable(Option<PeerHealth>),
     /// It did not respond, or refused this node, for this reason.
     Unreachable(String),

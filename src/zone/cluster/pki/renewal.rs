@@ -120,7 +120,7 @@ impl Renewal {
         let files = self.zone_dirs.read_one(joined.index())?;
         let bad = |error: PkiError| Error::Io(error.to_string());
         let key = NodeKey::from_pem(&files.key).map_err(bad)?;
-        // Members that joined with an older build have no pinned key yet.
+        // Members that joined before 0.1.0 (de83ad5) have no pinned key yet.
         let mut pinned = false;
         joined.zone().read(&mut |state| {
             pinned = is_pinned(state, joined.member(), &key.fingerprint())?;

@@ -48,7 +48,7 @@ pub struct BlobGrants {
 impl BlobGrants {
     /// Loads the grants from a zone's directory.
     ///
-    /// If the file is damaged or missing (older builds kept none), the first `existing_blobs` blobs are granted whole.
+    /// If the file is damaged or missing (0.1.0 (de83ad5) kept none), the first `existing_blobs` blobs are granted whole.
     /// The zone's files would otherwise become unreadable.
     pub fn open(dir: &Path, writer: u32, existing_blobs: u64) -> Result<BlobGrants> {
         let path = dir.join(GRANTS);

@@ -308,7 +308,7 @@ impl ContentSync for SharedContent {
 
 impl ContentStore for SharedContent {
     fn write(&self, hint: WriteHint, data: &[u8]) -> Result<Staged> {
-        // Zones created by older builds can name a store that only the creating member has.
+        // Zones created by 0.1.0 (de83ad5) can name a store that only the creating member has.
         let is_known = hint.audience == SecurityDomain::Private || self.local.has_store(hint.store);
         let store = if is_known { hint.store } else { StoreId(0) };
         self.local.write(WriteHint { store, ..hint }, data)

@@ -108,7 +108,7 @@ pub struct BlobRange {
     pub offset: u64,
     /// The length. `offset + len` does not overflow.
     pub len: u64,
-    /// Serve the range only from local disk, without reading the object store. Older builds ignore this.
+    /// Serve the range only from local disk, without reading the object store. Builds before 0.1.0 (de83ad5) ignore this.
     pub at_hand: bool,
 }
 

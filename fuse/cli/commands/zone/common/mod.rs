@@ -190,7 +190,7 @@ pub fn list(volume: &find::Volume, request: ZoneRequest) -> Result<ZoneList, Str
     }
 }
 
-/// Lists the zones with the state of their members. Older daemons can only list them.
+/// Lists the zones with the state of their members. Daemons of 0.1.0 (de83ad5) can only list them.
 pub fn probe(volume: &find::Volume) -> Result<ZoneList, String> {
     list(volume, ZoneRequest::Probe).or_else(|_| list(volume, ZoneRequest::List))
 }

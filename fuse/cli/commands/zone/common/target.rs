@@ -128,7 +128,7 @@ fn all_zones(listed: &ZoneList) -> Vec<ZoneRef> {
     let open = listed.zones.iter().map(|zone| ZoneRef {
         name: zone.name.clone(),
         id: zone.id.clone(),
-        // Older daemons only report where it is mounted.
+        // Daemons of 0.1.0 (de83ad5) only report where it is mounted.
         places: if zone.places.is_empty() { zone.mounts.clone() } else { zone.places.clone() },
     });
     let closed = listed.closed.iter().map(|zone| ZoneRef {

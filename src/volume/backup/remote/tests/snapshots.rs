@@ -80,7 +80,7 @@ fn a_restore_brings_back_snapshots_and_branches() {
     delete(&volume, FileId::ROOT, "old");
     flush(&volume).unwrap();
     volume.reclaim().unwrap();
-    // An older build parses this before it restores anything.
+    // 0.1.0 (de83ad5) parses this before it restores anything.
     let repository = &volume.backups().unwrap().parts.repository;
     let header = read_header(&mut repository.open(*repository.numbers().unwrap().last().unwrap()).unwrap()).unwrap();
     assert!(header.files[0].1.starts_with(b"nexus volume format 2\n"));

@@ -14,7 +14,7 @@
 //!   most 25%, a lease expires at the holder before it expires at the leader.
 //! - The holder reads the clock in every call, after it has read its log end. If the process was stopped before that,
 //!   it finds the lease expired. If it is stopped afterwards, the result was still true at a moment within the call.
-//! - A leader running an older build would not honour leases, so none is requested until all members have announced
+//! - A leader below command version 9 would not honour leases, so none is requested until all members have announced
 //!   [`LEASE_VERSION`].
 
 use std::collections::BTreeMap;

@@ -69,11 +69,13 @@ impl Settings<'_> {
         let members = self.replica.applied_state().membership.members;
         self.replica.state().read(&mut |state| {
             for (id, member) in &members {
-                if let Some(setting) = settings.unsupported_by(announced(state, *id)?.unwrap_or(BEFORE_ANNOUNCEMENTS)) {
+                let version = announced(state, *id)?.unwrap_or(BEFORE_ANNOUNCEMENTS);
+                if let Some(setting) = settings.unsupported_by(version) {
                     return Err(Error::Unavailable(format!(
-                        "member {} ({id}) runs a build that does not support {setting}: upgrade nexus-fuse on every \
-                         member first",
-                        member.name
+                        "member {} ({id}) has command version {version}, which does not support {setting}: upgrade \
+                         nexus-fuse on every member to {} first",
+                        member.name,
+                        env!("CARGO_PKG_VERSION")
                     )));
                 }
             }

@@ -106,7 +106,7 @@ impl ZoneIds {
     /// The command version that every member needs.
     pub fn required_version(self) -> u8 {
         match self {
-            // `Own` stores the creators' ids, so an older member sees what it would in a numeric zone.
+            // `Own` stores the creators' ids, so 0.1.0 (de83ad5) sees what it would in a numeric zone.
             ZoneIds::Numeric | ZoneIds::Own => 0,
             ZoneIds::Names => SETTINGS_VERSION,
         }
