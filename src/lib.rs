@@ -134,6 +134,7 @@ pub mod repair {
 /// Snapshots and branches. [`SnapshotManager`](snapshots::SnapshotManager) is the entry point.
 pub mod snapshots {
     pub use nexus_kernel::model::{MAX_BRANCH_DEPTH, MAX_SNAPSHOTS, SnapshotKind};
+    pub use nexus_services::{UndoAction, UndoChange, UndoNote};
 
     pub use crate::api::{Change, Changes, Saved};
     pub use crate::volume::snapshots::{

@@ -128,11 +128,11 @@ fn service_relation(request: &api::Request) -> Relation {
     use api::Request::*;
     match request {
         StartRun { .. } => Conflicts("views"),
-        Undo { dry_run: false, .. } => Conflicts("undo"),
+        Undo { dry_run: false, .. } | UndoPaths { dry_run: false, .. } => Conflicts("undo"),
         // Even a listing would load the service.
         Hooks { .. } | Jobs { .. } | Triggers { .. } => Conflicts("hooks, jobs and triggers"),
         Load { name } if CHANGING_SERVICES.contains(&name.as_str()) => Conflicts("hooks, jobs and triggers"),
-        Undo { dry_run: true, .. } | Context { .. } => Reads,
+        Undo { dry_run: true, .. } | UndoPaths { dry_run: true, .. } | Context { .. } => Reads,
         Search { ask } if matches!(**ask, SearchRequest::Add { .. } | SearchRequest::Scan { .. }) => Reads,
         _ => Independent,
     }

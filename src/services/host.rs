@@ -16,6 +16,7 @@ use nexus_kernel::{FileId, Ino, NexusFs, ZoneIndex};
 use crate::api::RawPath;
 use crate::error::{Result, invalid};
 use crate::merge_guard::MergeGuard;
+use crate::undo_types::{LoggedChange, UndoAction, UndoChange, UndoNote};
 
 /// The open volume, as the services see it. It checks no rights.
 pub trait Host: Send + Sync {
@@ -57,6 +58,21 @@ pub trait Host: Send + Sync {
         dry_run: bool,
         changes: &dyn Fn() -> Result<(Touched, Touched)>,
     ) -> Result<Option<Undone>>;
+    /// Has a zone keep the version of each file below a run's snapshot when it changes hands.
+    fn keep_versions(&self, _zone: ZoneIndex, _snapshot: &str) -> Result<()> {
+        Err(invalid!("this host keeps no versions"))
+    }
+    /// Undoes a run in one zone, or a part of it. Returns `None` if its snapshot is gone.
+    fn undo_run(&self, request: &RunUndoRequest<'_>) -> Result<Option<RunUndone>> {
+        if request.paths.is_some() {
+            return Err(invalid!("this host can undo only whole runs"));
+        }
+        let undone = self.undo((request.zone, request.snapshot), request.reason, request.dry_run, request.changes)?;
+        Ok(undone.map(|undone| {
+            let reverted = |path: &PathBuf| UndoChange { path: path.clone(), action: UndoAction::Reverted };
+            RunUndone { changes: undone.restored.iter().map(reverted).collect(), notes: Vec::new(), undone }
+        }))
+    }
 
     /// Creates a branch of a directory, or of one of its snapshots.
     fn create_branch(&self, dir: FileId, name: &str, snapshot: Option<&str>) -> Result<()>;
@@ -119,6 +135,37 @@ pub struct OpenedBranch {
     pub root: FileId,
     /// Keeps it open.
     pub guard: Box<dyn Send + Sync>,
+}
+
+/// Passes the changes since a run began to a visitor, in order.
+type ReadLog<'a> = &'a dyn Fn(&mut dyn FnMut(LoggedChange)) -> Result<()>;
+
+/// The arguments of [`Host::undo_run`].
+pub struct RunUndoRequest<'a> {
+    /// The zone.
+    pub zone: ZoneIndex,
+    /// The run's snapshot in it.
+    pub snapshot: &'a str,
+    /// What goes into the journal.
+    pub reason: &'a str,
+    /// Only report what would happen.
+    pub dry_run: bool,
+    /// The paths to undo, from the zone's root. `None` for all.
+    pub paths: Option<&'a [PathBuf]>,
+    /// Returns the agent's changes and those of all others.
+    pub changes: &'a dyn Fn() -> Result<(Touched, Touched)>,
+    /// Reads the same changes one by one. `None` unless [`Host::keep_versions`] succeeded for the run.
+    pub read_log: Option<ReadLog<'a>>,
+}
+
+/// The result of [`Host::undo_run`].
+pub struct RunUndone {
+    /// The paths that were reverted and kept.
+    pub undone: Undone,
+    /// What happened to each.
+    pub changes: Vec<UndoChange>,
+    /// What else the user should know.
+    pub notes: Vec<UndoNote>,
 }
 
 /// The result of [`Host::undo`], with paths from the zone's root.

@@ -4,11 +4,13 @@
 mod grant_keeper;
 mod merge_guard;
 mod registry;
+mod undo_types;
 mod usage_log;
 
 pub use grant_keeper::{GrantKeeper, Replacement};
 pub use merge_guard::{Approval, ChangedPath, MergeGuard, PendingMerge};
 pub use registry::{Context, Metric, Service, ServiceRegistry};
+pub use undo_types::{LoggedChange, Party, UndoAction, UndoChange, UndoNote};
 pub use usage_log::UsageLog;
 
 #[cfg(feature = "builtin")]
@@ -64,7 +66,7 @@ pub use {
     error::{Error, Result},
     event_log::closes::WriterProbe,
     hooks::Restored,
-    host::{Host, Merged, MountMap, OpenedBranch, PatchRequest, Undone},
+    host::{Host, Merged, MountMap, OpenedBranch, PatchRequest, RunUndoRequest, RunUndone, Undone},
     manager::Services,
     namespaces::View,
     principal::Caller,

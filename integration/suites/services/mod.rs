@@ -12,6 +12,7 @@ mod model;
 mod nodes;
 mod outages;
 mod registry;
+mod shared_work;
 mod story;
 mod undo;
 mod views;
@@ -35,9 +36,9 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
         audit::cases(),
         undo::cases(),
     ];
-    // These choose their own stores.
+    // These choose their own stores, or do not depend on them.
     if !lab.servers {
-        cases.extend([story::cases(), registry::cases(), outages::cases(), nodes::cases()]);
+        cases.extend([story::cases(), registry::cases(), outages::cases(), nodes::cases(), shared_work::cases()]);
     }
     cases.into_iter().flatten().collect()
 }

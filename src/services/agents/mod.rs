@@ -4,6 +4,8 @@ pub mod branches;
 mod runs;
 mod scope;
 pub mod store;
+mod undo;
+mod undo_summary;
 
 use std::sync::Arc;
 
@@ -23,6 +25,7 @@ use crate::util::{now_ns, now_sec};
 pub use runs::NewRun;
 pub use scope::{Anchor, Limits, Rule};
 use store::{Agent, MAX_CHAIN, Record};
+pub use undo::UndoOptions;
 
 /// An agent counts as running for this long after a heartbeat.
 const HEARTBEAT_SEC: i64 = 30;

@@ -1,28 +1,24 @@
-//! Starts, ends and undoes runs. A run leaves a checkpoint in each zone that it can change.
+//! Starts and ends runs. A run leaves a checkpoint in each zone that it can change.
 
-use std::collections::{BTreeMap, HashMap};
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use nexus_kernel::{FileId, Ino, ZoneIndex};
+use nexus_kernel::{FileId, ZoneIndex};
 use sea_query::{ExprTrait, Order};
 use serde::{Deserialize, Serialize};
 
 use super::store::{self, Agent, Run};
-use super::{Agents, Anchor, Limits, branches, is_running, new_agent};
-use crate::api::{RawPath, RunInfo, UndoInfo};
+use super::{Agents, Anchor, Limits, branches, new_agent};
+use crate::api::RunInfo;
 use crate::db::{Fields, Sql, column, select, to_json};
 use crate::error::{Result, invalid};
 use crate::event_log;
 use crate::host::{MountMap, join};
 use crate::principal::{Principal, checked_name};
-use crate::rebac::tuples;
 use crate::tasks::Identity;
 use crate::tree::FileKey;
 use crate::util::{now_ns, now_sec};
-
-/// The most paths of each kind in the report of an undo.
-const MAX_REPORTED: usize = 1000;
 
 /// A run to start.
 pub struct NewRun<'a> {
@@ -37,34 +33,37 @@ pub struct NewRun<'a> {
 
 /// What is needed to undo a run.
 #[derive(Serialize, Deserialize)]
-struct Undoable {
+pub(super) struct Undoable {
     id: i64,
     /// The agent's owner, who alone can give its name to another while the run can be undone.
     owner: String,
-    generation: u64,
+    pub generation: u64,
     expires: i64,
     /// All events of the run follow this one.
-    after_event: u64,
-    checkpoints: Vec<Checkpoint>,
+    pub after_event: u64,
+    pub checkpoints: Vec<Checkpoint>,
 }
 
 /// A snapshot, and the first entry of its zone's journal that may be newer.
 #[derive(Clone, Serialize, Deserialize)]
-struct Checkpoint {
-    dir: FileKey,
-    snapshot: String,
-    first_entry: u64,
+pub(super) struct Checkpoint {
+    pub dir: FileKey,
+    pub snapshot: String,
+    pub first_entry: u64,
+    /// Whether the zone keeps the versions of files that change hands. It did not in release 0.1.0.
+    #[serde(default)]
+    pub keeps_versions: bool,
 }
 
 impl Undoable {
     /// An agent's runs, newest first.
-    fn all(sql: &mut Sql<'_>, agent: &str) -> Result<Vec<Undoable>> {
+    pub fn all(sql: &mut Sql<'_>, agent: &str) -> Result<Vec<Undoable>> {
         let mut query = select("runs", &["record"]);
         sql.rows(query.and_where(column("agent").eq(agent)).order_by("id", Order::Desc), Fields::json)
     }
 
     /// Stores the run, or removes it if nothing is left to undo.
-    fn save(&self, sql: &mut Sql<'_>, agent: &str) -> Result<()> {
+    pub fn save(&self, sql: &mut Sql<'_>, agent: &str) -> Result<()> {
         let hold = format!("run:{agent}:{}", self.id);
         if self.checkpoints.is_empty() {
             sql.delete("runs", column("agent").eq(agent).and(column("id").eq(self.id)))?;
@@ -177,54 +176,6 @@ impl Agents {
         Ok(())
     }
 
-    /// Undoes an agent's runs, newest first. `authorize` is asked about each directory first.
-    pub fn undo(
-        &self,
-        name: &str,
-        (last, dry_run): (bool, bool),
-        authorize: &dyn Fn(FileId) -> Result<()>,
-        mounts: &MountMap,
-    ) -> Result<UndoInfo> {
-        let (name, mut sql) = (checked_name("agent", name)?, self.db.read()?);
-        let (agent, mut runs) = (store::named(&mut sql, name)?, Undoable::all(&mut sql, name)?);
-        if agent.is_none() && runs.is_empty() {
-            return Err(store::unknown(name));
-        }
-        runs.truncate(if last { 1 } else { usize::MAX });
-        let dirs =
-            runs.iter().flat_map(|run| &run.checkpoints).flat_map(|checkpoint| self.tree.candidates(&checkpoint.dir));
-        dirs.into_iter().try_for_each(authorize)?;
-        let family = store::family(&mut sql, &Principal::Agent(name.to_owned()))?;
-        let mut undo = Undo {
-            agents: self,
-            family: family.iter().map(Principal::to_string).collect(),
-            dry_run,
-            outcomes: BTreeMap::new(),
-            info: UndoInfo::default(),
-        };
-        for mut run in runs {
-            let (checkpoints, mut is_counted) = (std::mem::take(&mut run.checkpoints), false);
-            for checkpoint in checkpoints {
-                let reason = event_log::undo_detail(name, run.generation);
-                let outcome = undo.revert(&checkpoint, run.after_event, &reason).map_err(|error| {
-                    match undo.outcomes.values().filter(|is_restored| **is_restored && !dry_run).count() {
-                        0 => error,
-                        done => invalid!("{error} ({done} paths of later runs or other zones have been restored)"),
-                    }
-                })?;
-                is_counted |= matches!(outcome, Outcome::Undone | Outcome::Partial);
-                run.checkpoints.extend(matches!(outcome, Outcome::Partial | Outcome::Elsewhere).then_some(checkpoint));
-            }
-            undo.info.runs += u64::from(is_counted);
-            if agent.as_ref().is_some_and(|agent| agent.record.generation == run.generation && is_running(agent)) {
-                undo.info.notes.push(format!("agent {name} is still running, and can make further changes"));
-            } else if !dry_run {
-                self.db.transact(|sql| run.save(sql, name))?;
-            }
-        }
-        Ok(undo.finish(mounts))
-    }
-
     /// Returns the smallest directory of each zone that holds all that the limits let an agent change there.
     fn writable_dirs(&self, limits: &Limits) -> Result<Vec<FileId>> {
         let (sites, mut common) = (self.tree.zone_sites()?, BTreeMap::<ZoneIndex, PathBuf>::new());
@@ -272,7 +223,11 @@ impl Agents {
         }
         let first_entry = self.log.committed_end(dir.zone())?;
         let snapshot = self.host.take_snapshot(dir, &format!("run-{agent}-"), Duration::from_secs(keep_sec))?;
-        Ok(Checkpoint { dir: self.tree.key(dir)?, snapshot, first_entry })
+        let kept = self.host.keep_versions(dir.zone(), &snapshot);
+        if let Err(error) = &kept {
+            tracing::warn!("undo will not bring back what others write during this run: {error}");
+        }
+        Ok(Checkpoint { dir: self.tree.key(dir)?, snapshot, first_entry, keeps_versions: kept.is_ok() })
     }
 
     fn is_unused(&self, checkpoint: &Checkpoint, after_event: u64) -> Result<bool> {
@@ -289,75 +244,5 @@ impl Agents {
         if let Some(Err(error)) = zone.map(|zone| self.host.remove_snapshot(zone, &checkpoint.snapshot)) {
             tracing::debug!("the snapshot of a run stays until it expires: {error}");
         }
-    }
-}
-
-/// What an undo has done with a checkpoint.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Outcome {
-    Undone,
-    /// Others have changed some of the files too. Once their runs are undone, another attempt gets further.
-    Partial,
-    Elsewhere,
-    Expired,
-}
-
-/// One `undo` command.
-struct Undo<'a> {
-    agents: &'a Agents,
-    /// The agent and its sub-agents.
-    family: Vec<String>,
-    dry_run: bool,
-    /// Whether each path was restored or kept.
-    outcomes: BTreeMap<PathBuf, bool>,
-    info: UndoInfo,
-}
-
-impl Undo<'_> {
-    /// Undoes a run in one zone.
-    fn revert(&mut self, checkpoint: &Checkpoint, after_event: u64, reason: &str) -> Result<Outcome> {
-        let Agents { tree, log, host, revision, .. } = self.agents;
-        let Some(zone) = tree.zone_index(&checkpoint.dir.zone) else {
-            self.info.notes.push(format!("snapshot {} is on another node: run undo there too", checkpoint.snapshot));
-            return Ok(Outcome::Elsewhere);
-        };
-        let changes = || {
-            tree.journal(zone)?;
-            log.copy_zone(zone)?;
-            log.changes(&checkpoint.dir.zone, (after_event, checkpoint.first_entry), &self.family)
-        };
-        let Some(undone) = host.undo((zone, &checkpoint.snapshot), reason, self.dry_run, &changes)? else {
-            self.info.notes.push(format!("snapshot {} is gone, so its run cannot be undone", checkpoint.snapshot));
-            return Ok(Outcome::Expired);
-        };
-        let root = tree.path(FileId::new(zone, Ino::ROOT)).unwrap_or_else(|_| "/".into());
-        let place = |path: &Path| join(&root, path.as_os_str().as_encoded_bytes());
-        self.outcomes.extend(undone.restored.iter().map(|path| (place(path), true)));
-        self.outcomes.extend(undone.kept.iter().map(|path| (place(path), false)));
-        self.info.snapshots.extend(undone.snapshot);
-        let key = |ino: Ino| FileKey { ino: ino.0, ..checkpoint.dir };
-        let keys: HashMap<_, _> = undone.successors.into_iter().map(|(old, new)| (key(old), key(new))).collect();
-        let follow = |sql: &mut Sql<'_>| {
-            tuples::move_files(sql, &keys).and_then(|()| store::move_anchors(sql, &|key| keys.get(key).copied()))
-        };
-        if !keys.is_empty()
-            && let Err(error) = revision.change(follow)
-        {
-            self.info.notes.push(format!("the files that came back have lost their own grants: {error}"));
-        }
-        if undone.kept.is_empty() {
-            return Ok(Outcome::Undone);
-        }
-        self.info.notes.push(format!("snapshot {} has the earlier state of what was left alone", checkpoint.snapshot));
-        Ok(Outcome::Partial)
-    }
-
-    fn finish(self, mounts: &MountMap) -> UndoInfo {
-        let paths = |restored: bool| -> (u64, Vec<RawPath>) {
-            let found = self.outcomes.iter().filter(|(_, outcome)| **outcome == restored).map(|(path, _)| path);
-            (found.clone().count() as u64, found.take(MAX_REPORTED).map(|path| mounts.show(path)).collect())
-        };
-        let ((restored_count, restored), (kept_count, kept)) = (paths(true), paths(false));
-        UndoInfo { restored_count, restored, kept_count, kept, ..self.info }
     }
 }

@@ -13,7 +13,7 @@ mod types;
 
 pub use replies::{
     AgentInfo, ChainHead, Event, EventPage, GrantInfo, GroupInfo, LogSettings, Response, RunInfo, ServiceInfo,
-    TokenInfo, UndoInfo, UserInfo, Verdict, Verification,
+    TokenInfo, UndoInfo, UndoLine, UserInfo, Verdict, Verification,
 };
 pub use requests::Request;
 pub use tasks::{Blob, Bundle, BundleFile, CommandSpec, Exit, HostUser, Launch, RightsSpec, SkillRef};

@@ -167,6 +167,24 @@ pub struct UndoInfo {
     pub snapshots: Vec<String>,
     /// What else the user should know, such as runs whose snapshot has expired.
     pub notes: Vec<String>,
+    /// What happened, folded by directory, for each run in turn. It ends with what was kept.
+    #[serde(default)]
+    pub summary: Vec<UndoLine>,
+}
+
+/// What an undo did to one path, or to many below a directory.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct UndoLine {
+    /// `brought_back`, `removed`, `moved_back`, `reverted`, `merged`, `kept`, or `changed` for several of the first five.
+    pub action: String,
+    /// The path.
+    pub path: RawPath,
+    /// Whether the action applies to the path itself, and not only to some below it.
+    pub is_whole: bool,
+    /// The number of paths below it that the line stands for.
+    pub below: u64,
+    /// The path that it was moved back from.
+    pub from: Option<RawPath>,
 }
 
 /// An event of the audit log.

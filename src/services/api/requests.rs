@@ -95,6 +95,9 @@ pub enum Request {
     EndRun { agent: String, generation: u64 },
     /// Undoes an agent's runs, newest first, or only its last. Returns [`Response::Undone`].
     Undo { agent: String, last: bool, dry_run: bool },
+    /// Undoes what an agent's runs did at and below some paths. The runs can still be undone afterwards. Returns
+    /// [`Response::Undone`].
+    UndoPaths { agent: String, last: bool, dry_run: bool, paths: Vec<RawPath> },
 
     /// Returns [`Response::Events`]: the next events after the cursor `after` that the caller may see, oldest first.
     /// Without a cursor, it starts at the oldest. If there are none, it waits up to `wait_ms` for some.
@@ -135,7 +138,7 @@ impl Request {
             Context { ask } => ask.level(),
             Search { ask } => ask.level(),
             Skills { ask } => ask.level(),
-            ListServices | ListUsers | ListGroups | GetModel | Undo { .. } => Level::Operator,
+            ListServices | ListUsers | ListGroups | GetModel | Undo { .. } | UndoPaths { .. } => Level::Operator,
             // Whoever mounts a run's view chooses the user ids that its requests carry.
             StartRun { .. } | EndRun { .. } => Level::Admin,
             Load { .. } | Unload { .. } | Call { .. } | VerifyLog | ConfigureLog { .. } => Level::Admin,

@@ -29,7 +29,7 @@ use crate::util::Worker;
 
 pub use chain::{end, hold, release};
 pub use feed::{Change, Feed, FeedPage};
-pub use read::{Selection, undo_detail};
+pub use read::{LoggedRun, Selection, undo_detail};
 
 const DEFAULT_RETENTION_SEC: u64 = 90 * 24 * 3600;
 const RETENTION: &str = "log_retention_sec";

@@ -18,6 +18,7 @@ use crate::event_bus::Topic;
 use crate::host::{MountMap, join};
 use crate::principal::Principal;
 use crate::tree::FileKey;
+use crate::undo_types::{LoggedChange, Party};
 use crate::util::hex;
 
 /// How often a waiting subscriber looks at this node's journals.
@@ -174,10 +175,7 @@ impl EventLog {
             if !is_own && (undone.is_some() || !undone_inodes.is_empty() && is_undone(&event)) {
                 return;
             }
-            let (ino, replaced) = (Ino(event.ino), (event.replaced != 0).then_some(Ino(event.replaced)));
-            let target = Some(event.target).filter(|target| !target.is_empty());
-            let entry =
-                JournalEntry { op: event.op, ino, replaced, path: event.path, target, ..JournalEntry::default() };
+            let entry = journal_entry(event);
             if is_own {
                 mine.add(&entry);
                 others.follow(&entry);
@@ -185,10 +183,35 @@ impl EventLog {
                 others.add(&entry);
             }
         })?;
+        self.check_complete(after, has_gap).map(|()| (mine, others))
+    }
+
+    /// Passes the changes in a zone since a run began to `visit`, in order.
+    pub fn visit_changes(&self, run: &LoggedRun<'_>, visit: &mut dyn FnMut(LoggedChange)) -> Result<()> {
+        let is_mine = |principal: &str| run.family.iter().any(|member| member == principal);
+        let mut has_gap = false;
+        // A sub-agent's events do not name the run that they belong to, but a later run ends its views.
+        let mut is_over = false;
+        self.each_change(run.after_event, changes_of(run.zone, run.first_entry), |event| {
+            has_gap |= event.op == "gap";
+            let party = match undone_run(&event) {
+                Some((agent, _)) if is_mine(&agent) => Party::SameAgent,
+                _ if !is_mine(&event.principal) => Party::Others,
+                _ => {
+                    is_over |= event.principal == run.agent && event.generation > run.generation;
+                    if is_over { Party::SameAgent } else { Party::Run }
+                }
+            };
+            visit(LoggedChange { number: event.entry.saturating_sub(1), party, entry: journal_entry(event) });
+        })?;
+        self.check_complete(run.after_event, has_gap)
+    }
+
+    fn check_complete(&self, after: u64, has_gap: bool) -> Result<()> {
         if has_gap || chain::removed(&mut self.db.read()?)? > after {
             return Err(invalid!("the audit log has a gap since the run, so it cannot tell who changed what"));
         }
-        Ok((mine, others))
+        Ok(())
     }
 
     fn each_change(&self, mut after: u64, wanted: Expr, mut visit: impl FnMut(Stored)) -> Result<()> {
@@ -198,6 +221,31 @@ impl EventLog {
             after = last.seq;
             page.into_iter().for_each(&mut visit);
         }
+    }
+}
+
+/// A run, and where its changes in one zone begin.
+pub struct LoggedRun<'a> {
+    pub zone: &'a [u8; 16],
+    /// All its events follow this one.
+    pub after_event: u64,
+    /// The first entry of the zone's journal that may be newer than its snapshot.
+    pub first_entry: u64,
+    /// The agent's principal.
+    pub agent: &'a str,
+    pub generation: u64,
+    /// The principals of the agent and its sub-agents.
+    pub family: &'a [String],
+}
+
+fn journal_entry(event: Stored) -> JournalEntry {
+    JournalEntry {
+        op: event.op,
+        ino: Ino(event.ino),
+        replaced: (event.replaced != 0).then_some(Ino(event.replaced)),
+        path: event.path,
+        target: Some(event.target).filter(|target| !target.is_empty()),
+        ..JournalEntry::default()
     }
 }
 

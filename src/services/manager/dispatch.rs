@@ -6,7 +6,7 @@ use std::time::Duration;
 use nexus_rebac::Tuple;
 
 use super::{Services, context, hooks, jobs, search, skills, triggers};
-use crate::agents::{Agents, Limits, NewRun, store};
+use crate::agents::{Agents, Limits, NewRun, UndoOptions, store};
 use crate::api::{Action, EventPage, LogFilter, Request, Response, Scope, TupleText, UserInfo};
 use crate::auth::{Auth, users};
 use crate::error::{Error, Result, invalid};
@@ -36,7 +36,7 @@ fn classify(request: &Request) -> (Option<&'static str>, bool) {
         Grant { .. } | Revoke { .. } | SetModel { .. } | WriteTuples { .. } => (Some(Rebac::NAME), true),
         ListAgents { .. } | Heartbeat { .. } => (Some(Agents::NAME), false),
         AddAgent { .. } | SetSuspended { .. } | RemoveAgent { .. } => (Some(Agents::NAME), true),
-        Undo { dry_run, .. } => (Some(Agents::NAME), !dry_run),
+        Undo { dry_run, .. } | UndoPaths { dry_run, .. } => (Some(Agents::NAME), !dry_run),
         Why { .. } | EndRun { .. } => (Some(Namespaces::NAME), false),
         StartRun { .. } => (Some(Namespaces::NAME), true),
         Hooks { ask } => (Some(crate::hooks::NAME), ask.describe().1),
@@ -231,10 +231,12 @@ impl Services {
                 agents.start_run(&run, mounts).map(Response::Run)
             }
             Request::EndRun { agent, generation } => self.namespaces.end_run(agent, *generation).map(done),
-            Request::Undo { agent, last, dry_run } => {
+            Request::Undo { agent, last, dry_run } | Request::UndoPaths { agent, last, dry_run, .. } => {
                 self.managed_agent(caller, agent)?;
+                let paths = if let Request::UndoPaths { paths, .. } = request { Some(&paths[..]) } else { None };
+                let options = UndoOptions { agent, last: *last, dry_run: *dry_run, paths };
                 let authorize = |dir| self.require_subtree(caller, dir, Action::Write);
-                agents.undo(agent, (*last, *dry_run), &authorize, mounts).map(Response::Undone)
+                agents.undo(&options, &authorize, mounts).map(Response::Undone)
             }
 
             Request::ReadLog { filter, after, wait_ms } => {

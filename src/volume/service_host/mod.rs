@@ -15,14 +15,17 @@ use nexus_kernel::ports::cache_store::CacheStore;
 use nexus_kernel::ports::record_store::RecordStore;
 use nexus_kernel::{FileId, Ino, NexusFs, ZoneIndex};
 use nexus_services::{
-    Error, Host, MergeGuard, Merged, OpenedBranch, PatchRequest, Result, ServiceRegistry, Services, Undone,
+    Error, Host, LoggedChange, MergeGuard, Merged, OpenedBranch, PatchRequest, Result, RunUndoRequest, RunUndone,
+    ServiceRegistry, Services, Undone,
 };
 
 use super::atomic_file::{create_private_dir, write_atomically};
 use super::data_dir::id_text;
 use super::engine::Engine;
 use super::service_stores::ServiceStores;
-use super::snapshots::{MergeOptions, MergeOrigin, PathFilter, Selector, SnapshotManager, Touched, UndoRequest};
+use super::snapshots::{
+    MergeOptions, MergeOrigin, PathFilter, RunDetails, Selector, SnapshotManager, Touched, UndoRequest,
+};
 
 /// The file that lists the services to load, one per line.
 const LOADED: &str = "loaded";
@@ -138,19 +141,40 @@ impl Host for VolumeHost {
         dry_run: bool,
         changes: &dyn Fn() -> Result<(Touched, Touched)>,
     ) -> Result<Option<Undone>> {
-        if !self.snapshots.list(false).map_err(refused)?.iter().any(|one| one.name == name && one.place.zone == zone) {
+        let request = RunUndoRequest { zone, snapshot: name, reason, dry_run, paths: None, changes, read_log: None };
+        Ok(self.undo_run(&request)?.map(|done| done.undone))
+    }
+
+    fn keep_versions(&self, zone: ZoneIndex, snapshot: &str) -> Result<()> {
+        self.snapshots.keep_versions(&selector(zone, snapshot)).map_err(refused)
+    }
+
+    fn undo_run(&self, run: &RunUndoRequest<'_>) -> Result<Option<RunUndone>> {
+        let snapshots = self.snapshots.list(false).map_err(refused)?;
+        if !snapshots.iter().any(|one| one.name == run.snapshot && one.place.zone == run.zone) {
             return Ok(None);
         }
-        let touched = || changes().map_err(|error| error.to_string());
-        let request =
-            UndoRequest { snapshot: &selector(zone, name), reason: reason.to_owned(), dry_run, touched: &touched };
-        let report = self.snapshots.undo(&request).map_err(refused)?;
-        Ok(Some(Undone {
+        let request = UndoRequest {
+            snapshot: &selector(run.zone, run.snapshot),
+            reason: run.reason.to_owned(),
+            dry_run: run.dry_run,
+            touched: &|| (run.changes)().map_err(|error| error.to_string()),
+        };
+        let read_log = run.read_log.map(|read_log| {
+            move |visit: &mut dyn FnMut(LoggedChange)| {
+                read_log(visit)
+                    .map_err(|error| crate::error::Error::setting("cannot read the audit log", error.to_string()))
+            }
+        });
+        let details = RunDetails { paths: run.paths, read_log: read_log.as_ref().map(|read_log| read_log as _) };
+        let report = self.snapshots.undo_run(&request, details).map_err(refused)?;
+        let undone = Undone {
             restored: report.restored,
             kept: report.kept,
             successors: report.successors,
             snapshot: report.undo,
-        }))
+        };
+        Ok(Some(RunUndone { undone, changes: report.changes, notes: report.notes }))
     }
 
     fn create_branch(&self, dir: FileId, name: &str, snapshot: Option<&str>) -> Result<()> {

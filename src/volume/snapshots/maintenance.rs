@@ -252,9 +252,11 @@ fn remove_leftovers(catalog: &Catalog, timeline: &Timeline, staged_before_secs: 
         return Ok(false);
     }
     let records = read(&*catalog.engine.root, history::all_branches)?;
-    let working: HashSet<_> =
+    let mut working: HashSet<_> =
         records.iter().filter(|record| record.role == BranchRole::Working).map(|record| record.id).collect();
     let snapshots = read(&*timeline.zone, history::all_snapshots)?;
+    // A hidden branch is in use from before its snapshot is taken.
+    working.extend(catalog.users.lock().keys());
     drop(exclusive);
     let is_stale = |hold: &&Hold| hold.host == catalog.host_id() && !working.contains(&hold.branch);
     for Snapshot { point, kind, holds, .. } in snapshots {
@@ -277,7 +279,10 @@ fn remove_leftovers(catalog: &Catalog, timeline: &Timeline, staged_before_secs: 
 /// Deletes the records of removed branches and of their merge bases.
 fn sweep_removed(catalog: &Catalog, go_on: GoOn<'_>) -> Result<()> {
     let (records, failed) = (catalog.records()?, |error| catalog.error("delete a removed branch", error));
-    let is_working = |id| records.iter().any(|record| record.id == id && record.role == BranchRole::Working);
+    let is_working = |id| {
+        records.iter().any(|record| record.id == id && record.role == BranchRole::Working)
+            || catalog.users.lock().contains_key(&id)
+    };
     for record in &records {
         match record.role {
             BranchRole::MergeBase(of) if !is_working(of) => match catalog.mark_removed(record) {

@@ -3,6 +3,7 @@
 mod branches;
 pub(super) mod catalog;
 mod changes;
+mod hidden_branch;
 pub(super) mod maintenance;
 mod names;
 mod space;
@@ -25,6 +26,8 @@ use super::backup::worker::Worker;
 use crate::error::{Error, Result};
 
 pub use branches::OpenBranch;
+#[cfg(feature = "services")]
+pub(super) use changes::RunDetails;
 pub use changes::{
     ChangeStatus, Conflict, ConflictKind, ConflictLines, Diff, DiffRequest, ExcludesFile, MAX_TEXT_BYTES, MergeOptions,
     MergeOrigin, MergeReport, Omission, PathChange, PathFilter, RestorePreview, RestoreReport, Side, Touched,
@@ -140,6 +143,18 @@ impl SnapshotManager {
         let snapshot = catalog.take(&timeline, expiring(new, keep.as_secs()))?;
         timeline.zone.sync().map_err(|error| catalog.error("sync the snapshot", error))?;
         self.info(&timeline, snapshot, None)
+    }
+
+    /// Makes a zone keep the version of each file in the directory of a run's snapshot when it changes hands.
+    #[cfg(feature = "services")]
+    pub(super) fn keep_versions(&self, run: &Selector) -> Result<()> {
+        let (timeline, snapshot) = self.catalog.find_snapshot(run)?;
+        let proposed = timeline.zone.propose(&JournalOp::KeepVersions { run: snapshot.point.id }.into());
+        proposed.and_then(|_| timeline.zone.sync()).map_err(|error| match error {
+            KernelError::NotSupported => Error::setting("a member of the zone runs 0.1.0", "upgrade it to 0.2.0"),
+            KernelError::TooManyLinks => Error::setting("the zone has too many snapshots", "remove some"),
+            error => self.catalog.error("keep versions", error),
+        })
     }
 
     /// Lists all snapshots, oldest first. `with_space` also computes the space that each alone holds, which takes time

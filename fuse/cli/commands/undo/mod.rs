@@ -1,13 +1,15 @@
-//! `nexus-fuse undo`: restores what only one agent has changed.
+//! `nexus-fuse undo`: takes back one agent's changes, and keeps everybody else's.
+
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nexus_kernel::util::text::printable;
-use nexus_services::api::{RawPath, Request, Response, UndoInfo};
+use nexus_services::api::{RawPath, Request, Response, UndoInfo, UndoLine};
 
 use crate::cli::CommandResult;
 use crate::cli::output::{Format, count};
 use crate::cli::progress::Progress;
-use crate::cli::services::{MountFlag, agent_name, ask, unexpected};
+use crate::cli::services::{MountFlag, absolute, agent_name, ask, unexpected};
 use crate::cli::snapshots::write_back_mappings;
 
 const EXAMPLES: &str = "\
@@ -15,16 +17,21 @@ Examples:
   nexus-fuse undo --agent fixer --dry-run
   nexus-fuse undo --agent fixer
   nexus-fuse undo --agent fixer --last    # only its last run
+  nexus-fuse undo --agent fixer src/db    # only what it did there
 
-Restores, from the snapshots that `run` took, what only this agent has changed. Files that others
-changed too are listed and left as they are, which is not a failure. Each zone is restored atomically,
-and its previous state is first saved in a snapshot. Attached buckets and paths outside the volume are
-not covered.";
+Takes back what this agent did in its runs, as a three-way merge: other people's lines in the same file
+stay, and their work that it deleted comes back. In a git repository, the refs and index entries that
+only the agent changed are set back. Changes that conflict with those of others are listed and left as
+they are, which is not a failure. Each zone is changed atomically, and its previous state is first saved
+in a snapshot. Attached buckets and paths outside the volume are not covered.";
 
 /// Undo an agent's changes, and keep everyone else's
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
 pub struct UndoArgs {
+    /// Undo only what the agent did at or below these paths, which need not exist any more
+    #[arg(value_name = "PATH")]
+    paths: Vec<PathBuf>,
     /// The agent
     #[arg(long, value_name = "NAME", value_parser = agent_name)]
     agent: String,
@@ -42,15 +49,29 @@ pub struct UndoArgs {
 
 /// Runs the command.
 pub fn run(args: &UndoArgs) -> CommandResult {
-    let volume = args.mount.volume()?;
+    let paths = args.paths.iter().map(|path| locate(path)).collect::<Result<Vec<_>, _>>()?;
+    let volume = args.mount.volume_of(&paths)?;
     if !args.dry_run {
         volume.check_writable()?;
     }
     write_back_mappings(&volume);
-    let request = Request::Undo { agent: args.agent.clone(), last: args.last, dry_run: args.dry_run };
+    let agent = args.agent.clone();
+    let request = if paths.is_empty() {
+        Request::Undo { agent, last: args.last, dry_run: args.dry_run }
+    } else {
+        Request::UndoPaths { agent, last: args.last, dry_run: args.dry_run, paths }
+    };
     match Progress::during("undoing", || ask(&volume, request))? {
         Response::Undone(undone) => args.format.print(&report(&args.agent, &undone, args.dry_run), &undone),
         other => Err(unexpected(other)),
+    }
+}
+
+/// Makes a path absolute. A symbolic link stands for itself, since the agent may have made it.
+fn locate(typed: &Path) -> Result<RawPath, String> {
+    match typed.parent().zip(typed.file_name()).filter(|_| typed.is_symlink()) {
+        Some((dir, name)) => Ok(RawPath(absolute(&Path::new(".").join(dir))?.0.join(name))),
+        None => absolute(typed),
     }
 }
 
@@ -62,16 +83,38 @@ fn report(agent: &str, undone: &UndoInfo, dry_run: bool) -> Vec<String> {
         0 => format!("nothing to restore from {runs}"),
         paths => format!("{restored} {} from {runs}:", count(paths, "path")),
     }];
-    lines.extend(list(&undone.restored, undone.restored_count));
+    let (kept, changed): (Vec<_>, Vec<_>) = undone.summary.iter().partition(|line| line.action == "kept");
+    if undone.summary.is_empty() {
+        // A daemon of release 0.1.0 sends no summary.
+        lines.extend(list(&undone.restored, undone.restored_count));
+    }
+    lines.extend(changed.into_iter().map(|line| format!("  {:<14}{}", line.action.replace('_', " "), describe(line))));
     if undone.kept_count > 0 {
         lines.push(format!("{left} alone {} that others changed too:", count(undone.kept_count, "path")));
-        lines.extend(list(&undone.kept, undone.kept_count));
+        if kept.is_empty() {
+            lines.extend(list(&undone.kept, undone.kept_count));
+        }
+        lines.extend(kept.into_iter().map(|line| format!("  {}", describe(line))));
     }
     lines.extend(undone.notes.iter().map(|note| format!("note: {note}")));
     lines.extend(undone.snapshots.iter().map(|name| {
         format!("`nexus-fuse snapshot restore {name}` takes the undo back, and all later changes with it")
     }));
     lines
+}
+
+fn describe(line: &UndoLine) -> String {
+    let path = printable(&line.path.0);
+    let text = match line.below {
+        0 => path.to_string(),
+        below if line.is_whole => format!("{path}/, with {} in it", count(below, "path")),
+        below => format!("{} in {path}/", count(below, "path")),
+    };
+    match &line.from {
+        Some(from) => format!("{text}, from {}", printable(&from.0)),
+        None if line.action == "merged" => format!("{text}: the changes of others stay"),
+        None => text,
+    }
 }
 
 /// The first paths of `total`.
@@ -94,7 +137,7 @@ mod tests {
             kept_count: 1,
             kept: vec![RawPath("/m/TODO".into())],
             snapshots: vec!["before".to_owned()],
-            notes: Vec::new(),
+            ..UndoInfo::default()
         };
         let expected = [
             "restored 3 paths from 1 run of agent fixer:",
@@ -106,5 +149,17 @@ mod tests {
         ];
         assert_eq!(report("fixer", &undone, false), expected);
         assert!(report("fixer", &undone, true)[0].starts_with("would restore 3 paths"));
+
+        let line = |action: &str, path: &str, is_whole, below| UndoLine {
+            action: action.to_owned(),
+            path: RawPath(path.into()),
+            is_whole,
+            below,
+            from: None,
+        };
+        let summary = vec![line("brought_back", "/m/data", true, 2), line("kept", "/m/a\nb", false, 30)];
+        let lines = report("fixer", &UndoInfo { summary, ..undone }, false);
+        assert_eq!(lines[1], "  brought back  /m/data/, with 2 paths in it");
+        assert_eq!(lines[3], "  30 paths in /m/a\\nb/");
     }
 }

@@ -35,5 +35,7 @@ pub use types::{
     MergeReport, Omission, PathChange, PathFilter, RestorePreview, RestoreReport, Side, UndoReport, UndoRequest,
     UnmergedWork,
 };
+#[cfg(feature = "services")]
+pub(in crate::volume) use undo::RunDetails;
 pub use undo::Touched;
 pub use view::MAX_TEXT_BYTES;

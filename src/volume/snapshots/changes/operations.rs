@@ -23,7 +23,7 @@ use super::types::{
     Conflict, DiffRequest, MergeOptions, MergeOrigin, MergeReport, PathFilter, RestorePreview, RestoreReport, Side,
     UndoReport, UndoRequest, UnmergedWork,
 };
-use super::undo::{Footprint, Selection, Undo};
+use super::undo::{RunDetails, RunUndo};
 use super::view::View;
 use super::{job_conflicts, path};
 use crate::error::{Error, Result};
@@ -52,18 +52,18 @@ impl From<Error> for Failure {
     }
 }
 
-type Attempt<T> = std::result::Result<T, Failure>;
+pub(super) type Attempt<T> = std::result::Result<T, Failure>;
 
 /// Two views, and a superset of the inodes that differ between them.
-struct Comparison {
+pub(super) struct Comparison {
     old: View,
     new: View,
-    changed: BTreeSet<Ino>,
+    pub changed: BTreeSet<Ino>,
     mount_points: Vec<Vec<u8>>,
 }
 
 impl Comparison {
-    fn trees(&self, filter: &PathFilter) -> Attempt<(Tree, Tree)> {
+    pub(super) fn trees(&self, filter: &PathFilter) -> Attempt<(Tree, Tree)> {
         self.trees_within(filter, LiveTree::default())
     }
 
@@ -338,10 +338,15 @@ impl SnapshotManager {
     /// nothing. What others have changed, even while this runs, stays. The same step takes a snapshot of the state
     /// before it.
     pub fn undo(&self, request: &UndoRequest<'_>) -> Result<UndoReport> {
+        self.undo_run(request, RunDetails::default())
+    }
+
+    /// Undoes a run as [`SnapshotManager::undo`] does. With its log, it also separates the changes within a file.
+    pub(in crate::volume) fn undo_run(&self, request: &UndoRequest<'_>, details: RunDetails<'_>) -> Result<UndoReport> {
         let _exclusive = (!request.dry_run).then(|| self.catalog.begin_change()).transpose()?;
         let action = format!("undo the changes since {}", names::subject("snapshot", &request.snapshot.name));
-        let mut new_home = None;
-        self.retry(&action, || self.try_undo(request, &action, &mut new_home))
+        let mut undo = RunUndo { manager: self, request, details, action: &action, new_home: None };
+        self.retry(&action, || undo.attempt())
     }
 
     pub(super) fn retry<T>(&self, action: &str, mut attempt: impl FnMut() -> Attempt<T>) -> Result<T> {
@@ -481,58 +486,15 @@ impl SnapshotManager {
         Ok(RestoreReport { undo: Some(self.apply_restore(&timeline, &snapshot, home, patch)?), changed })
     }
 
-    /// `new_home` is the top directory, if an earlier attempt had to create it again.
-    fn try_undo(&self, request: &UndoRequest<'_>, action: &str, new_home: &mut Option<Ino>) -> Attempt<UndoReport> {
-        let (timeline, snapshot) = self.catalog.find_snapshot(request.snapshot)?;
-        make_current(&timeline, !request.dry_run)?;
-        let comparison = self.compare_with_live(&timeline, &snapshot)?;
-        let (saved, live) = comparison.trees(&PathFilter { all: true, ..PathFilter::default() })?;
-        let delta = Delta::new(&live, &saved, comparison.changed, Purpose::Undo)?;
-        // In this order, a change is either among the touched, or later than the ctime that the patch expects. A buffered
-        // write shows in the ctime before it reaches the journal.
-        make_current(&timeline, !request.dry_run)?;
-        let (agent, others) = (request.touched)().map_err(|why| Error::setting(format!("cannot {action}"), why))?;
-
-        let place = self.catalog.place(&timeline, snapshot.home, &snapshot.path)?;
-        let tops = [place.path.as_os_str().as_encoded_bytes(), &snapshot.path];
-        let sides = Sides::new(Goal::Undo, &live, &live, &saved);
-        let undo = Undo {
-            live: &live,
-            saved: &saved,
-            matchers: &sides.to_theirs,
-            agent: Footprint::new(&agent, tops),
-            others: Footprint::new(&others, tops),
-            since: snapshot.created,
-            first_new_ino: snapshot.point.usage.next_ino,
-            removed_unsaved_file: Default::default(),
-            new_home: *new_home,
-        };
-        if live.view.is_empty && !request.dry_run && undo.restores_top() {
-            *new_home = Some(self.restore_home(&timeline, &snapshot)?);
-            return Err(KernelError::Stale.into());
-        }
-        let selection = Selection::new(&undo, delta)?;
-        let plan = Plan::new(&sides, &selection.delta, Some(Side::Ours))?;
-        check_mount_points(&plan)?;
-        let report = selection.report(&undo, &plan, &place.path)?;
-        if request.dry_run || plan.is_empty() {
-            return Ok(report);
-        }
-        drop(selection);
-        let patch =
-            Patch { reason: request.reason.clone(), ..plan.patch(&mut Staging::new(&self.catalog.engine.fs, None))? };
-        let mut successors = plan.renumbered(&patch);
-        let _grants = CarriedGrants::new(self, &timeline, &plan.replacements(&patch))?;
-        drop(plan);
-        let undo = Some(self.apply_restore(&timeline, &snapshot, live.root.ino, patch)?);
-        successors.extend(new_home.map(|home| (saved.root.ino, home)));
-        successors.retain(|(old, _)| timeline.zone.inode(*old).is_ok_and(|old| old.is_none_or(|old| old.nlink == 0)));
-        Ok(UndoReport { undo, successors, ..report })
-    }
-
     /// Durably applies a patch that restores files of `source` in `home`. Returns the name of the snapshot that it takes
     /// first.
-    fn apply_restore(&self, timeline: &Timeline, source: &Snapshot, home: Ino, patch: Patch) -> Attempt<String> {
+    pub(super) fn apply_restore(
+        &self,
+        timeline: &Timeline,
+        source: &Snapshot,
+        home: Ino,
+        patch: Patch,
+    ) -> Attempt<String> {
         let patch = Patch { source: Some(source.point.id), ..patch };
         let name = self.apply_with_snapshot(timeline, home, "before-restore-", patch)?;
         timeline.zone.sync().map_err(|error| self.catalog.error("sync the restored files", error))?;
@@ -591,7 +553,7 @@ impl SnapshotManager {
     }
 
     /// Compares a snapshot with its directory. One that has been deleted counts as empty.
-    fn compare_with_live(&self, timeline: &Timeline, snapshot: &Snapshot) -> Attempt<Comparison> {
+    pub(super) fn compare_with_live(&self, timeline: &Timeline, snapshot: &Snapshot) -> Attempt<Comparison> {
         make_current(timeline, false)?;
         self.catalog.require_index(timeline)?;
         let old = self.snapshot_view(timeline, snapshot)?;
@@ -641,7 +603,7 @@ impl SnapshotManager {
         View { fs: self.catalog.engine.fs.clone(), zone, root, is_empty: false }
     }
 
-    fn snapshot_view(&self, timeline: &Timeline, snapshot: &Snapshot) -> KernelResult<View> {
+    pub(super) fn snapshot_view(&self, timeline: &Timeline, snapshot: &Snapshot) -> KernelResult<View> {
         Ok(self.view(Arc::new(timeline.open_snapshot(snapshot)?), snapshot.point.top))
     }
 }
@@ -666,7 +628,7 @@ fn count_restored(delta: &Delta) -> u64 {
 }
 
 /// Makes reads of a replicated zone see the other members' changes, and with `flush`, this node's buffered writes.
-fn make_current(timeline: &Timeline, flush: bool) -> KernelResult<()> {
+pub(super) fn make_current(timeline: &Timeline, flush: bool) -> KernelResult<()> {
     if flush && timeline.zone.is_replicated() {
         // Without a quorum this fails promptly, whereas a buffered change waits for the whole quorum timeout.
         timeline.zone.confirm_quorum()?;
@@ -675,7 +637,7 @@ fn make_current(timeline: &Timeline, flush: bool) -> KernelResult<()> {
     timeline.zone.catch_up(ReadSet::Anything).map(drop)
 }
 
-fn check_mount_points(plan: &Plan<'_>) -> Result<()> {
+pub(super) fn check_mount_points(plan: &Plan<'_>) -> Result<()> {
     plan.displaced_mount_point().map_or(Ok(()), |mount_point| {
         let subject = format!("path {}", path::quoted(&path::reported(mount_point)));
         let problem = "a zone, bucket or branch is mounted there, and a directory above it would be moved or removed: unmount \

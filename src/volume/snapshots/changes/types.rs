@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use nexus_kernel::Ino;
 use nexus_kernel::model::FileKind;
+use nexus_services::{UndoChange, UndoNote};
 
 use super::undo::Touched;
 use crate::volume::snapshots::Selector;
@@ -246,6 +247,10 @@ pub struct UndoReport {
     pub kept: Vec<PathBuf>,
     /// The inodes that are gone for good, each with the one that has its file now.
     pub successors: Vec<(Ino, Ino)>,
+    /// What happened to each file that was changed.
+    pub changes: Vec<UndoChange>,
+    /// What else the user should know.
+    pub notes: Vec<UndoNote>,
     /// The snapshot of the state before the undo, or `None` if nothing was changed.
     pub undo: Option<String>,
 }

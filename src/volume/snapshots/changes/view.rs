@@ -12,6 +12,7 @@ use nexus_kernel::query::names::{InodeName, names_of};
 use nexus_kernel::query::scan;
 use nexus_kernel::{Error, Ino, NexusFs, Result, Zone};
 
+use super::compare::Version;
 use super::path;
 
 /// The size of the largest file that is compared and merged line by line.
@@ -40,6 +41,10 @@ pub struct FoundFile {
 impl View {
     pub fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
         self.zone.inode(ino)
+    }
+
+    pub fn version<'a>(&'a self, file: &'a FoundFile) -> Version<'a> {
+        Version { view: self, ino: file.ino, inode: &file.inode }
     }
 
     pub fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Option<Ino>> {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use nexus_kernel::{Ino, Result};
 use ring::digest::{self, Algorithm};
 
+use crate::volume::snapshots::changes::path;
 use crate::volume::snapshots::changes::view::View;
 
 pub const INDEX: &[u8] = b"index";
@@ -98,6 +99,13 @@ impl Index {
     /// Returns an index for the same repository that has no entries.
     pub fn emptied(&self) -> Index {
         Index { paths: BTreeMap::new(), algorithm: self.algorithm }
+    }
+
+    /// Returns whether there is an entry above or below `path`, which would make one name a file and a directory.
+    pub fn is_in_the_way_of(&self, path: &[u8]) -> bool {
+        let inside = [path, b"/"].concat();
+        self.paths.range(inside.clone()..).next().is_some_and(|(next, _)| next.starts_with(&inside))
+            || path::ancestors(path).any(|(dir, _)| self.paths.contains_key(dir))
     }
 
     /// Makes git compare the content of the files that were modified at or after `sec`. Git trusts an entry's cached

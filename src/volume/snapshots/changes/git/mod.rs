@@ -4,5 +4,6 @@
 //! index work on such paths, so the few formats that are needed are parsed here, within fixed bounds.
 
 pub mod index;
+pub mod reflog;
 pub mod refs;
 pub mod unmerged;

@@ -61,14 +61,15 @@ fn parse_packed(line: &[u8]) -> Option<PackedRef<'_>> {
     (id.iter().all(u8::is_ascii_hexdigit) && name.starts_with(b"refs/") && is_plain).then_some(PackedRef { id, name })
 }
 
-/// Returns the text of `packed-refs` without the refs that `is_removed` selects.
+/// Returns the text of `packed-refs` without the refs that `is_removed` selects, and without lines that git would refuse.
 pub fn remove_packed(text: &[u8], is_removed: impl Fn(&[u8]) -> bool) -> Vec<u8> {
     let mut kept = Vec::new();
     let mut is_skipping = false;
     for line in text.split_inclusive(|byte| *byte == b'\n') {
         // A line that starts with `^` has the commit of the tag above it.
         if !line.starts_with(b"^") {
-            is_skipping = parse_packed(line).is_some_and(|packed| is_removed(packed.name));
+            let is_header = kept.is_empty() && line.starts_with(b"# pack-refs with:");
+            is_skipping = parse_packed(line).map_or(!is_header, |packed| is_removed(packed.name));
         }
         if !is_skipping {
             kept.extend_from_slice(line);

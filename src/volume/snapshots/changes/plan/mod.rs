@@ -72,7 +72,7 @@ pub struct Sides<'a> {
     base: &'a Tree,
     ours: &'a Tree,
     theirs: &'a Tree,
-    to_ours: Matchers<'a>,
+    pub to_ours: Matchers<'a>,
     pub to_theirs: Matchers<'a>,
     /// Whether text files get markers around conflicting lines, instead of being conflicts.
     pub marks_conflicts: bool,

@@ -31,7 +31,8 @@ impl<'a> Staging<'a> {
         Staging { fs, dir, file: None, len: 0 }
     }
 
-    fn append(&mut self, mut bytes: &[u8]) -> Result<Piece> {
+    /// Adds bytes, and returns the piece that refers to them.
+    pub fn append(&mut self, mut bytes: &[u8]) -> Result<Piece> {
         let (file, handle) = match self.file {
             Some(open) => open,
             None => {
@@ -51,7 +52,7 @@ impl<'a> Staging<'a> {
     }
 
     /// Makes the bytes durable, on other members too, and returns the file's inode number.
-    fn finish(&self) -> Result<Option<Ino>> {
+    pub fn finish(&self) -> Result<Option<Ino>> {
         let Some((file, handle)) = self.file else { return Ok(None) };
         self.fs.sync_writes(file, handle)?;
         self.fs.fsync(file, true)?;
@@ -169,7 +170,7 @@ impl Plan<'_> {
     /// Returns their file's content. What a branch wrote is only on this node, so a replicated zone needs a copy.
     fn pieces_of(&self, theirs: &Entry, staging: &mut Staging<'_>) -> Result<Vec<(u64, Piece)>> {
         let view = &self.sides.theirs.view;
-        let is_replicated = self.sides.goal == Goal::Merge && self.sides.ours.view.zone.is_replicated();
+        let is_replicated = self.sides.goal.is_three_way() && self.sides.ours.view.zone.is_replicated();
         let mut pieces = Vec::new();
         for (offset, extent) in view.extents(theirs.ino)? {
             if !is_replicated || extent.is_inherited() || !extent.blob.is_some() {

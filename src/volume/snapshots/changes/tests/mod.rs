@@ -9,6 +9,8 @@ mod journal;
 mod merge;
 mod replace;
 mod restore;
+#[cfg(feature = "services")]
+mod three_way;
 mod undo;
 mod undo_generated;
 #[cfg(feature = "cluster")]

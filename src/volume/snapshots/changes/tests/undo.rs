@@ -14,8 +14,8 @@ pub struct Run<'a> {
     fixture: &'a Fixture,
     pub owner: Dir,
     pub agent: Dir,
-    snapshot: Selector,
-    first_entry: u64,
+    pub snapshot: Selector,
+    pub first_entry: u64,
 }
 
 impl<'a> Run<'a> {
@@ -31,7 +31,7 @@ impl<'a> Run<'a> {
 
     /// Runs scripts that are separated by `|`, in turn as the agent and as the owner. One that starts with `/` runs in
     /// the volume's root.
-    fn play(&self, scripts: &str) {
+    pub fn play(&self, scripts: &str) {
         for (script, who) in scripts.split('|').zip([&self.agent, &self.owner].into_iter().cycle()) {
             match script.trim().strip_prefix('/') {
                 Some(script) => Dir { fs: who.fs.clone(), id: FileId::ROOT, _branch: None }.run(script),
@@ -68,7 +68,7 @@ impl<'a> Run<'a> {
     }
 }
 
-fn listed(paths: &[PathBuf]) -> String {
+pub fn listed(paths: &[PathBuf]) -> String {
     paths.iter().map(|path| path.to_str().unwrap().strip_prefix("/top/").unwrap_or(".")).collect::<Vec<_>>().join(" ")
 }
 

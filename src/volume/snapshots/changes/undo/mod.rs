@@ -1,19 +1,30 @@
 //! Decides who caused each difference between the live directory and a snapshot, so that an undo restores only the
-//! agent's. In the delta, the live directory is the old side.
+//! agent's. In the delta, the live directory is the old side. docs/internals/undo.md explains the whole.
 
+mod git;
+mod intervals;
+mod run;
+mod scratch;
 mod selection;
+mod three_way;
 mod touched;
+mod units;
 
 use std::cell::OnceCell;
+use std::path::{Path, PathBuf};
 
 use nexus_kernel::{Ino, Result, Timestamp};
+use nexus_services::UndoAction;
 
-pub use self::selection::Selection;
-pub use self::touched::{Footprint, Touched};
+pub use self::run::{RunDetails, RunUndo};
+use self::selection::Selection;
+use self::touched::Footprint;
+pub use self::touched::Touched;
 use super::delta::Change;
 use super::matcher::Matchers;
 use super::path;
 use super::tree::{Entry, Tree};
+use crate::volume::units::stem;
 
 /// What happens to a difference.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -26,7 +37,7 @@ enum Verdict {
 }
 
 /// The two trees, and who touched what.
-pub struct Undo<'a> {
+struct Undo<'a> {
     pub live: &'a Tree,
     pub saved: &'a Tree,
     /// From the live tree to the saved one.
@@ -41,6 +52,23 @@ pub struct Undo<'a> {
     pub removed_unsaved_file: OnceCell<Result<bool>>,
     /// The top directory, if this undo has created it. The journal shows that as somebody else's change.
     pub new_home: Option<Ino>,
+    /// The paths to undo. Empty for all.
+    pub paths: &'a [Vec<u8>],
+}
+
+/// Returns the path in the zone of `path` in the directory at `top`.
+fn in_zone(top: &Path, path: &[u8]) -> PathBuf {
+    path::reported(&[b"/", &*path::join(top.as_os_str().as_encoded_bytes(), path)].concat())
+}
+
+/// Returns what applying a change does, for the report.
+fn action_of(change: &Change, top: &Path) -> UndoAction {
+    match change {
+        Change::Added(_) => UndoAction::BroughtBack,
+        Change::Deleted(_) => UndoAction::Removed,
+        Change::Paired(pair) if pair.moved => UndoAction::MovedBack(in_zone(top, &pair.old.path)),
+        Change::Paired(_) => UndoAction::Reverted,
+    }
 }
 
 /// Returns the live and the saved entry of a change.
@@ -69,10 +97,10 @@ impl Undo<'_> {
         if live.is_some_and(|live| Some(live.ino) == self.new_home) {
             return Ok(Verdict::Restore);
         }
-        if saved.is_none() && live.map_or(Ok(false), |live| self.is_needed_by_git(live))? {
+        let paths = self.paths(live, saved)?;
+        if !self.is_named(change, &paths) {
             return Ok(Verdict::Ignore);
         }
-        let paths = self.paths(live, saved)?;
         let has_inode = |who: &Footprint<'_>| live.iter().chain(&saved).any(|entry| who.has_inode(entry.ino));
         let has_path = |who: &Footprint<'_>| paths.iter().any(|path| who.has_path(path));
         let (mut by_agent, mut by_others) = (has_inode(&self.agent), has_inode(&self.others) || has_path(&self.others));
@@ -95,15 +123,14 @@ impl Undo<'_> {
         })
     }
 
-    /// Returns whether a new entry belongs to a git repository that others have used since, and could not do without. Their
-    /// commits and their index can refer to any object. If the repository is new, they need all of it.
-    fn is_needed_by_git(&self, live: &Entry) -> Result<bool> {
-        let is_git = |dir: &[u8]| path::names(dir).last() == Some(b".git");
-        let Some((git, rest)) = path::ancestors(&live.path).filter(|(dir, _)| is_git(dir)).last() else {
-            return Ok(false);
+    /// Returns whether the user has named a change by one of its paths, or something that needs it. A database's name stands
+    /// for its journals too.
+    fn is_named(&self, change: &Change, paths: &[Vec<u8>]) -> bool {
+        let is_added_dir = matches!(change, Change::Added(dir) if dir.is_dir());
+        let covers = |named: &Vec<u8>, path: &Vec<u8>| {
+            path::is_within(path, named) || stem(path) == stem(named) || is_added_dir && path::is_within(named, path)
         };
-        Ok(self.others.has_used_git(git)
-            && (path::names(rest).any(|name| name == b"objects") || self.saved.view.resolve(git)?.is_none()))
+        self.paths.is_empty() || self.paths.iter().any(|named| paths.iter().any(|path| covers(named, path)))
     }
 
     /// Below a directory that others have renamed, the journal may have their changes under any path.

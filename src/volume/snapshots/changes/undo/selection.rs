@@ -1,22 +1,22 @@
 //! [`Selection`]: the part of a delta that an undo restores, and the report of what became of it.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use nexus_kernel::{Error, Ino, Result};
+use nexus_services::UndoChange;
 
-use super::{Undo, Verdict, entries, is_directory_time};
+use super::{Undo, Verdict, action_of, entries, in_zone, is_directory_time};
 use crate::volume::snapshots::changes::delta::{Change, Delta, Pair};
-use crate::volume::snapshots::changes::path;
 use crate::volume::snapshots::changes::plan::Plan;
 use crate::volume::snapshots::changes::tree::{Entry, Slot};
 use crate::volume::snapshots::changes::types::UndoReport;
 
-pub struct Selection {
+pub(super) struct Selection {
     /// The changes to plan. The plan may still find some of them blocked.
     pub delta: Delta,
     /// The agent's changes that stay.
-    kept: Vec<Change>,
+    pub kept: Vec<Change>,
 }
 
 impl Selection {
@@ -73,19 +73,25 @@ impl Selection {
             Change::Paired(pair) => (change, !pair.moved || plan.removes(&pair.old)),
             _ => (change, plan.applies(change)),
         });
-        let (mut restored, mut kept) = (BTreeSet::new(), BTreeSet::new());
+        let mut changes = BTreeSet::new();
+        let mut kept = BTreeSet::new();
         for (change, is_restored) in planned.chain(self.kept.iter().map(|change| (change, false))) {
-            if !is_directory_time(change) {
-                if is_restored { &mut restored } else { &mut kept }.insert(outcome.path(change)?);
+            if is_directory_time(change) {
+                continue;
+            }
+            let path = in_zone(top, &outcome.path(change)?);
+            if is_restored {
+                changes.insert(UndoChange { path, action: action_of(change, top) });
+            } else {
+                kept.insert(path);
             }
         }
-        let top = top.as_os_str().as_encoded_bytes();
-        let whole = |path: &Vec<u8>| -> PathBuf { path::reported(&[b"/", &*path::join(top, path)].concat()) };
+        let restored: BTreeSet<_> = changes.iter().map(|change| change.path.clone()).collect();
         Ok(UndoReport {
-            successors: Vec::new(),
-            restored: restored.difference(&kept).map(whole).collect(),
-            kept: kept.iter().map(whole).collect(),
-            undo: None,
+            restored: restored.difference(&kept).cloned().collect(),
+            kept: kept.into_iter().collect(),
+            changes: changes.into_iter().collect(),
+            ..UndoReport::default()
         })
     }
 }

@@ -7,14 +7,15 @@ use nexus_kernel::model::MAX_JOURNAL_PATH_BYTES;
 pub use nexus_kernel::query::journal::Touched;
 
 use crate::volume::snapshots::changes::path;
+use crate::volume::units::{DATABASE, stem};
 
 /// A [`Touched`] that is queried with paths from the snapshot's directory.
 pub struct Footprint<'a> {
     touched: &'a Touched,
     /// The directories of the touched paths.
     parents: HashSet<&'a [u8]>,
-    /// The `.git` directories above the touched paths.
-    repositories: HashSet<&'a [u8]>,
+    /// All directories above the touched paths.
+    ancestors: HashSet<&'a [u8]>,
     /// The paths that the snapshot's directory has now and had at first.
     tops: Vec<&'a [u8]>,
 }
@@ -25,8 +26,9 @@ impl<'a> Footprint<'a> {
         let parents = parents.map(|(dir, _)| if dir.is_empty() { b"/" } else { dir }).collect();
         let mut tops = tops.to_vec();
         tops.dedup();
-        let above = touched.paths.iter().flat_map(|path| path::ancestors(path)).map(|(dir, _)| dir);
-        Footprint { touched, parents, repositories: above.filter(|dir| dir.ends_with(b"/.git")).collect(), tops }
+        let above = touched.paths.iter().flat_map(|path| path::ancestors(path));
+        let ancestors = above.map(|(dir, _)| if dir.is_empty() { b"/" } else { dir }).collect();
+        Footprint { touched, parents, ancestors, tops }
     }
 
     pub fn inodes(&self) -> impl Iterator<Item = Ino> {
@@ -50,9 +52,29 @@ impl<'a> Footprint<'a> {
         self.journal_paths(dir).any(|dir| self.parents.contains(&*dir))
     }
 
-    /// Returns whether anything below a `.git` directory was touched.
-    pub fn has_used_git(&self, dir: &[u8]) -> bool {
-        self.journal_paths(dir).any(|dir| self.repositories.contains(&*dir))
+    /// Returns whether anything below a directory was touched.
+    pub fn has_path_below(&self, dir: &[u8]) -> bool {
+        self.journal_paths(dir).any(|dir| self.ancestors.contains(&*dir))
+    }
+
+    /// Returns the directories below which both have touched something, as paths from the snapshot's directory.
+    pub fn dirs_shared_with<'b>(&'b self, other: &'b Footprint<'_>) -> impl Iterator<Item = &'a [u8]> {
+        let below = |dir: &'a [u8], top: &[u8]| {
+            let dir = dir.strip_prefix(b"/").filter(|dir| path::is_within(dir, top))?.get(top.len()..)?;
+            Some(dir.strip_prefix(b"/").unwrap_or(dir))
+        };
+        let dirs = self.ancestors.iter().flat_map(move |dir| self.tops.iter().filter_map(move |top| below(dir, top)));
+        dirs.filter(|dir| other.has_path_below(dir))
+    }
+
+    /// Returns whether one has touched a database's journal, and the other any file of the same database.
+    pub fn shares_database_with(&self, other: &Footprint<'_>) -> bool {
+        [(self.touched, other.touched), (other.touched, self.touched)].into_iter().any(|(one, another)| {
+            let journals = one.paths.iter().filter(|path| stem(path).len() < path.len());
+            let mut files =
+                journals.flat_map(|path| DATABASE.iter().map(|suffix| [stem(path), suffix.as_bytes()].concat()));
+            files.any(|file| another.paths.contains(&file))
+        })
     }
 
     fn journal_paths(&self, path: &[u8]) -> impl Iterator<Item = Vec<u8>> {

@@ -1,0 +1,136 @@
+"""A project on a real mount, in which the owner and agents run shell commands."""
+
+import contextlib
+import json
+import os
+import shutil
+import sqlite3
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+BINARY = os.environ["BINARY"]
+TOP = Path.cwd()
+ENVIRONMENT = {
+    "PATH": "/usr/local/bin:/usr/bin:/bin",
+    "HOME": str(TOP / "home"),
+    "GIT_CONFIG_NOSYSTEM": "1",
+}
+# Runs SQL, and with a third argument exits as a killed program does, leaving its log behind.
+SQL = """\
+import os, sqlite3, sys
+db = sqlite3.connect(sys.argv[1], isolation_level=None)
+db.executescript(sys.argv[2])
+os._exit(0) if sys.argv[3:] else db.close()
+"""
+
+
+def run(command, cwd, check=True):
+    done = subprocess.run(command, cwd=cwd, env=ENVIRONMENT, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    assert done.returncode == 0 or not check, f"{command}: {done.stdout}{done.stderr}"
+    return done
+
+
+class Agent:
+    """One run, which lasts until it is ended."""
+
+    def __init__(self, project, name, *flags):
+        command = [BINARY, "run", "--agent", name, "--write", ".", *flags, "--", "bash"]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        self.process = subprocess.Popen(command, cwd=project.path, env=ENVIRONMENT, text=True, **pipes)
+        self("true")
+
+    def __call__(self, script, check=True):
+        self.process.stdin.write(f"(set -e\n{script}\n) </dev/null; printf '\\nstatus=%s\\n' $?\n")
+        self.process.stdin.flush()
+        output = ""
+        for line in self.process.stdout:
+            if line.startswith("status="):
+                assert line == "status=0\n" or not check, f"{script}: {output}"
+                return
+            output += line
+        raise AssertionError(f"the run has ended: {output}")
+
+    def end(self):
+        self.process.communicate("")
+
+
+class Project:
+    def __init__(self, mount):
+        self.mount = mount
+        self.path = mount / "app"
+        self.path.mkdir()
+        (self.path / "sql.py").write_text(SQL)
+
+    def nexus(self, *words, check=True):
+        return run([BINARY, *words], self.path, check)
+
+    def owner(self, script, check=True):
+        return run(["bash", "-ec", script], self.path, check).stdout.strip()
+
+    @contextlib.contextmanager
+    def agent(self, name="fixer"):
+        agent = Agent(self, name)
+        try:
+            yield agent
+        finally:
+            agent.end()
+
+    def init_git(self):
+        self.owner("""git init -q -b main; git config user.name Dev; git config user.email dev@example.invalid
+            git config gc.auto 0; git config maintenance.auto false; git add -A; git commit -qm first""")
+
+    def undo(self, *words, name="fixer"):
+        """Undoes an agent, and checks that a second undo changes nothing."""
+        report = json.loads(self.nexus("undo", "--agent", name, "--json", *words).stdout)
+        again = json.loads(self.nexus("undo", "--agent", name, "--json", *words).stdout)
+        assert not again["snapshots"], f"the second undo changed something: {again}, after {report}"
+        report["kept"] = [os.path.relpath(path, self.path) for path in report["kept"]]
+        return report
+
+    def read(self, name):
+        return (self.path / name).read_text()
+
+    def check_git(self, repository="."):
+        done = run(["git", "-C", repository, "fsck", "--strict", "--no-dangling"], self.path)
+        assert "error" not in done.stderr, done.stderr
+
+    def rows(self, name="app.db"):
+        """Checks a copy of a database, since opening it would change it. Returns who wrote each row."""
+        with tempfile.TemporaryDirectory(dir=TOP) as copy:
+            for suffix in ("", "-wal", "-journal"):
+                with contextlib.suppress(FileNotFoundError):
+                    shutil.copy(self.path / (name + suffix), copy)
+            with contextlib.closing(sqlite3.connect(Path(copy) / name)) as db:
+                assert db.execute("pragma integrity_check").fetchall() == [("ok",)]
+                if not db.execute("select name from sqlite_master").fetchall():
+                    return []
+                return [who for (who,) in db.execute("select who from notes order by rowid")]
+
+
+def insert(who, database="app.db", mode="wal", crash=False):
+    """Returns a command that adds a row."""
+    statements = f"""pragma journal_mode = {mode}; create table if not exists notes (who, body);
+        create index if not exists by_body on notes (body); insert into notes values ('{who}', hex(randomblob(3000)))"""
+    return f'python3 sql.py {database} "{statements}" {"crash" if crash else ""}'
+
+
+@contextlib.contextmanager
+def mounted():
+    mount = TOP / "mnt"
+    (TOP / "home").mkdir()
+    command = [BINARY, "mount", "--foreground", "--data", TOP / "data", "--listen", os.environ["ADDRESS"], mount]
+    with open(TOP / "daemon.log", "w") as log:
+        daemon = subprocess.Popen(command, env=ENVIRONMENT, stdout=log, stderr=log)
+    try:
+        deadline = time.monotonic() + 60
+        while run([BINARY, "branch", "ls", "--mount", mount], TOP, check=False).returncode != 0:
+            assert daemon.poll() is None and time.monotonic() < deadline, (TOP / "daemon.log").read_text()
+            time.sleep(0.05)
+        yield Project(mount)
+    finally:
+        run([BINARY, "umount", mount], TOP, check=False)
+        daemon.terminate()
+        daemon.wait()
+    run([BINARY, "fsck", TOP / "data"], TOP)

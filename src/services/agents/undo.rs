@@ -1,0 +1,225 @@
+//! Undoes an agent's runs, newest first and one zone at a time.
+
+use std::collections::{BTreeSet, HashMap};
+use std::path::{Path, PathBuf};
+
+use nexus_kernel::{FileId, Ino};
+
+use super::runs::{Checkpoint, Undoable};
+use super::{Agents, is_running, store, undo_summary};
+use crate::api::{RawPath, UndoInfo};
+use crate::db::Sql;
+use crate::error::{Result, invalid};
+use crate::event_log::{self, LoggedRun};
+use crate::host::{MountMap, RunUndoRequest, RunUndone, join};
+use crate::principal::{Principal, checked_name};
+use crate::rebac::tuples;
+use crate::tree::FileKey;
+use crate::undo_types::{LoggedChange, UndoAction, UndoChange};
+
+/// The most paths of each kind in the report of an undo.
+const MAX_REPORTED: usize = 1000;
+
+/// What to undo.
+pub struct UndoOptions<'a> {
+    pub agent: &'a str,
+    /// Only its last run.
+    pub last: bool,
+    pub dry_run: bool,
+    /// Only what is at and below these paths.
+    pub paths: Option<&'a [RawPath]>,
+}
+
+impl Agents {
+    /// Undoes an agent's runs, newest first. `authorize` is asked about each directory first.
+    pub fn undo(
+        &self,
+        options: &UndoOptions<'_>,
+        authorize: &dyn Fn(FileId) -> Result<()>,
+        mounts: &MountMap,
+    ) -> Result<UndoInfo> {
+        let name = checked_name("agent", options.agent)?;
+        let mut sql = self.db.read()?;
+        let agent = store::named(&mut sql, name)?;
+        let mut runs = Undoable::all(&mut sql, name)?;
+        if agent.is_none() && runs.is_empty() {
+            return Err(store::unknown(name));
+        }
+        runs.truncate(if options.last { 1 } else { usize::MAX });
+        let dirs =
+            runs.iter().flat_map(|run| &run.checkpoints).flat_map(|checkpoint| self.tree.candidates(&checkpoint.dir));
+        dirs.into_iter().try_for_each(authorize)?;
+        let principal = Principal::Agent(name.to_owned());
+        let in_volume = |paths: &[RawPath]| paths.iter().map(|path| mounts.to_volume(&path.0)).collect();
+        let mut undo = Undo {
+            agents: self,
+            mounts,
+            name,
+            family: store::family(&mut sql, &principal)?.iter().map(Principal::to_string).collect(),
+            dry_run: options.dry_run,
+            paths: options.paths.map(in_volume).transpose()?,
+            restored: BTreeSet::new(),
+            kept: BTreeSet::new(),
+            info: UndoInfo::default(),
+        };
+        for mut run in runs {
+            let mut is_counted = false;
+            for checkpoint in std::mem::take(&mut run.checkpoints) {
+                let outcome = undo.revert(&run, &checkpoint).map_err(|error| match undo.restored.len() {
+                    done if done == 0 || options.dry_run => error,
+                    done => invalid!("{error} ({done} paths of later runs or other zones have been restored)"),
+                })?;
+                is_counted |= matches!(outcome, Outcome::Undone | Outcome::Partial);
+                run.checkpoints.extend(matches!(outcome, Outcome::Partial | Outcome::Elsewhere).then_some(checkpoint));
+            }
+            undo.info.runs += u64::from(is_counted);
+            if agent.as_ref().is_some_and(|agent| agent.record.generation == run.generation && is_running(agent)) {
+                undo.note(format!("agent {name} is still running, and can make further changes"));
+            } else if !options.dry_run {
+                self.db.transact(|sql| run.save(sql, name))?;
+            }
+        }
+        Ok(undo.finish())
+    }
+}
+
+/// What an undo has done with a checkpoint.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Undone,
+    /// Some changes are left: they were not named, or they conflict with those of others.
+    Partial,
+    Elsewhere,
+    Expired,
+}
+
+/// One `undo` command. Its paths start at the volume's root.
+struct Undo<'a> {
+    agents: &'a Agents,
+    mounts: &'a MountMap,
+    name: &'a str,
+    /// The agent and its sub-agents.
+    family: Vec<String>,
+    dry_run: bool,
+    paths: Option<Vec<PathBuf>>,
+    restored: BTreeSet<PathBuf>,
+    kept: BTreeSet<PathBuf>,
+    info: UndoInfo,
+}
+
+impl Undo<'_> {
+    /// Undoes a run in one zone.
+    fn revert(&mut self, run: &Undoable, checkpoint: &Checkpoint) -> Result<Outcome> {
+        let Agents { tree, log, host, .. } = self.agents;
+        let snapshot = &checkpoint.snapshot;
+        let Some(zone) = tree.zone_index(&checkpoint.dir.zone) else {
+            self.note(format!("snapshot {snapshot} is on another node: run undo there too"));
+            return Ok(Outcome::Elsewhere);
+        };
+        let root = tree.path(FileId::new(zone, Ino::ROOT)).unwrap_or_else(|_| "/".into());
+        let logged = LoggedRun {
+            zone: &checkpoint.dir.zone,
+            after_event: run.after_event,
+            first_entry: checkpoint.first_entry,
+            agent: &Principal::Agent(self.name.to_owned()).to_string(),
+            generation: run.generation,
+            family: &self.family,
+        };
+        let copy_journal = || tree.journal(zone).and_then(|_| log.copy_zone(zone));
+        let read_log =
+            |visit: &mut dyn FnMut(LoggedChange)| copy_journal().and_then(|_| log.visit_changes(&logged, visit));
+        let paths = self.paths.as_ref().map(|paths| in_zone(paths, &root));
+        let request = RunUndoRequest {
+            zone,
+            snapshot,
+            reason: &event_log::undo_detail(self.name, run.generation),
+            dry_run: self.dry_run,
+            paths: paths.as_deref(),
+            changes: &|| {
+                copy_journal()?;
+                log.changes(logged.zone, (logged.after_event, logged.first_entry), logged.family)
+            },
+            read_log: if checkpoint.keeps_versions { Some(&read_log) } else { None },
+        };
+        let Some(done) = host.undo_run(&request)? else {
+            self.note(format!("snapshot {snapshot} is gone, so its run cannot be undone"));
+            return Ok(Outcome::Expired);
+        };
+        self.move_grants(checkpoint, &done.undone.successors);
+        let is_whole = done.undone.kept.is_empty();
+        if !is_whole {
+            self.note(format!("snapshot {snapshot} has the state before the run"));
+        }
+        if !is_whole && !checkpoint.keeps_versions {
+            self.note("the run began under release 0.1.0, or in a zone that could keep no versions, so changes to one file cannot be separated".into());
+        }
+        self.record(done, &root);
+        Ok(if is_whole && self.paths.is_none() { Outcome::Undone } else { Outcome::Partial })
+    }
+
+    /// Gives the grants and scopes of the inodes that are gone to those that have their files now.
+    fn move_grants(&mut self, checkpoint: &Checkpoint, successors: &[(Ino, Ino)]) {
+        let key = |ino: Ino| FileKey { ino: ino.0, ..checkpoint.dir };
+        let keys: HashMap<_, _> = successors.iter().map(|(old, new)| (key(*old), key(*new))).collect();
+        let follow = |sql: &mut Sql<'_>| {
+            tuples::move_files(sql, &keys).and_then(|()| store::move_anchors(sql, &|key| keys.get(key).copied()))
+        };
+        if !keys.is_empty()
+            && let Err(error) = self.agents.revision.change(follow)
+        {
+            self.note(format!("the files that came back have lost their own grants: {error}"));
+        }
+    }
+
+    /// Adds the result of a run in the zone at `root` to the report.
+    fn record(&mut self, done: RunUndone, root: &Path) {
+        let place = |path: &Path| join(root, path.as_os_str().as_encoded_bytes());
+        for path in &done.undone.restored {
+            self.kept.remove(&place(path));
+            self.restored.insert(place(path));
+        }
+        self.kept.extend(done.undone.kept.iter().map(|path| place(path)));
+        self.info.snapshots.extend(done.undone.snapshot);
+        let show = |path: &Path| self.mounts.show(&place(path)).0;
+        let shown = done.changes.into_iter().map(|UndoChange { path, action }| {
+            let action =
+                if let UndoAction::MovedBack(from) = action { UndoAction::MovedBack(show(&from)) } else { action };
+            UndoChange { path: show(&path), action }
+        });
+        self.info.summary.extend(undo_summary::of_changes(&shown.collect::<Vec<_>>()));
+        for note in done.notes {
+            self.note(format!("{}: {}", self.mounts.text(&place(&note.path)), note.text));
+        }
+    }
+
+    fn note(&mut self, note: String) {
+        if !self.info.notes.contains(&note) {
+            self.info.notes.push(note);
+        }
+    }
+
+    fn finish(mut self) -> UndoInfo {
+        for named in self.paths.take().unwrap_or_default() {
+            if !self.restored.iter().chain(&self.kept).any(|path| path.starts_with(&named)) {
+                self.note(format!("agent {} has no change to undo at {}", self.name, self.mounts.text(&named)));
+            }
+        }
+        let show = |paths: &BTreeSet<PathBuf>| paths.iter().map(|path| self.mounts.show(path)).collect::<Vec<_>>();
+        let mut restored = show(&self.restored);
+        let mut kept = show(&self.kept);
+        self.info.summary.truncate(MAX_REPORTED);
+        self.info.summary.extend(undo_summary::of_kept(&kept));
+        restored.truncate(MAX_REPORTED);
+        kept.truncate(MAX_REPORTED);
+        let restored_count = self.restored.len() as u64;
+        UndoInfo { restored_count, restored, kept_count: self.kept.len() as u64, kept, ..self.info }
+    }
+}
+
+/// Returns those of `paths` that concern the zone at `root`, from its root.
+fn in_zone(paths: &[PathBuf], root: &Path) -> Vec<PathBuf> {
+    let below = |path: &PathBuf| {
+        if root.starts_with(path) { Some(PathBuf::new()) } else { Some(path.strip_prefix(root).ok()?.to_owned()) }
+    };
+    paths.iter().filter_map(below).map(|path| Path::new("/").join(path)).collect()
+}

@@ -1,0 +1,84 @@
+//! Splits the time since a run began into *intervals*, at the snapshots that were taken when a file changed hands.
+
+use std::collections::HashSet;
+
+use nexus_kernel::Ino;
+use nexus_kernel::model::Snapshot;
+use nexus_services::{LoggedChange, Party};
+
+use super::Touched;
+use crate::volume::snapshots::changes::view::View;
+
+/// Passes the changes since a run began to a visitor, in order.
+pub type ReadLog<'a> = &'a dyn Fn(&mut dyn FnMut(LoggedChange)) -> crate::error::Result<()>;
+
+/// The run's directory at one moment.
+pub struct Boundary {
+    pub snapshot: Snapshot,
+    pub view: View,
+}
+
+/// Who changed which files between two boundaries.
+#[derive(Default)]
+pub struct Authors {
+    pub agent: Touched,
+    pub others: Touched,
+    /// The files that others changed after the agent's first change.
+    pub others_later: HashSet<Ino>,
+}
+
+impl Authors {
+    /// Makes one interval of a whole run whose versions were not kept. The order of its changes is not known.
+    pub fn of_whole_run(agent: Touched, others: Touched) -> Authors {
+        Authors { others_later: others.inodes.clone(), agent, others }
+    }
+
+    /// Returns whether the agent alone has changed a file, given its inodes at the start and the end of the interval.
+    pub fn is_by_agent_alone(&self, inodes: [Option<Ino>; 2]) -> bool {
+        let has = |who: &Touched| inodes.iter().flatten().any(|ino| who.inodes.contains(ino));
+        has(&self.agent) && !has(&self.others)
+    }
+
+    pub fn is_by_both(&self, ino: Ino) -> bool {
+        self.agent.inodes.contains(&ino) && self.others.inodes.contains(&ino)
+    }
+
+    fn add(&mut self, change: &LoggedChange) {
+        // Paths are left out: two programs that use one name for their temporary files have not shared a file.
+        let inodes = [change.entry.ino].into_iter().chain(change.entry.replaced);
+        let created = matches!(&*change.entry.op, "create" | "mkdir" | "symlink").then_some(change.entry.ino);
+        if change.party == Party::Run {
+            // A version could not be kept, and the file that replaces it may hold its content.
+            if inodes.clone().any(|ino| self.others.inodes.contains(&ino)) {
+                self.others.inodes.insert(change.entry.ino);
+            }
+            self.agent.inodes.extend(inodes);
+            self.agent.created.extend(created);
+        } else {
+            self.others_later.extend(inodes.clone().filter(|_| !self.agent.inodes.is_empty()));
+            self.others.inodes.extend(inodes);
+            self.others.created.extend(created);
+        }
+    }
+}
+
+/// Returns the authors of each interval. `first_entries` has the number of the first journal entry of each but the first.
+pub fn split(first_entries: &[u64], read_log: ReadLog<'_>) -> crate::error::Result<Vec<Authors>> {
+    let mut intervals: Vec<_> = (0..=first_entries.len()).map(|_| Authors::default()).collect();
+    read_log(&mut |change| {
+        if let Some(interval) = intervals.get_mut(first_entries.partition_point(|first| *first <= change.number)) {
+            interval.add(&change);
+        }
+    })?;
+    Ok(intervals)
+}
+
+/// Returns whether anybody else has changed one of the agent's files, even if that has been undone since.
+pub fn has_shared_file(agent: &Touched, read_log: ReadLog<'_>) -> crate::error::Result<bool> {
+    let mut found = false;
+    read_log(&mut |LoggedChange { party, entry, .. }| {
+        found |=
+            party == Party::Others && [entry.ino].iter().chain(&entry.replaced).any(|ino| agent.inodes.contains(ino));
+    })?;
+    Ok(found)
+}

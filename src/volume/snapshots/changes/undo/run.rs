@@ -1,0 +1,276 @@
+//! One attempt to undo a run in one zone: chooses between a plain restore and a three-way undo, and applies the result.
+
+use std::collections::{BTreeSet, HashMap};
+use std::path::{Path, PathBuf};
+
+use nexus_kernel::command::Patch;
+use nexus_kernel::model::Snapshot;
+use nexus_kernel::query::history::{all_snapshots, read, snapshot};
+use nexus_kernel::{Error as KernelError, FileId, Ino, Result as KernelResult};
+use nexus_services::{UndoAction, UndoChange, UndoNote};
+
+use super::intervals::{self, Authors, Boundary, ReadLog};
+use super::scratch::Scratch;
+use super::three_way::{Outcome, Reverter, is_as_at_start};
+use super::{Footprint, Selection, Touched, Undo, action_of, in_zone};
+use crate::error::Error;
+use crate::volume::snapshots::SnapshotManager;
+use crate::volume::snapshots::catalog::Timeline;
+use crate::volume::snapshots::changes::delta::{Delta, Purpose};
+use crate::volume::snapshots::changes::operations::{Attempt, check_mount_points, make_current};
+use crate::volume::snapshots::changes::path;
+use crate::volume::snapshots::changes::plan::{CarriedGrants, Goal, Plan, Sides, Staging};
+use crate::volume::snapshots::changes::tree::Tree;
+use crate::volume::snapshots::changes::types::{PathFilter, Side, UndoReport, UndoRequest};
+use crate::volume::snapshots::changes::unit::{repository_kind, repository_of};
+use crate::volume::snapshots::changes::view::View;
+
+/// What the audit log adds to an [`UndoRequest`].
+#[derive(Clone, Copy, Default)]
+pub struct RunDetails<'a> {
+    /// The paths to undo, from the zone's root. `None` for all.
+    pub paths: Option<&'a [PathBuf]>,
+    /// The changes since the run began, if its zone has kept versions for all that time.
+    pub read_log: Option<ReadLog<'a>>,
+}
+
+/// The undo of one run in one zone.
+pub struct RunUndo<'a> {
+    pub manager: &'a SnapshotManager,
+    pub request: &'a UndoRequest<'a>,
+    pub details: RunDetails<'a>,
+    /// What errors call it.
+    pub action: &'a str,
+    /// The top directory, if an earlier attempt had to create it again.
+    pub new_home: Option<Ino>,
+}
+
+/// What one attempt has read.
+struct Context<'a> {
+    timeline: &'a Timeline,
+    /// The run's snapshot.
+    snapshot: &'a Snapshot,
+    saved: &'a Tree,
+    live: &'a Tree,
+    /// The live directory's path in its zone.
+    top: &'a Path,
+    /// The paths to undo, from the live directory. Empty for all.
+    paths: &'a [Vec<u8>],
+}
+
+impl Context<'_> {
+    fn footprint<'a>(&'a self, touched: &'a Touched) -> Footprint<'a> {
+        Footprint::new(touched, [self.top.as_os_str().as_encoded_bytes(), &self.snapshot.path])
+    }
+}
+
+impl RunUndo<'_> {
+    pub(in crate::volume::snapshots::changes) fn attempt(&mut self) -> Attempt<UndoReport> {
+        let manager = self.manager;
+        let dry_run = self.request.dry_run;
+        let (timeline, snapshot) = manager.catalog.find_snapshot(self.request.snapshot)?;
+        make_current(&timeline, !dry_run)?;
+        let comparison = manager.compare_with_live(&timeline, &snapshot)?;
+        let (saved, live) = comparison.trees(&PathFilter { all: true, ..PathFilter::default() })?;
+        let top = manager.catalog.place(&timeline, snapshot.home, &snapshot.path)?.path;
+        let Some(paths) = self.paths_below(&top, [&live, &saved])? else { return Ok(UndoReport::default()) };
+        let context =
+            Context { timeline: &timeline, snapshot: &snapshot, saved: &saved, live: &live, top: &top, paths: &paths };
+        let delta = Delta::new(&live, &saved, comparison.changed, Purpose::Undo)?;
+        // In this order, a change is either among the touched, or later than the ctime that the patch expects. A buffered
+        // write shows in the ctime before it reaches the journal.
+        make_current(&timeline, !dry_run)?;
+        let (agent, others) = self.touched()?;
+        let sides = Sides::new(Goal::Undo, &live, &live, &saved);
+        let undo = Undo {
+            live: &live,
+            saved: &saved,
+            matchers: &sides.to_theirs,
+            agent: context.footprint(&agent),
+            others: context.footprint(&others),
+            since: snapshot.created,
+            first_new_ino: snapshot.point.usage.next_ino,
+            removed_unsaved_file: Default::default(),
+            new_home: self.new_home,
+            paths: &paths,
+        };
+        if live.view.is_empty && !dry_run && undo.restores_top() {
+            self.new_home = Some(manager.restore_home(&timeline, &snapshot)?);
+            return Err(KernelError::Stale.into());
+        }
+        let mut report = if !live.view.is_empty && self.is_shared(&context, &undo, &agent)? {
+            drop(delta);
+            self.revert(&context)?
+        } else {
+            let selection = Selection::new(&undo, delta)?;
+            let plan = Plan::new(&sides, &selection.delta, Some(Side::Ours))?;
+            let report = selection.report(&undo, &plan, &top)?;
+            drop(selection);
+            self.commit(&context, plan, report)?
+        };
+        report.successors.extend(self.new_home.filter(|_| report.undo.is_some()).map(|home| (saved.root.ino, home)));
+        let is_gone = |ino| timeline.zone.inode(ino).is_ok_and(|old| old.is_none_or(|old| old.nlink == 0));
+        report.successors.retain(|(old, _)| is_gone(*old));
+        Ok(report)
+    }
+
+    fn touched(&self) -> Attempt<(Touched, Touched)> {
+        Ok((self.request.touched)().map_err(|why| Error::setting(format!("cannot {}", self.action), why))?)
+    }
+
+    /// Returns the named paths as seen from the directory at `top`, or `None` if none concerns it. A part of a
+    /// repository stands for all of it.
+    fn paths_below(&self, top: &Path, trees: [&Tree; 2]) -> KernelResult<Option<Vec<Vec<u8>>>> {
+        let Some(named) = self.details.paths else { return Ok(Some(Vec::new())) };
+        let top = Path::new("/").join(top);
+        if named.iter().any(|path| top.starts_with(path)) {
+            return Ok(Some(Vec::new()));
+        }
+        let mut paths = Vec::new();
+        for path in named.iter().filter_map(|path| path::parse(path.strip_prefix(&top).ok()?)) {
+            for tree in trees {
+                for (dir, _) in path::ancestors(&path) {
+                    let Some(dir) = tree.dir_at(dir)? else { continue };
+                    paths.extend(repository_of(tree, &dir)?.map(|repository| repository.dir.path.clone()));
+                    break;
+                }
+            }
+            paths.push(path);
+        }
+        Ok(Some(paths).filter(|paths| !paths.is_empty()))
+    }
+
+    /// Returns whether others have changed a file or a unit that the agent has changed.
+    fn is_shared(&self, context: &Context<'_>, undo: &Undo<'_>, agent: &Touched) -> Attempt<bool> {
+        if undo.agent.shares_database_with(&undo.others) {
+            return Ok(true);
+        }
+        for dir in undo.agent.dirs_shared_with(&undo.others) {
+            for tree in [context.live, context.saved] {
+                if tree.dir_at(dir)?.map_or(Ok(None), |dir| repository_kind(tree, &dir))?.is_some() {
+                    return Ok(true);
+                }
+            }
+        }
+        let Some(read_log) = self.details.read_log else { return Ok(false) };
+        Ok(undo.agent.inodes().any(|ino| undo.others.has_inode(ino))
+            || !versions_since(context)?.is_empty() && intervals::has_shared_file(agent, read_log)?)
+    }
+
+    /// Prepares a three-way undo in a hidden branch, and applies what that ends with.
+    fn revert(&self, context: &Context<'_>) -> Attempt<UndoReport> {
+        let Context { timeline, saved, live, .. } = *context;
+        let scratch = Scratch::new(&self.manager.catalog, timeline, live.root.ino)?;
+        let boundaries = self.boundaries(context, scratch.start())?;
+        // Read after the branch's snapshot was taken, so that it has every change in there.
+        let (agent, others) = self.touched()?;
+        let authors = match self.details.read_log {
+            Some(read_log) => {
+                let first_entries: Vec<_> =
+                    boundaries.iter().filter_map(|at| at.snapshot.first_entry_after()).collect();
+                intervals::split(&first_entries, read_log)?
+            }
+            None => vec![Authors::of_whole_run(agent, others.clone())],
+        };
+        let mut reverter = Reverter {
+            zone: &*timeline.zone,
+            scratch: &scratch,
+            filter: live.filter.clone(),
+            start: saved,
+            others: &context.footprint(&others),
+            paths: context.paths,
+            outcome: Outcome::default(),
+        };
+        for (ends, authors) in boundaries.windows(2).zip(&authors).rev() {
+            if let [from, to] = ends
+                && !authors.agent.inodes.is_empty()
+            {
+                reverter.revert(from, to, authors)?;
+            }
+        }
+        let outcome = reverter.finish()?;
+
+        let tree = |view: View| Tree::new(view, live.filter.clone());
+        let before = tree(self.manager.snapshot_view(timeline, scratch.start())?)?;
+        let after = tree(scratch.view.clone())?;
+        let now = tree(live.view.clone())?;
+        let delta = Delta::new(&before, &after, scratch.changed_inodes()?, Purpose::Restore)?;
+        let sides = Sides::new(Goal::Revert, &before, &now, &after);
+        let plan = Plan::new(&sides, &delta, None)?;
+        // The result refers to the content of these snapshots.
+        let exists = |at: &Boundary| read(&*timeline.zone, |state| snapshot(state, at.snapshot.point.id));
+        if !plan.conflicts().is_empty() || boundaries.iter().any(|at| !matches!(exists(at), Ok(Some(_)))) {
+            return Err(KernelError::Conflict.into());
+        }
+        let report = report(context, &delta, &after, &outcome)?;
+        drop(delta);
+        let mut report = self.commit(context, plan, report)?;
+        let in_branch: HashMap<_, _> = report.successors.drain(..).collect();
+        let successors = outcome.renumbered.iter().filter_map(|(old, new)| Some((*old, *in_branch.get(new)?)));
+        report.successors.extend(successors);
+        Ok(report)
+    }
+
+    /// Returns the run's directory when the run began, at each change of hands, and in the snapshot `end`.
+    fn boundaries(&self, context: &Context<'_>, end: &Snapshot) -> KernelResult<Vec<Boundary>> {
+        let Context { timeline, snapshot, saved, live, .. } = *context;
+        let mut boundaries = vec![Boundary { snapshot: snapshot.clone(), view: saved.view.clone() }];
+        let versions = if self.details.read_log.is_some() { versions_since(context)? } else { Vec::new() };
+        for version in versions.into_iter().filter(|version| version.point.id < end.point.id) {
+            // It may be of a directory above the run's, or of an unrelated one.
+            let whole = Tree::new(self.manager.snapshot_view(timeline, &version)?, Default::default())?;
+            if let Some(dir) = whole.dir(saved.root.ino)?.or(whole.dir(live.root.ino)?) {
+                boundaries.push(Boundary { view: View { root: dir.ino, ..whole.view }, snapshot: version });
+            }
+        }
+        boundaries.push(Boundary { view: self.manager.snapshot_view(timeline, end)?, snapshot: end.clone() });
+        Ok(boundaries)
+    }
+
+    /// Applies a plan to the live directory, unless this is a dry run, and completes its report.
+    fn commit(&self, context: &Context<'_>, plan: Plan<'_>, report: UndoReport) -> Attempt<UndoReport> {
+        check_mount_points(&plan)?;
+        if self.request.dry_run || plan.is_empty() {
+            return Ok(report);
+        }
+        let home = context.live.root.ino;
+        let mut staging = Staging::new(&context.live.view.fs, Some(FileId::new(context.timeline.index, home)));
+        let patch = Patch { reason: self.request.reason.clone(), ..plan.patch(&mut staging)? };
+        let successors = plan.renumbered(&patch);
+        let _grants = CarriedGrants::new(self.manager, context.timeline, &plan.replacements(&patch))?;
+        drop(plan);
+        let undo = Some(self.manager.apply_restore(context.timeline, context.snapshot, home, patch)?);
+        Ok(UndoReport { undo, successors, ..report })
+    }
+}
+
+/// Returns the snapshots that have kept versions in the zone since the run began, oldest first.
+fn versions_since(context: &Context<'_>) -> KernelResult<Vec<Snapshot>> {
+    let mut found = read(&*context.timeline.zone, all_snapshots)?;
+    found.retain(|other| other.point.id > context.snapshot.point.id && other.first_entry_after().is_some());
+    Ok(found)
+}
+
+/// Describes a three-way undo. `delta` leads from the live directory to the tree `after`.
+fn report(context: &Context<'_>, delta: &Delta, after: &Tree, outcome: &Outcome) -> KernelResult<UndoReport> {
+    let whole = |path: &Vec<u8>| in_zone(context.top, path);
+    let mut changes = BTreeSet::new();
+    for change in delta.changes.iter().filter(|change| change.reported().is_some()) {
+        let entry = change.entry();
+        let action = match action_of(change, context.top) {
+            UndoAction::Reverted if !entry.is_dir() && !is_as_at_start(context.saved, after, &entry.path)? => {
+                UndoAction::Merged
+            }
+            action => action,
+        };
+        changes.insert(UndoChange { path: whole(&entry.path), action });
+    }
+    let restored: BTreeSet<_> = changes.iter().map(|change| change.path.clone()).collect();
+    Ok(UndoReport {
+        restored: restored.into_iter().collect(),
+        kept: outcome.kept.iter().map(whole).collect(),
+        changes: changes.into_iter().collect(),
+        notes: outcome.notes.iter().map(|(path, text)| UndoNote { path: whole(path), text: text.clone() }).collect(),
+        ..UndoReport::default()
+    })
+}

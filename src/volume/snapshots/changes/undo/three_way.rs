@@ -1,0 +1,242 @@
+//! Undoes a run whose files others have changed too.
+//!
+//! The snapshots that were taken when a file changed hands split the time since the run began into intervals, in each
+//! of which a file has one author. The agent's changes are reverted one interval at a time, newest first, as
+//! `git revert` does with commits. Each step is a three-way merge: the base is what the agent *left*, one side is what
+//! it *found*, and the other is the result so far. The steps run in a hidden branch, so the caller can apply the
+//! outcome as one patch.
+//!
+//! For example, the agent changes line 2 of a file, the owner changes line 28, and the agent deletes the file. That is
+//! three intervals. Reverting the third brings the file back with both changes, the second has nothing of the agent's,
+//! and reverting the first takes out line 2.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+
+use nexus_kernel::query::history::changed_inodes;
+use nexus_kernel::util::text::printable;
+use nexus_kernel::{Error, Ino, Result, Zone};
+
+use super::git::{GitDir, GitOutcome, GitRevert};
+use super::intervals::{Authors, Boundary};
+use super::scratch::{Scratch, Source};
+use super::units::{GitDirs, Treatment, Units, main_repository};
+use super::{Footprint, Selection, Undo, entries, is_directory_time};
+use crate::volume::snapshots::changes::delta::{Change, Delta, Purpose};
+use crate::volume::snapshots::changes::filter::{Filter, Scope};
+use crate::volume::snapshots::changes::git::index::INDEX;
+use crate::volume::snapshots::changes::matcher::{Identity, Matchers};
+use crate::volume::snapshots::changes::path;
+use crate::volume::snapshots::changes::plan::{Goal, Plan, Sides};
+use crate::volume::snapshots::changes::tree::{Entry, Tree};
+use crate::volume::snapshots::changes::types::Side;
+use crate::volume::snapshots::changes::view::View;
+
+/// Where the commits are saved that the agent moved a ref away from, if that ref cannot be set back.
+const SAVED_REFS: &[u8] = b"refs/nexus-undo";
+/// How many digits of a commit's id such a ref's name has.
+const SHORT_ID_DIGITS: usize = 12;
+
+/// The state of an undo between its steps.
+pub struct Reverter<'a> {
+    pub zone: &'a dyn Zone,
+    pub scratch: &'a Scratch<'a>,
+    pub filter: Arc<Filter>,
+    /// The directory when the run began.
+    pub start: &'a Tree,
+    /// Everything that others have touched since.
+    pub others: &'a Footprint<'a>,
+    /// The paths to undo. Empty for all.
+    pub paths: &'a [Vec<u8>],
+    pub outcome: Outcome,
+}
+
+/// What the steps could not do, and what the caller has to know of their result. Paths start at the run's directory.
+#[derive(Default)]
+pub struct Outcome {
+    /// The paths at which a change of the agent's stays.
+    pub kept: BTreeSet<Vec<u8>>,
+    /// A path, and what there is to say about it.
+    pub notes: BTreeSet<(Vec<u8>, String)>,
+    /// The inode in the hidden branch that has the file of an old one.
+    pub renumbered: HashMap<Ino, Ino>,
+    /// By the repository's directory in the hidden branch.
+    repositories: BTreeMap<Ino, GitOutcome>,
+    /// The number of files of others that the agent deleted when no version could be kept.
+    lost: usize,
+}
+
+impl Reverter<'_> {
+    fn tree(&self, view: &View) -> Result<Tree> {
+        Tree::new(view.clone(), self.filter.clone())
+    }
+
+    /// Reverts the agent's changes between two boundaries.
+    pub fn revert(&mut self, from: &Boundary, to: &Boundary, authors: &Authors) -> Result<()> {
+        let found = self.tree(&from.view)?;
+        let left = self.tree(&to.view)?;
+        let now = self.tree(&self.scratch.view)?;
+        let changed = changed_inodes(self.zone, from.snapshot.point.id, Some(to.snapshot.point.id))?;
+        let delta = Delta::new(&left, &found, changed, Purpose::Restore)?;
+        let sides = Sides::new(Goal::Revert, &left, &now, &found);
+        let undo = Undo {
+            live: &left,
+            saved: &found,
+            matchers: &sides.to_theirs,
+            agent: Footprint::new(&authors.agent, [b"", b""]),
+            others: Footprint::new(&authors.others, [b"", b""]),
+            since: from.snapshot.created,
+            first_new_ino: from.snapshot.point.usage.next_ino,
+            removed_unsaved_file: Default::default(),
+            new_home: None,
+            paths: self.paths,
+        };
+        let Selection { mut delta, kept } = Selection::new(&undo, delta)?;
+        let mut units = Units {
+            found: &found,
+            left: &left,
+            now: &now,
+            left_to_found: &sides.to_theirs,
+            left_to_now: &sides.to_ours,
+            authors,
+            start: self.start,
+            others: self.others,
+            git_dirs: BTreeMap::new(),
+            repositories: HashMap::new(),
+            revertible: HashMap::new(),
+        };
+        let mut quiet = HashSet::new();
+        let selected = std::mem::take(&mut delta.changes).into_iter().map(|change| (change, true));
+        for (change, is_selected) in selected.chain(kept.into_iter().map(|change| (change, false))) {
+            for change in units.split(change)?.into_iter().filter(|change| !is_directory_time(change)) {
+                match units.treat(&change)? {
+                    Treatment::Revert if is_selected => delta.changes.push(change),
+                    Treatment::RevertQuietly if is_selected => {
+                        quiet.insert(change.entry().path.clone());
+                        delta.changes.push(change);
+                    }
+                    Treatment::Revert | Treatment::Keep => self.keep(&change, &sides)?,
+                    Treatment::RevertQuietly | Treatment::Skip => {}
+                }
+            }
+        }
+
+        let plan = Plan::new(&sides, &delta, Some(Side::Ours))?;
+        let conflicts: BTreeSet<_> =
+            plan.resolved().into_iter().map(|conflict| conflict.path.into_os_string().into_encoded_bytes()).collect();
+        for change in delta.changes.iter().filter(|change| !quiet.contains(&change.entry().path)) {
+            if has_conflict(change, &conflicts) {
+                self.keep(change, &sides)?;
+            }
+        }
+        if !plan.is_empty() {
+            self.outcome.renumbered.extend(self.scratch.apply(&plan)?);
+        }
+        for ino in authors.others.created.intersection(&authors.agent.inodes) {
+            self.outcome.lost += usize::from(left.entries_of(*ino)?.is_empty());
+        }
+        units.git_dirs.values().try_for_each(|dirs| self.revert_repository(&units, dirs))
+    }
+
+    fn keep(&mut self, change: &Change, sides: &Sides<'_>) -> Result<()> {
+        let now = entries(change).0.map_or(Ok(None), |left| sides.to_ours.new_of(left))?;
+        self.outcome.kept.insert(now.as_ref().unwrap_or(change.entry()).path.clone());
+        Ok(())
+    }
+
+    fn revert_repository(&mut self, units: &Units<'_>, dirs: &GitDirs) -> Result<()> {
+        // The plan may have moved the repository, or brought it back.
+        let now = self.tree(&self.scratch.view)?;
+        let locate = |tree: &Tree, dir: &Option<Entry>| match dir {
+            Some(dir) => Matchers::new(tree, &now, Identity::Path, Scope::is_visible).new_of(dir),
+            None => Ok(None),
+        };
+        let Some(dir) = locate(units.found, &dirs.found)?.or(locate(units.left, &dirs.left)?) else { return Ok(()) };
+        let ino = |dir: &Option<Entry>| dir.as_ref().map(|dir| dir.ino);
+        let git = GitRevert {
+            found: GitDir { view: &units.found.view, ino: ino(&dirs.found) },
+            left: GitDir { view: &units.left.view, ino: ino(&dirs.left) },
+            scratch: self.scratch,
+            dir: dir.ino,
+            authors: units.authors,
+        };
+        let found_main = dirs.found.as_ref().map_or(Ok(None), |found| main_repository(units.found, found))?;
+        match found_main.zip(main_repository(&now, &dir)?) {
+            Some((found, now)) => {
+                GitRevert { found: GitDir { ino: Some(found.ino), ..git.found }, dir: now.ino, ..git }
+                    .restore_objects()?
+            }
+            None => git.restore_objects()?,
+        }
+        let outcome = self.outcome.repositories.entry(dir.ino).or_default();
+        match git.revert_refs(outcome).and_then(|()| git.revert_index(outcome)) {
+            Err(Error::FileTooLarge) => {
+                self.outcome.kept.insert(dir.path.clone());
+                self.outcome
+                    .notes
+                    .insert((dir.path.clone(), "its refs, reflogs or index are too large to undo".into()));
+                Ok(())
+            }
+            reverted => reverted,
+        }
+    }
+
+    /// Saves the commits that no ref may lead to any more, and completes the outcome.
+    pub fn finish(mut self) -> Result<Outcome> {
+        let now = self.tree(&self.scratch.view)?;
+        // An earlier undo, or a later step, may have taken back what a step could not.
+        for path in std::mem::take(&mut self.outcome.kept) {
+            if !is_as_at_start(self.start, &now, &path)? {
+                self.outcome.kept.insert(path);
+            }
+        }
+        for (dir, git) in std::mem::take(&mut self.outcome.repositories) {
+            let Some(dir) = now.dir(dir)? else { continue };
+            self.outcome.kept.extend(git.keeps_index.then(|| path::join(&dir.path, INDEX)));
+            for (name, abandoned) in &git.kept_refs {
+                self.outcome.kept.insert(path::join(&dir.path, name));
+                let mut note =
+                    format!("{} stays as it is, because others have used it since the agent did", text(name));
+                for id in abandoned {
+                    let short = id.get(..SHORT_ID_DIGITS).unwrap_or(id);
+                    let saved = [SAVED_REFS, b"/", name.strip_prefix(b"refs/").unwrap_or(name), b"-", short].concat();
+                    if self.scratch.put(dir.ino, &saved, Source::Bytes(&[id, &b"\n"[..]].concat()))? {
+                        note += &format!("; {} has the commit that the agent moved it away from", text(&saved));
+                    }
+                }
+                self.outcome.notes.insert((dir.path.clone(), note));
+            }
+        }
+        if self.outcome.lost > 0 {
+            let note = format!(
+                "{} of the files that others created and the agent deleted cannot be brought back, because no snapshot has them",
+                self.outcome.lost
+            );
+            self.outcome.notes.insert((Vec::new(), note));
+        }
+        Ok(self.outcome)
+    }
+}
+
+fn text(name: &[u8]) -> String {
+    printable(&path::reported(name)).to_string()
+}
+
+/// Returns whether a plan has met a conflict at the paths of a change, or in a directory that it would remove.
+fn has_conflict(change: &Change, conflicts: &BTreeSet<Vec<u8>>) -> bool {
+    let (left, found) = entries(change);
+    let holds_conflict = |dir: &Entry| {
+        let inside = [&dir.path[..], b"/"].concat();
+        conflicts.range(inside.clone()..).next().is_some_and(|path| path.starts_with(&inside))
+    };
+    left.iter().chain(&found).any(|entry| conflicts.contains(&entry.path))
+        || matches!(change, Change::Deleted(dir) if holds_conflict(dir))
+}
+
+/// Returns whether a path has the same file as when the run began, or none on both sides.
+pub fn is_as_at_start(start: &Tree, now: &Tree, path: &[u8]) -> Result<bool> {
+    Ok(match (start.view.find(start.root.ino, path)?, now.view.find(now.root.ino, path)?) {
+        (Some(old), Some(new)) => !old.inode.is_dir() && start.view.version(&old).is_same(now.view.version(&new))?,
+        (old, new) => old.is_none() && new.is_none(),
+    })
+}

@@ -1,0 +1,243 @@
+//! Sorts the agent's changes of one interval by the unit that they belong to, and holds back those that the planner
+//! must not apply file by file.
+
+use std::collections::{BTreeMap, HashMap};
+
+use nexus_kernel::{Ino, Result};
+
+use super::git::is_derived;
+use super::intervals::Authors;
+use super::{Footprint, entries};
+use crate::volume::snapshots::changes::delta::{Change, Pair};
+use crate::volume::snapshots::changes::matcher::Matchers;
+use crate::volume::snapshots::changes::path;
+use crate::volume::snapshots::changes::tree::{Entry, Tree};
+use crate::volume::snapshots::changes::unit::{Repository, RepositoryKind, repository_kind};
+use crate::volume::snapshots::changes::view::{FoundFile, View};
+use crate::volume::units::{DATABASE, stem};
+
+/// The files in which git notes its last command. Nobody needs to hear that one was not taken back.
+const GIT_NOTES: [&[u8]; 7] =
+    [b"COMMIT_EDITMSG", b"ORIG_HEAD", b"FETCH_HEAD", b"AUTO_MERGE", b"info/refs", b"gc.log", b"gc.pid"];
+
+/// What happens to a change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Treatment {
+    /// The planner reverts it, and a conflict is reported.
+    Revert,
+    /// The planner reverts it if it can.
+    RevertQuietly,
+    /// It stays, and is reported.
+    Keep,
+    /// It is left to [`GitRevert`](super::git::GitRevert), or does not matter.
+    Skip,
+}
+
+/// A directory of git's with a `HEAD`, as the agent found and left it.
+#[derive(Clone)]
+pub struct GitDirs {
+    pub found: Option<Entry>,
+    pub left: Option<Entry>,
+}
+
+/// A directory on all three sides.
+struct Directories {
+    found: Option<Entry>,
+    left: Option<Entry>,
+    now: Option<Entry>,
+}
+
+/// The trees of one interval, and what is known of their units.
+pub struct Units<'a> {
+    pub found: &'a Tree,
+    pub left: &'a Tree,
+    pub now: &'a Tree,
+    pub left_to_found: &'a Matchers<'a>,
+    pub left_to_now: &'a Matchers<'a>,
+    pub authors: &'a Authors,
+    /// The directory when the run began, and everything that others have touched since.
+    pub start: &'a Tree,
+    pub others: &'a Footprint<'a>,
+    /// The git directories that the agent has changed, by path.
+    pub git_dirs: BTreeMap<Vec<u8>, GitDirs>,
+    /// The innermost repository that each directory is or is in, by its path and inode.
+    pub repositories: HashMap<(Vec<u8>, Ino), Option<Repository>>,
+    /// Whether each unit can be reverted, by its path.
+    pub revertible: HashMap<Vec<u8>, bool>,
+}
+
+impl Units<'_> {
+    /// Returns the change, or in a repository the removal and the addition that a rename of a file consists of. Git
+    /// renames a lock file to give it its meaning, and a boundary often falls just before that.
+    pub fn split(&mut self, change: Change) -> Result<Vec<Change>> {
+        if let Change::Paired(Pair { old, new, moved: true, .. }) = &change
+            && !old.is_dir()
+            && self.repository_of(self.left, old)?.is_some()
+        {
+            return Ok(vec![Change::Deleted(old.clone()), Change::Added(new.clone())]);
+        }
+        Ok(vec![change])
+    }
+
+    /// Decides about a change that the agent had a part in.
+    pub fn treat(&mut self, change: &Change) -> Result<Treatment> {
+        let entry = entries(change).0.unwrap_or(change.entry());
+        let tree = if matches!(change, Change::Added(_)) { self.found } else { self.left };
+        let Some(Repository { dir: top, kind }) = self.repository_of(tree, entry)? else {
+            return self.treat_database(tree, entry);
+        };
+        let dirs = self.counterparts(tree, &top)?;
+        let rest = entry.path.get(top.path.len()..).unwrap_or_default();
+        let rest = rest.strip_prefix(b"/").unwrap_or(rest);
+        if kind == RepositoryKind::Other {
+            return self.treat_whole(&top.path, &dirs, &[b""]);
+        }
+        if dirs.found.as_ref().map_or(Ok(None), |dir| self.found.lookup(dir, b"HEAD"))?.is_none() && dirs.left.is_some()
+        {
+            let is_made_by_agent =
+                dirs.found.iter().chain(&dirs.left).any(|dir| self.authors.agent.created.contains(&dir.ino));
+            if is_made_by_agent {
+                // Others have used it, and need all of it.
+                return Ok(if rest.is_empty() { Treatment::Keep } else { Treatment::Skip });
+            }
+        }
+        self.git_dirs.insert(top.path.clone(), GitDirs { found: dirs.found.clone(), left: dirs.left.clone() });
+        let is_in = |dir: &[u8]| path::is_within(rest, dir);
+        let is_object = is_in(b"objects") || rest == b"shallow" || rest.starts_with(b"sharedindex.");
+        let is_state = is_in(b"refs") || is_in(b"logs") || [&b"HEAD"[..], b"packed-refs", b"index"].contains(&rest);
+        Ok(match change {
+            _ if is_in(b"reftable") => self.treat_whole(&path::join(&top.path, b"reftable"), &dirs, &[b"reftable"])?,
+            // A lock that a killed git has left. One with another inode belongs to a git that is running now.
+            Change::Deleted(lock) if rest.ends_with(b".lock") => {
+                let is_left = self.now.entries_of(lock.ino)?.iter().any(|now| now.slot.name == lock.slot.name);
+                if is_left { Treatment::RevertQuietly } else { Treatment::Skip }
+            }
+            _ if rest.ends_with(b".lock") || is_object && is_derived(rest) => Treatment::Skip,
+            Change::Added(dir) if dir.is_dir() => Treatment::RevertQuietly,
+            // Somebody's commit may need the objects that it leads to.
+            Change::Deleted(_) if rest == b"objects/info/alternates" => Treatment::Keep,
+            Change::Paired(_) if is_in(b"objects") => Treatment::Revert,
+            _ if is_object || is_state => Treatment::Skip,
+            _ if GIT_NOTES.contains(&rest) => Treatment::RevertQuietly,
+            _ => Treatment::Revert,
+        })
+    }
+
+    fn treat_database(&mut self, tree: &Tree, entry: &Entry) -> Result<Treatment> {
+        if entry.is_dir() {
+            return Ok(Treatment::Revert);
+        }
+        let parent = tree.parent(entry)?;
+        let dirs = self.counterparts(tree, &parent)?;
+        let database = stem(&entry.slot.name);
+        let names: Vec<_> = DATABASE.iter().map(|suffix| [database, suffix.as_bytes()].concat()).collect();
+        let mut has_journal = false;
+        for (tree, dir) in [(self.found, &dirs.found), (self.left, &dirs.left), (self.now, &dirs.now)] {
+            for name in names.iter().skip(1) {
+                has_journal |= dir.as_ref().map_or(Ok(None), |dir| tree.view.lookup(dir.ino, name))?.is_some();
+            }
+        }
+        if !has_journal {
+            return Ok(Treatment::Revert);
+        }
+        // The shared memory file is an index of the log, which SQLite rebuilds.
+        let members: Vec<_> = names.iter().map(Vec::as_slice).filter(|name| !name.ends_with(b"-shm")).collect();
+        Ok(match self.treat_whole(&path::join(&parent.path, database), &dirs, &members)? {
+            Treatment::Revert if entry.slot.name.ends_with(b"-shm") => Treatment::RevertQuietly,
+            Treatment::Keep if entry.slot.name.ends_with(b"-shm") => Treatment::Skip,
+            treatment => treatment,
+        })
+    }
+
+    /// Reverts a unit only if it is as the agent left it, and others had no part in that. `members` are its paths from
+    /// the directories.
+    fn treat_whole(&mut self, unit: &[u8], dirs: &Directories, members: &[&[u8]]) -> Result<Treatment> {
+        if !self.revertible.contains_key(unit) {
+            let left = files(&self.left.view, dirs.left.as_ref(), members)?;
+            let now = files(&self.now.view, dirs.now.as_ref(), members)?;
+            let mut is_revertible = left.keys().eq(now.keys());
+            for (old, new) in left.values().zip(now.values()) {
+                is_revertible = is_revertible
+                    && !self.authors.others_later.contains(&old.ino)
+                    && self.left.view.version(old).has_same_content(self.now.view.version(new))?;
+            }
+            self.revertible.insert(unit.to_vec(), is_revertible);
+        }
+        Ok(if self.revertible.get(unit) == Some(&true) { Treatment::Revert } else { Treatment::Keep })
+    }
+
+    /// Returns what corresponds to a directory of `tree` on each side.
+    fn counterparts(&self, tree: &Tree, dir: &Entry) -> Result<Directories> {
+        let (found, left) = if std::ptr::eq(tree, self.found) {
+            (Some(dir.clone()), self.left_to_found.old_of(dir)?)
+        } else {
+            (self.left_to_found.new_of(dir)?, Some(dir.clone()))
+        };
+        let now = match &left {
+            Some(left) => self.left_to_now.new_of(left)?,
+            None => self.now.dir_at(&dir.path)?,
+        };
+        Ok(Directories { found, left, now })
+    }
+
+    /// Returns the innermost repository that an entry is or is in. One that the agent made for itself is just files.
+    fn repository_of(&mut self, tree: &Tree, entry: &Entry) -> Result<Option<Repository>> {
+        let mut at = if entry.is_dir() { entry.clone() } else { tree.parent(entry)? };
+        let mut below = Vec::new();
+        let found = loop {
+            let key = (at.path.clone(), at.ino);
+            if let Some(known) = self.repositories.get(&key) {
+                break known.clone();
+            }
+            below.push(key);
+            if let Some(kind) = self.kind_of(tree, &at)? {
+                let is_old = self.start.dir(at.ino)?.is_some() || self.start.dir_at(&at.path)?.is_some();
+                if is_old || self.others.has_path_below(&at.path) {
+                    break Some(Repository { dir: at, kind });
+                }
+                break None;
+            }
+            if at.path.is_empty() {
+                break None;
+            }
+            at = tree.parent(&at)?;
+        };
+        self.repositories.extend(below.into_iter().map(|key| (key, found.clone())));
+        Ok(found)
+    }
+
+    fn kind_of(&self, tree: &Tree, dir: &Entry) -> Result<Option<RepositoryKind>> {
+        if let Some(main) = main_repository(tree, dir)? {
+            return repository_kind(tree, &main);
+        }
+        // The agent may have deleted what a bare repository is recognised by.
+        let earlier = self.found.dir(dir.ino)?.map_or(Ok(None), |dir| repository_kind(self.found, &dir))?;
+        Ok(repository_kind(tree, dir)?.or(earlier))
+    }
+}
+
+/// If a directory is `worktrees/NAME` of a git repository, returns the repository, which has its objects.
+pub fn main_repository(tree: &Tree, dir: &Entry) -> Result<Option<Entry>> {
+    if path::ancestors(&dir.path).next().and_then(|(parent, _)| path::names(parent).last()) != Some(b"worktrees") {
+        return Ok(None);
+    }
+    let main = tree.parent(&tree.parent(dir)?)?;
+    Ok((repository_kind(tree, &main)? == Some(RepositoryKind::Git)).then_some(main))
+}
+
+/// Returns the files at and below `members` that have content, by their paths from `dir`.
+fn files(view: &View, dir: Option<&Entry>, members: &[&[u8]]) -> Result<BTreeMap<Vec<u8>, FoundFile>> {
+    let mut found = BTreeMap::new();
+    let Some(dir) = dir else { return Ok(found) };
+    let mut pending: Vec<_> = members.iter().map(|member| member.to_vec()).collect();
+    while let Some(path) = pending.pop() {
+        match view.find(dir.ino, &path)? {
+            Some(file) if file.inode.is_dir() => {
+                pending.extend(view.list(file.ino)?.iter().map(|entry| path::join(&path, &entry.name)));
+            }
+            Some(file) if file.inode.size > 0 => drop(found.insert(path, file)),
+            _ => {}
+        }
+    }
+    Ok(found)
+}
