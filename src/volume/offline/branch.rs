@@ -103,8 +103,11 @@ impl OfflineBranch {
         branch.copy_records(&mut branch.copied.lock(), vec![Ino::ROOT])?;
         let (base, mut results, mut snapshots) = (branch.snapshot()?.id, Vec::new(), Vec::new());
         for changes in in_flight {
-            results.extend(changes.commands.iter().map(|command| branch.adopt(command)));
-            if snapshots.len() < MAX_IN_FLIGHT {
+            let adopted: Vec<_> = changes.commands.iter().map(|command| branch.adopt(command)).collect();
+            // A group that fails here and in the zone must not make the later ones count as not committed.
+            let has_effect = adopted.iter().any(Result::is_ok);
+            results.extend(adopted);
+            if has_effect && snapshots.len() < MAX_IN_FLIGHT {
                 snapshots.push((changes.id, branch.snapshot()?.id));
             }
         }
@@ -156,13 +159,34 @@ impl OfflineBranch {
         if in_flight.is_empty() {
             return Ok(());
         }
+        let mut previous = base;
         for (id, snapshot) in in_flight {
-            if !has_committed(session, id)? {
-                break;
+            // The first proposal of a restarted process erases the outcomes, but the files may still tell.
+            if base == previous && has_committed(session, id)? || self.zone_has(base, previous, snapshot)? {
+                base = snapshot;
             }
-            base = snapshot;
+            previous = snapshot;
         }
         self.update(|absence| (absence.base, absence.in_flight) = (base, Vec::new()))
+    }
+
+    /// Returns whether the zone evidently has the branch's changes from `base` to `snapshot`: their files have the
+    /// same ctimes in it, and one of those was set after `previous`. A ctime travels in the command that sets it.
+    fn zone_has(&self, base: SnapshotId, previous: SnapshotId, snapshot: SnapshotId) -> Result<bool> {
+        let before = self.open_snapshot(previous)?;
+        let after = self.open_snapshot(snapshot)?;
+        let mut is_evident = false;
+        for ino in changed_inodes(&*self.zone, base, Some(snapshot))? {
+            let ctime_in = |zone: &dyn Zone| -> Result<_> {
+                Ok(zone.inode(ino)?.filter(|inode| inode.nlink > 0).map(|inode| inode.ctime))
+            };
+            let ctime = ctime_in(&after)?;
+            if ctime != ctime_in(&*self.member.shared)? {
+                return Ok(false);
+            }
+            is_evident |= ctime.is_some() && ctime != ctime_in(&before)?;
+        }
+        Ok(is_evident)
     }
 
     /// Returns the inodes that have changed since the base.

@@ -81,6 +81,19 @@ fn an_append_in_flight_is_applied_once() {
 }
 
 #[test]
+fn a_save_whose_truncation_was_in_flight_survives_a_restart() {
+    for committed in 0..=2 {
+        let mut world = World::new(&[0, 1]);
+        world.run(0, "put f 1.");
+        world.leave(1, &["cut f 0", "write f 0 2."], committed);
+        world.run(1, "write f 2 3.");
+        world.crash(1);
+        world.erase_outcomes(1);
+        check(world, "f=2.3.", &[]);
+    }
+}
+
+#[test]
 fn a_merge_with_an_unknown_outcome_is_applied_once() {
     for (fault, after) in
         [Fault::Lost, Fault::Applied, Fault::Late].into_iter().flat_map(|f| (0..5).map(move |n| (f, n)))

@@ -198,6 +198,11 @@ impl World {
         });
     }
 
+    /// Erases the zone's record of what became of a member's changes in flight, as a proposal after a restart does.
+    pub fn erase_outcomes(&mut self, who: usize) {
+        self.nodes[who].away.as_mut().unwrap().committed = 0;
+    }
+
     /// Restarts a member's process.
     pub fn crash(&mut self, who: usize) {
         self.trace.push(format!("{who} crashes"));

@@ -30,6 +30,8 @@ use crate::volume::offline::{Member, base};
 const TICK: Duration = Duration::from_millis(150);
 /// How long a quorum has to respond. With two ticks and creating the branch, it makes up the promised two seconds.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1300);
+/// How long a quorum has to commit the withdrawal of the changes in flight. Unlike a probe, that needs its disks.
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a member that nobody is using stays online without a quorum. It outlasts an election.
 const IDLE_OUTAGE: Duration = Duration::from_secs(4);
 /// How often an offline member looks for a quorum that it hears nothing of.
@@ -230,6 +232,13 @@ impl Driver {
         let zone = self.joined.zone();
         let is_current = |entries| entries == 0 || zone.replica().wait_applied(entries - 1, PROBE_TIMEOUT);
         if !zone.switch().probe(PROBE_TIMEOUT).is_some_and(is_current) {
+            return Ok(());
+        }
+        // A change that committed after it was counted as lost would look like another member's, and conflict.
+        if let Some(absence) = self.branch().map(|branch| branch.absence())
+            && let Some((last, _)) = absence.in_flight.last()
+            && !zone.switch().withdraw(absence.session, *last, WITHDRAW_TIMEOUT)?
+        {
             return Ok(());
         }
         let _switching = self.switching.lock();

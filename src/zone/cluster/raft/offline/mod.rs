@@ -11,12 +11,13 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use nexus_kernel::machine::MOUNT_PREFIX;
 use nexus_kernel::model::keys;
 use nexus_kernel::{Command, Error, MetaRead, Outcome, Result, Table, Zone};
 
 use super::consensus::Consensus;
-use super::proposal::batch::Session;
+use super::proposal::batch::{Batch, Session};
 use super::proposal::queue::ProposalQueue;
 use super::read::outage::is_in_contact;
 use super::state::replica::Replica;
@@ -25,6 +26,9 @@ pub(crate) use disconnection::Disconnection;
 use route::Phase;
 pub(super) use route::Route;
 pub use served::ServedZone;
+
+/// A `sys` key that never has a value.
+const ABSENT_KEY: &str = "offline/withdrawn";
 
 /// The branch in which a member works while it is offline.
 pub trait LocalBranch: Zone {
@@ -157,10 +161,35 @@ impl<'a> Switch<'a> {
         self.replica.disconnection.set(false);
     }
 
-    /// Whether the changes `id` of the process `session` have taken effect, as far as this member has caught up.
+    /// Withdraws the changes of the process `session`, up to `last`, that have not taken effect. They may still be in
+    /// a leader's log or in a socket's buffer. Returns whether that succeeded within `timeout`, which makes the answers
+    /// of [`Switch::has_committed`] final.
+    ///
+    /// It proposes a command that always fails under each of their sequence numbers. Whichever of the two the log has
+    /// second is skipped as a duplicate.
+    pub fn withdraw(&self, session: u64, last: u64, timeout: Duration) -> Result<bool> {
+        let undecided = self.session_record()?.undecided(session, last);
+        if undecided.is_empty() {
+            return Ok(true);
+        }
+        let failing = Command::CompareSys { key: ABSENT_KEY.to_owned(), expect: Some(Vec::new()), value: None };
+        let failing = Bytes::from(failing.encode()?);
+        let commands = undecided.into_iter().map(|seq| (seq, failing.clone())).collect();
+        // A higher floor would erase the outcomes.
+        let batch = Batch { member: self.replica.me(), session, floor: 0, commands };
+        let committed = self.proposals.proposer().commit_batch(batch.encode()?, Instant::now() + timeout);
+        Ok(committed.is_some_and(|at| self.replica.wait_applied(at.index, timeout)))
+    }
+
+    /// Whether the changes `id` of the process `session` have taken effect, as far as this member has caught up. Until
+    /// [`Switch::withdraw`] has succeeded, they may still do so later.
     pub fn has_committed(&self, session: u64, id: u64) -> Result<bool> {
+        Ok(self.session_record()?.has_succeeded(session, id))
+    }
+
+    fn session_record(&self) -> Result<Session> {
         let record = self.replica.state().fetch(Table::Sys, &keys::sys(&Session::key(self.replica.me())))?;
-        record.map_or(Ok(false), |record| Ok(Session::decode(&record)?.has_succeeded(session, id)))
+        record.map_or_else(|| Ok(Session::default()), |record| Session::decode(&record))
     }
 
     /// Waits for the changes in progress in the local branch, and makes new ones wait.

@@ -4,6 +4,7 @@
 //! records which sequence numbers it has applied, and skips duplicates. Each batch carries a floor below which the
 //! member awaits no result, which keeps that record small.
 
+use std::cmp::Ordering;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
@@ -124,6 +125,15 @@ impl Session {
     /// Whether a command was applied, and is not known to have failed.
     pub(crate) fn has_succeeded(&self, session: u64, seq: u64) -> bool {
         session == self.session && (seq < self.floor || self.answer(session, seq) == Some(0))
+    }
+
+    /// The sequence numbers of `session`, up to `last`, whose commands would still be applied if they arrived.
+    pub(crate) fn undecided(&self, session: u64, last: u64) -> Vec<u64> {
+        match session.cmp(&self.session) {
+            Ordering::Less => Vec::new(),
+            Ordering::Equal => (self.floor..=last).filter(|seq| self.dedup(*seq) == DedupResult::Apply).collect(),
+            Ordering::Greater => (0..=last).collect(),
+        }
     }
 
     /// The errno of an applied command (0 for success), if it is still recorded.

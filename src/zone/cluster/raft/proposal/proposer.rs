@@ -124,6 +124,28 @@ impl Proposer {
         self.runtime.block_on(self.client.read_index(until))
     }
 
+    /// Commits an encoded batch for which no caller waits, even while this member is offline. Returns its position, or
+    /// `None` if it may not have committed by `until`. Must not be called from an async task.
+    pub(crate) fn commit_batch(&self, batch: Bytes, until: Instant) -> Option<Position> {
+        let client = &self.client;
+        let commit = async {
+            let began = Instant::now();
+            let mut leader = client.group.status().leader;
+            loop {
+                let proposed = match leader {
+                    Some(leader) => client.propose(leader, batch.clone()).await,
+                    None => Err(Refusal::NotLeader(None)),
+                };
+                let left = until.saturating_duration_since(Instant::now());
+                match proposed {
+                    Ok(at) => return at,
+                    Err(refusal) => leader = client.next_target(&refusal, leader, (began, left)).await,
+                }
+            }
+        };
+        self.runtime.block_on(async { tokio::time::timeout_at(until.into(), commit).await.ok() })
+    }
+
     /// Calls `done` once the leader confirms an index that this replica has applied. Keeps trying in the background
     /// until then, or until the proposer stops.
     pub fn when_current(&self, done: impl FnOnce() + Send + 'static) {
@@ -228,6 +250,10 @@ impl LeaderClient {
         let seqs: Vec<u64> = commands.iter().map(|(seq, _)| *seq).collect();
         let batch =
             Batch { member: self.replica.me(), session: self.replica.session(), floor: pending.floor(), commands };
+        // Going offline answers the pending commands, so this floor may be past some that the zone has not applied.
+        if self.replica.disconnection.is_set() {
+            return;
+        }
         let fail = |error: &Error| seqs.iter().for_each(|seq| pending.answer(*seq, Err(error.clone())));
         let encoded = match batch.encode() {
             Ok(encoded) => encoded,

@@ -25,6 +25,7 @@ use super::*;
 mod delegation;
 mod fuzz;
 mod history;
+mod offline;
 mod paused;
 mod sim;
 
@@ -48,6 +49,8 @@ type Peer = (Arc<dyn Consensus>, Arc<Replica>);
 struct Net {
     members: Mutex<HashMap<MemberId, Peer>>,
     cut: Mutex<HashMap<MemberId, Arc<AtomicBool>>>,
+    /// While it is set, it gets the batches that followers propose, and the leader does not.
+    held_back: Mutex<Option<std::sync::mpsc::Sender<Bytes>>>,
 }
 
 impl Net {
@@ -133,6 +136,10 @@ impl Link for NetLink {
     }
 
     fn propose(&self, batch: Bytes) -> BoxFuture<'static, std::result::Result<Position, Refusal>> {
+        if let Some(held_back) = &*self.net.held_back.lock() {
+            held_back.send(batch).unwrap();
+            return std::future::pending().boxed();
+        }
         let peer = self.peer();
         async move {
             match peer {
