@@ -138,10 +138,10 @@ pub mod snapshots {
 
     pub use crate::api::{Change, Changes, Saved};
     pub use crate::volume::snapshots::{
-        BranchInfo, ChangeStatus, Conflict, ConflictKind, ConflictLines, Diff, DiffRequest, ExcludesFile, FrontEnd,
-        MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, Omission, OpenBranch, PathChange, PathFilter, Place,
-        RestorePreview, RestoreReport, Schedule, Selector, Side, SnapshotInfo, SnapshotManager, Touched, UndoReport,
-        UndoRequest, UnmergedWork,
+        BranchCommits, BranchInfo, ChangeStatus, CommitsReport, Conflict, ConflictKind, ConflictLines, Diff,
+        DiffRequest, ExcludesFile, FrontEnd, MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, Omission,
+        OpenBranch, PathChange, PathFilter, Place, RestorePreview, RestoreReport, Schedule, Selector, Side,
+        SnapshotInfo, SnapshotManager, Touched, UndoReport, UndoRequest, UnmergedWork,
     };
 }
 

@@ -32,9 +32,9 @@ pub use quotas::{QuotaRequest, QuotaStatus};
 pub(crate) use server::answer_line;
 pub use server::{Handler, Parts, Peer, Server};
 pub use snapshots::{
-    BranchStatus, ChangeReport, ChangedPath, ConflictLinesStatus, ConflictStatus, DiffDetail, DirectoryStatus, FileRef,
-    MergeSide, NameRef, OmittedPath, PathArgument, PathSample, PathSelection, RawPath, ScheduleStatus, ScheduleTimes,
-    SnapshotReply, SnapshotRequest, SnapshotStatus, UnmergedStatus,
+    BranchStatus, ChangeReport, ChangedPath, CommitStatus, ConflictLinesStatus, ConflictStatus, DiffDetail,
+    DirectoryStatus, FileRef, MergeSide, NameRef, OmittedPath, PathArgument, PathSample, PathSelection, RawPath,
+    ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest, SnapshotStatus, UnmergedStatus,
 };
 pub use socket::Listener;
 pub(crate) use token::TOKEN_VARIABLE;

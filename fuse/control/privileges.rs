@@ -123,6 +123,7 @@ impl Request {
                     | SnapshotRequest::Merge { dry_run: true, .. }
                     | SnapshotRequest::MergeWithMarkers { dry_run: true, .. }
                     | SnapshotRequest::PreviewRestore { .. }
+                    | SnapshotRequest::MergeCommits { dry_run: true, .. }
             ),
         }
     }
@@ -162,7 +163,7 @@ fn snapshot_level(request: &SnapshotRequest) -> Level {
     use SnapshotRequest::*;
     match request {
         Create { .. } | List { .. } | Restore { .. } | Remove { .. } | Diff { .. } => Level::Operator,
-        ListNamed { .. } | SetSchedule { .. } | Schedules { .. } => Level::Operator,
+        ListNamed { .. } | SetSchedule { .. } | Schedules { .. } | MergeCommits { .. } => Level::Operator,
         CreateBranch { at: None, .. } | Branches | RemoveBranches { .. } | Merge { .. } => Level::Operator,
         MergeWithMarkers { .. } | PreviewRestore { .. } | DiscardBranches { .. } => Level::Operator,
         CreateBranch { at: Some(_), .. } | MountBranch { .. } | UnmountBranches { .. } => Level::Admin,

@@ -59,6 +59,8 @@ pub enum SnapshotRequest {
         #[serde(default)]
         excludes_files: BTreeMap<String, ExcludesFile>,
     },
+    /// Copy the git commits of a branch into its parent's repositories. Returns [`SnapshotReply::Commits`].
+    MergeCommits { name: String, dry_run: bool },
 }
 
 impl SnapshotRequest {
@@ -74,7 +76,7 @@ impl SnapshotRequest {
                 dir.iter_mut().chain(from.iter_mut().flat_map(|name| &mut name.dir)).collect()
             }
             Diff { from, to, .. } => [from].into_iter().chain(to).flat_map(|name| &mut name.dir).collect(),
-            ListNamed { .. } | MergeWithMarkers { .. } | DiscardBranches { .. } => Vec::new(),
+            ListNamed { .. } | MergeCommits { .. } | MergeWithMarkers { .. } | DiscardBranches { .. } => Vec::new(),
             Branches | MountBranch { .. } | RemoveBranches { .. } | UnmountBranches { .. } | Merge { .. } => Vec::new(),
         }
     }
@@ -113,6 +115,13 @@ pub enum SnapshotReply {
         removed: bool,
         /// The branches that have anything of their own.
         unmerged: Vec<UnmergedStatus>,
+    },
+    /// The result of copying a branch's commits.
+    Commits {
+        /// The refs that have them.
+        refs: Vec<CommitStatus>,
+        /// The number of commits that the parent lacked.
+        copied: u64,
     },
 }
 
@@ -299,6 +308,9 @@ pub struct ChangeReport {
     /// Warnings about ignore rules that could not be read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
+    /// The branch's git commits that a merge has left out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub commits: Vec<CommitStatus>,
 }
 
 impl ChangeReport {
@@ -313,6 +325,7 @@ impl ChangeReport {
         self.undo = self.undo.take().or(part.undo);
         self.omitted.extend(part.omitted);
         self.notes.extend(part.notes);
+        self.commits.extend(part.commits);
     }
 }
 
@@ -334,6 +347,20 @@ pub struct ChangedPath {
     /// Deleted lines, if they were counted and the file is text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deleted_lines: Option<u64>,
+}
+
+/// A line of git commits that was made in a branch.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CommitStatus {
+    /// The git directory in the parent. It is absolute if a mount shows it.
+    pub repository: RawPath,
+    /// The ref that gets the newest commit.
+    #[serde(rename = "ref")]
+    pub reference: String,
+    /// The id of that commit.
+    pub commit: String,
+    /// What the ref pointed to before, if it existed.
+    pub previous: Option<String>,
 }
 
 /// A conflict of a merge.

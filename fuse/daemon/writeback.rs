@@ -118,6 +118,8 @@ fn snapshot_relation(request: &SnapshotRequest) -> Relation {
         Create { .. } | SetSchedule { .. } | CreateBranch { .. } | Diff { .. } | Merge { dry_run: true, .. } => Reads,
         MergeWithMarkers { dry_run: true, .. } | PreviewRestore { .. } | DiscardBranches { .. } => Reads,
         Merge { dry_run: false, .. } | MergeWithMarkers { dry_run: false, .. } => Conflicts("merges"),
+        MergeCommits { dry_run: true, .. } => Reads,
+        MergeCommits { dry_run: false, .. } => Conflicts("merges"),
         Restore { .. } => Conflicts("restores"),
     }
 }

@@ -131,6 +131,7 @@ pub fn merge(
     send(parts, merged.changes.iter().map(|change| changed_path(change, None)), |report| &mut report.changes)?;
     send(parts, merged.conflicts.into_iter().map(conflict_status), |report| &mut report.conflicts)?;
     send(parts, merged.resolved.into_iter().map(conflict_status), |report| &mut report.resolved)?;
+    send(parts, super::commits::left_out(served, name, &merged.left_out).into_iter(), |report| &mut report.commits)?;
     send(parts, merged.left_out.into_iter().map(RawPath), |report| &mut report.left_out)?;
     send(parts, merged.marked.into_iter().map(RawPath), |report| &mut report.marked)?;
     send(parts, merged.conflict_lines.into_iter().map(conflict_lines), |report| &mut report.conflict_lines)?;

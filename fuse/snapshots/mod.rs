@@ -3,6 +3,8 @@
 
 mod branch_mounts;
 mod changes;
+mod commits;
+mod open_files;
 pub(crate) mod own;
 mod places;
 mod requests;
@@ -66,6 +68,11 @@ impl FrontEnd for MountedFrontEnd {
         let Some(served) = self.0.upgrade() else { return Vec::new() };
         let all = served.attachments.covered().into_iter().chain(served.branches.covered());
         all.filter(|dir| dir.zone() == zone).collect()
+    }
+
+    fn open_files(&self) -> Vec<FileId> {
+        let Some(served) = self.0.upgrade() else { return Vec::new() };
+        open_files::all().into_iter().filter_map(|file| places::file_on(&served, file.device, file.inode)).collect()
     }
 
     fn apply(&self, zone: ZoneIndex, commit: &mut dyn FnMut() -> nexus_kernel::Result<()>) -> nexus_kernel::Result<()> {

@@ -76,17 +76,21 @@ impl<'a> Places<'a> {
 
 /// The directory that the command line has found on one of the daemon's mounts, or that the daemon has found by path.
 pub fn directory(served: &Served, dir: &FileRef) -> Result<FileId, String> {
-    let in_volume = served.set.all().into_iter().find(|mount| mount.mounted.device() == dir.device);
-    let found = (in_volume.map(|mount| mount.mounted.node(dir.inode)))
-        .or_else(|| dir.is_by_path().then_some(FileId(dir.inode)))
-        .or_else(|| served.branches.node(dir.device, dir.inode))
-        .or_else(|| served.zones.node(dir.device, dir.inode));
+    let found = if dir.is_by_path() { Some(FileId(dir.inode)) } else { file_on(served, dir.device, dir.inode) };
     let path = printable(&dir.path.0);
     match found {
         Some(file) if !is_attached(file) => Ok(file),
         None if !served.attachments.is_mounted_on(dir.device) => Err(format!("{path} is not in this volume")),
         _ => Err(format!("{path} is in an attached bucket, which has no snapshots or branches, and no quotas")),
     }
+}
+
+/// The file with these numbers from stat(2), if the device is one of the daemon's mounts.
+pub fn file_on(served: &Served, device: (u32, u32), inode: u64) -> Option<FileId> {
+    let in_volume = served.set.all().into_iter().find(|mount| mount.mounted.device() == device);
+    (in_volume.map(|mount| mount.mounted.node(inode)))
+        .or_else(|| served.branches.node(device, inode))
+        .or_else(|| served.zones.node(device, inode))
 }
 
 /// The library's form of a name.

@@ -106,6 +106,7 @@ pub fn handle(
             let how = if lazy { Unmount::Lazy } else { Unmount::WhenIdle };
             unmount_branches(served, below.as_ref().map_or(Path::new("/"), |below| &below.0), how)
         }
+        SnapshotRequest::MergeCommits { name, dry_run } => super::commits::copy(served, &name, dry_run),
         SnapshotRequest::Restore { snapshot, path } => changes::restore(served, &snapshot, path.as_ref()),
         SnapshotRequest::Diff { from, to, selection, detail } => {
             changes::diff(served, (&from, to.as_ref()), &selection, detail, parts)
@@ -141,6 +142,7 @@ fn check_not_temporary(request: &SnapshotRequest, is_admin: bool) -> Result<(), 
         SnapshotRequest::CreateBranch { name, .. }
         | SnapshotRequest::MountBranch { name, .. }
         | SnapshotRequest::MergeWithMarkers { name, .. }
+        | SnapshotRequest::MergeCommits { name, .. }
         | SnapshotRequest::Merge { name, .. } => std::slice::from_ref(name),
         SnapshotRequest::RemoveBranches { names } | SnapshotRequest::DiscardBranches { names, .. } => names,
         SnapshotRequest::Diff { from, .. } if !is_admin => std::slice::from_ref(&from.name),

@@ -48,7 +48,9 @@ pub fn check_rights(served: &Served, request: &SnapshotRequest, require: &Requir
         SnapshotRequest::RemoveBranches { names } | SnapshotRequest::DiscardBranches { names, .. } => {
             names.iter().try_for_each(on_branch)
         }
-        SnapshotRequest::Merge { name, .. } | SnapshotRequest::MergeWithMarkers { name, .. } => on_branch(name),
+        SnapshotRequest::Merge { name, .. }
+        | SnapshotRequest::MergeCommits { name, .. }
+        | SnapshotRequest::MergeWithMarkers { name, .. } => on_branch(name),
         SnapshotRequest::CreateBranch { at: Some(_), .. }
         | SnapshotRequest::MountBranch { .. }
         | SnapshotRequest::UnmountBranches { .. } => Err("only an admin may mount and unmount branches".to_owned()),

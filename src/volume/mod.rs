@@ -41,7 +41,6 @@ pub(crate) mod snapshots;
 pub(crate) mod state;
 pub(crate) mod stores;
 pub(crate) mod tuning;
-#[cfg(feature = "cluster")]
 mod units;
 mod zone_quotas;
 #[cfg_attr(not(feature = "cluster"), path = "zones/disabled.rs")]

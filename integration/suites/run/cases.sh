@@ -97,6 +97,34 @@ END
     lists $app .env TODO new
 }
 
+the_commits_of_three_agents_end_in_one_history() {
+    cd $app
+    git init -q -b main
+    git config user.name owner
+    git config user.email owner@example.com
+    git add TODO data
+    git commit -qm base
+    for agent in one two three; do
+        inside --agent $agent --branch $agent --write $app --env name=$agent <<'END'
+put "$name.txt" "$name"
+git add "$name.txt"
+git commit -qm "$name"
+[ "$name" != two ] || git gc -q
+END
+    done
+    for agent in one two three; do
+        has "nexus-fuse merge $agent --commits" "$(nexus-fuse merge $agent --dry-run 2>&1)"
+        command=$(nexus-fuse merge $agent --commits | tail -n 1)
+        [ ! -e $agent.txt ]
+        has "git merge refs/nexus/$agent" "$command"
+        GIT_MERGE_AUTOEDIT=no $command
+        holds $agent.txt $agent
+    done
+    [ "$(git log --no-merges --format=%s | sort | xargs)" = 'base one three two' ]
+    git fsck --strict
+    git diff --exit-code HEAD
+}
+
 the_view_replaces_the_volume() {
     put /mnt/nexus/docs/guide text
     put /mnt/nexus/private/diary text

@@ -13,6 +13,7 @@ const NOBODY: u32 = 65534;
 const CASES: &[&str] = &[
     "an agent is let loose and only its work is undone",
     "work on a branch is reviewed and merged",
+    "the commits of three agents end in one history",
     "the view replaces the volume",
     "the volume may be beneath a private directory",
     "the machine is read only",

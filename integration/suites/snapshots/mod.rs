@@ -9,6 +9,7 @@ mod directory;
 pub mod fixture;
 mod kills;
 mod programs;
+mod units;
 
 use nexus_harness::case::Case;
 
@@ -22,5 +23,6 @@ pub fn cases() -> Vec<Case> {
     cases.extend(coherence::cases());
     cases.extend(kills::cases());
     cases.extend(programs::cases());
+    cases.extend(units::cases());
     cases
 }

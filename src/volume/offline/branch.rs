@@ -255,7 +255,7 @@ impl OfflineBranch {
             inodes.extend(self.zone.lookup(*parent, Name::new(name)?)?.map(|(_, entry)| entry.ino));
         }
         if let Command::Create { parent, name, .. } = command
-            && units::stem(name).len() < name.len()
+            && units::is_journal(name)
         {
             inodes.extend(units::database_siblings(&*self.zone, *parent, name)?);
         }
@@ -263,9 +263,15 @@ impl OfflineBranch {
         for (dir, entry) in self.copy_records(copied, inodes.to_vec())? {
             if entry.kind != FileKind::Directory {
                 members.extend(units::database_siblings(&*self.zone, dir, &entry.name)?);
-            } else if entry.name == units::GIT && copied.repositories.insert(entry.ino) {
+            } else if units::is_repository(&*self.zone, entry.ino, &entry.name)?
+                && copied.repositories.insert(entry.ino)
+            {
                 members.extend(units::descendants(&*self.zone, entry.ino)?);
             }
+        }
+        // The root has no entry. If it becomes a repository later, the branch has written its files itself.
+        if copied.repositories.insert(Ino::ROOT) && units::has_git_layout(&*self.zone, Ino::ROOT)? {
+            members.extend(units::descendants(&*self.zone, Ino::ROOT)?);
         }
         self.copy_records(copied, members).map(drop)
     }

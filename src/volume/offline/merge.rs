@@ -53,7 +53,7 @@ pub fn merge(upload: &mut Upload, is_busy: &dyn Fn(Ino, Option<Timestamp>) -> bo
             let now = shared.now();
             let sides: [Arc<dyn Zone>; 3] =
                 [Arc::new(branch.open_snapshot(mark.base)?), branch.zone.clone(), shared.clone()];
-            let plan = Reconciliation::plan(&upload.fs, sides, &changed, &label(&member.name, now))?;
+            let plan = Reconciliation::plan(&upload.fs, sides, &changed, member.id, &label(&member.name, now))?;
             if let Some((ino, path)) =
                 plan.displaced().find(|(ino, ctime, _)| is_busy(*ino, *ctime)).map(|f| (f.0, f.2))
             {

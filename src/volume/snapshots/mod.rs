@@ -29,12 +29,12 @@ pub use branches::OpenBranch;
 #[cfg(feature = "services")]
 pub(super) use changes::RunDetails;
 pub use changes::{
-    ChangeStatus, Conflict, ConflictKind, ConflictLines, Diff, DiffRequest, ExcludesFile, MAX_TEXT_BYTES, MergeOptions,
-    MergeOrigin, MergeReport, Omission, PathChange, PathFilter, RestorePreview, RestoreReport, Side, Touched,
-    UndoReport, UndoRequest, UnmergedWork,
+    BranchCommits, ChangeStatus, CommitsReport, Conflict, ConflictKind, ConflictLines, Diff, DiffRequest, ExcludesFile,
+    MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, Omission, PathChange, PathFilter, RestorePreview,
+    RestoreReport, Side, Touched, UndoReport, UndoRequest, UnmergedWork,
 };
 #[cfg(feature = "cluster")]
-pub(super) use changes::{ContentSource, Reconciliation};
+pub(super) use changes::{ContentSource, Reconciliation, is_program};
 pub use types::{BranchInfo, FrontEnd, Place, Schedule, Selector, SnapshotInfo};
 
 /// The mode of a directory that a restore creates above the one that it restores. Its old mode is not known.

@@ -93,6 +93,11 @@ pub trait FrontEnd: Send + Sync {
         Vec::new()
     }
 
+    /// Returns the files that programs are known to have open without a handle, as Linux does on the plain mount.
+    fn open_files(&self) -> Vec<FileId> {
+        Vec::new()
+    }
+
     /// Calls `commit` once. It changes many files of a zone or branch, and then sends invalidations for them.
     fn apply(&self, zone: ZoneIndex, commit: &mut dyn FnMut() -> nexus_kernel::Result<()>) -> nexus_kernel::Result<()> {
         let _ = zone;

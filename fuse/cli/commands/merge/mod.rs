@@ -1,5 +1,7 @@
 //! `nexus-fuse merge`: applies the changes of a branch to its parent.
 
+mod commits;
+
 use std::path::PathBuf;
 
 use clap::Args;
@@ -23,6 +25,7 @@ Examples:
   nexus-fuse merge attempt --markers
   nexus-fuse merge attempt --theirs src/parser.rs
   nexus-fuse merge attempt --exclude '*.log'
+  nexus-fuse merge attempt --commits
 
 The merge is three-way, and all or nothing. If there are conflicts, it lists them, changes nothing and
 exits with 1. A merge that resolves or marks conflicts first takes a snapshot, which undoes it. Changes
@@ -54,6 +57,9 @@ pub struct MergeArgs {
     /// Forget the branch's earlier merges: merge again what has been undone or rejected since
     #[arg(long)]
     again: bool,
+    /// Copy the branch's git commits to refs/nexus/NAME instead, for `git merge`. No working file changes
+    #[arg(long, conflicts_with_all = ["paths", "markers", "ours", "theirs", "again", "all", "exclude"])]
+    commits: bool,
     #[command(flatten)]
     filter: FilterArgs,
     #[command(flatten)]
@@ -65,6 +71,9 @@ pub fn run(args: &MergeArgs) -> CommandResult {
     let volume = args.common.volume(hints([], &args.paths))?;
     if !args.dry_run {
         volume.check_writable()?;
+    }
+    if args.commits {
+        return commits::run(args, &volume);
     }
     write_back_mappings(&volume);
     let MergeArgs { dry_run, again, .. } = *args;
@@ -83,10 +92,16 @@ pub fn run(args: &MergeArgs) -> CommandResult {
             "branch": args.name, "merged": conflicts.is_empty() && !args.dry_run, "dry_run": args.dry_run,
             "changes": changes, "conflicts": conflicts, "resolved": resolved, "left_out": left_out,
             "marked": marked, "conflict_lines": conflict_lines, "undo": undo, "notes": notes,
+            "commits": report.commits,
         });
         args.common.format.print(&[], &json)?;
     } else {
         print(args, &report);
+        commits::warn_of_commits(
+            &args.name,
+            &report.commits,
+            conflicts.is_empty() && !args.dry_run && !changes.is_empty(),
+        );
     }
     Ok(check_status(conflicts.is_empty() && marked.is_empty()))
 }

@@ -10,6 +10,7 @@ mod membership;
 mod merges;
 mod mounts;
 mod partitions;
+mod units;
 
 use nexus_harness::case::Case;
 
@@ -23,6 +24,11 @@ pub fn cases() -> Vec<Case> {
         Case::new("eventual: three members that were offline converge", |lab| merges::converge(lab, 3)),
         Case::new("eventual: a merge waits for a file that is open for writing", merges::postponed).long(),
         Case::new("eventual: a file that was deleted offline does not overwrite an edit", merges::deleted_while_open),
+        Case::new("eventual: repositories stay whole, and git status is no change", units::repositories),
+        Case::new(
+            "eventual: a merge spares running programs and open databases, and builds notice it",
+            units::programs,
+        ),
         Case::new("eventual: views and further mounts follow offline changes", mounts::follow_offline_changes),
         Case::new("eventual: locks are shared online and local offline", locks::across_switches),
         Case::new("eventual: offline changes survive a restart and SIGKILL", crashes::restarts),

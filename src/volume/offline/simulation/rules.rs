@@ -71,6 +71,47 @@ fn a_unit_conflicts_as_a_whole() {
 }
 
 #[test]
+fn a_bare_repository_is_a_unit_also_after_its_base_has_expired() {
+    for is_late in [false, true] {
+        let base = "mkdir r; mkdir r/objects; mkdir r/refs; put r/HEAD 1,";
+        let mut world = fork(base, "put r/refs/a 2,", "put r/refs/b 3,");
+        if is_late {
+            world.expire();
+            world.collect_garbage();
+        }
+        let copy = "r#/ r#/HEAD=1, r#/objects/ r#/refs/ r#/refs/b=3,";
+        check(world, &format!("r/ {copy} r/HEAD=1, r/objects/ r/refs/ r/refs/a=2,"), &[BothChanged]);
+    }
+}
+
+#[test]
+fn a_zone_that_is_a_bare_repository_gets_the_copy_inside() {
+    let world = fork("mkdir objects; mkdir refs; put HEAD 1,", "put refs/a 2,", "put refs/b 3,");
+    let copy = "repository#/ repository#/HEAD=1, repository#/objects/ repository#/refs/ repository#/refs/b=3,";
+    check(world, &format!("HEAD=1, objects/ refs/ refs/a=2, {copy}"), &[BothChanged]);
+}
+
+#[test]
+fn the_repositories_of_other_programs_are_units() {
+    for name in [".hg", ".jj", ".svn"] {
+        let world = fork(&format!("mkdir {name}"), &format!("put {name}/a 1,"), &format!("put {name}/b 2,"));
+        check(world, &"R/ R#/ R#/b=2, R/a=1,".replace('R', name), &[BothChanged]);
+    }
+}
+
+#[test]
+fn a_file_is_replaced_if_the_member_replaced_it_or_it_is_executable() {
+    let base = "put data 1,; put program 2,; chmod program 700; ln program link; put text 3,4,5,";
+    let mut world = fork(base, "write text 0 6,", "write data 0 7,; write program 0 8,; put t 3,4,9,; mv t text");
+    let before = world.tree.clone();
+    world.finish();
+    let is_replaced = |path| world.tree.ino(path) != before.ino(path);
+    assert_eq!(["data", "program", "text"].map(is_replaced), [false, true, true]);
+    assert_eq!(world.tree.ino("link"), world.tree.ino("program"));
+    check(world, "data=7, link=8, program=8, text=6,4,9,", &[]);
+}
+
+#[test]
 fn an_append_in_flight_is_applied_once() {
     for committed in 0..=2 {
         let mut world = World::new(&[0, 1]);

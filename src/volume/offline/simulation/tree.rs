@@ -108,6 +108,14 @@ impl Tree {
         tree
     }
 
+    /// Returns the tree without the inode numbers of executables, which a merge replaces.
+    pub fn without_program_inodes(&self) -> Tree {
+        let mut tree = self.clone();
+        let programs = tree.0.values_mut().filter(|file| file.kind == FileKind::Regular && file.mode & 0o111 != 0);
+        programs.for_each(|file| file.ino = Ino(0));
+        tree
+    }
+
     pub fn ino(&self, path: &str) -> Ino {
         if path.is_empty() { Ino::ROOT } else { self.0[path].ino }
     }

@@ -250,7 +250,9 @@ impl World {
         self.check_records(who, &before);
         let away = self.nodes[who].away.as_ref().unwrap();
         if merged.is_ok() && !away.is_overtaken && !away.is_expired {
-            assert_eq!(self.tree, away.tree, "an unchanged zone did not become the branch");
+            let zone = self.tree.without_program_inodes();
+            let branch = away.tree.without_program_inodes();
+            assert_eq!(zone, branch, "an unchanged zone did not become the branch");
         }
         if fault.is_none() {
             away.branch.remove().unwrap();

@@ -86,3 +86,22 @@ fn run_at(extents: &[(u64, Extent)], offset: u64) -> Extent {
         None => hole(u64::MAX),
     }
 }
+
+/// Turns the failure to read content into `fallback`. A zone may have freed a merge base's content, and the member that
+/// has a file's may be away. The caller then treats the versions as different.
+pub fn if_readable<T>(result: Result<T>, fallback: T) -> Result<T> {
+    match result {
+        Err(Error::Io(_) | Error::Unavailable(_) | Error::Corrupt(_) | Error::NotFound) => Ok(fallback),
+        result => result,
+    }
+}
+
+/// Returns whether two files are known to agree in type and content.
+pub fn has_same_content(a: Version<'_>, b: Version<'_>) -> Result<bool> {
+    if a.ino == b.ino && a.inode == b.inode { Ok(true) } else { if_readable(a.has_same_content(b), false) }
+}
+
+/// Returns whether two files are known to agree in type, content and attributes.
+pub fn is_same(a: Version<'_>, b: Version<'_>) -> Result<bool> {
+    Ok(a.ino == b.ino && a.inode == b.inode || a.attributes()? == b.attributes()? && has_same_content(a, b)?)
+}

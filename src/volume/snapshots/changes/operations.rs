@@ -1,5 +1,6 @@
 //! The methods of [`SnapshotManager`] that compare, merge, restore and undo: they find the sides, and apply the plans.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -56,8 +57,8 @@ pub(super) type Attempt<T> = std::result::Result<T, Failure>;
 
 /// Two views, and a superset of the inodes that differ between them.
 pub(super) struct Comparison {
-    old: View,
-    new: View,
+    pub old: View,
+    pub new: View,
     pub changed: BTreeSet<Ino>,
     mount_points: Vec<Vec<u8>>,
 }
@@ -287,7 +288,8 @@ impl SnapshotManager {
             let comparison = self.compare_with_live(&timeline, &snapshot)?;
             let (saved, live) = comparison.trees(&restored_paths(path))?;
             let delta = Delta::new(&live, &saved, comparison.changed, Purpose::Restore)?;
-            let sides = Sides::new(Goal::Restore, &live, &live, &saved);
+            let mut sides = Sides::new(Goal::Restore, &live, &live, &saved);
+            let delta = restored_changes(&mut sides, delta)?;
             if plan_restore(&sides, &delta)?.is_empty() {
                 return Ok(RestorePreview::default());
             }
@@ -390,7 +392,9 @@ impl SnapshotManager {
         let mut sides = Sides::new(Goal::Merge, &base, &ours, &theirs);
         sides.marks_conflicts = options.markers;
         sides.follow_our_renames(&delta, || fork.changed_in_parent())?;
-        let plan = Plan::new(&sides, &delta, options.prefer)?;
+        let rest = sides.keep_units_whole(&delta, options.prefer)?;
+        let plan = Plan::new(&sides, &rest, options.prefer)?;
+        drop(rest);
         check_mount_points(&plan)?;
         let mut conflicts = plan.conflicts();
         if completes.is_some() && conflicts.is_empty() {
@@ -427,6 +431,7 @@ impl SnapshotManager {
             let patch = plan.patch(&mut staging)?;
             let _grants = CarriedGrants::new(self, parent, &plan.replacements(&patch))?;
             drop(plan);
+            self.check_open_databases(parent, &patch)?;
             let patch = Patch { source: Some(fork.start.point.id), reason, completes, ..patch };
             if report.resolved.is_empty() && report.marked.is_empty() {
                 self.apply(parent, patch)?;
@@ -473,7 +478,8 @@ impl SnapshotManager {
         let comparison = self.compare_with_live(&timeline, &Snapshot { home, ..snapshot.clone() })?;
         let (saved, live) = comparison.trees(filter)?;
         let delta = Delta::new(&live, &saved, comparison.changed, Purpose::Restore)?;
-        let sides = Sides::new(Goal::Restore, &live, &live, &saved);
+        let mut sides = Sides::new(Goal::Restore, &live, &live, &saved);
+        let delta = restored_changes(&mut sides, delta)?;
         let plan = plan_restore(&sides, &delta)?;
         if plan.is_empty() {
             return Ok(RestoreReport::default());
@@ -495,6 +501,7 @@ impl SnapshotManager {
         home: Ino,
         patch: Patch,
     ) -> Attempt<String> {
+        self.check_open_databases(timeline, &patch)?;
         let patch = Patch { source: Some(source.point.id), ..patch };
         let name = self.apply_with_snapshot(timeline, home, "before-restore-", patch)?;
         timeline.zone.sync().map_err(|error| self.catalog.error("sync the restored files", error))?;
@@ -515,7 +522,7 @@ impl SnapshotManager {
         Ok(name)
     }
 
-    fn fork(&self, name: &str) -> Result<Fork> {
+    pub(super) fn fork(&self, name: &str) -> Result<Fork> {
         let (branch, parent, start) = self.find_branch(name)?;
         self.catalog.require_index(&parent)?;
         Ok(Fork { base: self.merge_base(&branch, false)?, branch, parent, start })
@@ -529,7 +536,7 @@ impl SnapshotManager {
     }
 
     /// Compares a branch's merge base with a snapshot of the branch, or else with its current state.
-    fn compare_with_base(&self, fork: &Fork, snapshot: Option<&Snapshot>) -> KernelResult<Comparison> {
+    pub(super) fn compare_with_base(&self, fork: &Fork, snapshot: Option<&Snapshot>) -> KernelResult<Comparison> {
         let Fork { branch, parent, start, base } = fork;
         let mut changed = BTreeSet::new();
         for (_, overlay) in base.iter().chain([branch]).filter_map(|timeline| timeline.branch.as_ref()) {
@@ -599,7 +606,7 @@ impl SnapshotManager {
         Ok(paths)
     }
 
-    fn view(&self, zone: Arc<dyn Zone>, root: Ino) -> View {
+    pub(super) fn view(&self, zone: Arc<dyn Zone>, root: Ino) -> View {
         View { fs: self.catalog.engine.fs.clone(), zone, root, is_empty: false }
     }
 
@@ -610,6 +617,14 @@ impl SnapshotManager {
 
 fn restored_paths(path: Option<&Path>) -> PathFilter {
     PathFilter { paths: path.into_iter().map(Path::to_owned).collect(), all: true, ..PathFilter::default() }
+}
+
+/// Returns the changes that a restore plans. Fails if they are only a part of a unit's.
+fn restored_changes(sides: &mut Sides<'_>, delta: Delta) -> Attempt<Delta> {
+    if let Cow::Owned(rest) = sides.keep_units_whole(&delta, Some(Side::Theirs))? {
+        return Ok(rest);
+    }
+    Ok(delta)
 }
 
 fn plan_restore<'a>(sides: &'a Sides<'a>, delta: &Delta) -> Attempt<Plan<'a>> {

@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 
 use super::compare::Version;
 use super::filter::{Filter, Scope};
-use super::path;
 use super::view::View;
+use super::{path, unit};
 
 /// A name in a directory.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -132,6 +132,19 @@ impl Tree {
         dentries.filter_map(|dentry| self.child(dir, dentry.name, dentry.ino).transpose()).collect()
     }
 
+    /// Returns an entry and everything below it, parents first.
+    pub fn subtree(&self, top: &Entry) -> Result<Vec<Entry>> {
+        let mut found = vec![top.clone()];
+        let mut next = 0;
+        while let Some(entry) = found.get(next).cloned() {
+            if entry.is_dir() {
+                found.extend(self.list(&entry)?);
+            }
+            next += 1;
+        }
+        Ok(found)
+    }
+
     fn child(&self, dir: &Entry, name: Bytes, ino: Ino) -> Result<Option<Entry>> {
         let Some(inode) = self.view.inode(ino)? else { return Ok(None) };
         let entry = self.entry(dir, name, ino, inode)?;
@@ -146,7 +159,7 @@ impl Tree {
         let path = path::join(&dir.path, &name);
         let scope = match &self.filter.shows {
             Some(shows) if !inode.is_dir() && !shows(ino, &path)? => Scope::Excluded,
-            _ => self.filter.scope(dir.scope, &path, inode.is_dir())?,
+            _ => unit::scope(self, dir, &path, &name, inode.is_dir())?,
         };
         Ok(Arc::new(EntryData { slot: Slot { parent: dir.ino, name }, ino, inode, path, scope }))
     }

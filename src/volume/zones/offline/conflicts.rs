@@ -18,7 +18,7 @@ use nexus_zone::cluster::node::JoinedZone;
 
 use super::{Offline, refused};
 use crate::error::Result;
-use crate::volume::offline::conflict::ConflictRecord;
+use crate::volume::offline::conflict::{ConflictRecord, WHOLE_ZONE};
 use crate::volume::snapshots::ConflictKind;
 use crate::volume::units::DATABASE;
 
@@ -139,6 +139,11 @@ impl Offline<'_> {
         let (key, record) = choose(joined, open, path)?;
         let conflict = self.describe(joined, &record)?;
         let mut patch = Patch { now: zone.now(), reason: "resolve".into(), ..Patch::default() };
+        if record.name == WHOLE_ZONE {
+            return Err(lasting(
+                "the zone itself is the repository: `git fetch` from the copy, and remove that with `rm`",
+            ));
+        }
         if let Some(copy) = &record.copy {
             let keep = keep.ok_or_else(|| lasting("there are two versions: use --keep mine or --keep theirs"))?;
             let keeps_copy = (keep == KeptVersion::Mine) == conflict.is_own;

@@ -26,6 +26,7 @@ use crate::volume::offline::merge::{self, Merged};
 use crate::volume::offline::seed::Seed;
 use crate::volume::offline::upload::Upload;
 use crate::volume::offline::{Member, base};
+use crate::volume::snapshots::is_program;
 
 const TICK: Duration = Duration::from_millis(150);
 /// How long a quorum has to respond. With two ticks and creating the branch, it makes up the promised two seconds.
@@ -337,8 +338,11 @@ impl Driver {
             self.report(None);
             return Ok(());
         }
-        let is_written = |ino| fs.has_writers(FileId::new(index, ino));
-        if state.blocker.is_some_and(is_written) {
+        // A running program reads its pages by inode number, which would lead to the zone's version.
+        let may_run = |ino| is_program(fs, branch.clone(), ino).unwrap_or(true);
+        let is_used =
+            |ino| fs.has_writers(FileId::new(index, ino)) || fs.is_open(FileId::new(index, ino)) && may_run(ino);
+        if state.blocker.is_some_and(is_used) {
             return Ok(());
         }
         let upload = state.upload.get_or_insert_with(|| Upload::new(&self.member, branch.clone(), fs.clone(), index));
@@ -346,13 +350,11 @@ impl Driver {
         self.joined.served().sync()?;
         let (pause, now) = (switch.pause(), branch.now());
         let is_recent = |ctime: Timestamp| now.sec.abs_diff(ctime.sec) < UNIT_QUIET_SECS;
-        match merge::merge(upload, &|ino, unit_ctime| is_written(ino) || unit_ctime.is_some_and(is_recent))? {
+        match merge::merge(upload, &|ino, unit_ctime| is_used(ino) || unit_ctime.is_some_and(is_recent))? {
             Merged::Postponed(ino, path) => {
                 state.blocker = Some(ino);
                 let path = printable(&path);
-                self.report(Some(format!(
-                    "the merge waits for programs to close \"{path}\", which others have changed too"
-                )));
+                self.report(Some(format!("the merge waits for programs to close \"{path}\", which it has to replace")));
             }
             Merged::Done(found) => {
                 if let Err(error) = merge::carry_open_orphans(upload) {

@@ -15,6 +15,7 @@ use super::tree::{Entry, Slot, Tree};
 use super::types::{ChangeStatus, PathChange};
 
 /// One difference. An added or deleted directory comes with a change for everything in it.
+#[derive(Clone)]
 pub enum Change {
     Added(Entry),
     Deleted(Entry),
@@ -22,6 +23,7 @@ pub enum Change {
 }
 
 /// An old entry and its new counterpart. Both are directories, or neither is.
+#[derive(Clone)]
 pub struct Pair {
     pub old: Entry,
     pub new: Entry,
@@ -77,6 +79,7 @@ pub enum Purpose {
     Undo,
 }
 
+#[derive(Clone)]
 pub struct Delta {
     /// Sorted by path, so a directory comes before its entries. At one path, a deletion comes first.
     pub changes: Vec<Change>,
@@ -112,9 +115,14 @@ impl Delta {
             builder.pair_by_content()?;
         }
         let mut delta = builder.delta;
-        let is_kept = |change: &Change| !matches!(change, Change::Deleted(_));
-        delta.changes.sort_by(|a, b| (&a.entry().path, is_kept(a)).cmp(&(&b.entry().path, is_kept(b))));
+        delta.sort();
         Ok(delta)
+    }
+
+    /// Puts the changes in the order that [`Delta::changes`] states.
+    pub fn sort(&mut self) {
+        let is_kept = |change: &Change| !matches!(change, Change::Deleted(_));
+        self.changes.sort_by(|a, b| (&a.entry().path, is_kept(a)).cmp(&(&b.entry().path, is_kept(b))));
     }
 }
 

@@ -3,6 +3,7 @@
 //! These files are untrusted input, and lie in views that have no paths on the host. gix's crates for refs and for the
 //! index work on such paths, so the few formats that are needed are parsed here, within fixed bounds.
 
+pub mod commits;
 pub mod index;
 pub mod reflog;
 pub mod refs;

@@ -91,7 +91,7 @@ pub fn plan(sides: &Sides<'_>, delta: &Delta, draft: &mut Draft<'_>, conflicts: 
     planner.time_directories()?;
     let Planner { mut inodes, draft, .. } = planner;
     let is_checked = |ours: &&Entry| !ours.is_dir() || sides.goal == Goal::Undo && draft.final_slot(ours).is_none();
-    for ours in draft.removed.values().filter(is_checked) {
+    for ours in draft.removed.values().filter(is_checked).chain(&sides.units.relied_on) {
         inodes.expect.entry(ours.ino).or_insert(ours.inode.ctime);
     }
     Ok(inodes)

@@ -1,7 +1,8 @@
 //! Plans a three-way merge: applies the delta from base to theirs to a draft of ours. Planning changes nothing.
 //!
 //! `names` decides where every file ends up, `inodes` decides what it holds, `replace` whether it keeps its inode and
-//! `times` whether it keeps its time, and `patch` turns that into a command.
+//! `times` whether it keeps its time, and `patch` turns that into a command. `units` goes first, and decides
+//! about repositories and databases.
 
 mod draft;
 mod grants;
@@ -11,6 +12,7 @@ mod patch;
 pub mod replace;
 mod text_sides;
 mod times;
+mod units;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::PathBuf;
@@ -24,6 +26,7 @@ use self::inodes::Inodes;
 pub use self::inodes::{XATTR_CAPABILITY, merge_attributes};
 pub use self::patch::Staging;
 use self::text_sides::TextSides;
+use self::units::UnitSteps;
 use super::delta::{Change, Delta, Pair, Purpose};
 use super::filter::Scope;
 use super::matcher::{Identity, Matchers};
@@ -76,6 +79,7 @@ pub struct Sides<'a> {
     pub to_theirs: Matchers<'a>,
     /// Whether text files get markers around conflicting lines, instead of being conflicts.
     pub marks_conflicts: bool,
+    units: UnitSteps,
 }
 
 impl<'a> Sides<'a> {
@@ -90,6 +94,7 @@ impl<'a> Sides<'a> {
             to_ours,
             marks_conflicts: false,
             to_theirs: Matchers::new(base, theirs, identity, Scope::is_selected),
+            units: UnitSteps::default(),
         }
     }
 
@@ -194,6 +199,9 @@ pub struct Plan<'a> {
 impl<'a> Plan<'a> {
     pub fn new(sides: &'a Sides<'a>, delta: &Delta, prefer: Option<Side>) -> Result<Plan<'a>> {
         let mut conflicts = Conflicts { prefer, ..Conflicts::default() };
+        for (path, kind) in &sides.units.conflicts {
+            conflicts.theirs_wins(path, *kind);
+        }
         let mut skipped = HashSet::new();
         // A rename that loses leaves its file in place, where it may be in the way of others. Every round but the last
         // skips at least one more rename.

@@ -38,6 +38,8 @@ pub fn plan<'a>(
         moved_dirs: Vec::new(),
         rejected: Vec::new(),
     };
+    sides.units.removed.iter().for_each(|ours| planner.draft.remove(ours));
+    planner.draft.deleted.extend(sides.units.deleted.iter().cloned());
     for change in &delta.changes {
         match change {
             Change::Added(new) => planner.arrivals.push_back(Arrival { theirs: new.clone(), ours: None }),
@@ -46,6 +48,7 @@ pub fn plan<'a>(
             Change::Paired(pair) => planner.follow(pair)?,
         }
     }
+    planner.arrivals.extend(sides.units.arrivals.iter().map(|theirs| Arrival { theirs: theirs.clone(), ours: None }));
     for change in delta.changes.iter().rev() {
         if let Change::Deleted(old) = change
             && old.is_dir()

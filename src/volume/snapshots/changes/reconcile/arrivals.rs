@@ -7,8 +7,9 @@ use nexus_kernel::model::Inode;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{Error, Ino, Result};
 
-use super::files::is_same;
 use super::{Content, PlannedInode, Planner};
+use crate::volume::offline::conflict::WHOLE_ZONE;
+use crate::volume::snapshots::changes::compare::is_same;
 use crate::volume::snapshots::changes::path;
 use crate::volume::snapshots::changes::tree::{Entry, Slot};
 use crate::volume::snapshots::changes::types::ConflictKind;
@@ -250,6 +251,9 @@ impl Planner<'_> {
     /// Copies the local version of a unit whole, beside the zone's.
     fn place_unit(&mut self, members: &[Entry], stem: &Bytes, suffixes: &[&str]) -> Result<()> {
         let Some(first) = members.first().filter(|first| !self.arrived.contains(&first.slot)) else { return Ok(()) };
+        if first.path.is_empty() {
+            return self.place_root(first);
+        }
         let wanted = Slot { parent: self.parent_for(first)?, name: stem.clone() };
         let name = self.free_name(&wanted, first.is_dir(), suffixes, false)?;
         match name == *stem {
@@ -261,6 +265,15 @@ impl Planner<'_> {
             self.copy_subtree(member, Slot { parent: wanted.parent, name })?;
         }
         Ok(())
+    }
+
+    /// Copies the local version of a zone that is itself a bare repository. The only place for it is inside the zone's.
+    fn place_root(&mut self, root: &Entry) -> Result<()> {
+        let parent = self.changeable(Ino::ROOT)?;
+        let name = self.free_name(&Slot { parent, name: Bytes::from_static(b"repository") }, true, &[""], true)?;
+        let contested = Slot { parent, name: Bytes::from_static(WHOLE_ZONE) };
+        self.draft.conflict(&contested, Some(name.clone()), ConflictKind::BothChanged);
+        self.copy_subtree(root, Slot { parent, name })
     }
 }
 

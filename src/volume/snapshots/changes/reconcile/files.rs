@@ -1,32 +1,19 @@
-//! Compares the versions of a file, and combines them.
+//! Combines the versions of a file, in place or in a new inode.
 
-use nexus_kernel::model::FileKind;
+use std::collections::HashMap;
+use std::sync::Arc;
+
 use nexus_kernel::model::mode::{S_ISGID, S_ISUID};
-use nexus_kernel::{Error, Result};
+use nexus_kernel::model::{FileKind, Inode};
+use nexus_kernel::{Ino, NexusFs, Result, Zone};
 
 use super::{Content, PlannedInode, Planner};
-use crate::volume::snapshots::changes::compare::{Attributes, Version};
+use crate::volume::snapshots::changes::compare::{Attributes, Version, has_same_content, if_readable};
+use crate::volume::snapshots::changes::plan::replace::must_replace;
 use crate::volume::snapshots::changes::plan::{XATTR_CAPABILITY, merge_attributes};
 use crate::volume::snapshots::changes::text;
 use crate::volume::snapshots::changes::tree::Entry;
-
-/// Turns the failure to read content into `fallback`. The zone may have freed the base's content, and the member that
-/// has the zone's may be away. The caller then keeps both versions.
-fn if_readable<T>(result: Result<T>, fallback: T) -> Result<T> {
-    match result {
-        Err(Error::Io(_) | Error::Unavailable(_) | Error::Corrupt(_) | Error::NotFound) => Ok(fallback),
-        result => result,
-    }
-}
-
-fn has_same_content(a: Version<'_>, b: Version<'_>) -> Result<bool> {
-    if a.ino == b.ino && a.inode == b.inode { Ok(true) } else { if_readable(a.has_same_content(b), false) }
-}
-
-/// Returns whether two files are known to agree in type, content and attributes.
-pub fn is_same(a: Version<'_>, b: Version<'_>) -> Result<bool> {
-    Ok(a.ino == b.ino && a.inode == b.inode || a.attributes()? == b.attributes()? && has_same_content(a, b)?)
-}
+use crate::volume::snapshots::changes::view::View;
 
 impl Planner<'_> {
     /// Plans to give the zone's file the local changes since `base`. Returns `false` if they conflict with its own.
@@ -70,16 +57,66 @@ impl Planner<'_> {
         let takes_time =
             matches!(content, Content::Local(_)) || !local.is_dir() && shared.inode.mtime == base.inode.mtime;
         let mtime = if takes_time { local.inode.mtime } else { shared.inode.mtime };
-        if matches!(content, Content::Text(_)) {
+        let is_replaced = !matches!(content, Content::Unchanged) && self.needs_new_inode(base, local, shared)?;
+        if is_replaced || matches!(content, Content::Text(_)) {
             self.draft.displaced.push((local.clone(), false));
         }
+        self.replaced.extend(is_replaced.then_some(shared.ino));
         self.draft.rely_on(shared);
         if !matches!(content, Content::Unchanged) || attributes != their_attributes || mtime != shared.inode.mtime {
             let Attributes { mode, uid, gid, xattrs } = attributes;
-            let inode = nexus_kernel::model::Inode { mode, uid, gid, mtime, ..shared.inode };
+            let inode = Inode { mode, uid, gid, mtime, ..shared.inode };
             let xattrs = (xattrs != their_attributes.xattrs).then_some(xattrs);
             self.draft.inodes.insert(shared.ino, PlannedInode { is_new: false, inode, xattrs, content });
         }
         Ok(true)
     }
+
+    /// Returns whether new content must go into a new inode, so that programs that have the zone's file open keep it.
+    fn needs_new_inode(&self, base: &Entry, local: &Entry, shared: &Entry) -> Result<bool> {
+        // The local version tells what kind of file it is, since the zone's content may be on a member that is away.
+        let is_replaced = local.ino != base.ino || shared.inode.mode & 0o111 != 0;
+        if !must_replace(is_replaced, &local.slot.name, self.sides.local.version(local)) {
+            return Ok(false);
+        }
+        for name in self.sides.shared.entries_of(shared.ino)? {
+            if self.sides.shared.parent(&name)?.inode.protection().is_set() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Turns the updates of the files that need new inodes into those, and gives them all names that the old ones
+    /// would have had.
+    pub(super) fn replace_inodes(&mut self) -> Result<()> {
+        let shared = &self.sides.shared;
+        let mut successors = HashMap::new();
+        for old in std::mem::take(&mut self.replaced) {
+            let Some(update) = self.draft.inodes.remove(&old) else { continue };
+            let new = shared.view.zone.allocate_ino()?;
+            let inode = Inode { flags: update.inode.flags.inherited(), ..update.inode };
+            let xattrs = update.xattrs.map_or_else(|| shared.view.xattrs(old), Ok)?;
+            let planned = PlannedInode { is_new: true, inode, xattrs: Some(xattrs), content: update.content };
+            self.draft.inodes.insert(new, planned);
+            successors.insert(old, new);
+            for name in shared.entries_of(old)? {
+                if self.draft.removed.insert(name.slot.clone(), old).is_none() {
+                    self.draft.added.insert(name.slot.clone(), old);
+                }
+            }
+        }
+        for ino in self.draft.added.values_mut() {
+            *ino = successors.get(ino).copied().unwrap_or(*ino);
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a program may be running from a file of `zone`.
+pub fn is_program(fs: &Arc<NexusFs>, zone: Arc<dyn Zone>, ino: Ino) -> Result<bool> {
+    let view = View { fs: fs.clone(), zone, root: Ino::ROOT, is_empty: false };
+    let Some(inode) = view.inode(ino)?.filter(|inode| inode.kind == FileKind::Regular) else { return Ok(false) };
+    let name = view.names(ino)?.pop().map(|name| name.name).unwrap_or_default();
+    Ok(must_replace(false, &name, Version { view: &view, ino, inode: &inode }))
 }

@@ -17,6 +17,7 @@ use nexus_kernel::command::{Patch, PatchInode, PatchName, Piece};
 use nexus_kernel::model::{Extent, FileKind, Inode};
 use nexus_kernel::{Ino, NexusFs, Result, Timestamp, Zone};
 
+pub use self::files::is_program;
 use super::path;
 use super::tree::{Entry, Slot, Tree};
 use super::types::ConflictKind;
@@ -69,6 +70,8 @@ struct Draft {
 
 struct Planner<'a> {
     sides: &'a Sides,
+    /// The returning member.
+    member: u64,
     label: &'a str,
     /// The local directories whose move would close a cycle.
     cyclic: &'a HashSet<Ino>,
@@ -80,6 +83,8 @@ struct Planner<'a> {
     copies: HashMap<Ino, Ino>,
     /// The directories that the branch has moved.
     moved_dirs: Vec<Ino>,
+    /// The zone's files whose new content goes into a new inode.
+    replaced: Vec<Ino>,
 }
 
 /// Everything that merging a branch would do.
@@ -89,12 +94,13 @@ pub struct Reconciliation {
 }
 
 impl Reconciliation {
-    /// Plans the merge. `changed` has the inodes that differ between the base and the local side, and `label` goes into
-    /// the names of conflict copies.
+    /// Plans the merge of `member`. `changed` has the inodes that differ between the base and the local side, and
+    /// `label` goes into the names of conflict copies.
     pub fn plan(
         fs: &Arc<NexusFs>,
         [base, local, shared]: [Arc<dyn Zone>; 3],
         changed: &BTreeSet<Ino>,
+        member: u64,
         label: &str,
     ) -> Result<Reconciliation> {
         let tree = |zone| Tree::new(View { fs: fs.clone(), zone, root: Ino::ROOT, is_empty: false }, Arc::default());
@@ -102,9 +108,19 @@ impl Reconciliation {
             (Sides { base: tree(base)?, local: tree(local)?, shared: tree(shared)? }, HashSet::new());
         // A directory that stays may be in the way of others. Every round but the last gives up one more move.
         loop {
-            let (draft, arrivals, arrived, copies, moved_dirs) = Default::default();
-            let mut planner =
-                Planner { sides: &sides, label, cyclic: &cyclic, draft, arrivals, arrived, copies, moved_dirs };
+            let (draft, arrivals, arrived, copies, moved_dirs, replaced) = Default::default();
+            let mut planner = Planner {
+                sides: &sides,
+                member,
+                label,
+                cyclic: &cyclic,
+                draft,
+                arrivals,
+                arrived,
+                copies,
+                moved_dirs,
+                replaced,
+            };
             planner.plan(changed)?;
             let (cycle, draft) = (planner.find_cycle()?, planner.draft);
             match cycle {
@@ -134,7 +150,12 @@ impl Reconciliation {
     /// Returns the patch for the zone, without its staging file.
     pub fn patch(&self, source: &mut dyn ContentSource, now: Timestamp) -> Result<Patch> {
         let name = |(slot, ino): (&Slot, &Ino)| PatchName { parent: slot.parent, name: slot.name.clone(), ino: *ino };
-        let inodes = self.draft.inodes.iter().map(|(ino, planned)| self.patch_inode(*ino, planned, source, now));
+        let times = self.modification_times(now)?;
+        let inodes = self.draft.inodes.iter().map(|(ino, planned)| {
+            let mut inode = self.patch_inode(*ino, planned, source)?;
+            inode.attributes.mtime = times.get(ino).copied().unwrap_or(inode.attributes.mtime);
+            Ok(inode)
+        });
         Ok(Patch {
             expect: self.draft.expect.iter().map(|(ino, ctime)| (*ino, *ctime)).collect(),
             unlink: self.draft.removed.iter().map(name).collect(),
@@ -145,13 +166,35 @@ impl Reconciliation {
         })
     }
 
-    fn patch_inode(
-        &self,
-        ino: Ino,
-        planned: &PlannedInode,
-        source: &mut dyn ContentSource,
-        now: Timestamp,
-    ) -> Result<PatchInode> {
+    /// Returns the times of the files that get new content, so that builds on other members notice them. They are
+    /// nanoseconds apart from `now` on, in the order of their local times, so that what was out of date stays so.
+    fn modification_times(&self, now: Timestamp) -> Result<HashMap<Ino, Timestamp>> {
+        let mut by_time = BTreeMap::<Timestamp, Vec<Ino>>::new();
+        let mut merged = Vec::new();
+        for (ino, planned) in &self.draft.inodes {
+            match &planned.content {
+                Content::Local(file) if file.inode.kind == FileKind::Regular => {
+                    let base = self.sides.base.view.inode(file.ino)?;
+                    let comes_back = planned.is_new && base.is_some_and(|base| base.mtime == file.inode.mtime);
+                    by_time.entry(file.inode.mtime).or_default().extend((!comes_back).then_some(*ino));
+                }
+                Content::Text(_) => merged.push(*ino),
+                Content::Local(_) | Content::Unchanged => {}
+            }
+        }
+        let mut times = HashMap::new();
+        let mut time = now;
+        for inos in by_time.into_values().chain([merged]) {
+            times.extend(inos.into_iter().map(|ino| (ino, time)));
+            time = match time.nsec + 1 {
+                1_000_000_000 => Timestamp { sec: time.sec + 1, nsec: 0 },
+                nsec => Timestamp { nsec, ..time },
+            };
+        }
+        Ok(times)
+    }
+
+    fn patch_inode(&self, ino: Ino, planned: &PlannedInode, source: &mut dyn ContentSource) -> Result<PatchInode> {
         let (local, mut attributes, mut target) = (&self.sides.local.view, planned.inode, None);
         let content = match &planned.content {
             Content::Local(file) if attributes.kind == FileKind::Regular => {
@@ -171,7 +214,7 @@ impl Reconciliation {
                 None
             }
             Content::Text(text) => {
-                (attributes.size, attributes.mtime) = (text.len() as u64, now);
+                attributes.size = text.len() as u64;
                 Some(if text.is_empty() { Vec::new() } else { vec![(0, source.bytes(text)?)] })
             }
             Content::Local(_) | Content::Unchanged => None,
@@ -186,18 +229,6 @@ impl Tree {
     /// Returns the entry with this name in the directory `dir`, if the tree has both.
     fn child_of(&self, dir: Ino, name: &[u8]) -> Result<Option<Entry>> {
         self.dir(dir)?.map_or(Ok(None), |dir| self.lookup(&dir, name))
-    }
-
-    /// Returns an entry and everything below it, parents first.
-    fn subtree(&self, top: &Entry) -> Result<Vec<Entry>> {
-        let (mut found, mut next) = (vec![top.clone()], 0);
-        while let Some(entry) = found.get(next).cloned() {
-            if entry.is_dir() {
-                found.extend(self.list(&entry)?);
-            }
-            next += 1;
-        }
-        Ok(found)
     }
 }
 

@@ -6,11 +6,11 @@ use nexus_kernel::{Ino, Result};
 
 use super::Planner;
 use super::arrivals::Arrival;
-use super::files::is_same;
-use super::units::Units;
+use super::units::{Origin, Units};
+use crate::volume::snapshots::changes::compare::is_same;
 use crate::volume::snapshots::changes::tree::Entry;
 use crate::volume::snapshots::changes::types::ConflictKind;
-use crate::volume::units::GIT;
+use crate::volume::snapshots::changes::unit::repository_kind;
 
 /// The names that one inode has on each side.
 pub struct Names {
@@ -48,8 +48,8 @@ impl Planner<'_> {
         let mut deleted_dirs = Vec::new();
         for mut names in all {
             let count = names.base.len() + names.local.len();
-            units.exclude(&sides.base, &mut names.base)?;
-            units.exclude(&sides.local, &mut names.local)?;
+            units.exclude(Origin::Base, &mut names.base)?;
+            units.exclude(Origin::Local, &mut names.local)?;
             if names.base.len() + names.local.len() < count {
                 // The zone's inode is part of the other version of a unit.
                 let gained = names.gained().map(|name| Arrival::Subtree(name.clone(), name.slot.name.clone()));
@@ -69,11 +69,12 @@ impl Planner<'_> {
         }
         deleted_dirs.sort_by(|a, b| b.1.path.cmp(&a.1.path));
         deleted_dirs.iter().try_for_each(|(base, shared)| self.delete_dir(base, shared))?;
-        self.place_arrivals()
+        self.place_arrivals()?;
+        self.replace_inodes()
     }
 
     /// Removes one of the zone's names, unless it is protected.
-    fn remove(&mut self, shared: &Entry) -> Result<bool> {
+    pub(super) fn remove(&mut self, shared: &Entry) -> Result<bool> {
         let dir = self.sides.shared.parent(shared)?;
         if shared.inode.protection().is_set() || dir.inode.protection().is_set() {
             return Ok(false);
@@ -153,8 +154,12 @@ impl Planner<'_> {
                 if sides.shared.entries_of(entry.ino)?.is_empty() {
                     // A repository must not be united with another of the same path.
                     let name = entry.slot.name.clone();
-                    let is_git = entry.is_dir() && name == GIT;
-                    self.arrivals.push(if is_git { Arrival::Subtree(entry, name) } else { Arrival::Copy(entry) });
+                    let is_repository = repository_kind(&sides.local, &entry)?.is_some();
+                    self.arrivals.push(if is_repository {
+                        Arrival::Subtree(entry, name)
+                    } else {
+                        Arrival::Copy(entry)
+                    });
                 }
             }
         }

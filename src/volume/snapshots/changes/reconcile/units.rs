@@ -1,65 +1,91 @@
-//! Finds the *units* that both sides have changed: `.git` directories, and databases with their journals. The files of
-//! a unit make sense only together, so neither version gets any file of the other.
+//! Finds the *units* that both sides have changed: repositories, and databases with their journals. The files of a unit
+//! make sense only together, so neither version gets any file of the other.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use bytes::Bytes;
 use nexus_kernel::{Ino, Result};
 
 use super::arrivals::Arrival;
-use super::files::is_same;
 use super::names::Names;
 use super::{Planner, Sides};
-use crate::volume::snapshots::changes::path;
 use crate::volume::snapshots::changes::tree::{Entry, Slot, Tree};
 use crate::volume::snapshots::changes::types::ConflictKind;
-use crate::volume::units::{DATABASE, GIT, stem};
+use crate::volume::snapshots::changes::unit::{Repositories, UnitKind, UnitVersion, lock_holders};
+use crate::volume::units::{DATABASE, stem};
 
-/// The units in conflict. Each is known by the zone's directory that has it, and its stem.
+/// The side that a changed name is on.
+#[derive(Clone, Copy)]
+pub enum Origin {
+    Base,
+    Local,
+}
+
+/// The units that are not merged file by file. Each is known by the zone's directory that has it, and its stem.
 pub struct Units<'a> {
     sides: &'a Sides,
+    base_repositories: Repositories<'a>,
+    local_repositories: Repositories<'a>,
     conflicting: HashSet<Slot>,
+    /// The caches that the zone has changed in the units that it gets from the branch. They are replaced.
+    replaced_caches: HashSet<Slot>,
     /// The zone's directory for each one of the base or the branch.
     twins: HashMap<Ino, Ino>,
 }
 
 /// A possible unit.
-#[derive(Default)]
 struct Candidate {
-    is_git: bool,
+    kind: UnitKind,
     /// The directories that have it on the three sides.
     dirs: BTreeSet<Ino>,
+}
+
+/// The possible unit that an entry belongs to.
+struct Membership {
+    key: Slot,
+    kind: UnitKind,
+    /// The directory that has the unit on the entry's side.
+    dir: Ino,
 }
 
 impl<'a> Units<'a> {
     /// Finds the units in conflict, and plans the copies of their local versions.
     pub fn find(planner: &mut Planner<'a>, changed: &[Names]) -> Result<Units<'a>> {
         let sides = planner.sides;
-        let mut units = Units { sides, conflicting: HashSet::new(), twins: HashMap::new() };
+        let trees = [&sides.base, &sides.local, &sides.shared];
+        let mut units = Units {
+            sides,
+            base_repositories: Repositories::new(&sides.base, trees),
+            local_repositories: Repositories::new(&sides.local, trees),
+            conflicting: HashSet::new(),
+            replaced_caches: HashSet::new(),
+            twins: HashMap::new(),
+        };
         let mut candidates = BTreeMap::<Slot, Candidate>::new();
         for names in changed {
-            let base = names.base.iter().map(|entry| (&sides.base, entry));
-            for (tree, entry) in base.chain(names.local.iter().map(|entry| (&sides.local, entry))) {
-                if let Some((key, top)) = units.unit_of(tree, entry)? {
-                    let candidate = candidates.entry(key.clone()).or_default();
-                    candidate.is_git |= top.is_dir();
-                    candidate.dirs.extend([key.parent, top.slot.parent]);
+            let base = names.base.iter().map(|entry| (Origin::Base, entry));
+            for (origin, entry) in base.chain(names.local.iter().map(|entry| (Origin::Local, entry))) {
+                let Some(Membership { key, kind, dir }) = units.unit_of(origin, entry)? else { continue };
+                let candidate = candidates.entry(key.clone()).or_insert(Candidate { kind, dirs: BTreeSet::new() });
+                if kind != UnitKind::Database {
+                    candidate.kind = kind;
                 }
+                candidate.dirs.extend([key.parent, dir]);
             }
         }
         for (key, candidate) in candidates {
-            if Units::examine(planner, &key, &candidate)? {
+            if units.examine(planner, &key, &candidate)? {
                 units.conflicting.insert(key);
             }
         }
         Ok(units)
     }
 
-    /// Removes the names that belong to a unit in conflict.
-    pub fn exclude(&mut self, tree: &Tree, names: &mut Vec<Entry>) -> Result<()> {
+    /// Removes the names that have been dealt with as parts of a unit.
+    pub fn exclude(&mut self, origin: Origin, names: &mut Vec<Entry>) -> Result<()> {
+        names.retain(|name| !self.replaced_caches.contains(&name.slot));
         if !self.conflicting.is_empty() {
             for name in std::mem::take(names) {
-                if self.unit_of(tree, &name)?.is_none_or(|(key, _)| !self.conflicting.contains(&key)) {
+                if self.unit_of(origin, &name)?.is_none_or(|unit| !self.conflicting.contains(&unit.key)) {
                     names.push(name);
                 }
             }
@@ -67,19 +93,20 @@ impl<'a> Units<'a> {
         Ok(())
     }
 
-    /// Returns the unit that an entry may belong to, and the member that it is or is in. Any file may be a database.
-    fn unit_of(&mut self, tree: &Tree, entry: &Entry) -> Result<Option<(Slot, Entry)>> {
-        let mut top = entry.clone();
-        let depth = path::names(&entry.path).skip_while(|name| *name != GIT).count();
-        for _ in 1..depth {
-            top = tree.parent(&top)?;
-        }
-        let name = match (top.is_dir(), &top.slot.name) {
-            (true, name) if name == GIT => name.clone(),
-            (true, _) => return Ok(None),
-            (false, name) => name.slice(..stem(name).len()),
+    /// Returns the unit that an entry may belong to. Any file may be a database.
+    fn unit_of(&mut self, origin: Origin, entry: &Entry) -> Result<Option<Membership>> {
+        let (tree, repository) = match origin {
+            Origin::Base => (&self.sides.base, self.base_repositories.of(entry)?),
+            Origin::Local => (&self.sides.local, self.local_repositories.of(entry)?),
         };
-        Ok(Some((Slot { parent: self.twin(tree, tree.parent(&top)?)?, name }, top)))
+        let (top, kind) = match repository {
+            Some(repository) => (repository.dir, UnitKind::Repository(repository.kind)),
+            None if entry.is_dir() => return Ok(None),
+            None => (entry.clone(), UnitKind::Database),
+        };
+        let name = if top.is_dir() { top.slot.name.clone() } else { top.slot.name.slice(..stem(&top.slot.name).len()) };
+        let key = Slot { parent: self.twin(tree, tree.parent(&top)?)?, name };
+        Ok(Some(Membership { key, kind, dir: top.slot.parent }))
     }
 
     /// Returns the zone's directory that another side's is, or is united with. Without one, returns its own number.
@@ -105,11 +132,15 @@ impl<'a> Units<'a> {
         Ok(twin)
     }
 
-    /// Returns whether a candidate is a unit that both sides have changed.
-    fn examine(planner: &mut Planner<'_>, key: &Slot, candidate: &Candidate) -> Result<bool> {
-        let Sides { base, local, shared } = planner.sides;
-        let suffixes = if candidate.is_git { &[""] } else { DATABASE };
+    /// Returns whether a candidate is a unit of which the zone keeps its own version.
+    fn examine(&mut self, planner: &mut Planner<'_>, key: &Slot, candidate: &Candidate) -> Result<bool> {
+        let Sides { base, local, shared } = self.sides;
+        let is_repository = candidate.kind != UnitKind::Database;
+        let suffixes = if is_repository { &[""] } else { DATABASE };
         let members = |tree: &Tree| -> Result<Vec<Entry>> {
+            if key.name.is_empty() {
+                return Ok(vec![tree.root.clone()]);
+            }
             let mut found = Vec::new();
             // The key's directory is the zone's, so on the other sides it comes last.
             let others = candidate.dirs.iter().filter(|dir| **dir != key.parent && !std::ptr::eq(tree, shared));
@@ -117,65 +148,61 @@ impl<'a> Units<'a> {
                 let Some(dir) = tree.dir(*dir)?.filter(|_| found.is_empty()) else { continue };
                 for suffix in suffixes {
                     let member = tree.lookup(&dir, &[&key.name, suffix.as_bytes()].concat())?;
-                    found.extend(member.filter(|member| member.is_dir() == candidate.is_git));
+                    found.extend(member.filter(|member| member.is_dir() == is_repository));
                 }
             }
             Ok(found)
         };
-        let (old, theirs) = (members(base)?, members(shared)?);
-        if old.is_empty() && theirs.is_empty() {
+        let old_members = members(base)?;
+        let their_members = members(shared)?;
+        if old_members.is_empty() && their_members.is_empty() {
             return Ok(false);
         }
-        let mine = members(local)?;
-        let has_journal = [&old, &mine, &theirs].into_iter().flatten().any(|member| member.slot.name != key.name);
-        if !candidate.is_git && !has_journal {
+        let my_members = members(local)?;
+        let is_journal = |member: &Entry| member.slot.name != key.name;
+        if !is_repository && !old_members.iter().chain(&my_members).chain(&their_members).any(is_journal) {
             return Ok(false);
         }
-        let (old_files, my_files) = (files(base, &old)?, files(local, &mine)?);
-        let their_files = files(shared, &theirs)?;
-        if agree((base, &old_files), (shared, &their_files))? {
+        let old = UnitVersion::read(base, candidate.kind, &old_members)?;
+        let mine = UnitVersion::read(local, candidate.kind, &my_members)?;
+        let theirs = UnitVersion::read(shared, candidate.kind, &their_members)?;
+        let their_changes = old.differences(&theirs)?;
+        let is_changed_locally = !old.agrees_with(&mine)?;
+        let is_taken = their_changes.iter().all(|change| change.is_cache && is_changed_locally)
+            && (is_repository || !is_locked_by_others(planner, &their_members)?);
+        if is_taken {
             // Another member must not change it before the patch does.
-            their_files.values().for_each(|file| planner.draft.rely_on(file));
-            let dir = shared.dir(key.parent)?.filter(|_| !candidate.is_git);
+            theirs.files.values().for_each(|file| planner.draft.rely_on(file));
+            let dir = shared.dir(key.parent)?.filter(|_| !is_repository);
             dir.iter().for_each(|dir| planner.draft.rely_on(dir));
+            for change in &their_changes {
+                let file = |version: &UnitVersion<'_>| version.files.get(&change.key).filter(|f| !f.is_dir()).cloned();
+                if file(&theirs).map_or(Ok(true), |cache| planner.remove(&cache))? {
+                    planner
+                        .arrivals
+                        .extend(file(&mine).map(|cache| Arrival::Subtree(cache.clone(), cache.slot.name.clone())));
+                }
+                self.replaced_caches.extend(file(&old).into_iter().chain(file(&mine)).map(|cache| cache.slot.clone()));
+            }
             return Ok(false);
         }
-        if !agree((base, &old_files), (local, &my_files))? && !agree((local, &my_files), (shared, &their_files))? {
-            planner.draft.displaced.extend(my_files.into_values().map(|file| (file, true)));
-            match mine.is_empty() {
-                true if theirs.is_empty() => {}
-                true => planner.draft.conflict(key, None, ConflictKind::ChangedAndDeleted),
-                false => planner.arrivals.push(Arrival::Unit { members: mine, stem: key.name.clone(), suffixes }),
-            }
-        } else {
-            planner.draft.displaced.extend(my_files.into_values().map(|file| (file, false)));
+        let is_conflict = is_changed_locally && !mine.agrees_with(&theirs)?;
+        planner.draft.displaced.extend(mine.files.into_values().map(|file| (file, is_conflict)));
+        if is_conflict && my_members.is_empty() {
+            planner.draft.conflict(key, None, ConflictKind::ChangedAndDeleted);
+        } else if is_conflict {
+            planner.arrivals.push(Arrival::Unit { members: my_members, stem: key.name.clone(), suffixes });
         }
         Ok(true)
     }
 }
 
-/// The entries of one version of a unit, by their paths from its directory.
-type Files = BTreeMap<Bytes, Entry>;
-
-fn files(tree: &Tree, members: &[Entry]) -> Result<Files> {
-    let mut found = Files::new();
-    for member in members {
-        let start = member.path.len() - member.slot.name.len();
-        for entry in tree.subtree(member)? {
-            found.insert(Bytes::copy_from_slice(entry.path.get(start..).unwrap_or_default()), entry);
+/// Returns whether a program on another member has a database open. It must keep the version that it knows.
+fn is_locked_by_others(planner: &Planner<'_>, files: &[Entry]) -> Result<bool> {
+    for file in files {
+        if lock_holders(&*planner.sides.shared.view.zone, file.ino)?.iter().any(|member| *member != planner.member) {
+            return Ok(true);
         }
     }
-    Ok(found)
-}
-
-fn agree((a, a_files): (&Tree, &Files), (b, b_files): (&Tree, &Files)) -> Result<bool> {
-    if !a_files.keys().eq(b_files.keys()) {
-        return Ok(false);
-    }
-    for (one, other) in a_files.values().zip(b_files.values()) {
-        if !is_same(a.version(one), b.version(other))? {
-            return Ok(false);
-        }
-    }
-    Ok(true)
+    Ok(false)
 }

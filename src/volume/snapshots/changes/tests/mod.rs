@@ -13,6 +13,7 @@ mod restore;
 mod three_way;
 mod undo;
 mod undo_generated;
+mod units;
 #[cfg(feature = "cluster")]
 mod zones;
 

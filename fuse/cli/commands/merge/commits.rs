@@ -1,0 +1,86 @@
+//! `nexus-fuse merge --commits`: copies the git commits of a branch, and says how to merge them.
+
+use nexus_kernel::util::text::printable;
+use serde_json::json;
+
+use super::MergeArgs;
+use crate::cli::CommandResult;
+use crate::cli::find::Volume;
+use crate::cli::output::{count, warn};
+use crate::cli::progress::Progress;
+use crate::cli::snapshots::{ask, explain_unknown, unexpected};
+use crate::control::{CommitStatus, SnapshotReply, SnapshotRequest};
+
+/// How many digits of a commit's id are shown.
+const SHORT_ID_DIGITS: usize = 12;
+
+pub fn run(args: &MergeArgs, volume: &Volume) -> CommandResult {
+    let request = SnapshotRequest::MergeCommits { name: args.name.clone(), dry_run: args.dry_run };
+    let reply = Progress::during("copying commits", || ask(volume, request));
+    let (refs, copied) = match reply.map_err(|error| explain_unknown(error, "--commits"))? {
+        SnapshotReply::Commits { refs, copied } => (refs, copied),
+        other => return Err(unexpected(other)),
+    };
+    let name = printable(&args.name);
+    let mut lines: Vec<String> = refs.iter().map(describe).collect();
+    lines.push(match (copied, args.dry_run) {
+        _ if refs.is_empty() => format!("{name} has no new commits"),
+        (0, _) => format!("the commits of {name} have been copied already"),
+        (_, true) => format!("would copy {} from {name}", count(copied, "commit")),
+        (_, false) => format!("copied {} from {name}; the working files are unchanged", count(copied, "commit")),
+    });
+    let commands: Vec<String> = refs.iter().filter_map(merge_command).collect();
+    if !args.dry_run && !commands.is_empty() {
+        lines.push("to merge them, run:".to_owned());
+        lines.extend(commands.iter().map(|command| format!("  {command}")));
+    }
+    let json = json!({ "branch": args.name, "dry_run": args.dry_run, "copied": copied, "commits": refs });
+    args.common.format.print(&lines, &json)
+}
+
+/// Says on standard error that a merge of files has left out commits.
+pub fn warn_of_commits(branch: &str, commits: &[CommitStatus], has_merged_files: bool) {
+    if commits.is_empty() {
+        return;
+    }
+    let advice =
+        if has_merged_files { ". Git merges only into a clean tree: stash or commit these files first" } else { "" };
+    warn(&format!(
+        "{} has git commits, which a merge of files leaves out: `nexus-fuse merge {} --commits` copies them{advice}",
+        printable(branch),
+        shell_word(branch)
+    ));
+}
+
+fn describe(status: &CommitStatus) -> String {
+    let short = |id: &str| printable(id.get(..SHORT_ID_DIGITS).unwrap_or(id)).to_string();
+    let previous = status.previous.as_ref().filter(|previous| **previous != status.commit);
+    let previous = previous.map(|id| format!(" (was {})", short(id))).unwrap_or_default();
+    let repository = printable(&status.repository.0);
+    format!("{}\t{}{previous}\t{repository}", printable(&status.reference), short(&status.commit))
+}
+
+/// Returns the command that merges a ref, unless its repository is bare or a submodule's.
+fn merge_command(status: &CommitStatus) -> Option<String> {
+    let top = status.repository.0.parent().filter(|_| status.repository.0.ends_with(".git"))?;
+    let is_here = std::env::current_dir().is_ok_and(|here| here == top);
+    let place = if is_here { String::new() } else { format!(" -C {}", shell_word(&top.to_string_lossy())) };
+    Some(format!("git{place} merge {}", shell_word(&status.reference)))
+}
+
+/// Quotes a word for the shell. An agent chooses the names of git's branches, and the user pastes the command.
+fn shell_word(word: &str) -> String {
+    let is_plain = word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-@+".contains(c));
+    if is_plain { word.to_owned() } else { format!("'{}'", printable(word).to_string().replace('\'', r"'\''")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_cannot_add_to_the_printed_command() {
+        assert_eq!(shell_word("refs/nexus/try@fix-1"), "refs/nexus/try@fix-1");
+        assert_eq!(shell_word("a;$(id)'b"), r"'a;$(id)'\''b'");
+    }
+}

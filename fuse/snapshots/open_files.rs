@@ -1,0 +1,76 @@
+//! Asks Linux which files programs have open. On the plain mount, opens and locks do not reach the daemon.
+//!
+//! Nothing here calls into a mount. The daemon sees the descriptors of the processes that it may inspect, from Linux
+//! 5.14 on, and the locks of all processes in its pid namespace.
+
+use std::collections::{HashMap, HashSet};
+use std::fs;
+use std::path::Path;
+
+/// A file as stat(2) identifies it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct OpenFile {
+    /// The major and minor device number.
+    pub device: (u32, u32),
+    pub inode: u64,
+}
+
+/// Returns the files that are known to be open, on any file system.
+pub fn all() -> HashSet<OpenFile> {
+    let mut found: HashSet<_> = read(Path::new("/proc/locks")).lines().filter_map(parse_lock).collect();
+    // Mount ids are unique across namespaces.
+    let mut devices = HashMap::new();
+    for process in list(Path::new("/proc")).filter(|entry| entry.file_name().to_string_lossy().parse::<u32>().is_ok()) {
+        for descriptor in list(&process.path().join("fdinfo")) {
+            let info = read(&descriptor.path());
+            let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
+            let Some((mount, inode)) = field("mnt_id:").zip(field("ino:")) else { continue };
+            if !devices.contains_key(&mount) {
+                // Pipes and sockets are on mounts that no table lists.
+                devices.insert(mount, None);
+                let table = read(&process.path().join("mountinfo"));
+                devices.extend(table.lines().filter_map(parse_mount).map(|(id, device)| (id, Some(device))));
+            }
+            found.extend(devices.get(&mount).copied().flatten().map(|device| OpenFile { device, inode }));
+        }
+    }
+    found
+}
+
+/// A process may exit at any time, or belong to another user, so errors are expected.
+fn read(path: &Path) -> String {
+    String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
+}
+
+fn list(dir: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+    fs::read_dir(dir).into_iter().flatten().flatten()
+}
+
+/// Parses a line of /proc/locks, whose file is `MAJOR:MINOR:INODE` with the device in hexadecimal.
+fn parse_lock(line: &str) -> Option<OpenFile> {
+    line.split_whitespace().find_map(|word| {
+        let (major, rest) = word.split_once(':')?;
+        let (minor, inode) = rest.split_once(':')?;
+        let device = (u32::from_str_radix(major, 16).ok()?, u32::from_str_radix(minor, 16).ok()?);
+        Some(OpenFile { device, inode: inode.parse().ok()? })
+    })
+}
+
+/// Returns the id and the device of a line of mountinfo.
+fn parse_mount(line: &str) -> Option<(u64, (u32, u32))> {
+    let mut words = line.split(' ');
+    let id = words.next()?.parse().ok()?;
+    let (major, minor) = words.nth(1)?.split_once(':')?;
+    Some((id, (major.parse().ok()?, minor.parse().ok()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_device_of_a_lock_is_hexadecimal() {
+        let line = "3: POSIX  ADVISORY  READ 4711 00:2f:1234 1073741826 1073742335";
+        assert_eq!(parse_lock(line), Some(OpenFile { device: (0, 47), inode: 1234 }));
+    }
+}

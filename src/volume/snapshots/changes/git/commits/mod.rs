@@ -1,0 +1,312 @@
+//! `merge --commits`: copies the commits that were made in a branch into the repositories of its parent.
+//!
+//! `tips` finds them, `transfer` verifies their objects and writes one pack, and a single patch adds that and the refs in
+//! `refs/nexus`. Nothing else changes, so `git merge` can do the rest.
+//!
+//! The branch is read while programs may change it. That is safe because each object is verified against its id whenever
+//! it is read.
+
+mod object;
+mod pack;
+mod reader;
+mod store;
+mod tips;
+mod transfer;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use nexus_kernel::command::{Patch, PatchInode, PatchName};
+use nexus_kernel::model::{FileKind, Inode, InodeFlags};
+use nexus_kernel::{FileId, Ino};
+
+use self::object::{ObjectError, ObjectKind};
+use self::store::ObjectStore;
+use self::tips::Tip;
+use self::transfer::StagedFile;
+use super::refs;
+use crate::error::{Error, Result};
+use crate::volume::snapshots::changes::filter::Scope;
+use crate::volume::snapshots::changes::matcher::{Identity, Matchers};
+use crate::volume::snapshots::changes::operations::{Failure, make_current};
+use crate::volume::snapshots::changes::path;
+use crate::volume::snapshots::changes::plan::Staging;
+use crate::volume::snapshots::changes::tree::{Entry, Tree};
+use crate::volume::snapshots::changes::unit::has_git_layout;
+use crate::volume::snapshots::changes::view::{FoundFile, View};
+use crate::volume::snapshots::{SnapshotManager, names};
+
+/// The directory in `refs` that gets the commits.
+const NAMESPACE: &str = "nexus";
+
+/// A line of commits that was made in a branch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BranchCommits {
+    /// The git directory in the branch's parent, such as `.git`, from the top directory.
+    pub repository: PathBuf,
+    /// The ref that gets the newest commit, such as `refs/nexus/NAME`.
+    pub reference: String,
+    /// The id of that commit.
+    pub commit: String,
+    /// What the ref pointed to before, if it existed.
+    pub previous: Option<String>,
+}
+
+/// The result of copying a branch's commits.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CommitsReport {
+    /// The refs, including those that were up to date.
+    pub refs: Vec<BranchCommits>,
+    /// The number of commits that the parent lacked.
+    pub copied: u64,
+}
+
+/// How far to go with a branch's commits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Step {
+    List,
+    Verify,
+    Copy,
+}
+
+/// Why the commits of one repository cannot be copied.
+#[derive(Debug, thiserror::Error)]
+enum Problem {
+    #[error(transparent)]
+    Object(#[from] ObjectError),
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl From<nexus_kernel::Error> for Problem {
+    fn from(error: nexus_kernel::Error) -> Problem {
+        Problem::Object(error.into())
+    }
+}
+
+impl SnapshotManager {
+    /// Lists the commits that were made in a branch and that its parent lacks, without verifying them.
+    pub fn unmerged_commits(&self, branch: &str) -> Result<Vec<BranchCommits>> {
+        self.commits(branch, Step::List).map(|report| report.refs)
+    }
+
+    /// Copies the commits that were made in a branch into the git repositories of its parent, durably and all or
+    /// nothing, and points `refs/nexus/NAME` at them. It changes no working file, index or other ref, and never runs git.
+    /// With `dry_run`, it only verifies them.
+    pub fn merge_commits(&self, branch: &str, dry_run: bool) -> Result<CommitsReport> {
+        self.commits(branch, if dry_run { Step::Verify } else { Step::Copy })
+    }
+
+    fn commits(&self, branch: &str, step: Step) -> Result<CommitsReport> {
+        let action = format!("copy the commits of {}", names::subject("branch", branch));
+        if step == Step::Copy {
+            self.catalog.engine.check_writable()?;
+        }
+        self.retry(&action, || self.try_commits(branch, step, &action))
+    }
+
+    fn try_commits(&self, branch: &str, step: Step, action: &str) -> std::result::Result<CommitsReport, Failure> {
+        let fork = self.fork(branch)?;
+        let parent = &fork.parent;
+        make_current(parent, step == Step::Copy)?;
+        let home = fork.home()?;
+        let comparison = self.compare_with_base(&fork, None)?;
+        let base = Tree::new(comparison.old, Arc::default())?;
+        let theirs = Tree::new(comparison.new, Arc::default())?;
+        let ours = Tree::new(self.view(parent.zone.clone(), home), Arc::default())?;
+        let failure = |problem: Problem, repository: &[u8]| match problem {
+            Problem::Object(ObjectError::Kernel(error)) => Failure::Kernel(error),
+            problem => {
+                let subject = format!("cannot {action} in {}", path::quoted(&path::reported(repository)));
+                Error::setting(subject, format!("{problem}. Nothing was changed")).into()
+            }
+        };
+        let mut copier = Copier {
+            branch,
+            step,
+            base: &base,
+            ours: &ours,
+            theirs: &theirs,
+            staging: Staging::new(&self.catalog.engine.fs, Some(FileId::new(parent.index, home))),
+            patch: Patch { now: parent.zone.now(), reason: "commits".into(), ..Patch::default() },
+            report: CommitsReport::default(),
+            without_target: None,
+        };
+        let repositories = tips::changed_repositories(&theirs, &comparison.changed);
+        for repository in repositories.map_err(|error| failure(error.into(), b""))? {
+            copier.copy(&repository).map_err(|problem| failure(problem, &repository.path))?;
+        }
+        let Copier { staging, patch, report, without_target, .. } = copier;
+        if let Some(repository) = without_target.filter(|_| report.refs.is_empty() && step != Step::List) {
+            let problem = "the parent has no repository there: `merge --all` takes it whole".to_owned();
+            return Err(failure(Problem::Refused(problem), &repository));
+        }
+        if !patch.link.is_empty() {
+            let patch = Patch { staging: staging.finish()?, ..patch };
+            let _exclusive = self.catalog.begin_change()?;
+            self.apply(parent, patch)?;
+            parent.zone.sync()?;
+        }
+        Ok(report)
+    }
+}
+
+/// Builds the report and the patch, one repository after the other.
+struct Copier<'a> {
+    branch: &'a str,
+    step: Step,
+    base: &'a Tree,
+    ours: &'a Tree,
+    theirs: &'a Tree,
+    staging: Staging<'a>,
+    patch: Patch,
+    report: CommitsReport,
+    /// A repository that only the branch has.
+    without_target: Option<Vec<u8>>,
+}
+
+impl Copier<'_> {
+    /// Deals with one of the branch's git directories.
+    fn copy(&mut self, source: &Entry) -> std::result::Result<(), Problem> {
+        let view = &self.ours.view;
+        let base = Matchers::new(self.base, self.theirs, Identity::Path, Scope::is_selected).old_of(source)?;
+        let target = match &base {
+            Some(base) => Matchers::new(self.base, self.ours, Identity::Path, Scope::is_selected).new_of(base)?,
+            None => self.ours.dir_at(&source.path)?,
+        };
+        let target = match target {
+            Some(target) if has_git_layout(view, target.ino)? => target,
+            _ => {
+                self.without_target = Some(source.path.clone());
+                return Ok(());
+            }
+        };
+        if view.find(target.ino, b"reftable")?.is_some() {
+            return Err(Problem::Refused("its refs are in the reftable format, which is not supported".into()));
+        }
+        let hash = tips::hash_of(view, target.ino)?;
+        let base = base.map(|base| ObjectStore::open(&self.base.view, base.ino, hash)).transpose()?;
+        let mut tips = tips::new_tips(self.branch, &refs::read(&self.theirs.view, source.ino)?, hash, base.as_ref())?;
+        let our_objects = ObjectStore::open(view, target.ino, hash)?;
+        if self.step == Step::List {
+            for tip in std::mem::take(&mut tips) {
+                tips.extend((!our_objects.contains(&tip.id)?).then_some(tip));
+            }
+        } else if !tips.is_empty() {
+            let their_objects = ObjectStore::open(&self.theirs.view, source.ino, hash)?;
+            let ids: Vec<_> = tips.iter().map(|tip| tip.id).collect();
+            let missing = transfer::missing_objects(&their_objects, &our_objects, &ids)?;
+            self.report.copied += missing.iter().filter(|link| link.kind == ObjectKind::Commit).count() as u64;
+            if self.step == Step::Copy && !missing.is_empty() {
+                let staged = transfer::stage_pack(&their_objects, &missing, &mut self.staging)?;
+                let dir = self.directory(target.ino, b"objects", b"pack")?;
+                self.add_file(&dir, &format!("pack-{}.pack", staged.checksum), 0o444, staged.pack)?;
+                self.add_file(&dir, &format!("pack-{}.idx", staged.checksum), 0o444, staged.index)?;
+            }
+        }
+        self.set_refs(&target, &tips)
+    }
+
+    fn set_refs(&mut self, target: &Entry, tips: &[Tip]) -> std::result::Result<(), Problem> {
+        let view = &self.ours.view;
+        let existing = refs::read(view, target.ino)?;
+        let mut outdated = Vec::new();
+        for tip in tips {
+            let reference = format!("refs/{NAMESPACE}/{}", tip.name);
+            let commit = tip.id.to_string();
+            let previous = existing.get(reference.as_bytes()).map(|value| String::from_utf8_lossy(value).into_owned());
+            if self.step != Step::List && previous.as_ref() != Some(&commit) {
+                check_writable_ref(view, target.ino, &existing, &reference)?;
+                outdated.push(tip);
+            }
+            self.report.refs.push(BranchCommits {
+                repository: path::reported(&target.path),
+                reference,
+                commit,
+                previous,
+            });
+        }
+        if self.step != Step::Copy || outdated.is_empty() {
+            return Ok(());
+        }
+        let dir = self.directory(target.ino, b"refs", NAMESPACE.as_bytes())?;
+        for tip in outdated {
+            if let Some(old) = view.lookup(dir.ino, tip.name.as_bytes())? {
+                self.patch.unlink.push(PatchName { parent: dir.ino, name: tip.name.clone().into(), ino: old });
+            }
+            let mut content = StagedFile::default();
+            content.append(&mut self.staging, format!("{}\n", tip.id).as_bytes())?;
+            self.add_file(&dir, &tip.name, 0o666, content)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the directory `parent/name` of a git directory, which the patch creates if it is missing.
+    fn directory(&mut self, git_dir: Ino, parent: &[u8], name: &[u8]) -> std::result::Result<FoundFile, Problem> {
+        let view = &self.ours.view;
+        let above = view.find(git_dir, parent)?.ok_or(nexus_kernel::Error::Stale)?;
+        match view.find(above.ino, name)? {
+            Some(dir) if dir.inode.is_dir() => Ok(dir),
+            Some(_) => {
+                let path = path::quoted(&path::reported(&path::join(parent, name)));
+                Err(Problem::Refused(format!("{path} is not a directory")))
+            }
+            None => self.add(&above, name, above.inode, None),
+        }
+    }
+
+    /// Adds a file that has the owner of its directory, and those of its permissions that `mask` leaves.
+    fn add_file(
+        &mut self,
+        dir: &FoundFile,
+        name: &str,
+        mask: u32,
+        content: StagedFile,
+    ) -> std::result::Result<(), Problem> {
+        let inode =
+            Inode { kind: FileKind::Regular, mode: dir.inode.mode & mask, size: content.size_bytes, ..dir.inode };
+        self.add(dir, name.as_bytes(), inode, Some(content)).map(drop)
+    }
+
+    fn add(
+        &mut self,
+        dir: &FoundFile,
+        name: &[u8],
+        inode: Inode,
+        content: Option<StagedFile>,
+    ) -> std::result::Result<FoundFile, Problem> {
+        let ino = self.ours.view.zone.allocate_ino()?;
+        let now = self.patch.now;
+        let flags = InodeFlags::default().placed(dir.inode.flags.placement());
+        let attributes = Inode { flags, atime: now, mtime: now, btime: now, ..inode };
+        let content = content.map(|content| content.pieces);
+        self.patch.inodes.push(PatchInode { ino, is_new: true, attributes, target: None, xattrs: None, content });
+        self.patch.link.push(PatchName { parent: dir.ino, name: name.to_vec().into(), ino });
+        Ok(FoundFile { ino, inode: attributes })
+    }
+}
+
+/// Fails if git could not create or update a ref now.
+fn check_writable_ref(
+    view: &View,
+    git_dir: Ino,
+    existing: &refs::Refs,
+    name: &str,
+) -> std::result::Result<(), Problem> {
+    let is_in_the_way = |other: &&Vec<u8>| {
+        *other != name.as_bytes()
+            && (path::is_within(other, name.as_bytes()) || path::is_within(name.as_bytes(), other))
+    };
+    if let Some(other) = existing.keys().find(is_in_the_way) {
+        let other = path::quoted(&path::reported(other));
+        return Err(Problem::Refused(format!(
+            "the ref {other} is in the way of {name}: delete it with `git update-ref -d`"
+        )));
+    }
+    if view.find(git_dir, format!("{name}.lock").as_bytes())?.is_some() {
+        return Err(Problem::Refused(format!("{name}.lock exists: try again when git has finished, or remove it")));
+    }
+    Ok(())
+}

@@ -1,0 +1,91 @@
+//! Refuses a patch that changes a database that a program has open.
+//!
+//! SQLite keeps pages and the index of its journal in memory. Written over another version, they corrupt it.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeSet, HashSet};
+
+use nexus_kernel::command::Patch;
+use nexus_kernel::machine::{locks_ended, locks_of};
+use nexus_kernel::model::FileKind;
+use nexus_kernel::query::history::read;
+use nexus_kernel::{FileId, Ino, Result, Zone};
+
+use crate::error::Error;
+use crate::volume::snapshots::SnapshotManager;
+use crate::volume::snapshots::catalog::Timeline;
+use crate::volume::snapshots::changes::compare::if_readable;
+use crate::volume::snapshots::changes::operations::Failure;
+use crate::volume::snapshots::changes::path;
+use crate::volume::snapshots::changes::view::View;
+use crate::volume::units;
+
+/// The start of a SQLite database that is not encrypted.
+const SQLITE_HEADER: &[u8] = b"SQLite format 3\0";
+
+impl SnapshotManager {
+    /// Fails if a patch adds, removes, renames or rewrites a file of a database that is open on this node, or locked on
+    /// another member.
+    pub(in crate::volume::snapshots::changes) fn check_open_databases(
+        &self,
+        timeline: &Timeline,
+        patch: &Patch,
+    ) -> std::result::Result<(), Failure> {
+        let fs = &self.catalog.engine.fs;
+        let view = View { fs: fs.clone(), zone: timeline.zone.clone(), root: timeline.top, is_empty: false };
+        let front_end = self.front_end.read().clone();
+        let without_handles = LazyCell::new(|| HashSet::<FileId>::from_iter(front_end.open_files()));
+        let is_open = |ino: Ino| -> Result<bool> {
+            let file = FileId::new(timeline.index, ino);
+            Ok(fs.is_open(file) || without_handles.contains(&file) || !lock_holders(&*view.zone, ino)?.is_empty())
+        };
+        let check = |dir: Ino, name: &[u8]| -> std::result::Result<(), Failure> {
+            if !is_open_database(&view, dir, name, &is_open)? {
+                return Ok(());
+            }
+            let names = fs.path_in_zone(FileId::new(timeline.index, dir))?;
+            let dir = names.iter().fold(Vec::new(), |dir, name| path::join(&dir, name));
+            let database = path::quoted(&path::reported(&path::join(&dir, units::stem(name))));
+            let problem = "it is in use, and changing it under a program would corrupt it. Nothing was changed: stop the \
+                           programs that have it open, and try again";
+            Err(Error::setting(format!("cannot change the database {database}"), problem).into())
+        };
+        for name in patch.unlink.iter().chain(patch.link.iter().filter(|name| units::is_journal(&name.name))) {
+            check(name.parent, &name.name)?;
+        }
+        for rewritten in patch.inodes.iter().filter(|inode| !inode.is_new && inode.content.is_some()) {
+            for name in view.names(rewritten.ino)? {
+                check(name.parent, &name.name)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether `name` in `dir` is or would be a file of a database that is open.
+fn is_open_database(view: &View, dir: Ino, name: &[u8], is_open: &dyn Fn(Ino) -> Result<bool>) -> Result<bool> {
+    let stem = units::stem(name);
+    let Some(main) = view.find(dir, stem)? else { return Ok(false) };
+    if main.inode.kind != FileKind::Regular || !units::may_be_database(stem, main.inode.size) || !is_open(main.ino)? {
+        return Ok(false);
+    }
+    Ok(units::is_journal(name)
+        || !units::database_siblings(&*view.zone, dir, stem)?.is_empty()
+        || if_readable(view.read(main.ino, 0, SQLITE_HEADER.len() as u64), Vec::new())? == SQLITE_HEADER)
+}
+
+/// Returns the members that hold locks on a file. SQLite holds one for as long as it has a database in WAL mode open.
+pub fn lock_holders(zone: &dyn Zone, ino: Ino) -> Result<BTreeSet<u64>> {
+    if !zone.is_replicated() {
+        return Ok(BTreeSet::new());
+    }
+    read(zone, |state| {
+        let mut members = BTreeSet::new();
+        for lock in locks_of(state, ino)?.held {
+            if !locks_ended(state, lock.owner.session)? {
+                members.insert(lock.owner.session.member);
+            }
+        }
+        Ok(members)
+    })
+}

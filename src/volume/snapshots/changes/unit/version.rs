@@ -1,0 +1,103 @@
+//! [`UnitVersion`]: the files that a unit has on one side, and which of their differences are changes.
+
+use std::collections::BTreeMap;
+
+use nexus_kernel::Result;
+use nexus_kernel::model::FileKind;
+
+use super::RepositoryKind;
+use crate::volume::snapshots::changes::compare::{if_readable, is_same};
+use crate::volume::snapshots::changes::filter::Scope;
+use crate::volume::snapshots::changes::git::index::{INDEX, Index};
+use crate::volume::snapshots::changes::path;
+use crate::volume::snapshots::changes::tree::{Entry, Tree};
+use crate::volume::units;
+
+/// The directories of Mercurial and Subversion whose files are rebuilt or discarded.
+const CACHE_DIRS: [&[u8]; 3] = [b"cache", b"wcache", b"tmp"];
+
+/// What a unit is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum UnitKind {
+    Repository(RepositoryKind),
+    Database,
+}
+
+/// A unit on one side. It has no files if that side lacks it.
+pub struct UnitVersion<'a> {
+    tree: &'a Tree,
+    kind: UnitKind,
+    /// A repository's entries by their paths from its directory, or a database's by their names.
+    pub files: BTreeMap<Vec<u8>, Entry>,
+}
+
+/// A path at which two versions of a unit differ.
+pub struct Difference {
+    pub key: Vec<u8>,
+    /// It is only in a cache, and so is no change.
+    pub is_cache: bool,
+}
+
+impl<'a> UnitVersion<'a> {
+    /// Reads the version that consists of `members`: a repository's directory, or the files of a database.
+    pub fn read(tree: &'a Tree, kind: UnitKind, members: &[Entry]) -> Result<UnitVersion<'a>> {
+        let mut files = BTreeMap::new();
+        for member in members {
+            if kind == UnitKind::Database {
+                files.insert(member.slot.name.to_vec(), member.clone());
+                continue;
+            }
+            for entry in tree.subtree(member)?.into_iter().filter(|entry| entry.scope != Scope::Mounted) {
+                files.insert(path::below(&entry.path, &member.path).unwrap_or_default().to_vec(), entry);
+            }
+        }
+        Ok(UnitVersion { tree, kind, files })
+    }
+
+    /// Returns where two versions differ in type, content or attributes, parents first.
+    pub fn differences(&self, other: &UnitVersion<'_>) -> Result<Vec<Difference>> {
+        let mut keys = Vec::from_iter(other.files.keys().filter(|key| !self.files.contains_key(*key)));
+        for (key, mine) in &self.files {
+            match other.files.get(key) {
+                Some(theirs) if is_same(self.tree.version(mine), other.tree.version(theirs))? => {}
+                _ => keys.push(key),
+            }
+        }
+        keys.sort();
+        keys.into_iter().map(|key| Ok(Difference { key: key.clone(), is_cache: self.is_cache(other, key)? })).collect()
+    }
+
+    /// Returns whether two versions differ at most in caches.
+    pub fn agrees_with(&self, other: &UnitVersion<'_>) -> Result<bool> {
+        Ok(self.differences(other)?.iter().all(|difference| difference.is_cache))
+    }
+
+    /// Returns whether the difference between the two versions at `key` means nothing.
+    fn is_cache(&self, other: &UnitVersion<'_>, key: &[u8]) -> Result<bool> {
+        let mut files = self.files.get(key).into_iter().chain(other.files.get(key));
+        let name = path::names(key).last().unwrap_or_default();
+        Ok(match self.kind {
+            // Merely opening a database creates its index in shared memory, and an empty journal.
+            UnitKind::Database => {
+                units::is_journal(name) && (name.ends_with(b"-shm") || files.all(|file| file.inode.size == 0))
+            }
+            UnitKind::Repository(RepositoryKind::Other) => CACHE_DIRS.iter().any(|dir| path::is_within(key, dir)),
+            // Linked worktrees and submodules have these files too, but a branch may have any name.
+            UnitKind::Repository(RepositoryKind::Git) => {
+                files.all(|file| file.inode.kind == FileKind::Regular)
+                    && !path::names(key).any(|name| name == b"refs")
+                    && (name == b"FETCH_HEAD" || name == INDEX && self.stages_the_same(other, key)?)
+            }
+        })
+    }
+
+    /// Returns whether git's index at `key` differs only in what it caches about the working files.
+    fn stages_the_same(&self, other: &UnitVersion<'_>, key: &[u8]) -> Result<bool> {
+        let staged = |version: &UnitVersion<'_>| -> Result<_> {
+            let Some(file) = version.files.get(key) else { return Ok(Some(BTreeMap::new())) };
+            Ok(if_readable(Index::read(&version.tree.view, file.slot.parent), None)?.map(|index| index.paths))
+        };
+        let mine = staged(self)?;
+        Ok(mine.is_some() && mine == staged(other)?)
+    }
+}
