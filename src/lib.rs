@@ -133,7 +133,7 @@ pub mod repair {
 
 /// Snapshots and branches. [`SnapshotManager`](snapshots::SnapshotManager) is the entry point.
 pub mod snapshots {
-    pub use nexus_kernel::model::{MAX_BRANCH_DEPTH, MAX_SNAPSHOTS, SnapshotKind};
+    pub use nexus_kernel::model::{MAX_BRANCH_DEPTH, MAX_SNAPSHOTS, Retention, SnapshotKind};
     pub use nexus_services::{UndoAction, UndoChange, UndoNote};
 
     pub use crate::api::{Change, Changes, Saved};
@@ -141,7 +141,7 @@ pub mod snapshots {
         BranchCommits, BranchInfo, ChangeStatus, CommitsReport, Conflict, ConflictKind, ConflictLines, Diff,
         DiffRequest, ExcludesFile, FrontEnd, MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, Omission,
         OpenBranch, PathChange, PathFilter, Place, RestorePreview, RestoreReport, Schedule, Selector, Side,
-        SnapshotInfo, SnapshotManager, Touched, UndoReport, UndoRequest, UnmergedWork,
+        SnapshotInfo, SnapshotManager, SnapshotSpace, Touched, UndoReport, UndoRequest, UnmergedWork,
     };
 }
 

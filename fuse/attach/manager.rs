@@ -177,6 +177,12 @@ impl Attachments {
         self.active.lock().iter().filter_map(|active| Some(active.in_table?.0)).collect()
     }
 
+    /// The directories that are covered by a bucket that is not read-only.
+    pub(crate) fn covered_writable(&self) -> Vec<FileId> {
+        let active = self.active.lock();
+        active.iter().filter(|active| !active.spec.read_only).filter_map(|active| Some(active.in_table?.0)).collect()
+    }
+
     /// Whether `device` is the nested mount of an attached bucket.
     pub(crate) fn is_mounted_on(&self, device: (u32, u32)) -> bool {
         self.active

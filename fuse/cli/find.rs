@@ -20,6 +20,8 @@ use crate::snapshots::SNAPSHOTS_DIR;
 
 /// The timeout for one step of a long operation, which may transfer several segments over a slow network.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Follows the name of what a daemon cannot do if [`Volume::request_if_known`] returns `None`.
+pub const NEEDS_NEWER_DAEMON: &str = "needs a daemon of version 0.2.0 or later: upgrade it, and mount the volume again";
 
 const SHARED_SOCKET_ADVICE: &str = "if its daemon has a shared socket, set NEXUS_SOCKET to that";
 
@@ -134,6 +136,14 @@ impl Volume {
     /// Sends a request whose result is streamed to `parts`, and turns a failure into a message for the user.
     pub fn stream(&self, request: &Request, timeout: Duration, parts: &mut Parts<'_>) -> Result<Reply, String> {
         self.client().and_then(|client| client.stream(request, timeout, parts)).map_err(|error| self.explain(error))
+    }
+
+    /// Sends a request that version 0.2.0 added. Returns `None` if the daemon does not know it.
+    pub fn request_if_known(&self, request: &Request, timeout: Duration) -> Result<Option<Reply>, String> {
+        match self.ask(request, timeout) {
+            Err(ControlError::Refused(problem)) if problem.contains("unknown variant") => Ok(None),
+            reply => reply.map(Some).map_err(|error| self.explain(error)),
+        }
     }
 
     /// Turns a failed request into a message for the user.

@@ -34,7 +34,8 @@ pub use server::{Handler, Parts, Peer, Server};
 pub use snapshots::{
     BranchStatus, ChangeReport, ChangedPath, CommitStatus, ConflictLinesStatus, ConflictStatus, DiffDetail,
     DirectoryStatus, FileRef, MergeSide, NameRef, OmittedPath, PathArgument, PathSample, PathSelection, RawPath,
-    ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest, SnapshotStatus, UnmergedStatus,
+    Reference, References, ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest, SnapshotStatus,
+    UnmergedStatus,
 };
 pub use socket::Listener;
 pub(crate) use token::TOKEN_VARIABLE;

@@ -118,6 +118,8 @@ impl Request {
                 SnapshotRequest::List { .. }
                     | SnapshotRequest::ListNamed { .. }
                     | SnapshotRequest::Schedules { .. }
+                    | SnapshotRequest::Space
+                    | SnapshotRequest::FindReferences { .. }
                     | SnapshotRequest::Branches
                     | SnapshotRequest::Diff { .. }
                     | SnapshotRequest::Merge { dry_run: true, .. }
@@ -164,6 +166,8 @@ fn snapshot_level(request: &SnapshotRequest) -> Level {
     match request {
         Create { .. } | List { .. } | Restore { .. } | Remove { .. } | Diff { .. } => Level::Operator,
         ListNamed { .. } | SetSchedule { .. } | Schedules { .. } | MergeCommits { .. } => Level::Operator,
+        SetScheduleWithRetention { .. } | Space => Level::Operator,
+        FindReferences { .. } => Level::Admin,
         CreateBranch { at: None, .. } | Branches | RemoveBranches { .. } | Merge { .. } => Level::Operator,
         MergeWithMarkers { .. } | PreviewRestore { .. } | DiscardBranches { .. } => Level::Operator,
         CreateBranch { at: Some(_), .. } | MountBranch { .. } | UnmountBranches { .. } => Level::Admin,

@@ -557,6 +557,10 @@ pub struct Status {
     pub stores: Vec<StoreStatus>,
     /// Disk space of the data directory's file system.
     pub space: SpaceStatus,
+    /// The space that snapshots hold. Measuring it takes time, so only the command `status` adds it, with
+    /// [`SnapshotRequest::Space`](super::SnapshotRequest::Space).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshots: Option<nexus::snapshots::SnapshotSpace>,
     /// Memory limit in bytes.
     pub memory_limit_bytes: u64,
     /// The daemon's resident memory in bytes.

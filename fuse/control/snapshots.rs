@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use nexus::snapshots::ExcludesFile;
+use nexus::snapshots::{ExcludesFile, Retention, SnapshotSpace};
 pub use nexus_services::api::RawPath;
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +23,13 @@ pub enum SnapshotRequest {
     Remove { snapshots: Vec<NameRef>, force: bool },
     /// Start, change or stop automatic snapshots of a directory.
     SetSchedule { dir: FileRef, schedule: Option<ScheduleTimes> },
+    /// Start or change automatic snapshots of a directory, with bounds on their size and number.
+    SetScheduleWithRetention { dir: FileRef, schedule: ScheduleTimes, retention: Retention },
+    /// Measure the content that all snapshots hold. Returns [`SnapshotReply::Space`].
+    Space,
+    /// Search a branch for links that leave it, and for text that names one of the absolute paths `dirs` or something
+    /// below. Returns [`SnapshotReply::References`].
+    FindReferences { name: String, dirs: Vec<RawPath> },
     /// List the schedules of one directory or of all. Returns [`SnapshotReply::Schedules`].
     Schedules { dir: Option<FileRef> },
     /// Create a branch, and mount it if `at` is set. Returns [`SnapshotReply::Branch`].
@@ -68,7 +75,7 @@ impl SnapshotRequest {
     pub(crate) fn directories_mut(&mut self) -> Vec<&mut FileRef> {
         use SnapshotRequest::*;
         match self {
-            Create { dir, .. } | SetSchedule { dir, .. } => vec![dir],
+            Create { dir, .. } | SetSchedule { dir, .. } | SetScheduleWithRetention { dir, .. } => vec![dir],
             List { dir, .. } | Schedules { dir } => dir.iter_mut().collect(),
             Restore { snapshot, .. } | PreviewRestore { snapshot, .. } => snapshot.dir.iter_mut().collect(),
             Remove { snapshots, .. } => snapshots.iter_mut().flat_map(|name| &mut name.dir).collect(),
@@ -77,6 +84,7 @@ impl SnapshotRequest {
             }
             Diff { from, to, .. } => [from].into_iter().chain(to).flat_map(|name| &mut name.dir).collect(),
             ListNamed { .. } | MergeCommits { .. } | MergeWithMarkers { .. } | DiscardBranches { .. } => Vec::new(),
+            Space | FindReferences { .. } => Vec::new(),
             Branches | MountBranch { .. } | RemoveBranches { .. } | UnmountBranches { .. } | Merge { .. } => Vec::new(),
         }
     }
@@ -101,6 +109,10 @@ pub enum SnapshotReply {
     },
     /// Schedules of automatic snapshots.
     Schedules(Vec<ScheduleStatus>),
+    /// The space that snapshots hold.
+    Space(SnapshotSpace),
+    /// What in a branch points out of it.
+    References(References),
     /// One branch.
     Branch(BranchStatus),
     /// Branches.
@@ -257,6 +269,32 @@ pub struct ScheduleStatus {
     /// The schedule.
     #[serde(flatten)]
     pub times: ScheduleTimes,
+    /// The most content that its snapshots may hold.
+    #[serde(default)]
+    pub max_size_bytes: Option<u64>,
+    /// How many of the newest stay, whatever their age and size.
+    #[serde(default)]
+    pub keep_at_least: u32,
+}
+
+/// The result of searching a branch for paths that lead out of it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct References {
+    /// What was found.
+    pub found: Vec<Reference>,
+    /// Whether the branch was too large to search all of it.
+    pub is_partial: bool,
+}
+
+/// A file of a branch that holds a path.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Reference {
+    /// The file, relative to the top of the branch.
+    pub file: RawPath,
+    /// The path that it holds. A relative one starts at the file's directory.
+    pub target: RawPath,
+    /// Whether git takes that path for a part of the repository.
+    pub is_git: bool,
 }
 
 /// A branch.

@@ -149,6 +149,7 @@ impl DaemonHandler {
             store: self.store(),
             stores: self.stores(),
             space: SpaceStatus { total_bytes: state.space.total, available_bytes: state.space.available },
+            snapshots: None,
             memory_limit_bytes: self.config.memory,
             memory_used_bytes: memory_used(),
             service_metrics: self

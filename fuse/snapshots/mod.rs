@@ -7,6 +7,7 @@ mod commits;
 mod open_files;
 pub(crate) mod own;
 mod places;
+mod references;
 mod requests;
 mod rights;
 
@@ -73,6 +74,10 @@ impl FrontEnd for MountedFrontEnd {
     fn open_files(&self) -> Vec<FileId> {
         let Some(served) = self.0.upgrade() else { return Vec::new() };
         open_files::all().into_iter().filter_map(|file| places::file_on(&served, file.device, file.inode)).collect()
+    }
+
+    fn writable_buckets(&self) -> Vec<FileId> {
+        self.0.upgrade().map(|served| served.attachments.covered_writable()).unwrap_or_default()
     }
 
     fn apply(&self, zone: ZoneIndex, commit: &mut dyn FnMut() -> nexus_kernel::Result<()>) -> nexus_kernel::Result<()> {

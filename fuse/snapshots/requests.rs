@@ -11,12 +11,15 @@ use nexus_services::is_temporary_branch;
 
 use super::places::{Places, directory, selector};
 use super::rights::guarding_dir;
-use super::{Served, changes};
+use super::{Served, changes, references};
 use crate::control::{
     BranchStatus, FileRef, NameRef, Parts, RawPath, ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest,
     SnapshotStatus, UnmergedStatus,
 };
 use crate::mount::Unmount;
+
+/// How long `status` waits for the space that snapshots hold.
+const SPACE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Executes a request of `principal`. A long result goes to `parts`. `may_read` limits what lists show; an admin has none.
 pub fn handle(
@@ -50,11 +53,18 @@ pub fn handle(
         }
         SnapshotRequest::Remove { snapshots, force } => remove(served, &snapshots, force),
         SnapshotRequest::SetSchedule { dir, schedule } => {
-            let schedule = schedule.map(|times| Schedule {
-                every: Duration::from_secs(times.every_sec),
-                keep: Duration::from_secs(times.keep_sec),
-            });
-            manager.set_schedule(directory(served, &dir)?, schedule).map(|_| SnapshotReply::Done).map_err(text)
+            manager.set_schedule(directory(served, &dir)?, schedule.map(to_schedule)).map_err(text)?;
+            Ok(SnapshotReply::Done)
+        }
+        SnapshotRequest::SetScheduleWithRetention { dir, schedule, retention } => {
+            let dir = directory(served, &dir)?;
+            manager.set_schedule_with_retention(dir, Some(to_schedule(schedule)), retention).map_err(text)?;
+            Ok(SnapshotReply::Done)
+        }
+        SnapshotRequest::Space => manager.space(SPACE_TIMEOUT).map(SnapshotReply::Space).map_err(text),
+        SnapshotRequest::FindReferences { name, dirs } => {
+            let branch = manager.open_branch(&name).map_err(text)?;
+            Ok(SnapshotReply::References(references::find(served.volume.fs(), branch.root(), &dirs)))
         }
         SnapshotRequest::Schedules { dir } => {
             let (dir, mut places) = (optional(dir)?, Places::new(served));
@@ -63,11 +73,16 @@ pub fn handle(
                 .map_err(text)?
                 .into_iter()
                 .filter(|(place, _)| is_below(served, place, dir) && shows(Some(place)));
-            let status = |(place, schedule): (Place, Schedule)| ScheduleStatus {
-                of: places.describe(&place),
-                times: ScheduleTimes { every_sec: schedule.every.as_secs(), keep_sec: schedule.keep.as_secs() },
+            let status = |(place, schedule): (Place, Schedule)| {
+                let retention = manager.retention(&place).map_err(text)?;
+                Ok(ScheduleStatus {
+                    of: places.describe(&place),
+                    times: ScheduleTimes { every_sec: schedule.every.as_secs(), keep_sec: schedule.keep.as_secs() },
+                    max_size_bytes: retention.max_bytes,
+                    keep_at_least: retention.keep_at_least,
+                })
             };
-            Ok(SnapshotReply::Schedules(wanted.map(status).collect()))
+            wanted.map(status).collect::<Result<_, String>>().map(SnapshotReply::Schedules)
         }
         SnapshotRequest::CreateBranch { dir, name, from, at, quota_bytes } => {
             let from = from.map(|from| selector(served, &from)).transpose()?;
@@ -134,6 +149,10 @@ pub fn handle(
             Ok(SnapshotReply::Discarded { removed, unmerged })
         }
     }
+}
+
+fn to_schedule(times: ScheduleTimes) -> Schedule {
+    Schedule { every: Duration::from_secs(times.every_sec), keep: Duration::from_secs(times.keep_sec) }
 }
 
 /// Only the daemon may merge or remove the branch of a job or hook. An admin may look at it.

@@ -36,7 +36,11 @@ pub fn check_rights(served: &Served, request: &SnapshotRequest, require: &Requir
         SnapshotRequest::Diff { from, to, .. } => {
             [from].into_iter().chain(to).try_for_each(|name| on_name(name, Action::Read))
         }
-        SnapshotRequest::SetSchedule { dir, .. } => on_dir(dir, Action::Write),
+        // Like the used space in `status`, it names no file.
+        SnapshotRequest::Space => Ok(()),
+        SnapshotRequest::SetSchedule { dir, .. } | SnapshotRequest::SetScheduleWithRetention { dir, .. } => {
+            on_dir(dir, Action::Write)
+        }
         SnapshotRequest::Restore { snapshot, .. } | SnapshotRequest::PreviewRestore { snapshot, .. } => {
             on_name(snapshot, Action::Write)
         }
@@ -53,6 +57,7 @@ pub fn check_rights(served: &Served, request: &SnapshotRequest, require: &Requir
         | SnapshotRequest::MergeWithMarkers { name, .. } => on_branch(name),
         SnapshotRequest::CreateBranch { at: Some(_), .. }
         | SnapshotRequest::MountBranch { .. }
+        | SnapshotRequest::FindReferences { .. }
         | SnapshotRequest::UnmountBranches { .. } => Err("only an admin may mount and unmount branches".to_owned()),
     }
 }

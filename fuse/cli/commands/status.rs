@@ -12,9 +12,11 @@ use serde::Serialize;
 use super::store::{describe_limits, store_table};
 use super::zone::{describe_offline, zone_table};
 use crate::cli::args::{VolumeSelector, all_mounts_by_default};
-use crate::cli::output::{Format, check_status, count, duration, field, section, size, table};
+use crate::cli::output::{Format, check_status, count, duration, field, section, size, table, warn};
 use crate::cli::{CommandResult, connect, find};
-use crate::control::{AttachmentStatus, ControlError, Health, Reply, Request, ServerStatus, Status};
+use crate::control::{
+    AttachmentStatus, ControlError, Health, Reply, Request, ServerStatus, SnapshotReply, SnapshotRequest, Status,
+};
 use crate::remote::{Info, RemoteMount};
 
 const EXAMPLES: &str = "\
@@ -45,7 +47,7 @@ pub struct StatusArgs {
 
 /// Runs the command.
 pub fn run(args: &StatusArgs) -> CommandResult {
-    let volumes = query_all(args.volume.name())?;
+    let volumes = query_each(args.volume.name(), add_snapshot_space)?;
     let mut lines = volumes.iter().map(|state| describe(state, args.verbose)).collect::<Vec<_>>().join(&String::new());
     if volumes.is_empty() {
         lines.push("nothing is mounted (`nexus-fuse mount DIR` mounts the default volume)".to_owned());
@@ -78,6 +80,11 @@ pub(super) enum VolumeState {
 
 /// Queries the volume that `target` names or is inside, or else the server, or else all mounted and served volumes.
 pub(super) fn query_all(target: Option<&Path>) -> Result<Vec<VolumeState>, String> {
+    query_each(target, |_, _| ())
+}
+
+/// Queries the volumes of [`query_all`], and lets `complete` add to the status of each that runs.
+fn query_each(target: Option<&Path>, complete: fn(&find::Volume, &mut Status)) -> Result<Vec<VolumeState>, String> {
     // A path on another file system counts as the directory around that.
     let around = |path: &Path| find::around(path).or_else(|| RemoteMount::around(path).map(find::Volume::of_remote));
     let containing = |path: &Path| path.canonicalize().ok()?.ancestors().find_map(around);
@@ -101,8 +108,46 @@ pub(super) fn query_all(target: Option<&Path>) -> Result<Vec<VolumeState>, Strin
         states.extend(volume.status(TIMEOUT).ok().map(VolumeState::Running));
     }
     let mut seen = std::collections::HashSet::new();
-    states.retain(|state| !matches!(state, VolumeState::Running(status) if !seen.insert(status.data.clone())));
-    Ok(states)
+    let mut distinct = Vec::new();
+    for (mut state, volume) in states.into_iter().zip(volumes.iter().cycle()) {
+        if let VolumeState::Running(status) = &mut state {
+            if !seen.insert(status.data.clone()) {
+                continue;
+            }
+            complete(volume, status);
+        }
+        distinct.push(state);
+    }
+    Ok(distinct)
+}
+
+fn add_snapshot_space(volume: &find::Volume, status: &mut Status) {
+    match volume.request_if_known(&Request::Snapshots { ask: SnapshotRequest::Space }, TIMEOUT) {
+        Ok(Some(Reply::Snapshots { answer: SnapshotReply::Space(space) })) => status.snapshots = Some(space),
+        Ok(_) => {}
+        Err(problem) => warn(&format!("cannot measure the snapshots of {}: {problem}", volume.name())),
+    }
+}
+
+/// The space that snapshots hold, if there are any, with advice if that is more than is left on the disk.
+fn snapshot_lines(status: &Status) -> Vec<String> {
+    let Some(space) = status.snapshots.filter(|space| space.snapshots + space.bases > 0) else { return Vec::new() };
+    let mut line = format!(
+        "{}{} held by {}",
+        if space.is_partial { "at least " } else { "" },
+        size(space.held_bytes),
+        count(space.snapshots as u64, "snapshot")
+    );
+    if space.bases > 0 {
+        line += &format!(" and {} of branches or offline work", count(space.bases as u64, "base"));
+    }
+    let mut lines = vec![field("Snapshots", line)];
+    if status.store.is_none() && space.held_bytes > status.space.available_bytes {
+        let advice = "snapshots hold more than is free: see `nexus-fuse snapshot ls --all`, and remove some or limit \
+                      them with `snapshot auto --max-size`";
+        lines.push(field("Note", advice));
+    }
+    lines
 }
 
 /// Fails only if the daemon refuses the caller, or a server or the shared socket cannot be reached.
@@ -205,6 +250,7 @@ fn summary(status: &Status) -> Vec<String> {
     let inodes = status.zones.iter().map(|zone| zone.inodes).sum();
     let used = status.zones.iter().map(|zone| zone.content_bytes).sum();
     lines.push(field("Used", format!("{} in {}", size(used), count(inodes, "inode"))));
+    lines.extend(snapshot_lines(status));
     let (available, total) = (size(status.space.available_bytes), size(status.space.total_bytes));
     lines.push(field("Local disk", format!("{available} available of {total}")));
     lines.extend(uploads(status).map(|uploads| field("Uploads", uploads)));

@@ -2,7 +2,7 @@
 #![expect(clippy::indexing_slicing, reason = "reading a missing index of a JSON value gives null")]
 
 use std::fs::{self, File};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::time::Duration;
 
 use nexus_harness::case::Case;
@@ -26,6 +26,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a branch survives a restart and SIGKILL", survives),
         Case::new("make finds its output fresh in a branch", fresh_output),
         Case::new("umount takes idle branches along and refuses if one is busy", with_volume),
+        Case::new("mounting a branch warns about what points back at the original", references),
         Case::new("SIGTERM unmounts the branches", terminated),
         Case::new("a branch can be mounted inside its volume", inside),
         Case::new("a branch inherits the volume's mount options", inherits),
@@ -193,4 +194,51 @@ fn hundred(lab: &Lab) -> Check {
 fn ordinary_user(lab: &Lab) -> Check {
     let scratch = Scratch::new(&lab.scratch, "user")?;
     as_ordinary_user(lab, &scratch).args(["bash", "-c", include_str!("ordinary_user.sh")]).timeout_s(120).ok().map(drop)
+}
+
+fn references(lab: &Lab) -> Check {
+    let fixture = Fixture::new(lab)?;
+    let warnings = |line: &str| -> Check<String> {
+        let ended = fixture.command(line.split(' ')).run()?;
+        ensure!(ended.code == 0, "{line}: {ended:?}");
+        Ok(ended.err)
+    };
+    let project = fixture.project.display();
+    symlink("sub/b", fixture.project.join("relative"))?;
+    symlink("/usr/bin/env", fixture.project.join("system"))?;
+    let said = warnings("branch create project clean --at ../clean")?;
+    ensure!(said.is_empty(), "{said}");
+
+    symlink(fixture.project.join("a"), fixture.project.join("absolute"))?;
+    write_files(
+        &fixture.project,
+        &[
+            ("env/lib/python3/site-packages/app.pth", &format!("{project}/src\n")),
+            ("build/CMakeCache.txt", &format!("CMAKE_HOME_DIRECTORY:INTERNAL={project}\n")),
+            ("node_modules/.modules.yaml", &format!("storeDir: {}/.pnpm-store/v3\n", fixture.root.display())),
+            (".git/config", &format!("[core]\n\tworktree = {project}\n")),
+            ("linked/.git", "gitdir: /srv/main/.git/worktrees/linked\n"),
+        ],
+    )?;
+    // More sources than the search visits.
+    for number in 0..2100 {
+        File::create(fixture.project.join(format!("sub/{number}.c")))?;
+    }
+    let created = warnings("branch create project tied --at ../tied")?;
+    fixture.ok("umount ../tied")?;
+    for said in [created, warnings("branch mount tied")?] {
+        for expected in [
+            "absolute points at the original",
+            "app.pth points at the original",
+            "CMakeCache.txt points at the original",
+            ".git/config points at the original",
+            ".modules.yaml points at the volume outside the branch",
+            "linked/.git points at a repository",
+            "run --branch",
+            "only a part",
+        ] {
+            ensure!(said.contains(expected), "no {expected:?} in {said}");
+        }
+    }
+    fixture.finish()
 }

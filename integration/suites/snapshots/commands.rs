@@ -22,8 +22,10 @@ pub fn cases() -> Vec<Case> {
         Case::new("commands find their volume by flag, path or current directory", finding),
         Case::new("bad input gets a clear error and changes nothing", bad_input),
         Case::new("a read-only mount refuses the commands that change things", read_only),
-        Case::new("a directory in an attached bucket is refused", bucket),
+        Case::new("a directory in an attached bucket is refused, and an agent that may write it is warned of", bucket),
         Case::new("automatic snapshots are taken and expire", automatic),
+        Case::new("the oldest automatic snapshots give way to max-size, and status shows their space", max_size),
+        Case::new("keep-at-least outlasts keep and max-size", keep_at_least),
     ]
 }
 
@@ -199,6 +201,10 @@ fn bucket(lab: &Lab) -> Check {
         fixture.refuses(&format!("snapshot create {dir}"), "attached bucket")?;
         fixture.refuses(&format!("branch create {dir} try"), "attached bucket")?;
     }
+    for (line, warns) in [("a --write project", true), ("b --write project --read project/bucket", false)] {
+        let ended = fixture.command(format!("agent add {line}").split(' ')).run()?;
+        ensure!(ended.code == 0 && ended.err.contains("undo cannot take changes back") == warns, "{line}: {ended:?}");
+    }
     fixture.ok("snapshot create project around")?;
     has_names(&fixture.project.join(".snapshots/around/bucket"), &[])?;
     fixture.ok("detach project/bucket")?;
@@ -219,5 +225,58 @@ fn automatic(lab: &Lab) -> Check {
         Ok(!first.exists() && listed.any(|entry| has_content(&entry.path().join("a"), "later\n").is_ok()))
     })?;
     ensure!(fixture.json("snapshot auto project --off")? == json!([]), "the schedule remains");
+    fixture.finish()
+}
+
+/// Overwrites a file of 1 MiB, and takes an automatic snapshot by setting the schedule again.
+fn rebuild(fixture: &Fixture, round: u8, flags: &str) -> Check {
+    fs::write(fixture.project.join("output"), vec![round; 1 << 20])?;
+    fixture.ok(&format!("snapshot auto project {flags}")).map(drop)
+}
+
+fn snapshot_names(fixture: &Fixture) -> Check<Vec<String>> {
+    Ok(column(&fixture.json("snapshot ls")?, "name"))
+}
+
+fn max_size(lab: &Lab) -> Check {
+    let fixture = Fixture::new(lab)?;
+    let held = || -> Check<_> { Ok(fixture.json("status .")?[0]["running"]["snapshots"]["held_bytes"].clone()) };
+    fixture.ok("snapshot create project manual")?;
+    for round in 0..5 {
+        rebuild(&fixture, round, "--every 1h --keep 1d")?;
+        // Two snapshots share each version, so that none holds anything alone.
+        fixture.ok("snapshot auto project --every 1h --keep 1d")?;
+    }
+    wait_until("four old versions are counted", Duration::from_secs(30), || Ok(held()? == 4 << 20))?;
+    let status = fixture.ok("status .")?;
+    ensure!(status.contains("4 MiB held by 11 snapshots"), "{status}");
+
+    let before = snapshot_names(&fixture)?;
+    let set = fixture.json("snapshot auto project --every 1h --keep 1d --max-size 2M")?;
+    ensure!(set[0]["max_size_bytes"] == 2 << 20, "{set}");
+    wait_until("two old versions are left", Duration::from_secs(30), || Ok(held()? == 2 << 20))?;
+    let after = snapshot_names(&fixture)?;
+    ensure!(after[0] == "manual" && after[1..7] == before[5..], "{before:?} became {after:?}");
+    fixture.finish()
+}
+
+fn keep_at_least(lab: &Lab) -> Check {
+    let fixture = Fixture::new(lab)?;
+    let flags = "--every 1h --keep 1h --max-size 1K --keep-at-least 3";
+    (0..5).try_for_each(|round| rebuild(&fixture, round, flags))?;
+    wait_until("three are left", Duration::from_secs(30), || Ok(snapshot_names(&fixture)?.len() <= 3))?;
+    let kept = snapshot_names(&fixture)?;
+    let oldest = fs::read(fixture.project.join(".snapshots").join(&kept[0]).join("output"))?;
+    ensure!(kept.len() == 3 && oldest[0] == 2, "{kept:?} are not the newest three");
+    fixture.ok("snapshot auto project --off")?;
+
+    fixture.ok("snapshot auto project/sub --every 1s --keep 1s --keep-at-least 3")?;
+    wait_until("a snapshot has outlived --keep", Duration::from_secs(30), || {
+        // This removes what has expired.
+        fixture.ok("gc")?;
+        let listed = fixture.json("snapshot ls project/sub")?;
+        Ok(listed.as_array().is_some_and(|all| all.len() == 3) && listed[0]["age_sec"].as_u64() >= Some(2))
+    })?;
+    fixture.refuses("snapshot auto project --every 1h --keep 1d --keep-at-least 20000", "--keep-at-least")?;
     fixture.finish()
 }

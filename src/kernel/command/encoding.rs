@@ -56,6 +56,9 @@ impl Command {
             Command::History(op) if matches!(**op, super::HistoryOp::PatchWithRecords { .. }) => 13,
             Command::History(op) if matches!(**op, super::HistoryOp::Quota(_)) => super::QUOTA_VERSION,
             Command::Journal(op) if matches!(**op, super::JournalOp::KeepVersions { .. }) => SAFE_CHANGES_VERSION,
+            Command::History(op) if matches!(**op, super::HistoryOp::SetScheduleWithRetention { .. }) => {
+                SAFE_CHANGES_VERSION
+            }
             Command::History(_) | Command::Authored { .. } | Command::Journal(_) => super::HISTORY_VERSION,
             _ => 1,
         }

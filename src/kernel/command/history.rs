@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{QuotaOp, SmallBytes};
 use crate::ids::{BranchId, Ino, SnapshotId, StoreId};
-use crate::model::{Attempt, BlobSlice, Branch, Extent, Hold, Inode, Schedule, SnapshotKind};
+use crate::model::{Attempt, BlobSlice, Branch, Extent, Hold, Inode, Retention, Schedule, SnapshotKind};
 use crate::ports::clock::Timestamp;
 
 /// The command version that introduced snapshots and branches.
@@ -52,6 +52,8 @@ pub enum HistoryOp {
     PatchWithRecords { patch: Patch, records: Vec<RecordChange> },
     /// Changes quotas, which share the name index and the volume format with snapshots. Since version 14.
     Quota(QuotaOp),
+    /// Sets a directory's schedule together with its retention. Since version 15.
+    SetScheduleWithRetention { dir: Ino, schedule: Schedule, retention: Retention },
 }
 
 /// A compare-and-swap of a `sys` record.

@@ -38,7 +38,7 @@ pub use name::Name;
 pub use placement::{FsyncLevel, Placement};
 pub use protection::Protection;
 pub use snapshot::{
-    Branch, BranchParent, BranchRole, HistoryHead, Hold, MAX_BRANCH_DEPTH, MAX_SNAPSHOTS, NameIndex, Pin,
+    Branch, BranchParent, BranchRole, HistoryHead, Hold, MAX_BRANCH_DEPTH, MAX_SNAPSHOTS, NameIndex, Pin, Retention,
     SNAPSHOTS_NAME, Schedule, Snapshot, SnapshotKind, SnapshotPoint,
 };
 pub use usage::quota::{Amount, MAX_QUOTAS, OrphanCharge, Quota, QuotaSet};

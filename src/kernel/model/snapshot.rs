@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::error::Result;
 use crate::ids::{BlobId, BranchId, Ino, SnapshotId};
 use crate::model::{Extent, Usage};
 use crate::ports::clock::Timestamp;
@@ -131,6 +132,23 @@ pub struct Schedule {
     pub keep_secs: u64,
     /// The directory's path in the zone, for finding its successor.
     pub path: Vec<u8>,
+}
+
+/// Bounds on a directory's automatic snapshots, besides their age.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Retention {
+    /// The oldest are removed while together they hold more content than this that no live file has.
+    pub max_bytes: Option<u64>,
+    /// This many of the newest are removed neither for their age nor for their size.
+    pub keep_at_least: u32,
+}
+
+impl Schedule {
+    /// Decodes a stored schedule, and the retention that follows it unless that is the default.
+    pub fn decode(bytes: &[u8]) -> Result<(Schedule, Retention)> {
+        let alone = super::decode("schedule", bytes).map(|schedule| (schedule, Retention::default()));
+        alone.or_else(|_| super::decode("schedule", bytes))
+    }
 }
 
 /// The zone or branch that has a branch's base snapshot.

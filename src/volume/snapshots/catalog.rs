@@ -141,6 +141,7 @@ impl Catalog {
             HistoryOp::CreateSnapshot(_)
                 | HistoryOp::SetHold { held: true, .. }
                 | HistoryOp::SetSchedule { schedule: Some(_), .. }
+                | HistoryOp::SetScheduleWithRetention { .. }
         );
         let command = op.into();
         if starts_history {

@@ -15,6 +15,7 @@ use nexus_kernel::router::View;
 use nexus_kernel::{Error as KernelError, Ino, Lsn, Result as KernelResult, SnapshotId, Timestamp};
 
 use super::catalog::{Catalog, Timeline};
+use super::retention;
 use crate::error::Result;
 use crate::volume::backup::worker::Stop;
 use crate::volume::zone_quotas;
@@ -26,6 +27,8 @@ const ERROR_BACKOFF: Duration = Duration::from_secs(30);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3);
 /// A search is followed by a pause this many times as long, which bounds its share of a core.
 const PRUNE_PAUSE_FACTOR: u32 = 30;
+/// Measuring automatic snapshots for their size limit is followed by a pause this many times as long.
+const SIZE_PAUSE_FACTOR: u32 = 10;
 /// How often holds, staged commands and quotas are checked for leftovers of a crash.
 const LEFTOVER_INTERVAL: Duration = Duration::from_secs(60);
 /// After this long, a staged command is taken to be abandoned.
@@ -55,6 +58,9 @@ struct Progress {
     /// The head and the log position when the last search for unneeded history began.
     pruned: Option<(HistoryHead, Lsn)>,
     prune_after: Option<Instant>,
+    /// The log position when the size limits were last checked.
+    measured: Option<Lsn>,
+    measure_after: Option<Instant>,
     leftovers_after: Option<Instant>,
     follower_after: Option<Instant>,
     retry_after: Option<Instant>,
@@ -171,6 +177,7 @@ fn tick(
     if progress.next_expiry.is_some_and(|expiry| expiry <= timeline.zone.now()) {
         expire(catalog, timeline).map_err(failed)?;
     }
+    enforce_size_limits(catalog, timeline, progress, go_on).map_err(failed)?;
     // A full disk stops new snapshots, but must not stop the steps that free space.
     let taken = take_scheduled(catalog, timeline, progress, if is_leader { 0 } else { FOLLOWER_DELAY_SECS });
     prune_if_due(catalog, timeline, head, progress, go_on).map_err(failed).and(taken)
@@ -227,12 +234,39 @@ fn take_scheduled(catalog: &Catalog, timeline: &Timeline, progress: &mut Progres
 }
 
 fn expire(catalog: &Catalog, timeline: &Timeline) -> KernelResult<()> {
-    let now = timeline.zone.now();
-    let has_expired =
-        |snapshot: &&Snapshot| snapshot.holds.is_empty() && snapshot.expires.is_some_and(|expiry| expiry <= now);
-    for snapshot in read(&*timeline.zone, history::all_snapshots)?.iter().filter(has_expired) {
-        propose_if_needed(catalog, timeline, HistoryOp::RemoveSnapshot { id: snapshot.point.id, force: false })?;
+    for id in retention::expired(timeline)? {
+        propose_if_needed(catalog, timeline, HistoryOp::RemoveSnapshot { id, force: false })?;
     }
+    Ok(())
+}
+
+/// Removes the oldest automatic snapshots of the directories whose snapshots hold too much.
+fn enforce_size_limits(
+    catalog: &Catalog,
+    timeline: &Timeline,
+    progress: &mut Progress,
+    go_on: GoOn<'_>,
+) -> KernelResult<()> {
+    let mut limited = read(&*timeline.zone, retention::by_directory)?;
+    limited.retain(|_, retention| retention.max_bytes.is_some());
+    if limited.is_empty() || !is_due(progress.measure_after) {
+        return Ok(());
+    }
+    let position = timeline.zone.stats()?.last;
+    if progress.measured == Some(position) || !catalog.build_index(timeline, &mut || false)? {
+        return Ok(());
+    }
+    let mut spent = Duration::ZERO;
+    for (dir, limits) in limited {
+        let began = Instant::now();
+        let excess = retention::over_size(timeline, dir, limits, go_on)?;
+        spent += began.elapsed();
+        for id in excess {
+            propose_if_needed(catalog, timeline, HistoryOp::RemoveSnapshot { id, force: false })?;
+        }
+    }
+    progress.measured = Some(position);
+    progress.measure_after = Some(Instant::now() + spent * SIZE_PAUSE_FACTOR);
     Ok(())
 }
 

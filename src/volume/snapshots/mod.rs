@@ -6,17 +6,18 @@ mod changes;
 mod hidden_branch;
 pub(super) mod maintenance;
 mod names;
+mod retention;
 mod space;
 mod types;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nexus_kernel::command::{HISTORY_VERSION, HistoryOp, JournalOp, NewSnapshot, Patch, PatchInode, PatchName};
-use nexus_kernel::model::{self, Hold, Inode, InodeFlags, MAX_SNAPSHOTS, Snapshot, SnapshotKind};
+use nexus_kernel::model::{self, Hold, Inode, InodeFlags, MAX_SNAPSHOTS, Retention, Snapshot, SnapshotKind};
 use nexus_kernel::ports::write_behind::WriteBehind;
-use nexus_kernel::query::history::{all_snapshots, read, schedules};
+use nexus_kernel::query::history::{all_snapshots, read, retention_of, schedules};
 use nexus_kernel::{Command, Error as KernelError, FileId, Ino, Name, Timestamp, ZoneIndex};
 use nexus_services::{GrantKeeper, MergeGuard};
 use parking_lot::{Mutex, RwLock};
@@ -28,6 +29,8 @@ use crate::error::{Error, Result};
 pub use branches::OpenBranch;
 #[cfg(feature = "services")]
 pub(super) use changes::RunDetails;
+#[cfg(feature = "services")]
+pub(super) use changes::git::index::Index as GitIndex;
 pub use changes::{
     BranchCommits, ChangeStatus, CommitsReport, Conflict, ConflictKind, ConflictLines, Diff, DiffRequest, ExcludesFile,
     MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, Omission, PathChange, PathFilter, RestorePreview,
@@ -35,7 +38,7 @@ pub use changes::{
 };
 #[cfg(feature = "cluster")]
 pub(super) use changes::{ContentSource, Reconciliation, is_program};
-pub use types::{BranchInfo, FrontEnd, Place, Schedule, Selector, SnapshotInfo};
+pub use types::{BranchInfo, FrontEnd, Place, Schedule, Selector, SnapshotInfo, SnapshotSpace};
 
 /// The mode of a directory that a restore creates above the one that it restores. Its old mode is not known.
 const PARENT_MODE: u32 = 0o700;
@@ -117,6 +120,13 @@ impl SnapshotManager {
         front_end.covered(zone)
     }
 
+    /// See [`FrontEnd::writable_buckets`].
+    #[cfg(feature = "services")]
+    pub(super) fn writable_buckets(&self) -> Vec<FileId> {
+        let front_end = self.front_end.read().clone();
+        front_end.writable_buckets()
+    }
+
     /// Durably takes a snapshot of a directory, in constant time. Without a name, it is named after the time.
     pub fn create(&self, dir: FileId, name: Option<&str>) -> Result<SnapshotInfo> {
         let catalog = &self.catalog;
@@ -177,6 +187,18 @@ impl SnapshotManager {
         Ok(found)
     }
 
+    /// Measures the content that snapshots hold. That takes time proportional to the changes since the oldest, and
+    /// stops with a partial result after about `timeout`.
+    pub fn space(&self, timeout: Duration) -> Result<SnapshotSpace> {
+        let deadline = Instant::now() + timeout;
+        let mut total = SnapshotSpace::default();
+        for timeline in self.catalog.timelines()? {
+            space::add_to_total(&self.catalog, &timeline, deadline, &mut total)
+                .map_err(|error| self.catalog.error("measure the snapshots", error))?;
+        }
+        Ok(total)
+    }
+
     /// Returns the top directory of a snapshot, which [`Volume::fs`](crate::Volume::fs) serves until it is removed.
     pub fn open_snapshot(&self, snapshot: &Selector) -> Result<FileId> {
         let (catalog, (timeline, found)) = (&self.catalog, self.catalog.find_snapshot(snapshot)?);
@@ -223,6 +245,17 @@ impl SnapshotManager {
     /// Sets or removes the schedule of a directory's automatic snapshots. Setting it takes the first one. Those that
     /// exist keep their expiry time.
     pub fn set_schedule(&self, dir: FileId, schedule: Option<Schedule>) -> Result<()> {
+        self.set_schedule_with_retention(dir, schedule, Retention::default())
+    }
+
+    /// Sets or removes a directory's schedule as [`SnapshotManager::set_schedule`] does. `retention` also applies to
+    /// the automatic snapshots that exist, and ends with the schedule.
+    pub fn set_schedule_with_retention(
+        &self,
+        dir: FileId,
+        schedule: Option<Schedule>,
+        retention: Retention,
+    ) -> Result<()> {
         let catalog = &self.catalog;
         let _exclusive = catalog.begin_change()?;
         let timeline = catalog.timeline_of(dir)?;
@@ -247,10 +280,37 @@ impl SnapshotManager {
                 format!("it would keep {} snapshots, and the limit is {MAX_SNAPSHOTS}", keep_secs / every_secs + 1);
             return Err(Error::setting("the schedule", problem));
         }
+        if retention.keep_at_least >= MAX_SNAPSHOTS {
+            let problem = format!("--keep-at-least must be below the limit of {MAX_SNAPSHOTS} snapshots");
+            return Err(Error::setting("the schedule", problem));
+        }
         let path = catalog.take_automatic(&timeline, dir.ino(), keep_secs)?.path;
-        let schedule = Some(model::Schedule { every_secs, keep_secs, path });
-        catalog.propose(&timeline, HistoryOp::SetSchedule { dir: dir.ino(), schedule }).map_err(failed)?;
+        let schedule = model::Schedule { every_secs, keep_secs, path };
+        let op = if retention == Retention::default() {
+            HistoryOp::SetSchedule { dir: dir.ino(), schedule: Some(schedule) }
+        } else {
+            HistoryOp::SetScheduleWithRetention { dir: dir.ino(), schedule, retention }
+        };
+        catalog.propose(&timeline, op).map_err(|error| match error {
+            KernelError::NotSupported => Error::setting(
+                "the schedule",
+                "--max-size and --keep-at-least need nexus-fuse 0.2.0 on every member and witness of the zone",
+            ),
+            error => failed(error),
+        })?;
         timeline.zone.sync().map_err(failed)
+    }
+
+    /// Returns the retention of a schedule that [`SnapshotManager::schedules`] has listed.
+    pub fn retention(&self, place: &Place) -> Result<Retention> {
+        let failed = |error| self.catalog.error("read the schedule", error);
+        let timeline = self.catalog.timeline_of(FileId::new(place.zone, Ino::ROOT))?;
+        for (dir, stored) in read(&*timeline.zone, schedules).map_err(failed)? {
+            if self.catalog.place(&timeline, dir, &stored.path).map_err(failed)? == *place {
+                return read(&*timeline.zone, |state| retention_of(state, dir)).map_err(failed);
+            }
+        }
+        Ok(Retention::default())
     }
 
     /// Lists the directories that have automatic snapshots.

@@ -1,29 +1,82 @@
-//! Computes how much content each snapshot alone holds.
+//! Computes how much content snapshots hold: each one alone, or several together.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use nexus_kernel::machine::extents;
-use nexus_kernel::model::{self, Extent};
-use nexus_kernel::query::history::{read, visit_saved_values};
+use nexus_kernel::model::{self, Extent, Snapshot, SnapshotKind};
+use nexus_kernel::query::history::{SnapshotView, all_snapshots, read, visit_saved_values_of};
 use nexus_kernel::query::scan::blob_extents;
 use nexus_kernel::{BlobId, Ino, Result, SnapshotId, Table};
 
+use super::SnapshotSpace;
 use super::catalog::{Catalog, Timeline};
 
 /// How long a listing works on a name index that is not complete, before it gives up on sizes.
 const INDEX_TIME: Duration = Duration::from_millis(500);
 
-/// A range of a blob, and the snapshot that has it. `None` stands for a live file or several snapshots.
+/// A range of a blob, and the snapshot that it is charged to. `None` keeps it from being charged to any.
 type Claim = (u64, u64, Option<SnapshotId>);
 
+/// The bytes that are charged to each snapshot.
+pub(super) type Charges = HashMap<SnapshotId, u64>;
+
+/// Which snapshot is charged for content that several have. Content that a live file has is never charged.
+#[derive(Clone, Copy)]
+enum Shared {
+    Nobody,
+    Newest,
+}
+
 /// Returns the bytes that only one snapshot has, or `None` while the name index is being built.
-pub(super) fn exclusive_bytes(catalog: &Catalog, timeline: &Timeline) -> Result<Option<HashMap<SnapshotId, u64>>> {
-    let (zone, began) = (&*timeline.zone, Instant::now());
+pub(super) fn exclusive_bytes(catalog: &Catalog, timeline: &Timeline) -> Result<Option<Charges>> {
+    let began = Instant::now();
     if !catalog.build_index(timeline, &mut || began.elapsed() < INDEX_TIME)? {
         return Ok(None);
     }
+    measure(timeline, &|_| true, Shared::Nobody, &mut || true).map(Some)
+}
+
+/// Charges the content that the selected snapshots hold to the newest that has it. If they are removed oldest first,
+/// each releases its charge. The name index must be complete. If `go_on` stops it, the charges are incomplete.
+pub(super) fn held_bytes(
+    timeline: &Timeline,
+    selects: &dyn Fn(&Snapshot) -> bool,
+    go_on: &mut dyn FnMut() -> bool,
+) -> Result<Charges> {
+    measure(timeline, selects, Shared::Newest, go_on)
+}
+
+/// Adds the snapshots of a zone or branch to `total`, and as much of their content as is found before `deadline`.
+pub(super) fn add_to_total(
+    catalog: &Catalog,
+    timeline: &Timeline,
+    deadline: Instant,
+    total: &mut SnapshotSpace,
+) -> Result<()> {
+    let snapshots = read(&*timeline.zone, all_snapshots)?;
+    if snapshots.is_empty() {
+        return Ok(());
+    }
+    let internal = snapshots.iter().filter(|snapshot| snapshot.kind == SnapshotKind::Internal).count();
+    total.bases += internal;
+    total.snapshots += snapshots.len() - internal;
+    let has_index = catalog.build_index(timeline, &mut || false)?;
+    if has_index {
+        total.held_bytes += held_bytes(timeline, &|_| true, &mut || Instant::now() < deadline)?.values().sum::<u64>();
+    }
+    total.is_partial |= !has_index || Instant::now() >= deadline;
+    Ok(())
+}
+
+fn measure(
+    timeline: &Timeline,
+    selects: &dyn Fn(&Snapshot) -> bool,
+    shared: Shared,
+    go_on: &mut dyn FnMut() -> bool,
+) -> Result<Charges> {
+    let zone = &*timeline.zone;
     let mut claims = BTreeMap::<BlobId, Vec<Claim>>::new();
     let mut claim = |state: &dyn nexus_kernel::MetaRead, extent: Extent, owner| -> Result<()> {
         // The base of a branch keeps what it inherits.
@@ -32,17 +85,20 @@ pub(super) fn exclusive_bytes(catalog: &Catalog, timeline: &Timeline) -> Result<
         }
         Ok(())
     };
-    visit_saved_values(zone, (Some(Table::Extent), SnapshotId(0)), &mut |values| {
+    visit_saved_values_of(zone, selects, Some(Table::Extent), SnapshotId(0), &mut |values| {
         zone.read(&mut |live| {
             for saved in &values {
                 let (Some(value), Some(first)) = (&saved.value, saved.needed_by.first()) else { continue };
-                let view = nexus_kernel::query::history::SnapshotView::open(live, *first);
-                let Ok(view) = view else { continue };
-                claim(&view, model::decode("extent", value)?, (saved.needed_by.len() == 1).then_some(*first))?;
+                let Ok(view) = SnapshotView::open(live, *first) else { continue };
+                let owner = match shared {
+                    Shared::Nobody => (saved.needed_by.len() == 1).then_some(*first),
+                    Shared::Newest => saved.needed_by.iter().max().copied(),
+                };
+                claim(&view, model::decode("extent", value)?, owner)?;
             }
             Ok(())
-        })
-        .map(ControlFlow::Continue)
+        })?;
+        Ok(if go_on() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })?;
     if let Some((_, branch)) = &timeline.branch {
         for ino in branch.changed_inodes()? {
@@ -59,23 +115,45 @@ pub(super) fn exclusive_bytes(catalog: &Catalog, timeline: &Timeline) -> Result<
             let live = blob_extents(zone, blob, usize::MAX)?.0.into_iter().filter(|extent| extent.ino != Ino(0));
             claims.extend(live.map(|extent| (extent.blob_offset, extent.blob_offset + extent.len, None)));
         }
-        add_exclusive(&claims, &mut bytes);
+        add_charges(&claims, shared, &mut bytes);
     }
-    Ok(Some(bytes))
+    Ok(bytes)
 }
 
-/// Adds the bytes of one blob that have a single owner to that snapshot's total.
-fn add_exclusive(claims: &[Claim], totals: &mut HashMap<SnapshotId, u64>) {
+/// Charges the bytes of one blob.
+fn add_charges(claims: &[Claim], shared: Shared, totals: &mut Charges) {
     let mut edges: Vec<_> =
         claims.iter().flat_map(|(start, end, owner)| [(*start, 1, *owner), (*end, -1, *owner)]).collect();
     edges.sort_unstable();
-    let (mut owners, mut at) = (BTreeMap::<Option<SnapshotId>, i64>::new(), 0);
+    let mut owners = BTreeMap::<Option<SnapshotId>, i64>::new();
+    let mut at = 0;
     for (offset, step, owner) in edges {
-        if let (1, Some((Some(only), _))) = (owners.len(), owners.first_key_value()) {
-            *totals.entry(*only).or_default() += offset - at;
+        let is_charged = match shared {
+            Shared::Nobody => owners.len() == 1,
+            Shared::Newest => !owners.contains_key(&None),
+        };
+        if is_charged && let Some((Some(newest), _)) = owners.last_key_value() {
+            *totals.entry(*newest).or_default() += offset - at;
         }
         at = offset;
         *owners.entry(owner).or_default() += step;
         owners.retain(|_, count| *count != 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shared_content_is_charged_to_nobody_or_to_the_newest_and_live_content_never() {
+        let [old, new] = [SnapshotId(1), SnapshotId(2)];
+        let charges = |shared| {
+            let mut totals = Charges::new();
+            add_charges(&[(0, 30, Some(old)), (10, 100, Some(new)), (60, 200, None)], shared, &mut totals);
+            totals
+        };
+        assert_eq!(charges(Shared::Nobody), Charges::from([(old, 10), (new, 30)]));
+        assert_eq!(charges(Shared::Newest), Charges::from([(old, 10), (new, 50)]));
     }
 }

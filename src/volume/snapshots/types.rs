@@ -65,6 +65,20 @@ pub struct Schedule {
     pub keep: Duration,
 }
 
+/// The space that all snapshots of a volume hold.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
+#[non_exhaustive]
+pub struct SnapshotSpace {
+    /// The number of snapshots, without the internal ones.
+    pub snapshots: usize,
+    /// The number of internal snapshots: the bases of branches and of offline work.
+    pub bases: usize,
+    /// The content that they have and no live file does.
+    pub held_bytes: u64,
+    /// Whether `held_bytes` is only a lower bound, because time ran out or the name index is still being built.
+    pub is_partial: bool,
+}
+
 /// A branch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -95,6 +109,11 @@ pub trait FrontEnd: Send + Sync {
 
     /// Returns the files that programs are known to have open without a handle, as Linux does on the plain mount.
     fn open_files(&self) -> Vec<FileId> {
+        Vec::new()
+    }
+
+    /// Returns the directories that are covered by an attached bucket that is not read-only.
+    fn writable_buckets(&self) -> Vec<FileId> {
         Vec::new()
     }
 

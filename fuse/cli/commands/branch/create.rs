@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
+use super::references::warn_of_references;
 use super::{mount_point, mounted_at};
 use crate::cli::args::typed_path;
 use crate::cli::commands::quota::SizeLimit;
@@ -18,7 +19,10 @@ Examples:
   nexus-fuse branch create /mnt/attempt variant --at /mnt/variant    # a branch of a branch
 
 A branch copies no content, and keeps times and hard links, so build output stays fresh. It survives
-restarts; `nexus-fuse branch mount NAME` mounts it again.";
+restarts; `nexus-fuse branch mount NAME` mounts it again.
+
+With --at, it warns about files that point back at the original, as those of a virtual environment do.
+`nexus-fuse run --branch` avoids that: its branch has the path of the original.";
 
 /// Make a writable copy of a directory, and mount it
 #[derive(Args, Debug, Clone)]
@@ -57,6 +61,7 @@ pub fn run(args: &CreateArgs) -> CommandResult {
         SnapshotReply::Branch(branch) => branch,
         other => return Err(unexpected(other)),
     };
+    warn_of_references(&volume, &branch, Some(&args.dir));
     let line = match mounted_at(&branch) {
         Some(point) => format!("created branch {}, mounted at {point}", branch.name),
         None => format!("created branch {0}; `nexus-fuse branch mount {0} MOUNTPOINT` mounts it", branch.name),

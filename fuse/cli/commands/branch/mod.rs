@@ -3,6 +3,7 @@
 mod create;
 mod ls;
 mod mount;
+mod references;
 mod rm;
 mod with_volume;
 

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
+use super::references::warn_of_references;
 use super::{mount_point, mounted_at};
 use crate::cli::CommandResult;
 use crate::cli::args::typed_path;
@@ -40,6 +41,7 @@ pub fn run(args: &MountArgs) -> CommandResult {
     let read_only = volume.check_writable().is_err();
     match ask(&volume, SnapshotRequest::MountBranch { name: args.name.clone(), at, read_only })? {
         SnapshotReply::Branch(branch) => {
+            warn_of_references(&volume, &branch, None);
             let (point, how) =
                 (mounted_at(&branch).unwrap_or_default(), if branch.read_only { ", read-only" } else { "" });
             args.common.format.print(&[format!("branch {} is mounted at {point}{how}", branch.name)], &branch)

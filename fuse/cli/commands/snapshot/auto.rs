@@ -4,15 +4,20 @@ use std::path::PathBuf;
 
 use clap::Args;
 use nexus::config::input;
+use nexus::snapshots::Retention;
 
 use crate::cli::CommandResult;
-use crate::cli::output::{duration, table};
+use crate::cli::commands::quota::SizeLimit;
+use crate::cli::find::{NEEDS_NEWER_DAEMON, STEP_TIMEOUT};
+use crate::cli::output::{duration, size, table};
+use crate::cli::services::or_dash;
 use crate::cli::snapshots::{CommonArgs, ask, describe, directory, unexpected};
-use crate::control::{ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest};
+use crate::control::{Request, ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest};
 
 const EXAMPLES: &str = "\
 Examples:
   nexus-fuse snapshot auto /mnt/nexus/project --every 15m --keep 7d
+  nexus-fuse snapshot auto /mnt/nexus/project --every 15m --keep 7d --max-size 10G --keep-at-least 4
   nexus-fuse snapshot auto                            # list the schedules
   nexus-fuse snapshot auto /mnt/nexus/project --off
 
@@ -31,8 +36,14 @@ pub struct AutoArgs {
     /// How long each snapshot is kept, such as 12h or 7d
     #[arg(long, value_name = "DURATION", value_parser = seconds, requires = "every")]
     keep: Option<u64>,
+    /// Remove the oldest early while together they hold more than this, such as 500M or 10G. The newest always stays
+    #[arg(long, value_name = "SIZE", requires = "every")]
+    max_size: Option<SizeLimit>,
+    /// Keep this many of the newest, whatever --keep and --max-size say
+    #[arg(long, value_name = "N", requires = "every")]
+    keep_at_least: Option<u32>,
     /// Take no more snapshots. The existing ones still expire
-    #[arg(long, requires = "dir", conflicts_with_all = ["every", "keep"])]
+    #[arg(long, requires = "dir", conflicts_with_all = ["every", "keep", "max_size", "keep_at_least"])]
     off: bool,
     #[command(flatten)]
     common: CommonArgs,
@@ -49,18 +60,34 @@ pub fn run(args: &AutoArgs) -> CommandResult {
     let schedule = args.every.zip(args.keep).map(|(every_sec, keep_sec)| ScheduleTimes { every_sec, keep_sec });
     if let Some(dir) = dir.clone().filter(|_| args.off || schedule.is_some()) {
         volume.check_writable()?;
-        ask(&volume, SnapshotRequest::SetSchedule { dir, schedule })?;
+        let retention = Retention {
+            max_bytes: args.max_size.and_then(SizeLimit::finite),
+            keep_at_least: args.keep_at_least.unwrap_or(0),
+        };
+        if let Some(schedule) = schedule.filter(|_| retention != Retention::default()) {
+            let ask = SnapshotRequest::SetScheduleWithRetention { dir, schedule, retention };
+            let reply = volume.request_if_known(&Request::Snapshots { ask }, STEP_TIMEOUT)?;
+            reply.ok_or_else(|| format!("--max-size or --keep-at-least {NEEDS_NEWER_DAEMON}"))?;
+        } else {
+            ask(&volume, SnapshotRequest::SetSchedule { dir, schedule })?;
+        }
     }
     let schedules = match ask(&volume, SnapshotRequest::Schedules { dir })? {
         SnapshotReply::Schedules(schedules) => schedules,
         other => return Err(unexpected(other)),
     };
-    let row = |ScheduleStatus { of, times }: &ScheduleStatus| {
-        [describe(of), duration(times.every_sec), duration(times.keep_sec)]
+    let row = |ScheduleStatus { of, times, max_size_bytes, keep_at_least }: &ScheduleStatus| {
+        [
+            describe(of),
+            duration(times.every_sec),
+            duration(times.keep_sec),
+            or_dash(max_size_bytes.map(size)),
+            or_dash(Some(keep_at_least).filter(|count| **count > 0)),
+        ]
     };
     let lines = match schedules.is_empty() {
         true => vec!["no automatic snapshots are scheduled".to_owned()],
-        false => table(["DIRECTORY", "EVERY", "KEEP"], schedules.iter().map(row)),
+        false => table(["DIRECTORY", "EVERY", "KEEP", "MAX SIZE", "AT LEAST"], schedules.iter().map(row)),
     };
     args.common.format.print(&lines, &schedules)
 }

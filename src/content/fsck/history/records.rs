@@ -26,7 +26,8 @@ impl Inspector<'_, '_> {
         }
         let snapshots = check_snapshots(state, head.unwrap_or_default(), report)?;
         each(state, SCHEDULE, report, |key, value| {
-            let ([dir], schedule) = (history_keys::numbers(key)?, model::decode::<Schedule>("schedule", value)?);
+            let [dir] = history_keys::numbers(key)?;
+            let (schedule, _) = Schedule::decode(value)?;
             require(schedule.every_secs > 0 && head.is_some(), || format!("the schedule of directory {dir} is invalid"))
         })?;
         check_saved(state, head.unwrap_or_default(), report)?;

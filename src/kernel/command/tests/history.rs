@@ -145,6 +145,16 @@ fn the_command_that_keeps_versions_matches_its_golden_bytes() {
 }
 
 #[test]
+fn a_schedule_with_a_retention_matches_its_golden_bytes() {
+    let schedule = Schedule { every_secs: 3, keep_secs: 4, path: b"a".to_vec() };
+    let retention = model::Retention { max_bytes: Some(5), keep_at_least: 6 };
+    assert_eq!(Schedule::decode(&[1, 3, 4, 1, b'a', 1, 5, 6]), Ok((schedule.clone(), retention)));
+    assert_eq!(Schedule::decode(&[1, 3, 4, 1, b'a']), Ok((schedule.clone(), model::Retention::default())));
+    let op = HistoryOp::SetScheduleWithRetention { dir: Ino(2), schedule, retention };
+    assert_golden(15, "0f21120203040161010506", &[op.into()]);
+}
+
+#[test]
 fn only_an_author_around_a_fence_decodes() {
     let session = postcard::from_bytes(&[1, 1]).unwrap();
     let fenced = |command| Command::Fenced { session, command: Box::new(command) };

@@ -49,6 +49,13 @@ impl NexusFs {
         result
     }
 
+    /// Returns at most `limit` entries of a directory that follow the position `after` (0 for the start), each with its
+    /// position. Unlike [`NexusFs::readdir`], it neither waits for other nodes nor updates the access time.
+    pub fn local_entries(&self, dir: FileId, after: u64, limit: usize) -> Result<Vec<(u64, Dentry)>> {
+        let (zone, ino) = self.router.resolve(dir)?;
+        entries(&*zone, ino, after, limit)
+    }
+
     fn emit_entries(
         &self,
         file: FileId,

@@ -32,6 +32,9 @@ pub(super) fn run(txn: &mut Txn<'_>, op: &HistoryOp) -> Result<Outcome> {
         HistoryOp::SetHold { id, hold, held } => snapshots::set_hold(txn, *id, *hold, *held)?,
         HistoryOp::Rehome { from, to } => snapshots::rehome(txn, *from, *to)?,
         HistoryOp::SetSchedule { dir, schedule } => snapshots::set_schedule(txn, *dir, schedule.as_ref())?,
+        HistoryOp::SetScheduleWithRetention { dir, schedule, retention } => {
+            snapshots::set_schedule_with_retention(txn, *dir, schedule, retention)?
+        }
         HistoryOp::IndexNames { budget } => return saving::index_existing_names(txn, *budget).map(more),
         HistoryOp::Prune { keys } => saving::prune(txn, keys)?,
         HistoryOp::PutBranch(branch) => branches::put(txn, branch)?,

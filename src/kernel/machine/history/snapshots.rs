@@ -3,14 +3,14 @@
 use bytes::Bytes;
 
 use super::{is_any_detached, update_head};
-use crate::command::NewSnapshot;
+use crate::command::{NewSnapshot, SAFE_CHANGES_VERSION};
 use crate::error::{Error, Result};
 use crate::ids::{Ino, SnapshotId};
 use crate::machine::journal::versions;
 use crate::machine::txn::Txn;
 use crate::model::history_keys::{self as keys, SCHEDULE, SNAPSHOT, SNAPSHOT_HOME};
 use crate::model::{
-    self, Hold, InodeFlags, MAX_SNAPSHOTS, Name, NameIndex, Schedule, Snapshot, SnapshotKind, SnapshotPoint,
+    self, Hold, InodeFlags, MAX_SNAPSHOTS, Name, NameIndex, Retention, Schedule, Snapshot, SnapshotKind, SnapshotPoint,
 };
 use crate::ports::metastore::{MetaRead, Table};
 use crate::query::history::{all_snapshots, snapshot};
@@ -92,6 +92,17 @@ pub(super) fn set_schedule(txn: &mut Txn<'_>, dir: Ino, schedule: Option<&Schedu
         }
     }
     Ok(())
+}
+
+pub(super) fn set_schedule_with_retention(
+    txn: &mut Txn<'_>,
+    dir: Ino,
+    schedule: &Schedule,
+    retention: &Retention,
+) -> Result<()> {
+    set_schedule(txn, dir, Some(schedule))?;
+    txn.put(Table::Sys, keys::key(SCHEDULE, &[dir.0]), model::encode(&(schedule, retention))?);
+    txn.require_version(SAFE_CHANGES_VERSION)
 }
 
 fn put(txn: &mut Txn<'_>, snapshot: &Snapshot) -> Result<()> {

@@ -15,14 +15,14 @@ use crate::command::StagingId;
 use crate::error::{Error, Result};
 use crate::ids::{BranchId, Ino, SnapshotId};
 use crate::model::history_keys::{self, BRANCH, CHANGE, HEAD, SCHEDULE, SNAPSHOT, SNAPSHOT_HOME, STAGED};
-use crate::model::{self, Attempt, Branch, Dentry, HistoryHead, Schedule, Snapshot, keys};
+use crate::model::{self, Attempt, Branch, Dentry, HistoryHead, Retention, Schedule, Snapshot, keys};
 use crate::ports::metastore::{Key, MetaRead, Table};
 use crate::ports::zone::Zone;
 use crate::query::scan::pages_between;
 
 pub use branch_view::BranchView;
 pub use pins::{PlacedPins, follow_pins, pinned_blobs, pins_between, pins_in};
-pub use retention::{SavedValue, SnapshotScope, visit_saved_values};
+pub use retention::{SavedValue, SnapshotScope, visit_saved_values, visit_saved_values_of};
 pub use snapshot_view::SnapshotView;
 
 /// Runs `query` in a read transaction of `zone` and returns its result.
@@ -68,8 +68,14 @@ pub fn snapshots_of(state: &dyn MetaRead, dir: Ino, after: SnapshotId, limit: us
 pub fn schedules(state: &dyn MetaRead) -> Result<Vec<(Ino, Schedule)>> {
     collect(state, history_keys::range(SCHEDULE, &[]), usize::MAX, |key, value| {
         let [dir] = history_keys::numbers(key)?;
-        Ok((Ino(dir), model::decode("schedule", value)?))
+        Ok((Ino(dir), Schedule::decode(value)?.0))
     })
+}
+
+/// Returns the retention of a directory's automatic snapshots. Without a schedule, it is the default.
+pub fn retention_of(state: &dyn MetaRead, dir: Ino) -> Result<Retention> {
+    let record = state.get(Table::Sys, &history_keys::key(SCHEDULE, &[dir.0]))?;
+    record.map_or(Ok(Retention::default()), |value| Ok(Schedule::decode(&value)?.1))
 }
 
 /// Returns the record of a branch that the zone stores.

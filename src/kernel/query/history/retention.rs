@@ -13,7 +13,7 @@ use super::{SnapshotView, all_snapshots, collect, head, read};
 use crate::error::Result;
 use crate::ids::{Ino, SnapshotId};
 use crate::model::history_keys::{self, NAME, SAVED, SNAPSHOT};
-use crate::model::{NameIndex, SnapshotPoint};
+use crate::model::{NameIndex, Snapshot, SnapshotPoint};
 use crate::ports::metastore::{Key, MetaRead, Table};
 use crate::ports::zone::Zone;
 use crate::query::names::names_of;
@@ -45,9 +45,22 @@ pub fn visit_saved_values(
     (table, since): (Option<Table>, SnapshotId),
     visit: &mut dyn FnMut(Vec<SavedValue>) -> Result<ControlFlow<()>>,
 ) -> Result<()> {
-    let Some((head, snapshots)) = read(zone, |state| Ok(head(state)?.zip(Some(all_snapshots(state)?))))? else {
+    visit_saved_values_of(zone, &|_| true, table, since, visit)
+}
+
+/// Visits saved values as [`visit_saved_values`] does, but [`SavedValue::needed_by`] names only snapshots that
+/// `selects` accepts. Of those of one directory, it names the newest.
+pub fn visit_saved_values_of(
+    zone: &dyn Zone,
+    selects: &dyn Fn(&Snapshot) -> bool,
+    table: Option<Table>,
+    since: SnapshotId,
+    visit: &mut dyn FnMut(Vec<SavedValue>) -> Result<ControlFlow<()>>,
+) -> Result<()> {
+    let Some((head, mut snapshots)) = read(zone, |state| Ok(head(state)?.zip(Some(all_snapshots(state)?))))? else {
         return Ok(());
     };
+    snapshots.retain(selects);
     if head.snapshots > 0 && head.names != NameIndex::Complete {
         return Ok(());
     }

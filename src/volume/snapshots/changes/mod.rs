@@ -7,7 +7,7 @@ mod compare;
 mod delta;
 mod diff;
 mod filter;
-mod git;
+pub(super) mod git;
 mod job_conflicts;
 mod matcher;
 mod memory;

@@ -174,7 +174,7 @@ impl HistoryRepair<'_> {
             }
         }
         for (key, value) in self.draft.records(of, SCHEDULE)? {
-            if key.len() == 9 && model::decode::<Schedule>("schedule", &value).is_ok_and(|found| found.every_secs > 0) {
+            if key.len() == 9 && Schedule::decode(&value).is_ok_and(|(found, _)| found.every_secs > 0) {
                 keep(key, value);
             }
         }
