@@ -12,7 +12,7 @@ use nexus_services::api::{Blob, CommandSpec, RawPath, RightsSpec, Scope};
 use super::args::typed_path;
 use super::commands::Variable;
 use super::services::{absolute, agent_name};
-use super::{connect, find};
+use super::{connect, find, rules};
 
 const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 /// The programs whose first argument is a script. Digits and dots may follow these names.
@@ -36,6 +36,8 @@ pub struct RightsArgs {
     /// Refuse changes to what matches this pattern. Can be repeated
     #[arg(long, value_name = "GLOB")]
     pub read_only: Vec<String>,
+    #[arg(long, help = rules::PROTECT_GIT_HELP)]
+    pub protect_git: bool,
 }
 
 impl RightsArgs {
@@ -43,8 +45,9 @@ impl RightsArgs {
     pub fn spec(&self) -> Result<RightsSpec, String> {
         let resolve = |paths: &[PathBuf]| paths.iter().map(|path| absolute(path)).collect::<Result<Vec<_>, _>>();
         let (hide, read_only) = (self.hide.clone(), self.read_only.clone());
-        let scope = Scope { read: resolve(&self.read)?, write: resolve(&self.write)?, hide, read_only };
+        let mut scope = Scope { read: resolve(&self.read)?, write: resolve(&self.write)?, hide, read_only };
         let dir = std::env::current_dir().ok().filter(|dir| !connect::has_server() && find::around(dir).is_some());
+        rules::add_patterns(&mut scope, self.protect_git, dir.as_deref().filter(|_| self.write.is_empty()))?;
         Ok(RightsSpec { agent: self.agent.clone(), scope, dir: dir.map(RawPath) })
     }
 }

@@ -14,6 +14,7 @@ mod output;
 mod progress;
 mod remote_mount;
 mod rooted;
+mod rules;
 mod server_args;
 mod services;
 mod snapshots;

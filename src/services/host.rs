@@ -49,6 +49,14 @@ pub trait Host: Send + Sync {
     fn write_patch(&self, request: &PatchRequest<'_>, out: &mut dyn std::io::Write) -> Result<()>;
     /// The directories of a zone that an attached bucket or a mounted branch covers.
     fn covered(&self, zone: ZoneIndex) -> Vec<FileId>;
+    /// The directories that an attached bucket covers, unless that is read-only.
+    fn writable_buckets(&self) -> Vec<FileId> {
+        Vec::new()
+    }
+    /// The paths in the content of a git index, or `None` if it does not tell them all.
+    fn tracked_paths(&self, _index: &[u8]) -> Option<Vec<Vec<u8>>> {
+        None
+    }
     /// Reverts to a snapshot what only one party has changed since. `changes` returns that party's changes and those of
     /// all others, and `reason` goes into the journal. Returns `None` if the snapshot is gone.
     fn undo(

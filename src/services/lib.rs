@@ -62,13 +62,14 @@ mod util;
 
 #[cfg(feature = "builtin")]
 pub use {
+    agents::user_git_paths,
     auth::{Credential, Login},
     error::{Error, Result},
     event_log::closes::WriterProbe,
     hooks::Restored,
     host::{Host, Merged, MountMap, OpenedBranch, PatchRequest, RunUndoRequest, RunUndone, Undone},
     manager::Services,
-    namespaces::View,
+    namespaces::{View, escape as escape_pattern},
     principal::Caller,
     tasks::{Runner, Stream, Watcher, is_temporary_branch},
 };

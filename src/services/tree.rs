@@ -13,7 +13,7 @@ use nexus_kernel::query::history::{head, read};
 use nexus_kernel::query::journal::journal_state;
 use nexus_kernel::query::names::{first_name, names_of};
 use nexus_kernel::vfs::is_attached;
-use nexus_kernel::{Error as KernelError, FileId, Ino, NexusFs, Zone, ZoneIndex};
+use nexus_kernel::{Error as KernelError, FileId, Ino, Name, NexusFs, Zone, ZoneIndex};
 use serde::{Deserialize, Serialize};
 
 use crate::error::Result;
@@ -215,6 +215,11 @@ impl Tree {
         }
         let file = self.shown(file);
         Ok(if file == found.node { found } else { self.fs().getattr(file)? })
+    }
+
+    /// Whether a directory has an entry, as far as this node knows.
+    pub fn has_entry(&self, dir: FileId, name: &[u8]) -> Result<bool> {
+        Ok(self.zone(dir.zone())?.lookup(dir.ino(), Name::new(name)?)?.is_some())
     }
 
     /// Resolves a path from the volume's root. Symbolic links are not followed.

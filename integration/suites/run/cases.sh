@@ -56,7 +56,7 @@ an_agent_is_let_loose_and_only_its_work_is_undone() {
     put $app/.git/config original
     put $app/.git/hooks/pre-commit original
     put ~/notes mine
-    start_inside --agent fixer --write /mnt/nexus/app --hide '**/.env' --read-only '**/.git/{hooks/**,config}' <<'END'
+    start_inside --agent fixer --write /mnt/nexus/app --hide '**/.env' --protect-git <<'END'
 fails 'No such file or directory' cat .env
 rm -rf data ~/notes
 [ ! -e data ]

@@ -1,4 +1,4 @@
-//! `nexus-fuse run` on real mounts. Each case is a function of `cases.sh`, and runs as root and as an ordinary user.
+//! `nexus-fuse run` on real mounts. Each case is a function of `cases.sh` or `rules.sh`.
 
 use nexus_harness::case::Case;
 use nexus_harness::failure::Check;
@@ -9,7 +9,7 @@ use nexus_harness::tool::Tool;
 const ROOT: u32 = 0;
 const NOBODY: u32 = 65534;
 
-/// The names of the functions, with spaces for underscores.
+/// The functions of `cases.sh`, with spaces for underscores. Each runs as root and as an ordinary user.
 const CASES: &[&str] = &[
     "an agent is let loose and only its work is undone",
     "work on a branch is reviewed and merged",
@@ -38,6 +38,14 @@ const CASES: &[&str] = &[
     "name resolution survives a private run directory",
     "git and python work",
 ];
+/// Those of `rules.sh`, which run only as an ordinary user.
+const RULE_CASES: &[&str] = &[
+    "paths outside the volume are warned of",
+    "rules that cannot apply are warned of wherever they are given",
+    "a hidden file stays hidden in copies links and renamed directories",
+    "git commits under protect git",
+    "protect git leaves nothing for the owners git to run",
+];
 
 pub fn cases() -> Vec<Case> {
     let for_both = CASES.iter().flat_map(|&name| [(name, ROOT), (name, NOBODY)]);
@@ -47,7 +55,7 @@ pub fn cases() -> Vec<Case> {
         Case::new(format!("{name}, as {user}"), move |lab| run(lab, name, uid)).alone()
     };
     // Only root can reach the toolchain, which is in its home directory.
-    for_both.chain([("cargo works", ROOT)]).map(case).collect()
+    for_both.chain([("cargo works", ROOT)]).chain(RULE_CASES.iter().map(|&name| (name, NOBODY))).map(case).collect()
 }
 
 fn run(lab: &Lab, name: &str, uid: u32) -> Check {
@@ -57,7 +65,7 @@ fn run(lab: &Lab, name: &str, uid: u32) -> Check {
         .args([uid.to_string(), name.replace(' ', "_")])
         .within(scratch.path())
         .env("PROGRAM", &lab.binary)
-        .env("CASES", include_str!("cases.sh"))
+        .env("CASES", concat!(include_str!("rules.sh"), include_str!("cases.sh")))
         .env("TERMINAL", include_str!("terminal.py"))
         .timeout_s(120)
         .run()?

@@ -4,6 +4,7 @@ pub mod branches;
 mod runs;
 mod scope;
 pub mod store;
+mod survey;
 mod undo;
 mod undo_summary;
 
@@ -25,6 +26,7 @@ use crate::util::{now_ns, now_sec};
 pub use runs::NewRun;
 pub use scope::{Anchor, Limits, Rule};
 use store::{Agent, MAX_CHAIN, Record};
+pub use survey::{Survey, user_git_paths};
 pub use undo::UndoOptions;
 
 /// An agent counts as running for this long after a heartbeat.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::{Action, Scope};
 use crate::error::{Error, Result, invalid};
 use crate::host::MountMap;
-use crate::namespaces::{Rules, Viewpoint};
+use crate::namespaces::{Rules, Viewpoint, escape};
 use crate::tree::{FileKey, Tree};
 
 /// The most paths, and the most patterns, in one scope.
@@ -34,12 +34,15 @@ pub struct Anchor {
 }
 
 /// A pattern that hides files or makes them read-only.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Rule {
     /// The directory that the pattern starts from. Without one, it matches at any depth.
     pub base: Option<FileKey>,
     pub pattern: String,
     pub hides: bool,
+    /// The pattern or flag that a [`Survey`](super::Survey) has derived it from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<String>,
 }
 
 impl Limits {
@@ -76,13 +79,23 @@ impl Limits {
         let writable = || all.iter().filter(|(_, is_writable)| *is_writable).map(|(path, _)| path);
         for (path, _) in all.iter().filter(|(path, _)| !writable().any(|inner| inner.starts_with(path))) {
             if writable().any(|outer| path.starts_with(outer)) {
-                let literal = |c| ['\\'].into_iter().filter(move |_| "*?[]{},\\".contains(c)).chain([c]);
                 let rule = Rule::below_scope(path, false, &dirs, tree)?;
-                rules.push(Rule { pattern: rule.pattern.chars().flat_map(literal).collect(), ..rule });
+                rules.push(Rule { pattern: escape(Path::new(&rule.pattern)), ..rule });
             }
         }
         Rules::compile(&rules)?;
         Ok(Limits { given: given.clone(), anchors, rules })
+    }
+
+    /// Completes the limits of a run or command with those that its agent was registered with. Without paths, it has
+    /// the agent's. It repeats `--protect-git`, so that a survey finds what git's configuration names by now.
+    pub fn within(mut self, registered: Option<&Limits>) -> Limits {
+        let Some(registered) = registered else { return self };
+        if self.anchors.is_empty() {
+            self.anchors = registered.anchors.clone();
+        }
+        self.rules.extend(registered.rules.iter().find(|rule| rule.protects_git()).cloned());
+        self
     }
 
     pub(super) fn keys_mut(&mut self) -> impl Iterator<Item = &mut FileKey> {
@@ -94,10 +107,14 @@ impl Limits {
 }
 
 impl Rule {
+    pub fn protects_git(&self) -> bool {
+        !self.hides && self.pattern == Scope::PROTECT_GIT
+    }
+
     fn new(text: &str, hides: bool, dirs: &[(PathBuf, FileId)], tree: &Tree, mounts: &MountMap) -> Result<Rule> {
         match text.starts_with('/') {
             true => Rule::below_scope(&mounts.to_volume(Path::new(text))?, hides, dirs, tree),
-            false => Ok(Rule { base: None, pattern: text.to_owned(), hides }),
+            false => Ok(Rule { base: None, pattern: text.to_owned(), hides, origin: None }),
         }
     }
 
@@ -110,6 +127,6 @@ impl Rule {
         let pattern = path.strip_prefix(dir).ok().and_then(Path::to_str);
         let pattern =
             pattern.ok_or_else(|| invalid!("{} cannot be part of a pattern: it is not UTF-8", printable(path)))?;
-        Ok(Rule { base: Some(tree.key(*id)?), pattern: pattern.to_owned(), hides })
+        Ok(Rule { base: Some(tree.key(*id)?), pattern: pattern.to_owned(), hides, origin: None })
     }
 }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(doc)]
 use super::Response;
-use super::{Action, Level, LogFilter, OidcIdentity, OidcProvider, RawPath, Scope, TupleText};
+use super::{Action, Level, LogFilter, OidcIdentity, OidcProvider, RawPath, RightsSpec, Scope, TupleText};
 
 /// A request to the services. Unless it says otherwise, the reply is [`Response::Done`].
 ///
@@ -79,6 +79,10 @@ pub enum Request {
     /// Registers an agent of `owner`, by default the caller. Below admin, the owner must be the caller or one of its
     /// agents.
     AddAgent { name: String, owner: Option<String>, scope: Scope, ttl_sec: Option<u64> },
+    /// Returns as [`Response::Names`] a warning for each rule that will not apply as it seems to be meant. Without
+    /// paths, the rules are checked against those of the agent, or else against `dir`. `on_branch` says that the
+    /// command can change nothing but a branch.
+    CheckRules { rights: RightsSpec, on_branch: bool },
     /// Returns [`Response::Agents`]: one or all of those that the caller may manage, and the caller itself.
     ListAgents { name: Option<String> },
     /// Suspends or resumes an agent.
@@ -131,7 +135,7 @@ impl Request {
             WhoAmI | CreateToken { .. } | ListTokens { .. } | RevokeToken { .. } => Level::Agent,
             Grant { .. } | Revoke { .. } | ListGrants { .. } | Why { .. } | ReadLog { .. } | LogEnd => Level::Agent,
             AddAgent { .. } | ListAgents { .. } | SetSuspended { .. } | RemoveAgent { .. } => Level::Agent,
-            Heartbeat { .. } => Level::Agent,
+            Heartbeat { .. } | CheckRules { .. } => Level::Agent,
             Hooks { ask } => ask.level(),
             Jobs { ask } => ask.level(),
             Triggers { ask } => ask.level(),

@@ -109,8 +109,22 @@ pub struct Scope {
     /// Patterns of what does not exist for the agent. One that starts with a slash is an absolute path below a mount
     /// point; any other matches at every depth.
     pub hide: Vec<String>,
-    /// Patterns of what the agent cannot change.
+    /// Patterns of what the agent cannot change, and perhaps [`Scope::PROTECT_GIT`].
     pub read_only: Vec<String>,
+}
+
+impl Scope {
+    /// The entry of `read_only` that stands for `--protect-git`: in git repositories, the agent can change only what a
+    /// commit needs.
+    ///
+    /// It is an invalid pattern rather than a field, so that version 0.1.0 can still list such a scope, but refuses
+    /// to grant anything under it.
+    pub const PROTECT_GIT: &str = "{protect-git";
+
+    /// Whether it has [`Scope::PROTECT_GIT`].
+    pub fn protects_git(&self) -> bool {
+        self.read_only.iter().any(|pattern| pattern == Scope::PROTECT_GIT)
+    }
 }
 
 /// A relationship tuple in OpenFGA's notation. An object or user `file:PATH` stands for the file at that absolute path.

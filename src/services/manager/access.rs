@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use nexus_rebac::{Object, User};
 
 use super::Services;
-use crate::agents::{Limits, store};
-use crate::api::{Action, GrantInfo, RawPath, Scope};
+use crate::agents::{Limits, Survey, store};
+use crate::api::{Action, GrantInfo, RawPath, RightsSpec, Scope};
 use crate::auth::users;
 use crate::error::{Error, Result, invalid};
 use crate::host::MountMap;
@@ -87,6 +87,35 @@ impl Services {
     ) -> Result<Limits> {
         let parent = matches!(owner, Principal::Agent(_)).then(|| self.namespaces.viewpoint(owner)).transpose()?;
         Limits::new(scope, &self.viewpoint(caller)?, parent.as_ref(), mounts)
+    }
+
+    /// Adds the rules that follow from the files as they are now.
+    pub(super) fn surveyed(&self, caller: &Caller, mut limits: Limits, mounts: &MountMap) -> Result<Limits> {
+        let derived = Survey::new(&limits, &self.viewpoint(caller)?, mounts)?.into_rules()?;
+        limits.rules.extend(derived);
+        Ok(limits)
+    }
+
+    /// Answers [`Request::CheckRules`](crate::api::Request::CheckRules).
+    pub(super) fn check_rules(
+        &self,
+        caller: &Caller,
+        rights: &RightsSpec,
+        on_branch: bool,
+        mounts: &MountMap,
+    ) -> Result<Vec<String>> {
+        let agent = rights.agent.as_deref().map(|name| store::named(&mut self.db.read()?, name)).transpose()?.flatten();
+        if let Some(agent) = &agent {
+            self.represented(caller, &agent.principal().to_string())?;
+        }
+        let registered = agent.and_then(|agent| agent.record.limits);
+        let mut scope = rights.scope.clone();
+        if scope.read.is_empty() && scope.write.is_empty() && registered.is_none() {
+            scope.write.extend(rights.dir.clone());
+        }
+        let viewpoint = self.viewpoint(caller)?;
+        let limits = Limits::new(&scope, &viewpoint, None, mounts)?.within(registered.as_ref());
+        Survey::new(&limits, &viewpoint, mounts)?.warnings(&viewpoint, &*self.host, on_branch)
     }
 
     /// The grants on a file and on the directories above it, from the top down.

@@ -74,6 +74,7 @@ fn reading_rights(
         added_by: Identity::of(&mut services.db.read()?, &caller.identity()?)?,
         runs_as: task.identity.clone(),
         scope: Scope::default(),
+        derived: Vec::new(),
         dir: root.clone(),
         zone: services.tree.key(services.tree.root())?.zone,
         zone_path: root,

@@ -34,7 +34,7 @@ fn classify(request: &Request) -> (Option<&'static str>, bool) {
             (Some(Rebac::NAME), false)
         }
         Grant { .. } | Revoke { .. } | SetModel { .. } | WriteTuples { .. } => (Some(Rebac::NAME), true),
-        ListAgents { .. } | Heartbeat { .. } => (Some(Agents::NAME), false),
+        ListAgents { .. } | Heartbeat { .. } | CheckRules { .. } => (Some(Agents::NAME), false),
         AddAgent { .. } | SetSuspended { .. } | RemoveAgent { .. } => (Some(Agents::NAME), true),
         Undo { dry_run, .. } | UndoPaths { dry_run, .. } => (Some(Agents::NAME), !dry_run),
         Why { .. } | EndRun { .. } => (Some(Namespaces::NAME), false),
@@ -190,7 +190,11 @@ impl Services {
 
             Request::AddAgent { name, owner, scope, ttl_sec } => {
                 let owner = owner_or_caller(owner)?;
-                agents.add(name, &owner, &self.limits(caller, &owner, scope, mounts)?, *ttl_sec).map(done)
+                let limits = self.surveyed(caller, self.limits(caller, &owner, scope, mounts)?, mounts)?;
+                agents.add(name, &owner, &limits, *ttl_sec).map(done)
+            }
+            Request::CheckRules { rights, on_branch } => {
+                self.check_rules(caller, rights, *on_branch, mounts).map(Response::Names)
             }
             Request::ListAgents { name } => {
                 let (family, mut found) = (self.family(caller)?, agents.list()?);
@@ -283,12 +287,8 @@ impl Services {
                 ));
             }
         };
-        let limits = self.limits(caller, &owner, scope, mounts)?;
-        // Without paths, a run's patterns add to the registered scope.
-        Ok(match registered.filter(|_| limits.anchors.is_empty()) {
-            Some(registered) => (owner, Limits { anchors: registered.anchors, ..limits }),
-            None => (owner, limits),
-        })
+        let limits = self.limits(caller, &owner, scope, mounts)?.within(registered.as_ref());
+        Ok((owner, self.surveyed(caller, limits, mounts)?))
     }
 
     fn read_log(

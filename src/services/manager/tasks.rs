@@ -34,6 +34,8 @@ pub(super) fn confinement(
     }
     let adder = caller.identity()?;
     let limits = services.limits(caller, &adder, &given, mounts)?;
+    let limits =
+        services.surveyed(caller, limits.within(registered.and_then(|agent| agent.record.limits.as_ref())), mounts)?;
     let runs_as = match &agent {
         None => adder.clone(),
         Some((name, Some(_))) => services.represented(caller, &format!("agent:{name}"))?,
@@ -65,6 +67,7 @@ pub(super) fn confinement(
         added_by: Identity::of(&mut sql, &adder)?,
         runs_as: Identity::of(&mut sql, &runs_as)?,
         scope,
+        derived: limits.rules.into_iter().filter(|rule| rule.origin.is_some()).collect(),
         dir: root.clone(),
         zone: services.tree.key(services.tree.root())?.zone,
         zone_path: root.clone(),

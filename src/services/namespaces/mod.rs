@@ -1,6 +1,8 @@
 //! [`Namespaces`]: each principal's view, in which what it may not read does not exist.
 
 mod ancestors;
+mod copies;
+pub mod git_guard;
 mod layer;
 mod policy;
 mod quota;
@@ -33,7 +35,7 @@ use crate::tree::Tree;
 use crate::util::Worker;
 
 use policy::Policy;
-pub use rules::Rules;
+pub use rules::{RuleState, Rules, escape};
 pub use session::Session;
 pub use viewpoint::Viewpoint;
 

@@ -104,18 +104,15 @@ impl Policy {
         branch_of(&self.agents)
     }
 
-    /// Returns the standing of the volume's root.
-    pub fn root(&self, key: FileKey) -> Standing {
+    /// Returns the standing of the volume's root, where the rules are in the state `rules`.
+    pub fn root(&self, key: FileKey, rules: RuleState) -> Standing {
         let above = Standing { reach: vec![Rights::NONE; self.scopes.len()].into(), ..Standing::default() };
-        self.derive(&above, None, Some(key), self.rules.root(key))
+        self.derive(&above, None, Some(key), rules)
     }
 
-    /// Returns the standing of a name in a directory. `key` is that of the file that has or is to get the name.
-    pub fn descend(&self, (dir, dir_key): (&Standing, Option<FileKey>), name: &[u8], key: Option<FileKey>) -> Standing {
-        self.derive(dir, dir_key.map(|dir| (dir, name)), key, self.rules.descend(&dir.rules, name, key))
-    }
-
-    fn derive(
+    /// Returns the standing of a name in a directory. `link` is the directory's key with the name, `key` is that of
+    /// the file that has or is to get the name, and `rules` is their state there.
+    pub fn derive(
         &self,
         dir: &Standing,
         link: Option<(FileKey, &[u8])>,
@@ -158,6 +155,7 @@ pub fn allowed_by(rules: &RuleState) -> Rights {
     match rules {
         RuleState { hidden_by: Some(_), .. } => Rights::NONE,
         RuleState { read_only_by: Some(_), .. } => Rights::READ,
+        _ if rules.git.is_read_only() => Rights::READ,
         _ => Rights::ALL,
     }
 }

@@ -3,12 +3,16 @@
 //! The state after a directory's path decides how the rules apply to everything that is or will be below it. Comparing
 //! two states therefore tells whether a rename would carry files out from under a rule, without visiting any.
 
+use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::sync::Arc;
 
 use globset::{GlobBuilder, GlobMatcher};
 
+use super::copies::originals;
+use super::git_guard::GitPlace;
 use crate::agents::Rule;
 use crate::error::{Result, invalid};
 use crate::tree::FileKey;
@@ -27,14 +31,36 @@ enum Step {
     End,
 }
 
+impl Step {
+    fn matches(&self, name: &[u8]) -> bool {
+        match self {
+            Step::Name(wanted) => wanted == name,
+            Step::Glob(glob) => glob.is_match(OsStr::from_bytes(name)),
+            Step::AnyDepth | Step::End => false,
+        }
+    }
+}
+
 /// Compiled rules.
 #[derive(Default)]
 pub struct Rules {
     /// The steps of all alternatives, one after the other, each with the index of its rule.
     steps: Vec<(Step, usize)>,
-    /// Where each alternative starts: at a directory, or else at the root.
-    starts: Vec<(Option<FileKey>, usize)>,
+    /// The text of each step.
+    texts: Vec<String>,
+    /// The steps that start at each directory, or else at the root.
+    starts: HashMap<Option<FileKey>, Vec<usize>>,
     rules: Vec<Rule>,
+    hides_any: bool,
+    protects_git: bool,
+}
+
+/// A pattern that a name has advanced.
+pub struct Advance {
+    /// The index of its rule.
+    pub rule: usize,
+    /// What it has left to match below that name. It is empty if the pattern is complete.
+    pub rest: String,
 }
 
 /// How the rules stand at one path.
@@ -47,12 +73,18 @@ pub struct RuleState {
     pub read_only_by: Option<usize>,
     /// The last name is part of a longer read-only pattern, as `.git` is of `.git/config`.
     pub leads_to_read_only: bool,
+    pub git: GitPlace,
 }
 
 impl RuleState {
     /// Whether the rules apply alike below both paths.
     pub fn continues_like(&self, other: &RuleState) -> bool {
-        self.pending == other.pending
+        self.pending == other.pending && self.git == other.git
+    }
+
+    /// Whether any pattern that has begun can still match below this path.
+    pub fn has_pending(&self) -> bool {
+        !self.pending.is_empty()
     }
 }
 
@@ -60,14 +92,23 @@ impl Rules {
     pub fn compile<'a>(rules: impl IntoIterator<Item = &'a Rule>) -> Result<Rules> {
         let mut compiled = Rules { rules: rules.into_iter().cloned().collect(), ..Rules::default() };
         for (index, rule) in compiled.rules.iter().enumerate() {
+            compiled.hides_any |= rule.hides;
+            if rule.protects_git() {
+                compiled.protects_git = true;
+                continue;
+            }
             let refuse = |problem: &str| invalid!("invalid pattern {:?}: {problem}", rule.pattern);
             if rule.pattern.len() > MAX_PATTERN_BYTES {
                 return Err(refuse("it is longer than 1,024 bytes"));
             }
             for alternative in expand(&rule.pattern).map_err(|problem| refuse(&problem))? {
-                compiled.starts.push((rule.base, compiled.steps.len()));
-                let steps = steps(&alternative, rule.base.is_none()).map_err(|problem| refuse(&problem))?;
-                compiled.steps.extend(steps.into_iter().map(|step| (step, index)));
+                compiled.starts.entry(rule.base).or_default().push(compiled.steps.len());
+                for name in names(&alternative, rule.base.is_none()).map_err(|problem| refuse(&problem))? {
+                    compiled.steps.push((step(name).map_err(|problem| refuse(&problem))?, index));
+                    compiled.texts.push(name.to_owned());
+                }
+                compiled.steps.push((Step::End, index));
+                compiled.texts.push(String::new());
             }
         }
         Ok(compiled)
@@ -78,17 +119,19 @@ impl Rules {
     }
 
     pub fn hides_any(&self) -> bool {
-        self.rules.iter().any(|rule| rule.hides)
+        self.hides_any
     }
 
+    /// The pattern that a rule has, or was derived from.
     pub fn pattern(&self, rule: usize) -> &str {
-        self.rules.get(rule).map_or("", |rule| &rule.pattern)
+        self.rules.get(rule).map_or("", |rule| rule.origin.as_ref().unwrap_or(&rule.pattern))
     }
 
     /// The state at the volume's root.
     pub fn root(&self, key: FileKey) -> RuleState {
-        let starts = self.starts.iter().filter(|(base, _)| base.is_none_or(|base| base == key));
-        self.settle(&RuleState::default(), starts.map(|(_, start)| *start).collect())
+        let starts = [None, Some(key)].into_iter().filter_map(|base| self.starts.get(&base)).flatten();
+        let git = if self.protects_git { GitPlace::WorkTree } else { GitPlace::Unguarded };
+        self.settle(&RuleState { git, ..RuleState::default() }, starts.copied().collect())
     }
 
     /// The state at a name in a directory. `key` is that of the file that has or is to get the name.
@@ -96,20 +139,30 @@ impl Rules {
         if self.is_empty() {
             return dir.clone();
         }
-        let (mut next, mut leads_to_read_only) = (Vec::with_capacity(dir.pending.len() + 1), false);
-        for (at, (step, rule)) in dir.pending.iter().filter_map(|at| Some((*at, self.steps.get(*at)?))) {
-            match step {
-                Step::AnyDepth => next.push(at),
-                Step::Name(wanted) if wanted != name => {}
-                Step::Glob(glob) if !glob.is_match(OsStr::from_bytes(name)) => {}
-                _ => {
-                    next.push(at + 1);
-                    leads_to_read_only |= !self.hides(*rule);
-                }
-            }
-        }
-        next.extend(self.starts.iter().filter(|(base, _)| base.is_some() && *base == key).map(|(_, start)| *start));
-        RuleState { leads_to_read_only, ..self.settle(dir, next) }
+        let mut next = self.advanced_steps(dir, name);
+        let leads_to_read_only = next.iter().filter_map(|at| self.steps.get(*at)).any(|(_, rule)| !self.hides(*rule));
+        next.extend(dir.pending.iter().filter(|at| matches!(self.steps.get(**at), Some((Step::AnyDepth, _)))));
+        next.extend(key.and_then(|key| self.starts.get(&Some(key))).into_iter().flatten());
+        RuleState { leads_to_read_only, git: dir.git.descend(name), ..self.settle(dir, next) }
+    }
+
+    /// The patterns that a name in a directory advances, other than by `**`.
+    pub fn advances(&self, dir: &RuleState, name: &[u8]) -> Vec<Advance> {
+        let advance = |at: usize| {
+            let rest: Vec<&str> =
+                self.texts.get(at..)?.iter().map(String::as_str).take_while(|text| !text.is_empty()).collect();
+            Some(Advance { rule: self.steps.get(at)?.1, rest: rest.join("/") })
+        };
+        self.advanced_steps(dir, name).into_iter().filter_map(advance).collect()
+    }
+
+    /// The steps after those that match a name. A pattern that hides a name also hides its copies.
+    fn advanced_steps(&self, dir: &RuleState, name: &[u8]) -> Vec<usize> {
+        let originals = if self.hides_any { originals(name) } else { Vec::new() };
+        let is_match = |(step, rule): &(Step, usize)| {
+            step.matches(name) || self.hides(*rule) && originals.iter().any(|original| step.matches(original))
+        };
+        dir.pending.iter().filter(|at| self.steps.get(**at).is_some_and(is_match)).map(|at| at + 1).collect()
     }
 
     fn hides(&self, rule: usize) -> bool {
@@ -139,8 +192,8 @@ impl Rules {
     }
 }
 
-/// Compiles a pattern without braces.
-fn steps(pattern: &str, at_any_depth: bool) -> Result<Vec<Step>, String> {
+/// Splits a pattern without braces into the texts of its steps.
+fn names(pattern: &str, at_any_depth: bool) -> Result<Vec<&str>, String> {
     let mut names: Vec<&str> = pattern.split('/').filter(|name| !name.is_empty() && *name != ".").collect();
     if at_any_depth && names.is_empty() || names.contains(&"..") {
         return Err("expected names or globs such as **/.env, without \"..\"".into());
@@ -151,7 +204,11 @@ fn steps(pattern: &str, at_any_depth: bool) -> Result<Vec<Step>, String> {
     names.dedup_by(|one, other| *one == "**" && *other == "**");
     // What matches a directory covers all below it, and a final `**` does not match the directory itself.
     names.last_mut().filter(|last| **last == "**").into_iter().for_each(|last| *last = "*");
-    let step = |name: &str| match name {
+    Ok(names)
+}
+
+fn step(name: &str) -> Result<Step, String> {
+    match name {
         "**" => Ok(Step::AnyDepth),
         _ if !name.contains(['*', '?', '[', '\\']) => Ok(Step::Name(name.into())),
         _ => {
@@ -159,8 +216,20 @@ fn steps(pattern: &str, at_any_depth: bool) -> Result<Vec<Step>, String> {
                 GlobBuilder::new(name).backslash_escape(true).build().map_err(|error| error.kind().to_string())?;
             Ok(Step::Glob(glob.compile_matcher()))
         }
-    };
-    names.into_iter().map(step).chain([Ok(Step::End)]).collect()
+    }
+}
+
+/// Returns the pattern that matches a path. A wildcard stands for what is not UTF-8.
+pub fn escape(path: &Path) -> String {
+    let mut pattern = String::new();
+    for chunk in path.as_os_str().as_bytes().utf8_chunks() {
+        for c in chunk.valid().chars() {
+            pattern.extend("*?[]{},\\".contains(c).then_some('\\'));
+            pattern.push(c);
+        }
+        pattern.extend(chunk.invalid().iter().map(|_| '?'));
+    }
+    pattern
 }
 
 /// Expands braces, whose alternatives can contain slashes.
@@ -213,7 +282,7 @@ mod tests {
 
     fn compile(pattern: &str) -> Result<Rules> {
         let (base, pattern) = pattern.strip_prefix('/').map_or((None, pattern), |rest| (Some(ROOT), rest));
-        Rules::compile(&[Rule { base, pattern: pattern.into(), hides: false }])
+        Rules::compile(&[Rule { base, pattern: pattern.into(), hides: false, origin: None }])
     }
 
     fn state(pattern: &str, path: &[u8]) -> RuleState {
@@ -256,6 +325,19 @@ mod tests {
         assert!(!alike(".git/hooks/**", "a/.git", "a/git"));
         assert!(!alike(".git/hooks/**", ".git/hooks", ".git/old"));
         assert!(!alike("/a/secret", "a", "b"));
+    }
+
+    #[test]
+    fn an_escaped_path_matches_only_itself() {
+        let pattern = escape(Path::new(OsStr::from_bytes(b"a*{b,c}/[\xff]")));
+        assert!(state(&pattern, b"a*{b,c}/[\xff]").read_only_by.is_some());
+        assert!(state(&pattern, b"axb/\xff").read_only_by.is_none());
+    }
+
+    /// Version 0.1.0 would compile it like any other, so it must refuse it.
+    #[test]
+    fn the_entry_that_protects_git_is_no_pattern() {
+        assert!(expand(crate::api::Scope::PROTECT_GIT).is_err());
     }
 
     #[test]

@@ -15,6 +15,7 @@ use quick_cache::sync::Cache;
 
 use super::ancestors::Ancestors;
 use super::policy::{Policy, Standing, allowed_by};
+use super::rules::RuleState;
 use crate::agents::Anchor;
 use crate::api::Action;
 use crate::error::{Error, Result, invalid};
@@ -119,7 +120,8 @@ impl Viewpoint {
             let layouts = self.layouts(at)?;
             if at == self.tree.root() {
                 let key = self.tree.key(at)?;
-                let standing = self.confine(self.policy.root(key), at.zone());
+                let rules = self.refine(self.policy.rules.root(key), Some(at))?;
+                let standing = self.confine(self.policy.root(key, rules), at.zone());
                 let (name, layouts) = (Bytes::new(), layouts.into());
                 let root = Arc::new(Place { id: at, key: Some(key), parent: None, name, standing, depth: 0, layouts });
                 self.directories.insert(at, root.clone());
@@ -173,7 +175,9 @@ impl Viewpoint {
             (None, _) => None,
         };
         let id = file.unwrap_or(FileId::new(dir.id.zone(), Ino(0)));
-        let standing = self.confine(self.policy.descend((&dir.standing, dir.key), &name, key), id.zone());
+        let rules = self.refine(self.policy.rules.descend(&dir.standing.rules, &name, key), file)?;
+        let link = dir.key.map(|dir| (dir, &*name));
+        let standing = self.confine(self.policy.derive(&dir.standing, link, key, rules), id.zone());
         Ok(Place {
             id,
             key,
@@ -183,6 +187,15 @@ impl Viewpoint {
             depth: dir.depth + 1,
             layouts: dir.layouts.clone(),
         })
+    }
+
+    /// Tells git directories by their content. In an attached bucket, `.git` is read-only as a whole.
+    fn refine(&self, mut rules: RuleState, file: Option<FileId>) -> Result<RuleState> {
+        let file = file.filter(|file| !is_attached(*file));
+        let is_directory = || file.and_then(|file| self.tree.fs().peek(file)).is_some_and(|inode| inode.is_dir());
+        let has = |name: &[u8]| file.map_or(Ok(false), |dir| self.tree.has_entry(dir, name));
+        rules.git = rules.git.refine(is_directory, has)?;
+        Ok(rules)
     }
 
     /// Keeps an agent that works on a branch from changing anything else.

@@ -36,6 +36,9 @@ impl Viewpoint {
         if let Some(rule) = standing.rules.read_only_by.filter(|_| action != Action::Read) {
             return denied(format!("the pattern {:?} makes {shown} read-only", policy.rules.pattern(rule)));
         }
+        if action != Action::Read && standing.rules.git.is_read_only() {
+            return denied(format!("--protect-git makes {shown} read-only"));
+        }
         if let Some(Err(error)) =
             policy.relations.as_ref().map(|relations| relations.explain(&standing.lineage, action))
         {

@@ -111,7 +111,7 @@ impl Scheduler {
     fn try_run(&self, attempt: &Attempt, merge_zone: &mut Option<[u8; 16]>) -> Result<End, End> {
         let (job, tasks, host) = (&attempt.job, &self.parts.tasks, &self.parts.host);
         let (definition, rights) = (job.definition(), &job.definition().rights);
-        let mut task = tasks.task(rights)?;
+        let mut task = tasks.surveyed_task(rights)?;
         let fence = self.parts.namespaces.task_viewpoint(&task)?.fence();
         let home = tasks.writable_dir(rights, &task)?;
         let zone = home.map(|home| self.parts.tree.key(home)).transpose()?.map(|key| key.zone);

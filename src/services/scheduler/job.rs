@@ -216,6 +216,7 @@ mod tests {
             added_by: owner.clone(),
             runs_as: owner,
             scope: Default::default(),
+            derived: Vec::new(),
             dir: root(),
             zone: [0; 16],
             zone_path: root(),

@@ -14,13 +14,13 @@ use std::time::Duration;
 use nexus_kernel::{Error as KernelError, FileId};
 use parking_lot::{Mutex, RwLock};
 
-use crate::agents::{Agents, Limits, store as agents};
+use crate::agents::{Agents, Limits, Survey, store as agents};
 use crate::api::{Blob, Bundle, Exit, HostUser, Launch, Level, RawPath, Scope, SkillRef};
 use crate::auth::users;
 use crate::db::Db;
 use crate::error::{Error, Result, invalid};
 use crate::host::Host;
-use crate::namespaces::{Namespaces, View};
+use crate::namespaces::{Namespaces, View, Viewpoint};
 use crate::principal::{Caller, Principal};
 use crate::registry::ServiceRegistry;
 use crate::tree::Tree;
@@ -159,7 +159,32 @@ impl Tasks {
             }
             let viewpoint =
                 self.namespaces.viewpoint(&if adder.is_admin() { Principal::Owner } else { adder.identity()? })?;
-            task.limits.push(Limits::new(&scope, &viewpoint, None, &rights.paths(&self.tree)?)?);
+            let mut limits = Limits::new(&scope, &viewpoint, None, &rights.paths(&self.tree)?)?;
+            limits.rules.extend(rights.derived.iter().cloned());
+            task.limits.push(limits);
+        }
+        Ok(task)
+    }
+
+    /// Like [`Tasks::task`], but also with the rules that follow from today's files. That walks the command's paths,
+    /// which a job can afford and a guard cannot.
+    pub fn surveyed_task(&self, rights: &Confinement) -> Result<Task> {
+        let mut task = self.task(rights)?;
+        let registered = match task.identity.principal()? {
+            Principal::Agent(name) => agents::named(&mut self.db.read()?, &name)?.and_then(|agent| agent.record.limits),
+            _ => None,
+        };
+        let own = task.limits.first().cloned();
+        let mut limits = own.unwrap_or(Limits { given: Scope::default(), anchors: Vec::new(), rules: Vec::new() });
+        limits.rules.retain(|rule| rule.origin.is_none());
+        if rights.scope.read.is_empty() && rights.scope.write.is_empty() && registered.is_some() {
+            limits.anchors.clear();
+        }
+        let limits = limits.within(registered.as_ref());
+        let viewpoint = Viewpoint::unlimited(self.tree.clone());
+        let rules = Survey::new(&limits, &viewpoint, &rights.mounts(&self.tree)?)?.into_rules()?;
+        if !rules.is_empty() {
+            task.limits.push(Limits { rules, ..limits });
         }
         Ok(task)
     }

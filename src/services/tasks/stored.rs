@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::bundles;
-use crate::agents::store as agents;
+use crate::agents::{Rule, store as agents};
 use crate::api::{Bundle, CommandSpec, RawPath, Scope};
 use crate::auth::users;
 use crate::db::Sql;
@@ -55,6 +55,9 @@ pub struct Confinement {
     pub runs_as: Identity,
     /// Without paths, it only adds its patterns.
     pub scope: Scope,
+    /// The rules that followed from the files when it was added.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub derived: Vec<Rule>,
     /// The working directory.
     pub dir: RawPath,
     /// The innermost zone that has all its paths.

@@ -134,6 +134,14 @@ impl Host for VolumeHost {
         self.snapshots.covered(zone)
     }
 
+    fn writable_buckets(&self) -> Vec<FileId> {
+        self.snapshots.writable_buckets()
+    }
+
+    fn tracked_paths(&self, index: &[u8]) -> Option<Vec<Vec<u8>>> {
+        super::snapshots::GitIndex::parse(index).map(|index| index.paths.into_keys().collect())
+    }
+
     fn undo(
         &self,
         (zone, name): (ZoneIndex, &str),

@@ -3,16 +3,16 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use nexus_services::api::{Request, Scope};
+use nexus_services::api::{Request, RightsSpec, Scope};
 
-use crate::cli::CommandResult;
 use crate::cli::args::typed_path;
 use crate::cli::services::{MountFlag, absolute, agent_name, change, ttl};
+use crate::cli::{CommandResult, rules};
 
 const EXAMPLES: &str = "\
 Examples:
   nexus-fuse agent add reviewer --for bob --read /mnt/nexus/deals/acme --ttl 2h
-  nexus-fuse agent add fixer --write /mnt/nexus/app --hide '**/.env' --read-only '**/.git/{hooks/**,config}'
+  nexus-fuse agent add fixer --write /mnt/nexus/app --hide '**/.env' --protect-git
   nexus-fuse agent add tester --for agent:fixer --read /mnt/nexus/app/tests    # a sub-agent
 
 Paths and patterns can be repeated. Of nested paths, the innermost decides. A pattern that starts with
@@ -40,6 +40,8 @@ pub struct AddArgs {
     /// Deny changes to what matches this pattern
     #[arg(long, value_name = "GLOB")]
     read_only: Vec<String>,
+    #[arg(long, help = rules::PROTECT_GIT_HELP)]
+    protect_git: bool,
     /// Let it expire after this time [default: never]
     #[arg(long, value_name = "DURATION", value_parser = ttl)]
     ttl: Option<u64>,
@@ -47,10 +49,12 @@ pub struct AddArgs {
 
 /// Runs the command.
 pub fn run(args: AddArgs, mount: &MountFlag) -> CommandResult {
-    let AddArgs { name, owner, read, write, hide, read_only, ttl } = args;
+    let AddArgs { name, owner, read, write, hide, read_only, protect_git, ttl } = args;
     let resolve = |paths: &[PathBuf]| paths.iter().map(|path| absolute(path)).collect::<Result<Vec<_>, _>>();
-    let scope = Scope { read: resolve(&read)?, write: resolve(&write)?, hide, read_only };
+    let mut scope = Scope { read: resolve(&read)?, write: resolve(&write)?, hide, read_only };
+    rules::add_patterns(&mut scope, protect_git, None)?;
     let volume = mount.volume_of(scope.write.iter().chain(&scope.read))?;
+    let warnings = rules::check(&volume, &RightsSpec { scope: scope.clone(), ..RightsSpec::default() }, false)?;
     let done = format!("added agent {name}");
-    change(&volume, Request::AddAgent { name, owner, scope, ttl_sec: ttl }, &done)
+    change(&volume, Request::AddAgent { name, owner, scope, ttl_sec: ttl }, &done).inspect(|_| warnings.print())
 }

@@ -55,5 +55,8 @@ fn rules(scope: &Scope) -> impl Iterator<Item = String> {
     let read = scope.read.iter().map(|path| field("Read", printable(&path.0)));
     read.chain(scope.write.iter().map(|path| field("Write", printable(&path.0))))
         .chain(scope.hide.iter().map(|pattern| field("Hide", pattern)))
-        .chain(scope.read_only.iter().map(|pattern| field("Read-only", pattern)))
+        .chain(scope.read_only.iter().map(|pattern| match pattern.as_str() {
+            Scope::PROTECT_GIT => field("Git", "protected"),
+            _ => field("Read-only", pattern),
+        }))
 }

@@ -8,19 +8,20 @@ use std::path::{Path, PathBuf};
 use clap::{ArgGroup, Args};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::hooks::{HandlerSpec, HookRequest, HookResponse, HookSpec, OwnerMount, Phase};
-use nexus_services::api::{Blob, RawPath};
+use nexus_services::api::{Blob, RawPath, RightsSpec};
 
 use super::{ask, unexpected};
 use crate::cli::CommandResult;
 use crate::cli::args::typed_path;
 use crate::cli::confined::{EnvArgs, RightsArgs};
 use crate::cli::output::Format;
+use crate::cli::rules;
 use crate::cli::services::{MountFlag, ttl};
 
 const USAGE: &str = "nexus-fuse hook add [OPTIONS] <NAME> --on <PHASE> --path <GLOB> <--deny-if <RULE>|--webhook <URL>|-- <COMMAND>...>";
 const WILDCARDS: [char; 5] = ['*', '?', '[', '{', '\\'];
 const MAX_SECRET_BYTES: u64 = 1024;
-const COMMAND_FLAGS: [&str; 6] = ["agent", "read", "write", "hide", "read_only", "env"];
+const COMMAND_FLAGS: [&str; 7] = ["agent", "read", "write", "hide", "read_only", "protect_git", "env"];
 
 #[derive(Args, Debug, Clone)]
 #[command(override_usage = USAGE, group(ArgGroup::new("handler").required(true).args(["deny_if", "webhook", "command"])))]
@@ -77,6 +78,18 @@ pub fn run(mount: &MountFlag, args: &AddArgs) -> CommandResult {
         }
         _ => HandlerSpec::Command { command: args.env.command(&args.command)?, rights: args.rights.spec()? },
     };
+    let warnings = match &handler {
+        HandlerSpec::Command { rights, .. } => {
+            // The command starts in the innermost directory that exists around the hook's matches.
+            let dir = Path::new(base).ancestors().find(|dir| volume.has_paths_from_root() || dir.is_dir());
+            rules::check(
+                &volume,
+                &RightsSpec { dir: dir.map(|dir| RawPath(dir.into())), ..rights.clone() },
+                rights.scope.write.is_empty(),
+            )?
+        }
+        _ => rules::Warnings::default(),
+    };
     let spec = HookSpec {
         name: args.name.clone(),
         phase: args.on,
@@ -90,6 +103,7 @@ pub fn run(mount: &MountFlag, args: &AddArgs) -> CommandResult {
         HookResponse::Added { hook, secret, mounts } => (hook, secret, mounts),
         other => return Err(unexpected(other)),
     };
+    warnings.print();
     let mut lines = vec![format!("added hook {}: {} on {}", hook.name, hook.phase, printable(&hook.path))];
     lines.extend(coverage(hook.phase, &mounts));
     lines.extend(secret.iter().map(|secret| format!("its secret, which is not shown again: {secret}")));

@@ -14,6 +14,7 @@ pub use self::spec::SpecArgs;
 use crate::cli::CommandResult;
 use crate::cli::find::Volume;
 use crate::cli::output::{Format, check_status, duration, field, warn};
+use crate::cli::rules::{self, Warnings};
 use crate::cli::services::{self, MountFlag, ttl};
 
 /// The exit status of `job wait` when its time is up, as that of timeout(1).
@@ -183,7 +184,8 @@ pub fn run(args: &JobArgs) -> CommandResult {
         JobCommand::Submit { key, then, spec } => {
             let spec = Box::new(spec.spec()?);
             let volume = args.mount.volume_of(spec.rights.scope.write.iter().chain(&spec.rights.scope.read))?;
-            submit(&volume, JobRequest::Submit { spec, key: key.clone() }, then)
+            let warnings = rules::check(&volume, &spec.rights, true)?;
+            submit(&volume, JobRequest::Submit { spec, key: key.clone() }, &warnings, then)
         }
         JobCommand::Ls { state, limit, format } => show::list(&volume()?, *state, *limit, *format),
         JobCommand::Show(Named { id, format }) => {
@@ -201,7 +203,7 @@ pub fn run(args: &JobArgs) -> CommandResult {
             format.print(&[format!("queued job {id} again")], &ask_for_job(&volume()?, JobRequest::Retry { id: *id })?)
         }
         JobCommand::Rerun { id, same_context, then } => {
-            submit(&volume()?, JobRequest::Rerun { id: *id, same_context: *same_context }, then)
+            submit(&volume()?, JobRequest::Rerun { id: *id, same_context: *same_context }, &Warnings::default(), then)
         }
         JobCommand::Config(config) => configure(&volume()?, config),
     }
@@ -225,8 +227,8 @@ fn ask_for_job(volume: &Volume, request: JobRequest) -> Result<JobInfo, String> 
     }
 }
 
-fn submit(volume: &Volume, request: JobRequest, then: &Then) -> CommandResult {
-    match ask(volume, request)? {
+fn submit(volume: &Volume, request: JobRequest, warnings: &Warnings, then: &Then) -> CommandResult {
+    match ask(volume, request).inspect(|_| warnings.print())? {
         JobResponse::Submitted { id, .. } if then.wait => wait(volume, id, None, then.format),
         JobResponse::Submitted { id, is_new } => {
             let line = if is_new { format!("queued job {id}") } else { format!("job {id} already has that key") };

@@ -1,5 +1,6 @@
 //! `nexus-fuse run`: runs a command in a sandbox, in which an agent's view replaces the volume.
 
+mod outside;
 mod paths;
 mod rules;
 
@@ -11,7 +12,7 @@ use std::process::ExitCode;
 use clap::Args;
 use nexus_sandbox::{Error, Files, FuseMount, Sandbox};
 use nexus_services::api::context::Reader;
-use nexus_services::api::{self, Launch, Scope};
+use nexus_services::api::{self, Launch, RightsSpec, Scope};
 
 use self::rules::Rules;
 pub use self::rules::Variable;
@@ -20,6 +21,7 @@ use super::quota::SizeLimit;
 use crate::cli::args::typed_path;
 use crate::cli::find::{STEP_TIMEOUT, Volume, unexpected};
 use crate::cli::output::warn;
+use crate::cli::rules::{Warnings, check};
 use crate::cli::{CommandResult, services};
 use crate::confine::write_bundle;
 use crate::control::{Reply, Request};
@@ -35,13 +37,14 @@ const DEFAULT_KEEP_SEC: u64 = 7 * 24 * 3600;
 
 const EXAMPLES: &str = "\
 Examples:
-  nexus-fuse run --agent fixer --write /mnt/nexus/app --hide '**/.env' -- bash
+  nexus-fuse run --agent fixer --write /mnt/nexus/app --hide '**/.env' --protect-git -- bash
   nexus-fuse run --branch attempt --write . --write ~/.config/my-agent --env API_KEY -- my-agent
   nexus-fuse run --profile fixer.toml -- cargo test
 
 The command sees only the given paths of the volume. The rest of the machine is read-only, and the home
 directory is hidden except for toolchains. The network is not confined. `nexus-fuse undo --agent NAME`
-reverts the changes in the volume.
+reverts the changes in the volume. Patterns, the log and undo do not apply outside it, and `run` warns
+about that, and about any other rule that will not apply as it seems to be meant.
 
 The exit status is the command's, or 125 if it could not be confined.";
 
@@ -73,9 +76,13 @@ pub fn run(args: &RunArgs) -> CommandResult {
     let mut sandbox = new_sandbox(args.command.clone())?;
     let scope = paths::divide(&rules, &mount.target, &mut sandbox)?;
     sandbox.hide.extend(private_to_daemon(&volume)?);
+    let registered = registered_scope(&volume, agent).unwrap_or_default();
+    let rights = RightsSpec { agent: Some(agent.clone()), scope: scope.clone(), dir: None };
+    let mut warnings = Warnings(outside::warnings(&rules, &[&scope, &registered], &sandbox, &mount.target));
+    warnings.0.extend(check(&volume, &rights, rules.branch.is_some())?.0);
     sandbox.fuse = Some(FuseMount { target: mount.target.clone(), fs_type: FS_TYPE.to_owned(), source: mount.source });
     sandbox.working_dirs.extend(std::env::current_dir());
-    sandbox.working_dirs.extend(paths_in_volume(&scope, &volume, agent));
+    sandbox.working_dirs.extend(paths_in_volume(&scope, &registered));
     sandbox.working_dirs.push(mount.target.clone());
     for Variable { name, value } in &rules.env {
         let value = value.as_ref().map(OsString::from).or_else(|| std::env::var_os(name));
@@ -93,6 +100,7 @@ pub fn run(args: &RunArgs) -> CommandResult {
     let mut started = None;
     let result = sandbox.run(|device| {
         let generation = *started.insert(start(&volume, agent, &rules, scope)?);
+        warnings.print();
         let (replaces, quota_bytes) = (mount.target.clone(), rules.quota.and_then(SizeLimit::finite));
         serve(&volume, &Request::ServeRun { agent: agent.clone(), generation, replaces, quota_bytes }, &device)
     });
@@ -130,17 +138,17 @@ fn private_to_daemon(volume: &Volume) -> Result<Vec<PathBuf>, String> {
 
 /// The run's writable and then readable paths in the volume. If `scope` has none, they are those that the agent was
 /// registered with.
-fn paths_in_volume(scope: &Scope, volume: &Volume, agent: &str) -> Vec<PathBuf> {
-    let paths = |scope: &Scope| scope.write.iter().chain(&scope.read).map(|path| path.0.clone()).collect();
-    if scope.write.is_empty()
-        && scope.read.is_empty()
-        && let Ok(api::Response::Agents(agents)) =
-            services::ask(volume, api::Request::ListAgents { name: Some(agent.to_owned()) })
-        && let Some(registered) = agents.first().and_then(|agent| agent.scope.as_ref())
-    {
-        return paths(registered);
+fn paths_in_volume(scope: &Scope, registered: &Scope) -> Vec<PathBuf> {
+    let scope = if scope.write.is_empty() && scope.read.is_empty() { registered } else { scope };
+    scope.write.iter().chain(&scope.read).map(|path| path.0.clone()).collect()
+}
+
+/// The scope that the agent has from `agent add`, if any.
+fn registered_scope(volume: &Volume, agent: &str) -> Option<Scope> {
+    match services::ask(volume, api::Request::ListAgents { name: Some(agent.to_owned()) }) {
+        Ok(api::Response::Agents(agents)) => agents.into_iter().next()?.scope,
+        _ => None,
     }
-    paths(scope)
 }
 
 /// Starts a new generation of the agent, with its snapshot or branch, and returns its number.

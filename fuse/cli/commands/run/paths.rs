@@ -8,6 +8,7 @@ use nexus_services::api::{RawPath, Scope};
 
 use super::rules::Rules;
 use crate::cli::find::{self, Volume};
+use crate::cli::rules::{expand_home, git_patterns};
 use crate::mount::Entry;
 
 /// The volume and the mount that the view replaces: that of the first path in a volume, else the one called `name`,
@@ -50,7 +51,8 @@ pub fn divide(rules: &Rules, mount_point: &Path, sandbox: &mut Sandbox) -> Resul
             Pattern::Host(path) => sandbox.hide.push(path),
         }
     }
-    for pattern in &rules.read_only {
+    let of_git = if rules.protect_git { git_patterns(&rules.write)? } else { Vec::new() };
+    for pattern in rules.read_only.iter().chain(&of_git) {
         match classify(pattern, mount_point)? {
             Pattern::Volume(pattern) => scope.read_only.push(pattern),
             Pattern::Host(path) => make_read_only(&resolve(&path, mount_point)?, sandbox),
@@ -86,16 +88,18 @@ fn resolve(typed: &Path, mount_point: &Path) -> Result<PathBuf, String> {
 }
 
 /// An argument of `--hide` or `--read-only`.
-enum Pattern {
+pub enum Pattern {
     Volume(String),
     Host(PathBuf),
 }
 
-fn classify(pattern: &str, mount_point: &Path) -> Result<Pattern, String> {
-    if !pattern.starts_with('/') && !pattern.starts_with("~/") {
+/// Tells whether a pattern is for the volume at `mount_point`, or is a path of the host.
+pub fn classify(pattern: &str, mount_point: &Path) -> Result<Pattern, String> {
+    let expanded = expand_home(pattern);
+    if !pattern.starts_with('/') && !pattern.starts_with("~/") && expanded.is_none() {
         return Ok(Pattern::Volume(pattern.to_owned()));
     }
-    let typed = input::path(Path::new(pattern))?;
+    let typed = input::path(Path::new(expanded.as_deref().unwrap_or(pattern)))?;
     let resolved = typed.ancestors().find_map(|dir| Some((dir.canonicalize().ok()?, typed.strip_prefix(dir).ok()?)));
     let (existing, rest) = resolved.ok_or_else(|| format!("cannot access {pattern}"))?;
     let path: PathBuf = existing.components().chain(rest.components()).collect();

@@ -11,6 +11,7 @@ use serde::Deserialize;
 
 use crate::cli::args::typed_path;
 use crate::cli::commands::quota::SizeLimit;
+use crate::cli::rules::PROTECT_GIT_HELP;
 use crate::cli::services::ttl;
 
 const MAX_PROFILE_BYTES: u64 = 1 << 20;
@@ -40,6 +41,9 @@ pub struct Rules {
     #[arg(long, value_name = "GLOB")]
     #[serde(alias = "read-only")]
     pub read_only: Vec<String>,
+    #[arg(long, help = PROTECT_GIT_HELP)]
+    #[serde(alias = "protect-git")]
+    pub protect_git: bool,
     /// Work on a new branch with this name, to be reviewed with `diff` and `merge`
     #[arg(long, value_name = "NAME")]
     pub branch: Option<String>,
@@ -96,6 +100,7 @@ impl Rules {
             env: [profile.env, self.env].concat(),
             hide: [self.hide, profile.hide].concat(),
             read_only: [self.read_only, profile.read_only].concat(),
+            protect_git: self.protect_git || profile.protect_git,
             branch: self.branch.or(profile.branch),
             quota: self.quota.or(profile.quota),
             context: self.context.or(profile.context),

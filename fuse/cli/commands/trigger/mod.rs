@@ -13,6 +13,7 @@ use crate::cli::args::typed_path;
 use crate::cli::confined::command_line;
 use crate::cli::find::Volume;
 use crate::cli::output::{Format, count, table};
+use crate::cli::rules;
 use crate::cli::services::{self, MountFlag, absolute, or_dash, time};
 
 const EXAMPLES: &str = "\
@@ -130,8 +131,10 @@ fn add(args: &AddArgs, mount: &MountFlag) -> CommandResult {
             When::Cron(CronSpec { cron, timezone, missed: args.missed })
         }
     };
+    let warnings = rules::check(&volume, &spec.rights, true)?;
     match ask(&volume, TriggerRequest::Add { name: args.name.clone(), when, spec })? {
         TriggerResponse::Trigger(added) => {
+            warnings.print();
             let next = added.status.next_sec.map(|sec| format!("; its first run is at {}", time(sec)));
             args.format.print(&[format!("added trigger {}{}", added.name, next.unwrap_or_default())], &added)
         }

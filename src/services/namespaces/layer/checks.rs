@@ -139,7 +139,8 @@ impl<'a> Checker<'a> {
     pub fn removable(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<(Place, Attr)> {
         let dir = self.directory(dir)?;
         let (place, attr) = self.named(ctx, &dir, name)?;
-        let is_allowed = dir.standing.rights.write && place.standing.rights.write;
+        let is_allowed =
+            dir.standing.rights.write && place.standing.rights.write && !place.standing.rules.git.is_fixed();
         if is_allowed { Ok((place, attr)) } else { Err(self.deny(&place, Error::AccessDenied)) }
     }
 
@@ -148,7 +149,8 @@ impl<'a> Checker<'a> {
         let dir = self.directory(dir)?;
         let place = self.decide(self.view.entry(&dir, Bytes::copy_from_slice(name), file))?;
         // A link named `.git` would let `.git/config` be written at another path.
-        let evades = is_symlink && place.standing.rules.leads_to_read_only;
+        let rules = &place.standing.rules;
+        let evades = is_symlink && (rules.leads_to_read_only || rules.git.is_in_git_directory());
         let is_allowed = dir.standing.rights.write && place.standing.rights.write && !evades;
         if is_allowed { Ok(place) } else { Err(self.deny(&place, Error::AccessDenied)) }
     }

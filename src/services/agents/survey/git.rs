@@ -1,0 +1,171 @@
+//! Derives the read-only rules of `--protect-git` for what a repository keeps outside its git directory: included
+//! configuration, `core.hooksPath`, the programs that settings name, and the targets of linked hooks.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use nexus_kernel::model::FileKind;
+use nexus_kernel::util::text::printable;
+
+use super::Note;
+use super::files::{Files, Resolved};
+use super::git_config::{MAX_INCLUDE_DEPTH, Named, Role, named_paths};
+use crate::agents::Rule;
+use crate::error::{Result, invalid};
+use crate::host::join;
+use crate::namespaces::escape;
+
+const MAX_CONFIG_BYTES: u64 = 1 << 20;
+/// The most entries of a hooks directory that are checked for links. Git knows fewer than 30 hooks.
+const MAX_HOOKS: usize = 1024;
+/// Beyond this many configuration files in one repository, or rules in all, the scope is refused.
+const MAX_CONFIG_FILES: usize = 256;
+const MAX_RULES: usize = 8192;
+
+/// The rules, and the warnings about what they cannot cover.
+#[derive(Default)]
+pub struct Protected {
+    pub rules: Vec<Rule>,
+    pub notes: Vec<Note>,
+}
+
+struct Protector<'a> {
+    files: Files<'a>,
+    /// The working tree or bare repository.
+    top: &'a Path,
+    paths: &'a mut BTreeSet<PathBuf>,
+    notes: &'a mut Vec<Note>,
+    configs_read: usize,
+}
+
+/// Protects what these working trees and bare repositories name.
+pub fn protect(files: Files<'_>, repositories: &BTreeSet<PathBuf>) -> Result<Protected> {
+    let mut paths = BTreeSet::new();
+    let mut protected = Protected::default();
+    for top in repositories {
+        Protector { files, top, paths: &mut paths, notes: &mut protected.notes, configs_read: 0 }.repository()?;
+    }
+    // A rule at each directory on the way keeps the command from replacing that, and follows the owner's renames.
+    for path in &paths {
+        for dir in path.ancestors() {
+            let Some(found) = files.find(dir)?.filter(|found| found.inode.is_dir()) else { continue };
+            let pattern = escape(path.strip_prefix(dir).unwrap_or(path));
+            let base = Some(files.tree.key(found.node)?);
+            protected.rules.push(Rule { base, pattern, hides: false, origin: Some("--protect-git".into()) });
+        }
+        if protected.rules.len() > MAX_RULES {
+            return Err(invalid!("--protect-git needs more than {MAX_RULES} rules here: give fewer repositories"));
+        }
+    }
+    Ok(protected)
+}
+
+/// Returns the git directory of a working tree or bare repository.
+pub fn git_directory(files: Files<'_>, top: &Path) -> Result<Resolved> {
+    let dot_git = top.join(".git");
+    if files.find(&dot_git)?.is_none() {
+        return files.resolve(top);
+    }
+    follow_pointer(files, top, files.resolve(&dot_git)?, b"gitdir:")
+}
+
+/// If `found` is a file, follows the path that it holds after `prefix`, from `dir`.
+fn follow_pointer(files: Files<'_>, dir: &Path, found: Resolved, prefix: &[u8]) -> Result<Resolved> {
+    let text = files.read(&found, MAX_CONFIG_BYTES)?;
+    let Some(named) = text.as_ref().and_then(|text| text.strip_prefix(prefix)) else { return Ok(found) };
+    let mut target = files.resolve_from(dir, Path::new(OsStr::from_bytes(named.trim_ascii())))?;
+    // Behind a link, the file may be anywhere.
+    target.links.extend(found.path.filter(|_| !found.links.is_empty()));
+    target.links.extend(found.links);
+    Ok(target)
+}
+
+impl Protector<'_> {
+    fn repository(&mut self) -> Result<()> {
+        let found = git_directory(self.files, self.top)?;
+        let Some(own) = self.keep_links(found, "the git directory") else { return Ok(()) };
+        let pointer = self.files.resolve(&own.join("commondir"))?;
+        let common = if pointer.file.is_some() {
+            let found = follow_pointer(self.files, &own, pointer, b"")?;
+            let Some(common) = self.keep_links(found, "the common git directory") else { return Ok(()) };
+            common
+        } else {
+            own.clone()
+        };
+        let before = self.paths.len();
+        self.config(&common, Path::new("config"), 0)?;
+        self.config(&own, Path::new("config.worktree"), 0)?;
+        self.hooks(&common, Path::new("hooks"), false)?;
+        // If the repository moved, its relative paths would name other files.
+        if self.paths.len() > before {
+            self.paths.insert(common.join("config"));
+        }
+        Ok(())
+    }
+
+    /// Protects the links on the way, and returns the path. Warns if that is outside the volume.
+    fn keep_links(&mut self, found: Resolved, what: &str) -> Option<PathBuf> {
+        self.paths.extend(found.links);
+        if found.path.is_none() {
+            let top = self.files.mounts.text(self.top);
+            let text =
+                format!("--protect-git does not cover {what} of {top}, nor what that names: it is outside the volume");
+            self.notes.push(Note { about: self.top.to_owned(), text });
+        }
+        found.path
+    }
+
+    /// Protects a configuration file and what it names. At depth 0 it is in the git directory.
+    fn config(&mut self, dir: &Path, named: &Path, depth: usize) -> Result<()> {
+        self.configs_read += 1;
+        if self.configs_read > MAX_CONFIG_FILES {
+            let top = self.files.mounts.text(self.top);
+            return Err(invalid!(
+                "--protect-git: the configuration of {top} has more than {MAX_CONFIG_FILES} includes"
+            ));
+        }
+        let found = self.files.resolve_from(dir, named)?;
+        let text = self.files.read(&found, MAX_CONFIG_BYTES)?.unwrap_or_default();
+        let is_elsewhere = depth > 0 || !found.links.is_empty();
+        let path = self.keep_links(found, &format!("the configuration file {}", printable(named)));
+        self.paths.extend(path.filter(|_| is_elsewhere));
+        for Named { role, path } in named_paths(&text) {
+            match role {
+                // Git starts beside the name that it has opened, also if that is a link.
+                Role::Include if depth < MAX_INCLUDE_DEPTH => {
+                    self.config(dir, &named.with_file_name(path), depth + 1)?
+                }
+                Role::Include => {}
+                Role::Hooks if path == Path::new("/dev/null") => {}
+                Role::Hooks => self.hooks(self.top, &path, true)?,
+                Role::Program | Role::Argument => {
+                    let found = self.files.resolve_from(self.top, &path)?;
+                    if role == Role::Program || found.file.is_some_and(|file| file.inode.kind == FileKind::Regular) {
+                        self.paths.extend(found.links.into_iter().chain(found.path));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Protects a directory of hooks, and the targets of the links in it.
+    fn hooks(&mut self, dir: &Path, named: &Path, is_configured: bool) -> Result<()> {
+        let found = self.files.resolve_from(dir, named)?;
+        let is_elsewhere = is_configured || !found.links.is_empty();
+        let file = found.file.filter(|file| file.inode.is_dir());
+        let Some(path) = self.keep_links(found, &format!("the hooks directory {}", printable(named))) else {
+            return Ok(());
+        };
+        let entries = file.map(|dir| self.files.entries(dir.node, 0, MAX_HOOKS)).transpose()?.unwrap_or_default();
+        for (_, entry) in entries.iter().filter(|(_, entry)| entry.kind == FileKind::Symlink) {
+            let found = self.files.resolve(&join(&path, &entry.name))?;
+            let target = self.keep_links(found, &format!("the hook {}", printable(OsStr::from_bytes(&entry.name))));
+            self.paths.extend(target);
+        }
+        self.paths.extend(is_elsewhere.then_some(path));
+        Ok(())
+    }
+}
