@@ -2,6 +2,7 @@
 //!
 //! It reads through to the zone's state, collects the changes, and caches the inodes and blobs that it decodes.
 
+use std::cell::Cell;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use crate::model::{
     self, Blob, Dentry, HistoryHead, Inode, InodeFlags, SLOT_BITS, Usage, ZoneInfo, history_keys, keys, name_hash,
 };
 use crate::ports::metastore::{Key, MetaRead, Table, Visitor};
+use crate::query::empty_ranges::EmptyRanges;
 use crate::query::history::head;
 use crate::query::overlay::{self, Direction};
 
@@ -24,6 +26,8 @@ use crate::query::overlay::{self, Direction};
 pub struct Txn<'a> {
     base: &'a dyn MetaRead,
     writes: Writes,
+    /// Ranges of the `sys` table in which this command has deleted every key.
+    empty_ranges: EmptyRanges,
     /// The directory position that the last lookup found free.
     free: Option<(Ino, u64)>,
     inodes: Slots<Ino, Inode>,
@@ -37,7 +41,17 @@ pub struct Txn<'a> {
 impl<'a> Txn<'a> {
     pub(super) fn new(base: &'a dyn MetaRead) -> Result<Txn<'a>> {
         let (inodes, blobs, head) = (Slots::new(), Slots::new(), head(base)?);
-        Ok(Txn { base, writes: Writes::default(), free: None, inodes, blobs, usage: None, head, enforces_quotas: true })
+        Ok(Txn {
+            base,
+            writes: Writes::default(),
+            empty_ranges: EmptyRanges::default(),
+            free: None,
+            inodes,
+            blobs,
+            usage: None,
+            head,
+            enforces_quotas: true,
+        })
     }
 
     /// Runs the command. After an error, the transaction must be discarded.
@@ -128,8 +142,10 @@ impl<'a> Txn<'a> {
     }
 
     pub(super) fn put(&mut self, table: Table, key: Key, value: Bytes) {
-        if table == Table::Dentry {
-            self.free = None;
+        match table {
+            Table::Dentry => self.free = None,
+            Table::Sys => self.empty_ranges.note_put(&key),
+            _ => {}
         }
         self.writes.insert(table, key, Some(value));
     }
@@ -270,6 +286,27 @@ impl<'a> Txn<'a> {
         Err(Error::NoSpace)
     }
 
+    fn scan_in(
+        &self,
+        table: Table,
+        direction: Direction,
+        start: &[u8],
+        end: &[u8],
+        visit: &mut Visitor<'_>,
+    ) -> Result<()> {
+        let scan_layers = |start: &[u8], end: &[u8], tombstones: &Cell<usize>, visit: &mut Visitor<'_>| {
+            let base = |visit: &mut Visitor<'_>| match direction {
+                Direction::Forward => self.base.scan(table, start, end, visit),
+                Direction::Backward => self.base.scan_back(table, start, end, visit),
+            };
+            overlay::merge_counting(self.writes.range(table, start, end), direction, tombstones, base, visit)
+        };
+        if table == Table::Sys && self.writes.are_many() {
+            return self.empty_ranges.scan(direction, start, end, &scan_layers, visit);
+        }
+        scan_layers(start, end, &Cell::new(0), visit)
+    }
+
     pub(super) fn hash_seed(&self) -> Result<u64> {
         Ok(self.base.zone_info()?.ok_or(Error::NotFound)?.hash_seed)
     }
@@ -284,13 +321,11 @@ impl MetaRead for Txn<'_> {
     }
 
     fn scan(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        let base = |visit: &mut Visitor<'_>| self.base.scan(table, start, end, visit);
-        overlay::merge(self.writes.range(table, start, end), Direction::Forward, base, visit)
+        self.scan_in(table, Direction::Forward, start, end, visit)
     }
 
     fn scan_back(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        let base = |visit: &mut Visitor<'_>| self.base.scan_back(table, start, end, visit);
-        overlay::merge(self.writes.range(table, start, end).rev(), Direction::Backward, base, visit)
+        self.scan_in(table, Direction::Backward, start, end, visit)
     }
 
     fn inode(&self, ino: Ino) -> Result<Option<Inode>> {

@@ -27,6 +27,11 @@ impl Writes {
         self.few.binary_search_by(|(t, k, _)| (*t, k.as_slice()).cmp(&(table, key)))
     }
 
+    /// Returns whether there are more changes than most commands make.
+    pub(super) fn are_many(&self) -> bool {
+        !self.many.is_empty()
+    }
+
     /// Returns the change to a key, if there is one.
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Option<&Option<Bytes>> {
         if !self.many.is_empty() {

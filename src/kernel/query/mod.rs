@@ -1,6 +1,7 @@
 //! Read-only queries over a zone's metadata, shared by file operations, GC, fsck and replication.
 
 pub mod coverage;
+pub mod empty_ranges;
 pub mod history;
 pub mod journal;
 pub mod names;

@@ -1,5 +1,6 @@
 //! Merges uncommitted changes into a scan of the underlying state, in either direction.
 
+use std::cell::Cell;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -57,6 +58,21 @@ pub fn merge<'a>(
         flow = show(key, value, visit);
     }
     Ok(())
+}
+
+/// Like [`merge`], for changes in ascending order whatever the direction. Adds the deletes that it passes to `tombstones`.
+pub fn merge_counting<'a>(
+    own: impl DoubleEndedIterator<Item = (&'a [u8], &'a Option<Bytes>)>,
+    direction: Direction,
+    tombstones: &Cell<usize>,
+    base: impl FnOnce(&mut Visitor<'_>) -> Result<()>,
+    visit: &mut Visitor<'_>,
+) -> Result<()> {
+    let own = own.inspect(|(_, change)| tombstones.set(tombstones.get() + usize::from(change.is_none())));
+    match direction {
+        Direction::Forward => merge(own, direction, base, visit),
+        Direction::Backward => merge(own.rev(), direction, base, visit),
+    }
 }
 
 fn show(key: &[u8], value: &Option<Bytes>, visit: &mut Visitor<'_>) -> ControlFlow<()> {

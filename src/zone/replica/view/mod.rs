@@ -1,5 +1,6 @@
 //! Merges the active memtable, the frozen memtable and the metastore into one readable state.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -7,6 +8,7 @@ use nexus_kernel::machine::Applied;
 use nexus_kernel::model::history_keys::{HEAD, NAME, QUOTA};
 use nexus_kernel::model::{self, Inode, Usage, ZoneInfo, keys};
 use nexus_kernel::ports::metastore::Visitor;
+use nexus_kernel::query::empty_ranges::EmptyRanges;
 use nexus_kernel::query::overlay::{self, Direction};
 use nexus_kernel::{Ino, Lsn, MetaRead, Result, Table};
 
@@ -29,6 +31,8 @@ pub struct View {
     head: Option<Bytes>,
     /// The list of directories with quotas, which most commands read.
     quota_dirs: Option<Bytes>,
+    /// Ranges of the `sys` table in which scans have found only tombstones.
+    empty_ranges: EmptyRanges,
 }
 
 impl View {
@@ -45,6 +49,7 @@ impl View {
             info,
             head,
             quota_dirs,
+            empty_ranges: EmptyRanges::default(),
         })
     }
 
@@ -94,6 +99,9 @@ impl View {
     }
 
     fn note_sys(&mut self, key: &[u8], change: Option<&Bytes>) -> Result<()> {
+        if change.is_some() {
+            self.empty_ranges.note_put(key);
+        }
         if key == Usage::KEY.as_bytes() {
             self.usage = change.map(|value| model::decode("usage", value)).transpose()?.unwrap_or_default();
         } else if key == ZoneInfo::KEY.as_bytes() {
@@ -116,6 +124,7 @@ impl View {
     pub fn rebase(&mut self, base: Base, base_usage: Usage) -> Option<Arc<MemTable>> {
         self.base = base;
         self.first_new_ino = base_usage.next_ino.0;
+        self.empty_ranges = EmptyRanges::default();
         self.frozen.take()
     }
 
@@ -132,6 +141,34 @@ impl View {
             Table::Blob | Table::BlobRef | Table::Sys => false,
         };
         of_inode && key.first_chunk::<8>().is_some_and(|ino| u64::from_be_bytes(*ino) >= self.first_new_ino)
+    }
+
+    fn scan(
+        &self,
+        table: Table,
+        direction: Direction,
+        start: &[u8],
+        end: &[u8],
+        visit: &mut Visitor<'_>,
+    ) -> Result<()> {
+        let scan_layers = |start: &[u8], end: &[u8], tombstones: &Cell<usize>, visit: &mut Visitor<'_>| {
+            let base = |visit: &mut Visitor<'_>| match direction {
+                _ if self.is_range_newer_than_base(table, start, end) => Ok(()),
+                Direction::Forward => self.base.scan(table, start, end, visit),
+                Direction::Backward => self.base.scan_back(table, start, end, visit),
+            };
+            let below_active = |visit: &mut Visitor<'_>| match &self.frozen {
+                Some(frozen) => {
+                    overlay::merge_counting(frozen.range(table, start, end), direction, tombstones, base, visit)
+                }
+                None => base(visit),
+            };
+            overlay::merge_counting(self.active.range(table, start, end), direction, tombstones, below_active, visit)
+        };
+        match table {
+            Table::Sys => self.empty_ranges.scan(direction, start, end, &scan_layers, visit),
+            _ => scan_layers(start, end, &Cell::new(0), visit),
+        }
     }
 
     /// Whether the base has nothing in a range. That includes the name index of a new file, which quotas read at each write.
@@ -177,29 +214,11 @@ impl MetaRead for Reader<'_> {
     }
 
     fn scan(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        let View { active, frozen, base, .. } = self.view;
-        let below = |visit: &mut Visitor<'_>| match self.view.is_range_newer_than_base(table, start, end) {
-            true => Ok(()),
-            false => base.scan(table, start, end, visit),
-        };
-        let middle = |visit: &mut Visitor<'_>| match frozen {
-            Some(frozen) => overlay::merge(frozen.range(table, start, end), Direction::Forward, below, visit),
-            None => below(visit),
-        };
-        overlay::merge(active.range(table, start, end), Direction::Forward, middle, visit)
+        self.view.scan(table, Direction::Forward, start, end, visit)
     }
 
     fn scan_back(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        let View { active, frozen, base, .. } = self.view;
-        let below = |visit: &mut Visitor<'_>| match self.view.is_range_newer_than_base(table, start, end) {
-            true => Ok(()),
-            false => base.scan_back(table, start, end, visit),
-        };
-        let middle = |visit: &mut Visitor<'_>| match frozen {
-            Some(frozen) => overlay::merge(frozen.range(table, start, end).rev(), Direction::Backward, below, visit),
-            None => below(visit),
-        };
-        overlay::merge(active.range(table, start, end).rev(), Direction::Backward, middle, visit)
+        self.view.scan(table, Direction::Backward, start, end, visit)
     }
 
     fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
