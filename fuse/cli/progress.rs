@@ -5,6 +5,8 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use nexus_kernel::util::text::printable;
 
+use crate::control::with_progress;
+
 const REDRAW_INTERVAL: Duration = Duration::from_millis(120);
 const SPINNER: &str = "{spinner} [{elapsed}] {wide_msg}";
 const BYTES: &str = "{msg} [{bar:24}] {binary_bytes} of {binary_total_bytes}, {binary_bytes_per_sec}, {eta} left";
@@ -23,10 +25,23 @@ impl Progress {
         progress
     }
 
-    /// Shows a spinner while `work` runs.
+    /// Shows a spinner while `work` runs, with what the daemon reports about its requests.
     pub fn during<T>(phase: &str, work: impl FnOnce() -> T) -> T {
-        let _progress = Progress::spinner(phase);
-        work()
+        Progress::spinner(phase).follow(work)
+    }
+
+    /// Runs `work`, and adds to the current phase what the daemon reports about its requests.
+    pub fn follow<T>(&self, work: impl FnOnce() -> T) -> T {
+        let bar = self.0.clone();
+        let phase = bar.message();
+        with_progress(move |text| bar.set_message(format!("{phase}: {}", printable(text))), work)
+    }
+
+    /// Erases the progress for good, before output begins.
+    pub fn clear(&self) {
+        if !self.0.is_finished() {
+            self.0.finish_and_clear();
+        }
     }
 
     /// Says what the operation is doing.
@@ -60,7 +75,7 @@ fn style(template: &str) -> ProgressStyle {
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        self.0.finish_and_clear();
+        self.clear();
     }
 }
 

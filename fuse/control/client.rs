@@ -13,7 +13,7 @@ use super::long_answers::Pieces;
 use super::protocol::{
     DENIED, Envelope, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, Reply, ReplyLine, Request, RequestLine, VERSION,
 };
-use super::{Parts, Token, socket};
+use super::{Parts, Token, progress, socket};
 
 /// A client for one daemon. It presents the token of [`Token::of_process`], if there is one.
 #[derive(Clone, Debug)]
@@ -117,7 +117,8 @@ impl Client {
             Route::Socket(_, None) => Token::of_process().map_err(ControlError::Refused)?,
             Route::Endpoint(_) => None,
         };
-        let mut line = serde_json::to_vec(&RequestLine { version: VERSION, request: request.clone(), token })
+        let progress = progress::listener().is_some();
+        let mut line = serde_json::to_vec(&RequestLine { version: VERSION, request: request.clone(), token, progress })
             .map_err(|error| self.failed(error.into()))?;
         if line.len() as u64 >= MAX_REQUEST_BYTES {
             return Err(ControlError::Refused(format!("the request is longer than {MAX_REQUEST_BYTES} bytes")));
@@ -191,6 +192,10 @@ impl Client {
             )));
         }
         let line: ReplyLine = serde_json::from_slice(line).map_err(bad)?;
+        if let Some((text, listener)) = line.progress.zip(progress::listener()) {
+            listener(&text);
+            return Ok(None);
+        }
         match (line.part, line.reply, line.error) {
             (_, _, Some(error)) => Err(ControlError::Refused(explain_unknown_request(error))),
             (_, Some(reply), None) => Ok(Some(reply)),

@@ -7,6 +7,7 @@ mod health;
 mod long_answers;
 mod monitor;
 mod privileges;
+mod progress;
 mod protocol;
 mod quotas;
 mod server;
@@ -15,6 +16,7 @@ pub(crate) mod socket;
 #[cfg(test)]
 mod tests;
 mod token;
+mod watched;
 mod zones;
 
 #[expect(deprecated, reason = "the released names")]
@@ -23,6 +25,7 @@ pub use client::{Client, ControlError};
 pub use health::Health;
 pub(crate) use long_answers::reply_with;
 pub use monitor::{Activity, Load, OperationCounters, TlsIdentity, TopOrder, TopReport, TopRow, TracedRequest};
+pub(crate) use progress::with_progress;
 pub use protocol::{
     AttachmentStatus, BackupStatus, ClientStatus, ContentStatus, MountStatus, Reply, Request, ServerStatus,
     SpaceStatus, Status, StoreLimitsText, StorePlace, StoreStatus, VERSION, ZoneStatus,

@@ -785,6 +785,9 @@ pub(super) struct RequestLine {
     pub request: Request,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<super::Token>,
+    /// Whether the client accepts lines of progress. A daemon of release 0.1.0 ignores it, and sends none.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub progress: bool,
 }
 
 /// The part of a message that is parsed first, to distinguish a version mismatch from a malformed message.
@@ -795,10 +798,12 @@ pub(super) struct Envelope {
     pub token: Option<super::Token>,
 }
 
-/// A reply on the wire. Exactly one of `part`, `reply` and `error` is set.
-#[derive(Debug, Serialize, Deserialize)]
+/// A reply on the wire. Exactly one of `progress`, `part`, `reply` and `error` is set.
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct ReplyLine {
     pub version: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub part: Option<Reply>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

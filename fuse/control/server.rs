@@ -10,13 +10,14 @@ use std::time::{Duration, Instant};
 
 use nexus_services::Caller;
 use parking_lot::Mutex;
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::Token;
 use super::protocol::{
     DENIED, Envelope, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, Reply, ReplyLine, Request, RequestLine, VERSION,
 };
 use super::socket::{self, Listener, Receiver};
+use super::watched::{self, Recipient};
 
 /// Maximum concurrent connections to one socket. Further ones get an error.
 const MAX_CONNECTIONS: usize = 128;
@@ -194,7 +195,6 @@ impl Drop for ConnectionGuard {
 
 fn serve(stream: &UnixStream, uid: u32, handler: &dyn Handler) -> io::Result<()> {
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
-    let mut parts = |part| send_part(stream, part).map_err(cannot_send);
     let mut receiver = Receiver { stream, deadline: Instant::now() + IO_TIMEOUT, fd: None };
     let line = socket::read_line(&mut BufReader::new(&mut receiver), MAX_REQUEST_BYTES);
     let result = match line {
@@ -203,7 +203,11 @@ fn serve(stream: &UnixStream, uid: u32, handler: &dyn Handler) -> io::Result<()>
             // The sender comes first, because the request can take many times the line's size in memory.
             let peer = Peer { uid, token };
             let caller = handler.authenticate(&peer)?;
-            handler.serve_peer((&peer, &caller), parse_request(&line)?, receiver.fd, &mut parts)
+            let RequestLine { request, progress, .. } = parse_request(&line)?;
+            let fd = receiver.fd;
+            watched::execute(&mut SocketClient(stream), request, progress, |request, parts| {
+                handler.serve_peer((&peer, &caller), request, fd, parts)
+            })
         }),
         Err(error) => Err(error.to_string()),
     };
@@ -214,12 +218,14 @@ fn serve(stream: &UnixStream, uid: u32, handler: &dyn Handler) -> io::Result<()>
 pub(crate) fn answer_line(
     line: &[u8],
     send: &mut dyn FnMut(&[u8]) -> io::Result<()>,
-    execute: impl FnOnce(Request, &mut Parts<'_>) -> Result<Reply, String>,
+    execute: impl FnOnce(Request, &mut Parts<'_>) -> Result<Reply, String> + Send,
 ) -> io::Result<()> {
-    let mut parts = |part| encode_part(part).and_then(|line| send(&line)).map_err(cannot_send);
     let result = match line.len() as u64 {
         MAX_REQUEST_BYTES.. => Err(format!("a message is longer than {MAX_REQUEST_BYTES} bytes")),
-        _ => parse_envelope(line).and_then(|_| execute(parse_request(line)?, &mut parts)),
+        _ => parse_envelope(line).and_then(|_| {
+            let RequestLine { request, progress, .. } = parse_request(line)?;
+            watched::execute(&mut RemoteClient(&mut *send), request, progress, execute)
+        }),
     };
     send(&encode_reply(result)?)
 }
@@ -239,24 +245,63 @@ fn parse_envelope(line: &[u8]) -> Result<Option<Token>, String> {
     Ok(token)
 }
 
-fn parse_request(line: &[u8]) -> Result<Request, String> {
-    let request = serde_json::from_slice::<RequestLine>(line).map_err(invalid)?.request;
-    tracing::debug!("control request: {}", request.describe());
-    Ok(request)
+fn parse_request(line: &[u8]) -> Result<RequestLine, String> {
+    let line = serde_json::from_slice::<RequestLine>(line).map_err(invalid)?;
+    tracing::debug!("control request: {}", line.request.describe());
+    Ok(line)
 }
 
 fn invalid(error: serde_json::Error) -> String {
     format!("invalid request: {error}")
 }
 
-fn cannot_send(error: io::Error) -> String {
-    format!("cannot send the result: {error}")
+/// A client of a control socket.
+struct SocketClient<'a>(&'a UnixStream);
+
+impl SocketClient<'_> {
+    /// Returns the events that are pending, out of `wanted` and those that are always reported.
+    fn events(&self, wanted: PollFlags) -> PollFlags {
+        let mut polled = [PollFd::new(self.0, wanted)];
+        let found = poll(&mut polled, Some(&Timespec::default()));
+        let [socket] = polled;
+        found.map_or(PollFlags::empty(), |_| socket.revents())
+    }
 }
 
-fn send_part(stream: &UnixStream, part: Reply) -> io::Result<()> {
-    // The client may be printing into a pager, which reads only when its user scrolls.
-    stream.set_write_timeout(None)?;
-    send_line(stream, encode_part(part)?)
+impl Recipient for SocketClient<'_> {
+    fn send_part(&mut self, part: Reply) -> io::Result<()> {
+        // The client may be printing into a pager, which reads only when its user scrolls.
+        self.0.set_write_timeout(None)?;
+        send_line(self.0, encode_part(part)?)
+    }
+
+    fn send_progress(&mut self, text: String) -> io::Result<()> {
+        // A client that has been suspended misses some.
+        let has_room = self.events(PollFlags::OUT).contains(PollFlags::OUT);
+        if has_room { send_line(self.0, encode_progress(text)?) } else { Ok(()) }
+    }
+
+    /// A client that has only shut down its writing half still waits for the reply.
+    fn is_gone(&self) -> bool {
+        self.events(PollFlags::empty()).contains(PollFlags::HUP)
+    }
+}
+
+/// A client of a server, whose absence shows only when a line cannot be sent.
+struct RemoteClient<'a>(&'a mut dyn FnMut(&[u8]) -> io::Result<()>);
+
+impl Recipient for RemoteClient<'_> {
+    fn send_part(&mut self, part: Reply) -> io::Result<()> {
+        (self.0)(&encode_part(part)?)
+    }
+
+    fn send_progress(&mut self, text: String) -> io::Result<()> {
+        (self.0)(&encode_progress(text)?)
+    }
+
+    fn is_gone(&self) -> bool {
+        false
+    }
 }
 
 fn send_reply(stream: &UnixStream, result: Result<Reply, String>) -> io::Result<()> {
@@ -269,13 +314,17 @@ fn send_line(mut stream: &UnixStream, mut line: Vec<u8>) -> io::Result<()> {
 }
 
 fn encode_part(part: Reply) -> io::Result<Vec<u8>> {
-    Ok(serde_json::to_vec(&ReplyLine { version: VERSION, part: Some(part), reply: None, error: None })?)
+    Ok(serde_json::to_vec(&ReplyLine { version: VERSION, part: Some(part), ..ReplyLine::default() })?)
+}
+
+fn encode_progress(text: String) -> io::Result<Vec<u8>> {
+    Ok(serde_json::to_vec(&ReplyLine { version: VERSION, progress: Some(text), ..ReplyLine::default() })?)
 }
 
 fn encode_reply(result: Result<Reply, String>) -> io::Result<Vec<u8>> {
     let line = match result {
-        Ok(reply) => ReplyLine { version: VERSION, part: None, reply: Some(reply), error: None },
-        Err(error) => ReplyLine { version: VERSION, part: None, reply: None, error: Some(error) },
+        Ok(reply) => ReplyLine { version: VERSION, reply: Some(reply), ..ReplyLine::default() },
+        Err(error) => ReplyLine { version: VERSION, error: Some(error), ..ReplyLine::default() },
     };
     let bytes = serde_json::to_vec(&line)?;
     match bytes.len() as u64 {

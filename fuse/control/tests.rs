@@ -142,7 +142,7 @@ fn a_descriptor_arrives_with_a_request_of_any_length_and_is_then_closed() {
 
 #[test]
 fn a_request_without_a_token_has_the_released_form() {
-    let line = RequestLine { version: VERSION, request: Request::Status, token: None };
+    let line = RequestLine { version: VERSION, request: Request::Status, token: None, progress: false };
     assert_eq!(serde_json::to_string(&line).unwrap(), r#"{"version":1,"request":{"do":"status"}}"#);
 }
 

@@ -96,6 +96,10 @@ pub const BARS: &[Bar] = &[
     row("diff of a snapshot, 100 changes", &[Millis(100.0), Local(2.0)]),
     row("merge, 100 changes", &[Millis(100.0), Local(2.0)]),
     row("branch create --at", &[Millis(35.0)]),
+    // Ten times the files, compared with the smaller change.
+    row("large, CPU time:", &[Local(15.0)]),
+    row("large, time:", &[Millis(60_000.0)]),
+    row("large, longest wait outside:", &[Millis(1000.0)]),
     row("branch:", &[Local(1.15)]),
     row("snapshots:", &[Local(1.15)]),
     // "Unchanged", with an allowance for noise.

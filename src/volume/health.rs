@@ -83,6 +83,10 @@ kinds! {
     ZoneChangesStranded = "zone_changes_stranded",
     /// A zone has unresolved conflicts.
     ZoneConflicts = "zone_conflicts",
+    /// The volume accepts no changes at present, or a large merge, restore or undo makes no progress.
+    Stalled = "stalled",
+    /// Calls in a directory wait while a large merge, restore or undo is applied.
+    DirectoryBusy = "directory_busy",
 }
 
 /// Whether a condition makes the volume unhealthy.

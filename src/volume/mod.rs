@@ -38,6 +38,7 @@ mod service_host;
 pub(crate) mod service_stores;
 pub(crate) mod simulation;
 pub(crate) mod snapshots;
+mod stalls;
 pub(crate) mod state;
 pub(crate) mod stores;
 pub(crate) mod tuning;

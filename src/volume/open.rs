@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nexus_content::{ReclaimConfig, Reclaimer};
-use nexus_kernel::fs::{FsOptions, SavedFs};
+use nexus_kernel::fs::{FsOptions, SavedFs, finish_interrupted_patches};
 use nexus_kernel::query::history::{head, read};
 use nexus_kernel::{NexusFs, Zone, ZoneIndex};
 use nexus_services::{Context, ServiceRegistry, UsageLog};
@@ -100,6 +100,9 @@ fn open(
     }
     let (zones, all_content) = (startup.zone_set(root.clone()), startup.content());
     content.recover_zone_set(&zones).map_err(failed(path, "recover the content store"))?;
+    if is_serving {
+        finish_interrupted_patches(&*root).map_err(failed(path, "finish an interrupted merge, restore or undo"))?;
+    }
     let fs = NexusFs::resume(root.clone(), all_content.clone(), options, saved);
     let fs = Arc::new(fs.map_err(failed(path, "start the file system"))?);
     startup.connect(&fs);
@@ -125,8 +128,15 @@ fn open(
     let dir = Arc::new(dir);
     let engine = Arc::new(Engine { fs, root, all_content, wal, content, zones, clock, dir: dir.clone() });
     // Branches get half as much cache as the volume's own zone, out of the share of the process.
-    let catalog = Arc::new(Catalog::new(engine.clone(), tuning::memory_plan(config).inode_cache / 2));
+    let catalog = Arc::new(Catalog::new(engine.clone(), tuning::memory_plan(config).inode_cache / 2, config.memory));
     let zones = Arc::new(startup.finish(engine.clone(), catalog.clone()).map_err(failed(path, "mount a zone"))?);
+    // Opening a branch finishes its interrupted patch, whose content the clean-up of other branches might free.
+    if is_serving
+        && saved.is_none()
+        && let Err(error) = catalog.timelines()
+    {
+        tracing::warn!("{error}");
+    }
     let backups =
         BackupManager::start(engine.clone(), remote_backup, local_backup, service_stores.clone(), config.store_backup);
     let backups = Arc::new(backups?);

@@ -16,12 +16,15 @@ use super::backup::BackupManager;
 use super::backup::remote::Backups;
 use super::engine::Engine;
 use super::health::{Condition, ConditionKind, problems};
+use super::stalls;
 use super::stores::{DEFAULT_STORE, StoreManager};
 use super::zones::{ZoneManager, ZoneReport};
 
 /// A store that content has waited for this long makes the volume unhealthy. Shorter delays are only warnings, because
 /// a burst of writes takes time to upload.
 const UPLOAD_OVERDUE: Duration = Duration::from_secs(24 * 3600);
+/// How long the state of a stalled volume waits for the WAL's counters.
+const WAL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The usage and health of a volume.
 #[derive(Clone, Debug, Default)]
@@ -80,7 +83,14 @@ pub(super) fn collect(
     zones: &ZoneManager,
 ) -> VolumeState {
     use ConditionKind::{ContentMissing, DiskError, DiskFull};
-    let (zone_reports, conditions) = zones.health();
+    let stall = stalls::of_root_zone(engine);
+    if stall.is_some() && engine.wal.is_stalled(WAL_TIMEOUT) {
+        // Everything else would wait for the WAL too.
+        let conditions = Vec::from_iter(stall);
+        return VolumeState { problems: problems(&conditions), conditions, ..VolumeState::default() };
+    }
+    let (zone_reports, mut conditions) = zones.health();
+    conditions.extend(stall.into_iter().chain(stalls::of_locked_directories(engine)));
     let (wal, gc) = (engine.wal.stats(), engine.content.gc_totals());
     let mut state = VolumeState { zone_reports, conditions, wal, gc, ..VolumeState::default() };
     let mut errors = Vec::new();

@@ -18,11 +18,12 @@ use nexus_kernel::model::{
 };
 use nexus_kernel::ports::metastore::{Located, Visitor};
 use nexus_kernel::ports::owners::Owners;
+use nexus_kernel::ports::subtree_locks::SubtreeLocks;
 use nexus_kernel::ports::zone::ZoneStats;
 use nexus_kernel::query::history::{BranchView, read};
 use nexus_kernel::query::scan::pages_between;
 use nexus_kernel::{BranchId, Command, Error, Ino, MetaRead, Name, Outcome, Result, StoreId, Table, Timestamp, Zone};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use quick_cache::Weighter;
 use quick_cache::sync::{Cache, GuardResult};
 
@@ -63,6 +64,7 @@ pub struct BranchZone {
     cache: Arc<BranchCache>,
     /// Serializes commands, and says whether the branch has been closed.
     is_closed: Mutex<bool>,
+    subtree_locks: SubtreeLocks,
 }
 
 impl BranchZone {
@@ -83,6 +85,7 @@ impl BranchZone {
             draws_from_host: origin == BranchParent::Host,
             cache,
             is_closed: Mutex::new(false),
+            subtree_locks: SubtreeLocks::default(),
         })
     }
 
@@ -165,7 +168,11 @@ impl BranchZone {
 
 impl Zone for BranchZone {
     fn propose(&self, command: &Command) -> Result<Outcome> {
-        let is_closed = self.is_closed.lock();
+        let mut is_closed = self.is_closed.lock();
+        let locks = &self.subtree_locks;
+        while !locks.is_empty() && self.with_view(|view| locks.delays(&CachedView { branch: self, view }, command))? {
+            MutexGuard::unlocked(&mut is_closed, || locks.wait())?;
+        }
         if *is_closed {
             return Err(Error::Stale);
         }
@@ -214,6 +221,10 @@ impl Zone for BranchZone {
 
     fn settle(&self) -> Result<()> {
         self.host.settle()
+    }
+
+    fn subtree_locks(&self) -> Option<&SubtreeLocks> {
+        Some(&self.subtree_locks)
     }
 
     fn checkpoint(&self) -> Result<()> {

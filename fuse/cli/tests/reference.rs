@@ -226,6 +226,12 @@ fn condition_meaning(kind: ConditionKind) -> &'static str {
         ConditionKind::ZoneChangesStranded => {
             "This node has offline changes, but was removed or the zone was destroyed. Copy them out."
         }
+        ConditionKind::Stalled => {
+            "The volume has accepted no change for 2 seconds, or a large merge, restore or undo has not advanced for 10."
+        }
+        ConditionKind::DirectoryBusy => {
+            "Calls in a directory wait while a large merge, restore or undo is applied (warning)."
+        }
         ConditionKind::ZoneConflicts => "The zone has unresolved conflicts. A warning.",
         other => panic!("{other:?} is not documented"),
     }

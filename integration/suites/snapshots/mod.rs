@@ -9,6 +9,7 @@ mod directory;
 pub mod fixture;
 mod kills;
 mod programs;
+mod size;
 mod units;
 
 use nexus_harness::case::Case;
@@ -24,5 +25,6 @@ pub fn cases() -> Vec<Case> {
     cases.extend(kills::cases());
     cases.extend(programs::cases());
     cases.extend(units::cases());
+    cases.extend(size::cases());
     cases
 }

@@ -19,6 +19,7 @@ use crate::ids::{FileId, ZoneIndex};
 use crate::model::{Acl, Inode, MAX_FILE_BYTES, Protection, XATTR_ACL_ACCESS, XATTR_ACL_DEFAULT};
 use crate::ports::clock::Timestamp;
 use crate::ports::owners::{IdKind, Owners};
+use crate::ports::subtree_locks::Access;
 use crate::vfs::{
     Barrier, CacheControl, CachePolicy, DirSink, FileSystem, Handle, Invalidation, OpenFlags, Opened, Position,
     RequestContext, SetAttr, SetTime,
@@ -130,6 +131,7 @@ impl NexusFs {
     /// Runs a change of directory entries in one zone, then notifies other mounts and syncs.
     fn change_entries<T>(&self, entries: &[(FileId, &[u8])], change: impl FnOnce() -> Result<T>) -> Result<T> {
         let Some(&(last_dir, _)) = entries.last() else { return change() };
+        entries.iter().try_for_each(|(dir, _)| self.await_patch(*dir, Access::Entries))?;
         let others = self.other_mounts(last_dir);
         let previous = |&(dir, name): &(FileId, &[u8])| self.lookup(dir, name).ok().map(|attr| attr.node);
         let previous: Vec<_> = entries.iter().filter(|_| !others.is_empty()).map(previous).collect();
@@ -165,6 +167,7 @@ impl NexusFs {
 
 impl FileSystem for NexusFs {
     fn lookup(&self, _: &RequestContext, dir: FileId, name: &[u8]) -> Result<Attr> {
+        self.await_patch(dir, Access::Entries)?;
         self.show(if name == b"." { self.getattr(dir)? } else { self.lookup(dir, name)? })
     }
 
@@ -176,6 +179,7 @@ impl FileSystem for NexusFs {
     }
 
     fn getattr(&self, _: &RequestContext, file: FileId, _: Option<Handle>) -> Result<Attr> {
+        self.await_patch(file, Access::File)?;
         self.show(self.getattr(file)?)
     }
 
@@ -212,6 +216,7 @@ impl FileSystem for NexusFs {
     }
 
     fn readlink(&self, _: &RequestContext, file: FileId) -> Result<Bytes> {
+        self.await_patch(file, Access::File)?;
         self.readlink(file)
     }
 
@@ -261,6 +266,7 @@ impl FileSystem for NexusFs {
     }
 
     fn open(&self, ctx: &RequestContext, file: FileId, flags: OpenFlags) -> Result<Opened> {
+        self.await_patch(file, Access::File)?;
         if let Some(handle) = ctx.reopens {
             self.handles.open(file);
             return Ok(self.opened(file, number(handle), flags));
@@ -318,10 +324,12 @@ impl FileSystem for NexusFs {
     }
 
     fn read(&self, _: &RequestContext, file: FileId, handle: Handle, offset: u64, out: &mut [u8]) -> Result<usize> {
+        self.await_patch(file, Access::File)?;
         self.read(file, number(handle), offset, out)
     }
 
     fn write(&self, ctx: &RequestContext, file: FileId, handle: Handle, at: Position, data: &[u8]) -> Result<usize> {
+        self.await_patch(file, Access::File)?;
         self.record_write(file, number(handle))?;
         if ctx.drops_privileges {
             self.drop_bare_setgid(ctx, file)?;
@@ -374,6 +382,7 @@ impl FileSystem for NexusFs {
         op: RangeOp,
         (offset, len): (u64, u64),
     ) -> Result<()> {
+        self.await_patch(file, Access::File)?;
         self.check_locks(file, number(handle))?;
         self.record_write(file, number(handle))?;
         self.drop_privileges(ctx, file)?;
@@ -382,6 +391,7 @@ impl FileSystem for NexusFs {
     }
 
     fn seek(&self, _: &RequestContext, file: FileId, _: Handle, offset: u64, what: Seek) -> Result<u64> {
+        self.await_patch(file, Access::File)?;
         if offset > MAX_FILE_BYTES { Err(Error::NoSuchOffset) } else { self.seek(file, offset, what) }
     }
 
@@ -392,6 +402,7 @@ impl FileSystem for NexusFs {
         (to, to_handle, to_offset): (FileId, Handle, u64),
         len: u64,
     ) -> Result<u64> {
+        self.await_patch(from, Access::File)?;
         self.check_locks(to, number(to_handle))?;
         self.record_write(to, number(to_handle))?;
         self.drop_privileges(ctx, to)?;
@@ -415,6 +426,7 @@ impl FileSystem for NexusFs {
         with_attr: bool,
         sink: &mut DirSink<'_>,
     ) -> Result<()> {
+        self.await_patch(dir, Access::Entries)?;
         let Some(owners) = self.owners(dir)? else { return self.readdir(dir, cookie, with_attr, sink) };
         self.readdir(dir, cookie, with_attr, &mut |entry: DirEntry| {
             sink(DirEntry { attr: entry.attr.map(|attr| shown(Some(&owners), attr)), ..entry })
@@ -435,6 +447,7 @@ impl FileSystem for NexusFs {
     }
 
     fn getxattr(&self, _: &RequestContext, file: FileId, name: &[u8]) -> Result<Bytes> {
+        self.await_patch(file, Access::File)?;
         let value = self.getxattr(file, name)?;
         match self.owners(file)? {
             Some(_) if name == XATTR_CAPABILITY => Err(Error::NoAttribute),
@@ -452,6 +465,7 @@ impl FileSystem for NexusFs {
     }
 
     fn listxattr(&self, ctx: &RequestContext, file: FileId) -> Result<Vec<u8>> {
+        self.await_patch(file, Access::File)?;
         let names = self.listxattr(&ctx.caller(), file)?;
         if self.owners(file)?.is_none() {
             return Ok(names);

@@ -61,7 +61,7 @@ pub use invalidation::{ChangeEvent, InvalidationSink};
 pub use locks::{LockFound, LockRequest, LockTicket, OfflineLocks};
 pub use ops::mount_points::ZoneMount;
 pub use options::{AtimePolicy, Consistency, FsOptions, SyncPolicy};
-pub use snapshots::SnapshotZone;
+pub use snapshots::{SnapshotZone, finish_interrupted_patches, flush_if_behind};
 pub use types::{Attr, Caller, DirEntry, FsStats, OpenOptions, Seek, XattrFlags};
 pub use watch::{WriteStep, WriteWatcher};
 

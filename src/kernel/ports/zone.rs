@@ -16,6 +16,7 @@ use crate::ports::clock::Timestamp;
 use crate::ports::lock_sessions::LockSessions;
 use crate::ports::metastore::MetaRead;
 use crate::ports::owners::Owners;
+use crate::ports::subtree_locks::SubtreeLocks;
 use crate::ports::write_behind::WriteBehind;
 
 /// The `sys` key under which a node records how far its metastore has applied the log. It is local to the node, so
@@ -216,6 +217,12 @@ pub trait Zone: Send + Sync {
     /// Write-behind: returns the buffer that batches writes, or `None` if proposing each write is cheap.
     #[doc(alias = "write_behind")]
     fn behind(&self) -> Option<&dyn WriteBehind> {
+        None
+    }
+
+    /// Returns the locks that [`Zone::propose`] waits for, if it knows any. Without them, a patch of any size is one
+    /// command.
+    fn subtree_locks(&self) -> Option<&SubtreeLocks> {
         None
     }
 

@@ -6,7 +6,7 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The names of all failpoints. Those for blobs come first, in the order of a blob's life cycle.
+/// The names of the failpoints of content and zones. Those for blobs come first, in the order of a blob's life cycle.
 pub const STEPS: [&str; 13] = [
     // A segment's checksums have been written.
     "seal.summed",
@@ -37,6 +37,14 @@ pub const STEPS: [&str; 13] = [
     "share.mounted",
 ];
 
+/// The names of the failpoints of a patch that is applied in batches.
+const PATCH_STEPS: [&str; 2] = [
+    // A batch has been stored, but the patch has not committed.
+    "patch.stored",
+    // The patch has committed, and a batch has been applied.
+    "patch.applied",
+];
+
 struct Armed {
     name: String,
     left: AtomicU64,
@@ -49,7 +57,7 @@ pub fn reach(name: &str) {
     if !cfg!(debug_assertions) {
         return;
     }
-    debug_assert!(STEPS.contains(&name), "unknown failpoint {name}");
+    debug_assert!(STEPS.contains(&name) || PATCH_STEPS.contains(&name), "unknown failpoint {name}");
     let armed = ARMED.get_or_init(|| parse(&std::env::var("NEXUS_FAILPOINT").ok()?));
     if let Some(armed) = armed
         && armed.name == name

@@ -4,5 +4,6 @@ pub mod block_on;
 pub mod checksum;
 pub mod failpoint;
 pub mod interrupt;
+pub mod progress;
 pub mod stream_detector;
 pub mod text;

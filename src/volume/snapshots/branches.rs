@@ -15,6 +15,7 @@ use nexus_kernel::router::View;
 use nexus_kernel::{BranchId, Error as KernelError, FileId, Result as KernelResult};
 
 use super::catalog::{Catalog, Timeline};
+use super::claims::{Area, Claim};
 use super::names::{self, subject};
 use super::{BranchInfo, Selector, SnapshotManager};
 use crate::error::{Error, Result};
@@ -56,7 +57,8 @@ impl SnapshotManager {
     /// snapshot must be one of `dir`.
     pub fn create_branch(&self, dir: Option<FileId>, name: &str, from: Option<&Selector>) -> Result<BranchInfo> {
         let catalog = &self.catalog;
-        let _exclusive = catalog.begin_change()?;
+        let live_dir = dir.filter(|_| from.is_none());
+        let _exclusive = live_dir.map_or_else(|| catalog.begin_change(), |dir| catalog.begin_snapshot(dir))?;
         names::check_free(catalog, name)?;
         let failed = |error| catalog.error("create the branch", error);
         let (parent, snapshot) = self.find_start(dir, from)?;
@@ -226,6 +228,19 @@ impl SnapshotManager {
         Err(Error::setting(subject("branch", name), problem))
     }
 
+    /// Claims a branch and the directory that it merges into. Fails if the volume is read-only.
+    pub(super) fn claim_merge(&self, name: &str) -> Result<Claim<'_>> {
+        self.catalog.engine.check_writable()?;
+        loop {
+            let (branch, parent, start) = self.find_branch(name)?;
+            let claim = self.catalog.claim(vec![Area::whole(branch.id), self.catalog.area_of(&parent, &start)?])?;
+            // The name may have passed to another branch during the wait.
+            if BranchParent::Branch(self.record_named(name)?.id) == branch.id {
+                return Ok(claim);
+            }
+        }
+    }
+
     /// Returns the merge base of a working branch: a hidden branch of the same snapshot, which gets everything that is
     /// merged. There is none before the first merge, unless `create` is set.
     pub(super) fn merge_base(&self, branch: &Timeline, create: bool) -> Result<Option<Timeline>> {
@@ -290,6 +305,7 @@ impl SnapshotManager {
 
     fn remove_branch_record(&self, name: &str) -> Result<()> {
         let catalog = &self.catalog;
+        let _claim = catalog.claim(vec![Area::whole(BranchParent::Branch(self.record_named(name)?.id))])?;
         let _exclusive = catalog.begin_change()?;
         self.check_removable(name)?;
         let (record, users) = (self.record_named(name)?, catalog.users.lock());

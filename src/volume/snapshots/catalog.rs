@@ -6,8 +6,9 @@ use std::os::unix::ffi::OsStringExt;
 use std::sync::Arc;
 
 use nexus_kernel::command::HistoryOp;
-use nexus_kernel::fs::SnapshotZone;
+use nexus_kernel::fs::{SnapshotZone, finish_interrupted_patches};
 use nexus_kernel::model::{Branch, BranchParent, BranchRole, FileKind, NameIndex, Snapshot};
+use nexus_kernel::ports::subtree_locks::Access;
 use nexus_kernel::query::history::{self, read};
 use nexus_kernel::router::View;
 use nexus_kernel::{
@@ -17,6 +18,7 @@ use nexus_kernel::{
 use nexus_zone::{BranchCache, BranchZone};
 use parking_lot::{Mutex, MutexGuard};
 
+use super::claims::{Area, Claim, Claims};
 use super::names::subject;
 use super::{Place, Selector};
 use crate::error::{Error, Result};
@@ -80,22 +82,28 @@ pub(in crate::volume) struct Catalog {
     /// The number of [`OpenBranch`](super::OpenBranch)es of each branch.
     pub users: Mutex<HashMap<BranchId, usize>>,
     pub cache: Arc<BranchCache>,
-    /// Held by each change that consists of several commands, so that it is not mistaken for an interrupted one.
+    /// Held by each short change that consists of several commands, so that it is not mistaken for an interrupted one.
     pub changing: Mutex<()>,
-    /// The branches whose merge has released `changing` to wait for its hooks. It changes only under that lock.
+    /// What the long changes hold instead.
+    pub claims: Claims,
+    /// The volume's memory limit, which bounds the size of a plan.
+    pub memory_bytes: u64,
+    /// The branches whose merge has released its claim to wait for its hooks. It changes only under `changing`.
     pub in_review: Mutex<HashSet<BranchParent>>,
     pub engine: Arc<Engine>,
 }
 
 impl Catalog {
     /// Creates a catalog whose branches share a cache of `cache_bytes`.
-    pub fn new(engine: Arc<Engine>, cache_bytes: u64) -> Catalog {
+    pub fn new(engine: Arc<Engine>, cache_bytes: u64, memory_bytes: u64) -> Catalog {
         let cache = Arc::new(BranchCache::new(cache_bytes));
         Catalog {
             open: Mutex::default(),
             users: Mutex::default(),
             cache,
             changing: Mutex::default(),
+            claims: Claims::default(),
+            memory_bytes,
             in_review: Mutex::default(),
             engine,
         }
@@ -104,6 +112,46 @@ impl Catalog {
     /// Excludes other changes to snapshots and branches. Fails if the volume is read-only.
     pub fn begin_change(&self) -> Result<MutexGuard<'_, ()>> {
         self.engine.check_writable().map(|()| self.changing.lock())
+    }
+
+    /// Like [`Catalog::begin_change`], for a change that takes a snapshot of `dir`. That has to wait for a large patch
+    /// there, and does so before it takes the lock.
+    pub(super) fn begin_snapshot(&self, dir: FileId) -> Result<MutexGuard<'_, ()>> {
+        if let Ok(zone) = self.engine.fs.router().zone(dir.zone())
+            && let Some(locks) = zone.subtree_locks()
+        {
+            locks.wait_for(&*zone, Access::Tree(dir.ino())).map_err(|error| self.error("take the snapshot", error))?;
+        }
+        self.begin_change()
+    }
+
+    /// Waits for the long operations on `areas`, and keeps out further ones.
+    pub fn claim(&self, areas: Vec<Area>) -> Result<Claim<'_>> {
+        self.claims.claim(areas).map_err(|error| self.error("wait for another merge, restore or undo", error))
+    }
+
+    /// Claims the directory of a snapshot, in order to change it. Fails if the volume is read-only.
+    pub(super) fn claim_directory_of(&self, snapshot: &Selector) -> Result<Claim<'_>> {
+        self.engine.check_writable()?;
+        let (timeline, snapshot) = self.find_snapshot(snapshot)?;
+        self.claim(vec![self.area_of(&timeline, &snapshot)?])
+    }
+
+    /// Returns the live directory of a snapshot as an area.
+    pub(super) fn area_of(&self, timeline: &Timeline, snapshot: &Snapshot) -> Result<Area> {
+        let place = self.place(timeline, snapshot.home, &snapshot.path);
+        Ok(Area::Directory(timeline.id, place.map_err(|error| self.error("find the directory", error))?.path))
+    }
+
+    /// Notes that a merge of a branch starts or ends its wait for hooks.
+    pub(super) fn set_in_review(&self, branch: BranchParent, is_in_review: bool) {
+        let _exclusive = self.changing.lock();
+        let mut in_review = self.in_review.lock();
+        if is_in_review {
+            in_review.insert(branch);
+        } else {
+            in_review.remove(&branch);
+        }
     }
 
     /// Fails while a merge of a branch waits for its hooks.
@@ -212,6 +260,7 @@ impl Catalog {
         }
         let (host, origin) = (self.engine.root.clone(), parent.origin);
         let zone = Arc::new(BranchZone::open(&record, host, (parent.zone, origin), self.cache.clone())?);
+        finish_interrupted_patches(&*zone)?;
         let index = self.engine.fs.attach_branch(branch, zone.clone())?;
         let timeline = Timeline {
             id,

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nexus_kernel::command::HistoryOp;
+use nexus_kernel::fs::flush_if_behind;
 use nexus_kernel::model::{BranchParent, BranchRole, HistoryHead, Hold, Snapshot, SnapshotKind};
+use nexus_kernel::ports::subtree_locks::Access;
 use nexus_kernel::query::history::{self, read, visit_saved_values};
 use nexus_kernel::router::View;
 use nexus_kernel::{Error as KernelError, Ino, Lsn, Result as KernelResult, SnapshotId, Timestamp};
@@ -218,6 +220,12 @@ fn take_scheduled(catalog: &Catalog, timeline: &Timeline, progress: &mut Progres
             continue;
         }
         let Some(home) = timeline.find_home(dir, &schedule.path).map_err(failed)? else { continue };
+        // Waiting for a large patch would hold up all other schedules.
+        if let Some(locks) = timeline.zone.subtree_locks()
+            && locks.is_locked(&*timeline.zone, Access::Tree(home)).map_err(failed)?
+        {
+            continue;
+        }
         // Another member may just have taken it.
         timeline.catch_up();
         summarize(timeline, progress).map_err(failed)?;
@@ -291,6 +299,10 @@ fn remove_leftovers(catalog: &Catalog, timeline: &Timeline, staged_before_secs: 
     let snapshots = read(&*timeline.zone, history::all_snapshots)?;
     // A hidden branch is in use from before its snapshot is taken.
     working.extend(catalog.users.lock().keys());
+    // Checked last: an operation claims before it takes a snapshot, and removes that before it ends.
+    if !catalog.claims.is_empty() {
+        return Ok(false);
+    }
     drop(exclusive);
     let is_stale = |hold: &&Hold| hold.host == catalog.host_id() && !working.contains(&hold.branch);
     for Snapshot { point, kind, holds, .. } in snapshots {
@@ -327,7 +339,9 @@ fn sweep_removed(catalog: &Catalog, go_on: GoOn<'_>) -> Result<()> {
             BranchRole::Working | BranchRole::MergeBase(_) | BranchRole::Offline => continue,
         }
         let step = || HistoryOp::SweepBranch { id: record.id, budget: SWEEP_STEP_RECORDS };
-        while go_on() && catalog.propose(&catalog.host(), step()).map_err(failed)?.count > 0 {}
+        while go_on() && catalog.propose(&catalog.host(), step()).map_err(failed)?.count > 0 {
+            flush_if_behind(&*catalog.engine.root);
+        }
     }
     Ok(())
 }
@@ -373,6 +387,7 @@ fn prune(catalog: &Catalog, timeline: &Timeline, since: SnapshotId, go_on: GoOn<
         let keys: Vec<_> = unneeded.map(|value| Bytes::copy_from_slice(&value.key)).collect();
         if !keys.is_empty() {
             catalog.propose(timeline, HistoryOp::Prune { keys })?;
+            flush_if_behind(&*timeline.zone);
         }
         Ok(if go_on() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })

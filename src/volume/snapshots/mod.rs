@@ -3,6 +3,7 @@
 mod branches;
 pub(super) mod catalog;
 mod changes;
+pub(super) mod claims;
 mod hidden_branch;
 pub(super) mod maintenance;
 mod names;
@@ -130,7 +131,7 @@ impl SnapshotManager {
     /// Durably takes a snapshot of a directory, in constant time. Without a name, it is named after the time.
     pub fn create(&self, dir: FileId, name: Option<&str>) -> Result<SnapshotInfo> {
         let catalog = &self.catalog;
-        let _exclusive = catalog.begin_change()?;
+        let _exclusive = catalog.begin_snapshot(dir)?;
         let timeline = catalog.timeline_of(dir)?;
         let name = match name {
             Some(name) => names::check_free(catalog, name).map(|()| name.to_owned())?,
@@ -145,7 +146,7 @@ impl SnapshotManager {
     /// the time, with a number if that is taken.
     pub fn create_expiring(&self, dir: FileId, prefix: &str, keep: Duration) -> Result<SnapshotInfo> {
         let catalog = &self.catalog;
-        let _exclusive = catalog.begin_change()?;
+        let _exclusive = catalog.begin_snapshot(dir)?;
         let timeline = catalog.timeline_of(dir)?;
         let name = names::from_time(catalog, prefix, timeline.zone.now())?;
         names::check_free(catalog, &name)?;
@@ -214,6 +215,7 @@ impl SnapshotManager {
 
     fn remove_record(&self, snapshot: &Selector, force: bool) -> Result<()> {
         let catalog = &self.catalog;
+        let _claim = catalog.claim_directory_of(snapshot)?;
         let _exclusive = catalog.begin_change()?;
         let (timeline, found) = catalog.find_snapshot(snapshot)?;
         let subject = names::subject("snapshot", &found.name);
@@ -257,7 +259,7 @@ impl SnapshotManager {
         retention: Retention,
     ) -> Result<()> {
         let catalog = &self.catalog;
-        let _exclusive = catalog.begin_change()?;
+        let _exclusive = catalog.begin_snapshot(dir)?;
         let timeline = catalog.timeline_of(dir)?;
         let failed = |error| catalog.error("change the schedule", error);
         let Some(Schedule { every, keep }) = schedule else {

@@ -12,6 +12,7 @@ use super::{ZoneManager, refused};
 use crate::error::{Error, Result};
 use crate::volume::data_dir::random_u64;
 use crate::volume::engine::Engine;
+use crate::volume::snapshots::claims::Area;
 
 /// The mode of a new zone's root directory.
 const ROOT_MODE: u32 = 0o755;
@@ -120,10 +121,12 @@ impl Lifecycle<'_> {
 
     /// Deletes a zone on all members. Returns the names of the members that were unreachable and still have their copy.
     pub fn destroy(&self, joined: &Arc<JoinedZone>) -> Result<Vec<String>> {
+        let claim = self.zones.catalog.claim(vec![Area::Everything])?;
         let (node, exclusive) = (self.zones.node()?, self.zones.catalog.changing.lock());
         self.zones.check_no_branches(joined)?;
         node.announce_end(joined).map_err(|error| self.engine.error("destroy a zone of", error))?;
         drop(exclusive);
+        drop(claim);
         self.zones.mount_points().remove_all(joined.id())?;
         let unreachable = node.wait_for_end(joined);
         self.delete_local(joined)?;

@@ -14,6 +14,7 @@ use nexus_zone::cluster::raft::MemberId;
 use super::{ZoneManager, refused};
 use crate::error::{Error, Result};
 use crate::volume::engine::Engine;
+use crate::volume::snapshots::claims::Area;
 
 /// The name under which all content is held while a zone is recovered.
 const RECOVERY_HOLD: &str = "recovering";
@@ -100,11 +101,13 @@ impl Membership<'_> {
             return self.zones.node()?.leave(joined).map_err(failed);
         }
         let zone: Arc<dyn Zone> = joined.zone().clone();
+        let claim = self.zones.catalog.claim(vec![Area::Everything])?;
         let exclusive = self.zones.catalog.changing.lock();
         self.zones.check_no_branches(joined)?;
         self.zones.offline().discard_empty(joined)?;
         self.zones.drivers.detach(joined.index()).map_err(failed)?;
         drop(exclusive);
+        drop(claim);
         if let Err(error) = self.zones.node()?.leave(joined) {
             // This node is still a member.
             self.zones.drivers.attach(joined).map_err(failed)?;

@@ -21,6 +21,7 @@ use super::metastores::inodes_below_root;
 use super::snapshot_checks::SnapshotChecks;
 use crate::error::{Error, Result};
 use crate::volume::engine::Engine;
+use crate::volume::snapshots::claims::Area;
 
 /// How long sharing waits for the directory's files to be closed on all members.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -115,6 +116,7 @@ impl Sharing<'_> {
             )));
         }
         let _guard = self.zones.share_lock.lock();
+        let _claim = self.zones.catalog.claim(vec![Area::Everything])?;
         let _exclusive = self.zones.catalog.begin_change()?;
         let inode = self.engine.fs.getattr(dir).map_err(failed)?.inode;
         if !inode.is_dir() {

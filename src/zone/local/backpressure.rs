@@ -1,7 +1,7 @@
 //! Backpressure: bounds the memtables by slowing and then stalling writers, like an LSM tree's write stall.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nexus_kernel::{Command, Error, Result};
 use parking_lot::{Condvar, Mutex};
@@ -27,6 +27,8 @@ pub struct Backpressure {
     journaled: AtomicU64,
     /// Whether the last flush failed for lack of disk space.
     stuck: AtomicBool,
+    /// Since when commands have been waiting for the current flush.
+    stalled_since: Mutex<Option<Instant>>,
     changed: Condvar,
     waiting: Mutex<()>,
 }
@@ -58,6 +60,7 @@ impl Backpressure {
         if !found_no_space {
             self.frozen.store(0, Ordering::Relaxed);
         }
+        *self.stalled_since.lock() = None;
         drop(self.waiting.lock());
         self.changed.notify_all();
     }
@@ -65,6 +68,12 @@ impl Backpressure {
     /// Whether the last flush failed for lack of disk space.
     pub fn is_stuck(&self) -> bool {
         self.stuck.load(Ordering::Relaxed)
+    }
+
+    /// Whether commands have been waiting for a flush for at least this long.
+    pub fn has_stalled_for(&self, time: Duration) -> bool {
+        self.stalled_since.lock().is_some_and(|since| since.elapsed() >= time)
+            && self.frozen.load(Ordering::Relaxed) > 0
     }
 
     /// Whether a flush is due.
@@ -105,6 +114,7 @@ impl Inner {
                 return Ok(());
             }
             self.writer.lock().check()?;
+            self.backpressure.stalled_since.lock().get_or_insert_with(Instant::now);
             self.backpressure.wait(POLL_INTERVAL);
         }
     }

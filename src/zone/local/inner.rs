@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use nexus_kernel::machine::{self, Applied};
 use nexus_kernel::ports::clock::SteadyTime;
+use nexus_kernel::ports::subtree_locks::SubtreeLocks;
 use nexus_kernel::{Clock, Command, Error, Lsn, Outcome, Result, Timestamp, ZoneIndex};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::backpressure::Backpressure;
 use super::config::{Access, Background, ZoneConfig};
@@ -27,6 +28,7 @@ pub struct Inner {
     /// Held while the metastore is written.
     pub flush_lock: Mutex<()>,
     pub moved: Moved,
+    pub subtree_locks: SubtreeLocks,
     pub backpressure: Backpressure,
     pub wake: Wake,
     /// The LSN of this zone's last command.
@@ -80,11 +82,23 @@ impl Inner {
         let (payload, shared) = (command.encode()?, self.moved.count());
         self.admit(command)?;
         let mut writer = self.writer.lock();
+        while self.is_delayed(command)? {
+            MutexGuard::unlocked(&mut writer, || self.subtree_locks.wait())?;
+        }
         self.moved.check(command, shared)?;
         let outcome = self.order(&mut writer, command, &payload)?;
         drop(writer);
         self.flush_if_due();
         Ok(outcome)
+    }
+
+    /// Returns whether a command concerns a tree that another thread has locked.
+    fn is_delayed(&self, command: &Command) -> Result<bool> {
+        if self.subtree_locks.is_empty() {
+            return Ok(false);
+        }
+        let view = self.state.view.read_recursive();
+        self.subtree_locks.delays(&Reader { view: &view, caches: &self.state.caches }, command)
     }
 
     /// Runs `decide` and applies the command that it returns, with no other command in between.

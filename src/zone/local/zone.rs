@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use nexus_kernel::model::{Dentry, Inode, Usage, ZoneInfo};
+use nexus_kernel::ports::subtree_locks::SubtreeLocks;
 use nexus_kernel::ports::zone::ZoneStats;
 use nexus_kernel::{Command, Error, Ino, Lsn, MetaRead, Name, Outcome, Result, Timestamp, Zone};
 use parking_lot::Mutex;
@@ -26,6 +28,12 @@ impl LocalZone {
     /// all other changes wait. Later changes to the subtree are rejected.
     pub fn replace_subtree(&self, decide: impl FnOnce() -> Result<(Command, super::Subtree)>) -> Result<Outcome> {
         self.inner.replace_subtree(decide)
+    }
+
+    /// Returns whether commands have to wait for longer than `timeout`: behind another command, or for a flush. It may
+    /// take that long to find out.
+    pub fn is_stalled(&self, timeout: Duration) -> bool {
+        self.inner.backpressure.has_stalled_for(timeout) || self.inner.writer.try_lock_for(timeout).is_none()
     }
 
     /// [`crate::digest`] of the zone's state.
@@ -62,6 +70,10 @@ impl Zone for LocalZone {
 
     fn settle(&self) -> Result<()> {
         self.inner.settle()
+    }
+
+    fn subtree_locks(&self) -> Option<&SubtreeLocks> {
+        Some(&self.inner.subtree_locks)
     }
 
     fn checkpoint(&self) -> Result<()> {

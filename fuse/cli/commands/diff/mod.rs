@@ -13,6 +13,7 @@ use serde_json::json;
 
 use crate::cli::CommandResult;
 use crate::cli::output::{count, warn};
+use crate::cli::progress::Progress;
 use crate::cli::snapshots::{
     CommonArgs, FilterArgs, ask_for_report, branch_directory, first_paths, hints, is_unknown_request, name,
     snapshot_directory, warn_of_left_out,
@@ -72,7 +73,12 @@ pub fn run(args: &DiffArgs) -> CommandResult {
     let mut ask = |detail| {
         let request =
             SnapshotRequest::Diff { from: from.clone(), to: to.clone(), selection: selection.clone(), detail };
-        ask_for_report(&volume, request, |part| printer.print(part))
+        let progress = Progress::spinner("comparing");
+        let print = |part: &str| {
+            progress.clear();
+            printer.print(part)
+        };
+        progress.follow(|| ask_for_report(&volume, request, print))
     };
     let report = match ask(detail) {
         Err(error) if is_unknown_request(&error) => {

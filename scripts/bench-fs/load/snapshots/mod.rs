@@ -2,6 +2,7 @@
 
 mod commands;
 mod copies;
+mod large;
 mod memory;
 mod overhead;
 pub mod tree;
@@ -24,6 +25,8 @@ pub enum Part {
     Idle,
     /// The time and memory of snapshot restore after rm -rf of 100,000 files.
     Restore,
+    /// merge, restore, undo, diff and removals of 20,000 and 200,000 files of 1 KiB: CPU time, waits outside, memory.
+    Large,
     /// untar, git status and cargo build in a branch, against a plain mount.
     Branch,
     /// The workloads of --groups with 100 snapshots, against none; with --baseline also against that build.
@@ -35,6 +38,8 @@ pub enum Part {
 pub struct Sizes {
     /// Files of the small, the medium and the large tree.
     trees: [u64; 3],
+    /// Files of the smaller and the larger of the large changes.
+    changes: [u64; 2],
     /// How often each run repeats the commands that take milliseconds.
     repeats: usize,
     /// Branches that are mounted at once.
@@ -49,6 +54,7 @@ impl Sizes {
     /// The sizes of the published tables.
     pub const FULL: Sizes = Sizes {
         trees: [1_000, 100_000, 1_000_000],
+        changes: [20_000, 200_000],
         repeats: 3,
         idle_branches: 100,
         snapshots: 100,
@@ -68,6 +74,7 @@ impl Sizes {
     /// The sizes of a smoke test.
     pub const QUICK: Sizes = Sizes {
         trees: [200, 1_000, 4_000],
+        changes: [2_000, 20_000],
         repeats: 2,
         idle_branches: 10,
         snapshots: 10,
@@ -83,6 +90,9 @@ impl Bench<'_> {
         let mut outcome = Outcome::default();
         if parts.iter().any(|part| matches!(part, Part::Scale | Part::Copies | Part::Idle | Part::Restore)) {
             self.attempt("parts on trees", &mut outcome, |outcome| self.on_trees(parts, outcome))?;
+        }
+        if parts.contains(&Part::Large) {
+            self.attempt("large", &mut outcome, |outcome| large::measure(self, outcome))?;
         }
         if parts.contains(&Part::Branch) {
             self.attempt("branch", &mut outcome, |outcome| overhead::of_a_branch(self, outcome))?;

@@ -165,7 +165,8 @@ pub fn verify_listing(changes: &[Change], listing: &str) -> Result<(), Failure> 
     }
 }
 
-fn count_files(directory: &Path) -> io::Result<u64> {
+/// Counts the non-directories below a directory.
+pub fn count_files(directory: &Path) -> io::Result<u64> {
     let count = |entry: fs::DirEntry| if entry.file_type()?.is_dir() { count_files(&entry.path()) } else { Ok(1) };
     fs::read_dir(directory)?.map(|entry| count(entry?)).sum()
 }

@@ -1,5 +1,6 @@
 //! The file operations of snapshots: the hidden `.snapshots` directory, and applying a merge or restore.
 
+mod batches;
 mod zone;
 
 use std::collections::BTreeSet;
@@ -14,14 +15,20 @@ use crate::command::{Command, HistoryOp, Patch, ReadSet};
 use crate::error::{Error, Result};
 use crate::ids::{FileId, Ino, SnapshotId, ZoneIndex};
 use crate::model::{FileKind, MAX_FILE_BYTES, Name, Snapshot, SnapshotKind};
+use crate::ports::subtree_locks::{Access, HeldSubtree, is_any_held};
+use crate::ports::zone::Zone;
 use crate::query::history::{read, snapshot, snapshot_named, snapshots_of};
 use crate::router::View;
+use crate::util::progress;
 use crate::vfs::Invalidation;
 
+pub use batches::{finish_interrupted_patches, flush_if_behind};
 pub use zone::SnapshotZone;
 
 /// The number of snapshots per call of a listing.
 const LIST_PAGE: usize = 256;
+/// How many files a patch hands to the reaper before it checks for backpressure.
+const REAP_PAGE: usize = 1024;
 /// How long a patch waits for the requests in flight, whose replies may describe the state before it.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -35,28 +42,83 @@ impl NexusFs {
 
     /// Applies a patch to the zone or branch at `index`, invalidates what clients have cached, and frees the files that
     /// it unlinked once they are unused. A replicated zone does the last two as each member applies it.
+    ///
+    /// A local zone or a branch applies a large patch in batches. Meanwhile, only calls inside the lowest directory that
+    /// holds all its changes wait.
     pub fn apply_patch(&self, index: ZoneIndex, patch: Patch) -> Result<()> {
         self.writable()?;
-        let (zone, command) = (self.router.zone(index)?, Command::from(HistoryOp::Patch(patch)));
+        progress::check()?;
+        let zone = self.router.zone(index)?;
+        if let Some(locks) = zone.subtree_locks().filter(|_| batches::is_large(&patch)) {
+            return match batches::apply(&*zone, locks, &patch, batches::BATCH_WEIGHT) {
+                Ok(()) => self.after_patch(index, &*zone, &patch),
+                Err(failure) if failure.has_committed => {
+                    self.after_patch(index, &*zone, &patch).and(Err(failure.error))
+                }
+                Err(failure) => Err(failure.error),
+            };
+        }
+        let command = Command::from(HistoryOp::Patch(patch));
         zone.propose_large(&command)?;
-        let Command::History(op) = &command else { return Ok(()) };
-        let HistoryOp::Patch(patch) = &**op else { return Ok(()) };
-        if zone.is_replicated() {
+        match &command {
+            Command::History(op) if !zone.is_replicated() => {
+                op.patch().map_or(Ok(()), |patch| self.after_patch(index, &*zone, patch))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Applies a patch to a branch that nobody else changes, and for which any part of the patch is a valid result. That
+    /// spares a large one the cost of being all or nothing.
+    pub fn apply_patch_piecemeal(&self, index: ZoneIndex, patch: Patch) -> Result<()> {
+        if !batches::is_large(&patch) {
+            return self.apply_patch(index, patch);
+        }
+        self.writable()?;
+        let zone = self.router.zone(index)?;
+        let applied = batches::apply_piecemeal(&*zone, &patch);
+        applied.and(self.after_patch(index, &*zone, &patch))
+    }
+
+    /// Returns the directory trees that large patches have locked, each with the index of its zone or branch.
+    pub fn locked_subtrees(&self) -> Vec<(ZoneIndex, HeldSubtree)> {
+        let branches = self.router.views().into_iter().filter(|(_, view)| matches!(view, View::Branch(_)));
+        let branches = branches.filter_map(|(index, _)| Some((index, self.router.zone(index).ok()?)));
+        let mut found = Vec::new();
+        for (index, zone) in self.router.zones().into_iter().chain(branches) {
+            found.extend(zone.subtree_locks().iter().flat_map(|locks| locks.held()).map(|lock| (index, lock)));
+        }
+        found
+    }
+
+    /// Waits while a large patch is being applied around a file, so that no call sees a part of one. A change would wait
+    /// in its zone anyway, but perhaps under a lock that calls elsewhere need.
+    pub(super) fn await_patch(&self, file: FileId, access: fn(Ino) -> Access) -> Result<()> {
+        if !is_any_held() {
             return Ok(());
         }
+        let Ok(zone) = self.router.zone(file.zone()) else { return Ok(()) };
+        zone.subtree_locks().map_or(Ok(()), |locks| locks.wait_for(&*zone, access(file.ino())))
+    }
+
+    /// Frees the files that a patch has unlinked once they are unused, and invalidates what clients have cached.
+    fn after_patch(&self, index: ZoneIndex, zone: &dyn Zone, patch: &Patch) -> Result<()> {
         let (sinks, until) = (self.sinks.of(index), Instant::now() + DRAIN_TIMEOUT);
         for sink in &sinks {
             sink.settle(until);
         }
         let file = |ino: Ino| FileId::new(index, ino);
         let unlinked: BTreeSet<_> = patch.unlink.iter().map(|name| name.ino).collect();
-        for ino in unlinked {
+        for (count, ino) in (1usize..).zip(unlinked) {
             if zone.inode(ino)?.is_some_and(|inode| inode.nlink == 0) {
                 // In this order, so that a client that forgets the file in between is not missed.
                 self.reaper.orphaned(file(ino), Holder::Client);
                 if !self.sinks.have(file(ino)) {
                     self.reaper.forgotten(&[file(ino)]);
                 }
+            }
+            if count.is_multiple_of(REAP_PAGE) {
+                flush_if_behind(zone);
             }
         }
         let names = patch.unlink.iter().map(|name| (name, true)).chain(patch.link.iter().map(|name| (name, false)));

@@ -182,6 +182,10 @@ impl Hooks {
         let (db, tree, hook) = (&self.parts.db, &self.parts.tree, &entry.hook);
         let (feed, zone_path) = (feed(hook), self.zone_path(hook)?);
         let Some(mut page) = feed.read(&mut db.read()?, tree)? else { return Ok(false) };
+        // The page may end within a merge that is still being applied.
+        if hook.phase == Phase::PostMerge && !tree.fs().locked_subtrees().is_empty() {
+            return Err(nexus_kernel::Error::Busy.into());
+        }
         // The page and the matcher must agree on where the zone is.
         if hook.pattern.matcher(tree)?.is_none_or(|now| now.base != entry.matcher.base) {
             return Err(nexus_kernel::Error::Stale.into());

@@ -8,15 +8,15 @@ use std::sync::Arc;
 use nexus_kernel::command::{HistoryOp, Patch};
 use nexus_kernel::model::{Snapshot, SnapshotKind};
 use nexus_kernel::query::history::{changed_inodes, latest_attempt, read};
+use nexus_kernel::util::progress;
 use nexus_kernel::{Error as KernelError, FileId, Ino, ReadSet, Result as KernelResult, Zone};
 use nexus_services::Approval;
-use parking_lot::MutexGuard;
 
 use super::delta::{Change, Delta, Purpose};
 use super::diff::Diff;
 use super::filter::{Filter, LiveTree};
 use super::git::unmerged::{Versions, unmerged_refs};
-use super::memory::Trim;
+use super::memory::Budget;
 use super::plan::{CarriedGrants, Goal, Plan, Sides, Staging};
 use super::review::Review;
 use super::tree::Tree;
@@ -209,7 +209,7 @@ impl SnapshotManager {
 
     /// Merges as [`SnapshotManager::merge`] does, on behalf of a principal or a job.
     pub fn merge_for(&self, branch: &str, options: &MergeOptions, origin: &MergeOrigin) -> Result<MergeReport> {
-        self.merge_while(branch, options, origin, &|| true)
+        self.merge_while(branch, options, origin, &|| progress::check().is_ok())
     }
 
     /// Merges a branch, unless `may_continue` ends the wait for its hooks.
@@ -227,17 +227,19 @@ impl SnapshotManager {
             return self.retry(&merge.action, || self.try_merge(&open()?, &merge, Stage::Plan(None)));
         }
         let guard = self.guard_of(&merge)?;
-        let mut exclusive = catalog.begin_change()?;
+        let mut claim = Some(self.claim_merge(branch)?);
         let mut fork = open()?;
         catalog.check_not_in_review(fork.branch.id, branch)?;
         // Programs may go on writing to the branch.
         let (timeline, theirs) = (fork.branch.clone(), catalog.take_internal(&fork.branch, fork.branch.top, None)?);
         // A merge into a branch changes no live file.
         let review = guard.as_deref().filter(|_| fork.parent.branch.is_none()).map(|guard| {
-            catalog.in_review.lock().insert(timeline.id);
-            let review = MutexGuard::unlocked(&mut exclusive, || self.review(guard, &merge, (&fork, &theirs)));
-            catalog.in_review.lock().remove(&timeline.id);
-            review
+            catalog.set_in_review(timeline.id, true);
+            drop(claim.take());
+            let review = self.review(guard, &merge, (&fork, &theirs));
+            let reclaimed = self.claim_merge(branch).map(|again| claim = Some(again));
+            catalog.set_in_review(timeline.id, false);
+            reclaimed.and(review)
         });
         let report = review.unwrap_or(Ok(Review::Approved(Approval::default()))).and_then(|review| match review {
             Review::Approved(approval) => self.commit(&mut fork, &merge, &theirs, approval.detail.as_deref()),
@@ -276,7 +278,7 @@ impl SnapshotManager {
     /// Makes a snapshot's directory, or one path in it, equal to the snapshot, durably and all or nothing. The same step
     /// takes a snapshot of the state before it.
     pub fn restore(&self, snapshot: &Selector, path: Option<&Path>) -> Result<RestoreReport> {
-        let _exclusive = self.catalog.begin_change()?;
+        let _claim = self.catalog.claim_directory_of(snapshot)?;
         let action = format!("restore {}", names::subject("snapshot", &snapshot.name));
         self.retry(&action, || self.try_restore(snapshot, &restored_paths(path)))
     }
@@ -345,15 +347,15 @@ impl SnapshotManager {
 
     /// Undoes a run as [`SnapshotManager::undo`] does. With its log, it also separates the changes within a file.
     pub(in crate::volume) fn undo_run(&self, request: &UndoRequest<'_>, details: RunDetails<'_>) -> Result<UndoReport> {
-        let _exclusive = (!request.dry_run).then(|| self.catalog.begin_change()).transpose()?;
+        let _claim = (!request.dry_run).then(|| self.catalog.claim_directory_of(request.snapshot)).transpose()?;
         let action = format!("undo the changes since {}", names::subject("snapshot", &request.snapshot.name));
         let mut undo = RunUndo { manager: self, request, details, action: &action, new_home: None };
         self.retry(&action, || undo.attempt())
     }
 
     pub(super) fn retry<T>(&self, action: &str, mut attempt: impl FnMut() -> Attempt<T>) -> Result<T> {
-        let refuse = |problem| Err(Error::setting(format!("cannot {action}"), problem));
-        let _trim = Trim::on_drop();
+        let refuse = |problem: &str| Err(Error::setting(format!("cannot {action}"), problem));
+        let budget = Budget::of(self.catalog.memory_bytes);
         for _ in 0..MAX_ATTEMPTS {
             return match attempt() {
                 Ok(done) => Ok(done),
@@ -361,7 +363,10 @@ impl SnapshotManager {
                 Err(Failure::Kernel(KernelError::NotPermitted)) => {
                     refuse("it would change a file that is immutable or append-only: clear that with chattr first")
                 }
-                Err(Failure::Kernel(error)) => Err(self.catalog.error(action, error)),
+                Err(Failure::Kernel(KernelError::Interrupted)) => refuse("it was interrupted, and has changed nothing"),
+                Err(Failure::Kernel(error)) => {
+                    budget.refusal().map_or_else(|| Err(self.catalog.error(action, error)), |why| refuse(&why))
+                }
                 Err(Failure::Refused(error)) => Err(error),
             };
         }
@@ -423,9 +428,6 @@ impl SnapshotManager {
             Stage::Commit(_, detail) => detail.to_owned(),
         };
 
-        // Prepared first, so that little can fail once the target has changed.
-        let advance = self.plan_advance(&base, &theirs, &delta)?;
-        drop(delta);
         if !plan.is_empty() || completes.is_some() {
             let mut staging = new_staging();
             let patch = plan.patch(&mut staging)?;
@@ -439,7 +441,11 @@ impl SnapshotManager {
                 report.undo = Some(self.apply_with_snapshot(parent, home, "before-merge-", patch)?);
             }
         }
-        self.record_merge(fork, advance).map_err(|error| {
+        progress::commit();
+        // Planned only now, so that the two plans are not in memory together.
+        let advance = self.plan_advance(&base, &theirs, &delta);
+        drop(delta);
+        advance.and_then(|advance| self.record_merge(fork, advance)).map_err(|error| {
             self.catalog.error("record the merge, although the files have been merged: run it again", error)
         })?;
         Ok(report)
@@ -463,7 +469,7 @@ impl SnapshotManager {
             fork.parent.zone.sync()?;
         }
         let base = fork.base.as_ref().ok_or(KernelError::Stale)?;
-        let advanced = self.catalog.engine.fs.apply_patch(base.index, advance);
+        let advanced = self.catalog.engine.fs.apply_patch_piecemeal(base.index, advance);
         self.catalog.engine.root.sync().and(advanced)
     }
 
@@ -519,6 +525,7 @@ impl SnapshotManager {
             Err(error @ KernelError::TooManyLinks) => return Err(catalog.snapshot_error(&name, error).into()),
             applied => applied?,
         }
+        progress::commit();
         Ok(name)
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use nexus_kernel::FileId;
 use nexus_kernel::model::{FileKind, Snapshot};
+use nexus_kernel::util::progress::{self, Progress};
 use nexus_services::{Approval, ChangedPath, MergeGuard, PendingMerge};
 
 use super::operations::{Fork, Merge, Stage};
@@ -25,13 +26,14 @@ impl SnapshotManager {
         Ok(guard.wants_merges().map_err(|why| merge.refusal(why))?.then_some(guard))
     }
 
-    /// Asks `guard` about merging the snapshot `theirs`. The caller must not hold the catalog's lock.
+    /// Asks `guard` about merging the snapshot `theirs`. The caller must not hold its claim.
     pub(super) fn review<'a>(
         &self,
         guard: &'a dyn MergeGuard,
         merge: &Merge<'_>,
         (fork, theirs): (&Fork, &Snapshot),
     ) -> Result<Review<'a>> {
+        progress::report(Progress::Reviewing);
         let conflicts = Cell::new(None);
         let rehearse = |name: &str| -> Result<Vec<ChangedPath>> {
             let (trial, ..) = self.find_branch(name)?;
@@ -43,6 +45,7 @@ impl SnapshotManager {
             // The report has the branch's paths, which differ from the target's if that has renamed a directory.
             let filter = PathFilter { all: true, ..PathFilter::default() };
             let diff = self.diff(&DiffRequest { from: name.into(), to: None, filter })?;
+            progress::report(Progress::Reviewing);
             Ok(diff.changes.into_iter().map(changed_path).collect())
         };
         let home = self.retry(&merge.action, || fork.home())?;

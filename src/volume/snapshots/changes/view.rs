@@ -10,6 +10,7 @@ use nexus_kernel::ports::metastore::{Table, TryVisitor};
 use nexus_kernel::query::history::read;
 use nexus_kernel::query::names::{InodeName, names_of};
 use nexus_kernel::query::scan;
+use nexus_kernel::util::progress;
 use nexus_kernel::{Error, Ino, NexusFs, Result, Zone};
 
 use super::compare::Version;
@@ -39,7 +40,9 @@ pub struct FoundFile {
 }
 
 impl View {
+    /// Every step of a comparison or plan calls this or scans, so these two are where a cancelled operation ends.
     pub fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
+        progress::check()?;
         self.zone.inode(ino)
     }
 
@@ -173,6 +176,7 @@ impl View {
     }
 
     fn scan(&self, table: Table, ino: Ino, visit: &mut TryVisitor<'_>) -> Result<()> {
+        progress::check()?;
         scan::pages(&*self.zone, table, ino.0, ino.0 + 1, visit)
     }
 }

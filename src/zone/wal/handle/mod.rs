@@ -160,6 +160,11 @@ impl Wal {
         WalStats { last, durable: self.durable(), segments, bytes: files * self.config.segment_bytes, syncs }
     }
 
+    /// Returns whether [`Wal::stats`] would have to wait for longer than `timeout`, as it does behind a write that hangs.
+    pub fn is_stalled(&self, timeout: std::time::Duration) -> bool {
+        self.state.try_lock_for(timeout).is_none()
+    }
+
     /// Completes recovery, so that the WAL accepts records. Idempotent.
     pub fn activate(&self) -> Result<()> {
         self.writing().map(drop)

@@ -10,6 +10,7 @@ use nexus_kernel::{Ino, Result};
 use self::renames::Rename;
 use super::filter::Scope;
 use super::matcher::{Identity, Matchers};
+use super::memory::count_changes;
 use super::path;
 use super::tree::{Entry, Slot, Tree};
 use super::types::{ChangeStatus, PathChange};
@@ -152,6 +153,7 @@ impl Builder<'_> {
                 self.note_hidden(age, &entry)?;
             } else if self.seen.insert((age, entry.slot.clone())) {
                 self.visit(age, entry)?;
+                count_changes(self.delta.changes.len())?;
             }
         }
         Ok(())

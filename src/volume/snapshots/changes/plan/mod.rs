@@ -17,6 +17,7 @@ mod units;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::PathBuf;
 
+use nexus_kernel::util::progress::{self, Progress};
 use nexus_kernel::{Ino, Result};
 
 use self::draft::Draft;
@@ -198,6 +199,7 @@ pub struct Plan<'a> {
 
 impl<'a> Plan<'a> {
     pub fn new(sides: &'a Sides<'a>, delta: &Delta, prefer: Option<Side>) -> Result<Plan<'a>> {
+        progress::report(Progress::Planning);
         let mut conflicts = Conflicts { prefer, ..Conflicts::default() };
         for (path, kind) in &sides.units.conflicts {
             conflicts.theirs_wins(path, *kind);

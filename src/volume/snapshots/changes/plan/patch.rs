@@ -171,7 +171,8 @@ impl Plan<'_> {
     fn pieces_of(&self, theirs: &Entry, staging: &mut Staging<'_>) -> Result<Vec<(u64, Piece)>> {
         let view = &self.sides.theirs.view;
         let is_replicated = self.sides.goal.is_three_way() && self.sides.ours.view.zone.is_replicated();
-        let mut pieces = Vec::new();
+        // Most files have one piece, and a growing vector starts with room for four.
+        let mut pieces = Vec::with_capacity(1);
         for (offset, extent) in view.extents(theirs.ino)? {
             if !is_replicated || extent.is_inherited() || !extent.blob.is_some() {
                 pieces.push((offset, Piece::Extent(extent)));

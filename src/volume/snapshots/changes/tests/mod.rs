@@ -9,6 +9,7 @@ mod journal;
 mod merge;
 mod replace;
 mod restore;
+mod size;
 #[cfg(feature = "services")]
 mod three_way;
 mod undo;
