@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use nexus::quotas::QuotaChange;
 use nexus::snapshots::{BranchInfo, MergeOptions, Place, Schedule, SnapshotInfo, SnapshotKind};
+use nexus_kernel::util::progress;
 use nexus_kernel::{Clock, FileId, SystemClock, Timestamp};
 use nexus_services::is_temporary_branch;
 
@@ -144,7 +145,8 @@ pub fn handle(
                 unmerged.extend(branches.iter().filter_map(|branch| {
                     changes::unmerged(served, &branch.name, excludes_files.get(&branch.name).cloned())
                 }));
-                !if_merged || !unmerged.iter().any(UnmergedStatus::has_work)
+                // A client that has gone away has interrupted the search, and must find its branch as it was.
+                progress::check().is_ok() && (!if_merged || !unmerged.iter().any(UnmergedStatus::has_work))
             })?;
             Ok(SnapshotReply::Discarded { removed, unmerged })
         }

@@ -5,6 +5,7 @@ use serde_json::json;
 
 use crate::cli::CommandResult;
 use crate::cli::output::{check_status, count, warn};
+use crate::cli::progress::Progress;
 use crate::cli::snapshots::{
     CommonArgs, ask, branch_directory, excludes, explain_unknown, first_paths, is_unknown_request, unexpected,
 };
@@ -42,7 +43,7 @@ pub fn run(args: &RmArgs) -> CommandResult {
         |name: &String| (name.clone(), excludes::for_directory(&volume, || branch_directory(&volume, name)));
     let excludes_files = names.iter().map(excludes_file).collect();
     let request = SnapshotRequest::DiscardBranches { names: names.clone(), if_merged: args.if_merged, excludes_files };
-    let (removed, unmerged) = match ask(&volume, request) {
+    let (removed, unmerged) = match Progress::during("removing", || ask(&volume, request)) {
         Ok(SnapshotReply::Discarded { removed, unmerged }) => (removed, unmerged),
         Ok(other) => return Err(unexpected(other)),
         Err(error) if is_unknown_request(&error) && !args.if_merged => {

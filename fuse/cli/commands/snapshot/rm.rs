@@ -6,6 +6,7 @@ use clap::Args;
 use serde_json::json;
 
 use crate::cli::CommandResult;
+use crate::cli::progress::Progress;
 use crate::cli::snapshots::{CommonArgs, ask, hints, name};
 use crate::control::SnapshotRequest;
 
@@ -40,7 +41,8 @@ pub fn run(args: &RmArgs) -> CommandResult {
     let volume = args.common.volume(hints(&snapshots, &[]))?;
     volume.check_writable()?;
     for batch in snapshots.chunks(BATCH) {
-        ask(&volume, SnapshotRequest::Remove { snapshots: batch.to_vec(), force: args.force })?;
+        let request = SnapshotRequest::Remove { snapshots: batch.to_vec(), force: args.force };
+        Progress::during("removing", || ask(&volume, request))?;
     }
     let names: Vec<_> = snapshots.iter().map(|snapshot| &snapshot.name).collect();
     let lines: Vec<_> = names.iter().map(|name| format!("removed snapshot {name}")).collect();
