@@ -46,8 +46,8 @@ pub struct PlannedInode {
 
 #[derive(Default)]
 pub struct Inodes {
-    /// By our inode number, or by placeholder.
-    pub planned: BTreeMap<Ino, PlannedInode>,
+    /// By our inode number, or by placeholder. Boxed, because the nodes of a map that is filled in order stay half empty.
+    pub planned: BTreeMap<Ino, Box<PlannedInode>>,
     /// The ctimes of our inodes that are overwritten or lose a name.
     pub expect: BTreeMap<Ino, Timestamp>,
     /// The placeholder of the inode that takes the place of each of ours that is replaced.
@@ -169,7 +169,7 @@ impl Planner<'_, '_> {
             let xattrs = (xattrs != our_attributes.xattrs).then_some(xattrs);
             self.inodes
                 .planned
-                .insert(ours.ino, PlannedInode { theirs: theirs.clone(), inode, xattrs, content, touch });
+                .insert(ours.ino, Box::new(PlannedInode { theirs: theirs.clone(), inode, xattrs, content, touch }));
             self.inodes.expect.entry(ours.ino).or_insert(ours.inode.ctime);
         } else if is_all_theirs {
             let ino = self.inode_for(theirs, touch)?;
@@ -177,7 +177,9 @@ impl Planner<'_, '_> {
         } else {
             let ino = *self.shared.entry((theirs.ino, Some(ours.ino))).or_insert_with(|| self.draft.placeholder());
             let (theirs, inode) = (theirs.clone(), Inode { mode, uid, gid, mtime, ..theirs.inode });
-            self.inodes.planned.insert(ino, PlannedInode { theirs, inode, xattrs: Some(xattrs), content, touch });
+            self.inodes
+                .planned
+                .insert(ino, Box::new(PlannedInode { theirs, inode, xattrs: Some(xattrs), content, touch }));
             self.replace(ours, slot, ino);
         }
         self.draft.taken.insert(theirs.path.clone());
@@ -197,7 +199,7 @@ impl Planner<'_, '_> {
         let content = Content::Merged { texts, is_marked: true };
         self.inodes
             .planned
-            .insert(ours.ino, PlannedInode { theirs, inode: ours.inode, xattrs: None, content, touch: true });
+            .insert(ours.ino, Box::new(PlannedInode { theirs, inode: ours.inode, xattrs: None, content, touch: true }));
         self.inodes.expect.entry(ours.ino).or_insert(ours.inode.ctime);
     }
 
@@ -333,7 +335,7 @@ impl Planner<'_, '_> {
         let xattrs = Some(self.sides.theirs.view.xattrs(theirs.ino)?);
         let copy =
             PlannedInode { theirs: theirs.clone(), inode: theirs.inode, xattrs, content: Content::Theirs, touch };
-        self.inodes.planned.insert(ino, copy);
+        self.inodes.planned.insert(ino, Box::new(copy));
         Ok(())
     }
 
@@ -352,7 +354,7 @@ impl Planner<'_, '_> {
             {
                 let inode = Inode { mtime: theirs.inode.mtime, ..ours.inode };
                 let planned = PlannedInode { theirs, inode, xattrs: None, content: Content::Same, touch: false };
-                self.inodes.planned.insert(dir, planned);
+                self.inodes.planned.insert(dir, Box::new(planned));
                 self.inodes.expect.insert(dir, ours.inode.ctime);
             }
         }

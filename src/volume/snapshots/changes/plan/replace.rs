@@ -40,7 +40,7 @@ pub fn renew(sides: &Sides<'_>, replaced: &[Ino], draft: &mut Draft<'_>, inodes:
         let xattrs = Some(planned.xattrs.map_or_else(|| sides.ours.view.xattrs(ino), Ok)?);
         let inode = Inode { btime: planned.theirs.inode.btime, ..planned.inode };
         let placeholder = draft.placeholder();
-        inodes.planned.insert(placeholder, PlannedInode { inode, xattrs, ..planned });
+        inodes.planned.insert(placeholder, Box::new(PlannedInode { inode, xattrs, ..*planned }));
         inodes.successors.insert(ino, placeholder);
         placeholders.insert(ino, placeholder);
         for name in sides.ours.entries_of(ino)? {

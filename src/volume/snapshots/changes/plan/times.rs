@@ -45,7 +45,7 @@ pub fn touch_substitutes(sides: &Sides<'_>, draft: &Draft<'_>, inodes: &mut Inod
             inodes.expect.entry(new.ino).or_insert(new.inode.ctime);
             let unchanged =
                 PlannedInode { inode: new.inode, theirs: new, xattrs: None, content: Content::Same, touch: true };
-            inodes.planned.entry(unchanged.theirs.ino).or_insert(unchanged).touch = true;
+            inodes.planned.entry(unchanged.theirs.ino).or_insert_with(|| Box::new(unchanged)).touch = true;
         }
     }
     Ok(())

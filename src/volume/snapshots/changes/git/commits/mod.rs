@@ -145,7 +145,7 @@ impl SnapshotManager {
         }
         if !patch.link.is_empty() {
             let patch = Patch { staging: staging.finish()?, ..patch };
-            let _exclusive = self.catalog.begin_change()?;
+            let _claim = self.claim_merge(branch)?;
             self.apply(parent, patch)?;
             parent.zone.sync()?;
         }
