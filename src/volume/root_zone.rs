@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use nexus_drivers::metastore::{MemoryMetastore, RedbMetastore, RedbOptions};
 use nexus_kernel::ports::disk::Disk;
-use nexus_kernel::{Metastore, StoreId};
-use nexus_zone::{LocalZone, NewZone, ZoneConfig, ZoneParts};
+use nexus_kernel::{Ino, Metastore, StoreId, Timestamp, Zone};
+use nexus_zone::{LocalZone, NewZone, ZoneConfig, ZoneParts, numbering};
 
 use super::data_dir::{DataDir, Layout, random_u64};
 use crate::config::MetastoreKind;
@@ -14,6 +14,8 @@ use crate::error::{Error, Result};
 
 /// The mode of a new volume's root directory.
 const ROOT_MODE: u32 = 0o755;
+/// The origin of the inode numbers of volumes that forget when they were created: 1 January 2025.
+const EPHEMERAL_ORIGIN: Timestamp = Timestamp { sec: 1_735_689_600, nsec: 0 };
 
 /// Deletes the files that an earlier run of an ephemeral volume left behind.
 pub fn clear(layout: &Layout) -> Result<()> {
@@ -75,12 +77,21 @@ pub fn open_zone(dir: &DataDir, parts: ZoneParts, config: ZoneConfig) -> Result<
                 uid: rustix::process::geteuid().as_raw(),
                 gid: rustix::process::getegid().as_raw(),
             };
-            LocalZone::create(parts, config, &new).map_err(failed)
+            let zone = LocalZone::create(parts, config, &new).map_err(failed)?;
+            if dir.is_finished() {
+                // An ephemeral volume starts empty again, but clients and grants know it by the same id.
+                zone.skip_inos(numbering::gap(Ino::ROOT, EPHEMERAL_ORIGIN, zone.now()));
+            }
+            Ok(zone)
         }
         Err(nexus_kernel::Error::NotFound) => {
             Err(Error::Damaged { path: dir.path().to_owned(), problem: "the metastore has no root zone".to_owned() })
         }
-        other => other.map_err(failed),
+        Err(error) => Err(failed(error)),
+        Ok(zone) => {
+            zone.skip_inos(numbering::numbers_to_skip(&zone).map_err(failed)?);
+            Ok(zone)
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 //! - [`Wal`] makes commands durable. All zones of a node share one.
 //! - [`LocalZone`] is a zone on a single node: the WAL, a memtable, and a metastore as its checkpoint.
 //! - [`BranchZone`] is a writable copy of a snapshot, stored in another zone.
+//! - [`numbering`] keeps inode numbers unique when a zone goes back to an earlier state.
 //! - [`backup`] writes and reads backups of a zone's metadata.
 //! - `cluster` replicates zones between nodes with Raft over gRPC. It is behind the default feature `cluster`; without
 //!   it, the crate needs no async runtime, gRPC or TLS.
@@ -19,6 +20,7 @@ mod compat;
 mod digest;
 mod export;
 mod local;
+pub mod numbering;
 mod ranges;
 mod replica;
 #[cfg(test)]

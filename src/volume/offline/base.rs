@@ -98,8 +98,10 @@ impl Member {
         let inos = self.reserved_inos()?;
         if inos.end - inos.start < RESERVED_INOS / 2 {
             // The number is unknown if the result came with a Raft snapshot.
-            let first = self.shared.propose(&Command::ReserveInos { count: RESERVED_INOS })?.count;
-            self.set_reserved_inos(if first == 0 { inos } else { first..first + RESERVED_INOS })?;
+            let skipped = nexus_zone::numbering::numbers_to_skip(&*self.shared)?;
+            let first = self.shared.propose(&Command::ReserveInos { count: skipped + RESERVED_INOS })?.count;
+            let start = first + skipped;
+            self.set_reserved_inos(if first == 0 { inos } else { start..start + RESERVED_INOS })?;
             self.host.sync()?;
         }
         while let Some(NameIndex::Building(..)) = read(&*self.shared, head)?.map(|head| head.names) {

@@ -20,8 +20,8 @@ use nexus_kernel::query::scan;
 use nexus_kernel::{
     BlobId, BranchId, Command, Error, Ino, MetaRead, Name, Outcome, Result, SnapshotId, StoreId, Table, Timestamp, Zone,
 };
-use nexus_zone::BranchZone;
 use nexus_zone::cluster::raft::{InFlight, LocalBranch};
+use nexus_zone::{BranchZone, numbering};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +33,8 @@ use crate::volume::units;
 const STEP_RECORDS: usize = 1024;
 /// How many inode numbers are taken from the reserved range at a time.
 const INO_BLOCK: u64 = 4096;
+/// The gap before the first block is at most this fraction of the reserved range.
+const GAP_DIVISOR: u64 = 64;
 /// The most groups of changes in flight that are told apart. Later ones count as not committed.
 const MAX_IN_FLIGHT: usize = 256;
 /// The most inodes that are remembered as copied.
@@ -440,14 +442,18 @@ impl Zone for OfflineBranch {
         self.zone.checkpoint()
     }
 
-    /// The host logs the use of a block before any file that has a number from it.
+    /// The use of a block is durable before any file has a number from it. The first block follows a random gap, in case
+    /// the data directory is an old copy.
     fn allocate_ino(&self) -> Result<Ino> {
         let mut inos = self.inos.lock();
         if inos.is_empty() {
             let reserved = self.member.reserved_inos()?;
-            let end = reserved.end.min(reserved.start + INO_BLOCK);
+            let max_gap = if inos.end == 0 { (reserved.end - reserved.start) / GAP_DIVISOR } else { 0 };
+            let start = reserved.start + numbering::random_gap(max_gap, self.now());
+            let end = reserved.end.min(start + INO_BLOCK);
             self.member.set_reserved_inos(end..reserved.end)?;
-            *inos = reserved.start..end;
+            self.member.host.sync()?;
+            *inos = start..end;
         }
         inos.next().map(Ino).ok_or(Error::NoSpace)
     }

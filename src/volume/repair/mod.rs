@@ -104,7 +104,9 @@ pub(super) fn repair_metadata(
     if before_apply.is_some() {
         storage.root.checkpoint().map_err(failed)?;
     }
-    let mut plan = nexus_content::plan_repair(&*storage.root, &storage.content).map_err(failed)?;
+    // It fails if the zone's counter is out of range, which the repair corrects.
+    let first_new_ino = storage.root.allocate_ino().unwrap_or(nexus_kernel::Ino::ROOT);
+    let mut plan = nexus_content::plan_repair_from(&*storage.root, &storage.content, first_new_ino).map_err(failed)?;
     if let Some(truncation) = &storage.truncation {
         plan.repairs.insert(0, describe_truncation(truncation));
     }

@@ -14,7 +14,7 @@ use nexus_kernel::util::failpoint::reach;
 use nexus_kernel::{BlobId, Command, FileId, Ino, MetaRead, Result as KernelResult, Zone};
 use nexus_zone::cluster::node::{JoinedZone, NewRoot, ZoneNode};
 use nexus_zone::cluster::raft::{Pause, ZoneIds, ZoneMode};
-use nexus_zone::{ExportError, export};
+use nexus_zone::{ExportError, export, numbering};
 
 use super::ZoneManager;
 use super::metastores::inodes_below_root;
@@ -151,7 +151,7 @@ impl Sharing<'_> {
             joined: joined.clone(),
             show,
         };
-        let shared = conversion.configure(mode, ids).and_then(|()| match &outer {
+        let shared = conversion.configure(&*enclosing, mode, ids).and_then(|()| match &outer {
             Some(outer) => conversion.convert_in_replicated_zone(outer, &enclosing, &self.zones.snapshot_checks()),
             None => conversion.convert_in_root_zone(),
         });
@@ -198,7 +198,8 @@ impl Sharing<'_> {
 }
 
 impl Conversion<'_> {
-    fn configure(&self, mode: ZoneMode, ids: ZoneIds) -> std::result::Result<(), ShareError> {
+    fn configure(&self, enclosing: &dyn Zone, mode: ZoneMode, ids: ZoneIds) -> std::result::Result<(), ShareError> {
+        self.joined.zone().propose(&numbering::continue_from(enclosing)?)?;
         let settings = self.joined.zone().settings();
         settings.init_ids(ids)?;
         if mode != settings.get().mode {

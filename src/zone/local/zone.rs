@@ -36,6 +36,11 @@ impl LocalZone {
         self.inner.backpressure.has_stalled_for(timeout) || self.inner.writer.try_lock_for(timeout).is_none()
     }
 
+    /// Leaves out the next `count` inode numbers. See [`crate::numbering`].
+    pub fn skip_inos(&self, count: u64) {
+        self.inner.next_ino.fetch_add(count.min(Ino::MAX.0), Ordering::Relaxed);
+    }
+
     /// [`crate::digest`] of the zone's state.
     pub fn digest(&self) -> Result<u128> {
         let mut digest = 0;

@@ -48,12 +48,19 @@ pub struct RepairPlan {
 /// Plans the repair of a zone, which must not change meanwhile. Fails with [`Error::Unavailable`] if a store does not
 /// respond: data that cannot be checked is never treated as lost.
 pub fn plan_repair(zone: &dyn Zone, store: &SegmentStore) -> Result<RepairPlan> {
+    plan_repair_from(zone, store, Ino::ROOT)
+}
+
+/// Plans a repair as [`plan_repair`] does. The files that it creates get no number below `first_new_ino`, because the
+/// damage may have made the zone forget numbers that it gave out.
+pub fn plan_repair_from(zone: &dyn Zone, store: &SegmentStore, first_new_ino: Ino) -> Result<RepairPlan> {
     let mut plan = RepairPlan::default();
     let now = zone.now();
     zone.read(&mut |state| {
         let (model, unreadable) = Model::load(state)?;
         let lookup = BlobLookup::new(store);
-        let mut repair = Repair { model, now, messages: Vec::new(), lost_found: None, lossy: BTreeMap::new() };
+        let mut repair =
+            Repair { model, now, first_new_ino, messages: Vec::new(), lost_found: None, lossy: BTreeMap::new() };
         for text in &unreadable.texts {
             repair.report(text);
         }
@@ -80,6 +87,7 @@ pub fn plan_repair(zone: &dyn Zone, store: &SegmentStore) -> Result<RepairPlan> 
 struct Repair {
     model: Model,
     now: Timestamp,
+    first_new_ino: Ino,
     messages: Vec<String>,
     lost_found: Option<u64>,
     /// Bytes lost, by inode.
@@ -114,7 +122,7 @@ impl Repair {
 
     fn next_ino(&mut self) -> Result<u64> {
         let highest = self.model.inodes.keys().next_back().copied().unwrap_or(0);
-        let next = self.model.usage.next_ino.0.max(highest.saturating_add(1));
+        let next = self.model.usage.next_ino.max(self.first_new_ino).0.max(highest.saturating_add(1));
         if next > Ino::MAX.0 {
             return Err(Error::NoSpace);
         }

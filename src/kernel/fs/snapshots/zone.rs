@@ -6,13 +6,12 @@ use crate::command::{Command, Outcome};
 use crate::error::{Error, Result};
 use crate::ids::Ino;
 use crate::machine::find_dentry_in;
-use crate::model::history_keys::{self, SNAPSHOT};
 use crate::model::{Dentry, Inode, InodeFlags, Name, SnapshotPoint, Usage, ZoneInfo};
 use crate::ports::clock::Timestamp;
-use crate::ports::metastore::{MetaRead, Table};
+use crate::ports::metastore::MetaRead;
 use crate::ports::owners::Owners;
 use crate::ports::zone::{Zone, ZoneStats};
-use crate::query::history::{SnapshotView, head, read};
+use crate::query::history::{SnapshotView, head, read, snapshot};
 
 /// The permission bits that `.snapshots` takes from its parent.
 const READ_AND_SEARCH: u32 = 0o555;
@@ -71,7 +70,8 @@ impl Zone for SnapshotZone {
             // A snapshot from before the first inode.
             let empty = SnapshotPoint { id: Default::default(), top: Ino(0), usage: Usage::default() };
             let Some(point) = self.point else { return read(&SnapshotView::new(live, empty, false)) };
-            if self.may_vanish && live.get(Table::Sys, &history_keys::key(SNAPSHOT, &[point.id.0]))?.is_none() {
+            // A zone that has lost a snapshot in a recovery gives its id to another.
+            if self.may_vanish && snapshot(live, point.id)?.is_none_or(|found| found.point != point) {
                 let empty = self.is_empty_once_removed.then(|| SnapshotView::new(live, empty, false));
                 return read(&empty.ok_or(Error::Stale)?);
             }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nexus_kernel::{Error, ReadSet, Result, Zone};
+use nexus_kernel::{Command, Error, ReadSet, Result, Zone};
 
 use super::reconciler::revoke_invitations;
 use super::records::revoke_member;
@@ -14,11 +14,14 @@ use crate::cluster::node::JoinedZone;
 use crate::cluster::node::ZoneNode;
 use crate::cluster::pki::proofs::Secrets;
 use crate::cluster::raft::{Batch, Entry, MemberId, Membership, Payload, Position, Vote};
+use crate::numbering::numbers_to_skip;
 
 /// How long the survivors may take to elect a leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of terms to skip, so that elections among the lost members never reach the new term.
 const TERM_GAP: u64 = 1_000_000;
+/// Number of inode numbers to skip beyond the usual, for the large ranges that the lost members may have reserved.
+const INO_GAP: u64 = 1 << 34;
 
 /// The membership change that a recovery would force.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -72,13 +75,15 @@ impl ZoneNode {
     pub fn recover(&self, joined: &Arc<JoinedZone>, plan: &RecoveryPlan) -> Result<Arc<JoinedZone>> {
         let index = joined.index();
         let files = self.zone_dirs.read_one(index)?;
+        let skipped_inos = numbers_to_skip(&**joined.zone())? + INO_GAP;
         self.close_one(joined)?;
         let log = joined.log().clone();
         let state = log.state();
         let term = state.last.map_or(0, |last| last.term).max(state.vote.map_or(0, |vote| vote.term)) + TERM_GAP;
         let first = state.last.map_or(0, |last| last.index + 1);
         // The revocations go into the log as well, so they take effect whenever the survivors commit it.
-        let payloads = [Payload::Membership(plan.membership.clone()), self.revoke_lost_members(joined, plan)?];
+        let commands = self.recovery_commands(joined, plan, skipped_inos)?;
+        let payloads = [Payload::Membership(plan.membership.clone()), commands];
         let entry = |(index, payload)| Entry { position: Position { term, index }, payload };
         let entries = (first..).zip(payloads).map(entry).collect();
         // The saved vote must not be older than the last entry's term.
@@ -87,12 +92,14 @@ impl ZoneNode {
         self.start_with(index, &files, log)
     }
 
-    fn revoke_lost_members(&self, joined: &JoinedZone, plan: &RecoveryPlan) -> Result<Payload> {
+    /// Revokes the lost members, and skips the inode numbers that they may have given out.
+    fn recovery_commands(&self, joined: &JoinedZone, plan: &RecoveryPlan, skipped_inos: u64) -> Result<Payload> {
         let mut all = vec![Secrets::here(joined.zone().replica())?.renewed()?];
         all.extend(revoke_invitations(joined)?);
         for id in plan.lost.keys() {
             all.extend(revoke_member(*id)?);
         }
+        all.push(Command::ReserveInos { count: skipped_inos });
         let numbered = (0..).zip(&all).map(|(seq, command)| Ok((seq, command.encode()?.into())));
         let (me, commands) = (joined.member(), numbered.collect::<Result<_>>()?);
         Ok(Payload::Proposals(Batch { member: me, session: self.session()?, floor: 0, commands }.encode()?))

@@ -493,11 +493,13 @@ impl Zone for RaftZone {
     fn allocate_ino(&self) -> Result<Ino> {
         let mut inos = self.inos.lock();
         if inos.is_empty() {
-            let first = self.proposals.propose(&Command::ReserveInos { count: INO_BLOCK })?.count;
+            let is_first_block = inos.end == 0;
+            let skipped = if is_first_block { crate::numbering::numbers_to_skip(self)? } else { 0 };
+            let first = self.proposals.propose(&Command::ReserveInos { count: skipped + INO_BLOCK })?.count;
             if first == 0 {
                 return Err(outcome_unknown("the result was lost"));
             }
-            *inos = first..first + INO_BLOCK;
+            *inos = first + skipped..first + skipped + INO_BLOCK;
         }
         let ino = inos.start;
         inos.start += 1;
