@@ -16,7 +16,7 @@ pub use crate::compat::adapter::*;
 pub use coherence::Outdated;
 use coherence::PatchChanges;
 pub(crate) use coherence::WritebackSender;
-pub(crate) use handler::{AppendGate, SavedHandler, write_back};
+pub(crate) use handler::{AppendGate, SavedHandler, WriteBackError};
 pub use handler::{BlockingInvalidator, FuseHandler, HandlerOptions};
 pub use lock_waits::MAX_LOCK_WAITS;
 pub(crate) use observed::Observed;

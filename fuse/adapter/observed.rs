@@ -13,7 +13,6 @@ use crate::monitor::watch::{Event, Origin, WATCHERS};
 /// A [`FuseHandler`] whose requests appear in the metrics, and in `top` and `trace`.
 pub(crate) struct Observed {
     inner: Arc<FuseHandler>,
-    view: View,
     origin: Arc<Origin>,
 }
 
@@ -27,12 +26,12 @@ impl Observed {
         is_sandboxed: bool,
     ) -> Arc<Observed> {
         let origin = Arc::new(Origin { target: target.to_owned(), root: view.root, principal, is_sandboxed });
-        Arc::new(Observed { inner, view, origin })
+        Arc::new(Observed { inner, origin })
     }
 
     /// Starts the event of a request, if somebody watches.
     fn event(&self, header: &Header) -> Option<Box<Event>> {
-        WATCHERS.any().then(|| Box::new(Event::new(self.origin.clone(), header, self.view.node(header.node))))
+        WATCHERS.any().then(|| Box::new(Event::new(self.origin.clone(), header, self.inner.file_of(header.node))))
     }
 
     fn add_arguments(&self, event: &mut Event, operation: &Operation<'_>) {
@@ -46,12 +45,13 @@ impl Observed {
             | Operation::Rmdir { name }
             | Operation::Link { name, .. } => event.name = Some(name.to_vec()),
             Operation::Rename { name, new_parent, new_name, .. } => {
-                (event.name, event.to) = (Some(name.to_vec()), Some((self.view.node(new_parent), new_name.to_vec())));
+                (event.name, event.to) =
+                    (Some(name.to_vec()), Some((self.inner.file_of(new_parent), new_name.to_vec())));
             }
             Operation::Write { offset, .. } => event.offset = Some(offset),
             // The copy counts as a write to its destination.
             Operation::CopyFileRange(copy) => {
-                (event.file, event.offset) = (self.view.node(copy.node_out), Some(copy.offset_out));
+                (event.file, event.offset) = (self.inner.file_of(copy.node_out), Some(copy.offset_out));
             }
             _ => {}
         }
@@ -86,7 +86,7 @@ impl Handler for Observed {
             Reply::Entry(entry) if entry.node == 0 => outcome.error = Some(Errno::ENOENT),
             Reply::Entry(entry) | Reply::Created(entry, _) => {
                 if let Some(event) = &mut event {
-                    event.found = Some(self.view.node(entry.node));
+                    event.found = Some(self.inner.file_of(entry.node));
                 }
             }
             Reply::Written(bytes) => outcome.bytes = (*bytes).into(),

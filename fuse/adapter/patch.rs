@@ -82,9 +82,10 @@ fn in_background(invalidate: impl FnOnce(mpsc::Sender<()>) + Send + 'static) -> 
     progress
 }
 
-fn wait(progress: &Progress) {
+/// Waits for the last batch, unless one stalls.
+pub(super) fn wait(progress: &Progress) {
     let end = std::iter::repeat_with(|| progress.recv_timeout(STALL_TIMEOUT)).find_map(Result::err);
     if end == Some(mpsc::RecvTimeoutError::Timeout) {
-        tracing::warn!("a stalled request delays the result of a merge or restore in one of the mounts");
+        tracing::warn!("a stalled request keeps one of the mounts from dropping its outdated caches");
     }
 }

@@ -5,7 +5,10 @@
 //! of full positions, so that a listing can resume exactly, wherever it stopped.
 
 use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::LazyLock;
 
+use nexus_kernel::vfs::is_attached;
 use nexus_kernel::{Error, FileId, Ino, Result, ZoneIndex};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -108,11 +111,76 @@ impl NarrowInos {
     }
 }
 
+/// The numbers that stand for inodes whose own are too large. A zone skips many numbers each time it is opened.
+const SUBSTITUTES: Range<u64> = 1 << 30..NARROW;
+/// Consecutive inodes get their substitutes in blocks of this many.
+const SUBSTITUTE_BLOCK: u64 = 4096;
+
+/// The substitutes of this process. All its mounts share them, so that they show the same numbers.
+pub static SUBSTITUTE_INOS: LazyLock<SubstituteInos> = LazyLock::new(SubstituteInos::default);
+
+/// Gives 32-bit numbers to the inodes that [`swap_ino`] has none for. Once 2^18 blocks are in use, further inodes keep
+/// their wide numbers.
+#[derive(Default)]
+pub struct SubstituteInos(Mutex<Blocks>);
+
+#[derive(Default)]
+struct Blocks {
+    /// The blocks of wide numbers, in the order of their substitutes.
+    wide: Vec<u64>,
+    positions: HashMap<u64, u64>,
+}
+
+impl SubstituteInos {
+    /// The inode number that is shown for a node id.
+    pub fn narrow(&self, number: u64) -> u64 {
+        let swapped = swap_ino(number);
+        let is_swapped_in = swapped != number && u32::try_from(swapped).is_ok();
+        if number < SUBSTITUTES.start || is_swapped_in || is_attached(FileId(number)) {
+            return swapped;
+        }
+        let position = self.0.lock().position(number / SUBSTITUTE_BLOCK);
+        position.map_or(swapped, |position| SUBSTITUTES.start + position * SUBSTITUTE_BLOCK + number % SUBSTITUTE_BLOCK)
+    }
+
+    /// The node id for which an inode number is shown.
+    pub fn widen(&self, shown: u64) -> u64 {
+        let position = SUBSTITUTES.contains(&shown).then(|| (shown - SUBSTITUTES.start) / SUBSTITUTE_BLOCK);
+        let block = position.and_then(|position| self.0.lock().wide.get(position as usize).copied());
+        block.map_or(swap_ino(shown), |block| block * SUBSTITUTE_BLOCK + shown % SUBSTITUTE_BLOCK)
+    }
+
+    pub fn save(&self) -> Vec<u64> {
+        self.0.lock().wide.clone()
+    }
+
+    /// Takes over the substitutes of the previous daemon. None must have been given out yet.
+    pub fn restore(&self, saved: &[u64]) {
+        let mut blocks = self.0.lock();
+        for block in saved {
+            blocks.position(*block);
+        }
+    }
+}
+
+impl Blocks {
+    /// Returns the position of a block, and adds the block if it is new and there is room.
+    fn position(&mut self, block: u64) -> Option<u64> {
+        let next = self.wide.len() as u64;
+        let has_room = next < (SUBSTITUTES.end - SUBSTITUTES.start) / SUBSTITUTE_BLOCK;
+        if has_room && !self.positions.contains_key(&block) {
+            self.positions.insert(block, next);
+            self.wide.push(block);
+        }
+        self.positions.get(&block).copied()
+    }
+}
+
 /// Converts a node id to the inode number that is shown, or back: the function is its own inverse.
 ///
 /// Node ids in zones have the zone's index above bit 48. The first 2^24 inodes of the first 127 zones swap places
 /// with numbers from 2^31 up, which the volume itself reaches last. All other numbers stay as they are.
-pub fn swap_ino(number: u64) -> u64 {
+fn swap_ino(number: u64) -> u64 {
     let (node, zones) = (FileId(number), 1..NARROW >> INO_BITS);
     let zone = u64::from(node.zone().0);
     if zones.contains(&zone) && node.ino().0 >> INO_BITS == 0 {
@@ -127,6 +195,18 @@ pub fn swap_ino(number: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wide_numbers_get_distinct_substitutes_that_survive_a_restart() {
+        let in_zone = |ino| FileId::new(ZoneIndex(3), Ino(ino)).0;
+        let numbers = [2, 1 << 30, NARROW | 3 << INO_BITS | 2, 1 << 40, (1 << 40) + 1, in_zone(2), in_zone(1 << 40)];
+        let substitutes = SubstituteInos::default();
+        let shown = numbers.map(|number| substitutes.narrow(number));
+        assert!(shown.iter().all(|ino| u32::try_from(*ino).is_ok()), "{shown:?}");
+        let restarted = SubstituteInos::default();
+        restarted.restore(&substitutes.save());
+        assert_eq!(shown.map(|ino| restarted.widen(ino)), numbers);
+    }
 
     #[test]
     fn a_listing_resumes_exactly_after_every_entry() {

@@ -221,8 +221,14 @@ impl Attachments {
 
     /// Whether [`Attachments::restore`] would find any.
     pub(crate) fn are_any_saved(volume: &Volume) -> bool {
+        !Attachments::saved_paths(volume).is_empty()
+    }
+
+    /// The directories that [`Attachments::restore`] would cover, from the volume's root.
+    pub(crate) fn saved_paths(volume: &Volume) -> Vec<PathBuf> {
         let text = fs::read(volume.path().join(Spec::FILE)).unwrap_or_default();
-        serde_json::from_slice::<Vec<Saved>>(&text).is_ok_and(|saved| !saved.is_empty())
+        let saved = serde_json::from_slice::<Vec<Saved>>(&text).unwrap_or_default();
+        saved.into_iter().map(|saved| current_path(volume.fs(), &saved.spec).unwrap_or(saved.spec.path)).collect()
     }
 
     /// Mounts the saved attachments. One that fails is logged, and stays saved.
@@ -249,10 +255,9 @@ impl Attachments {
     /// Updates `spec` with its directory's current path, which a killed daemon may not have saved.
     fn found(&self, spec: Spec) -> Spec {
         let inode = |node: FileId| (node.zone() == ZoneIndex(0)).then_some(node.ino().0);
-        let known = spec.directory.map(|ino| self.fs.path_in_zone(FileId::new(ZoneIndex(0), Ino(ino))));
-        match known {
-            Some(Ok(names)) => Spec { path: names.iter().map(|name| OsStr::from_bytes(name)).collect(), ..spec },
-            _ => Spec { directory: mount::resolve_subdir(&self.fs, &spec.path).ok().and_then(inode), ..spec },
+        match current_path(&self.fs, &spec) {
+            Some(path) => Spec { path, ..spec },
+            None => Spec { directory: mount::resolve_subdir(&self.fs, &spec.path).ok().and_then(inode), ..spec },
         }
     }
 
@@ -504,4 +509,10 @@ impl Attachments {
         };
         self.active().iter().filter_map(describe).collect()
     }
+}
+
+/// Where the directory of an attachment is now, if its number is known.
+fn current_path(fs: &NexusFs, spec: &Spec) -> Option<PathBuf> {
+    let names = fs.path_in_zone(FileId::new(ZoneIndex(0), Ino(spec.directory?))).ok()?;
+    Some(names.iter().map(|name| OsStr::from_bytes(name)).collect())
 }

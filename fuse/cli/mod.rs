@@ -104,10 +104,6 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
         Some(crate::mount::helper::PROCESS_NAME) => {
             exit(crate::mount::helper::run().map(|()| ExitCode::SUCCESS).map_err(|error| error.to_string()), 1)
         }
-        Some(crate::dashboard::WRITE_BACK_PROCESS) => {
-            snapshots::write_back_mappings(&find::Volume { data: args.get(1).map(PathBuf::from), mount: None });
-            ExitCode::SUCCESS
-        }
         Some(crate::confine::PROCESS_NAME) => crate::confine::child::main(commands::new_sandbox),
         _ => {
             let Cli { command, mount, server } = parse(args);

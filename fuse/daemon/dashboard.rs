@@ -1,7 +1,5 @@
 //! Connects the dashboard to the daemon. Its requests are handled like those of a server's client.
 
-use std::path::Path;
-
 use nexus_services::Caller;
 
 use super::handler::DaemonHandler;
@@ -19,9 +17,5 @@ impl Backend for DaemonHandler {
 
     fn is_loaded(&self, service: &str) -> bool {
         self.volume.services().list().iter().any(|name| name == service)
-    }
-
-    fn data_dir(&self) -> &Path {
-        self.volume.path()
     }
 }

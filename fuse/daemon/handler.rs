@@ -362,7 +362,7 @@ impl Handler for DaemonHandler {
         if is_other_user && !caller.is_admin() && !self.clients.is_listening() {
             return Err(access::denial("modes do not apply to clients, so other users are admitted only by a server"));
         }
-        writeback::admit(&self.mounts.set, &request)?;
+        writeback::admit(&self.mounts.served, &request)?;
         self.clients.connect((&self.volume, &self.mounts), (peer, principal.as_deref()), fd)?;
         if principal.is_some() {
             self.volume.service_manager().record_command(caller, &request.describe(), None);
@@ -450,7 +450,7 @@ impl DaemonHandler {
         fd: Option<OwnedFd>,
         parts: &mut Parts<'_>,
     ) -> Result<Reply, String> {
-        writeback::admit(&self.mounts.set, &request)?;
+        writeback::admit(&self.mounts.served, &request)?;
         let text = |error: nexus::Error| error.to_string();
         let is_over = || self.mounts.set.is_closed();
         let watcher = || Watcher::start(self.volume.fs().clone(), &is_over);

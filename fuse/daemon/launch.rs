@@ -64,12 +64,17 @@ pub(crate) fn start_with_flags(plan: &Plan, extras: &Extras, flags: &[&str]) -> 
 }
 
 /// Starts the daemon that `command` describes and that logs to `log`, and waits for its report.
-pub(crate) fn spawn(mut command: Command, log: &Path) -> Result<Ready, String> {
+pub(crate) fn spawn(command: Command, log: &Path) -> Result<Ready, String> {
+    spawn_with_input(command, Stdio::null(), log)
+}
+
+/// Starts a daemon as [`spawn`] does, with a standard input.
+pub(super) fn spawn_with_input(mut command: Command, input: Stdio, log: &Path) -> Result<Ready, String> {
     command.env(TUNABLES.0, tunables(std::env::var_os(TUNABLES.0)));
     let cannot = |error: io::Error| format!("cannot start the daemon: {error}");
     close_inherited_fds_on_exec().map_err(cannot)?;
     let (reports, pipe) = io::pipe().map_err(cannot)?;
-    let mut child = command.stdin(Stdio::null()).stdout(pipe).spawn().map_err(cannot)?;
+    let mut child = command.stdin(input).stdout(pipe).spawn().map_err(cannot)?;
     drop(command);
     let mut line = Vec::new();
     // The `Command` that held the pipe's write end has been dropped, so the read ends if the daemon dies.

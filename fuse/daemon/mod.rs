@@ -25,3 +25,4 @@ pub use launch::{Ready, Reporter, start, start_with};
 pub(crate) use launch::{spawn, start_with_flags};
 pub(crate) use run::check_mount_point;
 pub use run::{Extras, Failure, Plan, run, run_with, serve};
+pub(crate) use writeback::concerns_files;

@@ -12,6 +12,7 @@ use super::restart::Remount;
 use super::run::{Event, check_mount_point};
 use crate::attach::Attachments;
 use crate::mount::{self, Connection, MountOptions, MountSet, MountSpec, Mounted, Unmount, VolumeMount};
+use crate::restart::recovery::link;
 use crate::snapshots::{BranchMounts, Served};
 use crate::zones::ZoneMounts;
 
@@ -80,6 +81,7 @@ impl Mounts {
             (Remount { options: options.to_owned(), is_plain: !mount.has_mount_table }, self.remounts.lock());
         all.retain(|earlier| *earlier != new);
         all.push(new);
+        link::remounted(&mount.mounted, options);
     }
 
     /// The mount at `target`, or the oldest one.
@@ -107,7 +109,7 @@ impl Mounts {
         options.readdir32 = self.first_options.readdir32;
         prepare_supervision(&self.volume, &options)?;
         mount::check_able(&options).map_err(|error| error.to_string())?;
-        let point = mount::prepare(target, options.nonempty).map_err(|error| error.to_string())?;
+        let point = mount::reserve(target, options.nonempty).map_err(|error| error.to_string())?;
         let mounted = check_mount_point(&self.volume, &point.target).and_then(|()| {
             Ok(self.set.mount_view(MountSpec { options, ..MountSpec::new(source, &point.target) }, text, view)?)
         });
@@ -203,12 +205,6 @@ impl Mounts {
         if let Err(problem) = self.set.write_back() {
             tracing::warn!("{problem}");
         }
-    }
-
-    /// Detaches every mount at once.
-    pub fn detach_all(&self) {
-        self.branches.close();
-        self.set.all().iter().rev().for_each(|mount| detach(mount));
     }
 }
 

@@ -14,7 +14,7 @@ use super::run::Event;
 /// The exit status after a panic (EX_SOFTWARE in sysexits(3)).
 pub const EXIT_STATUS: i32 = 70;
 
-/// How long unmounting may take before the daemon exits anyway.
+/// How long the main thread may take to exit before another does.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Installs a panic hook that logs each panic and reports the first to `events`.

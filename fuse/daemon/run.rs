@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use nexus::config::{Composition, ServiceStoreConfig};
 use nexus::data_dir::{DataDir, Found, Layout};
 use nexus::{Config, DiskFullPolicy, Volume};
+use nexus_fuse_transport::Transport;
 use nexus_kernel::fs::FsOptions;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -19,11 +20,12 @@ use super::clients::ServerSettings;
 use super::handler::DaemonHandler;
 use super::launch::Ready;
 use super::mounts::Mounts;
-use super::restart::{RestartRequest, Takeover, restart};
+use super::restart::{RestartRequest, Takeover, recover, restart};
 use super::{distro, logger, panics, writeback};
 use crate::control::{Listener, Server};
 use crate::monitor::http::{Endpoint, Snapshot};
 use crate::mount::{self, MountError, MountOptions, MountSet, MountSpec, Mounted};
+use crate::restart::recovery::link;
 
 /// How long to wait for a daemon that is shutting down to release the data directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -136,7 +138,7 @@ pub fn run_with(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) -> 
     mount::check_able(&options)?;
     check_may_create(&plan.config, &options)?;
     distro::check(&plan.config, &extras.stores, &extras.composition)?;
-    let point = mount::prepare(&plan.target, options.nonempty)?;
+    let point = mount::reserve(&plan.target, options.nonempty)?;
     let result = run_on(plan, extras, options, Some(&point), &mut |mut report, address| {
         report.notes.extend(address.map(|address| format!("listening on {address}")));
         ready(&report);
@@ -208,10 +210,14 @@ fn run_on(
         FsOptions { atime: options.atime_policy(), read_only: options.is_read_only(), caching_client: true };
     let volume = Arc::new(Volume::open_with(folder, &plan.config, &extras.stores, fs_options)?);
     volume.cache_manager().set_disk_full_policy(options.room_policy(DiskFullPolicy::default()));
+    let closed_dirs = point
+        .filter(|point| point.cleared > 0)
+        .map(|point| recover::close_mount_points(&volume, &point.target, &options));
     let start = || -> Result<_, Failure> {
         check_outside(&volume.store_manager().directories(), target)?;
         writeback::check_volume(&options, &volume)?;
         let notes = distro::load_services(&volume, &extras.stores, &extras.composition)?;
+        target.map_or(Ok(()), recover::check_still_wanted)?;
         Ok((notes, start_mounts((plan, point.is_some()), &options, &volume, events)?))
     };
     let (mut notes, (mounts, mounted, signals)) = match start() {
@@ -226,6 +232,17 @@ fn run_on(
         notes.push(problem);
     }
     mounts.attachments.restore();
+    recover::mount_again(&volume, &mounts);
+    drop(closed_dirs);
+    if let Some(transport) = mounted.as_ref().map(|mounted| mounted.transport())
+        && transport != Transport::Device
+        && link::needs_connections()
+    {
+        notes.push(format!(
+            "after a crash, programs can write beneath the mount point for a moment, because only root can replace a \
+             dead mount of the {transport} transport in one step: use --transport device"
+        ));
+    }
     if point.is_some_and(|point| point.cleared > 0) {
         notes.push("detached the mount that a dead daemon left behind".to_owned());
     }
@@ -325,27 +342,23 @@ pub(super) fn serve_opened(
             ready(report, address);
             supervise(&receiver, (&handler, http.as_ref()), (plan, extras), None)
         }
+        Err(problem) if link::follows_crash() => {
+            // Unmounting would leave the mount points bare until the supervisor's next attempt.
+            tracing::error!("{problem}");
+            std::process::exit(1);
+        }
         Err(problem) => supervise(&receiver, (&handler, None), (plan, extras), Some(Event::Terminate))
             .and(Err(Failure::Server(problem))),
     };
     drop(http);
-    if !matches!(ended, Err(Failure::Panicked)) {
-        handler.runner.stop();
-        handler.clients.stop();
-    }
+    handler.runner.stop();
+    handler.clients.stop();
     mounts.branches.close();
     mounts.unmount_nested();
     mounts.zones.stop();
     drop((shared, server, handler));
     signals.end();
-    let closed = match ended {
-        Err(Failure::Panicked) => {
-            // After a panic, this process must not touch the volume again.
-            tracing::error!("the daemon is aborting; the next mount recovers the volume");
-            std::process::exit(panics::EXIT_STATUS);
-        }
-        ended => close(&volume).and(ended),
-    };
+    let closed = close(&volume).and(ended);
     if mounts.set.all().iter().any(|mount| mount.mounted.is_served())
         || mounts.branches.is_any_served()
         || mounts.set.has_runs()
@@ -469,8 +482,10 @@ fn supervise(
                 return Err(Failure::System("serve the mount", std::io::Error::other(problem)));
             }
             Ok(Event::Panicked) => {
-                mounts.detach_all();
-                return Err(Failure::Panicked);
+                // This process must not touch the volume again. The mounts stay, so that programs get errors instead of
+                // writing into the directories below them.
+                tracing::error!("the daemon is aborting; the next mount recovers the volume");
+                std::process::exit(panics::EXIT_STATUS);
             }
             Ok(Event::Terminate) if deadline.is_none() => {
                 http.into_iter().for_each(Endpoint::set_stopping);

@@ -10,7 +10,8 @@ use nexus_services::api::search::SearchRequest;
 use super::run::{Extras, Failure};
 use crate::attach::Attachments;
 use crate::control::{Request, SnapshotRequest, ZoneRequest};
-use crate::mount::{MountOptions, MountSet};
+use crate::mount::MountOptions;
+use crate::snapshots::Served;
 
 /// The services that run commands in views and merge their changes.
 const CHANGING_SERVICES: [&str; 2] = ["hooks", "scheduler"];
@@ -67,20 +68,33 @@ pub(super) fn check_volume(options: &MountOptions, volume: &Volume) -> Result<()
     Err(Failure::Writeback(problem))
 }
 
-/// If the volume is mounted with `writeback`, refuses a request that conflicts with that, and has Linux write back
-/// before one that reads files.
-pub(super) fn admit(set: &MountSet, request: &Request) -> Result<(), String> {
+/// Has Linux write back mapped pages before a request that stores or moves all content. If the volume is mounted with
+/// `writeback`, does so before each request that reads files, and refuses one that conflicts with that option.
+pub(super) fn admit(served: &Served, request: &Request) -> Result<(), String> {
+    let set = &served.set;
     if !set.has_writeback_cache() {
-        return Ok(());
+        let needs_all_content = matches!(
+            request,
+            Request::Sync
+                | Request::Flush { mark: None }
+                | Request::FlushFiles { mark: None, .. }
+                | Request::Zone { ask: ZoneRequest::Share { .. } | ZoneRequest::ShareWith { .. } }
+        );
+        return if needs_all_content { served.write_back_zones().map_err(|error| error.to_string()) } else { Ok(()) };
     }
     match relation(request) {
         Relation::Independent => Ok(()),
-        Relation::Reads => set.write_back(),
+        Relation::Reads => set.write_back().map_err(|error| error.to_string()),
         Relation::Conflicts(feature) => Err(format!(
             "the volume is mounted with -o writeback, which rules out {feature}: unmount it, and mount it without that \
              option"
         )),
     }
+}
+
+/// Whether a request reads or changes files, so that it has to follow the writes that Linux has cached.
+pub(crate) fn concerns_files(request: &Request) -> bool {
+    !matches!(relation(request), Relation::Independent)
 }
 
 fn relation(request: &Request) -> Relation {

@@ -21,7 +21,6 @@ pub fn perform(client: &Client, action: &str, query: &Query) -> Result<Markup, S
 }
 
 fn merge(client: &Client, query: &Query) -> Result<Markup, String> {
-    client.write_back_mappings()?;
     let (report, name) = (client.merge(&query.name, query.prefer, false)?, text(&query.name));
     match report.conflicts.len() as u64 {
         0 => Ok(html! { "Merged " (count(report.changes.len() as u64, "change")) " from " (name) "."
@@ -36,7 +35,6 @@ fn discard(client: &Client, query: &Query) -> Result<Markup, String> {
 }
 
 fn restore(client: &Client, query: &Query) -> Result<Markup, String> {
-    client.write_back_mappings()?;
     match client.snapshots(SnapshotRequest::Restore { snapshot: query.name_ref(), path: None })? {
         SnapshotReply::Restored { undo: Some(saved), changed } => Ok(html! {
             "Restored " (text(&query.name)) " with " (count(changed, "change")) ". " (previous_state(client, &saved, &query.dir))
@@ -47,7 +45,6 @@ fn restore(client: &Client, query: &Query) -> Result<Markup, String> {
 }
 
 fn undo(client: &Client, query: &Query) -> Result<Markup, String> {
-    client.write_back_mappings()?;
     let undone = client.undo(&query.name, query.last, false)?;
     Ok(html! {
         "Restored " (count(undone.restored_count, "path")) " from " (count(undone.runs, "run")) ". "

@@ -1,14 +1,12 @@
 //! Sends the control requests of one page or action.
 
-use std::os::unix::process::CommandExt;
-use std::process::{Command, Stdio};
 use std::sync::{Arc, Weak};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use nexus_services::Caller;
 use nexus_services::api::{self, Level, Response, UndoInfo};
 
-use super::{Backend, WRITE_BACK_PROCESS};
+use super::Backend;
 use crate::control::{
     ChangeReport, DiffDetail, MergeSide, NameRef, Parts, PathSelection, QuotaRequest, QuotaStatus, Reply, Request,
     SnapshotReply, SnapshotRequest, Status,
@@ -117,17 +115,6 @@ impl Client {
             Ok(())
         })?;
         Ok(report)
-    }
-
-    /// Has Linux write back dirty mapped pages, which would otherwise overwrite the result of a merge or restore. The
-    /// daemon must not wait on its own mounts, so a child process does it.
-    pub fn write_back_mappings(&self) -> Result<(), String> {
-        let data = self.backend.upgrade().ok_or(STOPPING)?.data_dir().to_owned();
-        match Command::new("/proc/self/exe").arg0(WRITE_BACK_PROCESS).arg(data).stdin(Stdio::null()).status() {
-            Ok(status) if status.success() => Ok(()),
-            Ok(status) => Err(format!("cannot write back mapped files: {status}")),
-            Err(error) => Err(format!("cannot write back mapped files: {error}")),
-        }
     }
 }
 

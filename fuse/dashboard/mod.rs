@@ -13,7 +13,6 @@ mod plot;
 mod routes;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
-use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -31,8 +30,6 @@ pub use logins::LINK_LIFETIME;
 use logins::Login;
 use routes::App;
 
-/// The `argv[0]` that makes the program write back the shared mappings of a volume's files.
-pub const WRITE_BACK_PROCESS: &str = "nexus-write-back";
 /// Long enough for a large merge.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -43,7 +40,6 @@ pub trait Backend: Send + Sync {
     /// Checks and executes a request, with paths from the volume's root.
     fn answer(&self, caller: &Caller, request: Request, parts: &mut Parts<'_>) -> Result<Reply, String>;
     fn is_loaded(&self, service: &str) -> bool;
-    fn data_dir(&self) -> &Path;
 }
 
 /// A daemon's dashboard. It has no port until somebody asks for a link, and dropping it closes the port.

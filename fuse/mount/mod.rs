@@ -3,8 +3,10 @@
 //! The daemon mounts through a [`MountSet`]. [`unmount`] and [`remount`] work on any Nexus mount on this machine, from
 //! any process.
 
+mod attach;
 mod change;
 mod connection;
+pub(crate) mod covered;
 mod device;
 mod direct;
 mod error;
@@ -21,9 +23,10 @@ use nexus_fuse_transport::Choice;
 
 pub use change::{Unmount, remount, unmount};
 pub(crate) use connection::{Connection, SavedConnection, SavedVolumeMount};
+pub(crate) use direct::can_mount_beneath;
 pub use error::MountError;
 pub use options::{MountOptions, OptionError};
-pub(crate) use point::{Liveness, detach_if_dead, probe};
+pub(crate) use point::{Liveness, detach_if_dead, probe, reserve};
 pub use point::{MountPoint, prepare, through_parent};
 pub use serve::{MountSpec, Mounted, serve, serve_attached};
 pub(crate) use serve::{adopt, serve_branch, serve_bucket, serve_remote, serve_remote_on};

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use super::change::detach_stale;
 use super::error::MountError;
-use super::table::{Entry, mount_at};
+use super::table::{Entry, mounts};
+use crate::restart::recovery::link;
 
 /// How long an existing mount may take to respond before it counts as hung.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,16 +42,37 @@ pub(crate) enum Liveness {
 /// Prepares `target` for mounting: creates it if needed, and detaches dead Nexus mounts. Rejects files, live Nexus
 /// mounts, and non-empty directories unless `nonempty` is set.
 pub fn prepare(target: &Path, nonempty: bool) -> Result<MountPoint, MountError> {
+    examine(target, nonempty, false)
+}
+
+/// Prepares `target` as [`prepare`] does, but leaves the last dead mount for the new one to replace. Programs thus go on
+/// getting errors, and cannot write into the directory below it. [`MountPoint::cleared`] includes that mount.
+pub(crate) fn reserve(target: &Path, nonempty: bool) -> Result<MountPoint, MountError> {
+    if link::is_held(target) {
+        return Ok(MountPoint { target: target.to_owned(), created: false, cleared: 1 });
+    }
+    examine(target, nonempty, true)
+}
+
+fn examine(target: &Path, nonempty: bool, keeps_last: bool) -> Result<MountPoint, MountError> {
     let (target, created) = locate(target)?;
     let mut cleared = 0;
-    while let Some(entry) = mount_at(&target).map_err(|error| unusable(&target, error))? {
-        if !clear(&target, &entry)? {
+    loop {
+        let mut stack = mounts().map_err(|error| unusable(&target, error))?;
+        stack.retain(|entry| entry.target == target);
+        let Some(top) = stack.pop() else { break };
+        if !is_dead(&target, &top)? {
             break;
         }
         cleared += 1;
         if cleared >= MAX_DEAD_MOUNTS {
             return Err(MountError::NotAnswering(target));
         }
+        if keeps_last && !stack.last().is_some_and(Entry::is_ours_or_remote) {
+            return Ok(MountPoint { target, created, cleared });
+        }
+        tracing::info!("detaching the mount that a dead daemon left on {}", target.display());
+        detach_stale(&target)?;
     }
     let metadata = target.symlink_metadata().map_err(|error| unusable(&target, error))?;
     if !metadata.is_dir() {
@@ -62,8 +84,8 @@ pub fn prepare(target: &Path, nonempty: bool) -> Result<MountPoint, MountError> 
     Ok(MountPoint { target, created, cleared })
 }
 
-/// Detaches `entry` if it is a dead Nexus mount. Returns `false` if it is another file system that can be mounted over.
-fn clear(target: &Path, entry: &Entry) -> Result<bool, MountError> {
+/// Whether `entry` is a dead Nexus mount. Returns `false` if it is another file system that can be mounted over.
+fn is_dead(target: &Path, entry: &Entry) -> Result<bool, MountError> {
     if !entry.fs_type.starts_with("fuse") {
         return Ok(false);
     }
@@ -76,11 +98,7 @@ fn clear(target: &Path, entry: &Entry) -> Result<bool, MountError> {
         (Liveness::Dead, false) => {
             Err(MountError::ForeignStale { target: target.to_owned(), fs_type: entry.fs_type.clone() })
         }
-        (Liveness::Dead, true) => {
-            tracing::info!("detaching the mount that a dead daemon left on {}", target.display());
-            detach_stale(target)?;
-            Ok(true)
-        }
+        (Liveness::Dead, true) => Ok(true),
     }
 }
 

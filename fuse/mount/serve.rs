@@ -8,7 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::thread;
 
-use nexus_fuse_transport::{Choice, Handler, Notifier, Session, SessionError, Settings, Transport};
+use nexus_fuse_transport::abi::init;
+use nexus_fuse_transport::{
+    Choice, Handler, Notifier, SavedSession, Session, SessionError, Settings, Transport, clone_device,
+};
 use nexus_kernel::fs::AtimePolicy;
 use nexus_kernel::vfs::CachePolicy;
 use nexus_kernel::{FileId, FileSystem, NexusFs, ZoneIndex};
@@ -18,14 +21,15 @@ use super::connection::{Connection, SavedConnection};
 use super::error::MountError;
 use super::helper::{Helper, Target};
 use super::options::MountOptions;
-use super::point::{MountPoint, detach_if_dead, prepare};
+use super::point::{MountPoint, detach_if_dead, reserve};
 use super::table::{Entry, mount_at};
-use super::{BRANCH_TYPE, direct, fusermount, is_root};
-use crate::adapter::readdir32::swap_ino;
+use super::{BRANCH_TYPE, attach};
+use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::adapter::{
     BlockingInvalidator, Coherence, FuseHandler, HandlerOptions, MAX_LOCK_WAITS, Observed, Ownership, SavedHandler,
     View,
 };
+use crate::restart::recovery::link::{self, HeldConnection};
 
 /// Read-ahead of the mount, in KiB: two requests of the largest size, so that one is read while the other is copied.
 const READ_AHEAD_KIB: u32 = 2048;
@@ -69,7 +73,7 @@ pub struct Mounted {
     view: View,
     readdir32: bool,
     is_branch: bool,
-    /// Set if it serves files of the volume.
+    /// Set if it serves files of the volume or of a server.
     handler: Weak<FuseHandler>,
     /// It is known to be unmounted. Another mount may have its mount point and its device number by now.
     is_gone: AtomicBool,
@@ -77,6 +81,21 @@ pub struct Mounted {
 }
 
 impl Mounted {
+    /// A mount that another process has made.
+    fn taken_over(spec: MountSpec, device: (u32, u32), view: View, session: Session) -> Mounted {
+        Mounted {
+            source: spec.source,
+            target: spec.target,
+            device,
+            view,
+            readdir32: spec.options.readdir32,
+            is_branch: spec.fs_type == BRANCH_TYPE,
+            handler: Weak::new(),
+            is_gone: AtomicBool::new(false),
+            session: Arc::new(session),
+        }
+    }
+
     /// The volume's name.
     pub fn source(&self) -> &str {
         &self.source
@@ -105,9 +124,9 @@ impl Mounted {
 
     /// The file for which `stat` reports this inode number.
     pub fn node(&self, st_ino: u64) -> FileId {
-        match FileId(st_ino) {
+        match FileId(if self.readdir32 { SUBSTITUTE_INOS.widen(st_ino) } else { st_ino }) {
             file if self.is_branch && file.zone() == ZoneIndex(0) => FileId::new(self.view.root.zone(), file.ino()),
-            _ => self.view.node(if self.readdir32 { swap_ino(st_ino) } else { st_ino }),
+            file => self.view.node(file.0),
         }
     }
 
@@ -124,6 +143,13 @@ impl Mounted {
             session: self.session.clone(),
             handler: self.handler()?,
         })
+    }
+
+    /// The state of its session and a further descriptor of its connection, with which another process could go on.
+    pub(crate) fn spare_connection(&self) -> Option<(SavedSession, OwnedFd)> {
+        let (session, device) = (self.transport() == Transport::Device).then(|| self.session.save())?;
+        // A duplicate would keep the requests that this process has read from failing when it dies.
+        Some((session, clone_device(&device)?))
     }
 
     /// What a helper process needs to act on this mount, which `handler` serves.
@@ -196,8 +222,9 @@ impl Mounted {
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        // During a restart, the mount is for another process to serve.
+        // During a restart, the mount is for another process to serve. After a panic, it stays as after any crash.
         if crate::restart::gate::is_open()
+            && !thread::panicking()
             && let Err(error) = self.unmount(Unmount::Lazy)
         {
             tracing::warn!("{error}");
@@ -243,12 +270,36 @@ pub(super) fn start_on(
     volume: Arc<NexusFs>,
     (root, first_mount_root): (FileId, Option<FileId>),
 ) -> Result<(Mounted, Arc<FuseHandler>), MountError> {
-    let (options, point) = (&spec.options, prepare(&spec.target, spec.options.nonempty)?);
+    let (options, point) = (&spec.options, reserve(&spec.target, spec.options.nonempty)?);
     let (handler, view) = new_handler(&spec, (fs, volume), (root, first_mount_root), false, None);
     let numbering = View { root: first_mount_root.unwrap_or(root), ..view };
     let observed = Observed::new(handler.clone(), view, (&point.target, options.principal.clone()), false);
+    if let Some(held) = link::take_held(&point.target) {
+        return revive(spec, held, handler, observed, numbering);
+    }
     let mounted = start(spec.fs_type, spec.source, options, (point, numbering), observed, &handler.settings())?;
     Ok(connect(mounted, handler))
+}
+
+/// Serves the connection of a daemon that crashed. What was open then is stale, but the mount has never been away.
+fn revive(
+    spec: MountSpec,
+    held: HeldConnection,
+    handler: Arc<FuseHandler>,
+    observed: Arc<Observed>,
+    view: View,
+) -> Result<(Mounted, Arc<FuseHandler>), MountError> {
+    let failed = |error| MountError::Session { target: spec.target.clone(), error };
+    let device = clone_device(&held.descriptor).ok_or_else(|| failed(io::Error::other("its connection has ended")))?;
+    let (threads, max_threads) = pool_size(view, spec.fs_type == BRANCH_TYPE);
+    handler.disown_old_nodes();
+    let session = Session::adopt(device, observed, held.session, threads, max_threads).map_err(failed)?;
+    let (mounted, handler) = connect(Mounted::taken_over(spec, held.device, view, session), handler);
+    mounted.session.resume();
+    if let Err(error) = handler.drop_old_names() {
+        tracing::error!("{} may show files as they were at the crash: {error}", mounted.target.display());
+    }
+    Ok((mounted, handler))
 }
 
 /// Like [`start_on`], for a mount that the previous daemon has made. It stays paused, and is not accessed.
@@ -265,18 +316,8 @@ pub(crate) fn adopt(
     let is_branch = spec.fs_type == BRANCH_TYPE;
     let (device, (threads, max_threads)) = (saved.descriptor.duplicate().map_err(failed)?, pool_size(view, is_branch));
     let session = Session::adopt(device, observed, saved.session, threads, max_threads).map_err(failed)?;
-    let mounted = Mounted {
-        source: spec.source,
-        target: spec.target,
-        device: saved.device,
-        view: View { root: first_mount_root.unwrap_or(root), ..view },
-        readdir32: spec.options.readdir32,
-        is_branch,
-        handler: Weak::new(),
-        is_gone: AtomicBool::new(false),
-        session: Arc::new(session),
-    };
-    Ok(connect(mounted, handler))
+    let numbering = View { root: first_mount_root.unwrap_or(root), ..view };
+    Ok(connect(Mounted::taken_over(spec, saved.device, numbering, session), handler))
 }
 
 /// Gives a handler the means to invalidate the caches of its mount.
@@ -385,7 +426,8 @@ pub(crate) fn serve_remote(
     let handler_options = HandlerOptions { root_only: options.root_only, is_remote: true, ..HandlerOptions::default() };
     let handler = FuseHandler::new(fs, None, view, handler_options);
     let settings = handler.settings();
-    let mounted = start(super::REMOTE_TYPE, source.to_owned(), options, (point, view), handler.clone(), &settings)?;
+    let mut mounted = start(super::REMOTE_TYPE, source.to_owned(), options, (point, view), handler.clone(), &settings)?;
+    mounted.handler = Arc::downgrade(&handler);
     set_notifier(&handler, mounted.notifier(), mounted.helper_target(&handler));
     Ok(mounted)
 }
@@ -398,7 +440,7 @@ pub fn serve_attached(
     handler: Arc<dyn Handler>,
     settings: &Settings,
 ) -> Result<Mounted, MountError> {
-    let point = prepare(target, false)?;
+    let point = reserve(target, false)?;
     let view = View { root: FileId::ROOT, owner: Ownership::default(), coherence: Coherence::Shared };
     start(super::ATTACHED_TYPE, source.to_owned(), options, (point, view), handler, settings)
 }
@@ -411,20 +453,28 @@ fn start(
     handler: Arc<dyn Handler>,
     settings: &Settings,
 ) -> Result<Mounted, MountError> {
-    let target = point.target;
     let options = &MountOptions { max_read: Some(settings.max_read(options.max_read)), ..options.clone() };
-    let (device, undo): (_, fn(&Path)) = if is_root() {
-        (direct::mount(fs_type, &source, &target, options)?, |target| drop(direct::unmount(target, true)))
-    } else {
-        (fusermount::mount(fs_type, &source, &target, options)?, |target| drop(fusermount::unmount(target, true)))
-    };
+    let device = attach::mount(fs_type, &source, &point, options)?;
+    let target = point.target;
     let table_entry = mount_at(&target).ok().flatten().filter(Entry::is_ours_or_remote);
-    let choice = options.transport.unwrap_or_default();
+    let choice = match options.transport.unwrap_or_default() {
+        // Only this transport's connections can go on in another process.
+        Choice::Auto if link::needs_connections() => Choice::Only(Transport::Device),
+        choice => choice,
+    };
+    let mut settings = *settings;
+    if options.readdir32 && choice == Choice::Only(Transport::Fuser) {
+        // It would list node ids in the place of the narrow inode numbers.
+        settings.wanted &= !(init::DO_READDIRPLUS | init::READDIRPLUS_AUTO);
+    }
     let is_branch = fs_type == BRANCH_TYPE;
     let (threads, max_threads) = pool_size(view, is_branch);
-    let started = Session::start(device, handler, settings, choice, threads, max_threads);
+    let started = Session::start(device, handler, &settings, choice, threads, max_threads);
     let session = started.map_err(|error| {
-        undo(&target);
+        // In the place of a dead mount, it stays as one.
+        if point.cleared == 0 {
+            attach::undo(&target);
+        }
         MountError::Session { target: target.clone(), error: cause(error) }
     })?;
     // From here on, dropping `mounted` unmounts if anything fails.

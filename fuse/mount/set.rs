@@ -17,8 +17,9 @@ use parking_lot::Mutex;
 use super::helper::{Helper, SavedHelper};
 use super::serve::{adopt, apply_options, start_on, start_on_device};
 use super::{MountError, MountOptions, MountSpec, Mounted, SavedVolumeMount, is_root};
-use crate::adapter::{AppendGate, Coherence, FuseHandler, write_back};
+use crate::adapter::{AppendGate, Coherence, FuseHandler, WriteBackError};
 use crate::restart::gate;
+use crate::restart::recovery::{Shown, link};
 
 /// How long RELEASE requests may trail the close(2) calls of a program that has just exited.
 const RELEASE_DELAY: Duration = Duration::from_millis(500);
@@ -276,11 +277,9 @@ impl MountSet {
     }
 
     /// Has Linux send the writes that it has cached for a mount with `writeback`.
-    pub(crate) fn write_back(&self) -> Result<(), String> {
-        match self.handlers().iter().all(write_back) {
-            true => Ok(()),
-            false => Err("timed out while Linux wrote back its cached writes: see `nexus-fuse status`".to_owned()),
-        }
+    pub(crate) fn write_back(&self) -> Result<(), WriteBackError> {
+        let mut caching = self.handlers().into_iter().filter(|handler| handler.has_writeback_cache());
+        caching.try_for_each(|handler| handler.write_back(None).map(drop))
     }
 
     /// Whether a command is running under `nexus-fuse run`. The connection of one that has just exited gets time to end.
@@ -367,6 +366,7 @@ impl MountSet {
         });
         state.first_root.get_or_insert(root);
         state.mounts.push(mounted.clone());
+        link::mounted(&mounted.mounted, mounted.principal.clone().map_or(Shown::Volume, Shown::View), options);
         Ok(mounted)
     }
 
@@ -482,6 +482,7 @@ impl MountSet {
         let mut state = self.state.lock();
         state.mounts.retain(|other| !Arc::ptr_eq(other, mount));
         mount.fs.remove_invalidation_sinks();
+        link::unmounted(&mount.mounted);
         mount.handler.set_blocking_invalidator(None);
         self.settle(&mut state);
         state.is_closed = state.mounts.is_empty();

@@ -112,6 +112,11 @@ pub fn containing(path: &Path) -> io::Result<Option<Entry>> {
     Ok(over.max_by_key(|entry| entry.target.components().count()))
 }
 
+/// Whether the canonical `path` is below the mount point of a Nexus volume, zone, branch or bucket.
+pub(crate) fn is_inside_ours(path: &Path) -> bool {
+    path.parent().and_then(|parent| containing(parent).ok()?).is_some_and(|around| around.is_ours())
+}
+
 /// The directory of its file system that a mount shows, without the leading slash. It is empty except in a bind mount.
 pub(crate) fn bound_directory(entry: &Entry) -> Option<PathBuf> {
     let table = fs::read("/proc/self/mountinfo").ok()?;

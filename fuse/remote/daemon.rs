@@ -45,7 +45,7 @@ pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> Result<(), String> {
         ..defaults
     };
     let fs = Arc::new(RemoteFs::connect(&plan.endpoint, &wanted).map_err(|error| error.to_string())?);
-    let point = mount::prepare(&plan.target, options.nonempty).map_err(|error| error.to_string())?;
+    let point = mount::reserve(&plan.target, options.nonempty).map_err(|error| error.to_string())?;
     serve(plan, &options, &point, &fs, ready).map_err(|failure| {
         tracing::error!("{failure}");
         if point.created {
@@ -127,7 +127,8 @@ fn serve(
 /// Waits until the mount is gone, and unmounts it when a signal asks for it.
 fn supervise(events: &Receiver<Event>, mounted: &Mounted) -> Result<(), Failure> {
     let mut event = events.recv().ok();
-    if !matches!(event, Some(Event::Ended(_))) {
+    // After a panic the mount stays, so that programs get errors instead of writing into the directory below it.
+    if !matches!(event, Some(Event::Ended(_) | Event::Panicked)) {
         mounted.unmount(Unmount::Lazy)?;
     }
     while matches!(event, Some(Event::Terminate)) {
@@ -151,6 +152,7 @@ fn listen(plan: &Plan, mounted: &Arc<Mounted>, fs: &Arc<RemoteFs>) -> std::io::R
     let path = socket_path(mounted.device()).map_err(std::io::Error::other)?;
     create_parent(&path)?;
     let (listener, subdir) = (Listener::private(&path)?, Path::new("/").join(plan.options.mount.relative_subdir()));
+    let handler = mounted.handler().as_ref().map(Arc::downgrade).unwrap_or_default();
     let (mounted, fs) = (Arc::downgrade(mounted), Arc::downgrade(fs));
     let is_read_only = plan.options.mount.is_read_only();
     let info = Box::new(move || {
@@ -158,7 +160,7 @@ fn listen(plan: &Plan, mounted: &Arc<Mounted>, fs: &Arc<RemoteFs>) -> std::io::R
         let (pid, subdir, is_mounted) = (std::process::id(), subdir.clone(), mounted.upgrade()?.is_served());
         Some(Info { pid, subdir, server, principal, problem, reconnects, requests, is_read_only, is_mounted })
     });
-    Relay { endpoint: plan.endpoint.clone(), info }.start(listener.socket.try_clone()?)?;
+    Relay { endpoint: plan.endpoint.clone(), handler, info }.start(listener.socket.try_clone()?)?;
     Ok(listener)
 }
 

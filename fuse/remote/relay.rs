@@ -4,14 +4,17 @@
 use std::io::{self, BufReader, Write};
 use std::ops::ControlFlow;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use nexus_remote::Endpoint;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Info;
-use crate::control::{DENIED, MAX_REQUEST_BYTES, Peer, VERSION, socket};
+use crate::adapter::FuseHandler;
+use crate::control::{DENIED, MAX_REQUEST_BYTES, Peer, Request, VERSION, socket};
+use crate::daemon::concerns_files;
 
 /// The line that asks for the daemon's [`Info`].
 pub const INFO_REQUEST: &[u8] = b"info\n";
@@ -26,6 +29,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// What the socket answers with.
 pub struct Relay {
     pub endpoint: Endpoint,
+    /// The handler of the mount, whose mapped pages the server knows nothing of.
+    pub handler: Weak<FuseHandler>,
     pub info: Box<dyn Fn() -> Option<Info> + Send + Sync>,
 }
 
@@ -58,8 +63,15 @@ impl Relay {
             return send(&serde_json::to_vec(&(self.info)())?);
         }
         // A caller that presents a token expects that token's rights, not the mount's.
-        if serde_json::from_slice::<Value>(&line).is_ok_and(|line| line.get("token").is_some_and(Value::is_string)) {
+        let parsed = serde_json::from_slice::<Value>(&line).unwrap_or_default();
+        if parsed.get("token").is_some_and(Value::is_string) {
             return refuse("a remote mount sends requests with its own token: to use another, give --server too");
+        }
+        // A request of a later release may concern files too.
+        let request = parsed.get("request").and_then(|request| Request::deserialize(request).ok());
+        let handler = self.handler.upgrade().filter(|_| request.as_ref().is_none_or(concerns_files));
+        if let Some(Err(error)) = handler.map(|handler| handler.write_back(None)) {
+            return refuse(&error.to_string());
         }
         let mut forward = |reply: &[u8]| send(reply).map_or(ControlFlow::Break(()), ControlFlow::Continue);
         nexus_remote::control(&self.endpoint, line.trim_ascii_end(), REPLY_TIMEOUT, &mut forward)

@@ -5,6 +5,7 @@ pub mod descriptor;
 pub mod gate;
 pub mod handover;
 pub mod program;
+pub mod recovery;
 pub mod supervisor;
 
 use std::io::{self, Write};

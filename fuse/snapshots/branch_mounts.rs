@@ -25,6 +25,7 @@ use crate::mount::table::{self, Entry};
 use crate::mount::{
     self, BRANCH_TYPE, Connection, MountError, MountOptions, MountSet, MountSpec, Mounted, SavedConnection, Unmount,
 };
+use crate::restart::recovery::{Shown, link};
 
 /// How long a connection may take to end after its unmount.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
@@ -189,7 +190,8 @@ impl BranchMounts {
     /// be mounted on: elsewhere, Linux would detach the branch after changes that the daemon cannot prevent.
     fn directory_in_volume(&self, point: &Path) -> Result<Option<FileId>, String> {
         let around = table::containing(point).map_err(|error| format!("cannot read the mount table: {error}"))?;
-        let Some(around) = around.filter(Entry::is_ours) else { return Ok(None) };
+        // A mount on `point` itself is a dead one that is about to be replaced.
+        let Some(around) = around.filter(|around| around.is_ours() && around.target != point) else { return Ok(None) };
         let mount = self.set.all().into_iter().find(|mount| mount.mounted.device() == around.device);
         if mount.is_none() && around.is_nexus() {
             return Ok(None);
@@ -210,6 +212,7 @@ impl BranchMounts {
         if let Err(error) = mount.mounted.wait() {
             tracing::error!("{error}");
         }
+        link::unmounted(&mount.mounted);
         mount.mounted.clear_if_dead();
         fs.remove_invalidation_sinks();
         // Closing the branch frees its unlinked files.
@@ -233,7 +236,9 @@ impl Changing<'_> {
             branches.await_end(name)?;
         }
         let branch = branches.volume.snapshots().open_branch(name).map_err(|error| error.to_string())?;
-        let point = mount::prepare(target, false).map_err(|error| match error {
+        // Below a dead mount inside the volume, there is a directory that has to be identified.
+        let prepare = if table::is_inside_ours(target) { mount::prepare } else { mount::reserve };
+        let point = prepare(target, false).map_err(|error| match error {
             mount::MountError::NotEmpty(path) => format!("{} is not empty: choose an empty directory", path.display()),
             error => error.to_string(),
         })?;
@@ -286,6 +291,7 @@ impl Changing<'_> {
             spec.options.transport = Some(Choice::Only(Transport::Device));
             (spec.coherence, tree) = (Coherence::Shared, branches.set.guard(tree));
         }
+        let is_new = saved.is_none();
         let mounted = match saved {
             Some(saved) => {
                 fs.handover().restore_mount(&saved.settings);
@@ -294,6 +300,9 @@ impl Changing<'_> {
             None => mount::serve_branch(spec, (tree, fs.clone()), root),
         };
         let mounted = mounted.map_err(|error| error.to_string())?;
+        if is_new {
+            link::mounted(&mounted, Shown::Branch(name.to_owned()), if read_only { "ro" } else { "" });
+        }
         let mount = Arc::new(BranchMount { mounted, fs: fs.clone(), root, covered });
         let mut state = branches.state.lock();
         if state.is_closed {

@@ -15,11 +15,12 @@ use std::sync::{Arc, Weak};
 
 use nexus::Volume;
 use nexus::snapshots::FrontEnd;
-use nexus_kernel::{FileId, ZoneIndex};
+use nexus_kernel::{Error, FileId, ZoneIndex};
 
-use crate::adapter::{FuseHandler, patch};
+use crate::adapter::{FuseHandler, WriteBackError, patch};
 use crate::attach::Attachments;
 use crate::mount::MountSet;
+use crate::restart::gate;
 use crate::zones::ZoneMounts;
 
 pub(crate) use branch_mounts::{BranchMounts, SavedBranch};
@@ -44,7 +45,7 @@ pub(crate) struct Served {
 }
 
 impl Served {
-    /// Has the volume consult these mounts at each merge and restore.
+    /// Has the volume consult these mounts at each snapshot, comparison, merge and restore.
     pub fn register(self) -> Arc<Served> {
         let served = Arc::new(self);
         served.volume.snapshots().set_front_end(Arc::new(MountedFrontEnd(Arc::downgrade(&served))));
@@ -58,6 +59,31 @@ impl Served {
         all.extend(self.branches.handler(zone));
         all.retain(|handler| handler.serves(zone));
         all
+    }
+
+    /// Has Linux send the changes to a zone or branch that it has cached in any mount.
+    fn write_back(&self, index: ZoneIndex) -> nexus_kernel::Result<()> {
+        // The mounts of a restart are paused, and it waits for the thread of the automatic snapshots.
+        let _no_restart = gate::try_enter().ok_or_else(|| Error::Unavailable(gate::RESTARTING.to_owned()))?;
+        let mut had_writers = false;
+        for handler in self.handlers(index) {
+            had_writers |= handler.write_back(Some(index)).map_err(|error| Error::Unavailable(error.to_string()))?;
+        }
+        let zone = self.volume.fs().router().zone(index)?;
+        // A comparison sees only the writes that a replicated zone has committed, and it also works without a quorum.
+        match zone.behind().filter(|_| had_writers && zone.confirm_quorum().is_ok()) {
+            Some(behind) => behind.flush_all(),
+            None => Ok(()),
+        }
+    }
+
+    /// Has Linux send the changes to all zones that it has cached.
+    pub fn write_back_zones(&self) -> Result<(), WriteBackError> {
+        let mut handlers = self.set.handlers();
+        for (index, _) in self.volume.fs().router().zones() {
+            handlers.extend(self.zones.handlers(index));
+        }
+        handlers.iter().try_for_each(|handler| handler.write_back(None).map(drop))
     }
 }
 
@@ -80,12 +106,18 @@ impl FrontEnd for MountedFrontEnd {
         self.0.upgrade().map(|served| served.attachments.covered_writable()).unwrap_or_default()
     }
 
+    fn write_back(&self, zone: ZoneIndex) -> nexus_kernel::Result<()> {
+        self.0.upgrade().map_or(Ok(()), |served| served.write_back(zone))
+    }
+
     fn apply(&self, zone: ZoneIndex, commit: &mut dyn FnMut() -> nexus_kernel::Result<()>) -> nexus_kernel::Result<()> {
         let Some(served) = self.0.upgrade() else { return commit() };
-        let _no_restart = crate::restart::gate::enter().ok_or(nexus_kernel::Error::Busy)?;
+        let _no_restart = gate::enter().ok_or(Error::Busy)?;
         if zone == ZoneIndex(0) && served.set.has_writeback_cache() {
-            return Err(nexus_kernel::Error::Busy);
+            return Err(Error::Busy);
         }
+        // A page that was changed during the planning would overwrite the result. This way, the patch finds its file changed.
+        served.write_back(zone)?;
         match served.volume.fs().router().zone(zone)?.is_replicated() {
             true => patch::apply_replicated(&served.handlers(zone), commit),
             false => patch::apply_local(&served.handlers(zone), commit),

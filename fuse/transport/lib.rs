@@ -25,6 +25,7 @@ mod uring;
 
 #[allow(deprecated, reason = "this is the alias itself")]
 pub use compat::Answer;
+pub use device::clone_device;
 pub use handler::{Errno, Handler};
 pub use notify::Notifier;
 pub use protocol::abi;

@@ -11,7 +11,7 @@ mod stale_paths;
 mod writeback;
 
 pub use directory_leases::DirectoryLeases;
-pub use in_flight::InFlight;
+pub use in_flight::{Call, InFlight};
 pub use invalidator::{Invalidator, Since};
 pub use lookup_count::LookupCounts;
 pub use pages::Pages;

@@ -26,6 +26,14 @@ const HELPER_LIFETIME: Duration = Duration::from_secs(10);
 pub trait WritebackSender: Send + Sync {
     /// Returns once Linux has written back and dropped the pages, or `false` if that has failed.
     fn write_back(&self, node: u64, range: Range<u64>) -> bool;
+
+    /// Has Linux start to write back all changed pages of the mount. Returns `false` if that is not possible.
+    fn start_sync(&self) -> bool {
+        false
+    }
+
+    /// Returns once the daemon has answered a request that follows those that Linux has sent so far.
+    fn round_trip(&self) {}
 }
 
 impl WritebackSender for Notifier {
@@ -58,7 +66,8 @@ impl Writeback {
         let _ = self.start_helper.set(start);
     }
 
-    fn sender(&self) -> Option<Arc<dyn WritebackSender>> {
+    /// Returns the helper process, which starts if necessary, or else the notifier.
+    pub fn sender(&self) -> Option<Arc<dyn WritebackSender>> {
         self.helper().or_else(|| Some(Arc::new(self.notifier.get()?.clone())))
     }
 

@@ -11,7 +11,7 @@ use nexus_kernel::{FileId, fs};
 
 use super::FuseHandler;
 use crate::adapter::coherence::Since;
-use crate::adapter::readdir32::swap_ino;
+use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::adapter::view::{FILE_TTL, LONG_TTL, NAME_TTL, View};
 
 impl FuseHandler {
@@ -26,14 +26,16 @@ impl FuseHandler {
 
     /// The inode number that programs see.
     pub(super) fn shown_ino(&self, file: FileId) -> u64 {
-        let ino = View { root: self.options.first_mount_root.unwrap_or(self.view.root), ..self.view }.fuse_id(file);
+        let ino = View { root: self.options.first_mount_root.unwrap_or(self.view.root), ..*self.view }.fuse_id(file);
+        let is_in_branch = self.options.is_branch && file.zone() == self.view.root.zone();
         match self.options.readdir32 {
             // A bucket that has a device to itself needs no index in its numbers.
             _ if self.is_bucket => file.ino().0,
             // Nor does a branch. Its files keep the numbers of the originals, which git compares with its index.
-            _ if self.options.is_branch && file.zone() == self.view.root.zone() => file.ino().0,
+            true if is_in_branch => SUBSTITUTE_INOS.narrow(file.ino().0),
+            false if is_in_branch => file.ino().0,
             true if self.snapshot_view(file).is_some() => self.snapshot_inos.narrow(file),
-            true => swap_ino(ino),
+            true => SUBSTITUTE_INOS.narrow(ino),
             false => ino,
         }
     }

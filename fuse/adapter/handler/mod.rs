@@ -3,7 +3,9 @@
 mod appends;
 mod caching;
 mod chattr;
+mod dirty_pages;
 mod listing;
+mod nodes;
 mod requests;
 mod saved;
 mod sink;
@@ -31,11 +33,13 @@ use super::readdir32::{Cookies, NarrowInos};
 use super::translate::context;
 use super::view::{Coherence, View};
 pub(crate) use appends::AppendGate;
+use dirty_pages::PageWrites;
+pub(crate) use dirty_pages::WriteBackError;
+use nodes::Nodes;
 pub(crate) use saved::SavedHandler;
 pub use sink::BlockingInvalidator;
 use sink::{HelperFactory, ZoneSink};
 use writeback_cache::WritebackCache;
-pub(crate) use writeback_cache::write_back;
 
 /// The options of a mount that concern its handler.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -67,7 +71,7 @@ pub struct HandlerOptions {
 /// The [`Handler`] of every Nexus mount.
 pub struct FuseHandler {
     fs: Arc<dyn FileSystem>,
-    view: View,
+    view: Nodes,
     options: HandlerOptions,
     /// Linux opens files without asking, and keeps their pages. A file is then in use until its FORGET.
     skips_open: bool,
@@ -90,6 +94,7 @@ pub struct FuseHandler {
     leases: Option<DirectoryLeases>,
     patches: Patches,
     writeback: Writeback,
+    page_writes: PageWrites,
     /// Present with the mount option `writeback`.
     writeback_cache: Option<WritebackCache>,
     stale_names: StaleNames,
@@ -155,6 +160,7 @@ impl FuseHandler {
             leases: options.is_view.then(DirectoryLeases::default),
             patches: Patches::default(),
             writeback: Writeback::default(),
+            page_writes: PageWrites::default(),
             writeback_cache: options.writeback.then(WritebackCache::default),
             stale_names: StaleNames::default(),
             stale_paths: StalePaths::default(),
@@ -170,7 +176,7 @@ impl FuseHandler {
                 .unwrap_or_else(|| format!(".nexus-{:016x}{:016x}-", random(), random())),
             fs,
             volume,
-            view,
+            view: Nodes::new(view, previous.map_or(0, |previous| previous.node_salt)),
             options,
         });
         handler.sink(view.root.zone());
@@ -328,6 +334,10 @@ impl FuseHandler {
 
 impl Handler for FuseHandler {
     fn call(&self, header: &Header, operation: Operation<'_>) -> Reply {
+        // Linux then resolves the caller's path again.
+        if self.is_disowned(header.node) {
+            return Reply::Error(self.errno(header, &Error::Stale));
+        }
         let _request = self.requests.enter(header.unique, header.pid);
         let reply = match self.is_replicated(header.node) {
             true => self.dispatch_in_zone(header, operation),
@@ -339,6 +349,9 @@ impl Handler for FuseHandler {
     }
 
     fn fill(&self, header: &Header, bulk: Bulk, out: &mut [u8]) -> std::result::Result<usize, Errno> {
+        if self.is_disowned(header.node) {
+            return Err(self.errno(header, &Error::Stale));
+        }
         let _request = self.requests.enter(header.unique, header.pid);
         let filled = self.bulk(header, bulk, out);
         self.invalidator.deliver(header.node);
@@ -346,7 +359,7 @@ impl Handler for FuseHandler {
     }
 
     fn forget(&self, forgotten: &[Forget]) {
-        for forget in forgotten {
+        for forget in forgotten.iter().filter(|forget| !self.is_disowned(forget.node)) {
             self.lookups.remove(forget.node, forget.lookups);
             self.fs.forget(self.view.node(forget.node), forget.lookups);
         }

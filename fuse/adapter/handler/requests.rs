@@ -16,6 +16,7 @@ use super::writeback_cache::is_touch;
 use crate::adapter::coherence::{Since, seek_past_dirty_pages};
 use crate::adapter::translate::{self, LockKind, XattrAnswer, context};
 use crate::adapter::view::BLOCK_BYTES;
+use crate::mount::covered;
 
 impl FuseHandler {
     pub(super) fn dispatch(&self, header: &Header, operation: Operation<'_>) -> Result<Reply> {
@@ -27,6 +28,7 @@ impl FuseHandler {
         let attributes = |attr: Attr| Reply::Attr(self.shown(&attr), self.ttl(&attr, since, true));
         let done = |()| Reply::Done;
         match operation {
+            Operation::Lookup { .. } if covered::is_closed(file) => Ok(Errno::new(nix::libc::ENOTCONN).into()),
             Operation::Lookup { name } => self.lookup(header, name, since),
             Operation::Getattr { handle } => fs.getattr(ctx, file, handle.map(Handle)).map(attributes),
             Operation::Statx { .. } => {
@@ -92,11 +94,19 @@ impl FuseHandler {
                 self.track(file, flags, opened).map(Reply::Opened)
             }
             Operation::Write { handle, offset, data, append, kill_privileges } => {
+                // Linux names no process in the requests that it makes by itself.
+                let _page_write = (self.skips_open && header.pid == 0).then(|| self.page_writes.begin());
                 // The write-back of a mapping never asks for it.
                 let ctx = dropping(kill_privileges || self.options.drops_set_id);
                 self.write(&ctx, file, Handle(handle), (offset, append), data).map(Reply::Written)
             }
             Operation::Flush { handle, owner } => fs.flush(ctx, file, Handle(handle), owner).map(done),
+            // The root may have been opened under a daemon that crashed, and its handle be another file's now.
+            Operation::Releasedir { handle }
+                if self.handles.get(Handle(handle)).is_some_and(|open| open.file != file) =>
+            {
+                Ok(Reply::Done)
+            }
             Operation::Release { handle, .. } | Operation::Releasedir { handle } => {
                 self.release(ctx, Handle(handle)).map(done)
             }

@@ -16,6 +16,8 @@ pub(crate) struct SavedHandler {
     pub(super) alias_prefix: String,
     /// Linux remembers this, whatever the options are by now.
     pub(super) skips_open: bool,
+    #[serde(default)]
+    pub(super) node_salt: u64,
     /// Node ids and their counts.
     lookups: Vec<(u64, u64)>,
     handles: Vec<SavedHandle>,
@@ -76,6 +78,7 @@ impl SavedHandler {
         SavedHandler {
             alias_prefix: handler.alias_prefix.clone(),
             skips_open: handler.skips_open,
+            node_salt: handler.view.salt(),
             lookups: handler.lookups.counts(),
             handles: handler.handles.all().into_iter().map(save).collect(),
             zones: handler.sinks.read().iter().map(|sink| sink.zone).collect(),

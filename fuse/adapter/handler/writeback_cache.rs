@@ -4,21 +4,15 @@
 //! connection therefore sees every open: that is where protected files are refused, and it tells which files can have
 //! dirty pages.
 
-use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, mpsc};
+use std::collections::HashMap;
 use std::time::Duration;
 
 use nexus_fuse_transport::{SetAttr, SetTime};
 use nexus_kernel::vfs::Handle;
 use parking_lot::{Condvar, Mutex};
 
-use super::FuseHandler;
-use crate::adapter::{Outdated, patch};
-
 /// How long RELEASE may trail the close(2) that causes it.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long Linux may take to write back the open files.
-const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(60);
 /// The largest difference between the current time in a request and the daemon's clock, in seconds.
 const MAX_REQUEST_AGE_SEC: u64 = 5;
 
@@ -46,20 +40,6 @@ impl WritebackCache {
         let has_writer = |writers: &mut HashMap<Handle, u64>| writers.values().any(|written| *written == node);
         !self.released.wait_while_for(&mut self.writers.lock(), has_writer, RELEASE_TIMEOUT).timed_out()
     }
-}
-
-/// Has Linux send the writes that it has cached, and returns whether all have arrived in time.
-///
-/// syncfs(2) does not wait for a FUSE file system, so the helper process invalidates the pages of the open files.
-pub(crate) fn write_back(handler: &Arc<FuseHandler>) -> bool {
-    let Some(cache) = &handler.writeback_cache else { return true };
-    let nodes: BTreeSet<u64> = cache.writers.lock().values().copied().collect();
-    if nodes.is_empty() {
-        return true;
-    }
-    let progress = patch::drop_pages(handler.clone(), nodes.into_iter().map(Outdated::Pages).collect());
-    let next = || progress.recv_timeout(WRITE_BACK_TIMEOUT);
-    next().is_ok() && std::iter::repeat_with(next).find_map(Result::err) == Some(mpsc::RecvTimeoutError::Disconnected)
 }
 
 /// Whether a request only sets times to the current time, which an append-only file allows. Linux sends its own clock

@@ -22,6 +22,7 @@ use crate::control::{ControlError, Reply, Request, Token};
 use crate::daemon::{self, Extras, Plan, Ready, Reporter, logger};
 use crate::mount::table::Entry;
 use crate::mount::{self, MountError, MountOptions};
+use crate::restart::recovery::link;
 
 /// The daemon applies new options immediately, so this is generous.
 const REMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -169,7 +170,8 @@ pub struct MountArgs {
     /// Stay in the foreground and log to standard error
     #[arg(short, long)]
     pub foreground: bool,
-    /// Mount again if the daemon crashes. Files that were open then stay dead. Only for a volume's first mount
+    /// Bring all mounts of the volume back if the daemon crashes. Files that were open then stay dead. Only for a
+    /// volume's first mount
     #[arg(long, conflicts_with = "principal")]
     pub supervise: bool,
     /// Marks the daemon that `mount` starts: it reads no configuration file, and it reports on standard output.
@@ -383,7 +385,11 @@ fn mount_view(volume: &find::Volume, plan: &Plan, principal: String) -> Result<R
 fn run_daemon(args: &MountArgs) -> ExitCode {
     let mut reporter = Reporter::begin();
     reporter.keeps_stderr = args.foreground;
-    match plan(args).and_then(|settings| run_here(args, settings, &mut |ready| reporter.ready(ready))) {
+    let connected = link::connect().map_err(|error| format!("cannot reach the supervisor: {error}"));
+    match connected
+        .and_then(|()| plan(args))
+        .and_then(|settings| run_here(args, settings, &mut |ready| reporter.ready(ready)))
+    {
         Ok(status) => status,
         Err(problem) => {
             // Once the mount was ready nobody reads the pipe, but the log has the error.

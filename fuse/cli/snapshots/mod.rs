@@ -163,7 +163,7 @@ pub fn unexpected(answer: SnapshotReply) -> String {
 }
 
 /// Has Linux write back what programs have stored through shared mappings. Written back after a merge or restore, such
-/// a page would overwrite the result. The daemon must not wait on its own mounts, so the command does it.
+/// a page would overwrite the result. The daemon does this itself from release 0.2.0 on, but 0.1.0 does not.
 pub fn write_back_mappings(volume: &Volume) {
     let mounts = table::mounts().unwrap_or_default();
     for entry in mounts.iter().filter(|entry| !entry.is_read_only() && find::is_mount_of(volume, entry)) {

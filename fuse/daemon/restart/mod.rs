@@ -1,6 +1,7 @@
 //! The daemon's side of restarts. [`crate::restart`] has the processes around it.
 
 mod checks;
+pub(super) mod recover;
 mod save;
 mod supervise;
 mod take_over;
@@ -39,6 +40,12 @@ struct State {
     zones: Vec<(ZoneIndex, SavedConnection)>,
     branches: Vec<SavedBranch>,
     helper: Option<SavedHelper>,
+    /// The socket to the supervisor of `--supervise`.
+    #[serde(default)]
+    supervisor: Option<Descriptor>,
+    /// For `readdir32`.
+    #[serde(default)]
+    substitute_inos: Vec<u64>,
 }
 
 /// A remount, which may have changed settings of the whole volume.
@@ -54,7 +61,7 @@ impl State {
         let mounts = self.mounts.iter().map(|mount| &mount.connection);
         let zones = self.zones.iter().map(|(_, connection)| connection);
         let connections = mounts.chain(zones).chain(self.branches.iter().map(|branch| &branch.connection));
-        let others = self.helper.iter().map(|helper| &helper.socket).chain([&self.lock]);
+        let others = self.helper.iter().map(|helper| &helper.socket).chain([&self.lock]).chain(&self.supervisor);
         connections.map(|connection| &connection.descriptor).chain(others).cloned().collect()
     }
 }

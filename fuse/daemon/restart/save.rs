@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use nexus_kernel::fs::Leases;
 
 use super::{State, checks};
+use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::control::RawPath;
 use crate::daemon::handler::DaemonHandler;
 use crate::daemon::run::{Event, Extras, Plan};
@@ -19,6 +20,7 @@ use crate::daemon::{launch, panics};
 use crate::mount::Connection;
 use crate::restart::descriptor::Descriptor;
 use crate::restart::handover::Handover;
+use crate::restart::recovery::link;
 use crate::restart::{Outcome, gate, now, program, send, supervisor};
 
 /// A restart that has been allowed.
@@ -85,6 +87,8 @@ pub(in crate::daemon) fn restart(
             zones: mounts.zones.connections().iter().map(|(index, zone)| (*index, zone.save())).collect(),
             branches: mounts.branches.save(),
             helper: helper.as_ref().map(|helper| helper.save()).transpose()?,
+            supervisor: link::save()?,
+            substitute_inos: SUBSTITUTE_INOS.save(),
         };
         let handover = Handover {
             new_program: RawPath(paused.new_program),

@@ -1,12 +1,13 @@
-//! `mount --supervise`: runs the daemon as a child, and mounts again after it has crashed.
+//! `mount --supervise`: runs the daemon as a child, and brings its mounts back after it has crashed.
 
-use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use crate::daemon::run::{Extras, Plan};
 use crate::daemon::{Ready, launch, logger, panics};
 use crate::mount::{self, table};
+use crate::restart::recovery::ledger::Ledger;
 use crate::restart::supervisor::{Supervisor, exit_code};
 
 /// The delay before the first attempt to mount again. It doubles with each further one.
@@ -14,6 +15,8 @@ const FIRST_DELAY: Duration = Duration::from_millis(100);
 const MAX_ATTEMPTS: u32 = 10;
 /// A daemon that has run for this long resets the count of attempts.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
+/// The options that the first mount gets after a crash.
+const RECOVERY_OPTIONS: &str = "nocreate,nonempty";
 
 /// Supervises daemons until one exits on purpose. Calls `ready` once the first has mounted the volume.
 pub fn supervise(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) -> Result<ExitCode, String> {
@@ -21,18 +24,23 @@ pub fn supervise(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) ->
     let mut supervisor = Supervisor::new().map_err(failed)?;
     crate::daemon::distro::check(&plan.config, &extras.stores, &extras.composition)
         .map_err(|error| error.to_string())?;
-    let mut daemon = start(&supervisor, plan, extras)?;
+    let mut ledger = Ledger::default();
+    let mut daemon = start(&supervisor, &mut ledger, plan, extras)?;
     ready(&daemon);
     let (mut plan, extras) = launch::for_later_start(plan, extras);
-    // A program may create a file in the mount point while nothing is mounted there.
-    plan.config.options = format!("nocreate,nonempty,{}", plan.config.options);
+    plan.target = daemon.target.clone();
     let mut attempts = 0..MAX_ATTEMPTS;
     loop {
         let started = Instant::now();
         let status = supervisor.wait(daemon.pid).map_err(failed)?;
-        let is_mounted = matches!(table::mount_at(&daemon.target), Ok(Some(entry)) if entry.is_nexus());
-        // After a panic, the daemon has detached its mounts itself.
-        let has_crashed = status.signal().is_some() && is_mounted || status.code() == Some(panics::EXIT_STATUS);
+        ledger.update();
+        // Release 0.1.0 reports no mounts, and detaches them after a panic.
+        let has_detached = status.code() == Some(panics::EXIT_STATUS) && ledger.records().is_empty();
+        let is_wanted = |plan: &Plan, ledger: &Ledger| {
+            let is_mounted = matches!(table::mount_at(&plan.target), Ok(Some(entry)) if entry.is_nexus());
+            is_mounted || has_detached || ledger.first().is_some()
+        };
+        let has_crashed = !status.success() && is_wanted(&plan, &ledger);
         if !has_crashed {
             return Ok(exit_code(status));
         }
@@ -44,12 +52,24 @@ pub fn supervise(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) ->
         }
         tracing::warn!("the daemon {}: mounting again", launch::describe(status));
         daemon = loop {
-            if !attempts.next().is_some_and(|attempt| supervisor.sleep(FIRST_DELAY * (1 << attempt))) {
-                tracing::error!("the supervisor is exiting, and {} stays unmounted", daemon.target.display());
-                mount::detach_if_dead(&daemon.target);
+            let Some(attempt) = attempts.next() else {
+                tracing::error!(
+                    "the supervisor gives up: {} stays dead until you mount it again",
+                    plan.target.display()
+                );
+                return Ok(exit_code(status));
+            };
+            if !supervisor.sleep(FIRST_DELAY * (1 << attempt)) {
+                detach_all(ledger, &plan.target);
                 return Ok(exit_code(status));
             }
-            match start(&supervisor, &plan, &extras) {
+            ledger.update();
+            if !is_wanted(&plan, &ledger) {
+                tracing::info!("the volume has been unmounted since the crash");
+                return Ok(ExitCode::SUCCESS);
+            }
+            follow_first_mount(&mut plan, &ledger);
+            match start(&supervisor, &mut ledger, &plan, &extras) {
                 Ok(daemon) => break daemon,
                 Err(problem) => tracing::warn!("cannot mount again: {problem}"),
             }
@@ -57,9 +77,35 @@ pub fn supervise(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) ->
     }
 }
 
-fn start(supervisor: &Supervisor, plan: &Plan, extras: &Extras) -> Result<Ready, String> {
+/// Makes `plan` that of the oldest mount that is left, with the options that remounts have given it.
+fn follow_first_mount(plan: &mut Plan, ledger: &Ledger) {
+    if let Some(first) = ledger.first() {
+        if first.target.0 != plan.target {
+            // A further mount's connection is of another kind than a first mount's.
+            ledger.release(first.device);
+        }
+        plan.target = first.target.0;
+        plan.source = first.source;
+        plan.config.options = first.options;
+    }
+    // Files beneath the mount point must not keep the volume away.
+    if !plan.config.options.starts_with(RECOVERY_OPTIONS) {
+        plan.config.options = format!("{RECOVERY_OPTIONS},{}", plan.config.options);
+    }
+}
+
+/// Unmounts what the daemon has left, as it would have done on SIGTERM.
+fn detach_all(mut ledger: Ledger, first: &Path) {
+    ledger.update();
+    let records = ledger.records();
+    drop(ledger);
+    records.iter().rev().map(|record| &*record.target.0).chain([first]).for_each(mount::detach_if_dead);
+}
+
+fn start(supervisor: &Supervisor, ledger: &mut Ledger, plan: &Plan, extras: &Extras) -> Result<Ready, String> {
     let flags: &[&str] = if plan.log_to_file { &[] } else { &["--foreground"] };
     let mut command = launch::command(&supervisor.program(), plan, extras, flags);
     supervisor.introduce(&mut command);
-    launch::spawn(command, &plan.daemon_log())
+    let socket = ledger.connect().map_err(|error| format!("cannot supervise the daemon: {error}"))?;
+    launch::spawn_with_input(command, socket.into(), &plan.daemon_log())
 }

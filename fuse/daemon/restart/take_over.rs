@@ -16,11 +16,13 @@ use nexus_kernel::fs::FsOptions;
 use nexus_kernel::util::text::printable;
 
 use super::State;
+use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::daemon::mounts::Mounts;
 use crate::daemon::run::{self, Event, Extras, Failure, Opened, Plan, SignalWatch};
 use crate::mount::{self, MountOptions, MountSet, Mounted, SavedVolumeMount};
 use crate::restart::descriptor::Descriptor;
 use crate::restart::handover::Offer;
+use crate::restart::recovery::link;
 use crate::restart::{Outcome, Restarted, VERSION, gate, now, program, send};
 
 /// A takeover that has not been confirmed yet.
@@ -44,6 +46,8 @@ pub fn take_over(plan: Plan, extras: &Extras) -> Result<(), Failure> {
         other => Err(io::Error::other(format!("it cannot read version {other} of the daemon's state"))),
     });
     program::set_installed(offer.installed.0);
+    takeover.want(state.supervisor.as_ref().map_or(Ok(()), link::restore));
+    SUBSTITUTE_INOS.restore(&state.substitute_inos);
     let plan = Plan { log_to_file: state.log_to_file, ..plan };
     let opened = takeover.open(&plan, extras, state);
     offer.failure.inspect(|failure| tracing::warn!("{failure}; the old binary goes on"));

@@ -188,6 +188,14 @@ impl WritebackSender for Helper {
             None => self.notifier.write_back(node, range),
         }
     }
+
+    fn start_sync(&self) -> bool {
+        matches!(self.call_within(&Request::Sync, Duration::MAX), Some(Response::Done))
+    }
+
+    fn round_trip(&self) {
+        self.call_within(&Request::RoundTrip, Duration::MAX);
+    }
 }
 
 impl LockMirror for Helper {

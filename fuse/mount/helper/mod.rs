@@ -1,12 +1,13 @@
 //! The helper process that acts on a volume's first mount on behalf of its other mounts, and on any mount for a
 //! merge, a restore or a write-back.
 //!
-//! It does three things that can make a thread wait, unkillably, for a reply of the daemon. A daemon that did them itself
+//! It does four things that can make a thread wait, unkillably, for a reply of the daemon. A daemon that did them itself
 //! could never exit after SIGKILL.
 //! - It invalidates names and pages, which takes locks that callers hold during their requests.
 //! - It mirrors locks. Linux keeps those of a plain mount itself, so the helper takes each lock of the other mounts
 //!   there too, through an open file description per owner.
 //! - It opens files of a plain mount, to ask Linux whether they have writers.
+//! - It syncs a plain mount, so that Linux writes back mapped pages.
 //!
 //! The two sides exchange lines of JSON over the helper's standard input, a socket. Its standard output is the mount's
 //! FUSE device. A helper outlives a restart of the daemon, so the messages fall under `restart::VERSION`.
@@ -59,6 +60,15 @@ impl Target {
         Target { path: "".into(), device: (0, minor.unwrap_or(0)), alias_prefix: String::new(), can_expire: false }
     }
 
+    /// Opens the mount's root, wherever it is mounted by now.
+    fn open_root(&self) -> std::io::Result<std::fs::File> {
+        let device = rustix::fs::makedev(self.device.0, self.device.1);
+        let places = super::table::mounts()?.into_iter().filter(|entry| entry.device == self.device);
+        let mut roots = places.filter_map(|entry| std::fs::File::open(entry.target).ok());
+        let is_root = |root: &std::fs::File| rustix::fs::fstat(root).is_ok_and(|stat| stat.st_dev == device);
+        roots.find(is_root).ok_or_else(|| std::io::ErrorKind::NotFound.into())
+    }
+
     fn path(&self) -> PathBuf {
         self.path.clone().into()
     }
@@ -98,6 +108,10 @@ enum Request {
     },
     /// Takes paths below the mount point.
     HasWriters(Vec<std::ffi::OsString>),
+    /// Calls syncfs(2) on the mount.
+    Sync,
+    /// Calls statfs(2), which Linux always passes on.
+    RoundTrip,
     /// Without this, the end of the input means that the daemon has died.
     Exit,
 }

@@ -49,6 +49,8 @@ pub fn run() -> io::Result<()> {
             Request::InvalidateEntry { dir, name, expire_only } => notifier.entry(dir, &name, expire_only),
             Request::InvalidateAll(batch) => notifier.all(&batch),
             Request::HasWriters(paths) => return Response::Writers(writers::probe(&probed, &paths)),
+            Request::Sync => return outcome(probed.open_root().and_then(|root| Ok(rustix::fs::syncfs(root)?))),
+            Request::RoundTrip => return outcome(probed.open_root().and_then(|root| Ok(rustix::fs::fstatfs(root)?))),
             _ => {}
         }
         Response::Done
@@ -72,7 +74,7 @@ pub fn run() -> io::Result<()> {
             Request::InvalidatePages { .. } | Request::InvalidateEntry { .. } | Request::InvalidateAll(_) => {
                 &invalidations
             }
-            Request::HasWriters(_) => &invalidations,
+            Request::HasWriters(_) | Request::Sync | Request::RoundTrip => &invalidations,
             Request::TryLock { .. } | Request::Unlock { .. } | Request::TestLock { .. } => &locks,
         };
         server.in_progress.fetch_add(1, Ordering::SeqCst);
@@ -127,6 +129,10 @@ impl Server {
         let _ = send(&self.socket.lock(), &(number, response));
         self.in_progress.fetch_sub(1, Ordering::SeqCst);
     }
+}
+
+fn outcome<T>(result: io::Result<T>) -> Response {
+    result.map_or_else(|error| Response::Failed(error.to_string()), |_| Response::Done)
 }
 
 /// Fails the requests that wait for the dead daemon. Linux would do so once the device is closed, but a stuck

@@ -218,7 +218,7 @@ pub fn write_reply(device: impl AsFd, unique: u64, error: i32, body: &[u8]) -> i
 
 /// Opens another descriptor for the same connection, so that threads do not contend for one lock. Returns `None` if
 /// that fails, as it does for a user who may not open the device; the original descriptor works too.
-fn clone_device(device: &OwnedFd) -> Option<OwnedFd> {
+pub fn clone_device(device: &OwnedFd) -> Option<OwnedFd> {
     let cloned = rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()).ok()?;
     crate::sys::clone_device(&cloned, device).ok()?;
     Some(cloned)

@@ -1,12 +1,13 @@
-//! What an operator relies on: the dashboard, quotas, and restarts of the daemon.
+//! What an operator relies on: the dashboard, quotas, restarts of the daemon, and recovery.
 
 mod dashboard;
 mod quotas;
+mod recovery;
 mod restart;
 
 use nexus_harness::case::Case;
 
 /// The cases of this suite.
 pub fn cases() -> Vec<Case> {
-    [dashboard::cases, quotas::cases, restart::cases].iter().flat_map(|cases| cases()).collect()
+    [dashboard::cases, quotas::cases, recovery::cases, restart::cases].iter().flat_map(|cases| cases()).collect()
 }

@@ -16,11 +16,12 @@ use nexus_kernel::{
     SnapshotId, Zone, ZoneIndex, machine,
 };
 use nexus_zone::{BranchCache, BranchZone};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::claims::{Area, Claim, Claims};
 use super::names::subject;
-use super::{Place, Selector};
+use super::types::NoFrontEnd;
+use super::{FrontEnd, Place, Selector};
 use crate::error::{Error, Result};
 use crate::volume::engine::Engine;
 
@@ -90,6 +91,7 @@ pub(in crate::volume) struct Catalog {
     pub memory_bytes: u64,
     /// The branches whose merge has released its claim to wait for its hooks. It changes only under `changing`.
     pub in_review: Mutex<HashSet<BranchParent>>,
+    pub(super) front_end: RwLock<Arc<dyn FrontEnd>>,
     pub engine: Arc<Engine>,
 }
 
@@ -105,8 +107,19 @@ impl Catalog {
             claims: Claims::default(),
             memory_bytes,
             in_review: Mutex::default(),
+            front_end: RwLock::new(Arc::new(NoFrontEnd)),
             engine,
         }
+    }
+
+    /// The program that serves the volume.
+    pub(super) fn front_end(&self) -> Arc<dyn FrontEnd> {
+        self.front_end.read().clone()
+    }
+
+    /// See [`FrontEnd::write_back`].
+    pub(super) fn write_back(&self, timeline: &Timeline) -> KernelResult<()> {
+        self.front_end().write_back(timeline.index)
     }
 
     /// Excludes other changes to snapshots and branches. Fails if the volume is read-only.

@@ -21,7 +21,7 @@ use nexus_kernel::ports::write_behind::WriteBehind;
 use nexus_kernel::query::history::{all_snapshots, read, retention_of, schedules};
 use nexus_kernel::{Command, Error as KernelError, FileId, Ino, Name, Timestamp, ZoneIndex};
 use nexus_services::{GrantKeeper, MergeGuard};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 
 use self::catalog::{Catalog, Timeline};
 use super::backup::worker::Worker;
@@ -47,7 +47,6 @@ const PARENT_MODE: u32 = 0o700;
 /// Takes, lists and removes snapshots and branches, and compares, merges and restores them.
 pub struct SnapshotManager {
     worker: Mutex<Option<Worker>>,
-    front_end: RwLock<Arc<dyn FrontEnd>>,
     pub(super) merge_guard: OnceLock<Weak<dyn MergeGuard>>,
     pub(super) grant_keeper: OnceLock<Weak<dyn GrantKeeper>>,
     pub(super) catalog: Arc<Catalog>,
@@ -56,10 +55,8 @@ pub struct SnapshotManager {
 
 impl SnapshotManager {
     pub(super) fn new(catalog: Arc<Catalog>) -> SnapshotManager {
-        let front_end: RwLock<Arc<dyn FrontEnd>> = RwLock::new(Arc::new(types::NoFrontEnd));
         SnapshotManager {
             worker: Mutex::new(None),
-            front_end,
             merge_guard: OnceLock::new(),
             grant_keeper: OnceLock::new(),
             catalog,
@@ -111,21 +108,19 @@ impl SnapshotManager {
 
     /// Sets the front end whose caches merges and restores have to respect.
     pub fn set_front_end(&self, front_end: Arc<dyn FrontEnd>) {
-        *self.front_end.write() = front_end;
+        *self.catalog.front_end.write() = front_end;
     }
 
     /// See [`FrontEnd::covered`].
     #[cfg(feature = "services")]
     pub(super) fn covered(&self, zone: nexus_kernel::ZoneIndex) -> Vec<FileId> {
-        let front_end = self.front_end.read().clone();
-        front_end.covered(zone)
+        self.catalog.front_end().covered(zone)
     }
 
     /// See [`FrontEnd::writable_buckets`].
     #[cfg(feature = "services")]
     pub(super) fn writable_buckets(&self) -> Vec<FileId> {
-        let front_end = self.front_end.read().clone();
-        front_end.writable_buckets()
+        self.catalog.front_end().writable_buckets()
     }
 
     /// Durably takes a snapshot of a directory, in constant time. Without a name, it is named after the time.
@@ -342,7 +337,7 @@ impl SnapshotManager {
     fn apply(&self, timeline: &Timeline, patch: Patch) -> nexus_kernel::Result<()> {
         timeline.zone.confirm_quorum()?;
         self.catalog.admit(timeline, None)?;
-        let (front_end, mut patch) = (self.front_end.read().clone(), Some(patch));
+        let (front_end, mut patch) = (self.catalog.front_end(), Some(patch));
         let mut commit =
             || self.catalog.engine.fs.apply_patch(timeline.index, patch.take().ok_or(KernelError::Invalid)?);
         front_end.apply(timeline.index, &mut commit)
@@ -405,10 +400,11 @@ impl Catalog {
         Ok(NewSnapshot { dir, name, kind, path, created: timeline.zone.now(), expires: None, hold: None })
     }
 
-    /// Takes a snapshot that includes this node's buffered writes. In a local zone it is not durable yet.
+    /// Takes a snapshot that includes this node's cached and buffered writes. In a local zone it is not durable yet.
     fn take(&self, timeline: &Timeline, new: NewSnapshot) -> Result<Snapshot> {
         let (zone, name) = (&*timeline.zone, new.name.clone());
         let flush = |behind: &dyn WriteBehind| zone.confirm_quorum().and_then(|()| behind.flush_all());
+        self.write_back(timeline).map_err(|error| self.snapshot_error(&name, error))?;
         let taken = zone.behind().map_or(Ok(()), flush).and_then(|()| {
             self.propose(timeline, HistoryOp::CreateSnapshot(new))?;
             read(zone, |state| nexus_kernel::query::history::snapshot_named(state, name.as_bytes()))?

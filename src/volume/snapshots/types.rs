@@ -117,6 +117,13 @@ pub trait FrontEnd: Send + Sync {
         Vec::new()
     }
 
+    /// Passes on the changes to a zone or branch that the front end has cached, such as the pages that programs have
+    /// changed through shared mappings. It is called before the files are compared or a snapshot is taken.
+    fn write_back(&self, zone: ZoneIndex) -> nexus_kernel::Result<()> {
+        let _ = zone;
+        Ok(())
+    }
+
     /// Calls `commit` once. It changes many files of a zone or branch, and then sends invalidations for them.
     fn apply(&self, zone: ZoneIndex, commit: &mut dyn FnMut() -> nexus_kernel::Result<()>) -> nexus_kernel::Result<()> {
         let _ = zone;

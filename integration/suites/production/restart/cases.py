@@ -6,7 +6,6 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 from daemon import (
@@ -19,6 +18,7 @@ from daemon import (
     mount_points,
     nexus,
     process_state,
+    run_case,
     script,
     share,
     spawn,
@@ -327,10 +327,4 @@ def goes_unnoticed_in_zones_and_further_mounts():
         node.finish()
 
 
-try:
-    with CLEANUP:
-        globals()[sys.argv[1]]()
-    assert not mount_points()
-finally:
-    for point in reversed(mount_points()):
-        subprocess.call(["fusermount3", "-uqz", point])
+run_case(globals())

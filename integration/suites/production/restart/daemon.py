@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -118,3 +119,14 @@ def share(first, count):
         (other.point / "z").mkdir()
         nexus("join", invitation, other.point / "z")
     return others
+
+
+def run_case(cases):
+    """Runs the function that the program's argument names, and leaves no mount behind."""
+    try:
+        with CLEANUP:
+            cases[sys.argv[1]]()
+        assert not mount_points()
+    finally:
+        for point in reversed(mount_points()):
+            subprocess.call(["fusermount3", "-uqz", point])

@@ -377,6 +377,7 @@ impl SnapshotManager {
     pub(super) fn try_merge(&self, fork: &Fork, merge: &Merge<'_>, stage: Stage<'_>) -> Attempt<MergeReport> {
         let (parent, options) = (&fork.parent, merge.options);
         let is_commit = matches!(stage, Stage::Commit(..));
+        self.catalog.write_back(parent)?;
         make_current(parent, is_commit)?;
         let completes = merge.origin.job.map(|(_, attempt)| attempt);
         if let Some(attempt) = completes
@@ -545,6 +546,9 @@ impl SnapshotManager {
     /// Compares a branch's merge base with a snapshot of the branch, or else with its current state.
     pub(super) fn compare_with_base(&self, fork: &Fork, snapshot: Option<&Snapshot>) -> KernelResult<Comparison> {
         let Fork { branch, parent, start, base } = fork;
+        if snapshot.is_none() {
+            self.catalog.write_back(branch)?;
+        }
         let mut changed = BTreeSet::new();
         for (_, overlay) in base.iter().chain([branch]).filter_map(|timeline| timeline.branch.as_ref()) {
             changed.append(&mut overlay.changed_inodes()?);
@@ -568,6 +572,7 @@ impl SnapshotManager {
 
     /// Compares a snapshot with its directory. One that has been deleted counts as empty.
     pub(super) fn compare_with_live(&self, timeline: &Timeline, snapshot: &Snapshot) -> Attempt<Comparison> {
+        self.catalog.write_back(timeline)?;
         make_current(timeline, false)?;
         self.catalog.require_index(timeline)?;
         let old = self.snapshot_view(timeline, snapshot)?;
@@ -600,7 +605,7 @@ impl SnapshotManager {
 
     /// Returns the paths of the zones and attached buckets below a live directory.
     fn mount_points(&self, timeline: &Timeline, dir: Ino) -> KernelResult<Vec<Vec<u8>>> {
-        let front_end = self.front_end.read().clone();
+        let front_end = self.catalog.front_end();
         let mut mounted = front_end.covered(timeline.index);
         if timeline.branch.is_none() {
             mounted.extend(self.catalog.engine.fs.zone_mounts(timeline.index)?.iter().map(|mount| mount.node));

@@ -33,7 +33,7 @@ impl SnapshotManager {
     ) -> std::result::Result<(), Failure> {
         let fs = &self.catalog.engine.fs;
         let view = View { fs: fs.clone(), zone: timeline.zone.clone(), root: timeline.top, is_empty: false };
-        let front_end = self.front_end.read().clone();
+        let front_end = self.catalog.front_end();
         let without_handles = LazyCell::new(|| HashSet::<FileId>::from_iter(front_end.open_files()));
         let is_open = |ino: Ino| -> Result<bool> {
             let file = FileId::new(timeline.index, ino);

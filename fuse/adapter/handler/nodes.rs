@@ -1,0 +1,99 @@
+//! [`Nodes`]: translates between files and the node ids of one connection.
+
+use std::hash::{BuildHasher, RandomState};
+use std::ops::{ControlFlow, Deref};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use nexus_fuse_transport::abi::ROOT_ID;
+use nexus_kernel::{FileId, RequestContext, Result};
+
+use super::FuseHandler;
+use crate::adapter::{Outdated, View, patch};
+
+/// A [`View`] whose node ids, except the root's, may be combined with a salt.
+///
+/// A daemon that takes a connection over after a crash does not know what Linux holds of it. A new salt sets its own
+/// nodes apart from those, which are all stale.
+pub(super) struct Nodes {
+    view: View,
+    salt: AtomicU64,
+}
+
+impl Nodes {
+    pub fn new(view: View, salt: u64) -> Nodes {
+        Nodes { view, salt: AtomicU64::new(salt) }
+    }
+
+    pub fn salt(&self) -> u64 {
+        self.salt.load(Ordering::Relaxed)
+    }
+
+    /// The file of a node id.
+    pub fn node(&self, fuse_id: u64) -> FileId {
+        self.view.node(self.salted(fuse_id))
+    }
+
+    /// The node id of a file.
+    pub fn fuse_id(&self, file: FileId) -> u64 {
+        self.salted(self.view.fuse_id(file))
+    }
+
+    fn salted(&self, id: u64) -> u64 {
+        if id <= ROOT_ID { id } else { id ^ self.salt() }
+    }
+}
+
+impl Deref for Nodes {
+    type Target = View;
+
+    fn deref(&self) -> &View {
+        &self.view
+    }
+}
+
+impl FuseHandler {
+    /// The file of a node id.
+    pub(in crate::adapter) fn file_of(&self, node: u64) -> FileId {
+        self.view.node(node)
+    }
+
+    /// Makes all nodes stale that Linux has got from a crashed daemon. Call it before the first request.
+    pub(crate) fn disown_old_nodes(&self) {
+        self.view.salt.store(RandomState::new().hash_one(()), Ordering::Relaxed);
+    }
+
+    /// Whether Linux has got a node from a crashed daemon.
+    pub(super) fn is_disowned(&self, node: u64) -> bool {
+        self.view.salt() != 0 && node > ROOT_ID && !self.lookups.has(node)
+    }
+
+    /// Has Linux drop the names in the root, and with them all that it has cached of a crashed daemon's nodes.
+    pub(crate) fn drop_old_names(self: &Arc<Self>) -> Result<()> {
+        let mut outdated = vec![Outdated::Pages(ROOT_ID)];
+        if self.caches_local_files() {
+            outdated.extend(self.root_names()?.into_iter().map(|name| Outdated::Name(ROOT_ID, name, false)));
+        }
+        patch::wait(&patch::drop_pages(self.clone(), outdated));
+        Ok(())
+    }
+
+    fn root_names(&self) -> Result<Vec<Box<[u8]>>> {
+        let ctx = &RequestContext::ROOT;
+        let handle = self.fs.opendir(ctx, self.view.root)?;
+        let mut names = Vec::new();
+        let mut cookie = 0;
+        let listed = loop {
+            let after = cookie;
+            let page = self.fs.readdir(ctx, self.view.root, handle, after, false, &mut |entry| {
+                cookie = entry.cookie;
+                names.extend((entry.name != "." && entry.name != "..").then(|| Box::from(&*entry.name)));
+                ControlFlow::Continue(())
+            });
+            if page.is_err() || cookie == after {
+                break page;
+            }
+        };
+        self.fs.releasedir(ctx, self.view.root, handle).and(listed).map(|_| names)
+    }
+}
