@@ -81,7 +81,10 @@ impl Request {
                     | SnapshotRequest::UnmountBranches { .. }
             ),
             Services { ask: api::Request::Search { ask } } => ask.is_local_only(),
-            Services { ask } => matches!(ask, api::Request::StartRun { .. } | api::Request::EndRun { .. }),
+            Services { ask } => matches!(
+                ask,
+                api::Request::StartRun { .. } | api::Request::RunWarnings { .. } | api::Request::EndRun { .. }
+            ),
         }
     }
 

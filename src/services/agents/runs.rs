@@ -151,6 +151,22 @@ impl Agents {
         })
     }
 
+    /// Returns a warning for each zone in which a run can be undone only as far as nobody else changes the same files.
+    pub fn run_warnings(&self, name: &str, generation: u64, mounts: &MountMap) -> Result<Vec<String>> {
+        let runs = Undoable::all(&mut self.db.read()?, name)?;
+        let checkpoints = runs.iter().filter(|run| run.generation == generation).flat_map(|run| &run.checkpoints);
+        let dirs = checkpoints.filter(|checkpoint| !checkpoint.keeps_versions);
+        let paths = dirs.filter_map(|checkpoint| self.tree.path(self.tree.candidates(&checkpoint.dir).pop()?).ok());
+        let warning = |path: PathBuf| {
+            format!(
+                "if the command overwrites or deletes what others write in {} from now on, undo cannot bring that back: \
+                 that needs release 0.2.0 on every member of the zone, and fewer than 8,192 snapshots",
+                mounts.text(&path)
+            )
+        };
+        Ok(paths.map(warning).collect())
+    }
+
     /// Notes that a run's command has exited, and removes the snapshots of the zones that no view has changed since.
     pub fn end_run(&self, name: &str, generation: u64) -> Result<()> {
         self.revision.change(|sql| {

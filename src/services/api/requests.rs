@@ -95,6 +95,8 @@ pub enum Request {
     /// which expire after `keep_sec`, or creates a branch. Returns [`Response::Run`]. A registered agent keeps its own
     /// limits, and `scope` may then be empty.
     StartRun { agent: String, owner: Option<String>, scope: Scope, branch: Option<String>, keep_sec: u64 },
+    /// Returns what the user should know of a run that has started, as [`Response::Names`].
+    RunWarnings { agent: String, generation: u64 },
     /// Ends a run and closes its view. That also happens, a little later, when the view's connection ends.
     EndRun { agent: String, generation: u64 },
     /// Undoes an agent's runs, newest first, or only its last. Returns [`Response::Undone`].
@@ -144,7 +146,7 @@ impl Request {
             Skills { ask } => ask.level(),
             ListServices | ListUsers | ListGroups | GetModel | Undo { .. } | UndoPaths { .. } => Level::Operator,
             // Whoever mounts a run's view chooses the user ids that its requests carry.
-            StartRun { .. } | EndRun { .. } => Level::Admin,
+            StartRun { .. } | RunWarnings { .. } | EndRun { .. } => Level::Admin,
             Load { .. } | Unload { .. } | Call { .. } | VerifyLog | ConfigureLog { .. } => Level::Admin,
             AddUser { .. } | ChangeUser { .. } | RemoveUser { .. } => Level::Admin,
             AddMembers { .. } | RemoveMembers { .. } | RemoveGroup { .. } => Level::Admin,

@@ -37,7 +37,7 @@ fn classify(request: &Request) -> (Option<&'static str>, bool) {
         ListAgents { .. } | Heartbeat { .. } | CheckRules { .. } => (Some(Agents::NAME), false),
         AddAgent { .. } | SetSuspended { .. } | RemoveAgent { .. } => (Some(Agents::NAME), true),
         Undo { dry_run, .. } | UndoPaths { dry_run, .. } => (Some(Agents::NAME), !dry_run),
-        Why { .. } | EndRun { .. } => (Some(Namespaces::NAME), false),
+        Why { .. } | RunWarnings { .. } | EndRun { .. } => (Some(Namespaces::NAME), false),
         StartRun { .. } => (Some(Namespaces::NAME), true),
         Hooks { ask } => (Some(crate::hooks::NAME), ask.describe().1),
         Jobs { ask } => (Some(crate::scheduler::NAME), ask.describe().1),
@@ -233,6 +233,9 @@ impl Services {
                 )?;
                 let run = NewRun { agent, owner: &owner, limits, branch: branch.as_deref(), keep_sec: *keep_sec };
                 agents.start_run(&run, mounts).map(Response::Run)
+            }
+            Request::RunWarnings { agent, generation } => {
+                agents.run_warnings(agent, *generation, mounts).map(Response::Names)
             }
             Request::EndRun { agent, generation } => self.namespaces.end_run(agent, *generation).map(done),
             Request::Undo { agent, last, dry_run } | Request::UndoPaths { agent, last, dry_run, .. } => {

@@ -100,6 +100,9 @@ pub fn run(args: &RunArgs) -> CommandResult {
     let mut started = None;
     let result = sandbox.run(|device| {
         let generation = *started.insert(start(&volume, agent, &rules, scope)?);
+        // A daemon of release 0.1.0 does not know this request.
+        let of_run = services::names(&volume, api::Request::RunWarnings { agent: agent.clone(), generation });
+        warnings.0.extend(of_run.unwrap_or_default());
         warnings.print();
         let (replaces, quota_bytes) = (mount.target.clone(), rules.quota.and_then(SizeLimit::finite));
         serve(&volume, &Request::ServeRun { agent: agent.clone(), generation, replaces, quota_bytes }, &device)
