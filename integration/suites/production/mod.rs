@@ -1,13 +1,17 @@
-//! What an operator relies on: the dashboard, quotas, restarts of the daemon, and recovery.
+//! What an operator relies on: the dashboard, quotas, restarts of the daemon, recovery, and the README's tour.
 
 mod dashboard;
 mod quotas;
 mod recovery;
 mod restart;
+mod tour;
 
 use nexus_harness::case::Case;
 
 /// The cases of this suite.
 pub fn cases() -> Vec<Case> {
-    [dashboard::cases, quotas::cases, recovery::cases, restart::cases].iter().flat_map(|cases| cases()).collect()
+    [dashboard::cases, quotas::cases, recovery::cases, restart::cases, tour::cases]
+        .iter()
+        .flat_map(|cases| cases())
+        .collect()
 }
