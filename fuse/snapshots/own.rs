@@ -54,7 +54,8 @@ pub fn check_limits(volume: &Volume, principal: &str, request: &SnapshotRequest)
             ))
         }
         SnapshotRequest::Restore { .. }
-            if all()?.filter(|one| one.kind == SnapshotKind::BeforeRestore).count() >= MAX_BEFORE_RESTORE =>
+            if all()?.filter(|one| one.kind == SnapshotKind::BeforeRestore && one.expires.is_none()).count()
+                >= MAX_BEFORE_RESTORE =>
         {
             Err(format!("the volume has {MAX_BEFORE_RESTORE} before-restore snapshots: an operator must remove some"))
         }

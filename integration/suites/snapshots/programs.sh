@@ -137,6 +137,10 @@ a_merge_that_discards_can_be_undone() {
     put "$fix/new" theirs
     exits 0 merge fix
     [ ! -e .snapshots ]
+    rm "$fix/new"
+    exits 0 merge fix
+    [[ $err =~ for\ a\ day.*(before-merge-[0-9A-Z-]+) ]]
+    holds ".snapshots/${BASH_REMATCH[1]}/new" theirs
     put a ours
     put "$fix/a" theirs
     exits 0 merge fix --theirs

@@ -49,6 +49,8 @@ impl SnapshotChecks<'_> {
             let own = records.iter().filter(|record| (record.role, record.parent, record.base.id) == base);
             let (own, name): (Vec<_>, _) = (own.map(describe).collect(), printable(&snapshot.name));
             match snapshot.kind {
+                // A merge took it unasked, and it goes by itself.
+                SnapshotKind::BeforeRestore if snapshot.expires.is_some() => {}
                 SnapshotKind::Internal if !own.is_empty() => {}
                 SnapshotKind::Internal => found.push(format!("another member's branch (snapshot \"{name}\")")),
                 _ => found.push(format!("snapshot \"{name}\"")),

@@ -28,7 +28,7 @@ Examples:
   nexus-fuse merge attempt --commits
 
 The merge is three-way, and all or nothing. If there are conflicts, it lists them, changes nothing and
-exits with 1. A merge that resolves or marks conflicts first takes a snapshot, which undoes it. Changes
+exits with 1. A merge that overwrites or deletes anything first takes a snapshot, which undoes it. Changes
 in .git and in files that git would ignore are left out, unless --all or a PATH includes them. The
 branch stays; `nexus-fuse branch rm` removes it.";
 
@@ -132,7 +132,9 @@ fn print(args: &MergeArgs, report: &ChangeReport) {
         (changes, true) => println!("would merge {} from {name}", count(changes, "change")),
         (changes, false) => println!("merged {} from {name}", count(changes, "change")),
     }
-    if let Some(undo) = &report.undo {
+    if let Some(undo) = report.undo.as_ref().filter(|_| report.resolved.is_empty() && report.marked.is_empty()) {
+        warn(&format!("for a day, `nexus-fuse snapshot restore {}` undoes this merge", printable(undo)));
+    } else if let Some(undo) = &report.undo {
         println!("`nexus-fuse snapshot restore {}` undoes it; then --again repeats the merge", printable(undo));
     } else if !report.resolved.is_empty() && args.ours && !args.dry_run {
         println!("the branch keeps its versions; `nexus-fuse merge {name} --again --theirs` takes them");

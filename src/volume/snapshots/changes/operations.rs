@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use nexus_kernel::command::{HistoryOp, Patch};
-use nexus_kernel::model::{Snapshot, SnapshotKind};
-use nexus_kernel::query::history::{changed_inodes, latest_attempt, read};
+use nexus_kernel::model::{MAX_SNAPSHOTS, Snapshot, SnapshotKind};
+use nexus_kernel::query::history::{changed_inodes, head, latest_attempt, read};
 use nexus_kernel::util::progress;
 use nexus_kernel::{Error as KernelError, FileId, Ino, ReadSet, Result as KernelResult, Zone};
 use nexus_services::Approval;
@@ -29,10 +29,24 @@ use super::view::View;
 use super::{job_conflicts, path};
 use crate::error::{Error, Result};
 use crate::volume::snapshots::catalog::Timeline;
-use crate::volume::snapshots::{Selector, SnapshotManager, names};
+use crate::volume::snapshots::{Selector, SnapshotManager, expiring, names};
 
 /// How often an operation starts over because the files that it concerns have changed since it read them.
 const MAX_ATTEMPTS: usize = 16;
+
+/// How long a merge without conflicts can be undone. Such merges are frequent, and each snapshot holds old content.
+const CLEAN_MERGE_KEEP_SECS: u64 = 24 * 60 * 60;
+
+/// What a patch's own snapshot precedes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Before {
+    /// A restore or an undo.
+    Restore,
+    /// A merge that resolves or marks conflicts.
+    Discarding,
+    /// Any other merge.
+    CleanMerge,
+}
 
 /// Why an attempt failed.
 pub(super) enum Failure {
@@ -436,10 +450,12 @@ impl SnapshotManager {
             drop(plan);
             self.check_open_databases(parent, &patch)?;
             let patch = Patch { source: Some(fork.start.point.id), reason, completes, ..patch };
-            if report.resolved.is_empty() && report.marked.is_empty() {
-                self.apply(parent, patch)?;
+            if !report.resolved.is_empty() || !report.marked.is_empty() {
+                report.undo = Some(self.apply_with_snapshot(parent, home, Before::Discarding, patch)?);
+            } else if completes.is_none() && replaces_files(&patch) && has_room_for_snapshots(parent)? {
+                report.undo = Some(self.apply_with_snapshot(parent, home, Before::CleanMerge, patch)?);
             } else {
-                report.undo = Some(self.apply_with_snapshot(parent, home, "before-merge-", patch)?);
+                self.apply(parent, patch)?;
             }
         }
         progress::commit();
@@ -510,16 +526,18 @@ impl SnapshotManager {
     ) -> Attempt<String> {
         self.check_open_databases(timeline, &patch)?;
         let patch = Patch { source: Some(source.point.id), ..patch };
-        let name = self.apply_with_snapshot(timeline, home, "before-restore-", patch)?;
+        let name = self.apply_with_snapshot(timeline, home, Before::Restore, patch)?;
         timeline.zone.sync().map_err(|error| self.catalog.error("sync the restored files", error))?;
         Ok(name)
     }
 
-    /// Applies a patch that first takes a snapshot of `home`. Returns its name, which is `prefix` and the time.
-    fn apply_with_snapshot(&self, timeline: &Timeline, home: Ino, prefix: &str, patch: Patch) -> Attempt<String> {
+    /// Applies a patch that first takes a snapshot of `home`, and returns the snapshot's name.
+    fn apply_with_snapshot(&self, timeline: &Timeline, home: Ino, what: Before, patch: Patch) -> Attempt<String> {
         let catalog = &self.catalog;
+        let prefix = if what == Before::Restore { "before-restore-" } else { "before-merge-" };
         let name = names::from_time(catalog, prefix, timeline.zone.now())?;
         let before = catalog.describe(timeline, home, name.clone(), SnapshotKind::BeforeRestore)?;
+        let before = if what == Before::CleanMerge { expiring(before, CLEAN_MERGE_KEEP_SECS) } else { before };
         match self.apply(timeline, Patch { snapshot: Some(before), ..patch }) {
             // Another member has taken the name.
             Err(KernelError::Exists) => return Err(KernelError::Conflict.into()),
@@ -625,6 +643,18 @@ impl SnapshotManager {
     pub(super) fn snapshot_view(&self, timeline: &Timeline, snapshot: &Snapshot) -> KernelResult<View> {
         Ok(self.view(Arc::new(timeline.open_snapshot(snapshot)?), snapshot.point.top))
     }
+}
+
+/// Returns whether a patch overwrites or deletes anything, as opposed to only adding and moving files.
+fn replaces_files(patch: &Patch) -> bool {
+    let linked: BTreeSet<_> = patch.link.iter().map(|name| name.ino).collect();
+    patch.unlink.iter().any(|name| !linked.contains(&name.ino))
+        || patch.inodes.iter().any(|inode| !inode.is_new && inode.content.is_some())
+}
+
+/// Returns whether a snapshot that nobody asked for leaves enough room for those that somebody does.
+fn has_room_for_snapshots(timeline: &Timeline) -> KernelResult<bool> {
+    Ok(read(&*timeline.zone, head)?.is_none_or(|head| head.snapshots < MAX_SNAPSHOTS / 2))
 }
 
 fn restored_paths(path: Option<&Path>) -> PathFilter {

@@ -162,7 +162,8 @@ pub struct MergeReport {
     pub marked: Vec<PathBuf>,
     /// The first 200 places at which lines conflict, in the files of `conflicts` and `marked`.
     pub conflict_lines: Vec<ConflictLines>,
-    /// The snapshot of the state before the merge. It is taken if conflicts were resolved or marked, and files changed.
+    /// The snapshot of the state before the merge. It is taken if files were overwritten or deleted, except for a job.
+    /// It expires after a day, unless conflicts were resolved or marked.
     pub undo: Option<String>,
     /// The sources of ignore rules that could not be read, in words for the user.
     pub notes: Vec<String>,

@@ -105,7 +105,7 @@ fn a_dry_run_reports_the_same_and_writes_nothing() {
     assert!(matches!(refused, Err(crate::Error::ReadOnly(_))), "{refused:?}");
     fixture.volume.fs().set_read_only(false).unwrap();
     assert_eq!(statuses(&planned.changes), "M:a A:d R:b>d/b");
-    assert_eq!(fixture.merge(default()), planned);
+    assert_eq!(MergeReport { undo: None, ..fixture.merge(default()) }, planned);
     assert_eq!(dir.show(), "a=o,2,t c=4 d/b=2");
 }
 

@@ -119,6 +119,7 @@ impl<'a> Scratch<'a> {
     }
 
     fn commit(&self, patch: Patch) -> Result<()> {
-        self.view.fs.apply_patch(self.branch.timeline.index, Patch { now: self.view.zone.now(), ..patch })
+        // If it fails half way, the branch is discarded.
+        self.view.fs.apply_patch_piecemeal(self.branch.timeline.index, Patch { now: self.view.zone.now(), ..patch })
     }
 }
