@@ -3,6 +3,7 @@
 //! Nothing here calls into a mount. The daemon sees the descriptors of the processes that it may inspect, from Linux
 //! 5.14 on, and the locks of all processes in its pid namespace.
 
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::path::Path;
@@ -25,9 +26,9 @@ pub fn all() -> HashSet<OpenFile> {
             let info = read(&descriptor.path());
             let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
             let Some((mount, inode)) = field("mnt_id:").zip(field("ino:")) else { continue };
-            if !devices.contains_key(&mount) {
+            if let Entry::Vacant(unknown) = devices.entry(mount) {
                 // Pipes and sockets are on mounts that no table lists.
-                devices.insert(mount, None);
+                unknown.insert(None);
                 let table = read(&process.path().join("mountinfo"));
                 devices.extend(table.lines().filter_map(parse_mount).map(|(id, device)| (id, Some(device))));
             }
