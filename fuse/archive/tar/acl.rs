@@ -64,7 +64,8 @@ fn parse_entry(entry: &str, unknown: &mut dyn FnMut(&str)) -> Result<Option<(u16
         return Err(malformed());
     }
     if id.is_none() {
-        unknown(&format!("{tag} {}", printable(name)));
+        let kind = if tag.starts_with('u') { "user" } else { "group" };
+        unknown(&format!("{kind} {}", printable(name)));
     }
     let bits = PERMISSIONS.iter().filter(|(letter, _)| letters.contains(*letter)).map(|(_, bit)| bit).sum();
     Ok(id.map(|id| (number, id, bits)))
