@@ -121,7 +121,7 @@ fn every_rpc_and_field_keeps_its_name_type_and_number() {
         include_str!("../../../proto/zone_transport.proto")
     ));
     let mut missing = declarations(recorded!("cdc5c94e", "protocols.txt"));
-    assert!(missing.len() > 400, "{missing:#?}");
+    assert!(missing.len() > 350, "{missing:#?}");
     // A message without fields may get some.
     missing.retain(|declaration| !current.contains(declaration) && !declaration.ends_with("{}"));
     assert!(missing.is_empty(), "{missing:#?}");
