@@ -20,7 +20,7 @@ use nexus_kernel::command::{Patch, PatchInode, PatchName};
 use nexus_kernel::model::{FileKind, Inode, InodeFlags};
 use nexus_kernel::{FileId, Ino};
 
-use self::object::{ObjectError, ObjectKind};
+use self::object::{ObjectError, ObjectId, ObjectKind};
 use self::store::ObjectStore;
 use self::tips::Tip;
 use self::transfer::StagedFile;
@@ -84,6 +84,13 @@ impl From<nexus_kernel::Error> for Problem {
     fn from(error: nexus_kernel::Error) -> Problem {
         Problem::Object(error.into())
     }
+}
+
+/// Returns whether a repository is known to have an object. `id` is in hexadecimal.
+pub fn has_object(view: &View, git_dir: Ino, id: &[u8]) -> bool {
+    let Ok(hash) = tips::hash_of(view, git_dir) else { return false };
+    let Some(id) = ObjectId::from_hex(hash, id) else { return false };
+    ObjectStore::open(view, git_dir, hash).and_then(|store| store.contains(&id)).unwrap_or(false)
 }
 
 impl SnapshotManager {
