@@ -43,7 +43,10 @@ pub fn handle(
         SnapshotRequest::List { dir, all } => {
             let (dir, mut places) = (optional(dir)?, Places::new(served));
             let mut snapshots = manager.list(true).map_err(text)?;
-            snapshots.retain(|one| (all || one.kind != SnapshotKind::Internal) && is_below(served, &one.place, dir));
+            snapshots.retain(|one| {
+                (all || !matches!(one.kind, SnapshotKind::Internal | SnapshotKind::Versions))
+                    && is_below(served, &one.place, dir)
+            });
             snapshots.retain(|one| shows(Some(&one.place)));
             Ok(SnapshotReply::Snapshots(snapshots.into_iter().map(|one| snapshot_status(&mut places, one)).collect()))
         }

@@ -72,7 +72,7 @@ pub trait Host: Send + Sync {
     }
     /// Undoes a run in one zone, or a part of it. Returns `None` if its snapshot is gone.
     fn undo_run(&self, request: &RunUndoRequest<'_>) -> Result<Option<RunUndone>> {
-        if request.paths.is_some() {
+        if request.paths.is_some() && !request.is_remainder {
             return Err(invalid!("this host can undo only whole runs"));
         }
         let undone = self.undo((request.zone, request.snapshot), request.reason, request.dry_run, request.changes)?;
@@ -160,6 +160,8 @@ pub struct RunUndoRequest<'a> {
     pub dry_run: bool,
     /// The paths to undo, from the zone's root. `None` for all.
     pub paths: Option<&'a [PathBuf]>,
+    /// Whether they are what an earlier undo of the run has left.
+    pub is_remainder: bool,
     /// Returns the agent's changes and those of all others.
     pub changes: &'a dyn Fn() -> Result<(Touched, Touched)>,
     /// Reads the same changes one by one. `None` unless [`Host::keep_versions`] succeeded for the run.

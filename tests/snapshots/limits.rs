@@ -136,5 +136,7 @@ fn the_deepest_chain_of_branches_merges_all_the_way_back() {
     system.volume.reclaim().unwrap();
     assert_eq!(difference(&expected, &system.read(FileId::ROOT).model), None);
     expected.dir(0).keys().for_each(|name| system.volume.fs().unlink(FileId::ROOT, name.as_bytes()).unwrap());
+    // The last merge can be undone for a day.
+    host.clock.advance_ms(25 * 3600 * 1000);
     system.check_empty();
 }

@@ -114,7 +114,9 @@ fn left_out(report: &ChangeReport, title: &str) -> Markup {
 
 fn snapshots(client: &Client, prefix: String) -> Result<Vec<SnapshotStatus>, String> {
     match client.snapshots(SnapshotRequest::ListNamed { prefix })? {
-        SnapshotReply::Snapshots(all) => Ok(all.into_iter().filter(|one| one.kind != "internal").collect()),
+        SnapshotReply::Snapshots(all) => {
+            Ok(all.into_iter().filter(|one| one.kind != "internal" && one.kind != "versions").collect())
+        }
         _ => Err(UNEXPECTED.into()),
     }
 }

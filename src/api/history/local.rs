@@ -18,7 +18,11 @@ impl History for Volume {
     }
 
     fn list_snapshots(&self) -> io::Result<Vec<Saved>> {
-        let visible = self.snapshots().list(false)?.into_iter().filter(|one| one.kind != SnapshotKind::Internal);
+        let visible = self
+            .snapshots()
+            .list(false)?
+            .into_iter()
+            .filter(|one| !matches!(one.kind, SnapshotKind::Internal | SnapshotKind::Versions));
         visible.map(|one| saved(one.name, one.created)).collect()
     }
 

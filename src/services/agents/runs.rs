@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::store::{self, Agent, Run};
 use super::{Agents, Anchor, Limits, branches, new_agent};
-use crate::api::RunInfo;
+use crate::api::{RawPath, RunInfo};
 use crate::db::{Fields, Sql, column, select, to_json};
 use crate::error::{Result, invalid};
 use crate::event_log;
@@ -53,6 +53,10 @@ pub(super) struct Checkpoint {
     /// Whether the zone keeps the versions of files that change hands. It did not in release 0.1.0.
     #[serde(default)]
     pub keeps_versions: bool,
+    /// The paths from the zone's root that an undo had to leave. Another undo tries only these, since what is at the
+    /// others now is what somebody wanted there.
+    #[serde(default)]
+    pub remaining: Option<Vec<RawPath>>,
 }
 
 impl Undoable {
@@ -243,7 +247,13 @@ impl Agents {
         if let Err(error) = &kept {
             tracing::warn!("undo will not bring back what others write during this run: {error}");
         }
-        Ok(Checkpoint { dir: self.tree.key(dir)?, snapshot, first_entry, keeps_versions: kept.is_ok() })
+        Ok(Checkpoint {
+            dir: self.tree.key(dir)?,
+            snapshot,
+            first_entry,
+            keeps_versions: kept.is_ok(),
+            remaining: None,
+        })
     }
 
     fn is_unused(&self, checkpoint: &Checkpoint, after_event: u64) -> Result<bool> {

@@ -64,8 +64,8 @@ impl Agents {
         };
         for mut run in runs {
             let mut is_counted = false;
-            for checkpoint in std::mem::take(&mut run.checkpoints) {
-                let outcome = undo.revert(&run, &checkpoint).map_err(|error| match undo.restored.len() {
+            for mut checkpoint in std::mem::take(&mut run.checkpoints) {
+                let outcome = undo.revert(&run, &mut checkpoint).map_err(|error| match undo.restored.len() {
                     done if done == 0 || options.dry_run => error,
                     done => invalid!("{error} ({done} paths of later runs or other zones have been restored)"),
                 })?;
@@ -109,7 +109,7 @@ struct Undo<'a> {
 
 impl Undo<'_> {
     /// Undoes a run in one zone.
-    fn revert(&mut self, run: &Undoable, checkpoint: &Checkpoint) -> Result<Outcome> {
+    fn revert(&mut self, run: &Undoable, checkpoint: &mut Checkpoint) -> Result<Outcome> {
         let Agents { tree, log, host, .. } = self.agents;
         let snapshot = &checkpoint.snapshot;
         let Some(zone) = tree.zone_index(&checkpoint.dir.zone) else {
@@ -128,13 +128,18 @@ impl Undo<'_> {
         let copy_journal = || tree.journal(zone).and_then(|_| log.copy_zone(zone));
         let read_log =
             |visit: &mut dyn FnMut(LoggedChange)| copy_journal().and_then(|_| log.visit_changes(&logged, visit));
-        let paths = self.paths.as_ref().map(|paths| in_zone(paths, &root));
+        let named = self.paths.as_ref().map(|paths| in_zone(paths, &root));
+        let paths = match &checkpoint.remaining {
+            Some(remaining) => Some(within(remaining, named.as_deref())),
+            None => named,
+        };
         let request = RunUndoRequest {
             zone,
             snapshot,
             reason: &event_log::undo_detail(self.name, run.generation),
             dry_run: self.dry_run,
             paths: paths.as_deref(),
+            is_remainder: checkpoint.remaining.is_some(),
             changes: &|| {
                 copy_journal()?;
                 log.changes(logged.zone, (logged.after_event, logged.first_entry), logged.family)
@@ -152,6 +157,9 @@ impl Undo<'_> {
         }
         if !is_whole && !checkpoint.keeps_versions {
             self.note("the run began under release 0.1.0, or in a zone that could keep no versions, so changes to one file cannot be separated".into());
+        }
+        if self.paths.is_none() && done.undone.kept.len() <= MAX_REPORTED {
+            checkpoint.remaining = Some(done.undone.kept.iter().cloned().map(RawPath).collect());
         }
         self.record(done, &root);
         Ok(if is_whole && self.paths.is_none() { Outcome::Undone } else { Outcome::Partial })
@@ -174,9 +182,12 @@ impl Undo<'_> {
     /// Adds the result of a run in the zone at `root` to the report.
     fn record(&mut self, done: RunUndone, root: &Path) {
         let place = |path: &Path| join(root, path.as_os_str().as_encoded_bytes());
-        for path in &done.undone.restored {
-            self.kept.remove(&place(path));
-            self.restored.insert(place(path));
+        self.restored.extend(done.undone.restored.iter().map(|path| place(path)));
+        // A file that is as it was before this run has nothing of a later one either.
+        for change in
+            done.changes.iter().filter(|change| matches!(change.action, UndoAction::Reverted | UndoAction::Removed))
+        {
+            self.kept.remove(&place(&change.path));
         }
         self.kept.extend(done.undone.kept.iter().map(|path| place(path)));
         self.info.snapshots.extend(done.undone.snapshot);
@@ -214,6 +225,14 @@ impl Undo<'_> {
         let restored_count = self.restored.len() as u64;
         UndoInfo { restored_count, restored, kept_count: self.kept.len() as u64, kept, ..self.info }
     }
+}
+
+/// Returns the parts of `remaining` that are at or below `named`, or all if nothing is named.
+fn within(remaining: &[RawPath], named: Option<&[PathBuf]>) -> Vec<PathBuf> {
+    let remaining = remaining.iter().map(|path| &path.0);
+    let Some(named) = named else { return remaining.cloned().collect() };
+    let pairs = remaining.flat_map(|path| named.iter().map(move |named| (path, named)));
+    pairs.filter(|(a, b)| a.starts_with(b) || b.starts_with(a)).map(|(a, b)| a.max(b).clone()).collect()
 }
 
 /// Returns those of `paths` that concern the zone at `root`, from its root.

@@ -149,7 +149,16 @@ impl Host for VolumeHost {
         dry_run: bool,
         changes: &dyn Fn() -> Result<(Touched, Touched)>,
     ) -> Result<Option<Undone>> {
-        let request = RunUndoRequest { zone, snapshot: name, reason, dry_run, paths: None, changes, read_log: None };
+        let request = RunUndoRequest {
+            zone,
+            snapshot: name,
+            reason,
+            dry_run,
+            paths: None,
+            is_remainder: false,
+            changes,
+            read_log: None,
+        };
         Ok(self.undo_run(&request)?.map(|done| done.undone))
     }
 
@@ -174,7 +183,11 @@ impl Host for VolumeHost {
                     .map_err(|error| crate::error::Error::setting("cannot read the audit log", error.to_string()))
             }
         });
-        let details = RunDetails { paths: run.paths, read_log: read_log.as_ref().map(|read_log| read_log as _) };
+        let details = RunDetails {
+            paths: run.paths,
+            is_remainder: run.is_remainder,
+            read_log: read_log.as_ref().map(|read_log| read_log as _),
+        };
         let report = self.snapshots.undo_run(&request, details).map_err(refused)?;
         let undone = Undone {
             restored: report.restored,

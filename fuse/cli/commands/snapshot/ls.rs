@@ -22,7 +22,7 @@ EXCLUSIVE is the content that only this snapshot holds, and that removing it wou
 pub struct LsArgs {
     /// List only the snapshots of this directory and of the directories below it
     dir: Option<PathBuf>,
-    /// Also list the internal snapshots that branches are based on
+    /// Also list the internal snapshots that branches are based on, and the versions that undo keeps
     #[arg(long)]
     all: bool,
     #[command(flatten)]

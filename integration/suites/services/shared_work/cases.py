@@ -2,7 +2,7 @@
 
 import sys
 
-from project import insert, mounted
+from project import Agent, insert, mounted
 
 
 def separates_lines_and_brings_back_what_the_owner_wrote(p):
@@ -200,6 +200,68 @@ def merges_in_a_zone(p):
     p.undo(name="other")
     p.check_git()
     assert p.owner("git rev-parse HEAD") == commit
+
+
+def follows_a_repository_that_is_renamed_or_cloned(p):
+    p.owner("printf '/hub\\n/tmp\\n/lib\\n' >.gitignore")
+    p.init_git()
+    commit = "git -c user.name=Dev -c user.email=dev@example.invalid commit -q --allow-empty -m"
+    with p.agent() as agent:
+        agent(f"git init -q tmp; cd tmp; {commit} agent")
+        p.owner(f"mv tmp lib; cd lib; {commit} mine; cd ..; git clone -q --bare . hub")
+        agent("git push -q hub main:new main:refs/tags/new")
+    p.undo()
+    p.check_git("lib")
+    assert p.owner("git -C lib log --format=%s").split() == ["mine", "agent"]
+    assert p.owner("git -C hub for-each-ref --format='%(refname)'") == "refs/heads/main"
+
+    with p.agent("other") as agent:
+        mine = p.owner(f"{commit} mine; git push -q hub main; git -C hub gc -q; git rev-parse HEAD")
+        agent(f"git clone -q hub /tmp/clone; cd /tmp/clone; {commit} agent; git push -q")
+    p.undo(name="other")
+    assert p.owner("git -C hub rev-parse main") == mine
+
+
+def leaves_what_others_have_built_on_in_git(p):
+    p.owner("echo /tree >.gitignore; echo 1 >a")
+    p.init_git()
+    p.owner("git worktree add -q tree -b side; echo 2 | tee a >tree/a; git -C tree commit -qam side; echo 3 >a; git commit -qam main")
+    p.owner("git merge -q side", check=False)
+    with p.agent() as agent:
+        agent("echo 4 >a; git commit -qam merged; git -C tree switch -qc work")
+    heads = p.owner("for dir in . tree; do git -C $dir commit -q --allow-empty -m mine; git -C $dir rev-parse HEAD; done")
+    p.undo()
+    p.check_git()
+    assert not (p.path / ".git/MERGE_HEAD").exists()
+    assert p.owner("git rev-parse HEAD; git -C tree rev-parse HEAD") == heads
+
+
+def does_not_repeat_what_it_has_done(p):
+    p.owner("seq 30 | tee a >b")
+    for script in ("sed -i 's/^2$/agent/' a b", "sed -i 's/^[12]5$/agent/' a"):
+        with p.agent() as agent:
+            agent(script)
+    p.owner("sed -i '15s/.*/both/' a")
+    assert p.undo()["kept"] == ["a"]
+    with p.agent("other") as agent:
+        agent("sed -i 's/^2$/other/' b; echo 1 >c")
+    with p.agent("third") as agent:
+        agent("echo 2 >c")
+    assert p.undo(name="other")["kept"] == ["c"]
+    p.owner("sed -i 's/^2$/other/' b")
+    p.undo(name="third")
+    assert p.undo(name="other")["kept"] == []
+    assert "other" in p.read("b") and not (p.path / "c").exists()
+
+
+def works_beside_a_run_on_a_directory_above(p):
+    with p.agent() as agent:
+        p.owner("echo mine >notes")
+        above = Agent(p, "other", "--write", p.mount)
+        agent("rm notes")
+        above.end()
+    p.undo()
+    assert p.read("notes") == "mine\n"
 
 
 with mounted() as project:

@@ -16,7 +16,7 @@ const FILES: [(&str, &str); 3] = [
     ("session.py", include_str!("session.py")),
 ];
 
-const CASES: [&str; 10] = [
+const CASES: [&str; 14] = [
     "separates lines and brings back what the owner wrote",
     "takes back named paths",
     "keeps the commits of others through gc",
@@ -27,6 +27,10 @@ const CASES: [&str; 10] = [
     "makes a build start again",
     "of two agents works in either order",
     "merges in a zone",
+    "follows a repository that is renamed or cloned",
+    "leaves what others have built on in git",
+    "does not repeat what it has done",
+    "works beside a run on a directory above",
 ];
 
 /// The cases of this module.

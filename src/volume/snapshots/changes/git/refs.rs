@@ -20,12 +20,7 @@ pub type Refs = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Returns `HEAD` and all refs below `refs/`. A repository in the reftable format appears to have only a `HEAD`.
 pub fn read(view: &View, git_dir: Ino) -> Result<Refs> {
-    let packed = view.read_small(git_dir, PACKED_REFS, MAX_PACKED_BYTES)?.unwrap_or_default();
-    let mut refs: Refs = packed
-        .split(|byte| *byte == b'\n')
-        .filter_map(parse_packed)
-        .map(|packed| (packed.name.to_vec(), packed.id.to_vec()))
-        .collect();
+    let mut refs = read_packed(view, git_dir)?;
     let mut pending = vec![HEAD.to_vec(), b"refs".to_vec()];
     while let Some(name) = pending.pop() {
         let Some(file) = view.find(git_dir, &name)? else { continue };
@@ -40,6 +35,13 @@ pub fn read(view: &View, git_dir: Ino) -> Result<Refs> {
         }
     }
     Ok(refs)
+}
+
+/// Returns the refs in `packed-refs`, some of which a loose ref may override.
+pub fn read_packed(view: &View, git_dir: Ino) -> Result<Refs> {
+    let text = view.read_small(git_dir, PACKED_REFS, MAX_PACKED_BYTES)?.unwrap_or_default();
+    let lines = text.split(|byte| *byte == b'\n').filter_map(parse_packed);
+    Ok(lines.map(|packed| (packed.name.to_vec(), packed.id.to_vec())).collect())
 }
 
 /// Returns the name of the ref that a symbolic ref's value points to.

@@ -31,7 +31,7 @@ fn undo(fixture: &Fixture, run: &Run<'_>, dry_run: bool, meanwhile: &dyn Fn()) -
     };
     let request =
         UndoRequest { snapshot: &run.snapshot, reason: "undo".into(), dry_run, touched: &|| Ok(run.touched()) };
-    fixture.snapshots().undo_run(&request, RunDetails { paths: None, read_log: Some(&read_log) }).unwrap()
+    fixture.snapshots().undo_run(&request, RunDetails { read_log: Some(&read_log), ..RunDetails::default() }).unwrap()
 }
 
 fn versions(fixture: &Fixture) -> Vec<SnapshotInfo> {

@@ -18,6 +18,7 @@ use crate::volume::snapshots::changes::path;
 use crate::volume::snapshots::changes::view::{FoundFile, View};
 
 const STASH: &[u8] = b"refs/stash";
+pub const ALTERNATES: &[u8] = b"objects/info/alternates";
 const LOGS: &[u8] = b"logs";
 
 /// A repository's directory on one side.
@@ -72,11 +73,19 @@ pub struct GitRevert<'a> {
     pub scratch: &'a Scratch<'a>,
     pub dir: Ino,
     pub authors: &'a Authors,
+    /// The repository's path, and those of the refs and indexes to set back. Without any, all are.
+    pub path: &'a [u8],
+    pub named: &'a [Vec<u8>],
 }
 
 impl GitRevert<'_> {
     fn now(&self) -> GitDir<'_> {
         GitDir { view: &self.scratch.view, ino: Some(self.dir) }
+    }
+
+    fn is_named(&self, name: &[u8]) -> bool {
+        let path = path::join(self.path, name);
+        self.named.is_empty() || self.named.iter().any(|named| path::is_within(&path, named))
     }
 
     fn inodes(&self, path: &[u8]) -> Result<[Option<Ino>; 2]> {
@@ -103,6 +112,10 @@ impl GitRevert<'_> {
                     pending.extend(self.found.list(&path)?);
                 }
             } else if current.is_none() && old.inode.kind == FileKind::Regular && !is_derived(&path) {
+                // These say where history ends, so whoever else has removed them meant it.
+                if (path == b"shallow" || path == ALTERNATES) && !self.is_touched_by_agent(&path)? {
+                    continue;
+                }
                 self.scratch.put(self.dir, &path, Source::File(self.found.view, old))?;
             }
         }
@@ -111,11 +124,14 @@ impl GitRevert<'_> {
 
     /// Sets back the refs that the agent moved and that nobody has moved since, with their reflogs.
     pub fn revert_refs(&self, outcome: &mut GitOutcome) -> Result<()> {
-        let found = self.found.refs()?;
         let left = self.left.refs()?;
+        let found = self.found_refs(&left)?;
         let now = self.now().refs()?;
         let mut wanted = BTreeMap::new();
         for name in found.keys().chain(left.keys()).filter(|name| found.get(*name) != left.get(*name)) {
+            if !self.is_named(name) {
+                continue;
+            }
             let loose = self.inodes(name)?;
             let is_loose_unchanged = !loose.iter().flatten().any(|ino| self.authors.others.inodes.contains(ino));
             if !(self.is_touched_by_agent(name)? || is_loose_unchanged && self.is_touched_by_agent(PACKED_REFS)?) {
@@ -132,7 +148,9 @@ impl GitRevert<'_> {
         // Others have gone on working in the branch that the agent checked out.
         if let Some(branch) = now.get(HEAD).and_then(|head| refs::target(head))
             && wanted.get(HEAD).is_some_and(Option::is_some)
-            && (now.get(branch) != left.get(branch) || outcome.kept_refs.contains_key(branch))
+            && (now.get(branch) != left.get(branch) || outcome.kept_refs.contains_key(branch)
+                // The branches of a further working tree are elsewhere, but the log of its HEAD shows their commits.
+                || !now.contains_key(branch) && self.now().reflog(HEAD)? != self.left.reflog(HEAD)?)
         {
             wanted.remove(HEAD);
             self.keep_ref(HEAD, found.get(HEAD), outcome)?;
@@ -146,6 +164,23 @@ impl GitRevert<'_> {
         }
         self.revert_reflogs(&mut wanted, outcome)?;
         self.write_refs(&wanted, outcome)
+    }
+
+    /// Returns the refs as the agent found them. Writing a loose ref over a packed one is no change of hands, so others may
+    /// have packed a newer value earlier in the same interval.
+    fn found_refs(&self, left: &Refs) -> Result<Refs> {
+        let mut found = self.found.refs()?;
+        let is_by_others = |file: FoundFile| self.authors.others.inodes.contains(&file.ino);
+        if let Some(dir) = self.left.ino
+            && self.left.find(PACKED_REFS)?.is_some_and(|file| is_by_others(file) && !self.authors.is_by_both(file.ino))
+        {
+            for (name, value) in refs::read_packed(self.left.view, dir)? {
+                if left.get(&name) != Some(&value) && self.found.find(&name)?.is_none() {
+                    found.insert(name, value);
+                }
+            }
+        }
+        Ok(found)
     }
 
     /// Returns the branch that `head` names, and those of the repository's further working trees.
@@ -174,7 +209,7 @@ impl GitRevert<'_> {
             // One may have deleted the log and the other started a new one, which is no change of hands.
             let [was_found, was_left] = self.inodes(&file)?.map(|ino| self.authors.is_by_agent_alone([ino, None]));
             let is_mixed = self.inodes(&file)?.iter().flatten().any(|ino| self.authors.is_by_both(*ino));
-            if is_mixed || !(was_found || was_left) {
+            if is_mixed || !(was_found || was_left) || !self.is_named(name) {
                 continue;
             }
             let found = if was_found { self.found.reflog(name)? } else { Vec::new() };
@@ -226,7 +261,9 @@ impl GitRevert<'_> {
     fn remove(&self, file: &[u8]) -> Result<()> {
         self.scratch.remove(self.dir, file)?;
         for (dir, _) in path::ancestors(file) {
-            if self.found.find(dir)?.is_some_and(|old| old.inode.is_dir()) || !self.scratch.remove(self.dir, dir)? {
+            let is_new = self.found.find(dir)?.is_none_or(|old| !old.inode.is_dir())
+                && self.left.find(dir)?.is_none_or(|new| !self.authors.others.created.contains(&new.ino));
+            if !is_new || dir.is_empty() || dir == b"refs" || !self.scratch.remove(self.dir, dir)? {
                 break;
             }
         }
@@ -235,7 +272,7 @@ impl GitRevert<'_> {
 
     /// Unstages what the agent staged, and stages what it unstaged, for each path that nobody has staged since.
     pub fn revert_index(&self, outcome: &mut GitOutcome) -> Result<()> {
-        if !self.is_touched_by_agent(INDEX)? {
+        if !self.is_touched_by_agent(INDEX)? || !self.is_named(INDEX) {
             return Ok(());
         }
         let Some([found, left, mut now]) = self.indexes()? else { return self.revert_whole_index(outcome) };

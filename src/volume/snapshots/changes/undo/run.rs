@@ -30,6 +30,8 @@ use crate::volume::snapshots::changes::view::View;
 pub struct RunDetails<'a> {
     /// The paths to undo, from the zone's root. `None` for all.
     pub paths: Option<&'a [PathBuf]>,
+    /// Whether they are what an earlier undo has left. A ref among them then does not stand for its whole repository.
+    pub is_remainder: bool,
     /// The changes since the run began, if its zone has kept versions for all that time.
     pub read_log: Option<ReadLog<'a>>,
 }
@@ -73,7 +75,7 @@ impl RunUndo<'_> {
         let comparison = manager.compare_with_live(&timeline, &snapshot)?;
         let (saved, live) = comparison.trees(&PathFilter { all: true, ..PathFilter::default() })?;
         let top = manager.catalog.place(&timeline, snapshot.home, &snapshot.path)?.path;
-        let Some(paths) = self.paths_below(&top, [&live, &saved])? else { return Ok(UndoReport::default()) };
+        let Some(paths) = self.paths_below(&top, &[&live, &saved])? else { return Ok(UndoReport::default()) };
         let context =
             Context { timeline: &timeline, snapshot: &snapshot, saved: &saved, live: &live, top: &top, paths: &paths };
         let delta = Delta::new(&live, &saved, comparison.changed, Purpose::Undo)?;
@@ -119,8 +121,8 @@ impl RunUndo<'_> {
     }
 
     /// Returns the named paths as seen from the directory at `top`, or `None` if none concerns it. A part of a
-    /// repository stands for all of it.
-    fn paths_below(&self, top: &Path, trees: [&Tree; 2]) -> KernelResult<Option<Vec<Vec<u8>>>> {
+    /// repository in one of the trees stands for all of it.
+    fn paths_below(&self, top: &Path, trees: &[&Tree]) -> KernelResult<Option<Vec<Vec<u8>>>> {
         let Some(named) = self.details.paths else { return Ok(Some(Vec::new())) };
         let top = Path::new("/").join(top);
         if named.iter().any(|path| top.starts_with(path)) {
@@ -145,9 +147,16 @@ impl RunUndo<'_> {
         if undo.agent.shares_database_with(&undo.others) {
             return Ok(true);
         }
-        for dir in undo.agent.dirs_shared_with(&undo.others) {
+        for path in undo.agent.dirs_above() {
             for tree in [context.live, context.saved] {
-                if tree.dir_at(dir)?.map_or(Ok(None), |dir| repository_kind(tree, &dir))?.is_some() {
+                let Some(dir) = tree.dir_at(path)? else { continue };
+                if repository_kind(tree, &dir)?.is_none() {
+                    continue;
+                }
+                // Others may know it by another name.
+                let is_live = std::ptr::eq(tree, context.live);
+                let other = if is_live { undo.matchers.new_of(&dir)? } else { undo.matchers.old_of(&dir)? };
+                if other.iter().chain([&dir]).any(|dir| undo.others.has_path_below(&dir.path)) {
                     return Ok(true);
                 }
             }
@@ -172,6 +181,7 @@ impl RunUndo<'_> {
             }
             None => vec![Authors::of_whole_run(agent, others.clone())],
         };
+        let remainder = if self.details.is_remainder { self.paths_below(context.top, &[])? } else { None };
         let mut reverter = Reverter {
             zone: &*timeline.zone,
             scratch: &scratch,
@@ -179,6 +189,7 @@ impl RunUndo<'_> {
             start: saved,
             others: &context.footprint(&others),
             paths: context.paths,
+            exact_paths: remainder.as_deref().unwrap_or(context.paths),
             outcome: Outcome::default(),
         };
         for (ends, authors) in boundaries.windows(2).zip(&authors).rev() {

@@ -48,6 +48,8 @@ pub struct Reverter<'a> {
     pub others: &'a Footprint<'a>,
     /// The paths to undo. Empty for all.
     pub paths: &'a [Vec<u8>],
+    /// The same, or if only some refs of a repository are to be set back, those in place of the repository.
+    pub exact_paths: &'a [Vec<u8>],
     pub outcome: Outcome,
 }
 
@@ -159,6 +161,8 @@ impl Reverter<'_> {
             scratch: self.scratch,
             dir: dir.ino,
             authors: units.authors,
+            path: &dir.path,
+            named: self.exact_paths,
         };
         let found_main = dirs.found.as_ref().map_or(Ok(None), |found| main_repository(units.found, found))?;
         match found_main.zip(main_repository(&now, &dir)?) {

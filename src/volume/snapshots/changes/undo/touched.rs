@@ -57,14 +57,13 @@ impl<'a> Footprint<'a> {
         self.journal_paths(dir).any(|dir| self.ancestors.contains(&*dir))
     }
 
-    /// Returns the directories below which both have touched something, as paths from the snapshot's directory.
-    pub fn dirs_shared_with<'b>(&'b self, other: &'b Footprint<'_>) -> impl Iterator<Item = &'a [u8]> {
+    /// Returns the directories below which something was touched, as paths from the snapshot's directory.
+    pub fn dirs_above(&self) -> impl Iterator<Item = &'a [u8]> {
         let below = |dir: &'a [u8], top: &[u8]| {
             let dir = dir.strip_prefix(b"/").filter(|dir| path::is_within(dir, top))?.get(top.len()..)?;
             Some(dir.strip_prefix(b"/").unwrap_or(dir))
         };
-        let dirs = self.ancestors.iter().flat_map(move |dir| self.tops.iter().filter_map(move |top| below(dir, top)));
-        dirs.filter(|dir| other.has_path_below(dir))
+        self.ancestors.iter().flat_map(move |dir| self.tops.iter().filter_map(move |top| below(dir, top)))
     }
 
     /// Returns whether one has touched a database's journal, and the other any file of the same database.

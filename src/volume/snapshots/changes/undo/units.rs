@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use nexus_kernel::{Ino, Result};
 
-use super::git::is_derived;
+use super::git::{ALTERNATES, is_derived};
 use super::intervals::Authors;
 use super::{Footprint, entries};
 use crate::volume::snapshots::changes::delta::{Change, Pair};
@@ -19,6 +19,10 @@ use crate::volume::units::{DATABASE, stem};
 /// The files in which git notes its last command. Nobody needs to hear that one was not taken back.
 const GIT_NOTES: [&[u8]; 7] =
     [b"COMMIT_EDITMSG", b"ORIG_HEAD", b"FETCH_HEAD", b"AUTO_MERGE", b"info/refs", b"gc.log", b"gc.pid"];
+
+/// How the files begin in which git keeps the state of an unfinished merge, rebase or similar operation.
+const GIT_OPERATIONS: [&[u8]; 7] =
+    [b"rebase-", b"sequencer", b"MERGE_", b"REBASE_HEAD", b"CHERRY_PICK_HEAD", b"REVERT_HEAD", b"BISECT_"];
 
 /// What happens to a change.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,6 +43,9 @@ pub struct GitDirs {
     pub found: Option<Entry>,
     pub left: Option<Entry>,
 }
+
+/// Files by their paths.
+type Files = BTreeMap<Vec<u8>, FoundFile>;
 
 /// A directory on all three sides.
 struct Directories {
@@ -113,14 +120,38 @@ impl Units<'_> {
                 if is_left { Treatment::RevertQuietly } else { Treatment::Skip }
             }
             _ if rest.ends_with(b".lock") || is_object && is_derived(rest) => Treatment::Skip,
+            // `git rebase --abort` would drop what others have committed since.
+            _ if GIT_OPERATIONS.iter().any(|start| rest.starts_with(start)) && self.has_head_moved(&dirs)? => {
+                Treatment::Skip
+            }
             Change::Added(dir) if dir.is_dir() => Treatment::RevertQuietly,
             // Somebody's commit may need the objects that it leads to.
-            Change::Deleted(_) if rest == b"objects/info/alternates" => Treatment::Keep,
+            Change::Deleted(_) if rest == ALTERNATES => Treatment::Keep,
             Change::Paired(_) if is_in(b"objects") => Treatment::Revert,
             _ if is_object || is_state => Treatment::Skip,
             _ if GIT_NOTES.contains(&rest) => Treatment::RevertQuietly,
             _ => Treatment::Revert,
         })
+    }
+
+    /// Returns whether others have committed, or checked something out, since the agent left a repository.
+    fn has_head_moved(&self, dirs: &Directories) -> Result<bool> {
+        let (Some(left), Some(now)) = (&dirs.left, &dirs.now) else { return Ok(false) };
+        let members = [&b"HEAD"[..], b"logs/HEAD"];
+        Ok(!self.agree(&files(&self.left.view, Some(left), &members)?, &files(&self.now.view, Some(now), &members)?)?)
+    }
+
+    /// Returns whether the files that the agent left and those of the result so far have the same paths and content.
+    fn agree(&self, left: &Files, now: &Files) -> Result<bool> {
+        if !left.keys().eq(now.keys()) {
+            return Ok(false);
+        }
+        for (old, new) in left.values().zip(now.values()) {
+            if !self.left.view.version(old).has_same_content(self.now.view.version(new))? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     fn treat_database(&mut self, tree: &Tree, entry: &Entry) -> Result<Treatment> {
@@ -155,12 +186,8 @@ impl Units<'_> {
         if !self.revertible.contains_key(unit) {
             let left = files(&self.left.view, dirs.left.as_ref(), members)?;
             let now = files(&self.now.view, dirs.now.as_ref(), members)?;
-            let mut is_revertible = left.keys().eq(now.keys());
-            for (old, new) in left.values().zip(now.values()) {
-                is_revertible = is_revertible
-                    && !self.authors.others_later.contains(&old.ino)
-                    && self.left.view.version(old).has_same_content(self.now.view.version(new))?;
-            }
+            let is_revertible =
+                !left.values().any(|file| self.authors.others_later.contains(&file.ino)) && self.agree(&left, &now)?;
             self.revertible.insert(unit.to_vec(), is_revertible);
         }
         Ok(if self.revertible.get(unit) == Some(&true) { Treatment::Revert } else { Treatment::Keep })
@@ -192,7 +219,8 @@ impl Units<'_> {
             below.push(key);
             if let Some(kind) = self.kind_of(tree, &at)? {
                 let is_old = self.start.dir(at.ino)?.is_some() || self.start.dir_at(&at.path)?.is_some();
-                if is_old || self.others.has_path_below(&at.path) {
+                let Directories { found, left, now } = self.counterparts(tree, &at)?;
+                if is_old || [found, left, now].iter().flatten().any(|dir| self.others.has_path_below(&dir.path)) {
                     break Some(Repository { dir: at, kind });
                 }
                 break None;
@@ -226,7 +254,7 @@ pub fn main_repository(tree: &Tree, dir: &Entry) -> Result<Option<Entry>> {
 }
 
 /// Returns the files at and below `members` that have content, by their paths from `dir`.
-fn files(view: &View, dir: Option<&Entry>, members: &[&[u8]]) -> Result<BTreeMap<Vec<u8>, FoundFile>> {
+fn files(view: &View, dir: Option<&Entry>, members: &[&[u8]]) -> Result<Files> {
     let mut found = BTreeMap::new();
     let Some(dir) = dir else { return Ok(found) };
     let mut pending: Vec<_> = members.iter().map(|member| member.to_vec()).collect();
