@@ -82,7 +82,7 @@ a_hidden_file_stays_hidden_in_copies_links_and_renamed_directories() {
     local flags=(--write "$app" --hide '**/.env' --hide '*.key' --hide config/key --hide "$app/deep/*/token"
         --hide vault --hide "$app/linked/password" --read-only "$app/locked/file")
     local check='exits 1 grep -r secret .; holds .env.example public; fails denied put unlocked/file changed'
-    nexus-fuse trigger add later --on write --path "$app/go" "${flags[@]}" -- bash -c "$(script <<<"$check; put seen yes")"
+    nexus-fuse trigger add later --on closed --path "$app/go" "${flags[@]}" -- bash -c "$(script <<<"$check; put seen yes")"
     start_inside "${flags[@]}" <<END
 echo started
 soon test -e go
@@ -130,11 +130,11 @@ quietly notes add -m note
 quietly push -q origin main
 quietly fetch -q origin
 quietly gc -q
-for command in 'config a.b c' 'remote add a b' 'init new' 'init --bare new' 'clone origin new' 'worktree add new' \
+for command in 'config a.b c' 'remote add a b' 'init a' 'init --bare b' 'clone origin c' 'worktree add d' \
     'rebase linked' 'cherry-pick linked~ linked' 'bisect start' 'sparse-checkout set data' 'submodule deinit -f libs/logs'; do
     read -ra words <<<"$command"
     git "${words[@]}" >/tmp/out 2>&1 || true
-    grep -qiE 'denied|could not|cannot' /tmp/out || { echo "git $command: $(cat /tmp/out)" >&2; false; }
+    grep -qiE "denied|could not|couldn't|cannot" /tmp/out || { echo "git $command: $(cat /tmp/out)" >&2; false; }
 done
 END
     git -C "$app" fsck
