@@ -2,9 +2,7 @@
 
 import os
 import re
-import socket
 import subprocess
-import time
 from pathlib import Path
 
 BINARY = Path(os.environ["BINARY"])
@@ -54,16 +52,6 @@ def run(name, script):
     return done.stdout
 
 
-def await_port(port):
-    deadline = time.monotonic() + 60
-    while True:
-        with socket.socket() as probe:
-            if probe.connect_ex(("127.0.0.1", port)) == 0:
-                return
-        assert time.monotonic() < deadline, f"nothing listens on port {port}"
-        time.sleep(0.05)
-
-
 # Copies of other cases' mounts would keep their daemons from exiting.
 shell(r"""awk '$3 ~ /^fuse\.nexus/ { print $2 }' /proc/mounts | tac | xargs -r umount --lazy --no-canonicalize || true
     ip link set lo up; ip link add near type veth peer name far; ip addr add 192.0.2.1/24 dev near
@@ -72,8 +60,8 @@ shell(r"""awk '$3 ~ /^fuse\.nexus/ { print $2 }' /proc/mounts | tac | xargs -r u
     echo "192.0.2.1 hub $(hostname)" >hosts; mount --bind hosts /etc/hosts
     mkdir doc/bash; cp README.md doc/bash; cp -a /usr/share/doc/[cd]* doc; mount --bind doc /usr/share/doc
     printf '#!/bin/sh\n' >triage.sh; chmod +x triage.sh""")
-store = subprocess.Popen([BINARY.with_name("nexus-s3-server"), str(S3_PORT), "s3"], stdin=subprocess.PIPE)
-await_port(S3_PORT)
+store = subprocess.Popen([BINARY.with_name("nexus-s3-server"), str(S3_PORT), "s3"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+assert store.stdout.readline()
 
 tour = Path("README.md").read_text().split("## A short tour")[1].split("\n## ")[0]
 lines = [line for block in tour.split("```")[1::2] for line in block.strip().splitlines()]
@@ -84,8 +72,8 @@ for line in lines:
     machine, command = re.fullmatch(r"(?:(\w+)\$ +)?(.*)", line).groups()
     machine = machine or "first"
     if command.endswith("&"):
-        subprocess.Popen([*enter(machine), command[:-1]], env=ENVIRONMENT, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        await_port(int(re.search(r":(\d+)", command)[1]))
+        server = subprocess.Popen([*enter(machine), command[:-1]], env=ENVIRONMENT, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+        assert any(b"listening" in said for said in server.stdout), command
         continue
     output = run(machine, command.replace("nexus://...", f"'{invitation}'"))
     invitation = (re.findall(r"nexus://\S+", output) or [invitation])[0]
