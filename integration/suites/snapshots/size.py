@@ -16,8 +16,8 @@ from pathlib import Path
 PROGRAM = sys.argv[1]
 OUTSIDE = Path(sys.argv[2])
 DAEMON = int(sys.argv[3])
-FEW = 2_000
-MANY = 16_000
+FEW = 1_500
+MANY = 12_000
 # Linear cost gives a factor of 8, and quadratic cost one of 64.
 MAX_FACTOR = 20
 # A shorter time is mostly rounding to clock ticks.

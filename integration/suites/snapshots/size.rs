@@ -70,6 +70,9 @@ fn crash(lab: &Lab, crash: &Crash) -> Check {
     fixture.mount.remove_variable(FAILPOINT);
     fixture.mount.start()?;
     fixture.ok("gc")?;
+    if crash.is_into_branch {
+        fixture.mount.add_branch(None, "parent", &target)?;
+    }
     has_version(&target, crash.is_committed).during("after the crash")?;
     fixture.ok("merge edit")?;
     fixture.ok("branch rm edit")?;
