@@ -101,7 +101,7 @@ fn only_calls_inside_a_locked_directory_wait_and_status_says_so() {
     let fs: &dyn FileSystem = &*dir.fs;
     thread::scope(|scope| {
         let inside = [
-            scope.spawn(|| dir.run("b=2")),
+            scope.spawn(|| dir.run("mkfifo b")),
             scope.spawn(|| fs.lookup(&RequestContext::ROOT, dir.id, b"late").map(drop).unwrap()),
             scope.spawn(|| fixture.snapshot(&fixture.root(), "whole")),
         ];
@@ -119,7 +119,7 @@ fn only_calls_inside_a_locked_directory_wait_and_status_says_so() {
         dir.run("late=3");
         drop(guard);
     });
-    assert_eq!(dir.show(), "a=1 b=2 late=3");
+    assert_eq!(dir.show(), "a=1 b| late=3");
     assert_eq!(fixture.root().read(".snapshots/whole/top/late"), b"3");
     assert_eq!(fixture.volume.state().conditions, []);
 }
