@@ -36,8 +36,10 @@ impl Repair {
         for (ino, inode) in &mut self.model.inodes {
             let orphan = self.model.orphans.contains(ino);
             let bytes = allocated.get(ino).copied().unwrap_or(0);
+            // Its counts follow from the files that were moved there, and a dry run would give a new one another number.
+            let is_reported = self.lost_found != Some(*ino);
             let mut set = |what: &str, old: &mut u64, new: u64| {
-                if std::mem::replace(old, new) != new {
+                if std::mem::replace(old, new) != new && is_reported {
                     messages.push(format!("inode {ino}: set its {what} to {new}"));
                 }
             };
