@@ -1,4 +1,4 @@
-//! Rolling upgrades, with older builds simulated by capping the command version.
+//! Rolling upgrades, with members simulated by capping their command version.
 
 use std::fs::{self, File};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,7 +36,7 @@ pub fn rolling(lab: &Lab) -> Check {
         for node in &nodes.0 {
             let answer = lock(node);
             let refused = answer == Err(rustix::io::Errno::OPNOTSUPP);
-            ensure!(refused, "with an older member present, a lock returned {answer:?}");
+            ensure!(refused, "with a member of a lower command version, a lock returned {answer:?}");
         }
         let (stop, mut made) = (AtomicBool::new(false), Vec::new());
         let (upgraded, others): (Vec<_>, Vec<_>) =
