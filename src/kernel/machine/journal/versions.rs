@@ -73,9 +73,11 @@ pub(super) fn watch(txn: &mut Txn<'_>, id: SnapshotId) -> Result<()> {
         return Err(Error::TooManyLinks);
     }
     let mut watches = watches(txn)?;
+    // It may take over from a watch further in, whose runs need the versions that no snapshot has kept yet.
+    let latest = watches.iter().map(|watch| watch.latest).min().unwrap_or(id);
     match watches.iter_mut().find(|watch| watch.dir == run.home) {
         Some(watch) => watch.until = watch.until.max(until),
-        None => watches.push(Watch { dir: run.home, until, latest: id }),
+        None => watches.push(Watch { dir: run.home, until, latest }),
     }
     txn.require_version(SAFE_CHANGES_VERSION)?;
     save(txn, &watches)
@@ -115,6 +117,8 @@ pub(super) fn note(txn: &mut Txn<'_>, change: &Change<'_>, inodes: impl Iterator
     let author = change.author.map_or(0, |author| {
         xxhash_rust::xxh3::xxh3_64_with_seed(author.principal.as_bytes(), author.generation).max(1)
     });
+    // The snapshot of a directory also serves the runs of those below it.
+    let expires = watches.iter().map(|watch| watch.until).max();
     let mut causes = BTreeSet::new();
     for ino in inodes.clone() {
         let Some(last) = last_change(txn, ino)?.filter(|last| last.author != author) else { continue };
@@ -122,7 +126,7 @@ pub(super) fn note(txn: &mut Txn<'_>, change: &Change<'_>, inodes: impl Iterator
         if !is_over_budget
             && let Some(dir) = outermost_watched(txn.before(), &watches, ino)?
             && let Some(watch) = watches.iter_mut().find(|watch| watch.dir == dir && watch.latest <= last.epoch)
-            && take_snapshot(txn, watch, change)?
+            && take_snapshot(txn, watch, change, expires)?
         {
             causes.insert(ino);
             save(txn, &watches)?;
@@ -166,7 +170,12 @@ impl LastChange {
 
 /// Takes a snapshot of the state before this command. Returns `false` if it cannot, which must not fail the command:
 /// undo then finds two authors between two snapshots, and reports the file.
-fn take_snapshot(txn: &mut Txn<'_>, watch: &mut Watch, change: &Change<'_>) -> Result<bool> {
+fn take_snapshot(
+    txn: &mut Txn<'_>,
+    watch: &mut Watch,
+    change: &Change<'_>,
+    expires: Option<Timestamp>,
+) -> Result<bool> {
     if !has_room(txn) {
         return Ok(false);
     }
@@ -177,7 +186,7 @@ fn take_snapshot(txn: &mut Txn<'_>, watch: &mut Watch, change: &Change<'_>) -> R
         kind: SnapshotKind::Versions,
         path: path.get(1..).unwrap_or_default().to_vec(),
         created: change.time,
-        expires: Some(watch.until),
+        expires,
         hold: None,
     };
     match snapshots::create(txn, &new) {
