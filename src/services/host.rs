@@ -162,6 +162,8 @@ pub struct RunUndoRequest<'a> {
     pub paths: Option<&'a [PathBuf]>,
     /// Whether they are what an earlier undo of the run has left.
     pub is_remainder: bool,
+    /// The paths that an earlier undo of a part of the run has finished.
+    pub finished: &'a [PathBuf],
     /// Returns the agent's changes and those of all others.
     pub changes: &'a dyn Fn() -> Result<(Touched, Touched)>,
     /// Reads the same changes one by one. `None` unless [`Host::keep_versions`] succeeded for the run.

@@ -143,11 +143,13 @@ a_merge_that_discards_can_be_undone() {
     holds ".snapshots/${BASH_REMATCH[1]}/new" theirs
     put a ours
     put "$fix/a" theirs
+    put "$fix/added" theirs
     exits 0 merge fix --theirs
     holds a theirs
     [[ $out =~ snapshot\ restore\ (before-merge-[0-9A-Z-]+) ]]
     exits 0 snapshot restore "${BASH_REMATCH[1]}"
     holds a ours
+    exits 1 branch rm --if-merged fix
 }
 
 branch_rm_names_unmerged_work() {

@@ -57,6 +57,9 @@ pub(super) struct Checkpoint {
     /// others now is what somebody wanted there.
     #[serde(default)]
     pub remaining: Option<Vec<RawPath>>,
+    /// The paths that `undo PATH` has finished, which another undo leaves out for the same reason.
+    #[serde(default)]
+    pub finished: Vec<RawPath>,
 }
 
 impl Undoable {
@@ -253,6 +256,7 @@ impl Agents {
             first_entry,
             keeps_versions: kept.is_ok(),
             remaining: None,
+            finished: Vec::new(),
         })
     }
 

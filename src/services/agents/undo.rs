@@ -131,7 +131,7 @@ impl Undo<'_> {
         let named = self.paths.as_ref().map(|paths| in_zone(paths, &root));
         let paths = match &checkpoint.remaining {
             Some(remaining) => Some(within(remaining, named.as_deref())),
-            None => named,
+            None => named.clone(),
         };
         let request = RunUndoRequest {
             zone,
@@ -139,6 +139,7 @@ impl Undo<'_> {
             reason: &event_log::undo_detail(self.name, run.generation),
             dry_run: self.dry_run,
             paths: paths.as_deref(),
+            finished: &checkpoint.finished.iter().map(|path| path.0.clone()).collect::<Vec<_>>(),
             is_remainder: checkpoint.remaining.is_some(),
             changes: &|| {
                 copy_journal()?;
@@ -161,6 +162,9 @@ impl Undo<'_> {
         if self.paths.is_none() && done.undone.kept.len() <= MAX_REPORTED {
             checkpoint.remaining = Some(done.undone.kept.iter().cloned().map(RawPath).collect());
         }
+        let has = |paths: &[PathBuf], named: &PathBuf| paths.iter().any(|path| path.starts_with(named));
+        let is_finished = |named: &PathBuf| has(&done.undone.restored, named) && !has(&done.undone.kept, named);
+        checkpoint.finished.extend(named.into_iter().flatten().filter(is_finished).map(RawPath));
         self.record(done, &root);
         Ok(if is_whole && self.paths.is_none() { Outcome::Undone } else { Outcome::Partial })
     }

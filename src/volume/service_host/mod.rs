@@ -156,6 +156,7 @@ impl Host for VolumeHost {
             dry_run,
             paths: None,
             is_remainder: false,
+            finished: &[],
             changes,
             read_log: None,
         };
@@ -186,6 +187,7 @@ impl Host for VolumeHost {
         let details = RunDetails {
             paths: run.paths,
             is_remainder: run.is_remainder,
+            finished: run.finished,
             read_log: read_log.as_ref().map(|read_log| read_log as _),
         };
         let report = self.snapshots.undo_run(&request, details).map_err(refused)?;

@@ -94,7 +94,8 @@ fn report(agent: &str, undone: &UndoInfo, dry_run: bool) -> Vec<String> {
         if kept.is_empty() {
             lines.extend(list(&undone.kept, undone.kept_count));
         }
-        lines.extend(kept.into_iter().map(|line| format!("  {}", describe(line))));
+        let part = |line: &UndoLine| if undone.restored.contains(&line.path) { ": a part was undone" } else { "" };
+        lines.extend(kept.into_iter().map(|line| format!("  {}{}", describe(line), part(line))));
     }
     lines.extend(undone.notes.iter().map(|note| format!("note: {note}")));
     lines.extend(undone.snapshots.iter().map(|name| {

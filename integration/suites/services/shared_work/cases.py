@@ -43,8 +43,9 @@ def takes_back_named_paths(p):
     p.owner("sed -i 's/^28$/owner/' src/a")
     p.undo("src/a")
     assert p.owner("grep -rE 'agent|owner' src; ls docs").split() == ["src/a:owner", "c"]
+    p.owner("sed -i 's/^2$/agent/' src/a")
     assert p.undo()["kept"] == []
-    assert p.owner("ls docs").split() == ["c", "d"]
+    assert p.owner("ls docs; grep -rl agent src").split() == ["c", "d", "src/a"]
 
 
 def keeps_the_commits_of_others_through_gc(p):
@@ -96,6 +97,12 @@ def sets_back_refs_and_the_index(p):
     p.check_git()
     assert p.owner("git for-each-ref; git symbolic-ref HEAD") == refs
     assert p.owner("git status -s") == "A  b"
+
+    with p.agent() as agent:
+        agent("echo agent >>a")
+    p.owner("git add a")
+    assert any("others have staged or committed a " in note for note in p.undo()["notes"])
+    p.owner("git add a")
 
     # The owner commits in the branch that the agent has made.
     with p.agent() as agent:

@@ -324,7 +324,7 @@ impl SnapshotManager {
         self.retry(&merge.action, || {
             let fork = self.fork(branch)?;
             let home = fork.parent.find_home(fork.start.home, &fork.start.path)?;
-            let report = match home {
+            let mut report = match home {
                 Some(_) => self.try_merge(&fork, &merge, Stage::Plan(None))?,
                 None => {
                     let diff =
@@ -332,6 +332,11 @@ impl SnapshotManager {
                     MergeReport { changes: diff.changes, left_out: diff.left_out, ..MergeReport::default() }
                 }
             };
+            if home.is_some() && fork.base.is_some() {
+                // A merge may have been taken back. Conflicts do not show that: the merged files may have been edited since.
+                let again = Fork { base: None, ..self.fork(branch)? };
+                report.changes.extend(self.try_merge(&again, &merge, Stage::Plan(None))?.changes);
+            }
             let parent = home.map(|home| self.view(fork.parent.zone.clone(), home));
             let versions = Versions {
                 branch: &self.view(fork.branch.zone.clone(), fork.branch.top),

@@ -6,6 +6,7 @@ mod intervals;
 mod run;
 mod scratch;
 mod selection;
+mod staged;
 mod three_way;
 mod touched;
 mod units;
@@ -54,6 +55,8 @@ struct Undo<'a> {
     pub new_home: Option<Ino>,
     /// The paths to undo. Empty for all.
     pub paths: &'a [Vec<u8>],
+    /// The paths that an earlier undo has finished. What is there now is what somebody wanted there.
+    pub finished: &'a [Vec<u8>],
 }
 
 /// Returns the path in the zone of `path` in the directory at `top`.
@@ -98,7 +101,8 @@ impl Undo<'_> {
             return Ok(Verdict::Restore);
         }
         let paths = self.paths(live, saved)?;
-        if !self.is_named(change, &paths) {
+        let is_finished = |path: &Vec<u8>| self.finished.iter().any(|finished| path::is_within(path, finished));
+        if !self.is_named(change, &paths) || paths.iter().any(is_finished) {
             return Ok(Verdict::Ignore);
         }
         let has_inode = |who: &Footprint<'_>| live.iter().chain(&saved).any(|entry| who.has_inode(entry.ino));

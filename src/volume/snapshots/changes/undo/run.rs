@@ -12,7 +12,7 @@ use nexus_services::{UndoAction, UndoChange, UndoNote};
 use super::intervals::{self, Authors, Boundary, ReadLog};
 use super::scratch::Scratch;
 use super::three_way::{Outcome, Reverter, is_as_at_start};
-use super::{Footprint, Selection, Touched, Undo, action_of, in_zone};
+use super::{Footprint, Selection, Touched, Undo, action_of, in_zone, staged};
 use crate::error::Error;
 use crate::volume::snapshots::SnapshotManager;
 use crate::volume::snapshots::catalog::Timeline;
@@ -32,6 +32,8 @@ pub struct RunDetails<'a> {
     pub paths: Option<&'a [PathBuf]>,
     /// Whether they are what an earlier undo has left. A ref among them then does not stand for its whole repository.
     pub is_remainder: bool,
+    /// The paths that an earlier undo has finished, from the zone's root.
+    pub finished: &'a [PathBuf],
     /// The changes since the run began, if its zone has kept versions for all that time.
     pub read_log: Option<ReadLog<'a>>,
 }
@@ -58,6 +60,8 @@ struct Context<'a> {
     top: &'a Path,
     /// The paths to undo, from the live directory. Empty for all.
     paths: &'a [Vec<u8>],
+    /// The paths to leave out.
+    finished: &'a [Vec<u8>],
 }
 
 impl Context<'_> {
@@ -76,8 +80,20 @@ impl RunUndo<'_> {
         let (saved, live) = comparison.trees(&PathFilter { all: true, ..PathFilter::default() })?;
         let top = manager.catalog.place(&timeline, snapshot.home, &snapshot.path)?.path;
         let Some(paths) = self.paths_below(&top, &[&live, &saved])? else { return Ok(UndoReport::default()) };
-        let context =
-            Context { timeline: &timeline, snapshot: &snapshot, saved: &saved, live: &live, top: &top, paths: &paths };
+        let root = in_zone(&top, b"");
+        let below = |path: &PathBuf| {
+            if root.starts_with(path) { Some(Vec::new()) } else { path::parse(path.strip_prefix(&root).ok()?) }
+        };
+        let finished: Vec<_> = self.details.finished.iter().filter_map(below).collect();
+        let context = Context {
+            timeline: &timeline,
+            snapshot: &snapshot,
+            saved: &saved,
+            live: &live,
+            top: &top,
+            paths: &paths,
+            finished: &finished,
+        };
         let delta = Delta::new(&live, &saved, comparison.changed, Purpose::Undo)?;
         // In this order, a change is either among the touched, or later than the ctime that the patch expects. A buffered
         // write shows in the ctime before it reaches the journal.
@@ -95,6 +111,7 @@ impl RunUndo<'_> {
             removed_unsaved_file: Default::default(),
             new_home: self.new_home,
             paths: &paths,
+            finished: &finished,
         };
         if live.view.is_empty && !dry_run && undo.restores_top() {
             self.new_home = Some(manager.restore_home(&timeline, &snapshot)?);
@@ -106,7 +123,11 @@ impl RunUndo<'_> {
         } else {
             let selection = Selection::new(&undo, delta)?;
             let plan = Plan::new(&sides, &selection.delta, Some(Side::Ours))?;
-            let report = selection.report(&undo, &plan, &top)?;
+            let mut report = selection.report(&undo, &plan, &top)?;
+            // Here, an index that the agent has changed is its alone, and is restored with the rest.
+            if !report.restored.iter().any(|path| path.ends_with(".git/index")) {
+                report.notes = staged::notes(&saved.view, &live.view, &report.changes, &top)?;
+            }
             drop(selection);
             self.commit(&context, plan, report)?
         };
@@ -189,6 +210,7 @@ impl RunUndo<'_> {
             start: saved,
             others: &context.footprint(&others),
             paths: context.paths,
+            finished: context.finished,
             exact_paths: remainder.as_deref().unwrap_or(context.paths),
             outcome: Outcome::default(),
         };
@@ -213,7 +235,8 @@ impl RunUndo<'_> {
         if !plan.conflicts().is_empty() || boundaries.iter().any(|at| !matches!(exists(at), Ok(Some(_)))) {
             return Err(KernelError::Conflict.into());
         }
-        let report = report(context, &delta, &after, &outcome)?;
+        let mut report = report(context, &delta, &after, &outcome)?;
+        report.notes.extend(staged::notes(&saved.view, &after.view, &report.changes, context.top)?);
         drop(delta);
         let mut report = self.commit(context, plan, report)?;
         let in_branch: HashMap<_, _> = report.successors.drain(..).collect();

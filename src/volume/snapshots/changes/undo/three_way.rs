@@ -48,7 +48,9 @@ pub struct Reverter<'a> {
     pub others: &'a Footprint<'a>,
     /// The paths to undo. Empty for all.
     pub paths: &'a [Vec<u8>],
-    /// The same, or if only some refs of a repository are to be set back, those in place of the repository.
+    /// The paths to leave out.
+    pub finished: &'a [Vec<u8>],
+    /// Like `paths`, or if only some refs of a repository are to be set back, those in place of the repository.
     pub exact_paths: &'a [Vec<u8>],
     pub outcome: Outcome,
 }
@@ -92,6 +94,7 @@ impl Reverter<'_> {
             removed_unsaved_file: Default::default(),
             new_home: None,
             paths: self.paths,
+            finished: self.finished,
         };
         let Selection { mut delta, kept } = Selection::new(&undo, delta)?;
         let mut units = Units {
@@ -199,8 +202,10 @@ impl Reverter<'_> {
             self.outcome.kept.extend(git.keeps_index.then(|| path::join(&dir.path, INDEX)));
             for (name, abandoned) in &git.kept_refs {
                 self.outcome.kept.insert(path::join(&dir.path, name));
-                let mut note =
-                    format!("{} stays as it is, because others have used it since the agent did", text(name));
+                let mut note = format!(
+                    "{} is not back where it was before the run, because others have built on what the agent did to it",
+                    text(name)
+                );
                 for id in abandoned {
                     let short = id.get(..SHORT_ID_DIGITS).unwrap_or(id);
                     let saved = [SAVED_REFS, b"/", name.strip_prefix(b"refs/").unwrap_or(name), b"-", short].concat();
