@@ -16,7 +16,9 @@ pub use crate::compat::adapter::*;
 pub use coherence::Outdated;
 use coherence::PatchChanges;
 pub(crate) use coherence::WritebackSender;
-pub(crate) use handler::{AppendGate, SavedHandler, WriteBackError};
+pub(crate) use handler::{
+    AppendGate, SavedHandler, WriteBackError, disown_old_nodes, drop_old_names, write_back_pages,
+};
 pub use handler::{BlockingInvalidator, FuseHandler, HandlerOptions};
 pub use lock_waits::MAX_LOCK_WAITS;
 pub(crate) use observed::Observed;

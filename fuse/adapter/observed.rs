@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use nexus_fuse_transport::{Bulk, Errno, Forget, Handler, Header, Operation, Reply};
 
+use super::handler::file_of;
 use super::{FuseHandler, View};
 use crate::monitor::counters::{COUNTERS, Outcome};
 use crate::monitor::watch::{Event, Origin, WATCHERS};
@@ -31,7 +32,7 @@ impl Observed {
 
     /// Starts the event of a request, if somebody watches.
     fn event(&self, header: &Header) -> Option<Box<Event>> {
-        WATCHERS.any().then(|| Box::new(Event::new(self.origin.clone(), header, self.inner.file_of(header.node))))
+        WATCHERS.any().then(|| Box::new(Event::new(self.origin.clone(), header, file_of(&self.inner, header.node))))
     }
 
     fn add_arguments(&self, event: &mut Event, operation: &Operation<'_>) {
@@ -46,12 +47,12 @@ impl Observed {
             | Operation::Link { name, .. } => event.name = Some(name.to_vec()),
             Operation::Rename { name, new_parent, new_name, .. } => {
                 (event.name, event.to) =
-                    (Some(name.to_vec()), Some((self.inner.file_of(new_parent), new_name.to_vec())));
+                    (Some(name.to_vec()), Some((file_of(&self.inner, new_parent), new_name.to_vec())));
             }
             Operation::Write { offset, .. } => event.offset = Some(offset),
             // The copy counts as a write to its destination.
             Operation::CopyFileRange(copy) => {
-                (event.file, event.offset) = (self.inner.file_of(copy.node_out), Some(copy.offset_out));
+                (event.file, event.offset) = (file_of(&self.inner, copy.node_out), Some(copy.offset_out));
             }
             _ => {}
         }
@@ -86,7 +87,7 @@ impl Handler for Observed {
             Reply::Entry(entry) if entry.node == 0 => outcome.error = Some(Errno::ENOENT),
             Reply::Entry(entry) | Reply::Created(entry, _) => {
                 if let Some(event) = &mut event {
-                    event.found = Some(self.inner.file_of(entry.node));
+                    event.found = Some(file_of(&self.inner, entry.node));
                 }
             }
             Reply::Written(bytes) => outcome.bytes = (*bytes).into(),

@@ -27,7 +27,7 @@ use super::{BRANCH_TYPE, attach};
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::adapter::{
     BlockingInvalidator, Coherence, FuseHandler, HandlerOptions, MAX_LOCK_WAITS, Observed, Ownership, SavedHandler,
-    View,
+    View, disown_old_nodes, drop_old_names,
 };
 use crate::restart::recovery::link::{self, HeldConnection};
 
@@ -292,11 +292,11 @@ fn revive(
     let failed = |error| MountError::Session { target: spec.target.clone(), error };
     let device = clone_device(&held.descriptor).ok_or_else(|| failed(io::Error::other("its connection has ended")))?;
     let (threads, max_threads) = pool_size(view, spec.fs_type == BRANCH_TYPE);
-    handler.disown_old_nodes();
+    disown_old_nodes(&handler);
     let session = Session::adopt(device, observed, held.session, threads, max_threads).map_err(failed)?;
     let (mounted, handler) = connect(Mounted::taken_over(spec, held.device, view, session), handler);
     mounted.session.resume();
-    if let Err(error) = handler.drop_old_names() {
+    if let Err(error) = drop_old_names(&handler) {
         tracing::error!("{} may show files as they were at the crash: {error}", mounted.target.display());
     }
     Ok((mounted, handler))

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use super::helper::{Helper, SavedHelper};
 use super::serve::{adopt, apply_options, start_on, start_on_device};
 use super::{MountError, MountOptions, MountSpec, Mounted, SavedVolumeMount, is_root};
-use crate::adapter::{AppendGate, Coherence, FuseHandler, WriteBackError};
+use crate::adapter::{AppendGate, Coherence, FuseHandler, WriteBackError, write_back_pages};
 use crate::restart::gate;
 use crate::restart::recovery::{Shown, link};
 
@@ -279,7 +279,7 @@ impl MountSet {
     /// Has Linux send the writes that it has cached for a mount with `writeback`.
     pub(crate) fn write_back(&self) -> Result<(), WriteBackError> {
         let mut caching = self.handlers().into_iter().filter(|handler| handler.has_writeback_cache());
-        caching.try_for_each(|handler| handler.write_back(None).map(drop))
+        caching.try_for_each(|handler| write_back_pages(&handler, None).map(drop))
     }
 
     /// Whether a command is running under `nexus-fuse run`. The connection of one that has just exited gets time to end.

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Info;
-use crate::adapter::FuseHandler;
+use crate::adapter::{FuseHandler, write_back_pages};
 use crate::control::{DENIED, MAX_REQUEST_BYTES, Peer, Request, VERSION, socket};
 use crate::daemon::concerns_files;
 
@@ -70,7 +70,7 @@ impl Relay {
         // A request of a later release may concern files too.
         let request = parsed.get("request").and_then(|request| Request::deserialize(request).ok());
         let handler = self.handler.upgrade().filter(|_| request.as_ref().is_none_or(concerns_files));
-        if let Some(Err(error)) = handler.map(|handler| handler.write_back(None)) {
+        if let Some(Err(error)) = handler.map(|handler| write_back_pages(&handler, None)) {
             return refuse(&error.to_string());
         }
         let mut forward = |reply: &[u8]| send(reply).map_or(ControlFlow::Break(()), ControlFlow::Continue);

@@ -17,7 +17,7 @@ use nexus::Volume;
 use nexus::snapshots::FrontEnd;
 use nexus_kernel::{Error, FileId, ZoneIndex};
 
-use crate::adapter::{FuseHandler, WriteBackError, patch};
+use crate::adapter::{FuseHandler, WriteBackError, patch, write_back_pages};
 use crate::attach::Attachments;
 use crate::mount::MountSet;
 use crate::restart::gate;
@@ -67,7 +67,8 @@ impl Served {
         let _no_restart = gate::try_enter().ok_or_else(|| Error::Unavailable(gate::RESTARTING.to_owned()))?;
         let mut had_writers = false;
         for handler in self.handlers(index) {
-            had_writers |= handler.write_back(Some(index)).map_err(|error| Error::Unavailable(error.to_string()))?;
+            had_writers |=
+                write_back_pages(&handler, Some(index)).map_err(|error| Error::Unavailable(error.to_string()))?;
         }
         let zone = self.volume.fs().router().zone(index)?;
         // A comparison sees only the writes that a replicated zone has committed, and it also works without a quorum.
@@ -83,7 +84,7 @@ impl Served {
         for (index, _) in self.volume.fs().router().zones() {
             handlers.extend(self.zones.handlers(index));
         }
-        handlers.iter().try_for_each(|handler| handler.write_back(None).map(drop))
+        handlers.iter().try_for_each(|handler| write_back_pages(handler, None).map(drop))
     }
 }
 

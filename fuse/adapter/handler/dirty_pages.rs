@@ -50,63 +50,61 @@ impl PageWrites {
     }
 }
 
-impl FuseHandler {
-    /// Returns once Linux has sent the changed pages of a zone's files, or of all files. The result says whether there
-    /// could be any. Do not call it while handling a request.
-    pub(crate) fn write_back(self: &Arc<Self>, zone: Option<ZoneIndex>) -> Result<bool, WriteBackError> {
-        let writers = self.cached_writers(zone);
-        let has_unseen_writers = self.skips_open && zone.is_none_or(|zone| zone == self.view.root.zone());
-        if self.has_ended() || writers.is_empty() && !has_unseen_writers {
-            return Ok(false);
-        }
-        let (progress, steps) = mpsc::channel();
-        let handler = self.clone();
-        let run = move || {
-            let Some(sender) = handler.writeback.sender() else { return };
-            if has_unseen_writers && sender.start_sync() && handler.await_page_writes(&*sender) {
-                return;
-            }
-            // A plain mount gets here if it has no path any more, or if there is no helper process.
-            let nodes = if has_unseen_writers { handler.lookups.all().into_iter().collect() } else { writers };
-            for node in nodes.into_iter().filter(|node| *node != ROOT_ID) {
-                sender.write_back(node, 0..MAX_FILE_BYTES);
-                if handler.options.is_remote {
-                    // This waits until the server has the file's writes. Their errors are for the program to see.
-                    let _ = handler.fs.getattr(&RequestContext::ROOT, handler.view.node(node), None);
-                }
-                let _ = progress.send(());
-            }
-        };
-        std::thread::Builder::new().name("fuse-writeback".into()).spawn(run).map_err(WriteBackError::NoThread)?;
-        match std::iter::repeat_with(|| steps.recv_timeout(STEP_TIMEOUT)).find_map(Result::err) {
-            Some(RecvTimeoutError::Timeout) => Err(WriteBackError::TimedOut),
-            _ => Ok(true),
-        }
+/// Returns once Linux has sent the changed pages of a zone's files, or of all files. The result says whether there
+/// could be any. Do not call it while handling a request.
+pub(crate) fn write_back_pages(handler: &Arc<FuseHandler>, zone: Option<ZoneIndex>) -> Result<bool, WriteBackError> {
+    let writers = cached_writers(handler, zone);
+    let has_unseen_writers = handler.skips_open && zone.is_none_or(|zone| zone == handler.view.root.zone());
+    if handler.has_ended() || writers.is_empty() && !has_unseen_writers {
+        return Ok(false);
     }
+    let (progress, steps) = mpsc::channel();
+    let handler = handler.clone();
+    let run = move || {
+        let Some(sender) = handler.writeback.sender() else { return };
+        if has_unseen_writers && sender.start_sync() && await_page_writes(&handler, &*sender) {
+            return;
+        }
+        // A plain mount gets here if it has no path any more, or if there is no helper process.
+        let nodes = if has_unseen_writers { handler.lookups.all().into_iter().collect() } else { writers };
+        for node in nodes.into_iter().filter(|node| *node != ROOT_ID) {
+            sender.write_back(node, 0..MAX_FILE_BYTES);
+            if handler.options.is_remote {
+                // This waits until the server has the file's writes. Their errors are for the program to see.
+                let _ = handler.fs.getattr(&RequestContext::ROOT, handler.view.node(node), None);
+            }
+            let _ = progress.send(());
+        }
+    };
+    std::thread::Builder::new().name("fuse-writeback".into()).spawn(run).map_err(WriteBackError::NoThread)?;
+    match std::iter::repeat_with(|| steps.recv_timeout(STEP_TIMEOUT)).find_map(Result::err) {
+        Some(RecvTimeoutError::Timeout) => Err(WriteBackError::TimedOut),
+        _ => Ok(true),
+    }
+}
 
-    /// The nodes that are open in a way that can leave changed pages. A mapping keeps its file open.
-    fn cached_writers(&self, zone: Option<ZoneIndex>) -> BTreeSet<u64> {
-        let mut open = self.handles.all();
-        let buffers_writes = self.options.writeback || self.options.is_remote;
-        open.retain(|(_, open)| open.flags.write && (open.flags.read || buffers_writes));
-        open.retain(|(_, open)| zone.is_none_or(|zone| zone == open.file.zone()));
-        open.iter().map(|(_, open)| self.view.fuse_id(open.file)).collect()
-    }
+/// The nodes that are open in a way that can leave changed pages. A mapping keeps its file open.
+fn cached_writers(handler: &FuseHandler, zone: Option<ZoneIndex>) -> BTreeSet<u64> {
+    let mut open = handler.handles.all();
+    let buffers_writes = handler.options.writeback || handler.options.is_remote;
+    open.retain(|(_, open)| open.flags.write && (open.flags.read || buffers_writes));
+    open.retain(|(_, open)| zone.is_none_or(|zone| zone == open.file.zone()));
+    open.iter().map(|(_, open)| handler.view.fuse_id(open.file)).collect()
+}
 
-    /// Waits for the WRITE requests that syncfs(2) has started. Linux holds most of them back until earlier ones are
-    /// answered, so they arrive without a pause until the last. Returns `false` if there is no such pause in time.
-    fn await_page_writes(&self, sender: &dyn WritebackSender) -> bool {
-        let PageWrites { begun, in_flight } = &self.page_writes;
-        let end = Instant::now() + SYNC_TIMEOUT;
-        let mut quiet_rounds = 0;
-        while quiet_rounds < QUIET_ROUNDS {
-            let before = begun.load(Ordering::SeqCst);
-            if Instant::now() >= end || !in_flight.settle(end) {
-                return false;
-            }
-            sender.round_trip();
-            quiet_rounds = if begun.load(Ordering::SeqCst) == before { quiet_rounds + 1 } else { 0 };
+/// Waits for the WRITE requests that syncfs(2) has started. Linux holds most of them back until earlier ones are
+/// answered, so they arrive without a pause until the last. Returns `false` if there is no such pause in time.
+fn await_page_writes(handler: &FuseHandler, sender: &dyn WritebackSender) -> bool {
+    let PageWrites { begun, in_flight } = &handler.page_writes;
+    let end = Instant::now() + SYNC_TIMEOUT;
+    let mut quiet_rounds = 0;
+    while quiet_rounds < QUIET_ROUNDS {
+        let before = begun.load(Ordering::SeqCst);
+        if Instant::now() >= end || !in_flight.settle(end) {
+            return false;
         }
-        true
+        sender.round_trip();
+        quiet_rounds = if begun.load(Ordering::SeqCst) == before { quiet_rounds + 1 } else { 0 };
     }
+    true
 }

@@ -34,8 +34,10 @@ use super::translate::context;
 use super::view::{Coherence, View};
 pub(crate) use appends::AppendGate;
 use dirty_pages::PageWrites;
-pub(crate) use dirty_pages::WriteBackError;
-use nodes::Nodes;
+pub(crate) use dirty_pages::{WriteBackError, write_back_pages};
+pub(super) use nodes::file_of;
+use nodes::{Nodes, is_disowned};
+pub(crate) use nodes::{disown_old_nodes, drop_old_names};
 pub(crate) use saved::SavedHandler;
 pub use sink::BlockingInvalidator;
 use sink::{HelperFactory, ZoneSink};
@@ -335,7 +337,7 @@ impl FuseHandler {
 impl Handler for FuseHandler {
     fn call(&self, header: &Header, operation: Operation<'_>) -> Reply {
         // Linux then resolves the caller's path again.
-        if self.is_disowned(header.node) {
+        if is_disowned(self, header.node) {
             return Reply::Error(self.errno(header, &Error::Stale));
         }
         let _request = self.requests.enter(header.unique, header.pid);
@@ -349,7 +351,7 @@ impl Handler for FuseHandler {
     }
 
     fn fill(&self, header: &Header, bulk: Bulk, out: &mut [u8]) -> std::result::Result<usize, Errno> {
-        if self.is_disowned(header.node) {
+        if is_disowned(self, header.node) {
             return Err(self.errno(header, &Error::Stale));
         }
         let _request = self.requests.enter(header.unique, header.pid);
@@ -359,7 +361,7 @@ impl Handler for FuseHandler {
     }
 
     fn forget(&self, forgotten: &[Forget]) {
-        for forget in forgotten.iter().filter(|forget| !self.is_disowned(forget.node)) {
+        for forget in forgotten.iter().filter(|forget| !is_disowned(self, forget.node)) {
             self.lookups.remove(forget.node, forget.lookups);
             self.fs.forget(self.view.node(forget.node), forget.lookups);
         }

@@ -52,48 +52,46 @@ impl Deref for Nodes {
     }
 }
 
-impl FuseHandler {
-    /// The file of a node id.
-    pub(in crate::adapter) fn file_of(&self, node: u64) -> FileId {
-        self.view.node(node)
-    }
+/// The file of a node id.
+pub(in crate::adapter) fn file_of(handler: &FuseHandler, node: u64) -> FileId {
+    handler.view.node(node)
+}
 
-    /// Makes all nodes stale that Linux has got from a crashed daemon. Call it before the first request.
-    pub(crate) fn disown_old_nodes(&self) {
-        self.view.salt.store(RandomState::new().hash_one(()), Ordering::Relaxed);
-    }
+/// Makes all nodes stale that Linux has got from a crashed daemon. Call it before the first request.
+pub(crate) fn disown_old_nodes(handler: &FuseHandler) {
+    handler.view.salt.store(RandomState::new().hash_one(()), Ordering::Relaxed);
+}
 
-    /// Whether Linux has got a node from a crashed daemon.
-    pub(super) fn is_disowned(&self, node: u64) -> bool {
-        self.view.salt() != 0 && node > ROOT_ID && !self.lookups.has(node)
-    }
+/// Whether Linux has got a node from a crashed daemon.
+pub(super) fn is_disowned(handler: &FuseHandler, node: u64) -> bool {
+    handler.view.salt() != 0 && node > ROOT_ID && !handler.lookups.has(node)
+}
 
-    /// Has Linux drop the names in the root, and with them all that it has cached of a crashed daemon's nodes.
-    pub(crate) fn drop_old_names(self: &Arc<Self>) -> Result<()> {
-        let mut outdated = vec![Outdated::Pages(ROOT_ID)];
-        if self.caches_local_files() {
-            outdated.extend(self.root_names()?.into_iter().map(|name| Outdated::Name(ROOT_ID, name, false)));
+/// Has Linux drop the names in the root, and with them all that it has cached of a crashed daemon's nodes.
+pub(crate) fn drop_old_names(handler: &Arc<FuseHandler>) -> Result<()> {
+    let mut outdated = vec![Outdated::Pages(ROOT_ID)];
+    if handler.caches_local_files() {
+        outdated.extend(root_names(handler)?.into_iter().map(|name| Outdated::Name(ROOT_ID, name, false)));
+    }
+    patch::wait(&patch::drop_pages(handler.clone(), outdated));
+    Ok(())
+}
+
+fn root_names(handler: &FuseHandler) -> Result<Vec<Box<[u8]>>> {
+    let ctx = &RequestContext::ROOT;
+    let handle = handler.fs.opendir(ctx, handler.view.root)?;
+    let mut names = Vec::new();
+    let mut cookie = 0;
+    let listed = loop {
+        let after = cookie;
+        let page = handler.fs.readdir(ctx, handler.view.root, handle, after, false, &mut |entry| {
+            cookie = entry.cookie;
+            names.extend((entry.name != "." && entry.name != "..").then(|| Box::from(&*entry.name)));
+            ControlFlow::Continue(())
+        });
+        if page.is_err() || cookie == after {
+            break page;
         }
-        patch::wait(&patch::drop_pages(self.clone(), outdated));
-        Ok(())
-    }
-
-    fn root_names(&self) -> Result<Vec<Box<[u8]>>> {
-        let ctx = &RequestContext::ROOT;
-        let handle = self.fs.opendir(ctx, self.view.root)?;
-        let mut names = Vec::new();
-        let mut cookie = 0;
-        let listed = loop {
-            let after = cookie;
-            let page = self.fs.readdir(ctx, self.view.root, handle, after, false, &mut |entry| {
-                cookie = entry.cookie;
-                names.extend((entry.name != "." && entry.name != "..").then(|| Box::from(&*entry.name)));
-                ControlFlow::Continue(())
-            });
-            if page.is_err() || cookie == after {
-                break page;
-            }
-        };
-        self.fs.releasedir(ctx, self.view.root, handle).and(listed).map(|_| names)
-    }
+    };
+    handler.fs.releasedir(ctx, handler.view.root, handle).and(listed).map(|_| names)
 }

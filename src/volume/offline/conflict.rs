@@ -12,9 +12,6 @@ use crate::volume::snapshots::ConflictKind;
 /// The start of the `sys` keys of the records.
 pub(super) const PREFIX: &str = "conflict/";
 
-/// The contested name of a conflict over a zone that is itself a repository.
-pub const WHOLE_ZONE: &[u8] = b".";
-
 /// A conflict that the merge of a member's offline changes has met.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ConflictRecord {

@@ -38,7 +38,7 @@ pub use changes::{
     RestoreReport, Side, Touched, UndoReport, UndoRequest, UnmergedWork,
 };
 #[cfg(feature = "cluster")]
-pub(super) use changes::{ContentSource, Reconciliation, is_program};
+pub(super) use changes::{ContentSource, Reconciliation, WHOLE_ZONE, is_program};
 pub use types::{BranchInfo, FrontEnd, Place, Schedule, Selector, SnapshotInfo, SnapshotSpace};
 
 /// The mode of a directory that a restore creates above the one that it restores. Its old mode is not known.

@@ -30,7 +30,7 @@ mod view;
 pub use diff::Diff;
 pub use git::commits::{BranchCommits, CommitsReport};
 #[cfg(feature = "cluster")]
-pub(in crate::volume) use reconcile::{ContentSource, Reconciliation, is_program};
+pub(in crate::volume) use reconcile::{ContentSource, Reconciliation, WHOLE_ZONE, is_program};
 pub use types::{
     ChangeStatus, Conflict, ConflictKind, ConflictLines, DiffRequest, ExcludesFile, MergeOptions, MergeOrigin,
     MergeReport, Omission, PathChange, PathFilter, RestorePreview, RestoreReport, Side, UndoReport, UndoRequest,

@@ -18,8 +18,9 @@ use nexus_zone::cluster::node::JoinedZone;
 
 use super::{Offline, refused};
 use crate::error::Result;
-use crate::volume::offline::conflict::{ConflictRecord, WHOLE_ZONE};
+use crate::volume::offline::conflict::ConflictRecord;
 use crate::volume::snapshots::ConflictKind;
+use crate::volume::snapshots::WHOLE_ZONE;
 use crate::volume::units::DATABASE;
 
 /// How often a resolution is tried while its files are open or change.

@@ -7,8 +7,7 @@ use nexus_kernel::model::Inode;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{Error, Ino, Result};
 
-use super::{Content, PlannedInode, Planner};
-use crate::volume::offline::conflict::WHOLE_ZONE;
+use super::{Content, PlannedInode, Planner, WHOLE_ZONE};
 use crate::volume::snapshots::changes::compare::is_same;
 use crate::volume::snapshots::changes::path;
 use crate::volume::snapshots::changes::tree::{Entry, Slot};

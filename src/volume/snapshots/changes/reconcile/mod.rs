@@ -23,6 +23,9 @@ use super::tree::{Entry, Slot, Tree};
 use super::types::ConflictKind;
 use super::view::{View, Xattrs};
 
+/// The contested name of a conflict over a zone that is itself a repository.
+pub const WHOLE_ZONE: &[u8] = b".";
+
 /// Makes content available to a patch of the zone.
 pub trait ContentSource {
     fn bytes(&mut self, bytes: &[u8]) -> Result<Piece>;
