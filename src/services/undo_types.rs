@@ -9,7 +9,7 @@ use nexus_kernel::model::JournalEntry;
 pub enum Party {
     /// The run's agent, or one of its sub-agents.
     Run,
-    /// A later run of the same agent, or the undo of one of its runs.
+    /// A later run of the same agent, the undo of one of its runs, or a change that has been undone.
     SameAgent,
     /// Anybody else.
     Others,

@@ -60,6 +60,9 @@ pub(super) struct Checkpoint {
     /// The paths that `undo PATH` has finished, which another undo leaves out for the same reason.
     #[serde(default)]
     pub finished: Vec<RawPath>,
+    /// The changes before this entry of the journal were undone while the run went on, and are not undone again.
+    #[serde(default)]
+    pub undone_before: u64,
 }
 
 impl Undoable {
@@ -257,6 +260,7 @@ impl Agents {
             keeps_versions: kept.is_ok(),
             remaining: None,
             finished: Vec::new(),
+            undone_before: 0,
         })
     }
 

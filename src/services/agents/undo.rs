@@ -63,19 +63,23 @@ impl Agents {
             info: UndoInfo::default(),
         };
         for mut run in runs {
+            let is_live =
+                agent.as_ref().is_some_and(|agent| agent.record.generation == run.generation && is_running(agent));
             let mut is_counted = false;
             for mut checkpoint in std::mem::take(&mut run.checkpoints) {
-                let outcome = undo.revert(&run, &mut checkpoint).map_err(|error| match undo.restored.len() {
-                    done if done == 0 || options.dry_run => error,
-                    done => invalid!("{error} ({done} paths of later runs or other zones have been restored)"),
-                })?;
+                let outcome =
+                    undo.revert(&run, &mut checkpoint, is_live).map_err(|error| match undo.restored.len() {
+                        done if done == 0 || options.dry_run => error,
+                        done => invalid!("{error} ({done} paths of later runs or other zones have been restored)"),
+                    })?;
                 is_counted |= matches!(outcome, Outcome::Undone | Outcome::Partial);
                 run.checkpoints.extend(matches!(outcome, Outcome::Partial | Outcome::Elsewhere).then_some(checkpoint));
             }
             undo.info.runs += u64::from(is_counted);
-            if agent.as_ref().is_some_and(|agent| agent.record.generation == run.generation && is_running(agent)) {
+            if is_live {
                 undo.note(format!("agent {name} is still running, and can make further changes"));
-            } else if !options.dry_run {
+            }
+            if !options.dry_run {
                 self.db.transact(|sql| run.save(sql, name))?;
             }
         }
@@ -87,7 +91,7 @@ impl Agents {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     Undone,
-    /// Some changes are left: they were not named, or they conflict with those of others.
+    /// Some changes are left: they were not named, they conflict with those of others, or they are still to come.
     Partial,
     Elsewhere,
     Expired,
@@ -108,8 +112,8 @@ struct Undo<'a> {
 }
 
 impl Undo<'_> {
-    /// Undoes a run in one zone.
-    fn revert(&mut self, run: &Undoable, checkpoint: &mut Checkpoint) -> Result<Outcome> {
+    /// Undoes a run in one zone, and notes in its checkpoint how far that got. A live run can still make changes.
+    fn revert(&mut self, run: &Undoable, checkpoint: &mut Checkpoint, is_live: bool) -> Result<Outcome> {
         let Agents { tree, log, host, .. } = self.agents;
         let snapshot = &checkpoint.snapshot;
         let Some(zone) = tree.zone_index(&checkpoint.dir.zone) else {
@@ -124,6 +128,7 @@ impl Undo<'_> {
             agent: &Principal::Agent(self.name.to_owned()).to_string(),
             generation: run.generation,
             family: &self.family,
+            undone_before: checkpoint.undone_before,
         };
         let copy_journal = || tree.journal(zone).and_then(|_| log.copy_zone(zone));
         let read_log =
@@ -147,6 +152,7 @@ impl Undo<'_> {
             },
             read_log: if checkpoint.keeps_versions { Some(&read_log) } else { None },
         };
+        let journal_end = if is_live && !self.dry_run { log.committed_end(zone)? } else { 0 };
         let Some(done) = host.undo_run(&request)? else {
             self.note(format!("snapshot {snapshot} is gone, so its run cannot be undone"));
             return Ok(Outcome::Expired);
@@ -159,14 +165,16 @@ impl Undo<'_> {
         if !is_whole && !checkpoint.keeps_versions {
             self.note("the run began under release 0.1.0, or in a zone that could keep no versions, so changes to one file cannot be separated".into());
         }
-        if self.paths.is_none() && done.undone.kept.len() <= MAX_REPORTED {
+        if self.paths.is_none() && is_live {
+            checkpoint.undone_before = journal_end;
+        } else if self.paths.is_none() && done.undone.kept.len() <= MAX_REPORTED {
             checkpoint.remaining = Some(done.undone.kept.iter().cloned().map(RawPath).collect());
         }
         let has = |paths: &[PathBuf], named: &PathBuf| paths.iter().any(|path| path.starts_with(named));
         let is_finished = |named: &PathBuf| has(&done.undone.restored, named) && !has(&done.undone.kept, named);
-        checkpoint.finished.extend(named.into_iter().flatten().filter(is_finished).map(RawPath));
+        checkpoint.finished.extend(named.filter(|_| !is_live).into_iter().flatten().filter(is_finished).map(RawPath));
         self.record(done, &root);
-        Ok(if is_whole && self.paths.is_none() { Outcome::Undone } else { Outcome::Partial })
+        Ok(if is_whole && self.paths.is_none() && !is_live { Outcome::Undone } else { Outcome::Partial })
     }
 
     /// Gives the grants and scopes of the inodes that are gone to those that have their files now.

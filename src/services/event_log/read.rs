@@ -199,7 +199,7 @@ impl EventLog {
                 _ if !is_mine(&event.principal) => Party::Others,
                 _ => {
                     is_over |= event.principal == run.agent && event.generation > run.generation;
-                    if is_over { Party::SameAgent } else { Party::Run }
+                    if is_over || event.entry <= run.undone_before { Party::SameAgent } else { Party::Run }
                 }
             };
             visit(LoggedChange { number: event.entry.saturating_sub(1), party, entry: journal_entry(event) });
@@ -236,6 +236,8 @@ pub struct LoggedRun<'a> {
     pub generation: u64,
     /// The principals of the agent and its sub-agents.
     pub family: &'a [String],
+    /// Its changes before this entry of the journal have been undone already.
+    pub undone_before: u64,
 }
 
 fn journal_entry(event: Stored) -> JournalEntry {
