@@ -67,7 +67,9 @@ fn patch(lab: &Lab) -> Check {
     let shell = |script| Tool::shell(script).env("NEXUS", &lab.binary).within(&fixture.root).ok();
     shell(r#"cp -a project ../copy; "$NEXUS" diff try >../patch; cd ../copy; git apply ../patch; diff -r . ../try"#)?;
     let shown = shell(r#"script -qec '"$NEXUS" diff try -- a' /dev/null"#)?;
-    ensure!(shown.contains("+\\x1b[2J\\xff\tone\\r") && !shown.contains('\x1b'), "{shown:?}");
+    // The progress line comes first, and has escape sequences of its own.
+    let patch = shown.split_once("diff --git").map_or("", |(_, patch)| patch);
+    ensure!(patch.contains("+\\x1b[2J\\xff\tone\\r") && !patch.contains('\x1b'), "{shown:?}");
     let cut = shell(r#"{ "$NEXUS" diff try || echo "status $?" >&3; } 3>../status | head -c 4; cat ../status"#)?;
     ensure!(cut == "diffstatus 141\n", "a closed pipe gave {cut:?}");
     fixture.finish()
