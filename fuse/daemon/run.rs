@@ -427,10 +427,13 @@ fn open_data_dir(config: &Config) -> Result<DataDir, Failure> {
     }
 }
 
-/// Whether a daemon has unmounted all of its recorded mount points.
+/// Whether a daemon serves none of its recorded mount points. A dead mount stays until its successor replaces it.
 fn is_closing(mounts: &[PathBuf]) -> bool {
     let Ok(table) = mount::table::nexus_mounts() else { return false };
-    !mounts.is_empty() && !mounts.iter().any(|target| table.iter().any(|entry| entry.target == *target))
+    let is_served = |target: &PathBuf| {
+        table.iter().any(|entry| entry.target == *target) && !matches!(mount::probe(target), mount::Liveness::Dead)
+    };
+    !mounts.is_empty() && !mounts.iter().any(is_served)
 }
 
 /// A daemon's mounts, the first of them, and its signal handlers.

@@ -25,6 +25,9 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this many round trips without a new WRITE, all have arrived. One is not enough: a worker may have read a
 /// request and not have begun it yet.
 const QUIET_ROUNDS: u32 = 3;
+/// Once a WRITE has arrived, the pause must also last this long. On a busy machine, the worker that has read the next
+/// one can be without a processor for many round trips.
+const QUIET_TIME: Duration = Duration::from_millis(100);
 
 /// Why Linux may still have changed pages.
 #[derive(Debug, thiserror::Error)]
@@ -62,7 +65,8 @@ pub(crate) fn write_back_pages(handler: &Arc<FuseHandler>, zone: Option<ZoneInde
     let handler = handler.clone();
     let run = move || {
         let Some(sender) = handler.writeback.sender() else { return };
-        if has_unseen_writers && sender.start_sync() && await_page_writes(&handler, &*sender) {
+        let begun = handler.page_writes.begun.load(Ordering::SeqCst);
+        if has_unseen_writers && sender.start_sync() && await_page_writes(&handler, &*sender, begun) {
             return;
         }
         // A plain mount gets here if it has no path any more, or if there is no helper process.
@@ -94,7 +98,7 @@ fn cached_writers(handler: &FuseHandler, zone: Option<ZoneIndex>) -> BTreeSet<u6
 
 /// Waits for the WRITE requests that syncfs(2) has started. Linux holds most of them back until earlier ones are
 /// answered, so they arrive without a pause until the last. Returns `false` if there is no such pause in time.
-fn await_page_writes(handler: &FuseHandler, sender: &dyn WritebackSender) -> bool {
+fn await_page_writes(handler: &FuseHandler, sender: &dyn WritebackSender, begun_earlier: u64) -> bool {
     let PageWrites { begun, in_flight } = &handler.page_writes;
     let end = Instant::now() + SYNC_TIMEOUT;
     let mut quiet_rounds = 0;
@@ -102,6 +106,9 @@ fn await_page_writes(handler: &FuseHandler, sender: &dyn WritebackSender) -> boo
         let before = begun.load(Ordering::SeqCst);
         if Instant::now() >= end || !in_flight.settle(end) {
             return false;
+        }
+        if before != begun_earlier {
+            std::thread::sleep(QUIET_TIME / QUIET_ROUNDS);
         }
         sender.round_trip();
         quiet_rounds = if begun.load(Ordering::SeqCst) == before { quiet_rounds + 1 } else { 0 };
