@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::fixture::{Member, converge, members_of};
 use crate::zones::TIMEOUT;
+use nexus_harness::close::close;
 use nexus_harness::cluster::{Cluster, Fault};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
@@ -24,7 +25,7 @@ fn isolate(cluster: &Cluster, number: usize, member: &Member) -> Check {
     member.await_offline()
 }
 
-/// A program that appends to a file that it keeps open, and creates a file for every tenth line.
+/// A program that appends to a file that it keeps open, and creates a file for every other line.
 struct Writer<'a> {
     member: &'a Member,
     name: String,
@@ -40,11 +41,13 @@ impl Writer<'_> {
         while !stop.load(Ordering::Relaxed) {
             let (number, start) = (self.lines.load(Ordering::Relaxed), Instant::now());
             log.write_all(line(number).as_bytes()).during(format!("appending line {number}"))?;
-            if number % 10 == 0 {
+            if number % 2 == 0 {
                 let name = format!("{} {number}", self.name);
                 let mut file = File::create_new(self.member.path(&name)).during(&name)?;
                 file.write_all(name.as_bytes()).and_then(|()| log.sync_data()).during(&name)?;
-                inodes.push((name, file.metadata()?.ino()));
+                let ino = file.metadata()?.ino();
+                close(file).during(format!("closing {name}"))?;
+                inodes.push((name, ino));
             }
             slowest = slowest.max(start.elapsed());
             self.lines.fetch_add(1, Ordering::Relaxed);
@@ -105,6 +108,8 @@ pub fn writers(lab: &Lab, rounds: usize) -> Check {
     })
     .map_err(|stop| stop.during(cluster.log_tail()))?;
     converge(&members.each_ref())?;
+    let logs = cluster.log_tail();
+    ensure!(!logs.contains("are lost"), "a member has lost changes:\n{logs}");
     for (number, (writer, inodes)) in writers.iter().zip(inodes).enumerate() {
         // After a restart, no answer comes from Linux's caches.
         cluster.restart(number, false)?;
@@ -112,7 +117,8 @@ pub fn writers(lab: &Lab, rounds: usize) -> Check {
         writer.member.has_no_conflicts()?;
         for (name, ino) in inodes {
             ensure!(fs::metadata(writer.member.path(&name))?.ino() == ino, "the inode number of {name} has changed");
-            writer.member.shows(&name, if name == writer.name { writer.expected() } else { name.clone() })?;
+            let expected = if name == writer.name { writer.expected() } else { name.clone() };
+            writer.member.shows(&name, expected).during(&logs)?;
         }
     }
     cluster.finish()
