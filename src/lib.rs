@@ -55,7 +55,7 @@ pub use builder::VolumeBuilder;
 #[allow(deprecated, reason = "these are the deprecated names")]
 pub use compat::in_root::*;
 pub use config::{Config, Settings};
-pub use error::{Error, Result};
+pub use error::{CodedError, Error, ErrorCode, Result};
 #[cfg(feature = "cloud")]
 pub use nexus_bucketfs as bucketfs;
 pub use nexus_content::{DiskFullPolicy, WhenFull};

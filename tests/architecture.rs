@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The workspace crates that each crate may import.
-const ALLOWED_IMPORTS: [(&str, &[&str]); 19] = [
+const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("nexus-kernel", &[]),
     ("nexus-proto", &[]),
+    ("nexus-errors", &["nexus-kernel"]),
     ("nexus-drivers", &["nexus-kernel"]),
     ("nexus-content", &["nexus-kernel"]),
     ("nexus-zone", &["nexus-kernel", "nexus-proto"]),
@@ -149,7 +150,7 @@ fn imports(manifest: &toml::Table) -> BTreeSet<String> {
 #[test]
 fn imports_point_one_way() {
     let members = members();
-    let allowed: BTreeMap<&str, &[&str]> = ALLOWED_IMPORTS.into_iter().collect();
+    let allowed: BTreeMap<&str, &[&str]> = ALLOWED_IMPORTS.iter().copied().collect();
     let known: BTreeSet<&str> = members.keys().map(String::as_str).collect();
     assert_eq!(known, allowed.keys().copied().collect(), "every crate needs an entry in ALLOWED_IMPORTS");
     for (name, manifest) in &members {

@@ -1,5 +1,7 @@
 //! The error of the built-in services.
 
+use nexus_errors::{CodedError, ErrorCode};
+
 /// The result of a service's operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -19,6 +21,18 @@ pub enum Error {
     /// A file operation failed.
     #[error(transparent)]
     Volume(#[from] nexus_kernel::Error),
+}
+
+impl From<Error> for CodedError {
+    fn from(error: Error) -> CodedError {
+        let code = match &error {
+            Error::Invalid(_) => ErrorCode::InvalidInput,
+            Error::Denied(_) => ErrorCode::PermissionDenied,
+            Error::Store(_) => ErrorCode::Unavailable,
+            Error::Volume(error) => error.into(),
+        };
+        CodedError::new(code, error)
+    }
 }
 
 impl From<nexus_rebac::Error> for Error {

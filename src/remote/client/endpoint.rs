@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper_util::rt::TokioIo;
+use nexus_errors::{CodedError, ErrorCode};
 use nexus_kernel::util::text::printable;
 use pb::file_system_client::FileSystemClient;
 use rustls::ClientConfig;
@@ -92,6 +93,18 @@ impl ConnectError {
             _ => return ConnectError::unreachable(server, reason),
         };
         ConnectError::new(kind, format!("{server} refused: {reason}"))
+    }
+}
+
+impl From<ConnectError> for CodedError {
+    fn from(error: ConnectError) -> CodedError {
+        let code = match error.kind {
+            ConnectErrorKind::Unreachable => ErrorCode::Unavailable,
+            ConnectErrorKind::Certificate | ConnectErrorKind::Refused => ErrorCode::PermissionDenied,
+            ConnectErrorKind::Limit => ErrorCode::LimitExceeded,
+            ConnectErrorKind::Invalid => ErrorCode::InvalidInput,
+        };
+        CodedError::new(code, error)
     }
 }
 
