@@ -1,26 +1,16 @@
-//! Nexus as a mounted file system: the FUSE adapter, the daemon and the command line.
+//! The program `nexus-fuse`, and the paths under which the releases of 0.1.0 had its parts.
 //!
-//! File system logic belongs in `nexus-kernel`, not here.
+//! New code should use `nexus-server`, `nexus-control` and `nexus-mount`.
 
-pub mod adapter;
-mod archive;
-pub mod attach;
-pub mod cli;
 mod compat;
-mod confine;
-pub mod control;
-pub mod daemon;
-mod dashboard;
-mod monitor;
-pub mod mount;
-mod remote;
-mod restart;
-mod snapshots;
-pub mod zones;
 
-/// Internals for the fuzz targets. Not a stable API.
+pub use compat::{attach, control, zones};
+pub use nexus_cli as cli;
+pub use nexus_mount::{adapter, daemon, mounting as mount};
+
+/// Internals for fuzz targets. Not a stable API.
 #[doc(hidden)]
 pub mod fuzz {
-    pub use crate::archive::tar;
-    pub use crate::remote::RemoteOptions;
+    pub use nexus_archive::tar;
+    pub use nexus_mount::remote::RemoteOptions;
 }

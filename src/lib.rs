@@ -124,6 +124,8 @@ pub mod remote {
     pub use nexus_remote::{
         ClientState, ConnectError, ConnectErrorKind, ConnectOptions, DEFAULT_PORT, Endpoint, RemoteFs, control,
     };
+
+    pub use crate::api::messages;
 }
 
 /// Repair of a volume that is not open (`fsck --repair`).

@@ -8,7 +8,7 @@ use clap::error::ErrorKind;
 use clap::{Arg, Args, Command};
 use nexus::config::{Count, CredentialsFile, LimitsChange, Rate, StoreUrl, input};
 
-use crate::control::StoreLimitsText;
+use nexus_control::StoreLimitsText;
 
 /// The help of `--no-fencing`.
 pub const NO_FENCING_HELP: &str = "Allow a service without conditional writes, such as Backblaze B2. Two machines \

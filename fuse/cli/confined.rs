@@ -6,6 +6,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+pub use nexus_control::format::command_line;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{Blob, CommandSpec, RawPath, RightsSpec, Scope};
 
@@ -138,15 +139,6 @@ fn script_argument<'a>(interpreter: &str, argv: &'a [OsString], dir: &Path) -> O
         }
     }
     None
-}
-
-/// A command as one line, with quotes around the words that need them.
-pub fn command_line(argv: &[RawPath]) -> String {
-    let word = |word: &RawPath| match printable(&word.0).to_string() {
-        text if !text.is_empty() && text.chars().all(|c| c.is_alphanumeric() || "-_./=:,@%+".contains(c)) => text,
-        text => format!("'{}'", text.replace('\'', r"'\''")),
-    };
-    argv.iter().map(word).collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use nexus_remote::{DEFAULT_PORT, Endpoint};
 
 use super::args::typed_path;
 use super::find;
-use crate::control::{Request, Token};
+use nexus_control::{Request, Token};
 
 const HEADING: &str = "Client options";
 /// How long a local daemon may take to accept a client. It may have to load its services first.

@@ -12,11 +12,11 @@ use nexus_kernel::{FileId, ZoneIndex};
 
 use super::output::warn;
 use super::{connect, rooted};
-use crate::control::{Client, ControlError, Parts, Reply, Request, Status, Token};
-use crate::mount::table::{self, Entry};
-use crate::mount::through_parent;
-use crate::remote::RemoteMount;
-use crate::snapshots::SNAPSHOTS_DIR;
+use nexus_control::{Client, ControlError, Parts, Reply, Request, Status, Token};
+use nexus_mount::mounting::table::{self, Entry};
+use nexus_mount::mounting::through_parent;
+use nexus_mount::remote::RemoteMount;
+use nexus_server::SNAPSHOTS_DIR;
 
 /// The timeout for one step of a long operation, which may transfer several segments over a slow network.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(3600);

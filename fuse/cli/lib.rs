@@ -1,7 +1,7 @@
 //! The command line: parses the arguments, runs a command and reports its error.
 //!
 //! Each command lives in one file under `commands/`. Most only send requests to the daemon over
-//! [`crate::control`]; the daemon itself is in [`crate::daemon`].
+//! [`nexus_control`]; the daemon itself is in [`nexus_mount::daemon`].
 
 mod args;
 mod commands;
@@ -31,9 +31,9 @@ use clap::Parser;
 use clap::error::{ContextKind, ContextValue};
 use nexus_kernel::util::text::printable;
 
-use crate::restart::{handover, program};
 use commands::{Command, mount, umount};
 use mount_helper::{MountCall, UmountCall};
+use nexus_mount::restart::{handover, program};
 
 pub use commands::mount::MountArgs;
 pub(crate) use confined::command_line;
@@ -88,7 +88,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     let name = args.first().map(Path::new).and_then(Path::file_name).map(|name| name.to_string_lossy().into_owned());
     let rest = args.iter().skip(1).cloned();
     program::remember();
-    crate::mount::helper::set_available();
+    nexus_mount::mounting::helper::set_available();
     if let Some(result) = run_restart_step(&args) {
         return exit(result, 1);
     }
@@ -101,10 +101,10 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
             Ok(call) => exit(umount::run_helper(&call).map(|()| ExitCode::SUCCESS), MOUNT_FAILED),
             Err(problem) => exit(Err(problem), BAD_USAGE),
         },
-        Some(crate::mount::helper::PROCESS_NAME) => {
-            exit(crate::mount::helper::run().map(|()| ExitCode::SUCCESS).map_err(|error| error.to_string()), 1)
+        Some(nexus_mount::mounting::helper::PROCESS_NAME) => {
+            exit(nexus_mount::mounting::helper::run().map(|()| ExitCode::SUCCESS).map_err(|error| error.to_string()), 1)
         }
-        Some(crate::confine::PROCESS_NAME) => crate::confine::child::main(commands::new_sandbox),
+        Some(nexus_mount::confine::PROCESS_NAME) => nexus_mount::confine::child::main(commands::new_sandbox),
         _ => {
             let Cli { command, mount, server } = parse(args);
             let checked = connect::init(server, mount.clone()).and_then(|()| command.check_server_flag());
@@ -127,8 +127,8 @@ fn run_restart_step(args: &[OsString]) -> Option<CommandResult> {
         handover::FLAG => handover::run(args.get(2).map(OsString::as_os_str)).map_err(text),
         program::PROBE_FLAG => program::answer_probe(plan().map(drop)).map(|()| ExitCode::SUCCESS).map_err(text),
         program::TAKE_OVER_FLAG => plan().and_then(|(plan, extras)| {
-            crate::daemon::logger::init(plan.config.log);
-            let ended = crate::daemon::restart::take_over(plan, &extras);
+            nexus_mount::daemon::logger::init(plan.config.log);
+            let ended = nexus_mount::daemon::restart::take_over(plan, &extras);
             ended.map(|()| ExitCode::SUCCESS).map_err(|failure| failure.to_string())
         }),
         _ => return None,

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use comfy_table::{Table, presets};
-use nexus::config::ByteSize;
+pub use nexus_control::format::{count, duration, size};
 use nexus_kernel::util::text::printable;
 use serde::Serialize;
 
@@ -77,26 +77,6 @@ pub fn section(table: Vec<String>) -> Vec<String> {
 /// An indented `label: value` line, aligned with others of its kind.
 pub fn field(label: &str, value: impl std::fmt::Display) -> String {
     format!("  {:<12} {value}", format!("{label}:"))
-}
-
-/// A size in binary units, such as "1.5 MiB".
-pub fn size(bytes: u64) -> String {
-    ByteSize(bytes).to_string()
-}
-
-/// A count with its noun: "1 file", "2 files".
-pub fn count(number: u64, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
-}
-
-/// A duration in its two largest units.
-pub fn duration(sec: u64) -> String {
-    match (sec / 86_400, sec / 3600 % 24, sec / 60 % 60, sec % 60) {
-        (0, 0, 0, seconds) => format!("{seconds} s"),
-        (0, 0, minutes, seconds) => format!("{minutes} min {seconds} s"),
-        (0, hours, minutes, _) => format!("{hours} h {minutes} min"),
-        (days, hours, _, _) => format!("{days} d {hours} h"),
-    }
 }
 
 fn escape_lines(lines: &[String]) -> String {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use nexus_kernel::util::text::printable;
 
-use crate::control::with_progress;
+use nexus_control::with_progress;
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(120);
 const SPINNER: &str = "{spinner} [{elapsed}] {wide_msg}";

@@ -17,10 +17,10 @@ use super::mount_helper::MountCall;
 use super::output::{field, warn};
 use super::progress::Progress;
 use super::{CommandResult, MountArgs, PROGRAM};
-use crate::control::TOKEN_VARIABLE;
-use crate::daemon::{self, Ready, Reporter, logger};
-use crate::mount::{self, MountError};
-use crate::remote::{self, Plan, RemoteMount, RemoteOptions};
+use nexus_control::TOKEN_VARIABLE;
+use nexus_mount::daemon::{self, Ready, Reporter, logger};
+use nexus_mount::mounting::{self as mount, MountError};
+use nexus_mount::remote::{self, Plan, RemoteMount, RemoteOptions};
 
 /// The arguments of `mount` that apply to a remote mount, by their ids. The others concern a volume.
 const APPLICABLE: [&str; 6] = ["target", "options", "transport", "log", "foreground", "daemon"];

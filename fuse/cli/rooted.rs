@@ -6,9 +6,9 @@ use std::sync::OnceLock;
 
 use super::connect;
 use super::find::{self, STEP_TIMEOUT, Volume};
-use crate::control::{RawPath, Reply, Request};
-use crate::mount::table;
-use crate::remote::RemoteMount;
+use nexus_control::{RawPath, Reply, Request};
+use nexus_mount::mounting::table;
+use nexus_mount::remote::RemoteMount;
 
 /// The volume of the first path that was converted, which that path no longer tells.
 static SELECTED: OnceLock<Volume> = OnceLock::new();

@@ -9,7 +9,7 @@ use nexus_services::{escape_pattern, user_git_paths};
 
 use super::find::{self, NEEDS_NEWER_DAEMON, STEP_TIMEOUT, Volume};
 use super::output::warn;
-use crate::control::{Reply, Request};
+use nexus_control::{Reply, Request};
 
 /// The help of `--protect-git`.
 pub const PROTECT_GIT_HELP: &str =

@@ -10,7 +10,7 @@ use nexus::config::input;
 use nexus_remote::{DEFAULT_PORT, Limits};
 
 use super::args::typed_path;
-use crate::daemon::ServerSettings;
+use nexus_mount::daemon::ServerSettings;
 
 /// The heading of these flags in `--help`.
 pub const SERVER_OPTIONS: &str = "Server options";

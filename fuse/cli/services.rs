@@ -11,8 +11,8 @@ use nexus_services::api::{RawPath, Request, Response, Verdict};
 use super::find::{self, STEP_TIMEOUT, Volume};
 use super::output::{Format, check_status, print_line};
 use super::{CommandResult, rooted};
-use crate::control::{self, Reply};
-use crate::daemon::logger::rfc3339;
+use nexus_control::{self, Reply};
+use nexus_mount::daemon::logger::rfc3339;
 
 /// The `--mount` flag of a command and its subcommands.
 #[derive(Args, Debug, Clone)]

@@ -11,7 +11,7 @@ use nexus::config::{
 };
 use nexus_kernel::model::FsyncLevel;
 
-use crate::cli::args::{Confidential, NO_FENCING_HELP, typed_path};
+use crate::args::{Confidential, NO_FENCING_HELP, typed_path};
 
 const STORE_OPTIONS: &str = "Store options";
 const SERVICE_OPTIONS: &str = "Service options";

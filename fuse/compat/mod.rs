@@ -1,20 +1,6 @@
-//! Deprecated aliases that keep the released names of this crate's public items compiling.
+//! Keeps the released items of this crate compiling, on top of the crates that have taken them over.
 
-pub(crate) mod adapter;
-pub(crate) mod attach;
-
-#[deprecated(note = "use `control::FailedZoneStatus`")]
-#[doc(hidden)]
-pub type ClosedView = crate::control::FailedZoneStatus;
-
-#[deprecated(note = "use `control::UnjoinedZone`")]
-#[doc(hidden)]
-pub type ElsewhereView = crate::control::UnjoinedZone;
-
-#[deprecated(note = "use `control::ZoneRequest`")]
-#[doc(hidden)]
-pub type ZoneAsk = crate::control::ZoneRequest;
-
-#[deprecated(note = "use `control::SharedZoneStatus`")]
-#[doc(hidden)]
-pub type ZoneView = crate::control::SharedZoneStatus;
+pub mod attach;
+mod bucket;
+pub mod control;
+pub mod zones;

@@ -40,7 +40,7 @@ pub struct Spec {
 
 impl Spec {
     /// The file in the data directory that lists the attachments.
-    pub(crate) const FILE: &str = "attachments.json";
+    pub const FILE: &str = "attachments.json";
 
     /// Returns a random number to identify a new attachment.
     pub fn new_number() -> u64 {

@@ -1,21 +1,22 @@
 //! The client of the control protocol: one connection for each request, to a socket or to a server.
 
 use std::io::{self, BufReader};
-use std::ops::ControlFlow;
 use std::os::fd::BorrowedFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nexus_remote::Endpoint;
+use nexus_errors::{CodedError, CodedResult, ErrorCode, error};
+use nexus_remote::lines::{CallError, MAX_REPLY_BYTES, Receiver};
+use nexus_remote::{ConnectError, Endpoint};
 
-use super::long_answers::Pieces;
-use super::protocol::{
-    DENIED, Envelope, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, Reply, ReplyLine, Request, RequestLine, VERSION,
-};
-use super::{Parts, Token, progress, socket};
+use crate::long_answers::Pieces;
+use crate::reply::{Parts, Reply};
+use crate::request::Request;
+use crate::token::Token;
+use crate::{progress, socket};
 
-/// A client for one daemon. It presents the token of [`Token::of_process`], if there is one.
+/// A client for one daemon. It presents the token of [`Token::find`], if there is one.
 #[derive(Clone, Debug)]
 pub struct Client {
     route: Route,
@@ -54,15 +55,35 @@ pub enum ControlError {
         /// The cause.
         error: io::Error,
     },
+    /// No server took the request.
+    #[error(transparent)]
+    Connect(ConnectError),
     /// The daemon returned an error.
-    #[error("{0}")]
-    Refused(String),
+    #[error(transparent)]
+    Refused(#[from] CodedError),
 }
 
 impl ControlError {
     /// Whether the daemon did not accept the caller, or the caller lacks a right.
     pub fn is_denial(&self) -> bool {
-        matches!(self, ControlError::Refused(error) if error.starts_with(DENIED))
+        matches!(self, ControlError::Refused(error) if error.code() == ErrorCode::PermissionDenied)
+    }
+}
+
+impl From<ControlError> for CodedError {
+    fn from(error: ControlError) -> CodedError {
+        let code = match error {
+            ControlError::Connect(error) => return error.into(),
+            ControlError::Refused(error) => return error,
+            ControlError::NobodyThere(_) => ErrorCode::NotMounted,
+            ControlError::NotOurs(_) => ErrorCode::PermissionDenied,
+            ControlError::Io { ref error, .. } => match error.kind() {
+                io::ErrorKind::TimedOut => ErrorCode::TimedOut,
+                io::ErrorKind::InvalidData => ErrorCode::Protocol,
+                _ => ErrorCode::Unavailable,
+            },
+        };
+        CodedError::new(code, error)
     }
 }
 
@@ -78,7 +99,7 @@ impl Client {
     }
 
     /// Makes the client of a socket present `token`. That of a server keeps the token of its endpoint.
-    pub(crate) fn with_token(mut self, token: Token) -> Client {
+    pub fn with_token(mut self, token: Token) -> Client {
         if let Route::Socket(_, presented) = &mut self.route {
             *presented = Some(token);
         }
@@ -112,37 +133,20 @@ impl Client {
         timeout: Duration,
         parts: &mut Parts<'_>,
     ) -> Result<Reply, ControlError> {
-        let token = match &self.route {
-            Route::Socket(_, Some(token)) => Some(token.clone()),
-            Route::Socket(_, None) => Token::of_process().map_err(ControlError::Refused)?,
-            Route::Endpoint(_) => None,
+        let listener = progress::listener();
+        let mut receiver = Receiver { parts, progress: listener.as_deref() };
+        let convert = |error| self.convert(error);
+        let (path, token) = match &self.route {
+            Route::Endpoint(endpoint) => return receiver.call(endpoint, request, timeout).map_err(convert),
+            Route::Socket(path, Some(token)) => (path, Some(token.clone())),
+            Route::Socket(path, None) => (path, Token::find()?),
         };
-        let progress = progress::listener().is_some();
-        let mut line = serde_json::to_vec(&RequestLine { version: VERSION, request: request.clone(), token, progress })
-            .map_err(|error| self.failed(error.into()))?;
-        if line.len() as u64 >= MAX_REQUEST_BYTES {
-            return Err(ControlError::Refused(format!("the request is longer than {MAX_REQUEST_BYTES} bytes")));
-        }
-        match &self.route {
-            Route::Socket(path, _) => {
-                line.push(b'\n');
-                let mut lines = BufReader::new(self.send(path, &line, fd, timeout)?);
-                loop {
-                    if let Some(reply) = self.accept(&self.receive(&mut lines, timeout)?, parts)? {
-                        return Ok(reply);
-                    }
-                }
-            }
-            Route::Endpoint(endpoint) => {
-                let mut result = None;
-                let mut on_line = |line: &[u8]| {
-                    result = self.accept(line, parts).transpose();
-                    if result.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-                };
-                let ended = nexus_remote::control(endpoint, &line, timeout, &mut on_line);
-                result.unwrap_or_else(|| {
-                    Err(ended.map_or_else(|error| ControlError::Refused(error.message), |()| self.closed()))
-                })
+        let mut line = receiver.encode(request, token.as_ref().map(Token::expose)).map_err(convert)?;
+        line.push(b'\n');
+        let mut lines = BufReader::new(self.send(path, &line, fd, timeout)?);
+        loop {
+            if let Some(reply) = receiver.accept(&self.receive(&mut lines, timeout)?).map_err(convert)? {
+                return Ok(reply);
             }
         }
     }
@@ -173,7 +177,7 @@ impl Client {
 
     fn receive(&self, lines: &mut impl io::BufRead, timeout: Duration) -> Result<Vec<u8>, ControlError> {
         match socket::read_line(lines, MAX_REPLY_BYTES) {
-            Ok(line) => line.ok_or_else(|| self.closed()),
+            Ok(line) => line.ok_or_else(|| self.convert(CallError::closed())),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(self.failed(io::Error::new(
                 io::ErrorKind::TimedOut,
                 format!("no reply within {} seconds", timeout.as_secs()),
@@ -182,70 +186,22 @@ impl Client {
         }
     }
 
-    /// Returns the reply in a line, or passes its part to `parts`.
-    fn accept(&self, line: &[u8], parts: &mut Parts<'_>) -> Result<Option<Reply>, ControlError> {
-        let bad = |error: serde_json::Error| self.failed(error.into());
-        let Envelope { version, .. } = serde_json::from_slice(line).map_err(bad)?;
-        if version != VERSION {
-            return Err(ControlError::Refused(format!(
-                "the daemon speaks version {version} of the control protocol, but this nexus-fuse speaks version {VERSION}"
-            )));
+    fn convert(&self, error: CallError) -> ControlError {
+        match error {
+            CallError::Connect(error) => ControlError::Connect(error),
+            CallError::Malformed(error) => self.failed(error),
+            CallError::Refused(error) => ControlError::Refused(error),
         }
-        let line: ReplyLine = serde_json::from_slice(line).map_err(bad)?;
-        if let Some((text, listener)) = line.progress.zip(progress::listener()) {
-            listener(&text);
-            return Ok(None);
-        }
-        match (line.part, line.reply, line.error) {
-            (_, _, Some(error)) => Err(ControlError::Refused(explain_unknown_request(error))),
-            (_, Some(reply), None) => Ok(Some(reply)),
-            (Some(part), None, None) => parts(part).map(|()| None).map_err(ControlError::Refused),
-            (None, None, None) => Err(self.failed(io::Error::new(io::ErrorKind::InvalidData, "empty reply"))),
-        }
-    }
-
-    fn closed(&self) -> ControlError {
-        self.failed(io::Error::new(io::ErrorKind::UnexpectedEof, "connection closed without a reply"))
     }
 
     fn failed(&self, error: io::Error) -> ControlError {
         match &self.route {
             Route::Socket(path, _) => ControlError::Io { socket: path.clone(), error },
-            Route::Endpoint(_) => ControlError::Refused(format!("request to the server failed: {error}")),
+            Route::Endpoint(_) => error!(Protocol, "request to the server failed: {error}").into(),
         }
     }
 }
 
-/// A daemon refuses a request or field that it does not know with its parser's error, which lists all that it knows.
-fn explain_unknown_request(error: String) -> String {
-    let is_unknown =
-        ["variant", "field"].iter().any(|what| error.starts_with(&format!("invalid request: unknown {what} ")));
-    match error.split_once(", ") {
-        Some((cause, _)) if is_unknown => format!(
-            "{cause}: the daemon is older than this nexus-fuse {}, and lacks the command or one of its flags: upgrade \
-             it with `nexus-fuse restart`",
-            env!("CARGO_PKG_VERSION")
-        ),
-        _ => error,
-    }
-}
-
-fn refuse_part(_: Reply) -> Result<(), String> {
-    Err("the daemon has streamed a result unasked".to_owned())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_request_that_the_daemon_does_not_know_is_explained_with_this_version() {
-        for line in [r#"{"do":"later"}"#, r#"{"do":"check","deep":true,"later":1}"#] {
-            let error = serde_json::from_str::<Request>(line).unwrap_err();
-            let message = explain_unknown_request(format!("invalid request: {error}"));
-            let cause = concat!("`later`: the daemon is older than this nexus-fuse ", env!("CARGO_PKG_VERSION"));
-            assert!(message.contains(cause), "{message}");
-        }
-        assert_eq!(explain_unknown_request("no, thanks".to_owned()), "no, thanks");
-    }
+fn refuse_part(_: Reply) -> CodedResult<()> {
+    Err(error!(Protocol, "the daemon has streamed a result unasked"))
 }

@@ -1,8 +1,9 @@
 //! Carries an answer of the services that is too long for one line, as parts with pieces of its JSON.
 
+use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
+use nexus_remote::lines::MAX_REPLY_BYTES;
 use nexus_services::api::Response;
 
-use super::protocol::MAX_REPLY_BYTES;
 use super::{Parts, Reply};
 
 /// The most JSON in one part. Quoting it can double its length.
@@ -13,8 +14,8 @@ const MAX_ANSWER_BYTES: usize = 256 << 20;
 const ENVELOPE_BYTES: u64 = 1024;
 
 /// Returns the reply for an answer. A long answer goes to `parts`, and its reply is [`Reply::Done`].
-pub(crate) fn reply_with(answer: Response, parts: &mut Parts<'_>) -> Result<Reply, String> {
-    let json = serde_json::to_string(&answer).map_err(|error| error.to_string())?;
+pub fn reply_with(answer: Response, parts: &mut Parts<'_>) -> CodedResult<Reply> {
+    let json = serde_json::to_string(&answer).or_code(ErrorCode::Protocol)?;
     if json.len() as u64 + ENVELOPE_BYTES < MAX_REPLY_BYTES {
         return Ok(Reply::Services { answer });
     }
@@ -33,11 +34,13 @@ pub(crate) fn reply_with(answer: Response, parts: &mut Parts<'_>) -> Result<Repl
 pub(super) struct Pieces(String);
 
 impl Pieces {
-    pub fn add(&mut self, part: Reply) -> Result<(), String> {
+    pub fn add(&mut self, part: Reply) -> CodedResult<()> {
         match part {
             Reply::Text { text } if self.0.len() + text.len() <= MAX_ANSWER_BYTES => self.0.push_str(&text),
-            Reply::Text { .. } => return Err(format!("the reply is longer than {} MiB", MAX_ANSWER_BYTES >> 20)),
-            _ => return Err("the daemon has streamed a result unasked".to_owned()),
+            Reply::Text { .. } => {
+                return Err(error!(LimitExceeded, "the reply is longer than {} MiB", MAX_ANSWER_BYTES >> 20));
+            }
+            _ => return Err(error!(Protocol, "the daemon has streamed a result unasked")),
         }
         Ok(())
     }

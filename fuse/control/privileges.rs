@@ -60,7 +60,7 @@ impl Request {
 
     /// Whether it is about paths, descriptors or credentials on the daemon's machine. The clients of a server cannot send
     /// it, whatever their level.
-    pub(crate) fn is_local_only(&self) -> bool {
+    pub fn is_local_only(&self) -> bool {
         use Request::*;
         match self {
             Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } | Restart { .. } => true,
@@ -89,7 +89,7 @@ impl Request {
     }
 
     /// Whether the daemon records it in the audit log when it is allowed. The services record their own requests.
-    pub(crate) fn is_recorded(&self) -> bool {
+    pub fn is_recorded(&self) -> bool {
         use Request::*;
         match self {
             Status | PrivatePaths | Garbage | Scrub { .. } | Check { .. } | Placement { .. } | Residency { .. } => {
@@ -134,14 +134,14 @@ impl Request {
     }
 
     /// Its name in the protocol, such as `status` or `zone share`.
-    pub(crate) fn name(&self) -> String {
+    pub fn name(&self) -> String {
         let json = serde_json::to_value(self).unwrap_or_default();
         let words = ["/do", "/ask/zone", "/ask/op"].into_iter().filter_map(|tag| json.pointer(tag)?.as_str());
         words.collect::<Vec<_>>().join(" ")
     }
 
     /// Its name and those of its arguments that are never secret, on one line.
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let mut text = self.name();
         add_arguments(&mut text, &serde_json::to_value(self).unwrap_or_default());
         text.truncate(text.floor_char_boundary(MAX_DESCRIPTION_BYTES));

@@ -10,7 +10,7 @@ thread_local! {
 }
 
 /// Runs `work`. The requests that it sends ask for progress, which goes to `listener`.
-pub(crate) fn with_progress<T>(listener: impl Fn(&str) + 'static, work: impl FnOnce() -> T) -> T {
+pub fn with_progress<T>(listener: impl Fn(&str) + 'static, work: impl FnOnce() -> T) -> T {
     let previous = LISTENER.replace(Some(Rc::new(listener)));
     let result = work();
     LISTENER.set(previous);

@@ -19,7 +19,7 @@ pub enum QuotaRequest {
 
 impl QuotaRequest {
     /// The directory that it names.
-    pub(crate) fn directory_mut(&mut self) -> Option<&mut FileRef> {
+    pub fn directory_mut(&mut self) -> Option<&mut FileRef> {
         match self {
             QuotaRequest::Set { dir, .. } | QuotaRequest::Remove { dir } => Some(dir),
             QuotaRequest::List { dir } => dir.as_mut(),

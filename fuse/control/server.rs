@@ -8,16 +8,16 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use nexus_errors::{CodedError, CodedResult, error};
+use nexus_remote::lines::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES, ReplyLine, RequestLine, VERSION};
 use nexus_services::Caller;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::Token;
-use super::protocol::{
-    DENIED, Envelope, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, Reply, ReplyLine, Request, RequestLine, VERSION,
-};
 use super::socket::{self, Listener, Receiver};
 use super::watched::{self, Recipient};
+use super::{Parts, Reply, Request};
 
 /// Maximum concurrent connections to one socket. Further ones get an error.
 const MAX_CONNECTIONS: usize = 128;
@@ -25,9 +25,6 @@ const MAX_CONNECTIONS: usize = 128;
 pub(super) const MAX_CONNECTIONS_PER_USER: usize = 64;
 /// How long a client may take to send its request or read the reply.
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Receives the parts of a streamed result. It blocks while the receiver is behind, and fails once that is gone.
-pub type Parts<'a> = dyn FnMut(Reply) -> Result<(), String> + 'a;
 
 /// What is known about the sender of a request.
 #[derive(Debug)]
@@ -46,73 +43,58 @@ impl Peer {
 }
 
 /// Executes control requests. Called from several threads at once.
-pub trait Handler: Send + Sync {
-    /// Returns the reply, or an error message for the user.
-    fn handle(&self, request: Request) -> Result<Reply, String>;
+pub trait Responder: Send + Sync {
+    /// Finds out who `peer` is, before its request is parsed.
+    fn authenticate(&self, peer: &Peer) -> CodedResult<Caller>;
 
-    /// Handles a request whose result may be streamed to `parts` before the reply.
-    fn stream(&self, request: Request, parts: &mut Parts<'_>) -> Result<Reply, String> {
-        let _ = parts;
-        self.handle(request)
-    }
+    /// Returns the reply to a request. A result of unbounded size goes to `parts` first.
+    fn respond(&self, request: Incoming<'_>, parts: &mut Parts<'_>) -> CodedResult<Reply>;
+}
 
-    /// Finds out who `peer` is, before its request is parsed. By default, only the owner is admitted.
-    fn authenticate(&self, peer: &Peer) -> Result<Caller, String> {
-        let refusal = || format!("{DENIED}: this daemon serves only the volume's owner, without a token");
-        peer.is_owner().then_some(Caller::OWNER).ok_or_else(refusal)
-    }
+/// A request that has come through a control socket.
+pub struct Incoming<'a> {
+    /// The credential of its sender.
+    pub peer: &'a Peer,
+    /// Who that is.
+    pub caller: &'a Caller,
+    /// The request.
+    pub request: Request,
+    /// The descriptor that came with it.
+    pub fd: Option<OwnedFd>,
+}
 
-    /// Handles a request of `caller`, who may have sent a descriptor with it. By default, only admins are served.
-    fn serve(
-        &self,
-        caller: &Caller,
-        request: Request,
-        fd: Option<OwnedFd>,
-        parts: &mut Parts<'_>,
-    ) -> Result<Reply, String> {
-        drop(fd);
-        match caller.is_admin() {
-            true => self.stream(request, parts),
-            false => Err(format!("{DENIED}: this daemon serves only admins")),
-        }
-    }
-
-    /// Like [`Handler::serve`], for a handler that also needs the credential by which the caller was identified.
-    fn serve_peer(
-        &self,
-        (_, caller): (&Peer, &Caller),
-        request: Request,
-        fd: Option<OwnedFd>,
-        parts: &mut Parts<'_>,
-    ) -> Result<Reply, String> {
-        self.serve(caller, request, fd, parts)
-    }
+/// The part of a request line that is parsed first, to tell another version from a malformed message.
+#[derive(serde::Deserialize)]
+struct Envelope {
+    version: u32,
+    #[serde(default)]
+    token: Option<Token>,
 }
 
 /// A listening socket. Dropping it removes the socket and joins the accept thread. Requests in flight run to
 /// completion.
-pub struct Server {
+pub struct ControlSocket {
     stop: Option<PipeWriter>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Server {
+impl ControlSocket {
     /// Listens on `path`, replacing a stale socket.
-    pub fn start(path: &Path, handler: Arc<dyn Handler>) -> io::Result<Server> {
-        Server::on(Listener::private(path)?, handler)
+    pub fn start(path: &Path, handler: Arc<dyn Responder>) -> io::Result<ControlSocket> {
+        ControlSocket::on(Listener::private(path)?, handler)
     }
 
     /// Serves a bound socket. Each server has its own threads and limits, so none can starve another.
-    pub fn on(listener: Listener, handler: Arc<dyn Handler>) -> io::Result<Server> {
+    pub fn on(listener: Listener, handler: Arc<dyn Responder>) -> io::Result<ControlSocket> {
         let (stopped, stop) = io::pipe()?;
         let thread = std::thread::Builder::new()
             .name("control".to_owned())
             .spawn(move || accept_all(&listener, &stopped, &handler))?;
-        Ok(Server { stop: Some(stop), thread: Some(thread) })
+        Ok(ControlSocket { stop: Some(stop), thread: Some(thread) })
     }
 }
 
-impl Drop for Server {
+impl Drop for ControlSocket {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
@@ -122,7 +104,7 @@ impl Drop for Server {
 }
 
 /// Accepts until the other end of `stopped` is closed.
-fn accept_all(listener: &Listener, stopped: &PipeReader, handler: &Arc<dyn Handler>) {
+fn accept_all(listener: &Listener, stopped: &PipeReader, handler: &Arc<dyn Responder>) {
     let serving = Arc::default();
     let per_user = if listener.is_shared { MAX_CONNECTIONS_PER_USER } else { MAX_CONNECTIONS };
     loop {
@@ -151,7 +133,7 @@ fn accept_all(listener: &Listener, stopped: &PipeReader, handler: &Arc<dyn Handl
             }
         };
         let Some(guard) = ConnectionGuard::admit(&serving, uid, per_user) else {
-            let _ = send_reply(&stream, Err("too many requests at once: try again".to_owned()));
+            let _ = send_reply(&stream, Err(error!(Unavailable, "too many requests at once").hint("try again")));
             continue;
         };
         let handler = handler.clone();
@@ -193,7 +175,7 @@ impl Drop for ConnectionGuard {
     }
 }
 
-fn serve(stream: &UnixStream, uid: u32, handler: &dyn Handler) -> io::Result<()> {
+fn serve(stream: &UnixStream, uid: u32, handler: &dyn Responder) -> io::Result<()> {
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
     let mut receiver = Receiver { stream, deadline: Instant::now() + IO_TIMEOUT, fd: None };
     let line = socket::read_line(&mut BufReader::new(&mut receiver), MAX_REQUEST_BYTES);
@@ -206,22 +188,22 @@ fn serve(stream: &UnixStream, uid: u32, handler: &dyn Handler) -> io::Result<()>
             let RequestLine { request, progress, .. } = parse_request(&line)?;
             let fd = receiver.fd;
             watched::execute(&mut SocketClient(stream), request, progress, |request, parts| {
-                handler.serve_peer((&peer, &caller), request, fd, parts)
+                handler.respond(Incoming { peer: &peer, caller: &caller, request, fd }, parts)
             })
         }),
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(error!(Protocol, "{error}")),
     };
     send_reply(stream, result)
 }
 
 /// Answers a request line whose sender is known already. `send` gets each line of the answer, without its newline.
-pub(crate) fn answer_line(
+pub fn answer_line(
     line: &[u8],
     send: &mut dyn FnMut(&[u8]) -> io::Result<()>,
-    execute: impl FnOnce(Request, &mut Parts<'_>) -> Result<Reply, String> + Send,
+    execute: impl FnOnce(Request, &mut Parts<'_>) -> CodedResult<Reply> + Send,
 ) -> io::Result<()> {
     let result = match line.len() as u64 {
-        MAX_REQUEST_BYTES.. => Err(format!("a message is longer than {MAX_REQUEST_BYTES} bytes")),
+        MAX_REQUEST_BYTES.. => Err(error!(LimitExceeded, "a message is longer than {MAX_REQUEST_BYTES} bytes")),
         _ => parse_envelope(line).and_then(|_| {
             let RequestLine { request, progress, .. } = parse_request(line)?;
             watched::execute(&mut RemoteClient(&mut *send), request, progress, execute)
@@ -231,28 +213,35 @@ pub(crate) fn answer_line(
 }
 
 /// Checks the version of a request line, and returns its token.
-fn parse_envelope(line: &[u8]) -> Result<Option<Token>, String> {
+fn parse_envelope(line: &[u8]) -> CodedResult<Option<Token>> {
     if !line.trim_ascii_start().starts_with(b"{") {
         // The parser would quote the line, which may be a token.
-        return Err("invalid request: expected a JSON object".to_owned());
+        return Err(error!(Protocol, "invalid request: expected a JSON object"));
     }
     let Envelope { version, token } = serde_json::from_slice(line).map_err(invalid)?;
     if version != VERSION {
-        return Err(format!(
-            "the daemon speaks version {VERSION} of the control protocol, but the command line speaks version {version}: use the same nexus-fuse for both"
-        ));
+        let error = error!(
+            Unsupported,
+            "the daemon speaks version {VERSION} of the control protocol, but the command line speaks version {version}"
+        );
+        return Err(error.hint("use the same nexus-fuse for both"));
     }
     Ok(token)
 }
 
-fn parse_request(line: &[u8]) -> Result<RequestLine, String> {
-    let line = serde_json::from_slice::<RequestLine>(line).map_err(invalid)?;
+fn parse_request(line: &[u8]) -> CodedResult<RequestLine<Request>> {
+    let line = serde_json::from_slice::<RequestLine<Request>>(line).map_err(invalid)?;
     tracing::debug!("control request: {}", line.request.describe());
     Ok(line)
 }
 
-fn invalid(error: serde_json::Error) -> String {
-    format!("invalid request: {error}")
+fn invalid(error: serde_json::Error) -> CodedError {
+    if error.is_data() {
+        // Well-formed JSON with another request or field most likely comes from a later release.
+        error!(Unsupported, "invalid request: {error}")
+    } else {
+        error!(Protocol, "invalid request: {error}")
+    }
 }
 
 /// A client of a control socket.
@@ -272,13 +261,13 @@ impl Recipient for SocketClient<'_> {
     fn send_part(&mut self, part: Reply) -> io::Result<()> {
         // The client may be printing into a pager, which reads only when its user scrolls.
         self.0.set_write_timeout(None)?;
-        send_line(self.0, encode_part(part)?)
+        send_line(self.0, ReplyLine::Part(part).encode()?)
     }
 
     fn send_progress(&mut self, text: String) -> io::Result<()> {
         // A client that has been suspended misses some.
         let has_room = self.events(PollFlags::OUT).contains(PollFlags::OUT);
-        if has_room { send_line(self.0, encode_progress(text)?) } else { Ok(()) }
+        if has_room { send_line(self.0, ReplyLine::<Reply>::Progress(text).encode()?) } else { Ok(()) }
     }
 
     /// A client that has only shut down its writing half still waits for the reply.
@@ -292,11 +281,11 @@ struct RemoteClient<'a>(&'a mut dyn FnMut(&[u8]) -> io::Result<()>);
 
 impl Recipient for RemoteClient<'_> {
     fn send_part(&mut self, part: Reply) -> io::Result<()> {
-        (self.0)(&encode_part(part)?)
+        (self.0)(&ReplyLine::Part(part).encode()?)
     }
 
     fn send_progress(&mut self, text: String) -> io::Result<()> {
-        (self.0)(&encode_progress(text)?)
+        (self.0)(&ReplyLine::<Reply>::Progress(text).encode()?)
     }
 
     fn is_gone(&self) -> bool {
@@ -304,7 +293,7 @@ impl Recipient for RemoteClient<'_> {
     }
 }
 
-fn send_reply(stream: &UnixStream, result: Result<Reply, String>) -> io::Result<()> {
+fn send_reply(stream: &UnixStream, result: CodedResult<Reply>) -> io::Result<()> {
     send_line(stream, encode_reply(result)?)
 }
 
@@ -313,22 +302,10 @@ fn send_line(mut stream: &UnixStream, mut line: Vec<u8>) -> io::Result<()> {
     stream.write_all(&line)
 }
 
-fn encode_part(part: Reply) -> io::Result<Vec<u8>> {
-    Ok(serde_json::to_vec(&ReplyLine { version: VERSION, part: Some(part), ..ReplyLine::default() })?)
-}
-
-fn encode_progress(text: String) -> io::Result<Vec<u8>> {
-    Ok(serde_json::to_vec(&ReplyLine { version: VERSION, progress: Some(text), ..ReplyLine::default() })?)
-}
-
-fn encode_reply(result: Result<Reply, String>) -> io::Result<Vec<u8>> {
-    let line = match result {
-        Ok(reply) => ReplyLine { version: VERSION, reply: Some(reply), ..ReplyLine::default() },
-        Err(error) => ReplyLine { version: VERSION, error: Some(error), ..ReplyLine::default() },
-    };
-    let bytes = serde_json::to_vec(&line)?;
-    match bytes.len() as u64 {
-        MAX_REPLY_BYTES.. => Ok(format!("{{\"version\":{VERSION},\"error\":\"the reply is too long\"}}").into_bytes()),
-        _ => Ok(bytes),
+fn encode_reply(result: CodedResult<Reply>) -> io::Result<Vec<u8>> {
+    let line = ReplyLine::Result(result).encode()?;
+    match line.len() as u64 {
+        MAX_REPLY_BYTES.. => ReplyLine::<Reply>::Result(Err(error!(LimitExceeded, "the reply is too long"))).encode(),
+        _ => Ok(line),
     }
 }

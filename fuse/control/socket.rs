@@ -33,7 +33,7 @@ fn alias(file: &impl AsRawFd) -> PathBuf {
 
 /// A bound socket. Dropping it removes its file.
 pub struct Listener {
-    pub(crate) socket: UnixListener,
+    pub socket: UnixListener,
     /// Whether other users can connect.
     pub(super) is_shared: bool,
     path: PathBuf,
@@ -42,7 +42,7 @@ pub struct Listener {
 
 impl Listener {
     /// Listens on `path`, replacing any existing file. Only the owner can connect.
-    pub(crate) fn private(path: &Path) -> io::Result<Listener> {
+    pub fn private(path: &Path) -> io::Result<Listener> {
         match std::fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             // Until the mode is set, the directory's own mode keeps other users out.
@@ -90,12 +90,12 @@ impl Drop for Listener {
 }
 
 /// Connects to the listener at `path`.
-pub(crate) fn connect(path: &Path) -> io::Result<UnixStream> {
+pub fn connect(path: &Path) -> io::Result<UnixStream> {
     with_short_name(path, |short| UnixStream::connect(short))
 }
 
 /// Sends `bytes`, and a descriptor with the first of them.
-pub(crate) fn send(mut stream: &UnixStream, bytes: &[u8], fd: Option<BorrowedFd<'_>>) -> io::Result<()> {
+pub fn send(mut stream: &UnixStream, bytes: &[u8], fd: Option<BorrowedFd<'_>>) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if fd.is_some() {
@@ -107,7 +107,7 @@ pub(crate) fn send(mut stream: &UnixStream, bytes: &[u8], fd: Option<BorrowedFd<
 }
 
 /// Reads from a connection until a deadline. Keeps the first descriptor that arrives, and closes any others.
-pub(crate) struct Receiver<'a> {
+pub struct Receiver<'a> {
     pub stream: &'a UnixStream,
     pub deadline: Instant,
     pub fd: Option<OwnedFd>,
@@ -134,7 +134,7 @@ impl Read for Receiver<'_> {
 }
 
 /// Reads one line of at most `max` bytes. Returns `None` if the peer sent nothing.
-pub(crate) fn read_line(stream: &mut impl BufRead, max: u64) -> io::Result<Option<Vec<u8>>> {
+pub fn read_line(stream: &mut impl BufRead, max: u64) -> io::Result<Option<Vec<u8>>> {
     let mut line = Vec::new();
     stream.take(max).read_until(b'\n', &mut line)?;
     match line.last() {

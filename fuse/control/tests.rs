@@ -1,21 +1,33 @@
 //! Tests of both sides of the control socket.
 
 use std::io::{Read, Write};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nexus_errors::{CodedResult, error};
+use nexus_remote::lines::{MAX_REPLY_BYTES, Receiver};
 use nexus_services::Caller;
 
-use super::protocol::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES, RequestLine};
 use super::*;
 
 struct Echo;
 
-impl Handler for Echo {
-    fn handle(&self, request: Request) -> Result<Reply, String> {
+fn only_the_owner(peer: &Peer) -> CodedResult<Caller> {
+    peer.is_owner().then_some(Caller::OWNER).ok_or_else(|| error!(PermissionDenied, "permission denied"))
+}
+
+impl Responder for Echo {
+    fn authenticate(&self, peer: &Peer) -> CodedResult<Caller> {
+        only_the_owner(peer)
+    }
+
+    fn respond(&self, Incoming { request, .. }: Incoming<'_>, parts: &mut Parts<'_>) -> CodedResult<Reply> {
+        if let Request::Scrub { after } = request {
+            (0..after).try_for_each(|bytes| parts(Reply::Reclaimed { bytes }))?;
+        }
         match request {
             Request::Check { deep } => {
                 Ok(Reply::Findings { findings: vec![format!("deep {deep}")], checked: String::new() })
@@ -24,15 +36,8 @@ impl Handler for Echo {
             Request::Gc => {
                 Ok(Reply::Findings { findings: vec!["x".repeat(MAX_REPLY_BYTES as usize)], checked: String::new() })
             }
-            other => Err(format!("no {other:?} today")),
+            other => Err(error!(Unsupported, "no {other:?} today")),
         }
-    }
-
-    fn stream(&self, request: Request, parts: &mut Parts<'_>) -> Result<Reply, String> {
-        if let Request::Scrub { after } = request {
-            (0..after).try_for_each(|bytes| parts(Reply::Reclaimed { bytes }))?;
-        }
-        self.handle(request)
     }
 }
 
@@ -44,7 +49,7 @@ fn requests_are_answered_at_a_path_of_any_length() {
     let dir = dir.path().join("long".repeat(50));
     std::fs::create_dir(&dir).unwrap();
     let path = dir.join("control.sock");
-    let server = Server::start(&path, Arc::new(Echo)).unwrap();
+    let server = ControlSocket::start(&path, Arc::new(Echo)).unwrap();
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     let client = Client::new(&path);
     assert_eq!(client.ask(&Request::Sync, TIMEOUT).unwrap(), Reply::Done);
@@ -63,7 +68,7 @@ fn requests_are_answered_at_a_path_of_any_length() {
 fn parts_arrive_in_order_before_the_result() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("control.sock");
-    let (_server, mut parts) = (Server::start(&path, Arc::new(Echo)).unwrap(), Vec::new());
+    let (_server, mut parts) = (ControlSocket::start(&path, Arc::new(Echo)).unwrap(), Vec::new());
     let result = Client::new(&path).stream(&Request::Scrub { after: 1000 }, TIMEOUT, &mut |part| {
         parts.push(part);
         Ok(())
@@ -78,7 +83,7 @@ fn a_stale_socket_is_replaced() {
     let path = dir.path().join("control.sock");
     drop(UnixListener::bind(&path).unwrap());
     assert!(matches!(Client::new(&path).ask(&Request::Sync, TIMEOUT), Err(ControlError::NobodyThere(_))));
-    let _server = Server::start(&path, Arc::new(Echo)).unwrap();
+    let _server = ControlSocket::start(&path, Arc::new(Echo)).unwrap();
     assert_eq!(Client::new(&path).ask(&Request::Sync, TIMEOUT).unwrap(), Reply::Done);
 }
 
@@ -86,7 +91,7 @@ fn a_stale_socket_is_replaced() {
 fn malformed_requests_are_rejected_and_the_server_survives() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("control.sock");
-    let _server = Server::start(&path, Arc::new(Echo)).unwrap();
+    let _server = ControlSocket::start(&path, Arc::new(Echo)).unwrap();
     let too_long = vec![b'x'; MAX_REQUEST_BYTES as usize];
     let cases: [(&[u8], &str); 7] = [
         (b"hello\n", "invalid request"),
@@ -111,13 +116,13 @@ fn malformed_requests_are_rejected_and_the_server_survives() {
 /// Writes to the descriptor that it is sent.
 struct Reporter;
 
-impl Handler for Reporter {
-    fn handle(&self, _: Request) -> Result<Reply, String> {
-        Ok(Reply::Done)
+impl Responder for Reporter {
+    fn authenticate(&self, peer: &Peer) -> CodedResult<Caller> {
+        only_the_owner(peer)
     }
 
-    fn serve(&self, _: &Caller, _: Request, fd: Option<OwnedFd>, _: &mut Parts<'_>) -> Result<Reply, String> {
-        let fd = fd.ok_or("no descriptor")?;
+    fn respond(&self, request: Incoming<'_>, _: &mut Parts<'_>) -> CodedResult<Reply> {
+        let fd = request.fd.ok_or_else(|| error!(Protocol, "no descriptor"))?;
         assert_eq!(rustix::io::fcntl_getfd(&fd), Ok(rustix::io::FdFlags::CLOEXEC));
         write!(std::fs::File::from(fd), "received").unwrap();
         Ok(Reply::Done)
@@ -128,7 +133,7 @@ impl Handler for Reporter {
 fn a_descriptor_arrives_with_a_request_of_any_length_and_is_then_closed() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("control.sock");
-    let (_server, client) = (Server::start(&path, Arc::new(Reporter)).unwrap(), Client::new(&path));
+    let (_server, client) = (ControlSocket::start(&path, Arc::new(Reporter)).unwrap(), Client::new(&path));
     let (mut reader, writer) = std::io::pipe().unwrap();
     let request = |length| Request::Remount { options: "x".repeat(length) };
     assert_eq!(client.ask_with_fd(&request(1_000_000), writer.as_fd(), TIMEOUT).unwrap(), Reply::Done);
@@ -142,15 +147,30 @@ fn a_descriptor_arrives_with_a_request_of_any_length_and_is_then_closed() {
 
 #[test]
 fn a_request_without_a_token_has_the_released_form() {
-    let line = RequestLine { version: VERSION, request: Request::Status, token: None, progress: false };
-    assert_eq!(serde_json::to_string(&line).unwrap(), r#"{"version":1,"request":{"do":"status"}}"#);
+    let line = Receiver::<Reply> { parts: &mut |_| Ok(()), progress: None }.encode(&Request::Status, None).unwrap();
+    assert_eq!(line, br#"{"version":1,"request":{"do":"status"}}"#);
 }
 
 #[test]
-fn a_handler_that_knows_no_users_refuses_tokens_and_no_error_repeats_one() {
+fn a_request_that_the_daemon_does_not_know_is_explained_with_this_version() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("control.sock");
-    let _server = Server::start(&path, Arc::new(Echo)).unwrap();
+    let _server = ControlSocket::start(&path, Arc::new(Echo)).unwrap();
+    for request in [r#"{"do":"later"}"#, r#"{"do":"check","deep":true,"later":1}"#] {
+        let mut stream = UnixStream::connect(&path).unwrap();
+        writeln!(stream, r#"{{"version":1,"request":{request}}}"#).unwrap();
+        let line = std::io::read_to_string(stream).unwrap();
+        let result = Receiver::<Reply> { parts: &mut |_| Ok(()), progress: None }.accept(line.as_bytes());
+        let cause = concat!("`later`: the daemon is older than this nexus-fuse ", env!("CARGO_PKG_VERSION"));
+        assert!(format!("{result:?}").contains(cause), "{result:?}");
+    }
+}
+
+#[test]
+fn no_error_repeats_a_token() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("control.sock");
+    let _server = ControlSocket::start(&path, Arc::new(Echo)).unwrap();
     for (line, expected) in [
         (r#"{"version":1,"request":{"do":"sync"},"token":"secret"}"#, "permission denied"),
         (r#"{"version":1,"request":{"do":"sync"},"token":["secret"]}"#, "invalid request"),
@@ -188,8 +208,8 @@ fn a_shared_socket_replaces_only_a_stale_socket_and_removes_only_itself() {
 fn idle_connections_to_the_shared_socket_do_not_hold_up_the_owner() {
     let dir = tempfile::tempdir().unwrap();
     let (private, shared) = (dir.path().join("control.sock"), dir.path().join("shared.sock"));
-    let _private = Server::start(&private, Arc::new(Echo)).unwrap();
-    let _shared = Server::on(Listener::shared(&shared).unwrap(), Arc::new(Echo)).unwrap();
+    let _private = ControlSocket::start(&private, Arc::new(Echo)).unwrap();
+    let _shared = ControlSocket::on(Listener::shared(&shared).unwrap(), Arc::new(Echo)).unwrap();
     let _idle: Vec<_> = (0..server::MAX_CONNECTIONS_PER_USER).map(|_| UnixStream::connect(&shared).unwrap()).collect();
     let error = Client::new(&shared).ask(&Request::Sync, TIMEOUT).unwrap_err();
     assert_eq!(error.to_string(), "too many requests at once: try again");
@@ -203,7 +223,7 @@ proptest::proptest! {
     fn any_text_survives_a_round_trip(options in "(?s).{0,100}") {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("control.sock");
-        let _server = Server::start(&path, Arc::new(Echo)).unwrap();
+        let _server = ControlSocket::start(&path, Arc::new(Echo)).unwrap();
         let request = Request::Remount { options };
         let error = Client::new(&path).ask(&request, TIMEOUT).unwrap_err();
         assert_eq!(error.to_string(), format!("no {request:?} today"));

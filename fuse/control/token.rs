@@ -6,6 +6,7 @@ use std::io::Read;
 use std::path::Path;
 use std::sync::OnceLock;
 
+use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +18,7 @@ const FILE_VARIABLE: &str = "NEXUS_TOKEN_FILE";
 const MAX_TOKEN_BYTES: usize = 64 << 10;
 
 /// The token of this process. Its file may be a pipe, which can be read only once.
-static TOKEN: OnceLock<Result<Option<Token>, String>> = OnceLock::new();
+static TOKEN: OnceLock<CodedResult<Option<Token>>> = OnceLock::new();
 
 /// An API token or an OIDC bearer token. Its `Debug` form leaves the secret out.
 #[derive(Clone, Serialize, Deserialize)]
@@ -31,17 +32,17 @@ impl Token {
     }
 
     /// Takes a token that a client has presented.
-    pub(crate) fn presented(token: &str) -> Result<Token, String> {
+    pub fn presented(token: &str) -> CodedResult<Token> {
         Token::parse(token.as_bytes(), "the request")
     }
 
     /// Makes the token in the file that `--token-file` names that of this process.
-    pub(crate) fn use_file(path: &Path) -> Result<(), String> {
+    pub fn use_file(path: &Path) -> CodedResult<()> {
         TOKEN.get_or_init(|| Token::read(path, "--token-file").map(Some)).clone().map(drop)
     }
 
     /// The token of `--token-file`, else that in `NEXUS_TOKEN`, else in the file that `NEXUS_TOKEN_FILE` names. Empty variables count as unset.
-    pub fn of_process() -> Result<Option<Token>, String> {
+    pub fn find() -> CodedResult<Option<Token>> {
         let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
         let find = || match (variable(TOKEN_VARIABLE), variable(FILE_VARIABLE)) {
             (Some(token), _) => Token::parse(token.as_encoded_bytes(), TOKEN_VARIABLE).map(Some),
@@ -51,21 +52,30 @@ impl Token {
         TOKEN.get_or_init(find).clone()
     }
 
+    /// Like [`Token::find`], with the error as text.
+    #[deprecated(note = "use `Token::find`")]
+    pub fn of_process() -> Result<Option<Token>, String> {
+        Token::find().map_err(|error| error.to_string())
+    }
+
     /// Reads the file that the flag or variable `named_by` names.
-    pub(crate) fn read(path: &Path, named_by: &str) -> Result<Token, String> {
+    pub fn read(path: &Path, named_by: &str) -> CodedResult<Token> {
         // The message leaves the path out until it has proved to be one: it may be a token in the wrong variable.
         let mut bytes = Vec::new();
         File::open(path)
             .and_then(|file| file.take(MAX_TOKEN_BYTES as u64 + 1).read_to_end(&mut bytes))
-            .map_err(|error| format!("cannot read the file that {named_by} names: {error}"))?;
+            .with_context(|| format!("cannot read the file that {named_by} names"))?;
         Token::parse(&bytes, &printable(path).to_string())
     }
 
-    fn parse(bytes: &[u8], place: &str) -> Result<Token, String> {
+    fn parse(bytes: &[u8], place: &str) -> CodedResult<Token> {
         let token = bytes.trim_ascii();
         match bytes.len() <= MAX_TOKEN_BYTES && !token.is_empty() && token.iter().all(u8::is_ascii_graphic) {
             true => Ok(Token(String::from_utf8_lossy(token).into_owned())),
-            false => Err(format!("invalid token in {place}: expected one word, as `nexus-fuse token create` prints")),
+            false => Err(error!(
+                InvalidInput,
+                "invalid token in {place}: expected one word, as `nexus-fuse token create` prints"
+            )),
         }
     }
 }
@@ -85,9 +95,9 @@ mod tests {
         let token = Token::parse(b" secret\r\n", "here").unwrap();
         assert_eq!((token.expose(), format!("{token:?}").as_str()), ("secret", "Token(..)"));
         for bad in [&b"\n"[..], b"secret and more", b"secret\xff", &b"secret".repeat(MAX_TOKEN_BYTES)] {
-            let error = Token::parse(bad, "here").unwrap_err();
+            let error = Token::parse(bad, "here").unwrap_err().to_string();
             assert!(error.starts_with("invalid token in here") && !error.contains("secret"), "{error}");
         }
-        assert!(!Token::read(Path::new("secret"), FILE_VARIABLE).unwrap_err().contains("secret"));
+        assert!(!Token::read(Path::new("secret"), FILE_VARIABLE).unwrap_err().to_string().contains("secret"));
     }
 }

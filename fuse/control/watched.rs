@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
+use nexus_errors::{CodedError, CodedResult, Context};
 use nexus_kernel::util::progress::Operation;
 
 use super::{Parts, Reply, Request};
@@ -38,9 +39,9 @@ pub(super) fn execute(
     client: &mut dyn Recipient,
     request: Request,
     wants_progress: bool,
-    handle: impl FnOnce(Request, &mut Parts<'_>) -> Result<Reply, String> + Send,
-) -> Result<Reply, String> {
-    let cannot_send = |error: io::Error| format!("cannot send the result: {error}");
+    handle: impl FnOnce(Request, &mut Parts<'_>) -> CodedResult<Reply> + Send,
+) -> CodedResult<Reply> {
+    let cannot_send = |error: io::Error| CodedError::from(error).context("cannot send the result");
     if !may_take_long(&request) {
         return handle(request, &mut |part| client.send_part(part).map_err(cannot_send));
     }
@@ -52,7 +53,7 @@ pub(super) fn execute(
     };
     std::thread::scope(|scope| {
         let worker = std::thread::Builder::new().name("control-request".to_owned()).spawn_scoped(scope, work);
-        let worker = worker.map_err(|error| format!("cannot start a thread: {error}"))?;
+        let worker = worker.context("cannot start a thread")?;
         let mut failure = None;
         while failure.is_none() {
             let sent = match parts.recv_timeout(INTERVAL) {

@@ -5,8 +5,8 @@ use maud::{Markup, html};
 use super::client::{Client, UNEXPECTED};
 use super::html::{link, text};
 use super::pages::Query;
-use crate::cli::count;
-use crate::control::{SnapshotReply, SnapshotRequest};
+use nexus_control::format::count;
+use nexus_control::{SnapshotReply, SnapshotRequest};
 
 /// Performs an action, and describes its result.
 pub fn perform(client: &Client, action: &str, query: &Query) -> Result<Markup, String> {

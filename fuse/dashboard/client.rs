@@ -7,11 +7,11 @@ use nexus_services::Caller;
 use nexus_services::api::{self, Level, Response, UndoInfo};
 
 use super::Backend;
-use crate::control::{
+use crate::history::History;
+use nexus_control::{
     ChangeReport, DiffDetail, MergeSide, NameRef, Parts, PathSelection, QuotaRequest, QuotaStatus, Reply, Request,
     SnapshotReply, SnapshotRequest, Status,
 };
-use crate::monitor::history::History;
 
 pub const STOPPING: &str = "the daemon is stopping";
 pub const UNEXPECTED: &str = "unexpected reply from the daemon";

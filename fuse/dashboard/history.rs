@@ -7,8 +7,10 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::counters::{BOUNDS_US, COUNTERS};
-use crate::control::OperationCounters;
+use nexus_control::{BOUNDS_US, OperationCounters};
+
+/// Reads the counters of FUSE requests, by operation.
+pub type ReadCounters = fn() -> BTreeMap<String, OperationCounters>;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The ends of an hour's intervals.
@@ -38,8 +40,8 @@ struct Sample {
 }
 
 impl Sample {
-    fn now() -> Sample {
-        Sample::of(Instant::now(), &COUNTERS.read())
+    fn now(counters: ReadCounters) -> Sample {
+        Sample::of(Instant::now(), &counters())
     }
 
     fn of(time: Instant, operations: &BTreeMap<String, OperationCounters>) -> Sample {
@@ -84,27 +86,28 @@ fn latency_us(counts: &[f64], mut rank: f64) -> f64 {
 /// The recent samples. Dropping it ends the thread that takes them.
 pub struct History {
     samples: Arc<Mutex<VecDeque<Sample>>>,
+    counters: ReadCounters,
     _stop: Sender<()>,
 }
 
 impl History {
-    pub fn start() -> History {
-        let samples = Arc::new(Mutex::new(VecDeque::from([Sample::now()])));
+    pub fn start(counters: ReadCounters) -> History {
+        let samples = Arc::new(Mutex::new(VecDeque::from([Sample::now(counters)])));
         let ((stop, stopped), shared) = (channel(), samples.clone());
         let sample = move || {
             while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                record(&mut shared.lock(), Sample::now());
+                record(&mut shared.lock(), Sample::now(counters));
             }
         };
         if let Err(error) = std::thread::Builder::new().name("history".to_owned()).spawn(sample) {
             tracing::warn!("the dashboard will have no history: cannot start a thread: {error}");
         }
-        History { samples, _stop: stop }
+        History { samples, counters, _stop: stop }
     }
 
     /// The intervals up to now, oldest first.
     pub fn points(&self) -> Vec<Point> {
-        let (mut samples, current) = (self.samples.lock().clone(), Sample::now());
+        let (mut samples, current) = (self.samples.lock().clone(), Sample::now(self.counters));
         let now = current.time;
         // A very short last interval would make the plots jump.
         if samples.len() > 1 && samples.back().is_some_and(|last| now - last.time < INTERVAL / 2) {

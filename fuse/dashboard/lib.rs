@@ -5,8 +5,11 @@
 
 mod actions;
 mod client;
+mod history;
 mod html;
+pub mod http;
 mod logins;
+pub mod metrics;
 mod pages;
 mod patch;
 mod plot;
@@ -23,11 +26,11 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer};
 use tokio_rustls::rustls::{ServerConfig, crypto};
 
-use crate::control::{Parts, Peer, Reply, Request, TlsIdentity};
-use crate::monitor::history::History;
-use crate::monitor::server::{Server, Site};
+use crate::history::{History, ReadCounters};
+use crate::http::server::{Server, Site};
 pub use logins::LINK_LIFETIME;
 use logins::Login;
+use nexus_control::{Parts, Peer, Reply, Request, TlsIdentity};
 use routes::App;
 
 /// Long enough for a large merge.
@@ -57,8 +60,9 @@ struct Listener {
 }
 
 impl Dashboard {
-    pub fn new(backend: Weak<impl Backend + 'static>) -> Dashboard {
-        Dashboard { backend, history: Arc::new(History::start()), listener: Mutex::new(None) }
+    /// `counters` reads the counters of FUSE requests, for the plots.
+    pub fn new(backend: Weak<impl Backend + 'static>, counters: ReadCounters) -> Dashboard {
+        Dashboard { backend, history: Arc::new(History::start(counters)), listener: Mutex::new(None) }
     }
 
     /// Returns a link that logs one browser in as `peer`.

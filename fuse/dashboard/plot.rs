@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 
-use crate::monitor::history::Point;
+use crate::history::Point;
 
 /// A line's name, and its value in an interval.
 pub type Series = (&'static str, fn(&Point) -> Option<f64>);

@@ -19,7 +19,7 @@ use super::client::{Client, STOPPING};
 use super::logins::{Login, Logins};
 use super::pages::Query;
 use super::{Backend, actions, pages};
-use crate::monitor::history::History;
+use crate::history::History;
 
 /// The most pages and actions in progress.
 const MAX_WORKERS: usize = 4;

@@ -19,9 +19,11 @@ use nexus_kernel::{FileId, Ino, NexusFs, RequestContext, ZoneIndex};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
-use super::{Spec, SpecLimits};
-use crate::mount::table::mounts;
-use crate::mount::{self, Location, MountOptions, MountSet, Mounted, Unmount};
+use nexus_control::{Spec, SpecLimits};
+
+use crate::exports::{Location, find_root};
+use crate::front_end::{BucketMount, LinuxMount, Mounts, Unmount};
+use crate::mountinfo;
 
 /// Maximum number of attachments per volume.
 const MAX_ATTACHMENTS: usize = 64;
@@ -42,7 +44,7 @@ struct Active {
     spec: Spec,
     keep_mtime: bool,
     /// Its own mount inside the plain mount.
-    mounted: Option<(Mounted, PinnedDir)>,
+    mounted: Option<(Box<dyn LinuxMount>, PinnedDir)>,
     /// Survives an unmount and remount, because uploads may be in progress.
     attached: Option<Arc<BucketFs>>,
     /// The directory that it covers in the mount table, and its root there.
@@ -55,11 +57,12 @@ impl Active {
     }
 
     /// Removes its own mount, and gives files that were just closed `timeout` to reach the bucket.
-    fn unmount(&mut self, set: &MountSet, how: Unmount, timeout: Duration) -> Result<(), String> {
+    fn unmount(&mut self, mounts: &dyn Mounts, how: Unmount, timeout: Duration) -> Result<(), String> {
         let mounted = self.mounted.as_ref().map(|(mounted, _)| mounted);
         mounted.map_or(Ok(()), |mounted| mounted.unmount(how)).map_err(|error| error.to_string())?;
         if let Some(attached) = &self.attached {
-            let has_tables = set.has_sessions() || set.locations().iter().any(|location| !location.is_plain);
+            let has_tables =
+                mounts.exports().has_sessions() || mounts.locations().iter().any(|location| !location.is_plain);
             // Files that are open through a mount table stay open.
             if mounted.is_some() || how == Unmount::Lazy {
                 attached.keep_open_files(|| !has_tables && mounted.is_none_or(|mounted| !mounted.is_served()));
@@ -88,11 +91,8 @@ pub struct Listed {
 /// All attachments of a daemon.
 pub struct Attachments {
     fs: Arc<NexusFs>,
-    set: Arc<MountSet>,
-    /// A plain mount that is not in `set`.
-    standalone: Option<Location>,
+    mounts: Arc<dyn Mounts>,
     data: PathBuf,
-    options: MountOptions,
     /// The prefetcher that all attachments share. It exists while there is an attachment, and draws on `memory`.
     prefetcher: Mutex<Weak<ObjectPrefetcher>>,
     memory: Arc<TransferMemory>,
@@ -100,27 +100,12 @@ pub struct Attachments {
 }
 
 impl Attachments {
-    /// For a volume that is mounted at `root` with `options`. Nothing is mounted yet.
-    pub fn new(volume: &Volume, root: &Path, options: &MountOptions) -> Attachments {
-        let (set, location) = (MountSet::new(volume.fs().clone()), Location::plain(root, options, volume.fs()));
-        Attachments { standalone: Some(location), ..Attachments::for_set(volume, Arc::new(set), options) }
-    }
-
-    /// For all mounts of `set`, the first of which has `options`.
-    pub fn for_set(volume: &Volume, set: Arc<MountSet>, options: &MountOptions) -> Attachments {
-        let options = MountOptions {
-            allow_other: options.allow_other,
-            transport: options.transport,
-            uid: options.uid,
-            gid: options.gid,
-            ..MountOptions::default()
-        };
+    /// Nothing is attached until [`Attachments::restore`].
+    pub fn new(volume: &Volume, mounts: Arc<dyn Mounts>) -> Attachments {
         Attachments {
             fs: volume.fs().clone(),
-            set,
-            standalone: None,
+            mounts,
             data: volume.path().to_owned(),
-            options,
             prefetcher: Mutex::default(),
             memory: volume.store_manager().transfer_memory().clone(),
             active: Mutex::default(),
@@ -128,7 +113,7 @@ impl Attachments {
     }
 
     fn locations(&self) -> impl Iterator<Item = Location> {
-        self.set.locations().into_iter().chain(self.standalone.clone())
+        self.mounts.locations().into_iter()
     }
 
     /// The attachment's path in the oldest mount that shows it.
@@ -168,12 +153,12 @@ impl Attachments {
 
     /// Whether a bucket is attached at or below a directory.
     pub fn is_any_within(&self, dir: FileId) -> bool {
-        let (active, tree) = (self.active.lock(), self.set.tree());
+        let (active, tree) = (self.active.lock(), self.mounts.exports().tree());
         active.iter().filter_map(|active| active.in_table).any(|(covered, _)| tree.is_within(covered, dir))
     }
 
     /// The directories that buckets are attached to.
-    pub(crate) fn covered(&self) -> Vec<FileId> {
+    pub fn covered(&self) -> Vec<FileId> {
         self.active.lock().iter().filter_map(|active| Some(active.in_table?.0)).collect()
     }
 
@@ -195,7 +180,7 @@ impl Attachments {
     fn active(&self) -> MutexGuard<'_, Vec<Active>> {
         let mut active = self.active.lock();
         let (mut moved, plain) = (false, self.locations().find(|location| location.is_plain));
-        let table = if active.is_empty() { Vec::new() } else { mounts().unwrap_or_default() };
+        let table = if active.is_empty() { Vec::new() } else { mountinfo::mounts().unwrap_or_default() };
         for Active { spec, mounted, in_table, .. } in active.iter_mut() {
             let path = match (mounted, &plain) {
                 (Some((mounted, _)), Some(plain)) => {
@@ -220,12 +205,12 @@ impl Attachments {
     }
 
     /// Whether [`Attachments::restore`] would find any.
-    pub(crate) fn are_any_saved(volume: &Volume) -> bool {
+    pub fn are_any_saved(volume: &Volume) -> bool {
         !Attachments::saved_paths(volume).is_empty()
     }
 
     /// The directories that [`Attachments::restore`] would cover, from the volume's root.
-    pub(crate) fn saved_paths(volume: &Volume) -> Vec<PathBuf> {
+    pub fn saved_paths(volume: &Volume) -> Vec<PathBuf> {
         let text = fs::read(volume.path().join(Spec::FILE)).unwrap_or_default();
         let saved = serde_json::from_slice::<Vec<Saved>>(&text).unwrap_or_default();
         saved.into_iter().map(|saved| current_path(volume.fs(), &saved.spec).unwrap_or(saved.spec.path)).collect()
@@ -257,7 +242,7 @@ impl Attachments {
         let inode = |node: FileId| (node.zone() == ZoneIndex(0)).then_some(node.ino().0);
         match current_path(&self.fs, &spec) {
             Some(path) => Spec { path, ..spec },
-            None => Spec { directory: mount::resolve_subdir(&self.fs, &spec.path).ok().and_then(inode), ..spec },
+            None => Spec { directory: find_root(&*self.fs, &spec.path).ok().and_then(inode), ..spec },
         }
     }
 
@@ -305,8 +290,8 @@ impl Attachments {
     /// Takes an attachment out of the mount table, and deletes what it has staged.
     fn remove(&self, active: &Active) {
         if let Some((covered, _)) = active.in_table {
-            self.set.attached().detach(covered);
-            self.set.invalidate_mount_point(covered);
+            self.mounts.exports().attached().detach(covered);
+            self.mounts.invalidate_mount_point(covered);
         }
         if let Some(attached) = &active.attached {
             attached.discard();
@@ -329,9 +314,9 @@ impl Attachments {
             None => {
                 let covered = self.empty_directory(spec, &target)?;
                 let attached = active.attached.clone().map_or_else(|| self.open(spec, active.keep_mtime, probe), Ok)?;
-                let root = self.set.attached().attach(covered, active.attached.insert(attached).clone());
+                let root = self.mounts.exports().attached().attach(covered, active.attached.insert(attached).clone());
                 let root = root.map_err(|error| format!("cannot attach at {}: {error}", printable(&target)))?;
-                self.set.invalidate_mount_point(covered);
+                self.mounts.invalidate_mount_point(covered);
                 *active.in_table.insert((covered, root))
             }
         };
@@ -339,17 +324,16 @@ impl Attachments {
         let Some((target, plain)) = plain.and_then(|plain| Some((plain.show(&spec.path)?, plain))) else {
             return Ok(());
         };
-        let options = MountOptions { read_only: Some(spec.read_only), ..self.options.clone() };
-        let tree = Arc::new(MountTable::new(plain.fs, self.set.attached().clone()));
-        let mounted =
-            mount::serve_bucket(&spec.url, &target, &options, (tree, root)).map_err(|error| error.to_string())?;
-        active.mounted = Some((mounted, self.set.attached().pin(covered)));
+        let tree = Arc::new(MountTable::new(plain.fs, self.mounts.exports().attached().clone()));
+        let bucket = BucketMount { url: &spec.url, target: &target, read_only: spec.read_only, tree, root };
+        let mounted = self.mounts.mount_bucket(bucket)?;
+        active.mounted = Some((mounted, self.mounts.exports().attached().pin(covered)));
         Ok(())
     }
 
     /// Finds the directory that an attachment is to cover. Messages call it `target`.
     fn empty_directory(&self, spec: &Spec, target: &Path) -> Result<FileId, String> {
-        let (tree, path, target) = (self.set.tree(), spec.path.as_os_str().as_bytes(), printable(&target));
+        let (tree, path, target) = (self.mounts.exports().tree(), spec.path.as_os_str().as_bytes(), printable(&target));
         let found = walk(&tree, &RequestContext::ROOT, FileId::ROOT, path, Follow::Never).map(|found| found.attr);
         match found.ok().filter(|found| found.inode.is_dir()) {
             None => Err(format!("{target} is not a directory: create it with mkdir, then attach")),
@@ -385,8 +369,8 @@ impl Attachments {
             refresh: Duration::from_secs(spec.refresh_sec),
             read_only: spec.read_only,
             volume: Arc::downgrade(&self.fs),
-            uid: self.options.uid.unwrap_or_else(|| rustix::process::geteuid().as_raw()),
-            gid: self.options.gid.unwrap_or_else(|| rustix::process::getegid().as_raw()),
+            uid: self.mounts.bucket_owner().uid.unwrap_or_else(|| rustix::process::geteuid().as_raw()),
+            gid: self.mounts.bucket_owner().gid.unwrap_or_else(|| rustix::process::getegid().as_raw()),
             keep_mtime,
             staging_dir,
         };
@@ -427,7 +411,7 @@ impl Attachments {
         }
         let mut active = self.active();
         let at = self.position(&active, target)?;
-        if active.get(at).and_then(|found| found.in_table).is_some_and(|(_, root)| self.set.is_in_use(root.zone())) {
+        if active.get(at).and_then(|found| found.in_table).is_some_and(|(_, root)| self.mounts.is_in_use(root.zone())) {
             return Err(format!(
                 "{} is in use: close its files, and unmount any mount of a directory in it",
                 printable(&target)
@@ -435,7 +419,7 @@ impl Attachments {
         }
         let mut waiting = active.get(at).map_or(0, |active| self.waiting_files(active));
         if let Some(found) = active.get_mut(at).filter(|_| waiting == 0 || discard) {
-            found.unmount(&self.set, Unmount::WhenIdle, if discard { Duration::ZERO } else { DETACH_WAIT })?;
+            found.unmount(&*self.mounts, Unmount::WhenIdle, if discard { Duration::ZERO } else { DETACH_WAIT })?;
             // A file that was closed a moment ago may only now have been queued.
             waiting = self.waiting_files(found);
             if waiting > 0 && !discard {
@@ -458,7 +442,7 @@ impl Attachments {
     pub fn suspend(&self, how: Unmount) -> Result<(), String> {
         let began = Instant::now();
         let unmount =
-            |active: &mut Active| active.unmount(&self.set, how, UNMOUNT_WAIT.saturating_sub(began.elapsed()));
+            |active: &mut Active| active.unmount(&*self.mounts, how, UNMOUNT_WAIT.saturating_sub(began.elapsed()));
         let result = self.active().iter_mut().try_for_each(unmount);
         if result.is_err() {
             self.resume();

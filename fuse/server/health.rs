@@ -10,7 +10,7 @@ use nexus::stores::DEFAULT_STORE;
 use nexus_kernel::ports::object_store::StoreStats;
 use parking_lot::Mutex;
 
-use crate::attach::{Attachments, Listed};
+use crate::attachments::{Attachments, Listed};
 
 /// How often the stores' counters are sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,6 +8,21 @@ use std::path::{Path, PathBuf};
 
 use rustix::mount::MountFlags;
 
+/// File system type of every mount, as /proc/mounts shows it.
+pub const FS_TYPE: &str = "fuse.nexus";
+
+/// File system type of a bucket that is attached to a mount.
+pub const ATTACHED_TYPE: &str = "fuse.nexus-attached";
+
+/// File system type of a zone that is mounted inside a mount.
+pub const ZONE_TYPE: &str = "fuse.nexus-zone";
+
+/// File system type of a mounted branch.
+pub const BRANCH_TYPE: &str = "fuse.nexus-branch";
+
+/// File system type of a mount of a server's files.
+pub const REMOTE_TYPE: &str = "fuse.nexus-remote";
+
 /// One line of the mount table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
@@ -28,32 +43,32 @@ pub struct Entry {
 impl Entry {
     /// Whether this is a mount of a Nexus volume.
     pub fn is_nexus(&self) -> bool {
-        self.fs_type == super::FS_TYPE
+        self.fs_type == FS_TYPE
     }
 
     /// Whether this is a mount of a Nexus volume, zone, branch or attached bucket.
     pub fn is_ours(&self) -> bool {
-        self.is_nexus() || [super::ATTACHED_TYPE, super::ZONE_TYPE, super::BRANCH_TYPE].contains(&self.fs_type.as_str())
+        self.is_nexus() || [ATTACHED_TYPE, ZONE_TYPE, BRANCH_TYPE].contains(&self.fs_type.as_str())
     }
 
     /// Whether this is a mount of a server's files.
     pub fn is_remote(&self) -> bool {
-        self.fs_type == super::REMOTE_TYPE
+        self.fs_type == REMOTE_TYPE
     }
 
     /// Whether any Nexus daemon has mounted this, be it that of a volume or a client.
-    pub(super) fn is_ours_or_remote(&self) -> bool {
+    pub fn is_ours_or_remote(&self) -> bool {
         self.is_ours() || self.is_remote()
     }
 
     /// Whether this is a nested mount of a zone.
     pub fn is_zone(&self) -> bool {
-        self.fs_type == super::ZONE_TYPE
+        self.fs_type == ZONE_TYPE
     }
 
     /// Whether this is a mount of a branch.
     pub fn is_branch(&self) -> bool {
-        self.fs_type == super::BRANCH_TYPE
+        self.fs_type == BRANCH_TYPE
     }
 
     /// Whether Linux checks permissions on this mount. It does not with `root_only`.
@@ -112,13 +127,20 @@ pub fn containing(path: &Path) -> io::Result<Option<Entry>> {
     Ok(over.max_by_key(|entry| entry.target.components().count()))
 }
 
+/// The mount point of a volume or branch that contains `path`. `planned` counts as one.
+pub fn mount_around(path: &Path, planned: Option<&Path>) -> Option<PathBuf> {
+    let table = mounts().unwrap_or_default();
+    let ours = table.iter().filter(|entry| entry.is_nexus() || entry.is_branch());
+    ours.map(|entry| entry.target.as_path()).chain(planned).find(|mount| path.starts_with(mount)).map(Path::to_owned)
+}
+
 /// Whether the canonical `path` is below the mount point of a Nexus volume, zone, branch or bucket.
-pub(crate) fn is_inside_ours(path: &Path) -> bool {
+pub fn is_inside_ours(path: &Path) -> bool {
     path.parent().and_then(|parent| containing(parent).ok()?).is_some_and(|around| around.is_ours())
 }
 
 /// The directory of its file system that a mount shows, without the leading slash. It is empty except in a bind mount.
-pub(crate) fn bound_directory(entry: &Entry) -> Option<PathBuf> {
+pub fn bound_directory(entry: &Entry) -> Option<PathBuf> {
     let table = fs::read("/proc/self/mountinfo").ok()?;
     let line = table.rsplit(|byte| *byte == b'\n').find(|line| parse_line(line).as_ref() == Some(entry))?;
     Some(OsString::from_vec(unescape(line.split(|byte| *byte == b' ').nth(3)?.strip_prefix(b"/")?)).into())

@@ -8,8 +8,9 @@ use nexus::quotas::{QuotaChange, QuotaInfo};
 use nexus::snapshots::Place;
 use nexus_kernel::FileId;
 
-use crate::control::{QuotaRequest, QuotaStatus, RawPath};
-use crate::snapshots::{Places, Served, directory, guarding_dir};
+use crate::served::Served;
+use crate::snapshots::{Places, directory, guarding_dir};
+use nexus_control::{QuotaRequest, QuotaStatus, RawPath};
 
 /// Executes a request. `may_read` limits what the list shows; an admin has none.
 pub(super) fn handle(

@@ -17,5 +17,7 @@ mod tree;
 pub use dir::{DirEntry, ReadDir};
 pub use file::{File, OpenOptions};
 pub use fs::Fs;
+#[cfg(feature = "remote")]
+pub use history::messages;
 pub use history::{Change, Changes, Saved};
 pub use metadata::{FileType, Metadata};

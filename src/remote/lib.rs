@@ -3,6 +3,7 @@
 //! `proto/fs.proto` defines the protocol, and `docs/internals/remote.md` explains sessions, grants and recovery.
 
 mod client;
+pub mod lines;
 mod server;
 pub mod tls;
 mod wire;

@@ -7,12 +7,12 @@ use clap::{Arg, Args};
 use nexus::config::input;
 use nexus_kernel::util::text::printable;
 
-use crate::attach::Spec;
-use crate::cli::args::{LimitArgs, LocationArgs};
-use crate::cli::output::print_line;
-use crate::cli::progress::Progress;
-use crate::cli::{CommandResult, find, rooted};
-use crate::control::{Reply, Request};
+use crate::args::{LimitArgs, LocationArgs};
+use crate::output::print_line;
+use crate::progress::Progress;
+use crate::{CommandResult, find, rooted};
+use nexus_control::Spec;
+use nexus_control::{Reply, Request};
 
 const EXAMPLES: &str = "\
 Examples:

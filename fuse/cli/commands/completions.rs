@@ -3,8 +3,8 @@
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
 
-use crate::cli::args::hidden_mount_flag;
-use crate::cli::{Cli, CommandResult, PROGRAM};
+use crate::args::hidden_mount_flag;
+use crate::{Cli, CommandResult, PROGRAM};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -6,10 +6,10 @@ use clap::Args;
 use nexus_kernel::util::text::printable;
 
 use super::attach;
-use crate::cli::CommandResult;
-use crate::cli::output::print_line;
-use crate::cli::progress::Progress;
-use crate::control::Request;
+use crate::CommandResult;
+use crate::output::print_line;
+use crate::progress::Progress;
+use nexus_control::Request;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -6,12 +6,12 @@ use clap::Args;
 use nexus_kernel::util::text::printable;
 use serde_json::{Value, json};
 
-use crate::cli::find::STEP_TIMEOUT;
-use crate::cli::output::{Format, count, size, table};
-use crate::cli::progress::Progress;
-use crate::cli::walk::walk_files;
-use crate::cli::{CommandResult, find};
-use crate::control::{Reply, Request};
+use crate::find::STEP_TIMEOUT;
+use crate::output::{Format, count, size, table};
+use crate::progress::Progress;
+use crate::walk::walk_files;
+use crate::{CommandResult, find};
+use nexus_control::{Reply, Request};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -11,13 +11,13 @@ use nexus_kernel::util::text::printable;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::{Handle, Signals};
 
-use crate::cli::args::VolumeSelector;
-use crate::cli::find::STEP_TIMEOUT;
-use crate::cli::output::{print_line, size, warn};
-use crate::cli::progress::Progress;
-use crate::cli::walk::walk_files;
-use crate::cli::{CommandResult, find};
-use crate::control::{Reply, Request};
+use crate::args::VolumeSelector;
+use crate::find::STEP_TIMEOUT;
+use crate::output::{print_line, size, warn};
+use crate::progress::Progress;
+use crate::walk::walk_files;
+use crate::{CommandResult, find};
+use nexus_control::{Reply, Request};
 
 const EXAMPLES: &str = "\
 Examples:

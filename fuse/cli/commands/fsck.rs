@@ -8,12 +8,12 @@ use nexus::Config;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::cli::args::{VolumeSelector, typed_path};
-use crate::cli::output::{Format, check_status, count};
-use crate::cli::progress::Progress;
-use crate::cli::{CommandResult, find};
-use crate::control::{ControlError, Reply, Request};
-use crate::daemon::logger;
+use crate::args::{VolumeSelector, typed_path};
+use crate::output::{Format, check_status, count};
+use crate::progress::Progress;
+use crate::{CommandResult, find};
+use nexus_control::{ControlError, Reply, Request};
+use nexus_mount::daemon::logger;
 
 const EXAMPLES: &str = "\
 Examples:

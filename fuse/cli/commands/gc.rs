@@ -3,12 +3,12 @@
 use clap::Args;
 use serde_json::json;
 
-use crate::cli::args::VolumeSelector;
-use crate::cli::find::STEP_TIMEOUT;
-use crate::cli::output::{Format, size, table};
-use crate::cli::progress::Progress;
-use crate::cli::{CommandResult, find};
-use crate::control::{Reply, Request};
+use crate::args::VolumeSelector;
+use crate::find::STEP_TIMEOUT;
+use crate::output::{Format, size, table};
+use crate::progress::Progress;
+use crate::{CommandResult, find};
+use nexus_control::{Reply, Request};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -7,10 +7,10 @@ use nexus::zones::Invite;
 use nexus_kernel::{Clock, SystemClock};
 
 use super::zone::{Outcome, check_on_mount, on_empty_directory, send, text_of, volume_of};
-use crate::cli::output::Format;
-use crate::cli::progress::Progress;
-use crate::cli::{CommandResult, rooted};
-use crate::control::ZoneRequest;
+use crate::output::Format;
+use crate::progress::Progress;
+use crate::{CommandResult, rooted};
+use nexus_control::ZoneRequest;
 
 const EXAMPLES: &str = "\
 Examples:

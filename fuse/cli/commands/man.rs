@@ -8,8 +8,8 @@ use std::process::ExitCode;
 use clap::{Args, CommandFactory};
 use clap_mangen::Man;
 
-use crate::cli::args::{hidden_mount_flag, typed_path};
-use crate::cli::{Cli, CommandResult, PROGRAM};
+use crate::args::{hidden_mount_flag, typed_path};
+use crate::{Cli, CommandResult, PROGRAM};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::cli::find::STEP_TIMEOUT;
-use crate::cli::output::{count, print_line, size};
-use crate::cli::progress::Progress;
-use crate::cli::walk::walk_files;
-use crate::cli::{CommandResult, find};
-use crate::control::{Reply, Request};
+use crate::find::STEP_TIMEOUT;
+use crate::output::{count, print_line, size};
+use crate::progress::Progress;
+use crate::walk::walk_files;
+use crate::{CommandResult, find};
+use nexus_control::{Reply, Request};
 
 const EXAMPLES: &str = "\
 Examples:

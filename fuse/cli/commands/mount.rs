@@ -11,18 +11,18 @@ use nexus::{Config, Settings};
 use nexus_fuse_transport::Choice;
 use nexus_kernel::util::text::printable;
 
-use crate::cli::args::{hidden_mount_flag, typed_path};
-use crate::cli::mount_helper::{MountCall, enter_namespace};
-use crate::cli::output::{field, warn};
-use crate::cli::progress::Progress;
-use crate::cli::server_args::{SERVER_OPTIONS, ServerArgs, listen_address};
-use crate::cli::volume_args::VolumeArgs;
-use crate::cli::{CommandResult, find, remote_mount};
-use crate::control::{ControlError, Reply, Request, Token};
-use crate::daemon::{self, Extras, Plan, Ready, Reporter, logger};
-use crate::mount::table::Entry;
-use crate::mount::{self, MountError, MountOptions};
-use crate::restart::recovery::link;
+use crate::args::{hidden_mount_flag, typed_path};
+use crate::mount_helper::{MountCall, enter_namespace};
+use crate::output::{field, warn};
+use crate::progress::Progress;
+use crate::server_args::{SERVER_OPTIONS, ServerArgs, listen_address};
+use crate::volume_args::VolumeArgs;
+use crate::{CommandResult, find, remote_mount};
+use nexus_control::{ControlError, Reply, Request, Token};
+use nexus_mount::daemon::{self, Extras, Plan, Ready, Reporter, logger};
+use nexus_mount::mounting::table::Entry;
+use nexus_mount::mounting::{self as mount, MountError, MountOptions};
+use nexus_mount::restart::recovery::link;
 
 /// The daemon applies new options immediately, so this is generous.
 const REMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -159,7 +159,7 @@ pub struct MountArgs {
     pub shared_socket: Option<PathBuf>,
     /// Serve /metrics, /healthz and /readyz on this address, without authentication. A bare port, such as 9742, is on
     /// 127.0.0.1. The same as -o http=
-    #[arg(long, value_name = "ADDRESS", value_parser = crate::monitor::http::parse_address)]
+    #[arg(long, value_name = "ADDRESS", value_parser = nexus_dashboard::http::parse_address)]
     pub http: Option<std::net::SocketAddr>,
     /// Also serve the volume to remote clients on this address, such as 0.0.0.0:7421. See `nexus-fuse help serve`
     #[arg(long, value_name = "ADDRESS", conflicts_with = "principal", value_parser = listen_address, help_heading = SERVER_OPTIONS)]

@@ -9,12 +9,12 @@ use nexus_kernel::model::FsyncLevel;
 use nexus_kernel::util::text::printable;
 use serde_json::json;
 
-use crate::cli::find::STEP_TIMEOUT;
-use crate::cli::output::{Format, table};
-use crate::cli::progress::Progress;
-use crate::cli::walk::walk;
-use crate::cli::{CommandResult, find};
-use crate::control::{Reply, Request};
+use crate::find::STEP_TIMEOUT;
+use crate::output::{Format, table};
+use crate::progress::Progress;
+use crate::walk::walk;
+use crate::{CommandResult, find};
+use nexus_control::{Reply, Request};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -7,12 +7,12 @@ use nexus::Config;
 use nexus::config::{KeySource, StoreUrl, input};
 use nexus_kernel::util::text::printable;
 
-use crate::cli::CommandResult;
-use crate::cli::args::{NO_FENCING_HELP, hidden_mount_flag};
-use crate::cli::output::{count, print_lines};
-use crate::cli::progress::Progress;
-use crate::cli::volume_args::VolumeArgs;
-use crate::daemon::logger::rfc3339;
+use crate::CommandResult;
+use crate::args::{NO_FENCING_HELP, hidden_mount_flag};
+use crate::output::{count, print_lines};
+use crate::progress::Progress;
+use crate::volume_args::VolumeArgs;
+use nexus_mount::daemon::logger::rfc3339;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -4,12 +4,12 @@ use clap::Args;
 use nexus_kernel::util::text::printable;
 use serde_json::json;
 
-use crate::cli::args::VolumeSelector;
-use crate::cli::find::STEP_TIMEOUT;
-use crate::cli::output::{Format, check_status, count, size};
-use crate::cli::progress::Progress;
-use crate::cli::{CommandResult, find};
-use crate::control::{ControlError, Reply, Request};
+use crate::args::VolumeSelector;
+use crate::find::STEP_TIMEOUT;
+use crate::output::{Format, check_status, count, size};
+use crate::progress::Progress;
+use crate::{CommandResult, find};
+use nexus_control::{ControlError, Reply, Request};
 
 const EXAMPLES: &str = "\
 Examples:

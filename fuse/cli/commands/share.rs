@@ -13,12 +13,12 @@ use nexus_kernel::util::text::printable;
 use serde_json::json;
 
 use super::zone::{describe_ids, describe_mode, list, parse_mode, parse_replicas, parse_ttl, send, text_of};
-use crate::cli::output::{Format, duration};
-use crate::cli::progress::Progress;
-use crate::cli::{CommandResult, find, rooted};
-use crate::control::{MountStatus, Reply, Request, ZoneRequest};
-use crate::daemon::logger::rfc3339;
-use crate::mount::MountOptions;
+use crate::output::{Format, duration};
+use crate::progress::Progress;
+use crate::{CommandResult, find, rooted};
+use nexus_control::{MountStatus, Reply, Request, ZoneRequest};
+use nexus_mount::daemon::logger::rfc3339;
+use nexus_mount::mounting::MountOptions;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -142,7 +142,8 @@ fn prepare(volume: &find::Volume, path: &Path, progress: &Progress) -> Result<u6
     if !metadata.is_dir() {
         return Err(format!("{} is not a directory", path.display()));
     }
-    let mounts = crate::mount::table::mounts().map_err(|error| format!("cannot read the mount table: {error}"))?;
+    let mounts =
+        nexus_mount::mounting::table::mounts().map_err(|error| format!("cannot read the mount table: {error}"))?;
     if let Some(inner) =
         mounts.iter().find(|inner| !inner.is_zone() && inner.target != path && inner.target.starts_with(path))
     {

@@ -11,13 +11,13 @@ use serde::Serialize;
 
 use super::store::{describe_limits, store_table};
 use super::zone::{describe_offline, zone_table};
-use crate::cli::args::{VolumeSelector, all_mounts_by_default};
-use crate::cli::output::{Format, check_status, count, duration, field, section, size, table, warn};
-use crate::cli::{CommandResult, connect, find};
-use crate::control::{
+use crate::args::{VolumeSelector, all_mounts_by_default};
+use crate::output::{Format, check_status, count, duration, field, section, size, table, warn};
+use crate::{CommandResult, connect, find};
+use nexus_control::{
     AttachmentStatus, ControlError, Health, Reply, Request, ServerStatus, SnapshotReply, SnapshotRequest, Status,
 };
-use crate::remote::{Info, RemoteMount};
+use nexus_mount::remote::{Info, RemoteMount};
 
 const EXAMPLES: &str = "\
 Examples:

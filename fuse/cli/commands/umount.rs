@@ -11,13 +11,13 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify;
 
 use super::{branch, flush};
-use crate::cli::mount_helper::{UmountCall, enter_namespace};
-use crate::cli::output::{count, size, warn};
-use crate::cli::progress::Progress;
-use crate::cli::{CommandResult, find};
-use crate::control::{ControlError, Reply, Request};
-use crate::mount::{self, Unmount};
-use crate::remote::RemoteMount;
+use crate::mount_helper::{UmountCall, enter_namespace};
+use crate::output::{count, size, warn};
+use crate::progress::Progress;
+use crate::{CommandResult, find};
+use nexus_control::{ControlError, Reply, Request};
+use nexus_mount::mounting::{self as mount, Unmount};
+use nexus_mount::remote::RemoteMount;
 
 /// How long to wait for the daemon to close the volume.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(120);

@@ -12,9 +12,9 @@ use std::process::{Command, Stdio};
 use nexus::snapshots::ExcludesFile;
 use nexus_kernel::util::text::printable;
 
-use crate::cli::find::Volume;
-use crate::cli::output::warn;
-use crate::control::DirectoryStatus;
+use crate::find::Volume;
+use crate::output::warn;
+use nexus_control::DirectoryStatus;
 
 /// The rules must fit into a request, also with every byte escaped.
 const MAX_RULES_BYTES: u64 = 128 << 10;

@@ -12,12 +12,12 @@ use nexus_kernel::util::text::printable;
 use super::find::{self, STEP_TIMEOUT, Volume};
 use super::output::{Format, count, warn};
 use super::rooted;
-use crate::control::{
+use nexus_control::{
     ChangeReport, DirectoryStatus, FileRef, NameRef, PathArgument, PathSelection, RawPath, Reply, Request,
     SnapshotReply, SnapshotRequest,
 };
-use crate::mount::table;
-use crate::snapshots::SNAPSHOTS_DIR;
+use nexus_mount::mounting::table;
+use nexus_server::SNAPSHOTS_DIR;
 
 /// How many paths a warning names.
 const NAMED_PATHS: usize = 5;

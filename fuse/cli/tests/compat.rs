@@ -7,12 +7,12 @@ use clap::Parser;
 use clap::error::ErrorKind;
 use nexus::Settings;
 
-use crate::cli::Cli;
-use crate::cli::commands::Command;
-use crate::cli::mount_helper::{MountCall, UmountCall};
-use crate::control::{BackupStatus, MountStatus};
-use crate::monitor::metrics::catalog::METRICS;
-use crate::mount::MountOptions;
+use crate::Cli;
+use crate::commands::Command;
+use crate::mount_helper::{MountCall, UmountCall};
+use nexus_control::{BackupStatus, MountStatus};
+use nexus_dashboard::metrics::catalog::METRICS;
+use nexus_mount::mounting::MountOptions;
 
 /// A list of one release, or those of both.
 macro_rules! recorded {

@@ -7,10 +7,10 @@ use clap::{Arg, Command, CommandFactory};
 use nexus::Settings;
 use nexus::state::ConditionKind;
 
-use crate::cli::Cli;
-use crate::cli::commands::mount::MOUNT_OPTIONS;
-use crate::cli::commands::{GROUPS, zone};
-use crate::monitor::metrics::catalog::{METRICS, Source};
+use crate::Cli;
+use crate::commands::mount::MOUNT_OPTIONS;
+use crate::commands::{GROUPS, zone};
+use nexus_dashboard::metrics::catalog::{METRICS, Source};
 
 /// Set this variable to rewrite the pages instead of checking them.
 const UPDATE: &str = "UPDATE_REFERENCE";
@@ -18,7 +18,7 @@ const UPDATE: &str = "UPDATE_REFERENCE";
 fn check_page(name: &str, body: &str) {
     let regenerate = format!("{UPDATE}=1 cargo test -p nexus-fuse --lib reference");
     let page = format!("<!-- Generated from the source by fuse/cli/tests/reference.rs: {regenerate} -->\n\n{body}");
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference").join(name);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference").join(name);
     if std::env::var_os(UPDATE).is_some() {
         std::fs::write(&path, &page).unwrap();
     }

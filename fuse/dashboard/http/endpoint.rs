@@ -22,9 +22,9 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::metrics::{Report, Subject};
 use super::server::{Server, Site};
-use crate::control::Status;
+use crate::metrics::{Report, Subject};
+use nexus_control::Status;
 
 /// The most requests that wait for the next collection. Even with those of the current one, connections stay free.
 const MAX_WAITING: usize = 16;
@@ -175,7 +175,7 @@ mod tests {
     use std::net::TcpStream;
 
     use super::*;
-    use crate::monitor::server::{MAX_CONNECTIONS, MAX_REQUEST_BYTES};
+    use crate::http::server::{MAX_CONNECTIONS, MAX_REQUEST_BYTES};
 
     fn endpoint() -> Endpoint {
         Endpoint::start(parse_address("0").unwrap()).unwrap()

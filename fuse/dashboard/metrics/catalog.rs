@@ -4,10 +4,10 @@ use nexus::state::Condition;
 use prometheus_client::metrics::MetricType;
 use serde::Serialize;
 
-use crate::control::{
+use nexus_control::BOUNDS_US;
+use nexus_control::{
     Activity, AttachmentStatus, Health, OperationCounters, SharedZoneStatus, Status, StoreStatus, ZoneMember,
 };
-use crate::monitor::counters::BOUNDS_US;
 
 /// A value, with the label (if any) that distinguishes it from the metric's other values for the same subject.
 pub type Sample = (Option<(&'static str, &'static str)>, Number);

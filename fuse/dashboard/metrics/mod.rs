@@ -14,7 +14,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 
-use crate::control::{Health, Status};
+use nexus_control::{Health, Status};
 
 use catalog::{METRICS, Metric, Number, Sample, Source, flag, one, optional};
 
@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn the_alert_rules_use_only_metrics_that_exist() {
-        let rules = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/packaging/alerts.yml"));
+        let rules = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/packaging/alerts.yml"));
         let words = rules.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         let used: BTreeSet<_> = words.filter(|word| word.starts_with("nexus_")).collect();
         assert!(used.len() > 10, "{used:?}");

@@ -4,11 +4,9 @@ use maud::{Markup, html};
 use nexus_services::api::{AgentInfo, RawPath, Request, Response};
 
 use super::{Query, feed};
-use crate::cli::count;
-use crate::dashboard::client::{Client, UNEXPECTED};
-use crate::dashboard::html::{
-    Tone, address, badge, button, card, cells, code, empty, heading, link, note, table, text, time,
-};
+use crate::client::{Client, UNEXPECTED};
+use crate::html::{Tone, address, badge, button, card, cells, code, empty, heading, link, note, table, text, time};
+use nexus_control::format::count;
 
 pub fn list(client: &Client, query: &Query) -> Result<Markup, String> {
     let agents =

@@ -6,8 +6,8 @@ use maud::{Markup, html};
 use nexus_services::api::{AgentInfo, Event, EventPage, LogFilter, Request, Response};
 
 use super::Query;
-use crate::dashboard::client::{Client, UNEXPECTED};
-use crate::dashboard::html::{Tone, badge, card, cells, code, empty, table, text, time};
+use crate::client::{Client, UNEXPECTED};
+use crate::html::{Tone, badge, card, cells, code, empty, table, text, time};
 
 const MAX_EVENTS: usize = 100;
 /// How far back from the log's end each attempt to fill the feed starts. The log can only be read forwards.

@@ -5,9 +5,9 @@ use nexus_services::api::jobs::{AttemptInfo, JobInfo, JobRequest, JobResponse, J
 use nexus_services::api::{Request, Response};
 
 use super::Query;
-use crate::cli::{command_line, duration, size};
-use crate::dashboard::client::{Client, UNEXPECTED};
-use crate::dashboard::html::{Tone, badge, card, cells, code, empty, facts, heading, line, link, table, text, time};
+use crate::client::{Client, UNEXPECTED};
+use crate::html::{Tone, badge, card, cells, code, empty, facts, heading, line, link, table, text, time};
+use nexus_control::format::{command_line, duration, size};
 
 const JOBS_PER_PAGE: usize = 50;
 /// How much of the end of an attempt's output is shown.

@@ -14,7 +14,7 @@ use serde::Deserialize;
 
 use super::client::Client;
 use super::html::{Tone, badge, heading, note, text};
-use crate::control::{FileRef, MergeSide, NameRef};
+use nexus_control::{FileRef, MergeSide, NameRef};
 
 /// The page and label of each section, and whether it is of use only to operators.
 const SECTIONS: [(&str, &str, bool); 5] = [

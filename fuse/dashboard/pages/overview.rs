@@ -3,11 +3,11 @@
 use maud::{Markup, html};
 
 use super::Query;
-use crate::cli::{count, duration, size};
-use crate::control::{Health, MountStatus};
-use crate::dashboard::client::Client;
-use crate::dashboard::html::{Tone, card, cells, code, empty, heading, note, table, text};
-use crate::dashboard::plot::{Series, Unit, plot};
+use crate::client::Client;
+use crate::html::{Tone, card, cells, code, empty, heading, note, table, text};
+use crate::plot::{Series, Unit, plot};
+use nexus_control::format::{count, duration, size};
+use nexus_control::{Health, MountStatus};
 
 const THROUGHPUT: [Series; 2] =
     [("Read", |point| Some(point.read_bytes_per_sec)), ("Written", |point| Some(point.written_bytes_per_sec))];

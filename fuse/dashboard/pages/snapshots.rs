@@ -3,22 +3,20 @@
 use maud::{Markup, html};
 
 use super::Query;
-use crate::cli::count;
-use crate::control::{
+use crate::client::{Client, UNEXPECTED};
+use crate::html::{Tone, address, badge, button, card, cells, code, empty, heading, link, note, table, text, time};
+use crate::patch;
+use nexus_control::format::count;
+use nexus_control::own_snapshots;
+use nexus_control::{
     BranchStatus, ChangeReport, ChangedPath, DirectoryStatus, SnapshotReply, SnapshotRequest, SnapshotStatus,
 };
-use crate::dashboard::client::{Client, UNEXPECTED};
-use crate::dashboard::html::{
-    Tone, address, badge, button, card, cells, code, empty, heading, link, note, table, text, time,
-};
-use crate::dashboard::patch;
-use crate::snapshots::own;
 
 const NO_BRANCHES: &str = "No branches. A branch is a writable copy of a directory, to merge or discard later.";
 const NO_SNAPSHOTS: &str = "No snapshots. A snapshot keeps a directory as it is now, so that you can restore it.";
 
 pub fn list(client: &Client, _: &Query) -> Result<Markup, String> {
-    let prefix = if client.is_operator() { String::new() } else { own::prefix(client.principal()) };
+    let prefix = if client.is_operator() { String::new() } else { own_snapshots::prefix(client.principal()) };
     let create = format!("snapshot create DIR {prefix}NAME");
     let snapshots = snapshots(client, prefix)?;
     let snapshots =

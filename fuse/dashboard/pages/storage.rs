@@ -3,10 +3,10 @@
 use maud::{Markup, html};
 
 use super::Query;
-use crate::cli::{count, size};
-use crate::control::{QuotaStatus, SharedZoneStatus, StoreStatus, ZoneMember};
-use crate::dashboard::client::Client;
-use crate::dashboard::html::{Tone, badge, card, cells, code, empty, facts, heading, note, table, text};
+use crate::client::Client;
+use crate::html::{Tone, badge, card, cells, code, empty, facts, heading, note, table, text};
+use nexus_control::format::{count, size};
+use nexus_control::{QuotaStatus, SharedZoneStatus, StoreStatus, ZoneMember};
 
 const NO_STORES: &str = "All content is on the local disk. Add a store to keep some of it in a bucket.";
 const NO_ZONES: &str = "No zones to show. Share a directory to replicate it to other machines.";

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::view::NAME_TTL;
 use super::{FuseHandler, Outdated, PatchChanges};
-use crate::restart::gate;
+use nexus_server::gate;
 
 /// Invalidations per request to the helper process.
 const BATCH: usize = 2048;

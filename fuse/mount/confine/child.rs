@@ -14,8 +14,8 @@ use rustix::fs::{MemfdFlags, Mode};
 use rustix::process::{Resource, Rlimit, Signal};
 
 use super::{Order, effective_user, write_bundle};
-use crate::control::socket;
-use crate::mount::FS_TYPE;
+use crate::mounting::FS_TYPE;
+use nexus_control::socket;
 
 /// The usual soft limit on open files. The daemon has raised its own, which would break select(2).
 const OPEN_FILES: u64 = 1024;

@@ -16,7 +16,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use super::{Order, PROCESS_NAME};
-use crate::control::socket::Receiver;
+use nexus_control::socket::Receiver;
 
 /// The interval between the checks of the timeout and of the watcher.
 const STEP: Duration = Duration::from_millis(50);

@@ -16,13 +16,14 @@ use nexus_kernel::fs::SavedMount;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::PinnedDir;
 use nexus_kernel::{FileId, FileSystem, NexusFs, ZoneIndex};
+use nexus_server::front_end::{BranchMounter, UnmountedBranch};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
+use super::run::check_mount_point;
 use crate::adapter::{Coherence, FuseHandler};
-use crate::daemon::check_mount_point;
-use crate::mount::table::{self, Entry};
-use crate::mount::{
+use crate::mounting::table::{self, Entry};
+use crate::mounting::{
     self, BRANCH_TYPE, Connection, MountError, MountOptions, MountSet, MountSpec, Mounted, SavedConnection, Unmount,
 };
 use crate::restart::recovery::{Shown, link};
@@ -145,7 +146,7 @@ impl BranchMounts {
     pub fn close(&self) {
         self.state.lock().is_closed = true;
         for entry in self.entries().values().rev() {
-            if let Err(error) = mount::unmount(&entry.target, Unmount::Lazy) {
+            if let Err(error) = mounting::unmount(&entry.target, Unmount::Lazy) {
                 tracing::warn!("{error}");
             }
         }
@@ -225,9 +226,8 @@ impl BranchMounts {
     }
 }
 
-impl Changing<'_> {
-    /// Mounts a branch, and records where.
-    pub fn mount(&self, name: &str, target: &Path, read_only: bool) -> Result<(), String> {
+impl BranchMounter for Changing<'_> {
+    fn mount(&self, name: &str, target: &Path, read_only: bool) -> Result<(), String> {
         let branches = self.branches;
         if branches.state.lock().mounts.contains_key(name) {
             if let Some(entry) = branches.entries().get(name) {
@@ -237,9 +237,11 @@ impl Changing<'_> {
         }
         let branch = branches.volume.snapshots().open_branch(name).map_err(|error| error.to_string())?;
         // Below a dead mount inside the volume, there is a directory that has to be identified.
-        let prepare = if table::is_inside_ours(target) { mount::prepare } else { mount::reserve };
+        let prepare = if table::is_inside_ours(target) { mounting::prepare } else { mounting::reserve };
         let point = prepare(target, false).map_err(|error| match error {
-            mount::MountError::NotEmpty(path) => format!("{} is not empty: choose an empty directory", path.display()),
+            mounting::MountError::NotEmpty(path) => {
+                format!("{} is not empty: choose an empty directory", path.display())
+            }
             error => error.to_string(),
         })?;
         self.serve(name, branch, &point.target, read_only, None).inspect_err(|_| {
@@ -255,6 +257,35 @@ impl Changing<'_> {
         Ok(())
     }
 
+    fn unmount(&self, names: &[String], how: Unmount) -> Result<Vec<UnmountedBranch>, String> {
+        let mut unmounted = Vec::new();
+        let result = names.iter().try_for_each(|name| {
+            unmounted.extend(self.unmount_one(name, how)?.map(|entry| UnmountedBranch { name: name.clone(), entry }));
+            Ok(())
+        });
+        result.inspect_err(|_| self.mount_again(&unmounted)).map(|()| unmounted)
+    }
+
+    fn await_closed(&self, names: &[String]) -> Result<(), String> {
+        names.iter().try_for_each(|name| self.branches.await_end(name))
+    }
+
+    fn mount_again(&self, unmounted: &[UnmountedBranch]) {
+        for UnmountedBranch { name, entry } in unmounted {
+            if let Err(problem) = self.mount(name, &entry.target, entry.is_read_only()) {
+                tracing::warn!("cannot mount branch {name} again: {problem}");
+            }
+        }
+    }
+
+    fn clear(&self, point: PathBuf) {
+        if matches!(table::mount_at(&point), Ok(Some(entry)) if entry.is_branch()) {
+            mounting::detach_if_dead(&point);
+        }
+    }
+}
+
+impl Changing<'_> {
     /// Adds a mount of the previous daemon. It stays paused.
     pub fn adopt(&self, saved: SavedBranch) -> Result<(), String> {
         let (name, point) = (saved.name.clone(), saved.connection.target.0.clone());
@@ -289,15 +320,15 @@ impl Changing<'_> {
         if spec.options.supervised {
             // Over io_uring, a call that waits for a guard would hold up those behind it.
             spec.options.transport = Some(Choice::Only(Transport::Device));
-            (spec.coherence, tree) = (Coherence::Shared, branches.set.guard(tree));
+            (spec.coherence, tree) = (Coherence::Shared, branches.set.exports().guard(tree));
         }
         let is_new = saved.is_none();
         let mounted = match saved {
             Some(saved) => {
                 fs.handover().restore_mount(&saved.settings);
-                mount::adopt(spec, (tree, fs.clone()), (root, None), saved.connection).map(|(mounted, _)| mounted)
+                mounting::adopt(spec, (tree, fs.clone()), (root, None), saved.connection).map(|(mounted, _)| mounted)
             }
-            None => mount::serve_branch(spec, (tree, fs.clone()), root),
+            None => mounting::serve_branch(spec, (tree, fs.clone()), root),
         };
         let mounted = mounted.map_err(|error| error.to_string())?;
         if is_new {
@@ -316,16 +347,6 @@ impl Changing<'_> {
         Ok(())
     }
 
-    /// Unmounts those of the branches that are mounted, or none if one is in use. Returns where they were.
-    pub fn unmount(&self, names: &[String], how: Unmount) -> Result<Vec<(String, Entry)>, String> {
-        let mut unmounted = Vec::new();
-        let result = names.iter().try_for_each(|name| {
-            unmounted.extend(self.unmount_one(name, how)?.map(|entry| (name.clone(), entry)));
-            Ok(())
-        });
-        result.inspect_err(|_| self.mount_again(&unmounted)).map(|()| unmounted)
-    }
-
     fn unmount_one(&self, name: &str, how: Unmount) -> Result<Option<Entry>, String> {
         let Some(mount) = self.branches.state.lock().mounts.get(name).cloned() else { return Ok(None) };
         let table = table::mounts().map_err(|error| format!("cannot read the mount table: {error}"))?;
@@ -338,34 +359,13 @@ impl Changing<'_> {
             ));
         }
         let entry = entries.into_iter().next();
-        match entry.as_ref().map(|entry| mount::unmount(&entry.target, how)) {
+        match entry.as_ref().map(|entry| mounting::unmount(&entry.target, how)) {
             Some(Err(MountError::Busy(target))) => Err(format!(
                 "branch {name} is in use: close its open files first (`fuser -vm {}` lists the processes)",
                 printable(&target)
             )),
             Some(Err(error)) => Err(error.to_string()),
             _ => Ok(entry),
-        }
-    }
-
-    /// Waits until unmounted branches are closed.
-    pub fn await_closed(&self, names: &[String]) -> Result<(), String> {
-        names.iter().try_for_each(|name| self.branches.await_end(name))
-    }
-
-    /// Undoes [`Changing::unmount`].
-    pub fn mount_again(&self, unmounted: &[(String, Entry)]) {
-        for (name, entry) in unmounted {
-            if let Err(problem) = self.mount(name, &entry.target, entry.is_read_only()) {
-                tracing::warn!("cannot mount branch {name} again: {problem}");
-            }
-        }
-    }
-
-    /// Detaches the mount that a killed daemon has left on the last mount point of a removed branch.
-    pub fn clear(&self, point: PathBuf) {
-        if matches!(table::mount_at(&point), Ok(Some(entry)) if entry.is_branch()) {
-            mount::detach_if_dead(&point);
         }
     }
 }

@@ -13,7 +13,8 @@ use rustix::io::FdFlags;
 use serde::{Deserialize, Serialize};
 
 use super::ServerSettings;
-use super::run::{Extras, Plan};
+use super::run::Plan;
+use nexus_server::Extras;
 
 /// Maximum size of the report.
 const MAX_REPORT_BYTES: u64 = 64 << 10;
@@ -59,7 +60,8 @@ pub fn start_with(plan: &Plan, extras: &Extras) -> Result<Ready, String> {
 
 /// Starts a daemon as [`start_with`] does, with further flags of `mount`.
 pub(crate) fn start_with_flags(plan: &Plan, extras: &Extras, flags: &[&str]) -> Result<Ready, String> {
-    super::distro::check(&plan.config, &extras.stores, &extras.composition).map_err(|error| error.to_string())?;
+    nexus_server::distro::check(&plan.config, &extras.stores, &extras.composition)
+        .map_err(|error| error.to_string())?;
     spawn(command("/proc/self/exe".as_ref(), plan, extras, flags), &plan.daemon_log())
 }
 
@@ -126,8 +128,8 @@ pub(super) fn command(program: &Path, plan: &Plan, extras: &Extras, flags: &[&st
     command.arg0("nexus-fuse").arg("mount").arg("--daemon").arg(&plan.source).args(flags);
     // Credentials are looked up under HOME, which is unset when /etc/fstab is mounted at boot.
     command.envs(std::env::home_dir().map(|home| ("HOME", home)));
-    command.envs(extras.stores.to_environment()).env_remove(crate::control::TOKEN_VARIABLE);
-    super::distro::pass_on(&extras.composition, &mut command);
+    command.envs(extras.stores.to_environment()).env_remove(nexus_control::TOKEN_VARIABLE);
+    nexus_server::distro::pass_on(&extras.composition, &mut command);
     command.arg("--data").arg(&config.data);
     command.arg("--metastore").arg(config.drivers.metastore.to_string());
     match &config.cloud {

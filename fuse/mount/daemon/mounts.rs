@@ -5,25 +5,30 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
 use nexus::Volume;
+use nexus_server::Served;
+use nexus_server::attachments::Attachments;
+use nexus_server::zones::Zones;
 use nexus_services::View;
 use parking_lot::Mutex;
 
+use super::branches::BranchMounts;
+use super::history::HistoryCaches;
 use super::restart::Remount;
 use super::run::{Event, check_mount_point};
-use crate::attach::Attachments;
-use crate::mount::{self, Connection, MountOptions, MountSet, MountSpec, Mounted, Unmount, VolumeMount};
+use crate::mounting::{self, Connection, MountOptions, MountSet, MountSpec, Mounted, Unmount, VolumeMount};
+use crate::nested::{self, NestedMounts};
 use crate::restart::recovery::link;
-use crate::snapshots::{BranchMounts, Served};
-use crate::zones::ZoneMounts;
 
 /// A volume's mounts, the zones and buckets inside them, and its mounted branches.
 pub(super) struct Mounts {
     pub set: Arc<MountSet>,
-    pub zones: Arc<ZoneMounts>,
+    pub nested: Arc<NestedMounts>,
+    pub history: Arc<HistoryCaches>,
+    pub zones: Arc<Zones>,
     pub attachments: Arc<Attachments>,
     pub branches: Arc<BranchMounts>,
     pub served: Arc<Served>,
-    volume: Arc<Volume>,
+    pub volume: Arc<Volume>,
     /// The first mount's options, some of which apply to the whole volume.
     pub first_options: MountOptions,
     pub events: Sender<Event>,
@@ -37,27 +42,29 @@ impl Mounts {
     /// Takes over a set that has its first mount, with `options`, or that is mountless. Zones and buckets are not mounted yet.
     pub fn new(
         volume: &Arc<Volume>,
-        (set, first): (Arc<MountSet>, Option<&Mounted>),
+        set: Arc<MountSet>,
+        first: Option<&Mounted>,
         options: &MountOptions,
         events: Sender<Event>,
     ) -> Arc<Mounts> {
         let source = first.map_or_else(|| volume.path().to_string_lossy(), |first| first.source().into());
-        let served = Served {
-            zones: match first {
-                Some(first) => ZoneMounts::for_set(volume.clone(), set.clone(), first, options),
-                None => ZoneMounts::for_clients(volume.clone(), set.clone(), options),
-            },
-            attachments: Arc::new(Attachments::for_set(volume, set.clone(), options)),
-            branches: BranchMounts::new(volume.clone(), set.clone(), &source, options),
-            paths_from_root: false,
+        let nested = Arc::new(NestedMounts::new(set.clone(), first, options));
+        let zones = nested.zones(volume.clone());
+        let branches = BranchMounts::new(volume.clone(), set.clone(), &source, options);
+        let history = Arc::new(HistoryCaches {
             volume: volume.clone(),
             set: set.clone(),
-        };
+            zones: zones.clone(),
+            branches: branches.clone(),
+        });
+        let served = Served::new(volume, nested.clone(), history.clone(), zones.clone());
         Arc::new(Mounts {
-            zones: served.zones.clone(),
             attachments: served.attachments.clone(),
-            branches: served.branches.clone(),
-            served: served.register(),
+            nested,
+            history,
+            zones,
+            branches,
+            served,
             set,
             volume: volume.clone(),
             first_options: options.clone(),
@@ -70,7 +77,7 @@ impl Mounts {
     /// The connections of branches, zones and mounts. The first mount comes last: requests of the others wait for it.
     pub fn connections(&self) -> Vec<Connection> {
         let mut all = self.branches.connections();
-        all.extend(self.zones.connections().into_iter().map(|(_, connection)| connection));
+        all.extend(nested::connections(&self.zones).into_iter().map(|(_, connection)| connection));
         all.extend(self.set.all().iter().rev().filter_map(|mount| mount.mounted.connection()));
         all
     }
@@ -108,8 +115,8 @@ impl Mounts {
         // Inode numbers are the same in all mounts.
         options.readdir32 = self.first_options.readdir32;
         prepare_supervision(&self.volume, &options)?;
-        mount::check_able(&options).map_err(|error| error.to_string())?;
-        let point = mount::reserve(target, options.nonempty).map_err(|error| error.to_string())?;
+        mounting::check_able(&options).map_err(|error| error.to_string())?;
+        let point = mounting::reserve(target, options.nonempty).map_err(|error| error.to_string())?;
         let mounted = check_mount_point(&self.volume, &point.target).and_then(|()| {
             Ok(self.set.mount_view(MountSpec { options, ..MountSpec::new(source, &point.target) }, text, view)?)
         });

@@ -7,25 +7,26 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use nexus::config::{Composition, ServiceStoreConfig};
 use nexus::data_dir::{DataDir, Found, Layout};
 use nexus::{Config, DiskFullPolicy, Volume};
 use nexus_fuse_transport::Transport;
 use nexus_kernel::fs::FsOptions;
+use nexus_server::{Extras, ServerSettings, VolumeServer, distro};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::{Handle, Signals};
 
-use super::clients::ServerSettings;
-use super::handler::DaemonHandler;
+use super::commands::MountCommands;
 use super::launch::Ready;
 use super::mounts::Mounts;
 use super::restart::{RestartRequest, Takeover, recover, restart};
-use super::{distro, logger, panics, writeback};
-use crate::control::{Listener, Server};
-use crate::monitor::http::{Endpoint, Snapshot};
-use crate::mount::{self, MountError, MountOptions, MountSet, MountSpec, Mounted};
+use super::runner::TaskRunner;
+use super::{logger, panics, writeback};
+use crate::mounting::{self, MountError, MountOptions, MountSet, MountSpec, Mounted};
+use crate::nested;
 use crate::restart::recovery::link;
+use nexus_control::{ControlSocket, Listener};
+use nexus_dashboard::http::{Endpoint, Snapshot};
 
 /// How long to wait for a daemon that is shutting down to release the data directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -52,21 +53,6 @@ impl Plan {
     pub fn daemon_log(&self) -> PathBuf {
         Layout::of(&self.config.data).daemon_log
     }
-}
-
-/// The settings of a daemon that are not part of a [`Plan`].
-#[derive(Clone, Debug, Default)]
-pub struct Extras {
-    /// The distro, and the services to load.
-    pub composition: Composition,
-    /// The stores of the services.
-    pub stores: ServiceStoreConfig,
-    /// The absolute path of a second control socket, which every local user can reach.
-    pub shared_socket: Option<PathBuf>,
-    /// The absolute path of the configuration file that `--config` named.
-    pub config_file: Option<PathBuf>,
-    /// Where and how to listen for remote clients.
-    pub server: Option<ServerSettings>,
 }
 
 /// Why the daemon failed to mount, or failed later.
@@ -99,6 +85,14 @@ pub enum Failure {
     System(&'static str, std::io::Error),
     #[error("the daemon stopped after an internal error; no acknowledged change is lost, so mount again")]
     Panicked,
+}
+
+/// The parts of a daemon that is serving.
+pub(super) struct Running {
+    pub volume: Arc<Volume>,
+    pub mounts: Arc<Mounts>,
+    pub server: Arc<VolumeServer>,
+    pub runner: Arc<TaskRunner>,
 }
 
 /// An event for the daemon's main thread.
@@ -135,10 +129,10 @@ pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> Result<(), Failure> {
 pub fn run_with(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) -> Result<(), Failure> {
     raise_file_limit();
     let options = MountOptions::parse(&plan.config.options).map_err(MountError::from)?;
-    mount::check_able(&options)?;
+    mounting::check_able(&options)?;
     check_may_create(&plan.config, &options)?;
     distro::check(&plan.config, &extras.stores, &extras.composition)?;
-    let point = mount::reserve(&plan.target, options.nonempty)?;
+    let point = mounting::reserve(&plan.target, options.nonempty)?;
     let result = run_on(plan, extras, options, Some(&point), &mut |mut report, address| {
         report.notes.extend(address.map(|address| format!("listening on {address}")));
         ready(&report);
@@ -186,7 +180,7 @@ fn run_on(
     plan: &Plan,
     extras: &Extras,
     options: MountOptions,
-    point: Option<&mount::MountPoint>,
+    point: Option<&mounting::MountPoint>,
     ready: &mut dyn FnMut(Ready, Option<SocketAddr>),
 ) -> Result<(), Failure> {
     let target = point.map(|point| &*point.target);
@@ -227,7 +221,7 @@ fn run_on(
             return Err(failure);
         }
     };
-    if let Err(problem) = mounts.zones.begin(&options) {
+    if let Err(problem) = mounts.zones.begin(nested::zone_address(&options)) {
         tracing::error!("{problem}");
         notes.push(problem);
     }
@@ -292,16 +286,19 @@ pub(super) fn serve_opened(
 ) -> Result<(), Failure> {
     let Opened { volume, started: (mounts, mounted, signals), receiver, listeners, made, mut notes } = opened;
     let (shared, for_clients, http) = listeners;
-    let handler = DaemonHandler::start(&volume, (&mounts, mounted.clone()), (&plan.config, extras));
-    notes.extend(handler.unmounted());
+    let commands = Arc::new(MountCommands { mounts: mounts.clone(), first: mounted.clone() });
+    let server = VolumeServer::start(mounts.served.clone(), commands, &plan.config, extras);
+    let runner = TaskRunner::new(&server, &mounts);
+    let handler = Running { volume: volume.clone(), mounts: mounts.clone(), server, runner };
+    notes.extend(handler.server.unmounted());
     let start_tasks = || volume.service_manager().set_runner(Some(handler.runner.clone()));
     if takeover.is_none() {
         start_tasks();
     }
     // The mount works and can be unmounted without a socket, but commands cannot reach the daemon.
-    let server = Server::start(&Layout::of(volume.path()).socket, handler.clone())
+    let server = ControlSocket::start(&Layout::of(volume.path()).socket, handler.server.clone())
         .inspect_err(|error| tracing::error!("cannot create the control socket: {error}"));
-    let shared = shared.map(|listener| Server::on(listener, handler.clone()));
+    let shared = shared.map(|listener| ControlSocket::on(listener, handler.server.clone()));
     if let Some(Err(error)) = &shared {
         notes.push(format!("cannot serve the shared socket: {error}"));
     }
@@ -326,15 +323,15 @@ pub(super) fn serve_opened(
         throwaway: volume.identity().is_ephemeral(),
         notes,
     };
-    let mut listening = for_clients.map(|listener| handler.clients.listen(&volume, &mounts, listener)).transpose();
+    let mut listening = for_clients.map(|listener| handler.server.clients().listen(listener)).transpose();
     if let Some(takeover) = &mut takeover {
         listening = Ok(takeover.want(listening).flatten());
     }
     let ended = match listening {
         Ok(address) => {
             if let Some(http) = &http {
-                let handler = Arc::downgrade(&handler);
-                http.set_ready(move || Some(Snapshot::of(&handler.upgrade()?.status())));
+                let server = Arc::downgrade(&handler.server);
+                http.set_ready(move || Some(Snapshot::of(&server.upgrade()?.status())));
             }
             if let Some(takeover) = takeover {
                 takeover.finish(&volume, &mounts, start_tasks);
@@ -352,7 +349,7 @@ pub(super) fn serve_opened(
     };
     drop(http);
     handler.runner.stop();
-    handler.clients.stop();
+    handler.server.clients().stop();
     mounts.branches.close();
     mounts.unmount_nested();
     mounts.zones.stop();
@@ -399,16 +396,11 @@ fn check_not_hidden(data: &Path, target: &Path) -> Result<(), Failure> {
 }
 
 /// Rejects store directories inside a Nexus mount, or inside the one about to be made at `target`. They could deadlock.
-pub(super) fn check_outside(folders: &[PathBuf], target: Option<&Path>) -> Result<(), Failure> {
-    let mut table = mount::table::mounts().unwrap_or_default();
-    table.retain(|entry| entry.is_nexus() || entry.is_branch());
-    for folder in folders {
-        let mut mounts = table.iter().map(|entry| entry.target.as_path()).chain(target);
-        if let Some(mount) = mounts.find(|mount| folder.starts_with(mount)) {
-            return Err(Failure::InMount { folder: folder.clone(), mount: mount.to_owned() });
-        }
-    }
-    Ok(())
+fn check_outside(folders: &[PathBuf], target: Option<&Path>) -> Result<(), Failure> {
+    let inside = |folder: &PathBuf| {
+        Some(Failure::InMount { folder: folder.clone(), mount: mounting::table::mount_around(folder, target)? })
+    };
+    folders.iter().find_map(inside).map_or(Ok(()), Err)
 }
 
 /// Locks the data directory. If its daemon has no mounts left, waits for that daemon to release it.
@@ -429,9 +421,10 @@ fn open_data_dir(config: &Config) -> Result<DataDir, Failure> {
 
 /// Whether a daemon serves none of its recorded mount points. A dead mount stays until its successor replaces it.
 fn is_closing(mounts: &[PathBuf]) -> bool {
-    let Ok(table) = mount::table::nexus_mounts() else { return false };
+    let Ok(table) = mounting::table::nexus_mounts() else { return false };
     let is_served = |target: &PathBuf| {
-        table.iter().any(|entry| entry.target == *target) && !matches!(mount::probe(target), mount::Liveness::Dead)
+        table.iter().any(|entry| entry.target == *target)
+            && !matches!(mounting::probe(target), mounting::Liveness::Dead)
     };
     !mounts.is_empty() && !mounts.iter().any(is_served)
 }
@@ -453,13 +446,13 @@ fn start_mounts(
         .map_err(|problem| Failure::System("supervise the mount", std::io::Error::other(problem)))?;
     if !has_mount {
         let set = Arc::new(MountSet::mountless(volume.fs().clone()).with_guards(guards));
-        return Ok((Mounts::new(volume, (set, None), options, events), None, signals));
+        return Ok((Mounts::new(volume, set, None, options, events), None, signals));
     }
     let set = Arc::new(MountSet::new(volume.fs().clone()).with_guards(guards));
-    volume.service_manager().set_writer_probe(mount::PlainMountProbe::new(&set));
+    volume.service_manager().set_writer_probe(mounting::PlainMountProbe::new(&set));
     let spec = MountSpec { options: options.clone(), ..MountSpec::new(&plan.source, &plan.target) };
     let first = set.mount(spec, &plan.config.options)?;
-    let mounts = Mounts::new(volume, (set, Some(&first.mounted)), options, events);
+    let mounts = Mounts::new(volume, set, Some(&first.mounted), options, events);
     mounts.watch(first.clone()).map_err(|error| Failure::System("watch the mount", error))?;
     Ok((mounts, Some(first.mounted.clone()), signals))
 }
@@ -468,7 +461,7 @@ fn start_mounts(
 /// any other event.
 fn supervise(
     receiver: &Receiver<Event>,
-    (handler, http): (&DaemonHandler, Option<&Endpoint>),
+    (handler, http): (&Running, Option<&Endpoint>),
     settings: (&Plan, &Extras),
     mut first: Option<Event>,
 ) -> Result<(), Failure> {
@@ -494,7 +487,7 @@ fn supervise(
                 http.into_iter().for_each(Endpoint::set_stopping);
                 // The locks of commands and clients keep the plain mount busy.
                 handler.runner.stop();
-                handler.clients.stop();
+                handler.server.clients().stop();
                 mounts.unmount_all();
                 if mounts.set.is_mountless() {
                     return Ok(());

@@ -3,32 +3,37 @@
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
 
-use nexus_services::api::{Exit, HostUser, Launch, RawPath};
+use nexus_server::VolumeServer;
+use nexus_services::api::{Exit, HostUser, Launch};
 use nexus_services::{Runner, Stream, View, Watcher};
 use parking_lot::RwLock;
 
-use super::handler::DaemonHandler;
 use super::mounts::Mounts;
 use crate::adapter::{Coherence, Ownership};
 use crate::confine;
-use crate::mount::{MountOptions, MountSpec, TaskView};
+use crate::mounting::{MountOptions, MountSpec, TaskView};
 
 /// The daemon's [`Runner`].
 pub(super) struct TaskRunner {
-    /// The reference is weak because the handler owns this.
-    handler: Weak<DaemonHandler>,
+    /// The references are weak because the volume owns this.
+    server: Weak<VolumeServer>,
+    mounts: Weak<Mounts>,
     /// Whether it has been stopped. Each command holds a read lock, and ends once a writer waits.
     is_stopped: RwLock<bool>,
 }
 
 impl TaskRunner {
-    pub fn new(handler: Weak<DaemonHandler>) -> Arc<TaskRunner> {
-        Arc::new(TaskRunner { handler, is_stopped: RwLock::new(false) })
+    pub fn new(server: &Arc<VolumeServer>, mounts: &Arc<Mounts>) -> Arc<TaskRunner> {
+        Arc::new(TaskRunner {
+            server: Arc::downgrade(server),
+            mounts: Arc::downgrade(mounts),
+            is_stopped: RwLock::new(false),
+        })
     }
 
     /// Kills all commands, waits for them, and starts no more.
     pub fn stop(&self) {
-        self.handler.upgrade().inspect(|handler| handler.volume.service_manager().set_runner(None));
+        self.mounts.upgrade().inspect(|mounts| mounts.volume.service_manager().set_runner(None));
         *self.is_stopped.write() = true;
     }
 }
@@ -36,10 +41,13 @@ impl TaskRunner {
 impl Runner for TaskRunner {
     fn run(&self, launch: &Launch, view: &View, watcher: &mut dyn Watcher) -> Exit {
         let running = self.is_stopped.try_read().filter(|is_stopped| !**is_stopped);
-        let Some((_running, handler)) = running.zip(self.handler.upgrade()) else { return Exit::Stopped };
-        let is_exiting = || self.is_stopped.is_locked_exclusive() || handler.mounts.set.is_closed();
-        let hide = handler.private_paths().into_iter().map(|path| RawPath(path.0)).collect();
-        let serve = |device| serve(&handler.mounts, launch, view, device);
+        let (Some(_running), Some(server), Some(mounts)) = (running, self.server.upgrade(), self.mounts.upgrade())
+        else {
+            return Exit::Stopped;
+        };
+        let is_exiting = || self.is_stopped.is_locked_exclusive() || mounts.set.is_closed();
+        let hide = server.private_paths();
+        let serve = |device| serve(&mounts, launch, view, device);
         match confine::run(launch, hide, serve, &mut Until { watcher, is_exiting: &is_exiting }) {
             // A service manager signals the daemon and all its descendants at once.
             exit if exit != Exit::Status(0) && is_exiting() => Exit::Stopped,

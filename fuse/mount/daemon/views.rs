@@ -1,51 +1,20 @@
-//! The daemon's side of the services: passes requests on, and serves views.
+//! Mounts the views of users and agents, and serves those of runs.
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 
 use nexus::Volume;
-use nexus_kernel::FileId;
 use nexus_kernel::util::text::printable;
-use nexus_services::api::hooks::{HookResponse, OwnerMount};
-use nexus_services::{Caller, api};
 use rustix::fs::{FileType, fstat, makedev};
 
 use super::mounts::Mounts;
-use super::naming::Naming;
 use crate::adapter::Coherence;
-use crate::control::Reply;
-use crate::mount::{MountOptions, MountSpec};
+use crate::mounting::{MountOptions, MountSpec};
+use nexus_control::Reply;
 
 /// The major and minor number of /dev/fuse.
 const FUSE_DEVICE: (u32, u32) = (10, 229);
-
-/// Answers a request to the services.
-pub(super) fn ask(
-    volume: &Volume,
-    mounts: &Mounts,
-    (caller, naming): (&Caller, Naming<'_>),
-    request: &api::Request,
-) -> Result<api::Response, String> {
-    let paths = naming.mount_map(&mounts.set);
-    let mut answer = volume.service_manager().handle(caller, request, &paths).map_err(|error| error.to_string())?;
-    if let api::Response::Hooks(answer) = &mut answer
-        && let HookResponse::Added { mounts: listed, .. } = &mut **answer
-    {
-        // The name of a subdirectory's mount point could reveal what the caller cannot see.
-        let shown = mounts.set.all().into_iter().filter(|mount| caller.is_admin() || mount.root == FileId::ROOT);
-        listed.extend(shown.filter_map(|mount| {
-            Some(OwnerMount { path: api::RawPath(mount.mounted.target().to_owned()), supervised: mount.is_supervised? })
-        }));
-    }
-    // Of the changes, these can take rights away. Views must not go on showing directories that they have cached.
-    if answer == api::Response::Done && !matches!(request, api::Request::EndRun { .. } | api::Request::Heartbeat { .. })
-        || matches!(request, api::Request::Unload { .. })
-    {
-        mounts.set.handlers().iter().for_each(|handler| handler.await_leases());
-    }
-    Ok(answer)
-}
 
 /// Mounts the view of a user or agent.
 pub(super) fn mount(

@@ -4,14 +4,15 @@
 //! other change. A new control request does not compile until it is declared here.
 
 use nexus::Volume;
+use nexus_server::Extras;
+use nexus_server::attachments::Attachments;
 use nexus_services::api;
 use nexus_services::api::search::SearchRequest;
 
-use super::run::{Extras, Failure};
-use crate::attach::Attachments;
-use crate::control::{Request, SnapshotRequest, ZoneRequest};
-use crate::mount::MountOptions;
-use crate::snapshots::Served;
+use super::history::HistoryCaches;
+use super::run::Failure;
+use crate::mounting::MountOptions;
+use nexus_control::{Request, SnapshotRequest, ZoneRequest};
 
 /// The services that run commands in views and merge their changes.
 const CHANGING_SERVICES: [&str; 2] = ["hooks", "scheduler"];
@@ -70,7 +71,7 @@ pub(super) fn check_volume(options: &MountOptions, volume: &Volume) -> Result<()
 
 /// Has Linux write back mapped pages before a request that stores or moves all content. If the volume is mounted with
 /// `writeback`, does so before each request that reads files, and refuses one that conflicts with that option.
-pub(super) fn admit(served: &Served, request: &Request) -> Result<(), String> {
+pub(super) fn admit(served: &HistoryCaches, request: &Request) -> Result<(), String> {
     let set = &served.set;
     if !set.has_writeback_cache() {
         let needs_all_content = matches!(

@@ -7,11 +7,8 @@ use std::time::Duration;
 
 use nexus_fuse_transport::{Errno, Header};
 
-use crate::control::OperationCounters;
+use nexus_control::{BOUNDS_US, OperationCounters};
 
-/// The upper bounds of the latency buckets, in microseconds. One more bucket takes the rest.
-pub const BOUNDS_US: [u64; 14] =
-    [10, 30, 100, 300, 1_000, 3_000, 10_000, 30_000, 100_000, 300_000, 1_000_000, 3_000_000, 10_000_000, 30_000_000];
 /// More than the highest opcode that has a name.
 const OPCODES: usize = 64;
 /// More than the highest errno of Linux.

@@ -1,10 +1,6 @@
-//! Shows what a daemon is doing: metrics, their HTTP endpoint, and the live requests behind `top` and `trace`.
+//! Counts the FUSE requests of a daemon, and streams them to `top` and `trace`.
 //!
 //! The counters and the watchers belong to the process, so that they cover all mounts of a daemon.
 
-pub mod counters;
-pub mod history;
-pub mod http;
-pub mod metrics;
-pub mod server;
+pub(crate) mod counters;
 pub mod watch;

@@ -8,20 +8,11 @@ use super::error::MountError;
 use super::options::MountOptions;
 use super::point::through_parent;
 use super::table::{Entry, mount_at};
-use super::{direct, fusermount, is_root};
+use super::{Unmount, direct, fusermount, is_root};
 
 /// How long to retry a busy unmount. Linux releases the files of an exited program with a short delay.
 const BUSY_TIMEOUT: Duration = Duration::from_millis(500);
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(10);
-
-/// How to unmount.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Unmount {
-    /// Fail if the mount is in use.
-    WhenIdle,
-    /// Detach the mount now, and serve it until its last file is closed.
-    Lazy,
-}
 
 /// Unmounts the Nexus mount on `target`.
 pub fn unmount(target: &Path, how: Unmount) -> Result<(), MountError> {

@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::adapter::{FuseHandler, SavedHandler};
-use crate::control::RawPath;
 use crate::restart::descriptor::Descriptor;
+use nexus_control::RawPath;
 
 /// How long the first attempt to pause waits. Each further one waits twice as long.
 const FIRST_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);

@@ -16,39 +16,24 @@ pub(crate) mod options;
 mod point;
 mod serve;
 mod set;
-pub mod table;
 mod writers;
 
 use nexus_fuse_transport::Choice;
 
-pub use change::{Unmount, remount, unmount};
+pub use change::{remount, unmount};
 pub(crate) use connection::{Connection, SavedConnection, SavedVolumeMount};
 pub(crate) use direct::can_mount_beneath;
 pub use error::MountError;
+pub use nexus_server::front_end::Unmount;
+pub use nexus_server::mountinfo::{self as table, ATTACHED_TYPE, BRANCH_TYPE, Entry, FS_TYPE, REMOTE_TYPE, ZONE_TYPE};
 pub use options::{MountOptions, OptionError};
 pub(crate) use point::{Liveness, detach_if_dead, probe, reserve};
 pub use point::{MountPoint, prepare, through_parent};
 pub use serve::{MountSpec, Mounted, serve, serve_attached};
-pub(crate) use serve::{adopt, serve_branch, serve_bucket, serve_remote, serve_remote_on};
-pub(crate) use set::{Location, TaskView};
+pub(crate) use serve::{adopt, apply_options, serve_branch, serve_bucket, serve_remote, serve_remote_on};
+pub(crate) use set::TaskView;
 pub use set::{MountSet, VolumeMount, resolve_subdir};
-pub use table::Entry;
 pub(crate) use writers::PlainMountProbe;
-
-/// File system type of every mount, as /proc/mounts shows it.
-pub const FS_TYPE: &str = "fuse.nexus";
-
-/// File system type of a bucket that is attached to a mount.
-pub const ATTACHED_TYPE: &str = "fuse.nexus-attached";
-
-/// File system type of a zone that is mounted inside a mount.
-pub const ZONE_TYPE: &str = "fuse.nexus-zone";
-
-/// File system type of a mounted branch.
-pub const BRANCH_TYPE: &str = "fuse.nexus-branch";
-
-/// File system type of a mount of a server's files.
-pub const REMOTE_TYPE: &str = "fuse.nexus-remote";
 
 /// Whether this process can call mount(2) and umount(2) directly.
 fn is_root() -> bool {

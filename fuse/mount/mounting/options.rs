@@ -10,7 +10,7 @@ use nexus_kernel::fs::{AtimePolicy, Consistency, SyncPolicy};
 use rustix::mount::MountFlags;
 use thiserror::Error;
 
-use crate::monitor::http;
+use nexus_dashboard::http;
 
 /// The largest `zone_timeout`, in seconds.
 const MAX_ZONE_TIMEOUT_SEC: u64 = 3600;

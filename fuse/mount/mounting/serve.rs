@@ -15,6 +15,7 @@ use nexus_fuse_transport::{
 use nexus_kernel::fs::AtimePolicy;
 use nexus_kernel::vfs::CachePolicy;
 use nexus_kernel::{FileId, FileSystem, NexusFs, ZoneIndex};
+use nexus_server::front_end::BucketMount;
 
 use super::change::{Unmount, unmount};
 use super::connection::{Connection, SavedConnection};
@@ -223,7 +224,7 @@ impl Mounted {
 impl Drop for Mounted {
     fn drop(&mut self) {
         // During a restart, the mount is for another process to serve. After a panic, it stays as after any crash.
-        if crate::restart::gate::is_open()
+        if nexus_server::gate::is_open()
             && !thread::panicking()
             && let Err(error) = self.unmount(Unmount::Lazy)
         {
@@ -256,7 +257,7 @@ pub(crate) fn serve_branch(
 }
 
 /// Applies a mount's options to its handle to the volume.
-pub(super) fn apply_options(fs: &NexusFs, options: &MountOptions) {
+pub(crate) fn apply_options(fs: &NexusFs, options: &MountOptions) {
     fs.set_atime_policy(options.atime_policy());
     fs.set_consistency(options.consistency.unwrap_or_default());
     fs.set_no_majority_read_only(options.zone_read_only == Some(true));
@@ -400,12 +401,8 @@ fn new_handler(
 }
 
 /// Mounts the attached bucket whose root in `tree` is `root` on the empty directory `target`.
-pub(crate) fn serve_bucket(
-    source: &str,
-    target: &Path,
-    options: &MountOptions,
-    (tree, root): (Arc<dyn FileSystem>, FileId),
-) -> Result<Mounted, MountError> {
+pub(crate) fn serve_bucket(bucket: BucketMount<'_>, options: &MountOptions) -> Result<Mounted, MountError> {
+    let BucketMount { url: source, target, tree, root, .. } = bucket;
     let view = View { root, owner: Ownership::default(), coherence: Coherence::Shared };
     let handler = FuseHandler::new(tree, None, view, HandlerOptions::default());
     let observed = Observed::new(handler.clone(), view, (target, None), false);

@@ -1,16 +1,16 @@
 //! [`MountSet`]: the mounts of one volume, kept coherent with each other.
 
 use std::os::fd::OwnedFd;
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Component, Path, PathBuf};
-use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Instant;
 
+use nexus_errors::{CodedResult, error};
 use nexus_fuse_transport::{Choice, Session, Transport};
 use nexus_kernel::util::text::printable;
-use nexus_kernel::vfs::{AttachedFileSystems, Follow, Layer, MountTable, walk};
-use nexus_kernel::{Error, FileId, FileSystem, NexusFs, RequestContext, ZoneIndex};
-use nexus_remote::{Export, Refusal, Server};
+use nexus_kernel::vfs::{AttachedFileSystems, Layer, MountTable};
+use nexus_kernel::{FileId, FileSystem, NexusFs, ZoneIndex};
+use nexus_server::exports::{Exports, Location, OwnTree, RELEASE_DELAY, find_root};
 use nexus_services::View;
 use parking_lot::Mutex;
 
@@ -18,11 +18,7 @@ use super::helper::{Helper, SavedHelper};
 use super::serve::{adopt, apply_options, start_on, start_on_device};
 use super::{MountError, MountOptions, MountSpec, Mounted, SavedVolumeMount, is_root};
 use crate::adapter::{AppendGate, Coherence, FuseHandler, WriteBackError, write_back_pages};
-use crate::restart::gate;
 use crate::restart::recovery::{Shown, link};
-
-/// How long RELEASE requests may trail the close(2) calls of a program that has just exited.
-const RELEASE_DELAY: Duration = Duration::from_millis(500);
 
 /// The mounts of one volume, not counting the zones and buckets that are mounted inside them.
 ///
@@ -30,14 +26,10 @@ const RELEASE_DELAY: Duration = Duration::from_millis(500);
 /// connection, through a [`MountTable`].
 pub struct MountSet {
     volume: Arc<NexusFs>,
-    attached: Arc<AttachedFileSystems>,
+    exports: Arc<Exports>,
     appends: Arc<AppendGate>,
     /// The daemon only serves clients, so its paths start at the volume's root.
     is_mountless: bool,
-    /// The server, once it has started. Its sessions refer to the set.
-    server: OnceLock<Weak<Server>>,
-    /// Applies the guards of hooks to the owner's sessions and supervised mounts.
-    guards: Option<Arc<dyn Layer + Send + Sync>>,
     state: Mutex<State>,
 }
 
@@ -90,46 +82,14 @@ impl Drop for TaskView {
     }
 }
 
-/// Keeps the session of a client in a [`MountSet`].
-struct SessionGuard {
-    set: Arc<MountSet>,
-    fs: Arc<NexusFs>,
-    /// Holds a reference to `root`.
-    table: Arc<MountTable>,
-    root: FileId,
-}
+/// Counts the session of a client in a [`MountSet`].
+pub(crate) struct SessionGuard(Arc<MountSet>);
 
 impl Drop for SessionGuard {
     fn drop(&mut self) {
-        self.table.forget(self.root, 1);
-        let mut state = self.set.state.lock();
-        state.sessions.retain(|(fs, _)| !Arc::ptr_eq(fs, &self.fs));
-        self.set.settle(&mut state);
-    }
-}
-
-/// Where a mount shows which part of the volume.
-#[derive(Clone)]
-pub(crate) struct Location {
-    /// The mount point.
-    pub target: PathBuf,
-    /// The mounted directory, relative to the volume's root.
-    pub subdir: PathBuf,
-    /// The mount's handle to the volume.
-    pub fs: Arc<NexusFs>,
-    /// Whether zones and buckets have to be mounted inside it.
-    pub is_plain: bool,
-}
-
-impl Location {
-    /// A plain mount that is not part of a set.
-    pub fn plain(target: &Path, options: &MountOptions, fs: &Arc<NexusFs>) -> Location {
-        Location { target: target.to_owned(), subdir: options.relative_subdir(), fs: fs.clone(), is_plain: true }
-    }
-
-    /// Where this mount shows a path of the volume, if it does.
-    pub fn show(&self, path: &Path) -> Option<PathBuf> {
-        path.strip_prefix(&self.subdir).ok().map(|rest| self.target.iter().chain(rest).collect())
+        let mut state = self.0.state.lock();
+        state.session_count -= 1;
+        self.0.drop_what_is_unused(&mut state);
     }
 }
 
@@ -142,8 +102,8 @@ struct State {
     run_count: usize,
     /// The same for the commands of hooks and jobs, whose views are among `runs` too.
     task_count: usize,
-    /// The sessions of clients: each one's handle to the volume, and its root.
-    sessions: Vec<(Arc<NexusFs>, FileId)>,
+    /// The sessions of clients.
+    session_count: usize,
     /// The root of the first mount, which decides the inode numbers of all of them, even after it is gone.
     first_root: Option<FileId>,
     /// Runs while the first mount and another mount, run or session exist.
@@ -156,12 +116,10 @@ impl MountSet {
     /// An empty set.
     pub fn new(volume: Arc<NexusFs>) -> MountSet {
         MountSet {
+            exports: Exports::new(volume.clone(), None),
             volume,
-            attached: Arc::default(),
             appends: Arc::default(),
             is_mountless: false,
-            server: OnceLock::new(),
-            guards: None,
             state: Mutex::default(),
         }
     }
@@ -180,42 +138,19 @@ impl MountSet {
         self.state.lock().is_closed
     }
 
-    /// Tells the set which server its sessions belong to.
-    pub(crate) fn set_server(&self, server: &Arc<Server>) {
-        let _ = self.server.set(Arc::downgrade(server));
-    }
-
-    fn server(&self) -> Option<Arc<Server>> {
-        self.server.get()?.upgrade()
-    }
-
-    /// Makes all clients drop what they have cached, because a zone or bucket was mounted or unmounted.
-    pub(crate) fn invalidate_sessions(&self) {
-        self.server().inspect(|server| server.revoke_all());
-    }
-
-    pub(crate) fn has_sessions(&self) -> bool {
-        !self.state.lock().sessions.is_empty()
-    }
-
-    /// The whole tree as clients see it, with paths from the volume's root.
-    pub(crate) fn root_location(&self) -> Location {
-        Location { target: "/".into(), subdir: PathBuf::new(), fs: self.volume.clone(), is_plain: false }
-    }
-
     /// Returns the set with the layer that guards the volume's owner.
     pub(crate) fn with_guards(self, guards: Arc<dyn Layer + Send + Sync>) -> MountSet {
-        MountSet { guards: Some(guards), ..self }
+        MountSet { exports: Exports::new(self.volume.clone(), Some(guards)), ..self }
     }
 
-    /// Applies the guards of hooks to a tree that is no view.
-    pub(crate) fn guard(&self, tree: Arc<dyn FileSystem>) -> Arc<dyn FileSystem> {
-        self.guards.iter().fold(tree, |tree, guards| guards.wrap(tree))
+    /// What its mounts share with clients.
+    pub(crate) fn exports(&self) -> &Arc<Exports> {
+        &self.exports
     }
 
     /// The buckets that mounts with a mount table show.
     pub fn attached(&self) -> &Arc<AttachedFileSystems> {
-        &self.attached
+        self.exports.attached()
     }
 
     /// All mounts, oldest first.
@@ -226,7 +161,7 @@ impl MountSet {
     /// The locations of all mounts, oldest first. A mountless set has the root location instead.
     pub(crate) fn locations(&self) -> Vec<Location> {
         if self.is_mountless {
-            return vec![self.root_location()];
+            return vec![self.exports.root_location()];
         }
         let locate = |mount: &Arc<VolumeMount>| Location {
             target: mount.mounted.target().to_owned(),
@@ -240,23 +175,12 @@ impl MountSet {
     /// Whether programs use a zone or attached bucket through a mount table: they have files of it open, or it holds
     /// the root of a mount or session.
     pub fn is_in_use(&self, index: ZoneIndex) -> bool {
-        let (mounts, deadline) = (self.all(), Instant::now() + RELEASE_DELAY);
+        let mounts = self.all();
         let handlers = self.handlers();
-        while mounts.iter().any(|mount| mount.root.zone() == index)
-            || handlers.iter().any(|one| one.has_open_files_in(index))
-            || self.server().is_some_and(|server| server.has_open_files_in(index))
-            || self.has_session_in(index)
-        {
-            if Instant::now() >= deadline {
-                return true;
-            }
-            std::thread::sleep(RELEASE_DELAY / 50);
-        }
-        false
-    }
-
-    fn has_session_in(&self, index: ZoneIndex) -> bool {
-        self.state.lock().sessions.iter().any(|(_, root)| root.zone() == index)
+        self.exports.is_in_use(index, || {
+            mounts.iter().any(|mount| mount.root.zone() == index)
+                || handlers.iter().any(|one| one.has_open_files_in(index))
+        })
     }
 
     /// The handlers of all mounts and runs.
@@ -296,7 +220,7 @@ impl MountSet {
 
     /// The whole tree of the volume, with its zones and attached buckets.
     pub fn tree(&self) -> MountTable {
-        MountTable::new(self.volume.clone(), self.attached.clone())
+        self.exports.tree()
     }
 
     /// Mounts the volume, or the directory that `subdir=` names. Returns once the mount answers. `spec.coherence` is
@@ -348,7 +272,7 @@ impl MountSet {
             .and_then(|()| start_on(spec, served, fs.clone(), (root, state.first_root)));
         let (mounted, handler) = mounted.inspect_err(|_| {
             fs.remove_invalidation_sinks();
-            self.settle(&mut state);
+            self.drop_what_is_unused(&mut state);
         })?;
         handler.share_appends(&self.appends);
         let (is_first, has_mount_table) = (state.first_root.is_none(), !is_plain);
@@ -371,20 +295,20 @@ impl MountSet {
     }
 
     /// A new handle to the volume, and the whole tree on top of it.
-    fn new_table(&self, options: &MountOptions, view: Option<&View>) -> (Arc<NexusFs>, Arc<MountTable>) {
-        let fs = Arc::new(view.map_or_else(|| self.volume.new_mount(), |view| self.volume.new_mount_as(view.author())));
-        apply_options(&fs, options);
-        fs.set_mount_read_only(options.is_read_only());
-        (fs.clone(), Arc::new(MountTable::new(fs, self.attached.clone())))
+    fn new_table(&self, options: &MountOptions, view: Option<&View>) -> OwnTree {
+        let own = self.exports.own_tree(view);
+        apply_options(&own.fs, options);
+        own.fs.set_mount_read_only(options.is_read_only());
+        own
     }
 
     /// Builds what a mount serves.
     fn prepare(&self, spec: &MountSpec, view: Option<&View>) -> Result<Prepared, MountError> {
-        let (fs, table) = self.new_table(&spec.options, view);
+        let OwnTree { fs, table } = self.new_table(&spec.options, view);
         let dir = spec.options.subdir.as_deref().unwrap_or(Path::new("/"));
         let root = resolve_root(&*table, dir)?;
         let Some(view) = view else {
-            return Ok((fs, if spec.options.supervised { self.guard(table) } else { table }, root));
+            return Ok((fs, if spec.options.supervised { self.exports.guard(table) } else { table }, root));
         };
         let (tree, root) = view.wrap(table, dir).map_err(|error| refusal(&spec.target, &error.to_string()))?;
         Ok((fs, tree, root))
@@ -443,38 +367,18 @@ impl MountSet {
         state.runs.retain(|run| !Arc::ptr_eq(&run.fs, fs));
         *state.count(is_task) -= 1;
         fs.remove_invalidation_sinks();
-        self.settle(&mut state);
+        self.drop_what_is_unused(&mut state);
     }
 
-    /// Builds what the session of a client sees of `dir`: the whole tree, or `view`. The session is part of the set until
-    /// the result is dropped.
-    pub(crate) fn export(
-        self: &Arc<Self>,
-        view: Option<&View>,
-        dir: &Path,
-        options: &MountOptions,
-    ) -> Result<Export, Refusal> {
-        let _no_restart = gate::enter().ok_or_else(|| Refusal::Unavailable(gate::RESTARTING.to_owned()))?;
-        let (fs, table) = self.new_table(options, view);
-        let denied = |error: &dyn std::fmt::Display| Refusal::Denied(error.to_string());
-        let wrap = |dir| match view {
-            Some(view) => view.wrap(table.clone(), dir).map(|(tree, _)| tree).map_err(|error| denied(&error)),
-            None => Ok(self.guard(table.clone())),
-        };
-        // Through the view, so that a hidden directory looks like a missing one.
-        let root = resolve_root(&*wrap(Path::new("/"))?, dir).map_err(|error| match error {
-            MountError::Subdir { error: Error::Unavailable(_), .. } => Refusal::Unavailable(error.to_string()),
-            _ => denied(&error),
-        })?;
-        let guard = SessionGuard { set: self.clone(), fs: fs.clone(), table: table.clone(), root };
-        let export = Export { fs: wrap(dir)?, volume: fs.clone(), root, guard: Box::new(guard) };
+    /// Counts the session of a client of `dir` as a user of the volume, until the result is dropped.
+    pub(crate) fn add_session(self: &Arc<Self>, dir: &Path) -> CodedResult<SessionGuard> {
         let mut state = self.state.lock();
         if state.is_closed {
-            return Err(Refusal::Unavailable("the volume's daemon is exiting".to_owned()));
+            return Err(error!(Unavailable, "the volume's daemon is exiting"));
         }
-        self.start_helper(&mut state, dir).map_err(|error| Refusal::Unavailable(error.to_string()))?;
-        state.sessions.push((fs, root));
-        Ok(export)
+        self.start_helper(&mut state, dir)?;
+        state.session_count += 1;
+        Ok(SessionGuard(self.clone()))
     }
 
     /// Takes a mount that has ended out of the set. Returns how many remain.
@@ -484,7 +388,7 @@ impl MountSet {
         mount.fs.remove_invalidation_sinks();
         link::unmounted(&mount.mounted);
         mount.handler.set_blocking_invalidator(None);
-        self.settle(&mut state);
+        self.drop_what_is_unused(&mut state);
         state.is_closed = state.mounts.is_empty();
         state.mounts.len()
     }
@@ -494,7 +398,7 @@ impl MountSet {
         let mut state = self.state.lock();
         self.allow_changes(!read_only, mount.mounted.target())?;
         mount.fs.set_mount_read_only(read_only);
-        self.settle(&mut state);
+        self.drop_what_is_unused(&mut state);
         Ok(())
     }
 
@@ -502,7 +406,7 @@ impl MountSet {
     /// unmounted from it. Further mounts cache no names. This waits for the lock of the directory's parent, and so for
     /// any change in it. Clients drop their caches too.
     pub fn invalidate_mount_point(&self, mount_point: FileId) {
-        self.invalidate_sessions();
+        self.exports.invalidate_sessions();
         let first = self.state.lock().first().filter(|first| first.has_mount_table).cloned();
         if let Some(first) = first
             && let Ok((dir, name)) = self.volume.parent_and_name(mount_point)
@@ -538,8 +442,8 @@ impl MountSet {
     }
 
     /// Stops the helper if it is no longer needed, and makes the volume read-only if no mount can change it.
-    fn settle(&self, state: &mut State) {
-        let users = state.mounts.len() + state.run_count + state.task_count + state.sessions.len();
+    fn drop_what_is_unused(&self, state: &mut State) {
+        let users = state.mounts.len() + state.run_count + state.task_count + state.session_count;
         if (state.first().is_none() || users < 2) && state.helper.take().is_some() {
             self.volume.local_locks().set_mirror(None);
             state.first().inspect(|first| first.handler.set_blocking_invalidator(None));
@@ -608,13 +512,13 @@ impl MountSet {
         let (subdir, is_supervised) = (options.relative_subdir(), view.is_none().then_some(options.supervised));
         let coherence = if has_mount_table { Coherence::Shared } else { Coherence::Sole };
         let spec = MountSpec { options, coherence, ..MountSpec::new(source, &connection.target.0) };
-        let (fs, table) = self.new_table(&spec.options, view);
+        let OwnTree { fs, table } = self.new_table(&spec.options, view);
         fs.handover().restore_mount(&settings);
         let tree: Arc<dyn FileSystem> = match view.map(|view| view.wrap(table.clone(), &Path::new("/").join(&subdir))) {
             Some(Ok((tree, found))) if found == root => tree,
             Some(_) => return Err(refusal(&spec.target, "the view has lost its directory")),
             None if !has_mount_table => fs.clone(),
-            None if spec.options.supervised => self.guard(table),
+            None if spec.options.supervised => self.exports.guard(table),
             None => table,
         };
         let first_root = self.state.lock().first_root;
@@ -650,7 +554,7 @@ impl MountSet {
 
     /// Stops the helper if only the previous daemon's tasks and clients needed it.
     pub(crate) fn finish_adopting(&self) {
-        self.settle(&mut self.state.lock());
+        self.drop_what_is_unused(&mut self.state.lock());
     }
 }
 
@@ -670,15 +574,7 @@ fn refusal(target: &Path, reason: &str) -> MountError {
 
 /// The directory that `subdir=` names. Symbolic links are not followed.
 fn resolve_root(fs: &dyn FileSystem, path: &Path) -> Result<FileId, MountError> {
-    let resolve = || {
-        if path.components().any(|part| part == Component::ParentDir) {
-            return Err(Error::Invalid);
-        }
-        let (ctx, path) = (&RequestContext::ROOT, [b"/", path.as_os_str().as_bytes(), b"/"].concat());
-        // The second lookup takes the reference that the mount holds on its root.
-        Ok(fs.lookup(ctx, walk(fs, ctx, FileId::ROOT, &path, Follow::Never)?.id(), b".")?.node)
-    };
-    resolve().map_err(|error| MountError::Subdir { path: path.to_owned(), error })
+    find_root(fs, path).map_err(|error| MountError::Subdir { path: path.to_owned(), error })
 }
 
 /// The directory of the volume's own tree that `path` names. Symbolic links are not followed, nor zones entered.

@@ -14,10 +14,10 @@ use nexus_remote::{ClientState, ConnectOptions, Endpoint, RemoteFs};
 
 use super::relay::Relay;
 use super::{Info, RemoteOptions, socket_path};
-use crate::control::Listener;
 use crate::daemon::run::{DETACH_TIMEOUT, Event, Failure, SignalWatch};
 use crate::daemon::{Ready, logger, panics};
-use crate::mount::{self, MountOptions, MountPoint, Mounted, Unmount};
+use crate::mounting::{self, MountOptions, MountPoint, Mounted, Unmount};
+use nexus_control::Listener;
 
 /// What to mount where.
 pub struct Plan {
@@ -36,7 +36,7 @@ pub struct Plan {
 /// Runs a client daemon in this process until its mount is gone. Calls `ready` once the mount responds.
 pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> Result<(), String> {
     let options = with_defaults(plan.options.mount.clone());
-    mount::check_able(&options).map_err(|error| error.to_string())?;
+    mounting::check_able(&options).map_err(|error| error.to_string())?;
     let defaults = ConnectOptions::default();
     let wanted = ConnectOptions {
         subdir: Path::new("/").join(options.subdir.clone().unwrap_or_default()),
@@ -45,7 +45,7 @@ pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> Result<(), String> {
         ..defaults
     };
     let fs = Arc::new(RemoteFs::connect(&plan.endpoint, &wanted).map_err(|error| error.to_string())?);
-    let point = mount::reserve(&plan.target, options.nonempty).map_err(|error| error.to_string())?;
+    let point = mounting::reserve(&plan.target, options.nonempty).map_err(|error| error.to_string())?;
     serve(plan, &options, &point, &fs, ready).map_err(|failure| {
         tracing::error!("{failure}");
         if point.created {
@@ -88,7 +88,7 @@ fn serve(
     panics::watch(events.clone());
     let signals =
         SignalWatch::start(events.clone()).map_err(|error| Failure::System("install signal handlers", error))?;
-    let mounted = Arc::new(mount::serve_remote(&plan.source, point.clone(), options, fs.clone())?);
+    let mounted = Arc::new(mounting::serve_remote(&plan.source, point.clone(), options, fs.clone())?);
     let watched = mounted.clone();
     let watch = move || events.send(Event::Ended(watched.wait().map_err(|error| error.to_string())));
     std::thread::Builder::new().spawn(watch).map_err(|error| Failure::System("watch the mount", error))?;

@@ -12,9 +12,9 @@ use nexus::config::Environment;
 use nexus_kernel::util::text::printable;
 use serde::{Deserialize, Serialize};
 
-use crate::control::{Client, MAX_REQUEST_BYTES, socket};
-use crate::mount::table::{self, Entry};
+use crate::mounting::table::{self, Entry};
 pub use daemon::{Plan, run};
+use nexus_control::{Client, MAX_REQUEST_BYTES, socket};
 pub use options::RemoteOptions;
 
 /// The directory with the control sockets of root's remote mounts.
@@ -66,7 +66,7 @@ impl RemoteMount {
 
     /// The remote mount whose mount point is `target`, even if its daemon is dead.
     pub fn at(target: &Path) -> Option<RemoteMount> {
-        let target = target.canonicalize().ok().or_else(|| crate::mount::through_parent(target))?;
+        let target = target.canonicalize().ok().or_else(|| crate::mounting::through_parent(target))?;
         RemoteMount::of(table::mount_at(&target).ok()??)
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use nexus::config::input;
 use nexus_kernel::fs::AtimePolicy;
 
-use crate::mount::options::{MountOptions, OptionError, REMOTE_OPTIONS, bad, needed, split};
+use crate::mounting::options::{MountOptions, OptionError, REMOTE_OPTIONS, bad, needed, split};
 
 /// The largest `server_timeout`, in seconds.
 const MAX_TIMEOUT_SEC: u64 = 86_400;

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 use super::Info;
 use crate::adapter::{FuseHandler, write_back_pages};
-use crate::control::{DENIED, MAX_REQUEST_BYTES, Peer, Request, VERSION, socket};
 use crate::daemon::concerns_files;
+use nexus_control::{DENIED, MAX_REQUEST_BYTES, Peer, Request, VERSION, socket};
 
 /// The line that asks for the daemon's [`Info`].
 pub const INFO_REQUEST: &[u8] = b"info\n";

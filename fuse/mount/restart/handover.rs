@@ -17,8 +17,8 @@ use super::descriptor::Descriptor;
 use super::program::{Candidate, RUNNING, TAKE_OVER_FLAG};
 use super::supervisor::{self, Supervisor};
 use super::{Outcome, Restarted};
-use crate::control::RawPath;
 use crate::daemon::panics;
+use nexus_control::RawPath;
 
 /// The first argument of the process.
 pub const FLAG: &str = "--hand-over";

@@ -2,7 +2,6 @@
 //! protocol, and `daemon/restart/` saves and restores the state.
 
 pub mod descriptor;
-pub mod gate;
 pub mod handover;
 pub mod program;
 pub mod recovery;

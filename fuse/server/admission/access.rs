@@ -11,15 +11,19 @@ use nexus_services::api::{self, Action, Level};
 use nexus_services::{Caller, Credential};
 
 use super::naming::Naming;
-use crate::control::{
-    DENIED, Health, MountStatus, Peer, QuotaRequest, Reply, Request, SharedZoneStatus, SnapshotReply, SnapshotRequest,
-    Status, ZoneRequest,
+use crate::exports::{Location, find_root};
+use crate::served::Served;
+use crate::snapshots::{self, own};
+use nexus_control::{
+    Health, MountStatus, Peer, QuotaRequest, Reply, Request, SharedZoneStatus, SnapshotReply, SnapshotRequest, Status,
+    ZoneRequest,
 };
-use crate::mount::{MountOptions, resolve_subdir};
-use crate::snapshots::{self, Served, own};
+
+/// How the message of a denial starts. The clients of release 0.1.0 recognise one by that.
+const DENIED: &str = "permission denied";
 
 /// Finds out who `peer` is. For the volume's owner, no service is involved.
-pub(super) fn authenticate(volume: &Volume, peer: &Peer) -> Result<Caller, String> {
+pub(crate) fn authenticate(volume: &Volume, peer: &Peer) -> Result<Caller, String> {
     if peer.is_owner() {
         return Ok(Caller::OWNER);
     }
@@ -27,11 +31,11 @@ pub(super) fn authenticate(volume: &Volume, peer: &Peer) -> Result<Caller, Strin
 }
 
 /// What identifies a peer that is not the volume's owner.
-pub(super) fn credential(peer: &Peer) -> Credential<'_> {
+pub(crate) fn credential(peer: &Peer) -> Credential<'_> {
     peer.token.as_ref().map_or(Credential::Uid(peer.uid), |token| Credential::Token(token.expose()))
 }
 
-pub(super) fn denial(cause: impl ToString) -> String {
+pub(crate) fn denial(cause: impl ToString) -> String {
     let cause = cause.to_string();
     if cause.starts_with(DENIED) { cause } else { format!("{DENIED}: {cause}") }
 }
@@ -50,7 +54,7 @@ fn check_level(caller: &Caller, request: &Request) -> Result<(), String> {
 }
 
 /// The rights of a caller, for the duration of one request.
-pub(super) struct Access<'a> {
+pub(crate) struct Access<'a> {
     volume: &'a Volume,
     caller: &'a Caller,
     /// The results of [`Access::may_read`]. Many snapshots have the same directory.
@@ -67,7 +71,7 @@ impl<'a> Access<'a> {
     /// Fails unless the caller has the level for a request. No path has to be resolved for this.
     pub fn check_level(&self, request: &Request) -> Result<(), String> {
         match (self.below_operator(), request) {
-            (Some(principal), Request::Snapshots { ask }) if own::covers(principal, ask) => {
+            (Some(principal), Request::Snapshots { ask }) if nexus_control::own_snapshots::covers(principal, ask) => {
                 own::check_limits(self.volume, principal, ask)
             }
             _ => check_level(self.caller, request),
@@ -155,10 +159,10 @@ impl<'a> Access<'a> {
     }
 
     /// Takes out of a reply what the caller may not see. Lists of snapshots and branches are filtered as they are made.
-    pub fn filter(&self, mut reply: Reply) -> Reply {
+    pub fn filter(&self, mut reply: Reply, locations: &[Location]) -> Reply {
         match &mut reply {
             _ if self.caller.is_admin() => {}
-            Reply::Status(status) => self.filter_status(status),
+            Reply::Status(status) => self.filter_status(status, locations),
             // A branch may be mounted inside the volume.
             Reply::Snapshots { answer: SnapshotReply::Branches(branches) } => {
                 branches.iter_mut().for_each(|branch| branch.mount_point = None);
@@ -173,8 +177,8 @@ impl<'a> Access<'a> {
         reply
     }
 
-    fn filter_status(&self, status: &mut Status) {
-        status.mounts.retain(|mount| self.shows_mount(mount));
+    fn filter_status(&self, status: &mut Status, locations: &[Location]) {
+        status.mounts.retain(|mount| self.shows_mount(mount, locations));
         if let Some(server) = &mut status.server {
             server.clients.retain(|client| self.caller.principal.as_ref() == Some(&client.principal));
         }
@@ -197,12 +201,13 @@ impl<'a> Access<'a> {
     }
 
     /// Whether the options of a mount name no directory that is hidden from the caller.
-    fn shows_mount(&self, mount: &MountStatus) -> bool {
-        MountOptions::parse(&mount.options).is_ok_and(|options| {
-            options
-                .subdir
-                .is_none_or(|path| resolve_subdir(self.volume.fs(), &path).is_ok_and(|dir| self.may_read(dir)))
-        })
+    fn shows_mount(&self, mount: &MountStatus, locations: &[Location]) -> bool {
+        let is_shown = |location: &Location| {
+            location.subdir.as_os_str().is_empty()
+                || find_root(&**self.volume.fs(), &location.subdir).is_ok_and(|dir| self.may_read(dir))
+        };
+        let mut here = locations.iter().filter(|location| location.target == mount.target).peekable();
+        here.peek().is_some() && here.all(is_shown)
     }
 
     fn filter_zones(&self, zones: &mut Vec<SharedZoneStatus>) {
@@ -256,7 +261,7 @@ mod tests {
     use super::*;
 
     fn samples() -> impl Iterator<Item = (Request, Value)> {
-        include_str!("../control/samples.jsonl").lines().map(|line| {
+        include_str!("../../control/samples.jsonl").lines().map(|line| {
             let request = serde_json::from_str(line).unwrap_or_else(|error| panic!("{line}: {error}"));
             (request, serde_json::from_str(line).unwrap())
         })
@@ -283,7 +288,7 @@ mod tests {
     #[test]
     fn each_level_may_send_exactly_the_documented_requests() {
         let mut documented = BTreeMap::new();
-        for row in include_str!("../../docs/reference/privileges.md").lines() {
+        for row in include_str!("../../../docs/reference/privileges.md").lines() {
             if let ["", level, _, names, _, ""] = row.split('|').map(str::trim).collect::<Vec<_>>()[..]
                 && let Ok(level) = level.parse::<Level>()
             {
@@ -319,7 +324,7 @@ mod tests {
 
     #[test]
     fn the_clients_of_a_server_are_refused_exactly_the_documented_requests() {
-        let page = include_str!("../../docs/reference/privileges.md");
+        let page = include_str!("../../../docs/reference/privileges.md");
         let list = page.split("\n\n").find(|paragraph| paragraph.starts_with("Local only:")).unwrap();
         let name = |(request, json): (Request, Value)| {
             request.is_local_only().then(|| request.name() + if json["ask"]["at"].is_string() { " at" } else { "" })

@@ -10,14 +10,15 @@ use nexus_kernel::vfs::{Follow, walk};
 use nexus_kernel::{Error, FileId, FileSystem, RequestContext};
 use nexus_services::{Caller, MountMap};
 
-use crate::control::{Reply, SharedZoneStatus, UnjoinedZone};
-use crate::mount::{Location, MountSet, Mounted};
+use crate::exports::{Exports, Location};
+use crate::front_end::{LinuxMount, Mounts};
+use nexus_control::{Reply, SharedZoneStatus, UnjoinedZone};
 
 /// What the paths and inode numbers of a request and its reply mean.
 #[derive(Clone, Copy)]
-pub(super) enum Naming<'a> {
+pub(crate) enum Naming<'a> {
     /// Paths lead through the daemon's mounts, and inode numbers are those of this mount.
-    Mounts(&'a Mounted),
+    Mounts(&'a dyn LinuxMount),
     /// Paths start at the volume's root, and inode numbers are file ids.
     Root,
 }
@@ -40,9 +41,9 @@ impl Naming<'_> {
     }
 
     /// The translation of paths for the services.
-    pub fn mount_map(self, set: &MountSet) -> MountMap {
+    pub fn mount_map(self, mounts: &dyn Mounts) -> MountMap {
         match self {
-            Naming::Mounts(_) => MountMap::new(set.locations().into_iter().map(|at| (at.target, at.subdir))),
+            Naming::Mounts(_) => MountMap::new(mounts.locations().into_iter().map(|at| (at.target, at.subdir))),
             Naming::Root => MountMap::identity(),
         }
     }
@@ -50,10 +51,15 @@ impl Naming<'_> {
 
 /// Finds a directory by its path from the volume's root, without following symbolic links. One that is hidden from the
 /// caller does not exist. For an admin, no service is involved.
-pub(super) fn find_directory(volume: &Volume, set: &MountSet, caller: &Caller, path: &Path) -> Result<FileId, String> {
+pub(crate) fn find_directory(
+    volume: &Volume,
+    exports: &Exports,
+    caller: &Caller,
+    path: &Path,
+) -> Result<FileId, String> {
     check_path(path)?;
     let found = match caller.is_admin() {
-        true => walk(&set.tree(), &RequestContext::ROOT, FileId::ROOT, path.as_os_str().as_bytes(), Follow::Never)
+        true => walk(&exports.tree(), &RequestContext::ROOT, FileId::ROOT, path.as_os_str().as_bytes(), Follow::Never)
             .map(|found| found.attr)
             .map_err(|error| format!("cannot access {}: {error}", printable(path)))?,
         false => volume.service_manager().resolve(caller, path).map_err(|error| error.to_string())?,
@@ -62,10 +68,10 @@ pub(super) fn find_directory(volume: &Volume, set: &MountSet, caller: &Caller, p
 }
 
 /// Creates a directory of the daemon's user, unless its name exists.
-pub(super) fn make_directory(volume: &Volume, set: &MountSet, path: &Path) -> Result<FileId, String> {
+pub(crate) fn make_directory(volume: &Volume, exports: &Exports, path: &Path) -> Result<FileId, String> {
     check_path(path)?;
     if let Some((parent, name)) = path.parent().zip(path.file_name()) {
-        let (tree, parent) = (set.tree(), find_directory(volume, set, &Caller::OWNER, parent)?);
+        let (tree, parent) = (exports.tree(), find_directory(volume, exports, &Caller::OWNER, parent)?);
         let ctx = RequestContext::new(rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         match tree.mknod(&ctx, parent, name.as_bytes(), NewKind::Directory, 0o755) {
             Ok(created) => tree.forget(created.node, 1),
@@ -73,7 +79,7 @@ pub(super) fn make_directory(volume: &Volume, set: &MountSet, path: &Path) -> Re
             Err(error) => return Err(format!("cannot create {}: {error}", printable(path))),
         }
     }
-    find_directory(volume, set, &Caller::OWNER, path)
+    find_directory(volume, exports, &Caller::OWNER, path)
 }
 
 fn check_path(path: &Path) -> Result<(), String> {
@@ -84,7 +90,7 @@ fn check_path(path: &Path) -> Result<(), String> {
 }
 
 /// Turns the mount points of zones and buckets in a reply into paths from the volume's root.
-pub(super) fn paths_from_root(reply: &mut Reply, locations: &[Location]) {
+pub(crate) fn paths_from_root(reply: &mut Reply, locations: &[Location]) {
     let convert = |path: &mut PathBuf| {
         let inside = locations.iter().filter_map(|at| Some((&at.subdir, path.strip_prefix(&at.target).ok()?)));
         if let Some((subdir, rest)) = inside.min_by_key(|(_, rest)| rest.as_os_str().len()) {

@@ -4,17 +4,18 @@ use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use nexus::remote::messages::{conflict_name, status_name};
 use nexus::snapshots::{
-    ChangeStatus, Conflict, ConflictKind, ConflictLines, DiffRequest, ExcludesFile, MergeOptions, MergeOrigin,
-    PathChange, PathFilter, Selector, Side,
+    Conflict, ConflictLines, DiffRequest, ExcludesFile, MergeOptions, MergeOrigin, PathChange, PathFilter, Selector,
+    Side,
 };
 use nexus_kernel::model::FileKind;
 use nexus_services::Caller;
 
-use super::Served;
 use super::places::{Places, relative, selector};
 use super::requests::text;
-use crate::control::{
+use crate::served::Served;
+use nexus_control::{
     ChangeReport, ChangedPath, ConflictLinesStatus, ConflictStatus, DiffDetail, MergeSide, NameRef, OmittedPath, Parts,
     PathArgument, PathSample, PathSelection, RawPath, Reply, SnapshotReply, SnapshotRequest, UnmergedStatus,
 };
@@ -200,13 +201,6 @@ impl Write for PatchSender<'_, '_> {
 }
 
 fn changed_path(change: &PathChange, lines: Option<(u64, u64)>) -> ChangedPath {
-    let status = match change.status {
-        ChangeStatus::Added => "added",
-        ChangeStatus::Deleted => "deleted",
-        ChangeStatus::Modified => "modified",
-        ChangeStatus::Renamed => "renamed",
-        ChangeStatus::TypeChanged => "type_changed",
-    };
     let kind = match change.kind {
         FileKind::Regular => "file",
         FileKind::Directory | FileKind::Mount => "directory",
@@ -214,7 +208,7 @@ fn changed_path(change: &PathChange, lines: Option<(u64, u64)>) -> ChangedPath {
         FileKind::Fifo | FileKind::Socket | FileKind::CharDevice | FileKind::BlockDevice => "special",
     };
     ChangedPath {
-        status: status.to_owned(),
+        status: status_name(change.status).to_owned(),
         path: RawPath(change.path.clone()),
         old_path: change.old_path.clone().map(RawPath),
         kind: kind.to_owned(),
@@ -228,12 +222,6 @@ fn conflict_lines(ConflictLines { path, line, ours, theirs, .. }: ConflictLines)
 }
 
 fn conflict_status(conflict: Conflict) -> ConflictStatus {
-    let kind = match conflict.kind {
-        ConflictKind::BothChanged => "both_changed",
-        ConflictKind::ChangedAndDeleted => "changed_and_deleted",
-        ConflictKind::TwoRenames => "two_renames",
-        ConflictKind::RenameCycle => "rename_cycle",
-        ConflictKind::FileAndDirectory => "file_and_directory",
-    };
+    let kind = conflict_name(conflict.kind);
     ConflictStatus { path: RawPath(conflict.path), kind: kind.to_owned(), message: conflict.kind.to_string() }
 }

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use nexus::snapshots::BranchCommits;
 
-use super::Served;
 use super::places::Places;
 use super::requests::text;
-use crate::control::{CommitStatus, RawPath, SnapshotReply};
+use crate::served::Served;
+use nexus_control::{CommitStatus, RawPath, SnapshotReply};
 
 pub fn copy(served: &Served, branch: &str, dry_run: bool) -> Result<SnapshotReply, String> {
     let report = served.volume.snapshots().merge_commits(branch, dry_run).map_err(text)?;

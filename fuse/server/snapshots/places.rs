@@ -8,9 +8,10 @@ use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::is_attached;
 use nexus_kernel::{FileId, ZoneIndex};
 
-use super::{SNAPSHOTS_DIR, Served};
-use crate::control::{DirectoryStatus, FileRef, NameRef, PathArgument, RawPath};
-use crate::mount::table::Entry;
+use super::SNAPSHOTS_DIR;
+use crate::mountinfo::Entry;
+use crate::served::Served;
+use nexus_control::{DirectoryStatus, FileRef, NameRef, PathArgument, RawPath};
 
 /// Where the daemon's mounts show zones and branches, for the duration of one request.
 pub struct Places<'a> {
@@ -23,7 +24,7 @@ pub struct Places<'a> {
 
 impl<'a> Places<'a> {
     pub fn new(served: &'a Served) -> Places<'a> {
-        Places { served, branches: served.branches.entries(), zones: BTreeMap::new() }
+        Places { served, branches: served.history.branches(), zones: BTreeMap::new() }
     }
 
     /// The absolute paths of a directory, oldest mount first. The directory need not exist any more.
@@ -34,7 +35,7 @@ impl<'a> Places<'a> {
             (None, ZoneIndex(0)) if self.served.paths_from_root => vec![below(&"/".into())],
             (Some(branch), _) => self.branches.get(branch).map(|entry| below(&entry.target)).into_iter().collect(),
             (None, ZoneIndex(0)) => {
-                self.served.set.locations().iter().filter_map(|location| location.show(&place.path)).collect()
+                self.served.mounts.locations().iter().filter_map(|location| location.show(&place.path)).collect()
             }
             (None, zone) => {
                 let Served { zones, paths_from_root, .. } = self.served;
@@ -76,21 +77,13 @@ impl<'a> Places<'a> {
 
 /// The directory that the command line has found on one of the daemon's mounts, or that the daemon has found by path.
 pub fn directory(served: &Served, dir: &FileRef) -> Result<FileId, String> {
-    let found = if dir.is_by_path() { Some(FileId(dir.inode)) } else { file_on(served, dir.device, dir.inode) };
+    let found = if dir.is_by_path() { Some(FileId(dir.inode)) } else { served.file_on(dir.device, dir.inode) };
     let path = printable(&dir.path.0);
     match found {
         Some(file) if !is_attached(file) => Ok(file),
         None if !served.attachments.is_mounted_on(dir.device) => Err(format!("{path} is not in this volume")),
         _ => Err(format!("{path} is in an attached bucket, which has no snapshots or branches, and no quotas")),
     }
-}
-
-/// The file with these numbers from stat(2), if the device is one of the daemon's mounts.
-pub fn file_on(served: &Served, device: (u32, u32), inode: u64) -> Option<FileId> {
-    let in_volume = served.set.all().into_iter().find(|mount| mount.mounted.device() == device);
-    (in_volume.map(|mount| mount.mounted.node(inode)))
-        .or_else(|| served.branches.node(device, inode))
-        .or_else(|| served.zones.node(device, inode))
 }
 
 /// The library's form of a name.

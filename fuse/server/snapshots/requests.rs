@@ -12,12 +12,13 @@ use nexus_services::is_temporary_branch;
 
 use super::places::{Places, directory, selector};
 use super::rights::guarding_dir;
-use super::{Served, changes, references};
-use crate::control::{
+use super::{changes, references};
+use crate::front_end::Unmount;
+use crate::served::Served;
+use nexus_control::{
     BranchStatus, FileRef, NameRef, Parts, RawPath, ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest,
     SnapshotStatus, UnmergedStatus,
 };
-use crate::mount::Unmount;
 
 /// How long `status` waits for the space that snapshots hold.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -101,7 +102,7 @@ pub fn handle(
                 set.map_err(text).map_err(roll_back)?;
             }
             if let Some(at) = at {
-                served.branches.change().mount(&name, &at.0, false).map_err(roll_back)?;
+                served.history.change_branches().mount(&name, &at.0, false).map_err(roll_back)?;
             }
             Ok(SnapshotReply::Branch(branch_status(&mut Places::new(served), created)))
         }
@@ -115,7 +116,7 @@ pub fn handle(
             let branch = named(manager.branches().map_err(text)?.iter(), &name)?.clone();
             let at = at.map(|at| at.0).or(branch.mount_point.clone());
             let at = at.ok_or_else(|| format!("branch {name} has never been mounted: give a mount point"))?;
-            served.branches.change().mount(&name, &at, read_only)?;
+            served.history.change_branches().mount(&name, &at, read_only)?;
             Ok(SnapshotReply::Branch(branch_status(&mut Places::new(served), branch)))
         }
         SnapshotRequest::RemoveBranches { names } => {
@@ -222,7 +223,7 @@ fn remove_branches(
     names: &[String],
     approves: &mut dyn FnMut(&[&BranchInfo]) -> bool,
 ) -> Result<bool, String> {
-    let (manager, changing) = (served.volume.snapshots(), served.branches.change());
+    let (manager, changing) = (served.volume.snapshots(), served.history.change_branches());
     let all = manager.branches().map_err(text)?;
     let unique: BTreeSet<_> = names.iter().collect();
     let mut doomed = unique.into_iter().map(|name| named(all.iter(), name)).collect::<Result<Vec<_>, _>>()?;
@@ -241,7 +242,7 @@ fn remove_branches(
         }
         for branch in doomed {
             manager.remove_branch(&branch.name).map_err(text)?;
-            unmounted.retain(|(name, _)| *name != branch.name);
+            unmounted.retain(|unmounted| unmounted.name != branch.name);
             branch.mount_point.clone().into_iter().for_each(|point| changing.clear(point));
         }
         Ok(true)
@@ -254,7 +255,7 @@ fn remove_branches(
 
 /// Unmounts the branches below `dir`, and describes them as they were.
 fn unmount_branches(served: &Served, dir: &Path, how: Unmount) -> Result<SnapshotReply, String> {
-    let (changing, mut places) = (served.branches.change(), Places::new(served));
+    let (changing, mut places) = (served.history.change_branches(), Places::new(served));
     let mut branches = served.volume.snapshots().branches().map_err(text)?;
     branches.retain(|branch| places.branches.get(&branch.name).is_some_and(|entry| entry.target.starts_with(dir)));
     changing.unmount(&branches.iter().map(|branch| branch.name.clone()).collect::<Vec<_>>(), how)?;

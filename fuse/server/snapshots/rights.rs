@@ -4,10 +4,10 @@ use nexus::snapshots::Place;
 use nexus_kernel::FileId;
 use nexus_services::api::Action;
 
-use super::Served;
 use super::places::{directory, selector};
 use super::requests::text;
-use crate::control::{FileRef, NameRef, SnapshotRequest};
+use crate::served::Served;
+use nexus_control::{FileRef, NameRef, SnapshotRequest};
 
 /// Fails unless the caller has a right on a directory and on everything below it.
 pub type Require<'a> = dyn Fn(FileId, Action) -> Result<(), String> + 'a;

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use nexus::zones::{JoinedZone, ZoneMemberId};
 
-use super::ZoneMounts;
-use crate::control::{Reply, ZoneChange};
+use super::Zones;
+use nexus_control::{Reply, ZoneChange};
 
 /// The longest that one request waits for a change.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 
-impl ZoneMounts {
+impl Zones {
     /// Returns the next changes of a zone, from this node's feed or that of member `by`.
     pub(super) fn changes(
         &self,

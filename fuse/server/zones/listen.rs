@@ -6,18 +6,18 @@ use std::path::{Path, PathBuf};
 
 use nexus::zones::DEFAULT_PORT;
 
-use super::ZoneMounts;
+use super::{ZoneAddress, Zones};
 
-impl ZoneMounts {
+impl Zones {
     fn address_file(&self) -> PathBuf {
         self.volume.path().join("zones").join("listen")
     }
 
-    pub(super) fn saved_address(&self) -> Option<(SocketAddr, Vec<String>)> {
+    pub(super) fn saved_address(&self) -> Option<ZoneAddress> {
         let text = std::fs::read_to_string(self.address_file()).ok()?;
         let mut lines = text.lines();
         let address = lines.next()?.parse().ok()?;
-        Some((address, lines.map(str::to_owned).collect()))
+        Some(ZoneAddress { listen: address, advertised: lines.map(str::to_owned).collect() })
     }
 
     pub(super) fn listen(&self, address: SocketAddr, advertised: Vec<String>) -> Result<(), String> {

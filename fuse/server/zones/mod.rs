@@ -20,17 +20,15 @@ use std::time::{Duration, Instant};
 
 use nexus::Volume;
 use nexus::zones::{JoinedZone, Watcher, ZoneId};
-use nexus_fuse_transport::{Choice, Transport};
 use nexus_kernel::model::MountTarget;
 use nexus_kernel::vfs::PinnedDir;
 use nexus_kernel::{FileId, Ino, ZoneIndex};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use crate::adapter::{Coherence, FuseHandler};
-use crate::control::UnjoinedZone;
-use crate::mount::{
-    self, Connection, Location, MountOptions, MountSet, MountSpec, Mounted, SavedConnection, Unmount, ZONE_TYPE,
-};
+use crate::exports::Location;
+use crate::front_end::{LinuxMount, Mounts, Unmount};
+use crate::{gate, mountinfo};
+use nexus_control::UnjoinedZone;
 
 /// Maximum nesting depth of mounted zones.
 const MAX_DEPTH: usize = 32;
@@ -39,14 +37,12 @@ const MAX_DEPTH: usize = 32;
 const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The zones that have a mount of their own, by mount point.
-type NestedMounts = BTreeMap<PathBuf, (ZoneIndex, Mounted)>;
+type NestedMounts = BTreeMap<PathBuf, (ZoneIndex, Box<dyn LinuxMount>)>;
 
 /// The zones in a daemon's mounts.
-pub struct ZoneMounts {
+pub struct Zones {
     volume: Arc<Volume>,
-    set: Arc<MountSet>,
-    /// A plain mount that is not in `set`.
-    standalone: Option<Location>,
+    mounts: Arc<dyn Mounts>,
     /// The mount points that mount tables have been told of, and the zone that each shows.
     crossings: Mutex<BTreeMap<FileId, Option<ZoneIndex>>>,
     /// The same as `crossings`, for the whole tree that clients see.
@@ -57,8 +53,6 @@ pub struct ZoneMounts {
     failed: Mutex<BTreeMap<PathBuf, String>>,
     /// Why this node does not listen for other members.
     listen_error: Mutex<Option<String>>,
-    source: String,
-    options: Mutex<MountOptions>,
     mounted: Mutex<NestedMounts>,
     /// Unjoined zones for which the log already says how to join.
     logged: Mutex<BTreeSet<UnjoinedZone>>,
@@ -68,6 +62,14 @@ pub struct ZoneMounts {
     refreshing: Mutex<()>,
     stale: Mutex<RefreshState>,
     changed: Condvar,
+}
+
+/// Where this node listens for the other members of its zones.
+pub struct ZoneAddress {
+    /// The address to bind.
+    pub listen: SocketAddr,
+    /// The addresses to tell the others, if not the machine's own.
+    pub advertised: Vec<String>,
 }
 
 /// A mount point of a zone.
@@ -90,7 +92,7 @@ struct RefreshState {
 }
 
 /// Triggers a refresh when another node mounts or unmounts a zone.
-struct RefreshTrigger(std::sync::Weak<ZoneMounts>);
+struct RefreshTrigger(std::sync::Weak<Zones>);
 
 impl Watcher for RefreshTrigger {
     fn changed(&self, _index: ZoneIndex, _inodes: &[Ino]) {}
@@ -103,56 +105,17 @@ impl Watcher for RefreshTrigger {
     }
 }
 
-impl ZoneMounts {
-    /// For a volume with the single plain mount `mounted`. Mounts no zone yet.
-    pub fn new(volume: Arc<Volume>, mounted: &Mounted, options: &MountOptions) -> Arc<ZoneMounts> {
-        let (set, location) =
-            (MountSet::new(volume.fs().clone()), Location::plain(mounted.target(), options, volume.fs()));
-        ZoneMounts::build(volume, (Arc::new(set), Some(location)), Some(mounted), options)
-    }
-
-    /// For all mounts of `set`. `first` is the first of them, and `options` are its options.
-    pub fn for_set(
-        volume: Arc<Volume>,
-        set: Arc<MountSet>,
-        first: &Mounted,
-        options: &MountOptions,
-    ) -> Arc<ZoneMounts> {
-        ZoneMounts::build(volume, (set, None), Some(first), options)
-    }
-
-    /// For a mountless `set`.
-    pub(crate) fn for_clients(volume: Arc<Volume>, set: Arc<MountSet>, options: &MountOptions) -> Arc<ZoneMounts> {
-        ZoneMounts::build(volume, (set, None), None, options)
-    }
-
-    fn build(
-        volume: Arc<Volume>,
-        (set, standalone): (Arc<MountSet>, Option<Location>),
-        mounted: Option<&Mounted>,
-        options: &MountOptions,
-    ) -> Arc<ZoneMounts> {
-        let kept = MountOptions {
-            // Requests wait for other nodes, and must not block the requests behind them.
-            transport: Some(Choice::Only(match mounted.map(Mounted::transport) {
-                // fuser can't list the narrow inode numbers of `readdir32`.
-                Some(Transport::Fuser) if !options.readdir32 => Transport::Fuser,
-                _ => Transport::Device,
-            })),
-            nonempty: true,
-            ..options.within()
-        };
-        let mounts = Arc::new(ZoneMounts {
+impl Zones {
+    /// Mounts no zone yet.
+    pub fn new(volume: Arc<Volume>, mounts: Arc<dyn Mounts>) -> Arc<Zones> {
+        let zones = Arc::new(Zones {
             volume: volume.clone(),
-            set,
-            standalone,
+            mounts,
             crossings: Mutex::default(),
             exported: Mutex::default(),
             pins: Mutex::default(),
             failed: Mutex::default(),
             listen_error: Mutex::default(),
-            source: mounted.map(Mounted::source).unwrap_or_default().to_owned(),
-            options: Mutex::new(kept),
             mounted: Mutex::default(),
             logged: Mutex::default(),
             ended: Mutex::default(),
@@ -160,32 +123,28 @@ impl ZoneMounts {
             stale: Mutex::default(),
             changed: Condvar::new(),
         });
-        if let Some(timeout) = options.zone_timeout {
-            volume.zone_manager().set_quorum_timeout(timeout);
-        }
-        volume.zone_manager().set_write_delegation(options.zone_async.unwrap_or_default());
-        volume.zone_manager().set_watcher(Arc::new(RefreshTrigger(Arc::downgrade(&mounts))));
-        mounts
+        volume.zone_manager().set_watcher(Arc::new(RefreshTrigger(Arc::downgrade(&zones))));
+        zones
     }
 
-    /// Listens on the configured or the saved address, mounts the zones, and starts the maintenance thread.
-    pub fn begin(self: &Arc<ZoneMounts>, options: &MountOptions) -> Result<(), String> {
+    /// Listens on the given or the saved address, mounts the zones, and starts the maintenance thread.
+    pub fn begin(self: &Arc<Zones>, address: Option<ZoneAddress>) -> Result<(), String> {
         // Zones are mounted even if this fails, so that their files can be read.
-        let listening = self.start_listening(options.listen.map(|address| (address, options.advertise.clone())));
+        let listening = self.start_listening(address);
         self.maintain().and(listening)
     }
 
     /// Listens on an address and advertises others, or else does so as last time.
-    pub(crate) fn start_listening(&self, address: Option<(SocketAddr, Vec<String>)>) -> Result<(), String> {
+    pub fn start_listening(&self, address: Option<ZoneAddress>) -> Result<(), String> {
         // Reuse the saved address, because that is where the other members expect this node.
         let address = address.or_else(|| self.saved_address());
-        let listening = address.map_or(Ok(()), |(address, advertised)| self.listen(address, advertised));
+        let listening = address.map_or(Ok(()), |address| self.listen(address.listen, address.advertised));
         *self.listen_error.lock() = listening.clone().err();
         listening.map_err(|problem| format!("{problem}; other nodes can't reach this one"))
     }
 
     /// Mounts the zones, and starts the maintenance thread.
-    pub(crate) fn maintain(self: &Arc<ZoneMounts>) -> Result<(), String> {
+    pub fn maintain(self: &Arc<Zones>) -> Result<(), String> {
         self.volume.zone_manager().sharing().recover_interrupted();
         self.refresh();
         let mounts = Arc::downgrade(self);
@@ -201,7 +160,7 @@ impl ZoneMounts {
                 }
                 let (is_stale, suspended) = (std::mem::take(&mut stale.is_stale), stale.suspended);
                 drop(stale);
-                let Some(_no_restart) = crate::restart::gate::enter() else { return };
+                let Some(_no_restart) = gate::enter() else { return };
                 if Instant::now() >= next_damage_check
                     && !mounts.volume.zone_manager().content_repair().damaged_ranges()
                 {
@@ -221,29 +180,34 @@ impl ZoneMounts {
         spawned.map(drop).map_err(|error| format!("cannot start the zone maintenance thread: {error}"))
     }
 
-    /// The connections of the nested mounts.
-    pub(crate) fn connections(&self) -> Vec<(ZoneIndex, Connection)> {
-        self.nested_mounts().values().filter_map(|(index, mount)| Some((*index, mount.connection()?))).collect()
+    /// Collects something of each nested mount, after following the renames of their mount points.
+    pub fn of_nested<T>(&self, get: impl Fn(ZoneIndex, &dyn LinuxMount) -> Option<T>) -> Vec<T> {
+        self.nested_mounts().values().filter_map(|(index, mount)| get(*index, &**mount)).collect()
     }
 
-    /// Adds a nested mount of the previous daemon. It stays paused.
-    pub(crate) fn adopt(&self, index: ZoneIndex, saved: SavedConnection) -> Result<(), String> {
-        let (path, plain) = (saved.target.0.clone(), self.plain().filter(|_| self.joined_at(index).is_some()));
-        let fs = plain.ok_or_else(|| format!("the zone at {} did not open", path.display()))?.fs;
-        let adopted =
-            mount::adopt(self.spec(path.clone()), (fs.clone(), fs), (FileId::new(index, Ino::ROOT), None), saved);
-        self.mounted.lock().insert(path, (index, adopted.map_err(|error| error.to_string())?.0));
-        Ok(())
+    /// Collects something of each nested mount of one zone. It does not read Linux's mount table.
+    pub fn of_mounts_of<T>(&self, zone: ZoneIndex, get: impl Fn(&dyn LinuxMount) -> Option<T>) -> Vec<T> {
+        self.mounted
+            .lock()
+            .values()
+            .filter(|(index, _)| *index == zone)
+            .filter_map(|(_, mount)| get(&**mount))
+            .collect()
     }
 
-    fn spec(&self, target: PathBuf) -> MountSpec {
-        let (source, options) = (self.source.clone(), self.options.lock().clone());
-        MountSpec { source, target, options, coherence: Coherence::Shared, fs_type: ZONE_TYPE }
+    /// The plain mount, if it can have a nested mount of this zone.
+    pub fn plain_for(&self, zone: ZoneIndex) -> Option<Location> {
+        self.plain().filter(|_| self.joined_at(zone).is_some())
+    }
+
+    /// Adds a nested mount of the previous daemon.
+    pub fn adopt(&self, zone: ZoneIndex, mount: Box<dyn LinuxMount>) {
+        self.mounted.lock().insert(mount.target().to_owned(), (zone, mount));
     }
 
     /// The mounts that can show zones. A plain mount of a subdirectory cannot.
     fn locations(&self) -> Vec<Location> {
-        let all = self.set.locations().into_iter().chain(self.standalone.clone());
+        let all = self.mounts.locations().into_iter();
         all.filter(|location| !location.is_plain || location.subdir.as_os_str().is_empty()).collect()
     }
 
@@ -258,7 +222,7 @@ impl ZoneMounts {
 
     /// The mount points of zones, as paths from the volume's root.
     fn survey_from_root(&self) -> Vec<Place> {
-        self.survey_in(&[self.set.root_location()])
+        self.survey_in(&[self.mounts.exports().root_location()])
     }
 
     fn survey_in(&self, locations: &[Location]) -> Vec<Place> {
@@ -322,7 +286,7 @@ impl ZoneMounts {
         let mut mounted = self.mounted.lock();
         if !mounted.is_empty()
             && let Some(plain) = self.plain()
-            && let Ok(table) = mount::table::mounts()
+            && let Ok(table) = mountinfo::mounts()
         {
             let all = mounted.iter_mut();
             let moved = all.filter_map(|(path, (_, mount))| mount.follow(&table, &plain.target).then(|| path.clone()));
@@ -346,7 +310,7 @@ impl ZoneMounts {
         self.update_exported();
         let placed: BTreeSet<ZoneIndex> = places.iter().filter_map(|place| place.joined).collect();
         let nested = || places.iter().filter(|place| place.is_nested && place.joined.is_some());
-        *self.pins.lock() = nested().map(|place| self.set.attached().pin(place.node)).collect();
+        *self.pins.lock() = nested().map(|place| self.mounts.exports().attached().pin(place.node)).collect();
         let wanted = nested().filter_map(|place| Some((place.path.clone(), place.joined?)));
         let wanted: Vec<(PathBuf, ZoneIndex)> = wanted.collect();
         let mut logged = self.logged.lock();
@@ -385,7 +349,7 @@ impl ZoneMounts {
         let new = places.iter().filter(|place| !place.is_nested).map(|place| (place.node, place.joined));
         let (new, mut old): (BTreeMap<_, _>, _) = (new.collect(), self.crossings.lock());
         let changed: BTreeSet<_> = old.keys().chain(new.keys()).filter(|dir| old.get(dir) != new.get(dir)).collect();
-        changed.iter().for_each(|dir| self.set.invalidate_mount_point(**dir));
+        changed.iter().for_each(|dir| self.mounts.invalidate_mount_point(**dir));
         let lost = changed.into_iter().filter_map(|dir| *old.get(dir)?).collect();
         *old = new;
         lost
@@ -396,7 +360,7 @@ impl ZoneMounts {
         let new = self.survey_from_root().into_iter().map(|place| (place.node, place.joined)).collect();
         if *old != new {
             *old = new;
-            self.set.invalidate_sessions();
+            self.mounts.exports().invalidate_sessions();
         }
     }
 
@@ -431,8 +395,7 @@ impl ZoneMounts {
 
     fn mount_nested(&self, mounted: &mut NestedMounts, path: PathBuf, index: ZoneIndex) {
         let Some(plain) = self.plain().filter(|_| !mounted.contains_key(&path)) else { return };
-        let spec = self.spec(path.clone());
-        match mount::serve(spec, plain.fs, FileId::new(index, Ino::ROOT)).map_err(|error| error.to_string()) {
+        match self.mounts.mount_zone(&path, plain.fs, index).map_err(|error| error.to_string()) {
             Ok(mount) => {
                 tracing::info!("zone {index} is mounted at {}", path.display());
                 self.failed.lock().remove(&path);
@@ -453,10 +416,10 @@ impl ZoneMounts {
 
     /// Mounts a zone over the directory that it is about to replace, so that programs always see one of the two.
     fn show(&self, dir: FileId, index: ZoneIndex) {
-        self.set.attached().cover_with_zone(dir, index);
+        self.mounts.exports().attached().cover_with_zone(dir, index);
         // Changes are blocked now, and one of them may hold the lock that the invalidation waits for.
-        let set = self.set.clone();
-        if let Err(error) = std::thread::Builder::new().spawn(move || set.invalidate_mount_point(dir)) {
+        let mounts = self.mounts.clone();
+        if let Err(error) = std::thread::Builder::new().spawn(move || mounts.invalidate_mount_point(dir)) {
             tracing::warn!("zone {index} will appear only when the share is complete: {error}");
         }
         let bases = match dir.zone() {
@@ -487,22 +450,6 @@ impl ZoneMounts {
         }
     }
 
-    /// Applies a remount of the outer mount to the nested mounts.
-    pub fn remount(&self, change: &MountOptions) {
-        if change.within() == MountOptions::default() {
-            return;
-        }
-        {
-            let mut options = self.options.lock();
-            *options = options.remounted(change);
-        }
-        for path in self.nested_mounts().keys() {
-            if let Err(error) = mount::remount(path, change) {
-                tracing::warn!("{error}");
-            }
-        }
-    }
-
     /// Unmounts all zones, inner ones first, so that the outer mount can be unmounted.
     pub fn suspend(&self, how: Unmount) -> Result<(), String> {
         self.stale.lock().suspended = true;
@@ -518,7 +465,7 @@ impl ZoneMounts {
         Ok(())
     }
 
-    /// Mounts the zones again after [`ZoneMounts::suspend`].
+    /// Mounts the zones again after [`Zones::suspend`].
     pub fn resume(&self) {
         self.stale.lock().suspended = false;
         self.refresh();
@@ -550,12 +497,6 @@ impl ZoneMounts {
     /// The file with this inode number, if `device` is the nested mount of a zone.
     pub(crate) fn node(&self, device: (u32, u32), inode: u64) -> Option<FileId> {
         self.mounted.lock().values().find(|(_, mount)| mount.device() == device).map(|(_, mount)| mount.node(inode))
-    }
-
-    /// The handlers of a zone's nested mounts.
-    pub(crate) fn handlers(&self, index: ZoneIndex) -> Vec<Arc<FuseHandler>> {
-        let mounted = self.mounted.lock();
-        mounted.values().filter(|(other, _)| *other == index).filter_map(|(_, mount)| mount.handler()).collect()
     }
 
     fn nested_places(&self, index: ZoneIndex) -> Vec<PathBuf> {

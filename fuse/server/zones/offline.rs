@@ -3,10 +3,10 @@
 use nexus::zones::{JoinedZone, ZoneConflict};
 use nexus_kernel::{Clock, SystemClock};
 
-use super::ZoneMounts;
-use crate::control::{OfflineWork, RawPath, Reply, ZoneConflictStatus};
+use super::Zones;
+use nexus_control::{OfflineWork, RawPath, Reply, ZoneConflictStatus};
 
-impl ZoneMounts {
+impl Zones {
     /// This node's offline work in a zone. If that can't be read, a health condition says so.
     pub(super) fn offline_work(&self, joined: &JoinedZone) -> Option<OfflineWork> {
         let status = self.volume.zone_manager().offline().status(joined).ok()?;

@@ -10,9 +10,10 @@ use nexus::zones::{
 use nexus_kernel::{Clock, FileId, SystemClock, ZoneIndex};
 
 use super::offline::conflict_reply;
-use super::{ZoneMounts, audit};
-use crate::control::{RawPath, Reply, ZoneRequest};
-use crate::mount::{self, MountError, Unmount};
+use super::{Zones, audit};
+use crate::front_end::Unmount;
+use crate::mountinfo;
+use nexus_control::{RawPath, Reply, ZoneRequest};
 
 /// How long a destroyed zone is kept so that the remaining members can learn of its destruction.
 const DESTROY_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -26,7 +27,7 @@ fn default_ids() -> ZoneIds {
     if rustix::process::geteuid().is_root() { ZoneIds::Numeric } else { ZoneIds::Own }
 }
 
-impl ZoneMounts {
+impl Zones {
     /// Executes a request. `node` maps an inode number of the mount to a file id.
     pub fn handle(&self, request: ZoneRequest, node: impl Fn(u64) -> FileId) -> Result<Reply, String> {
         if matches!(
@@ -89,8 +90,8 @@ impl ZoneMounts {
                 let (dir, sharing) = (node(inode), self.volume.zone_manager().sharing());
                 let ids = ids.or_else(|| sharing.enclosing_ids(dir)).unwrap_or_else(default_ids);
                 let shared = sharing.share_with(dir, &name, (mode, ids), &|joined| self.show(dir, joined.index()));
-                self.set.attached().detach(dir);
-                self.set.invalidate_mount_point(dir);
+                self.mounts.exports().attached().detach(dir);
+                self.mounts.invalidate_mount_point(dir);
                 // On failure, remove the mount that was already made.
                 let joined = shared.inspect_err(|_| self.refresh()).map_err(text)?;
                 if let Some(replicas) = replicas {
@@ -462,7 +463,7 @@ impl ZoneMounts {
 
     /// Fails if programs use the zone through a mount table. Linux checks that for nested mounts.
     fn check_unused(&self, index: ZoneIndex, place: &Path) -> Result<(), String> {
-        match self.set.is_in_use(index) {
+        match self.mounts.is_in_use(index) {
             true => Err(format!(
                 "{} is in use: close its files, and unmount any mount of a directory in it",
                 place.display()
@@ -472,11 +473,11 @@ impl ZoneMounts {
     }
 
     fn take_down_at(&self, place: &Path) -> Result<(), String> {
-        if self.set.is_mountless() {
+        if self.mounts.is_mountless() {
             // The path is not one of this machine.
             return Ok(());
         }
-        let within = mount::table::mounts().map_err(|error| error.to_string())?;
+        let within = mountinfo::mounts().map_err(|error| error.to_string())?;
         if within.iter().any(|entry| entry.target != place && entry.target.starts_with(place)) {
             return Err(format!("something is mounted below {}: unmount it first", place.display()));
         }
@@ -485,12 +486,12 @@ impl ZoneMounts {
             && let Err(error) = mount.unmount(Unmount::WhenIdle)
         {
             self.nested_mounts().insert(place.to_owned(), (index, mount));
-            return Err(match error {
+            return Err(match error.code() {
                 // The zone operation cannot wait for open files to be closed.
-                MountError::Busy(_) => {
+                ErrorCode::Busy => {
                     format!("{0} is in use: stop the processes that `fuser -vm {0}` lists", place.display())
                 }
-                other => other.to_string(),
+                _ => error,
             });
         }
         Ok(())

@@ -8,10 +8,10 @@ use nexus::zones::{
     under_replicated_bytes,
 };
 
-use super::{Place, ZoneMounts};
-use crate::control::{FailedZoneStatus, Reply, SharedZoneStatus, ZoneMember};
+use super::{Place, Zones};
+use nexus_control::{FailedZoneStatus, Reply, SharedZoneStatus, ZoneMember};
 
-impl ZoneMounts {
+impl Zones {
     /// The conditions that only the daemon knows: zones that are not mounted, and a listener that failed.
     pub(crate) fn conditions(&self) -> Vec<Condition> {
         let (failed, node) = (self.failed.lock().clone(), self.volume.zone_manager().running_node());

@@ -1,7 +1,7 @@
 //! The `-o` lists of local and remote mounts. The options that a mount passes on must parse to the same values.
 
-use nexus_fuse::fuzz::RemoteOptions;
-use nexus_fuse::mount::MountOptions;
+use nexus_mount::mounting::MountOptions;
+use nexus_mount::remote::RemoteOptions;
 
 pub fn seeds() -> Vec<Vec<u8>> {
     let lists = [

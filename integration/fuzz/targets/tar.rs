@@ -2,7 +2,7 @@
 
 use std::io;
 
-use nexus_fuse::fuzz::tar::{Attributes, Entry, Kind, Reader, Writer, acl};
+use nexus_archive::tar::{Attributes, Entry, Kind, Reader, Writer, acl};
 use nexus_kernel::Timestamp;
 use nexus_kernel::model::{Acl, XATTR_ACL_ACCESS};
 

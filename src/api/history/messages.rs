@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use nexus::snapshots::{ExcludesFile, Retention, SnapshotSpace};
-pub use nexus_services::api::RawPath;
+use nexus_kernel::model::Retention;
+pub use nexus_services::RawPath;
 use serde::{Deserialize, Serialize};
+
+use crate::volume::snapshots::{ChangeStatus, ConflictKind, ExcludesFile, SnapshotSpace};
 
 /// A request about snapshots or branches.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -72,7 +74,7 @@ pub enum SnapshotRequest {
 
 impl SnapshotRequest {
     /// The directories that it names.
-    pub(crate) fn directories_mut(&mut self) -> Vec<&mut FileRef> {
+    pub fn directories_mut(&mut self) -> Vec<&mut FileRef> {
         use SnapshotRequest::*;
         match self {
             Create { dir, .. } | SetSchedule { dir, .. } | SetScheduleWithRetention { dir, .. } => vec![dir],
@@ -157,7 +159,8 @@ impl FileRef {
         FileRef { device: FileRef::NO_DEVICE, inode: 0, path: RawPath(path.to_owned()) }
     }
 
-    pub(crate) fn is_by_path(&self) -> bool {
+    /// Whether it was made by [`FileRef::by_path`].
+    pub fn is_by_path(&self) -> bool {
         self.device == FileRef::NO_DEVICE
     }
 }
@@ -385,6 +388,28 @@ pub struct ChangedPath {
     /// Deleted lines, if they were counted and the file is text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deleted_lines: Option<u64>,
+}
+
+/// The name of a status in [`ChangedPath`].
+pub fn status_name(status: ChangeStatus) -> &'static str {
+    match status {
+        ChangeStatus::Added => "added",
+        ChangeStatus::Deleted => "deleted",
+        ChangeStatus::Modified => "modified",
+        ChangeStatus::Renamed => "renamed",
+        ChangeStatus::TypeChanged => "type_changed",
+    }
+}
+
+/// The name of a kind in [`ConflictStatus`].
+pub fn conflict_name(kind: ConflictKind) -> &'static str {
+    match kind {
+        ConflictKind::BothChanged => "both_changed",
+        ConflictKind::ChangedAndDeleted => "changed_and_deleted",
+        ConflictKind::TwoRenames => "two_renames",
+        ConflictKind::RenameCycle => "rename_cycle",
+        ConflictKind::FileAndDirectory => "file_and_directory",
+    }
 }
 
 /// A line of git commits that was made in a branch.

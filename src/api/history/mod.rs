@@ -2,6 +2,8 @@
 
 mod local;
 #[cfg(feature = "remote")]
+pub mod messages;
+#[cfg(feature = "remote")]
 mod server;
 
 use std::io;

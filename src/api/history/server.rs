@@ -1,31 +1,48 @@
-//! The snapshots and branches of a server, through the JSON of its control protocol.
+//! The snapshots and branches of a server, through its control protocol.
 
-use std::ffi::OsString;
 use std::io;
-use std::ops::ControlFlow;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nexus_errors::error;
 use nexus_kernel::Timestamp;
 use nexus_kernel::util::text::printable;
+use nexus_remote::lines::{CallError, Receiver};
 use nexus_remote::{ConnectOptions, Endpoint};
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 
+use super::messages::{
+    ChangeReport, DiffDetail, FileRef, MergeSide, NameRef, PathArgument, PathSelection, RawPath, SnapshotReply,
+    SnapshotRequest, conflict_name, status_name,
+};
 use super::{Change, Changes, History, Saved};
 use crate::api::Fs;
 use crate::api::metadata::system_time;
-use crate::error::{io_error, refusal_kind};
+use crate::error::io_error;
 use crate::volume::snapshots::{ChangeStatus, Conflict, ConflictKind, MergeOptions, PathFilter, RestoreReport, Side};
 
-/// The version of the control protocol.
-const VERSION: u32 = 1;
 /// The least time that a reply may take. A large restore sends nothing until it is done.
 const MIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// A merge also waits for its hooks, and for those of the merges before it.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
+/// The one kind of control request that the library sends.
+#[derive(Serialize)]
+#[serde(tag = "do", rename = "snapshots")]
+struct Request {
+    ask: SnapshotRequest,
+}
+
+#[derive(Deserialize)]
+struct Reply {
+    answer: SnapshotReply,
+}
+
+/// The result of a request, and the report that was streamed before it.
+struct Answer {
+    reply: SnapshotReply,
+    report: ChangeReport,
+}
 
 /// How an [`Fs`] reaches its server.
 pub(in crate::api) struct Server {
@@ -34,218 +51,144 @@ pub(in crate::api) struct Server {
 }
 
 impl Server {
-    /// Sends a request, and returns the parts of its result and the final answer.
-    fn ask(&self, ask: &Value) -> io::Result<(Vec<Value>, Value)> {
-        let request = json!({ "version": VERSION, "request": { "do": "snapshots", "ask": ask } }).to_string();
-        let (mut parts, mut outcome) = (Vec::new(), Err(invalid("it ends early")));
-        let mut on_line = |line: &[u8]| {
-            outcome = match serde_json::from_slice(line) {
-                Ok(Line { error: Some(error), .. }) => {
-                    Err(io::Error::new(refusal_kind(&error), printable(&error).to_string()))
-                }
-                Ok(Line { reply: Some(reply), .. }) => Ok(reply.answer),
-                Ok(Line { part: Some(part), .. }) => {
-                    parts.push(part.answer);
-                    return ControlFlow::Continue(());
-                }
-                Ok(_) => Err(invalid("it is empty")),
-                Err(error) => Err(invalid(error)),
-            };
-            ControlFlow::Break(())
-        };
-        let is_merge = ask.get("op").is_some_and(|op| op == "merge" || op == "merge_with_markers");
+    fn ask(&self, ask: SnapshotRequest) -> io::Result<Answer> {
+        let is_merge = matches!(ask, SnapshotRequest::Merge { .. } | SnapshotRequest::MergeWithMarkers { .. });
         let timeout = self.options.timeout.max(if is_merge { MERGE_TIMEOUT } else { MIN_TIMEOUT });
-        nexus_remote::control(&self.endpoint, request.as_bytes(), timeout, &mut on_line)
-            .map_err(Into::<io::Error>::into)?;
-        outcome.map(|answer| (parts, answer))
+        let mut report = ChangeReport::default();
+        let mut parts = |part: Reply| {
+            let SnapshotReply::Report(part) = part.answer else {
+                return Err(error!(Protocol, "the server's reply is invalid: it has no report"));
+            };
+            report.extend(part);
+            Ok(())
+        };
+        let result = Receiver { parts: &mut parts, progress: None }.call(&self.endpoint, &Request { ask }, timeout);
+        match result {
+            Ok(reply) => Ok(Answer { reply: reply.answer, report }),
+            Err(CallError::Connect(error)) => Err(error.into()),
+            Err(CallError::Malformed(error)) => Err(invalid(&error.to_string())),
+            Err(CallError::Refused(error)) => {
+                Err(error.reword(|error| printable(&error.to_string()).to_string()).into())
+            }
+        }
     }
 
     /// Sends a request that a read-only connection must not make.
-    fn change(&self, ask: &Value) -> io::Result<(Vec<Value>, Value)> {
+    fn change(&self, ask: SnapshotRequest) -> io::Result<Answer> {
         if self.options.read_only { Err(io_error(nexus_kernel::Error::ReadOnly)) } else { self.ask(ask) }
     }
 
     /// Names a directory by its path from the volume's root.
-    fn directory(&self, fs: &Fs, dir: &Path) -> io::Result<Value> {
+    fn directory(&self, fs: &Fs, dir: &Path) -> io::Result<FileRef> {
         fs.hold_dir(dir)?;
-        let path: PathBuf = Path::new("/").join(&self.options.subdir);
-        let path: PathBuf = path.iter().chain(fs.canonicalize(dir)?.iter().skip(1)).collect();
-        Ok(json!({ "device": [0, 0], "inode": 0, "path": encode(&path) }))
-    }
-
-    fn list(&self, ask: &Value, key: &str) -> io::Result<Vec<Saved>> {
-        let save =
-            |Listed { name, created: sec }| Ok(Saved { name, created: system_time(Timestamp { sec, nsec: 0 })? });
-        field::<Vec<Listed>>(&self.ask(ask)?.1, key)?.into_iter().map(save).collect()
+        let top: PathBuf = Path::new("/").join(&self.options.subdir);
+        Ok(FileRef::by_path(&top.iter().chain(fs.canonicalize(dir)?.iter().skip(1)).collect::<PathBuf>()))
     }
 }
 
 impl History for Server {
     fn create_snapshot(&self, fs: &Fs, dir: &Path, name: &str) -> io::Result<()> {
-        self.change(&json!({ "op": "create", "dir": self.directory(fs, dir)?, "name": name })).map(drop)
+        self.change(SnapshotRequest::Create { dir: self.directory(fs, dir)?, name: Some(name.to_owned()) }).map(drop)
     }
 
     fn list_snapshots(&self) -> io::Result<Vec<Saved>> {
-        self.list(&json!({ "op": "list", "all": false }), "snapshots")
+        match self.ask(SnapshotRequest::List { dir: None, all: false })?.reply {
+            SnapshotReply::Snapshots(all) => all.into_iter().map(|one| saved(one.name, one.created)).collect(),
+            _ => Err(invalid("it has no snapshots")),
+        }
     }
 
     fn restore_snapshot(&self, name: &str) -> io::Result<RestoreReport> {
-        let (_, answer) = self.change(&json!({ "op": "restore", "snapshot": { "name": name } }))?;
-        field(&answer, "restored").map(|Restored { undo, changed }| RestoreReport { undo, changed })
+        match self.change(SnapshotRequest::Restore { snapshot: named(name), path: None })?.reply {
+            SnapshotReply::Restored { undo, changed } => Ok(RestoreReport { undo, changed }),
+            _ => Err(invalid("it reports no restore")),
+        }
     }
 
     fn remove_snapshot(&self, name: &str) -> io::Result<()> {
-        self.change(&json!({ "op": "remove", "snapshots": [{ "name": name }], "force": false })).map(drop)
+        self.change(SnapshotRequest::Remove { snapshots: vec![named(name)], force: false }).map(drop)
     }
 
     fn create_branch(&self, fs: &Fs, dir: &Path, name: &str) -> io::Result<()> {
-        self.change(&json!({ "op": "create_branch", "dir": self.directory(fs, dir)?, "name": name })).map(drop)
+        let dir = Some(self.directory(fs, dir)?);
+        let name = name.to_owned();
+        self.change(SnapshotRequest::CreateBranch { dir, name, from: None, at: None, quota_bytes: None }).map(drop)
     }
 
     fn list_branches(&self) -> io::Result<Vec<Saved>> {
-        self.list(&json!({ "op": "branches" }), "branches")
+        match self.ask(SnapshotRequest::Branches)?.reply {
+            SnapshotReply::Branches(all) => all.into_iter().map(|one| saved(one.name, one.created)).collect(),
+            _ => Err(invalid("it has no branches")),
+        }
     }
 
     fn remove_branch(&self, name: &str) -> io::Result<()> {
-        self.change(&json!({ "op": "remove_branches", "names": [name] })).map(drop)
+        self.change(SnapshotRequest::RemoveBranches { names: vec![name.to_owned()] }).map(drop)
     }
 
     fn diff(&self, name: &str, filter: &PathFilter) -> io::Result<Changes> {
-        let ask = json!({ "op": "diff", "from": { "name": name }, "selection": selection(filter), "detail": "names" });
-        collect(&self.ask(&ask)?.0)
+        let selection = selection(filter);
+        let ask = SnapshotRequest::Diff { from: named(name), to: None, selection, detail: DiffDetail::Names };
+        changes(self.ask(ask)?.report)
     }
 
     fn merge(&self, branch: &str, options: &MergeOptions) -> io::Result<Changes> {
-        let ask = json!({
-            "op": if options.markers { "merge_with_markers" } else { "merge" },
-            "name": branch,
-            "selection": selection(&options.filter),
-            "prefer": options.prefer.map(|side| if side == Side::Ours { "ours" } else { "theirs" }),
-            "dry_run": options.dry_run,
-            "again": options.again,
-        });
-        collect(&if options.dry_run { self.ask(&ask) } else { self.change(&ask) }?.0)
+        let MergeOptions { dry_run, again, .. } = *options;
+        let name = branch.to_owned();
+        let selection = selection(&options.filter);
+        let prefer = options.prefer.map(|side| if side == Side::Ours { MergeSide::Ours } else { MergeSide::Theirs });
+        let ask = if options.markers {
+            SnapshotRequest::MergeWithMarkers { name, selection, prefer, dry_run, again }
+        } else {
+            SnapshotRequest::Merge { name, selection, prefer, dry_run, again }
+        };
+        changes(if dry_run { self.ask(ask) } else { self.change(ask) }?.report)
     }
 }
 
-fn selection(filter: &PathFilter) -> Value {
-    let paths: Vec<_> = filter.paths.iter().map(|path| json!({ "typed": encode(path) })).collect();
-    json!({ "paths": paths, "exclude": filter.exclude, "all": filter.all, "excludes_file": filter.excludes_file })
+fn named(name: &str) -> NameRef {
+    NameRef { name: name.to_owned(), dir: None }
 }
 
-/// Joins the parts of a diff or merge.
-fn collect(parts: &[Value]) -> io::Result<Changes> {
-    let mut all = Changes::default();
-    for part in parts {
-        let Report { changes, conflicts, left_out, marked, undo } = field(part, "report")?;
-        all.changes.extend(changes.into_iter().map(|ChangedPath { status, path, old_path }| Change {
-            status,
-            path: path.into(),
-            old_path: old_path.map(Into::into),
-        }));
-        all.conflicts.extend(conflicts.into_iter().map(|one| Conflict { path: one.path.into(), kind: one.kind }));
-        all.marked.extend(marked.into_iter().map(PathBuf::from));
-        all.undo = all.undo.or(undo);
-        all.left_out.extend(left_out.into_iter().map(PathBuf::from));
+fn saved(name: String, created_sec: i64) -> io::Result<Saved> {
+    Ok(Saved { name, created: system_time(Timestamp { sec: created_sec, nsec: 0 })? })
+}
+
+fn selection(filter: &PathFilter) -> PathSelection {
+    PathSelection {
+        paths: filter.paths.iter().map(|path| PathArgument { typed: RawPath(path.clone()), absolute: None }).collect(),
+        exclude: filter.exclude.clone(),
+        all: filter.all,
+        excludes_file: filter.excludes_file.clone(),
+    }
+}
+
+fn changes(report: ChangeReport) -> io::Result<Changes> {
+    use ChangeStatus::*;
+    use ConflictKind::*;
+    let paths = |paths: Vec<RawPath>| paths.into_iter().map(|path| path.0).collect();
+    let mut all = Changes {
+        left_out: paths(report.left_out),
+        marked: paths(report.marked),
+        undo: report.undo,
+        ..Changes::default()
+    };
+    for change in report.changes {
+        let status = find(&change.status, &[Added, Deleted, Modified, Renamed, TypeChanged], status_name)?;
+        all.changes.push(Change { status, path: change.path.0, old_path: change.old_path.map(|path| path.0) });
+    }
+    for conflict in report.conflicts {
+        let kinds = [BothChanged, ChangedAndDeleted, TwoRenames, RenameCycle, FileAndDirectory];
+        all.conflicts.push(Conflict { path: conflict.path.0, kind: find(&conflict.kind, &kinds, conflict_name)? });
     }
     Ok(all)
 }
 
-fn field<T: DeserializeOwned>(answer: &Value, key: &str) -> io::Result<T> {
-    T::deserialize(answer.get(key).ok_or_else(|| invalid(format!("it has no {key}")))?).map_err(invalid)
+/// Returns the one of `values` that has this name in the protocol.
+fn find<T: Copy>(name: &str, values: &[T], name_of: fn(T) -> &'static str) -> io::Result<T> {
+    values.iter().copied().find(|value| name_of(*value) == name).ok_or_else(|| invalid(&format!("{name} is unknown")))
 }
 
-fn invalid(problem: impl ToString) -> io::Error {
-    let message = format!("the server's reply is invalid: {}", printable(&problem.to_string()));
-    io::Error::new(io::ErrorKind::InvalidData, message)
-}
-
-fn encode(path: &Path) -> Value {
-    path.to_str().map_or_else(|| json!(path.as_os_str().as_bytes()), Value::from)
-}
-
-/// A path is a string if it is UTF-8, and an array of bytes otherwise.
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum RawPath {
-    Text(String),
-    Bytes(Vec<u8>),
-}
-
-impl From<RawPath> for PathBuf {
-    fn from(path: RawPath) -> PathBuf {
-        match path {
-            RawPath::Text(text) => text.into(),
-            RawPath::Bytes(bytes) => OsString::from_vec(bytes).into(),
-        }
-    }
-}
-
-#[derive(Deserialize)]
-struct Line {
-    part: Option<Reply>,
-    reply: Option<Reply>,
-    error: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct Reply {
-    answer: Value,
-}
-
-#[derive(Deserialize)]
-struct Listed {
-    name: String,
-    created: i64,
-}
-
-#[derive(Deserialize)]
-struct Restored {
-    undo: Option<String>,
-    changed: u64,
-}
-
-#[derive(Deserialize)]
-struct Report {
-    changes: Vec<ChangedPath>,
-    conflicts: Vec<ConflictAt>,
-    left_out: Vec<RawPath>,
-    #[serde(default)]
-    marked: Vec<RawPath>,
-    undo: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct ChangedPath {
-    #[serde(with = "StatusName")]
-    status: ChangeStatus,
-    path: RawPath,
-    old_path: Option<RawPath>,
-}
-
-#[derive(Deserialize)]
-struct ConflictAt {
-    path: RawPath,
-    #[serde(with = "ConflictName")]
-    kind: ConflictKind,
-}
-
-#[derive(Deserialize)]
-#[serde(remote = "ChangeStatus", rename_all = "snake_case")]
-enum StatusName {
-    Added,
-    Deleted,
-    Modified,
-    Renamed,
-    TypeChanged,
-}
-
-#[derive(Deserialize)]
-#[serde(remote = "ConflictKind", rename_all = "snake_case")]
-enum ConflictName {
-    BothChanged,
-    ChangedAndDeleted,
-    TwoRenames,
-    RenameCycle,
-    FileAndDirectory,
+fn invalid(problem: &str) -> io::Error {
+    error!(Protocol, "the server's reply is invalid: {}", printable(problem)).into()
 }

@@ -1,12 +1,11 @@
 //! The arguments that several requests and replies share.
 
-use std::ffi::OsString;
 use std::fmt;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::PathBuf;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+
+pub use crate::RawPath;
 
 /// Which commands a caller may use. A level never widens a view.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
@@ -68,33 +67,6 @@ impl FromStr for Action {
     fn from_str(text: &str) -> Result<Action, String> {
         let found = [Action::Read, Action::Write, Action::Share].into_iter().find(|action| action.to_string() == text);
         found.ok_or_else(|| format!("invalid action {text:?}: expected read, write or share"))
-    }
-}
-
-/// A path of any bytes. In JSON it is a string if it is UTF-8, and an array of bytes otherwise.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(from = "Encoded", into = "Encoded")]
-pub struct RawPath(pub PathBuf);
-
-#[derive(Serialize, Deserialize)]
-#[serde(untagged)]
-enum Encoded {
-    Text(String),
-    Bytes(Vec<u8>),
-}
-
-impl From<RawPath> for Encoded {
-    fn from(path: RawPath) -> Encoded {
-        path.0.into_os_string().into_string().map_or_else(|raw| Encoded::Bytes(raw.as_bytes().into()), Encoded::Text)
-    }
-}
-
-impl From<Encoded> for RawPath {
-    fn from(encoded: Encoded) -> RawPath {
-        RawPath(match encoded {
-            Encoded::Text(text) => text.into(),
-            Encoded::Bytes(bytes) => OsString::from_vec(bytes).into(),
-        })
     }
 }
 

@@ -6,9 +6,9 @@ use clap::Args;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{GrantInfo, Request, Response};
 
-use crate::cli::CommandResult;
-use crate::cli::output::{Format, table};
-use crate::cli::services::{MountFlag, ask, or_dash, unexpected};
+use crate::CommandResult;
+use crate::output::{Format, table};
+use crate::services::{MountFlag, ask, or_dash, unexpected};
 
 /// List the grants on a path and on the directories above it
 #[derive(Args, Debug, Clone)]

@@ -6,8 +6,8 @@ use clap::Args;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::Request;
 
-use crate::cli::CommandResult;
-use crate::cli::services::{MountFlag, change};
+use crate::CommandResult;
+use crate::services::{MountFlag, change};
 
 const EXAMPLES: &str = "\
 Examples:

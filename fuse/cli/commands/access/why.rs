@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use clap::Args;
 use nexus_services::api::{Action, Request};
 
-use crate::cli::CommandResult;
-use crate::cli::output::Format;
-use crate::cli::services::{MountFlag, check};
+use crate::CommandResult;
+use crate::output::Format;
+use crate::services::{MountFlag, check};
 
 const EXAMPLES: &str = "\
 Examples:

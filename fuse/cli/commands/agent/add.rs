@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use clap::Args;
 use nexus_services::api::{Request, RightsSpec, Scope};
 
-use crate::cli::args::typed_path;
-use crate::cli::services::{MountFlag, absolute, agent_name, change, ttl};
-use crate::cli::{CommandResult, rules};
+use crate::args::typed_path;
+use crate::services::{MountFlag, absolute, agent_name, change, ttl};
+use crate::{CommandResult, rules};
 
 const EXAMPLES: &str = "\
 Examples:

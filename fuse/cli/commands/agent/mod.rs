@@ -6,9 +6,9 @@ mod show;
 use clap::{Args, Subcommand};
 use nexus_services::api::Request;
 
-use crate::cli::CommandResult;
-use crate::cli::output::Format;
-use crate::cli::services::{MountFlag, agent_name, change};
+use crate::CommandResult;
+use crate::output::Format;
+use crate::services::{MountFlag, agent_name, change};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -3,10 +3,10 @@
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{AgentInfo, Request, Response, Scope};
 
-use crate::cli::CommandResult;
-use crate::cli::find::Volume;
-use crate::cli::output::{Format, field, table};
-use crate::cli::services::{ask, or_dash, time, unexpected};
+use crate::CommandResult;
+use crate::find::Volume;
+use crate::output::{Format, field, table};
+use crate::services::{ask, or_dash, time, unexpected};
 
 /// Prints a table of all agents that the caller may see.
 pub fn all(volume: &Volume, format: Format) -> CommandResult {

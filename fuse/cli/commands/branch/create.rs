@@ -6,11 +6,11 @@ use clap::Args;
 
 use super::references::warn_of_references;
 use super::{mount_point, mounted_at};
-use crate::cli::args::typed_path;
-use crate::cli::commands::quota::SizeLimit;
-use crate::cli::snapshots::{CommonArgs, ask, directory, hints, name, split_snapshot_path, unexpected};
-use crate::cli::{CommandResult, rooted};
-use crate::control::{SnapshotReply, SnapshotRequest};
+use crate::args::typed_path;
+use crate::commands::quota::SizeLimit;
+use crate::snapshots::{CommonArgs, ask, directory, hints, name, split_snapshot_path, unexpected};
+use crate::{CommandResult, rooted};
+use nexus_control::{SnapshotReply, SnapshotRequest};
 
 const EXAMPLES: &str = "\
 Examples:

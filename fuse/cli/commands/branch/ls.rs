@@ -3,10 +3,10 @@
 use clap::Args;
 
 use super::mounted_at;
-use crate::cli::CommandResult;
-use crate::cli::output::{duration, table};
-use crate::cli::snapshots::{CommonArgs, ask, describe, unexpected};
-use crate::control::{BranchStatus, SnapshotReply, SnapshotRequest};
+use crate::CommandResult;
+use crate::output::{duration, table};
+use crate::snapshots::{CommonArgs, ask, describe, unexpected};
+use nexus_control::{BranchStatus, SnapshotReply, SnapshotRequest};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -12,8 +12,8 @@ use std::path::Path;
 use clap::{Args, Subcommand};
 use nexus_kernel::util::text::printable;
 
-use crate::cli::CommandResult;
-use crate::control::{BranchStatus, RawPath};
+use crate::CommandResult;
+use nexus_control::{BranchStatus, RawPath};
 
 pub(super) use with_volume::{mount_again, unmount_with_volume};
 

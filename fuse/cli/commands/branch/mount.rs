@@ -6,10 +6,10 @@ use clap::Args;
 
 use super::references::warn_of_references;
 use super::{mount_point, mounted_at};
-use crate::cli::CommandResult;
-use crate::cli::args::typed_path;
-use crate::cli::snapshots::{CommonArgs, ask, unexpected};
-use crate::control::{SnapshotReply, SnapshotRequest};
+use crate::CommandResult;
+use crate::args::typed_path;
+use crate::snapshots::{CommonArgs, ask, unexpected};
+use nexus_control::{SnapshotReply, SnapshotRequest};
 
 const EXAMPLES: &str = "\
 Examples:

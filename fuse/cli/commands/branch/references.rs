@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::cli::find::{self, NEEDS_NEWER_DAEMON, Volume};
-use crate::cli::output::{count, warn};
-use crate::control::{BranchStatus, RawPath, Reference, References, Reply, Request, SnapshotReply, SnapshotRequest};
-use crate::mount::table;
+use crate::find::{self, NEEDS_NEWER_DAEMON, Volume};
+use crate::output::{count, warn};
+use nexus_control::{BranchStatus, RawPath, Reference, References, Reply, Request, SnapshotReply, SnapshotRequest};
+use nexus_mount::mounting::table;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The most lines that name files.

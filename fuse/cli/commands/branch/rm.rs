@@ -3,13 +3,13 @@
 use clap::Args;
 use serde_json::json;
 
-use crate::cli::CommandResult;
-use crate::cli::output::{check_status, count, warn};
-use crate::cli::progress::Progress;
-use crate::cli::snapshots::{
+use crate::CommandResult;
+use crate::output::{check_status, count, warn};
+use crate::progress::Progress;
+use crate::snapshots::{
     CommonArgs, ask, branch_directory, excludes, explain_unknown, first_paths, is_unknown_request, unexpected,
 };
-use crate::control::{PathSample, SnapshotReply, SnapshotRequest, UnmergedStatus};
+use nexus_control::{PathSample, SnapshotReply, SnapshotRequest, UnmergedStatus};
 
 const EXAMPLES: &str = "\
 Examples:

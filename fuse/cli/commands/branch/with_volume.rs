@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use crate::cli::find::{self, Volume};
-use crate::cli::output::warn;
-use crate::cli::snapshots::ask;
-use crate::control::{BranchStatus, ControlError, RawPath, Reply, Request, SnapshotReply, SnapshotRequest};
-use crate::mount::{self, Unmount, table};
+use crate::find::{self, Volume};
+use crate::output::warn;
+use crate::snapshots::ask;
+use nexus_control::{BranchStatus, ControlError, RawPath, Reply, Request, SnapshotReply, SnapshotRequest};
+use nexus_mount::mounting::{self as mount, Unmount, table};
 
 /// How long the daemon may take. An ordinary user's daemon runs fusermount3 for each branch.
 const TIMEOUT: Duration = Duration::from_secs(30);

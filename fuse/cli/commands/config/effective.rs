@@ -13,7 +13,7 @@ use nexus::{Config, Settings};
 use nexus_kernel::model::FsyncLevel;
 use serde::Serialize;
 
-use crate::mount::MountOptions;
+use nexus_mount::mounting::MountOptions;
 
 /// Where a value came from.
 #[derive(Clone, Debug, Serialize)]

@@ -10,8 +10,8 @@ use nexus::config::Environment;
 use serde_json::json;
 
 use self::effective::{Row, Sources};
-use crate::cli::output::{Format, table};
-use crate::cli::{CommandResult, MountArgs};
+use crate::output::{Format, table};
+use crate::{CommandResult, MountArgs};
 
 const EXAMPLES: &str = "\
 Examples:

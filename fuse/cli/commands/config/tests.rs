@@ -7,8 +7,8 @@ use clap::Parser;
 use nexus::{Config, VolumeBuilder};
 
 use super::*;
-use crate::cli::Cli;
-use crate::cli::commands::Command;
+use crate::Cli;
+use crate::commands::Command;
 
 /// The rows, as `KEY | VALUE | SOURCE`, for a user whose home directory is empty.
 fn explain(variables: &[(&str, &str)], file: &str, flags: &str) -> Result<Vec<String>, String> {

@@ -14,10 +14,10 @@ use nexus_services::api::context::{ManifestSource, SourceKind, SourceSpec, Text}
 use serde::Deserialize;
 use toml::{Spanned, Value};
 
-use crate::cli::confined::script;
-use crate::cli::services::absolute;
-use crate::cli::{connect, find, rooted};
-use crate::remote::RemoteMount;
+use crate::confined::script;
+use crate::services::absolute;
+use crate::{connect, find, rooted};
+use nexus_mount::remote::RemoteMount;
 
 /// These two keep a job with its manifest within the size of a request.
 const MAX_MANIFEST_BYTES: u64 = 64 << 10;

@@ -16,12 +16,12 @@ use nexus_services::api::context::{ContextRequest, ContextResponse, Lock, Locked
 use nexus_services::api::{Bundle, RawPath, Request, Response};
 
 pub use self::manifest::read_manifest;
-use crate::cli::CommandResult;
-use crate::cli::args::typed_path;
-use crate::cli::find::Volume;
-use crate::cli::output::{Format, count, size, table};
-use crate::cli::services::{self, MountFlag, agent_name};
-use crate::confine::write_bundle;
+use crate::CommandResult;
+use crate::args::typed_path;
+use crate::find::Volume;
+use crate::output::{Format, count, size, table};
+use crate::services::{self, MountFlag, agent_name};
+use nexus_mount::confine::write_bundle;
 
 /// The lock file's name until it is complete.
 const PARTIAL_LOCK: &str = ".context.lock.partial";

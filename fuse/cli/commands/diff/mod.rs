@@ -11,14 +11,14 @@ use std::process::ExitCode;
 use clap::Args;
 use serde_json::json;
 
-use crate::cli::CommandResult;
-use crate::cli::output::{count, warn};
-use crate::cli::progress::Progress;
-use crate::cli::snapshots::{
+use crate::CommandResult;
+use crate::output::{count, warn};
+use crate::progress::Progress;
+use crate::snapshots::{
     CommonArgs, FilterArgs, ask_for_report, branch_directory, first_paths, hints, is_unknown_request, name,
     snapshot_directory, warn_of_left_out,
 };
-use crate::control::{DiffDetail, OmittedPath, RawPath, SnapshotRequest};
+use nexus_control::{DiffDetail, OmittedPath, RawPath, SnapshotRequest};
 use patch::PatchPrinter;
 
 const EXAMPLES: &str = "\

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal, Write};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use nexus_kernel::util::text::Printable;
 
-use crate::cli::BROKEN_PIPE;
+use crate::BROKEN_PIPE;
 
 /// A longer line is printed in pieces.
 const MAX_LINE_BYTES: usize = 1 << 20;

@@ -2,8 +2,8 @@
 
 use nexus_kernel::util::text::printable;
 
-use crate::cli::output::count;
-use crate::control::{ChangedPath, RawPath};
+use crate::output::count;
+use nexus_control::{ChangedPath, RawPath};
 
 /// The most `+` and `-` signs in a line of `--stat`.
 const GRAPH_WIDTH: u64 = 40;

@@ -3,7 +3,7 @@
 use nexus_fuse_transport::Transport;
 
 use super::{Finding, Level};
-use crate::mount::{self, MountError, MountOptions};
+use nexus_mount::mounting::{self as mount, MountError, MountOptions};
 
 pub fn check() -> Vec<Finding> {
     // The check of io_uring may start threads.

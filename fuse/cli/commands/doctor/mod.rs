@@ -7,9 +7,9 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::cli::CommandResult;
-use crate::cli::args::{VolumeSelector, all_mounts_by_default};
-use crate::cli::output::{Format, check_status, count};
+use crate::CommandResult;
+use crate::args::{VolumeSelector, all_mounts_by_default};
+use crate::output::{Format, check_status, count};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -5,11 +5,11 @@ use std::path::Path;
 use nexus::state::{Condition, ConditionKind};
 
 use super::{Finding, Level};
-use crate::cli::commands::status::{VolumeState, query_all};
-use crate::cli::output::{count, duration, size};
-use crate::cli::{connect, find};
-use crate::control::{BackupStatus, SpaceStatus, Status};
-use crate::mount::{Liveness, probe, table};
+use crate::commands::status::{VolumeState, query_all};
+use crate::output::{count, duration, size};
+use crate::{connect, find};
+use nexus_control::{BackupStatus, SpaceStatus, Status};
+use nexus_mount::mounting::{Liveness, probe, table};
 
 /// Less free space than this is low on any disk.
 const LOW_BYTES: u64 = 256 << 20;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::{Access, Failures, in_nexus, print_file};
-use crate::cli::CommandResult;
+use crate::CommandResult;
 
 const EXAMPLES: &str = "\
 Examples:

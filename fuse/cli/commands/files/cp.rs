@@ -13,7 +13,7 @@ use rustix::fs::FileType;
 use super::side::Side;
 use super::target::{Dir, Unfinished, clean_up_on_signal};
 use super::{Access, Failures, PREFIX, after_prefix, cannot, print_file, transfer};
-use crate::cli::CommandResult;
+use crate::CommandResult;
 
 const EXAMPLES: &str = "\
 Examples:

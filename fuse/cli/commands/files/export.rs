@@ -15,13 +15,13 @@ use super::session::{Session, SessionArgs};
 use super::side::Side;
 use super::target::{Dir, Unfinished, clean_up_on_signal};
 use super::{BUFFER_BYTES, after_prefix, cannot};
-use crate::archive::{self, Totals};
-use crate::cli::CommandResult;
-use crate::cli::args::typed_path;
-use crate::cli::find::STEP_TIMEOUT;
-use crate::cli::output::{count, size, warn};
-use crate::control::{DirectoryStatus, Reply, Request, SnapshotReply, SnapshotRequest};
-use crate::snapshots::SNAPSHOTS_DIR;
+use crate::CommandResult;
+use crate::args::typed_path;
+use crate::find::STEP_TIMEOUT;
+use crate::output::{count, size, warn};
+use nexus_archive::{self as archive, Totals};
+use nexus_control::{DirectoryStatus, Reply, Request, SnapshotReply, SnapshotRequest};
+use nexus_server::SNAPSHOTS_DIR;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -126,7 +126,7 @@ fn relative(path: &Path) -> Result<PathBuf, String> {
 /// Refuses to write the archive into the directory that it is made of.
 fn check_outside(session: &Session, file: Option<&Path>, excluded: &[PathBuf]) -> Result<(), String> {
     let file = file.unwrap_or(Path::new("/proc/self/fd/1"));
-    let real = file.canonicalize().ok().or_else(|| crate::cli::find::resolve_parents(file));
+    let real = file.canonicalize().ok().or_else(|| crate::find::resolve_parents(file));
     let parent = real.as_deref().and_then(Path::parent);
     match parent.zip(session.local_path.as_ref()).and_then(|(parent, top)| parent.strip_prefix(top).ok()) {
         Some(inside) if !excluded.iter().any(|path| inside.starts_with(path)) => {

@@ -13,10 +13,10 @@ use super::export::conclude;
 use super::session::{Session, SessionArgs};
 use super::target::on_signal;
 use super::{BUFFER_BYTES, cannot};
-use crate::archive::{self, ImportOptions};
-use crate::cli::CommandResult;
-use crate::cli::args::typed_path;
-use crate::cli::output::warn;
+use crate::CommandResult;
+use crate::args::typed_path;
+use crate::output::warn;
+use nexus_archive::{self as archive, ImportOptions};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -11,10 +11,10 @@ use rustix::fs::FileType;
 use serde_json::{Value, json};
 
 use super::{Access, Failures, cannot, in_nexus};
-use crate::cli::CommandResult;
-use crate::cli::output::{Format, table};
-use crate::cli::services::time;
-use crate::control::RawPath;
+use crate::CommandResult;
+use crate::output::{Format, table};
+use crate::services::time;
+use nexus_control::RawPath;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -21,8 +21,8 @@ use nexus::Fs;
 use nexus::remote::ConnectOptions;
 use nexus_kernel::util::text::printable;
 
-use crate::cli::output::{check_status, warn};
-use crate::cli::{BROKEN_PIPE, CommandResult, connect};
+use crate::output::{check_status, warn};
+use crate::{BROKEN_PIPE, CommandResult, connect};
 
 pub use cat::{CatArgs, cat};
 pub use cp::{CpArgs, cp};

@@ -9,8 +9,8 @@ use nexus::Fs;
 use nexus_kernel::util::text::printable;
 
 use super::{Access, Failures, after_prefix, cannot, in_nexus};
-use crate::cli::CommandResult;
-use crate::cli::rooted::is_relative_to_a_mount;
+use crate::CommandResult;
+use crate::rooted::is_relative_to_a_mount;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -19,16 +19,16 @@ use nexus_kernel::{FileId, Ino, RequestContext, ZoneIndex};
 use rustix::fs::Mode;
 
 use super::{Access, PREFIX, after_prefix, cannot};
-use crate::archive::Directory;
-use crate::attach::Spec;
-use crate::cli::args::typed_path;
-use crate::cli::commands::mount::configure;
-use crate::cli::find::{self, STEP_TIMEOUT};
-use crate::cli::{connect, rooted};
-use crate::control::{Client, Reply, Request};
-use crate::daemon::logger;
-use crate::mount::{MountOptions, table};
-use crate::remote::RemoteMount;
+use crate::args::typed_path;
+use crate::commands::mount::configure;
+use crate::find::{self, STEP_TIMEOUT};
+use crate::{connect, rooted};
+use nexus_archive::Directory;
+use nexus_control::Spec;
+use nexus_control::{Client, Reply, Request};
+use nexus_mount::daemon::logger;
+use nexus_mount::mounting::{MountOptions, table};
+use nexus_mount::remote::RemoteMount;
 
 const UNOPENED_BUCKET: &str = "a bucket is attached there but not open: mount the volume, and see `nexus-fuse status`";
 const MOUNT_POINT_IN_SNAPSHOT: &str = "a zone or bucket is mounted there, and snapshots do not include those";

@@ -11,12 +11,12 @@ use nexus_services::api::hooks::{HandlerSpec, HookRequest, HookResponse, HookSpe
 use nexus_services::api::{Blob, RawPath, RightsSpec};
 
 use super::{ask, unexpected};
-use crate::cli::CommandResult;
-use crate::cli::args::typed_path;
-use crate::cli::confined::{EnvArgs, RightsArgs};
-use crate::cli::output::Format;
-use crate::cli::rules;
-use crate::cli::services::{MountFlag, ttl};
+use crate::CommandResult;
+use crate::args::typed_path;
+use crate::confined::{EnvArgs, RightsArgs};
+use crate::output::Format;
+use crate::rules;
+use crate::services::{MountFlag, ttl};
 
 const USAGE: &str = "nexus-fuse hook add [OPTIONS] <NAME> --on <PHASE> --path <GLOB> <--deny-if <RULE>|--webhook <URL>|-- <COMMAND>...>";
 const WILDCARDS: [char; 5] = ['*', '?', '[', '{', '\\'];

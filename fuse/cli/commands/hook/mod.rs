@@ -9,12 +9,12 @@ use nexus_kernel::util::text::printable;
 use nexus_services::api::hooks::{HandlerInfo, HookInfo, HookRequest, HookResponse, TestEvent, TestResult};
 use nexus_services::api::{Request, Response};
 
-use crate::cli::CommandResult;
-use crate::cli::args::typed_path;
-use crate::cli::confined::command_line;
-use crate::cli::find::Volume;
-use crate::cli::output::{Format, check_status, duration, table};
-use crate::cli::services::{self, MountFlag, absolute, or_dash};
+use crate::CommandResult;
+use crate::args::typed_path;
+use crate::confined::command_line;
+use crate::find::Volume;
+use crate::output::{Format, check_status, duration, table};
+use crate::services::{self, MountFlag, absolute, or_dash};
 
 const EXAMPLES: &str = "\
 Examples:

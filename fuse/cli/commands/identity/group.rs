@@ -3,9 +3,9 @@
 use clap::{Args, Subcommand};
 use nexus_services::api::{GroupInfo, Request, Response};
 
-use crate::cli::CommandResult;
-use crate::cli::output::{Format, table};
-use crate::cli::services::{MountFlag, ask, change, or_dash, unexpected};
+use crate::CommandResult;
+use crate::output::{Format, table};
+use crate::services::{MountFlag, ask, change, or_dash, unexpected};
 
 const EXAMPLES: &str = "\
 Examples:

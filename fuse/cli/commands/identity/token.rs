@@ -4,10 +4,10 @@ use clap::{Args, Subcommand};
 use nexus_services::api::{Level, Request, Response, TokenInfo};
 use serde_json::json;
 
-use crate::cli::CommandResult;
-use crate::cli::find::Volume;
-use crate::cli::output::{Format, table, warn};
-use crate::cli::services::{MountFlag, ask, change, or_dash, time, ttl, unexpected};
+use crate::CommandResult;
+use crate::find::Volume;
+use crate::output::{Format, table, warn};
+use crate::services::{MountFlag, ask, change, or_dash, time, ttl, unexpected};
 
 const EXAMPLES: &str = "\
 Examples:

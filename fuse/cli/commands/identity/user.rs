@@ -4,9 +4,9 @@ use clap::{ArgGroup, Args, Subcommand};
 use nexus::config::input;
 use nexus_services::api::{Level, OidcIdentity, Request, Response, UserInfo};
 
-use crate::cli::CommandResult;
-use crate::cli::output::{Format, table};
-use crate::cli::services::{MountFlag, ask, change, or_dash, unexpected};
+use crate::CommandResult;
+use crate::output::{Format, table};
+use crate::services::{MountFlag, ask, change, or_dash, unexpected};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -4,9 +4,9 @@ use clap::Args;
 use nexus_services::api::{Request, Response};
 use serde_json::json;
 
-use crate::cli::CommandResult;
-use crate::cli::output::Format;
-use crate::cli::services::{MountFlag, ask, unexpected};
+use crate::CommandResult;
+use crate::output::Format;
+use crate::services::{MountFlag, ask, unexpected};
 
 /// Show your principal and privilege level
 #[derive(Args, Debug, Clone)]

@@ -7,10 +7,10 @@ use nexus_services::api::RawPath;
 use nexus_services::api::search::{Endpoint, KeySource, SearchRequest, SearchResponse};
 
 use super::{ask, unexpected};
-use crate::cli::CommandResult;
-use crate::cli::find::Volume;
-use crate::cli::output::{Format, duration, field};
-use crate::cli::services::{or_dash, ttl};
+use crate::CommandResult;
+use crate::find::Volume;
+use crate::output::{Format, duration, field};
+use crate::services::{or_dash, ttl};
 
 const EXAMPLES: &str = "\
 Examples:

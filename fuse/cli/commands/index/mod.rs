@@ -11,10 +11,10 @@ use nexus_kernel::util::text::printable;
 use nexus_services::api::search::{IndexInfo, SearchRequest, SearchResponse};
 use nexus_services::api::{RawPath, Request, Response};
 
-use crate::cli::CommandResult;
-use crate::cli::find::Volume;
-use crate::cli::output::{Format, check_status, count, size, table, warn};
-use crate::cli::services::{self, MountFlag, or_dash, ttl};
+use crate::CommandResult;
+use crate::find::Volume;
+use crate::output::{Format, check_status, count, size, table, warn};
+use crate::services::{self, MountFlag, or_dash, ttl};
 
 /// The exit status of `index wait` when its time is up, as that of timeout(1).
 const TIMED_OUT: u8 = 124;

@@ -11,11 +11,11 @@ use nexus_services::api::jobs::{JobInfo, JobRequest, JobResponse, JobState, Sett
 use nexus_services::api::{Request, Response};
 
 pub use self::spec::SpecArgs;
-use crate::cli::CommandResult;
-use crate::cli::find::Volume;
-use crate::cli::output::{Format, check_status, duration, field, warn};
-use crate::cli::rules::{self, Warnings};
-use crate::cli::services::{self, MountFlag, ttl};
+use crate::CommandResult;
+use crate::find::Volume;
+use crate::output::{Format, check_status, duration, field, warn};
+use crate::rules::{self, Warnings};
+use crate::services::{self, MountFlag, ttl};
 
 /// The exit status of `job wait` when its time is up, as that of timeout(1).
 const TIMED_OUT: u8 = 124;

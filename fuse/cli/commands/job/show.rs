@@ -8,11 +8,11 @@ use nexus_kernel::util::text::printable;
 use nexus_services::api::jobs::{AttemptInfo, JobInfo, JobRequest, JobResponse, JobState, Outcome};
 
 use super::{ask, unexpected};
-use crate::cli::CommandResult;
-use crate::cli::confined::command_line;
-use crate::cli::find::Volume;
-use crate::cli::output::{Format, field, print_line, size, table, warn};
-use crate::cli::services::{or_dash, time};
+use crate::CommandResult;
+use crate::confined::command_line;
+use crate::find::Volume;
+use crate::output::{Format, field, print_line, size, table, warn};
+use crate::services::{or_dash, time};
 
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(200);
 /// How many digits of a digest are shown.

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use clap::Args;
 use nexus_services::api::jobs::{JobSpec, Priority};
 
-use crate::cli::args::typed_path;
-use crate::cli::commands::context::read_manifest;
-use crate::cli::confined::{EnvArgs, RightsArgs};
-use crate::cli::services::ttl;
+use crate::args::typed_path;
+use crate::commands::context::read_manifest;
+use crate::confined::{EnvArgs, RightsArgs};
+use crate::services::ttl;
 
 #[derive(Args, Debug, Clone)]
 pub struct SpecArgs {

@@ -5,8 +5,8 @@ use nexus_kernel::util::text::printable;
 use nexus_services::api::Event;
 use serde_json::{Value, json};
 
-use crate::cli::output::{Format, count, escape_json};
-use crate::daemon::logger::rfc3339;
+use crate::output::{Format, count, escape_json};
+use nexus_mount::daemon::logger::rfc3339;
 
 const SECOND_NS: i64 = 1_000_000_000;
 

@@ -15,11 +15,11 @@ use nexus::config::input;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{Event, LogFilter, Request, Response};
 
-use crate::cli::CommandResult;
-use crate::cli::find::Volume;
-use crate::cli::output::{Format, check_status, count, duration, field, section, table};
-use crate::cli::progress::Progress;
-use crate::cli::services::{MountFlag, absolute, agent_name, ask, ttl, unexpected};
+use crate::CommandResult;
+use crate::find::Volume;
+use crate::output::{Format, check_status, count, duration, field, section, table};
+use crate::progress::Progress;
+use crate::services::{MountFlag, absolute, agent_name, ask, ttl, unexpected};
 use read::Reader;
 
 const EXAMPLES: &str = "\

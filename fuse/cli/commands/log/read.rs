@@ -8,10 +8,10 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::line;
 use super::summary::Tally;
-use crate::cli::CommandResult;
-use crate::cli::find::Volume;
-use crate::cli::output::{Format, warn};
-use crate::cli::services::{ask, unexpected};
+use crate::CommandResult;
+use crate::find::Volume;
+use crate::output::{Format, warn};
+use crate::services::{ask, unexpected};
 
 /// How long one request waits for an event, and so how long a closed pipe can go unnoticed.
 const WAIT_MS: u64 = 2000;

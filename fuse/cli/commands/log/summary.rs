@@ -7,8 +7,8 @@ use nexus_services::api::{EventPage, RawPath};
 use serde::Serialize;
 
 use super::changes::{Changes, Kind};
-use crate::cli::output::{count, section, table};
-use crate::cli::services::time;
+use crate::output::{count, section, table};
+use crate::services::time;
 
 /// The most lines of each list in the text. The JSON is complete.
 const MAX_LINES: usize = 20;

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::summary::Tally;
 use super::{line, parse_since};
-use crate::cli::output::Format;
+use crate::output::Format;
 
 const TEXT: Format = Format { json: false };
 const JSON: Format = Format { json: true };

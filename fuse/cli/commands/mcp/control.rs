@@ -13,12 +13,12 @@ use nexus_services::api::{self, LogFilter, Response};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::cli::find::{STEP_TIMEOUT, unexpected};
-use crate::control::{
+use crate::find::{STEP_TIMEOUT, unexpected};
+use nexus_control::own_snapshots;
+use nexus_control::{
     Client, ControlError, DENIED, DiffDetail, FileRef, NameRef, PathArgument, PathSelection, RawPath, Reply, Request,
     SnapshotReply, SnapshotRequest, VERSION,
 };
-use crate::snapshots::own;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const UNEXPECTED: &str = "unexpected reply from the daemon";
@@ -57,7 +57,7 @@ impl Daemon {
     }
 
     fn own(&self, name: &str) -> NameRef {
-        NameRef { name: own::prefix(&self.principal) + name, dir: None }
+        NameRef { name: own_snapshots::prefix(&self.principal) + name, dir: None }
     }
 }
 
@@ -99,7 +99,7 @@ impl Control for Daemon {
     }
 
     fn snapshots(&self) -> Result<Vec<Snapshot>, String> {
-        let prefix = own::prefix(&self.principal);
+        let prefix = own_snapshots::prefix(&self.principal);
         let all = match self.ask(&Request::Snapshots { ask: SnapshotRequest::ListNamed { prefix: prefix.clone() } })? {
             Reply::Snapshots { answer: SnapshotReply::Snapshots(all) } => all,
             other => return Err(unexpected(&other)),

@@ -12,11 +12,11 @@ use nexus::Fs;
 use nexus_mcp::{Options, Refusal, Workspace};
 use nexus_remote::{ConnectOptions, Endpoint};
 
-use crate::cli::output::{print_line, warn};
-use crate::cli::{CommandResult, connect, find};
-use crate::control::Token;
-use crate::mount::MountOptions;
+use crate::output::{print_line, warn};
+use crate::{CommandResult, connect, find};
 use control::Daemon;
+use nexus_control::Token;
+use nexus_mount::mounting::MountOptions;
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 

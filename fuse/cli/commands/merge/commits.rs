@@ -4,12 +4,12 @@ use nexus_kernel::util::text::printable;
 use serde_json::json;
 
 use super::MergeArgs;
-use crate::cli::CommandResult;
-use crate::cli::find::Volume;
-use crate::cli::output::{count, warn};
-use crate::cli::progress::Progress;
-use crate::cli::snapshots::{ask, explain_unknown, unexpected};
-use crate::control::{CommitStatus, SnapshotReply, SnapshotRequest};
+use crate::CommandResult;
+use crate::find::Volume;
+use crate::output::{count, warn};
+use crate::progress::Progress;
+use crate::snapshots::{ask, explain_unknown, unexpected};
+use nexus_control::{CommitStatus, SnapshotReply, SnapshotRequest};
 
 /// How many digits of a commit's id are shown.
 const SHORT_ID_DIGITS: usize = 12;

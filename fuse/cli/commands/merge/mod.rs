@@ -9,14 +9,14 @@ use nexus_kernel::util::text::printable;
 use serde_json::json;
 
 use super::diff::summary::name_status;
-use crate::cli::CommandResult;
-use crate::cli::output::{check_status, count, warn};
-use crate::cli::progress::Progress;
-use crate::cli::snapshots::{
+use crate::CommandResult;
+use crate::output::{check_status, count, warn};
+use crate::progress::Progress;
+use crate::snapshots::{
     CommonArgs, FilterArgs, ask_for_report, branch_directory, explain_unknown, hints, warn_of_left_out,
     write_back_mappings,
 };
-use crate::control::{ChangeReport, ConflictLinesStatus, MergeSide, SnapshotRequest};
+use nexus_control::{ChangeReport, ConflictLinesStatus, MergeSide, SnapshotRequest};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -8,10 +8,10 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::status::{VolumeState, query_all};
-use crate::cli::CommandResult;
-use crate::cli::args::{VolumeSelector, all_mounts_by_default, typed_path};
-use crate::cli::output::Format;
-use crate::monitor::metrics::{Report, Subject};
+use crate::CommandResult;
+use crate::args::{VolumeSelector, all_mounts_by_default, typed_path};
+use crate::output::Format;
+use nexus_dashboard::metrics::{Report, Subject};
 
 const EXAMPLES: &str = "\
 Examples:

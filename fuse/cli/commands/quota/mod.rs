@@ -8,11 +8,11 @@ use clap::{ArgGroup, Args, Subcommand};
 use nexus_kernel::util::text::printable;
 
 pub use self::limit::SizeLimit;
-use crate::cli::CommandResult;
-use crate::cli::find::{STEP_TIMEOUT, Volume, unexpected};
-use crate::cli::output::{size, table, warn};
-use crate::cli::snapshots::{CommonArgs, directory};
-use crate::control::{QuotaRequest, QuotaStatus, Reply, Request};
+use crate::CommandResult;
+use crate::find::{STEP_TIMEOUT, Volume, unexpected};
+use crate::output::{size, table, warn};
+use crate::snapshots::{CommonArgs, directory};
+use nexus_control::{QuotaRequest, QuotaStatus, Reply, Request};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -6,8 +6,8 @@ mod tuples;
 
 use clap::{Args, Subcommand};
 
-use crate::cli::CommandResult;
-use crate::cli::services::MountFlag;
+use crate::CommandResult;
+use crate::services::MountFlag;
 
 const EXAMPLES: &str = "\
 Examples:

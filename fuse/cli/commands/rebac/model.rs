@@ -10,9 +10,9 @@ use nexus_rebac::Model;
 use nexus_rebac::limits::MAX_MODEL_BYTES;
 use nexus_services::api::{Request, Response};
 
-use crate::cli::CommandResult;
-use crate::cli::output::print_lines;
-use crate::cli::services::{MountFlag, ask, change, unexpected};
+use crate::CommandResult;
+use crate::output::print_lines;
+use crate::services::{MountFlag, ask, change, unexpected};
 
 const EXAMPLES: &str = "\
 Examples:

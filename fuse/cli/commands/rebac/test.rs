@@ -6,8 +6,8 @@ use clap::Args;
 use nexus_kernel::util::text::printable;
 use serde_json::json;
 
-use crate::cli::CommandResult;
-use crate::cli::output::{Format, check_status, warn};
+use crate::CommandResult;
+use crate::output::{Format, check_status, warn};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -6,10 +6,10 @@ use clap::{Args, Subcommand};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{RawPath, Request, TupleText};
 
-use crate::cli::CommandResult;
-use crate::cli::find::Volume;
-use crate::cli::output::Format;
-use crate::cli::services::{ConditionArgs, MountFlag, absolute, change, check, json_object, names};
+use crate::CommandResult;
+use crate::find::Volume;
+use crate::output::Format;
+use crate::services::{ConditionArgs, MountFlag, absolute, change, check, json_object, names};
 
 const CHECK: &str = "\
 Examples:

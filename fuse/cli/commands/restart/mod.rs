@@ -8,11 +8,11 @@ use clap::Args;
 use nexus::config::input;
 use serde_json::json;
 
-use crate::cli::args::{VolumeSelector, typed_path};
-use crate::cli::output::{Format, warn};
-use crate::cli::{CommandResult, find};
-use crate::control::{ControlError, RawPath, Request};
-use crate::restart::{Outcome, Restarted};
+use crate::args::{VolumeSelector, typed_path};
+use crate::output::{Format, warn};
+use crate::{CommandResult, find};
+use nexus_control::{ControlError, RawPath, Request};
+use nexus_mount::restart::{Outcome, Restarted};
 
 const EXAMPLES: &str = "\
 Examples:

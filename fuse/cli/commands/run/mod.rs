@@ -18,14 +18,14 @@ use self::rules::Rules;
 pub use self::rules::Variable;
 use super::context;
 use super::quota::SizeLimit;
-use crate::cli::args::typed_path;
-use crate::cli::find::{STEP_TIMEOUT, Volume, unexpected};
-use crate::cli::output::warn;
-use crate::cli::rules::{Warnings, check};
-use crate::cli::{CommandResult, services};
-use crate::confine::write_bundle;
-use crate::control::{Reply, Request};
-use crate::mount::{ATTACHED_TYPE, BRANCH_TYPE, FS_TYPE, REMOTE_TYPE, ZONE_TYPE};
+use crate::args::typed_path;
+use crate::find::{STEP_TIMEOUT, Volume, unexpected};
+use crate::output::warn;
+use crate::rules::{Warnings, check};
+use crate::{CommandResult, services};
+use nexus_control::{Reply, Request};
+use nexus_mount::confine::write_bundle;
+use nexus_mount::mounting::{ATTACHED_TYPE, BRANCH_TYPE, FS_TYPE, REMOTE_TYPE, ZONE_TYPE};
 
 /// The exit status if `run` itself fails. This and the next two are those of env(1).
 pub const FAILED: u8 = 125;

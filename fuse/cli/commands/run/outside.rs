@@ -7,7 +7,7 @@ use nexus_services::api::Scope;
 
 use super::paths::{Pattern, classify};
 use super::rules::Rules;
-use crate::cli::find;
+use crate::find;
 
 /// The host's directories that the sandbox replaces with empty ones, besides the home directory.
 const PRIVATE_DIRS: [&str; 3] = ["/tmp", "/run", "/dev"];

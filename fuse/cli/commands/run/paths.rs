@@ -7,9 +7,9 @@ use nexus_sandbox::{Resolved, Sandbox};
 use nexus_services::api::{RawPath, Scope};
 
 use super::rules::Rules;
-use crate::cli::find::{self, Volume};
-use crate::cli::rules::{expand_home, git_patterns};
-use crate::mount::Entry;
+use crate::find::{self, Volume};
+use crate::rules::{expand_home, git_patterns};
+use nexus_mount::mounting::Entry;
 
 /// The volume and the mount that the view replaces: that of the first path in a volume, else the one called `name`,
 /// else that of the current directory, else the only one.
@@ -119,9 +119,9 @@ pub fn classify(pattern: &str, mount_point: &Path) -> Result<Pattern, String> {
 pub fn private_to_nexus() -> Result<Vec<PathBuf>, String> {
     let mut paths: Vec<_> = find::with_bind_mounts()?.into_iter().filter_map(|volume| volume.data).collect();
     let named = ["NEXUS_SOCKET", "NEXUS_TOKEN_FILE"].into_iter().filter_map(std::env::var_os);
-    let named = named.map(PathBuf::from).chain(crate::cli::connect::server_flags().token_file.clone());
+    let named = named.map(PathBuf::from).chain(crate::connect::server_flags().token_file.clone());
     paths.extend(named.filter_map(|path| std::path::absolute(path).ok()));
-    paths.push(crate::remote::ROOT_SOCKETS.into());
+    paths.push(nexus_mount::remote::ROOT_SOCKETS.into());
     for root in [true, false] {
         let environment = Environment { root, ..Environment::of_process() };
         paths.extend(environment.volumes());

@@ -9,10 +9,10 @@ use clap::Args;
 use nexus::config::input;
 use serde::Deserialize;
 
-use crate::cli::args::typed_path;
-use crate::cli::commands::quota::SizeLimit;
-use crate::cli::rules::PROTECT_GIT_HELP;
-use crate::cli::services::ttl;
+use crate::args::typed_path;
+use crate::commands::quota::SizeLimit;
+use crate::rules::PROTECT_GIT_HELP;
+use crate::services::ttl;
 
 const MAX_PROFILE_BYTES: u64 = 1 << 20;
 

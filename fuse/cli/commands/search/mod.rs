@@ -7,9 +7,9 @@ use nexus_kernel::util::text::printable;
 use nexus_services::api::search::{HitInfo, SearchRequest, SearchResponse};
 
 use super::index::{ask, locate, unexpected};
-use crate::cli::CommandResult;
-use crate::cli::output::{Format, check_status};
-use crate::cli::services::MountFlag;
+use crate::CommandResult;
+use crate::output::{Format, check_status};
+use crate::services::MountFlag;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -8,12 +8,12 @@ use nexus::config::input;
 use nexus_kernel::util::text::printable;
 
 use super::mount::{configure, parse_advertise};
-use crate::cli::CommandResult;
-use crate::cli::args::hidden_mount_flag;
-use crate::cli::output::warn;
-use crate::cli::server_args::{ServerArgs, listen_address};
-use crate::cli::volume_args::VolumeArgs;
-use crate::daemon::{self, Extras, Ready, logger};
+use crate::CommandResult;
+use crate::args::hidden_mount_flag;
+use crate::output::warn;
+use crate::server_args::{ServerArgs, listen_address};
+use crate::volume_args::VolumeArgs;
+use nexus_mount::daemon::{self, Extras, Ready, logger};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -44,7 +44,7 @@ pub struct ServeArgs {
     #[command(flatten)]
     server: ServerArgs,
     /// Serve /metrics, /healthz and /readyz on this address, without authentication. A bare port is on 127.0.0.1
-    #[arg(long, value_name = "ADDRESS", value_parser = crate::monitor::http::parse_address)]
+    #[arg(long, value_name = "ADDRESS", value_parser = nexus_dashboard::http::parse_address)]
     http: Option<SocketAddr>,
     /// Listen for other members of this volume's zones on this address, such as 0.0.0.0:7420
     #[arg(long, value_name = "ADDRESS", value_parser = input::listen_address, help_heading = "Zone options")]

@@ -5,10 +5,10 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use nexus_services::api::{Request, Response, ServiceInfo};
 
-use crate::cli::CommandResult;
-use crate::cli::find::Volume;
-use crate::cli::output::{Format, print_line, print_lines, table};
-use crate::cli::services::{MountFlag, ask, names, or_dash, unexpected};
+use crate::CommandResult;
+use crate::find::Volume;
+use crate::output::{Format, print_line, print_lines, table};
+use crate::services::{MountFlag, ask, names, or_dash, unexpected};
 
 const EXAMPLES: &str = "\
 Examples:

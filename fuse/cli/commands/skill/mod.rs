@@ -11,11 +11,11 @@ use nexus_services::api::skills::{SkillContent, SkillInfo, SkillRequest, SkillRe
 use nexus_services::api::{RawPath, Request, Response};
 
 use self::folder::Folder;
-use crate::cli::CommandResult;
-use crate::cli::args::typed_path;
-use crate::cli::find::Volume;
-use crate::cli::output::{Format, warn};
-use crate::cli::services::{self, MountFlag, agent_name};
+use crate::CommandResult;
+use crate::args::typed_path;
+use crate::find::Volume;
+use crate::output::{Format, warn};
+use crate::services::{self, MountFlag, agent_name};
 
 /// The fewest digits that can name a version.
 const DIGITS: usize = 12;

@@ -8,9 +8,9 @@ use serde::Serialize;
 
 use super::folder::Folder;
 use super::short;
-use crate::cli::CommandResult;
-use crate::cli::output::{Format, field, section, size, table};
-use crate::cli::services::{or_dash, time};
+use crate::CommandResult;
+use crate::output::{Format, field, section, size, table};
+use crate::services::{or_dash, time};
 
 /// A reply, with what only this machine can tell.
 #[derive(Serialize)]

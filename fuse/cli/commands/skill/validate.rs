@@ -9,8 +9,8 @@ use nexus_services::api::skills::{FILE_NAMES, validate};
 use serde::Serialize;
 
 use super::folder;
-use crate::cli::CommandResult;
-use crate::cli::output::{Format, check_status};
+use crate::CommandResult;
+use crate::output::{Format, check_status};
 
 const MAX_FILE_BYTES: u64 = 16 << 20;
 

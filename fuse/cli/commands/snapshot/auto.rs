@@ -6,13 +6,13 @@ use clap::Args;
 use nexus::config::input;
 use nexus::snapshots::Retention;
 
-use crate::cli::CommandResult;
-use crate::cli::commands::quota::SizeLimit;
-use crate::cli::find::{NEEDS_NEWER_DAEMON, STEP_TIMEOUT};
-use crate::cli::output::{duration, size, table};
-use crate::cli::services::or_dash;
-use crate::cli::snapshots::{CommonArgs, ask, describe, directory, unexpected};
-use crate::control::{Request, ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest};
+use crate::CommandResult;
+use crate::commands::quota::SizeLimit;
+use crate::find::{NEEDS_NEWER_DAEMON, STEP_TIMEOUT};
+use crate::output::{duration, size, table};
+use crate::services::or_dash;
+use crate::snapshots::{CommonArgs, ask, describe, directory, unexpected};
+use nexus_control::{Request, ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use clap::Args;
 use nexus_kernel::util::text::printable;
 
-use crate::cli::CommandResult;
-use crate::cli::snapshots::{CommonArgs, ask, unexpected};
-use crate::control::{SnapshotReply, SnapshotRequest};
+use crate::CommandResult;
+use crate::snapshots::{CommonArgs, ask, unexpected};
+use nexus_control::{SnapshotReply, SnapshotRequest};
 
 const EXAMPLES: &str = "\
 Examples:

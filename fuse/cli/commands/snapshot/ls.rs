@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::cli::CommandResult;
-use crate::cli::output::{duration, size, table};
-use crate::cli::snapshots::{CommonArgs, ask, describe, directory, unexpected};
-use crate::control::{SnapshotReply, SnapshotRequest, SnapshotStatus};
+use crate::CommandResult;
+use crate::output::{duration, size, table};
+use crate::snapshots::{CommonArgs, ask, describe, directory, unexpected};
+use nexus_control::{SnapshotReply, SnapshotRequest, SnapshotStatus};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -8,7 +8,7 @@ mod rm;
 
 use clap::{Args, Subcommand};
 
-use crate::cli::CommandResult;
+use crate::CommandResult;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -5,16 +5,16 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::json;
 
-use crate::cli::CommandResult;
-use crate::cli::commands::diff::summary::name_status;
-use crate::cli::find::Volume;
-use crate::cli::output::count;
-use crate::cli::progress::Progress;
-use crate::cli::snapshots::{
+use crate::CommandResult;
+use crate::commands::diff::summary::name_status;
+use crate::find::Volume;
+use crate::output::count;
+use crate::progress::Progress;
+use crate::snapshots::{
     CommonArgs, ask, ask_with_report, describe, explain_unknown, hints, name, path_argument, snapshot_directory,
     unexpected, write_back_mappings,
 };
-use crate::control::{DirectoryStatus, NameRef, PathArgument, SnapshotReply, SnapshotRequest};
+use nexus_control::{DirectoryStatus, NameRef, PathArgument, SnapshotReply, SnapshotRequest};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::json;
 
-use crate::cli::CommandResult;
-use crate::cli::progress::Progress;
-use crate::cli::snapshots::{CommonArgs, ask, hints, name};
-use crate::control::SnapshotRequest;
+use crate::CommandResult;
+use crate::progress::Progress;
+use crate::snapshots::{CommonArgs, ask, hints, name};
+use nexus_control::SnapshotRequest;
 
 const EXAMPLES: &str = "\
 Examples:

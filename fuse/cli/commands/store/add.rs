@@ -9,11 +9,11 @@ use nexus_kernel::model::FsyncLevel;
 use nexus_kernel::util::text::printable;
 
 use super::TIMEOUT;
-use crate::cli::args::{LimitArgs, LocationArgs};
-use crate::cli::output::print_lines;
-use crate::cli::progress::Progress;
-use crate::cli::{CommandResult, find};
-use crate::control::{Request, StorePlace};
+use crate::args::{LimitArgs, LocationArgs};
+use crate::output::print_lines;
+use crate::progress::Progress;
+use crate::{CommandResult, find};
+use nexus_control::{Request, StorePlace};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -6,9 +6,9 @@ use clap::Args;
 use nexus::stores::DEFAULT_STORE;
 
 use super::{TIMEOUT, store_table};
-use crate::cli::output::Format;
-use crate::cli::{CommandResult, find};
-use crate::control::StoreStatus;
+use crate::output::Format;
+use crate::{CommandResult, find};
+use nexus_control::StoreStatus;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use crate::attach::SpecLimits;
-use crate::cli::CommandResult;
-use crate::cli::output::{count, size, table};
-use crate::control::StoreStatus;
+use crate::CommandResult;
+use crate::output::{count, size, table};
+use nexus_control::SpecLimits;
+use nexus_control::StoreStatus;
 
 const EXAMPLES: &str = "\
 Examples:

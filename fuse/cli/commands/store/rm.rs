@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::TIMEOUT;
-use crate::cli::output::print_line;
-use crate::cli::progress::Progress;
-use crate::cli::{CommandResult, find};
-use crate::control::{Reply, Request};
+use crate::output::print_line;
+use crate::progress::Progress;
+use crate::{CommandResult, find};
+use nexus_control::{Reply, Request};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use super::{TIMEOUT, describe_limits, limits_of};
-use crate::cli::args::LimitArgs;
-use crate::cli::commands::attach;
-use crate::cli::output::print_line;
-use crate::cli::{CommandResult, find};
-use crate::control::{Reply, Request};
+use crate::args::LimitArgs;
+use crate::commands::attach;
+use crate::output::print_line;
+use crate::{CommandResult, find};
+use nexus_control::{Reply, Request};
 
 const EXAMPLES: &str = "\
 Examples:

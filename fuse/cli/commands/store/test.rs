@@ -7,10 +7,10 @@ use nexus::cloud::{NO_FENCING_RISK, ProbeStep, probe_with};
 use nexus::config::{Codec, StoreLocation};
 use serde_json::{Value, json};
 
-use crate::cli::CommandResult;
-use crate::cli::args::{LocationArgs, hidden_mount_flag};
-use crate::cli::output::{Format, table};
-use crate::cli::progress::Progress;
+use crate::CommandResult;
+use crate::args::{LocationArgs, hidden_mount_flag};
+use crate::output::{Format, table};
+use crate::progress::Progress;
 
 const EXAMPLES: &str = "\
 Examples:

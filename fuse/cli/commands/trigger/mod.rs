@@ -8,13 +8,13 @@ use nexus_services::api::triggers::{CronSpec, FileEvent, Missed, TriggerInfo, Tr
 use nexus_services::api::{Request, Response};
 
 use super::job::SpecArgs;
-use crate::cli::CommandResult;
-use crate::cli::args::typed_path;
-use crate::cli::confined::command_line;
-use crate::cli::find::Volume;
-use crate::cli::output::{Format, count, table};
-use crate::cli::rules;
-use crate::cli::services::{self, MountFlag, absolute, or_dash, time};
+use crate::CommandResult;
+use crate::args::typed_path;
+use crate::confined::command_line;
+use crate::find::Volume;
+use crate::output::{Format, count, table};
+use crate::rules;
+use crate::services::{self, MountFlag, absolute, or_dash, time};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -6,11 +6,11 @@ use clap::Args;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{RawPath, Request, Response, UndoInfo, UndoLine};
 
-use crate::cli::CommandResult;
-use crate::cli::output::{Format, count};
-use crate::cli::progress::Progress;
-use crate::cli::services::{MountFlag, absolute, agent_name, ask, unexpected};
-use crate::cli::snapshots::write_back_mappings;
+use crate::CommandResult;
+use crate::output::{Format, count};
+use crate::progress::Progress;
+use crate::services::{MountFlag, absolute, agent_name, ask, unexpected};
+use crate::snapshots::write_back_mappings;
 
 const EXAMPLES: &str = "\
 Examples:

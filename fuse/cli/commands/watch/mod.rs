@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::cli::args::VolumeSelector;
-use crate::cli::output::{escape_json, warn};
-use crate::cli::{CommandResult, find};
-use crate::control::{ControlError, Reply, Request};
+use crate::args::VolumeSelector;
+use crate::output::{escape_json, warn};
+use crate::{CommandResult, find};
+use nexus_control::{ControlError, Reply, Request};
 
 /// The daemon sends something every second, so a longer silence means that it hangs.
 const TIMEOUT: Duration = Duration::from_secs(60);

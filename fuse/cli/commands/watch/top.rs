@@ -7,11 +7,11 @@ use nexus::config::input;
 use nexus_kernel::util::text::printable;
 
 use super::{json_line, latency, watch};
-use crate::cli::args::VolumeSelector;
-use crate::cli::output::{Format, count, size};
-use crate::cli::{CommandResult, find};
-use crate::control::{Load, Reply, Request, TopOrder, TopReport};
-use crate::monitor::watch::{INTERVALS_MS, ROWS};
+use crate::args::VolumeSelector;
+use crate::output::{Format, count, size};
+use crate::{CommandResult, find};
+use nexus_control::{Load, Reply, Request, TopOrder, TopReport};
+use nexus_mount::monitor::watch::{INTERVALS_MS, ROWS};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -135,7 +135,7 @@ fn fit(name: &str, width: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::TopRow;
+    use nexus_control::TopRow;
 
     #[test]
     fn a_report_shows_rates_and_fits_the_screen() {

@@ -9,10 +9,10 @@ use nexus_kernel::util::text::printable;
 use serde_json::json;
 
 use super::{json_line, latency, watch};
-use crate::cli::args::VolumeSelector;
-use crate::cli::output::{Format, count};
-use crate::cli::{CommandResult, find};
-use crate::control::{Reply, Request, TracedRequest};
+use crate::args::VolumeSelector;
+use crate::output::{Format, count};
+use crate::{CommandResult, find};
+use nexus_control::{Reply, Request, TracedRequest};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -9,13 +9,13 @@ use clap::Args;
 use nexus_kernel::util::text::printable;
 use serde_json::json;
 
-use crate::cli::CommandResult;
-use crate::cli::args::{VolumeSelector, typed_path};
-use crate::cli::find::{self, STEP_TIMEOUT};
-use crate::cli::output::{Format, print_line, warn};
-use crate::control::{Reply, Request, TlsIdentity};
-use crate::dashboard::LINK_LIFETIME;
-use crate::monitor::http::parse_address;
+use crate::CommandResult;
+use crate::args::{VolumeSelector, typed_path};
+use crate::find::{self, STEP_TIMEOUT};
+use crate::output::{Format, print_line, warn};
+use nexus_control::{Reply, Request, TlsIdentity};
+use nexus_dashboard::LINK_LIFETIME;
+use nexus_dashboard::http::parse_address;
 
 const MAX_PEM_BYTES: usize = 64 << 10;
 

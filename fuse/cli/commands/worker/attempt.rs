@@ -14,8 +14,8 @@ use nexus_services::{Stream, Watcher};
 use parking_lot::{Condvar, Mutex};
 
 use super::server::Server;
-use crate::adapter::Ownership;
 use crate::{confine, mount};
+use nexus_mount::adapter::Ownership;
 
 /// The longest interval between reports. It bounds the delay of output and of a cancellation.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);

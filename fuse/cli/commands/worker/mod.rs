@@ -18,10 +18,10 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 
 use self::attempt::Attempt;
 use self::server::Server;
-use crate::cli::args::{hidden_mount_flag, typed_path};
-use crate::cli::{CommandResult, connect};
-use crate::daemon::run::{Event, SignalWatch, raise_file_limit};
-use crate::daemon::{logger, panics};
+use crate::args::{hidden_mount_flag, typed_path};
+use crate::{CommandResult, connect};
+use nexus_mount::daemon::run::{Event, SignalWatch, raise_file_limit};
+use nexus_mount::daemon::{logger, panics};
 
 const MAX_NAME_BYTES: usize = 128;
 /// The pause after no server has answered.

@@ -9,8 +9,8 @@ use nexus_remote::{ConnectErrorKind, Endpoint, tls};
 use nexus_services::api::jobs::{Assignment, JobRequest, JobResponse};
 use nexus_services::api::{self, Response};
 
-use crate::cli::{find, services};
-use crate::control::{Client, ControlError, Reply, Request};
+use crate::{find, services};
+use nexus_control::{Client, ControlError, Reply, Request};
 
 /// How long the server holds a request for a job while it has none. It bounds the delay of a worker's exit.
 const TAKE_WAIT_MS: u64 = 1000;

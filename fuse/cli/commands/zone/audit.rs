@@ -4,9 +4,9 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::{CommonArgs, send, text_of, volume_of};
-use crate::cli::CommandResult;
-use crate::cli::output::table;
-use crate::control::ZoneRequest;
+use crate::CommandResult;
+use crate::output::table;
+use nexus_control::ZoneRequest;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -6,8 +6,8 @@ use clap::Args;
 use serde_json::json;
 
 use super::{Outcome, ZoneSelector, parse_ttl, text_of};
-use crate::cli::CommandResult;
-use crate::control::ZoneRequest;
+use crate::CommandResult;
+use nexus_control::ZoneRequest;
 
 const EXAMPLES: &str = "\
 Examples:

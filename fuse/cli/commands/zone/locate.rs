@@ -6,8 +6,8 @@ use clap::Args;
 use nexus::config::input;
 
 use super::{CommonArgs, Outcome};
-use crate::cli::CommandResult;
-use crate::control::ZoneRequest;
+use crate::CommandResult;
+use nexus_control::ZoneRequest;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -6,10 +6,10 @@ use clap::Args;
 use nexus_kernel::Timestamp;
 
 use super::{ZoneList, probe, volume_of};
-use crate::cli::output::{Format, table};
-use crate::cli::{CommandResult, connect, find};
-use crate::control::{FailedZoneStatus, SharedZoneStatus, UnjoinedZone};
-use crate::daemon::logger::rfc3339;
+use crate::output::{Format, table};
+use crate::{CommandResult, connect, find};
+use nexus_control::{FailedZoneStatus, SharedZoneStatus, UnjoinedZone};
+use nexus_mount::daemon::logger::rfc3339;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -25,7 +25,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use crate::cli::{CommandResult, help};
+use crate::{CommandResult, help};
 
 use common::{CommonArgs, MemberSelector, Target, ZoneList, ZonePath, ZoneSelector, probe};
 pub(super) use common::{Outcome, list, parse_ttl, send, text_of, volume_of};

@@ -7,8 +7,8 @@ use nexus::config::input;
 use nexus::zones::{ZoneIds, ZoneMode};
 
 use super::{CommonArgs, Outcome, Target, list};
-use crate::cli::CommandResult;
-use crate::control::ZoneRequest;
+use crate::CommandResult;
+use nexus_control::ZoneRequest;
 
 const EXAMPLES: &str = "\
 Examples:

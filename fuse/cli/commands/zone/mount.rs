@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use super::{Outcome, Target, send};
-use crate::cli::output::Format;
-use crate::cli::progress::Progress;
-use crate::cli::{CommandResult, find, rooted};
-use crate::control::ZoneRequest;
+use crate::output::Format;
+use crate::progress::Progress;
+use crate::{CommandResult, find, rooted};
+use nexus_control::ZoneRequest;
 
 const EXAMPLES: &str = "\
 Examples:

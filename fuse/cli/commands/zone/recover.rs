@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::{CommonArgs, Outcome, text_of};
-use crate::cli::CommandResult;
-use crate::control::ZoneRequest;
+use crate::CommandResult;
+use nexus_control::ZoneRequest;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -3,8 +3,8 @@
 use clap::Args;
 
 use super::MemberSelector;
-use crate::cli::CommandResult;
-use crate::control::ZoneRequest;
+use crate::CommandResult;
+use nexus_control::ZoneRequest;
 
 const EXAMPLES: &str = "\
 Examples:

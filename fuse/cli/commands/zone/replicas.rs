@@ -6,9 +6,9 @@ use clap::Args;
 use nexus::config::input;
 
 use super::{CommonArgs, Outcome};
-use crate::cli::CommandResult;
-use crate::cli::output::count;
-use crate::control::ZoneRequest;
+use crate::CommandResult;
+use crate::output::count;
+use nexus_control::ZoneRequest;
 
 const EXAMPLES: &str = "\
 Examples:

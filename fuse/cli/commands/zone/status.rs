@@ -5,11 +5,11 @@ use nexus_kernel::Timestamp;
 
 use super::ls::{open_error, state};
 use super::{Target, ZoneSelector, describe_ids, describe_mode, probe, volume_of};
-use crate::cli::CommandResult;
-use crate::cli::commands::status::condition_line;
-use crate::cli::output::{count, duration, field, section, size, table};
-use crate::control::{OfflineWork, SharedZoneStatus, ZoneMember};
-use crate::daemon::logger::rfc3339;
+use crate::CommandResult;
+use crate::commands::status::condition_line;
+use crate::output::{count, duration, field, section, size, table};
+use nexus_control::{OfflineWork, SharedZoneStatus, ZoneMember};
+use nexus_mount::daemon::logger::rfc3339;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -112,7 +112,7 @@ fn describe(zone: &SharedZoneStatus, verbose: bool) -> Vec<String> {
 }
 
 /// Such as "offline for 2 h, 214 changes to send".
-pub(in crate::cli::commands) fn describe_offline(offline: &OfflineWork) -> String {
+pub(in crate::commands) fn describe_offline(offline: &OfflineWork) -> String {
     format!("offline for {}, {} to send", duration(offline.seconds), count(offline.changes, "change"))
 }
 

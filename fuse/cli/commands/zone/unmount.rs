@@ -4,9 +4,9 @@ use clap::Args;
 use serde_json::json;
 
 use super::{Outcome, Target, ZoneSelector, list, send, text_of};
-use crate::cli::progress::Progress;
-use crate::cli::{CommandResult, find};
-use crate::control::ZoneRequest;
+use crate::progress::Progress;
+use crate::{CommandResult, find};
+use nexus_control::ZoneRequest;
 
 const EXAMPLES: &str = "\
 Examples:

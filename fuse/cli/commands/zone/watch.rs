@@ -8,9 +8,9 @@ use nexus::config::input;
 use nexus_kernel::util::text::printable;
 
 use super::{Target, ZoneSelector};
-use crate::cli::output::escape_json;
-use crate::cli::{CommandResult, find};
-use crate::control::{Reply, ZoneChange, ZoneRequest};
+use crate::output::escape_json;
+use crate::{CommandResult, find};
+use nexus_control::{Reply, ZoneChange, ZoneRequest};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -114,7 +114,7 @@ pub struct FuseHandler {
     helper_factory: OnceLock<HelperFactory>,
     /// The page invalidations of the latest merge or restore in a replicated zone.
     dropping_pages: Mutex<Option<Progress>>,
-    /// Set if the mount belongs to a [`MountSet`](crate::mount::MountSet).
+    /// Set if the mount belongs to a [`MountSet`](crate::mounting::MountSet).
     appends: OnceLock<Arc<AppendGate>>,
     /// Unguessable, so that only the daemon's own helper can use [`FuseHandler::alias_prefix`].
     alias_prefix: String,

@@ -16,7 +16,7 @@ use super::writeback_cache::is_touch;
 use crate::adapter::coherence::{Since, seek_past_dirty_pages};
 use crate::adapter::translate::{self, LockKind, XattrAnswer, context};
 use crate::adapter::view::BLOCK_BYTES;
-use crate::mount::covered;
+use crate::mounting::covered;
 
 impl FuseHandler {
     pub(super) fn dispatch(&self, header: &Header, operation: Operation<'_>) -> Result<Reply> {

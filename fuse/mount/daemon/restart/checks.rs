@@ -5,12 +5,12 @@ use nexus::config::KeyUse;
 use nexus_fuse_transport::Transport;
 use nexus_kernel::util::text::printable;
 
-use crate::daemon::handler::DaemonHandler;
-use crate::daemon::run::Extras;
-use crate::mount::Connection;
+use crate::daemon::run::Running;
+use crate::mounting::Connection;
+use nexus_server::Extras;
 
 /// Checks that the volume can be opened again with all its content.
-pub(super) fn can_reopen(handler: &DaemonHandler, config: &Config, extras: &Extras) -> Result<(), String> {
+pub(super) fn can_reopen(handler: &Running, config: &Config, extras: &Extras) -> Result<(), String> {
     let (identity, stores) = (handler.volume.identity(), handler.volume.store_manager().added());
     if identity.is_ephemeral() || stores.iter().any(|state| state.store.place.url.is_volatile()) {
         return Err("the volume or one of its stores is in memory, and would be lost".to_owned());
@@ -24,7 +24,7 @@ pub(super) fn can_reopen(handler: &DaemonHandler, config: &Config, extras: &Extr
 }
 
 /// Returns all connections, if each can be handed over.
-pub(super) fn connections(handler: &DaemonHandler) -> Result<Vec<Connection>, String> {
+pub(super) fn connections(handler: &Running) -> Result<Vec<Connection>, String> {
     let mounts = &handler.mounts;
     if !mounts.attachments.covered().is_empty() {
         return Err("the volume has attached buckets, whose inode numbers are only in memory: detach them".to_owned());
@@ -48,11 +48,11 @@ pub(super) fn connections(handler: &DaemonHandler) -> Result<Vec<Connection>, St
 }
 
 /// Checks what programs and clients are doing. Only while `connections` are paused does the result stay true.
-pub(super) fn activity(handler: &DaemonHandler, connections: &[Connection], force: bool) -> Result<(), String> {
+pub(super) fn activity(handler: &Running, connections: &[Connection], force: bool) -> Result<(), String> {
     if handler.volume.fs().router().zones().iter().any(|(_, zone)| zone.is_offline()) {
         return Err("a zone is offline: restart once `nexus-fuse zone sync` has succeeded".to_owned());
     }
-    let clients = handler.clients.status().map(|status| status.clients).unwrap_or_default();
+    let clients = handler.server.clients().status().map(|status| status.clients).unwrap_or_default();
     if !force && clients.iter().any(|client| client.handles > 0) {
         return Err("clients have files open, and would lose their locks, unlinked files and changes in flight: use --force to accept that".to_owned());
     }

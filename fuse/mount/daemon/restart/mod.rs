@@ -13,10 +13,10 @@ use nexus_kernel::ZoneIndex;
 use nexus_kernel::fs::SavedFs;
 use serde::{Deserialize, Serialize};
 
-use crate::mount::helper::SavedHelper;
-use crate::mount::{SavedConnection, SavedVolumeMount};
+use crate::daemon::branches::SavedBranch;
+use crate::mounting::helper::SavedHelper;
+use crate::mounting::{SavedConnection, SavedVolumeMount};
 use crate::restart::descriptor::Descriptor;
-use crate::snapshots::SavedBranch;
 
 pub(crate) use save::RestartRequest;
 pub(super) use save::restart;

@@ -10,11 +10,12 @@ use nexus_kernel::model::InodeFlags;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{FileId, Ino, Name, NexusFs};
 
-use crate::attach::Attachments;
 use crate::daemon::mounts::Mounts;
-use crate::mount::covered::ClosedDirs;
-use crate::mount::{Location, MountError, MountOptions, table};
+use crate::mounting::covered::ClosedDirs;
+use crate::mounting::{MountError, MountOptions, table};
 use crate::restart::recovery::{MountRecord, Shown, link};
+use nexus_server::attachments::Attachments;
+use nexus_server::front_end::BranchMounter;
 
 /// Fails if somebody has unmounted the dead mount on `target` while this daemon was recovering the volume.
 pub(in crate::daemon) fn check_still_wanted(target: &Path) -> Result<(), MountError> {
@@ -26,7 +27,7 @@ pub(in crate::daemon) fn check_still_wanted(target: &Path) -> Result<(), MountEr
 /// those of the first mount, which has not been made yet.
 pub(in crate::daemon) fn close_mount_points(volume: &Volume, target: &Path, options: &MountOptions) -> ClosedDirs {
     let fs = volume.fs();
-    let first = Location::plain(target, options, fs);
+    let first = crate::nested::plain_location(target, options, fs);
     let mut dirs = BTreeMap::new();
     for path in Attachments::saved_paths(volume) {
         dirs.extend(find_directory(fs, &path).zip(first.show(&path)));

@@ -13,15 +13,17 @@ use nexus_kernel::fs::Leases;
 
 use super::{State, checks};
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
-use crate::control::RawPath;
-use crate::daemon::handler::DaemonHandler;
-use crate::daemon::run::{Event, Extras, Plan};
+use crate::daemon::run::Running;
+use crate::daemon::run::{Event, Plan};
 use crate::daemon::{launch, panics};
-use crate::mount::Connection;
+use crate::mounting::Connection;
 use crate::restart::descriptor::Descriptor;
 use crate::restart::handover::Handover;
 use crate::restart::recovery::link;
-use crate::restart::{Outcome, gate, now, program, send, supervisor};
+use crate::restart::{Outcome, now, program, send, supervisor};
+use nexus_control::RawPath;
+use nexus_server::Extras;
+use nexus_server::gate;
 
 /// A restart that has been allowed.
 #[derive(Debug)]
@@ -47,7 +49,7 @@ struct Paused {
 /// Replaces this process. Returns only if the restart is refused, and the daemon then goes on unchanged.
 pub(in crate::daemon) fn restart(
     request: RestartRequest,
-    (handler, http): (&DaemonHandler, Option<SocketAddr>),
+    (handler, http): (&Running, Option<SocketAddr>),
     (plan, extras): (&Plan, &Extras),
     events: &Receiver<Event>,
 ) {
@@ -68,7 +70,7 @@ pub(in crate::daemon) fn restart(
     // It may still have invalidations of the tasks and clients to deliver, but would exit with the last of them.
     let helper = mounts.set.helper();
     handler.runner.stop();
-    handler.clients.stop();
+    handler.server.clients().stop();
     mounts.zones.stop();
     let (read_only, fs) = (volume.fs().is_read_only(), volume.fs().handover().save(paused.leases));
     if let Err(error) = volume.close() {
@@ -84,7 +86,10 @@ pub(in crate::daemon) fn restart(
             remounts: mounts.remounts.lock().clone(),
             fs,
             mounts: mounts.set.save(),
-            zones: mounts.zones.connections().iter().map(|(index, zone)| (*index, zone.save())).collect(),
+            zones: crate::nested::connections(&mounts.zones)
+                .iter()
+                .map(|(index, zone)| (*index, zone.save()))
+                .collect(),
             branches: mounts.branches.save(),
             helper: helper.as_ref().map(|helper| helper.save()).transpose()?,
             supervisor: link::save()?,
@@ -114,16 +119,16 @@ pub(in crate::daemon) fn restart(
 }
 
 /// The command of a daemon with the settings that this one has resolved.
-fn next_command(handler: &DaemonHandler, plan: &Plan, extras: &Extras) -> Command {
+fn next_command(handler: &Running, plan: &Plan, extras: &Extras) -> Command {
     let (mut plan, mut extras) = launch::for_later_start(plan, extras);
     plan.config.data = handler.volume.path().to_owned();
-    if let Some((server, address)) = extras.server.as_mut().zip(handler.clients.address()) {
+    if let Some((server, address)) = extras.server.as_mut().zip(handler.server.clients().address()) {
         server.address = address;
     }
     launch::command(program::RUNNING.as_ref(), &plan, &extras, &[])
 }
 
-fn pause(handler: &DaemonHandler, request: &RestartRequest, arguments: &[OsString]) -> Result<Paused, String> {
+fn pause(handler: &Running, request: &RestartRequest, arguments: &[OsString]) -> Result<Paused, String> {
     let (volume, old_program) = (&handler.volume, program::installed()?);
     let new_program = request.binary.clone().unwrap_or_else(|| old_program.clone());
     program::check(&new_program, arguments, request.timeout)?;

@@ -4,11 +4,12 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use crate::daemon::run::{Extras, Plan};
+use crate::daemon::run::Plan;
 use crate::daemon::{Ready, launch, logger, panics};
-use crate::mount::{self, table};
+use crate::mounting::{self, table};
 use crate::restart::recovery::ledger::Ledger;
 use crate::restart::supervisor::{Supervisor, exit_code};
+use nexus_server::Extras;
 
 /// The delay before the first attempt to mount again. It doubles with each further one.
 const FIRST_DELAY: Duration = Duration::from_millis(100);
@@ -99,7 +100,7 @@ fn detach_all(mut ledger: Ledger, first: &Path) {
     ledger.update();
     let records = ledger.records();
     drop(ledger);
-    records.iter().rev().map(|record| &*record.target.0).chain([first]).for_each(mount::detach_if_dead);
+    records.iter().rev().map(|record| &*record.target.0).chain([first]).for_each(mounting::detach_if_dead);
 }
 
 fn start(supervisor: &Supervisor, ledger: &mut Ledger, plan: &Plan, extras: &Extras) -> Result<Ready, String> {

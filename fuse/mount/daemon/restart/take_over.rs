@@ -18,12 +18,14 @@ use nexus_kernel::util::text::printable;
 use super::State;
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::daemon::mounts::Mounts;
-use crate::daemon::run::{self, Event, Extras, Failure, Opened, Plan, SignalWatch};
-use crate::mount::{self, MountOptions, MountSet, Mounted, SavedVolumeMount};
+use crate::daemon::run::{self, Event, Failure, Opened, Plan, SignalWatch};
+use crate::mounting::{self, MountOptions, MountSet, Mounted, SavedVolumeMount};
 use crate::restart::descriptor::Descriptor;
 use crate::restart::handover::Offer;
 use crate::restart::recovery::link;
-use crate::restart::{Outcome, Restarted, VERSION, gate, now, program, send};
+use crate::restart::{Outcome, Restarted, VERSION, now, program, send};
+use nexus_server::Extras;
+use nexus_server::gate;
 
 /// A takeover that has not been confirmed yet.
 pub struct Takeover {
@@ -120,10 +122,10 @@ impl Takeover {
         let mut saved_mounts = state.mounts.into_iter();
         let first = saved_mounts.next().map(|saved| self.require(adopt(saved)).mounted.clone());
         if first.is_some() {
-            services.set_writer_probe(mount::PlainMountProbe::new(&set));
+            services.set_writer_probe(mounting::PlainMountProbe::new(&set));
         }
         self.require(state.helper.map_or(Ok(()), |helper| set.adopt_helper(helper)));
-        let mounts = Mounts::new(volume, (set.clone(), first.as_deref()), options, events);
+        let mounts = Mounts::new(volume, set.clone(), first.as_deref(), options, events);
         *mounts.remounts.lock() = state.remounts;
         // A view may need the zones' other members. As at a mount, a failure leaves the zones readable.
         self.warnings.extend(mounts.zones.start_listening(None).err());
@@ -131,7 +133,7 @@ impl Takeover {
             self.want(adopt(saved));
         }
         for (index, saved) in state.zones {
-            self.want(mounts.zones.adopt(index, saved));
+            self.want(mounts.nested.adopt(&mounts.zones, index, saved));
         }
         for saved in state.branches {
             self.want(mounts.branches.change().adopt(saved));
@@ -148,7 +150,7 @@ impl Takeover {
         self.require(send(&self.parent, &ready).and_then(|()| program::receive::<()>(&self.parent)));
         volume.fs().handover().finish();
         before_serving();
-        mounts.connections().iter().for_each(mount::Connection::resume_adopted);
+        mounts.connections().iter().for_each(mounting::Connection::resume_adopted);
         drop(self.gate);
         mounts.set.finish_adopting();
         if let Err(problem) = mounts.zones.maintain() {

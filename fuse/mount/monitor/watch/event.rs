@@ -11,8 +11,8 @@ use nexus_kernel::FileId;
 use nexus_kernel::util::text::{Printable, printable};
 
 use super::paths::Paths;
-use crate::control::TracedRequest;
 use crate::monitor::counters::{Outcome, errno_name, operation_name};
+use nexus_control::TracedRequest;
 
 /// How long a thread trusts what it has read about a caller, whose name changes when it executes a program.
 const PROCESS_TTL: Duration = Duration::from_millis(5);

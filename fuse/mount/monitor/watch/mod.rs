@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use nexus_kernel::NexusFs;
 
-use crate::control::{Parts, Reply, TopOrder, TracedRequest};
 pub use event::{Event, Origin};
+use nexus_control::{Parts, Reply, TopOrder, TracedRequest};
 use paths::Paths;
 use queue::Subscription;
 pub use queue::WATCHERS;

@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::control::{Load, TopOrder, TopReport, TopRow, TracedRequest};
 use crate::monitor::counters::COUNTERS;
+use nexus_control::{Load, TopOrder, TopReport, TopRow, TracedRequest};
 
 /// The most names in one table. The requests of further ones are added up under [`OTHERS`].
 const MAX_NAMES: usize = 20_000;

@@ -49,7 +49,7 @@ pub(crate) struct SavedHelper {
 }
 
 impl Helper {
-    pub(in crate::mount) fn start(target: &Target, notifier: Notifier) -> io::Result<Helper> {
+    pub(in crate::mounting) fn start(target: &Target, notifier: Notifier) -> io::Result<Helper> {
         let (socket, theirs) = UnixStream::pair()?;
         socket.set_write_timeout(Some(TIMEOUT))?;
         let mut command = Command::new("/proc/self/exe");
@@ -63,7 +63,7 @@ impl Helper {
     }
 
     /// Starts a helper for write-backs and waits until it is ready, so that its start does not use up their timeouts.
-    pub(in crate::mount) fn for_writeback(target: &Target, notifier: Notifier) -> Option<Arc<dyn WritebackSender>> {
+    pub(in crate::mounting) fn for_writeback(target: &Target, notifier: Notifier) -> Option<Arc<dyn WritebackSender>> {
         let started = IS_AVAILABLE.load(Ordering::Relaxed).then(|| Helper::start(target, notifier))?;
         let helper =
             started.inspect_err(|error| tracing::warn!("cannot start the mount helper process: {error}")).ok()?;

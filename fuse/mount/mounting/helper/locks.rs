@@ -16,8 +16,8 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags};
 
 use super::{Request, Response, Target};
-use crate::mount::is_root;
-use crate::mount::table::mount_at;
+use crate::mounting::is_root;
+use crate::mounting::table::mount_at;
 
 /// One open file description for each owner that holds a lock on a file.
 pub(super) struct MirroredLocks {

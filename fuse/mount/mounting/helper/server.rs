@@ -17,7 +17,7 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, UnmountFlags};
 use super::locks::MirroredLocks;
 use super::{Request, Response, Target, send, writers};
 use crate::adapter::{BlockingInvalidator, WritebackSender};
-use crate::mount::table::mount_at;
+use crate::mounting::table::mount_at;
 
 /// Threads for invalidations, so that one that waits for a busy directory does not hold up the others.
 const INVALIDATION_THREADS: usize = 4;

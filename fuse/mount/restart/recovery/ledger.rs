@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 
 use super::{Message, MountRecord, Shown, receive, send};
-use crate::control::RawPath;
-use crate::mount::table;
+use crate::mounting::table;
+use nexus_control::RawPath;
 
 /// Follows the mounts of one daemon after another. Dropping it lets the connections that it holds die.
 #[derive(Default)]

@@ -16,8 +16,8 @@ use nexus_fuse_transport::SavedSession;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use serde::{Deserialize, Serialize};
 
-use crate::control::{RawPath, socket};
-use crate::mount::Entry;
+use crate::mounting::Entry;
+use nexus_control::{RawPath, socket};
 
 /// The largest message. It has a path of up to 4 KiB, and mount options.
 const MAX_MESSAGE_BYTES: usize = 128 << 10;

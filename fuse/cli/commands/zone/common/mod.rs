@@ -12,11 +12,11 @@ use nexus::zones::ZoneMode;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::cli::find::STEP_TIMEOUT;
-use crate::cli::output::Format;
-use crate::cli::progress::Progress;
-use crate::cli::{CommandResult, find};
-use crate::control::{FailedZoneStatus, Reply, Request, SharedZoneStatus, UnjoinedZone, ZoneRequest};
+use crate::find::STEP_TIMEOUT;
+use crate::output::Format;
+use crate::progress::Progress;
+use crate::{CommandResult, find};
+use nexus_control::{FailedZoneStatus, Reply, Request, SharedZoneStatus, UnjoinedZone, ZoneRequest};
 
 pub use path::ZonePath;
 pub use target::Target;

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use super::Target;
-use crate::cli::rooted;
-use crate::control::RawPath;
+use crate::rooted;
+use nexus_control::RawPath;
 
 /// A path in a zone. It need not exist.
 pub struct ZonePath {

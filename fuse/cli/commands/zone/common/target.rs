@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use super::{ZoneList, list, send, volume_of};
-use crate::cli::find::{self, Volume};
-use crate::control::{Reply, ZoneRequest};
+use crate::find::{self, Volume};
+use nexus_control::{Reply, ZoneRequest};
 
 /// The shortest id prefix that selects a zone.
 const MIN_ID_PREFIX: usize = 4;

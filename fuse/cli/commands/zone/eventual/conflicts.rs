@@ -7,10 +7,10 @@ use nexus::config::input;
 use nexus::zones::KeptVersion;
 use serde_json::json;
 
-use crate::cli::commands::zone::{CommonArgs, Outcome, ZonePath, ZoneSelector};
-use crate::cli::output::table;
-use crate::cli::{CommandResult, find};
-use crate::control::{Reply, ZoneConflictStatus, ZoneRequest};
+use crate::commands::zone::{CommonArgs, Outcome, ZonePath, ZoneSelector};
+use crate::output::table;
+use crate::{CommandResult, find};
+use nexus_control::{Reply, ZoneConflictStatus, ZoneRequest};
 
 const LIST_EXAMPLES: &str = "\
 Examples:

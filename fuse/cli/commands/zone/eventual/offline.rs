@@ -2,9 +2,9 @@
 
 use clap::Args;
 
-use crate::cli::CommandResult;
-use crate::cli::commands::zone::{Outcome, ZoneSelector};
-use crate::control::ZoneRequest;
+use crate::CommandResult;
+use crate::commands::zone::{Outcome, ZoneSelector};
+use nexus_control::ZoneRequest;
 
 const OFFLINE_EXAMPLES: &str = "\
 Examples:

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::json;
 
-use crate::cli::commands::zone::{CommonArgs, Outcome, Target, ZonePath, list, volume_of};
-use crate::cli::output::size;
-use crate::cli::{CommandResult, find};
-use crate::control::{Reply, ZoneRequest};
+use crate::commands::zone::{CommonArgs, Outcome, Target, ZonePath, list, volume_of};
+use crate::output::size;
+use crate::{CommandResult, find};
+use nexus_control::{Reply, ZoneRequest};
 
 const PIN_EXAMPLES: &str = "\
 Examples:

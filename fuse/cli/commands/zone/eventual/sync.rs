@@ -5,11 +5,11 @@ use std::time::Duration;
 use clap::Args;
 use nexus::config::input;
 
-use crate::cli::CommandResult;
-use crate::cli::commands::zone::status::describe_offline;
-use crate::cli::commands::zone::{Outcome, ZoneSelector, list};
-use crate::cli::find::STEP_TIMEOUT;
-use crate::control::{Request, ZoneRequest};
+use crate::CommandResult;
+use crate::commands::zone::status::describe_offline;
+use crate::commands::zone::{Outcome, ZoneSelector, list};
+use crate::find::STEP_TIMEOUT;
+use nexus_control::{Request, ZoneRequest};
 
 const EXAMPLES: &str = "\
 Examples:

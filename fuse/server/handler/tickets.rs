@@ -7,23 +7,23 @@ use std::sync::Weak;
 use nexus_remote::{Export, Login, Refusal};
 use nexus_services::api::HostUser;
 
-use super::access::denial;
+use super::VolumeServer;
 use super::clients::{refusal, running};
-use super::handler::DaemonHandler;
-use crate::control::answer_line;
-use crate::mount::MountOptions;
+use crate::admission::access::denial;
+use crate::exports::export;
+use nexus_control::answer_line;
 
 /// The holder of an attempt's ticket.
 pub(super) struct TicketLogin {
-    handler: Weak<DaemonHandler>,
+    handler: Weak<VolumeServer>,
     ticket: String,
     principal: String,
     user: HostUser,
 }
 
 impl TicketLogin {
-    pub fn new(handler: &Weak<DaemonHandler>, ticket: &str) -> Result<TicketLogin, Refusal> {
-        let (principal, user) = running(handler)?.volume.service_manager().ticket_holder(ticket).map_err(refusal)?;
+    pub fn new(handler: &Weak<VolumeServer>, ticket: &str) -> Result<TicketLogin, Refusal> {
+        let (principal, user) = running(handler)?.volume().service_manager().ticket_holder(ticket).map_err(refusal)?;
         Ok(TicketLogin { handler: handler.clone(), ticket: ticket.to_owned(), principal, user })
     }
 }
@@ -39,15 +39,14 @@ impl Login for TicketLogin {
 
     fn check(&self) -> Result<u64, Refusal> {
         let handler = running(&self.handler)?;
-        let services = handler.volume.service_manager();
+        let services = handler.volume().service_manager();
         services.ticket_holder(&self.ticket).and_then(|_| services.rights_revision()).map_err(refusal)
     }
 
     fn export(&self, subdir: &Path, read_only: bool) -> Result<Export, Refusal> {
         let handler = running(&self.handler)?;
-        let view = handler.volume.service_manager().open_ticket_view(&self.ticket).map_err(refusal)?;
-        let options = MountOptions { read_only: Some(read_only), ..handler.mounts.first_options.clone() };
-        handler.mounts.set.export(Some(&view), subdir, &options)
+        let view = handler.volume().service_manager().open_ticket_view(&self.ticket).map_err(refusal)?;
+        export(&*handler.served().mounts, Some(&view), subdir, read_only)
     }
 
     fn control(&self, request: &[u8], send: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {

@@ -1,0 +1,3 @@
+//! Deprecated aliases that keep the released names of the adapter's items compiling.
+
+pub(crate) mod adapter;

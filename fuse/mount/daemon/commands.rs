@@ -1,0 +1,195 @@
+//! [`MountCommands`]: executes the control requests about a daemon's mounts and its process.
+
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nexus_control::{MountStatus, OperationCounters, Parts, RawPath, Reply, Request};
+use nexus_errors::{CodedResult, error};
+use nexus_kernel::FileId;
+use nexus_server::front_end::{BranchMounter, Daemon, LinuxMount};
+use nexus_services::Caller;
+use nexus_services::api::hooks::OwnerMount;
+
+use super::mounts::Mounts;
+use super::restart::RestartRequest;
+use super::run::Event;
+use super::{views, writeback};
+use crate::monitor::counters::COUNTERS;
+use crate::monitor::watch::Watcher;
+use crate::mounting::{MountError, MountOptions, Mounted, Unmount, VolumeMount};
+
+/// The daemon as its server sees it.
+pub(super) struct MountCommands {
+    pub mounts: Arc<Mounts>,
+    /// The first mount, unless the daemon is mountless.
+    pub first: Option<Arc<Mounted>>,
+}
+
+impl Daemon for MountCommands {
+    fn first_mount(&self) -> Option<&dyn LinuxMount> {
+        self.first.as_deref().map(|first| first as &dyn LinuxMount)
+    }
+
+    fn mount_statuses(&self) -> Vec<MountStatus> {
+        let status = |mount: &Arc<VolumeMount>| {
+            let is_forced = mount.has_mount_table
+                && MountOptions::parse(&mount.options).is_ok_and(|given| given.transport.is_none());
+            let forced = is_forced.then_some("this mount also serves zones and buckets, whose calls could fill a ring");
+            MountStatus {
+                target: mount.mounted.target().to_owned(),
+                source: mount.mounted.source().to_owned(),
+                options: mount.options.clone(),
+                read_only: mount.fs.is_read_only(),
+                transport: mount.mounted.transport().to_string(),
+                transport_note: forced.or(mount.mounted.why_not_ring()).map(str::to_owned),
+            }
+        };
+        self.mounts.set.all().iter().map(status).collect()
+    }
+
+    fn owner_mounts(&self, caller: &Caller) -> Vec<OwnerMount> {
+        // The name of a subdirectory's mount point could reveal what the caller cannot see.
+        let shown = self.mounts.set.all().into_iter().filter(|mount| caller.is_admin() || mount.root == FileId::ROOT);
+        let describe = |mount: Arc<VolumeMount>| {
+            Some(OwnerMount { path: RawPath(mount.mounted.target().to_owned()), supervised: mount.is_supervised? })
+        };
+        shown.filter_map(describe).collect()
+    }
+
+    fn operation_counters(&self) -> fn() -> BTreeMap<String, OperationCounters> {
+        || COUNTERS.read()
+    }
+
+    fn admit(&self, request: &Request) -> CodedResult<()> {
+        writeback::admit(&self.mounts.history, request)
+    }
+
+    fn await_leases(&self) {
+        self.mounts.set.handlers().iter().for_each(|handler| handler.await_leases());
+    }
+
+    fn execute(&self, request: Request, fd: Option<OwnedFd>, parts: &mut Parts<'_>) -> CodedResult<Reply> {
+        let is_over = || self.mounts.set.is_closed();
+        let watcher = || Watcher::start(self.mounts.volume.fs().clone(), &is_over);
+        match request {
+            Request::Trace => watcher()?.trace(parts),
+            Request::Top { interval_ms, rows, order } => watcher()?.top(interval_ms, rows, order, parts),
+            Request::Restart { binary, timeout_sec, force } => {
+                let requester = fd.ok_or("the request needs the descriptor of a socket")?.into();
+                let (binary, timeout) = (binary.map(|path| path.0), Duration::from_secs(timeout_sec.max(1).into()));
+                let sent =
+                    self.mounts.events.send(Event::Restart(RestartRequest { binary, timeout, force, requester }));
+                sent.map(|()| Reply::Done).map_err(|_| "the volume's daemon is exiting".to_owned())
+            }
+            Request::Suspend { lazy } => {
+                let how = if lazy { Unmount::Lazy } else { Unmount::WhenIdle };
+                self.suspend(how).map(|()| Reply::Done)
+            }
+            Request::Resume => {
+                self.resume();
+                Ok(Reply::Done)
+            }
+            Request::Remount { options } => self.remount(None, &options),
+            Request::RemountAt { target, options } => self.remount(Some(&target), &options),
+            Request::Mount { target, source, options } => self
+                .mounts
+                .add(&target, &source, &options, None)
+                .map(|mount| Reply::Text { text: mount.display().to_string() }),
+            Request::MountView { target, source, options, principal } => {
+                views::mount(&self.mounts.volume, &self.mounts, (&target, &source, &options), &principal)
+            }
+            Request::ServeRun { agent, generation, replaces, quota_bytes } => {
+                views::serve_run(&self.mounts.volume, &self.mounts, (&agent, generation), &replaces, quota_bytes, fd)
+            }
+            Request::Unmount => self.unmount().map(|()| Reply::Done),
+            other => Err(error!(Protocol, "{} is not about the mounts", other.name())),
+        }
+    }
+}
+
+impl MountCommands {
+    /// Unmounts the nested mounts: attached buckets and zones.
+    fn suspend(&self, how: Unmount) -> Result<(), String> {
+        if how == Unmount::WhenIdle && self.mounts.set.has_runs() {
+            return Err("the volume is in use by `nexus-fuse run`: end its commands first".to_owned());
+        }
+        self.mounts.attachments.suspend(how)?;
+        self.mounts.zones.suspend(how).inspect_err(|_| self.mounts.attachments.resume())
+    }
+
+    fn resume(&self) {
+        self.mounts.zones.resume();
+        self.mounts.attachments.resume();
+    }
+
+    /// Changes the options of the mount at `target`, or of the oldest one.
+    fn remount(&self, target: Option<&Path>, text: &str) -> Result<Reply, String> {
+        let options = MountOptions::parse(text).map_err(|error| error.to_string())?;
+        let mount = self.mounts.find(target)?;
+        if options.supervised && mount.is_supervised == Some(false) {
+            return Err("a remount cannot add the option supervised: unmount, and mount again".to_owned());
+        }
+        if options.writeback && !self.mounts.set.has_writeback_cache() {
+            return Err("a remount cannot add the option writeback: unmount, and mount again".to_owned());
+        }
+        let fs = &mount.fs;
+        if let Some(on) = options.read_only {
+            self.mounts.set.set_read_only(&mount, on).map_err(|error| error.to_string())?;
+        }
+        if let Some(policy) = options.atime {
+            fs.set_atime_policy(policy);
+        }
+        // Linux cannot change `dirsync` at a remount.
+        if options.sync.is_some() {
+            let original = MountOptions::parse(&mount.options).unwrap_or_default();
+            fs.set_sync_policy(MountOptions { sync: options.sync, ..original }.sync_policy());
+        }
+        if let Some(consistency) = options.consistency {
+            fs.set_consistency(consistency);
+        }
+        if let Some(timeout) = options.zone_timeout {
+            self.mounts.volume.zone_manager().set_quorum_timeout(timeout);
+        }
+        if let Some(is_async) = options.zone_async {
+            self.mounts.volume.zone_manager().set_write_delegation(is_async);
+        }
+        if let Some(read_only) = options.zone_read_only {
+            fs.set_no_majority_read_only(read_only);
+        }
+        self.mounts
+            .volume
+            .cache_manager()
+            .set_disk_full_policy(options.room_policy(self.mounts.volume.cache_manager().disk_full_policy()));
+        if !mount.has_mount_table {
+            self.mounts.nested.remount(&self.mounts.zones, &options);
+            self.mounts.branches.inherit(&options);
+        }
+        self.mounts.record_remount(&mount, text);
+        Ok(Reply::Done)
+    }
+
+    /// Unmounts everything, or nothing if a mount is in use.
+    fn unmount(&self) -> Result<(), String> {
+        let mounts = &self.mounts;
+        if mounts.set.is_mountless() {
+            return Err("the volume is served without a mount: stop `nexus-fuse serve` with SIGTERM".to_owned());
+        }
+        let changing = mounts.branches.change();
+        let branches =
+            changing.unmount(&mounts.branches.entries().into_keys().collect::<Vec<_>>(), Unmount::WhenIdle)?;
+        let unmount_all =
+            || mounts.set.all().iter().rev().try_for_each(|mount| mount.mounted.unmount(Unmount::WhenIdle));
+        self.unmount_with_nested(unmount_all).inspect_err(|_| changing.mount_again(&branches))
+    }
+
+    fn unmount_with_nested(&self, unmount: impl FnOnce() -> Result<(), MountError>) -> Result<(), String> {
+        self.suspend(Unmount::WhenIdle)?;
+        unmount().map_err(|error| {
+            self.resume();
+            error.to_string()
+        })
+    }
+}

@@ -1,0 +1,13 @@
+//! All that knows FUSE: the adapter, mounting, the daemons that have mounts, and the handover between them.
+//!
+//! File system logic belongs in `nexus-kernel`, and whatever needs no mount in `nexus-server`.
+
+pub mod adapter;
+mod compat;
+pub mod confine;
+pub mod daemon;
+pub mod monitor;
+pub mod mounting;
+pub mod nested;
+pub mod remote;
+pub mod restart;

@@ -1,0 +1,4 @@
+//! Who may connect, and what they may do and see.
+
+pub(crate) mod access;
+pub(crate) mod naming;

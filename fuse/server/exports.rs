@@ -1,0 +1,184 @@
+//! [`Exports`]: the tree of a volume with its zones and attached buckets, and the sessions of the clients that use it.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+use nexus_kernel::vfs::{AttachedFileSystems, Follow, Layer, MountTable, walk};
+use nexus_kernel::{Error, FileId, FileSystem, NexusFs, RequestContext, ZoneIndex};
+use nexus_remote::{Export, Refusal, Server};
+use nexus_services::View;
+use parking_lot::Mutex;
+
+use crate::front_end::Mounts;
+use crate::gate;
+
+/// How long RELEASE requests may trail the close(2) calls of a program that has just exited.
+pub const RELEASE_DELAY: Duration = Duration::from_millis(500);
+
+/// Where a mount shows which part of the volume.
+#[derive(Clone)]
+pub struct Location {
+    /// The mount point.
+    pub target: PathBuf,
+    /// The mounted directory, relative to the volume's root.
+    pub subdir: PathBuf,
+    /// The mount's handle to the volume.
+    pub fs: Arc<NexusFs>,
+    /// Whether zones and buckets have to be mounted inside it.
+    pub is_plain: bool,
+}
+
+impl Location {
+    /// Where this mount shows a path of the volume, if it does.
+    pub fn show(&self, path: &Path) -> Option<PathBuf> {
+        path.strip_prefix(&self.subdir).ok().map(|rest| self.target.iter().chain(rest).collect())
+    }
+}
+
+/// What all mounts and clients of a volume share.
+pub struct Exports {
+    volume: Arc<NexusFs>,
+    attached: Arc<AttachedFileSystems>,
+    /// Applies the guards of hooks to the owner's sessions and supervised mounts.
+    guards: Option<Arc<dyn Layer + Send + Sync>>,
+    /// The server, once it has started. Its sessions refer to this.
+    server: OnceLock<Weak<Server>>,
+    /// The root of each session.
+    sessions: Mutex<Vec<FileId>>,
+}
+
+/// A handle to the volume for one mount or session, and the whole tree on top of it.
+pub struct OwnTree {
+    /// The handle, which has the settings of the mount.
+    pub fs: Arc<NexusFs>,
+    /// The tree, with zones and attached buckets.
+    pub table: Arc<MountTable>,
+}
+
+/// Keeps the session of a client in [`Exports`].
+struct SessionGuard {
+    exports: Arc<Exports>,
+    /// Holds a reference to `root`.
+    table: Arc<MountTable>,
+    root: FileId,
+    coherence: Option<Box<dyn Send + Sync>>,
+}
+
+impl Drop for SessionGuard {
+    fn drop(&mut self) {
+        self.table.forget(self.root, 1);
+        let mut sessions = self.exports.sessions.lock();
+        if let Some(index) = sessions.iter().position(|root| *root == self.root) {
+            sessions.swap_remove(index);
+        }
+    }
+}
+
+impl Exports {
+    /// For a volume without attached buckets or sessions yet.
+    pub fn new(volume: Arc<NexusFs>, guards: Option<Arc<dyn Layer + Send + Sync>>) -> Arc<Exports> {
+        Arc::new(Exports {
+            volume,
+            attached: Arc::default(),
+            guards,
+            server: OnceLock::new(),
+            sessions: Mutex::default(),
+        })
+    }
+
+    /// The buckets that mount tables show.
+    pub fn attached(&self) -> &Arc<AttachedFileSystems> {
+        &self.attached
+    }
+
+    /// The whole tree of the volume, with its zones and attached buckets.
+    pub fn tree(&self) -> MountTable {
+        MountTable::new(self.volume.clone(), self.attached.clone())
+    }
+
+    /// The whole tree as clients see it, with paths from the volume's root.
+    pub fn root_location(&self) -> Location {
+        Location { target: "/".into(), subdir: PathBuf::new(), fs: self.volume.clone(), is_plain: false }
+    }
+
+    /// Makes a new handle to the volume, whose changes are those of `view` if there is one.
+    pub fn own_tree(&self, view: Option<&View>) -> OwnTree {
+        let fs = Arc::new(view.map_or_else(|| self.volume.new_mount(), |view| self.volume.new_mount_as(view.author())));
+        OwnTree { table: Arc::new(MountTable::new(fs.clone(), self.attached.clone())), fs }
+    }
+
+    /// Applies the guards of hooks to a tree that is no view.
+    pub fn guard(&self, tree: Arc<dyn FileSystem>) -> Arc<dyn FileSystem> {
+        self.guards.iter().fold(tree, |tree, guards| guards.wrap(tree))
+    }
+
+    pub(crate) fn set_server(&self, server: &Arc<Server>) {
+        let _ = self.server.set(Arc::downgrade(server));
+    }
+
+    fn server(&self) -> Option<Arc<Server>> {
+        self.server.get()?.upgrade()
+    }
+
+    /// Makes all clients drop what they have cached, because a zone or bucket was mounted or unmounted.
+    pub fn invalidate_sessions(&self) {
+        self.server().inspect(|server| server.revoke_all());
+    }
+
+    pub(crate) fn has_sessions(&self) -> bool {
+        !self.sessions.lock().is_empty()
+    }
+
+    /// Whether a zone or attached bucket has open files or the root of a session, or `is_used_by_mounts` says so. Files
+    /// that are just being closed get time.
+    pub fn is_in_use(&self, zone: ZoneIndex, is_used_by_mounts: impl Fn() -> bool) -> bool {
+        let deadline = Instant::now() + RELEASE_DELAY;
+        let has_session = || self.sessions.lock().iter().any(|root| root.zone() == zone);
+        while is_used_by_mounts() || self.server().is_some_and(|server| server.has_open_files_in(zone)) || has_session()
+        {
+            if Instant::now() >= deadline {
+                return true;
+            }
+            std::thread::sleep(RELEASE_DELAY / 50);
+        }
+        false
+    }
+}
+
+/// Builds what the session of a client sees of `dir`: the whole tree, or `view`.
+pub(crate) fn export(mounts: &dyn Mounts, view: Option<&View>, dir: &Path, read_only: bool) -> Result<Export, Refusal> {
+    let _no_restart = gate::enter().ok_or_else(|| Refusal::Unavailable(gate::RESTARTING.to_owned()))?;
+    let exports = mounts.exports();
+    let OwnTree { fs, table } = exports.own_tree(view);
+    mounts.configure(&fs);
+    fs.set_mount_read_only(read_only);
+    let wrap = |dir| match view {
+        Some(view) => {
+            view.wrap(table.clone(), dir).map(|(tree, _)| tree).map_err(|error| Refusal::Denied(error.to_string()))
+        }
+        None => Ok(exports.guard(table.clone())),
+    };
+    // Through the view, so that a hidden directory looks like a missing one.
+    let root = find_root(&*wrap(Path::new("/"))?, dir).map_err(|error| {
+        let message = format!("subdir={}: {error}; the directory must exist in the volume", dir.display());
+        if matches!(error, Error::Unavailable(_)) { Refusal::Unavailable(message) } else { Refusal::Denied(message) }
+    })?;
+    exports.sessions.lock().push(root);
+    let mut guard = SessionGuard { exports: exports.clone(), table: table.clone(), root, coherence: None };
+    let tree = wrap(dir)?;
+    guard.coherence = Some(mounts.add_session(dir).map_err(|error| Refusal::Unavailable(error.to_string()))?);
+    Ok(Export { fs: tree, volume: fs, root, guard: Box::new(guard) })
+}
+
+/// Finds the directory that `subdir=` names, and takes a reference to it. Symbolic links are not followed.
+pub fn find_root(fs: &dyn FileSystem, path: &Path) -> Result<FileId, Error> {
+    if path.components().any(|part| part == Component::ParentDir) {
+        return Err(Error::Invalid);
+    }
+    let ctx = &RequestContext::ROOT;
+    let path = [b"/", path.as_os_str().as_bytes(), b"/"].concat();
+    // The second lookup takes the reference.
+    Ok(fs.lookup(ctx, walk(fs, ctx, FileId::ROOT, &path, Follow::Never)?.id(), b".")?.node)
+}
