@@ -1,5 +1,5 @@
 //! Checks the dependency rules: crates import only downwards, from the daemon to the kernel; the kernel needs no driver
-//! and no server library; and the root crate's modules have no import cycles.
+//! and no server library; and modules have no import cycles.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "test helpers fail by panicking")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -172,8 +172,16 @@ fn only_the_root_crate_imports_drivers() {
     }
 }
 
-/// The directories of the root crate in which the modules must form a hierarchy.
-const LAYERED_DIRECTORIES: [&str; 3] = ["src", "src/config", "src/volume"];
+/// The directories in which the modules must form a hierarchy that includes the directory's own `mod.rs` or `lib.rs`.
+const LAYERED_DIRECTORIES: [&str; 4] = ["src", "src/config", "src/volume", "fuse/cli"];
+/// The top-level modules that import each other, by crate, with the reason. In all other crates there are none.
+const KNOWN_CYCLES: [(&str, &str, &str); 5] = [
+    ("src/kernel", "command fs machine model ports query vfs", "released paths put `Timestamp` and `MetaRead` in `ports`"),
+    ("src/bucketfs", "close listing state", "the operations share one state, which holds their types"),
+    ("src/content", "", "the parts of the store share its tables"),
+    ("src/services", "", "the services change each other's tables within one transaction"),
+    ("fuse/transport", "", "a session starts the transports, which share its state"),
+];
 /// Stands for a directory's own `mod.rs` or `lib.rs` in an import graph.
 const PARENT: &str = "(parent)";
 
@@ -183,20 +191,27 @@ type ImportGraph = BTreeMap<String, BTreeSet<String>>;
 /// The product's source files in or under `path`: no tests, no other crates, and not the deprecated aliases, which
 /// have to be re-exported from wherever the old names were.
 fn sources(path: &Path) -> Vec<PathBuf> {
-    let name = path.file_stem().unwrap().to_str().unwrap();
-    if ["tests", "testing", "compat"].contains(&name) || path.join("Cargo.toml").exists() {
-        return Vec::new();
-    }
+    let is_product = |path: &PathBuf| {
+        let name = path.file_stem().unwrap().to_str().unwrap();
+        !["tests", "testing", "compat", "examples"].contains(&name) && !path.join("Cargo.toml").exists()
+    };
     match std::fs::read_dir(path) {
-        Ok(entries) => entries.flat_map(|entry| sources(&entry.unwrap().path())).collect(),
+        Ok(entries) => {
+            entries.map(|entry| entry.unwrap().path()).filter(is_product).flat_map(|path| sources(&path)).collect()
+        }
         Err(_) if path.extension() == Some("rs".as_ref()) => vec![path.to_owned()],
         Err(_) => Vec::new(),
     }
 }
 
-/// The module path of a file or directory of the root crate, such as `["volume", "gc"]`.
+/// The directory with the `lib.rs` of the crate that `path` is in.
+fn crate_directory(path: &Path) -> &Path {
+    path.ancestors().find(|directory| directory.join("lib.rs").exists()).unwrap()
+}
+
+/// The module path of a file or directory in its crate, such as `["volume", "gc"]`.
 fn module_of(path: &Path) -> Vec<String> {
-    let path = path.strip_prefix(root().join("src")).unwrap().with_extension("");
+    let path = path.strip_prefix(crate_directory(path)).unwrap().with_extension("");
     let names = path.iter().map(|name| name.to_str().unwrap().to_owned());
     // A `disabled.rs` replaces the `mod.rs` beside it when a feature is off.
     names.filter(|name| !["mod", "lib", "disabled"].contains(&name.as_str())).collect()
@@ -269,7 +284,23 @@ fn cycles(mut graph: ImportGraph) -> ImportGraph {
 }
 
 #[test]
-fn the_root_crates_modules_have_no_import_cycles() {
+fn only_the_known_modules_of_any_crate_import_each_other() {
+    let workspace: toml::Table = std::fs::read_to_string(root().join("Cargo.toml")).unwrap().parse().unwrap();
+    let members = workspace["workspace"]["default-members"].as_array().unwrap();
+    for member in members.iter().map(|member| member.as_str().unwrap()) {
+        let directory = root().join(if member == "." { "src" } else { member });
+        // A crate's root re-exports what its modules define.
+        let mut graph = import_graph(&directory);
+        graph.remove(PARENT);
+        let cycles = cycles(graph);
+        let found = cycles.keys().map(String::as_str).collect::<Vec<_>>().join(" ");
+        let known = KNOWN_CYCLES.iter().find(|(name, ..)| *name == member).map_or("", |(_, modules, _)| modules);
+        assert_eq!(found, known, "the modules of {member} that import each other: {cycles:#?}");
+    }
+}
+
+#[test]
+fn the_layered_directories_have_no_import_cycles() {
     for directory in LAYERED_DIRECTORIES {
         let cycles = cycles(import_graph(&root().join(directory)));
         assert!(cycles.is_empty(), "these modules of {directory} import each other: {cycles:#?}");
