@@ -6,6 +6,7 @@ use std::ops::{ControlFlow, Range};
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use nexus_errors::{CodedError, CodedResult};
 use nexus_kernel::fs::{Attr, Seek};
 use nexus_kernel::model::{Acl, FileKind, Inode, XATTR_ACL_ACCESS, XATTR_ACL_DEFAULT};
 use nexus_kernel::vfs::{OpenFlags, Resolved};
@@ -26,7 +27,7 @@ pub fn export<'a>(
     excluded: &[PathBuf],
     out: impl Write,
     report: Report<'_>,
-) -> Result<Totals, String> {
+) -> CodedResult<Totals> {
     let mut exporter = Exporter {
         from,
         archive: Writer::new(out),
@@ -37,7 +38,7 @@ pub fn export<'a>(
         is_within_file: false,
     };
     exporter.walk(excluded).inspect_err(|_| exporter.archive.abandon(exporter.is_within_file))?;
-    exporter.archive.finish().map_err(|error| error.to_string())?;
+    exporter.archive.finish()?;
     Ok(exporter.tally.totals)
 }
 
@@ -92,7 +93,7 @@ impl Level<'_> {
 }
 
 impl<'a, W: Write> Exporter<'a, '_, W> {
-    fn walk(&mut self, excluded: &[PathBuf]) -> Result<(), String> {
+    fn walk(&mut self, excluded: &[PathBuf]) -> CodedResult<()> {
         // Without the top directory there is no archive.
         let top = self.add(self.from.root, b".", b"");
         self.tally.check("export", b"", top.map_err(fatal))?;
@@ -169,7 +170,9 @@ impl<'a, W: Write> Exporter<'a, '_, W> {
                 // The header follows the first read, so that a file that is unreadable from the start can be left out.
                 let count = match read {
                     Err(error) if self.is_within_file => {
-                        return Err(Failure::Fatal(format!("{error} (at byte {offset}; --exclude leaves a file out)")));
+                        let explain =
+                            |error: &CodedError| format!("{error} (at byte {offset}; --exclude leaves a file out)");
+                        return Err(Failure::Fatal(CodedError::from(error).reword(explain)));
                     }
                     read => read?,
                 };

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, RandomState};
 use std::io::Read;
 
+use nexus_errors::{CodedError, CodedResult, Context};
 use nexus_kernel::command::{NewKind, RenameMode, XattrMode};
 use nexus_kernel::fs::{Attr, XattrFlags};
 use nexus_kernel::machine::MAX_XATTR_NAME_BYTES;
@@ -50,7 +51,7 @@ pub fn import<'a>(
     options: &'a ImportOptions<'a>,
     input: impl Read,
     report: Report<'_>,
-) -> Result<Totals, String> {
+) -> CodedResult<Totals> {
     let mut importer = Importer {
         into,
         options,
@@ -65,7 +66,9 @@ pub fn import<'a>(
         lacks_owners: false,
     };
     let result = importer.run();
-    let result = result.map_err(|problem| format!("{problem}; the import stopped there, and the files before it stay"));
+    let result = result.map_err(|error| {
+        error.reword(|error| format!("{error}; the import stopped there, and the files before it stay"))
+    });
     let result = result.and(importer.finish_directories());
     importer.notes.report(importer.tally.report);
     if let Some(warning) = importer.archive.warning() {
@@ -104,11 +107,10 @@ fn path_hash(components: &[&[u8]]) -> u64 {
 }
 
 impl<'a, R: Read> Importer<'a, '_, R> {
-    fn run(&mut self) -> Result<(), String> {
+    fn run(&mut self) -> CodedResult<()> {
         loop {
             let next = self.archive.next_entry();
-            let next =
-                next.map_err(|error| format!("cannot read the archive at byte {}: {error}", self.archive.position()));
+            let next = next.with_context(|| format!("cannot read the archive at byte {}", self.archive.position()));
             let Some(entry) = next? else { return Ok(()) };
             let added = self.add(&entry);
             if self.failed.len() < MAX_FAILED
@@ -186,7 +188,7 @@ impl<'a, R: Read> Importer<'a, '_, R> {
     }
 
     /// Applies the deferred attributes, to each directory before its parent.
-    fn finish_directories(&mut self) -> Result<(), String> {
+    fn finish_directories(&mut self) -> CodedResult<()> {
         self.deferred_bytes = 0;
         while let Some((path, attributes)) = self.deferred.pop_last() {
             let applied = components(&path, "its path").and_then(|names| {
@@ -300,7 +302,9 @@ impl<'a, R: Read> Importer<'a, '_, R> {
         fs.forget(file.node, 1);
         match fs.unlink(ctx, dir, temporary.as_bytes()) {
             Ok(()) | Err(Error::NotFound) => Err(error.into()),
-            Err(_) => Err(Failure::Fatal(format!("{error}; {temporary} may be left beside it"))),
+            Err(_) => Err(Failure::Fatal(
+                CodedError::from(error).reword(|error| format!("{error}; {temporary} may be left beside it")),
+            )),
         }
     }
 

@@ -13,6 +13,7 @@ mod tests;
 
 use std::io;
 
+use nexus_errors::{CodedError, CodedResult, error};
 use nexus_kernel::fs::Attr;
 use nexus_kernel::model::{FileKind, InodeFlags};
 use nexus_kernel::util::text::Printable;
@@ -52,18 +53,18 @@ pub struct Totals {
 /// Why an entry was not transferred.
 enum Failure {
     /// The other entries are not affected.
-    Entry(String),
+    Entry(CodedError),
     /// There is no point in going on.
-    Fatal(String),
+    Fatal(CodedError),
 }
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         match error {
             Error::NoSpace | Error::QuotaExceeded | Error::Unavailable(_) | Error::NoMajority(_) => {
-                Failure::Fatal(error.to_string())
+                Failure::Fatal(error.into())
             }
-            _ => Failure::Entry(error.to_string()),
+            _ => Failure::Entry(error.into()),
         }
     }
 }
@@ -71,12 +72,13 @@ impl From<Error> for Failure {
 /// An error of the archive's stream.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
-        Failure::Fatal(error.to_string())
+        Failure::Fatal(error.into())
     }
 }
 
-fn refuse<T>(reason: impl Into<String>) -> Result<T, Failure> {
-    Err(Failure::Entry(reason.into()))
+/// Skips an entry. That is only reported and counted, so one code serves all reasons.
+fn refuse<T>(reason: impl std::fmt::Display) -> Result<T, Failure> {
+    Err(Failure::Entry(error!(InvalidInput, "{reason}")))
 }
 
 /// Counts and reports what happens to the entries.
@@ -87,12 +89,12 @@ struct Tally<'a> {
 
 impl Tally<'_> {
     /// Reports the failure of an entry, or returns it if it is fatal.
-    fn check(&mut self, action: &str, path: &[u8], result: Result<(), Failure>) -> Result<(), String> {
-        let describe = |reason| format!("cannot {action} {}: {reason}", show(path));
+    fn check(&mut self, action: &str, path: &[u8], result: Result<(), Failure>) -> CodedResult<()> {
+        let describe = |reason: CodedError| reason.context(format!("cannot {action} {}", show(path)));
         match result {
             Ok(()) => {}
             Err(Failure::Fatal(reason)) => return Err(describe(reason)),
-            Err(Failure::Entry(reason)) => self.problem(&describe(reason)),
+            Err(Failure::Entry(reason)) => self.problem(&describe(reason).to_string()),
         }
         Ok(())
     }

@@ -4,6 +4,7 @@ use std::io::Read;
 use std::sync::Arc;
 
 use nexus::Fs;
+use nexus_errors::CodedResult;
 use nexus_kernel::Timestamp;
 use parking_lot::Mutex;
 
@@ -15,7 +16,7 @@ struct Fixture {
     _data: tempfile::TempDir,
 }
 
-type Outcome = (Result<Totals, String>, Vec<String>);
+type Outcome = (CodedResult<Totals>, Vec<String>);
 
 impl Fixture {
     fn new() -> Fixture {
@@ -184,7 +185,9 @@ fn a_failed_import_keeps_the_file_that_another_writer_created_meanwhile() {
     }
     let (fixture, bytes) = (Fixture::new(), archive(&[entry("file", Kind::File, 3 << 20)]));
     let (totals, _) = fixture.import(bytes[..2 << 20].chain(OtherWriter(&fixture)));
-    assert!(totals.unwrap_err().starts_with("cannot import file: the archive ends early; the import stopped"));
+    assert!(
+        totals.unwrap_err().to_string().starts_with("cannot import file: the archive ends early; the import stopped")
+    );
     assert_eq!(fixture.names("target"), ["file"]);
     assert_eq!(fixture.fs.read_to_string("target/file").unwrap(), "theirs");
 }
@@ -217,7 +220,7 @@ fn a_read_error_never_yields_an_entry_with_wrong_content() {
     let (totals, entries) = export_failing(0);
     assert_eq!((totals.unwrap().problems, entries.unwrap().len()), (1, 1));
     let (totals, entries) = export_failing(1 << 20);
-    assert!(totals.unwrap_err().starts_with("cannot export file") && entries.is_err());
+    assert!(totals.unwrap_err().to_string().starts_with("cannot export file") && entries.is_err());
 }
 
 #[test]

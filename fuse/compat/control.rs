@@ -11,9 +11,6 @@ use nexus_errors::{CodedResult, ErrorCode, OrCode};
 use nexus_remote::Endpoint;
 use nexus_services::Caller;
 
-/// How an error starts if the caller is unknown or lacks a right.
-const DENIED: &str = "permission denied";
-
 /// Receives the parts of a streamed result. It blocks while the receiver is behind, and fails once that is gone.
 pub type Parts<'a> = dyn FnMut(Reply) -> Result<(), String> + 'a;
 

@@ -42,7 +42,7 @@ pub use progress::with_progress;
 pub use quotas::{QuotaRequest, QuotaStatus};
 pub use reply::{Parts, Reply};
 pub use request::{Request, StoreLimitsText, StorePlace};
-pub use server::{ControlSocket, Incoming, Peer, Responder, answer_line};
+pub use server::{ControlSocket, DENIED, Incoming, Peer, Responder, answer_line, denial};
 pub use socket::Listener;
 pub use status::{
     AttachmentStatus, BackupStatus, ClientStatus, ContentStatus, MountStatus, ServerStatus, SpaceStatus, Status,

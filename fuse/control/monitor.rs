@@ -11,7 +11,6 @@ pub const BOUNDS_US: [u64; 14] =
 /// What a daemon has done since it started.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Activity {
     /// The FUSE requests of all its mounts, by operation.
     pub operations: BTreeMap<String, OperationCounters>,
@@ -35,7 +34,6 @@ pub struct Activity {
 
 /// The counters of one kind of FUSE request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct OperationCounters {
     /// The finished requests in each latency bucket of `nexus_operation_duration_seconds`, not cumulative.
     pub buckets: Vec<u64>,
@@ -51,7 +49,6 @@ pub struct OperationCounters {
 
 /// A finished FUSE request. Its texts are escaped and limited in length.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct TracedRequest {
     /// When it arrived, in microseconds since the Unix epoch.
     pub time_us: i64,
@@ -92,7 +89,6 @@ impl TracedRequest {
 /// What decides the order of the rows of `top`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum TopOrder {
     /// The number of requests
     #[default]
@@ -105,7 +101,6 @@ pub enum TopOrder {
 
 /// The requests that finished in one interval.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct TopReport {
     /// The interval's actual length.
     pub interval_us: u64,
@@ -127,7 +122,6 @@ pub struct TopReport {
 
 /// The requests of one operation, process, agent or path.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct TopRow {
     /// What they have in common.
     pub name: String,
@@ -138,7 +132,6 @@ pub struct TopRow {
 
 /// The figures of a group of requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Load {
     /// How many there were.
     pub requests: u64,

@@ -26,6 +26,14 @@ pub(super) const MAX_CONNECTIONS_PER_USER: usize = 64;
 /// How long a client may take to send its request or read the reply.
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How the message of a denial starts. The clients of release 0.1.0 recognise one by that.
+pub const DENIED: &str = "permission denied";
+
+/// The error for a caller who is unknown or lacks a right.
+pub fn denial(cause: impl std::fmt::Display) -> CodedError {
+    error!(PermissionDenied, "{DENIED}: {cause}")
+}
+
 /// What is known about the sender of a request.
 #[derive(Debug)]
 pub struct Peer {

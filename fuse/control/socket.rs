@@ -33,6 +33,7 @@ fn alias(file: &impl AsRawFd) -> PathBuf {
 
 /// A bound socket. Dropping it removes its file.
 pub struct Listener {
+    /// The socket.
     pub socket: UnixListener,
     /// Whether other users can connect.
     pub(super) is_shared: bool,

@@ -325,7 +325,6 @@ pub struct SharedZoneStatus {
 
 /// The state of a node that is offline in a zone.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct OfflineWork {
     /// How long it has been offline.
     pub seconds: u64,
@@ -339,7 +338,6 @@ pub struct OfflineWork {
 
 /// A conflict between a member's offline changes and the zone.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ZoneConflictStatus {
     /// The contested path, from the zone's root.
     pub path: RawPath,

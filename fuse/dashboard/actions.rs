@@ -1,50 +1,53 @@
 //! What the buttons do: merge, discard, restore and undo.
 
 use maud::{Markup, html};
-
-use super::client::{Client, UNEXPECTED};
-use super::html::{link, text};
-use super::pages::Query;
 use nexus_control::format::count;
 use nexus_control::{SnapshotReply, SnapshotRequest};
+use nexus_errors::{CodedResult, error};
+
+use super::client::{Client, unexpected};
+use super::html::{link, text};
+use super::pages::Query;
 
 /// Performs an action, and describes its result.
-pub fn perform(client: &Client, action: &str, query: &Query) -> Result<Markup, String> {
+pub fn perform(client: &Client, action: &str, query: &Query) -> CodedResult<Markup> {
     match action {
-        _ if client.read_only => Err("this login is read-only".to_owned()),
+        _ if client.read_only => Err(error!(PermissionDenied, "this login is read-only")),
         "merge" => merge(client, query),
         "discard" => discard(client, query),
         "restore" => restore(client, query),
         "undo" => undo(client, query),
-        _ => Err("there is no such action".to_owned()),
+        _ => Err(error!(NotFound, "there is no such action")),
     }
 }
 
-fn merge(client: &Client, query: &Query) -> Result<Markup, String> {
+fn merge(client: &Client, query: &Query) -> CodedResult<Markup> {
     let (report, name) = (client.merge(&query.name, query.prefer, false)?, text(&query.name));
     match report.conflicts.len() as u64 {
         0 => Ok(html! { "Merged " (count(report.changes.len() as u64, "change")) " from " (name) "."
         @if let Some(saved) = &report.undo { " " (previous_state(client, saved, "")) } }),
-        conflicts => Err(format!("cannot merge {name}: {}; nothing was changed", count(conflicts, "conflict"))),
+        conflicts => {
+            Err(error!(Conflict, "cannot merge {name}: {}; nothing was changed", count(conflicts, "conflict")))
+        }
     }
 }
 
-fn discard(client: &Client, query: &Query) -> Result<Markup, String> {
+fn discard(client: &Client, query: &Query) -> CodedResult<Markup> {
     client.snapshots(SnapshotRequest::RemoveBranches { names: vec![query.name.clone()] })?;
     Ok(html! { "Discarded the branch " (text(&query.name)) "." })
 }
 
-fn restore(client: &Client, query: &Query) -> Result<Markup, String> {
+fn restore(client: &Client, query: &Query) -> CodedResult<Markup> {
     match client.snapshots(SnapshotRequest::Restore { snapshot: query.name_ref(), path: None })? {
         SnapshotReply::Restored { undo: Some(saved), changed } => Ok(html! {
             "Restored " (text(&query.name)) " with " (count(changed, "change")) ". " (previous_state(client, &saved, &query.dir))
         }),
         SnapshotReply::Restored { undo: None, .. } => Ok(html! { "Nothing to restore: the files are the same." }),
-        _ => Err(UNEXPECTED.into()),
+        _ => Err(unexpected()),
     }
 }
 
-fn undo(client: &Client, query: &Query) -> Result<Markup, String> {
+fn undo(client: &Client, query: &Query) -> CodedResult<Markup> {
     let undone = client.undo(&query.name, query.last, false)?;
     Ok(html! {
         "Restored " (count(undone.restored_count, "path")) " from " (count(undone.runs, "run")) ". "

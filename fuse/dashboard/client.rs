@@ -3,18 +3,22 @@
 use std::sync::{Arc, Weak};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use nexus_control::{
+    ChangeReport, DiffDetail, MergeSide, NameRef, Parts, PathSelection, QuotaRequest, QuotaStatus, Reply, Request,
+    SnapshotReply, SnapshotRequest, Status,
+};
+use nexus_errors::{CodedError, CodedResult, error};
 use nexus_services::Caller;
 use nexus_services::api::{self, Level, Response, UndoInfo};
 
 use super::Backend;
 use crate::history::History;
-use nexus_control::{
-    ChangeReport, DiffDetail, MergeSide, NameRef, Parts, PathSelection, QuotaRequest, QuotaStatus, Reply, Request,
-    SnapshotReply, SnapshotRequest, Status,
-};
 
 pub const STOPPING: &str = "the daemon is stopping";
-pub const UNEXPECTED: &str = "unexpected reply from the daemon";
+
+pub fn unexpected() -> CodedError {
+    error!(Protocol, "unexpected reply from the daemon")
+}
 
 /// A caller who has just been authenticated.
 pub struct Client {
@@ -39,74 +43,80 @@ impl Client {
         self.caller.principal.as_deref().unwrap_or("owner")
     }
 
-    fn stream(&self, request: Request, parts: &mut Parts<'_>) -> Result<Reply, String> {
-        self.backend.upgrade().ok_or(STOPPING)?.answer(&self.caller, request, parts)
+    fn backend(&self) -> CodedResult<Arc<dyn Backend>> {
+        self.backend.upgrade().ok_or_else(|| error!(Unavailable, "{STOPPING}"))
     }
 
-    fn ask(&self, request: Request) -> Result<Reply, String> {
-        self.stream(request, &mut |_| Err("the result is too large for a page: use the command line".to_owned()))
+    fn stream(&self, request: Request, parts: &mut Parts<'_>) -> CodedResult<Reply> {
+        self.backend()?.answer(&self.caller, request, parts)
     }
 
-    pub fn status(&self) -> Result<Status, String> {
-        let Reply::Status(status) = self.ask(Request::Status)? else { return Err(UNEXPECTED.into()) };
+    fn ask(&self, request: Request) -> CodedResult<Reply> {
+        self.stream(request, &mut |_| {
+            Err(error!(LimitExceeded, "the result is too large for a page").hint("use the command line"))
+        })
+    }
+
+    pub fn status(&self) -> CodedResult<Status> {
+        let Reply::Status(status) = self.ask(Request::Status)? else { return Err(unexpected()) };
         Ok(*status)
     }
 
-    pub fn quotas(&self) -> Result<Vec<QuotaStatus>, String> {
+    pub fn quotas(&self) -> CodedResult<Vec<QuotaStatus>> {
         let request = Request::Quota { ask: QuotaRequest::List { dir: None } };
-        let Reply::Quotas { quotas } = self.ask(request)? else { return Err(UNEXPECTED.into()) };
+        let Reply::Quotas { quotas } = self.ask(request)? else { return Err(unexpected()) };
         Ok(quotas)
     }
 
-    pub fn services(&self, ask: api::Request) -> Result<Response, String> {
-        let Reply::Services { answer } = self.ask(Request::Services { ask })? else { return Err(UNEXPECTED.into()) };
+    pub fn services(&self, ask: api::Request) -> CodedResult<Response> {
+        let Reply::Services { answer } = self.ask(Request::Services { ask })? else { return Err(unexpected()) };
         Ok(answer)
     }
 
-    pub fn snapshots(&self, ask: SnapshotRequest) -> Result<SnapshotReply, String> {
-        let Reply::Snapshots { answer } = self.ask(Request::Snapshots { ask })? else { return Err(UNEXPECTED.into()) };
+    pub fn snapshots(&self, ask: SnapshotRequest) -> CodedResult<SnapshotReply> {
+        let Reply::Snapshots { answer } = self.ask(Request::Snapshots { ask })? else { return Err(unexpected()) };
         Ok(answer)
     }
 
     /// A request loads the service that it needs, which looking at a page must not do.
-    pub fn is_loaded(&self, service: &str) -> Result<bool, String> {
-        Ok(self.backend.upgrade().ok_or(STOPPING)?.is_loaded(service))
+    pub fn is_loaded(&self, service: &str) -> CodedResult<bool> {
+        Ok(self.backend()?.is_loaded(service))
     }
 
-    pub fn undo(&self, agent: &str, last: bool, dry_run: bool) -> Result<UndoInfo, String> {
+    pub fn undo(&self, agent: &str, last: bool, dry_run: bool) -> CodedResult<UndoInfo> {
         if !self.is_loaded("agents")? {
-            return Err("the service agents is not loaded".to_owned());
+            return Err(error!(InvalidState, "the service agents is not loaded"));
         }
         match self.services(api::Request::Undo { agent: agent.to_owned(), last, dry_run })? {
             Response::Undone(undone) => Ok(undone),
-            _ => Err(UNEXPECTED.into()),
+            _ => Err(unexpected()),
         }
     }
 
-    pub fn merge(&self, name: &str, prefer: Option<MergeSide>, dry_run: bool) -> Result<ChangeReport, String> {
+    pub fn merge(&self, name: &str, prefer: Option<MergeSide>, dry_run: bool) -> CodedResult<ChangeReport> {
         let (name, selection) = (name.to_owned(), PathSelection::default());
         self.report(SnapshotRequest::Merge { name, selection, prefer, dry_run, again: false })
     }
 
     /// The paths that have changed since a snapshot, or in a branch.
-    pub fn changes(&self, from: NameRef) -> Result<ChangeReport, String> {
+    pub fn changes(&self, from: NameRef) -> CodedResult<ChangeReport> {
         self.report(diff(from, DiffDetail::Names))
     }
 
     /// The patch of those changes. It is abandoned once it is longer than `max_bytes`.
-    pub fn patch(&self, from: NameRef, max_bytes: usize) -> Result<Vec<u8>, String> {
+    pub fn patch(&self, from: NameRef, max_bytes: usize) -> CodedResult<Vec<u8>> {
         let mut patch = Vec::new();
         let result = self.stream(Request::Snapshots { ask: diff(from, DiffDetail::Patch) }, &mut |part| {
             if let Reply::Snapshots { answer: SnapshotReply::Patch(part) } = part {
-                BASE64_STANDARD.decode_vec(part, &mut patch).map_err(|_| UNEXPECTED)?;
+                BASE64_STANDARD.decode_vec(part, &mut patch).map_err(|_| unexpected())?;
             }
             // Only an error ends a stream early.
-            if patch.len() > max_bytes { Err(String::new()) } else { Ok(()) }
+            if patch.len() > max_bytes { Err(error!(LimitExceeded, "the patch is too long")) } else { Ok(()) }
         });
         if patch.len() > max_bytes { Ok(patch) } else { result.map(|_| patch) }
     }
 
-    fn report(&self, ask: SnapshotRequest) -> Result<ChangeReport, String> {
+    fn report(&self, ask: SnapshotRequest) -> CodedResult<ChangeReport> {
         let mut report = ChangeReport::default();
         self.stream(Request::Snapshots { ask }, &mut |part| {
             if let Reply::Snapshots { answer: SnapshotReply::Report(part) } = part {

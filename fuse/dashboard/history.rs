@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-
 use nexus_control::{BOUNDS_US, OperationCounters};
+use parking_lot::Mutex;
 
 /// Reads the counters of FUSE requests, by operation.
 pub type ReadCounters = fn() -> BTreeMap<String, OperationCounters>;

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use nexus_control::Peer;
+use nexus_errors::{CodedResult, error};
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
 
-use nexus_control::Peer;
-
+/// How long a link can be used.
 pub const LINK_LIFETIME: Duration = Duration::from_secs(5 * 60);
 const TOKEN_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 /// A further link ends the principal's oldest link or login.
@@ -47,8 +48,9 @@ pub struct Logins(Mutex<Vec<Entry>>);
 
 impl Logins {
     /// Returns a new code.
-    pub fn invite(&self, login: Login, now: Instant) -> Result<String, String> {
-        let (code, mut entries) = (new_secret().ok_or("cannot get random bytes for a link")?, self.0.lock());
+    pub fn invite(&self, login: Login, now: Instant) -> CodedResult<String> {
+        let (code, mut entries) =
+            (new_secret().ok_or_else(|| error!(Io, "cannot get random bytes for a link"))?, self.0.lock());
         entries.retain(|entry| now < entry.expires);
         let is_own = |entry: &Entry| entry.login.principal == login.principal;
         if entries.iter().filter(|entry| is_own(entry)).count() >= MAX_PER_PRINCIPAL
@@ -56,7 +58,8 @@ impl Logins {
         {
             entries.remove(oldest);
         } else if entries.len() >= MAX_ENTRIES && !login.peer.is_owner() {
-            return Err("the dashboard has too many logins: an admin can end them with `ui --stop`".to_owned());
+            return Err(error!(LimitExceeded, "the dashboard has too many logins")
+                .hint("an admin can end them with `ui --stop`"));
         }
         entries.push(Entry { hash: hash(&code), origin: None, expires: now + LINK_LIFETIME, login: Arc::new(login) });
         Ok(code)

@@ -12,6 +12,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{get, post};
 use maud::Markup;
+use nexus_errors::{CodedError, CodedResult};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
@@ -37,7 +38,7 @@ const HEADERS: [(&str, &str); 6] = [
 ];
 
 type Refusal = (StatusCode, String);
-type Render = fn(&Client, &str, &Query) -> Result<Markup, String>;
+type Render = fn(&Client, &str, &Query) -> CodedResult<Markup>;
 
 /// The state of one listener.
 pub struct App {
@@ -88,7 +89,7 @@ impl App {
                 return Ok(Client::new(self.backend.clone(), self.history.clone(), caller, login.read_only));
             }
             Ok(_) => "its credential now belongs to another user".to_owned(),
-            Err(reason) => reason,
+            Err(reason) => reason.to_string(),
         };
         self.logins.end(login);
         Err((StatusCode::UNAUTHORIZED, format!("Your login has ended: {reason}.")))
@@ -149,7 +150,7 @@ async fn respond(
     };
     let (sender, answer) = oneshot::channel();
     let work = move || {
-        let failed = |problem| (StatusCode::UNPROCESSABLE_ENTITY, problem);
+        let failed = |error: CodedError| (StatusCode::UNPROCESSABLE_ENTITY, error.to_string());
         // The browser may be gone.
         let _ = sender.send(app.client(&login).and_then(|client| render(&client, &name, &query).map_err(failed)));
         drop(permit);

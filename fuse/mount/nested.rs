@@ -82,10 +82,8 @@ impl NestedMounts {
             let mut options = self.zone_options.lock();
             *options = options.remounted(change);
         }
-        for target in zones.of_nested(|_, mount| Some(mount.target().to_owned())) {
-            if let Err(error) = mounting::remount(&target, change) {
-                tracing::warn!("{error}");
-            }
+        for error in zones.of_nested(|_, mount| mounting::remount(mount.target(), change).err()) {
+            tracing::warn!("{error}");
         }
     }
 

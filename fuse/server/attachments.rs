@@ -11,6 +11,8 @@ use nexus::Volume;
 use nexus::bucketfs::{BucketConfig, BucketFs};
 use nexus::cloud::{ObjectPrefetcher, TransferMemory};
 use nexus::config::{CredentialsFile, LimitsChange, StoreLocation, StoreUrl};
+use nexus_control::{Spec, SpecLimits};
+use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_kernel::model::InodeFlags;
 use nexus_kernel::ports::object_store::StoreStats;
 use nexus_kernel::util::text::printable;
@@ -18,8 +20,6 @@ use nexus_kernel::vfs::{Follow, MountTable, PinnedDir, is_attached, walk};
 use nexus_kernel::{FileId, Ino, NexusFs, RequestContext, ZoneIndex};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-
-use nexus_control::{Spec, SpecLimits};
 
 use crate::exports::{Location, find_root};
 use crate::front_end::{BucketMount, LinuxMount, Mounts, Unmount};
@@ -57,9 +57,9 @@ impl Active {
     }
 
     /// Removes its own mount, and gives files that were just closed `timeout` to reach the bucket.
-    fn unmount(&mut self, mounts: &dyn Mounts, how: Unmount, timeout: Duration) -> Result<(), String> {
+    fn unmount(&mut self, mounts: &dyn Mounts, how: Unmount, timeout: Duration) -> CodedResult<()> {
         let mounted = self.mounted.as_ref().map(|(mounted, _)| mounted);
-        mounted.map_or(Ok(()), |mounted| mounted.unmount(how)).map_err(|error| error.to_string())?;
+        mounted.map_or(Ok(()), |mounted| mounted.unmount(how))?;
         if let Some(attached) = &self.attached {
             let has_tables =
                 mounts.exports().has_sessions() || mounts.locations().iter().any(|location| !location.is_plain);
@@ -130,15 +130,16 @@ impl Attachments {
         is_below.then(|| location.subdir.join(rest))
     }
 
-    fn position(&self, active: &[Active], target: &Path) -> Result<usize, String> {
+    fn position(&self, active: &[Active], target: &Path) -> CodedResult<usize> {
         let path = self.volume_path(target);
         let at = active.iter().position(|active| Some(&active.spec.path) == path.as_ref());
-        at.ok_or_else(|| format!("no bucket is attached at {}", printable(&target)))
+        at.ok_or_else(|| error!(NotFound, "no bucket is attached at {}", printable(&target)))
     }
 
     /// The path of a directory from the volume's root, through the first mount point of each zone on the way.
     fn path_of(&self, mut dir: FileId) -> Option<PathBuf> {
-        let (zones, mut names) = (self.fs.router().zones(), Vec::new());
+        let zones = self.fs.router().zones();
+        let mut names = Vec::new();
         for _ in 0..zones.len() {
             names.splice(0..0, self.fs.path_in_zone(dir).ok()?);
             if dir.zone() == ZoneIndex(0) {
@@ -153,7 +154,8 @@ impl Attachments {
 
     /// Whether a bucket is attached at or below a directory.
     pub fn is_any_within(&self, dir: FileId) -> bool {
-        let (active, tree) = (self.active.lock(), self.mounts.exports().tree());
+        let active = self.active.lock();
+        let tree = self.mounts.exports().tree();
         active.iter().filter_map(|active| active.in_table).any(|(covered, _)| tree.is_within(covered, dir))
     }
 
@@ -179,7 +181,8 @@ impl Attachments {
     /// All attachments, with the paths that their directories have now.
     fn active(&self) -> MutexGuard<'_, Vec<Active>> {
         let mut active = self.active.lock();
-        let (mut moved, plain) = (false, self.locations().find(|location| location.is_plain));
+        let mut moved = false;
+        let plain = self.locations().find(|location| location.is_plain);
         let table = if active.is_empty() { Vec::new() } else { mountinfo::mounts().unwrap_or_default() };
         for Active { spec, mounted, in_table, .. } in active.iter_mut() {
             let path = match (mounted, &plain) {
@@ -247,14 +250,15 @@ impl Attachments {
     }
 
     /// Attaches a bucket at the absolute path `target`.
-    pub fn attach(&self, target: &Path, spec: Spec) -> Result<(), String> {
+    pub fn attach(&self, target: &Path, spec: Spec) -> CodedResult<()> {
         self.attach_with(target, spec, false)
     }
 
     /// Attaches a bucket at the absolute path `target`, optionally with modification times in object metadata.
-    pub fn attach_with(&self, target: &Path, spec: Spec, keep_mtime: bool) -> Result<(), String> {
+    pub fn attach_with(&self, target: &Path, spec: Spec, keep_mtime: bool) -> CodedResult<()> {
         let path = self.volume_path(target);
-        let path = path.ok_or_else(|| format!("{} is not a directory below the mount point", printable(&target)))?;
+        let path = path
+            .ok_or_else(|| error!(InvalidInput, "{} is not a directory below the mount point", printable(&target)))?;
         let spec = self.found(Spec { path, directory: None, ..spec });
         self.check_free(target, &spec.path)?;
         // Runs without the lock, because the bucket may be slow. A second mount on the same directory fails anyway.
@@ -266,13 +270,17 @@ impl Attachments {
     }
 
     /// Fails if `path` overlaps another attachment, or if the maximum number is reached.
-    fn check_free(&self, target: &Path, path: &Path) -> Result<(), String> {
+    fn check_free(&self, target: &Path, path: &Path) -> CodedResult<()> {
         let active = self.active();
         if active.iter().any(|other| other.spec.path.starts_with(path) || path.starts_with(&other.spec.path)) {
-            return Err(format!("{} already has an attached bucket: detach it first", printable(&target)));
+            return Err(
+                error!(AlreadyExists, "{} already has an attached bucket", printable(&target)).hint("detach it first")
+            );
         }
         if active.len() >= MAX_ATTACHMENTS {
-            return Err(format!("cannot attach more than {MAX_ATTACHMENTS} buckets: detach one first"));
+            return Err(
+                error!(LimitExceeded, "cannot attach more than {MAX_ATTACHMENTS} buckets").hint("detach one first")
+            );
         }
         Ok(())
     }
@@ -305,9 +313,9 @@ impl Attachments {
     }
 
     /// Enters an attachment into the mount table, and mounts it inside the plain mount if that shows its directory.
-    fn mount(&self, active: &mut Active, probe: bool) -> Result<(), String> {
+    fn mount(&self, active: &mut Active, probe: bool) -> CodedResult<()> {
         let spec = &active.spec;
-        let outside = || format!("{} is outside the mounted part of the volume", printable(&spec.path));
+        let outside = || error!(InvalidState, "{} is outside the mounted part of the volume", printable(&spec.path));
         let target = self.target(spec).ok_or_else(outside)?;
         let (covered, root) = match active.in_table {
             Some(ids) => ids,
@@ -315,7 +323,7 @@ impl Attachments {
                 let covered = self.empty_directory(spec, &target)?;
                 let attached = active.attached.clone().map_or_else(|| self.open(spec, active.keep_mtime, probe), Ok)?;
                 let root = self.mounts.exports().attached().attach(covered, active.attached.insert(attached).clone());
-                let root = root.map_err(|error| format!("cannot attach at {}: {error}", printable(&target)))?;
+                let root = root.with_context(|| format!("cannot attach at {}", printable(&target)))?;
                 self.mounts.invalidate_mount_point(covered);
                 *active.in_table.insert((covered, root))
             }
@@ -332,39 +340,41 @@ impl Attachments {
     }
 
     /// Finds the directory that an attachment is to cover. Messages call it `target`.
-    fn empty_directory(&self, spec: &Spec, target: &Path) -> Result<FileId, String> {
-        let (tree, path, target) = (self.mounts.exports().tree(), spec.path.as_os_str().as_bytes(), printable(&target));
+    fn empty_directory(&self, spec: &Spec, target: &Path) -> CodedResult<FileId> {
+        let tree = self.mounts.exports().tree();
+        let path = spec.path.as_os_str().as_bytes();
+        let target = printable(&target);
         let found = walk(&tree, &RequestContext::ROOT, FileId::ROOT, path, Follow::Never).map(|found| found.attr);
         match found.ok().filter(|found| found.inode.is_dir()) {
-            None => Err(format!("{target} is not a directory: create it with mkdir, then attach")),
+            None => Err(error!(InvalidInput, "{target} is not a directory").hint("create it with mkdir, then attach")),
             Some(dir)
                 if dir.node.ino() == Ino::ROOT || is_attached(dir.node) || dir.inode.flags.has(InodeFlags::MOUNT) =>
             {
-                Err(format!("something is already mounted on {target}: choose another directory"))
+                Err(error!(Busy, "something is already mounted on {target}").hint("choose another directory"))
             }
             // The size of a directory is the number of its entries.
-            Some(dir) if dir.inode.size > 0 => Err(format!("{target} is not empty: choose an empty directory")),
+            Some(dir) if dir.inode.size > 0 => {
+                Err(error!(InvalidState, "{target} is not empty").hint("choose an empty directory"))
+            }
             Some(dir) => Ok(dir.node),
         }
     }
 
-    fn open(&self, spec: &Spec, keep_mtime: bool, probe: bool) -> Result<Arc<BucketFs>, String> {
+    fn open(&self, spec: &Spec, keep_mtime: bool, probe: bool) -> CodedResult<Arc<BucketFs>> {
         let credentials = spec.credentials.clone();
         let credentials = credentials.map(|file| CredentialsFile { file, profile: spec.profile.clone() });
         let place = StoreLocation {
             coding: Default::default(),
-            url: StoreUrl::parse_existing(&spec.url)?,
+            url: StoreUrl::parse_existing(&spec.url).or_code(ErrorCode::InvalidInput)?,
             endpoint: spec.endpoint.clone(),
             region: spec.region.clone(),
             credentials,
         };
-        let prefetcher = self.prefetcher().map_err(|error| error.to_string())?;
+        let prefetcher = self.prefetcher()?;
         // Each bucket gets its own memory budget, so that a stalled one does not block uploads to the others.
-        let bucket = nexus::cloud::bucket(&place, spec.limits.into(), self.memory.share(), probe);
-        let bucket = bucket.map_err(|error| error.to_string())?;
+        let bucket = nexus::cloud::bucket(&place, spec.limits.into(), self.memory.share(), probe)?;
         let staging_dir = self.staging_dir(spec);
-        fs::create_dir_all(&staging_dir)
-            .map_err(|error| format!("cannot create {}: {error}", printable(&staging_dir)))?;
+        fs::create_dir_all(&staging_dir).with_context(|| format!("cannot create {}", printable(&staging_dir)))?;
         let config = BucketConfig {
             refresh: Duration::from_secs(spec.refresh_sec),
             read_only: spec.read_only,
@@ -374,7 +384,7 @@ impl Attachments {
             keep_mtime,
             staging_dir,
         };
-        BucketFs::start(bucket, config, prefetcher).map(Arc::new).map_err(|error| error.to_string())
+        Ok(Arc::new(BucketFs::start(bucket, config, prefetcher)?))
     }
 
     fn prefetcher(&self) -> nexus_kernel::Result<Arc<ObjectPrefetcher>> {
@@ -387,7 +397,7 @@ impl Attachments {
         Ok(new)
     }
 
-    fn save(&self, active: &[Active]) -> Result<(), String> {
+    fn save(&self, active: &[Active]) -> CodedResult<()> {
         let specs: Vec<Saved> =
             active.iter().map(|active| Saved { spec: active.spec.clone(), keep_mtime: active.keep_mtime }).collect();
         let write = || -> std::io::Result<()> {
@@ -397,12 +407,12 @@ impl Attachments {
             fs::rename(&new, self.file())?;
             fs::File::open(&self.data)?.sync_all()
         };
-        write().map_err(|error| format!("the change is in effect, but cannot be saved for the next mount: {error}"))
+        write().context("the change is in effect, but cannot be saved for the next mount")
     }
 
     /// Detaches the bucket at the absolute path `target`. Fails while files wait to be uploaded, unless `discard` is
     /// set.
-    pub fn detach(&self, target: &Path, discard: bool) -> Result<(), String> {
+    pub fn detach(&self, target: &Path, discard: bool) -> CodedResult<()> {
         let active = self.active();
         let attached = active.get(self.position(&active, target)?).and_then(|active| active.attached.clone());
         drop(active);
@@ -412,10 +422,8 @@ impl Attachments {
         let mut active = self.active();
         let at = self.position(&active, target)?;
         if active.get(at).and_then(|found| found.in_table).is_some_and(|(_, root)| self.mounts.is_in_use(root.zone())) {
-            return Err(format!(
-                "{} is in use: close its files, and unmount any mount of a directory in it",
-                printable(&target)
-            ));
+            return Err(error!(Busy, "{} is in use", printable(&target))
+                .hint("close its files, and unmount any mount of a directory in it"));
         }
         let mut waiting = active.get(at).map_or(0, |active| self.waiting_files(active));
         if let Some(found) = active.get_mut(at).filter(|_| waiting == 0 || discard) {
@@ -427,11 +435,8 @@ impl Attachments {
             }
         }
         if waiting > 0 && !discard {
-            return Err(format!(
-                "{waiting} of the files in {} are not uploaded yet: wait until `nexus-fuse status` shows none, \
-                 or delete them with --discard",
-                printable(&target)
-            ));
+            return Err(error!(Busy, "{waiting} of the files in {} are not uploaded yet", printable(&target))
+                .hint("wait until `nexus-fuse status` shows none, or delete them with --discard"));
         }
         self.remove(&active.remove(at));
         self.save(&active)
@@ -439,7 +444,7 @@ impl Attachments {
 
     /// Unmounts all attachments so that the outer mount can be unmounted. They stay saved. If one is in use, this
     /// mounts the others again and fails.
-    pub fn suspend(&self, how: Unmount) -> Result<(), String> {
+    pub fn suspend(&self, how: Unmount) -> CodedResult<()> {
         let began = Instant::now();
         let unmount =
             |active: &mut Active| active.unmount(&*self.mounts, how, UNMOUNT_WAIT.saturating_sub(began.elapsed()));
@@ -462,7 +467,7 @@ impl Attachments {
     }
 
     /// Changes the limits of the bucket attached at `target`, and returns the resulting limits.
-    pub fn set_limits(&self, target: &Path, change: LimitsChange) -> Result<SpecLimits, String> {
+    pub fn set_limits(&self, target: &Path, change: LimitsChange) -> CodedResult<SpecLimits> {
         let mut active = self.active();
         let at = self.position(&active, target)?;
         let Some(found) = active.get_mut(at) else { return Ok(SpecLimits::default()) };

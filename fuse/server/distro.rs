@@ -4,7 +4,8 @@ use std::process::Command;
 
 use nexus::config::{Composition, Distro, RecordStoreLocation, ServiceStoreConfig, StoreLocation};
 use nexus::data_dir::{DataDir, Found};
-use nexus::{Config, Error, Volume};
+use nexus::{Config, Volume};
+use nexus_errors::{CodedError, CodedResult, error};
 
 /// Passes the services on to a background daemon. It gets no distro, because the command has run [`check`] already.
 pub fn pass_on(composition: &Composition, daemon: &mut Command) {
@@ -21,46 +22,52 @@ pub fn check(config: &Config, stores: &ServiceStoreConfig, composition: &Composi
     }
     let found = DataDir::inspect(&config.data)?;
     let records = match composition.has_record_store {
-        true => stores.record_store.ping().map_err(|error| format!("PostgreSQL cannot be used ({error})")),
-        false => Err("PostgreSQL is missing (set NEXUS_RECORD_STORE=postgres://USER@HOST/DATABASE)".to_owned()),
+        true => stores.record_store.ping().map_err(|error| unusable("PostgreSQL", error)),
+        false => {
+            Err(error!(InvalidInput, "PostgreSQL is missing (set NEXUS_RECORD_STORE=postgres://USER@HOST/DATABASE)"))
+        }
     };
     let cache = match composition.has_cache_store {
-        true => stores.cache_store.ping().map_err(|error| format!("Valkey cannot be used ({error})")),
-        false => Err("Valkey is missing (set NEXUS_CACHE_STORE=redis://HOST)".to_owned()),
+        true => stores.cache_store.ping().map_err(|error| unusable("Valkey", error)),
+        false => Err(error!(InvalidInput, "Valkey is missing (set NEXUS_CACHE_STORE=redis://HOST)")),
     };
     let bucket = check_bucket(config, found, composition.has_object_store);
-    let problems: Vec<String> = [records, cache, bucket].into_iter().filter_map(|checked| checked.err()).collect();
-    match problems.is_empty() {
-        true => Ok(()),
-        false => {
-            Err(Error::Setting { place: "cannot start the distro cloud".to_owned(), problem: problems.join("; ") })
-        }
-    }
+    let problems: Vec<CodedError> = [records, cache, bucket].into_iter().filter_map(Result::err).collect();
+    let Some(first) = problems.first() else { return Ok(()) };
+    let all: Vec<String> = problems.iter().map(ToString::to_string).collect();
+    Err(CodedError::new(first.code(), all.join("; ")).context("cannot start the distro cloud").into())
 }
 
-fn check_bucket(config: &Config, found: Found, is_chosen: bool) -> Result<(), String> {
+fn check_bucket(config: &Config, found: Found, is_chosen: bool) -> CodedResult<()> {
     let (is_new, store) = match found {
         Found::Nothing => (true, config.cloud.clone()),
         Found::Volume(identity) | Found::Unfinished(identity) => (false, identity.cloud),
     };
     let checked = match store {
         None if is_chosen => Ok(()),
-        None if is_new => return Err("the bucket is missing (set NEXUS_STORE=s3://BUCKET/PREFIX)".to_owned()),
+        None if is_new => {
+            return Err(error!(InvalidInput, "the bucket is missing (set NEXUS_STORE=s3://BUCKET/PREFIX)"));
+        }
         None => {
-            return Err("the bucket is missing (the volume was created without one: give --object-store local to \
-                        accept that)"
-                .to_owned());
+            return Err(error!(
+                InvalidInput,
+                "the bucket is missing (the volume was created without one: give --object-store local to accept that)"
+            ));
         }
         // Checking a directory would create it.
         Some(store) if store.url.folder().is_some() || store.url.is_volatile() => Ok(()),
         Some(_) if is_new => nexus::cloud::check_new(config),
         Some(store) => {
-            let (endpoint, region) =
-                (config.endpoint.clone().or(store.endpoint), config.region.clone().or(store.region));
+            let endpoint = config.endpoint.clone().or(store.endpoint);
+            let region = config.region.clone().or(store.region);
             nexus::cloud::owner(&config.data, &StoreLocation { endpoint, region, ..store }).map(drop)
         }
     };
-    checked.map_err(|error| format!("the bucket cannot be used ({error})"))
+    checked.map_err(|error| unusable("the bucket", error))
+}
+
+fn unusable(server: &str, cause: impl std::fmt::Display) -> CodedError {
+    error!(Unavailable, "{server} cannot be used ({cause})")
 }
 
 /// Loads the chosen services, and returns notes for the user. It never unloads one, since that would end an audit log
@@ -82,9 +89,9 @@ pub fn load_services(
         }
     }
     for name in services.names() {
-        volume.service_manager().load(name).map_err(|error| Error::Setting {
-            place: format!("cannot start with the service {name}"),
-            problem: format!("{error}; --services none starts without it"),
+        volume.service_manager().load(name).map_err(|error| {
+            let error = CodedError::from(error).context(format!("cannot start with the service {name}"));
+            error.reword(|error| format!("{error}; --services none starts without it"))
         })?;
     }
     let embedded = volume.path().join("services/records.db");
@@ -111,15 +118,16 @@ mod tests {
         Settings { data: Some(data.to_owned()), ..toml::from_str(file).unwrap() }
     }
 
-    fn checked(data: &Path, file: &str) -> Result<(), String> {
+    fn checked(data: &Path, file: &str) -> CodedResult<()> {
         let settings = settings(data, file);
         let config = settings.clone().resolve(&Environment::default()).unwrap();
-        check(&config, &settings.service_stores(), &settings.composition()).map_err(|error| error.to_string())
+        check(&config, &settings.service_stores(), &settings.composition()).map_err(CodedError::from)
     }
 
     /// Opens and closes a volume, and returns its services and the notes.
     fn start(data: &Path, file: &str) -> (Vec<String>, Vec<String>) {
-        let (settings, volume) = (settings(data, file), VolumeBuilder::new(data).unwrap().open().unwrap());
+        let settings = settings(data, file);
+        let volume = VolumeBuilder::new(data).unwrap().open().unwrap();
         let notes = load_services(&volume, &settings.service_stores(), &settings.composition()).unwrap();
         let loaded = volume.services().list();
         assert_eq!(loaded.len() == volume.services().offered().len(), file.contains("server"), "{loaded:?}");
@@ -138,7 +146,7 @@ mod tests {
         ];
         let mut file = "distro = 'cloud'\n".to_owned();
         for (_, choice) in &choices {
-            let problem = checked(&data, &file).unwrap_err();
+            let problem = checked(&data, &file).unwrap_err().to_string();
             for (name, choice) in &choices {
                 assert_eq!(problem.contains(&format!("{name} is missing")), !file.contains(choice), "{problem}");
             }
@@ -154,7 +162,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         start(dir.path(), "");
         let file = "distro = 'cloud'\nrecord_store = 'sqlite'\ncache_store = 'none'\n";
-        assert!(checked(dir.path(), file).unwrap_err().contains("--object-store local"));
+        assert!(checked(dir.path(), file).unwrap_err().to_string().contains("--object-store local"));
         assert_eq!(checked(dir.path(), &format!("{file}object_store = 'local'")), Ok(()));
     }
 

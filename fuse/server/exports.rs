@@ -59,11 +59,11 @@ pub struct OwnTree {
 
 /// Keeps the session of a client in [`Exports`].
 struct SessionGuard {
-    exports: Arc<Exports>,
     /// Holds a reference to `root`.
     table: Arc<MountTable>,
     root: FileId,
     coherence: Option<Box<dyn Send + Sync>>,
+    exports: Arc<Exports>,
 }
 
 impl Drop for SessionGuard {
@@ -149,7 +149,7 @@ impl Exports {
 
 /// Builds what the session of a client sees of `dir`: the whole tree, or `view`.
 pub(crate) fn export(mounts: &dyn Mounts, view: Option<&View>, dir: &Path, read_only: bool) -> Result<Export, Refusal> {
-    let _no_restart = gate::enter().ok_or_else(|| Refusal::Unavailable(gate::RESTARTING.to_owned()))?;
+    let _no_restart = gate::enter().ok_or_else(|| Refusal::Unavailable(gate::restarting().to_string()))?;
     let exports = mounts.exports();
     let OwnTree { fs, table } = exports.own_tree(view);
     mounts.configure(&fs);

@@ -4,10 +4,13 @@
 
 use std::time::Instant;
 
+use nexus_errors::{CodedError, error};
 use parking_lot::{Condvar, Mutex};
 
 /// The error of work that comes too late.
-pub const RESTARTING: &str = "the volume's daemon is restarting: try again";
+pub fn restarting() -> CodedError {
+    error!(Unavailable, "the volume's daemon is restarting").hint("try again")
+}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {

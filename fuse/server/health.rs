@@ -36,13 +36,15 @@ impl Trend {
         let seen = std::mem::replace(&mut self.seen, traffic);
         let has_moved = (traffic.bytes_up, traffic.bytes_down) != (seen.bytes_up, seen.bytes_down);
         if has_moved || self.failed_at.is_some_and(|at| now.duration_since(at) > FAILURE_AGE) {
-            (self.failed_tries, self.failed_at) = (0, None);
+            self.failed_tries = 0;
+            self.failed_at = None;
         }
         // A request that exhausted its retries counts despite progress: a store may serve reads and reject writes.
         let given_up = traffic.failures.saturating_sub(seen.failures).saturating_mul(MIN_FAILED_TRIES);
         let retried = if has_moved { 0 } else { traffic.failed_tries.saturating_sub(seen.failed_tries) };
         if given_up + retried > 0 {
-            (self.failed_tries, self.failed_at) = (self.failed_tries + given_up + retried, Some(now));
+            self.failed_tries += given_up + retried;
+            self.failed_at = Some(now);
         }
     }
 
@@ -55,9 +57,13 @@ impl StoreMonitor {
     /// A monitor that samples in the background until it is dropped.
     pub fn start(volume: &Arc<Volume>, attachments: &Arc<Attachments>) -> Arc<StoreMonitor> {
         let monitor = Arc::<StoreMonitor>::default();
-        let weak = (Arc::downgrade(&monitor), Arc::downgrade(volume), Arc::downgrade(attachments));
+        let weak = Arc::downgrade(&monitor);
+        let volume = Arc::downgrade(volume);
+        let attachments = Arc::downgrade(attachments);
         let sample = move || {
-            let (monitor, volume, attachments) = (weak.0.upgrade()?, weak.1.upgrade()?, weak.2.upgrade()?);
+            let monitor = weak.upgrade()?;
+            let volume = volume.upgrade()?;
+            let attachments = attachments.upgrade()?;
             Some(monitor.sample(&volume, &attachments.list()))
         };
         let spawned = std::thread::Builder::new().name("store-monitor".into()).spawn(move || {
@@ -98,7 +104,8 @@ impl StoreMonitor {
 pub(super) fn attachment_conditions(attachments: &[Listed]) -> Vec<Condition> {
     let mut conditions = Vec::new();
     for attached in attachments {
-        let (url, target) = (&attached.spec.url, attached.target.to_string_lossy());
+        let url = &attached.spec.url;
+        let target = attached.target.to_string_lossy();
         let mut report = |kind, message: String| conditions.push(Condition::new(kind, message).of_store(&target));
         if !attached.is_served {
             let why = "the daemon's log says why; fix that and mount again, or detach it";
@@ -122,7 +129,8 @@ mod tests {
 
     #[test]
     fn a_store_is_failing_until_a_transfer_succeeds_or_the_failures_expire() {
-        let (mut trend, start) = (Trend::default(), Instant::now());
+        let mut trend = Trend::default();
+        let start = Instant::now();
         let mut is_failing = |second, failed_tries, failures, bytes_up| {
             let traffic = StoreStats { failed_tries, failures, bytes_up, ..StoreStats::default() };
             trend.update(traffic, start + Duration::from_secs(second));

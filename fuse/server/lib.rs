@@ -36,7 +36,7 @@ mod standalone;
 mod stores;
 pub mod zones;
 
-pub use handler::{Clients, VolumeServer};
+pub use handler::{Clients, VolumeServer, exiting};
 pub use served::Served;
 pub use settings::{Extras, ServerSettings};
 pub use snapshots::SNAPSHOTS_DIR;

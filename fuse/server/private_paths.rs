@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use nexus::config::{Environment, KeySource};
 use nexus::{Config, Volume};
+use nexus_control::RawPath;
 
 use crate::attachments::Attachments;
 use crate::settings::Extras;
-use nexus_control::RawPath;
 
 /// The variables that name the files of the daemon's own store credentials.
 const CREDENTIALS_VARIABLES: &[&str] = &[

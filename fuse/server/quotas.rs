@@ -6,19 +6,21 @@ use std::path::PathBuf;
 
 use nexus::quotas::{QuotaChange, QuotaInfo};
 use nexus::snapshots::Place;
+use nexus_control::{QuotaRequest, QuotaStatus, RawPath};
+use nexus_errors::CodedResult;
 use nexus_kernel::FileId;
 
 use crate::served::Served;
 use crate::snapshots::{Places, directory, guarding_dir};
-use nexus_control::{QuotaRequest, QuotaStatus, RawPath};
 
 /// Executes a request. `may_read` limits what the list shows; an admin has none.
 pub(super) fn handle(
     served: &Served,
     request: QuotaRequest,
     may_read: Option<&dyn Fn(FileId) -> bool>,
-) -> Result<Vec<QuotaStatus>, String> {
-    let (manager, mut places) = (served.volume.quotas(), Places::new(served));
+) -> CodedResult<Vec<QuotaStatus>> {
+    let manager = served.volume.quotas();
+    let mut places = Places::new(served);
     let quotas = match request {
         QuotaRequest::Set { dir, limit_bytes: bytes, limit_inodes: inodes } => {
             manager.set(directory(served, &dir)?, QuotaChange { bytes, inodes }).map(|quota| vec![quota])
@@ -36,7 +38,7 @@ pub(super) fn handle(
             manager.list().map(|all| all.into_iter().filter(|quota| is_related(&quota.place)).collect())
         }
     };
-    let mut quotas = quotas.map_err(|error| error.to_string())?;
+    let mut quotas = quotas?;
     quotas.retain(|quota| may_read.is_none_or(|may_read| guarding_dir(&quota.place).is_some_and(may_read)));
     let mut shown: Vec<_> = quotas.into_iter().map(|quota| status(&mut places, quota)).collect();
     shown.sort_by_cached_key(|quota| (quota.branch.clone(), quota.directory.clone().map(|dir| dir.0)));

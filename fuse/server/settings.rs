@@ -4,6 +4,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 
 use nexus::config::{Composition, ServiceStoreConfig};
+use nexus_errors::{CodedResult, Context};
 use nexus_remote::{Limits, tls};
 
 /// The settings of a daemon that are not part of its [`Config`](nexus::Config).
@@ -34,21 +35,21 @@ pub struct ServerSettings {
 
 impl ServerSettings {
     /// Checks the certificate, and binds the address. It needs no volume.
-    pub fn bind(&self) -> Result<TcpListener, String> {
+    pub fn bind(&self) -> CodedResult<TcpListener> {
         self.check_certificate()?;
-        TcpListener::bind(self.address).map_err(|error| format!("cannot listen on {}: {error}", self.address))
+        TcpListener::bind(self.address).with_context(|| format!("cannot listen on {}", self.address))
     }
 
     /// Fails if the certificate or its key cannot be used.
-    pub fn check_certificate(&self) -> Result<(), String> {
+    pub fn check_certificate(&self) -> CodedResult<()> {
         if self.certificate.is_some() {
-            self.identity(&tls::generate_key().map_err(|error| error.to_string())?)?;
+            self.identity(&tls::generate_key()?)?;
         }
         Ok(())
     }
 
-    pub(crate) fn identity(&self, key: &[u8]) -> Result<tls::Identity, String> {
+    pub(crate) fn identity(&self, key: &[u8]) -> CodedResult<tls::Identity> {
         let real = self.certificate.as_ref().map(|(chain, key)| (&**chain, &**key));
-        tls::Identity::new(key, real).map_err(|error| format!("cannot set up TLS: {error}"))
+        tls::Identity::new(key, real).context("cannot set up TLS")
     }
 }

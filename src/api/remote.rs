@@ -7,7 +7,7 @@ use nexus_kernel::FileId;
 use nexus_remote::{ConnectOptions, Endpoint, RemoteFs};
 
 use super::Fs;
-use super::history::Server;
+use super::history::ServerHistory;
 use super::tree::{Origin, Tree};
 
 impl Fs {
@@ -24,7 +24,7 @@ impl Fs {
     /// Connects as [`Fs::connect`] does, with all settings.
     pub fn connect_to(endpoint: &Endpoint, options: &ConnectOptions) -> io::Result<Fs> {
         let fs = RemoteFs::connect(endpoint, options).map_err(Into::<io::Error>::into)?;
-        let server = Server { endpoint: endpoint.clone(), options: options.clone() };
+        let server = ServerHistory { endpoint: endpoint.clone(), options: options.clone() };
         let origin = Origin { server: Some(Arc::new(server)), ..Origin::default() };
         Ok(Fs::of(Tree::new(Arc::new(fs), FileId::ROOT, origin)))
     }

@@ -32,7 +32,7 @@ pub(super) struct Tree {
 pub(super) struct Origin {
     pub volume: Option<Arc<OpenVolume>>,
     #[cfg(feature = "remote")]
-    pub server: Option<Arc<super::history::Server>>,
+    pub server: Option<Arc<super::history::ServerHistory>>,
     /// The tree gives no access to the rest of its volume or server.
     pub is_confined: bool,
 }

@@ -1,5 +1,6 @@
 //! Converts POSIX ACLs between the value of their extended attribute and the text of acl(5).
 
+use nexus_errors::{CodedResult, error};
 use nexus_kernel::model::{Acl, AclTag};
 use nexus_kernel::util::text::printable;
 use nix::unistd::{Group, User};
@@ -26,7 +27,7 @@ pub fn to_text(acl: &Acl) -> Vec<u8> {
 
 /// The attribute value for the text of an ACL, or `None` if it has no entries. Names without an id are looked up on this
 /// machine. An entry for one that it lacks is left out, and passed to `unknown` as `user NAME` or `group NAME`.
-pub fn from_text(text: &[u8], unknown: &mut dyn FnMut(&str)) -> Result<Option<Vec<u8>>, String> {
+pub fn from_text(text: &[u8], unknown: &mut dyn FnMut(&str)) -> CodedResult<Option<Vec<u8>>> {
     let text = String::from_utf8_lossy(text);
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default());
     let entries = lines.flat_map(|line| line.split(',')).map(str::trim).filter(|entry| !entry.is_empty());
@@ -37,12 +38,12 @@ pub fn from_text(text: &[u8], unknown: &mut dyn FnMut(&str)) -> Result<Option<Ve
     for (tag, id, bits) in entries {
         value.extend(tag.to_le_bytes().into_iter().chain(bits.to_le_bytes()).chain(id.to_le_bytes()));
     }
-    Ok(Acl::parse(&value).map_err(|_| "its ACL is invalid")?.map(|acl| acl.to_bytes()))
+    Ok(Acl::parse(&value).map_err(|_| error!(Damaged, "its ACL is invalid"))?.map(|acl| acl.to_bytes()))
 }
 
 /// Parses `TAG:NAME:PERMISSIONS[:ID]` into Linux's number for the tag, the id and the permission bits.
-fn parse_entry(entry: &str, unknown: &mut dyn FnMut(&str)) -> Result<Option<(u16, u32, u16)>, String> {
-    let malformed = || format!("its ACL has the invalid entry \"{}\"", printable(entry));
+fn parse_entry(entry: &str, unknown: &mut dyn FnMut(&str)) -> CodedResult<Option<(u16, u32, u16)>> {
+    let malformed = || error!(Damaged, "its ACL has the invalid entry \"{}\"", printable(entry));
     let (tag, name, letters, id) = match *entry.splitn(5, ':').collect::<Vec<_>>() {
         [tag, letters] => (tag, "", letters, ""),
         [tag, name, letters] => (tag, name, letters, name),
@@ -75,7 +76,7 @@ fn parse_entry(entry: &str, unknown: &mut dyn FnMut(&str)) -> Result<Option<(u16
 mod tests {
     use super::*;
 
-    fn normalise(text: &str) -> Result<String, String> {
+    fn normalise(text: &str) -> CodedResult<String> {
         let value = from_text(text.as_bytes(), &mut |name| assert_eq!(name, "user no-such-user"))?.unwrap();
         Ok(String::from_utf8(to_text(&Acl::parse(&value).unwrap().unwrap())).unwrap())
     }
@@ -92,6 +93,6 @@ mod tests {
     fn an_unknown_name_is_left_out_and_an_incomplete_acl_is_refused() {
         let known = "user::rw-,group::---,mask::rw-,other::---";
         assert_eq!(normalise(&format!("{known},user:no-such-user:rw-")).unwrap(), known);
-        assert!(normalise("user::rw-").unwrap_err().contains("invalid"));
+        assert!(normalise("user::rw-").unwrap_err().to_string().contains("invalid"));
     }
 }

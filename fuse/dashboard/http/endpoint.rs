@@ -18,13 +18,14 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use nexus::config::input;
 use nexus::state::{Condition, ConditionKind};
+use nexus_control::Status;
+use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::server::{Server, Site};
+use super::server::{HttpServer, Site};
 use crate::metrics::{Report, Subject};
-use nexus_control::Status;
 
 /// The most requests that wait for the next collection. Even with those of the current one, connections stay free.
 const MAX_WAITING: usize = 16;
@@ -37,23 +38,31 @@ const COLLECT_PAUSE: Duration = Duration::from_millis(200);
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Parses the address to listen on. Without a host, it is on the loopback interface.
-pub fn parse_address(text: &str) -> Result<SocketAddr, String> {
+pub fn parse_address(text: &str) -> CodedResult<SocketAddr> {
     let text = input::clean(text);
     let (host, port) = text.rsplit_once(':').unwrap_or(("", text));
     let Ok(port) = port.parse::<u16>() else {
-        return Err(format!("invalid address {text:?}: expected PORT or HOST:PORT, such as 9742 or 0.0.0.0:9742"));
+        return Err(error!(
+            InvalidInput,
+            "invalid address {text:?}: expected PORT or HOST:PORT, such as 9742 or 0.0.0.0:9742"
+        ));
     };
-    if host.is_empty() { Ok((Ipv4Addr::LOCALHOST, port).into()) } else { input::listen_address(text) }
+    if host.is_empty() {
+        Ok((Ipv4Addr::LOCALHOST, port).into())
+    } else {
+        input::listen_address(text).or_code(ErrorCode::InvalidInput)
+    }
 }
 
 /// What the endpoint reports about a daemon.
 pub struct Snapshot {
-    metrics: Result<String, String>,
+    metrics: CodedResult<String>,
     /// The kinds of the conditions that make it unready.
     obstacles: Vec<&'static str>,
 }
 
 impl Snapshot {
+    /// Takes the metrics and the readiness from a status.
     pub fn of(status: &Status) -> Snapshot {
         let metrics = Report::of(&[Subject::running(status)]).into_text();
         Snapshot { metrics, obstacles: obstacles(&status.health.conditions) }
@@ -84,15 +93,16 @@ const STOPPING: Unavailable = "the daemon is stopping";
 pub struct Endpoint {
     address: SocketAddr,
     source: Arc<Mutex<Result<Source, Unavailable>>>,
-    _server: Server,
+    _server: HttpServer,
 }
 
 impl Endpoint {
     /// Listens on `address`. Only `/healthz` succeeds until [`Endpoint::set_ready`].
-    pub fn start(address: SocketAddr) -> Result<Endpoint, String> {
+    pub fn start(address: SocketAddr) -> CodedResult<Endpoint> {
         TcpListener::bind(address)
             .and_then(Endpoint::on)
-            .map_err(|error| format!("cannot listen for HTTP on {address}: {error}: give --http another address"))
+            .with_context(|| format!("cannot listen for HTTP on {address}"))
+            .map_err(|error| error.hint("give --http another address"))
     }
 
     fn on(listener: TcpListener) -> io::Result<Endpoint> {
@@ -101,9 +111,10 @@ impl Endpoint {
         Builder::new().name("http-collect".to_owned()).spawn(move || collect(&waiting, &for_collector))?;
 
         let site = Site { routes: routes(waiters), tls: None, connection_timeout: CONNECTION_TIMEOUT };
-        Ok(Endpoint { address, source, _server: Server::start(listener, site)? })
+        Ok(Endpoint { address, source, _server: HttpServer::start(listener, site)? })
     }
 
+    /// The address that it listens on.
     pub fn address(&self) -> SocketAddr {
         self.address
     }

@@ -42,13 +42,13 @@ pub struct Site {
 }
 
 /// A running server. Dropping it closes the port and all connections.
-pub struct Server {
+pub struct HttpServer {
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Server {
-    pub fn start(listener: TcpListener, site: Site) -> io::Result<Server> {
+impl HttpServer {
+    pub fn start(listener: TcpListener, site: Site) -> io::Result<HttpServer> {
         listener.set_nonblocking(true)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
         let listener = {
@@ -58,11 +58,11 @@ impl Server {
         runtime.spawn(accept_all(listener, Site { routes: site.routes.layer(from_fn(refuse_bodies)), ..site }));
         let (stop, stopped) = oneshot::channel();
         let thread = Builder::new().name("http".to_owned()).spawn(move || runtime.block_on(stopped).unwrap_or(()))?;
-        Ok(Server { stop: Some(stop), thread: Some(thread) })
+        Ok(HttpServer { stop: Some(stop), thread: Some(thread) })
     }
 }
 
-impl Drop for Server {
+impl Drop for HttpServer {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {

@@ -1,13 +1,12 @@
 //! The list of metrics, and how each is read from a daemon's status. The reference page is generated from it.
 
 use nexus::state::Condition;
-use prometheus_client::metrics::MetricType;
-use serde::Serialize;
-
 use nexus_control::BOUNDS_US;
 use nexus_control::{
     Activity, AttachmentStatus, Health, OperationCounters, SharedZoneStatus, Status, StoreStatus, ZoneMember,
 };
+use prometheus_client::metrics::MetricType;
+use serde::Serialize;
 
 /// A value, with the label (if any) that distinguishes it from the metric's other values for the same subject.
 pub type Sample = (Option<(&'static str, &'static str)>, Number);

@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use nexus::state::Condition;
+use nexus_control::{Health, Status};
+use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
-
-use nexus_control::{Health, Status};
 
 use catalog::{METRICS, Metric, Number, Sample, Source, flag, one, optional};
 
@@ -65,10 +65,11 @@ impl Report {
 
     /// Encodes the Prometheus text format. OpenMetrics would name counters without `_total` in `# TYPE` lines and end
     /// with `# EOF`, and the textfile collector would then treat the counters as untyped.
-    pub fn into_text(self) -> Result<String, String> {
+    pub fn into_text(self) -> CodedResult<String> {
         let (mut registry, mut text) = (Registry::default(), String::new());
         registry.register_collector(Box::new(self));
-        prometheus_text::encode(&mut text, &registry).map_err(|error| format!("cannot encode the metrics: {error}"))?;
+        prometheus_text::encode(&mut text, &registry)
+            .map_err(|error| error!(Io, "cannot encode the metrics: {error}"))?;
         Ok(text)
     }
 

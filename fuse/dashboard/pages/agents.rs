@@ -1,18 +1,19 @@
 //! The page of agents, and the preview of an undo.
 
 use maud::{Markup, html};
+use nexus_control::format::count;
+use nexus_errors::CodedResult;
 use nexus_services::api::{AgentInfo, RawPath, Request, Response};
 
 use super::{Query, feed};
-use crate::client::{Client, UNEXPECTED};
+use crate::client::{Client, unexpected};
 use crate::html::{Tone, address, badge, button, card, cells, code, empty, heading, link, note, table, text, time};
-use nexus_control::format::count;
 
-pub fn list(client: &Client, query: &Query) -> Result<Markup, String> {
+pub fn list(client: &Client, query: &Query) -> CodedResult<Markup> {
     let agents =
         match client.is_loaded("agents")?.then(|| client.services(Request::ListAgents { name: None })).transpose()? {
             Some(Response::Agents(agents)) => agents,
-            Some(_) => return Err(UNEXPECTED.into()),
+            Some(_) => return Err(unexpected()),
             None => Vec::new(),
         };
     let command =
@@ -44,7 +45,7 @@ fn row(client: &Client, agent: &AgentInfo) -> [Markup; 6] {
     ]
 }
 
-pub fn undo(client: &Client, query: &Query) -> Result<Markup, String> {
+pub fn undo(client: &Client, query: &Query) -> CodedResult<Markup> {
     let (name, plan) = (query.name.as_str(), client.undo(&query.name, query.last, true)?);
     let runs = count(plan.runs, "run");
     let question = format!(

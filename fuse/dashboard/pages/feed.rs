@@ -3,17 +3,18 @@
 use std::collections::BTreeSet;
 
 use maud::{Markup, html};
+use nexus_errors::CodedResult;
 use nexus_services::api::{AgentInfo, Event, EventPage, LogFilter, Request, Response};
 
 use super::Query;
-use crate::client::{Client, UNEXPECTED};
+use crate::client::{Client, unexpected};
 use crate::html::{Tone, badge, card, cells, code, empty, table, text, time};
 
 const MAX_EVENTS: usize = 100;
 /// How far back from the log's end each attempt to fill the feed starts. The log can only be read forwards.
 const WINDOWS: [u64; 3] = [200, 2_000, 10_000];
 
-pub fn render(client: &Client, query: &Query, agents: &[AgentInfo]) -> Result<Markup, String> {
+pub fn render(client: &Client, query: &Query, agents: &[AgentInfo]) -> CodedResult<Markup> {
     if !client.is_loaded("event-log")? {
         let explanation = "The audit log is off. It starts with the first agent, or with this command.";
         return Ok(card("Activity", empty(explanation, Some("service load event-log"))));
@@ -46,7 +47,7 @@ pub fn render(client: &Client, query: &Query, agents: &[AgentInfo]) -> Result<Ma
 }
 
 /// Returns the matching events, newest first, and whether there may be older ones.
-fn newest(client: &Client, query: &Query) -> Result<(Vec<Event>, bool), String> {
+fn newest(client: &Client, query: &Query) -> CodedResult<(Vec<Event>, bool)> {
     let given = |value: &String| Some(value.clone()).filter(|value| !value.is_empty());
     let filter =
         LogFilter { principal: given(&query.principal), ops: Vec::from_iter(given(&query.op)), ..LogFilter::default() };
@@ -74,8 +75,8 @@ fn newest(client: &Client, query: &Query) -> Result<(Vec<Event>, bool), String> 
     Ok((events, until > 0))
 }
 
-fn read(client: &Client, request: Request) -> Result<EventPage, String> {
-    let Response::Events(page) = client.services(request)? else { return Err(UNEXPECTED.into()) };
+fn read(client: &Client, request: Request) -> CodedResult<EventPage> {
+    let Response::Events(page) = client.services(request)? else { return Err(unexpected()) };
     Ok(page)
 }
 

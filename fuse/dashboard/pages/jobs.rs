@@ -1,20 +1,21 @@
 //! The pages of jobs, with their attempts and output.
 
 use maud::{Markup, html};
+use nexus_control::format::{command_line, duration, size};
+use nexus_errors::{CodedResult, error};
 use nexus_services::api::jobs::{AttemptInfo, JobInfo, JobRequest, JobResponse, JobState, Outcome};
 use nexus_services::api::{Request, Response};
 
 use super::Query;
-use crate::client::{Client, UNEXPECTED};
+use crate::client::{Client, unexpected};
 use crate::html::{Tone, badge, card, cells, code, empty, facts, heading, line, link, table, text, time};
-use nexus_control::format::{command_line, duration, size};
 
 const JOBS_PER_PAGE: usize = 50;
 /// How much of the end of an attempt's output is shown.
 const MAX_OUTPUT_BYTES: usize = 64 << 10;
 const NO_JOBS: &str = "No jobs. A job runs a command on a branch, which is merged if the command succeeds.";
 
-pub fn list(client: &Client, query: &Query) -> Result<Markup, String> {
+pub fn list(client: &Client, query: &Query) -> CodedResult<Markup> {
     let request = JobRequest::List { state: None, before: query.before, limit: JOBS_PER_PAGE as u64 + 1 };
     let jobs = match ask(client, request)? {
         Some(JobResponse::Jobs(jobs)) => jobs,
@@ -34,9 +35,9 @@ pub fn list(client: &Client, query: &Query) -> Result<Markup, String> {
     })
 }
 
-pub fn job(client: &Client, query: &Query) -> Result<Markup, String> {
+pub fn job(client: &Client, query: &Query) -> CodedResult<Markup> {
     let Some(JobResponse::Job(job)) = ask(client, JobRequest::Show { id: query.job, wait_ms: 0 })? else {
-        return Err(format!("there is no job {}", query.job));
+        return Err(error!(NotFound, "there is no job {}", query.job));
     };
     let trigger = text(job.trigger.as_deref().unwrap_or("none"));
     let facts = facts(
@@ -60,10 +61,10 @@ pub fn job(client: &Client, query: &Query) -> Result<Markup, String> {
     })
 }
 
-fn output(client: &Client, query: &Query) -> Result<Markup, String> {
+fn output(client: &Client, query: &Query) -> CodedResult<Markup> {
     let request = JobRequest::Output { id: query.job, attempt: query.attempt, offset: 0 };
     let Some(JobResponse::Output { attempt, offset, bytes, .. }) = ask(client, request)? else {
-        return Err(UNEXPECTED.into());
+        return Err(unexpected());
     };
     let (skipped, shown) = bytes.0.split_at(bytes.0.len().saturating_sub(MAX_OUTPUT_BYTES));
     let omitted = offset + skipped.len() as u64;
@@ -76,13 +77,13 @@ fn output(client: &Client, query: &Query) -> Result<Markup, String> {
 }
 
 /// Returns `None` if the scheduler is not loaded.
-fn ask(client: &Client, request: JobRequest) -> Result<Option<JobResponse>, String> {
+fn ask(client: &Client, request: JobRequest) -> CodedResult<Option<JobResponse>> {
     if !client.is_loaded("scheduler")? {
         return Ok(None);
     }
     match client.services(Request::Jobs { ask: Box::new(request) })? {
         Response::Jobs(answer) => Ok(Some(*answer)),
-        _ => Err(UNEXPECTED.into()),
+        _ => Err(unexpected()),
     }
 }
 

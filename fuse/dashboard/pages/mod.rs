@@ -10,11 +10,12 @@ mod storage;
 use std::path::Path;
 
 use maud::{Markup, html};
+use nexus_control::{FileRef, MergeSide, NameRef};
+use nexus_errors::{CodedResult, error};
 use serde::Deserialize;
 
 use super::client::Client;
 use super::html::{Tone, badge, heading, note, text};
-use nexus_control::{FileRef, MergeSide, NameRef};
 
 /// The page and label of each section, and whether it is of use only to operators.
 const SECTIONS: [(&str, &str, bool); 5] = [
@@ -51,10 +52,10 @@ impl Query {
     }
 }
 
-type Page = fn(&Client, &Query) -> Result<Markup, String>;
+type Page = fn(&Client, &Query) -> CodedResult<Markup>;
 
 /// Renders the parts of the document that the script replaces.
-pub fn render(client: &Client, name: &str, query: &Query) -> Result<Markup, String> {
+pub fn render(client: &Client, name: &str, query: &Query) -> CodedResult<Markup> {
     // Previews do not refresh: they are expensive, and must not change while somebody reviews them.
     let (section, page, refresh_sec): (_, Page, Option<u32>) = match name {
         "home" => return render(client, if client.is_operator() { "overview" } else { "agents" }, query),
@@ -67,7 +68,7 @@ pub fn render(client: &Client, name: &str, query: &Query) -> Result<Markup, Stri
         "branch" => ("snapshots", snapshots::branch, None),
         "jobs" => (name, jobs::list, Some(2)),
         "job" => ("jobs", jobs::job, Some(2)),
-        _ => ("", |_, _| Err("there is no such page".to_owned()), None),
+        _ => ("", |_, _| Err(error!(NotFound, "there is no such page")), None),
     };
     let content = page(client, query);
     Ok(html! {
@@ -87,7 +88,7 @@ pub fn render(client: &Client, name: &str, query: &Query) -> Result<Markup, Stri
                 Ok(content) => (content),
                 Err(problem) => {
                     (heading("Cannot show this page", "The daemon gave this reason."))
-                    (note(Tone::Bad, &problem))
+                    (note(Tone::Bad, &problem.to_string()))
                 }
             }
         }

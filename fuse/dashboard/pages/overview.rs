@@ -1,20 +1,21 @@
 //! The overview: health, space, and the plots of the last hour.
 
 use maud::{Markup, html};
+use nexus_control::format::{count, duration, size};
+use nexus_control::{Health, MountStatus};
+use nexus_errors::CodedResult;
 
 use super::Query;
 use crate::client::Client;
 use crate::html::{Tone, card, cells, code, empty, heading, note, table, text};
 use crate::plot::{Series, Unit, plot};
-use nexus_control::format::{count, duration, size};
-use nexus_control::{Health, MountStatus};
 
 const THROUGHPUT: [Series; 2] =
     [("Read", |point| Some(point.read_bytes_per_sec)), ("Written", |point| Some(point.written_bytes_per_sec))];
 const LATENCY: [Series; 2] = [("Mean", |point| point.mean_us), ("p99", |point| point.p99_us)];
 const REQUESTS: [Series; 1] = [("All", |point| Some(point.requests_per_sec))];
 
-pub fn page(client: &Client, _: &Query) -> Result<Markup, String> {
+pub fn page(client: &Client, _: &Query) -> CodedResult<Markup> {
     let (status, points) = (client.status()?, client.history.points());
     let total = status.space.total_bytes;
     let used = total.saturating_sub(status.space.available_bytes);

@@ -1,21 +1,22 @@
 //! The pages of snapshots and branches: their lists, and the changes of each.
 
 use maud::{Markup, html};
-
-use super::Query;
-use crate::client::{Client, UNEXPECTED};
-use crate::html::{Tone, address, badge, button, card, cells, code, empty, heading, link, note, table, text, time};
-use crate::patch;
 use nexus_control::format::count;
 use nexus_control::own_snapshots;
 use nexus_control::{
     BranchStatus, ChangeReport, ChangedPath, DirectoryStatus, SnapshotReply, SnapshotRequest, SnapshotStatus,
 };
+use nexus_errors::{CodedResult, error};
+
+use super::Query;
+use crate::client::{Client, unexpected};
+use crate::html::{Tone, address, badge, button, card, cells, code, empty, heading, link, note, table, text, time};
+use crate::patch;
 
 const NO_BRANCHES: &str = "No branches. A branch is a writable copy of a directory, to merge or discard later.";
 const NO_SNAPSHOTS: &str = "No snapshots. A snapshot keeps a directory as it is now, so that you can restore it.";
 
-pub fn list(client: &Client, _: &Query) -> Result<Markup, String> {
+pub fn list(client: &Client, _: &Query) -> CodedResult<Markup> {
     let prefix = if client.is_operator() { String::new() } else { own_snapshots::prefix(client.principal()) };
     let create = format!("snapshot create DIR {prefix}NAME");
     let snapshots = snapshots(client, prefix)?;
@@ -31,10 +32,10 @@ pub fn list(client: &Client, _: &Query) -> Result<Markup, String> {
     })
 }
 
-pub fn snapshot(client: &Client, query: &Query) -> Result<Markup, String> {
+pub fn snapshot(client: &Client, query: &Query) -> CodedResult<Markup> {
     let (name, all) = (query.name.as_str(), snapshots(client, query.name.clone())?);
     let found = all.iter().find(|one| one.name == name && (query.dir.is_empty() || live_path(&one.of) == query.dir));
-    let found = found.ok_or_else(|| format!("there is no snapshot named {name}"))?;
+    let found = found.ok_or_else(|| error!(NotFound, "there is no snapshot named {name}"))?;
     let report = client.changes(query.name_ref())?;
     let question = format!(
         "Restore {} to {name}? All later changes are reverted, and newer files are removed. The current state is saved \
@@ -51,9 +52,10 @@ pub fn snapshot(client: &Client, query: &Query) -> Result<Markup, String> {
     })
 }
 
-pub fn branch(client: &Client, query: &Query) -> Result<Markup, String> {
+pub fn branch(client: &Client, query: &Query) -> CodedResult<Markup> {
     let (name, all) = (query.name.as_str(), branches(client)?);
-    let found = all.iter().find(|one| one.name == name).ok_or_else(|| format!("there is no branch named {name}"))?;
+    let found =
+        all.iter().find(|one| one.name == name).ok_or_else(|| error!(NotFound, "there is no branch named {name}"))?;
     // Whoever may only read a branch gets its diff, and a branch whose diff fails can still be discarded.
     let (plan, patch) = (client.merge(name, None, true), client.patch(query.name_ref(), patch::MAX_BYTES));
     let discard = format!("Discard the branch {name}? Its unmerged changes are lost. This cannot be undone.");
@@ -69,7 +71,7 @@ pub fn branch(client: &Client, query: &Query) -> Result<Markup, String> {
             Ok(plan) => (merge_plan(plan)),
             Err(problem) => (note(Tone::Warning, &format!("This branch cannot be merged: {problem}"))),
         }
-        (patch.map_or_else(|problem| note(Tone::Bad, &problem), |patch| patch::render(&patch)))
+        (patch.map_or_else(|problem| note(Tone::Bad, &problem.to_string()), |patch| patch::render(&patch)))
     })
 }
 
@@ -110,18 +112,18 @@ fn left_out(report: &ChangeReport, title: &str) -> Markup {
     paths.map(|paths| card(title, paths)).unwrap_or_default()
 }
 
-fn snapshots(client: &Client, prefix: String) -> Result<Vec<SnapshotStatus>, String> {
+fn snapshots(client: &Client, prefix: String) -> CodedResult<Vec<SnapshotStatus>> {
     match client.snapshots(SnapshotRequest::ListNamed { prefix })? {
         SnapshotReply::Snapshots(all) => {
             Ok(all.into_iter().filter(|one| one.kind != "internal" && one.kind != "versions").collect())
         }
-        _ => Err(UNEXPECTED.into()),
+        _ => Err(unexpected()),
     }
 }
 
-fn branches(client: &Client) -> Result<Vec<BranchStatus>, String> {
+fn branches(client: &Client) -> CodedResult<Vec<BranchStatus>> {
     let SnapshotReply::Branches(all) = client.snapshots(SnapshotRequest::Branches)? else {
-        return Err(UNEXPECTED.into());
+        return Err(unexpected());
     };
     Ok(all)
 }

@@ -1,18 +1,19 @@
 //! The page of stores, zones and quotas.
 
 use maud::{Markup, html};
+use nexus_control::format::{count, size};
+use nexus_control::{QuotaStatus, SharedZoneStatus, StoreStatus, ZoneMember};
+use nexus_errors::CodedResult;
 
 use super::Query;
 use crate::client::Client;
 use crate::html::{Tone, badge, card, cells, code, empty, facts, heading, note, table, text};
-use nexus_control::format::{count, size};
-use nexus_control::{QuotaStatus, SharedZoneStatus, StoreStatus, ZoneMember};
 
 const NO_STORES: &str = "All content is on the local disk. Add a store to keep some of it in a bucket.";
 const NO_ZONES: &str = "No zones to show. Share a directory to replicate it to other machines.";
 const NO_QUOTAS: &str = "No quotas to show. Set one to stop a directory from filling the disk.";
 
-pub fn page(client: &Client, _: &Query) -> Result<Markup, String> {
+pub fn page(client: &Client, _: &Query) -> CodedResult<Markup> {
     let status = client.status()?;
     let conditions = status.health.conditions.iter().filter(|found| found.store.is_some() || found.zone.is_some());
     Ok(html! {
@@ -36,7 +37,7 @@ fn quotas(client: &Client) -> Markup {
     match client.quotas() {
         Ok(all) => table(["Directory or branch", "Size", "Inodes"], all.iter().map(quota))
             .unwrap_or_else(|| empty(NO_QUOTAS, Some("quota set DIR --size 10G"))),
-        Err(problem) => note(Tone::Bad, &problem),
+        Err(problem) => note(Tone::Bad, &problem.to_string()),
     }
 }
 

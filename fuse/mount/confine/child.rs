@@ -8,6 +8,8 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::ExitCode;
 
+use nexus_control::socket;
+use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
 use nexus_sandbox::{Files, FuseMount, Sandbox, User};
 use nexus_services::api::{HostUser, Launch};
 use rustix::fs::{MemfdFlags, Mode};
@@ -15,25 +17,24 @@ use rustix::process::{Resource, Rlimit, Signal};
 
 use super::{Order, effective_user, write_bundle};
 use crate::mounting::FS_TYPE;
-use nexus_control::socket;
 
 /// The usual soft limit on open files. The daemon has raised its own, which would break select(2).
 const OPEN_FILES: u64 = 1024;
 
 /// Makes the sandbox of `nexus-fuse run` for a program and its arguments.
-pub type NewSandbox = fn(Vec<OsString>) -> Result<Sandbox, String>;
+pub type NewSandbox = fn(Vec<OsString>) -> CodedResult<Sandbox>;
 
 /// Runs as the child.
 pub fn main(new_sandbox: NewSandbox) -> ExitCode {
     let Ok(parent) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return ExitCode::FAILURE };
     run(&parent, new_sandbox).map(ExitCode::from).unwrap_or_else(|problem| {
-        let _ = (&parent).write_all(problem.as_bytes());
+        let _ = (&parent).write_all(problem.to_string().as_bytes());
         ExitCode::FAILURE
     })
 }
 
-fn run(mut parent: &UnixStream, new_sandbox: NewSandbox) -> Result<u8, String> {
-    let failed = |error: io::Error| format!("cannot prepare the command's process: {error}");
+fn run(mut parent: &UnixStream, new_sandbox: NewSandbox) -> CodedResult<u8> {
+    let failed = |error: io::Error| CodedError::from(error).context("cannot prepare the command's process");
     let Order { launch, hide } = detach().and_then(|()| receive(parent)).map_err(failed)?;
     let Launch { argv, env, mount_point, working_dirs, files, input, user, .. } = launch.into_owned();
 
@@ -50,7 +51,7 @@ fn run(mut parent: &UnixStream, new_sandbox: NewSandbox) -> Result<u8, String> {
     sandbox.fuse = Some(FuseMount { target: mount_point.0, fs_type: FS_TYPE.to_owned(), source: "nexus".to_owned() });
     sandbox.is_killed_by_sigterm = true;
     if !files.0.is_empty() {
-        let write = move |dir: &Path| write_bundle(&files, dir);
+        let write = move |dir: &Path| write_bundle(&files, dir).map_err(|error| error.to_string());
         sandbox.files = Some(Files { dir: Launch::FILES.into(), write: Box::new(write) });
     }
     set_input(&input.0).map_err(failed)?;
@@ -60,7 +61,7 @@ fn run(mut parent: &UnixStream, new_sandbox: NewSandbox) -> Result<u8, String> {
         drop(device);
         parent.read_exact(&mut [0])
     };
-    sandbox.run(|device| serve(device).map_err(failed)).map_err(|error| error.to_string())
+    sandbox.run(|device| serve(device).map_err(|error| failed(error).to_string())).or_code(ErrorCode::CommandFailed)
 }
 
 /// Ties this process to its parent's life, and drops what it has inherited of that one's settings.
@@ -81,7 +82,7 @@ fn receive(parent: &UnixStream) -> io::Result<Order<'static>> {
 }
 
 /// The user to switch to, unless it is this process's.
-fn other_user(user: HostUser) -> Result<Option<User>, String> {
+fn other_user(user: HostUser) -> CodedResult<Option<User>> {
     let own = rustix::process::geteuid().as_raw();
     let other = match effective_user(user) {
         HostUser::Own => return Ok(None),
@@ -91,9 +92,10 @@ fn other_user(user: HostUser) -> Result<Option<User>, String> {
     };
     match own {
         0 => Ok(Some(other)),
-        _ => Err(format!(
-            "it was not added by an admin, so it has to run as Unix user {}, and only a daemon or worker of root can \
-             switch to another user",
+        _ => Err(error!(
+            PermissionDenied,
+            "it was not added by an admin, so it has to run as Unix user {}, and only a daemon or worker \
+                 of root can switch to another user",
             other.uid
         )),
     }

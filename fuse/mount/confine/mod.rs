@@ -14,13 +14,13 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use nexus_errors::{CodedResult, Context};
 use nexus_kernel::util::text::printable;
 use nexus_sandbox::User;
 use nexus_services::api::{Bundle, HostUser, Launch, RawPath};
 use serde::{Deserialize, Serialize};
 
 use crate::adapter::Ownership;
-
 pub use process::run;
 
 /// The `argv[0]` that makes the program run as the child.
@@ -49,14 +49,14 @@ pub fn ownership(user: HostUser, own: Ownership) -> Ownership {
 }
 
 /// Writes the files of a bundle into `dir`, in their order. It creates directories, and replaces no file.
-pub fn write_bundle(bundle: &Bundle, dir: &Path) -> Result<(), String> {
-    bundle.check().map_err(|error| error.to_string())?;
-    fs::create_dir_all(dir).map_err(|error| format!("cannot create {}: {error}", printable(dir)))?;
+pub fn write_bundle(bundle: &Bundle, dir: &Path) -> CodedResult<()> {
+    bundle.check()?;
+    fs::create_dir_all(dir).with_context(|| format!("cannot create {}", printable(dir)))?;
     bundle.0.iter().try_for_each(|file| {
         let (path, mode) = (dir.join(&file.path.0), if file.executable { 0o777 } else { 0o666 });
         fs::create_dir_all(path.parent().unwrap_or(dir))
             .and_then(|()| OpenOptions::new().write(true).create_new(true).mode(mode).open(&path))
             .and_then(|mut created| created.write_all(&file.content.0))
-            .map_err(|error| format!("cannot write {}: {error}", printable(&path)))
+            .with_context(|| format!("cannot write {}", printable(&path)))
     })
 }

@@ -9,6 +9,8 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
+use nexus_control::socket::Receiver;
+use nexus_errors::{CodedResult, error};
 use nexus_fuse_transport::Session;
 use nexus_services::api::{Exit, Launch, RawPath};
 use nexus_services::{Stream, Watcher};
@@ -16,7 +18,6 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use super::{Order, PROCESS_NAME};
-use nexus_control::socket::Receiver;
 
 /// The interval between the checks of the timeout and of the watcher.
 const STEP: Duration = Duration::from_millis(50);
@@ -36,7 +37,7 @@ const PIPE_BYTES: usize = 1 << 20;
 pub fn run<S: AsRef<Session>>(
     launch: &Launch,
     hide: Vec<RawPath>,
-    serve: impl FnOnce(OwnedFd) -> Result<S, String>,
+    serve: impl FnOnce(OwnedFd) -> CodedResult<S>,
     watcher: &mut dyn Watcher,
 ) -> Exit {
     let mut process = match Process::start(launch.joins_output) {
@@ -55,21 +56,21 @@ pub fn run<S: AsRef<Session>>(
     }
     let exit = process.wait();
     match served.map_or(Ok(()), |served| await_end(served.as_ref())) {
-        Err(problem) if matches!(exit, Exit::Status(_)) => Exit::Failed(problem),
+        Err(problem) if matches!(exit, Exit::Status(_)) => Exit::Failed(problem.to_string()),
         _ => exit,
     }
 }
 
 /// The connection ends with the sandbox's last process, unless that has passed a descriptor to one outside.
-fn await_end(session: &Session) -> Result<(), String> {
+fn await_end(session: &Session) -> CodedResult<()> {
     let start = Instant::now();
     while session.is_served() {
         if start.elapsed() > CLOSE_TIMEOUT {
-            return Err("its files are still in use after it has ended".to_owned());
+            return Err(error!(Busy, "its files are still in use after it has ended"));
         }
         std::thread::sleep((start.elapsed() / 4).clamp(Duration::from_micros(200), STEP));
     }
-    session.wait().map_err(|problem| format!("its view has failed: {problem}"))
+    session.wait().map_err(|problem| error!(Io, "its view has failed: {problem}"))
 }
 
 struct Process {
@@ -105,7 +106,7 @@ impl Process {
     fn follow(
         &mut self,
         launch: &Launch,
-        on_device: &mut dyn FnMut(OwnedFd) -> Result<(), String>,
+        on_device: &mut dyn FnMut(OwnedFd) -> CodedResult<()>,
         watcher: &mut dyn Watcher,
     ) -> io::Result<()> {
         let (started, timeout) = (Instant::now(), Duration::from_millis(launch.timeout_ms));
@@ -128,7 +129,7 @@ impl Process {
                 (_, Some(device)) => match on_device(device) {
                     // A child that has gone meanwhile shows at the next read.
                     Ok(()) => drop(self.socket.write_all(&[0])),
-                    Err(problem) => self.stop(Exit::Failed(problem)),
+                    Err(problem) => self.stop(Exit::Failed(problem.to_string())),
                 },
                 (Ok(0), None) => return self.pass_output(Duration::ZERO, &mut buffer, watcher).map(drop),
                 (Ok(length), None) => self.problem.extend(buffer.iter().take(length)),

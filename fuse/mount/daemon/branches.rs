@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use nexus::Volume;
 use nexus::snapshots::OpenBranch;
+use nexus_errors::{CodedResult, Context, error};
 use nexus_fuse_transport::{Choice, Transport};
 use nexus_kernel::fs::SavedMount;
 use nexus_kernel::util::text::printable;
@@ -136,7 +137,8 @@ impl BranchMounts {
     /// Returns the state of the mounts, which must be paused.
     pub fn save(&self) -> Vec<SavedBranch> {
         let save = |(name, mount): (&String, &Arc<BranchMount>)| {
-            let (covered, settings) = (mount.covered.as_ref().map(|(dir, _)| *dir), mount.fs.handover().save_mount());
+            let covered = mount.covered.as_ref().map(|(dir, _)| *dir);
+            let settings = mount.fs.handover().save_mount();
             Some(SavedBranch { connection: mount.mounted.connection()?.save(), name: name.clone(), covered, settings })
         };
         self.state.lock().mounts.iter().filter_map(save).collect()
@@ -163,14 +165,16 @@ impl BranchMounts {
     }
 
     /// Waits until a branch that is not in the mount table is closed.
-    fn await_end(&self, name: &str) -> Result<(), String> {
-        let (mut state, deadline) = (self.state.lock(), Instant::now() + END_TIMEOUT);
+    fn await_end(&self, name: &str) -> CodedResult<()> {
+        let mut state = self.state.lock();
+        let deadline = Instant::now() + END_TIMEOUT;
         self.ended.wait_while_until(&mut state, |state| state.mounts.contains_key(name), deadline);
         match state.mounts.contains_key(name) {
             false => Ok(()),
-            true => Err(format!(
-                "branch {name} is in use: it was detached while files were open, or is still mounted in another mount \
-                 namespace"
+            true => Err(error!(
+                Busy,
+                "branch {name} is in use: it was detached while files were open, or is still mounted in \
+                 another mount namespace"
             )),
         }
     }
@@ -189,8 +193,8 @@ impl BranchMounts {
 
     /// The directory of the volume that `point` is, if it is in the volume. Only the plain mount's own directories can
     /// be mounted on: elsewhere, Linux would detach the branch after changes that the daemon cannot prevent.
-    fn directory_in_volume(&self, point: &Path) -> Result<Option<FileId>, String> {
-        let around = table::containing(point).map_err(|error| format!("cannot read the mount table: {error}"))?;
+    fn directory_in_volume(&self, point: &Path) -> CodedResult<Option<FileId>> {
+        let around = table::containing(point).context("cannot read the mount table")?;
         // A mount on `point` itself is a dead one that is about to be replaced.
         let Some(around) = around.filter(|around| around.is_ours() && around.target != point) else { return Ok(None) };
         let mount = self.set.all().into_iter().find(|mount| mount.mounted.device() == around.device);
@@ -201,15 +205,14 @@ impl BranchMounts {
         let dir = plain.and_then(|plain| Some(plain.mounted.node(point.metadata().ok()?.ino())));
         match dir.filter(|dir| dir.zone() == ZoneIndex(0)) {
             Some(dir) => Ok(Some(dir)),
-            None => Err(format!(
-                "cannot mount a branch inside {}: choose a directory outside that mount",
-                printable(&around.target)
-            )),
+            None => Err(error!(InvalidInput, "cannot mount a branch inside {}", printable(&around.target))
+                .hint("choose a directory outside that mount")),
         }
     }
 
     /// Waits for the end of a mount, and then closes its branch.
-    fn watch(this: &Weak<Self>, name: &str, mount: Arc<BranchMount>, (branch, fs): (OpenBranch, Arc<NexusFs>)) {
+    fn watch(this: &Weak<Self>, name: &str, mount: Arc<BranchMount>, branch: OpenBranch) {
+        let fs = mount.fs.clone();
         if let Err(error) = mount.mounted.wait() {
             tracing::error!("{error}");
         }
@@ -227,22 +230,22 @@ impl BranchMounts {
 }
 
 impl BranchMounter for Changing<'_> {
-    fn mount(&self, name: &str, target: &Path, read_only: bool) -> Result<(), String> {
+    fn mount(&self, name: &str, target: &Path, read_only: bool) -> CodedResult<()> {
         let branches = self.branches;
         if branches.state.lock().mounts.contains_key(name) {
             if let Some(entry) = branches.entries().get(name) {
-                return Err(format!("branch {name} is already mounted at {}", printable(&entry.target)));
+                return Err(error!(Busy, "branch {name} is already mounted at {}", printable(&entry.target)));
             }
             branches.await_end(name)?;
         }
-        let branch = branches.volume.snapshots().open_branch(name).map_err(|error| error.to_string())?;
+        let branch = branches.volume.snapshots().open_branch(name)?;
         // Below a dead mount inside the volume, there is a directory that has to be identified.
         let prepare = if table::is_inside_ours(target) { mounting::prepare } else { mounting::reserve };
         let point = prepare(target, false).map_err(|error| match error {
-            mounting::MountError::NotEmpty(path) => {
-                format!("{} is not empty: choose an empty directory", path.display())
+            MountError::NotEmpty(path) => {
+                error!(InvalidState, "{} is not empty", path.display()).hint("choose an empty directory")
             }
-            error => error.to_string(),
+            error => error.into(),
         })?;
         self.serve(name, branch, &point.target, read_only, None).inspect_err(|_| {
             if point.created {
@@ -257,16 +260,16 @@ impl BranchMounter for Changing<'_> {
         Ok(())
     }
 
-    fn unmount(&self, names: &[String], how: Unmount) -> Result<Vec<UnmountedBranch>, String> {
+    fn unmount(&self, names: &[String], how: Unmount) -> CodedResult<Vec<UnmountedBranch>> {
         let mut unmounted = Vec::new();
-        let result = names.iter().try_for_each(|name| {
+        let result: CodedResult<()> = names.iter().try_for_each(|name| {
             unmounted.extend(self.unmount_one(name, how)?.map(|entry| UnmountedBranch { name: name.clone(), entry }));
             Ok(())
         });
         result.inspect_err(|_| self.mount_again(&unmounted)).map(|()| unmounted)
     }
 
-    fn await_closed(&self, names: &[String]) -> Result<(), String> {
+    fn await_closed(&self, names: &[String]) -> CodedResult<()> {
         names.iter().try_for_each(|name| self.branches.await_end(name))
     }
 
@@ -287,9 +290,10 @@ impl BranchMounter for Changing<'_> {
 
 impl Changing<'_> {
     /// Adds a mount of the previous daemon. It stays paused.
-    pub fn adopt(&self, saved: SavedBranch) -> Result<(), String> {
-        let (name, point) = (saved.name.clone(), saved.connection.target.0.clone());
-        let branch = self.branches.volume.snapshots().open_branch(&name).map_err(|error| error.to_string())?;
+    pub fn adopt(&self, saved: SavedBranch) -> CodedResult<()> {
+        let name = saved.name.clone();
+        let point = saved.connection.target.0.clone();
+        let branch = self.branches.volume.snapshots().open_branch(&name)?;
         self.serve(&name, branch, &point, false, Some(saved))
     }
 
@@ -300,17 +304,18 @@ impl Changing<'_> {
         point: &Path,
         read_only: bool,
         saved: Option<SavedBranch>,
-    ) -> Result<(), String> {
+    ) -> CodedResult<()> {
         let branches = self.branches;
         let covered = match &saved {
             Some(saved) => saved.covered,
             None => {
-                check_mount_point(&branches.volume, point).map_err(|failure| failure.to_string())?;
+                check_mount_point(&branches.volume, point)?;
                 branches.directory_in_volume(point)?
             }
         };
         let covered = covered.map(|dir| (dir, branches.set.attached().pin(dir)));
-        let (fs, root) = (Arc::new(branches.volume.fs().new_mount()), branch.root());
+        let fs = Arc::new(branches.volume.fs().new_mount());
+        let root = branch.root();
         let mut spec = MountSpec {
             options: branches.options(read_only),
             fs_type: BRANCH_TYPE,
@@ -320,7 +325,8 @@ impl Changing<'_> {
         if spec.options.supervised {
             // Over io_uring, a call that waits for a guard would hold up those behind it.
             spec.options.transport = Some(Choice::Only(Transport::Device));
-            (spec.coherence, tree) = (Coherence::Shared, branches.set.exports().guard(tree));
+            spec.coherence = Coherence::Shared;
+            tree = branches.set.exports().guard(tree);
         }
         let is_new = saved.is_none();
         let mounted = match saved {
@@ -330,41 +336,39 @@ impl Changing<'_> {
             }
             None => mounting::serve_branch(spec, (tree, fs.clone()), root),
         };
-        let mounted = mounted.map_err(|error| error.to_string())?;
+        let mounted = mounted?;
         if is_new {
             link::mounted(&mounted, Shown::Branch(name.to_owned()), if read_only { "ro" } else { "" });
         }
-        let mount = Arc::new(BranchMount { mounted, fs: fs.clone(), root, covered });
+        let mount = Arc::new(BranchMount { mounted, fs, root, covered });
         let mut state = branches.state.lock();
         if state.is_closed {
-            return Err("the volume's daemon is exiting".to_owned());
+            return Err(nexus_server::exiting());
         }
-        let (this, watched, owned_name) = (Arc::downgrade(branches), mount.clone(), name.to_owned());
-        let watch = move || BranchMounts::watch(&this, &owned_name, watched, (branch, fs));
+        let this = Arc::downgrade(branches);
+        let watched = mount.clone();
+        let owned_name = name.to_owned();
+        let watch = move || BranchMounts::watch(&this, &owned_name, watched, branch);
         let spawned = std::thread::Builder::new().name("branch-watch".into()).spawn(watch);
-        spawned.map_err(|error| format!("cannot start a thread: {error}"))?;
+        spawned.context("cannot start a thread")?;
         state.mounts.insert(name.to_owned(), mount);
         Ok(())
     }
 
-    fn unmount_one(&self, name: &str, how: Unmount) -> Result<Option<Entry>, String> {
+    fn unmount_one(&self, name: &str, how: Unmount) -> CodedResult<Option<Entry>> {
         let Some(mount) = self.branches.state.lock().mounts.get(name).cloned() else { return Ok(None) };
-        let table = table::mounts().map_err(|error| format!("cannot read the mount table: {error}"))?;
+        let table = table::mounts().context("cannot read the mount table")?;
         let entries: Vec<Entry> = mount.entries(&table).cloned().collect();
         drop(mount);
         if let (Some(other), Unmount::WhenIdle) = (entries.get(1), how) {
-            return Err(format!(
-                "branch {name} is in use: unmount its bind mount at {} first",
-                printable(&other.target)
-            ));
+            return Err(error!(Busy, "branch {name} is in use")
+                .hint(format!("unmount its bind mount at {} first", printable(&other.target))));
         }
         let entry = entries.into_iter().next();
         match entry.as_ref().map(|entry| mounting::unmount(&entry.target, how)) {
-            Some(Err(MountError::Busy(target))) => Err(format!(
-                "branch {name} is in use: close its open files first (`fuser -vm {}` lists the processes)",
-                printable(&target)
-            )),
-            Some(Err(error)) => Err(error.to_string()),
+            Some(Err(MountError::Busy(target))) => Err(error!(Busy, "branch {name} is in use")
+                .hint(format!("close its open files first (`fuser -vm {}` lists the processes)", printable(&target)))),
+            Some(Err(error)) => Err(error.into()),
             _ => Ok(entry),
         }
     }

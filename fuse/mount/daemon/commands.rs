@@ -10,13 +10,14 @@ use nexus_control::{MountStatus, OperationCounters, Parts, RawPath, Reply, Reque
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::FileId;
 use nexus_server::front_end::{BranchMounter, Daemon, LinuxMount};
-use nexus_services::Caller;
 use nexus_services::api::hooks::OwnerMount;
+use nexus_services::{Caller, View};
 
 use super::mounts::Mounts;
 use super::restart::RestartRequest;
 use super::run::Event;
-use super::{views, writeback};
+use super::runs::{self, Run};
+use super::writeback;
 use crate::monitor::counters::COUNTERS;
 use crate::monitor::watch::Watcher;
 use crate::mounting::{MountError, MountOptions, Mounted, Unmount, VolumeMount};
@@ -78,11 +79,13 @@ impl Daemon for MountCommands {
             Request::Trace => watcher()?.trace(parts),
             Request::Top { interval_ms, rows, order } => watcher()?.top(interval_ms, rows, order, parts),
             Request::Restart { binary, timeout_sec, force } => {
-                let requester = fd.ok_or("the request needs the descriptor of a socket")?.into();
-                let (binary, timeout) = (binary.map(|path| path.0), Duration::from_secs(timeout_sec.max(1).into()));
+                let requester =
+                    fd.ok_or_else(|| error!(Protocol, "the request needs the descriptor of a socket"))?.into();
+                let binary = binary.map(|path| path.0);
+                let timeout = Duration::from_secs(timeout_sec.max(1).into());
                 let sent =
                     self.mounts.events.send(Event::Restart(RestartRequest { binary, timeout, force, requester }));
-                sent.map(|()| Reply::Done).map_err(|_| "the volume's daemon is exiting".to_owned())
+                sent.map(|()| Reply::Done).map_err(|_| nexus_server::exiting())
             }
             Request::Suspend { lazy } => {
                 let how = if lazy { Unmount::Lazy } else { Unmount::WhenIdle };
@@ -94,15 +97,13 @@ impl Daemon for MountCommands {
             }
             Request::Remount { options } => self.remount(None, &options),
             Request::RemountAt { target, options } => self.remount(Some(&target), &options),
-            Request::Mount { target, source, options } => self
-                .mounts
-                .add(&target, &source, &options, None)
-                .map(|mount| Reply::Text { text: mount.display().to_string() }),
+            Request::Mount { target, source, options } => self.mount(&target, &source, &options, None),
             Request::MountView { target, source, options, principal } => {
-                views::mount(&self.mounts.volume, &self.mounts, (&target, &source, &options), &principal)
+                let view = self.mounts.volume.service_manager().open_view(&principal, None)?;
+                self.mount(&target, &source, &options, Some(&view))
             }
             Request::ServeRun { agent, generation, replaces, quota_bytes } => {
-                views::serve_run(&self.mounts.volume, &self.mounts, (&agent, generation), &replaces, quota_bytes, fd)
+                runs::serve(&self.mounts, Run { agent: &agent, generation, replaces: &replaces, quota_bytes }, fd)
             }
             Request::Unmount => self.unmount().map(|()| Reply::Done),
             other => Err(error!(Protocol, "{} is not about the mounts", other.name())),
@@ -111,10 +112,15 @@ impl Daemon for MountCommands {
 }
 
 impl MountCommands {
+    /// Mounts the volume once more, or a view of it.
+    fn mount(&self, target: &Path, source: &str, options: &str, view: Option<&View>) -> CodedResult<Reply> {
+        Ok(Reply::Text { text: self.mounts.add(target, source, options, view)?.display().to_string() })
+    }
+
     /// Unmounts the nested mounts: attached buckets and zones.
-    fn suspend(&self, how: Unmount) -> Result<(), String> {
+    fn suspend(&self, how: Unmount) -> CodedResult<()> {
         if how == Unmount::WhenIdle && self.mounts.set.has_runs() {
-            return Err("the volume is in use by `nexus-fuse run`: end its commands first".to_owned());
+            return Err(error!(Busy, "the volume is in use by `nexus-fuse run`").hint("end its commands first"));
         }
         self.mounts.attachments.suspend(how)?;
         self.mounts.zones.suspend(how).inspect_err(|_| self.mounts.attachments.resume())
@@ -126,18 +132,22 @@ impl MountCommands {
     }
 
     /// Changes the options of the mount at `target`, or of the oldest one.
-    fn remount(&self, target: Option<&Path>, text: &str) -> Result<Reply, String> {
-        let options = MountOptions::parse(text).map_err(|error| error.to_string())?;
+    fn remount(&self, target: Option<&Path>, text: &str) -> CodedResult<Reply> {
+        let options = MountOptions::parse(text)?;
         let mount = self.mounts.find(target)?;
         if options.supervised && mount.is_supervised == Some(false) {
-            return Err("a remount cannot add the option supervised: unmount, and mount again".to_owned());
+            return Err(
+                error!(InvalidInput, "a remount cannot add the option supervised").hint("unmount, and mount again")
+            );
         }
         if options.writeback && !self.mounts.set.has_writeback_cache() {
-            return Err("a remount cannot add the option writeback: unmount, and mount again".to_owned());
+            return Err(
+                error!(InvalidInput, "a remount cannot add the option writeback").hint("unmount, and mount again")
+            );
         }
         let fs = &mount.fs;
         if let Some(on) = options.read_only {
-            self.mounts.set.set_read_only(&mount, on).map_err(|error| error.to_string())?;
+            self.mounts.set.set_read_only(&mount, on)?;
         }
         if let Some(policy) = options.atime {
             fs.set_atime_policy(policy);
@@ -172,10 +182,11 @@ impl MountCommands {
     }
 
     /// Unmounts everything, or nothing if a mount is in use.
-    fn unmount(&self) -> Result<(), String> {
+    fn unmount(&self) -> CodedResult<()> {
         let mounts = &self.mounts;
         if mounts.set.is_mountless() {
-            return Err("the volume is served without a mount: stop `nexus-fuse serve` with SIGTERM".to_owned());
+            return Err(error!(InvalidState, "the volume is served without a mount")
+                .hint("stop `nexus-fuse serve` with SIGTERM"));
         }
         let changing = mounts.branches.change();
         let branches =
@@ -185,11 +196,11 @@ impl MountCommands {
         self.unmount_with_nested(unmount_all).inspect_err(|_| changing.mount_again(&branches))
     }
 
-    fn unmount_with_nested(&self, unmount: impl FnOnce() -> Result<(), MountError>) -> Result<(), String> {
+    fn unmount_with_nested(&self, unmount: impl FnOnce() -> Result<(), MountError>) -> CodedResult<()> {
         self.suspend(Unmount::WhenIdle)?;
         unmount().map_err(|error| {
             self.resume();
-            error.to_string()
+            error.into()
         })
     }
 }

@@ -50,7 +50,7 @@ impl HistoryMounts for HistoryCaches {
 
     fn write_back(&self, index: ZoneIndex) -> nexus_kernel::Result<()> {
         // The mounts of a restart are paused, and it waits for the thread of the automatic snapshots.
-        let _no_restart = gate::try_enter().ok_or_else(|| Error::Unavailable(gate::RESTARTING.to_owned()))?;
+        let _no_restart = gate::try_enter().ok_or_else(|| Error::Unavailable(gate::restarting().to_string()))?;
         let mut had_writers = false;
         for handler in self.handlers(index) {
             had_writers |=

@@ -9,12 +9,13 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 
+use nexus_errors::{CodedError, CodedResult, ErrorCode, error};
+use nexus_server::{Extras, ServerSettings};
 use rustix::io::FdFlags;
 use serde::{Deserialize, Serialize};
 
-use super::ServerSettings;
 use super::run::Plan;
-use nexus_server::Extras;
+use crate::restart::send;
 
 /// Maximum size of the report.
 const MAX_REPORT_BYTES: u64 = 64 << 10;
@@ -39,7 +40,8 @@ pub struct Ready {
     pub notes: Vec<String>,
 }
 
-/// The daemon's one line on the pipe.
+/// The daemon's line on the pipe. A second one with the [`CodedError`] may follow a failure. The releases of 0.1.0
+/// neither send nor read that, and a supervisor may be of another release than its daemon.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Report {
@@ -47,49 +49,56 @@ enum Report {
     Failed(String),
 }
 
-/// Starts a daemon and waits until its mount is ready. On an error, no daemon is left running.
+/// Starts a daemon with the default settings, as [`start_with`] does.
 pub fn start(plan: &Plan) -> Result<Ready, String> {
     start_with(plan, &Extras::default())
 }
 
-/// Starts a daemon as [`start`] does, with further settings. The URLs of the services' stores may contain passwords, so
-/// they go into its environment, which other users cannot read, and not into its arguments.
+/// Starts a daemon as [`start_daemon`] does, with the error as text.
 pub fn start_with(plan: &Plan, extras: &Extras) -> Result<Ready, String> {
+    start_daemon(plan, extras).map_err(|error| error.to_string())
+}
+
+/// Starts a daemon and waits until its mount is ready. On an error, no daemon is left running. The URLs of the services'
+/// stores may contain passwords, so they go into its environment, which other users cannot read, and not its arguments.
+pub fn start_daemon(plan: &Plan, extras: &Extras) -> CodedResult<Ready> {
     start_with_flags(plan, extras, &[])
 }
 
-/// Starts a daemon as [`start_with`] does, with further flags of `mount`.
-pub(crate) fn start_with_flags(plan: &Plan, extras: &Extras, flags: &[&str]) -> Result<Ready, String> {
-    nexus_server::distro::check(&plan.config, &extras.stores, &extras.composition)
-        .map_err(|error| error.to_string())?;
+/// Starts a daemon as [`start_daemon`] does, with further flags of `mount`.
+pub fn start_with_flags(plan: &Plan, extras: &Extras, flags: &[&str]) -> CodedResult<Ready> {
+    nexus_server::distro::check(&plan.config, &extras.stores, &extras.composition)?;
     spawn(command("/proc/self/exe".as_ref(), plan, extras, flags), &plan.daemon_log())
 }
 
 /// Starts the daemon that `command` describes and that logs to `log`, and waits for its report.
-pub(crate) fn spawn(command: Command, log: &Path) -> Result<Ready, String> {
+pub fn spawn(command: Command, log: &Path) -> CodedResult<Ready> {
     spawn_with_input(command, Stdio::null(), log)
 }
 
 /// Starts a daemon as [`spawn`] does, with a standard input.
-pub(super) fn spawn_with_input(mut command: Command, input: Stdio, log: &Path) -> Result<Ready, String> {
+pub(super) fn spawn_with_input(mut command: Command, input: Stdio, log: &Path) -> CodedResult<Ready> {
     command.env(TUNABLES.0, tunables(std::env::var_os(TUNABLES.0)));
-    let cannot = |error: io::Error| format!("cannot start the daemon: {error}");
+    let cannot = |error: io::Error| CodedError::from(error).context("cannot start the daemon");
     close_inherited_fds_on_exec().map_err(cannot)?;
     let (reports, pipe) = io::pipe().map_err(cannot)?;
     let mut child = command.stdin(input).stdout(pipe).spawn().map_err(cannot)?;
     drop(command);
     let mut line = Vec::new();
     // The `Command` that held the pipe's write end has been dropped, so the read ends if the daemon dies.
-    let read = BufReader::new(reports).take(MAX_REPORT_BYTES).read_until(b'\n', &mut line);
+    let mut reports = BufReader::new(reports.take(MAX_REPORT_BYTES));
+    let read = reports.read_until(b'\n', &mut line);
     match read.map(|_| serde_json::from_slice(&line)) {
         Ok(Ok(Report::Ready(ready))) => Ok(ready),
         Ok(Ok(Report::Failed(problem))) => {
             let _ = child.wait();
-            Err(problem)
+            // Reading more could block: the daemon's children may have inherited the pipe.
+            Err(serde_json::from_slice(reports.buffer())
+                .unwrap_or_else(|_| CodedError::new(ErrorCode::Unknown, problem)))
         }
         _ => {
             let ended = child.wait().map_or_else(|error| error.to_string(), describe);
-            Err(format!("the daemon {ended} before the mount was ready; see {}", log.display()))
+            Err(error!(CommandFailed, "the daemon {ended} before the mount was ready; see {}", log.display()))
         }
     }
 }
@@ -115,7 +124,8 @@ fn close_inherited_fds_on_exec() -> io::Result<()> {
 /// Returns the settings without those that must act only once. The volume has recorded its limits and services, which
 /// commands may have changed since.
 pub(super) fn for_later_start(plan: &Plan, extras: &Extras) -> (Plan, Extras) {
-    let (mut plan, mut extras) = (plan.clone(), extras.clone());
+    let mut plan = plan.clone();
+    let mut extras = extras.clone();
     plan.config.accept_outdated = false;
     plan.config.store_limits = Default::default();
     extras.composition.services = None;
@@ -215,7 +225,7 @@ pub(super) fn describe(status: ExitStatus) -> String {
 /// The daemon's end of the pipe.
 pub struct Reporter {
     /// The daemon logs to the standard error of its supervisor.
-    pub(crate) keeps_stderr: bool,
+    pub keeps_stderr: bool,
 }
 
 impl Reporter {
@@ -233,7 +243,7 @@ impl Reporter {
         // Release everything but the pipe first, so that the daemon is fully detached when the command returns.
         let null = detach_stdio(self.keeps_stderr)
             .inspect_err(|error| tracing::warn!("cannot detach from the terminal: {error}"));
-        self.send(&Report::Ready(ready.clone()));
+        self.send(&Report::Ready(ready.clone()), None);
         if let Ok(null) = null
             && let Err(error) = rustix::stdio::dup2_stdout(&null)
         {
@@ -242,18 +252,26 @@ impl Reporter {
     }
 
     /// Reports that mounting failed.
-    pub fn failed(&self, problem: &str) {
-        self.send(&Report::Failed(problem.to_owned()));
+    pub fn report(&self, error: &CodedError) {
+        self.send(&Report::Failed(error.to_string()), Some(error));
     }
 
-    fn send(&self, report: &Report) {
-        let sent = serde_json::to_vec(report).map_err(io::Error::from).and_then(|mut line| {
-            line.push(b'\n');
+    /// Reports that mounting failed, without a code.
+    pub fn failed(&self, problem: &str) {
+        self.send(&Report::Failed(problem.to_owned()), None);
+    }
+
+    fn send(&self, report: &Report, error: Option<&CodedError>) {
+        let write = || -> io::Result<()> {
+            // One write, so that both lines arrive together.
+            let mut lines = Vec::new();
+            send(&mut lines, report)?;
+            error.map_or(Ok(()), |error| send(&mut lines, error))?;
             let mut stdout = io::stdout().lock();
-            stdout.write_all(&line)?;
+            stdout.write_all(&lines)?;
             stdout.flush()
-        });
-        if let Err(error) = sent {
+        };
+        if let Err(error) = write() {
             // The command was interrupted. The mount is unaffected.
             tracing::warn!("cannot report to the mount command: {error}");
         }

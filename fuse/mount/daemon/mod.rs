@@ -10,11 +10,10 @@ pub mod panics;
 pub mod restart;
 pub mod run;
 mod runner;
-mod views;
+mod runs;
 mod writeback;
 
-pub use launch::{Ready, Reporter, start, start_with};
-pub(crate) use launch::{spawn, start_with_flags};
+pub use launch::{Ready, Reporter, spawn, start, start_daemon, start_with, start_with_flags};
 pub use nexus_server::{Extras, ServerSettings};
 pub use run::{Failure, Plan, run, run_with, serve};
 pub(crate) use writeback::concerns_files;

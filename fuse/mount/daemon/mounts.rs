@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
 use nexus::Volume;
+use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_server::Served;
 use nexus_server::attachments::Attachments;
 use nexus_server::zones::Zones;
@@ -84,51 +85,46 @@ impl Mounts {
 
     /// Remembers a remount for the daemon that follows a restart.
     pub fn record_remount(&self, mount: &VolumeMount, options: &str) {
-        let (new, mut all) =
-            (Remount { options: options.to_owned(), is_plain: !mount.has_mount_table }, self.remounts.lock());
+        let new = Remount { options: options.to_owned(), is_plain: !mount.has_mount_table };
+        let mut all = self.remounts.lock();
         all.retain(|earlier| *earlier != new);
         all.push(new);
         link::remounted(&mount.mounted, options);
     }
 
     /// The mount at `target`, or the oldest one.
-    pub fn find(&self, target: Option<&Path>) -> Result<Arc<VolumeMount>, String> {
+    pub fn find(&self, target: Option<&Path>) -> CodedResult<Arc<VolumeMount>> {
         let found =
             self.set.all().into_iter().find(|mount| target.is_none_or(|target| mount.mounted.target() == target));
-        found.ok_or_else(|| "the volume is not mounted there".to_owned())
+        found.ok_or_else(|| error!(NotMounted, "the volume is not mounted there"))
     }
 
     /// Mounts the volume once more, or a view of it. Returns the resolved mount point.
-    pub fn add(
-        self: &Arc<Self>,
-        target: &Path,
-        source: &str,
-        text: &str,
-        view: Option<&View>,
-    ) -> Result<PathBuf, String> {
-        let mut options = MountOptions::parse(text).map_err(|error| error.to_string())?;
+    pub fn add(self: &Arc<Self>, target: &Path, source: &str, text: &str, view: Option<&View>) -> CodedResult<PathBuf> {
+        let mut options = MountOptions::parse(text)?;
         if let Some(name) = options.conflict_with(&self.first_options) {
-            return Err(format!(
-                "{name} applies to the whole volume, and its first mount has set it otherwise: leave it out"
-            ));
+            return Err(error!(
+                InvalidInput,
+                "{name} applies to the whole volume, and its first mount has set it otherwise"
+            )
+            .hint("leave it out"));
         }
         // Inode numbers are the same in all mounts.
         options.readdir32 = self.first_options.readdir32;
         prepare_supervision(&self.volume, &options)?;
-        mounting::check_able(&options).map_err(|error| error.to_string())?;
-        let point = mounting::reserve(target, options.nonempty).map_err(|error| error.to_string())?;
+        mounting::check_able(&options)?;
+        let point = mounting::reserve(target, options.nonempty)?;
         let mounted = check_mount_point(&self.volume, &point.target).and_then(|()| {
             Ok(self.set.mount_view(MountSpec { options, ..MountSpec::new(source, &point.target) }, text, view)?)
         });
-        let mounted = mounted.map_err(|failure| {
+        let mounted = mounted.inspect_err(|_| {
             if point.created {
                 let _ = std::fs::remove_dir(&point.target);
             }
-            failure.to_string()
         })?;
         if let Err(error) = self.watch(mounted.clone()) {
             self.set.remove(&mounted);
-            return Err(format!("cannot start a thread: {error}"));
+            return Err(error).context("cannot start a thread");
         }
         tracing::info!("{source} is also mounted at {}", point.target.display());
         self.zones.refresh();
@@ -142,13 +138,14 @@ impl Mounts {
         self.record();
         let mounts = Arc::downgrade(self);
         let wait = move || {
-            let ended = mount.mounted.wait().map_err(|error| error.to_string());
+            let ended = mount.mounted.wait().map_err(CodedError::from);
             let Some(mounts) = mounts.upgrade() else { return };
             if let Err(problem) = &ended {
                 tracing::error!("{problem}");
                 detach(&mount);
             }
-            let (remaining, events) = (mounts.set.remove(&mount), mounts.events.clone());
+            let remaining = mounts.set.remove(&mount);
+            let events = mounts.events.clone();
             if remaining > 0 {
                 tracing::info!("{} is unmounted", mount.mounted.target().display());
                 if !mount.has_mount_table {
@@ -217,9 +214,11 @@ impl Mounts {
 
 /// Loads the audit log for a supervised mount. A node that has never loaded a service would not look for the hooks of
 /// other nodes.
-pub(super) fn prepare_supervision(volume: &Volume, options: &MountOptions) -> Result<(), String> {
-    let loaded = options.supervised.then(|| volume.service_manager().load("event-log"));
-    loaded.transpose().map(drop).map_err(|error| error.to_string())
+pub(super) fn prepare_supervision(volume: &Volume, options: &MountOptions) -> CodedResult<()> {
+    if options.supervised {
+        volume.service_manager().load("event-log")?;
+    }
+    Ok(())
 }
 
 fn detach(mount: &VolumeMount) {

@@ -9,6 +9,9 @@ use std::time::{Duration, Instant};
 
 use nexus::data_dir::{DataDir, Found, Layout};
 use nexus::{Config, DiskFullPolicy, Volume};
+use nexus_control::{ControlSocket, Listener};
+use nexus_dashboard::http::{Endpoint, Snapshot};
+use nexus_errors::{CodedError, CodedResult, ErrorCode};
 use nexus_fuse_transport::Transport;
 use nexus_kernel::fs::FsOptions;
 use nexus_server::{Extras, ServerSettings, VolumeServer, distro};
@@ -25,8 +28,6 @@ use super::{logger, panics, writeback};
 use crate::mounting::{self, MountError, MountOptions, MountSet, MountSpec, Mounted};
 use crate::nested;
 use crate::restart::recovery::link;
-use nexus_control::{ControlSocket, Listener};
-use nexus_dashboard::http::{Endpoint, Snapshot};
 
 /// How long to wait for a daemon that is shutting down to release the data directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -87,8 +88,30 @@ pub enum Failure {
     Panicked,
 }
 
+impl From<CodedError> for Failure {
+    fn from(error: CodedError) -> Failure {
+        Failure::Volume(error.into())
+    }
+}
+
+impl From<Failure> for CodedError {
+    fn from(failure: Failure) -> CodedError {
+        let code = match failure {
+            Failure::Volume(error) => return error.into(),
+            Failure::Mount(error) => return error.into(),
+            Failure::InMount { .. } | Failure::Hidden { .. } | Failure::Server(_) => ErrorCode::InvalidInput,
+            Failure::Writeback(_) => ErrorCode::Unsupported,
+            Failure::SharedSocket { ref error, .. } | Failure::System(_, ref error) => error.into(),
+            Failure::Panicked => ErrorCode::Unavailable,
+        };
+        CodedError::new(code, failure)
+    }
+}
+
 /// The parts of a daemon that is serving.
-pub(super) struct Running {
+pub(super) struct Running<'a> {
+    pub plan: &'a Plan,
+    pub extras: &'a Extras,
     pub volume: Arc<Volume>,
     pub mounts: Arc<Mounts>,
     pub server: Arc<VolumeServer>,
@@ -101,7 +124,7 @@ pub enum Event {
     /// SIGTERM or SIGINT arrived.
     Terminate,
     /// The last mount is gone.
-    Ended(Result<(), String>),
+    Ended(CodedResult<()>),
     /// `nexus-fuse restart` was called.
     Restart(RestartRequest),
     /// A thread panicked.
@@ -110,7 +133,7 @@ pub enum Event {
 
 /// Raises the open file limit. Rings, segments, stores and peers all need descriptors, and the usual limit of 1024
 /// exists only for programs that use select(2).
-pub(crate) fn raise_file_limit() {
+pub fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, ..limit };
     if limit.current != limit.maximum
@@ -212,23 +235,24 @@ fn run_on(
         writeback::check_volume(&options, &volume)?;
         let notes = distro::load_services(&volume, &extras.stores, &extras.composition)?;
         target.map_or(Ok(()), recover::check_still_wanted)?;
-        Ok((notes, start_mounts((plan, point.is_some()), &options, &volume, events)?))
+        Ok((notes, start_mounts(point.map(|_| plan), &options, &volume, events)?))
     };
-    let (mut notes, (mounts, mounted, signals)) = match start() {
+    let (mut notes, started) = match start() {
         Ok(served) => served,
         Err(failure) => {
             close(&volume)?;
             return Err(failure);
         }
     };
+    let mounts = &started.mounts;
     if let Err(problem) = mounts.zones.begin(nested::zone_address(&options)) {
         tracing::error!("{problem}");
-        notes.push(problem);
+        notes.push(problem.to_string());
     }
     mounts.attachments.restore();
-    recover::mount_again(&volume, &mounts);
+    recover::mount_again(&volume, mounts);
     drop(closed_dirs);
-    if let Some(transport) = mounted.as_ref().map(|mounted| mounted.transport())
+    if let Some(transport) = started.first.as_ref().map(|first| first.transport())
         && transport != Transport::Device
         && link::needs_connections()
     {
@@ -240,12 +264,16 @@ fn run_on(
     if point.is_some_and(|point| point.cleared > 0) {
         notes.push("detached the mount that a dead daemon left behind".to_owned());
     }
-    let opened = Opened { volume, started: (mounts, mounted, signals), receiver, listeners, made, notes };
-    serve_opened((plan, extras), opened, None, ready)
+    serve_opened(plan, extras, Opened { volume, started, receiver, listeners, made, notes }, None, ready)
 }
 
-/// The shared socket, the socket for clients, and the HTTP endpoint.
-type Listeners = (Option<Listener>, Option<TcpListener>, Option<Endpoint>);
+/// The sockets that a daemon binds before it mounts.
+#[derive(Default)]
+pub(super) struct Listeners {
+    shared: Option<Listener>,
+    for_clients: Option<TcpListener>,
+    http: Option<Endpoint>,
+}
 
 /// An open volume with its mounts.
 pub(super) struct Opened {
@@ -260,9 +288,10 @@ pub(super) struct Opened {
 
 /// Binds the sockets of a volume that is about to be mounted at `target`, or served.
 pub(super) fn listen(extras: &Extras, http: Option<SocketAddr>, target: Option<&Path>) -> Result<Listeners, Failure> {
-    let for_clients = extras.server.as_ref().map(ServerSettings::bind).transpose().map_err(Failure::Server)?;
-    let http = http.map(Endpoint::start).transpose().map_err(Failure::Server)?;
-    Ok((extras.shared_socket.as_deref().map(|path| listen_shared(path, target)).transpose()?, for_clients, http))
+    let for_clients = extras.server.as_ref().map(ServerSettings::bind).transpose()?;
+    let http = http.map(Endpoint::start).transpose()?;
+    let shared = extras.shared_socket.as_deref().map(|path| listen_shared(path, target)).transpose()?;
+    Ok(Listeners { shared, for_clients, http })
 }
 
 /// Starts to log and to watch for panics. Returns the channel of the main thread's events.
@@ -279,26 +308,28 @@ pub(super) fn begin(plan: &Plan, folder: &DataDir) -> Result<(Sender<Event>, Rec
 
 /// Serves commands and clients until the daemon ends, and closes the volume. With `takeover`, the mounts are still paused.
 pub(super) fn serve_opened(
-    (plan, extras): (&Plan, &Extras),
+    plan: &Plan,
+    extras: &Extras,
     opened: Opened,
     mut takeover: Option<Takeover>,
     ready: &mut dyn FnMut(Ready, Option<SocketAddr>),
 ) -> Result<(), Failure> {
-    let Opened { volume, started: (mounts, mounted, signals), receiver, listeners, made, mut notes } = opened;
-    let (shared, for_clients, http) = listeners;
+    let Opened { volume, started, receiver, listeners, made, mut notes } = opened;
+    let Started { mounts, first: mounted, signals } = started;
+    let Listeners { shared, for_clients, http } = listeners;
     let commands = Arc::new(MountCommands { mounts: mounts.clone(), first: mounted.clone() });
     let server = VolumeServer::start(mounts.served.clone(), commands, &plan.config, extras);
     let runner = TaskRunner::new(&server, &mounts);
-    let handler = Running { volume: volume.clone(), mounts: mounts.clone(), server, runner };
-    notes.extend(handler.server.unmounted());
-    let start_tasks = || volume.service_manager().set_runner(Some(handler.runner.clone()));
+    let running = Running { plan, extras, volume: volume.clone(), mounts: mounts.clone(), server, runner };
+    notes.extend(running.server.unmounted());
+    let start_tasks = || volume.service_manager().set_runner(Some(running.runner.clone()));
     if takeover.is_none() {
         start_tasks();
     }
     // The mount works and can be unmounted without a socket, but commands cannot reach the daemon.
-    let server = ControlSocket::start(&Layout::of(volume.path()).socket, handler.server.clone())
+    let socket = ControlSocket::start(&Layout::of(volume.path()).socket, running.server.clone())
         .inspect_err(|error| tracing::error!("cannot create the control socket: {error}"));
-    let shared = shared.map(|listener| ControlSocket::on(listener, handler.server.clone()));
+    let shared = shared.map(|listener| ControlSocket::on(listener, running.server.clone()));
     if let Some(Err(error)) = &shared {
         notes.push(format!("cannot serve the shared socket: {error}"));
     }
@@ -308,7 +339,7 @@ pub(super) fn serve_opened(
         tracing::warn!("{note}");
         notes.push(note);
     }
-    if let Err(error) = &server {
+    if let Err(error) = &socket {
         notes.push(format!("cannot create the control socket ({error}), so status and fsck cannot reach the daemon"));
     }
     if let Some(mounted) = &mounted {
@@ -323,37 +354,36 @@ pub(super) fn serve_opened(
         throwaway: volume.identity().is_ephemeral(),
         notes,
     };
-    let mut listening = for_clients.map(|listener| handler.server.clients().listen(listener)).transpose();
+    let mut listening = for_clients.map(|listener| running.server.clients().listen(listener)).transpose();
     if let Some(takeover) = &mut takeover {
         listening = Ok(takeover.want(listening).flatten());
     }
     let ended = match listening {
         Ok(address) => {
             if let Some(http) = &http {
-                let server = Arc::downgrade(&handler.server);
+                let server = Arc::downgrade(&running.server);
                 http.set_ready(move || Some(Snapshot::of(&server.upgrade()?.status())));
             }
             if let Some(takeover) = takeover {
                 takeover.finish(&volume, &mounts, start_tasks);
             }
             ready(report, address);
-            supervise(&receiver, (&handler, http.as_ref()), (plan, extras), None)
+            supervise(&receiver, &running, http.as_ref(), None)
         }
         Err(problem) if link::follows_crash() => {
             // Unmounting would leave the mount points bare until the supervisor's next attempt.
             tracing::error!("{problem}");
             std::process::exit(1);
         }
-        Err(problem) => supervise(&receiver, (&handler, None), (plan, extras), Some(Event::Terminate))
-            .and(Err(Failure::Server(problem))),
+        Err(problem) => supervise(&receiver, &running, None, Some(Event::Terminate)).and(Err(problem.into())),
     };
     drop(http);
-    handler.runner.stop();
-    handler.server.clients().stop();
+    running.runner.stop();
+    running.server.clients().stop();
     mounts.branches.close();
     mounts.unmount_nested();
     mounts.zones.stop();
-    drop((shared, server, handler));
+    drop((shared, socket, running));
     signals.end();
     let closed = close(&volume).and(ended);
     if mounts.set.all().iter().any(|mount| mount.mounted.is_served())
@@ -429,12 +459,17 @@ fn is_closing(mounts: &[PathBuf]) -> bool {
     !mounts.is_empty() && !mounts.iter().any(is_served)
 }
 
-/// A daemon's mounts, the first of them, and its signal handlers.
-type Started = (Arc<Mounts>, Option<Arc<Mounted>>, SignalWatch);
+/// A daemon's mounts and its signal handlers.
+pub(super) struct Started {
+    pub mounts: Arc<Mounts>,
+    /// The first mount, unless the daemon is mountless.
+    pub first: Option<Arc<Mounted>>,
+    pub signals: SignalWatch,
+}
 
-/// Makes the first mount if the daemon has one, and has signals and the end of the last mount reported to `events`.
+/// Makes the first mount if there is a `plan` for one, and has signals and the end of the last mount reported to `events`.
 fn start_mounts(
-    (plan, has_mount): (&Plan, bool),
+    plan: Option<&Plan>,
     options: &MountOptions,
     volume: &Arc<Volume>,
     events: Sender<Event>,
@@ -444,28 +479,29 @@ fn start_mounts(
     let guards = volume.service_manager().owner_guards();
     super::mounts::prepare_supervision(volume, options)
         .map_err(|problem| Failure::System("supervise the mount", std::io::Error::other(problem)))?;
-    if !has_mount {
+    let Some(plan) = plan else {
         let set = Arc::new(MountSet::mountless(volume.fs().clone()).with_guards(guards));
-        return Ok((Mounts::new(volume, set, None, options, events), None, signals));
-    }
+        return Ok(Started { mounts: Mounts::new(volume, set, None, options, events), first: None, signals });
+    };
     let set = Arc::new(MountSet::new(volume.fs().clone()).with_guards(guards));
     volume.service_manager().set_writer_probe(mounting::PlainMountProbe::new(&set));
     let spec = MountSpec { options: options.clone(), ..MountSpec::new(&plan.source, &plan.target) };
     let first = set.mount(spec, &plan.config.options)?;
     let mounts = Mounts::new(volume, set, Some(&first.mounted), options, events);
     mounts.watch(first.clone()).map_err(|error| Failure::System("watch the mount", error))?;
-    Ok((mounts, Some(first.mounted.clone()), signals))
+    Ok(Started { mounts, first: Some(first.mounted.clone()), signals })
 }
 
 /// Waits until the last mount is gone, and unmounts everything when a signal asks for it. `first` is handled before
 /// any other event.
 fn supervise(
     receiver: &Receiver<Event>,
-    (handler, http): (&Running, Option<&Endpoint>),
-    settings: (&Plan, &Extras),
+    running: &Running<'_>,
+    http: Option<&Endpoint>,
     mut first: Option<Event>,
 ) -> Result<(), Failure> {
-    let (mounts, mut deadline) = (&handler.mounts, None::<Instant>);
+    let mounts = &running.mounts;
+    let mut deadline = None::<Instant>;
     loop {
         let event = match (first.take(), deadline) {
             (Some(event), _) => Ok(event),
@@ -486,8 +522,8 @@ fn supervise(
             Ok(Event::Terminate) if deadline.is_none() => {
                 http.into_iter().for_each(Endpoint::set_stopping);
                 // The locks of commands and clients keep the plain mount busy.
-                handler.runner.stop();
-                handler.server.clients().stop();
+                running.runner.stop();
+                running.server.clients().stop();
                 mounts.unmount_all();
                 if mounts.set.is_mountless() {
                     return Ok(());
@@ -495,7 +531,7 @@ fn supervise(
                 deadline = Some(Instant::now() + DETACH_TIMEOUT);
             }
             Ok(Event::Restart(request)) if deadline.is_none() => {
-                restart(request, (handler, http.map(Endpoint::address)), settings, receiver);
+                restart(request, running, http.map(Endpoint::address), receiver);
             }
             Ok(Event::Terminate | Event::Restart(_)) => {}
             Err(RecvTimeoutError::Timeout) => {
@@ -516,13 +552,14 @@ fn close(volume: &Volume) -> Result<(), Failure> {
 }
 
 /// Turns signals into events.
-pub(crate) struct SignalWatch {
+pub struct SignalWatch {
     handle: Handle,
     thread: JoinHandle<()>,
 }
 
 impl SignalWatch {
-    pub(crate) fn start(events: Sender<Event>) -> std::io::Result<SignalWatch> {
+    /// Reports SIGTERM and SIGINT to `events`, and reopens the log at SIGHUP.
+    pub fn start(events: Sender<Event>) -> std::io::Result<SignalWatch> {
         let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])?;
         let handle = signals.handle();
         let thread = std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
@@ -538,7 +575,7 @@ impl SignalWatch {
     }
 
     /// Stops handling signals.
-    pub(crate) fn end(self) {
+    pub fn end(self) {
         self.handle.close();
         let _ = self.thread.join();
     }

@@ -3,6 +3,7 @@
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
 
+use nexus_errors::CodedResult;
 use nexus_server::VolumeServer;
 use nexus_services::api::{Exit, HostUser, Launch};
 use nexus_services::{Runner, Stream, View, Watcher};
@@ -57,7 +58,7 @@ impl Runner for TaskRunner {
 }
 
 /// Serves a command's view, with the options of the mount that it replaces.
-fn serve(mounts: &Mounts, launch: &Launch, view: &View, device: OwnedFd) -> Result<TaskView, String> {
+fn serve(mounts: &Mounts, launch: &Launch, view: &View, device: OwnedFd) -> CodedResult<TaskView> {
     let replaced = mounts.find(Some(&launch.mount_point.0)).ok();
     let options = replaced.and_then(|mount| MountOptions::parse(&mount.options).ok());
     let options = options.unwrap_or_else(|| mounts.first_options.clone());
@@ -74,7 +75,7 @@ fn serve(mounts: &Mounts, launch: &Launch, view: &View, device: OwnedFd) -> Resu
         ..options
     };
     let spec = MountSpec { options, coherence: Coherence::Shared, ..MountSpec::new("", &launch.mount_point.0) };
-    mounts.set.serve_task(&spec, view, device, launch.user != HostUser::Own).map_err(|error| error.to_string())
+    Ok(mounts.set.serve_task(&spec, view, device, launch.user != HostUser::Own)?)
 }
 
 /// A [`Watcher`] that also stops its command when the daemon exits.

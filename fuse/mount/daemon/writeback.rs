@@ -4,6 +4,8 @@
 //! other change. A new control request does not compile until it is declared here.
 
 use nexus::Volume;
+use nexus_control::{Request, SnapshotRequest, ZoneRequest};
+use nexus_errors::{CodedResult, error};
 use nexus_server::Extras;
 use nexus_server::attachments::Attachments;
 use nexus_services::api;
@@ -12,7 +14,6 @@ use nexus_services::api::search::SearchRequest;
 use super::history::HistoryCaches;
 use super::run::Failure;
 use crate::mounting::MountOptions;
-use nexus_control::{Request, SnapshotRequest, ZoneRequest};
 
 /// The services that run commands in views and merge their changes.
 const CHANGING_SERVICES: [&str; 2] = ["hooks", "scheduler"];
@@ -54,7 +55,8 @@ pub(super) fn check_volume(options: &MountOptions, volume: &Volume) -> Result<()
     if !options.writeback {
         return Ok(());
     }
-    let (zones, loaded) = (volume.zone_manager(), volume.services().list());
+    let zones = volume.zone_manager();
+    let loaded = volume.services().list();
     let problem = if !zones.reports().is_empty() || !zones.failed().is_empty() {
         "the volume has zones: mount it without that option".to_owned()
     } else if Attachments::are_any_saved(volume) {
@@ -71,8 +73,8 @@ pub(super) fn check_volume(options: &MountOptions, volume: &Volume) -> Result<()
 
 /// Has Linux write back mapped pages before a request that stores or moves all content. If the volume is mounted with
 /// `writeback`, does so before each request that reads files, and refuses one that conflicts with that option.
-pub(super) fn admit(served: &HistoryCaches, request: &Request) -> Result<(), String> {
-    let set = &served.set;
+pub(super) fn admit(caches: &HistoryCaches, request: &Request) -> CodedResult<()> {
+    let set = &caches.set;
     if !set.has_writeback_cache() {
         let needs_all_content = matches!(
             request,
@@ -81,15 +83,15 @@ pub(super) fn admit(served: &HistoryCaches, request: &Request) -> Result<(), Str
                 | Request::FlushFiles { mark: None, .. }
                 | Request::Zone { ask: ZoneRequest::Share { .. } | ZoneRequest::ShareWith { .. } }
         );
-        return if needs_all_content { served.write_back_zones().map_err(|error| error.to_string()) } else { Ok(()) };
+        return if needs_all_content { Ok(caches.write_back_zones()?) } else { Ok(()) };
     }
     match relation(request) {
         Relation::Independent => Ok(()),
-        Relation::Reads => set.write_back().map_err(|error| error.to_string()),
-        Relation::Conflicts(feature) => Err(format!(
-            "the volume is mounted with -o writeback, which rules out {feature}: unmount it, and mount it without that \
-             option"
-        )),
+        Relation::Reads => Ok(set.write_back()?),
+        Relation::Conflicts(feature) => {
+            Err(error!(Unsupported, "the volume is mounted with -o writeback, which rules out {feature}")
+                .hint("unmount it, and mount it without that option"))
+        }
     }
 }
 

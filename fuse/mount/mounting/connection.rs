@@ -4,6 +4,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use nexus_control::RawPath;
+use nexus_errors::{CodedResult, error};
 use nexus_fuse_transport::{SavedSession, Session, Transport};
 use nexus_kernel::FileId;
 use nexus_kernel::util::text::printable;
@@ -12,7 +14,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::adapter::{FuseHandler, SavedHandler};
 use crate::restart::descriptor::Descriptor;
-use nexus_control::RawPath;
 
 /// How long the first attempt to pause waits. Each further one waits twice as long.
 const FIRST_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
@@ -70,22 +71,20 @@ impl Connection {
     }
 
     /// Fails if an open file could not be handed over.
-    pub fn check_open_files(&self) -> Result<(), String> {
+    pub fn check_open_files(&self) -> CodedResult<()> {
         SavedHandler::check(&self.handler)
-            .map_err(|problem| format!("in {}, {problem}: close it first", printable(&self.target)))
+            .map_err(|problem| error!(Busy, "in {}, {problem}", printable(&self.target)).hint("close it first"))
     }
 
     /// Drains the requests in flight. It may take several attempts, because a request can depend on later ones, as a seek
     /// does on the write-back of a mapping.
-    pub fn pause(&self, deadline: Instant) -> Result<(), String> {
+    pub fn pause(&self, deadline: Instant) -> CodedResult<()> {
         let mut timeout = FIRST_DRAIN_TIMEOUT;
         while !self.session.pause(deadline.min(Instant::now() + timeout)) || self.handler.is_forcing_writeback() {
             self.session.resume();
             if Instant::now() >= deadline {
-                return Err(format!(
-                    "a request in {} does not finish: see `nexus-fuse status`",
-                    printable(&self.target)
-                ));
+                return Err(error!(TimedOut, "a request in {} does not finish", printable(&self.target))
+                    .hint("see `nexus-fuse status`"));
             }
             timeout = (timeout * 2).min(deadline.saturating_duration_since(Instant::now()));
             std::thread::sleep(RETRY_DELAY);

@@ -174,7 +174,8 @@ impl MountOptions {
                 self.listen = Some(input::listen_address(needed(name, value)?).map_err(|why| bad(name, value, &why))?);
             }
             "http" => {
-                self.http = Some(http::parse_address(needed(name, value)?).map_err(|why| bad(name, value, &why))?)
+                self.http =
+                    Some(http::parse_address(needed(name, value)?).map_err(|why| bad(name, value, &why.to_string()))?)
             }
             "advertise" => {
                 let address = input::HostPort::of_peer(needed(name, value)?).map_err(|why| bad(name, value, &why))?;

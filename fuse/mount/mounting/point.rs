@@ -33,7 +33,7 @@ pub struct MountPoint {
 
 /// Whether a mount is served.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Liveness {
+pub enum Liveness {
     Alive,
     Dead,
     Hung,
@@ -103,7 +103,7 @@ fn is_dead(target: &Path, entry: &Entry) -> Result<bool, MountError> {
 }
 
 /// Detaches the mount on `target` if its connection has ended.
-pub(crate) fn detach_if_dead(target: &Path) {
+pub fn detach_if_dead(target: &Path) {
     if probe(target) == Liveness::Dead
         && let Err(error) = detach_stale(target)
     {
@@ -112,7 +112,7 @@ pub(crate) fn detach_if_dead(target: &Path) {
 }
 
 /// Probes the mount with statfs(2), which Linux cannot serve from its cache.
-pub(crate) fn probe(target: &Path) -> Liveness {
+pub fn probe(target: &Path) -> Liveness {
     let (sender, receiver) = mpsc::sync_channel(1);
     let path = target.to_owned();
     let prober = thread::Builder::new().name("mount-pulse".into()).spawn(move || {

@@ -17,14 +17,14 @@ use nexus_kernel::vfs::CachePolicy;
 use nexus_kernel::{FileId, FileSystem, NexusFs, ZoneIndex};
 use nexus_server::front_end::BucketMount;
 
-use super::change::{Unmount, unmount};
+use super::change::unmount;
 use super::connection::{Connection, SavedConnection};
 use super::error::MountError;
 use super::helper::{Helper, Target};
 use super::options::MountOptions;
 use super::point::{MountPoint, detach_if_dead, reserve};
 use super::table::{Entry, mount_at};
-use super::{BRANCH_TYPE, attach};
+use super::{BRANCH_TYPE, Unmount, attach};
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::adapter::{
     BlockingInvalidator, Coherence, FuseHandler, HandlerOptions, MAX_LOCK_WAITS, Observed, Ownership, SavedHandler,
@@ -359,7 +359,7 @@ pub(super) fn start_on_device(
 }
 
 /// Serves the files of a server on a connection that another process has mounted.
-pub(crate) fn serve_remote_on(device: OwnedFd, owner: Ownership, fs: Arc<dyn FileSystem>) -> io::Result<Box<Session>> {
+pub fn serve_remote_on(device: OwnedFd, owner: Ownership, fs: Arc<dyn FileSystem>) -> io::Result<Box<Session>> {
     let view = View { root: FileId::ROOT, owner, coherence: Coherence::Shared };
     let options = HandlerOptions { is_remote: true, ..HandlerOptions::default() };
     let handler = FuseHandler::new(fs, None, view, options);

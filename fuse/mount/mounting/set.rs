@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use nexus_errors::{CodedResult, error};
+use nexus_errors::{CodedError, CodedResult, error};
 use nexus_fuse_transport::{Choice, Session, Transport};
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::{AttachedFileSystems, Layer, MountTable};
@@ -83,9 +83,9 @@ impl Drop for TaskView {
 }
 
 /// Counts the session of a client in a [`MountSet`].
-pub(crate) struct SessionGuard(Arc<MountSet>);
+pub(crate) struct CountedSession(Arc<MountSet>);
 
-impl Drop for SessionGuard {
+impl Drop for CountedSession {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
         state.session_count -= 1;
@@ -238,16 +238,16 @@ impl MountSet {
     ) -> Result<Arc<VolumeMount>, MountError> {
         let mut state = self.state.lock();
         if state.is_closed {
-            return Err(refusal(&spec.target, "the volume's daemon is exiting; try again"));
+            return Err(refusal(&spec.target, error!(Unavailable, "the volume's daemon is exiting; try again")));
         }
         if self.is_mountless {
             let reason =
                 "`nexus-fuse serve` has the volume open: mount it with --server, or serve it with `mount --serve`";
-            return Err(refusal(&spec.target, reason));
+            return Err(refusal(&spec.target, error!(InvalidState, "{reason}")));
         }
         // The first mount caches names, which a view must not.
         if spec.options.principal.is_some() && view.is_none() || view.is_some() && state.first_root.is_none() {
-            return Err(refusal(&spec.target, "a view needs the volume to be mounted first"));
+            return Err(refusal(&spec.target, error!(InvalidState, "a view needs the volume to be mounted first")));
         }
         spec.options.principal = view.map(|view| view.author().principal);
         let subdir = spec.options.relative_subdir();
@@ -310,7 +310,7 @@ impl MountSet {
         let Some(view) = view else {
             return Ok((fs, if spec.options.supervised { self.exports.guard(table) } else { table }, root));
         };
-        let (tree, root) = view.wrap(table, dir).map_err(|error| refusal(&spec.target, &error.to_string()))?;
+        let (tree, root) = view.wrap(table, dir).map_err(|error| refusal(&spec.target, error.into()))?;
         Ok((fs, tree, root))
     }
 
@@ -342,7 +342,7 @@ impl MountSet {
             let mut state = self.state.lock();
             let first_root =
                 state.first_root.or(self.is_mountless.then_some(FileId::ROOT)).filter(|_| !state.is_closed);
-            let first_root = first_root.ok_or_else(|| refusal(&spec.target, "the volume's daemon is exiting"))?;
+            let first_root = first_root.ok_or_else(|| refusal(&spec.target, nexus_server::exiting()))?;
             self.start_helper(&mut state, &spec.target)?;
             *state.count(is_task) += 1;
             first_root
@@ -371,14 +371,14 @@ impl MountSet {
     }
 
     /// Counts the session of a client of `dir` as a user of the volume, until the result is dropped.
-    pub(crate) fn add_session(self: &Arc<Self>, dir: &Path) -> CodedResult<SessionGuard> {
+    pub(crate) fn add_session(self: &Arc<Self>, dir: &Path) -> CodedResult<CountedSession> {
         let mut state = self.state.lock();
         if state.is_closed {
-            return Err(error!(Unavailable, "the volume's daemon is exiting"));
+            return Err(nexus_server::exiting());
         }
         self.start_helper(&mut state, dir)?;
         state.session_count += 1;
-        Ok(SessionGuard(self.clone()))
+        Ok(CountedSession(self.clone()))
     }
 
     /// Takes a mount that has ended out of the set. Returns how many remain.
@@ -424,7 +424,10 @@ impl MountSet {
         let Some(first) = state.first().filter(|_| state.helper.is_none()) else { return Ok(()) };
         // Every further mount, view and session passes here.
         if first.handler.has_writeback_cache() {
-            return Err(refusal(target, "the volume is mounted with -o writeback, which rules out views and clients"));
+            return Err(refusal(
+                target,
+                error!(Unsupported, "the volume is mounted with -o writeback, which rules out views and clients"),
+            ));
         }
         let helper = Helper::start(&first.mounted.helper_target(&first.handler), first.mounted.notifier())
             .map_err(|error| MountError::Session { target: target.to_owned(), error })?;
@@ -468,9 +471,9 @@ impl MountSet {
     }
 
     /// Fails unless [`MountSet::adopt`] could rebuild every mount.
-    pub(crate) fn check_restart(&self, open_view: impl Fn(&str) -> nexus_services::Result<View>) -> Result<(), String> {
+    pub(crate) fn check_restart(&self, open_view: impl Fn(&str) -> nexus_services::Result<View>) -> CodedResult<()> {
         if !self.is_mountless && self.state.lock().first().is_none() {
-            return Err("the volume's first mount, which has the daemon's settings, is gone".to_owned());
+            return Err(error!(InvalidState, "the volume's first mount, which has the daemon's settings, is gone"));
         }
         for mount in self.all() {
             let Some(principal) = &mount.principal else { continue };
@@ -478,7 +481,8 @@ impl MountSet {
             let root = open_view(principal).and_then(|view| view.wrap(Arc::new(self.tree()), &dir));
             if !mount.handler.can_list_root() || root.ok().map(|(_, root)| root) != Some(mount.root) {
                 let target = printable(mount.mounted.target());
-                return Err(format!("the view at {target} has lost its principal or directory: unmount it first"));
+                return Err(error!(InvalidState, "the view at {target} has lost its principal or directory")
+                    .hint("unmount it first"));
             }
         }
         Ok(())
@@ -516,7 +520,7 @@ impl MountSet {
         fs.handover().restore_mount(&settings);
         let tree: Arc<dyn FileSystem> = match view.map(|view| view.wrap(table.clone(), &Path::new("/").join(&subdir))) {
             Some(Ok((tree, found))) if found == root => tree,
-            Some(_) => return Err(refusal(&spec.target, "the view has lost its directory")),
+            Some(_) => return Err(refusal(&spec.target, error!(NotFound, "the view has lost its directory"))),
             None if !has_mount_table => fs.clone(),
             None if spec.options.supervised => self.exports.guard(table),
             None => table,
@@ -568,7 +572,7 @@ impl State {
     }
 }
 
-fn refusal(target: &Path, reason: &str) -> MountError {
+fn refusal(target: &Path, reason: CodedError) -> MountError {
     MountError::Session { target: target.to_owned(), error: std::io::Error::other(reason) }
 }
 

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
 
+use nexus_control::Listener;
+use nexus_errors::{CodedError, CodedResult};
 use nexus_fuse_transport::{Choice, Transport};
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{FileId, FileSystem, RequestContext};
@@ -17,7 +19,6 @@ use super::{Info, RemoteOptions, socket_path};
 use crate::daemon::run::{DETACH_TIMEOUT, Event, Failure, SignalWatch};
 use crate::daemon::{Ready, logger, panics};
 use crate::mounting::{self, MountOptions, MountPoint, Mounted, Unmount};
-use nexus_control::Listener;
 
 /// What to mount where.
 pub struct Plan {
@@ -34,9 +35,9 @@ pub struct Plan {
 }
 
 /// Runs a client daemon in this process until its mount is gone. Calls `ready` once the mount responds.
-pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> Result<(), String> {
+pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> CodedResult<()> {
     let options = with_defaults(plan.options.mount.clone());
-    mounting::check_able(&options).map_err(|error| error.to_string())?;
+    mounting::check_able(&options)?;
     let defaults = ConnectOptions::default();
     let wanted = ConnectOptions {
         subdir: Path::new("/").join(options.subdir.clone().unwrap_or_default()),
@@ -44,15 +45,15 @@ pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> Result<(), String> {
         timeout: plan.options.timeout.unwrap_or(defaults.timeout),
         ..defaults
     };
-    let fs = Arc::new(RemoteFs::connect(&plan.endpoint, &wanted).map_err(|error| error.to_string())?);
-    let point = mounting::reserve(&plan.target, options.nonempty).map_err(|error| error.to_string())?;
+    let fs = Arc::new(RemoteFs::connect(&plan.endpoint, &wanted)?);
+    let point = mounting::reserve(&plan.target, options.nonempty)?;
     serve(plan, &options, &point, &fs, ready).map_err(|failure| {
         tracing::error!("{failure}");
         if point.created {
             // This removes the directory only if it is still empty.
             let _ = std::fs::remove_dir(&point.target);
         }
-        failure.to_string()
+        failure.into()
     })
 }
 
@@ -90,7 +91,7 @@ fn serve(
         SignalWatch::start(events.clone()).map_err(|error| Failure::System("install signal handlers", error))?;
     let mounted = Arc::new(mounting::serve_remote(&plan.source, point.clone(), options, fs.clone())?);
     let watched = mounted.clone();
-    let watch = move || events.send(Event::Ended(watched.wait().map_err(|error| error.to_string())));
+    let watch = move || events.send(Event::Ended(watched.wait().map_err(CodedError::from)));
     std::thread::Builder::new().spawn(watch).map_err(|error| Failure::System("watch the mount", error))?;
 
     let listener = listen(plan, &mounted, fs);

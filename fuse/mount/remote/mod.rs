@@ -9,12 +9,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nexus::config::Environment;
+use nexus_control::{Client, MAX_REQUEST_BYTES, socket};
+use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use serde::{Deserialize, Serialize};
 
 use crate::mounting::table::{self, Entry};
 pub use daemon::{Plan, run};
-use nexus_control::{Client, MAX_REQUEST_BYTES, socket};
 pub use options::RemoteOptions;
 
 /// The directory with the control sockets of root's remote mounts.
@@ -75,12 +76,12 @@ impl RemoteMount {
     }
 
     /// A client whose requests go to the server, with the mount's token.
-    pub fn client(&self) -> Result<Client, String> {
+    pub fn client(&self) -> CodedResult<Client> {
         Ok(Client::new(&self.socket()?))
     }
 
     /// Asks the client daemon for its state.
-    pub fn info(&self) -> Result<Info, String> {
+    pub fn info(&self) -> CodedResult<Info> {
         let socket = self.socket()?;
         let ask = || -> std::io::Result<Info> {
             let mut stream = socket::connect(&socket)?;
@@ -89,28 +90,28 @@ impl RemoteMount {
             let line = socket::read_line(&mut BufReader::new(stream), MAX_REQUEST_BYTES)?;
             Ok(serde_json::from_slice(&line.unwrap_or_default())?)
         };
-        ask().map_err(|error| format!("cannot reach the daemon of {}: {error}", printable(&self.entry.target)))
+        ask().map_err(|error| {
+            error!(Unavailable, "cannot reach the daemon of {}: {error}", printable(&self.entry.target))
+        })
     }
 
-    fn socket(&self) -> Result<PathBuf, String> {
+    fn socket(&self) -> CodedResult<PathBuf> {
         let owner = format!("user_id={}", rustix::process::geteuid().as_raw());
         match self.entry.super_options.split(',').any(|word| word == owner) {
             true => socket_path(self.entry.device),
-            false => Err(format!(
-                "{} belongs to another user: give --server and --token-file to reach its server",
-                printable(&self.entry.target)
-            )),
+            false => Err(error!(PermissionDenied, "{} belongs to another user", printable(&self.entry.target))
+                .hint("give --server and --token-file to reach its server")),
         }
     }
 }
 
 /// The control socket of this user's mount with the device number `major:minor`.
-fn socket_path((major, minor): (u32, u32)) -> Result<PathBuf, String> {
+fn socket_path((major, minor): (u32, u32)) -> CodedResult<PathBuf> {
     Ok(directory(ROOT_SOCKETS)?.join(format!("{major}:{minor}.sock")))
 }
 
 /// The log of this user's background daemon on the absolute path `target`.
-pub fn log_path(target: &Path) -> Result<PathBuf, String> {
+pub fn log_path(target: &Path) -> CodedResult<PathBuf> {
     /// Leaves room for the endings of the log and of its rotated copy.
     const MAX_NAME_CHARS: usize = 200;
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._".contains(c);
@@ -120,10 +121,10 @@ pub fn log_path(target: &Path) -> Result<PathBuf, String> {
 }
 
 /// Where client daemons keep files: `of_root`, or beside a user's volumes, whose names cannot start with a dot.
-fn directory(of_root: &str) -> Result<PathBuf, String> {
+fn directory(of_root: &str) -> CodedResult<PathBuf> {
     let environment = Environment::of_process();
     match environment.root {
         true => Ok(of_root.into()),
-        false => Ok(environment.volumes().map_err(|_| "HOME is not set")?.join(".remote")),
+        false => Ok(environment.volumes().map_err(|_| error!(InvalidInput, "HOME is not set"))?.join(".remote")),
     }
 }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use nexus::config::input;
+use nexus_errors::{CodedResult, error};
 use nexus_kernel::fs::AtimePolicy;
 
 use crate::mounting::options::{MountOptions, OptionError, REMOTE_OPTIONS, bad, needed, split};
@@ -33,20 +34,25 @@ impl RemoteOptions {
     }
 
     /// Parses a list, and refuses the options that concern a volume. `sloppy` skips unknown options.
-    pub fn parse(list: &str, sloppy: bool) -> Result<RemoteOptions, String> {
+    pub fn parse(list: &str, sloppy: bool) -> CodedResult<RemoteOptions> {
         let mut options = RemoteOptions::default();
         for option in split(list) {
             match options.set(&option) {
                 // The value could be a token, which no message may repeat.
                 Err(OptionError::Unknown(_)) if name_and_value(&option).0 == "token" => {
-                    return Err("other users can see mount options, so give the token with token_file=".to_owned());
+                    return Err(error!(
+                        InvalidInput,
+                        "other users can see mount options, so give the token with token_file="
+                    ));
                 }
                 Err(OptionError::Unknown(_)) if sloppy => {}
-                result => result.map_err(|error| error.to_string())?,
+                result => result?,
             }
             if options.mount != applicable(&options.mount) {
                 let name = name_and_value(&option).0;
-                return Err(format!("mount option '{name}' does not apply to a remote mount: leave it out"));
+                return Err(
+                    error!(InvalidInput, "mount option '{name}' does not apply to a remote mount").hint("leave it out")
+                );
             }
         }
         Ok(options)
@@ -118,11 +124,11 @@ mod tests {
         for option in
             ["as=bob", "data=/d", "memory=1G", "listen=:1", "consistency=strict", "sync", "strictatime", "writeback"]
         {
-            let error = RemoteOptions::parse(option, true).unwrap_err();
+            let error = RemoteOptions::parse(option, true).unwrap_err().to_string();
             assert!(error.contains("does not apply"), "{option}: {error}");
         }
-        assert!(RemoteOptions::parse("server_timeout=0", false).unwrap_err().contains("1 to 86400"));
+        assert!(RemoteOptions::parse("server_timeout=0", false).unwrap_err().to_string().contains("1 to 86400"));
         assert!(RemoteOptions::parse("frob", false).is_err() && RemoteOptions::parse("frob", true).is_ok());
-        assert!(!RemoteOptions::parse("token=secret", false).unwrap_err().contains("secret"));
+        assert!(!RemoteOptions::parse("token=secret", false).unwrap_err().to_string().contains("secret"));
     }
 }

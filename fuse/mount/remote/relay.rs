@@ -7,14 +7,16 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use nexus_control::{MAX_REQUEST_BYTES, Peer, Request, denial, socket};
+use nexus_errors::{CodedError, error};
 use nexus_remote::Endpoint;
+use nexus_remote::lines::ReplyLine;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::Info;
 use crate::adapter::{FuseHandler, write_back_pages};
 use crate::daemon::concerns_files;
-use nexus_control::{DENIED, MAX_REQUEST_BYTES, Peer, Request, VERSION, socket};
 
 /// The line that asks for the daemon's [`Info`].
 pub const INFO_REQUEST: &[u8] = b"info\n";
@@ -53,9 +55,9 @@ impl Relay {
 
     fn serve(&self, stream: &UnixStream) -> io::Result<()> {
         let send = |line: &[u8]| (&mut &*stream).write_all(&[line, b"\n"].concat());
-        let refuse = |error: &str| send(json!({ "version": VERSION, "error": error }).to_string().as_bytes());
+        let refuse = |error: CodedError| send(&ReplyLine::<()>::Result(Err(error)).encode()?);
         if !(Peer { uid: rustix::net::sockopt::socket_peercred(stream)?.uid.as_raw(), token: None }).is_owner() {
-            return refuse(&format!("{DENIED}: the mount belongs to another user"));
+            return refuse(denial("the mount belongs to another user"));
         }
         stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
         let Some(line) = socket::read_line(&mut BufReader::new(stream), MAX_REQUEST_BYTES)? else { return Ok(()) };
@@ -65,16 +67,17 @@ impl Relay {
         // A caller that presents a token expects that token's rights, not the mount's.
         let parsed = serde_json::from_slice::<Value>(&line).unwrap_or_default();
         if parsed.get("token").is_some_and(Value::is_string) {
-            return refuse("a remote mount sends requests with its own token: to use another, give --server too");
+            let error = error!(InvalidInput, "a remote mount sends requests with its own token");
+            return refuse(error.hint("to use another, give --server too"));
         }
         // A request of a later release may concern files too.
         let request = parsed.get("request").and_then(|request| Request::deserialize(request).ok());
         let handler = self.handler.upgrade().filter(|_| request.as_ref().is_none_or(concerns_files));
         if let Some(Err(error)) = handler.map(|handler| write_back_pages(&handler, None)) {
-            return refuse(&error.to_string());
+            return refuse(error.into());
         }
         let mut forward = |reply: &[u8]| send(reply).map_or(ControlFlow::Break(()), ControlFlow::Continue);
         nexus_remote::control(&self.endpoint, line.trim_ascii_end(), REPLY_TIMEOUT, &mut forward)
-            .or_else(|error| refuse(&error.to_string()))
+            .or_else(|error| refuse(error.into()))
     }
 }

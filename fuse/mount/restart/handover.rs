@@ -10,6 +10,8 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
+use nexus_control::RawPath;
+use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +20,6 @@ use super::program::{Candidate, RUNNING, TAKE_OVER_FLAG};
 use super::supervisor::{self, Supervisor};
 use super::{Outcome, Restarted};
 use crate::daemon::panics;
-use nexus_control::RawPath;
 
 /// The first argument of the process.
 pub const FLAG: &str = "--hand-over";
@@ -64,7 +65,7 @@ impl Handover {
         Err(command.arg0("nexus-fuse").arg(FLAG).arg(RawFd::from(stored.clone()).to_string()).exec())
     }
 
-    fn start(&self, supervisor: &Supervisor, failure: Option<String>) -> Outcome {
+    fn start(&self, supervisor: &Supervisor, failure: Option<String>) -> CodedResult<Restarted> {
         let (program, installed, timeout) = match failure {
             None => (&*self.new_program.0, &self.new_program, self.timeout),
             Some(_) => (Path::new(RUNNING), &self.old_program, FALLBACK_TIMEOUT),

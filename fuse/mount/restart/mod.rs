@@ -29,7 +29,7 @@ pub struct Restarted {
     pub warnings: Vec<String>,
 }
 
-/// What `nexus-fuse restart` is told.
+/// What `nexus-fuse restart` is told. The error is only text, because the released commands reject anything more.
 pub type Outcome = Result<Restarted, String>;
 
 /// A time that processes can compare.

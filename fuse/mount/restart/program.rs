@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
 
+use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal};
@@ -42,25 +43,24 @@ pub fn set_installed(path: PathBuf) {
     *INSTALLED.lock() = Some(path);
 }
 
-pub fn installed() -> Result<PathBuf, String> {
-    INSTALLED.lock().clone().ok_or_else(|| "the daemon is part of another program".to_owned())
+pub fn installed() -> CodedResult<PathBuf> {
+    INSTALLED.lock().clone().ok_or_else(|| error!(Unsupported, "the daemon is part of another program"))
 }
 
 /// Checks that `path` can be trusted as much as the running binary, and that it can take over with `arguments`.
-pub fn check(path: &Path, arguments: &[OsString], timeout: Duration) -> Result<(), String> {
-    let check = || {
-        let text = |error: io::Error| error.to_string();
-        let real = path.canonicalize().map_err(text)?;
-        if table::containing(&real).map_err(text)?.is_some_and(|mount| mount.is_ours() || mount.is_remote()) {
-            return Err("it is inside a Nexus mount".to_owned());
+pub fn check(path: &Path, arguments: &[OsString], timeout: Duration) -> CodedResult<()> {
+    let check = || -> CodedResult<()> {
+        let real = path.canonicalize()?;
+        if table::containing(&real)?.is_some_and(|mount| mount.is_ours() || mount.is_remote()) {
+            return Err(error!(InvalidInput, "it is inside a Nexus mount"));
         }
-        let (file, running) = (real.metadata().map_err(text)?, std::fs::metadata(RUNNING).map_err(text)?);
+        let (file, running) = (real.metadata()?, std::fs::metadata(RUNNING)?);
         if file.mode() & 0o002 != 0 || ![0, rustix::process::geteuid().as_raw(), running.uid()].contains(&file.uid()) {
-            return Err("another user can change it".to_owned());
+            return Err(error!(PermissionDenied, "another user can change it"));
         }
         Candidate::start(Command::new(path).arg(PROBE_FLAG).args(arguments))?.ask::<()>(&super::VERSION, timeout)
     };
-    check().map_err(|problem: String| format!("{} cannot take over: {problem}", printable(path)))
+    check().with_context(|| format!("{} cannot take over", printable(path)))
 }
 
 /// A child with a socket as its standard input. Dropping it kills its process group, unless it was confirmed.
@@ -70,28 +70,31 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    pub fn start(command: &mut Command) -> Result<Candidate, String> {
-        let (socket, theirs) = UnixStream::pair().map_err(|error| error.to_string())?;
+    pub fn start(command: &mut Command) -> CodedResult<Candidate> {
+        let (socket, theirs) = UnixStream::pair()?;
         let spawned = command.arg0("nexus-fuse").process_group(0).stdin(OwnedFd::from(theirs)).spawn();
         // Closes this process's copy of the child's end.
         command.stdin(std::process::Stdio::null());
-        Ok(Candidate { child: Some(spawned.map_err(|error| error.to_string())?), socket })
+        Ok(Candidate { child: Some(spawned?), socket })
     }
 
     /// Sends a message, and waits for the result.
-    pub fn ask<T: DeserializeOwned>(&self, message: &impl Serialize, timeout: Duration) -> Result<T, String> {
+    pub fn ask<T: DeserializeOwned>(&self, message: &impl Serialize, timeout: Duration) -> CodedResult<T> {
         let sent = self.socket.set_read_timeout(Some(timeout)).and_then(|()| super::send(&self.socket, message));
-        sent.and_then(|()| receive(&self.socket)).unwrap_or_else(|error| match error.kind() {
-            io::ErrorKind::WouldBlock => Err(format!("it did not respond within {} s", timeout.as_secs_f32())),
-            io::ErrorKind::InvalidData => Err(format!("its response is invalid ({error})")),
-            _ => Err("it exited without a response".to_owned()),
-        })
+        // Every release sends its error as text.
+        let response: Result<T, String> =
+            sent.and_then(|()| receive(&self.socket)).map_err(|error| match error.kind() {
+                io::ErrorKind::WouldBlock => error!(TimedOut, "it did not respond within {} s", timeout.as_secs_f32()),
+                io::ErrorKind::InvalidData => error!(Protocol, "its response is invalid ({error})"),
+                _ => error!(CommandFailed, "it exited without a response"),
+            })?;
+        response.or_code(ErrorCode::CommandFailed)
     }
 
     /// Tells the child to go ahead, and returns its process id.
-    pub fn confirm(mut self) -> Result<u32, String> {
+    pub fn confirm(mut self) -> CodedResult<u32> {
         let child = super::send(&self.socket, &()).ok().and_then(|()| self.child.take());
-        child.map(|child| child.id()).ok_or_else(|| "it exited before it served a request".to_owned())
+        child.map(|child| child.id()).ok_or_else(|| error!(CommandFailed, "it exited before it served a request"))
     }
 }
 
@@ -119,11 +122,12 @@ pub fn receive<T: DeserializeOwned>(socket: &UnixStream) -> io::Result<T> {
 }
 
 /// Responds to [`check`]. `parsed` says whether the arguments are valid.
-pub fn answer_probe(parsed: Result<(), String>) -> io::Result<()> {
+pub fn answer_probe(parsed: CodedResult<()>) -> io::Result<()> {
     let socket = parent_socket()?;
     let accepted = match receive(&socket)? {
         super::VERSION => parsed,
-        other => Err(format!("it cannot read version {other} of the daemon's state: unmount, and mount again")),
+        other => Err(error!(Unsupported, "it cannot read version {other} of the daemon's state")
+            .hint("unmount, and mount again")),
     };
-    super::send(&socket, &accepted)
+    super::send(&socket, &accepted.map_err(|error| error.to_string()))
 }

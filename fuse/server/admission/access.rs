@@ -6,28 +6,27 @@ use std::collections::BTreeMap;
 use nexus::Volume;
 use nexus::state::{Condition, ConditionKind};
 use nexus::zones::ZoneId;
+use nexus_control::{
+    Health, MountStatus, Peer, QuotaRequest, Reply, Request, SharedZoneStatus, SnapshotReply, SnapshotRequest, Status,
+    ZoneRequest, denial, own_snapshots,
+};
+use nexus_errors::{CodedError, CodedResult, ErrorCode};
 use nexus_kernel::{FileId, Ino, ZoneIndex};
 use nexus_services::api::{self, Action, Level};
 use nexus_services::{Caller, Credential};
 
 use super::naming::Naming;
 use crate::exports::{Location, find_root};
+use crate::front_end::Mounts;
 use crate::served::Served;
 use crate::snapshots::{self, own};
-use nexus_control::{
-    Health, MountStatus, Peer, QuotaRequest, Reply, Request, SharedZoneStatus, SnapshotReply, SnapshotRequest, Status,
-    ZoneRequest,
-};
-
-/// How the message of a denial starts. The clients of release 0.1.0 recognise one by that.
-const DENIED: &str = "permission denied";
 
 /// Finds out who `peer` is. For the volume's owner, no service is involved.
-pub(crate) fn authenticate(volume: &Volume, peer: &Peer) -> Result<Caller, String> {
+pub(crate) fn authenticate(volume: &Volume, peer: &Peer) -> CodedResult<Caller> {
     if peer.is_owner() {
         return Ok(Caller::OWNER);
     }
-    volume.service_manager().authenticate(credential(peer), &format!("uid {}", peer.uid)).map_err(denial)
+    volume.service_manager().authenticate(credential(peer), &format!("uid {}", peer.uid)).map_err(deny)
 }
 
 /// What identifies a peer that is not the volume's owner.
@@ -35,14 +34,16 @@ pub(crate) fn credential(peer: &Peer) -> Credential<'_> {
     peer.token.as_ref().map_or(Credential::Uid(peer.uid), |token| Credential::Token(token.expose()))
 }
 
-pub(crate) fn denial(cause: impl ToString) -> String {
-    let cause = cause.to_string();
-    if cause.starts_with(DENIED) { cause } else { format!("{DENIED}: {cause}") }
+/// Turns any failure of a check into a denial.
+fn deny(error: impl Into<CodedError>) -> CodedError {
+    let error = error.into();
+    if error.code() == ErrorCode::PermissionDenied { error } else { denial(error) }
 }
 
 /// Fails if the caller's level is too low for a request.
-fn check_level(caller: &Caller, request: &Request) -> Result<(), String> {
-    let (who, needed) = (caller.principal.as_deref().unwrap_or("the caller"), request.level());
+fn check_level(caller: &Caller, request: &Request) -> CodedResult<()> {
+    let who = caller.principal.as_deref().unwrap_or("the caller");
+    let needed = request.level();
     match caller.level >= needed {
         true => Ok(()),
         false => Err(denial(format!(
@@ -69,9 +70,9 @@ impl<'a> Access<'a> {
     }
 
     /// Fails unless the caller has the level for a request. No path has to be resolved for this.
-    pub fn check_level(&self, request: &Request) -> Result<(), String> {
+    pub fn check_level(&self, request: &Request) -> CodedResult<()> {
         match (self.below_operator(), request) {
-            (Some(principal), Request::Snapshots { ask }) if nexus_control::own_snapshots::covers(principal, ask) => {
+            (Some(principal), Request::Snapshots { ask }) if own_snapshots::covers(principal, ask) => {
                 own::check_limits(self.volume, principal, ask)
             }
             _ => check_level(self.caller, request),
@@ -79,55 +80,49 @@ impl<'a> Access<'a> {
     }
 
     /// Fails unless the caller has the rights on the files that a request is about.
-    pub fn check_rights(&self, request: &Request, naming: Naming<'_>, served: Option<&Served>) -> Result<(), String> {
+    pub fn check_rights(&self, request: &Request, naming: Naming<'_>, served: &Served) -> CodedResult<()> {
         if self.caller.is_admin() {
             return Ok(());
         }
         let on_each =
             |inodes: &[u64], action| inodes.iter().try_for_each(|ino| self.require(naming.node(*ino), action));
-        match (request, served) {
+        match request {
             // These name no file. Their replies go through `filter`.
-            (Request::Status | Request::Sync | Request::Flush { .. }, _) => Ok(()),
-            (Request::Zone { ask: ZoneRequest::List | ZoneRequest::Probe }, _) => Ok(()),
-            (Request::Services { ask: api::Request::AddAgent { name, .. }, .. }, _) => {
+            Request::Status | Request::Sync | Request::Flush { .. } => Ok(()),
+            Request::Zone { ask: ZoneRequest::List | ZoneRequest::Probe } => Ok(()),
+            Request::Services { ask: api::Request::AddAgent { name, .. }, .. } => {
                 own::check_name_is_free(self.volume, name)
             }
             // The services check the rights on their files and agents.
-            (Request::Services { .. } | Request::Connect { .. } | Request::FindDirectory { .. }, _) => Ok(()),
+            Request::Services { .. } | Request::Connect { .. } | Request::FindDirectory { .. } => Ok(()),
             // The list leaves out what the caller may not read.
-            (Request::Quota { ask: QuotaRequest::List { .. } }, _) => Ok(()),
-            (Request::Placement { inode }, _) => on_each(&[*inode], Action::Read),
-            (
-                Request::Residency { inodes }
-                | Request::Warm { inodes, .. }
-                | Request::Evict { inodes }
-                | Request::FlushFiles { inodes, .. },
-                _,
-            ) => on_each(inodes, Action::Read),
-            (Request::Place { inodes, .. } | Request::Migrate { inodes, .. }, _) => on_each(inodes, Action::Write),
-            (Request::Zone { ask: ZoneRequest::Share { inode, .. } | ZoneRequest::ShareWith { inode, .. } }, _) => {
+            Request::Quota { ask: QuotaRequest::List { .. } } => Ok(()),
+            Request::Placement { inode } => on_each(&[*inode], Action::Read),
+            Request::Residency { inodes }
+            | Request::Warm { inodes, .. }
+            | Request::Evict { inodes }
+            | Request::FlushFiles { inodes, .. } => on_each(inodes, Action::Read),
+            Request::Place { inodes, .. } | Request::Migrate { inodes, .. } => on_each(inodes, Action::Write),
+            Request::Zone { ask: ZoneRequest::Share { inode, .. } | ZoneRequest::ShareWith { inode, .. } } => {
                 on_each(&[*inode], Action::Share)
             }
-            (Request::Zone { ask: ZoneRequest::Invite { name, .. } }, _) => {
+            Request::Zone { ask: ZoneRequest::Invite { name, .. } } => {
                 let root = self.volume.zone_manager().find(name).ok().map(|zone| FileId::new(zone.index(), Ino::ROOT));
                 let allowed = root.and_then(|root| self.require(root, Action::Share).ok());
                 allowed.ok_or_else(|| denial(format!("there is no zone {name:?} that you may share")))
             }
-            (
-                Request::Zone {
-                    ask: ZoneRequest::Sync { name, .. } | ZoneRequest::Conflicts { name } | ZoneRequest::Pins { name },
-                },
-                _,
-            ) => {
+            Request::Zone {
+                ask: ZoneRequest::Sync { name, .. } | ZoneRequest::Conflicts { name } | ZoneRequest::Pins { name },
+            } => {
                 let root = self.volume.zone_manager().find(name).ok().map(|zone| FileId::new(zone.index(), Ino::ROOT));
                 let allowed = root.and_then(|root| self.require(root, Action::Read).ok());
                 allowed.ok_or_else(|| denial(format!("there is no zone {name:?} that you may read")))
             }
-            (Request::Snapshots { ask }, Some(served)) => {
+            Request::Snapshots { ask } => {
                 // Removing an own snapshot needs the same right as taking it.
                 let removes_own = self.below_operator().is_some() && matches!(ask, SnapshotRequest::Remove { .. });
                 let require = |dir, action| self.require(dir, if removes_own { Action::Read } else { action });
-                snapshots::check_rights(served, ask, &require).map_err(denial)
+                snapshots::check_rights(served, ask, &require).map_err(deny)
             }
             // A request whose level is lowered stays closed until it has a rule above.
             _ => Err(denial(format!("only an admin may send {}", request.name()))),
@@ -140,8 +135,8 @@ impl<'a> Access<'a> {
     }
 
     /// Fails unless the caller may read `file` and everything below it, and has the right for `action` on all of it.
-    fn require(&self, file: FileId, action: Action) -> Result<(), String> {
-        let require = |action| self.volume.service_manager().require_subtree(self.caller, file, action).map_err(denial);
+    fn require(&self, file: FileId, action: Action) -> CodedResult<()> {
+        let require = |action| self.volume.service_manager().require_subtree(self.caller, file, action).map_err(deny);
         require(Action::Read)?;
         if action != Action::Read {
             require(action)?;
@@ -159,10 +154,10 @@ impl<'a> Access<'a> {
     }
 
     /// Takes out of a reply what the caller may not see. Lists of snapshots and branches are filtered as they are made.
-    pub fn filter(&self, mut reply: Reply, locations: &[Location]) -> Reply {
+    pub fn filter(&self, mut reply: Reply, mounts: &dyn Mounts) -> Reply {
         match &mut reply {
             _ if self.caller.is_admin() => {}
-            Reply::Status(status) => self.filter_status(status, locations),
+            Reply::Status(status) => self.filter_status(status, &mounts.locations()),
             // A branch may be mounted inside the volume.
             Reply::Snapshots { answer: SnapshotReply::Branches(branches) } => {
                 branches.iter_mut().for_each(|branch| branch.mount_point = None);
@@ -234,7 +229,8 @@ fn redact(condition: &mut Condition) {
 
 /// Whether a zone, and each zone around it, has exactly one mount point in the volume.
 fn has_one_path(volume: &Volume, mut zone: ZoneIndex) -> bool {
-    let (fs, all) = (volume.fs(), volume.fs().router().zones());
+    let fs = volume.fs();
+    let all = volume.fs().router().zones();
     // A longer chain has a cycle.
     for _ in 0..all.len() {
         if zone == ZoneIndex(0) {

@@ -4,6 +4,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
 use nexus::Volume;
+use nexus_control::{Reply, SharedZoneStatus, UnjoinedZone};
+use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::command::NewKind;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::{Follow, walk};
@@ -12,7 +14,6 @@ use nexus_services::{Caller, MountMap};
 
 use crate::exports::{Exports, Location};
 use crate::front_end::{LinuxMount, Mounts};
-use nexus_control::{Reply, SharedZoneStatus, UnjoinedZone};
 
 /// What the paths and inode numbers of a request and its reply mean.
 #[derive(Clone, Copy)]
@@ -51,41 +52,45 @@ impl Naming<'_> {
 
 /// Finds a directory by its path from the volume's root, without following symbolic links. One that is hidden from the
 /// caller does not exist. For an admin, no service is involved.
-pub(crate) fn find_directory(
-    volume: &Volume,
-    exports: &Exports,
-    caller: &Caller,
-    path: &Path,
-) -> Result<FileId, String> {
+pub(crate) fn find_directory(volume: &Volume, exports: &Exports, caller: &Caller, path: &Path) -> CodedResult<FileId> {
     check_path(path)?;
     let found = match caller.is_admin() {
         true => walk(&exports.tree(), &RequestContext::ROOT, FileId::ROOT, path.as_os_str().as_bytes(), Follow::Never)
             .map(|found| found.attr)
-            .map_err(|error| format!("cannot access {}: {error}", printable(path)))?,
-        false => volume.service_manager().resolve(caller, path).map_err(|error| error.to_string())?,
+            .with_context(|| format!("cannot access {}", printable(path)))?,
+        false => volume.service_manager().resolve(caller, path)?,
     };
-    found.inode.is_dir().then_some(found.node).ok_or_else(|| format!("{} is not a directory", printable(path)))
+    found
+        .inode
+        .is_dir()
+        .then_some(found.node)
+        .ok_or_else(|| error!(InvalidInput, "{} is not a directory", printable(path)))
 }
 
 /// Creates a directory of the daemon's user, unless its name exists.
-pub(crate) fn make_directory(volume: &Volume, exports: &Exports, path: &Path) -> Result<FileId, String> {
+pub(crate) fn make_directory(volume: &Volume, exports: &Exports, path: &Path) -> CodedResult<FileId> {
     check_path(path)?;
     if let Some((parent, name)) = path.parent().zip(path.file_name()) {
-        let (tree, parent) = (exports.tree(), find_directory(volume, exports, &Caller::OWNER, parent)?);
+        let tree = exports.tree();
+        let parent = find_directory(volume, exports, &Caller::OWNER, parent)?;
         let ctx = RequestContext::new(rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         match tree.mknod(&ctx, parent, name.as_bytes(), NewKind::Directory, 0o755) {
             Ok(created) => tree.forget(created.node, 1),
             Err(Error::Exists) => {}
-            Err(error) => return Err(format!("cannot create {}: {error}", printable(path))),
+            Err(error) => return Err(error).context(format!("cannot create {}", printable(path))),
         }
     }
     find_directory(volume, exports, &Caller::OWNER, path)
 }
 
-fn check_path(path: &Path) -> Result<(), String> {
+fn check_path(path: &Path) -> CodedResult<()> {
     match path.is_absolute() && !path.components().any(|part| part == Component::ParentDir) {
         true => Ok(()),
-        false => Err(format!("invalid path {}: expected one from the volume's root, without \"..\"", printable(path))),
+        false => Err(error!(
+            InvalidInput,
+            "invalid path {}: expected one from the volume's root, without \"..\"",
+            printable(path)
+        )),
     }
 }
 

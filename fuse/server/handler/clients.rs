@@ -7,6 +7,8 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
 
 use nexus::Volume;
+use nexus_control::{ClientStatus, Peer, ServerStatus, answer_line, denial};
+use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
 use nexus_remote::{Backend, Export, Login, Refusal, Server, tls};
 use nexus_services::api::jobs::Assignment;
 use nexus_services::{Caller, Credential};
@@ -18,9 +20,11 @@ use super::tickets::TicketLogin;
 use crate::admission::access;
 use crate::exports::export;
 use crate::settings::ServerSettings;
-use nexus_control::{ClientStatus, Peer, ServerStatus, answer_line};
 
-const EXITING: &str = "the volume's daemon is exiting";
+/// The error of a request that arrives while the daemon shuts down.
+pub fn exiting() -> CodedError {
+    error!(Unavailable, "the volume's daemon is exiting")
+}
 
 /// The clients of a daemon. The server starts when it is first needed.
 pub struct Clients {
@@ -42,19 +46,19 @@ impl Clients {
         Clients { handler, settings, address: OnceLock::new(), state: Mutex::new(State::NotStarted) }
     }
 
-    fn owner(&self) -> Result<Arc<VolumeServer>, String> {
-        self.handler.upgrade().ok_or_else(|| EXITING.to_owned())
+    fn owner(&self) -> CodedResult<Arc<VolumeServer>> {
+        self.handler.upgrade().ok_or_else(exiting)
     }
 
-    fn server(&self) -> Result<Arc<Server>, String> {
+    fn server(&self) -> CodedResult<Arc<Server>> {
         let mut state = self.state.lock();
         match &*state {
             State::Running(server) => Ok(server.clone()),
-            State::Stopped => Err(EXITING.to_owned()),
+            State::Stopped => Err(exiting()),
             State::NotStarted => {
                 let limits = self.settings.as_ref().map(|settings| settings.limits.clone()).unwrap_or_default();
                 let server = Server::start(Arc::new(Admission(self.handler.clone())), limits);
-                let server = Arc::new(server.map_err(|error| format!("cannot start the server: {error}"))?);
+                let server = Arc::new(server.context("cannot start the server")?);
                 self.owner()?.served().mounts.exports().set_server(&server);
                 *state = State::Running(server.clone());
                 Ok(server)
@@ -63,30 +67,32 @@ impl Clients {
     }
 
     /// Starts to admit the clients that connect to `listener`, and returns its address.
-    pub fn listen(&self, listener: TcpListener) -> Result<SocketAddr, String> {
+    pub fn listen(&self, listener: TcpListener) -> CodedResult<SocketAddr> {
         let owner = self.owner()?;
         let volume = owner.volume();
-        let settings = self.settings.as_ref().ok_or("the daemon has no settings for a server")?;
-        volume.service_manager().load_for_clients().map_err(|error| error.to_string())?;
+        let settings =
+            self.settings.as_ref().ok_or_else(|| error!(InvalidState, "the daemon has no settings for a server"))?;
+        volume.service_manager().load_for_clients()?;
         let identity = settings.identity(&server_key(volume)?)?;
-        let failed = |error| format!("cannot listen on {}: {error}", settings.address);
-        let address = listener.local_addr().map_err(failed)?;
-        self.server()?.listen(listener, identity).map_err(failed)?;
+        let what = || format!("cannot listen on {}", settings.address);
+        let address = listener.local_addr().with_context(what)?;
+        self.server()?.listen(listener, identity).with_context(what)?;
         tracing::info!("listening for clients on {address}");
         Ok(*self.address.get_or_init(|| address))
     }
 
     /// Serves a local client on `stream`, as `peer` or as the principal that it names.
-    pub(crate) fn connect(&self, peer: &Peer, principal: Option<&str>, stream: Option<OwnedFd>) -> Result<(), String> {
+    pub(crate) fn connect(&self, peer: &Peer, principal: Option<&str>, stream: Option<OwnedFd>) -> CodedResult<()> {
         let owner = self.owner()?;
         let volume = owner.volume();
-        let stream = stream.filter(is_unix_stream).ok_or("the request needs the descriptor of a Unix stream socket")?;
+        let stream = stream
+            .filter(is_unix_stream)
+            .ok_or_else(|| error!(Protocol, "the request needs the descriptor of a Unix stream socket"))?;
         let credential = (!peer.is_owner()).then(|| access::credential(peer));
         let log_in = || volume.service_manager().log_in(credential, principal, &format!("uid {}", peer.uid));
         let login = (credential.is_some() || principal.is_some()).then(log_in).transpose();
-        let client = login.and_then(|login| Client::new(self.handler.clone(), login));
-        let client = Arc::new(client.map_err(|error| error.to_string())?);
-        self.server()?.accept_local(stream.into(), client).map_err(|error| format!("cannot connect: {error}"))
+        let client = Arc::new(Client::new(self.handler.clone(), login?)?);
+        self.server()?.accept_local(stream.into(), client).context("cannot connect")
     }
 
     /// The address that it listens on.
@@ -99,7 +105,7 @@ impl Clients {
     }
 
     /// The key that new tokens pin. With a real certificate they pin none, so that clients verify that one.
-    pub(super) fn key_to_pin(&self, volume: &Volume) -> Result<Option<Vec<u8>>, String> {
+    pub(super) fn key_to_pin(&self, volume: &Volume) -> CodedResult<Option<Vec<u8>>> {
         let has_real = self.settings.as_ref().is_some_and(|settings| settings.certificate.is_some());
         (!has_real).then(|| server_key(volume)).transpose()
     }
@@ -116,7 +122,8 @@ impl Clients {
             connected: client.is_connected,
             handles: client.handles as u64,
         });
-        let (address, stats) = (self.address.get().map(ToString::to_string), server.stats());
+        let address = self.address.get().map(ToString::to_string);
+        let stats = server.stats();
         Some(ServerStatus { address, clients: clients.collect(), requests: stats.requests, refusals: stats.refusals })
     }
 
@@ -129,8 +136,8 @@ impl Clients {
     }
 }
 
-fn server_key(volume: &Volume) -> Result<Vec<u8>, String> {
-    volume.service_manager().server_key(&tls::generate_key).map_err(|error| error.to_string())
+fn server_key(volume: &Volume) -> CodedResult<Vec<u8>> {
+    Ok(volume.service_manager().server_key(&tls::generate_key)?)
 }
 
 fn is_unix_stream(fd: &OwnedFd) -> bool {
@@ -138,7 +145,7 @@ fn is_unix_stream(fd: &OwnedFd) -> bool {
 }
 
 pub(super) fn running(handler: &Weak<VolumeServer>) -> Result<Arc<VolumeServer>, Refusal> {
-    handler.upgrade().ok_or_else(|| Refusal::Unavailable(EXITING.to_owned()))
+    handler.upgrade().ok_or_else(|| Refusal::Unavailable(exiting().to_string()))
 }
 
 /// Only a denial is final. The cause of any other error stays on the server, since it may name hosts and files.
@@ -207,7 +214,8 @@ impl Login for Client {
     }
 
     fn export(&self, subdir: &Path, read_only: bool) -> Result<Export, Refusal> {
-        let (handler, (caller, _)) = (running(&self.handler)?, self.identify()?);
+        let handler = running(&self.handler)?;
+        let (caller, _) = self.identify()?;
         let open_view = || handler.volume().service_manager().open_own_view(&caller).map_err(refusal);
         let view = caller.principal.is_some().then(open_view).transpose()?;
         export(&*handler.served().mounts, view.as_ref(), subdir, read_only)
@@ -216,8 +224,8 @@ impl Login for Client {
     fn control(&self, request: &[u8], send: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
         answer_line(request, send, |request, parts| {
             let explain = |refusal| match refusal {
-                Refusal::Denied(reason) => access::denial(reason),
-                Refusal::Unavailable(reason) => reason,
+                Refusal::Denied(reason) => denial(reason),
+                Refusal::Unavailable(reason) => CodedError::new(ErrorCode::Unavailable, reason),
             };
             let (caller, _) = self.identify().map_err(explain)?;
             running(&self.handler).map_err(explain)?.serve_client(&caller, request, parts)

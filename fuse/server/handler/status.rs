@@ -19,9 +19,10 @@ impl VolumeServer {
     pub fn status(&self) -> Status {
         let identity = self.volume().identity();
         self.volume().zone_manager().probe_members();
-        let (state, attachments) = (self.volume().state(), self.served.attachments.list());
+        let state = self.volume().state();
+        let attachments = self.served.attachments.list();
         let mut conditions = state.conditions;
-        conditions.extend(self.stores.sample(&self.volume(), &attachments));
+        conditions.extend(self.stores.sample(self.volume(), &attachments));
         conditions.extend(self.served.zones.conditions());
         conditions.extend(attachment_conditions(&attachments));
         Status {
@@ -32,7 +33,7 @@ impl VolumeServer {
             volume: id_text(&identity.id),
             metastore: identity.drivers.metastore.to_string(),
             object_store: identity.drivers.object_store.to_string(),
-            shared_zones: self.served.zones.views(&state.zone_reports, &conditions),
+            shared_zones: self.served.zones.statuses(&state.zone_reports, &conditions),
             health: Health::from(conditions),
             mounts: self.daemon.mount_statuses(),
             attachments: attachments.into_iter().map(attachment_status).collect(),
@@ -68,7 +69,7 @@ impl VolumeServer {
             memory_limit_bytes: self.config.memory,
             memory_used_bytes: memory_used(),
             service_metrics: self
-                .volume
+                .volume()
                 .service_manager()
                 .metrics()
                 .iter()

@@ -4,14 +4,13 @@ use std::io;
 use std::path::Path;
 use std::sync::Weak;
 
+use nexus_control::{answer_line, denial};
 use nexus_remote::{Export, Login, Refusal};
 use nexus_services::api::HostUser;
 
 use super::VolumeServer;
 use super::clients::{refusal, running};
-use crate::admission::access::denial;
 use crate::exports::export;
-use nexus_control::answer_line;
 
 /// The holder of an attempt's ticket.
 pub(super) struct TicketLogin {

@@ -9,16 +9,16 @@ use nexus::snapshots::{
     Conflict, ConflictLines, DiffRequest, ExcludesFile, MergeOptions, MergeOrigin, PathChange, PathFilter, Selector,
     Side,
 };
-use nexus_kernel::model::FileKind;
-use nexus_services::Caller;
-
-use super::places::{Places, relative, selector};
-use super::requests::text;
-use crate::served::Served;
 use nexus_control::{
     ChangeReport, ChangedPath, ConflictLinesStatus, ConflictStatus, DiffDetail, MergeSide, NameRef, OmittedPath, Parts,
     PathArgument, PathSample, PathSelection, RawPath, Reply, SnapshotReply, SnapshotRequest, UnmergedStatus,
 };
+use nexus_errors::CodedResult;
+use nexus_kernel::model::FileKind;
+use nexus_services::Caller;
+
+use super::places::{Places, relative, selector};
+use crate::served::Served;
 
 /// The most items in one part of a report. Even the longest paths keep it below the size limit of a reply.
 const ITEMS_PER_PART: usize = 256;
@@ -28,10 +28,10 @@ const PATCH_PART_BYTES: usize = 256 << 10;
 const SAMPLED_PATHS: usize = 20;
 
 /// Fails if a request is a restore that the guard of a hook vetoes.
-pub fn check_guards(served: &Served, caller: &Caller, request: &SnapshotRequest) -> Result<(), String> {
+pub fn check_guards(served: &Served, caller: &Caller, request: &SnapshotRequest) -> CodedResult<()> {
     let SnapshotRequest::Restore { snapshot, path } = request else { return Ok(()) };
     let (snapshot, path) = restored(served, snapshot, path.as_ref())?;
-    served.volume.check_restore(caller, &snapshot, path.as_deref()).map_err(|error| error.to_string())
+    Ok(served.volume.check_restore(caller, &snapshot, path.as_deref())?)
 }
 
 /// The snapshot of a restore, and the path in it unless all is restored.
@@ -39,15 +39,15 @@ fn restored(
     served: &Served,
     snapshot: &NameRef,
     path: Option<&PathArgument>,
-) -> Result<(Selector, Option<PathBuf>), String> {
+) -> CodedResult<(Selector, Option<PathBuf>)> {
     let snapshot = selector(served, snapshot)?;
     let path = resolve(served, &[&snapshot], path.into_iter())?.pop().filter(|path| !path.as_os_str().is_empty());
     Ok((snapshot, path))
 }
 
-pub fn restore(served: &Served, snapshot: &NameRef, path: Option<&PathArgument>) -> Result<SnapshotReply, String> {
+pub fn restore(served: &Served, snapshot: &NameRef, path: Option<&PathArgument>) -> CodedResult<SnapshotReply> {
     let (snapshot, path) = restored(served, snapshot, path)?;
-    let report = served.volume.snapshots().restore(&snapshot, path.as_deref()).map_err(text)?;
+    let report = served.volume.snapshots().restore(&snapshot, path.as_deref())?;
     Ok(SnapshotReply::Restored { undo: report.undo, changed: report.changed })
 }
 
@@ -56,9 +56,9 @@ pub fn preview_restore(
     snapshot: &NameRef,
     path: Option<&PathArgument>,
     parts: &mut Parts<'_>,
-) -> Result<SnapshotReply, String> {
+) -> CodedResult<SnapshotReply> {
     let (snapshot, path) = restored(served, snapshot, path)?;
-    let preview = served.volume.snapshots().preview_restore(&snapshot, path.as_deref()).map_err(text)?;
+    let preview = served.volume.snapshots().preview_restore(&snapshot, path.as_deref())?;
     send(parts, preview.changes.iter().map(|change| changed_path(change, None)), |report| &mut report.changes)?;
     Ok(SnapshotReply::Restored { undo: None, changed: preview.changed })
 }
@@ -79,28 +79,30 @@ pub fn unmerged(served: &Served, name: &str, excludes_file: Option<ExcludesFile>
                 ignored: sample(work.ignored),
                 error: None,
             },
-            Err(error) => UnmergedStatus { branch, error: Some(text(error)), ..UnmergedStatus::default() },
+            Err(error) => UnmergedStatus { branch, error: Some(error.to_string()), ..UnmergedStatus::default() },
         };
     (status.has_work() || status.ignored.count > 0).then_some(status)
 }
 
 pub fn diff(
     served: &Served,
-    (from, to): (&NameRef, Option<&NameRef>),
+    from: &NameRef,
+    to: Option<&NameRef>,
     selection: &PathSelection,
     detail: DiffDetail,
     parts: &mut Parts<'_>,
-) -> Result<SnapshotReply, String> {
-    let (from, to) = (selector(served, from)?, to.map(|to| selector(served, to)).transpose()?);
+) -> CodedResult<SnapshotReply> {
+    let from = selector(served, from)?;
+    let to = to.map(|to| selector(served, to)).transpose()?;
     let filter = filter(served, &[&from].into_iter().chain(&to).collect::<Vec<_>>(), selection)?;
-    let diff = served.volume.snapshots().diff(&DiffRequest { from, to, filter }).map_err(text)?;
+    let diff = served.volume.snapshots().diff(&DiffRequest { from, to, filter })?;
     if matches!(detail, DiffDetail::Patch | DiffDetail::BinaryPatch) {
         let mut out = BufWriter::with_capacity(PATCH_PART_BYTES, PatchSender(parts));
         let omitted = match detail {
-            DiffDetail::BinaryPatch => diff.write_binary_patch(&mut out).map_err(text)?,
-            _ => diff.write_patch(&mut out).map(|()| Vec::new()).map_err(text)?,
+            DiffDetail::BinaryPatch => diff.write_binary_patch(&mut out)?,
+            _ => diff.write_patch(&mut out).map(|()| Vec::new())?,
         };
-        out.flush().map_err(|error| error.to_string())?;
+        out.flush()?;
         drop(out);
         let omitted = omitted.into_iter().map(|one| OmittedPath { path: RawPath(one.path), what: one.what.to_owned() });
         send(parts, omitted, |report| &mut report.omitted)?;
@@ -121,14 +123,15 @@ pub fn side(side: MergeSide) -> Side {
 /// Merges the paths of `selection`, which replaces the filter of `options`.
 pub fn merge(
     served: &Served,
-    (name, principal): (&str, Option<&str>),
+    name: &str,
+    principal: Option<&str>,
     selection: &PathSelection,
     options: MergeOptions,
     parts: &mut Parts<'_>,
-) -> Result<SnapshotReply, String> {
+) -> CodedResult<SnapshotReply> {
     let options = MergeOptions { filter: filter(served, &[&Selector::from(name)], selection)?, ..options };
     let origin = MergeOrigin { principal: principal.map(str::to_owned), job: None };
-    let merged = served.volume.snapshots().merge_for(name, &options, &origin).map_err(text)?;
+    let merged = served.volume.snapshots().merge_for(name, &options, &origin)?;
     send(parts, merged.changes.iter().map(|change| changed_path(change, None)), |report| &mut report.changes)?;
     send(parts, merged.conflicts.into_iter().map(conflict_status), |report| &mut report.conflicts)?;
     send(parts, merged.resolved.into_iter().map(conflict_status), |report| &mut report.resolved)?;
@@ -149,14 +152,14 @@ fn resolve<'a>(
     served: &Served,
     names: &[&Selector],
     paths: impl ExactSizeIterator<Item = &'a PathArgument>,
-) -> Result<Vec<PathBuf>, String> {
+) -> CodedResult<Vec<PathBuf>> {
     let Some(first) = names.first().filter(|_| paths.len() > 0) else { return Ok(Vec::new()) };
     let mut places = Places::new(served);
     let tops = names.iter().map(|name| places.tops(name)).collect::<Result<Vec<_>, _>>()?.concat();
     paths.map(|path| relative(path, &tops, &first.name)).collect()
 }
 
-fn filter(served: &Served, names: &[&Selector], selection: &PathSelection) -> Result<PathFilter, String> {
+fn filter(served: &Served, names: &[&Selector], selection: &PathSelection) -> CodedResult<PathFilter> {
     let mut paths = resolve(served, names, selection.paths.iter())?;
     if paths.iter().any(|path| path.as_os_str().is_empty()) {
         // The top directory covers the others.
@@ -175,7 +178,7 @@ fn send<T>(
     parts: &mut Parts<'_>,
     items: impl Iterator<Item = T>,
     list: fn(&mut ChangeReport) -> &mut Vec<T>,
-) -> Result<(), String> {
+) -> CodedResult<()> {
     let mut items = items.peekable();
     while items.peek().is_some() {
         let mut report = ChangeReport::default();
@@ -192,7 +195,7 @@ impl Write for PatchSender<'_, '_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let part = bytes.get(..PATCH_PART_BYTES).unwrap_or(bytes);
         let answer = SnapshotReply::Patch(BASE64_STANDARD.encode(part));
-        (self.0)(Reply::Snapshots { answer }).map(|()| part.len()).map_err(io::Error::other)
+        (self.0)(Reply::Snapshots { answer }).map(|()| part.len()).map_err(io::Error::from)
     }
 
     fn flush(&mut self) -> io::Result<()> {

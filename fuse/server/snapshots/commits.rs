@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 
 use nexus::snapshots::BranchCommits;
+use nexus_control::{CommitStatus, RawPath, SnapshotReply};
+use nexus_errors::CodedResult;
 
 use super::places::Places;
-use super::requests::text;
 use crate::served::Served;
-use nexus_control::{CommitStatus, RawPath, SnapshotReply};
 
-pub fn copy(served: &Served, branch: &str, dry_run: bool) -> Result<SnapshotReply, String> {
-    let report = served.volume.snapshots().merge_commits(branch, dry_run).map_err(text)?;
+pub fn copy(served: &Served, branch: &str, dry_run: bool) -> CodedResult<SnapshotReply> {
+    let report = served.volume.snapshots().merge_commits(branch, dry_run)?;
     Ok(SnapshotReply::Commits { refs: statuses(served, branch, report.refs), copied: report.copied })
 }
 

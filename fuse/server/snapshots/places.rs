@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
 use nexus::snapshots::{Place, Selector};
+use nexus_control::{DirectoryStatus, FileRef, NameRef, PathArgument, RawPath};
+use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::is_attached;
 use nexus_kernel::{FileId, ZoneIndex};
@@ -11,7 +13,6 @@ use nexus_kernel::{FileId, ZoneIndex};
 use super::SNAPSHOTS_DIR;
 use crate::mountinfo::Entry;
 use crate::served::Served;
-use nexus_control::{DirectoryStatus, FileRef, NameRef, PathArgument, RawPath};
 
 /// Where the daemon's mounts show zones and branches, for the duration of one request.
 pub struct Places<'a> {
@@ -56,45 +57,50 @@ impl<'a> Places<'a> {
 
     /// The absolute paths at which the top of the snapshot or branch `name`, or the directory that it was made of, can
     /// be seen.
-    pub fn tops(&mut self, name: &Selector) -> Result<Vec<PathBuf>, String> {
+    pub fn tops(&mut self, name: &Selector) -> CodedResult<Vec<PathBuf>> {
         let manager = self.served.volume.snapshots();
-        let branches = manager.branches().map_err(|error| error.to_string())?;
+        let branches = manager.branches()?;
         if let Some(branch) = branches.iter().find(|branch| branch.name == name.name && name.dir.is_none()) {
             let own = self.branches.get(&branch.name).map(|entry| entry.target.clone()).or(branch.mount_point.clone());
             let own = own.filter(|_| !self.served.paths_from_root);
             return Ok(own.into_iter().chain(branch.parent.iter().flat_map(|parent| self.paths(parent))).collect());
         }
-        let mut snapshots = manager.list(false).map_err(|error| error.to_string())?;
+        let mut snapshots = manager.list(false)?;
         snapshots
             .retain(|snapshot| snapshot.name == name.name && (name.dir.is_none() || snapshot.place.dir == name.dir));
         let dirs: Vec<PathBuf> = snapshots.iter().flat_map(|snapshot| self.paths(&snapshot.place)).collect();
         if snapshots.is_empty() {
-            return Err(format!("there is no snapshot or branch named {}", name.name));
+            return Err(error!(NotFound, "there is no snapshot or branch named {}", name.name));
         }
         Ok(dirs.iter().map(|dir| dir.join(SNAPSHOTS_DIR).join(&name.name)).chain(dirs.clone()).collect())
     }
 }
 
 /// The directory that the command line has found on one of the daemon's mounts, or that the daemon has found by path.
-pub fn directory(served: &Served, dir: &FileRef) -> Result<FileId, String> {
+pub fn directory(served: &Served, dir: &FileRef) -> CodedResult<FileId> {
     let found = if dir.is_by_path() { Some(FileId(dir.inode)) } else { served.file_on(dir.device, dir.inode) };
     let path = printable(&dir.path.0);
     match found {
         Some(file) if !is_attached(file) => Ok(file),
-        None if !served.attachments.is_mounted_on(dir.device) => Err(format!("{path} is not in this volume")),
-        _ => Err(format!("{path} is in an attached bucket, which has no snapshots or branches, and no quotas")),
+        None if !served.attachments.is_mounted_on(dir.device) => {
+            Err(error!(InvalidInput, "{path} is not in this volume"))
+        }
+        _ => Err(error!(
+            Unsupported,
+            "{path} is in an attached bucket, which has no snapshots or branches, and no quotas"
+        )),
     }
 }
 
 /// The library's form of a name.
-pub fn selector(served: &Served, name: &NameRef) -> Result<Selector, String> {
+pub fn selector(served: &Served, name: &NameRef) -> CodedResult<Selector> {
     let dir = name.dir.as_ref().map(|dir| directory(served, dir)).transpose()?;
     Ok(Selector { name: name.name.clone(), dir })
 }
 
 /// A path relative to the top of a snapshot or branch, which is visible at `tops`. The path counts from the user's
 /// current directory if that leads to one of them, and otherwise from the top.
-pub fn relative(path: &PathArgument, tops: &[PathBuf], name: &str) -> Result<PathBuf, String> {
+pub fn relative(path: &PathArgument, tops: &[PathBuf], name: &str) -> CodedResult<PathBuf> {
     let inside = tops.iter().filter_map(|top| path.absolute.as_ref()?.0.strip_prefix(top).ok());
     if let Some(rest) = inside.min_by_key(|rest| rest.components().count()) {
         return Ok(rest.to_owned());
@@ -102,7 +108,7 @@ pub fn relative(path: &PathArgument, tops: &[PathBuf], name: &str) -> Result<Pat
     let parts = path.typed.0.components().filter(|part| *part != Component::CurDir);
     match parts.clone().all(|part| matches!(part, Component::Normal(_))) && parts.clone().next().is_some() {
         true => Ok(parts.collect()),
-        false => Err(format!("{} is outside the directory of {name}", printable(&path.typed.0))),
+        false => Err(error!(InvalidInput, "{} is outside the directory of {name}", printable(&path.typed.0))),
     }
 }
 
@@ -110,7 +116,7 @@ pub fn relative(path: &PathArgument, tops: &[PathBuf], name: &str) -> Result<Pat
 mod tests {
     use super::*;
 
-    fn resolve(typed: &str, absolute: &str) -> Result<PathBuf, String> {
+    fn resolve(typed: &str, absolute: &str) -> CodedResult<PathBuf> {
         let path = PathArgument { typed: RawPath(typed.into()), absolute: Some(RawPath(absolute.into())) };
         relative(&path, &["/v/dir".into(), "/v/dir/.snapshots/s".into()], "s")
     }
@@ -127,7 +133,7 @@ mod tests {
     #[test]
     fn a_path_outside_is_refused() {
         for (typed, absolute) in [("/v/dirt", "/v/dirt"), ("../a", "/v/a"), (".", "/home")] {
-            assert_eq!(resolve(typed, absolute), Err(format!("{typed} is outside the directory of s")));
+            assert_eq!(resolve(typed, absolute), Err(error!(InvalidInput, "{typed} is outside the directory of s")));
         }
     }
 }

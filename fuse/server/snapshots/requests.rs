@@ -6,6 +6,11 @@ use std::time::Duration;
 
 use nexus::quotas::QuotaChange;
 use nexus::snapshots::{BranchInfo, MergeOptions, Place, Schedule, SnapshotInfo, SnapshotKind};
+use nexus_control::{
+    BranchStatus, FileRef, NameRef, Parts, RawPath, ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest,
+    SnapshotStatus, UnmergedStatus,
+};
+use nexus_errors::{CodedError, CodedResult, error};
 use nexus_kernel::util::progress;
 use nexus_kernel::{Clock, FileId, SystemClock, Timestamp};
 use nexus_services::is_temporary_branch;
@@ -15,10 +20,6 @@ use super::rights::guarding_dir;
 use super::{changes, references};
 use crate::front_end::Unmount;
 use crate::served::Served;
-use nexus_control::{
-    BranchStatus, FileRef, NameRef, Parts, RawPath, ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest,
-    SnapshotStatus, UnmergedStatus,
-};
 
 /// How long `status` waits for the space that snapshots hold.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,7 +31,7 @@ pub fn handle(
     principal: Option<&str>,
     may_read: Option<&dyn Fn(FileId) -> bool>,
     parts: &mut Parts<'_>,
-) -> Result<SnapshotReply, String> {
+) -> CodedResult<SnapshotReply> {
     let shows =
         |place: Option<&Place>| may_read.is_none_or(|may_read| place.and_then(guarding_dir).is_some_and(may_read));
     let manager = served.volume.snapshots();
@@ -38,12 +39,13 @@ pub fn handle(
     check_not_temporary(&request, may_read.is_none())?;
     match request {
         SnapshotRequest::Create { dir, name } => {
-            let created = manager.create(directory(served, &dir)?, name.as_deref()).map_err(text)?;
+            let created = manager.create(directory(served, &dir)?, name.as_deref())?;
             Ok(SnapshotReply::Snapshot(snapshot_status(&mut Places::new(served), created)))
         }
         SnapshotRequest::List { dir, all } => {
-            let (dir, mut places) = (optional(dir)?, Places::new(served));
-            let mut snapshots = manager.list(true).map_err(text)?;
+            let dir = optional(dir)?;
+            let mut places = Places::new(served);
+            let mut snapshots = manager.list(true)?;
             snapshots.retain(|one| {
                 (all || !matches!(one.kind, SnapshotKind::Internal | SnapshotKind::Versions))
                     && is_below(served, &one.place, dir)
@@ -52,34 +54,35 @@ pub fn handle(
             Ok(SnapshotReply::Snapshots(snapshots.into_iter().map(|one| snapshot_status(&mut places, one)).collect()))
         }
         SnapshotRequest::ListNamed { prefix } => {
-            let (mut snapshots, mut places) = (manager.list(false).map_err(text)?, Places::new(served));
+            let mut snapshots = manager.list(false)?;
+            let mut places = Places::new(served);
             snapshots.retain(|one| one.name.starts_with(&prefix) && shows(Some(&one.place)));
             Ok(SnapshotReply::Snapshots(snapshots.into_iter().map(|one| snapshot_status(&mut places, one)).collect()))
         }
         SnapshotRequest::Remove { snapshots, force } => remove(served, &snapshots, force),
         SnapshotRequest::SetSchedule { dir, schedule } => {
-            manager.set_schedule(directory(served, &dir)?, schedule.map(to_schedule)).map_err(text)?;
+            manager.set_schedule(directory(served, &dir)?, schedule.map(to_schedule))?;
             Ok(SnapshotReply::Done)
         }
         SnapshotRequest::SetScheduleWithRetention { dir, schedule, retention } => {
             let dir = directory(served, &dir)?;
-            manager.set_schedule_with_retention(dir, Some(to_schedule(schedule)), retention).map_err(text)?;
+            manager.set_schedule_with_retention(dir, Some(to_schedule(schedule)), retention)?;
             Ok(SnapshotReply::Done)
         }
-        SnapshotRequest::Space => manager.space(SPACE_TIMEOUT).map(SnapshotReply::Space).map_err(text),
+        SnapshotRequest::Space => Ok(SnapshotReply::Space(manager.space(SPACE_TIMEOUT)?)),
         SnapshotRequest::FindReferences { name, dirs } => {
-            let branch = manager.open_branch(&name).map_err(text)?;
+            let branch = manager.open_branch(&name)?;
             Ok(SnapshotReply::References(references::find(served.volume.fs(), branch.root(), &dirs)))
         }
         SnapshotRequest::Schedules { dir } => {
-            let (dir, mut places) = (optional(dir)?, Places::new(served));
+            let dir = optional(dir)?;
+            let mut places = Places::new(served);
             let wanted = manager
-                .schedules()
-                .map_err(text)?
+                .schedules()?
                 .into_iter()
                 .filter(|(place, _)| is_below(served, place, dir) && shows(Some(place)));
             let status = |(place, schedule): (Place, Schedule)| {
-                let retention = manager.retention(&place).map_err(text)?;
+                let retention = manager.retention(&place)?;
                 Ok(ScheduleStatus {
                     of: places.describe(&place),
                     times: ScheduleTimes { every_sec: schedule.every.as_secs(), keep_sec: schedule.keep.as_secs() },
@@ -87,19 +90,19 @@ pub fn handle(
                     keep_at_least: retention.keep_at_least,
                 })
             };
-            wanted.map(status).collect::<Result<_, String>>().map(SnapshotReply::Schedules)
+            wanted.map(status).collect::<CodedResult<_>>().map(SnapshotReply::Schedules)
         }
         SnapshotRequest::CreateBranch { dir, name, from, at, quota_bytes } => {
             let from = from.map(|from| selector(served, &from)).transpose()?;
-            let created = manager.create_branch(optional(dir)?, &name, from.as_ref()).map_err(text)?;
-            let roll_back = |problem| match manager.remove_branch(&name) {
+            let created = manager.create_branch(optional(dir)?, &name, from.as_ref())?;
+            let roll_back = |problem: CodedError| match manager.remove_branch(&name) {
                 Ok(()) => problem,
-                Err(error) => format!("{problem}; branch {name} remains: {error}"),
+                Err(error) => problem.reword(|problem| format!("{problem}; branch {name} remains: {error}")),
             };
             if quota_bytes.is_some() {
                 let change = QuotaChange { bytes: quota_bytes, inodes: None };
                 let set = manager.open_branch(&name).and_then(|open| served.volume.quotas().set(open.root(), change));
-                set.map_err(text).map_err(roll_back)?;
+                set.map_err(|error| roll_back(error.into()))?;
             }
             if let Some(at) = at {
                 served.history.change_branches().mount(&name, &at.0, false).map_err(roll_back)?;
@@ -107,15 +110,18 @@ pub fn handle(
             Ok(SnapshotReply::Branch(branch_status(&mut Places::new(served), created)))
         }
         SnapshotRequest::Branches => {
-            let (mut branches, mut places) = (manager.branches().map_err(text)?, Places::new(served));
+            let mut branches = manager.branches()?;
+            let mut places = Places::new(served);
             branches
                 .retain(|one| shows(one.parent.as_ref()) && (may_read.is_none() || !is_temporary_branch(&one.name)));
             Ok(SnapshotReply::Branches(branches.into_iter().map(|one| branch_status(&mut places, one)).collect()))
         }
         SnapshotRequest::MountBranch { name, at, read_only } => {
-            let branch = named(manager.branches().map_err(text)?.iter(), &name)?.clone();
+            let branch = named(manager.branches()?.iter(), &name)?.clone();
             let at = at.map(|at| at.0).or(branch.mount_point.clone());
-            let at = at.ok_or_else(|| format!("branch {name} has never been mounted: give a mount point"))?;
+            let at = at.ok_or_else(|| {
+                error!(InvalidInput, "branch {name} has never been mounted").hint("give a mount point")
+            })?;
             served.history.change_branches().mount(&name, &at, read_only)?;
             Ok(SnapshotReply::Branch(branch_status(&mut Places::new(served), branch)))
         }
@@ -129,16 +135,16 @@ pub fn handle(
         SnapshotRequest::MergeCommits { name, dry_run } => super::commits::copy(served, &name, dry_run),
         SnapshotRequest::Restore { snapshot, path } => changes::restore(served, &snapshot, path.as_ref()),
         SnapshotRequest::Diff { from, to, selection, detail } => {
-            changes::diff(served, (&from, to.as_ref()), &selection, detail, parts)
+            changes::diff(served, &from, to.as_ref(), &selection, detail, parts)
         }
         SnapshotRequest::Merge { name, selection, prefer, dry_run, again } => {
             let options = MergeOptions { prefer: prefer.map(changes::side), dry_run, again, ..MergeOptions::default() };
-            changes::merge(served, (&name, principal), &selection, options, parts)
+            changes::merge(served, &name, principal, &selection, options, parts)
         }
         SnapshotRequest::MergeWithMarkers { name, selection, prefer, dry_run, again } => {
             let prefer = prefer.map(changes::side);
             let options = MergeOptions { prefer, dry_run, again, markers: true, ..MergeOptions::default() };
-            changes::merge(served, (&name, principal), &selection, options, parts)
+            changes::merge(served, &name, principal, &selection, options, parts)
         }
         SnapshotRequest::PreviewRestore { snapshot, path } => {
             changes::preview_restore(served, &snapshot, path.as_ref(), parts)
@@ -162,7 +168,7 @@ fn to_schedule(times: ScheduleTimes) -> Schedule {
 }
 
 /// Only the daemon may merge or remove the branch of a job or hook. An admin may look at it.
-fn check_not_temporary(request: &SnapshotRequest, is_admin: bool) -> Result<(), String> {
+fn check_not_temporary(request: &SnapshotRequest, is_admin: bool) -> CodedResult<()> {
     let names = match request {
         SnapshotRequest::CreateBranch { name, .. }
         | SnapshotRequest::MountBranch { name, .. }
@@ -174,11 +180,7 @@ fn check_not_temporary(request: &SnapshotRequest, is_admin: bool) -> Result<(), 
         _ => &[],
     };
     let found = names.iter().find(|name| is_temporary_branch(name));
-    found.map_or(Ok(()), |name| Err(format!("the name {name} belongs to a job, hook or manifest")))
-}
-
-pub(super) fn text(error: nexus::Error) -> String {
-    error.to_string()
+    found.map_or(Ok(()), |name| Err(error!(InvalidInput, "the name {name} belongs to a job, hook or manifest")))
 }
 
 /// Whether a place is `dir` or below it. Every place is if there is no `dir`.
@@ -193,13 +195,13 @@ fn is_below(served: &Served, place: &Place, dir: Option<FileId>) -> bool {
 }
 
 /// Removes snapshots. With several, the errors that can be foreseen come before the first removal.
-fn remove(served: &Served, snapshots: &[NameRef], force: bool) -> Result<SnapshotReply, String> {
+fn remove(served: &Served, snapshots: &[NameRef], force: bool) -> CodedResult<SnapshotReply> {
     let manager = served.volume.snapshots();
     let mut selectors = snapshots.iter().map(|name| selector(served, name)).collect::<Result<Vec<_>, _>>()?;
     let mut seen = BTreeSet::new();
     selectors.retain(|selector| seen.insert((selector.name.clone(), selector.dir)));
     if selectors.len() > 1 {
-        let all = manager.list(false).map_err(text)?;
+        let all = manager.list(false)?;
         // Those that will fail go first.
         selectors.sort_by_key(|selector| {
             let is_it = |one: &&SnapshotInfo| {
@@ -208,12 +210,13 @@ fn remove(served: &Served, snapshots: &[NameRef], force: bool) -> Result<Snapsho
             all.iter().find(is_it).map(|found| found.branches == 0)
         });
     }
-    selectors.iter().try_for_each(|selector| manager.remove(selector, force)).map_err(text)?;
+    selectors.iter().try_for_each(|selector| manager.remove(selector, force))?;
     Ok(SnapshotReply::Done)
 }
 
-fn named<'a>(mut branches: impl Iterator<Item = &'a BranchInfo>, name: &str) -> Result<&'a BranchInfo, String> {
-    let unknown = || format!("there is no branch named {name}: `nexus-fuse branch ls` lists the branches");
+fn named<'a>(mut branches: impl Iterator<Item = &'a BranchInfo>, name: &str) -> CodedResult<&'a BranchInfo> {
+    let unknown =
+        || error!(NotFound, "there is no branch named {name}").hint("`nexus-fuse branch ls` lists the branches");
     branches.find(|branch| branch.name == name).ok_or_else(unknown)
 }
 
@@ -222,16 +225,17 @@ fn remove_branches(
     served: &Served,
     names: &[String],
     approves: &mut dyn FnMut(&[&BranchInfo]) -> bool,
-) -> Result<bool, String> {
-    let (manager, changing) = (served.volume.snapshots(), served.history.change_branches());
-    let all = manager.branches().map_err(text)?;
+) -> CodedResult<bool> {
+    let manager = served.volume.snapshots();
+    let changing = served.history.change_branches();
+    let all = manager.branches()?;
     let unique: BTreeSet<_> = names.iter().collect();
     let mut doomed = unique.into_iter().map(|name| named(all.iter(), name)).collect::<Result<Vec<_>, _>>()?;
     for child in all.iter().filter(|other| !names.contains(&other.name)) {
         if let Some(parent) =
             child.parent.as_ref().and_then(|place| place.branch.as_ref()).filter(|of| names.contains(of))
         {
-            return Err(format!("branch {} depends on branch {parent}: remove it first", child.name));
+            return Err(error!(Busy, "branch {} depends on branch {parent}", child.name).hint("remove it first"));
         }
     }
     doomed.sort_by_key(|branch| std::cmp::Reverse(branch.depth));
@@ -241,7 +245,7 @@ fn remove_branches(
             return Ok(false);
         }
         for branch in doomed {
-            manager.remove_branch(&branch.name).map_err(text)?;
+            manager.remove_branch(&branch.name)?;
             unmounted.retain(|unmounted| unmounted.name != branch.name);
             branch.mount_point.clone().into_iter().for_each(|point| changing.clear(point));
         }
@@ -254,9 +258,10 @@ fn remove_branches(
 }
 
 /// Unmounts the branches below `dir`, and describes them as they were.
-fn unmount_branches(served: &Served, dir: &Path, how: Unmount) -> Result<SnapshotReply, String> {
-    let (changing, mut places) = (served.history.change_branches(), Places::new(served));
-    let mut branches = served.volume.snapshots().branches().map_err(text)?;
+fn unmount_branches(served: &Served, dir: &Path, how: Unmount) -> CodedResult<SnapshotReply> {
+    let changing = served.history.change_branches();
+    let mut places = Places::new(served);
+    let mut branches = served.volume.snapshots().branches()?;
     branches.retain(|branch| places.branches.get(&branch.name).is_some_and(|entry| entry.target.starts_with(dir)));
     changing.unmount(&branches.iter().map(|branch| branch.name.clone()).collect::<Vec<_>>(), how)?;
     Ok(SnapshotReply::Branches(branches.into_iter().map(|branch| branch_status(&mut places, branch)).collect()))

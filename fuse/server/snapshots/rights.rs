@@ -1,28 +1,29 @@
 //! The rights that a request about snapshots or branches needs, if its sender is not an admin.
 
 use nexus::snapshots::Place;
+use nexus_control::{FileRef, NameRef, SnapshotRequest, denial};
+use nexus_errors::{CodedResult, error};
 use nexus_kernel::FileId;
 use nexus_services::api::Action;
 
 use super::places::{directory, selector};
-use super::requests::text;
 use crate::served::Served;
-use nexus_control::{FileRef, NameRef, SnapshotRequest};
 
 /// Fails unless the caller has a right on a directory and on everything below it.
-pub type Require<'a> = dyn Fn(FileId, Action) -> Result<(), String> + 'a;
+pub type Require<'a> = dyn Fn(FileId, Action) -> CodedResult<()> + 'a;
 
 /// Fails unless the caller has the rights on all directories that a request is about. A snapshot or branch that is
 /// hidden from the caller gets the same error as one that does not exist.
-pub fn check_rights(served: &Served, request: &SnapshotRequest, require: &Require<'_>) -> Result<(), String> {
+pub fn check_rights(served: &Served, request: &SnapshotRequest, require: &Require<'_>) -> CodedResult<()> {
     let on_dir = |dir: &FileRef, action| require(directory(served, dir)?, action);
     let on_name = |name: &NameRef, action| {
         let dirs = directories(served, name)?;
         match !dirs.is_empty() && dirs.iter().all(|dir| dir.is_some_and(|dir| require(dir, action).is_ok())) {
             true => Ok(()),
-            false => {
-                Err(format!("there is no snapshot or branch {:?} of a directory that you may {action}", name.name))
-            }
+            false => Err(error!(
+                NotFound,
+                "there is no snapshot or branch {:?} of a directory that you may {action}", name.name
+            )),
         }
     };
     let on_branch = |name: &String| on_name(&NameRef { name: name.clone(), dir: None }, Action::Write);
@@ -58,7 +59,7 @@ pub fn check_rights(served: &Served, request: &SnapshotRequest, require: &Requir
         SnapshotRequest::CreateBranch { at: Some(_), .. }
         | SnapshotRequest::MountBranch { .. }
         | SnapshotRequest::FindReferences { .. }
-        | SnapshotRequest::UnmountBranches { .. } => Err("only an admin may mount and unmount branches".to_owned()),
+        | SnapshotRequest::UnmountBranches { .. } => Err(denial("only an admin may mount and unmount branches")),
     }
 }
 
@@ -68,9 +69,11 @@ pub fn guarding_dir(place: &Place) -> Option<FileId> {
 }
 
 /// The [`guarding_dir`] of every snapshot and branch that `name` can stand for.
-fn directories(served: &Served, name: &NameRef) -> Result<Vec<Option<FileId>>, String> {
-    let (manager, zone) = (served.volume.snapshots(), selector(served, name)?.dir.map(FileId::zone));
-    let (mut snapshots, mut branches) = (manager.list(false).map_err(text)?, manager.branches().map_err(text)?);
+fn directories(served: &Served, name: &NameRef) -> CodedResult<Vec<Option<FileId>>> {
+    let manager = served.volume.snapshots();
+    let zone = selector(served, name)?.dir.map(FileId::zone);
+    let mut snapshots = manager.list(false)?;
+    let mut branches = manager.branches()?;
     snapshots.retain(|snapshot| snapshot.name == name.name && zone.is_none_or(|zone| snapshot.place.zone == zone));
     branches.retain(|branch| branch.name == name.name && zone.is_none());
     let of_branches = branches.iter().map(|branch| branch.parent.as_ref().and_then(guarding_dir));

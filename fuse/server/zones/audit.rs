@@ -4,16 +4,16 @@ use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::path::Path;
 
+use nexus_control::format::rfc3339;
+use nexus_errors::{CodedResult, Context};
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{Clock, SystemClock};
-
-use crate::daemon::logger::rfc3339;
 
 /// How much of the end of the log is returned.
 const MAX_READ_BYTES: usize = 64 << 10;
 
 /// Durably records an operation on a zone, before it is carried out. `data` is the data directory.
-pub fn record(data: &Path, what: &str) -> Result<(), String> {
+pub fn record(data: &Path, what: &str) -> CodedResult<()> {
     let dir = data.join("zones");
     let path = dir.join("audit.log");
     let what = printable(&what.replace('\n', " ")).to_string();
@@ -23,15 +23,15 @@ pub fn record(data: &Path, what: &str) -> Result<(), String> {
         file.write_all(format!("{} {what}\n", rfc3339(SystemClock.now())).as_bytes())?;
         file.sync_all()
     });
-    written.map_err(|error| format!("cannot write {}, so nothing was changed: {error}", path.display()))
+    written.with_context(|| format!("cannot write {}, so nothing was changed", path.display()))
 }
 
 /// Returns the newest lines of the audit log.
-pub fn read(data: &Path) -> Result<String, String> {
+pub fn read(data: &Path) -> CodedResult<String> {
     let path = data.join("zones").join("audit.log");
     let text = match std::fs::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-        other => other.map_err(|error| format!("cannot read {}: {error}", path.display()))?,
+        other => other.with_context(|| format!("cannot read {}", path.display()))?,
     };
     let bytes = text.as_bytes();
     let mut from = bytes.len().saturating_sub(MAX_READ_BYTES);

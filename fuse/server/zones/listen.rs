@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use nexus::zones::DEFAULT_PORT;
+use nexus_errors::{CodedResult, Context};
 
 use super::{ZoneAddress, Zones};
 
@@ -20,11 +21,11 @@ impl Zones {
         Some(ZoneAddress { listen: address, advertised: lines.map(str::to_owned).collect() })
     }
 
-    pub(super) fn listen(&self, address: SocketAddr, advertised: Vec<String>) -> Result<(), String> {
-        let bound = self.volume.zone_manager().listen(address, Vec::new()).map_err(|error| error.to_string())?;
+    pub(super) fn listen(&self, address: SocketAddr, advertised: Vec<String>) -> CodedResult<()> {
+        let bound = self.volume.zone_manager().listen(address, Vec::new())?;
         // Only configured addresses are saved, because the machine's own can change.
         let addresses = if advertised.is_empty() { reachable(bound) } else { advertised.clone() };
-        let node = self.volume.zone_manager().node().map_err(|error| error.to_string())?;
+        let node = self.volume.zone_manager().node()?;
         node.advertise(addresses.clone());
         tracing::info!("listening for other nodes at {bound}, advertising {}", addresses.join(", "));
         let kept = SocketAddr::new(address.ip(), bound.port());
@@ -32,11 +33,11 @@ impl Zones {
         let dir = self.volume.path().join("zones");
         let written = std::fs::create_dir_all(&dir)
             .and_then(|()| std::fs::write(self.address_file(), format!("{}\n", lines.join("\n"))));
-        written.map_err(|error| format!("cannot write {}: {error}", self.address_file().display()))
+        written.with_context(|| format!("cannot write {}", self.address_file().display()))
     }
 
     /// Starts listening on all interfaces unless the node already listens. Creating or joining a zone needs this.
-    pub(super) fn ensure_listening(&self) -> Result<(), String> {
+    pub(super) fn ensure_listening(&self) -> CodedResult<()> {
         if self.volume.zone_manager().running_node().is_some_and(|node| node.listening().is_some()) {
             return Ok(());
         }

@@ -7,20 +7,18 @@ use std::time::{Duration, Instant};
 use nexus::zones::{
     Invite, JoinedZone, RecoveryError, Role, Unmounted, ZoneIds, ZoneMode, plan_recovery, quorum_advice,
 };
+use nexus_control::{RawPath, Reply, ZoneRequest};
+use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::{Clock, FileId, SystemClock, ZoneIndex};
 
+use super::changes::next_changes;
 use super::offline::conflict_reply;
 use super::{Zones, audit};
 use crate::front_end::Unmount;
 use crate::mountinfo;
-use nexus_control::{RawPath, Reply, ZoneRequest};
 
 /// How long a destroyed zone is kept so that the remaining members can learn of its destruction.
 const DESTROY_GRACE_PERIOD: Duration = Duration::from_secs(10);
-
-fn text(error: nexus::Error) -> String {
-    error.to_string()
-}
 
 /// What ids mean in a new zone, unless its creator says otherwise. Root's volumes serve many users.
 fn default_ids() -> ZoneIds {
@@ -29,7 +27,7 @@ fn default_ids() -> ZoneIds {
 
 impl Zones {
     /// Executes a request. `node` maps an inode number of the mount to a file id.
-    pub fn handle(&self, request: ZoneRequest, node: impl Fn(u64) -> FileId) -> Result<Reply, String> {
+    pub fn handle(&self, request: ZoneRequest, node: impl Fn(u64) -> FileId) -> CodedResult<Reply> {
         if matches!(
             request,
             ZoneRequest::Share { .. }
@@ -38,11 +36,11 @@ impl Zones {
                 | ZoneRequest::JoinByPath { .. }
                 | ZoneRequest::Mount { .. }
         ) {
-            self.check_mountable().map_err(|why| format!("{why}. Nothing was changed"))?;
+            self.check_mountable().map_err(|why| why.reword(|why| format!("{why}. Nothing was changed")))?;
         }
         let changed = self.zone_changed_by(&request, &node);
         self.execute(request, node).map_err(|error| match changed.and_then(|joined| self.quorum_advice(&joined)) {
-            Some(advice) => format!("{error}; {advice}"),
+            Some(advice) => error.reword(|error| format!("{error}; {advice}")),
             None => error,
         })
     }
@@ -77,60 +75,56 @@ impl Zones {
         quorum_advice(&joined.report().ok()?)
     }
 
-    fn execute(&self, request: ZoneRequest, node: impl Fn(u64) -> FileId) -> Result<Reply, String> {
+    fn execute(&self, request: ZoneRequest, node: impl Fn(u64) -> FileId) -> CodedResult<Reply> {
         let offline = self.volume.zone_manager().offline();
-        let done = |result: nexus::Result<()>| result.map(|()| Reply::Done).map_err(text);
+        let done = |result: nexus::Result<()>| result.map(|()| Reply::Done).map_err(CodedError::from);
         match request {
             ZoneRequest::Share { inode, name, ttl_sec, replicas, open } => {
-                let (mode, ids) = (ZoneMode::default(), None);
+                let mode = ZoneMode::default();
+                let ids = None;
                 self.execute(ZoneRequest::ShareWith { inode, name, ttl_sec, replicas, open, mode, ids }, node)
             }
             ZoneRequest::ShareWith { inode, name, ttl_sec, replicas, open, mode, ids } => {
                 self.ensure_listening()?;
-                let (dir, sharing) = (node(inode), self.volume.zone_manager().sharing());
+                let dir = node(inode);
+                let sharing = self.volume.zone_manager().sharing();
                 let ids = ids.or_else(|| sharing.enclosing_ids(dir)).unwrap_or_else(default_ids);
                 let shared = sharing.share_with(dir, &name, (mode, ids), &|joined| self.show(dir, joined.index()));
                 self.mounts.exports().attached().detach(dir);
                 self.mounts.invalidate_mount_point(dir);
                 // On failure, remove the mount that was already made.
-                let joined = shared.inspect_err(|_| self.refresh()).map_err(text)?;
+                let joined = shared.inspect_err(|_| self.refresh())?;
                 if let Some(replicas) = replicas {
-                    joined.set_replicas(replicas).map_err(|error| error.to_string())?;
+                    joined.set_replicas(replicas)?;
                 }
                 if open {
-                    joined.set_open(true).map_err(|error| error.to_string())?;
+                    joined.set_open(true)?;
                 }
                 self.refresh();
                 self.invitation(&joined, ttl_sec)
             }
             ZoneRequest::Join { invite, inode } => {
-                let parsed = invite.map(|invite| Invite::parse(&invite, SystemClock.now()).map_err(|e| e.to_string()));
-                let invite = parsed.transpose()?;
+                let invite = invite.as_deref().map(parse_invite).transpose()?;
                 self.ensure_listening()?;
                 let joined = match &invite {
                     Some(invite) => self.volume.zone_manager().membership().join(invite, node(inode)),
                     None => self.volume.zone_manager().membership().join_nested(node(inode)),
                 };
-                let joined = joined.map_err(text)?;
+                let joined = joined?;
                 self.refresh();
                 Ok(Reply::Text { text: joined.name().to_owned() })
             }
             ZoneRequest::JoinByPath { address, names, inode } => {
                 self.ensure_listening()?;
                 let names: Vec<_> = names.into_iter().map(String::into_bytes).collect();
-                let joined = self
-                    .volume
-                    .zone_manager()
-                    .membership()
-                    .join_by_path(&address, &names, node(inode))
-                    .map_err(text)?;
+                let joined = self.volume.zone_manager().membership().join_by_path(&address, &names, node(inode))?;
                 self.refresh();
                 Ok(Reply::Text { text: joined.name().to_owned() })
             }
             ZoneRequest::Witness { invite } => {
-                let invite = Invite::parse(&invite, SystemClock.now()).map_err(|error| error.to_string())?;
+                let invite = parse_invite(&invite)?;
                 self.ensure_listening()?;
-                let joined = self.volume.zone_manager().membership().join_as_witness(&invite).map_err(text)?;
+                let joined = self.volume.zone_manager().membership().join_as_witness(&invite)?;
                 Ok(Reply::Text { text: joined.name().to_owned() })
             }
             ZoneRequest::List => Ok(self.list()),
@@ -144,7 +138,7 @@ impl Zones {
                     .zone_manager()
                     .membership()
                     .invite_witness(&*self.writable_zone(&name)?, Duration::from_secs(ttl_sec));
-                Ok(Reply::Text { text: invite.map_err(text)? })
+                Ok(Reply::Text { text: invite? })
             }
             ZoneRequest::Invite { name, ttl_sec, witness: false } => {
                 self.invitation(&*self.writable_zone(&name)?, ttl_sec)
@@ -153,35 +147,35 @@ impl Zones {
                 let joined = self.writable_zone(&name)?;
                 let member = find_member(&joined, &member)?;
                 if member == joined.member() {
-                    return Err("that member is this node: use `nexus-fuse zone leave`".to_owned());
+                    return Err(error!(InvalidInput, "that member is this node").hint("use `nexus-fuse zone leave`"));
                 }
-                self.volume.zone_manager().membership().remove(&joined, member).map_err(text)?;
+                self.volume.zone_manager().membership().remove(&joined, member)?;
                 Ok(Reply::Done)
             }
             ZoneRequest::TransferLeader { name, member } => {
                 let joined = self.named(&name)?;
                 let member = find_member(&joined, &member)?;
-                let node = self.volume.zone_manager().node().map_err(text)?;
-                node.transfer(&joined, member).map_err(|error| error.to_string())?;
+                let node = self.volume.zone_manager().node()?;
+                node.transfer(&joined, member)?;
                 Ok(Reply::Done)
             }
             ZoneRequest::Locate { name, member, address } => {
                 let joined = self.named(&name)?;
                 let member = find_member(&joined, &member)?;
                 if member == joined.member() {
-                    return Err("that member is this node: to change its address, mount with --listen or --advertise"
-                        .to_owned());
+                    return Err(error!(InvalidInput, "that member is this node")
+                        .hint("to change its address, mount with --listen or --advertise"));
                 }
-                let node = self.volume.zone_manager().node().map_err(text)?;
-                node.locate(&joined, member, &address).map_err(|error| error.to_string())?;
+                let node = self.volume.zone_manager().node()?;
+                node.locate(&joined, member, &address)?;
                 Ok(Reply::Done)
             }
             ZoneRequest::SetReplicas { name, replicas } => {
-                self.writable_zone(&name)?.set_replicas(replicas).map_err(|error| error.to_string())?;
+                self.writable_zone(&name)?.set_replicas(replicas)?;
                 Ok(Reply::Done)
             }
             ZoneRequest::SetMode { name, mode } => {
-                self.writable_zone(&name)?.zone().settings().set_mode(mode).map_err(|error| error.to_string())?;
+                self.writable_zone(&name)?.zone().settings().set_mode(mode)?;
                 Ok(Reply::Done)
             }
             ZoneRequest::SetRetention { name, retention_sec } => {
@@ -193,34 +187,32 @@ impl Zones {
             ZoneRequest::Sync { name, wait_ms } => {
                 done(offline.sync(&*self.named(&name)?, Duration::from_millis(wait_ms)))
             }
-            ZoneRequest::Conflicts { name } => {
-                offline.conflicts(&*self.named(&name)?).map(conflict_reply).map_err(text)
-            }
+            ZoneRequest::Conflicts { name } => Ok(conflict_reply(offline.conflicts(&*self.named(&name)?)?)),
             ZoneRequest::Resolve { name, path, keep } => {
-                let resolved = offline.resolve(&*self.writable_zone(&name)?, &path.0, keep).map_err(text)?;
+                let resolved = offline.resolve(&*self.writable_zone(&name)?, &path.0, keep)?;
                 Ok(conflict_reply(vec![resolved]))
             }
             ZoneRequest::Pin { name, path } => {
-                let bytes = offline.pin(&*self.writable_zone(&name)?, &path.0).map_err(text)?;
+                let bytes = offline.pin(&*self.writable_zone(&name)?, &path.0)?;
                 Ok(Reply::Warmed { bytes, next: None })
             }
             ZoneRequest::Unpin { name, path } => done(offline.unpin(&*self.named(&name)?, &path.0)),
             ZoneRequest::Pins { name } => {
-                let paths = offline.pins(&*self.named(&name)?).map_err(text)?;
+                let paths = offline.pins(&*self.named(&name)?)?;
                 Ok(Reply::Pins { paths: paths.into_iter().map(RawPath).collect() })
             }
             ZoneRequest::Open { name, open } => {
-                self.writable_zone(&name)?.set_open(open).map_err(|error| error.to_string())?;
+                self.writable_zone(&name)?.set_open(open)?;
                 Ok(Reply::Done)
             }
             ZoneRequest::Create { name, owner } => {
                 self.ensure_listening()?;
-                let joined = self.volume.zone_manager().lifecycle().create(&name, owner).map_err(text)?;
-                joined.zone().settings().init_ids(default_ids()).map_err(|error| error.to_string())?;
+                let joined = self.volume.zone_manager().lifecycle().create(&name, owner)?;
+                joined.zone().settings().init_ids(default_ids())?;
                 Ok(Reply::Text { text: joined.id().to_string() })
             }
             ZoneRequest::Mount { name, inode } => {
-                self.volume.zone_manager().lifecycle().mount(&*self.named(&name)?, node(inode)).map_err(text)?;
+                self.volume.zone_manager().lifecycle().mount(&*self.named(&name)?, node(inode))?;
                 self.refresh();
                 Ok(Reply::Done)
             }
@@ -234,77 +226,78 @@ impl Zones {
             ZoneRequest::Audit => Ok(Reply::Text { text: audit::read(self.volume.path())? }),
             ZoneRequest::Leave { name } => {
                 let joined = self.named(&name)?;
-                let report = joined.report().map_err(|error| error.to_string())?;
+                let report = joined.report()?;
                 if report.members.len() < 2 && report.group.role != Role::Stopped {
-                    return Err(format!(
-                        "this node is the last member of zone {name}, so leaving would delete its files: unmount it, which \
-                         puts it in the trash, or have another node join first"
-                    ));
+                    return Err(error!(
+                        InvalidState,
+                        "this node is the last member of zone {name}, so leaving would delete its files"
+                    )
+                    .hint("unmount it, which puts it in the trash, or have another node join first"));
                 }
-                self.volume.zone_manager().check_no_branches(&joined).map_err(text)?;
+                self.volume.zone_manager().check_no_branches(&joined)?;
                 self.take_down(joined.index())?;
-                let left = self.volume.zone_manager().membership().leave(&joined).map_err(text);
+                let left = self.volume.zone_manager().membership().leave(&joined);
                 self.refresh();
-                left.map(|()| Reply::Done)
+                done(left)
             }
             ZoneRequest::Changes { name, from, member, wait_ms } => {
                 let joined = self.named(&name)?;
                 let by = member.map(|member| find_member(&joined, &member)).transpose()?;
-                self.changes(&joined, from, by, Duration::from_millis(wait_ms))
+                next_changes(&joined, from, by, Duration::from_millis(wait_ms))
             }
             ZoneRequest::Digest { name } => {
                 let joined = self.named(&name)?;
                 if joined.is_witness() {
-                    return Err(format!("this node is a witness of zone {name}, and stores none of its files"));
+                    return Err(error!(
+                        InvalidState,
+                        "this node is a witness of zone {name}, and stores none of its files"
+                    ));
                 }
-                let (index, digest) = joined.zone().digest().map_err(|error| error.to_string())?;
+                let (index, digest) = joined.zone().digest()?;
                 Ok(Reply::Text { text: format!("{digest:032x} at {index}") })
             }
         }
     }
 
-    fn named(&self, name: &str) -> Result<Arc<JoinedZone>, String> {
+    fn named(&self, name: &str) -> CodedResult<Arc<JoinedZone>> {
         self.volume.zone_manager().find(name).map_err(|error| match self.volume.zone_manager().find_failed(name) {
-            Some(closed) => format!("zone {name} can't be opened: {}", closed.why),
-            None => text(error),
+            Some(closed) => error!(Unavailable, "zone {name} can't be opened: {}", closed.why),
+            None => error.into(),
         })
     }
 
     /// Looks up a zone that is to be changed. Fails if this node has been removed from it.
-    fn writable_zone(&self, name: &str) -> Result<Arc<JoinedZone>, String> {
+    fn writable_zone(&self, name: &str) -> CodedResult<Arc<JoinedZone>> {
         let joined = self.named(name)?;
         if joined.is_removed() {
-            self.volume.zone_manager().offline().check_no_unsent_changes(&joined).map_err(text)?;
+            self.volume.zone_manager().offline().check_no_unsent_changes(&joined)?;
         }
         match joined.is_removed() {
-            true => Err(format!(
-                "this node was removed from zone {name} by another member: `nexus-fuse zone leave` deletes what is \
-                 left here"
-            )),
+            true => Err(error!(InvalidState, "this node was removed from zone {name} by another member")
+                .hint("`nexus-fuse zone leave` deletes what is left here")),
             false => Ok(joined),
         }
     }
 
-    fn invitation(&self, joined: &JoinedZone, ttl_sec: u64) -> Result<Reply, String> {
-        let invite =
-            self.volume.zone_manager().membership().invite(joined, Duration::from_secs(ttl_sec)).map_err(text)?;
+    fn invitation(&self, joined: &JoinedZone, ttl_sec: u64) -> CodedResult<Reply> {
+        let invite = self.volume.zone_manager().membership().invite(joined, Duration::from_secs(ttl_sec))?;
         Ok(Reply::Text { text: invite })
     }
 
     /// Unmounts the zone at `path`, and describes what happened to the zone.
-    fn unmount(&self, path: &Path) -> Result<&'static str, String> {
+    fn unmount(&self, path: &Path) -> CodedResult<&'static str> {
         let place = self.survey().into_iter().find(|place| place.path == path);
         let Some(place) = place else {
-            return Err(format!("no zone is mounted at {}: see `nexus-fuse zone ls`", path.display()));
+            return Err(error!(NotFound, "no zone is mounted at {}", path.display()).hint("see `nexus-fuse zone ls`"));
         };
         if let Some(joined) = place.joined.and_then(|index| self.joined_at(index)) {
-            self.volume.zone_manager().offline().check_no_unsent_changes(&joined).map_err(text)?;
+            self.volume.zone_manager().offline().check_no_unsent_changes(&joined)?;
         }
         place.joined.map_or(Ok(()), |index| self.check_unused(index, path))?;
         for same in self.survey().iter().filter(|other| other.node == place.node) {
             self.take_down_at(&same.path)?;
         }
-        let unmounted = self.volume.zone_manager().lifecycle().unmount(place.node).map_err(text)?;
+        let unmounted = self.volume.zone_manager().lifecycle().unmount(place.node)?;
         Ok(match unmounted {
             Unmounted::Elsewhere => "it is still mounted elsewhere",
             Unmounted::NotJoined => "this node had not joined it",
@@ -313,33 +306,34 @@ impl Zones {
         })
     }
 
-    fn destroy(&self, name: &str, here: bool, user: u32) -> Result<Reply, String> {
+    fn destroy(&self, name: &str, here: bool, user: u32) -> CodedResult<Reply> {
         let data = self.volume.path();
         let record = |what: &str, id: String| audit::record(data, &format!("user {user}: zone {name} ({id}) {what}"));
         if let Some(closed) = self.volume.zone_manager().find_failed(name) {
             if !here {
-                return Err(format!("zone {name} can't be opened: use --here to delete this node's copy"));
+                return Err(
+                    error!(InvalidState, "zone {name} can't be opened").hint("use --here to delete this node's copy")
+                );
             }
             record(
                 "failed to open and is deleted on this node",
                 closed.id.map(|id| id.to_string()).unwrap_or_default(),
             )?;
-            self.volume.zone_manager().lifecycle().delete_failed(&closed).map_err(text)?;
+            self.volume.zone_manager().lifecycle().delete_failed(&closed)?;
             self.refresh();
             return Ok(Reply::Text { text: "deleted on this node only".to_owned() });
         }
         let joined = self.named(name)?;
-        let report = joined.report().map_err(|error| error.to_string())?;
+        let report = joined.report()?;
         let others = report.members.iter().filter(|member| member.id != joined.member());
         let others: Vec<String> = others.map(|member| member.about.name.clone()).collect();
         if here && report.has_quorum && !others.is_empty() && self.quorum_advice(&joined).is_none() {
-            return Err(format!(
-                "zone {name} still has a quorum, and this node would remain a member: use `nexus-fuse zone leave` instead"
-            ));
+            return Err(error!(InvalidState, "zone {name} still has a quorum, and this node would remain a member")
+                .hint("use `nexus-fuse zone leave` instead"));
         }
-        self.volume.zone_manager().offline().check_no_unsent_changes(&joined).map_err(text)?;
+        self.volume.zone_manager().offline().check_no_unsent_changes(&joined)?;
         if !here {
-            self.volume.zone_manager().check_no_branches(&joined).map_err(text)?;
+            self.volume.zone_manager().check_no_branches(&joined)?;
         }
         // Keeps `end_zones` from deleting the zone concurrently.
         let _guard = self.ended.lock();
@@ -352,7 +346,7 @@ impl Zones {
             self.volume.zone_manager().lifecycle().destroy(&joined)
         };
         self.refresh();
-        let left = done.map_err(text)?;
+        let left = done?;
         Ok(Reply::Text {
             text: if here {
                 "deleted on this node only".to_owned()
@@ -368,36 +362,35 @@ impl Zones {
         })
     }
 
-    fn recover(&self, name: &str, keep: &[String], yes: bool, user: u32) -> Result<Reply, String> {
+    fn recover(&self, name: &str, keep: &[String], yes: bool, user: u32) -> CodedResult<Reply> {
         let joined = self.named(name)?;
-        let report = joined.report().map_err(|error| error.to_string())?;
+        let report = joined.report()?;
         let keep = keep.iter().map(|member| find_member(&joined, member)).collect::<Result<Vec<_>, _>>()?;
         let plan = plan_recovery(&report.group.membership, joined.member(), &keep).map_err(|why| match why {
-            RecoveryError::NotNeeded => format!(
-                "the remaining members are a quorum of zone {name}: remove the others with `nexus-fuse zone \
-                 remove-member`"
-            ),
+            RecoveryError::NotNeeded => error!(InvalidState, "the remaining members are a quorum of zone {name}")
+                .hint("remove the others with `nexus-fuse zone remove-member`"),
             RecoveryError::NotWithout => {
-                format!("this node is no longer a member of zone {name}: recover it on a member")
+                error!(InvalidState, "this node is no longer a member of zone {name}").hint("recover it on a member")
             }
-            RecoveryError::NoMember => format!("zone {name} has no such member: see `nexus-fuse zone status`"),
+            RecoveryError::NoMember => {
+                error!(NotFound, "zone {name} has no such member").hint("see `nexus-fuse zone status`")
+            }
         })?;
         // The same verdict as in `zone status`, whose probes notice a lost quorum before Raft does.
         if report.has_quorum && self.quorum_advice(&joined).is_none() {
-            return Err(format!(
-                "zone {name} has a quorum and needs no recovery: remove lost members with \
-                 `nexus-fuse zone remove-member`"
-            ));
+            return Err(error!(InvalidState, "zone {name} has a quorum and needs no recovery")
+                .hint("remove lost members with `nexus-fuse zone remove-member`"));
         }
-        self.volume.zone_manager().check_no_branch_in_use(&joined).map_err(text)?;
+        self.volume.zone_manager().check_no_branch_in_use(&joined)?;
         let lost: Vec<String> = plan.lost.iter().map(|(id, name)| format!("{name} ({id})")).collect();
         let at = |index: Option<u64>| index.map_or_else(|| "none".to_owned(), |index| index.to_string());
         if !yes {
-            return Err(format!(
+            return Err(error!(
+                InvalidState,
                 "zone {name} would continue with {} of {} members, from this node's log (last entry {}, \
                  committed {}). These members would be removed permanently: {}. Changes and content that only \
-                 they have would be lost. If any of them still runs, it must not keep using its copy. \
-                 Add --yes to proceed",
+                 they have would be lost. If any of them still runs, it must not keep using its copy. Add \
+                 --yes to proceed",
                 plan.membership.members.len(),
                 report.members.len(),
                 at(report.group.last),
@@ -414,7 +407,7 @@ impl Zones {
         audit::record(self.volume.path(), &what)?;
         let recovered = self.volume.zone_manager().membership().recover(&joined, &plan);
         self.refresh();
-        let lacking = recovered.map_err(text)?;
+        let lacking = recovered?;
         let content = if lacking.is_empty() {
             "no content was lost".to_owned()
         } else {
@@ -445,7 +438,7 @@ impl Zones {
                 for place in self.places(joined.index()) {
                     drop(self.nested_mounts().remove(&place));
                 }
-                self.volume.zone_manager().lifecycle().delete_local(&joined).map_err(text)
+                self.volume.zone_manager().lifecycle().delete_local(&joined).map_err(CodedError::from)
             });
             if let Err(error) = ended {
                 tracing::warn!("cannot delete destroyed zone {}: {error}", joined.name());
@@ -455,31 +448,29 @@ impl Zones {
     }
 
     /// Unmounts all mounts of a zone. Fails if one is busy.
-    fn take_down(&self, index: ZoneIndex) -> Result<(), String> {
+    fn take_down(&self, index: ZoneIndex) -> CodedResult<()> {
         self.places(index)
             .iter()
             .try_for_each(|place| self.check_unused(index, place).and_then(|()| self.take_down_at(place)))
     }
 
     /// Fails if programs use the zone through a mount table. Linux checks that for nested mounts.
-    fn check_unused(&self, index: ZoneIndex, place: &Path) -> Result<(), String> {
+    fn check_unused(&self, index: ZoneIndex, place: &Path) -> CodedResult<()> {
         match self.mounts.is_in_use(index) {
-            true => Err(format!(
-                "{} is in use: close its files, and unmount any mount of a directory in it",
-                place.display()
-            )),
+            true => Err(error!(Busy, "{} is in use", place.display())
+                .hint("close its files, and unmount any mount of a directory in it")),
             false => Ok(()),
         }
     }
 
-    fn take_down_at(&self, place: &Path) -> Result<(), String> {
+    fn take_down_at(&self, place: &Path) -> CodedResult<()> {
         if self.mounts.is_mountless() {
             // The path is not one of this machine.
             return Ok(());
         }
-        let within = mountinfo::mounts().map_err(|error| error.to_string())?;
+        let within = mountinfo::mounts()?;
         if within.iter().any(|entry| entry.target != place && entry.target.starts_with(place)) {
-            return Err(format!("something is mounted below {}: unmount it first", place.display()));
+            return Err(error!(Busy, "something is mounted below {}", place.display()).hint("unmount it first"));
         }
         let mount = self.nested_mounts().remove(place);
         if let Some((index, mount)) = mount
@@ -488,9 +479,8 @@ impl Zones {
             self.nested_mounts().insert(place.to_owned(), (index, mount));
             return Err(match error.code() {
                 // The zone operation cannot wait for open files to be closed.
-                ErrorCode::Busy => {
-                    format!("{0} is in use: stop the processes that `fuser -vm {0}` lists", place.display())
-                }
+                ErrorCode::Busy => error!(Busy, "{} is in use", place.display())
+                    .hint(format!("stop the processes that `fuser -vm {}` lists", place.display())),
                 _ => error,
             });
         }
@@ -498,15 +488,24 @@ impl Zones {
     }
 }
 
-fn find_member(joined: &JoinedZone, wanted: &str) -> Result<nexus::zones::ZoneMemberId, String> {
-    let report = joined.report().map_err(|error| error.to_string())?;
+fn parse_invite(text: &str) -> CodedResult<Invite> {
+    Invite::parse(text, SystemClock.now()).or_code(ErrorCode::InvalidInput)
+}
+
+fn find_member(joined: &JoinedZone, wanted: &str) -> CodedResult<nexus::zones::ZoneMemberId> {
+    let report = joined.report()?;
     let matches = |member: &&nexus::zones::MemberStatus| {
         member.about.name == wanted || (wanted.len() >= 4 && member.id.to_string().starts_with(wanted))
     };
     let found: Vec<_> = report.members.iter().filter(matches).collect();
     match found.as_slice() {
         [one] => Ok(one.id),
-        [] => Err(format!("zone {} has no member {wanted}: see `nexus-fuse zone status`", joined.name())),
-        _ => Err(format!("zone {} has several members named {wanted}: use an id prefix", joined.name())),
+        [] => {
+            Err(error!(NotFound, "zone {} has no member {wanted}", joined.name()).hint("see `nexus-fuse zone status`"))
+        }
+        _ => {
+            Err(error!(InvalidInput, "zone {} has several members named {wanted}", joined.name())
+                .hint("use an id prefix"))
+        }
     }
 }

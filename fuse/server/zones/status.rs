@@ -7,19 +7,23 @@ use nexus::zones::{
     Delegation, FailedZone, MemberStatus, Probe, Role, ZoneId, ZoneMode, ZoneReport, quorum_advice,
     under_replicated_bytes,
 };
-
-use super::{Place, Zones};
 use nexus_control::{FailedZoneStatus, Reply, SharedZoneStatus, ZoneMember};
+
+use super::Zones;
+use super::offline::offline_work;
+use super::survey::Place;
 
 impl Zones {
     /// The conditions that only the daemon knows: zones that are not mounted, and a listener that failed.
     pub(crate) fn conditions(&self) -> Vec<Condition> {
-        let (failed, node) = (self.failed.lock().clone(), self.volume.zone_manager().running_node());
+        let failed = self.failed.lock().clone();
+        let node = self.volume.zone_manager().running_node();
         let zones = node.iter().flat_map(|node| node.zones()).collect::<Vec<_>>();
         let mut conditions = Vec::new();
         for place in if failed.is_empty() { Vec::new() } else { self.survey() } {
             let Some(why) = failed.get(&place.path) else { continue };
-            let (name, id) = (&place.target.name, ZoneId(place.target.zone));
+            let name = &place.target.name;
+            let id = ZoneId(place.target.zone);
             let message = format!("zone {name} is not mounted at {}: {why}", place.path.display());
             conditions.push(Condition::new(ConditionKind::ZoneNotMounted, message).of_zone(name, Some(id)));
         }
@@ -49,12 +53,13 @@ impl Zones {
             places: zone.id.map(|id| places_of(&places, id)).unwrap_or_default(),
             why: zone.why,
         });
-        let (zones, elsewhere) = (self.views(&reports, &conditions), self.not_joined(&places));
+        let zones = self.statuses(&reports, &conditions);
+        let elsewhere = self.not_joined(&places);
         Reply::Zones { zones, closed: closed.collect(), elsewhere }
     }
 
     /// Converts zone reports to their status, each with the conditions that concern it.
-    pub(crate) fn views(&self, reports: &[ZoneReport], conditions: &[Condition]) -> Vec<SharedZoneStatus> {
+    pub(crate) fn statuses(&self, reports: &[ZoneReport], conditions: &[Condition]) -> Vec<SharedZoneStatus> {
         let places = if reports.is_empty() { Vec::new() } else { self.survey() };
         reports.iter().map(|report| self.zone_status(report, &places, conditions)).collect()
     }
@@ -63,7 +68,8 @@ impl Zones {
         let id = report.id.to_string();
         let conditions: Vec<_> =
             conditions.iter().filter(|found| found.zone_id.as_ref() == Some(&id)).cloned().collect();
-        let (joined, offline) = (self.joined_at(report.index), self.volume.zone_manager().offline());
+        let joined = self.joined_at(report.index);
+        let offline = self.volume.zone_manager().offline();
         let settings = joined.as_ref().map(|joined| joined.zone().settings().get()).unwrap_or_default();
         let eventual = joined.as_ref().filter(|_| settings.mode == ZoneMode::Eventual);
         SharedZoneStatus {
@@ -98,7 +104,7 @@ impl Zones {
             conditions,
             mode: settings.mode.to_string(),
             ids: settings.ids.to_string(),
-            offline: joined.as_ref().and_then(|joined| self.offline_work(joined)),
+            offline: joined.as_ref().and_then(|joined| offline_work(&self.volume, joined)),
             conflicts: joined.as_ref().and_then(|joined| offline.conflict_count(joined).ok()).unwrap_or(0),
             retention_sec: eventual.and_then(|joined| offline.retention(joined).ok()).map(|time| time.as_secs()),
         }

@@ -14,7 +14,7 @@ use super::Fs;
 use crate::volume::snapshots::{ChangeStatus, Conflict, MergeOptions, PathFilter, RestoreReport};
 
 #[cfg(feature = "remote")]
-pub(super) use server::Server;
+pub(super) use server::ServerHistory;
 
 /// A snapshot or a branch.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -45,12 +45,12 @@ struct Answer {
 }
 
 /// How an [`Fs`] reaches its server.
-pub(in crate::api) struct Server {
+pub(in crate::api) struct ServerHistory {
     pub endpoint: Endpoint,
     pub options: ConnectOptions,
 }
 
-impl Server {
+impl ServerHistory {
     fn ask(&self, ask: SnapshotRequest) -> io::Result<Answer> {
         let is_merge = matches!(ask, SnapshotRequest::Merge { .. } | SnapshotRequest::MergeWithMarkers { .. });
         let timeout = self.options.timeout.max(if is_merge { MERGE_TIMEOUT } else { MIN_TIMEOUT });
@@ -86,7 +86,7 @@ impl Server {
     }
 }
 
-impl History for Server {
+impl History for ServerHistory {
     fn create_snapshot(&self, fs: &Fs, dir: &Path, name: &str) -> io::Result<()> {
         self.change(SnapshotRequest::Create { dir: self.directory(fs, dir)?, name: Some(name.to_owned()) }).map(drop)
     }

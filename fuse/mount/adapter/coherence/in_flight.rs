@@ -36,7 +36,7 @@ impl InFlight {
     }
 
     /// Waits for the requests that are in flight now. Returns `false` if some are still running at `until`.
-    pub fn settle(&self, until: Instant) -> bool {
+    pub fn await_earlier(&self, until: Instant) -> bool {
         let after = self.active.lock().next;
         self.ended_before(after, until)
     }
@@ -72,9 +72,9 @@ mod tests {
     #[test]
     fn only_earlier_calls_are_waited_for() {
         let calls = InFlight::default();
-        assert!(calls.settle(soon()));
+        assert!(calls.await_earlier(soon()));
         let first = calls.begin();
-        assert!(!calls.settle(soon()), "the first request is still in flight");
+        assert!(!calls.await_earlier(soon()), "the first request is still in flight");
         let barrier = calls.active.lock().next;
         let later = calls.begin();
         std::thread::scope(|scope| {
@@ -82,8 +82,8 @@ mod tests {
             drop(first);
             assert!(waits.join().unwrap());
         });
-        assert!(!calls.settle(soon()));
+        assert!(!calls.await_earlier(soon()));
         drop(later);
-        assert!(calls.settle(soon()) && calls.active.lock().numbers.is_empty());
+        assert!(calls.await_earlier(soon()) && calls.active.lock().numbers.is_empty());
     }
 }

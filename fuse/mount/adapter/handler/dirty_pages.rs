@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use nexus_errors::{CodedError, ErrorCode};
 use nexus_fuse_transport::abi::ROOT_ID;
 use nexus_kernel::model::MAX_FILE_BYTES;
 use nexus_kernel::{RequestContext, ZoneIndex};
@@ -36,6 +37,13 @@ pub(crate) enum WriteBackError {
     TimedOut,
     #[error("cannot start a thread to write back mapped files: {0}")]
     NoThread(std::io::Error),
+}
+
+impl From<WriteBackError> for CodedError {
+    fn from(error: WriteBackError) -> CodedError {
+        let code = if matches!(error, WriteBackError::TimedOut) { ErrorCode::TimedOut } else { ErrorCode::Io };
+        CodedError::new(code, error)
+    }
 }
 
 /// The WRITE requests that come from the page cache, and not from a program's call.
@@ -104,7 +112,7 @@ fn await_page_writes(handler: &FuseHandler, sender: &dyn WritebackSender, begun_
     let mut quiet_rounds = 0;
     while quiet_rounds < QUIET_ROUNDS {
         let before = begun.load(Ordering::SeqCst);
-        if Instant::now() >= end || !in_flight.settle(end) {
+        if Instant::now() >= end || !in_flight.await_earlier(end) {
             return false;
         }
         if before != begun_earlier {

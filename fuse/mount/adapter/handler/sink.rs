@@ -249,7 +249,7 @@ impl InvalidationSink for ZoneSink {
     }
 
     fn settle(&self, until: Instant) -> bool {
-        self.handler.upgrade().is_none_or(|handler| handler.in_flight.settle(until))
+        self.handler.upgrade().is_none_or(|handler| handler.in_flight.await_earlier(until))
     }
 
     fn changed(&self, files: &[FileId]) {

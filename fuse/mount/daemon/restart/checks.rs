@@ -1,63 +1,73 @@
 //! Finds what a restart could not carry over, while the daemon can still go on.
 
-use nexus::Config;
 use nexus::config::KeyUse;
+use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use nexus_fuse_transport::Transport;
 use nexus_kernel::util::text::printable;
 
 use crate::daemon::run::Running;
 use crate::mounting::Connection;
-use nexus_server::Extras;
 
 /// Checks that the volume can be opened again with all its content.
-pub(super) fn can_reopen(handler: &Running, config: &Config, extras: &Extras) -> Result<(), String> {
-    let (identity, stores) = (handler.volume.identity(), handler.volume.store_manager().added());
+pub(super) fn can_reopen(running: &Running<'_>) -> CodedResult<()> {
+    let identity = running.volume.identity();
+    let stores = running.volume.store_manager().added();
     if identity.is_ephemeral() || stores.iter().any(|state| state.store.place.url.is_volatile()) {
-        return Err("the volume or one of its stores is in memory, and would be lost".to_owned());
+        return Err(error!(Unsupported, "the volume or one of its stores is in memory, and would be lost"));
     }
     let mut default = identity.cloud.as_ref().map(|place| place.coding.clone()).unwrap_or_default();
-    default.key = default.key.map(|key| KeyUse { source: config.store_key.clone().unwrap_or(key.source), ..key });
+    default.key =
+        default.key.map(|key| KeyUse { source: running.plan.config.store_key.clone().unwrap_or(key.source), ..key });
     for codec in stores.iter().map(|state| &state.store.place.coding).chain([&default]) {
-        codec.keys()?;
+        codec.keys().or_code(ErrorCode::InvalidInput)?;
     }
-    extras.server.as_ref().map_or(Ok(()), |server| server.check_certificate())
+    running.extras.server.as_ref().map_or(Ok(()), |server| server.check_certificate())
 }
 
 /// Returns all connections, if each can be handed over.
-pub(super) fn connections(handler: &Running) -> Result<Vec<Connection>, String> {
-    let mounts = &handler.mounts;
+pub(super) fn connections(running: &Running<'_>) -> CodedResult<Vec<Connection>> {
+    let mounts = &running.mounts;
     if !mounts.attachments.covered().is_empty() {
-        return Err("the volume has attached buckets, whose inode numbers are only in memory: detach them".to_owned());
+        return Err(error!(Unsupported, "the volume has attached buckets, whose inode numbers are only in memory")
+            .hint("detach them"));
     }
     if mounts.set.has_runs() {
-        return Err("the volume is in use by `nexus-fuse run`: end its commands first".to_owned());
+        return Err(error!(Busy, "the volume is in use by `nexus-fuse run`").hint("end its commands first"));
     }
-    mounts.set.check_restart(|principal| handler.volume.service_manager().open_view(principal, None))?;
+    mounts.set.check_restart(|principal| running.volume.service_manager().open_view(principal, None))?;
     let all = mounts.connections();
     if let Some(other) = all.iter().find(|connection| connection.transport() != Transport::Device) {
-        return Err(format!(
-            "{} uses the {} transport, whose requests cannot move to another process: mount with --transport device",
+        return Err(error!(
+            Unsupported,
+            "{} uses the {} transport, whose requests cannot move to another process",
             printable(&other.target),
             other.transport()
-        ));
+        )
+        .hint("mount with --transport device"));
     }
     if Connection::exist_besides(&all) {
-        return Err("a zone was unmounted while in use: close its files first".to_owned());
+        return Err(error!(Busy, "a zone was unmounted while in use").hint("close its files first"));
     }
     Ok(all)
 }
 
 /// Checks what programs and clients are doing. Only while `connections` are paused does the result stay true.
-pub(super) fn activity(handler: &Running, connections: &[Connection], force: bool) -> Result<(), String> {
-    if handler.volume.fs().router().zones().iter().any(|(_, zone)| zone.is_offline()) {
-        return Err("a zone is offline: restart once `nexus-fuse zone sync` has succeeded".to_owned());
+pub(super) fn activity(running: &Running<'_>, connections: &[Connection], force: bool) -> CodedResult<()> {
+    if running.volume.fs().router().zones().iter().any(|(_, zone)| zone.is_offline()) {
+        return Err(error!(InvalidState, "a zone is offline").hint("restart once `nexus-fuse zone sync` has succeeded"));
     }
-    let clients = handler.server.clients().status().map(|status| status.clients).unwrap_or_default();
+    let clients = running.server.clients().status().map(|status| status.clients).unwrap_or_default();
     if !force && clients.iter().any(|client| client.handles > 0) {
-        return Err("clients have files open, and would lose their locks, unlinked files and changes in flight: use --force to accept that".to_owned());
+        return Err(error!(
+            Busy,
+            "clients have files open, and would lose their locks, unlinked files and changes in flight"
+        )
+        .hint("use --force to accept that"));
     }
-    if !force && handler.mounts.set.has_tasks() {
-        return Err("a hook or job is running: wait for it, or use --force to stop it as an unmount would".to_owned());
+    if !force && running.mounts.set.has_tasks() {
+        return Err(
+            error!(Busy, "a hook or job is running").hint("wait for it, or use --force to stop it as an unmount would")
+        );
     }
     connections.iter().try_for_each(Connection::check_open_files)
 }

@@ -17,12 +17,11 @@ use crate::daemon::branches::SavedBranch;
 use crate::mounting::helper::SavedHelper;
 use crate::mounting::{SavedConnection, SavedVolumeMount};
 use crate::restart::descriptor::Descriptor;
-
-pub(crate) use save::RestartRequest;
+pub use save::RestartRequest;
 pub(super) use save::restart;
-pub(crate) use supervise::supervise;
+pub use supervise::supervise;
 pub(super) use take_over::Takeover;
-pub(crate) use take_over::take_over;
+pub use take_over::take_over;
 
 /// All that a daemon passes to the next, which may be of a later release: see [`crate::restart::VERSION`].
 #[derive(Serialize, Deserialize)]

@@ -6,16 +6,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nexus::Volume;
+use nexus_errors::CodedResult;
 use nexus_kernel::model::InodeFlags;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{FileId, Ino, Name, NexusFs};
+use nexus_server::attachments::Attachments;
+use nexus_server::front_end::BranchMounter;
 
 use crate::daemon::mounts::Mounts;
 use crate::mounting::covered::ClosedDirs;
 use crate::mounting::{MountError, MountOptions, table};
 use crate::restart::recovery::{MountRecord, Shown, link};
-use nexus_server::attachments::Attachments;
-use nexus_server::front_end::BranchMounter;
 
 /// Fails if somebody has unmounted the dead mount on `target` while this daemon was recovering the volume.
 pub(in crate::daemon) fn check_still_wanted(target: &Path) -> Result<(), MountError> {
@@ -86,13 +87,11 @@ pub(in crate::daemon) fn mount_again(volume: &Volume, mounts: &Arc<Mounts>) {
     link::recovered();
 }
 
-fn mount_one(volume: &Volume, mounts: &Arc<Mounts>, record: &MountRecord) -> Result<(), String> {
+fn mount_one(volume: &Volume, mounts: &Arc<Mounts>, record: &MountRecord) -> CodedResult<()> {
     let MountRecord { target, source, options, shown, .. } = record;
     let view = match shown {
         Shown::Volume => None,
-        Shown::View(principal) => {
-            Some(volume.service_manager().open_view(principal, None).map_err(|error| error.to_string())?)
-        }
+        Shown::View(principal) => Some(volume.service_manager().open_view(principal, None)?),
         Shown::Branch(name) => {
             let is_read_only = MountOptions::parse(options).is_ok_and(|options| options.is_read_only());
             return mounts.branches.change().mount(name, &target.0, is_read_only);

@@ -9,21 +9,20 @@ use std::process::Command;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
+use nexus_control::RawPath;
+use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::fs::Leases;
+use nexus_server::gate;
 
 use super::{State, checks};
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
-use crate::daemon::run::Running;
-use crate::daemon::run::{Event, Plan};
+use crate::daemon::run::{Event, Running};
 use crate::daemon::{launch, panics};
 use crate::mounting::Connection;
 use crate::restart::descriptor::Descriptor;
 use crate::restart::handover::Handover;
 use crate::restart::recovery::link;
 use crate::restart::{Outcome, now, program, send, supervisor};
-use nexus_control::RawPath;
-use nexus_server::Extras;
-use nexus_server::gate;
 
 /// A restart that has been allowed.
 #[derive(Debug)]
@@ -49,30 +48,31 @@ struct Paused {
 /// Replaces this process. Returns only if the restart is refused, and the daemon then goes on unchanged.
 pub(in crate::daemon) fn restart(
     request: RestartRequest,
-    (handler, http): (&Running, Option<SocketAddr>),
-    (plan, extras): (&Plan, &Extras),
+    running: &Running<'_>,
+    http: Option<SocketAddr>,
     events: &Receiver<Event>,
 ) {
-    let next = next_command(handler, plan, extras);
+    let next = next_command(running);
     let arguments: Vec<OsString> = next.get_args().map(Into::into).collect();
-    let paused =
-        match checks::can_reopen(handler, &plan.config, extras).and_then(|()| pause(handler, &request, &arguments)) {
-            Ok(paused) => paused,
-            Err(problem) => {
-                tracing::warn!("cannot restart: {problem}");
-                let _ = send(&request.requester, &Outcome::Err(format!("cannot restart: {problem}")));
-                return;
-            }
-        };
+    let paused = match checks::can_reopen(running).and_then(|()| pause(running, &request, &arguments)) {
+        Ok(paused) => paused,
+        Err(problem) => {
+            tracing::warn!("cannot restart: {problem}");
+            let _ = send(&request.requester, &Outcome::Err(format!("cannot restart: {problem}")));
+            return;
+        }
+    };
     tracing::info!("restarting with {}", paused.new_program.display());
     paused.gate.seal();
-    let (volume, mounts) = (&handler.volume, &handler.mounts);
+    let volume = &running.volume;
+    let mounts = &running.mounts;
     // It may still have invalidations of the tasks and clients to deliver, but would exit with the last of them.
     let helper = mounts.set.helper();
-    handler.runner.stop();
-    handler.server.clients().stop();
+    running.runner.stop();
+    running.server.clients().stop();
     mounts.zones.stop();
-    let (read_only, fs) = (volume.fs().is_read_only(), volume.fs().handover().save(paused.leases));
+    let read_only = volume.fs().is_read_only();
+    let fs = volume.fs().handover().save(paused.leases);
     if let Err(error) = volume.close() {
         tracing::warn!("{error}; the next daemon recovers the volume");
     }
@@ -80,7 +80,7 @@ pub(in crate::daemon) fn restart(
         let state = State {
             saved_at: paused.since,
             lock: paused.lock,
-            log_to_file: plan.log_to_file,
+            log_to_file: running.plan.log_to_file,
             read_only,
             http,
             remounts: mounts.remounts.lock().clone(),
@@ -119,33 +119,36 @@ pub(in crate::daemon) fn restart(
 }
 
 /// The command of a daemon with the settings that this one has resolved.
-fn next_command(handler: &Running, plan: &Plan, extras: &Extras) -> Command {
-    let (mut plan, mut extras) = launch::for_later_start(plan, extras);
-    plan.config.data = handler.volume.path().to_owned();
-    if let Some((server, address)) = extras.server.as_mut().zip(handler.server.clients().address()) {
+fn next_command(running: &Running<'_>) -> Command {
+    let (mut plan, mut extras) = launch::for_later_start(running.plan, running.extras);
+    plan.config.data = running.volume.path().to_owned();
+    if let Some((server, address)) = extras.server.as_mut().zip(running.server.clients().address()) {
         server.address = address;
     }
     launch::command(program::RUNNING.as_ref(), &plan, &extras, &[])
 }
 
-fn pause(handler: &Running, request: &RestartRequest, arguments: &[OsString]) -> Result<Paused, String> {
-    let (volume, old_program) = (&handler.volume, program::installed()?);
+fn pause(running: &Running<'_>, request: &RestartRequest, arguments: &[OsString]) -> CodedResult<Paused> {
+    let volume = &running.volume;
+    let old_program = program::installed()?;
     let new_program = request.binary.clone().unwrap_or_else(|| old_program.clone());
     program::check(&new_program, arguments, request.timeout)?;
-    let lock = Descriptor::new(volume.clone_lock().map_err(|error| error.to_string())?);
+    let lock = Descriptor::new(volume.clone_lock()?);
     let deadline = Instant::now() + request.timeout;
-    let gate = gate::close(deadline).ok_or("another command is changing the volume: try again when it is done")?;
-    let connections = checks::connections(handler)?;
-    let settle = || -> Result<Leases, String> {
-        volume.sync().map_err(|error| error.to_string())?;
-        let leases = volume.fs().handover().prepare().map_err(|error| format!("a zone cannot commit: {error}"))?;
-        checks::activity(handler, &connections, request.force).map(|()| leases)
+    let gate = gate::close(deadline)
+        .ok_or_else(|| error!(Busy, "another command is changing the volume").hint("try again when it is done"))?;
+    let connections = checks::connections(running)?;
+    let commit_and_check = || -> CodedResult<Leases> {
+        volume.sync()?;
+        let leases = volume.fs().handover().prepare().context("a zone cannot commit")?;
+        checks::activity(running, &connections, request.force).map(|()| leases)
     };
     // Most of the work, and nearly every refusal, happens before programs have to wait.
-    settle()?;
-    volume.checkpoint().map_err(|error| error.to_string())?;
+    commit_and_check()?;
+    volume.checkpoint()?;
     let since = now();
-    let leases = connections.iter().try_for_each(|connection| connection.pause(deadline)).and_then(|()| settle());
+    let leases =
+        connections.iter().try_for_each(|connection| connection.pause(deadline)).and_then(|()| commit_and_check());
     let leases = leases.inspect_err(|_| connections.iter().for_each(Connection::resume))?;
     Ok(Paused { gate, since, leases, lock, new_program, old_program })
 }

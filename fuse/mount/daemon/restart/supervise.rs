@@ -4,12 +4,14 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use nexus_errors::{CodedError, CodedResult, Context};
+use nexus_server::Extras;
+
 use crate::daemon::run::Plan;
 use crate::daemon::{Ready, launch, logger, panics};
 use crate::mounting::{self, table};
 use crate::restart::recovery::ledger::Ledger;
 use crate::restart::supervisor::{Supervisor, exit_code};
-use nexus_server::Extras;
 
 /// The delay before the first attempt to mount again. It doubles with each further one.
 const FIRST_DELAY: Duration = Duration::from_millis(100);
@@ -20,11 +22,10 @@ const STABLE_AFTER: Duration = Duration::from_secs(60);
 const RECOVERY_OPTIONS: &str = "nocreate,nonempty";
 
 /// Supervises daemons until one exits on purpose. Calls `ready` once the first has mounted the volume.
-pub fn supervise(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) -> Result<ExitCode, String> {
-    let failed = |error| format!("cannot supervise the daemon: {error}");
+pub fn supervise(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) -> CodedResult<ExitCode> {
+    let failed = |error: std::io::Error| CodedError::from(error).context("cannot supervise the daemon");
     let mut supervisor = Supervisor::new().map_err(failed)?;
-    crate::daemon::distro::check(&plan.config, &extras.stores, &extras.composition)
-        .map_err(|error| error.to_string())?;
+    nexus_server::distro::check(&plan.config, &extras.stores, &extras.composition)?;
     let mut ledger = Ledger::default();
     let mut daemon = start(&supervisor, &mut ledger, plan, extras)?;
     ready(&daemon);
@@ -103,10 +104,10 @@ fn detach_all(mut ledger: Ledger, first: &Path) {
     records.iter().rev().map(|record| &*record.target.0).chain([first]).for_each(mounting::detach_if_dead);
 }
 
-fn start(supervisor: &Supervisor, ledger: &mut Ledger, plan: &Plan, extras: &Extras) -> Result<Ready, String> {
+fn start(supervisor: &Supervisor, ledger: &mut Ledger, plan: &Plan, extras: &Extras) -> CodedResult<Ready> {
     let flags: &[&str] = if plan.log_to_file { &[] } else { &["--foreground"] };
     let mut command = launch::command(&supervisor.program(), plan, extras, flags);
     supervisor.introduce(&mut command);
-    let socket = ledger.connect().map_err(|error| format!("cannot supervise the daemon: {error}"))?;
+    let socket = ledger.connect().context("cannot supervise the daemon")?;
     launch::spawn_with_input(command, socket.into(), &plan.daemon_log())
 }

@@ -12,20 +12,20 @@ use std::time::Instant;
 
 use nexus::data_dir::DataDir;
 use nexus::{DiskFullPolicy, Volume};
+use nexus_errors::{CodedResult, Context};
 use nexus_kernel::fs::FsOptions;
 use nexus_kernel::util::text::printable;
+use nexus_server::{Extras, gate};
 
 use super::State;
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::daemon::mounts::Mounts;
-use crate::daemon::run::{self, Event, Failure, Opened, Plan, SignalWatch};
+use crate::daemon::run::{self, Event, Failure, Opened, Plan, SignalWatch, Started};
 use crate::mounting::{self, MountOptions, MountSet, Mounted, SavedVolumeMount};
 use crate::restart::descriptor::Descriptor;
 use crate::restart::handover::Offer;
 use crate::restart::recovery::link;
 use crate::restart::{Outcome, Restarted, VERSION, now, program, send};
-use nexus_server::Extras;
-use nexus_server::gate;
 
 /// A takeover that has not been confirmed yet.
 pub struct Takeover {
@@ -41,7 +41,8 @@ pub fn take_over(plan: Plan, extras: &Extras) -> Result<(), Failure> {
     let _ = rustix::thread::set_name(c"nexus-fuse");
     let connect = || program::parent_socket().and_then(|parent| Ok((program::receive::<Offer>(&parent)?, parent)));
     let (offer, parent) = connect().map_err(|error| Failure::System("reach the previous daemon", error))?;
-    let (is_fallback, gate) = (offer.failure.is_some(), gate::close(Instant::now()));
+    let is_fallback = offer.failure.is_some();
+    let gate = gate::close(Instant::now());
     let mut takeover = Takeover { parent, is_fallback, warnings: Vec::new(), gate };
     let state: State = takeover.require(match offer.version {
         VERSION => Descriptor::try_from(offer.state).and_then(|state| state.load()),
@@ -53,7 +54,7 @@ pub fn take_over(plan: Plan, extras: &Extras) -> Result<(), Failure> {
     let plan = Plan { log_to_file: state.log_to_file, ..plan };
     let opened = takeover.open(&plan, extras, state);
     offer.failure.inspect(|failure| tracing::warn!("{failure}; the old binary goes on"));
-    run::serve_opened((&plan, extras), opened, Some(takeover), &mut |_, _| ())
+    run::serve_opened(&plan, extras, opened, Some(takeover), &mut |_, _| ())
 }
 
 impl Takeover {
@@ -96,8 +97,15 @@ impl Takeover {
         let volume = Arc::new(self.require(Volume::resume(dir, &plan.config, &extras.stores, fs_options, &state.fs)));
         volume.cache_manager().set_disk_full_policy(policy);
         volume.fs().handover().restore(&state.fs, now().saturating_sub(state.saved_at));
-        let (mounts, mounted) = self.adopt(&volume, &options, state, events);
-        Opened { volume, started: (mounts, mounted, signals), receiver, listeners, made: false, notes: Vec::new() }
+        let (mounts, first) = self.adopt(&volume, &options, state, events);
+        Opened {
+            volume,
+            started: Started { mounts, first, signals },
+            receiver,
+            listeners,
+            made: false,
+            notes: Vec::new(),
+        }
     }
 
     fn adopt(
@@ -107,16 +115,15 @@ impl Takeover {
         state: State,
         events: Sender<Event>,
     ) -> (Arc<Mounts>, Option<Arc<Mounted>>) {
-        let (fs, services) = (volume.fs(), volume.service_manager());
+        let fs = volume.fs();
+        let services = volume.service_manager();
         let set = if state.mounts.is_empty() { MountSet::mountless(fs.clone()) } else { MountSet::new(fs.clone()) };
         let set = Arc::new(set.with_guards(services.owner_guards()));
         let adopt = |saved: SavedVolumeMount| {
             let target = saved.connection.target.0.clone();
             let view = saved.principal.as_ref().map(|principal| services.open_view(principal, None)).transpose();
-            let adopted = view
-                .map_err(|error| error.to_string())
-                .and_then(|view| set.adopt(saved, view.as_ref(), options.readdir32).map_err(|error| error.to_string()));
-            adopted.map_err(|problem| format!("cannot take over {}: {problem}", printable(&target)))
+            let adopt = || -> CodedResult<_> { Ok(set.adopt(saved, view?.as_ref(), options.readdir32)?) };
+            adopt().with_context(|| format!("cannot take over {}", printable(&target)))
         };
         self.want(fs.handover().reopen_snapshots());
         let mut saved_mounts = state.mounts.into_iter();
@@ -128,7 +135,7 @@ impl Takeover {
         let mounts = Mounts::new(volume, set.clone(), first.as_deref(), options, events);
         *mounts.remounts.lock() = state.remounts;
         // A view may need the zones' other members. As at a mount, a failure leaves the zones readable.
-        self.warnings.extend(mounts.zones.start_listening(None).err());
+        self.warnings.extend(mounts.zones.start_listening(None).err().map(|error| error.to_string()));
         for saved in saved_mounts {
             self.want(adopt(saved));
         }
@@ -145,7 +152,8 @@ impl Takeover {
 
     /// Reports that the daemon is ready, waits for the confirmation, and serves the mounts.
     pub(in crate::daemon) fn finish(self, volume: &Volume, mounts: &Mounts, before_serving: impl FnOnce()) {
-        let (version, warnings) = (env!("CARGO_PKG_VERSION").to_owned(), self.warnings.clone());
+        let version = env!("CARGO_PKG_VERSION").to_owned();
+        let warnings = self.warnings.clone();
         let ready = Outcome::Ok(Restarted { pid: std::process::id(), version, pause_ms: 0, warnings });
         self.require(send(&self.parent, &ready).and_then(|()| program::receive::<()>(&self.parent)));
         volume.fs().handover().finish();

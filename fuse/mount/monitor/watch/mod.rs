@@ -12,10 +12,11 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nexus_control::{Parts, Reply, TopOrder, TracedRequest};
+use nexus_errors::{CodedResult, error};
 use nexus_kernel::NexusFs;
 
 pub use event::{Event, Origin};
-use nexus_control::{Parts, Reply, TopOrder, TracedRequest};
 use paths::Paths;
 use queue::Subscription;
 pub use queue::WATCHERS;
@@ -41,12 +42,12 @@ pub struct Watcher<'a> {
 
 impl<'a> Watcher<'a> {
     /// Starts to watch the mounts of `fs`, until `is_over` or until the client is gone.
-    pub fn start(fs: Arc<NexusFs>, is_over: &'a dyn Fn() -> bool) -> Result<Watcher<'a>, String> {
+    pub fn start(fs: Arc<NexusFs>, is_over: &'a dyn Fn() -> bool) -> CodedResult<Watcher<'a>> {
         Ok(Watcher { subscription: WATCHERS.subscribe()?, paths: Paths::new(fs), is_over })
     }
 
     /// Sends each request. The first part is empty, and tells the client that nothing is missed from now on.
-    pub fn trace(mut self, parts: &mut Parts<'_>) -> Result<Reply, String> {
+    pub fn trace(mut self, parts: &mut Parts<'_>) -> CodedResult<Reply> {
         parts(Reply::Trace { requests: Vec::new(), lost: 0 })?;
         let mut sent = Instant::now();
         loop {
@@ -62,9 +63,12 @@ impl<'a> Watcher<'a> {
     }
 
     /// Sends a report for each interval. [`Reply::Done`] is the first part, and the heartbeat.
-    pub fn top(mut self, interval_ms: u64, rows: u64, order: TopOrder, parts: &mut Parts<'_>) -> Result<Reply, String> {
+    pub fn top(mut self, interval_ms: u64, rows: u64, order: TopOrder, parts: &mut Parts<'_>) -> CodedResult<Reply> {
         if !INTERVALS_MS.contains(&interval_ms) || !ROWS.contains(&rows) {
-            return Err("invalid request: expected an interval of 100ms to 1h, and 1 to 1000 rows".to_owned());
+            return Err(error!(
+                InvalidInput,
+                "invalid request: expected an interval of 100ms to 1h, and 1 to 1000 rows"
+            ));
         }
         parts(Reply::Done)?;
         let (mut tally, mut began, mut sent) = (Tally::default(), Instant::now(), Instant::now());

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
+use nexus_errors::{CodedResult, error};
 use parking_lot::RwLock;
 
 use super::Event;
@@ -54,11 +55,12 @@ impl Watchers {
         }
     }
 
-    pub(super) fn subscribe(&self) -> Result<Subscription<'_>, String> {
+    pub(super) fn subscribe(&self) -> CodedResult<Subscription<'_>> {
         let (sender, receiver) = sync_channel(QUEUE_EVENTS);
         let (queue, mut queues) = (Arc::new(Queue { sender, lost: AtomicU64::new(0) }), self.queues.write());
         if queues.len() >= MAX_WATCHERS {
-            return Err(format!("{MAX_WATCHERS} `top` or `trace` commands are watching already: end one of them"));
+            return Err(error!(LimitExceeded, "{MAX_WATCHERS} `top` or `trace` commands are watching already")
+                .hint("end one of them"));
         }
         queues.push(queue.clone());
         self.any.store(true, Relaxed);

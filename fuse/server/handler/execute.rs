@@ -1,0 +1,204 @@
+//! Passes each allowed control request to the part of the volume or daemon that executes it.
+
+use std::os::fd::OwnedFd;
+
+use nexus::content::{Cursor, Garbage, Residency};
+use nexus_control::{Parts, Reply, Request, ZoneRequest, reply_with};
+use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
+use nexus_kernel::{BlobId, FileId};
+use nexus_services::api;
+use nexus_services::api::hooks::HookResponse;
+
+use super::{Sender, VolumeServer};
+use crate::admission::access::Access;
+use crate::admission::naming;
+use crate::served::Served;
+use crate::stores::{self, limits_change};
+use crate::{quotas, snapshots};
+
+/// The error of a share. `Services::carrying_over` reports its own failures, those of the record store, as text.
+struct ShareError(CodedError);
+
+impl From<String> for ShareError {
+    fn from(text: String) -> ShareError {
+        ShareError(CodedError::new(ErrorCode::Unavailable, text))
+    }
+}
+
+impl VolumeServer {
+    /// Asks the services. A new token gets the pin of the server's key.
+    fn ask_services(&self, sender: Sender<'_>, request: &api::Request) -> CodedResult<api::Response> {
+        let paths = sender.naming.mount_map(&*self.served.mounts);
+        let mut answer = self.volume().service_manager().handle(sender.caller, request, &paths)?;
+        if let api::Response::Hooks(answer) = &mut answer
+            && let HookResponse::Added { mounts, .. } = &mut **answer
+        {
+            mounts.extend(self.daemon.owner_mounts(sender.caller));
+        }
+        // Of the changes, these can take rights away. Views must not go on showing directories that they have cached.
+        let is_routine = matches!(request, api::Request::EndRun { .. } | api::Request::Heartbeat { .. });
+        if answer == api::Response::Done && !is_routine || matches!(request, api::Request::Unload { .. }) {
+            self.daemon.await_leases();
+        }
+        if let api::Response::NewToken { secret, .. } = &mut answer
+            && let Some(key) = self.clients.key_to_pin(self.volume())?
+        {
+            *secret = nexus_remote::tls::pin_token(secret, &key).context("cannot pin the key")?;
+        }
+        Ok(answer)
+    }
+
+    /// Executes a request that is allowed. `fd` is the descriptor that came with it.
+    pub(super) fn execute(
+        &self,
+        sender: Sender<'_>,
+        request: Request,
+        fd: Option<OwnedFd>,
+        parts: &mut Parts<'_>,
+    ) -> CodedResult<Reply> {
+        let Sender { caller, naming } = sender;
+        let exports = self.served.mounts.exports();
+        self.daemon.admit(&request)?;
+        match request {
+            Request::Status => Ok(Reply::Status(Box::new(self.status()))),
+            Request::Trace
+            | Request::Top { .. }
+            | Request::Restart { .. }
+            | Request::Mount { .. }
+            | Request::MountView { .. }
+            | Request::ServeRun { .. }
+            | Request::Remount { .. }
+            | Request::RemountAt { .. }
+            | Request::Suspend { .. }
+            | Request::Resume
+            | Request::Unmount => self.daemon.execute(request, fd, parts),
+            Request::UiListen { address, host, tls } => {
+                self.dashboard.listen(address, host, tls.as_ref()).map(|()| Reply::Done)
+            }
+            Request::UiStop => {
+                self.dashboard.stop();
+                Ok(Reply::Done)
+            }
+            Request::PrivatePaths => Ok(Reply::Paths { paths: self.private_paths() }),
+            Request::Sync => Ok(self.volume().sync().map(|()| Reply::Done)?),
+            Request::Checkpoint => Ok(self.volume().checkpoint().map(|()| Reply::Done)?),
+            Request::Gc => Ok(Reply::Reclaimed { bytes: self.volume().reclaim()? }),
+            Request::Garbage => {
+                let Garbage { dead, dead_bytes, sparse, sparse_bytes, unknown } = self.volume().gc().dry_run()?;
+                Ok(Reply::Garbage { dead, dead_bytes, sparse, sparse_bytes, unknown })
+            }
+            Request::Scrub { after } => {
+                let done = self.volume().gc().scrub(BlobId(after))?;
+                let after = done.after.map(|id| id.0);
+                let damage = done.damage;
+                Ok(Reply::Scrubbed { after, blobs: done.blobs, bytes: done.bytes, left_bytes: done.left_bytes, damage })
+            }
+            Request::Flush { mark } => {
+                let flushed = self.volume().flush(mark)?;
+                Ok(Reply::Flushed { left_bytes: flushed.left_bytes, mark: flushed.mark })
+            }
+            Request::FlushFiles { inodes, mark, send } => {
+                let flushed = self.volume().cache_manager().flush_files(&naming.nodes(&inodes), mark, send)?;
+                Ok(Reply::Flushed { left_bytes: flushed.left_bytes, mark: flushed.mark })
+            }
+            Request::Check { deep } => {
+                let report = self.volume().check(deep)?;
+                Ok(Reply::Findings { findings: report.findings, checked: report.checked })
+            }
+            Request::StoreAdd { name, place, fsync, limits } => {
+                stores::add(self.volume(), &name, place, &fsync, &limits)
+            }
+            Request::StoreSet { name, limits } => {
+                self.volume().store_manager().set_limits(&name, limits_change(&limits)?)?;
+                Ok(Reply::Done)
+            }
+            Request::StoreRemove { name } => {
+                let note = self.volume().store_manager().remove(&name)?;
+                Ok(note.map_or(Reply::Done, |text| Reply::Text { text }))
+            }
+            Request::Place { inodes, store, fsync } => {
+                stores::place(self.volume(), &naming.nodes(&inodes), store.as_deref(), fsync.as_deref())
+            }
+            Request::Placement { inode } => {
+                let (store, fsync) = self.volume().placement_manager().get(naming.node(inode))?;
+                Ok(Reply::Placement { store, fsync: fsync.to_owned() })
+            }
+            Request::Residency { inodes } => {
+                let Residency { bytes, cached, only_here, of_others } =
+                    self.volume().cache_manager().residency(&naming.nodes(&inodes))?;
+                Ok(Reply::Residency {
+                    bytes,
+                    cached,
+                    only_here,
+                    of_others,
+                    limit: self.volume().cache_manager().limit_bytes(),
+                })
+            }
+            Request::Warm { inodes, file, offset } => {
+                let from = Cursor { file, offset };
+                let (bytes, next) = self.volume().cache_manager().warm(&naming.nodes(&inodes), from)?;
+                Ok(Reply::Warmed { bytes, next: next.map(|cursor| (cursor.file, cursor.offset)) })
+            }
+            Request::Evict { inodes } => {
+                let bytes = self.volume().cache_manager().evict(&naming.nodes(&inodes))?;
+                Ok(Reply::Evicted { bytes })
+            }
+            Request::Migrate { inodes, store } => {
+                let migrated = self.volume().placement_manager().migrate(&naming.nodes(&inodes), &store)?;
+                Ok(Reply::Migrated { bytes: migrated.bytes, more: migrated.more })
+            }
+            Request::Attach { target, spec } => self.served.attachments.attach(&target, spec).map(|()| Reply::Done),
+            Request::AttachKeepingMtime { target, spec } => {
+                self.served.attachments.attach_with(&target, spec, true).map(|()| Reply::Done)
+            }
+            Request::AttachmentSet { target, limits } => {
+                let limits = self.served.attachments.set_limits(&target, limits_change(&limits)?)?;
+                Ok(Reply::Limits { limits })
+            }
+            Request::Detach { target, discard } => {
+                self.served.attachments.detach(&target, discard).map(|()| Reply::Done)
+            }
+            Request::Zone { ask: ZoneRequest::Share { inode, .. } | ZoneRequest::ShareWith { inode, .. } }
+                if self.served.attachments.is_any_within(naming.node(inode)) =>
+            {
+                Err(error!(Busy, "a bucket is attached in that directory").hint("detach it first"))
+            }
+            Request::Zone { ask: ask @ (ZoneRequest::Share { inode, .. } | ZoneRequest::ShareWith { inode, .. }) } => {
+                let share = || self.served.zones.handle(ask, |inode| naming.node(inode)).map_err(ShareError);
+                self.volume().service_manager().carrying_over(naming.node(inode), share).map_err(|error| error.0)
+            }
+            Request::Snapshots { ask } => {
+                let access = Access::new(self.volume(), caller);
+                let may_read: &dyn Fn(FileId) -> bool = &|dir| access.may_read(dir);
+                let served = Served { paths_from_root: naming.is_root(), ..(*self.served).clone() };
+                // An admin's own `snapshot restore` is how a guarded directory is repaired.
+                if !caller.is_admin() || naming.is_root() {
+                    snapshots::check_guards(&served, caller, &ask)?;
+                }
+                let may_read = (!caller.is_admin()).then_some(may_read);
+                snapshots::handle(&served, ask, caller.principal.as_deref(), may_read, parts)
+                    .map(|answer| Reply::Snapshots { answer })
+            }
+            Request::Quota { ask } => {
+                let access = Access::new(self.volume(), caller);
+                let may_read: &dyn Fn(FileId) -> bool = &|dir| access.may_read(dir);
+                let served = Served { paths_from_root: naming.is_root(), ..(*self.served).clone() };
+                quotas::handle(&served, ask, (!caller.is_admin()).then_some(may_read))
+                    .map(|quotas| Reply::Quotas { quotas })
+            }
+            Request::Zone { ask } => self.served.zones.handle(ask, |inode| naming.node(inode)),
+            Request::Services { ask } => reply_with(self.ask_services(sender, &ask)?, parts),
+            Request::Connect { .. } | Request::Ui { .. } => {
+                Err(error!(Protocol, "the request must come through a control socket"))
+            }
+            Request::FindDirectory { .. } | Request::MakeDirectory { .. } if !naming.is_root() => {
+                Err(error!(InvalidState, "the volume is mounted").hint("give a path in its mount"))
+            }
+            Request::FindDirectory { path } => naming::find_directory(self.volume(), exports, caller, &path.0)
+                .map(|dir| Reply::Directory { inode: dir.0 }),
+            Request::MakeDirectory { path } => {
+                naming::make_directory(self.volume(), exports, &path.0).map(|dir| Reply::Directory { inode: dir.0 })
+            }
+        }
+    }
+}
