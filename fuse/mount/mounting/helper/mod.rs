@@ -36,7 +36,7 @@ pub const PROCESS_NAME: &str = "nexus-mount-helper";
 static IS_AVAILABLE: AtomicBool = AtomicBool::new(false);
 
 /// Declares that the running program calls [`run`] when it is started as [`PROCESS_NAME`].
-pub(crate) fn set_available() {
+pub fn set_available() {
     IS_AVAILABLE.store(true, Ordering::Relaxed);
 }
 
