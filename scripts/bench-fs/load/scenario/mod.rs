@@ -41,16 +41,16 @@ pub struct Outcome {
 }
 
 impl<S> Bench<'_, S> {
-    /// Runs a part, and adds its failure to the outcome. Fails only on interruption.
+    /// Runs a part, and adds its failure to the outcome. Fails only if an earlier part was interrupted.
     pub fn attempt(
         &self,
         name: &str,
         outcome: &mut Outcome,
         part: impl FnOnce(&mut Outcome) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
+        self.interrupt.check()?;
         let started = Instant::now();
         if let Err(failure) = part(outcome).during(|| name.to_owned()) {
-            self.interrupt.check()?;
             eprintln!("{failure}");
             outcome.failed.push(failure.to_string());
         }

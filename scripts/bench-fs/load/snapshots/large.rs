@@ -2,6 +2,7 @@
 //! long calls outside the directory wait meanwhile.
 
 use std::fs;
+use std::io;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,19 +22,23 @@ const FILE_BYTES: usize = 1024;
 const FILES_PER_DIRECTORY: u64 = 200;
 /// The pause between two rounds of calls outside the directory. Their CPU time counts as the operation's.
 const PROBE_PAUSE: Duration = Duration::from_millis(100);
+/// One in this many rounds also takes a snapshot.
+const ROUNDS_PER_SNAPSHOT: usize = 10;
+/// The threads that write the files.
+const WRITERS: usize = 4;
 
-/// Runs all operations once for each size, on a new volume.
+/// Runs all operations once for each size, on a new volume. A failure keeps the rows before it.
 pub fn measure(bench: &Bench<'_>, outcome: &mut Outcome) -> Result<(), Failure> {
     let [few, many] = bench.sizes.changes;
     let columns = vec![bench.column(&file_count(few), Role::Local), bench.column(&file_count(many), Role::Nexus)];
     let mut report = Report::new(columns.clone());
-    for (column, (files, subject)) in [few, many].into_iter().zip(columns).enumerate() {
+    let done = [few, many].into_iter().zip(columns).enumerate().try_for_each(|(column, (files, subject))| {
         let volume = Volume::start(bench, bench.program, subject)?;
         let mut meter = Meter { bench, volume: &volume, column, report: &mut report, facts: &mut outcome.facts };
-        meter.run_all(files)?;
-    }
+        meter.run_all(files)
+    });
     outcome.tables.push(("Large changes, of files of 1 KiB".to_owned(), report));
-    Ok(())
+    done
 }
 
 /// Measures the operations on one volume.
@@ -84,21 +89,32 @@ impl Meter<'_> {
         let outside = volume.subject.root.join("outside");
         let program = self.bench.program;
         let is_done = AtomicBool::new(false);
-        let run = |words: &&[&str]| {
-            let mut command = Command::new(program);
-            time_program(self.bench.interrupt, command.args(*words).current_dir(&volume.work)).map(|(time, _)| time)
-        };
-        let (time, longest_wait) = thread::scope(|scope| {
+        let run = |words: &&[&str]| volume.run(words).map(|(time, _)| time);
+        let (time, probed) = thread::scope(|scope| {
             let prober = scope.spawn(|| probe(program, &outside, &is_done));
             let time = commands.iter().map(run).sum::<Result<Duration, Failure>>();
             is_done.store(true, Ordering::Relaxed);
             (time, prober.join().unwrap_or_else(|_| Err(Failure::new("the probing thread has panicked"))))
         });
+        let time = time?;
+        let probed = probed?;
+        eprintln!("  {name}, {}: {:.1} s", volume.subject.column.name, time.as_secs_f64());
         self.report.record(&format!("large, CPU time: {name}"), Unit::Seconds, self.column, cpu()? - cpu_before);
-        self.report.record(&format!("large, time: {name}"), Unit::Seconds, self.column, time?);
-        self.report.record(&format!("large, longest wait outside: {name}"), Unit::Latency, self.column, longest_wait?);
+        self.report.record(&format!("large, time: {name}"), Unit::Seconds, self.column, time);
+        self.report.record(
+            &format!("large, longest wait outside: {name}"),
+            Unit::Latency,
+            self.column,
+            probed.longest_wait,
+        );
         let what = format!("memory for {name}, {}", volume.subject.column.name);
         self.facts.push((what, volume.memory()?.describe(memory_before, MAX_MEMORY_MIB)));
+        // A removal starts a scan of all history, which must not count as the operation's work.
+        if !probed.snapshots.is_empty() {
+            let mut removal = vec!["snapshot", "rm"];
+            removal.extend(probed.snapshots.iter().map(String::as_str));
+            volume.run(&removal)?;
+        }
         match count_files(&volume.work).during(|| format!("counting the files after {name}"))? {
             found if found == files => Ok(()),
             found => Err(Failure::new(format!("there are {found} files after {name}, expected {files}"))),
@@ -107,41 +123,55 @@ impl Meter<'_> {
 }
 
 fn populate(top: &Path, files: u64) -> Result<(), Failure> {
-    let mut random = fastrand::Rng::with_seed(files);
-    let mut content = [0; FILE_BYTES];
-    for number in 0..files {
-        let dir = top.join((number / FILES_PER_DIRECTORY).to_string());
-        if number.is_multiple_of(FILES_PER_DIRECTORY) {
-            fs::create_dir_all(&dir).during(|| format!("creating {}", dir.display()))?;
-        }
-        random.fill(&mut content);
-        fs::write(dir.join(format!("file-{number}")), content).during(|| format!("filling {}", dir.display()))?;
-    }
-    Ok(())
+    let fill = |number: u64| {
+        let dir = top.join(number.to_string());
+        fs::create_dir_all(&dir)?;
+        let mut random = fastrand::Rng::with_seed(number);
+        let mut content = [0; FILE_BYTES];
+        (0..FILES_PER_DIRECTORY).try_for_each(|file| {
+            random.fill(&mut content);
+            fs::write(dir.join(format!("file-{file}")), content)
+        })
+    };
+    let write = |writer| (0..files / FILES_PER_DIRECTORY).skip(writer).step_by(WRITERS).try_for_each(fill);
+    let written = thread::scope(|scope| {
+        let writers: Vec<_> = (0..WRITERS).map(|writer| scope.spawn(move || write(writer))).collect();
+        writers.into_iter().try_for_each(|writer| writer.join().unwrap_or_else(|_| Err(io::Error::other("panicked"))))
+    });
+    written.during(|| format!("filling {}", top.display()))
 }
 
-/// Writes a file in `dir`, lists it, and takes and removes a snapshot of it, until `is_done`. Returns the longest time
-/// that one of these took.
-fn probe(program: &Path, dir: &Path, is_done: &AtomicBool) -> Result<Duration, Failure> {
-    let snapshot = |words: &[&str]| {
-        let output = Command::new(program).arg("snapshot").args(words).current_dir(dir).output()?;
-        let error = || std::io::Error::other(String::from_utf8_lossy(&output.stderr).into_owned());
-        if output.status.success() { Ok(()) } else { Err(error()) }
+/// The result of the calls outside the directory.
+#[derive(Default)]
+struct Probed {
+    longest_wait: Duration,
+    /// The snapshots that they took.
+    snapshots: Vec<String>,
+}
+
+/// Writes a file in `dir`, lists it and takes snapshots of it, until `is_done`.
+fn probe(program: &Path, dir: &Path, is_done: &AtomicBool) -> Result<Probed, Failure> {
+    let mut probed = Probed::default();
+    let mut time = |call: &dyn Fn() -> io::Result<()>| {
+        let started = Instant::now();
+        let done = call();
+        probed.longest_wait = probed.longest_wait.max(started.elapsed());
+        done.during(|| format!("using {}", dir.display()))
     };
-    let calls: [&dyn Fn() -> std::io::Result<()>; 4] = [
-        &|| fs::create_dir_all(dir).and_then(|()| fs::write(dir.join("file"), "probe")),
-        &|| fs::read_dir(dir).map(|entries| entries.for_each(drop)),
-        &|| snapshot(&["create", ".", "probe"]),
-        &|| snapshot(&["rm", "probe"]),
-    ];
-    let mut longest = Duration::ZERO;
-    while !is_done.load(Ordering::Relaxed) {
-        for call in calls {
-            let started = Instant::now();
-            call().during(|| format!("using {}", dir.display()))?;
-            longest = longest.max(started.elapsed());
+    for round in (0_usize..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+        time(&|| fs::create_dir_all(dir).and_then(|()| fs::write(dir.join("file"), "probe")))?;
+        time(&|| fs::read_dir(dir).map(|entries| entries.for_each(drop)))?;
+        if round.is_multiple_of(ROUNDS_PER_SNAPSHOT) {
+            let name = format!("probe-{round}");
+            time(&|| {
+                let output =
+                    Command::new(program).args(["snapshot", "create", ".", &name]).current_dir(dir).output()?;
+                let error = || io::Error::other(String::from_utf8_lossy(&output.stderr).into_owned());
+                if output.status.success() { Ok(()) } else { Err(error()) }
+            })?;
+            probed.snapshots.push(name);
         }
         thread::sleep(PROBE_PAUSE);
     }
-    Ok(longest)
+    Ok(probed)
 }
