@@ -51,6 +51,7 @@ const HELP: &str = "\
 Examples:
   scripts/bench                                  nexus, the floor (a minimal FUSE file system) and ext4; an hour
   scripts/bench --quick --groups files,sync      a smoke test; its numbers are meaningless
+  scripts/bench --page [SECTION...]              rewrite the tables of docs/performance.md; twelve minutes
   scripts/bench --peers                          also bindfs and JuiceFS
   scripts/bench --store s3 --peers               content in S3, against JuiceFS, s3fs and rclone
   scripts/bench --cluster --peers                three daemons, against GlusterFS and MooseFS
@@ -137,6 +138,9 @@ struct Run {
     /// Do one run with small sizes, as a smoke test. Its numbers are meaningless.
     #[arg(long)]
     quick: bool,
+    /// Use the smaller sizes of docs/performance.md.
+    #[arg(long, conflicts_with_all = ["quick", "eventual"])]
+    medium: bool,
     /// Where to create the temporary directory for all subjects' data.
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
@@ -192,7 +196,7 @@ impl Run {
             .tempdir_in(&self.dir)
             .during(|| format!("creating a directory in {}", self.dir.display()))?;
         let load = machine::load_average();
-        let mut sizes = if self.quick { Sizes::QUICK } else { Sizes::FULL };
+        let mut sizes = self.size(Sizes::QUICK, Sizes::MEDIUM, Sizes::FULL);
         sizes.latency_s = self.latency_s.unwrap_or(sizes.latency_s);
         let is_scenario = self.snapshots.is_some() || self.services.is_some() || self.remote.is_some();
         let default = if self.store.is_some() || self.cluster || is_scenario { 3 } else { 5 };
@@ -206,12 +210,12 @@ impl Run {
         }
         if let Some(parts) = &self.snapshots {
             let parts = if parts.is_empty() { snapshots::Part::value_variants() } else { parts };
-            let sizes = if self.quick { snapshots::Sizes::QUICK } else { snapshots::Sizes::FULL };
+            let sizes = self.size(snapshots::Sizes::QUICK, snapshots::Sizes::MEDIUM, snapshots::Sizes::FULL);
             return self.run_scenario(directory.path(), runs, load, &interrupt, sizes, |bench| bench.run(parts));
         }
         if let Some(parts) = &self.services {
             let parts = if parts.is_empty() { services::Part::value_variants() } else { parts };
-            let sizes = if self.quick { services::Sizes::QUICK } else { services::Sizes::FULL };
+            let sizes = self.size(services::Sizes::QUICK, services::Sizes::MEDIUM, services::Sizes::FULL);
             return self.run_scenario(directory.path(), runs, load, &interrupt, sizes, |bench| bench.run(parts));
         }
         if let Some(parts) = &self.production {
@@ -221,7 +225,7 @@ impl Run {
         }
         if let Some(parts) = &self.remote {
             let parts = if parts.is_empty() { remote::Part::value_variants() } else { parts };
-            let mut sizes = if self.quick { remote::Sizes::QUICK } else { remote::Sizes::FULL };
+            let mut sizes = self.size(remote::Sizes::QUICK, remote::Sizes::MEDIUM, remote::Sizes::FULL);
             sizes.workloads.big_mib = self.large_mib.unwrap_or(sizes.workloads.big_mib).max(1);
             return self
                 .run_scenario(directory.path(), runs, load, &interrupt, sizes, |bench| remote::run(bench, parts));
@@ -264,6 +268,17 @@ impl Run {
         self.publish(&report, &facts)
     }
 
+    /// Returns the one of three sizes that the options select.
+    fn size<S>(&self, quick: S, medium: S, full: S) -> S {
+        if self.quick {
+            quick
+        } else if self.medium {
+            medium
+        } else {
+            full
+        }
+    }
+
     fn run_on_store(
         &self,
         directory: &Path,
@@ -274,7 +289,8 @@ impl Run {
         let program = self.nexus_program()?;
         let default = if self.quick { 64 } else { 512 };
         let large_bytes = self.large_mib.unwrap_or(default).max(1) << 20;
-        let (tree_files, bill_files) = if self.quick { (500, 500) } else { (5000, 10_000) };
+        let tree_files = self.size(500, 2_000, 5_000);
+        let bill_files = self.size(500, 2_000, 10_000);
         let sizes = cloud::Sizes { large_bytes, tree_files, bill_files, delay_ms: self.delay_ms };
         let (arguments, seed) = (self.nexus_arg.as_slice(), self.seed);
         let (parts, peers) = (self.parts.as_slice(), self.peers);
@@ -321,7 +337,7 @@ impl Run {
         interrupt: &Interrupt,
     ) -> Result<(), Failure> {
         let program = self.nexus_program()?;
-        let mut sizes = if self.quick { cluster::Sizes::QUICK } else { cluster::Sizes::FULL };
+        let mut sizes = self.size(cluster::Sizes::QUICK, cluster::Sizes::MEDIUM, cluster::Sizes::FULL);
         sizes.large_mib = self.large_mib.unwrap_or(sizes.large_mib).max(1);
         let (arguments, seed, peers) = (self.nexus_arg.as_slice(), self.seed, self.peers);
         let bench = cluster::Bench { program: &program, directory, arguments, interrupt, sizes, seed, peers };

@@ -38,7 +38,7 @@ pub struct Sizes {
 }
 
 impl Sizes {
-    /// The sizes of the published table.
+    /// The default sizes.
     pub const FULL: Sizes =
         Sizes { programs: workloads::Sizes::FULL, seen_files: 20, zone_files: 1_000_000, changes: 10_000 };
     /// The sizes of a smoke test.

@@ -42,7 +42,7 @@ pub struct Sizes {
 }
 
 impl Sizes {
-    /// The sizes of the published table.
+    /// The default sizes.
     pub const FULL: Sizes = Sizes {
         files: 5_000,
         concurrent_files: 8_000,
@@ -53,6 +53,18 @@ impl Sizes {
         tree_files: 5_000,
         failover_s: 15,
         idle_s: 30,
+    };
+    /// The sizes of docs/performance.md, which states them.
+    pub const MEDIUM: Sizes = Sizes {
+        files: 1_000,
+        concurrent_files: 3_200,
+        seen_files: 50,
+        large_mib: 64,
+        small_writes: 500,
+        synced_writes: 100,
+        tree_files: 300,
+        failover_s: 5,
+        idle_s: 1,
     };
     /// The sizes of a smoke test.
     pub const QUICK: Sizes = Sizes {

@@ -45,12 +45,17 @@ pub struct Sizes {
 }
 
 impl Sizes {
-    /// The sizes of the published tables.
+    /// The default sizes.
     pub const FULL: Sizes = Sizes {
         workloads: workloads::Sizes { tree_files: 500, clone_files: 200, big_mib: 256, ..workloads::Sizes::QUICK },
         changes: 200,
         busy: Duration::from_secs(30),
         files: 100_000,
+    };
+    /// The sizes of docs/performance.md, which states them.
+    pub const MEDIUM: Sizes = Sizes {
+        workloads: workloads::Sizes { tree_files: 300, clone_files: 100, big_mib: 64, ..workloads::Sizes::QUICK },
+        ..Sizes::QUICK
     };
     /// The sizes of a smoke test.
     pub const QUICK: Sizes = Sizes {

@@ -55,7 +55,7 @@ pub struct Sizes {
 }
 
 impl Sizes {
-    /// The sizes of the published tables.
+    /// The default sizes.
     pub const FULL: Sizes = Sizes {
         repeats: 5,
         entries: 100_000,
@@ -67,6 +67,9 @@ impl Sizes {
             ..workloads::Sizes::QUICK
         },
     };
+    /// The sizes of docs/performance.md, which states them.
+    pub const MEDIUM: Sizes =
+        Sizes { entries: 10_000, agent_files: 50, workloads: workloads::Sizes::MEDIUM, ..Sizes::FULL };
     /// The sizes of a smoke test.
     pub const QUICK: Sizes = Sizes {
         repeats: 2,

@@ -38,7 +38,7 @@ pub enum Part {
 pub struct Sizes {
     /// Files of the small, the medium and the large tree.
     trees: [u64; 3],
-    /// Files of the smaller and the larger of the large changes.
+    /// Files of the smaller and the larger of the large changes: multiples of 200.
     changes: [u64; 2],
     /// How often each run repeats the commands that take milliseconds.
     repeats: usize,
@@ -51,7 +51,7 @@ pub struct Sizes {
 }
 
 impl Sizes {
-    /// The sizes of the published tables.
+    /// The default sizes.
     pub const FULL: Sizes = Sizes {
         trees: [1_000, 100_000, 1_000_000],
         changes: [20_000, 200_000],
@@ -71,6 +71,9 @@ impl Sizes {
             ..workloads::Sizes::FULL
         },
     };
+    /// The sizes of docs/performance.md, which states them.
+    pub const MEDIUM: Sizes =
+        Sizes { trees: [1_000, 10_000, 100_000], repeats: 2, workloads: workloads::Sizes::MEDIUM, ..Sizes::FULL };
     /// The sizes of a smoke test.
     pub const QUICK: Sizes = Sizes {
         trees: [200, 1_000, 4_000],

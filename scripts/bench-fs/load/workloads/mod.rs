@@ -49,7 +49,7 @@ pub struct Sizes {
 }
 
 impl Sizes {
-    /// The sizes of the published table.
+    /// The default sizes.
     pub const FULL: Sizes = Sizes {
         files: 20_000,
         names: 10_000,
@@ -65,6 +65,21 @@ impl Sizes {
         clone_commits: 300,
         crates: CrateTree { libraries: 10, modules: 3 },
         latency_s: 60,
+    };
+    /// The sizes of docs/performance.md, which states them.
+    pub const MEDIUM: Sizes = Sizes {
+        files: 4_000,
+        appends: 3_000,
+        tree_files: 2_000,
+        big_mib: 256,
+        cold_reads: 1_000,
+        warm_reads: 20_000,
+        random_writes: 1_000,
+        sync_files: 160,
+        transactions: 100,
+        clone_files: 500,
+        crates: CrateTree { libraries: 1, modules: 1 },
+        ..Sizes::QUICK
     };
     /// The sizes of a smoke test.
     pub const QUICK: Sizes = Sizes {
