@@ -1,11 +1,10 @@
 //! [`UsageLog`]: a service that logs each zone's usage when it changes.
 
 use std::sync::Arc;
-use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use nexus_kernel::model::Usage;
+use nexus_kernel::util::worker::Worker;
 use nexus_kernel::{Error, Result, VfsRouter, ZoneIndex};
 use parking_lot::Mutex;
 
@@ -18,7 +17,7 @@ type Sink = Arc<dyn Fn(&str) + Send + Sync>;
 pub struct UsageLog {
     interval: Duration,
     sink: Sink,
-    running: Mutex<Option<(SyncSender<()>, JoinHandle<()>)>>,
+    running: Mutex<Option<Worker>>,
 }
 
 impl UsageLog {
@@ -47,26 +46,20 @@ impl Service for UsageLog {
         if running.is_some() {
             return Err(Error::Exists);
         }
-        let (stop, stopped) = mpsc::sync_channel::<()>(1);
-        let (router, sink, interval) = (context.router.clone(), self.sink.clone(), self.interval);
-        let thread = std::thread::Builder::new()
-            .name(self.name().to_owned())
-            .spawn(move || {
-                let mut reported = Vec::new();
-                while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
-                    report(&router, &mut reported, &sink);
-                }
-            })
-            .map_err(|error| Error::from_io("start the usage log's thread", &error))?;
-        *running = Some((stop, thread));
+        let router = context.router.clone();
+        let sink = self.sink.clone();
+        let interval = self.interval;
+        *running = Some(Worker::spawn(self.name(), move |stop| {
+            let mut reported = Vec::new();
+            while stop.sleep(interval) {
+                report(&router, &mut reported, &sink);
+            }
+        })?);
         Ok(())
     }
 
     fn stop(&self) {
-        if let Some((stop, thread)) = self.running.lock().take() {
-            drop(stop);
-            let _ = thread.join();
-        }
+        *self.running.lock() = None;
     }
 }
 
@@ -82,6 +75,8 @@ fn report(router: &VfsRouter, reported: &mut Vec<(ZoneIndex, Usage)>, sink: &Sin
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
+
     use super::*;
     use crate::registry::ServiceRegistry;
     use crate::registry::tests::{CountingZone, context};

@@ -1,10 +1,10 @@
 //! The GC thread, which runs a pass periodically, when signalled, and when writers need disk space.
 
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
-use nexus_kernel::{Error, Result};
+use nexus_kernel::Result;
+use nexus_kernel::util::worker::Worker;
 
 use super::{Progress, Reclaimer, Urgency};
 use crate::space::gc_signal::{FutilePass, GcSignal, WakeReason};
@@ -17,7 +17,7 @@ const MAX_REST_MS: u64 = 1_000;
 /// Owns the GC thread, and stops it when dropped.
 pub struct ReclaimHandle {
     signal: Arc<GcSignal>,
-    thread: Option<JoinHandle<()>>,
+    _worker: Worker,
 }
 
 impl Reclaimer {
@@ -25,12 +25,8 @@ impl Reclaimer {
     pub fn spawn(self) -> Result<ReclaimHandle> {
         let signal = Arc::clone(&self.store.signal);
         signal.thread_started();
-        let thread = std::thread::Builder::new()
-            .name("nexus-reclaim".into())
-            .spawn(move || self.run())
-            .inspect_err(|_| signal.thread_exited())
-            .map_err(|error| Error::from_io("cannot start the GC thread", &error))?;
-        Ok(ReclaimHandle { signal, thread: Some(thread) })
+        let worker = Worker::spawn("nexus-reclaim", move |_| self.run()).inspect_err(|_| signal.thread_exited())?;
+        Ok(ReclaimHandle { signal, _worker: worker })
     }
 
     fn run(self) {
@@ -92,22 +88,13 @@ impl Reclaimer {
 
 impl ReclaimHandle {
     /// Stops the thread and waits for it. A pass in progress ends at its next step.
-    pub fn stop(mut self) {
-        self.end();
-    }
-
-    fn end(&mut self) {
-        if let Some(thread) = self.thread.take() {
-            self.signal.stop();
-            if thread.join().is_err() {
-                tracing::error!("the GC thread panicked");
-            }
-        }
+    pub fn stop(self) {
+        drop(self);
     }
 }
 
 impl Drop for ReclaimHandle {
     fn drop(&mut self) {
-        self.end();
+        self.signal.stop();
     }
 }

@@ -6,7 +6,6 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
@@ -18,6 +17,7 @@ use crate::ids::{FileId, Ino, ZoneIndex};
 use crate::ports::zone::Zone;
 use crate::query::scan::orphans;
 use crate::router::VfsRouter;
+use crate::util::worker::Worker;
 
 /// The maximum number of inodes that one command frees.
 const BATCH: usize = 64;
@@ -64,7 +64,7 @@ struct Shared {
 /// Tracks the orphans in use and owns the thread that frees unused ones.
 pub(super) struct Reaper {
     shared: Arc<Shared>,
-    thread: Option<JoinHandle<()>>,
+    _worker: Worker,
 }
 
 impl Reaper {
@@ -84,12 +84,8 @@ impl Reaper {
             reaping: Mutex::new(()),
             is_resuming: AtomicBool::new(false),
         });
-        let worker = shared.clone();
-        let thread = std::thread::Builder::new()
-            .name("nexus-reaper".into())
-            .spawn(move || worker.run())
-            .map_err(|error| Error::from_io("cannot start the reaper thread", &error))?;
-        Ok(Reaper { shared, thread: Some(thread) })
+        let state = shared.clone();
+        Ok(Reaper { shared, _worker: Worker::spawn("nexus-reaper", move |_| state.run())? })
     }
 
     /// Returns the orphans that are in use.
@@ -227,11 +223,6 @@ impl Drop for Reaper {
     fn drop(&mut self) {
         self.shared.queue.lock().stopping = true;
         self.shared.filled.notify_all();
-        if let Some(thread) = self.thread.take()
-            && thread.join().is_err()
-        {
-            tracing::error!("the reaper thread panicked");
-        }
     }
 }
 

@@ -7,3 +7,4 @@ pub mod interrupt;
 pub mod progress;
 pub mod stream_detector;
 pub mod text;
+pub mod worker;

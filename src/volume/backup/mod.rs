@@ -8,22 +8,21 @@ pub(super) mod chain_state;
 pub(super) mod local;
 pub(crate) mod remote;
 pub(super) mod repository;
-pub(super) mod worker;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use nexus_kernel::util::interrupt::run_detached;
+use nexus_kernel::util::worker::{Stop, Worker};
 use parking_lot::Mutex;
 
 use self::local::LocalBackups;
 use self::remote::Backups;
-use self::worker::{Stop, Worker};
 use super::data_dir::Layout;
 use super::engine::Engine;
 use super::service_stores::ServiceStores;
 use crate::config::BackupTimes;
-use crate::error::{Error, Result};
+use crate::error::Result;
 
 /// How long an explicit request for a backup waits.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -59,12 +58,12 @@ impl BackupManager {
                 }));
             }
             if let Some(interval) = schedule.every() {
-                workers.push(remote.start(interval).map_err(|error| Error::io("start the backup thread", error))?);
+                workers.push(remote.start(interval).map_err(|error| engine.error("back up the metadata of", error))?);
             }
         }
         if let Some(local) = &local {
             local::keep_format(engine.path());
-            workers.push(local.start().map_err(|error| Error::io("start the local backup thread", error))?);
+            workers.push(local.start().map_err(|error| engine.error("back up the metadata of", error))?);
         }
         Ok(BackupManager { workers: Mutex::new(workers), remote, local, engine })
     }

@@ -14,12 +14,12 @@ use nexus_kernel::model::{BranchParent, BranchRole, HistoryHead, Hold, Snapshot,
 use nexus_kernel::ports::subtree_locks::Access;
 use nexus_kernel::query::history::{self, read, visit_saved_values};
 use nexus_kernel::router::View;
+use nexus_kernel::util::worker::Stop;
 use nexus_kernel::{Error as KernelError, Ino, Lsn, Result as KernelResult, SnapshotId, Timestamp};
 
 use super::catalog::{Catalog, Timeline};
 use super::retention;
 use crate::error::Result;
-use crate::volume::backup::worker::Stop;
 use crate::volume::zone_quotas;
 
 const TICK: Duration = Duration::from_secs(1);
@@ -72,14 +72,14 @@ struct Progress {
 pub(super) fn run(catalog: &Catalog, stop: &Stop) {
     let mut progress = HashMap::<BranchParent, Progress>::new();
     let started = catalog.host().zone.now();
-    while !stop.wait(TICK) {
+    while stop.sleep(TICK) {
         if catalog.engine.fs.is_read_only() {
             continue;
         }
-        let go_on = &mut || !stop.wait(Duration::ZERO) && !catalog.engine.fs.is_read_only();
+        let go_on = &mut || !stop.is_due() && !catalog.engine.fs.is_read_only();
         let timelines = sweep_removed(catalog, go_on).and_then(|()| catalog.timelines()).unwrap_or_else(|error| {
             tracing::warn!("{error}");
-            stop.wait(ERROR_BACKOFF);
+            stop.sleep(ERROR_BACKOFF);
             Vec::new()
         });
         let mut previous = std::mem::take(&mut progress);

@@ -19,12 +19,12 @@ use nexus_kernel::command::{HISTORY_VERSION, HistoryOp, JournalOp, NewSnapshot, 
 use nexus_kernel::model::{self, Hold, Inode, InodeFlags, MAX_SNAPSHOTS, Retention, Snapshot, SnapshotKind};
 use nexus_kernel::ports::write_behind::WriteBehind;
 use nexus_kernel::query::history::{all_snapshots, read, retention_of, schedules};
+use nexus_kernel::util::worker::Worker;
 use nexus_kernel::{Command, Error as KernelError, FileId, Ino, Name, Timestamp, ZoneIndex};
 use nexus_services::{GrantKeeper, MergeGuard};
 use parking_lot::Mutex;
 
 use self::catalog::{Catalog, Timeline};
-use super::backup::worker::Worker;
 use crate::error::{Error, Result};
 
 pub use branches::OpenBranch;
@@ -67,8 +67,9 @@ impl SnapshotManager {
     /// Starts the thread that takes and expires automatic snapshots, and frees what no snapshot needs.
     pub(super) fn start(&self) -> Result<()> {
         let catalog = self.catalog.clone();
-        let worker = Worker::spawn("nexus-snapshots", move |stop| maintenance::run(&catalog, stop));
-        *self.worker.lock() = Some(worker.map_err(|error| Error::io("start the snapshot thread", error))?);
+        let worker = Worker::spawn_detachable("nexus-snapshots", move |stop| maintenance::run(&catalog, stop));
+        *self.worker.lock() =
+            Some(worker.map_err(|error| self.catalog.engine.error("maintain the snapshots of", error))?);
         Ok(())
     }
 

@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
+use nexus_kernel::util::worker::Worker;
 use nexus_kernel::{Error, Lsn, Result};
 use parking_lot::{Condvar, Mutex};
 
@@ -66,13 +66,13 @@ impl Wake {
 /// The running threads. Dropping this stops them, without a final flush or sync.
 pub struct Threads {
     inner: Arc<Inner>,
-    handles: Vec<JoinHandle<()>>,
+    workers: Vec<Worker>,
 }
 
 impl Threads {
     /// Starts the threads.
     pub fn start(inner: &Arc<Inner>) -> Result<Threads> {
-        let mut threads = Threads { inner: inner.clone(), handles: Vec::new() };
+        let mut threads = Threads { inner: inner.clone(), workers: Vec::new() };
         threads.spawn("nexus-drain", run_flush)?;
         threads.spawn("nexus-sync", run_sync)?;
         Ok(threads)
@@ -80,8 +80,7 @@ impl Threads {
 
     fn spawn(&mut self, name: &str, run: fn(&Inner)) -> Result<()> {
         let inner = self.inner.clone();
-        let thread = std::thread::Builder::new().name(name.into()).spawn(move || run(&inner));
-        self.handles.push(thread.map_err(|error| Error::from_io(format_args!("start thread {name}"), &error))?);
+        self.workers.push(Worker::spawn(name, move |_| run(&inner))?);
         Ok(())
     }
 }
@@ -89,11 +88,6 @@ impl Threads {
 impl Drop for Threads {
     fn drop(&mut self) {
         self.inner.wake.stop();
-        for handle in self.handles.drain(..) {
-            if handle.join().is_err() {
-                tracing::error!("a thread of zone {} has panicked", self.inner.zone);
-            }
-        }
     }
 }
 

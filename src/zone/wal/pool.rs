@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ports::disk::{Disk, DiskFile};
+use nexus_kernel::util::worker::Worker;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::config::{Preallocate, WalConfig};
@@ -184,7 +184,7 @@ impl Pool {
     }
 
     /// Starts the preallocation thread, or in inline mode fills the pool directly.
-    pub fn start(self: &Arc<Self>) -> Result<Option<JoinHandle<()>>> {
+    pub fn start(self: &Arc<Self>) -> Result<Option<Worker>> {
         match self.config.preallocate {
             Preallocate::Inline => {
                 self.refill(&mut self.state.lock(), WANTED);
@@ -192,8 +192,7 @@ impl Pool {
             }
             Preallocate::Background => {
                 let pool = self.clone();
-                let thread = std::thread::Builder::new().name("nexus-log".into()).spawn(move || pool.run());
-                thread.map(Some).map_err(|error| Error::from_io("start the WAL preallocation thread", &error))
+                Worker::spawn("nexus-log", move |_| pool.run()).map(Some)
             }
         }
     }

@@ -24,6 +24,7 @@ use nexus_drivers::disk::RealDisk;
 use nexus_drivers::object_store::LocalDiskStore;
 use nexus_kernel::model::{decode, keys};
 use nexus_kernel::ports::zone::APPLIED_KEY;
+use nexus_kernel::util::worker::Worker;
 use nexus_kernel::{Error, Lsn, MetaRead, Metastore, Result, Table, Zone};
 use nexus_zone::backup::{Changes, Header, Recorder, read_header};
 use nexus_zone::{LocalZone, Wal};
@@ -31,7 +32,6 @@ use parking_lot::Mutex;
 
 use super::chain_state::{Chain, load_state, save_state};
 use super::repository::{BackupRepository, chain_of, write_file};
-use super::worker::Worker;
 use crate::volume::atomic_file::write_atomically;
 use crate::volume::data_dir::{FORMAT, Layout};
 
@@ -101,11 +101,11 @@ impl LocalBackups {
     }
 
     /// Starts the thread that makes a backup whenever one is due.
-    pub fn start(self: &Arc<Self>) -> std::io::Result<Worker> {
+    pub fn start(self: &Arc<Self>) -> Result<Worker> {
         let this = self.clone();
-        Worker::spawn("nexus-rescue", move |stop| {
+        Worker::spawn_detachable("nexus-rescue", move |stop| {
             let mut pause = POLL_INTERVAL;
-            while !stop.wait(pause) {
+            while stop.sleep(pause) {
                 pause = POLL_INTERVAL;
                 if this.is_due(MAX_RETAINED_SEGMENTS)
                     && let Err(error) = this.make()

@@ -27,6 +27,7 @@ use nexus_content::{SegmentStore, Sent};
 use nexus_kernel::model::{Blob, BlobState, decode};
 use nexus_kernel::ports::metastore::MetaSnapshot;
 use nexus_kernel::query::scan::find_blob;
+use nexus_kernel::util::worker::{Stop, Worker};
 use nexus_kernel::{BlobId, ContentStore, Error, MetaRead, Result, StoreId, Table, Timestamp, Zone};
 use nexus_zone::LocalZone;
 use nexus_zone::backup::{Changes, Header};
@@ -38,7 +39,6 @@ pub use parts::UncachedStore;
 use self::database::{DatabaseBackup, Delta};
 use super::chain_state::{Chain, last_number, record_last_number, record_time, recorded_time, save_state};
 use super::repository::{BackupRepository, write_file};
-use super::worker::{Stop, Worker};
 use crate::volume::data_dir::Layout;
 use crate::volume::service_stores::ServiceStores;
 
@@ -195,14 +195,14 @@ impl Backups {
     }
 
     /// Starts the thread that makes a backup at this interval, if anything has changed.
-    pub(super) fn start(self: &Arc<Self>, interval: Duration) -> std::io::Result<Worker> {
+    pub(super) fn start(self: &Arc<Self>, interval: Duration) -> Result<Worker> {
         let this = self.clone();
-        Worker::spawn("nexus-backup", move |stop| this.run(interval, stop))
+        Worker::spawn_detachable("nexus-backup", move |stop| this.run(interval, stop))
     }
 
     fn run(&self, interval: Duration, stop: &Stop) {
         let mut seen = (None, None);
-        while !stop.wait(interval) {
+        while stop.sleep(interval) {
             let now = (self.root.stats().map(|stats| stats.last).ok(), self.files().ok());
             if now == seen && self.content.retained().is_empty() && !self.database.may_have_changed() {
                 continue;
@@ -236,7 +236,7 @@ impl Backups {
                 *self.failure.lock() = None;
                 return Ok(());
             }
-            if stop.wait(POLL_INTERVAL) {
+            if !stop.sleep(POLL_INTERVAL) {
                 return Err(Error::Interrupted);
             }
         }
@@ -262,7 +262,7 @@ impl Backups {
             if let Some(chain) = self.chain.try_lock_for(POLL_INTERVAL) {
                 return Ok(chain);
             }
-            if stop.wait(Duration::ZERO) {
+            if stop.is_due() {
                 return Err(Error::Interrupted);
             }
         }
@@ -413,7 +413,7 @@ impl Backups {
                     Sent::Waits if self.is_in_use(*blob)? => {
                         if self.should_skip(store, is_unreachable) {
                             skipped.insert(store);
-                        } else if stop.wait(POLL_INTERVAL) {
+                        } else if !stop.sleep(POLL_INTERVAL) {
                             return Err(Error::Interrupted);
                         }
                     }

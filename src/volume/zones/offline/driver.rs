@@ -10,6 +10,7 @@ use nexus_content::Held;
 use nexus_kernel::query::history::read;
 use nexus_kernel::query::scan;
 use nexus_kernel::util::text::printable;
+use nexus_kernel::util::worker::{Stop, Worker};
 use nexus_kernel::{FileId, Ino, Result, Timestamp, Zone};
 use nexus_zone::cluster::node::JoinedZone;
 use nexus_zone::cluster::raft::{LocalBranch, ZoneMode, check_no_nested_zones};
@@ -19,7 +20,6 @@ use parking_lot::Mutex;
 use super::conflicts;
 use super::pins::PinFollower;
 use super::renewal::Renewal;
-use crate::volume::backup::worker::{Stop, Worker};
 use crate::volume::engine::Engine;
 use crate::volume::offline::branch::OfflineBranch;
 use crate::volume::offline::merge::{self, Merged};
@@ -96,12 +96,12 @@ impl Driver {
         Ok(driver)
     }
 
-    pub fn start(self: &Arc<Driver>) -> std::io::Result<[Worker; 2]> {
+    pub fn start(self: &Arc<Driver>) -> Result<[Worker; 2]> {
         let (watcher, worker) = (self.clone(), self.clone());
         self.is_idle.store(false, Ordering::Relaxed);
         Ok([
-            Worker::spawn("nexus-quorum", move |stop| watcher.watch(stop))?,
-            Worker::spawn("nexus-offline", move |stop| worker.work(stop))?,
+            Worker::spawn_detachable("nexus-quorum", move |stop| watcher.watch(stop))?,
+            Worker::spawn_detachable("nexus-offline", move |stop| worker.work(stop))?,
         ])
     }
 
@@ -201,7 +201,7 @@ impl Driver {
     fn watch(&self, stop: &Stop) {
         let switch = self.joined.zone().switch();
         let (mut started, mut outage, mut probed) = (0, None::<Instant>, None::<Instant>);
-        while !stop.wait(TICK) {
+        while stop.sleep(TICK) {
             if switch.is_disconnected() {
                 let is_due = switch.is_in_contact() || probed.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL);
                 if is_due && self.branch().is_some_and(|branch| !branch.absence().by_hand) {
@@ -219,9 +219,7 @@ impl Driver {
                 continue;
             }
             let (now_started, returned) = switch.activity();
-            if (returned < now_started || outage.get_or_insert(began).elapsed() >= IDLE_OUTAGE)
-                && !stop.wait(Duration::ZERO)
-            {
+            if (returned < now_started || outage.get_or_insert(began).elapsed() >= IDLE_OUTAGE) && !stop.is_due() {
                 self.go_offline(false).unwrap_or_else(|error| self.report(Some(format!("cannot go offline: {error}"))));
                 outage = None;
             }
@@ -253,7 +251,7 @@ impl Driver {
     fn work(&self, stop: &Stop) {
         let mut pins = PinFollower::new(self.engine.clone(), self.content.clone(), self.joined.clone());
         let (mut renewal, mut state) = (Renewal::new(), Return::default());
-        while !stop.wait(TICK) {
+        while stop.sleep(TICK) {
             if self.engine.fs.is_read_only() {
                 continue;
             }
@@ -281,7 +279,7 @@ impl Driver {
                 Err(_) if self.joined.zone().switch().is_disconnected() => {}
                 Err(problem) => {
                     self.report(Some(problem));
-                    stop.wait(RETRY_DELAY);
+                    stop.sleep(RETRY_DELAY);
                 }
             }
         }

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use nexus_kernel::query::history::read;
+use nexus_kernel::util::worker::Worker;
 use nexus_kernel::{Error, Result, ZoneIndex};
 use nexus_zone::BranchCache;
 use nexus_zone::cluster::node::JoinedZone;
@@ -13,7 +14,6 @@ use nexus_zone::cluster::replication::SharedContent;
 use parking_lot::Mutex;
 
 use super::driver::Driver;
-use crate::volume::backup::worker::Worker;
 use crate::volume::engine::Engine;
 use crate::volume::offline::{Member, base};
 
@@ -100,12 +100,12 @@ impl Drivers {
             && !self.slots.lock().is_empty()
         {
             let slots = self.slots.clone();
-            let worker = Worker::spawn("nexus-modes", move |stop| {
-                while !stop.wait(INTERVAL) {
+            let worker = Worker::spawn_detachable("nexus-modes", move |stop| {
+                while stop.sleep(INTERVAL) {
                     slots.lock().values_mut().for_each(Slot::adjust);
                 }
             });
-            *supervisor = Some(worker.map_err(|error| Error::from_io("start the thread of eventual zones", &error))?);
+            *supervisor = Some(worker?);
         }
         Ok(())
     }

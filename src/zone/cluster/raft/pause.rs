@@ -6,14 +6,14 @@
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nexus_kernel::model::{Dentry, FileKind, keys};
 use nexus_kernel::query::scan::detached;
+use nexus_kernel::util::worker::{Stop, Worker};
 use nexus_kernel::{Command, Error, Ino, ReadSet, Result, Table, Zone};
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 
 use super::zone::RaftZone;
 use crate::replica::State;
@@ -28,19 +28,17 @@ const MAX_DURATION: Duration = Duration::from_secs(240);
 /// A pause owned by this node. Dropping it resumes the zone.
 pub struct Pause {
     shared: Arc<Shared>,
-    renewing: Option<JoinHandle<()>>,
+    renewing: Option<Worker>,
 }
 
 struct Shared {
     zone: Arc<RaftZone>,
     token: [u8; 16],
     state: Mutex<Renewing>,
-    changed: Condvar,
 }
 
 struct Renewing {
     renewals: u64,
-    stop: bool,
     lost: Option<Error>,
 }
 
@@ -51,18 +49,12 @@ impl Pause {
         zone.be_current(ReadSet::Anything)?;
         // Buffered writes belong to the directory being shared.
         zone.sync()?;
-        let shared = Arc::new(Shared {
-            zone: zone.clone(),
-            token,
-            state: Mutex::new(Renewing { renewals: 0, stop: false, lost: None }),
-            changed: Condvar::new(),
-        });
+        let shared =
+            Arc::new(Shared { zone: zone.clone(), token, state: Mutex::new(Renewing { renewals: 0, lost: None }) });
         let first = Command::Pause { expect: None, mark: Some(shared.mark(0)) };
         zone.propose(&first).map_err(|error| if error == Error::Conflict { Error::Busy } else { error })?;
         let mut pause = Pause { shared: shared.clone(), renewing: None };
-        let spawned = std::thread::Builder::new().name("nexus-pause".into()).spawn(move || shared.renew());
-        pause.renewing =
-            Some(spawned.map_err(|error| Error::from_io("start the thread that renews a zone's pause", &error))?);
+        pause.renewing = Some(Worker::spawn("nexus-pause", move |stop| shared.renew(stop))?);
         Ok(pause)
     }
 
@@ -81,11 +73,7 @@ impl Pause {
 
     /// Stops the renewal thread and returns the number of renewals.
     fn stop(&mut self) -> u64 {
-        self.shared.state.lock().stop = true;
-        self.shared.changed.notify_all();
-        if let Some(renewing) = self.renewing.take() {
-            let _ = renewing.join();
-        }
+        self.renewing = None;
         self.shared.state.lock().renewals
     }
 }
@@ -107,24 +95,21 @@ impl Shared {
         [self.token.as_slice(), &renewals.to_be_bytes()].concat()
     }
 
-    fn renew(&self) {
+    fn renew(&self, stop: &Stop) {
         let end = Instant::now() + MAX_DURATION;
-        let mut state = self.state.lock();
-        while !state.stop && state.lost.is_none() {
-            if !self.changed.wait_for(&mut state, RENEW_INTERVAL).timed_out() {
-                continue;
-            }
+        while stop.sleep(RENEW_INTERVAL) {
             if Instant::now() >= end {
-                state.lost = Some(Error::Unavailable("sharing takes too long: share smaller directories".into()));
+                let error = Error::Unavailable("sharing takes too long: share smaller directories".into());
+                self.state.lock().lost = Some(error);
                 return;
             }
-            let renewals = state.renewals;
+            let renewals = self.state.lock().renewals;
             let renewal = Command::Pause { expect: Some(self.mark(renewals)), mark: Some(self.mark(renewals + 1)) };
-            let proposed = parking_lot::MutexGuard::unlocked(&mut state, || self.zone.propose(&renewal));
-            match proposed {
-                Ok(_) => state.renewals = renewals + 1,
-                Err(error) => state.lost = Some(error),
+            if let Err(error) = self.zone.propose(&renewal) {
+                self.state.lock().lost = Some(error);
+                return;
             }
+            self.state.lock().renewals = renewals + 1;
         }
     }
 }

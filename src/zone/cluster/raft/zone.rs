@@ -9,7 +9,6 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use nexus_kernel::model::{Dentry, Inode, Usage, ZoneInfo};
@@ -19,10 +18,11 @@ use nexus_kernel::ports::lock_sessions::LockSessions;
 use nexus_kernel::ports::owners::Owners;
 use nexus_kernel::ports::write_behind::WriteBehind;
 use nexus_kernel::ports::zone::ZoneStats;
+use nexus_kernel::util::worker::{Stop, Worker};
 use nexus_kernel::{
     BlobId, Clock, Command, Error, Ino, Lsn, MetaRead, Name, Outcome, ReadSet, Result, Timestamp, Zone,
 };
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::consensus::{Consensus, Role};
@@ -114,15 +114,13 @@ pub struct RaftZone {
     inos: Arc<Mutex<Range<u64>>>,
     config: RaftZoneConfig,
     locks: OnceLock<Arc<dyn LockSessions>>,
-    flush_thread: Mutex<Option<JoinHandle<()>>>,
+    flush_thread: Mutex<Option<Worker>>,
 }
 
 struct Shared {
     replica: Arc<Replica>,
     group: Arc<dyn Consensus>,
     closed: AtomicBool,
-    stop: Mutex<bool>,
-    changed: Condvar,
 }
 
 impl RaftZone {
@@ -130,13 +128,7 @@ impl RaftZone {
     pub fn new(parts: RaftParts, config: RaftZoneConfig) -> Result<RaftZone> {
         let RaftParts { replica, group, links, content, copies, clock, runtime, folder } = parts;
         let proposer = Proposer::start(replica.clone(), group.clone(), links, runtime);
-        let shared = Arc::new(Shared {
-            replica,
-            group,
-            closed: AtomicBool::new(false),
-            stop: Mutex::new(false),
-            changed: Condvar::new(),
-        });
+        let shared = Arc::new(Shared { replica, group, closed: AtomicBool::new(false) });
         let proposals =
             Arc::new(ProposalQueue::new(shared.replica.clone(), proposer, content, copies, config.patience.clone()));
         let inos = Arc::new(Mutex::new(0..0));
@@ -144,11 +136,9 @@ impl RaftZone {
         let delegate = Arc::new(Delegate::start(proposals.clone(), replica, allowed, folder, inos.clone())?);
         let route = Arc::new(Route::new(delegate.clone()));
         let behind = WriteBehindBuffer::start(route.clone(), DELAY)?;
-        let thread = {
-            let (shared, idle) = (shared.clone(), config.checkpoint_idle);
-            std::thread::Builder::new().name("nexus-drain".into()).spawn(move || shared.run_flush(idle))
-        };
-        let thread = thread.map_err(|error| Error::from_io("start a zone's flush thread", &error))?;
+        let flushed = shared.clone();
+        let idle = config.checkpoint_idle;
+        let thread = Worker::spawn("nexus-drain", move |stop| flushed.run_flush(idle, stop))?;
         Ok(RaftZone {
             names: Arc::new(NameMap::new(shared.replica.clone(), proposals.clone())),
             user: (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw()),
@@ -241,13 +231,7 @@ impl RaftZone {
         self.replica().room.close();
         self.proposals.proposer().runtime().block_on(self.shared.group.shut_down());
         self.replica().close();
-        *self.shared.stop.lock() = true;
-        self.shared.changed.notify_all();
-        if let Some(thread) = self.flush_thread.lock().take()
-            && thread.join().is_err()
-        {
-            tracing::error!("a zone's flush thread has panicked");
-        }
+        *self.flush_thread.lock() = None;
         self.replica().pending.fail_all(&Error::Unavailable("the zone is closed".into()));
         self.replica().checkpoint()
     }
@@ -260,11 +244,7 @@ impl Drop for RaftZone {
         self.replica().pending.fail_all(&Error::Unavailable("the zone is closed".into()));
         self.replica().room.close();
         self.replica().close();
-        *self.shared.stop.lock() = true;
-        self.shared.changed.notify_all();
-        if let Some(thread) = self.flush_thread.lock().take() {
-            let _ = thread.join();
-        }
+        *self.flush_thread.lock() = None;
     }
 }
 
@@ -294,20 +274,14 @@ fn is_behind() -> Error {
 }
 
 impl Shared {
-    fn run_flush(&self, idle: Duration) {
+    fn run_flush(&self, idle: Duration, stop: &Stop) {
         let mut seen = (self.replica.applied(), Instant::now());
         loop {
-            {
-                if self.replica.is_flushed() {
-                    self.replica.wait_change(self.replica.applied(), IDLE_INTERVAL);
-                }
-                let mut stop = self.stop.lock();
-                if !*stop {
-                    self.changed.wait_for(&mut stop, FLUSH_INTERVAL);
-                }
-                if *stop {
-                    return;
-                }
+            if self.replica.is_flushed() {
+                self.replica.wait_change(self.replica.applied(), IDLE_INTERVAL);
+            }
+            if !stop.sleep(FLUSH_INTERVAL) {
+                return;
             }
             let applied = self.replica.applied();
             if applied != seen.0 {

@@ -5,11 +5,11 @@ mod space;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread::JoinHandle;
 
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ports::content::{ContentSync, JournalLimits, JournaledData};
 use nexus_kernel::ports::disk::Disk;
+use nexus_kernel::util::worker::Worker;
 use nexus_kernel::{Command, Lsn, ZoneIndex};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -36,7 +36,7 @@ pub struct Wal {
     config: WalConfig,
     pool: Arc<Pool>,
     state: Mutex<State>,
-    thread: Mutex<Option<JoinHandle<()>>>,
+    thread: Mutex<Option<Worker>>,
     /// Held while full segments are read or released; taken before `state`. Segments are released oldest first, because
     /// recovery treats a gap as corruption.
     full: Mutex<()>,
@@ -431,11 +431,7 @@ impl Wal {
 
     fn stop(&self) {
         self.pool.stop();
-        if let Some(thread) = self.thread.lock().take()
-            && thread.join().is_err()
-        {
-            tracing::error!("the WAL preallocation thread has panicked");
-        }
+        *self.thread.lock() = None;
     }
 
     fn poison(&self, error: &Error) {

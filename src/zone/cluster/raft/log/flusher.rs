@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 
+use nexus_kernel::util::worker::Worker;
 use nexus_kernel::{Error, Lsn, Result};
 use parking_lot::{Condvar, Mutex};
 
@@ -15,7 +15,7 @@ pub type Flushed = Box<dyn FnOnce(Result<()>) + Send>;
 /// The WAL sync thread and its queue.
 pub struct Flusher {
     shared: Arc<Shared>,
-    thread: Mutex<Option<JoinHandle<()>>>,
+    thread: Mutex<Option<Worker>>,
 }
 
 struct Shared {
@@ -35,8 +35,7 @@ impl Flusher {
     pub fn start(log: Arc<Wal>) -> Result<Arc<Flusher>> {
         let shared = Arc::new(Shared { log, queue: Mutex::default(), filled: Condvar::new() });
         let worker = shared.clone();
-        let thread = std::thread::Builder::new().name("nexus-flush".into()).spawn(move || worker.run());
-        let thread = thread.map_err(|error| Error::from_io("start the WAL sync thread", &error))?;
+        let thread = Worker::spawn("nexus-flush", move |_| worker.run())?;
         Ok(Arc::new(Flusher { shared, thread: Mutex::new(Some(thread)) }))
     }
 
@@ -76,11 +75,7 @@ impl Flusher {
     pub fn stop(&self) {
         self.shared.queue.lock().stopping = true;
         self.shared.filled.notify_one();
-        if let Some(thread) = self.thread.lock().take()
-            && thread.join().is_err()
-        {
-            tracing::error!("the WAL sync thread has panicked");
-        }
+        *self.thread.lock() = None;
     }
 }
 
