@@ -11,6 +11,7 @@ pub mod janitor;
 pub mod lab;
 pub mod mount;
 pub mod ports;
+pub mod proxy;
 pub mod random;
 pub mod remote;
 pub mod s3;

@@ -1,7 +1,5 @@
 //! A server with its users and tokens, the mounts of its clients, and a network between them that can fail.
 
-mod proxy;
-
 use std::ffi::OsStr;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -16,10 +14,10 @@ use serde_json::Value;
 use crate::failure::{Check, During};
 use crate::lab::Lab;
 use crate::mount::{Mount, Role};
+pub use crate::proxy::{Link, Proxy};
 use crate::scratch::Scratch;
 use crate::tool::{Tool, wait_until};
 use crate::{ports, status};
-pub use proxy::{Link, Proxy};
 
 /// How long a server may take to start, or to answer a command.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
