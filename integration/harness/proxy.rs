@@ -1,4 +1,4 @@
-//! A TCP proxy that cuts, stalls and delays connections.
+//! A TCP proxy that cuts, stalls, delays, throttles and corrupts connections.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
@@ -10,6 +10,10 @@ use crate::failure::Check;
 
 /// The most bytes that are read at a time.
 const PIECE_BYTES: usize = 256 << 10;
+/// The most bytes that are read at a time on a link that acts on each piece.
+const SMALL_PIECE_BYTES: usize = 16 << 10;
+/// The smallest piece that is corrupted. Smaller ones are headers, not content.
+const MIN_CORRUPTED_BYTES: usize = 1024;
 /// The most chunks in flight in one direction of a connection.
 const MAX_PIECES: usize = 1024;
 
@@ -25,7 +29,16 @@ pub enum Link {
     Stalled,
     /// Requests reach the server, but its replies are held back. A cut then loses them.
     RepliesStalled,
+    /// Each direction of each connection is limited to this many bytes per second.
+    Slow(u64),
+    /// One bit is flipped in each large piece of a reply.
+    Corrupting,
+    /// Each connection is closed after this many bytes of replies.
+    Truncating(u64),
 }
+
+/// Sees all that the client of one connection sends.
+pub type Observer = Box<dyn FnMut(&[u8]) + Send>;
 
 /// A proxy on a free loopback port. Dropping it closes all connections.
 pub struct Proxy {
@@ -41,12 +54,31 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
+    server: String,
+    new_observer: Option<Box<dyn Fn() -> Observer + Send>>,
     link: Link,
     one_way: Duration,
     sockets: Vec<Weak<TcpStream>>,
     accepted: usize,
+    pieces_sent: usize,
     cuts: usize,
     is_over: bool,
+}
+
+/// One direction of a connection.
+struct Flow {
+    from: Arc<TcpStream>,
+    to: Arc<TcpStream>,
+    is_reply: bool,
+    observer: Option<Observer>,
+    /// The number of cuts before the connection was made.
+    cuts: usize,
+}
+
+/// Bytes on their way. An empty piece stands for the end, which is held back like any other.
+struct Piece {
+    due: Instant,
+    bytes: Vec<u8>,
 }
 
 impl Proxy {
@@ -54,11 +86,12 @@ impl Proxy {
     pub fn start(server: &str) -> Check<Proxy> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let proxy = Proxy { address: listener.local_addr()?.to_string(), shared: Arc::default() };
-        let (shared, server) = (proxy.shared.clone(), server.to_owned());
+        proxy.redirect(server);
+        let shared = proxy.shared.clone();
         thread::spawn(move || {
             for client in listener.incoming().take_while(|_| !shared.lock().is_over).flatten() {
                 // If the server is away, the client sees its connection close.
-                let _ = shared.connect(client, &server);
+                let _ = shared.connect(client);
             }
         });
         Ok(proxy)
@@ -69,22 +102,29 @@ impl Proxy {
         &self.address
     }
 
+    /// Passes new connections to another server.
+    pub fn redirect(&self, server: &str) {
+        server.clone_into(&mut self.shared.lock().server);
+    }
+
+    /// Gives each new connection an observer.
+    pub fn observe(&self, new_observer: impl Fn() -> Observer + Send + 'static) {
+        self.shared.lock().new_observer = Some(Box::new(new_observer));
+    }
+
     /// Changes the state of the network, for existing connections too.
     pub fn set(&self, link: Link) {
-        self.shared.lock().link = link;
+        let mut state = self.shared.lock();
+        state.link = link;
         if link == Link::Down {
-            self.cut();
+            state.cut();
         }
         self.shared.changed.notify_all();
     }
 
     /// Closes the existing connections, and discards what they have on the way.
     pub fn cut(&self) {
-        let mut state = self.shared.lock();
-        state.cuts += 1;
-        for socket in state.sockets.drain(..).filter_map(|socket| socket.upgrade()) {
-            let _ = socket.shutdown(Shutdown::Both);
-        }
+        self.shared.lock().cut();
         self.shared.changed.notify_all();
     }
 
@@ -97,6 +137,11 @@ impl Proxy {
     pub fn connections(&self) -> usize {
         self.shared.lock().accepted
     }
+
+    /// How often clients have sent something so far.
+    pub fn pieces_sent(&self) -> usize {
+        self.shared.lock().pieces_sent
+    }
 }
 
 impl Drop for Proxy {
@@ -108,54 +153,95 @@ impl Drop for Proxy {
     }
 }
 
+impl State {
+    fn cut(&mut self) {
+        self.cuts += 1;
+        for socket in self.sockets.drain(..).filter_map(|socket| socket.upgrade()) {
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+    }
+}
+
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn connect(self: &Arc<Self>, client: TcpStream, server: &str) -> io::Result<()> {
+    fn connect(self: &Arc<Self>, client: TcpStream) -> io::Result<()> {
         let mut state = self.lock();
         if state.link == Link::Down {
             return Ok(());
         }
-        let (client, server) = (Arc::new(client), Arc::new(TcpStream::connect(server)?));
+        let client = Arc::new(client);
+        let server = Arc::new(TcpStream::connect(&state.server)?);
         state.accepted += 1;
         state.sockets.retain(|socket| socket.strong_count() > 0);
-        for (from, to, held_by) in [(&client, &server, Link::Stalled), (&server, &client, Link::RepliesStalled)] {
-            from.set_nodelay(true)?;
-            state.sockets.push(Arc::downgrade(from));
-            self.forward(from.clone(), to.clone(), held_by, state.cuts);
+        for socket in [&client, &server] {
+            socket.set_nodelay(true)?;
+            state.sockets.push(Arc::downgrade(socket));
         }
+        let observer = state.new_observer.as_ref().map(|new_observer| new_observer());
+        let cuts = state.cuts;
+        self.forward(Flow { from: client.clone(), to: server.clone(), is_reply: false, observer, cuts });
+        self.forward(Flow { from: server, to: client, is_reply: true, observer: None, cuts });
         Ok(())
     }
 
-    /// Forwards one direction of a connection that was made after `cuts` cuts.
-    fn forward(self: &Arc<Self>, from: Arc<TcpStream>, to: Arc<TcpStream>, held_by: Link, cuts: usize) {
-        let (sender, pieces) = mpsc::sync_channel::<(Instant, Vec<u8>)>(MAX_PIECES);
+    /// Starts a thread that receives and one that delivers, so that a delay does not limit the bandwidth.
+    fn forward(self: &Arc<Self>, flow: Flow) {
+        let (sender, pieces) = mpsc::sync_channel::<Piece>(MAX_PIECES);
+        let to = flow.to.clone();
+        let cuts = flow.cuts;
+        let held_by = if flow.is_reply { Link::RepliesStalled } else { Link::Stalled };
+        let shared = self.clone();
+        thread::spawn(move || shared.receive(flow, &sender));
         let shared = self.clone();
         thread::spawn(move || {
-            let mut buffer = vec![0; PIECE_BYTES];
-            loop {
-                // An empty piece stands for the end, which is held back like any other.
-                let count = (&*from).read(&mut buffer).unwrap_or(0);
-                let due = Instant::now() + shared.lock().one_way;
-                if sender.send((due, buffer.get(..count).unwrap_or_default().to_vec())).is_err() || count == 0 {
-                    return;
-                }
-            }
-        });
-        let shared = self.clone();
-        thread::spawn(move || {
-            for (due, piece) in pieces {
-                thread::sleep(due.saturating_duration_since(Instant::now()));
+            for piece in pieces {
+                thread::sleep(piece.due.saturating_duration_since(Instant::now()));
                 let is_held = |state: &mut State| state.cuts == cuts && [Link::Stalled, held_by].contains(&state.link);
                 drop(shared.changed.wait_while(shared.lock(), is_held));
-                if (&*to).write_all(&piece).is_err() {
+                if (&*to).write_all(&piece.bytes).is_err() {
                     break;
                 }
             }
             let _ = to.shutdown(Shutdown::Both);
         });
+    }
+
+    fn receive(&self, mut flow: Flow, sender: &mpsc::SyncSender<Piece>) {
+        let mut buffer = vec![0; PIECE_BYTES];
+        let mut total_bytes = 0;
+        loop {
+            let is_small = matches!(self.lock().link, Link::Slow(_) | Link::Corrupting | Link::Truncating(_));
+            let limit = if is_small { SMALL_PIECE_BYTES } else { PIECE_BYTES };
+            let count = (&*flow.from).read(buffer.get_mut(..limit).unwrap_or_default()).unwrap_or(0);
+            let mut bytes = buffer.get(..count).unwrap_or_default().to_vec();
+            total_bytes += count as u64;
+            let mut state = self.lock();
+            state.pieces_sent += usize::from(!flow.is_reply && count > 0);
+            let link = state.link;
+            let due = Instant::now() + state.one_way;
+            drop(state);
+            match link {
+                // Waiting here, before the queue, gives the sender backpressure.
+                Link::Slow(rate) => thread::sleep(Duration::from_micros(count as u64 * 1_000_000 / rate.max(1))),
+                Link::Corrupting if flow.is_reply && count >= MIN_CORRUPTED_BYTES => {
+                    if let Some(byte) = bytes.last_mut() {
+                        *byte ^= 0x10;
+                    }
+                }
+                Link::Truncating(most) if flow.is_reply && total_bytes > most => bytes.clear(),
+                _ => {}
+            }
+            if let Some(observer) = &mut flow.observer {
+                observer(&bytes);
+            }
+            let is_last = bytes.is_empty();
+            if sender.send(Piece { due, bytes }).is_err() || is_last {
+                return;
+            }
+        }
     }
 }
 
@@ -182,5 +268,53 @@ mod tests {
         proxy.cut();
         assert_eq!(client.read(&mut byte).unwrap_or(0), 0);
         assert_eq!(proxy.connections(), 1);
+    }
+
+    fn start_echo_server() -> String {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        thread::spawn(move || {
+            for mut client in listener.incoming().flatten() {
+                thread::spawn(move || {
+                    let mut buffer = [0; 4096];
+                    while let Ok(count @ 1..) = client.read(&mut buffer) {
+                        let _ = client.write_all(&buffer[..count]);
+                    }
+                });
+            }
+        });
+        address
+    }
+
+    fn ask(proxy: &Proxy, bytes: &[u8]) -> io::Result<Vec<u8>> {
+        let mut stream = TcpStream::connect(proxy.address())?;
+        stream.set_read_timeout(Some(Duration::from_secs(20)))?;
+        stream.write_all(bytes)?;
+        let mut reply = vec![0; bytes.len()];
+        stream.read_exact(&mut reply)?;
+        Ok(reply)
+    }
+
+    #[test]
+    fn each_fault_has_its_effect() {
+        let proxy = Proxy::start(&start_echo_server()).unwrap();
+        let bytes = vec![b'x'; 2000];
+        assert_eq!(ask(&proxy, &bytes).unwrap(), bytes);
+        proxy.set(Link::Corrupting);
+        assert_ne!(ask(&proxy, &bytes).unwrap(), bytes);
+        assert_eq!(ask(&proxy, b"short").unwrap(), b"short");
+        proxy.set(Link::Truncating(1000));
+        assert!(ask(&proxy, &bytes).is_err());
+        proxy.set(Link::Down);
+        assert!(ask(&proxy, b"x").is_err());
+
+        proxy.set(Link::Up);
+        let (sender, seen) = mpsc::channel();
+        proxy.observe(move || {
+            let sender = sender.clone();
+            Box::new(move |bytes: &[u8]| drop(sender.send(bytes.to_vec())))
+        });
+        assert_eq!(ask(&proxy, b"y").unwrap(), b"y");
+        assert_eq!(seen.recv().unwrap(), b"y");
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use nexus_harness::proxy::Link;
 use nexus_kernel::command::{NewKind, RenameMode};
 use nexus_kernel::model::Protection;
 use nexus_kernel::vfs::{OpenFlags, Position, SetAttr};
@@ -38,11 +39,11 @@ fn an_open_never_follows_a_name_whose_revocation_is_still_on_its_way() {
     let hub = Hub::new();
     let ((client, proxy), other) = (hub.proxied_client(), hub.client("other"));
     let old = put(&client, "file", b"old");
-    proxy.stall(true);
+    proxy.set(Link::RepliesStalled);
     put(&other, "next", b"new");
     retrying(|| other.rename(CTX, (ROOT, b"next"), (ROOT, b"file"), RenameMode::Replace, false)).unwrap();
     assert_eq!(find(&client, "file"), Ok(old), "the name is cached");
-    proxy.stall(false);
+    proxy.set(Link::Up);
     assert_eq!(client.open(CTX, old, OpenFlags::READ), Err(Error::Stale));
     assert_eq!(get(&client, "file"), b"new");
 }
@@ -52,10 +53,10 @@ fn a_change_never_follows_a_directory_that_was_moved() {
     let hub = Hub::new();
     let (client, proxy) = hub.proxied_client();
     let dir = retrying(|| client.mknod(CTX, ROOT, b"dir", NewKind::Directory, 0o755)).unwrap().node;
-    proxy.stall(true);
+    proxy.set(Link::RepliesStalled);
     hub.local().rename(CTX, (ROOT, b"dir"), (ROOT, b"moved"), RenameMode::Replace, false).unwrap();
     assert_eq!(find(&client, "dir"), Ok(dir));
-    proxy.stall(false);
+    proxy.set(Link::Up);
     assert_eq!(client.mknod(CTX, dir, b"new", NewKind::Fifo, 0o644), Err(Error::Stale));
     assert_eq!(find(&client, "dir"), Err(Error::NotFound));
     assert_eq!(hub.local().lookup(CTX, find(hub.local(), "moved").unwrap(), b"new"), Err(Error::NotFound));
@@ -66,7 +67,7 @@ fn writes_and_attribute_changes_do_not_wait_for_the_server() {
     let hub = Hub::new();
     let (client, proxy) = hub.proxied_client();
     let (file, handle) = create(&client, "file");
-    proxy.stall(true);
+    proxy.set(Link::RepliesStalled);
     let before = client.state().requests;
     for offset in 0..1000 {
         assert_eq!(client.write(CTX, file, handle, Position::At(offset), b"x"), Ok(1));
@@ -74,7 +75,7 @@ fn writes_and_attribute_changes_do_not_wait_for_the_server() {
     let attr = client.setattr(CTX, file, None, &SetAttr { mode: Some(0o600), ..SetAttr::default() }).unwrap();
     assert_eq!((attr.size(), attr.inode.mode), (1000, 0o600));
     assert!(client.state().requests - before < 500, "the writes share requests");
-    proxy.stall(false);
+    proxy.set(Link::Up);
     close(&client, (file, handle)).unwrap();
     let stored = hub.local().lookup(CTX, ROOT, b"file").unwrap();
     assert_eq!((stored.size(), stored.inode.mode), (1000, 0o600));
@@ -87,14 +88,14 @@ fn an_unlock_follows_the_writes_to_other_files() {
     let ((lock, lock_handle), (data, handle)) = (create(&client, "lock"), create(&client, "data"));
     client.lock(CTX, lock, lock_handle, &WHOLE_FILE, false).unwrap();
     let is_locked = || hub.local().test_lock(CTX, find(hub.local(), "lock").unwrap(), &WHOLE_FILE).unwrap().is_some();
-    proxy.stall(true);
+    proxy.set(Link::RepliesStalled);
     let before = client.state().requests;
     client.write(CTX, data, handle, Position::At(0), b"new").unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| client.unlock(CTX, lock, &WHOLE_FILE).unwrap());
         wait_until(|| client.state().requests == before + 2 && get(hub.local(), "data") == b"new");
         let was_locked = is_locked();
-        proxy.stall(false);
+        proxy.set(Link::Up);
         assert!(was_locked, "the client does not know yet that the write is done");
     });
     assert!(!is_locked());
@@ -124,11 +125,11 @@ fn a_failed_write_is_reported_by_close_and_once_by_fsync() {
     let hub = Hub::new();
     let (client, proxy) = hub.proxied_client();
     let (file, handle) = create(&client, "file");
-    proxy.stall(true);
+    proxy.set(Link::RepliesStalled);
     let protection = Protection { immutable: true, append_only: false };
     hub.local().set_protection(CTX, find(hub.local(), "file").unwrap(), protection).unwrap();
     assert_eq!(client.write(CTX, file, handle, Position::At(0), b"lost"), Ok(4));
-    proxy.stall(false);
+    proxy.set(Link::Up);
     assert_eq!(client.flush(CTX, file, handle, 0), Err(Error::NotPermitted));
     assert_eq!(client.fsync(CTX, file, handle, false), Err(Error::NotPermitted));
     assert_eq!(client.fsync(CTX, file, handle, false), Ok(()));

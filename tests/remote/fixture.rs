@@ -1,13 +1,14 @@
 //! A served volume, and a proxy in front of it that can cut and stall connections.
 
-use std::io::{self, Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::io;
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nexus::{Volume, VolumeBuilder};
+use nexus_harness::proxy::Proxy;
 use nexus_kernel::fs::{FsOptions, LockRequest};
 use nexus_kernel::vfs::{Handle, MountTable, OpenFlags, Position};
 use nexus_kernel::{Error, FileId, FileSystem, NexusFs, RequestContext, Result};
@@ -64,7 +65,9 @@ impl Login for Guest {
 pub struct Hub {
     pub server: Server,
     pub guest: Guest,
-    pub address: Arc<Mutex<SocketAddr>>,
+    pub address: SocketAddr,
+    /// They must outlive the clients, which close their sessions on drop.
+    proxies: Mutex<Vec<Arc<Proxy>>>,
     key: Vec<u8>,
     limits: Limits,
     pub volume: Volume,
@@ -82,14 +85,14 @@ impl Hub {
         let volume = VolumeBuilder::new(dir.path()).unwrap().fs_options(options).open().unwrap();
         let guest = Guest { fs: volume.fs().clone(), name: "nxs_guest".to_owned(), is_revoked: Arc::default() };
         let (server, address) = serve(&guest, &key, &limits);
-        Hub { server, guest, address: Arc::new(Mutex::new(address)), key, limits, volume, _dir: dir }
+        Hub { server, guest, address, proxies: Mutex::default(), key, limits, volume, _dir: dir }
     }
 
     /// Replaces the server, and with it all sessions. Only clients behind a proxy find the new one.
     pub fn restart(&mut self) {
         self.server.stop();
-        let (server, address) = serve(&self.guest, &self.key, &self.limits);
-        (self.server, *self.address.lock()) = (server, address);
+        (self.server, self.address) = serve(&self.guest, &self.key, &self.limits);
+        self.proxies.lock().iter().for_each(|proxy| proxy.redirect(&self.address.to_string()));
     }
 
     pub fn local(&self) -> &dyn FileSystem {
@@ -102,16 +105,17 @@ impl Hub {
     }
 
     pub fn client(&self, name: &str) -> RemoteFs {
-        RemoteFs::connect(&self.endpoint(*self.address.lock(), name), &ConnectOptions::default()).unwrap()
+        RemoteFs::connect(&self.endpoint(self.address, name), &ConnectOptions::default()).unwrap()
     }
 
-    pub fn proxied_client(&self) -> (RemoteFs, Proxy) {
+    pub fn proxied_client(&self) -> (RemoteFs, Arc<Proxy>) {
         self.proxied_client_with(&ConnectOptions::default())
     }
 
-    pub fn proxied_client_with(&self, options: &ConnectOptions) -> (RemoteFs, Proxy) {
-        let proxy = Proxy::start(self.address.clone());
-        (RemoteFs::connect(&self.endpoint(proxy.address, "admin"), options).unwrap(), proxy)
+    pub fn proxied_client_with(&self, options: &ConnectOptions) -> (RemoteFs, Arc<Proxy>) {
+        let proxy = Arc::new(Proxy::start(&self.address.to_string()).unwrap());
+        self.proxies.lock().push(proxy.clone());
+        (RemoteFs::connect(&self.endpoint(proxy.address().parse().unwrap(), "admin"), options).unwrap(), proxy)
     }
 }
 
@@ -121,73 +125,6 @@ fn serve(guest: &Guest, key: &[u8], limits: &Limits) -> (Server, SocketAddr) {
     let address = listener.local_addr().unwrap();
     server.listen(listener, tls::Identity::new(key, None).unwrap()).unwrap();
     (server, address)
-}
-
-#[derive(Default)]
-pub struct Switches {
-    /// Holds back what the server sends.
-    pub is_stalled: AtomicBool,
-    /// Closes new connections.
-    pub is_closed: AtomicBool,
-    /// How often the client has sent something.
-    pub sent: AtomicU64,
-    sockets: Mutex<Vec<TcpStream>>,
-}
-
-pub struct Proxy {
-    address: SocketAddr,
-    pub switches: Arc<Switches>,
-}
-
-impl Proxy {
-    fn start(target: Arc<Mutex<SocketAddr>>) -> Proxy {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let proxy = Proxy { address: listener.local_addr().unwrap(), switches: Arc::default() };
-        let switches = proxy.switches.clone();
-        std::thread::spawn(move || {
-            for client in listener.incoming().flatten() {
-                let mut sockets = switches.sockets.lock();
-                let server = TcpStream::connect(*target.lock());
-                let Some(server) = server.ok().filter(|_| !switches.is_closed.load(Ordering::SeqCst)) else { continue };
-                for (from, to, is_reply) in [(&client, &server, false), (&server, &client, true)] {
-                    let (from, to, switches) = (from.try_clone().unwrap(), to.try_clone().unwrap(), switches.clone());
-                    std::thread::spawn(move || forward(from, to, &switches, is_reply));
-                }
-                sockets.extend([client, server]);
-            }
-        });
-        proxy
-    }
-
-    pub fn stall(&self, is_stalled: bool) {
-        self.switches.is_stalled.store(is_stalled, Ordering::SeqCst);
-    }
-
-    pub fn cut(&self) {
-        self.switches.sockets.lock().drain(..).for_each(|socket| drop(socket.shutdown(Shutdown::Both)));
-    }
-
-    /// Cuts the connections and refuses new ones, or accepts them again.
-    pub fn close(&self, is_closed: bool) {
-        self.switches.is_closed.store(is_closed, Ordering::SeqCst);
-        if is_closed {
-            self.cut();
-        }
-    }
-}
-
-fn forward(mut from: TcpStream, mut to: TcpStream, switches: &Switches, is_reply: bool) {
-    let (mut buffer, _) = (vec![0; 1 << 16], to.set_nodelay(true));
-    while let Ok(len @ 1..) = from.read(&mut buffer) {
-        while is_reply && switches.is_stalled.load(Ordering::SeqCst) {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        switches.sent.fetch_add(u64::from(!is_reply), Ordering::SeqCst);
-        if to.write_all(&buffer[..len]).is_err() {
-            break;
-        }
-    }
-    let _ = to.shutdown(Shutdown::Both);
 }
 
 #[track_caller]

@@ -129,7 +129,7 @@ fn a_client_that_does_not_read_is_not_served_further_and_holds_nobody_up() {
 fn connections_and_handles_are_limited_for_each_client() {
     let hub = Hub::with(Limits { connections_per_principal: 1, handles: 2, ..Limits::default() });
     let client = hub.client("bob");
-    let second = RemoteFs::connect(&hub.endpoint(*hub.address.lock(), "bob"), &ConnectOptions::default());
+    let second = RemoteFs::connect(&hub.endpoint(hub.address, "bob"), &ConnectOptions::default());
     assert_eq!(second.err().map(|error| error.kind), Some(ConnectErrorKind::Limit));
     let _open = ["a", "b"].map(|name| create(&client, name));
     let error = open(&client, "a", OpenFlags::READ).unwrap_err();
@@ -140,7 +140,7 @@ fn connections_and_handles_are_limited_for_each_client() {
 #[test]
 fn a_server_with_another_key_is_refused() {
     let (hub, other) = (Hub::new(), Hub::new());
-    let connected = RemoteFs::connect(&hub.endpoint(*other.address.lock(), "bob"), &ConnectOptions::default());
+    let connected = RemoteFs::connect(&hub.endpoint(other.address, "bob"), &ConnectOptions::default());
     assert_eq!(connected.err().map(|error| error.kind), Some(ConnectErrorKind::Certificate));
 }
 

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use nexus_harness::proxy::Link;
 use nexus_kernel::fs::LockTicket;
 use nexus_kernel::vfs::{OpenFlags, Position};
 use nexus_kernel::{Error, FileSystem};
@@ -15,11 +16,11 @@ fn a_change_whose_reply_was_lost_takes_effect_once() {
     let hub = Hub::new();
     let (client, proxy) = hub.proxied_client();
     let (file, handle) = create(&client, "file");
-    proxy.stall(true);
+    proxy.set(Link::RepliesStalled);
     client.write(CTX, file, handle, Position::End, b"once").unwrap();
     wait_until(|| get(hub.local(), "file") == b"once");
     proxy.cut();
-    proxy.stall(false);
+    proxy.set(Link::Up);
     close(&client, (file, handle)).unwrap();
     assert_eq!((get(hub.local(), "file"), client.state().reconnects), (b"once".to_vec(), 1));
 }
@@ -34,8 +35,8 @@ fn appends_and_locks_survive_many_cuts() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !is_done.load(Ordering::SeqCst) {
-                let sent = proxy.switches.sent.load(Ordering::SeqCst);
-                wait_until(|| is_done.load(Ordering::SeqCst) || proxy.switches.sent.load(Ordering::SeqCst) > sent + 20);
+                let sent = proxy.pieces_sent();
+                wait_until(|| is_done.load(Ordering::SeqCst) || proxy.pieces_sent() > sent + 20);
                 proxy.cut();
             }
         });
@@ -78,13 +79,12 @@ fn a_change_whose_outcome_is_unknown_fails_with_eio() {
     let mut hub = Hub::new();
     let (client, proxy) = hub.proxied_client();
     let (file, handle) = create(&client, "file");
-    proxy.stall(true);
+    proxy.set(Link::RepliesStalled);
     client.write(CTX, file, handle, Position::End, b"once").unwrap();
     wait_until(|| get(hub.local(), "file") == b"once");
-    proxy.close(true);
+    proxy.set(Link::Down);
     hub.restart();
-    proxy.stall(false);
-    proxy.close(false);
+    proxy.set(Link::Up);
     assert!(matches!(close(&client, (file, handle)), Err(Error::Unavailable(_))));
     assert_eq!(get(&client, "file"), b"once");
 }
@@ -98,11 +98,11 @@ fn a_client_that_stays_away_times_out_and_loses_its_locks() {
     client.lock(CTX, file, handle, &WHOLE_FILE, false).unwrap();
     let (same, local) = open(hub.local(), "file", OpenFlags::WRITE).unwrap();
     assert_eq!(hub.local().lock(CTX, same, local, &WHOLE_FILE, false), Err(Error::Conflict));
-    proxy.close(true);
+    proxy.set(Link::Down);
     wait_until(|| client.state().problem.is_some());
     assert!(matches!(client.unlink(CTX, ROOT, b"file"), Err(Error::Unavailable(_))));
     hub.local().lock(CTX, same, local, &WHOLE_FILE, true).unwrap();
-    proxy.close(false);
+    proxy.set(Link::Up);
     wait_until(|| client.state().problem.is_none());
     assert_eq!(client.fsync(CTX, file, handle, false), Err(Error::LockLost));
     assert_eq!(find(&client, "file"), Ok(file), "a call that has timed out unsent is dropped");
@@ -147,18 +147,17 @@ fn a_lock_that_was_interrupted_during_an_outage_does_not_undo_its_retry() {
     let ((client, proxy), ticket) = (hub.proxied_client(), LockTicket::default());
     let (file, handle) = create(&client, "file");
     let is_locked = || hub.local().test_lock(CTX, find(hub.local(), "file").unwrap(), &WHOLE_FILE).unwrap().is_some();
-    proxy.stall(true);
+    proxy.set(Link::RepliesStalled);
     std::thread::scope(|scope| {
         let first = scope.spawn(|| client.lock(&CTX.with_cancel(&ticket), file, handle, &WHOLE_FILE, true));
         wait_until(is_locked);
-        proxy.close(true);
-        proxy.stall(false);
+        proxy.set(Link::Down);
         ticket.cancel();
         assert_eq!(first.join().unwrap(), Err(Error::Interrupted));
         let before = client.state().requests;
         let second = scope.spawn(|| client.lock(CTX, file, handle, &WHOLE_FILE, true));
         wait_until(|| client.state().requests > before);
-        proxy.close(false);
+        proxy.set(Link::Up);
         assert_eq!(second.join().unwrap(), Ok(()));
     });
     client.fsync(CTX, file, handle, false).unwrap();
@@ -171,11 +170,11 @@ fn closes_share_one_timeout_and_reach_the_server_later() {
     let timeout = Duration::from_secs(2);
     let (client, proxy) = hub.proxied_client_with(&ConnectOptions { timeout, ..Default::default() });
     let files: Vec<_> = (0..20).map(|number| create(&client, &number.to_string())).collect();
-    proxy.close(true);
+    proxy.set(Link::Down);
     wait_until(|| client.state().problem.is_some());
     let start = std::time::Instant::now();
     files.iter().for_each(|file| assert!(matches!(close(&client, *file), Err(Error::Unavailable(_)))));
     assert!(start.elapsed() < timeout * 15);
-    proxy.close(false);
+    proxy.set(Link::Up);
     wait_until(|| hub.server.clients()[0].handles == 0);
 }

@@ -4,9 +4,9 @@ use std::fs;
 use std::time::Duration;
 
 use super::fixture::{Fixture, expect, write};
-use super::proxy::Condition;
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
+use nexus_harness::proxy::Link;
 use nexus_harness::random::Random;
 
 /// The bandwidth of a connection in bytes per second, low enough that a kill hits an upload.
@@ -23,7 +23,7 @@ pub fn killed_during_uploads(lab: &Lab) -> Check {
         let name = format!("file{round}");
         let bytes = write(&fixture.path(&name), lab.seed + round, 20 << 20)?;
         files.push((name, bytes));
-        fixture.proxy.set(Condition::Slow(SLOW));
+        fixture.proxy.set(Link::Slow(SLOW));
         let mut flush = std::process::Command::new("timeout");
         flush.arg("60").arg(&lab.binary).arg("flush").arg(fixture.mount.point());
         flush.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::null());
@@ -32,7 +32,7 @@ pub fn killed_during_uploads(lab: &Lab) -> Check {
         std::thread::sleep(pause);
         fixture.mount.kill()?;
         flush.wait()?;
-        fixture.proxy.set(Condition::Normal);
+        fixture.proxy.set(Link::Up);
         fixture.mount.fsck().during(format!("killed {pause:?} after the upload began"))?;
         fixture.mount.start()?;
         for (name, bytes) in &files {
@@ -67,7 +67,7 @@ pub fn killed_during_gc(lab: &Lab) -> Check {
     for number in (0..60).filter(|number| number % 4 != 0) {
         fs::remove_file(fixture.path(&format!("file{number}")))?;
     }
-    fixture.proxy.set(Condition::Slow(SLOW));
+    fixture.proxy.set(Link::Slow(SLOW));
     for _ in 0..KILLS / 2 {
         let mut gc = std::process::Command::new("timeout");
         gc.arg("60").arg(&lab.binary).arg("gc").arg(fixture.mount.point());
@@ -78,7 +78,7 @@ pub fn killed_during_gc(lab: &Lab) -> Check {
         fixture.mount.fsck()?;
         fixture.mount.start()?;
     }
-    fixture.proxy.set(Condition::Normal);
+    fixture.proxy.set(Link::Up);
     let gc = |fixture: &Fixture| {
         let done = fixture.mount.program().arg("gc").arg(fixture.mount.point()).ok();
         done.map(drop).during(format!("the final gc; the daemon logged {}", fixture.mount.log_tail()))

@@ -3,13 +3,15 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::fs::Advice;
 
-use super::proxy::Proxy;
+use super::requests::{Counter, Requests};
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::Mount;
+use nexus_harness::proxy::Proxy;
 use nexus_harness::random::Random;
 use nexus_harness::s3::Server;
 use nexus_harness::scratch::Scratch;
@@ -26,6 +28,7 @@ pub struct Fixture {
     pub proxy: Proxy,
     pub server: Server,
     pub scratch: Scratch,
+    requests: Arc<Mutex<Requests>>,
 }
 
 impl Fixture {
@@ -38,13 +41,20 @@ impl Fixture {
     pub fn with_arguments(lab: &Lab, more: &[&str]) -> Check<Fixture> {
         let scratch = Scratch::new(&lab.scratch, "store")?;
         let server = Server::start(lab, &scratch)?;
-        let proxy = Proxy::start(server.endpoint().trim_start_matches("http://").parse()?)?;
+        let proxy = Proxy::start(server.endpoint().trim_start_matches("http://"))?;
+        let requests = count_requests(&proxy);
         let mount = lab.mount_on(&scratch.path().join("data"), &scratch)?;
-        let (url, endpoint) = (server.url(PREFIX), proxy.endpoint());
+        let url = server.url(PREFIX);
+        let endpoint = format!("http://{}", proxy.address());
         let flags = ["--store", &url, "--endpoint", &endpoint, "--store-cache", LARGE_CACHE, "--store-fsync", "local"];
         let mut mount = server.credentials(mount.with_arguments(&flags).with_arguments(more));
         mount.start()?;
-        Ok(Fixture { mount, proxy, server, scratch })
+        Ok(Fixture { mount, proxy, server, scratch, requests })
+    }
+
+    /// The requests that have passed the proxy so far.
+    pub fn requests(&self) -> Requests {
+        *self.requests.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A path on the mount.
@@ -91,6 +101,17 @@ impl Fixture {
         ensure!(!output.contains("nexus-test"), "the log leaks credentials");
         Ok(())
     }
+}
+
+fn count_requests(proxy: &Proxy) -> Arc<Mutex<Requests>> {
+    let requests = Arc::<Mutex<Requests>>::default();
+    let shared = requests.clone();
+    proxy.observe(move || {
+        let requests = shared.clone();
+        let mut counter = Counter::default();
+        Box::new(move |bytes: &[u8]| counter.feed(bytes, &mut requests.lock().unwrap_or_else(PoisonError::into_inner)))
+    });
+    requests
 }
 
 /// Writes and syncs a file of random bytes, in 1 MiB pieces. Returns the bytes.

@@ -7,7 +7,6 @@ mod corruption;
 mod crash;
 mod fixture;
 mod providers;
-mod proxy;
 mod quirky;
 mod request_counts;
 mod requests;

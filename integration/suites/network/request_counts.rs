@@ -24,31 +24,31 @@ pub fn bill(lab: &Lab) -> Check {
     let name = |number: usize| dir.join(format!("{number:05}"));
     let content = |number: usize| Random::new(lab.seed + number as u64).bytes(FILE_BYTES);
     let start_time = Counts::of(&fixture)?;
-    let before = fixture.proxy.requests();
+    let before = fixture.requests();
     for number in 0..FILES {
         fs::write(name(number), content(number))?;
     }
     fixture.flush()?;
-    let stored = fixture.proxy.requests().since(before);
+    let stored = fixture.requests().since(before);
     ensure!(stored.puts <= MAX_PUTS, "{stored:?} for {FILES} small files, at most {MAX_PUTS} puts expected");
     let large = write(&fixture.path("large"), lab.seed, 40 << 20)?;
     fixture.flush()?;
     start_time.check(&fixture)?;
     fixture.stop_and_clear_cache()?;
     fixture.mount.start()?;
-    let start = fixture.proxy.requests();
+    let start = fixture.requests();
     for number in 0..FILES {
         ensure!(fs::read(name(number))? == content(number), "file {number} has wrong content");
     }
-    let read = fixture.proxy.requests().since(start);
+    let read = fixture.requests().since(start);
     println!("        {FILES} files of {FILE_BYTES} bytes: stored with {stored:?}, read in order with {read:?}");
     ensure!(read.gets <= MAX_GETS, "{read:?} for {FILES} small files, at most {MAX_GETS} gets expected");
     expect(&fixture.path("large"), &large)?;
     // Content stays cached, also across a restart.
     for _ in 0..2 {
-        let gets = fixture.proxy.requests().gets;
+        let gets = fixture.requests().gets;
         expect(&fixture.path("large"), &large)?;
-        ensure!(fixture.proxy.requests().gets == gets, "cached content was fetched again");
+        ensure!(fixture.requests().gets == gets, "cached content was fetched again");
         fixture.mount.stop()?;
         fixture.mount.start()?;
     }
@@ -73,12 +73,12 @@ pub fn cold_tar(lab: &Lab) -> Check {
     fixture.stop_and_clear_cache()?;
     fixture.mount.start()?;
     let downloaded = || status::store_counter(&fixture.mount, "bytes_down");
-    let (start, start_bytes) = (fixture.proxy.requests(), downloaded()?);
+    let (start, start_bytes) = (fixture.requests(), downloaded()?);
     fs::read(name(PHOTOS / 2))?;
     let single = downloaded()? - start_bytes;
     ensure!(single <= MAX_SINGLE_BYTES, "one file of {PHOTO_BYTES} bytes fetched {single} bytes");
     Tool::shell("tar -cf - photos | wc -c").within(fixture.mount.point()).ok()?;
-    let (gets, bytes) = (fixture.proxy.requests().since(start).gets, downloaded()? - start_bytes);
+    let (gets, bytes) = (fixture.requests().since(start).gets, downloaded()? - start_bytes);
     println!("        tar of {PHOTOS} files of {PHOTO_BYTES} bytes: {gets} gets of {bytes} bytes");
     ensure!(gets <= MAX_TAR_GETS, "{gets} gets for {PHOTOS} files, at most {MAX_TAR_GETS} expected");
     let total = content.len() as u64;
@@ -104,7 +104,7 @@ impl Counts {
             lists: status::store_counter(&fixture.mount, "lists")?,
             others: status::store_counter(&fixture.mount, "heads")? + status::store_counter(&fixture.mount, "deletes")?,
         };
-        Ok(Counts { passed: fixture.proxy.requests(), reported })
+        Ok(Counts { passed: fixture.requests(), reported })
     }
 
     /// Fails unless `status` has counted every request that the proxy saw since `self`.
