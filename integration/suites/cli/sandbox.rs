@@ -3,8 +3,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use nexus_harness::janitor::Janitor;
+use nexus_harness::mount::is_all;
+use nexus_harness::tool::wait_until;
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
 
@@ -16,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A temporary directory that cleans up its mounts and daemons on drop.
 pub struct Sandbox {
-    dir: tempfile::TempDir,
+    dir: Janitor,
 }
 
 /// The exit status and output of a command.
@@ -34,11 +37,7 @@ impl Sandbox {
     /// Creates a sandbox. Panics unless the user is root.
     pub fn new() -> Sandbox {
         assert!(rustix::process::geteuid().is_root(), "these tests mount, which needs root");
-        let dir = tempfile::Builder::new().prefix("nexus-cli-").tempdir().unwrap();
-        // Let ordinary users enter.
-        use std::os::unix::fs::PermissionsExt;
-        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        Sandbox { dir }
+        Sandbox { dir: Janitor::temporary().unwrap() }
     }
 
     /// The sandbox's directory.
@@ -130,6 +129,7 @@ impl Ended {
     }
 }
 
+/// The janitor finds processes by the directory in their arguments, so it would miss daemons with relative paths.
 impl Drop for Sandbox {
     fn drop(&mut self) {
         for (target, _, _) in mounts().iter().rev().filter(|(target, _, _)| target.starts_with(self.path())) {
@@ -149,11 +149,7 @@ impl Drop for Sandbox {
 
 /// Waits until `condition` holds.
 pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    wait_until(what, TIMEOUT, || Ok(condition())).unwrap();
 }
 
 /// Target, type and source of every mount.
@@ -168,9 +164,8 @@ pub fn mounts() -> Vec<(PathBuf, String, String)> {
 }
 
 /// Whether a process is running. A zombie is not.
-pub fn is_alive(pid: Pid) -> bool {
-    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).unwrap_or_default();
-    stat.rsplit(')').next().is_some_and(|rest| !rest.is_empty() && !rest.starts_with(" Z"))
+fn is_alive(pid: Pid) -> bool {
+    !is_all(pid.as_raw_nonzero().get().unsigned_abs(), &['Z', 'X']).unwrap_or(true)
 }
 
 /// The daemon whose data directory is `dir`, if it runs the program under test.
