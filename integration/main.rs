@@ -9,6 +9,7 @@ use clap::Parser;
 use nexus_harness::failure::Check;
 use nexus_harness::janitor::Janitor;
 use nexus_harness::lab::Lab;
+use nexus_harness::namespace;
 use nexus_harness::transport::Transport;
 use nexus_suites::{Amount, Suite};
 
@@ -112,6 +113,7 @@ fn main() -> ExitCode {
 
 /// Returns whether nothing failed, and something passed or the transport is unavailable.
 fn run(arguments: Arguments) -> Check<bool> {
+    namespace::isolate()?;
     let janitor = Janitor::start(&arguments.scratch)?;
     let lab = Lab {
         binary: std::path::absolute(arguments.binary)?,

@@ -1,4 +1,4 @@
-//! Presents the matrix of mount suites to nextest, which runs each case in its own process.
+//! Presents the matrix of mount suites to nextest, which runs each case in its own process and mount namespace.
 //!
 //! A case that cannot run is listed as ignored, with the reason at the end of its name.
 //!
@@ -16,6 +16,7 @@ use libtest_mimic::{Arguments, Completion, Failed, Trial};
 use nexus_harness::failure::Stop;
 use nexus_harness::janitor::Janitor;
 use nexus_harness::lab::Lab;
+use nexus_harness::namespace;
 use nexus_suites::matrix::{self, Entry};
 
 fn main() -> ExitCode {
@@ -37,6 +38,13 @@ fn main() -> ExitCode {
     };
     let full = env::var_os("NEXUS_TEST_FULL").is_some();
     let blocker = blocker(&lab);
+    if blocker.is_none()
+        && !arguments.list
+        && let Err(stop) = namespace::isolate()
+    {
+        eprintln!("{stop:?}");
+        return ExitCode::FAILURE;
+    }
     // When nextest runs one case, do not probe the requirements of all the others.
     let exact = arguments.filter.as_ref().filter(|_| arguments.exact);
     let entries = matrix::entries(&lab, full).into_iter();

@@ -26,8 +26,8 @@ impl Case {
         Case { name: name.into(), is_alone: false, is_long: false, requirements: Vec::new(), body: Box::new(body) }
     }
 
-    /// Keeps other cases from running at the same time. Use it for a case that measures time, or that changes or
-    /// depends on machine-wide state such as the page cache.
+    /// Keeps other cases from running at the same time. Use it for a case that measures time, or that changes
+    /// machine-wide state such as the page cache. Mounts are not such state: each case has its own namespace.
     pub fn alone(mut self) -> Case {
         self.is_alone = true;
         self

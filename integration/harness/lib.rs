@@ -10,6 +10,7 @@ pub mod hosts;
 pub mod janitor;
 pub mod lab;
 pub mod mount;
+pub mod namespace;
 pub mod ports;
 pub mod proxy;
 pub mod random;

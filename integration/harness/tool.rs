@@ -203,9 +203,15 @@ pub fn needs_feature(what: &str, probe: &str) -> Check {
 /// Polls until `condition` holds. Fails after `limit`, with a message that names `what`.
 pub fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut() -> Check<bool>) -> Check {
     let start = Instant::now();
-    while !condition().during(what)? {
+    loop {
+        let asked = Instant::now();
+        if condition().during(what)? {
+            return Ok(());
+        }
         ensure!(start.elapsed() < limit, "timed out after {} s waiting until {what}", limit.as_secs());
-        std::thread::sleep(Duration::from_millis(3));
+        // Many conditions start a process, and polling those without a pause would take a whole core. Short waits
+        // and cheap conditions keep their precision.
+        let pause = (asked.elapsed() * 4).min(start.elapsed() / 8);
+        std::thread::sleep(pause.clamp(Duration::from_millis(3), Duration::from_millis(200)));
     }
-    Ok(())
 }

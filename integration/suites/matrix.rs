@@ -52,7 +52,8 @@ const ALL: usize = usize::MAX;
 
 /// Each suite's variants, with the number of leading cases that run without `--full`.
 const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
-    (Suite::Pjdfstest, &[(DEVICE, ALL), (RING, ALL), (FUSER, ALL), (Store, ALL), (Zone, ALL), (ZoneAsync, ALL)]),
+    // The second case tests a read-only mount, which Linux enforces whatever is below it.
+    (Suite::Pjdfstest, &[(DEVICE, ALL), (RING, 1), (FUSER, 1), (Store, 1), (Zone, ALL), (ZoneAsync, ALL)]),
     // Six profiles make one seed.
     (Suite::Fsx, &[(DEVICE, 6), (RING, 2), (FUSER, 2), (Store, 0), (Zone, 0), (ZoneAsync, 0)]),
     (Suite::Model, &[(DEVICE, 0), (RING, 0), (FUSER, 0), (Store, 0), (Zone, 0), (ZoneAsync, 0), (ZoneSpread, 0)]),
@@ -165,7 +166,7 @@ impl Variant {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use std::collections::{BTreeMap, BTreeSet};
 
     use clap::ValueEnum;
 
@@ -176,6 +177,22 @@ mod tests {
         let mut seen = BTreeSet::new();
         for entry in entries(&Lab::default(), true) {
             assert!(seen.insert(entry.name.clone()), "{} is listed twice", entry.name);
+        }
+    }
+
+    #[test]
+    fn every_invariant_has_a_fault_case_that_runs_by_default() {
+        let entries = entries(&Lab { seed: 1, ..Lab::default() }, false);
+        let runs = |name: &str| entries.iter().any(|entry| !entry.needs_full && entry.name.starts_with(name));
+        let rows = |page: &'static str| {
+            let rows = page.lines().filter_map(|line| line.strip_prefix("| I")?.split_once(" | "));
+            rows.filter_map(|(number, rest)| Some((number.parse::<u32>().ok()?, rest))).collect::<BTreeMap<_, _>>()
+        };
+        let cases = rows(include_str!("../../docs/internals/testing.md"));
+        let invariants = rows(include_str!("../../ARCHITECTURE.md"));
+        assert!(!cases.is_empty() && cases.keys().eq(invariants.keys()), "testing.md must list each invariant");
+        for name in cases.values().flat_map(|row| row.split('`').skip(1).step_by(2)) {
+            assert!(runs(name), "{name} does not run by default");
         }
     }
 

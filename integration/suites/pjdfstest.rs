@@ -142,9 +142,9 @@ fn summary(out: &str) -> Check<Tally> {
 fn configuration(remount: bool) -> Check<String> {
     let mut entries = Vec::new();
     for user in USERS {
-        if Tool::new("id").arg(user).run()?.code != 0 {
-            Tool::new("useradd").args(["-M", "-s", "/usr/sbin/nologin", user]).ok()?;
-        }
+        // Several cases may get here at once.
+        let create = r#"id "$0" || useradd -M -s /usr/sbin/nologin "$0""#;
+        Tool::new("flock").args(["/etc", "sh", "-c", create, user]).ok()?;
         let group = Tool::new("id").args(["-gn", user]).ok()?;
         entries.push(format!("[\"{user}\", \"{}\"]", group.trim()));
     }

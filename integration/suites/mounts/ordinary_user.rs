@@ -35,8 +35,7 @@ pub fn cases() -> Vec<Case> {
         ("an ordinary user attaches a bucket", "buckets"),
         ("an ordinary user locks files and mounts twice", "local_files"),
     ];
-    // The namespace has copies of other cases' mounts, which would keep their daemons from exiting.
-    tests.map(|(name, test)| Case::new(name, move |lab| run(lab, test)).alone()).into()
+    tests.map(|(name, test)| Case::new(name, move |lab| run(lab, test))).into()
 }
 
 /// A tool that runs its arguments as an ordinary user, in a home directory below `scratch`. `nexus-fuse` is in `PATH`.

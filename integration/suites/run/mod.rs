@@ -51,8 +51,7 @@ pub fn cases() -> Vec<Case> {
     let for_both = CASES.iter().flat_map(|&name| [(name, ROOT), (name, NOBODY)]);
     let case = |(name, uid): (&'static str, u32)| {
         let user = if uid == ROOT { "root" } else { "an ordinary user" };
-        // The namespace has copies of other cases' mounts, which would keep their daemons from exiting.
-        Case::new(format!("{name}, as {user}"), move |lab| run(lab, name, uid)).alone()
+        Case::new(format!("{name}, as {user}"), move |lab| run(lab, name, uid))
     };
     // Only root can reach the toolchain, which is in its home directory.
     for_both.chain([("cargo works", ROOT)]).chain(RULE_CASES.iter().map(|&name| (name, NOBODY))).map(case).collect()

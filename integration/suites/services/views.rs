@@ -26,8 +26,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a zone inherits rights, and share carries grants and scopes into it", zone),
         Case::new("the owner's commands work on what a view hides or denies", owners_commands),
         Case::new("an attached bucket inherits rights and rules", bucket),
-        // The namespace has copies of other cases' mounts, which would keep their daemons from exiting.
-        Case::new("an ordinary user mounts a view", ordinary_user).alone(),
+        Case::new("an ordinary user mounts a view", ordinary_user),
     ]
 }
 

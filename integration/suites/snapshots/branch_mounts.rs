@@ -32,8 +32,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a branch inherits the volume's mount options", inherits),
         Case::new("the unlinked files of a branch are freed when it is unmounted", unlinked),
         Case::new("100 idle branches fit into the default memory limit", hundred),
-        // The namespace has copies of other cases' mounts, which would keep their daemons from exiting.
-        Case::new("an ordinary user snapshots, branches and merges", ordinary_user).alone(),
+        Case::new("an ordinary user snapshots, branches and merges", ordinary_user),
     ]
 }
 

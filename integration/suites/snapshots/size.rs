@@ -2,6 +2,9 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
 
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure};
@@ -63,7 +66,22 @@ fn crash(lab: &Lab, crash: &Crash) -> Check {
     fs::write(target.join("later"), "ours\n2\n3\n")?;
     fs::rename(target.join("later"), target.join("text"))?;
 
-    let ended = fixture.command(["merge", "edit"]).run()?;
+    let beside = fixture.root.join("beside");
+    fs::create_dir(&beside)?;
+    let is_over = AtomicBool::new(false);
+    let mut written = 0;
+    let ended = thread::scope(|scope| {
+        // Changes outside the merged directory land between its batches, and must survive too.
+        scope.spawn(|| {
+            while !is_over.load(Ordering::Relaxed) && fs::write(beside.join(format!("{written}")), "kept").is_ok() {
+                written += 1;
+                thread::sleep(Duration::from_millis(20));
+            }
+        });
+        let ended = fixture.command(["merge", "edit"]).run();
+        is_over.store(true, Ordering::Relaxed);
+        ended
+    })?;
     ensure!(ended.code != 0, "the merge did not reach {}: {ended:?}", crash.failpoint);
     fixture.mount.kill()?;
     fixture.mount.fsck()?;
@@ -74,6 +92,7 @@ fn crash(lab: &Lab, crash: &Crash) -> Check {
         fixture.mount.add_branch(None, "parent", &target)?;
     }
     has_version(&target, crash.is_committed).during("after the crash")?;
+    (0..written).try_for_each(|number: u32| has_content(&beside.join(format!("{number}")), "kept"))?;
     fixture.ok("merge edit")?;
     fixture.ok("branch rm edit")?;
     fixture.ok("gc")?;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::Write;
 
-use super::{TIMEOUT, drop_caches};
+use super::{TIMEOUT, drop_pages};
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
@@ -98,7 +98,7 @@ fn one_step(lab: &Lab, step: &str, times: u64) -> Check {
     check(&mount)?;
     Tool::new(&lab.binary).arg("gc").arg(mount.point()).ok()?;
     Tool::new(&lab.binary).arg("flush").arg(mount.point()).ok()?;
-    drop_caches()?;
+    drop_pages(mount.point())?;
     check(&mount)?;
     // Nothing leaks: once all files are deleted, the bucket is empty.
     for entry in fs::read_dir(mount.point())? {

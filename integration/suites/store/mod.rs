@@ -16,6 +16,7 @@ mod upload;
 use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -126,10 +127,19 @@ impl RemoteVolume {
     }
 }
 
-/// Drops Linux's page, dentry and inode caches.
-fn drop_caches() -> Check {
-    rustix::fs::sync();
-    fs::write("/proc/sys/vm/drop_caches", "3").during("dropping caches")
+/// Drops the files below `dir` from the page cache, so that the next reads reach the daemon. Syncing and dropping the
+/// whole machine's caches would stall all other cases.
+fn drop_pages(dir: &Path) -> Check {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let kind = entry.file_type()?;
+        if kind.is_dir() {
+            drop_pages(&entry.path())?;
+        } else if kind.is_file() {
+            rustix::fs::fadvise(fs::File::open(entry.path())?, 0, None, rustix::fs::Advice::DontNeed)?;
+        }
+    }
+    Ok(())
 }
 
 fn read_back(lab: &Lab) -> Check {
@@ -162,7 +172,6 @@ fn requests(lab: &Lab) -> Check {
     for i in 0..FILES {
         fs::write(point.join(i.to_string()), content(i))?;
     }
-    rustix::fs::sync();
     far.flush(lab)?;
     let puts = far.counter("puts")?;
     ensure!(puts <= 20, "{puts} puts for {FILES} files");
@@ -183,7 +192,7 @@ fn away(lab: &Lab) -> Check {
     far.flush(lab)?;
     let waiting = far.file("waiting", 5 << 20)?;
     far.server.stop()?;
-    drop_caches()?;
+    drop_pages(far.mount.point())?;
     far.expect("sent", &sent)?;
     far.expect("waiting", &waiting)?;
     let more = far.file("more", 3 << 20)?;
@@ -193,7 +202,7 @@ fn away(lab: &Lab) -> Check {
     // Mounting also works without the server.
     far.mount.stop()?;
     far.mount.start()?;
-    drop_caches()?;
+    drop_pages(far.mount.point())?;
     far.expect("sent", &sent)?;
     far.server.resume()?;
     far.flush(lab).during("once the server is back")?;
@@ -285,7 +294,7 @@ fn damaged(lab: &Lab) -> Check {
     ensure!(output.contains(&name), "the log does not name blob {name}: {output}");
     // Once the object is repaired, it is readable without a remount.
     object.write_all_at(&byte, 700_000)?;
-    drop_caches()?;
+    drop_pages(far.mount.point())?;
     far.expect("file", &content)?;
     far.mount.stop()?;
     far.mount.fsck()

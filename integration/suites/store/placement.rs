@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use super::{TIMEOUT, drop_caches};
+use super::{TIMEOUT, drop_pages};
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
@@ -343,7 +343,6 @@ fn killed(lab: &Lab) -> Check {
     }
     near.migrate(lab, "dir", "far")?;
     near.flush(lab)?;
-    drop_caches()?;
     near.remount_empty()?;
     for (i, content) in contents.iter().enumerate() {
         near.expect(&format!("dir/f{i}"), content)?;
@@ -421,7 +420,7 @@ fn resident(lab: &Lab) -> Check {
     ensure!(output.starts_with("evicted ") && output.trim().ends_with("MiB"), "{output:?}");
     let all = here()?;
     ensure!(all.starts_with(&["40.2", "MiB", "0", "B", "0", "B"].map(str::to_owned)), "{all:?}");
-    drop_caches()?;
+    drop_pages(near.mount.point())?;
     near.expect("dir/large", &large)?;
     ensure!(gets()? > before, "evicted content was read without a request");
     // Warming up more than the cache holds is rejected.

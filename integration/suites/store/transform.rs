@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use super::{RemoteVolume, drop_caches};
+use super::{RemoteVolume, drop_pages};
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
@@ -58,7 +58,7 @@ fn transformed(lab: &Lab) -> Check {
     far.expect("noise", &noise)?;
     let mut random = Random::new(far.seed);
     let file = fs::File::open(far.mount.point().join("noise"))?;
-    drop_caches()?;
+    drop_pages(far.mount.point())?;
     for _ in 0..50 {
         let at = random.below(3 << 20) as usize;
         let len = (random.below(200_000) as usize).min(noise.len() - at);

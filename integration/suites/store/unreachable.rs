@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use super::{RemoteVolume, TIMEOUT, drop_caches};
+use super::{RemoteVolume, TIMEOUT, drop_pages};
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
@@ -233,7 +233,7 @@ fn counters(lab: &Lab) -> Check {
     far.expect("file", &content)?;
     let (hits, misses) = (far.counter("cache_hits")?, far.counter("cache_misses")?);
     ensure!(misses > 0, "an uncached read was not counted as a miss: {hits} hits");
-    drop_caches()?;
+    drop_pages(far.mount.point())?;
     far.expect("file", &content)?;
     ensure!(far.counter("cache_hits")? > hits, "a cached read was not counted as a hit");
     ensure!(far.counter("cache_misses")? == misses, "a cached read was counted as a miss");

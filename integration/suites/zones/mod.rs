@@ -15,7 +15,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use admin::{failed, lifecycle, nested, options, reports};
@@ -40,7 +40,6 @@ const PROMPT: Duration = Duration::from_secs(5);
 /// The cases of this module.
 pub fn cases() -> Vec<Case> {
     let mut cases = vec![
-        // The slowest cases come first, so that they overlap with the others.
         Case::new("certificates are renewed automatically", certificates::renewed).long(),
         Case::new("a removed member's content is adopted once its replica is back", replication::inherited),
         Case::new("a zone is left, and destroyed for all", lifecycle::destroyed).long(),
@@ -54,7 +53,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a lock on one file protects another", |lab| contention::together(lab, "counter")),
         Case::new("a process that waits for a quorum can be killed", contention::killed),
         Case::new("a zone that is left or destroyed frees its objects", buckets::objects_are_freed),
-        Case::new("cached content is readable without its writer", buckets::warmed).alone(),
+        Case::new("cached content is readable without its writer", buckets::warmed),
         Case::new("writes during a share are not lost", contention::shared_meanwhile),
         Case::new("programs work across nodes", programs),
         Case::new("the leader is killed or unmounted under load", leader_gone).alone(),
@@ -84,7 +83,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a closed file is complete while its attributes change", close_to_open::while_attributes_change),
         Case::new("out-of-order writes are read correctly on other nodes", close_to_open::out_of_order),
         Case::new("the name of an open file resolves to its replacement", close_to_open::renamed_while_open),
-        Case::new("paths resolve to their current targets", close_to_open::paths).alone(),
+        Case::new("paths resolve to their current targets", close_to_open::paths).long().alone(),
         Case::new("remote changes invalidate Linux's caches", invalidation::invalidated),
         Case::new("cached attributes are never older than a change already seen", invalidation::in_order),
         Case::new("locks apply on all nodes", locks::everywhere),
@@ -261,8 +260,8 @@ fn programs(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// Creates and syncs files until `stop` is set. Returns the acknowledged names and the longest latency.
-fn create_files(dir: &Path, who: &str, stop: &AtomicBool) -> (Vec<String>, Duration) {
+/// Creates and syncs files until `stop` is set, and counts them. Returns the acknowledged names and the longest latency.
+fn create_files(dir: &Path, who: &str, stop: &AtomicBool, count: &AtomicUsize) -> (Vec<String>, Duration) {
     let (mut made, mut longest, mut number) = (Vec::new(), Duration::ZERO, 0u64);
     while !stop.load(Ordering::Relaxed) {
         let name = format!("{who} {number}");
@@ -275,25 +274,32 @@ fn create_files(dir: &Path, who: &str, stop: &AtomicBool) -> (Vec<String>, Durat
         longest = longest.max(start_time.elapsed());
         if done.is_ok() {
             made.push(name);
+            count.fetch_add(1, Ordering::Relaxed);
         }
     }
     (made, longest)
 }
 
-/// Creates files in all `dirs` concurrently, runs `happens` after half a second, and stops six seconds later.
-/// Returns the acknowledged names and the longest latency.
+/// Creates files in all `dirs` concurrently, and runs `happens` after half a second. Stops when every directory has
+/// got enough further files to show that the zone works again, or after six seconds. Returns the acknowledged names and the longest latency.
 fn write_during(dirs: &[PathBuf], who: &str, happens: impl FnOnce() -> Check) -> Check<(Vec<String>, Duration)> {
+    const ENOUGH_FILES: usize = 50;
     let stop = AtomicBool::new(false);
+    let counts: Vec<AtomicUsize> = dirs.iter().map(|_| AtomicUsize::new(0)).collect();
     let (mut acknowledged, mut slowest) = (Vec::new(), Duration::ZERO);
     std::thread::scope(|scope| {
-        let made = |(index, dir): (usize, &PathBuf)| {
-            let (dir, stop, who) = (dir.clone(), &stop, format!("{who} maker {index}"));
-            scope.spawn(move || create_files(&dir, &who, stop))
-        };
-        let makers: Vec<_> = dirs.iter().enumerate().map(made).collect();
+        let mut makers = Vec::new();
+        for (index, (dir, count)) in dirs.iter().zip(&counts).enumerate() {
+            let stop = &stop;
+            makers.push(scope.spawn(move || create_files(dir, &format!("{who} maker {index}"), stop, count)));
+        }
         std::thread::sleep(Duration::from_millis(500));
         let happened = happens();
-        std::thread::sleep(Duration::from_secs(6));
+        counts.iter().for_each(|count| count.store(0, Ordering::Relaxed));
+        // The callers judge a slow zone by its latency.
+        let _ = wait_until("files are created again", Duration::from_secs(6), || {
+            Ok(counts.iter().all(|count| count.load(Ordering::Relaxed) >= ENOUGH_FILES))
+        });
         stop.store(true, Ordering::Relaxed);
         for maker in makers {
             if let Ok((made, longest)) = maker.join() {

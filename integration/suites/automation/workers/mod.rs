@@ -28,8 +28,7 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
     ];
     if !lab.servers {
         cases.push(Case::new("a daemon without a mount runs jobs", without_mount));
-        // The namespace has copies of other cases' mounts, which would keep their daemons from exiting.
-        cases.push(Case::new("an ordinary user's daemon runs jobs", ordinary_user).alone());
+        cases.push(Case::new("an ordinary user's daemon runs jobs", ordinary_user));
     }
     cases.into_iter().chain(remote::cases()).collect()
 }

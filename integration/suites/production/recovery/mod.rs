@@ -37,8 +37,7 @@ pub fn cases() -> Vec<Case> {
     };
     let as_user = |name: &'static str| {
         let title = format!("{} {name} for an ordinary user", CRASHES.prefix);
-        // The namespace has copies of other cases' mounts, which would keep their daemons from exiting.
-        Case::new(title, move |lab| run(lab, CRASHES, name, User::Ordinary)).alone()
+        Case::new(title, move |lab| run(lab, CRASHES, name, User::Ordinary))
     };
     vec![
         case(CRASHES, "all mounts come back"),

@@ -36,8 +36,7 @@ pub fn cases() -> Vec<Case> {
     let case = |name: &'static str| Case::new(format!("restart {name}"), move |lab| run(lab, name));
     let under_load = |name| case(name).requires(|lab| lab.needs_tool("bin/fsx"));
     let special = [
-        // The namespace has copies of other cases' mounts, which would keep their daemons from exiting.
-        case("works for an ordinary user").alone(),
+        case("works for an ordinary user"),
         case("is refused over io_uring").requires(|_| Transport::Ring.needed()),
         under_load("goes unnoticed under load"),
         under_load("goes unnoticed a hundred times").long(),

@@ -13,8 +13,7 @@ pub fn cases() -> Vec<Case> {
         ("owners: mapped files carry no privileges", "privileges"),
         ("owners: names are mapped between members", "names"),
     ];
-    // The namespace has copies of other cases' mounts, which would keep their daemons from exiting.
-    tests.map(|(name, test)| Case::new(name, move |lab| run(lab, test)).alone()).into()
+    tests.map(|(name, test)| Case::new(name, move |lab| run(lab, test))).into()
 }
 
 fn run(lab: &Lab, test: &str) -> Check {

@@ -32,7 +32,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("eventual: views and further mounts follow offline changes", mounts::follow_offline_changes),
         Case::new("eventual: locks are shared online and local offline", locks::across_switches),
         Case::new("eventual: offline changes survive a restart and SIGKILL", crashes::restarts),
-        Case::new("eventual: synced offline changes survive a power failure", crashes::power_failure).long(),
+        Case::new("eventual: synced offline changes survive a power failure", crashes::power_failure),
         Case::new("eventual: a merge that is killed is atomic", crashes::during_merge).long(),
         Case::new("eventual: absent content fails promptly, and pinned content is present", content::pins),
         Case::new("eventual: a full disk loses no offline change", content::disk_full).long(),

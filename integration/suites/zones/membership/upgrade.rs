@@ -1,7 +1,7 @@
 //! Rolling upgrades, with members simulated by capping their command version.
 
 use std::fs::{self, File};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use rustix::fs::FlockOperation;
@@ -47,7 +47,7 @@ pub fn rolling(lab: &Lab) -> Check {
                 .iter()
                 .map(|(other, node)| {
                     let (zone, name, stop) = (node.zone.clone(), format!("round {index} by {other}"), &stop);
-                    scope.spawn(move || create_files(&zone, &name, stop))
+                    scope.spawn(move || create_files(&zone, &name, stop, &AtomicUsize::new(0)))
                 })
                 .collect();
             std::thread::sleep(Duration::from_millis(500));
