@@ -62,15 +62,18 @@ need_rust() {
 
 # pjdfstest and fsx, built once into target/tools.
 need_tools() {
-    local want=()
-    installed() { grep -qs "\"$1 $2 " target/tools/.crates2.json && [ -x "target/tools/bin/$1" ]; }
-    installed pjdfstest "$PJDFSTEST_VERSION" || want+=("pjdfstest@$PJDFSTEST_VERSION")
-    installed fsx "$FSX_VERSION" || want+=("fsx@$FSX_VERSION")
-    [ ${#want[@]} -eq 0 ] && return 0
-    echo "building ${want[*]}"
+    need_tool pjdfstest "$PJDFSTEST_VERSION" 0
+    need_tool fsx "$FSX_VERSION" 1
+}
+
+# Builds a crate's program: its name, its version, and the lowest optimisation level at which it is fast enough.
+need_tool() {
+    grep -qs "\"$1 $2 " target/tools/.crates2.json && [ -x "target/tools/bin/$1" ] && return 0
+    echo "building $1@$2"
     mkdir -p target/tools
-    CARGO_TARGET_DIR=$PWD/target/tools-build cargo install --locked --force --root target/tools "${want[@]}" \
-        >"$LOGS/tools.log" 2>&1 || { tail -20 "$LOGS/tools.log" >&2; die "cannot build ${want[*]}"; }
+    CARGO_PROFILE_RELEASE_OPT_LEVEL=$3 CARGO_TARGET_DIR=$PWD/target/tools-build \
+        cargo install --locked --force --root target/tools "$1@$2" \
+        >"$LOGS/tools.log" 2>&1 || { tail -20 "$LOGS/tools.log" >&2; die "cannot build $1@$2"; }
     rm -rf target/tools-build
 }
 
@@ -114,7 +117,7 @@ when_idle() {
     BACKGROUND[$name]=$!
 }
 
-# Waits for the functions in the background and shows their output. Each that failed counts as one failure.
+# Waits for the functions in the background and shows their output. One that fails without a summary line counts as one failure.
 await_background() {
     local name status
     for name in "${!BACKGROUND[@]}"; do
@@ -122,7 +125,8 @@ await_background() {
         wait "${BACKGROUND[$name]}" || status=$?
         unset "BACKGROUND[$name]"
         cat "$LOGS/$name.out"
-        [ "$status" = 0 ] || { FAILED=$((FAILED + 1)) && BAD+=("$name"); }
+        add_up "$LOGS/$name.out" || [ "$status" = 0 ] || FAILED=$((FAILED + 1))
+        [ "$status" = 0 ] || BAD+=("$name")
     done
 }
 
@@ -315,9 +319,34 @@ suite() {
     echo "($((SECONDS - start)) s)"
 }
 
-# Says the sums; fails if anything failed, or nothing passed.
+# Runs a suite that calls nextest with the profile of the same name, and keeps the JUnit report as $LOGS/NAME.xml.
+nextest_suite() {
+    local report=target/nextest/$1/junit.xml
+    rm -f "$report"
+    suite "$@"
+    [ ! -f "$report" ] || mv "$report" "$LOGS/$1.xml"
+}
+
+# Prints a part of a suite's JUnit report, if it has one: the suite's name, and slowest, failures or names.
+report() {
+    [ ! -f "$LOGS/$1.xml" ] || python3 scripts/lib/report.py "$2" "$LOGS/$1.xml" || true
+}
+
+# Shows why a suite or a background job failed: its failed tests, or else the end of its output.
+explain() {
+    local failures log=$LOGS/$1.log
+    failures=$(report "$1" failures)
+    [ -f "$log" ] || log=$LOGS/$1.out
+    section "failed: $1"
+    if [ -n "$failures" ]; then echo "$failures"; else tail -n 40 "$log" | cut -c -600; fi
+}
+
+# Says the sums; fails if anything failed, or nothing passed. The failures come last, because CI may keep only the end of the log.
 sum_up() {
+    local name
+    for name in "${BAD[@]}"; do explain "$name"; done
     section "in all"
+    for name in "${BAD[@]}"; do report "$name" names; done
     [ ${#BAD[@]} -eq 0 ] || echo "not good: ${BAD[*]}"
     echo "($((SECONDS)) s)"
     echo "all: $PASSED passed, $FAILED failed, $SKIPPED skipped"
