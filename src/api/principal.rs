@@ -36,6 +36,7 @@ impl Fs {
 pub(super) fn convert(error: Error) -> io::Error {
     match error {
         Error::Volume(error) => io_error(error),
+        Error::Refused(error) => error.into(),
         Error::Store(_) => io::Error::other(error),
         Error::Denied(_) => io::Error::new(io::ErrorKind::PermissionDenied, error),
         error => io::Error::new(io::ErrorKind::InvalidInput, error),

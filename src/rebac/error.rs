@@ -45,6 +45,12 @@ pub enum Error {
     },
 }
 
+/// Makes an [`Error::Invalid`] from a format string.
+macro_rules! invalid {
+    ($($text:tt)*) => { $crate::error::Error::Invalid(format!($($text)*)) };
+}
+pub(crate) use invalid;
+
 /// Escapes the control characters in a library's message, which may quote the user's input.
 pub(crate) fn printable(message: impl ToString) -> String {
     let escape = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };

@@ -14,7 +14,7 @@ use nexus_kernel::util::text::printable;
 use nexus_kernel::{FileId, Ino, NexusFs, ZoneIndex};
 
 use crate::api::RawPath;
-use crate::error::{Result, invalid};
+use crate::error::{Result, invalid, refused};
 use crate::merge_guard::MergeGuard;
 use crate::undo_types::{LoggedChange, UndoAction, UndoChange, UndoNote};
 
@@ -68,12 +68,12 @@ pub trait Host: Send + Sync {
     ) -> Result<Option<Undone>>;
     /// Has a zone keep the version of each file below a run's snapshot when it changes hands.
     fn keep_versions(&self, _zone: ZoneIndex, _snapshot: &str) -> Result<()> {
-        Err(invalid!("this host keeps no versions"))
+        Err(refused!(Unsupported, "this host keeps no versions"))
     }
     /// Undoes a run in one zone, or a part of it. Returns `None` if its snapshot is gone.
     fn undo_run(&self, request: &RunUndoRequest<'_>) -> Result<Option<RunUndone>> {
         if request.paths.is_some() && !request.is_remainder {
-            return Err(invalid!("this host can undo only whole runs"));
+            return Err(refused!(Unsupported, "this host can undo only whole runs"));
         }
         let undone = self.undo((request.zone, request.snapshot), request.reason, request.dry_run, request.changes)?;
         Ok(undone.map(|undone| {

@@ -30,5 +30,7 @@ pub fn hex(bytes: &[u8]) -> String {
 /// An unpredictable number.
 pub fn random() -> crate::Result<u64> {
     let bytes = ring::rand::generate(&ring::rand::SystemRandom::new());
-    bytes.map(|bytes| u64::from_be_bytes(bytes.expose())).map_err(|_| crate::error::invalid!("cannot get random bytes"))
+    bytes
+        .map(|bytes| u64::from_be_bytes(bytes.expose()))
+        .map_err(|_| crate::error::refused!(Io, "cannot get random bytes"))
 }

@@ -10,10 +10,13 @@ use nexus_kernel::ports::metastore::{Key, MetaRead};
 use nexus_kernel::query::history::{self, SnapshotScope, follow_pins};
 use nexus_kernel::{BlobId, BranchId, Error, Result, SnapshotId, Table};
 
-/// Turns an error that means damage into `Ok(Err(its text))`, so that `?` passes on only the others.
-pub(super) fn damage_of<T>(result: Result<T>) -> Result<std::result::Result<T, String>> {
+/// What is wrong with a stored record.
+pub(super) struct Damage(pub String);
+
+/// Turns an error that means damage into `Ok(Err(_))`, so that `?` passes on only the others.
+pub(super) fn damage_of<T>(result: Result<T>) -> Result<std::result::Result<T, Damage>> {
     match result {
-        Err(Error::Corrupt(text) | Error::UnknownVersion(text)) => Ok(Err(text)),
+        Err(Error::Corrupt(text) | Error::UnknownVersion(text)) => Ok(Err(Damage(text))),
         other => other.map(Ok),
     }
 }

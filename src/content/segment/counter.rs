@@ -39,9 +39,9 @@ impl BlobCounter {
                         file.read_at(&mut bytes, 0)?;
                         decode(&bytes)
                     }
-                    len => Err(format!("{len} bytes long")),
+                    len => Err(Flaw(format!("{len} bytes long"))),
                 };
-                parsed.map_err(|what| {
+                parsed.map_err(|Flaw(what)| {
                     let path = path.display();
                     Error::Corrupt(format!(
                         "{path} is damaged ({what}); remove it, and it will be rebuilt from the existing blobs"
@@ -115,18 +115,22 @@ fn encode(writer: u32, limit: u64) -> Vec<u8> {
     out
 }
 
-fn decode(bytes: &[u8; BYTES]) -> std::result::Result<(u32, u64), String> {
+/// What is wrong with the file.
+#[derive(PartialEq, Eq, Debug)]
+struct Flaw(String);
+
+fn decode(bytes: &[u8; BYTES]) -> std::result::Result<(u32, u64), Flaw> {
     let [m0, m1, m2, m3, m4, m5, m6, m7, v0, v1, v2, v3, w0, w1, w2, w3, l @ .., _, _, _, _, c0, c1, c2, c3] = *bytes;
     if [m0, m1, m2, m3, m4, m5, m6, m7] != *MAGIC {
-        return Err("bad magic number".into());
+        return Err(Flaw("bad magic number".into()));
     }
     let version = u32::from_be_bytes([v0, v1, v2, v3]);
     if version != VERSION {
-        return Err(format!("unknown version {version}"));
+        return Err(Flaw(format!("unknown version {version}")));
     }
     let (body, _) = bytes.split_at(BYTES - 4);
     if crc32c::crc32c(body) != u32::from_be_bytes([c0, c1, c2, c3]) {
-        return Err("checksum mismatch".into());
+        return Err(Flaw("checksum mismatch".into()));
     }
     Ok((u32::from_be_bytes([w0, w1, w2, w3]), u64::from_be_bytes(l)))
 }

@@ -15,11 +15,12 @@ pub(crate) struct CompileError {
     pub line: usize,
     pub column: usize,
     pub message: String,
+    pub is_unknown_name: bool,
 }
 
 impl CompileError {
     fn at_start(message: String) -> Self {
-        Self { line: 0, column: 0, message }
+        Self { line: 0, column: 0, message, is_unknown_name: false }
     }
 }
 
@@ -40,6 +41,7 @@ fn parse(text: &str, parameters: Vec<&str>) -> Result<IdedExpr, CompileError> {
         let is_limit = |message: &str| message.contains("Recursion limit") || message.contains("attempt limit");
         match errors.errors.iter().find(|error| error.pos.0 > 0 && !is_limit(&error.msg)) {
             Some(error) => CompileError {
+                is_unknown_name: false,
                 line: from_zero(error.pos.0),
                 column: from_zero(error.pos.1),
                 message: printable(&error.msg),
@@ -70,7 +72,10 @@ impl<'a> Checker<'a> {
         match &expression.expr {
             Expr::Literal(_) => Ok(()),
             Expr::Ident(name) if is_variable || library::has_type(name) => Ok(()),
-            Expr::Ident(name) => Err(self.error(expression, format!("{name:?} is not one of its parameters"))),
+            Expr::Ident(name) => {
+                let error = self.error(expression, format!("{name:?} is not one of its parameters"));
+                Err(CompileError { is_unknown_name: true, ..error })
+            }
             Expr::Call(call) if library::has_function(&call.func_name) => {
                 call.target.as_deref().into_iter().chain(&call.args).try_for_each(check)
             }
@@ -97,6 +102,6 @@ impl<'a> Checker<'a> {
         let offset = self.source.offset_for(expression.id).map_or(0, |(start, _)| start as usize);
         let before = self.source.source.get(..offset).unwrap_or_default();
         let column = before.chars().rev().take_while(|c| *c != '\n').count();
-        CompileError { line: before.matches('\n').count(), column, message }
+        CompileError { line: before.matches('\n').count(), column, message, is_unknown_name: false }
     }
 }

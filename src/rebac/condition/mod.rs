@@ -13,7 +13,7 @@ use cel::{IdedExpr, Value};
 pub(crate) use compile::CompileError;
 pub(crate) use parameter::ParameterType;
 
-use crate::error::printable;
+use crate::error::{Error, Result, invalid, printable};
 use crate::limits::MAX_CONDITION_STEPS;
 use crate::tuple::Context;
 
@@ -33,25 +33,28 @@ pub(crate) struct Call<'a> {
 }
 
 impl Predicate {
-    pub(crate) fn compile(parameters: BTreeMap<String, ParameterType>, text: &str) -> Result<Self, CompileError> {
+    pub(crate) fn compile(
+        parameters: BTreeMap<String, ParameterType>,
+        text: &str,
+    ) -> std::result::Result<Self, CompileError> {
         let expression = compile::compile(text, parameters.keys().map(String::as_str).collect())?;
         Ok(Self { parameters, expression })
     }
 
     /// Verifies that each value of a tuple's context belongs to a parameter and has its type.
-    pub(crate) fn validate_context(&self, context: &Context) -> Result<(), String> {
+    pub(crate) fn validate_context(&self, context: &Context) -> Result<()> {
         context.iter().try_for_each(|(name, value)| match self.parameters.get(name) {
             Some(kind) => convert(name, kind, value).map(drop),
-            None => Err(format!("the condition has no parameter {name:?}")),
+            None => Err(invalid!("the condition has no parameter {name:?}")),
         })
     }
 
     /// Takes each parameter from the tuple's context or, failing that, from the query's.
-    pub(crate) fn bind(&self, tuple: &Context, query: Option<&Context>) -> Result<Call<'_>, String> {
+    pub(crate) fn bind(&self, tuple: &Context, query: Option<&Context>) -> Result<Call<'_>> {
         let mut arguments = Vec::with_capacity(self.parameters.len());
         for (name, kind) in &self.parameters {
             let value = tuple.get(name).or_else(|| query?.get(name));
-            let value = value.ok_or_else(|| format!("parameter {name:?} is missing from the context"))?;
+            let value = value.ok_or_else(|| invalid!("parameter {name:?} is missing from the context"))?;
             arguments.push((name.as_str(), convert(name, kind, value)?));
         }
         let steps = cost::estimate(&self.expression, &arguments);
@@ -60,9 +63,9 @@ impl Predicate {
 }
 
 impl Call<'_> {
-    pub(crate) fn evaluate(self) -> Result<bool, String> {
+    pub(crate) fn evaluate(self) -> Result<bool> {
         if self.steps > MAX_CONDITION_STEPS {
-            return Err(format!("it may take more than {MAX_CONDITION_STEPS} steps with these parameters"));
+            return Err(invalid!("it may take more than {MAX_CONDITION_STEPS} steps with these parameters"));
         }
         let mut scope = library::root().new_inner_scope();
         for (name, value) in self.arguments {
@@ -71,13 +74,13 @@ impl Call<'_> {
         // The interpreter does not promise to be free of panics, and it shares no mutable state.
         match catch_unwind(AssertUnwindSafe(|| scope.resolve(self.expression))) {
             Ok(Ok(Value::Bool(value))) => Ok(value),
-            Ok(Ok(value)) => Err(format!("its result has type {}, not bool", value.type_of())),
-            Ok(Err(error)) => Err(printable(error)),
-            Err(_) => Err("the CEL interpreter failed".to_owned()),
+            Ok(Ok(value)) => Err(invalid!("its result has type {}, not bool", value.type_of())),
+            Ok(Err(error)) => Err(Error::Invalid(printable(error))),
+            Err(_) => Err(invalid!("the CEL interpreter failed")),
         }
     }
 }
 
-fn convert(name: &str, kind: &ParameterType, value: &serde_json::Value) -> Result<Value, String> {
-    kind.convert(value, 0).map_err(|cause| format!("parameter {name:?}: {cause}"))
+fn convert(name: &str, kind: &ParameterType, value: &serde_json::Value) -> Result<Value> {
+    kind.convert(value, 0).map_err(|cause| invalid!("parameter {name:?}: {cause}"))
 }

@@ -7,6 +7,7 @@ use chrono::{DateTime, TimeDelta};
 use serde_json::Value as Json;
 
 use super::library;
+use crate::error::{Result, invalid};
 use crate::limits::MAX_NESTING;
 
 #[derive(Debug)]
@@ -27,7 +28,7 @@ pub(crate) enum ParameterType {
 
 impl ParameterType {
     /// Looks up a type that has no elements.
-    pub(crate) fn scalar(name: &str) -> Result<Self, String> {
+    pub(crate) fn scalar(name: &str) -> Result<Self> {
         match name {
             "any" => Ok(Self::Any),
             "bool" => Ok(Self::Bool),
@@ -38,7 +39,7 @@ impl ParameterType {
             "string" => Ok(Self::String),
             "timestamp" => Ok(Self::Timestamp),
             "uint" => Ok(Self::Uint),
-            _ => Err(format!(
+            _ => Err(invalid!(
                 "unknown parameter type {name:?}: expected any, bool, double, duration, int, ipaddress, string, \
                  timestamp, uint, list<T> or map<T>"
             )),
@@ -46,9 +47,9 @@ impl ParameterType {
     }
 
     /// Converts a value that lies inside `depth` lists or maps.
-    pub(super) fn convert(&self, json: &Json, depth: usize) -> Result<Value, String> {
+    pub(super) fn convert(&self, json: &Json, depth: usize) -> Result<Value> {
         if depth > MAX_NESTING {
-            return Err(format!("lists and maps are nested more than {MAX_NESTING} deep"));
+            return Err(invalid!("lists and maps are nested more than {MAX_NESTING} deep"));
         }
         let element = match self {
             Self::List(element) | Self::Map(element) => element,
@@ -57,11 +58,11 @@ impl ParameterType {
         let value = match (self, json) {
             (Self::List(_) | Self::Any, Json::Array(items)) => {
                 let items = items.iter().map(|item| element.convert(item, depth + 1));
-                Some(items.collect::<Result<Vec<_>, _>>()?.into())
+                Some(items.collect::<Result<Vec<_>>>()?.into())
             }
             (Self::Map(_) | Self::Any, Json::Object(entries)) => {
                 let entries = entries.iter().map(|(key, item)| Ok((key.clone(), element.convert(item, depth + 1)?)));
-                Some(entries.collect::<Result<HashMap<_, _>, String>>()?.into())
+                Some(entries.collect::<Result<HashMap<_, _>>>()?.into())
             }
             (Self::Any, Json::Null) => Some(Value::Null),
             (Self::Bool | Self::Any, Json::Bool(value)) => Some(Value::Bool(*value)),
@@ -75,10 +76,10 @@ impl ParameterType {
             _ => None,
         };
         value.ok_or_else(|| match json {
-            Json::Array(_) => format!("expected {}, found a list", self.description()),
-            Json::Object(_) => format!("expected {}, found a map", self.description()),
-            Json::String(text) => format!("expected {}, found {:?}", self.description(), format!("{text:.80}")),
-            _ => format!("expected {}, found {json}", self.description()),
+            Json::Array(_) => invalid!("expected {}, found a list", self.description()),
+            Json::Object(_) => invalid!("expected {}, found a map", self.description()),
+            Json::String(text) => invalid!("expected {}, found {:?}", self.description(), format!("{text:.80}")),
+            _ => invalid!("expected {}, found {json}", self.description()),
         })
     }
 

@@ -352,7 +352,7 @@ impl<'a> Resolver<'a> {
         let Some(predicate) = self.inputs.definitions.conditions.get(&condition.name) else { return Ok(Ok(false)) };
         let call = predicate.bind(&condition.context, self.inputs.context);
         self.budget.spend(call.as_ref().map_or(FOLLOW_STEPS, |call| call.steps.min(MAX_CONDITION_STEPS)))?;
-        let failed = |message| Error::Condition { name: condition.name.clone(), message };
+        let failed = |error: Error| Error::Condition { name: condition.name.clone(), message: error.to_string() };
         Ok(call.and_then(|call| call.evaluate()).map_err(failed))
     }
 

@@ -55,21 +55,21 @@ impl Model {
         if let Some(condition) = &tuple.condition
             && let Some(predicate) = self.definitions.conditions.get(&condition.name)
         {
-            predicate.validate_context(&condition.context).map_err(Error::Invalid)?;
+            predicate.validate_context(&condition.context)?;
         }
         Ok(())
     }
 
     /// Looks up a relation that a query or a tuple names.
     pub(crate) fn relation(&self, kind: &str, name: &str) -> Result<&Relation> {
-        self.definitions.require_relation(kind, name).map_err(Error::Invalid)
+        self.definitions.require_relation(kind, name)
     }
 
     /// Verifies that a type exists and, if a relation is given, that the type has it.
     pub(crate) fn require(&self, kind: &str, relation: Option<&str>) -> Result<()> {
         match relation {
             Some(name) => self.relation(kind, name).map(drop),
-            None => self.definitions.require_type(kind).map_err(Error::Invalid),
+            None => self.definitions.require_type(kind),
         }
     }
 }

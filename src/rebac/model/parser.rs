@@ -234,7 +234,7 @@ impl Parser<'_> {
         let container = match name.text.as_str() {
             "list" => ParameterType::List,
             "map" => ParameterType::Map,
-            scalar => return ParameterType::scalar(scalar).map_err(|message| name.position.error(message)),
+            scalar => return ParameterType::scalar(scalar).map_err(|error| name.position.error(error.to_string())),
         };
         if depth == MAX_NESTING {
             return Err(name.position.error(format!("types are nested more than {MAX_NESTING} deep")));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::condition::Predicate;
-use crate::error::Error;
+use crate::error::{Error, Result, invalid};
 use crate::tuple::{Tuple, User};
 
 /// A place in a model's text, counted from 1.
@@ -41,13 +41,13 @@ impl Definitions {
         self.relations.get(*self.types.get(kind)?.get(name)?)
     }
 
-    pub(crate) fn require_type(&self, kind: &str) -> Result<(), String> {
-        if self.types.contains_key(kind) { Ok(()) } else { Err(format!("the model has no type {kind:?}")) }
+    pub(crate) fn require_type(&self, kind: &str) -> Result<()> {
+        if self.types.contains_key(kind) { Ok(()) } else { Err(invalid!("the model has no type {kind:?}")) }
     }
 
-    pub(crate) fn require_relation(&self, kind: &str, name: &str) -> Result<&Relation, String> {
+    pub(crate) fn require_relation(&self, kind: &str, name: &str) -> Result<&Relation> {
         self.require_type(kind)?;
-        self.relation(kind, name).ok_or_else(|| format!("type {kind:?} has no relation {name:?}"))
+        self.relation(kind, name).ok_or_else(|| invalid!("type {kind:?} has no relation {name:?}"))
     }
 }
 

@@ -38,7 +38,7 @@ impl<'a> Validator<'a> {
     fn restrictions(&self, relation: &Relation) -> Result<()> {
         for restriction in &relation.restrictions {
             let kind = &restriction.kind;
-            self.definitions.require_type(&kind.text).map_err(|message| kind.position.error(message))?;
+            self.definitions.require_type(&kind.text).map_err(|error| kind.position.error(error.to_string()))?;
             if let Some(name) = &restriction.relation {
                 self.lookup(&kind.text, name)?;
             }
@@ -114,6 +114,6 @@ impl<'a> Validator<'a> {
     }
 
     fn lookup(&self, kind: &str, name: &Name) -> Result<&'a Relation> {
-        self.definitions.require_relation(kind, &name.text).map_err(|message| name.position.error(message))
+        self.definitions.require_relation(kind, &name.text).map_err(|error| name.position.error(error.to_string()))
     }
 }

@@ -3,46 +3,47 @@
 use std::collections::BTreeMap;
 
 use super::format;
+use crate::error::{Result, invalid};
 use crate::tuple::{Condition, Tuple};
 
 const REQUIRED_COLUMNS: [&str; 5] = ["user_type", "user_id", "relation", "object_type", "object_id"];
 const OPTIONAL_COLUMNS: [&str; 3] = ["user_relation", "condition_name", "condition_context"];
 
 /// Returns each tuple with the number of its line. Every line of `text` ends in `\n`.
-pub(super) fn parse(text: &str) -> Result<Vec<(usize, Tuple)>, String> {
+pub(super) fn parse(text: &str) -> Result<Vec<(usize, Tuple)>> {
     // Spreadsheets separate with semicolons in many locales. No column's name contains a separator.
     let separator = text.chars().find(|c| matches!(c, ',' | ';' | '\t')).unwrap_or(',');
     let mut rows =
         rows(text, separator)?.into_iter().filter(|(_, fields)| fields.iter().any(|field| !field.is_empty()));
     let (line, header) = rows.next().unwrap_or((1, Vec::new()));
     let columns: Vec<String> = header.iter().map(|name| name.to_lowercase()).collect();
-    check_header(&columns).map_err(|cause| format!("line {line}: {cause}"))?;
+    check_header(&columns).map_err(|cause| invalid!("line {line}: {cause}"))?;
     let parse_row = |(line, fields): (usize, Vec<String>)| match tuple(&columns, &fields) {
         Ok(tuple) => Ok((line, tuple)),
-        Err(cause) => Err(format!("line {line}: {cause}")),
+        Err(cause) => Err(invalid!("line {line}: {cause}")),
     };
     rows.map(parse_row).collect()
 }
 
-fn check_header(columns: &[String]) -> Result<(), String> {
+fn check_header(columns: &[String]) -> Result<()> {
     let known = [REQUIRED_COLUMNS.as_slice(), &OPTIONAL_COLUMNS].concat();
     if let Some(name) = columns.iter().find(|name| !name.is_empty() && !known.contains(&name.as_str())) {
-        return Err(format!("unknown column {name:?}: expected a header with the columns {}", known.join(", ")));
+        return Err(invalid!("unknown column {name:?}: expected a header with the columns {}", known.join(", ")));
     }
     known.into_iter().try_for_each(|name| match columns.iter().filter(|column| *column == name).count() {
-        0 if REQUIRED_COLUMNS.contains(&name) => Err(format!("the header has no column {name:?}")),
+        0 if REQUIRED_COLUMNS.contains(&name) => Err(invalid!("the header has no column {name:?}")),
         0 | 1 => Ok(()),
-        _ => Err(format!("the header has column {name:?} twice")),
+        _ => Err(invalid!("the header has column {name:?} twice")),
     })
 }
 
-fn tuple(columns: &[String], fields: &[String]) -> Result<Tuple, String> {
+fn tuple(columns: &[String], fields: &[String]) -> Result<Tuple> {
     let mut row = BTreeMap::new();
     for (index, value) in fields.iter().enumerate().filter(|(_, value)| !value.is_empty()) {
         let column = columns.get(index).filter(|name| !name.is_empty());
-        row.insert(column.ok_or_else(|| format!("{value:?} is in no column of the header"))?.as_str(), value);
+        row.insert(column.ok_or_else(|| invalid!("{value:?} is in no column of the header"))?.as_str(), value);
     }
-    let required = |name: &str| row.get(name).ok_or_else(|| format!("column {name:?} is empty"));
+    let required = |name: &str| row.get(name).ok_or_else(|| invalid!("column {name:?} is empty"));
     let userset = row.get("user_relation").map(|relation| format!("#{relation}")).unwrap_or_default();
     let user = format!("{}:{}{userset}", required("user_type")?, required("user_id")?);
     let object = format!("{}:{}", required("object_type")?, required("object_id")?);
@@ -52,20 +53,15 @@ fn tuple(columns: &[String], fields: &[String]) -> Result<Tuple, String> {
             let mut reader = serde_json::Deserializer::from_str(json.map_or("{}", |json| json));
             let context = format::context(&mut reader).and_then(|context| reader.end().map(|()| context));
             let context =
-                context.map_err(|error| format!("column \"condition_context\" is not a JSON object: {error}"))?;
+                context.map_err(|error| invalid!("column \"condition_context\" is not a JSON object: {error}"))?;
             Some(Condition { name: required("condition_name")?.to_string(), context })
         }
     };
-    Ok(Tuple {
-        object: object.parse().map_err(|error| format!("{error}"))?,
-        relation: required("relation")?.to_string(),
-        user: user.parse().map_err(|error| format!("{error}"))?,
-        condition,
-    })
+    Ok(Tuple { object: object.parse()?, relation: required("relation")?.to_string(), user: user.parse()?, condition })
 }
 
 /// Splits the text into rows of trimmed fields, each with the number of its first line.
-fn rows(text: &str, separator: char) -> Result<Vec<(usize, Vec<String>)>, String> {
+fn rows(text: &str, separator: char) -> Result<Vec<(usize, Vec<String>)>> {
     let (mut rows, mut fields, mut field) = (Vec::new(), Vec::new(), String::new());
     let (mut line, mut first_line, mut is_quoted) = (1, 1, false);
     let mut chars = text.chars().peekable();
@@ -85,5 +81,5 @@ fn rows(text: &str, separator: char) -> Result<Vec<(usize, Vec<String>)>, String
             field.push(c);
         }
     }
-    if is_quoted { Err(format!("line {first_line}: a field has no closing quote")) } else { Ok(rows) }
+    if is_quoted { Err(invalid!("line {first_line}: a field has no closing quote")) } else { Ok(rows) }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::csv;
 use super::format::{Store, TupleEntry};
-use crate::error::{Error, Result, printable};
+use crate::error::{Error, Result, invalid, printable};
 use crate::limits::{MAX_FILE_BYTES, MAX_YAML_NESTING};
 use crate::model::{Model, NO_MODULES};
 use crate::tuple::Tuple;
@@ -150,18 +150,18 @@ fn numbered(key: &str, entries: Option<Vec<TupleEntry>>) -> Vec<(String, Tuple)>
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark, which Windows tools write.
-fn decode(bytes: &[u8]) -> std::result::Result<String, String> {
+fn decode(bytes: &[u8]) -> Result<String> {
     let to_unit = match bytes {
         [0xff, 0xfe, ..] => u16::from_le_bytes,
         [0xfe, 0xff, ..] => u16::from_be_bytes,
         _ => {
             return str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
                 let line = 1 + bytes.iter().take(error.valid_up_to()).filter(|byte| **byte == b'\n').count();
-                format!("line {line} is not valid UTF-8: save the file as UTF-8")
+                invalid!("line {line} is not valid UTF-8: save the file as UTF-8")
             });
         }
     };
     let (pairs, rest) = bytes.as_chunks();
     let text = char::decode_utf16(pairs.iter().copied().map(to_unit)).collect::<std::result::Result<String, _>>();
-    text.ok().filter(|_| rest.is_empty()).ok_or_else(|| "the file is not valid UTF-16: save it as UTF-8".to_owned())
+    text.ok().filter(|_| rest.is_empty()).ok_or_else(|| invalid!("the file is not valid UTF-16: save it as UTF-8"))
 }

@@ -13,7 +13,7 @@ use format::{Check, ListObjects, ListUsers, Parsed};
 use load::TextFile;
 
 use crate::engine::Engine;
-use crate::error::{Result, printable};
+use crate::error::{Error, Result, invalid, printable};
 use crate::source::MemoryTuples;
 use crate::tuple::UserFilter;
 
@@ -26,7 +26,7 @@ pub struct TestReport {
     pub failures: Vec<String>,
 }
 
-/// Runs every assertion in a store file. Fails with [`Error::File`](crate::Error::File) if the file, its model or its
+/// Runs every assertion in a store file. Fails with [`Error::File`] if the file, its model or its
 /// tuples are invalid, or if it has no assertion.
 pub fn run_store_file(path: &Path) -> Result<TestReport> {
     let file = TextFile::read(path)?;
@@ -46,7 +46,7 @@ pub fn run_store_file(path: &Path) -> Result<TestReport> {
         }
         let name = test.name.map_or_else(|| key.clone(), |name| format!("test {name:?}"));
         let mut runner = Runner { engine: Engine::new(&model, &*tuples), name, report: &mut report };
-        let invalid = |list: &str, index: usize, cause: String| file.error(format!("{key}.{list}[{index}]: {cause}"));
+        let invalid = |list: &str, index: usize, cause: Error| file.error(format!("{key}.{list}[{index}]: {cause}"));
         for (index, check) in test.check.into_iter().flatten().enumerate() {
             runner.check(check).map_err(|cause| invalid("check", index, cause))?;
         }
@@ -69,7 +69,7 @@ struct Runner<'a> {
 }
 
 impl Runner<'_> {
-    fn check(&mut self, check: Check) -> std::result::Result<(), String> {
+    fn check(&mut self, check: Check) -> Result<()> {
         let users = one_or_many("user", check.user, check.users)?;
         let objects = one_or_many("object", check.object, check.objects)?;
         let engine = self.engine.with_context(&check.context);
@@ -96,10 +96,10 @@ impl Runner<'_> {
         }
     }
 
-    fn list_users(&mut self, listing: ListUsers) -> std::result::Result<(), String> {
+    fn list_users(&mut self, listing: ListUsers) -> Result<()> {
         let ListUsers { object: Parsed(object), user_filter, context, assertions } = listing;
         if user_filter.is_empty() {
-            return Err("\"user_filter\" needs at least one type".to_owned());
+            return Err(invalid!("\"user_filter\" needs at least one type"));
         }
         let filters = user_filter.into_iter().map(|filter| UserFilter {
             kind: filter.kind,
@@ -125,15 +125,11 @@ impl Runner<'_> {
     }
 }
 
-fn one_or_many<T>(
-    key: &str,
-    one: Option<Parsed<T>>,
-    many: Option<Vec<Parsed<T>>>,
-) -> std::result::Result<Vec<T>, String> {
+fn one_or_many<T>(key: &str, one: Option<Parsed<T>>, many: Option<Vec<Parsed<T>>>) -> Result<Vec<T>> {
     match (one, many.filter(|many| !many.is_empty())) {
         (Some(one), None) => Ok(vec![one.0]),
         (None, Some(many)) => Ok(many.into_iter().map(|item| item.0).collect()),
-        _ => Err(format!("a check needs either \"{key}\" or \"{key}s\"")),
+        _ => Err(invalid!("a check needs either \"{key}\" or \"{key}s\"")),
     }
 }
 

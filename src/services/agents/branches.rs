@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::Limits;
 use crate::db::migrations::{table, text};
 use crate::db::{Fields, Sql, column, select, to_json};
-use crate::error::{Result, invalid};
+use crate::error::{Result, refused};
 use crate::host::Host;
 use crate::tasks::{Identity, Task};
 
@@ -31,7 +31,8 @@ pub(super) fn record(sql: &mut Sql<'_>, host: &dyn Host, branch: &str, agent: Id
     for gone in recorded.iter().filter(|key| !existing.iter().any(|(_, id)| id.to_string() == **key)) {
         sql.delete(TABLE, is_here().and(column("branch").eq(gone)))?;
     }
-    let (_, id) = existing.iter().find(|(name, _)| name == branch).ok_or_else(|| invalid!("the branch is gone"))?;
+    let (_, id) =
+        existing.iter().find(|(name, _)| name == branch).ok_or_else(|| refused!(NotFound, "the branch is gone"))?;
     let row = [host.node(), id.to_string(), to_json(&Record { agent, limits: limits.clone() })?];
     sql.put(TABLE, (&["node", "branch", "record"], 2), vec![row.map(Into::into).to_vec()])
 }

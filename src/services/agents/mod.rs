@@ -15,7 +15,7 @@ use sea_query::ExprTrait;
 use crate::api::AgentInfo;
 use crate::auth::{Auth, users};
 use crate::db::{Db, Revision, Sql, column};
-use crate::error::{Result, invalid};
+use crate::error::{Result, invalid, refused};
 use crate::event_log::EventLog;
 use crate::host::Host;
 use crate::principal::{Principal, checked_name};
@@ -91,20 +91,22 @@ impl Agents {
 fn new_agent(sql: &mut Sql<'_>, name: &str, owner: &Principal) -> Result<Agent> {
     let name = checked_name("agent", name)?.to_owned();
     if store::named(sql, &name)?.is_some() {
-        return Err(invalid!("agent {name:?} already exists"));
+        return Err(refused!(AlreadyExists, "agent {name:?} already exists"));
     }
     runs::check_name_is_free(sql, &name, owner)?;
     let top = match owner {
         Principal::Owner => Principal::Owner,
         Principal::User(user) => users::require(sql, user).map(|_| owner.clone())?,
         Principal::Agent(parent) => match store::chain(sql, parent)? {
-            chain if chain.len() >= MAX_CHAIN => return Err(invalid!("agents can be nested at most {MAX_CHAIN} deep")),
+            chain if chain.len() >= MAX_CHAIN => {
+                return Err(refused!(LimitExceeded, "agents can be nested at most {MAX_CHAIN} deep"));
+            }
             mut chain => chain.pop().map_or(Principal::Owner, |top| top.owner),
         },
     };
     // The owner is trusted, and counting takes time.
     if *owner != Principal::Owner && store::family(sql, &top)?.len() > MAX_FAMILY {
-        return Err(invalid!("{top} has {MAX_FAMILY} agents, which is the limit: remove some"));
+        return Err(refused!(LimitExceeded, "{top} has {MAX_FAMILY} agents, which is the limit").hint("remove some"));
     }
     Ok(Agent { name, owner: owner.clone(), record: Record { id: now_ns(), ..Record::default() }, heartbeat: 0 })
 }

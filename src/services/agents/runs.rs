@@ -12,7 +12,7 @@ use super::store::{self, Agent, Run};
 use super::{Agents, Anchor, Limits, branches, new_agent};
 use crate::api::{RawPath, RunInfo};
 use crate::db::{Fields, Sql, column, select, to_json};
-use crate::error::{Result, invalid};
+use crate::error::{Result, invalid, refused};
 use crate::event_log;
 use crate::host::{MountMap, join};
 use crate::principal::{Principal, checked_name};
@@ -88,7 +88,8 @@ impl Undoable {
 /// Fails if an agent of that name and of another owner has left runs, whose undo would include a new agent's work.
 pub(super) fn check_name_is_free(sql: &mut Sql<'_>, name: &str, owner: &Principal) -> Result<()> {
     match Undoable::all(sql, name)?.iter().any(|run| run.owner != owner.to_string() && run.expires > now_sec()) {
-        true => Err(invalid!("the runs of a removed agent {name:?} can still be undone: choose another name")),
+        true => Err(refused!(AlreadyExists, "the runs of a removed agent {name:?} can still be undone")
+            .hint("choose another name")),
         false => Ok(()),
     }
 }

@@ -8,7 +8,7 @@ use nexus_kernel::util::text::printable;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{Action, Scope};
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, invalid, refused};
 use crate::host::MountMap;
 use crate::namespaces::{Rules, Viewpoint, escape};
 use crate::tree::{FileKey, Tree};
@@ -50,7 +50,7 @@ impl Limits {
     pub fn new(given: &Scope, caller: &Viewpoint, parent: Option<&Viewpoint>, mounts: &MountMap) -> Result<Limits> {
         if given.read.len() + given.write.len() > MAX_ENTRIES || given.hide.len() + given.read_only.len() > MAX_ENTRIES
         {
-            return Err(invalid!("an agent has at most {MAX_ENTRIES} paths and {MAX_ENTRIES} patterns"));
+            return Err(refused!(LimitExceeded, "an agent has at most {MAX_ENTRIES} paths and {MAX_ENTRIES} patterns"));
         }
         let (mut anchors, mut dirs, mut all, tree) = (Vec::new(), Vec::new(), Vec::new(), caller.tree());
         let paths = given.write.iter().map(|path| (path, true)).chain(given.read.iter().map(|path| (path, false)));

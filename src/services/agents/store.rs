@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::scope::Limits;
 use crate::db::{Fields, Sql, column, select, to_json};
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, refused};
 use crate::principal::{Principal, checked_name};
 use crate::tree::FileKey;
 use crate::util::now_sec;
@@ -94,7 +94,7 @@ pub fn named(sql: &mut Sql<'_>, name: &str) -> Result<Option<Agent>> {
 }
 
 pub fn unknown(name: &str) -> Error {
-    invalid!("there is no agent {name:?}: `nexus-fuse agent ls` lists them")
+    refused!(NotFound, "there is no agent {name:?}").hint("`nexus-fuse agent ls` lists them")
 }
 
 pub fn require(sql: &mut Sql<'_>, name: &str) -> Result<Agent> {
@@ -106,7 +106,7 @@ pub fn chain(sql: &mut Sql<'_>, name: &str) -> Result<Vec<Agent>> {
     let mut chain = vec![require(sql, name)?];
     while let Some(Principal::Agent(owner)) = chain.last().map(|agent| &agent.owner) {
         if chain.len() >= MAX_CHAIN {
-            return Err(invalid!("agent {name:?} is nested more than {MAX_CHAIN} deep"));
+            return Err(refused!(LimitExceeded, "agent {name:?} is nested more than {MAX_CHAIN} deep"));
         }
         chain.push(require(sql, owner)?);
     }

@@ -3,13 +3,14 @@
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 
+use nexus_errors::CodedError;
 use nexus_kernel::{FileId, Ino};
 
 use super::runs::{Checkpoint, Undoable};
 use super::{Agents, is_running, store, undo_summary};
 use crate::api::{RawPath, UndoInfo};
 use crate::db::Sql;
-use crate::error::{Result, invalid};
+use crate::error::{Error, Result};
 use crate::event_log::{self, LoggedRun};
 use crate::host::{MountMap, RunUndoRequest, RunUndone, join};
 use crate::principal::{Principal, checked_name};
@@ -70,7 +71,9 @@ impl Agents {
                 let outcome =
                     undo.revert(&run, &mut checkpoint, is_live).map_err(|error| match undo.restored.len() {
                         done if done == 0 || options.dry_run => error,
-                        done => invalid!("{error} ({done} paths of later runs or other zones have been restored)"),
+                        done => Error::Refused(CodedError::from(error).reword(|error| {
+                            format!("{error} ({done} paths of later runs or other zones have been restored)")
+                        })),
                     })?;
                 is_counted |= matches!(outcome, Outcome::Undone | Outcome::Partial);
                 run.checkpoints.extend(matches!(outcome, Outcome::Partial | Outcome::Elsewhere).then_some(checkpoint));

@@ -8,7 +8,7 @@ use sea_query::ExprTrait;
 use super::{Auth, users};
 use crate::api::GroupInfo;
 use crate::db::{Fields, Sql, column, select};
-use crate::error::{Result, invalid};
+use crate::error::{Result, refused};
 use crate::principal::checked_name;
 use crate::rebac::tuples;
 
@@ -20,7 +20,7 @@ const MEMBER: &str = "member";
 pub fn require_group(sql: &mut Sql<'_>, name: &str) -> Result<Object> {
     let name = checked_name("group", name)?;
     let found = sql.row(select("user_groups", &["name"]).and_where(column("name").eq(name)), Fields::text)?;
-    found.ok_or_else(|| invalid!("there is no group {name:?}: `nexus-fuse group add` adds one"))?;
+    found.ok_or_else(|| refused!(NotFound, "there is no group {name:?}").hint("`nexus-fuse group add` adds one"))?;
     Ok(Object::new("group", name))
 }
 
@@ -55,10 +55,16 @@ fn levels(sql: &mut Sql<'_>, group: &Object, upward: bool) -> Result<Vec<BTreeSe
 fn check_nesting(sql: &mut Sql<'_>, outer: &Object, inner: &Object) -> Result<()> {
     let below = levels(sql, inner, false)?;
     if below.iter().any(|level| level.contains(outer)) {
-        return Err(invalid!("cannot add {inner} to {outer}: that would be a cycle, because {inner} includes {outer}"));
+        return Err(refused!(
+            InvalidState,
+            "cannot add {inner} to {outer}: that would be a cycle, because {inner} includes {outer}"
+        ));
     }
     if below.len() + levels(sql, outer, true)?.len() > MAX_NESTING {
-        return Err(invalid!("cannot add {inner} to {outer}: groups can be nested at most {MAX_NESTING} deep"));
+        return Err(refused!(
+            LimitExceeded,
+            "cannot add {inner} to {outer}: groups can be nested at most {MAX_NESTING} deep"
+        ));
     }
     Ok(())
 }
@@ -97,7 +103,11 @@ impl Auth {
             members.iter().try_for_each(|member| {
                 let tuple = membership(sql, &group, member)?;
                 let removed = tuples::remove(sql, &group, Some(MEMBER), &tuple.user)?;
-                if removed > 0 { Ok(()) } else { Err(invalid!("{member:?} is not a direct member of {group}")) }
+                if removed > 0 {
+                    Ok(())
+                } else {
+                    Err(refused!(NotFound, "{member:?} is not a direct member of {group}"))
+                }
             })
         })
     }

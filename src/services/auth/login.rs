@@ -92,7 +92,7 @@ impl Login {
             Some(other) if *other != caller.identity()? => match caller.is_admin() {
                 true => match self.auth.caller(other, None) {
                     // It has been removed.
-                    Err(Error::Invalid(problem)) => Err(Error::Denied(problem)),
+                    Err(Error::Refused(problem)) => Err(Error::Denied(problem.to_string())),
                     found => Ok((found?, expires)),
                 },
                 false => Err(Error::Denied("only an admin may act as another principal".into())),

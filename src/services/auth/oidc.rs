@@ -17,7 +17,7 @@ use serde_json::Value;
 use super::{Auth, users};
 use crate::api::{OidcIdentity, OidcProvider};
 use crate::db::{Fields, Sql, column, select, to_json};
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, invalid, refused};
 use crate::principal::checked_name;
 
 /// How long keys are used before they are fetched again.
@@ -63,7 +63,8 @@ fn fetch_keys(provider: &OidcProvider) -> Result<Vec<Jwk>> {
         None => {
             let found = fetch(&format!("{}/.well-known/openid-configuration", provider.issuer.trim_end_matches('/')))?;
             let url = found.get("jwks_uri").and_then(Value::as_str);
-            url.ok_or_else(|| invalid!("the discovery document of {:?} has no jwks_uri", provider.name))?.to_owned()
+            url.ok_or_else(|| refused!(Protocol, "the discovery document of {:?} has no jwks_uri", provider.name))?
+                .to_owned()
         }
     };
     let keys = fetch(&url)?.get("keys").and_then(Value::as_array).cloned().unwrap_or_default();
@@ -73,7 +74,8 @@ fn fetch_keys(provider: &OidcProvider) -> Result<Vec<Jwk>> {
 }
 
 fn fetch(url: &str) -> Result<Value> {
-    let failed = |error: &dyn std::fmt::Display| invalid!("cannot get the provider's keys from {url:?}: {error}");
+    let failed =
+        |error: &dyn std::fmt::Display| refused!(Unavailable, "cannot get the provider's keys from {url:?}: {error}");
     let _ = rustls::crypto::ring::default_provider().install_default();
     let (address, is_loopback) = checked_url(url)?;
     let client =
@@ -108,7 +110,9 @@ fn providers(sql: &mut Sql<'_>) -> Result<Vec<OidcProvider>> {
 
 pub(super) fn require_provider(sql: &mut Sql<'_>, name: &str) -> Result<()> {
     let exists = providers(sql)?.iter().any(|provider| provider.name == name);
-    exists.then_some(()).ok_or_else(|| invalid!("there is no provider {name:?}: `nexus-fuse oidc add` adds one"))
+    exists
+        .then_some(())
+        .ok_or_else(|| refused!(NotFound, "there is no provider {name:?}").hint("`nexus-fuse oidc add` adds one"))
 }
 
 /// Returns the issuer that a token claims, which only says whose keys to try.

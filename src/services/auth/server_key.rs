@@ -4,7 +4,7 @@ use sea_query::ExprTrait;
 
 use super::Auth;
 use crate::db::{Fields, column, select};
-use crate::error::{Result, invalid};
+use crate::error::{Result, refused};
 
 const NAME: &str = "tls";
 
@@ -16,7 +16,7 @@ impl Auth {
             if let Some(key) = sql.row(&query, Fields::bytes)? {
                 return Ok(key);
             }
-            let key = generate().map_err(|error| invalid!("cannot generate the server's key: {error}"))?;
+            let key = generate().map_err(|error| refused!(Io, "cannot generate the server's key: {error}"))?;
             sql.insert("server_keys", &["name", "pkcs8"], vec![vec![NAME.into(), key.clone().into()]])?;
             Ok(key)
         })

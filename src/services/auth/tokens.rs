@@ -10,7 +10,7 @@ use super::{Auth, users};
 use crate::agents::store as agents;
 use crate::api::TokenInfo;
 use crate::db::{Fields, Sql, column, select};
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, invalid, refused};
 use crate::principal::Principal;
 use crate::util::{hex, now_sec};
 
@@ -38,7 +38,7 @@ fn hash(token: &str) -> Vec<u8> {
 
 fn random_hex<const BYTES: usize>() -> Result<String> {
     let mut bytes = [0; BYTES];
-    SystemRandom::new().fill(&mut bytes).map_err(|_| invalid!("the system has no source of random numbers"))?;
+    SystemRandom::new().fill(&mut bytes).map_err(|_| refused!(Io, "the system has no source of random numbers"))?;
     Ok(hex(&bytes))
 }
 
@@ -82,15 +82,17 @@ impl Auth {
                 Principal::User(name) => users::require(sql, name).map(|_| 0)?,
                 Principal::Agent(name) => agents::generations(&agents::chain(sql, name)?),
                 Principal::Owner => {
-                    return Err(invalid!("the volume's owner has no tokens: add a user with --level admin"));
+                    return Err(invalid!("the volume's owner has no tokens").hint("add a user with --level admin"));
                 }
             };
             sql.delete("tokens", column("expires").lt(created - KEEP_EXPIRED_SEC))?;
             let existing = select("tokens", &["id"]).and_where(column("principal").eq(&info.principal)).take();
             if sql.rows(&existing, Fields::text)?.len() >= MAX_TOKENS_PER_PRINCIPAL {
-                return Err(invalid!(
-                    "{principal} has {MAX_TOKENS_PER_PRINCIPAL} tokens, which is the limit: revoke some"
-                ));
+                return Err(refused!(
+                    LimitExceeded,
+                    "{principal} has {MAX_TOKENS_PER_PRINCIPAL} tokens, which is the limit"
+                )
+                .hint("revoke some"));
             }
             let texts = [&*info.id, &info.principal, label].map(sea_query::Value::from);
             let rest = [created.into(), expires.into(), generation.into(), hash(&secret).into()];

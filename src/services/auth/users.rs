@@ -6,7 +6,7 @@ use super::{Auth, oidc};
 use crate::agents::store as agents;
 use crate::api::{Level, OidcIdentity, UserInfo};
 use crate::db::{Fields, Sql, column, select, to_json};
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, invalid, refused};
 use crate::principal::{Principal, checked_name};
 use crate::util::now_ns;
 
@@ -35,8 +35,8 @@ pub fn named(sql: &mut Sql<'_>, name: &str) -> Result<Option<User>> {
 
 pub fn require(sql: &mut Sql<'_>, name: &str) -> Result<User> {
     named(sql, name)?.ok_or_else(|| match super::require_group(sql, name) {
-        Ok(group) => invalid!("there is no user {name:?}: for the group, write {group}"),
-        Err(_) => invalid!("there is no user {name:?}: `nexus-fuse user add` adds one"),
+        Ok(group) => refused!(NotFound, "there is no user {name:?}").hint(format!("for the group, write {group}")),
+        Err(_) => refused!(NotFound, "there is no user {name:?}").hint("`nexus-fuse user add` adds one"),
     })
 }
 
@@ -61,7 +61,7 @@ pub(super) fn put(sql: &mut Sql<'_>, User { info, id }: &User) -> Result<()> {
         others.extend(with_identity(sql, identity)?);
     }
     if let Some(other) = others.iter().find(|other| other.info.name != info.name) {
-        return Err(invalid!("user {:?} has that uid or OIDC identity already", other.info.name));
+        return Err(refused!(AlreadyExists, "user {:?} has that uid or OIDC identity already", other.info.name));
     }
     let oidc = info.oidc.as_ref().map(to_json).transpose()?;
     let row =
@@ -77,10 +77,10 @@ impl Auth {
     pub fn add_user(&self, info: UserInfo) -> Result<()> {
         let user = User { info: UserInfo { name: checked_name("user", &info.name)?.to_owned(), ..info }, id: now_ns() };
         if user.info.name == Principal::Owner.to_string() {
-            return Err(invalid!("the name \"owner\" stands for the volume's owner: choose another"));
+            return Err(invalid!("the name \"owner\" stands for the volume's owner").hint("choose another"));
         }
         self.revision.change(|sql| match named(sql, &user.info.name)? {
-            Some(_) => Err(invalid!("user {:?} already exists", user.info.name)),
+            Some(_) => Err(refused!(AlreadyExists, "user {:?} already exists", user.info.name)),
             None => put(sql, &user),
         })
     }

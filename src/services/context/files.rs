@@ -16,7 +16,7 @@ use super::paths::{self, Pattern};
 use super::sources::Reading;
 use crate::api::RawPath;
 use crate::api::context::Text;
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, invalid, refused};
 use crate::host::join;
 
 /// The most entries that wait to be visited.
@@ -135,7 +135,9 @@ impl Walk<'_> {
                 if self.pending.len() > MAX_PENDING { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
             if self.pending.len() > MAX_PENDING {
-                return Err(invalid!("more than {MAX_PENDING} entries match: name narrower paths"));
+                return Err(
+                    refused!(LimitExceeded, "more than {MAX_PENDING} entries match").hint("name narrower paths")
+                );
             }
             if cookie == start {
                 return Ok(());

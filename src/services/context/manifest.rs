@@ -103,7 +103,7 @@ struct Checker<'a> {
 impl Checker<'_> {
     fn at<T>(&self, text: &Text, result: Result<T>) -> Result<T> {
         let (file, (line, column)) = (printable(&self.written.name), text.at);
-        result.map_err(|error| invalid!("{file}, line {line}, column {column}: {error}"))
+        result.map_err(|error| error.context(format!("{file}, line {line}, column {column}")))
     }
 
     fn require(&self, text: &Text, holds: bool, problem: &str) -> Result<()> {

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use crate::api::context::{Lock, ManifestSource};
 use crate::api::{Bundle, RawPath};
 use crate::db::to_json;
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, invalid, refused};
 use crate::host::MountMap;
 use crate::parts::Parts;
 use crate::registry::{Context, Metric, Service};
@@ -86,7 +86,7 @@ impl ContextResolver for Contexts {
         may_continue: &(dyn Fn() -> bool + Sync),
     ) -> Result<Bundle> {
         let manifest = serde_json::from_slice(manifest.get(PINNED).unwrap_or_default());
-        let manifest = manifest.map_err(|error| invalid!("cannot read the pinned manifest: {error}"))?;
+        let manifest = manifest.map_err(|error| refused!(Damaged, "cannot read the pinned manifest: {error}"))?;
         self.resolve_at(&manifest, rights, variables, None, may_continue)
     }
 }
@@ -142,7 +142,7 @@ fn read_all<'a>(
             Err(error) if !source.spec.required => return Output::failed(source, &error),
             // The scheduler tells these from the failures that count against a job's retries.
             Err(error @ (Error::Store(_) | Error::Volume(KernelError::Unavailable(_)))) => resolution.fail(error),
-            Err(error) => resolution.fail(invalid!("context source {}: {error}", source.name())),
+            Err(error) => resolution.fail(error.context(format!("context source {}", source.name()))),
         }
         output
     };

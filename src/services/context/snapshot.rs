@@ -10,7 +10,7 @@ use nexus_kernel::{Error as KernelError, FileId, FileSystem, RequestContext};
 
 use super::paths::Pattern;
 use crate::api::{Action, HostUser, Level};
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, refused};
 use crate::host::{MountMap, join};
 use crate::namespaces::Viewpoint;
 use crate::parts::Parts;
@@ -152,7 +152,10 @@ fn named(parts: &Parts, rights: &Confinement, name: &str, fits: &dyn Fn(FileId, 
     let innermost =
         found.filter(|(path, dir)| fits(*dir, path) && may_read(*dir)).max_by(|one, other| one.0.cmp(&other.0));
     innermost.map(|(_, dir)| dir).ok_or_else(|| {
-        invalid!("there is no snapshot {name:?} of a directory that holds the manifest's paths, and that you may read")
+        refused!(
+            NotFound,
+            "there is no snapshot {name:?} of a directory that holds the manifest's paths, and that you may read"
+        )
     })
 }
 
@@ -161,7 +164,7 @@ fn common_dir(live: &Viewpoint, patterns: &[&Pattern]) -> Result<FileId> {
     let mut common = None::<(FileId, &Path)>;
     for pattern in patterns {
         let found = match live.resolve(&pattern.path, &MountMap::identity()) {
-            Err(Error::Invalid(_)) => continue,
+            Err(Error::Invalid(_) | Error::Refused(_)) => continue,
             found => found?,
         };
         let dir = pattern.path.parent().filter(|_| !found.inode.is_dir()).unwrap_or(&pattern.path);

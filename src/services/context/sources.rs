@@ -20,7 +20,7 @@ use super::{Variables, files, template};
 use crate::agents::{Anchor, Limits};
 use crate::api::context::SourceKind;
 use crate::api::{Action, CommandSpec, Exit, RawPath, Scope};
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, refused};
 use crate::host::{PatchRequest, join};
 use crate::search::SearchIndex;
 use crate::tasks::{Capture, Program};
@@ -52,7 +52,7 @@ impl Resolution<'_> {
 
     pub fn check(&self) -> Result<()> {
         if !(self.may_continue)() {
-            self.fail(invalid!("resolving the context was stopped"));
+            self.fail(refused!(Interrupted, "resolving the context was stopped"));
         }
         self.failure.get().cloned().map_or(Ok(()), Err)
     }
@@ -62,7 +62,10 @@ impl Resolution<'_> {
         let mut listed = self.listed.lock();
         *listed = (listed.0 + 1, listed.1 + path.as_os_str().len());
         if listed.0 > MAX_LISTED.0 || listed.1 > MAX_LISTED.1 {
-            self.fail(invalid!("a context has at most {} files, with 2 MiB of paths: name fewer", MAX_LISTED.0));
+            self.fail(
+                refused!(LimitExceeded, "a context has at most {} files, with 2 MiB of paths", MAX_LISTED.0)
+                    .hint("name fewer"),
+            );
         }
         self.failure.get().cloned().map_or(Ok(()), Err)
     }
@@ -109,7 +112,7 @@ impl<'a> Reading<'a> {
     }
 
     fn timed_out(&self) -> Error {
-        invalid!("timed out after {} ms", self.source.spec.timeout_ms)
+        refused!(TimedOut, "timed out after {} ms", self.source.spec.timeout_ms)
     }
 
     pub fn run(&self, patterns: &[Pattern], output: &mut Output) -> Result<()> {
@@ -162,7 +165,10 @@ impl<'a> Reading<'a> {
         {
             // The message names this node's data directory.
             tracing::info!("cannot compare the files for a context: {error}");
-            return Err(invalid!("cannot compare the files with snapshot {since:?}: the daemon's log has the cause"));
+            return Err(refused!(
+                Io,
+                "cannot compare the files with snapshot {since:?}: the daemon's log has the cause"
+            ));
         }
         output.add(output.path("diff"), false, patch.bytes);
         Ok(())
@@ -196,7 +202,10 @@ impl<'a> Reading<'a> {
         let Snapshot { parts, rights, task, home, files, is_old, .. } = self.snapshot();
         // The command reads the view by itself, so nothing checks where each file is today.
         if *is_old && !files.live.allows_everywhere(*home, Action::Read)? {
-            return Err(invalid!("to see an earlier snapshot, a command needs the right to read its whole directory"));
+            return Err(refused!(
+                PermissionDenied,
+                "to see an earlier snapshot, a command needs the right to read its whole directory"
+            ));
         }
         // Outside the snapshot, the view has the live files.
         let anchor = Anchor { dir: FileKey { zone: files.zone, ino: dir.ino().0 }, name: None, is_writable: false };
@@ -206,7 +215,9 @@ impl<'a> Reading<'a> {
         let mut launch =
             parts.tasks.launch((&program, script), rights, Duration::from_millis(self.source.spec.timeout_ms))?;
         let mounts = rights.mounts(&parts.tree)?;
-        mounts.mount_of(path).ok_or_else(|| invalid!("its directory is outside the mount that commands see"))?;
+        mounts
+            .mount_of(path)
+            .ok_or_else(|| refused!(InvalidState, "its directory is outside the mount that commands see"))?;
         launch.working_dirs = vec![mounts.show(path)];
         let may_continue = || self.resolution.check().is_ok();
         let mut capture = Capture::new(output.room + 1, &may_continue);
@@ -217,7 +228,8 @@ impl<'a> Reading<'a> {
                 let errors = String::from_utf8_lossy(&capture.errors);
                 let last: String =
                     errors.trim_end().lines().last().unwrap_or_default().chars().take(MAX_MESSAGE).collect();
-                return Err(invalid!(
+                return Err(refused!(
+                    CommandFailed,
                     "the command {exit}{}{}",
                     if last.is_empty() { "" } else { ": " },
                     printable(&last)

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
 use super::Variables;
-use crate::error::{Result, invalid};
+use crate::error::{Result, invalid, refused};
 
 /// A part of a string.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -20,7 +20,7 @@ pub fn parse(mut text: &str) -> Result<Vec<Piece<'_>>> {
         let (piece, rest) = match (after.strip_prefix("{{"), after.split_once("}}")) {
             (Some(rest), _) => (Piece::Literal("{{"), rest),
             (None, Some((name, rest))) => (Piece::Variable(name.trim()), rest),
-            (None, None) => return Err(invalid!("a variable has no closing }}}}: write {{{{{{{{ for a literal {{{{")),
+            (None, None) => return Err(invalid!("a variable has no closing }}}}").hint("write {{{{ for a literal {{")),
         };
         pieces.extend([Piece::Literal(before), piece]);
         text = rest;
@@ -64,7 +64,9 @@ pub fn substitute_with(text: &str, value: &dyn Fn(&str) -> Result<Vec<u8>>) -> R
 
 /// A short text can repeat a long value many times.
 pub fn check_length(bytes: usize) -> Result<()> {
-    (bytes <= 64 << 10).then_some(()).ok_or_else(|| invalid!("a text or command has at most 64 KiB with its variables"))
+    (bytes <= 64 << 10)
+        .then_some(())
+        .ok_or_else(|| refused!(LimitExceeded, "a text or command has at most 64 KiB with its variables"))
 }
 
 pub fn value<'a>(name: &str, variables: &'a Variables) -> Result<&'a [u8]> {

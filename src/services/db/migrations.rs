@@ -3,7 +3,7 @@
 use sea_query::{ColumnDef, Index, Table, TableCreateStatement};
 
 use super::Sql;
-use crate::error::{Result, invalid};
+use crate::error::{Result, refused};
 
 /// The counter that holds the number of the last migration.
 const VERSION: &str = "schema";
@@ -27,9 +27,8 @@ pub(super) fn run(sql: &mut Sql<'_>) -> Result<()> {
     sql.define(table("counters", [text("name"), number("value")], &["name"]).if_not_exists())?;
     let (version, known) = (sql.counter(VERSION)?.unwrap_or(0), MIGRATIONS.len() as u64);
     if version > known {
-        return Err(invalid!(
-            "the record store has schema {version}, and this build knows up to {known}: upgrade Nexus"
-        ));
+        return Err(refused!(Unsupported, "the record store has schema {version}, and this build knows up to {known}")
+            .hint("upgrade Nexus"));
     }
     if version < known {
         MIGRATIONS.iter().skip(version as usize).try_for_each(|migrate| migrate(sql))?;

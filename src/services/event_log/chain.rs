@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::api::{ChainHead, Verification};
 use crate::db::{Db, Fields, Sql, column, select};
-use crate::error::{Result, invalid};
+use crate::error::{Result, invalid, refused};
 use crate::util::{hex, now_sec};
 
 /// The counters with the sequence numbers of the last event, and of the last one that retention has removed.
@@ -175,7 +175,7 @@ pub fn verify(db: &Db) -> Result<Verification> {
         }
     }
     if !report.problems.is_empty() && removed(&mut sql)? != first {
-        return Err(invalid!("retention removed events during the check: try again"));
+        return Err(refused!(Busy, "retention removed events during the check").hint("try again"));
     }
     for (node, chain) in chains {
         if chain.base != chain.head && report.problems.is_empty() {

@@ -13,7 +13,7 @@ use super::EventLog;
 use super::chain::{self, PAGE, Stored};
 use crate::api::{Event, EventPage, RawPath, Verification};
 use crate::db::column;
-use crate::error::{Result, invalid};
+use crate::error::{Result, invalid, refused};
 use crate::event_bus::Topic;
 use crate::host::{MountMap, join};
 use crate::principal::Principal;
@@ -86,7 +86,7 @@ impl EventLog {
         let mut sql = self.db.read()?;
         let last = chain::end(&mut sql)?;
         if after.is_some_and(|after| after > last) {
-            return Err(invalid!("the cursor is beyond the end of the log, which is at {last}"));
+            return Err(refused!(InvalidState, "the cursor is beyond the end of the log, which is at {last}"));
         }
         let mut query = Stored::after(after.unwrap_or(0));
         query.and_where(column("seq").lte(last));
@@ -209,7 +209,10 @@ impl EventLog {
 
     fn check_complete(&self, after: u64, has_gap: bool) -> Result<()> {
         if has_gap || chain::removed(&mut self.db.read()?)? > after {
-            return Err(invalid!("the audit log has a gap since the run, so it cannot tell who changed what"));
+            return Err(refused!(
+                InvalidState,
+                "the audit log has a gap since the run, so it cannot tell who changed what"
+            ));
         }
         Ok(())
     }

@@ -7,15 +7,25 @@ use super::{Handler, Hook, HookEvent, Hooks, Phase, Standing};
 use crate::api::hooks::MergedPath;
 use crate::api::{Blob, Exit, HostUser, RawPath};
 use crate::db::to_json;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::host::MountMap;
 use crate::tasks::{Confinement, Program, Stream, Task, Watcher};
 
 /// The longest reason that a command or webhook can give.
 pub const MAX_REASON_BYTES: usize = 4096;
 
-/// `Err` has the reason of a veto.
-type Verdict = Result<(), String>;
+/// Why a handler has refused an event, or has failed.
+#[derive(PartialEq, Eq, Debug)]
+pub struct Veto(pub String);
+
+impl From<Error> for Veto {
+    fn from(error: Error) -> Veto {
+        Veto(error.to_string())
+    }
+}
+
+/// A handler's answer.
+pub type Verdict = Result<(), Veto>;
 
 impl Hooks {
     /// Runs a hook from the table on an event whose paths start at the volume's root. Returns the reason of its veto or
@@ -31,7 +41,7 @@ impl Hooks {
     ) -> Verdict {
         let call = || -> Result<Verdict> {
             let is_admin = match self.standing(hook)? {
-                Standing::Lapsed(reason) => return Ok(Err(format!("the hook is inactive: {reason}"))),
+                Standing::Lapsed(reason) => return Ok(Err(Veto(format!("the hook is inactive: {reason}")))),
                 standing => standing == Standing::Admin,
             };
             self.calls.fetch_add(1, Ordering::Relaxed);
@@ -47,7 +57,7 @@ impl Hooks {
                 }
             }
         };
-        call().unwrap_or_else(|error| Err(error.to_string()))
+        call().unwrap_or_else(|error| Err(error.into()))
     }
 
     /// Returns the task and the Unix user that a hook's command has by itself.
@@ -78,9 +88,9 @@ impl Hooks {
         let exit = self.parts.tasks.run(&task, &launch, &mut tail);
         Ok(match (exit, String::from_utf8_lossy(&tail.bytes).trim()) {
             (Exit::Status(0), _) => Ok(()),
-            (exit, "") => Err(format!("the command {exit}")),
-            (Exit::Status(_), output) => Err(output.to_owned()),
-            (exit, output) => Err(format!("the command {exit}: {output}")),
+            (exit, "") => Err(Veto(format!("the command {exit}"))),
+            (Exit::Status(_), output) => Err(Veto(output.to_owned())),
+            (exit, output) => Err(Veto(format!("the command {exit}: {output}"))),
         })
     }
 }

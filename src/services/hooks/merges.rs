@@ -9,11 +9,12 @@ use nexus_kernel::ZoneIndex;
 use nexus_kernel::util::text::printable;
 use parking_lot::{Condvar, Mutex};
 
+use super::invoke::Veto;
 use super::{Entry, Handler, Hook, HookEvent, Hooks, Phase, Standing, observers};
 use crate::agents::{Limits, branches, store as agents};
 use crate::api::hooks::MergedPath;
 use crate::api::{HostUser, RawPath, Scope};
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, refused};
 use crate::host::{MountMap, join};
 use crate::merge_guard::{Approval, ChangedPath, MergeGuard, PendingMerge};
 use crate::principal::Principal;
@@ -114,7 +115,7 @@ impl Review<'_> {
     /// Runs those of the hooks that the changes concern. A merge that concerns none does not wait for its turn.
     fn run<'q>(&self, queue: &'q MergeQueue, candidates: &[&Entry]) -> Result<Option<Turn<'q>>> {
         let (target, may_continue) = ((self.merge.target.zone(), self.dir.clone()), self.merge.may_continue);
-        let stopped = || invalid!("it was stopped before its hooks had approved it");
+        let stopped = || refused!(Interrupted, "it was stopped before its hooks had approved it");
         // A node that has not loaded the service has no other occasion.
         let _ = self.hooks.parts.tasks.sweep();
         let mut turn = queue.enter(&target, &|| false);
@@ -136,12 +137,12 @@ impl Review<'_> {
                 Handler::Command { rights, .. } => {
                     // What one command writes must not reach the next.
                     let trial = unused.take().map_or_else(|| self.rehearse().map(|(trial, _)| trial), Ok)?;
-                    let place = self.place(hook, rights, &trial).map_err(|error| error.to_string());
+                    let place = self.place(hook, rights, &trial).map_err(Veto::from);
                     place.and_then(|place| self.hooks.invoke(hook, &event, Some(place), may_continue))
                 }
                 _ => self.hooks.invoke(hook, &event, None, may_continue),
             };
-            verdict.map_err(|reason| self.veto(hook, &reason))?;
+            verdict.map_err(|Veto(reason)| self.veto(hook, &reason))?;
         }
         // The work of a job whose agent has been suspended meanwhile must not land.
         if let Some((task, _)) = self.author.as_ref().filter(|_| self.merge.job.is_some()) {

@@ -20,7 +20,7 @@ use parking_lot::{Mutex, RwLock};
 use crate::api::Bundle;
 pub use crate::api::hooks::{HookEvent, Phase};
 use crate::api::hooks::{HookInfo, TestResult};
-use crate::error::{Result, invalid};
+use crate::error::{Result, refused};
 use crate::host::MountMap;
 use crate::namespaces::{Namespaces, ViewExtension};
 use crate::parts::Parts;
@@ -146,9 +146,9 @@ impl HookEngine for Hooks {
     ) -> Result<TestResult> {
         let (hook, table) = (store::require(&mut self.parts.db.read()?, name, owner)?, self.table()?);
         let entry = table.of(hook.phase).iter().find(|entry| entry.hook.id == hook.id);
-        let entry = entry.ok_or_else(|| invalid!("this node does not show the zone of hook {name:?}"))?;
+        let entry = entry.ok_or_else(|| refused!(InvalidState, "this node does not show the zone of hook {name:?}"))?;
         let event = make_up(entry)?;
-        let reason = self.invoke(&entry.hook, &event, None, &|| true).err();
+        let reason = self.invoke(&entry.hook, &event, None, &|| true).err().map(|veto| veto.0);
         Ok(TestResult { phase: hook.phase, allowed: reason.is_none(), reason, matches: entry.concerns(&event) })
     }
 

@@ -7,10 +7,11 @@ use nexus_rebac::Expression;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::invoke::{Verdict, Veto};
 use super::{HookEvent, Phase};
 use crate::api::RawPath;
 use crate::api::hooks::MergedPath;
-use crate::error::{Result, invalid};
+use crate::error::{Error, Result, invalid};
 
 type Variable = (&'static str, &'static str, fn(&HookEvent) -> Value);
 
@@ -57,24 +58,27 @@ impl Rule {
     }
 
     /// Returns the reason of a veto. A rule that cannot be evaluated vetoes.
-    pub(super) fn judge(&self, event: &HookEvent) -> Result<(), String> {
+    pub(super) fn judge(&self, event: &HookEvent) -> Verdict {
         match self.evaluate(event) {
             Ok(false) => Ok(()),
-            Ok(true) => Err(format!("denied if {}", self.text.trim())),
-            Err(problem) => Err(format!("cannot evaluate the rule: {problem}")),
+            Ok(true) => Err(Veto(format!("denied if {}", self.text.trim()))),
+            Err(problem) => Err(Veto(format!("cannot evaluate the rule: {problem}"))),
         }
     }
 
-    fn evaluate(&self, event: &HookEvent) -> Result<bool, String> {
+    fn evaluate(&self, event: &HookEvent) -> Result<bool> {
         let expression = match self.compiled.get() {
             Some(expression) => expression,
             None => {
-                let compiled = Expression::compile(&self.text, &VARIABLES.map(|(name, kind, _)| (name, kind)))?;
+                let compiled = Expression::compile(&self.text, &VARIABLES.map(|(name, kind, _)| (name, kind)))
+                    .map_err(Error::Invalid)?;
                 self.compiled.get_or_init(|| compiled)
             }
         };
         let used = VARIABLES.iter().filter(|(name, ..)| expression.uses(name));
-        expression.evaluate(&used.map(|(name, _, value)| ((*name).to_owned(), value(event))).collect())
+        expression
+            .evaluate(&used.map(|(name, _, value)| ((*name).to_owned(), value(event))).collect())
+            .map_err(Error::Invalid)
     }
 }
 
@@ -87,8 +91,8 @@ mod tests {
         let event = HookEvent { size: Some(7), ..HookEvent::new(Phase::PreDelete, "unlink", "agent:a", "/d/x.key") };
         let judge = |text| Rule::new(text).unwrap().judge(&event);
         assert_eq!(judge("\u{feff}size > 7 ||\r\n principal == 'owner' // or anybody"), Ok(()));
-        assert_eq!(judge("name.endsWith('.key')"), Err("denied if name.endsWith('.key')".to_owned()));
-        assert!(judge("1 / (size - 7) == 1").unwrap_err().starts_with("cannot evaluate the rule"));
+        assert_eq!(judge("name.endsWith('.key')"), Err(Veto("denied if name.endsWith('.key')".to_owned())));
+        assert!(judge("1 / (size - 7) == 1").unwrap_err().0.starts_with("cannot evaluate the rule"));
     }
 
     #[test]

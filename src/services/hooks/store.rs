@@ -8,7 +8,7 @@ use super::{Handler, Hook, observers};
 use crate::api::Bundle;
 use crate::db::migrations::{table, text};
 use crate::db::{Fields, Sql, column, select, to_json};
-use crate::error::{Result, invalid};
+use crate::error::{Result, refused};
 use crate::principal::Principal;
 use crate::tasks::{Identity, bundles};
 
@@ -32,18 +32,21 @@ pub fn all(sql: &mut Sql<'_>) -> Result<Vec<Hook>> {
 pub fn require(sql: &mut Sql<'_>, name: &str, owner: Option<&Identity>) -> Result<Hook> {
     let found: Option<Hook> = sql.row(select("hooks", &["record"]).and_where(column("name").eq(name)), Fields::json)?;
     let found = found.filter(|hook| hook.belongs_to(owner));
-    found.ok_or_else(|| invalid!("there is no hook {name:?}: `nexus-fuse hook ls` lists them"))
+    found.ok_or_else(|| refused!(NotFound, "there is no hook {name:?}").hint("`nexus-fuse hook ls` lists them"))
 }
 
 pub fn add(sql: &mut Sql<'_>, hook: &Hook, script: &Bundle) -> Result<()> {
     let (name, adder) = (&hook.name, &hook.added_by.name);
     let others = sql.rows(&select("hooks", &["name", "added_by"]), |row| Ok((row.text()?, row.text()?)))?;
     if others.iter().any(|(other, _)| other == name) {
-        return Err(invalid!("there is a hook {name:?} already: remove it first, or choose another name"));
+        return Err(
+            refused!(AlreadyExists, "there is a hook {name:?} already").hint("remove it first, or choose another name")
+        );
     }
     let own = others.iter().filter(|(_, other)| other == adder).count();
     if others.len() >= MAX_HOOKS || own >= MAX_HOOKS_OF_USER && hook.added_by.principal()? != Principal::Owner {
-        return Err(invalid!("there can be {MAX_HOOKS} hooks, and {MAX_HOOKS_OF_USER} of one user: remove one first"));
+        return Err(refused!(LimitExceeded, "there can be {MAX_HOOKS} hooks, and {MAX_HOOKS_OF_USER} of one user")
+            .hint("remove one first"));
     }
     if matches!(&hook.handler, Handler::Command { program, .. } if program.script.is_some()) {
         bundles::store(sql, &hook.author(), script)?;

@@ -13,11 +13,11 @@ use reqwest::blocking::Client;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use super::invoke::MAX_REASON_BYTES;
+use super::invoke::{MAX_REASON_BYTES, Verdict, Veto};
 use super::{Hook, HookEvent};
 use crate::api::Blob;
 use crate::db::to_json;
-use crate::error::{Result, invalid};
+use crate::error::{Result, invalid, refused};
 use crate::util::{now_sec, random};
 
 const SECRET_PREFIX: &str = "whsec_";
@@ -65,7 +65,7 @@ impl Webhook {
         format!("v1,{}", BASE64_STANDARD.encode(tag))
     }
 
-    fn send(&self, client: &Client, (id, body): (String, String), timeout: Duration) -> Result<(), String> {
+    fn send(&self, client: &Client, (id, body): (String, String), timeout: Duration) -> Verdict {
         let time = now_sec();
         let request = client.post(&self.url).timeout(timeout).header("content-type", "application/json");
         let request = request.header("webhook-signature", self.sign(&id, time, &body));
@@ -77,10 +77,10 @@ impl Webhook {
         }
         // The status decides, so a broken body only shortens the reason.
         let _ = response.take(MAX_REASON_BYTES as u64).read_to_end(&mut reply);
-        Err(match String::from_utf8_lossy(&reply).trim() {
+        Err(Veto(match String::from_utf8_lossy(&reply).trim() {
             "" => format!("the webhook answered {status}"),
             reason => format!("the webhook answered {status}: {reason}"),
-        })
+        }))
     }
 }
 
@@ -90,13 +90,13 @@ fn parse_secret(content: &[u8]) -> Option<Vec<u8>> {
     SECRET_BYTES.contains(&key.len()).then_some(key)
 }
 
-fn failure(error: reqwest::Error) -> String {
+fn failure(error: reqwest::Error) -> Veto {
     if error.is_timeout() {
-        return "the webhook timed out".to_owned();
+        return Veto("the webhook timed out".to_owned());
     }
     let error = error.without_url();
     let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
-    format!("cannot reach the webhook: {}", causes.last().unwrap_or(&error))
+    Veto(format!("cannot reach the webhook: {}", causes.last().unwrap_or(&error)))
 }
 
 /// Sends the requests of all webhooks. Each has a thread, so that its caller can stop waiting. Each thread holds a
@@ -111,29 +111,30 @@ impl Poster {
         hook: &Hook,
         event: &HookEvent,
         may_continue: &dyn Fn() -> bool,
-    ) -> Result<Result<(), String>> {
+    ) -> Result<Verdict> {
         if Arc::strong_count(&self.0) > MAX_REQUESTS {
-            return Err(invalid!("{MAX_REQUESTS} requests to webhooks are in flight"));
+            return Err(refused!(Busy, "{MAX_REQUESTS} requests to webhooks are in flight"));
         }
         // A repeated delivery has the same id.
-        let message = (format!("msg_{:x}_{}", hook.id, event.seq.map_or_else(random, Ok)?), to_json(event)?);
+        let id = format!("msg_{:x}_{}", hook.id, event.seq.map_or_else(random, Ok)?);
+        let body = to_json(event)?;
         let (shared, webhook, timeout) = (self.0.clone(), webhook.clone(), hook.timeout);
         let ((sender, receiver), started) = (mpsc::sync_channel(1), Instant::now());
-        let send = move || sender.send(client(&shared).and_then(|client| webhook.send(&client, message, timeout)));
+        let send = move || sender.send(client(&shared).and_then(|client| webhook.send(&client, (id, body), timeout)));
         let spawned = std::thread::Builder::new().name("webhook".to_owned()).spawn(send);
-        spawned.map_err(|error| invalid!("cannot start a thread: {error}"))?;
+        spawned.map_err(|error| refused!(Io, "cannot start a thread: {error}"))?;
         loop {
             match receiver.recv_timeout(POLL) {
                 Ok(verdict) => return Ok(verdict),
-                Err(_) if started.elapsed() > timeout => return Err(invalid!("the webhook timed out")),
+                Err(_) if started.elapsed() > timeout => return Err(refused!(TimedOut, "the webhook timed out")),
                 Err(RecvTimeoutError::Timeout) if may_continue() => {}
-                Err(_) => return Err(invalid!("the request to the webhook was abandoned")),
+                Err(_) => return Err(refused!(Interrupted, "the request to the webhook was abandoned")),
             }
         }
     }
 }
 
-fn client(shared: &Mutex<Option<Client>>) -> Result<Client, String> {
+fn client(shared: &Mutex<Option<Client>>) -> Result<Client, Veto> {
     let mut shared = shared.lock();
     if let Some(client) = &*shared {
         return Ok(client.clone());

@@ -23,7 +23,8 @@ impl Services {
         let mut sql = self.db.read()?;
         match (users::named(&mut sql, text)?, store::named(&mut sql, text)?) {
             (Some(_), Some(_)) => {
-                Err(invalid!("there is a user and an agent {text:?}: write user:{text} or agent:{text}"))
+                Err(invalid!("there is a user and an agent {text:?}")
+                    .hint(format!("write user:{text} or agent:{text}")))
             }
             (None, Some(agent)) => Ok(agent.principal()),
             (None, None) if text == "owner" => Ok(Principal::Owner),

@@ -9,7 +9,7 @@ use super::{Services, context, hooks, jobs, search, skills, triggers};
 use crate::agents::{Agents, Limits, NewRun, UndoOptions, store};
 use crate::api::{Action, EventPage, LogFilter, Request, Response, Scope, TupleText, UserInfo};
 use crate::auth::{Auth, users};
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, invalid, refused};
 use crate::event_log::{EventLog, Selection};
 use crate::host::MountMap;
 use crate::namespaces::Namespaces;
@@ -105,8 +105,11 @@ impl Services {
             Request::Load { name } => self.load(name).map(Response::Names),
             Request::Unload { name } => self.unload(name).map(Response::Names),
             Request::Call { name, command } => {
-                let service = self.registry.get(name).ok_or_else(|| invalid!("the service {name:?} is not loaded"))?;
-                service.command(command).map(Response::Text).map_err(|error| invalid!("{name}: {error}"))
+                let service = self
+                    .registry
+                    .get(name)
+                    .ok_or_else(|| refused!(InvalidState, "the service {name:?} is not loaded"))?;
+                service.command(command).map(Response::Text).map_err(|error| Error::from(error).context(name))
             }
 
             Request::WhoAmI => {
@@ -144,8 +147,9 @@ impl Services {
                 let (family, found) = (self.family(caller)?, auth.tokens()?.into_iter().find(|token| token.id == *id));
                 // The id is not repeated, in case the whole token was given.
                 let found = found.filter(|token| family.is_none_or(|family| family.contains(&token.principal)));
-                let found = found
-                    .ok_or_else(|| invalid!("there is no token with that id: `nexus-fuse token ls` lists them"))?;
+                let found = found.ok_or_else(|| {
+                    refused!(NotFound, "there is no token with that id").hint("`nexus-fuse token ls` lists them")
+                })?;
                 auth.revoke_token(&found.id).map(done)
             }
             Request::AddProvider { provider } => auth.add_provider(provider).map(done),
@@ -221,7 +225,7 @@ impl Services {
                     .db
                     .transact(|sql| store::require(sql, &name).and_then(|_| store::set_heartbeat(sql, &name)))
                     .map(done),
-                _ => Err(invalid!("only an agent has a heartbeat: name one")),
+                _ => Err(invalid!("only an agent has a heartbeat").hint("name one")),
             },
             Request::StartRun { agent, owner, scope, branch, keep_sec } => {
                 let (owner, limits) = self.run_limits(
@@ -284,10 +288,8 @@ impl Services {
             None => (owner.map_or_else(|| caller.identity(), Ok)?, None),
             Some(agent) if owner.is_none_or(|owner| owner == agent.owner) => (agent.owner, agent.record.limits),
             Some(agent) => {
-                return Err(invalid!(
-                    "agent {name:?} belongs to {}: leave --for out, or choose another name",
-                    agent.owner
-                ));
+                return Err(refused!(AlreadyExists, "agent {name:?} belongs to {}", agent.owner)
+                    .hint("leave --for out, or choose another name"));
             }
         };
         let limits = self.limits(caller, &owner, scope, mounts)?.within(registered.as_ref());

@@ -71,7 +71,9 @@ fn add_hook(
     let (mut script, mut secret) = (Bundle::default(), None);
     let handler = match &spec.handler {
         HandlerSpec::Rule { .. } if !phase.is_guard() => {
-            return Err(invalid!("a rule can only veto, which a {phase} hook cannot: give a command or a webhook"));
+            return Err(
+                invalid!("a rule can only veto, which a {phase} hook cannot").hint("give a command or a webhook")
+            );
         }
         HandlerSpec::Rule { text } => Handler::Rule(Rule::new(text)?),
         HandlerSpec::Command { command, rights } => {
@@ -121,13 +123,12 @@ fn hook_rights(
     mounts: &MountMap,
 ) -> Result<Confinement> {
     if Phase::FILE_GUARDS.contains(&phase) && !given.scope.write.is_empty() {
-        return Err(invalid!("the command of a {phase} hook cannot write: give --read instead of --write"));
+        return Err(invalid!("the command of a {phase} hook cannot write").hint("give --read instead of --write"));
     }
     let has_paths = !(given.scope.read.is_empty() && given.scope.write.is_empty());
     if phase == Phase::PreMerge && (has_paths || given.agent.is_some()) {
-        return Err(invalid!(
-            "a {phase} command has the rights of the branch's agent: leave out --agent, --read and --write"
-        ));
+        return Err(invalid!("a {phase} command has the rights of the branch's agent")
+            .hint("leave out --agent, --read and --write"));
     }
     let is_dir = |path: &&Path| services.tree.resolve(path).is_ok_and(|attr| attr.inode.is_dir());
     let dir = base.ancestors().find(is_dir).unwrap_or(Path::new("/"));

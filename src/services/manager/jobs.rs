@@ -7,7 +7,7 @@ use super::Services;
 use crate::api::jobs::{JobRequest, JobResponse, JobSpec};
 use crate::api::{Action, Blob, Bundle};
 use crate::context::ContextResolver;
-use crate::error::{Result, invalid};
+use crate::error::{Result, invalid, refused};
 use crate::host::MountMap;
 use crate::principal::Caller;
 use crate::scheduler::{Definition, NewJob};
@@ -41,7 +41,7 @@ pub(super) fn answer(
             let found = job.attempts.iter().rfind(|found| attempt.is_none_or(|number| found.number == number));
             let Some(found) = found else {
                 return match attempt {
-                    Some(number) => Err(invalid!("job {id} has no attempt {number}")),
+                    Some(number) => Err(refused!(NotFound, "job {id} has no attempt {number}")),
                     None => Ok(JobResponse::Output {
                         attempt: 0,
                         offset: 0,

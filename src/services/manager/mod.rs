@@ -22,7 +22,7 @@ use crate::api::{Action, ServiceInfo};
 use crate::auth::{Auth, Credential};
 use crate::context::Contexts;
 use crate::db::{Db, Revision};
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, refused};
 use crate::event_bus::EventBus;
 use crate::event_log::EventLog;
 use crate::hooks::Hooks;
@@ -137,8 +137,10 @@ impl Services {
         if self.needs_log(name) {
             self.tree.journal(FileId::ROOT.zone())?;
         }
-        let loaded =
-            self.registry.load_named(name).map_err(|error| invalid!("cannot load the service {name}: {error}"))?;
+        let loaded = self
+            .registry
+            .load_named(name)
+            .map_err(|error| Error::from(error).context(format!("cannot load the service {name}")))?;
         let new: Vec<_> = loaded.iter().filter(|name| !remembered.contains(name)).cloned().collect();
         remembered.extend(new);
         self.host.remember(&remembered).map(|()| loaded)
@@ -168,9 +170,9 @@ impl Services {
 
     fn require_known(&self, name: &str) -> Result<()> {
         let is_known = self.list().iter().any(|service| service.name == name);
-        is_known
-            .then_some(())
-            .ok_or_else(|| invalid!("there is no service {name:?}: `nexus-fuse service ls` lists them"))
+        is_known.then_some(()).ok_or_else(|| {
+            refused!(NotFound, "there is no service {name:?}").hint("`nexus-fuse service ls` lists them")
+        })
     }
 
     fn list(&self) -> Vec<ServiceInfo> {

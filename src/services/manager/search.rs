@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use super::Services;
 use crate::api::search::{HitInfo, IndexInfo, SearchRequest, SearchResponse};
 use crate::api::{Action, RawPath};
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, invalid, refused};
 use crate::host::MountMap;
 use crate::principal::Caller;
 use crate::search::{Hit, Index, Question, Reader};
@@ -47,7 +47,9 @@ pub(super) fn answer(
         SearchRequest::Scan { dir } => {
             let mut indexes = readable_indexes(services, caller, &visible(dir.as_ref())?)?;
             if indexes.is_empty() {
-                return Err(invalid!("there is no index to wait for: `nexus-fuse index add DIR` makes one"));
+                return Err(
+                    refused!(NotFound, "there is no index to wait for").hint("`nexus-fuse index add DIR` makes one")
+                );
             }
             for (_, index) in &mut indexes {
                 *index = services.search.request_scan(index.id)?;
@@ -59,7 +61,8 @@ pub(super) fn answer(
             let mut indexes = services.search.indexes(&dir)?.into_iter();
             let found = indexes.find(|(at, index)| *at == dir && (caller.is_admin() || index.added_by == identity));
             let (_, index) = found.ok_or_else(|| {
-                invalid!("{} has no index that you can remove: see `nexus-fuse index ls`", mounts.text(&dir))
+                refused!(NotFound, "{} has no index that you can remove", mounts.text(&dir))
+                    .hint("see `nexus-fuse index ls`")
             })?;
             services.search.remove(index.id).map(|()| SearchResponse::Done)
         }

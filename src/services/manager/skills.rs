@@ -126,7 +126,7 @@ fn find_skill(
     });
     match found.pop() {
         Some(skill) if found.is_empty() => Ok(skill),
-        Some(_) => Err(invalid!("several tiers have a skill {name:?}: give --personal, --zone or --system")),
+        Some(_) => Err(invalid!("several tiers have a skill {name:?}").hint("give --personal, --zone or --system")),
         None => Err(store::unknown(name)),
     }
 }

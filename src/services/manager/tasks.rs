@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use super::Services;
 use crate::agents::store;
 use crate::api::{Action, RawPath, RightsSpec, Scope};
-use crate::error::{Result, invalid};
+use crate::error::{Result, invalid, refused};
 use crate::host::MountMap;
 use crate::principal::{Caller, Principal, checked_name};
 use crate::tasks::{Confinement, Identity, Task};
@@ -28,7 +28,8 @@ pub(super) fn confinement(
     let registered = agent.as_ref().and_then(|(_, found)| found.as_ref());
     if given.read.is_empty() && given.write.is_empty() && registered.is_none() {
         let (action, dir) = default.ok_or_else(|| {
-            invalid!("the command has no files: give --write, --read or a registered --agent, or start in the volume")
+            invalid!("the command has no files")
+                .hint("give --write, --read or a registered --agent, or start in the volume")
         })?;
         if action == Action::Read { &mut given.read } else { &mut given.write }.push(mounts.show(dir));
     }
@@ -42,7 +43,9 @@ pub(super) fn confinement(
         Some((name, None)) => {
             services.agents.branch_dir(&limits)?;
             if services.host.has_snapshots(&format!("agent:{}:", checked_name("agent", name)?))? {
-                return Err(invalid!("an agent {name:?} still has snapshots: choose another name"));
+                return Err(
+                    refused!(AlreadyExists, "an agent {name:?} still has snapshots").hint("choose another name")
+                );
             }
             // Another request may have registered it meanwhile.
             let added = services.agents.add(name, &adder, &limits, None);
@@ -83,9 +86,8 @@ pub(super) fn confinement(
         rights.scope.read.iter().chain(&rights.scope.write).find(|path| own.resolve(&path.0, mounts).is_err())
     {
         let path = mounts.text(&path.0);
-        return Err(invalid!(
-            "{runs_as} cannot see {path}, and flags only narrow its scope: see `nexus-fuse agent show`"
-        ));
+        return Err(refused!(PermissionDenied, "{runs_as} cannot see {path}, and flags only narrow its scope")
+            .hint("see `nexus-fuse agent show`"));
     }
     // A working directory that the command cannot see is no error: it starts in its own files then.
     let viewpoint = services.namespaces.task_viewpoint(&task)?;

@@ -4,7 +4,7 @@ use super::Services;
 use crate::api::Bundle;
 use crate::api::jobs::JobSpec;
 use crate::api::triggers::{TriggerRequest, TriggerResponse, When};
-use crate::error::{Result, invalid};
+use crate::error::{Result, invalid, refused};
 use crate::host::MountMap;
 use crate::pattern::PathPattern;
 use crate::principal::{Caller, Principal, checked_name};
@@ -66,7 +66,8 @@ fn trigger_parts(
     let viewpoint = services.namespaces.task_viewpoint(&services.parts.tasks.task(&job.0.rights)?)?;
     if found.is_some() && viewpoint.resolve(&base, mounts).is_err() {
         let base = mounts.text(&base);
-        return Err(invalid!("the trigger would never fire, because its job may not read {base}: give it that right"));
+        return Err(refused!(PermissionDenied, "the trigger would never fire, because its job may not read {base}")
+            .hint("give it that right"));
     }
     Ok((Source::Files { on, pattern }, job))
 }

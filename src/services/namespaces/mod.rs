@@ -170,7 +170,7 @@ impl Namespaces {
     /// Opens the view of a principal, or that of one `run` of an agent.
     pub fn open(self: &Arc<Self>, principal: Principal, run: Option<u64>, registry: &ServiceRegistry) -> Result<View> {
         if principal == Principal::Owner {
-            return Err(invalid!("the volume's owner has no view: mount it without --as"));
+            return Err(invalid!("the volume's owner has no view").hint("mount it without --as"));
         }
         self.open_session(principal, (run, None), registry)
     }

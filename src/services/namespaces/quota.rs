@@ -52,7 +52,7 @@ struct Reservation<'a>(&'a Mutex<Ledger>, u64);
 
 impl Reservation<'_> {
     /// Replaces the reservation with what the call has really added to a file.
-    fn settle(mut self, file: FileId, added: Option<u64>) {
+    fn commit(mut self, file: FileId, added: Option<u64>) {
         let mut ledger = self.0.lock();
         ledger.used_bytes -= std::mem::take(&mut self.1);
         ledger.set(file, added);
@@ -81,7 +81,7 @@ impl RunQuota {
 
     fn creating<T>(&self, call: impl FnOnce() -> Result<(Attr, T)>) -> Result<(Attr, T)> {
         let reservation = self.reserve(MIN_FILE_BYTES)?;
-        call().inspect(|(attr, _)| reservation.settle(attr.node, Some(0)))
+        call().inspect(|(attr, _)| reservation.commit(attr.node, Some(0)))
     }
 
     /// Runs a call that may change a file's allocation, and is expected to add at most `growth` bytes.
@@ -102,7 +102,7 @@ impl RunQuota {
         let reservation = self.reserve(cost(added_at(expected)).saturating_sub(cost(added)))?;
         let result = call();
         let after = self.inner.getattr(ctx, file, handle).map_or(expected, |attr| attr.inode.allocated);
-        reservation.settle(file, added_at(after));
+        reservation.commit(file, added_at(after));
         result
     }
 

@@ -14,7 +14,7 @@ use globset::{GlobBuilder, GlobMatcher};
 use super::copies::originals;
 use super::git_guard::GitPlace;
 use crate::agents::Rule;
-use crate::error::{Result, invalid};
+use crate::error::{Error, Result, invalid};
 use crate::tree::FileKey;
 
 const MAX_PATTERN_BYTES: usize = 1024;
@@ -97,14 +97,14 @@ impl Rules {
                 compiled.protects_git = true;
                 continue;
             }
-            let refuse = |problem: &str| invalid!("invalid pattern {:?}: {problem}", rule.pattern);
+            let refuse = |problem: Error| invalid!("invalid pattern {:?}: {problem}", rule.pattern);
             if rule.pattern.len() > MAX_PATTERN_BYTES {
-                return Err(refuse("it is longer than 1,024 bytes"));
+                return Err(refuse(invalid!("it is longer than 1,024 bytes")));
             }
-            for alternative in expand(&rule.pattern).map_err(|problem| refuse(&problem))? {
+            for alternative in expand(&rule.pattern).map_err(refuse)? {
                 compiled.starts.entry(rule.base).or_default().push(compiled.steps.len());
-                for name in names(&alternative, rule.base.is_none()).map_err(|problem| refuse(&problem))? {
-                    compiled.steps.push((step(name).map_err(|problem| refuse(&problem))?, index));
+                for name in names(&alternative, rule.base.is_none()).map_err(refuse)? {
+                    compiled.steps.push((step(name).map_err(refuse)?, index));
                     compiled.texts.push(name.to_owned());
                 }
                 compiled.steps.push((Step::End, index));
@@ -131,7 +131,7 @@ impl Rules {
     pub fn root(&self, key: FileKey) -> RuleState {
         let starts = [None, Some(key)].into_iter().filter_map(|base| self.starts.get(&base)).flatten();
         let git = if self.protects_git { GitPlace::WorkTree } else { GitPlace::Unguarded };
-        self.settle(&RuleState { git, ..RuleState::default() }, starts.copied().collect())
+        self.advance(&RuleState { git, ..RuleState::default() }, starts.copied().collect())
     }
 
     /// The state at a name in a directory. `key` is that of the file that has or is to get the name.
@@ -143,7 +143,7 @@ impl Rules {
         let leads_to_read_only = next.iter().filter_map(|at| self.steps.get(*at)).any(|(_, rule)| !self.hides(*rule));
         next.extend(dir.pending.iter().filter(|at| matches!(self.steps.get(**at), Some((Step::AnyDepth, _)))));
         next.extend(key.and_then(|key| self.starts.get(&Some(key))).into_iter().flatten());
-        RuleState { leads_to_read_only, git: dir.git.descend(name), ..self.settle(dir, next) }
+        RuleState { leads_to_read_only, git: dir.git.descend(name), ..self.advance(dir, next) }
     }
 
     /// The patterns that a name in a directory advances, other than by `**`.
@@ -170,7 +170,7 @@ impl Rules {
     }
 
     /// Adds the steps that follow a `**` which matches nothing, and notes the patterns that are complete.
-    fn settle(&self, dir: &RuleState, mut reached: Vec<usize>) -> RuleState {
+    fn advance(&self, dir: &RuleState, mut reached: Vec<usize>) -> RuleState {
         let (mut state, mut pending) = (dir.clone(), Vec::with_capacity(dir.pending.len()));
         while let Some(at) = reached.pop() {
             match self.steps.get(at) {
@@ -193,10 +193,10 @@ impl Rules {
 }
 
 /// Splits a pattern without braces into the texts of its steps.
-fn names(pattern: &str, at_any_depth: bool) -> Result<Vec<&str>, String> {
+fn names(pattern: &str, at_any_depth: bool) -> Result<Vec<&str>> {
     let mut names: Vec<&str> = pattern.split('/').filter(|name| !name.is_empty() && *name != ".").collect();
     if at_any_depth && names.is_empty() || names.contains(&"..") {
-        return Err("expected names or globs such as **/.env, without \"..\"".into());
+        return Err(invalid!("expected names or globs such as **/.env, without \"..\""));
     }
     if at_any_depth {
         names.insert(0, "**");
@@ -207,13 +207,13 @@ fn names(pattern: &str, at_any_depth: bool) -> Result<Vec<&str>, String> {
     Ok(names)
 }
 
-fn step(name: &str) -> Result<Step, String> {
+fn step(name: &str) -> Result<Step> {
     match name {
         "**" => Ok(Step::AnyDepth),
         _ if !name.contains(['*', '?', '[', '\\']) => Ok(Step::Name(name.into())),
         _ => {
             let glob =
-                GlobBuilder::new(name).backslash_escape(true).build().map_err(|error| error.kind().to_string())?;
+                GlobBuilder::new(name).backslash_escape(true).build().map_err(|error| invalid!("{}", error.kind()))?;
             Ok(Step::Glob(glob.compile_matcher()))
         }
     }
@@ -233,7 +233,7 @@ pub fn escape(path: &Path) -> String {
 }
 
 /// Expands braces, whose alternatives can contain slashes.
-fn expand(pattern: &str) -> Result<Vec<String>, String> {
+fn expand(pattern: &str) -> Result<Vec<String>> {
     let (mut pending, mut done) = (vec![pattern.to_owned()], Vec::new());
     while let Some(text) = pending.pop() {
         let marks = first_group(&text)?;
@@ -246,14 +246,14 @@ fn expand(pattern: &str) -> Result<Vec<String>, String> {
             alternatives.filter_map(|middle| Some([text.get(..*open)?, middle, text.get(close + 1..)?].concat())),
         );
         if pending.len() + done.len() > MAX_ALTERNATIVES {
-            return Err(format!("its braces stand for more than {MAX_ALTERNATIVES} patterns"));
+            return Err(invalid!("its braces stand for more than {MAX_ALTERNATIVES} patterns"));
         }
     }
     Ok(done)
 }
 
 /// Returns the offsets of the first group's braces and of its own commas, or none if there is no group.
-fn first_group(text: &str) -> Result<Vec<usize>, String> {
+fn first_group(text: &str) -> Result<Vec<usize>> {
     let (mut marks, mut depth, mut in_class, mut bytes) = (Vec::new(), 0, false, text.bytes().enumerate());
     while let Some((at, byte)) = bytes.next() {
         match byte {
@@ -265,13 +265,13 @@ fn first_group(text: &str) -> Result<Vec<usize>, String> {
                 marks.extend((depth == 1).then_some(at));
             }
             b',' if depth == 1 => marks.push(at),
-            b'}' if depth == 0 => return Err(format!("the }} at position {} closes nothing", at + 1)),
+            b'}' if depth == 0 => return Err(invalid!("the }} at position {} closes nothing", at + 1)),
             b'}' if depth == 1 => return Ok([marks, vec![at]].concat()),
             b'}' => depth -= 1,
             _ => {}
         }
     }
-    marks.first().map_or(Ok(Vec::new()), |open| Err(format!("the {{ at position {} is never closed", open + 1)))
+    marks.first().map_or(Ok(Vec::new()), |open| Err(invalid!("the {{ at position {} is never closed", open + 1)))
 }
 
 #[cfg(test)]

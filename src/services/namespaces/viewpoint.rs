@@ -18,7 +18,7 @@ use super::policy::{Policy, Standing, allowed_by};
 use super::rules::RuleState;
 use crate::agents::Anchor;
 use crate::api::Action;
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, refused};
 use crate::host::{MountMap, join, names};
 use crate::principal::Principal;
 use crate::rebac::Rights;
@@ -307,7 +307,8 @@ impl Viewpoint {
         let shown = self.tree.resolve(path).and_then(|attr| Ok(self.shows(&*self.locate(attr.node)?)?.then_some(attr)));
         match shown {
             Ok(Some(attr)) => Ok(attr),
-            Ok(None) | Err(Error::Volume(_)) => Err(invalid!(
+            Ok(None) | Err(Error::Volume(_)) => Err(refused!(
+                NotFound,
                 "{}: no such file or directory in the volume or its zones (attached buckets inherit from their mount points)",
                 mounts.text(path)
             )),

@@ -18,7 +18,7 @@ use time::format_description::well_known::Rfc3339;
 use crate::api::Action;
 use crate::auth::{Auth, require_group, users};
 use crate::db::{Db, Fields, Revision, Sql, column, select};
-use crate::error::{Result, invalid};
+use crate::error::{Result, invalid, refused};
 use crate::registry::{Context, Service};
 use crate::tree::{FileKey, Tree};
 
@@ -60,7 +60,9 @@ pub fn parse_condition(given: Option<&(String, String)>) -> Result<Option<Condit
 pub fn parse_grantee(text: &str) -> Result<User> {
     match text.split_once(':') {
         None => Ok(User::Object(Object::new("user", text))),
-        Some(("agent", _)) => Err(invalid!("an agent has no grants of its own: grant to its owner, and set its scope")),
+        Some(("agent", _)) => {
+            Err(invalid!("an agent has no grants of its own").hint("grant to its owner, and set its scope"))
+        }
         Some(("group", name)) if !name.contains('#') => Ok(User::Userset(Object::new("group", name), "member".into())),
         _ => Ok(text.parse()?),
     }
@@ -106,9 +108,8 @@ impl Rebac {
         let checks = [Action::Read, Action::Write, Action::Share].map(|action| (FILE, relation_of(action)));
         for (kind, relation) in checks.into_iter().chain([(FILE, PARENT), ("group", "member")]) {
             if !model.has_relation(kind, relation) {
-                return Err(invalid!(
-                    "the model must define {relation} on type {kind}: `nexus-fuse rebac model` prints one"
-                ));
+                return Err(invalid!("the model must define {relation} on type {kind}")
+                    .hint("`nexus-fuse rebac model` prints one"));
             }
         }
         self.revision.change(|sql| sql.put("models", (&["name", "source"], 1), vec![vec![FILE.into(), text.into()]]))
@@ -128,9 +129,8 @@ impl Rebac {
             for (object, relation, user) in remove {
                 if tuples::remove(sql, object, relation.as_deref(), user)? == 0 {
                     let (user, what) = (user.to_string(), relation.as_deref().unwrap_or("any relation"));
-                    return Err(invalid!(
-                        "{user:?} was not granted {what:?} there: `nexus-fuse grants` shows what is inherited"
-                    ));
+                    return Err(refused!(NotFound, "{user:?} was not granted {what:?} there")
+                        .hint("`nexus-fuse grants` shows what is inherited"));
                 }
             }
             let (model, mut known) = (self.model(sql)?, HashSet::new());
@@ -195,11 +195,8 @@ fn check_tuple(model: &Model, tuple: &Tuple) -> Result<()> {
         return Err(invalid!("a grant cannot set current_time: each check supplies it"));
     }
     if !model.has_relation(&tuple.object.kind, &tuple.relation) {
-        return Err(invalid!(
-            "the model has no type {:?} with a relation {:?}: `nexus-fuse rebac model` prints it",
-            tuple.object.kind,
-            tuple.relation
-        ));
+        return Err(invalid!("the model has no type {:?} with a relation {:?}", tuple.object.kind, tuple.relation)
+            .hint("`nexus-fuse rebac model` prints it"));
     }
     Ok(model.validate_tuple(tuple)?)
 }

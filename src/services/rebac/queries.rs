@@ -11,7 +11,7 @@ use super::relations::{is_parent, parent_tuple};
 use super::tuples::{self, FILE, MAX_TUPLES, file_key, file_object};
 use super::{MAX_DEPTH, Rebac, base_context, parse_context};
 use crate::api::Verdict;
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, invalid, refused};
 use crate::host::MountMap;
 
 impl TupleSource for Rebac {
@@ -35,7 +35,7 @@ impl TupleSource for Rebac {
         tuples::each_object(&mut self.db.read().map_err(store_error)?, |_, object| {
             found.extend((object.kind == kind).then_some(object));
             if found.len() > MAX_TUPLES {
-                Err(invalid!("there are more than {MAX_TUPLES} objects of that type"))
+                Err(refused!(LimitExceeded, "there are more than {MAX_TUPLES} objects of that type"))
             } else {
                 Ok(())
             }

@@ -14,7 +14,7 @@ use super::tuples::{self, FILE, MAX_TUPLES, file_key, file_object};
 use super::{MAX_DEPTH, PARENT, base_context, relation_of};
 use crate::api::Action;
 use crate::db::Sql;
-use crate::error::{Result, invalid};
+use crate::error::{Result, refused};
 use crate::tree::FileKey;
 
 /// The longest chain of tuples from a file to a user.
@@ -95,13 +95,19 @@ impl Relations {
                 relations.tuples.insert(tuple);
             }
             if relations.tuples.len() > MAX_TUPLES {
-                return Err(invalid!("more than {MAX_TUPLES} tuples lead to user {name:?}, which is the limit"));
+                return Err(refused!(
+                    LimitExceeded,
+                    "more than {MAX_TUPLES} tuples lead to user {name:?}, which is the limit"
+                ));
             }
             if frontier.is_empty() {
                 return Ok(relations);
             }
         }
-        Err(invalid!("a chain of more than {MAX_HOPS} tuples leads to user {name:?}, which is the limit"))
+        Err(refused!(
+            LimitExceeded,
+            "a chain of more than {MAX_HOPS} tuples leads to user {name:?}, which is the limit"
+        ))
     }
 
     /// Returns the lineage of a file in the directory `parent`.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use nexus_errors::CodedResult;
 use nexus_kernel::{FileId, Ino, ZoneIndex};
 use nexus_rebac::Tuple;
 
@@ -11,19 +12,19 @@ use crate::grant_keeper::{GrantKeeper, Replacement};
 use crate::tree::FileKey;
 
 impl GrantKeeper for Rebac {
-    fn copy_grants(&self, zone: ZoneIndex, replacements: &[Replacement]) -> Result<Vec<Ino>, String> {
+    fn copy_grants(&self, zone: ZoneIndex, replacements: &[Replacement]) -> CodedResult<Vec<Ino>> {
         if !self.tree.has_records() {
             return Ok(Vec::new());
         }
-        copy(self, zone, replacements).map_err(|error| error.to_string())
+        copy(self, zone, replacements).map_err(Into::into)
     }
 
-    fn remove_grants(&self, zone: ZoneIndex, inodes: &[Ino]) -> Result<(), String> {
+    fn remove_grants(&self, zone: ZoneIndex, inodes: &[Ino]) -> CodedResult<()> {
         let remove = |root: FileKey| {
             let keys: Vec<_> = inodes.iter().map(|ino| FileKey { ino: ino.0, ..root }).collect();
             self.revision.change(|sql| tuples::remove_files(sql, &keys))
         };
-        self.tree.key(FileId::new(zone, Ino::ROOT)).and_then(remove).map_err(|error| error.to_string())
+        self.tree.key(FileId::new(zone, Ino::ROOT)).and_then(remove).map_err(Into::into)
     }
 }
 

@@ -6,7 +6,7 @@ use nexus_rebac::{Object, Tuple, User};
 use sea_query::{ExprTrait, Order};
 
 use crate::db::{Fields, Sql, column, from_json, select, to_json};
-use crate::error::{Result, invalid};
+use crate::error::{Result, refused};
 use crate::tree::FileKey;
 
 const COLUMNS: [&str; 5] = ["object", "relation", "subject", "guard", "subject_object"];
@@ -40,7 +40,7 @@ fn parse(row: &mut Fields) -> Result<Tuple> {
 
 fn bounded<T>(found: Vec<T>) -> Result<Vec<T>> {
     if found.len() > MAX_TUPLES {
-        Err(invalid!("more than {MAX_TUPLES} tuples are involved, which is the limit"))
+        Err(refused!(LimitExceeded, "more than {MAX_TUPLES} tuples are involved, which is the limit"))
     } else {
         Ok(found)
     }

@@ -35,7 +35,7 @@ pub const NAME: &str = "scheduler";
 /// What other services can ask of the scheduler.
 pub trait JobQueue: Send + Sync {
     /// Adds a job in the caller's transaction. Returns its number, and whether it is new: a job whose owner already has
-    /// one with that key is not added. Fails with [`Error::Invalid`](crate::Error::Invalid) if the queue is full.
+    /// one with that key is not added. Fails with [`Error::Refused`](crate::Error::Refused) if the queue is full.
     fn enqueue(&self, sql: &mut Sql<'_>, job: &NewJob) -> Result<(u64, bool)>;
     /// Wakes the workers, once that transaction has been committed.
     fn announce(&self);

@@ -11,7 +11,7 @@ use super::{JobQueue, Scheduler, store};
 use crate::api::Bundle;
 use crate::api::jobs::{JobInfo, JobState, Outcome, Settings, SettingsChange};
 use crate::db::Sql;
-use crate::error::{Result, invalid};
+use crate::error::{Result, invalid, refused};
 use crate::event_bus::Topic;
 use crate::tasks::{Identity, bundles};
 use crate::util::{now_ms, random};
@@ -66,7 +66,8 @@ impl Scheduler {
             let queued = store::count(sql, JobState::Queued)?;
             self.counts.queued.store(queued + u64::from(queued < limit), Ordering::Relaxed);
             if queued >= limit {
-                return Err(invalid!("the queue is full with {queued} jobs: wait, or raise `job config --max-queued`"));
+                return Err(refused!(Busy, "the queue is full with {queued} jobs")
+                    .hint("wait, or raise `job config --max-queued`"));
             }
         }
         Ok(())
@@ -133,7 +134,7 @@ impl Scheduler {
                 JobState::Queued => (job.state, job.due_ms) = (JobState::Cancelled, now_ms()),
                 JobState::Running => job.is_cancelling = true,
                 JobState::Cancelled => {}
-                state => return Err(invalid!("job {id} cannot be cancelled: its state is {state}")),
+                state => return Err(refused!(InvalidState, "job {id} cannot be cancelled: its state is {state}")),
             }
             Ok(())
         })
@@ -142,8 +143,10 @@ impl Scheduler {
     pub fn retry(&self, id: u64, owner: Option<&Identity>) -> Result<JobInfo> {
         self.change(id, owner, |sql, job| match job.state {
             JobState::Dead | JobState::Cancelled => self.check_room(sql).map(|()| job.revive(now_ms())),
-            JobState::Succeeded => Err(invalid!("job {id} has succeeded: `nexus-fuse job rerun` runs a copy of it")),
-            state => Err(invalid!("job {id} is still {state}")),
+            JobState::Succeeded => {
+                Err(refused!(InvalidState, "job {id} has succeeded").hint("`nexus-fuse job rerun` runs a copy of it"))
+            }
+            state => Err(refused!(InvalidState, "job {id} is still {state}")),
         })
     }
 
@@ -166,7 +169,7 @@ impl Scheduler {
             let inputs =
                 job.attempts.into_iter().rev().find_map(|attempt| attempt.inputs).or(job.submitted.inputs.clone());
             if same_context && inputs.is_none() {
-                return Err(invalid!("job {id} has never got as far as resolving its context"));
+                return Err(refused!(InvalidState, "job {id} has never got as far as resolving its context"));
             }
             let inputs = inputs.filter(|_| same_context);
             self.enqueue(sql, &NewJob { key: None, rerun_of: Some(id), inputs, ..job.submitted })

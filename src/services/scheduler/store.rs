@@ -9,7 +9,7 @@ use super::policy::Head;
 use crate::api::jobs::{JobState, Settings, SettingsChange};
 use crate::db::migrations::{bytes, number, table, text};
 use crate::db::{Fields, Sql, column, select, to_json};
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, invalid, refused};
 use crate::tasks::{Identity, bundles};
 use crate::util::hex;
 
@@ -68,7 +68,7 @@ pub fn get(sql: &mut Sql<'_>, id: u64) -> Result<Option<Job>> {
 }
 
 pub fn unknown(id: u64) -> Error {
-    invalid!("there is no job {id}: `nexus-fuse job ls` lists them")
+    refused!(NotFound, "there is no job {id}").hint("`nexus-fuse job ls` lists them")
 }
 
 pub fn with_key(sql: &mut Sql<'_>, owner: &Identity, key: &str) -> Result<Option<Job>> {
@@ -127,7 +127,7 @@ pub fn heads(sql: &mut Sql<'_>) -> Result<Vec<Head>> {
                 ready_ms,
             })
         };
-        heads.push(parse().ok_or_else(|| invalid!("the queue has a malformed lane {lane:?}"))?);
+        heads.push(parse().ok_or_else(|| refused!(Damaged, "the queue has a malformed lane {lane:?}"))?);
     }
 }
 

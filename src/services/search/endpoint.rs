@@ -12,7 +12,7 @@ use reqwest::blocking::Client;
 use serde::{Deserialize, Serialize};
 
 use crate::api::search::{Endpoint, KeySource};
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, invalid, refused};
 
 const MAX_DIMENSIONS: usize = 8192;
 const MAX_REPLY_BYTES: u64 = 16 << 20;
@@ -47,7 +47,7 @@ impl<T: Into<String>> From<T> for Failure {
 
 impl From<Failure> for Error {
     fn from(failure: Failure) -> Error {
-        invalid!("the embeddings endpoint failed: {}", failure.reason)
+        refused!(Unavailable, "the embeddings endpoint failed: {}", failure.reason)
     }
 }
 

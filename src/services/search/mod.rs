@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 
 use crate::api::RawPath;
 use crate::api::search::{Endpoint, IndexInfo};
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, refused};
 use crate::event_bus::Topic;
 use crate::event_log::closes;
 use crate::parts::Parts;
@@ -125,7 +125,7 @@ impl Search {
                 return Ok(index.id);
             }
             if all.len() >= MAX_INDEXES {
-                return Err(invalid!("a volume has at most {MAX_INDEXES} indexes"));
+                return Err(refused!(LimitExceeded, "a volume has at most {MAX_INDEXES} indexes"));
             }
             let index = store::add_index(sql, place, added_by)?;
             closes::subscribe(sql, &index.subscriber()).map(|()| index.id)

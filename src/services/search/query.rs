@@ -8,7 +8,7 @@ use super::reader::{Reader, still_at};
 use super::store::{self, File, Index};
 use super::text::{self, Passage};
 use super::{Hit, Search};
-use crate::error::{Result, invalid};
+use crate::error::{Result, invalid, refused};
 use crate::host::join;
 
 const MAX_QUERY_BYTES: usize = 1000;
@@ -46,7 +46,9 @@ impl Search {
         }
         let (tree, indexes) = (&self.parts.tree, self.indexes(below)?);
         if indexes.is_empty() {
-            return Err(invalid!("nothing is indexed there: `nexus-fuse index add DIR` makes an index"));
+            return Err(
+                refused!(NotFound, "nothing is indexed there").hint("`nexus-fuse index add DIR` makes an index")
+            );
         }
         let accepts = |path: &Path, file: &File| {
             Ok(path.starts_with(below) && still_at(tree, path, file)?.is_some() && is_visible(path))
@@ -107,7 +109,10 @@ impl Search {
     fn rank_by_vectors(&self, query: &str, indexes: &[(PathBuf, Index)], below: &Path) -> Result<Ranking<Vec<u8>>> {
         let mut sql = self.parts.db.read()?;
         let model = store::model(&mut sql)?.ok_or_else(|| {
-            invalid!("semantic search needs an endpoint, which an admin sets with `nexus-fuse index embeddings`")
+            refused!(
+                InvalidState,
+                "semantic search needs an endpoint, which an admin sets with `nexus-fuse index embeddings`"
+            )
         })?;
         let vectors = model.embed(&[query], &|| true);
         let vectors = vectors.inspect_err(|_| _ = self.counts.embedding_failures.fetch_add(1, Ordering::Relaxed))?;

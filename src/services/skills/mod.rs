@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use crate::agents::store as agents;
 use crate::api::skills::SkillVersion;
 use crate::api::{Bundle, RawPath, SkillRef};
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, invalid, refused};
 use crate::namespaces::{Namespaces, Viewpoint};
 use crate::parts::Parts;
 use crate::principal::Principal;
@@ -71,7 +71,11 @@ impl Skills {
             store::remove_orphans(sql)?;
             let known = store::get(sql, holder, &name)?;
             if known.is_none() && store::count(sql, holder)? >= MAX_SKILLS {
-                return Err(invalid!("a person, a zone and the system can each have {MAX_SKILLS} skills: remove one"));
+                return Err(refused!(
+                    LimitExceeded,
+                    "a person, a zone and the system can each have {MAX_SKILLS} skills"
+                )
+                .hint("remove one"));
             }
             let approved = known.and_then(|skill| skill.approved);
             let is_new = approved.as_ref().is_none_or(|approved| approved.digest != version.digest);

@@ -8,7 +8,7 @@ use crate::api::skills::SkillVersion;
 use crate::auth::users;
 use crate::db::migrations::{table, text};
 use crate::db::{Fields, Sql, column, select, to_json};
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, refused};
 use crate::principal::Principal;
 use crate::tasks::{Identity, bundles};
 use crate::util::hex;
@@ -69,11 +69,12 @@ pub fn create_tables(sql: &mut Sql<'_>) -> Result<()> {
 }
 
 pub fn unknown(name: &str) -> Error {
-    invalid!("there is no skill {name:?}: `nexus-fuse skill ls` lists them")
+    refused!(NotFound, "there is no skill {name:?}").hint("`nexus-fuse skill ls` lists them")
 }
 
 pub fn unknown_version(name: &str, digest: &str) -> Error {
-    invalid!("the skill {name:?} has no version {digest:?}: review the current one with `nexus-fuse skill show`")
+    refused!(NotFound, "the skill {name:?} has no version {digest:?}")
+        .hint("review the current one with `nexus-fuse skill show`")
 }
 
 fn matching(sql: &mut Sql<'_>, condition: Expr) -> Result<Vec<Skill>> {

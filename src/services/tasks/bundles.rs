@@ -10,7 +10,7 @@ use sea_query::{ExprTrait, Index, Order};
 use crate::api::{Blob, Bundle, BundleFile, RawPath};
 use crate::db::migrations::{bytes, number, table, text};
 use crate::db::{Fields, Sql, column, select};
-use crate::error::{Result, invalid};
+use crate::error::{Result, invalid, refused};
 use crate::util::hex;
 
 const PART_BYTES: usize = 1 << 20;
@@ -110,7 +110,7 @@ pub fn hold(sql: &mut Sql<'_>, holder: &str, digest: &str) -> Result<()> {
 pub fn hold_existing(sql: &mut Sql<'_>, holder: &str, digest: &str) -> Result<()> {
     match is_held(sql, digest)? {
         true => hold(sql, holder, digest),
-        false => Err(invalid!("the pinned files {digest} have just been replaced or removed")),
+        false => Err(refused!(NotFound, "the pinned files {digest} have just been replaced or removed")),
     }
 }
 
@@ -132,7 +132,9 @@ pub fn load(sql: &mut Sql<'_>, digest: &str) -> Result<Bundle> {
     let encoded =
         sql.rows(query.and_where(column("digest").eq(digest)).order_by("part", Order::Asc), Fields::bytes)?.concat();
     let bundle = (sha256(&encoded) == digest).then(|| Bundle::decode(&encoded)).flatten();
-    bundle.ok_or_else(|| invalid!("the pinned files {digest} are missing from the record store, or have been changed"))
+    bundle.ok_or_else(|| {
+        refused!(Damaged, "the pinned files {digest} are missing from the record store, or have been changed")
+    })
 }
 
 fn is_held(sql: &mut Sql<'_>, digest: &str) -> Result<bool> {

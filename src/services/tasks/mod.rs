@@ -18,7 +18,7 @@ use crate::agents::{Agents, Limits, Survey, store as agents};
 use crate::api::{Blob, Bundle, Exit, HostUser, Launch, Level, RawPath, Scope, SkillRef};
 use crate::auth::users;
 use crate::db::Db;
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, refused};
 use crate::host::Host;
 use crate::namespaces::{Namespaces, View, Viewpoint};
 use crate::principal::{Caller, Principal};
@@ -252,8 +252,9 @@ impl Tasks {
     /// Runs a command, or fails if it cannot get its view.
     pub fn try_run(&self, task: &Task, launch: &Launch, watcher: &mut dyn Watcher) -> Result<Exit> {
         let runner = self.runner.read().clone();
-        let runner = runner
-            .ok_or_else(|| invalid!("this program cannot confine commands: only a running nexus-fuse daemon can"))?;
+        let runner = runner.ok_or_else(|| {
+            refused!(Unsupported, "this program cannot confine commands: only a running nexus-fuse daemon can")
+        })?;
         let view = self.open(task)?;
         let exit = runner.run(launch, &view, watcher);
         view.closer()();

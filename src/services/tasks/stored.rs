@@ -11,7 +11,7 @@ use crate::agents::{Rule, store as agents};
 use crate::api::{Bundle, CommandSpec, RawPath, Scope};
 use crate::auth::users;
 use crate::db::Sql;
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, invalid, refused};
 use crate::host::MountMap;
 use crate::principal::Principal;
 use crate::tree::Tree;
@@ -72,7 +72,7 @@ impl Confinement {
     /// Translates its paths to this node's volume, where the zone may have another path.
     pub fn paths(&self, tree: &Tree) -> Result<MountMap> {
         let site = tree.zone_sites()?.into_values().find(|site| site.id == self.zone);
-        let site = site.ok_or_else(|| invalid!("this node does not show the command's zone"))?;
+        let site = site.ok_or_else(|| refused!(InvalidState, "this node does not show the command's zone"))?;
         Ok(MountMap::new([(self.zone_path.0.clone(), site.path), ("/".into(), PathBuf::new())]))
     }
 
@@ -126,7 +126,11 @@ impl Program {
             return Err(invalid!("the command is empty"));
         }
         if texts.iter().map(|text| text.len() + 1).sum::<usize>() > MAX_COMMAND_BYTES {
-            return Err(invalid!("a command with its variables has at most {} KiB", MAX_COMMAND_BYTES >> 10));
+            return Err(refused!(
+                LimitExceeded,
+                "a command with its variables has at most {} KiB",
+                MAX_COMMAND_BYTES >> 10
+            ));
         }
         if texts.iter().any(|text| text.contains(&0)) || env.keys().any(|name| name.is_empty() || name.contains('=')) {
             return Err(invalid!(
@@ -139,7 +143,7 @@ impl Program {
             let name = argv.get(*position).and_then(|path| path.0.file_name());
             let name = name.ok_or_else(|| invalid!("the script is not one of the command's arguments"))?;
             if content.0.len() > MAX_SCRIPT_BYTES {
-                return Err(invalid!("a script has at most {} KiB", MAX_SCRIPT_BYTES >> 10));
+                return Err(refused!(LimitExceeded, "a script has at most {} KiB", MAX_SCRIPT_BYTES >> 10));
             }
             bundle.add(Path::new("script").join(name), true, &*content.0);
             program.script =

@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use crate::api::Bundle;
 use crate::api::triggers::{FileEvent, TriggerInfo, TriggerStatus, When};
 use crate::db::Sql;
-use crate::error::{Result, invalid};
+use crate::error::{Result, refused};
 use crate::event_bus::Topic;
 use crate::event_log::{self, closes};
 use crate::host::MountMap;
@@ -117,11 +117,16 @@ impl Triggers {
 fn check_room(sql: &mut Sql<'_>, name: &str, owner: Option<&Identity>) -> Result<()> {
     let all = store::all(sql)?;
     if all.iter().any(|trigger| trigger.name == name) {
-        return Err(invalid!("there is already a trigger {name:?}: remove it, or choose another name"));
+        return Err(
+            refused!(AlreadyExists, "there is already a trigger {name:?}").hint("remove it, or choose another name")
+        );
     }
     let own = all.iter().filter(|trigger| owner.is_some() && trigger.belongs_to(owner)).count();
     if all.len() >= MAX_TRIGGERS || own >= MAX_OWN_TRIGGERS {
-        return Err(invalid!("there can be {MAX_TRIGGERS} triggers, and {MAX_OWN_TRIGGERS} of one operator"));
+        return Err(refused!(
+            LimitExceeded,
+            "there can be {MAX_TRIGGERS} triggers, and {MAX_OWN_TRIGGERS} of one operator"
+        ));
     }
     Ok(())
 }
@@ -187,8 +192,9 @@ impl TriggerRegistry for Triggers {
     fn remove(&self, name: &str, owner: Option<&Identity>) -> Result<()> {
         self.parts.revision.change(|sql| {
             let found = store::all(sql)?.into_iter().find(|trigger| trigger.name == name && trigger.belongs_to(owner));
-            let trigger =
-                found.ok_or_else(|| invalid!("there is no trigger {name:?}: `nexus-fuse trigger ls` lists them"))?;
+            let trigger = found.ok_or_else(|| {
+                refused!(NotFound, "there is no trigger {name:?}").hint("`nexus-fuse trigger ls` lists them")
+            })?;
             store::delete(sql, &trigger)?;
             trigger.feed().remove(sql)?;
             closes::unsubscribe(sql, &trigger.key())?;

@@ -167,7 +167,7 @@ impl Triggers {
                         Effect::Gap => new.gaps += 1,
                         Effect::TooDeep => new.too_deep += 1,
                         Effect::Job(job) => match pass.queue.enqueue(sql, job) {
-                            Err(error @ Error::Invalid(_)) => {
+                            Err(error @ (Error::Invalid(_) | Error::Refused(_))) => {
                                 (to, refusal) = (seq - 1, Some(error));
                                 break;
                             }

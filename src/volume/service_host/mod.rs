@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use nexus_errors::error;
 use nexus_kernel::command::HistoryOp;
 use nexus_kernel::model::{Attempt, SnapshotKind};
 use nexus_kernel::ports::cache_store::CacheStore;
@@ -61,7 +62,7 @@ impl VolumeHost {
 }
 
 fn refused(error: crate::error::Error) -> Error {
-    Error::Invalid(error.to_string())
+    Error::Refused(error.into())
 }
 
 fn selector(zone: ZoneIndex, name: &str) -> Selector {
@@ -251,7 +252,8 @@ impl Host for VolumeHost {
         let branch = self.snapshots.open_branch(name).map_err(refused)?;
         let found = self.snapshots.branches().map_err(refused)?.into_iter().find(|other| other.name == name);
         let home = found.and_then(|found| found.parent?.dir);
-        let home = home.ok_or_else(|| Error::Invalid(format!("the directory of branch {name:?} has been deleted")))?;
+        let home =
+            home.ok_or_else(|| Error::Refused(error!(NotFound, "the directory of branch {name:?} has been deleted")))?;
         Ok(OpenedBranch { home, root: branch.root(), guard: Box::new(branch) })
     }
 

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use nexus_errors::error;
 use nexus_kernel::model::FileKind;
 use nexus_services::{Caller, Error, Restored, Result};
 
@@ -23,7 +24,8 @@ impl Volume {
         named.retain(|one| one.name == snapshot.name);
         let is_meant = |zone| named.len() == 1 || snapshot.dir.is_some_and(|dir| dir.zone() == zone);
         let place = named.iter().map(|one| &one.place).find(|place| is_meant(place.zone));
-        let place = place.ok_or_else(|| Error::Invalid(format!("there is no snapshot {:?}", snapshot.name)))?;
+        let place =
+            place.ok_or_else(|| Error::Refused(error!(NotFound, "there is no snapshot {:?}", snapshot.name)))?;
         // Collecting the components drops the `.` that stands for the top.
         let at = |path: &Path| Some(Path::new("/").join(&place.path).join(path).components().collect::<PathBuf>());
         let mut files = Vec::from_iter(place.dir.is_none().then(|| (None, at(Path::new("")), FileKind::Directory)));

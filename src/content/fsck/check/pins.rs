@@ -8,7 +8,7 @@ use nexus_kernel::ports::metastore::MetaRead;
 use nexus_kernel::{BlobId, Result, Table};
 
 use super::Checker;
-use crate::fsck::holders::{References, damage_of, holders, pinned_by, scan_prefix};
+use crate::fsck::holders::{Damage, References, damage_of, holders, pinned_by, scan_prefix};
 
 /// Maximum number of snapshots and branches listed in one finding.
 const MAX_LISTED_HOLDERS: usize = 20;
@@ -37,7 +37,7 @@ impl Checker<'_> {
                     has_lost |= pin.blob == BlobId::LOST;
                     self.check_pin(state, &address, &pin)?;
                 }
-                Err(text) => self.damage(format_args!("a pin is unreadable: {text}")),
+                Err(Damage(text)) => self.damage(format_args!("a pin is unreadable: {text}")),
             }
             Ok(())
         })?;

@@ -20,7 +20,7 @@ use nexus_kernel::ports::metastore::{Key, MetaRead, Visitor};
 use nexus_kernel::query::history::{self, BranchView, SnapshotView};
 use nexus_kernel::{BranchId, Result, SnapshotId, Table};
 
-use super::holders::{branch_title, damage_of, scan_prefix};
+use super::holders::{Damage, branch_title, damage_of, scan_prefix};
 
 pub(super) use records::{validate_overlay, validate_saved};
 
@@ -142,7 +142,7 @@ impl<'a, 'r> Inspector<'a, 'r> {
                 None => (Subject::Records, format!("branch {:016x}: has files, but no record", id.0)),
                 Some(branch) => match damage_of(records::validate_overlay(key, record))? {
                     Ok(()) => return Ok(()),
-                    Err(text) => (Subject::Branch(id), format!("{}: {text}", branch_title(&branch.name))),
+                    Err(Damage(text)) => (Subject::Branch(id), format!("{}: {text}", branch_title(&branch.name))),
                 },
             };
             if reported.insert(id) {

@@ -10,14 +10,14 @@ use nexus_kernel::query::history;
 use nexus_kernel::{Error, Ino, Result, SnapshotId, Table};
 
 use super::{Inspector, Snapshots, Subject, Timeline, parse_snapshot};
-use crate::fsck::holders::{damage_of, scan_prefix};
+use crate::fsck::holders::{Damage, damage_of, scan_prefix};
 
 impl Inspector<'_, '_> {
     /// Returns the snapshots whose records can be decoded.
     pub(super) fn records(&mut self, timeline: &Timeline<'_>) -> Result<Snapshots> {
         let (state, prefix) = (timeline.state, timeline.prefix());
         let report = &mut |text: String| self.problem(Subject::Records, format!("{prefix}{text}"));
-        let head = damage_of(history::head(state))?.unwrap_or_else(|text| {
+        let head = damage_of(history::head(state))?.unwrap_or_else(|Damage(text)| {
             report(text);
             None
         });
@@ -151,7 +151,7 @@ fn each(
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<()>,
 ) -> Result<()> {
     scan_prefix(state, &[kind], |key, value| {
-        damage_of(visit(key, value))?.unwrap_or_else(&mut *report);
+        damage_of(visit(key, value))?.unwrap_or_else(|Damage(text)| report(text));
         Ok(())
     })
 }

@@ -13,7 +13,7 @@ use nexus_kernel::{Result, SnapshotId, Table};
 
 use super::files::{Flaw, Tree};
 use super::{Inspector, Problem, Snapshots, Subject, Timeline};
-use crate::fsck::holders::{damage_of, scan_prefix, snapshot_title};
+use crate::fsck::holders::{Damage, damage_of, scan_prefix, snapshot_title};
 
 /// The number of an inode's saved versions whose entries or extents are all listed. A large directory that changes
 /// between thousands of snapshots would otherwise be listed thousands of times. Its changed entries are always checked.
@@ -89,7 +89,7 @@ impl Inspector<'_, '_> {
     fn examine(&self, state: &dyn MetaRead, check: &mut dyn FnMut(&mut Tree<'_>) -> Result<()>) -> Result<Vec<Flaw>> {
         let Inspector { host, origin, has_index, seed, .. } = *self;
         let mut tree = Tree { state, host, origin, has_index, seed, flaws: Vec::new() };
-        if let Err(text) = damage_of(check(&mut tree))? {
+        if let Err(Damage(text)) = damage_of(check(&mut tree))? {
             tree.flaws.push(Flaw { text, fix: Vec::new() });
         }
         Ok(tree.flaws)

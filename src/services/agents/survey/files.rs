@@ -8,7 +8,7 @@ use nexus_kernel::fs::Attr;
 use nexus_kernel::model::{Dentry, FileKind};
 use nexus_kernel::{Error as KernelError, FileId};
 
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, refused};
 use crate::host::MountMap;
 use crate::tree::Tree;
 
@@ -107,7 +107,12 @@ impl Files<'_> {
             return Ok(None);
         }
         if inode.size > max_bytes {
-            return Err(invalid!("cannot check {}: it is longer than {} MiB", self.mounts.text(path), max_bytes >> 20));
+            return Err(refused!(
+                LimitExceeded,
+                "cannot check {}: it is longer than {} MiB",
+                self.mounts.text(path),
+                max_bytes >> 20
+            ));
         }
         let mut bytes = vec![0; inode.size as usize];
         let len = self.tree.fs().read_from(&*self.tree.zone(node.zone())?, node.ino(), 0, &mut bytes)?;

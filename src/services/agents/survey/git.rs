@@ -13,7 +13,7 @@ use super::Note;
 use super::files::{Files, Resolved};
 use super::git_config::{MAX_INCLUDE_DEPTH, Named, Role, named_paths};
 use crate::agents::Rule;
-use crate::error::{Result, invalid};
+use crate::error::{Result, refused};
 use crate::host::join;
 use crate::namespaces::escape;
 
@@ -56,7 +56,8 @@ pub fn protect(files: Files<'_>, repositories: &BTreeSet<PathBuf>) -> Result<Pro
             protected.rules.push(Rule { base, pattern, hides: false, origin: Some("--protect-git".into()) });
         }
         if protected.rules.len() > MAX_RULES {
-            return Err(invalid!("--protect-git needs more than {MAX_RULES} rules here: give fewer repositories"));
+            return Err(refused!(LimitExceeded, "--protect-git needs more than {MAX_RULES} rules here")
+                .hint("give fewer repositories"));
         }
     }
     Ok(protected)
@@ -122,7 +123,8 @@ impl Protector<'_> {
         self.configs_read += 1;
         if self.configs_read > MAX_CONFIG_FILES {
             let top = self.files.mounts.text(self.top);
-            return Err(invalid!(
+            return Err(refused!(
+                LimitExceeded,
                 "--protect-git: the configuration of {top} has more than {MAX_CONFIG_FILES} includes"
             ));
         }

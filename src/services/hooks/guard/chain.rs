@@ -15,6 +15,7 @@ use nexus_kernel::{Error as KernelError, FileId, FileSystem, RequestContext, Zon
 
 use super::events::{describe, moved};
 use crate::error::{Error, Result};
+use crate::hooks::invoke::{Verdict, Veto};
 use crate::hooks::{Entry, Handler, Hook, HookEvent, Hooks, Phase, Standing, Table};
 use crate::host::join;
 use crate::tasks::Task;
@@ -67,7 +68,7 @@ impl Chain<'_> {
         let mut asks: Vec<_> = pairs.filter(|(entry, event)| entry.concerns(event) && is_asked(entry)).collect();
         asks.sort_by_key(|(entry, _)| Reverse(entry.hook.priority));
         asks.into_iter().try_for_each(|(Entry { hook, .. }, event)| {
-            self.ask(hook, event).unwrap_or_else(|error| Err(error.to_string())).map_err(|reason| {
+            self.ask(hook, event).unwrap_or_else(|error| Err(error.into())).map_err(|Veto(reason)| {
                 let veto = format!("{}: {} hook {}: {}", event.op, hook.phase, hook.name, printable(&reason));
                 self.hooks.vetoes.fetch_add(1, Ordering::Relaxed);
                 self.record("denied", &event.path.0, &veto);
@@ -76,14 +77,16 @@ impl Chain<'_> {
         })
     }
 
-    fn ask(&self, hook: &Hook, event: &HookEvent) -> Result<Result<(), String>> {
+    fn ask(&self, hook: &Hook, event: &HookEvent) -> Result<Verdict> {
         let (hooks, outer) = (self.hooks, self.actor.hooks);
         if outer.contains(&hook.name) || matches!(hooks.standing(hook)?, Standing::Lapsed(_)) {
             return Ok(Ok(()));
         }
         let place = match &hook.handler {
             Handler::Rule(_) => return Ok(hooks.invoke(hook, event, None, self.may_continue)),
-            _ if outer.len() >= MAX_DEPTH => return Ok(Err(format!("hooks are nested more than {MAX_DEPTH} deep"))),
+            _ if outer.len() >= MAX_DEPTH => {
+                return Ok(Err(Veto(format!("hooks are nested more than {MAX_DEPTH} deep"))));
+            }
             Handler::Webhook(_) => None,
             Handler::Command { rights, .. } => {
                 let (task, user) = hooks.task(hook, rights)?;
@@ -91,9 +94,12 @@ impl Chain<'_> {
             }
         };
         self.calls.set(self.calls.get() + 1);
-        let (pool, patience) = ((hook.added_by.name.clone(), outer.len()), (hook.timeout, self.may_continue));
-        let verdict = hooks.guards.slots.run(pool, patience, || hooks.invoke(hook, event, place, self.may_continue));
-        Ok(verdict.unwrap_or_else(|| Err("too many operations are waiting for guards".to_owned())))
+        let pool = (hook.added_by.name.clone(), outer.len());
+        let verdict = hooks
+            .guards
+            .slots
+            .run(pool, hook.timeout, self.may_continue, || hooks.invoke(hook, event, place, self.may_continue));
+        Ok(verdict.unwrap_or_else(|| Err(Veto("too many operations are waiting for guards".to_owned()))))
     }
 
     /// Judges the move of each file below a directory. If there are too many, EXDEV makes programs move them one by one.

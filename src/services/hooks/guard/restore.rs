@@ -9,7 +9,7 @@ use nexus_kernel::{Error as KernelError, ZoneIndex};
 use super::chain::{Actor, Chain};
 use super::events::{describe, kind_name, moved};
 use super::paths;
-use crate::error::{Error, Result, invalid};
+use crate::error::{Error, Result, refused};
 use crate::hooks::{HookEvent, Hooks, Phase};
 use crate::host::join;
 use crate::principal::Principal;
@@ -42,7 +42,7 @@ pub fn check_restore(hooks: &Hooks, principal: &str, plan: &dyn Fn() -> Result<R
     let rooted = |path: Option<PathBuf>| path.map(|path| join(&site.path, path.as_os_str().as_encoded_bytes()));
     let judged = files.into_iter().try_for_each(|(now, then, kind)| judge(&chain, (rooted(now), rooted(then)), kind));
     judged.map_err(|error| match error {
-        Error::Volume(KernelError::CrossZone) => invalid!("it would move too many guarded files"),
+        Error::Volume(KernelError::CrossZone) => refused!(LimitExceeded, "it would move too many guarded files"),
         error => error,
     })
 }

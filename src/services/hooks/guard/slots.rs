@@ -68,11 +68,12 @@ mod tests {
     #[test]
     fn a_full_pool_holds_up_no_other_user_and_no_nested_command() {
         fn fill(slots: &Slots, count: usize) -> [bool; 3] {
-            let patience = (Duration::ZERO, &(|| true) as &dyn Fn() -> bool);
-            let has_room = |(name, depth): (&str, _)| slots.run((name.to_owned(), depth), patience, || ()).is_some();
+            let has_room = |(name, depth): (&str, _)| {
+                slots.run((name.to_owned(), depth), Duration::ZERO, &|| true, || ()).is_some()
+            };
             match count {
                 0 => [("ann", 0), ("ann", 1), ("bob", 0)].map(has_room),
-                _ => slots.run(("ann".to_owned(), 0), patience, || fill(slots, count - 1)).unwrap(),
+                _ => slots.run(("ann".to_owned(), 0), Duration::ZERO, &|| true, || fill(slots, count - 1)).unwrap(),
             }
         }
         let slots = Slots::default();

@@ -67,7 +67,7 @@ impl Hooks {
                     self.observed.delivered.fetch_add(1, Ordering::Relaxed);
                     db.transact(|sql| queue::delete(sql, id, head.seq))?;
                 }
-                Err(error) if can_run() && !is_removed() => self.fail(hook, &leased, &error)?,
+                Err(veto) if can_run() && !is_removed() => self.fail(hook, &leased, &veto.0)?,
                 Err(_) => {
                     let released = Head { node: String::new(), due_ms: 0, ..head };
                     db.transact(|sql| queue::replace(sql, id, &leased, &released))?;

@@ -86,7 +86,7 @@ impl Version {
         match self.db.read().and_then(|mut sql| bundles::load(&mut sql, &self.digest)) {
             Ok(files) => Ok(self.nodes.get_or_init(|| arrange(self.top, files))),
             // A newer version has just replaced it. Linux then resolves the path again.
-            Err(crate::Error::Invalid(_)) => Err(Error::Stale),
+            Err(crate::Error::Refused(_)) => Err(Error::Stale),
             Err(error) => Err(Error::Unavailable(error.to_string())),
         }
     }

@@ -9,6 +9,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
+use nexus_errors::{CodedError, ErrorCode};
 use nexus_kernel::command::NewKind;
 use nexus_kernel::vfs::{Handle, MountTable};
 use nexus_kernel::{FileId, FileSystem, RequestContext};
@@ -104,4 +105,17 @@ fn a_file_that_is_replaced_after_its_lookup_can_still_be_opened() {
     ["seen", "unseen"].iter().for_each(|name| owner.unlink(CTX, FileId::ROOT, name.as_bytes()).unwrap());
     assert!(view.open(CTX, seen, read).is_ok());
     assert_eq!(view.open(CTX, unseen, read), Err(nexus_kernel::Error::NotFound));
+}
+
+#[test]
+fn a_refusal_has_its_code_and_its_hint() {
+    let fixture = Fixture::new("sqlite");
+    let refusal = |request| CodedError::from(fixture.try_ask(request).unwrap_err());
+    let add = |name: &str| Request::AddUser { name: name.into(), level: Level::Agent, uid: None, oidc: None };
+    fixture.add_user("bob");
+    assert_eq!(refusal(add("bob")).code(), ErrorCode::AlreadyExists);
+    assert_eq!(refusal(add("no good")).code(), ErrorCode::InvalidInput);
+    let unknown = refusal(Request::RemoveAgent { name: "fixer".into() });
+    assert_eq!(unknown.code(), ErrorCode::NotFound);
+    assert_eq!(unknown.next_step(), Some("`nexus-fuse agent ls` lists them"));
 }
