@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use crate::db::{Db, Revision};
 use crate::event_bus::EventBus;
-use crate::event_log::EventLog;
+use crate::event_log::{ChangeHistory, EventLog};
 use crate::host::Host;
-use crate::namespaces::Namespaces;
+use crate::namespaces::NamespaceManager;
 use crate::tasks::Tasks;
 use crate::tree::Tree;
 
@@ -17,7 +17,8 @@ pub struct Parts {
     pub db: Arc<Db>,
     pub bus: Arc<EventBus>,
     pub revision: Arc<Revision>,
-    pub log: Arc<EventLog>,
-    pub namespaces: Arc<Namespaces>,
+    pub log: Arc<dyn EventLog>,
+    pub history: Arc<dyn ChangeHistory>,
+    pub namespaces: Arc<dyn NamespaceManager>,
     pub tasks: Arc<Tasks>,
 }

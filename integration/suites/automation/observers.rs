@@ -151,7 +151,9 @@ fn phases(lab: &Lab) -> Check {
     receiver.observe(&volume, "bobs --on post-create --path in --principal bob")?;
     with_script(&volume, "hook add copies --on closed --path in --write in", r#"cp "$NEXUS_PATH" "$NEXUS_PATH.copy""#)?;
 
-    volume.root.sh("cat in/old; touch elsewhere/new; echo text > 'in/$(a b)'; mkdir in/dir; ln -s merge in/link")?;
+    volume.root.sh("cat in/old; touch elsewhere/new; echo text > 'in/$(a b)'; mkdir in/dir")?;
+    // The link's target is what the log records for a merge of bob's work.
+    volume.root.sh("ln -s 'merge branch fake for user:bob' in/link")?;
     volume.root.await_file("in/$(a b).copy")?;
     volume.root.sh("chmod 700 in/dir; mv in/dir elsewhere/gone; rm in/link")?;
     volume.view("bob")?.sh("cat in/earlier; mkdir in/bobs")?;

@@ -37,7 +37,7 @@ pub struct Files {
 impl Files {
     pub fn new(export: Export, run: [u8; 16], hello: &pb::Hello, max_handles: usize) -> Result<Files> {
         let outbox = Arc::new(Mutex::new(Outbox::new(hello.moves)));
-        let zones = ZoneMap::new((export.volume.clone(), export.root), run, &hello.zones, outbox.clone());
+        let zones = ZoneMap::new(export.volume.clone(), export.root, run, &hello.zones, outbox.clone());
         let files =
             Files { zones, outbox, handles: Mutex::default(), max_handles, owner_key: RandomState::new(), export };
         files.hold(files.export.root, 0).map(|_| files)

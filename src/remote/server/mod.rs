@@ -40,7 +40,7 @@ use crate::tls::Identity;
 pub use backend::{Backend, Export, Login, Refusal};
 use connection::Connection;
 use quota::Quota;
-use session::Session;
+use session::ClientSession;
 
 /// How often leases and rights are checked.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
@@ -109,7 +109,7 @@ pub(crate) struct Shared {
     /// Random.
     run: [u8; 16],
     /// By their secrets.
-    sessions: Mutex<HashMap<Vec<u8>, Arc<Session>>>,
+    sessions: Mutex<HashMap<Vec<u8>, Arc<ClientSession>>>,
     is_stopping: AtomicBool,
     next_connection: AtomicU64,
     anonymous: Quota,
@@ -167,7 +167,7 @@ impl Server {
 
     /// The sessions, ordered by principal and address.
     pub fn clients(&self) -> Vec<ClientInfo> {
-        let describe = |session: Arc<Session>| ClientInfo {
+        let describe = |session: Arc<ClientSession>| ClientInfo {
             principal: session.login().principal().to_owned(),
             address: session.address(),
             handles: session.files().map_or(0, |files| files.handle_count()),
@@ -212,11 +212,11 @@ impl Drop for Server {
 }
 
 impl Shared {
-    fn all(&self) -> Vec<Arc<Session>> {
+    fn all(&self) -> Vec<Arc<ClientSession>> {
         self.sessions.lock().values().cloned().collect()
     }
 
-    fn end(&self, session: &Arc<Session>, status: Status) {
+    fn end(&self, session: &Arc<ClientSession>, status: Status) {
         self.sessions.lock().retain(|_, other| !Arc::ptr_eq(other, session));
         session.end(status);
     }

@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::connection::{Connection, blocking, status_of};
 use super::files::Files;
-use super::session::{SLOTS, Session};
+use super::session::{ClientSession, SLOTS};
 use super::{Login, Shared, random};
 use crate::wire::pb;
 
@@ -73,7 +73,7 @@ pub fn start(
     login: Arc<dyn Login>,
     address: &str,
     hello: &pb::Hello,
-) -> Result<(Arc<Session>, u64), Status> {
+) -> Result<(Arc<ClientSession>, u64), Status> {
     let connection = server.next_connection.fetch_add(1, Ordering::Relaxed);
     let welcome = |secret: &[u8], files: &Files, lost_handles| pb::Welcome {
         session: Bytes::copy_from_slice(secret),
@@ -99,7 +99,7 @@ pub fn start(
     let lost = hello.handles.iter().filter(|old| files.reopen(old).is_err()).map(|old| old.handle).collect();
     let secret = random().map_err(|error| unavailable(&error))?;
     let welcome = welcome(&secret, &files, lost);
-    let session = Arc::new(Session::new(login.clone(), files, quota));
+    let session = Arc::new(ClientSession::new(login.clone(), files, quota));
     session.connect(connection, (&login, address), welcome);
     let mut sessions = server.sessions.lock();
     if server.is_stopping.load(Ordering::SeqCst) {
@@ -118,7 +118,7 @@ fn storage_epoch(server: &Shared, files: &Files) -> Bytes {
 
 async fn read_all(
     server: Arc<Shared>,
-    session: Arc<Session>,
+    session: Arc<ClientSession>,
     connection: u64,
     mut incoming: Streaming<pb::ClientMessage>,
 ) {
@@ -135,7 +135,7 @@ async fn read_all(
     disconnect(&session, connection, status);
 }
 
-fn disconnect(session: &Session, connection: u64, status: Status) {
+fn disconnect(session: &ClientSession, connection: u64, status: Status) {
     let mut outbox = session.outbox.lock();
     if outbox.connection() == connection {
         outbox.disconnect(status);
@@ -143,7 +143,11 @@ fn disconnect(session: &Session, connection: u64, status: Status) {
 }
 
 /// Handles a message after Hello. An error ends the connection.
-pub async fn handle(server: &Arc<Shared>, session: &Arc<Session>, message: pb::ClientMessage) -> Result<(), Status> {
+pub async fn handle(
+    server: &Arc<Shared>,
+    session: &Arc<ClientSession>,
+    message: pb::ClientMessage,
+) -> Result<(), Status> {
     match message.body {
         Some(Body::Request(request)) => session.submit(server, request).await?,
         Some(Body::Renew(number)) => {
@@ -164,7 +168,7 @@ pub async fn handle(server: &Arc<Shared>, session: &Arc<Session>, message: pb::C
 
 /// The messages of a session for one connection. The session outlives it until its lease ends.
 pub struct Outgoing {
-    session: Arc<Session>,
+    session: Arc<ClientSession>,
     connection: u64,
     reader: AbortHandle,
     _activity: Arc<()>,

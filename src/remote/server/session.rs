@@ -1,4 +1,4 @@
-//! [`Session`]: schedules one client's requests, and runs each of them once however often it is sent.
+//! [`ClientSession`]: schedules one client's requests, and runs each of them once however often it is sent.
 
 use std::cmp;
 use std::collections::{HashSet, VecDeque};
@@ -30,7 +30,7 @@ const BUDGET_BYTES: usize = 8 << 20;
 const MAX_RUNNING: usize = 8;
 const MAX_GROUPS: usize = 64;
 
-pub struct Session {
+pub struct ClientSession {
     /// That of the latest connection.
     login: Mutex<Arc<dyn Login>>,
     pub outbox: Arc<Mutex<Outbox>>,
@@ -70,9 +70,9 @@ struct Job {
     permit: OwnedSemaphorePermit,
 }
 
-impl Session {
-    pub fn new(login: Arc<dyn Login>, files: Files, quota: Ticket) -> Session {
-        Session {
+impl ClientSession {
+    pub fn new(login: Arc<dyn Login>, files: Files, quota: Ticket) -> ClientSession {
+        ClientSession {
             rights: AtomicU64::new(login.check().unwrap_or_default()),
             login: Mutex::new(login),
             outbox: files.outbox.clone(),

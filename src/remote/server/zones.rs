@@ -2,6 +2,21 @@
 //!
 //! A zone's index differs from one server to the next, and from one run to the next. The client's indexes stand for the
 //! zones' ids instead, so its file ids and inode numbers survive a restart and a failover.
+//!
+//! A file id is a zone's index and an inode number, and only the index is translated. The first time that a reply names
+//! a zone, the server picks the lowest index that the client has free, announces it with the zone's id, and subscribes
+//! to the zone's changes. The client sends these pairs back whenever it starts a session.
+//!
+//! For example, a client that knows only the zone of its root, as its index 0, looks up `shared/notes`:
+//!
+//! 1. On server A that is inode 9 of the zone with the id Z, which A has at index 5. A announces "1 is Z", and replies
+//!    with the file (1, 9).
+//! 2. A fails. The client starts a session on server B, with the pairs that it knows.
+//! 3. It asks for (1, 9). B looks for Z among its own zones, finds it at index 2, and serves (2, 9). If B lacked Z, the
+//!    id would be stale: it never leads to another zone's file.
+//!
+//! Buckets and snapshots have no id. They get one that is valid for one run of the server, so their files are stale
+//! after a restart. The exported directory is always [`FileId::ROOT`] to the client.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -40,7 +55,8 @@ struct State {
 
 impl ZoneMap {
     pub fn new(
-        (volume, root): (Arc<NexusFs>, FileId),
+        volume: Arc<NexusFs>,
+        root: FileId,
         run: ZoneId,
         known: &[pb::Zone],
         outbox: Arc<Mutex<Outbox>>,

@@ -34,7 +34,7 @@ pub(super) fn record(sql: &mut Sql<'_>, host: &dyn Host, branch: &str, agent: Id
     let (_, id) =
         existing.iter().find(|(name, _)| name == branch).ok_or_else(|| refused!(NotFound, "the branch is gone"))?;
     let row = [host.node(), id.to_string(), to_json(&Record { agent, limits: limits.clone() })?];
-    sql.put(TABLE, (&["node", "branch", "record"], 2), vec![row.map(Into::into).to_vec()])
+    sql.put(TABLE, &["node", "branch", "record"], 2, vec![row.map(Into::into).to_vec()])
 }
 
 /// Returns a task with the rights of the run that a branch was made for, if any.

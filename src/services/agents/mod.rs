@@ -1,4 +1,4 @@
-//! [`Agents`]: the registry of agents, and their runs.
+//! [`AgentRegistry`] and its implementation, which also starts and undoes runs.
 
 pub mod branches;
 mod runs;
@@ -10,13 +10,14 @@ mod undo_summary;
 
 use std::sync::Arc;
 
+use nexus_kernel::FileId;
 use sea_query::ExprTrait;
 
 use crate::api::AgentInfo;
 use crate::auth::{Auth, users};
 use crate::db::{Db, Revision, Sql, column};
 use crate::error::{Result, invalid, refused};
-use crate::event_log::EventLog;
+use crate::event_log::ChangeHistory;
 use crate::host::Host;
 use crate::principal::{Principal, checked_name};
 use crate::registry::{Context, Service};
@@ -34,23 +35,48 @@ const HEARTBEAT_SEC: i64 = 30;
 /// The most agents, with their sub-agents, of one user.
 const MAX_FAMILY: usize = 10_000;
 
+/// The protocol of agents. Services that need an agent's record in their own transaction read it through [`store`].
+///
+/// Implementors guarantee that:
+///
+/// - a name belongs to one agent at a time, and passes to another owner only once no run of it can be undone;
+/// - a change is durable, and in effect in this node's views, when it returns;
+/// - a descriptor that was opened before a suspension stays unusable after it.
+pub trait AgentRegistry: Send + Sync {
+    /// Registers an agent. It never has more rights than its owner.
+    fn add(&self, name: &str, owner: &Principal, limits: &Limits, ttl_sec: Option<u64>) -> Result<()>;
+    /// Returns all agents, by name.
+    fn list(&self) -> Result<Vec<AgentInfo>>;
+    /// Suspends or resumes an agent, and with it its sub-agents.
+    fn set_suspended(&self, name: &str, is_suspended: bool) -> Result<()>;
+    /// Removes an agent with its sub-agents and tokens. Its runs can still be undone.
+    fn remove(&self, name: &str) -> Result<()>;
+    /// Returns the directory that a branch for these limits is made of, or `None` if they allow no change.
+    fn branch_dir(&self, limits: &Limits) -> Result<Option<FileId>>;
+    /// Notes that a run's command has exited, and removes the snapshots of the zones that no view has changed since.
+    /// Repeating it is harmless.
+    fn end_run(&self, name: &str, generation: u64) -> Result<()>;
+}
+
 /// Registers agents, and starts and undoes their runs.
 pub struct Agents {
     host: Arc<dyn Host>,
     tree: Tree,
     db: Arc<Db>,
     revision: Arc<Revision>,
-    log: Arc<EventLog>,
+    log: Arc<dyn ChangeHistory>,
 }
 
 impl Agents {
     pub const NAME: &str = "agents";
 
-    pub fn new(host: Arc<dyn Host>, db: Arc<Db>, revision: Arc<Revision>, log: Arc<EventLog>) -> Agents {
+    pub fn new(host: Arc<dyn Host>, db: Arc<Db>, revision: Arc<Revision>, log: Arc<dyn ChangeHistory>) -> Agents {
         Agents { tree: Tree::new(host.clone()), host, db, revision, log }
     }
+}
 
-    pub fn add(&self, name: &str, owner: &Principal, limits: &Limits, ttl_sec: Option<u64>) -> Result<()> {
+impl AgentRegistry for Agents {
+    fn add(&self, name: &str, owner: &Principal, limits: &Limits, ttl_sec: Option<u64>) -> Result<()> {
         if ttl_sec == Some(0) {
             return Err(invalid!("an agent's lifetime must be at least 1s"));
         }
@@ -62,13 +88,13 @@ impl Agents {
         })
     }
 
-    pub fn list(&self) -> Result<Vec<AgentInfo>> {
+    fn list(&self) -> Result<Vec<AgentInfo>> {
         let mut agents = store::all(&mut self.db.read()?)?;
         agents.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(agents.into_iter().map(describe).collect())
     }
 
-    pub fn set_suspended(&self, name: &str, is_suspended: bool) -> Result<()> {
+    fn set_suspended(&self, name: &str, is_suspended: bool) -> Result<()> {
         self.revision.change(|sql| {
             let mut agent = store::require(sql, name)?;
             agent.record.fence += u64::from(is_suspended);
@@ -77,13 +103,25 @@ impl Agents {
         })
     }
 
-    /// Removes an agent. Its runs can still be undone.
-    pub fn remove(&self, name: &str) -> Result<()> {
+    fn remove(&self, name: &str) -> Result<()> {
         self.revision.change(|sql| {
             let agent = store::require(sql, name)?;
             store::remove_dependents(sql, &agent.principal())?;
             sql.delete("agents", column("name").eq(agent.name)).map(drop)
         })
+    }
+
+    fn branch_dir(&self, limits: &Limits) -> Result<Option<FileId>> {
+        match self.writable_dirs(limits)?.first() {
+            Some(dir) if !self.writes_only_in(limits, dir.zone()) => {
+                Err(invalid!("the command works on a branch, so all --write paths must be in one zone"))
+            }
+            dir => Ok(dir.copied()),
+        }
+    }
+
+    fn end_run(&self, name: &str, generation: u64) -> Result<()> {
+        self.record_end(name, generation)
     }
 }
 

@@ -80,7 +80,7 @@ impl Undoable {
             return event_log::release(sql, &hold);
         }
         let row = vec![agent.into(), self.id.into(), to_json(self)?.into(), self.expires.into()];
-        sql.put("runs", (&["agent", "id", "record", "expires"], 2), vec![row])?;
+        sql.put("runs", &["agent", "id", "record", "expires"], 2, vec![row])?;
         event_log::hold(sql, &hold, self.after_event, self.expires)
     }
 }
@@ -178,8 +178,7 @@ impl Agents {
         Ok(paths.map(warning).collect())
     }
 
-    /// Notes that a run's command has exited, and removes the snapshots of the zones that no view has changed since.
-    pub fn end_run(&self, name: &str, generation: u64) -> Result<()> {
+    pub(super) fn record_end(&self, name: &str, generation: u64) -> Result<()> {
         self.revision.change(|sql| {
             let is_in_progress = |agent: &Agent| {
                 agent.record.generation == generation
@@ -204,7 +203,7 @@ impl Agents {
     }
 
     /// Returns the smallest directory of each zone that holds all that the limits let an agent change there.
-    fn writable_dirs(&self, limits: &Limits) -> Result<Vec<FileId>> {
+    pub(super) fn writable_dirs(&self, limits: &Limits) -> Result<Vec<FileId>> {
         let (sites, mut common) = (self.tree.zone_sites()?, BTreeMap::<ZoneIndex, PathBuf>::new());
         for anchor in limits.anchors.iter().filter(|anchor| anchor.is_writable) {
             let Some((dir, path)) = self.anchor_dir(anchor) else { continue };
@@ -219,17 +218,7 @@ impl Agents {
         paths.iter().map(|path| Ok(self.tree.resolve(path)?.node)).collect()
     }
 
-    /// Returns the directory that a branch for these limits is made of, or `None` if they allow no change.
-    pub fn branch_dir(&self, limits: &Limits) -> Result<Option<FileId>> {
-        match self.writable_dirs(limits)?.first() {
-            Some(dir) if !self.writes_only_in(limits, dir.zone()) => {
-                Err(invalid!("the command works on a branch, so all --write paths must be in one zone"))
-            }
-            dir => Ok(dir.copied()),
-        }
-    }
-
-    fn writes_only_in(&self, limits: &Limits, zone: ZoneIndex) -> bool {
+    pub(super) fn writes_only_in(&self, limits: &Limits, zone: ZoneIndex) -> bool {
         let mut writable = limits.anchors.iter().filter(|anchor| anchor.is_writable);
         writable.all(|anchor| self.tree.zone_index(&anchor.dir.zone) == Some(zone))
     }
@@ -271,7 +260,7 @@ impl Agents {
         let zone = self.tree.zone(index)?;
         zone.confirm_quorum().and_then(|()| if zone.is_replicated() { zone.sync() } else { Ok(()) })?;
         self.log.copy_zone(index)?;
-        self.log.has_view_changes(&checkpoint.dir.zone, (after_event, checkpoint.first_entry)).map(|has| !has)
+        self.log.has_view_changes(&checkpoint.dir.zone, after_event, checkpoint.first_entry).map(|has| !has)
     }
 
     fn discard(&self, checkpoint: &Checkpoint) {

@@ -131,7 +131,7 @@ pub fn family(sql: &mut Sql<'_>, principal: &Principal) -> Result<Vec<Principal>
 
 pub fn put(sql: &mut Sql<'_>, agent: &Agent) -> Result<()> {
     let texts = [agent.name.clone(), agent.owner.to_string(), to_json(&agent.record)?].map(sea_query::Value::from);
-    sql.put("agents", (&COLUMNS, 1), vec![texts.into_iter().chain([agent.heartbeat.into()]).collect()])
+    sql.put("agents", &COLUMNS, 1, vec![texts.into_iter().chain([agent.heartbeat.into()]).collect()])
 }
 
 pub fn set_heartbeat(sql: &mut Sql<'_>, name: &str) -> Result<()> {

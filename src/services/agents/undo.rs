@@ -151,7 +151,7 @@ impl Undo<'_> {
             is_remainder: checkpoint.remaining.is_some(),
             changes: &|| {
                 copy_journal()?;
-                log.changes(logged.zone, (logged.after_event, logged.first_entry), logged.family)
+                log.changes(logged.zone, logged.after_event, logged.first_entry, logged.family)
             },
             read_log: if checkpoint.keeps_versions { Some(&read_log) } else { None },
         };

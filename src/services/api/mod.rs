@@ -1,6 +1,7 @@
 //! The requests that the built-in services answer, and their replies. Front ends carry them as JSON.
 
 pub mod context;
+mod facts;
 pub mod hooks;
 pub mod jobs;
 mod replies;
@@ -11,6 +12,7 @@ mod tasks;
 pub mod triggers;
 mod types;
 
+pub use facts::{Cause, EventFacts};
 pub use replies::{
     AgentInfo, ChainHead, Event, EventPage, GrantInfo, GroupInfo, LogSettings, Response, RunInfo, ServiceInfo,
     TokenInfo, UndoInfo, UndoLine, UserInfo, Verdict, Verification,

@@ -43,7 +43,8 @@ impl Login {
     /// Many clients can share one `source`, so its failures never lock out a valid credential. They only stop being
     /// logged. A token has too many bits to be guessed.
     pub(crate) fn new(
-        (auth, loaded): (Arc<Auth>, Weak<()>),
+        auth: Arc<Auth>,
+        loaded: Weak<()>,
         credential: Option<Credential<'_>>,
         acts_as: Option<Principal>,
         source: &str,

@@ -17,7 +17,7 @@ use crate::agents::store as agents;
 use crate::api::Level;
 use crate::db::{Db, Revision};
 use crate::error::{Error, Result};
-use crate::event_log::EventLog;
+use crate::event_log::{AuditLog, EventLog};
 use crate::principal::{Caller, Principal};
 use crate::registry::{Context, Metric, Service};
 
@@ -46,7 +46,7 @@ impl fmt::Debug for Credential<'_> {
 pub struct Auth {
     db: Arc<Db>,
     revision: Arc<Revision>,
-    log: Arc<EventLog>,
+    log: Arc<dyn EventLog>,
     limiter: limiter::Limiter,
     keys: oidc::KeyCache,
     failures: AtomicU64,
@@ -55,7 +55,7 @@ pub struct Auth {
 impl Auth {
     pub const NAME: &str = "auth";
 
-    pub fn new(db: Arc<Db>, revision: Arc<Revision>, log: Arc<EventLog>) -> Auth {
+    pub fn new(db: Arc<Db>, revision: Arc<Revision>, log: Arc<dyn EventLog>) -> Auth {
         Auth { db, revision, log, limiter: Default::default(), keys: Default::default(), failures: AtomicU64::new(0) }
     }
 
@@ -127,7 +127,7 @@ impl Service for Auth {
     }
 
     fn needs(&self) -> &[&str] {
-        &[EventLog::NAME]
+        &[AuditLog::NAME]
     }
 
     fn start(&self, _: &Context) -> nexus_kernel::Result<()> {

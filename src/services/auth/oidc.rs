@@ -174,7 +174,7 @@ impl Auth {
             return Err(invalid!("a provider needs an issuer and an audience"));
         }
         let row = vec![provider.name.as_str().into(), to_json(&provider)?.into()];
-        self.revision.change(|sql| sql.put("providers", (&["name", "record"], 1), vec![row.clone()]))
+        self.revision.change(|sql| sql.put("providers", &["name", "record"], 1, vec![row.clone()]))
     }
 
     pub fn remove_provider(&self, name: &str) -> Result<()> {

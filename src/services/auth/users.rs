@@ -66,7 +66,7 @@ pub(super) fn put(sql: &mut Sql<'_>, User { info, id }: &User) -> Result<()> {
     let oidc = info.oidc.as_ref().map(to_json).transpose()?;
     let row =
         vec![info.name.as_str().into(), info.level.to_string().into(), info.uid.into(), oidc.into(), (*id).into()];
-    sql.put("users", (&COLUMNS, 1), vec![row])
+    sql.put("users", &COLUMNS, 1, vec![row])
 }
 
 impl Auth {

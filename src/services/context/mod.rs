@@ -55,7 +55,8 @@ pub trait ContextResolver: Send + Sync {
     fn resolve(
         &self,
         manifest: &Bundle,
-        rights: (&Confinement, &Task),
+        rights: &Confinement,
+        task: &Task,
         variables: &Variables,
         may_continue: &(dyn Fn() -> bool + Sync),
     ) -> Result<Bundle>;
@@ -81,13 +82,14 @@ impl ContextResolver for Contexts {
     fn resolve(
         &self,
         manifest: &Bundle,
-        rights: (&Confinement, &Task),
+        rights: &Confinement,
+        task: &Task,
         variables: &Variables,
         may_continue: &(dyn Fn() -> bool + Sync),
     ) -> Result<Bundle> {
         let manifest = serde_json::from_slice(manifest.get(PINNED).unwrap_or_default());
         let manifest = manifest.map_err(|error| refused!(Damaged, "cannot read the pinned manifest: {error}"))?;
-        self.resolve_at(&manifest, rights, variables, None, may_continue)
+        self.resolve_at(&manifest, rights, task, variables, None, may_continue)
     }
 }
 
@@ -101,7 +103,8 @@ impl Contexts {
     pub fn resolve_at(
         &self,
         manifest: &Manifest,
-        (rights, task): (&Confinement, &Task),
+        rights: &Confinement,
+        task: &Task,
         variables: &Variables,
         snapshot: Option<&str>,
         may_continue: &(dyn Fn() -> bool + Sync),
@@ -115,7 +118,7 @@ impl Contexts {
             let patterns: Vec<Result<Vec<_>>> = manifest.sources.iter().map(expand).collect();
             let all: Vec<_> = patterns.iter().flatten().flatten().collect();
             let resolution = Resolution {
-                snapshot: Snapshot::open(&self.parts, (rights, task), snapshot, &all)?,
+                snapshot: Snapshot::open(&self.parts, rights, task, snapshot, &all)?,
                 search: &self.search,
                 variables,
                 may_continue: &|| self.is_running.load(Ordering::SeqCst) && may_continue(),

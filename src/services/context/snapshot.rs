@@ -80,7 +80,8 @@ impl<'a> Snapshot<'a> {
     /// Opens the snapshot `name`, or else takes one of the smallest directory that holds all that the patterns name.
     pub fn open(
         parts: &'a Parts,
-        (rights, task): (&'a Confinement, &Task),
+        rights: &'a Confinement,
+        task: &Task,
         name: Option<&str>,
         patterns: &[&Pattern],
     ) -> Result<Snapshot<'a>> {

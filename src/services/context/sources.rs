@@ -134,7 +134,8 @@ impl<'a> Reading<'a> {
                     template::check_length(bytes)?;
                     argv.push(RawPath(word.into()));
                 }
-                self.command(dir()?, &CommandSpec { argv, script: script.clone(), env: env.clone() }, output)
+                let (dir, path) = dir()?;
+                self.command(dir, path, &CommandSpec { argv, script: script.clone(), env: env.clone() }, output)
             }
             SourceKind::Search { query, limit, semantic } => {
                 let query = substitute(&query.value)?.to_string_lossy().into_owned();
@@ -181,7 +182,7 @@ impl<'a> Reading<'a> {
         let in_zone = Path::new("/").join(below(dir, &site.path).unwrap_or_default());
         let until_ns = crate::util::nanoseconds(parts.host.branch_point(&branch.name)?);
         let mut events = Vec::new();
-        parts.log.each_change_before(&site.id, &in_zone, until_ns, &mut |change| {
+        parts.history.each_change_before(&site.id, &in_zone, until_ns, &mut |change| {
             self.check()?;
             let place = |path: &[u8]| -> Result<Option<RawPath>> {
                 let whole = join(&site.path, path);
@@ -198,7 +199,7 @@ impl<'a> Reading<'a> {
         Ok(events)
     }
 
-    fn command(&self, (dir, path): (FileId, &Path), spec: &CommandSpec, output: &mut Output) -> Result<()> {
+    fn command(&self, dir: FileId, path: &Path, spec: &CommandSpec, output: &mut Output) -> Result<()> {
         let Snapshot { parts, rights, task, home, files, is_old, .. } = self.snapshot();
         // The command reads the view by itself, so nothing checks where each file is today.
         if *is_old && !files.live.allows_everywhere(*home, Action::Read)? {
@@ -213,7 +214,7 @@ impl<'a> Reading<'a> {
         task.limits.push(Limits { given: Scope::default(), anchors: vec![anchor], rules: Vec::new() });
         let (program, script) = Program::new(spec)?;
         let mut launch =
-            parts.tasks.launch((&program, script), rights, Duration::from_millis(self.source.spec.timeout_ms))?;
+            parts.tasks.launch(&program, script, rights, Duration::from_millis(self.source.spec.timeout_ms))?;
         let mounts = rights.mounts(&parts.tree)?;
         mounts
             .mount_of(path)

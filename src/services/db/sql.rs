@@ -79,12 +79,7 @@ impl<'a> Sql<'a> {
     }
 
     /// Inserts rows, or replaces those that have the same first `keys` columns.
-    pub fn put(
-        &mut self,
-        table: Name,
-        (columns, keys): (&[Name], usize),
-        rows: Vec<Vec<sea_query::Value>>,
-    ) -> Result<()> {
+    pub fn put(&mut self, table: Name, columns: &[Name], keys: usize, rows: Vec<Vec<sea_query::Value>>) -> Result<()> {
         let (keys, others) = columns.split_at(keys);
         let mut replace = OnConflict::columns(keys.iter().copied());
         replace.update_columns(others.iter().copied());
@@ -101,7 +96,7 @@ impl<'a> Sql<'a> {
     }
 
     pub fn set_counter(&mut self, name: &str, value: u64) -> Result<()> {
-        self.put("counters", (&["name", "value"], 1), vec![vec![name.into(), value.into()]])
+        self.put("counters", &["name", "value"], 1, vec![vec![name.into(), value.into()]])
     }
 
     fn insert_rows(

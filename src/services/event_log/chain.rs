@@ -126,7 +126,7 @@ fn chains(sql: &mut Sql<'_>) -> Result<BTreeMap<String, Chain>> {
 
 fn put_chains(sql: &mut Sql<'_>, chains: impl IntoIterator<Item = (String, Chain)>) -> Result<()> {
     let rows = chains.into_iter().map(|(node, chain)| vec![node.into(), chain.base.into(), chain.head.into()]);
-    sql.put("chains", (&["node", "base", "head"], 1), rows.collect())
+    sql.put("chains", &["node", "base", "head"], 1, rows.collect())
 }
 
 /// The sequence number of the last event. Numbers have no holes, and are committed in order.
@@ -188,7 +188,7 @@ pub fn verify(db: &Db) -> Result<Verification> {
 
 /// Keeps retention from removing the events after `seq`, until `expires`.
 pub fn hold(sql: &mut Sql<'_>, name: &str, seq: u64, expires: i64) -> Result<()> {
-    sql.put("log_holds", (&["name", "seq", "expires"], 1), vec![vec![name.into(), seq.into(), expires.into()]])
+    sql.put("log_holds", &["name", "seq", "expires"], 1, vec![vec![name.into(), seq.into(), expires.into()]])
 }
 
 pub fn release(sql: &mut Sql<'_>, name: &str) -> Result<()> {

@@ -14,7 +14,7 @@ use nexus_kernel::query::journal::{journal_entries, journal_state};
 use nexus_kernel::router::View;
 use nexus_kernel::{MetaRead, Zone, ZoneIndex};
 
-use super::EventLog;
+use super::AuditLog;
 use super::chain::{self, PAGE, Stored};
 use crate::error::{Error, Result};
 use crate::event_bus::Topic;
@@ -33,7 +33,7 @@ const ERROR_BACKOFF: Duration = Duration::from_secs(10);
 pub(super) type Cursors = HashMap<String, u64>;
 
 /// A journal.
-struct Source {
+pub(super) struct Source {
     index: ZoneIndex,
     zone: Arc<dyn Zone>,
     /// The name of its cursor in the record store.
@@ -43,14 +43,14 @@ struct Source {
 
 impl Source {
     /// Reads what no leader change can take back.
-    fn committed<T>(&self, query: impl Fn(&dyn MetaRead) -> nexus_kernel::Result<T>) -> Result<T> {
+    pub fn committed<T>(&self, query: impl Fn(&dyn MetaRead) -> nexus_kernel::Result<T>) -> Result<T> {
         let mut found = None;
         self.zone.read_committed(&mut |state| query(state).map(|result| found = Some(result)))?;
         Ok(found.ok_or(nexus_kernel::Error::Stale)?)
     }
 
     /// Lets the zone delete the entries below `end`. A replicated zone keeps some for members that have their own log.
-    fn acknowledge(&self, end: u64) -> Result<()> {
+    pub fn acknowledge(&self, end: u64) -> Result<()> {
         loop {
             let state = self.committed(journal_state)?;
             let keep = if self.zone.is_replicated() { state.capacity / 4 } else { 0 };
@@ -67,7 +67,7 @@ impl Source {
     }
 }
 
-impl EventLog {
+impl AuditLog {
     fn sources(&self) -> Vec<Source> {
         let router = self.host.fs().router();
         let zones = router.zones().into_iter().map(|(index, zone)| {
@@ -86,8 +86,7 @@ impl EventLog {
         zones.chain(branches).collect()
     }
 
-    /// Copies all that this node has applied. Only a failure of the record store is an error.
-    pub fn copy(&self) -> Result<()> {
+    pub(super) fn copy_journals(&self) -> Result<()> {
         // A first subscriber copies before it subscribes, and must not get the closes of earlier writes.
         self.has_closes_to_record();
         for source in self.sources() {
@@ -102,28 +101,17 @@ impl EventLog {
         Ok(())
     }
 
-    /// Copies all that this node has applied of one zone, and lets the zone delete it.
-    pub fn copy_zone(&self, index: ZoneIndex) -> Result<()> {
-        let source = self.source(index)?;
-        source.acknowledge(self.copy_source(&source)?)
-    }
-
     /// Copies all that this node has applied of one zone, and leaves the trimming to the background thread.
     pub(super) fn copy_now(&self, index: ZoneIndex) -> Result<()> {
         self.copy_source(&self.source(index)?).map(drop)
     }
 
-    /// Returns a number that no later entry of a zone's journal is below.
-    pub fn committed_end(&self, index: ZoneIndex) -> Result<u64> {
-        Ok(self.source(index)?.committed(journal_state)?.next)
-    }
-
-    fn source(&self, index: ZoneIndex) -> Result<Source> {
+    pub(super) fn source(&self, index: ZoneIndex) -> Result<Source> {
         Ok(self.sources().into_iter().find(|source| source.index == index).ok_or(nexus_kernel::Error::Stale)?)
     }
 
     /// Returns the number below which the source's entries are in the record store.
-    fn copy_source(&self, source: &Source) -> Result<u64> {
+    pub(super) fn copy_source(&self, source: &Source) -> Result<u64> {
         let mut cursors = self.cursors.lock();
         let state = source.committed(journal_state)?;
         if state.capacity == 0 || cursors.get(&source.key) == Some(&state.next) {

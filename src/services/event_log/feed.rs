@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 
 use sea_query::ExprTrait;
 
+use super::causes::with_facts;
 use super::chain::{self, PAGE, Stored};
+use crate::api::EventFacts;
 use crate::db::{Sql, column};
 use crate::error::Result;
 use crate::host::join;
@@ -29,7 +31,9 @@ pub struct Change {
     pub target: Option<PathBuf>,
     /// The branch in which it happened.
     pub branch: Option<String>,
+    /// For people and hooks to read. Decisions use `facts`.
     pub detail: String,
+    pub facts: EventFacts,
 }
 
 /// The events after a cursor.
@@ -52,11 +56,11 @@ impl FeedPage {
     }
 
     /// Makes one `write` of the `unlink` and `create` with which a merge, restore or undo has replaced a file, since
-    /// nothing was deleted. Such events have a detail and one time. Where the `create` may be beyond the page, it counts
+    /// nothing was deleted. Such events have a cause and one time. Where the `create` may be beyond the page, it counts
     /// whether the path has a file now.
     pub fn fold_replacements(&mut self, tree: &Tree) {
         let key = |change: &Change| (change.zone, change.time_ns, change.branch.clone(), change.path.clone());
-        let is_patched = |change: &Change, op: &str| change.op == op && !change.detail.is_empty();
+        let is_patched = |change: &Change, op: &str| change.op == op && change.facts.cause.is_some();
         let keys = |op| self.changes.iter().filter(|change| is_patched(change, op)).map(key).collect::<HashSet<_>>();
         let removed = keys("unlink");
         let created = keys("create");
@@ -100,16 +104,16 @@ impl Feed {
         let rows = sql.rows(Stored::after(from).and_where(column("seq").lte(last)), Stored::parse)?;
         let to = rows.last().filter(|_| rows.len() as u64 == PAGE).map_or(last, |row| row.seq);
         let sites: HashMap<_, _> = tree.zone_sites()?.into_values().map(|site| (hex(&site.id), site)).collect();
-        let change = |row: Stored| {
+        let change = |(row, facts): (Stored, EventFacts)| {
             let site = sites.get(&row.zone)?;
             let place = |path: &[u8]| (!path.is_empty()).then(|| join(&site.path, path));
             let (path, target) = (place(&row.path)?, place(&row.target));
             let Stored { seq, time_ns, principal, op, ino, branch, detail, .. } = row;
             let branch = Some(branch).filter(|name| !name.is_empty());
-            Some(Change { seq, time_ns, principal, op, zone: site.id, ino, path, target, branch, detail })
+            Some(Change { seq, time_ns, principal, op, zone: site.id, ino, path, target, branch, detail, facts })
         };
-        let (changes, missed) =
-            (rows.into_iter().filter_map(change).collect(), chain::removed(sql)?.saturating_sub(from));
+        let changes = with_facts(rows, tree).filter_map(change).collect();
+        let missed = chain::removed(sql)?.saturating_sub(from);
         Ok(Some(FeedPage { changes, from, to, backlog: last - to, missed }))
     }
 

@@ -1,11 +1,12 @@
-//! [`EventLog`]: the audit log. docs/internals/audit.md explains how changes get from the zones' journals into it.
+//! [`EventLog`] and its implementation. docs/internals/audit.md explains how changes get from the journals into the log.
 
+mod causes;
 mod chain;
+mod changes;
 pub mod closes;
 mod copy;
 mod feed;
 mod read;
-mod recent;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -22,14 +23,16 @@ use crate::db::Db;
 use crate::error::{Result, invalid};
 use crate::event_bus::EventBus;
 use crate::host::Host;
+use crate::pattern::PathMatcher;
 use crate::principal::Principal;
 use crate::registry::{Context, Metric, Service};
 use crate::tree::{DEFAULT_SPOOL_EVENTS, Tree};
 use crate::util::Worker;
 
 pub use chain::{end, hold, release};
+pub use changes::{ChangeHistory, LoggedRun, undo_detail};
 pub use feed::{Change, Feed, FeedPage};
-pub use read::{LoggedRun, Selection, undo_detail};
+pub use read::Selection;
 
 const DEFAULT_RETENTION_SEC: u64 = 90 * 24 * 3600;
 const RETENTION: &str = "log_retention_sec";
@@ -39,9 +42,29 @@ const MIN_SPOOL_EVENTS: u64 = 10;
 /// The longest detail of a note, in characters.
 const MAX_DETAIL: usize = 1024;
 
+/// The protocol through which services record events.
+///
+/// Implementors guarantee that:
+///
+/// - an event that was accepted reaches the record store exactly once, unless a crash takes the changes of its time too;
+/// - the events of one journal keep their order, and a `gap` event stands for any that were lost;
+/// - recording does not wait for the record store.
+pub trait EventLog: Send + Sync {
+    /// Whether the service is loaded.
+    fn is_running(&self) -> bool;
+    /// Records something that is no change of a zone. It is as durable as a change, and waits in the same spool.
+    fn note(&self, entry: JournalEntry) -> Result<()>;
+    /// Records an administrative action or a refusal, if the service is loaded.
+    fn note_action(&self, principal: &str, op: &str, detail: String);
+    /// Copies all that this node has applied to the record store. Only a failure of that store is an error.
+    fn copy(&self) -> Result<()>;
+    /// Sets the paths whose closes go to the record store at once, which costs a sync of their zone.
+    fn set_urgent_closes(&self, paths: Vec<PathMatcher>);
+}
+
 /// Records events, and copies them to the record store.
-pub struct EventLog {
-    this: Weak<EventLog>,
+pub struct AuditLog {
+    this: Weak<AuditLog>,
     host: Arc<dyn Host>,
     tree: Tree,
     db: Arc<Db>,
@@ -53,11 +76,11 @@ pub struct EventLog {
     worker: Mutex<Option<Worker>>,
 }
 
-impl EventLog {
+impl AuditLog {
     pub const NAME: &str = "event-log";
 
-    pub fn new(host: Arc<dyn Host>, db: Arc<Db>, bus: Arc<EventBus>) -> Arc<EventLog> {
-        Arc::new_cyclic(|this| EventLog {
+    pub fn new(host: Arc<dyn Host>, db: Arc<Db>, bus: Arc<EventBus>) -> Arc<AuditLog> {
+        Arc::new_cyclic(|this| AuditLog {
             this: this.clone(),
             tree: Tree::new(host.clone()),
             closes: closes::Closes::new(host.clone(), bus.clone()),
@@ -69,30 +92,6 @@ impl EventLog {
             is_running: AtomicBool::new(false),
             worker: Mutex::default(),
         })
-    }
-
-    pub fn is_running(&self) -> bool {
-        self.is_running.load(Ordering::SeqCst)
-    }
-
-    /// Records something that is no change of a zone. It is as durable as a change, and waits in the same spool.
-    pub fn note(&self, entry: JournalEntry) -> Result<()> {
-        let root = self.tree.zone(ZoneIndex(0))?;
-        let detail = entry.detail.chars().take(MAX_DETAIL).collect();
-        root.propose(&JournalOp::Note(JournalEntry { time: root.now(), detail, ..entry }).into())?;
-        Ok(())
-    }
-
-    /// Records an administrative action or a refusal, if the log is loaded.
-    pub fn note_action(&self, principal: &str, op: &str, detail: String) {
-        let author =
-            (principal != Principal::Owner.to_string()).then(|| Author { principal: principal.into(), generation: 0 });
-        let entry = JournalEntry { author, op: op.to_owned(), detail: detail.clone(), ..JournalEntry::default() };
-        if self.is_running()
-            && let Err(error) = self.note(entry)
-        {
-            tracing::warn!("the audit log cannot take this event ({error}): {principal} {op} {detail:?}");
-        }
     }
 
     /// Stops recording. Other members of a zone that keep a log start its journal again.
@@ -139,9 +138,41 @@ impl EventLog {
     }
 }
 
-impl Service for EventLog {
+impl EventLog for AuditLog {
+    fn is_running(&self) -> bool {
+        self.is_running.load(Ordering::SeqCst)
+    }
+
+    fn note(&self, entry: JournalEntry) -> Result<()> {
+        let root = self.tree.zone(ZoneIndex(0))?;
+        let detail = entry.detail.chars().take(MAX_DETAIL).collect();
+        root.propose(&JournalOp::Note(JournalEntry { time: root.now(), detail, ..entry }).into())?;
+        Ok(())
+    }
+
+    fn note_action(&self, principal: &str, op: &str, detail: String) {
+        let author =
+            (principal != Principal::Owner.to_string()).then(|| Author { principal: principal.into(), generation: 0 });
+        let entry = JournalEntry { author, op: op.to_owned(), detail: detail.clone(), ..JournalEntry::default() };
+        if self.is_running()
+            && let Err(error) = self.note(entry)
+        {
+            tracing::warn!("the audit log cannot take this event ({error}): {principal} {op} {detail:?}");
+        }
+    }
+
+    fn copy(&self) -> Result<()> {
+        self.copy_journals()
+    }
+
+    fn set_urgent_closes(&self, paths: Vec<PathMatcher>) {
+        *self.closes.urgent.write() = paths;
+    }
+}
+
+impl Service for AuditLog {
     fn name(&self) -> &str {
-        EventLog::NAME
+        AuditLog::NAME
     }
 
     fn summary(&self) -> &str {
@@ -157,7 +188,7 @@ impl Service for EventLog {
         let this = self.this.upgrade().ok_or(nexus_kernel::Error::Stale)?;
         self.tree.journal(ZoneIndex(0)).map_err(|error| nexus_kernel::Error::Io(error.to_string()))?;
         self.closes.start(this.clone())?;
-        let worker = Worker::spawn(EventLog::NAME, move |stop| this.run(stop));
+        let worker = Worker::spawn(AuditLog::NAME, move |stop| this.run(stop));
         *self.worker.lock() = Some(worker.inspect_err(|_| self.stop())?);
         self.is_running.store(true, Ordering::SeqCst);
         Ok(())

@@ -53,7 +53,7 @@ impl Hooks {
                 Handler::Webhook(webhook) => self.poster.post(webhook, hook, &shown(&as_added), may_continue),
                 Handler::Command { program, rights } => {
                     let event = shown(&rights.mounts(&self.parts.tree)?);
-                    self.run_command(hook, (program, rights), &event, place, may_continue)
+                    self.run_command(hook, program, rights, &event, place, may_continue)
                 }
             }
         };
@@ -69,7 +69,8 @@ impl Hooks {
     fn run_command(
         &self,
         hook: &Hook,
-        (program, rights): (&Program, &Confinement),
+        program: &Program,
+        rights: &Confinement,
         event: &HookEvent,
         place: Option<(Task, HostUser)>,
         may_continue: &dyn Fn() -> bool,
@@ -80,7 +81,7 @@ impl Hooks {
         // The caller holds locks of Linux, which the invalidation of a change would wait for.
         task.is_read_only |= Phase::FILE_GUARDS.contains(&hook.phase);
         let script = program.load_script(&mut self.parts.db.read()?)?;
-        let mut launch = self.parts.tasks.launch((program, script), rights, hook.timeout)?;
+        let mut launch = self.parts.tasks.launch(program, script, rights, hook.timeout)?;
         (launch.user, launch.input) = (user, Blob((to_json(event)? + "\n").into_bytes()));
         launch.env.insert("NEXUS_HOOK".into(), RawPath(hook.name.as_str().into()));
         launch.env.insert("NEXUS_PATH".into(), event.path.clone());

@@ -65,7 +65,7 @@ impl Webhook {
         format!("v1,{}", BASE64_STANDARD.encode(tag))
     }
 
-    fn send(&self, client: &Client, (id, body): (String, String), timeout: Duration) -> Verdict {
+    fn send(&self, client: &Client, id: String, body: String, timeout: Duration) -> Verdict {
         let time = now_sec();
         let request = client.post(&self.url).timeout(timeout).header("content-type", "application/json");
         let request = request.header("webhook-signature", self.sign(&id, time, &body));
@@ -120,7 +120,7 @@ impl Poster {
         let body = to_json(event)?;
         let (shared, webhook, timeout) = (self.0.clone(), webhook.clone(), hook.timeout);
         let ((sender, receiver), started) = (mpsc::sync_channel(1), Instant::now());
-        let send = move || sender.send(client(&shared).and_then(|client| webhook.send(&client, (id, body), timeout)));
+        let send = move || sender.send(client(&shared).and_then(|client| webhook.send(&client, id, body, timeout)));
         let spawned = std::thread::Builder::new().name("webhook".to_owned()).spawn(send);
         spawned.map_err(|error| refused!(Io, "cannot start a thread: {error}"))?;
         loop {

@@ -1,4 +1,22 @@
 //! What a caller may do with principals and files, beyond its level.
+//!
+//! A request passes up to three checks. `dispatch.rs` has compared the caller's *level* with the request's. The other two
+//! are here, and an admin passes both.
+//!
+//! - **Principals.** A caller acts only for its *family*: itself, its agents, and their sub-agents. It manages the agents
+//!   among those except itself, so that no agent can lift its own suspension.
+//! - **Files.** A path is resolved from the caller's *viewpoint*, so a hidden file is reported as missing, and then needs
+//!   the right for the action. Sharing a directory needs that right on everything below it, because grants are inherited.
+//!
+//! For example, the operator bob may share `/app`, and owns the agent `lead`, which owns `sub`.
+//!
+//! | Caller | Request | Check | Result |
+//! |---|---|---|---|
+//! | bob | `agent rm sub` | `managed_agent` | Allowed: his family is bob, `lead` and `sub` |
+//! | `sub` | `agent rm lead` | `represented` | Denied: its family is only itself |
+//! | `lead` | `agent rm lead` | `managed_agent` | Denied: an agent cannot manage itself |
+//! | bob | `grant eve viewer /app` | `file` | Allowed, unless something below `/app` is kept from him |
+//! | bob | `grant eve viewer /payroll` | `file` | Not found, whether or not it exists |
 
 use std::path::{Path, PathBuf};
 

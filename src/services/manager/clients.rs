@@ -30,7 +30,7 @@ impl Services {
             Some(_) => self.require_auth()?,
         }
         let log_in =
-            |acts_as| Login::new((self.auth.clone(), self.registry.watch(Auth::NAME)), credential, acts_as, source);
+            |acts_as| Login::new(self.auth.clone(), self.registry.watch(Auth::NAME), credential, acts_as, source);
         match acts_as {
             None => log_in(None),
             // Resolving a name tells whether it exists, so the credential comes first.

@@ -28,7 +28,7 @@ pub(super) fn answer(
             let task = reading_task(services, caller, reader, mounts)?;
             let rights = reading_rights(services, caller, &task, source, mounts)?;
             let resolved =
-                services.contexts.resolve_at(&manifest, (&rights, &task), variables, snapshot.as_deref(), &|| true);
+                services.contexts.resolve_at(&manifest, &rights, &task, variables, snapshot.as_deref(), &|| true);
             resolved.map(ContextResponse::Resolved)
         }
     }

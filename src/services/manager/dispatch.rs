@@ -6,11 +6,11 @@ use std::time::Duration;
 use nexus_rebac::Tuple;
 
 use super::{Services, context, hooks, jobs, search, skills, triggers};
-use crate::agents::{Agents, Limits, NewRun, UndoOptions, store};
+use crate::agents::{AgentRegistry, Agents, Limits, NewRun, UndoOptions, store};
 use crate::api::{Action, EventPage, LogFilter, Request, Response, Scope, TupleText, UserInfo};
 use crate::auth::{Auth, users};
 use crate::error::{Error, Result, invalid, refused};
-use crate::event_log::{EventLog, Selection};
+use crate::event_log::{AuditLog, Selection};
 use crate::host::MountMap;
 use crate::namespaces::Namespaces;
 use crate::principal::{Caller, Principal, checked_name};
@@ -47,9 +47,9 @@ fn classify(request: &Request) -> (Option<&'static str>, bool) {
         // An agent, which cannot load a service, gets its skills on every node that shares the record store.
         Skills { ask } if !ask.describe().1 => (Some(Namespaces::NAME), false),
         Skills { .. } => (Some(crate::skills::NAME), true),
-        ReadLog { .. } | LogEnd | VerifyLog => (Some(EventLog::NAME), false),
+        ReadLog { .. } | LogEnd | VerifyLog => (Some(AuditLog::NAME), false),
         ConfigureLog { retention_sec, spool_events } => {
-            (Some(EventLog::NAME), retention_sec.or(*spool_events).is_some())
+            (Some(AuditLog::NAME), retention_sec.or(*spool_events).is_some())
         }
     }
 }
@@ -182,11 +182,12 @@ impl Services {
                 rebac.write(parse(add)?, &remove.collect::<Vec<_>>()).map(done)
             }
             Request::Check { user, relation, object, context } => {
-                let question = (&user.parse()?, &**relation, &rebac.parse_object(object, mounts)?);
-                rebac.check(question, context.as_deref(), mounts).map(Response::Verdict)
+                let user = user.parse()?;
+                let object = rebac.parse_object(object, mounts)?;
+                rebac.check(&user, relation, &object, context.as_deref(), mounts).map(Response::Verdict)
             }
             Request::ListObjects { user, relation, kind, context } => {
-                rebac.list_objects((&user.parse()?, relation, kind), context.as_deref(), mounts).map(Response::Names)
+                rebac.list_objects(&user.parse()?, relation, kind, context.as_deref(), mounts).map(Response::Names)
             }
             Request::ListRelated { object, relation, filter, context } => rebac
                 .list_users(&rebac.parse_object(object, mounts)?, relation, filter, context.as_deref())
@@ -251,7 +252,7 @@ impl Services {
             }
 
             Request::ReadLog { filter, after, wait_ms } => {
-                self.read_log(caller, filter, (*after, Duration::from_millis(*wait_ms)), mounts).map(Response::Events)
+                self.read_log(caller, filter, *after, Duration::from_millis(*wait_ms), mounts).map(Response::Events)
             }
             Request::Hooks { ask } => hooks::answer(self, caller, ask, mounts).map(Box::new).map(Response::Hooks),
             Request::Jobs { ask } => jobs::answer(self, caller, ask, mounts).map(Box::new).map(Response::Jobs),
@@ -300,7 +301,8 @@ impl Services {
         &self,
         caller: &Caller,
         filter: &LogFilter,
-        (after, wait): (Option<u64>, Duration),
+        after: Option<u64>,
+        wait: Duration,
         mounts: &MountMap,
     ) -> Result<EventPage> {
         let principal = filter.principal.as_deref().map(Principal::parse).transpose()?;

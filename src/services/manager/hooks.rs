@@ -79,7 +79,7 @@ fn add_hook(
         HandlerSpec::Command { command, rights } => {
             let program;
             (program, script) = Program::new(command)?;
-            Handler::Command { program, rights: hook_rights(services, caller, rights, (phase, &base), mounts)? }
+            Handler::Command { program, rights: hook_rights(services, caller, rights, phase, &base, mounts)? }
         }
         HandlerSpec::Webhook { url, secret: given } => {
             let webhook;
@@ -119,7 +119,8 @@ fn hook_rights(
     services: &Services,
     caller: &Caller,
     given: &RightsSpec,
-    (phase, base): (Phase, &Path),
+    phase: Phase,
+    base: &Path,
     mounts: &MountMap,
 ) -> Result<Confinement> {
     if Phase::FILE_GUARDS.contains(&phase) && !given.scope.write.is_empty() {

@@ -29,11 +29,11 @@ pub(super) fn answer(
     match request {
         JobRequest::Submit { spec, key } => {
             let dir = spec.rights.dir.as_ref().map(|dir| mounts.to_volume(&dir.0)).transpose()?;
-            let (definition, files) = job_definition(services, caller, spec, (dir.as_deref(), &[]), mounts)?;
+            let (definition, files) = job_definition(services, caller, spec, dir.as_deref(), &[], mounts)?;
             scheduler.submit(&NewJob { key: key.clone(), ..NewJob::of(definition) }, &files).map(submitted)
         }
         JobRequest::List { state, before, limit } => {
-            scheduler.list(owner, (*state, *before), *limit).map(JobResponse::Jobs)
+            scheduler.list(owner, *state, *before, *limit).map(JobResponse::Jobs)
         }
         JobRequest::Show { id, wait_ms } => scheduler.show(*id, owner, Duration::from_millis(*wait_ms)).map(job),
         JobRequest::Output { id, attempt, offset } => {
@@ -50,7 +50,7 @@ pub(super) fn answer(
                     }),
                 };
             };
-            let (offset, bytes) = scheduler.output((*id, found.number), *offset)?;
+            let (offset, bytes) = scheduler.output(*id, found.number, *offset)?;
             Ok(JobResponse::Output {
                 attempt: found.number,
                 offset,
@@ -78,7 +78,8 @@ pub(super) fn job_definition(
     services: &Services,
     caller: &Caller,
     spec: &JobSpec,
-    (default_dir, variables): (Option<&Path>, &[&str]),
+    default_dir: Option<&Path>,
+    variables: &[&str],
     mounts: &MountMap,
 ) -> Result<(Definition, Vec<Bundle>)> {
     let JobSpec { priority, timeout_sec, retries, backoff_sec, .. } = *spec;

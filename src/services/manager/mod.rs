@@ -24,10 +24,10 @@ use crate::context::Contexts;
 use crate::db::{Db, Revision};
 use crate::error::{Error, Result, refused};
 use crate::event_bus::EventBus;
-use crate::event_log::EventLog;
+use crate::event_log::AuditLog;
 use crate::hooks::Hooks;
 use crate::host::Host;
-use crate::namespaces::{Namespaces, View};
+use crate::namespaces::{NamespaceManager, Namespaces, View};
 use crate::parts::Parts;
 use crate::principal::{Caller, Principal};
 use crate::rebac::Rebac;
@@ -44,11 +44,11 @@ pub struct Services {
     host: Arc<dyn Host>,
     tree: Tree,
     db: Arc<Db>,
-    log: Arc<EventLog>,
+    log: Arc<AuditLog>,
     auth: Arc<Auth>,
     rebac: Arc<Rebac>,
     agents: Arc<Agents>,
-    namespaces: Arc<Namespaces>,
+    namespaces: Arc<dyn NamespaceManager>,
     parts: Parts,
     hooks: Arc<Hooks>,
     search: Arc<Search>,
@@ -65,14 +65,13 @@ impl Services {
         let (tree, db) = (Tree::new(host.clone()), Arc::new(Db::new(host.clone())));
         let bus = Arc::new(EventBus::new(host.clone()));
         let revision = Arc::new(Revision::new(db.clone(), bus.clone()));
-        let log = EventLog::new(host.clone(), db.clone(), bus.clone());
+        let log = AuditLog::new(host.clone(), db.clone(), bus.clone());
         let auth = Arc::new(Auth::new(db.clone(), revision.clone(), log.clone()));
         let rebac = Arc::new(Rebac::new(db.clone(), revision.clone(), tree.clone()));
         let agents = Arc::new(Agents::new(host.clone(), db.clone(), revision.clone(), log.clone()));
         let namespaces =
-            Namespaces::new(host.clone(), (db.clone(), revision.clone()), (log.clone(), rebac.clone(), agents.clone()));
-        let tasks =
-            Tasks::new(host.clone(), db.clone(), (agents.clone(), namespaces.clone()), Arc::downgrade(&registry));
+            Namespaces::new(host.clone(), db.clone(), revision.clone(), log.clone(), rebac.clone(), agents.clone());
+        let tasks = Tasks::new(host.clone(), db.clone(), agents.clone(), namespaces.clone(), Arc::downgrade(&registry));
         let parts = Parts {
             host: host.clone(),
             tree: tree.clone(),
@@ -80,6 +79,7 @@ impl Services {
             bus: bus.clone(),
             revision,
             log: log.clone(),
+            history: log.clone(),
             namespaces: namespaces.clone(),
             tasks: Arc::new(tasks),
         };
@@ -157,7 +157,7 @@ impl Services {
         }
         remembered.retain(|other| other != name && !gone.contains(other));
         self.host.remember(&remembered)?;
-        if gone.iter().any(|name| name == EventLog::NAME) {
+        if gone.iter().any(|name| name == AuditLog::NAME) {
             self.log.stop_journals();
         }
         Ok(gone)
@@ -165,7 +165,7 @@ impl Services {
 
     fn needs_log(&self, name: &str) -> bool {
         let service = self.registry.offered().into_iter().find(|service| service.name() == name);
-        name == EventLog::NAME || service.is_some_and(|service| service.needs().iter().any(|name| self.needs_log(name)))
+        name == AuditLog::NAME || service.is_some_and(|service| service.needs().iter().any(|name| self.needs_log(name)))
     }
 
     fn require_known(&self, name: &str) -> Result<()> {
@@ -231,8 +231,8 @@ impl Services {
     pub fn record_command(&self, caller: &Caller, description: &str, refusal: Option<&str>) {
         let who = caller.principal.clone().unwrap_or_else(|| Principal::Owner.to_string());
         match refusal {
-            None => self.log.note_action(&who, "admin", description.to_owned()),
-            Some(reason) => self.log.note_action(&who, "denied", format!("{description}: {reason}")),
+            None => self.parts.log.note_action(&who, "admin", description.to_owned()),
+            Some(reason) => self.parts.log.note_action(&who, "denied", format!("{description}: {reason}")),
         }
     }
 

@@ -31,7 +31,7 @@ pub(super) fn answer(
                 .map(SkillResponse::Skills);
         }
         SkillRequest::Show { name, tier, agent, digest } => {
-            let skill = find_skill(services, caller, (name, tier.as_ref()), agent.as_deref(), mounts)?;
+            let skill = find_skill(services, caller, name, tier.as_ref(), agent.as_deref(), mounts)?;
             return skill_content(services, skill_info(services, skill, mounts)?, digest.as_deref());
         }
         SkillRequest::Add { tier, folder, files } => {
@@ -40,10 +40,10 @@ pub(super) fn answer(
             services.skills.add(&holder, folder, files, &by)?
         }
         SkillRequest::Approve { name, tier, digest } => {
-            services.skills.approve(&own_skill(services, caller, (name, tier.as_ref()), mounts)?, digest, &by)?
+            services.skills.approve(&own_skill(services, caller, name, tier.as_ref(), mounts)?, digest, &by)?
         }
         SkillRequest::Remove { name, tier } => {
-            let skill = own_skill(services, caller, (name, tier.as_ref()), mounts)?;
+            let skill = own_skill(services, caller, name, tier.as_ref(), mounts)?;
             services.skills.remove(&skill).map(|()| skill)?
         }
     };
@@ -111,7 +111,8 @@ fn visible_skills(services: &Services, caller: &Caller, agent: Option<&str>) -> 
 fn find_skill(
     services: &Services,
     caller: &Caller,
-    (name, tier): (&str, Option<&Tier>),
+    name: &str,
+    tier: Option<&Tier>,
     agent: Option<&str>,
     mounts: &MountMap,
 ) -> Result<Skill> {
@@ -132,9 +133,15 @@ fn find_skill(
 }
 
 /// Finds a skill that the caller may change.
-fn own_skill(services: &Services, caller: &Caller, wanted: (&str, Option<&Tier>), mounts: &MountMap) -> Result<Skill> {
-    require_holder(services, caller, &skill_holder(services, caller, wanted.1.unwrap_or(&Tier::Personal), mounts)?)?;
-    let skill = find_skill(services, caller, wanted, None, mounts)?;
+fn own_skill(
+    services: &Services,
+    caller: &Caller,
+    name: &str,
+    tier: Option<&Tier>,
+    mounts: &MountMap,
+) -> Result<Skill> {
+    require_holder(services, caller, &skill_holder(services, caller, tier.unwrap_or(&Tier::Personal), mounts)?)?;
+    let skill = find_skill(services, caller, name, tier, None, mounts)?;
     require_holder(services, caller, &skill.holder).map(|()| skill)
 }
 

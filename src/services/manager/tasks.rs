@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::Services;
-use crate::agents::store;
+use crate::agents::{AgentRegistry, store};
 use crate::api::{Action, RawPath, RightsSpec, Scope};
 use crate::error::{Result, invalid, refused};
 use crate::host::MountMap;

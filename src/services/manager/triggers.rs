@@ -25,7 +25,7 @@ pub(super) fn answer(
             // First, because checking the job can register its agent.
             triggers.check_room(checked_name("trigger", name)?, owner)?;
             let (source, (definition, files)) = trigger_parts(services, caller, when, spec, mounts)?;
-            let added = triggers.add(checked_name("trigger", name)?, owner, (source, definition, &files), mounts);
+            let added = triggers.add(checked_name("trigger", name)?, owner, source, definition, &files, mounts);
             added.map(Box::new).map(TriggerResponse::Trigger)
         }
         TriggerRequest::List => triggers.list(owner, mounts).map(TriggerResponse::Triggers),
@@ -51,7 +51,7 @@ fn trigger_parts(
             let dir = spec.rights.dir.as_ref().map(|dir| mounts.to_volume(&dir.0)).transpose()?;
             return Ok((
                 source,
-                super::jobs::job_definition(services, caller, spec, (dir.as_deref(), &CRON_VARIABLES), mounts)?,
+                super::jobs::job_definition(services, caller, spec, dir.as_deref(), &CRON_VARIABLES, mounts)?,
             ));
         }
     };
@@ -62,7 +62,7 @@ fn trigger_parts(
     let adder = if caller.is_admin() { Principal::Owner } else { caller.identity()? };
     let found = services.namespaces.viewpoint(&adder)?.resolve(&base, mounts).ok();
     let dir = base.parent().filter(|_| found.as_ref().is_some_and(|found| !found.inode.is_dir())).unwrap_or(&base);
-    let job = super::jobs::job_definition(services, caller, spec, (Some(dir), &FILE_VARIABLES), mounts)?;
+    let job = super::jobs::job_definition(services, caller, spec, Some(dir), &FILE_VARIABLES, mounts)?;
     let viewpoint = services.namespaces.task_viewpoint(&services.parts.tasks.task(&job.0.rights)?)?;
     if found.is_some() && viewpoint.resolve(&base, mounts).is_err() {
         let base = mounts.text(&base);

@@ -1,4 +1,4 @@
-//! [`Namespaces`]: each principal's view, in which what it may not read does not exist.
+//! [`NamespaceManager`]: each principal's view, in which what it may not read does not exist.
 
 mod ancestors;
 mod copies;
@@ -22,7 +22,7 @@ use nexus_kernel::vfs::{Layer, chain};
 use nexus_kernel::{Error as KernelError, FileId, FileSystem, ZoneIndex};
 use parking_lot::Mutex;
 
-use crate::agents::{Agents, store};
+use crate::agents::{AgentRegistry, Agents, store};
 use crate::db::{Db, Revision};
 use crate::error::{Result, invalid};
 use crate::event_log::EventLog;
@@ -36,11 +36,33 @@ use crate::util::Worker;
 
 use policy::Policy;
 pub use rules::{RuleState, Rules, escape};
-pub use session::Session;
+pub use session::ViewSession;
 pub use viewpoint::Viewpoint;
 
 /// The interval between the heartbeats of agents whose run has a view.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The protocol of views and of the rights behind them.
+///
+/// Implementors guarantee that:
+///
+/// - what a principal may not read does not exist in its view, and an agent never has more rights than its owner;
+/// - an open view follows changes of rights, and denies what it cannot confirm, while a [`Viewpoint`] stays as it was;
+/// - a view stays closed once its run has ended, or a service that it needs has been unloaded.
+pub trait NamespaceManager: Send + Sync {
+    /// Returns a principal's rights as they are now.
+    fn viewpoint(&self, principal: &Principal) -> Result<Viewpoint>;
+    /// Returns the rights of a task on the live files, as they are now.
+    fn task_viewpoint(&self, task: &Task) -> Result<Viewpoint>;
+    /// Adds a layer to the views that are opened from now on.
+    fn extend_views(&self, extension: Weak<dyn ViewExtension>);
+    /// Opens the view of a principal, or that of one `run` of an agent.
+    fn open(&self, principal: Principal, run: Option<u64>, registry: &ServiceRegistry) -> Result<View>;
+    /// Opens the view of a task.
+    fn open_task(&self, task: &Task, registry: &ServiceRegistry) -> Result<View>;
+    /// Closes the views of a run, and records its end.
+    fn end_run(&self, agent: &str, generation: u64) -> Result<()>;
+}
 
 /// Opens views.
 pub struct Namespaces {
@@ -48,10 +70,10 @@ pub struct Namespaces {
     host: Arc<dyn Host>,
     db: Arc<Db>,
     revision: Arc<Revision>,
-    log: Arc<EventLog>,
+    log: Arc<dyn EventLog>,
     rebac: Arc<Rebac>,
-    agents: Arc<Agents>,
-    sessions: Mutex<Vec<Weak<Session>>>,
+    agents: Arc<dyn AgentRegistry>,
+    sessions: Mutex<Vec<Weak<ViewSession>>>,
     extensions: Mutex<Vec<Weak<dyn ViewExtension>>>,
     denials: AtomicU64,
     worker: Mutex<Option<Worker>>,
@@ -59,17 +81,17 @@ pub struct Namespaces {
 
 /// A built-in service that has a layer in every view, also in those that are opened before it is loaded.
 pub trait ViewExtension: Send + Sync {
-    fn layer(self: Arc<Self>, session: &Arc<Session>) -> Option<Box<dyn Layer>>;
+    fn layer(self: Arc<Self>, session: &Arc<ViewSession>) -> Option<Box<dyn Layer>>;
 
     /// A layer around all others, for a front end that serves the directory `top`.
-    fn outer_layer(self: Arc<Self>, _session: &Arc<Session>, _top: FileId) -> Option<Box<dyn Layer>> {
+    fn outer_layer(self: Arc<Self>, _session: &Arc<ViewSession>, _top: FileId) -> Option<Box<dyn Layer>> {
         None
     }
 }
 
 /// The view of a user or agent, ready to be served.
 pub struct View {
-    session: Arc<Session>,
+    session: Arc<ViewSession>,
     /// The layers of other services.
     layers: Vec<Box<dyn Layer>>,
     extensions: Vec<Arc<dyn ViewExtension>>,
@@ -125,8 +147,11 @@ impl Namespaces {
 
     pub fn new(
         host: Arc<dyn Host>,
-        (db, revision): (Arc<Db>, Arc<Revision>),
-        (log, rebac, agents): (Arc<EventLog>, Arc<Rebac>, Arc<Agents>),
+        db: Arc<Db>,
+        revision: Arc<Revision>,
+        log: Arc<dyn EventLog>,
+        rebac: Arc<Rebac>,
+        agents: Arc<dyn AgentRegistry>,
     ) -> Arc<Namespaces> {
         Arc::new_cyclic(|this| Namespaces {
             this: this.clone(),
@@ -143,47 +168,15 @@ impl Namespaces {
         })
     }
 
-    /// Returns a principal's rights as they are now.
-    pub fn viewpoint(&self, principal: &Principal) -> Result<Viewpoint> {
-        let policy = if *principal == Principal::Owner { Policy::unlimited() } else { self.policy(principal, None)? };
-        Ok(Viewpoint::new(policy, Tree::new(self.host.clone()), Arc::default()))
-    }
-
-    /// Returns the rights of a task on the live files, as they are now.
-    pub fn task_viewpoint(&self, task: &Task) -> Result<Viewpoint> {
-        let policy = self.policy(&task.identity.principal()?, Some(task))?;
-        if policy.id != task.identity.id {
-            return Err(task.identity.removed());
-        }
-        policy.agents.iter().try_for_each(store::Agent::check_active)?;
-        Ok(Viewpoint::new(policy, Tree::new(self.host.clone()), Arc::default()))
-    }
-
     fn policy(&self, principal: &Principal, task: Option<&Task>) -> Result<Policy> {
         Policy::load(&mut self.db.read()?, &self.rebac, principal, task)
     }
 
-    pub fn extend_views(&self, extension: Weak<dyn ViewExtension>) {
-        self.extensions.lock().push(extension);
-    }
-
-    /// Opens the view of a principal, or that of one `run` of an agent.
-    pub fn open(self: &Arc<Self>, principal: Principal, run: Option<u64>, registry: &ServiceRegistry) -> Result<View> {
-        if principal == Principal::Owner {
-            return Err(invalid!("the volume's owner has no view").hint("mount it without --as"));
-        }
-        self.open_session(principal, (run, None), registry)
-    }
-
-    /// Opens the view of a task.
-    pub fn open_task(self: &Arc<Self>, task: &Task, registry: &ServiceRegistry) -> Result<View> {
-        self.open_session(task.identity.principal()?, (None, Some(task.clone())), registry)
-    }
-
     fn open_session(
-        self: &Arc<Self>,
+        &self,
         principal: Principal,
-        purpose: (Option<u64>, Option<Task>),
+        run: Option<u64>,
+        task: Option<Task>,
         registry: &ServiceRegistry,
     ) -> Result<View> {
         let (mut layers, mut needs) = (Vec::new(), vec![registry.watch(Namespaces::NAME)]);
@@ -193,7 +186,8 @@ impl Namespaces {
                 layers.push(layer);
             }
         }
-        let session = Arc::new(Session::open(self.clone(), principal, purpose, needs)?);
+        let this = self.this.upgrade().ok_or(KernelError::Stale)?;
+        let session = Arc::new(ViewSession::open(this, principal, run, task, needs)?);
         let extensions: Vec<_> = self.extensions.lock().iter().filter_map(Weak::upgrade).collect();
         layers.extend(extensions.iter().cloned().filter_map(|extension| extension.layer(&session)));
         let mut sessions = self.sessions.lock();
@@ -202,16 +196,7 @@ impl Namespaces {
         Ok(View { session, layers, extensions, quota_bytes: None })
     }
 
-    /// Closes the views of a run, and records its end.
-    pub fn end_run(&self, agent: &str, generation: u64) -> Result<()> {
-        let author = Author { principal: Principal::Agent(agent.to_owned()).to_string(), generation };
-        let mut views: Vec<_> = self.sessions.lock().iter().filter_map(Weak::upgrade).collect();
-        views.retain(|session| session.author == author && generation > 0);
-        views.iter().for_each(|session| session.close());
-        if views.is_empty() { self.agents.end_run(agent, generation) } else { Ok(()) }
-    }
-
-    fn open_sessions(&self) -> Vec<Arc<Session>> {
+    fn open_sessions(&self) -> Vec<Arc<ViewSession>> {
         let all: Vec<_> = self.sessions.lock().iter().filter_map(Weak::upgrade).collect();
         all.into_iter().filter(|session| session.is_open()).collect()
     }
@@ -223,6 +208,45 @@ impl Namespaces {
             return Ok(());
         }
         self.db.transact(|sql| running.iter().try_for_each(|name| store::set_heartbeat(sql, name)))
+    }
+}
+
+impl NamespaceManager for Namespaces {
+    fn viewpoint(&self, principal: &Principal) -> Result<Viewpoint> {
+        let policy = if *principal == Principal::Owner { Policy::unlimited() } else { self.policy(principal, None)? };
+        Ok(Viewpoint::new(policy, Tree::new(self.host.clone()), Arc::default()))
+    }
+
+    fn task_viewpoint(&self, task: &Task) -> Result<Viewpoint> {
+        let policy = self.policy(&task.identity.principal()?, Some(task))?;
+        if policy.id != task.identity.id {
+            return Err(task.identity.removed());
+        }
+        policy.agents.iter().try_for_each(store::Agent::check_active)?;
+        Ok(Viewpoint::new(policy, Tree::new(self.host.clone()), Arc::default()))
+    }
+
+    fn extend_views(&self, extension: Weak<dyn ViewExtension>) {
+        self.extensions.lock().push(extension);
+    }
+
+    fn open(&self, principal: Principal, run: Option<u64>, registry: &ServiceRegistry) -> Result<View> {
+        if principal == Principal::Owner {
+            return Err(invalid!("the volume's owner has no view").hint("mount it without --as"));
+        }
+        self.open_session(principal, run, None, registry)
+    }
+
+    fn open_task(&self, task: &Task, registry: &ServiceRegistry) -> Result<View> {
+        self.open_session(task.identity.principal()?, None, Some(task.clone()), registry)
+    }
+
+    fn end_run(&self, agent: &str, generation: u64) -> Result<()> {
+        let author = Author { principal: Principal::Agent(agent.to_owned()).to_string(), generation };
+        let mut views: Vec<_> = self.sessions.lock().iter().filter_map(Weak::upgrade).collect();
+        views.retain(|session| session.author == author && generation > 0);
+        views.iter().for_each(|session| session.close());
+        if views.is_empty() { self.agents.end_run(agent, generation) } else { Ok(()) }
     }
 }
 

@@ -87,7 +87,9 @@ impl RunQuota {
     /// Runs a call that may change a file's allocation, and is expected to add at most `growth` bytes.
     fn resizing<T>(
         &self,
-        (ctx, file, handle): (&RequestContext, FileId, Option<Handle>),
+        ctx: &RequestContext,
+        file: FileId,
+        handle: Option<Handle>,
         growth: impl FnOnce(&Inode) -> u64,
         call: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
@@ -110,7 +112,8 @@ impl RunQuota {
     fn removing(
         &self,
         ctx: &RequestContext,
-        (dir, name): (FileId, &[u8]),
+        dir: FileId,
+        name: &[u8],
         call: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         let Ok(Attr { node, inode, .. }) = self.inner.lookup(ctx, dir, name) else { return call() };
@@ -148,14 +151,14 @@ impl FileSystem for RunQuota {
 
     fn open(&self, ctx: &RequestContext, file: FileId, flags: OpenFlags) -> Result<Opened> {
         let open = || self.inner.open(ctx, file, flags);
-        if flags.truncate { self.resizing((ctx, file, None), |_| 0, open) } else { open() }
+        if flags.truncate { self.resizing(ctx, file, None, |_| 0, open) } else { open() }
     }
 
     fn setattr(&self, ctx: &RequestContext, file: FileId, handle: Option<Handle>, change: &SetAttr) -> Result<Attr> {
         let set = || self.inner.setattr(ctx, file, handle, change);
         // An object in a bucket has no holes.
         let growth = |size: u64, inode: &Inode| if is_attached(file) { size.saturating_sub(inode.size) } else { 0 };
-        change.size.map_or_else(set, |size| self.resizing((ctx, file, handle), |inode| growth(size, inode), set))
+        change.size.map_or_else(set, |size| self.resizing(ctx, file, handle, |inode| growth(size, inode), set))
     }
 
     fn write(&self, ctx: &RequestContext, file: FileId, handle: Handle, at: Position, data: &[u8]) -> Result<usize> {
@@ -169,7 +172,7 @@ impl FileSystem for RunQuota {
             }
             _ => len,
         };
-        self.resizing((ctx, file, Some(handle)), growth, || self.inner.write(ctx, file, handle, at, data))
+        self.resizing(ctx, file, Some(handle), growth, || self.inner.write(ctx, file, handle, at, data))
     }
 
     fn fallocate(
@@ -181,7 +184,7 @@ impl FileSystem for RunQuota {
         range: (u64, u64),
     ) -> Result<()> {
         let growth = if matches!(op, RangeOp::PunchHole | RangeOp::Collapse | RangeOp::Insert) { 0 } else { range.1 };
-        self.resizing((ctx, file, Some(handle)), |_| growth, || self.inner.fallocate(ctx, file, handle, op, range))
+        self.resizing(ctx, file, Some(handle), |_| growth, || self.inner.fallocate(ctx, file, handle, op, range))
     }
 
     fn copy_file_range(
@@ -193,15 +196,15 @@ impl FileSystem for RunQuota {
     ) -> Result<u64> {
         let source = self.inner.getattr(ctx, from.0, Some(from.1))?.inode;
         let growth = len.min(source.size.saturating_sub(from.2)).min(source.allocated);
-        self.resizing((ctx, to.0, Some(to.1)), |_| growth, || self.inner.copy_file_range(ctx, from, to, len))
+        self.resizing(ctx, to.0, Some(to.1), |_| growth, || self.inner.copy_file_range(ctx, from, to, len))
     }
 
     fn unlink(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<()> {
-        self.removing(ctx, (dir, name), || self.inner.unlink(ctx, dir, name))
+        self.removing(ctx, dir, name, || self.inner.unlink(ctx, dir, name))
     }
 
     fn rmdir(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<()> {
-        self.removing(ctx, (dir, name), || self.inner.rmdir(ctx, dir, name))
+        self.removing(ctx, dir, name, || self.inner.rmdir(ctx, dir, name))
     }
 
     fn rename(
@@ -213,7 +216,7 @@ impl FileSystem for RunQuota {
         whiteout: bool,
     ) -> Result<()> {
         let rename = || self.inner.rename(ctx, from, to, mode, whiteout);
-        if mode == RenameMode::Replace && from != to { self.removing(ctx, to, rename) } else { rename() }
+        if mode == RenameMode::Replace && from != to { self.removing(ctx, to.0, to.1, rename) } else { rename() }
     }
 
     fn release(&self, ctx: &RequestContext, file: FileId, handle: Handle) -> Result<()> {

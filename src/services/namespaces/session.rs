@@ -1,4 +1,4 @@
-//! [`Session`]: one open view. It keeps its viewpoint current, and records what the view opens and denies.
+//! [`ViewSession`]: one open view. It keeps its viewpoint current, and records what the view opens and denies.
 
 use std::collections::VecDeque;
 use std::os::unix::ffi::OsStringExt;
@@ -25,7 +25,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// How many lookups are remembered, and for how long, so that a file can be opened although it was replaced in between.
 const RECENT_LOOKUPS: (usize, Duration) = (256, Duration::from_secs(2));
 
-pub struct Session {
+pub struct ViewSession {
     pub author: Author,
     pub tree: Tree,
     pub bucket_names: Arc<BucketNames>,
@@ -63,13 +63,14 @@ impl Current {
     }
 }
 
-impl Session {
+impl ViewSession {
     pub fn open(
         service: Arc<Namespaces>,
         principal: Principal,
-        (run, task): (Option<u64>, Option<Task>),
+        run: Option<u64>,
+        task: Option<Task>,
         needs: Vec<Weak<()>>,
-    ) -> Result<Session> {
+    ) -> Result<ViewSession> {
         let (mut tree, bucket_names) = (Tree::new(service.host.clone()), Arc::<BucketNames>::default());
         let (revision, policy) = (service.revision.current()?, service.policy(&principal, task.as_ref())?);
         let own_run = policy.agents.first().and_then(|agent| agent.record.run.as_ref()).filter(|_| run.is_some());
@@ -89,7 +90,7 @@ impl Session {
         let generation = run.or(unregistered.map(|agent| agent.record.generation));
         let (id, viewpoint) = (policy.id, Arc::new(Viewpoint::new(policy, tree.clone(), bucket_names.clone())));
         let author = task.as_ref().and_then(|task| task.author.clone()).unwrap_or_else(|| principal.to_string());
-        let session = Session {
+        let session = ViewSession {
             task,
             author: Author { principal: author, generation: run.unwrap_or(0) },
             tree,

@@ -112,7 +112,7 @@ impl Rebac {
                     .hint("`nexus-fuse rebac model` prints one"));
             }
         }
-        self.revision.change(|sql| sql.put("models", (&["name", "source"], 1), vec![vec![FILE.into(), text.into()]]))
+        self.revision.change(|sql| sql.put("models", &["name", "source"], 1, vec![vec![FILE.into(), text.into()]]))
     }
 
     /// Loads what concerns a user.

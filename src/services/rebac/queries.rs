@@ -78,7 +78,9 @@ impl Rebac {
 
     pub fn check(
         &self,
-        (user, relation, object): (&User, &str, &Object),
+        user: &User,
+        relation: &str,
+        object: &Object,
         context: Option<&str>,
         mounts: &MountMap,
     ) -> Result<Verdict> {
@@ -89,7 +91,9 @@ impl Rebac {
 
     pub fn list_objects(
         &self,
-        (user, relation, kind): (&User, &str, &str),
+        user: &User,
+        relation: &str,
+        kind: &str,
         context: Option<&str>,
         mounts: &MountMap,
     ) -> Result<Vec<String>> {

@@ -82,7 +82,7 @@ pub fn put(sql: &mut Sql<'_>, tuples: &[Tuple]) -> Result<()> {
         let texts = [object.to_string(), relation.clone(), user.to_string(), guard, subject_object(user)];
         Ok(texts.map(sea_query::Value::from).to_vec())
     };
-    sql.put("tuples", (&COLUMNS, 3), tuples.iter().map(row).collect::<Result<_>>()?)
+    sql.put("tuples", &COLUMNS, 3, tuples.iter().map(row).collect::<Result<_>>()?)
 }
 
 /// Removes one relation of a user to an object, or all. Returns how many there were.

@@ -123,7 +123,7 @@ impl Scheduler {
 
         let script = definition.program.load_script(&mut self.parts.db.read()?)?;
         let mut launch =
-            tasks.launch((&definition.program, script), rights, Duration::from_secs(definition.timeout_sec))?;
+            tasks.launch(&definition.program, script, rights, Duration::from_secs(definition.timeout_sec))?;
         launch.joins_output = true;
         let (inputs, context) = self.gather(attempt, &task)?;
         self.confirm(job, zone, &inputs, context.as_ref())?;
@@ -181,8 +181,8 @@ impl Scheduler {
             return Ok((inputs.clone(), inputs.context.as_ref().map(load).transpose()?));
         }
         let resolve = |digest| {
-            let rights = (&submitted.definition.rights, task);
-            self.contexts.resolve(&load(digest)?, rights, &submitted.local_variables(&self.parts.tree)?, &|| {
+            let rights = &submitted.definition.rights;
+            self.contexts.resolve(&load(digest)?, rights, task, &submitted.local_variables(&self.parts.tree)?, &|| {
                 self.may_continue(attempt)
             })
         };
@@ -237,7 +237,7 @@ impl Output<'_> {
         let (db, job) = (&self.scheduler.parts.db, &self.attempt.job);
         if !self.pending.is_empty() {
             self.trim();
-            match db.transact(|sql| store::add_output(sql, (job.id, job.attempt()), self.end, &self.pending)) {
+            match db.transact(|sql| store::add_output(sql, job.id, job.attempt(), self.end, &self.pending)) {
                 Ok(()) => self.pending.clear(),
                 Err(error) => tracing::debug!("cannot store the output of job {}: {error}", job.id),
             }

@@ -131,7 +131,7 @@ impl Job {
         self.due_ms = now_ms.saturating_add_unsigned(lease_sec.saturating_mul(1000));
     }
 
-    pub fn start(&mut self, (node, worker): (String, Option<String>), lease_sec: u64, now_ms: i64) {
+    pub fn start(&mut self, node: String, worker: Option<String>, lease_sec: u64, now_ms: i64) {
         let (number, detail) = (self.attempt() + 1, String::new());
         self.attempts.push(AttemptInfo {
             number,
@@ -239,7 +239,7 @@ mod tests {
     /// Returns the job's state and delay after one more attempt.
     fn attempt(job: &mut Job, outcome: Outcome) -> (JobState, i64) {
         let now = job.due_ms;
-        job.start((String::new(), None), 30, now);
+        job.start(String::new(), None, 30, now);
         assert_eq!(job.due_ms, now + 30_000);
         job.conclude(outcome, "", now);
         (job.state, (job.due_ms - now) / 1000)

@@ -98,11 +98,12 @@ impl Scheduler {
     pub fn list(
         &self,
         owner: Option<&Identity>,
-        (state, before): (Option<JobState>, Option<u64>),
+        state: Option<JobState>,
+        before: Option<u64>,
         limit: u64,
     ) -> Result<Vec<JobInfo>> {
         let jobs =
-            store::list(&mut self.parts.db.read()?, owner, (state, before.unwrap_or(u64::MAX)), limit.min(MAX_LISTED))?;
+            store::list(&mut self.parts.db.read()?, owner, state, before.unwrap_or(u64::MAX), limit.min(MAX_LISTED))?;
         let brief = |mut job: Job| {
             job.attempts = Vec::from_iter(job.attempts.pop());
             job.into_info()
@@ -124,8 +125,8 @@ impl Scheduler {
     }
 
     /// Returns the output of an attempt from an offset on, and the offset at which it really starts.
-    pub fn output(&self, attempt: (u64, u64), offset: u64) -> Result<(u64, Vec<u8>)> {
-        store::output(&mut self.parts.db.read()?, attempt, offset)
+    pub fn output(&self, job: u64, attempt: u64, offset: u64) -> Result<(u64, Vec<u8>)> {
+        store::output(&mut self.parts.db.read()?, job, attempt, offset)
     }
 
     pub fn cancel(&self, id: u64, owner: Option<&Identity>) -> Result<JobInfo> {
@@ -207,7 +208,7 @@ impl Scheduler {
                     return Ok(None);
                 }
                 job.holder = self.holder;
-                job.start((self.parts.host.node(), worker.map(str::to_owned)), settings.lease_sec, now_ms());
+                job.start(self.parts.host.node(), worker.map(str::to_owned), settings.lease_sec, now_ms());
                 store::drop_output(sql, job.id, job.attempts.first().map_or(0, |attempt| attempt.number))?;
                 store::put(sql, &job).map(|()| Some(job))
             })?;

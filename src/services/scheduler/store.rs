@@ -60,7 +60,7 @@ pub fn put(sql: &mut Sql<'_>, job: &Job) -> Result<()> {
         key.into(),
         to_json(job)?.into(),
     ];
-    sql.put("jobs", (&COLUMNS, 1), vec![row])
+    sql.put("jobs", &COLUMNS, 1, vec![row])
 }
 
 pub fn get(sql: &mut Sql<'_>, id: u64) -> Result<Option<Job>> {
@@ -78,7 +78,8 @@ pub fn with_key(sql: &mut Sql<'_>, owner: &Identity, key: &str) -> Result<Option
 pub fn list(
     sql: &mut Sql<'_>,
     owner: Option<&Identity>,
-    (state, before): (Option<JobState>, u64),
+    state: Option<JobState>,
+    before: u64,
     limit: u64,
 ) -> Result<Vec<Job>> {
     let mut query = jobs(column("id").lt(before));
@@ -154,16 +155,16 @@ pub fn prune(sql: &mut Sql<'_>, before_ms: i64) -> Result<Vec<Job>> {
     Ok(old)
 }
 
-fn output_of((job, attempt): (u64, u64)) -> Expr {
+fn output_of(job: u64, attempt: u64) -> Expr {
     column("job").eq(job).and(column("attempt").eq(attempt))
 }
 
 /// Stores output that ends at the offset `end`, and drops what lies too far before it.
-pub fn add_output(sql: &mut Sql<'_>, (job, attempt): (u64, u64), end: u64, content: &[u8]) -> Result<()> {
+pub fn add_output(sql: &mut Sql<'_>, job: u64, attempt: u64, end: u64, content: &[u8]) -> Result<()> {
     let row = vec![job.into(), attempt.into(), end.into(), content.into()];
-    sql.put("job_output", (&["job", "attempt", "end_offset", "content"], 3), vec![row])?;
+    sql.put("job_output", &["job", "attempt", "end_offset", "content"], 3, vec![row])?;
     let is_old = column("end_offset").lte(end.saturating_sub(MAX_OUTPUT_BYTES));
-    sql.delete("job_output", output_of((job, attempt)).and(is_old)).map(drop)
+    sql.delete("job_output", output_of(job, attempt).and(is_old)).map(drop)
 }
 
 /// Deletes the output of the attempts before `first`.
@@ -172,9 +173,9 @@ pub fn drop_output(sql: &mut Sql<'_>, job: u64, first: u64) -> Result<()> {
 }
 
 /// Returns the output from `offset` on, as far as it is kept, and the offset at which that starts.
-pub fn output(sql: &mut Sql<'_>, attempt: (u64, u64), offset: u64) -> Result<(u64, Vec<u8>)> {
+pub fn output(sql: &mut Sql<'_>, job: u64, attempt: u64, offset: u64) -> Result<(u64, Vec<u8>)> {
     let mut query = select("job_output", &["end_offset", "content"]);
-    query.and_where(output_of(attempt).and(column("end_offset").gt(offset))).order_by("end_offset", Order::Asc);
+    query.and_where(output_of(job, attempt).and(column("end_offset").gt(offset))).order_by("end_offset", Order::Asc);
     let parts = sql.rows(&query, |row| Ok((row.count()?, row.bytes()?)))?;
     let end = parts.last().map_or(offset, |(end, _)| *end);
     let mut content: Vec<u8> = parts.into_iter().flat_map(|(_, content)| content).collect();

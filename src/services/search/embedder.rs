@@ -48,7 +48,7 @@ fn embed(search: &Search, index: &Index) -> Result<bool> {
     if store::unembedded(&mut sql, index)?.is_empty() {
         return Ok(false);
     }
-    Lease::hold(search, (index, Work::Vectors), model.timeout(), |lease| {
+    Lease::hold(search, index, Work::Vectors, model.timeout(), |lease| {
         // A change of the model ends the lease, but may have come before it.
         let Some(model) = store::model(&mut sql)? else { return Ok(()) };
         let files = store::unembedded(&mut sql, &lease.index)?;

@@ -53,7 +53,7 @@ pub fn run(search: &Search) {
 }
 
 fn purge(search: &Search, index: &Index) -> Result<bool> {
-    Lease::hold(search, (index, Work::Words), Duration::ZERO, |lease| {
+    Lease::hold(search, index, Work::Words, Duration::ZERO, |lease| {
         let (files, mut batch) = (store::files(&mut search.parts.db.read()?, index, b"")?, Batch::default());
         files.into_iter().try_for_each(|file| batch.push(lease, Some(file), None))?;
         batch.commit(lease)
@@ -74,7 +74,7 @@ fn update(search: &Search, index: &Index) -> Result<bool> {
     let changes = page.iter().flat_map(|page| &page.changes);
     let paths = if is_scan { vec![area.dir.clone()] } else { area.changed_paths(changes)? };
     if !paths.is_empty() {
-        Lease::hold(search, (index, Work::Words), Duration::ZERO, |lease| {
+        Lease::hold(search, index, Work::Words, Duration::ZERO, |lease| {
             lease.catch_up(&zones)?;
             let mut batch = Batch::default();
             paths.iter().try_for_each(|path| area.compare(path, lease, &mut batch))?;

@@ -118,7 +118,8 @@ impl Search {
     pub fn add(&self, dir: &Path, added_by: &Identity) -> Result<Index> {
         let sites = self.parts.tree.zone_sites()?;
         let around = sites.values().filter_map(|site| Some((site.id, dir.strip_prefix(&site.path).ok()?)));
-        let place = around.min_by_key(|(_, rest)| rest.as_os_str().len()).ok_or(nexus_kernel::Error::NotFound)?;
+        let (zone, path) =
+            around.min_by_key(|(_, rest)| rest.as_os_str().len()).ok_or(nexus_kernel::Error::NotFound)?;
         let id = self.parts.revision.change(|sql| {
             let all = self.select(store::indexes(sql)?, Path::new("/"))?;
             if let Some((_, index)) = all.iter().find(|(other, _)| other == dir) {
@@ -127,7 +128,7 @@ impl Search {
             if all.len() >= MAX_INDEXES {
                 return Err(refused!(LimitExceeded, "a volume has at most {MAX_INDEXES} indexes"));
             }
-            let index = store::add_index(sql, place, added_by)?;
+            let index = store::add_index(sql, zone, path, added_by)?;
             closes::subscribe(sql, &index.subscriber()).map(|()| index.id)
         })?;
         self.request_scan(id)

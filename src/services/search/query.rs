@@ -54,12 +54,12 @@ impl Search {
             Ok(path.starts_with(below) && still_at(tree, path, file)?.is_some() && is_visible(path))
         };
         let hits = if question.is_semantic {
-            self.read_best(self.rank_by_vectors(query, &indexes, below)?, (limit, &accepts, reader), |text, hash| {
+            self.read_best(self.rank_by_vectors(query, &indexes, below)?, limit, &accepts, reader, |text, hash| {
                 text::passages(text).into_iter().find(|passage| passage.hash() == *hash)
             })
         } else {
             let (ranking, weights) = self.rank_by_words(&text::query_words(query), &indexes, &accepts)?;
-            self.read_best(ranking, (limit, &|_, _| Ok(true), reader), |text, ()| text::best_excerpt(text, &weights))
+            self.read_best(ranking, limit, &|_, _| Ok(true), reader, |text, ()| text::best_excerpt(text, &weights))
         };
         hits.inspect(|_| _ = self.counts.queries.fetch_add(1, Ordering::Relaxed))
     }
@@ -133,7 +133,9 @@ impl Search {
     fn read_best<T>(
         &self,
         ranking: Ranking<T>,
-        (limit, accepts, reader): (usize, &Filter<'_>, &Reader),
+        limit: usize,
+        accepts: &Filter<'_>,
+        reader: &Reader,
         excerpt: impl for<'t> Fn(&'t str, &T) -> Option<Passage<'t>>,
     ) -> Result<Vec<Hit>> {
         let (mut ranking, mut hits) = (Vec::from_iter(ranking), Vec::new());

@@ -118,7 +118,7 @@ pub fn indexes(sql: &mut Sql<'_>) -> Result<Vec<Index>> {
     sql.rows(select(INDEXES, &["record"]).order_by("id", Order::Asc), Fields::json)
 }
 
-pub fn add_index(sql: &mut Sql<'_>, (zone, path): ([u8; 16], &Path), added_by: &Identity) -> Result<Index> {
+pub fn add_index(sql: &mut Sql<'_>, zone: [u8; 16], path: &Path, added_by: &Identity) -> Result<Index> {
     let id = sql.counter(LAST_INDEX)?.unwrap_or(0) + 1;
     sql.set_counter(LAST_INDEX, id)?;
     let index = Index {
@@ -150,7 +150,7 @@ pub fn index(sql: &mut Sql<'_>, id: u64) -> Result<Index> {
 }
 
 pub fn put_index(sql: &mut Sql<'_>, index: &Index) -> Result<()> {
-    sql.put(INDEXES, (&["id", "record"], 1), vec![vec![index.id.into(), to_json(index)?.into()]])
+    sql.put(INDEXES, &["id", "record"], 1, vec![vec![index.id.into(), to_json(index)?.into()]])
 }
 
 pub fn change(sql: &mut Sql<'_>, id: u64, change: impl FnOnce(&mut Index)) -> Result<Index> {

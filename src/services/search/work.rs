@@ -87,7 +87,8 @@ impl<'a> Lease<'a> {
     /// Runs `body` with the lease, and records its failure. `longest_wait` is how long it may go without renewing.
     pub fn hold(
         search: &'a Search,
-        (index, work): (&Index, Work),
+        index: &Index,
+        work: Work,
         longest_wait: Duration,
         body: impl FnOnce(&mut Lease<'a>) -> Result<()>,
     ) -> Result<()> {

@@ -106,7 +106,7 @@ pub fn around(sql: &mut Sql<'_>, person: &Identity) -> Result<Vec<Skill>> {
 
 pub fn put(sql: &mut Sql<'_>, skill: &Skill) -> Result<()> {
     let row = [skill.holder.key(), skill.name.clone(), to_json(skill)?].map(sea_query::Value::from);
-    sql.put("skills", (&["holder", "name", "record"], 2), vec![row.into()])
+    sql.put("skills", &["holder", "name", "record"], 2, vec![row.into()])
 }
 
 pub fn remove(sql: &mut Sql<'_>, skill: &Skill) -> Result<()> {

@@ -94,7 +94,7 @@ pub fn store(sql: &mut Sql<'_>, holder: &str, bundle: &Bundle) -> Result<String>
     if sql.row(select("bundles", &["part"]).and_where(column("digest").eq(&digest)).limit(1), Fields::int)?.is_none() {
         for (part, content) in (0u64..).zip(encoded.chunks(PART_BYTES)) {
             let row = vec![(&digest).into(), part.into(), content.into()];
-            sql.put("bundles", (&["digest", "part", "content"], 2), vec![row])?;
+            sql.put("bundles", &["digest", "part", "content"], 2, vec![row])?;
         }
     }
     hold(sql, holder, &digest).map(|()| digest)

@@ -14,13 +14,13 @@ use std::time::Duration;
 use nexus_kernel::{Error as KernelError, FileId};
 use parking_lot::{Mutex, RwLock};
 
-use crate::agents::{Agents, Limits, Survey, store as agents};
+use crate::agents::{AgentRegistry, Limits, Survey, store as agents};
 use crate::api::{Blob, Bundle, Exit, HostUser, Launch, Level, RawPath, Scope, SkillRef};
 use crate::auth::users;
 use crate::db::Db;
 use crate::error::{Error, Result, refused};
 use crate::host::Host;
-use crate::namespaces::{Namespaces, View, Viewpoint};
+use crate::namespaces::{NamespaceManager, View, Viewpoint};
 use crate::principal::{Caller, Principal};
 use crate::registry::ServiceRegistry;
 use crate::tree::Tree;
@@ -77,8 +77,8 @@ pub struct Tasks {
     host: Arc<dyn Host>,
     tree: Tree,
     db: Arc<Db>,
-    agents: Arc<Agents>,
-    namespaces: Arc<Namespaces>,
+    agents: Arc<dyn AgentRegistry>,
+    namespaces: Arc<dyn NamespaceManager>,
     /// Weak, because the registry owns the services that own this.
     registry: Weak<ServiceRegistry>,
     runner: RwLock<Option<Arc<dyn Runner>>>,
@@ -105,7 +105,8 @@ impl Tasks {
     pub fn new(
         host: Arc<dyn Host>,
         db: Arc<Db>,
-        (agents, namespaces): (Arc<Agents>, Arc<Namespaces>),
+        agents: Arc<dyn AgentRegistry>,
+        namespaces: Arc<dyn NamespaceManager>,
         registry: Weak<ServiceRegistry>,
     ) -> Tasks {
         let (tree, runner, branches) = (Tree::new(host.clone()), RwLock::default(), Mutex::default());
@@ -204,12 +205,7 @@ impl Tasks {
     }
 
     /// Describes how to start a program. `script` is the bundle that came with it.
-    pub fn launch(
-        &self,
-        (program, script): (&Program, Bundle),
-        rights: &Confinement,
-        timeout: Duration,
-    ) -> Result<Launch> {
+    pub fn launch(&self, program: &Program, script: Bundle, rights: &Confinement, timeout: Duration) -> Result<Launch> {
         let (adder, user) = self.adder(&rights.added_by)?;
         if adder.level < Level::Operator {
             return Err(Error::Denied(format!(

@@ -6,8 +6,8 @@ use nexus_kernel::model::FileKind;
 
 use super::Triggers;
 use super::store::Trigger;
-use crate::api::RawPath;
 use crate::api::triggers::FileEvent;
+use crate::api::{Cause, RawPath};
 use crate::error::{Error, Result};
 use crate::event_log::closes::CLOSE;
 use crate::event_log::{Change, FeedPage};
@@ -31,8 +31,8 @@ pub enum Effect {
 /// Returns what a change counts as among `on`, and for which path.
 fn classify<'a>(change: &'a Change, on: &[FileEvent]) -> Option<(FileEvent, &'a Path)> {
     use FileEvent::*;
-    // Of these operations, only those of a merge, restore or undo have a detail. No close follows them.
-    let is_finished = !change.detail.is_empty();
+    // No close follows the changes of a merge, restore or undo.
+    let is_finished = change.facts.cause.is_some();
     let events: &[_] = match change.op.as_str() {
         _ if change.branch.is_some() => &[],
         CLOSE => &[Closed],
@@ -48,15 +48,18 @@ fn classify<'a>(change: &'a Change, on: &[FileEvent]) -> Option<(FileEvent, &'a 
 
 /// The job whose merge has made a change.
 fn merged_job(change: &Change) -> Option<u64> {
-    change.detail.strip_prefix("merge job ")?.split(' ').next()?.parse().ok()
+    if let Some(Cause::Merge { job, .. }) = change.facts.cause { job } else { None }
 }
 
 impl Triggers {
     /// Returns the effects of a page's events, each with its event's number. It stops after `limit` of them.
     pub(super) fn effects(
         &self,
-        (trigger, on, matcher): (&Trigger, &[FileEvent], &PathMatcher),
-        (page, limit): (&FeedPage, usize),
+        trigger: &Trigger,
+        on: &[FileEvent],
+        matcher: &PathMatcher,
+        page: &FeedPage,
+        limit: usize,
         queue: &dyn JobQueue,
     ) -> Result<Vec<(u64, Effect)>> {
         let (parts, rights) = (&self.parts, &trigger.definition.rights);

@@ -39,7 +39,9 @@ pub trait TriggerRegistry: Send + Sync {
         &self,
         name: &str,
         owner: Option<&Identity>,
-        parts: (Source, Definition, &[Bundle]),
+        source: Source,
+        definition: Definition,
+        files: &[Bundle],
         mounts: &MountMap,
     ) -> Result<TriggerInfo>;
     fn list(&self, owner: Option<&Identity>, mounts: &MountMap) -> Result<Vec<TriggerInfo>>;
@@ -140,7 +142,9 @@ impl TriggerRegistry for Triggers {
         &self,
         name: &str,
         owner: Option<&Identity>,
-        (source, definition, files): (Source, Definition, &[Bundle]),
+        source: Source,
+        definition: Definition,
+        files: &[Bundle],
         mounts: &MountMap,
     ) -> Result<TriggerInfo> {
         let (mut status, mut needs_closes, mut is_shared) = (TriggerStatus::default(), false, false);

@@ -69,7 +69,7 @@ impl Triggers {
                 bus.wait(Topic::Log, seen, until.saturating_duration_since(Instant::now()).min(STOP_INTERVAL));
             }
         }
-        self.parts.log.closes.set_urgent(Vec::new());
+        self.parts.log.set_urgent_closes(Vec::new());
     }
 
     fn refresh(&self, table: &mut Table) -> Result<()> {
@@ -92,7 +92,7 @@ impl Triggers {
             };
             triggers.push((trigger, armed));
         }
-        self.parts.log.closes.set_urgent(urgent);
+        self.parts.log.set_urgent_closes(urgent);
         *table = Table { revision, sites, triggers };
         Ok(())
     }
@@ -109,7 +109,7 @@ impl Triggers {
         for (trigger, armed) in table.triggers.iter().take_while(|_| !stop.is_due()) {
             let Some(status) = statuses.get(&trigger.key()) else { continue };
             let fired = match armed {
-                Armed::Files(on, matcher) => self.follow((trigger, on, matcher), &mut pass),
+                Armed::Files(on, matcher) => self.follow(trigger, on, matcher, &mut pass),
                 Armed::Cron(schedule) => self.keep_time(trigger, schedule, status.next_sec, &mut pass),
             };
             let error = match fired {
@@ -137,8 +137,9 @@ impl Triggers {
     }
 
     /// Moves a file trigger over the next events. It stops before a job that the queue refuses.
-    fn follow(&self, armed: (&Trigger, &[FileEvent], &PathMatcher), pass: &mut Pass<'_>) -> Result<()> {
-        let (trigger, feed, db) = (armed.0, armed.0.feed(), &self.parts.db);
+    fn follow(&self, trigger: &Trigger, on: &[FileEvent], matcher: &PathMatcher, pass: &mut Pass<'_>) -> Result<()> {
+        let feed = trigger.feed();
+        let db = &self.parts.db;
         let Some(from) = feed.position(&mut db.read()?)?.filter(|from| *from < pass.log_end) else { return Ok(()) };
         pass.backlog = pass.backlog.max(pass.log_end - from);
         if pass.pages.len() > CACHED_PAGES {
@@ -153,7 +154,7 @@ impl Triggers {
             }
         };
         let Some(page) = page.as_ref().filter(|page| page.from == from) else { return Ok(()) };
-        let effects = self.effects(armed, (page, BATCH), pass.queue)?;
+        let effects = self.effects(trigger, on, matcher, page, BATCH, pass.queue)?;
         let end = effects.last().filter(|_| effects.len() == BATCH).map_or(page.to, |(seq, _)| *seq);
         if effects.is_empty() && page.missed == 0 {
             pass.idle.push((feed, from, end));

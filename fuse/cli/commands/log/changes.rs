@@ -48,7 +48,7 @@ impl Changes {
             ("unlink" | "rmdir", _) => self.remove(path),
             ("rename", Some(target)) => {
                 let moved = self.take(path);
-                if self.files.contains_key(target) || event.detail.contains("replaced") {
+                if self.files.contains_key(target) || event.facts().replaced {
                     self.remove(target);
                 }
                 self.put(target, moved);
@@ -58,7 +58,7 @@ impl Changes {
                 self.put(target, first);
                 self.put(path, second);
             }
-            ("open", _) if event.detail != "write" => self.read.extend(self.origin(path)),
+            ("open", _) if event.facts().read || !event.facts().write => self.read.extend(self.origin(path)),
             ("denied", _) => drop(self.denied.insert(path.into())),
             _ => {}
         }

@@ -65,6 +65,9 @@ fn cloud_event(event: &Event, time: &str) -> Value {
             "detail": event.detail,
         },
     });
+    if let (Some(Value::Object(data)), Value::Object(facts)) = (object.get_mut("data"), json!(event.facts())) {
+        data.extend(facts);
+    }
     // An attribute may be neither empty nor hold control characters. The exact path is in the data.
     let subject = event.path.as_ref().map(|path| printable(&path.0).to_string()).filter(|path| !path.is_empty());
     if let (Some(object), Some(subject)) = (object.as_object_mut(), subject) {

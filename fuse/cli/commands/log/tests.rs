@@ -114,6 +114,7 @@ fn an_event_is_a_cloud_event() {
     });
     let parse = |line: String| serde_json::from_str::<Value>(&line).unwrap();
     assert_eq!(parse(line::event(&event("rename /a /b"), JSON)), expected);
+    assert_eq!(parse(line::event(&event("rename /a /b replaced"), JSON))["data"]["replaced"], true);
     assert_eq!(parse(line::event(&event("admin"), JSON)).get("subject"), None);
     assert_eq!(parse(line::missed(7, 2, JSON))["data"], json!({ "after": 7, "events": 2 }));
 }

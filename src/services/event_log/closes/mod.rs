@@ -11,7 +11,7 @@ use nexus_kernel::FileId;
 use parking_lot::{Mutex, RwLock};
 use sea_query::ExprTrait;
 
-use super::EventLog;
+use super::AuditLog;
 use crate::db::{Fields, Sql, column, select};
 use crate::error::Result;
 use crate::event_bus::EventBus;
@@ -44,7 +44,7 @@ fn has_subscribers(sql: &mut Sql<'_>) -> Result<bool> {
     Ok(sql.row(query.and_where(column("name").like(format!("{SUBSCRIBER}%"))).limit(1), Fields::text)?.is_some())
 }
 
-impl EventLog {
+impl AuditLog {
     /// Returns whether there are unclosed files and subscribers. Without subscribers, it forgets the files.
     pub(super) fn has_closes_to_record(&self) -> bool {
         let (unclosed, ask) =
@@ -60,11 +60,11 @@ pub trait WriterProbe: Send + Sync {
     fn has_writers(&self, files: &[(FileId, PathBuf)]) -> Vec<Option<bool>>;
 }
 
-/// The part of [`EventLog`] that records closes.
+/// The part of [`AuditLog`] that records closes.
 pub struct Closes {
     unclosed: Arc<Unclosed>,
     probe: RwLock<Option<Arc<dyn WriterProbe>>>,
-    urgent: RwLock<Vec<PathMatcher>>,
+    pub(super) urgent: RwLock<Vec<PathMatcher>>,
     worker: Mutex<Option<Worker>>,
 }
 
@@ -78,18 +78,13 @@ impl Closes {
         *self.probe.write() = Some(probe);
     }
 
-    /// Sets the paths whose closes go to the record store at once, which costs a sync of their zone.
-    pub fn set_urgent(&self, paths: Vec<PathMatcher>) {
-        *self.urgent.write() = paths;
-    }
-
     /// The number of files whose close has not been recorded yet.
     pub(super) fn waiting(&self) -> u64 {
         self.unclosed.count()
     }
 
     /// Must precede the log's own thread, which trims the journal that recovery reads.
-    pub(super) fn start(&self, log: Arc<EventLog>) -> nexus_kernel::Result<()> {
+    pub(super) fn start(&self, log: Arc<AuditLog>) -> nexus_kernel::Result<()> {
         let recorder = Recorder::recover(log.clone())?;
         *self.worker.lock() = Some(Worker::spawn("closes", move |stop| recorder.run(stop))?);
         log.host.fs().watch_writes(Some(Arc::downgrade(&self.unclosed) as _));

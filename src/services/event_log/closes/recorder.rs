@@ -16,7 +16,7 @@ use nexus_kernel::{Error as KernelError, FileId, Ino, Zone, ZoneIndex};
 use super::unclosed::{File, Mark, Unclosed};
 use super::{CLOSE, RENAMED};
 use crate::error::{Error, Result};
-use crate::event_log::EventLog;
+use crate::event_log::AuditLog;
 use crate::host::join;
 use crate::tree::{FileKey, Link};
 use crate::util::{Stop, nanoseconds};
@@ -29,7 +29,7 @@ const QUIET_TIME: Duration = Duration::from_secs(5);
 const ERROR_BACKOFF: Duration = Duration::from_secs(3);
 
 pub struct Recorder {
-    log: Arc<EventLog>,
+    log: Arc<AuditLog>,
     unclosed: Arc<Unclosed>,
     /// The marks of an earlier run, or of a failed attempt, whose closes may be in the journal already.
     inherited: HashMap<[u8; 16], Vec<(FileKey, Mark)>>,
@@ -37,7 +37,7 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    pub fn recover(log: Arc<EventLog>) -> nexus_kernel::Result<Recorder> {
+    pub fn recover(log: Arc<AuditLog>) -> nexus_kernel::Result<Recorder> {
         let (unclosed, mut inherited) = (log.closes.unclosed.clone(), HashMap::<_, Vec<_>>::new());
         unclosed.set_stopped(false);
         for (key, mark) in unclosed.marks()? {

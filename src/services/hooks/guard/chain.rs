@@ -103,7 +103,7 @@ impl Chain<'_> {
     }
 
     /// Judges the move of each file below a directory. If there are too many, EXDEV makes programs move them one by one.
-    pub fn judge_contents(&self, fs: &dyn FileSystem, op: &str, dir: FileId, (old, new): (&Path, &Path)) -> Result<()> {
+    pub fn judge_contents(&self, fs: &dyn FileSystem, op: &str, dir: FileId, old: &Path, new: &Path) -> Result<()> {
         let is_near = |entry: &Entry, old: &Path, new: &Path| {
             entry.matcher.may_match_below(old) || entry.matcher.may_match_below(new)
         };

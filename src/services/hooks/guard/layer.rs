@@ -17,16 +17,22 @@ use super::paths;
 use crate::hooks::Phase::{PostOpen, PreCreate, PreDelete, PreOpen, PreSetattr};
 use crate::hooks::{HookEvent, Hooks, Phase};
 use crate::host::join;
-use crate::namespaces::Session;
+use crate::namespaces::ViewSession;
 
 /// A directory and a name in it.
 type Name<'a> = (FileId, &'a [u8]);
+
+/// A file that is about to be created.
+struct NewFile {
+    kind: FileKind,
+    mode: u32,
+}
 
 pub struct GuardLayer {
     /// Weak, so that a file system that outlives its volume does not keep that open.
     pub hooks: Weak<Hooks>,
     /// `None` for the volume's owner.
-    pub session: Option<Arc<Session>>,
+    pub session: Option<Arc<ViewSession>>,
 }
 
 impl Layer for GuardLayer {
@@ -47,7 +53,7 @@ impl Layer for GuardLayer {
 struct GuardFs {
     inner: Arc<dyn FileSystem>,
     hooks: Weak<Hooks>,
-    session: Option<Arc<Session>>,
+    session: Option<Arc<ViewSession>>,
     principal: String,
     /// The handles that were opened for writing. Any other truncation is a write that no guard has seen.
     writers: Mutex<HashSet<(FileId, Handle)>>,
@@ -57,7 +63,8 @@ impl GuardFs {
     /// Calls `ask` if any of the phases has a hook. `near` is a file of the operation. Whatever cannot be decided is denied.
     fn guard(
         &self,
-        (ctx, near): (&RequestContext, FileId),
+        ctx: &RequestContext,
+        near: FileId,
         phases: &[Phase],
         ask: impl FnOnce(&Chain<'_>) -> crate::Result<()>,
     ) -> Result<()> {
@@ -111,11 +118,13 @@ impl GuardFs {
     /// Guards an operation on a file, under each of its names. `complete` adds the facts of the operation.
     fn guard_file(
         &self,
-        (ctx, file): (&RequestContext, FileId),
-        (phases, op): (&[Phase], &str),
+        ctx: &RequestContext,
+        file: FileId,
+        phases: &[Phase],
+        op: &str,
         complete: impl Fn(&mut HookEvent),
     ) -> Result<()> {
-        self.guard((ctx, file), phases, |chain| {
+        self.guard(ctx, file, phases, |chain| {
             let (mut events, paths) = (Vec::new(), self.paths(chain, file)?);
             // No guard can tell whether a deleted file was one of its own. After a race, Linux looks the name up again.
             if paths.is_empty()
@@ -139,17 +148,20 @@ impl GuardFs {
     /// Guards the creation of a file.
     fn guard_new(
         &self,
-        (ctx, name): (&RequestContext, Name<'_>),
-        (phases, op): (&[Phase], &str),
-        (kind, mode): (FileKind, u32),
+        ctx: &RequestContext,
+        name: Name<'_>,
+        phases: &[Phase],
+        op: &str,
+        new: NewFile,
         complete: impl Fn(&mut HookEvent),
     ) -> Result<()> {
-        self.guard((ctx, name.0), phases, |chain| match self.candidate(chain, phases, name)? {
+        self.guard(ctx, name.0, phases, |chain| match self.candidate(chain, phases, name)? {
             None => Ok(()),
             // Programs expect this of `mkdir -p`, and of an open that would create the file.
             Some((_, Some(_))) => Err(Error::Exists.into()),
             Some((path, None)) => {
-                let (kind, mode) = (Some(kind_name(kind)), Some(mode & 0o7777 & !ctx.umask));
+                let kind = Some(kind_name(new.kind));
+                let mode = Some(new.mode & 0o7777 & !ctx.umask);
                 let event = |phase: &Phase| HookEvent { kind: kind.clone(), mode, ..chain.event(*phase, op, &path) };
                 let mut events: Vec<_> = phases.iter().map(event).collect();
                 events.iter_mut().for_each(complete);
@@ -159,7 +171,7 @@ impl GuardFs {
     }
 
     fn guard_removal(&self, ctx: &RequestContext, op: &str, name: Name<'_>) -> Result<()> {
-        self.guard((ctx, name.0), &[PreDelete], |chain| match self.candidate(chain, &[PreDelete], name)? {
+        self.guard(ctx, name.0, &[PreDelete], |chain| match self.candidate(chain, &[PreDelete], name)? {
             None => Ok(()),
             Some((_, None)) => Err(Error::NotFound.into()),
             Some((path, Some(attr))) => chain.judge(vec![describe(chain.event(PreDelete, op, &path), &attr.inode)]),
@@ -169,7 +181,8 @@ impl GuardFs {
     fn guard_rename(
         &self,
         chain: &Chain<'_>,
-        (from, to): (Name<'_>, Name<'_>),
+        from: Name<'_>,
+        to: Name<'_>,
         mode: RenameMode,
         whiteout: bool,
     ) -> crate::Result<()> {
@@ -190,12 +203,12 @@ impl GuardFs {
         events.extend(whiteout.then(|| HookEvent { kind: special(), ..chain.event(PreCreate, op, &old) }));
         chain.judge(events)?;
         moves.retain(|(attr, ..)| attr.inode.is_dir());
-        moves.iter().try_for_each(|(attr, old, new)| chain.judge_contents(&*self.inner, op, attr.node, (old, new)))
+        moves.iter().try_for_each(|(attr, old, new)| chain.judge_contents(&*self.inner, op, attr.node, old, new))
     }
 
     /// Guards a change of an extended attribute.
-    fn guard_xattr(&self, on: (&RequestContext, FileId), op: &str, name: &[u8]) -> Result<()> {
-        self.guard_file(on, (&[PreSetattr], op), |event| event.detail = String::from_utf8_lossy(name).into_owned())
+    fn guard_xattr(&self, ctx: &RequestContext, file: FileId, op: &str, name: &[u8]) -> Result<()> {
+        self.guard_file(ctx, file, &[PreSetattr], op, |event| event.detail = String::from_utf8_lossy(name).into_owned())
     }
 
     fn track(&self, file: FileId, flags: OpenFlags, opened: &Opened) {
@@ -205,8 +218,8 @@ impl GuardFs {
     }
 
     /// Records an open of the owner if an observer wants it. A view records all its opens itself.
-    fn record_open(&self, (ctx, file): (&RequestContext, FileId), flags: OpenFlags) -> Result<()> {
-        self.guard((ctx, file), &[PostOpen], |chain| {
+    fn record_open(&self, ctx: &RequestContext, file: FileId, flags: OpenFlags) -> Result<()> {
+        self.guard(ctx, file, &[PostOpen], |chain| {
             let access = [("read", flags.read), ("write", flags.write)];
             let access: Vec<_> = access.into_iter().filter_map(|(word, is)| is.then_some(word)).collect();
             let path = self.paths(chain, file)?.into_iter().find(|path| chain.table.may_match(PostOpen, path));
@@ -236,12 +249,12 @@ impl FileSystem for GuardFs {
 
     fn setattr(&self, ctx: &RequestContext, file: FileId, handle: Option<Handle>, change: &SetAttr) -> Result<Attr> {
         let is_writer = || handle.is_some_and(|handle| self.writers.lock().contains(&(file, handle)));
-        let what: (&[Phase], _) = match change.size {
+        let (phases, op): (&[Phase], _) = match change.size {
             None => (&[PreSetattr], "setattr"),
             Some(_) if is_writer() => (&[PreSetattr], "truncate"),
             Some(_) => (&[PreSetattr, PreOpen], "truncate"),
         };
-        self.guard_file((ctx, file), what, |event| {
+        self.guard_file(ctx, file, phases, op, |event| {
             event.mode = change.mode.map(|mode| mode & 0o7777).or(event.mode);
             (event.detail, event.write) = (attributes(change), event.phase == PreOpen);
         })?;
@@ -249,17 +262,17 @@ impl FileSystem for GuardFs {
     }
 
     fn set_protection(&self, ctx: &RequestContext, file: FileId, protection: Protection) -> Result<()> {
-        self.guard_file((ctx, file), (&[PreSetattr], "setattr"), |event| event.detail = "flags".to_owned())?;
+        self.guard_file(ctx, file, &[PreSetattr], "setattr", |event| event.detail = "flags".to_owned())?;
         self.inner.set_protection(ctx, file, protection)
     }
 
     fn setxattr(&self, ctx: &RequestContext, file: FileId, name: &[u8], value: &[u8], flags: XattrFlags) -> Result<()> {
-        self.guard_xattr((ctx, file), "setxattr", name)?;
+        self.guard_xattr(ctx, file, "setxattr", name)?;
         self.inner.setxattr(ctx, file, name, value, flags)
     }
 
     fn removexattr(&self, ctx: &RequestContext, file: FileId, name: &[u8]) -> Result<()> {
-        self.guard_xattr((ctx, file), "removexattr", name)?;
+        self.guard_xattr(ctx, file, "removexattr", name)?;
         self.inner.removexattr(ctx, file, name)
     }
 
@@ -271,12 +284,12 @@ impl FileSystem for GuardFs {
             _ => ("create", FileKind::Fifo, &[][..]),
         };
         let complete = |event: &mut HookEvent| event.detail = String::from_utf8_lossy(content).into_owned();
-        self.guard_new((ctx, (dir, name)), (&[PreCreate], op), (new, mode), complete)?;
+        self.guard_new(ctx, (dir, name), &[PreCreate], op, NewFile { kind: new, mode }, complete)?;
         self.inner.mknod(ctx, dir, name, kind, mode)
     }
 
     fn link(&self, ctx: &RequestContext, file: FileId, dir: FileId, name: &[u8]) -> Result<Attr> {
-        self.guard((ctx, dir), &[PreCreate, PreOpen, PreSetattr], |chain| {
+        self.guard(ctx, dir, &[PreCreate, PreOpen, PreSetattr], |chain| {
             let Some(new) = self.path(chain, (dir, name))? else { return Ok(()) };
             if find(&*self.inner, dir, name)?.is_some() {
                 return Err(Error::Exists.into());
@@ -312,7 +325,7 @@ impl FileSystem for GuardFs {
         mode: RenameMode,
         whiteout: bool,
     ) -> Result<()> {
-        self.guard((ctx, from.0), &Phase::FILE_GUARDS, |chain| self.guard_rename(chain, (from, to), mode, whiteout))?;
+        self.guard(ctx, from.0, &Phase::FILE_GUARDS, |chain| self.guard_rename(chain, from, to, mode, whiteout))?;
         self.inner.rename(ctx, from, to, mode, whiteout)
     }
 
@@ -321,14 +334,14 @@ impl FileSystem for GuardFs {
             return self.inner.open(ctx, file, flags).inspect(|opened| self.track(file, flags, opened));
         }
         let phases: &[Phase] = if flags.truncate { &[PreOpen, PreSetattr] } else { &[PreOpen] };
-        self.guard_file((ctx, file), (phases, "open"), |event| match event.phase {
+        self.guard_file(ctx, file, phases, "open", |event| match event.phase {
             PreOpen => (event.read, event.write) = (flags.read, flags.write || flags.truncate),
             _ => (event.op, event.detail) = ("truncate".to_owned(), "size=0".to_owned()),
         })?;
         let opened = self.inner.open(ctx, file, flags)?;
         self.track(file, flags, &opened);
         if self.session.is_none() {
-            let _ = self.record_open((ctx, file), flags);
+            let _ = self.record_open(ctx, file, flags);
         }
         Ok(opened)
     }
@@ -342,7 +355,14 @@ impl FileSystem for GuardFs {
         flags: OpenFlags,
     ) -> Result<(Attr, Opened)> {
         let complete = |event: &mut HookEvent| (event.read, event.write) = (flags.read, flags.write);
-        self.guard_new((ctx, (dir, name)), (&[PreCreate, PreOpen], "create"), (FileKind::Regular, mode), complete)?;
+        self.guard_new(
+            ctx,
+            (dir, name),
+            &[PreCreate, PreOpen],
+            "create",
+            NewFile { kind: FileKind::Regular, mode },
+            complete,
+        )?;
         self.inner.create(ctx, dir, name, mode, flags).inspect(|(attr, opened)| self.track(attr.node, flags, opened))
     }
 

@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use nexus_kernel::vfs::Layer;
 
 use super::Hooks;
-use crate::namespaces::{Session, ViewExtension, Viewpoint};
+use crate::namespaces::{ViewExtension, ViewSession, Viewpoint};
 
 pub use events::describe;
 pub use layer::GuardLayer;
@@ -27,7 +27,7 @@ pub struct Shared {
 }
 
 impl ViewExtension for Hooks {
-    fn layer(self: Arc<Self>, session: &Arc<Session>) -> Option<Box<dyn Layer>> {
+    fn layer(self: Arc<Self>, session: &Arc<ViewSession>) -> Option<Box<dyn Layer>> {
         Some(Box::new(GuardLayer { hooks: Arc::downgrade(&self), session: Some(session.clone()) }))
     }
 }

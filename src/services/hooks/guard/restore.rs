@@ -40,14 +40,14 @@ pub fn check_restore(hooks: &Hooks, principal: &str, plan: &dyn Fn() -> Result<R
     let actor = Actor { principal, author, hooks: &[], zone };
     let chain = Chain { hooks, table: &table, actor, may_continue: &|| !interrupt::is_cancelled(), calls: 0.into() };
     let rooted = |path: Option<PathBuf>| path.map(|path| join(&site.path, path.as_os_str().as_encoded_bytes()));
-    let judged = files.into_iter().try_for_each(|(now, then, kind)| judge(&chain, (rooted(now), rooted(then)), kind));
+    let judged = files.into_iter().try_for_each(|(now, then, kind)| judge(&chain, rooted(now), rooted(then), kind));
     judged.map_err(|error| match error {
         Error::Volume(KernelError::CrossZone) => refused!(LimitExceeded, "it would move too many guarded files"),
         error => error,
     })
 }
 
-fn judge(chain: &Chain<'_>, (now, then): (Option<PathBuf>, Option<PathBuf>), kind: FileKind) -> Result<()> {
+fn judge(chain: &Chain<'_>, now: Option<PathBuf>, then: Option<PathBuf>, kind: FileKind) -> Result<()> {
     let tree = &chain.hooks.parts.tree;
     let event = |phase, path: &Path| HookEvent { kind: Some(kind_name(kind)), ..chain.event(phase, OP, path) };
     let Some(now) = now else { return chain.judge(Vec::from_iter(then.map(|path| event(Phase::PreCreate, &path)))) };
@@ -64,7 +64,7 @@ fn judge(chain: &Chain<'_>, (now, then): (Option<PathBuf>, Option<PathBuf>), kin
     chain.calls.set(0);
     chain.judge(events)?;
     match now != then && attr.inode.is_dir() {
-        true => chain.judge_contents(tree.fs(), OP, attr.node, (&now, &then)),
+        true => chain.judge_contents(tree.fs(), OP, attr.node, &now, &then),
         false => Ok(()),
     }
 }

@@ -31,7 +31,8 @@ impl Slots {
     pub fn run<T>(
         &self,
         pool: Pool,
-        (timeout, may_continue): (Duration, &dyn Fn() -> bool),
+        timeout: Duration,
+        may_continue: &dyn Fn() -> bool,
         work: impl FnOnce() -> T,
     ) -> Option<T> {
         let (started, mut pools) = (Instant::now(), self.pools.lock());

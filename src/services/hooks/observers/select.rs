@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::api::RawPath;
 use crate::api::hooks::{HookEvent, MergedPath, Phase};
+use crate::api::{Cause, RawPath};
 use crate::event_log::{Change, FeedPage};
 use crate::hooks::Entry;
 use crate::merge_guard::PendingMerge;
@@ -17,21 +17,18 @@ pub fn merge_detail(merge: &PendingMerge<'_>, principal: &str) -> String {
     }
 }
 
-/// If a merge has made a change, returns its branch and its principal, as far as the detail names them.
+/// If a merge has made a change, returns its branch and its principal, as far as the log names them.
 fn merge_of(change: &Change) -> Option<(Option<&str>, &str)> {
     if change.principal != Principal::Owner.to_string() || change.branch.is_some() {
         return None;
     }
-    let (merge, principal) = change.detail.rsplit_once(" for ").unwrap_or((&change.detail, &change.principal));
-    let branch = merge.strip_prefix("merge branch ");
-    // The detail of any other new symbolic link is its content.
-    let is_bare = change.detail == "merge" && change.op != "symlink";
-    (is_bare || branch.is_some() || merge.starts_with("merge job ")).then_some((branch, principal))
+    let Some(Cause::Merge { branch, principal, .. }) = &change.facts.cause else { return None };
+    Some((branch.as_deref(), principal.as_deref().unwrap_or(&change.principal)))
 }
 
 /// The changes of one merge have one time.
 fn is_same_merge(one: &Change, other: &Change) -> bool {
-    (one.zone, one.time_ns, &one.detail) == (other.zone, other.time_ns, &other.detail)
+    (one.zone, one.time_ns, &one.facts) == (other.zone, other.time_ns, &other.facts)
 }
 
 /// Leaves a merge that a full page may have cut to the next page, unless it starts this one. Returns whether it does.
@@ -79,13 +76,12 @@ pub fn events(entry: &Entry, changes: &[Change], is_file: &dyn Fn(&Change) -> bo
         if !(is_of_phase && hook.applies_to(principal) && change.target.iter().chain([&change.path]).any(matches)) {
             continue;
         }
-        let has_access = |access| change.op == "open" && change.detail.contains(access);
         let event = HookEvent {
             target: change.target.clone().map(RawPath),
             branch: branch.map(str::to_owned),
             detail: change.detail.clone(),
-            read: has_access("read"),
-            write: has_access("write"),
+            read: change.facts.read,
+            write: change.facts.write,
             seq: Some(change.seq),
             ..HookEvent::new(hook.phase, &change.op, principal, &change.path)
         };

@@ -145,7 +145,7 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks that a name can be given to `file`, or to a new file.
-    pub fn new_name(&self, (dir, name): (FileId, &[u8]), file: Option<FileId>, is_symlink: bool) -> Result<Place> {
+    pub fn new_name(&self, dir: FileId, name: &[u8], file: Option<FileId>, is_symlink: bool) -> Result<Place> {
         let dir = self.directory(dir)?;
         let place = self.decide(self.view.entry(&dir, Bytes::copy_from_slice(name), file))?;
         // A link named `.git` would let `.git/config` be written at another path.
@@ -156,12 +156,12 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks that a file can get another name without gaining rights or leaving a rule. EXDEV makes programs copy it.
-    pub fn carry(&self, (source, attr): (&Place, &Attr), to: (FileId, &[u8])) -> Result<Place> {
-        if source.id.zone() != to.0.zone() {
-            self.directory(to.0)?;
+    pub fn carry(&self, source: &Place, attr: &Attr, dir: FileId, name: &[u8]) -> Result<Place> {
+        if source.id.zone() != dir.zone() {
+            self.directory(dir)?;
             return Err(if attr.node.ino() == nexus_kernel::Ino::ROOT { Error::Busy } else { Error::CrossZone });
         }
-        let target = self.new_name(to, Some(source.id), attr.inode.kind == FileKind::Symlink)?;
+        let target = self.new_name(dir, name, Some(source.id), attr.inode.kind == FileKind::Symlink)?;
         let (old, new) = (&source.standing, &target.standing);
         if attr.inode.is_dir() && !old.rules.continues_like(&new.rules) {
             return Err(self.deny(source, Error::AccessDenied));

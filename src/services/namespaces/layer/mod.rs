@@ -15,13 +15,13 @@ use nexus_kernel::vfs::{DirSink, Handle, Layer, OpenFlags, Opened, Position, Set
 use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result, forward};
 use parking_lot::Mutex;
 
-use super::session::Session;
+use super::session::ViewSession;
 use super::viewpoint::{Place, Viewpoint};
 use crate::api::Action;
 use checks::{Checker, present};
 
 pub struct ViewLayer {
-    pub session: Arc<Session>,
+    pub session: Arc<ViewSession>,
     /// The directory that the front end serves.
     pub root: FileId,
 }
@@ -39,7 +39,7 @@ impl Layer for ViewLayer {
 
 struct ViewFs {
     inner: Arc<dyn FileSystem>,
-    session: Arc<Session>,
+    session: Arc<ViewSession>,
     root: FileId,
     open: Mutex<HashMap<FileId, OpenFile>>,
 }
@@ -111,7 +111,8 @@ impl ViewFs {
         &self,
         op: &'static str,
         ctx: &RequestContext,
-        (dir, name): (FileId, &[u8]),
+        dir: FileId,
+        name: &[u8],
         remove: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         let (place, _) = self.check(op)?.removable(ctx, dir, name)?;
@@ -222,7 +223,7 @@ impl FileSystem for ViewFs {
             NewKind::Symlink(_) => "symlink",
             _ => "create",
         };
-        let place = self.check(op)?.new_name((dir, name), None, op == "symlink")?;
+        let place = self.check(op)?.new_name(dir, name, None, op == "symlink")?;
         let attr = self.inner.mknod(ctx, dir, name, kind, mode)?;
         self.note_name(attr.node, dir, name, 1);
         self.changed(op, &place, None);
@@ -232,16 +233,16 @@ impl FileSystem for ViewFs {
     fn link(&self, ctx: &RequestContext, file: FileId, dir: FileId, name: &[u8]) -> Result<Attr> {
         let check = self.check("link")?;
         let source = check.file(file, Action::Read)?;
-        check.carry((&source, &self.inner.getattr(ctx, file, None)?), (dir, name))?;
+        check.carry(&source, &self.inner.getattr(ctx, file, None)?, dir, name)?;
         self.inner.link(ctx, file, dir, name).inspect(|attr| self.note_name(attr.node, dir, name, 1))
     }
 
     fn unlink(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<()> {
-        self.remove("unlink", ctx, (dir, name), || self.inner.unlink(ctx, dir, name))
+        self.remove("unlink", ctx, dir, name, || self.inner.unlink(ctx, dir, name))
     }
 
     fn rmdir(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<()> {
-        self.remove("rmdir", ctx, (dir, name), || self.inner.rmdir(ctx, dir, name))
+        self.remove("rmdir", ctx, dir, name, || self.inner.rmdir(ctx, dir, name))
     }
 
     fn rename(
@@ -254,12 +255,12 @@ impl FileSystem for ViewFs {
     ) -> Result<()> {
         let check = self.check("rename")?;
         let (source, attr) = check.removable(ctx, from.0, from.1)?;
-        let target = check.carry((&source, &attr), to)?;
+        let target = check.carry(&source, &attr, to.0, to.1)?;
         let replaced = check.find(ctx, &check.directory(to.0)?, to.1)?;
         if let Some((place, attr, _)) = replaced.as_ref().filter(|_| mode != RenameMode::NoReplace) {
             check.require(place, Action::Write)?;
             if mode == RenameMode::Exchange {
-                check.carry((place, attr), from)?;
+                check.carry(place, attr, from.0, from.1)?;
             }
         }
         self.inner.rename(ctx, from, to, mode, whiteout)?;
@@ -293,7 +294,7 @@ impl FileSystem for ViewFs {
         flags: OpenFlags,
     ) -> Result<(Attr, Opened)> {
         let check = self.check("create")?;
-        let place = check.new_name((dir, name), None, false)?;
+        let place = check.new_name(dir, name, None, false)?;
         let (attr, opened) = match self.inner.create(ctx, dir, name, mode, flags) {
             // The caller would go on to open a file that it cannot find.
             Err(Error::Exists) if matches!(check.find(ctx, &check.directory(dir)?, name)?, Some((.., false))) => {
@@ -309,7 +310,7 @@ impl FileSystem for ViewFs {
 
     fn tmpfile(&self, ctx: &RequestContext, dir: FileId, mode: u32) -> Result<(Attr, Opened)> {
         let check = self.check("create")?;
-        let place = check.new_name((dir, b""), None, false)?;
+        let place = check.new_name(dir, b"", None, false)?;
         let (attr, opened) = self.inner.tmpfile(ctx, dir, mode)?;
         self.track(&check.view, Arc::new(place.of(attr.node)), opened.handle);
         Ok((attr, opened))

@@ -112,9 +112,9 @@ fn check_fields(folder: &str, yaml: &str) -> Result<Frontmatter, Vec<Problem>> {
     let mut problems: Vec<_> = unknown
         .map(|(key, (line, _))| Problem::new(*line, format!("unknown field {key:?}: expected {}", FIELDS.join(", "))))
         .collect();
-    let description = text_field(fields, "description", (true, 1024), &mut problems);
-    text_field(fields, "compatibility", (false, 500), &mut problems);
-    let name = text_field(fields, "name", (true, usize::MAX), &mut problems).map(|(line, name)| {
+    let description = text_field(fields, "description", true, 1024, &mut problems);
+    text_field(fields, "compatibility", false, 500, &mut problems);
+    let name = text_field(fields, "name", true, usize::MAX, &mut problems).map(|(line, name)| {
         let name: String = name.trim().nfkc().collect();
         problems.extend(name_problems(&name, folder).map(|why| Problem::new(line, format!("the name {name:?} {why}"))));
         name
@@ -132,7 +132,8 @@ fn check_fields(folder: &str, yaml: &str) -> Result<Frontmatter, Vec<Problem>> {
 fn text_field<'a>(
     fields: &'a BTreeMap<String, (usize, Node)>,
     key: &str,
-    (is_required, max_chars): (bool, usize),
+    is_required: bool,
+    max_chars: usize,
     problems: &mut Vec<Problem>,
 ) -> Option<(usize, &'a str)> {
     let (line, why) = match fields.get(key) {

@@ -10,17 +10,17 @@ use nexus_kernel::{Error, FileId, Result};
 use parking_lot::Mutex;
 
 use super::Skills;
-use crate::namespaces::{Session, ViewExtension, Viewpoint};
+use crate::namespaces::{ViewExtension, ViewSession, Viewpoint};
 use crate::principal::Principal;
 use nodes::SkillSet;
 pub use nodes::Versions;
 
 impl ViewExtension for Skills {
-    fn layer(self: Arc<Self>, _: &Arc<Session>) -> Option<Box<dyn Layer>> {
+    fn layer(self: Arc<Self>, _: &Arc<ViewSession>) -> Option<Box<dyn Layer>> {
         None
     }
 
-    fn outer_layer(self: Arc<Self>, session: &Arc<Session>, top: FileId) -> Option<Box<dyn Layer>> {
+    fn outer_layer(self: Arc<Self>, session: &Arc<ViewSession>, top: FileId) -> Option<Box<dyn Layer>> {
         let pinned = session.task.as_ref().and_then(|task| task.skills.as_ref());
         if !matches!(session.principal, Principal::Agent(_)) || pinned.is_some_and(Vec::is_empty) {
             return None;
@@ -33,7 +33,7 @@ impl ViewExtension for Skills {
 /// Keeps the skills of one view current.
 struct Source {
     skills: Arc<Skills>,
-    session: Arc<Session>,
+    session: Arc<ViewSession>,
     /// A session has a new viewpoint after each change of the revision.
     current: Mutex<(Weak<Viewpoint>, Arc<SkillSet>)>,
 }
