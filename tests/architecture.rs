@@ -11,7 +11,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("nexus-kernel", &[]),
     ("nexus-proto", &[]),
     ("nexus-errors", &["nexus-kernel"]),
-    ("nexus-drivers", &["nexus-kernel"]),
+    ("nexus-drivers", &["nexus-kernel", "nexus-errors"]),
     ("nexus-content", &["nexus-kernel"]),
     ("nexus-zone", &["nexus-kernel", "nexus-proto"]),
     ("nexus-rebac", &[]),

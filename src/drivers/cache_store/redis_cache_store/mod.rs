@@ -45,7 +45,7 @@ impl RedisCacheStore {
 
     /// Checks the syntax of a URL, and describes what is wrong with it.
     pub fn check_url(url: &ServerUrl) -> std::result::Result<(), String> {
-        server::parse(url).map(drop)
+        server::parse(url).map(drop).map_err(|error| error.to_string())
     }
 
     fn run<T: FromRedisValue>(&self, command: &Cmd) -> Result<T> {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_kernel::error::Error;
 use redis::{
     Client, Cmd, Connection, ConnectionAddr, ConnectionInfo, FromRedisValue, IntoConnectionInfo, ProtocolVersion,
@@ -22,16 +23,17 @@ pub struct Server {
 }
 
 /// Parses a URL into the connection settings and the path of the file of certificate authorities.
-pub fn parse(url: &ServerUrl) -> Result<(ConnectionInfo, Option<String>), String> {
+pub fn parse(url: &ServerUrl) -> CodedResult<(ConnectionInfo, Option<String>)> {
     let mut url = url.clone();
     let roots = url.take_parameter("sslrootcert");
-    let info = url.expose().into_connection_info().map_err(|error| error.to_string())?;
+    let info = url.expose().into_connection_info().or_code(ErrorCode::InvalidInput)?;
     match info.addr() {
         ConnectionAddr::TcpTls { insecure: true, .. } => {
-            return Err("#insecure is not supported: name the server's authority with ?sslrootcert=FILE".to_owned());
+            return Err(error!(InvalidInput, "#insecure is not supported")
+                .hint("name the server's authority with ?sslrootcert=FILE"));
         }
         ConnectionAddr::TcpTls { .. } => {}
-        _ if roots.is_some() => return Err("sslrootcert needs TLS: use rediss://".to_owned()),
+        _ if roots.is_some() => return Err(error!(InvalidInput, "sslrootcert needs TLS").hint("use rediss://")),
         _ => {}
     }
     // Subscriptions rely on the replies of version 2, which every server supports.
@@ -41,17 +43,17 @@ pub fn parse(url: &ServerUrl) -> Result<(ConnectionInfo, Option<String>), String
 
 impl Server {
     /// Prepares connections to `url`.
-    pub fn new(name: String, url: &ServerUrl) -> Result<Server, String> {
+    pub fn new(name: String, url: &ServerUrl) -> CodedResult<Server> {
         // The client uses the process's default provider. This fails only if there is one already.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let client = match parse(url)? {
             (info, None) => Client::open(info),
             (info, Some(path)) => {
-                let pem = std::fs::read(&path).map_err(|error| format!("cannot read sslrootcert {path}: {error}"))?;
+                let pem = std::fs::read(&path).with_context(|| format!("cannot read sslrootcert {path}"))?;
                 Client::build_with_tls(info, TlsCertificates { client_tls: None, root_cert: Some(pem) })
             }
         };
-        Ok(Server { name, client: client.map_err(|error| error.to_string())? })
+        Ok(Server { name, client: client.or_code(ErrorCode::InvalidInput)? })
     }
 
     /// Opens a connection.

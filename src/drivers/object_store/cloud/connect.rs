@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use nexus_errors::CodedError;
 use nexus_kernel::error::{Error, Result};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::list::PaginatedListStore;
@@ -108,7 +109,7 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<Atomic
     let retry = connector.resume_config();
     match url.provider {
         Provider::S3 => {
-            let (builder, http) = credentials::s3(&url.bucket, options, &environment).map_err(Error::Unavailable)?;
+            let (builder, http) = credentials::s3(&url.bucket, options, &environment).map_err(unavailable)?;
             let client = http_options(options, &http);
             let builder = builder.with_http_connector(Amending(connector.with_settings(http)));
             let region = builder.get_config_value(&AmazonS3ConfigKey::Region).unwrap_or_else(|| "us-east-1".to_owned());
@@ -122,7 +123,7 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<Atomic
             Ok(Parts { objects, pages, s3: Some((store, region)), unsigned_client, signer })
         }
         Provider::Gcs => {
-            let (builder, http) = credentials::google(options, &environment).map_err(Error::Unavailable)?;
+            let (builder, http) = credentials::google(options, &environment).map_err(unavailable)?;
             let client = http_options(options, &http);
             let builder = builder.with_bucket_name(&url.bucket).with_http_connector(Amending(connector));
             let store = Arc::new(builder.with_client_options(client).with_retry(retry).build().map_err(unusable(url))?);
@@ -132,7 +133,7 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<Atomic
             "{url} is not a bucket: use s3://, gs:// or az:// (for a local directory, use mount --bind)"
         ))),
         Provider::Azure => {
-            let (builder, http) = credentials::azure(options, &environment).map_err(Error::Unavailable)?;
+            let (builder, http) = credentials::azure(options, &environment).map_err(unavailable)?;
             let client = http_options(options, &http);
             let builder = builder.with_container_name(&url.bucket).with_http_connector(Amending(connector));
             let store = Arc::new(builder.with_client_options(client).with_retry(retry).build().map_err(unusable(url))?);
@@ -164,6 +165,11 @@ fn unsigned_client(builder: &AmazonS3Builder) -> Option<AmazonS3Builder> {
 fn unusable(url: &StoreUrl) -> impl Fn(object_store::Error) -> Error {
     let url = url.to_string();
     move |error| explain(&url, &error)
+}
+
+/// A store with unusable credentials or settings counts as unavailable.
+fn unavailable(error: CodedError) -> Error {
+    Error::Unavailable(error.to_string())
 }
 
 #[cfg(test)]

@@ -12,8 +12,7 @@ use super::transport::{Cause, Fault};
 /// The most characters of the client library's own message that are passed on.
 const MAX_CHARS: usize = 240;
 
-/// Ends the message if, and only if, the service has said that these credentials may not do this. That is the one
-/// final refusal: every other error (quota, expired or wrong keys, throttling, an unexplained 403) may pass.
+/// The explanation of an error that [`is_denied`].
 pub const DENIED: &str = "access is denied: the key must be allowed to list, read, write and delete below the prefix";
 /// The way out for a service without conditional writes, and its risk.
 pub const NO_FENCING_ADVICE: &str = "To use it anyway, give --no-fencing, and never mount or restore the volume on two \
@@ -127,6 +126,13 @@ pub fn explain_http(what: &str, error: &(dyn StdError + 'static)) -> Error {
         ),
     };
     Error::Unavailable(format!("{what}: {advice}"))
+}
+
+/// Whether the service has said that these credentials may not do this. That is the one final refusal: every other
+/// error (quota, expired or wrong keys, throttling, an unexplained 403) may pass.
+pub fn is_denied(error: &object_store::Error) -> bool {
+    matches!(error, object_store::Error::PermissionDenied { .. })
+        || Fault::behind(error).is_some_and(|fault| matches!(fault.cause, Cause::Denied))
 }
 
 /// Whether a service may have refused a request for its form, and not for what it asks.

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::time::Duration;
 
+use nexus_errors::{CodedResult, Context};
 use nexus_kernel::error::Error;
 use nexus_kernel::ports::record_store::{Row, Value};
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -39,10 +40,10 @@ pub struct Server {
 
 impl Server {
     /// Starts the runtime. `name` begins every error message.
-    pub fn new(name: String, options: Options) -> Result<Server, String> {
+    pub fn new(name: String, options: Options) -> CodedResult<Server> {
         let tls = tls::connector(&options.verification)?;
         let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("nexus-postgres").enable_all().build();
-        let runtime = runtime.map_err(|error| format!("cannot start a thread: {error}"))?;
+        let runtime = runtime.context("cannot start a thread")?;
         Ok(Server { name, options, tls, handle: runtime.handle().clone(), runtime: Some(runtime) })
     }
 

@@ -48,7 +48,7 @@ impl PostgresRecordStore {
 
     /// Checks the syntax of a URL, and describes what is wrong with it.
     pub fn check_url(url: &ServerUrl) -> std::result::Result<(), String> {
-        Options::parse(url, None).map(drop)
+        Options::parse(url, None).map(drop).map_err(|error| error.to_string())
     }
 }
 

@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
+use nexus_errors::{CodedResult, error};
 use tokio_postgres::Config;
 use tokio_postgres::config::{Host, SslMode};
 
@@ -27,18 +28,19 @@ pub struct Options {
 
 impl Options {
     /// Parses `url`. `default_password` applies if it has none.
-    pub fn parse(url: &ServerUrl, default_password: Option<OsString>) -> Result<Options, String> {
+    pub fn parse(url: &ServerUrl, default_password: Option<OsString>) -> CodedResult<Options> {
         if !matches!(url.scheme(), "postgres" | "postgresql") {
-            return Err("expected a URL such as postgres://USER@HOST/DATABASE".to_owned());
+            return Err(error!(InvalidInput, "expected a URL such as postgres://USER@HOST/DATABASE"));
         }
         let mut url = url.clone();
         let (mode, verification) = tls_settings(url.take_parameter("sslmode"), url.take_parameter("sslrootcert"))?;
         let connect_timeout = take_seconds(&mut url, "connect_timeout")?.unwrap_or(DEFAULT_CONNECT_TIMEOUT);
         let query_timeout = take_seconds(&mut url, "query_timeout")?.unwrap_or(DEFAULT_QUERY_TIMEOUT);
-        let mut config: Config = url.expose().parse().map_err(|error| describe(&error))?;
+        let mut config: Config = url.expose().parse().map_err(|error| error!(InvalidInput, "{}", describe(&error)))?;
         let hosts = config.get_hosts();
         if hosts.is_empty() || hosts.contains(&Host::Tcp(String::new())) {
-            return Err("the URL has no host: name one, or a socket directory with ?host=/run/postgresql".to_owned());
+            return Err(error!(InvalidInput, "the URL has no host")
+                .hint("name one, or a socket directory with ?host=/run/postgresql"));
         }
         // As in libpq, a Unix socket is never encrypted.
         let is_local = hosts.iter().all(|host| matches!(host, Host::Unix(_)));
@@ -54,7 +56,7 @@ impl Options {
 }
 
 /// Interprets libpq's `sslmode` and `sslrootcert`.
-fn tls_settings(mode: Option<String>, root: Option<String>) -> Result<(SslMode, Verification), String> {
+fn tls_settings(mode: Option<String>, root: Option<String>) -> CodedResult<(SslMode, Verification)> {
     let roots = root.map(|root| if root == "system" { Roots::System } else { Roots::File(root.into()) });
     Ok(match (mode.as_deref(), roots) {
         (Some("disable"), _) => (SslMode::Disable, Verification::None),
@@ -62,8 +64,8 @@ fn tls_settings(mode: Option<String>, root: Option<String>) -> Result<(SslMode, 
             (SslMode::Require, Verification::Full(roots.unwrap_or(Roots::System)))
         }
         // Anyone can get a certificate from a public authority, so without the name it proves nothing.
-        (_, Some(Roots::System)) => return Err("sslrootcert=system needs sslmode=verify-full".to_owned()),
-        (Some("verify-ca"), None) => return Err("sslmode=verify-ca needs sslrootcert=FILE".to_owned()),
+        (_, Some(Roots::System)) => return Err(error!(InvalidInput, "sslrootcert=system needs sslmode=verify-full")),
+        (Some("verify-ca"), None) => return Err(error!(InvalidInput, "sslmode=verify-ca needs sslrootcert=FILE")),
         (Some("require" | "verify-ca"), roots) => {
             (SslMode::Require, roots.map_or(Verification::None, Verification::Chain))
         }
@@ -71,16 +73,17 @@ fn tls_settings(mode: Option<String>, root: Option<String>) -> Result<(SslMode, 
             (SslMode::Prefer, roots.map_or(Verification::None, Verification::Chain))
         }
         (Some(_), _) => {
-            return Err("unknown sslmode: use disable, allow, prefer, require, verify-ca or verify-full".to_owned());
+            return Err(error!(InvalidInput, "unknown sslmode")
+                .hint("use disable, allow, prefer, require, verify-ca or verify-full"));
         }
     })
 }
 
-fn take_seconds(url: &mut ServerUrl, name: &str) -> Result<Option<Duration>, String> {
+fn take_seconds(url: &mut ServerUrl, name: &str) -> CodedResult<Option<Duration>> {
     match url.take_parameter(name).map(|text| text.parse()) {
         None => Ok(None),
         Some(Ok(seconds @ 1..=MAX_TIMEOUT_SECONDS)) => Ok(Some(Duration::from_secs(seconds))),
-        Some(_) => Err(format!("{name} must be a number of seconds from 1 to {MAX_TIMEOUT_SECONDS}")),
+        Some(_) => Err(error!(InvalidInput, "{name} must be a number of seconds from 1 to {MAX_TIMEOUT_SECONDS}")),
     }
 }
 
@@ -97,7 +100,7 @@ pub fn describe(error: &tokio_postgres::Error) -> String {
 mod tests {
     use super::*;
 
-    fn parse(url: &str) -> Result<Options, String> {
+    fn parse(url: &str) -> CodedResult<Options> {
         Options::parse(&url.parse().unwrap(), Some("default".into()))
     }
 
@@ -119,7 +122,7 @@ mod tests {
             ("postgres://me:secret@db?sslmode=require&sslrootcert=system", "needs sslmode=verify-full"),
             ("postgres://me:secret@db?query_timeout=0", "query_timeout"),
         ] {
-            let problem = parse(url).err().unwrap();
+            let problem = parse(url).err().unwrap().to_string();
             assert!(problem.contains(cause) && !problem.contains("secret"), "{url}: {problem}");
         }
     }

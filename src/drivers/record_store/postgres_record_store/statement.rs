@@ -1,5 +1,7 @@
 //! Checks a caller's statement, and rewrites its parameters from `?1` to `$1`.
 
+use nexus_errors::{CodedResult, error};
+
 /// The statements that control the transaction or the session, which only the driver may do.
 const RESERVED: [&str; 14] = [
     "ABORT",
@@ -22,7 +24,7 @@ const RESERVED: [&str; 14] = [
 const MAX_PARAMETERS: usize = i16::MAX as usize;
 
 /// Returns `sql` in the server's syntax, or why it cannot run with this number of parameters.
-pub fn translate(sql: &str, given: usize) -> Result<String, String> {
+pub fn translate(sql: &str, given: usize) -> CodedResult<String> {
     let (mut translated, mut rest) = (String::with_capacity(sql.len()), sql);
     let (mut keyword, mut wanted) = (None, 0);
     while let Some((token, after)) = rest.split_at_checked(token_len(rest)).filter(|(token, _)| !token.is_empty()) {
@@ -37,13 +39,17 @@ pub fn translate(sql: &str, given: usize) -> Result<String, String> {
         rest = after;
     }
     match keyword {
-        None => Err("an empty statement".to_owned()),
-        Some(_) if sql.contains('\0') => Err("a statement with a zero byte".to_owned()),
-        Some(_) if given > MAX_PARAMETERS => Err(format!("a statement with more than {MAX_PARAMETERS} parameters")),
-        Some(keyword) if RESERVED.iter().any(|reserved| reserved.eq_ignore_ascii_case(keyword)) => {
-            Err(format!("{keyword} is reserved for the driver"))
+        None => Err(error!(InvalidInput, "an empty statement")),
+        Some(_) if sql.contains('\0') => Err(error!(InvalidInput, "a statement with a zero byte")),
+        Some(_) if given > MAX_PARAMETERS => {
+            Err(error!(InvalidInput, "a statement with more than {MAX_PARAMETERS} parameters"))
         }
-        Some(_) if wanted != given => Err(format!("the statement has {wanted} parameters, but {given} were given")),
+        Some(keyword) if RESERVED.iter().any(|reserved| reserved.eq_ignore_ascii_case(keyword)) => {
+            Err(error!(InvalidInput, "{keyword} is reserved for the driver"))
+        }
+        Some(_) if wanted != given => {
+            Err(error!(InvalidInput, "the statement has {wanted} parameters, but {given} were given"))
+        }
         Some(_) => Ok(translated),
     }
 }
@@ -116,7 +122,7 @@ mod tests {
     #[test]
     fn a_reserved_statement_is_found_behind_comments() {
         for sql in ["commit", "; /* a /* b */ c */ -- d\n SET x = 1"] {
-            assert!(translate(sql, 0).unwrap_err().contains("reserved"), "{sql}");
+            assert!(translate(sql, 0).unwrap_err().message().contains("reserved"), "{sql}");
         }
     }
 

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use nexus_errors::{CodedResult, error};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -31,7 +32,7 @@ pub enum Roots {
 }
 
 /// Loads the trusted authorities, and creates a connector.
-pub fn connector(verification: &Verification) -> Result<MakeRustlsConnect, String> {
+pub fn connector(verification: &Verification) -> CodedResult<MakeRustlsConnect> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = Verifier {
         roots: match verification {
@@ -42,25 +43,25 @@ pub fn connector(verification: &Verification) -> Result<MakeRustlsConnect, Strin
         algorithms: provider.signature_verification_algorithms,
     };
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| format!("cannot set up TLS: {error}"))?;
+    let builder = builder.map_err(|error| error!(Unsupported, "cannot set up TLS: {error}"))?;
     let mut config = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
     config.alpn_protocols = vec![b"postgresql".to_vec()];
     Ok(MakeRustlsConnect::new(config))
 }
 
-fn load(roots: &Roots) -> Result<RootCertStore, String> {
+fn load(roots: &Roots) -> CodedResult<RootCertStore> {
     let (source, certificates) = match roots {
         Roots::System => ("the system's trust store".to_owned(), rustls_native_certs::load_native_certs().certs),
         Roots::File(path) => {
             let source = format!("sslrootcert {}", path.display());
             let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-            let certificates = read.map_err(|error| format!("cannot read {source}: {error}"))?;
+            let certificates = read.map_err(|error| error!(InvalidInput, "cannot read {source}: {error}"))?;
             (source, certificates)
         }
     };
     let mut store = RootCertStore::empty();
     store.add_parsable_certificates(certificates);
-    if store.is_empty() { Err(format!("{source} contains no certificate")) } else { Ok(store) }
+    if store.is_empty() { Err(error!(InvalidInput, "{source} contains no certificate")) } else { Ok(store) }
 }
 
 #[derive(Debug)]

@@ -32,7 +32,7 @@ use tokio::task::JoinHandle;
 
 use super::Counters;
 use super::connect::{CloudOptions, connect_parts};
-use super::failure::{DENIED, explain};
+use super::failure::{DENIED, explain, is_denied};
 use super::limits::{Limited, Limiter, StoreLimits, Urgency};
 use super::url::{Provider, StoreUrl};
 use crate::object_store::transfer::{PartMemory, StoreMemory};
@@ -361,14 +361,11 @@ impl Inner {
     }
 
     fn failed(&self, error: &object_store::Error) -> Error {
-        let error = explain(&self.name, error);
+        let error = if is_denied(error) { Error::AccessDenied } else { explain(&self.name, error) };
         if !matches!(error, Error::NotFound | Error::Exists | Error::Conflict) {
             count(&self.counters.failures);
         }
-        match error {
-            Error::Unavailable(why) if why.ends_with(DENIED) => Error::AccessDenied,
-            error => error,
-        }
+        error
     }
 }
 

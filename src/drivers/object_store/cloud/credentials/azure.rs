@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use object_store::azure::{AzureConfigKey as Key, MicrosoftAzureBuilder};
 
@@ -9,10 +10,7 @@ use super::super::connect::CloudOptions;
 use super::{Environment, HttpSettings, http, text};
 
 /// A client builder with everything but the container and the HTTP client.
-pub fn azure(
-    options: &CloudOptions,
-    environment: &Environment,
-) -> Result<(MicrosoftAzureBuilder, HttpSettings), String> {
+pub fn azure(options: &CloudOptions, environment: &Environment) -> CodedResult<(MicrosoftAzureBuilder, HttpSettings)> {
     let mut inherited: Vec<(Key, &str)> = environment.settings("AZURE_");
     inherited.extend(environment.get("IDENTITY_ENDPOINT").map(|url| (Key::MsiEndpoint, url)));
     let mut own = Vec::new();
@@ -42,7 +40,7 @@ pub fn azure(
 }
 
 /// The settings in a file of `NAME=VALUE` lines, as a shell or systemd would read it.
-fn read(path: &Path) -> Result<Vec<(Key, String)>, String> {
+fn read(path: &Path) -> CodedResult<Vec<(Key, String)>> {
     let mut settings = Vec::new();
     for (index, line) in text::read_credentials(path)?.lines().map(text::unpadded).enumerate() {
         if line.is_empty() || line.starts_with('#') {
@@ -52,7 +50,8 @@ fn read(path: &Path) -> Result<Vec<(Key, String)>, String> {
         let setting =
             pair.and_then(|(name, value)| Some((text::unpadded(name).to_ascii_lowercase().parse().ok()?, value)));
         let (key, value) = setting.ok_or_else(|| {
-            format!(
+            error!(
+                InvalidInput,
                 "line {} of the credentials file {} is not a setting of Azure: expected NAME=VALUE, as in \
                  AZURE_STORAGE_ACCOUNT_NAME=mine",
                 index + 1,

@@ -1,5 +1,6 @@
 //! Credentials and connection settings for Google Cloud Storage.
 
+use nexus_errors::CodedResult;
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 
 use super::super::connect::CloudOptions;
@@ -9,7 +10,7 @@ use super::{Environment, HttpSettings, http, text};
 pub fn google(
     options: &CloudOptions,
     environment: &Environment,
-) -> Result<(GoogleCloudStorageBuilder, HttpSettings), String> {
+) -> CodedResult<(GoogleCloudStorageBuilder, HttpSettings)> {
     let mut builder = GoogleCloudStorageBuilder::new();
     if let Some(file) = &options.credentials {
         builder = builder.with_service_account_key(text::read_credentials(&file.file)?);

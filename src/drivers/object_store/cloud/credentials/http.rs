@@ -3,6 +3,7 @@
 use std::fmt;
 use std::path::Path;
 
+use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use object_store::{Certificate, ClientOptions};
 use reqwest::Url;
@@ -24,10 +25,14 @@ impl HttpSettings {
     }
 
     /// Also trusts the certificates in a PEM file. Without TLS, the file is not read.
-    pub(super) fn trusting(self, bundle: Option<&Path>) -> Result<HttpSettings, String> {
+    pub(super) fn trusting(self, bundle: Option<&Path>) -> CodedResult<HttpSettings> {
         let Some(path) = bundle.filter(|_| !self.allows_http) else { return Ok(self) };
         let failed = |why: &dyn fmt::Display| {
-            format!("cannot use the CA bundle {}: {why}; check AWS_CA_BUNDLE or ca_bundle", printable(path))
+            error!(
+                InvalidInput,
+                "cannot use the CA bundle {}: {why}; check AWS_CA_BUNDLE or ca_bundle",
+                printable(path)
+            )
         };
         let pem = text::read(path).map_err(|error| failed(&error))?;
         match (Certificate::from_pem_bundle(pem.as_bytes()), reqwest::Certificate::from_pem_bundle(pem.as_bytes())) {
@@ -59,11 +64,13 @@ impl fmt::Debug for HttpSettings {
 
 /// Checks the address that the setting `name` gives, and returns it without a trailing slash. The error does not
 /// repeat the address, which may hold a password.
-pub(super) fn endpoint(name: &str, text: &str) -> Result<String, String> {
+pub(super) fn endpoint(name: &str, text: &str) -> CodedResult<String> {
     let url = Url::parse(text).ok().filter(|url| {
         let is_plain = url.username().is_empty() && url.password().is_none() && url.query().is_none();
         is_plain && matches!(url.scheme(), "http" | "https") && url.as_str().parse::<http::Uri>().is_ok()
     });
-    let url = url.ok_or_else(|| format!("invalid {name}: expected https://HOST[:PORT], without a user or password"))?;
+    let url = url.ok_or_else(|| {
+        error!(InvalidInput, "invalid {name}: expected https://HOST[:PORT], without a user or password")
+    })?;
     Ok(url.as_str().trim_end_matches('/').to_owned())
 }

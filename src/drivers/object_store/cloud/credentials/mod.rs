@@ -1,4 +1,4 @@
-//! Where a bucket's credentials and connection settings come from. docs/guide/credentials.md states the rules.
+//! Where a bucket's credentials and connection settings come from. docs/reference/stores.md states the rules.
 //!
 //! Errors here are sentences for the user. They name a variable, a setting or a line, and never repeat a secret.
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use async_trait::async_trait;
+use nexus_errors::{CodedError, CodedResult, error};
 use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
 use parking_lot::Mutex;
@@ -52,7 +53,7 @@ impl Validity {
 }
 
 /// Finds the current keys. May block.
-type Lookup = dyn Fn() -> Result<Keys, String> + Send + Sync;
+type Lookup = dyn Fn() -> CodedResult<Keys> + Send + Sync;
 
 /// Gives the client library the keys for each request.
 pub struct RefreshingCredentials {
@@ -64,14 +65,14 @@ pub struct RefreshingCredentials {
 
 #[derive(Clone)]
 struct Cached {
-    keys: Result<Keys, String>,
+    keys: CodedResult<Keys>,
     at: Instant,
     renew_at: SystemTime,
 }
 
 impl Cached {
     /// The state after a lookup.
-    fn after(found: Result<Keys, String>, previous: Option<Keys>, now: SystemTime) -> Cached {
+    fn after(found: CodedResult<Keys>, previous: Option<Keys>, now: SystemTime) -> Cached {
         let previous = previous.filter(|keys| !matches!(keys.validity, Validity::Until(end) if end <= now));
         let (renew_at, keys) = match (found, previous) {
             (Ok(keys), _) => (keys.validity.renew_at(now), Ok(keys)),
@@ -96,11 +97,11 @@ impl Cached {
 
 impl RefreshingCredentials {
     /// Keys from `lookup`, which is first called when a request needs them.
-    pub fn new(lookup: impl Fn() -> Result<Keys, String> + Send + Sync + 'static) -> RefreshingCredentials {
+    pub fn new(lookup: impl Fn() -> CodedResult<Keys> + Send + Sync + 'static) -> RefreshingCredentials {
         RefreshingCredentials { lookup: Arc::new(lookup), last: Arc::default(), renewing: Arc::default() }
     }
 
-    async fn keys(&self) -> Result<Keys, String> {
+    async fn keys(&self) -> CodedResult<Keys> {
         let last = self.last.lock().clone();
         match last {
             Some(last) if last.is_fresh() => last.keys,
@@ -112,13 +113,13 @@ impl RefreshingCredentials {
             }
             _ => {
                 let turn = self.renewing.clone().lock_owned().await;
-                self.renew(turn).await.unwrap_or_else(|error| Err(error.to_string()))
+                self.renew(turn).await.unwrap_or_else(|error| Err(error!(Io, "{error}")))
             }
         }
     }
 
     /// Runs on its own thread, so the result is kept even if the request that asked for it is cancelled.
-    fn renew(&self, turn: tokio::sync::OwnedMutexGuard<()>) -> tokio::task::JoinHandle<Result<Keys, String>> {
+    fn renew(&self, turn: tokio::sync::OwnedMutexGuard<()>) -> tokio::task::JoinHandle<CodedResult<Keys>> {
         let (lookup, last) = (self.lookup.clone(), self.last.clone());
         tokio::task::spawn_blocking(move || {
             let _turn = turn;
@@ -137,7 +138,7 @@ impl CredentialProvider for RefreshingCredentials {
     type Credential = AwsCredential;
 
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
-        let failed = |error: String| object_store::Error::Generic { store: KEYS, source: error.into() };
+        let failed = |error: CodedError| object_store::Error::Generic { store: KEYS, source: error.into() };
         self.keys().await.map(|keys| keys.credential).map_err(failed)
     }
 }
@@ -169,17 +170,17 @@ mod tests {
     #[test]
     fn a_failed_renewal_keeps_the_previous_keys_until_they_expire() {
         let now = SystemTime::now();
-        let after = |validity| Cached::after(Err("down".into()), Some(keys("old", validity)), now).keys;
+        let after = |validity| Cached::after(Err(error!(Unavailable, "down")), Some(keys("old", validity)), now).keys;
         assert_eq!(after(Validity::UntilEdited).unwrap().credential.key_id, "old");
         assert_eq!(after(Validity::Until(now + PAUSE)).unwrap().credential.key_id, "old");
-        assert_eq!(after(Validity::Until(now)).err().unwrap(), "down");
+        assert_eq!(after(Validity::Until(now)).err().unwrap().message(), "down");
     }
 
     #[test]
     fn requests_do_not_wait_for_a_renewal_while_their_keys_last() {
         let (answer, replies) = std::sync::mpsc::channel();
         let replies = Mutex::new(replies);
-        let renewed = RefreshingCredentials::new(move || replies.lock().recv().map_err(|error| error.to_string()));
+        let renewed = RefreshingCredentials::new(move || replies.lock().recv().map_err(|error| error!(Io, "{error}")));
         let (now, at) = (SystemTime::now(), Instant::now() - PAUSE);
         *renewed.last.lock() =
             Some(Cached { keys: Ok(keys("old", Validity::Until(now + LONGEST))), at, renew_at: now });

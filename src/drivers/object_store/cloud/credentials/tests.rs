@@ -3,6 +3,7 @@
 
 use std::fs;
 
+use nexus_errors::{CodedResult, ErrorCode, OrCode};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as S3};
 use object_store::azure::AzureConfigKey as Azure;
 use object_store::gcp::GoogleConfigKey as Google;
@@ -49,7 +50,7 @@ impl Setup {
         Environment::new(self.variables.iter().cloned(), Some(self.home.path().into()))
     }
 
-    fn builder(&self) -> Result<AmazonS3Builder, String> {
+    fn builder(&self) -> CodedResult<AmazonS3Builder> {
         s3("bucket", &self.options, &self.environment()).map(|(builder, _)| builder)
     }
 
@@ -58,16 +59,16 @@ impl Setup {
     }
 
     /// The key id, the secret and the token.
-    fn keys(&self) -> Result<String, String> {
+    fn keys(&self) -> CodedResult<String> {
         let store = self.builder()?.build().unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let keys = runtime.block_on(store.credentials().get_credential()).map_err(|error| error.to_string())?;
+        let keys = runtime.block_on(store.credentials().get_credential()).or_code(ErrorCode::Unavailable)?;
         Ok(format!("{} {} {}", keys.key_id, keys.secret_key, keys.token.as_deref().unwrap_or("-")))
     }
 
     #[track_caller]
     fn fails_with(&self, part: &str) {
-        let error = self.keys().unwrap_err();
+        let error = self.keys().unwrap_err().to_string();
         assert!(error.contains(part) && !error.contains("hush"), "{error}");
     }
 }
@@ -243,6 +244,6 @@ fn a_file_for_azure_replaces_only_the_credentials() {
     let setup = setup.own(None, "AZURE_STORAGE_ACCOUNT_NAME=theirs");
     assert_eq!(get(&setup, Azure::Endpoint), None);
     let setup = setup.own(None, "\nhush==");
-    let error = azure(&setup.options, &setup.environment()).err().unwrap();
+    let error = azure(&setup.options, &setup.environment()).err().unwrap().to_string();
     assert!(error.contains("line 2") && !error.contains("hush"), "{error}");
 }

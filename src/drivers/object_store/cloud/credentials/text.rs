@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
+use nexus_errors::{CodedResult, Context};
 use nexus_kernel::util::text::printable;
 
 /// The longest file that is read.
@@ -28,8 +29,8 @@ pub fn read(path: &Path) -> io::Result<String> {
 }
 
 /// The text of a file that was given with `--credentials-file`.
-pub fn read_credentials(path: &Path) -> Result<String, String> {
-    read(path).map_err(|error| format!("the credentials file {} can't be read: {error}", printable(path)))
+pub fn read_credentials(path: &Path) -> CodedResult<String> {
+    read(path).with_context(|| format!("the credentials file {} can't be read", printable(path)))
 }
 
 /// Removes surrounding whitespace and invisible characters.

@@ -13,6 +13,7 @@ use aws_smithy_runtime_api::client::orchestrator::{HttpRequest, HttpResponse};
 use aws_smithy_runtime_api::client::result::ConnectorError;
 use aws_smithy_types::body::SdkBody;
 use aws_types::sdk_config::SharedTimeSource;
+use nexus_errors::{CodedResult, error};
 
 use super::super::super::connect::CONNECT_TIMEOUT;
 use super::super::HttpSettings;
@@ -26,7 +27,7 @@ const MAX_ATTEMPTS: u32 = 6;
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 
 /// The SDK's configuration for signed calls to STS.
-pub fn sts_config(settings: &Settings<'_>) -> Result<SdkConfig, String> {
+pub fn sts_config(settings: &Settings<'_>) -> CodedResult<SdkConfig> {
     let (endpoint, region) = (settings.endpoint("sts")?, settings.region()?);
     let mut builder = SdkConfig::builder()
         .behavior_version(BehaviorVersion::latest())
@@ -49,7 +50,7 @@ pub fn provider_config(
     settings: &Settings<'_>,
     region: &str,
     calls: &[(&str, &'static str)],
-) -> Result<ProviderConfig, String> {
+) -> CodedResult<ProviderConfig> {
     let mut routes = Vec::new();
     for (service, path) in calls {
         routes.extend(settings.endpoint(service)?.map(|endpoint| (*path, endpoint)));
@@ -67,15 +68,11 @@ fn retries() -> RetryConfig {
 type Routes = Vec<(&'static str, String)>;
 
 /// An HTTP client for a service at `endpoint`. It follows no redirects, because its requests carry tokens.
-pub fn http_client(
-    settings: &Settings<'_>,
-    endpoint: Option<&str>,
-    routes: Routes,
-) -> Result<SharedHttpClient, String> {
+pub fn http_client(settings: &Settings<'_>, endpoint: Option<&str>, routes: Routes) -> CodedResult<SharedHttpClient> {
     let builder = HttpSettings::at(endpoint).trusting(settings.ca_bundle().as_deref())?.client_builder();
     let builder =
         builder.redirect(reqwest::redirect::Policy::none()).connect_timeout(CONNECT_TIMEOUT).timeout(ATTEMPT_TIMEOUT);
-    let client = builder.build().map_err(|error| format!("cannot create an HTTP client: {error}"))?;
+    let client = builder.build().map_err(|error| error!(Io, "cannot create an HTTP client: {error}"))?;
     let connector = SharedHttpConnector::new(Connector { client, routes });
     Ok(http_client_fn(move |_, _| connector.clone()))
 }

@@ -14,6 +14,7 @@ use aws_config::web_identity_token::{StaticConfiguration, WebIdentityTokenCreden
 use aws_credential_types::Credentials;
 use aws_credential_types::provider::ProvideCredentials;
 use aws_smithy_types::error::ErrorMetadata;
+use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
 use nexus_kernel::util::text::printable;
 use object_store::aws::{AmazonS3Builder, AwsCredential};
 use object_store::{BackoffConfig, RetryConfig};
@@ -33,7 +34,7 @@ const INSTANCE_RETRIES: usize = 2;
 const MAX_MESSAGE_CHARS: usize = 300;
 
 /// The keys. Blocks until their source has answered.
-pub fn keys(source: &Source, settings: &Settings<'_>) -> Result<Keys, String> {
+pub fn keys(source: &Source, settings: &Settings<'_>) -> CodedResult<Keys> {
     match source {
         Source::Static(keys) => Ok(keys.clone()),
         Source::Process(command) => process::keys(command),
@@ -46,10 +47,11 @@ pub fn keys(source: &Source, settings: &Settings<'_>) -> Result<Keys, String> {
 }
 
 /// Keys that can be put in a request's headers; the client library panics on others.
-pub fn checked(origin: &str, id: &str, secret: &str, token: Option<&str>, validity: Validity) -> Result<Keys, String> {
+pub fn checked(origin: &str, id: &str, secret: &str, token: Option<&str>, validity: Validity) -> CodedResult<Keys> {
     for (name, value) in [("access key id", id), ("session token", token.unwrap_or_default())] {
         if !value.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
-            return Err(format!("the {name} in {origin} has a line break or a non-ASCII character: copy it again"));
+            return Err(error!(InvalidInput, "the {name} in {origin} has a line break or a non-ASCII character")
+                .hint("copy it again"));
         }
     }
     let token = token.filter(|token| !token.is_empty()).map(Into::into);
@@ -57,17 +59,17 @@ pub fn checked(origin: &str, id: &str, secret: &str, token: Option<&str>, validi
 }
 
 /// Uses a runtime of its own, because the store's may shut down during the call.
-fn run(call: impl Future<Output = Result<Keys, String>>) -> Result<Keys, String> {
+fn run(call: impl Future<Output = CodedResult<Keys>>) -> CodedResult<Keys> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| format!("cannot fetch credentials: {error}"))?.block_on(call)
+    runtime.context("cannot fetch credentials")?.block_on(call)
 }
 
-fn issued(origin: &str, keys: &Credentials) -> Result<Keys, String> {
+fn issued(origin: &str, keys: &Credentials) -> CodedResult<Keys> {
     let validity = keys.expiry().map_or(Validity::Unlimited, Validity::Until);
     checked(origin, keys.access_key_id(), keys.secret_access_key(), keys.session_token(), validity)
 }
 
-async fn assume_role(role: &Role, source: Keys, settings: &Settings<'_>) -> Result<Keys, String> {
+async fn assume_role(role: &Role, source: Keys, settings: &Settings<'_>) -> CodedResult<Keys> {
     let AwsCredential { key_id, secret_key, token } = &*source.credential;
     let config = client::sts_config(settings)?;
     let mut builder = AssumeRoleProvider::builder(&role.arn).configure(&config).session_name(&role.session_name);
@@ -81,14 +83,16 @@ async fn assume_role(role: &Role, source: Keys, settings: &Settings<'_>) -> Resu
         builder.build_from_provider(Credentials::new(key_id, secret_key, token.clone(), None, "source")).await;
     let keys = provider.provide_credentials().await.map_err(|error| {
         let why = reason(&error, token.as_deref());
-        format!("cannot assume the role {}: {why}; check its trust policy and the source profile", printable(&role.arn))
+        let arn = printable(&role.arn);
+        error!(Unavailable, "cannot assume the role {arn}: {why}; check its trust policy and the source profile")
     })?;
     issued("the reply of STS", &keys)
 }
 
-async fn web_identity(role: &Role, file: &Path, settings: &Settings<'_>) -> Result<Keys, String> {
+async fn web_identity(role: &Role, file: &Path, settings: &Settings<'_>) -> CodedResult<Keys> {
     let failed = |why: String| {
-        format!(
+        error!(
+            Unavailable,
             "cannot assume the role {} with the web identity token {}: {why}",
             printable(&role.arn),
             printable(file)
@@ -106,9 +110,9 @@ async fn web_identity(role: &Role, file: &Path, settings: &Settings<'_>) -> Resu
     issued("the reply of STS", &keys.map_err(|error| failed(reason(&error, Some(text::unpadded(&token)))))?)
 }
 
-async fn sso(role: &Sso, settings: &Settings<'_>) -> Result<Keys, String> {
+async fn sso(role: &Sso, settings: &Settings<'_>) -> CodedResult<Keys> {
     let failed = |why: String| {
-        format!("single sign-on failed: {why}; run `aws sso login --profile {}`", printable(&role.profile))
+        error!(Unavailable, "single sign-on failed: {why}; run `aws sso login --profile {}`", printable(&role.profile))
     };
     let calls = [("sso", "/federation/credentials"), ("sso_oidc", "/token")];
     let config = client::provider_config(settings, &role.region, &calls)?;
@@ -119,7 +123,7 @@ async fn sso(role: &Sso, settings: &Settings<'_>) -> Result<Keys, String> {
     issued("the reply of IAM Identity Center", &keys)
 }
 
-async fn container(settings: &Settings<'_>) -> Result<Keys, String> {
+async fn container(settings: &Settings<'_>) -> CodedResult<Keys> {
     // A relative address is one of the agent's, which has no TLS. aws-config checks which hosts may go without it.
     let variables = ["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "AWS_CONTAINER_CREDENTIALS_FULL_URI"];
     let address = settings.environment.first(&variables).filter(|url| url.starts_with("https://"));
@@ -127,16 +131,17 @@ async fn container(settings: &Settings<'_>) -> Result<Keys, String> {
     let provider = EcsCredentialsProvider::builder().configure(&ProviderConfig::default().with_http_client(client));
     let keys = provider.build().provide_credentials().await.map_err(|error| {
         let why = reason(&error, settings.environment.get("AWS_CONTAINER_AUTHORIZATION_TOKEN"));
-        format!("cannot get the container's credentials: {why}; check the AWS_CONTAINER_* variables")
+        error!(Unavailable, "cannot get the container's credentials: {why}; check the AWS_CONTAINER_* variables")
     })?;
     issued("the container's credentials", &keys)
 }
 
 /// Uses the client library's provider, because aws-config's cannot fall back to IMDSv1.
-async fn instance(settings: &Settings<'_>) -> Result<Keys, String> {
+async fn instance(settings: &Settings<'_>) -> CodedResult<Keys> {
     let environment = settings.environment;
+    let not_found = || CodedError::new(ErrorCode::NotFound, no_credentials("s3://"));
     if environment.get("AWS_EC2_METADATA_DISABLED").is_some_and(is_true) {
-        return Err(no_credentials("s3://"));
+        return Err(not_found());
     }
     let variables = ["AWS_EC2_METADATA_SERVICE_ENDPOINT", "AWS_METADATA_ENDPOINT"];
     let mode = settings.get(&["AWS_EC2_METADATA_SERVICE_ENDPOINT_MODE"], "ec2_metadata_service_endpoint_mode");
@@ -150,8 +155,8 @@ async fn instance(settings: &Settings<'_>) -> Result<Keys, String> {
     if environment.get("AWS_IMDSV1_FALLBACK").is_some_and(is_true) {
         builder = builder.with_imdsv1_fallback();
     }
-    let store = builder.build().map_err(|error| reason(&error, None))?;
-    let keys = store.credentials().get_credential().await.map_err(|_| no_credentials("s3://"))?;
+    let store = builder.build().map_err(|error| CodedError::new(ErrorCode::InvalidInput, reason(&error, None)))?;
+    let keys = store.credentials().get_credential().await.map_err(|_| not_found())?;
     let validity = Validity::Until(SystemTime::now() + INSTANCE_KEYS_LAST);
     checked("the instance's credentials", &keys.key_id, &keys.secret_key, keys.token.as_deref(), validity)
 }

@@ -13,6 +13,7 @@ mod source;
 
 use std::sync::Arc;
 
+use nexus_errors::CodedResult;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
 
 use super::super::connect::CloudOptions;
@@ -22,7 +23,7 @@ use settings::Settings;
 use source::Source;
 
 /// The settings that [`s3`] returns with its builder.
-pub fn s3_http(options: &CloudOptions, environment: &Environment) -> Result<HttpSettings, String> {
+pub fn s3_http(options: &CloudOptions, environment: &Environment) -> CodedResult<HttpSettings> {
     Settings::load(options, environment)?.http()
 }
 
@@ -31,7 +32,7 @@ pub fn s3(
     bucket: &str,
     options: &CloudOptions,
     environment: &Environment,
-) -> Result<(AmazonS3Builder, HttpSettings), String> {
+) -> CodedResult<(AmazonS3Builder, HttpSettings)> {
     let settings = Settings::load(options, environment)?;
     // Reports a mistake in the profiles now, rather than at the first request.
     Source::select(&settings)?;

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
 use serde::Deserialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -25,17 +26,17 @@ struct Output {
 }
 
 /// The keys that `command` prints.
-pub fn keys(command: &str) -> Result<Keys, String> {
-    run(command).map_err(|why| format!("the profile's credential_process gives no keys: {why}"))
+pub fn keys(command: &str) -> CodedResult<Keys> {
+    run(command).context("the profile's credential_process gives no keys")
 }
 
-fn run(command: &str) -> Result<Keys, String> {
-    let output = crate::command::output(command, TIME_LIMIT, MAX_OUTPUT_BYTES)?;
-    let output = output.ok_or("it timed out; it cannot prompt for input")?;
-    let output: Output =
-        serde_json::from_slice(&output).or(Err("expected JSON with AccessKeyId and SecretAccessKey"))?;
+fn run(command: &str) -> CodedResult<Keys> {
+    let output = crate::command::output(command, TIME_LIMIT, MAX_OUTPUT_BYTES).or_code(ErrorCode::CommandFailed)?;
+    let output = output.ok_or_else(|| error!(TimedOut, "it timed out; it cannot prompt for input"))?;
+    let output: Output = serde_json::from_slice(&output)
+        .map_err(|_| error!(InvalidInput, "expected JSON with AccessKeyId and SecretAccessKey"))?;
     let expiry = output.expiration.map(|text| OffsetDateTime::parse(&text, &Rfc3339)).transpose();
-    let expiry = expiry.or(Err("its Expiration is not an RFC 3339 time"))?;
+    let expiry = expiry.map_err(|_| error!(InvalidInput, "its Expiration is not an RFC 3339 time"))?;
     let validity = expiry.map_or(Validity::Unlimited, |end| Validity::Until(end.into()));
     checked("its output", &output.access_key_id, &output.secret_access_key, output.session_token.as_deref(), validity)
 }
@@ -56,7 +57,7 @@ mod tests {
         let end = SystemTime::UNIX_EPOCH + Duration::from_secs(600);
         assert_eq!(validity(r#","Expiration":"1970-01-01T01:10:00+01:00""#), Ok(Validity::Until(end)));
         for bad in [r#","Expiration":"hush""#, "hush", r#","SessionToken":"hu\nsh hush""#] {
-            assert!(!validity(bad).unwrap_err().contains("hush"), "{bad}");
+            assert!(!validity(bad).unwrap_err().to_string().contains("hush"), "{bad}");
         }
     }
 }

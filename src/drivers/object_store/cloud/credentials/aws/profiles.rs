@@ -4,6 +4,7 @@ use aws_config::profile::ProfileSet;
 use aws_runtime::env_config::file::{EnvConfigFileKind, EnvConfigFiles};
 use aws_runtime::env_config::property::PropertiesKey;
 use aws_types::os_shim_internal::{Env, Fs};
+use nexus_errors::{CodedResult, error};
 
 use super::super::text::{unpadded, unquoted};
 
@@ -24,14 +25,16 @@ pub struct Profile<'a> {
 
 impl Profiles {
     /// Parses both files. Settings in `credentials` take precedence.
-    pub fn parse(config: &str, credentials: &str) -> Result<Profiles, String> {
+    pub fn parse(config: &str, credentials: &str) -> CodedResult<Profiles> {
         let files = EnvConfigFiles::builder()
             .with_contents(EnvConfigFileKind::Config, normalize(config))
             .with_contents(EnvConfigFileKind::Credentials, normalize(credentials))
             .build();
         let (fs, env) = (Fs::from_slice(&[]), Env::from_slice(&[]));
         let parsed = nexus_kernel::block_on(aws_config::profile::load(&fs, &env, &files, None));
-        parsed.map(Profiles).map_err(|_| "cannot parse the AWS profiles: check them with `aws configure list`".into())
+        parsed.map(Profiles).map_err(|_| {
+            error!(InvalidInput, "cannot parse the AWS profiles").hint("check them with `aws configure list`")
+        })
     }
 
     /// The profile with this name, if it exists.

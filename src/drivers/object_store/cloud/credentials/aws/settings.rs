@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use nexus_errors::{CodedResult, error};
 use reqwest::Url;
 
 use super::super::super::connect::CloudOptions;
@@ -34,7 +35,7 @@ pub struct Address {
 
 impl<'a> Settings<'a> {
     /// Reads the files. As for the AWS command line, a shared file that cannot be read is empty.
-    pub fn load(options: &'a CloudOptions, environment: &'a Environment) -> Result<Settings<'a>, String> {
+    pub fn load(options: &'a CloudOptions, environment: &'a Environment) -> CodedResult<Settings<'a>> {
         let read = |variable, default| {
             text::read(&environment.path(environment.get(variable).unwrap_or(default))).unwrap_or_default()
         };
@@ -79,15 +80,14 @@ impl<'a> Settings<'a> {
     }
 
     /// The region that requests are signed for.
-    pub fn region(&self) -> Result<&str, String> {
+    pub fn region(&self) -> CodedResult<&str> {
         let region =
             self.options.region.as_deref().or_else(|| self.get(&["AWS_REGION", "AWS_DEFAULT_REGION"], "region"));
         let region = region.unwrap_or(DEFAULT_REGION);
         match region.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
             true => Ok(region),
-            false => Err("invalid region in AWS_REGION, AWS_DEFAULT_REGION or the profile: expected a name such as \
-                          eu-west-1"
-                .into()),
+            false => Err(error!(InvalidInput, "invalid region in AWS_REGION, AWS_DEFAULT_REGION or the profile")
+                .hint("expected a name such as eu-west-1")),
         }
     }
 
@@ -97,7 +97,7 @@ impl<'a> Settings<'a> {
     }
 
     /// The configured address of a service: `s3`, `sts`, `sso` or `sso_oidc`.
-    pub fn endpoint(&self, service: &str) -> Result<Option<String>, String> {
+    pub fn endpoint(&self, service: &str) -> CodedResult<Option<String>> {
         if self.is_on("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "ignore_configured_endpoint_urls") {
             return Ok(None);
         }
@@ -120,17 +120,17 @@ impl<'a> Settings<'a> {
         (fips, self.is_on("AWS_USE_DUALSTACK_ENDPOINT", "use_dualstack_endpoint"))
     }
 
-    fn s3_endpoint(&self) -> Result<Option<String>, String> {
+    fn s3_endpoint(&self) -> CodedResult<Option<String>> {
         self.options.endpoint.clone().map_or_else(|| self.endpoint("s3"), |endpoint| Ok(Some(endpoint)))
     }
 
     /// The settings of HTTP clients for S3.
-    pub fn http(&self) -> Result<HttpSettings, String> {
+    pub fn http(&self) -> CodedResult<HttpSettings> {
         HttpSettings::at(self.s3_endpoint()?.as_deref()).trusting(self.ca_bundle().as_deref())
     }
 
     /// Where requests for `bucket` go.
-    pub fn address(&self, bucket: &str) -> Result<Address, String> {
+    pub fn address(&self, bucket: &str) -> CodedResult<Address> {
         let configured = self.s3_endpoint()?;
         // The client library's own switch. With it, a configured endpoint already contains the bucket.
         let switch = self.environment.get("AWS_VIRTUAL_HOSTED_STYLE_REQUEST").map(is_true);
@@ -145,7 +145,10 @@ impl<'a> Settings<'a> {
             // Amazon's FIPS endpoints have no path style.
             (None, None | Some("auto")) => configured.is_none() && self.endpoint_variants().0,
             (None, Some(_)) => {
-                return Err("invalid addressing_style in the AWS profile: expected auto, path or virtual".into());
+                return Err(error!(
+                    InvalidInput,
+                    "invalid addressing_style in the AWS profile: expected auto, path or virtual"
+                ));
             }
         };
         let Some(endpoint) = configured.or(self.special_amazon_endpoint()?) else {
@@ -158,7 +161,7 @@ impl<'a> Settings<'a> {
     }
 
     /// Amazon's address where it is not `s3.REGION.amazonaws.com`.
-    fn special_amazon_endpoint(&self) -> Result<Option<String>, String> {
+    fn special_amazon_endpoint(&self) -> CodedResult<Option<String>> {
         let (region, (fips, dual_stack)) = (self.region()?, self.endpoint_variants());
         let part = |is_used, text| if is_used { text } else { "" };
         let is_china = region.starts_with("cn-");

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use nexus_errors::{CodedError, CodedResult, error};
 use nexus_kernel::util::text::printable;
 
 use super::super::Environment;
@@ -49,12 +50,13 @@ pub struct Sso {
 
 impl Source {
     /// The source for a store.
-    pub fn select(settings: &Settings<'_>) -> Result<Source, String> {
+    pub fn select(settings: &Settings<'_>) -> CodedResult<Source> {
         let environment = settings.environment;
         if let Some(file) = &settings.options.credentials {
             let source = settings.own_profile().map(|profile| of_profile(profile, environment, &[])).transpose()?;
             return source.flatten().ok_or_else(|| {
-                format!(
+                error!(
+                    InvalidInput,
                     "the credentials file {} has no aws_access_key_id and aws_secret_access_key under [{}]",
                     printable(&file.file),
                     printable(settings.own_name().unwrap_or("default"))
@@ -66,7 +68,8 @@ impl Source {
         }
         let profile = settings.shared_profile();
         if let (None, Some(name)) = (profile, settings.selected_name().filter(|name| *name != "default")) {
-            return Err(format!(
+            return Err(error!(
+                InvalidInput,
                 "AWS_PROFILE is \"{}\", but neither ~/.aws/config (AWS_CONFIG_FILE) nor ~/.aws/credentials \
                  (AWS_SHARED_CREDENTIALS_FILE) has that profile, or the file cannot be read",
                 printable(name)
@@ -90,10 +93,12 @@ fn assumes_role(profile: Profile<'_>) -> bool {
     profile.get("role_arn").is_some() && profile.get("web_identity_token_file").is_none()
 }
 
-fn environment_keys(environment: &Environment) -> Result<Option<Source>, String> {
+fn environment_keys(environment: &Environment) -> CodedResult<Option<Source>> {
     let Some(id) = environment.get("AWS_ACCESS_KEY_ID") else { return Ok(None) };
     let secret = environment.get("AWS_SECRET_ACCESS_KEY");
-    let secret = secret.ok_or("AWS_ACCESS_KEY_ID is set, but AWS_SECRET_ACCESS_KEY is not: set both or neither")?;
+    let secret = secret.ok_or_else(|| {
+        error!(InvalidInput, "AWS_ACCESS_KEY_ID is set, but AWS_SECRET_ACCESS_KEY is not").hint("set both or neither")
+    })?;
     let token = environment.first(&["AWS_SESSION_TOKEN", "AWS_SECURITY_TOKEN", "AWS_TOKEN"]);
     checked("the environment", id, secret, token, Validity::Unlimited).map(|keys| Some(Source::Static(keys)))
 }
@@ -107,7 +112,7 @@ fn environment_web_identity(profile: Option<Profile<'_>>, environment: &Environm
 }
 
 /// The source that a profile names, if any. `chain` holds the profiles whose `source_profile` led here.
-fn of_profile(profile: Profile<'_>, environment: &Environment, chain: &[&str]) -> Result<Option<Source>, String> {
+fn of_profile(profile: Profile<'_>, environment: &Environment, chain: &[&str]) -> CodedResult<Option<Source>> {
     // A source profile's own keys take precedence, which lets a profile be its own source.
     if !chain.is_empty()
         && let Some(keys) = profile_keys(profile)?
@@ -134,7 +139,7 @@ fn of_profile(profile: Profile<'_>, environment: &Environment, chain: &[&str]) -
     Ok(source)
 }
 
-fn role_source(profile: Profile<'_>, environment: &Environment, chain: &[&str]) -> Result<Source, String> {
+fn role_source(profile: Profile<'_>, environment: &Environment, chain: &[&str]) -> CodedResult<Source> {
     if profile.get("mfa_serial").is_some() {
         return Err(problem(
             profile,
@@ -161,7 +166,7 @@ fn role_source(profile: Profile<'_>, environment: &Environment, chain: &[&str]) 
     }
 }
 
-fn profile_keys(profile: Profile<'_>) -> Result<Option<Source>, String> {
+fn profile_keys(profile: Profile<'_>) -> CodedResult<Option<Source>> {
     let Some(id) = profile.get("aws_access_key_id") else { return Ok(None) };
     let secret = required(profile, "aws_secret_access_key")?;
     let token = profile.get("aws_session_token").or(profile.get("aws_security_token"));
@@ -169,7 +174,7 @@ fn profile_keys(profile: Profile<'_>) -> Result<Option<Source>, String> {
     checked(&origin, id, secret, token, Validity::UntilEdited).map(|keys| Some(Source::Static(keys)))
 }
 
-fn role(profile: Profile<'_>) -> Result<Role, String> {
+fn role(profile: Profile<'_>) -> CodedResult<Role> {
     let seconds = profile.get("duration_seconds").map(str::parse::<u16>).transpose();
     let seconds = seconds.map_err(|_| problem(profile, "has an invalid duration_seconds: expected 900 to 43200"))?;
     Ok(Role {
@@ -180,7 +185,7 @@ fn role(profile: Profile<'_>) -> Result<Role, String> {
     })
 }
 
-fn sso(profile: Profile<'_>) -> Result<Source, String> {
+fn sso(profile: Profile<'_>) -> CodedResult<Source> {
     let of_session = |key| profile.sso_session(key).map_or_else(|| required(profile, key), Ok);
     let start_url = of_session("sso_start_url")?;
     Ok(Source::Sso(Sso {
@@ -197,7 +202,7 @@ fn session_name(configured: Option<&str>) -> String {
     configured.map_or_else(|| format!("nexus-{}", std::process::id()), Into::into)
 }
 
-fn required<'a>(profile: Profile<'a>, key: &str) -> Result<&'a str, String> {
+fn required<'a>(profile: Profile<'a>, key: &str) -> CodedResult<&'a str> {
     profile.get(key).ok_or_else(|| problem(profile, &format!("is incomplete: add {key}")))
 }
 
@@ -206,6 +211,6 @@ fn export_advice(profile: Profile<'_>) -> String {
     format!("use another profile with credential_process = aws configure export-credentials --profile {name}")
 }
 
-fn problem(profile: Profile<'_>, what: &str) -> String {
-    format!("the AWS profile [{}] {what}", printable(profile.name))
+fn problem(profile: Profile<'_>, what: &str) -> CodedError {
+    error!(InvalidInput, "the AWS profile [{}] {what}", printable(profile.name))
 }
