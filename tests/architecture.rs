@@ -10,10 +10,11 @@ use std::process::Command;
 const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("nexus-kernel", &[]),
     ("nexus-proto", &[]),
+    ("nexus-net", &[]),
     ("nexus-errors", &["nexus-kernel"]),
     ("nexus-drivers", &["nexus-kernel", "nexus-errors"]),
     ("nexus-content", &["nexus-kernel"]),
-    ("nexus-zone", &["nexus-kernel", "nexus-proto"]),
+    ("nexus-zone", &["nexus-kernel", "nexus-net", "nexus-proto"]),
     ("nexus-rebac", &[]),
     ("nexus-services", &["nexus-kernel", "nexus-rebac"]),
     ("nexus-bucketfs", &["nexus-kernel", "nexus-drivers"]),
@@ -29,8 +30,8 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "nexus-remote",
         ],
     ),
-    ("nexus-remote", &["nexus-kernel", "nexus-proto"]),
-    ("nexus-mcp", &["nexus"]),
+    ("nexus-remote", &["nexus-kernel", "nexus-net", "nexus-proto"]),
+    ("nexus-mcp", &["nexus", "nexus-net"]),
     // The FUSE protocol and its transports know nothing of Nexus.
     ("nexus-fuse-transport", &[]),
     ("nexus-sandbox", &[]),
@@ -45,6 +46,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "nexus-services",
             "nexus-remote",
             "nexus-mcp",
+            "nexus-net",
         ],
     ),
     // These use the daemon only through its command line and its mounts.

@@ -16,9 +16,10 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use nexus_net::{Acceptor, WhenFull};
 use rmcp::transport::streamable_http_server::session::local::LocalSessionManager;
 use rmcp::transport::streamable_http_server::{StreamableHttpServerConfig, StreamableHttpService};
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::Mutex;
 
 use crate::control::Refusal;
 use crate::handler::{Session, Shared, runtime};
@@ -35,8 +36,6 @@ const MAX_HEAD_BYTES: usize = 64 << 10;
 const MAX_BODY_BYTES: usize = 16 << 20;
 /// How long the head of a request may take to arrive, and then its body.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause after a failed accept, which usually means that descriptors have run out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Opens the workspace of a bearer token. It may block.
 pub type Login = dyn Fn(&str) -> Result<Workspace, Refusal> + Send + Sync;
@@ -51,29 +50,23 @@ pub fn serve_http(listener: TcpListener, hosts: &[String], login: Arc<Login>) ->
     let gateway = Arc::new(Gateway { hosts: [&own, hosts].concat(), login, tenants: Mutex::default() });
     listener.set_nonblocking(true)?;
     runtime()?.block_on(async {
-        let (listener, slots) =
-            (tokio::net::TcpListener::from_std(listener)?, Arc::new(Semaphore::new(MAX_CONNECTIONS)));
-        while let Ok(slot) = slots.clone().acquire_owned().await {
-            let Ok((stream, _)) = listener.accept().await else {
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-                continue;
-            };
-            let gateway = gateway.clone();
-            tokio::spawn(async move {
-                let service = service_fn(|request| {
-                    let gateway = gateway.clone();
-                    async move { Ok::<_, Infallible>(gateway.answer(request).await.unwrap_or_else(reject)) }
-                });
-                let mut builder = http1::Builder::new();
-                builder.timer(TokioTimer::new()).header_read_timeout(READ_TIMEOUT).max_buf_size(MAX_HEAD_BYTES);
-                // An error only ends this client's connection.
-                drop(stream.set_nodelay(true));
-                drop(builder.serve_connection(TokioIo::new(stream), service).await);
-                drop(slot);
-            });
-        }
+        let listener = tokio::net::TcpListener::from_std(listener)?;
+        let mut acceptor = Acceptor::new(listener, MAX_CONNECTIONS, WhenFull::Wait);
+        acceptor.run(|stream, _| serve_connection(stream, gateway.clone())).await;
         Ok(())
     })
+}
+
+async fn serve_connection(stream: tokio::net::TcpStream, gateway: Arc<Gateway>) {
+    let service = service_fn(|request| {
+        let gateway = gateway.clone();
+        async move { Ok::<_, Infallible>(gateway.answer(request).await.unwrap_or_else(reject)) }
+    });
+    let mut builder = http1::Builder::new();
+    builder.timer(TokioTimer::new()).header_read_timeout(READ_TIMEOUT).max_buf_size(MAX_HEAD_BYTES);
+    // An error only ends this client's connection.
+    drop(stream.set_nodelay(true));
+    drop(builder.serve_connection(TokioIo::new(stream), service).await);
 }
 
 struct Gateway {

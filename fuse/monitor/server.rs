@@ -1,6 +1,5 @@
 //! The HTTP server of the metrics and the dashboard, with its limits. One thread serves all connections.
 
-use std::collections::VecDeque;
 use std::io;
 use std::net::TcpListener;
 use std::thread::{Builder, JoinHandle};
@@ -15,6 +14,7 @@ use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use nexus_net::{Acceptor, WhenFull};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
@@ -28,8 +28,6 @@ pub(super) const MAX_CONNECTIONS: usize = 64;
 pub(super) const MAX_REQUEST_BYTES: usize = 8192;
 /// How long a client may take for the TLS handshake, and then to send its request.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// The pause after a failed accept, which usually means that descriptors have run out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// What a server serves, and how.
 #[derive(Clone)]
@@ -72,23 +70,8 @@ impl Drop for Server {
 }
 
 async fn accept_all(listener: tokio::net::TcpListener, site: Site) {
-    let mut connections = VecDeque::<tokio::task::JoinHandle<()>>::new();
-    loop {
-        let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_PAUSE).await;
-            continue;
-        };
-        connections.retain(|connection| !connection.is_finished());
-        if connections.len() >= MAX_CONNECTIONS
-            && let Some(oldest) = connections.pop_front()
-        {
-            oldest.abort();
-            let _ = oldest.await;
-        }
-        connections.push_back(tokio::spawn(connect(stream, site.clone())));
-        // In a burst, a request that has arrived is answered before its connection can become the oldest.
-        tokio::task::yield_now().await;
-    }
+    let mut acceptor = Acceptor::new(listener, MAX_CONNECTIONS, WhenFull::CloseOldest);
+    acceptor.run(|stream, _| connect(stream, site.clone())).await;
 }
 
 async fn connect(stream: TcpStream, site: Site) {

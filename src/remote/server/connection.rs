@@ -1,15 +1,17 @@
 //! [`Connection`]: HTTP/2 on one socket, and the admission of its client.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use nexus_net::{Acceptor, WhenFull};
 use parking_lot::Mutex;
 use pb::file_system_server::{FileSystemServer, SERVICE_NAME};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -17,7 +19,7 @@ use tonic_health::ServingStatus;
 use tower_service::Service;
 
 use super::quota::Ticket;
-use super::{Login, Refusal, Shared};
+use super::{Login, MAX_ANONYMOUS, Refusal, Shared};
 use crate::wire::{FRAME_BYTES, KEEPALIVE, MAX_REQUEST_BYTES, WINDOW_BYTES, pb};
 
 /// How long a connection may stay open without a session or a command.
@@ -47,31 +49,28 @@ struct Admission {
 
 /// Accepts connections until the runtime stops.
 pub async fn accept_all(server: Arc<Shared>, listener: TcpListener, tls: TlsAcceptor) {
-    loop {
-        let (socket, peer) = match listener.accept().await {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                tracing::warn!("cannot accept a client: {error}");
-                tokio::time::sleep(Duration::from_millis(100)).await;
-                continue;
-            }
-        };
-        let address = peer.ip().to_canonical().to_string();
-        let Some(quota) = server.anonymous.take(&address) else {
+    // The quotas refuse clients before this limit is reached. The excess is for the tasks that close refused sockets.
+    let max_connections = server.limits.connections.saturating_add(2 * MAX_ANONYMOUS.0);
+    let mut acceptor = Acceptor::new(listener, max_connections, WhenFull::Wait);
+    acceptor.run(|socket, peer| connect(server.clone(), socket, peer, tls.clone())).await;
+}
+
+/// Takes the ticket at once, so that clients are admitted in the order of their arrival, and returns the task.
+fn connect(server: Arc<Shared>, socket: TcpStream, peer: SocketAddr, tls: TlsAcceptor) -> impl Future<Output = ()> {
+    let address = peer.ip().to_canonical().to_string();
+    let quota = server.anonymous.take(&address);
+    async move {
+        if quota.is_none() {
             server.refusals.fetch_add(1, Ordering::Relaxed);
-            continue;
-        };
-        let admission = Arc::new(Mutex::new(Admission { quota: Some(quota), ..Admission::default() }));
-        let connection =
-            Connection { server: server.clone(), address, local: None, activity: Arc::default(), admission };
-        let tls = tls.clone();
-        tokio::spawn(async move {
-            let _ = socket.set_nodelay(true);
-            match tokio::time::timeout(LOGIN_TIMEOUT, tls.accept(socket)).await {
-                Ok(Ok(stream)) => connection.serve(stream).await,
-                _ => tracing::debug!("the TLS handshake with {} has failed", connection.address),
-            }
-        });
+            return;
+        }
+        let admission = Arc::new(Mutex::new(Admission { quota, ..Admission::default() }));
+        let connection = Connection { server, address, local: None, activity: Arc::default(), admission };
+        let _ = socket.set_nodelay(true);
+        match tokio::time::timeout(LOGIN_TIMEOUT, tls.accept(socket)).await {
+            Ok(Ok(stream)) => connection.serve(stream).await,
+            _ => tracing::debug!("the TLS handshake with {} has failed", connection.address),
+        }
     }
 }
 

@@ -14,12 +14,13 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use nexus_kernel::{Clock, Error, Result};
+use nexus_net::{Acceptor, WhenFull};
 use parking_lot::{Mutex, RwLock};
 use rustls::{CertificateError, ServerConfig};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinHandle;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::body::Body;
@@ -234,34 +235,17 @@ impl Drop for Server {
 /// Accepts connections until the server is stopped.
 async fn accept(listener: TcpListener, shared: Arc<Shared>, mut stopped: watch::Receiver<bool>) {
     let limits = &shared.parts.limits;
-    let connections = Arc::new(Semaphore::new(limits.connections));
     let strangers = Arc::new(Semaphore::new(limits.strangers));
-    let mut tasks = JoinSet::new();
-    loop {
-        let (tcp, remote) = tokio::select! {
-            _ = stopped.changed() => break,
-            Some(_) = tasks.join_next() => continue,
-            accepted = listener.accept() => match accepted {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    tracing::warn!("cannot accept a connection: {error}");
-                    // Most likely out of file descriptors: wait for some to be closed.
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                    continue;
-                }
-            },
-        };
-        match Arc::clone(&connections).try_acquire_owned() {
-            Ok(permit) => {
-                let run = run(tcp, remote, Arc::clone(&shared), Arc::clone(&strangers), stopped.clone(), permit);
-                tasks.spawn(run);
-            }
-            Err(_) => shared.refusals.note(Reason::TooManyConnections, remote, "the limit is reached"),
-        }
+    let refusals = Arc::clone(&shared.refusals);
+    let refuse = move |remote| refusals.note(Reason::TooManyConnections, remote, "the limit is reached");
+    let mut acceptor = Acceptor::new(listener, limits.connections, WhenFull::Refuse(Box::new(refuse)));
+    let signal = stopped.clone();
+    let serve = |tcp, remote| run(tcp, remote, Arc::clone(&shared), Arc::clone(&strangers), signal.clone());
+    tokio::select! {
+        _ = stopped.changed() => {}
+        () = acceptor.run(serve) => {}
     }
-    drop(listener);
-    let _all_ended = tokio::time::timeout(limits.shutdown, async { while tasks.join_next().await.is_some() {} }).await;
-    tasks.shutdown().await;
+    acceptor.shutdown(limits.shutdown).await;
 }
 
 /// Serves one connection, starting with its handshake.
@@ -271,7 +255,6 @@ async fn run(
     shared: Arc<Shared>,
     strangers: Arc<Semaphore>,
     mut stopped: watch::Receiver<bool>,
-    _permit: OwnedSemaphorePermit,
 ) {
     let limits = shared.parts.limits.clone();
     let handshake_result = tokio::select! {
