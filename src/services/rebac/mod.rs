@@ -8,12 +8,11 @@ pub mod tuples;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
+use chrono::{DateTime, SecondsFormat};
 use nexus_kernel::{FileId, Ino, ZoneIndex};
 use nexus_rebac::{Condition, Model, Object, Tuple, User};
 use parking_lot::Mutex;
 use sea_query::ExprTrait;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use crate::api::Action;
 use crate::auth::{Auth, require_group, users};
@@ -43,7 +42,7 @@ fn relation_of(action: Action) -> &'static str {
 
 /// The parameters that every condition gets.
 fn base_context() -> nexus_rebac::Context {
-    let now = OffsetDateTime::now_utc().format(&Rfc3339).unwrap_or_default();
+    let now = DateTime::from_timestamp_nanos(crate::util::now_ns()).to_rfc3339_opts(SecondsFormat::AutoSi, true);
     nexus_rebac::Context::from_iter([("current_time".to_owned(), now.into())])
 }
 

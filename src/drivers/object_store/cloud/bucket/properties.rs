@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use chrono::{DateTime, Datelike, SecondsFormat};
 use object_store::{Attribute, Attributes, TagSet};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use super::super::url::Provider;
 use super::amend::{ENCRYPTION, Reply};
@@ -148,8 +147,9 @@ fn guess(key: &str) -> Option<&'static str> {
 
 /// Parses decimal seconds since 1970, or RFC 3339.
 fn parse_time(text: &str) -> Option<(i64, u32)> {
-    if let Ok(time) = OffsetDateTime::parse(text, &Rfc3339) {
-        return Some((time.unix_timestamp(), time.nanosecond()));
+    if let Ok(time) = DateTime::parse_from_rfc3339(text) {
+        // A leap second has more nanoseconds.
+        return Some((time.timestamp(), time.timestamp_subsec_nanos().min(999_999_999)));
     }
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     seconds.parse::<i64>().ok()?;
@@ -165,9 +165,8 @@ fn format_time(provider: Provider, (seconds, nanos): (i64, u32)) -> Option<Strin
         let fraction = format!(".{:09}", total % NANOS);
         return Some(format!("{sign}{}{}", total / NANOS, fraction.trim_end_matches('0').trim_end_matches('.')));
     }
-    let time = OffsetDateTime::from_unix_timestamp(seconds).ok()?;
-    let (hour, minute, second) = time.to_hms();
-    Some(format!("{}T{hour:02}:{minute:02}:{second:02}.{nanos:09}Z", time.date()))
+    let time = DateTime::from_timestamp(seconds, nanos).filter(|time| time.year().abs() <= 9999)?;
+    Some(time.to_rfc3339_opts(SecondsFormat::Nanos, true))
 }
 
 /// The unescaped text of each element called `name`.

@@ -3,10 +3,9 @@
 
 use std::time::Duration;
 
+use chrono::DateTime;
 use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
 use serde::Deserialize;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use super::super::refresh::{Keys, Validity};
 use super::fetch::checked;
@@ -35,7 +34,7 @@ fn run(command: &str) -> CodedResult<Keys> {
     let output = output.ok_or_else(|| error!(TimedOut, "it timed out; it cannot prompt for input"))?;
     let output: Output = serde_json::from_slice(&output)
         .map_err(|_| error!(InvalidInput, "expected JSON with AccessKeyId and SecretAccessKey"))?;
-    let expiry = output.expiration.map(|text| OffsetDateTime::parse(&text, &Rfc3339)).transpose();
+    let expiry = output.expiration.map(|text| DateTime::parse_from_rfc3339(&text)).transpose();
     let expiry = expiry.map_err(|_| error!(InvalidInput, "its Expiration is not an RFC 3339 time"))?;
     let validity = expiry.map_or(Validity::Unlimited, |end| Validity::Until(end.into()));
     checked("its output", &output.access_key_id, &output.secret_access_key, output.session_token.as_deref(), validity)
