@@ -5,11 +5,12 @@
 use bytes::Bytes;
 use std::ops::ControlFlow;
 
-use crate::command::AttrChange;
+use crate::command::{AttrChange, NewKind, RenameMode};
 use crate::error::{Error, Result};
 use crate::fs::{Attr, Caller, DirEntry, NexusFs, XattrFlags};
 use crate::ids::FileId;
 use crate::model::FileKind;
+use crate::vfs::split_last_name;
 
 /// The maximum number of symbolic links followed in one path, as in Linux.
 pub const MAX_LINKS_FOLLOWED: usize = 40;
@@ -28,7 +29,11 @@ pub enum LastLink {
 /// Metadata access by path.
 ///
 /// Paths are byte strings with `/` between components. They start at the root of the volume, with or without a leading
-/// `/`, and so do absolute symlink targets. `..` at the root is the root. Permissions are not checked.
+/// `/`, and so do absolute symlink targets. `..` at the root is the root. Permissions are not checked, and
+/// paths do not lead into other zones.
+///
+/// The methods that change names never follow a last symbolic link. They fail with [`Error::Invalid`] if a path is the
+/// root or ends in `.` or `..`, and by default with [`Error::NotSupported`].
 pub trait FileMetadataProtocol: Send + Sync {
     /// Resolves a path to a file id. Fails with [`Error::NotFound`], with [`Error::NotDirectory`] if an intermediate
     /// component is not a directory, with [`Error::LinkLoop`] after [`MAX_LINKS_FOLLOWED`] symbolic links, or with
@@ -62,6 +67,24 @@ pub trait FileMetadataProtocol: Send + Sync {
 
     /// Removes an extended attribute.
     fn remove_xattr(&self, path: &[u8], name: &[u8]) -> Result<()>;
+
+    /// Creates a file of any type, which belongs to `owner`.
+    fn create_path(&self, owner: &Caller, path: &[u8], kind: NewKind, mode: u32) -> Result<Attr> {
+        let _ = (owner, path, kind, mode);
+        Err(Error::NotSupported)
+    }
+
+    /// Renames a file of any type.
+    fn rename_path(&self, from: &[u8], to: &[u8], mode: RenameMode) -> Result<()> {
+        let _ = (from, to, mode);
+        Err(Error::NotSupported)
+    }
+
+    /// Removes a name of a file, or an empty directory.
+    fn delete_path(&self, path: &[u8]) -> Result<()> {
+        let _ = path;
+        Err(Error::NotSupported)
+    }
 }
 
 impl FileMetadataProtocol for NexusFs {
@@ -126,6 +149,48 @@ impl FileMetadataProtocol for NexusFs {
 
     fn remove_xattr(&self, path: &[u8], name: &[u8]) -> Result<()> {
         self.removexattr(self.resolve(path, LastLink::Follow)?, name)
+    }
+
+    fn create_path(&self, owner: &Caller, path: &[u8], kind: NewKind, mode: u32) -> Result<Attr> {
+        let last = LastName::of(self, path)?;
+        if path.ends_with(b"/") && kind != NewKind::Directory {
+            return Err(Error::NotDirectory);
+        }
+        self.mknod(owner, last.dir, last.name, kind, mode)
+    }
+
+    fn rename_path(&self, from: &[u8], to: &[u8], mode: RenameMode) -> Result<()> {
+        let source = LastName::of(self, from)?;
+        let target = LastName::of(self, to)?;
+        if (from.ends_with(b"/") || to.ends_with(b"/")) && !self.lookup(source.dir, source.name)?.inode.is_dir() {
+            return Err(Error::NotDirectory);
+        }
+        self.rename(source.dir, source.name, target.dir, target.name, mode, false)
+    }
+
+    fn delete_path(&self, path: &[u8]) -> Result<()> {
+        let last = LastName::of(self, path)?;
+        if path.ends_with(b"/") || self.lookup(last.dir, last.name)?.inode.is_dir() {
+            self.rmdir(last.dir, last.name)
+        } else {
+            self.unlink(last.dir, last.name)
+        }
+    }
+}
+
+/// The last component of a path, which need not exist, and its directory.
+struct LastName<'a> {
+    dir: FileId,
+    name: &'a [u8],
+}
+
+impl<'a> LastName<'a> {
+    fn of(fs: &NexusFs, path: &'a [u8]) -> Result<LastName<'a>> {
+        if path.len() > MAX_PATH_BYTES {
+            return Err(Error::NameTooLong);
+        }
+        let (dir, name) = split_last_name(path)?;
+        Ok(LastName { dir: walk(fs, dir, LastLink::Follow)?.node, name })
     }
 }
 

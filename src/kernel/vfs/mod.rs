@@ -34,5 +34,6 @@ pub use layer::{Layer, Stage, chain};
 pub(crate) use locks::LockedFile;
 pub use locks::{LocalLocks, LockMirror};
 pub use mount_table::{AttachedFileSystems, MountTable, PinnedDir, is_attached};
+pub(crate) use path::split_last_name;
 pub use path::{Follow, Resolved, walk, walk_to_parent};
 pub use permission::{Access, PermissionCheck, check_access};

@@ -105,13 +105,19 @@ pub fn walk_to_parent<'a, 'p>(
     path: &'p [u8],
 ) -> Result<(Resolved<'a>, &'p [u8])> {
     check(path)?;
+    let (dir, name) = split_last_name(path)?;
+    Ok((walk(fs, ctx, root, if dir.is_empty() { b"." } else { dir }, Follow::All)?, name))
+}
+
+/// Splits a path before its last name, and drops trailing slashes. Fails if it ends in `.` or `..`, or is the root.
+pub(crate) fn split_last_name(path: &[u8]) -> Result<(&[u8], &[u8])> {
     let end = path.iter().rposition(|byte| *byte != b'/').map_or(0, |last| last + 1);
     let (path, _) = path.split_at(end);
     let (dir, name) = path.split_at(path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1));
     if matches!(name, b"" | b"." | b"..") {
         return Err(Error::Invalid);
     }
-    Ok((walk(fs, ctx, root, if dir.is_empty() { b"." } else { dir }, Follow::All)?, name))
+    Ok((dir, name))
 }
 
 fn check(path: &[u8]) -> Result<()> {

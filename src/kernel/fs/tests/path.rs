@@ -1,7 +1,7 @@
 //! Tests of metadata access by path.
 
 use super::*;
-use crate::command::{AttrChange, XattrMode};
+use crate::command::{AttrChange, RenameMode, XattrMode};
 use crate::error::Error;
 use crate::fs::XattrFlags;
 use crate::protocol::{FileMetadataProtocol, LastLink, MAX_LINKS_FOLLOWED};
@@ -85,4 +85,45 @@ fn metadata_is_read_and_changed_by_path() {
     assert_eq!(rig.fs.list_xattrs(b"d/f1").unwrap(), [&b"trusted.b"[..], b"user.a"]);
     rig.fs.remove_xattr(b"l", b"user.a").unwrap();
     assert_eq!(rig.fs.get_xattr(b"l", b"user.a"), Err(Error::NoAttribute));
+}
+
+#[test]
+fn files_are_created_renamed_and_deleted_by_path() {
+    let rig = Rig::plain();
+    let create = |path: &str, kind| rig.fs.create_path(&USER, path.as_bytes(), kind, 0o777);
+    let dir = create("/d/", NewKind::Directory).unwrap();
+    assert_eq!((dir.inode.uid, dir.inode.mode), (USER.uid, 0o755));
+    create("l", NewKind::Symlink("d".into())).unwrap();
+    let file = create("l/f", NewKind::Regular).unwrap().node;
+    assert_eq!(rig.lookup(dir.node, "f"), Ok(file));
+    assert_eq!(create("d/f", NewKind::Regular), Err(Error::Exists));
+    assert_eq!(create("x/f", NewKind::Regular), Err(Error::NotFound));
+    assert_eq!(create("d/f/g", NewKind::Regular), Err(Error::NotDirectory));
+    assert_eq!(create(&"/".repeat(4097), NewKind::Regular), Err(Error::NameTooLong));
+
+    assert_eq!(rig.fs.rename_path(b"d/f", b"l", RenameMode::NoReplace), Err(Error::Exists));
+    rig.fs.rename_path(b"d/f", b"l/g", RenameMode::Replace).unwrap();
+    assert_eq!(rig.lookup(dir.node, "g"), Ok(file));
+
+    assert_eq!(rig.fs.delete_path(b"d"), Err(Error::NotEmpty));
+    rig.fs.delete_path(b"l").unwrap();
+    rig.fs.delete_path(b"d/g").unwrap();
+    rig.fs.delete_path(b"d/").unwrap();
+    assert_eq!(rig.fs.delete_path(b"d"), Err(Error::NotFound));
+    assert!(rig.fs.list(b"/", 0, 10).unwrap().is_empty());
+}
+
+#[test]
+fn a_change_by_path_needs_a_name_and_a_trailing_slash_needs_a_directory() {
+    let rig = Rig::plain();
+    rig.dir(ROOT, "d");
+    rig.file(ROOT, "f");
+    for path in ["", "/", "d/.", "d/.."] {
+        assert_eq!(rig.fs.delete_path(path.as_bytes()), Err(Error::Invalid), "{path:?}");
+    }
+    assert_eq!(rig.fs.create_path(&USER, b"g/", NewKind::Regular, 0o644), Err(Error::NotDirectory));
+    assert_eq!(rig.fs.rename_path(b"f/", b"g", RenameMode::Replace), Err(Error::NotDirectory));
+    assert_eq!(rig.fs.rename_path(b"f", b"g/", RenameMode::Replace), Err(Error::NotDirectory));
+    assert_eq!(rig.fs.delete_path(b"f/"), Err(Error::NotDirectory));
+    assert_eq!(rig.fs.rename_path(b"d/", b"e/", RenameMode::Replace), Ok(()));
 }
