@@ -9,7 +9,8 @@ use nexus_kernel::model::{Amount, MAX_QUOTAS, Quota};
 use nexus_kernel::query::history::read;
 use nexus_kernel::query::names::first_name;
 use nexus_kernel::query::quota::{all_quotas, quota};
-use nexus_kernel::{Error as KernelError, FileId, Ino, MetaRead, Result as KernelResult};
+use nexus_kernel::query::tree::trace_path;
+use nexus_kernel::{Error as KernelError, FileId, Ino, Result as KernelResult};
 
 use super::snapshots::Place;
 use super::snapshots::catalog::{Catalog, Timeline};
@@ -112,20 +113,11 @@ impl QuotaManager<'_> {
 
 fn info(timeline: &Timeline, dir: Ino, quota: &Quota) -> KernelResult<QuotaInfo> {
     let branch = timeline.branch.as_ref().map(|(record, _)| record.name.clone());
-    let (dir, path) = match branch {
-        Some(_) => (timeline.top, PathBuf::new()),
-        None => (dir, read(&*timeline.zone, |state| path_of(state, dir))?),
+    let (dir, names) = match branch {
+        Some(_) => (timeline.top, Vec::new()),
+        None => (dir, read(&*timeline.zone, |state| trace_path(dir, |at| first_name(state, at)))?.names),
     };
+    let path: PathBuf = names.iter().map(|name| OsStr::from_bytes(name)).collect();
     let place = Place { zone: timeline.index, branch, dir: Some(FileId::new(timeline.index, dir)), path };
     Ok(QuotaInfo { place, limit: quota.limit, used: quota.used(), is_counting: quota.cursor.is_some() })
-}
-
-fn path_of(state: &dyn MetaRead, mut dir: Ino) -> KernelResult<PathBuf> {
-    let mut names = Vec::new();
-    for _ in 0..state.usage()?.inodes {
-        let Some(name) = first_name(state, dir)? else { break };
-        names.push(name.name);
-        dir = name.parent;
-    }
-    Ok(names.iter().rev().map(|name| OsStr::from_bytes(name)).collect())
 }

@@ -56,17 +56,12 @@ pub fn is_repository(zone: &dyn Zone, dir: Ino, name: &[u8]) -> Result<bool> {
 /// Returns everything below a directory.
 #[cfg(feature = "cluster")]
 pub fn descendants(zone: &dyn Zone, dir: Ino) -> Result<Vec<Ino>> {
-    use nexus_kernel::model::{self, Dentry};
+    use nexus_kernel::query::tree::{Next, walk_zone};
 
     let mut found = Vec::new();
-    let mut pending = vec![dir];
-    while let Some(dir) = pending.pop() {
-        nexus_kernel::query::scan::pages(zone, nexus_kernel::Table::Dentry, dir.0, dir.0 + 1, &mut |_, value| {
-            let entry: Dentry = model::decode("dentry", value)?;
-            found.push(entry.ino);
-            pending.extend((entry.kind == FileKind::Directory).then_some(entry.ino));
-            Ok(std::ops::ControlFlow::Continue(()))
-        })?;
-    }
+    walk_zone(zone, dir, |entry| {
+        found.push(entry.dentry.ino);
+        Ok(Next::Continue)
+    })?;
     Ok(found)
 }

@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
 
 use nexus_kernel::machine::MOUNT_PREFIX;
-use nexus_kernel::model::{self, Blob, Dentry, Extent, FileKind, Inode, Placement, Usage, keys};
+use nexus_kernel::model::{self, Blob, Extent, FileKind, Inode, Placement, Usage, keys};
 use nexus_kernel::ports::metastore::{Key, MetaRead};
+use nexus_kernel::query::tree::{Next, WalkEntry, walk};
 use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Table};
 
 /// The approximate size of each emitted batch.
@@ -42,8 +43,6 @@ struct Export<'a> {
     batch: Vec<Pair>,
     bytes: usize,
     usage: Usage,
-    /// Directories still to be listed, each with its inode number in the new zone.
-    to_visit: Vec<(Ino, Ino)>,
     /// Files with hard links that have not all been seen: the number remaining, and one name.
     linked: HashMap<Ino, (u32, Vec<u8>)>,
     /// The bytes of each blob that the subtree refers to.
@@ -63,16 +62,16 @@ pub fn export(
         batch: Vec::new(),
         bytes: 0,
         usage: Usage { next_ino: state.usage()?.next_ino, ..Usage::default() },
-        to_visit: vec![(top, Ino::ROOT)],
         linked: HashMap::new(),
         live: BTreeMap::new(),
     };
     let mut root = state.inode(top)?.ok_or(Error::Stale)?;
     root.parent = Ino::ROOT;
     export.inode(top, Ino::ROOT, root)?;
-    while let Some((dir, renamed)) = export.to_visit.pop() {
-        export.directory(dir, renamed)?;
-    }
+    walk(state, top, |entry| {
+        let renamed = if entry.parent == top { Ino::ROOT } else { entry.parent };
+        export.entry(entry, renamed).map(|()| Next::Continue)
+    })?;
     if let Some((ino, (_, name))) = export.linked.iter().next() {
         return Err(ExportError::Linked { ino: *ino, name: name.clone() });
     }
@@ -138,40 +137,35 @@ impl Export<'_> {
         Ok(())
     }
 
-    fn directory(&mut self, dir: Ino, renamed: Ino) -> Result<()> {
-        for (key, value) in self.records(Table::Dentry, dir, renamed)? {
-            self.put(Table::Dentry, key, &value)?;
-            let dentry = Dentry::decode(&value)?;
-            let lost = || Error::Corrupt(format!("an entry of directory {dir} refers to missing inode {}", dentry.ino));
-            let mut inode = self.state.inode(dentry.ino)?.ok_or_else(lost)?;
-            match dentry.kind {
-                FileKind::Directory => {
-                    inode.parent = renamed;
-                    self.to_visit.push((dentry.ino, dentry.ino));
-                }
-                FileKind::Mount => {
-                    inode.parent = renamed;
-                    // Leftover entries below a zone's mount point are not copied.
-                    inode.size = 0;
-                    inode.nlink = 2;
-                    let place = keys::sys(&format!("{MOUNT_PREFIX}{}", dentry.ino));
-                    self.put(Table::Sys, place, &renamed.0.to_be_bytes())?;
-                }
-                _ if inode.nlink > 1 => {
-                    let left = self.linked.get(&dentry.ino).map_or(inode.nlink, |(left, _)| *left) - 1;
-                    let met = self.linked.insert(dentry.ino, (left, dentry.name.to_vec())).is_some();
-                    if left == 0 {
-                        self.linked.remove(&dentry.ino);
-                    }
-                    if met {
-                        continue;
-                    }
-                }
-                _ => {}
+    /// Exports an entry and its inode. `renamed` is the number of the entry's directory in the new zone.
+    fn entry(&mut self, entry: WalkEntry, renamed: Ino) -> Result<()> {
+        let WalkEntry { parent: dir, position, dentry } = entry;
+        self.put(Table::Dentry, keys::dentry(renamed, position), &model::encode(&dentry)?)?;
+        let lost = || Error::Corrupt(format!("an entry of directory {dir} refers to missing inode {}", dentry.ino));
+        let mut inode = self.state.inode(dentry.ino)?.ok_or_else(lost)?;
+        match dentry.kind {
+            FileKind::Directory => inode.parent = renamed,
+            FileKind::Mount => {
+                inode.parent = renamed;
+                // Leftover entries below a zone's mount point are not copied.
+                inode.size = 0;
+                inode.nlink = 2;
+                let place = keys::sys(&format!("{MOUNT_PREFIX}{}", dentry.ino));
+                self.put(Table::Sys, place, &renamed.0.to_be_bytes())?;
             }
-            self.inode(dentry.ino, dentry.ino, inode)?;
+            _ if inode.nlink > 1 => {
+                let left = self.linked.get(&dentry.ino).map_or(inode.nlink, |(left, _)| *left) - 1;
+                let met = self.linked.insert(dentry.ino, (left, dentry.name.to_vec())).is_some();
+                if left == 0 {
+                    self.linked.remove(&dentry.ino);
+                }
+                if met {
+                    return Ok(());
+                }
+            }
+            _ => {}
         }
-        Ok(())
+        self.inode(dentry.ino, dentry.ino, inode)
     }
 
     fn blobs(&mut self) -> Result<()> {

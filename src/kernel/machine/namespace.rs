@@ -14,6 +14,7 @@ use crate::model::{
 };
 use crate::ports::clock::Timestamp;
 use crate::ports::metastore::{MetaRead, Table};
+use crate::query::tree::{ancestors_by, includes};
 
 /// The maximum number of extents that an unlink frees inline. A larger file becomes an orphan and is reaped later.
 const FREE_INLINE_EXTENTS: u32 = 64;
@@ -408,23 +409,13 @@ impl Txn<'_> {
     }
 
     /// Rejects moving directory `ino` into itself or one of its descendants.
-    fn check_not_below(&mut self, ino: Ino, to: Ino) -> Result<()> {
-        let mut at = to;
-        loop {
-            if at == ino {
-                return Err(Error::Invalid);
-            }
-            // Do not cache the ancestors, or a deep path would bloat the transaction.
-            let parent = match self.cached_inode(at) {
-                Some(inode) => inode.parent,
-                None => MetaRead::inode(self, at)?.ok_or(Error::Stale)?.parent,
-            };
-            // The root of a zone and the top of a branch are their own parents.
-            if parent == at {
-                return Ok(());
-            }
-            at = parent;
-        }
+    fn check_not_below(&self, ino: Ino, to: Ino) -> Result<()> {
+        // Do not cache the ancestors, or a deep path would bloat the transaction.
+        let parent_of = |at| match self.cached_inode(at) {
+            Some(inode) => Ok(Some(inode.parent)),
+            None => Ok(Some(MetaRead::inode(self, at)?.ok_or(Error::Stale)?.parent)),
+        };
+        if includes(ancestors_by(to, parent_of), ino)? { Err(Error::Invalid) } else { Ok(()) }
     }
 
     fn entry(&mut self, parent: Ino, dir: &Inode, name: Name<'_>) -> Result<Option<Entry>> {

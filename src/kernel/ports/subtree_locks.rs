@@ -16,6 +16,7 @@ use crate::ports::metastore::MetaRead;
 use crate::ports::zone::Zone;
 use crate::query::history::read;
 use crate::query::names::names_of;
+use crate::query::tree::{ancestors, includes};
 use crate::util::{interrupt, progress};
 
 /// How often a waiting thread checks whether it has been cancelled.
@@ -198,7 +199,7 @@ fn is_any_locked(state: &dyn MetaRead, locks: &[HeldSubtree], access: Access) ->
         let is_locked = match access {
             Access::File(ino) => ino != top && is_within(state, ino, top)?,
             Access::Entries(dir) => is_within(state, dir, top)?,
-            Access::Tree(dir) => is_within(state, dir, top)? || is_dir_within(state, top, dir)?,
+            Access::Tree(dir) => is_within(state, dir, top)? || includes(ancestors(state, top), dir)?,
         };
         if is_locked {
             return Ok(true);
@@ -211,24 +212,12 @@ fn is_any_locked(state: &dyn MetaRead, locks: &[HeldSubtree], access: Access) ->
 fn is_within(state: &dyn MetaRead, ino: Ino, top: Ino) -> Result<bool> {
     match state.inode(ino)? {
         None => return Ok(false),
-        Some(inode) if inode.is_dir() => return is_dir_within(state, ino, top),
+        Some(inode) if inode.is_dir() => return includes(ancestors(state, ino), top),
         Some(_) => {}
     }
     for name in names_of(state, ino)? {
-        if is_dir_within(state, name.parent, top)? {
+        if includes(ancestors(state, name.parent), top)? {
             return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-fn is_dir_within(state: &dyn MetaRead, mut dir: Ino, top: Ino) -> Result<bool> {
-    // The bound matters only if damage has made a cycle.
-    for _ in 0..=state.usage()?.inodes {
-        match state.inode(dir)? {
-            _ if dir == top => return Ok(true),
-            Some(inode) if inode.parent != dir => dir = inode.parent,
-            _ => break,
         }
     }
     Ok(false)

@@ -8,3 +8,4 @@ pub mod names;
 pub mod overlay;
 pub mod quota;
 pub mod scan;
+pub mod tree;

@@ -6,10 +6,11 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::history::{collect, record};
+use super::tree::{Next, ancestors, walk};
 use crate::error::Result;
 use crate::ids::Ino;
 use crate::model::history_keys::{self, NAME, QUOTA};
-use crate::model::{self, Amount, Dentry, Inode, OrphanCharge, Quota, QuotaSet, keys};
+use crate::model::{self, Amount, Inode, OrphanCharge, Quota, QuotaSet, keys};
 use crate::ports::metastore::{MetaRead, Table};
 
 /// The directories that have quotas. Every command reads the list, so it is stored as sorted numbers that need no decoding.
@@ -92,19 +93,15 @@ impl<'a> QuotaResolver<'a> {
         if self.dirs.contains(Quota::WHOLE_BRANCH) {
             return Ok(QuotaSet::from_slice(&[Quota::WHOLE_BRANCH]));
         }
-        let (mut found, mut at) = (QuotaSet::new(), dir);
-        // The bound matters only if damage has made a cycle.
-        for _ in 0..self.state.usage()?.inodes {
+        let mut found = QuotaSet::new();
+        for at in ancestors(self.state, dir) {
+            let at = at?;
             if let Some(rest) = self.known.get(&at) {
                 found.extend_from_slice(rest);
                 break;
             }
             if self.dirs.contains(at) {
                 found.push(at);
-            }
-            match self.state.inode(at)? {
-                Some(inode) if inode.parent != at => at = inode.parent,
-                _ => break,
             }
         }
         self.known.insert(dir, found.clone());
@@ -153,27 +150,19 @@ pub(crate) fn visit_below(
     mut max_entries: usize,
     visit: &mut dyn FnMut(Ino, &Inode) -> Result<()>,
 ) -> Result<bool> {
-    let (mut pending, mut seen, mut is_whole) = (vec![top], BTreeSet::from([top]), true);
-    while let Some(dir) = pending.pop().filter(|_| is_whole) {
-        let ((start, end), mut children) = (keys::prefix(dir.0), Vec::new());
-        state.try_scan(Table::Dentry, &start, &end, &mut |_, value| {
-            is_whole = children.len() < max_entries;
-            if !is_whole {
-                return Ok(ControlFlow::Break(()));
-            }
-            children.push(model::decode::<Dentry>("dentry", value)?.ino);
-            Ok(ControlFlow::Continue(()))
-        })?;
-        max_entries -= children.len();
-        for ino in children.into_iter().filter(|_| is_whole) {
-            let Some(inode) = state.inode(ino)? else { continue };
-            if inode.nlink == 1 && !inode.is_dir() || seen.insert(ino) {
-                pending.extend(inode.is_dir().then_some(ino));
-                visit(ino, &inode)?;
-            }
+    let mut seen = BTreeSet::from([top]);
+    walk(state, top, |entry| {
+        if max_entries == 0 {
+            return Ok(Next::Stop);
         }
-    }
-    Ok(is_whole)
+        max_entries -= 1;
+        let ino = entry.dentry.ino;
+        let Some(inode) = state.inode(ino)? else { return Ok(Next::Skip) };
+        if inode.nlink == 1 && !inode.is_dir() || seen.insert(ino) {
+            visit(ino, &inode)?;
+        }
+        Ok(if inode.is_dir() { Next::Enter } else { Next::Skip })
+    })
 }
 
 /// Computes the total that a quota must have, without the name index. Returns `None` if the directory has more than

@@ -12,7 +12,7 @@ use crate::ports::zone::Zone;
 use crate::query::history;
 
 /// The number of records per read transaction, which keeps each transaction short.
-const PAGE: usize = 2048;
+pub(super) const PAGE: usize = 2048;
 
 /// A file extent that refers to a given blob.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

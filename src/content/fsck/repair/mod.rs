@@ -27,6 +27,8 @@ use std::fmt;
 use bytes::Bytes;
 use nexus_kernel::model::{FileKind, Inode, InodeFlags};
 use nexus_kernel::ports::metastore::Key;
+use nexus_kernel::query::names::InodeName;
+use nexus_kernel::query::tree::{TracedPath, trace_path};
 use nexus_kernel::{BlobId, Error, Ino, Result, Table, Timestamp, Zone};
 
 use crate::SegmentStore;
@@ -132,17 +134,14 @@ impl Repair {
 
     /// The path of an inode's first name, or its number if it is not reachable from the root.
     fn path(&self, ino: u64) -> String {
-        let mut parts = Vec::new();
-        let mut at = ino;
-        while at != Ino::ROOT.0 && parts.len() < 4096 {
-            let Some((parent, name)) = self.model.first_name(at) else {
-                return format!("inode {ino}");
-            };
-            parts.push(String::from_utf8_lossy(name).into_owned());
-            at = parent;
+        let name_of = |at: Ino| {
+            let found = self.model.first_name(at.0).filter(|_| at != Ino::ROOT);
+            Ok(found.map(|(parent, name)| InodeName { parent: Ino(parent), name: Bytes::copy_from_slice(name) }))
+        };
+        match trace_path(Ino(ino), name_of) {
+            Ok(TracedPath { top: Ino::ROOT, names }) => format!("/{}", String::from_utf8_lossy(&names.join(&b'/'))),
+            _ => format!("inode {ino}"),
         }
-        parts.reverse();
-        format!("/{}", parts.join("/"))
     }
 
     fn lose(&mut self, ino: u64, bytes: u64) {

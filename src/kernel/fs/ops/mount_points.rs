@@ -13,11 +13,9 @@ use crate::model::Name;
 use crate::model::{self, Dentry, InodeFlags, MountTarget, keys};
 use crate::ports::metastore::{MetaRead, Table};
 use crate::ports::zone::Zone;
-use crate::query::names::names_of;
+use crate::query::names::{InodeName, names_of};
+use crate::query::tree::trace_path;
 use crate::router::VfsRouter;
-
-/// The maximum directory depth when walking up to the root.
-const MAX_DEPTH: usize = 4096;
 
 /// A mount point of another zone.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -128,20 +126,15 @@ fn target_at(zone: &dyn Zone, ino: Ino) -> Result<Option<MountTarget>> {
 
 /// Returns the path components of a directory, from the root.
 fn path_of(state: &dyn MetaRead, ino: Ino) -> Result<Vec<Bytes>> {
-    let (mut path, mut at) = (Vec::new(), ino);
-    loop {
-        let parent = state.inode(at)?.ok_or(Error::Stale)?.parent;
-        if parent == at {
-            break;
-        }
-        path.push(name_of(state, parent, at)?.ok_or(Error::Stale)?);
-        at = parent;
-        if path.len() > MAX_DEPTH {
-            return Err(Error::Corrupt(format!("directory {ino} is its own ancestor")));
-        }
+    let parent_of = |at| state.inode(at)?.map(|inode| inode.parent).ok_or(Error::Stale);
+    let path = trace_path(ino, |at| match parent_of(at)? {
+        parent if parent == at => Ok(None),
+        parent => Ok(Some(InodeName { parent, name: name_of(state, parent, at)?.ok_or(Error::Stale)? })),
+    })?;
+    if parent_of(path.top)? != path.top {
+        return Err(Error::Corrupt(format!("directory {ino} is its own ancestor")));
     }
-    path.reverse();
-    Ok(path)
+    Ok(path.names)
 }
 
 /// Returns the name of `ino` in `parent`.

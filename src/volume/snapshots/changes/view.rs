@@ -10,6 +10,7 @@ use nexus_kernel::ports::metastore::{Table, TryVisitor};
 use nexus_kernel::query::history::read;
 use nexus_kernel::query::names::{InodeName, names_of};
 use nexus_kernel::query::scan;
+use nexus_kernel::query::tree::{Next, walk_zone};
 use nexus_kernel::util::progress;
 use nexus_kernel::{Error, Ino, NexusFs, Result, Zone};
 
@@ -106,12 +107,12 @@ impl View {
 
     /// Returns every inode below the root.
     pub fn all_inodes(&self) -> Result<Vec<Ino>> {
-        let (mut found, mut dirs) = (Vec::new(), vec![self.root]);
-        while let Some(dir) = dirs.pop() {
-            for entry in self.list(dir)? {
-                found.push(entry.ino);
-                dirs.extend((entry.kind == FileKind::Directory).then_some(entry.ino));
-            }
+        let mut found = Vec::new();
+        if !self.is_empty {
+            walk_zone(&*self.zone, self.root, |entry| {
+                found.push(entry.dentry.ino);
+                progress::check().map(|()| Next::Continue)
+            })?;
         }
         Ok(found)
     }

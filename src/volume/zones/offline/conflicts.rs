@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::ops::ControlFlow;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,9 +10,9 @@ use nexus_kernel::command::{HistoryOp, JournalOp, Patch, PatchName, RecordChange
 use nexus_kernel::model::{self, Dentry, FileKind, JournalEntry, MAX_JOURNAL_PATH_BYTES};
 use nexus_kernel::query::history::{head, read};
 use nexus_kernel::query::names::first_name;
-use nexus_kernel::query::scan;
+use nexus_kernel::query::tree::{Next, trace_path, walk_zone};
 use nexus_kernel::util::text::printable;
-use nexus_kernel::{Error, FileId, Ino, Name, ReadSet, Result as KernelResult, Table, Timestamp, Zone};
+use nexus_kernel::{Error, FileId, Ino, Name, ReadSet, Result as KernelResult, Timestamp, Zone};
 use nexus_zone::cluster::node::JoinedZone;
 
 use super::{Offline, refused};
@@ -270,15 +269,10 @@ fn remove_name(zone: &dyn Zone, patch: &mut Patch, parent: Ino, entry: Dentry) -
 }
 
 fn remove_tree(zone: &dyn Zone, patch: &mut Patch, parent: Ino, top: Dentry) -> KernelResult<()> {
-    let mut pending = vec![(parent, top)];
-    while let Some((parent, entry)) = pending.pop() {
-        if entry.kind == FileKind::Directory {
-            scan::pages(zone, Table::Dentry, entry.ino.0, entry.ino.0.saturating_add(1), &mut |_, value| {
-                pending.push((entry.ino, model::decode("dentry", value)?));
-                Ok(ControlFlow::Continue(()))
-            })?;
-        }
-        remove_name(zone, patch, parent, entry)?;
+    let Dentry { ino, kind, .. } = top;
+    remove_name(zone, patch, parent, top)?;
+    if kind == FileKind::Directory {
+        walk_zone(zone, ino, |entry| remove_name(zone, patch, entry.parent, entry.dentry).map(|()| Next::Continue))?;
     }
     Ok(())
 }
@@ -312,14 +306,11 @@ pub(super) fn announce(zone: &dyn Zone, conflicts: &[ConflictRecord]) {
 
 /// Returns a directory's path as the name index has it, with a slash after each name.
 fn indexed_path(zone: &dyn Zone, dir: Ino) -> KernelResult<Vec<u8>> {
-    read(zone, |state| {
-        let (mut path, mut at) = (Vec::new(), dir);
-        while at != Ino::ROOT && path.len() < MAX_JOURNAL_PATH_BYTES {
-            let name = first_name(state, at)?.ok_or(Error::Stale)?;
-            (path, at) = ([&*name.name, b"/".as_slice(), path.as_slice()].concat(), name.parent);
-        }
-        Ok(path)
-    })
+    let path = read(zone, |state| trace_path(dir, |at| first_name(state, at)))?;
+    if path.top != Ino::ROOT {
+        return Err(Error::Stale);
+    }
+    Ok(path.names.iter().flat_map(|name| name.iter().chain(b"/")).copied().collect())
 }
 
 fn joined_path(dir: &[u8], name: &[u8]) -> Vec<u8> {

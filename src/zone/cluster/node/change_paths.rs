@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use nexus_kernel::model::{Dentry, keys};
 use nexus_kernel::query::history::read;
-use nexus_kernel::query::names::names_of;
+use nexus_kernel::query::names::{InodeName, names_of};
+use nexus_kernel::query::tree::trace_path;
 use nexus_kernel::{Ino, Name, Result, Table, Zone};
 use parking_lot::Mutex;
 
@@ -25,8 +26,6 @@ const PAGE: usize = 4096;
 const SCAN_TIME: Duration = Duration::from_secs(5);
 /// How long to wait for the local replica to apply events that another member reported.
 const APPLY_TIME: Duration = Duration::from_secs(1);
-/// Most components of a path.
-const MAX_DEPTH: usize = 4096;
 
 /// A directory and a name in it.
 type Link = (Ino, Bytes);
@@ -153,17 +152,12 @@ impl Resolver<'_> {
     }
 
     /// The path of an inode at the event with this `next`.
-    fn path(&mut self, mut ino: Ino, next: u64) -> Result<Option<Vec<u8>>> {
-        let mut names = Vec::new();
-        while ino != Ino::ROOT {
-            let Some((parent, name)) = self.link(ino, next)?.filter(|_| names.len() < MAX_DEPTH) else {
-                return Ok(None);
-            };
-            names.push(name.to_vec());
-            ino = parent;
-        }
-        names.reverse();
-        Ok(Some(names.join(&b'/')))
+    fn path(&mut self, ino: Ino, next: u64) -> Result<Option<Vec<u8>>> {
+        let path = trace_path(ino, |at| match at {
+            Ino::ROOT => Ok(None),
+            _ => Ok(self.link(at, next)?.map(|(parent, name)| InodeName { parent, name })),
+        })?;
+        Ok((path.top == Ino::ROOT).then(|| path.names.join(&b'/')))
     }
 
     fn link(&mut self, ino: Ino, next: u64) -> Result<Option<Link>> {

@@ -3,16 +3,13 @@
 //! While a zone is paused, file changes block on all members. The pause is a lease: a marker in the zone's state that
 //! its owner keeps renewing. The leader removes a marker that is no longer renewed, because its owner is gone.
 
-use std::collections::HashSet;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use nexus_kernel::model::{Dentry, FileKind, keys};
 use nexus_kernel::query::scan::detached;
+use nexus_kernel::query::tree::{Next, WalkEntry, walk};
 use nexus_kernel::util::worker::{Stop, Worker};
-use nexus_kernel::{Command, Error, Ino, ReadSet, Result, Table, Zone};
+use nexus_kernel::{Command, Error, Ino, ReadSet, Result, Zone};
 use parking_lot::Mutex;
 
 use super::zone::RaftZone;
@@ -118,19 +115,10 @@ impl Shared {
 pub(super) fn is_detached(state: &State, wanted: &[Ino]) -> Result<bool> {
     let mut found = false;
     state.read(&mut |state| {
-        let mut to_visit = detached(state)?;
-        let mut seen: HashSet<Ino> = to_visit.iter().copied().collect();
-        found = wanted.iter().any(|ino| seen.contains(ino));
-        while let Some(dir) = to_visit.pop().filter(|_| !found) {
-            let (start, end) = keys::prefix(dir.0);
-            state.try_scan(Table::Dentry, &start, &end, &mut |_, value| {
-                let dentry = Dentry::decode(&Bytes::copy_from_slice(value))?;
-                found |= wanted.contains(&dentry.ino);
-                if dentry.kind == FileKind::Directory && seen.insert(dentry.ino) {
-                    to_visit.push(dentry.ino);
-                }
-                Ok(ControlFlow::Continue(()))
-            })?;
+        let search =
+            |entry: WalkEntry| Ok(if wanted.contains(&entry.dentry.ino) { Next::Stop } else { Next::Continue });
+        for top in detached(state)? {
+            found = found || wanted.contains(&top) || !walk(state, top, search)?;
         }
         Ok(())
     })?;
