@@ -115,7 +115,7 @@ pub mod content {
 pub mod quotas {
     pub use nexus_kernel::model::{Amount, MAX_QUOTAS};
 
-    pub use crate::volume::quotas::{QuotaChange, QuotaInfo, QuotaManager};
+    pub use nexus_history::{QuotaChange, QuotaInfo, QuotaManager};
 }
 
 /// The client of a server, and the arguments of [`Fs::connect_to`].
@@ -137,7 +137,7 @@ pub mod snapshots {
     pub use nexus_services::{UndoAction, UndoChange, UndoNote};
 
     pub use crate::api::{Change, Changes, Saved};
-    pub use crate::volume::snapshots::{
+    pub use nexus_history::{
         BranchCommits, BranchInfo, ChangeStatus, CommitsReport, Conflict, ConflictKind, ConflictLines, Diff,
         DiffRequest, ExcludesFile, FrontEnd, MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, Omission,
         OpenBranch, PathChange, PathFilter, Place, RestorePreview, RestoreReport, Schedule, Selector, Side,

@@ -17,6 +17,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("nexus-zone", &["nexus-kernel", "nexus-net", "nexus-proto"]),
     ("nexus-rebac", &[]),
     ("nexus-services", &["nexus-kernel", "nexus-rebac"]),
+    ("nexus-history", &["nexus-kernel", "nexus-errors", "nexus-zone", "nexus-services"]),
     ("nexus-bucketfs", &["nexus-kernel", "nexus-drivers"]),
     (
         "nexus",
@@ -26,6 +27,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "nexus-content",
             "nexus-zone",
             "nexus-services",
+            "nexus-history",
             "nexus-bucketfs",
             "nexus-remote",
         ],
@@ -164,13 +166,18 @@ fn imports_point_one_way() {
 }
 
 /// Only the root crate may choose drivers. The crates above it see only traits. The bucket file system is itself a
-/// driver of `FileSystem`, built on the bucket client, and the fuzz targets are tests.
+/// driver of `FileSystem`, built on the bucket client, the history crate opens branches, which are zones, and the fuzz
+/// targets are tests.
 #[test]
 fn only_the_root_crate_imports_drivers() {
     for (name, manifest) in members() {
         let reaches =
             ["nexus-drivers", "nexus-content", "nexus-zone"].iter().any(|driver| imports(&manifest).contains(*driver));
-        assert_eq!(reaches, ["nexus", "nexus-bucketfs", "nexus-fuzz"].contains(&name.as_str()), "{name}");
+        assert_eq!(
+            reaches,
+            ["nexus", "nexus-bucketfs", "nexus-history", "nexus-fuzz"].contains(&name.as_str()),
+            "{name}"
+        );
     }
 }
 

@@ -20,7 +20,7 @@ use super::names::{self, subject};
 use super::{BranchInfo, Selector, SnapshotManager};
 use crate::error::{Error, Result};
 
-/// A branch that is in use, and so cannot be removed. [`Volume::fs`](crate::Volume::fs) serves its files.
+/// A branch that is in use, and so cannot be removed. `Volume::fs` serves its files.
 ///
 /// When the last of these is dropped, the branch's unlinked files are freed even if they are still open.
 pub struct OpenBranch {
@@ -136,36 +136,33 @@ impl SnapshotManager {
     }
 
     /// Lists the names and ids of this node's branches. It waits for no zone.
-    #[cfg(feature = "services")]
-    pub(in crate::volume) fn branch_ids(&self) -> Result<Vec<(String, u64)>> {
+    #[doc(hidden)]
+    pub fn branch_ids(&self) -> Result<Vec<(String, u64)>> {
         let working = self.catalog.records()?.into_iter().filter(|record| record.role == BranchRole::Working);
         Ok(working.map(|record| (record.name, record.id.0)).collect())
     }
 
     /// Returns the name of the branch at an index, and the path of its directory in its parent.
-    #[cfg(feature = "services")]
-    pub(in crate::volume) fn describe_branch(
-        &self,
-        index: nexus_kernel::ZoneIndex,
-    ) -> Option<(String, std::path::PathBuf)> {
+    #[doc(hidden)]
+    pub fn describe_branch(&self, index: nexus_kernel::ZoneIndex) -> Option<(String, std::path::PathBuf)> {
         let (record, _) = self.catalog.timeline_of(FileId::new(index, nexus_kernel::Ino::ROOT)).ok()?.branch?;
         let info = self.branch_info((*record).clone()).ok()?;
         Some((info.name, info.parent?.path))
     }
 
     /// When the snapshot that a branch starts from was taken.
-    #[cfg(feature = "services")]
-    pub(in crate::volume) fn branch_point(&self, name: &str) -> Result<nexus_kernel::Timestamp> {
+    #[doc(hidden)]
+    pub fn branch_point(&self, name: &str) -> Result<nexus_kernel::Timestamp> {
         self.find_branch(name).map(|(.., base)| base.created)
     }
 
     /// Durably changes the marks of jobs in a zone.
-    #[cfg(feature = "services")]
-    pub(in crate::volume) fn change_marks(&self, zone: nexus_kernel::ZoneIndex, op: HistoryOp) -> KernelResult<()> {
+    #[doc(hidden)]
+    pub fn change_marks(&self, zone: nexus_kernel::ZoneIndex, op: HistoryOp) -> KernelResult<()> {
         let timeline = self.catalog.timeline_of(FileId::new(zone, nexus_kernel::Ino::ROOT));
         let timeline = timeline.map_err(|_| KernelError::Stale)?;
         if matches!(op, HistoryOp::SetAttempt(_)) && !timeline.zone.is_replicated() {
-            self.catalog.engine.dir.format().allow_history()?;
+            self.catalog.engine.dir.allow_history()?;
         }
         let changed = self.catalog.propose(&timeline, op);
         // A refusal is acted on too, so the mark that caused it must be durable.

@@ -12,8 +12,8 @@ use nexus_kernel::ports::subtree_locks::Access;
 use nexus_kernel::query::history::{self, read};
 use nexus_kernel::router::View;
 use nexus_kernel::{
-    BranchId, Command, ContentStore, Error as KernelError, FileId, Ino, Name, Outcome, ReadSet, Result as KernelResult,
-    SnapshotId, Zone, ZoneIndex, machine,
+    BranchId, Command, Error as KernelError, FileId, Ino, Name, Outcome, ReadSet, Result as KernelResult, SnapshotId,
+    Zone, ZoneIndex, machine,
 };
 use nexus_zone::{BranchCache, BranchZone};
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -22,15 +22,15 @@ use super::claims::{Area, Claim, Claims};
 use super::names::subject;
 use super::types::NoFrontEnd;
 use super::{FrontEnd, Place, Selector};
+use crate::engine_parts::EngineParts;
 use crate::error::{Error, Result};
-use crate::volume::engine::Engine;
 
 /// The number of directory entries that one command adds to the name index. Other changes wait for it.
 const INDEX_STEP_ENTRIES: u32 = 1024;
 
 /// A zone or a branch: something that changes and can have snapshots.
 #[derive(Clone)]
-pub(in crate::volume) struct Timeline {
+pub struct Timeline {
     /// What a branch of it calls it.
     pub id: BranchParent,
     /// The zone at the end of its chain of parents.
@@ -77,7 +77,7 @@ pub(super) fn components(path: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// The state that the snapshot manager, its thread and the garbage collector share.
-pub(in crate::volume) struct Catalog {
+pub struct Catalog {
     /// The branches that have been opened.
     open: Mutex<HashMap<BranchId, Timeline>>,
     /// The number of [`OpenBranch`](super::OpenBranch)es of each branch.
@@ -92,12 +92,12 @@ pub(in crate::volume) struct Catalog {
     /// The branches whose merge has released its claim to wait for its hooks. It changes only under `changing`.
     pub in_review: Mutex<HashSet<BranchParent>>,
     pub(super) front_end: RwLock<Arc<dyn FrontEnd>>,
-    pub engine: Arc<Engine>,
+    pub engine: EngineParts,
 }
 
 impl Catalog {
     /// Creates a catalog whose branches share a cache of `cache_bytes`.
-    pub fn new(engine: Arc<Engine>, cache_bytes: u64, memory_bytes: u64) -> Catalog {
+    pub fn new(engine: EngineParts, cache_bytes: u64, memory_bytes: u64) -> Catalog {
         let cache = Arc::new(BranchCache::new(cache_bytes));
         Catalog {
             open: Mutex::default(),
@@ -177,7 +177,7 @@ impl Catalog {
 
     /// Wraps a kernel error.
     pub fn error(&self, action: &str, error: KernelError) -> Error {
-        Error::kernel(self.engine.path(), action, error)
+        Error::kernel(self.engine.dir.path(), action, error)
     }
 
     /// The id of the volume's own zone, which stores the branches.
@@ -195,7 +195,7 @@ impl Catalog {
         timeline.zone.confirm_quorum()?;
         // The branch of a replicated zone is the first history of the zone that stores it.
         if matches!(op, HistoryOp::PutBranch(_)) {
-            self.engine.dir.format().allow_history()?;
+            self.engine.dir.allow_history()?;
         }
         let starts_history = matches!(
             op,
@@ -220,7 +220,7 @@ impl Catalog {
             _ => Ok(()),
         })?;
         // Other members may refuse the first command too. The zone's listener raises the format when it is applied.
-        if timeline.zone.is_replicated() { Ok(()) } else { self.engine.dir.format().allow_history() }
+        if timeline.zone.is_replicated() { Ok(()) } else { self.engine.dir.allow_history() }
     }
 
     /// The records of all branches, whatever their role.
@@ -380,7 +380,7 @@ impl Catalog {
     pub(super) fn require_index(&self, timeline: &Timeline) -> Result<()> {
         match self.build_index(timeline, &mut || true) {
             Ok(true) => Ok(()),
-            Ok(false) => Err(Error::ReadOnly(self.engine.path().to_owned())),
+            Ok(false) => Err(Error::ReadOnly(self.engine.dir.path().to_owned())),
             Err(error) => Err(self.error("build the name index", error)),
         }
     }

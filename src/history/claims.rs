@@ -18,12 +18,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What an operation works on.
 #[derive(Clone)]
-pub(in crate::volume) enum Area {
+pub enum Area {
     /// A directory of a zone or branch, by its path there. A rename can hide an overlap, which the preconditions of a
     /// patch then catch.
     Directory(BranchParent, PathBuf),
     /// All zones and branches.
-    #[cfg_attr(not(feature = "cluster"), expect(dead_code, reason = "only changes of zones claim it"))]
     Everything,
 }
 
@@ -51,13 +50,13 @@ struct Held {
 
 /// The claims of one volume.
 #[derive(Default)]
-pub(in crate::volume) struct Claims {
+pub struct Claims {
     held: Mutex<Vec<Held>>,
     released: Condvar,
 }
 
 /// Holds areas until it is dropped.
-pub(in crate::volume) struct Claim<'a> {
+pub struct Claim<'a> {
     claims: &'a Claims,
     number: u64,
 }

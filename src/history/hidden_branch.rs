@@ -60,7 +60,7 @@ impl Drop for Claim<'_> {
         let removed = self.record.as_ref().map_or(Ok(()), |record| {
             catalog.mark_removed(record)?;
             // The hold must outlive the record, also across a power loss.
-            nexus_kernel::Zone::sync(&*catalog.engine.root)?;
+            catalog.engine.root.sync()?;
             catalog
                 .propose(&self.parent, HistoryOp::SetHold { id: record.base.id, hold: self.hold, held: false })
                 .map(drop)

@@ -20,7 +20,7 @@ use nexus_kernel::{Error as KernelError, Ino, Lsn, Result as KernelResult, Snaps
 use super::catalog::{Catalog, Timeline};
 use super::retention;
 use crate::error::Result;
-use crate::volume::zone_quotas;
+use crate::zone_quotas;
 
 const TICK: Duration = Duration::from_secs(1);
 /// How long a zone or branch is left alone after an error. Waiting for a quorum would delay the others.
@@ -97,7 +97,7 @@ pub(super) fn run(catalog: &Catalog, stop: &Stop) {
 }
 
 /// Releases all content that no snapshot or branch needs, before returning. A replicated zone that fails is skipped.
-pub(in crate::volume) fn collect(catalog: &Catalog) -> Result<()> {
+pub fn collect(catalog: &Catalog) -> Result<()> {
     if catalog.engine.fs.is_read_only() {
         return Ok(());
     }
@@ -123,7 +123,7 @@ pub(in crate::volume) fn collect(catalog: &Catalog) -> Result<()> {
 
 /// Releases content at once if the disk is nearly full, so that the write that follows a removal finds the space.
 pub(super) fn collect_if_space_is_low(catalog: &Catalog) {
-    let space = nexus_kernel::ContentStore::space(&*catalog.engine.content);
+    let space = catalog.engine.content.space();
     if space.is_ok_and(|space| space.available < LOW_SPACE_BYTES.min(space.total / 4))
         && let Err(error) = collect(catalog)
     {
@@ -308,7 +308,7 @@ fn remove_leftovers(catalog: &Catalog, timeline: &Timeline, staged_before_secs: 
     for Snapshot { point, kind, holds, .. } in snapshots {
         for hold in holds.iter().filter(is_stale) {
             // The branch's removal has to be durable first.
-            nexus_kernel::Zone::sync(&*catalog.engine.root)?;
+            catalog.engine.root.sync()?;
             propose_if_needed(catalog, timeline, HistoryOp::SetHold { id: point.id, hold: *hold, held: false })?;
         }
         if kind == SnapshotKind::Internal && holds.is_empty() {

@@ -1,16 +1,5 @@
 //! [`SnapshotManager`]: a volume's snapshots and branches. docs/internals/snapshots.md explains how they are stored.
 
-mod branches;
-pub(super) mod catalog;
-mod changes;
-pub(super) mod claims;
-mod hidden_branch;
-pub(super) mod maintenance;
-mod names;
-mod retention;
-mod space;
-mod types;
-
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -24,22 +13,10 @@ use nexus_kernel::{Command, Error as KernelError, FileId, Ino, Name, Timestamp, 
 use nexus_services::{GrantKeeper, MergeGuard};
 use parking_lot::Mutex;
 
-use self::catalog::{Catalog, Timeline};
+use crate::catalog::{self, Catalog, Timeline};
 use crate::error::{Error, Result};
-
-pub use branches::OpenBranch;
-#[cfg(feature = "services")]
-pub(super) use changes::RunDetails;
-#[cfg(feature = "services")]
-pub(super) use changes::git::index::Index as GitIndex;
-pub use changes::{
-    BranchCommits, ChangeStatus, CommitsReport, Conflict, ConflictKind, ConflictLines, Diff, DiffRequest, ExcludesFile,
-    MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, Omission, PathChange, PathFilter, RestorePreview,
-    RestoreReport, Side, Touched, UndoReport, UndoRequest, UnmergedWork,
-};
-#[cfg(feature = "cluster")]
-pub(super) use changes::{ContentSource, Reconciliation, WHOLE_ZONE, is_program};
-pub use types::{BranchInfo, FrontEnd, Place, Schedule, Selector, SnapshotInfo, SnapshotSpace};
+use crate::types::{FrontEnd, Place, Schedule, Selector, SnapshotInfo, SnapshotSpace};
+use crate::{maintenance, names, space};
 
 /// The mode of a directory that a restore creates above the one that it restores. Its old mode is not known.
 const PARENT_MODE: u32 = 0o700;
@@ -47,14 +24,18 @@ const PARENT_MODE: u32 = 0o700;
 /// Takes, lists and removes snapshots and branches, and compares, merges and restores them.
 pub struct SnapshotManager {
     worker: Mutex<Option<Worker>>,
-    pub(super) merge_guard: OnceLock<Weak<dyn MergeGuard>>,
-    pub(super) grant_keeper: OnceLock<Weak<dyn GrantKeeper>>,
-    pub(super) catalog: Arc<Catalog>,
+    #[doc(hidden)]
+    pub merge_guard: OnceLock<Weak<dyn MergeGuard>>,
+    #[doc(hidden)]
+    pub grant_keeper: OnceLock<Weak<dyn GrantKeeper>>,
+    #[doc(hidden)]
+    pub catalog: Arc<Catalog>,
     is_stopped: AtomicBool,
 }
 
 impl SnapshotManager {
-    pub(super) fn new(catalog: Arc<Catalog>) -> SnapshotManager {
+    #[doc(hidden)]
+    pub fn new(catalog: Arc<Catalog>) -> SnapshotManager {
         SnapshotManager {
             worker: Mutex::new(None),
             merge_guard: OnceLock::new(),
@@ -65,7 +46,8 @@ impl SnapshotManager {
     }
 
     /// Starts the thread that takes and expires automatic snapshots, and frees what no snapshot needs.
-    pub(super) fn start(&self) -> Result<()> {
+    #[doc(hidden)]
+    pub fn start(&self) -> Result<()> {
         let catalog = self.catalog.clone();
         let worker = Worker::spawn_detachable("nexus-snapshots", move |stop| maintenance::run(&catalog, stop));
         *self.worker.lock() =
@@ -74,15 +56,16 @@ impl SnapshotManager {
     }
 
     /// Stops that thread, and ends every call of [`SnapshotManager::start_journal`] that is building a name index.
-    pub(super) fn stop(&self) {
+    #[doc(hidden)]
+    pub fn stop(&self) {
         self.is_stopped.store(true, Ordering::Relaxed);
         self.worker.lock().take();
     }
 
     /// Starts the change journal of a zone or branch, or sets its capacity. The first call builds the name index, which
     /// takes time proportional to the number of files.
-    #[cfg_attr(not(feature = "services"), allow(dead_code, reason = "only services start journals"))]
-    pub(in crate::volume) fn start_journal(&self, zone: ZoneIndex, capacity: u64) -> Result<()> {
+    #[doc(hidden)]
+    pub fn start_journal(&self, zone: ZoneIndex, capacity: u64) -> Result<()> {
         let catalog = &self.catalog;
         catalog.engine.check_writable()?;
         let timeline = catalog.timeline_of(FileId::new(zone, Ino::ROOT))?;
@@ -113,14 +96,14 @@ impl SnapshotManager {
     }
 
     /// See [`FrontEnd::covered`].
-    #[cfg(feature = "services")]
-    pub(super) fn covered(&self, zone: nexus_kernel::ZoneIndex) -> Vec<FileId> {
+    #[doc(hidden)]
+    pub fn covered(&self, zone: nexus_kernel::ZoneIndex) -> Vec<FileId> {
         self.catalog.front_end().covered(zone)
     }
 
     /// See [`FrontEnd::writable_buckets`].
-    #[cfg(feature = "services")]
-    pub(super) fn writable_buckets(&self) -> Vec<FileId> {
+    #[doc(hidden)]
+    pub fn writable_buckets(&self) -> Vec<FileId> {
         self.catalog.front_end().writable_buckets()
     }
 
@@ -153,8 +136,8 @@ impl SnapshotManager {
     }
 
     /// Makes a zone keep the version of each file in the directory of a run's snapshot when it changes hands.
-    #[cfg(feature = "services")]
-    pub(super) fn keep_versions(&self, run: &Selector) -> Result<()> {
+    #[doc(hidden)]
+    pub fn keep_versions(&self, run: &Selector) -> Result<()> {
         let (timeline, snapshot) = self.catalog.find_snapshot(run)?;
         let proposed = timeline.zone.propose(&JournalOp::KeepVersions { run: snapshot.point.id }.into());
         proposed.and_then(|_| timeline.zone.sync()).map_err(|error| match error {
@@ -196,7 +179,7 @@ impl SnapshotManager {
         Ok(total)
     }
 
-    /// Returns the top directory of a snapshot, which [`Volume::fs`](crate::Volume::fs) serves until it is removed.
+    /// Returns the top directory of a snapshot, which `Volume::fs` serves until it is removed.
     pub fn open_snapshot(&self, snapshot: &Selector) -> Result<FileId> {
         let (catalog, (timeline, found)) = (&self.catalog, self.catalog.find_snapshot(snapshot)?);
         let opened = catalog.engine.fs.open_snapshot(timeline.index, &found);
@@ -335,7 +318,7 @@ impl SnapshotManager {
     }
 
     /// Applies a patch in a way that keeps the front end's caches coherent.
-    fn apply(&self, timeline: &Timeline, patch: Patch) -> nexus_kernel::Result<()> {
+    pub(crate) fn apply(&self, timeline: &Timeline, patch: Patch) -> nexus_kernel::Result<()> {
         timeline.zone.confirm_quorum()?;
         self.catalog.admit(timeline, None)?;
         let (front_end, mut patch) = (self.catalog.front_end(), Some(patch));
@@ -346,7 +329,7 @@ impl SnapshotManager {
 
     /// Returns the live directory of a snapshot. If that has been removed, its successor is the directory at the same
     /// path, which is created if there is none.
-    fn restore_home(&self, timeline: &Timeline, snapshot: &Snapshot) -> nexus_kernel::Result<Ino> {
+    pub(crate) fn restore_home(&self, timeline: &Timeline, snapshot: &Snapshot) -> nexus_kernel::Result<Ino> {
         let home = match timeline.find_home(snapshot.home, &snapshot.path)? {
             Some(home) => home,
             None => self.create_home(timeline, snapshot)?,
@@ -392,7 +375,13 @@ impl SnapshotManager {
 
 impl Catalog {
     /// Describes a snapshot of a directory that is to be taken now.
-    fn describe(&self, timeline: &Timeline, dir: Ino, name: String, kind: SnapshotKind) -> Result<NewSnapshot> {
+    pub(crate) fn describe(
+        &self,
+        timeline: &Timeline,
+        dir: Ino,
+        name: String,
+        kind: SnapshotKind,
+    ) -> Result<NewSnapshot> {
         let failed = |error| self.error("take the snapshot", error);
         if !timeline.zone.inode(dir).and_then(|inode| inode.ok_or(KernelError::Stale)).map_err(failed)?.is_dir() {
             return Err(Error::setting("the path", "it is not a directory: snapshots and branches are of directories"));
@@ -402,7 +391,7 @@ impl Catalog {
     }
 
     /// Takes a snapshot that includes this node's cached and buffered writes. In a local zone it is not durable yet.
-    fn take(&self, timeline: &Timeline, new: NewSnapshot) -> Result<Snapshot> {
+    pub(crate) fn take(&self, timeline: &Timeline, new: NewSnapshot) -> Result<Snapshot> {
         let (zone, name) = (&*timeline.zone, new.name.clone());
         let flush = |behind: &dyn WriteBehind| zone.confirm_quorum().and_then(|()| behind.flush_all());
         self.write_back(timeline).map_err(|error| self.snapshot_error(&name, error))?;
@@ -415,7 +404,7 @@ impl Catalog {
     }
 
     /// Explains why a snapshot could not be taken.
-    fn snapshot_error(&self, name: &str, error: KernelError) -> Error {
+    pub(crate) fn snapshot_error(&self, name: &str, error: KernelError) -> Error {
         match error {
             KernelError::Exists => Error::setting(names::subject("snapshot", name), "it already exists"),
             KernelError::TooManyLinks => Error::setting(
@@ -432,19 +421,19 @@ impl Catalog {
 
     /// Takes a hidden snapshot: for a branch if there is a hold, and otherwise for the caller, who has to remove it before
     /// ending its change.
-    fn take_internal(&self, timeline: &Timeline, dir: Ino, hold: Option<Hold>) -> Result<Snapshot> {
+    pub(crate) fn take_internal(&self, timeline: &Timeline, dir: Ino, hold: Option<Hold>) -> Result<Snapshot> {
         let name = format!("internal-{:016x}", hold.map_or_else(names::random, |hold| hold.branch.0));
         self.take(timeline, NewSnapshot { hold, ..self.describe(timeline, dir, name, SnapshotKind::Internal)? })
     }
 
-    fn take_automatic(&self, timeline: &Timeline, dir: Ino, keep_secs: u64) -> Result<Snapshot> {
+    pub(crate) fn take_automatic(&self, timeline: &Timeline, dir: Ino, keep_secs: u64) -> Result<Snapshot> {
         let name = names::from_time(self, "auto-", timeline.zone.now())?;
         let new = self.describe(timeline, dir, name, SnapshotKind::Automatic)?;
         self.take(timeline, expiring(new, keep_secs))
     }
 }
 
-fn expiring(new: NewSnapshot, keep_secs: u64) -> NewSnapshot {
+pub(crate) fn expiring(new: NewSnapshot, keep_secs: u64) -> NewSnapshot {
     let expires = Timestamp { sec: new.created.sec.saturating_add_unsigned(keep_secs), ..new.created };
     NewSnapshot { expires: Some(expires), ..new }
 }

@@ -12,8 +12,8 @@ use nexus_kernel::query::quota::{all_quotas, quota};
 use nexus_kernel::query::tree::trace_path;
 use nexus_kernel::{Error as KernelError, FileId, Ino, Result as KernelResult};
 
-use super::snapshots::Place;
-use super::snapshots::catalog::{Catalog, Timeline};
+use super::Place;
+use super::catalog::{Catalog, Timeline};
 use super::zone_quotas;
 use crate::error::{Error, Result};
 
@@ -40,12 +40,17 @@ pub struct QuotaInfo {
     pub is_counting: bool,
 }
 
-/// The quotas of a volume, its zones and its branches; see [`Volume::quotas`](crate::Volume::quotas).
+/// The quotas of a volume, its zones and its branches; see `Volume::quotas`.
 pub struct QuotaManager<'a> {
-    pub(super) catalog: &'a Catalog,
+    catalog: &'a Catalog,
 }
 
-impl QuotaManager<'_> {
+impl<'a> QuotaManager<'a> {
+    #[doc(hidden)]
+    pub fn new(catalog: &'a Catalog) -> QuotaManager<'a> {
+        QuotaManager { catalog }
+    }
+
     /// Durably limits what is below a directory, or how much the branch whose root it is may grow. Returns once the
     /// existing files are counted.
     pub fn set(&self, dir: FileId, change: QuotaChange) -> Result<QuotaInfo> {
@@ -56,7 +61,7 @@ impl QuotaManager<'_> {
             zone.confirm_quorum()?;
             // A full disk must not prevent it: that is when a directory has to be stopped.
             if !zone.is_replicated() {
-                self.catalog.engine.dir.format().allow_history()?;
+                self.catalog.engine.dir.allow_history()?;
             }
             zone_quotas::set(zone, dir, (change.bytes, change.inodes), base)?;
             zone.sync()?;

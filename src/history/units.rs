@@ -48,13 +48,11 @@ pub fn has_git_layout(zone: &dyn Zone, dir: Ino) -> Result<bool> {
 }
 
 /// Returns whether the directory `dir`, which has this name, is a repository.
-#[cfg(feature = "cluster")]
 pub fn is_repository(zone: &dyn Zone, dir: Ino, name: &[u8]) -> Result<bool> {
     Ok(name == GIT || OTHER_REPOSITORIES.contains(&name) || has_git_layout(zone, dir)?)
 }
 
 /// Returns everything below a directory.
-#[cfg(feature = "cluster")]
 pub fn descendants(zone: &dyn Zone, dir: Ino) -> Result<Vec<Ino>> {
     use nexus_kernel::query::tree::{Next, walk_zone};
 

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use nexus_content::{ReclaimConfig, Reclaimer, SegmentStore, ZoneSet};
+use nexus_history::{DataDirectory, EngineParts};
 use nexus_kernel::{Clock, ContentStore, NexusFs, Zone};
 use nexus_zone::{LocalZone, Wal};
 
@@ -63,8 +64,23 @@ impl Engine {
         self.reclaimer(ReclaimConfig::default()).with_source(self.all_content.clone())
     }
 
+    /// What snapshots and branches are kept in.
+    pub fn history_parts(self: &Arc<Engine>) -> EngineParts {
+        EngineParts { fs: self.fs.clone(), root: self.root.clone(), content: self.content.clone(), dir: self.clone() }
+    }
+
     /// Wraps a kernel error. `action` is followed by the path of the data directory in the message.
     pub fn error(&self, action: &str, error: nexus_kernel::Error) -> Error {
         Error::kernel(self.path(), format!("{action} {}", self.path().display()), error)
+    }
+}
+
+impl DataDirectory for Engine {
+    fn path(&self) -> &Path {
+        self.dir.path()
+    }
+
+    fn allow_history(&self) -> nexus_kernel::Result<()> {
+        self.dir.format().allow_history()
     }
 }

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use nexus_content::{Garbage, ReclaimConfig, ReclaimHandle, Reclaimer, Scrubbed};
+use nexus_history::catalog::Catalog;
+use nexus_history::maintenance;
 use nexus_kernel::BlobId;
 use parking_lot::Mutex;
 
 use super::backup::BackupManager;
 use super::engine::Engine;
-use super::snapshots::catalog::Catalog;
-use super::snapshots::maintenance;
 use super::tuning;
 use crate::error::Result;
 

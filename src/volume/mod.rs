@@ -22,11 +22,8 @@ pub mod data_dir;
 mod engine;
 pub(crate) mod gc;
 pub(crate) mod health;
-#[cfg(feature = "cluster")]
-mod offline;
 mod open;
 pub(crate) mod placement;
-pub(crate) mod quotas;
 mod recovery;
 pub(crate) mod repair;
 #[cfg(feature = "cloud")]
@@ -37,19 +34,17 @@ mod service_host;
 #[cfg_attr(not(feature = "services"), path = "service_stores/disabled.rs")]
 pub(crate) mod service_stores;
 pub(crate) mod simulation;
-pub(crate) mod snapshots;
 mod stalls;
 pub(crate) mod state;
 pub(crate) mod stores;
 pub(crate) mod tuning;
-mod units;
-mod zone_quotas;
 #[cfg_attr(not(feature = "cluster"), path = "zones/disabled.rs")]
 pub(crate) mod zones;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use nexus_history::{QuotaManager, SnapshotManager};
 use nexus_kernel::NexusFs;
 use nexus_services::ServiceRegistry;
 
@@ -61,8 +56,6 @@ use self::data_dir::{DataDir, Identity};
 use self::engine::Engine;
 use self::gc::GarbageCollector;
 use self::placement::PlacementManager;
-use self::quotas::QuotaManager;
-use self::snapshots::SnapshotManager;
 use self::state::VolumeState;
 use self::stores::StoreManager;
 use self::zones::ZoneManager;
@@ -115,7 +108,7 @@ impl Volume {
 
     /// Sets, lists and removes quotas.
     pub fn quotas(&self) -> QuotaManager<'_> {
-        QuotaManager { catalog: &self.snapshots.catalog }
+        QuotaManager::new(&self.snapshots.catalog)
     }
 
     /// Lists, adds, removes and limits object stores.

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nexus_content::{ReclaimConfig, Reclaimer};
+use nexus_history::SnapshotManager;
+use nexus_history::catalog::Catalog;
 use nexus_kernel::fs::{FsOptions, SavedFs, finish_interrupted_patches};
 use nexus_kernel::query::history::{head, read};
 use nexus_kernel::{NexusFs, Zone, ZoneIndex};
@@ -20,8 +22,6 @@ use super::placement::PlacementManager;
 use super::recovery::{Purpose, Storage, failed, recover};
 use super::service_stores::ServiceStores;
 use super::simulation::Simulation;
-use super::snapshots::SnapshotManager;
-use super::snapshots::catalog::Catalog;
 use super::stores::StoreManager;
 use super::tuning;
 use super::zones::ZoneStartup;
@@ -128,7 +128,8 @@ fn open(
     let dir = Arc::new(dir);
     let engine = Arc::new(Engine { fs, root, all_content, wal, content, zones, clock, dir: dir.clone() });
     // Branches get half as much cache as the volume's own zone, out of the share of the process.
-    let catalog = Arc::new(Catalog::new(engine.clone(), tuning::memory_plan(config).inode_cache / 2, config.memory));
+    let catalog =
+        Arc::new(Catalog::new(engine.history_parts(), tuning::memory_plan(config).inode_cache / 2, config.memory));
     let zones = Arc::new(startup.finish(engine.clone(), catalog.clone()).map_err(failed(path, "mount a zone"))?);
     // Opening a branch finishes its interrupted patch, whose content the clean-up of other branches might free.
     if is_serving

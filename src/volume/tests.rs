@@ -1,5 +1,7 @@
 //! Tests of opening, closing and checking a volume.
 
+mod history;
+
 use nexus_kernel::fs::{Caller, FsOptions, OpenOptions};
 use nexus_kernel::{FileId, Zone};
 

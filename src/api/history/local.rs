@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 
+use nexus_history::{DiffRequest, MergeOptions, MergeReport, PathChange, PathFilter, RestoreReport};
 use nexus_kernel::Timestamp;
 use nexus_kernel::model::SnapshotKind;
 
@@ -10,7 +11,6 @@ use super::{Change, Changes, History, Saved};
 use crate::api::Fs;
 use crate::api::metadata::system_time;
 use crate::volume::Volume;
-use crate::volume::snapshots::{DiffRequest, MergeOptions, MergeReport, PathChange, PathFilter, RestoreReport};
 
 impl History for Volume {
     fn create_snapshot(&self, fs: &Fs, dir: &Path, name: &str) -> io::Result<()> {

@@ -8,8 +8,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use nexus_history::{ChangeStatus, Conflict, MergeOptions, PathFilter, RestoreReport};
+
 use super::Fs;
-use crate::volume::snapshots::{ChangeStatus, Conflict, MergeOptions, PathFilter, RestoreReport};
 
 #[cfg(feature = "remote")]
 pub(super) use server::Server;

@@ -7,6 +7,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nexus_history::{ChangeStatus, Conflict, ConflictKind, MergeOptions, PathFilter, RestoreReport, Side};
 use nexus_kernel::Timestamp;
 use nexus_kernel::util::text::printable;
 use nexus_remote::{ConnectOptions, Endpoint};
@@ -18,7 +19,6 @@ use super::{Change, Changes, History, Saved};
 use crate::api::Fs;
 use crate::api::metadata::system_time;
 use crate::error::{io_error, refusal_kind};
-use crate::volume::snapshots::{ChangeStatus, Conflict, ConflictKind, MergeOptions, PathFilter, RestoreReport, Side};
 
 /// The version of the control protocol.
 const VERSION: u32 = 1;

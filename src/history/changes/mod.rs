@@ -18,8 +18,6 @@ mod plan;
 #[cfg(feature = "cluster")]
 mod reconcile;
 mod review;
-#[cfg(test)]
-mod tests;
 mod text;
 mod tree;
 mod types;
@@ -30,13 +28,12 @@ mod view;
 pub use diff::Diff;
 pub use git::commits::{BranchCommits, CommitsReport};
 #[cfg(feature = "cluster")]
-pub(in crate::volume) use reconcile::{ContentSource, Reconciliation, WHOLE_ZONE, is_program};
+pub use reconcile::{ContentSource, Reconciliation, WHOLE_ZONE, is_program};
+pub use text::merge as merge_text;
 pub use types::{
     ChangeStatus, Conflict, ConflictKind, ConflictLines, DiffRequest, ExcludesFile, MergeOptions, MergeOrigin,
     MergeReport, Omission, PathChange, PathFilter, RestorePreview, RestoreReport, Side, UndoReport, UndoRequest,
     UnmergedWork,
 };
-#[cfg(feature = "services")]
-pub(in crate::volume) use undo::RunDetails;
-pub use undo::Touched;
+pub use undo::{RunDetails, Touched};
 pub use view::MAX_TEXT_BYTES;

@@ -27,9 +27,10 @@ use super::types::{
 use super::undo::{RunDetails, RunUndo};
 use super::view::View;
 use super::{job_conflicts, path};
+use crate::catalog::Timeline;
 use crate::error::{Error, Result};
-use crate::volume::snapshots::catalog::Timeline;
-use crate::volume::snapshots::{Selector, SnapshotManager, expiring, names};
+use crate::manager::expiring;
+use crate::{Selector, SnapshotManager, names};
 
 /// How often an operation starts over because the files that it concerns have changed since it read them.
 const MAX_ATTEMPTS: usize = 16;
@@ -184,8 +185,8 @@ impl SnapshotManager {
     }
 
     /// Compares a directory in a snapshot with one in the snapshot that a branch of the same zone starts from.
-    #[cfg(feature = "services")]
-    pub(in crate::volume) fn diff_subtree(
+    #[doc(hidden)]
+    pub fn diff_subtree(
         &self,
         (snapshot, old_dir): (&Selector, &Path),
         (branch, new_dir): (&str, &Path),
@@ -227,7 +228,8 @@ impl SnapshotManager {
     }
 
     /// Merges a branch, unless `may_continue` ends the wait for its hooks.
-    pub(in crate::volume) fn merge_while(
+    #[doc(hidden)]
+    pub fn merge_while(
         &self,
         branch: &str,
         options: &MergeOptions,
@@ -365,7 +367,8 @@ impl SnapshotManager {
     }
 
     /// Undoes a run as [`SnapshotManager::undo`] does. With its log, it also separates the changes within a file.
-    pub(in crate::volume) fn undo_run(&self, request: &UndoRequest<'_>, details: RunDetails<'_>) -> Result<UndoReport> {
+    #[doc(hidden)]
+    pub fn undo_run(&self, request: &UndoRequest<'_>, details: RunDetails<'_>) -> Result<UndoReport> {
         let _claim = (!request.dry_run).then(|| self.catalog.claim_directory_of(request.snapshot)).transpose()?;
         let action = format!("undo the changes since {}", names::subject("snapshot", &request.snapshot.name));
         let mut undo = RunUndo { manager: self, request, details, action: &action, new_home: None };

@@ -11,8 +11,8 @@ use nexus_services::{Approval, ChangedPath, MergeGuard, PendingMerge};
 
 use super::operations::{Fork, Merge, Stage};
 use super::types::{ChangeStatus, DiffRequest, MergeReport, PathChange, PathFilter};
+use crate::SnapshotManager;
 use crate::error::{Error, Result};
-use crate::volume::snapshots::SnapshotManager;
 
 pub(super) enum Review<'a> {
     Approved(Approval<'a>),

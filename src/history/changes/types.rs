@@ -8,7 +8,7 @@ use nexus_kernel::model::FileKind;
 use nexus_services::{UndoChange, UndoNote};
 
 use super::undo::Touched;
-use crate::volume::snapshots::Selector;
+use crate::Selector;
 
 /// What to compare.
 #[derive(Clone, Debug, PartialEq, Eq)]

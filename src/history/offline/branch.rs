@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use super::seed::{Record, Seed, records_of};
 use super::{COPY_BYTES, Member, load, store};
-use crate::volume::units;
+use crate::units;
 
 /// The number of overlay records in one command.
 const STEP_RECORDS: usize = 1024;

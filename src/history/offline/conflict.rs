@@ -7,7 +7,7 @@ use nexus_kernel::query::scan::pages_between;
 use nexus_kernel::{Ino, Result, Table, Timestamp, Zone};
 use serde::{Deserialize, Serialize};
 
-use crate::volume::snapshots::ConflictKind;
+use crate::ConflictKind;
 
 /// The start of the `sys` keys of the records.
 pub(super) const PREFIX: &str = "conflict/";

@@ -17,7 +17,7 @@ use time::UtcDateTime;
 use super::conflict::{self, ConflictRecord};
 use super::upload::Upload;
 use super::{COPY_BYTES, encode, load};
-use crate::volume::snapshots::Reconciliation;
+use crate::changes::Reconciliation;
 
 /// How often a merge plans again because other members have changed the files that it concerns.
 const MAX_ATTEMPTS: usize = 16;
@@ -126,7 +126,7 @@ pub fn carry_open_orphans(upload: &Upload) -> Result<()> {
                 shared.propose(&Command::CreateUnnamed { parent: Ino::ROOT, ino, mode, umask: 0, uid, gid, now })?;
             }
         }
-        crate::volume::zone_quotas::exempt(shared, ino)?;
+        crate::zone_quotas::exempt(shared, ino)?;
         for offset in (0..inode.size).step_by(COPY_BYTES as usize) {
             let mut bytes = vec![0; COPY_BYTES.min(inode.size - offset) as usize];
             upload.fs.read_from(&**branch, ino, offset, &mut bytes)?;

@@ -12,7 +12,7 @@ use nexus_kernel::{BlobId, Command, Error, FileId, Ino, NexusFs, Result, ZoneInd
 
 use super::branch::OfflineBranch;
 use super::{COPY_BYTES, Member};
-use crate::volume::snapshots::ContentSource;
+use crate::changes::ContentSource;
 
 /// An unnamed file of the zone, which is freed when this is dropped. After an error it is of no further use.
 pub struct Upload {
@@ -100,7 +100,7 @@ impl Upload {
                 let open = self.fs.keep_open(FileId::new(self.index, ino));
                 let (parent, now) = (Ino::ROOT, zone.now());
                 zone.propose(&Command::CreateUnnamed { parent, ino, mode: 0o600, umask: 0, uid: 0, gid: 0, now })?;
-                crate::volume::zone_quotas::exempt(zone, ino)?;
+                crate::zone_quotas::exempt(zone, ino)?;
                 self.file.insert((ino, open)).0
             }
         };

@@ -10,6 +10,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use nexus_errors::error;
+use nexus_history::{
+    MergeOptions, MergeOrigin, PathFilter, RunDetails, Selector, SnapshotManager, Touched, UndoRequest,
+};
 use nexus_kernel::command::HistoryOp;
 use nexus_kernel::model::{Attempt, SnapshotKind};
 use nexus_kernel::ports::cache_store::CacheStore;
@@ -24,9 +27,6 @@ use super::atomic_file::{create_private_dir, write_atomically};
 use super::data_dir::id_text;
 use super::engine::Engine;
 use super::service_stores::ServiceStores;
-use super::snapshots::{
-    MergeOptions, MergeOrigin, PathFilter, RunDetails, Selector, SnapshotManager, Touched, UndoRequest,
-};
 
 /// The file that lists the services to load, one per line.
 const LOADED: &str = "loaded";
@@ -140,7 +140,7 @@ impl Host for VolumeHost {
     }
 
     fn tracked_paths(&self, index: &[u8]) -> Option<Vec<Vec<u8>>> {
-        super::snapshots::GitIndex::parse(index).map(|index| index.paths.into_keys().collect())
+        nexus_history::tracked_paths(index)
     }
 
     fn undo(

@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use nexus_errors::error;
+use nexus_history::{ChangeStatus, DiffRequest, PathChange, PathFilter, Selector};
 use nexus_kernel::model::FileKind;
 use nexus_services::{Caller, Error, Restored, Result};
 
 use super::refused;
 use crate::volume::Volume;
-use crate::volume::snapshots::{ChangeStatus, DiffRequest, PathChange, PathFilter, Selector};
 
 impl Volume {
     /// Fails if a guard vetoes any change that `caller` would make by restoring a snapshot, or one path of it.

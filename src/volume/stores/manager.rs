@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nexus_drivers::object_store::TransferMemory;
+use nexus_history::catalog::Catalog;
 use nexus_kernel::StoreId;
 use nexus_kernel::model::FsyncLevel;
 use nexus_kernel::ports::object_store::StoreStats;
@@ -22,7 +23,6 @@ use crate::volume::backup::BackupManager;
 use crate::volume::data_dir::Layout;
 use crate::volume::engine::Engine;
 use crate::volume::gc::GarbageCollector;
-use crate::volume::snapshots::catalog::Catalog;
 use crate::volume::tuning;
 
 /// A store counts as lagging once content has waited this long for it.

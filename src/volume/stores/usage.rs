@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use nexus_history::catalog::Catalog;
 use nexus_kernel::model::history_keys::{self, SAVED};
 use nexus_kernel::model::{Inode, Placement, decode, keys};
 use nexus_kernel::ports::metastore::Table;
@@ -13,7 +14,6 @@ use nexus_kernel::query::scan::{blob_extents, pages_between, zone_blobs};
 use nexus_kernel::{BlobId, Ino, MetaRead, Result, StoreId, Zone, ZoneIndex};
 
 use crate::volume::engine::Engine;
-use crate::volume::snapshots::catalog::Catalog;
 
 /// Blobs that are rewritten in one batch. The background GC can run between batches.
 const REWRITE_BATCH: usize = 16;

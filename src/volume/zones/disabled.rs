@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use nexus_content::{OthersContent, SegmentStore, ZoneSet};
+use nexus_history::catalog::Catalog;
 use nexus_kernel::{BlobId, Clock, ContentStore, Error, NexusFs, Result, Zone, ZoneIndex};
 use nexus_zone::Wal;
 
@@ -12,7 +13,6 @@ use super::check::Checker;
 use super::data_dir::DataDir;
 use super::engine::Engine;
 use super::health::Condition;
-use super::snapshots::catalog::Catalog;
 use crate::config::Config;
 
 /// The state of a replicated zone. This build has none.

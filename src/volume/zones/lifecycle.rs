@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use nexus_history::claims::Area;
 use nexus_kernel::model::MountTarget;
 use nexus_kernel::{FileId, Zone};
 use nexus_zone::cluster::node::{FailedZone, JoinedZone, NewRoot};
@@ -12,7 +13,6 @@ use super::{ZoneManager, refused};
 use crate::error::{Error, Result};
 use crate::volume::data_dir::random_u64;
 use crate::volume::engine::Engine;
-use crate::volume::snapshots::claims::Area;
 
 /// The mode of a new zone's root directory.
 const ROOT_MODE: u32 = 0o755;

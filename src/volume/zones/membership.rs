@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nexus_content::Held;
+use nexus_history::claims::Area;
 use nexus_kernel::model::MountTarget;
 use nexus_kernel::{FileId, Zone, ZoneIndex};
 use nexus_zone::cluster::membership::RecoveryPlan;
@@ -14,7 +15,6 @@ use nexus_zone::cluster::raft::MemberId;
 use super::{ZoneManager, refused};
 use crate::error::{Error, Result};
 use crate::volume::engine::Engine;
-use crate::volume::snapshots::claims::Area;
 
 /// The name under which all content is held while a zone is recovered.
 const RECOVERY_HOLD: &str = "recovering";

@@ -31,6 +31,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use nexus_content::OthersContent;
+use nexus_history::catalog::Catalog;
 use nexus_kernel::{BlobId, Result as KernelResult, ZoneIndex};
 pub use nexus_zone::cluster::node::ZoneReport;
 use nexus_zone::cluster::node::{FailedZone, JoinedZone, ZoneNode};
@@ -52,7 +53,6 @@ pub(super) use self::startup::ZoneStartup;
 use super::check::Checker;
 use super::engine::Engine;
 use super::health::Condition;
-use super::snapshots::catalog::Catalog;
 use crate::error::{Error, Result};
 
 /// The shortest prefix of a zone id that can stand for the zone's name.

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nexus_history::claims::Area;
 use nexus_kernel::model::{self, MountTarget};
 use nexus_kernel::ports::metastore::Table;
 use nexus_kernel::query::scan::zone_blobs;
@@ -21,7 +22,6 @@ use super::metastores::inodes_below_root;
 use super::snapshot_checks::SnapshotChecks;
 use crate::error::{Error, Result};
 use crate::volume::engine::Engine;
-use crate::volume::snapshots::claims::Area;
 
 /// How long sharing waits for the directory's files to be closed on all members.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -301,7 +301,7 @@ impl Conversion<'_> {
         export(state, self.dir.ino(), &mut |pairs| zone.propose(&Command::Import { pairs, done: false }).map(drop))?;
         zone.propose(&Command::Import { pairs: Vec::new(), done: true })?;
         zone.settings().name_imported(state)?;
-        crate::volume::zone_quotas::carry_over(state, self.dir.ino(), &**zone)?;
+        nexus_history::zone_quotas::carry_over(state, self.dir.ino(), &**zone)?;
         reach("share.filled");
         Ok(())
     }

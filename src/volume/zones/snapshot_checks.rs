@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
+use nexus_history::catalog::Catalog;
 use nexus_kernel::FileId;
 use nexus_kernel::model::{Branch, BranchParent, BranchRole, SnapshotKind};
 use nexus_kernel::query::history::{all_snapshots, read, schedules};
@@ -11,7 +12,6 @@ use nexus_zone::cluster::node::JoinedZone;
 
 use super::refused;
 use crate::error::{Error, Result};
-use crate::volume::snapshots::catalog::Catalog;
 
 /// The number of items that a message names.
 const MAX_NAMED: usize = 5;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use nexus_content::{Held, SegmentStore, ZoneSet};
 use nexus_drivers::disk::RealDisk;
+use nexus_history::catalog::Catalog;
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Clock, ContentStore, Error, NexusFs, Result, Zone};
 use nexus_zone::Wal;
@@ -22,7 +23,6 @@ use super::offline::Drivers;
 use crate::config::Config;
 use crate::volume::data_dir::{DataDir, has_zones};
 use crate::volume::engine::Engine;
-use crate::volume::snapshots::catalog::Catalog;
 
 /// How long the members of a zone that this node joins may take to connect back to it.
 const CONNECT_BACK_TIMEOUT: Duration = Duration::from_secs(30);

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use nexus_kernel::{Ino, Result};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::volume::snapshots::changes::tree::{Entry, Tree};
-use crate::volume::snapshots::changes::view::MAX_TEXT_BYTES;
+use crate::changes::tree::{Entry, Tree};
+use crate::changes::view::MAX_TEXT_BYTES;
 
 /// The most pairs of files of one size whose bytes are compared.
 const MAX_EXACT_PAIRS: usize = 4096;

@@ -16,10 +16,10 @@ use parking_lot::Mutex;
 
 use super::live::LiveTree;
 use super::matches;
-use crate::volume::snapshots::changes::git::index::{INDEX, Index};
-use crate::volume::snapshots::changes::path;
-use crate::volume::snapshots::changes::types::ExcludesFile;
-use crate::volume::snapshots::changes::view::View;
+use crate::changes::git::index::{INDEX, Index};
+use crate::changes::path;
+use crate::changes::types::ExcludesFile;
+use crate::changes::view::View;
 
 const GIT: &[u8] = b".git";
 

@@ -2,10 +2,10 @@
 
 use nexus_kernel::{Ino, Result};
 
-use crate::volume::snapshots::SnapshotManager;
-use crate::volume::snapshots::catalog::Timeline;
-use crate::volume::snapshots::changes::path;
-use crate::volume::snapshots::changes::view::View;
+use crate::SnapshotManager;
+use crate::catalog::Timeline;
+use crate::changes::path;
+use crate::changes::view::View;
 
 /// A zone, with the branches that lead to a directory in the places of their own directories. Paths start at the zone's
 /// root, where git too stops looking for a repository. The default has no files.

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use nexus_kernel::{Ino, Result};
 use ring::digest::{self, Algorithm};
 
-use crate::volume::snapshots::changes::path;
-use crate::volume::snapshots::changes::view::View;
+use crate::changes::path;
+use crate::changes::view::View;
 
 pub const INDEX: &[u8] = b"index";
 /// Enough for two million files. It also bounds the paths after version 4's compression is undone.
@@ -172,6 +172,11 @@ impl<'a> Reader<'a> {
             value = value.checked_add(1)?.checked_mul(0x80)?;
         }
     }
+}
+
+/// Returns the paths in the bytes of an index, or `None` if they are not one.
+pub fn tracked_paths(index: &[u8]) -> Option<Vec<Vec<u8>>> {
+    Index::parse(index).map(|index| index.paths.into_keys().collect())
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use crate::volume::snapshots::changes::text;
+use crate::changes::text;
 
 /// Enough for a million entries.
 pub const MAX_REFLOG_BYTES: u64 = 256 << 20;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use nexus_kernel::model::FileKind;
 use nexus_kernel::{Ino, Result};
 
-use crate::volume::snapshots::changes::path;
-use crate::volume::snapshots::changes::view::View;
+use crate::changes::path;
+use crate::changes::view::View;
 
 pub const HEAD: &[u8] = b"HEAD";
 pub const PACKED_REFS: &[u8] = b"packed-refs";

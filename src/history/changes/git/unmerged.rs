@@ -7,9 +7,9 @@ use nexus_kernel::{Ino, Result};
 
 use super::commits::has_object;
 use super::refs;
-use crate::volume::snapshots::changes::path;
-use crate::volume::snapshots::changes::unit::has_git_layout;
-use crate::volume::snapshots::changes::view::View;
+use crate::changes::path;
+use crate::changes::unit::has_git_layout;
+use crate::changes::view::View;
 
 /// The file that changes with every ref of a repository in the reftable format.
 const REFTABLE_LIST: &[u8] = b"reftable/tables.list";

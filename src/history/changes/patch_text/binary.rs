@@ -7,8 +7,8 @@ use flate2::write::ZlibEncoder;
 use ring::digest;
 
 use super::{unreadable, unwritable};
+use crate::changes::tree::{Entry, Tree};
 use crate::error::Result;
-use crate::volume::snapshots::changes::tree::{Entry, Tree};
 
 /// `git apply` takes a patch of less than 1 GiB, and both versions of a file grow by a quarter in it.
 pub const MAX_FILE_BYTES: u64 = 256 << 20;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use nexus_kernel::{Ino, Result};
 
 use super::text_sides::TextSides;
-use crate::volume::snapshots::changes::tree::{Entry, Slot, Tree};
+use crate::changes::tree::{Entry, Slot, Tree};
 
 /// What an added name refers to.
 #[derive(Clone)]

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use nexus_kernel::Ino;
 use nexus_services::{GrantKeeper, Replacement};
 
+use crate::SnapshotManager;
+use crate::catalog::Timeline;
 use crate::error::{Error, Result};
-use crate::volume::snapshots::SnapshotManager;
-use crate::volume::snapshots::catalog::Timeline;
 
 /// Grants that both the old and the new inode of a file have. It must exist before the patch is applied, so that neither
 /// a reader nor a crash finds the file without them. On drop, the old inodes that are gone lose theirs.

@@ -10,11 +10,11 @@ use super::draft::{Draft, Node};
 use super::replace::{self, must_replace};
 use super::text_sides::TextSides;
 use super::{Conflicts, Goal, Sides, times};
-use crate::volume::snapshots::changes::compare::Attributes;
-use crate::volume::snapshots::changes::delta::{Change, Delta, Pair, selected_paths};
-use crate::volume::snapshots::changes::tree::{Entry, Slot};
-use crate::volume::snapshots::changes::types::ConflictKind;
-use crate::volume::snapshots::changes::view::Xattrs;
+use crate::changes::compare::Attributes;
+use crate::changes::delta::{Change, Delta, Pair, selected_paths};
+use crate::changes::tree::{Entry, Slot};
+use crate::changes::types::ConflictKind;
+use crate::changes::view::Xattrs;
 
 pub const XATTR_CAPABILITY: &[u8] = b"security.capability";
 

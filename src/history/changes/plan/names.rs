@@ -11,12 +11,12 @@ use super::draft::{Draft, Node, Occupant};
 use super::inodes::is_privileged;
 use super::text_sides::TextSides;
 use super::{Conflicts, Sides};
-use crate::volume::snapshots::changes::delta::{Change, Delta, Pair};
-use crate::volume::snapshots::changes::filter::Scope;
-use crate::volume::snapshots::changes::matcher::Matchers;
-use crate::volume::snapshots::changes::path;
-use crate::volume::snapshots::changes::tree::{Entry, Slot};
-use crate::volume::snapshots::changes::types::ConflictKind;
+use crate::changes::delta::{Change, Delta, Pair};
+use crate::changes::filter::Scope;
+use crate::changes::matcher::Matchers;
+use crate::changes::path;
+use crate::changes::tree::{Entry, Slot};
+use crate::changes::types::ConflictKind;
 
 /// Plans the names, without the renames whose slots in theirs are in `skipped`. Also returns the slots of the renames
 /// that turned out to lose a conflict.

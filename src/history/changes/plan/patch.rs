@@ -11,7 +11,7 @@ use nexus_services::Replacement;
 use super::draft::{Draft, Node};
 use super::inodes::{Content, PlannedInode};
 use super::{Goal, Plan, times};
-use crate::volume::snapshots::changes::tree::Entry;
+use crate::changes::tree::Entry;
 
 /// How many bytes are copied at a time.
 const COPY_BYTES: u64 = 4 << 20;
@@ -38,7 +38,7 @@ impl<'a> Staging<'a> {
             None => {
                 let (attr, handle) = self.fs.tmpfile(&Caller::ROOT, self.dir.ok_or(Error::Invalid)?, 0o600)?;
                 self.file = Some((attr.node, handle));
-                crate::volume::zone_quotas::exempt(&*self.fs.router().zone(attr.node.zone())?, attr.node.ino())?;
+                crate::zone_quotas::exempt(&*self.fs.router().zone(attr.node.zone())?, attr.node.ino())?;
                 (attr.node, handle)
             }
         };

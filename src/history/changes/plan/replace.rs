@@ -8,8 +8,8 @@ use nexus_kernel::{Ino, Result};
 use super::draft::{Draft, Node};
 use super::inodes::{Inodes, PlannedInode};
 use super::{Sides, is_followed};
-use crate::volume::snapshots::changes::compare::Version;
-use crate::volume::snapshots::changes::tree::Slot;
+use crate::changes::compare::Version;
+use crate::changes::tree::Slot;
 
 /// How programs and shared libraries start, and scripts that name their interpreter.
 const PROGRAM_SIGNATURES: [&[u8]; 2] = [b"\x7fELF", b"#!"];

@@ -3,10 +3,10 @@
 use nexus_kernel::Result;
 
 use super::Sides;
-use crate::volume::snapshots::changes::path;
-use crate::volume::snapshots::changes::text::{self, MarkedText};
-use crate::volume::snapshots::changes::tree::Entry;
-use crate::volume::snapshots::changes::types::ConflictLines;
+use crate::changes::path;
+use crate::changes::text::{self, MarkedText};
+use crate::changes::tree::Entry;
+use crate::changes::types::ConflictLines;
 
 /// The most lines of one side that a report shows for a conflict.
 const MAX_SHOWN_LINES: usize = 20;

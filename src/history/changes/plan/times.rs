@@ -8,7 +8,7 @@ use nexus_kernel::{Ino, Result, Timestamp};
 use super::Sides;
 use super::draft::{Draft, Node, Occupant};
 use super::inodes::{Content, Inodes, PlannedInode};
-use crate::volume::snapshots::changes::tree::{Entry, Slot};
+use crate::changes::tree::{Entry, Slot};
 
 const NANOS_PER_SEC: u64 = 1_000_000_000;
 

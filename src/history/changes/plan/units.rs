@@ -13,14 +13,14 @@ use bytes::Bytes;
 use nexus_kernel::Result;
 
 use super::{Goal, Sides};
+use crate::changes::delta::{Change, Delta};
+use crate::changes::operations::Failure;
+use crate::changes::path;
+use crate::changes::tree::{Entry, Slot, Tree};
+use crate::changes::types::{ConflictKind, Side};
+use crate::changes::unit::{Repositories, Repository, RepositoryKind, UnitKind, UnitVersion};
 use crate::error::Error;
-use crate::volume::snapshots::changes::delta::{Change, Delta};
-use crate::volume::snapshots::changes::operations::Failure;
-use crate::volume::snapshots::changes::path;
-use crate::volume::snapshots::changes::tree::{Entry, Slot, Tree};
-use crate::volume::snapshots::changes::types::{ConflictKind, Side};
-use crate::volume::snapshots::changes::unit::{Repositories, Repository, RepositoryKind, UnitKind, UnitVersion};
-use crate::volume::units::{self, DATABASE};
+use crate::units::{self, DATABASE};
 
 /// The parts of a git repository that do not depend on its history. The user may name or exclude them separately.
 const GIT_SETTINGS: [&[u8]; 5] = [b"config", b"description", b"hooks", b"info/attributes", b"info/exclude"];

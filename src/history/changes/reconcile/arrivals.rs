@@ -8,10 +8,10 @@ use nexus_kernel::util::text::printable;
 use nexus_kernel::{Error, Ino, Result};
 
 use super::{Content, PlannedInode, Planner, WHOLE_ZONE};
-use crate::volume::snapshots::changes::compare::is_same;
-use crate::volume::snapshots::changes::path;
-use crate::volume::snapshots::changes::tree::{Entry, Slot};
-use crate::volume::snapshots::changes::types::ConflictKind;
+use crate::changes::compare::is_same;
+use crate::changes::path;
+use crate::changes::tree::{Entry, Slot};
+use crate::changes::types::ConflictKind;
 
 /// The longest name that a conflict copy gets. It leaves room for the suffix of a database's journal.
 const MAX_COPY_NAME_BYTES: usize = 247;

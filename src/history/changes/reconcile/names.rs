@@ -7,10 +7,10 @@ use nexus_kernel::{Ino, Result};
 use super::Planner;
 use super::arrivals::Arrival;
 use super::units::{Origin, Units};
-use crate::volume::snapshots::changes::compare::is_same;
-use crate::volume::snapshots::changes::tree::Entry;
-use crate::volume::snapshots::changes::types::ConflictKind;
-use crate::volume::snapshots::changes::unit::repository_kind;
+use crate::changes::compare::is_same;
+use crate::changes::tree::Entry;
+use crate::changes::types::ConflictKind;
+use crate::changes::unit::repository_kind;
 
 /// The names that one inode has on each side.
 pub struct Names {

@@ -8,10 +8,10 @@ use nexus_kernel::{Ino, Result};
 use super::arrivals::Arrival;
 use super::names::Names;
 use super::{Planner, Sides};
-use crate::volume::snapshots::changes::tree::{Entry, Slot, Tree};
-use crate::volume::snapshots::changes::types::ConflictKind;
-use crate::volume::snapshots::changes::unit::{Repositories, UnitKind, UnitVersion, lock_holders};
-use crate::volume::units::{DATABASE, stem};
+use crate::changes::tree::{Entry, Slot, Tree};
+use crate::changes::types::ConflictKind;
+use crate::changes::unit::{Repositories, UnitKind, UnitVersion, lock_holders};
+use crate::units::{DATABASE, stem};
 
 /// The side that a changed name is on.
 #[derive(Clone, Copy)]

@@ -37,7 +37,6 @@ pub struct MarkedConflict {
 }
 
 /// Combines the edits of both sides. Returns `None` if they conflict.
-#[cfg(any(test, feature = "cluster"))]
 pub fn merge(base: &[u8], ours: &[u8], theirs: &[u8]) -> Option<Vec<u8>> {
     let merged = merge_with_markers(base, ours, theirs);
     merged.conflicts.is_empty().then_some(merged.text)

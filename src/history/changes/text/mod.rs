@@ -6,7 +6,6 @@ mod merge;
 use std::ops::Range;
 
 use self::align::Algorithm;
-#[cfg(any(test, feature = "cluster"))]
 pub use self::merge::merge;
 pub use self::merge::{MarkedText, has_markers, merge_with_markers};
 

@@ -11,11 +11,11 @@ use nexus_kernel::{Ino, Result};
 
 use super::intervals::Authors;
 use super::scratch::{Scratch, Source};
-use crate::volume::snapshots::changes::git::index::{INDEX, Index};
-use crate::volume::snapshots::changes::git::reflog::{self, MAX_REFLOG_BYTES};
-use crate::volume::snapshots::changes::git::refs::{self, HEAD, MAX_PACKED_BYTES, PACKED_REFS, Refs};
-use crate::volume::snapshots::changes::path;
-use crate::volume::snapshots::changes::view::{FoundFile, View};
+use crate::changes::git::index::{INDEX, Index};
+use crate::changes::git::reflog::{self, MAX_REFLOG_BYTES};
+use crate::changes::git::refs::{self, HEAD, MAX_PACKED_BYTES, PACKED_REFS, Refs};
+use crate::changes::path;
+use crate::changes::view::{FoundFile, View};
 
 const STASH: &[u8] = b"refs/stash";
 pub const ALTERNATES: &[u8] = b"objects/info/alternates";

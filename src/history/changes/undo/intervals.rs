@@ -7,7 +7,7 @@ use nexus_kernel::model::Snapshot;
 use nexus_services::{LoggedChange, Party};
 
 use super::Touched;
-use crate::volume::snapshots::changes::view::View;
+use crate::changes::view::View;
 
 /// Passes the changes since a run began to a visitor, in order.
 pub type ReadLog<'a> = &'a dyn Fn(&mut dyn FnMut(LoggedChange)) -> crate::error::Result<()>;

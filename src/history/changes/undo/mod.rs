@@ -25,7 +25,7 @@ use super::delta::Change;
 use super::matcher::Matchers;
 use super::path;
 use super::tree::{Entry, Tree};
-use crate::volume::units::stem;
+use crate::units::stem;
 
 /// What happens to a difference.
 #[derive(Clone, Copy, PartialEq, Eq)]

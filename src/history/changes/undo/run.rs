@@ -13,17 +13,17 @@ use super::intervals::{self, Authors, Boundary, ReadLog};
 use super::scratch::Scratch;
 use super::three_way::{Outcome, Reverter, is_as_at_start};
 use super::{Footprint, Selection, Touched, Undo, action_of, in_zone, staged};
+use crate::SnapshotManager;
+use crate::catalog::Timeline;
+use crate::changes::delta::{Delta, Purpose};
+use crate::changes::operations::{Attempt, check_mount_points, make_current};
+use crate::changes::path;
+use crate::changes::plan::{CarriedGrants, Goal, Plan, Sides, Staging};
+use crate::changes::tree::Tree;
+use crate::changes::types::{PathFilter, Side, UndoReport, UndoRequest};
+use crate::changes::unit::{repository_kind, repository_of};
+use crate::changes::view::View;
 use crate::error::Error;
-use crate::volume::snapshots::SnapshotManager;
-use crate::volume::snapshots::catalog::Timeline;
-use crate::volume::snapshots::changes::delta::{Delta, Purpose};
-use crate::volume::snapshots::changes::operations::{Attempt, check_mount_points, make_current};
-use crate::volume::snapshots::changes::path;
-use crate::volume::snapshots::changes::plan::{CarriedGrants, Goal, Plan, Sides, Staging};
-use crate::volume::snapshots::changes::tree::Tree;
-use crate::volume::snapshots::changes::types::{PathFilter, Side, UndoReport, UndoRequest};
-use crate::volume::snapshots::changes::unit::{repository_kind, repository_of};
-use crate::volume::snapshots::changes::view::View;
 
 /// What the audit log adds to an [`UndoRequest`].
 #[derive(Clone, Copy, Default)]
@@ -71,7 +71,7 @@ impl Context<'_> {
 }
 
 impl RunUndo<'_> {
-    pub(in crate::volume::snapshots::changes) fn attempt(&mut self) -> Attempt<UndoReport> {
+    pub(in crate::changes) fn attempt(&mut self) -> Attempt<UndoReport> {
         let manager = self.manager;
         let dry_run = self.request.dry_run;
         let (timeline, snapshot) = manager.catalog.find_snapshot(self.request.snapshot)?;

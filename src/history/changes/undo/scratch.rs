@@ -7,11 +7,11 @@ use nexus_kernel::command::{Patch, PatchInode, PatchName, Piece};
 use nexus_kernel::model::{FileKind, Inode, InodeFlags, Snapshot};
 use nexus_kernel::{Error, FileId, Ino, Result};
 
-use crate::volume::snapshots::catalog::{Catalog, Timeline};
-use crate::volume::snapshots::changes::path;
-use crate::volume::snapshots::changes::plan::{Plan, Staging};
-use crate::volume::snapshots::changes::view::{FoundFile, View};
-use crate::volume::snapshots::hidden_branch::HiddenBranch;
+use crate::catalog::{Catalog, Timeline};
+use crate::changes::path;
+use crate::changes::plan::{Plan, Staging};
+use crate::changes::view::{FoundFile, View};
+use crate::hidden_branch::HiddenBranch;
 
 /// A branch of the live directory that is removed when this is dropped.
 pub struct Scratch<'a> {

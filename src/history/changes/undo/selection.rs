@@ -7,10 +7,10 @@ use nexus_kernel::{Error, Ino, Result};
 use nexus_services::UndoChange;
 
 use super::{Undo, Verdict, action_of, entries, in_zone, is_directory_time};
-use crate::volume::snapshots::changes::delta::{Change, Delta, Pair};
-use crate::volume::snapshots::changes::plan::Plan;
-use crate::volume::snapshots::changes::tree::{Entry, Slot};
-use crate::volume::snapshots::changes::types::UndoReport;
+use crate::changes::delta::{Change, Delta, Pair};
+use crate::changes::plan::Plan;
+use crate::changes::tree::{Entry, Slot};
+use crate::changes::types::UndoReport;
 
 pub(super) struct Selection {
     /// The changes to plan. The plan may still find some of them blocked.

@@ -8,9 +8,9 @@ use nexus_kernel::{Error, Result};
 use nexus_services::{UndoChange, UndoNote};
 
 use super::in_zone;
-use crate::volume::snapshots::changes::git::index::Index;
-use crate::volume::snapshots::changes::path;
-use crate::volume::snapshots::changes::view::View;
+use crate::changes::git::index::Index;
+use crate::changes::path;
+use crate::changes::view::View;
 
 /// The index of a working tree when the run began and after the undo, and the paths that differ so far.
 struct WorkTree {

@@ -22,15 +22,15 @@ use super::intervals::{Authors, Boundary};
 use super::scratch::{Scratch, Source};
 use super::units::{GitDirs, Treatment, Units, main_repository};
 use super::{Footprint, Selection, Undo, entries, is_directory_time};
-use crate::volume::snapshots::changes::delta::{Change, Delta, Purpose};
-use crate::volume::snapshots::changes::filter::{Filter, Scope};
-use crate::volume::snapshots::changes::git::index::INDEX;
-use crate::volume::snapshots::changes::matcher::{Identity, Matchers};
-use crate::volume::snapshots::changes::path;
-use crate::volume::snapshots::changes::plan::{Goal, Plan, Sides};
-use crate::volume::snapshots::changes::tree::{Entry, Tree};
-use crate::volume::snapshots::changes::types::Side;
-use crate::volume::snapshots::changes::view::View;
+use crate::changes::delta::{Change, Delta, Purpose};
+use crate::changes::filter::{Filter, Scope};
+use crate::changes::git::index::INDEX;
+use crate::changes::matcher::{Identity, Matchers};
+use crate::changes::path;
+use crate::changes::plan::{Goal, Plan, Sides};
+use crate::changes::tree::{Entry, Tree};
+use crate::changes::types::Side;
+use crate::changes::view::View;
 
 /// Where the commits are saved that the agent moved a ref away from, if that ref cannot be set back.
 const SAVED_REFS: &[u8] = b"refs/nexus-undo";

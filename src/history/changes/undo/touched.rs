@@ -6,8 +6,8 @@ use nexus_kernel::Ino;
 use nexus_kernel::model::MAX_JOURNAL_PATH_BYTES;
 pub use nexus_kernel::query::journal::Touched;
 
-use crate::volume::snapshots::changes::path;
-use crate::volume::units::{DATABASE, stem};
+use crate::changes::path;
+use crate::units::{DATABASE, stem};
 
 /// A [`Touched`] that is queried with paths from the snapshot's directory.
 pub struct Footprint<'a> {

@@ -8,13 +8,13 @@ use nexus_kernel::{Ino, Result};
 use super::git::{ALTERNATES, is_derived};
 use super::intervals::Authors;
 use super::{Footprint, entries};
-use crate::volume::snapshots::changes::delta::{Change, Pair};
-use crate::volume::snapshots::changes::matcher::Matchers;
-use crate::volume::snapshots::changes::path;
-use crate::volume::snapshots::changes::tree::{Entry, Tree};
-use crate::volume::snapshots::changes::unit::{Repository, RepositoryKind, repository_kind};
-use crate::volume::snapshots::changes::view::{FoundFile, View};
-use crate::volume::units::{DATABASE, stem};
+use crate::changes::delta::{Change, Pair};
+use crate::changes::matcher::Matchers;
+use crate::changes::path;
+use crate::changes::tree::{Entry, Tree};
+use crate::changes::unit::{Repository, RepositoryKind, repository_kind};
+use crate::changes::view::{FoundFile, View};
+use crate::units::{DATABASE, stem};
 
 /// The files in which git notes its last command. Nobody needs to hear that one was not taken back.
 const GIT_NOTES: [&[u8]; 7] =

@@ -11,14 +11,14 @@ use nexus_kernel::model::FileKind;
 use nexus_kernel::query::history::read;
 use nexus_kernel::{FileId, Ino, Result, Zone};
 
+use crate::SnapshotManager;
+use crate::catalog::Timeline;
+use crate::changes::compare::if_readable;
+use crate::changes::operations::Failure;
+use crate::changes::path;
+use crate::changes::view::View;
 use crate::error::Error;
-use crate::volume::snapshots::SnapshotManager;
-use crate::volume::snapshots::catalog::Timeline;
-use crate::volume::snapshots::changes::compare::if_readable;
-use crate::volume::snapshots::changes::operations::Failure;
-use crate::volume::snapshots::changes::path;
-use crate::volume::snapshots::changes::view::View;
-use crate::volume::units;
+use crate::units;
 
 /// The start of a SQLite database that is not encrypted.
 const SQLITE_HEADER: &[u8] = b"SQLite format 3\0";
@@ -26,7 +26,7 @@ const SQLITE_HEADER: &[u8] = b"SQLite format 3\0";
 impl SnapshotManager {
     /// Fails if a patch adds, removes, renames or rewrites a file of a database that is open on this node, or locked on
     /// another member.
-    pub(in crate::volume::snapshots::changes) fn check_open_databases(
+    pub(in crate::changes) fn check_open_databases(
         &self,
         timeline: &Timeline,
         patch: &Patch,

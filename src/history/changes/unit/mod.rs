@@ -15,7 +15,7 @@ pub use self::version::{UnitKind, UnitVersion};
 use super::filter::Scope;
 use super::tree::{Entry, Tree};
 use super::view::View;
-use crate::volume::units::{self, GIT, OTHER_REPOSITORIES};
+use crate::units::{self, GIT, OTHER_REPOSITORIES};
 
 /// The program that a repository belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

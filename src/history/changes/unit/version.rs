@@ -6,12 +6,12 @@ use nexus_kernel::Result;
 use nexus_kernel::model::FileKind;
 
 use super::RepositoryKind;
-use crate::volume::snapshots::changes::compare::{if_readable, is_same};
-use crate::volume::snapshots::changes::filter::Scope;
-use crate::volume::snapshots::changes::git::index::{INDEX, Index};
-use crate::volume::snapshots::changes::path;
-use crate::volume::snapshots::changes::tree::{Entry, Tree};
-use crate::volume::units;
+use crate::changes::compare::{if_readable, is_same};
+use crate::changes::filter::Scope;
+use crate::changes::git::index::{INDEX, Index};
+use crate::changes::path;
+use crate::changes::tree::{Entry, Tree};
+use crate::units;
 
 /// The directories of Mercurial and Subversion whose files are rebuilt or discarded.
 const CACHE_DIRS: [&[u8]; 3] = [b"cache", b"wcache", b"tmp"];

@@ -2,9 +2,7 @@
 
 use super::network::Fault;
 use super::world::World;
-use crate::volume::snapshots::ConflictKind::{
-    self, BothChanged, ChangedAndDeleted, FileAndDirectory, RenameCycle, TwoRenames,
-};
+use crate::ConflictKind::{self, BothChanged, ChangedAndDeleted, FileAndDirectory, RenameCycle, TwoRenames};
 
 fn fork(base: &str, zone: &str, branch: &str) -> World {
     let mut world = World::new(&[0, 1]);

@@ -16,12 +16,12 @@ use nexus_zone::cluster::raft::InFlight;
 
 use super::network::{Blobs, Fault, Link, SkewedClock, new_zone};
 use super::tree::{Editor, Tree, UNREADABLE, Unit, split, tokens};
-use crate::volume::offline::branch::OfflineBranch;
-use crate::volume::offline::conflict::ConflictRecord;
-use crate::volume::offline::merge::{self, Merged};
-use crate::volume::offline::seed::Seed;
-use crate::volume::offline::upload::Upload;
-use crate::volume::offline::{Member, base};
+use crate::offline::branch::OfflineBranch;
+use crate::offline::conflict::ConflictRecord;
+use crate::offline::merge::{self, Merged};
+use crate::offline::seed::Seed;
+use crate::offline::upload::Upload;
+use crate::offline::{Member, base};
 
 const CACHE_BYTES: u64 = 64 << 10;
 

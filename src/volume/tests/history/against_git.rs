@@ -222,7 +222,7 @@ fn text_merges_as_in_git_even_where_lines_repeat() {
     let texts: Vec<_> = seeds(400).map(&mut history).collect();
     let merged = texts.iter().filter_map(|sides| {
         let [base, ours, theirs] = sides.each_ref().map(String::as_bytes);
-        Some((sides, lossy(&super::super::text::merge(base, ours, theirs)?)))
+        Some((sides, lossy(&nexus_history::merge_text(base, ours, theirs)?)))
     });
     // One merge of many files is much quicker than many merges. A file that conflicts in git gets markers, and so differs.
     let merged: BTreeMap<_, _> = merged.enumerate().map(|(number, case)| (number.to_string(), case)).collect();

@@ -1,12 +1,12 @@
 //! Undoing a run whose zone keeps versions, where the agent and the owner have changed the same files.
 
+use nexus_history::RunDetails;
 use nexus_kernel::query::history::read;
 use nexus_kernel::query::journal::journal_entries;
 use nexus_services::{LoggedChange, Party};
 
 use super::undo::{Run, listed};
 use super::*;
-use crate::volume::snapshots::RunDetails;
 
 fn start<'a>(fixture: &'a Fixture, script: &str) -> Run<'a> {
     let run = Run::start(fixture, fixture.dir("top", script));

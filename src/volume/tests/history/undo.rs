@@ -277,7 +277,7 @@ fn snapshots_for_undo_get_unique_names_and_expire() {
     assert!(lasting.name.starts_with("run-a-2") && lasting.name != expired.name);
     assert_eq!((lasting.kind, lasting.expires.unwrap().sec - lasting.created.sec), (SnapshotKind::Run, 3600));
     assert!(take("a/b", 1).unwrap_err().to_string().contains("slash"));
-    crate::volume::snapshots::maintenance::collect(&fixture.snapshots().catalog).unwrap();
+    nexus_history::maintenance::collect(&fixture.snapshots().catalog).unwrap();
     assert_eq!(fixture.snapshots().list(false).unwrap(), [lasting]);
 }
 

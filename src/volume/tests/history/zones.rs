@@ -1,5 +1,7 @@
 //! Merging and restoring in a replicated zone, and around one.
 
+use nexus_kernel::Table;
+use nexus_kernel::model::{self, Extent, keys};
 use nexus_kernel::query::history::{head, read};
 use nexus_kernel::query::journal::journal_state;
 
@@ -24,15 +26,16 @@ fn a_merge_into_a_zone_copies_only_what_the_branch_wrote() {
     branch.run("a=1,2,t; d/n=t");
     branch.write_at("large", 1000, &[2; 100], false).unwrap();
     large[1000..1100].fill(2);
-    let extents = || {
-        let view = fixture.volume.fs().router().zone(zone.id.zone()).unwrap();
-        let view = super::super::view::View { fs: zone.fs.clone(), zone: view, root: zone.id.ino(), is_empty: false };
-        view.extents(zone.stat("large").node.ino()).unwrap()
+    let first_extent = || {
+        let shared = fixture.volume.fs().router().zone(zone.id.zone()).unwrap();
+        let key = keys::extent(zone.stat("large").node.ino(), 0);
+        let value = read(&*shared, |state| state.get(Table::Extent, &key)).unwrap().unwrap();
+        model::decode::<Extent>("extent", &value).unwrap()
     };
-    let before = extents()[0].1;
+    let before = first_extent();
 
     fixture.merge(default());
-    assert_eq!(extents()[0].1, before.part(0, 1000));
+    assert_eq!(first_extent(), before.part(0, 1000));
     assert_eq!(fixture.diff("b", default()).changes, []);
     drop(branch);
     fixture.snapshots().remove_branch("b").unwrap();

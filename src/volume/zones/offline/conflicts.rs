@@ -6,6 +6,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nexus_history::ConflictKind;
+use nexus_history::WHOLE_ZONE;
+use nexus_history::offline::conflict::ConflictRecord;
+use nexus_history::units::DATABASE;
 use nexus_kernel::command::{HistoryOp, JournalOp, Patch, PatchName, RecordChange};
 use nexus_kernel::model::{self, Dentry, FileKind, JournalEntry, MAX_JOURNAL_PATH_BYTES};
 use nexus_kernel::query::history::{head, read};
@@ -17,10 +21,6 @@ use nexus_zone::cluster::node::JoinedZone;
 
 use super::{Offline, refused};
 use crate::error::Result;
-use crate::volume::offline::conflict::ConflictRecord;
-use crate::volume::snapshots::ConflictKind;
-use crate::volume::snapshots::WHOLE_ZONE;
-use crate::volume::units::DATABASE;
 
 /// How often a resolution is tried while its files are open or change.
 const MAX_ATTEMPTS: usize = 10;

@@ -7,6 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nexus_content::Held;
+use nexus_history::is_program;
+use nexus_history::offline::branch::OfflineBranch;
+use nexus_history::offline::merge::{self, Merged};
+use nexus_history::offline::seed::Seed;
+use nexus_history::offline::upload::Upload;
+use nexus_history::offline::{Member, base};
 use nexus_kernel::query::history::read;
 use nexus_kernel::query::scan;
 use nexus_kernel::util::text::printable;
@@ -21,12 +27,6 @@ use super::conflicts;
 use super::pins::PinFollower;
 use super::renewal::Renewal;
 use crate::volume::engine::Engine;
-use crate::volume::offline::branch::OfflineBranch;
-use crate::volume::offline::merge::{self, Merged};
-use crate::volume::offline::seed::Seed;
-use crate::volume::offline::upload::Upload;
-use crate::volume::offline::{Member, base};
-use crate::volume::snapshots::is_program;
 
 const TICK: Duration = Duration::from_millis(150);
 /// How long a quorum has to respond. With two ticks and creating the branch, it makes up the promised two seconds.

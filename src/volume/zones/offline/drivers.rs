@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use nexus_history::offline::{Member, base};
 use nexus_kernel::query::history::read;
 use nexus_kernel::util::worker::Worker;
 use nexus_kernel::{Error, Result, ZoneIndex};
@@ -15,7 +16,6 @@ use parking_lot::Mutex;
 
 use super::driver::Driver;
 use crate::volume::engine::Engine;
-use crate::volume::offline::{Member, base};
 
 /// How often the zones' modes are checked.
 const INTERVAL: Duration = Duration::from_millis(500);

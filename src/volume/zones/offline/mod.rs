@@ -9,6 +9,7 @@ mod renewal;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nexus_history::offline::base;
 use nexus_kernel::{ReadSet, Result as KernelResult, Timestamp, Zone};
 use nexus_zone::cluster::node::JoinedZone;
 
@@ -18,7 +19,6 @@ pub(super) use self::drivers::Drivers;
 use super::{ZoneManager, refused};
 use crate::error::{Error, Result};
 use crate::volume::engine::Engine;
-use crate::volume::offline::base;
 
 /// How often [`Offline::sync`] checks for progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

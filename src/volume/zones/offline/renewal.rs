@@ -6,7 +6,7 @@ use nexus_kernel::model::Snapshot;
 use nexus_kernel::query::history::read;
 use nexus_kernel::{Result, SnapshotId};
 
-use crate::volume::offline::{Member, base};
+use nexus_history::offline::{Member, base};
 
 /// How long a zone must be quiet before it gets a new base. Taking one recalls all write delegations.
 const QUIET: Duration = Duration::from_secs(2);

@@ -25,16 +25,16 @@ use self::store::ObjectStore;
 use self::tips::Tip;
 use self::transfer::StagedFile;
 use super::refs;
+use crate::changes::filter::Scope;
+use crate::changes::matcher::{Identity, Matchers};
+use crate::changes::operations::{Failure, make_current};
+use crate::changes::path;
+use crate::changes::plan::Staging;
+use crate::changes::tree::{Entry, Tree};
+use crate::changes::unit::has_git_layout;
+use crate::changes::view::{FoundFile, View};
 use crate::error::{Error, Result};
-use crate::volume::snapshots::changes::filter::Scope;
-use crate::volume::snapshots::changes::matcher::{Identity, Matchers};
-use crate::volume::snapshots::changes::operations::{Failure, make_current};
-use crate::volume::snapshots::changes::path;
-use crate::volume::snapshots::changes::plan::Staging;
-use crate::volume::snapshots::changes::tree::{Entry, Tree};
-use crate::volume::snapshots::changes::unit::has_git_layout;
-use crate::volume::snapshots::changes::view::{FoundFile, View};
-use crate::volume::snapshots::{SnapshotManager, names};
+use crate::{SnapshotManager, names};
 
 /// The directory in `refs` that gets the commits.
 const NAMESPACE: &str = "nexus";

@@ -6,7 +6,7 @@ use flate2::{Decompress, FlushDecompress, Status};
 use nexus_kernel::Ino;
 
 use super::object::{ObjectError, Result};
-use crate::volume::snapshots::changes::view::View;
+use crate::changes::view::View;
 
 /// An object is held in memory, and so are the base and the delta that it is made of.
 const MAX_OBJECT_BYTES: u64 = 128 << 20;

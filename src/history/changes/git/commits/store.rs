@@ -6,7 +6,7 @@ use nexus_kernel::model::FileKind;
 use super::object::{HashKind, Object, ObjectError, ObjectId, ObjectKind, Result};
 use super::pack::Pack;
 use super::reader::Reader;
-use crate::volume::snapshots::changes::view::View;
+use crate::changes::view::View;
 
 /// Git repacks a repository that has 50.
 const MAX_PACKS: usize = 4096;

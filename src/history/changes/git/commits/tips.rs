@@ -6,10 +6,10 @@ use nexus_kernel::Ino;
 
 use super::object::{HashKind, ObjectError, ObjectId, Result};
 use super::store::ObjectStore;
-use crate::volume::snapshots::changes::git::refs::{self, HEAD, Refs};
-use crate::volume::snapshots::changes::tree::{Entry, Tree};
-use crate::volume::snapshots::changes::unit::has_git_layout;
-use crate::volume::snapshots::changes::view::View;
+use crate::changes::git::refs::{self, HEAD, Refs};
+use crate::changes::tree::{Entry, Tree};
+use crate::changes::unit::has_git_layout;
+use crate::changes::view::View;
 
 /// The most git branches with new commits in one repository.
 const MAX_TIPS: usize = 256;

@@ -13,7 +13,7 @@ use ring::digest;
 use super::object::{HashKind, Link, Object, ObjectError, ObjectId, ObjectKind, Result};
 use super::pack::{INDEX_HEADER, LARGE_OFFSET};
 use super::store::ObjectStore;
-use crate::volume::snapshots::changes::plan::Staging;
+use crate::changes::plan::Staging;
 
 /// The most objects that are examined, including those at which the target takes over.
 const MAX_OBJECTS: usize = 1_000_000;

@@ -1,0 +1,40 @@
+//! The history of a Nexus volume: snapshots, branches, diff, merge, restore, undo and offline merges.
+//!
+//! [`SnapshotManager`] is the entry point, and [`QuotaManager`] limits directories and branches. Both find zones and
+//! branches in the [`Catalog`](catalog::Catalog), which reaches the volume only through [`EngineParts`].
+//!
+//! Programs use this crate through `nexus::snapshots` and `nexus::quotas`. What `nexus` does not export, and the methods
+//! that are hidden from the documentation, serve to wire a volume and may change in any release.
+
+mod branches;
+pub mod catalog;
+mod changes;
+pub mod claims;
+mod engine_parts;
+mod error;
+mod hidden_branch;
+pub mod maintenance;
+mod manager;
+mod names;
+#[cfg(feature = "cluster")]
+pub mod offline;
+mod quotas;
+mod retention;
+mod space;
+mod types;
+pub mod units;
+pub mod zone_quotas;
+
+pub use branches::OpenBranch;
+pub use changes::git::index::tracked_paths;
+pub use changes::{
+    BranchCommits, ChangeStatus, CommitsReport, Conflict, ConflictKind, ConflictLines, Diff, DiffRequest, ExcludesFile,
+    MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, Omission, PathChange, PathFilter, RestorePreview,
+    RestoreReport, RunDetails, Side, Touched, UndoReport, UndoRequest, UnmergedWork, merge_text,
+};
+#[cfg(feature = "cluster")]
+pub use changes::{WHOLE_ZONE, is_program};
+pub use engine_parts::{DataDirectory, EngineParts};
+pub use manager::SnapshotManager;
+pub use quotas::{QuotaChange, QuotaInfo, QuotaManager};
+pub use types::{BranchInfo, FrontEnd, Place, Schedule, Selector, SnapshotInfo, SnapshotSpace};
