@@ -124,9 +124,14 @@ fn in_use(path: &std::path::Path, pid: Option<u32>, mounts: &[PathBuf]) -> Strin
 }
 
 impl Error {
-    /// Reports a problem with `subject`: a setting, a store or a zone.
+    /// Reports that `subject`, a setting or an argument, is invalid.
     pub fn setting(subject: impl Into<String>, problem: impl Into<String>) -> Error {
         Error::Setting { place: subject.into(), problem: problem.into() }
+    }
+
+    /// Refuses a request about `subject`, which goes before the message of `why`.
+    pub fn refused(subject: impl std::fmt::Display, why: CodedError) -> Error {
+        Error::Refused(why.context(subject))
     }
 
     /// Reports that `subject` needs a Cargo feature that this build lacks.

@@ -8,6 +8,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
+use nexus_errors::error;
 use nexus_kernel::command::HistoryOp;
 use nexus_kernel::model::{Branch, BranchParent, BranchRole, Hold, MAX_BRANCH_DEPTH, Snapshot, SnapshotKind};
 use nexus_kernel::query::history::{self, read};
@@ -64,8 +65,8 @@ impl SnapshotManager {
         let (parent, snapshot) = self.find_start(dir, from)?;
         let depth = parent.branch.as_ref().map_or(0, |(record, _)| record.depth) + 1;
         if depth > MAX_BRANCH_DEPTH {
-            let problem = format!("branches can be nested at most {MAX_BRANCH_DEPTH} deep");
-            return Err(Error::setting(subject("branch", name), problem));
+            let problem = error!(LimitExceeded, "branches can be nested at most {MAX_BRANCH_DEPTH} deep");
+            return Err(Error::refused(subject("branch", name), problem));
         }
         let hold = Hold { host: catalog.host_id(), branch: BranchId(names::random()) };
         let base = match (snapshot, dir) {
@@ -117,7 +118,12 @@ impl SnapshotManager {
                 Some(View::Snapshot(of, id)) => {
                     let timeline = catalog.timeline_of(FileId::new(of, dir.ino()))?;
                     let snapshot = read(&*timeline.zone, |state| history::snapshot(state, id)).map_err(failed)?;
-                    let problem = || Error::setting("the directory", "only the whole of a snapshot can be branched");
+                    let problem = || {
+                        Error::refused(
+                            "the directory",
+                            error!(InvalidState, "only the whole of a snapshot can be branched"),
+                        )
+                    };
                     Ok((timeline, Some(snapshot.filter(|found| found.point.top == dir.ino()).ok_or_else(problem)?)))
                 }
                 _ => Ok((catalog.timeline_of(dir)?, None)),
@@ -200,8 +206,12 @@ impl SnapshotManager {
     }
 
     fn record_named(&self, name: &str) -> Result<Branch> {
-        let unknown =
-            || Error::setting(subject("branch", name), "there is none of that name: `nexus-fuse branch ls` lists them");
+        let unknown = || {
+            Error::refused(
+                subject("branch", name),
+                error!(NotFound, "there is none of that name").hint("`nexus-fuse branch ls` lists them"),
+            )
+        };
         self.catalog.branch_named(name)?.ok_or_else(unknown)
     }
 
@@ -215,14 +225,17 @@ impl SnapshotManager {
         let problem = match (open()?, self.base_of(&record).map_err(failed)?) {
             (Some(branch), Some((parent, base))) => return Ok((branch, parent, base)),
             _ if self.catalog.timeline(record.parent).map_err(failed)?.is_none() => {
-                "the zone or branch that it was made from is not open on this node"
+                error!(Unavailable, "the zone or branch that it was made from is not open on this node")
             }
             _ => {
-                "its zone does not have the snapshot that it started from: another member has removed it, or this node \
-                 cannot catch up without a quorum"
+                error!(
+                    Unavailable,
+                    "its zone does not have the snapshot that it started from: another member has removed it, or \
+                     this node cannot catch up without a quorum"
+                )
             }
         };
-        Err(Error::setting(subject("branch", name), problem))
+        Err(Error::refused(subject("branch", name), problem))
     }
 
     /// Claims a branch and the directory that it merges into. Fails if the volume is read-only.
@@ -287,8 +300,9 @@ impl SnapshotManager {
         self.catalog.check_not_in_review(parent, name)?;
         match self.catalog.records()?.iter().find(|other| other.parent == parent && other.role == BranchRole::Working) {
             Some(child) => {
-                let problem = format!("{} depends on it: remove that first", subject("branch", &child.name));
-                Err(Error::setting(subject("branch", name), problem))
+                let problem =
+                    error!(Busy, "{} depends on it", subject("branch", &child.name)).hint("remove that first");
+                Err(Error::refused(subject("branch", name), problem))
             }
             None => Ok(()),
         }
@@ -307,7 +321,7 @@ impl SnapshotManager {
         self.check_removable(name)?;
         let (record, users) = (self.record_named(name)?, catalog.users.lock());
         if users.contains_key(&record.id) {
-            return Err(Error::setting(subject("branch", name), "it is in use: unmount it first"));
+            return Err(Error::refused(subject("branch", name), error!(Busy, "it is in use").hint("unmount it first")));
         }
         catalog.mark_removed(&record).map_err(|error| catalog.error("remove the branch", error))?;
         drop(users);

@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::sync::Arc;
 
+use nexus_errors::error;
 use nexus_kernel::command::HistoryOp;
 use nexus_kernel::fs::{SnapshotZone, finish_interrupted_patches};
 use nexus_kernel::model::{Branch, BranchParent, BranchRole, FileKind, NameIndex, Snapshot};
@@ -170,7 +171,10 @@ impl Catalog {
     /// Fails while a merge of a branch waits for its hooks.
     pub(super) fn check_not_in_review(&self, branch: BranchParent, name: &str) -> Result<()> {
         match self.in_review.lock().contains(&branch) {
-            true => Err(Error::setting(subject("branch", name), "it is in use by a merge that waits for its hooks")),
+            true => Err(Error::refused(
+                subject("branch", name),
+                error!(Busy, "it is in use by a merge that waits for its hooks"),
+            )),
             false => Ok(()),
         }
     }
@@ -303,10 +307,20 @@ impl Catalog {
             Some(View::Branch(id)) => {
                 self.timeline(BranchParent::Branch(id)).map_err(|error| self.error("open the branch", error))?
             }
-            Some(_) => return Err(Error::setting("the directory", "it is part of a snapshot, which never changes")),
+            Some(_) => {
+                return Err(Error::refused(
+                    "the directory",
+                    error!(InvalidState, "it is part of a snapshot, which never changes"),
+                ));
+            }
             None => router.zone(file.zone()).ok().map(|zone| zone_timeline(file.zone(), zone)),
         };
-        found.ok_or(Error::setting("the directory", "it is not in the volume, one of its zones or a branch"))
+        found.ok_or_else(|| {
+            Error::refused(
+                "the directory",
+                error!(InvalidState, "it is not in the volume, one of its zones or a branch"),
+            )
+        })
     }
 
     /// Returns the working branch with this name.
@@ -347,11 +361,13 @@ impl Catalog {
         }
         let problem = match (found.pop(), found.is_empty()) {
             (Some(only), true) => return Ok(only),
-            (Some(_), false) => "several zones have one of that name: give it as DIR/.snapshots/NAME",
-            (None, _) if self.branch_named(name)?.is_some() => "that is the name of a branch",
-            (None, _) => "there is none of that name: `nexus-fuse snapshot ls` lists them",
+            (Some(_), false) => {
+                error!(InvalidInput, "several zones have one of that name").hint("give it as DIR/.snapshots/NAME")
+            }
+            (None, _) if self.branch_named(name)?.is_some() => error!(InvalidInput, "that is the name of a branch"),
+            (None, _) => error!(NotFound, "there is none of that name").hint("`nexus-fuse snapshot ls` lists them"),
         };
-        Err(Error::setting(subject("snapshot", name), problem))
+        Err(Error::refused(subject("snapshot", name), problem))
     }
 
     /// Describes the directory `home`, which was once at `path`.

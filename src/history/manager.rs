@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use nexus_errors::error;
 use nexus_kernel::command::{HISTORY_VERSION, HistoryOp, JournalOp, NewSnapshot, Patch, PatchInode, PatchName};
 use nexus_kernel::model::{self, Hold, Inode, InodeFlags, MAX_SNAPSHOTS, Retention, Snapshot, SnapshotKind};
 use nexus_kernel::ports::write_behind::WriteBehind;
@@ -80,7 +81,10 @@ impl SnapshotManager {
             let go_on = &mut || !self.is_stopped.load(Ordering::Relaxed);
             if needs_index && !catalog.build_index(&timeline, go_on).map_err(failed)? {
                 catalog.engine.check_writable()?;
-                return Err(Error::setting("cannot start the change journal", "the volume is closing"));
+                return Err(Error::refused(
+                    "cannot start the change journal",
+                    error!(Unavailable, "the volume is closing"),
+                ));
             }
             timeline.zone.confirm_quorum().and_then(|()| catalog.admit(&timeline, Some(&command))).map_err(failed)?;
             needs_index = timeline.zone.propose(&command).map_err(failed)?.count > 0;
@@ -141,8 +145,12 @@ impl SnapshotManager {
         let (timeline, snapshot) = self.catalog.find_snapshot(run)?;
         let proposed = timeline.zone.propose(&JournalOp::KeepVersions { run: snapshot.point.id }.into());
         proposed.and_then(|_| timeline.zone.sync()).map_err(|error| match error {
-            KernelError::NotSupported => Error::setting("a member of the zone runs 0.1.0", "upgrade it to 0.2.0"),
-            KernelError::TooManyLinks => Error::setting("the zone has too many snapshots", "remove some"),
+            KernelError::NotSupported => {
+                error!(Unsupported, "a member of the zone runs 0.1.0").hint("upgrade it to 0.2.0").into()
+            }
+            KernelError::TooManyLinks => {
+                error!(LimitExceeded, "the zone has too many snapshots").hint("remove some").into()
+            }
             error => self.catalog.error("keep versions", error),
         })
     }
@@ -201,7 +209,10 @@ impl SnapshotManager {
         let own = catalog.dependents(&timeline, found.point.id)?;
         if let Some(branch) = own.first() {
             let branch = names::subject("branch", &branch.name);
-            return Err(Error::setting(subject, format!("{branch} depends on it: remove the branch first")));
+            return Err(Error::refused(
+                subject,
+                error!(Busy, "{branch} depends on it").hint("remove the branch first"),
+            ));
         }
         // This node's remaining holds are those of removed branches. Releasing the last removes an internal snapshot.
         let (id, mut stale) = (found.point.id, found.holds.iter().filter(|hold| hold.host == catalog.host_id()));
@@ -212,10 +223,10 @@ impl SnapshotManager {
             .and_then(|()| catalog.propose(&timeline, HistoryOp::RemoveSnapshot { id, force }))
         {
             Err(KernelError::NotFound) => Ok(()),
-            Err(KernelError::Busy) => Err(Error::setting(
+            Err(KernelError::Busy) => Err(Error::refused(
                 subject,
-                "a branch on another member of the zone depends on it: remove that branch, or use --force if the member \
-                 is gone",
+                error!(Busy, "a branch on another member of the zone depends on it")
+                    .hint("remove that branch, or use --force if the member is gone"),
             )),
             removed => {
                 removed.and_then(|_| timeline.zone.sync()).map_err(|error| catalog.error("remove the snapshot", error))
@@ -245,8 +256,10 @@ impl SnapshotManager {
             let all = read(&*timeline.zone, schedules).map_err(failed)?;
             let is_here =
                 |(home, found): &(Ino, model::Schedule)| timeline.find_home(*home, &found.path) == Ok(Some(dir.ino()));
-            let (dir, _) =
-                all.into_iter().find(is_here).ok_or(Error::setting("the directory", "it has no schedule"))?;
+            let (dir, _) = all
+                .into_iter()
+                .find(is_here)
+                .ok_or(Error::refused("the directory", error!(NotFound, "it has no schedule")))?;
             return catalog
                 .propose(&timeline, HistoryOp::SetSchedule { dir, schedule: None })
                 .map(drop)
@@ -257,13 +270,16 @@ impl SnapshotManager {
             return Err(Error::setting("the schedule", "--every must be at least 1s, and --keep at least as long"));
         }
         if keep_secs / every_secs >= u64::from(MAX_SNAPSHOTS) {
-            let problem =
-                format!("it would keep {} snapshots, and the limit is {MAX_SNAPSHOTS}", keep_secs / every_secs + 1);
-            return Err(Error::setting("the schedule", problem));
+            let problem = error!(
+                LimitExceeded,
+                "it would keep {} snapshots, and the limit is {MAX_SNAPSHOTS}",
+                keep_secs / every_secs + 1
+            );
+            return Err(Error::refused("the schedule", problem));
         }
         if retention.keep_at_least >= MAX_SNAPSHOTS {
-            let problem = format!("--keep-at-least must be below the limit of {MAX_SNAPSHOTS} snapshots");
-            return Err(Error::setting("the schedule", problem));
+            let problem = error!(LimitExceeded, "--keep-at-least must be below the limit of {MAX_SNAPSHOTS} snapshots");
+            return Err(Error::refused("the schedule", problem));
         }
         let path = catalog.take_automatic(&timeline, dir.ino(), keep_secs)?.path;
         let schedule = model::Schedule { every_secs, keep_secs, path };
@@ -273,9 +289,12 @@ impl SnapshotManager {
             HistoryOp::SetScheduleWithRetention { dir: dir.ino(), schedule, retention }
         };
         catalog.propose(&timeline, op).map_err(|error| match error {
-            KernelError::NotSupported => Error::setting(
+            KernelError::NotSupported => Error::refused(
                 "the schedule",
-                "--max-size and --keep-at-least need nexus-fuse 0.2.0 on every member and witness of the zone",
+                error!(
+                    Unsupported,
+                    "--max-size and --keep-at-least need nexus-fuse 0.2.0 on every member and witness of the zone"
+                ),
             ),
             error => failed(error),
         })?;
@@ -406,15 +425,19 @@ impl Catalog {
     /// Explains why a snapshot could not be taken.
     pub(crate) fn snapshot_error(&self, name: &str, error: KernelError) -> Error {
         match error {
-            KernelError::Exists => Error::setting(names::subject("snapshot", name), "it already exists"),
-            KernelError::TooManyLinks => Error::setting(
+            KernelError::Exists => {
+                Error::refused(names::subject("snapshot", name), error!(AlreadyExists, "it already exists"))
+            }
+            KernelError::TooManyLinks => Error::refused(
                 "cannot take another snapshot",
-                format!("the limit is {MAX_SNAPSHOTS} in one volume, zone or branch: remove some first"),
+                error!(LimitExceeded, "the limit is {MAX_SNAPSHOTS} in one volume, zone or branch")
+                    .hint("remove some first"),
             ),
             KernelError::NotSupported => older_member("the zone cannot have snapshots or branches yet"),
-            KernelError::Remote => {
-                Error::setting("the directory", "it is the mount point of a zone, or has just moved into one")
-            }
+            KernelError::Remote => Error::refused(
+                "the directory",
+                error!(InvalidState, "it is the mount point of a zone, or has just moved into one"),
+            ),
             error => self.error("take the snapshot", error),
         }
     }
@@ -439,9 +462,10 @@ pub(crate) fn expiring(new: NewSnapshot, keep_secs: u64) -> NewSnapshot {
 }
 
 fn older_member(subject: &'static str) -> Error {
-    let problem = format!(
-        "a member runs a build older than command version {HISTORY_VERSION}, such as 0.1.0 (de83ad5): upgrade \
-         nexus-fuse on every member and witness, or remove that member"
-    );
-    Error::setting(subject, problem)
+    let problem = error!(
+        Unsupported,
+        "a member runs a build older than command version {HISTORY_VERSION}, such as 0.1.0 (de83ad5)"
+    )
+    .hint("upgrade nexus-fuse on every member and witness, or remove that member");
+    Error::refused(subject, problem)
 }

@@ -2,6 +2,7 @@
 
 use std::hash::{BuildHasher, RandomState};
 
+use nexus_errors::error;
 use nexus_kernel::Timestamp;
 use nexus_kernel::util::text::printable;
 use time::UtcDateTime;
@@ -20,19 +21,19 @@ pub(super) fn subject(kind: &str, name: &str) -> String {
 /// Fails unless `name` is valid and unused.
 pub(super) fn check_free(catalog: &Catalog, name: &str) -> Result<()> {
     let problem = if name.is_empty() || name.len() > MAX_NAME_BYTES {
-        "a name must have 1 to 255 bytes"
+        error!(InvalidInput, "a name must have 1 to 255 bytes")
     } else if name.contains('/') || printable(name).to_string() != name {
-        "a name cannot contain a slash or control characters"
+        error!(InvalidInput, "a name cannot contain a slash or control characters")
     } else if name == "." || name == ".." || name.starts_with('-') {
-        "a name cannot be . or .., or start with a hyphen"
+        error!(InvalidInput, "a name cannot be . or .., or start with a hyphen")
     } else if catalog.branch_named(name)?.is_some() {
-        "a branch of that name already exists"
+        error!(AlreadyExists, "a branch of that name already exists")
     } else if !catalog.snapshots_named(name)?.is_empty() {
-        "a snapshot of that name already exists"
+        error!(AlreadyExists, "a snapshot of that name already exists")
     } else {
         return Ok(());
     };
-    Err(Error::setting(subject("name", name), problem))
+    Err(Error::refused(subject("name", name), problem))
 }
 
 /// Returns an unused name made of a prefix and a time in UTC. It has no colons, which many programs take for separators.

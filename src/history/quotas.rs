@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
+use nexus_errors::error;
 use nexus_kernel::command::{QUOTA_VERSION, QuotaOp};
 use nexus_kernel::model::{Amount, MAX_QUOTAS, Quota};
 use nexus_kernel::query::history::read;
@@ -63,20 +64,21 @@ impl<'a> QuotaManager<'a> {
             if !zone.is_replicated() {
                 self.catalog.engine.dir.allow_history()?;
             }
-            zone_quotas::set(zone, dir, (change.bytes, change.inodes), base)?;
+            zone_quotas::set(zone, dir, change.bytes, change.inodes, base)?;
             zone.sync()?;
             info(&timeline, dir, &read(zone, |state| quota(state, dir))?.ok_or(KernelError::Stale)?)
         };
         set().map_err(|error| {
             let problem = match error {
-                KernelError::NotSupported => format!(
-                    "a member runs a build older than command version {QUOTA_VERSION}, such as 0.1.0 (de83ad5): \
-                     upgrade nexus-fuse on every member and witness, or remove that member"
-                ),
-                KernelError::TooManyLinks => format!("a zone can have at most {MAX_QUOTAS} quotas"),
+                KernelError::NotSupported => error!(
+                    Unsupported,
+                    "a member runs a build older than command version {QUOTA_VERSION}, such as 0.1.0 (de83ad5)"
+                )
+                .hint("upgrade nexus-fuse on every member and witness, or remove that member"),
+                KernelError::TooManyLinks => error!(LimitExceeded, "a zone can have at most {MAX_QUOTAS} quotas"),
                 error => return self.catalog.error("set the quota", error),
             };
-            Error::setting("cannot set the quota", problem)
+            Error::refused("cannot set the quota", problem)
         })
     }
 
@@ -85,9 +87,9 @@ impl<'a> QuotaManager<'a> {
         let (Timeline { zone, .. }, dir) = self.find(dir)?;
         let removed = zone.confirm_quorum().and_then(|()| zone.propose(&QuotaOp::Remove { dir }.into()));
         removed.and_then(|_| zone.sync()).map_err(|error| match error {
-            KernelError::NotFound | KernelError::NotSupported => Error::setting(
+            KernelError::NotFound | KernelError::NotSupported => Error::refused(
                 "cannot remove the quota",
-                "the directory has no quota of its own: see `nexus-fuse quota ls`",
+                error!(NotFound, "the directory has no quota of its own").hint("see `nexus-fuse quota ls`"),
             ),
             error => self.catalog.error("remove the quota", error),
         })
@@ -111,7 +113,9 @@ impl<'a> QuotaManager<'a> {
         match self.catalog.timeline_of(dir)? {
             timeline if timeline.branch.is_none() => Ok((timeline, dir.ino())),
             timeline if timeline.top == dir.ino() => Ok((timeline, Quota::WHOLE_BRANCH)),
-            _ => Err(Error::setting("a branch has one quota for all its files", "give its mount point")),
+            _ => Err(error!(InvalidInput, "a branch has one quota for all its files")
+                .hint("give its mount point")
+                .into()),
         }
     }
 }

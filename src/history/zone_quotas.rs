@@ -10,7 +10,7 @@ use nexus_kernel::{Ino, Result, Zone};
 const STEP_RECORDS: u32 = 1024;
 
 /// Sets the limits of bytes and inodes that are given. A new quota first gets the name index, and then its count.
-pub(super) fn set(zone: &dyn Zone, dir: Ino, (bytes, inodes): (Option<u64>, Option<u64>), base: Amount) -> Result<()> {
+pub(super) fn set(zone: &dyn Zone, dir: Ino, bytes: Option<u64>, inodes: Option<u64>, base: Amount) -> Result<()> {
     while zone.propose(&QuotaOp::Set { dir, bytes, inodes, base }.into())?.count > 0 {
         while zone.propose(&HistoryOp::IndexNames { budget: STEP_RECORDS }.into())?.count > 0 {}
     }
@@ -44,7 +44,7 @@ pub fn carry_over(source: &dyn nexus_kernel::MetaRead, top: Ino, zone: &dyn Zone
     for (dir, quota) in all_quotas(source)?.into_iter().filter(|(dir, _)| *dir != Ino::ROOT) {
         let dir = if dir == top { Ino::ROOT } else { dir };
         if zone.inode(dir)?.is_some() {
-            set(zone, dir, (Some(quota.limit.bytes), Some(quota.limit.inodes)), quota.base)?;
+            set(zone, dir, Some(quota.limit.bytes), Some(quota.limit.inodes), quota.base)?;
         }
     }
     Ok(())

@@ -6,6 +6,7 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
+use nexus_errors::{CodedError, error};
 use nexus_kernel::util::progress::{self, Progress};
 use nexus_kernel::{Error, Result};
 
@@ -50,13 +51,14 @@ impl Budget {
     }
 
     /// Explains the failure of an operation that has exceeded its limit.
-    pub fn refusal(&self) -> Option<String> {
+    pub fn refusal(&self) -> Option<CodedError> {
         let Limit { max_changes, is_exceeded } = LIMIT.get();
         is_exceeded.then(|| {
-            format!(
-                "there are more than {max_changes} changes, and the volume's memory limit allows one for each KiB: name \
-                 some of the paths at a time, or mount the volume with a larger --memory"
+            error!(
+                LimitExceeded,
+                "there are more than {max_changes} changes, and the volume's memory limit allows one for each KiB"
             )
+            .hint("name some of the paths at a time, or mount the volume with a larger --memory")
         })
     }
 }

@@ -17,7 +17,6 @@ mod path;
 mod plan;
 #[cfg(feature = "cluster")]
 mod reconcile;
-mod review;
 mod text;
 mod tree;
 mod types;

@@ -82,7 +82,8 @@ impl OfflineBranch {
     pub fn create(
         member: &Member,
         seed: Seed,
-        (session, in_flight): (u64, &[InFlight]),
+        session: u64,
+        in_flight: &[InFlight],
         by_hand: bool,
     ) -> Result<(OfflineBranch, Vec<Result<Outcome>>)> {
         remove_branches(member)?;
@@ -353,7 +354,7 @@ impl OfflineBranch {
         for (offset, extent) in self.inherited(ino, end.min(inode.size))? {
             for skip in (0..extent.len).step_by(COPY_BYTES as usize) {
                 let bytes = self.read_extent(extent.part(skip, COPY_BYTES.min(extent.len - skip)))?;
-                self.member.write(&*self.zone, (ino, offset + skip), &bytes, inode.mtime)?;
+                self.member.write(&*self.zone, ino, offset + skip, &bytes, inode.mtime)?;
             }
         }
         remember(&mut copied.content, (end == u64::MAX).then_some(ino));

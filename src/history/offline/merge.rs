@@ -130,7 +130,7 @@ pub fn carry_open_orphans(upload: &Upload) -> Result<()> {
         for offset in (0..inode.size).step_by(COPY_BYTES as usize) {
             let mut bytes = vec![0; COPY_BYTES.min(inode.size - offset) as usize];
             upload.fs.read_from(&**branch, ino, offset, &mut bytes)?;
-            member.write(shared, (ino, offset), &bytes, now)?;
+            member.write(shared, ino, offset, &bytes, now)?;
         }
         let change = AttrChange { size: Some(inode.size), ..AttrChange::default() };
         shared.propose(&Command::SetAttr { ino, change, now })?;

@@ -49,7 +49,7 @@ impl Member {
     }
 
     /// Writes to a file of the zone or of its branch, bypassing the file system.
-    fn write(&self, zone: &dyn Zone, (ino, offset): (Ino, u64), bytes: &[u8], now: Timestamp) -> Result<()> {
+    fn write(&self, zone: &dyn Zone, ino: Ino, offset: u64, bytes: &[u8], now: Timestamp) -> Result<()> {
         let inode = zone.inode(ino)?.ok_or(Error::Stale)?;
         let (store, audience) = (inode.flags.placement().store, SecurityDomain::of(&*self.shared));
         let staged = self.content.write(WriteHint { ino, offset, size: inode.size, store, audience }, bytes)?;

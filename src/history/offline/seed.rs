@@ -1,7 +1,7 @@
 //! [`Seed`]: the overlay that makes a branch of a member's base equal to its last applied state.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 use nexus_kernel::model::history_keys::{self, CHANGE, NAME};
@@ -58,7 +58,7 @@ impl Seed {
             records.extend(before.into_keys().map(|(table, key)| (table, key, None)));
         }
         let mut new = records_of(live, first_new, Ino(u64::MAX))?;
-        collect(live, Table::Dentry, (keys::ino(first_new), keys::ino(Ino(u64::MAX))), &mut new)?;
+        collect(live, Table::Dentry, keys::ino(first_new)..keys::ino(Ino(u64::MAX)), &mut new)?;
         for ((table, key), value) in new {
             records.push((table, key, Some(inherit(table, value)?)));
         }
@@ -83,14 +83,14 @@ type Records = BTreeMap<(Table, Key), Bytes>;
 pub(super) fn records_of(state: &dyn MetaRead, first: Ino, end: Ino) -> Result<Records> {
     let mut found = Records::new();
     for table in [Table::Inode, Table::Extent, Table::Symlink, Table::Xattr] {
-        collect(state, table, (keys::ino(first), keys::ino(end)), &mut found)?;
+        collect(state, table, keys::ino(first)..keys::ino(end), &mut found)?;
     }
-    let names = (history_keys::key(NAME, &[first.0]), history_keys::key(NAME, &[end.0]));
+    let names = history_keys::key(NAME, &[first.0])..history_keys::key(NAME, &[end.0]);
     collect(state, Table::Sys, names, &mut found).map(|()| found)
 }
 
-fn collect(state: &dyn MetaRead, table: Table, (start, end): (Key, Key), found: &mut Records) -> Result<()> {
-    state.scan(table, &start, &end, &mut |key, value| {
+fn collect(state: &dyn MetaRead, table: Table, keys: Range<Key>, found: &mut Records) -> Result<()> {
+    state.scan(table, &keys.start, &keys.end, &mut |key, value| {
         found.insert((table, Key::from_slice(key)), Bytes::copy_from_slice(value));
         ControlFlow::Continue(())
     })

@@ -104,7 +104,7 @@ impl Upload {
                 self.file.insert((ino, open)).0
             }
         };
-        self.member.write(zone, (ino, self.written), &self.buffer, zone.now())?;
+        self.member.write(zone, ino, self.written, &self.buffer, zone.now())?;
         self.written += self.buffer.len() as u64;
         self.buffer.clear();
         Ok(())

@@ -126,8 +126,8 @@ impl Host for VolumeHost {
     }
 
     fn write_patch(&self, request: &PatchRequest<'_>, out: &mut dyn std::io::Write) -> Result<()> {
-        let PatchRequest { old: (zone, snapshot, old_dir), new, shows } = request;
-        let diff = self.snapshots.diff_subtree((&selector(*zone, snapshot), old_dir), *new, shows);
+        let PatchRequest { old: (zone, snapshot, old_dir), new: (branch, new_dir), shows } = request;
+        let diff = self.snapshots.diff_subtree(&selector(*zone, snapshot), old_dir, branch, new_dir, shows);
         diff.and_then(|diff| diff.write_patch(out)).map_err(refused)
     }
 

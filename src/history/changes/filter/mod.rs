@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use gix_ignore::glob::pattern::Case;
 use gix_ignore::glob::{Pattern, wildmatch};
+use nexus_errors::error;
 use nexus_kernel::Result;
 
 use self::ignore::IgnoreRules;
@@ -72,18 +73,22 @@ impl Filter {
     ) -> crate::error::Result<Filter> {
         let mut paths = Vec::new();
         for given in &request.paths {
-            let refuse = |problem| Error::setting(format!("path {}", path::quoted(given)), problem);
-            let parsed = path::parse(given)
-                .ok_or_else(|| refuse("expected a path relative to the top directory, without \"..\""))?;
+            let refuse = |problem| Error::refused(format!("path {}", path::quoted(given)), problem);
+            let parsed = path::parse(given).ok_or_else(|| {
+                refuse(error!(InvalidInput, "expected a path relative to the top directory, without \"..\""))
+            })?;
             if mount_points.iter().any(|mount_point| path::is_within(&parsed, mount_point)) {
-                return Err(refuse("it is in another zone or an attached bucket, which snapshots do not cover"));
+                return Err(refuse(error!(
+                    InvalidState,
+                    "it is in another zone or an attached bucket, which snapshots do not cover"
+                )));
             }
             let find = |view: &View| {
                 let what = || format!("look up {}", path::quoted(given));
                 view.resolve(&parsed).map_err(|error| Error::Kernel { what: what(), error })
             };
             if find(old)?.is_none() && find(new)?.is_none() {
-                return Err(refuse("no such file or directory on either side"));
+                return Err(refuse(error!(NotFound, "no such file or directory on either side")));
             }
             paths.push(parsed);
         }

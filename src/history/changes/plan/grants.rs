@@ -21,9 +21,9 @@ impl<'a> CarriedGrants<'a> {
     pub fn new(manager: &SnapshotManager, timeline: &'a Timeline, replacements: &[Replacement]) -> Result<Self> {
         let keeper = manager.grant_keeper.get().and_then(|keeper| keeper.upgrade());
         let granted = match keeper.as_ref().filter(|_| !replacements.is_empty()) {
-            Some(keeper) => keeper.copy_grants(timeline.index, replacements).map_err(|why| {
-                Error::Refused(why.context("cannot keep the grants of the files that would be replaced"))
-            })?,
+            Some(keeper) => keeper
+                .copy_grants(timeline.index, replacements)
+                .map_err(|why| Error::refused("cannot keep the grants of the files that would be replaced", why))?,
             None => Vec::new(),
         };
         Ok(CarriedGrants { timeline, keeper, granted })

@@ -126,7 +126,7 @@ impl Planner<'_, '_> {
         let whole = || (their_attributes.clone(), if is_same_content { Content::Same } else { Content::Theirs });
         let (attributes, content) = match sides.goal {
             Goal::Merge | Goal::Revert => {
-                match self.merge(pair, ours, (&our_attributes, &their_attributes), is_same_content)? {
+                match self.merge(pair, ours, &our_attributes, &their_attributes, is_same_content)? {
                     Some(merged) => merged,
                     None if conflicts.theirs_wins(&theirs.path, ConflictKind::BothChanged) => whole(),
                     None => {
@@ -214,7 +214,8 @@ impl Planner<'_, '_> {
         &self,
         Pair { old: base, new: theirs, .. }: &Pair,
         ours: &Entry,
-        (our_attributes, their_attributes): (&Attributes, &Attributes),
+        our_attributes: &Attributes,
+        their_attributes: &Attributes,
         is_same_content: bool,
     ) -> Result<Option<(Attributes, Content)>> {
         let sides = self.sides;

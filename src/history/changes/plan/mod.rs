@@ -1,8 +1,30 @@
 //! Plans a three-way merge: applies the delta from base to theirs to a draft of ours. Planning changes nothing.
 //!
-//! `names` decides where every file ends up, `inodes` decides what it holds, `replace` whether it keeps its inode and
-//! `times` whether it keeps its time, and `patch` turns that into a command. `units` goes first, and decides
-//! about repositories and databases.
+//! *Base* is the tree that both sides started from, *theirs* has the changes to carry over, and *ours* receives them. In
+//! a merge they are the merge base, the branch and its parent. A restore or an undo is the same plan with the live files
+//! as both base and ours, and a snapshot as theirs; see [`Goal`]. [`Sides`] finds the entry of ours that corresponds to
+//! one of the base, also after a rename. The steps are:
+//!
+//! 1. `units` takes the repositories and databases that both sides have changed out of the delta, to keep them whole.
+//! 2. `names` decides where every file ends up.
+//! 3. `inodes` decides what it holds, `replace` whether it keeps its inode, and `times` whether it keeps its time.
+//! 4. `patch` turns that into one command.
+//!
+//! A conflict does not stop the planning, so that all are reported. The preferred side wins it, if there is one.
+//! Otherwise it stays open, and the plan must not be applied.
+//!
+//! # Example
+//!
+//! | Base | Ours | Theirs | Plan |
+//! |---|---|---|---|
+//! | `src/` | renamed to `lib/` | `src/new.rs` added | add `lib/new.rs` |
+//! | `src/a.rs` | first line edited | last line edited | write both edits to `lib/a.rs` |
+//! | `notes` | edited | deleted | a conflict |
+//!
+//! The delta has three changes, and the rename is none of them: only theirs is compared with the base. `names` finds our
+//! `lib` for the base's `src`, and puts the new name there. `inodes` sees that both sides have changed `a.rs`, and merges
+//! its lines. Deleting `notes` would lose our edit, so nothing is applied, unless a side is preferred: with theirs it is
+//! deleted, and with ours it stays.
 
 mod draft;
 mod grants;

@@ -10,6 +10,7 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 
 use bytes::Bytes;
+use nexus_errors::error;
 use nexus_kernel::Result;
 
 use super::{Goal, Sides};
@@ -383,9 +384,7 @@ fn split_error(unit: &Unit<'_>, hidden: &Entry) -> Error {
     let noun = if unit.kind == UnitKind::Database { "database" } else { "repository" };
     let whole = path::quoted(&path::reported(&unit.path));
     let hidden = path::quoted(&path::reported(&hidden.path));
-    let problem = format!(
-        "its files make sense only together, and {hidden} differs too. Nothing was changed: name {whole} as a whole, or \
-         leave all of it out"
-    );
-    Error::setting(format!("cannot take a part of the {noun} {whole}"), problem)
+    let problem = error!(Conflict, "its files make sense only together, and {hidden} differs too. Nothing was changed")
+        .hint(format!("name {whole} as a whole, or leave all of it out"));
+    Error::refused(format!("cannot take a part of the {noun} {whole}"), problem)
 }

@@ -2,6 +2,26 @@
 //!
 //! Unlike a [`plan`](super::plan), it never stops at a conflict, but keeps both versions. It follows inodes, not paths,
 //! because programs have the files open. The sides are the *base*, the *local* branch and the *shared* zone.
+//!
+//! The result is a [`Draft`] of the zone: the names to remove and add, the inodes to write, and the ctimes that the patch
+//! relies on. `units` finds the repositories and databases that both sides have changed, which stay whole. `names` goes
+//! through the inodes that the branch has changed, lets `files` combine the versions of each, and removes the names
+//! that are gone. `arrivals` then places the names that the branch has added, under another name where one is taken. If
+//! the moves of both sides would put a directory inside itself, planning starts over without the local move.
+//!
+//! # Example
+//!
+//! The member `bob` returns on 2 January 2030. While he was offline:
+//!
+//! | Base | Local | Shared | Result |
+//! |---|---|---|---|
+//! | `a.txt` | first line edited | last line edited, renamed to `b.txt` | `b.txt` has both edits |
+//! | `c.txt` | first line edited | first line edited otherwise | `c.txt`, and `c.conflict-bob-2030-01-02.txt` |
+//! | `d.txt` | deleted | edited | `d.txt` stays |
+//!
+//! `a.txt` and `b.txt` are one inode, so the rename needs no detection, and `files` merges the lines. It cannot merge
+//! those of `c.txt`: the zone's version keeps the name, and Bob's arrives as a copy. That and the deletion of `d.txt`,
+//! which would lose an edit, are recorded as conflicts. The patch applies all the same.
 
 mod arrivals;
 mod files;
@@ -111,18 +131,17 @@ impl Reconciliation {
             (Sides { base: tree(base)?, local: tree(local)?, shared: tree(shared)? }, HashSet::new());
         // A directory that stays may be in the way of others. Every round but the last gives up one more move.
         loop {
-            let (draft, arrivals, arrived, copies, moved_dirs, replaced) = Default::default();
             let mut planner = Planner {
                 sides: &sides,
                 member,
                 label,
                 cyclic: &cyclic,
-                draft,
-                arrivals,
-                arrived,
-                copies,
-                moved_dirs,
-                replaced,
+                draft: Draft::default(),
+                arrivals: Vec::new(),
+                arrived: HashSet::new(),
+                copies: HashMap::new(),
+                moved_dirs: Vec::new(),
+                replaced: Vec::new(),
             };
             planner.plan(changed)?;
             let (cycle, draft) = (planner.find_cycle()?, planner.draft);

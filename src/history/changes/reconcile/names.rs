@@ -59,7 +59,7 @@ impl Planner<'_> {
             match (names.base.first(), names.local.first(), names.shared.first()) {
                 (Some(base), None, Some(shared)) if base.is_dir() => deleted_dirs.push((base.clone(), shared.clone())),
                 (Some(base), None, Some(shared)) => self.delete_file(&names, base, shared)?,
-                (Some(base), Some(local), Some(shared)) => self.update(&names, (base, local, shared))?,
+                (Some(base), Some(local), Some(shared)) => self.update(&names, base, local, shared)?,
                 (Some(base), Some(local), None) => self.revive(&names, base, local)?,
                 // Its creation was in flight.
                 (None, Some(local), Some(_)) if local.is_dir() => {}
@@ -167,7 +167,7 @@ impl Planner<'_> {
     }
 
     /// Deals with an inode that all sides have.
-    fn update(&mut self, names: &Names, (base, local, shared): (&Entry, &Entry, &Entry)) -> Result<()> {
+    fn update(&mut self, names: &Names, base: &Entry, local: &Entry, shared: &Entry) -> Result<()> {
         let sides = self.sides;
         let is_edited = !is_same(sides.base.version(base), sides.local.version(local))?;
         // An editor that keeps a backup gives the old inode another name. The other side's edit belongs to the path.

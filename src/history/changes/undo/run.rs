@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 
+use nexus_errors::{ErrorCode, OrCode};
 use nexus_kernel::command::Patch;
 use nexus_kernel::model::Snapshot;
 use nexus_kernel::query::history::{all_snapshots, read, snapshot};
@@ -138,7 +139,9 @@ impl RunUndo<'_> {
     }
 
     fn touched(&self) -> Attempt<(Touched, Touched)> {
-        Ok((self.request.touched)().map_err(|why| Error::setting(format!("cannot {}", self.action), why))?)
+        Ok((self.request.touched)()
+            .or_code(ErrorCode::InvalidState)
+            .map_err(|why| Error::refused(format!("cannot {}", self.action), why))?)
     }
 
     /// Returns the named paths as seen from the directory at `top`, or `None` if none concerns it. A part of a

@@ -5,16 +5,16 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeSet, HashSet};
 
+use nexus_errors::error;
 use nexus_kernel::command::Patch;
 use nexus_kernel::machine::{locks_ended, locks_of};
 use nexus_kernel::model::FileKind;
 use nexus_kernel::query::history::read;
 use nexus_kernel::{FileId, Ino, Result, Zone};
 
-use crate::SnapshotManager;
-use crate::catalog::Timeline;
+use crate::catalog::{Catalog, Timeline};
 use crate::changes::compare::if_readable;
-use crate::changes::operations::Failure;
+use crate::changes::operations::Attempt;
 use crate::changes::path;
 use crate::changes::view::View;
 use crate::error::Error;
@@ -23,43 +23,38 @@ use crate::units;
 /// The start of a SQLite database that is not encrypted.
 const SQLITE_HEADER: &[u8] = b"SQLite format 3\0";
 
-impl SnapshotManager {
-    /// Fails if a patch adds, removes, renames or rewrites a file of a database that is open on this node, or locked on
-    /// another member.
-    pub(in crate::changes) fn check_open_databases(
-        &self,
-        timeline: &Timeline,
-        patch: &Patch,
-    ) -> std::result::Result<(), Failure> {
-        let fs = &self.catalog.engine.fs;
-        let view = View { fs: fs.clone(), zone: timeline.zone.clone(), root: timeline.top, is_empty: false };
-        let front_end = self.catalog.front_end();
-        let without_handles = LazyCell::new(|| HashSet::<FileId>::from_iter(front_end.open_files()));
-        let is_open = |ino: Ino| -> Result<bool> {
-            let file = FileId::new(timeline.index, ino);
-            Ok(fs.is_open(file) || without_handles.contains(&file) || !lock_holders(&*view.zone, ino)?.is_empty())
-        };
-        let check = |dir: Ino, name: &[u8]| -> std::result::Result<(), Failure> {
-            if !is_open_database(&view, dir, name, &is_open)? {
-                return Ok(());
-            }
-            let names = fs.path_in_zone(FileId::new(timeline.index, dir))?;
-            let dir = names.iter().fold(Vec::new(), |dir, name| path::join(&dir, name));
-            let database = path::quoted(&path::reported(&path::join(&dir, units::stem(name))));
-            let problem = "it is in use, and changing it under a program would corrupt it. Nothing was changed: stop the \
-                           programs that have it open, and try again";
-            Err(Error::setting(format!("cannot change the database {database}"), problem).into())
-        };
-        for name in patch.unlink.iter().chain(patch.link.iter().filter(|name| units::is_journal(&name.name))) {
+/// Fails if a patch adds, removes, renames or rewrites a file of a database that is open on this node, or locked on
+/// another member.
+pub fn check_open_databases(catalog: &Catalog, timeline: &Timeline, patch: &Patch) -> Attempt<()> {
+    let fs = &catalog.engine.fs;
+    let view = View { fs: fs.clone(), zone: timeline.zone.clone(), root: timeline.top, is_empty: false };
+    let front_end = catalog.front_end();
+    let without_handles = LazyCell::new(|| HashSet::<FileId>::from_iter(front_end.open_files()));
+    let is_open = |ino: Ino| -> Result<bool> {
+        let file = FileId::new(timeline.index, ino);
+        Ok(fs.is_open(file) || without_handles.contains(&file) || !lock_holders(&*view.zone, ino)?.is_empty())
+    };
+    let check = |dir: Ino, name: &[u8]| -> Attempt<()> {
+        if !is_open_database(&view, dir, name, &is_open)? {
+            return Ok(());
+        }
+        let names = fs.path_in_zone(FileId::new(timeline.index, dir))?;
+        let dir = names.iter().fold(Vec::new(), |dir, name| path::join(&dir, name));
+        let database = path::quoted(&path::reported(&path::join(&dir, units::stem(name))));
+        let problem =
+            error!(Busy, "it is in use, and changing it under a program would corrupt it. Nothing was changed")
+                .hint("stop the programs that have it open, and try again");
+        Err(Error::refused(format!("cannot change the database {database}"), problem).into())
+    };
+    for name in patch.unlink.iter().chain(patch.link.iter().filter(|name| units::is_journal(&name.name))) {
+        check(name.parent, &name.name)?;
+    }
+    for rewritten in patch.inodes.iter().filter(|inode| !inode.is_new && inode.content.is_some()) {
+        for name in view.names(rewritten.ino)? {
             check(name.parent, &name.name)?;
         }
-        for rewritten in patch.inodes.iter().filter(|inode| !inode.is_new && inode.content.is_some()) {
-            for name in view.names(rewritten.ino)? {
-                check(name.parent, &name.name)?;
-            }
-        }
-        Ok(())
     }
+    Ok(())
 }
 
 /// Returns whether `name` in `dir` is or would be a file of a database that is open.

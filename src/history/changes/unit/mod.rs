@@ -9,6 +9,7 @@ use std::collections::HashMap;
 
 use nexus_kernel::{Ino, Result};
 
+pub use self::in_use::check_open_databases;
 #[cfg(feature = "cluster")]
 pub use self::in_use::lock_holders;
 pub use self::version::{UnitKind, UnitVersion};

@@ -175,7 +175,7 @@ impl World {
         }
         let seed = read(&*member.shared, |state| Seed::read(&member, state)).unwrap();
         let base = seed.base.id;
-        let (branch, results) = OfflineBranch::create(&member, seed, (1, &in_flight), false).unwrap();
+        let (branch, results) = OfflineBranch::create(&member, seed, 1, &in_flight, false).unwrap();
         assert!(results.iter().all(Result::is_ok), "a change in flight failed: {results:?}");
         branch.copy_adopted_content();
         assert_eq!(Tree::read(&self.fs, &branch), tree, "going offline changed the files");

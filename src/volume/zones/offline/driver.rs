@@ -169,7 +169,7 @@ impl Driver {
                 // After a power loss, the replica must still have the base.
                 zone.checkpoint()?;
                 let (branch, results) =
-                    OfflineBranch::create(&self.member, seed, (zone.replica().session(), in_flight), by_hand)?;
+                    OfflineBranch::create(&self.member, seed, zone.replica().session(), in_flight, by_hand)?;
                 let branch: Arc<dyn LocalBranch> = self.branch.lock().insert(Arc::new(branch)).clone();
                 self.hold_recent_blobs();
                 Ok((branch, results))

@@ -16,6 +16,7 @@ mod transfer;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use nexus_errors::{CodedError, ErrorCode, error};
 use nexus_kernel::command::{Patch, PatchInode, PatchName};
 use nexus_kernel::model::{FileKind, Inode, InodeFlags};
 use nexus_kernel::{FileId, Ino};
@@ -76,8 +77,20 @@ enum Step {
 enum Problem {
     #[error(transparent)]
     Object(#[from] ObjectError),
-    #[error("{0}")]
-    Refused(String),
+    #[error(transparent)]
+    Refused(CodedError),
+}
+
+impl Problem {
+    fn code(&self) -> ErrorCode {
+        match self {
+            Problem::Refused(why) => why.code(),
+            Problem::Object(ObjectError::Kernel(error)) => error.into(),
+            Problem::Object(ObjectError::Missing(_)) => ErrorCode::NotFound,
+            Problem::Object(ObjectError::Invalid(..) | ObjectError::Damaged(_)) => ErrorCode::Damaged,
+            Problem::Object(ObjectError::Limit(_)) => ErrorCode::LimitExceeded,
+        }
+    }
 }
 
 impl From<nexus_kernel::Error> for Problem {
@@ -111,7 +124,7 @@ impl SnapshotManager {
         if step == Step::Copy {
             self.catalog.engine.check_writable()?;
         }
-        self.retry(&action, || self.try_commits(branch, step, &action))
+        self.catalog.retry(&action, || self.try_commits(branch, step, &action))
     }
 
     fn try_commits(&self, branch: &str, step: Step, action: &str) -> std::result::Result<CommitsReport, Failure> {
@@ -127,7 +140,8 @@ impl SnapshotManager {
             Problem::Object(ObjectError::Kernel(error)) => Failure::Kernel(error),
             problem => {
                 let subject = format!("cannot {action} in {}", path::quoted(&path::reported(repository)));
-                Error::setting(subject, format!("{problem}. Nothing was changed")).into()
+                Error::refused(subject, CodedError::new(problem.code(), format!("{problem}. Nothing was changed")))
+                    .into()
             }
         };
         let mut copier = Copier {
@@ -147,7 +161,8 @@ impl SnapshotManager {
         }
         let Copier { staging, patch, report, without_target, .. } = copier;
         if let Some(repository) = without_target.filter(|_| report.refs.is_empty() && step != Step::List) {
-            let problem = "the parent has no repository there: `merge --all` takes it whole".to_owned();
+            let problem =
+                error!(InvalidState, "the parent has no repository there").hint("`merge --all` takes it whole");
             return Err(failure(Problem::Refused(problem), &repository));
         }
         if !patch.link.is_empty() {
@@ -191,7 +206,10 @@ impl Copier<'_> {
             }
         };
         if view.find(target.ino, b"reftable")?.is_some() {
-            return Err(Problem::Refused("its refs are in the reftable format, which is not supported".into()));
+            return Err(Problem::Refused(error!(
+                Unsupported,
+                "its refs are in the reftable format, which is not supported"
+            )));
         }
         let hash = tips::hash_of(view, target.ino)?;
         let base = base.map(|base| ObjectStore::open(&self.base.view, base.ino, hash)).transpose()?;
@@ -258,7 +276,7 @@ impl Copier<'_> {
             Some(dir) if dir.inode.is_dir() => Ok(dir),
             Some(_) => {
                 let path = path::quoted(&path::reported(&path::join(parent, name)));
-                Err(Problem::Refused(format!("{path} is not a directory")))
+                Err(Problem::Refused(error!(InvalidState, "{path} is not a directory")))
             }
             None => self.add(&above, name, above.inode, None),
         }
@@ -308,12 +326,14 @@ fn check_writable_ref(
     };
     if let Some(other) = existing.keys().find(is_in_the_way) {
         let other = path::quoted(&path::reported(other));
-        return Err(Problem::Refused(format!(
-            "the ref {other} is in the way of {name}: delete it with `git update-ref -d`"
-        )));
+        return Err(Problem::Refused(
+            error!(Conflict, "the ref {other} is in the way of {name}").hint("delete it with `git update-ref -d`"),
+        ));
     }
     if view.find(git_dir, format!("{name}.lock").as_bytes())?.is_some() {
-        return Err(Problem::Refused(format!("{name}.lock exists: try again when git has finished, or remove it")));
+        return Err(Problem::Refused(
+            error!(Busy, "{name}.lock exists").hint("try again when git has finished, or remove it"),
+        ));
     }
     Ok(())
 }
