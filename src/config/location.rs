@@ -1,6 +1,7 @@
 //! [`StoreLocation`]: where an object store is, and how to connect to it.
 
 use nexus_drivers::object_store::{CredentialsFile, StoreUrl};
+use nexus_errors::{CodedResult, error};
 
 use super::codec::Codec;
 use crate::error::{Error, Result};
@@ -35,14 +36,16 @@ impl StoreLocation {
 }
 
 /// Rejects an endpoint that is not an HTTP URL, or that contains a password, which would be saved to disk.
-pub(crate) fn check_endpoint(endpoint: &str) -> std::result::Result<(), String> {
+pub(crate) fn check_endpoint(endpoint: &str) -> CodedResult<()> {
     let host = endpoint.strip_prefix("http://").or_else(|| endpoint.strip_prefix("https://"));
     match host {
-        None | Some("") => Err(format!("invalid endpoint {endpoint:?}: expected an address such as https://host:port")),
-        Some(host) if host.contains(['@', '\n', ' ']) => {
-            Err("an endpoint must have no user and no password; credentials come from the environment or files"
-                .to_owned())
+        None | Some("") => {
+            Err(error!(InvalidInput, "invalid endpoint {endpoint:?}: expected an address such as https://host:port"))
         }
+        Some(host) if host.contains(['@', '\n', ' ']) => Err(error!(
+            InvalidInput,
+            "an endpoint must have no user and no password; credentials come from the environment or files"
+        )),
         Some(_) => Ok(()),
     }
 }

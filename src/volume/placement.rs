@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use nexus_content::{Migrated, ReclaimConfig};
+use nexus_errors::error;
 use nexus_kernel::model::{FsyncLevel, Placement};
 use nexus_kernel::{FileId, Ino, Zone, ZoneIndex};
 
@@ -44,7 +45,10 @@ impl PlacementManager {
         let engine = &self.engine;
         engine.check_writable()?;
         if files.iter().any(|file| engine.fs.router().zone(file.zone()).is_ok_and(|zone| zone.is_read_only())) {
-            return Err(Error::setting("cannot place", "the path is in a snapshot, which never changes"));
+            return Err(Error::refused(
+                "cannot place",
+                error!(ReadOnly, "the path is in a snapshot, which never changes"),
+            ));
         }
         // The lock keeps the store from being removed meanwhile.
         let stores = self.stores.list();
@@ -71,14 +75,16 @@ impl PlacementManager {
         let engine = &self.engine;
         engine.check_writable()?;
         if files.iter().any(|file| engine.fs.router().is_view(file.zone())) {
-            let problem = "the path is in a snapshot or branch: migrate the directory that it was made from, which also \
-                           moves the content that they share; `nexus-fuse store rm` moves the rest";
-            return Err(Error::setting("cannot migrate", problem));
+            let problem = error!(InvalidState, "the path is in a snapshot or branch").hint(
+                "migrate the directory that it was made from, which also moves the content that they share; \
+                 `nexus-fuse store rm` moves the rest",
+            );
+            return Err(Error::refused("cannot migrate", problem));
         }
         if files.iter().any(|file| file.zone() != ZoneIndex(0)) {
-            return Err(Error::setting(
+            return Err(Error::refused(
                 "cannot migrate",
-                "the path is in a zone, whose content stays in the default store",
+                error!(Unsupported, "the path is in a zone, whose content stays in the default store"),
             ));
         }
         let failed = |error| engine.error("migrate content of", error);

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use nexus_drivers::disk::RealDisk;
 use nexus_drivers::metastore::{RedbMetastore, RedbOptions};
 use nexus_drivers::object_store::{Claimant, CloudStore};
+use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::fs::FsOptions;
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{BlobId, Metastore, StoreId, Table, Timestamp};
@@ -61,11 +62,9 @@ pub fn restore(config: &Config, progress: &mut dyn FnMut(&str)) -> Result<Restor
         return Err(Error::io(format!("remove {}", work.display()), error));
     }
     if DataDir::inspect(&config.data)? != Found::Nothing {
-        let problem = format!(
-            "{} already has a volume: choose another name with --volume, or another directory with --data",
-            config.data.display()
-        );
-        return Err(Error::setting("restore", problem));
+        let problem = error!(AlreadyExists, "{} already has a volume", config.data.display())
+            .hint("choose another name with --volume, or another directory with --data");
+        return Err(Error::refused("restore", problem));
     }
     let existed = config.data.exists();
     let restored = restore_into(config, location, &work, progress);
@@ -86,16 +85,16 @@ fn restore_into(
 ) -> Result<Restored> {
     let location = location.clone().with_key_fingerprint()?;
     let store = cloud::store_to_read(&config.data, &location)?;
-    let store_error = |problem: String| Error::setting(format!("store {}", location.url), problem);
+    let store_error = |why| Error::refused(format!("store {}", location.url), why);
     let Some(owner) = store.owner().map_err(|error| cloud::failed_at(&config.data, &location, error))? else {
-        return Err(store_error("no volume has its content there".to_owned()));
+        return Err(store_error(error!(NotFound, "no volume has its content there")));
     };
     create_dir(work)?;
     let layout = Layout::of(work);
     let repository = open_repository(Arc::new(store), &location, &layout.cache).map_err(store_error)?;
     let failed = |error| match error {
         // Not `Error::Damaged`, which would suggest running fsck on a volume that does not exist yet.
-        nexus_kernel::Error::Corrupt(problem) => store_error(problem),
+        nexus_kernel::Error::Corrupt(problem) => store_error(CodedError::new(ErrorCode::Damaged, problem)),
         other => cloud::failed_at(&config.data, &location, other),
     };
     let numbers = repository.numbers().map_err(failed)?;
@@ -104,12 +103,16 @@ fn restore_into(
             Some(_) => " that this key opens: the last key in the key source must be the volume's own",
             None => "; if its content is encrypted, give --store-key",
         };
-        return Err(store_error(format!("volume {owner} has no backup of its metadata there{key}")));
+        return Err(store_error(error!(NotFound, "volume {owner} has no backup of its metadata there{key}")));
     };
     let (chain, header) = chain_of(&repository, *newest).map_err(failed)?;
     let identity = identity_of(&header, &location, work)?;
     if id_text(&identity.id) != owner {
-        return Err(store_error(format!("the backup there is of volume {}, not of {owner}", id_text(&identity.id))));
+        return Err(store_error(error!(
+            Conflict,
+            "the backup there is of volume {}, not of {owner}",
+            id_text(&identity.id)
+        )));
     }
     for (name, bytes) in header.files.iter().filter(|(name, _)| name != "FORMAT") {
         let dir = if name == LOADED_SERVICES { layout.services() } else { work.to_owned() };
@@ -168,13 +171,13 @@ fn create_dir(path: &Path) -> Result<()> {
     fs::create_dir_all(path).map_err(|error| Error::io(format!("create {}", path.display()), error))
 }
 
-fn open_repository(
-    store: Arc<CloudStore>,
-    location: &StoreLocation,
-    scratch: &Path,
-) -> std::result::Result<BackupRepository, String> {
-    match location.coding.keys()? {
-        Some(keys) => BackupRepository::new(location.coding.wrap(store, Some(keys), scratch)?, false, scratch),
+fn open_repository(store: Arc<CloudStore>, location: &StoreLocation, scratch: &Path) -> CodedResult<BackupRepository> {
+    match location.coding.keys().or_code(ErrorCode::InvalidInput)? {
+        Some(keys) => BackupRepository::new(
+            location.coding.wrap(store, Some(keys), scratch).or_code(ErrorCode::Io)?,
+            false,
+            scratch,
+        ),
         // An unencrypted store compresses backups in the same format as the repository itself does.
         None => BackupRepository::new(store, true, scratch),
     }

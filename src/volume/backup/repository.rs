@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nexus_drivers::object_store::Compression;
+use nexus_errors::{CodedResult, ErrorCode, OrCode};
 use nexus_kernel::ports::object_store::BlobSource;
 use nexus_kernel::util::block_on::block_on;
 use nexus_kernel::{BlobId, Error, MetaRead, ObjectStore, Result};
@@ -33,12 +34,9 @@ pub struct BackupRepository {
 
 impl BackupRepository {
     /// A repository in `store`. If the store `is_plain`, backups are compressed here; otherwise its own codec applies.
-    pub fn new(
-        store: Arc<dyn ObjectStore>,
-        is_plain: bool,
-        scratch: &Path,
-    ) -> std::result::Result<BackupRepository, String> {
-        let objects = if is_plain { CODEC.wrap(store.clone(), None, scratch)? } else { store.clone() };
+    pub fn new(store: Arc<dyn ObjectStore>, is_plain: bool, scratch: &Path) -> CodedResult<BackupRepository> {
+        let objects =
+            if is_plain { CODEC.wrap(store.clone(), None, scratch).or_code(ErrorCode::Io)? } else { store.clone() };
         Ok(BackupRepository { list: store, objects })
     }
 

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use parking_lot::Mutex;
 
 use super::Layout;
@@ -177,12 +178,12 @@ pub(crate) fn parse_format(path: &Path, text: &[u8]) -> Result<Identity> {
 }
 
 /// Parses the `compression` and `key` lines.
-fn parse_codec(compression: Option<&str>, key: Option<&str>) -> std::result::Result<Codec, String> {
+fn parse_codec(compression: Option<&str>, key: Option<&str>) -> CodedResult<Codec> {
     let key = key.map(|text| {
-        let (mark, source) = text.split_once(' ').ok_or("expected a fingerprint and a key source")?;
-        Ok::<_, String>(KeyUse { source: source.parse()?, mark: mark.to_owned() })
+        let (mark, source) = text.split_once(' ').ok_or(error!(Damaged, "expected a fingerprint and a key source"))?;
+        CodedResult::Ok(KeyUse { source: source.parse().or_code(ErrorCode::Damaged)?, mark: mark.to_owned() })
     });
-    let compression = compression.map_or(Ok(Compression::None), parse_compression)?;
+    let compression = compression.map_or(Ok(Compression::None), parse_compression).or_code(ErrorCode::Damaged)?;
     Ok(Codec { compression, key: key.transpose()? })
 }
 

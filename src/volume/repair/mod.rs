@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use nexus_content::RepairPlan;
+use nexus_errors::error;
 use nexus_kernel::Zone;
 use nexus_kernel::ports::metastore::{Durability, WriteBatch};
 use nexus_zone::Truncation;
@@ -167,12 +168,14 @@ fn describe_rebuild(damage: &Damage) -> String {
 fn open_data_dir(config: &Config) -> Result<DataDir> {
     let dir = DataDir::open(&config.data)?;
     recovery::check_features(&dir)?;
-    let refused = |problem: &str| Error::Setting { place: "--repair".to_owned(), problem: problem.to_owned() };
+    let refused = |why| Error::refused("--repair", why);
     if !dir.is_finished() {
-        return Err(refused("the volume's creation was interrupted, so it is empty: mount it to finish"));
+        return Err(refused(
+            error!(InvalidState, "the volume's creation was interrupted, so it is empty").hint("mount it to finish"),
+        ));
     }
     if dir.identity().is_ephemeral() {
-        return Err(refused("the volume was in memory, so nothing of it is left"));
+        return Err(refused(error!(InvalidState, "the volume was in memory, so nothing of it is left")));
     }
     Ok(dir)
 }

@@ -26,6 +26,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::StoreId;
 use nexus_kernel::model::FsyncLevel;
 use serde::{Deserialize, Serialize};
@@ -144,7 +145,7 @@ impl StoreList {
             default: written.default.limits(),
         };
         for store in written.store {
-            let store = store.checked().map_err(damaged)?;
+            let store = store.checked().map_err(|error| damaged(error.to_string()))?;
             if list.stores.iter().any(|other| other.id == store.id || other.name == store.name) {
                 return Err(damaged(format!("store {} is listed twice", store.name)));
             }
@@ -171,9 +172,9 @@ impl StoreList {
     pub(crate) fn require(&self, name: &str) -> Result<StoreId> {
         self.id(name).ok_or_else(|| {
             let added = self.stores.iter().map(|store| format!(", {}", store.name)).collect::<String>();
-            Error::setting(
+            Error::refused(
                 format!("store {name}"),
-                format!("there is no such store; there are: {DEFAULT_STORE}{added}"),
+                error!(NotFound, "there is no such store; there are: {DEFAULT_STORE}{added}"),
             )
         })
     }
@@ -204,14 +205,29 @@ impl StoreList {
         fsync: FsyncLevel,
         limits: StoreLimits,
     ) -> std::result::Result<NamedStore, String> {
+        self.new_store(name, place, fsync, limits).map_err(|error| error.to_string())
+    }
+
+    /// Does what [`StoreList::propose`] does, and keeps the code of the error.
+    pub(super) fn new_store(
+        &self,
+        name: &str,
+        place: StoreLocation,
+        fsync: FsyncLevel,
+        limits: StoreLimits,
+    ) -> CodedResult<NamedStore> {
         check_name(name)?;
         if self.id(name).is_some() {
-            return Err(format!("there is a store {name} already: choose another name"));
+            return Err(error!(AlreadyExists, "there is a store {name} already").hint("choose another name"));
         }
         self.stores.iter().try_for_each(|other| check_no_overlap(&place, &other.name, &other.place))?;
         let id = self.last_id.saturating_add(1);
         if id > StoreId::MAX.0 {
-            return Err(format!("the volume has used all of its {} store ids, which are never reused", StoreId::MAX.0));
+            return Err(error!(
+                LimitExceeded,
+                "the volume has used all of its {} store ids, which are never reused",
+                StoreId::MAX.0
+            ));
         }
         Ok(NamedStore { id: StoreId(id), name: name.to_owned(), place, fsync, limits })
     }
@@ -307,51 +323,47 @@ impl StoreEntry {
         }
     }
 
-    fn checked(self) -> std::result::Result<NamedStore, String> {
+    fn checked(self) -> CodedResult<NamedStore> {
         check_name(&self.name)?;
         if self.id == 0 || self.id > StoreId::MAX.0 {
-            return Err(format!("store {} has the invalid id {}", self.name, self.id));
+            return Err(error!(Damaged, "store {} has the invalid id {}", self.name, self.id));
         }
         if let Some(endpoint) = &self.endpoint {
             check_endpoint(endpoint)?;
         }
-        let key = self
-            .key
-            .map(|source| Ok::<_, String>(KeyUse { source: source.parse()?, mark: self.mark.unwrap_or_default() }));
-        let compression = self.compression.as_deref().map_or(Ok(Compression::None), parse_compression)?;
-        let coding = Codec { compression, key: key.transpose()? };
+        let key =
+            self.key.map(|source| source.parse().map(|source| KeyUse { source, mark: self.mark.unwrap_or_default() }));
+        let compression =
+            self.compression.as_deref().map_or(Ok(Compression::None), parse_compression).or_code(ErrorCode::Damaged)?;
+        let coding = Codec { compression, key: key.transpose().or_code(ErrorCode::Damaged)? };
         let credentials = self.credentials.map(|file| CredentialsFile { file, profile: self.profile });
-        let (url, endpoint, region) = (self.url.parse()?, self.endpoint, self.region);
-        let place = StoreLocation { coding, url, endpoint, region, credentials };
-        let fsync = self.fsync.as_deref().map_or(Ok(FsyncLevel::Store), parse_fsync)?;
+        let url = self.url.parse().or_code(ErrorCode::Damaged)?;
+        let place = StoreLocation { coding, url, endpoint: self.endpoint, region: self.region, credentials };
+        let fsync = self.fsync.as_deref().map_or(Ok(FsyncLevel::Store), parse_fsync).or_code(ErrorCode::Damaged)?;
         let limits = StoreLimits { max_requests: self.max_requests, upload: self.upload, download: self.download };
         Ok(NamedStore { id: StoreId(self.id), name: self.name, place, fsync, limits })
     }
 }
 
 /// Rejects a location that equals or overlaps that of store `name`, since their objects could be confused.
-pub(crate) fn check_no_overlap(
-    place: &StoreLocation,
-    name: &str,
-    other: &StoreLocation,
-) -> std::result::Result<(), String> {
+pub(crate) fn check_no_overlap(place: &StoreLocation, name: &str, other: &StoreLocation) -> CodedResult<()> {
     let (url, other_url) = (&place.url, &other.url);
     // Buckets with the same name at different endpoints are unrelated.
     if !url.overlaps(other_url) || url.is_bucket() && place.endpoint != other.endpoint {
         return Ok(());
     }
     Err(match url == other_url {
-        true => format!("{url} is store {name} already"),
-        false => format!("it and store {name} ({other_url}) must not contain each other: choose a separate location"),
+        true => error!(AlreadyExists, "{url} is store {name} already"),
+        false => error!(Conflict, "it and store {name} ({other_url}) must not contain each other")
+            .hint("choose a separate location"),
     })
 }
 
-fn check_name(name: &str) -> std::result::Result<(), String> {
+fn check_name(name: &str) -> CodedResult<()> {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     if name.is_empty() || name.len() > MAX_NAME_BYTES || !name.bytes().all(plain) {
-        return Err(format!(
-            "invalid store name {name:?}: use up to {MAX_NAME_BYTES} letters, digits, dots, dashes and underscores"
-        ));
+        return Err(error!(InvalidInput, "invalid store name {name:?}")
+            .hint(format!("use up to {MAX_NAME_BYTES} letters, digits, dots, dashes and underscores")));
     }
     Ok(())
 }

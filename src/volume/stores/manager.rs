@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nexus_drivers::object_store::TransferMemory;
+use nexus_errors::{CodedError, error};
 use nexus_history::catalog::Catalog;
 use nexus_kernel::StoreId;
 use nexus_kernel::model::FsyncLevel;
@@ -136,7 +137,10 @@ impl StoreManager {
         let mut list = self.list();
         let id = list.require(name)?;
         let Some(current) = self.connector.limits(id) else {
-            return Err(refused(name, "its content is in the data directory, so there is nothing to limit"));
+            return Err(refused(
+                name,
+                error!(InvalidState, "its content is in the data directory, so there is nothing to limit"),
+            ));
         };
         let limits = change.apply_to(current);
         list.set_limits(id, limits)?;
@@ -157,7 +161,7 @@ impl StoreManager {
         let engine = &self.engine;
         engine.check_writable()?;
         let mut list = self.list();
-        let store = list.propose(name, location.with_key_fingerprint()?, fsync, limits);
+        let store = list.new_store(name, location.with_key_fingerprint()?, fsync, limits);
         let store = store.map_err(|problem| refused(name, problem))?;
         // The store is durably in the list before any content can go there.
         let opened = self.connector.add(&engine.dir, &mut list, &store, fencing)?;
@@ -172,22 +176,25 @@ impl StoreManager {
         let engine = &self.engine;
         engine.check_writable()?;
         let id = match self.list().id(name) {
-            Some(StoreId(0)) => return Err(refused(name, "the volume was made with it, so it cannot be removed")),
+            Some(StoreId(0)) => {
+                return Err(refused(name, error!(InvalidState, "the volume was made with it, so it cannot be removed")));
+            }
             Some(id) => id,
-            None => return Err(refused(name, "there is no such store")),
+            None => return Err(refused(name, error!(NotFound, "there is no such store"))),
         };
         if engine.zones.holds_everything() {
-            return Err(refused(name, "a zone that can't be opened may have content there: see `nexus-fuse status`"));
+            return Err(refused(
+                name,
+                error!(Busy, "a zone that can't be opened may have content there").hint("see `nexus-fuse status`"),
+            ));
         }
         usage::evacuate_zones(engine, id).map_err(|error| engine.error("move content of the zones of", error))?;
         // Garbage must not count as content.
         self.gc.reclaim()?;
         if self.usage(id)?.placed_inodes == 0 {
             if let Some((branch, path)) = usage::placed_in_branch(&self.catalog, engine, id)? {
-                let problem = format!(
-                    "branch {branch:?} has files that are placed there, such as {path:?}: place them elsewhere with \
-                     `nexus-fuse place`, or remove the branch"
-                );
+                let problem = error!(Busy, "branch {branch:?} has files that are placed there, such as {path:?}")
+                    .hint("place them elsewhere with `nexus-fuse place`, or remove the branch");
                 return Err(refused(name, problem));
             }
             if usage::evacuate_history(engine, id)
@@ -206,7 +213,7 @@ impl StoreManager {
         {
             engine.content.mount_store(id, objects, shape).map_err(|error| engine.error("mount a store of", error))?;
             usage?;
-            return Err(refused(name, "something was written there just now: try again"));
+            return Err(refused(name, error!(Busy, "something was written there just now").hint("try again")));
         }
         let url = list.stores().iter().find(|store| store.id == id).map(|store| store.place.url.to_string());
         // The list changes first, so that a later start never looks for a claim that is gone.
@@ -245,12 +252,12 @@ impl StoreManager {
     fn check_unused(&self, name: &str, id: StoreId) -> Result<()> {
         let problem = match self.usage(id)? {
             StoreUsage { blob_bytes: 0, placed_inodes: 0 } => return Ok(()),
-            StoreUsage { blob_bytes: 0, placed_inodes } => format!(
-                "{placed_inodes} files and directories are placed there: place them elsewhere with `nexus-fuse place` first"
-            ),
-            StoreUsage { blob_bytes, .. } => {
-                format!("{} of content are there: move them with `nexus-fuse migrate` first", ByteSize(blob_bytes))
+            StoreUsage { blob_bytes: 0, placed_inodes } => {
+                error!(Busy, "{placed_inodes} files and directories are placed there")
+                    .hint("place them elsewhere with `nexus-fuse place` first")
             }
+            StoreUsage { blob_bytes, .. } => error!(Busy, "{} of content are there", ByteSize(blob_bytes))
+                .hint("move them with `nexus-fuse migrate` first"),
         };
         Err(refused(name, problem))
     }
@@ -270,8 +277,8 @@ impl StoreManager {
     }
 }
 
-fn refused(store: &str, problem: impl Into<String>) -> Error {
-    Error::setting(format!("store {store}"), problem)
+fn refused(store: &str, why: CodedError) -> Error {
+    Error::refused(format!("store {store}"), why)
 }
 
 /// Explains why the ownership marker at `url` was not deleted, and what to do about it.

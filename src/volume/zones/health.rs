@@ -1,5 +1,6 @@
 //! The health conditions of zones and their members.
 
+use nexus_errors::CodedResult;
 use nexus_zone::cluster::node::{JoinedZone, MemberStatus, Probe, ZoneNode, ZoneReport};
 use nexus_zone::cluster::raft::{Role, ZoneMode};
 use nexus_zone::cluster::rpc::PeerHealth;
@@ -39,13 +40,13 @@ pub(super) fn collect(node: &ZoneNode, offline: &Offline<'_>) -> (Vec<ZoneReport
     (reports, conditions)
 }
 
-fn examine(joined: &JoinedZone, offline: &Offline<'_>) -> Result<(ZoneReport, Vec<Condition>), String> {
-    let report = joined.report().map_err(|error| error.to_string())?;
+fn examine(joined: &JoinedZone, offline: &Offline<'_>) -> CodedResult<(ZoneReport, Vec<Condition>)> {
+    let report = joined.report()?;
     let state = Eventual {
         is_eventual: joined.zone().settings().get().mode == ZoneMode::Eventual,
         is_destroyed: joined.is_ended(),
-        status: offline.status(joined).map_err(|error| error.to_string())?,
-        conflicts: offline.conflict_count(joined).map_err(|error| error.to_string())?,
+        status: offline.status(joined)?,
+        conflicts: offline.conflict_count(joined)?,
     };
     let conditions = state.conditions(&report);
     Ok((report, conditions))

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use nexus_errors::{CodedError, error};
 use nexus_history::claims::Area;
 use nexus_kernel::model::MountTarget;
 use nexus_kernel::{FileId, Zone};
@@ -54,7 +55,8 @@ impl Lifecycle<'_> {
         if joined.is_witness() {
             return Err(refused(
                 joined,
-                "this node is only a witness and has none of its files: leave it, then join it",
+                error!(InvalidState, "this node is only a witness and has none of its files")
+                    .hint("leave it, then join it"),
             ));
         }
         let mounts = self.zones.mount_points();
@@ -72,7 +74,10 @@ impl Lifecycle<'_> {
     pub fn unmount(&self, dir: FileId) -> Result<Unmounted> {
         let failed = |error| self.engine.error("unmount a zone of", error);
         let Some(target) = self.engine.fs.mounted_at(dir).map_err(failed)? else {
-            return Err(Error::setting("zone unmount", "no zone is mounted there: see `nexus-fuse zone ls`"));
+            return Err(Error::refused(
+                "zone unmount",
+                error!(NotFound, "no zone is mounted there").hint("see `nexus-fuse zone ls`"),
+            ));
         };
         self.zones.mount_points().remove(dir).map_err(failed)?;
         let joined = self.zones.running_node().and_then(|node| node.zone(ZoneId(target.zone)));
@@ -92,7 +97,7 @@ impl Lifecycle<'_> {
                 "it was unmounted, but this node could not leave it, so it is in the trash: {error}; \
                  `nexus-fuse zone leave` tries again, `nexus-fuse zone restore` brings it back"
             );
-            return Err(refused(&joined, problem));
+            return Err(refused(&joined, CodedError::new(error.code(), problem)));
         }
         Ok(Unmounted::Left)
     }
@@ -155,7 +160,10 @@ impl Lifecycle<'_> {
     /// Deletes this node's replica of a zone that failed to open.
     pub fn delete_failed(&self, zone: &FailedZone) -> Result<()> {
         let Some(index) = zone.index else {
-            return Err(Error::setting("zones", "this node's zones cannot be listed: repair the data directory first"));
+            return Err(Error::refused(
+                "zones",
+                error!(Damaged, "this node's zones cannot be listed").hint("repair the data directory first"),
+            ));
         };
         let node = self.zones.node()?;
         node.forget_failed(index).map_err(|error| self.engine.error("delete a zone of", error))?;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nexus_content::Held;
+use nexus_errors::error;
 use nexus_history::claims::Area;
 use nexus_kernel::model::MountTarget;
 use nexus_kernel::{FileId, Zone, ZoneIndex};
@@ -48,12 +49,15 @@ impl Membership<'_> {
         let node = self.zones.node()?;
         let joined = match node.zone(invite.zone) {
             Some(joined) if joined.is_witness() => {
-                return Err(refused(&joined, "this node is a witness of it: leave it first"));
+                return Err(refused(
+                    &joined,
+                    error!(InvalidState, "this node is a witness of it").hint("leave it first"),
+                ));
             }
             // This node's replica is frozen and no longer part of the zone.
             Some(joined) if joined.is_removed() => {
-                let problem = "this node was removed from it by another member: run `nexus-fuse zone leave` to delete \
-                               the old replica, then join again";
+                let problem = error!(InvalidState, "this node was removed from it by another member")
+                    .hint("run `nexus-fuse zone leave` to delete the old replica, then join again");
                 return Err(refused(&joined, problem));
             }
             Some(joined) => joined,
@@ -78,11 +82,15 @@ impl Membership<'_> {
     pub fn join_nested(&self, dir: FileId) -> Result<Arc<JoinedZone>> {
         self.zones.snapshot_checks().check_live(dir)?;
         let target = self.engine.fs.mounted_at(dir).map_err(|error| self.join_failed(error))?;
-        let target = target.ok_or_else(|| Error::setting("join", "no zone is mounted there: give an invitation"))?;
+        let target = target.ok_or_else(|| {
+            Error::refused("join", error!(NotFound, "no zone is mounted there").hint("give an invitation"))
+        })?;
         let node = self.zones.node()?;
         let Some(outer) = node.zones().into_iter().find(|joined| joined.index() == dir.zone()) else {
-            let problem = "the zone is not inside another zone whose members could admit this node: give an invitation";
-            return Err(Error::setting("join", problem));
+            let problem =
+                error!(InvalidState, "the zone is not inside another zone whose members could admit this node")
+                    .hint("give an invitation");
+            return Err(Error::refused("join", problem));
         };
         let invite = node.invitation_within(&outer, ZoneId(target.zone), &target.addresses);
         self.join(&invite.map_err(|error| self.join_failed(error))?, dir)
@@ -128,7 +136,10 @@ impl Membership<'_> {
     pub fn recover(&self, joined: &Arc<JoinedZone>, plan: &RecoveryPlan) -> Result<Vec<String>> {
         let (engine, failed) = (self.engine, |error| self.engine.error("recover a zone of", error));
         if joined.is_witness() {
-            return Err(refused(joined, "a witness has none of its files: recover it on a member that has them"));
+            return Err(refused(
+                joined,
+                error!(InvalidState, "a witness has none of its files").hint("recover it on a member that has them"),
+            ));
         }
         self.zones.check_no_branch_in_use(joined)?;
         let members = joined.zone().group().status().membership.members;

@@ -31,6 +31,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use nexus_content::OthersContent;
+use nexus_errors::{CodedError, error};
 use nexus_history::catalog::Catalog;
 use nexus_kernel::{BlobId, Result as KernelResult, ZoneIndex};
 pub use nexus_zone::cluster::node::ZoneReport;
@@ -140,10 +141,10 @@ impl ZoneManager {
         found.retain(|zone| zone.name() == name || is_id_prefix(name, zone.id()));
         let problem = match found.as_slice() {
             [zone] => return Ok(zone.clone()),
-            [] => "this node is a member of no zone of that name: see `nexus-fuse zone ls`",
-            _ => "there are several zones of that name: give a prefix of the id instead",
+            [] => error!(NotFound, "this node is a member of no zone of that name").hint("see `nexus-fuse zone ls`"),
+            _ => error!(InvalidInput, "there are several zones of that name").hint("give a prefix of the id instead"),
         };
-        Err(Error::setting(format!("zone {name}"), problem))
+        Err(Error::refused(format!("zone {name}"), problem))
     }
 
     /// Fails if this node has branches or offline changes of a zone, in which case it can neither leave nor destroy it.
@@ -246,6 +247,6 @@ fn is_id_prefix(text: &str, id: impl std::fmt::Display) -> bool {
 }
 
 /// An error about `zone`.
-fn refused(zone: &JoinedZone, problem: impl Into<String>) -> Error {
-    Error::setting(format!("zone {}", zone.name()), problem)
+fn refused(zone: &JoinedZone, why: CodedError) -> Error {
+    Error::refused(format!("zone {}", zone.name()), why)
 }

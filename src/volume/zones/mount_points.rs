@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use nexus_errors::error;
 use nexus_kernel::model::MountTarget;
 use nexus_kernel::{FileId, ZoneIndex};
 use nexus_zone::cluster::node::ZoneNode;
@@ -47,8 +48,9 @@ impl MountPoints<'_> {
             None => Ok(false),
             Some(target) if target.zone == zone.0 => Ok(true),
             Some(target) => {
-                let problem = "another zone is mounted there: give an empty directory, or that zone's invitation";
-                Err(Error::setting(target.name, problem))
+                let problem = error!(Busy, "another zone is mounted there")
+                    .hint("give an empty directory, or that zone's invitation");
+                Err(Error::refused(target.name, problem))
             }
         }
     }
@@ -74,9 +76,12 @@ impl MountPoints<'_> {
             // A witness does not know what is mounted in its zone.
             let Some(joined) = node.zone(next).filter(|joined| !joined.is_witness()) else { continue };
             if joined.index() == parent {
-                let problem = "the directory is in that zone itself, or in one within it: a zone can't be within \
-                               itself; give a directory elsewhere";
-                return Err(Error::setting("zone", problem));
+                let problem = error!(
+                    InvalidState,
+                    "the directory is in that zone itself, or in one within it: a zone can't be within itself; \
+                     give a directory elsewhere"
+                );
+                return Err(Error::refused("zone", problem));
             }
             pending.extend(self.list(joined.index())?.into_iter().map(|(_, target)| ZoneId(target.zone)));
         }

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use nexus_errors::{CodedError, error};
 use nexus_kernel::{FileId, ReadSet, Zone};
 use nexus_zone::cluster::node::{JoinedZone, ZoneNode};
 use nexus_zone::cluster::pki::ZoneId;
@@ -16,8 +17,8 @@ use crate::error::{Error, Result};
 /// The maximum number of zones along a path.
 const MAX_HOPS: usize = 32;
 
-fn refused(problem: String) -> Error {
-    Error::setting("join", problem)
+fn refused(why: CodedError) -> Error {
+    Error::refused("join", why)
 }
 
 impl Membership<'_> {
@@ -35,10 +36,13 @@ impl Membership<'_> {
         let zones = node.zones();
         let starts: Vec<_> = zones.iter().filter(has_member_at_address).collect();
         if starts.is_empty() {
-            return Err(refused(format!(
-                "this node is in no zone with a member at {address}, so it cannot authenticate that node: ask for an \
-                 invitation (`nexus-fuse zone invite` there)"
-            )));
+            return Err(refused(
+                error!(
+                    PermissionDenied,
+                    "this node is in no zone with a member at {address}, so it cannot authenticate that node"
+                )
+                .hint("ask for an invitation (`nexus-fuse zone invite` there)"),
+            ));
         }
         // If several zones qualify, the first in which the path resolves is used.
         let mut last_error = None;
@@ -48,7 +52,7 @@ impl Membership<'_> {
                 Err(error) => last_error = Some(error),
             }
         }
-        Err(last_error.unwrap_or_else(|| refused("the path leads to no zone".to_owned())))
+        Err(last_error.unwrap_or_else(|| refused(error!(NotFound, "the path leads to no zone"))))
     }
 
     fn follow(
@@ -69,7 +73,12 @@ impl Membership<'_> {
             });
             let Some(mount) = mount else {
                 let path: Vec<_> = remaining.iter().map(|name| String::from_utf8_lossy(name)).collect();
-                return Err(refused(format!("no zone is mounted at {} in zone {}", path.join("/"), outer.name())));
+                return Err(refused(error!(
+                    NotFound,
+                    "no zone is mounted at {} in zone {}",
+                    path.join("/"),
+                    outer.name()
+                )));
             };
             remaining = remaining.get(mount.path.len()..).unwrap_or_default();
             let (id, is_last) = (ZoneId(mount.target.zone), remaining.is_empty());
@@ -90,6 +99,6 @@ impl Membership<'_> {
             tracing::info!("joining zone {}, which is on the path", invite.zone_name);
             outer = self.join_unmounted(node, &invite)?;
         }
-        Err(refused(format!("the path crosses more than {MAX_HOPS} zones")))
+        Err(refused(error!(LimitExceeded, "the path crosses more than {MAX_HOPS} zones")))
     }
 }

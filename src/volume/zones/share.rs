@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nexus_errors::error;
 use nexus_history::claims::Area;
 use nexus_kernel::model::{self, MountTarget};
 use nexus_kernel::ports::metastore::Table;
@@ -99,28 +100,27 @@ impl Sharing<'_> {
     ) -> Result<Arc<JoinedZone>> {
         self.engine.check_writable()?;
         self.zones.snapshot_checks().check_live(dir)?;
-        let refused = |problem: String| Error::setting(name, problem);
+        let refused = |why| Error::refused(name, why);
         let failed = |error| self.engine.error("share a directory of", error);
         if dir.ino() == Ino::ROOT {
             return Err(refused(
-                "only a directory below the root of this volume, or of a zone, can be shared: give the directory \
-                 that should become a zone"
-                    .to_owned(),
+                error!(InvalidInput, "only a directory below the root of this volume, or of a zone, can be shared")
+                    .hint("give the directory that should become a zone"),
             ));
         }
         // The stored ids and setuid bits were chosen by other members, and mean nothing without their mapping.
         if let Some(outer) = self.enclosing_ids(dir).filter(|outer| ![ZoneIds::Numeric, ids].contains(outer)) {
-            return Err(refused(format!(
-                "the enclosing zone has --ids {outer}, which a zone inside it must keep: leave --ids out, or share a \
-                 copy of the directory from outside the zone"
-            )));
+            return Err(refused(
+                error!(InvalidInput, "the enclosing zone has --ids {outer}, which a zone inside it must keep")
+                    .hint("leave --ids out, or share a copy of the directory from outside the zone"),
+            ));
         }
         let _guard = self.zones.share_lock.lock();
         let _claim = self.zones.catalog.claim(vec![Area::Everything])?;
         let _exclusive = self.zones.catalog.begin_change()?;
         let inode = self.engine.fs.getattr(dir).map_err(failed)?.inode;
         if !inode.is_dir() {
-            return Err(refused("not a directory".to_owned()));
+            return Err(refused(error!(InvalidInput, "not a directory")));
         }
         self.zones.snapshot_checks().check_shareable(dir)?;
         let (enclosing, _) = self.engine.fs.router().resolve(dir).map_err(failed)?;
@@ -130,7 +130,7 @@ impl Sharing<'_> {
         let top = self.engine.fs.path_in_zone(dir).map_err(failed)?;
         let is_below = |node| self.engine.fs.path_in_zone(node).is_ok_and(|path| path.starts_with(&top));
         if enclosing.may_go_offline() || mode == ZoneMode::Eventual && nested.iter().any(|mount| is_below(mount.node)) {
-            return Err(refused("an eventual zone cannot contain other zones".to_owned()));
+            return Err(refused(error!(Unsupported, "an eventual zone cannot contain other zones")));
         }
         let info = enclosing.info();
         let root = NewRoot {
@@ -162,20 +162,23 @@ impl Sharing<'_> {
                 tracing::warn!("cannot remove the unfinished zone: {error}");
             }
             return Err(match failure {
-                ShareError::Linked(file) => refused(format!(
-                    "\"{file}\" has another name outside of the directory (a hard link), which a zone can't have: \
-                     remove one of the two first"
-                )),
-                ShareError::InUse(member) => refused(format!(
-                    "a file in it is open on {member}: stop the program that uses it first, or its later writes would \
-                     be lost"
-                )),
+                ShareError::Linked(file) => refused(
+                    error!(
+                        InvalidState,
+                        "\"{file}\" has another name outside of the directory (a hard link), which a zone can't have"
+                    )
+                    .hint("remove one of the two first"),
+                ),
+                ShareError::InUse(member) => refused(
+                    error!(Busy, "a file in it is open on {member}")
+                        .hint("stop the program that uses it first, or its later writes would be lost"),
+                ),
                 ShareError::Refused(error) => error,
                 ShareError::Failed(error) => failed(error),
-                ShareError::Indeterminate(error) => refused(format!(
-                    "it is not known whether the directory is a zone now ({error}): check `nexus-fuse zone ls` once \
-                     the enclosing zone has a quorum"
-                )),
+                ShareError::Indeterminate(error) => refused(
+                    error!(TimedOut, "it is not known whether the directory is a zone now ({error})")
+                        .hint("check `nexus-fuse zone ls` once the enclosing zone has a quorum"),
+                ),
             });
         }
         node.finish_import(&joined).map_err(failed)?;

@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
+use nexus_errors::error;
 use nexus_history::catalog::Catalog;
 use nexus_kernel::FileId;
 use nexus_kernel::model::{Branch, BranchParent, BranchRole, SnapshotKind};
@@ -25,8 +26,9 @@ impl SnapshotChecks<'_> {
     /// Fails if `dir` is in a snapshot or branch, where there can be no zone.
     pub fn check_live(&self, dir: FileId) -> Result<()> {
         if self.catalog.engine.fs.router().is_view(dir.zone()) {
-            let problem = "it is in a branch or snapshot, which cannot contain a zone: give a directory of the volume";
-            return Err(Error::setting("the directory", problem));
+            let problem = error!(InvalidState, "it is in a branch or snapshot, which cannot contain a zone")
+                .hint("give a directory of the volume");
+            return Err(Error::refused("the directory", problem));
         }
         Ok(())
     }
@@ -66,12 +68,9 @@ impl SnapshotChecks<'_> {
         if found.is_empty() {
             return Ok(());
         }
-        let problem = format!(
-            "its snapshots and branches cannot move into a zone: first remove {} (see `nexus-fuse snapshot ls` and \
-             `nexus-fuse branch ls`)",
-            listed(found)
-        );
-        Err(Error::setting("the directory", problem))
+        let problem = error!(Busy, "its snapshots and branches cannot move into a zone")
+            .hint(format!("first remove {} (see `nexus-fuse snapshot ls` and `nexus-fuse branch ls`)", listed(found)));
+        Err(Error::refused("the directory", problem))
     }
 
     /// Fails if this node has branches of a zone. They would be unreadable without it.
@@ -80,10 +79,8 @@ impl SnapshotChecks<'_> {
         if found.is_empty() {
             return Ok(());
         }
-        let problem = format!(
-            "this node has branches of it, which would become unreadable: first remove {} with `nexus-fuse branch rm`",
-            listed(found)
-        );
+        let problem = error!(Busy, "this node has branches of it, which would become unreadable")
+            .hint(format!("first remove {} with `nexus-fuse branch rm`", listed(found)));
         Err(refused(joined, problem))
     }
 
@@ -95,7 +92,7 @@ impl SnapshotChecks<'_> {
             return Ok(());
         }
         let names = listed(found.iter().map(describe).collect());
-        Err(refused(joined, format!("first unmount {names}, and afterwards run `nexus-fuse branch mount` again")))
+        Err(refused(joined, error!(Busy, "first unmount {names}, and afterwards run `nexus-fuse branch mount` again")))
     }
 
     /// The working branches of a zone, and of those branches in turn.

@@ -279,7 +279,8 @@ pub(crate) fn forget(layout: &Layout) -> Result<()> {
 
 fn open_repository(layout: &Layout) -> Result<BackupRepository> {
     let store = LocalDiskStore::open(Arc::new(RealDisk::new()), &layout.rescue)?;
-    BackupRepository::new(Arc::new(store), true, &layout.rescue.join("tmp")).map_err(Error::Io)
+    BackupRepository::new(Arc::new(store), true, &layout.rescue.join("tmp"))
+        .map_err(|error| Error::Io(error.to_string()))
 }
 
 /// The number of the newest backup and the last LSN that it covers; `None` if it cannot be read.

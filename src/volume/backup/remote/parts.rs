@@ -46,7 +46,7 @@ impl Parts {
         let (path, layout) = (dir.path(), Layout::of(dir.path()));
         let failed = |error| Error::kernel(path, format!("read {}", layout.backup.display()), error);
         let repository = BackupRepository::new(objects, is_plain, &layout.cache);
-        let repository = repository.map_err(|problem| Error::Setting { place: "store_backup".to_owned(), problem })?;
+        let repository = repository.map_err(|why| Error::refused("store_backup", why))?;
         let (chain, changes) = take_state(&layout.backup, &**metastore).map_err(failed)?;
         if config.store_backup == BackupTimes::Never {
             record_time(&layout, None);

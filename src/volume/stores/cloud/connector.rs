@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use nexus_drivers::object_store::{Limiter, TransferMemory};
+use nexus_errors::error;
 use nexus_kernel::StoreId;
 use parking_lot::Mutex;
 
@@ -42,7 +43,7 @@ impl Connector {
 
     /// Validates and claims a new store, and records it in `list`.
     pub fn add(&self, dir: &DataDir, list: &mut StoreList, store: &NamedStore, fencing: bool) -> Result<OpenedStore> {
-        let refused = |problem| Error::setting(format!("store {}", store.name), problem);
+        let refused = |why| Error::refused(format!("store {}", store.name), why);
         let (layout, url) = (Layout::of(dir.path()), &store.place.url);
         if let Some(default) = &dir.identity().cloud {
             let endpoint = self.config.endpoint.clone().or_else(|| default.endpoint.clone());
@@ -52,14 +53,22 @@ impl Connector {
         let created = dir_store::prepare(&store.place, dir.path())?;
         match super::owner(dir.path(), &store.place)? {
             Some(owner) if owner != id_text(&dir.identity().id) => {
-                return Err(refused(format!("volume {owner} has its content in {url}: choose a separate prefix")));
+                return Err(refused(
+                    error!(AlreadyExists, "volume {owner} has its content in {url}").hint("choose a separate prefix"),
+                ));
             }
             // A claim file means that an earlier attempt to add this same store was interrupted.
             Some(_) if !layout.claim_of(store.id).exists() => {
-                return Err(refused(format!(
-                    "{url} is marked as this volume's, but by a store that was removed, or added after the restored \
-                     backup: choose another prefix, or delete the object NEXUS in {url} if its content is not needed"
-                )));
+                return Err(refused(
+                    error!(
+                        AlreadyExists,
+                        "{url} is marked as this volume's, but by a store that was removed, or added after the \
+                         restored backup"
+                    )
+                    .hint(format!(
+                        "choose another prefix, or delete the object NEXUS in {url} if its content is not needed"
+                    )),
+                ));
             }
             Some(_) => {}
             None => super::try_changes_with(dir.path(), &store.place, fencing)?,

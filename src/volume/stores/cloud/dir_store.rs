@@ -5,6 +5,8 @@ use std::io::Read;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use nexus_errors::{CodedError, error};
+
 use crate::config::StoreLocation;
 use crate::error::{Error, Result};
 use crate::volume::stores::path::resolve_symlinks;
@@ -38,26 +40,31 @@ impl Drop for CreatedDir {
 /// for other kinds of store.
 pub(crate) fn prepare(location: &StoreLocation, data: &Path) -> Result<CreatedDir> {
     let Some(dir) = location.url.folder() else { return Ok(CreatedDir(None)) };
-    let refused = |problem: String| Error::Setting { place: format!("store {}", location.url), problem };
-    let real = resolve_symlinks(dir).map_err(|error| refused(error.to_string()))?;
+    let refused = |why| Error::refused(format!("store {}", location.url), why);
+    let real = resolve_symlinks(dir).map_err(|error| refused(error.into()))?;
     let data = resolve_symlinks(data).unwrap_or_else(|_| data.to_owned());
     if real.starts_with(&data) || data.starts_with(&real) {
-        let problem =
-            format!("it and the data directory {} must not contain each other: choose another", data.display());
+        let problem = error!(InvalidInput, "it and the data directory {} must not contain each other", data.display())
+            .hint("choose another");
         return Err(refused(problem));
     }
     for ancestor in real.ancestors() {
         for (file, begins, what) in MARKERS {
             // The directory's own marker may be this volume's. The caller's ownership check decides that.
             if (ancestor != real || file != "NEXUS") && begins_with(&ancestor.join(file), begins) {
-                return Err(refused(format!("{} is {what}: choose a directory outside it", ancestor.display())));
+                return Err(refused(
+                    error!(InvalidInput, "{} is {what}", ancestor.display()).hint("choose a directory outside it"),
+                ));
             }
         }
     }
     if real.is_dir() {
         return Ok(CreatedDir(None));
     }
-    DirBuilder::new().mode(0o700).create(&real).map_err(|error| refused(format!("it can't be created: {error}")))?;
+    DirBuilder::new()
+        .mode(0o700)
+        .create(&real)
+        .map_err(|error| refused(CodedError::from(error).context("it can't be created")))?;
     Ok(CreatedDir(Some(real)))
 }
 

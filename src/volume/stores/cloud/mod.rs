@@ -13,6 +13,7 @@ use nexus_drivers::disk::RealDisk;
 use nexus_drivers::object_store::{
     Bucket, CacheLimits, CachedStore, Claimant, CloudOptions, CloudStore, Limiter, Precondition, ProbeStep, StoreMemory,
 };
+use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::{ObjectStore, StoreId};
 
 pub(super) use self::connector::Connector;
@@ -48,12 +49,11 @@ fn check_key_command(dir: &DataDir, config: &Config, id: StoreId, location: &Sto
     if is_given || !runs || owner == Ok(rustix::process::geteuid().as_raw()) {
         return Ok(());
     }
-    Err(Error::Setting {
-        place: format!("store {}", location.url),
-        problem: "the data directory belongs to another user and gets its key from a command: check that the command is safe, \
-                  then give it with --store-key"
-            .to_owned(),
-    })
+    Err(Error::refused(
+        format!("store {}", location.url),
+        error!(PermissionDenied, "the data directory belongs to another user and gets its key from a command")
+            .hint("check that the command is safe, then give it with --store-key"),
+    ))
 }
 
 /// False only for a default store that was created with compression or encryption. Such a store keeps its encoded
@@ -143,10 +143,10 @@ pub fn open_place(
 ) -> Result<OpenedStore> {
     let identity = dir.identity();
     let failed = |error| failed_at(dir.path(), location, error);
-    let refused = |problem| Error::Setting { place: format!("store {}", location.url), problem };
+    let refused = |why| Error::refused(format!("store {}", location.url), why);
     check_key_command(dir, config, id, location)?;
     // The keys are checked before the claim below, which fences any other copy of the data directory.
-    let keys = location.coding.keys().map_err(refused)?;
+    let keys = location.coding.keys().or_code(ErrorCode::InvalidInput).map_err(refused)?;
     let mut store = CloudStore::limited(&location.url, &options(location)?, budget.limiter).map_err(failed)?;
     store = store.within(budget.memory.clone());
     if let Some(is_on) = chosen_fencing(config).filter(|_| id == StoreId(0) || access == Access::Change { new: true }) {
@@ -156,7 +156,7 @@ pub fn open_place(
     let is_plain = location.coding.is_plain() && was_created_plain(dir, id);
     let coding = location.coding.clone();
     let code = move |store: Arc<dyn ObjectStore>| {
-        if is_plain { Ok(store) } else { coding.wrap(store, keys.clone(), &scratch) }
+        if is_plain { Ok(store) } else { coding.wrap(store, keys.clone(), &scratch).or_code(ErrorCode::Io) }
     };
     let coded = |store| code(store).map_err(refused);
     let Access::Change { new } = access else {
@@ -171,7 +171,7 @@ pub fn open_place(
         let read_only = store_to_read(dir.path(), location)?;
         if matches!(read_only.owner(), Ok(Some(_))) {
             check_newest(dir.path(), &*coded(Arc::new(read_only))?).map_err(|error| match error {
-                nexus_kernel::Error::Corrupt(problem) => refused(problem),
+                nexus_kernel::Error::Corrupt(problem) => refused(CodedError::new(ErrorCode::Conflict, problem)),
                 other => failed(other),
             })?;
             is_newest = true;
@@ -190,7 +190,7 @@ pub fn open_place(
             away = Some(note);
         }
         Err(nexus_kernel::Error::Corrupt(problem)) => {
-            return Err(refused(problem));
+            return Err(refused(CodedError::new(ErrorCode::Conflict, problem)));
         }
         other => other.map_err(failed)?,
     }
@@ -218,14 +218,15 @@ fn no_foreign_objects(
     dir: &DataDir,
     layout: &Layout,
     (id, location): (StoreId, &StoreLocation),
-    code: impl Fn(Arc<dyn ObjectStore>) -> std::result::Result<Arc<dyn ObjectStore>, String> + Send + Sync + 'static,
+    code: impl Fn(Arc<dyn ObjectStore>) -> CodedResult<Arc<dyn ObjectStore>> + Send + Sync + 'static,
 ) -> Result<Precondition> {
     let (writer, restored_below) = (dir.identity().writer, layout.restored_below()?);
     let known = StaleCopyCheck::read(&RealDisk::new(), dir.path(), writer, id, restored_below)
         .map_err(|error| failed_at(dir.path(), location, error))?;
     let (url, options) = (location.url.clone(), options(location)?);
     Ok(Arc::new(move || {
-        let objects = code(Arc::new(CloudStore::open(&url, &options)?)).map_err(nexus_kernel::Error::Io)?;
+        let objects = code(Arc::new(CloudStore::open(&url, &options)?))
+            .map_err(|error| nexus_kernel::Error::Io(error.to_string()))?;
         let Some(blob) = known.find_foreign_object(&*objects)? else { return Ok(()) };
         tracing::error!("{url} has blob {:016x}, which this data directory did not upload", blob.0);
         Err(nexus_kernel::Error::Corrupt(remote::OUTDATED_COPY.to_owned()))
@@ -245,15 +246,17 @@ pub fn check_new(config: &Config) -> Result<()> {
             created.keep();
             Ok(())
         }
-        Some(volume) => Err(Error::Setting {
-            place: format!("store {}", location.url),
-            problem: format!(
-                "volume {} has its content there. If its data directory is lost, `nexus-fuse restore {}` brings it back \
-                 (with the same --data or --volume, --endpoint and --store-key); for a new volume, choose a separate prefix",
+        Some(volume) => Err(Error::refused(
+            format!("store {}", location.url),
+            error!(
+                AlreadyExists,
+                "volume {} has its content there. If its data directory is lost, `nexus-fuse restore {}` \
+                 brings it back (with the same --data or --volume, --endpoint and --store-key); for a new \
+                 volume, choose a separate prefix",
                 nexus_kernel::util::text::printable(&volume),
                 location.url
             ),
-        }),
+        )),
     }
 }
 
@@ -301,8 +304,7 @@ pub fn probe_with(location: &StoreLocation, fencing: bool) -> Result<Vec<ProbeSt
 /// The client options for a store, with the endpoint validated.
 fn options(location: &StoreLocation) -> Result<CloudOptions> {
     if let Some(endpoint) = &location.endpoint {
-        crate::config::check_endpoint(endpoint)
-            .map_err(|problem| Error::Setting { place: "endpoint".to_owned(), problem })?;
+        crate::config::check_endpoint(endpoint).map_err(|why| Error::setting("endpoint", why.to_string()))?;
     }
     Ok(CloudOptions {
         endpoint: location.endpoint.clone(),

@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nexus_errors::{CodedError, error};
 use nexus_history::ConflictKind;
 use nexus_history::WHOLE_ZONE;
 use nexus_history::offline::conflict::ConflictRecord;
@@ -64,15 +65,15 @@ type Keyed = (String, ConflictRecord);
 /// Why one attempt to resolve a conflict failed.
 enum Obstacle {
     /// It may be over in a moment.
-    Transient(String),
-    Lasting(String),
+    Transient(CodedError),
+    Lasting(CodedError),
 }
 
 impl From<Error> for Obstacle {
     fn from(error: Error) -> Obstacle {
         match error {
-            Error::Conflict | Error::Stale => Obstacle::Transient("its files keep changing".to_owned()),
-            error => Obstacle::Lasting(error.to_string()),
+            Error::Conflict | Error::Stale => Obstacle::Transient(error!(Busy, "its files keep changing")),
+            error => Obstacle::Lasting(error.into()),
         }
     }
 }
@@ -116,7 +117,7 @@ impl Offline<'_> {
                 Ok(conflict) => return Ok(conflict),
                 Err(Obstacle::Transient(_)) if attempts < MAX_ATTEMPTS => std::thread::sleep(RETRY_DELAY),
                 Err(Obstacle::Transient(why) | Obstacle::Lasting(why)) => {
-                    return Err(refused(joined, format!("cannot resolve \"{}\": {why}", printable(path))));
+                    return Err(refused(joined, why.context(format!("cannot resolve \"{}\"", printable(path)))));
                 }
             }
             attempts += 1;
@@ -129,9 +130,12 @@ impl Offline<'_> {
         path: &Path,
         keep: Option<KeptVersion>,
     ) -> std::result::Result<ZoneConflict, Obstacle> {
-        let (zone, lasting) = (&**joined.zone(), |why: &str| Obstacle::Lasting(why.to_owned()));
+        let zone = &**joined.zone();
         if zone.switch().is_offline() {
-            return Err(lasting("this node is offline, and conflicts are resolved online"));
+            return Err(Obstacle::Lasting(error!(
+                InvalidState,
+                "this node is offline, and conflicts are resolved online"
+            )));
         }
         joined.served().sync()?;
         zone.be_current(ReadSet::Anything)?;
@@ -140,16 +144,24 @@ impl Offline<'_> {
         let conflict = self.describe(joined, &record)?;
         let mut patch = Patch { now: zone.now(), reason: "resolve".into(), ..Patch::default() };
         if record.name == WHOLE_ZONE {
-            return Err(lasting(
-                "the zone itself is the repository: `git fetch` from the copy, and remove that with `rm`",
+            return Err(Obstacle::Lasting(
+                error!(Unsupported, "the zone itself is the repository")
+                    .hint("`git fetch` from the copy, and remove that with `rm`"),
             ));
         }
         if let Some(copy) = &record.copy {
-            let keep = keep.ok_or_else(|| lasting("there are two versions: use --keep mine or --keep theirs"))?;
+            let keep = keep.ok_or_else(|| {
+                Obstacle::Lasting(
+                    error!(InvalidInput, "there are two versions").hint("use --keep mine or --keep theirs"),
+                )
+            })?;
             let keeps_copy = (keep == KeptVersion::Mine) == conflict.is_own;
             let (kept, lost) = if keeps_copy { (copy, &record.name) } else { (&record.name, copy) };
             if lookup(zone, record.dir, kept)?.is_none() {
-                return Err(lasting("that version no longer exists: keep the other, or remove the copy with `rm`"));
+                return Err(Obstacle::Lasting(
+                    error!(NotFound, "that version no longer exists")
+                        .hint("keep the other, or remove the copy with `rm`"),
+                ));
             }
             for entry in unit(zone, record.dir, lost)? {
                 remove_tree(zone, &mut patch, record.dir, entry)?;
@@ -163,7 +175,7 @@ impl Offline<'_> {
         let is_written = |name: &&PatchName| self.engine.fs.has_writers(FileId::new(joined.index(), name.ino));
         if let Some(busy) = patch.unlink.iter().find(is_written) {
             let name = printable(OsStr::from_bytes(&busy.name));
-            return Err(Obstacle::Transient(format!("a program has \"{name}\" open for writing")));
+            return Err(Obstacle::Transient(error!(Busy, "a program has \"{name}\" open for writing")));
         }
         obsolete.sort_by_key(|(_, other)| identity(other) != identity(&record));
         obsolete.truncate(MAX_PRUNED);
@@ -226,8 +238,10 @@ fn choose(joined: &JoinedZone, mut open: Vec<Keyed>, path: &Path) -> std::result
     open.retain(|keyed| Some(rank(keyed)) == best);
     match open.pop() {
         Some(only) if open.is_empty() => Ok(only),
-        Some(_) => Err(Obstacle::Lasting("it has several conflict copies: give the path of one".to_owned())),
-        None => Err(Obstacle::Lasting("it has no conflict: see `nexus-fuse zone conflicts`".to_owned())),
+        Some(_) => {
+            Err(Obstacle::Lasting(error!(InvalidInput, "it has several conflict copies").hint("give the path of one")))
+        }
+        None => Err(Obstacle::Lasting(error!(NotFound, "it has no conflict").hint("see `nexus-fuse zone conflicts`"))),
     }
 }
 

@@ -9,6 +9,7 @@ mod renewal;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nexus_errors::{CodedError, CodedResult, error};
 use nexus_history::offline::base;
 use nexus_kernel::{ReadSet, Result as KernelResult, Timestamp, Zone};
 use nexus_zone::cluster::node::JoinedZone;
@@ -70,9 +71,12 @@ impl Offline<'_> {
         self.engine.check_writable()?;
         let driver = self.driver(joined)?;
         if !driver.is_eventual() && driver.branch().is_none() {
-            return Err(refused(joined, "only an eventual zone works offline: see `nexus-fuse zone mode`"));
+            return Err(refused(
+                joined,
+                error!(InvalidState, "only an eventual zone works offline").hint("see `nexus-fuse zone mode`"),
+            ));
         }
-        driver.disconnect().map_err(|error| refused(joined, format!("cannot go offline: {error}")))
+        driver.disconnect().map_err(|error| refused(joined, CodedError::from(error).context("cannot go offline")))
     }
 
     /// Lets this node merge its changes as soon as it has a quorum.
@@ -88,7 +92,10 @@ impl Offline<'_> {
         let (driver, began) = (self.driver(joined)?, Instant::now());
         loop {
             if driver.branch().is_some_and(|branch| branch.absence().by_hand) {
-                return Err(refused(joined, "it was taken offline by hand: run `nexus-fuse zone online`"));
+                return Err(refused(
+                    joined,
+                    error!(InvalidState, "it was taken offline by hand").hint("run `nexus-fuse zone online`"),
+                ));
             }
             if timeout.is_zero() {
                 return Ok(());
@@ -98,19 +105,22 @@ impl Offline<'_> {
                 || joined.is_removed()
                 || self.engine.fs.is_read_only() && driver.branch().is_some()
             {
-                return Err(refused(joined, format!("it is not in sync: {}", driver.problem().unwrap_or(obstacle))));
+                return Err(refused(
+                    joined,
+                    error!(TimedOut, "it is not in sync: {}", driver.problem().unwrap_or_else(|| obstacle.to_string())),
+                ));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    fn check_synced(driver: &Driver) -> std::result::Result<(), String> {
-        let (zone, no_quorum) = (driver.joined.zone(), || Err("this node cannot reach a quorum".to_owned()));
+    fn check_synced(driver: &Driver) -> CodedResult<()> {
+        let (zone, no_quorum) = (driver.joined.zone(), || Err(error!(Unavailable, "this node cannot reach a quorum")));
         if driver.branch().is_some() {
             return if zone.switch().is_disconnected() {
                 no_quorum()
             } else {
-                Err("the merge is still running".into())
+                Err(error!(Busy, "the merge is still running"))
             };
         }
         if zone.switch().probe(PROBE_TIMEOUT).is_none() {
@@ -120,8 +130,8 @@ impl Offline<'_> {
         match synced.and_then(|()| Ok(!driver.is_eventual() || driver.member.is_ready()?)) {
             _ if driver.branch().is_some() => no_quorum(),
             Ok(true) => Ok(()),
-            Ok(false) => Err("this node is not ready to go offline yet".into()),
-            Err(error) => Err(error.to_string()),
+            Ok(false) => Err(error!(InvalidState, "this node is not ready to go offline yet")),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -149,9 +159,9 @@ impl Offline<'_> {
             0 => Ok(()),
             count => Err(refused(
                 joined,
-                format!(
-                    "this node has {count} offline changes: merge them with `nexus-fuse zone sync --wait`, or copy the \
-                     files out with `cp -a` and run `nexus-fuse zone online --discard`"
+                error!(Busy, "this node has {count} offline changes").hint(
+                    "merge them with `nexus-fuse zone sync --wait`, or copy the files out with `cp -a` and run \
+                     `nexus-fuse zone online --discard`",
                 ),
             )),
         }
@@ -164,6 +174,9 @@ impl Offline<'_> {
     }
 
     fn driver(&self, joined: &JoinedZone) -> std::result::Result<Arc<Driver>, Error> {
-        self.zones.drivers.get(joined).ok_or_else(|| refused(joined, "this node has none of its files"))
+        self.zones
+            .drivers
+            .get(joined)
+            .ok_or_else(|| refused(joined, error!(InvalidState, "this node has none of its files")))
     }
 }

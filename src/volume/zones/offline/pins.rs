@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nexus_content::{Cursor, OthersContent};
+use nexus_errors::{CodedError, error};
 use nexus_kernel::model::{self, Dentry, FileKind, keys};
 use nexus_kernel::query::history::read;
 use nexus_kernel::query::scan::pages_between;
@@ -48,10 +49,13 @@ impl Offline<'_> {
     /// Pins a file or directory by its path from the zone's root, and fetches its content. Returns the size of that.
     pub fn pin(&self, joined: &JoinedZone, path: &Path) -> Result<u64> {
         if !self.driver(joined)?.is_eventual() {
-            return Err(refused(joined, "only an eventual zone has pins: use `nexus-fuse warmup` in this one"));
+            return Err(refused(
+                joined,
+                error!(InvalidState, "only an eventual zone has pins").hint("use `nexus-fuse warmup` in this one"),
+            ));
         }
         let (zone, shown) = (joined.served(), printable(path));
-        let failed = |error: Error| refused(joined, format!("cannot pin \"{shown}\": {error}"));
+        let failed = |error: Error| refused(joined, CodedError::from(error).context(format!("cannot pin \"{shown}\"")));
         zone.be_current(ReadSet::Anything).map_err(failed)?;
         find(&*zone, path).and_then(|found| found.ok_or(Error::NotFound)).map_err(failed)?;
         self.change_pins(joined, |pins| pins.insert(as_bytes(path)))?;
@@ -60,7 +64,7 @@ impl Offline<'_> {
         pass.failure.map_or(Ok(pass.bytes), |error| {
             Err(refused(
                 joined,
-                format!("\"{shown}\" is pinned, but some of its content will be fetched later: {error}"),
+                error!(Unavailable, "\"{shown}\" is pinned, but some of its content will be fetched later: {error}"),
             ))
         })
     }
@@ -69,7 +73,10 @@ impl Offline<'_> {
     pub fn unpin(&self, joined: &JoinedZone, path: &Path) -> Result<()> {
         match self.change_pins(joined, |pins| pins.remove(&as_bytes(path)))? {
             true => Ok(()),
-            false => Err(refused(joined, format!("\"{}\" has no pin: see `nexus-fuse zone pin`", printable(path)))),
+            false => Err(refused(
+                joined,
+                error!(NotFound, "\"{}\" has no pin", printable(path)).hint("see `nexus-fuse zone pin`"),
+            )),
         }
     }
 
@@ -97,7 +104,10 @@ impl Offline<'_> {
             }
             let value = model::encode(&pins).map_err(failed)?.to_vec();
             if value.len() > MAX_RECORD_BYTES {
-                return Err(refused(joined, "it has too many pins: pin a directory instead of its files"));
+                return Err(refused(
+                    joined,
+                    error!(LimitExceeded, "it has too many pins").hint("pin a directory instead of its files"),
+                ));
             }
             let command = Command::CompareSys { key: key(joined), expect, value: (!pins.is_empty()).then_some(value) };
             match self.engine.root.propose(&command) {

@@ -306,7 +306,7 @@ fn a_restore_fences_the_previous_owner() {
     assert!(error.contains("taken over"), "{error}");
     drop(old);
     let error = fixture.try_open(&fixture.config("first")).err().unwrap();
-    assert!(matches!(&error, VolumeError::Setting { problem, .. } if problem.contains("restore")), "{error}");
+    assert!(matches!(&error, VolumeError::Refused(why) if why.message().contains("restore")), "{error}");
     assert_eq!(read(&fixture.open("second"), "file"), Some(vec![1; 10_000]));
 }
 

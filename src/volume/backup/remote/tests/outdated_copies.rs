@@ -35,7 +35,7 @@ fn an_outdated_copy_is_refused_without_accept_outdated() {
         flush(&volume).unwrap();
         lose(volume);
         let error = fixture.try_open(&fixture.config("copy")).err().unwrap();
-        assert!(matches!(&error, VolumeError::Setting { problem, .. } if problem.contains("restore")), "{error}");
+        assert!(matches!(&error, VolumeError::Refused(why) if why.message().contains("restore")), "{error}");
         let volume = fixture.try_open(&fixture.outdated("copy")).unwrap();
         assert_eq!((read(&volume, "file"), read(&volume, "late")), (Some(vec![1; 10_000]), None));
         volume.close().unwrap();
