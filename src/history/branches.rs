@@ -104,7 +104,8 @@ impl SnapshotManager {
 
     /// Returns where a new branch starts: at a snapshot, or at the current state.
     fn find_start(&self, dir: Option<FileId>, from: Option<&Selector>) -> Result<(Timeline, Option<Snapshot>)> {
-        let (catalog, failed) = (&self.catalog, |error| self.catalog.error("create the branch", error));
+        let catalog = &self.catalog;
+        let failed = |error| self.catalog.error("create the branch", error);
         match (from, dir) {
             (Some(from), _) => {
                 let (timeline, snapshot) = catalog.find_snapshot(from)?;
@@ -217,7 +218,8 @@ impl SnapshotManager {
 
     /// Returns a working branch, its parent, and its base snapshot there.
     pub(super) fn find_branch(&self, name: &str) -> Result<(Timeline, Timeline, Snapshot)> {
-        let (record, failed) = (self.record_named(name)?, |error| self.catalog.error("open the branch", error));
+        let record = self.record_named(name)?;
+        let failed = |error| self.catalog.error("open the branch", error);
         let open = || self.catalog.timeline(BranchParent::Branch(record.id)).map_err(failed);
         if open()?.is_none() {
             self.catalog.zones().iter().for_each(Timeline::catch_up);
@@ -254,7 +256,8 @@ impl SnapshotManager {
     /// Returns the merge base of a working branch: a hidden branch of the same snapshot, which gets everything that is
     /// merged. There is none before the first merge, unless `create` is set.
     pub(super) fn merge_base(&self, branch: &Timeline, create: bool) -> Result<Option<Timeline>> {
-        let (catalog, failed) = (&self.catalog, |error| self.catalog.error("open the merge base", error));
+        let catalog = &self.catalog;
+        let failed = |error| self.catalog.error("open the merge base", error);
         let (working, _) = branch.branch.as_ref().ok_or(KernelError::Invalid).map_err(failed)?;
         let role = BranchRole::MergeBase(working.id);
         let id = match catalog.records()?.into_iter().find(|record| record.role == role) {
@@ -271,7 +274,8 @@ impl SnapshotManager {
 
     /// Opens a branch, so that its files can be used.
     pub fn open_branch(&self, name: &str) -> Result<OpenBranch> {
-        let (id, (branch, ..)) = (self.record_named(name)?.id, self.find_branch(name)?);
+        let id = self.record_named(name)?.id;
+        let (branch, ..) = self.find_branch(name)?;
         let mut users = self.catalog.users.lock();
         // Removal happens under this lock.
         if self.record_named(name)?.id != id {
@@ -283,8 +287,8 @@ impl SnapshotManager {
 
     /// Records where a branch is mounted.
     pub fn set_mount_point(&self, name: &str, mount_point: Option<&Path>) -> Result<()> {
-        let (record, mount_point) =
-            (self.record_named(name)?, mount_point.map(|path| path.as_os_str().as_bytes().to_vec()));
+        let record = self.record_named(name)?;
+        let mount_point = mount_point.map(|path| path.as_os_str().as_bytes().to_vec());
         if record.mount_point == mount_point {
             return Ok(());
         }
@@ -319,7 +323,8 @@ impl SnapshotManager {
         let _claim = catalog.claim(vec![Area::whole(BranchParent::Branch(self.record_named(name)?.id))])?;
         let _exclusive = catalog.begin_change()?;
         self.check_removable(name)?;
-        let (record, users) = (self.record_named(name)?, catalog.users.lock());
+        let record = self.record_named(name)?;
+        let users = catalog.users.lock();
         if users.contains_key(&record.id) {
             return Err(Error::refused(subject("branch", name), error!(Busy, "it is in use").hint("unmount it first")));
         }

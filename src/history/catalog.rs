@@ -275,7 +275,8 @@ impl Catalog {
         if current()?.is_none() {
             return Ok(None);
         }
-        let (host, origin) = (self.engine.root.clone(), parent.origin);
+        let host = self.engine.root.clone();
+        let origin = parent.origin;
         let zone = Arc::new(BranchZone::open(&record, host, (parent.zone, origin), self.cache.clone())?);
         finish_interrupted_patches(&*zone)?;
         let index = self.engine.fs.attach_branch(branch, zone.clone())?;

@@ -324,7 +324,8 @@ fn remove_leftovers(catalog: &Catalog, timeline: &Timeline, staged_before_secs: 
 
 /// Deletes the records of removed branches and of their merge bases.
 fn sweep_removed(catalog: &Catalog, go_on: GoOn<'_>) -> Result<()> {
-    let (records, failed) = (catalog.records()?, |error| catalog.error("delete a removed branch", error));
+    let records = catalog.records()?;
+    let failed = |error| catalog.error("delete a removed branch", error);
     let is_working = |id| {
         records.iter().any(|record| record.id == id && record.role == BranchRole::Working)
             || catalog.users.lock().contains_key(&id)

@@ -158,7 +158,8 @@ impl SnapshotManager {
     /// Lists all snapshots, oldest first. `with_space` also computes the space that each alone holds, which takes time
     /// proportional to the changes since the oldest.
     pub fn list(&self, with_space: bool) -> Result<Vec<SnapshotInfo>> {
-        let (mut found, failed) = (Vec::new(), |error| self.catalog.error("list the snapshots", error));
+        let mut found = Vec::new();
+        let failed = |error| self.catalog.error("list the snapshots", error);
         for timeline in self.catalog.timelines()? {
             timeline.catch_up();
             let snapshots = read(&*timeline.zone, all_snapshots).map_err(failed)?;
@@ -189,7 +190,8 @@ impl SnapshotManager {
 
     /// Returns the top directory of a snapshot, which `Volume::fs` serves until it is removed.
     pub fn open_snapshot(&self, snapshot: &Selector) -> Result<FileId> {
-        let (catalog, (timeline, found)) = (&self.catalog, self.catalog.find_snapshot(snapshot)?);
+        let catalog = &self.catalog;
+        let (timeline, found) = self.catalog.find_snapshot(snapshot)?;
         let opened = catalog.engine.fs.open_snapshot(timeline.index, &found);
         opened.map_err(|error| catalog.error("open the snapshot", error))
     }
@@ -215,7 +217,8 @@ impl SnapshotManager {
             ));
         }
         // This node's remaining holds are those of removed branches. Releasing the last removes an internal snapshot.
-        let (id, mut stale) = (found.point.id, found.holds.iter().filter(|hold| hold.host == catalog.host_id()));
+        let id = found.point.id;
+        let mut stale = found.holds.iter().filter(|hold| hold.host == catalog.host_id());
         let release =
             |hold: &Hold| catalog.propose(&timeline, HistoryOp::SetHold { id, hold: *hold, held: false }).map(drop);
         match stale
@@ -265,7 +268,8 @@ impl SnapshotManager {
                 .map(drop)
                 .map_err(failed);
         };
-        let (every_secs, keep_secs) = (every.as_secs(), keep.as_secs());
+        let every_secs = every.as_secs();
+        let keep_secs = keep.as_secs();
         if every_secs == 0 || keep < every {
             return Err(Error::setting("the schedule", "--every must be at least 1s, and --keep at least as long"));
         }
@@ -315,11 +319,13 @@ impl SnapshotManager {
 
     /// Lists the directories that have automatic snapshots.
     pub fn schedules(&self) -> Result<Vec<(Place, Schedule)>> {
-        let (mut found, failed) = (Vec::new(), |error| self.catalog.error("list the schedules", error));
+        let mut found = Vec::new();
+        let failed = |error| self.catalog.error("list the schedules", error);
         for timeline in self.catalog.timelines()? {
             timeline.catch_up();
             for (dir, stored) in read(&*timeline.zone, schedules).map_err(failed)? {
-                let (every, keep) = (Duration::from_secs(stored.every_secs), Duration::from_secs(stored.keep_secs));
+                let every = Duration::from_secs(stored.every_secs);
+                let keep = Duration::from_secs(stored.keep_secs);
                 found.push((
                     self.catalog.place(&timeline, dir, &stored.path).map_err(failed)?,
                     Schedule { every, keep },
@@ -340,7 +346,8 @@ impl SnapshotManager {
     pub(crate) fn apply(&self, timeline: &Timeline, patch: Patch) -> nexus_kernel::Result<()> {
         timeline.zone.confirm_quorum()?;
         self.catalog.admit(timeline, None)?;
-        let (front_end, mut patch) = (self.catalog.front_end(), Some(patch));
+        let front_end = self.catalog.front_end();
+        let mut patch = Some(patch);
         let mut commit =
             || self.catalog.engine.fs.apply_patch(timeline.index, patch.take().ok_or(KernelError::Invalid)?);
         front_end.apply(timeline.index, &mut commit)
@@ -360,12 +367,14 @@ impl SnapshotManager {
     }
 
     fn create_home(&self, timeline: &Timeline, snapshot: &Snapshot) -> nexus_kernel::Result<Ino> {
-        let (zone, now) = (&timeline.zone, timeline.zone.now());
+        let zone = &timeline.zone;
+        let now = timeline.zone.now();
         let top = timeline.open_snapshot(snapshot)?;
         let top = nexus_kernel::Zone::inode(&top, snapshot.point.top)?.ok_or(KernelError::Stale)?;
         let flags = InodeFlags::default().placed(top.flags.placement());
         let attributes = Inode { mode: PARENT_MODE, flags, atime: now, mtime: now, btime: now, ..top };
-        let (mut patch, mut parent) = (Patch { now, ..Patch::default() }, timeline.top);
+        let mut patch = Patch { now, ..Patch::default() };
+        let mut parent = timeline.top;
         for name in catalog::components(&snapshot.path) {
             parent = match zone.lookup(parent, Name::new(name)?)? {
                 Some((_, entry)) if entry.kind == model::FileKind::Directory => entry.ino,
@@ -411,7 +420,8 @@ impl Catalog {
 
     /// Takes a snapshot that includes this node's cached and buffered writes. In a local zone it is not durable yet.
     pub(crate) fn take(&self, timeline: &Timeline, new: NewSnapshot) -> Result<Snapshot> {
-        let (zone, name) = (&*timeline.zone, new.name.clone());
+        let zone = &*timeline.zone;
+        let name = new.name.clone();
         let flush = |behind: &dyn WriteBehind| zone.confirm_quorum().and_then(|()| behind.flush_all());
         self.write_back(timeline).map_err(|error| self.snapshot_error(&name, error))?;
         let taken = zone.behind().map_or(Ok(()), flush).and_then(|()| {

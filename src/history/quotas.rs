@@ -57,7 +57,8 @@ impl<'a> QuotaManager<'a> {
     pub fn set(&self, dir: FileId, change: QuotaChange) -> Result<QuotaInfo> {
         let (timeline, dir) = self.find(dir)?;
         let start = timeline.branch.as_ref().map(|(record, _)| record.base.usage).unwrap_or_default();
-        let (zone, base) = (&*timeline.zone, Amount { bytes: start.allocated, inodes: start.inodes });
+        let zone = &*timeline.zone;
+        let base = Amount { bytes: start.allocated, inodes: start.inodes };
         let set = || {
             zone.confirm_quorum()?;
             // A full disk must not prevent it: that is when a directory has to be stopped.
@@ -97,7 +98,8 @@ impl<'a> QuotaManager<'a> {
 
     /// Lists all quotas.
     pub fn list(&self) -> Result<Vec<QuotaInfo>> {
-        let (mut found, failed) = (Vec::new(), |error| self.catalog.error("list the quotas", error));
+        let mut found = Vec::new();
+        let failed = |error| self.catalog.error("list the quotas", error);
         for timeline in self.catalog.timelines()? {
             timeline.catch_up();
             for (dir, quota) in read(&*timeline.zone, all_quotas).map_err(failed)? {

@@ -57,10 +57,12 @@ impl Version<'_> {
 
     /// Reads only the ranges that the files map to different places, so shared extents and holes cost nothing.
     fn has_same_bytes(self, other: Version<'_>) -> Result<bool> {
-        let (mine, others) = (self.view.located_extents(self.ino)?, other.view.located_extents(other.ino)?);
+        let mine = self.view.located_extents(self.ino)?;
+        let others = other.view.located_extents(other.ino)?;
         let mut at = 0;
         while at < self.inode.size {
-            let (a, b) = (run_at(&mine, at), run_at(&others, at));
+            let a = run_at(&mine, at);
+            let b = run_at(&others, at);
             let mut len = a.len.min(b.len).min(self.inode.size - at);
             if a.part(0, len) != b.part(0, len) {
                 len = len.min(CHUNK_BYTES);

@@ -65,7 +65,8 @@ impl Diff {
     /// Returns the numbers of lines that a change adds and removes, or `None` if a side is not text or is unreadable.
     pub fn line_counts(&self, change: &PathChange) -> Option<(u64, u64)> {
         let read = |view, ino: Option<Ino>| ino.map_or(Some(Vec::new()), |ino| lines_of(view, ino).ok().flatten());
-        let (old, new) = (read(&self.old.view, change.old)?, read(&self.new.view, change.new)?);
+        let old = read(&self.old.view, change.old)?;
+        let new = read(&self.new.view, change.new)?;
         let edits = text::edits(&text::lines(&old), &text::lines(&new));
         Some(edits.iter().fold((0, 0), |sum, edit| (sum.0 + edit.new.len() as u64, sum.1 + edit.old.len() as u64)))
     }
@@ -82,7 +83,8 @@ fn lines_of(view: &View, ino: Ino) -> Result<Option<Vec<u8>>> {
 
 /// Returns whether a subtree has hidden entries, and no others except directories.
 fn holds_only_hidden_files(tree: &Tree, dir: &Entry) -> Result<bool> {
-    let (mut pending, mut has_hidden) = (vec![dir.clone()], false);
+    let mut pending = vec![dir.clone()];
+    let mut has_hidden = false;
     while let Some(dir) = pending.pop() {
         for entry in tree.list(&dir)? {
             match (entry.scope.is_visible(), entry.is_dir()) {

@@ -51,7 +51,8 @@ pub struct Tree {
 
 impl Tree {
     pub fn new(view: View, filter: Arc<Filter>) -> Result<Tree> {
-        let (ino, scope) = (view.root, filter.root_scope());
+        let ino = view.root;
+        let scope = filter.root_scope();
         let inode = view.inode(ino)?.ok_or(Error::Stale)?;
         let slot = Slot { parent: ino, name: Bytes::new() };
         let root = Arc::new(EntryData { slot, ino, inode, path: Vec::new(), scope });

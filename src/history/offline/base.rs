@@ -40,7 +40,8 @@ pub fn all(state: &dyn MetaRead) -> Result<Vec<Snapshot>> {
 
 /// Returns whether any file has changed since a snapshot.
 pub fn is_outdated(state: &dyn MetaRead, base: &Snapshot) -> Result<bool> {
-    let (start, end) = (history_keys::key(CHANGE, &[base.point.id.0]), history_keys::range(CHANGE, &[]).1);
+    let start = history_keys::key(CHANGE, &[base.point.id.0]);
+    let end = history_keys::range(CHANGE, &[]).1;
     let mut found = false;
     state.scan(Table::Sys, &start, &end, &mut |_, _| {
         found = true;

@@ -87,7 +87,8 @@ impl OfflineBranch {
         by_hand: bool,
     ) -> Result<(OfflineBranch, Vec<Result<Outcome>>)> {
         remove_branches(member)?;
-        let (id, since) = (BranchId(RandomState::new().hash_one(0)), member.shared.now());
+        let id = BranchId(RandomState::new().hash_one(0));
+        let since = member.shared.now();
         let record = Branch {
             id,
             name: "offline".into(),
@@ -100,11 +101,14 @@ impl OfflineBranch {
         };
         member.host.propose(&HistoryOp::PutBranch(record.clone()).into())?;
         write_overlay(&*member.host, id, &seed.records)?;
-        let (base, recent_blobs) = (SnapshotId(0), seed.blobs()?);
+        let base = SnapshotId(0);
+        let recent_blobs = seed.blobs()?;
         let absence = Absence { branch: id, since, by_hand, base, session, in_flight: Vec::new(), recent_blobs };
         let branch = OfflineBranch::new(member, record, absence)?;
         branch.copy_records(&mut branch.copied.lock(), vec![Ino::ROOT])?;
-        let (base, mut results, mut snapshots) = (branch.snapshot()?.id, Vec::new(), Vec::new());
+        let base = branch.snapshot()?.id;
+        let mut results = Vec::new();
+        let mut snapshots = Vec::new();
         for changes in in_flight {
             let adopted: Vec<_> = changes.commands.iter().map(|command| branch.adopt(command)).collect();
             // A group that fails here and in the zone must not make the later ones count as not committed.
@@ -129,7 +133,9 @@ impl OfflineBranch {
     fn new(member: &Member, record: Branch, absence: Absence) -> Result<OfflineBranch> {
         let parent = (member.shared.clone(), record.parent);
         let zone = Arc::new(BranchZone::open(&record, member.host.clone(), parent, member.cache.clone())?);
-        let (absence, copied, inos) = (Mutex::new(absence), Mutex::default(), Mutex::new(0..0));
+        let absence = Mutex::new(absence);
+        let copied = Mutex::default();
+        let inos = Mutex::new(0..0);
         Ok(OfflineBranch { member: member.clone(), record, zone, absence, copied, inos })
     }
 
@@ -200,7 +206,9 @@ impl OfflineBranch {
     /// Takes a snapshot of the branch.
     pub(super) fn snapshot(&self) -> Result<SnapshotPoint> {
         let name = format!("internal-{:016x}", RandomState::new().hash_one(0));
-        let (dir, kind, created) = (Ino::ROOT, SnapshotKind::Internal, self.now());
+        let dir = Ino::ROOT;
+        let kind = SnapshotKind::Internal;
+        let created = self.now();
         let new = NewSnapshot { dir, name: name.clone(), kind, path: Vec::new(), created, expires: None, hold: None };
         self.zone.propose(&HistoryOp::CreateSnapshot(new).into())?;
         Ok(read(&*self.zone, |state| history::snapshot_named(state, name.as_bytes()))?.ok_or(Error::Stale)?.point)
@@ -285,7 +293,9 @@ impl OfflineBranch {
         if pending.iter().all(|ino| copied.records.contains(ino)) {
             return Ok(Vec::new());
         }
-        let (mut seen, mut records, mut entries) = (HashSet::new(), Vec::new(), Vec::new());
+        let mut seen = HashSet::new();
+        let mut records = Vec::new();
+        let mut entries = Vec::new();
         self.zone.read(&mut |state| {
             while let Some(ino) = pending.pop() {
                 if copied.records.contains(&ino) || !seen.insert(ino) {
@@ -383,7 +393,8 @@ fn write_overlay(host: &dyn Zone, id: BranchId, records: &[Record]) -> Result<()
         let stored = |(table, key, value): &Record| {
             (*table as u8, SmallBytes::from_slice(key), Some(history_keys::wrap(value.as_deref())))
         };
-        let (records, pieces) = (step.iter().map(stored).collect(), Vec::new());
+        let records = step.iter().map(stored).collect();
+        let pieces = Vec::new();
         // Deleting a file on a full disk copies its records first.
         let write = BranchWrite { id, records, pieces, store: StoreId(0), next_ino: Ino(0), frees_space: true };
         host.propose_large(&HistoryOp::WriteBranch(write).into())?;

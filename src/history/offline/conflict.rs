@@ -28,7 +28,8 @@ pub struct ConflictRecord {
 impl ConflictRecord {
     /// Returns a zone's records, with their keys.
     pub fn all(zone: &dyn Zone) -> Result<Vec<(String, ConflictRecord)>> {
-        let (mut end, mut found) = (keys::sys(PREFIX), Vec::new());
+        let mut end = keys::sys(PREFIX);
+        let mut found = Vec::new();
         end.push(u8::MAX);
         pages_between(zone, Table::Sys, PREFIX.into(), &end, &mut |key, value| {
             found.push((String::from_utf8_lossy(key).into_owned(), model::decode("conflict", value)?));

@@ -43,9 +43,12 @@ pub enum Merged {
 /// Merges the branch of `upload`, which nobody may change meanwhile. `is_busy` is asked about each file that would
 /// not stay as this member sees it: it gets the inode, and its ctime if the file is part of a unit.
 pub fn merge(upload: &mut Upload, is_busy: &dyn Fn(Ino, Option<Timestamp>) -> bool) -> Result<Merged> {
-    let (member, branch) = (upload.member.clone(), upload.branch.clone());
-    let (shared, key) = (&member.shared, format!("offline/merged/{}", member.id));
-    let (mut failure, mut snapshot) = (Error::Conflict, None);
+    let member = upload.member.clone();
+    let branch = upload.branch.clone();
+    let shared = &member.shared;
+    let key = format!("offline/merged/{}", member.id);
+    let mut failure = Error::Conflict;
+    let mut snapshot = None;
     for _ in 0..MAX_ATTEMPTS {
         let mut attempt = || {
             let mark = fence(upload, &key)?;
@@ -80,7 +83,8 @@ pub fn merge(upload: &mut Upload, is_busy: &dyn Fn(Ino, Option<Timestamp>) -> bo
             snapshot = Some(base);
             // The zone must never name a snapshot that a power loss could take away.
             branch.sync()?;
-            let (expect, value) = (Some(encode(&mark)?), Some(encode(&Mark { base, ..mark })?));
+            let expect = Some(encode(&mark)?);
+            let value = Some(encode(&Mark { base, ..mark })?);
             let mut records = vec![RecordChange { key: key.clone(), expect, value }];
             for (number, conflict) in (0..).zip(&conflicts) {
                 let key = format!("{}{:016x}", conflict::PREFIX, mark.nonce.wrapping_add(number));
@@ -99,12 +103,14 @@ pub fn merge(upload: &mut Upload, is_busy: &dyn Fn(Ino, Option<Timestamp>) -> bo
 
 /// Replaces the member's mark, and moves the branch's base to what the zone has got.
 fn fence(upload: &Upload, key: &str) -> Result<Mark> {
-    let (shared, absence) = (&*upload.member.shared, upload.branch.absence());
+    let shared = &*upload.member.shared;
+    let absence = upload.branch.absence();
     shared.be_current(ReadSet::Anything)?;
     let old = load::<Mark>(shared, key)?;
     let base = old.filter(|old| old.branch == absence.branch).map_or(absence.base, |old| old.base);
     let mark = Mark { branch: absence.branch, base, nonce: RandomState::new().hash_one(0) };
-    let (expect, value) = (old.as_ref().map(encode).transpose()?, Some(encode(&mark)?));
+    let expect = old.as_ref().map(encode).transpose()?;
+    let value = Some(encode(&mark)?);
     shared.propose(&Command::CompareSys { key: key.to_owned(), expect, value })?;
     if base != absence.base {
         upload.branch.update(|absence| absence.base = base)?;
@@ -114,11 +120,16 @@ fn fence(upload: &Upload, key: &str) -> Result<Mark> {
 
 /// Copies the open files without a name that the zone lacks, so that they stay usable. Call it after the merge.
 pub fn carry_open_orphans(upload: &Upload) -> Result<()> {
-    let (branch, member, shared) = (&upload.branch, &upload.member, &*upload.member.shared);
+    let branch = &upload.branch;
+    let member = &upload.member;
+    let shared = &*upload.member.shared;
     for ino in scan::orphans(&**branch, Ino(1), usize::MAX)? {
         let inode = branch.inode(ino)?.filter(|inode| inode.kind == FileKind::Regular);
         let Some(inode) = inode.filter(|_| upload.fs.is_open(FileId::new(upload.index, ino))) else { continue };
-        let (mode, uid, gid, now) = (inode.mode, inode.uid, inode.gid, inode.mtime);
+        let mode = inode.mode;
+        let uid = inode.uid;
+        let gid = inode.gid;
+        let now = inode.mtime;
         match shared.inode(ino)? {
             Some(existing) if existing.nlink > 0 => continue,
             Some(_) => {}

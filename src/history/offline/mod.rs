@@ -51,9 +51,11 @@ impl Member {
     /// Writes to a file of the zone or of its branch, bypassing the file system.
     fn write(&self, zone: &dyn Zone, ino: Ino, offset: u64, bytes: &[u8], now: Timestamp) -> Result<()> {
         let inode = zone.inode(ino)?.ok_or(Error::Stale)?;
-        let (store, audience) = (inode.flags.placement().store, SecurityDomain::of(&*self.shared));
+        let store = inode.flags.placement().store;
+        let audience = SecurityDomain::of(&*self.shared);
         let staged = self.content.write(WriteHint { ino, offset, size: inode.size, store, audience }, bytes)?;
-        let (pieces, store) = (staged.pieces, staged.store);
+        let pieces = staged.pieces;
+        let store = staged.store;
         let written = zone.propose(&Command::Write { ino, offset, pieces, store, kill_privileges: false, now });
         if zone.is_replicated() && written.as_ref().is_err_and(Error::is_indeterminate) {
             // The command may still commit.

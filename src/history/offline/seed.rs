@@ -27,10 +27,14 @@ impl Seed {
     pub fn read(member: &Member, live: &dyn MetaRead) -> Result<Seed> {
         check_no_nested_zones(live)?;
         let not_ready = || Error::Unavailable("this member has not had a quorum since the zone became eventual".into());
-        let (base, reserved) = (member.base(live)?.ok_or_else(not_ready)?.point, member.reserved_inos()?);
-        let (old, first_new) = (SnapshotView::new(live, base, false), base.usage.next_ino);
-        let (mut inodes, mut entries) = (BTreeSet::new(), BTreeSet::new());
-        let (start, end) = (history_keys::key(CHANGE, &[base.id.0]), history_keys::range(CHANGE, &[]).1);
+        let base = member.base(live)?.ok_or_else(not_ready)?.point;
+        let reserved = member.reserved_inos()?;
+        let old = SnapshotView::new(live, base, false);
+        let first_new = base.usage.next_ino;
+        let mut inodes = BTreeSet::new();
+        let mut entries = BTreeSet::new();
+        let start = history_keys::key(CHANGE, &[base.id.0]);
+        let end = history_keys::range(CHANGE, &[]).1;
         live.try_scan(Table::Sys, &start, &end, &mut |change, _| {
             match history_keys::parse_inner(change)? {
                 (Table::Inode, key) => inodes.insert(Ino(keys::parse_one(key)?)),
@@ -41,7 +45,8 @@ impl Seed {
 
         let mut records = Vec::new();
         for key in entries {
-            let (before, after) = (old.get(Table::Dentry, &key)?, live.get(Table::Dentry, &key)?);
+            let before = old.get(Table::Dentry, &key)?;
+            let after = live.get(Table::Dentry, &key)?;
             for entry in before.iter().chain(&after) {
                 inodes.insert(Dentry::decode(entry)?.ino);
             }

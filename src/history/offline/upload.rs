@@ -31,7 +31,9 @@ pub struct Upload {
 
 impl Upload {
     pub fn new(member: &Member, branch: Arc<OfflineBranch>, fs: Arc<NexusFs>, index: ZoneIndex) -> Upload {
-        let (member, buffer, uploaded) = (member.clone(), Vec::new(), HashMap::new());
+        let member = member.clone();
+        let buffer = Vec::new();
+        let uploaded = HashMap::new();
         Upload { member, branch, fs, index, file: None, written: 0, buffer, uploaded }
     }
 
@@ -61,9 +63,11 @@ impl Upload {
 
     /// Returns the pieces of an extent that the branch has written, and none for other extents.
     fn own(&mut self, extent: Extent) -> std::result::Result<Vec<Piece>, Failure> {
-        let (mut pieces, mut skip) = (Vec::new(), 0);
+        let mut pieces = Vec::new();
+        let mut skip = 0;
         while skip < extent.len && extent.blob.is_some() && !extent.is_inherited() {
-            let (rest, address) = (extent.len - skip, (extent.blob, extent.blob_offset + skip));
+            let rest = extent.len - skip;
+            let address = (extent.blob, extent.blob_offset + skip);
             let (offset, len) = match self.uploaded.get(&address) {
                 Some(range) => *range,
                 None => {
@@ -98,7 +102,8 @@ impl Upload {
             None => {
                 let ino = zone.allocate_ino()?;
                 let open = self.fs.keep_open(FileId::new(self.index, ino));
-                let (parent, now) = (Ino::ROOT, zone.now());
+                let parent = Ino::ROOT;
+                let now = zone.now();
                 zone.propose(&Command::CreateUnnamed { parent, ino, mode: 0o600, umask: 0, uid: 0, gid: 0, now })?;
                 crate::zone_quotas::exempt(zone, ino)?;
                 self.file.insert((ino, open)).0

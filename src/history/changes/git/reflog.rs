@@ -89,7 +89,9 @@ mod tests {
     #[test]
     fn dropped_entries_return_to_their_places_and_added_ones_go() {
         // Somebody dropped b and d and added x. Somebody else then dropped a and added y.
-        let (before, after, now) = (log("abcd"), log("acx"), log("cxy"));
+        let before = log("abcd");
+        let after = log("acx");
+        let now = log("cxy");
         let merged = without_added(&with_dropped(&now, &before, &after), &before, &after);
         assert_eq!(ids(&merged), "bcdy");
         assert_eq!(newest_id(&merged), Some(&b"y"[..]));

@@ -48,7 +48,8 @@ impl Comparison {
         }
         let all = PathFilter { all: true, ..PathFilter::default() };
         let filter = Arc::new(Filter::new(&all, &self.old, &self.new, Vec::new())?);
-        let (old, new) = (Tree::new(self.old.clone(), filter.clone())?, Tree::new(self.new.clone(), filter)?);
+        let old = Tree::new(self.old.clone(), filter.clone())?;
+        let new = Tree::new(self.new.clone(), filter)?;
         let delta = Delta::new(&old, &new, self.changed.iter().copied(), Purpose::Compare)?;
         Ok(job_conflicts::below_mount_points(&delta, &self.mount_points))
     }
@@ -91,7 +92,8 @@ impl SnapshotManager {
         shows: &Shows,
     ) -> Result<Diff> {
         self.catalog.retry("compare the files", || {
-            let ((timeline, from), (.., to)) = (self.catalog.find_snapshot(snapshot)?, self.find_branch(branch)?);
+            let (timeline, from) = self.catalog.find_snapshot(snapshot)?;
+            let (.., to) = self.find_branch(branch)?;
             self.catalog.require_index(&timeline)?;
             let enter = |snapshot, dir: &Path| -> KernelResult<View> {
                 let view = self.snapshot_view(&timeline, snapshot)?;
@@ -100,8 +102,10 @@ impl SnapshotManager {
                     _ => View { is_empty: true, ..view },
                 })
             };
-            let (old, new) = (enter(&from, old_dir)?, enter(&to, new_dir)?);
-            let (from, to) = (from.point.id, to.point.id);
+            let old = enter(&from, old_dir)?;
+            let new = enter(&to, new_dir)?;
+            let from = from.point.id;
+            let to = to.point.id;
             let mut changed = changed_inodes(&*timeline.zone, from.min(to), Some(from.max(to)))?;
             if old.is_empty {
                 changed.extend(new.list(new.root)?.iter().map(|entry| entry.ino));
@@ -169,16 +173,20 @@ impl SnapshotManager {
             });
         };
         let changed = changed_inodes(&*timeline.zone, snapshot.point.id, None)?;
-        let (new, mount_points) = (self.view(timeline.zone.clone(), home), self.mount_points(timeline, home)?);
+        let new = self.view(timeline.zone.clone(), home);
+        let mount_points = self.mount_points(timeline, home)?;
         Ok(Comparison { old, new, changed, mount_points })
     }
 
     fn compare_snapshots(&self, from: &Selector, to: &Selector) -> Attempt<Comparison> {
-        let ((timeline, from), (other, to)) = (self.catalog.find_snapshot(from)?, self.catalog.find_snapshot(to)?);
+        let (timeline, from) = self.catalog.find_snapshot(from)?;
+        let (other, to) = self.catalog.find_snapshot(to)?;
         self.catalog.require_index(&timeline)?;
         self.catalog.require_index(&other)?;
-        let (old, new) = (self.snapshot_view(&timeline, &from)?, self.snapshot_view(&other, &to)?);
-        let (from, to) = (from.point.id, to.point.id);
+        let old = self.snapshot_view(&timeline, &from)?;
+        let new = self.snapshot_view(&other, &to)?;
+        let from = from.point.id;
+        let to = to.point.id;
         let changed = match timeline.id == other.id {
             true => changed_inodes(&*timeline.zone, from.min(to), Some(from.max(to)))?,
             false => old.all_inodes()?.into_iter().chain(new.all_inodes()?).collect(),

@@ -48,7 +48,8 @@ impl SnapshotManager {
         origin: &MergeOrigin,
         may_continue: &dyn Fn() -> bool,
     ) -> Result<MergeReport> {
-        let (catalog, action) = (&self.catalog, format!("merge {}", names::subject("branch", branch)));
+        let catalog = &self.catalog;
+        let action = format!("merge {}", names::subject("branch", branch));
         let merge = Merge { branch, options, origin, may_continue, action };
         let open = || self.fork(branch).map(|fork| Fork { base: fork.base.filter(|_| !options.again), ..fork });
         if options.dry_run {
@@ -59,7 +60,8 @@ impl SnapshotManager {
         let mut fork = open()?;
         catalog.check_not_in_review(fork.branch.id, branch)?;
         // Programs may go on writing to the branch.
-        let (timeline, theirs) = (fork.branch.clone(), catalog.take_internal(&fork.branch, fork.branch.top, None)?);
+        let timeline = fork.branch.clone();
+        let theirs = catalog.take_internal(&fork.branch, fork.branch.top, None)?;
         // A merge into a branch changes no live file.
         let review = guard.as_deref().filter(|_| fork.parent.branch.is_none()).map(|guard| {
             catalog.set_in_review(timeline.id, true);
@@ -88,7 +90,8 @@ impl SnapshotManager {
         theirs: &Snapshot,
         detail: Option<&str>,
     ) -> Result<MergeReport> {
-        let (catalog, action) = (&self.catalog, &merge.action);
+        let catalog = &self.catalog;
+        let action = &merge.action;
         catalog.engine.check_writable()?;
         let old_base = self.merge_base(&fork.branch, false)?.filter(|_| merge.options.again);
         if let Some((old_base, _)) = old_base.and_then(|base| base.branch) {
@@ -148,7 +151,8 @@ impl SnapshotManager {
 
     /// Plans a merge, and applies it where `stage` says.
     pub(super) fn try_merge(&self, fork: &Fork, merge: &Merge<'_>, stage: Stage<'_>) -> Attempt<MergeReport> {
-        let (parent, options) = (&fork.parent, merge.options);
+        let parent = &fork.parent;
+        let options = merge.options;
         let is_commit = matches!(stage, Stage::Commit(..));
         self.catalog.write_back(parent)?;
         make_current(parent, is_commit)?;

@@ -296,7 +296,8 @@ fn write_text_file(out: &mut dyn Write, old: Option<File<'_>>, new: Option<File<
         None => "/dev/null".to_owned(),
     };
     writeln!(out, "--- {}\n+++ {}", label("a/", &old), label("b/", &new))?;
-    let (old_lines, new_lines) = (text::lines(old_text), text::lines(new_text));
+    let old_lines = text::lines(old_text);
+    let new_lines = text::lines(new_text);
     let edits = text::edits(&old_lines, &new_lines);
     let mut hunks = edits.chunk_by(|a, b| b.old.start - a.old.end <= 2 * CONTEXT_LINES);
     hunks.try_for_each(|edits| write_hunk(out, edits, &old_lines, &new_lines))
@@ -304,7 +305,8 @@ fn write_text_file(out: &mut dyn Write, old: Option<File<'_>>, new: Option<File<
 
 fn write_hunk(out: &mut dyn Write, edits: &[Edit], old: &[&[u8]], new: &[&[u8]]) -> io::Result<()> {
     let (Some(first), Some(last)) = (edits.first(), edits.last()) else { return Ok(()) };
-    let (before, after) = (first.old.start.min(CONTEXT_LINES), (old.len() - last.old.end).min(CONTEXT_LINES));
+    let before = first.old.start.min(CONTEXT_LINES);
+    let after = (old.len() - last.old.end).min(CONTEXT_LINES);
     let range = |start: usize, end: usize| match (start - before, end + after - (start - before)) {
         (start, 0) => format!("{start},0"),
         (start, 1) => format!("{}", start + 1),

@@ -146,7 +146,8 @@ impl<'a> Draft<'a> {
 
     /// Returns the directories on the way from `dir` up to itself, if it has become its own ancestor.
     pub fn cycle_through(&self, dir: Ino) -> Result<Option<HashSet<Ino>>> {
-        let (mut at, mut visited) = (dir, HashSet::new());
+        let mut at = dir;
+        let mut visited = HashSet::new();
         while at != self.ours.root.ino && visited.insert(at) {
             at = match self.parents.get(&at) {
                 Some(parent) => *parent,

@@ -116,12 +116,13 @@ struct Planner<'a, 'b> {
 
 impl Planner<'_, '_> {
     fn update(&mut self, pair: &Pair, ours: &Entry, conflicts: &mut Conflicts) -> Result<()> {
-        let (sides, theirs) = (self.sides, &pair.new);
+        let sides = self.sides;
+        let theirs = &pair.new;
         if sides.goal.is_three_way() && !pair.modified && !pair.relinked {
             return Ok(());
         }
-        let (our_attributes, their_attributes) =
-            (sides.ours.version(ours).attributes()?, sides.theirs.version(theirs).attributes()?);
+        let our_attributes = sides.ours.version(ours).attributes()?;
+        let their_attributes = sides.theirs.version(theirs).attributes()?;
         let is_same_content = sides.ours.version(ours).has_same_content(sides.theirs.version(theirs))?;
         let whole = || (their_attributes.clone(), if is_same_content { Content::Same } else { Content::Theirs });
         let (attributes, content) = match sides.goal {
@@ -176,7 +177,8 @@ impl Planner<'_, '_> {
             self.replace(ours, slot, ino);
         } else {
             let ino = *self.shared.entry((theirs.ino, Some(ours.ino))).or_insert_with(|| self.draft.placeholder());
-            let (theirs, inode) = (theirs.clone(), Inode { mode, uid, gid, mtime, ..theirs.inode });
+            let theirs = theirs.clone();
+            let inode = Inode { mode, uid, gid, mtime, ..theirs.inode };
             self.inodes
                 .planned
                 .insert(ino, Box::new(PlannedInode { theirs, inode, xattrs: Some(xattrs), content, touch }));
@@ -379,6 +381,7 @@ pub fn merge_attributes(base: &Attributes, ours: &Attributes, theirs: &Attribute
         let value = three_way(base.xattrs.get(name), ours.xattrs.get(name), theirs.xattrs.get(name))?;
         xattrs.extend(value.map(|value| (name.clone(), value.clone())));
     }
-    let (uid, gid) = (three_way(base.uid, ours.uid, theirs.uid)?, three_way(base.gid, ours.gid, theirs.gid)?);
+    let uid = three_way(base.uid, ours.uid, theirs.uid)?;
+    let gid = three_way(base.gid, ours.gid, theirs.gid)?;
     Some(Attributes { mode, uid, gid, xattrs })
 }

@@ -216,7 +216,8 @@ impl Planner<'_, '_> {
 
     /// Returns the draft's directory that receives one of their entries, and creates the directories that are missing.
     fn parent_for(&mut self, theirs: &Entry) -> Result<Option<Ino>> {
-        let (mut missing, mut is_deleted) = (Vec::new(), false);
+        let mut missing = Vec::new();
+        let mut is_deleted = false;
         let mut dir = self.sides.theirs.parent(theirs)?;
         let mut parent = loop {
             if let Some(known) = self.dirs.get(&dir.ino) {
@@ -331,7 +332,9 @@ impl Planner<'_, '_> {
     /// Deletes one of our subtrees, except that what ours moved into it goes back to where theirs has it. Returns
     /// `false`, and does nothing, if that would touch `.git` or anything that the user left out of the merge.
     fn evict(&mut self, top: &Entry) -> Result<bool> {
-        let (mut pending, mut deleted, mut returning) = (vec![top.clone()], Vec::new(), Vec::new());
+        let mut pending = vec![top.clone()];
+        let mut deleted = Vec::new();
+        let mut returning = Vec::new();
         while let Some(ours) = pending.pop() {
             if matches!(ours.scope, Scope::Ignored { .. }) {
                 if path::names(&ours.path).any(|name| name == b".git") {

@@ -121,8 +121,10 @@ impl Plan<'_> {
     /// Returns a number for each placeholder. A zone never reuses one, so only a file that the branch created keeps its
     /// number.
     fn number_new_inodes(&self) -> Result<HashMap<Ino, Ino>> {
-        let (base, ours) = (&self.sides.base.view, &self.sides.ours.view);
-        let (mut numbers, mut used) = (HashMap::new(), HashSet::new());
+        let base = &self.sides.base.view;
+        let ours = &self.sides.ours.view;
+        let mut numbers = HashMap::new();
+        let mut used = HashSet::new();
         for (placeholder, planned) in self.inodes.planned.iter().filter(|(ino, _)| Draft::is_placeholder(**ino)) {
             let ino = planned.theirs.ino;
             let keeps_number = !self.sides.goal.restores()
@@ -141,7 +143,8 @@ impl Plan<'_> {
         planned: &PlannedInode,
         staging: &mut Staging<'_>,
     ) -> Result<PatchInode> {
-        let (theirs, mut attributes) = (&planned.theirs, planned.inode);
+        let theirs = &planned.theirs;
+        let mut attributes = planned.inode;
         if self.sides.goal == Goal::AdvanceBase {
             // An immutable file in the base would keep it from following the next merge.
             attributes.flags = attributes.flags.inherited();

@@ -83,7 +83,8 @@ impl Planner<'_> {
                     self.place_copy(parent, &entry)?;
                 }
                 Arrival::Conflicting(entry) => {
-                    let (parent, ino) = (self.parent_for(&entry)?, self.copy(&entry)?);
+                    let parent = self.parent_for(&entry)?;
+                    let ino = self.copy(&entry)?;
                     self.add(parent, &entry, ino, Some(ConflictKind::BothChanged))?;
                 }
                 Arrival::Subtree(entry, name) => {
@@ -98,7 +99,8 @@ impl Planner<'_> {
 
     /// Returns the zone's directory for a local entry, and brings back the directories that are missing.
     fn parent_for(&mut self, entry: &Entry) -> Result<Ino> {
-        let (mut missing, mut dir) = (Vec::new(), self.sides.local.parent(entry)?);
+        let mut missing = Vec::new();
+        let mut dir = self.sides.local.parent(entry)?;
         let mut parent = loop {
             match self.copies.get(&dir.ino) {
                 Some(ino) => break *ino,
@@ -225,7 +227,8 @@ impl Planner<'_> {
         let ino = if is_unused { entry.ino } else { shared.zone.allocate_ino()? };
         self.draft.displaced.extend((!is_unused && !entry.is_dir()).then(|| (entry.clone(), false)));
         let inode = Inode { flags: entry.inode.flags.inherited(), ..entry.inode };
-        let (xattrs, content) = (Some(self.sides.local.view.xattrs(entry.ino)?), Content::Local(entry.clone()));
+        let xattrs = Some(self.sides.local.view.xattrs(entry.ino)?);
+        let content = Content::Local(entry.clone());
         self.draft.inodes.insert(ino, PlannedInode { is_new: true, inode, xattrs, content });
         Ok(ino)
     }

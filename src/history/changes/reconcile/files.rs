@@ -19,12 +19,15 @@ impl Planner<'_> {
     /// Plans to give the zone's file the local changes since `base`. Returns `false` if they conflict with its own.
     pub(super) fn combine(&mut self, base: &Entry, local: &Entry, shared: &Entry) -> Result<bool> {
         let sides = self.sides;
-        let (old, mine, theirs) = (sides.base.version(base), sides.local.version(local), sides.shared.version(shared));
+        let old = sides.base.version(base);
+        let mine = sides.local.version(local);
+        let theirs = sides.shared.version(shared);
         let is_same_kind = local.inode.kind == shared.inode.kind;
         if !is_same_kind || shared.inode.protection().is_set() || self.draft.inodes.contains_key(&shared.ino) {
             return Ok(false);
         }
-        let (my_attributes, their_attributes) = (mine.attributes()?, theirs.attributes()?);
+        let my_attributes = mine.attributes()?;
+        let their_attributes = theirs.attributes()?;
         let Some(attributes) = merge_attributes(&old.attributes()?, &their_attributes, &my_attributes) else {
             return Ok(false);
         };

@@ -127,8 +127,8 @@ impl Reconciliation {
         label: &str,
     ) -> Result<Reconciliation> {
         let tree = |zone| Tree::new(View { fs: fs.clone(), zone, root: Ino::ROOT, is_empty: false }, Arc::default());
-        let (sides, mut cyclic) =
-            (Sides { base: tree(base)?, local: tree(local)?, shared: tree(shared)? }, HashSet::new());
+        let sides = Sides { base: tree(base)?, local: tree(local)?, shared: tree(shared)? };
+        let mut cyclic = HashSet::new();
         // A directory that stays may be in the way of others. Every round but the last gives up one more move.
         loop {
             let mut planner = Planner {
@@ -144,7 +144,8 @@ impl Reconciliation {
                 replaced: Vec::new(),
             };
             planner.plan(changed)?;
-            let (cycle, draft) = (planner.find_cycle()?, planner.draft);
+            let cycle = planner.find_cycle()?;
+            let draft = planner.draft;
             match cycle {
                 Some(dir) => cyclic.insert(dir),
                 None => return Ok(Reconciliation { sides, draft }),
@@ -217,7 +218,9 @@ impl Reconciliation {
     }
 
     fn patch_inode(&self, ino: Ino, planned: &PlannedInode, source: &mut dyn ContentSource) -> Result<PatchInode> {
-        let (local, mut attributes, mut target) = (&self.sides.local.view, planned.inode, None);
+        let local = &self.sides.local.view;
+        let mut attributes = planned.inode;
+        let mut target = None;
         let content = match &planned.content {
             Content::Local(file) if attributes.kind == FileKind::Regular => {
                 attributes.size = file.inode.size;

@@ -37,9 +37,11 @@ impl Names {
 
 impl Planner<'_> {
     pub(super) fn plan(&mut self, changed: &BTreeSet<Ino>) -> Result<()> {
-        let (sides, mut all) = (self.sides, Vec::new());
+        let sides = self.sides;
+        let mut all = Vec::new();
         for &ino in changed {
-            let (base, local) = (sides.base.entries_of(ino)?, sides.local.entries_of(ino)?);
+            let base = sides.base.entries_of(ino)?;
+            let local = sides.local.entries_of(ino)?;
             if !base.is_empty() || !local.is_empty() {
                 all.push(Names { base, local, shared: sides.shared.entries_of(ino)? });
             }
@@ -230,7 +232,8 @@ impl Planner<'_> {
     /// Returns a moved directory that has become its own ancestor, if there is one.
     pub(super) fn find_cycle(&self) -> Result<Option<Ino>> {
         for &dir in &self.moved_dirs {
-            let (mut at, mut visited) = (dir, HashSet::new());
+            let mut at = dir;
+            let mut visited = HashSet::new();
             while at != Ino::ROOT && visited.insert(at) {
                 at = match self.draft.parents.get(&at) {
                     Some(parent) => *parent,

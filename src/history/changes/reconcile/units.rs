@@ -111,7 +111,8 @@ impl<'a> Units<'a> {
 
     /// Returns the zone's directory that another side's is, or is united with. Without one, returns its own number.
     fn twin(&mut self, tree: &Tree, mut dir: Entry) -> Result<Ino> {
-        let (Sides { local, shared, .. }, mut unknown) = (self.sides, Vec::new());
+        let Sides { local, shared, .. } = self.sides;
+        let mut unknown = Vec::new();
         let mut twin = loop {
             match self.twins.get(&dir.ino) {
                 Some(twin) => break *twin,

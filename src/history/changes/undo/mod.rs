@@ -107,7 +107,8 @@ impl Undo<'_> {
         }
         let has_inode = |who: &Footprint<'_>| live.iter().chain(&saved).any(|entry| who.has_inode(entry.ino));
         let has_path = |who: &Footprint<'_>| paths.iter().any(|path| who.has_path(path));
-        let (mut by_agent, mut by_others) = (has_inode(&self.agent), has_inode(&self.others) || has_path(&self.others));
+        let mut by_agent = has_inode(&self.agent);
+        let mut by_others = has_inode(&self.others) || has_path(&self.others);
         let is_replaced = live.map(|live| live.ino) != saved.map(|saved| saved.ino);
         if let Some(saved) = saved.filter(|_| is_replaced) {
             // A directory that leaves the tree takes its entries along, and the journal does not name them.
@@ -173,7 +174,8 @@ impl Undo<'_> {
 
     /// Returns the saved directories directly above an entry whose inodes are no longer in the live tree.
     fn gone_dirs_above(&self, saved: &Entry) -> Result<Vec<Ino>> {
-        let (mut gone, mut at) = (Vec::new(), saved.clone());
+        let mut gone = Vec::new();
+        let mut at = saved.clone();
         while !at.path.is_empty() {
             at = self.saved.parent(&at)?;
             if !self.live.view.is_empty && self.live.dir(at.ino)?.is_some() {

@@ -22,7 +22,8 @@ pub(super) struct Selection {
 impl Selection {
     pub fn new(undo: &Undo<'_>, mut delta: Delta) -> Result<Selection> {
         // The saved directories that do not come back, and the live files that stay as they are under all their names.
-        let (mut absent, mut held) = (HashSet::new(), HashSet::new());
+        let mut absent = HashSet::new();
+        let mut held = HashSet::new();
         let mut judged = Vec::with_capacity(delta.changes.len());
         for change in std::mem::take(&mut delta.changes) {
             let mut verdict = undo.judge(&change)?;
@@ -40,7 +41,8 @@ impl Selection {
             judged.push((change, verdict));
         }
 
-        let (mut kept, mut dirs) = (Vec::new(), HashMap::new());
+        let mut kept = Vec::new();
+        let mut dirs = HashMap::new();
         for (change, verdict) in judged {
             let (live, saved) = entries(&change);
             let is_restored =
@@ -120,7 +122,8 @@ impl Outcome<'_> {
     fn path(&self, change: &Change) -> Result<Vec<u8>> {
         let (mut at, mut is_live) =
             entries(change).0.map_or((change.entry().clone(), false), |live| (live.clone(), true));
-        let (mut names, mut seen) = (Vec::new(), HashSet::<(Ino, bool)>::new());
+        let mut names = Vec::new();
+        let mut seen = HashSet::<(Ino, bool)>::new();
         while !at.path.is_empty() {
             // Directories that move while they are read can appear to form a loop.
             if !seen.insert((at.ino, is_live)) {

@@ -72,12 +72,14 @@ impl Tree {
             Ok(ControlFlow::Continue(()))
         })
         .unwrap();
-        let (mut tree, mut pending) = (Tree::default(), vec![(String::new(), Ino::ROOT)]);
+        let mut tree = Tree::default();
+        let mut pending = vec![(String::new(), Ino::ROOT)];
         let mut links = BTreeMap::from([(Ino::ROOT, 2)]);
         let has_index = read(zone, head).unwrap().is_some_and(|head| head.names == NameIndex::Complete);
         while let Some((dir, parent)) = pending.pop() {
             for Dentry { ino, kind, name } in entries.remove(&parent).unwrap_or_default() {
-                let (path, inode) = (join(&dir, str::from_utf8(&name).unwrap()), inodes[&ino]);
+                let path = join(&dir, str::from_utf8(&name).unwrap());
+                let inode = inodes[&ino];
                 let names = read(zone, |state| names_of(state, ino)).unwrap();
                 let is_indexed = names.iter().any(|at| at.parent == parent && at.name == name);
                 assert!(is_indexed || !has_index, "the index lacks {path}");
@@ -175,8 +177,11 @@ impl Editor<'_> {
                     self.change(path, |file| file.mode = mode);
                 }
                 ["ln", from, to] => {
-                    let (file, (dir, name)) = (self.tree.0[from].clone(), split(to));
-                    let (parent, name, now) = (self.tree.ino(dir), name.as_bytes().into(), self.zone.now());
+                    let file = self.tree.0[from].clone();
+                    let (dir, name) = split(to);
+                    let parent = self.tree.ino(dir);
+                    let name = name.as_bytes().into();
+                    let now = self.zone.now();
                     self.commands.push(Command::Link { ino: file.ino, parent, name, now });
                     self.tree.0.insert(to.into(), file);
                 }
@@ -189,13 +194,16 @@ impl Editor<'_> {
     }
 
     fn create(&mut self, path: &str, kind: NewKind) {
-        let (ino, (dir, name), now) = (self.zone.allocate_ino().unwrap(), split(path), self.zone.now());
+        let ino = self.zone.allocate_ino().unwrap();
+        let (dir, name) = split(path);
+        let now = self.zone.now();
         let (file_kind, mode, data) = match &kind {
             NewKind::Directory => (FileKind::Directory, 0o755, String::new()),
             NewKind::Symlink(target) => (FileKind::Symlink, 0o777, String::from_utf8(target.clone()).unwrap()),
             _ => (FileKind::Regular, 0o644, String::new()),
         };
-        let (parent, name) = (self.tree.ino(dir), name.as_bytes().into());
+        let parent = self.tree.ino(dir);
+        let name = name.as_bytes().into();
         self.commands.push(Command::Create { parent, name, ino, kind, mode, umask: 0, uid: 0, gid: 0, now });
         self.written.extend(tokens(&data));
         self.tree.0.insert(path.into(), File { ino, kind: file_kind, mode, data });
@@ -222,8 +230,11 @@ impl Editor<'_> {
 
     fn write(&mut self, path: &str, at: usize, data: &str) {
         let piece = self.blobs.put(data.replace(',', "\n").replace('.', "\0").as_bytes());
-        let (ino, pieces, now) = (self.tree.ino(path), [piece].into_iter().collect(), self.zone.now());
-        let (store, kill_privileges) = (StoreId(0), false);
+        let ino = self.tree.ino(path);
+        let pieces = [piece].into_iter().collect();
+        let now = self.zone.now();
+        let store = StoreId(0);
+        let kill_privileges = false;
         self.commands.push(match at == self.tree.0[path].data.len() {
             true => Command::Append { ino, pieces, store, kill_privileges, now },
             false => Command::Write { ino, offset: at as u64, pieces, store, kill_privileges, now },
@@ -239,7 +250,8 @@ impl Editor<'_> {
     }
 
     fn rename(&mut self, from: &str, to: &str) {
-        let ((dir, name), (new_dir, new_name)) = (split(from), split(to));
+        let (dir, name) = split(from);
+        let (new_dir, new_name) = split(to);
         self.commands.push(Command::Rename {
             parent: self.tree.ino(dir),
             name: name.as_bytes().into(),
@@ -263,7 +275,9 @@ impl Editor<'_> {
         let before = self.tree.clone();
         for (path, file) in self.take(top).into_iter().rev() {
             let (dir, name) = split(&path);
-            let (parent, name, now) = (before.ino(dir), name.as_bytes().into(), self.zone.now());
+            let parent = before.ino(dir);
+            let name = name.as_bytes().into();
+            let now = self.zone.now();
             self.commands.push(match file.kind {
                 FileKind::Directory => Command::RemoveDir { parent, name, keep: false, now },
                 _ => Command::Unlink { parent, name, keep: false, now },

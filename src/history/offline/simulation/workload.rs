@@ -57,7 +57,8 @@ impl Workload {
             8 | 9 => format!("rm {}", self.pick(tree, None)?),
             10..14 => {
                 let from = self.pick(tree, None)?;
-                let (moved, replaced) = (&tree.0[from], tree.0.get(&target));
+                let moved = &tree.0[from];
+                let replaced = tree.0.get(&target);
                 let is_refused = replaced.is_some_and(|replaced| {
                     replaced.ino == moved.ino || [replaced.kind, moved.kind].contains(&FileKind::Directory)
                 });
@@ -76,10 +77,11 @@ impl Workload {
     fn edit(&mut self, tree: &Tree) -> Option<Vec<String>> {
         let path = self.pick(tree, Some(FileKind::Regular))?;
         let mut data = tree.0[path].data.clone();
-        let (at, token) =
-            (self.rng.usize(..=data.len() / TOKEN_BYTES) * TOKEN_BYTES, self.fresh(1, data.contains('.')));
+        let at = self.rng.usize(..=data.len() / TOKEN_BYTES) * TOKEN_BYTES;
+        let token = self.fresh(1, data.contains('.'));
         data.replace_range(at..data.len().min(at + TOKEN_BYTES), &token);
-        let (temporary, backup) = (join(split(path).0, &format!("tmp{}", self.tokens)), format!("{path}~"));
+        let temporary = join(split(path).0, &format!("tmp{}", self.tokens));
+        let backup = format!("{path}~");
         Some(match self.rng.u8(..7) {
             0 => vec![format!("cut {path} {at}")],
             1 | 2 => vec![format!("put {temporary} {data}"), format!("mv {temporary} {path}")],
@@ -90,7 +92,8 @@ impl Workload {
 
     /// Changes some of the files of a unit, or creates or removes it.
     fn transaction(&mut self, tree: &Tree, dir: &str) -> String {
-        let (git, mut script) = (join(dir, ".git"), Vec::new());
+        let git = join(dir, ".git");
+        let mut script = Vec::new();
         let files = if self.rng.bool() {
             if !tree.0.contains_key(&git) {
                 script.push(format!("mkdir {git}; mkdir {git}/refs"));

@@ -66,7 +66,8 @@ pub struct World {
 impl World {
     /// Creates a zone with one member for each error of a clock, in seconds. Their names are `a`, `b` and so on.
     pub fn new(skews: &[i64]) -> World {
-        let (blobs, clock) = (Arc::<Blobs>::default(), |skew| Arc::new(SkewedClock(skew, Default::default())));
+        let blobs = Arc::<Blobs>::default();
+        let clock = |skew| Arc::new(SkewedClock(skew, Default::default()));
         let zone = new_zone(100, &blobs, clock(0));
         let fs = NexusFs::with_zone(new_zone(101, &blobs, clock(0)), blobs.clone(), FsOptions::default()).unwrap();
         let node = |(id, skew): (u8, &i64)| {
@@ -105,7 +106,9 @@ impl World {
     }
 
     fn commands(&mut self, tree: &mut Tree, zone: &dyn Zone, script: &str) -> Vec<Command> {
-        let (blobs, written, erased) = (&*self.blobs, &mut self.written, &mut self.erased);
+        let blobs = &*self.blobs;
+        let written = &mut self.written;
+        let erased = &mut self.erased;
         let commands = Editor { tree, zone, blobs, written, erased, commands: Vec::new() }.run(script);
         self.versions.extend(tree.units().into_values());
         commands
@@ -135,7 +138,8 @@ impl World {
 
     pub fn run(&mut self, who: usize, script: &str) {
         self.trace.push(format!("{who}: {script}"));
-        let (mut tree, node) = (self.view(who).clone(), &self.nodes[who]);
+        let mut tree = self.view(who).clone();
+        let node = &self.nodes[who];
         let zone = node.away.as_ref().map_or(node.member.shared.clone(), |away| away.branch.clone() as Arc<dyn Zone>);
         for command in self.commands(&mut tree, &*zone, script) {
             zone.propose(&command).unwrap();
@@ -169,7 +173,8 @@ impl World {
             self.renew(who, true);
         }
         self.trace.push(format!("{who} leaves with {scripts:?}, of which {committed} commit"));
-        let (mut tree, mut in_flight) = (self.tree.clone(), Vec::new());
+        let mut tree = self.tree.clone();
+        let mut in_flight = Vec::new();
         for (id, script) in (0..).zip(scripts) {
             in_flight.push(InFlight { id, commands: self.commands(&mut tree, &*member.shared, script) });
         }
@@ -218,7 +223,8 @@ impl World {
     /// Has the next patch of `who` overtaken by a script of `rival`, which is online. A merge must follow.
     pub fn race(&mut self, who: usize, rival: usize, script: &str) {
         self.trace.push(format!("{rival}, during the merge: {script}"));
-        let (mut tree, zone) = (self.tree.clone(), self.nodes[rival].member.shared.clone());
+        let mut tree = self.tree.clone();
+        let zone = self.nodes[rival].member.shared.clone();
         let commands = self.commands(&mut tree, &*zone, script);
         self.nodes[who].link.state.lock().rivals = commands;
         self.tree = tree;
@@ -229,7 +235,8 @@ impl World {
     pub fn merge(&mut self, who: usize, fault: Option<(Fault, usize)>) {
         self.trace.push(format!("{who} merges, fault: {fault:?}"));
         let Node { member, link, away } = &mut self.nodes[who];
-        let (away, link) = (away.as_mut().unwrap(), link.clone());
+        let away = away.as_mut().unwrap();
+        let link = link.clone();
         if !away.is_expired {
             assert_eq!(Tree::read(&self.fs, &*away.branch), away.tree, "the branch changed by itself");
         }
