@@ -177,7 +177,10 @@ impl StoreManager {
         engine.check_writable()?;
         let id = match self.list().id(name) {
             Some(StoreId(0)) => {
-                return Err(refused(name, error!(InvalidState, "the volume was made with it, so it cannot be removed")));
+                return Err(refused(
+                    name,
+                    error!(InvalidState, "the volume was made with it, so it cannot be removed"),
+                ));
             }
             Some(id) => id,
             None => return Err(refused(name, error!(NotFound, "there is no such store"))),
