@@ -36,7 +36,6 @@ use parking_lot::{Mutex, MutexGuard};
 pub(crate) use parts::Parts;
 pub use parts::UncachedStore;
 
-
 use self::database::{DatabaseBackup, Delta};
 use super::chain_state::{Chain, last_number, record_last_number, record_time, recorded_time, save_state};
 use super::repository::{BackupRepository, write_file};
