@@ -157,7 +157,7 @@ fn open(
     let service_manager = {
         let parts = (engine.clone(), snapshots.clone(), service_stores.clone());
         let started = super::service_host::VolumeHost::start(parts, services.clone(), is_serving && resumes_services);
-        started.map_err(|error| crate::error::Error::setting("the services", error.to_string()))?
+        started.map_err(|error| crate::error::Error::refused("the services", error.into()))?
     };
     Ok(Volume {
         #[cfg(feature = "services")]

@@ -181,8 +181,7 @@ impl Host for VolumeHost {
         };
         let read_log = run.read_log.map(|read_log| {
             move |visit: &mut dyn FnMut(LoggedChange)| {
-                read_log(visit)
-                    .map_err(|error| crate::error::Error::setting("cannot read the audit log", error.to_string()))
+                read_log(visit).map_err(|error| crate::error::Error::refused("cannot read the audit log", error.into()))
             }
         });
         let details = RunDetails {
