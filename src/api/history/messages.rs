@@ -6,7 +6,7 @@ use nexus_kernel::model::Retention;
 pub use nexus_services::RawPath;
 use serde::{Deserialize, Serialize};
 
-use crate::volume::snapshots::{ChangeStatus, ConflictKind, ExcludesFile, SnapshotSpace};
+use nexus_history::{ChangeStatus, ConflictKind, ExcludesFile, SnapshotSpace};
 
 /// A request about snapshots or branches.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -19,7 +19,7 @@ use super::{Change, Changes, History, Saved};
 use crate::api::Fs;
 use crate::api::metadata::system_time;
 use crate::error::io_error;
-use crate::volume::snapshots::{ChangeStatus, Conflict, ConflictKind, MergeOptions, PathFilter, RestoreReport, Side};
+use nexus_history::{ChangeStatus, Conflict, ConflictKind, MergeOptions, PathFilter, RestoreReport, Side};
 
 /// The least time that a reply may take. A large restore sends nothing until it is done.
 const MIN_TIMEOUT: Duration = Duration::from_secs(600);

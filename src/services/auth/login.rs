@@ -43,7 +43,8 @@ impl Login {
     /// Many clients can share one `source`, so its failures never lock out a valid credential. They only stop being
     /// logged. A token has too many bits to be guessed.
     pub(crate) fn new(
-        (auth, loaded): (Arc<Auth>, Weak<()>),
+        auth: Arc<Auth>,
+        loaded: Weak<()>,
         credential: Option<Credential<'_>>,
         acts_as: Option<Principal>,
         source: &str,
@@ -92,7 +93,7 @@ impl Login {
             Some(other) if *other != caller.identity()? => match caller.is_admin() {
                 true => match self.auth.caller(other, None) {
                     // It has been removed.
-                    Err(Error::Invalid(problem)) => Err(Error::Denied(problem)),
+                    Err(Error::Refused(problem)) => Err(Error::Denied(problem.to_string())),
                     found => Ok((found?, expires)),
                 },
                 false => Err(Error::Denied("only an admin may act as another principal".into())),

@@ -8,17 +8,16 @@ pub mod tuples;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
+use chrono::{DateTime, SecondsFormat};
 use nexus_kernel::{FileId, Ino, ZoneIndex};
 use nexus_rebac::{Condition, Model, Object, Tuple, User};
 use parking_lot::Mutex;
 use sea_query::ExprTrait;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use crate::api::Action;
 use crate::auth::{Auth, require_group, users};
 use crate::db::{Db, Fields, Revision, Sql, column, select};
-use crate::error::{Result, invalid};
+use crate::error::{Result, invalid, refused};
 use crate::registry::{Context, Service};
 use crate::tree::{FileKey, Tree};
 
@@ -43,7 +42,7 @@ fn relation_of(action: Action) -> &'static str {
 
 /// The parameters that every condition gets.
 fn base_context() -> nexus_rebac::Context {
-    let now = OffsetDateTime::now_utc().format(&Rfc3339).unwrap_or_default();
+    let now = DateTime::from_timestamp_nanos(crate::util::now_ns()).to_rfc3339_opts(SecondsFormat::AutoSi, true);
     nexus_rebac::Context::from_iter([("current_time".to_owned(), now.into())])
 }
 
@@ -60,7 +59,9 @@ pub fn parse_condition(given: Option<&(String, String)>) -> Result<Option<Condit
 pub fn parse_grantee(text: &str) -> Result<User> {
     match text.split_once(':') {
         None => Ok(User::Object(Object::new("user", text))),
-        Some(("agent", _)) => Err(invalid!("an agent has no grants of its own: grant to its owner, and set its scope")),
+        Some(("agent", _)) => {
+            Err(invalid!("an agent has no grants of its own").hint("grant to its owner, and set its scope"))
+        }
         Some(("group", name)) if !name.contains('#') => Ok(User::Userset(Object::new("group", name), "member".into())),
         _ => Ok(text.parse()?),
     }
@@ -106,12 +107,11 @@ impl Rebac {
         let checks = [Action::Read, Action::Write, Action::Share].map(|action| (FILE, relation_of(action)));
         for (kind, relation) in checks.into_iter().chain([(FILE, PARENT), ("group", "member")]) {
             if !model.has_relation(kind, relation) {
-                return Err(invalid!(
-                    "the model must define {relation} on type {kind}: `nexus-fuse rebac model` prints one"
-                ));
+                return Err(invalid!("the model must define {relation} on type {kind}")
+                    .hint("`nexus-fuse rebac model` prints one"));
             }
         }
-        self.revision.change(|sql| sql.put("models", (&["name", "source"], 1), vec![vec![FILE.into(), text.into()]]))
+        self.revision.change(|sql| sql.put("models", &["name", "source"], 1, vec![vec![FILE.into(), text.into()]]))
     }
 
     /// Loads what concerns a user.
@@ -128,9 +128,8 @@ impl Rebac {
             for (object, relation, user) in remove {
                 if tuples::remove(sql, object, relation.as_deref(), user)? == 0 {
                     let (user, what) = (user.to_string(), relation.as_deref().unwrap_or("any relation"));
-                    return Err(invalid!(
-                        "{user:?} was not granted {what:?} there: `nexus-fuse grants` shows what is inherited"
-                    ));
+                    return Err(refused!(NotFound, "{user:?} was not granted {what:?} there")
+                        .hint("`nexus-fuse grants` shows what is inherited"));
                 }
             }
             let (model, mut known) = (self.model(sql)?, HashSet::new());
@@ -195,11 +194,8 @@ fn check_tuple(model: &Model, tuple: &Tuple) -> Result<()> {
         return Err(invalid!("a grant cannot set current_time: each check supplies it"));
     }
     if !model.has_relation(&tuple.object.kind, &tuple.relation) {
-        return Err(invalid!(
-            "the model has no type {:?} with a relation {:?}: `nexus-fuse rebac model` prints it",
-            tuple.object.kind,
-            tuple.relation
-        ));
+        return Err(invalid!("the model has no type {:?} with a relation {:?}", tuple.object.kind, tuple.relation)
+            .hint("`nexus-fuse rebac model` prints it"));
     }
     Ok(model.validate_tuple(tuple)?)
 }

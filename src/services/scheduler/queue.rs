@@ -11,7 +11,7 @@ use super::{JobQueue, Scheduler, store};
 use crate::api::Bundle;
 use crate::api::jobs::{JobInfo, JobState, Outcome, Settings, SettingsChange};
 use crate::db::Sql;
-use crate::error::{Result, invalid};
+use crate::error::{Result, invalid, refused};
 use crate::event_bus::Topic;
 use crate::tasks::{Identity, bundles};
 use crate::util::{now_ms, random};
@@ -66,7 +66,8 @@ impl Scheduler {
             let queued = store::count(sql, JobState::Queued)?;
             self.counts.queued.store(queued + u64::from(queued < limit), Ordering::Relaxed);
             if queued >= limit {
-                return Err(invalid!("the queue is full with {queued} jobs: wait, or raise `job config --max-queued`"));
+                return Err(refused!(Busy, "the queue is full with {queued} jobs")
+                    .hint("wait, or raise `job config --max-queued`"));
             }
         }
         Ok(())
@@ -97,11 +98,12 @@ impl Scheduler {
     pub fn list(
         &self,
         owner: Option<&Identity>,
-        (state, before): (Option<JobState>, Option<u64>),
+        state: Option<JobState>,
+        before: Option<u64>,
         limit: u64,
     ) -> Result<Vec<JobInfo>> {
         let jobs =
-            store::list(&mut self.parts.db.read()?, owner, (state, before.unwrap_or(u64::MAX)), limit.min(MAX_LISTED))?;
+            store::list(&mut self.parts.db.read()?, owner, state, before.unwrap_or(u64::MAX), limit.min(MAX_LISTED))?;
         let brief = |mut job: Job| {
             job.attempts = Vec::from_iter(job.attempts.pop());
             job.into_info()
@@ -123,8 +125,8 @@ impl Scheduler {
     }
 
     /// Returns the output of an attempt from an offset on, and the offset at which it really starts.
-    pub fn output(&self, attempt: (u64, u64), offset: u64) -> Result<(u64, Vec<u8>)> {
-        store::output(&mut self.parts.db.read()?, attempt, offset)
+    pub fn output(&self, job: u64, attempt: u64, offset: u64) -> Result<(u64, Vec<u8>)> {
+        store::output(&mut self.parts.db.read()?, job, attempt, offset)
     }
 
     pub fn cancel(&self, id: u64, owner: Option<&Identity>) -> Result<JobInfo> {
@@ -133,7 +135,7 @@ impl Scheduler {
                 JobState::Queued => (job.state, job.due_ms) = (JobState::Cancelled, now_ms()),
                 JobState::Running => job.is_cancelling = true,
                 JobState::Cancelled => {}
-                state => return Err(invalid!("job {id} cannot be cancelled: its state is {state}")),
+                state => return Err(refused!(InvalidState, "job {id} cannot be cancelled: its state is {state}")),
             }
             Ok(())
         })
@@ -142,8 +144,10 @@ impl Scheduler {
     pub fn retry(&self, id: u64, owner: Option<&Identity>) -> Result<JobInfo> {
         self.change(id, owner, |sql, job| match job.state {
             JobState::Dead | JobState::Cancelled => self.check_room(sql).map(|()| job.revive(now_ms())),
-            JobState::Succeeded => Err(invalid!("job {id} has succeeded: `nexus-fuse job rerun` runs a copy of it")),
-            state => Err(invalid!("job {id} is still {state}")),
+            JobState::Succeeded => {
+                Err(refused!(InvalidState, "job {id} has succeeded").hint("`nexus-fuse job rerun` runs a copy of it"))
+            }
+            state => Err(refused!(InvalidState, "job {id} is still {state}")),
         })
     }
 
@@ -166,7 +170,7 @@ impl Scheduler {
             let inputs =
                 job.attempts.into_iter().rev().find_map(|attempt| attempt.inputs).or(job.submitted.inputs.clone());
             if same_context && inputs.is_none() {
-                return Err(invalid!("job {id} has never got as far as resolving its context"));
+                return Err(refused!(InvalidState, "job {id} has never got as far as resolving its context"));
             }
             let inputs = inputs.filter(|_| same_context);
             self.enqueue(sql, &NewJob { key: None, rerun_of: Some(id), inputs, ..job.submitted })
@@ -204,7 +208,7 @@ impl Scheduler {
                     return Ok(None);
                 }
                 job.holder = self.holder;
-                job.start((self.parts.host.node(), worker.map(str::to_owned)), settings.lease_sec, now_ms());
+                job.start(self.parts.host.node(), worker.map(str::to_owned), settings.lease_sec, now_ms());
                 store::drop_output(sql, job.id, job.attempts.first().map_or(0, |attempt| attempt.number))?;
                 store::put(sql, &job).map(|()| Some(job))
             })?;

@@ -10,7 +10,7 @@ use sea_query::{ExprTrait, Index, Order};
 use crate::api::{Blob, Bundle, BundleFile, RawPath};
 use crate::db::migrations::{bytes, number, table, text};
 use crate::db::{Fields, Sql, column, select};
-use crate::error::{Result, invalid};
+use crate::error::{Result, invalid, refused};
 use crate::util::hex;
 
 const PART_BYTES: usize = 1 << 20;
@@ -94,7 +94,7 @@ pub fn store(sql: &mut Sql<'_>, holder: &str, bundle: &Bundle) -> Result<String>
     if sql.row(select("bundles", &["part"]).and_where(column("digest").eq(&digest)).limit(1), Fields::int)?.is_none() {
         for (part, content) in (0u64..).zip(encoded.chunks(PART_BYTES)) {
             let row = vec![(&digest).into(), part.into(), content.into()];
-            sql.put("bundles", (&["digest", "part", "content"], 2), vec![row])?;
+            sql.put("bundles", &["digest", "part", "content"], 2, vec![row])?;
         }
     }
     hold(sql, holder, &digest).map(|()| digest)
@@ -110,7 +110,7 @@ pub fn hold(sql: &mut Sql<'_>, holder: &str, digest: &str) -> Result<()> {
 pub fn hold_existing(sql: &mut Sql<'_>, holder: &str, digest: &str) -> Result<()> {
     match is_held(sql, digest)? {
         true => hold(sql, holder, digest),
-        false => Err(invalid!("the pinned files {digest} have just been replaced or removed")),
+        false => Err(refused!(NotFound, "the pinned files {digest} have just been replaced or removed")),
     }
 }
 
@@ -132,7 +132,9 @@ pub fn load(sql: &mut Sql<'_>, digest: &str) -> Result<Bundle> {
     let encoded =
         sql.rows(query.and_where(column("digest").eq(digest)).order_by("part", Order::Asc), Fields::bytes)?.concat();
     let bundle = (sha256(&encoded) == digest).then(|| Bundle::decode(&encoded)).flatten();
-    bundle.ok_or_else(|| invalid!("the pinned files {digest} are missing from the record store, or have been changed"))
+    bundle.ok_or_else(|| {
+        refused!(Damaged, "the pinned files {digest} are missing from the record store, or have been changed")
+    })
 }
 
 fn is_held(sql: &mut Sql<'_>, digest: &str) -> Result<bool> {

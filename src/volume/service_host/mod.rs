@@ -9,6 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use nexus_errors::error;
+use nexus_history::{
+    MergeOptions, MergeOrigin, PathFilter, RunDetails, Selector, SnapshotManager, Touched, UndoRequest,
+};
 use nexus_kernel::command::HistoryOp;
 use nexus_kernel::model::{Attempt, SnapshotKind};
 use nexus_kernel::ports::cache_store::CacheStore;
@@ -23,9 +27,6 @@ use super::atomic_file::{create_private_dir, write_atomically};
 use super::data_dir::id_text;
 use super::engine::Engine;
 use super::service_stores::ServiceStores;
-use super::snapshots::{
-    MergeOptions, MergeOrigin, PathFilter, RunDetails, Selector, SnapshotManager, Touched, UndoRequest,
-};
 
 /// The file that lists the services to load, one per line.
 const LOADED: &str = "loaded";
@@ -61,7 +62,7 @@ impl VolumeHost {
 }
 
 fn refused(error: crate::error::Error) -> Error {
-    Error::Invalid(error.to_string())
+    Error::Refused(error.into())
 }
 
 fn selector(zone: ZoneIndex, name: &str) -> Selector {
@@ -125,8 +126,8 @@ impl Host for VolumeHost {
     }
 
     fn write_patch(&self, request: &PatchRequest<'_>, out: &mut dyn std::io::Write) -> Result<()> {
-        let PatchRequest { old: (zone, snapshot, old_dir), new, shows } = request;
-        let diff = self.snapshots.diff_subtree((&selector(*zone, snapshot), old_dir), *new, shows);
+        let PatchRequest { old: (zone, snapshot, old_dir), new: (branch, new_dir), shows } = request;
+        let diff = self.snapshots.diff_subtree(&selector(*zone, snapshot), old_dir, branch, new_dir, shows);
         diff.and_then(|diff| diff.write_patch(out)).map_err(refused)
     }
 
@@ -139,7 +140,7 @@ impl Host for VolumeHost {
     }
 
     fn tracked_paths(&self, index: &[u8]) -> Option<Vec<Vec<u8>>> {
-        super::snapshots::GitIndex::parse(index).map(|index| index.paths.into_keys().collect())
+        nexus_history::tracked_paths(index)
     }
 
     fn undo(
@@ -180,8 +181,7 @@ impl Host for VolumeHost {
         };
         let read_log = run.read_log.map(|read_log| {
             move |visit: &mut dyn FnMut(LoggedChange)| {
-                read_log(visit)
-                    .map_err(|error| crate::error::Error::setting("cannot read the audit log", error.to_string()))
+                read_log(visit).map_err(|error| crate::error::Error::refused("cannot read the audit log", error.into()))
             }
         });
         let details = RunDetails {
@@ -251,7 +251,8 @@ impl Host for VolumeHost {
         let branch = self.snapshots.open_branch(name).map_err(refused)?;
         let found = self.snapshots.branches().map_err(refused)?.into_iter().find(|other| other.name == name);
         let home = found.and_then(|found| found.parent?.dir);
-        let home = home.ok_or_else(|| Error::Invalid(format!("the directory of branch {name:?} has been deleted")))?;
+        let home =
+            home.ok_or_else(|| Error::Refused(error!(NotFound, "the directory of branch {name:?} has been deleted")))?;
         Ok(OpenedBranch { home, root: branch.root(), guard: Box::new(branch) })
     }
 

@@ -2,12 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
+use nexus_errors::error;
+use nexus_history::{ChangeStatus, DiffRequest, PathChange, PathFilter, Selector};
 use nexus_kernel::model::FileKind;
 use nexus_services::{Caller, Error, Restored, Result};
 
 use super::refused;
 use crate::volume::Volume;
-use crate::volume::snapshots::{ChangeStatus, DiffRequest, PathChange, PathFilter, Selector};
 
 impl Volume {
     /// Fails if a guard vetoes any change that `caller` would make by restoring a snapshot, or one path of it.
@@ -23,7 +24,8 @@ impl Volume {
         named.retain(|one| one.name == snapshot.name);
         let is_meant = |zone| named.len() == 1 || snapshot.dir.is_some_and(|dir| dir.zone() == zone);
         let place = named.iter().map(|one| &one.place).find(|place| is_meant(place.zone));
-        let place = place.ok_or_else(|| Error::Invalid(format!("there is no snapshot {:?}", snapshot.name)))?;
+        let place =
+            place.ok_or_else(|| Error::Refused(error!(NotFound, "there is no snapshot {:?}", snapshot.name)))?;
         // Collecting the components drops the `.` that stands for the top.
         let at = |path: &Path| Some(Path::new("/").join(&place.path).join(path).components().collect::<PathBuf>());
         let mut files = Vec::from_iter(place.dir.is_none().then(|| (None, at(Path::new("")), FileKind::Directory)));

@@ -1,0 +1,38 @@
+//! Diff, merge, restore and undo. docs/internals/merge.md explains the rules.
+//!
+//! Each side is a [`tree`] over a [`view`]. A [`delta`] compares two of them, a [`plan`] carries it over to a third, and
+//! the state machine applies the result as one patch. `operations` connects these steps.
+
+mod compare;
+mod delta;
+mod diff;
+mod filter;
+pub(super) mod git;
+mod job_conflicts;
+mod matcher;
+mod memory;
+mod operations;
+mod patch_text;
+mod path;
+mod plan;
+#[cfg(feature = "cluster")]
+mod reconcile;
+mod text;
+mod tree;
+mod types;
+mod undo;
+mod unit;
+mod view;
+
+pub use diff::Diff;
+pub use git::commits::{BranchCommits, CommitsReport};
+#[cfg(feature = "cluster")]
+pub use reconcile::{ContentSource, Reconciliation, WHOLE_ZONE, is_program};
+pub use text::merge as merge_text;
+pub use types::{
+    ChangeStatus, Conflict, ConflictKind, ConflictLines, DiffRequest, ExcludesFile, MergeOptions, MergeOrigin,
+    MergeReport, Omission, PathChange, PathFilter, RestorePreview, RestoreReport, Side, UndoReport, UndoRequest,
+    UnmergedWork,
+};
+pub use undo::{RunDetails, Touched};
+pub use view::MAX_TEXT_BYTES;

@@ -1,0 +1,169 @@
+//! Directed tests of the rules of a merge. Member 0 stays online, and member 1 leaves.
+
+use super::network::Fault;
+use super::world::World;
+use crate::ConflictKind::{self, BothChanged, ChangedAndDeleted, FileAndDirectory, RenameCycle, TwoRenames};
+
+fn fork(base: &str, zone: &str, branch: &str) -> World {
+    let mut world = World::new(&[0, 1]);
+    world.run(0, base);
+    world.leave(1, &[], 0);
+    world.run(0, zone);
+    world.run(1, branch);
+    world
+}
+
+/// Merges, and compares the files and the conflicts. In `files`, `#` stands for the tag of a conflict copy.
+#[track_caller]
+fn check(mut world: World, files: &str, conflicts: &[ConflictKind]) {
+    world.finish();
+    assert_eq!(world.tree.render().replace(".conflict-b-2030-01-02", "#"), files);
+    assert_eq!(world.conflicts().iter().map(|record| record.kind).collect::<Vec<_>>(), conflicts);
+}
+
+#[test]
+fn edits_of_different_lines_merge() {
+    let base = "put f 1,2,3,";
+    check(fork(base, "write f 0 4,", "write f 4 5,"), "f=4,2,5,", &[]);
+    check(fork(base, "put t 4,2,3,; mv t f", "put u 1,2,5,; mv u f"), "f=4,2,5,", &[]);
+    check(fork(base, "write f 0 4,", "mv f f~; put f 1,2,5,"), "f=4,2,5, f~=1,2,3,", &[]);
+}
+
+#[test]
+fn the_second_of_two_versions_becomes_a_copy() {
+    check(fork("put f.txt 1,", "put f.txt 2,", "put f.txt 3,"), "f#.txt=3, f.txt=2,", &[BothChanged]);
+    check(fork("put f 1.2.3.", "write f 0 4.", "write f 4 5."), "f=4.2.3. f#=1.2.5.", &[BothChanged]);
+    check(fork("", "mkdir f", "put f 1,"), "f/ f#=1,", &[FileAndDirectory]);
+}
+
+#[test]
+fn an_edit_or_a_rename_beats_a_delete() {
+    let base = "mkdir d; put d/f 1,; put d/g 2,";
+    check(fork(base, "rm d", "put d/f 3,"), "d/ d/f=3,", &[ChangedAndDeleted]);
+    check(fork(base, "put d/f 3,", "rm d"), "d/ d/f=3,", &[ChangedAndDeleted]);
+    check(fork(base, "rm d", "mv d/f f"), "f=1,", &[ChangedAndDeleted]);
+}
+
+#[test]
+fn an_edit_follows_a_rename() {
+    check(fork("mkdir d; put d/f 1,", "mv d e; mv e/f e/g", "put d/f 2,"), "e/ e/g=2,", &[]);
+}
+
+#[test]
+fn the_rename_of_the_zone_stands() {
+    check(fork("put f 1,", "mv f g", "mv f h"), "g=1,", &[TwoRenames]);
+    check(fork("mkdir d; mkdir e", "mv d e/d", "mv e d/e"), "e/ e/d/", &[RenameCycle]);
+}
+
+#[test]
+fn new_directories_of_one_name_are_united() {
+    check(fork("", "mkdir d; put d/f 1,", "mkdir d; put d/g 2,"), "d/ d/f=1, d/g=2,", &[]);
+}
+
+#[test]
+fn a_unit_conflicts_as_a_whole() {
+    let git = fork("mkdir .git; put .git/f 1,; put .git/g 2,", "put .git/f 3,", "put .git/g 4,");
+    check(git, ".git/ .git#/ .git#/f=1, .git#/g=4, .git/f=3, .git/g=2,", &[BothChanged]);
+    let database = fork("put app.db 1.", "put app.db 2.", "put app.db-wal 3.");
+    check(database, "app#.db=1. app#.db-wal=3. app.db=2.", &[BothChanged]);
+}
+
+#[test]
+fn a_bare_repository_is_a_unit_also_after_its_base_has_expired() {
+    for is_late in [false, true] {
+        let base = "mkdir r; mkdir r/objects; mkdir r/refs; put r/HEAD 1,";
+        let mut world = fork(base, "put r/refs/a 2,", "put r/refs/b 3,");
+        if is_late {
+            world.expire();
+            world.collect_garbage();
+        }
+        let copy = "r#/ r#/HEAD=1, r#/objects/ r#/refs/ r#/refs/b=3,";
+        check(world, &format!("r/ {copy} r/HEAD=1, r/objects/ r/refs/ r/refs/a=2,"), &[BothChanged]);
+    }
+}
+
+#[test]
+fn a_zone_that_is_a_bare_repository_gets_the_copy_inside() {
+    let world = fork("mkdir objects; mkdir refs; put HEAD 1,", "put refs/a 2,", "put refs/b 3,");
+    let copy = "repository#/ repository#/HEAD=1, repository#/objects/ repository#/refs/ repository#/refs/b=3,";
+    check(world, &format!("HEAD=1, objects/ refs/ refs/a=2, {copy}"), &[BothChanged]);
+}
+
+#[test]
+fn the_repositories_of_other_programs_are_units() {
+    for name in [".hg", ".jj", ".svn"] {
+        let world = fork(&format!("mkdir {name}"), &format!("put {name}/a 1,"), &format!("put {name}/b 2,"));
+        check(world, &"R/ R#/ R#/b=2, R/a=1,".replace('R', name), &[BothChanged]);
+    }
+}
+
+#[test]
+fn a_file_is_replaced_if_the_member_replaced_it_or_it_is_executable() {
+    let base = "put data 1,; put program 2,; chmod program 700; ln program link; put text 3,4,5,";
+    let mut world = fork(base, "write text 0 6,", "write data 0 7,; write program 0 8,; put t 3,4,9,; mv t text");
+    let before = world.tree.clone();
+    world.finish();
+    let is_replaced = |path| world.tree.ino(path) != before.ino(path);
+    assert_eq!(["data", "program", "text"].map(is_replaced), [false, true, true]);
+    assert_eq!(world.tree.ino("link"), world.tree.ino("program"));
+    check(world, "data=7, link=8, program=8, text=6,4,9,", &[]);
+}
+
+#[test]
+fn an_append_in_flight_is_applied_once() {
+    for committed in 0..=2 {
+        let mut world = World::new(&[0, 1]);
+        world.run(0, "put f 1.");
+        world.leave(1, &["write f 2 2.", "write f 4 3."], committed);
+        check(world, "f=1.2.3.", &[]);
+    }
+}
+
+#[test]
+fn a_save_whose_truncation_was_in_flight_survives_a_restart() {
+    for committed in 0..=2 {
+        let mut world = World::new(&[0, 1]);
+        world.run(0, "put f 1.");
+        world.leave(1, &["cut f 0", "write f 0 2."], committed);
+        world.run(1, "write f 2 3.");
+        world.crash(1);
+        world.erase_outcomes(1);
+        check(world, "f=2.3.", &[]);
+    }
+}
+
+#[test]
+fn a_merge_with_an_unknown_outcome_is_applied_once() {
+    for (fault, after) in
+        [Fault::Lost, Fault::Applied, Fault::Late].into_iter().flat_map(|f| (0..5).map(move |n| (f, n)))
+    {
+        let mut world = fork("put f 1.", "put f 2.", "put f 3.");
+        world.merge(1, Some((fault, after)));
+        world.crash(1);
+        check(world, "f=2. f#=3.", &[BothChanged]);
+    }
+}
+
+#[test]
+fn changes_outlive_their_base() {
+    let mut world = fork("mkdir d; put d/f 1,2,; put g 3,", "put d/f 4,", "write d/f 2 5,");
+    world.expire();
+    world.collect_garbage();
+    world.crash(1);
+    check(world, "d/ d/f=4, d/f#=1,5, g=3,", &[BothChanged]);
+}
+
+#[test]
+fn a_unit_stays_whole_when_its_base_expires() {
+    let late = |base, zone, branch| {
+        let mut world = fork(base, zone, branch);
+        world.expire();
+        world.collect_garbage();
+        world
+    };
+    check(late("put app.db 1.", "put f 2.", "put app.db-wal 3."), "app.db=1. app.db-wal=3. f=2.", &[]);
+    let git = "mkdir .git; put .git/f 1,; put .git/g 2,";
+    check(late(git, "put f 3.", "put .git/g 4,"), ".git/ .git/f=1, .git/g=4, f=3.", &[]);
+    let both = late(git, "put .git/h 3,", "put .git/g 4,");
+    check(both, ".git/ .git#/ .git#/f=1, .git#/g=4, .git/f=1, .git/g=2, .git/h=3,", &[BothChanged]);
+}
