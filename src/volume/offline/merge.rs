@@ -7,12 +7,12 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use chrono::DateTime;
 use nexus_kernel::command::{AttrChange, HistoryOp, Patch, RecordChange};
 use nexus_kernel::model::FileKind;
 use nexus_kernel::query::scan;
 use nexus_kernel::{BranchId, Command, Error, FileId, Ino, ReadSet, Result, SnapshotId, Timestamp, Zone};
 use serde::{Deserialize, Serialize};
-use time::UtcDateTime;
 
 use super::conflict::{self, ConflictRecord};
 use super::upload::Upload;
@@ -141,7 +141,6 @@ pub fn carry_open_orphans(upload: &Upload) -> Result<()> {
 /// Returns what the names of conflict copies contain: the member and the date.
 fn label(member: &str, now: Timestamp) -> String {
     let safe = member.chars().map(|c| if c.is_ascii_alphanumeric() || c == '_' { c } else { '-' });
-    let date = UtcDateTime::from_unix_timestamp(now.sec).unwrap_or(UtcDateTime::UNIX_EPOCH).date();
-    let (year, month, day) = date.to_calendar_date();
-    format!("{}-{year:04}-{:02}-{day:02}", safe.take(MAX_LABEL_BYTES).collect::<String>(), u8::from(month))
+    let date = DateTime::from_timestamp(now.sec, 0).unwrap_or_default().date_naive();
+    format!("{}-{date}", safe.take(MAX_LABEL_BYTES).collect::<String>())
 }

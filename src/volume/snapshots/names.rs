@@ -2,9 +2,9 @@
 
 use std::hash::{BuildHasher, RandomState};
 
+use chrono::DateTime;
 use nexus_kernel::Timestamp;
 use nexus_kernel::util::text::printable;
-use time::UtcDateTime;
 
 use super::catalog::Catalog;
 use crate::error::{Error, Result};
@@ -37,9 +37,8 @@ pub(super) fn check_free(catalog: &Catalog, name: &str) -> Result<()> {
 
 /// Returns an unused name made of a prefix and a time in UTC. It has no colons, which many programs take for separators.
 pub(super) fn from_time(catalog: &Catalog, prefix: &str, now: Timestamp) -> Result<String> {
-    let time = UtcDateTime::from_unix_timestamp(now.sec).unwrap_or(UtcDateTime::UNIX_EPOCH);
-    let ((year, month, day), (hour, minute, second)) = (time.to_calendar_date(), time.as_hms());
-    let stem = format!("{prefix}{year:04}-{:02}-{day:02}T{hour:02}-{minute:02}-{second:02}Z", u8::from(month));
+    let time = DateTime::from_timestamp(now.sec, 0).unwrap_or_default();
+    let stem = format!("{prefix}{}", time.format("%FT%H-%M-%SZ"));
     let (mut name, mut number) = (stem.clone(), 1u32);
     while catalog.branch_named(&name)?.is_some() || !catalog.snapshots_named(&name)?.is_empty() {
         number += 1;
