@@ -353,6 +353,12 @@ impl Delegate {
         self.flush()
     }
 
+    /// How many commands were acknowledged early, and how many of those have committed or failed.
+    pub(crate) fn progress(&self) -> (u64, u64) {
+        let state = self.shared.state.lock();
+        (state.speculated, state.settled)
+    }
+
     /// Empties this process's intent journal, once the commands in it are durable elsewhere.
     pub fn clear_journal(&self) -> Result<()> {
         self.shared.state.lock().journal.as_mut().map_or(Ok(()), Journal::clear)

@@ -72,7 +72,9 @@ impl<'a> Switch<'a> {
         is_in_contact(&self.group.status())
     }
 
-    /// How many calls that may wait for other members have started, and how many have returned.
+    /// How many calls that may wait for other members have started, and how many have returned. A change that a write
+    /// delegation has acknowledged counts as waiting until it commits: it must be in the branch before another member can
+    /// revoke the delegation.
     pub fn activity(&self) -> (u64, u64) {
         self.route.activity()
     }

@@ -141,7 +141,8 @@ impl Route {
     }
 
     pub(super) fn activity(&self) -> (u64, u64) {
-        (self.started.load(Ordering::Relaxed), self.returned.load(Ordering::Relaxed))
+        let (acknowledged, committed) = self.delegate.progress();
+        (self.started.load(Ordering::Relaxed) + acknowledged, self.returned.load(Ordering::Relaxed) + committed)
     }
 }
 

@@ -122,9 +122,9 @@ impl Session {
         }
     }
 
-    /// Whether a command was applied, and is not known to have failed.
+    /// Whether a command is known to have succeeded. One below the floor may as well have failed.
     pub(crate) fn has_succeeded(&self, session: u64, seq: u64) -> bool {
-        session == self.session && (seq < self.floor || self.answer(session, seq) == Some(0))
+        self.answer(session, seq) == Some(0)
     }
 
     /// The sequence numbers of `session`, up to `last`, whose commands would still be applied if they arrived.
@@ -183,6 +183,17 @@ mod tests {
         assert!(session.begin(&batch(6, 1)), "a new session resets the record");
         assert_eq!(session.dedup(1), DedupResult::Apply);
         assert!(!session.begin(&batch(5, 9)), "an old session is rejected");
+    }
+
+    #[test]
+    fn a_failed_command_does_not_count_as_a_success_once_the_floor_has_passed_it() {
+        let mut session = Session::default();
+        assert!(session.begin(&batch(5, 1)));
+        session.applied(1, Err(&Error::Paused));
+        assert!(session.begin(&batch(5, 2)));
+        session.applied(2, Ok(()));
+        assert!(!session.has_succeeded(5, 1));
+        assert!(session.has_succeeded(5, 2));
     }
 
     #[test]

@@ -261,3 +261,24 @@ fn alternating_members_get_single_machine_results() {
     await_convergence(&zones.each_ref());
     zones.iter().for_each(|zone| zone.close().unwrap());
 }
+
+/// An idle member of an eventual zone goes offline only after a delegation could have been revoked, unless a call waits.
+#[test]
+fn an_acknowledged_change_counts_as_a_waiting_call_until_it_commits() {
+    let cluster = Cluster::new();
+    let zones = three(&cluster);
+    let holder = &zones[1];
+    let is_waiting = || {
+        let (started, returned) = holder.switch().activity();
+        returned < started
+    };
+    acquire(holder, "early");
+    let was_waiting = (0..1000).any(|number| {
+        create(holder, &format!("late {number}")).unwrap();
+        is_waiting()
+    });
+    assert!(was_waiting);
+    holder.sync().unwrap();
+    assert!(!is_waiting());
+    zones.iter().for_each(|zone| zone.close().unwrap());
+}
