@@ -34,6 +34,11 @@ pub trait WritebackSender: Send + Sync {
 
     /// Returns once the daemon has answered a request that follows those that Linux has sent so far.
     fn round_trip(&self) {}
+
+    /// Returns how many requests of the mount have no reply yet, if Linux tells.
+    fn unanswered_requests(&self) -> Option<u64> {
+        None
+    }
 }
 
 impl WritebackSender for Notifier {

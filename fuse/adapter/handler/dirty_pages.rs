@@ -2,7 +2,7 @@
 //!
 //! A connection that sees every open knows which files can have such pages, and invalidates them, which waits for their
 //! WRITE requests. A plain mount does not know. There the helper process calls syncfs(2), which only starts the requests,
-//! and the daemon then waits until no more of them arrive.
+//! and the daemon then waits until Linux counts no unanswered request, or else until no more of them arrive.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,9 +25,11 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this many round trips without a new WRITE, all have arrived. One is not enough: a worker may have read a
 /// request and not have begun it yet.
 const QUIET_ROUNDS: u32 = 3;
-/// Once a WRITE has arrived, the pause must also last this long. On a busy machine, the worker that has read the next
-/// one can be without a processor for many round trips.
+/// If there may be a WRITE, the pause must also last this long. On a busy machine, the worker that has got it can be
+/// without a processor for many round trips.
 const QUIET_TIME: Duration = Duration::from_millis(100);
+/// How often Linux's count of unanswered requests is read during the pause.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Why Linux may still have changed pages.
 #[derive(Debug, thiserror::Error)]
@@ -96,8 +98,9 @@ fn cached_writers(handler: &FuseHandler, zone: Option<ZoneIndex>) -> BTreeSet<u6
     open.iter().map(|(_, open)| handler.view.fuse_id(open.file)).collect()
 }
 
-/// Waits for the WRITE requests that syncfs(2) has started. Linux holds most of them back until earlier ones are
-/// answered, so they arrive without a pause until the last. Returns `false` if there is no such pause in time.
+/// Waits for the WRITE requests that syncfs(2) has started. They are done for certain once the mount has no unanswered
+/// request at all. On a mount that is never idle, a pause has to do: Linux holds most of them back until earlier ones are
+/// answered, so they arrive without one until the last. Returns `false` if there is no such pause in time.
 fn await_page_writes(handler: &FuseHandler, sender: &dyn WritebackSender, begun_earlier: u64) -> bool {
     let PageWrites { begun, in_flight } = &handler.page_writes;
     let end = Instant::now() + SYNC_TIMEOUT;
@@ -107,8 +110,13 @@ fn await_page_writes(handler: &FuseHandler, sender: &dyn WritebackSender, begun_
         if Instant::now() >= end || !in_flight.settle(end) {
             return false;
         }
-        if before != begun_earlier {
-            std::thread::sleep(QUIET_TIME / QUIET_ROUNDS);
+        let pause_end = Instant::now() + QUIET_TIME / QUIET_ROUNDS;
+        while Instant::now() < pause_end {
+            match sender.unanswered_requests() {
+                Some(0) => return true,
+                None if before == begun_earlier => break,
+                _ => std::thread::sleep(POLL_INTERVAL),
+            }
         }
         sender.round_trip();
         quiet_rounds = if begun.load(Ordering::SeqCst) == before { quiet_rounds + 1 } else { 0 };

@@ -18,7 +18,7 @@ use nexus_kernel::{Error, FileId, Result};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::{IS_AVAILABLE, PROCESS_NAME, Request, Response, Target, send};
+use super::{IS_AVAILABLE, PROCESS_NAME, Request, Response, Target, fusectl, send};
 use crate::adapter::{BlockingInvalidator, Outdated, WritebackSender};
 use crate::restart::descriptor::Descriptor;
 
@@ -38,6 +38,8 @@ pub(crate) struct Helper {
     holders: Mutex<HashSet<(FileId, LockOwner)>>,
     /// For invalidations after the helper has died.
     notifier: Notifier,
+    /// The minor device number of its mount, unless it was adopted.
+    connection: Option<u32>,
 }
 
 /// A helper that goes on during a restart, so that its locks are never released.
@@ -57,7 +59,8 @@ impl Helper {
         command.arg0(PROCESS_NAME).current_dir("/").process_group(0);
         let child = command.stdin(OwnedFd::from(theirs)).stdout(notifier.clone_device()?).spawn()?;
         drop(command);
-        let helper = Helper::connect(socket, Some(child), notifier)?;
+        let mut helper = Helper::connect(socket, Some(child), notifier)?;
+        helper.connection = Some(target.device.1);
         send(&helper.socket.lock().0, target)?;
         Ok(helper)
     }
@@ -87,8 +90,13 @@ impl Helper {
     fn connect(socket: UnixStream, child: Option<Child>, notifier: Notifier) -> io::Result<Helper> {
         let responses = BufReader::new(socket.try_clone()?);
         let waiters = Arc::new(Mutex::new(Some(HashMap::new())));
-        let helper =
-            Helper { socket: Mutex::new((socket, 0)), waiters: waiters.clone(), holders: Mutex::default(), notifier };
+        let helper = Helper {
+            socket: Mutex::new((socket, 0)),
+            waiters: waiters.clone(),
+            holders: Mutex::default(),
+            notifier,
+            connection: None,
+        };
         std::thread::Builder::new().name("mount-helper".into()).spawn(move || {
             let parse = |line: io::Result<String>| serde_json::from_str::<(u64, Response)>(&line.ok()?).ok();
             for (number, response) in responses.lines().map_while(parse) {
@@ -195,6 +203,10 @@ impl WritebackSender for Helper {
 
     fn round_trip(&self) {
         self.call_within(&Request::RoundTrip, Duration::MAX);
+    }
+
+    fn unanswered_requests(&self) -> Option<u64> {
+        fusectl::unanswered_requests(self.connection?)
     }
 }
 

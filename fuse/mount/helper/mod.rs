@@ -13,6 +13,7 @@
 //! FUSE device. A helper outlives a restart of the daemon, so the messages fall under `restart::VERSION`.
 
 mod client;
+mod fusectl;
 mod locks;
 mod server;
 mod writers;

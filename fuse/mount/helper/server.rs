@@ -1,6 +1,6 @@
 //! The main loop of the helper process.
 
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufRead, BufReader, Write};
 use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use nexus_fuse_transport::Notifier;
 use nix::sys::signal::{SigSet, Signal};
 use parking_lot::Mutex;
-use rustix::fs::{Mode, OFlags};
-use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, UnmountFlags};
+use rustix::fs::OFlags;
+use rustix::mount::UnmountFlags;
 
 use super::locks::MirroredLocks;
-use super::{Request, Response, Target, send, writers};
+use super::{Request, Response, Target, fusectl, send, writers};
 use crate::adapter::{BlockingInvalidator, WritebackSender};
 use crate::mount::table::mount_at;
 
@@ -138,20 +138,10 @@ fn outcome<T>(result: io::Result<T>) -> Response {
 /// Fails the requests that wait for the dead daemon. Linux would do so once the device is closed, but a stuck
 /// invalidation holds it open.
 fn abort_connection(target: &Target) -> io::Result<()> {
-    let file = format!("{}/abort", target.device.1);
-    let aborted = std::fs::write(format!("/sys/fs/fuse/connections/{file}"), "1");
-    let Err(error) = aborted.or_else(|_| abort_through_own_fusectl(&file)) else { return Ok(()) };
+    let aborted = fusectl::open(target.device.1, "abort", OFlags::WRONLY).and_then(|mut file| file.write_all(b"1"));
+    let Err(error) = aborted else { return Ok(()) };
     match mount_at(&target.path())?.filter(|entry| entry.device == target.device) {
         Some(entry) => Ok(rustix::mount::unmount(&entry.target, UnmountFlags::FORCE)?),
         None => Err(error),
     }
-}
-
-/// Containers often have no fusectl mounted. Root can make a mount of it that is attached nowhere.
-fn abort_through_own_fusectl(file: &str) -> io::Result<()> {
-    let context = rustix::mount::fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
-    rustix::mount::fsconfig_create(&context)?;
-    let root = rustix::mount::fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
-    rustix::io::write(rustix::fs::openat(root, file, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?, b"1")?;
-    Ok(())
 }
