@@ -1,4 +1,4 @@
-//! Runs the commands of the README's tour as they are written, each machine in a mount namespace of its own.
+//! Runs the commands of the README and the tutorial as they are written, each machine in a mount namespace of its own.
 
 use std::fs;
 
@@ -11,14 +11,15 @@ use nexus_harness::tool::Tool;
 
 /// The cases of this module.
 pub fn cases() -> Vec<Case> {
-    vec![Case::new("the tour of the README works", run)]
+    vec![Case::new("the README and the tutorial work as written", run)]
 }
 
 fn run(lab: &Lab) -> Check {
     lab.needs_mount()?;
     let scratch = Scratch::new(&lab.scratch, "tour")?;
     fs::write(scratch.path().join("README.md"), include_str!("../../../../README.md"))?;
-    // The tour listens on fixed ports, and its daemons end with the namespace of processes.
+    fs::write(scratch.path().join("tutorial.md"), include_str!("../../../../docs/tutorial.md"))?;
+    // The tutorial listens on fixed ports, and its daemons end with the namespace of processes.
     Tool::new("unshare")
         .args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc", "python3", "-c", include_str!("tour.py")])
         .env("BINARY", &lab.binary)

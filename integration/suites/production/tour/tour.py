@@ -1,4 +1,8 @@
-"""Runs the tour in README.md. A prompt such as `hub$` names a machine, which has its own /mnt, /var/lib and /run."""
+"""Runs the `console` blocks of README.md and tutorial.md, and compares the output with what they show.
+
+A prompt such as `hub$` names a machine, which has its own /mnt, /var/lib and /run. A bare `$` is the page's own machine.
+In the output shown, `...` matches any text within a line or, alone on a line, any number of lines.
+"""
 
 import os
 import re
@@ -16,20 +20,25 @@ ENVIRONMENT = {
     "AWS_SECRET_ACCESS_KEY": os.environ["S3_KEY"],
     "AWS_EC2_METADATA_DISABLED": "true",
 }
-# What is typed into the agent's shell.
-AGENT = "cd /mnt/nexus/doc && rm -r bash && echo agent >new"
-# What must be true after the line that contains each key.
+# The commands that must fail. All others must succeed.
+REFUSED = {"touch /mnt/bob/project/new", "nexus-fuse merge tidy"}
+# What must be true after the command of the tutorial that contains each key. It runs in that command's directory.
 CHECKS = {
-    "merge idea": "grep -qx hello /mnt/nexus/doc/note",
-    "restore before": "[ ! -e /mnt/nexus/doc/note ]",
-    "run --agent fixer": "[ ! -e /mnt/nexus/doc/bash ]",
-    "undo --agent fixer": "diff -r --no-dereference /usr/share/doc /mnt/nexus/doc",
-    "--as bob": "[ $(ls /mnt/bob) = doc ]",
+    "--transport device": "diff -r --no-dereference /usr/share/doc /mnt/nexus/doc",
+    "git init": f"cp -a . {TOP}/original",
+    "restore before": f"diff -r {TOP}/original .",
+    "merge idea": f"grep -qx 'port = 9090' config.toml && cp -a . {TOP}/merged",
+    "--protect-git": "[ ! -e notes.txt ] && [ -e plan.txt ]",
+    "undo --agent fixer": f"diff -r --exclude todo.txt {TOP}/merged .",
+    "--as bob": "[ $(ls /mnt/bob) = project ]",
+    "merge tidy": "grep -qx 'port = 9090' config.toml",
+    "> inbox/claim.txt": "timeout 60 sh -c 'until [ -e counts/claim.txt ]; do sleep 0.1; done' && nexus-fuse job wait 1",
     "--server hub": "echo hello >/mnt/team/note",
     "attach s3": "grep -qx rows /mnt/nexus/data/rows.csv",
-    "join nexus": "echo hello >/mnt/nexus/project/note",
 }
 machines = {}
+directories = {}
+servers = []
 
 
 def shell(script):
@@ -46,10 +55,60 @@ def enter(name):
     return ["nsenter", "--mount", f"--target={machines[name].pid}", f"--wd={TOP}", "bash", "-c"]
 
 
-def run(name, script):
-    done = subprocess.run([*enter(name), script], env=ENVIRONMENT, input=AGENT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, f"{name}$ {script}\n{done.stdout}{done.stderr}"
+def run(name, script, succeeds=True):
+    """Runs a script in a machine's current directory, and returns its output as a terminal would show it."""
+    command = [*enter(name), f"cd {directories.get(name, '.')} || exit; {script}"]
+    done = subprocess.run(command, env=ENVIRONMENT, input="", stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+    assert (done.returncode == 0) == succeeds, f"{name}$ {script}\n{done.stdout}exit status {done.returncode}"
     return done.stdout
+
+
+def start(name, script):
+    """Starts a server in the background, and returns the line that says that it listens."""
+    server = subprocess.Popen([*enter(name), script], env=ENVIRONMENT, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
+    # Closing the pipe would fail the server's later writes.
+    servers.append(server)
+    said = next((line for line in server.stdout if "listening" in line), None)
+    assert said, f"{name}$ {script}"
+    return said
+
+
+def steps(page):
+    """Returns the machine, the command and the output shown for each prompt of a page."""
+    blocks = re.findall(r"^```console\n(.*?)^```", Path(f"{page}.md").read_text(), re.DOTALL | re.MULTILINE)
+    found = re.findall(r"^(\w*)\$ (.*)\n((?:(?!\w*\$ ).*\n)*)", "".join(blocks), re.MULTILINE)
+    assert found, f"{page}.md has no commands"
+    return [(machine or page, command, shown) for machine, command, shown in found]
+
+
+def matches(shown, output):
+    """Compares output with what a page shows, ignoring the width of columns and the note that names the volume."""
+    output = re.sub(r"(?m)^nexus-fuse: using the volume .*\n", "", output)
+    pattern = ""
+    for line in re.sub(" +", " ", shown).splitlines():
+        pattern += r"(?:.*\n)*" if line == "..." else ".*".join(map(re.escape, line.split("..."))) + r"\n"
+    return re.fullmatch(pattern, re.sub(" +", " ", output))
+
+
+def follow(page, checks):
+    """Runs the commands of a page, and returns a report for each one whose output is not as shown."""
+    assert all(any(key in command for _, command, _ in steps(page)) for key in checks)
+    differences = []
+    invitation = ""
+    for machine, command, shown in steps(page):
+        if command.endswith("&"):
+            output = start(machine, command[:-1])
+        else:
+            output = run(machine, command.replace("nexus://...", f"'{invitation}'"), succeeds=command not in REFUSED)
+        if not matches(shown, output):
+            differences.append(f"{page}.md: {command}\nshows:\n{shown}but the output is:\n{output}")
+        if changed := re.search(r"\bcd (\S+)$", command):
+            directories[machine] = changed[1]
+        invitation = (re.findall(r"nexus://\S+", output) or [invitation])[0]
+        for key, check in checks.items():
+            if key in command:
+                run(machine, check)
+    return differences
 
 
 # Copies of other cases' mounts would keep their daemons from exiting.
@@ -58,26 +117,11 @@ shell(r"""awk '$3 ~ /^fuse\.nexus/ { print $2 }' /proc/mounts | tac | xargs -r u
     ip link set near up; ip link set far up; ip route add default via 192.0.2.2
     mkdir -p home doc s3/bucket/datasets; echo rows >s3/bucket/datasets/rows.csv
     echo "192.0.2.1 hub $(hostname)" >hosts; mount --bind hosts /etc/hosts
-    mkdir doc/bash; cp README.md doc/bash; cp -a /usr/share/doc/[cd]* doc; mount --bind doc /usr/share/doc
-    printf '#!/bin/sh\n' >triage.sh; chmod +x triage.sh""")
+    cp -a /usr/share/doc/[cd]* doc; mount --bind doc /usr/share/doc""")
 store = subprocess.Popen([BINARY.with_name("nexus-s3-server"), str(S3_PORT), "s3"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 assert store.stdout.readline()
 
-tour = Path("README.md").read_text().split("## A short tour")[1].split("\n## ")[0]
-lines = [line for block in tour.split("```")[1::2] for line in block.strip().splitlines()]
-assert all(any(key in line for line in lines) for key in CHECKS)
-run("first", "nexus-fuse mount /mnt/nexus")
-invitation = ""
-for line in lines:
-    machine, command = re.fullmatch(r"(?:(\w+)\$ +)?(.*)", line).groups()
-    machine = machine or "first"
-    if command.endswith("&"):
-        server = subprocess.Popen([*enter(machine), command[:-1]], env=ENVIRONMENT, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-        assert any(b"listening" in said for said in server.stdout), command
-        continue
-    output = run(machine, command.replace("nexus://...", f"'{invitation}'"))
-    invitation = (re.findall(r"nexus://\S+", output) or [invitation])[0]
-    for key, check in CHECKS.items():
-        if key in command:
-            run(machine, check)
-run("alice", "grep -qx hello /mnt/nexus/project/note")
+# The README's reader has run scripts/mount.
+run("README", "nexus-fuse mount /mnt/nexus")
+reports = follow("README", {}) + follow("tutorial", CHECKS)
+assert not reports, "\n".join(reports)
