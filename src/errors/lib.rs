@@ -17,6 +17,7 @@
 
 mod code;
 mod coded;
+mod io;
 mod volume;
 
 pub use code::ErrorCode;
