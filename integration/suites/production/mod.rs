@@ -1,4 +1,4 @@
-//! What an operator relies on: the dashboard, quotas, restarts of the daemon, recovery, and the README's tour.
+//! What an operator relies on: the dashboard, quotas, restarts of the daemon, recovery, and the tutorial.
 
 mod dashboard;
 mod quotas;
