@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use nexus_kernel::vfs::{AttachedFileSystems, Follow, Layer, MountTable, walk};
 use nexus_kernel::{Error, FileId, FileSystem, NexusFs, RequestContext, ZoneIndex};
 use nexus_remote::{Export, Refusal, Server};
-use nexus_services::View;
+use nexus_services::{Stack, View};
 use parking_lot::Mutex;
 
 use crate::front_end::Mounts;
@@ -111,7 +111,7 @@ impl Exports {
 
     /// Applies the guards of hooks to a tree that is no view.
     pub fn guard(&self, tree: Arc<dyn FileSystem>) -> Arc<dyn FileSystem> {
-        self.guards.iter().fold(tree, |tree, guards| guards.wrap(tree))
+        Stack::of_owner(self.guards.as_deref()).build(tree)
     }
 
     pub(crate) fn set_server(&self, server: &Arc<Server>) {

@@ -4,8 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use nexus_kernel::vfs::{Follow, Layer, MountTable, PermissionCheck};
+use nexus_kernel::vfs::{Follow, MountTable};
 use nexus_kernel::{Error, FileId, FileSystem};
+use nexus_services::Stack;
 
 use super::tree::{Held, OpenVolume, Origin, Tree};
 use crate::builder::VolumeBuilder;
@@ -101,10 +102,12 @@ impl Fs {
 /// The whole tree of a volume, with its zones. Modes and ACLs are checked as in a mount, and the guards of hooks apply.
 impl From<Volume> for Fs {
     fn from(volume: Volume) -> Fs {
-        let fs = Arc::new(MountTable::new(volume.fs().clone(), Arc::default()));
         #[cfg(feature = "services")]
-        let fs = volume.service_manager().owner_guards().wrap(fs);
-        let fs = PermissionCheck.wrap(fs);
+        let guards = Some(volume.service_manager().owner_guards());
+        #[cfg(not(feature = "services"))]
+        let guards: Option<Arc<dyn nexus_kernel::vfs::Layer + Send + Sync>> = None;
+        let base = Arc::new(MountTable::new(volume.fs().clone(), Arc::default()));
+        let fs = Stack::of_owner(guards.as_deref()).checking_modes().build(base);
         let origin = Origin { volume: Some(Arc::new(OpenVolume::new(volume))), ..Origin::default() };
         Fs::of(Tree::new(fs, FileId::ROOT, origin))
     }

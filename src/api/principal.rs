@@ -2,10 +2,8 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 
 use nexus_kernel::FileId;
-use nexus_kernel::vfs::{Layer, MountTable, PermissionCheck};
 use nexus_services::Error;
 
 use super::Fs;
@@ -22,12 +20,10 @@ impl Fs {
             io::Error::new(io::ErrorKind::Unsupported, "only a whole volume in this process can act as a principal")
         })?;
         let view = volume.service_manager().open_view(principal, None).map_err(convert)?;
-        let (author, own) = (view.author(), volume.fs());
-        let table = MountTable::new(Arc::new(own.new_mount_as(author.clone())), Arc::default());
-        let (fs, root) = view.wrap(Arc::new(table), Path::new("/")).map_err(convert)?;
-        let mut tree = self.tree.at(root, ());
-        tree.fs = PermissionCheck.wrap(fs);
-        tree.caller.principal = Some(author.principal);
+        let stack = view.stack(Path::new("/")).map_err(convert)?.checking_modes();
+        let mut tree = self.tree.at(stack.root(), ());
+        tree.fs = stack.build(view.base(volume.fs()));
+        tree.caller.principal = Some(view.author().principal);
         tree.origin.is_confined = true;
         Ok(Fs::of(tree))
     }

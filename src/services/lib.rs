@@ -5,6 +5,7 @@ mod grant_keeper;
 mod merge_guard;
 mod raw_path;
 mod registry;
+mod stack;
 mod undo_types;
 mod usage_log;
 
@@ -12,6 +13,7 @@ pub use grant_keeper::{GrantKeeper, Replacement};
 pub use merge_guard::{Approval, ChangedPath, MergeGuard, PendingMerge};
 pub use raw_path::RawPath;
 pub use registry::{Context, Metric, Service, ServiceRegistry};
+pub use stack::Stack;
 pub use undo_types::{LoggedChange, Party, UndoAction, UndoChange, UndoNote};
 pub use usage_log::UsageLog;
 

@@ -7,16 +7,23 @@ use super::FileSystem;
 /// A layer's place in the chain. A call passes the stages in the order of their declaration.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Stage {
-    /// First, so that it also sees the calls that later stages deny.
+    /// Checks modes and ACLs before any other layer, as Linux does in a mount. It reads attributes through the others,
+    /// so a hidden file is absent rather than denied.
+    Modes,
+    /// Adds an agent's skills, which are no files of the volume, so no grant covers them.
+    Skills,
+    /// For a service's own layer that must also see the calls that authorization denies.
     Audit,
-    /// Checks the principal's rights.
+    /// Checks the principal's rights, hides what it may not read, and records its events.
     Authorization,
     /// Runs only for authorised calls.
     Hooks,
-    /// Checks modes and ACLs. It reads attributes through the view, so a hidden file is absent rather than denied.
+    /// For a further check of the calls that hooks have allowed, such as a [`PermissionCheck`](super::PermissionCheck).
     Permissions,
-    /// Hides what the principal may not see.
+    /// For a service's own layer that changes what all earlier stages see.
     View,
+    /// Counts what a run adds. It is last, so that a refused call costs nothing.
+    Quota,
 }
 
 /// Something that wraps a file system.

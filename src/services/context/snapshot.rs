@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nexus_kernel::fs::Attr;
-use nexus_kernel::vfs::{Follow, Layer, MountTable, PermissionCheck, walk};
+use nexus_kernel::vfs::{Follow, walk};
 use nexus_kernel::{Error as KernelError, FileId, FileSystem, RequestContext};
 
 use super::paths::Pattern;
@@ -104,10 +104,10 @@ impl<'a> Snapshot<'a> {
             Task { branch: Some(branch.name.clone()), is_read_only: true, skills: Some(Vec::new()), ..task.clone() };
         let view = parts.tasks.open(&task)?;
         let _closer = Closer(Some(Box::new(view.closer())));
-        let table = MountTable::new(Arc::new(parts.host.fs().new_mount_as(view.author())), Arc::default());
-        let (fs, root) = view.wrap(Arc::new(table), Path::new("/"))?;
-        let fs = if user.is_root() { fs } else { PermissionCheck.wrap(fs) };
-        let files = Arc::new(Files { fs, user, live, zone, root });
+        let stack = view.stack(Path::new("/"))?;
+        let stack = if user.is_root() { stack } else { stack.checking_modes() };
+        let fs = stack.build(view.base(parts.host.fs()));
+        let files = Arc::new(Files { fs, user, live, zone, root: stack.root() });
         Ok(Snapshot { parts, rights, task, home, dir, is_old: name.is_some(), files, boundaries, _closer, branch })
     }
 

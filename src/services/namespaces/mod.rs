@@ -18,8 +18,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use nexus_kernel::model::Author;
-use nexus_kernel::vfs::{Layer, chain};
-use nexus_kernel::{Error as KernelError, FileId, FileSystem, ZoneIndex};
+use nexus_kernel::vfs::{Layer, MountTable};
+use nexus_kernel::{Error as KernelError, FileId, FileSystem, NexusFs, ZoneIndex};
 use parking_lot::Mutex;
 
 use crate::agents::{Agents, store};
@@ -30,6 +30,7 @@ use crate::host::Host;
 use crate::principal::Principal;
 use crate::rebac::Rebac;
 use crate::registry::{Context, Metric, Service, ServiceRegistry};
+use crate::stack::Stack;
 use crate::tasks::Task;
 use crate::tree::Tree;
 use crate::util::Worker;
@@ -96,21 +97,29 @@ impl View {
     /// Returns the part of `base` that is below `dir`, a path from the volume's root, as the principal sees it, and the id
     /// of that directory.
     pub fn wrap(&self, base: Arc<dyn FileSystem>, dir: &Path) -> Result<(Arc<dyn FileSystem>, FileId)> {
+        let stack = self.stack(dir)?;
+        Ok((stack.build(base), stack.root()))
+    }
+
+    /// Returns the files of `volume` and its zones, without attached buckets, as a base for the view's [`Stack`].
+    pub fn base(&self, volume: &NexusFs) -> Arc<dyn FileSystem> {
+        Arc::new(MountTable::new(Arc::new(volume.new_mount_as(self.author())), Arc::default()))
+    }
+
+    /// Returns the layers that show `dir`, a path from the volume's root, as the principal sees it.
+    pub fn stack(&self, dir: &Path) -> Result<Stack<'_>> {
         let root = self.session.tree.resolve(dir)?;
         if !root.inode.is_dir() {
             return Err(KernelError::NotDirectory.into());
         }
-        let own = layer::ViewLayer { session: self.session.clone(), root: root.node };
+        let root = root.node;
         let extensions = self.extensions.iter().cloned();
-        let outer: Vec<_> =
-            extensions.filter_map(|extension| extension.outer_layer(&self.session, root.node)).collect();
-        let others = outer.iter().chain(&self.layers).map(|layer| &**layer);
-        let layers: Vec<&dyn Layer> = others.chain([&own as &dyn Layer]).collect();
-        let base = match self.quota_bytes {
-            Some(bytes) => Arc::new(quota::RunQuota::new(base, bytes)),
-            None => base,
-        };
-        Ok((chain(base, &layers), root.node))
+        let mut owned: Vec<_> = extensions.filter_map(|extension| extension.outer_layer(&self.session, root)).collect();
+        owned.push(Box::new(layer::ViewLayer { session: self.session.clone(), root }));
+        if let Some(limit_bytes) = self.quota_bytes {
+            owned.push(Box::new(quota::QuotaLayer { limit_bytes }));
+        }
+        Ok(Stack { borrowed: self.layers.iter().map(|layer| &**layer as &dyn Layer).collect(), owned, root })
     }
 
     /// Returns the function to call when the view is no longer served. It closes the view, and ends its run.

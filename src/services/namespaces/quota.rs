@@ -8,13 +8,29 @@ use std::sync::Arc;
 use nexus_kernel::command::{NewKind, RangeOp, RenameMode};
 use nexus_kernel::fs::{Attr, FsStats};
 use nexus_kernel::model::Inode;
-use nexus_kernel::vfs::{FileSystem, Handle, OpenFlags, Opened, Position, RequestContext, SetAttr, is_attached};
+use nexus_kernel::vfs::{
+    FileSystem, Handle, Layer, OpenFlags, Opened, Position, RequestContext, SetAttr, Stage, is_attached,
+};
 use nexus_kernel::{Error, FileId, Result, forward};
 use parking_lot::Mutex;
 
 /// The least that a new or grown file costs. It stops a flood of empty files, and bounds the size of the ledger.
 const MIN_FILE_BYTES: u64 = 4096;
 const FILE_LOCKS: usize = 64;
+
+pub(super) struct QuotaLayer {
+    pub limit_bytes: u64,
+}
+
+impl Layer for QuotaLayer {
+    fn stage(&self) -> Stage {
+        Stage::Quota
+    }
+
+    fn wrap(&self, inner: Arc<dyn FileSystem>) -> Arc<dyn FileSystem> {
+        Arc::new(RunQuota::new(inner, self.limit_bytes))
+    }
+}
 
 /// A file system that fails with EDQUOT when a call could take the run beyond its limit.
 pub(super) struct RunQuota {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use nexus_kernel::fs::Attr;
 use nexus_kernel::model::FileKind;
-use nexus_kernel::vfs::{Follow, MountTable, OpenFlags, walk};
+use nexus_kernel::vfs::{Follow, OpenFlags, walk};
 use nexus_kernel::{Error as KernelError, FileId, FileSystem, RequestContext};
 
 use super::store::File;
@@ -25,8 +25,7 @@ pub enum Reader {
 
 impl Reader {
     pub fn through(view: &View, tree: &Tree) -> Result<Reader> {
-        let base = MountTable::new(Arc::new(tree.fs().new_mount_as(view.author())), Arc::default());
-        view.wrap(Arc::new(base), Path::new("/")).map(|(fs, root)| Reader::View(fs, root))
+        view.wrap(view.base(tree.fs()), Path::new("/")).map(|(fs, root)| Reader::View(fs, root))
     }
 
     /// Returns the text of a file that was found at `path`, or `None` if it is binary, too large, gone or forbidden.

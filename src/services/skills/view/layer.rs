@@ -34,7 +34,7 @@ pub struct SkillLayer {
 
 impl Layer for SkillLayer {
     fn stage(&self) -> Stage {
-        Stage::Audit
+        Stage::Skills
     }
 
     fn wrap(&self, inner: Arc<dyn FileSystem>) -> Arc<dyn FileSystem> {

@@ -4,13 +4,14 @@ mod model;
 mod registry;
 mod runs;
 mod speed;
+mod stack;
 
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
 use nexus_kernel::command::NewKind;
-use nexus_kernel::vfs::{Handle, MountTable};
+use nexus_kernel::vfs::Handle;
 use nexus_kernel::{FileId, FileSystem, RequestContext};
 use nexus_services::api::{Level, RawPath, Request, Response};
 use nexus_services::{Caller, MountMap};
@@ -59,8 +60,7 @@ impl Fixture {
 
     fn view(&self, principal: &str) -> Arc<dyn FileSystem> {
         let view = self.volume.service_manager().open_view(principal, None).unwrap();
-        let table = MountTable::new(Arc::new(self.volume.fs().new_mount_as(view.author())), Arc::default());
-        view.wrap(Arc::new(table), Path::new("/")).unwrap().0
+        view.wrap(view.base(self.volume.fs()), Path::new("/")).unwrap().0
     }
 }
 
