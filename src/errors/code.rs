@@ -61,6 +61,7 @@ codes! {
     QuotaExceeded = "quota_exceeded", QuotaExceeded, "A quota is used up.";
     LimitExceeded = "limit_exceeded", InvalidInput, "The request exceeds one of Nexus's limits.";
     Unsupported = "unsupported", Unsupported, "This build, kernel or release cannot do it, or not together with a feature that is in use.";
+    UnknownRequest = "unknown_request", Unsupported, "The daemon is older than the client, and lacks the command or one of its flags.";
     NotMounted = "not_mounted", NotConnected, "No daemon serves the path or the volume.";
     Unavailable = "unavailable", Other, "A daemon, server, store, database or quorum cannot be reached at present. A retry may succeed.";
     TimedOut = "timed_out", TimedOut, "No result arrived in time. The request may still take effect.";

@@ -201,7 +201,7 @@ fn unknown_request(parser_error: &str) -> Option<CodedError> {
     let (cause, _) =
         parser_error.split_once(", ").filter(|_| starts.iter().any(|start| parser_error.starts_with(start)))?;
     let error = error!(
-        Unsupported,
+        UnknownRequest,
         "{cause}: the daemon is older than this nexus-fuse {}, and lacks the command or one of its flags",
         env!("CARGO_PKG_VERSION")
     );
@@ -233,7 +233,7 @@ mod tests {
         let code = |text: &str| error_in(format!(r#"{{"version":1,"error":"{text}"}}"#).as_bytes()).code();
         assert_eq!(code("permission denied: no token"), ErrorCode::PermissionDenied);
         assert_eq!(code("there is no branch named b"), ErrorCode::NotFound);
-        assert_eq!(code("invalid request: unknown variant `later`, expected one of `a`"), ErrorCode::Unsupported);
+        assert_eq!(code("invalid request: unknown variant `later`, expected one of `a`"), ErrorCode::UnknownRequest);
         assert_eq!(code("no, thanks"), ErrorCode::Unknown);
     }
 }
