@@ -81,16 +81,17 @@ pub(super) fn is_unused_blob(finding: &Finding) -> bool {
 
 /// Describes what the check of one zone covered.
 pub(super) fn describe(summary: &CheckSummary) -> String {
+    let count = |number: u64, noun: &str| format!("{number} {noun}{}", if number == 1 { "" } else { "s" });
     let unsealed = match summary.unsealed_bytes {
         0 => String::new(),
         bytes => format!(", {} too new to have checksums", ByteSize(bytes)),
     };
     format!(
-        "{} inodes, {} names, {} extents, {} blobs, {} of content read{unsealed}",
-        summary.inodes,
-        summary.dentries,
-        summary.extents,
-        summary.blobs,
+        "{}, {}, {}, {}, {} of content read{unsealed}",
+        count(summary.inodes, "inode"),
+        count(summary.dentries, "name"),
+        count(summary.extents, "extent"),
+        count(summary.blobs, "blob"),
         ByteSize(summary.verified_bytes)
     )
 }
