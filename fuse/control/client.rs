@@ -10,6 +10,7 @@ use nexus_errors::{CodedError, CodedResult, ErrorCode, error};
 use nexus_remote::lines::{CallError, MAX_REPLY_BYTES, Receiver};
 use nexus_remote::{ConnectError, Endpoint};
 
+use crate::calls::Call;
 use crate::long_answers::Pieces;
 use crate::reply::{Parts, Reply};
 use crate::request::Request;
@@ -104,6 +105,11 @@ impl Client {
             *presented = Some(token);
         }
         self
+    }
+
+    /// Sends a typed request, and waits up to `timeout` for its result.
+    pub fn call<T>(&self, call: Call<T>, timeout: Duration) -> Result<T, ControlError> {
+        Ok((call.read)(self.ask(&call.request, timeout)?)?)
     }
 
     /// Sends a request and waits up to `timeout` for the reply.

@@ -4,6 +4,7 @@
 //! only its owner can use, over a shared socket that every local user can reach, or through a server.
 
 mod attachments;
+pub mod calls;
 mod client;
 pub mod format;
 mod health;

@@ -1,0 +1,52 @@
+//! The calls about zones.
+
+use std::path::PathBuf;
+
+use nexus::remote::messages::RawPath;
+use nexus::zones::{KeptVersion, ZoneIds, ZoneMode};
+
+use super::call::{Answer, Call, calls, reader, records, unexpected};
+use crate::reply::Reply;
+use crate::request::Request;
+use crate::zones::{FailedZoneStatus, SharedZoneStatus, UnjoinedZone, ZoneChange, ZoneConflictStatus, ZoneRequest};
+
+impl From<ZoneRequest> for Request {
+    fn from(ask: ZoneRequest) -> Request {
+        Request::Zone { ask }
+    }
+}
+
+records! {
+    #[derive(Default, serde::Serialize)]
+    Reply::Zones { zones: Vec<SharedZoneStatus>, closed: Vec<FailedZoneStatus>, elsewhere: Vec<UnjoinedZone> }
+    Reply::Changes { next: u64, changes: Vec<ZoneChange> }
+}
+
+calls! { ZoneRequest -> Reply:
+    list_zones = List -> Zones;
+    probe_zones = Probe -> Zones;
+    share = Share { inode: u64, name: String, ttl_sec: u64, replicas: Option<u32>, open: bool }
+        -> String, Reply::Text { text } => text;
+    share_with = ShareWith {
+        inode: u64, name: String, ttl_sec: u64, replicas: Option<u32>, open: bool, mode: ZoneMode, ids: Option<ZoneIds>
+    } -> String, Reply::Text { text } => text;
+    invite = Invite { name: String, ttl_sec: u64, witness: bool } -> String, Reply::Text { text } => text;
+    join = Join { invite: Option<String>, inode: u64 } -> String, Reply::Text { text } => text;
+    join_by_path = JoinByPath { address: String, names: Vec<String>, inode: u64 }
+        -> String, Reply::Text { text } => text;
+    join_as_witness = Witness { invite: String } -> String, Reply::Text { text } => text;
+    create_zone = Create { name: String, owner: (u32, u32) } -> String, Reply::Text { text } => text;
+    unmount_zone = Unmount { path: PathBuf } -> String, Reply::Text { text } => text;
+    destroy_zone = Destroy { name: String, here: bool, user: u32 } -> String, Reply::Text { text } => text;
+    recover_zone = Recover { name: String, keep: Vec<String>, yes: bool, user: u32 }
+        -> String, Reply::Text { text } => text;
+    zone_audit = Audit -> String, Reply::Text { text } => text;
+    zone_digest = Digest { name: String } -> String, Reply::Text { text } => text;
+    zone_changes = Changes { name: String, from: Option<u64>, member: Option<String>, wait_ms: u64 } -> Changes;
+    list_conflicts = Conflicts { name: String }
+        -> Vec<ZoneConflictStatus>, Reply::ZoneConflicts { conflicts } => conflicts;
+    resolve_conflict = Resolve { name: String, path: RawPath, keep: Option<KeptVersion> }
+        -> Vec<ZoneConflictStatus>, Reply::ZoneConflicts { conflicts } => conflicts;
+    pin = Pin { name: String, path: RawPath } -> u64, Reply::Warmed { bytes, .. } => bytes;
+    list_pins = Pins { name: String } -> Vec<RawPath>, Reply::Pins { paths } => paths;
+}
