@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
 use rmcp::model::{
     CallToolRequestParams, CallToolResponse, GetSkillRequestParams, GetSkillResult, Implementation,
     ListResourcesResult, ListSkillsResult, ListToolsResult, PaginatedRequestParams, ProtocolVersion,
@@ -34,7 +35,8 @@ const ROOTS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves one client on standard input and output, until the input ends.
 pub fn serve_stdio(workspace: Workspace) -> io::Result<()> {
-    let (runtime, shared) = (runtime()?, Shared::new(workspace));
+    let runtime = runtime()?;
+    let shared = Shared::new(workspace);
     let result = runtime.block_on(async {
         match Session::new(shared.clone()).serve(rmcp::transport::stdio()).await {
             Ok(service) => service.waiting().await.map(drop).map_err(io::Error::other),
@@ -70,20 +72,22 @@ impl Shared {
 
     /// Fails if the credential of the workspace is no longer valid.
     pub async fn check(&self) -> Result<(), Refusal> {
-        self.run(|workspace| workspace.control.check()).await.map_err(Refusal::Unavailable)?
+        self.run(|workspace| workspace.control.check())
+            .await
+            .map_err(|error| Refusal::Unavailable(error.to_string()))?
     }
 
     /// Runs blocking work on another thread.
-    async fn run<T: Send + 'static>(&self, work: impl FnOnce(&Workspace) -> T + Send + 'static) -> Result<T, String> {
+    async fn run<T: Send + 'static>(&self, work: impl FnOnce(&Workspace) -> T + Send + 'static) -> CodedResult<T> {
         let _admitted =
-            self.admitted.try_acquire().map_err(|_| format!("More than {MAX_CALLS} calls are in flight"))?;
-        let permit = self.running.clone().acquire_owned().await.map_err(|error| error.to_string())?;
-        let workspace = self.workspace.clone().ok_or("The session has ended")?;
+            self.admitted.try_acquire().map_err(|_| error!(Busy, "More than {MAX_CALLS} calls are in flight"))?;
+        let permit = self.running.clone().acquire_owned().await.or_code(ErrorCode::Unavailable)?;
+        let workspace = self.workspace.clone().ok_or_else(|| error!(Unavailable, "The session has ended"))?;
         let task = tokio::task::spawn_blocking(move || {
             let _running = permit;
             work(&workspace)
         });
-        task.await.map_err(|error| error.to_string())
+        task.await.or_code(ErrorCode::Interrupted)
     }
 }
 
@@ -110,13 +114,13 @@ impl Session {
     }
 
     /// Returns the narrowed scope. The roots are requested within the call that needs them, so none runs without them.
-    async fn scope(&self, client: &Peer<RoleServer>) -> Result<Option<Scope>, String> {
+    async fn scope(&self, client: &Peer<RoleServer>) -> CodedResult<Option<Scope>> {
         let mut narrowed = self.narrowed.lock().await;
         let has_roots = client.peer_info().is_some_and(|info| info.capabilities.roots.is_some());
         if has_roots && self.roots_are_outdated.swap(false, Ordering::Relaxed) {
             let found = self.apply_roots(client).await.map_err(|problem| {
                 self.roots_are_outdated.store(true, Ordering::Relaxed);
-                format!("Cannot apply the client's roots: {problem}")
+                problem.context("Cannot apply the client's roots")
             })?;
             *narrowed = found.or(narrowed.take());
         }
@@ -124,18 +128,20 @@ impl Session {
     }
 
     #[expect(deprecated, reason = "roots are part of all protocol versions that are served")]
-    async fn apply_roots(&self, client: &Peer<RoleServer>) -> Result<Option<Scope>, String> {
+    async fn apply_roots(&self, client: &Peer<RoleServer>) -> CodedResult<Option<Scope>> {
         let roots: Vec<String> = match tokio::time::timeout(ROOTS_TIMEOUT, client.list_roots()).await {
-            Ok(Ok(list)) if list.roots.len() > MAX_ROOTS => return Err(format!("there are more than {MAX_ROOTS}")),
+            Ok(Ok(list)) if list.roots.len() > MAX_ROOTS => {
+                return Err(error!(LimitExceeded, "there are more than {MAX_ROOTS}"));
+            }
             Ok(Ok(list)) => list.roots.into_iter().map(|root| root.uri).collect(),
             Ok(Err(ServiceError::McpError(error))) if error.code == rmcp::model::ErrorCode::METHOD_NOT_FOUND => vec![],
-            Ok(Err(error)) => return Err(error.to_string()),
-            Err(_) => return Err("the client did not list them".to_owned()),
+            Ok(Err(error)) => return Err(CodedError::new(ErrorCode::Protocol, error)),
+            Err(_) => return Err(error!(TimedOut, "the client did not list them")),
         };
-        self.shared.run(move |workspace| workspace.scope.narrowed(&roots)).await?.map_err(|error| error.to_string())
+        self.shared.run(move |workspace| workspace.scope.narrowed(&roots)).await?.map_err(CodedError::from)
     }
 
-    async fn call(&self, request: CallToolRequestParams, client: &Peer<RoleServer>) -> Result<Answer, String> {
+    async fn call(&self, request: CallToolRequestParams, client: &Peer<RoleServer>) -> CodedResult<Answer> {
         let narrowed = self.scope(client).await?;
         let call = move |workspace: &Workspace| {
             let scope = narrowed.as_ref().unwrap_or(&workspace.scope);

@@ -5,6 +5,7 @@
 //! filesystem server.
 
 mod control;
+mod failure;
 mod handler;
 mod http;
 mod scope;
@@ -17,4 +18,5 @@ mod workspace;
 pub use control::{Control, LogEvent, LogPage, Refusal, Skill, SkillFile, Snapshot};
 pub use handler::serve_stdio;
 pub use http::{Login, serve_http};
-pub use workspace::{Options, Workspace};
+pub use scope::Options;
+pub use workspace::Workspace;

@@ -6,9 +6,9 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Component, Path, PathBuf};
 
 use nexus::Fs;
+use nexus_errors::{CodedResult, Context, error};
 
-use crate::tools::failure;
-use crate::workspace::Options;
+use crate::failure::failure;
 
 /// The longest path that a client may send, as on Linux.
 const MAX_PATH_BYTES: usize = 4096;
@@ -23,9 +23,9 @@ pub struct Scope {
 }
 
 impl Scope {
-    pub fn new(fs: Fs, options: &Options) -> Result<Scope, String> {
+    pub fn new(fs: Fs, options: &Options) -> CodedResult<Scope> {
         let whole = Scope { fs, dirs: vec!["/".into()], mounts: options.mounts.clone() };
-        let find = |dir: &PathBuf| whole.directory(dir).map_err(|error| format!("cannot serve {dir:?}: {error}"));
+        let find = |dir: &PathBuf| whole.directory(dir).with_context(|| format!("cannot serve {dir:?}"));
         let dirs = options.dirs.iter().map(find).collect::<Result<Vec<_>, _>>()?;
         Ok(if dirs.is_empty() { whole } else { Scope { dirs, ..whole } })
     }
@@ -62,9 +62,9 @@ impl Scope {
 
     /// The absolute form of a client's path, without following symbolic links. A relative path starts at the first
     /// allowed directory.
-    pub fn absolute(&self, typed: &str) -> Result<PathBuf, String> {
+    pub fn absolute(&self, typed: &str) -> CodedResult<PathBuf> {
         if typed.len() > MAX_PATH_BYTES || typed.contains('\0') {
-            return Err(format!("Invalid path: expected at most {MAX_PATH_BYTES} bytes, and no NUL"));
+            return Err(error!(InvalidInput, "Invalid path: expected at most {MAX_PATH_BYTES} bytes, and no NUL"));
         }
         let path = match self.dirs.first() {
             Some(first) if !typed.starts_with('/') => normalize(&first.join(typed)),
@@ -74,13 +74,13 @@ impl Scope {
     }
 
     /// The file that a client's path leads to, which need not exist.
-    pub fn resolve(&self, typed: &str) -> Result<PathBuf, String> {
+    pub fn resolve(&self, typed: &str) -> CodedResult<PathBuf> {
         self.follow(&self.absolute(typed)?)
     }
 
     /// Follows the symbolic links in an absolute path. A link that leads nowhere is refused, since creating a file
     /// through it would reach a place that has not been checked.
-    pub fn follow(&self, path: &Path) -> Result<PathBuf, String> {
+    pub fn follow(&self, path: &Path) -> CodedResult<PathBuf> {
         for (missing, existing) in path.ancestors().enumerate() {
             match self.fs.canonicalize(existing) {
                 Ok(real) => {
@@ -97,13 +97,17 @@ impl Scope {
         Err(failure(&io::ErrorKind::NotFound.into(), "realpath", path))
     }
 
-    fn require(&self, path: PathBuf, what: &str) -> Result<PathBuf, String> {
+    fn require(&self, path: PathBuf, what: &str) -> CodedResult<PathBuf> {
         if self.contains(&path) {
             return Ok(path);
         }
         let dirs: Vec<_> = self.dirs.iter().map(|dir| dir.to_string_lossy()).collect();
         let dirs = if dirs.is_empty() { "the client's roots".to_owned() } else { dirs.join(", ") };
-        Err(format!("Access denied - {what} outside allowed directories: {} not in {dirs}", path.display()))
+        Err(error!(
+            PermissionDenied,
+            "Access denied - {what} outside allowed directories: {} not in {dirs}",
+            path.display()
+        ))
     }
 
     /// The directory of the view at `path`, whether or not it is allowed.
@@ -157,4 +161,16 @@ pub fn uri_of_path(path: &Path) -> String {
         false => format!("%{byte:02X}"),
     };
     format!("file://{}", path.as_os_str().as_encoded_bytes().iter().map(encode).collect::<String>())
+}
+
+/// What is served of a view.
+#[derive(Clone, Debug, Default)]
+pub struct Options {
+    /// The directories, as absolute paths. If there are none, the whole view is served.
+    pub dirs: Vec<PathBuf>,
+    /// Whether to leave out the tools that change anything.
+    pub read_only: bool,
+    /// The volume's mount points on this machine, each with the directory that it shows. A path below a mount point
+    /// stands for the same file in the view, since clients name their roots that way.
+    pub mounts: Vec<(PathBuf, PathBuf)>,
 }

@@ -86,6 +86,6 @@ fn uri(name: &str, path: &Path) -> String {
     uri_of_path(&Path::new(name).join(path)).replacen("file://", SCHEME, 1)
 }
 
-pub fn failed(problem: String) -> ErrorData {
-    ErrorData::internal_error(problem, None)
+pub fn failed(problem: impl ToString) -> ErrorData {
+    ErrorData::internal_error(problem.to_string(), None)
 }

@@ -1,24 +1,10 @@
 //! [`Workspace`]: what all sessions of one principal share.
 
-use std::path::PathBuf;
-
 use nexus::Fs;
 use parking_lot::RwLock;
 
 use crate::control::Control;
-use crate::scope::Scope;
-
-/// What is served of a view.
-#[derive(Clone, Debug, Default)]
-pub struct Options {
-    /// The directories, as absolute paths. If there are none, the whole view is served.
-    pub dirs: Vec<PathBuf>,
-    /// Whether to leave out the tools that change anything.
-    pub read_only: bool,
-    /// The volume's mount points on this machine, each with the directory that it shows. A path below a mount point
-    /// stands for the same file in the view, since clients name their roots that way.
-    pub mounts: Vec<(PathBuf, PathBuf)>,
-}
+use crate::scope::{Options, Scope};
 
 /// One principal's files and history.
 pub struct Workspace {
@@ -34,6 +20,11 @@ pub struct Workspace {
 impl Workspace {
     /// Serves `fs`. Fails if one of the directories in `options` is not in it.
     pub fn new(fs: Fs, control: Box<dyn Control>, options: &Options) -> Result<Workspace, String> {
-        Ok(Workspace { control, scope: Scope::new(fs, options)?, read_only: options.read_only, lock: RwLock::new(()) })
+        Ok(Workspace {
+            control,
+            scope: Scope::new(fs, options).map_err(|error| error.to_string())?,
+            read_only: options.read_only,
+            lock: RwLock::new(()),
+        })
     }
 }

@@ -1,12 +1,14 @@
 //! The list of tools, with their descriptions and the schemas of their arguments.
 
+use nexus_errors::CodedResult;
 use serde_json::{Map, Value, json};
 
-use super::{Answer, Call, edit, history, list, read, write};
+use super::call::{Answer, Call};
+use super::{edit, history, list, read, write};
 
 pub(super) struct Tool {
     pub name: &'static str,
-    pub run: fn(&Call<'_>) -> Result<Answer, String>,
+    pub run: fn(&Call<'_>) -> CodedResult<Answer>,
     effect: Effect,
     description: &'static str,
     required: &'static [Argument],

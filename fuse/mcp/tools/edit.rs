@@ -1,8 +1,10 @@
 //! The tool `edit_file`.
 
+use nexus_errors::{CodedResult, error};
 use serde::Deserialize;
 
-use super::{Answer, Call, patch, read, write};
+use super::call::{Answer, Call};
+use super::{patch, read, write};
 
 const MAX_FILE_BYTES: usize = 16 << 20;
 const MAX_EDITS: usize = 1000;
@@ -14,21 +16,24 @@ struct Edit {
     new_text: String,
 }
 
-pub(super) fn file(call: &Call<'_>) -> Result<Answer, String> {
-    let (path, edits, is_dry_run) =
-        (call.path()?, call.get::<Vec<Edit>>("edits")?, call.get_or_default::<bool>("dryRun")?);
+pub(super) fn file(call: &Call<'_>) -> CodedResult<Answer> {
+    let path = call.path()?;
+    let edits = call.get::<Vec<Edit>>("edits")?;
+    let is_dry_run = call.get_or_default::<bool>("dryRun")?;
     if edits.len() > MAX_EDITS {
-        return Err(format!("Invalid argument edits: expected at most {MAX_EDITS}"));
+        return Err(error!(LimitExceeded, "Invalid argument edits: expected at most {MAX_EDITS}"));
     }
     let stored = String::from_utf8(read::whole(&call.scope.fs, &path, MAX_FILE_BYTES)?)
-        .map_err(|_| format!("Cannot edit '{}': it is not UTF-8 text", path.display()))?;
+        .map_err(|_| error!(InvalidInput, "Cannot edit '{}': it is not UTF-8 text", path.display()))?;
     let before = unix_lines(&stored);
     let after = edits.iter().try_fold(before.clone(), |text, edit| {
         let (old, new) = (unix_lines(&edit.old_text), unix_lines(&edit.new_text));
         let edited =
             if text.contains(&old) { Some(text.replacen(&old, &new, 1)) } else { reindented(&text, &old, &new) };
-        let edited = edited.ok_or_else(|| format!("Could not find exact match for edit:\n{}", edit.old_text))?;
-        let too_large = || format!("Cannot edit '{}': it would grow beyond {MAX_FILE_BYTES} bytes", path.display());
+        let edited =
+            edited.ok_or_else(|| error!(NotFound, "Could not find exact match for edit:\n{}", edit.old_text))?;
+        let too_large =
+            || error!(LimitExceeded, "Cannot edit '{}': it would grow beyond {MAX_FILE_BYTES} bytes", path.display());
         (edited.len() <= MAX_FILE_BYTES).then_some(edited).ok_or_else(too_large)
     })?;
     if !is_dry_run && after != before {

@@ -5,9 +5,11 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
+use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
 use serde::{Deserialize, Serialize};
 
-use super::{Answer, Call, MAX_RESULT_BYTES, failure};
+use super::call::{Answer, Call, MAX_RESULT_BYTES};
+use crate::failure::failure;
 use crate::scope::Scope;
 
 /// The most directory entries that one call reads.
@@ -18,18 +20,18 @@ const MAX_PATTERN_BYTES: usize = 1024;
 /// Bounds the nesting of `{a,b}`, which the glob compiler follows recursively.
 const MAX_PATTERN_GROUPS: usize = 32;
 
-pub(super) fn allowed(call: &Call<'_>) -> Result<Answer, String> {
+pub(super) fn allowed(call: &Call<'_>) -> CodedResult<Answer> {
     let dirs: Vec<_> = call.scope.dirs().iter().map(|dir| dir.to_string_lossy()).collect();
     Ok(Answer::Text(format!("Allowed directories:\n{}", dirs.join("\n"))))
 }
 
-pub(super) fn names(call: &Call<'_>) -> Result<Answer, String> {
+pub(super) fn names(call: &Call<'_>) -> CodedResult<Answer> {
     let entries = Walk::new(call, Vec::new())?.read(Path::new(""))?;
     let lines: Vec<_> = entries.iter().map(|entry| format!("{} {}", entry.mark(), entry.name)).collect();
     Ok(Answer::Text(lines.join("\n")))
 }
 
-pub(super) fn sizes(call: &Call<'_>) -> Result<Answer, String> {
+pub(super) fn sizes(call: &Call<'_>) -> CodedResult<Answer> {
     #[derive(Deserialize, Default)]
     #[serde(rename_all = "lowercase")]
     enum Order {
@@ -38,7 +40,8 @@ pub(super) fn sizes(call: &Call<'_>) -> Result<Answer, String> {
         Size,
     }
 
-    let (order, mut walk) = (call.get_or_default("sortBy")?, Walk::new(call, Vec::new())?);
+    let order = call.get_or_default("sortBy")?;
+    let mut walk = Walk::new(call, Vec::new())?;
     let mut entries = walk.read(Path::new(""))?;
     for entry in entries.iter_mut().filter(|entry| entry.is_symlink) {
         let target = call.scope.follow(&walk.top.join(&entry.path)).ok();
@@ -59,7 +62,7 @@ pub(super) fn sizes(call: &Call<'_>) -> Result<Answer, String> {
     Ok(Answer::Text(format!("{text}\nTotal: {count} files, {dirs} directories\nCombined size: {}", size_text(total))))
 }
 
-pub(super) fn tree(call: &Call<'_>) -> Result<Answer, String> {
+pub(super) fn tree(call: &Call<'_>) -> CodedResult<Answer> {
     #[derive(Serialize)]
     struct Node {
         name: String,
@@ -68,7 +71,7 @@ pub(super) fn tree(call: &Call<'_>) -> Result<Answer, String> {
         children: Option<Vec<Node>>,
     }
 
-    fn nodes(walk: &mut Walk<'_>, dir: &Path, room: &mut usize) -> Result<Vec<Node>, String> {
+    fn nodes(walk: &mut Walk<'_>, dir: &Path, room: &mut usize) -> CodedResult<Vec<Node>> {
         let mut found = Vec::new();
         for entry in walk.read(dir)? {
             // The least that the entry's four lines take. A cut tree would not be valid JSON.
@@ -84,14 +87,15 @@ pub(super) fn tree(call: &Call<'_>) -> Result<Answer, String> {
     let anywhere = |pattern: String| if pattern.contains('*') { pattern } else { format!("**/{pattern}") };
     let excluded = call.get_or_default::<Vec<String>>("excludePatterns")?.into_iter().map(anywhere).collect();
     let found = nodes(&mut Walk::new(call, excluded)?, Path::new(""), &mut { MAX_RESULT_BYTES })?;
-    let json = serde_json::to_string_pretty(&found).map_err(|error| error.to_string())?;
+    let json = serde_json::to_string_pretty(&found).or_code(ErrorCode::InvalidInput)?;
     if json.len() > MAX_RESULT_BYTES { Err(too_many()) } else { Ok(Answer::Text(json)) }
 }
 
-pub(super) fn search(call: &Call<'_>) -> Result<Answer, String> {
-    let (wanted, mut walk) =
-        (globs(&[call.get("pattern")?])?, Walk::new(call, call.get_or_default("excludePatterns")?)?);
-    let (mut pending, mut text) = (walk.read(Path::new(""))?, String::new());
+pub(super) fn search(call: &Call<'_>) -> CodedResult<Answer> {
+    let wanted = globs(&[call.get("pattern")?])?;
+    let mut walk = Walk::new(call, call.get_or_default("excludePatterns")?)?;
+    let mut pending = walk.read(Path::new(""))?;
+    let mut text = String::new();
     pending.reverse();
     while let Some(entry) = pending.pop().filter(|_| text.len() <= MAX_RESULT_BYTES + 1) {
         let path = walk.top.join(&entry.path);
@@ -129,15 +133,17 @@ struct Walk<'a> {
 }
 
 impl<'a> Walk<'a> {
-    fn new(call: &Call<'a>, excluded: Vec<String>) -> Result<Walk<'a>, String> {
+    fn new(call: &Call<'a>, excluded: Vec<String>) -> CodedResult<Walk<'a>> {
         Ok(Walk { scope: call.scope, top: call.path()?, excluded: globs(&excluded)?, entries_left: MAX_ENTRIES })
     }
 
     /// The entries of a directory, which is relative to the top, in the order of their names' bytes.
-    fn read(&mut self, dir: &Path) -> Result<Vec<Entry>, String> {
+    fn read(&mut self, dir: &Path) -> CodedResult<Vec<Entry>> {
         let (full, depth): (PathBuf, _) = (self.top.iter().chain(dir).collect(), dir.iter().count());
         if depth > MAX_DEPTH {
-            return Err(format!("'{}' is more than {MAX_DEPTH} levels deep: exclude it", full.display()));
+            return Err(
+                error!(LimitExceeded, "'{}' is more than {MAX_DEPTH} levels deep", full.display()).hint("exclude it")
+            );
         }
         let failed = |error| failure(&error, "scandir", &full);
         let listing = match self.scope.fs.read_dir(&full) {
@@ -161,14 +167,15 @@ impl<'a> Walk<'a> {
     }
 }
 
-fn too_many() -> String {
-    "Too many entries: choose a subdirectory, or use excludePatterns".to_owned()
+fn too_many() -> CodedError {
+    error!(LimitExceeded, "Too many entries").hint("choose a subdirectory, or use excludePatterns")
 }
 
-fn globs(patterns: &[String]) -> Result<GlobSet, String> {
+fn globs(patterns: &[String]) -> CodedResult<GlobSet> {
     let is_complex = |text: &String| text.len() > MAX_PATTERN_BYTES || text.matches('{').count() > MAX_PATTERN_GROUPS;
     if patterns.len() > MAX_PATTERNS || patterns.iter().any(is_complex) {
-        return Err(format!(
+        return Err(error!(
+            LimitExceeded,
             "Expected at most {MAX_PATTERNS} patterns, each of up to {MAX_PATTERN_BYTES} bytes and \
              {MAX_PATTERN_GROUPS} groups"
         ));
@@ -176,9 +183,9 @@ fn globs(patterns: &[String]) -> Result<GlobSet, String> {
     let mut set = GlobSetBuilder::new();
     for pattern in patterns {
         let glob = GlobBuilder::new(pattern).literal_separator(true).empty_alternates(true).build();
-        set.add(glob.map_err(|error| error.to_string())?);
+        set.add(glob.or_code(ErrorCode::InvalidInput)?);
     }
-    set.build().map_err(|error| error.to_string())
+    set.build().or_code(ErrorCode::InvalidInput)
 }
 
 /// Orders ASCII names as Unicode collation does: punctuation, digits and letters, and only then by case.

@@ -6,34 +6,37 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use nexus::{File, Fs};
+use nexus_errors::{CodedResult, error};
 use serde_json::json;
 
-use super::{Answer, Call, MAX_RESULT_BYTES, failure, require_regular, utc};
+use super::call::{Answer, Call, MAX_RESULT_BYTES, require_regular, utc};
+use crate::failure::failure;
 use crate::scope::uri_of_path;
 
 const MAX_PATHS: usize = 1000;
 /// The first piece that is read from the end of a file.
 const TAIL_BYTES: u64 = 64 << 10;
 
-pub(super) fn text(call: &Call<'_>) -> Result<Answer, String> {
-    let (fs, path) = (&call.scope.fs, call.path()?);
+pub(super) fn text(call: &Call<'_>) -> CodedResult<Answer> {
+    let fs = &call.scope.fs;
+    let path = call.path()?;
     let lines = |name| match call.get_or_default::<f64>(name)? {
-        count if count < 0.0 => Err(format!("Invalid argument {name}: expected a number of lines")),
+        count if count < 0.0 => Err(error!(InvalidInput, "Invalid argument {name}: expected a number of lines")),
         count => Ok(count.ceil() as usize),
     };
     let part = match (lines("head")?, lines("tail")?) {
         (0, 0) => return Ok(Answer::Text(lossy(&whole(fs, &path, MAX_RESULT_BYTES)?))),
         (count, 0) => head(open(fs, &path)?, count),
         (0, count) => tail(open(fs, &path)?, count),
-        _ => return Err("Cannot specify both head and tail parameters simultaneously".to_owned()),
+        _ => return Err(error!(InvalidInput, "Cannot specify both head and tail parameters simultaneously")),
     };
     part.map(Answer::Text).map_err(|error| failure(&error, "read", &path))
 }
 
-pub(super) fn several(call: &Call<'_>) -> Result<Answer, String> {
+pub(super) fn several(call: &Call<'_>) -> CodedResult<Answer> {
     let paths: Vec<String> = call.get("paths")?;
     if !(1..=MAX_PATHS).contains(&paths.len()) {
-        return Err(format!("Invalid argument paths: expected 1 to {MAX_PATHS} paths"));
+        return Err(error!(InvalidInput, "Invalid argument paths: expected 1 to {MAX_PATHS} paths"));
     }
     let mut room = MAX_RESULT_BYTES;
     let read = |typed: &String| match call.scope.resolve(typed).and_then(|path| whole(&call.scope.fs, &path, room)) {
@@ -46,7 +49,7 @@ pub(super) fn several(call: &Call<'_>) -> Result<Answer, String> {
     Ok(Answer::Text(paths.iter().map(read).collect::<Vec<_>>().join("\n---\n")))
 }
 
-pub(super) fn media(call: &Call<'_>) -> Result<Answer, String> {
+pub(super) fn media(call: &Call<'_>) -> CodedResult<Answer> {
     let path = call.path()?;
     let data = BASE64_STANDARD.encode(whole(&call.scope.fs, &path, MAX_RESULT_BYTES)?);
     let extension = path.extension().unwrap_or_default().to_string_lossy().to_lowercase();
@@ -64,7 +67,7 @@ pub(super) fn media(call: &Call<'_>) -> Result<Answer, String> {
     Ok(Answer::Media(json!({ "type": kind, "data": data, "mimeType": format!("{kind}/{subtype}") })))
 }
 
-pub(super) fn info(call: &Call<'_>) -> Result<Answer, String> {
+pub(super) fn info(call: &Call<'_>) -> CodedResult<Answer> {
     let path = call.path()?;
     let file = call.scope.fs.metadata(&path).map_err(|error| failure(&error, "stat", &path))?;
     let date = |time: io::Result<SystemTime>| {
@@ -87,12 +90,13 @@ pub(super) fn info(call: &Call<'_>) -> Result<Answer, String> {
 }
 
 /// Reads a file, unless it has more than `max_bytes`.
-pub(super) fn whole(fs: &Fs, path: &Path, max_bytes: usize) -> Result<Vec<u8>, String> {
+pub(super) fn whole(fs: &Fs, path: &Path, max_bytes: usize) -> CodedResult<Vec<u8>> {
     let mut content = Vec::new();
     let mut file = open(fs, path)?.take(max_bytes as u64 + 1);
     file.read_to_end(&mut content).map_err(|error| failure(&error, "read", path))?;
     if content.len() > max_bytes {
-        return Err(format!(
+        return Err(error!(
+            LimitExceeded,
             "File too large: '{}' has more than {max_bytes} bytes. read_text_file can return its head or tail",
             path.display()
         ));
@@ -100,7 +104,7 @@ pub(super) fn whole(fs: &Fs, path: &Path, max_bytes: usize) -> Result<Vec<u8>, S
     Ok(content)
 }
 
-fn open(fs: &Fs, path: &Path) -> Result<File, String> {
+fn open(fs: &Fs, path: &Path) -> CodedResult<File> {
     let regular = fs.metadata(path).and_then(|metadata| require_regular(&metadata));
     regular.and_then(|()| File::open(fs, path)).map_err(|error| failure(&error, "open", path))
 }

@@ -9,43 +9,51 @@ use nexus::kernel::command::XattrMode;
 use nexus::kernel::fs::XattrFlags;
 use nexus::kernel::vfs::SetAttr;
 use nexus::{Fs, Metadata, OpenOptions};
+use nexus_errors::{CodedResult, error};
 
-use super::{Answer, Call, failure, require_regular};
+use super::call::{Answer, Call, require_regular};
+use crate::failure::failure;
 
-pub(super) fn file(call: &Call<'_>) -> Result<Answer, String> {
+pub(super) fn file(call: &Call<'_>) -> CodedResult<Answer> {
     store(call, &call.path()?, call.get::<String>("content")?.as_bytes())?;
     Ok(Answer::Text(format!("Successfully wrote to {}", call.get::<String>("path")?)))
 }
 
-pub(super) fn directory(call: &Call<'_>) -> Result<Answer, String> {
+pub(super) fn directory(call: &Call<'_>) -> CodedResult<Answer> {
     let path = call.path()?;
     call.scope.fs.create_dir_all(&path).map_err(|error| failure(&error, "mkdir", &path))?;
     Ok(Answer::Text(format!("Successfully created directory {}", call.get::<String>("path")?)))
 }
 
 /// A symbolic link is moved itself, as by mv(1).
-pub(super) fn rename(call: &Call<'_>) -> Result<Answer, String> {
-    let (source, destination) = (call.get::<String>("source")?, call.get::<String>("destination")?);
+pub(super) fn rename(call: &Call<'_>) -> CodedResult<Answer> {
+    let source = call.get::<String>("source")?;
+    let destination = call.get::<String>("destination")?;
     let entry = |typed: &str| {
         let path = call.scope.absolute(typed)?;
         match path.parent().filter(|dir| call.scope.contains(dir)).zip(path.file_name()) {
             Some((dir, name)) => Ok(call.scope.follow(dir)?.join(name)),
-            None => Err(format!("Access denied - cannot move or replace the allowed directory {}", path.display())),
+            None => Err(error!(
+                PermissionDenied,
+                "Access denied - cannot move or replace the allowed directory {}",
+                path.display()
+            )),
         }
     };
-    let (from, to) = (entry(&source)?, entry(&destination)?);
+    let from = entry(&source)?;
+    let to = entry(&destination)?;
     match call.scope.fs.rename_no_replace(&from, &to) {
         Ok(()) => Ok(Answer::Text(format!("Successfully moved {source} to {destination}"))),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-            Err(format!("Destination already exists: {}", to.display()))
+            Err(error!(AlreadyExists, "Destination already exists: {}", to.display()))
         }
-        Err(error) => Err(format!("{} -> '{}'", failure(&error, "rename", &from), to.display())),
+        Err(error) => Err(failure(&error, "rename", &from).reword(|error| format!("{error} -> '{}'", to.display()))),
     }
 }
 
 /// Makes `content` the content of a file, durably. A rename does that atomically, but the file is overwritten in place
 /// if a new one could not stand in for it.
-pub(super) fn store(call: &Call<'_>, path: &Path, content: &[u8]) -> Result<(), String> {
+pub(super) fn store(call: &Call<'_>, path: &Path, content: &[u8]) -> CodedResult<()> {
     let fs = &call.scope.fs;
     let old = match fs.metadata(path).and_then(|old| require_regular(&old).map(|()| old)) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
@@ -113,7 +121,8 @@ fn copy_attributes(fs: &Fs, from: &Metadata, to: &Metadata) -> nexus::kernel::Re
 
 /// Writes over the old content, and puts that back after a failure. Nothing is cut off until the rest is durable.
 fn overwrite(fs: &Fs, path: &Path, content: &[u8]) -> io::Result<()> {
-    let (mut file, mut covered) = (OpenOptions::new().read(true).write(true).open(fs, path)?, Vec::new());
+    let mut file = OpenOptions::new().read(true).write(true).open(fs, path)?;
+    let mut covered = Vec::new();
     let old_size = file.metadata()?.len();
     (&mut file).take(content.len() as u64).read_to_end(&mut covered)?;
     let mut put = |bytes: &[u8], size: u64| {
