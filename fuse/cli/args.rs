@@ -7,8 +7,8 @@ use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::error::ErrorKind;
 use clap::{Arg, Args, Command};
 use nexus::config::{Count, CredentialsFile, LimitsChange, Rate, StoreUrl, input};
-
 use nexus_control::StoreLimitsText;
+use nexus_errors::{CodedResult, ErrorCode, OrCode};
 
 /// The help of `--no-fencing`.
 pub const NO_FENCING_HELP: &str = "Allow a service without conditional writes, such as Backblaze B2. Two machines \
@@ -69,16 +69,16 @@ pub struct LocationArgs {
 
 impl LocationArgs {
     /// The store's own credentials file, with an absolute path.
-    pub fn credentials(&self) -> Result<Option<CredentialsFile>, String> {
+    pub fn credentials(&self) -> CodedResult<Option<CredentialsFile>> {
         let Some(file) = &self.credentials_file else { return Ok(None) };
-        let file = input::path_from(file, None)?;
+        let file = input::path_from(file, None).or_code(ErrorCode::InvalidInput)?;
         Ok(Some(CredentialsFile { file, profile: self.profile.clone() }))
     }
 }
 
 /// Leaves the slashes in a prefix alone: in an existing bucket, `a//b` and `a/b` are different prefixes.
-fn parse_url(text: &str) -> Result<StoreUrl, String> {
-    input::url_text(text)?.parse()
+fn parse_url(text: &str) -> CodedResult<StoreUrl> {
+    input::url_text(text).and_then(|url| url.parse()).or_code(ErrorCode::InvalidInput)
 }
 
 /// The request and bandwidth limits of a store or bucket.

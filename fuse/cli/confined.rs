@@ -4,16 +4,19 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 
 use clap::Args;
-pub use nexus_control::format::command_line;
+use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{Blob, CommandSpec, RawPath, RightsSpec, Scope};
+use serde::Deserialize;
 
-use super::args::typed_path;
-use super::commands::Variable;
-use super::services::{absolute, agent_name};
-use super::{connect, find, rules};
+use crate::args::typed_path;
+use crate::services::{absolute, agent_name};
+use crate::{connect, find, rules};
+
+pub use nexus_control::format::command_line;
 
 const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 /// The programs whose first argument is a script. Digits and dots may follow these names.
@@ -43,7 +46,7 @@ pub struct RightsArgs {
 
 impl RightsArgs {
     /// Resolves the paths. The current directory counts if it is on a Nexus mount.
-    pub fn spec(&self) -> Result<RightsSpec, String> {
+    pub fn spec(&self) -> CodedResult<RightsSpec> {
         let resolve = |paths: &[PathBuf]| paths.iter().map(|path| absolute(path)).collect::<Result<Vec<_>, _>>();
         let (hide, read_only) = (self.hide.clone(), self.read_only.clone());
         let mut scope = Scope { read: resolve(&self.read)?, write: resolve(&self.write)?, hide, read_only };
@@ -63,7 +66,7 @@ pub struct EnvArgs {
 
 impl EnvArgs {
     /// Returns a command with these variables and the caller's `PATH`, and with its script, if it has one.
-    pub fn command(&self, argv: &[OsString]) -> Result<CommandSpec, String> {
+    pub fn command(&self, argv: &[OsString]) -> CodedResult<CommandSpec> {
         let path = Variable { name: "PATH".into(), value: None };
         let value = |Variable { name, value }: &Variable| {
             Some((name.clone(), value.clone().or_else(|| std::env::var(name).ok())?))
@@ -81,7 +84,7 @@ impl EnvArgs {
 ///
 /// The script is the program if that is given by a path, or the file that a known interpreter runs. A binary that is
 /// given by an absolute path outside all Nexus mounts is run where it is.
-pub fn script(argv: &[OsString], dir: &Path) -> Result<Option<(usize, Blob)>, String> {
+pub fn script(argv: &[OsString], dir: &Path) -> CodedResult<Option<(usize, Blob)>> {
     let Some(program) = argv.first().map(Path::new) else { return Ok(None) };
     let name = program.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let is_installed = program.is_absolute() || program.components().count() == 1;
@@ -95,13 +98,14 @@ pub fn script(argv: &[OsString], dir: &Path) -> Result<Option<(usize, Blob)>, St
     let (path, mut content) = (dir.join(typed), Vec::new());
     File::open(&path)
         .and_then(|file| file.take(MAX_SCRIPT_BYTES + 1).read_to_end(&mut content))
-        .map_err(|error| format!("cannot read the script {}: {error}", printable(typed)))?;
+        .with_context(|| format!("cannot read the script {}", printable(typed)))?;
     let is_installed = typed.is_absolute() && path.canonicalize().is_ok_and(|path| find::around(&path).is_none());
     if content.starts_with(b"\x7fELF") && is_installed {
         return Ok(None);
     }
     if content.len() as u64 > MAX_SCRIPT_BYTES {
-        return Err(format!(
+        return Err(error!(
+            LimitExceeded,
             "{} is too large to pin: the limit is 256 KiB. Install it, and give its absolute path",
             printable(typed)
         ));
@@ -112,7 +116,7 @@ pub fn script(argv: &[OsString], dir: &Path) -> Result<Option<(usize, Blob)>, St
     {
         // Linux would not find its interpreter, and a shell would take each carriage return for a part of a word.
         let text = String::from_utf8(content)
-            .map_err(|_| format!("{}, line 1: the line ends in a carriage return", printable(typed)))?;
+            .map_err(|_| error!(InvalidInput, "{}, line 1: the line ends in a carriage return", printable(typed)))?;
         content = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").into_bytes();
     }
     Ok(Some((position, Blob(content))))
@@ -141,6 +145,38 @@ fn script_argument<'a>(interpreter: &str, argv: &'a [OsString], dir: &Path) -> O
     None
 }
 
+/// An environment variable of the command.
+#[derive(Deserialize, Debug, Clone, PartialEq)]
+#[serde(try_from = "String")]
+pub struct Variable {
+    pub name: String,
+    /// `None` passes the caller's value on, if there is one.
+    pub value: Option<String>,
+}
+
+impl FromStr for Variable {
+    type Err = CodedError;
+
+    fn from_str(text: &str) -> CodedResult<Variable> {
+        let (name, value) = text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value.to_owned())));
+        if name.is_empty() || name.contains(char::is_whitespace) || text.contains('\0') {
+            return Err(error!(
+                InvalidInput,
+                "invalid variable: expected NAME or NAME=VALUE, with no spaces in the name"
+            ));
+        }
+        Ok(Variable { name: name.to_owned(), value })
+    }
+}
+
+impl TryFrom<String> for Variable {
+    type Error = CodedError;
+
+    fn try_from(text: String) -> CodedResult<Variable> {
+        text.parse()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -156,6 +192,6 @@ mod tests {
         for line in ["cat a.sh", "sh -ec a.sh", "python3 -m pytest a.sh", "/bin/sh"] {
             assert_eq!(find(line), Ok(None), "{line}");
         }
-        assert!(find("./missing.sh").unwrap_err().starts_with("cannot read the script ./missing.sh"));
+        assert!(find("./missing.sh").unwrap_err().to_string().starts_with("cannot read the script ./missing.sh"));
     }
 }

@@ -6,22 +6,19 @@ use std::time::Duration;
 
 use nexus::config::Environment;
 use nexus::data_dir::{DataDir, Found, Layout};
-use nexus_kernel::util::text::printable;
-use nexus_kernel::vfs::is_attached;
-use nexus_kernel::{FileId, ZoneIndex};
-
-use super::output::warn;
-use super::{connect, rooted};
+use nexus_control::calls::{self, Call};
 use nexus_control::{Client, ControlError, Parts, Reply, Request, Status, Token};
+use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode, error};
+use nexus_kernel::util::text::printable;
 use nexus_mount::mounting::table::{self, Entry};
 use nexus_mount::mounting::through_parent;
 use nexus_mount::remote::RemoteMount;
-use nexus_server::SNAPSHOTS_DIR;
+
+use crate::connect;
+use crate::output::warn;
 
 /// The timeout for one step of a long operation, which may transfer several segments over a slow network.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Follows the name of what a daemon cannot do if [`Volume::request_if_known`] returns `None`.
-pub const NEEDS_NEWER_DAEMON: &str = "needs a daemon of version 0.2.0 or later: upgrade it, and mount the volume again";
 
 const SHARED_SOCKET_ADVICE: &str = "if its daemon has a shared socket, set NEXUS_SOCKET to that";
 
@@ -76,9 +73,9 @@ impl Volume {
     }
 
     /// Fails if the volume was found through a read-only mount. The daemon knows only whether all its mounts are.
-    pub fn check_writable(&self) -> Result<(), String> {
+    pub fn check_writable(&self) -> CodedResult<()> {
         match self.mount.as_ref().is_some_and(Entry::is_read_only) {
-            true => Err(nexus::Error::ReadOnly(self.mount.iter().map(|mount| &mount.target).collect()).to_string()),
+            true => Err(nexus::Error::ReadOnly(self.mount.iter().map(|mount| &mount.target).collect()).into()),
             false => Ok(()),
         }
     }
@@ -101,9 +98,9 @@ impl Volume {
 
     /// A client for its local daemon, which presents `token` instead of that of the process.
     pub fn client_with(&self, token: Option<Token>) -> Result<Client, ControlError> {
-        let has_token = token.is_some() || matches!(Token::of_process(), Ok(Some(_)));
+        let has_token = token.is_some() || matches!(Token::find(), Ok(Some(_)));
         let client = |socket: &Path| Ok(token.into_iter().fold(Client::new(socket), Client::with_token));
-        let refuse = |problem: &str| Err(ControlError::Refused(format!("{problem}: {SHARED_SOCKET_ADVICE}")));
+        let refuse = |problem: &str| Err(error!(PermissionDenied, "{problem}").hint(SHARED_SOCKET_ADVICE).into());
         // Anybody can make a mount whose source leads to a socket of theirs.
         let is_untrusted = || self.mount.is_some() && self.owner().is_some_and(|uid| uid != own_uid() && uid != 0);
         match (&self.data, self.shared_socket()) {
@@ -129,44 +126,53 @@ impl Volume {
     }
 
     /// Sends a request to its daemon, and turns a failure into a message for the user.
-    pub fn request(&self, request: &Request, timeout: Duration) -> Result<Reply, String> {
+    pub fn request(&self, request: &Request, timeout: Duration) -> CodedResult<Reply> {
         self.ask(request, timeout).map_err(|error| self.explain(error))
     }
 
     /// Sends a request whose result is streamed to `parts`, and turns a failure into a message for the user.
-    pub fn stream(&self, request: &Request, timeout: Duration, parts: &mut Parts<'_>) -> Result<Reply, String> {
+    pub fn stream(&self, request: &Request, timeout: Duration, parts: &mut Parts<'_>) -> CodedResult<Reply> {
         self.client().and_then(|client| client.stream(request, timeout, parts)).map_err(|error| self.explain(error))
     }
 
-    /// Sends a request that version 0.2.0 added. Returns `None` if the daemon does not know it.
-    pub fn request_if_known(&self, request: &Request, timeout: Duration) -> Result<Option<Reply>, String> {
-        match self.ask(request, timeout) {
-            Err(ControlError::Refused(problem)) if problem.contains("unknown variant") => Ok(None),
-            reply => reply.map(Some).map_err(|error| self.explain(error)),
-        }
+    /// Sends a request whose reply says nothing.
+    pub fn send(&self, request: impl Into<Request>) -> CodedResult<()> {
+        self.request(&request.into(), STEP_TIMEOUT).map(drop)
+    }
+
+    /// Sends a typed request, and explains its failure.
+    pub fn call<T>(&self, call: Call<T>) -> CodedResult<T> {
+        self.call_within(call, STEP_TIMEOUT)
+    }
+
+    /// Like [`Volume::call`], with another timeout.
+    pub fn call_within<T>(&self, call: Call<T>, timeout: Duration) -> CodedResult<T> {
+        self.try_call(call, timeout).map_err(|error| self.explain(error))
+    }
+
+    /// Sends a typed request, for a caller that handles the kinds of failure.
+    pub fn try_call<T>(&self, call: Call<T>, timeout: Duration) -> Result<T, ControlError> {
+        self.client()?.call(call, timeout)
     }
 
     /// Turns a failed request into a message for the user.
-    pub fn explain(&self, error: ControlError) -> String {
+    pub fn explain(&self, error: ControlError) -> CodedError {
         match error {
             ControlError::NobodyThere(_) if self.shared_socket().is_some() => {
-                format!("{error}: check NEXUS_SOCKET, and that the volume is mounted with --shared-socket")
+                CodedError::from(error).hint("check NEXUS_SOCKET, and that the volume is mounted with --shared-socket")
             }
-            ControlError::NotOurs(_) if shared_socket().is_none() => format!("{error}: {SHARED_SOCKET_ADVICE}"),
+            ControlError::NotOurs(_) if shared_socket().is_none() => CodedError::from(error).hint(SHARED_SOCKET_ADVICE),
             ControlError::NobodyThere(_) if self.mount.is_some() => {
-                format!("the daemon of {} is not running: mount the volume again", self.name())
+                error!(NotMounted, "the daemon of {} is not running", self.name()).hint("mount the volume again")
             }
-            ControlError::NobodyThere(_) => format!("{} is not mounted: mount it first", self.name()),
-            error => error.to_string(),
+            ControlError::NobodyThere(_) => error!(NotMounted, "{} is not mounted", self.name()).hint("mount it first"),
+            error => error.into(),
         }
     }
 
     /// Requests its daemon's status.
-    pub fn status(&self, timeout: Duration) -> Result<Box<Status>, String> {
-        match self.request(&Request::Status, timeout)? {
-            Reply::Status(status) => Ok(status),
-            other => Err(unexpected(&other)),
-        }
+    pub fn status(&self, timeout: Duration) -> CodedResult<Box<Status>> {
+        self.call_within(calls::status(), timeout)
     }
 
     /// Its mount point, data directory or server, for messages.
@@ -179,31 +185,23 @@ impl Volume {
     }
 }
 
-/// The error for a reply that does not match its request.
-pub fn unexpected(reply: &Reply) -> String {
-    let reply = serde_json::to_value(reply).unwrap_or_default();
-    format!(
-        "unexpected reply {} from the daemon: does `nexus-fuse status` show another version than {}?",
-        reply.get("is").unwrap_or(&reply),
-        env!("CARGO_PKG_VERSION")
-    )
-}
-
 /// Whether `entry` is the mount at `target`, or a bind mount of it.
 pub fn is_same_file_system(target: &Path, entry: &Entry) -> bool {
     matches!(table::mount_at(target), Ok(Some(other)) if other.device == entry.device)
 }
 
 /// All Nexus mounts in this namespace, oldest first. A bind mount is left out while an older mount of it exists.
-pub fn without_bind_mounts() -> Result<Vec<Volume>, String> {
-    let (mut devices, mut volumes) = (std::collections::HashSet::new(), with_bind_mounts()?);
+pub fn without_bind_mounts() -> CodedResult<Vec<Volume>> {
+    let mut devices = std::collections::HashSet::new();
+    let mut volumes = with_bind_mounts()?;
     volumes.retain(|volume| devices.insert(volume.mount.as_ref().map(|mount| mount.device)));
     Ok(volumes)
 }
 
 /// The oldest mount of each volume in this namespace.
-pub fn mounted() -> Result<Vec<Volume>, String> {
-    let (mut directories, mut volumes) = (std::collections::HashSet::new(), without_bind_mounts()?);
+pub fn mounted() -> CodedResult<Vec<Volume>> {
+    let mut directories = std::collections::HashSet::new();
+    let mut volumes = without_bind_mounts()?;
     volumes.retain(|volume| volume.data.as_deref().is_none_or(|data| directories.insert(resolve(data))));
     Ok(volumes)
 }
@@ -222,14 +220,14 @@ fn default_data() -> Option<PathBuf> {
 }
 
 /// All Nexus entries in the mount table, oldest first.
-pub fn with_bind_mounts() -> Result<Vec<Volume>, String> {
+pub fn with_bind_mounts() -> CodedResult<Vec<Volume>> {
     let environment = Environment::of_process();
-    let entries = table::nexus_mounts().map_err(|error| format!("cannot read the mount table: {error}"))?;
+    let entries = table::nexus_mounts().context("cannot read the mount table")?;
     Ok(entries.into_iter().map(|entry| Volume { data: data_of(&environment, &entry), mount: Some(entry) }).collect())
 }
 
 /// The data directory of a mount, derived from its source. A bare name is relative to the user who mounted it.
-fn data_of(environment: &Environment, entry: &Entry) -> Option<PathBuf> {
+pub fn data_of(environment: &Environment, entry: &Entry) -> Option<PathBuf> {
     let user = own_uid().to_string();
     let is_mine = entry.super_options.split(',').filter_map(|word| word.strip_prefix("user_id=")).any(|id| id == user);
     if !is_mine && !entry.source.contains('/') {
@@ -239,7 +237,7 @@ fn data_of(environment: &Environment, entry: &Entry) -> Option<PathBuf> {
 }
 
 /// The newest Nexus mount at `target`.
-pub fn by_mount_point(target: &Path) -> Result<Option<Volume>, String> {
+pub fn by_mount_point(target: &Path) -> CodedResult<Option<Volume>> {
     let target = resolve(target);
     Ok(with_bind_mounts()?
         .into_iter()
@@ -250,7 +248,8 @@ pub fn by_mount_point(target: &Path) -> Result<Option<Volume>, String> {
 /// The volume that `path` is in, also through a zone, an attached bucket or a branch. `path` is absolute and has no
 /// symbolic links.
 pub fn around(path: &Path) -> Option<Volume> {
-    let (entry, volumes) = (mount_containing(path).ok()?.filter(Entry::is_ours)?, with_bind_mounts().ok()?);
+    let entry = mount_containing(path).ok()?.filter(Entry::is_ours)?;
+    let volumes = with_bind_mounts().ok()?;
     let rank = |volume: &Volume| {
         let mount = volume.mount.as_ref()?;
         match entry.is_branch() {
@@ -277,62 +276,23 @@ pub fn by_branch_mount_point(target: &Path) -> Option<Volume> {
     table::mount_at(&target).ok()?.filter(Entry::is_branch).and_then(|_| around(&target))
 }
 
-/// The volume's mount that contains `path`, and the canonical path. Fails for a path in a zone or attached bucket.
-pub fn containing(path: &Path) -> Result<(Volume, PathBuf), String> {
-    within(path, false)
-}
-
-/// The mount of a volume or zone that contains `path`, and the canonical path.
-pub fn containing_zones(path: &Path) -> Result<(Volume, PathBuf), String> {
-    within(path, true)
-}
-
-/// Like [`containing_zones`], but also for a volume without a mount, whose paths are not those of this machine.
-pub fn of_path(path: &Path) -> Result<(Volume, PathBuf), String> {
-    rooted::locate(path).map_or_else(|| containing_zones(path), Ok)
-}
-
-fn within(path: &Path, accepts_zones: bool) -> Result<(Volume, PathBuf), String> {
-    if let Some((volume, _)) = rooted::locate(path) {
-        return Err(format!("this command needs a path in a local mount, and {} is a server's volume", volume.name()));
-    }
-    let path = path.canonicalize().map_err(|error| format!("cannot access {}: {error}", path.display()))?;
-    let entry = mount_containing(&path)?.filter(Entry::is_ours);
-    let entry = entry.ok_or_else(|| format!("{} is not on a Nexus mount", path.display()))?;
-    if entry.is_branch() {
-        let (path, target) = (path.display(), entry.target.display());
-        return Err(format!("{path} is in the branch that is mounted at {target}: use the volume's own mount"));
-    }
-    // In a mount with a mount table, the inode number tells zones and buckets from the volume's own files.
-    let id = |path: &Path| path.symlink_metadata().map_or(FileId::ROOT, |metadata| FileId(metadata.ino()));
-    let (is_zone, top) = match Some(&path).filter(|_| entry.is_nexus()).map(|path| id(path)) {
-        None => (entry.is_zone(), Some(entry.target.as_path())),
-        Some(file) if file.zone() == ZoneIndex(0) => (false, None),
-        Some(file) => (!is_attached(file), path.ancestors().take_while(|dir| id(dir).zone() == file.zone()).last()),
-    };
-    match top {
-        Some(top) if top.parent().is_some_and(|dir| dir.ends_with(SNAPSHOTS_DIR)) && !accepts_zones => {
-            Err(format!("{} is in a snapshot, which is read-only", path.display()))
-        }
-        Some(top) if !(is_zone && accepts_zones) => Err(nested_error(&path, top, is_zone)),
-        _ => Ok((Volume { data: data_of(&Environment::of_process(), &entry), mount: Some(entry) }, path)),
-    }
-}
-
 /// The mount that contains `path`: the deepest, and the newest of those on the same mount point.
-fn mount_containing(path: &Path) -> Result<Option<Entry>, String> {
-    table::containing(path).map_err(|error| format!("cannot read the mount table: {error}"))
+pub fn mount_containing(path: &Path) -> CodedResult<Option<Entry>> {
+    table::containing(path).context("cannot read the mount table")
 }
 
 /// The error for a path in a zone or attached bucket, where the command does not apply.
-fn nested_error(path: &Path, top: &Path, is_zone: bool) -> String {
+pub fn nested_error(path: &Path, top: &Path, is_zone: bool) -> CodedError {
     let (path, target) = (path.display(), top.display());
     match is_zone {
         true => {
-            format!("{path} is in the zone at {target}, where each member writes to its own default store")
+            error!(InvalidState, "{path} is in the zone at {target}, where each member writes to its own default store")
         }
         false => {
-            format!("{path} is in the bucket that is attached at {target}: its files are uploaded at fsync and close")
+            error!(
+                InvalidState,
+                "{path} is in the bucket that is attached at {target}: its files are uploaded at fsync and close"
+            )
         }
     }
 }
@@ -340,13 +300,13 @@ fn nested_error(path: &Path, top: &Path, is_zone: bool) -> String {
 /// The server's volume; else the mount that contains the current directory, also from within a zone, an attached bucket,
 /// a branch or a remote mount; else the volume behind `NEXUS_SOCKET`; else the default volume if `serve` has it open; else the only
 /// mount; else the only served volume.
-pub fn nearest() -> Result<Volume, String> {
+pub fn nearest() -> CodedResult<Volume> {
     nearest_quietly()
         .map(|volume| if volume.data.is_some() || volume.mount.is_some() { announced(volume) } else { volume })
 }
 
 /// Like [`nearest`], without reporting the choice.
-pub fn nearest_quietly() -> Result<Volume, String> {
+pub fn nearest_quietly() -> CodedResult<Volume> {
     if connect::has_server() {
         return Ok(Volume::OF_SERVER);
     }
@@ -359,15 +319,16 @@ pub fn nearest_quietly() -> Result<Volume, String> {
         (None, [only]) => Ok(only.clone()),
         (None, []) => match served().as_slice() {
             [only] => Ok(only.clone()),
-            [] => Err("no volume is mounted: select a served one with --mount, or a server with --server".to_owned()),
-            _ => Err("several volumes are served: select one with --mount".to_owned()),
+            [] => Err(error!(NotMounted, "no volume is mounted")
+                .hint("select a served one with --mount, or a server with --server")),
+            _ => Err(error!(InvalidInput, "several volumes are served").hint("select one with --mount")),
         },
-        (None, _) => Err("several volumes are mounted: select one with --mount".to_owned()),
+        (None, _) => Err(error!(InvalidInput, "several volumes are mounted").hint("select one with --mount")),
     }
 }
 
 /// The volume that `path` is in, or below whose mount point it is on another file system.
-fn enclosing(path: &Path) -> Result<Option<Volume>, String> {
+fn enclosing(path: &Path) -> CodedResult<Option<Volume>> {
     if let Some(volume) = around(path) {
         return Ok(Some(volume));
     }
@@ -376,34 +337,16 @@ fn enclosing(path: &Path) -> Result<Option<Volume>, String> {
     Ok(with_bind_mounts()?.into_iter().filter(contains).max_by_key(depth))
 }
 
-/// The volume that `name` names, else that of the first of `paths` that is on a mount, else [`nearest`].
-pub fn by_paths<'a>(name: Option<&Path>, paths: impl IntoIterator<Item = &'a Path>) -> Result<Volume, String> {
-    if name.is_none() && connect::has_server() {
-        return Ok(Volume::OF_SERVER);
-    }
-    let named = || name.and_then(|name| by_name(Some(name), None).ok());
-    if let Some(volume) = rooted::selected().or_else(|| named().filter(Volume::has_paths_from_root)) {
-        return Ok(volume);
-    }
-    let volume_at = |path: &Path| around(path).or_else(|| RemoteMount::around(path).map(Volume::of_remote));
-    let by_path = paths.into_iter().filter_map(resolve_parents).find_map(|path| Some((volume_at(&path)?, path)));
-    match (name, by_path) {
-        (Some(name), Some((volume, path))) => check_within(name, &path).map(|()| volume),
-        (Some(name), None) => by_name(Some(name), None),
-        (None, Some((volume, _))) => Ok(volume),
-        (None, None) => nearest(),
-    }
-}
-
 /// Checks that `path`, which need not exist yet, is on a mount of the volume `name`.
-pub fn check_within(name: &Path, path: &Path) -> Result<(), String> {
+pub fn check_within(name: &Path, path: &Path) -> CodedResult<()> {
     let real = |volume: &Volume| volume.data.as_deref().map(resolve);
-    let (named, resolved) = (by_name(Some(name), None)?, resolve(path));
+    let named = by_name(Some(name), None)?;
+    let resolved = resolve(path);
     match enclosing(&resolved)? {
         // Its paths are not those of this machine.
         _ if named.has_paths_from_root() => Ok(()),
         Some(volume) if real(&volume) == real(&named) => Ok(()),
-        _ => Err(format!("{} is not in {}, the volume that --mount names", path.display(), named.name())),
+        _ => Err(error!(InvalidInput, "{} is not in {}, the volume that --mount names", path.display(), named.name())),
     }
 }
 
@@ -427,12 +370,12 @@ fn warn_if_within_another(default: &Volume) {
 }
 
 /// The default volume if it exists and `is_usable`, as in 0.1.0; else [`nearest`].
-fn unnamed(file: Option<&Path>, is_usable: fn(&Path) -> bool) -> Result<Volume, String> {
+fn unnamed(file: Option<&Path>, is_usable: fn(&Path) -> bool) -> CodedResult<Volume> {
     let is_in_remote = || std::env::current_dir().is_ok_and(|here| RemoteMount::around(&here).is_some());
     if connect::has_server() || file.is_none() && (shared_socket().is_some() || is_in_remote()) {
         return nearest();
     }
-    let config = nexus::Config::load(file, nexus::Settings::default()).map_err(|error| error.to_string())?;
+    let config = nexus::Config::load(file, nexus::Settings::default())?;
     let default = existing(config.data.clone());
     if file.is_some() || default.is_ok() && is_usable(&config.data) || mounted()?.is_empty() && served().is_empty() {
         return default.map(announced).inspect(warn_if_within_another);
@@ -441,27 +384,29 @@ fn unnamed(file: Option<&Path>, is_usable: fn(&Path) -> bool) -> Result<Volume, 
 }
 
 /// The volume for `fsck`, which also works on a default volume that is not mounted. See [`by_name`].
-pub fn to_check(name: Option<&Path>, file: Option<&Path>) -> Result<Volume, String> {
+pub fn to_check(name: Option<&Path>, file: Option<&Path>) -> CodedResult<Volume> {
     if name.is_some() { by_name(name, file) } else { unnamed(file, |_| true) }
 }
 
 /// Resolves `name` as a mount point, else as a volume name or data directory. Without a name, returns the volume that
 /// `mount` would use with the configuration file `file` if it is mounted, else [`nearest`].
-pub fn by_name(name: Option<&Path>, file: Option<&Path>) -> Result<Volume, String> {
+pub fn by_name(name: Option<&Path>, file: Option<&Path>) -> CodedResult<Volume> {
     let Some(name) = name else {
         return unnamed(file, |data| matches!(DataDir::holder(data), Ok(Some(_))));
     };
     if !connect::server_flags().server.is_empty() {
-        return Err(format!("a server has one volume: leave out {}, or --server", printable(name)));
+        return Err(
+            error!(InvalidInput, "a server has one volume").hint(format!("leave out {}, or --server", printable(name)))
+        );
     }
-    let name = &nexus::config::input::path(name)?;
+    let name = &nexus::config::input::path(name).or_code(ErrorCode::InvalidInput)?;
     if let Some(volume) = by_mount_point(name)?.or_else(|| by_branch_mount_point(name)) {
         return Ok(volume);
     }
     if let Some(remote) = RemoteMount::at(name) {
         return Ok(Volume::of_remote(remote));
     }
-    let by_path = std::path::absolute(name).map_err(|error| format!("cannot access {}: {error}", name.display()))?;
+    let by_path = std::path::absolute(name).with_context(|| format!("cannot access {}", name.display()))?;
     match Environment::of_process().volume(name) {
         Ok(data) if data.is_dir() || !by_path.exists() => existing(data),
         _ => existing(by_path),
@@ -474,15 +419,16 @@ pub fn is_data_dir(path: &Path) -> bool {
     matches!(found, Ok(Found::Volume(_) | Found::Unfinished(_)) | Err(nexus::Error::Damaged { .. }))
 }
 
-fn existing(data: PathBuf) -> Result<Volume, String> {
+fn existing(data: PathBuf) -> CodedResult<Volume> {
     let is_absent = || data.symlink_metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound);
     let neither = || match mount_containing(&resolve(&data)) {
-        Ok(Some(entry)) if entry.is_ours() && is_absent() => format!("{} does not exist", data.display()),
+        Ok(Some(entry)) if entry.is_ours() && is_absent() => error!(NotFound, "{} does not exist", data.display()),
         Ok(Some(entry)) if entry.is_nexus() || entry.is_branch() => {
-            format!("{} is in the mount {}: give the mount point instead", data.display(), entry.target.display())
+            error!(InvalidInput, "{} is in the mount {}", data.display(), entry.target.display())
+                .hint("give the mount point instead")
         }
         Ok(Some(entry)) if entry.is_ours() => nested_error(&data, &entry.target, entry.is_zone()),
-        _ => format!("{} is neither a Nexus mount point nor a volume", data.display()),
+        _ => error!(NotFound, "{} is neither a Nexus mount point nor a volume", data.display()),
     };
     match DataDir::inspect(&data) {
         Ok(Found::Nothing) | Err(nexus::Error::NotAVolume { .. }) => Err(neither()),
@@ -490,7 +436,7 @@ fn existing(data: PathBuf) -> Result<Volume, String> {
         Ok(Found::Volume(_) | Found::Unfinished(_)) | Err(nexus::Error::Damaged { .. }) => {
             Ok(Volume { data: Some(data), mount: None })
         }
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -511,6 +457,17 @@ pub fn resolve_parents(path: &Path) -> Option<PathBuf> {
         }
     }
     Some(resolved)
+}
+
+/// Whether a request failed because the daemon is too old to know it.
+pub fn is_unknown_request(error: &CodedError) -> bool {
+    error.code() == ErrorCode::UnknownRequest
+}
+
+/// The error for a feature that came with version 0.2.0.
+pub fn needs_newer_daemon(feature: &str) -> CodedError {
+    error!(UnknownRequest, "{feature} needs a daemon of version 0.2.0 or later")
+        .hint("upgrade it, and mount the volume again")
 }
 
 #[cfg(test)]

@@ -7,12 +7,14 @@ mod args;
 mod commands;
 mod confined;
 mod connect;
+mod endpoint;
+mod exit;
 mod find;
 mod help;
+mod lookup;
 mod mount_helper;
 mod output;
 mod progress;
-mod remote_mount;
 mod rooted;
 mod rules;
 mod server_args;
@@ -27,29 +29,23 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::Parser;
 use clap::error::{ContextKind, ContextValue};
+use clap::{CommandFactory, FromArgMatches, Parser};
+use nexus_errors::{CodedError, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
-
-use commands::{Command, mount, umount};
-use mount_helper::{MountCall, UmountCall};
 use nexus_mount::restart::{handover, program};
 
-pub use commands::mount::MountArgs;
-pub(crate) use confined::command_line;
-pub(crate) use output::{count, duration, size};
+use crate::commands::{Command, mount, umount};
+use crate::exit::{BROKEN_PIPE, CommandResult};
+use crate::mount_helper::{MountCall, UmountCall};
+use crate::output::PROGRAM;
 
-/// The name of the program.
-const PROGRAM: &str = "nexus-fuse";
+pub use commands::mount::MountArgs;
+
 /// The exit status of a mount helper that failed, as mount(8) documents it.
 const MOUNT_FAILED: u8 = 32;
 /// The exit status of a mount helper that was called incorrectly, as mount(8) documents it.
 const BAD_USAGE: u8 = 1;
-/// The exit status that shells report for a program killed by SIGPIPE.
-const BROKEN_PIPE: i32 = 128 + 13;
-
-/// A command's exit status, or an error message for the user.
-type CommandResult = Result<ExitCode, String>;
 
 /// A POSIX file system that keeps its content on local disk or in object storage, and shares directories between
 /// machines
@@ -102,14 +98,14 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
             Err(problem) => exit(Err(problem), BAD_USAGE),
         },
         Some(nexus_mount::mounting::helper::PROCESS_NAME) => {
-            exit(nexus_mount::mounting::helper::run().map(|()| ExitCode::SUCCESS).map_err(|error| error.to_string()), 1)
+            exit(nexus_mount::mounting::helper::run().map(|()| ExitCode::SUCCESS).map_err(CodedError::from), 1)
         }
         Some(nexus_mount::confine::PROCESS_NAME) => nexus_mount::confine::child::main(commands::new_sandbox),
         _ => {
             let Cli { command, mount, server } = parse(args);
             let checked = connect::init(server, mount.clone()).and_then(|()| command.check_server_flag());
             match checked.and_then(|()| mount.map_or(Ok(()), |mount| command.check_mount_flag(&mount))) {
-                Ok(()) => exit(command.run(), command.error_status()),
+                Ok(()) => exit(command.run(Cli::command), command.error_status()),
                 Err(problem) => exit(Err(problem), 1),
             }
         }
@@ -118,18 +114,19 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
 
 /// Runs as one of the processes of a restart, if the first argument says so.
 fn run_restart_step(args: &[OsString]) -> Option<CommandResult> {
-    let plan = || match Cli::try_parse_from(args.iter().skip(1)).map_err(|error| error.to_string())?.command {
+    let plan = || match Cli::try_parse_from(args.iter().skip(1)).or_code(ErrorCode::InvalidInput)?.command {
         Command::Mount(args) => mount::plan(&args),
-        _ => Err("expected the arguments of `mount`".to_owned()),
+        _ => Err(error!(InvalidInput, "expected the arguments of `mount`")),
     };
-    let text = |error: std::io::Error| error.to_string();
     Some(match args.get(1)?.to_str()? {
-        handover::FLAG => handover::run(args.get(2).map(OsString::as_os_str)).map_err(text),
-        program::PROBE_FLAG => program::answer_probe(plan().map(drop)).map(|()| ExitCode::SUCCESS).map_err(text),
+        handover::FLAG => handover::run(args.get(2).map(OsString::as_os_str)).map_err(CodedError::from),
+        program::PROBE_FLAG => {
+            program::answer_probe(plan().map(drop)).map(|()| ExitCode::SUCCESS).map_err(CodedError::from)
+        }
         program::TAKE_OVER_FLAG => plan().and_then(|(plan, extras)| {
             nexus_mount::daemon::logger::init(plan.config.log);
             let ended = nexus_mount::daemon::restart::take_over(plan, &extras);
-            ended.map(|()| ExitCode::SUCCESS).map_err(|failure| failure.to_string())
+            ended.map(|()| ExitCode::SUCCESS).map_err(CodedError::from)
         }),
         _ => return None,
     })
@@ -137,7 +134,14 @@ fn run_restart_step(args: &[OsString]) -> Option<CommandResult> {
 
 /// Parses the command line, or exits with a usage error in which the user's words are escaped.
 fn parse(args: Vec<OsString>) -> Cli {
-    Cli::try_parse_from(args).unwrap_or_else(|mut error| {
+    let parsed = Cli::command().try_get_matches_from(&args).and_then(|matches| {
+        let innermost = std::iter::successors(Some(&matches), |outer| Some(outer.subcommand()?.1)).last();
+        if innermost.is_some_and(|command| matches!(command.try_get_one("json"), Ok(Some(&true)))) {
+            output::expect_json();
+        }
+        Cli::from_arg_matches(&matches)
+    });
+    parsed.unwrap_or_else(|mut error| {
         for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {
             if let Some(ContextValue::String(text)) = error.get(kind) {
                 let escaped = printable(text).to_string();
@@ -147,8 +151,19 @@ fn parse(args: Vec<OsString>) -> Cli {
                 }
             }
         }
+        if error.use_stderr() && args.iter().take_while(|arg| *arg != "--").any(|arg| arg == "--json") {
+            output::expect_json();
+            output::print_json_error(&usage_error(&error));
+        }
         error.exit()
     })
+}
+
+/// The first paragraph of a usage error, on one line.
+fn usage_error(error: &clap::Error) -> CodedError {
+    let text = error.to_string();
+    let lines = text.trim_start_matches("error: ").lines().take_while(|line| !line.is_empty());
+    CodedError::new(ErrorCode::InvalidInput, lines.map(str::trim).collect::<Vec<_>>().join(" "))
 }
 
 /// Makes the program exit silently when the reader of its output, such as `head`, closes the pipe.
@@ -167,7 +182,7 @@ fn exit_quietly_on_broken_pipe() {
 /// Prints the error, if there is one, and returns the exit status.
 fn exit(result: CommandResult, error_status: u8) -> ExitCode {
     result.unwrap_or_else(|problem| {
-        output::warn(&problem);
+        output::report(&problem);
         ExitCode::from(error_status)
     })
 }

@@ -6,6 +6,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
+use nexus_errors::{CodedError, CodedResult, error};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// The arguments of the mount helper.
@@ -52,10 +53,10 @@ struct Parsed {
 
 impl MountCall {
     /// Parses the arguments after the program's name.
-    pub fn parse(args: impl Iterator<Item = OsString>) -> Result<MountCall, String> {
+    pub fn parse(args: impl Iterator<Item = OsString>) -> CodedResult<MountCall> {
         const USAGE: &str = "usage: mount.fuse.nexus NAME DIR [-sfnv] [-o OPTIONS]";
-        let parsed = parse(args, "sfnvr", "otN").map_err(|problem| format!("{problem}; {USAGE}"))?;
-        let [name, target] = <[OsString; 2]>::try_from(parsed.words).map_err(|_| USAGE.to_owned())?;
+        let parsed = parse(args, "sfnvr", "otN").map_err(|error| error.reword(|error| format!("{error}; {USAGE}")))?;
+        let [name, target] = <[OsString; 2]>::try_from(parsed.words).map_err(|_| error!(InvalidInput, "{USAGE}"))?;
         let flag = |letter| parsed.flags.contains(&letter);
         let mut options = parsed.options;
         if flag('r') {
@@ -75,10 +76,10 @@ impl MountCall {
 
 impl UmountCall {
     /// Parses the arguments after the program's name.
-    pub fn parse(args: impl Iterator<Item = OsString>) -> Result<UmountCall, String> {
+    pub fn parse(args: impl Iterator<Item = OsString>) -> CodedResult<UmountCall> {
         const USAGE: &str = "usage: umount.fuse.nexus DIR [-flnrv]";
-        let parsed = parse(args, "flnrv", "tN").map_err(|problem| format!("{problem}; {USAGE}"))?;
-        let [target] = <[OsString; 1]>::try_from(parsed.words).map_err(|_| USAGE.to_owned())?;
+        let parsed = parse(args, "flnrv", "tN").map_err(|error| error.reword(|error| format!("{error}; {USAGE}")))?;
+        let [target] = <[OsString; 1]>::try_from(parsed.words).map_err(|_| error!(InvalidInput, "{USAGE}"))?;
         let flag = |letter| parsed.flags.contains(&letter);
         Ok(UmountCall {
             target: target.into(),
@@ -91,12 +92,14 @@ impl UmountCall {
 }
 
 /// Moves this process, which must have one thread, into a mount namespace. Later paths resolve in that namespace.
-pub fn enter_namespace(namespace: &Path) -> Result<(), String> {
+pub fn enter_namespace(namespace: &Path) -> CodedResult<()> {
     let file = match namespace.to_str().and_then(|text| text.parse::<u32>().ok()) {
         Some(pid) => PathBuf::from(format!("/proc/{pid}/ns/mnt")),
         None => namespace.to_owned(),
     };
-    let failed = |error: std::io::Error| format!("cannot enter the mount namespace {}: {error}", file.display());
+    let failed = |error: std::io::Error| {
+        CodedError::from(error).context(format!("cannot enter the mount namespace {}", file.display()))
+    };
     let directory = std::env::current_dir();
     let handle = std::fs::File::open(&file).map_err(failed)?;
     move_into_link_name_space(handle.as_fd(), Some(LinkNameSpaceType::Mount)).map_err(|errno| failed(errno.into()))?;
@@ -107,7 +110,7 @@ pub fn enter_namespace(namespace: &Path) -> Result<(), String> {
 
 /// Separates positional arguments from flags. The letters in `plain` take no value and can be combined. Those in
 /// `valued` take the rest of their argument or the next one; only the values of `-o` and `-N` are kept.
-fn parse(args: impl Iterator<Item = OsString>, plain: &str, valued: &str) -> Result<Parsed, String> {
+fn parse(args: impl Iterator<Item = OsString>, plain: &str, valued: &str) -> CodedResult<Parsed> {
     let mut args = args;
     let mut parsed = Parsed { words: Vec::new(), flags: Vec::new(), options: Vec::new(), namespace: None };
     let mut only_words = false;
@@ -127,21 +130,28 @@ fn parse(args: impl Iterator<Item = OsString>, plain: &str, valued: &str) -> Res
                 parsed.flags.push(letter);
             } else if valued.contains(letter) {
                 let value = match rest.as_str() {
-                    "" => args.next().ok_or_else(|| format!("-{letter} needs a value"))?,
+                    "" => args.next().ok_or_else(|| error!(InvalidInput, "-{letter} needs a value"))?,
                     attached => attached.into(),
                 };
                 if letter == 'o' {
-                    parsed.options.push(value.into_string().map_err(|_| "options must be UTF-8".to_owned())?);
+                    parsed
+                        .options
+                        .push(value.into_string().map_err(|_| error!(InvalidInput, "options must be UTF-8"))?);
                 } else if letter == 'N' {
                     parsed.namespace = Some(value.into());
                 }
                 break;
             } else {
-                return Err(format!("unknown flag -{letter}"));
+                return Err(error!(InvalidInput, "unknown flag -{letter}"));
             }
         }
     }
     Ok(parsed)
+}
+
+pub fn is_in_other_namespace(pid: u32) -> bool {
+    let namespace = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
+    namespace(&pid.to_string()).is_some_and(|theirs| Some(theirs) != namespace("self"))
 }
 
 #[cfg(test)]
@@ -176,7 +186,7 @@ mod tests {
         assert!(all.fake && all.sloppy && all.verbose);
         assert_eq!(all.options, "ro");
         for line in ["photos", "a b c", "a b -x", "a b -o", ""] {
-            let error = MountCall::parse(words(line)).unwrap_err();
+            let error = MountCall::parse(words(line)).unwrap_err().to_string();
             assert!(error.contains("usage: mount.fuse.nexus NAME DIR"), "{line}: {error}");
         }
     }
@@ -188,7 +198,7 @@ mod tests {
             call,
             UmountCall { target: "/mnt/photos".into(), lazy: true, force: false, read_only: true, namespace: None }
         );
-        assert!(UmountCall::parse(words("a b")).unwrap_err().contains("usage"));
+        assert!(UmountCall::parse(words("a b")).unwrap_err().to_string().contains("usage"));
     }
 
     proptest::proptest! {

@@ -3,15 +3,24 @@
 //! File names, zone names and server replies come from other people, so everything printed here is escaped and
 //! cannot forge a line or control the terminal.
 
+use std::io::Write;
+use std::path::Path;
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::Args;
 use comfy_table::{Table, presets};
-pub use nexus_control::format::{count, duration, size};
+use nexus::state::Condition;
+use nexus_errors::{CodedError, ErrorCode, OrCode};
 use nexus_kernel::util::text::printable;
 use serde::Serialize;
 
-use super::{CommandResult, PROGRAM};
+use crate::exit::CommandResult;
+
+pub use nexus_control::format::{count, duration, size};
+
+/// Whether standard output still lacks the JSON that `--json` asks for.
+static OWES_JSON: AtomicBool = AtomicBool::new(false);
 
 /// The `--json` flag.
 #[derive(Args, Debug, Clone, Copy)]
@@ -25,7 +34,8 @@ impl Format {
     /// Prints a result: `value` with `--json`, otherwise `lines`.
     pub fn print(self, lines: &[String], value: &impl Serialize) -> CommandResult {
         if self.json {
-            println!("{}", escape_json(&serde_json::to_string_pretty(value).map_err(|error| error.to_string())?));
+            println!("{}", escape_json(&serde_json::to_string_pretty(value).or_code(ErrorCode::InvalidInput)?));
+            OWES_JSON.store(false, Ordering::Relaxed);
             return Ok(ExitCode::SUCCESS);
         }
         print_lines(lines)
@@ -48,6 +58,30 @@ pub fn print_lines(lines: &[String]) -> CommandResult {
 /// Prints an error or a notice on standard error.
 pub fn warn(message: &str) {
     eprintln!("{PROGRAM}: {}", printable(message));
+}
+
+/// Makes a failure print JSON, unless the command has printed its document by then.
+pub fn expect_json() {
+    OWES_JSON.store(true, Ordering::Relaxed);
+}
+
+/// Prints why the command failed: as text on standard error, and with `--json` on standard output too.
+pub fn report(error: &CodedError) {
+    warn(&error.to_string());
+    print_json_error(error);
+}
+
+/// Prints an error as one line of JSON, if that is expected.
+pub fn print_json_error(error: &CodedError) {
+    if OWES_JSON.swap(false, Ordering::Relaxed) {
+        // The exit status tells of the failure even if nobody reads the output.
+        let _ = writeln!(std::io::stdout(), "{}", json_error(error));
+    }
+}
+
+fn json_error(error: &CodedError) -> String {
+    let fields = serde_json::json!({ "code": error.code(), "message": error.message(), "hint": error.next_step() });
+    escape_json(&serde_json::json!({ "error": fields }).to_string())
 }
 
 /// The exit status of a check: 0 if it passed, otherwise 1.
@@ -89,6 +123,21 @@ pub fn escape_json(json: &str) -> String {
     json.chars().map(|c| if is_unsafe(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() }).collect()
 }
 
+/// The name of the program.
+pub const PROGRAM: &str = "nexus-fuse";
+
+/// A health condition as a line of `status` or `zone status`.
+pub fn condition_line(condition: &Condition) -> String {
+    field(if condition.is_error() { "Error" } else { "Warning" }, &condition.message)
+}
+
+/// Quotes a path for a shell.
+pub fn quote(path: &Path) -> String {
+    let text = path.display().to_string();
+    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+,@%:=".contains(c);
+    if text.chars().all(plain) { text } else { format!("'{}'", text.replace('\'', "'\\''")) }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -103,6 +152,14 @@ mod tests {
         let json = escape_json(&serde_json::to_string(name).unwrap());
         assert_eq!(json, r#""a\n  member b\u001b[2J\u007f\u009b\u202eé""#);
         assert_eq!(serde_json::from_str::<String>(&json).unwrap(), name);
+    }
+
+    #[test]
+    fn an_error_is_one_line_of_json_without_control_characters() {
+        let line = json_error(&nexus_errors::CodedError::new(ErrorCode::Busy, "a\n\u{9b}").hint("wait"));
+        assert!(!line.contains(char::is_control), "{line}");
+        let expected = serde_json::json!({ "error": { "code": "busy", "message": "a\n\u{9b}", "hint": "wait" } });
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&line).unwrap(), expected);
     }
 
     #[test]

@@ -4,11 +4,13 @@
 use std::path::{Component, Path, PathBuf};
 use std::sync::OnceLock;
 
-use super::connect;
-use super::find::{self, STEP_TIMEOUT, Volume};
-use nexus_control::{RawPath, Reply, Request};
+use nexus_control::{RawPath, calls};
+use nexus_errors::CodedResult;
 use nexus_mount::mounting::table;
 use nexus_mount::remote::RemoteMount;
+
+use crate::connect;
+use crate::find::{self, Volume};
 
 /// The volume of the first path that was converted, which that path no longer tells.
 static SELECTED: OnceLock<Volume> = OnceLock::new();
@@ -67,20 +69,13 @@ fn from_root(typed: &Path) -> PathBuf {
 }
 
 /// The inode number of a directory.
-pub fn find_directory(volume: &Volume, path: &Path) -> Result<u64, String> {
-    inode(volume, &Request::FindDirectory { path: RawPath(path.to_owned()) })
+pub fn find_directory(volume: &Volume, path: &Path) -> CodedResult<u64> {
+    volume.call(calls::find_directory(RawPath(path.to_owned())))
 }
 
 /// The inode number of a directory, which is created if it is missing.
-pub fn make_directory(volume: &Volume, path: &Path) -> Result<u64, String> {
-    inode(volume, &Request::MakeDirectory { path: RawPath(path.to_owned()) })
-}
-
-fn inode(volume: &Volume, request: &Request) -> Result<u64, String> {
-    match volume.request(request, STEP_TIMEOUT)? {
-        Reply::Directory { inode } => Ok(inode),
-        other => Err(find::unexpected(&other)),
-    }
+pub fn make_directory(volume: &Volume, path: &Path) -> CodedResult<u64> {
+    volume.call(calls::make_directory(RawPath(path.to_owned())))
 }
 
 /// Whether a directory exists, on this machine or from the volume's root.

@@ -4,12 +4,13 @@
 use std::path::{Component, Path, PathBuf};
 
 use nexus::config::input;
-use nexus_services::api::{self, RightsSpec, Scope};
+use nexus_control::calls;
+use nexus_errors::{CodedResult, error};
+use nexus_services::api::{RightsSpec, Scope};
 use nexus_services::{escape_pattern, user_git_paths};
 
-use super::find::{self, NEEDS_NEWER_DAEMON, STEP_TIMEOUT, Volume};
-use super::output::warn;
-use nexus_control::{Reply, Request};
+use crate::find::{self, Volume};
+use crate::output::warn;
 
 /// The help of `--protect-git`.
 pub const PROTECT_GIT_HELP: &str =
@@ -37,7 +38,7 @@ pub fn expand_home(pattern: &str) -> Option<String> {
 
 /// Returns the read-only patterns that `--protect-git` stands for. The daemon reads the configuration of repositories,
 /// but that of the user is known only here. Of the absolute paths that this names, those beneath `writable` count.
-pub fn git_patterns(writable: &[PathBuf]) -> Result<Vec<String>, String> {
+pub fn git_patterns(writable: &[PathBuf]) -> CodedResult<Vec<String>> {
     let writable: Vec<_> = writable.iter().filter_map(|path| path.canonicalize().ok()).collect();
     let mut patterns = vec![Scope::PROTECT_GIT.to_owned()];
     for path in user_git_paths() {
@@ -50,11 +51,12 @@ pub fn git_patterns(writable: &[PathBuf]) -> Result<Vec<String>, String> {
                 None => real.to_str().filter(|_| real.exists()).map(str::to_owned),
             }));
         } else if path.components().any(|part| part == Component::ParentDir) {
-            return Err(format!(
-                "--protect-git cannot cover {}, which your git configuration names above each working tree: make that \
-                 path absolute",
+            return Err(error!(
+                Unsupported,
+                "--protect-git cannot cover {}, which your git configuration names above each working tree",
                 path.display()
-            ));
+            )
+            .hint("make that path absolute"));
         } else if !path.starts_with(".git") {
             patterns.push(format!("**/{}", escape_pattern(&path)));
         }
@@ -64,7 +66,7 @@ pub fn git_patterns(writable: &[PathBuf]) -> Result<Vec<String>, String> {
 }
 
 /// Puts the patterns of a command that has only paths in the volume into `scope`. `dir` is where it writes by default.
-pub fn add_patterns(scope: &mut Scope, protect_git: bool, dir: Option<&Path>) -> Result<(), String> {
+pub fn add_patterns(scope: &mut Scope, protect_git: bool, dir: Option<&Path>) -> CodedResult<()> {
     for pattern in scope.hide.iter_mut().chain(&mut scope.read_only) {
         // Otherwise it stays as it is, and the daemon's check says that it matches nothing.
         let path = expand_home(pattern).and_then(|expanded| find::resolve_parents(Path::new(&expanded)));
@@ -81,20 +83,21 @@ pub fn add_patterns(scope: &mut Scope, protect_git: bool, dir: Option<&Path>) ->
 
 /// Asks the daemon what will not apply as it seems to be meant. Fails only if the daemon is too old for the rules: any
 /// other mistake is for the request that uses them to report.
-pub fn check(volume: &Volume, rights: &RightsSpec, on_branch: bool) -> Result<Warnings, String> {
+pub fn check(volume: &Volume, rights: &RightsSpec, on_branch: bool) -> CodedResult<Warnings> {
     let has_patterns = !(rights.scope.hide.is_empty() && rights.scope.read_only.is_empty());
     if on_branch && !has_patterns {
         return Ok(Warnings::default());
     }
-    let ask = api::Request::CheckRules { rights: rights.clone(), on_branch };
-    Ok(Warnings(match volume.request_if_known(&Request::Services { ask }, STEP_TIMEOUT) {
-        Ok(Some(Reply::Services { answer: api::Response::Names(warnings) })) => warnings,
-        Ok(Some(other)) => return Err(find::unexpected(&other)),
-        Ok(None) if rights.scope.protects_git() => return Err(format!("--protect-git {NEEDS_NEWER_DAEMON}")),
-        Ok(None) if has_patterns => {
-            vec![format!("checking patterns, hiding copies and following renamed directories {NEEDS_NEWER_DAEMON}")]
+    Ok(Warnings(match volume.call(calls::check_rules(rights.clone(), on_branch)) {
+        Ok(warnings) => warnings,
+        Err(error) if !find::is_unknown_request(&error) => vec![format!("cannot check the rules: {error}")],
+        Err(_) if rights.scope.protects_git() => return Err(find::needs_newer_daemon("--protect-git")),
+        Err(_) if has_patterns => {
+            vec![
+                find::needs_newer_daemon("checking patterns, hiding copies and following renamed directories")
+                    .to_string(),
+            ]
         }
-        Ok(None) => Vec::new(),
-        Err(problem) => vec![format!("cannot check the rules: {problem}")],
+        Err(_) => Vec::new(),
     }))
 }

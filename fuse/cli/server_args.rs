@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use clap::Args;
 use nexus::config::input;
+use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
+use nexus_mount::daemon::ServerSettings;
 use nexus_remote::{DEFAULT_PORT, Limits};
 
-use super::args::typed_path;
-use nexus_mount::daemon::ServerSettings;
+use crate::args::typed_path;
 
 /// The heading of these flags in `--help`.
 pub const SERVER_OPTIONS: &str = "Server options";
@@ -42,7 +43,7 @@ pub struct ServerArgs {
 
 impl ServerArgs {
     /// The settings of a server on `address`.
-    pub fn settings(&self, address: SocketAddr) -> Result<ServerSettings, String> {
+    pub fn settings(&self, address: SocketAddr) -> CodedResult<ServerSettings> {
         let (default, or) = (Limits::default(), |given: Option<u32>, default| given.map_or(default, |n| n as usize));
         let limits = Limits {
             lease: self.lease.unwrap_or(default.lease),
@@ -50,14 +51,16 @@ impl ServerArgs {
             connections_per_principal: or(self.max_client_connections, default.connections_per_principal),
             handles: or(self.max_client_handles, default.handles),
         };
-        let absolute = |path: &Option<PathBuf>| path.as_deref().map(|path| input::path_from(path, None)).transpose();
+        let absolute = |path: &Option<PathBuf>| {
+            path.as_deref().map(|path| input::path_from(path, None)).transpose().or_code(ErrorCode::InvalidInput)
+        };
         Ok(ServerSettings { address, limits, certificate: absolute(&self.tls_cert)?.zip(absolute(&self.tls_key)?) })
     }
 }
 
 /// Parses the address on which a server listens.
-pub fn listen_address(text: &str) -> Result<SocketAddr, String> {
-    let mut address = input::listen_address(text)?;
+pub fn listen_address(text: &str) -> CodedResult<SocketAddr> {
+    let mut address = input::listen_address(text).or_code(ErrorCode::InvalidInput)?;
     // The parser is that of zones, and fills in their port.
     if address.port() == input::DEFAULT_PORT && !text.contains(&input::DEFAULT_PORT.to_string()) {
         address.set_port(DEFAULT_PORT);
@@ -65,9 +68,9 @@ pub fn listen_address(text: &str) -> Result<SocketAddr, String> {
     Ok(address)
 }
 
-fn lease(text: &str) -> Result<Duration, String> {
-    let lease = Some(input::duration(text)?).filter(|lease| LEASES.contains(lease));
-    lease.ok_or_else(|| format!("invalid lease {text:?}: expected between 1s and 1h"))
+fn lease(text: &str) -> CodedResult<Duration> {
+    let lease = Some(input::duration(text).or_code(ErrorCode::InvalidInput)?).filter(|lease| LEASES.contains(lease));
+    lease.ok_or_else(|| error!(InvalidInput, "invalid lease {text:?}: expected between 1s and 1h"))
 }
 
 #[cfg(test)]

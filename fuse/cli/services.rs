@@ -4,15 +4,17 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nexus::config::input;
+use nexus_control::calls::Call;
+use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_kernel::ports::clock::Timestamp;
 use nexus_kernel::util::text::printable;
-use nexus_services::api::{RawPath, Request, Response, Verdict};
-
-use super::find::{self, STEP_TIMEOUT, Volume};
-use super::output::{Format, check_status, print_line};
-use super::{CommandResult, rooted};
-use nexus_control::{self, Reply};
 use nexus_mount::daemon::logger::rfc3339;
+use nexus_services::api::{RawPath, Request, Verdict};
+
+use crate::exit::CommandResult;
+use crate::find::{self, Volume};
+use crate::output::{Format, check_status, print_line};
+use crate::{lookup, rooted};
 
 /// The `--mount` flag of a command and its subcommands.
 #[derive(Args, Debug, Clone)]
@@ -25,20 +27,20 @@ pub struct MountFlag {
 
 impl MountFlag {
     /// Finds the volume of a command without paths.
-    pub fn volume(&self) -> Result<Volume, String> {
+    pub fn volume(&self) -> CodedResult<Volume> {
         self.volume_of([])
     }
 
     /// Finds the volume of a command with paths.
-    pub fn volume_of<'a>(&self, paths: impl IntoIterator<Item = &'a RawPath>) -> Result<Volume, String> {
-        find::by_paths(self.mount.as_deref(), paths.into_iter().map(|path| path.0.as_path()))
+    pub fn volume_of<'a>(&self, paths: impl IntoIterator<Item = &'a RawPath>) -> CodedResult<Volume> {
+        lookup::by_paths(self.mount.as_deref(), paths.into_iter().map(|path| path.0.as_path()))
     }
 
     /// Resolves a path that must be on a Nexus mount or a server, and finds its volume.
-    pub fn locate(&self, typed: &Path) -> Result<(Volume, RawPath), String> {
+    pub fn locate(&self, typed: &Path) -> CodedResult<(Volume, RawPath)> {
         let path = absolute(typed)?;
         if rooted::locate(typed).is_none() && find::around(&path.0).is_none() {
-            return Err(format!("{} is not on a Nexus mount", printable(typed)));
+            return Err(error!(NotMounted, "{} is not on a Nexus mount", printable(typed)));
         }
         Ok((self.volume_of([&path])?, path))
     }
@@ -62,75 +64,50 @@ impl ConditionArgs {
     }
 }
 
-/// Sends a request to the services of a volume.
-pub fn ask(volume: &Volume, ask: Request) -> Result<Response, String> {
-    match volume.request(&control::Request::Services { ask }, STEP_TIMEOUT)? {
-        Reply::Services { answer } => Ok(answer),
-        other => Err(find::unexpected(&other)),
-    }
-}
-
 /// Sends a request that returns nothing, and prints `done` once it has succeeded.
 pub fn change(volume: &Volume, request: Request, done: &str) -> CommandResult {
-    match ask(volume, request)? {
-        Response::Done => print_line(done),
-        other => Err(unexpected(other)),
-    }
-}
-
-/// Sends a request that returns names.
-pub fn names(volume: &Volume, request: Request) -> Result<Vec<String>, String> {
-    match ask(volume, request)? {
-        Response::Names(names) => Ok(names),
-        other => Err(unexpected(other)),
-    }
+    volume.send(request)?;
+    print_line(done)
 }
 
 /// Sends a check, and prints its verdict with the reasons. The exit status is 1 if it is denied.
-pub fn check(volume: &Volume, request: Request, format: Format) -> CommandResult {
-    let verdict: Verdict = match ask(volume, request)? {
-        Response::Verdict(verdict) => verdict,
-        other => return Err(unexpected(other)),
-    };
+pub fn check(volume: &Volume, call: Call<Verdict>, format: Format) -> CommandResult {
+    let verdict = volume.call(call)?;
     let mut lines = vec![if verdict.allowed { "allowed" } else { "denied" }.to_owned()];
     lines.extend(verdict.reasons.iter().map(|reason| format!("  {reason}")));
     format.print(&lines, &verdict).map(|_| check_status(verdict.allowed))
 }
 
-/// The error for a reply that does not match its request.
-pub fn unexpected(answer: Response) -> String {
-    find::unexpected(&Reply::Services { answer })
-}
-
 /// Makes a path absolute, and follows its symbolic links as far as it exists on this machine.
-pub fn absolute(typed: &Path) -> Result<RawPath, String> {
+pub fn absolute(typed: &Path) -> CodedResult<RawPath> {
     if let Some((_, path)) = rooted::locate(typed) {
         return Ok(RawPath(path));
     }
     let path = typed.canonicalize().ok().or_else(|| find::resolve_parents(typed));
-    path.map(RawPath).ok_or_else(|| format!("cannot resolve {}: give an absolute path", printable(typed)))
+    path.map(RawPath)
+        .ok_or_else(|| error!(NotFound, "cannot resolve {}", printable(typed)).hint("give an absolute path"))
 }
 
 /// Parses a lifetime, in seconds. It needs a unit.
-pub fn ttl(text: &str) -> Result<u64, String> {
-    match input::whole_seconds(text, input::duration_with_unit(text)?)? {
-        0 => Err(format!("invalid duration {text:?}: it must be at least one second")),
+pub fn ttl(text: &str) -> CodedResult<u64> {
+    match seconds(text)? {
+        0 => Err(error!(InvalidInput, "invalid duration {text:?}: it must be at least one second")),
         seconds => Ok(seconds),
     }
 }
 
 /// Parses an agent's name, with or without `agent:`.
-pub fn agent_name(text: &str) -> Result<String, String> {
+pub fn agent_name(text: &str) -> CodedResult<String> {
     match text.strip_prefix("agent:").unwrap_or(text) {
-        "" => Err("expected the name of an agent".to_owned()),
+        "" => Err(error!(InvalidInput, "expected the name of an agent")),
         name => Ok(name.to_owned()),
     }
 }
 
 /// Checks that `text` is a JSON object.
-pub fn json_object(text: &str) -> Result<String, String> {
+pub fn json_object(text: &str) -> CodedResult<String> {
     let object = serde_json::from_str::<serde_json::Map<_, _>>(text);
-    object.map(|_| text.to_owned()).map_err(|error| format!("expected a JSON object: {error}"))
+    object.map(|_| text.to_owned()).or_code(ErrorCode::InvalidInput).context("expected a JSON object")
 }
 
 /// A time in seconds since 1970, as RFC 3339.
@@ -141,6 +118,11 @@ pub fn time(sec: i64) -> String {
 /// A table cell that may be empty.
 pub fn or_dash(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
+}
+
+/// Parses a duration in whole seconds, which must have a unit.
+pub fn seconds(text: &str) -> CodedResult<u64> {
+    input::duration_with_unit(text).and_then(|time| input::whole_seconds(text, time)).or_code(ErrorCode::InvalidInput)
 }
 
 #[cfg(test)]
@@ -162,7 +144,7 @@ mod tests {
     fn a_lifetime_is_whole_seconds_with_a_unit() {
         assert_eq!(ttl("2h"), Ok(7200));
         for (text, why) in [("30", "no unit"), ("0s", "at least"), ("1.5s", "whole seconds")] {
-            assert!(ttl(text).unwrap_err().contains(why), "{text}");
+            assert!(ttl(text).unwrap_err().to_string().contains(why), "{text}");
         }
     }
 
@@ -170,6 +152,6 @@ mod tests {
     fn a_context_is_a_json_object() {
         assert!(json_object(r#"{"a": 1}"#).is_ok());
         assert!(json_object("[1]").is_err());
-        assert!(json_object("{a}").unwrap_err().contains("column 2"));
+        assert!(json_object("{a}").unwrap_err().to_string().contains("column 2"));
     }
 }

@@ -99,8 +99,8 @@ pub struct VolumeArgs {
     /// configuration file [default: sqlite]
     #[arg(long, value_name = "STORE", value_parser = Confidential::<RecordStoreLocation>(str::parse), help_heading = SERVICE_OPTIONS)]
     pub record_store: Option<RecordStoreLocation>,
-    /// The cache of the services: none, memory, or a Valkey or Redis server (redis://HOST, rediss://HOST for TLS, or
-    /// unix:///PATH) [default: none]
+    /// What carries the services' notifications between nodes; it caches nothing: none, memory, or a Valkey or Redis
+    /// server (redis://HOST, rediss://HOST for TLS, or unix:///PATH) [default: none]
     #[arg(long, value_name = "STORE", value_parser = Confidential::<CacheStoreLocation>(str::parse), help_heading = SERVICE_OPTIONS)]
     pub cache_store: Option<CacheStoreLocation>,
     /// The log level: off, error, warn, info, debug or trace [default: info]

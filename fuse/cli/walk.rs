@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use nexus_errors::{CodedError, CodedResult};
 use nexus_kernel::{FileId, Ino};
 
 /// Inodes per batch. A control request is limited to 1 MiB.
@@ -19,11 +20,11 @@ pub enum Kind {
 }
 
 /// Receives a batch of inode numbers.
-pub type Visit<'a> = dyn FnMut(&[u64], Kind) -> Result<(), String> + 'a;
+pub type Visit<'a> = dyn FnMut(&[u64], Kind) -> CodedResult<()> + 'a;
 
 /// Visits `path` and everything below it on the same mount. A directory is visited before its entries.
-pub fn walk(path: &Path, visit: &mut Visit<'_>) -> Result<(), String> {
-    let top = path.symlink_metadata().map_err(|error| failed(path, &error))?;
+pub fn walk(path: &Path, visit: &mut Visit<'_>) -> CodedResult<()> {
+    let top = path.symlink_metadata().map_err(|error| failed(path, error))?;
     if !top.is_dir() {
         return visit(&[top.ino()], Kind::Files);
     }
@@ -33,12 +34,12 @@ pub fn walk(path: &Path, visit: &mut Visit<'_>) -> Result<(), String> {
         let entries = match fs::read_dir(&dir) {
             // Removed during the walk.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
-            other => other.map_err(|error| failed(&dir, &error))?,
+            other => other.map_err(|error| failed(&dir, error))?,
         };
         let (mut files, mut directories) = (Vec::new(), Vec::new());
         for entry in entries {
-            let entry = entry.map_err(|error| failed(&dir, &error))?;
-            let kind = entry.file_type().map_err(|error| failed(&entry.path(), &error))?;
+            let entry = entry.map_err(|error| failed(&dir, error))?;
+            let kind = entry.file_type().map_err(|error| failed(&entry.path(), error))?;
             if kind.is_file() {
                 files.push(entry.ino());
             } else if kind.is_dir() && is_in_same_zone(&entry.path(), &top) {
@@ -68,10 +69,10 @@ fn is_in_same_zone(path: &Path, top: &fs::Metadata) -> bool {
 }
 
 /// Visits the regular files at or below `path`.
-pub fn walk_files(path: &Path, mut visit: impl FnMut(&[u64]) -> Result<(), String>) -> Result<(), String> {
+pub fn walk_files(path: &Path, mut visit: impl FnMut(&[u64]) -> CodedResult<()>) -> CodedResult<()> {
     walk(path, &mut |inodes, kind| if kind == Kind::Files { visit(inodes) } else { Ok(()) })
 }
 
-fn failed(path: &Path, error: &std::io::Error) -> String {
-    format!("cannot read {}: {error}", path.display())
+fn failed(path: &Path, error: std::io::Error) -> CodedError {
+    CodedError::from(error).context(format!("cannot read {}", path.display()))
 }

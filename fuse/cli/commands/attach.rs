@@ -5,14 +5,18 @@ use std::time::Duration;
 
 use clap::{Arg, Args};
 use nexus::config::input;
+use nexus_control::{Request, Spec};
+use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 
 use crate::args::{LimitArgs, LocationArgs};
+use crate::exit::CommandResult;
 use crate::output::print_line;
 use crate::progress::Progress;
-use crate::{CommandResult, find, rooted};
-use nexus_control::Spec;
-use nexus_control::{Reply, Request};
+use crate::{find, rooted};
+
+/// How long a request about an attached bucket may take, which includes contacting it.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -79,20 +83,22 @@ pub fn run(args: &AttachArgs) -> CommandResult {
     if let Some((volume, _)) = rooted::locate(&args.target).filter(|(volume, _)| volume.is_served()) {
         rooted::make_directory(&volume, &target)?;
     }
-    Progress::during("contacting the bucket", || send(&target, &request))?;
+    Progress::during("contacting the bucket", || volume_at(&target)?.request(&request, TIMEOUT))?;
     print_line(&format!("{} is attached at {}", location.url, printable(&target)))
 }
 
 /// Parses the URL as that of an existing bucket, whose prefix is taken literally.
 fn existing_bucket(arg: Arg) -> Arg {
     match arg.get_id().as_str() {
-        "url" => arg.value_parser(nexus::config::StoreUrl::parse_existing),
+        "url" => arg
+            .value_parser(nexus::config::StoreUrl::parse_existing)
+            .help("Bucket and prefix: s3://BUCKET/PREFIX, gs://... or az://..."),
         _ => arg,
     }
 }
 
 /// Resolves an attachment's directory to its path in the mount table.
-pub(super) fn resolve(target: &Path) -> Result<PathBuf, String> {
+pub(super) fn resolve(target: &Path) -> CodedResult<PathBuf> {
     if let Some((_, path)) = rooted::locate(target) {
         return Ok(path);
     }
@@ -104,20 +110,17 @@ pub(super) fn resolve(target: &Path) -> Result<PathBuf, String> {
         absolute.ancestors().skip(1).find_map(|above| through(&absolute, above))
     };
     let path = target.canonicalize().or_else(|error| above().ok_or(error));
-    path.map_err(|error| format!("cannot access {}: {error}", printable(&target)))
+    path.with_context(|| format!("cannot access {}", printable(&target)))
 }
 
-/// Sends a request to the daemon of the innermost volume that contains `target`.
-pub(super) fn send(target: &Path, request: &Request) -> Result<Reply, String> {
-    /// Longer than the daemon waits for a bucket to respond.
-    const TIMEOUT: Duration = Duration::from_secs(60);
+/// The volume whose daemon attaches and detaches buckets at `target`.
+pub(super) fn volume_at(target: &Path) -> CodedResult<find::Volume> {
     if let Some((volume, _)) = rooted::locate(target) {
-        return volume.request(request, TIMEOUT);
+        return Ok(volume);
     }
     let mounted = find::with_bind_mounts()?;
     let point = |volume: &find::Volume| volume.mount.as_ref().map(|mount| mount.target.clone());
     let containing = mounted.into_iter().filter(|volume| point(volume).is_some_and(|point| target.starts_with(point)));
     let volume = containing.max_by_key(|volume| point(volume).map_or(0, |point| point.components().count()));
-    let volume = volume.ok_or_else(|| format!("{} is not on a Nexus mount", printable(&target)))?;
-    volume.request(request, TIMEOUT)
+    volume.ok_or_else(|| error!(NotMounted, "{} is not on a Nexus mount", printable(&target)))
 }

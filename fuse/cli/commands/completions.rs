@@ -1,10 +1,11 @@
 //! `nexus-fuse completions`: prints a shell completion script.
 
-use clap::{Args, CommandFactory};
+use clap::Args;
 use clap_complete::Shell;
 
 use crate::args::hidden_mount_flag;
-use crate::{Cli, CommandResult, PROGRAM};
+use crate::exit::CommandResult;
+use crate::output::PROGRAM;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -21,8 +22,8 @@ pub struct CompletionsArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &CompletionsArgs) -> CommandResult {
+pub fn run(args: &CompletionsArgs, mut command: clap::Command) -> CommandResult {
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut Cli::command(), PROGRAM, &mut script);
+    clap_complete::generate(args.shell, &mut command, PROGRAM, &mut script);
     super::man::print_raw(&script)
 }

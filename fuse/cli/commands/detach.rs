@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_control::Request;
 use nexus_kernel::util::text::printable;
 
 use super::attach;
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::output::print_line;
 use crate::progress::Progress;
-use nexus_control::Request;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -32,6 +32,6 @@ pub struct DetachArgs {
 pub fn run(args: &DetachArgs) -> CommandResult {
     let target = attach::resolve(&args.target)?;
     let request = Request::Detach { target: target.clone(), discard: args.discard };
-    Progress::during("detaching", || attach::send(&target, &request))?;
+    Progress::during("detaching", || attach::volume_at(&target)?.request(&request, attach::TIMEOUT))?;
     print_line(&format!("{} is detached; its objects stay in the bucket", printable(&target)))
 }

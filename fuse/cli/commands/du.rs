@@ -3,15 +3,16 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nexus_control::calls;
+use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
 use serde_json::{Value, json};
 
-use crate::find::STEP_TIMEOUT;
+use crate::exit::CommandResult;
+use crate::lookup;
 use crate::output::{Format, count, size, table};
 use crate::progress::Progress;
 use crate::walk::walk_files;
-use crate::{CommandResult, find};
-use nexus_control::{Reply, Request};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -65,24 +66,21 @@ pub(super) struct Usage {
 
 impl Usage {
     /// Adds up the files at or below `path`.
-    pub fn of(path: &Path) -> Result<Usage, String> {
-        let (volume, path) = find::containing_zones(path)?;
+    pub fn of(path: &Path) -> CodedResult<Usage> {
+        let (volume, path) = lookup::containing_zones(path)?;
         let (mut usage, mut files) = (Usage::default(), 0);
         let progress = Progress::spinner("scanning");
         walk_files(&path, |inodes| {
-            match volume.request(&Request::Residency { inodes: inodes.to_vec() }, STEP_TIMEOUT)? {
-                Reply::Residency { bytes, cached, only_here, of_others, limit } => {
-                    usage.bytes += bytes;
-                    usage.cached += cached;
-                    usage.pending += only_here;
-                    usage.from_other_members += of_others;
-                    usage.cache_capacity = limit;
-                    files += inodes.len() as u64;
-                    progress.set_phase(&format!("scanning: {}, {}", count(files, "file"), size(usage.bytes)));
-                    Ok(())
-                }
-                other => Err(find::unexpected(&other)),
-            }
+            let calls::Residency { bytes, cached, only_here, of_others, limit } =
+                volume.call(calls::residency(inodes.to_vec()))?;
+            usage.bytes += bytes;
+            usage.cached += cached;
+            usage.pending += only_here;
+            usage.from_other_members += of_others;
+            usage.cache_capacity = limit;
+            files += inodes.len() as u64;
+            progress.set_phase(&format!("scanning: {}, {}", count(files, "file"), size(usage.bytes)));
+            Ok(())
         })?;
         Ok(usage)
     }

@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_control::calls;
 
 use super::du::Usage;
-use crate::find::STEP_TIMEOUT;
+use crate::exit::CommandResult;
+use crate::lookup;
 use crate::output::{print_line, size};
 use crate::progress::Progress;
 use crate::walk::walk_files;
-use crate::{CommandResult, find};
-use nexus_control::{Reply, Request};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -33,13 +33,10 @@ pub fn run(args: &EvictArgs) -> CommandResult {
     let (mut evicted, mut pending) = (0u64, 0u64);
     for path in &args.paths {
         pending = pending.saturating_add(Usage::of(path)?.pending);
-        let (volume, path) = find::containing_zones(path)?;
+        let (volume, path) = lookup::containing_zones(path)?;
         let progress = Progress::spinner("evicting");
         walk_files(&path, |inodes| {
-            match volume.request(&Request::Evict { inodes: inodes.to_vec() }, STEP_TIMEOUT)? {
-                Reply::Evicted { bytes } => evicted += bytes,
-                other => return Err(find::unexpected(&other)),
-            }
+            evicted += volume.call(calls::evict(inodes.to_vec()))?;
             progress.set_phase(&format!("evicting: {}", size(evicted)));
             Ok(())
         })?;

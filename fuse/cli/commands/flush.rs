@@ -7,17 +7,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::Args;
+use nexus_control::calls::{self, Flushed};
+use nexus_errors::{CodedResult, Context};
 use nexus_kernel::util::text::printable;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::{Handle, Signals};
 
 use crate::args::VolumeSelector;
-use crate::find::STEP_TIMEOUT;
+use crate::exit::CommandResult;
 use crate::output::{print_line, size, warn};
 use crate::progress::Progress;
 use crate::walk::walk_files;
-use crate::{CommandResult, find};
-use nexus_control::{Reply, Request};
+use crate::{find, lookup};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -52,13 +53,13 @@ pub fn run(args: &FlushArgs) -> CommandResult {
 
 /// Resolves `target` if it is a file or directory below the root of a mounted volume.
 fn subtree(target: &Path) -> Option<(find::Volume, PathBuf)> {
-    let (volume, path) = find::containing_zones(target).ok()?;
+    let (volume, path) = lookup::containing_zones(target).ok()?;
     let is_root = volume.mount.as_ref().is_some_and(|mount| mount.target == path && !mount.is_zone());
     (!is_root && !find::is_data_dir(&path)).then_some((volume, path))
 }
 
 /// Waits until everything written to the volume so far is in its stores.
-pub(super) fn flush_all(volume: &find::Volume) -> Result<(), String> {
+pub(super) fn flush_all(volume: &find::Volume) -> CodedResult<()> {
     let mut upload = Upload::start()?;
     // The first step can take long, so get the total beforehand.
     if let Some(left) = pending_bytes(volume) {
@@ -66,7 +67,7 @@ pub(super) fn flush_all(volume: &find::Volume) -> Result<(), String> {
     }
     let mut mark = None;
     loop {
-        let (left, first_mark) = step(volume, &Request::Flush { mark })?;
+        let Flushed { left_bytes: left, mark: first_mark } = volume.call(calls::flush(mark))?;
         mark = Some(first_mark);
         upload.set_left(left);
         if left == 0 {
@@ -86,12 +87,13 @@ pub(super) fn pending_bytes(volume: &find::Volume) -> Option<u64> {
 }
 
 /// Waits until the current content of the files at or below `path` is in their stores.
-fn flush_subtree(volume: &find::Volume, path: &Path) -> Result<(), String> {
+fn flush_subtree(volume: &find::Volume, path: &Path) -> CodedResult<()> {
     let (mut mark, mut total) = (None, 0u64);
     let mut batches: Vec<(Vec<u64>, u64)> = Vec::new();
     let scanning = Progress::spinner("scanning");
     walk_files(path, |inodes| {
-        let (left, newest) = step(volume, &Request::FlushFiles { inodes: inodes.to_vec(), mark, send: false })?;
+        let Flushed { left_bytes: left, mark: newest } =
+            volume.call(calls::flush_files(inodes.to_vec(), mark, false))?;
         mark = mark.or(Some(newest));
         total = total.saturating_add(left);
         if left > 0 {
@@ -105,7 +107,7 @@ fn flush_subtree(volume: &find::Volume, path: &Path) -> Result<(), String> {
     for (inodes, batch_bytes) in batches {
         total = total.saturating_sub(batch_bytes);
         loop {
-            let (left, _) = step(volume, &Request::FlushFiles { inodes: inodes.clone(), mark, send: true })?;
+            let left = volume.call(calls::flush_files(inodes.clone(), mark, true))?.left_bytes;
             upload.set_left(total.saturating_add(left));
             if left == 0 {
                 break;
@@ -113,14 +115,6 @@ fn flush_subtree(volume: &find::Volume, path: &Path) -> Result<(), String> {
         }
     }
     Ok(())
-}
-
-/// Runs one step of a flush. Returns the bytes left and the flush's mark.
-fn step(volume: &find::Volume, request: &Request) -> Result<(u64, u64), String> {
-    match volume.request(request, STEP_TIMEOUT)? {
-        Reply::Flushed { left_bytes, mark } => Ok((left_bytes, mark)),
-        other => Err(find::unexpected(&other)),
-    }
 }
 
 /// Reports the progress of an upload: a bar on a terminal, otherwise a line for each tenth, for the logs of shutdown
@@ -136,9 +130,8 @@ struct Upload {
 }
 
 impl Upload {
-    fn start() -> Result<Upload, String> {
-        let mut signals =
-            Signals::new([SIGINT, SIGTERM]).map_err(|error| format!("cannot install signal handlers: {error}"))?;
+    fn start() -> CodedResult<Upload> {
+        let mut signals = Signals::new([SIGINT, SIGTERM]).context("cannot install signal handlers")?;
         let (handle, left) = (signals.handle(), Arc::new(AtomicU64::new(u64::MAX)));
         let shared_left = left.clone();
         std::thread::spawn(move || {

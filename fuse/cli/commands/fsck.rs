@@ -5,15 +5,17 @@ use std::time::Duration;
 
 use clap::Args;
 use nexus::Config;
+use nexus_control::{ControlError, calls};
+use nexus_errors::{CodedError, CodedResult, error};
+use nexus_mount::daemon::logger;
 use serde::Serialize;
 use serde_json::json;
 
 use crate::args::{VolumeSelector, typed_path};
+use crate::exit::CommandResult;
+use crate::find;
 use crate::output::{Format, check_status, count};
 use crate::progress::Progress;
-use crate::{CommandResult, find};
-use nexus_control::{ControlError, Reply, Request};
-use nexus_mount::daemon::logger;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -99,34 +101,34 @@ impl Check {
 }
 
 /// Checks through the daemon if there is one, otherwise on the data directory.
-fn check(volume: &find::Volume, args: &FsckArgs) -> Result<Check, String> {
+fn check(volume: &find::Volume, args: &FsckArgs) -> CodedResult<Check> {
     /// A deep check reads all content in one request.
     const TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-    match volume.ask(&Request::Check { deep: args.deep }, TIMEOUT) {
-        Ok(Reply::Findings { findings, checked }) => Ok(Check::new(findings, checked)),
-        Ok(other) => Err(find::unexpected(&other)),
+    match volume.try_call(calls::check(args.deep), TIMEOUT) {
+        Ok(calls::Findings { findings, checked }) => Ok(Check::new(findings, checked)),
         Err(ControlError::NobodyThere(_)) => check_offline(data_dir(volume)?, args),
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(error.into()),
     }
 }
 
 /// Checks an unmounted volume. Damage that prevents opening it is a finding, not an error.
-fn check_offline(data: &Path, args: &FsckArgs) -> Result<Check, String> {
+fn check_offline(data: &Path, args: &FsckArgs) -> CodedResult<Check> {
     match nexus::check::offline(&config(data, args)?, args.deep) {
         Ok(report) => Ok(Check::new(report.findings, report.checked)),
         Err(nexus::Error::Damaged { problem, .. }) => Ok(Check::new(
             vec![format!("damage: {problem}")],
             "the volume cannot be opened, so nothing else was checked".to_owned(),
         )),
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(error.into()),
     }
 }
 
 /// Repairs an unmounted volume, or shows what a repair would do.
 fn repair(volume: &find::Volume, args: &FsckArgs) -> CommandResult {
-    let (data, name) = (data_dir(volume)?, volume.name());
+    let data = data_dir(volume)?;
+    let name = volume.name();
     if let Ok(Some(_)) = nexus::data_dir::DataDir::holder(data) {
-        return Err(format!("{name} is in use: unmount it before repairing it"));
+        return Err(error!(Busy, "{name} is in use").hint("unmount it before repairing it"));
     }
     let config = config(data, args)?;
     if args.dry_run {
@@ -166,12 +168,12 @@ fn repair(volume: &find::Volume, args: &FsckArgs) -> CommandResult {
 }
 
 /// Explains why a repair did not start. The usual message for damage recommends `fsck --repair`, so it is replaced.
-fn repair_error(error: nexus::Error) -> String {
+fn repair_error(error: nexus::Error) -> CodedError {
     match error {
         nexus::Error::Damaged { path, problem } => {
-            format!("{}: {problem}. Nothing was changed: --repair cannot fix this damage", path.display())
+            error!(Damaged, "{}: {problem}. Nothing was changed: --repair cannot fix this damage", path.display())
         }
-        other => other.to_string(),
+        other => other.into(),
     }
 }
 
@@ -180,11 +182,11 @@ fn repair_lines(report: &nexus::repair::RepairReport, verb: &str) -> Vec<String>
     report.repairs.iter().map(|line| format!("repair: {line}")).chain(report.lossy.iter().map(lost)).collect()
 }
 
-fn data_dir(volume: &find::Volume) -> Result<&Path, String> {
-    volume.data.as_deref().ok_or_else(|| format!("the data directory of {} is unknown", volume.name()))
+fn data_dir(volume: &find::Volume) -> CodedResult<&Path> {
+    volume.data.as_deref().ok_or_else(|| error!(NotFound, "the data directory of {} is unknown", volume.name()))
 }
 
-fn config(data: &Path, args: &FsckArgs) -> Result<Config, String> {
+fn config(data: &Path, args: &FsckArgs) -> CodedResult<Config> {
     let settings = nexus::Settings { data: Some(data.to_owned()), ..nexus::Settings::default() };
-    Config::load(args.config.as_deref(), settings).map_err(|error| error.to_string())
+    Config::load(args.config.as_deref(), settings).map_err(CodedError::from)
 }

@@ -1,14 +1,14 @@
 //! `nexus-fuse gc`: frees the space of deleted content now.
 
 use clap::Args;
+use nexus_control::calls;
 use serde_json::json;
 
 use crate::args::VolumeSelector;
-use crate::find::STEP_TIMEOUT;
+use crate::exit::CommandResult;
+use crate::find;
 use crate::output::{Format, size, table};
 use crate::progress::Progress;
-use crate::{CommandResult, find};
-use nexus_control::{Reply, Request};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -33,27 +33,23 @@ pub struct GcArgs {
 /// Runs the command.
 pub fn run(args: &GcArgs) -> CommandResult {
     let volume = find::by_name(args.volume.name(), None)?;
-    let (request, phase) =
-        if args.dry_run { (Request::Garbage, "looking for garbage") } else { (Request::Gc, "collecting garbage") };
-    match Progress::during(phase, || volume.request(&request, STEP_TIMEOUT))? {
-        Reply::Reclaimed { bytes } => {
-            args.format.print(&[format!("freed {}", size(bytes))], &json!({ "freed_bytes": bytes }))
-        }
-        Reply::Garbage { dead, dead_bytes, sparse, sparse_bytes, unknown } => {
-            let rows = [
-                ["dead blobs".to_owned(), dead.to_string(), size(dead_bytes)],
-                ["blobs to compact".to_owned(), sparse.to_string(), size(sparse_bytes)],
-                ["unknown files".to_owned(), unknown.to_string(), "-".to_owned()],
-            ];
-            let json = json!({
-                "dead_blobs": dead,
-                "dead_bytes": dead_bytes,
-                "compactable_blobs": sparse,
-                "compactable_bytes": sparse_bytes,
-                "unknown_files": unknown,
-            });
-            args.format.print(&table(["TYPE", "COUNT", "RECLAIMABLE"], rows), &json)
-        }
-        other => Err(find::unexpected(&other)),
+    if !args.dry_run {
+        let bytes = Progress::during("collecting garbage", || volume.call(calls::gc()))?;
+        return args.format.print(&[format!("freed {}", size(bytes))], &json!({ "freed_bytes": bytes }));
     }
+    let calls::Garbage { dead, dead_bytes, sparse, sparse_bytes, unknown } =
+        Progress::during("looking for garbage", || volume.call(calls::garbage()))?;
+    let rows = [
+        ["dead blobs".to_owned(), dead.to_string(), size(dead_bytes)],
+        ["blobs to compact".to_owned(), sparse.to_string(), size(sparse_bytes)],
+        ["unknown files".to_owned(), unknown.to_string(), "-".to_owned()],
+    ];
+    let json = json!({
+        "dead_blobs": dead,
+        "dead_bytes": dead_bytes,
+        "compactable_blobs": sparse,
+        "compactable_bytes": sparse_bytes,
+        "unknown_files": unknown,
+    });
+    args.format.print(&table(["TYPE", "COUNT", "RECLAIMABLE"], rows), &json)
 }

@@ -4,13 +4,15 @@ use std::path::PathBuf;
 
 use clap::Args;
 use nexus::zones::Invite;
+use nexus_control::calls;
+use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::{Clock, SystemClock};
 
-use super::zone::{Outcome, check_on_mount, on_empty_directory, send, text_of, volume_of};
+use super::zone::{Outcome, check_on_mount, on_empty_directory, volume_of};
+use crate::exit::CommandResult;
 use crate::output::Format;
 use crate::progress::Progress;
-use crate::{CommandResult, rooted};
-use nexus_control::ZoneRequest;
+use crate::rooted;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -65,21 +67,25 @@ pub fn run(args: &JoinArgs) -> CommandResult {
             .last()
             .is_some_and(|last| args.places.len() > 1 && last.as_os_str().as_encoded_bytes().contains(&b'/'))
         {
-            return Err("a witness is not mounted: give only the invitation, and select the volume with --mount".into());
+            return Err(error!(InvalidInput, "a witness is not mounted")
+                .hint("give only the invitation, and select the volume with --mount"));
         }
-        let request = ZoneRequest::Witness { invite: invitation(&joined(&args.places))? };
+        let call = calls::join_as_witness(invitation(&joined(&args.places))?);
         let volume = volume_of(args.mount.as_deref())?;
-        let name = text_of(Progress::during("joining the zone as a witness", || send(&volume, request))?)?;
+        let name = Progress::during("joining the zone as a witness", || volume.call(call))?;
         return Outcome::message(&name, format!("this node is a witness of zone {name}")).print(args.format);
     }
     let Some((directory, words)) = args.places.split_last() else {
-        return Err("give an invitation and a directory, or the directory of a zone".to_owned());
+        return Err(error!(InvalidInput, "give an invitation and a directory, or the directory of a zone"));
     };
     if words.is_empty() && !rooted::exists(directory) {
         // An invitation is a secret, so it is not repeated in the error.
         return Err(match Invite::parse_any_age(&directory.to_string_lossy()) {
-            Ok(_) => "give a directory after the invitation: `nexus-fuse join INVITATION DIRECTORY`".to_owned(),
-            Err(_) => format!("{} does not exist: give an invitation and a directory", directory.display()),
+            Ok(_) => error!(InvalidInput, "give a directory after the invitation")
+                .hint("`nexus-fuse join INVITATION DIRECTORY`"),
+            Err(_) => {
+                error!(NotFound, "{} does not exist", directory.display()).hint("give an invitation and a directory")
+            }
         });
     }
     check_on_mount(directory)?;
@@ -87,17 +93,17 @@ pub fn run(args: &JoinArgs) -> CommandResult {
     let source = match invitation(&text) {
         _ if words.is_empty() => Source::Invitation(None),
         Ok(invite) => Source::Invitation(Some(invite)),
-        Err(error) => {
-            path_from_node(text.trim().trim_matches(['"', '\'', '`', '<', '>'])).map(Source::Node).ok_or(error)?
-        }
+        Err(error) => path_from_node(text.trim().trim_matches(['"', '\'', '`', '<', '>']))
+            .map(|(address, names)| Source::Node { address, names })
+            .ok_or(error)?,
     };
     on_empty_directory(directory, |volume, path, inode| {
-        let request = match source {
-            Source::Invitation(invite) => ZoneRequest::Join { invite, inode },
-            Source::Node((address, names)) => ZoneRequest::JoinByPath { address, names, inode },
+        let call = match source {
+            Source::Invitation(invite) => calls::join(invite, inode),
+            Source::Node { address, names } => calls::join_by_path(address, names, inode),
         };
-        let reply = Progress::during("joining the zone and copying its metadata", || send(volume, request))?;
-        Ok(Outcome::mounted(&text_of(reply)?, path))
+        let name = Progress::during("joining the zone and copying its metadata", || volume.call(call))?;
+        Ok(Outcome::mounted(&name, path))
     })?
     .print(args.format)
 }
@@ -107,12 +113,12 @@ enum Source {
     /// With an invitation, or without one if the directory is the mount point of an open zone.
     Invitation(Option<String>),
     /// By a node's address and a path.
-    Node((String, Vec<String>)),
+    Node { address: String, names: Vec<String> },
 }
 
 /// Validates a pasted invitation, and returns it as it was printed.
-fn invitation(pasted: &str) -> Result<String, String> {
-    Invite::parse(pasted, SystemClock.now()).and_then(|invite| invite.to_text()).map_err(|error| error.to_string())
+fn invitation(pasted: &str) -> CodedResult<String> {
+    Invite::parse(pasted, SystemClock.now()).and_then(|invite| invite.to_text()).or_code(ErrorCode::InvalidInput)
 }
 
 /// Parses `nexus://HOST:PORT/PATH` into an address and path components, unless it is an invitation.

@@ -5,11 +5,13 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Args, CommandFactory};
+use clap::Args;
 use clap_mangen::Man;
+use nexus_errors::Context;
 
 use crate::args::{hidden_mount_flag, typed_path};
-use crate::{Cli, CommandResult, PROGRAM};
+use crate::exit::CommandResult;
+use crate::output::PROGRAM;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -26,11 +28,10 @@ pub struct ManArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &ManArgs) -> CommandResult {
-    let mut command = Cli::command();
+pub fn run(args: &ManArgs, mut command: clap::Command) -> CommandResult {
     command.build();
     let Some(out) = &args.out else {
-        return print_raw(&page(&command).map_err(|error| error.to_string())?);
+        return print_raw(&page(&command)?);
     };
     let write = || -> io::Result<()> {
         fs::create_dir_all(out)?;
@@ -45,7 +46,7 @@ pub fn run(args: &ManArgs) -> CommandResult {
         }
         Ok(())
     };
-    write().map_err(|error| format!("cannot write manual pages into {}: {error}", out.display()))?;
+    write().with_context(|| format!("cannot write manual pages into {}", out.display()))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -58,7 +59,7 @@ fn page(command: &clap::Command) -> io::Result<Vec<u8>> {
 /// Writes generated text to standard output. A closed pipe is not an error.
 pub(super) fn print_raw(bytes: &[u8]) -> CommandResult {
     match io::stdout().write_all(bytes) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.to_string()),
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
         _ => Ok(ExitCode::SUCCESS),
     }
 }

@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_control::calls;
 
-use crate::find::STEP_TIMEOUT;
+use crate::exit::CommandResult;
+use crate::lookup;
 use crate::output::{count, print_line, size};
 use crate::progress::Progress;
 use crate::walk::walk_files;
-use crate::{CommandResult, find};
-use nexus_control::{Reply, Request};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -31,22 +31,17 @@ pub struct MigrateArgs {
 
 /// Runs the command.
 pub fn run(args: &MigrateArgs) -> CommandResult {
-    let (volume, path) = find::containing(&args.path)?;
+    let (volume, path) = lookup::containing(&args.path)?;
     volume.check_writable()?;
     let store = &args.store;
-    let step = |inodes: &[u64]| match volume
-        .request(&Request::Migrate { inodes: inodes.to_vec(), store: store.clone() }, STEP_TIMEOUT)?
-    {
-        Reply::Migrated { bytes, more } => Ok((bytes, more)),
-        other => Err(find::unexpected(&other)),
-    };
+    let step = |inodes: &[u64]| volume.call(calls::migrate(inodes.to_vec(), store.clone()));
     // Reports an unknown store even if there are no files.
     step(&[])?;
     let (mut files, mut moved) = (0u64, 0u64);
     let progress = Progress::spinner("migrating");
     walk_files(&path, |inodes| {
         loop {
-            let (bytes, more) = step(inodes)?;
+            let calls::Migrated { bytes, more } = step(inodes)?;
             moved += bytes;
             progress.set_phase(&format!("migrating: {} moved, {} done", size(moved), count(files, "file")));
             if !more {

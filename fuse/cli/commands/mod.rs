@@ -54,10 +54,13 @@ pub mod zone;
 use std::path::Path;
 
 use clap::Subcommand;
+use nexus_errors::{CodedResult, error};
 
-pub use self::run::{Variable, new_sandbox};
-use super::help::Groups;
-use super::{CommandResult, connect, find};
+use crate::exit::CommandResult;
+use crate::help::Groups;
+use crate::{connect, find};
+
+pub use self::run::new_sandbox;
 
 /// The exit status of `doctor`, `fsck` and `scrub` when the volume could not be checked.
 const NOT_CHECKED: u8 = 2;
@@ -153,7 +156,9 @@ pub enum Command {
 
 impl Command {
     /// Runs the command.
-    pub fn run(&self) -> CommandResult {
+    ///
+    /// `grammar` makes the whole command line, which `completions` and `man` describe.
+    pub fn run(&self, grammar: fn() -> clap::Command) -> CommandResult {
         match self {
             Command::Mount(args) => mount::run(args),
             Command::Umount(args) => umount::run(args),
@@ -217,8 +222,8 @@ impl Command {
             Command::Scrub(args) => scrub::run(args),
             Command::Gc(args) => gc::run(args),
             Command::Restore(args) => restore::run(args),
-            Command::Completions(args) => completions::run(args),
-            Command::Man(args) => man::run(args),
+            Command::Completions(args) => completions::run(args, grammar()),
+            Command::Man(args) => man::run(args, grammar()),
         }
     }
 
@@ -232,21 +237,20 @@ impl Command {
     }
 
     /// Refuses `--server` for a command that acts only on this machine.
-    pub fn check_server_flag(&self) -> Result<(), String> {
+    pub fn check_server_flag(&self) -> CodedResult<()> {
         match self {
             _ if connect::server_flags().server.is_empty() => Ok(()),
-            Command::Serve(_) => {
-                Err("--server names a server to use: give the address to serve on with --listen".into())
-            }
+            Command::Serve(_) => Err(error!(InvalidInput, "--server names a server to use")
+                .hint("give the address to serve on with --listen")),
             Command::Umount(_) | Command::Restart(_) | Command::Run(_) | Command::Restore(_) => {
-                Err("this command acts only on this machine: leave out --server".to_owned())
+                Err(error!(InvalidInput, "this command acts only on this machine").hint("leave out --server"))
             }
             _ => Ok(()),
         }
     }
 
     /// For a command whose paths already determine the volume, checks that `--mount` names the same one.
-    pub fn check_mount_flag(&self, mount: &Path) -> Result<(), String> {
+    pub fn check_mount_flag(&self, mount: &Path) -> CodedResult<()> {
         let paths = match self {
             Command::Umount(args) => vec![&args.target],
             Command::Place(args) => vec![&args.path],
@@ -260,7 +264,8 @@ impl Command {
             Command::Du(args) => args.paths.iter().collect(),
             Command::Zone(args) => args.mount_point().into_iter().collect(),
             Command::Mount(_) | Command::Serve(_) | Command::Config(_) | Command::Restore(_) => {
-                return Err("--mount selects a volume that is already mounted: use --data or --volume".to_owned());
+                return Err(error!(InvalidInput, "--mount selects a volume that is already mounted")
+                    .hint("use --data or --volume"));
             }
             _ => Vec::new(),
         };

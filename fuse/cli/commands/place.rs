@@ -5,16 +5,17 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nexus::config::{fsync_name, parse_fsync};
+use nexus_control::calls;
+use nexus_errors::Context;
 use nexus_kernel::model::FsyncLevel;
 use nexus_kernel::util::text::printable;
 use serde_json::json;
 
-use crate::find::STEP_TIMEOUT;
+use crate::exit::CommandResult;
 use crate::output::{Format, table};
 use crate::progress::Progress;
 use crate::walk::walk;
-use crate::{CommandResult, find};
-use nexus_control::{Reply, Request};
+use crate::{find, lookup};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -43,7 +44,7 @@ pub struct PlaceArgs {
 
 /// Runs the command.
 pub fn run(args: &PlaceArgs) -> CommandResult {
-    let (volume, path) = find::containing(&args.path)?;
+    let (volume, path) = lookup::containing(&args.path)?;
     let fsync = args.fsync.map(|level| fsync_name(level).to_owned());
     if args.store.is_none() && fsync.is_none() {
         return show(&volume, &path, args.format);
@@ -52,11 +53,7 @@ pub fn run(args: &PlaceArgs) -> CommandResult {
     let (mut total, mut changed) = (0u64, 0u64);
     let progress = Progress::spinner("setting the placement");
     walk(&path, &mut |inodes, _| {
-        let request = Request::Place { inodes: inodes.to_vec(), store: args.store.clone(), fsync: fsync.clone() };
-        match volume.request(&request, STEP_TIMEOUT)? {
-            Reply::Placed { changed: more } => changed += more,
-            other => return Err(find::unexpected(&other)),
-        }
+        changed += volume.call(calls::place(inodes.to_vec(), args.store.clone(), fsync.clone()))?;
         total += inodes.len() as u64;
         progress.set_phase(&format!("setting the placement: {total} files and directories"));
         Ok(())
@@ -70,11 +67,8 @@ pub fn run(args: &PlaceArgs) -> CommandResult {
 }
 
 fn show(volume: &find::Volume, path: &Path, format: Format) -> CommandResult {
-    let inode = path.symlink_metadata().map_err(|error| format!("cannot read {}: {error}", path.display()))?.ino();
-    let (store, fsync) = match volume.request(&Request::Placement { inode }, STEP_TIMEOUT)? {
-        Reply::Placement { store, fsync } => (store, fsync),
-        other => return Err(find::unexpected(&other)),
-    };
+    let inode = path.symlink_metadata().with_context(|| format!("cannot read {}", path.display()))?.ino();
+    let calls::Placement { store, fsync } = volume.call(calls::placement(inode))?;
     let json = json!({ "path": path.to_string_lossy(), "store": store, "fsync": fsync });
     let fsync = if fsync == "store" { "as the store".to_owned() } else { fsync };
     format.print(&table(["STORE", "FSYNC", "PATH"], [[store, fsync, printable(path).to_string()]]), &json)

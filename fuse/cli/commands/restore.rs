@@ -6,13 +6,13 @@ use clap::Args;
 use nexus::Config;
 use nexus::config::{KeySource, StoreUrl, input};
 use nexus_kernel::util::text::printable;
+use nexus_mount::daemon::logger::rfc3339;
 
-use crate::CommandResult;
 use crate::args::{NO_FENCING_HELP, hidden_mount_flag};
+use crate::exit::CommandResult;
 use crate::output::{count, print_lines};
 use crate::progress::Progress;
 use crate::volume_args::VolumeArgs;
-use nexus_mount::daemon::logger::rfc3339;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -73,12 +73,11 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
         store_key: args.store_key.clone(),
         ..VolumeArgs::default()
     };
-    let config =
-        flags.settings().and_then(|settings| Config::load(None, settings)).map_err(|error| error.to_string())?;
+    let config = flags.settings().and_then(|settings| Config::load(None, settings))?;
     let progress = Progress::spinner("restoring the metadata");
     let restored = nexus::backup::restore(&config, &mut |text| progress.suspend(|| eprintln!("{text}")));
     drop(progress);
-    let restored = restored.map_err(|error| error.to_string())?;
+    let restored = restored?;
     let data = printable(&config.data);
     let selector = match (&args.volume, &args.data) {
         (Some(name), _) => format!(" --volume {}", printable(name)),

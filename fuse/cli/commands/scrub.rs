@@ -1,15 +1,16 @@
 //! `nexus-fuse scrub`: verifies all sealed content against its checksums.
 
 use clap::Args;
+use nexus_control::{ControlError, calls};
+use nexus_errors::error;
 use nexus_kernel::util::text::printable;
 use serde_json::json;
 
 use crate::args::VolumeSelector;
-use crate::find::STEP_TIMEOUT;
+use crate::exit::CommandResult;
+use crate::find::{self, STEP_TIMEOUT};
 use crate::output::{Format, check_status, count, size};
 use crate::progress::Progress;
-use crate::{CommandResult, find};
-use nexus_control::{ControlError, Reply, Request};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -32,11 +33,14 @@ pub struct ScrubArgs {
 /// Runs the command.
 pub fn run(args: &ScrubArgs) -> CommandResult {
     let volume = find::by_name(args.volume.name(), None)?;
-    let (mut cursor, mut total_blobs, mut total_bytes, mut damaged) = (Some(0), 0, 0, Vec::new());
+    let mut cursor = Some(0);
+    let mut total_blobs = 0;
+    let mut total_bytes = 0;
+    let mut damaged = Vec::new();
     let progress = Progress::spinner("verifying");
     while let Some(after) = cursor {
-        match volume.ask(&Request::Scrub { after }, STEP_TIMEOUT) {
-            Ok(Reply::Scrubbed { after, blobs, bytes, left_bytes, damage }) => {
+        match volume.try_call(calls::scrub(after), STEP_TIMEOUT) {
+            Ok(calls::Scrubbed { after, blobs, bytes, left_bytes, damage }) => {
                 (cursor, total_blobs, total_bytes) = (after, total_blobs + blobs, total_bytes + bytes);
                 progress.set_bytes(total_bytes, total_bytes + left_bytes);
                 if !args.format.json {
@@ -44,11 +48,12 @@ pub fn run(args: &ScrubArgs) -> CommandResult {
                 }
                 damaged.extend(damage);
             }
-            Ok(other) => return Err(find::unexpected(&other)),
+
             Err(ControlError::NobodyThere(_)) => {
-                return Err(format!("{} is not mounted: mount it, or run `nexus-fuse fsck --deep`", volume.name()));
+                return Err(error!(NotMounted, "{} is not mounted", volume.name())
+                    .hint("mount it, or run `nexus-fuse fsck --deep`"));
             }
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(error.into()),
         }
     }
     drop(progress);

@@ -8,17 +8,19 @@ use std::time::Duration;
 use clap::Args;
 use nexus::config::input;
 use nexus::zones::{Invite, ZoneIds, ZoneMode};
+use nexus_control::{MountStatus, calls};
+use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::Timestamp;
 use nexus_kernel::util::text::printable;
-use serde_json::json;
-
-use super::zone::{describe_ids, describe_mode, list, parse_mode, parse_replicas, parse_ttl, send, text_of};
-use crate::output::{Format, duration};
-use crate::progress::Progress;
-use crate::{CommandResult, find, rooted};
-use nexus_control::{MountStatus, Reply, Request, ZoneRequest};
 use nexus_mount::daemon::logger::rfc3339;
 use nexus_mount::mounting::MountOptions;
+use serde_json::json;
+
+use super::zone::{describe_ids, describe_mode, parse_mode, parse_replicas, parse_ttl};
+use crate::exit::CommandResult;
+use crate::output::{Format, duration};
+use crate::progress::Progress;
+use crate::{find, lookup, rooted};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -80,26 +82,26 @@ pub struct ShareArgs {
 
 /// Runs the command.
 pub fn run(args: &ShareArgs) -> CommandResult {
-    let (volume, path) = find::of_path(&args.path)?;
+    let (volume, path) = lookup::of_path(&args.path)?;
     volume.check_writable()?;
     let dir_name = path.file_name().map(|name| name.to_string_lossy().into_owned());
-    let name =
-        args.name.clone().or(dir_name).ok_or("the root of a volume can't be shared: share a directory below it")?;
+    let name = args.name.clone().or(dir_name).ok_or_else(|| {
+        error!(InvalidInput, "the root of a volume can't be shared").hint("share a directory below it")
+    })?;
     let progress = Progress::spinner("looking for open files");
     let inode = match rooted::locate(&args.path) {
         Some(_) => rooted::find_directory(&volume, &path)?,
         None => prepare(&volume, &path, &progress)?,
     };
-    let (ttl_sec, replicas, open, mode) = (args.ttl.as_secs(), args.replicas, args.open, args.mode.unwrap_or_default());
-    let request = match args.ids {
+    let ttl_sec = args.ttl.as_secs();
+    let mode = args.mode.unwrap_or_default();
+    let call = match args.ids {
         // Daemons of 0.1.0 (de83ad5) know only this request.
-        None if mode == ZoneMode::default() => {
-            ZoneRequest::Share { inode, name: name.clone(), ttl_sec, replicas, open }
-        }
-        ids => ZoneRequest::ShareWith { inode, name: name.clone(), ttl_sec, replicas, open, mode, ids },
+        None if mode == ZoneMode::default() => calls::share(inode, name.clone(), ttl_sec, args.replicas, args.open),
+        ids => calls::share_with(inode, name.clone(), ttl_sec, args.replicas, args.open, mode, ids),
     };
     progress.set_phase(&format!("moving the files into zone {name}"));
-    let invite = text_of(send(&volume, request)?)?;
+    let invite = volume.call(call)?;
     drop(progress);
     // The zone exists now, so nothing below may keep the invitation from being printed.
     let parsed = Invite::parse_any_age(&invite).ok();
@@ -127,37 +129,40 @@ pub fn run(args: &ShareArgs) -> CommandResult {
     args.format.print(&[invite], &json)
 }
 
-fn parse_ids(text: &str) -> Result<ZoneIds, String> {
-    ZoneIds::named(&input::keyword(text)).ok_or_else(|| "expected own, names or numeric".to_owned())
+fn parse_ids(text: &str) -> CodedResult<ZoneIds> {
+    ZoneIds::named(&input::keyword(text)).ok_or_else(|| error!(InvalidInput, "expected own, names or numeric"))
 }
 
 /// What ids mean in the zone with this id. The daemon chooses the default.
 fn ids_of(volume: &find::Volume, id: &str) -> Option<String> {
-    list(volume, ZoneRequest::List).ok()?.zones.into_iter().find(|zone| zone.id == id).map(|zone| zone.ids)
+    volume.call(calls::list_zones()).ok()?.zones.into_iter().find(|zone| zone.id == id).map(|zone| zone.ids)
 }
 
 /// Checks that nothing on this machine uses a directory of a mount, and flushes it. Returns its inode number.
-fn prepare(volume: &find::Volume, path: &Path, progress: &Progress) -> Result<u64, String> {
-    let metadata = path.symlink_metadata().map_err(|error| format!("{}: {error}", path.display()))?;
+fn prepare(volume: &find::Volume, path: &Path, progress: &Progress) -> CodedResult<u64> {
+    let metadata = path.symlink_metadata().with_context(|| path.display())?;
     if !metadata.is_dir() {
-        return Err(format!("{} is not a directory", path.display()));
+        return Err(error!(InvalidInput, "{} is not a directory", path.display()));
     }
-    let mounts =
-        nexus_mount::mounting::table::mounts().map_err(|error| format!("cannot read the mount table: {error}"))?;
+    let mounts = nexus_mount::mounting::table::mounts().context("cannot read the mount table")?;
     if let Some(inner) =
         mounts.iter().find(|inner| !inner.is_zone() && inner.target != path && inner.target.starts_with(path))
     {
         let (what, at) = (&inner.source, inner.target.display());
-        return Err(format!("{what} is mounted at {at}, which the zone would hide: detach or unmount it first"));
+        return Err(
+            error!(Busy, "{what} is mounted at {at}, which the zone would hide").hint("detach or unmount it first")
+        );
     }
     let paths = in_every_mount(volume, path)?;
     let users = processes_using(&paths);
     if let Some(user) = users.first() {
-        return Err(format!(
-            "{} is in use by {user}{}: stop it first, because its later writes would fail",
+        return Err(error!(
+            Busy,
+            "{} is in use by {user}{}",
             path.display(),
             if users.len() > 1 { format!(" and {} more", users.len() - 1) } else { String::new() }
-        ));
+        )
+        .hint("stop it first, because its later writes would fail"));
     }
     // Write back dirty pages of memory-mapped files, so that the zone includes them.
     progress.set_phase("flushing");
@@ -171,15 +176,15 @@ fn prepare(volume: &find::Volume, path: &Path, progress: &Progress) -> Result<u6
             }
             dir => dir.and_then(|dir| Ok(rustix::fs::syncfs(&dir)?)),
         };
-        synced.map_err(|error| format!("cannot flush {}: {error}", shown.display()))?;
+        synced.with_context(|| format!("cannot flush {}", shown.display()))?;
     }
     Ok(metadata.ino())
 }
 
 /// The paths of the directory `path` in all mounts of its volume. Fails if it contains the root of one.
-fn in_every_mount(volume: &find::Volume, path: &Path) -> Result<Vec<PathBuf>, String> {
+fn in_every_mount(volume: &find::Volume, path: &Path) -> CodedResult<Vec<PathBuf>> {
     let mut paths = vec![path.to_owned()];
-    let Reply::Status(status) = volume.request(&Request::Status, Duration::from_secs(30))? else { return Ok(paths) };
+    let status = volume.status(Duration::from_secs(30))?;
     let subdir = |mount: &MountStatus| MountOptions::parse(&mount.options).unwrap_or_default().relative_subdir();
     let own = status.mounts.iter().filter_map(|mount| Some((mount, path.strip_prefix(&mount.target).ok()?)));
     let Some((own, rest)) = own.min_by_key(|(_, rest)| rest.as_os_str().len()) else { return Ok(paths) };
@@ -187,10 +192,8 @@ fn in_every_mount(volume: &find::Volume, path: &Path) -> Result<Vec<PathBuf>, St
     // The daemon refuses the volume's root itself.
     for mount in status.mounts.iter().filter(|_| in_volume.file_name().is_some()) {
         if subdir(mount).starts_with(&in_volume) {
-            return Err(format!(
-                "{} is a mount of that directory or one in it: unmount it first",
-                printable(&mount.target)
-            ));
+            return Err(error!(Busy, "{} is a mount of that directory or one in it", printable(&mount.target))
+                .hint("unmount it first"));
         }
         paths.extend(
             in_volume

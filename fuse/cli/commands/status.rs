@@ -6,18 +6,18 @@ use std::time::Duration;
 use clap::Args;
 use nexus::state::{Condition, ConditionKind};
 use nexus::stores::DEFAULT_STORE;
+use nexus_control::{AttachmentStatus, ControlError, Health, ServerStatus, Status, Token, calls};
+use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
+use nexus_mount::remote::{Info, RemoteMount};
 use serde::Serialize;
 
 use super::store::{describe_limits, store_table};
 use super::zone::{describe_offline, zone_table};
 use crate::args::{VolumeSelector, all_mounts_by_default};
-use crate::output::{Format, check_status, count, duration, field, section, size, table, warn};
-use crate::{CommandResult, connect, find};
-use nexus_control::{
-    AttachmentStatus, ControlError, Health, Reply, Request, ServerStatus, SnapshotReply, SnapshotRequest, Status,
-};
-use nexus_mount::remote::{Info, RemoteMount};
+use crate::exit::CommandResult;
+use crate::output::{Format, check_status, condition_line, count, duration, field, section, size, table, warn};
+use crate::{connect, find};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -79,12 +79,12 @@ pub(super) enum VolumeState {
 }
 
 /// Queries the volume that `target` names or is inside, or else the server, or else all mounted and served volumes.
-pub(super) fn query_all(target: Option<&Path>) -> Result<Vec<VolumeState>, String> {
+pub(super) fn query_all(target: Option<&Path>) -> CodedResult<Vec<VolumeState>> {
     query_each(target, |_, _| ())
 }
 
 /// Queries the volumes of [`query_all`], and lets `complete` add to the status of each that runs.
-fn query_each(target: Option<&Path>, complete: fn(&find::Volume, &mut Status)) -> Result<Vec<VolumeState>, String> {
+fn query_each(target: Option<&Path>, complete: fn(&find::Volume, &mut Status)) -> CodedResult<Vec<VolumeState>> {
     // A path on another file system counts as the directory around that.
     let around = |path: &Path| find::around(path).or_else(|| RemoteMount::around(path).map(find::Volume::of_remote));
     let containing = |path: &Path| path.canonicalize().ok()?.ancestors().find_map(around);
@@ -122,9 +122,9 @@ fn query_each(target: Option<&Path>, complete: fn(&find::Volume, &mut Status)) -
 }
 
 fn add_snapshot_space(volume: &find::Volume, status: &mut Status) {
-    match volume.request_if_known(&Request::Snapshots { ask: SnapshotRequest::Space }, TIMEOUT) {
-        Ok(Some(Reply::Snapshots { answer: SnapshotReply::Space(space) })) => status.snapshots = Some(space),
-        Ok(_) => {}
+    match volume.call_within(calls::snapshot_space(), TIMEOUT) {
+        Ok(space) => status.snapshots = Some(space),
+        Err(error) if find::is_unknown_request(&error) => {}
         Err(problem) => warn(&format!("cannot measure the snapshots of {}: {problem}", volume.name())),
     }
 }
@@ -151,7 +151,7 @@ fn snapshot_lines(status: &Status) -> Vec<String> {
 }
 
 /// Fails only if the daemon refuses the caller, or a server or the shared socket cannot be reached.
-fn query(volume: &find::Volume) -> Result<VolumeState, String> {
+fn query(volume: &find::Volume) -> CodedResult<VolumeState> {
     if volume.is_on_server() {
         return volume.status(TIMEOUT).map(VolumeState::Running);
     }
@@ -160,15 +160,15 @@ fn query(volume: &find::Volume) -> Result<VolumeState, String> {
     }
     if let Some(remote) = volume.remote() {
         let state = remote.info().map(|client| VolumeState::Remote { name: volume.name(), client });
-        return Ok(state.unwrap_or_else(|problem| unresponsive(volume, problem)));
+        return Ok(state.unwrap_or_else(|problem| unresponsive(volume, problem.to_string())));
     }
-    let problem = match volume.ask(&Request::Status, TIMEOUT) {
-        Ok(Reply::Status(status)) if is_left_over(volume, &status) => {
+    let problem = match volume.try_call(calls::status(), TIMEOUT) {
+        Ok(status) if is_left_over(volume, &status) => {
             "a daemon that died left this mount behind; mount it again, or unmount it".to_owned()
         }
-        Ok(Reply::Status(status)) => return Ok(VolumeState::Running(status)),
-        Ok(other) => find::unexpected(&other),
-        Err(error) if error.is_denial() => return Err(error.to_string()),
+        Ok(status) => return Ok(VolumeState::Running(status)),
+
+        Err(error) if error.is_denial() && Token::find().is_ok() => return Err(error.into()),
         Err(ControlError::NotOurs(_)) => return Ok(VolumeState::Foreign { name: volume.name() }),
         Err(error @ ControlError::NobodyThere(_)) if volume.shared_socket().is_some() => {
             return Err(volume.explain(error));
@@ -219,11 +219,6 @@ fn describe(state: &VolumeState, verbose: bool) -> Vec<String> {
             lines
         }
     }
-}
-
-/// A health condition as a line of `status` or `zone status`.
-pub(super) fn condition_line(condition: &Condition) -> String {
-    field(if condition.is_error() { "Error" } else { "Warning" }, &condition.message)
 }
 
 /// What a user cares about: health, space, pending uploads, stores, buckets and zones.

@@ -7,17 +7,19 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use nexus::data_dir::{DataDir, Layout};
+use nexus_control::{ControlError, Request};
+use nexus_errors::{CodedError, CodedResult, Context, error};
+use nexus_mount::mounting::{self as mount, Unmount};
+use nexus_mount::remote::RemoteMount;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify;
 
 use super::{branch, flush};
-use crate::mount_helper::{UmountCall, enter_namespace};
+use crate::exit::CommandResult;
+use crate::find;
+use crate::mount_helper::{UmountCall, enter_namespace, is_in_other_namespace};
 use crate::output::{count, size, warn};
 use crate::progress::Progress;
-use crate::{CommandResult, find};
-use nexus_control::{ControlError, Reply, Request};
-use nexus_mount::mounting::{self as mount, Unmount};
-use nexus_mount::remote::RemoteMount;
 
 /// How long to wait for the daemon to close the volume.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -67,7 +69,7 @@ pub fn run(args: &UmountArgs) -> CommandResult {
 }
 
 /// Runs as the helper of umount(8).
-pub fn run_helper(call: &UmountCall) -> Result<(), String> {
+pub fn run_helper(call: &UmountCall) -> CodedResult<()> {
     if let Some(namespace) = &call.namespace {
         enter_namespace(namespace)?;
     }
@@ -82,22 +84,24 @@ pub fn run_helper(call: &UmountCall) -> Result<(), String> {
 }
 
 /// Waits for all pending uploads, including those of writes that arrive meanwhile, up to a limit.
-fn upload_all(target: &Path) -> Result<(), String> {
+fn upload_all(target: &Path) -> CodedResult<()> {
     let Some(volume) = find::by_mount_point(target)?.or_else(|| find::by_branch_mount_point(target)) else {
-        return Err(mount::MountError::NotMounted(target.to_owned()).to_string());
+        return Err(mount::MountError::NotMounted(target.to_owned()).into());
     };
     for _ in 0..MAX_FLUSH_ROUNDS {
         // Write back dirty pages of memory-mapped files first.
         let synced = std::fs::File::open(target).and_then(|dir| Ok(rustix::fs::syncfs(&dir)?));
-        synced.map_err(|error| format!("cannot sync {}, so it stays mounted: {error}", target.display()))?;
-        flush::flush_all(&volume).map_err(|problem| format!("{problem}; {} stays mounted", target.display()))?;
+        synced.with_context(|| format!("cannot sync {}, so it stays mounted", target.display()))?;
+        flush::flush_all(&volume)
+            .map_err(|error| error.reword(|error| format!("{error}; {} stays mounted", target.display())))?;
         if flush::pending_bytes(&volume).unwrap_or(0) == 0 {
             break;
         }
     }
     match pending_files(&volume) {
         0 => Ok(()),
-        files => Err(format!(
+        files => Err(error!(
+            Unavailable,
             "attached buckets have {} pending upload (see `nexus-fuse status`); {} stays mounted",
             count(files, "file"),
             target.display()
@@ -107,14 +111,14 @@ fn upload_all(target: &Path) -> Result<(), String> {
 
 /// The number of files in attached buckets that await upload.
 fn pending_files(volume: &find::Volume) -> u64 {
-    match volume.ask(&Request::Status, REQUEST_TIMEOUT) {
-        Ok(Reply::Status(status)) => status.attachments.iter().map(|attached| attached.waiting_files as u64).sum(),
+    match volume.status(REQUEST_TIMEOUT) {
+        Ok(status) => status.attachments.iter().map(|attached| attached.waiting_files as u64).sum(),
         _ => 0,
     }
 }
 
 /// Unmounts `target` and the branches that depend on it, and waits until its daemon has closed the volume.
-fn unmount(target: &Path, lazy: bool) -> Result<(), String> {
+fn unmount(target: &Path, lazy: bool) -> CodedResult<()> {
     let how = if lazy { Unmount::Lazy } else { Unmount::WhenIdle };
     if let Some(remote) = RemoteMount::at(target) {
         return unmount_remote(&remote, how);
@@ -127,9 +131,9 @@ fn unmount(target: &Path, lazy: bool) -> Result<(), String> {
 }
 
 /// Unmounts a server's files, and waits until the client daemon has sent what is pending.
-fn unmount_remote(remote: &RemoteMount, how: Unmount) -> Result<(), String> {
+fn unmount_remote(remote: &RemoteMount, how: Unmount) -> CodedResult<()> {
     let daemon = remote.info().ok().filter(|_| how == Unmount::WhenIdle);
-    mount::unmount(&remote.entry.target, how).map_err(|error| error.to_string())?;
+    mount::unmount(&remote.entry.target, how)?;
     let (Some(daemon), start) = (daemon, Instant::now()) else { return Ok(()) };
     let is_bound = |other: &RemoteMount| other.entry.device == remote.entry.device;
     Progress::during("sending pending changes", || {
@@ -140,7 +144,10 @@ fn unmount_remote(remote: &RemoteMount, how: Unmount) -> Result<(), String> {
             }
             if start.elapsed() > CLOSE_TIMEOUT {
                 let problem = now.problem.unwrap_or_else(|| "the server does not answer".to_owned());
-                return Err(format!("unmounted, but the daemon (process {}) has not finished: {problem}", now.pid));
+                return Err(error!(
+                    TimedOut,
+                    "unmounted, but the daemon (process {}) has not finished: {problem}", now.pid
+                ));
             }
             std::thread::sleep(CLOSE_POLL_INTERVAL);
         }
@@ -154,11 +161,11 @@ fn unmount_volume(
     volume: Option<find::Volume>,
     others: &[find::Volume],
     how: Unmount,
-) -> Result<(), String> {
+) -> CodedResult<()> {
     let has_company = |volume| !others.is_empty() || !live_mounts(volume).is_empty();
     if volume.as_ref().is_some_and(|volume| !is_original(volume) && has_company(volume)) {
         // A bind mount, or a mount that a dead daemon left, does not concern the daemon and what it has mounted.
-        return mount::unmount(target, how).map_err(|error| error.to_string());
+        return mount::unmount(target, how).map_err(CodedError::from);
     }
     if let Some(volume) = &volume
         && let (Some(mount), [first, _, ..]) = (&volume.mount, live_mounts(volume).as_slice())
@@ -181,7 +188,7 @@ fn unmount_volume(
             warn(&format!("cannot mount the zones and attached buckets again: {problem}"));
         }
         // A busy nested mount is the real reason why the outer one is busy.
-        suspended.err().unwrap_or_else(|| error.to_string())
+        suspended.err().unwrap_or_else(|| error.into())
     })?;
     if let Some(other) = others.first() {
         warn(&format!("the volume stays open until its bind mount at {} is unmounted", other.name()));
@@ -190,7 +197,7 @@ fn unmount_volume(
     if watch.is_some_and(|watch| poll(&mut [PollFd::new(&watch, PollFlags::IN)], Some(&NAMESPACE_TIMEOUT)) == Ok(0)) {
         // Whichever namespace keeps the mount still needs its zones and attached buckets.
         if let Some(volume) = attached.as_ref().filter(|_| holder.is_some_and(is_in_other_namespace)) {
-            volume.ask(&Request::Resume, REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
+            volume.ask(&Request::Resume, REQUEST_TIMEOUT)?;
         }
         warn("the volume stays open, because it is still mounted in another mount namespace");
         return Ok(());
@@ -236,7 +243,7 @@ fn unmount_one_of_several(
     is_oldest: bool,
     how: Unmount,
     has_bind_mounts: bool,
-) -> Result<(), String> {
+) -> CodedResult<()> {
     let suspended = suspend(Some(volume).filter(|_| is_oldest), how);
     let unmounted = mount::unmount(target, how);
     // Once the daemon has seen the mount end, it has released the mount's files and locks.
@@ -251,7 +258,7 @@ fn unmount_one_of_several(
     {
         warn(&format!("cannot mount the zones and attached buckets again: {problem}"));
     }
-    unmounted.map_err(|error| suspended.err().unwrap_or_else(|| error.to_string()))
+    unmounted.map_err(|error| suspended.err().unwrap_or_else(|| error.into()))
 }
 
 /// A descriptor that becomes readable when the file system at `target` loses its last mount in any namespace.
@@ -262,13 +269,8 @@ fn watch_shutdown(target: &Path) -> Option<OwnedFd> {
     Some(watch)
 }
 
-pub(super) fn is_in_other_namespace(pid: u32) -> bool {
-    let namespace = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
-    namespace(&pid.to_string()).is_some_and(|theirs| Some(theirs) != namespace("self"))
-}
-
 /// The other mounts of the same file system in this mount namespace.
-fn other_mounts(volume: &find::Volume) -> Result<Vec<find::Volume>, String> {
+fn other_mounts(volume: &find::Volume) -> CodedResult<Vec<find::Volume>> {
     let Some(here) = &volume.mount else { return Ok(Vec::new()) };
     let mut others = find::with_bind_mounts()?;
     others.retain(|other| other.mount.as_ref().is_some_and(|mount| mount.device == here.device));
@@ -284,7 +286,7 @@ fn is_original(volume: &find::Volume) -> bool {
 }
 
 /// Has the daemon remove its nested mounts. Returns whether it did.
-fn suspend(volume: Option<&find::Volume>, how: Unmount) -> Result<bool, String> {
+fn suspend(volume: Option<&find::Volume>, how: Unmount) -> CodedResult<bool> {
     let Some(volume) = volume else { return Ok(false) };
     match volume.ask(&Request::Suspend { lazy: how == Unmount::Lazy }, REQUEST_TIMEOUT) {
         Ok(_) => Ok(true),
@@ -294,14 +296,15 @@ fn suspend(volume: Option<&find::Volume>, how: Unmount) -> Result<bool, String> 
     }
 }
 
-fn wait_until_closed(data: &Path, pid: u32) -> Result<(), String> {
+fn wait_until_closed(data: &Path, pid: u32) -> CodedResult<()> {
     let deadline = Instant::now() + CLOSE_TIMEOUT;
     while let Ok(Some(holder)) = DataDir::holder(data) {
         if holder.pid.is_some_and(|now| now != pid) {
             return Ok(());
         }
         if Instant::now() > deadline {
-            return Err(format!(
+            return Err(error!(
+                TimedOut,
                 "unmounted, but the daemon (process {pid}) has not closed the volume after {} seconds; see {}",
                 CLOSE_TIMEOUT.as_secs(),
                 Layout::of(data).daemon_log.display()
@@ -313,12 +316,12 @@ fn wait_until_closed(data: &Path, pid: u32) -> Result<(), String> {
 }
 
 /// Aborts the mount's connection, so that calls which wait for its daemon fail, and detaches it.
-fn force(target: &Path) -> Result<(), String> {
+fn force(target: &Path) -> CodedResult<()> {
     use rustix::mount::UnmountFlags;
     let remote = RemoteMount::at(target).map(|remote| remote.entry);
     let Some(mount) = remote.or(find::by_mount_point(target)?.and_then(|volume| volume.mount)) else {
-        return Err(format!("{} is not a Nexus mount point", target.display()));
+        return Err(error!(NotMounted, "{} is not a Nexus mount point", target.display()));
     };
     rustix::mount::unmount(&mount.target, UnmountFlags::FORCE | UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)
-        .map_err(|errno| format!("cannot force the unmount of {}: {}", target.display(), std::io::Error::from(errno)))
+        .with_context(|| format!("cannot force the unmount of {}", target.display()))
 }

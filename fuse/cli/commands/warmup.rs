@@ -3,14 +3,15 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_control::calls;
+use nexus_errors::error;
 
 use super::du::Usage;
-use crate::find::STEP_TIMEOUT;
+use crate::exit::CommandResult;
+use crate::lookup;
 use crate::output::{print_line, size};
 use crate::progress::Progress;
 use crate::walk::walk_files;
-use crate::{CommandResult, find};
-use nexus_control::{Reply, Request};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -42,24 +43,20 @@ pub fn run(args: &WarmupArgs) -> CommandResult {
         capacity = capacity.or(usage.cache_capacity);
     }
     if let Some(capacity) = capacity.filter(|capacity| needed > *capacity) {
-        return Err(format!(
-            "{} do not fit into the cache of {}: name fewer files, or mount with a larger --store-cache",
-            size(needed),
-            size(capacity)
-        ));
+        return Err(error!(LimitExceeded, "{} do not fit into the cache of {}", size(needed), size(capacity))
+            .hint("name fewer files, or mount with a larger --store-cache"));
     }
     let mut done = 0u64;
     let progress = Progress::spinner("downloading");
     progress.set_bytes(0, total);
     for path in &args.paths {
-        let (volume, path) = find::containing_zones(path)?;
+        let (volume, path) = lookup::containing_zones(path)?;
         walk_files(&path, |inodes| {
             let mut cursor = Some((0, 0));
             while let Some((file, offset)) = cursor {
-                match volume.request(&Request::Warm { inodes: inodes.to_vec(), file, offset }, STEP_TIMEOUT)? {
-                    Reply::Warmed { bytes, next } => (done, cursor) = (done + bytes, next),
-                    other => return Err(find::unexpected(&other)),
-                }
+                let warmed = volume.call(calls::warm(inodes.to_vec(), file, offset))?;
+                done += warmed.bytes;
+                cursor = warmed.next;
                 progress.set_bytes(done, total);
             }
             Ok(())

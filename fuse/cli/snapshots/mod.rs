@@ -7,17 +7,18 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use nexus_kernel::util::text::printable;
-
-use super::find::{self, STEP_TIMEOUT, Volume};
-use super::output::{Format, count, warn};
-use super::rooted;
 use nexus_control::{
-    ChangeReport, DirectoryStatus, FileRef, NameRef, PathArgument, PathSelection, RawPath, Reply, Request,
-    SnapshotReply, SnapshotRequest,
+    ChangeReport, DirectoryStatus, FileRef, NameRef, PathArgument, PathSelection, RawPath, Reply, SnapshotReply,
+    SnapshotRequest, calls,
 };
+use nexus_errors::{CodedError, CodedResult, error};
+use nexus_kernel::util::text::printable;
 use nexus_mount::mounting::table;
 use nexus_server::SNAPSHOTS_DIR;
+
+use crate::find::{self, STEP_TIMEOUT, Volume};
+use crate::output::{Format, count, warn};
+use crate::{lookup, rooted};
 
 /// How many paths a warning names.
 const NAMED_PATHS: usize = 5;
@@ -36,12 +37,12 @@ pub struct CommonArgs {
 impl CommonArgs {
     /// Finds the volume: by `--mount`, the first of `paths` that is on a mount, the current directory, or the only
     /// mount.
-    pub fn volume<'a>(&self, paths: impl IntoIterator<Item = &'a Path>) -> Result<Volume, String> {
-        find::by_paths(self.mount.as_deref(), paths)
+    pub fn volume<'a>(&self, paths: impl IntoIterator<Item = &'a Path>) -> CodedResult<Volume> {
+        lookup::by_paths(self.mount.as_deref(), paths)
     }
 
     /// Finds a directory on a Nexus mount, and its volume.
-    pub fn directory(&self, path: &Path) -> Result<(Volume, FileRef), String> {
+    pub fn directory(&self, path: &Path) -> CodedResult<(Volume, FileRef)> {
         let dir = directory(path)?;
         Ok((self.volume([dir.path.0.as_path()])?, dir))
     }
@@ -73,18 +74,19 @@ impl FilterArgs {
 }
 
 /// Identifies a directory on a Nexus mount or a server.
-pub fn directory(typed: &Path) -> Result<FileRef, String> {
+pub fn directory(typed: &Path) -> CodedResult<FileRef> {
     if let Some((_, path)) = rooted::locate(typed) {
         return Ok(FileRef::by_path(&path));
     }
-    let inaccessible = |error| format!("cannot access {}: {error}", printable(typed));
+    let inaccessible =
+        |error: std::io::Error| CodedError::from(error).context(format!("cannot access {}", printable(typed)));
     let path = typed.canonicalize().map_err(inaccessible)?;
     let metadata = path.metadata().map_err(inaccessible)?;
     if !metadata.is_dir() {
-        return Err(format!("{} is not a directory", printable(typed)));
+        return Err(error!(InvalidInput, "{} is not a directory", printable(typed)));
     }
     if find::around(&path).is_none() {
-        return Err(format!("{} is not on a Nexus mount", printable(typed)));
+        return Err(error!(NotMounted, "{} is not on a Nexus mount", printable(typed)));
     }
     let device = (rustix::fs::major(metadata.dev()), rustix::fs::minor(metadata.dev()));
     Ok(FileRef { device, inode: metadata.ino(), path: RawPath(path) })
@@ -97,9 +99,10 @@ pub fn split_snapshot_path(path: &Path) -> Option<(&Path, &OsStr)> {
 }
 
 /// Parses a name, or the path `DIR/.snapshots/NAME`.
-pub fn name(typed: &Path) -> Result<NameRef, String> {
+pub fn name(typed: &Path) -> CodedResult<NameRef> {
     let (dir, name) = split_snapshot_path(typed).map_or((None, typed.as_os_str()), |(dir, name)| (Some(dir), name));
-    let name = name.to_str().ok_or_else(|| format!("invalid name {}: it must be UTF-8", printable(name)))?;
+    let name =
+        name.to_str().ok_or_else(|| error!(InvalidInput, "invalid name {}: it must be UTF-8", printable(name)))?;
     Ok(NameRef { name: name.to_owned(), dir: dir.map(directory).transpose()? })
 }
 
@@ -115,17 +118,12 @@ pub fn path_argument(typed: &Path) -> PathArgument {
     PathArgument { typed: RawPath(typed.to_owned()), absolute: absolute.map(RawPath) }
 }
 
-/// Sends a request to the volume's daemon.
-pub fn ask(volume: &Volume, ask: SnapshotRequest) -> Result<SnapshotReply, String> {
-    unwrap(volume.request(&Request::Snapshots { ask }, STEP_TIMEOUT)?)
-}
-
 /// Sends a request for a diff or merge, and collects its report. `patch` receives the parts of a patch.
 pub fn ask_for_report(
     volume: &Volume,
     ask: SnapshotRequest,
-    patch: impl FnMut(&str) -> Result<(), String>,
-) -> Result<ChangeReport, String> {
+    patch: impl FnMut(&str) -> CodedResult<()>,
+) -> CodedResult<ChangeReport> {
     ask_with_report(volume, ask, patch).map(|(report, _)| report)
 }
 
@@ -133,33 +131,21 @@ pub fn ask_for_report(
 pub fn ask_with_report(
     volume: &Volume,
     ask: SnapshotRequest,
-    mut patch: impl FnMut(&str) -> Result<(), String>,
-) -> Result<(ChangeReport, SnapshotReply), String> {
+    mut patch: impl FnMut(&str) -> CodedResult<()>,
+) -> CodedResult<(ChangeReport, Reply)> {
     let mut report = ChangeReport::default();
     // A merge waits for its hooks, and for those of the merges before it.
     let is_merge = matches!(ask, SnapshotRequest::Merge { .. } | SnapshotRequest::MergeWithMarkers { .. });
     let timeout = if is_merge { 24 * STEP_TIMEOUT } else { STEP_TIMEOUT };
-    let reply = volume.stream(&Request::Snapshots { ask }, timeout, &mut |part| match unwrap(part)? {
-        SnapshotReply::Report(part) => {
+    let reply = volume.stream(&ask.into(), timeout, &mut |part| match part {
+        Reply::Snapshots { answer: SnapshotReply::Report(part) } => {
             report.extend(part);
             Ok(())
         }
-        SnapshotReply::Patch(bytes) => patch(&bytes),
-        other => Err(unexpected(other)),
+        Reply::Snapshots { answer: SnapshotReply::Patch(bytes) } => patch(&bytes),
+        other => Err(calls::unexpected(&other)),
     })?;
-    Ok((report, unwrap(reply)?))
-}
-
-fn unwrap(reply: Reply) -> Result<SnapshotReply, String> {
-    match reply {
-        Reply::Snapshots { answer } => Ok(answer),
-        other => Err(find::unexpected(&other)),
-    }
-}
-
-/// The error for a reply that does not match its request.
-pub fn unexpected(answer: SnapshotReply) -> String {
-    find::unexpected(&Reply::Snapshots { answer })
+    Ok((report, reply))
 }
 
 /// Has Linux write back what programs have stored through shared mappings. Written back after a merge or restore, such
@@ -191,8 +177,7 @@ pub fn first_paths<'a>(paths: impl IntoIterator<Item = &'a RawPath>, total: u64)
 
 /// Returns the directory of a snapshot, unless the daemon does not tell.
 pub fn snapshot_directory(volume: &Volume, snapshot: &NameRef) -> Option<DirectoryStatus> {
-    let request = SnapshotRequest::ListNamed { prefix: snapshot.name.clone() };
-    let Ok(SnapshotReply::Snapshots(mut found)) = ask(volume, request) else { return None };
+    let mut found = volume.call(calls::snapshots_named(snapshot.name.clone())).ok()?;
     found.retain(|one| one.name == snapshot.name);
     if found.len() > 1 {
         found.retain(|one| snapshot.dir.as_ref().is_some_and(|dir| dir.path == one.of.directory));
@@ -202,19 +187,14 @@ pub fn snapshot_directory(volume: &Volume, snapshot: &NameRef) -> Option<Directo
 
 /// Returns the directory that a branch merges into, unless the daemon does not tell.
 pub fn branch_directory(volume: &Volume, name: &str) -> Option<DirectoryStatus> {
-    let Ok(SnapshotReply::Branches(branches)) = ask(volume, SnapshotRequest::Branches) else { return None };
-    branches.into_iter().find(|branch| branch.name == name)?.parent
-}
-
-/// Returns whether a request was refused by a daemon of version 0.1.0 that does not know it. That has no error codes.
-pub fn is_unknown_request(error: &str) -> bool {
-    error.contains("invalid request: unknown variant")
+    volume.call(calls::list_branches()).ok()?.into_iter().find(|branch| branch.name == name)?.parent
 }
 
 /// Explains such a refusal, if it is one, as that of a flag.
-pub fn explain_unknown(error: String, flag: &str) -> String {
-    match is_unknown_request(&error) {
-        true => format!("{flag} needs version 0.2.0, and the daemon runs 0.1.0: upgrade it. Nothing was changed"),
+pub fn explain_unknown(error: CodedError, flag: &str) -> CodedError {
+    match find::is_unknown_request(&error) {
+        true => error!(UnknownRequest, "{flag} needs version 0.2.0, and the daemon runs 0.1.0")
+            .hint("upgrade it. Nothing was changed"),
         false => error,
     }
 }

@@ -99,7 +99,13 @@ fn mount_and_restore_neither_list_nor_accept_the_mount_flag() {
         assert!(!help.contains("--mount"), "{help}");
         for words in [["--mount", "/v", name, argument], [name, argument, "--mount", "/v"]] {
             let cli = Cli::try_parse_from(["nexus-fuse"].into_iter().chain(words)).unwrap();
-            assert!(cli.command.check_mount_flag(&cli.mount.unwrap()).unwrap_err().contains("--data or --volume"));
+            assert!(
+                cli.command
+                    .check_mount_flag(&cli.mount.unwrap())
+                    .unwrap_err()
+                    .to_string()
+                    .contains("--data or --volume")
+            );
         }
     }
 }

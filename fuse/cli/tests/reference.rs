@@ -6,17 +6,18 @@ use std::path::Path;
 use clap::{Arg, Command, CommandFactory};
 use nexus::Settings;
 use nexus::state::ConditionKind;
+use nexus_dashboard::metrics::catalog::{METRICS, Source};
+use nexus_errors::ErrorCode;
 
 use crate::Cli;
-use crate::commands::mount::MOUNT_OPTIONS;
+use crate::commands::mount::args::MOUNT_OPTIONS;
 use crate::commands::{GROUPS, zone};
-use nexus_dashboard::metrics::catalog::{METRICS, Source};
 
 /// Set this variable to rewrite the pages instead of checking them.
 const UPDATE: &str = "UPDATE_REFERENCE";
 
 fn check_page(name: &str, body: &str) {
-    let regenerate = format!("{UPDATE}=1 cargo test -p nexus-fuse --lib reference");
+    let regenerate = format!("{UPDATE}=1 cargo test -p nexus-cli --lib reference");
     let page = format!("<!-- Generated from the source by fuse/cli/tests/reference.rs: {regenerate} -->\n\n{body}");
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference").join(name);
     if std::env::var_os(UPDATE).is_some() {
@@ -146,6 +147,36 @@ Give these, comma-separated, to `nexus-fuse mount -o` or `mount -t fuse.nexus -o
         table(["Option", "Meaning"], rows)
     );
     check_page("mount-options.md", &page);
+}
+
+#[test]
+fn the_errors_page_is_current() {
+    let rows = ErrorCode::ALL.iter().map(|code| [format!("`{}`", code.as_str()), code.meaning().to_owned()]);
+    let page = format!(
+        r#"# Errors
+
+A command that fails prints its error on standard error. With `--json`, it also prints one line on standard output,
+unless it has already printed its JSON document there. That includes usage errors.
+
+```
+$ nexus-fuse snapshot create notes.txt --json 2>/dev/null
+{{"error":{{"code":"invalid_input","hint":null,"message":"notes.txt is not a directory"}}}}
+```
+
+| Key | Meaning |
+|---|---|
+| `code` | Why it failed. Programs should test only this. The names are stable, and a later release may add more. |
+| `message` | What failed, and on what. The wording may change. |
+| `hint` | What to do next, or null. The text on standard error is `MESSAGE: HINT`. |
+
+The exit status is the same with and without `--json`.
+
+## Codes
+
+{}"#,
+        table(["Code", "Meaning"], rows)
+    );
+    check_page("errors.md", &page);
 }
 
 #[test]

@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_control::calls;
 use nexus_kernel::util::text::printable;
-use nexus_services::api::{GrantInfo, Request, Response};
+use nexus_services::api::GrantInfo;
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::output::{Format, table};
-use crate::services::{MountFlag, ask, or_dash, unexpected};
+use crate::services::{MountFlag, or_dash};
 
 /// List the grants on a path and on the directories above it
 #[derive(Args, Debug, Clone)]
@@ -25,12 +26,8 @@ pub struct GrantsArgs {
 /// Runs the command.
 pub fn run(args: &GrantsArgs) -> CommandResult {
     let (volume, path) = args.mount.locate(&args.path)?;
-    match ask(&volume, Request::ListGrants { path })? {
-        Response::Grants(grants) => {
-            args.format.print(&table(["WHO", "RELATION", "ON", "CONDITION"], grants.iter().map(row)), &grants)
-        }
-        other => Err(unexpected(other)),
-    }
+    let grants = volume.call(calls::list_grants(path))?;
+    args.format.print(&table(["WHO", "RELATION", "ON", "CONDITION"], grants.iter().map(row)), &grants)
 }
 
 fn row(grant: &GrantInfo) -> [String; 4] {

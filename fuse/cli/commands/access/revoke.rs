@@ -6,7 +6,7 @@ use clap::Args;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::Request;
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::services::{MountFlag, change};
 
 const EXAMPLES: &str = "\

@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use nexus_services::api::{Action, Request};
+use nexus_control::calls;
+use nexus_services::api::Action;
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::output::Format;
 use crate::services::{MountFlag, check};
 
@@ -36,5 +37,5 @@ pub struct WhyArgs {
 /// Runs the command.
 pub fn run(args: &WhyArgs) -> CommandResult {
     let (volume, path) = args.mount.locate(&args.path)?;
-    check(&volume, Request::Why { principal: args.principal.clone(), action: args.action, path }, args.format)
+    check(&volume, calls::why(args.principal.clone(), args.action, path), args.format)
 }

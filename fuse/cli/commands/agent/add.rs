@@ -6,8 +6,9 @@ use clap::Args;
 use nexus_services::api::{Request, RightsSpec, Scope};
 
 use crate::args::typed_path;
+use crate::exit::CommandResult;
+use crate::rules;
 use crate::services::{MountFlag, absolute, agent_name, change, ttl};
-use crate::{CommandResult, rules};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -6,7 +6,7 @@ mod show;
 use clap::{Args, Subcommand};
 use nexus_services::api::Request;
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::output::Format;
 use crate::services::{MountFlag, agent_name, change};
 

@@ -1,16 +1,18 @@
 //! `nexus-fuse agent ls` and `agent show`: print agents.
 
+use nexus_control::calls;
+use nexus_errors::error;
 use nexus_kernel::util::text::printable;
-use nexus_services::api::{AgentInfo, Request, Response, Scope};
+use nexus_services::api::{AgentInfo, Scope};
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::find::Volume;
 use crate::output::{Format, field, table};
-use crate::services::{ask, or_dash, time, unexpected};
+use crate::services::{or_dash, time};
 
 /// Prints a table of all agents that the caller may see.
 pub fn all(volume: &Volume, format: Format) -> CommandResult {
-    let agents = list(volume, None)?;
+    let agents = volume.call(calls::list_agents(None))?;
     let row = |agent: &AgentInfo| {
         let [owner, state, generation, _, heartbeat, expires] = facts(agent).map(|(_, value)| value);
         [agent.name.clone(), owner, state, generation, heartbeat, expires]
@@ -21,8 +23,9 @@ pub fn all(volume: &Volume, format: Format) -> CommandResult {
 
 /// Prints one agent in full.
 pub fn one(volume: &Volume, name: &str, format: Format) -> CommandResult {
-    let agent = list(volume, Some(name.to_owned()))?.into_iter().find(|agent| agent.name == name);
-    let agent = agent.ok_or_else(|| format!("unknown agent {name}: `nexus-fuse agent ls` lists the agents"))?;
+    let agent = volume.call(calls::list_agents(Some(name.to_owned())))?.into_iter().find(|agent| agent.name == name);
+    let agent =
+        agent.ok_or_else(|| error!(NotFound, "unknown agent {name}").hint("`nexus-fuse agent ls` lists the agents"))?;
     let mut lines = vec![format!("agent:{name}")];
     lines.extend(facts(&agent).map(|(label, value)| field(label, value)));
     for (title, scope) in [("Scope", &agent.scope), ("Scope of the latest run", &agent.run_scope)] {
@@ -31,13 +34,6 @@ pub fn one(volume: &Volume, name: &str, format: Format) -> CommandResult {
         }
     }
     format.print(&lines, &agent)
-}
-
-fn list(volume: &Volume, name: Option<String>) -> Result<Vec<AgentInfo>, String> {
-    match ask(volume, Request::ListAgents { name })? {
-        Response::Agents(agents) => Ok(agents),
-        other => Err(unexpected(other)),
-    }
 }
 
 fn facts(agent: &AgentInfo) -> [(&'static str, String); 6] {

@@ -3,14 +3,15 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_control::calls;
 
+use super::mount::{mount_point, mounted_at};
 use super::references::warn_of_references;
-use super::{mount_point, mounted_at};
 use crate::args::typed_path;
 use crate::commands::quota::SizeLimit;
-use crate::snapshots::{CommonArgs, ask, directory, hints, name, split_snapshot_path, unexpected};
-use crate::{CommandResult, rooted};
-use nexus_control::{SnapshotReply, SnapshotRequest};
+use crate::exit::CommandResult;
+use crate::rooted;
+use crate::snapshots::{CommonArgs, directory, hints, name, split_snapshot_path};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -56,11 +57,8 @@ pub fn run(args: &CreateArgs) -> CommandResult {
         args.common.volume(dir.iter().map(|dir| dir.path.0.as_path()).chain(hints(&from, &[])).chain([&*args.dir]))?;
     volume.check_writable()?;
     let at = args.at.as_deref().map(mount_point).transpose()?;
-    let (name, quota_bytes) = (args.name.clone(), args.quota.and_then(SizeLimit::finite));
-    let branch = match ask(&volume, SnapshotRequest::CreateBranch { dir, name, from, at, quota_bytes })? {
-        SnapshotReply::Branch(branch) => branch,
-        other => return Err(unexpected(other)),
-    };
+    let quota_bytes = args.quota.and_then(SizeLimit::finite);
+    let branch = volume.call(calls::create_branch(dir, args.name.clone(), from, at, quota_bytes))?;
     warn_of_references(&volume, &branch, Some(&args.dir));
     let line = match mounted_at(&branch) {
         Some(point) => format!("created branch {}, mounted at {point}", branch.name),

@@ -1,12 +1,12 @@
 //! `nexus-fuse branch ls`: lists the branches of a volume.
 
 use clap::Args;
+use nexus_control::{BranchStatus, calls};
 
-use super::mounted_at;
-use crate::CommandResult;
+use super::mount::mounted_at;
+use crate::exit::CommandResult;
 use crate::output::{duration, table};
-use crate::snapshots::{CommonArgs, ask, describe, unexpected};
-use nexus_control::{BranchStatus, SnapshotReply, SnapshotRequest};
+use crate::snapshots::{CommonArgs, describe};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -23,13 +23,9 @@ pub struct LsArgs {
 
 /// Runs the command.
 pub fn run(args: &LsArgs) -> CommandResult {
-    match ask(&args.common.volume([])?, SnapshotRequest::Branches)? {
-        SnapshotReply::Branches(branches) => {
-            let lines = table(["NAME", "PARENT", "FROM", "AGE", "MOUNTED AT"], branches.iter().map(row));
-            args.common.format.print(&lines, &branches)
-        }
-        other => Err(unexpected(other)),
-    }
+    let branches = args.common.volume([])?.call(calls::list_branches())?;
+    let lines = table(["NAME", "PARENT", "FROM", "AGE", "MOUNTED AT"], branches.iter().map(row));
+    args.common.format.print(&lines, &branches)
 }
 
 fn row(branch: &BranchStatus) -> [String; 5] {

@@ -7,13 +7,9 @@ mod references;
 mod rm;
 mod with_volume;
 
-use std::path::Path;
-
 use clap::{Args, Subcommand};
-use nexus_kernel::util::text::printable;
 
-use crate::CommandResult;
-use nexus_control::{BranchStatus, RawPath};
+use crate::exit::CommandResult;
 
 pub(super) use with_volume::{mount_again, unmount_with_volume};
 
@@ -51,15 +47,4 @@ pub fn run(args: &BranchArgs) -> CommandResult {
         BranchCommand::Mount(args) => mount::run(args),
         BranchCommand::Rm(args) => rm::run(args),
     }
-}
-
-/// A mount point for the daemon, which has another current directory.
-fn mount_point(typed: &Path) -> Result<RawPath, String> {
-    let unusable = |error| format!("cannot use {} as a mount point: {error}", printable(typed));
-    std::path::absolute(typed).map(RawPath).map_err(unusable)
-}
-
-/// Where a branch is mounted, if it is.
-fn mounted_at(branch: &BranchStatus) -> Option<String> {
-    branch.mount_point.as_ref().filter(|_| branch.mounted).map(|point| printable(&point.0).to_string())
 }

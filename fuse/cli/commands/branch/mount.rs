@@ -1,15 +1,16 @@
 //! `nexus-fuse branch mount`: mounts an existing branch.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nexus_control::{BranchStatus, RawPath, calls};
+use nexus_errors::{CodedError, CodedResult};
+use nexus_kernel::util::text::printable;
 
 use super::references::warn_of_references;
-use super::{mount_point, mounted_at};
-use crate::CommandResult;
 use crate::args::typed_path;
-use crate::snapshots::{CommonArgs, ask, unexpected};
-use nexus_control::{SnapshotReply, SnapshotRequest};
+use crate::exit::CommandResult;
+use crate::snapshots::CommonArgs;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -39,13 +40,22 @@ pub fn run(args: &MountArgs) -> CommandResult {
     let volume = args.common.volume([])?;
     let at = args.mountpoint.as_deref().or(args.at.as_deref()).map(mount_point).transpose()?;
     let read_only = volume.check_writable().is_err();
-    match ask(&volume, SnapshotRequest::MountBranch { name: args.name.clone(), at, read_only })? {
-        SnapshotReply::Branch(branch) => {
-            warn_of_references(&volume, &branch, None);
-            let (point, how) =
-                (mounted_at(&branch).unwrap_or_default(), if branch.read_only { ", read-only" } else { "" });
-            args.common.format.print(&[format!("branch {} is mounted at {point}{how}", branch.name)], &branch)
-        }
-        other => Err(unexpected(other)),
-    }
+    let branch = volume.call(calls::mount_branch(args.name.clone(), at, read_only))?;
+    warn_of_references(&volume, &branch, None);
+    let point = mounted_at(&branch).unwrap_or_default();
+    let how = if branch.read_only { ", read-only" } else { "" };
+    args.common.format.print(&[format!("branch {} is mounted at {point}{how}", branch.name)], &branch)
+}
+
+/// A mount point for the daemon, which has another current directory.
+pub fn mount_point(typed: &Path) -> CodedResult<RawPath> {
+    let unusable = |error: std::io::Error| {
+        CodedError::from(error).context(format!("cannot use {} as a mount point", printable(typed)))
+    };
+    std::path::absolute(typed).map(RawPath).map_err(unusable)
+}
+
+/// Where a branch is mounted, if it is.
+pub fn mounted_at(branch: &BranchStatus) -> Option<String> {
+    branch.mount_point.as_ref().filter(|_| branch.mounted).map(|point| printable(&point.0).to_string())
 }

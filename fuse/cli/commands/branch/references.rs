@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::find::{self, NEEDS_NEWER_DAEMON, Volume};
-use crate::output::{count, warn};
-use nexus_control::{BranchStatus, RawPath, Reference, References, Reply, Request, SnapshotReply, SnapshotRequest};
+use nexus_control::{BranchStatus, RawPath, Reference, References, calls};
 use nexus_mount::mounting::table;
+
+use crate::find::{self, Volume};
+use crate::output::{count, warn};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The most lines that name files.
@@ -43,10 +44,11 @@ pub(super) fn warn_of_references(volume: &Volume, branch: &BranchStatus, typed: 
     let sites = Sites { branch: point.0.clone(), original: original.into_iter().chain(alias).collect(), mounts };
 
     let dirs = sites.original.iter().chain(&sites.mounts).cloned().map(RawPath).collect();
-    let ask = SnapshotRequest::FindReferences { name: branch.name.clone(), dirs };
-    let lines = match volume.request_if_known(&Request::Snapshots { ask }, TIMEOUT) {
-        Ok(Some(Reply::Snapshots { answer: SnapshotReply::References(references) })) => sites.describe(&references),
-        Ok(_) => vec![format!("warning: searching the branch for paths of the original {NEEDS_NEWER_DAEMON}")],
+    let lines = match volume.call_within(calls::find_references(branch.name.clone(), dirs), TIMEOUT) {
+        Ok(references) => sites.describe(&references),
+        Err(error) if find::is_unknown_request(&error) => {
+            vec![format!("warning: {}", find::needs_newer_daemon("searching the branch for paths of the original"))]
+        }
         Err(problem) => vec![format!("warning: cannot search the branch for paths of the original: {problem}")],
     };
     lines.iter().for_each(|line| warn(line));

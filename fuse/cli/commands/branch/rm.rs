@@ -1,15 +1,14 @@
 //! `nexus-fuse branch rm`: unmounts and removes branches.
 
 use clap::Args;
+use nexus_control::{PathSample, SnapshotRequest, UnmergedStatus, calls};
 use serde_json::json;
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
+use crate::find::is_unknown_request;
 use crate::output::{check_status, count, warn};
 use crate::progress::Progress;
-use crate::snapshots::{
-    CommonArgs, ask, branch_directory, excludes, explain_unknown, first_paths, is_unknown_request, unexpected,
-};
-use nexus_control::{PathSample, SnapshotReply, SnapshotRequest, UnmergedStatus};
+use crate::snapshots::{CommonArgs, branch_directory, excludes, explain_unknown, first_paths};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -42,12 +41,11 @@ pub fn run(args: &RmArgs) -> CommandResult {
     let excludes_file =
         |name: &String| (name.clone(), excludes::for_directory(&volume, || branch_directory(&volume, name)));
     let excludes_files = names.iter().map(excludes_file).collect();
-    let request = SnapshotRequest::DiscardBranches { names: names.clone(), if_merged: args.if_merged, excludes_files };
-    let (removed, unmerged) = match Progress::during("removing", || ask(&volume, request)) {
-        Ok(SnapshotReply::Discarded { removed, unmerged }) => (removed, unmerged),
-        Ok(other) => return Err(unexpected(other)),
+    let call = calls::discard_branches(names.clone(), args.if_merged, excludes_files);
+    let (removed, unmerged) = match Progress::during("removing", || volume.call(call)) {
+        Ok(calls::Discarded { removed, unmerged }) => (removed, unmerged),
         Err(error) if is_unknown_request(&error) && !args.if_merged => {
-            ask(&volume, SnapshotRequest::RemoveBranches { names: names.clone() })?;
+            volume.send(SnapshotRequest::RemoveBranches { names: names.clone() })?;
             warn("the daemon runs version 0.1.0, which does not say whether unmerged work was dropped");
             (true, Vec::new())
         }

@@ -10,10 +10,10 @@ use nexus::config::{
 use nexus::data_dir::{DataDir, Found};
 use nexus::stores::StoreList;
 use nexus::{Config, Settings};
+use nexus_errors::CodedResult;
 use nexus_kernel::model::FsyncLevel;
-use serde::Serialize;
-
 use nexus_mount::mounting::MountOptions;
+use serde::Serialize;
 
 /// Where a value came from.
 #[derive(Clone, Debug, Serialize)]
@@ -65,19 +65,18 @@ type Layer<'a> = (Settings, Box<dyn Fn(&str) -> Source + 'a>);
 
 impl Sources {
     /// Lists every setting. It fails on settings that `mount` would refuse.
-    pub fn explain(&self, environment: &Environment) -> Result<Vec<Row>, String> {
-        let text = |error: nexus::Error| error.to_string();
+    pub fn explain(&self, environment: &Environment) -> CodedResult<Vec<Row>> {
         let mut layers = self.layers()?;
         let merge = |layers: &[Layer<'_>]| {
             layers.iter().fold(Settings::default(), |below, (layer, _)| below.overridden_by(layer.clone()))
         };
         let given = merge(&layers);
-        let config = given.clone().resolve(environment).map_err(text)?;
+        let config = given.clone().resolve(environment)?;
         let distro = Source::Distro(given.distro.map(|distro| distro.to_string()).unwrap_or_default());
         let below: [Layer<'_>; 3] = [
             (defaults(&config, given.distro), Box::new(|_| Source::Default)),
             (given.distro.map(Distro::settings).unwrap_or_default(), Box::new(move |_| distro.clone())),
-            (saved(&config.data).map_err(text)?, Box::new(|_| Source::Volume)),
+            (saved(&config.data)?, Box::new(|_| Source::Volume)),
         ];
         layers.splice(0..0, below);
         if given.store.is_none() && config.cloud.is_some() {
@@ -89,7 +88,7 @@ impl Sources {
             layers.push((settings, Box::new(|_| flag("accept_outdated"))));
         }
         let mut all = merge(&layers);
-        all.data = Some(std::path::absolute(&config.data).map_err(|error| error.to_string())?);
+        all.data = Some(std::path::absolute(&config.data)?);
         (all.endpoint, all.region) = (config.endpoint.or(all.endpoint), config.region.or(all.region));
         let has_store = all.store.is_some();
         all.object_store = if has_store { Some(ObjectStoreKind::Cloud) } else { all.object_store };
@@ -107,7 +106,7 @@ impl Sources {
     }
 
     /// The layers, weakest first. The mount options that stand for settings override even flags, as in `mount`.
-    fn layers(&self) -> Result<Vec<Layer<'_>>, String> {
+    fn layers(&self) -> CodedResult<Vec<Layer<'_>>> {
         let variable = |key: &str| Source::Variable(format!("NEXUS_{}", key.to_uppercase()));
         let file = |_: &str| Source::File(self.file_path.clone());
         let flags = |key: &str| flag(if key == "data" && self.is_volume_named { "volume" } else { key });
@@ -127,9 +126,9 @@ fn flag(key: &str) -> Source {
 }
 
 /// The settings that the mount options in `settings` stand for.
-fn in_options(settings: &Settings) -> Result<Settings, String> {
+fn in_options(settings: &Settings) -> CodedResult<Settings> {
     let options = settings.options.as_deref().unwrap_or_default();
-    let options = MountOptions::parse(options).map_err(|error| error.to_string())?;
+    let options = MountOptions::parse(options)?;
     Ok(Settings {
         data: options.data,
         data_base: settings.data_base.clone(),

@@ -10,8 +10,9 @@ use nexus::config::Environment;
 use serde_json::json;
 
 use self::effective::{Row, Sources};
+use crate::commands::mount::MountArgs;
+use crate::exit::CommandResult;
 use crate::output::{Format, table};
-use crate::{CommandResult, MountArgs};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -35,16 +36,15 @@ pub struct ConfigArgs {
 
 /// Runs the command.
 pub fn run(args: &ConfigArgs) -> CommandResult {
-    let text = |error: nexus::Error| error.to_string();
     let (environment, named) = (Environment::of_process(), &args.mount.volume.config);
-    let (variables, file) = Settings::sources(named.as_deref()).map_err(text)?;
+    let (variables, file) = Settings::sources(named.as_deref())?;
     let path = named.clone().or_else(|| environment.config_file()).filter(|path| path.exists());
     let path = path.map(|path| path.display().to_string());
     let sources = Sources {
         variables,
         file,
         file_path: path.clone().unwrap_or_default(),
-        flags: args.mount.settings().map_err(text)?,
+        flags: args.mount.settings()?,
         is_volume_named: args.mount.volume.volume.is_some(),
     };
     let rows = sources.explain(&environment)?;

@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 
 use clap::Parser;
 use nexus::{Config, VolumeBuilder};
+use nexus_errors::CodedResult;
 
 use super::*;
 use crate::Cli;
 use crate::commands::Command;
 
 /// The rows, as `KEY | VALUE | SOURCE`, for a user whose home directory is empty.
-fn explain(variables: &[(&str, &str)], file: &str, flags: &str) -> Result<Vec<String>, String> {
+fn explain(variables: &[(&str, &str)], file: &str, flags: &str) -> CodedResult<Vec<String>> {
     let cli = Cli::try_parse_from(["nexus-fuse", "config"].into_iter().chain(flags.split_whitespace())).unwrap();
     let Command::Config(args) = cli.command else { panic!("config was parsed as something else") };
     let variable = |name: &str| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| value.into());
@@ -89,7 +90,7 @@ fn secrets_are_not_shown() {
     let rows = explain(&[("NEXUS_CACHE_STORE", "unix:///v.sock?pass=secret")], file, "").unwrap();
     assert!(!rows.concat().contains("secret"), "{rows:#?}");
     assert_has(&rows, &["record_store | postgres://db/n | file /c.toml", "store_key | command:*** | file /c.toml"]);
-    assert!(!explain(&[], "endpoint = 'https://me:secret@s3'", "").unwrap_err().contains("secret"));
+    assert!(!explain(&[], "endpoint = 'https://me:secret@s3'", "").unwrap_err().to_string().contains("secret"));
 }
 
 #[test]

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nexus::config::input;
+use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
+use nexus_mount::remote::RemoteMount;
 use nexus_services::api::RawPath;
 use nexus_services::api::context::{ManifestSource, SourceKind, SourceSpec, Text};
 use serde::Deserialize;
@@ -17,7 +19,6 @@ use toml::{Spanned, Value};
 use crate::confined::script;
 use crate::services::absolute;
 use crate::{connect, find, rooted};
-use nexus_mount::remote::RemoteMount;
 
 /// These two keep a job with its manifest within the size of a request.
 const MAX_MANIFEST_BYTES: u64 = 64 << 10;
@@ -55,30 +56,36 @@ struct Table {
 
 /// A script is read with the caller's rights, and its command can print it. An agent that can edit the manifest must not
 /// get other files that way.
-fn check_script(dir: &Path, typed: &Path, content: &[u8]) -> Result<(), &'static str> {
+fn check_script(dir: &Path, typed: &Path, content: &[u8]) -> CodedResult<()> {
     const EXTENSIONS: [&str; 8] = ["sh", "bash", "py", "js", "mjs", "pl", "rb", "php"];
-    let top = dir.join(".").canonicalize().map_err(|_| "cannot resolve the manifest's directory")?;
+    let top = dir.join(".").canonicalize().map_err(|_| error!(NotFound, "cannot resolve the manifest's directory"))?;
     let path: PathBuf = top.join(typed).components().collect();
     if !path.starts_with(&top) || !path.canonicalize().is_ok_and(|real| real == path) {
-        return Err("a script must be below the manifest's directory, and its path must have no symbolic link");
+        return Err(error!(
+            InvalidInput,
+            "a script must be below the manifest's directory, and its path must have no symbolic link"
+        ));
     }
     let is_script =
         content.starts_with(b"#!") || EXTENSIONS.iter().any(|known| path.extension() == Some(known.as_ref()));
-    is_script.then_some(()).ok_or("a script must start with #!, or have an extension such as .sh or .py")
+    is_script
+        .then_some(())
+        .ok_or_else(|| error!(InvalidInput, "a script must start with #!, or have an extension such as .sh or .py"))
 }
 
 /// Reads a manifest with the scripts that it names.
-pub fn read_manifest(path: &Path) -> Result<ManifestSource, String> {
+pub fn read_manifest(path: &Path) -> CodedResult<ManifestSource> {
     let (name, mut bytes) = (printable(path).to_string(), Vec::new());
     File::open(path)
         .and_then(|file| file.take(MAX_MANIFEST_BYTES + 1).read_to_end(&mut bytes))
-        .map_err(|error| format!("cannot read the manifest {name}: {error}"))?;
+        .with_context(|| format!("cannot read the manifest {name}"))?;
     if bytes.len() as u64 > MAX_MANIFEST_BYTES {
-        return Err(format!("{name}: a manifest has at most 64 KiB"));
+        return Err(error!(LimitExceeded, "{name}: a manifest has at most 64 KiB"));
     }
-    let text = input::decode(&bytes).map_err(|line| format!("{name}, line {line}: this is not UTF-8 text"))?;
+    let text =
+        input::decode(&bytes).map_err(|line| error!(InvalidInput, "{name}, line {line}: this is not UTF-8 text"))?;
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let dir = dir.canonicalize().map_err(|error| format!("cannot resolve the directory of {name}: {error}"))?;
+    let dir = dir.canonicalize().with_context(|| format!("cannot resolve the directory of {name}"))?;
     Parser { name: &name, text: &text, dir: &dir }.document()
 }
 
@@ -90,11 +97,11 @@ struct Parser<'a> {
 }
 
 impl Parser<'_> {
-    fn document(&self) -> Result<ManifestSource, String> {
+    fn document(&self) -> CodedResult<ManifestSource> {
         let Document { base, source } = toml::from_str(self.text)
             .map_err(|error| self.error(error.span().unwrap_or_default(), &error.message().replace('\n', ", ")))?;
         if source.is_empty() {
-            return Err(format!("{}: there is no [[source]]", self.name));
+            return Err(error!(InvalidInput, "{}: there is no [[source]]", self.name));
         }
         // A server's paths are not those of this machine.
         let is_in_volume =
@@ -104,7 +111,7 @@ impl Parser<'_> {
                 return Err(self.error(base.span(), "`base` cannot have variables"));
             }
             Some(base) => {
-                Some(absolute(&self.dir.join(base.get_ref())).map_err(|problem| self.error(base.span(), &problem))?)
+                Some(absolute(&self.dir.join(base.get_ref())).map_err(|error| self.place(base.span(), error))?)
             }
             None => is_in_volume.then(|| absolute(self.dir)).transpose()?,
         };
@@ -114,7 +121,7 @@ impl Parser<'_> {
     }
 
     /// `room` is what is left for scripts.
-    fn source(&self, table: Table, room: &mut usize) -> Result<SourceSpec, String> {
+    fn source(&self, table: Table, room: &mut usize) -> CodedResult<SourceSpec> {
         let Table {
             name,
             required,
@@ -172,18 +179,18 @@ impl Parser<'_> {
         })
     }
 
-    fn command(&self, argv: &[Spanned<String>], room: &mut usize) -> Result<SourceKind, String> {
-        let error = |problem: &str| self.error(argv.first().map(Spanned::span).unwrap_or_default(), problem);
+    fn command(&self, argv: &[Spanned<String>], room: &mut usize) -> CodedResult<SourceKind> {
+        let placed = |error| self.place(argv.first().map(Spanned::span).unwrap_or_default(), error);
         let words: Vec<_> = argv.iter().map(|word| OsString::from(word.get_ref())).collect();
-        let script = script(&words, self.dir).map_err(|problem| error(&problem))?;
+        let script = script(&words, self.dir).map_err(placed)?;
         if let Some((word, content)) =
             script.as_ref().and_then(|(position, content)| Some((words.get(*position)?, content)))
         {
-            check_script(self.dir, Path::new(word), &content.0).map_err(error)?;
+            check_script(self.dir, Path::new(word), &content.0).map_err(placed)?;
         }
         *room = room
             .checked_sub(script.as_ref().map_or(0, |(_, content)| content.0.len()))
-            .ok_or_else(|| error("the scripts of a manifest have at most 256 KiB together"))?;
+            .ok_or_else(|| placed(error!(LimitExceeded, "the scripts of a manifest have at most 256 KiB together")))?;
         let env = std::env::var("PATH").into_iter().map(|path| ("PATH".to_owned(), path)).collect();
         Ok(SourceKind::Command { argv: argv.iter().map(|word| self.text(word)).collect(), script, env })
     }
@@ -193,7 +200,7 @@ impl Parser<'_> {
         &self,
         value: Option<Spanned<Value>>,
         parse: fn(&str) -> Result<T, String>,
-    ) -> Result<Option<T>, String> {
+    ) -> CodedResult<Option<T>> {
         let parse = |value: Spanned<Value>| {
             let text = value.get_ref().as_str().map_or_else(|| value.get_ref().to_string(), str::to_owned);
             parse(&text).map_err(|problem| self.error(value.span(), &problem))
@@ -218,9 +225,14 @@ impl Parser<'_> {
         (before.split('\n').count(), before.chars().rev().take_while(|c| *c != '\n').count() + 1)
     }
 
-    fn error(&self, span: Range<usize>, problem: &str) -> String {
+    fn error(&self, span: Range<usize>, problem: &str) -> CodedError {
+        self.place(span, error!(InvalidInput, "{problem}"))
+    }
+
+    /// Adds where in the manifest an error arose.
+    fn place(&self, span: Range<usize>, error: CodedError) -> CodedError {
         let (line, column) = self.position(span);
-        format!("{}, line {line}, column {column}: {problem}", self.name)
+        error.context(format!("{}, line {line}, column {column}", self.name))
     }
 }
 

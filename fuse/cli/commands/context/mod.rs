@@ -2,7 +2,6 @@
 
 mod manifest;
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
 use std::io::ErrorKind;
@@ -11,17 +10,19 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, Subcommand};
+use nexus_control::calls;
+use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
-use nexus_services::api::context::{ContextRequest, ContextResponse, Lock, LockedSource, ManifestSource, Reader};
-use nexus_services::api::{Bundle, RawPath, Request, Response};
+use nexus_mount::confine::write_bundle;
+use nexus_services::api::context::{ContextRequest, Lock, LockedSource, Reader};
+use nexus_services::api::{Bundle, RawPath};
+
+use crate::args::typed_path;
+use crate::exit::CommandResult;
+use crate::output::{Format, count, size, table};
+use crate::services::{MountFlag, agent_name};
 
 pub use self::manifest::read_manifest;
-use crate::CommandResult;
-use crate::args::typed_path;
-use crate::find::Volume;
-use crate::output::{Format, count, size, table};
-use crate::services::{self, MountFlag, agent_name};
-use nexus_mount::confine::write_bundle;
 
 /// The lock file's name until it is complete.
 const PARTIAL_LOCK: &str = ".context.lock.partial";
@@ -102,13 +103,13 @@ struct ResolveArgs {
     format: Format,
 }
 
-fn variable(text: OsString) -> Result<(String, RawPath), String> {
+fn variable(text: OsString) -> CodedResult<(String, RawPath)> {
     let mut parts = text.as_bytes().splitn(2, |byte| *byte == b'=');
     match (parts.next().and_then(|name| str::from_utf8(name).ok()), parts.next()) {
         (Some(name), Some(value)) if !name.is_empty() => {
             Ok((name.to_owned(), RawPath(OsString::from_vec(value.into()).into())))
         }
-        _ => Err("expected NAME=VALUE".to_owned()),
+        _ => Err(error!(InvalidInput, "expected NAME=VALUE")),
     }
 }
 
@@ -121,43 +122,26 @@ pub fn run(args: &ContextArgs) -> CommandResult {
             let names: Vec<_> = manifest.sources.iter().map(|source| source.name.value.clone()).collect();
             let variables = var.iter().filter_map(|text| text.split('=').next()).map(str::to_owned).collect();
             let volume = args.mount.volume_of(&manifest::places(&manifest))?;
-            ask(&volume, ContextRequest::Check { manifest, variables })?;
+            volume.send(ContextRequest::Check { manifest, variables })?;
             let line = format!("the manifest is valid, with {}", count(names.len() as u64, "source"));
             format.print(&[line], &serde_json::json!({"sources": names}))
         }
     }
 }
 
-fn ask(volume: &Volume, request: ContextRequest) -> Result<ContextResponse, String> {
-    match services::ask(volume, Request::Context { ask: Box::new(request) })? {
-        Response::Context(answer) => Ok(*answer),
-        other => Err(services::unexpected(other)),
-    }
-}
-
-/// Has the daemon resolve a manifest.
-pub fn resolve(
-    volume: &Volume,
-    (manifest, reader): (ManifestSource, Reader),
-    snapshot: Option<String>,
-    variables: BTreeMap<String, RawPath>,
-) -> Result<Bundle, String> {
-    match ask(volume, ContextRequest::Resolve { manifest, reader, snapshot, variables })? {
-        ContextResponse::Resolved(context) => Ok(context),
-        other => Err(services::unexpected(Response::Context(Box::new(other)))),
-    }
-}
-
 fn resolve_into(mount: &MountFlag, args: &ResolveArgs) -> CommandResult {
-    let (manifest, out) = (read_manifest(&args.file)?, &args.out);
+    let manifest = read_manifest(&args.file)?;
+    let out = &args.out;
     require_empty(out)?;
     let values = args.var.iter().map(|(_, value)| value).filter(|value| value.0.is_absolute());
     let volume = mount.volume_of(manifest::places(&manifest).iter().chain(values))?;
     let reader = args.agent.clone().map_or(Reader::Caller, Reader::Agent);
-    let context = resolve(&volume, (manifest, reader), args.snapshot.clone(), args.var.iter().cloned().collect())?;
-    let digest = context.digest().map_err(|error| error.to_string())?;
+    let variables = args.var.iter().cloned().collect();
+    let context = volume.call(calls::resolve_context(manifest, reader, args.snapshot.clone(), variables))?;
+    let digest = context.digest()?;
     let lock: Lock = serde_json::from_slice(context.get(Lock::FILE).unwrap_or_default())
-        .map_err(|error| format!("cannot read the daemon's lock file: {error}"))?;
+        .or_code(ErrorCode::Protocol)
+        .context("cannot read the daemon's lock file")?;
     write(context, out)?;
     let mut lines = table(["SOURCE", "KIND", "FILES", "SIZE", "STATE"], lock.sources.iter().map(row));
     lines.push(format!("context {digest}"));
@@ -177,23 +161,25 @@ fn row(source: &LockedSource) -> [String; 5] {
     [source.name.clone(), source.kind.clone(), source.files.len().to_string(), size(bytes), state]
 }
 
-fn require_empty(dir: &Path) -> Result<(), String> {
+fn require_empty(dir: &Path) -> CodedResult<()> {
     match fs::read_dir(dir).map(|mut entries| entries.next().is_none()) {
-        Ok(false) => Err(format!("{} is not empty: name a new directory", printable(dir))),
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(format!("cannot use {}: {error}", printable(dir))),
+        Ok(false) => Err(error!(InvalidState, "{} is not empty", printable(dir)).hint("name a new directory")),
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(CodedError::from(error).context(format!("cannot use {}", printable(dir))))
+        }
         _ => Ok(()),
     }
 }
 
 /// Writes a context. The lock file gets its name last.
-fn write(mut context: Bundle, dir: &Path) -> Result<(), String> {
+fn write(mut context: Bundle, dir: &Path) -> CodedResult<()> {
     require_empty(dir)?;
     let mut lock = Bundle(context.0.extract_if(.., |file| file.path.0 == Path::new(Lock::FILE)).collect());
     lock.0.iter_mut().for_each(|file| file.path.0 = PARTIAL_LOCK.into());
     // Of two commands that write to one directory, only one can create it.
     write_bundle(&lock, dir)?;
-    let rename = || fs::rename(dir.join(PARTIAL_LOCK), dir.join(Lock::FILE)).map_err(|error| error.to_string());
+    let rename = || fs::rename(dir.join(PARTIAL_LOCK), dir.join(Lock::FILE)).map_err(CodedError::from);
     write_bundle(&context, dir)
         .and_then(|()| rename())
-        .map_err(|problem| format!("{problem}. {} is incomplete: remove it", printable(dir)))
+        .map_err(|error| error.reword(|error| format!("{error}. {} is incomplete", printable(dir))).hint("remove it"))
 }

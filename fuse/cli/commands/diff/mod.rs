@@ -9,16 +9,17 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use nexus_control::{DiffDetail, OmittedPath, RawPath, SnapshotRequest};
 use serde_json::json;
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
+use crate::find::is_unknown_request;
 use crate::output::{count, warn};
 use crate::progress::Progress;
 use crate::snapshots::{
-    CommonArgs, FilterArgs, ask_for_report, branch_directory, first_paths, hints, is_unknown_request, name,
-    snapshot_directory, warn_of_left_out,
+    CommonArgs, FilterArgs, ask_for_report, branch_directory, first_paths, hints, name, snapshot_directory,
+    warn_of_left_out,
 };
-use nexus_control::{DiffDetail, OmittedPath, RawPath, SnapshotRequest};
 use patch::PatchPrinter;
 
 const EXAMPLES: &str = "\
@@ -57,9 +58,10 @@ pub struct DiffArgs {
 
 /// Runs the command.
 pub fn run(args: &DiffArgs) -> CommandResult {
-    let (from, to) = (name(&args.name)?, args.name2.as_deref().map(name).transpose()?);
-    let (volume, format) =
-        (args.common.volume(hints([&from].into_iter().chain(&to), &args.paths))?, args.common.format);
+    let from = name(&args.name)?;
+    let to = args.name2.as_deref().map(name).transpose()?;
+    let volume = args.common.volume(hints([&from].into_iter().chain(&to), &args.paths))?;
+    let format = args.common.format;
     let detail = match args {
         DiffArgs { name_status: true, .. } => DiffDetail::Names,
         _ if args.stat || format.json => DiffDetail::Lines,

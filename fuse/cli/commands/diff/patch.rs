@@ -3,9 +3,10 @@
 use std::io::{self, IsTerminal, Write};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use nexus_errors::{CodedResult, Context, ErrorCode, OrCode};
 use nexus_kernel::util::text::Printable;
 
-use crate::BROKEN_PIPE;
+use crate::exit::BROKEN_PIPE;
 
 /// A longer line is printed in pieces.
 const MAX_LINE_BYTES: usize = 1 << 20;
@@ -23,8 +24,11 @@ impl PatchPrinter {
     }
 
     /// Prints a part, given in Base64.
-    pub fn print(&mut self, part: &str) -> Result<(), String> {
-        BASE64_STANDARD.decode_vec(part, &mut self.pending).map_err(|error| format!("invalid patch data: {error}"))?;
+    pub fn print(&mut self, part: &str) -> CodedResult<()> {
+        BASE64_STANDARD
+            .decode_vec(part, &mut self.pending)
+            .or_code(ErrorCode::Protocol)
+            .context("invalid patch data")?;
         let complete = match self.escapes && self.pending.len() < MAX_LINE_BYTES {
             true => self.pending.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1),
             false => self.pending.len(),
@@ -35,16 +39,16 @@ impl PatchPrinter {
     }
 
     /// Prints what was held back.
-    pub fn finish(self) -> Result<(), String> {
+    pub fn finish(self) -> CodedResult<()> {
         self.write(&self.pending)
     }
 
-    fn write(&self, bytes: &[u8]) -> Result<(), String> {
+    fn write(&self, bytes: &[u8]) -> CodedResult<()> {
         let mut out = io::stdout().lock();
         let written = if self.escapes { out.write_all(escape(bytes).as_bytes()) } else { out.write_all(bytes) };
         match written.and_then(|()| out.flush()) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => std::process::exit(BROKEN_PIPE),
-            result => result.map_err(|error| format!("cannot write the patch: {error}")),
+            result => result.context("cannot write the patch"),
         }
     }
 }

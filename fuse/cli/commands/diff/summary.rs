@@ -1,9 +1,9 @@
 //! The short forms of a list of changes: `--name-status` and `--stat`. Their lines are already escaped.
 
+use nexus_control::{ChangedPath, RawPath};
 use nexus_kernel::util::text::printable;
 
 use crate::output::count;
-use nexus_control::{ChangedPath, RawPath};
 
 /// The most `+` and `-` signs in a line of `--stat`.
 const GRAPH_WIDTH: u64 = 40;
@@ -33,8 +33,9 @@ pub fn stat(changes: &[ChangedPath]) -> Vec<String> {
     let mut lines: Vec<String> = changes.iter().zip(&names).map(line).collect();
     let (added, deleted) = changes.iter().filter_map(counts).fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
     if !changes.is_empty() {
-        let (paths, added, deleted) =
-            (count(changes.len() as u64, "path"), count(added, "insertion"), count(deleted, "deletion"));
+        let paths = count(changes.len() as u64, "path");
+        let added = count(added, "insertion");
+        let deleted = count(deleted, "deletion");
         lines.push(format!(" {paths} changed, {added}(+), {deleted}(-)"));
     }
     lines

@@ -1,9 +1,9 @@
 //! The checks of what Linux offers to this user.
 
 use nexus_fuse_transport::Transport;
-
-use super::{Finding, Level};
 use nexus_mount::mounting::{self as mount, MountError, MountOptions};
+
+use super::finding::{Finding, Level};
 
 pub fn check() -> Vec<Finding> {
     // The check of io_uring may start threads.

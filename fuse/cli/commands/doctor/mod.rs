@@ -1,14 +1,15 @@
 //! `nexus-fuse doctor`: checks this machine and its volumes, and says how to fix each finding.
 
+mod finding;
 mod machine;
 mod volume;
 
 use clap::Args;
-use serde::Serialize;
 use serde_json::json;
 
-use crate::CommandResult;
+use self::finding::{Finding, Level};
 use crate::args::{VolumeSelector, all_mounts_by_default};
+use crate::exit::CommandResult;
 use crate::output::{Format, check_status, count};
 
 const EXAMPLES: &str = "\
@@ -31,47 +32,6 @@ pub struct DoctorArgs {
     strict: bool,
     #[command(flatten)]
     format: Format,
-}
-
-/// How much a finding matters.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
-#[serde(rename_all = "snake_case")]
-enum Level {
-    Ok,
-    /// Something optional is missing, or was not checked.
-    Note,
-    /// A feature is unavailable, or data is at risk.
-    Warning,
-    /// Files cannot be mounted, read or written as they should.
-    Error,
-}
-
-/// The result of one check.
-#[derive(Debug, Serialize)]
-struct Finding {
-    check: &'static str,
-    level: Level,
-    /// The volume or mount that it concerns, or `None` for the machine.
-    volume: Option<String>,
-    /// The kind of the health condition that it comes from.
-    condition: Option<&'static str>,
-    message: String,
-    /// `None` only if the check has passed.
-    fix: Option<String>,
-}
-
-impl Finding {
-    fn ok(check: &'static str, message: impl Into<String>) -> Finding {
-        Finding { check, level: Level::Ok, volume: None, condition: None, message: message.into(), fix: None }
-    }
-
-    fn new(level: Level, check: &'static str, message: impl Into<String>, fix: impl Into<String>) -> Finding {
-        Finding { level, fix: Some(fix.into()), ..Finding::ok(check, message) }
-    }
-
-    fn of(self, volume: &str) -> Finding {
-        Finding { volume: Some(volume.to_owned()), ..self }
-    }
 }
 
 /// Runs the command.

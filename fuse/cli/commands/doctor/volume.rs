@@ -3,13 +3,14 @@
 use std::path::Path;
 
 use nexus::state::{Condition, ConditionKind};
+use nexus_control::{BackupStatus, SpaceStatus, Status};
+use nexus_errors::{CodedResult, Context};
+use nexus_mount::mounting::{Liveness, probe, table};
 
-use super::{Finding, Level};
+use super::finding::{Finding, Level};
 use crate::commands::status::{VolumeState, query_all};
 use crate::output::{count, duration, size};
 use crate::{connect, find};
-use nexus_control::{BackupStatus, SpaceStatus, Status};
-use nexus_mount::mounting::{Liveness, probe, table};
 
 /// Less free space than this is low on any disk.
 const LOW_BYTES: u64 = 256 << 20;
@@ -20,7 +21,7 @@ const AMPLE_BYTES: u64 = 10 << 30;
 const OLD_BACKUP_SEC: u64 = 24 * 3600;
 
 /// Checks the volume that `target` names, or else all. Fails if it cannot be found, or its daemon refuses the caller.
-pub fn check(target: Option<&Path>) -> Result<Vec<Finding>, String> {
+pub fn check(target: Option<&Path>) -> CodedResult<Vec<Finding>> {
     let states = query_all(target)?;
     let mut findings = if connect::has_server() { Vec::new() } else { mounts(target)? };
     for state in states {
@@ -52,8 +53,8 @@ pub fn check(target: Option<&Path>) -> Result<Vec<Finding>, String> {
 }
 
 /// Finds the mounts, also of zones, buckets and branches, that no daemon answers for.
-fn mounts(target: Option<&Path>) -> Result<Vec<Finding>, String> {
-    let mut entries = table::mounts().map_err(|error| format!("cannot read the mount table: {error}"))?;
+fn mounts(target: Option<&Path>) -> CodedResult<Vec<Finding>> {
+    let mut entries = table::mounts().context("cannot read the mount table")?;
     entries.retain(|entry| entry.is_ours() || entry.is_remote());
     if target.is_some() {
         let around = || find::around(&target?.canonicalize().ok()?);

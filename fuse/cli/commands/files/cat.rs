@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::{Access, Failures, in_nexus, print_file};
-use crate::CommandResult;
+use super::common::{Access, Failures, in_nexus, print_file};
+use crate::exit::CommandResult;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -25,7 +25,8 @@ pub struct CatArgs {
 
 /// Runs the command.
 pub fn cat(args: &CatArgs) -> CommandResult {
-    let (fs, mut failures) = (args.access.connect(true)?, Failures::default());
+    let fs = args.access.connect(true)?;
+    let mut failures = Failures::default();
     for path in &args.paths {
         failures.report(print_file(&fs, in_nexus(path)));
     }

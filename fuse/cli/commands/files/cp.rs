@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nexus::Fs;
+use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use rustix::fs::FileType;
 
+use super::common::{Access, Failures, PREFIX, after_prefix, cannot, print_file, transfer};
 use super::side::Side;
 use super::target::{Dir, Unfinished, clean_up_on_signal};
-use super::{Access, Failures, PREFIX, after_prefix, cannot, print_file, transfer};
-use crate::CommandResult;
+use crate::exit::CommandResult;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -64,7 +65,7 @@ impl<'a> Place<'a> {
         Place { side: self.side, path: self.path.join(name) }
     }
 
-    fn cannot(&self, action: &'static str) -> impl Fn(io::Error) -> String + use<> {
+    fn cannot(&self, action: &'static str) -> impl Fn(io::Error) -> CodedError + use<> {
         cannot(action, self.side.show(&self.path))
     }
 
@@ -95,10 +96,12 @@ pub fn cp(args: &CpArgs) -> CommandResult {
     let is_upload = after_prefix(&args.target).is_some();
     if let Some(local) = args.sources.iter().find(|source| !is_upload && after_prefix(source).is_none()) {
         let (source, target) = (printable(local), printable(&args.target));
-        return Err(format!("neither {source} nor {target} is in Nexus: write such a path as {PREFIX}/PATH"));
+        return Err(error!(InvalidInput, "neither {source} nor {target} is in Nexus")
+            .hint(format!("write such a path as {PREFIX}/PATH")));
     }
-    let (fs, mut failures) = (args.access.connect(!is_upload)?, Failures::default());
-    clean_up_on_signal().map_err(|error| format!("cannot handle signals: {error}"))?;
+    let fs = args.access.connect(!is_upload)?;
+    let mut failures = Failures::default();
+    clean_up_on_signal().context("cannot handle signals")?;
     let target = Place::parse(&fs, &args.target);
     for argument in &args.sources {
         let source = Place::parse(&fs, argument);
@@ -118,28 +121,30 @@ pub fn cp(args: &CpArgs) -> CommandResult {
 
 /// Copies one source of the command line, or else standard input. A link is followed here, so that no copy makes the
 /// target itself a link, which the next copy would follow.
-fn copy_argument(args: &CpArgs, source: Option<&Place>, target: &Place, failures: &mut Failures) -> Result<(), String> {
+fn copy_argument(args: &CpArgs, source: Option<&Place>, target: &Place, failures: &mut Failures) -> CodedResult<()> {
     let mode = source.map(|source| source.side.mode(&source.path, true).map_err(source.cannot("read"))).transpose()?;
     let is_dir = mode.is_some_and(|mode| FileType::from_raw_mode(mode).is_dir());
-    let refuse = |place: &Place, action, problem| Err(place.cannot(action)(io::Error::other::<&str>(problem)));
+    let refuse = |place: &Place, action, error: CodedError| Err(place.cannot(action)(error.into()));
     let needs_dir = args.sources.len() > 1 || !is_dir && target.path.as_os_str().as_bytes().ends_with(b"/");
     let (place, name) = match target.is_dir() {
         true => (target.clone(), source.and_then(Place::name)),
         false if needs_dir || target.name().is_none() => {
-            return refuse(target, "copy into", "there is no such directory");
+            return refuse(target, "copy into", error!(NotFound, "there is no such directory"));
         }
         false => (target.parent(), target.name()),
     };
     let into = Target { dir: Dir::open(place.side, &place.path).map_err(target.cannot("write"))?, place };
     match (source.zip(mode), name) {
-        (None, None) => refuse(target, "write", "standard input needs a file name"),
+        (None, None) => refuse(target, "write", error!(InvalidInput, "standard input needs a file name")),
         (None, Some(name)) => {
-            let read_failed = |error| format!("cannot read standard input: {error}");
-            into.write_file(name, 0o666, (&mut io::stdin().lock(), &read_failed))
+            let read_failed = |error: std::io::Error| CodedError::from(error).context("cannot read standard input");
+            into.write_file(name, 0o666, &mut io::stdin().lock(), &read_failed)
         }
-        (Some((source, _)), _) if is_dir && !args.recursive => refuse(source, "copy", "it is a directory: use -r"),
+        (Some((source, _)), _) if is_dir && !args.recursive => {
+            refuse(source, "copy", error!(InvalidInput, "it is a directory").hint("use -r"))
+        }
         (Some((source, _)), name) if is_dir && into.is_within(source, name) => {
-            refuse(source, "copy", "the target is inside it")
+            refuse(source, "copy", error!(InvalidInput, "the target is inside it"))
         }
         (Some((source, mode)), Some(name)) => into.copy(source, mode, name, failures),
         (Some((source, _)), None) => into.copy_entries(source, failures),
@@ -157,7 +162,7 @@ impl Target<'_> {
     }
 
     /// Copies what is in a directory, and goes on after a failure. The limit on the length of a path bounds the recursion.
-    fn copy_entries(&self, source: &Place, failures: &mut Failures) -> Result<(), String> {
+    fn copy_entries(&self, source: &Place, failures: &mut Failures) -> CodedResult<()> {
         for name in source.side.list(&source.path).map_err(source.cannot("list"))? {
             let source = source.join(&name);
             let mode = source.side.mode(&source.path, false).map_err(source.cannot("read"));
@@ -167,13 +172,13 @@ impl Target<'_> {
         Ok(())
     }
 
-    fn copy(&self, source: &Place, mode: u32, name: &OsStr, failures: &mut Failures) -> Result<(), String> {
+    fn copy(&self, source: &Place, mode: u32, name: &OsStr, failures: &mut Failures) -> CodedResult<()> {
         let (place, read_failed) = (self.place.join(name), source.cannot("read"));
         let write_failed = place.cannot("write");
         match FileType::from_raw_mode(mode) {
             FileType::RegularFile => {
                 let mut file = source.side.open(&source.path).map_err(&read_failed)?;
-                self.write_file(name, mode, (&mut *file, &read_failed))
+                self.write_file(name, mode, &mut *file, &read_failed)
             }
             FileType::Directory => {
                 if self.existing(name, FileType::Directory).map_err(&write_failed)?.is_none() {
@@ -187,7 +192,10 @@ impl Target<'_> {
                 let created = Unfinished::create(&self.dir, |temporary| self.dir.symlink(&target, temporary));
                 created.and_then(|(link, ())| link.publish(name)).map_err(write_failed)
             }
-            _ => Err(source.cannot("copy")(io::Error::other("it is not a regular file, directory or symbolic link"))),
+            _ => Err(source.cannot("copy")(io::Error::from(error!(
+                InvalidInput,
+                "it is not a regular file, directory or symbolic link"
+            )))),
         }
     }
 
@@ -196,14 +204,15 @@ impl Target<'_> {
         &self,
         name: &OsStr,
         mode: u32,
-        from: (&mut dyn Read, &dyn Fn(io::Error) -> String),
-    ) -> Result<(), String> {
+        from: &mut dyn Read,
+        read_failed: &dyn Fn(io::Error) -> CodedError,
+    ) -> CodedResult<()> {
         let failed = self.place.join(name).cannot("write");
         let old_mode = self.existing(name, FileType::RegularFile).map_err(&failed)?;
         let (mode, replaces) = (old_mode.unwrap_or(mode) & PERMISSIONS, old_mode.is_some());
         let created = Unfinished::create(&self.dir, |temporary| self.dir.create(temporary, mode, replaces));
         let (unfinished, mut file) = created.map_err(&failed)?;
-        transfer(from, (&mut *file, &failed))?;
+        transfer(from, read_failed, &mut *file, &failed)?;
         file.finish(replaces).and_then(|()| unfinished.publish(name)).map_err(failed)
     }
 
@@ -212,8 +221,10 @@ impl Target<'_> {
         let mode = self.dir.mode(name)?;
         match mode.map(FileType::from_raw_mode).filter(|found| *found != wanted) {
             None => Ok(mode),
-            Some(FileType::Symlink) => Err(io::Error::other("it is a symbolic link: remove it, or name its target")),
-            Some(_) => Err(io::Error::other("it exists as a file of another type")),
+            Some(FileType::Symlink) => Err(io::Error::from(
+                error!(InvalidState, "it is a symbolic link").hint("remove it, or name its target"),
+            )),
+            Some(_) => Err(io::Error::from(error!(AlreadyExists, "it exists as a file of another type"))),
         }
     }
 }

@@ -8,20 +8,21 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 use clap::Args;
+use nexus_archive::{self as archive, Totals};
+use nexus_control::{DirectoryStatus, calls};
+use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::FileId;
 use nexus_kernel::util::text::printable;
+use nexus_server::SNAPSHOTS_DIR;
 
+use super::common::{BUFFER_BYTES, after_prefix, cannot};
 use super::session::{Session, SessionArgs};
 use super::side::Side;
 use super::target::{Dir, Unfinished, clean_up_on_signal};
-use super::{BUFFER_BYTES, after_prefix, cannot};
-use crate::CommandResult;
 use crate::args::typed_path;
+use crate::exit::CommandResult;
 use crate::find::STEP_TIMEOUT;
 use crate::output::{count, size, warn};
-use nexus_archive::{self as archive, Totals};
-use nexus_control::{DirectoryStatus, Reply, Request, SnapshotReply, SnapshotRequest};
-use nexus_server::SNAPSHOTS_DIR;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -56,7 +57,9 @@ pub fn export(args: &ExportArgs) -> CommandResult {
     let file = args.file.as_deref().filter(|file| *file != Path::new("-"));
     let stream = open_stream(file)?;
     if stream.as_ref().is_some_and(File::is_terminal) {
-        return Err("an archive is not written to a terminal: give --file, or redirect the output".to_owned());
+        return Err(
+            error!(InvalidInput, "an archive is not written to a terminal").hint("give --file, or redirect the output")
+        );
     }
     let excluded = args.exclude.iter().map(|path| relative(path)).collect::<Result<Vec<_>, _>>()?;
     let session = Session::open(&args.session, &args.source, true)?;
@@ -80,7 +83,9 @@ pub fn export(args: &ExportArgs) -> CommandResult {
 pub(super) fn conclude(verb: &str, Totals { entries, bytes, problems }: Totals) -> CommandResult {
     let done = format!("{verb} {} with {}", count(entries, "file"), size(bytes));
     if problems > 0 {
-        return Err(format!("{done}, but not everything: see the {} above", count(problems, "problem")));
+        return Err(
+            error!(Io, "{done}, but not everything").hint(format!("see the {} above", count(problems, "problem")))
+        );
     }
     if io::stderr().is_terminal() {
         warn(&done);
@@ -89,7 +94,7 @@ pub(super) fn conclude(verb: &str, Totals { entries, bytes, problems }: Totals) 
 }
 
 /// Opens standard output, or `file` if that is a pipe or device, which cannot be replaced.
-fn open_stream(file: Option<&Path>) -> Result<Option<File>, String> {
+fn open_stream(file: Option<&Path>) -> CodedResult<Option<File>> {
     match file {
         // `Stdout` would search every buffer for line ends.
         None => io::stdout().as_fd().try_clone_to_owned().map(File::from).map_err(cannot("use", "standard output")),
@@ -102,12 +107,12 @@ fn open_stream(file: Option<&Path>) -> Result<Option<File>, String> {
 }
 
 /// Gives the archive its name only when it has been written to its end.
-fn write_file(file: &Path, write: impl FnOnce(&mut dyn Write) -> Result<Totals, String>) -> Result<Totals, String> {
+fn write_file(file: &Path, write: impl FnOnce(&mut dyn Write) -> CodedResult<Totals>) -> CodedResult<Totals> {
     let failed = cannot("write", file);
     let path = file.canonicalize().or_else(|_| std::path::absolute(file)).map_err(&failed)?;
     let (parent, name) = path.parent().zip(path.file_name()).ok_or_else(|| failed(io::ErrorKind::NotFound.into()))?;
     let dir = Dir::open(Side::Local, parent).map_err(&failed)?;
-    clean_up_on_signal().map_err(|error| format!("cannot handle signals: {error}"))?;
+    clean_up_on_signal().context("cannot handle signals")?;
     // The archive has the content of private files too.
     let mode = path.metadata().map_or(0o600, |old| old.mode() & 0o777);
     let (unfinished, mut out) = Unfinished::create(&dir, |name| dir.create(name, mode, true)).map_err(&failed)?;
@@ -115,63 +120,69 @@ fn write_file(file: &Path, write: impl FnOnce(&mut dyn Write) -> Result<Totals, 
     out.finish(true).and_then(|()| unfinished.publish(name)).map(|()| totals).map_err(failed)
 }
 
-fn relative(path: &Path) -> Result<PathBuf, String> {
+fn relative(path: &Path) -> CodedResult<PathBuf> {
     let names = path.components().filter(|part| *part != Component::CurDir);
     match names.clone().all(|part| matches!(part, Component::Normal(_))) {
         true => Ok(names.collect()),
-        false => Err(format!("--exclude {}: give a path that is relative to the exported directory", printable(path))),
+        false => Err(error!(InvalidInput, "--exclude {}", printable(path))
+            .hint("give a path that is relative to the exported directory")),
     }
 }
 
 /// Refuses to write the archive into the directory that it is made of.
-fn check_outside(session: &Session, file: Option<&Path>, excluded: &[PathBuf]) -> Result<(), String> {
+fn check_outside(session: &Session, file: Option<&Path>, excluded: &[PathBuf]) -> CodedResult<()> {
     let file = file.unwrap_or(Path::new("/proc/self/fd/1"));
     let real = file.canonicalize().ok().or_else(|| crate::find::resolve_parents(file));
     let parent = real.as_deref().and_then(Path::parent);
     match parent.zip(session.local_path.as_ref()).and_then(|(parent, top)| parent.strip_prefix(top).ok()) {
         Some(inside) if !excluded.iter().any(|path| inside.starts_with(path)) => {
-            Err("the archive would contain itself: write it outside the exported directory".to_owned())
+            Err(error!(InvalidInput, "the archive would contain itself")
+                .hint("write it outside the exported directory"))
         }
         _ => Ok(()),
     }
 }
 
 /// The directory to export and, if that is in a snapshot, the live directory that it is a copy of.
-fn find_source(session: &Session, typed: &Path) -> Result<(FileId, Option<FileId>), String> {
+fn find_source(session: &Session, typed: &Path) -> CodedResult<(FileId, Option<FileId>)> {
     let is_word = after_prefix(typed).is_none() && !typed.as_os_str().as_bytes().contains(&b'/');
     let snapshot = typed.to_str().filter(|name| is_word && !matches!(*name, "." | ".."));
     match snapshot.map(|name| find_snapshot(session, name)).transpose()?.flatten() {
         None => find_directory(session, &session.path),
         Some(_) if session.fs.metadata(&session.path).is_ok_and(|found| found.is_dir()) => {
             let name = printable(typed);
-            Err(format!("{name} is both a directory and a snapshot: write ./{name} or DIR/{SNAPSHOTS_DIR}/{name}"))
+            Err(error!(InvalidInput, "{name} is both a directory and a snapshot")
+                .hint(format!("write ./{name} or DIR/{SNAPSHOTS_DIR}/{name}")))
         }
         Some(found) => Ok(found),
     }
 }
 
-fn find_directory(session: &Session, path: &Path) -> Result<(FileId, Option<FileId>), String> {
+fn find_directory(session: &Session, path: &Path) -> CodedResult<(FileId, Option<FileId>)> {
     let root = session.directory(path).map_err(cannot("export", path))?;
     let at = path.iter().position(|name| name == SNAPSHOTS_DIR);
     let live = at.map(|at| path.iter().take(at).chain(path.iter().skip(at + 2)).collect::<PathBuf>());
     Ok((root, live.and_then(|live| Some(session.fs.metadata(live).ok()?.file_id()))))
 }
 
-fn find_snapshot(session: &Session, name: &str) -> Result<Option<(FileId, Option<FileId>)>, String> {
+fn find_snapshot(session: &Session, name: &str) -> CodedResult<Option<(FileId, Option<FileId>)>> {
     if let Some(volume) = session.fs.volume() {
-        let all = volume.snapshots().list(false).map_err(|error| error.to_string())?;
+        let all = volume.snapshots().list(false)?;
         let Some(found) = all.iter().find(|snapshot| snapshot.name == name) else { return Ok(None) };
-        let root = volume.snapshots().open_snapshot(&name.into()).map_err(|error| error.to_string())?;
+        let root = volume.snapshots().open_snapshot(&name.into())?;
         return Ok(Some((root, found.place.dir)));
     }
-    let request = Request::Snapshots { ask: SnapshotRequest::ListNamed { prefix: name.to_owned() } };
-    let all = match session.client.as_ref().map(|client| client.ask(&request, STEP_TIMEOUT)) {
-        Some(Ok(Reply::Snapshots { answer: SnapshotReply::Snapshots(all) })) => all,
-        Some(Err(error)) if !error.is_denial() => return Err(error.to_string()),
+    let all = match session
+        .client
+        .as_ref()
+        .map(|client| client.call(calls::snapshots_named(name.to_owned()), STEP_TIMEOUT))
+    {
+        Some(Ok(all)) => all,
+        Some(Err(error)) if !error.is_denial() => return Err(error.into()),
         _ => Vec::new(),
     };
     let places: Vec<_> = all.iter().filter(|snapshot| snapshot.name == name).map(|snapshot| &snapshot.of).collect();
-    let refuse = |problem| Err(format!("cannot export the snapshot {}: {problem}", printable(name)));
+    let refuse = |problem| Err(error!(InvalidState, "cannot export the snapshot {}: {problem}", printable(name)));
     match places.as_slice() {
         [] => Ok(None),
         [DirectoryStatus { in_branch: Some(_), .. }] => refuse("it is in a branch; use tar on the branch's mount"),

@@ -6,17 +6,18 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nexus_archive::{self as archive, ImportOptions};
+use nexus_errors::{Context, error};
 use nexus_kernel::FileId;
 use parking_lot::Mutex;
 
+use super::common::{BUFFER_BYTES, cannot};
 use super::export::conclude;
 use super::session::{Session, SessionArgs};
 use super::target::on_signal;
-use super::{BUFFER_BYTES, cannot};
-use crate::CommandResult;
 use crate::args::typed_path;
+use crate::exit::CommandResult;
 use crate::output::warn;
-use nexus_archive::{self as archive, ImportOptions};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -59,15 +60,17 @@ pub fn import(args: &ImportArgs) -> CommandResult {
     };
     let mut input = BufReader::with_capacity(BUFFER_BYTES, input.map_err(cannot("read", name))?);
     if input.get_ref().is_terminal() {
-        return Err("an archive is not read from a terminal: give --file, or redirect the input".to_owned());
+        return Err(
+            error!(InvalidInput, "an archive is not read from a terminal").hint("give --file, or redirect the input")
+        );
     }
     if input.fill_buf().map_err(cannot("read", name))?.is_empty() {
-        return Err(cannot("read", name)(io::Error::other("it is empty")));
+        return Err(cannot("read", name)(io::Error::from(error!(InvalidInput, "it is empty"))));
     }
     let input = archive::decompress(input).map_err(cannot("read", name))?;
     let session = Session::open(&args.session, &args.dir, false)?;
     let root = find_or_create(&session).map_err(cannot("import into", &session.path))?;
-    on_signal(|| TEMPORARY_NAME.lock()).map_err(|error| format!("cannot handle signals: {error}"))?;
+    on_signal(|| TEMPORARY_NAME.lock()).context("cannot handle signals")?;
     let options = ImportOptions {
         restores_owners: !args.no_same_owner && rustix::process::geteuid().is_root(),
         keeps_existing: args.keep_existing,

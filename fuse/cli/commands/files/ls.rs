@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nexus::{DirEntry, Fs, Metadata};
+use nexus_control::RawPath;
 use nexus_kernel::Timestamp;
 use nexus_kernel::util::text::printable;
 use rustix::fs::FileType;
 use serde_json::{Value, json};
 
-use super::{Access, Failures, cannot, in_nexus};
-use crate::CommandResult;
+use super::common::{Access, Failures, cannot, in_nexus};
+use crate::exit::CommandResult;
 use crate::output::{Format, table};
 use crate::services::time;
-use nexus_control::RawPath;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nexus::Fs;
+use nexus_errors::error;
 use nexus_kernel::util::text::printable;
 
-use super::{Access, Failures, after_prefix, cannot, in_nexus};
-use crate::CommandResult;
+use super::common::{Access, Failures, after_prefix, cannot, in_nexus};
+use crate::exit::CommandResult;
 use crate::rooted::is_relative_to_a_mount;
 
 const EXAMPLES: &str = "\
@@ -40,9 +41,11 @@ pub struct RmArgs {
 pub fn rm(args: &RmArgs) -> CommandResult {
     if let Some(path) = args.paths.iter().find(|path| after_prefix(path).is_none() && is_relative_to_a_mount(path)) {
         let path = printable(path);
-        return Err(format!("{path} would count from the root of the view, not from here: give the whole path"));
+        return Err(error!(InvalidInput, "{path} would count from the root of the view, not from here")
+            .hint("give the whole path"));
     }
-    let (fs, mut failures) = (args.access.connect(false)?, Failures::default());
+    let fs = args.access.connect(false)?;
+    let mut failures = Failures::default();
     for path in args.paths.iter().map(|path| in_nexus(path)) {
         match remove(&fs, path, args.recursive) {
             Err(error) if args.force && matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
@@ -55,14 +58,16 @@ pub fn rm(args: &RmArgs) -> CommandResult {
 fn remove(fs: &Fs, path: &Path, recursive: bool) -> io::Result<()> {
     let last = path.as_os_str().as_bytes().rsplit(|byte| *byte == b'/').find(|name| !name.is_empty());
     if matches!(last, None | Some(b"." | b"..")) {
-        return Err(io::Error::other("the root, . and .. cannot be removed"));
+        return Err(io::Error::from(error!(InvalidInput, "the root, . and .. cannot be removed")));
     }
     match fs.symlink_metadata(path)?.is_dir() {
         false => fs.remove_file(path),
         true if recursive => fs.remove_dir_all(path).map_err(|error| match error.kind() {
-            ErrorKind::NotADirectory => io::Error::other("it is a symbolic link: leave out the final slash"),
+            ErrorKind::NotADirectory => {
+                io::Error::from(error!(InvalidInput, "it is a symbolic link").hint("leave out the final slash"))
+            }
             _ => error,
         }),
-        true => Err(io::Error::other("it is a directory: use -r")),
+        true => Err(io::Error::from(error!(InvalidInput, "it is a directory").hint("use -r"))),
     }
 }

@@ -11,24 +11,24 @@ use clap::Args;
 use nexus::data_dir::{DataDir, Found, Layout};
 use nexus::remote::ConnectOptions;
 use nexus::{Fs, Settings, VolumeBuilder};
+use nexus_archive::Directory;
+use nexus_control::{Client, Spec, calls};
+use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_kernel::fs::{Attr, FsOptions};
 use nexus_kernel::model::InodeFlags;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::{Follow, Groups, walk};
 use nexus_kernel::{FileId, Ino, RequestContext, ZoneIndex};
-use rustix::fs::Mode;
-
-use super::{Access, PREFIX, after_prefix, cannot};
-use crate::args::typed_path;
-use crate::commands::mount::configure;
-use crate::find::{self, STEP_TIMEOUT};
-use crate::{connect, rooted};
-use nexus_archive::Directory;
-use nexus_control::Spec;
-use nexus_control::{Client, Reply, Request};
 use nexus_mount::daemon::logger;
 use nexus_mount::mounting::{MountOptions, table};
 use nexus_mount::remote::RemoteMount;
+use rustix::fs::Mode;
+
+use super::common::{Access, PREFIX, after_prefix, cannot};
+use crate::args::typed_path;
+use crate::commands::mount::configure;
+use crate::find::{self, STEP_TIMEOUT};
+use crate::{connect, endpoint, rooted};
 
 const UNOPENED_BUCKET: &str = "a bucket is attached there but not open: mount the volume, and see `nexus-fuse status`";
 const MOUNT_POINT_IN_SNAPSHOT: &str = "a zone or bucket is mounted there, and snapshots do not include those";
@@ -58,8 +58,9 @@ pub struct Session {
 
 impl Session {
     /// Opens the volume of `typed`, which is a path in a local mount or from the root of the selected volume.
-    pub fn open(args: &SessionArgs, typed: &Path, read_only: bool) -> Result<Session, String> {
-        let (flag, mounted) = (connect::mount_flag(), in_local_mount(typed)?);
+    pub fn open(args: &SessionArgs, typed: &Path, read_only: bool) -> CodedResult<Session> {
+        let flag = connect::mount_flag();
+        let mounted = in_local_mount(typed)?;
         let volume = match (&mounted, flag) {
             (Some((volume, path)), _) => {
                 flag.map_or(Ok(()), |name| find::check_within(name, path)).map(|()| volume.clone())?
@@ -80,7 +81,8 @@ impl Session {
         };
         let principal = match (view.as_deref(), args.access.principal.as_deref()) {
             (Some(_), Some(_)) => {
-                return Err(format!("{} is in a view, which has its own principal: leave out --as", printable(typed)));
+                return Err(error!(InvalidInput, "{} is in a view, which has its own principal", printable(typed))
+                    .hint("leave out --as"));
             }
             (view, flag) => view.or(flag),
         };
@@ -92,10 +94,10 @@ impl Session {
             Some(data) => (open_here(args, data, read_only)?, None),
             None => {
                 let name = volume.mount.as_ref().map(|mount| mount.target.as_path()).or(volume.data.as_deref());
-                let endpoint = connect::endpoint(name, principal)?;
+                let endpoint = endpoint::of_principal(name, principal)?;
                 // Archives are walked by id, and any other client's arrival would make paths look stale.
                 let options = ConnectOptions { read_only, checks_paths: false, ..ConnectOptions::default() };
-                let fs = Fs::connect_to(&endpoint, &options).map_err(|error| error.to_string())?;
+                let fs = Fs::connect_to(&endpoint, &options)?;
                 (fs, Some(Client::of_endpoint(endpoint)))
             }
         };
@@ -134,8 +136,8 @@ impl Session {
     }
 
     /// Closes the volume or the connection.
-    pub fn close(self) -> Result<(), String> {
-        self.fs.close().map_err(|error| format!("cannot close the volume: {error}"))
+    pub fn close(self) -> CodedResult<()> {
+        self.fs.close().context("cannot close the volume")
     }
 }
 
@@ -147,52 +149,57 @@ fn umask() -> u32 {
 }
 
 /// The volume and the absolute path, if `typed` is a path in a local mount.
-fn in_local_mount(typed: &Path) -> Result<Option<(find::Volume, PathBuf)>, String> {
+fn in_local_mount(typed: &Path) -> CodedResult<Option<(find::Volume, PathBuf)>> {
     if after_prefix(typed).is_some() {
         return Ok(None);
     }
-    let refuse = |problem| Err(format!("{} {problem}", printable(typed)));
+    let refuse = |place: &str, hint: &str| Err(error!(InvalidInput, "{} is in {place}", printable(typed)).hint(hint));
     if connect::has_server() {
         return match rooted::is_relative_to_a_mount(typed) {
-            true => refuse(format!("is in a local mount: write a path on the server as {PREFIX}/PATH")),
+            true => refuse("a local mount", &format!("write a path on the server as {PREFIX}/PATH")),
             false => Ok(None),
         };
     }
     let Some(path) = typed.canonicalize().ok().or_else(|| find::resolve_parents(typed)) else { return Ok(None) };
     if RemoteMount::around(&path).is_some() {
-        return refuse("is in a remote mount: give --server and the path on the server".to_owned());
+        return refuse("a remote mount", "give --server and the path on the server");
     }
     if table::containing(&path).is_ok_and(|entry| entry.is_some_and(|entry| entry.is_branch())) {
-        return refuse("is in a branch: use tar on its mount".to_owned());
+        return refuse("a branch", "use tar on its mount");
     }
     Ok(find::around(&path).map(|volume| (volume, path)))
 }
 
 /// Converts a path in the mount through which `volume` was found. If that is a view, also returns its principal.
-fn path_from_root(volume: &find::Volume, path: &Path) -> Result<(PathBuf, Option<String>), String> {
+fn path_from_root(volume: &find::Volume, path: &Path) -> CodedResult<(PathBuf, Option<String>)> {
     let status = volume.status(STEP_TIMEOUT)?;
     let convert = |entry: &table::Entry| {
         let mount = status.mounts.iter().find(|mount| find::is_same_file_system(&mount.target, entry))?;
-        let (options, bound) = (MountOptions::parse(&mount.options).ok()?, table::bound_directory(entry)?);
-        let (subdir, rest) = (options.relative_subdir(), path.strip_prefix(&entry.target).ok()?);
+        let options = MountOptions::parse(&mount.options).ok()?;
+        let bound = table::bound_directory(entry)?;
+        let subdir = options.relative_subdir();
+        let rest = path.strip_prefix(&entry.target).ok()?;
         Some((Path::new("/").iter().chain(&subdir).chain(&bound).chain(rest).collect(), options.principal))
     };
-    let unknown = || format!("cannot tell where {} is in its volume: write it as {PREFIX}/PATH", printable(path));
+    let unknown = || {
+        error!(InvalidState, "cannot tell where {} is in its volume", printable(path))
+            .hint(format!("write it as {PREFIX}/PATH"))
+    };
     volume.mount.as_ref().and_then(convert).ok_or_else(unknown)
 }
 
 /// Opens a volume that no daemon has open.
-fn open_here(args: &SessionArgs, data: &Path, read_only: bool) -> Result<Fs, String> {
-    let refuse = |problem| Err(format!("{} is not mounted, and {problem}", printable(data)));
+fn open_here(args: &SessionArgs, data: &Path, read_only: bool) -> CodedResult<Fs> {
+    let refuse = |problem| error!(NotMounted, "{} is not mounted, and {problem}", printable(data));
     if args.access.principal.is_some() {
-        return refuse("--as needs its daemon");
+        return Err(refuse("--as needs its daemon"));
     }
     // Its owner could not open the files that another user creates in it.
     if data.metadata().map_err(cannot("access", data))?.uid() != rustix::process::geteuid().as_raw() {
-        return refuse("belongs to another user: run the command as that user");
+        return Err(refuse("belongs to another user").hint("run the command as that user"));
     }
     if matches!(DataDir::inspect(data), Ok(Found::Volume(identity)) if identity.is_ephemeral()) {
-        return refuse("keeps its files only while it is");
+        return Err(refuse("keeps its files only while it is"));
     }
     logger::init(log::LevelFilter::Error);
     // The options of a configuration file could name another data directory.
@@ -200,15 +207,15 @@ fn open_here(args: &SessionArgs, data: &Path, read_only: bool) -> Result<Fs, Str
     let (config, extras) = configure(settings, args.config.as_deref(), false)?;
     let builder = VolumeBuilder::with_config(config).service_stores(extras.stores);
     let opened = builder.fs_options(FsOptions { read_only, ..FsOptions::default() }).open();
-    opened.map(Fs::from).map_err(|error| error.to_string())
+    opened.map(Fs::from).map_err(CodedError::from)
 }
 
 /// The paths from the root at which buckets are attached. A server tells only its admins.
-fn attachment_paths(fs: &Fs, client: Option<&Client>, data: Option<&Path>) -> Result<Vec<PathBuf>, String> {
+fn attachment_paths(fs: &Fs, client: Option<&Client>, data: Option<&Path>) -> CodedResult<Vec<PathBuf>> {
     // This also makes the daemon save the paths of attachments whose directories were renamed.
-    let mut paths = match client.map(|client| client.ask(&Request::Status, STEP_TIMEOUT)) {
-        Some(Ok(Reply::Status(status))) => status.attachments.into_iter().map(|attached| attached.target).collect(),
-        Some(Err(error)) if !error.is_denial() => return Err(error.to_string()),
+    let mut paths = match client.map(|client| client.call(calls::status(), STEP_TIMEOUT)) {
+        Some(Ok(status)) => status.attachments.into_iter().map(|attached| attached.target).collect(),
+        Some(Err(error)) if !error.is_denial() => return Err(error.into()),
         _ => Vec::new(),
     };
     // The status leaves out those that no mount shows.

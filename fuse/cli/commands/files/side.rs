@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use nexus::Fs;
 
-use super::PREFIX;
+use super::common::PREFIX;
 
 /// Where a path is.
 #[derive(Clone, Copy)]

@@ -6,14 +6,15 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
+use nexus_control::calls;
+use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
-use nexus_services::api::hooks::{HandlerSpec, HookRequest, HookResponse, HookSpec, OwnerMount, Phase};
+use nexus_services::api::hooks::{HandlerSpec, HookSpec, OwnerMount, Phase};
 use nexus_services::api::{Blob, RawPath, RightsSpec};
 
-use super::{ask, unexpected};
-use crate::CommandResult;
 use crate::args::typed_path;
 use crate::confined::{EnvArgs, RightsArgs};
+use crate::exit::CommandResult;
 use crate::output::Format;
 use crate::rules;
 use crate::services::{MountFlag, ttl};
@@ -68,7 +69,7 @@ pub fn run(mount: &MountFlag, args: &AddArgs) -> CommandResult {
     let (volume, RawPath(base)) = mount.locate(&literal)?;
     // Symbolic links and the current directory bring in names that the user has not typed.
     let base = base.to_str().filter(|base| !base.contains(WILDCARDS)).ok_or_else(|| {
-        format!("{} cannot start a pattern: it is not UTF-8, or has one of * ? [ {{ \\", printable(&base))
+        error!(InvalidInput, "{} cannot start a pattern: it is not UTF-8, or has one of * ? [ {{ \\", printable(&base))
     })?;
     let pattern = if glob.is_empty() { base.to_owned() } else { format!("{}/{glob}", base.trim_end_matches('/')) };
     let handler = match (&args.deny_if, &args.webhook) {
@@ -99,10 +100,7 @@ pub fn run(mount: &MountFlag, args: &AddArgs) -> CommandResult {
         timeout_sec: args.timeout,
         handler,
     };
-    let (hook, secret, mounts) = match ask(&volume, HookRequest::Add { spec: Box::new(spec) })? {
-        HookResponse::Added { hook, secret, mounts } => (hook, secret, mounts),
-        other => return Err(unexpected(other)),
-    };
+    let calls::Added { hook, secret, mounts } = volume.call(calls::add_hook(Box::new(spec)))?;
     warnings.print();
     let mut lines = vec![format!("added hook {}: {} on {}", hook.name, hook.phase, printable(&hook.path))];
     lines.extend(coverage(hook.phase, &mounts));
@@ -111,17 +109,18 @@ pub fn run(mount: &MountFlag, args: &AddArgs) -> CommandResult {
 }
 
 /// Splits a pattern before the first name with a wildcard.
-fn split(typed: &Path) -> Result<(PathBuf, String), String> {
-    let text = typed.to_str().ok_or_else(|| format!("invalid pattern {}: it is not UTF-8", printable(typed)))?;
+fn split(typed: &Path) -> CodedResult<(PathBuf, String)> {
+    let text =
+        typed.to_str().ok_or_else(|| error!(InvalidInput, "invalid pattern {}: it is not UTF-8", printable(typed)))?;
     let Some(wildcard) = text.find(WILDCARDS) else { return Ok((typed.to_owned(), String::new())) };
     let (literal, glob) = text.split_at(text.split_at(wildcard).0.rfind('/').map_or(0, |slash| slash + 1));
     Ok((if literal.is_empty() { "." } else { literal }.into(), glob.to_owned()))
 }
 
-fn read_secret(path: &Path) -> Result<Blob, String> {
+fn read_secret(path: &Path) -> CodedResult<Blob> {
     let mut content = Vec::new();
     let read = File::open(path).and_then(|file| file.take(MAX_SECRET_BYTES).read_to_end(&mut content));
-    read.map(|_| Blob(content)).map_err(|error| format!("cannot read {}: {error}", printable(path)))
+    read.map(|_| Blob(content)).with_context(|| format!("cannot read {}", printable(path)))
 }
 
 /// Says whose operations a hook gets.

@@ -5,16 +5,15 @@ mod add;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use nexus_control::calls;
 use nexus_kernel::util::text::printable;
-use nexus_services::api::hooks::{HandlerInfo, HookInfo, HookRequest, HookResponse, TestEvent, TestResult};
-use nexus_services::api::{Request, Response};
+use nexus_services::api::hooks::{HandlerInfo, HookInfo, HookRequest, TestEvent, TestResult};
 
-use crate::CommandResult;
 use crate::args::typed_path;
 use crate::confined::command_line;
-use crate::find::Volume;
+use crate::exit::CommandResult;
 use crate::output::{Format, check_status, duration, table};
-use crate::services::{self, MountFlag, absolute, or_dash};
+use crate::services::{MountFlag, absolute, or_dash};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -103,27 +102,16 @@ struct TestArgs {
 pub fn run(args: &HookArgs) -> CommandResult {
     match &args.command {
         HookCommand::Add(add) => add::run(&args.mount, add),
-        HookCommand::Ls { format } => match ask(&args.mount.volume()?, HookRequest::List)? {
-            HookResponse::Hooks(hooks) => format.print(&list(&hooks), &hooks),
-            other => Err(unexpected(other)),
-        },
+        HookCommand::Ls { format } => {
+            let hooks = args.mount.volume()?.call(calls::list_hooks())?;
+            format.print(&list(&hooks), &hooks)
+        }
         HookCommand::Rm { name, format } => {
-            ask(&args.mount.volume()?, HookRequest::Remove { name: name.clone() })?;
+            args.mount.volume()?.send(HookRequest::Remove { name: name.clone() })?;
             format.print(&[format!("removed hook {name}")], &serde_json::json!({"removed": name}))
         }
         HookCommand::Test(given) => test(&args.mount, given),
     }
-}
-
-fn ask(volume: &Volume, request: HookRequest) -> Result<HookResponse, String> {
-    match services::ask(volume, Request::Hooks { ask: Box::new(request) })? {
-        Response::Hooks(answer) => Ok(*answer),
-        other => Err(services::unexpected(other)),
-    }
-}
-
-fn unexpected(answer: HookResponse) -> String {
-    services::unexpected(Response::Hooks(Box::new(answer)))
 }
 
 fn list(hooks: &[HookInfo]) -> Vec<String> {
@@ -159,13 +147,11 @@ fn list(hooks: &[HookInfo]) -> Vec<String> {
 
 fn test(mount: &MountFlag, args: &TestArgs) -> CommandResult {
     let resolve = |path: &Option<PathBuf>| path.as_deref().map(absolute).transpose();
-    let (path, target) = (resolve(&args.path)?, resolve(&args.target)?);
+    let path = resolve(&args.path)?;
+    let target = resolve(&args.target)?;
     let volume = mount.volume_of(path.iter().chain(&target))?;
     let event = TestEvent { path, target, principal: args.principal.clone(), op: args.op.clone(), write: args.write };
-    let result = match ask(&volume, HookRequest::Test { name: args.name.clone(), event: Box::new(event) })? {
-        HookResponse::Tested(result) => result,
-        other => return Err(unexpected(other)),
-    };
+    let result = volume.call(calls::test_hook(args.name.clone(), Box::new(event)))?;
     let TestResult { phase, allowed, reason, matches } = &result;
     let words = if phase.is_guard() { ("allowed", "denied") } else { ("succeeded", "failed") };
     let mut lines = vec![if *allowed { words.0 } else { words.1 }.to_owned()];

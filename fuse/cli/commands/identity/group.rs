@@ -1,11 +1,12 @@
 //! `nexus-fuse group`: manages groups and their members.
 
 use clap::{Args, Subcommand};
-use nexus_services::api::{GroupInfo, Request, Response};
+use nexus_control::calls;
+use nexus_services::api::{GroupInfo, Request};
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::output::{Format, table};
-use crate::services::{MountFlag, ask, change, or_dash, unexpected};
+use crate::services::{MountFlag, change, or_dash};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -79,10 +80,8 @@ pub fn run(args: &GroupArgs) -> CommandResult {
         GroupCommand::Rm { group } => (format!("removed group {group}"), Request::RemoveGroup { group }),
         GroupCommand::Ls { format } => {
             let row = |group: &GroupInfo| [group.name.clone(), or_dash(Some(group.members.join(", ")))];
-            return match ask(&volume, Request::ListGroups)? {
-                Response::Groups(groups) => format.print(&table(["NAME", "MEMBERS"], groups.iter().map(row)), &groups),
-                other => Err(unexpected(other)),
-            };
+            let groups = volume.call(calls::list_groups())?;
+            return format.print(&table(["NAME", "MEMBERS"], groups.iter().map(row)), &groups);
         }
     };
     change(&volume, request, &done)

@@ -1,11 +1,12 @@
 //! `nexus-fuse oidc`: manages the OpenID Connect providers whose tokens are accepted.
 
 use clap::{Args, Subcommand};
-use nexus_services::api::{OidcProvider, Request, Response};
+use nexus_control::calls;
+use nexus_services::api::{OidcProvider, Request};
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::output::{Format, table};
-use crate::services::{MountFlag, ask, change, or_dash, unexpected};
+use crate::services::{MountFlag, change, or_dash};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -65,12 +66,8 @@ pub fn run(args: &OidcArgs) -> CommandResult {
         ),
         OidcCommand::Rm { name } => (format!("removed provider {name}"), Request::RemoveProvider { name }),
         OidcCommand::Ls { format } => {
-            return match ask(&volume, Request::ListProviders)? {
-                Response::Providers(all) => {
-                    format.print(&table(["NAME", "ISSUER", "AUDIENCE", "JWKS"], all.iter().map(row)), &all)
-                }
-                other => Err(unexpected(other)),
-            };
+            let all = volume.call(calls::list_providers())?;
+            return format.print(&table(["NAME", "ISSUER", "AUDIENCE", "JWKS"], all.iter().map(row)), &all);
         }
     };
     change(&volume, request, &done)

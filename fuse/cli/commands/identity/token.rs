@@ -1,13 +1,15 @@
 //! `nexus-fuse token`: creates, lists and revokes API tokens.
 
 use clap::{Args, Subcommand};
-use nexus_services::api::{Level, Request, Response, TokenInfo};
+use nexus_control::calls;
+use nexus_errors::CodedResult;
+use nexus_services::api::{Level, Request, TokenInfo};
 use serde_json::json;
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::find::Volume;
 use crate::output::{Format, table, warn};
-use crate::services::{MountFlag, ask, change, or_dash, time, ttl, unexpected};
+use crate::services::{MountFlag, change, or_dash, time, ttl};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -78,35 +80,30 @@ pub fn run(args: &TokenArgs) -> CommandResult {
     match args.command.clone() {
         TokenCommand::Create { principal, ttl, label, no_pin, format } => {
             add_missing_user(&volume, &principal)?;
-            match ask(&volume, Request::CreateToken { principal, ttl_sec: ttl, label: label.unwrap_or_default() })? {
-                Response::NewToken { secret, token } => {
-                    let secret = if no_pin { nexus_remote::tls::strip_pin(&secret).to_owned() } else { secret };
-                    warn(&format!("created token {} for {}, until {}", token.id, token.principal, time(token.expires)));
-                    format.print(std::slice::from_ref(&secret), &json!({ "secret": secret, "token": token }))
-                }
-                other => Err(unexpected(other)),
-            }
+            let calls::NewToken { secret, token } =
+                volume.call(calls::create_token(principal, ttl, label.unwrap_or_default()))?;
+            let secret = if no_pin { nexus_remote::tls::strip_pin(&secret).to_owned() } else { secret };
+            warn(&format!("created token {} for {}, until {}", token.id, token.principal, time(token.expires)));
+            format.print(std::slice::from_ref(&secret), &json!({ "secret": secret, "token": token }))
         }
-        TokenCommand::Ls { principal, format } => match ask(&volume, Request::ListTokens { principal })? {
-            Response::Tokens(tokens) => {
-                let lines = table(["ID", "PRINCIPAL", "CREATED", "EXPIRES", "LABEL"], tokens.iter().map(row));
-                format.print(&lines, &tokens)
-            }
-            other => Err(unexpected(other)),
-        },
+        TokenCommand::Ls { principal, format } => {
+            let tokens = volume.call(calls::list_tokens(principal))?;
+            let lines = table(["ID", "PRINCIPAL", "CREATED", "EXPIRES", "LABEL"], tokens.iter().map(row));
+            format.print(&lines, &tokens)
+        }
         // The argument is not repeated: it could be a secret that was given by mistake.
         TokenCommand::Revoke { id } => change(&volume, Request::RevokeToken { id }, "revoked the token"),
     }
 }
 
 /// Adds the user of `user:NAME`. A bare name could mean an agent, so it adds nobody.
-fn add_missing_user(volume: &Volume, principal: &str) -> Result<(), String> {
+fn add_missing_user(volume: &Volume, principal: &str) -> CodedResult<()> {
     let Some(name) = principal.strip_prefix("user:") else { return Ok(()) };
     // A caller who may not list users is refused the token too, with the better message.
-    if let Ok(Response::Users(users)) = ask(volume, Request::ListUsers)
+    if let Ok(users) = volume.call(calls::list_users())
         && users.iter().all(|user| user.name != name)
     {
-        ask(volume, Request::AddUser { name: name.to_owned(), level: Level::Agent, uid: None, oidc: None })?;
+        volume.send(Request::AddUser { name: name.to_owned(), level: Level::Agent, uid: None, oidc: None })?;
         let root = volume.mount.as_ref().map_or("/".into(), |mount| mount.target.to_string_lossy());
         warn(&format!(
             "added user {name}, who sees only what is granted: `nexus-fuse grant {name} editor {root}` shares all"

@@ -2,11 +2,13 @@
 
 use clap::{ArgGroup, Args, Subcommand};
 use nexus::config::input;
-use nexus_services::api::{Level, OidcIdentity, Request, Response, UserInfo};
+use nexus_control::calls;
+use nexus_errors::{CodedResult, error};
+use nexus_services::api::{Level, OidcIdentity, Request, UserInfo};
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::output::{Format, table};
-use crate::services::{MountFlag, ask, change, or_dash, unexpected};
+use crate::services::{MountFlag, change, or_dash};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -85,12 +87,8 @@ pub fn run(args: &UserArgs) -> CommandResult {
         }
         UserCommand::Rm { name } => (format!("removed user {name}"), Request::RemoveUser { name }),
         UserCommand::Ls { format } => {
-            return match ask(&volume, Request::ListUsers)? {
-                Response::Users(users) => {
-                    format.print(&table(["NAME", "LEVEL", "UID", "OIDC"], users.iter().map(row)), &users)
-                }
-                other => Err(unexpected(other)),
-            };
+            let users = volume.call(calls::list_users())?;
+            return format.print(&table(["NAME", "LEVEL", "UID", "OIDC"], users.iter().map(row)), &users);
         }
     };
     change(&volume, request, &done)
@@ -102,8 +100,9 @@ fn row(user: &UserInfo) -> [String; 4] {
 }
 
 /// The subject may contain colons.
-fn parse_oidc(text: &str) -> Result<OidcIdentity, String> {
+fn parse_oidc(text: &str) -> CodedResult<OidcIdentity> {
     let parts = text.split_once(':').filter(|(provider, subject)| !provider.is_empty() && !subject.is_empty());
-    let (provider, subject) = parts.ok_or("expected a provider and a subject, such as corp:248289761001")?;
+    let (provider, subject) =
+        parts.ok_or_else(|| error!(InvalidInput, "expected a provider and a subject, such as corp:248289761001"))?;
     Ok(OidcIdentity { provider: provider.to_owned(), subject: subject.to_owned() })
 }

@@ -1,12 +1,12 @@
 //! `nexus-fuse whoami`: shows whom the daemon takes the caller for.
 
 use clap::Args;
-use nexus_services::api::{Request, Response};
+use nexus_control::calls;
 use serde_json::json;
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::output::Format;
-use crate::services::{MountFlag, ask, unexpected};
+use crate::services::MountFlag;
 
 /// Show your principal and privilege level
 #[derive(Args, Debug, Clone)]
@@ -20,10 +20,6 @@ pub struct WhoamiArgs {
 
 /// Runs the command.
 pub fn run(args: &WhoamiArgs) -> CommandResult {
-    match ask(&args.mount.volume()?, Request::WhoAmI)? {
-        Response::Identity { principal, level } => {
-            args.format.print(&[format!("{principal} ({level})")], &json!({ "principal": principal, "level": level }))
-        }
-        other => Err(unexpected(other)),
-    }
+    let calls::Identity { principal, level } = args.mount.volume()?.call(calls::who_am_i())?;
+    args.format.print(&[format!("{principal} ({level})")], &json!({ "principal": principal, "level": level }))
 }

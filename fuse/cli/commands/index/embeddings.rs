@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_control::calls;
 use nexus_services::api::RawPath;
-use nexus_services::api::search::{Endpoint, KeySource, SearchRequest, SearchResponse};
+use nexus_services::api::search::{Endpoint, KeySource};
 
-use super::{ask, unexpected};
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::find::Volume;
 use crate::output::{Format, duration, field};
 use crate::services::{or_dash, ttl};
@@ -49,17 +49,14 @@ pub struct EmbeddingsArgs {
 
 /// Runs the command.
 pub fn run(args: &EmbeddingsArgs, volume: &Volume) -> CommandResult {
-    let file = args.key_file.as_ref().map(std::path::absolute).transpose().map_err(|error| error.to_string())?;
+    let file = args.key_file.as_ref().map(std::path::absolute).transpose()?;
     let key = file.map(RawPath).map(KeySource::File).or(args.key_env.clone().map(KeySource::Variable));
     let endpoint = args.url.clone().zip(args.model.clone());
-    let request = match endpoint.map(|(url, model)| Endpoint { url, model, key, timeout_sec: args.timeout }) {
-        None if !args.off => SearchRequest::GetEndpoint,
-        endpoint => SearchRequest::SetEndpoint { endpoint },
+    let call = match endpoint.map(|(url, model)| Endpoint { url, model, key, timeout_sec: args.timeout }) {
+        None if !args.off => calls::embeddings(),
+        endpoint => calls::set_embeddings(endpoint),
     };
-    let endpoint = match ask(volume, request)? {
-        SearchResponse::Endpoint(endpoint) => endpoint,
-        other => return Err(unexpected(other)),
-    };
+    let endpoint = volume.call(call)?;
     let lines = match &endpoint {
         None => vec!["there is no embeddings endpoint".to_owned()],
         Some(Endpoint { url, model, key, timeout_sec }) => vec![

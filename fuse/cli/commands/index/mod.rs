@@ -7,14 +7,16 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use nexus_control::calls;
+use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
-use nexus_services::api::search::{IndexInfo, SearchRequest, SearchResponse};
-use nexus_services::api::{RawPath, Request, Response};
+use nexus_services::api::RawPath;
+use nexus_services::api::search::{IndexInfo, SearchRequest};
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::find::Volume;
 use crate::output::{Format, check_status, count, size, table, warn};
-use crate::services::{self, MountFlag, or_dash, ttl};
+use crate::services::{MountFlag, or_dash, ttl};
 
 /// The exit status of `index wait` when its time is up, as that of timeout(1).
 const TIMED_OUT: u8 = 124;
@@ -100,17 +102,17 @@ pub fn run(args: &IndexArgs) -> CommandResult {
     match &args.command {
         IndexCommand::Add { dir, no_wait, format } => {
             let (volume, dir) = args.mount.locate(dir)?;
-            let added = ask_for_indexes(&volume, SearchRequest::Add { dir })?;
-            if *no_wait { print(&added, *format) } else { wait(&volume, added, (false, None), *format) }
+            let added = volume.call(calls::add_index(dir))?;
+            if *no_wait { print(&added, *format) } else { wait(&volume, added, false, None, *format) }
         }
-        IndexCommand::Ls { format } => print(&ask_for_indexes(&args.mount.volume()?, SearchRequest::List)?, *format),
+        IndexCommand::Ls { format } => print(&args.mount.volume()?.call(calls::list_indexes())?, *format),
         IndexCommand::Wait { dir, semantic, timeout, format } => {
             let (volume, dir) = locate(&args.mount, dir.as_deref())?;
-            wait(&volume, ask_for_indexes(&volume, SearchRequest::Scan { dir })?, (*semantic, *timeout), *format)
+            wait(&volume, volume.call(calls::scan_indexes(dir))?, *semantic, *timeout, *format)
         }
         IndexCommand::Rm { dir, format } => {
             let (volume, dir) = args.mount.locate(dir)?;
-            ask(&volume, SearchRequest::Remove { dir: dir.clone() })?;
+            volume.send(SearchRequest::Remove { dir: dir.clone() })?;
             format.print(&[format!("removed the index of {}", printable(&dir.0))], &serde_json::json!({"removed": dir}))
         }
         IndexCommand::Embeddings(own) => embeddings::run(own, &args.mount.volume()?),
@@ -118,44 +120,26 @@ pub fn run(args: &IndexArgs) -> CommandResult {
 }
 
 /// Finds the volume of a command that may name a directory.
-pub fn locate(mount: &MountFlag, dir: Option<&Path>) -> Result<(Volume, Option<RawPath>), String> {
+pub fn locate(mount: &MountFlag, dir: Option<&Path>) -> CodedResult<(Volume, Option<RawPath>)> {
     match dir {
         Some(dir) => mount.locate(dir).map(|(volume, dir)| (volume, Some(dir))),
         None => mount.volume().map(|volume| (volume, None)),
     }
 }
 
-/// Sends a request about search.
-pub fn ask(volume: &Volume, request: SearchRequest) -> Result<SearchResponse, String> {
-    match services::ask(volume, Request::Search { ask: Box::new(request) })? {
-        Response::Search(answer) => Ok(*answer),
-        other => Err(services::unexpected(other)),
-    }
-}
-
-/// The error for a reply that does not match its request.
-pub fn unexpected(answer: SearchResponse) -> String {
-    services::unexpected(Response::Search(Box::new(answer)))
-}
-
-fn ask_for_indexes(volume: &Volume, request: SearchRequest) -> Result<Vec<IndexInfo>, String> {
-    match ask(volume, request)? {
-        SearchResponse::Indexes(indexes) => Ok(indexes),
-        other => Err(unexpected(other)),
-    }
-}
-
 fn wait(
     volume: &Volume,
     mut indexes: Vec<IndexInfo>,
-    (is_semantic, timeout): (bool, Option<u64>),
+    is_semantic: bool,
+    timeout: Option<u64>,
     format: Format,
 ) -> CommandResult {
     let (started, mut pause) = (Instant::now(), FIRST_PAUSE);
     let paths: Vec<_> = indexes.iter().map(|index| index.path.clone()).collect();
     loop {
         if is_semantic && indexes.iter().any(|index| index.files_to_embed.is_none()) {
-            return Err("semantic search needs an endpoint: see `nexus-fuse index embeddings --help`".into());
+            return Err(error!(InvalidState, "semantic search needs an endpoint")
+                .hint("see `nexus-fuse index embeddings --help`"));
         }
         let has_failed =
             indexes.iter().any(|index| index.error.is_some() || is_semantic && index.embedding_error.is_some());
@@ -169,7 +153,7 @@ fn wait(
         }
         std::thread::sleep(pause);
         pause = LONGEST_PAUSE.min(pause * 5 / 4);
-        indexes = ask_for_indexes(volume, SearchRequest::List)?;
+        indexes = volume.call(calls::list_indexes())?;
         indexes.retain(|index| paths.contains(&index.path));
     }
 }
@@ -187,8 +171,9 @@ fn print(indexes: &[IndexInfo], format: Format) -> CommandResult {
             _ if index.embedding_error.is_some() => format!("failing, {} to embed", count(files, "file")),
             _ => format!("{} to embed", count(files, "file")),
         });
-        let (path, files, skipped) =
-            (printable(&index.path.0).to_string(), index.files.to_string(), index.skipped.to_string());
+        let path = printable(&index.path.0).to_string();
+        let files = index.files.to_string();
+        let skipped = index.skipped.to_string();
         [path, files, size(index.bytes), skipped, keywords.to_owned(), or_dash(semantic)]
     };
     let mut lines = table(["DIRECTORY", "FILES", "SIZE", "SKIPPED", "KEYWORDS", "SEMANTIC"], indexes.iter().map(row));

@@ -7,15 +7,17 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use nexus_services::api::jobs::{JobInfo, JobRequest, JobResponse, JobState, SettingsChange};
-use nexus_services::api::{Request, Response};
+use nexus_control::calls::{self, Call};
+use nexus_errors::error;
+use nexus_services::api::jobs::{JobState, SettingsChange};
+
+use crate::exit::CommandResult;
+use crate::find::Volume;
+use crate::output::{Format, check_status, duration, field, report};
+use crate::rules::{self, Warnings};
+use crate::services::{MountFlag, ttl};
 
 pub use self::spec::SpecArgs;
-use crate::CommandResult;
-use crate::find::Volume;
-use crate::output::{Format, check_status, duration, field, warn};
-use crate::rules::{self, Warnings};
-use crate::services::{self, MountFlag, ttl};
 
 /// The exit status of `job wait` when its time is up, as that of timeout(1).
 const TIMED_OUT: u8 = 124;
@@ -185,69 +187,50 @@ pub fn run(args: &JobArgs) -> CommandResult {
             let spec = Box::new(spec.spec()?);
             let volume = args.mount.volume_of(spec.rights.scope.write.iter().chain(&spec.rights.scope.read))?;
             let warnings = rules::check(&volume, &spec.rights, true)?;
-            submit(&volume, JobRequest::Submit { spec, key: key.clone() }, &warnings, then)
+            submit(&volume, calls::submit_job(spec, key.clone()), &warnings, then)
         }
         JobCommand::Ls { state, limit, format } => show::list(&volume()?, *state, *limit, *format),
         JobCommand::Show(Named { id, format }) => {
-            let job = ask_for_job(&volume()?, JobRequest::Show { id: *id, wait_ms: 0 })?;
+            let job = volume()?.call(calls::show_job(*id, 0))?;
             format.print(&show::describe(&job), &job)
         }
-        JobCommand::Logs { job, attempt, follow } => show::logs(&volume()?, (job.id, *attempt), *follow, job.format),
+        JobCommand::Logs { job, attempt, follow } => show::logs(&volume()?, job.id, *attempt, *follow, job.format),
         JobCommand::Wait { job, timeout } => wait(&volume()?, job.id, timeout.map(Duration::from_secs), job.format),
         JobCommand::Cancel(Named { id, format }) => {
-            let job = ask_for_job(&volume()?, JobRequest::Cancel { id: *id })?;
+            let job = volume()?.call(calls::cancel_job(*id))?;
             let done = if job.is_cancelling { "stopping" } else { "cancelled" };
             format.print(&[format!("{done} job {id}")], &job)
         }
         JobCommand::Retry(Named { id, format }) => {
-            format.print(&[format!("queued job {id} again")], &ask_for_job(&volume()?, JobRequest::Retry { id: *id })?)
+            format.print(&[format!("queued job {id} again")], &volume()?.call(calls::retry_job(*id))?)
         }
         JobCommand::Rerun { id, same_context, then } => {
-            submit(&volume()?, JobRequest::Rerun { id: *id, same_context: *same_context }, &Warnings::default(), then)
+            submit(&volume()?, calls::rerun_job(*id, *same_context), &Warnings::default(), then)
         }
         JobCommand::Config(config) => configure(&volume()?, config),
     }
 }
 
-fn ask(volume: &Volume, request: JobRequest) -> Result<JobResponse, String> {
-    match services::ask(volume, Request::Jobs { ask: Box::new(request) })? {
-        Response::Jobs(answer) => Ok(*answer),
-        other => Err(services::unexpected(other)),
+fn submit(volume: &Volume, call: Call<calls::Submitted>, warnings: &Warnings, then: &Then) -> CommandResult {
+    let calls::Submitted { id, is_new } = volume.call(call)?;
+    warnings.print();
+    if then.wait {
+        return wait(volume, id, None, then.format);
     }
-}
-
-fn unexpected(answer: JobResponse) -> String {
-    services::unexpected(Response::Jobs(Box::new(answer)))
-}
-
-fn ask_for_job(volume: &Volume, request: JobRequest) -> Result<JobInfo, String> {
-    match ask(volume, request)? {
-        JobResponse::Job(job) => Ok(*job),
-        other => Err(unexpected(other)),
-    }
-}
-
-fn submit(volume: &Volume, request: JobRequest, warnings: &Warnings, then: &Then) -> CommandResult {
-    match ask(volume, request).inspect(|_| warnings.print())? {
-        JobResponse::Submitted { id, .. } if then.wait => wait(volume, id, None, then.format),
-        JobResponse::Submitted { id, is_new } => {
-            let line = if is_new { format!("queued job {id}") } else { format!("job {id} already has that key") };
-            then.format.print(&[line], &serde_json::json!({"id": id, "new": is_new}))
-        }
-        other => Err(unexpected(other)),
-    }
+    let line = if is_new { format!("queued job {id}") } else { format!("job {id} already has that key") };
+    then.format.print(&[line], &serde_json::json!({"id": id, "new": is_new}))
 }
 
 fn wait(volume: &Volume, id: u64, timeout: Option<Duration>, format: Format) -> CommandResult {
     let started = Instant::now();
     loop {
         let left = timeout.unwrap_or(Duration::MAX).saturating_sub(started.elapsed());
-        let job = ask_for_job(volume, JobRequest::Show { id, wait_ms: left.min(WAIT_STEP).as_millis() as u64 })?;
+        let job = volume.call(calls::show_job(id, left.min(WAIT_STEP).as_millis() as u64))?;
         if job.state.has_ended() {
             return format.print(&show::describe(&job), &job).map(|_| check_status(job.state == JobState::Succeeded));
         }
         if left.is_zero() {
-            warn(&format!("job {id} is still {}", job.state));
+            report(&error!(TimedOut, "job {id} is still {}", job.state));
             return Ok(ExitCode::from(TIMED_OUT));
         }
     }
@@ -256,10 +239,7 @@ fn wait(volume: &Volume, id: u64, timeout: Option<Duration>, format: Format) -> 
 fn configure(volume: &Volume, args: &ConfigArgs) -> CommandResult {
     let ConfigArgs { concurrency, slots, lease, max_queued, retention, format } = *args;
     let change = SettingsChange { concurrency, slots, lease_sec: lease, max_queued, retention_sec: retention };
-    let settings = match ask(volume, JobRequest::Configure { change })? {
-        JobResponse::Settings(settings) => settings,
-        other => return Err(unexpected(other)),
-    };
+    let settings = volume.call(calls::configure_jobs(change))?;
     let lines = [
         field("concurrency", settings.concurrency),
         field("slots", settings.slots),

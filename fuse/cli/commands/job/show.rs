@@ -4,12 +4,14 @@ use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use nexus_control::calls;
+use nexus_errors::Context;
 use nexus_kernel::util::text::printable;
-use nexus_services::api::jobs::{AttemptInfo, JobInfo, JobRequest, JobResponse, JobState, Outcome};
+use nexus_services::api::Blob;
+use nexus_services::api::jobs::{AttemptInfo, JobInfo, JobState, Outcome};
 
-use super::{ask, unexpected};
-use crate::CommandResult;
 use crate::confined::command_line;
+use crate::exit::CommandResult;
 use crate::find::Volume;
 use crate::output::{Format, field, print_line, size, table, warn};
 use crate::services::{or_dash, time};
@@ -21,14 +23,11 @@ const DIGITS: usize = 12;
 pub fn list(volume: &Volume, state: Option<JobState>, limit: u64, format: Format) -> CommandResult {
     let mut jobs = Vec::<JobInfo>::new();
     while (jobs.len() as u64) < limit {
-        match ask(
-            volume,
-            JobRequest::List { state, before: jobs.last().map(|job| job.id), limit: limit - jobs.len() as u64 },
-        )? {
-            JobResponse::Jobs(page) if page.is_empty() => break,
-            JobResponse::Jobs(page) => jobs.extend(page),
-            other => return Err(unexpected(other)),
+        let page = volume.call(calls::list_jobs(state, jobs.last().map(|job| job.id), limit - jobs.len() as u64))?;
+        if page.is_empty() {
+            break;
         }
+        jobs.extend(page);
     }
     let row = |job: &JobInfo| {
         let attempts = job.attempts.last().map_or(0, |attempt| attempt.number);
@@ -91,14 +90,11 @@ fn attempt_line(attempt: &AttemptInfo) -> String {
 }
 
 /// Prints the output of an attempt. On a terminal, control characters are escaped.
-pub fn logs(volume: &Volume, (id, mut attempt): (u64, Option<u64>), follow: bool, format: Format) -> CommandResult {
+pub fn logs(volume: &Volume, id: u64, mut attempt: Option<u64>, follow: bool, format: Format) -> CommandResult {
     let (mut next, mut stdout) = (0, std::io::stdout());
     loop {
-        let (number, offset, bytes, is_complete) = match ask(volume, JobRequest::Output { id, attempt, offset: next })?
-        {
-            JobResponse::Output { attempt, offset, bytes, is_complete } => (attempt, offset, bytes.0, is_complete),
-            other => return Err(unexpected(other)),
-        };
+        let calls::Output { attempt: number, offset, bytes: Blob(bytes), is_complete } =
+            volume.call(calls::job_output(id, attempt, next))?;
         if format.json {
             let output = String::from_utf8_lossy(&bytes);
             let value = serde_json::json!({"job": id, "attempt": number, "dropped_bytes": offset, "output": output, "complete": is_complete});
@@ -110,7 +106,7 @@ pub fn logs(volume: &Volume, (id, mut attempt): (u64, Option<u64>), follow: bool
         let shown = if stdout.is_terminal() { harmless(&bytes).into_bytes() } else { bytes.clone() };
         match stdout.write_all(&shown).and_then(|()| stdout.flush()) {
             Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return Ok(ExitCode::SUCCESS),
-            written => written.map_err(|error| format!("cannot write the output: {error}"))?,
+            written => written.context("cannot write the output")?,
         }
         if is_complete || !follow {
             return if number == 0 && stdout.is_terminal() {

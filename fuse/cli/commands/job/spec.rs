@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_errors::CodedResult;
 use nexus_services::api::jobs::{JobSpec, Priority};
 
 use crate::args::typed_path;
@@ -39,7 +40,7 @@ pub struct SpecArgs {
 
 impl SpecArgs {
     /// Resolves the paths, and reads the script and the manifest.
-    pub fn spec(&self) -> Result<JobSpec, String> {
+    pub fn spec(&self) -> CodedResult<JobSpec> {
         Ok(JobSpec {
             command: self.env.command(&self.command)?,
             rights: self.rights.spec()?,

@@ -12,14 +12,16 @@ use std::path::PathBuf;
 use clap::builder::PossibleValuesParser;
 use clap::{ArgGroup, Args};
 use nexus::config::input;
+use nexus_control::calls;
+use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
-use nexus_services::api::{Event, LogFilter, Request, Response};
+use nexus_services::api::{Event, LogFilter};
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::find::Volume;
 use crate::output::{Format, check_status, count, duration, field, section, table};
 use crate::progress::Progress;
-use crate::services::{MountFlag, absolute, agent_name, ask, ttl, unexpected};
+use crate::services::{MountFlag, absolute, agent_name, ttl};
 use read::Reader;
 
 const EXAMPLES: &str = "\
@@ -90,7 +92,7 @@ pub struct LogArgs {
 }
 
 impl LogArgs {
-    fn filter(&self) -> Result<LogFilter, String> {
+    fn filter(&self) -> CodedResult<LogFilter> {
         let user = self.user.as_deref().map(|name| match name {
             "owner" => name.to_owned(),
             _ => format!("user:{}", name.strip_prefix("user:").unwrap_or(name)),
@@ -125,10 +127,7 @@ pub fn run(args: &LogArgs) -> CommandResult {
 }
 
 fn verify(volume: &Volume, format: Format) -> CommandResult {
-    let result = match Progress::during("verifying the log", || ask(volume, Request::VerifyLog))? {
-        Response::Verified(result) => result,
-        other => return Err(unexpected(other)),
-    };
+    let result = Progress::during("verifying the log", || volume.call(calls::verify_log()))?;
     let (events, mut lines) = (count(result.events, "event"), result.problems.clone());
     lines.push(match result.problems.len() {
         0 => format!("verified {events}: the log is intact"),
@@ -140,24 +139,25 @@ fn verify(volume: &Volume, format: Format) -> CommandResult {
 }
 
 fn configure(volume: &Volume, args: &LogArgs) -> CommandResult {
-    match ask(volume, Request::ConfigureLog { retention_sec: args.retention, spool_events: args.spool })? {
-        Response::LogSettings(settings) => {
-            let retention = field("Retention", duration(settings.retention_sec));
-            args.format.print(&[retention, field("Spool", count(settings.spool_events, "event"))], &settings)
-        }
-        other => Err(unexpected(other)),
-    }
+    let settings = volume.call(calls::configure_log(args.retention, args.spool))?;
+    let retention = field("Retention", duration(settings.retention_sec));
+    args.format.print(&[retention, field("Spool", count(settings.spool_events, "event"))], &settings)
 }
 
 /// Parses a time, or a duration before `now_sec`, into seconds since 1970.
-fn parse_since(text: &str, now_sec: i64) -> Result<i64, String> {
+fn parse_since(text: &str, now_sec: i64) -> CodedResult<i64> {
     let text = input::clean(text);
     // No duration has a hyphen, and every date has.
     if !text.contains('-') {
-        return Ok(now_sec.saturating_sub_unsigned(input::duration_with_unit(text)?.as_secs()));
+        return Ok(now_sec
+            .saturating_sub_unsigned(input::duration_with_unit(text).or_code(ErrorCode::InvalidInput)?.as_secs()));
     }
     chrono::DateTime::parse_from_rfc3339(text).map(|time| time.timestamp()).map_err(|_| {
-        format!("invalid time {}: expected a date, time and offset, such as 2026-01-31T09:00:00Z", printable(text))
+        error!(
+            InvalidInput,
+            "invalid time {}: expected a date, time and offset, such as 2026-01-31T09:00:00Z",
+            printable(text)
+        )
     })
 }
 

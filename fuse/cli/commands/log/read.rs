@@ -3,15 +3,16 @@
 use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
 
-use nexus_services::api::{EventPage, LogFilter, Request, Response};
+use nexus_control::calls::{self, Call};
+use nexus_errors::{CodedError, CodedResult};
+use nexus_services::api::{EventPage, LogFilter};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::line;
 use super::summary::Tally;
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::find::Volume;
 use crate::output::{Format, warn};
-use crate::services::{ask, unexpected};
 
 /// How long one request waits for an event, and so how long a closed pipe can go unnoticed.
 const WAIT_MS: u64 = 2000;
@@ -26,8 +27,8 @@ pub struct Reader {
 
 impl Reader {
     /// Moves to the end of the log, and says on standard error that later events will be seen.
-    pub fn skip_to_end(&mut self) -> Result<(), String> {
-        let end = self.advance(Request::LogEnd)?.next;
+    pub fn skip_to_end(&mut self) -> CodedResult<()> {
+        let end = self.advance(calls::log_end())?.next;
         warn(&format!("following the log after event {end}"));
         Ok(())
     }
@@ -38,7 +39,7 @@ impl Reader {
         loop {
             let after = self.after;
             let page = self.next(if follow { WAIT_MS } else { 0 }).map_err(|problem| match after {
-                Some(after) if follow => format!("{problem}; resume with --after {after}"),
+                Some(after) if follow => problem.reword(|error| format!("{error}; resume with --after {after}")),
                 _ => problem,
             })?;
             let missed = (page.missed > 0).then(|| line::missed(after.unwrap_or(0), page.missed, format));
@@ -46,7 +47,7 @@ impl Reader {
             let text: String = lines.map(|line| line + "\n").collect();
             match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
                 Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(ExitCode::SUCCESS),
-                Err(error) => return Err(format!("cannot write the events: {error}")),
+                Err(error) => return Err(CodedError::from(error).context("cannot write the events")),
                 Ok(()) if !(page.more || follow) || is_closed(&out) => return Ok(ExitCode::SUCCESS),
                 Ok(()) => {}
             }
@@ -66,18 +67,12 @@ impl Reader {
         }
     }
 
-    fn next(&mut self, wait_ms: u64) -> Result<EventPage, String> {
-        self.advance(Request::ReadLog { filter: self.filter.clone(), after: self.after, wait_ms })
+    fn next(&mut self, wait_ms: u64) -> CodedResult<EventPage> {
+        self.advance(calls::read_log(self.filter.clone(), self.after, wait_ms))
     }
 
-    fn advance(&mut self, request: Request) -> Result<EventPage, String> {
-        match ask(&self.volume, request)? {
-            Response::Events(page) => {
-                self.after = Some(page.next);
-                Ok(page)
-            }
-            other => Err(unexpected(other)),
-        }
+    fn advance(&mut self, call: Call<EventPage>) -> CodedResult<EventPage> {
+        self.volume.call(call).inspect(|page| self.after = Some(page.next))
     }
 }
 

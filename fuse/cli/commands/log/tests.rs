@@ -138,6 +138,6 @@ fn since_is_a_duration_or_a_time() {
     }
     for (text, why) in [("10", "no unit"), ("2023-11-14T22:13:20", "offset"), ("2023-02-30T00:00:00Z", "invalid time")]
     {
-        assert!(parse_since(text, 0).unwrap_err().contains(why), "{text}");
+        assert!(parse_since(text, 0).unwrap_err().to_string().contains(why), "{text}");
     }
 }

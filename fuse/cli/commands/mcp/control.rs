@@ -1,31 +1,26 @@
 //! [`Daemon`]: sends the requests of the MCP tools over the control protocol.
 
-use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use nexus_control::calls::{self, Call};
+use nexus_control::{
+    Client, ControlError, DiffDetail, FileRef, NameRef, PathArgument, PathSelection, RawPath, Reply, SnapshotReply,
+    SnapshotRequest, own_snapshots,
+};
+use nexus_errors::{ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
 use nexus_mcp::{Control, LogEvent, LogPage, Refusal, Skill, SkillFile, Snapshot};
 use nexus_remote::{ConnectErrorKind, Endpoint};
-use nexus_services::api::skills::{SkillRequest, SkillResponse};
-use nexus_services::api::{self, LogFilter, Response};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use nexus_services::api::{self, LogFilter};
 
-use crate::find::{STEP_TIMEOUT, unexpected};
-use nexus_control::own_snapshots;
-use nexus_control::{
-    Client, ControlError, DENIED, DiffDetail, FileRef, NameRef, PathArgument, PathSelection, RawPath, Reply, Request,
-    SnapshotReply, SnapshotRequest, VERSION,
-};
+use crate::find::STEP_TIMEOUT;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-const UNEXPECTED: &str = "unexpected reply from the daemon";
 
 /// A daemon, as one user or agent reaches it.
 pub struct Daemon {
-    endpoint: Endpoint,
     client: Client,
     principal: String,
 }
@@ -33,10 +28,9 @@ pub struct Daemon {
 impl Daemon {
     /// Refuses the volume's owner, who has no view. Leaving out a flag must not expose the whole volume.
     pub fn new(endpoint: Endpoint) -> Result<Daemon, Refusal> {
-        match identify(&endpoint)? {
-            principal if principal.contains(':') => {
-                Ok(Daemon { client: Client::of_endpoint(endpoint.clone()), endpoint, principal })
-            }
+        let client = Client::of_endpoint(endpoint);
+        match identify(&client)? {
+            principal if principal.contains(':') => Ok(Daemon { client, principal }),
             _ => Err(Refusal::Forbidden(
                 "the owner's whole volume is never served: give --as PRINCIPAL, or a token. `nexus-fuse agent add` \
                  registers an agent"
@@ -45,15 +39,9 @@ impl Daemon {
         }
     }
 
-    fn ask(&self, request: &Request) -> Result<Reply, String> {
-        self.client.ask(request, STEP_TIMEOUT).map_err(|error| error.to_string())
-    }
-
-    fn ask_about_skills(&self, request: SkillRequest) -> Result<SkillResponse, String> {
-        match self.ask(&Request::Services { ask: api::Request::Skills { ask: Box::new(request) } })? {
-            Reply::Services { answer: Response::Skills(answer) } => Ok(*answer),
-            other => Err(unexpected(&other)),
-        }
+    /// Sends a request. [`Control`] takes errors as text.
+    fn call<T>(&self, call: Call<T>) -> Result<T, String> {
+        self.client.call(call, STEP_TIMEOUT).map_err(|error| error.to_string())
     }
 
     fn own(&self, name: &str) -> NameRef {
@@ -62,23 +50,16 @@ impl Daemon {
 }
 
 /// Returns who an endpoint acts as. A [`Client`] would not tell a refused token from an unreachable server.
-fn identify(endpoint: &Endpoint) -> Result<String, Refusal> {
-    let line = json!({ "version": VERSION, "request": Request::Services { ask: api::Request::WhoAmI } }).to_string();
-    let mut answer = Value::Null;
-    let sent = nexus_remote::control(endpoint, line.as_bytes(), TIMEOUT, &mut |line| {
-        answer = serde_json::from_slice(line).unwrap_or_default();
-        ControlFlow::Break(())
-    });
-    let reply = answer.get("reply").and_then(|reply| Reply::deserialize(reply).ok());
-    match (sent, reply, answer.get("error").and_then(Value::as_str)) {
-        (_, Some(Reply::Services { answer: Response::Identity { principal, .. } }), _) => Ok(principal),
-        (Err(error), ..) => match error.kind {
+fn identify(client: &Client) -> Result<String, Refusal> {
+    match client.call(calls::who_am_i(), TIMEOUT) {
+        Ok(identity) => Ok(identity.principal),
+        Err(ControlError::Connect(error)) => match error.kind {
             ConnectErrorKind::Unreachable | ConnectErrorKind::Limit => Err(Refusal::Unavailable(error.message)),
             // A wrong token usually fails at the certificate, which it does not pin.
             _ => Err(Refusal::Denied(error.message)),
         },
-        (_, _, Some(error)) if error.starts_with(DENIED) => Err(Refusal::Denied(error.to_owned())),
-        (_, _, error) => Err(Refusal::Unavailable(error.unwrap_or(UNEXPECTED).to_owned())),
+        Err(error) if error.is_denial() => Err(Refusal::Denied(error.to_string())),
+        Err(error) => Err(Refusal::Unavailable(error.to_string())),
     }
 }
 
@@ -88,22 +69,16 @@ fn argument(path: &Path) -> PathArgument {
 
 impl Control for Daemon {
     fn check(&self) -> Result<(), Refusal> {
-        identify(&self.endpoint).map(drop)
+        identify(&self.client).map(drop)
     }
 
     fn has_own_grants(&self, file: &Path) -> Result<bool, String> {
-        match self.ask(&Request::Services { ask: api::Request::ListGrants { path: RawPath(file.to_owned()) } })? {
-            Reply::Services { answer: Response::Grants(grants) } => Ok(grants.iter().any(|grant| grant.path.0 == file)),
-            other => Err(unexpected(&other)),
-        }
+        Ok(self.call(calls::list_grants(RawPath(file.to_owned())))?.iter().any(|grant| grant.path.0 == file))
     }
 
     fn snapshots(&self) -> Result<Vec<Snapshot>, String> {
         let prefix = own_snapshots::prefix(&self.principal);
-        let all = match self.ask(&Request::Snapshots { ask: SnapshotRequest::ListNamed { prefix: prefix.clone() } })? {
-            Reply::Snapshots { answer: SnapshotReply::Snapshots(all) } => all,
-            other => return Err(unexpected(&other)),
-        };
+        let all = self.call(calls::snapshots_named(prefix.clone()))?;
         let present = all.into_iter().filter(|one| one.of.in_branch.is_none() && !one.of.directory_deleted);
         let own = present.filter_map(|one| {
             let name = one.name.strip_prefix(&prefix)?.to_owned();
@@ -113,23 +88,22 @@ impl Control for Daemon {
     }
 
     fn create_snapshot(&self, dir: &Path, name: &str) -> Result<(), String> {
-        let ask = SnapshotRequest::Create { dir: FileRef::by_path(dir), name: Some(self.own(name).name) };
-        self.ask(&Request::Snapshots { ask }).map(drop)
+        self.call(calls::create_snapshot(FileRef::by_path(dir), Some(self.own(name).name))).map(drop)
     }
 
     fn remove_snapshot(&self, name: &str) -> Result<(), String> {
         let ask = SnapshotRequest::Remove { snapshots: vec![self.own(name)], force: false };
-        self.ask(&Request::Snapshots { ask }).map(drop)
+        self.client.ask(&ask.into(), STEP_TIMEOUT).map(drop).map_err(|error| error.to_string())
     }
 
     fn diff(&self, name: &str, path: &Path, names_only: bool, max_bytes: usize) -> Result<String, String> {
         let selection = PathSelection { paths: vec![argument(path)], ..PathSelection::default() };
         let detail = if names_only { DiffDetail::Names } else { DiffDetail::Patch };
         let (ask, mut text) = (SnapshotRequest::Diff { from: self.own(name), to: None, selection, detail }, Vec::new());
-        let result = self.client.stream(&Request::Snapshots { ask }, STEP_TIMEOUT, &mut |part| {
+        let result = self.client.stream(&ask.into(), STEP_TIMEOUT, &mut |part| {
             match part {
                 Reply::Snapshots { answer: SnapshotReply::Patch(patch) } => {
-                    BASE64_STANDARD.decode_vec(patch, &mut text).map_err(|error| error.to_string())?;
+                    BASE64_STANDARD.decode_vec(patch, &mut text).or_code(ErrorCode::Protocol)?;
                 }
                 Reply::Snapshots { answer: SnapshotReply::Report(report) } => {
                     for change in report.changes {
@@ -137,9 +111,9 @@ impl Control for Daemon {
                         text.extend(format!("{}\t{old}{}\n", change.status, printable(&change.path.0)).bytes());
                     }
                 }
-                other => return Err(unexpected(&other)),
+                other => return Err(calls::unexpected(&other)),
             }
-            if text.len() > max_bytes { Err("the diff is too long".to_owned()) } else { Ok(()) }
+            if text.len() > max_bytes { Err(error!(LimitExceeded, "the diff is too long")) } else { Ok(()) }
         });
         match result {
             Ok(_) => {}
@@ -150,20 +124,13 @@ impl Control for Daemon {
     }
 
     fn restore(&self, name: &str, path: &Path) -> Result<u64, String> {
-        let ask = SnapshotRequest::Restore { snapshot: self.own(name), path: Some(argument(path)) };
-        match self.ask(&Request::Snapshots { ask })? {
-            Reply::Snapshots { answer: SnapshotReply::Restored { changed, .. } } => Ok(changed),
-            other => Err(unexpected(&other)),
-        }
+        Ok(self.call(calls::restore_snapshot(self.own(name), Some(argument(path))))?.changed)
     }
 
     fn log(&self, after: Option<u64>, operations: &[String]) -> Result<LogPage, String> {
         let filter =
             LogFilter { principal: Some(self.principal.clone()), ops: operations.to_vec(), ..Default::default() };
-        let page = match self.ask(&Request::Services { ask: api::Request::ReadLog { filter, after, wait_ms: 0 } })? {
-            Reply::Services { answer: Response::Events(page) } => page,
-            other => return Err(unexpected(&other)),
-        };
+        let page = self.call(calls::read_log(filter, after, 0))?;
         let event = |event: api::Event| LogEvent {
             seq: event.seq,
             time_sec: event.time_ns.div_euclid(1_000_000_000),
@@ -181,17 +148,12 @@ impl Control for Daemon {
         if !self.principal.starts_with("agent:") {
             return Ok(Vec::new());
         }
-        let SkillResponse::Skills(skills) = self.ask_about_skills(SkillRequest::List { agent: None })? else {
-            return Err(UNEXPECTED.to_owned());
-        };
+        let skills = self.call(calls::list_skills(None))?;
         Ok(skills.into_iter().filter_map(|skill| Some((skill.name, skill.approved?.description))).collect())
     }
 
     fn skill(&self, name: &str) -> Result<Skill, String> {
-        let request = SkillRequest::Show { name: name.to_owned(), tier: None, agent: None, digest: None };
-        let SkillResponse::Content(content) = self.ask_about_skills(request)? else {
-            return Err(UNEXPECTED.to_owned());
-        };
+        let content = self.call(calls::show_skill(name.to_owned(), None, None, None))?;
         let files = content.files.0.into_iter().zip(content.hashes);
         let files =
             files.map(|(file, sha256)| SkillFile { path: file.path.0, content: file.content.0, sha256 }).collect();

@@ -9,14 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nexus::Fs;
+use nexus_control::Token;
+use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
 use nexus_mcp::{Options, Refusal, Workspace};
+use nexus_mount::mounting::MountOptions;
 use nexus_remote::{ConnectOptions, Endpoint};
 
+use crate::exit::CommandResult;
 use crate::output::{print_line, warn};
-use crate::{CommandResult, connect, find};
+use crate::{connect, endpoint, lookup};
 use control::Daemon;
-use nexus_control::Token;
-use nexus_mount::mounting::MountOptions;
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -50,21 +52,21 @@ pub struct McpArgs {
     read_only: bool,
 }
 
-fn directory(text: &str) -> Result<PathBuf, &'static str> {
-    if text.starts_with('/') { Ok(text.into()) } else { Err("expected an absolute path") }
+fn directory(text: &str) -> CodedResult<PathBuf> {
+    if text.starts_with('/') { Ok(text.into()) } else { Err(error!(InvalidInput, "expected an absolute path")) }
 }
 
-fn address(text: &str) -> Result<SocketAddr, &'static str> {
+fn address(text: &str) -> CodedResult<SocketAddr> {
     let on_loopback = text.parse().map(|port: u16| (Ipv4Addr::LOCALHOST, port).into());
-    on_loopback.or_else(|_| text.parse()).map_err(|_| "expected PORT or IP:PORT")
+    on_loopback.or_else(|_| text.parse()).map_err(|_| error!(InvalidInput, "expected PORT or IP:PORT"))
 }
 
-fn host(text: &str) -> Result<String, &'static str> {
+fn host(text: &str) -> CodedResult<String> {
     let is_name =
         !text.is_empty() && text.chars().all(|letter| letter.is_ascii_alphanumeric() || "-._".contains(letter));
     match is_name || text.parse::<std::net::IpAddr>().is_ok() {
         true => Ok(text.to_owned()),
-        false => Err("expected a host name or an IP address, without a port"),
+        false => Err(error!(InvalidInput, "expected a host name or an IP address, without a port")),
     }
 }
 
@@ -73,27 +75,30 @@ pub fn run(args: &McpArgs) -> CommandResult {
     let options = Options { dirs: args.dirs.clone(), read_only: args.read_only, mounts };
     let served = match args.http {
         None => {
-            let endpoint = connect::endpoint(volume.as_deref(), args.principal.as_deref())?;
-            nexus_mcp::serve_stdio(open(endpoint, &options).map_err(|refusal| refusal.to_string())?)
+            let endpoint = endpoint::of_principal(volume.as_deref(), args.principal.as_deref())?;
+            nexus_mcp::serve_stdio(open(endpoint, &options).map_err(coded)?)
         }
         Some(address) => {
             let login = move |token: &str| {
-                open(connect::endpoint_with_token(volume.as_deref(), token).map_err(Refusal::Denied)?, &options)
+                open(
+                    endpoint::of_token(volume.as_deref(), token).map_err(|error| Refusal::Denied(error.to_string()))?,
+                    &options,
+                )
             };
             nexus_mcp::serve_http(listen(address)?, &args.allow_host, Arc::new(login))
         }
     };
-    served.map(|()| ExitCode::SUCCESS).map_err(|error| format!("cannot serve MCP: {error}"))
+    served.map(|()| ExitCode::SUCCESS).context("cannot serve MCP")
 }
 
 /// Mount points, each with the directory of the volume that it shows.
 type Mounts = Vec<(PathBuf, PathBuf)>;
 
 /// Selects the volume once, so that later mounts cannot change the choice. Returns its name and its mounts.
-fn local_volume(dirs: &[PathBuf]) -> Result<(Option<PathBuf>, Mounts), String> {
-    let volume = find::by_paths(connect::mount_flag(), dirs.iter().map(PathBuf::as_path))?;
+fn local_volume(dirs: &[PathBuf]) -> CodedResult<(Option<PathBuf>, Mounts)> {
+    let volume = lookup::by_paths(connect::mount_flag(), dirs.iter().map(PathBuf::as_path))?;
     // The holder of a token may lack the level for this request, and would leave a refusal in the log.
-    let status = Token::of_process()?.is_none().then(|| volume.status(STATUS_TIMEOUT).ok()).flatten();
+    let status = Token::find()?.is_none().then(|| volume.status(STATUS_TIMEOUT).ok()).flatten();
     let mounts = status.into_iter().flat_map(|status| status.mounts).filter_map(|mount| {
         let subdir = MountOptions::parse(&mount.options).ok()?.subdir.unwrap_or_default();
         Some((mount.target, Path::new("/").join(subdir)))
@@ -101,8 +106,8 @@ fn local_volume(dirs: &[PathBuf]) -> Result<(Option<PathBuf>, Mounts), String> {
     Ok((volume.mount.map(|mount| mount.target).or(volume.data), mounts.collect()))
 }
 
-fn listen(address: SocketAddr) -> Result<TcpListener, String> {
-    let failed = |error| format!("cannot listen on {address}: {error}");
+fn listen(address: SocketAddr) -> CodedResult<TcpListener> {
+    let failed = |error: std::io::Error| CodedError::from(error).context(format!("cannot listen on {address}"));
     let listener = TcpListener::bind(address).map_err(failed)?;
     if !address.ip().is_loopback() {
         warn("HTTP is not encrypted, so tokens and files are exposed to the network: put a TLS proxy in front");
@@ -116,6 +121,13 @@ fn open(endpoint: Endpoint, options: &Options) -> Result<Workspace, Refusal> {
     let fs = Fs::connect_to(&endpoint, &ConnectOptions { read_only: options.read_only, ..ConnectOptions::default() })
         .map_err(|error| Refusal::Unavailable(error.to_string()))?;
     Workspace::new(fs, Box::new(daemon), options).map_err(Refusal::Forbidden)
+}
+
+fn coded(refusal: Refusal) -> CodedError {
+    match refusal {
+        Refusal::Denied(text) | Refusal::Forbidden(text) => CodedError::new(ErrorCode::PermissionDenied, text),
+        Refusal::Unavailable(text) => CodedError::new(ErrorCode::Unavailable, text),
+    }
 }
 
 #[cfg(test)]

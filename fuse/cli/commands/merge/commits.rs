@@ -1,41 +1,39 @@
 //! `nexus-fuse merge --commits`: copies the git commits of a branch, and says how to merge them.
 
+use nexus_control::{CommitStatus, calls};
 use nexus_kernel::util::text::printable;
 use serde_json::json;
 
-use super::MergeArgs;
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::find::Volume;
-use crate::output::{count, warn};
+use crate::output::{Format, count, warn};
 use crate::progress::Progress;
-use crate::snapshots::{ask, explain_unknown, unexpected};
-use nexus_control::{CommitStatus, SnapshotReply, SnapshotRequest};
+use crate::snapshots::explain_unknown;
 
 /// How many digits of a commit's id are shown.
 const SHORT_ID_DIGITS: usize = 12;
 
-pub fn run(args: &MergeArgs, volume: &Volume) -> CommandResult {
-    let request = SnapshotRequest::MergeCommits { name: args.name.clone(), dry_run: args.dry_run };
-    let reply = Progress::during("copying commits", || ask(volume, request));
-    let (refs, copied) = match reply.map_err(|error| explain_unknown(error, "--commits"))? {
-        SnapshotReply::Commits { refs, copied } => (refs, copied),
-        other => return Err(unexpected(other)),
-    };
-    let name = printable(&args.name);
-    let mut lines: Vec<String> = refs.iter().map(describe).collect();
-    lines.push(match (copied, args.dry_run) {
+pub fn run(volume: &Volume, branch: &str, dry_run: bool, format: Format) -> CommandResult {
+    let reply = Progress::during("copying commits", || volume.call(calls::merge_commits(branch.to_owned(), dry_run)));
+    let calls::Commits { refs, copied } = reply.map_err(|error| explain_unknown(error, "--commits"))?;
+    let name = printable(branch);
+    let mut lines = vec![match (copied, dry_run) {
         _ if refs.is_empty() => format!("{name} has no new commits"),
         (0, _) => format!("the commits of {name} have been copied already"),
         (_, true) => format!("would copy {} from {name}", count(copied, "commit")),
         (_, false) => format!("copied {} from {name}; the working files are unchanged", count(copied, "commit")),
-    });
+    }];
     let commands: Vec<String> = refs.iter().filter_map(merge_command).collect();
-    if !args.dry_run && !commands.is_empty() {
+    if !dry_run && !commands.is_empty() {
         lines.push("to merge them, run:".to_owned());
         lines.extend(commands.iter().map(|command| format!("  {command}")));
     }
-    let json = json!({ "branch": args.name, "dry_run": args.dry_run, "copied": copied, "commits": refs });
-    args.common.format.print(&lines, &json)
+    let json = json!({ "branch": branch, "dry_run": dry_run, "copied": copied, "commits": refs });
+    if !format.json {
+        // `Format::print` would escape the tabs between the columns.
+        refs.iter().for_each(|status| println!("{}", describe(status)));
+    }
+    format.print(&lines, &json)
 }
 
 /// Says on standard error that a merge of files has left out commits.

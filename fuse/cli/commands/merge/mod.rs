@@ -5,18 +5,18 @@ mod commits;
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_control::{ChangeReport, ConflictLinesStatus, MergeSide, SnapshotRequest};
 use nexus_kernel::util::text::printable;
 use serde_json::json;
 
 use super::diff::summary::name_status;
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::output::{check_status, count, warn};
 use crate::progress::Progress;
 use crate::snapshots::{
     CommonArgs, FilterArgs, ask_for_report, branch_directory, explain_unknown, hints, warn_of_left_out,
     write_back_mappings,
 };
-use nexus_control::{ChangeReport, ConflictLinesStatus, MergeSide, SnapshotRequest};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -73,7 +73,7 @@ pub fn run(args: &MergeArgs) -> CommandResult {
         volume.check_writable()?;
     }
     if args.commits {
-        return commits::run(args, &volume);
+        return commits::run(&volume, &args.name, args.dry_run, args.common.format);
     }
     write_back_mappings(&volume);
     let MergeArgs { dry_run, again, .. } = *args;

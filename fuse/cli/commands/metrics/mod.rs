@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
+use nexus_dashboard::metrics::{Report, Subject};
+use nexus_errors::{Context, error};
 
 use super::status::{VolumeState, query_all};
-use crate::CommandResult;
 use crate::args::{VolumeSelector, all_mounts_by_default, typed_path};
+use crate::exit::CommandResult;
 use crate::output::Format;
-use nexus_dashboard::metrics::{Report, Subject};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -40,9 +41,9 @@ pub struct MetricsArgs {
 pub fn run(args: &MetricsArgs) -> CommandResult {
     let volumes = query_all(args.volume.name())?;
     match volumes.first().filter(|_| args.volume.name().is_some()) {
-        Some(VolumeState::NotMounted { name }) => return Err(format!("{name} is not mounted")),
+        Some(VolumeState::NotMounted { name }) => return Err(error!(NotMounted, "{name} is not mounted")),
         Some(VolumeState::Foreign { name }) => {
-            return Err(format!("{name} belongs to another user, and only that user can query it"));
+            return Err(error!(PermissionDenied, "{name} belongs to another user, and only that user can query it"));
         }
         _ => {}
     }
@@ -52,9 +53,7 @@ pub fn run(args: &MetricsArgs) -> CommandResult {
     }
     let text = report.into_text()?;
     match &args.out {
-        Some(path) => {
-            write_atomically(path, &text).map_err(|error| format!("cannot write {}: {error}", path.display()))?
-        }
+        Some(path) => write_atomically(path, &text).with_context(|| format!("cannot write {}", path.display()))?,
         None => print!("{text}"),
     }
     Ok(ExitCode::SUCCESS)

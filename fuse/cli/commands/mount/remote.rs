@@ -4,64 +4,22 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use clap::parser::ValueSource;
-use clap::{ArgMatches, Args, FromArgMatches};
 use log::LevelFilter;
 use nexus::config::input;
-use nexus_kernel::util::text::printable;
-use nexus_remote::Endpoint;
-
-use super::commands::mount::quote;
-use super::connect::{ServerFlags, address, server_flags};
-use super::mount_helper::MountCall;
-use super::output::{field, warn};
-use super::progress::Progress;
-use super::{CommandResult, MountArgs, PROGRAM};
 use nexus_control::TOKEN_VARIABLE;
+use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode, error};
+use nexus_kernel::util::text::printable;
 use nexus_mount::daemon::{self, Ready, Reporter, logger};
 use nexus_mount::mounting::{self as mount, MountError};
 use nexus_mount::remote::{self, Plan, RemoteMount, RemoteOptions};
+use nexus_remote::Endpoint;
 
-/// The arguments of `mount` that apply to a remote mount, by their ids. The others concern a volume.
-const APPLICABLE: [&str; 6] = ["target", "options", "transport", "log", "foreground", "daemon"];
-
-/// Which arguments of `mount` were given, so that a remote mount can refuse those that it would ignore.
-#[derive(Debug, Clone, Default)]
-pub struct RemoteArgs {
-    given: Vec<String>,
-}
-
-impl FromArgMatches for RemoteArgs {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<RemoteArgs, clap::Error> {
-        let given = matches.ids().filter(|id| matches.value_source(id.as_str()) == Some(ValueSource::CommandLine));
-        Ok(RemoteArgs { given: given.map(ToString::to_string).collect() })
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        RemoteArgs::from_arg_matches(matches).map(|args| *self = args)
-    }
-}
-
-impl Args for RemoteArgs {
-    fn augment_args(command: clap::Command) -> clap::Command {
-        command
-    }
-
-    fn augment_args_for_update(command: clap::Command) -> clap::Command {
-        command
-    }
-}
-
-impl RemoteArgs {
-    fn check(&self) -> Result<(), String> {
-        let is_refused = |id: &str| !APPLICABLE.contains(&id) && self.given.iter().any(|given| given == id);
-        let command = MountArgs::augment_args(clap::Command::new(PROGRAM));
-        match command.get_arguments().find(|arg| is_refused(arg.get_id().as_str())).and_then(clap::Arg::get_long) {
-            Some(flag) => Err(format!("--{flag} does not apply to a remote mount: leave it out")),
-            None => Ok(()),
-        }
-    }
-}
+use super::args::MountArgs;
+use crate::connect::{ServerFlags, address, server_flags};
+use crate::exit::CommandResult;
+use crate::mount_helper::MountCall;
+use crate::output::{PROGRAM, field, quote, warn};
+use crate::progress::Progress;
 
 /// Runs `mount` if it is for a server.
 pub fn run(args: &MountArgs) -> Option<CommandResult> {
@@ -71,7 +29,7 @@ pub fn run(args: &MountArgs) -> Option<CommandResult> {
 }
 
 /// Runs the helper of mount(8) if it is for a server.
-pub fn run_helper(call: &MountCall) -> Option<Result<(), String>> {
+pub fn run_helper(call: &MountCall) -> Option<CodedResult<()>> {
     is_for_remote(&call.target, &call.options).then(|| mount_for_helper(call))
 }
 
@@ -100,8 +58,9 @@ fn mount(args: &MountArgs, flags: &ServerFlags, list: &str) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-fn mount_for_helper(call: &MountCall) -> Result<(), String> {
-    let (mut options, source) = (RemoteOptions::parse(&call.options, call.sloppy)?, call.name.to_string_lossy());
+fn mount_for_helper(call: &MountCall) -> CodedResult<()> {
+    let mut options = RemoteOptions::parse(&call.options, call.sloppy)?;
+    let source = call.name.to_string_lossy();
     if call.fake {
         return Ok(());
     }
@@ -122,9 +81,9 @@ fn mount_for_helper(call: &MountCall) -> Result<(), String> {
 }
 
 /// Combines the flags with the options, which they override, and reads the token.
-fn plan(target: &Path, flags: &ServerFlags, options: RemoteOptions) -> Result<Plan, String> {
-    let target = std::path::absolute(input::path(target)?)
-        .map_err(|error| format!("cannot access {}: {error}", printable(target)))?;
+fn plan(target: &Path, flags: &ServerFlags, options: RemoteOptions) -> CodedResult<Plan> {
+    let target = std::path::absolute(input::path(target).or_code(ErrorCode::InvalidInput)?)
+        .with_context(|| format!("cannot access {}", printable(target)))?;
     let servers = if flags.server.is_empty() { &options.servers } else { &flags.server };
     let flags = ServerFlags {
         server: servers.iter().map(|server| address(server)).collect::<Result<_, _>>()?,
@@ -132,16 +91,16 @@ fn plan(target: &Path, flags: &ServerFlags, options: RemoteOptions) -> Result<Pl
         tls_ca: flags.tls_ca.clone().or(options.tls_ca.clone()),
     };
     if flags.server.is_empty() {
-        return Err("a remote mount needs a server: give --server HOST:PORT".to_owned());
+        return Err(error!(InvalidInput, "a remote mount needs a server").hint("give --server HOST:PORT"));
     }
     Ok(Plan { target, source: flags.server.join(","), endpoint: flags.endpoint()?, options, log: None })
 }
 
 /// Starts the daemon in the background. `list` is the text of the plan's options.
-fn start(plan: &Plan, list: &str, level: LevelFilter) -> Result<Ready, String> {
+fn start(plan: &Plan, list: &str, level: LevelFilter) -> CodedResult<Ready> {
     // The daemon reports in JSON, which cannot hold such a path.
     if plan.target.to_str().is_none() {
-        return Err(format!("{} is not UTF-8: choose another name", printable(&plan.target)));
+        return Err(error!(InvalidInput, "{} is not UTF-8", printable(&plan.target)).hint("choose another name"));
     }
     let mut command = Command::new("/proc/self/exe");
     command.arg0(PROGRAM).args(["mount", "--daemon", &plan.source, "--log", level.as_str(), "-o", list]);
@@ -164,16 +123,17 @@ fn run_daemon(source: &str, target: &Path, flags: &ServerFlags, list: &str, leve
         logger::init(level);
         remote::run(&plan, &mut |ready| reporter.ready(ready))
     });
-    result.inspect_err(|problem| reporter.failed(problem)).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    result.inspect_err(|problem| reporter.report(problem)).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
 /// Changes the flags that Linux enforces. The session with the server stays as it is.
-fn remount(target: &Path, options: &RemoteOptions) -> Result<(), String> {
-    let mounted = RemoteMount::at(target).ok_or_else(|| MountError::NotMounted(target.to_owned()).to_string())?;
+fn remount(target: &Path, options: &RemoteOptions) -> CodedResult<()> {
+    let mounted = RemoteMount::at(target).ok_or_else(|| MountError::NotMounted(target.to_owned()))?;
     if options.mount.read_only == Some(false) && mounted.entry.is_read_only() && mounted.info()?.is_read_only {
-        return Err(format!("{} was mounted read-only: unmount it, and mount it again with rw", printable(target)));
+        return Err(error!(ReadOnly, "{} was mounted read-only", printable(target))
+            .hint("unmount it, and mount it again with rw"));
     }
-    mount::remount(target, &options.mount).map(drop).map_err(|error| error.to_string())
+    mount::remount(target, &options.mount).map(drop).map_err(CodedError::from)
 }
 
 /// The message for a successful mount. The report has the log file in the place of a data directory.

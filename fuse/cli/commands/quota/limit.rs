@@ -3,6 +3,7 @@
 use std::str::FromStr;
 
 use nexus::config::input;
+use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
 use serde::Deserialize;
 
 /// A limit of size, on the command line or in the profile of a run.
@@ -21,29 +22,29 @@ impl SizeLimit {
 }
 
 impl FromStr for SizeLimit {
-    type Err = String;
+    type Err = CodedError;
 
-    fn from_str(text: &str) -> Result<SizeLimit, String> {
+    fn from_str(text: &str) -> CodedResult<SizeLimit> {
         limit(text, input::size).map(|bytes| SizeLimit { bytes })
     }
 }
 
 impl TryFrom<String> for SizeLimit {
-    type Error = String;
+    type Error = CodedError;
 
-    fn try_from(text: String) -> Result<SizeLimit, String> {
+    fn try_from(text: String) -> CodedResult<SizeLimit> {
         text.parse()
     }
 }
 
-pub fn inodes(text: &str) -> Result<u64, String> {
+pub fn inodes(text: &str) -> CodedResult<u64> {
     limit(text, input::count)
 }
 
 /// Zero is refused, because other quota tools take it to mean no limit.
-fn limit(text: &str, parse: fn(&str) -> Result<u64, String>) -> Result<u64, String> {
-    match if input::is_unlimited(text) { u64::MAX } else { parse(text)? } {
-        0 => Err("a limit must be above zero: use `none` for no limit".to_owned()),
+fn limit(text: &str, parse: fn(&str) -> Result<u64, String>) -> CodedResult<u64> {
+    match if input::is_unlimited(text) { u64::MAX } else { parse(text).or_code(ErrorCode::InvalidInput)? } {
+        0 => Err(error!(InvalidInput, "a limit must be above zero").hint("use `none` for no limit")),
         limit => Ok(limit),
     }
 }

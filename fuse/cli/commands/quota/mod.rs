@@ -5,14 +5,14 @@ mod limit;
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
+use nexus_control::{QuotaRequest, QuotaStatus, calls};
 use nexus_kernel::util::text::printable;
 
-pub use self::limit::SizeLimit;
-use crate::CommandResult;
-use crate::find::{STEP_TIMEOUT, Volume, unexpected};
+use crate::exit::CommandResult;
 use crate::output::{size, table, warn};
 use crate::snapshots::{CommonArgs, directory};
-use nexus_control::{QuotaRequest, QuotaStatus, Reply, Request};
+
+pub use self::limit::SizeLimit;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -86,8 +86,7 @@ pub fn run(args: &QuotaArgs) -> CommandResult {
         QuotaCommand::Set { dir, size, inodes, common } => {
             let (volume, dir) = common.directory(dir)?;
             volume.check_writable()?;
-            let (limit_bytes, limit_inodes) = (size.map(|size| size.bytes), *inodes);
-            let quotas = ask(&volume, QuotaRequest::Set { dir, limit_bytes, limit_inodes })?;
+            let quotas = volume.call(calls::set_quota(dir, size.map(|size| size.bytes), *inodes))?;
             if quotas.iter().any(is_exceeded) {
                 warn("the usage is already above the limit: the files stay, but cannot grow");
             }
@@ -96,23 +95,16 @@ pub fn run(args: &QuotaArgs) -> CommandResult {
         QuotaCommand::Ls { dir, common } => {
             let dir = dir.as_deref().map(directory).transpose()?;
             let volume = common.volume(dir.iter().map(|dir| dir.path.0.as_path()))?;
-            let quotas = ask(&volume, QuotaRequest::List { dir })?;
+            let quotas = volume.call(calls::list_quotas(dir))?;
             common.format.print(&lines(&quotas), &quotas)
         }
         QuotaCommand::Rm { dir, common } => {
             let (volume, dir) = common.directory(dir)?;
             volume.check_writable()?;
-            ask(&volume, QuotaRequest::Remove { dir: dir.clone() })?;
+            volume.send(QuotaRequest::Remove { dir: dir.clone() })?;
             let line = format!("removed the quota of {}", printable(&dir.path.0));
             common.format.print(&[line], &serde_json::json!({ "removed": dir.path }))
         }
-    }
-}
-
-fn ask(volume: &Volume, ask: QuotaRequest) -> Result<Vec<QuotaStatus>, String> {
-    match volume.request(&Request::Quota { ask }, STEP_TIMEOUT)? {
-        Reply::Quotas { quotas } => Ok(quotas),
-        other => Err(unexpected(&other)),
     }
 }
 

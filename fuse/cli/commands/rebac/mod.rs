@@ -6,7 +6,7 @@ mod tuples;
 
 use clap::{Args, Subcommand};
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::services::MountFlag;
 
 const EXAMPLES: &str = "\

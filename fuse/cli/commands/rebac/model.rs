@@ -5,14 +5,16 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nexus::config::input;
+use nexus_control::calls;
+use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
 use nexus_rebac::Model;
 use nexus_rebac::limits::MAX_MODEL_BYTES;
-use nexus_services::api::{Request, Response};
+use nexus_services::api::Request;
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::output::print_lines;
-use crate::services::{MountFlag, ask, change, unexpected};
+use crate::services::{MountFlag, change};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -37,28 +39,25 @@ pub struct ModelArgs {
 
 /// Runs the command.
 pub fn run(args: &ModelArgs, mount: &MountFlag) -> CommandResult {
-    let load = |file| read(file).map_err(|problem| format!("cannot use the model {}: {problem}", printable(file)));
+    let load = |file| read(file).with_context(|| format!("cannot use the model {}", printable(file)));
     let text = args.set.as_deref().map(load).transpose()?;
     let volume = mount.volume()?;
     if text.is_some() || args.reset {
         let done = if args.reset { "restored the built-in model" } else { "replaced the model" };
         return change(&volume, Request::SetModel { text }, done);
     }
-    match ask(&volume, Request::GetModel)? {
-        // An escaped tab would not parse again.
-        Response::Text(text) => print_lines(&text.lines().map(|line| line.replace('\t', "  ")).collect::<Vec<_>>()),
-        other => Err(unexpected(other)),
-    }
+    // An escaped tab would not parse again.
+    print_lines(&volume.call(calls::model())?.lines().map(|line| line.replace('\t', "  ")).collect::<Vec<_>>())
 }
 
 /// Reads and validates a model.
-fn read(file: &Path) -> Result<String, String> {
+fn read(file: &Path) -> CodedResult<String> {
     let mut bytes = Vec::new();
     let read = std::fs::File::open(file).and_then(|file| file.take(MAX_MODEL_BYTES as u64 + 1).read_to_end(&mut bytes));
-    if read.map_err(|error| error.to_string())? > MAX_MODEL_BYTES {
-        return Err(format!("it is larger than {MAX_MODEL_BYTES} bytes"));
+    if read? > MAX_MODEL_BYTES {
+        return Err(error!(LimitExceeded, "it is larger than {MAX_MODEL_BYTES} bytes"));
     }
-    let text = input::decode(&bytes).map_err(|line| format!("line {line} is not text"))?;
-    Model::parse(&text).map_err(|error| error.to_string())?;
+    let text = input::decode(&bytes).map_err(|line| error!(InvalidInput, "line {line} is not text"))?;
+    Model::parse(&text).or_code(ErrorCode::InvalidInput)?;
     Ok(text)
 }

@@ -6,7 +6,7 @@ use clap::Args;
 use nexus_kernel::util::text::printable;
 use serde_json::json;
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::output::{Format, check_status, warn};
 
 const EXAMPLES: &str = "\

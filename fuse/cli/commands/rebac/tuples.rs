@@ -3,13 +3,15 @@
 use std::path::Path;
 
 use clap::{Args, Subcommand};
+use nexus_control::calls::{self, Call};
+use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{RawPath, Request, TupleText};
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::find::Volume;
 use crate::output::Format;
-use crate::services::{ConditionArgs, MountFlag, absolute, change, check, json_object, names};
+use crate::services::{ConditionArgs, MountFlag, absolute, change, check, json_object};
 
 const CHECK: &str = "\
 Examples:
@@ -99,7 +101,9 @@ pub struct QueryArgs {
 
 /// Runs the command.
 pub fn run(command: TupleCommand, mount: &MountFlag) -> CommandResult {
-    let list = |volume, request, format: Format| names(&volume, request).and_then(|all| format.print(&all, &all));
+    let list = |volume: Volume, call: Call<Vec<String>>, format: Format| {
+        volume.call(call).and_then(|all| format.print(&all, &all))
+    };
     match command {
         TupleCommand::Write { tuple: TupleArgs { mut user, relation, mut object }, condition } => {
             let volume = resolve(mount, [&mut object, &mut user])?;
@@ -113,26 +117,29 @@ pub fn run(command: TupleCommand, mount: &MountFlag) -> CommandResult {
         }
         TupleCommand::Check { tuple: TupleArgs { mut user, relation, mut object }, query } => {
             let volume = resolve(mount, [&mut object, &mut user])?;
-            check(&volume, Request::Check { user, relation, object, context: query.context }, query.format)
+            check(&volume, calls::check_relation(user, relation, object, query.context), query.format)
         }
         TupleCommand::ListObjects { mut user, relation, kind, query } => {
             let volume = resolve(mount, [&mut user])?;
-            list(volume, Request::ListObjects { user, relation, kind, context: query.context }, query.format)
+            list(volume, calls::list_objects(user, relation, kind, query.context), query.format)
         }
         TupleCommand::ListUsers { mut object, relation, filter, query } => {
             let volume = resolve(mount, [&mut object])?;
-            list(volume, Request::ListRelated { object, relation, filter, context: query.context }, query.format)
+            list(volume, calls::list_related(object, relation, filter, query.context), query.format)
         }
     }
 }
 
 /// Makes the paths in `file:PATH` arguments absolute, and finds their volume.
-fn resolve<const N: usize>(mount: &MountFlag, arguments: [&mut String; N]) -> Result<Volume, String> {
+fn resolve<const N: usize>(mount: &MountFlag, arguments: [&mut String; N]) -> CodedResult<Volume> {
     let mut paths: Vec<RawPath> = Vec::new();
     for argument in arguments {
         let Some(typed) = argument.strip_prefix("file:").filter(|id| id.starts_with(['/', '.'])) else { continue };
         let path = absolute(Path::new(typed))?;
-        let text = path.0.to_str().ok_or_else(|| format!("{} is not UTF-8: use `grant`", printable(&path.0)))?;
+        let text = path
+            .0
+            .to_str()
+            .ok_or_else(|| error!(InvalidInput, "{} is not UTF-8", printable(&path.0)).hint("use `grant`"))?;
         *argument = format!("file:{text}");
         paths.push(path);
     }

@@ -6,13 +6,15 @@ use std::path::PathBuf;
 
 use clap::Args;
 use nexus::config::input;
+use nexus_control::{ControlError, RawPath, Request};
+use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
+use nexus_mount::restart::{Outcome, Restarted};
 use serde_json::json;
 
 use crate::args::{VolumeSelector, typed_path};
+use crate::exit::CommandResult;
+use crate::find;
 use crate::output::{Format, warn};
-use crate::{CommandResult, find};
-use nexus_control::{ControlError, RawPath, Request};
-use nexus_mount::restart::{Outcome, Restarted};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -41,34 +43,36 @@ pub struct RestartArgs {
     format: Format,
 }
 
-fn timeout(text: &str) -> Result<u32, String> {
-    let seconds = u32::try_from(input::seconds(text)?).ok().filter(|seconds| (1..=3600).contains(seconds));
-    seconds.ok_or_else(|| "must be between 1s and 1h".to_owned())
+fn timeout(text: &str) -> CodedResult<u32> {
+    let seconds = u32::try_from(input::seconds(text).or_code(ErrorCode::InvalidInput)?)
+        .ok()
+        .filter(|seconds| (1..=3600).contains(seconds));
+    seconds.ok_or_else(|| error!(InvalidInput, "must be between 1s and 1h"))
 }
 
 /// Runs the command.
 pub fn run(args: &RestartArgs) -> CommandResult {
     let volume = find::by_name(args.volume.name(), None)?;
     if volume.is_on_server() || volume.remote().is_some() {
-        return Err("cannot restart a remote mount, or a server from another machine".to_owned());
+        return Err(error!(Unsupported, "cannot restart a remote mount, or a server from another machine"));
     }
-    let text = |error: std::io::Error| error.to_string();
-    let binary = args.binary.as_ref().map(std::path::absolute).transpose().map_err(text)?.map(RawPath);
+
+    let binary = args.binary.as_ref().map(std::path::absolute).transpose()?.map(RawPath);
     let request = Request::Restart { binary, timeout_sec: args.timeout, force: args.force };
-    let (outcome, theirs) = UnixStream::pair().map_err(text)?;
+    let (outcome, theirs) = UnixStream::pair()?;
     match volume.client().and_then(|client| client.ask_with_fd(&request, theirs.as_fd(), find::STEP_TIMEOUT)) {
         // The daemon may be gone before its reply is out.
         Ok(_) | Err(ControlError::Io { .. }) => drop(theirs),
-        Err(ControlError::Refused(problem)) if problem.contains("unknown variant") => {
-            return Err(
-                "the daemon is older than 0.1.0 (cdc5c94e), and cannot restart: unmount, and mount again".to_owned()
-            );
+        Err(ControlError::Refused(problem)) if find::is_unknown_request(&problem) => {
+            return Err(error!(UnknownRequest, "the daemon is older than 0.1.0 (cdc5c94e), and cannot restart")
+                .hint("unmount, and mount again"));
         }
         Err(error) => return Err(volume.explain(error)),
     }
-    let outcome: Outcome = serde_json::from_reader(outcome)
-        .map_err(|_| "the daemon has exited, or another restart came first: see `nexus-fuse status`")?;
-    let Restarted { pid, version, pause_ms, warnings } = outcome?;
+    let outcome: Outcome = serde_json::from_reader(outcome).map_err(|_| {
+        error!(Unavailable, "the daemon has exited, or another restart came first").hint("see `nexus-fuse status`")
+    })?;
+    let Restarted { pid, version, pause_ms, warnings } = outcome.or_code(ErrorCode::InvalidState)?;
     warnings.iter().for_each(|warning| warn(warning));
     let line = format!("restarted: version {version}, process {pid}, after a pause of {pause_ms} ms");
     args.format.print(&[line], &json!({ "pid": pid, "version": version, "pause_ms": pause_ms }))

@@ -10,22 +10,24 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
+use nexus_control::{Request, calls};
+use nexus_errors::{CodedError, CodedResult};
+use nexus_mount::confine::write_bundle;
+use nexus_mount::mounting::{ATTACHED_TYPE, BRANCH_TYPE, FS_TYPE, REMOTE_TYPE, ZONE_TYPE};
 use nexus_sandbox::{Error, Files, FuseMount, Sandbox};
 use nexus_services::api::context::Reader;
 use nexus_services::api::{self, Launch, RightsSpec, Scope};
 
 use self::rules::Rules;
-pub use self::rules::Variable;
 use super::context;
 use super::quota::SizeLimit;
 use crate::args::typed_path;
-use crate::find::{STEP_TIMEOUT, Volume, unexpected};
+use crate::confined::Variable;
+use crate::exit::CommandResult;
+use crate::find::{STEP_TIMEOUT, Volume};
 use crate::output::warn;
 use crate::rules::{Warnings, check};
-use crate::{CommandResult, services};
-use nexus_control::{Reply, Request};
-use nexus_mount::confine::write_bundle;
-use nexus_mount::mounting::{ATTACHED_TYPE, BRANCH_TYPE, FS_TYPE, REMOTE_TYPE, ZONE_TYPE};
+use crate::services;
 
 /// The exit status if `run` itself fails. This and the next two are those of env(1).
 pub const FAILED: u8 = 125;
@@ -75,7 +77,7 @@ pub fn run(args: &RunArgs) -> CommandResult {
 
     let mut sandbox = new_sandbox(args.command.clone())?;
     let scope = paths::divide(&rules, &mount.target, &mut sandbox)?;
-    sandbox.hide.extend(private_to_daemon(&volume)?);
+    sandbox.hide.extend(volume.call(calls::private_paths())?.into_iter().map(|path| path.0));
     let registered = registered_scope(&volume, agent).unwrap_or_default();
     let rights = RightsSpec { agent: Some(agent.clone()), scope: scope.clone(), dir: None };
     let mut warnings = Warnings(outside::warnings(&rules, &[&scope, &registered], &sandbox, &mount.target));
@@ -90,26 +92,31 @@ pub fn run(args: &RunArgs) -> CommandResult {
     }
     if let Some(manifest) = &rules.context {
         let reader = Reader::Run { agent: agent.clone(), owner: rules.owner.clone(), scope: scope.clone() };
-        let files = context::resolve(&volume, (context::read_manifest(manifest)?, reader), None, Default::default())?;
+        let files =
+            volume.call(calls::resolve_context(context::read_manifest(manifest)?, reader, None, Default::default()))?;
         let dir = Path::new(Launch::FILES).join("context");
         sandbox.env.insert("NEXUS_CONTEXT".into(), dir.clone().into());
-        sandbox.files = Some(Files { dir, write: Box::new(move |dir: &Path| write_bundle(&files, dir)) });
+        sandbox.files = Some(Files {
+            dir,
+            write: Box::new(move |dir: &Path| write_bundle(&files, dir).map_err(|error| error.to_string())),
+        });
     }
 
     // The run starts only once the sandbox stands, so that a refusal leaves no snapshot or branch, and fences nobody.
     let mut started = None;
     let result = sandbox.run(|device| {
-        let generation = *started.insert(start(&volume, agent, &rules, scope)?);
+        let generation = *started.insert(start(&volume, agent, &rules, scope).map_err(|error| error.to_string())?);
         // A daemon of release 0.1.0 does not know this request.
-        let of_run = services::names(&volume, api::Request::RunWarnings { agent: agent.clone(), generation });
+        let of_run = volume.call(calls::run_warnings(agent.clone(), generation));
         warnings.0.extend(of_run.unwrap_or_default());
         warnings.print();
         let (replaces, quota_bytes) = (mount.target.clone(), rules.quota.and_then(SizeLimit::finite));
         serve(&volume, &Request::ServeRun { agent: agent.clone(), generation, replaces, quota_bytes }, &device)
+            .map_err(|error| error.to_string())
     });
     // The daemon notices the end by itself too, but perhaps only after the next command, such as `undo`.
     if let Some(generation) = started
-        && let Err(problem) = services::ask(&volume, api::Request::EndRun { agent: agent.clone(), generation })
+        && let Err(problem) = volume.send(api::Request::EndRun { agent: agent.clone(), generation })
     {
         warn(&format!("cannot end the run: {problem}"));
     }
@@ -124,19 +131,11 @@ pub fn run(args: &RunArgs) -> CommandResult {
 }
 
 /// A sandbox with the default profile, which hides the mounts, data and settings of all volumes.
-pub fn new_sandbox(command: Vec<OsString>) -> Result<Sandbox, String> {
+pub fn new_sandbox(command: Vec<OsString>) -> CodedResult<Sandbox> {
     let mut sandbox = Sandbox::new(command);
     sandbox.hide.extend(paths::private_to_nexus()?);
     sandbox.hide_fs_types = [FS_TYPE, ZONE_TYPE, BRANCH_TYPE, ATTACHED_TYPE, REMOTE_TYPE].map(str::to_owned).into();
     Ok(sandbox)
-}
-
-/// The host's files that hold the volume's data and secrets.
-fn private_to_daemon(volume: &Volume) -> Result<Vec<PathBuf>, String> {
-    match volume.request(&Request::PrivatePaths, STEP_TIMEOUT)? {
-        Reply::Paths { paths } => Ok(paths.into_iter().map(|path| path.0).collect()),
-        other => Err(unexpected(&other)),
-    }
 }
 
 /// The run's writable and then readable paths in the volume. If `scope` has none, they are those that the agent was
@@ -148,29 +147,18 @@ fn paths_in_volume(scope: &Scope, registered: &Scope) -> Vec<PathBuf> {
 
 /// The scope that the agent has from `agent add`, if any.
 fn registered_scope(volume: &Volume, agent: &str) -> Option<Scope> {
-    match services::ask(volume, api::Request::ListAgents { name: Some(agent.to_owned()) }) {
-        Ok(api::Response::Agents(agents)) => agents.into_iter().next()?.scope,
-        _ => None,
-    }
+    volume.call(calls::list_agents(Some(agent.to_owned()))).ok()?.into_iter().next()?.scope
 }
 
 /// Starts a new generation of the agent, with its snapshot or branch, and returns its number.
-fn start(volume: &Volume, agent: &str, rules: &Rules, scope: Scope) -> Result<u64, String> {
-    let ask = api::Request::StartRun {
-        agent: agent.to_owned(),
-        owner: rules.owner.clone(),
-        scope,
-        branch: rules.branch.clone(),
-        keep_sec: rules.keep_snapshot.map_or(DEFAULT_KEEP_SEC, |keep| keep.sec),
-    };
-    match services::ask(volume, ask)? {
-        api::Response::Run(run) => Ok(run.generation),
-        other => Err(services::unexpected(other)),
-    }
+fn start(volume: &Volume, agent: &str, rules: &Rules, scope: Scope) -> CodedResult<u64> {
+    let keep_sec = rules.keep_snapshot.map_or(DEFAULT_KEEP_SEC, |keep| keep.sec);
+    let call = calls::start_run(agent.to_owned(), rules.owner.clone(), scope, rules.branch.clone(), keep_sec);
+    Ok(volume.call(call)?.generation)
 }
 
 /// Has the daemon serve the run's view on `device`.
-fn serve(volume: &Volume, request: &Request, device: &OwnedFd) -> Result<(), String> {
+fn serve(volume: &Volume, request: &Request, device: &OwnedFd) -> CodedResult<()> {
     let reply = volume.client().and_then(|client| client.ask_with_fd(request, device.as_fd(), STEP_TIMEOUT));
-    reply.map(drop).map_err(|error| error.to_string())
+    reply.map(drop).map_err(CodedError::from)
 }

@@ -3,36 +3,38 @@
 use std::path::{Path, PathBuf};
 
 use nexus::config::{Environment, input};
+use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
+use nexus_mount::mounting::Entry;
 use nexus_sandbox::{Resolved, Sandbox};
 use nexus_services::api::{RawPath, Scope};
 
 use super::rules::Rules;
 use crate::find::{self, Volume};
+use crate::lookup;
 use crate::rules::{expand_home, git_patterns};
-use nexus_mount::mounting::Entry;
 
 /// The volume and the mount that the view replaces: that of the first path in a volume, else the one called `name`,
 /// else that of the current directory, else the only one.
-pub fn volume(rules: &Rules, name: Option<&Path>) -> Result<(Volume, Entry), String> {
+pub fn volume(rules: &Rules, name: Option<&Path>) -> CodedResult<(Volume, Entry)> {
     let paths = rules.write.iter().chain(&rules.read).map(|path| path.canonicalize().unwrap_or_else(|_| path.clone()));
     // Where the choice is obvious, it is not announced: standard error belongs to the command.
     let defaults = std::env::current_dir().into_iter().chain(only_mount_point()?).filter(|_| name.is_none());
     let candidates: Vec<_> = paths.chain(defaults).collect();
-    let volume = find::by_paths(name, candidates.iter().map(PathBuf::as_path))?;
+    let volume = lookup::by_paths(name, candidates.iter().map(PathBuf::as_path))?;
     let mut mounts = find::with_bind_mounts()?.into_iter().filter_map(|mounted| mounted.mount);
     match volume.mount.clone().or_else(|| mounts.find(|entry| find::is_mount_of(&volume, entry))) {
         Some(entry) => Ok((volume, entry)),
-        None => Err(format!("{} is not mounted: mount it first", volume.name())),
+        None => Err(error!(NotMounted, "{} is not mounted", volume.name()).hint("mount it first")),
     }
 }
 
-fn only_mount_point() -> Result<Option<PathBuf>, String> {
+fn only_mount_point() -> CodedResult<Option<PathBuf>> {
     let only = <[Volume; 1]>::try_from(find::mounted()?).ok();
     Ok(only.and_then(|[volume]| volume.mount).map(|mount| mount.target))
 }
 
 /// Adds the host's paths to `sandbox`, and returns the rules for the volume at `mount_point`.
-pub fn divide(rules: &Rules, mount_point: &Path, sandbox: &mut Sandbox) -> Result<Scope, String> {
+pub fn divide(rules: &Rules, mount_point: &Path, sandbox: &mut Sandbox) -> CodedResult<Scope> {
     let mut scope = Scope::default();
     for (paths, in_volume, on_host) in
         [(&rules.read, &mut scope.read, &mut sandbox.read), (&rules.write, &mut scope.write, &mut sandbox.write)]
@@ -41,7 +43,7 @@ pub fn divide(rules: &Rules, mount_point: &Path, sandbox: &mut Sandbox) -> Resul
             match resolve(typed, mount_point)? {
                 path if path.starts_with(mount_point) => in_volume.push(RawPath(path)),
                 // As typed, so that the sandbox has the links on the way too.
-                _ => on_host.push(std::path::absolute(typed).map_err(|error| inaccessible(typed, &error))?),
+                _ => on_host.push(std::path::absolute(typed).map_err(|error| inaccessible(typed, error))?),
             }
         }
     }
@@ -70,19 +72,18 @@ fn make_read_only(path: &Path, sandbox: &mut Sandbox) {
     sandbox.read.extend(sandbox.write.extract_if(.., |writable| canonical(writable).starts_with(path)));
 }
 
-fn inaccessible(path: &Path, error: &std::io::Error) -> String {
-    format!("cannot access {}: {error}", path.display())
+fn inaccessible(path: &Path, error: std::io::Error) -> CodedError {
+    CodedError::from(error).context(format!("cannot access {}", path.display()))
 }
 
 /// The canonical path. An earlier command may have planted links in the volume, so none may lead to the host.
-fn resolve(typed: &Path, mount_point: &Path) -> Result<PathBuf, String> {
-    let Resolved { path, links } = nexus_sandbox::resolve(typed).map_err(|error| inaccessible(typed, &error))?;
+fn resolve(typed: &Path, mount_point: &Path) -> CodedResult<PathBuf> {
+    let Resolved { path, links } = nexus_sandbox::resolve(typed).map_err(|error| inaccessible(typed, error))?;
     match links.iter().find(|(link, _)| link.starts_with(mount_point)) {
-        Some((link, _)) if !path.starts_with(mount_point) => Err(format!(
-            "the link {} leads out of the volume: name {} itself if the command should have it",
-            link.display(),
-            path.display()
-        )),
+        Some((link, _)) if !path.starts_with(mount_point) => {
+            Err(error!(InvalidInput, "the link {} leads out of the volume", link.display())
+                .hint(format!("name {} itself if the command should have it", path.display())))
+        }
         _ => Ok(path),
     }
 }
@@ -94,29 +95,27 @@ pub enum Pattern {
 }
 
 /// Tells whether a pattern is for the volume at `mount_point`, or is a path of the host.
-pub fn classify(pattern: &str, mount_point: &Path) -> Result<Pattern, String> {
+pub fn classify(pattern: &str, mount_point: &Path) -> CodedResult<Pattern> {
     let expanded = expand_home(pattern);
     if !pattern.starts_with('/') && !pattern.starts_with("~/") && expanded.is_none() {
         return Ok(Pattern::Volume(pattern.to_owned()));
     }
-    let typed = input::path(Path::new(expanded.as_deref().unwrap_or(pattern)))?;
+    let typed = input::path(Path::new(expanded.as_deref().unwrap_or(pattern))).or_code(ErrorCode::InvalidInput)?;
     let resolved = typed.ancestors().find_map(|dir| Some((dir.canonicalize().ok()?, typed.strip_prefix(dir).ok()?)));
-    let (existing, rest) = resolved.ok_or_else(|| format!("cannot access {pattern}"))?;
+    let (existing, rest) = resolved.ok_or_else(|| error!(NotFound, "cannot access {pattern}"))?;
     let path: PathBuf = existing.components().chain(rest.components()).collect();
     match (typed.starts_with(mount_point), path.starts_with(mount_point), path.to_str()) {
         // It is the name that is meant, also if that is a link today.
         (true, ..) => Ok(Pattern::Volume(typed.display().to_string())),
         (_, true, Some(path)) => Ok(Pattern::Volume(path.to_owned())),
         (_, false, _) if rest.as_os_str().is_empty() => Ok(Pattern::Host(typed)),
-        _ => Err(format!(
-            "{pattern} is outside the volume at {}: name a path that exists, without wildcards",
-            mount_point.display()
-        )),
+        _ => Err(error!(InvalidInput, "{pattern} is outside the volume at {}", mount_point.display())
+            .hint("name a path that exists, without wildcards")),
     }
 }
 
 /// The data directories, with their control sockets, and the configuration of all volumes that can be found from here.
-pub fn private_to_nexus() -> Result<Vec<PathBuf>, String> {
+pub fn private_to_nexus() -> CodedResult<Vec<PathBuf>> {
     let mut paths: Vec<_> = find::with_bind_mounts()?.into_iter().filter_map(|volume| volume.data).collect();
     let named = ["NEXUS_SOCKET", "NEXUS_TOKEN_FILE"].into_iter().filter_map(std::env::var_os);
     let named = named.map(PathBuf::from).chain(crate::connect::server_flags().token_file.clone());

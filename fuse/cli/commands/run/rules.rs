@@ -7,10 +7,12 @@ use std::str::FromStr;
 
 use clap::Args;
 use nexus::config::input;
+use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode, error};
 use serde::Deserialize;
 
 use crate::args::typed_path;
 use crate::commands::quota::SizeLimit;
+use crate::confined::Variable;
 use crate::rules::PROTECT_GIT_HELP;
 use crate::services::ttl;
 
@@ -64,28 +66,29 @@ pub struct Rules {
 
 impl Rules {
     /// Reads a profile file.
-    pub fn from_file(path: &Path) -> Result<Rules, String> {
+    pub fn from_file(path: &Path) -> CodedResult<Rules> {
         let mut bytes = Vec::new();
         File::open(path)
             .and_then(|file| file.take(MAX_PROFILE_BYTES + 1).read_to_end(&mut bytes))
-            .map_err(|error| format!("cannot read the profile {}: {error}", path.display()))?;
+            .with_context(|| format!("cannot read the profile {}", path.display()))?;
         if bytes.len() as u64 > MAX_PROFILE_BYTES {
-            return Err(format!("{}: a profile must not be longer than 1 MiB", path.display()));
+            return Err(error!(LimitExceeded, "{}: a profile must not be longer than 1 MiB", path.display()));
         }
-        let mut rules = Rules::parse(&bytes).map_err(|problem| format!("{}, {problem}", path.display()))?;
+        let mut rules =
+            Rules::parse(&bytes).map_err(|error| error.reword(|error| format!("{}, {error}", path.display())))?;
         for typed in rules.read.iter_mut().chain(&mut rules.write).chain(&mut rules.context) {
-            *typed = input::path(typed).map_err(|problem| format!("{}: {problem}", path.display()))?;
+            *typed = input::path(typed).or_code(ErrorCode::InvalidInput).with_context(|| path.display())?;
         }
         Ok(rules)
     }
 
-    fn parse(bytes: &[u8]) -> Result<Rules, String> {
-        let text = input::decode(bytes).map_err(|line| format!("line {line}: this is not UTF-8 text"))?;
+    fn parse(bytes: &[u8]) -> CodedResult<Rules> {
+        let text = input::decode(bytes).map_err(|line| error!(InvalidInput, "line {line}: this is not UTF-8 text"))?;
         toml::from_str(&text).map_err(|error| {
             let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
             let line = before.split('\n').count();
             let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
-            format!("line {line}, column {column}: {}", error.message().replace('\n', ", "))
+            error!(InvalidInput, "line {line}, column {column}: {}", error.message().replace('\n', ", "))
         })
     }
 
@@ -109,35 +112,6 @@ impl Rules {
     }
 }
 
-/// An environment variable of the command.
-#[derive(Deserialize, Debug, Clone, PartialEq)]
-#[serde(try_from = "String")]
-pub struct Variable {
-    pub name: String,
-    /// `None` passes the caller's value on, if there is one.
-    pub value: Option<String>,
-}
-
-impl FromStr for Variable {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Variable, String> {
-        let (name, value) = text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value.to_owned())));
-        if name.is_empty() || name.contains(char::is_whitespace) || text.contains('\0') {
-            return Err("invalid variable: expected NAME or NAME=VALUE, with no spaces in the name".to_owned());
-        }
-        Ok(Variable { name: name.to_owned(), value })
-    }
-}
-
-impl TryFrom<String> for Variable {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Variable, String> {
-        text.parse()
-    }
-}
-
 /// How long a snapshot is kept.
 #[derive(Deserialize, Debug, Clone, Copy, PartialEq)]
 #[serde(try_from = "String")]
@@ -146,17 +120,17 @@ pub struct Lifetime {
 }
 
 impl FromStr for Lifetime {
-    type Err = String;
+    type Err = CodedError;
 
-    fn from_str(text: &str) -> Result<Lifetime, String> {
+    fn from_str(text: &str) -> CodedResult<Lifetime> {
         ttl(text).map(|sec| Lifetime { sec })
     }
 }
 
 impl TryFrom<String> for Lifetime {
-    type Error = String;
+    type Error = CodedError;
 
-    fn try_from(text: String) -> Result<Lifetime, String> {
+    fn try_from(text: String) -> CodedResult<Lifetime> {
         text.parse()
     }
 }
@@ -182,7 +156,7 @@ mod tests {
             (b"\nkeep_snapshot = 'soon'", "line 2, column 17: "),
             (b"\n\nagent = '\xff'", "line 3: this is not UTF-8"),
         ] {
-            let error = Rules::parse(text).unwrap_err();
+            let error = Rules::parse(text).unwrap_err().to_string();
             assert!(error.starts_with(expected), "{error}");
         }
     }

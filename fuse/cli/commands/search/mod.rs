@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_control::calls;
 use nexus_kernel::util::text::printable;
-use nexus_services::api::search::{HitInfo, SearchRequest, SearchResponse};
+use nexus_services::api::search::HitInfo;
 
-use super::index::{ask, locate, unexpected};
-use crate::CommandResult;
+use super::index::locate;
+use crate::exit::CommandResult;
 use crate::output::{Format, check_status};
 use crate::services::MountFlag;
 
@@ -44,12 +45,7 @@ pub struct SearchArgs {
 /// Runs the command.
 pub fn run(args: &SearchArgs) -> CommandResult {
     let (volume, dir) = locate(&args.mount, args.dir.as_deref())?;
-    let request =
-        SearchRequest::Find { query: args.query.join(" "), is_semantic: args.semantic, dir, limit: args.limit };
-    let hits = match ask(&volume, request)? {
-        SearchResponse::Hits(hits) => hits,
-        other => return Err(unexpected(other)),
-    };
+    let hits = volume.call(calls::search(args.query.join(" "), args.semantic, dir, args.limit))?;
     let line = |hit: &HitInfo| {
         let text = hit.excerpt.lines().next().unwrap_or_default().trim().replace('\t', " ");
         format!("{}:{}: {text}", printable(&hit.path.0), hit.line)

@@ -5,15 +5,17 @@ use std::process::ExitCode;
 
 use clap::Args;
 use nexus::config::input;
+use nexus_errors::CodedError;
 use nexus_kernel::util::text::printable;
+use nexus_mount::daemon::{self, Extras, Ready, logger};
 
-use super::mount::{configure, parse_advertise};
-use crate::CommandResult;
+use super::mount::args::parse_advertise;
+use super::mount::configure;
 use crate::args::hidden_mount_flag;
+use crate::exit::CommandResult;
 use crate::output::warn;
 use crate::server_args::{ServerArgs, listen_address};
 use crate::volume_args::VolumeArgs;
-use nexus_mount::daemon::{self, Extras, Ready, logger};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -61,11 +63,11 @@ pub fn run(args: &ServeArgs) -> CommandResult {
     options.extend(args.http.map(|address| format!("http={address}")));
     options.extend(args.advertise.iter().map(|address| format!("advertise={address}")));
     let options = Some(options.join(",")).filter(|options| !options.is_empty());
-    let flags = nexus::Settings { options, ..args.volume.settings().map_err(|error| error.to_string())? };
+    let flags = nexus::Settings { options, ..args.volume.settings()? };
     let (config, extras) = configure(flags, args.volume.config.as_deref(), false)?;
     let extras = Extras { server: Some(args.server.settings(args.serve)?), ..extras };
     logger::init(config.log);
-    daemon::serve(&config, &extras, &mut announce).map(|()| ExitCode::SUCCESS).map_err(|failure| failure.to_string())
+    daemon::serve(&config, &extras, &mut announce).map(|()| ExitCode::SUCCESS).map_err(CodedError::from)
 }
 
 fn announce(ready: &Ready, address: SocketAddr) {

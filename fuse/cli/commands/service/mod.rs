@@ -3,12 +3,13 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use nexus_services::api::{Request, Response, ServiceInfo};
+use nexus_control::calls::{self, Call};
+use nexus_services::api::ServiceInfo;
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::find::Volume;
 use crate::output::{Format, print_line, print_lines, table};
-use crate::services::{MountFlag, ask, names, or_dash, unexpected};
+use crate::services::{MountFlag, or_dash};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -70,25 +71,22 @@ enum ServiceCommand {
 pub fn run(args: &ServiceArgs) -> CommandResult {
     let volume = args.mount.volume()?;
     match args.command.clone() {
-        ServiceCommand::Ls { format } => match ask(&volume, Request::ListServices)? {
-            Response::Services(services) => {
-                format.print(&table(["NAME", "LOADED", "NEEDS", "PURPOSE"], services.iter().map(row)), &services)
-            }
-            other => Err(unexpected(other)),
-        },
-        ServiceCommand::Load { names } => switch(&volume, &names, |name| Request::Load { name }, "loaded"),
-        ServiceCommand::Unload { names } => switch(&volume, &names, |name| Request::Unload { name }, "unloaded"),
-        ServiceCommand::Call { name, text } => match ask(&volume, Request::Call { name, command: text })? {
-            Response::Text(text) => print_lines(&text.lines().map(str::to_owned).collect::<Vec<_>>()),
-            other => Err(unexpected(other)),
-        },
+        ServiceCommand::Ls { format } => {
+            let services = volume.call(calls::list_services())?;
+            format.print(&table(["NAME", "LOADED", "NEEDS", "PURPOSE"], services.iter().map(row)), &services)
+        }
+        ServiceCommand::Load { names } => switch(&volume, &names, calls::load_service, "loaded"),
+        ServiceCommand::Unload { names } => switch(&volume, &names, calls::unload_service, "unloaded"),
+        ServiceCommand::Call { name, text } => {
+            print_lines(&volume.call(calls::call_service(name, text))?.lines().map(str::to_owned).collect::<Vec<_>>())
+        }
     }
 }
 
 /// Loads or unloads each of `services`, and reports all that changed with it.
-fn switch(volume: &Volume, services: &[String], request: fn(String) -> Request, state: &str) -> CommandResult {
+fn switch(volume: &Volume, services: &[String], call: fn(String) -> Call<Vec<String>>, state: &str) -> CommandResult {
     for service in services {
-        match names(volume, request(service.clone()))?.as_slice() {
+        match volume.call(call(service.clone()))?.as_slice() {
             [] => print_line(&format!("{service} is {state} already"))?,
             changed => print_line(&format!("{state} {}", changed.join(", ")))?,
         };

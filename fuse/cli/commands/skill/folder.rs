@@ -6,6 +6,7 @@ use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::Bundle;
 use nexus_services::api::skills::{MAX_BYTES, MAX_DEPTH, MAX_FILES, SkillInfo, check_files};
@@ -24,7 +25,8 @@ pub enum Folder {
 
 impl Folder {
     pub fn of(skill: &SkillInfo) -> Option<Folder> {
-        let (dir, version) = (&skill.folder.as_ref()?.0, skill.newest()?);
+        let dir = &skill.folder.as_ref()?.0;
+        let version = skill.newest()?;
         Some(match read(dir) {
             Ok(files) if files.digest().is_ok_and(|digest| digest == version.digest) => Folder::Unchanged,
             _ if std::fs::read_dir(dir).is_err() => Folder::Missing,
@@ -34,12 +36,12 @@ impl Folder {
 }
 
 /// The absolute path of a folder, which can also be given by its SKILL.md. A symbolic link keeps its own name.
-pub fn locate(typed: &Path) -> Result<PathBuf, String> {
-    let failed = |error| format!("cannot read {}: {error}", printable(typed));
+pub fn locate(typed: &Path) -> CodedResult<PathBuf> {
+    let failed = |error: std::io::Error| CodedError::from(error).context(format!("cannot read {}", printable(typed)));
     let mut dir = std::path::absolute(typed).map_err(failed)?;
     if !dir.metadata().map_err(failed)?.is_dir() {
         if !dir.file_name().is_some_and(|name| name.eq_ignore_ascii_case("SKILL.md")) {
-            return Err(format!("{} is neither a folder nor a SKILL.md", printable(typed)));
+            return Err(error!(InvalidInput, "{} is neither a folder nor a SKILL.md", printable(typed)));
         }
         dir.pop();
     }
@@ -47,12 +49,12 @@ pub fn locate(typed: &Path) -> Result<PathBuf, String> {
 }
 
 /// Reads and checks a folder.
-pub fn read(dir: &Path) -> Result<Bundle, String> {
+pub fn read(dir: &Path) -> CodedResult<Bundle> {
     let mut walk = Walk { at: PathBuf::new(), files: Bundle::default(), entries: 0, bytes: 0 };
     let top = rustix::fs::open(dir, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
     let walked = top.map_err(io::Error::from).and_then(|top| walk.directory(&top.into()));
-    walked.map_err(|error| format!("cannot read {}: {error}", printable(&dir.join(&walk.at))))?;
-    check_files(dir, &walk.files).map(|_| walk.files)
+    walked.with_context(|| format!("cannot read {}", printable(&dir.join(&walk.at))))?;
+    check_files(dir, &walk.files).map(|_| walk.files).or_code(ErrorCode::InvalidInput)
 }
 
 struct Walk {
@@ -66,8 +68,12 @@ struct Walk {
 impl Walk {
     /// It goes by descriptors, so that a symbolic link that appears meanwhile cannot lead it to other files.
     fn directory(&mut self, dir: &File) -> io::Result<()> {
-        let too_large =
-            || io::Error::other(format!("a skill has at most {MAX_FILES} files, 640 KiB and {MAX_DEPTH} levels"));
+        let too_large = || {
+            io::Error::from(error!(
+                LimitExceeded,
+                "a skill has at most {MAX_FILES} files, 640 KiB and {MAX_DEPTH} levels"
+            ))
+        };
         for entry in Dir::read_from(dir)? {
             let entry = entry?;
             let name = OsStr::from_bytes(entry.file_name().to_bytes());
@@ -89,7 +95,12 @@ impl Walk {
                     self.bytes += open()?.take(MAX_BYTES as u64 + 1).read_to_end(&mut content)?;
                     self.files.add(&self.at, mode & 0o111 != 0, content);
                 }
-                _ => return Err(io::Error::other("a skill cannot have symbolic links or special files")),
+                _ => {
+                    return Err(io::Error::from(error!(
+                        InvalidInput,
+                        "a skill cannot have symbolic links or special files"
+                    )));
+                }
             }
             if self.bytes > MAX_BYTES || self.files.0.len() > MAX_FILES {
                 return Err(too_large());

@@ -7,18 +7,18 @@ mod validate;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use nexus_services::api::skills::{SkillContent, SkillInfo, SkillRequest, SkillResponse, Tier};
-use nexus_services::api::{RawPath, Request, Response};
+use nexus_control::calls;
+use nexus_errors::{CodedResult, error};
+use nexus_services::api::RawPath;
+use nexus_services::api::skills::{SkillContent, SkillInfo, Tier};
 
 use self::folder::Folder;
-use crate::CommandResult;
+use self::show::{DIGITS, short};
 use crate::args::typed_path;
+use crate::exit::CommandResult;
 use crate::find::Volume;
 use crate::output::{Format, warn};
-use crate::services::{self, MountFlag, agent_name};
-
-/// The fewest digits that can name a version.
-const DIGITS: usize = 12;
+use crate::services::{MountFlag, agent_name};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -148,7 +148,7 @@ struct TierArgs {
 }
 
 impl TierArgs {
-    fn locate(&self, mount: &MountFlag) -> Result<(Volume, Option<Tier>), String> {
+    fn locate(&self, mount: &MountFlag) -> CodedResult<(Volume, Option<Tier>)> {
         match &self.zone {
             Some(dir) => mount.locate(dir).map(|(volume, zone)| (volume, Some(Tier::Zone { zone }))),
             None => {
@@ -158,13 +158,13 @@ impl TierArgs {
     }
 }
 
-fn versioned_name(text: &str) -> Result<(String, Option<String>), String> {
+fn versioned_name(text: &str) -> CodedResult<(String, Option<String>)> {
     match text.split_once('@') {
         None => Ok((text.to_owned(), None)),
         Some((name, digest)) if digest.len() >= DIGITS && digest.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
             Ok((name.to_owned(), Some(digest.to_ascii_lowercase())))
         }
-        Some(_) => Err(format!("expected at least {DIGITS} hexadecimal digits after @")),
+        Some(_) => Err(error!(InvalidInput, "expected at least {DIGITS} hexadecimal digits after @")),
     }
 }
 
@@ -173,22 +173,17 @@ pub fn run(args: &SkillArgs) -> CommandResult {
     match &args.command {
         SkillCommand::Add { dir, approve, tier, format } => {
             let dir = folder::locate(dir)?;
-            let (files, (volume, tier)) = (folder::read(&dir)?, tier.locate(&args.mount)?);
+            let files = folder::read(&dir)?;
+            let (volume, tier) = tier.locate(&args.mount)?;
             let tier = tier.unwrap_or(Tier::Personal);
-            let mut skill = change(&volume, SkillRequest::Add { tier: tier.clone(), folder: RawPath(dir), files })?;
+            let mut skill = volume.call(calls::add_skill(tier.clone(), RawPath(dir), files))?;
             if let Some(version) = skill.pending.take_if(|_| *approve) {
-                skill = change(
-                    &volume,
-                    SkillRequest::Approve { name: skill.name, tier: Some(tier), digest: version.digest },
-                )?;
+                skill = volume.call(calls::approve_skill(skill.name, Some(tier), version.digest))?;
             }
             report(&skill, *format)
         }
         SkillCommand::Ls { agent, format } => {
-            match ask(&args.mount.volume()?, SkillRequest::List { agent: agent.clone() })? {
-                SkillResponse::Skills(skills) => show::list(&skills, *format),
-                other => Err(unexpected(other)),
-            }
+            show::list(&args.mount.volume()?.call(calls::list_skills(agent.clone()))?, *format)
         }
         SkillCommand::Show { skill, file, agent } => {
             let (volume, tier) = skill.tier.locate(&args.mount)?;
@@ -198,7 +193,7 @@ pub fn run(args: &SkillArgs) -> CommandResult {
         SkillCommand::Approve(named) => approve(named, &args.mount),
         SkillCommand::Rm { name, tier, format } => {
             let (volume, tier) = tier.locate(&args.mount)?;
-            let skill = change(&volume, SkillRequest::Remove { name: name.clone(), tier })?;
+            let skill = volume.call(calls::remove_skill(name.clone(), tier))?;
             format.print(&[format!("removed {} ({})", skill.name, skill.tier)], &skill)
         }
     }
@@ -208,14 +203,14 @@ fn approve(named: &Named, mount: &MountFlag) -> CommandResult {
     let (volume, tier) = named.tier.locate(mount)?;
     let SkillContent { skill, digest, .. } = content(&volume, named, tier.clone(), None)?;
     if Folder::of(&skill) == Some(Folder::Changed) {
-        let notice =
-            format!("the folder of {} has changed since it was added: `skill add` stores the edit", skill.name);
+        let notice = error!(InvalidState, "the folder of {} has changed since it was added", skill.name)
+            .hint("`skill add` stores the edit");
         if skill.pending.is_none() {
             return Err(notice);
         }
-        warn(&notice);
+        warn(&notice.to_string());
     }
-    let mut approved = change(&volume, SkillRequest::Approve { name: skill.name, tier, digest })?;
+    let mut approved = volume.call(calls::approve_skill(skill.name, tier, digest))?;
     if approved.pending.take().is_some() {
         warn("that version was approved already, and a newer one awaits approval");
     }
@@ -233,32 +228,7 @@ fn report(skill: &SkillInfo, format: Format) -> CommandResult {
     format.print(&[line], skill)
 }
 
-fn short(digest: &str) -> &str {
-    digest.get(..DIGITS).unwrap_or(digest)
-}
-
-fn ask(volume: &Volume, request: SkillRequest) -> Result<SkillResponse, String> {
-    match services::ask(volume, Request::Skills { ask: Box::new(request) })? {
-        Response::Skills(answer) => Ok(*answer),
-        other => Err(services::unexpected(other)),
-    }
-}
-
-fn unexpected(answer: SkillResponse) -> String {
-    services::unexpected(Response::Skills(Box::new(answer)))
-}
-
-fn change(volume: &Volume, request: SkillRequest) -> Result<SkillInfo, String> {
-    match ask(volume, request)? {
-        SkillResponse::Skill(skill) => Ok(*skill),
-        other => Err(unexpected(other)),
-    }
-}
-
-fn content(volume: &Volume, named: &Named, tier: Option<Tier>, agent: Option<String>) -> Result<SkillContent, String> {
+fn content(volume: &Volume, named: &Named, tier: Option<Tier>, agent: Option<String>) -> CodedResult<SkillContent> {
     let (name, digest) = named.skill.clone();
-    match ask(volume, SkillRequest::Show { name, tier, agent, digest })? {
-        SkillResponse::Content(content) => Ok(*content),
-        other => Err(unexpected(other)),
-    }
+    volume.call(calls::show_skill(name, tier, agent, digest))
 }

@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
+use nexus_errors::error;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::skills::{FILE_NAMES, SkillContent, SkillInfo, SkillVersion};
 use serde::Serialize;
 
 use super::folder::Folder;
-use super::short;
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::output::{Format, field, section, size, table};
 use crate::services::{or_dash, time};
 
@@ -45,7 +45,8 @@ pub fn content(content: &SkillContent, file: Option<&Path>, format: Format) -> C
     let text =
         |bytes: &[u8]| Vec::from_iter(String::from_utf8_lossy(bytes).lines().map(|line| line.replace('\t', "    ")));
     if let Some(path) = file {
-        let bytes = files.get(path).ok_or_else(|| format!("{} has no file {}", skill.name, printable(path)))?;
+        let bytes =
+            files.get(path).ok_or_else(|| error!(NotFound, "{} has no file {}", skill.name, printable(path)))?;
         return format.print(&text(bytes), &files.0.iter().find(|file| file.path.0 == path));
     }
     let version = |label, version: &Option<SkillVersion>| {
@@ -67,4 +68,11 @@ pub fn content(content: &SkillContent, file: Option<&Path>, format: Format) -> C
     lines.push(String::new());
     lines.extend(text(FILE_NAMES.into_iter().find_map(|name| files.get(name)).unwrap_or_default()));
     format.print(&lines, &checked)
+}
+
+/// The fewest digits that can name a version.
+pub const DIGITS: usize = 12;
+
+pub fn short(digest: &str) -> &str {
+    digest.get(..DIGITS).unwrap_or(digest)
 }

@@ -3,16 +3,15 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use nexus::config::input;
 use nexus::snapshots::Retention;
+use nexus_control::{ScheduleStatus, ScheduleTimes, SnapshotRequest, calls};
 
-use crate::CommandResult;
 use crate::commands::quota::SizeLimit;
-use crate::find::{NEEDS_NEWER_DAEMON, STEP_TIMEOUT};
+use crate::exit::CommandResult;
+use crate::find;
 use crate::output::{duration, size, table};
-use crate::services::or_dash;
-use crate::snapshots::{CommonArgs, ask, describe, directory, unexpected};
-use nexus_control::{Request, ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest};
+use crate::services::{or_dash, seconds};
+use crate::snapshots::{CommonArgs, describe, directory};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -49,10 +48,6 @@ pub struct AutoArgs {
     common: CommonArgs,
 }
 
-fn seconds(text: &str) -> Result<u64, String> {
-    input::whole_seconds(text, input::duration_with_unit(text)?)
-}
-
 /// Runs the command. It prints the schedules that are in effect afterwards.
 pub fn run(args: &AutoArgs) -> CommandResult {
     let dir = args.dir.as_deref().map(directory).transpose()?;
@@ -65,17 +60,17 @@ pub fn run(args: &AutoArgs) -> CommandResult {
             keep_at_least: args.keep_at_least.unwrap_or(0),
         };
         if let Some(schedule) = schedule.filter(|_| retention != Retention::default()) {
-            let ask = SnapshotRequest::SetScheduleWithRetention { dir, schedule, retention };
-            let reply = volume.request_if_known(&Request::Snapshots { ask }, STEP_TIMEOUT)?;
-            reply.ok_or_else(|| format!("--max-size or --keep-at-least {NEEDS_NEWER_DAEMON}"))?;
+            match volume.send(SnapshotRequest::SetScheduleWithRetention { dir, schedule, retention }) {
+                Err(error) if find::is_unknown_request(&error) => {
+                    return Err(find::needs_newer_daemon("--max-size or --keep-at-least"));
+                }
+                sent => sent?,
+            }
         } else {
-            ask(&volume, SnapshotRequest::SetSchedule { dir, schedule })?;
+            volume.send(SnapshotRequest::SetSchedule { dir, schedule })?;
         }
     }
-    let schedules = match ask(&volume, SnapshotRequest::Schedules { dir })? {
-        SnapshotReply::Schedules(schedules) => schedules,
-        other => return Err(unexpected(other)),
-    };
+    let schedules = volume.call(calls::list_schedules(dir))?;
     let row = |ScheduleStatus { of, times, max_size_bytes, keep_at_least }: &ScheduleStatus| {
         [
             describe(of),

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_control::calls;
 use nexus_kernel::util::text::printable;
 
-use crate::CommandResult;
-use crate::snapshots::{CommonArgs, ask, unexpected};
-use nexus_control::{SnapshotReply, SnapshotRequest};
+use crate::exit::CommandResult;
+use crate::snapshots::CommonArgs;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -34,11 +34,7 @@ pub fn run(args: &CreateArgs) -> CommandResult {
     let (volume, dir) = args.common.directory(&args.dir)?;
     volume.check_writable()?;
     let path = dir.path.0.clone();
-    match ask(&volume, SnapshotRequest::Create { dir, name: args.name.clone() })? {
-        SnapshotReply::Snapshot(snapshot) => {
-            let line = format!("created snapshot {} of {}", snapshot.name, printable(&path));
-            args.common.format.print(&[line], &snapshot)
-        }
-        other => Err(unexpected(other)),
-    }
+    let snapshot = volume.call(calls::create_snapshot(dir, args.name.clone()))?;
+    let line = format!("created snapshot {} of {}", snapshot.name, printable(&path));
+    args.common.format.print(&[line], &snapshot)
 }

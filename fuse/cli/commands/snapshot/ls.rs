@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_control::{SnapshotStatus, calls};
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::output::{duration, size, table};
-use crate::snapshots::{CommonArgs, ask, describe, directory, unexpected};
-use nexus_control::{SnapshotReply, SnapshotRequest, SnapshotStatus};
+use crate::snapshots::{CommonArgs, describe, directory};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -33,13 +33,9 @@ pub struct LsArgs {
 pub fn run(args: &LsArgs) -> CommandResult {
     let dir = args.dir.as_deref().map(directory).transpose()?;
     let volume = args.common.volume(dir.iter().map(|dir| dir.path.0.as_path()))?;
-    match ask(&volume, SnapshotRequest::List { dir, all: args.all })? {
-        SnapshotReply::Snapshots(snapshots) => {
-            let lines = table(["NAME", "DIRECTORY", "AGE", "EXCLUSIVE", "EXPIRES"], snapshots.iter().map(row));
-            args.common.format.print(&lines, &snapshots)
-        }
-        other => Err(unexpected(other)),
-    }
+    let snapshots = volume.call(calls::list_snapshots(dir, args.all))?;
+    let lines = table(["NAME", "DIRECTORY", "AGE", "EXCLUSIVE", "EXPIRES"], snapshots.iter().map(row));
+    args.common.format.print(&lines, &snapshots)
 }
 
 fn row(snapshot: &SnapshotStatus) -> [String; 5] {

@@ -8,7 +8,7 @@ mod rm;
 
 use clap::{Args, Subcommand};
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 
 const EXAMPLES: &str = "\
 Examples:

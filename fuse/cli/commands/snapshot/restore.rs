@@ -3,18 +3,19 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_control::calls::{self, Restored};
+use nexus_control::{DirectoryStatus, NameRef, PathArgument, SnapshotRequest};
 use serde_json::json;
 
-use crate::CommandResult;
 use crate::commands::diff::summary::name_status;
+use crate::exit::CommandResult;
 use crate::find::Volume;
 use crate::output::count;
 use crate::progress::Progress;
 use crate::snapshots::{
-    CommonArgs, ask, ask_with_report, describe, explain_unknown, hints, name, path_argument, snapshot_directory,
-    unexpected, write_back_mappings,
+    CommonArgs, ask_with_report, describe, explain_unknown, hints, name, path_argument, snapshot_directory,
+    write_back_mappings,
 };
-use nexus_control::{DirectoryStatus, NameRef, PathArgument, SnapshotReply, SnapshotRequest};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -53,11 +54,8 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
     }
     volume.check_writable()?;
     write_back_mappings(&volume);
-    let request = SnapshotRequest::Restore { snapshot: snapshot.clone(), path };
-    let (undo, changed) = match Progress::during("restoring", || ask(&volume, request))? {
-        SnapshotReply::Restored { undo, changed } => (undo, changed),
-        other => return Err(unexpected(other)),
-    };
+    let call = calls::restore_snapshot(snapshot.clone(), path);
+    let Restored { undo, changed } = Progress::during("restoring", || volume.call(call))?;
     let name = &snapshot.name;
     let directory = snapshot_directory(&volume, &snapshot);
     let place = location(directory.as_ref());
@@ -76,10 +74,9 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
 fn preview(args: &RestoreArgs, volume: &Volume, snapshot: &NameRef, path: Option<PathArgument>) -> CommandResult {
     let request = SnapshotRequest::PreviewRestore { snapshot: snapshot.clone(), path };
     let result = Progress::during("comparing", || ask_with_report(volume, request, |_| Ok(())));
-    let (changes, changed) = match result.map_err(|error| explain_unknown(error, "--dry-run"))? {
-        (report, SnapshotReply::Restored { changed, .. }) => (report.changes, changed),
-        (_, other) => return Err(unexpected(other)),
-    };
+    let (report, reply) = result.map_err(|error| explain_unknown(error, "--dry-run"))?;
+    let changes = report.changes;
+    let changed = Restored::read(reply)?.changed;
     let name = &snapshot.name;
     let directory = snapshot_directory(volume, snapshot);
     let place = location(directory.as_ref());

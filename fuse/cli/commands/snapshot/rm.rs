@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_control::SnapshotRequest;
 use serde_json::json;
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::progress::Progress;
-use crate::snapshots::{CommonArgs, ask, hints, name};
-use nexus_control::SnapshotRequest;
+use crate::snapshots::{CommonArgs, hints, name};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -42,7 +42,7 @@ pub fn run(args: &RmArgs) -> CommandResult {
     volume.check_writable()?;
     for batch in snapshots.chunks(BATCH) {
         let request = SnapshotRequest::Remove { snapshots: batch.to_vec(), force: args.force };
-        Progress::during("removing", || ask(&volume, request))?;
+        Progress::during("removing", || volume.send(request))?;
     }
     let names: Vec<_> = snapshots.iter().map(|snapshot| &snapshot.name).collect();
     let lines: Vec<_> = names.iter().map(|name| format!("removed snapshot {name}")).collect();

@@ -5,15 +5,16 @@ use std::path::PathBuf;
 use clap::Args;
 use nexus::cloud::NO_FENCING_RISK;
 use nexus::config::{Compression, KeySource, compression_name, fsync_name, parse_compression, parse_fsync};
+use nexus_control::{Request, StorePlace};
 use nexus_kernel::model::FsyncLevel;
 use nexus_kernel::util::text::printable;
 
-use super::TIMEOUT;
+use super::common::TIMEOUT;
 use crate::args::{LimitArgs, LocationArgs};
+use crate::exit::CommandResult;
+use crate::find;
 use crate::output::print_lines;
 use crate::progress::Progress;
-use crate::{CommandResult, find};
-use nexus_control::{Request, StorePlace};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -64,7 +65,8 @@ pub fn run(args: &AddArgs) -> CommandResult {
     let volume = find::by_name(args.mount.as_deref(), None)?;
     volume.check_writable()?;
     let (name, location) = (&args.name, &args.location);
-    let (url, credentials) = (&location.url, location.credentials()?);
+    let url = &location.url;
+    let credentials = location.credentials()?;
     let request = Request::StoreAdd {
         name: name.clone(),
         place: StorePlace {
@@ -86,10 +88,14 @@ pub fn run(args: &AddArgs) -> CommandResult {
         format!("Send a directory's new content there with `nexus-fuse place DIR {name}`"),
     ];
     match credentials {
-Some(from) => lines.push(format!("The daemon reads its credentials from {}", printable(&from.file))),
-None if url.is_bucket() => lines.push("It uses the credentials that the daemon was started with, not those of this shell (see --credentials-file)".to_owned()),
-None => {}
-}
+        Some(from) => lines.push(format!("The daemon reads its credentials from {}", printable(&from.file))),
+        None if url.is_bucket() => lines.push(
+            "It uses the credentials that the daemon was started with, not those of this shell \
+             (see --credentials-file)"
+                .to_owned(),
+        ),
+        None => {}
+    }
     if location.no_fencing {
         lines.push(NO_FENCING_RISK.to_owned());
     }

@@ -4,11 +4,12 @@ use std::path::PathBuf;
 
 use clap::Args;
 use nexus::stores::DEFAULT_STORE;
-
-use super::{TIMEOUT, store_table};
-use crate::output::Format;
-use crate::{CommandResult, find};
 use nexus_control::StoreStatus;
+
+use super::common::{TIMEOUT, store_table};
+use crate::exit::CommandResult;
+use crate::find;
+use crate::output::Format;
 
 const EXAMPLES: &str = "\
 Examples:

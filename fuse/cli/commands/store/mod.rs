@@ -1,19 +1,17 @@
 //! `nexus-fuse store`: the subcommands that manage a volume's stores.
 
 mod add;
+mod common;
 mod ls;
 mod rm;
 mod set;
 mod test;
 
-use std::time::Duration;
-
 use clap::{Args, Subcommand};
 
-use crate::CommandResult;
-use crate::output::{count, size, table};
-use nexus_control::SpecLimits;
-use nexus_control::StoreStatus;
+use crate::exit::CommandResult;
+
+pub(super) use common::{describe_limits, store_table};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -50,50 +48,4 @@ enum StoreCommand {
     Set(set::SetArgs),
     Ls(ls::LsArgs),
     Rm(rm::RmArgs),
-}
-
-/// The timeout of requests about stores. Removing a store first collects its garbage.
-const TIMEOUT: Duration = Duration::from_secs(600);
-
-/// A table of stores, for `store ls` and `status`.
-pub(super) fn store_table<'a>(stores: impl Iterator<Item = &'a StoreStatus>) -> Vec<String> {
-    let rows = stores.map(|store| {
-        let volatile = if store.volatile { " (in memory: LOST when the daemon exits)" } else { "" };
-        let url = format!("{}{volatile}", store.url);
-        [
-            store.name.clone(),
-            url,
-            size(store.waiting_bytes),
-            size(store.cached_bytes),
-            describe_limits(limits_of(store)),
-        ]
-    });
-    table(["STORE", "URL", "PENDING", "CACHED", "LIMITS"], rows)
-}
-
-fn limits_of(store: &StoreStatus) -> SpecLimits {
-    SpecLimits { max_requests: store.max_requests, upload: store.upload_limit, download: store.download_limit }
-}
-
-/// Request and bandwidth limits as text.
-pub(super) fn describe_limits(limits: SpecLimits) -> String {
-    let requests = limits.max_requests.map(|requests| count(requests.into(), "request"));
-    let up = limits.upload.map(|rate| format!("{}/s up", size(rate)));
-    let down = limits.download.map(|rate| format!("{}/s down", size(rate)));
-    let all: Vec<String> = [requests, up, down].into_iter().flatten().collect();
-    if all.is_empty() { "none".to_owned() } else { all.join(", ") }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_limits_that_are_set_are_described() {
-        let mut store = StoreStatus::default();
-        assert_eq!(describe_limits(limits_of(&store)), "none");
-        store.max_requests = Some(4);
-        store.download_limit = Some(10 << 20);
-        assert_eq!(describe_limits(limits_of(&store)), "4 requests, 10 MiB/s down");
-    }
 }

@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_control::{Reply, Request};
 
-use super::TIMEOUT;
+use super::common::TIMEOUT;
+use crate::exit::CommandResult;
+use crate::find;
 use crate::output::print_line;
 use crate::progress::Progress;
-use crate::{CommandResult, find};
-use nexus_control::{Reply, Request};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -3,13 +3,15 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nexus_control::{Request, calls};
+use nexus_errors::error;
 
-use super::{TIMEOUT, describe_limits, limits_of};
+use super::common::{TIMEOUT, describe_limits, limits_of};
 use crate::args::LimitArgs;
 use crate::commands::attach;
+use crate::exit::CommandResult;
+use crate::find;
 use crate::output::print_line;
-use crate::{CommandResult, find};
-use nexus_control::{Reply, Request};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -37,15 +39,14 @@ pub struct SetArgs {
 /// Runs the command.
 pub fn run(args: &SetArgs) -> CommandResult {
     if args.limits.change().is_empty() {
-        return Err("nothing to change: give --max-requests, --upload-limit or --download-limit".to_owned());
+        return Err(
+            error!(InvalidInput, "nothing to change").hint("give --max-requests, --upload-limit or --download-limit")
+        );
     }
     let (name, limits) = (&args.name, args.limits.to_text());
     let limits = if name.contains('/') {
         let target = attach::resolve(Path::new(name))?;
-        match attach::send(&target, &Request::AttachmentSet { target: target.clone(), limits })? {
-            Reply::Limits { limits } => limits,
-            other => return Err(find::unexpected(&other)),
-        }
+        attach::volume_at(&target)?.call_within(calls::set_attachment(target, limits), attach::TIMEOUT)?
     } else {
         let volume = find::by_name(args.mount.as_deref(), None)?;
         volume.request(&Request::StoreSet { name: name.clone(), limits }, TIMEOUT)?;

@@ -5,10 +5,11 @@ use std::process::ExitCode;
 use clap::Args;
 use nexus::cloud::{NO_FENCING_RISK, ProbeStep, probe_with};
 use nexus::config::{Codec, StoreLocation};
+use nexus_errors::error;
 use serde_json::{Value, json};
 
-use crate::CommandResult;
 use crate::args::{LocationArgs, hidden_mount_flag};
+use crate::exit::CommandResult;
 use crate::output::{Format, table};
 use crate::progress::Progress;
 
@@ -37,8 +38,7 @@ pub fn run(args: &TestArgs) -> CommandResult {
     let LocationArgs { url, endpoint, region, no_fencing, .. } = args.location.clone();
     let credentials = args.location.credentials()?;
     let place = StoreLocation { coding: Codec::default(), url: url.clone(), endpoint, region, credentials };
-    let steps = Progress::during(&format!("testing {url}"), || probe_with(&place, !no_fencing))
-        .map_err(|error| error.to_string())?;
+    let steps = Progress::during(&format!("testing {url}"), || probe_with(&place, !no_fencing))?;
     let (mut lines, ok) = (step_table(&steps), steps.iter().all(|step| step.outcome.is_ok()));
     if ok {
         lines.push(format!("{url} can hold a volume"));
@@ -47,7 +47,11 @@ pub fn run(args: &TestArgs) -> CommandResult {
     let steps =
         steps.iter().map(|step| json!({ "step": step.what, "ok": step.outcome.is_ok(), "detail": detail(step) }));
     args.format.print(&lines, &json!({ "url": url.to_string(), "ok": ok, "steps": steps.collect::<Value>() }))?;
-    if ok { Ok(ExitCode::SUCCESS) } else { Err(format!("{url} can't hold a volume: see the failed steps")) }
+    if ok {
+        Ok(ExitCode::SUCCESS)
+    } else {
+        Err(error!(Unsupported, "{url} can't hold a volume").hint("see the failed steps"))
+    }
 }
 
 fn step_table(steps: &[ProbeStep]) -> Vec<String> {

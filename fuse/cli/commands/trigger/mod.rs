@@ -3,18 +3,18 @@
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
+use nexus_control::calls;
+use nexus_errors::error;
 use nexus_kernel::util::text::printable;
-use nexus_services::api::triggers::{CronSpec, FileEvent, Missed, TriggerInfo, TriggerRequest, TriggerResponse, When};
-use nexus_services::api::{Request, Response};
+use nexus_services::api::triggers::{CronSpec, FileEvent, Missed, TriggerInfo, TriggerRequest, When};
 
 use super::job::SpecArgs;
-use crate::CommandResult;
 use crate::args::typed_path;
 use crate::confined::command_line;
-use crate::find::Volume;
+use crate::exit::CommandResult;
 use crate::output::{Format, count, table};
 use crate::rules;
-use crate::services::{self, MountFlag, absolute, or_dash, time};
+use crate::services::{MountFlag, absolute, or_dash, time};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -96,34 +96,27 @@ struct AddArgs {
 pub fn run(args: &TriggerArgs) -> CommandResult {
     match &args.command {
         TriggerCommand::Add(add_args) => add(add_args, &args.mount),
-        TriggerCommand::Ls { format } => match ask(&args.mount.volume()?, TriggerRequest::List)? {
-            TriggerResponse::Triggers(triggers) => format.print(&list(&triggers), &triggers),
-            other => Err(unexpected(other)),
-        },
+        TriggerCommand::Ls { format } => {
+            let triggers = args.mount.volume()?.call(calls::list_triggers())?;
+            format.print(&list(&triggers), &triggers)
+        }
         TriggerCommand::Rm { name, format } => {
-            ask(&args.mount.volume()?, TriggerRequest::Remove { name: name.clone() })?;
+            args.mount.volume()?.send(TriggerRequest::Remove { name: name.clone() })?;
             format.print(&[format!("removed trigger {name}")], &serde_json::json!({"removed": name}))
         }
     }
 }
 
-fn ask(volume: &Volume, request: TriggerRequest) -> Result<TriggerResponse, String> {
-    match services::ask(volume, Request::Triggers { ask: Box::new(request) })? {
-        Response::Triggers(answer) => Ok(*answer),
-        other => Err(services::unexpected(other)),
-    }
-}
-
-fn unexpected(answer: TriggerResponse) -> String {
-    services::unexpected(Response::Triggers(Box::new(answer)))
-}
-
 fn add(args: &AddArgs, mount: &MountFlag) -> CommandResult {
-    let (spec, path) = (Box::new(args.spec.spec()?), args.path.as_deref().map(absolute).transpose()?);
+    let spec = Box::new(args.spec.spec()?);
+    let path = args.path.as_deref().map(absolute).transpose()?;
     let volume = mount.volume_of(path.iter().chain(&spec.rights.scope.write).chain(&spec.rights.scope.read))?;
     let when = match path {
         Some(path) => {
-            let text = path.0.to_str().ok_or_else(|| format!("the pattern {} is not UTF-8", printable(&path.0)))?;
+            let text = path
+                .0
+                .to_str()
+                .ok_or_else(|| error!(InvalidInput, "the pattern {} is not UTF-8", printable(&path.0)))?;
             When::Files { on: args.on.clone(), path: text.to_owned() }
         }
         None => {
@@ -132,14 +125,10 @@ fn add(args: &AddArgs, mount: &MountFlag) -> CommandResult {
         }
     };
     let warnings = rules::check(&volume, &spec.rights, true)?;
-    match ask(&volume, TriggerRequest::Add { name: args.name.clone(), when, spec })? {
-        TriggerResponse::Trigger(added) => {
-            warnings.print();
-            let next = added.status.next_sec.map(|sec| format!("; its first run is at {}", time(sec)));
-            args.format.print(&[format!("added trigger {}{}", added.name, next.unwrap_or_default())], &added)
-        }
-        other => Err(unexpected(other)),
-    }
+    let added = volume.call(calls::add_trigger(args.name.clone(), when, spec))?;
+    warnings.print();
+    let next = added.status.next_sec.map(|sec| format!("; its first run is at {}", time(sec)));
+    args.format.print(&[format!("added trigger {}{}", added.name, next.unwrap_or_default())], &added)
 }
 
 fn list(triggers: &[TriggerInfo]) -> Vec<String> {

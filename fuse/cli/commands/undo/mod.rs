@@ -3,13 +3,15 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nexus_control::calls;
+use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
-use nexus_services::api::{RawPath, Request, Response, UndoInfo, UndoLine};
+use nexus_services::api::{RawPath, UndoInfo, UndoLine};
 
-use crate::CommandResult;
+use crate::exit::CommandResult;
 use crate::output::{Format, count};
 use crate::progress::Progress;
-use crate::services::{MountFlag, absolute, agent_name, ask, unexpected};
+use crate::services::{MountFlag, absolute, agent_name};
 use crate::snapshots::write_back_mappings;
 
 const EXAMPLES: &str = "\
@@ -56,19 +58,17 @@ pub fn run(args: &UndoArgs) -> CommandResult {
     }
     write_back_mappings(&volume);
     let agent = args.agent.clone();
-    let request = if paths.is_empty() {
-        Request::Undo { agent, last: args.last, dry_run: args.dry_run }
+    let call = if paths.is_empty() {
+        calls::undo(agent, args.last, args.dry_run)
     } else {
-        Request::UndoPaths { agent, last: args.last, dry_run: args.dry_run, paths }
+        calls::undo_paths(agent, args.last, args.dry_run, paths)
     };
-    match Progress::during("undoing", || ask(&volume, request))? {
-        Response::Undone(undone) => args.format.print(&report(&args.agent, &undone, args.dry_run), &undone),
-        other => Err(unexpected(other)),
-    }
+    let undone = Progress::during("undoing", || volume.call(call))?;
+    args.format.print(&report(&args.agent, &undone, args.dry_run), &undone)
 }
 
 /// Makes a path absolute. A symbolic link stands for itself, since the agent may have made it.
-fn locate(typed: &Path) -> Result<RawPath, String> {
+fn locate(typed: &Path) -> CodedResult<RawPath> {
     match typed.parent().zip(typed.file_name()).filter(|_| typed.is_symlink()) {
         Some((dir, name)) => Ok(RawPath(absolute(&Path::new(".").join(dir))?.0.join(name))),
         None => absolute(typed),

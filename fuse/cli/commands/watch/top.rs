@@ -4,14 +4,15 @@ use std::io::IsTerminal;
 
 use clap::Args;
 use nexus::config::input;
+use nexus_control::{Load, Reply, Request, TopOrder, TopReport, calls};
+use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
-
-use super::{json_line, latency, watch};
-use crate::args::VolumeSelector;
-use crate::output::{Format, count, size};
-use crate::{CommandResult, find};
-use nexus_control::{Load, Reply, Request, TopOrder, TopReport};
 use nexus_mount::monitor::watch::{INTERVALS_MS, ROWS};
+
+use super::stream::{json_line, latency, watch};
+use crate::args::VolumeSelector;
+use crate::exit::CommandResult;
+use crate::output::{Format, count, size};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -52,9 +53,11 @@ pub struct TopArgs {
     format: Format,
 }
 
-fn interval_ms(text: &str) -> Result<u64, String> {
-    let interval = u64::try_from(input::duration(text)?.as_millis()).ok().filter(|ms| INTERVALS_MS.contains(ms));
-    interval.ok_or_else(|| format!("invalid interval {text:?}: expected between 100ms and 1h"))
+fn interval_ms(text: &str) -> CodedResult<u64> {
+    let interval = u64::try_from(input::duration(text).or_code(ErrorCode::InvalidInput)?.as_millis())
+        .ok()
+        .filter(|ms| INTERVALS_MS.contains(ms));
+    interval.ok_or_else(|| error!(InvalidInput, "invalid interval {text:?}: expected between 100ms and 1h"))
 }
 
 /// Runs the command.
@@ -64,13 +67,13 @@ pub fn run(args: &TopArgs) -> CommandResult {
         let report = match part {
             Reply::Top { report } => report,
             Reply::Done => return Ok((String::new(), left == 0)),
-            other => return Err(find::unexpected(&other)),
+            other => return Err(calls::unexpected(&other)),
         };
         left = left.saturating_sub(1);
         let text = match screen_size() {
             _ if args.format.json => json_line(&report)?,
-            Some(screen) => CLEAR_SCREEN.to_owned() + &render(&report, screen),
-            None => render(&report, (usize::MAX, usize::MAX)) + "\n",
+            Some((width, height)) => CLEAR_SCREEN.to_owned() + &render(&report, width, height),
+            None => render(&report, usize::MAX, usize::MAX) + "\n",
         };
         Ok((text, left == 0))
     })
@@ -83,7 +86,7 @@ fn screen_size() -> Option<(usize, usize)> {
     Some((size.ws_col.into(), size.ws_row.into()))
 }
 
-fn render(report: &TopReport, (width, height): (usize, usize)) -> String {
+fn render(report: &TopReport, width: usize, height: usize) -> String {
     let per_second = |amount: u64| (amount as f64 * 1e6 / report.interval_us.max(1) as f64).round() as u64;
     let row = |[requests, errors, read, written, mean, max]: [&str; 6], name: &str| {
         let name = fit(&printable(name).to_string(), width.saturating_sub(FIGURES_WIDTH));
@@ -150,7 +153,7 @@ mod tests {
             paths: rows,
             ..TopReport::default()
         };
-        let text = render(&report, (80, 25));
+        let text = render(&report, 80, 25);
         assert!(text.starts_with("In flight: none; 2 requests not counted\n"), "{text}");
         assert_eq!((text.lines().count(), text.lines().map(str::len).max()), (24, Some(80)), "{text}");
         let words: Vec<_> = text.lines().last().unwrap().split_whitespace().collect();
@@ -158,6 +161,6 @@ mod tests {
             [words[0], words[1], words[words.len() - 3], words[words.len() - 2]],
             ["100", "3", "2.0ms", "1.50s"]
         );
-        assert_eq!(render(&report, (usize::MAX, usize::MAX)).matches("/end\n").count(), 31);
+        assert_eq!(render(&report, usize::MAX, usize::MAX).matches("/end\n").count(), 31);
     }
 }

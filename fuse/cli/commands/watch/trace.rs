@@ -5,14 +5,14 @@ use std::time::Duration;
 use chrono::DateTime;
 use clap::Args;
 use nexus::config::input;
+use nexus_control::{Reply, Request, TracedRequest, calls};
 use nexus_kernel::util::text::printable;
 use serde_json::json;
 
-use super::{json_line, latency, watch};
+use super::stream::{json_line, latency, watch};
 use crate::args::VolumeSelector;
+use crate::exit::CommandResult;
 use crate::output::{Format, count};
-use crate::{CommandResult, find};
-use nexus_control::{Reply, Request, TracedRequest};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -52,7 +52,7 @@ pub fn run(args: &TraceArgs) -> CommandResult {
             && args.slower_than.is_none_or(|limit| Duration::from_nanos(request.duration_ns) > limit)
     };
     watch(&args.volume, &Request::Trace, |part| {
-        let Reply::Trace { requests, lost } = part else { return Err(find::unexpected(&part)) };
+        let Reply::Trace { requests, lost } = part else { return Err(calls::unexpected(&part)) };
         let mut text = match lost {
             0 => String::new(),
             _ if json => json_line(&json!({ "lost": lost }))?,

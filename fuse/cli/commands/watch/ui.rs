@@ -6,16 +6,17 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nexus_control::{Request, TlsIdentity, calls};
+use nexus_dashboard::LINK_LIFETIME;
+use nexus_dashboard::http::parse_address;
+use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use serde_json::json;
 
-use crate::CommandResult;
 use crate::args::{VolumeSelector, typed_path};
+use crate::exit::CommandResult;
 use crate::find::{self, STEP_TIMEOUT};
 use crate::output::{Format, print_line, warn};
-use nexus_control::{Reply, Request, TlsIdentity};
-use nexus_dashboard::LINK_LIFETIME;
-use nexus_dashboard::http::parse_address;
 
 const MAX_PEM_BYTES: usize = 64 << 10;
 
@@ -63,7 +64,8 @@ pub fn run(args: &UiArgs) -> CommandResult {
     let volume = find::by_name(args.volume.name(), None)?;
     // The server would refuse too, but only after it has received the private key.
     if volume.is_on_server() || volume.remote().is_some() {
-        return Err("the dashboard is served by the volume's own daemon: run `nexus-fuse ui` on the server".to_owned());
+        return Err(error!(InvalidInput, "the dashboard is served by the volume's own daemon")
+            .hint("run `nexus-fuse ui` on the server"));
     }
     if args.stop {
         volume.request(&Request::UiStop, STEP_TIMEOUT)?;
@@ -77,10 +79,7 @@ pub fn run(args: &UiArgs) -> CommandResult {
         volume.request(&Request::UiListen { address, host: args.host.clone(), tls }, STEP_TIMEOUT)?;
     }
     let read_only = args.read_only || volume.check_writable().is_err();
-    let url = match volume.request(&Request::Ui { read_only }, STEP_TIMEOUT)? {
-        Reply::Text { text } => text,
-        other => return Err(find::unexpected(&other)),
-    };
+    let url = volume.call(calls::dashboard_link(read_only))?;
     if std::io::stdout().is_terminal() && !args.format.json {
         warn(&format!("open this link within {} minutes; it works once", LINK_LIFETIME.as_secs() / 60));
     }
@@ -88,9 +87,11 @@ pub fn run(args: &UiArgs) -> CommandResult {
     args.format.print(&[url], &json)
 }
 
-fn read_pem(path: &Path) -> Result<String, String> {
+fn read_pem(path: &Path) -> CodedResult<String> {
     match File::open(path).and_then(|file| std::io::read_to_string(file.take(MAX_PEM_BYTES as u64 + 1))) {
-        Ok(text) if text.len() > MAX_PEM_BYTES => Err(format!("{} is too large for a PEM file", printable(path))),
-        read => read.map_err(|error| format!("cannot read the PEM file {}: {error}", printable(path))),
+        Ok(text) if text.len() > MAX_PEM_BYTES => {
+            Err(error!(LimitExceeded, "{} is too large for a PEM file", printable(path)))
+        }
+        read => read.with_context(|| format!("cannot read the PEM file {}", printable(path))),
     }
 }

@@ -6,16 +6,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use nexus_control::calls::{self, Preparation};
+use nexus_errors::CodedError;
 use nexus_kernel::util::text::printable;
+use nexus_mount::adapter::Ownership;
+use nexus_mount::{confine, mounting as mount};
 use nexus_remote::{ConnectErrorKind, ConnectOptions, RemoteFs};
-use nexus_services::api::jobs::{Assignment, JobRequest, JobResponse};
+use nexus_services::api::jobs::Assignment;
 use nexus_services::api::{Blob, Exit, Launch, RawPath};
 use nexus_services::{Stream, Watcher};
 use parking_lot::{Condvar, Mutex};
 
 use super::server::Server;
-use crate::{confine, mount};
-use nexus_mount::adapter::Ownership;
 
 /// The longest interval between reports. It bounds the delay of output and of a cancellation.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
@@ -84,10 +86,10 @@ impl<'a> Attempt<'a> {
     /// Waits for the server to prepare the command.
     fn prepare(&self) -> Option<Box<Launch>> {
         while self.is_wanted() {
-            match self.server.ask(JobRequest::Prepare { ticket: self.assignment.ticket.clone() }, MAX_TIMEOUT) {
-                Ok(JobResponse::Prepared(Some(launch))) => return Some(launch),
-                Ok(JobResponse::Prepared(None)) => {}
-                Ok(_) => break,
+            match self.server.call(calls::prepare_job(self.assignment.ticket.clone()), MAX_TIMEOUT) {
+                Ok(Preparation::Ready(launch)) => return Some(launch),
+                Ok(Preparation::Pending) => {}
+                Ok(Preparation::Lost) => break,
                 Err(_) => thread::sleep(RETRY_DELAY),
             }
         }
@@ -109,7 +111,7 @@ impl<'a> Attempt<'a> {
         // The worker's own id says nothing about who owns files on the server.
         let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let owner = confine::ownership(launch.user, Ownership { uid: Some(uid), gid: Some(gid) });
-        let serve = |device| mount::serve_remote_on(device, owner, fs.clone()).map_err(|error| error.to_string());
+        let serve = |device| mount::serve_remote_on(device, owner, fs.clone()).map_err(CodedError::from);
         match (confine::run(launch, hide, serve, &mut &*self), fs.finish()) {
             (Exit::Status(0), Err(error)) => Exit::Failed(format!("some of its writes are lost: {error}")),
             (exit, _) => exit,
@@ -126,12 +128,12 @@ impl<'a> Attempt<'a> {
             let output: Vec<_> = state.output.drain(..length).collect();
             let exit = state.exit.clone().filter(|_| state.output.is_empty());
             let (ticket, is_last) = (self.assignment.ticket.clone(), exit.is_some());
-            let request = JobRequest::Report { ticket, output: Blob(output.clone()), exit };
-            let send = || self.server.ask(request, self.timeout()).inspect_err(|_| thread::sleep(RETRY_DELAY));
+            let call = calls::report_job(ticket, Blob(output.clone()), exit);
+            let send = || self.server.call(call, self.timeout()).inspect_err(|_| thread::sleep(RETRY_DELAY));
             match parking_lot::MutexGuard::unlocked(&mut state, send) {
-                Ok(JobResponse::MayContinue(true)) if is_last => return,
-                Ok(JobResponse::MayContinue(true)) => state.confirmed = Instant::now(),
-                Ok(_) => state.is_lost = true,
+                Ok(true) if is_last => return,
+                Ok(true) => state.confirmed = Instant::now(),
+                Ok(false) => state.is_lost = true,
                 Err(error)
                     if state.confirmed.elapsed() > self.lease()
                         || state.exit.is_some() && self.is_stopping.load(Ordering::SeqCst) =>

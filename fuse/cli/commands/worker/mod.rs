@@ -12,16 +12,18 @@ use std::thread::{self, Scope, ScopedJoinHandle};
 use std::time::Duration;
 
 use clap::Args;
+use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
+use nexus_mount::daemon::run::{Event, SignalWatch, raise_file_limit};
+use nexus_mount::daemon::{logger, panics};
 use nexus_services::api::RawPath;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use self::attempt::Attempt;
 use self::server::Server;
 use crate::args::{hidden_mount_flag, typed_path};
-use crate::{CommandResult, connect};
-use nexus_mount::daemon::run::{Event, SignalWatch, raise_file_limit};
-use nexus_mount::daemon::{logger, panics};
+use crate::connect;
+use crate::exit::CommandResult;
 
 const MAX_NAME_BYTES: usize = 128;
 /// The pause after no server has answered.
@@ -52,9 +54,11 @@ pub struct WorkerArgs {
     hide: Vec<PathBuf>,
 }
 
-fn name(text: &str) -> Result<String, String> {
+fn name(text: &str) -> CodedResult<String> {
     let is_valid = (1..=MAX_NAME_BYTES).contains(&text.len()) && printable(text).to_string() == text;
-    is_valid.then(|| text.to_owned()).ok_or(format!("expected 1 to {MAX_NAME_BYTES} bytes, without control characters"))
+    is_valid
+        .then(|| text.to_owned())
+        .ok_or_else(|| error!(InvalidInput, "expected 1 to {MAX_NAME_BYTES} bytes, without control characters"))
 }
 
 /// Runs the command.
@@ -63,12 +67,11 @@ pub fn run(args: &WorkerArgs) -> CommandResult {
     let token_files =
         flags.token_file.clone().into_iter().chain(std::env::var_os("NEXUS_TOKEN_FILE").map(PathBuf::from));
     let host_name = || name(&rustix::system::uname().nodename().to_string_lossy());
-    let resolve =
-        |path: &PathBuf| path.canonicalize().map_err(|error| format!("cannot access {}: {error}", printable(path)));
+    let resolve = |path: &PathBuf| path.canonicalize().with_context(|| format!("cannot access {}", printable(path)));
     let hidden = args.hide.iter().map(resolve).collect::<Result<Vec<_>, _>>()?;
     let worker = Worker {
         servers: Server::each_of(flags.endpoint()?),
-        name: args.name.clone().map_or_else(host_name, Ok).map_err(|why| format!("give --name: {why}"))?,
+        name: args.name.clone().map_or_else(host_name, Ok).context("give --name")?,
         slots: args.slots.map_or_else(|| thread::available_parallelism().map_or(1, usize::from), usize::from),
         hide: token_files.filter_map(|file| file.canonicalize().ok()).chain(hidden).map(RawPath).collect(),
         is_stopping: Arc::default(),
@@ -77,7 +80,7 @@ pub fn run(args: &WorkerArgs) -> CommandResult {
     raise_file_limit();
     let (events, receiver) = mpsc::channel();
     panics::watch(events.clone());
-    let failed = |error| format!("cannot install signal handlers: {error}");
+    let failed = |error: std::io::Error| CodedError::from(error).context("cannot install signal handlers");
     // A signal to the whole control group ends the commands at once, which must not count as their failure.
     for signal in [SIGTERM, SIGINT] {
         signal_hook::flag::register(signal, worker.is_stopping.clone()).map_err(failed)?;
@@ -104,7 +107,7 @@ struct Worker {
 impl Worker {
     /// Takes jobs from one server for as long as that answers, and then from the next. Returns at a signal, or when
     /// all servers have refused this worker.
-    fn take_jobs<'a>(&'a self, scope: &'a Scope<'a, '_>, events: &Receiver<Event>) -> Result<(), String> {
+    fn take_jobs<'a>(&'a self, scope: &'a Scope<'a, '_>, events: &Receiver<Event>) -> CodedResult<()> {
         let mut running: Vec<ScopedJoinHandle<'_, ()>> = Vec::new();
         let (mut pause, mut failures, mut refusals) = (Duration::ZERO, 0, 0);
         for server in self.servers.iter().cycle() {
@@ -130,12 +133,12 @@ impl Worker {
                 if let Some(assignment) = taken {
                     let run = move || Attempt::new(server, assignment, &self.is_stopping).run(self.hide.clone());
                     let spawned = thread::Builder::new().name("job".into()).spawn_scoped(scope, run);
-                    running.push(spawned.map_err(|error| format!("cannot start a thread: {error}"))?);
+                    running.push(spawned.context("cannot start a thread")?);
                 }
             };
             (failures, refusals) = (failures + 1, if server.has_refused(&problem) { refusals + 1 } else { 0 });
             if refusals == self.servers.len() {
-                return Err(problem.to_string());
+                return Err(problem.into());
             }
             if failures <= self.servers.len() {
                 tracing::warn!("cannot take jobs, and will keep trying: {problem}");

@@ -4,13 +4,11 @@ use std::fmt;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
+use nexus_control::calls::{self, Call};
+use nexus_control::{Client, ControlError};
 use nexus_kernel::util::text::printable;
 use nexus_remote::{ConnectErrorKind, Endpoint, tls};
-use nexus_services::api::jobs::{Assignment, JobRequest, JobResponse};
-use nexus_services::api::{self, Response};
-
-use crate::{find, services};
-use nexus_control::{Client, ControlError, Reply, Request};
+use nexus_services::api::jobs::Assignment;
 
 /// How long the server holds a request for a job while it has none. It bounds the delay of a worker's exit.
 const TAKE_WAIT_MS: u64 = 1000;
@@ -27,20 +25,13 @@ impl Server {
         addresses.into_iter().map(one).map(Server).collect()
     }
 
-    pub fn ask(&self, request: JobRequest, timeout: Duration) -> Result<JobResponse, ControlError> {
-        let request = Request::Services { ask: api::Request::Jobs { ask: Box::new(request) } };
-        match Client::of_endpoint(self.0.clone()).ask(&request, timeout)? {
-            Reply::Services { answer: Response::Jobs(answer) } => Ok(*answer),
-            other => Err(ControlError::Refused(find::unexpected(&other))),
-        }
+    pub fn call<T>(&self, call: Call<T>, timeout: Duration) -> Result<T, ControlError> {
+        Client::of_endpoint(self.0.clone()).call(call, timeout)
     }
 
     /// Waits a moment for a job.
     pub fn take(&self, worker: &str) -> Result<Option<Assignment>, ControlError> {
-        match self.ask(JobRequest::Take { worker: worker.to_owned(), wait_ms: TAKE_WAIT_MS }, TAKE_TIMEOUT)? {
-            JobResponse::Taken(taken) => Ok(taken),
-            other => Err(ControlError::Refused(services::unexpected(Response::Jobs(Box::new(other))))),
-        }
+        self.call(calls::take_job(worker.to_owned(), TAKE_WAIT_MS), TAKE_TIMEOUT)
     }
 
     /// Whether a request has failed for a reason that no retry removes, such as a revoked token.

@@ -1,12 +1,12 @@
 //! `nexus-fuse zone audit`: lists the zones that were destroyed or recovered on this node.
 
 use clap::Args;
+use nexus_control::calls;
 use serde_json::{Value, json};
 
-use super::{CommonArgs, send, text_of, volume_of};
-use crate::CommandResult;
+use super::common::{CommonArgs, volume_of};
+use crate::exit::CommandResult;
 use crate::output::table;
-use nexus_control::ZoneRequest;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -23,7 +23,7 @@ pub struct AuditArgs {
 
 /// Runs the command.
 pub fn run(args: &AuditArgs) -> CommandResult {
-    let text = text_of(send(&volume_of(args.common.mount.as_deref())?, ZoneRequest::Audit)?)?;
+    let text = volume_of(args.common.mount.as_deref())?.call(calls::zone_audit())?;
     let entries = text.lines().filter_map(|line| line.split_once(' '));
     let json: Value = entries.clone().map(|(time, message)| json!({ "time": time, "message": message })).collect();
     let rows = entries.map(|(time, message)| [time.to_owned(), message.to_owned()]);

@@ -1,10 +1,10 @@
 //! `nexus-fuse zone create`: creates an empty zone without mounting it.
 
 use clap::Args;
+use nexus_control::calls;
 
-use super::{CommonArgs, Outcome, send, text_of, volume_of};
-use crate::CommandResult;
-use nexus_control::ZoneRequest;
+use super::common::{CommonArgs, Outcome, volume_of};
+use crate::exit::CommandResult;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -24,9 +24,10 @@ pub struct CreateArgs {
 
 /// Runs the command.
 pub fn run(args: &CreateArgs) -> CommandResult {
-    let (volume, name) = (volume_of(args.common.mount.as_deref())?, &args.name);
+    let volume = volume_of(args.common.mount.as_deref())?;
+    let name = &args.name;
     let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-    let id = text_of(send(&volume, ZoneRequest::Create { name: name.clone(), owner })?)?;
+    let id = volume.call(calls::create_zone(name.clone(), owner))?;
     let message = format!("created zone {name} ({id}); mount it with `nexus-fuse zone mount`");
     Outcome::message(name, message).with("id", id).print(args.common.format)
 }

@@ -3,10 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nexus_control::calls;
+use nexus_errors::error;
 
-use super::{CommonArgs, Outcome, text_of};
-use crate::CommandResult;
-use nexus_control::ZoneRequest;
+use super::common::{CommonArgs, Outcome};
+use crate::exit::CommandResult;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -49,12 +50,13 @@ pub fn run(args: &DestroyArgs) -> CommandResult {
             } else {
                 format!("give the zone's name: `nexus-fuse zone destroy {}{flag} --yes`", target.key)
             };
-            return Err(format!(
+            return Err(error!(
+                InvalidInput,
                 "this would permanently delete all files of zone {zone} on {scope}. To confirm, {confirm}"
             ));
         }
         let user = rustix::process::getuid().as_raw();
-        let result = text_of(target.send(|name| ZoneRequest::Destroy { name, here, user })?)?;
+        let result = target.call(|name| calls::destroy_zone(name, here, user))?;
         Ok(Outcome::message(zone, format!("zone {zone}: {result}")))
     })
 }

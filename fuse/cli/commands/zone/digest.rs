@@ -1,11 +1,11 @@
 //! `nexus-fuse zone digest`: prints a checksum of a zone's state.
 
 use clap::Args;
+use nexus_control::calls;
 use serde_json::json;
 
-use super::{Outcome, ZoneSelector, text_of};
-use crate::CommandResult;
-use nexus_control::ZoneRequest;
+use super::common::{Outcome, ZoneSelector};
+use crate::exit::CommandResult;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -25,7 +25,7 @@ pub struct DigestArgs {
 /// Runs the command.
 pub fn run(args: &DigestArgs) -> CommandResult {
     args.selector.run("computing the checksum", |target, zone| {
-        let line = text_of(target.send(|name| ZoneRequest::Digest { name })?)?;
+        let line = target.call(calls::zone_digest)?;
         let (digest, index) = line.split_once(" at ").unwrap_or((&line, ""));
         let json = json!({ "zone": zone, "digest": digest, "index": index.parse::<u64>().ok() });
         Ok(Outcome { line, json })

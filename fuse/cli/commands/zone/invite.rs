@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
+use nexus_control::calls;
 use serde_json::json;
 
-use super::{Outcome, ZoneSelector, parse_ttl, text_of};
-use crate::CommandResult;
-use nexus_control::ZoneRequest;
+use super::common::{Outcome, ZoneSelector, parse_ttl};
+use crate::exit::CommandResult;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -32,8 +32,7 @@ pub struct InviteArgs {
 /// Runs the command.
 pub fn run(args: &InviteArgs) -> CommandResult {
     args.selector.run("creating an invitation", |target, zone| {
-        let (ttl_sec, witness) = (args.ttl.as_secs(), args.witness);
-        let invite = text_of(target.send(|name| ZoneRequest::Invite { name, ttl_sec, witness })?)?;
+        let invite = target.call(|name| calls::invite(name, args.ttl.as_secs(), args.witness))?;
         Ok(Outcome { json: json!({ "zone": zone, "invitation": invite }), line: invite })
     })
 }

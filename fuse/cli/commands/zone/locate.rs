@@ -4,10 +4,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 use nexus::config::input;
-
-use super::{CommonArgs, Outcome};
-use crate::CommandResult;
 use nexus_control::ZoneRequest;
+use nexus_errors::{ErrorCode, OrCode};
+
+use super::common::{CommonArgs, Outcome};
+use crate::exit::CommandResult;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -39,7 +40,7 @@ pub fn run(args: &LocateArgs) -> CommandResult {
         Some(address) => (Some(&*args.first), args.second.clone(), address),
         None => (None, args.first.to_string_lossy().into_owned(), &args.second),
     };
-    let address = input::peer_address(address)?;
+    let address = input::peer_address(address).or_code(ErrorCode::InvalidInput)?;
     args.common.run(zone, "contacting the member", |target, zone| {
         target.send(|name| ZoneRequest::Locate { name, member: member.clone(), address: address.clone() })?;
         Ok(Outcome::message(zone, format!("found {member} at {address}; the other members of {zone} will be told")))

@@ -3,13 +3,15 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use nexus_kernel::Timestamp;
-
-use super::{ZoneList, probe, volume_of};
-use crate::output::{Format, table};
-use crate::{CommandResult, connect, find};
+use nexus_control::calls::Zones;
 use nexus_control::{FailedZoneStatus, SharedZoneStatus, UnjoinedZone};
+use nexus_kernel::Timestamp;
 use nexus_mount::daemon::logger::rfc3339;
+
+use super::common::{probe, volume_of};
+use crate::exit::CommandResult;
+use crate::output::{Format, table};
+use crate::{connect, find, lookup};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -37,11 +39,11 @@ pub struct LsArgs {
 /// Runs the command.
 pub fn run(args: &LsArgs) -> CommandResult {
     let volumes = match (&args.path, &args.mount) {
-        (Some(path), _) => vec![find::of_path(path)?.0],
+        (Some(path), _) => vec![lookup::of_path(path)?.0],
         (None, None) if !connect::has_server() && find::mounted()?.len() > 1 => find::mounted()?,
         (None, mount) => vec![volume_of(mount.as_deref())?],
     };
-    let mut all = ZoneList::default();
+    let mut all = Zones::default();
     for volume in &volumes {
         let listed = probe(volume)?;
         all.zones.extend(listed.zones.into_iter().filter(|zone| zone.trashed_since.is_some() == args.trash));

@@ -25,11 +25,11 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use crate::{CommandResult, help};
-
-use common::{CommonArgs, MemberSelector, Target, ZoneList, ZonePath, ZoneSelector, probe};
-pub(super) use common::{Outcome, list, parse_ttl, send, text_of, volume_of};
+use crate::exit::CommandResult;
+use crate::help;
 use eventual::{conflicts, offline, pin, sync};
+
+pub(super) use common::{Outcome, parse_ttl, volume_of};
 pub(super) use ls::zone_table;
 pub(super) use mode::{describe_ids, describe_mode, parse_mode};
 pub(super) use mount::{check_on_mount, on_empty_directory};

@@ -5,10 +5,12 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use nexus::config::input;
 use nexus::zones::{ZoneIds, ZoneMode};
+use nexus_control::{ZoneRequest, calls};
+use nexus_errors::{CodedResult, error};
 
-use super::{CommonArgs, Outcome, Target, list};
-use crate::CommandResult;
-use nexus_control::ZoneRequest;
+use super::common::{CommonArgs, Outcome, Target};
+use crate::exit::CommandResult;
+use crate::services::seconds;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -59,7 +61,8 @@ pub fn run(args: &ModeArgs) -> CommandResult {
         (mode, _) => (word, mode),
     };
     if args.keep.is_some() && mode != Some(ZoneMode::Eventual) {
-        return Err("--keep goes with the mode eventual: `nexus-fuse zone mode ZONE eventual --keep TIME`".to_owned());
+        return Err(error!(InvalidInput, "--keep goes with the mode eventual")
+            .hint("`nexus-fuse zone mode ZONE eventual --keep TIME`"));
     }
     let Some(mode) = mode else { return args.common.run(word, "reading the zone's mode", show) };
     args.common.run(word, "changing the zone's mode", |target, zone| {
@@ -72,20 +75,21 @@ pub fn run(args: &ModeArgs) -> CommandResult {
     })
 }
 
-fn show(target: &Target, zone: &str) -> Result<Outcome, String> {
-    let found = list(&target.volume, ZoneRequest::List)?.zones.into_iter().find(|found| found.id == target.zone.id);
-    let mode = found.ok_or_else(|| format!("zone {zone} is not open: see `nexus-fuse zone ls`"))?.mode;
+fn show(target: &Target, zone: &str) -> CodedResult<Outcome> {
+    let found = target.volume.call(calls::list_zones())?.zones.into_iter().find(|found| found.id == target.zone.id);
+    let mode =
+        found.ok_or_else(|| error!(InvalidState, "zone {zone} is not open").hint("see `nexus-fuse zone ls`"))?.mode;
     Ok(Outcome::message(zone, mode.clone()).with("mode", mode))
 }
 
-fn parse_retention(text: &str) -> Result<u64, String> {
-    let seconds = input::whole_seconds(text, input::duration_with_unit(text)?)?;
-    if seconds == 0 { Err("it must be at least 1s".to_owned()) } else { Ok(seconds) }
+fn parse_retention(text: &str) -> CodedResult<u64> {
+    let seconds = seconds(text)?;
+    if seconds == 0 { Err(error!(InvalidInput, "it must be at least 1s")) } else { Ok(seconds) }
 }
 
 /// Parses a zone's mode.
-pub fn parse_mode(text: &str) -> Result<ZoneMode, String> {
-    ZoneMode::named(&input::keyword(text)).ok_or_else(|| "expected strong, fast or eventual".to_owned())
+pub fn parse_mode(text: &str) -> CodedResult<ZoneMode> {
+    ZoneMode::named(&input::keyword(text)).ok_or_else(|| error!(InvalidInput, "expected strong, fast or eventual"))
 }
 
 /// A mode's name and meaning. A newer daemon may report one that this build does not know.

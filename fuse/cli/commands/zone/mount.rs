@@ -4,12 +4,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nexus_control::ZoneRequest;
+use nexus_errors::{CodedError, CodedResult, Context, error};
 
-use super::{Outcome, Target, send};
+use super::common::{Outcome, Target};
+use crate::exit::CommandResult;
 use crate::output::Format;
 use crate::progress::Progress;
-use crate::{CommandResult, find, rooted};
-use nexus_control::ZoneRequest;
+use crate::{find, lookup, rooted};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -75,7 +77,7 @@ impl ZoneAndPath {
                 Some(_) => Target::find(Some(&self.first), volume.data.as_deref())?,
                 None => Target::only(volume.clone(), |in_trash| in_trash || !from_trash)?,
             };
-            Progress::during("mounting the zone", || send(volume, ZoneRequest::Mount { name: target.key, inode }))?;
+            Progress::during("mounting the zone", || volume.send(ZoneRequest::Mount { name: target.key, inode }))?;
             Ok(Outcome::mounted(&target.zone.name, path).with("id", target.zone.id))
         })?;
         outcome.print(self.format)
@@ -83,17 +85,17 @@ impl ZoneAndPath {
 }
 
 /// Fails unless the directory, or its parent if it is missing, is on a Nexus mount.
-pub fn check_on_mount(directory: &Path) -> Result<(), String> {
+pub fn check_on_mount(directory: &Path) -> CodedResult<()> {
     let parent = directory.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    find::of_path(if directory.exists() { directory } else { parent }).map(drop)
+    lookup::of_path(if directory.exists() { directory } else { parent }).map(drop)
 }
 
 /// Calls `mount` with the volume, the path and the inode number of an empty directory. A missing directory is
 /// created, and on a mount removed again if that fails.
 pub fn on_empty_directory(
     wanted: &Path,
-    mount: impl FnOnce(&find::Volume, &Path, u64) -> Result<Outcome, String>,
-) -> Result<Outcome, String> {
+    mount: impl FnOnce(&find::Volume, &Path, u64) -> CodedResult<Outcome>,
+) -> CodedResult<Outcome> {
     if let Some((volume, path)) = rooted::locate(wanted) {
         return mount(&volume, &path, rooted::make_directory(&volume, &path)?);
     }
@@ -101,7 +103,7 @@ pub fn on_empty_directory(
     if is_new {
         // Do not create a directory outside Nexus.
         check_on_mount(wanted)?;
-        std::fs::create_dir(wanted).map_err(|error| format!("cannot create {}: {error}", wanted.display()))?;
+        std::fs::create_dir(wanted).with_context(|| format!("cannot create {}", wanted.display()))?;
     }
     let result = empty_directory(wanted).and_then(|(volume, path, inode)| mount(&volume, &path, inode));
     if result.is_err() && is_new {
@@ -113,13 +115,15 @@ pub fn on_empty_directory(
 
 /// Checks that `wanted` is an empty directory, or the mount point of a zone that this node has not joined. Returns its
 /// volume, canonical path and inode number.
-fn empty_directory(wanted: &Path) -> Result<(find::Volume, PathBuf, u64), String> {
-    let (volume, path) = find::containing_zones(wanted)?;
+fn empty_directory(wanted: &Path) -> CodedResult<(find::Volume, PathBuf, u64)> {
+    let (volume, path) = lookup::containing_zones(wanted)?;
     volume.check_writable()?;
     if volume.mount.as_ref().is_some_and(|mount| mount.is_zone() && mount.target == path) {
-        return Err(format!("a zone is mounted at {} already: see `nexus-fuse zone ls`", path.display()));
+        return Err(
+            error!(InvalidState, "a zone is mounted at {} already", path.display()).hint("see `nexus-fuse zone ls`")
+        );
     }
-    let failed = |error| format!("{}: {error}", path.display());
+    let failed = |error: std::io::Error| CodedError::from(error).context(path.display());
     let metadata = path.symlink_metadata().map_err(failed)?;
     let first = std::fs::read_dir(&path).and_then(|mut entries| entries.next().transpose());
     let is_empty = match first {
@@ -129,7 +133,7 @@ fn empty_directory(wanted: &Path) -> Result<(find::Volume, PathBuf, u64), String
         Err(error) => return Err(failed(error)),
     };
     if !metadata.is_dir() || !is_empty {
-        return Err(format!("{} is not an empty directory", path.display()));
+        return Err(error!(InvalidState, "{} is not an empty directory", path.display()));
     }
     Ok((volume, path, metadata.ino()))
 }

@@ -1,10 +1,10 @@
 //! `nexus-fuse zone open`: lets members of a parent zone join without an invitation.
 
 use clap::Args;
-
-use super::{Outcome, ZoneSelector};
-use crate::CommandResult;
 use nexus_control::ZoneRequest;
+
+use super::common::{Outcome, ZoneSelector};
+use crate::exit::CommandResult;
 
 const EXAMPLES: &str = "\
 Examples:

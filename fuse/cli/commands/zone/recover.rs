@@ -3,10 +3,11 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_control::calls;
+use nexus_errors::error;
 
-use super::{CommonArgs, Outcome, text_of};
-use crate::CommandResult;
-use nexus_control::ZoneRequest;
+use super::common::{CommonArgs, Outcome};
+use crate::exit::CommandResult;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -39,10 +40,11 @@ pub struct RecoverArgs {
 pub fn run(args: &RecoverArgs) -> CommandResult {
     args.common.run(args.zone.as_deref(), "recovering the zone", |target, zone| {
         if args.yes && args.zone.is_none() {
-            return Err(format!("this can't be undone, so name the zone: `nexus-fuse zone recover {zone} --yes`"));
+            return Err(error!(InvalidInput, "this can't be undone, so name the zone")
+                .hint(format!("`nexus-fuse zone recover {zone} --yes`")));
         }
-        let (keep, yes, user) = (args.keep.clone(), args.yes, rustix::process::getuid().as_raw());
-        let result = text_of(target.send(|name| ZoneRequest::Recover { name, keep, yes, user })?)?;
+        let user = rustix::process::getuid().as_raw();
+        let result = target.call(|name| calls::recover_zone(name, args.keep.clone(), args.yes, user))?;
         Ok(Outcome::message(zone, format!("zone {zone}: {result}")))
     })
 }

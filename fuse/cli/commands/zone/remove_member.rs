@@ -1,10 +1,10 @@
 //! `nexus-fuse zone remove-member`: removes a member, even if it is down.
 
 use clap::Args;
-
-use super::MemberSelector;
-use crate::CommandResult;
 use nexus_control::ZoneRequest;
+
+use super::common::MemberSelector;
+use crate::exit::CommandResult;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -4,11 +4,12 @@ use std::path::PathBuf;
 
 use clap::Args;
 use nexus::config::input;
-
-use super::{CommonArgs, Outcome};
-use crate::CommandResult;
-use crate::output::count;
 use nexus_control::ZoneRequest;
+use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
+
+use super::common::{CommonArgs, Outcome};
+use crate::exit::CommandResult;
+use crate::output::count;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -36,7 +37,8 @@ pub fn run(args: &ReplicasArgs) -> CommandResult {
     args.common.run(args.second.map(|_| &*args.first), "updating the zone", |target, zone| {
         let replicas = args.second.or_else(|| args.first.to_str()?.trim().parse().ok());
         let replicas = replicas.filter(|replicas| (1..=MAX_REPLICAS).contains(replicas)).ok_or_else(|| {
-            format!("give a number of copies from 1 to {MAX_REPLICAS}: `nexus-fuse zone replicas [ZONE] COUNT`")
+            error!(InvalidInput, "give a number of copies from 1 to {MAX_REPLICAS}")
+                .hint("`nexus-fuse zone replicas [ZONE] COUNT`")
         })?;
         target.send(|name| ZoneRequest::SetReplicas { name, replicas })?;
         let message = format!("zone {zone} now keeps its content on {}", count(replicas.into(), "node"));
@@ -47,7 +49,9 @@ pub fn run(args: &ReplicasArgs) -> CommandResult {
 const MAX_REPLICAS: u32 = 16;
 
 /// Parses a replication factor.
-pub fn parse_replicas(text: &str) -> Result<u32, String> {
-    let replicas = u32::try_from(input::count(text)?).ok().filter(|replicas| (1..=MAX_REPLICAS).contains(replicas));
-    replicas.ok_or_else(|| format!("expected a number from 1 to {MAX_REPLICAS}"))
+pub fn parse_replicas(text: &str) -> CodedResult<u32> {
+    let replicas = u32::try_from(input::count(text).or_code(ErrorCode::InvalidInput)?)
+        .ok()
+        .filter(|replicas| (1..=MAX_REPLICAS).contains(replicas));
+    replicas.ok_or_else(|| error!(InvalidInput, "expected a number from 1 to {MAX_REPLICAS}"))
 }

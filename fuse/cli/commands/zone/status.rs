@@ -1,15 +1,16 @@
 //! `nexus-fuse zone status`: shows a zone's health and members.
 
 use clap::Args;
-use nexus_kernel::Timestamp;
-
-use super::ls::{open_error, state};
-use super::{Target, ZoneSelector, describe_ids, describe_mode, probe, volume_of};
-use crate::CommandResult;
-use crate::commands::status::condition_line;
-use crate::output::{count, duration, field, section, size, table};
 use nexus_control::{OfflineWork, SharedZoneStatus, ZoneMember};
+use nexus_errors::{CodedError, ErrorCode, error};
+use nexus_kernel::Timestamp;
 use nexus_mount::daemon::logger::rfc3339;
+
+use super::common::{Target, ZoneSelector, probe, volume_of};
+use super::ls::{open_error, state};
+use super::mode::{describe_ids, describe_mode};
+use crate::exit::CommandResult;
+use crate::output::{condition_line, count, duration, field, section, size, table};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -51,8 +52,9 @@ pub fn run(args: &StatusArgs) -> CommandResult {
     if zones.is_empty() {
         return Err(lines
             .pop()
+            .map(|why| CodedError::new(ErrorCode::InvalidState, why))
             .or(error)
-            .unwrap_or_else(|| "the zone no longer exists: see `nexus-fuse zone ls`".to_owned()));
+            .unwrap_or_else(|| error!(NotFound, "the zone no longer exists").hint("see `nexus-fuse zone ls`")));
     }
     lines.extend(zones.iter().map(|zone| describe(zone, args.verbose)).collect::<Vec<_>>().join(&String::new()));
     args.selector.common.format.print(&lines, &zones)

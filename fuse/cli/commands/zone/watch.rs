@@ -5,12 +5,13 @@ use std::process::ExitCode;
 
 use clap::Args;
 use nexus::config::input;
+use nexus_control::{ZoneChange, calls};
+use nexus_errors::{ErrorCode, OrCode};
 use nexus_kernel::util::text::printable;
 
-use super::{Target, ZoneSelector};
+use super::common::{Target, ZoneSelector};
+use crate::exit::CommandResult;
 use crate::output::escape_json;
-use crate::{CommandResult, find};
-use nexus_control::{Reply, ZoneChange, ZoneRequest};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -45,17 +46,15 @@ pub fn run(args: &WatchArgs) -> CommandResult {
     /// How long one request waits for a change.
     const WAIT_MS: u64 = 5000;
     let ZoneSelector { zone, common } = &args.selector;
-    let (target, json) = (Target::find(zone.as_deref(), common.mount.as_deref())?, common.format.json);
+    let target = Target::find(zone.as_deref(), common.mount.as_deref())?;
+    let json = common.format.json;
     let (mut from, mut left) = (args.from, args.count.unwrap_or(u64::MAX));
     let mut out = std::io::stdout().lock();
     while left > 0 {
         // The first request only fetches the zone's current position.
         let wait_ms = if from.is_none() { 0 } else { WAIT_MS };
-        let request = |name| ZoneRequest::Changes { name, from, member: args.member.clone(), wait_ms };
-        let (next, changes) = match target.send(request)? {
-            Reply::Changes { next, changes } => (next, changes),
-            other => return Err(find::unexpected(&other)),
-        };
+        let calls::Changes { next, changes } =
+            target.call(|name| calls::zone_changes(name, from, args.member.clone(), wait_ms))?;
         if from.is_none() && !json {
             eprintln!("watching from {next}");
         }
@@ -63,7 +62,7 @@ pub fn run(args: &WatchArgs) -> CommandResult {
         for change in changes.iter().take(usize::try_from(left).unwrap_or(usize::MAX)) {
             left -= 1;
             let line = if json {
-                serde_json::to_string(change).map(|json| escape_json(&json)).map_err(|e| e.to_string())?
+                serde_json::to_string(change).map(|json| escape_json(&json)).or_code(ErrorCode::Protocol)?
             } else {
                 line(change)
             };

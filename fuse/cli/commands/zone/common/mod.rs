@@ -7,19 +7,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use nexus::config::input;
 use nexus::zones::ZoneMode;
-use serde::Serialize;
+use nexus_control::calls::{self, Zones};
+use nexus_errors::{CodedResult, error};
 use serde_json::{Value, json};
 
-use crate::find::STEP_TIMEOUT;
+use crate::exit::CommandResult;
+use crate::find;
 use crate::output::Format;
 use crate::progress::Progress;
-use crate::{CommandResult, find};
-use nexus_control::{FailedZoneStatus, Reply, Request, SharedZoneStatus, UnjoinedZone, ZoneRequest};
+use crate::services::seconds;
 
 pub use path::ZonePath;
-pub use target::Target;
+pub use target::{Target, volume_of};
 
 /// The flags of most zone commands.
 #[derive(Args, Debug, Clone)]
@@ -37,7 +37,7 @@ impl CommonArgs {
         &self,
         zone: Option<&Path>,
         phase: &str,
-        command: impl FnOnce(&Target, &str) -> Result<Outcome, String>,
+        command: impl FnOnce(&Target, &str) -> CodedResult<Outcome>,
     ) -> CommandResult {
         self.run_on(&Target::find(zone, self.mount.as_deref())?, phase, command)
     }
@@ -47,7 +47,7 @@ impl CommonArgs {
         &self,
         target: &Target,
         phase: &str,
-        command: impl FnOnce(&Target, &str) -> Result<Outcome, String>,
+        command: impl FnOnce(&Target, &str) -> CodedResult<Outcome>,
     ) -> CommandResult {
         let outcome = Progress::during(phase, || command(target, &target.zone.name))?;
         outcome.with("id", target.zone.id.as_str()).print(self.format)
@@ -66,16 +66,16 @@ pub struct ZoneSelector {
 
 impl ZoneSelector {
     /// Calls [`CommonArgs::run`] for the selected zone.
-    pub fn run(&self, phase: &str, command: impl FnOnce(&Target, &str) -> Result<Outcome, String>) -> CommandResult {
+    pub fn run(&self, phase: &str, command: impl FnOnce(&Target, &str) -> CodedResult<Outcome>) -> CommandResult {
         self.common.run(self.zone.as_deref(), phase, command)
     }
 
     /// Finds the selected zone. Among several, the only eventual one is the default.
-    pub fn find_eventual(&self) -> Result<Target, String> {
+    pub fn find_eventual(&self) -> CodedResult<Target> {
         let mount = self.common.mount.as_deref();
         let only_eventual = || {
             let volume = volume_of(mount).ok().filter(|_| self.zone.is_none())?;
-            let mut zones = list(&volume, ZoneRequest::List).ok()?.zones;
+            let mut zones = volume.call(calls::list_zones()).ok()?.zones;
             zones.retain(|zone| zone.mode == ZoneMode::Eventual.name());
             let [only] = zones.as_slice() else { return None };
             Target::named(volume, &only.id).ok()
@@ -87,7 +87,7 @@ impl ZoneSelector {
     pub fn run_eventual(
         &self,
         phase: &str,
-        command: impl FnOnce(&Target, &str) -> Result<Outcome, String>,
+        command: impl FnOnce(&Target, &str) -> CodedResult<Outcome>,
     ) -> CommandResult {
         self.common.run_on(&self.find_eventual()?, phase, command)
     }
@@ -108,17 +108,14 @@ pub struct MemberSelector {
 
 impl MemberSelector {
     /// Calls `command` with the zone, its name and the member, and prints the message that it returns.
-    pub fn run(
-        &self,
-        phase: &str,
-        command: impl FnOnce(&Target, &str, &str) -> Result<String, String>,
-    ) -> CommandResult {
+    pub fn run(&self, phase: &str, command: impl FnOnce(&Target, &str, &str) -> CodedResult<String>) -> CommandResult {
         let word = self.second.as_ref().map(|_| &*self.first);
         let member = self.second.as_ref().unwrap_or(&self.first).to_string_lossy();
         self.common.run(word, phase, |target, zone| {
             // The user may have left out the member, and a member may have the same name as the zone.
             if word.is_none() && member == zone {
-                return Err(format!("{zone} is the zone: give the member after it (see `nexus-fuse zone status`)"));
+                return Err(error!(InvalidInput, "{zone} is the zone")
+                    .hint("give the member after it (see `nexus-fuse zone status`)"));
             }
             Ok(Outcome::message(zone, command(target, zone, &member)?).with("member", &*member))
         })
@@ -126,9 +123,9 @@ impl MemberSelector {
 }
 
 /// Parses the lifetime of an invitation.
-pub fn parse_ttl(text: &str) -> Result<Duration, String> {
-    match input::whole_seconds(text, input::duration_with_unit(text)?)? {
-        0 => Err("an invitation must be valid for at least 1s".to_owned()),
+pub fn parse_ttl(text: &str) -> CodedResult<Duration> {
+    match seconds(text)? {
+        0 => Err(error!(InvalidInput, "an invitation must be valid for at least 1s")),
         seconds => Ok(Duration::from_secs(seconds)),
     }
 }
@@ -165,55 +162,9 @@ impl Outcome {
     }
 }
 
-/// The zones of a volume.
-#[derive(Default, Serialize)]
-pub struct ZoneList {
-    pub zones: Vec<SharedZoneStatus>,
-    pub closed: Vec<FailedZoneStatus>,
-    pub elsewhere: Vec<UnjoinedZone>,
-}
-
-impl ZoneList {
-    /// Whether `path` is the mount point of a zone.
-    pub fn has_zone_at(&self, path: &Path) -> bool {
-        let open = self.zones.iter().flat_map(|zone| zone.places.iter().chain(&zone.mounts));
-        let closed = self.closed.iter().flat_map(|zone| &zone.places);
-        open.chain(closed).chain(self.elsewhere.iter().map(|zone| &zone.path)).any(|place| place == path)
-    }
-}
-
-/// Sends a request that lists zones.
-pub fn list(volume: &find::Volume, request: ZoneRequest) -> Result<ZoneList, String> {
-    match send(volume, request)? {
-        Reply::Zones { zones, closed, elsewhere } => Ok(ZoneList { zones, closed, elsewhere }),
-        other => Err(find::unexpected(&other)),
-    }
-}
-
 /// Lists the zones with the state of their members. Daemons of 0.1.0 (de83ad5) can only list them.
-pub fn probe(volume: &find::Volume) -> Result<ZoneList, String> {
-    list(volume, ZoneRequest::Probe).or_else(|_| list(volume, ZoneRequest::List))
-}
-
-/// The volume that `--mount` names, or else the nearest mount.
-pub fn volume_of(mount: Option<&Path>) -> Result<find::Volume, String> {
-    if mount.is_some() {
-        return find::by_name(mount, None);
-    }
-    find::nearest()
-}
-
-/// Sends a zone request to a volume's daemon.
-pub fn send(volume: &find::Volume, request: ZoneRequest) -> Result<Reply, String> {
-    volume.request(&Request::Zone { ask: request }, STEP_TIMEOUT)
-}
-
-/// Unwraps a [`Reply::Text`].
-pub fn text_of(reply: Reply) -> Result<String, String> {
-    match reply {
-        Reply::Text { text } => Ok(text),
-        other => Err(find::unexpected(&other)),
-    }
+pub fn probe(volume: &find::Volume) -> CodedResult<Zones> {
+    volume.call(calls::probe_zones()).or_else(|_| volume.call(calls::list_zones()))
 }
 
 #[cfg(test)]

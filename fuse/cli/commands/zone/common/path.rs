@@ -2,9 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use super::Target;
-use crate::rooted;
 use nexus_control::RawPath;
+use nexus_errors::{CodedResult, Context, error};
+
+use super::target::Target;
+use crate::rooted;
 
 /// A path in a zone. It need not exist.
 pub struct ZonePath {
@@ -16,15 +18,15 @@ pub struct ZonePath {
 
 impl ZonePath {
     /// Finds the zone of `path`. `follows` says whether a symbolic link at its end stands for its target.
-    pub fn find(path: &Path, follows: bool, mount: Option<&Path>) -> Result<ZonePath, String> {
+    pub fn find(path: &Path, follows: bool, mount: Option<&Path>) -> CodedResult<ZonePath> {
         let (target, full) = match rooted::locate(path) {
             Some((_, full)) => (Target::at(path, mount)?, full),
             None => {
-                let absolute = std::path::absolute(path).map_err(|error| format!("{}: {error}", path.display()))?;
+                let absolute = std::path::absolute(path).with_context(|| path.display())?;
                 let mut ancestors = absolute.ancestors().skip(usize::from(!follows));
                 let found =
                     ancestors.find_map(|dir| Some((dir.canonicalize().ok()?, absolute.strip_prefix(dir).ok()?)));
-                let (existing, rest) = found.ok_or_else(|| format!("{} is in no zone", path.display()))?;
+                let (existing, rest) = found.ok_or_else(|| error!(NotFound, "{} is in no zone", path.display()))?;
                 (Target::at(&existing, mount)?, existing.join(rest))
             }
         };

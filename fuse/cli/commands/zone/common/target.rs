@@ -2,9 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{ZoneList, list, send, volume_of};
+use nexus_control::ZoneRequest;
+use nexus_control::calls::{self, Call, Zones};
+use nexus_errors::{CodedError, CodedResult, ErrorCode, error};
+
 use crate::find::{self, Volume};
-use nexus_control::{Reply, ZoneRequest};
+use crate::lookup;
 
 /// The shortest id prefix that selects a zone.
 const MIN_ID_PREFIX: usize = 4;
@@ -40,8 +43,13 @@ impl ZoneRef {
 
 impl Target {
     /// Sends the request that `build` makes from the zone's key.
-    pub fn send(&self, build: impl FnOnce(String) -> ZoneRequest) -> Result<Reply, String> {
-        send(&self.volume, build(self.key.clone()))
+    pub fn send(&self, build: impl FnOnce(String) -> ZoneRequest) -> CodedResult<()> {
+        self.volume.send(build(self.key.clone()))
+    }
+
+    /// Sends the typed request that `build` makes from the zone's name or id.
+    pub fn call<T>(&self, build: impl FnOnce(String) -> Call<T>) -> CodedResult<T> {
+        self.volume.call(build(self.key.clone()))
     }
 
     /// The full form of a path from the zone's root. It stays relative if the zone is not mounted.
@@ -52,7 +60,7 @@ impl Target {
 
     /// Finds the zone that `word` names. A bare word is tried as a name first, then as a path. Without a word, the zone of the
     /// current directory is meant, or else the only zone.
-    pub fn find(word: Option<&Path>, mount: Option<&Path>) -> Result<Target, String> {
+    pub fn find(word: Option<&Path>, mount: Option<&Path>) -> CodedResult<Target> {
         let Some(word) = word else {
             return Target::at(Path::new("."), mount).or_else(|_| Target::only(volume_of(mount)?, |_| true));
         };
@@ -65,8 +73,8 @@ impl Target {
     }
 
     /// The volume's only zone among those that `is_eligible` accepts, given whether a zone is in the trash.
-    pub fn only(volume: Volume, is_eligible: impl Fn(bool) -> bool) -> Result<Target, String> {
-        let listed = list(&volume, ZoneRequest::List)?;
+    pub fn only(volume: Volume, is_eligible: impl Fn(bool) -> bool) -> CodedResult<Target> {
+        let listed = volume.call(calls::list_zones())?;
         let in_trash =
             |zone: &ZoneRef| listed.zones.iter().any(|open| open.id == zone.id && open.trashed_since.is_some());
         let mut zones: Vec<ZoneRef> =
@@ -77,54 +85,60 @@ impl Target {
         }
         match zones.as_slice() {
             [only] => Ok(Target::new(volume, &listed, only.clone(), None)),
-            [] => Err(format!("{} has no such zone: see `nexus-fuse zone ls`", volume.name())),
+            [] => Err(error!(NotFound, "{} has no such zone", volume.name()).hint("see `nexus-fuse zone ls`")),
             _ => {
                 let names: Vec<_> = zones.iter().map(|zone| zone.name.as_str()).collect();
-                Err(format!("{} has several zones ({}): give one by name or path", volume.name(), names.join(", ")))
+                Err(error!(InvalidInput, "{} has several zones ({})", volume.name(), names.join(", "))
+                    .hint("give one by name or path"))
             }
         }
     }
 
     /// The volume's zone with this name, or with this id prefix.
-    pub fn named(volume: Volume, word: &str) -> Result<Target, String> {
-        let listed = list(&volume, ZoneRequest::List)?;
+    pub fn named(volume: Volume, word: &str) -> CodedResult<Target> {
+        let listed = volume.call(calls::list_zones())?;
         let found: Vec<ZoneRef> = all_zones(&listed).into_iter().filter(|zone| zone.matches(word)).collect();
         match found.as_slice() {
             [one] => Ok(Target::new(volume, &listed, one.clone(), None)),
-            [] => Err(format!("this node is not a member of a zone named {word}: see `nexus-fuse zone ls`")),
+            [] => {
+                Err(error!(NotFound, "this node is not a member of a zone named {word}")
+                    .hint("see `nexus-fuse zone ls`"))
+            }
             _ => {
                 let ids: Vec<_> = found.iter().map(|zone| zone.id.as_str()).collect();
-                Err(format!("there are several zones named {word}: use an id prefix ({})", ids.join(", ")))
+                Err(error!(InvalidInput, "there are several zones named {word}")
+                    .hint(format!("use an id prefix ({})", ids.join(", "))))
             }
         }
     }
 
     /// The innermost zone that contains `path`. With `mount`, that mount's membership in the same zone.
-    pub(super) fn at(path: &Path, mount: Option<&Path>) -> Result<Target, String> {
-        let (volume, path) = find::of_path(path)?;
-        let (listed, path) = (list(&volume, ZoneRequest::List)?, PathBuf::from(&*path.to_string_lossy()));
+    pub(super) fn at(path: &Path, mount: Option<&Path>) -> CodedResult<Target> {
+        let (volume, path) = lookup::of_path(path)?;
+        let listed = volume.call(calls::list_zones())?;
+        let path = PathBuf::from(&*path.to_string_lossy());
         if let Some(not_joined) = listed.elsewhere.iter().find(|zone| zone.path == path) {
-            return Err(not_joined.advice());
+            return Err(CodedError::new(ErrorCode::NotFound, not_joined.advice()));
         }
         let zones = all_zones(&listed);
         let places = zones.iter().flat_map(|zone| zone.places.iter().map(move |place| (place, zone)));
         let innermost = places.filter(|(place, _)| path.starts_with(place)).max_by_key(|(place, _)| *place);
-        let (place, zone) =
-            innermost.ok_or_else(|| format!("{} is in no zone: see `nexus-fuse zone ls`", path.display()))?;
+        let (place, zone) = innermost
+            .ok_or_else(|| error!(NotFound, "{} is in no zone", path.display()).hint("see `nexus-fuse zone ls`"))?;
         match mount {
             Some(_) => Ok(Target { place: Some(place.clone()), ..Target::named(volume_of(mount)?, &zone.id)? }),
             None => Ok(Target::new(volume, &listed, zone.clone(), Some(place.clone()))),
         }
     }
 
-    fn new(volume: Volume, listed: &ZoneList, zone: ZoneRef, place: Option<PathBuf>) -> Target {
+    fn new(volume: Volume, listed: &Zones, zone: ZoneRef, place: Option<PathBuf>) -> Target {
         let is_unique = all_zones(listed).iter().filter(|other| other.matches(&zone.name)).count() == 1;
         let key = if is_unique { zone.name.clone() } else { zone.id.clone() };
         Target { volume, key, zone, place }
     }
 }
 
-fn all_zones(listed: &ZoneList) -> Vec<ZoneRef> {
+fn all_zones(listed: &Zones) -> Vec<ZoneRef> {
     let open = listed.zones.iter().map(|zone| ZoneRef {
         name: zone.name.clone(),
         id: zone.id.clone(),
@@ -137,4 +151,12 @@ fn all_zones(listed: &ZoneList) -> Vec<ZoneRef> {
         places: zone.places.clone(),
     });
     open.chain(closed).collect()
+}
+
+/// The volume that `--mount` names, or else the nearest mount.
+pub fn volume_of(mount: Option<&Path>) -> CodedResult<find::Volume> {
+    if mount.is_some() {
+        return find::by_name(mount, None);
+    }
+    find::nearest()
 }

@@ -5,12 +5,13 @@ use std::path::PathBuf;
 use clap::Args;
 use nexus::config::input;
 use nexus::zones::KeptVersion;
+use nexus_control::{ZoneConflictStatus, calls};
+use nexus_errors::{CodedResult, error};
 use serde_json::json;
 
-use crate::commands::zone::{CommonArgs, Outcome, ZonePath, ZoneSelector};
+use crate::commands::zone::common::{CommonArgs, Outcome, ZonePath, ZoneSelector};
+use crate::exit::CommandResult;
 use crate::output::table;
-use crate::{CommandResult, find};
-use nexus_control::{Reply, ZoneConflictStatus, ZoneRequest};
 
 const LIST_EXAMPLES: &str = "\
 Examples:
@@ -56,7 +57,7 @@ pub struct ResolveArgs {
 /// Runs `zone conflicts`.
 pub fn list(args: &ConflictsArgs) -> CommandResult {
     let target = args.selector.find_eventual()?;
-    let conflicts = conflicts_of(target.send(|name| ZoneRequest::Conflicts { name })?)?;
+    let conflicts = target.call(calls::list_conflicts)?;
     let row = |conflict: &ZoneConflictStatus| {
         let copy = conflict.copy.as_ref().and_then(|copy| copy.0.file_name());
         [
@@ -88,8 +89,9 @@ pub fn list(args: &ConflictsArgs) -> CommandResult {
 pub fn resolve(args: &ResolveArgs) -> CommandResult {
     let ZonePath { target, path } = ZonePath::find(&args.path, false, args.common.mount.as_deref())?;
     args.common.run_on(&target, "resolving the conflict", |target, zone| {
-        let reply = target.send(|name| ZoneRequest::Resolve { name, path, keep: args.keep })?;
-        let conflict = conflicts_of(reply)?.pop().ok_or("the daemon did not say which conflict it resolved")?;
+        let mut resolved = target.call(|name| calls::resolve_conflict(name, path, args.keep))?;
+        let conflict =
+            resolved.pop().ok_or_else(|| error!(Protocol, "the daemon did not say which conflict it resolved"))?;
         let (path, member) = (target.show(&conflict.path.0), &conflict.member);
         let message = match conflict.copy {
             None => format!("dismissed the conflict at {path}; no file was changed"),
@@ -102,17 +104,10 @@ pub fn resolve(args: &ResolveArgs) -> CommandResult {
     })
 }
 
-fn parse_version(text: &str) -> Result<KeptVersion, String> {
+fn parse_version(text: &str) -> CodedResult<KeptVersion> {
     match &*input::keyword(text) {
         "mine" => Ok(KeptVersion::Mine),
         "theirs" => Ok(KeptVersion::Theirs),
-        _ => Err("expected mine or theirs".to_owned()),
-    }
-}
-
-fn conflicts_of(reply: Reply) -> Result<Vec<ZoneConflictStatus>, String> {
-    match reply {
-        Reply::ZoneConflicts { conflicts } => Ok(conflicts),
-        other => Err(find::unexpected(&other)),
+        _ => Err(error!(InvalidInput, "expected mine or theirs")),
     }
 }

@@ -1,10 +1,10 @@
 //! `nexus-fuse zone offline` and `zone online`: disconnect this node from an eventual zone, and reconnect it.
 
 use clap::Args;
-
-use crate::CommandResult;
-use crate::commands::zone::{Outcome, ZoneSelector};
 use nexus_control::ZoneRequest;
+
+use crate::commands::zone::common::{Outcome, ZoneSelector};
+use crate::exit::CommandResult;
 
 const OFFLINE_EXAMPLES: &str = "\
 Examples:

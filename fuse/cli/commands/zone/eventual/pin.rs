@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use nexus_control::{ZoneRequest, calls};
+use nexus_errors::CodedResult;
 use serde_json::json;
 
-use crate::commands::zone::{CommonArgs, Outcome, Target, ZonePath, list, volume_of};
+use crate::commands::zone::common::{CommonArgs, Outcome, Target, ZonePath, volume_of};
+use crate::exit::CommandResult;
 use crate::output::size;
-use crate::{CommandResult, find};
-use nexus_control::{Reply, ZoneRequest};
 
 const PIN_EXAMPLES: &str = "\
 Examples:
@@ -50,19 +51,15 @@ pub fn pin(args: &PinArgs) -> CommandResult {
     let ZonePath { target, path } = ZonePath::find(path, true, args.common.mount.as_deref())?;
     let shown = target.show(&path.0);
     args.common.run_on(&target, "fetching the content", |target, zone| {
-        match target.send(|name| ZoneRequest::Pin { name, path })? {
-            Reply::Warmed { bytes, .. } => {
-                let message = format!("pinned {shown}: {} on this node", size(bytes));
-                Ok(Outcome::message(zone, message).with("path", shown).with("bytes", bytes))
-            }
-            other => Err(find::unexpected(&other)),
-        }
+        let bytes = target.call(|name| calls::pin(name, path))?;
+        let message = format!("pinned {shown}: {} on this node", size(bytes));
+        Ok(Outcome::message(zone, message).with("path", shown).with("bytes", bytes))
     })
 }
 
 /// Runs `zone unpin`.
 pub fn unpin(args: &UnpinArgs) -> CommandResult {
-    let remove = |follows| -> Result<Outcome, String> {
+    let remove = |follows| -> CodedResult<Outcome> {
         let ZonePath { target, path } = ZonePath::find(&args.path, follows, args.common.mount.as_deref())?;
         let shown = target.show(&path.0);
         target.send(|name| ZoneRequest::Unpin { name, path })?;
@@ -76,12 +73,9 @@ pub fn unpin(args: &UnpinArgs) -> CommandResult {
 fn list_pins(common: &CommonArgs) -> CommandResult {
     let volume = volume_of(common.mount.as_deref())?;
     let (mut lines, mut objects) = (Vec::new(), Vec::new());
-    for zone in list(&volume, ZoneRequest::List)?.zones {
+    for zone in volume.call(calls::list_zones())?.zones {
         let target = Target::named(volume.clone(), &zone.id)?;
-        let paths = match target.send(|name| ZoneRequest::Pins { name })? {
-            Reply::Pins { paths } => paths,
-            other => return Err(find::unexpected(&other)),
-        };
+        let paths = target.call(calls::list_pins)?;
         for path in paths.iter().map(|path| target.show(&path.0)) {
             objects.push(json!({ "zone": zone.name, "path": path }));
             lines.push(path);

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use clap::Args;
 use nexus::config::input;
+use nexus_control::{Request, ZoneRequest, calls};
 
-use crate::CommandResult;
+use crate::commands::zone::common::{Outcome, ZoneSelector};
 use crate::commands::zone::status::describe_offline;
-use crate::commands::zone::{Outcome, ZoneSelector, list};
+use crate::exit::CommandResult;
 use crate::find::STEP_TIMEOUT;
-use nexus_control::{Request, ZoneRequest};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -47,7 +47,7 @@ pub fn run(args: &SyncArgs) -> CommandResult {
         let ask = ZoneRequest::Sync { name: target.key.clone(), wait_ms };
         target.volume.request(&Request::Zone { ask }, Duration::from_millis(wait_ms) + STEP_TIMEOUT)?;
         let status =
-            list(&target.volume, ZoneRequest::List)?.zones.into_iter().find(|found| found.id == target.zone.id);
+            target.volume.call(calls::list_zones())?.zones.into_iter().find(|found| found.id == target.zone.id);
         let (offline, conflicts) = status.map(|status| (status.offline, status.conflicts)).unwrap_or_default();
         let mut message = match offline {
             _ if timeout.is_some() => format!("zone {zone} is in sync"),
