@@ -17,6 +17,7 @@ mod credentials;
 mod helpers;
 mod lifecycle;
 mod ordinary_user;
+mod outputs;
 mod package;
 mod privileges;
 mod queries;
