@@ -16,13 +16,14 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("nexus-content", &["nexus-kernel"]),
     ("nexus-zone", &["nexus-kernel", "nexus-net", "nexus-proto"]),
     ("nexus-rebac", &[]),
-    ("nexus-services", &["nexus-kernel", "nexus-rebac"]),
+    ("nexus-services", &["nexus-kernel", "nexus-errors", "nexus-rebac"]),
     ("nexus-history", &["nexus-kernel", "nexus-errors", "nexus-zone", "nexus-services"]),
     ("nexus-bucketfs", &["nexus-kernel", "nexus-drivers"]),
     (
         "nexus",
         &[
             "nexus-kernel",
+            "nexus-errors",
             "nexus-drivers",
             "nexus-content",
             "nexus-zone",
@@ -32,23 +33,75 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "nexus-remote",
         ],
     ),
-    ("nexus-remote", &["nexus-kernel", "nexus-net", "nexus-proto"]),
-    ("nexus-mcp", &["nexus", "nexus-net"]),
+    ("nexus-remote", &["nexus-kernel", "nexus-errors", "nexus-net", "nexus-proto"]),
+    ("nexus-mcp", &["nexus", "nexus-errors", "nexus-net"]),
     // The FUSE protocol and its transports know nothing of Nexus.
     ("nexus-fuse-transport", &[]),
     ("nexus-sandbox", &[]),
+    ("nexus-control", &["nexus", "nexus-errors", "nexus-kernel", "nexus-remote", "nexus-services"]),
+    ("nexus-archive", &["nexus", "nexus-errors", "nexus-kernel"]),
+    ("nexus-dashboard", &["nexus", "nexus-control", "nexus-errors", "nexus-kernel", "nexus-net", "nexus-services"]),
+    // The server must not need FUSE.
+    (
+        "nexus-server",
+        &[
+            "nexus",
+            "nexus-control",
+            "nexus-dashboard",
+            "nexus-errors",
+            "nexus-kernel",
+            "nexus-remote",
+            "nexus-services",
+        ],
+    ),
+    (
+        "nexus-mount",
+        &[
+            "nexus",
+            "nexus-control",
+            "nexus-dashboard",
+            "nexus-errors",
+            "nexus-fuse-transport",
+            "nexus-kernel",
+            "nexus-remote",
+            "nexus-sandbox",
+            "nexus-server",
+            "nexus-services",
+        ],
+    ),
+    (
+        "nexus-cli",
+        &[
+            "nexus",
+            "nexus-archive",
+            "nexus-control",
+            "nexus-dashboard",
+            "nexus-errors",
+            "nexus-fuse-transport",
+            "nexus-kernel",
+            "nexus-mcp",
+            "nexus-mount",
+            "nexus-rebac",
+            "nexus-remote",
+            "nexus-sandbox",
+            "nexus-server",
+            "nexus-services",
+        ],
+    ),
     (
         "nexus-fuse",
         &[
             "nexus",
-            "nexus-kernel",
+            "nexus-archive",
+            "nexus-cli",
+            "nexus-control",
+            "nexus-errors",
             "nexus-fuse-transport",
-            "nexus-rebac",
-            "nexus-sandbox",
-            "nexus-services",
+            "nexus-kernel",
+            "nexus-mount",
             "nexus-remote",
-            "nexus-mcp",
-            "nexus-net",
+            "nexus-server",
+            "nexus-services",
         ],
     ),
     // These use the daemon only through its command line and its mounts.
@@ -61,14 +114,15 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     (
         "nexus-fuzz",
         &[
+            "nexus-content",
+            "nexus-drivers",
+            "nexus-archive",
+            "nexus-mount",
+            "nexus-fuse-transport",
             "nexus-kernel",
             "nexus-proto",
-            "nexus-drivers",
-            "nexus-content",
-            "nexus-zone",
             "nexus-remote",
-            "nexus-fuse-transport",
-            "nexus-fuse",
+            "nexus-zone",
         ],
     ),
 ];
@@ -130,6 +184,15 @@ fn the_library_without_default_features_has_no_runtime_network_fuse_or_services(
     }
 }
 
+#[test]
+fn the_server_needs_no_fuse() {
+    let crates = tree("nexus-server", "--all-features");
+    assert!(crates.contains("nexus-remote"), "not a tree of the server: {crates:?}");
+    for name in ["fuser", "io-uring", "nexus-fuse-transport", "nexus-mount"] {
+        assert!(!crates.contains(name), "the server needs {name}");
+    }
+}
+
 /// The manifest of every member of the workspace, by package name.
 fn members() -> BTreeMap<String, toml::Table> {
     let read = |path: &Path| std::fs::read_to_string(path).unwrap().parse::<toml::Table>().unwrap();
@@ -185,11 +248,23 @@ fn only_the_root_crate_imports_drivers() {
 const LAYERED_DIRECTORIES: [&str; 4] = ["src", "src/config", "src/volume", "fuse/cli"];
 /// The top-level modules that import each other, by crate, with the reason. In all other crates there are none.
 const KNOWN_CYCLES: [(&str, &str, &str); 5] = [
-    ("src/kernel", "command fs machine model ports query vfs", "released paths put `Timestamp` and `MetaRead` in `ports`"),
+    (
+        "src/kernel",
+        "command fs machine model ports query router vfs",
+        "released paths put `Timestamp` and `MetaRead` in `ports`",
+    ),
     ("src/bucketfs", "close listing state", "the operations share one state, which holds their types"),
-    ("src/content", "", "the parts of the store share its tables"),
-    ("src/services", "", "the services change each other's tables within one transaction"),
-    ("fuse/transport", "", "a session starts the transports, which share its state"),
+    ("src/content", "checksum read segment space store_table upload", "the parts of the store share its tables"),
+    (
+        "src/services",
+        "agents api auth context db event_bus event_log hooks host namespaces parts pattern principal rebac scheduler search skills tasks tree triggers",
+        "the services change each other's tables within one transaction",
+    ),
+    (
+        "fuse/transport",
+        "device dispatch fuser handler notify protocol session uring",
+        "a session starts the transports, which share its state",
+    ),
 ];
 /// Stands for a directory's own `mod.rs` or `lib.rs` in an import graph.
 const PARENT: &str = "(parent)";

@@ -7,12 +7,9 @@ use std::time::{Duration, Instant};
 
 use nexus_kernel::vfs::{AttachedFileSystems, Follow, Layer, MountTable, walk};
 use nexus_kernel::{Error, FileId, FileSystem, NexusFs, RequestContext, ZoneIndex};
-use nexus_remote::{Export, Refusal, Server};
+use nexus_remote::Server;
 use nexus_services::{Stack, View};
 use parking_lot::Mutex;
-
-use crate::front_end::Mounts;
-use crate::gate;
 
 /// How long RELEASE requests may trail the close(2) calls of a program that has just exited.
 pub const RELEASE_DELAY: Duration = Duration::from_millis(500);
@@ -58,11 +55,12 @@ pub struct OwnTree {
 }
 
 /// Keeps the session of a client in [`Exports`].
-struct SessionGuard {
+pub(crate) struct SessionGuard {
     /// Holds a reference to `root`.
     table: Arc<MountTable>,
     root: FileId,
-    coherence: Option<Box<dyn Send + Sync>>,
+    /// Keeps the mounts coherent with the session.
+    pub coherence: Option<Box<dyn Send + Sync>>,
     exports: Arc<Exports>,
 }
 
@@ -127,6 +125,12 @@ impl Exports {
         self.server().inspect(|server| server.revoke_all());
     }
 
+    /// Counts a session until the result is dropped, which also gives up its reference to `root` in `table`.
+    pub(crate) fn add_session(self: &Arc<Self>, table: Arc<MountTable>, root: FileId) -> SessionGuard {
+        self.sessions.lock().push(root);
+        SessionGuard { exports: self.clone(), table, root, coherence: None }
+    }
+
     pub(crate) fn has_sessions(&self) -> bool {
         !self.sessions.lock().is_empty()
     }
@@ -145,31 +149,6 @@ impl Exports {
         }
         false
     }
-}
-
-/// Builds what the session of a client sees of `dir`: the whole tree, or `view`.
-pub(crate) fn export(mounts: &dyn Mounts, view: Option<&View>, dir: &Path, read_only: bool) -> Result<Export, Refusal> {
-    let _no_restart = gate::enter().ok_or_else(|| Refusal::Unavailable(gate::restarting().to_string()))?;
-    let exports = mounts.exports();
-    let OwnTree { fs, table } = exports.own_tree(view);
-    mounts.configure(&fs);
-    fs.set_mount_read_only(read_only);
-    let wrap = |dir| match view {
-        Some(view) => {
-            view.wrap(table.clone(), dir).map(|(tree, _)| tree).map_err(|error| Refusal::Denied(error.to_string()))
-        }
-        None => Ok(exports.guard(table.clone())),
-    };
-    // Through the view, so that a hidden directory looks like a missing one.
-    let root = find_root(&*wrap(Path::new("/"))?, dir).map_err(|error| {
-        let message = format!("subdir={}: {error}; the directory must exist in the volume", dir.display());
-        if matches!(error, Error::Unavailable(_)) { Refusal::Unavailable(message) } else { Refusal::Denied(message) }
-    })?;
-    exports.sessions.lock().push(root);
-    let mut guard = SessionGuard { exports: exports.clone(), table: table.clone(), root, coherence: None };
-    let tree = wrap(dir)?;
-    guard.coherence = Some(mounts.add_session(dir).map_err(|error| Refusal::Unavailable(error.to_string()))?);
-    Ok(Export { fs: tree, volume: fs, root, guard: Box::new(guard) })
 }
 
 /// Finds the directory that `subdir=` names, and takes a reference to it. Symbolic links are not followed.

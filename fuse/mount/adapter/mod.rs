@@ -3,6 +3,7 @@
 
 mod cancel;
 mod coherence;
+pub(crate) mod covered;
 mod handler;
 mod lock_waits;
 mod observed;

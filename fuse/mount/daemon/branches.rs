@@ -23,11 +23,12 @@ use serde::{Deserialize, Serialize};
 
 use super::run::check_mount_point;
 use crate::adapter::{Coherence, FuseHandler};
+use crate::mounting::link;
 use crate::mounting::table::{self, Entry};
 use crate::mounting::{
     self, BRANCH_TYPE, Connection, MountError, MountOptions, MountSet, MountSpec, Mounted, SavedConnection, Unmount,
 };
-use crate::restart::recovery::{Shown, link};
+use crate::restart::recovery::Shown;
 
 /// How long a connection may take to end after its unmount.
 const END_TIMEOUT: Duration = Duration::from_secs(5);

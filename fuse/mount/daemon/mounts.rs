@@ -16,9 +16,9 @@ use super::branches::BranchMounts;
 use super::history::HistoryCaches;
 use super::restart::Remount;
 use super::run::{Event, check_mount_point};
+use crate::mounting::link;
 use crate::mounting::{self, Connection, MountOptions, MountSet, MountSpec, Mounted, Unmount, VolumeMount};
 use crate::nested::{self, NestedMounts};
-use crate::restart::recovery::link;
 
 /// A volume's mounts, the zones and buckets inside them, and its mounted branches.
 pub(super) struct Mounts {

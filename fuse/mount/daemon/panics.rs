@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 
 use super::run::Event;
 
-/// The exit status after a panic (EX_SOFTWARE in sysexits(3)).
-pub const EXIT_STATUS: i32 = 70;
+/// The exit status after a panic.
+pub const EXIT_STATUS: i32 = crate::restart::FAILED_STATUS;
 
 /// How long the main thread may take to exit before another does.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);

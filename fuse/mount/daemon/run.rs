@@ -25,9 +25,9 @@ use super::mounts::Mounts;
 use super::restart::{RestartRequest, Takeover, recover, restart};
 use super::runner::TaskRunner;
 use super::{logger, panics, writeback};
+use crate::mounting::link;
 use crate::mounting::{self, MountError, MountOptions, MountSet, MountSpec, Mounted};
 use crate::nested;
-use crate::restart::recovery::link;
 
 /// How long to wait for a daemon that is shutting down to release the data directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);

@@ -6,12 +6,12 @@
 mod attach;
 mod change;
 mod connection;
-pub(crate) mod covered;
 mod device;
 mod direct;
 mod error;
 mod fusermount;
 pub mod helper;
+pub mod link;
 pub(crate) mod options;
 mod point;
 mod serve;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::change::detach_stale;
 use super::error::MountError;
 use super::table::{Entry, mounts};
-use crate::restart::recovery::link;
+use crate::mounting::link;
 
 /// How long an existing mount may take to respond before it counts as hung.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);

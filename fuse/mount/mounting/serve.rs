@@ -30,7 +30,7 @@ use crate::adapter::{
     BlockingInvalidator, Coherence, FuseHandler, HandlerOptions, MAX_LOCK_WAITS, Observed, Ownership, SavedHandler,
     View, disown_old_nodes, drop_old_names,
 };
-use crate::restart::recovery::link::{self, HeldConnection};
+use crate::mounting::link::{self, HeldConnection};
 
 /// Read-ahead of the mount, in KiB: two requests of the largest size, so that one is read while the other is copied.
 const READ_AHEAD_KIB: u32 = 2048;

@@ -18,7 +18,8 @@ use super::helper::{Helper, SavedHelper};
 use super::serve::{adopt, apply_options, start_on, start_on_device};
 use super::{MountError, MountOptions, MountSpec, Mounted, SavedVolumeMount, is_root};
 use crate::adapter::{AppendGate, Coherence, FuseHandler, WriteBackError, write_back_pages};
-use crate::restart::recovery::{Shown, link};
+use crate::mounting::link;
+use crate::restart::recovery::Shown;
 
 /// The mounts of one volume, not counting the zones and buckets that are mounted inside them.
 ///

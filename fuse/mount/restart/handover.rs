@@ -19,7 +19,6 @@ use super::descriptor::Descriptor;
 use super::program::{Candidate, RUNNING, TAKE_OVER_FLAG};
 use super::supervisor::{self, Supervisor};
 use super::{Outcome, Restarted};
-use crate::daemon::panics;
 
 /// The first argument of the process.
 pub const FLAG: &str = "--hand-over";
@@ -105,7 +104,7 @@ pub fn run(argument: Option<&OsStr>) -> io::Result<ExitCode> {
     let (daemon, outcome) = handover.replace(&supervisor);
     // The command may have been interrupted.
     let _ = super::send(&requester, &outcome);
-    let Some(daemon) = daemon else { return Ok(ExitCode::from(panics::EXIT_STATUS as u8)) };
+    let Some(daemon) = daemon else { return Ok(ExitCode::from(super::FAILED_STATUS as u8)) };
     if supervisor.pass_to_parent(daemon) {
         std::process::exit(supervisor::REPLACED);
     }

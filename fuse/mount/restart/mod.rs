@@ -12,6 +12,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+/// The exit status of a daemon that has failed and left its mounts behind (EX_SOFTWARE in sysexits(3)).
+pub const FAILED_STATUS: i32 = 70;
+
 /// The version of all that one daemon passes to the next: state, messages, arguments and the mount helper's protocol.
 /// A release must accept the version of the release before it.
 pub const VERSION: u32 = 1;

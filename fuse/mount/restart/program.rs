@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::mounting::table;
+use nexus_server::mountinfo as table;
 
 /// The first argument of a process that only says whether it accepts a version and the further arguments.
 pub const PROBE_FLAG: &str = "--can-take-over";

@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 use rustix::net::{AddressFamily, SocketType, sockopt};
 
 use super::VolumeServer;
+use super::session::export;
 use super::tickets::TicketLogin;
 use crate::admission::access;
-use crate::exports::export;
 use crate::settings::ServerSettings;
 
 /// The error of a request that arrives while the daemon shuts down.

@@ -2,6 +2,7 @@
 
 mod clients;
 mod execute;
+mod session;
 mod status;
 mod tickets;
 

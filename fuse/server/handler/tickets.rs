@@ -10,7 +10,7 @@ use nexus_services::api::HostUser;
 
 use super::VolumeServer;
 use super::clients::{refusal, running};
-use crate::exports::export;
+use super::session::export;
 
 /// The holder of an attempt's ticket.
 pub(super) struct TicketLogin {

@@ -14,9 +14,9 @@ use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_fuse_transport::Choice;
 use nexus_kernel::util::text::printable;
 use nexus_mount::daemon::{self, Extras, Plan, Ready, Reporter, logger};
+use nexus_mount::mounting::link;
 use nexus_mount::mounting::table::Entry;
 use nexus_mount::mounting::{self as mount, MountError, MountOptions};
-use nexus_mount::restart::recovery::link;
 
 use crate::exit::CommandResult;
 use crate::find;

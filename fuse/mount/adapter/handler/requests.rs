@@ -14,9 +14,9 @@ use super::FuseHandler;
 use super::caching::leads_on;
 use super::writeback_cache::is_touch;
 use crate::adapter::coherence::{Since, seek_past_dirty_pages};
+use crate::adapter::covered;
 use crate::adapter::translate::{self, LockKind, XattrAnswer, context};
 use crate::adapter::view::BLOCK_BYTES;
-use crate::mounting::covered;
 
 impl FuseHandler {
     pub(super) fn dispatch(&self, header: &Header, operation: Operation<'_>) -> Result<Reply> {

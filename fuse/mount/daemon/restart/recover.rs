@@ -13,10 +13,11 @@ use nexus_kernel::{FileId, Ino, Name, NexusFs};
 use nexus_server::attachments::Attachments;
 use nexus_server::front_end::BranchMounter;
 
+use crate::adapter::covered::ClosedDirs;
 use crate::daemon::mounts::Mounts;
-use crate::mounting::covered::ClosedDirs;
+use crate::mounting::link;
 use crate::mounting::{MountError, MountOptions, table};
-use crate::restart::recovery::{MountRecord, Shown, link};
+use crate::restart::recovery::{MountRecord, Shown};
 
 /// Fails if somebody has unmounted the dead mount on `target` while this daemon was recovering the volume.
 pub(in crate::daemon) fn check_still_wanted(target: &Path) -> Result<(), MountError> {

@@ -19,9 +19,9 @@ use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::daemon::run::{Event, Running};
 use crate::daemon::{launch, panics};
 use crate::mounting::Connection;
+use crate::mounting::link;
 use crate::restart::descriptor::Descriptor;
 use crate::restart::handover::Handover;
-use crate::restart::recovery::link;
 use crate::restart::{Outcome, now, program, send, supervisor};
 
 /// A restart that has been allowed.

@@ -21,10 +21,10 @@ use super::State;
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::daemon::mounts::Mounts;
 use crate::daemon::run::{self, Event, Failure, Opened, Plan, SignalWatch, Started};
+use crate::mounting::link;
 use crate::mounting::{self, MountOptions, MountSet, Mounted, SavedVolumeMount};
 use crate::restart::descriptor::Descriptor;
 use crate::restart::handover::Offer;
-use crate::restart::recovery::link;
 use crate::restart::{Outcome, Restarted, VERSION, now, program, send};
 
 /// A takeover that has not been confirmed yet.

@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 
 use super::{Message, MountRecord, Shown, receive, send};
-use crate::mounting::table;
 use nexus_control::RawPath;
+use nexus_server::mountinfo as table;
 
 /// Follows the mounts of one daemon after another. Dropping it lets the connections that it holds die.
 #[derive(Default)]

@@ -5,7 +5,6 @@
 //! descriptor of the mount's connection, so that this never dies and the next daemon can go on serving it.
 
 pub mod ledger;
-pub mod link;
 
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -16,8 +15,8 @@ use nexus_fuse_transport::SavedSession;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use serde::{Deserialize, Serialize};
 
-use crate::mounting::Entry;
 use nexus_control::{RawPath, socket};
+use nexus_server::mountinfo::Entry;
 
 /// The largest message. It has a path of up to 4 KiB, and mount options.
 const MAX_MESSAGE_BYTES: usize = 128 << 10;
@@ -59,7 +58,7 @@ impl MountRecord {
 
 /// The messages fall under [`super::VERSION`]. One that is not understood is skipped.
 #[derive(Serialize, Deserialize)]
-enum Message {
+pub(crate) enum Message {
     /// The daemon's first message: it knows this protocol.
     Hello,
     Mounted(MountRecord),
@@ -74,12 +73,12 @@ enum Message {
     Done,
 }
 
-fn send(socket: &UnixStream, message: &Message, connection: Option<&OwnedFd>) -> io::Result<()> {
+pub(crate) fn send(socket: &UnixStream, message: &Message, connection: Option<&OwnedFd>) -> io::Result<()> {
     socket::send(socket, &serde_json::to_vec(message)?, connection.map(AsFd::as_fd))
 }
 
 /// Receives a message and its descriptor. Returns `None` once the other side is gone.
-fn receive(socket: &UnixStream) -> Option<(Message, Option<OwnedFd>)> {
+pub(crate) fn receive(socket: &UnixStream) -> Option<(Message, Option<OwnedFd>)> {
     let mut bytes = vec![0; MAX_MESSAGE_BYTES];
     loop {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

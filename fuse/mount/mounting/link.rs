@@ -10,10 +10,10 @@ use nexus_fuse_transport::SavedSession;
 use parking_lot::Mutex;
 use rustix::net::SocketType;
 
-use super::{Message, MountRecord, Shown, receive, send};
-use crate::mounting::{self, Mounted};
+use super::{Mounted, can_mount_beneath, table};
 use crate::restart::descriptor::Descriptor;
 use crate::restart::program::parent_socket;
+use crate::restart::recovery::{Message, MountRecord, Shown, receive, send};
 use nexus_control::RawPath;
 
 static SOCKET: OnceLock<UnixStream> = OnceLock::new();
@@ -56,7 +56,7 @@ pub fn restore(saved: &Descriptor) -> std::io::Result<()> {
 
 /// Whether the supervisor has to hold the connections, because this process could not replace a dead mount in one step.
 pub fn needs_connections() -> bool {
-    SOCKET.get().is_some() && !mounting::can_mount_beneath()
+    SOCKET.get().is_some() && !can_mount_beneath()
 }
 
 /// Whether a supervisor has started this daemon after a crash.
@@ -83,8 +83,7 @@ pub fn take_held(target: &Path) -> Option<HeldConnection> {
 
 /// Whether the mount is still there: somebody may have unmounted it since the crash.
 fn is_on(record: &MountRecord, target: &Path) -> bool {
-    record.target.0 == target
-        && matches!(mounting::table::mount_at(target), Ok(Some(entry)) if entry.device == record.device)
+    record.target.0 == target && matches!(table::mount_at(target), Ok(Some(entry)) if entry.device == record.device)
 }
 
 /// Reports that all mounts are back that can be. The other connections die.
@@ -96,7 +95,7 @@ pub fn recovered() {
 /// Reports a new mount.
 pub fn mounted(mounted: &Mounted, shown: Shown, options: &str) {
     // A mount inside another is detached when that is taken over.
-    let is_nested = || mounting::table::is_inside_ours(mounted.target());
+    let is_nested = || table::is_inside_ours(mounted.target());
     let held = (needs_connections() && !is_nested()).then(|| mounted.spare_connection()).flatten();
     let (session, connection) = held.unzip();
     let record = MountRecord {

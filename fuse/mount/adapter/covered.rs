@@ -8,9 +8,8 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use nexus_kernel::FileId;
+use nexus_server::mountinfo::mount_at;
 use parking_lot::Mutex;
-
-use super::table::mount_at;
 
 /// The closed directories, with their paths.
 static CLOSED: Mutex<BTreeMap<FileId, PathBuf>> = Mutex::new(BTreeMap::new());
