@@ -12,6 +12,7 @@ use nexus_kernel::model::{Branch, BranchParent, BranchRole, FileKind, NameIndex,
 use nexus_kernel::ports::subtree_locks::Access;
 use nexus_kernel::query::history::{self, read};
 use nexus_kernel::router::View;
+use nexus_kernel::util::text::printable;
 use nexus_kernel::{
     BranchId, Command, Error as KernelError, FileId, Ino, Name, Outcome, ReadSet, Result as KernelResult, SnapshotId,
     Zone, ZoneIndex, machine,
@@ -20,7 +21,6 @@ use nexus_zone::{BranchCache, BranchZone};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::claims::{Area, Claim, Claims};
-use super::names::subject;
 use super::types::NoFrontEnd;
 use super::{FrontEnd, Place, Selector};
 use crate::engine_parts::EngineParts;
@@ -408,4 +408,9 @@ fn zone_timeline(index: ZoneIndex, zone: Arc<dyn Zone>) -> Timeline {
     // Snapshots and branches are of the shared state, also while this node is offline.
     let zone = zone.shared().unwrap_or(zone);
     Timeline { id, origin: id, index, zone, top: Ino::ROOT, branch: None }
+}
+
+/// The subject of a message about a snapshot or branch.
+pub(super) fn subject(kind: &str, name: &str) -> String {
+    format!("{kind} \"{}\"", printable(name))
 }

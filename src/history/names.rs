@@ -8,15 +8,11 @@ use nexus_kernel::Timestamp;
 use nexus_kernel::util::text::printable;
 
 use super::catalog::Catalog;
+pub(super) use super::catalog::subject;
 use crate::error::{Error, Result};
 
 /// A snapshot's name is a file name in `.snapshots`.
 const MAX_NAME_BYTES: usize = 255;
-
-/// The subject of a message about a snapshot or branch.
-pub(super) fn subject(kind: &str, name: &str) -> String {
-    format!("{kind} \"{}\"", printable(name))
-}
 
 /// Fails unless `name` is valid and unused.
 pub(super) fn check_free(catalog: &Catalog, name: &str) -> Result<()> {
