@@ -11,11 +11,12 @@ use crate::machine::find_dentry;
 use crate::model::{FileKind, JournalEntry, MAX_JOURNAL_PATH_BYTES};
 use crate::ports::clock::Timestamp;
 use crate::ports::metastore::MetaRead;
-use crate::query::names::{InodeName, first_name};
-use crate::query::tree::{TracedPath, trace_path};
+use crate::query::names::first_name;
 
 /// The operation of an entry about a file's content.
 pub(super) const WRITE: &str = "write";
+/// Bounds the walk to the root. Replicas of all releases must cut a path alike, so this does not use `trace_path`.
+const MAX_DEPTH: usize = 65_536;
 
 /// Returns the file whose content a command changes, and when.
 pub(super) fn written_file(command: &Command) -> Option<(Ino, Timestamp)> {
@@ -135,18 +136,21 @@ impl<'a> Describer<'a> {
     }
 
     /// Returns the path of a file, or of `name` in it. It is empty if the file cannot be reached from the root.
-    pub fn path(&self, ino: Ino, name: Option<&[u8]>) -> Result<Vec<u8>> {
-        let is_root = |at| self.state.inode(at).map(|inode| inode.is_some_and(|dir| dir.is_dir() && dir.parent == at));
-        let TracedPath { top, mut names } = trace_path(ino, |at| match self.added.get(&at) {
-            Some(added) => Ok(Some(InodeName { parent: added.parent, name: added.name.clone() })),
-            None if is_root(at)? => Ok(None),
-            None => first_name(self.state, at),
-        })?;
-        if !is_root(top)? {
-            return Ok(Vec::new());
+    pub fn path(&self, mut ino: Ino, name: Option<&[u8]>) -> Result<Vec<u8>> {
+        let mut names: Vec<Bytes> = name.map(Bytes::copy_from_slice).into_iter().collect();
+        while names.len() < MAX_DEPTH {
+            let (parent, name) = match self.added.get(&ino) {
+                Some(added) => (added.parent, added.name.clone()),
+                None if self.state.inode(ino)?.is_some_and(|inode| inode.is_dir() && inode.parent == ino) => break,
+                None => match first_name(self.state, ino)? {
+                    Some(found) => (found.parent, found.name),
+                    None => return Ok(Vec::new()),
+                },
+            };
+            names.push(name);
+            ino = parent;
         }
-        names.extend(name.map(Bytes::copy_from_slice));
-        let mut path: Vec<u8> = names.iter().flat_map(|name| b"/".iter().chain(&**name)).copied().collect();
+        let mut path: Vec<u8> = names.iter().rev().flat_map(|name| b"/".iter().chain(&**name)).copied().collect();
         if path.len() > MAX_JOURNAL_PATH_BYTES {
             path.truncate(MAX_JOURNAL_PATH_BYTES - 3);
             path.extend(b"...");
