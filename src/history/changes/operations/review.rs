@@ -51,18 +51,27 @@ pub(super) fn review<'a>(
         Ok(diff.changes.into_iter().map(changed_path).collect())
     };
     let home = manager.catalog.retry(&merge.action, || fork.home())?;
+    // The guard's interface has only text, so the code of a failed rehearsal is kept here.
+    let failure_code = Cell::new(None);
+    let explain = |failure| {
+        let why = reason(manager, merge, failure);
+        failure_code.set(Some(why.code()));
+        why.to_string()
+    };
     let approval = guard.review(&PendingMerge {
         branch: merge.branch,
         branch_id: fork.branch.branch.as_ref().map_or(0, |(record, _)| record.id.0),
         target: FileId::new(fork.parent.index, home),
         principal: merge.origin.principal.as_deref(),
         job: merge.origin.job.map(|(id, _)| id),
-        rehearse: &|name| rehearse(name).map_err(|failure| reason(manager, merge, failure).to_string()),
+        rehearse: &|name| rehearse(name).map_err(explain),
         may_continue: merge.may_continue,
     });
+    let refusal = if (merge.may_continue)() { ErrorCode::PermissionDenied } else { ErrorCode::Interrupted };
+    let code = failure_code.take().unwrap_or(refusal);
     match conflicts.take() {
         Some(report) => Ok(Review::Conflicts(report)),
-        None => approval.map(Review::Approved).or_code(ErrorCode::PermissionDenied).map_err(|why| merge.refusal(why)),
+        None => approval.map(Review::Approved).or_code(code).map_err(|why| merge.refusal(why)),
     }
 }
 

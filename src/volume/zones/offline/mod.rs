@@ -1,4 +1,4 @@
-//! [`Offline`]: the operations on eventual zones. [`crate::volume::offline`] has the branch and its merge.
+//! [`Offline`]: the operations on eventual zones. [`nexus_history::offline`] has the branch and its merge.
 
 mod conflicts;
 mod driver;
