@@ -3,8 +3,8 @@
 //! File names, zone names and server replies come from other people, so everything printed here is escaped and
 //! cannot forge a line or control the terminal.
 
+use std::ffi::OsStr;
 use std::io::Write;
-use std::path::Path;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -131,11 +131,11 @@ pub fn condition_line(condition: &Condition) -> String {
     field(if condition.is_error() { "Error" } else { "Warning" }, &condition.message)
 }
 
-/// Quotes a path for a shell.
-pub fn quote(path: &Path) -> String {
-    let text = path.display().to_string();
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+,@%:=".contains(c);
-    if text.chars().all(plain) { text } else { format!("'{}'", text.replace('\'', "'\\''")) }
+/// Quotes a name or path in a command that the user will paste into a shell. Others may have chosen the name.
+pub fn shell_word(word: impl AsRef<OsStr>) -> String {
+    let word = word.as_ref().to_string_lossy();
+    let is_plain = word.chars().all(|c| c.is_alphanumeric() || "/._-+,@%:=".contains(c));
+    if is_plain { word.into_owned() } else { format!("'{}'", printable(&*word).to_string().replace('\'', r"'\''")) }
 }
 
 #[cfg(test)]
@@ -143,6 +143,13 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_name_cannot_add_to_a_printed_command() {
+        assert_eq!(shell_word("refs/nexus/try@fix-1.x_y"), "refs/nexus/try@fix-1.x_y");
+        assert_eq!(shell_word("my fix"), "'my fix'");
+        assert_eq!(shell_word("a;$(id)'b"), r"'a;$(id)'\''b'");
+    }
 
     #[test]
     fn names_cannot_forge_lines_or_control_the_terminal() {

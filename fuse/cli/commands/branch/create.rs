@@ -10,6 +10,7 @@ use super::references::warn_of_references;
 use crate::args::typed_path;
 use crate::commands::quota::SizeLimit;
 use crate::exit::CommandResult;
+use crate::output::shell_word;
 use crate::rooted;
 use crate::snapshots::{CommonArgs, directory, hints, name, split_snapshot_path};
 
@@ -62,7 +63,11 @@ pub fn run(args: &CreateArgs) -> CommandResult {
     warn_of_references(&volume, &branch, Some(&args.dir));
     let line = match mounted_at(&branch) {
         Some(point) => format!("created branch {}, mounted at {point}", branch.name),
-        None => format!("created branch {0}; `nexus-fuse branch mount {0} MOUNTPOINT` mounts it", branch.name),
+        None => format!(
+            "created branch {}; `nexus-fuse branch mount {} MOUNTPOINT` mounts it",
+            branch.name,
+            shell_word(&branch.name)
+        ),
     };
     args.common.format.print(&[line], &branch)
 }

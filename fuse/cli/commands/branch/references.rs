@@ -9,7 +9,7 @@ use nexus_control::{BranchStatus, RawPath, Reference, References, calls};
 use nexus_mount::mounting::table;
 
 use crate::find::{self, Volume};
-use crate::output::{count, warn};
+use crate::output::{count, shell_word, warn};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The most lines that name files.
@@ -102,7 +102,7 @@ impl Sites {
         if unnamed > 0 {
             lines.push(format!("warning: and {}", count(unnamed as u64, "more file")));
         }
-        let dir = self.original.first().map_or("DIR".into(), |dir| dir.to_string_lossy());
+        let dir = self.original.first().map_or("DIR".into(), shell_word);
         let run = format!("`nexus-fuse run --branch NAME --write {dir} -- COMMAND` keeps the path");
         if !lines.is_empty() {
             lines.push(format!(

@@ -9,7 +9,7 @@ use nexus_mount::mounting::{Liveness, probe, table};
 
 use super::finding::{Finding, Level};
 use crate::commands::status::{VolumeState, query_all};
-use crate::output::{count, duration, size};
+use crate::output::{count, duration, shell_word, size};
 use crate::{connect, find};
 
 /// Less free space than this is low on any disk.
@@ -70,11 +70,11 @@ fn mounts(target: Option<&Path>) -> CodedResult<Vec<Finding>> {
             Liveness::Alive => return None,
             Liveness::Dead => (
                 "the mount is dead, because its daemon has ended",
-                format!("repeat the command that mounted it, or remove it with `umount -l {}`", quote(&name)),
+                format!("repeat the command that mounted it, or remove it with `umount -l {}`", shell_word(&name)),
             ),
             Liveness::Hung => (
                 "the mount does not respond",
-                format!("read its daemon's log; `umount -f {}` aborts it, and fails its open files", quote(&name)),
+                format!("read its daemon's log; `umount -f {}` aborts it, and fails its open files", shell_word(&name)),
             ),
         };
         Some(Finding::new(Level::Error, "mounts", message, fix).of(&name))
@@ -82,14 +82,6 @@ fn mounts(target: Option<&Path>) -> CodedResult<Vec<Finding>> {
     let findings: Vec<_> = entries.iter().filter_map(check).collect();
     let passed = || vec![Finding::ok("mounts", format!("{}, none dead", count(entries.len() as u64, "mount")))];
     Ok(if findings.is_empty() { passed() } else { findings })
-}
-
-/// Quotes a path in a command that users will paste into a shell.
-fn quote(path: &str) -> String {
-    match path.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c)) {
-        true => path.to_owned(),
-        false => format!("'{}'", path.replace('\'', r"'\''")),
-    }
 }
 
 fn not_mounted(target: Option<&Path>) -> Vec<Finding> {
@@ -227,10 +219,5 @@ mod tests {
         };
         assert_eq!([level(Some(60), None), level(Some(OLD_BACKUP_SEC), None)], [Level::Ok, Level::Note]);
         assert_eq!([level(None, None), level(Some(60), Some("cold"))], [Level::Warning; 2]);
-    }
-
-    #[test]
-    fn a_path_in_a_fix_is_one_word_for_the_shell() {
-        assert_eq!([quote("/mnt/a-1"), quote("/a b;'c")], ["/mnt/a-1", r"'/a b;'\''c'"]);
     }
 }

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::exit::CommandResult;
 use crate::find::Volume;
-use crate::output::{Format, count, warn};
+use crate::output::{Format, count, shell_word, warn};
 use crate::progress::Progress;
 use crate::snapshots::explain_unknown;
 
@@ -62,23 +62,6 @@ fn describe(status: &CommitStatus) -> String {
 fn merge_command(status: &CommitStatus) -> Option<String> {
     let top = status.repository.0.parent().filter(|_| status.repository.0.ends_with(".git"))?;
     let is_here = std::env::current_dir().is_ok_and(|here| here == top);
-    let place = if is_here { String::new() } else { format!(" -C {}", shell_word(&top.to_string_lossy())) };
+    let place = if is_here { String::new() } else { format!(" -C {}", shell_word(top)) };
     Some(format!("git{place} merge {}", shell_word(&status.reference)))
-}
-
-/// Quotes a word for the shell. An agent chooses the names of git's branches, and the user pastes the command.
-fn shell_word(word: &str) -> String {
-    let is_plain = word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-@+".contains(c));
-    if is_plain { word.to_owned() } else { format!("'{}'", printable(word).to_string().replace('\'', r"'\''")) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_name_cannot_add_to_the_printed_command() {
-        assert_eq!(shell_word("refs/nexus/try@fix-1"), "refs/nexus/try@fix-1");
-        assert_eq!(shell_word("a;$(id)'b"), r"'a;$(id)'\''b'");
-    }
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::diff::summary::name_status;
 use crate::exit::CommandResult;
-use crate::output::{check_status, count, warn};
+use crate::output::{check_status, count, shell_word, warn};
 use crate::progress::Progress;
 use crate::snapshots::{
     CommonArgs, FilterArgs, ask_for_report, branch_directory, explain_unknown, hints, warn_of_left_out,
@@ -133,11 +133,14 @@ fn print(args: &MergeArgs, report: &ChangeReport) {
         (changes, false) => println!("merged {} from {name}", count(changes, "change")),
     }
     if let Some(undo) = report.undo.as_ref().filter(|_| report.resolved.is_empty() && report.marked.is_empty()) {
-        warn(&format!("for a day, `nexus-fuse snapshot restore {}` undoes this merge", printable(undo)));
+        warn(&format!("for a day, `nexus-fuse snapshot restore {}` undoes this merge", shell_word(undo)));
     } else if let Some(undo) = &report.undo {
-        println!("`nexus-fuse snapshot restore {}` undoes it; then --again repeats the merge", printable(undo));
+        println!("`nexus-fuse snapshot restore {}` undoes it; then --again repeats the merge", shell_word(undo));
     } else if !report.resolved.is_empty() && args.ours && !args.dry_run {
-        println!("the branch keeps its versions; `nexus-fuse merge {name} --again --theirs` takes them");
+        println!(
+            "the branch keeps its versions; `nexus-fuse merge {} --again --theirs` takes them",
+            shell_word(&args.name)
+        );
     }
     if !report.marked.is_empty() {
         print_conflict_lines(&report.conflict_lines);

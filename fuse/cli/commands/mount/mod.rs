@@ -21,7 +21,7 @@ use nexus_mount::mounting::{self as mount, MountError, MountOptions};
 use crate::exit::CommandResult;
 use crate::find;
 use crate::mount_helper::{MountCall, enter_namespace, is_in_other_namespace};
-use crate::output::{field, quote, warn};
+use crate::output::{field, shell_word, warn};
 use crate::progress::Progress;
 use crate::volume_args::VolumeArgs;
 
@@ -398,7 +398,7 @@ fn announce(ready: &Ready) -> String {
         lines.push(field("Warning", "this volume is in memory, and its files are lost when it is unmounted"));
     }
     lines.extend(ready.notes.iter().map(|note| field("Note", note)));
-    lines.push(field("Unmount", format!("nexus-fuse umount {}", quote(&ready.target))));
+    lines.push(field("Unmount", format!("nexus-fuse umount {}", shell_word(&ready.target))));
     lines.iter().map(|line| printable(line).to_string()).collect::<Vec<_>>().join("\n")
 }
 
@@ -465,11 +465,5 @@ mod tests {
             let name = option.split('=').next().unwrap();
             assert!(names.contains(&name) || opposites.contains(&name), "{name} is not documented");
         }
-    }
-
-    #[test]
-    fn paths_are_quoted_where_a_shell_needs_it() {
-        assert_eq!(quote(Path::new("/mnt/a-b_1.x")), "/mnt/a-b_1.x");
-        assert_eq!(quote(Path::new("/mnt/it's")), "'/mnt/it'\\''s'");
     }
 }

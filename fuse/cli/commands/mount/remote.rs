@@ -18,7 +18,7 @@ use super::args::MountArgs;
 use crate::connect::{ServerFlags, address, server_flags};
 use crate::exit::CommandResult;
 use crate::mount_helper::MountCall;
-use crate::output::{PROGRAM, field, quote, warn};
+use crate::output::{PROGRAM, field, shell_word, warn};
 use crate::progress::Progress;
 
 /// Runs `mount` if it is for a server.
@@ -141,6 +141,6 @@ fn announce(ready: &Ready) -> String {
     let mut lines = vec![format!("mounted at {}", ready.target.display())];
     lines.extend(ready.notes.iter().map(|note| field("Note", note)));
     lines.extend(ready.data.file_name().map(|_| field("Log", ready.data.display())));
-    lines.push(field("Unmount", format!("nexus-fuse umount {}", quote(&ready.target))));
+    lines.push(field("Unmount", format!("nexus-fuse umount {}", shell_word(&ready.target))));
     lines.iter().map(|line| printable(line).to_string()).collect::<Vec<_>>().join("\n")
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::commands::diff::summary::name_status;
 use crate::exit::CommandResult;
 use crate::find::Volume;
-use crate::output::count;
+use crate::output::{count, shell_word};
 use crate::progress::Progress;
 use crate::snapshots::{
     CommonArgs, ask_with_report, describe, explain_unknown, hints, name, path_argument, snapshot_directory,
@@ -61,8 +61,9 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
     let place = location(directory.as_ref());
     let line = match &undo {
         Some(undo) => format!(
-            "restored {name} with {}{place}; `nexus-fuse snapshot restore {undo}` undoes it",
-            count(changed, "change")
+            "restored {name} with {}{place}; `nexus-fuse snapshot restore {}` undoes it",
+            count(changed, "change"),
+            shell_word(undo)
         ),
         None => format!("nothing to restore: the files{place} are the same as in {name}"),
     };

@@ -9,7 +9,7 @@ use nexus_kernel::util::text::printable;
 use nexus_services::api::{RawPath, UndoInfo, UndoLine};
 
 use crate::exit::CommandResult;
-use crate::output::{Format, count};
+use crate::output::{Format, count, shell_word};
 use crate::progress::Progress;
 use crate::services::{MountFlag, absolute, agent_name};
 use crate::snapshots::write_back_mappings;
@@ -99,7 +99,7 @@ fn report(agent: &str, undone: &UndoInfo, dry_run: bool) -> Vec<String> {
     }
     lines.extend(undone.notes.iter().map(|note| format!("note: {note}")));
     lines.extend(undone.snapshots.iter().map(|name| {
-        format!("`nexus-fuse snapshot restore {name}` takes the undo back, and all later changes with it")
+        format!("`nexus-fuse snapshot restore {}` takes the undo back, and all later changes with it", shell_word(name))
     }));
     lines
 }
