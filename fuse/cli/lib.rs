@@ -30,7 +30,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue};
-use clap::{CommandFactory, FromArgMatches, Parser};
+use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser};
 use nexus_errors::{CodedError, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::restart::{handover, program};
@@ -105,7 +105,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
             let Cli { command, mount, server } = parse(args);
             let checked = connect::init(server, mount.clone()).and_then(|()| command.check_server_flag());
             match checked.and_then(|()| mount.map_or(Ok(()), |mount| command.check_mount_flag(&mount))) {
-                Ok(()) => exit(command.run(Cli::command), command.error_status()),
+                Ok(()) => exit(command.run(definition), command.error_status()),
                 Err(problem) => exit(Err(problem), 1),
             }
         }
@@ -114,7 +114,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
 
 /// Runs as one of the processes of a restart, if the first argument says so.
 fn run_restart_step(args: &[OsString]) -> Option<CommandResult> {
-    let plan = || match Cli::try_parse_from(args.iter().skip(1)).or_code(ErrorCode::InvalidInput)?.command {
+    let plan = || match try_parse(args.iter().skip(1)).or_code(ErrorCode::InvalidInput)?.command {
         Command::Mount(args) => mount::plan(&args),
         _ => Err(error!(InvalidInput, "expected the arguments of `mount`")),
     };
@@ -132,16 +132,34 @@ fn run_restart_step(args: &[OsString]) -> Option<CommandResult> {
     })
 }
 
+/// Adds `--json` to the commands that have no JSON result, so that a script can get the code of any error.
+fn with_json_errors(command: clap::Command) -> clap::Command {
+    if command.has_subcommands() {
+        command.mut_subcommands(with_json_errors)
+    } else if command.get_arguments().any(|arg| arg.get_long() == Some("json")) {
+        command
+    } else {
+        command.arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print an error as JSON"))
+    }
+}
+
+/// The definition of the whole command line.
+fn definition() -> clap::Command {
+    with_json_errors(Cli::command())
+}
+
+fn try_parse<'a>(args: impl IntoIterator<Item = &'a OsString>) -> Result<Cli, clap::Error> {
+    let matches = definition().try_get_matches_from(args)?;
+    let innermost = std::iter::successors(Some(&matches), |outer| Some(outer.subcommand()?.1)).last();
+    if innermost.is_some_and(|command| matches!(command.try_get_one("json"), Ok(Some(&true)))) {
+        output::expect_json();
+    }
+    Cli::from_arg_matches(&matches)
+}
+
 /// Parses the command line, or exits with a usage error in which the user's words are escaped.
 fn parse(args: Vec<OsString>) -> Cli {
-    let parsed = Cli::command().try_get_matches_from(&args).and_then(|matches| {
-        let innermost = std::iter::successors(Some(&matches), |outer| Some(outer.subcommand()?.1)).last();
-        if innermost.is_some_and(|command| matches!(command.try_get_one("json"), Ok(Some(&true)))) {
-            output::expect_json();
-        }
-        Cli::from_arg_matches(&matches)
-    });
-    parsed.unwrap_or_else(|mut error| {
+    try_parse(&args).unwrap_or_else(|mut error| {
         for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {
             if let Some(ContextValue::String(text)) = error.get(kind) {
                 let escaped = printable(text).to_string();

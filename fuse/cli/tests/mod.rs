@@ -11,7 +11,7 @@ use super::commands::{self, Command};
 
 #[test]
 fn the_grammar_is_consistent() {
-    Cli::command().debug_assert();
+    crate::definition().debug_assert();
 }
 
 #[test]

@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use clap::{Arg, Command, CommandFactory};
+use clap::{Arg, Command};
 use nexus::Settings;
 use nexus::state::ConditionKind;
 use nexus_dashboard::metrics::catalog::{METRICS, Source};
 use nexus_errors::ErrorCode;
 
-use crate::Cli;
 use crate::commands::mount::args::MOUNT_OPTIONS;
 use crate::commands::{GROUPS, zone};
 
@@ -38,7 +37,7 @@ fn code_list(names: &str) -> String {
 }
 
 fn cli() -> Command {
-    let mut cli = Cli::command();
+    let mut cli = crate::definition();
     cli.build();
     cli
 }
@@ -156,7 +155,8 @@ fn the_errors_page_is_current() {
         r#"# Errors
 
 A command that fails prints its error on standard error. With `--json`, it also prints one line on standard output,
-unless it has already printed its JSON document there. That includes usage errors.
+unless it has already printed its JSON document there, such as the report of a merge with conflicts. That includes
+usage errors. Every command accepts the flag. One that has no JSON result prints its usual output when it succeeds.
 
 ```
 $ nexus-fuse snapshot create notes.txt --json 2>/dev/null

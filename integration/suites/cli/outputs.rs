@@ -104,7 +104,11 @@ fn an_error_in_json_has_its_code_whatever_the_file_is_called() {
     sandbox.ok(&["snapshot", "create", "m", "first"]);
     assert_eq!(json_error(&sandbox, &["snapshot", "create", "m", "first"], 1)["code"], "already_exists");
     assert_eq!(json_error(&sandbox, &["merge", "nothing", "--mount", "m"], 1)["code"], "not_found");
+    // These commands have no JSON result.
+    sandbox.ok(&["user", "add", "bob", "--mount", "m", "--json"]);
+    assert_eq!(json_error(&sandbox, &["user", "add", "bob", "--mount", "m"], 1)["code"], "already_exists");
     sandbox.ok(&["umount", "m"]);
+    assert_eq!(json_error(&sandbox, &["umount", "m"], 1)["code"], "not_mounted");
     let error = json_error(&sandbox, &["scrub", "./d"], 2);
     assert_eq!(error["code"], "not_mounted");
     assert_eq!(error["hint"], "mount it, or run `nexus-fuse fsck --deep`");

@@ -70,11 +70,14 @@ fn mounts(target: Option<&Path>) -> CodedResult<Vec<Finding>> {
             Liveness::Alive => return None,
             Liveness::Dead => (
                 "the mount is dead, because its daemon has ended",
-                format!("repeat the command that mounted it, or remove it with `umount -l {}`", shell_word(&name)),
+                format!("repeat the command that mounted it, or remove it with `umount -l {}`", shell_word(&*name)),
             ),
             Liveness::Hung => (
                 "the mount does not respond",
-                format!("read its daemon's log; `umount -f {}` aborts it, and fails its open files", shell_word(&name)),
+                format!(
+                    "read its daemon's log; `umount -f {}` aborts it, and fails its open files",
+                    shell_word(&*name)
+                ),
             ),
         };
         Some(Finding::new(Level::Error, "mounts", message, fix).of(&name))
