@@ -19,7 +19,7 @@ from typing import NamedTuple
 PAGE = Path("docs/performance.md")
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or "target")
 # A section that takes longer is stopped, so that the others still run.
-TIME_LIMIT_S = 300
+TIME_LIMIT_S = 900
 # A marker is followed by the stamp of the run that has filled it: the build and machine, and the date.
 BLOCK = re.compile(r"<!-- bench (?P<name>[\w-]+)(?:: (?P<build>.*); (?P<date>\S+))? -->\n(?P<body>(?s:.*?))<!-- end -->")
 OTHER_BUILD = "*From another build or machine: "
