@@ -36,7 +36,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("invalid attachments are rejected", refusals),
         Case::new("the server is down for a while", away),
         Case::new("the server does not respond", silent),
-        Case::new("rate limits are enforced and persisted", limits).long().alone(),
+        Case::new("rate limits are enforced and persisted", limits).alone(),
         Case::new("an attachment may have credentials of its own", credentials),
         Case::new("mmap, random writes and appends", maps),
         Case::new("attachments survive SIGKILL", killed),

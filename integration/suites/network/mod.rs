@@ -18,7 +18,7 @@ use nexus_harness::case::Case;
 /// The cases of this suite.
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("reported request counts match the traffic", request_counts::bill).long().alone(),
+        Case::new("reported request counts match the traffic", request_counts::bill).alone(),
         Case::new("a cold tar of small files fetches whole objects", request_counts::cold_tar),
         Case::new("a slow link causes no timeouts", slow::slow_link).long(),
         Case::new("the store is unreachable at mount", unreachable::at_mount).long().alone(),

@@ -83,7 +83,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a closed file is complete while its attributes change", close_to_open::while_attributes_change),
         Case::new("out-of-order writes are read correctly on other nodes", close_to_open::out_of_order),
         Case::new("the name of an open file resolves to its replacement", close_to_open::renamed_while_open),
-        Case::new("paths resolve to their current targets", close_to_open::paths).long().alone(),
+        Case::new("paths resolve to their current targets", close_to_open::paths).alone(),
         Case::new("remote changes invalidate Linux's caches", invalidation::invalidated),
         Case::new("cached attributes are never older than a change already seen", invalidation::in_order),
         Case::new("locks apply on all nodes", locks::everywhere),
