@@ -12,10 +12,14 @@ from pathlib import Path
 
 BINARY = os.environ["BINARY"]
 TOP = Path.cwd()
+START = f"{int(time.time())} +0000"
 ENVIRONMENT = {
     "PATH": "/usr/local/bin:/usr/bin:/bin",
     "HOME": str(TOP / "home"),
     "GIT_CONFIG_NOSYSTEM": "1",
+    # Equal commits then have equal ids, whether or not they are made within one second.
+    "GIT_AUTHOR_DATE": START,
+    "GIT_COMMITTER_DATE": START,
 }
 # Runs SQL, and with a third argument exits as a killed program does, leaving its log behind.
 SQL = """\

@@ -127,7 +127,8 @@ impl Units<'_> {
             Change::Added(dir) if dir.is_dir() => Treatment::RevertQuietly,
             // Somebody's commit may need the objects that it leads to.
             Change::Deleted(_) if rest == ALTERNATES => Treatment::Keep,
-            Change::Paired(_) if is_in(b"objects") => Treatment::Revert,
+            // Git only touches an object that it would write again, which needs no undoing.
+            Change::Paired(pair) if is_in(b"objects") && (pair.modified || pair.moved) => Treatment::Revert,
             _ if is_object || is_state => Treatment::Skip,
             _ if GIT_NOTES.contains(&rest) => Treatment::RevertQuietly,
             _ => Treatment::Revert,
