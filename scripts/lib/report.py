@@ -6,7 +6,7 @@ from xml.etree import ElementTree
 
 SLOWEST_TESTS = 15
 OUTPUT_LINES = 15
-MAX_LINE_CHARS = 600
+MAX_LINE_CHARS = 1000
 # What the test runner prints around every failure.
 BOILERPLATE = re.compile(r"\s*(running 1 test|failures:|test result: .*|note: run with `RUST_BACKTRACE.*|---- .* ----|)$")
 
@@ -22,7 +22,13 @@ def seconds(test: ElementTree.Element) -> float:
 def last_lines(test: ElementTree.Element) -> list[str]:
     output = f"{test.findtext('system-out', '')}\n{test.findtext('system-err', '')}"
     lines = [line for line in output.splitlines() if not BOILERPLATE.match(line) and line.strip() != test.get("name")]
-    return [line[:MAX_LINE_CHARS] for line in lines[-OUTPUT_LINES:]]
+    return [shorten(line) for line in lines[-OUTPUT_LINES:]]
+
+
+def shorten(line: str) -> str:
+    """Leaves out the middle, because a quoted log ends with the cause."""
+    half = MAX_LINE_CHARS // 2
+    return line if len(line) <= MAX_LINE_CHARS else f"{line[:half]} [...] {line[-half:]}"
 
 
 def main(what: str, path: str) -> None:
