@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nexus::state::{Condition, ConditionKind};
 use nexus_control::{MountStatus, OperationCounters, Parts, RawPath, Reply, Request};
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::FileId;
@@ -20,7 +21,8 @@ use super::runs::{self, Run};
 use super::writeback;
 use crate::monitor::counters::COUNTERS;
 use crate::monitor::watch::Watcher;
-use crate::mounting::{MountError, MountOptions, Mounted, Unmount, VolumeMount};
+use crate::mounting::table::Entry;
+use crate::mounting::{self, Liveness, MountError, MountOptions, Mounted, Unmount, VolumeMount};
 
 /// The daemon as its server sees it.
 pub(super) struct MountCommands {
@@ -49,6 +51,25 @@ impl Daemon for MountCommands {
             }
         };
         self.mounts.set.all().iter().map(status).collect()
+    }
+
+    fn conditions(&self) -> Vec<Condition> {
+        let served = self.mounts.set.all();
+        let branches = self.mounts.branches.connections();
+        let data = self.mounts.volume.path();
+        let is_ours =
+            |source: &str| data == Path::new(source) || served.iter().any(|one| one.mounted.source() == source);
+        let table = mounting::table::mounts().unwrap_or_default();
+        let unknown = table.iter().filter(|entry| {
+            (entry.is_nexus() || entry.is_branch() && !branches.iter().any(|one| one.target == entry.target))
+                && is_ours(&entry.source)
+                && !served.iter().any(|one| one.mounted.device() == entry.device)
+        });
+        let dead = unknown.filter(|entry| mounting::probe_entry(entry) == Some(Liveness::Dead));
+        let describe = |entry: &Entry| {
+            format!("the mount on {} is dead: mount it again, or unmount it", entry.target.to_string_lossy())
+        };
+        dead.map(|entry| Condition::new(ConditionKind::MountDead, describe(entry))).collect()
     }
 
     fn owner_mounts(&self, caller: &Caller) -> Vec<OwnerMount> {

@@ -15,6 +15,7 @@ use rustix::io::FdFlags;
 use serde::{Deserialize, Serialize};
 
 use super::run::Plan;
+use crate::mounting::table;
 use crate::restart::send;
 
 /// Maximum size of the report.
@@ -231,8 +232,16 @@ pub struct Reporter {
 impl Reporter {
     /// Starts a new session, detached from the terminal. Standard output is the pipe.
     pub fn begin() -> Reporter {
-        // Fails only if this process is already a group leader, which is harmless.
-        let _ = rustix::process::setsid();
+        Reporter::begin_for(Path::new(""))
+    }
+
+    /// Begins as [`Reporter::begin`] does, for a mount on `target`. An automounter lets only its own process group pass,
+    /// and any other would wait for the very mount that it is making. The session then starts once the mount is ready.
+    pub fn begin_for(target: &Path) -> Reporter {
+        if !table::mount_at(target).is_ok_and(|top| top.is_some_and(|top| top.fs_type == "autofs")) {
+            // Fails only if this process is already a group leader, which is harmless.
+            let _ = rustix::process::setsid();
+        }
         // The process was started as /proc/self/exe, and would otherwise be named "exe".
         let _ = rustix::thread::set_name(c"nexus-fuse");
         Reporter { keeps_stderr: false }
@@ -240,6 +249,7 @@ impl Reporter {
 
     /// Reports that the mount is ready, and releases the standard streams.
     pub fn ready(&self, ready: &Ready) {
+        let _ = rustix::process::setsid();
         // Release everything but the pipe first, so that the daemon is fully detached when the command returns.
         let null = detach_stdio(self.keeps_stderr)
             .inspect_err(|error| tracing::warn!("cannot detach from the terminal: {error}"));

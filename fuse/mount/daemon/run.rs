@@ -385,6 +385,10 @@ pub(super) fn serve_opened(
     mounts.zones.stop();
     drop((shared, socket, running));
     signals.end();
+    // While the data directory is locked, no successor can have taken the mount point.
+    if let Some(aborted) = mounted.as_ref().filter(|first| first.is_dead()) {
+        aborted.clear_if_dead();
+    }
     let closed = close(&volume).and(ended);
     if mounts.set.all().iter().any(|mount| mount.mounted.is_served())
         || mounts.branches.is_any_served()
@@ -452,11 +456,8 @@ fn open_data_dir(config: &Config) -> Result<DataDir, Failure> {
 /// Whether a daemon serves none of its recorded mount points. A dead mount stays until its successor replaces it.
 fn is_closing(mounts: &[PathBuf]) -> bool {
     let Ok(table) = mounting::table::nexus_mounts() else { return false };
-    let is_served = |target: &PathBuf| {
-        table.iter().any(|entry| entry.target == *target)
-            && !matches!(mounting::probe(target), mounting::Liveness::Dead)
-    };
-    !mounts.is_empty() && !mounts.iter().any(is_served)
+    let is_served = |entry| mounting::probe_entry(entry).is_some_and(|state| state != mounting::Liveness::Dead);
+    !mounts.is_empty() && !table.iter().filter(|entry| mounts.contains(&entry.target)).any(is_served)
 }
 
 /// A daemon's mounts and its signal handlers.

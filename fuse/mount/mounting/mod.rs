@@ -27,6 +27,7 @@ pub use error::MountError;
 pub use nexus_server::front_end::Unmount;
 pub use nexus_server::mountinfo::{self as table, ATTACHED_TYPE, BRANCH_TYPE, Entry, FS_TYPE, REMOTE_TYPE, ZONE_TYPE};
 pub use options::{MountOptions, OptionError};
+pub(crate) use point::probe_entry;
 pub(crate) use point::reserve;
 pub use point::{Liveness, MountPoint, detach_if_dead, prepare, probe, through_parent};
 pub use serve::{MountSpec, Mounted, serve, serve_attached, serve_remote_on};

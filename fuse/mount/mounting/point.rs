@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::change::detach_stale;
 use super::error::MountError;
-use super::table::{Entry, mounts};
+use super::table::{Entry, mount_at, mounts};
 use crate::mounting::link;
 
 /// How long an existing mount may take to respond before it counts as hung.
@@ -61,8 +61,10 @@ fn examine(target: &Path, nonempty: bool, keeps_last: bool) -> Result<MountPoint
         let mut stack = mounts().map_err(|error| unusable(&target, error))?;
         stack.retain(|entry| entry.target == target);
         let Some(top) = stack.pop() else { break };
-        if !is_dead(&target, &top)? {
-            break;
+        match occupant(&top)? {
+            Occupant::Foreign => break,
+            Occupant::Gone => continue,
+            Occupant::Dead => {}
         }
         cleared += 1;
         if cleared >= MAX_DEAD_MOUNTS {
@@ -72,7 +74,11 @@ fn examine(target: &Path, nonempty: bool, keeps_last: bool) -> Result<MountPoint
             return Ok(MountPoint { target, created, cleared });
         }
         tracing::info!("detaching the mount that a dead daemon left on {}", target.display());
-        detach_stale(&target)?;
+        if let Err(error) = detach_stale(&target)
+            && is_on_top(&top)
+        {
+            return Err(error);
+        }
     }
     let metadata = target.symlink_metadata().map_err(|error| unusable(&target, error))?;
     if !metadata.is_dir() {
@@ -84,22 +90,42 @@ fn examine(target: &Path, nonempty: bool, keeps_last: bool) -> Result<MountPoint
     Ok(MountPoint { target, created, cleared })
 }
 
-/// Whether `entry` is a dead Nexus mount. Returns `false` if it is another file system that can be mounted over.
-fn is_dead(target: &Path, entry: &Entry) -> Result<bool, MountError> {
+/// A mount that does not prevent a new one on its mount point.
+#[derive(PartialEq, Eq, Debug)]
+enum Occupant {
+    /// Another file system, which can be mounted over.
+    Foreign,
+    /// A Nexus mount whose connection has ended.
+    Dead,
+    /// It has been unmounted since the mount table was read.
+    Gone,
+}
+
+/// Examines the topmost mount on a mount point.
+fn occupant(entry: &Entry) -> Result<Occupant, MountError> {
     if !entry.fs_type.starts_with("fuse") {
-        return Ok(false);
+        return Ok(Occupant::Foreign);
     }
-    match (probe(target), entry.is_ours_or_remote()) {
-        (Liveness::Alive, true) => {
-            Err(MountError::AlreadyMounted { volume: entry.source.clone(), target: target.to_owned() })
-        }
-        (Liveness::Alive, false) => Ok(false),
-        (Liveness::Hung, _) => Err(MountError::NotAnswering(target.to_owned())),
-        (Liveness::Dead, false) => {
-            Err(MountError::ForeignStale { target: target.to_owned(), fs_type: entry.fs_type.clone() })
-        }
-        (Liveness::Dead, true) => Ok(true),
+    let Some(liveness) = probe_entry(entry) else { return Ok(Occupant::Gone) };
+    let target = entry.target.clone();
+    match (liveness, entry.is_ours_or_remote()) {
+        (Liveness::Alive, true) => Err(MountError::AlreadyMounted { volume: entry.source.clone(), target }),
+        (Liveness::Alive, false) => Ok(Occupant::Foreign),
+        (Liveness::Hung, _) => Err(MountError::NotAnswering(target)),
+        (Liveness::Dead, false) => Err(MountError::ForeignStale { target, fs_type: entry.fs_type.clone() }),
+        (Liveness::Dead, true) => Ok(Occupant::Dead),
     }
+}
+
+/// Probes a mount of the mount table. Returns `None` if it is no longer the topmost on its mount point: a daemon that
+/// exits detaches its aborted mount, and the directory below would pass for a live mount.
+pub(crate) fn probe_entry(entry: &Entry) -> Option<Liveness> {
+    let liveness = probe(&entry.target);
+    is_on_top(entry).then_some(liveness)
+}
+
+fn is_on_top(entry: &Entry) -> bool {
+    mount_at(&entry.target).map_or(true, |top| top.is_some_and(|top| top.device == entry.device))
 }
 
 /// Detaches the mount on `target` if its connection has ended.
@@ -184,6 +210,20 @@ mod tests {
         let made = prepare(&target, false).unwrap();
         assert_eq!(made, MountPoint { target: target.canonicalize().unwrap(), created: true, cleared: 0 });
         assert!(!prepare(&target, false).unwrap().created);
+    }
+
+    #[test]
+    fn a_mount_that_disappears_while_it_is_examined_does_not_count_as_alive() {
+        let dir = tempfile::tempdir().unwrap();
+        let entry = Entry {
+            device: (0, 99),
+            target: dir.path().canonicalize().unwrap(),
+            options: String::new(),
+            fs_type: crate::mounting::FS_TYPE.to_owned(),
+            source: "volume".to_owned(),
+            super_options: String::new(),
+        };
+        assert_eq!(occupant(&entry).unwrap(), Occupant::Gone);
     }
 
     #[test]

@@ -194,7 +194,7 @@ fn mount_view(volume: &find::Volume, plan: &Plan, principal: String) -> CodedRes
 
 /// Runs as the background daemon that `daemon::start` spawned.
 fn run_daemon(args: &MountArgs) -> ExitCode {
-    let mut reporter = Reporter::begin();
+    let mut reporter = Reporter::begin_for(&args.target);
     reporter.keeps_stderr = args.foreground;
     let connected = link::connect().context("cannot reach the supervisor");
     match connected
