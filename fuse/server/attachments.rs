@@ -11,13 +11,15 @@ use nexus::Volume;
 use nexus::bucketfs::{BucketConfig, BucketFs};
 use nexus::cloud::{ObjectPrefetcher, TransferMemory};
 use nexus::config::{CredentialsFile, LimitsChange, StoreLocation, StoreUrl};
+use nexus::state::{Condition, ConditionKind};
 use nexus_control::{Spec, SpecLimits};
 use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_kernel::model::InodeFlags;
 use nexus_kernel::ports::object_store::StoreStats;
+use nexus_kernel::protocol::FileMetadataProtocol;
 use nexus_kernel::util::text::printable;
-use nexus_kernel::vfs::{Follow, MountTable, PinnedDir, is_attached, walk};
-use nexus_kernel::{FileId, Ino, NexusFs, RequestContext, ZoneIndex};
+use nexus_kernel::vfs::{MountTable, PinnedDir, is_attached};
+use nexus_kernel::{FileId, Ino, NexusFs, ZoneIndex};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
@@ -38,11 +40,15 @@ struct Saved {
     spec: Spec,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     keep_mtime: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    ignores_conditions: bool,
 }
 
 struct Active {
     spec: Spec,
     keep_mtime: bool,
+    /// What a test found when it was attached.
+    ignores_conditions: bool,
     /// Its own mount inside the plain mount.
     mounted: Option<(Box<dyn LinuxMount>, PinnedDir)>,
     /// Survives an unmount and remount, because uploads may be in progress.
@@ -53,7 +59,7 @@ struct Active {
 
 impl Active {
     fn new(spec: Spec, keep_mtime: bool) -> Active {
-        Active { spec, keep_mtime, mounted: None, attached: None, in_table: None }
+        Active { spec, keep_mtime, ignores_conditions: false, mounted: None, attached: None, in_table: None }
     }
 
     /// Removes its own mount, and gives files that were just closed `timeout` to reach the bucket.
@@ -229,7 +235,10 @@ impl Attachments {
             Err(_) => Vec::new(),
         };
         let mut active = self.active.lock();
-        active.extend(specs.into_iter().map(|Saved { spec, keep_mtime }| Active::new(self.found(spec), keep_mtime)));
+        active.extend(specs.into_iter().map(|Saved { spec, keep_mtime, ignores_conditions }| Active {
+            ignores_conditions,
+            ..Active::new(self.found(spec), keep_mtime)
+        }));
         // Entries that were saved without a number have just been given one.
         if !active.is_empty()
             && let Err(problem) = self.save(&active)
@@ -264,6 +273,9 @@ impl Attachments {
         // Runs without the lock, because the bucket may be slow. A second mount on the same directory fails anyway.
         let mut new = Active::new(spec, keep_mtime);
         self.mount(&mut new, true).inspect_err(|_| self.remove(&new))?;
+        let test_name = format!("nexus-test-{:016x}", new.spec.number);
+        new.ignores_conditions =
+            !new.spec.read_only && new.attached.as_ref().is_some_and(|bucket| bucket.ignores_conditions(&test_name));
         let mut active = self.active.lock();
         active.push(new);
         self.save(&active)
@@ -341,10 +353,8 @@ impl Attachments {
 
     /// Finds the directory that an attachment is to cover. Messages call it `target`.
     fn empty_directory(&self, spec: &Spec, target: &Path) -> CodedResult<FileId> {
-        let tree = self.mounts.exports().tree();
-        let path = spec.path.as_os_str().as_bytes();
         let target = printable(&target);
-        let found = walk(&tree, &RequestContext::ROOT, FileId::ROOT, path, Follow::Never).map(|found| found.attr);
+        let found = self.mounts.exports().tree().stat_exact(spec.path.as_os_str().as_bytes());
         match found.ok().filter(|found| found.inode.is_dir()) {
             None => Err(error!(InvalidInput, "{target} is not a directory").hint("create it with mkdir, then attach")),
             Some(dir)
@@ -398,8 +408,14 @@ impl Attachments {
     }
 
     fn save(&self, active: &[Active]) -> CodedResult<()> {
-        let specs: Vec<Saved> =
-            active.iter().map(|active| Saved { spec: active.spec.clone(), keep_mtime: active.keep_mtime }).collect();
+        let specs: Vec<Saved> = active
+            .iter()
+            .map(|active| Saved {
+                spec: active.spec.clone(),
+                keep_mtime: active.keep_mtime,
+                ignores_conditions: active.ignores_conditions,
+            })
+            .collect();
         let write = || -> std::io::Result<()> {
             let new = self.data.join("attachments.new");
             fs::write(&new, serde_json::to_vec_pretty(&specs)?)?;
@@ -478,6 +494,23 @@ impl Attachments {
         }
         self.save(&active)?;
         Ok(limits.into())
+    }
+
+    /// A warning for each attachment whose service ignores conditional writes.
+    pub(crate) fn warnings(&self) -> Vec<Condition> {
+        let warn = |active: &Active| {
+            let target = self.target(&active.spec).filter(|_| active.ignores_conditions)?;
+            let message = format!(
+                "the service of {} ignores conditional writes, so a lock file (O_EXCL) does not keep other machines out",
+                active.spec.url
+            );
+            Some(
+                Condition::new(ConditionKind::AttachmentUnconditional, message)
+                    .of_store(&target.to_string_lossy())
+                    .warning(),
+            )
+        };
+        self.active().iter().filter_map(warn).collect()
     }
 
     /// The attachments in the mounted part of the volume.

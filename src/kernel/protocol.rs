@@ -9,8 +9,9 @@ use crate::command::{AttrChange, NewKind, RenameMode};
 use crate::error::{Error, Result};
 use crate::fs::{Attr, Caller, DirEntry, NexusFs, XattrFlags};
 use crate::ids::FileId;
-use crate::model::FileKind;
-use crate::vfs::split_last_name;
+use crate::vfs::{FileSystem, Follow, MountTable, RequestContext, Resolved, SetAttr, SetTime, split_last_name, walk};
+
+const TRUSTED: &RequestContext<'static> = &RequestContext::ROOT;
 
 /// The maximum number of symbolic links followed in one path, as in Linux.
 pub const MAX_LINKS_FOLLOWED: usize = 40;
@@ -29,10 +30,10 @@ pub enum LastLink {
 /// Metadata access by path.
 ///
 /// Paths are byte strings with `/` between components. They start at the root of the volume, with or without a leading
-/// `/`, and so do absolute symlink targets. `..` at the root is the root. Permissions are not checked, and
-/// paths do not lead into other zones.
+/// `/`, and so do absolute symlink targets. `..` at the root is the root. Permissions are not checked. Paths
+/// of a [`MountTable`] lead into zones and attached buckets, and those of a [`NexusFs`] do not.
 ///
-/// The methods that change names never follow a last symbolic link. They fail with [`Error::Invalid`] if a path is the
+/// The methods that change names follow no symbolic link, because whoever made it may have fewer rights. They fail with [`Error::Invalid`] if a path is the
 /// root or ends in `.` or `..`, and by default with [`Error::NotSupported`].
 pub trait FileMetadataProtocol: Send + Sync {
     /// Resolves a path to a file id. Fails with [`Error::NotFound`], with [`Error::NotDirectory`] if an intermediate
@@ -68,6 +69,13 @@ pub trait FileMetadataProtocol: Send + Sync {
     /// Removes an extended attribute.
     fn remove_xattr(&self, path: &[u8], name: &[u8]) -> Result<()>;
 
+    /// Returns the attributes of the file at a path, following no symbolic link. One before the last component fails with
+    /// [`Error::NotDirectory`].
+    fn stat_exact(&self, path: &[u8]) -> Result<Attr> {
+        let _ = path;
+        Err(Error::NotSupported)
+    }
+
     /// Creates a file of any type, which belongs to `owner`.
     fn create_path(&self, owner: &Caller, path: &[u8], kind: NewKind, mode: u32) -> Result<Attr> {
         let _ = (owner, path, kind, mode);
@@ -87,17 +95,23 @@ pub trait FileMetadataProtocol: Send + Sync {
     }
 }
 
-impl FileMetadataProtocol for NexusFs {
+/// The file systems that have no layer which checks rights.
+trait Unguarded: FileSystem {}
+
+impl Unguarded for NexusFs {}
+impl Unguarded for MountTable {}
+
+impl<T: Unguarded> FileMetadataProtocol for T {
     fn resolve(&self, path: &[u8], last: LastLink) -> Result<FileId> {
-        Ok(walk(self, path, last)?.node)
+        Ok(self.stat(path, last)?.node)
     }
 
     fn stat(&self, path: &[u8], last: LastLink) -> Result<Attr> {
-        walk(self, path, last)
+        Ok(find(self, path, if last == LastLink::Follow { Follow::All } else { Follow::ExceptLast })?.attr)
     }
 
     fn exists(&self, path: &[u8]) -> Result<bool> {
-        match walk(self, path, LastLink::Stay) {
+        match self.stat(path, LastLink::Stay) {
             Ok(_) => Ok(true),
             Err(Error::NotFound | Error::NotDirectory) => Ok(false),
             Err(error) => Err(error),
@@ -105,50 +119,58 @@ impl FileMetadataProtocol for NexusFs {
     }
 
     fn list(&self, path: &[u8], cookie: u64, limit: usize) -> Result<Vec<DirEntry>> {
-        let file = self.resolve(path, LastLink::Follow)?;
-        let mut entries = Vec::new();
-        // Skip the cookies of "." and "..".
-        let mut after = cookie.max(2);
-        while entries.len() < limit {
+        let dir = find(self, path, Follow::All)?;
+        let handle = self.opendir(TRUSTED, dir.id())?;
+        let mut entries: Vec<DirEntry> = Vec::new();
+        let listed = loop {
             let before = entries.len();
-            self.readdir(file, after, true, &mut |entry| {
+            // Skip the cookies of "." and "..".
+            let after = entries.last().map_or(cookie.max(2), |entry| entry.cookie);
+            let listed = self.readdir(TRUSTED, dir.id(), handle, after, true, &mut |entry| {
                 if entries.len() == limit {
                     return ControlFlow::Break(());
                 }
-                after = entry.cookie;
                 entries.push(entry);
                 ControlFlow::Continue(())
-            })?;
-            if entries.len() == before {
-                break;
+            });
+            if listed.is_err() || entries.len() == before {
+                break listed;
             }
-        }
-        Ok(entries)
+        };
+        entries.iter().filter_map(|entry| entry.attr).for_each(|attr| self.forget(attr.node, 1));
+        self.releasedir(TRUSTED, dir.id(), handle).and(listed).map(|()| entries)
     }
 
     fn read_link(&self, path: &[u8]) -> Result<Bytes> {
-        self.readlink(self.resolve(path, LastLink::Stay)?)
+        self.readlink(TRUSTED, find(self, path, Follow::ExceptLast)?.id())
     }
 
     fn set_attr(&self, path: &[u8], change: &AttrChange) -> Result<Attr> {
-        self.setattr(&Caller::ROOT, self.resolve(path, LastLink::Follow)?, change)
+        let AttrChange { mode, uid, gid, size, atime, mtime, kill_privileges } = *change;
+        let change = SetAttr { mode, uid, gid, size, atime: atime.map(SetTime::At), mtime: mtime.map(SetTime::At) };
+        let ctx = RequestContext { drops_privileges: kill_privileges, ..RequestContext::ROOT };
+        self.setattr(&ctx, find(self, path, Follow::All)?.id(), None, &change)
     }
 
     fn get_xattr(&self, path: &[u8], name: &[u8]) -> Result<Bytes> {
-        self.getxattr(self.resolve(path, LastLink::Follow)?, name)
+        self.getxattr(TRUSTED, find(self, path, Follow::All)?.id(), name)
     }
 
     fn set_xattr(&self, path: &[u8], name: &[u8], value: &[u8], flags: XattrFlags) -> Result<()> {
-        self.setxattr(self.resolve(path, LastLink::Follow)?, name, value, flags)
+        self.setxattr(TRUSTED, find(self, path, Follow::All)?.id(), name, value, flags)
     }
 
     fn list_xattrs(&self, path: &[u8]) -> Result<Vec<Vec<u8>>> {
-        let names = self.listxattr(&Caller::ROOT, self.resolve(path, LastLink::Follow)?)?;
+        let names = self.listxattr(TRUSTED, find(self, path, Follow::All)?.id())?;
         Ok(names.split(|byte| *byte == 0).filter(|name| !name.is_empty()).map(<[u8]>::to_vec).collect())
     }
 
     fn remove_xattr(&self, path: &[u8], name: &[u8]) -> Result<()> {
-        self.removexattr(self.resolve(path, LastLink::Follow)?, name)
+        self.removexattr(TRUSTED, find(self, path, Follow::All)?.id(), name)
+    }
+
+    fn stat_exact(&self, path: &[u8]) -> Result<Attr> {
+        Ok(find(self, path, Follow::Never)?.attr)
     }
 
     fn create_path(&self, owner: &Caller, path: &[u8], kind: NewKind, mode: u32) -> Result<Attr> {
@@ -156,86 +178,49 @@ impl FileMetadataProtocol for NexusFs {
         if path.ends_with(b"/") && kind != NewKind::Directory {
             return Err(Error::NotDirectory);
         }
-        self.mknod(owner, last.dir, last.name, kind, mode)
+        let ctx = RequestContext { umask: owner.umask, ..RequestContext::new(owner.uid, owner.gid) };
+        self.mknod(&ctx, last.dir.id(), last.name, kind, mode).inspect(|created| self.forget(created.node, 1))
     }
 
     fn rename_path(&self, from: &[u8], to: &[u8], mode: RenameMode) -> Result<()> {
         let source = LastName::of(self, from)?;
         let target = LastName::of(self, to)?;
-        if (from.ends_with(b"/") || to.ends_with(b"/")) && !self.lookup(source.dir, source.name)?.inode.is_dir() {
+        if (from.ends_with(b"/") || to.ends_with(b"/")) && !source.is_dir(self)? {
             return Err(Error::NotDirectory);
         }
-        self.rename(source.dir, source.name, target.dir, target.name, mode, false)
+        self.rename(TRUSTED, (source.dir.id(), source.name), (target.dir.id(), target.name), mode, false)
     }
 
     fn delete_path(&self, path: &[u8]) -> Result<()> {
         let last = LastName::of(self, path)?;
-        if path.ends_with(b"/") || self.lookup(last.dir, last.name)?.inode.is_dir() {
-            self.rmdir(last.dir, last.name)
+        if path.ends_with(b"/") || last.is_dir(self)? {
+            self.rmdir(TRUSTED, last.dir.id(), last.name)
         } else {
-            self.unlink(last.dir, last.name)
+            self.unlink(TRUSTED, last.dir.id(), last.name)
         }
     }
 }
 
 /// The last component of a path, which need not exist, and its directory.
 struct LastName<'a> {
-    dir: FileId,
+    dir: Resolved<'a>,
     name: &'a [u8],
 }
 
 impl<'a> LastName<'a> {
-    fn of(fs: &NexusFs, path: &'a [u8]) -> Result<LastName<'a>> {
+    fn of(fs: &'a dyn FileSystem, path: &'a [u8]) -> Result<LastName<'a>> {
         if path.len() > MAX_PATH_BYTES {
             return Err(Error::NameTooLong);
         }
         let (dir, name) = split_last_name(path)?;
-        Ok(LastName { dir: walk(fs, dir, LastLink::Follow)?.node, name })
+        Ok(LastName { dir: find(fs, dir, Follow::Never)?, name })
+    }
+
+    fn is_dir(&self, fs: &dyn FileSystem) -> Result<bool> {
+        Ok(Resolved::lookup(fs, TRUSTED, self.dir.id(), self.name)?.attr.inode.is_dir())
     }
 }
 
-/// Resolves a path from the root, one component at a time.
-fn walk(fs: &NexusFs, path: &[u8], last: LastLink) -> Result<Attr> {
-    if path.len() > MAX_PATH_BYTES {
-        return Err(Error::NameTooLong);
-    }
-    let mut current = fs.getattr(FileId::ROOT)?;
-    let mut followed = 0;
-    // A stack of unresolved components. It is bounded, because each link adds only the components of one target.
-    let mut pending: Vec<Vec<u8>> = Vec::new();
-    push_components(&mut pending, path);
-    while let Some(component) = pending.pop() {
-        if !current.inode.is_dir() {
-            return Err(Error::NotDirectory);
-        }
-        if component.is_empty() {
-            // A trailing slash only requires a directory, which was just checked.
-            continue;
-        }
-        let found = fs.lookup(current.node, &component)?;
-        let keep_link = pending.is_empty() && last == LastLink::Stay;
-        if found.inode.kind != FileKind::Symlink || keep_link {
-            current = found;
-            continue;
-        }
-        followed += 1;
-        if followed > MAX_LINKS_FOLLOWED {
-            return Err(Error::LinkLoop);
-        }
-        let target = fs.readlink(found.node)?;
-        if target.starts_with(b"/") {
-            current = fs.getattr(FileId::ROOT)?;
-        }
-        push_components(&mut pending, &target);
-    }
-    Ok(current)
-}
-
-/// Pushes the components of `path` so that the first is on top. A trailing slash becomes an empty component.
-fn push_components(pending: &mut Vec<Vec<u8>>, path: &[u8]) {
-    if path.ends_with(b"/") {
-        pending.push(Vec::new());
-    }
-    let components = path.split(|byte| *byte == b'/').rev();
-    pending.extend(components.filter(|component| !component.is_empty()).map(<[u8]>::to_vec));
+fn find<'a>(fs: &'a dyn FileSystem, path: &[u8], follow: Follow) -> Result<Resolved<'a>> {
+    walk(fs, TRUSTED, FileId::ROOT, if path.is_empty() { b"/" } else { path }, follow)
 }

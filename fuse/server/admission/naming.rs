@@ -7,9 +7,9 @@ use nexus::Volume;
 use nexus_control::{Reply, SharedZoneStatus, UnjoinedZone};
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::command::NewKind;
+use nexus_kernel::protocol::FileMetadataProtocol;
 use nexus_kernel::util::text::printable;
-use nexus_kernel::vfs::{Follow, walk};
-use nexus_kernel::{Error, FileId, FileSystem, RequestContext};
+use nexus_kernel::{Error, FileId, RequestContext};
 use nexus_services::{Caller, MountMap};
 
 use crate::exports::{Exports, Location};
@@ -55,8 +55,9 @@ impl Naming<'_> {
 pub(crate) fn find_directory(volume: &Volume, exports: &Exports, caller: &Caller, path: &Path) -> CodedResult<FileId> {
     check_path(path)?;
     let found = match caller.is_admin() {
-        true => walk(&exports.tree(), &RequestContext::ROOT, FileId::ROOT, path.as_os_str().as_bytes(), Follow::Never)
-            .map(|found| found.attr)
+        true => exports
+            .tree()
+            .stat_exact(path.as_os_str().as_bytes())
             .with_context(|| format!("cannot access {}", printable(path)))?,
         false => volume.service_manager().resolve(caller, path)?,
     };
@@ -70,14 +71,13 @@ pub(crate) fn find_directory(volume: &Volume, exports: &Exports, caller: &Caller
 /// Creates a directory of the daemon's user, unless its name exists.
 pub(crate) fn make_directory(volume: &Volume, exports: &Exports, path: &Path) -> CodedResult<FileId> {
     check_path(path)?;
-    if let Some((parent, name)) = path.parent().zip(path.file_name()) {
-        let tree = exports.tree();
-        let parent = find_directory(volume, exports, &Caller::OWNER, parent)?;
-        let ctx = RequestContext::new(rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-        match tree.mknod(&ctx, parent, name.as_bytes(), NewKind::Directory, 0o755) {
-            Ok(created) => tree.forget(created.node, 1),
-            Err(Error::Exists) => {}
-            Err(error) => return Err(error).context(format!("cannot create {}", printable(path))),
+    if let Some(parent) = path.parent() {
+        find_directory(volume, exports, &Caller::OWNER, parent)?;
+        let owner = RequestContext::new(rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+        let path: PathBuf = path.components().collect();
+        match exports.tree().create_path(&owner.caller(), path.as_os_str().as_bytes(), NewKind::Directory, 0o755) {
+            Ok(_) | Err(Error::Exists) => {}
+            Err(error) => return Err(error).context(format!("cannot create {}", printable(&path))),
         }
     }
     find_directory(volume, exports, &Caller::OWNER, path)

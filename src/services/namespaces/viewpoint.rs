@@ -309,7 +309,7 @@ impl Viewpoint {
             Ok(Some(attr)) => Ok(attr),
             Ok(None) | Err(Error::Volume(_)) => Err(refused!(
                 NotFound,
-                "{}: no such file or directory in the volume or its zones (attached buckets inherit from their mount points)",
+                "{}: no such file or directory in the volume or its zones, outside attached buckets",
                 mounts.text(path)
             )),
             Err(error) => Err(error),

@@ -94,7 +94,10 @@ fn files_are_created_renamed_and_deleted_by_path() {
     let dir = create("/d/", NewKind::Directory).unwrap();
     assert_eq!((dir.inode.uid, dir.inode.mode), (USER.uid, 0o755));
     create("l", NewKind::Symlink("d".into())).unwrap();
-    let file = create("l/f", NewKind::Regular).unwrap().node;
+    assert_eq!(create("l/f", NewKind::Regular), Err(Error::NotDirectory));
+    let file = create("d/f", NewKind::Regular).unwrap().node;
+    assert_eq!(rig.fs.stat_exact(b"d/f").unwrap().node, file);
+    assert_eq!(rig.fs.stat_exact(b"l/f"), Err(Error::NotDirectory));
     assert_eq!(rig.lookup(dir.node, "f"), Ok(file));
     assert_eq!(create("d/f", NewKind::Regular), Err(Error::Exists));
     assert_eq!(create("x/f", NewKind::Regular), Err(Error::NotFound));
@@ -102,7 +105,7 @@ fn files_are_created_renamed_and_deleted_by_path() {
     assert_eq!(create(&"/".repeat(4097), NewKind::Regular), Err(Error::NameTooLong));
 
     assert_eq!(rig.fs.rename_path(b"d/f", b"l", RenameMode::NoReplace), Err(Error::Exists));
-    rig.fs.rename_path(b"d/f", b"l/g", RenameMode::Replace).unwrap();
+    rig.fs.rename_path(b"d/f", b"d/g", RenameMode::Replace).unwrap();
     assert_eq!(rig.lookup(dir.node, "g"), Ok(file));
 
     assert_eq!(rig.fs.delete_path(b"d"), Err(Error::NotEmpty));
