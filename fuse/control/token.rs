@@ -7,13 +7,13 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use nexus_errors::{CodedResult, Context, error};
-use nexus_kernel::util::text::printable;
+use nexus_kernel::util::text::{decode, printable};
 use serde::{Deserialize, Serialize};
 
 /// The environment variable that holds a token.
 pub const TOKEN_VARIABLE: &str = "NEXUS_TOKEN";
 /// The environment variable that names a file with a token.
-const FILE_VARIABLE: &str = "NEXUS_TOKEN_FILE";
+pub const TOKEN_FILE_VARIABLE: &str = "NEXUS_TOKEN_FILE";
 /// The longest token. An OIDC token with many claims has a few kilobytes.
 const MAX_TOKEN_BYTES: usize = 64 << 10;
 
@@ -44,9 +44,9 @@ impl Token {
     /// The token of `--token-file`, else that in `NEXUS_TOKEN`, else in the file that `NEXUS_TOKEN_FILE` names. Empty variables count as unset.
     pub fn find() -> CodedResult<Option<Token>> {
         let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-        let find = || match (variable(TOKEN_VARIABLE), variable(FILE_VARIABLE)) {
+        let find = || match (variable(TOKEN_VARIABLE), variable(TOKEN_FILE_VARIABLE)) {
             (Some(token), _) => Token::parse(token.as_encoded_bytes(), TOKEN_VARIABLE).map(Some),
-            (None, Some(file)) => Token::read(Path::new(&file), FILE_VARIABLE).map(Some),
+            (None, Some(file)) => Token::read(Path::new(&file), TOKEN_FILE_VARIABLE).map(Some),
             (None, None) => Ok(None),
         };
         TOKEN.get_or_init(find).clone()
@@ -65,6 +65,7 @@ impl Token {
         File::open(path)
             .and_then(|file| file.take(MAX_TOKEN_BYTES as u64 + 1).read_to_end(&mut bytes))
             .with_context(|| format!("cannot read the file that {named_by} names"))?;
+        let bytes = decode(&bytes).ok().filter(|_| bytes.len() <= MAX_TOKEN_BYTES).map_or(bytes, String::into_bytes);
         Token::parse(&bytes, &printable(path).to_string())
     }
 
@@ -98,6 +99,16 @@ mod tests {
             let error = Token::parse(bad, "here").unwrap_err().to_string();
             assert!(error.starts_with("invalid token in here") && !error.contains("secret"), "{error}");
         }
-        assert!(!Token::read(Path::new("secret"), FILE_VARIABLE).unwrap_err().to_string().contains("secret"));
+        assert!(!Token::read(Path::new("secret"), TOKEN_FILE_VARIABLE).unwrap_err().to_string().contains("secret"));
+    }
+
+    #[test]
+    fn a_token_file_may_come_from_any_editor() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text = "\u{feff}secret\r\n";
+        for bytes in [text.as_bytes().to_vec(), text.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+            std::fs::write(&file, bytes).unwrap();
+            assert_eq!(Token::read(file.path(), "here").unwrap().expose(), "secret");
+        }
     }
 }

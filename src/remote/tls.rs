@@ -70,7 +70,9 @@ impl Identity {
         let chain = vec![certificate.map_err(io::Error::other)?.der().clone()];
         let own = CertifiedKey::from_der(chain, PrivateKeyDer::Pkcs8(key.to_vec().into()), &provider());
         let read = |(chain, key): (&Path, &Path)| {
-            let private = PrivateKeyDer::from_pem_file(key).map_err(|error| unusable("private key", key, error))?;
+            let private = read_pem(key)
+                .and_then(|pem| PrivateKeyDer::from_pem_slice(&pem))
+                .map_err(|error| unusable("private key", key, error))?;
             let real = CertifiedKey::from_der(read_certificates(chain)?, private, &provider());
             real.map(Arc::new).map_err(|error| unusable("private key", key, error))
         };
@@ -96,7 +98,7 @@ fn unusable(what: &str, file: &Path, error: impl Display) -> io::Error {
 }
 
 fn read_certificates(file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
-    match CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+    match read_pem(file).and_then(|pem| CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>()) {
         Ok(all) if all.is_empty() => Err(unusable("certificate", file, "it has none in PEM format")),
         read => read.map_err(|error| unusable("certificate", file, error)),
     }
@@ -167,4 +169,8 @@ impl ServerCertVerifier for Pinned {
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.1.signature_verification_algorithms.supported_schemes()
     }
+}
+
+fn read_pem(file: &Path) -> Result<Vec<u8>, rustls::pki_types::pem::Error> {
+    nexus_kernel::util::text::read_small(file).map(String::into_bytes).map_err(rustls::pki_types::pem::Error::Io)
 }

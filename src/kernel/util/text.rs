@@ -1,8 +1,41 @@
-//! Prints user-supplied text (file names, object keys, server replies) safely on one line.
+//! Reads text files as editors save them, and prints user-supplied text (file names, object keys, server replies) safely
+//! on one line.
 
 use std::ffi::OsStr;
 use std::fmt::{self, Write};
+use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+/// The longest file that [`read_small`] reads.
+const MAX_FILE_BYTES: u64 = 16 << 20;
+
+/// Decodes a text file: UTF-8, or UTF-16 with a byte order mark, as Windows tools write it. The mark is
+/// removed. The error is the number of the first line that is not valid, from 1.
+pub fn decode(bytes: &[u8]) -> Result<String, usize> {
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        let (pairs, rest) = bytes.as_chunks();
+        let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
+        String::from_utf16(&units).ok().filter(|_| rest.is_empty()).ok_or(1)
+    };
+    match bytes {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        _ => match std::str::from_utf8(bytes) {
+            Ok(text) => Ok(text.trim_start_matches('\u{feff}').to_owned()),
+            Err(error) => Err(1 + bytes.iter().take(error.valid_up_to()).filter(|byte| **byte == b'\n').count()),
+        },
+    }
+}
+
+/// Reads and [decodes](decode) a file with a key, a token or certificates.
+pub fn read_small(path: &Path) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    if std::fs::File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE_BYTES {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    decode(&bytes).map_err(|line| io::Error::new(io::ErrorKind::InvalidData, format!("line {line} is not UTF-8 text")))
+}
 
 /// Displays text with control characters, bidirectional overrides and invalid UTF-8 escaped, so that it
 /// cannot forge a line or drive a terminal. Backslashes are left alone, so escaping twice changes nothing.

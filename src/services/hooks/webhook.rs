@@ -85,7 +85,8 @@ impl Webhook {
 }
 
 fn parse_secret(content: &[u8]) -> Option<Vec<u8>> {
-    let text = str::from_utf8(content).ok()?.trim_start_matches('\u{feff}').trim();
+    let text = nexus_kernel::util::text::decode(content).ok()?;
+    let text = text.trim();
     let key = BASE64_STANDARD.decode(text.strip_prefix(SECRET_PREFIX).unwrap_or(text)).ok()?;
     SECRET_BYTES.contains(&key.len()).then_some(key)
 }

@@ -1,7 +1,6 @@
 //! `nexus-fuse ui`: prints a link to the dashboard.
 
-use std::fs::File;
-use std::io::{IsTerminal, Read};
+use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -88,7 +87,7 @@ pub fn run(args: &UiArgs) -> CommandResult {
 }
 
 fn read_pem(path: &Path) -> CodedResult<String> {
-    match File::open(path).and_then(|file| std::io::read_to_string(file.take(MAX_PEM_BYTES as u64 + 1))) {
+    match nexus_kernel::util::text::read_small(path) {
         Ok(text) if text.len() > MAX_PEM_BYTES => {
             Err(error!(LimitExceeded, "{} is too large for a PEM file", printable(path)))
         }
