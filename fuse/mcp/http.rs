@@ -23,6 +23,7 @@ use tokio::sync::Mutex;
 
 use crate::control::Refusal;
 use crate::handler::{Session, Shared, runtime};
+use crate::plain_reply::prefer_json;
 use crate::workspace::Workspace;
 
 const PATH: &str = "/mcp";
@@ -40,7 +41,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Opens the workspace of a bearer token. It may block.
 pub type Login = dyn Fn(&str) -> Result<Workspace, Refusal> + Send + Sync;
 
-type Response = http::Response<BoxBody<Bytes, Infallible>>;
+pub(crate) type Response = http::Response<BoxBody<Bytes, Infallible>>;
 type Rejection = (StatusCode, String);
 
 /// Serves clients at the path `/mcp` until the process ends. The `Host` and `Origin` of a request must name the
@@ -102,7 +103,9 @@ impl Gateway {
         if opens_session && tenant.session_count().await >= MAX_SESSIONS_PER_TOKEN {
             return Err((StatusCode::TOO_MANY_REQUESTS, format!("a token can have {MAX_SESSIONS_PER_TOKEN} sessions")));
         }
-        Ok(tenant.service.handle(Request::from_parts(head, Full::new(body))).await)
+        let is_post = head.method == Method::POST;
+        let response = tenant.service.handle(Request::from_parts(head, Full::new(body))).await;
+        Ok(if is_post { prefer_json(response).await } else { response })
     }
 
     /// Has the daemon verify the request's token, and returns its tenant.

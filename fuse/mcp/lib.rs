@@ -8,6 +8,7 @@ mod control;
 mod failure;
 mod handler;
 mod http;
+mod plain_reply;
 mod scope;
 mod skills;
 #[cfg(test)]

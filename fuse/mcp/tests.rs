@@ -191,7 +191,7 @@ fn an_edit_changes_only_what_it_names_or_nothing() {
     it.fs.write("/app/a", "one\r\n  two\r\n").unwrap();
     it.edit("a", &[("one", "1"), ("absent", "")]).unwrap_err();
     it.edit("a", &[("one\n\ttwo", "uno\n\tdos")]).unwrap();
-    assert_eq!(it.fs.read_to_string("/app/a").unwrap(), "uno\r\ndos\r\n");
+    assert_eq!(it.fs.read_to_string("/app/a").unwrap(), "uno\r\n  dos\r\n");
     it.fs.write("/app/a", b"one\xff").unwrap();
     assert!(it.edit("a", &[("one", "1")]).unwrap_err().contains("not UTF-8"));
     assert_eq!(it.fs.read("/app/a").unwrap(), b"one\xff");
@@ -210,12 +210,21 @@ fn parallel_edits_lose_nothing() {
 }
 
 #[test]
+fn a_final_newline_starts_no_further_line() {
+    let it = Fixture::new();
+    it.fs.write("/app/log", "first\nsecond\nlast\n").unwrap();
+    let tail = |count: u32| it.call("read_text_file", json!({ "path": "log", "tail": count })).unwrap();
+    assert_eq!([tail(1), tail(2), tail(4)], ["last\n", "second\nlast\n", "first\nsecond\nlast\n"]);
+}
+
+#[test]
 fn results_are_bounded() {
     let it = Fixture::new();
     it.fs.write("/app/big", format!("first\n{}\nlast", "x".repeat(MAX_RESULT_BYTES))).unwrap();
     it.fs.write("/app/zeros", vec![0; 1 << 20]).unwrap();
-    for tool in ["read_text_file", "read_media_file"] {
-        assert!(it.call(tool, json!({ "path": "big" })).unwrap_err().starts_with("File too large"));
+    for (tool, advice) in [("read_text_file", "head or tail"), ("read_media_file", "smaller copy")] {
+        let refusal = it.call(tool, json!({ "path": "big" })).unwrap_err();
+        assert!(refusal.starts_with("File too large") && refusal.contains(advice), "{refusal}");
     }
     assert_eq!(it.call("read_text_file", json!({ "path": "big", "head": 1 })).unwrap(), "first");
     assert_eq!(it.call("read_text_file", json!({ "path": "big", "tail": 1 })).unwrap(), "last");

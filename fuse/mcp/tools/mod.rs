@@ -7,6 +7,7 @@ mod history;
 mod list;
 mod patch;
 mod read;
+mod replace;
 mod write;
 
 use nexus_errors::{CodedResult, error};

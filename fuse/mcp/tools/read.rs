@@ -51,7 +51,8 @@ pub(super) fn several(call: &Call<'_>) -> CodedResult<Answer> {
 
 pub(super) fn media(call: &Call<'_>) -> CodedResult<Answer> {
     let path = call.path()?;
-    let data = BASE64_STANDARD.encode(whole(&call.scope.fs, &path, MAX_RESULT_BYTES)?);
+    let advice = "Make a smaller copy, for example by scaling an image down, and read that";
+    let data = BASE64_STANDARD.encode(at_most(&call.scope.fs, &path, MAX_RESULT_BYTES, advice)?);
     let extension = path.extension().unwrap_or_default().to_string_lossy().to_lowercase();
     let (kind, subtype) = match extension.as_str() {
         same @ ("png" | "jpeg" | "gif" | "webp" | "bmp") => ("image", same),
@@ -91,13 +92,17 @@ pub(super) fn info(call: &Call<'_>) -> CodedResult<Answer> {
 
 /// Reads a file, unless it has more than `max_bytes`.
 pub(super) fn whole(fs: &Fs, path: &Path, max_bytes: usize) -> CodedResult<Vec<u8>> {
+    at_most(fs, path, max_bytes, "read_text_file can return its head or tail")
+}
+
+fn at_most(fs: &Fs, path: &Path, max_bytes: usize, advice: &str) -> CodedResult<Vec<u8>> {
     let mut content = Vec::new();
     let mut file = open(fs, path)?.take(max_bytes as u64 + 1);
     file.read_to_end(&mut content).map_err(|error| failure(&error, "read", path))?;
     if content.len() > max_bytes {
         return Err(error!(
             LimitExceeded,
-            "File too large: '{}' has more than {max_bytes} bytes. read_text_file can return its head or tail",
+            "File too large: '{}' has more than {max_bytes} bytes. {advice}",
             path.display()
         ));
     }
@@ -121,7 +126,7 @@ fn head(file: File, count: usize) -> io::Result<String> {
     Ok(lossy(content.strip_suffix(b"\n").unwrap_or(&content)))
 }
 
-/// As in the reference server, the empty text after a final newline counts as a line.
+/// Counts lines as tail(1) does. The reference server would count the empty text after a final newline.
 fn tail(mut file: File, count: usize) -> io::Result<String> {
     let size = file.seek(SeekFrom::End(0))?;
     for length in [TAIL_BYTES, MAX_RESULT_BYTES as u64] {
@@ -129,7 +134,7 @@ fn tail(mut file: File, count: usize) -> io::Result<String> {
         file.seek(SeekFrom::Start(start))?;
         (&mut file).take(length).read_to_end(&mut content)?;
         let text = lossy(&content).replace("\r\n", "\n");
-        match text.rmatch_indices('\n').nth(count - 1) {
+        match text.strip_suffix('\n').unwrap_or(&text).rmatch_indices('\n').nth(count - 1) {
             Some((newline, _)) => return Ok(text.split_at(newline + 1).1.to_owned()),
             None if start == 0 => return Ok(text),
             None => {}

@@ -40,6 +40,12 @@ scenario(async () => {
     assert.equal(await status(undefined, session, { method: 'ping' }), 401);
     assert.equal(await status(token, session, { method: 'ping' }), 200);
 
+    // The official Python client would reject this result as an event.
+    await client.ok('write_file', { path: `/${name}/large`, content: 'x'.repeat(1 << 20) });
+    const read = { id: 99, method: 'tools/call', params: { name: 'read_text_file', arguments: { path: `/${name}/large` } } };
+    assert.equal((await post(url, token, session, read)).headers['content-type'], 'application/json');
+    assert.equal((await client.ok('read_text_file', { path: `/${name}/large` })).length, 1 << 20);
+
     if (daemon === LOCAL) {
       for (let count = 2; count < 64; count++) assert.equal(await status(token), 200);
       assert.equal(await status(token), 429);

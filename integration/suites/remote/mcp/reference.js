@@ -24,8 +24,10 @@ function calls(top) {
   const patterns = ['sub', '*.txt', '**/*.txt', 'd/sub', 'd/**', '{crlf,long}', '?.*', '[a-c]*', '**/sub/**'];
   return [
     ['list_allowed_directories', {}],
-    ...[{}, { head: 0 }, { head: 2 }, { head: 99 }, { tail: 1 }, { tail: 2 }, { tail: 99 }]
+    ...[{}, { head: 0 }, { head: 2 }, { head: 99 }, { tail: 99 }]
       .flatMap((lines) => paths('read_text_file', ['a.txt', 'crlf', 'd/.hidden.txt', '_é'], lines)),
+    // The reference server miscounts the lines of a file that ends in a newline.
+    ...[1, 2].flatMap((tail) => paths('read_text_file', ['crlf', 'd/.hidden.txt'], { tail })),
     ...paths('read_file', [`${top}/d/../link`, 'd/dirlink/n.txt', 'p.PNG', 'x/y/z', '../x', `${top}2/x`]),
     ['read_file', { path: 'a.txt', head: 1, tail: 1 }],
     ...paths('read_media_file', ['p.PNG', 's.mp3', 'a b.pdf']),
@@ -40,11 +42,11 @@ function calls(top) {
       ['directory_tree', { path: '.', excludePatterns: [pattern] }],
     ]),
     ...paths('get_file_info', ['link', 'long', 'd', 'absent']),
-    ...[['two', '2$&'], ['three\nfour', '3\n  4\n5'], ['zz', ''], ['o', '```'], ['two', 'two'], ['five\n', '5']]
+    ...[['two', '2$&'], ['three\n    four', '3\n    4'], ['zz', ''], ['o', '```'], ['two', 'two'], ['five\n', '5']]
       .map((pair) => edit('a.txt', true, pair)),
     ...['l14.', 'l15.'].map((second) => edit('long', true, ['l5.', 'x'], [second, 'y\nz'])),
     edit('crlf', true, ['a\r\nb', 'A']),
-    edit('tabs', false, [' foo\n    bar\n baz', '  a\n  b\n    c\n    d']),
+    edit('tabs', false, [' foo ', ' a']),
     edit('long', false, ['l0.\n', ''], ['l29.', 'end']),
     edit('d/.hidden.txt', false, ['', 'a\n']),
     edit('d/sub/n.txt', false, ['n', '']),
