@@ -88,7 +88,7 @@ need_nextest() {
 
 # The servers that the tests of the record and cache stores start. Debian 12 has no Valkey.
 need_servers() {
-    need '/usr/lib/postgresql/*/bin/initdb:postgresql' openssl:openssl
+    need '/usr/lib/postgresql/*/bin/initdb:postgresql' pgbouncer:pgbouncer openssl:openssl
     command -v valkey-server >/dev/null || command -v redis-server >/dev/null && return 0
     if apt-cache show valkey-server >/dev/null 2>&1; then
         need valkey-server:valkey-server

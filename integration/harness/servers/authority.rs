@@ -12,14 +12,18 @@ pub struct Authority(Janitor);
 impl Authority {
     /// Creates the keys and certificates.
     pub fn new() -> Check<Authority> {
-        let dir = Janitor::temporary()?;
         let script = "
             issue() { openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 \"$@\"; }
             issue -subj /CN=authority -keyout ca.key -out ca.crt
             issue -subj /CN=server -keyout server.key -out server.crt -CA ca.crt -CAkey ca.key \
-                -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1
-            chmod 644 ca.crt server.crt";
-        Tool::shell(script).within(dir.path()).ok()?;
+                -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1";
+        Authority::from_script(script)
+    }
+
+    /// Creates `ca.crt`, `server.crt` and `server.key` with a shell script.
+    pub fn from_script(script: &str) -> Check<Authority> {
+        let dir = Janitor::temporary()?;
+        Tool::shell(&format!("{script}\nchmod 644 ca.crt server.crt")).within(dir.path()).ok()?;
         Ok(Authority(dir))
     }
 

@@ -1,7 +1,7 @@
 //! A PostgreSQL server with password authentication.
 
 use std::fs;
-use std::os::unix::fs::chown;
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -41,6 +41,11 @@ impl Postgres {
         Postgres::create(&postgres_programs()?, Some(Authority::new()?))
     }
 
+    /// Starts a server that also offers TLS, with the certificate of `authority`.
+    pub fn start_with(authority: Authority) -> Check<Postgres> {
+        Postgres::create(&postgres_programs()?, Some(authority))
+    }
+
     fn create(programs: &Path, authority: Option<Authority>) -> Check<Postgres> {
         let (dir, port) = (Janitor::temporary()?, crate::ports::own()?);
         // The server refuses to run as root.
@@ -74,13 +79,53 @@ impl Postgres {
             server.arg("--ssl=on").arg(format!("--ssl_cert_file={}", certificate.display()));
             server.arg(format!("--ssl_key_file={}", key.display()));
         }
-        let process = Process::start(server, dir.path().join("log"), "ready to accept connections")?;
+        let process = Process::start(server, dir.path().join("log"), "database system is ready to accept")?;
         Ok(Postgres { process, port, authority, dir })
     }
 
     /// The URL of the database, with the password and without parameters.
     pub fn url(&self) -> String {
         format!("postgres://nexus:{}@127.0.0.1:{}/postgres", Postgres::PASSWORD, self.port)
+    }
+
+    /// The port that it listens on.
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Restarts the server as a standby that has no primary, or as a primary again.
+    pub fn restart_as_standby(&mut self, is_standby: bool) -> Check {
+        self.stop()?;
+        let marker = self.dir.path().join("data/standby.signal");
+        if is_standby {
+            fs::write(marker, "")?
+        } else {
+            fs::remove_file(marker)?
+        }
+        self.restart()
+    }
+
+    /// Starts PgBouncer in transaction mode in front of the server, with one connection for all its clients.
+    pub fn pooler(&self) -> Check<Pooler> {
+        let dir = Janitor::temporary()?;
+        let port = crate::ports::own()?;
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755))?;
+        fs::write(dir.path().join("users"), format!("\"nexus\" \"{}\"\n", Postgres::PASSWORD))?;
+        let settings = format!(
+            "[databases]\n* = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\
+             unix_socket_dir =\nauth_type = scram-sha-256\nauth_file = {}/users\npool_mode = transaction\n\
+             default_pool_size = 1\n",
+            self.port,
+            dir.path().display()
+        );
+        fs::write(dir.path().join("pool.ini"), settings)?;
+        let mut command = Command::new("/usr/sbin/pgbouncer");
+        if Uid::effective().is_root() {
+            command.args(["-u", "postgres"]);
+        }
+        command.arg(dir.path().join("pool.ini"));
+        let process = Process::start(command, dir.path().join("log"), "process up")?;
+        Ok(Pooler { url: self.url().replace(&self.port.to_string(), &port.to_string()), process, _dir: dir })
     }
 
     /// The URL of the database's Unix socket, which other network namespaces can reach too.
@@ -129,6 +174,22 @@ impl Drop for Postgres {
         // Unlike SIGKILL, an immediate shutdown removes the server's System V shared memory.
         if let Err(error) = self.process.stop(Signal::QUIT) {
             eprintln!("cannot stop PostgreSQL: {error:?}");
+        }
+    }
+}
+
+/// A connection pooler.
+pub struct Pooler {
+    /// The URL of the database behind it.
+    pub url: String,
+    process: Process,
+    _dir: Janitor,
+}
+
+impl Drop for Pooler {
+    fn drop(&mut self) {
+        if let Err(error) = self.process.kill() {
+            eprintln!("cannot stop PgBouncer: {error:?}");
         }
     }
 }

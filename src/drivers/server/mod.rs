@@ -2,6 +2,6 @@
 
 #[cfg(any(feature = "postgres", feature = "redis"))]
 pub(crate) mod pool;
-mod url;
+pub(crate) mod url;
 
 pub use url::ServerUrl;

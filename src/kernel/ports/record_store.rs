@@ -55,6 +55,14 @@ pub trait RecordStore: Send + Sync {
     fn enable_vectors(&self) -> Result<()> {
         Err(crate::Error::NotSupported)
     }
+    /// The settings of the store's server that put records at risk, as it last reported them. It sends no request.
+    fn warnings(&self) -> Vec<String> {
+        Vec::new()
+    }
+    /// Keeps tables that are created from now on apart from those that the database has, if it can.
+    fn use_own_schema(&self) -> Result<()> {
+        Err(crate::Error::NotSupported)
+    }
 }
 
 /// An open transaction. Implementors guarantee that its queries see its own changes.

@@ -1,38 +1,43 @@
-//! One [`Connection`] to a [`Server`]: its prepared statements, its timeouts and the meaning of its errors.
+//! One [`Connection`] to a [`Server`]: its timeouts and the meaning of its errors.
+//!
+//! Nothing outlasts a transaction, neither a setting nor a prepared statement. A pooler may give the server's session to
+//! another program in between.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::time::Duration;
 
+use futures_util::TryStreamExt;
+use futures_util::future::join3;
 use nexus_errors::{CodedResult, Context};
 use nexus_kernel::error::Error;
 use nexus_kernel::ports::record_store::{Row, Value};
+use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::AbortHandle;
 use tokio_postgres::error::{DbError, Severity, SqlState};
-use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Client, Statement};
+use tokio_postgres::{Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::options::{Options, describe};
+use super::statement;
 use super::values::{Column, Parameter, type_of};
-use super::{statement, tls};
 use crate::server::pool::{Attempt, Failure};
 
 /// How much longer than a statement's own timeout the server may take to report that it was exceeded.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 /// The server ends a transaction that is idle for this long, so that a node that hangs cannot keep its locks.
 const IDLE_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
-/// The most prepared statements that a connection keeps.
-const MAX_CACHED_STATEMENTS: usize = 128;
-/// Longer statements are not kept. They are bulk inserts, whose text varies with the number of rows.
-const MAX_CACHED_SQL_BYTES: usize = 4096;
+/// The schema for the tables of a database that has others already, as an expression. PostgreSQL ignores it in the
+/// search path while it does not exist.
+pub const OWN_SCHEMA: &str = "quote_ident('nexus_' || current_schema())";
 
 /// What all connections to one server share.
 pub struct Server {
     name: String,
     options: Options,
     tls: MakeRustlsConnect,
+    /// What the last connection has found wrong with the server's settings.
+    pub warnings: Mutex<Vec<String>>,
     handle: Handle,
     /// Present until the server is dropped.
     runtime: Option<Runtime>,
@@ -41,10 +46,17 @@ pub struct Server {
 impl Server {
     /// Starts the runtime. `name` begins every error message.
     pub fn new(name: String, options: Options) -> CodedResult<Server> {
-        let tls = tls::connector(&options.verification)?;
+        let tls = options.tls.connector()?;
         let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("nexus-postgres").enable_all().build();
         let runtime = runtime.context("cannot start a thread")?;
-        Ok(Server { name, options, tls, handle: runtime.handle().clone(), runtime: Some(runtime) })
+        Ok(Server {
+            name,
+            options,
+            tls,
+            warnings: Mutex::default(),
+            handle: runtime.handle().clone(),
+            runtime: Some(runtime),
+        })
     }
 
     /// How long the server may take to respond to a request.
@@ -57,23 +69,50 @@ impl Server {
         Error::Io(format!("{}: {problem}", self.name))
     }
 
-    /// Opens a connection, on which statements outside a transaction are read-only.
+    /// Connects to the first host that is a primary. A standby could show rights that have been revoked.
     pub fn connect(&self) -> Attempt<Connection> {
-        let Options { config, connect_timeout, query_timeout, .. } = &self.options;
+        let mut failure = Failure::TimedOut;
+        for host in &self.options.hosts {
+            match self.connect_to(host) {
+                Ok(connection) => return Ok(connection),
+                Err(Failure::Rejected(error)) => failure = Failure::Disconnected(error.to_string()),
+                Err(other) => failure = other,
+            }
+        }
+        Err(failure)
+    }
+
+    fn connect_to(&self, host: &Config) -> Attempt<Connection> {
+        let Options { connect_timeout, query_timeout, .. } = &self.options;
         let failed = |error| Failure::Disconnected(describe(&error));
-        let timeout = *connect_timeout * config.get_hosts().len() as u32;
-        let (client, io) = self.wait(timeout, config.connect(self.tls.clone()))?.map_err(failed)?;
+        let (client, io) = self.wait(*connect_timeout, host.connect(self.tls.clone()))?.map_err(failed)?;
         let task = self.handle.spawn(io).abort_handle();
-        let mut connection = Connection { client, task, is_waiting: true, statements: HashMap::new() };
-        let settings = format!(
-            "SET default_transaction_read_only = on; SET client_min_messages = warning; \
-             SET standard_conforming_strings = on; SET statement_timeout = {}; \
-             SET idle_in_transaction_session_timeout = {}",
-            query_timeout.as_millis(),
-            IDLE_TRANSACTION_TIMEOUT.as_millis()
-        );
-        self.wait(*connect_timeout, connection.client.batch_execute(&settings))?.map_err(failed)?;
+        let mut connection = Connection { client, task, is_waiting: true, settings: String::new() };
+        let question = "SELECT pg_is_in_recovery()::text, current_setting('server_encoding'), current_setting('fsync'), \
+            current_setting('synchronous_commit')";
+        let row = self.wait(*connect_timeout, connection.client.query_typed_one(question, &[]))?.map_err(failed)?;
         connection.is_waiting = false;
+        let [is_standby, encoding, fsync, commit] =
+            [0, 1, 2, 3].map(|index| row.try_get::<_, &str>(index).unwrap_or_default());
+        if is_standby == "true" {
+            return Err(Failure::Disconnected("the server is a read-only standby".to_owned()));
+        }
+        let mut warnings = Vec::new();
+        if !["UTF8", "SQL_ASCII"].contains(&encoding) {
+            warnings.push(format!("{} has the encoding {encoding}, and refuses other text: use UTF8", self.name));
+        }
+        if fsync == "off" {
+            warnings.push(format!("{} runs with fsync off, so a power cut can destroy it", self.name));
+        }
+        *self.warnings.lock() = warnings;
+        connection.settings = format!(
+            "SET LOCAL client_min_messages = warning; SET LOCAL standard_conforming_strings = on; \
+             SET LOCAL statement_timeout = {}; SET LOCAL idle_in_transaction_session_timeout = {}; {} \
+             SELECT set_config('search_path', concat_ws(', ', {OWN_SCHEMA}, nullif(current_setting('search_path'), '')), true)",
+            query_timeout.as_millis(),
+            IDLE_TRANSACTION_TIMEOUT.as_millis(),
+            if commit == "off" { "SET LOCAL synchronous_commit = local;" } else { "" }
+        );
         Ok(connection)
     }
 
@@ -136,8 +175,8 @@ pub struct Connection {
     task: AbortHandle,
     /// Whether a request is still unanswered.
     is_waiting: bool,
-    /// By their text and the types of their parameters.
-    statements: HashMap<(String, Vec<Type>), Statement>,
+    /// The statements that begin each transaction.
+    settings: String,
 }
 
 impl Connection {
@@ -146,54 +185,80 @@ impl Connection {
         server.respond(&mut self.is_waiting, self.client.batch_execute(sql))
     }
 
+    /// Begins a transaction. The connection is unusable after any failure: a proxy may lead it to a standby by now.
+    pub fn begin(&mut self, server: &Server) -> Attempt<()> {
+        let begin = format!("BEGIN ISOLATION LEVEL SERIALIZABLE READ WRITE; {}", self.settings);
+        self.control(server, &begin).map_err(give_up)
+    }
+
     /// Rolls the transaction back. The connection is unusable after any failure.
     pub fn roll_back(&mut self, server: &Server) -> Attempt<()> {
-        self.control(server, "ROLLBACK").map_err(|failure| match failure {
-            Failure::Rejected(error) => Failure::Disconnected(error.to_string()),
-            failure => failure,
-        })
+        self.control(server, "ROLLBACK").map_err(give_up)
     }
 
     /// Runs a statement that returns no rows, and returns the number of rows that it changed.
     pub fn execute(&mut self, server: &Server, sql: &str, params: &[Value]) -> Attempt<u64> {
-        let statement = self.prepare(server, sql, params)?;
-        if !statement.columns().is_empty() {
-            return Err(server.error("a statement that returns rows must be run as a query").into());
+        let sql = translate(server, sql, params)?;
+        match server.respond(&mut self.is_waiting, run(&self.client, &sql, params))? {
+            Outcome { rows, changed } if rows.is_empty() => Ok(changed),
+            _ => Err(server.error("a statement that returns rows must be run as a query").into()),
         }
-        server.respond(&mut self.is_waiting, self.client.execute_raw(&statement, params.iter().map(Parameter)))
     }
 
-    /// Runs a query.
+    /// Runs a query in the open transaction.
     pub fn query(&mut self, server: &Server, sql: &str, params: &[Value]) -> Attempt<Vec<Row>> {
-        let statement = self.prepare(server, sql, params)?;
-        let params: Vec<Parameter<'_>> = params.iter().map(Parameter).collect();
-        let params: Vec<&(dyn ToSql + Sync)> = params.iter().map(|param| param as _).collect();
-        let rows = server.respond(&mut self.is_waiting, self.client.query(&statement, &params));
-        if let Err(Failure::Rejected(Error::Io(_))) = &rows {
-            // A prepared query keeps failing once a change to the schema has altered the types of its columns.
-            self.statements.clear();
-        }
+        let sql = translate(server, sql, params)?;
+        server.respond(&mut self.is_waiting, run(&self.client, &sql, params))?.values(server)
+    }
+
+    /// Runs a query in a read-only transaction of its own, in one round trip.
+    pub fn query_alone(&mut self, server: &Server, sql: &str, params: &[Value]) -> Attempt<Vec<Row>> {
+        let sql = translate(server, sql, params)?;
+        let begin = format!("BEGIN READ ONLY; {}", self.settings);
+        let client = &self.client;
+        let pipeline = async {
+            let (begun, outcome, ended) =
+                join3(client.batch_execute(&begin), run(client, &sql, params), client.batch_execute("ROLLBACK")).await;
+            begun.and(outcome).and_then(|outcome| ended.map(|()| outcome))
+        };
+        server.respond(&mut self.is_waiting, pipeline)?.values(server)
+    }
+}
+
+fn give_up(failure: Failure) -> Failure {
+    match failure {
+        Failure::Rejected(error) => Failure::Disconnected(error.to_string()),
+        failure => failure,
+    }
+}
+
+fn translate(server: &Server, sql: &str, params: &[Value]) -> Attempt<String> {
+    Ok(statement::translate(sql, params.len()).map_err(|problem| server.error(problem))?)
+}
+
+/// What a statement has returned.
+struct Outcome {
+    rows: Vec<tokio_postgres::Row>,
+    changed: u64,
+}
+
+impl Outcome {
+    fn values(&self, server: &Server) -> Attempt<Vec<Row>> {
         let values = |row: &tokio_postgres::Row| -> Result<Row, _> {
             (0..row.len()).map(|index| row.try_get(index).map(|Column(value)| value)).collect()
         };
-        rows?.iter().map(values).collect::<Result<_, _>>().map_err(|error| server.error(describe(&error)).into())
+        self.rows.iter().map(values).collect::<Result<_, _>>().map_err(|error| server.error(describe(&error)).into())
     }
+}
 
-    fn prepare(&mut self, server: &Server, sql: &str, params: &[Value]) -> Attempt<Statement> {
-        let key = (sql.to_owned(), params.iter().map(type_of).collect::<Vec<_>>());
-        if let Some(statement) = self.statements.get(&key) {
-            return Ok(statement.clone());
-        }
-        let translated = statement::translate(sql, params.len()).map_err(|problem| server.error(problem))?;
-        let statement = server.respond(&mut self.is_waiting, self.client.prepare_typed(&translated, &key.1))?;
-        if sql.len() <= MAX_CACHED_SQL_BYTES {
-            if self.statements.len() >= MAX_CACHED_STATEMENTS {
-                self.statements.clear();
-            }
-            self.statements.insert(key, statement.clone());
-        }
-        Ok(statement)
+async fn run(client: &Client, sql: &str, params: &[Value]) -> Result<Outcome, tokio_postgres::Error> {
+    let params = params.iter().map(|value| (Parameter(value), type_of(value)));
+    let mut stream = std::pin::pin!(client.query_typed_raw(sql, params).await?);
+    let mut rows = Vec::new();
+    while let Some(row) = stream.try_next().await? {
+        rows.push(row);
     }
+    Ok(Outcome { rows, changed: stream.rows_affected().unwrap_or(0) })
 }
 
 impl Drop for Connection {

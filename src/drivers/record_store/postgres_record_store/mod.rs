@@ -2,8 +2,10 @@
 //!
 //! The client is asynchronous so that every request can time out. It runs on a private runtime with one thread.
 
+mod certificates;
 mod connection;
 mod options;
+mod parameters;
 mod statement;
 mod tls;
 mod values;
@@ -11,7 +13,7 @@ mod values;
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ports::record_store::{Dialect, RecordStore, RecordTransaction, Row, Value};
 
-use self::connection::{Connection, Server};
+use self::connection::{Connection, OWN_SCHEMA, Server};
 use self::options::Options;
 use crate::server::ServerUrl;
 use crate::server::pool::{Attempt, Lease, Pool};
@@ -36,11 +38,11 @@ pub struct PostgresRecordStore {
 impl PostgresRecordStore {
     /// Creates a store for the database at `url`, without connecting to it.
     ///
-    /// The URL has libpq's form, with its `sslmode`, `sslrootcert` and `connect_timeout`. `query_timeout` limits each
-    /// statement, also in seconds. If the URL has no password, the one in `PGPASSWORD` is used.
+    /// The URL has libpq's form and most of its parameters. `query_timeout` limits each statement, in seconds.
+    /// `PGPASSWORD` and the variables for TLS stand in for what the URL lacks.
     pub fn new(url: &ServerUrl) -> Result<PostgresRecordStore> {
         let name = format!("record store {url}");
-        let server = Options::parse(url, std::env::var_os("PGPASSWORD"))
+        let server = Options::parse(url, &variable)
             .and_then(|options| Server::new(name.clone(), options))
             .map_err(|problem| Error::Io(format!("{name}: {problem}")))?;
         Ok(PostgresRecordStore { pool: Pool::new(name, MAX_CONNECTIONS, server.response_timeout()), server })
@@ -48,20 +50,23 @@ impl PostgresRecordStore {
 
     /// Checks the syntax of a URL, and describes what is wrong with it.
     pub fn check_url(url: &ServerUrl) -> std::result::Result<(), String> {
-        Options::parse(url, None).map(drop).map_err(|error| error.to_string())
+        Options::parse(url, &variable).map(drop).map_err(|error| error.to_string())
     }
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok()
 }
 
 impl RecordStore for PostgresRecordStore {
     fn query(&self, sql: &str, params: &[Value]) -> Result<Vec<Row>> {
         let server = &self.server;
-        Ok(self.pool.lease(|| server.connect(), |connection| connection.query(server, sql, params))?.1)
+        Ok(self.pool.lease(|| server.connect(), |connection| connection.query_alone(server, sql, params))?.1)
     }
 
     fn transaction(&self, work: &mut dyn FnMut(&mut dyn RecordTransaction) -> Result<()>) -> Result<()> {
         let server = &self.server;
-        let begin = "BEGIN ISOLATION LEVEL SERIALIZABLE READ WRITE";
-        let (lease, ()) = self.pool.lease(|| server.connect(), |connection| connection.control(server, begin))?;
+        let (lease, ()) = self.pool.lease(|| server.connect(), |connection| connection.begin(server))?;
         let mut transaction = Transaction { server, lease, aborted: None, is_open: true };
         work(&mut transaction)?;
         transaction.commit()
@@ -69,6 +74,19 @@ impl RecordStore for PostgresRecordStore {
 
     fn dialect(&self) -> Dialect {
         Dialect::Postgres
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.server.warnings.lock().clone()
+    }
+
+    fn use_own_schema(&self) -> Result<()> {
+        // If another node has just created the schema, it is the current one.
+        let create = format!(
+            "DO $$ BEGIN IF NOT starts_with(current_schema(), 'nexus_') THEN \
+             EXECUTE 'CREATE SCHEMA IF NOT EXISTS ' || {OWN_SCHEMA}; END IF; END $$"
+        );
+        self.transaction(&mut |transaction| transaction.execute(&create, &[]).map(drop))
     }
 
     fn enable_vectors(&self) -> Result<()> {

@@ -1,25 +1,27 @@
 //! [`Options`]: the connection settings in a `postgres://` URL.
 
 use std::error::Error;
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 use nexus_errors::{CodedResult, error};
 use tokio_postgres::Config;
-use tokio_postgres::config::{Host, SslMode};
+use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
 
-use super::tls::{Roots, Verification};
+use super::parameters::{Environment, Parameters};
+use super::tls::TlsOptions;
 use crate::server::ServerUrl;
 
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const DEFAULT_QUERY_TIMEOUT: Duration = Duration::from_secs(4);
-const MAX_TIMEOUT_SECONDS: u64 = 3600;
+const MAX_TIMEOUT_SECONDS: u32 = 3600;
+const DEFAULT_SOCKET_DIR: &str = "/var/run/postgresql";
+const DEFAULT_PORT: u16 = 5432;
 
 /// How to connect to a server.
 pub struct Options {
-    pub config: Config,
-    pub verification: Verification,
+    /// One for each host, in the order in which they are tried.
+    pub hosts: Vec<Config>,
+    pub tls: TlsOptions,
     /// The limit for connecting to each host.
     pub connect_timeout: Duration,
     /// The limit for each statement.
@@ -27,64 +29,99 @@ pub struct Options {
 }
 
 impl Options {
-    /// Parses `url`. `default_password` applies if it has none.
-    pub fn parse(url: &ServerUrl, default_password: Option<OsString>) -> CodedResult<Options> {
-        if !matches!(url.scheme(), "postgres" | "postgresql") {
-            return Err(error!(InvalidInput, "expected a URL such as postgres://USER@HOST/DATABASE"));
-        }
-        let mut url = url.clone();
-        let (mode, verification) = tls_settings(url.take_parameter("sslmode"), url.take_parameter("sslrootcert"))?;
-        let connect_timeout = take_seconds(&mut url, "connect_timeout")?.unwrap_or(DEFAULT_CONNECT_TIMEOUT);
-        let query_timeout = take_seconds(&mut url, "query_timeout")?.unwrap_or(DEFAULT_QUERY_TIMEOUT);
-        let mut config: Config = url.expose().parse().map_err(|error| error!(InvalidInput, "{}", describe(&error)))?;
-        let hosts = config.get_hosts();
-        if hosts.is_empty() || hosts.contains(&Host::Tcp(String::new())) {
-            return Err(error!(InvalidInput, "the URL has no host")
-                .hint("name one, or a socket directory with ?host=/run/postgresql"));
-        }
-        // As in libpq, a Unix socket is never encrypted.
-        let is_local = hosts.iter().all(|host| matches!(host, Host::Unix(_)));
-        config.ssl_mode(if is_local { SslMode::Disable } else { mode }).connect_timeout(connect_timeout);
-        if let (None, Some(password)) = (config.get_password(), default_password) {
-            config.password(password.as_bytes());
-        }
-        if config.get_application_name().is_none() {
-            config.application_name("nexus");
-        }
-        Ok(Options { config, verification, connect_timeout, query_timeout })
+    pub fn parse(url: &ServerUrl, environment: Environment<'_>) -> CodedResult<Options> {
+        let mut given = Parameters::parse(url, environment)?;
+        let tls = TlsOptions::take(&mut given, environment)?;
+        // For libpq, zero means no limit. Here every wait has one.
+        let connect_timeout = match given.take_number("connect_timeout")? {
+            None | Some(0) => DEFAULT_CONNECT_TIMEOUT,
+            Some(seconds) => Duration::from_secs(seconds.min(MAX_TIMEOUT_SECONDS).into()),
+        };
+        let query_timeout = match given.take_number("query_timeout")? {
+            None => DEFAULT_QUERY_TIMEOUT,
+            Some(seconds @ 1..=MAX_TIMEOUT_SECONDS) => Duration::from_secs(seconds.into()),
+            Some(_) => {
+                return Err(error!(InvalidInput, "query_timeout must be from 1 to {MAX_TIMEOUT_SECONDS} seconds"));
+            }
+        };
+        let mut common = take_session(&mut given)?;
+        take_keepalives(&mut given, &mut common)?;
+        common.ssl_mode(tls.mode).connect_timeout(connect_timeout);
+        let hosts = take_hosts(&mut given, &common)?;
+        given.finish().map(|()| Options { hosts, tls, connect_timeout, query_timeout })
     }
 }
 
-/// Interprets libpq's `sslmode` and `sslrootcert`.
-fn tls_settings(mode: Option<String>, root: Option<String>) -> CodedResult<(SslMode, Verification)> {
-    let roots = root.map(|root| if root == "system" { Roots::System } else { Roots::File(root.into()) });
-    Ok(match (mode.as_deref(), roots) {
-        (Some("disable"), _) => (SslMode::Disable, Verification::None),
-        (Some("verify-full"), roots) | (None, roots @ Some(Roots::System)) => {
-            (SslMode::Require, Verification::Full(roots.unwrap_or(Roots::System)))
-        }
-        // Anyone can get a certificate from a public authority, so without the name it proves nothing.
-        (_, Some(Roots::System)) => return Err(error!(InvalidInput, "sslrootcert=system needs sslmode=verify-full")),
-        (Some("verify-ca"), None) => return Err(error!(InvalidInput, "sslmode=verify-ca needs sslrootcert=FILE")),
-        (Some("require" | "verify-ca"), roots) => {
-            (SslMode::Require, roots.map_or(Verification::None, Verification::Chain))
-        }
-        (None | Some("allow" | "prefer"), roots) => {
-            (SslMode::Prefer, roots.map_or(Verification::None, Verification::Chain))
-        }
-        (Some(_), _) => {
-            return Err(error!(InvalidInput, "unknown sslmode")
-                .hint("use disable, allow, prefer, require, verify-ca or verify-full"));
-        }
-    })
+fn take_session(given: &mut Parameters) -> CodedResult<Config> {
+    let mut config = Config::new();
+    given.take("user").map(|user| config.user(user));
+    given.take("password").map(|password| config.password(password));
+    given.take("dbname").map(|database| config.dbname(database));
+    given.take("options").map(|options| config.options(options));
+    let fallback = given.take("fallback_application_name");
+    config.application_name(given.take("application_name").or(fallback).as_deref().unwrap_or("nexus"));
+    let bindings = [
+        ("disable", ChannelBinding::Disable),
+        ("prefer", ChannelBinding::Prefer),
+        ("require", ChannelBinding::Require),
+    ];
+    given.take_choice("channel_binding", &bindings)?.map(|binding| config.channel_binding(binding));
+    let negotiations = [("postgres", SslNegotiation::Postgres), ("direct", SslNegotiation::Direct)];
+    given.take_choice("sslnegotiation", &negotiations)?.map(|negotiation| config.ssl_negotiation(negotiation));
+    // The services write, so only a primary will do. Their text is always UTF-8.
+    given.take_choice(
+        "target_session_attrs",
+        &["any", "read-write", "primary", "prefer-standby"].map(|word| (word, ())),
+    )?;
+    given.take_choice("gssencmode", &[("disable", ()), ("prefer", ())])?;
+    given.take("client_encoding");
+    Ok(config)
 }
 
-fn take_seconds(url: &mut ServerUrl, name: &str) -> CodedResult<Option<Duration>> {
-    match url.take_parameter(name).map(|text| text.parse()) {
-        None => Ok(None),
-        Some(Ok(seconds @ 1..=MAX_TIMEOUT_SECONDS)) => Ok(Some(Duration::from_secs(seconds))),
-        Some(_) => Err(error!(InvalidInput, "{name} must be a number of seconds from 1 to {MAX_TIMEOUT_SECONDS}")),
+fn take_keepalives(given: &mut Parameters, config: &mut Config) -> CodedResult<()> {
+    given.take_number("keepalives")?.map(|is_on| config.keepalives(is_on != 0));
+    // Zero stands for the system's default.
+    let mut take = |name| given.take_number(name).map(|number| number.filter(|number| *number > 0));
+    take("keepalives_idle")?.map(|seconds| config.keepalives_idle(Duration::from_secs(seconds.into())));
+    take("keepalives_interval")?.map(|seconds| config.keepalives_interval(Duration::from_secs(seconds.into())));
+    take("keepalives_count")?.or(take("keepalives_retries")?).map(|count| config.keepalives_retries(count));
+    take("tcp_user_timeout")?.map(|millis| config.tcp_user_timeout(Duration::from_millis(millis.into())));
+    Ok(())
+}
+
+fn take_hosts(given: &mut Parameters, common: &Config) -> CodedResult<Vec<Config>> {
+    let names = given.take_list("host");
+    let addresses = given.take_list("hostaddr");
+    let ports = given.take_list("port");
+    let count = names.len().max(addresses.len()).max(1);
+    if ![0, count].contains(&names.len())
+        || ![0, count].contains(&addresses.len())
+        || ![0, 1, count].contains(&ports.len())
+    {
+        return Err(error!(InvalidInput, "host, hostaddr and port must list the same number of servers"));
     }
+    let mut hosts = Vec::new();
+    for index in 0..count {
+        let mut config = common.clone();
+        let name = names.get(index).filter(|name| !name.is_empty());
+        let address = addresses.get(index).filter(|address| !address.is_empty());
+        let host = name.or(address).map_or(DEFAULT_SOCKET_DIR, String::as_str);
+        if let Some(address) = address {
+            config.hostaddr(address.parse().map_err(|_| error!(InvalidInput, "hostaddr must be an IP address"))?);
+        } else if host.starts_with('/') {
+            // As in libpq, a Unix socket is never encrypted.
+            config.ssl_mode(SslMode::Disable).ssl_negotiation(SslNegotiation::Postgres);
+        }
+        let port = ports.get(index).or(ports.first()).filter(|port| !port.is_empty());
+        let port =
+            port.map_or(Ok(DEFAULT_PORT), |port| port.parse()).map_err(|_| error!(InvalidInput, "invalid port"))?;
+        config.host(host).port(port);
+        hosts.push(config);
+    }
+    if given.take_choice("load_balance_hosts", &[("disable", false), ("random", true)])? == Some(true) {
+        fastrand::shuffle(&mut hosts);
+    }
+    Ok(hosts)
 }
 
 /// Describes an error with its cause. The details of a server's error are left out, since they quote stored values.
@@ -98,26 +135,65 @@ pub fn describe(error: &tokio_postgres::Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use tokio_postgres::config::Host;
+
     use super::*;
 
     fn parse(url: &str) -> CodedResult<Options> {
-        Options::parse(&url.parse().unwrap(), Some("default".into()))
+        let environment = |name: &str| match name {
+            "PGPASSWORD" => Some("default".to_owned()),
+            "PGSSLMODE" => Some("require".to_owned()),
+            _ => None,
+        };
+        Options::parse(&url.parse().unwrap(), &environment)
     }
 
     #[test]
-    fn the_password_in_the_url_overrides_the_default() {
-        assert_eq!(parse("postgres://me:a%40b@db").unwrap().config.get_password(), Some(&b"a@b"[..]));
-        assert_eq!(parse("postgres://me@db").unwrap().config.get_password(), Some(&b"default"[..]));
+    fn the_url_overrides_the_environment() {
+        let given = &parse("postgres://me:a%40b@db?sslmode=disable").unwrap().hosts[0];
+        assert_eq!((given.get_password(), given.get_ssl_mode()), (Some(&b"a@b"[..]), SslMode::Disable));
+        let default = &parse("postgres://me@db").unwrap().hosts[0];
+        assert_eq!((default.get_password(), default.get_ssl_mode()), (Some(&b"default"[..]), SslMode::Require));
+    }
+
+    #[test]
+    fn hosts_and_ports_are_read_as_libpq_reads_them() {
+        for (url, expected) in [
+            ("postgres://", "/var/run/postgresql:5432"),
+            ("postgres://me@:7/db?host=/run/pg", "/run/pg:7"),
+            ("postgresql://%2Frun%2Fpg/db", "/run/pg:5432"),
+            ("postgres://a:1,[::1],c:3/db", "a:1 ::1:5432 c:3"),
+            ("postgres://ignored:9/db?host=a,b&port=1", "a:1 b:1"),
+            ("postgres:///db?hostaddr=127.0.0.1", "127.0.0.1:5432"),
+        ] {
+            let show = |config: &Config| match &config.get_hosts()[0] {
+                Host::Tcp(name) => format!("{name}:{}", config.get_ports()[0]),
+                Host::Unix(dir) => format!("{}:{}", dir.display(), config.get_ports()[0]),
+            };
+            assert_eq!(parse(url).unwrap().hosts.iter().map(show).collect::<Vec<_>>().join(" "), expected);
+        }
+    }
+
+    #[test]
+    fn the_parameters_of_libpq_are_accepted_in_its_units() {
+        let url = "postgres://db?target_session_attrs=primary&gssencmode=disable&client_encoding=UTF8&keepalives_count=3\
+            &connect_timeout=0&tcp_user_timeout=1500&sslcompression=0&ssl_min_protocol_version=TLSv1.2&ssl=true";
+        let config = &parse(url).unwrap().hosts[0];
+        assert_eq!(config.get_keepalives_retries(), Some(3));
+        assert_eq!(config.get_tcp_user_timeout(), Some(&Duration::from_millis(1500)));
     }
 
     #[test]
     fn bad_urls_are_refused_with_their_cause() {
         for (url, cause) in [
             ("mysql://me:secret@db", "postgres://"),
-            ("postgres://me:secret@/nexus", "no host"),
             ("postgres://me:secret@db:port", "port"),
+            ("postgres://me:secret@db?host=a,b&port=1,2,3", "same number"),
             ("postgres://me:secret@db?colour=red", "colour"),
-            ("postgres://me:secret@db?sslmode=yes", "unknown sslmode"),
+            ("postgres://me:secret@db?sslcrl=list", "sslcrl"),
+            ("postgres://me:secret@db?gssencmode=require", "gssencmode"),
+            ("postgres://me:secret@db?target_session_attrs=standby", "primary"),
+            ("postgres://me:secret@db?sslmode=yes", "unsupported sslmode"),
             ("postgres://me:secret@db?sslmode=verify-ca", "needs sslrootcert"),
             ("postgres://me:secret@db?sslmode=require&sslrootcert=system", "needs sslmode=verify-full"),
             ("postgres://me:secret@db?query_timeout=0", "query_timeout"),

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nexus_harness::servers::Postgres;
+use nexus_harness::servers::{Authority, Postgres};
 use nexus_harness::tool::wait_until;
 use nexus_kernel::conformance::record_store::{migrate_concurrently, run, run_durable};
 
@@ -64,7 +64,7 @@ fn an_ignored_error_fails_the_commit() {
 
 #[test]
 fn tls_verifies_what_the_mode_asks_for() {
-    let (server, other) = (Postgres::start_with_tls().unwrap(), nexus_harness::servers::Authority::new().unwrap());
+    let (server, other) = (Postgres::start_with_tls().unwrap(), Authority::new().unwrap());
     let (root, other) = (server.authority().unwrap().certificate(), other.certificate());
     let (root, other) = (root.display(), other.display());
     let encrypted = |url: &str, parameters: &str| {
@@ -142,4 +142,101 @@ fn a_silent_server_times_out_and_later_calls_fail_at_once() {
     server.resume().unwrap();
     await_recovery(&connected);
     await_recovery(&new);
+}
+
+#[test]
+fn the_certificates_of_the_manual_are_accepted_and_still_verified() {
+    let key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
+    let self_signed = format!(
+        "openssl req -x509 {key} -subj /CN=db.invalid -keyout server.key -out server.crt; cp server.crt ca.crt"
+    );
+    // OpenSSL 3.2 and later need to be told to write version 1.
+    let version_1 = format!(
+        "openssl req -x509 {key} -subj /CN=root -keyout ca.key -out ca.crt
+        openssl req -x509 {key} -subj /CN=middle -keyout middle.key -out middle.crt -CA ca.crt -CAkey ca.key
+        old=$(openssl req -help 2>&1 | grep -om1 -- -x509v1 || true)
+        openssl req ${{old:--x509}} -config /dev/null {key} -subj /CN=db.invalid -keyout server.key -out server.crt \
+            -CA middle.crt -CAkey middle.key
+        openssl x509 -in server.crt -noout -text | grep 'Version: 1'; cat middle.crt >>server.crt"
+    );
+    for script in [self_signed, version_1] {
+        let server = Postgres::start_with(Authority::from_script(&script).unwrap()).unwrap();
+        let impostor = Authority::from_script(&script).unwrap();
+        let connect = |host: &str, authority: &Authority, more: &str| {
+            let url = server.url().replace("127.0.0.1", host);
+            let root = authority.certificate();
+            let url = format!("{url}?hostaddr=127.0.0.1&sslmode=verify-full&sslrootcert={}&{more}", root.display());
+            one(&open(&url), "SELECT 1")
+        };
+        let authority = server.authority().unwrap();
+        one(&open(&format!("{}?sslmode=require", server.url())), "SELECT 1").unwrap();
+        connect("db.invalid", authority, "").unwrap();
+        connect("db.invalid", authority, "ssl_max_protocol_version=TLSv1.2").unwrap();
+        assert_unavailable(connect("other.invalid", authority, ""), "invalid peer certificate");
+        assert_unavailable(connect("db.invalid", &impostor, ""), "invalid peer certificate");
+    }
+}
+
+#[test]
+fn a_client_certificate_is_presented() {
+    let mut server = Postgres::start_with_tls().unwrap();
+    let (certificate, key) = server.authority().unwrap().server_files();
+    let setting = format!("ALTER SYSTEM SET ssl_ca_file = '{}'", server.authority().unwrap().certificate().display());
+    nexus_harness::tool::Tool::new("psql").args(["-X", &server.url(), "-c", &setting]).ok().unwrap();
+    server.stop().unwrap();
+    server.restart().unwrap();
+    let store = open(&format!("{}?sslcert={}&sslkey={}", server.url(), certificate.display(), key.display()));
+    let name = one(&store, "SELECT client_dn FROM pg_stat_ssl WHERE pid = pg_backend_pid()");
+    assert_eq!(name, Ok(Value::Text("/CN=server".into())));
+}
+
+#[test]
+fn a_standby_is_passed_over() {
+    let mut first = Postgres::start().unwrap();
+    let second = Postgres::start().unwrap();
+    let alone = open(&first.url());
+    let both = open(&format!("{}?host=127.0.0.1,127.0.0.1&port={},{}", first.url(), first.port(), second.port()));
+    let port = || one(&both, "SELECT inet_server_port()").unwrap();
+    assert_eq!(port(), Value::Integer(first.port().into()));
+    first.restart_as_standby(true).unwrap();
+    assert_eq!(port(), Value::Integer(second.port().into()));
+    assert_unavailable(one(&alone, "SELECT 1"), "standby");
+    first.restart_as_standby(false).unwrap();
+    await_recovery(&alone);
+    execute(&alone, "CREATE TABLE t (id BIGINT)").unwrap();
+}
+
+#[test]
+fn a_pooler_in_transaction_mode_works_and_keeps_its_state() {
+    let server = Postgres::start().unwrap();
+    let pooler = server.pooler().unwrap();
+    let state = || {
+        let query =
+            "SELECT name, setting FROM pg_settings UNION SELECT name, '' FROM pg_prepared_statements ORDER BY 1";
+        nexus_harness::tool::Tool::new("psql").args(["-X", &pooler.url, "-c", query]).ok().unwrap()
+    };
+    let before = state();
+    execute(&open(&pooler.url), "CREATE TABLE t (id BIGINT)").unwrap();
+    std::thread::scope(|threads| {
+        for _ in 0..3 {
+            threads.spawn(|| {
+                let store = open(&format!("{}?query_timeout=60", pooler.url));
+                for _ in 0..20 {
+                    execute(&store, "INSERT INTO t VALUES (1)").unwrap();
+                    one(&store, "SELECT COUNT(*) FROM t").unwrap();
+                    store.query("DELETE FROM t", &[]).unwrap_err();
+                }
+            });
+        }
+    });
+    assert_eq!(one(&open(&pooler.url), "SELECT COUNT(*) FROM t"), Ok(Value::Integer(60)));
+    assert_eq!(state(), before);
+}
+
+#[test]
+fn commits_are_synchronous_and_unsafe_settings_are_reported() {
+    let server = Postgres::start().unwrap();
+    let store = open(&format!("{}?options=-csynchronous_commit%3Doff", server.url()));
+    assert_eq!(one(&store, "SELECT current_setting('synchronous_commit')"), Ok(Value::Text("local".into())));
+    assert!(matches!(&store.warnings()[..], [warning] if warning.contains("fsync off")));
 }
