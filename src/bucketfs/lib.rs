@@ -124,6 +124,12 @@ impl BucketFs {
         self.state.client.bucket.set_limits(limits);
     }
 
+    /// Tests whether the service ignores conditional writes, so that `O_EXCL` does not keep other machines out. It may
+    /// store and delete an empty object called `unused_name`.
+    pub fn ignores_conditions(&self, unused_name: &str) -> bool {
+        self.state.client.bucket.ignores_conditions(unused_name)
+    }
+
     /// The requests and bytes since the bucket was opened.
     pub fn stats(&self) -> StoreStats {
         self.state.client.bucket.traffic()

@@ -4,6 +4,7 @@
 //! which close ends the writing.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -38,17 +39,21 @@ impl Opener {
 }
 
 /// Whether `thread` still has a writable descriptor for the file with this name and inode number. Ignores the high 16
-/// bits of `st_ino`, which the mount table sets.
+/// bits of `st_ino`, which the mount table sets. If its descriptors cannot be seen, as without
+/// `CAP_SYS_PTRACE`, it may have one, so the upload waits for the release.
 pub fn has_descriptor(thread: u32, name: String, ino: u64) -> bool {
     let is_match = move |entry: fs::DirEntry| {
-        fs::read_link(entry.path()).ok().filter(|target| target.ends_with(&name))?;
+        match fs::read_link(entry.path()) {
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => return Some(true),
+            target => target.ok().filter(|target| target.ends_with(&name))?,
+        };
         let info = fs::read_to_string(format!("/proc/{thread}/fdinfo/{}", entry.file_name().to_str()?)).ok()?;
         let flags = u32::from_str_radix(field(&info, "flags:")?, 8).ok()?;
         Some(flags & 3 != 0 && FileId(field(&info, "ino:")?.parse().ok()?).ino().0 == ino)
     };
-    let search = move || {
-        let entries = fs::read_dir(format!("/proc/{thread}/fd")).into_iter().flatten().flatten();
-        entries.filter_map(is_match).any(|found| found)
+    let search = move || match fs::read_dir(format!("/proc/{thread}/fd")) {
+        Ok(entries) => entries.flatten().filter_map(is_match).any(|found| found),
+        Err(error) => error.kind() == ErrorKind::PermissionDenied,
     };
     // A process that closes files during exec(2) can hold a lock that the search needs, until the close returns.
     let (sender, result) = mpsc::channel();

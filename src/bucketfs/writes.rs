@@ -20,6 +20,9 @@ use crate::key_locks::Purpose;
 use crate::staging::{Staged, staging_error};
 use crate::state::{State, time_of};
 
+/// How gzip data begins.
+const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
+
 impl State {
     /// Runs `work` while nobody else stages, changes or uploads the file.
     fn exclusively<T>(&self, id: u64, work: impl FnOnce() -> Result<T>) -> Result<T> {
@@ -168,6 +171,10 @@ impl State {
         };
         let mut properties = existing.unwrap_or_else(|| Properties::for_key(&key));
         properties.forget_content();
+        let mut start = [0; GZIP_MAGIC.len()];
+        if std::os::unix::fs::FileExt::read_exact_at(&*file, &mut start, 0).is_err() || start != GZIP_MAGIC {
+            properties.forget_gzip();
+        }
         // A time that another tool has stored must not outlive the content that it describes.
         properties.mtime =
             (self.config.keep_mtime || properties.mtime.is_some()).then_some((modified.sec, modified.nsec));

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use clap::{Arg, Args};
 use nexus::config::input;
+use nexus::state::ConditionKind;
 use nexus_control::{Request, Spec};
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 
 use crate::args::{LimitArgs, LocationArgs};
 use crate::exit::CommandResult;
-use crate::output::print_line;
+use crate::output::{print_line, warn};
 use crate::progress::Progress;
 use crate::{find, rooted};
 
@@ -84,6 +85,13 @@ pub fn run(args: &AttachArgs) -> CommandResult {
         rooted::make_directory(&volume, &target)?;
     }
     Progress::during("contacting the bucket", || volume_at(&target)?.request(&request, TIMEOUT))?;
+    let conditions = volume_at(&target)?.status(TIMEOUT).map(|status| status.health.conditions).unwrap_or_default();
+    conditions
+        .iter()
+        .filter(|found| {
+            found.kind == ConditionKind::AttachmentUnconditional && found.message.contains(&location.url.to_existing())
+        })
+        .for_each(|found| warn(&found.message));
     print_line(&format!("{} is attached at {}", location.url, printable(&target)))
 }
 

@@ -31,5 +31,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("provider without conditional writes", providers::no_conditional_writes),
         Case::new("provider that throttles", providers::throttling),
         Case::new("provider of an attached bucket", providers::attached),
+        Case::new("provider that ignores conditions", providers::ignored_conditions),
+        Case::new("provider with archived and compressed objects", providers::archived_gzip),
+        Case::new("provider attached in a slim container", providers::in_container),
     ]
 }

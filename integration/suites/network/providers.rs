@@ -133,3 +133,60 @@ pub fn attached(lab: &Lab) -> Check {
     mount.program().arg("umount").arg(mount.point()).ok()?;
     mount.ended()
 }
+
+/// `attach` warns of ignored conditions, and its test leaves no object.
+pub fn ignored_conditions(lab: &Lab) -> Check {
+    let provider = Provider::new(lab, Quirk::Plain)?;
+    let mut mount = provider.mount("data", &[])?;
+    for (name, quirk) in [("plain", Quirk::Plain), ("b2", Quirk::NoConditions), ("garage", Quirk::IgnoresConditions)] {
+        provider.server.set(quirk);
+        fs::create_dir(mount.point().join(name))?;
+        let said = provider.command(&["attach", &format!("s3://b/{name}")]).arg(mount.point().join(name)).run()?;
+        ensure!(said.err.contains("ignores conditional") == (name == "garage"), "{name}: {}", said.err);
+        said.check()?;
+    }
+    ensure!(provider.server.keys().is_empty(), "objects are left: {:?}", provider.server.keys());
+    mount.program().arg("umount").arg(mount.point()).ok()?;
+    mount.ended()
+}
+
+/// An object with gzip reads as it is stored, and new content is neither archived nor called gzip.
+pub fn archived_gzip(lab: &Lab) -> Check {
+    let provider = Provider::new(lab, Quirk::ArchivedGzip)?;
+    let mut mount = provider.mount("data", &[])?;
+    for name in ["writer", "reader"] {
+        fs::create_dir(mount.point().join(name))?;
+        provider.command(&["attach", "s3://b/own", "--refresh", "0"]).arg(mount.point().join(name)).ok()?;
+    }
+    Tool::shell("seq 5000 | gzip >packed; cp packed writer/file; sync writer/file; cmp packed reader/file")
+        .within(mount.point())
+        .ok()?;
+    Tool::shell("echo plain >writer/file; sync writer/file").within(mount.point()).ok()?;
+    let last = provider.server.puts("own/file").pop().unwrap_or_default();
+    ensure!(
+        !last.contains_key("content-encoding") && !last.contains_key("x-amz-storage-class"),
+        "stored with {last:?}"
+    );
+    mount.program().arg("umount").arg(mount.point()).ok()?;
+    mount.ended()
+}
+
+/// A daemon without CA certificates and `CAP_SYS_PTRACE` attaches over HTTP, and stores another user's file once.
+pub fn in_container(lab: &Lab) -> Check {
+    let provider = Provider::new(lab, Quirk::Plain)?;
+    let script = r#"
+        mkdir mnt empty; chmod 755 .; : >none.pem
+        SSL_CERT_FILE=$PWD/none.pem SSL_CERT_DIR=$PWD/empty \
+            setpriv --bounding-set -sys_ptrace "$PROGRAM" mount --data data mnt -o uid=65534
+        mkdir mnt/bucket; "$PROGRAM" attach s3://b/own mnt/bucket --endpoint "$ENDPOINT"
+        setpriv --reuid 65534 --regid 65534 --clear-groups \
+            bash -c 'exec 3>mnt/bucket/lines; for line in 1 2 3; do echo $line >&3; done'
+        head -c 1M /dev/zero >mnt/bucket/large
+        "$PROGRAM" detach mnt/bucket; "$PROGRAM" umount mnt"#;
+    let shell = Tool::shell(script).within(provider.scratch.path()).env("ENDPOINT", &provider.server.endpoint);
+    let shell = shell.env("PROGRAM", std::path::absolute(&lab.binary)?);
+    VARIABLES.iter().fold(shell, |shell, (name, value)| shell.env(name, value)).ok()?;
+    let uploads = provider.server.puts("own/lines").len();
+    ensure!(uploads == 1 && provider.server.object("own/large").is_some(), "{uploads} uploads of one file");
+    Ok(())
+}

@@ -20,6 +20,10 @@ pub enum Quirk {
     NoConditions,
     /// `If-Match` on a PUT is ignored.
     IgnoresIfMatch,
+    /// All conditions of a PUT are ignored, as at Garage.
+    IgnoresConditions,
+    /// Every object says that it is in Glacier and stored with gzip. It is sent unpacked unless the client accepts gzip.
+    ArchivedGzip,
     /// A copy gets status 200 with an error in the body.
     FailedCopies,
     /// Every request gets 503 until then.
@@ -31,6 +35,8 @@ struct State {
     quirk: Quirk,
     objects: BTreeMap<String, Vec<u8>>,
     parts: BTreeMap<u32, Vec<u8>>,
+    /// The key and the fields of each PUT that was carried out.
+    puts: Vec<(String, BTreeMap<String, String>)>,
 }
 
 /// The server. It runs until the test process ends.
@@ -69,6 +75,16 @@ impl Quirky {
     /// Changes the quirk for all later requests.
     pub fn set(&self, quirk: Quirk) {
         lock(&self.state).quirk = quirk;
+    }
+
+    /// The headers of each PUT that has stored an object under `key`.
+    pub fn puts(&self, key: &str) -> Vec<BTreeMap<String, String>> {
+        lock(&self.state).puts.iter().filter(|(stored, _)| stored == key).map(|(_, fields)| fields.clone()).collect()
+    }
+
+    /// The keys of all objects.
+    pub fn keys(&self) -> Vec<String> {
+        lock(&self.state).objects.keys().cloned().collect()
     }
 
     /// The content of an object.
@@ -196,11 +212,12 @@ impl State {
         if self.quirk == Quirk::NoConditions && (is_create || request.field("if-match").is_some()) {
             return error(501, "NotImplemented");
         }
-        if is_create && self.objects.contains_key(&request.key)
-            || self.quirk != Quirk::IgnoresIfMatch && self.is_changed(request)
-        {
+        let is_unmet = is_create && self.objects.contains_key(&request.key)
+            || self.quirk != Quirk::IgnoresIfMatch && self.is_changed(request);
+        if is_unmet && self.quirk != Quirk::IgnoresConditions {
             return error(412, "PreconditionFailed");
         }
+        self.puts.push((request.key.clone(), request.fields.clone()));
         self.objects.insert(request.key.clone(), request.body.clone());
         (200, object_headers(&request.body), Vec::new())
     }
@@ -210,7 +227,13 @@ impl State {
         if self.is_changed(request) {
             return error(412, "PreconditionFailed");
         }
-        let headers = object_headers(content);
+        let mut headers = object_headers(content);
+        if self.quirk == Quirk::ArchivedGzip {
+            if request.method == "GET" && request.field("accept-encoding") != Some("gzip") {
+                return (200, headers, b"unpacked".to_vec());
+            }
+            headers += "content-encoding: gzip\r\nx-amz-storage-class: GLACIER\r\n";
+        }
         let Some((first, last)) =
             request.field("range").and_then(|range| range.strip_prefix("bytes=")?.split_once('-'))
         else {

@@ -26,7 +26,7 @@ use nexus_kernel::util::interrupt::unless_cancelled;
 use nexus_kernel::util::text::printable;
 use object_store::list::PaginatedListStore;
 use object_store::path::Path as Key;
-use object_store::{GetOptions, ObjectStore, PutMode, PutMultipartOptions, PutOptions, PutPayload};
+use object_store::{GetOptions, ObjectStore, PutMode, PutMultipartOptions, PutOptions, PutPayload, UpdateVersion};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
@@ -34,6 +34,7 @@ use super::Counters;
 use super::connect::{CloudOptions, connect_parts};
 use super::failure::{DENIED, explain, is_denied};
 use super::limits::{Limited, Limiter, StoreLimits, Urgency};
+use super::transport::{Cause, Fault};
 use super::url::{Provider, StoreUrl};
 use crate::object_store::transfer::{PartMemory, StoreMemory};
 use amend::Amendment;
@@ -236,6 +237,26 @@ impl Bucket {
         self.put_whole(self.inner.key(key)?, Bytes::new(), &Properties::for_key(key), PutMode::Create)
     }
 
+    /// Whether an S3 service overwrites an object in spite of a condition. One that does not stores nothing here, since
+    /// the condition is that the unused name `key` exists. Google and Azure always honour conditions.
+    pub fn ignores_conditions(&self, key: &str) -> bool {
+        let version = UpdateVersion { e_tag: Some(format!("\"{}\"", "0".repeat(32))), version: None };
+        let Ok(full) = self.inner.key(key) else { return false };
+        let inner = self.inner.clone();
+        let put = async move {
+            count(&inner.counters.puts);
+            Ok(inner.objects.put_opts(&full, PutPayload::new(), PutMode::Update(version).into()).await.is_ok())
+        };
+        if self.inner.provider != Provider::S3 || self.run(put) != Ok(true) {
+            return false;
+        }
+        let is_ignored = self.create(key).is_ok();
+        if let Err(error) = self.delete(key) {
+            tracing::warn!("{}: cannot delete the test object {key}: {error}", self.inner.name);
+        }
+        is_ignored
+    }
+
     fn put_whole(&self, key: Key, bytes: Bytes, properties: &Properties, mode: PutMode) -> Result<Option<String>> {
         let (inner, len) = (self.inner.clone(), bytes.len() as u64);
         let (attributes, headers) = properties.for_upload(inner.provider);
@@ -361,8 +382,10 @@ impl Inner {
     }
 
     fn failed(&self, error: &object_store::Error) -> Error {
+        // That says nothing about the health of the bucket.
+        let is_archived = Fault::behind(error).is_some_and(|fault| fault.cause == Cause::Archived);
         let error = if is_denied(error) { Error::AccessDenied } else { explain(&self.name, error) };
-        if !matches!(error, Error::NotFound | Error::Exists | Error::Conflict) {
+        if !is_archived && !matches!(error, Error::NotFound | Error::Exists | Error::Conflict) {
             count(&self.counters.failures);
         }
         error

@@ -25,6 +25,8 @@ const UNTYPED: [&str; 2] = ["binary/octet-stream", "application/octet-stream"];
 const MTIME: &str = "mtime";
 /// Metadata in which rclone, s3cmd and gsutil describe the content. It would mislead them after an edit.
 const DESCRIBES_CONTENT: [&str; 3] = ["md5chksum", "s3cmd-attrs", "goog-reserved-file-mtime"];
+/// The storage classes of S3 and Azure whose objects must be restored before they can be read. Google has none.
+const UNREADABLE_CLASSES: [&str; 3] = ["GLACIER", "DEEP_ARCHIVE", "Archive"];
 const NANOS: i128 = 1_000_000_000;
 
 /// An object's headers, user metadata, tags and storage class.
@@ -48,6 +50,12 @@ impl Properties {
     /// Removes what only held for the previous content.
     pub fn forget_content(&mut self) {
         self.metadata.retain(|name, _| !DESCRIBES_CONTENT.contains(&name.as_str()));
+        self.storage_class.take_if(|class| UNREADABLE_CLASSES.contains(&class.as_str()));
+    }
+
+    /// Removes `Content-Encoding: gzip`, for new content that is not compressed so.
+    pub fn forget_gzip(&mut self) {
+        self.headers.retain(|name, value| name != "content-encoding" || !value.eq_ignore_ascii_case("gzip"));
     }
 
     /// The properties for a file that was written as `temporary` and is now renamed over an object with those of

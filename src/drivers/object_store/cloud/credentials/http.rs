@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::path::Path;
+use std::sync::LazyLock;
 
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
@@ -46,13 +47,21 @@ impl HttpSettings {
     /// Applies them to a client of the client library.
     pub fn apply(&self, options: ClientOptions) -> ClientOptions {
         let authorities = self.authorities.iter().map(|(certificate, _)| certificate.clone());
-        authorities.fold(options.with_allow_http(self.allows_http), ClientOptions::with_root_certificate)
+        let options = options.with_allow_http(self.allows_http).with_no_system_certificates(self.skips_system());
+        authorities.fold(options, ClientOptions::with_root_certificate)
     }
 
     /// Starts a plain HTTP client that has them.
     pub fn client_builder(&self) -> reqwest::ClientBuilder {
         let authorities = self.authorities.iter().map(|(_, certificate)| certificate.clone());
-        reqwest::Client::builder().https_only(!self.allows_http).tls_certs_merge(authorities)
+        let builder = reqwest::Client::builder().https_only(!self.allows_http);
+        if self.skips_system() { builder.tls_certs_only(authorities) } else { builder.tls_certs_merge(authorities) }
+    }
+
+    /// A client cannot be built on an empty trust store, although plain HTTP needs none.
+    fn skips_system(&self) -> bool {
+        static IS_EMPTY: LazyLock<bool> = LazyLock::new(|| rustls_native_certs::load_native_certs().certs.is_empty());
+        self.allows_http && *IS_EMPTY
     }
 }
 

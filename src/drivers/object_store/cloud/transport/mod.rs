@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use http::Method;
-use http::header::CONTENT_LENGTH;
+use http::header::{ACCEPT_ENCODING, CONTENT_LENGTH, HeaderValue, RANGE};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
 };
@@ -123,6 +123,11 @@ impl Transport {
         if [Method::PUT, Method::POST].contains(request.method()) {
             let length = request.body().content_length();
             request.headers_mut().entry(CONTENT_LENGTH).or_insert(length.into());
+        }
+        // Otherwise Google and R2 unpack an object that is stored with gzip, and ignore the range. The header is added
+        // after signing, because their proxies rewrite it.
+        if request.headers().contains_key(RANGE) {
+            request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
         }
         let (operation, started) = (Operation::of(&request), Instant::now());
         let mut pause = FIRST_PAUSE;
