@@ -43,6 +43,7 @@ pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> CodedResult<()> {
         subdir: Path::new("/").join(options.subdir.clone().unwrap_or_default()),
         read_only: options.is_read_only(),
         timeout: plan.options.timeout.unwrap_or(defaults.timeout),
+        token_file: plan.options.token_file.clone(),
         ..defaults
     };
     let fs = Arc::new(RemoteFs::connect(&plan.endpoint, &wanted)?);
@@ -156,12 +157,13 @@ fn listen(plan: &Plan, mounted: &Arc<Mounted>, fs: &Arc<RemoteFs>) -> std::io::R
     let handler = mounted.handler().as_ref().map(Arc::downgrade).unwrap_or_default();
     let (mounted, fs) = (Arc::downgrade(mounted), Arc::downgrade(fs));
     let is_read_only = plan.options.mount.is_read_only();
+    let client = fs.clone();
     let info = Box::new(move || {
-        let ClientState { server, principal, problem, reconnects, requests } = fs.upgrade()?.state();
+        let ClientState { server, principal, problem, reconnects, requests } = client.upgrade()?.state();
         let (pid, subdir, is_mounted) = (std::process::id(), subdir.clone(), mounted.upgrade()?.is_served());
         Some(Info { pid, subdir, server, principal, problem, reconnects, requests, is_read_only, is_mounted })
     });
-    Relay { endpoint: plan.endpoint.clone(), handler, info }.start(listener.socket.try_clone()?)?;
+    Relay { fs, handler, info }.start(listener.socket.try_clone()?)?;
     Ok(listener)
 }
 

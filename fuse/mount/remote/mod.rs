@@ -105,8 +105,9 @@ impl RemoteMount {
     }
 }
 
-/// The control socket of this user's mount with the device number `major:minor`.
-fn socket_path((major, minor): (u32, u32)) -> CodedResult<PathBuf> {
+/// The control socket of this user's mount with this device number.
+fn socket_path(device: (u32, u32)) -> CodedResult<PathBuf> {
+    let (major, minor) = device;
     Ok(directory(ROOT_SOCKETS)?.join(format!("{major}:{minor}.sock")))
 }
 

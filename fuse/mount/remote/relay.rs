@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use nexus_control::{MAX_REQUEST_BYTES, Peer, Request, denial, socket};
 use nexus_errors::{CodedError, error};
-use nexus_remote::Endpoint;
+use nexus_remote::RemoteFs;
 use nexus_remote::lines::ReplyLine;
 use serde::Deserialize;
 use serde_json::Value;
@@ -30,7 +30,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// What the socket answers with.
 pub struct Relay {
-    pub endpoint: Endpoint,
+    /// The mount's session, which has the current token.
+    pub fs: Weak<RemoteFs>,
     /// The handler of the mount, whose mapped pages the server knows nothing of.
     pub handler: Weak<FuseHandler>,
     pub info: Box<dyn Fn() -> Option<Info> + Send + Sync>,
@@ -76,8 +77,9 @@ impl Relay {
         if let Some(Err(error)) = handler.map(|handler| write_back_pages(&handler, None)) {
             return refuse(error.into());
         }
+        let Some(endpoint) = self.fs.upgrade().map(|fs| fs.endpoint()) else { return Ok(()) };
         let mut forward = |reply: &[u8]| send(reply).map_or(ControlFlow::Break(()), ControlFlow::Continue);
-        nexus_remote::control(&self.endpoint, line.trim_ascii_end(), REPLY_TIMEOUT, &mut forward)
+        nexus_remote::control(&endpoint, line.trim_ascii_end(), REPLY_TIMEOUT, &mut forward)
             .or_else(|error| refuse(error.into()))
     }
 }

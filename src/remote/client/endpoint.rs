@@ -44,6 +44,16 @@ pub enum Endpoint {
     Local(Arc<dyn Fn() -> io::Result<UnixStream> + Send + Sync>),
 }
 
+impl Endpoint {
+    /// Returns this endpoint with the token that a file has now, if that is another one. Only a regular file is read.
+    pub fn renewed_from(&self, token_file: &std::path::Path) -> Option<Endpoint> {
+        let Endpoint::Servers { addresses, token: old, ca_file } = self else { return None };
+        let text = token_file.is_file().then(|| nexus_kernel::util::text::read_small(token_file).ok())??;
+        let token = Some(text.trim()).filter(|token| !token.is_empty() && token != old)?.to_owned();
+        Some(Endpoint::Servers { addresses: addresses.clone(), token, ca_file: ca_file.clone() })
+    }
+}
+
 /// Why a client is not served.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
@@ -144,7 +154,7 @@ impl tower_service::Service<http::Uri> for Once {
 
 /// Opens connections to an endpoint.
 pub struct Dialer {
-    endpoint: Endpoint,
+    pub endpoint: Endpoint,
     tls: Option<(Arc<ClientConfig>, AsciiMetadataValue)>,
 }
 

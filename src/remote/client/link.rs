@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -29,6 +30,8 @@ const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 /// The delay after a refusal, which may be lifted.
 const REFUSAL_BACKOFF: Duration = Duration::from_secs(10);
+/// How often the token file is read.
+const TOKEN_INTERVAL: Duration = Duration::from_secs(1);
 /// How long closing waits for the server to end the session.
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -43,7 +46,10 @@ struct Shared {
     /// Signalled after each message, and when the connection ends.
     progress: Condvar,
     new_batch: Notify,
-    dialer: Dialer,
+    dialer: Mutex<Arc<Dialer>>,
+    /// The dialer with a renewed token that has yet to be tried.
+    renewed: Mutex<Option<Arc<Dialer>>>,
+    token_changed: Notify,
     subdir: Bytes,
     read_only: bool,
 }
@@ -58,13 +64,20 @@ struct Connection {
 impl Link {
     pub fn connect(dialer: Dialer, options: &ConnectOptions) -> std::result::Result<Link, ConnectError> {
         let (subdir, read_only) = (Bytes::copy_from_slice(options.subdir.as_os_str().as_bytes()), options.read_only);
-        let (state, progress, new_batch) = Default::default();
-        let shared = Arc::new(Shared { state, progress, new_batch, dialer, subdir, read_only });
+        let (state, progress, new_batch, renewed, token_changed) = Default::default();
+        let dialer = Mutex::new(Arc::new(dialer));
+        let shared = Arc::new(Shared { state, progress, new_batch, dialer, renewed, token_changed, subdir, read_only });
         let (runtime, (sender, first)) = (new_runtime()?, mpsc::channel());
         runtime.spawn(shared.clone().stay_connected(sender));
         runtime.spawn(shared.clone().send_batches());
+        options.token_file.clone().map(|file| runtime.spawn(shared.clone().watch_token(file)));
         let link = Link { shared, runtime: Some(runtime), timeout: options.timeout };
         first.recv().unwrap_or_else(|error| Err(ConnectError::new(ConnectErrorKind::Unreachable, error))).map(|()| link)
+    }
+
+    /// The endpoint, with the token that was last accepted.
+    pub fn endpoint(&self) -> super::endpoint::Endpoint {
+        self.shared.dialer.lock().endpoint.clone()
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
@@ -141,19 +154,25 @@ impl Shared {
         let (mut first, mut index, mut backoff) = (Some(first), 0, BACKOFF.0);
         while !self.state.lock().is_closed {
             let started = Instant::now();
-            let error = match (self.connect_to_any(&mut index).await, first.take()) {
+            let error = match (self.connect_with_newest_token(&mut index).await, first.take()) {
                 (Err(error), Some(first)) => return drop(first.send(Err(error))),
                 (Err(error), None) => error,
                 (Ok(connection), first) => {
                     first.map(|first| first.send(Ok(())));
-                    let error = self.receive_all(connection).await;
+                    let error = tokio::select! {
+                        error = self.receive_all(connection) => error,
+                        () = self.token_changed.notified() => {
+                            ConnectError::new(ConnectErrorKind::Unreachable, "the token file has a new token")
+                        }
+                    };
                     backoff = if started.elapsed() > BACKOFF.1 { Duration::ZERO } else { backoff };
                     error
                 }
             };
             let delay = if error.kind == ConnectErrorKind::Refused { REFUSAL_BACKOFF } else { backoff };
             self.disconnected(error);
-            tokio::time::sleep(delay.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
+            let _ =
+                tokio::time::timeout(delay.mul_f64(0.5 + fastrand::f64() / 2.0), self.token_changed.notified()).await;
             backoff = (backoff * 2).clamp(BACKOFF.0, BACKOFF.1);
         }
     }
@@ -167,12 +186,56 @@ impl Shared {
         self.progress.notify_all();
     }
 
+    /// Reports each new token in `file` to the task that connects.
+    async fn watch_token(self: Arc<Self>, file: PathBuf) {
+        let mut last = self.dialer.lock().endpoint.clone();
+        loop {
+            tokio::time::sleep(TOKEN_INTERVAL).await;
+            let (endpoint, file) = (last.clone(), file.clone());
+            let Ok(Some(renewed)) = tokio::task::spawn_blocking(move || endpoint.renewed_from(&file)).await else {
+                continue;
+            };
+            match Dialer::new(&renewed) {
+                Ok(dialer) => {
+                    *self.renewed.lock() = Some(Arc::new(dialer));
+                    self.token_changed.notify_one();
+                }
+                Err(error) => tracing::warn!("cannot use the new token: {error}"),
+            }
+            last = renewed;
+        }
+    }
+
+    /// Tries a renewed token first. One that the server refuses must not end a mount whose old token still works.
+    async fn connect_with_newest_token(&self, index: &mut usize) -> std::result::Result<Connection, ConnectError> {
+        let renewed = self.renewed.lock().take();
+        if let Some(renewed) = renewed {
+            match self.connect_to_any(&renewed, index).await {
+                Ok(connection) => {
+                    *self.dialer.lock() = renewed;
+                    return Ok(connection);
+                }
+                Err(error) if error.kind == ConnectErrorKind::Unreachable => {
+                    self.renewed.lock().get_or_insert(renewed);
+                    return Err(error);
+                }
+                Err(error) => tracing::warn!("cannot use the new token: {error}"),
+            }
+        }
+        let dialer = self.dialer.lock().clone();
+        self.connect_to_any(&dialer, index).await
+    }
+
     /// Tries each address once. The last one that worked comes first, because it may still have the session.
-    async fn connect_to_any(&self, index: &mut usize) -> std::result::Result<Connection, ConnectError> {
+    async fn connect_to_any(
+        &self,
+        dialer: &Dialer,
+        index: &mut usize,
+    ) -> std::result::Result<Connection, ConnectError> {
         let mut errors = Vec::new();
-        for next in (0..self.dialer.count()).map(|offset| (*index + offset) % self.dialer.count()).collect::<Vec<_>>() {
-            let late = |_| ConnectError::unreachable(&self.dialer.name(next), "it does not start a session");
-            match tokio::time::timeout(WELCOME_TIMEOUT, self.connect(next)).await.map_err(late).flatten() {
+        for next in (0..dialer.count()).map(|offset| (*index + offset) % dialer.count()).collect::<Vec<_>>() {
+            let late = |_| ConnectError::unreachable(&dialer.name(next), "it does not start a session");
+            match tokio::time::timeout(WELCOME_TIMEOUT, self.connect(dialer, next)).await.map_err(late).flatten() {
                 Ok(connection) => {
                     *index = next;
                     return Ok(connection);
@@ -183,13 +246,14 @@ impl Shared {
         Err(most_telling(errors))
     }
 
-    async fn connect(&self, index: usize) -> std::result::Result<Connection, ConnectError> {
-        let (name, mut client) = (self.dialer.name(index), self.dialer.dial(index).await?);
+    async fn connect(&self, dialer: &Dialer, index: usize) -> std::result::Result<Connection, ConnectError> {
+        let name = dialer.name(index);
+        let mut client = dialer.dial(index).await?;
         let failed = |status| ConnectError::of_status(&name, &status);
         let (sender, outgoing) = tokio::sync::mpsc::unbounded_channel();
         let (sent, hello) = (Instant::now(), self.state.lock().hello(self.subdir.clone(), self.read_only));
         let _ = sender.send(pb::ClientMessage { body: Some(Body::Hello(hello)) });
-        let call = client.session(self.dialer.request(UnboundedReceiverStream::new(outgoing)));
+        let call = client.session(dialer.request(UnboundedReceiverStream::new(outgoing)));
         let mut messages = call.await.map_err(failed)?.into_inner();
         let mut message = messages.message().await.map_err(failed)?.unwrap_or_default();
         let welcome = message.welcome.take().ok_or_else(|| ConnectError::unreachable(&name, "it sent no welcome"))?;

@@ -49,11 +49,19 @@ pub struct ConnectOptions {
     pub timeout: Duration,
     /// Refuse a call whose path may have changed. Turn it off to work by ids, without ever repeating a call.
     pub checks_paths: bool,
+    /// A file in which the endpoint's token is renewed. The session goes on with a new token that the server accepts.
+    pub token_file: Option<PathBuf>,
 }
 
 impl Default for ConnectOptions {
     fn default() -> ConnectOptions {
-        ConnectOptions { subdir: "/".into(), read_only: false, timeout: Duration::from_secs(60), checks_paths: true }
+        ConnectOptions {
+            subdir: "/".into(),
+            read_only: false,
+            timeout: Duration::from_secs(60),
+            checks_paths: true,
+            token_file: None,
+        }
     }
 }
 
@@ -101,6 +109,11 @@ enum Reader {
 }
 
 impl RemoteFs {
+    /// The endpoint, with the token that a server has last accepted.
+    pub fn endpoint(&self) -> Endpoint {
+        self.link.endpoint()
+    }
+
     /// Starts a session on the first server that admits the client. Fails if none does.
     pub fn connect(endpoint: &Endpoint, options: &ConnectOptions) -> std::result::Result<RemoteFs, ConnectError> {
         let link = Link::connect(Dialer::new(endpoint)?, options)?;

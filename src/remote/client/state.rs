@@ -277,7 +277,7 @@ impl State {
         if !is_resumed {
             self.handles.session_lost(&welcome.lost_handles, self.storage_epoch == welcome.storage_epoch);
             self.free_slots = (0..welcome.slots.min(MAX_SLOTS)).rev().collect();
-            sent.iter().rev().for_each(|ticket| self.restart(ticket.sequence));
+            sent.iter().rev().for_each(|ticket| self.restart(*ticket, &welcome.reached));
         }
         (self.session, self.storage_epoch) = (welcome.session.to_vec().into(), welcome.storage_epoch.to_vec().into());
         (self.server, self.principal) = (server, welcome.principal.clone());
@@ -293,10 +293,18 @@ impl State {
         self.pump();
     }
 
-    /// Decides about a call whose session has ended before it was answered.
-    fn restart(&mut self, sequence: u64) {
+    /// Decides about a call whose session has ended before it was answered. `reached` is the last sequence number that
+    /// the server had in each slot, if it knows.
+    fn restart(&mut self, ticket: pb::Ticket, reached: &[u64]) {
+        let sequence = ticket.sequence;
         let Some(call) = self.calls.get_mut(&sequence) else { return };
-        if call.request.operation.as_ref().is_some_and(wire::is_change) {
+        let had_no_effect = reached.get(ticket.slot as usize).is_some_and(|last| *last < sequence);
+        // A write at an offset can be made twice.
+        let is_repeatable = matches!(&call.request.operation, Some(Operation::Write(write)) if write.offset.is_some());
+        let is_wanted = call.audience != Audience::Nobody;
+        if call.request.operation.as_ref().is_some_and(wire::is_change)
+            && !(is_wanted && (had_no_effect || is_repeatable))
+        {
             let unknown = "the session ended before the server answered, so the change may or may not have been made";
             self.complete(sequence, Err(Error::Unavailable(unknown.to_owned())), false);
         } else if call.is_cancelled {

@@ -47,6 +47,35 @@ impl Files {
         &*self.export.fs
     }
 
+    /// Whether a client comes from another volume, and would see nothing here. Its files would look deleted.
+    pub fn is_empty_substitute(&self, hello: &pb::Hello) -> bool {
+        let own = self.export.volume.router().zone(self.export.root.zone()).map(|zone| zone.info().id);
+        let is_substitute =
+            hello.zones.iter().any(|zone| zone.index == 0 && own.as_ref().is_ok_and(|own| zone.id != own[..]));
+        is_substitute && self.is_empty() == Ok(true)
+    }
+
+    fn is_empty(&self) -> Result<bool> {
+        let fs = self.fs();
+        let ctx = &nexus_kernel::RequestContext::ROOT;
+        let root = self.export.root;
+        let handle = fs.opendir(ctx, root)?;
+        let mut is_empty = true;
+        let mut cookie = 0;
+        let listed = loop {
+            let before = cookie;
+            let listed = fs.readdir(ctx, root, handle, cookie, false, &mut |entry| {
+                cookie = entry.cookie;
+                is_empty = entry.name == "." || entry.name == "..";
+                if is_empty { std::ops::ControlFlow::Continue(()) } else { std::ops::ControlFlow::Break(()) }
+            });
+            if listed.is_err() || !is_empty || cookie == before {
+                break listed;
+            }
+        };
+        fs.releasedir(ctx, root, handle).and(listed).map(|()| is_empty)
+    }
+
     pub fn lock_owner(&self, owner: u64) -> u64 {
         self.owner_key.hash_one(owner)
     }

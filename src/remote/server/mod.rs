@@ -44,6 +44,8 @@ use session::ClientSession;
 
 /// How often leases and rights are checked.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
+/// Each takes 2 KiB.
+const MAX_ENDED_SESSIONS: usize = 1024;
 /// How long requests get to finish when the server stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most connections without a valid token, in all and from one address. Further ones are closed at once.
@@ -103,6 +105,13 @@ pub struct Server {
     runtime: Mutex<Option<Runtime>>,
 }
 
+/// What a returning client needs to tell which of its requests had no effect.
+struct EndedSession {
+    secret: Vec<u8>,
+    /// The last sequence number of each slot.
+    reached: Vec<u64>,
+}
+
 pub(crate) struct Shared {
     backend: Arc<dyn Backend>,
     limits: Limits,
@@ -110,6 +119,8 @@ pub(crate) struct Shared {
     run: [u8; 16],
     /// By their secrets.
     sessions: Mutex<HashMap<Vec<u8>, Arc<ClientSession>>>,
+    /// The sessions that have ended while their clients may return, oldest first.
+    ended: Mutex<std::collections::VecDeque<EndedSession>>,
     is_stopping: AtomicBool,
     next_connection: AtomicU64,
     anonymous: Quota,
@@ -132,6 +143,7 @@ impl Server {
             backend,
             run: random()?,
             sessions: Mutex::default(),
+            ended: Mutex::default(),
             is_stopping: AtomicBool::new(false),
             next_connection: AtomicU64::new(1),
             anonymous: Quota::new(MAX_ANONYMOUS.0, MAX_ANONYMOUS.1),
@@ -240,8 +252,15 @@ async fn maintain(server: Arc<Shared>) {
                 let login = session.login();
                 let (principal, reason) = (printable(login.principal()), printable(status.message()));
                 tracing::info!("ending the session of {principal} from {}: {reason}", session.address());
+                let mut sessions = server.sessions.lock();
+                let mut ended = server.ended.lock();
+                for (secret, _) in sessions.extract_if(|_, other| Arc::ptr_eq(other, &session)) {
+                    ended.push_back(EndedSession { secret, reached: session.seal() });
+                }
+                if ended.len() > MAX_ENDED_SESSIONS {
+                    ended.pop_front();
+                }
                 // Closing its files can wait for an upload.
-                server.sessions.lock().retain(|_, other| !Arc::ptr_eq(other, &session));
                 tokio::task::spawn_blocking(move || session.end(status));
             }
         });

@@ -82,6 +82,7 @@ pub fn start(
         storage_epoch: storage_epoch(server, files),
         lost_handles,
         slots: SLOTS as u32,
+        reached: Vec::new(),
     };
     let old = server.sessions.lock().get(&*hello.session).cloned();
     if let Some(session) = old.filter(|session| session.login().principal() == login.principal())
@@ -96,9 +97,17 @@ pub fn start(
     let export = login.export(subdir, hello.read_only).map_err(status_of)?;
     let unavailable = |error: &dyn std::fmt::Display| Status::unavailable(error.to_string());
     let files = Files::new(export, server.run, hello, server.limits.handles).map_err(|error| unavailable(&error))?;
+    if files.is_empty_substitute(hello) {
+        let principal = login.principal();
+        return Err(unavailable(&format!(
+            "it serves another volume, in which {principal} may see nothing: a grant holds on all servers only if it is in a zone"
+        )));
+    }
     let lost = hello.handles.iter().filter(|old| files.reopen(old).is_err()).map(|old| old.handle).collect();
     let secret = random().map_err(|error| unavailable(&error))?;
-    let welcome = welcome(&secret, &files, lost);
+    let reached =
+        server.ended.lock().iter().find(|ended| ended.secret == hello.session).map(|ended| ended.reached.clone());
+    let welcome = pb::Welcome { reached: reached.unwrap_or_default(), ..welcome(&secret, &files, lost) };
     let session = Arc::new(ClientSession::new(login.clone(), files, quota));
     session.connect(connection, (&login, address), welcome);
     let mut sessions = server.sessions.lock();

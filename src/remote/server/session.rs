@@ -1,14 +1,14 @@
 //! [`ClientSession`]: schedules one client's requests, and runs each of them once however often it is sent.
 
 use std::cmp;
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use nexus_kernel::Error;
 use nexus_kernel::fs::LockTicket;
+use nexus_kernel::{Error, FileId, ZoneIndex};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::runtime::Handle;
@@ -26,7 +26,8 @@ use crate::wire::{self, Operation, pb};
 pub const SLOTS: usize = 256;
 /// The memory for a session's requests and their replies. Beyond it, the server stops reading from the client.
 const BUDGET_BYTES: usize = 8 << 20;
-/// The most threads that a session occupies, besides those that wait for locks.
+/// The most threads that a session occupies in one zone or bucket, besides those that wait for locks. Calls that wait for
+/// a quorum thus leave the other zones alone.
 const MAX_RUNNING: usize = 8;
 const MAX_GROUPS: usize = 64;
 
@@ -46,9 +47,11 @@ struct State {
     files: Option<Arc<Files>>,
     address: String,
     last_heard: Instant,
+    is_sealed: bool,
     slots: Vec<Slot>,
     queue: VecDeque<Job>,
-    running: usize,
+    /// The number of threads in each zone, by the client's index.
+    running: HashMap<ZoneIndex, usize>,
     /// The files for which an ordered request is running.
     busy: HashSet<u64>,
 }
@@ -70,6 +73,12 @@ struct Job {
     permit: OwnedSemaphorePermit,
 }
 
+impl Job {
+    fn zone(&self) -> ZoneIndex {
+        FileId(self.request.file).zone()
+    }
+}
+
 impl ClientSession {
     pub fn new(login: Arc<dyn Login>, files: Files, quota: Ticket) -> ClientSession {
         ClientSession {
@@ -81,9 +90,10 @@ impl ClientSession {
                 files: Some(Arc::new(files)),
                 address: String::new(),
                 last_heard: Instant::now(),
+                is_sealed: false,
                 slots: vec![Slot::default(); SLOTS],
                 queue: VecDeque::new(),
-                running: 0,
+                running: HashMap::new(),
                 busy: HashSet::new(),
             }),
             _quota: quota,
@@ -130,6 +140,13 @@ impl ClientSession {
             drop(files);
             self.outbox.lock().disconnect(status);
         }
+    }
+
+    /// Lets no further request run, and returns the sequence number of the last one in each slot.
+    pub fn seal(&self) -> Vec<u64> {
+        let mut state = self.state.lock();
+        state.is_sealed = true;
+        state.slots.iter().map(|slot| slot.sequence).collect()
     }
 
     /// Revokes the grants if rights have changed. Returns why the session must end, if it must.
@@ -182,6 +199,9 @@ impl ClientSession {
             return Err(Status::invalid_argument(format!("a caller has at most {MAX_GROUPS} groups")));
         }
         let mut state = self.state.lock();
+        if state.is_sealed {
+            return Err(Status::aborted("the session has ended"));
+        }
         state.last_heard = Instant::now();
         let too_many = || Status::resource_exhausted(format!("a client may have {SLOTS} requests in flight"));
         let slot = state.slots.get_mut(ticket.slot as usize).ok_or_else(too_many)?;
@@ -212,20 +232,23 @@ impl ClientSession {
             return Ok(());
         }
         let is_blocked = job.request.ordered && state.busy.contains(&job.request.file);
+        let zone = job.zone();
         state.queue.push_back(job);
-        if state.running < MAX_RUNNING && !is_blocked {
-            state.running += 1;
-            Handle::current().spawn_blocking(move || this.work());
+        let running = state.running.entry(zone).or_default();
+        if *running < MAX_RUNNING && !is_blocked {
+            *running += 1;
+            Handle::current().spawn_blocking(move || this.work(zone));
         }
         Ok(())
     }
 
-    /// Runs queued requests until none can start.
-    fn work(&self) {
+    /// Runs the queued requests of a zone until none can start.
+    fn work(&self, zone: ZoneIndex) {
         let mut state = self.state.lock();
         loop {
-            let next =
-                state.queue.iter().position(|job| !job.request.ordered || !state.busy.contains(&job.request.file));
+            let next = state.queue.iter().position(|job| {
+                job.zone() == zone && (!job.request.ordered || !state.busy.contains(&job.request.file))
+            });
             let Some(job) = next.and_then(|index| state.queue.remove(index)) else { break };
             let lane = job.request.ordered.then_some(job.request.file);
             state.busy.extend(lane);
@@ -234,7 +257,8 @@ impl ClientSession {
                 state.busy.remove(file);
             });
         }
-        state.running -= 1;
+        state.running.entry(zone).and_modify(|running| *running -= 1);
+        state.running.retain(|_, running| *running > 0);
     }
 
     fn run(&self, job: Job) {

@@ -6,7 +6,7 @@ use std::process::{Command, ExitCode};
 
 use log::LevelFilter;
 use nexus::config::input;
-use nexus_control::TOKEN_VARIABLE;
+use nexus_control::{TOKEN_FILE_VARIABLE, TOKEN_VARIABLE};
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::daemon::{self, Ready, Reporter, logger};
@@ -15,7 +15,7 @@ use nexus_mount::remote::{self, Plan, RemoteMount, RemoteOptions};
 use nexus_remote::Endpoint;
 
 use super::args::MountArgs;
-use crate::connect::{ServerFlags, address, server_flags};
+use crate::connect::{ServerFlags, address, server_flags, variable};
 use crate::exit::CommandResult;
 use crate::mount_helper::MountCall;
 use crate::output::{PROGRAM, field, shell_word, warn};
@@ -93,6 +93,10 @@ fn plan(target: &Path, flags: &ServerFlags, options: RemoteOptions) -> CodedResu
     if flags.server.is_empty() {
         return Err(error!(InvalidInput, "a remote mount needs a server").hint("give --server HOST:PORT"));
     }
+    let of_environment =
+        || variable(TOKEN_FILE_VARIABLE).filter(|_| variable(TOKEN_VARIABLE).is_none()).map(PathBuf::from);
+    let token_file = flags.token_file.clone().or_else(of_environment).and_then(|file| std::path::absolute(file).ok());
+    let options = RemoteOptions { token_file, ..options };
     Ok(Plan { target, source: flags.server.join(","), endpoint: flags.endpoint()?, options, log: None })
 }
 
@@ -109,16 +113,18 @@ fn start(plan: &Plan, list: &str, level: LevelFilter) -> CodedResult<Ready> {
         command.env(TOKEN_VARIABLE, token).args(["--server", &addresses.join(",")]);
         command.args(ca_file.iter().flat_map(|file| [PathBuf::from("--tls-ca"), file.clone()]));
     }
+    command.env(TOKEN_FILE_VARIABLE, plan.options.token_file.clone().unwrap_or_default());
     command.arg("--").arg(&plan.target);
     daemon::spawn(command, &remote::log_path(&plan.target).unwrap_or_default())
 }
 
 /// Runs as the background daemon that [`start`] spawned.
 fn run_daemon(source: &str, target: &Path, flags: &ServerFlags, list: &str, level: LevelFilter) -> ExitCode {
-    let reporter = Reporter::begin();
+    let reporter = Reporter::begin_for(target);
     // The command has refused unknown options, unless it was told to skip them.
     let result = RemoteOptions::parse(list, true).and_then(|options| {
-        let plan = plan(target, flags, RemoteOptions { token_file: None, ..options })?;
+        let mut plan = plan(target, flags, RemoteOptions { token_file: None, ..options })?;
+        plan.options.token_file = variable(TOKEN_FILE_VARIABLE).map(PathBuf::from);
         let plan = Plan { source: source.to_owned(), log: remote::log_path(&plan.target).ok(), ..plan };
         logger::init(level);
         remote::run(&plan, &mut |ready| reporter.ready(ready))

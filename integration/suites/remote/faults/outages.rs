@@ -8,9 +8,12 @@ use nexus_harness::lab::Lab;
 use nexus_harness::ports;
 use nexus_harness::remote::{Link, Proxy, Server};
 use nexus_harness::servers::Postgres;
+use nexus_harness::tool::wait_until;
+use rustix::process::Signal;
 
 use super::{Program, stop_after_errors};
 
+const TIMEOUT: Duration = Duration::from_secs(60);
 const SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub fn cases() -> Vec<Case> {
@@ -18,6 +21,12 @@ pub fn cases() -> Vec<Case> {
         Case::new("open files go on after the server is killed and restarted", restart),
         Case::new("calls wait for the server, can be killed, and time out", absence),
         Case::new("a client fails over to another member of the zone", failover),
+        Case::new("changes in flight outlast an outage that is longer than the lease", long_outage),
+        Case::new("a mount goes on with the new token in its file", renewal),
+        Case::new(
+            "a zone without a quorum delays no other files, and no server shows an empty view instead",
+            lost_member,
+        ),
     ]
 }
 
@@ -126,4 +135,85 @@ fn failover(lab: &Lab) -> Check {
     third.daemon.program().arg("umount").arg(third.daemon.point()).ok()?;
     third.daemon.ended()?;
     third.daemon.fsck()
+}
+
+fn long_outage(lab: &Lab) -> Check {
+    let server = super::server_with_lease(lab, "3s")?;
+    let token = server.user("bob", "editor", "/")?;
+    let proxy = Proxy::start(server.address())?;
+    let client = server.client_via(proxy.address(), &token, "")?;
+    let mut writer = Program::start(client.point())?;
+    let mut appender = Program::start(client.point())?;
+    writer.run("f = hold('f'); os.write(f, b'before ')")?;
+    appender.run("log = hold('log', os.O_APPEND)")?;
+    proxy.set(Link::Stalled);
+    writer.blocks_in("os.write(f, b'during'); os.close(f)")?;
+    appender.blocks_in("os.write(log, b'once'); os.close(log)")?;
+    wait_until("the session ends", TIMEOUT, || Ok(server.daemon.log()?.contains("the lease has ended")))?;
+    proxy.cut();
+    proxy.set(Link::Up);
+    writer.ends_with("ok")?;
+    appender.ends_with("ok")?;
+    writer.gives("read('f'), read('log')", "('before during', 'once')")?;
+    drop((writer, appender));
+    server.finish([client])
+}
+
+fn renewal(lab: &Lab) -> Check {
+    let server = Server::mounted(lab)?;
+    let token = server.user("bob", "editor", "/")?;
+    let tokens = server.json("token ls")?;
+    let old = tokens.pointer("/0/id").and_then(|id| id.as_str()).unwrap_or_default();
+    let client = server.client(&token)?;
+    let mut program = Program::start(client.point())?;
+    program.run("f = hold('f'); lock('flock', f)")?;
+    let logs = |text: &str, times| wait_until(text, TIMEOUT, || Ok(client.log()?.matches(text).count() >= times));
+
+    std::fs::write(&token, "mistyped")?;
+    logs("cannot use the new token", 1)?;
+    program.run("store(f, 'old')")?;
+    let connections = client.log()?.matches(" again\n").count();
+    std::fs::write(&token, server.ok("token create bob")?)?;
+    // One line for the attempt, and one for its success.
+    logs(" again\n", connections + 2)?;
+    server.ok(&format!("token revoke {old}"))?;
+    program.run("store(f, 'new'); os.mkdir('later')")?;
+    client.program().arg("whoami").within(client.point()).ok()?;
+    drop(program);
+    server.finish([client])
+}
+
+fn lost_member(lab: &Lab) -> Check {
+    let postgres = Postgres::start()?;
+    let member = || {
+        let (address, url) = (ports::address()?, postgres.url());
+        Server::with(lab, true, |daemon| {
+            daemon.with_arguments(&["--listen", &address]).with_variable("NEXUS_RECORD_STORE", &url)
+        })
+    };
+    let mut first = member()?;
+    let mut second = member()?;
+    (0..10).try_for_each(|number| std::fs::create_dir_all(first.path(&format!("zone/{number}"))))?;
+    std::fs::write(first.path("outside"), "text")?;
+    second.command(["join", first.ok("share zone")?.trim()]).arg(second.path("zone")).ok()?;
+    let token = first.user("bob", "editor", "/")?;
+    let client = first.client_via(&format!("{},{}", first.address(), second.address()), &token, "server_timeout=1")?;
+    let start = |number| Program::start(&client.point().join(format!("zone/{number}")));
+    let mut waiting = (0..10).map(start).collect::<Check<Vec<_>>>()?;
+    let mut reader = Program::start(client.point())?;
+
+    nexus_harness::mount::signal(second.daemon.pid()?, Signal::STOP)?;
+    waiting.iter_mut().try_for_each(|program| program.send("os.mkdir('new')"))?;
+    reader.run("import time; time.sleep(1)")?;
+    let began = Instant::now();
+    reader.gives("read('outside')", "text")?;
+    ensure!(began.elapsed() < Duration::from_secs(10), "the read took {:?}", began.elapsed());
+
+    first.daemon.kill()?;
+    nexus_harness::mount::signal(second.daemon.pid()?, Signal::CONT)?;
+    wait_until("the client is told why", TIMEOUT, || Ok(client.log()?.contains("may see nothing")))?;
+    reader.gives("os.listdir()", "EIO")?;
+    drop((waiting, reader));
+    stop_after_errors(client)?;
+    second.daemon.kill()
 }
