@@ -110,6 +110,10 @@ pub fn script(argv: &[OsString], dir: &Path) -> CodedResult<Option<(usize, Blob)
             printable(typed)
         ));
     }
+    // A script that a Windows tool has saved as UTF-16 starts with a byte order mark, and then with `#!`.
+    if position == 0 && (content.starts_with(b"\xff\xfe#\0!\0") || content.starts_with(b"\xfe\xff\0#\0!")) {
+        content = nexus::config::input::decode(&content).map_or(content, String::into_bytes);
+    }
     let first_line = content.split(|byte| *byte == b'\n').next().unwrap_or_default();
     if position == 0
         && (first_line.starts_with(b"\xef\xbb\xbf#!") || first_line.starts_with(b"#!") && first_line.ends_with(b"\r"))

@@ -52,8 +52,7 @@ impl Identity {
             Some(libc::ENOSPC) => ". A limit in /proc/sys/user, such as max_user_namespaces, is zero or used up",
             Some(libc::EPERM | libc::EACCES) if self.is_root() => ". Root needs CAP_SYS_ADMIN, also in a container",
             Some(libc::EPERM | libc::EACCES) => {
-                ". Ordinary users need user namespaces: check the sysctls kernel.unprivileged_userns_clone and \
-                 kernel.apparmor_restrict_unprivileged_userns, or the container's seccomp profile"
+                ". Ordinary users need user namespaces: `nexus-fuse doctor` says how to allow them"
             }
             _ => "",
         };
@@ -100,7 +99,7 @@ fn confine(sandbox: &Sandbox, identity: Identity, channel: &Channel) -> Result<P
         drop(device);
         wait_for_supervisor(channel)?;
     }
-    restrict::apply(plan.writable(), sandbox.user.as_ref())?;
+    restrict::apply(plan.writable(), sandbox)?;
     protect()?;
     let entered = plan.working_dirs.into_iter().find(|dir| std::env::set_current_dir(dir).is_ok());
     Ok(entered.unwrap_or_else(|| "/".into()))

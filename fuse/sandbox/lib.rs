@@ -39,8 +39,13 @@ use std::path::{Path, PathBuf};
 
 pub use error::Error;
 pub use resolve::{Resolved, resolve};
+pub use restrict::has_landlock;
 pub use support::{check_namespaces, check_restrictions};
 pub use user::User;
+
+/// What a sandbox without Landlock does not prevent.
+pub const WITHOUT_LANDLOCK: &str = "the command can then write to the named pipes that it sees, and to a file that is \
+    its standard input";
 
 /// A command, and what it may reach. All paths are absolute, and mean the same inside the sandbox as outside.
 #[derive(Default)]
@@ -71,6 +76,8 @@ pub struct Sandbox {
     pub user: Option<User>,
     /// Whether SIGTERM to the caller kills the sandbox, instead of passing to the command.
     pub is_killed_by_sigterm: bool,
+    /// Whether to go on where Linux has no usable Landlock. See [`WITHOUT_LANDLOCK`].
+    pub may_lack_landlock: bool,
 }
 
 /// A read-only directory in memory.

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use rustix::thread::{CapabilitiesSecureBits, CapabilitySet, CapabilitySets};
 
 use crate::error::{Context, Error};
-use crate::{User, seccomp};
+use crate::{Sandbox, User, seccomp};
 
 /// The first version that allows renames between directories (Linux 5.19).
 const OLDEST: ABI = ABI::V2;
@@ -24,22 +24,31 @@ pub fn standard_streams() -> [BorrowedFd<'static>; 3] {
     [rustix::stdio::stdin(), rustix::stdio::stdout(), rustix::stdio::stderr()]
 }
 
+/// Whether Linux has a version of Landlock that can be used.
+pub fn has_landlock() -> bool {
+    Ruleset::default().set_compatibility(CompatLevel::HardRequirement).handle_access(AccessFs::from_all(OLDEST)).is_ok()
+}
+
 /// Fails if this machine cannot apply the restrictions.
-pub fn check_support() -> Result<(), Error> {
+pub fn check_support(may_lack_landlock: bool) -> Result<(), Error> {
     seccomp::filter()?;
-    match Ruleset::default().set_compatibility(CompatLevel::HardRequirement).handle_access(AccessFs::from_all(OLDEST)) {
-        Ok(_) => Ok(()),
-        Err(_) => Err(Error::Confine(
-            "Landlock is not available: it needs Linux 5.19 or later, with landlock in the boot parameter lsm="
-                .to_owned(),
-        )),
+    match may_lack_landlock || has_landlock() {
+        true => Ok(()),
+        false => Err(Error::Confine(format!(
+            "Landlock is not available: it needs Linux 5.19 or later, with landlock in the boot parameter lsm=. \
+             To go on without it, give --without-landlock or set NEXUS_WITHOUT_LANDLOCK=1; {}",
+            crate::WITHOUT_LANDLOCK
+        ))),
     }
 }
 
 /// Restricts this process and its descendants. They can write only beneath the `writable` paths.
-pub fn apply<'a>(writable: impl Iterator<Item = &'a Path>, user: Option<&User>) -> Result<(), Error> {
+pub fn apply<'a>(writable: impl Iterator<Item = &'a Path>, sandbox: &Sandbox) -> Result<(), Error> {
+    let user = sandbox.user.as_ref();
     rustix::thread::set_no_new_privs(true).context("set no_new_privs")?;
-    apply_landlock(writable).map_err(io::Error::other).context("apply the Landlock rules")?;
+    if !sandbox.may_lack_landlock || has_landlock() {
+        apply_landlock(writable).map_err(io::Error::other).context("apply the Landlock rules")?;
+    }
     forbid_capabilities().context("drop capabilities")?;
     user.map_or(Ok(()), User::take_id).context("switch to the user")?;
     let none = CapabilitySet::empty();

@@ -20,7 +20,7 @@ use crate::{Sandbox, restrict, sys};
 
 pub fn run(sandbox: &Sandbox, serve: impl FnOnce(OwnedFd) -> Result<(), String>) -> Result<u8, Error> {
     check_standard_streams()?;
-    restrict::check_support()?;
+    restrict::check_support(sandbox.may_lack_landlock)?;
     let (channel, theirs) = Channel::pair().context("create a socket")?;
     let (identity, terminal) = (Identity::current(), Terminal::open());
     // Without a terminal there is no job control, and nobody would resume this process.

@@ -10,7 +10,7 @@ use crate::{mounts, restrict, supervisor, sys};
 
 /// Checks that Landlock and the seccomp filter are available.
 pub fn check_restrictions() -> Result<(), Error> {
-    restrict::check_support()
+    restrict::check_support(false)
 }
 
 /// Checks, in a child process, that this user can create the namespaces of a sandbox and change mounts in them. The

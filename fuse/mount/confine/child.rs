@@ -69,6 +69,8 @@ fn detach() -> io::Result<()> {
     // The parent's thread waits for this process. If it has died already, the socket tells.
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     rustix::process::setsid()?;
+    // When memory runs out, Linux must kill the command and not the daemon. A container may hide the file.
+    let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
     rustix::process::umask(Mode::from_raw_mode(0o022));
     let limit = rustix::process::getrlimit(Resource::Nofile);
     let current = limit.current.map(|current| current.min(OPEN_FILES));

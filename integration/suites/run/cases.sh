@@ -275,6 +275,27 @@ no_descriptor_is_inherited() {
     fails 'is a directory' nexus-fuse run -- true <$data
 }
 
+missing_kernel_features_are_reported() {
+    # Runs a command in which the system call $1 does not exist.
+    lacking() {
+        python3 -c '
+import ctypes, os, struct, sys
+steps = [(0x20, 0, 0, 0), (0x15, 0, 1, int(sys.argv[1])), (6, 0, 0, 0x50026), (6, 0, 0, 0x7FFF0000)]
+code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in steps))
+prctl = ctypes.CDLL(None).prctl
+assert prctl(38, 1, 0, 0, 0) == 0 and prctl(22, 2, struct.pack("HP", len(steps), ctypes.addressof(code)), 0, 0) == 0
+os.execvp(sys.argv[2], sys.argv[2:])' "$@"
+    }
+    local landlock=444 pivot_root=41
+    [ "$(uname -m)" != x86_64 ] || pivot_root=155
+    fails 'give --without-landlock' lacking $landlock nexus-fuse run -- true
+    has 'running without Landlock' "$(lacking $landlock nexus-fuse run --without-landlock --write "$app" -- touch "$app/made" 2>&1)"
+    [ -e "$app/made" ]
+    NEXUS_WITHOUT_LANDLOCK=1 fails 'Read-only file system' lacking $landlock nexus-fuse run -- touch /mnt/host/made
+    has 'a test command has run in a sandbox' "$(nexus-fuse doctor)"
+    has 'cannot start commands' "$(lacking $pivot_root nexus-fuse doctor)"
+}
+
 landlock_covers_what_mounts_do_not() {
     mkfifo /mnt/host/fifo
     inside <<<'fails "Permission denied" bash -c "exec 3<>/mnt/host/fifo"'

@@ -26,6 +26,7 @@ const CASES: &[&str] = &[
     "the environment is scrubbed",
     "no descriptor is inherited",
     "landlock covers what mounts do not",
+    "missing kernel features are reported",
     "the exit status passes through",
     "signals pass through",
     "the terminal passes through but takes no typing",

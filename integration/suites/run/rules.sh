@@ -116,7 +116,8 @@ quietly switch -qc topic
 commit topic one
 commit topic two
 quietly switch -q main
-quietly cherry-pick topic~
+# Within one second, a plain cherry-pick would make the very commit that it picks.
+quietly cherry-pick -x topic~
 quietly revert --no-edit HEAD
 fails CONFLICT git merge linked
 quietly merge --abort

@@ -81,6 +81,10 @@ pub fn run(args: &RunArgs) -> CommandResult {
     let registered = registered_scope(&volume, agent).unwrap_or_default();
     let rights = RightsSpec { agent: Some(agent.clone()), scope: scope.clone(), dir: None };
     let mut warnings = Warnings(outside::warnings(&rules, &[&scope, &registered], &sandbox, &mount.target));
+    sandbox.may_lack_landlock |= rules.without_landlock;
+    if sandbox.may_lack_landlock && !nexus_sandbox::has_landlock() {
+        warnings.0.push(format!("running without Landlock: {}", nexus_sandbox::WITHOUT_LANDLOCK));
+    }
     warnings.0.extend(check(&volume, &rights, rules.branch.is_some())?.0);
     sandbox.fuse = Some(FuseMount { target: mount.target.clone(), fs_type: FS_TYPE.to_owned(), source: mount.source });
     sandbox.working_dirs.extend(std::env::current_dir());
@@ -133,6 +137,7 @@ pub fn run(args: &RunArgs) -> CommandResult {
 /// A sandbox with the default profile, which hides the mounts, data and settings of all volumes.
 pub fn new_sandbox(command: Vec<OsString>) -> CodedResult<Sandbox> {
     let mut sandbox = Sandbox::new(command);
+    sandbox.may_lack_landlock = std::env::var_os("NEXUS_WITHOUT_LANDLOCK").is_some_and(|value| value == "1");
     sandbox.hide.extend(paths::private_to_nexus()?);
     sandbox.hide_fs_types = [FS_TYPE, ZONE_TYPE, BRANCH_TYPE, ATTACHED_TYPE, REMOTE_TYPE].map(str::to_owned).into();
     Ok(sandbox)

@@ -62,6 +62,10 @@ pub struct Rules {
     #[arg(long, value_name = "DURATION")]
     #[serde(alias = "keep-snapshot")]
     pub keep_snapshot: Option<Lifetime>,
+    /// Go on with weaker confinement if Linux lacks Landlock or has only its first version, as on Ubuntu 22.04 and RHEL 9
+    #[arg(long)]
+    #[serde(alias = "without-landlock")]
+    pub without_landlock: bool,
 }
 
 impl Rules {
@@ -104,6 +108,7 @@ impl Rules {
             hide: [self.hide, profile.hide].concat(),
             read_only: [self.read_only, profile.read_only].concat(),
             protect_git: self.protect_git || profile.protect_git,
+            without_landlock: self.without_landlock || profile.without_landlock,
             branch: self.branch.or(profile.branch),
             quota: self.quota.or(profile.quota),
             context: self.context.or(profile.context),
