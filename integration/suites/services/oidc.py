@@ -31,10 +31,10 @@ def encode(data):
     return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
 
-def token(algorithm="RS256", key="good.pem", **changes):
+def token(algorithm="RS256", key="good.pem", kid="one", **changes):
     """A token with valid claims, except for `changes`. A claim that is None is left out."""
     claims = {"iss": issuer, "aud": "nexus", "sub": "1234", "exp": int(time.time()) + 600, **changes}
-    parts = {"alg": algorithm, "kid": "one"}, {name: value for name, value in claims.items() if value is not None}
+    parts = {"alg": algorithm, "kid": kid}, {name: value for name, value in claims.items() if value is not None}
     text = ".".join(encode(json.dumps(part).encode()) for part in parts)
     signature = b""
     if algorithm == "RS256":
@@ -68,13 +68,17 @@ modulus = bytes.fromhex(openssl("rsa", "-in", "good.pem", "-noout", "-modulus").
 server = HTTPServer(("127.0.0.1", 0), Provider)
 issuer = f"http://127.0.0.1:{server.server_port}"
 documents["/.well-known/openid-configuration"] = {"issuer": issuer, "jwks_uri": f"{issuer}/keys"}
-documents["/keys"] = {"keys": [{"kty": "RSA", "kid": "one", "n": encode(modulus), "e": "AQAB"}]}
+# As some providers publish it: in padded standard base64, with a leading zero, among keys of other kinds.
+padded = base64.b64encode(b"\0" + modulus).decode()
+published = {"kty": "RSA", "kid": "one", "alg": "RSA256", "n": padded, "e": "AQAB"}
+documents["/keys"] = {"keys": [{"kty": "AKP", "kid": "new"}, {"kty": "oct", "k": "c2VjcmV0"}, published]}
 threading.Thread(target=server.serve_forever, daemon=True).start()
 
 succeeds("oidc", "add", "corp", "--issuer", issuer, "--audience", "nexus")
 succeeds("user", "add", "dana", "--oidc", "corp:1234")
 good = token()
 assert succeeds("whoami", NEXUS_TOKEN=good) == "user:dana (agent)\n"
+fetched = time.monotonic()
 
 # These and the last are fewer than the rate limit allows.
 is_refused(token(exp=int(time.time()) - 600), "expired")
@@ -86,9 +90,30 @@ is_refused(token(key="other.pem"), "signature")
 is_refused(token("none"), "signed")
 is_refused(token("HS256"), "signature")
 
-# The keys are cached.
+
+def groups_after(bearer):
+    succeeds("whoami", NEXUS_TOKEN=bearer)
+    return [line.split()[0] for line in succeeds("group", "ls").splitlines() if "user:dana" in line]
+
+
+succeeds("group", "add", "eng")
+succeeds("group", "add", "ops")
+succeeds("group", "add", "manual", "dana")
+assert "no group" in command("oidc", "groups", "corp", "x=absent").stderr
+succeeds("oidc", "groups", "corp", "--claim", "realm.roles", "cn=eng,dc=corp=eng", "oncall=ops")
+now = int(time.time())
+earlier = token(iat=now - 20, realm={"roles": ["cn=eng,dc=corp", "ops", "manual"]})
+assert groups_after(earlier) == ["eng", "manual"]
+assert groups_after(token(iat=now - 10, realm={"roles": "oncall"})) == ["manual", "ops"]
+assert groups_after(earlier) == ["manual", "ops"]
+succeeds("oidc", "groups", "corp", "--clear")
+assert groups_after(earlier) == ["manual"]
+
+# The keys are cached, and a fetch that fails does not drop them. Fetches are five seconds apart.
 server.shutdown()
 server.server_close()
+time.sleep(max(0, fetched + 5 - time.monotonic()))
+is_refused(token(kid="retired"), "provider")
 succeeds("whoami", NEXUS_TOKEN=good)
 
 succeeds("oidc", "rm", "corp")

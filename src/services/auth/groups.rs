@@ -14,7 +14,7 @@ use crate::rebac::tuples;
 
 /// The longest chain of groups within groups.
 const MAX_NESTING: usize = 16;
-const MEMBER: &str = "member";
+pub(super) const MEMBER: &str = "member";
 
 /// Returns an existing group as an object.
 pub fn require_group(sql: &mut Sql<'_>, name: &str) -> Result<Object> {

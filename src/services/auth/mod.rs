@@ -4,6 +4,8 @@ mod groups;
 mod limiter;
 mod login;
 mod oidc;
+pub mod oidc_groups;
+mod oidc_keys;
 mod server_key;
 mod tokens;
 pub mod users;
@@ -48,7 +50,7 @@ pub struct Auth {
     revision: Arc<Revision>,
     log: Arc<dyn EventLog>,
     limiter: limiter::Limiter,
-    keys: oidc::KeyCache,
+    keys: oidc_keys::KeyCache,
     failures: AtomicU64,
 }
 

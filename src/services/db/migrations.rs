@@ -34,7 +34,8 @@ pub(super) fn run(sql: &mut Sql<'_>) -> Result<()> {
         MIGRATIONS.iter().skip(version as usize).try_for_each(|migrate| migrate(sql))?;
         sql.set_counter(VERSION, known)?;
     }
-    Ok(())
+    // Release 0.1.0 refuses a higher number, and can do without these tables.
+    crate::auth::oidc_groups::create_tables(sql)
 }
 
 fn event_log(sql: &mut Sql<'_>) -> Result<()> {

@@ -4,13 +4,14 @@ pub mod migrations;
 mod revision;
 mod sql;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use nexus_kernel::Error as KernelError;
-use nexus_kernel::ports::record_store::RecordStore;
+use nexus_kernel::ports::record_store::{Dialect, RecordStore, Value};
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, refused};
 use crate::host::Host;
 
 pub use revision::Revision;
@@ -23,21 +24,32 @@ const ATTEMPTS: u32 = 50;
 pub struct Db {
     host: Arc<dyn Host>,
     migrated: OnceLock<Arc<dyn RecordStore>>,
+    is_used: AtomicBool,
 }
 
 impl Db {
     pub fn new(host: Arc<dyn Host>) -> Db {
-        Db { host, migrated: OnceLock::new() }
+        Db { host, migrated: OnceLock::new(), is_used: AtomicBool::new(false) }
     }
 
     fn store(&self) -> Result<&dyn RecordStore> {
         if let Some(store) = self.migrated.get() {
             return Ok(&**store);
         }
+        self.is_used.store(true, Ordering::Relaxed);
         let store = self.host.records().map_err(Error::Store)?;
         // Two nodes that create the same table at once fail in various ways. The loser then finds it done.
-        transact(&*store, migrations::run).or_else(|_| transact(&*store, migrations::run))?;
+        migrate(&*store).or_else(|error| if is_outage(&error) { Err(error) } else { migrate(&*store) })?;
         Ok(&**self.migrated.get_or_init(|| store))
+    }
+
+    /// Whether anything has needed the store yet.
+    pub fn is_used(&self) -> bool {
+        self.is_used.load(Ordering::Relaxed)
+    }
+
+    pub fn warnings(&self) -> Vec<String> {
+        self.migrated.get().map_or_else(Vec::new, |store| store.warnings())
     }
 
     /// For queries outside a transaction.
@@ -49,6 +61,37 @@ impl Db {
     pub fn transact<T>(&self, work: impl FnMut(&mut Sql<'_>) -> Result<T>) -> Result<T> {
         transact(self.store()?, work)
     }
+}
+
+fn is_outage(error: &Error) -> bool {
+    matches!(error, Error::Store(KernelError::Unavailable(_)))
+}
+
+/// Creates or upgrades the tables. In a database that an application uses too, they get a schema of their own.
+fn migrate(store: &dyn RecordStore) -> Result<()> {
+    let foreign = foreign_tables(store)?;
+    let refusal = if foreign.is_empty() { None } else { store.use_own_schema().err() };
+    match (refusal, transact(store, migrations::run)) {
+        (Some(refusal), Err(error)) if !is_outage(&error) => Err(refused!(
+            InvalidState,
+            "cannot create the tables ({error}) beside those of the database ({}), nor a schema for them ({refusal})",
+            foreign.join(", ")
+        )
+        .hint("grant CREATE on the database")),
+        (_, migrated) => migrated,
+    }
+}
+
+/// Returns some of the tables of a PostgreSQL schema that does not have ours yet. Those of extensions do not count.
+fn foreign_tables(store: &dyn RecordStore) -> Result<Vec<String>> {
+    if store.dialect() != Dialect::Postgres {
+        return Ok(Vec::new());
+    }
+    let query = "SELECT relname FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace \
+        WHERE nspname = current_schema() AND relkind IN ('r', 'p', 'v', 'm') AND to_regclass('log_holds') IS NULL \
+        AND NOT EXISTS (SELECT FROM pg_depend WHERE objid = pg_class.oid AND deptype = 'e') ORDER BY relname LIMIT 20";
+    let names = store.query(query, &[]).map_err(Error::Store)?.into_iter().flatten();
+    Ok(names.filter_map(|name| if let Value::Text(name) = name { Some(name) } else { None }).collect())
 }
 
 fn transact<T>(store: &dyn RecordStore, mut work: impl FnMut(&mut Sql<'_>) -> Result<T>) -> Result<T> {

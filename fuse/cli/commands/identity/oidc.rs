@@ -2,7 +2,8 @@
 
 use clap::{Args, Subcommand};
 use nexus_control::calls;
-use nexus_services::api::{OidcProvider, Request};
+use nexus_errors::{CodedResult, error};
+use nexus_services::api::{GroupMapping, OidcProvider, Request};
 
 use crate::exit::CommandResult;
 use crate::output::{Format, table};
@@ -48,12 +49,37 @@ enum OidcCommand {
         #[command(flatten)]
         format: Format,
     },
+    /// Show or set which groups a claim of the provider's tokens puts its users in
+    #[command(
+        after_help = "Examples:\n  nexus-fuse oidc groups corp Engineering=eng /ops/oncall=ops\n  nexus-fuse oidc groups corp --claim realm_access.roles admin=ops"
+    )]
+    Groups {
+        /// The provider
+        name: String,
+        /// A value of the claim, and the existing group that it stands for. They replace the earlier ones
+        #[arg(value_name = "VALUE=GROUP", value_parser = pair)]
+        groups: Vec<(String, String)>,
+        /// The claim. Dots lead into nested objects
+        #[arg(long, default_value = "groups", requires = "groups")]
+        claim: String,
+        /// Remove the mapping, and take the provider's users out of its groups
+        #[arg(long, conflicts_with = "groups")]
+        clear: bool,
+        #[command(flatten)]
+        format: Format,
+    },
     /// Remove a provider, and its links to users
     #[command(after_help = "Examples:\n  nexus-fuse oidc rm corp")]
     Rm {
         /// The provider
         name: String,
     },
+}
+
+/// Splits at the last `=`, because a value may be an LDAP name such as `cn=eng,dc=corp`.
+fn pair(text: &str) -> CodedResult<(String, String)> {
+    let (value, group) = text.rsplit_once('=').ok_or_else(|| error!(InvalidInput, "expected VALUE=GROUP"))?;
+    Ok((value.to_owned(), group.to_owned()))
 }
 
 /// Runs the command.
@@ -65,6 +91,14 @@ pub fn run(args: &OidcArgs) -> CommandResult {
             Request::AddProvider { provider: OidcProvider { name, issuer, audience, jwks_url } },
         ),
         OidcCommand::Rm { name } => (format!("removed provider {name}"), Request::RemoveProvider { name }),
+        OidcCommand::Groups { name, groups, claim, clear, format } => {
+            let new =
+                (clear || !groups.is_empty()).then(|| GroupMapping { claim, groups: groups.into_iter().collect() });
+            let mapping = volume.call(calls::map_groups(name, new))?;
+            let rows =
+                mapping.groups.iter().map(|(value, group)| [mapping.claim.clone(), value.clone(), group.clone()]);
+            return format.print(&table(["CLAIM", "VALUE", "GROUP"], rows), &mapping);
+        }
         OidcCommand::Ls { format } => {
             let all = volume.call(calls::list_providers())?;
             return format.print(&table(["NAME", "ISSUER", "AUDIENCE", "JWKS"], all.iter().map(row)), &all);
