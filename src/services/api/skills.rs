@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Bundle, Level, RawPath};
 pub use crate::skills::format::{
-    FILE_NAMES, Frontmatter, MAX_BYTES, MAX_DEPTH, MAX_FILES, Problem, check_files, validate,
+    FILE_NAMES, Frontmatter, MAX_BYTES, MAX_DEPTH, MAX_FILES, MAX_PART_BYTES, Problem, check_files, validate,
 };
 
 /// Whose skill it is. An earlier tier overrides a later one.
@@ -44,6 +44,11 @@ pub enum SkillRequest {
     /// Stores the files as the version that awaits approval. The daemon never reads `folder`, which is on the caller's
     /// machine. Returns [`SkillResponse::Skill`].
     Add { tier: Tier, folder: RawPath, files: Bundle },
+    /// Sends one of the [`Bundle::parts`] of a skill that is too large for `Add`. They are numbered from 0. Returns
+    /// [`SkillResponse::Skills`], with none.
+    Upload { digest: String, number: usize, part: Bundle },
+    /// Like `Add`, for the files that have been uploaded.
+    AddUploaded { tier: Tier, folder: RawPath, digest: String },
     /// Returns [`SkillResponse::Skills`].
     List { agent: Option<String> },
     /// Returns [`SkillResponse::Content`]: the version whose digest starts with `digest`, or else the newest.
@@ -67,6 +72,11 @@ impl SkillRequest {
             SkillRequest::Add { tier, folder, files } => {
                 let (name, digest) = (folder.0.file_name().unwrap_or_default(), files.digest().unwrap_or_default());
                 (format!("skill add {}@{digest}{}", printable(name), of(Some(tier))), true)
+            }
+            SkillRequest::Upload { digest, .. } => (format!("skill upload {}", printable(digest)), false),
+            SkillRequest::AddUploaded { tier, folder, digest } => {
+                let name = folder.0.file_name().unwrap_or_default();
+                (format!("skill add {}@{}{}", printable(name), printable(digest), of(Some(tier))), true)
             }
             SkillRequest::List { .. } => ("skill ls".into(), false),
             SkillRequest::Show { name, .. } => (format!("skill show {}", printable(name)), false),

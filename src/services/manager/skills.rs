@@ -39,6 +39,17 @@ pub(super) fn answer(
             require_holder(services, caller, &holder)?;
             services.skills.add(&holder, folder, files, &by)?
         }
+        SkillRequest::Upload { digest, number, part } => {
+            require_holder(services, caller, &skill_holder(services, caller, &Tier::Personal, mounts)?)?;
+            services.skills.uploads.receive(&by, digest, *number, part)?;
+            return Ok(SkillResponse::Skills(Vec::new()));
+        }
+        SkillRequest::AddUploaded { tier, folder, digest } => {
+            let files = services.skills.uploads.take(&by, digest)?;
+            let holder = skill_holder(services, caller, tier, mounts)?;
+            require_holder(services, caller, &holder)?;
+            services.skills.add(&holder, folder, &files, &by)?
+        }
         SkillRequest::Approve { name, tier, digest } => {
             services.skills.approve(&own_skill(services, caller, name, tier.as_ref(), mounts)?, digest, &by)?
         }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::endpoint::{Failure, Model, Vector};
+use super::endpoint::{Cause, Failure, Model, Vector};
 use super::indexer::Area;
 use super::reader::Reader;
 use super::store::{self, Index};
@@ -17,6 +17,10 @@ use crate::host::join;
 const BATCH_PASSAGES: usize = 32;
 /// A step takes no further file once it has this many passages.
 const STEP_PASSAGES: usize = 256;
+/// A rejected passage is not cut to less than this.
+const MIN_PASSAGE_BYTES: usize = 100;
+/// How often a pause checks whether to stop.
+const PAUSE_STEP: Duration = Duration::from_millis(100);
 /// Unused vectors are kept for a while, because a renamed or rewritten file needs them again.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -79,27 +83,49 @@ fn embed(search: &Search, index: &Index) -> Result<bool> {
     Ok(true)
 }
 
-/// Splits a batch that the endpoint rejects. A single passage that it rejects, while it accepts other text, is left out.
+/// Splits a batch that the endpoint rejects, or that may be more than its rate limit ever allows.
 fn embed_batch(lease: &mut Lease<'_>, model: &Model, batch: &[(&[u8], &str)]) -> Result<()> {
-    let search = lease.search;
-    let mut request = |texts: &[&str]| -> Result<Result<Vec<Vector>, Failure>> {
-        let vectors = model.embed(texts, &|| !search.is_stopping());
-        lease.keep().map(|()| vectors)
-    };
-    let vectors = match request(&batch.iter().map(|(_, text)| *text).collect::<Vec<_>>())? {
-        Err(failure) if failure.is_about_input && batch.len() > 1 => {
+    let vectors = match (request(lease, model, &batch.iter().map(|(_, text)| *text).collect::<Vec<_>>())?, batch) {
+        (Ok(vectors), _) => vectors,
+        (Err(failure), _) if failure.cause == Cause::Other => return Err(failure.into()),
+        (Err(_), [(_, text)]) => embed_rejected(lease, model, text)?,
+        (Err(_), _) => {
             return batch.chunks(batch.len().div_ceil(2)).try_for_each(|half| embed_batch(lease, model, half));
         }
-        Err(failure) if failure.is_about_input => {
-            request(&[Model::PROBE])??;
-            search.counts.embedding_failures.fetch_add(1, Ordering::Relaxed);
-            return Ok(());
-        }
-        vectors => vectors?,
     };
     lease.commit(|sql, _| {
         batch.iter().zip(&vectors).try_for_each(|((hash, _), vector)| store::add_vector(sql, hash, vector))
     })?;
-    search.counts.embedded.fetch_add(batch.len() as u64, Ordering::Relaxed);
+    lease.search.counts.embedded.fetch_add(vectors.len() as u64, Ordering::Relaxed);
     Ok(())
+}
+
+/// Tries a passage again, and then ever shorter beginnings of it. Returns no vector if the endpoint rejects them all while
+/// it accepts other text.
+fn embed_rejected(lease: &mut Lease<'_>, model: &Model, mut text: &str) -> Result<Vec<Vector>> {
+    loop {
+        match request(lease, model, &[text])? {
+            Err(failure) if failure.cause == Cause::Input => request(lease, model, &[Model::PROBE])??,
+            vectors => return Ok(vectors?),
+        };
+        if text.len() < 2 * MIN_PASSAGE_BYTES {
+            lease.search.counts.embedding_failures.fetch_add(1, Ordering::Relaxed);
+            return Ok(Vec::new());
+        }
+        text = text.split_at(text.floor_char_boundary(text.len() / 2)).0;
+    }
+}
+
+/// Sends one request, and keeps the pause that a rate limit asks for. The outer error ends the work.
+fn request(lease: &mut Lease<'_>, model: &Model, texts: &[&str]) -> Result<Result<Vec<Vector>, Failure>> {
+    let search = lease.search;
+    let vectors = model.embed(texts, &|| !search.is_stopping());
+    if let Err(Failure { cause: Cause::RateLimit(pause), .. }) = &vectors {
+        let until = Instant::now() + *pause;
+        while Instant::now() < until {
+            lease.keep()?;
+            std::thread::sleep(PAUSE_STEP);
+        }
+    }
+    lease.keep().map(|()| vectors)
 }

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
+use nexus_kernel::util::text::read_small;
 use reqwest::Url;
 use reqwest::blocking::Client;
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,9 @@ const MAX_REPLY_BYTES: u64 = 16 << 20;
 const MAX_KEY_BYTES: u64 = 8192;
 const MAX_SETTINGS_BYTES: usize = 1024;
 const MAX_TIMEOUT_SEC: u64 = 600;
+const MAX_PAUSE_SEC: u64 = 60;
+/// The parameter in the addresses of Azure's deployments.
+const AZURE_VERSION: &str = "api-version";
 /// The interval between checks of whether to give up a request.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -35,13 +39,22 @@ pub struct Vector(pub String);
 /// Why a request failed.
 pub struct Failure {
     reason: String,
-    /// Whether other or fewer texts may be accepted.
-    pub is_about_input: bool,
+    pub cause: Cause,
+}
+
+/// What may help after a failure.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Cause {
+    /// Other, fewer or shorter texts may be accepted.
+    Input,
+    /// The endpoint asks for a pause of this length.
+    RateLimit(Duration),
+    Other,
 }
 
 impl<T: Into<String>> From<T> for Failure {
     fn from(reason: T) -> Failure {
-        Failure { reason: reason.into(), is_about_input: false }
+        Failure { reason: reason.into(), cause: Cause::Other }
     }
 }
 
@@ -94,9 +107,13 @@ impl Model {
 /// Parses an endpoint's URL, or the API's base URL. A wrong one is not repeated, since it may hold a secret.
 fn checked_url(text: &str, has_key: bool) -> Result<Url> {
     let mut url = Url::parse(text).map_err(|error| invalid!("invalid URL: {error}"))?;
-    let has_extras = !url.username().is_empty() || url.password().or(url.query()).or(url.fragment()).is_some();
+    let has_extras = !url.username().is_empty()
+        || url.password().or(url.fragment()).is_some()
+        || url.query_pairs().any(|(name, _)| name != AZURE_VERSION);
     if !["http", "https"].contains(&url.scheme()) || has_extras {
-        return Err(invalid!("invalid URL: expected http or https, without a user, a password or a query"));
+        return Err(invalid!(
+            "invalid URL: expected http or https, without a user, a password or a query other than {AZURE_VERSION}"
+        ));
     }
     if has_key && url.scheme() == "http" && !is_loopback(&url) {
         return Err(invalid!("a key is sent only over https, or to this machine"));
@@ -116,9 +133,7 @@ fn load_key(source: &KeySource) -> Result<String, Failure> {
     let loaded = match source {
         KeySource::Variable(name) => std::env::var(name).map(|value| text = value).map_err(|_| "it is not set".into()),
         KeySource::File(path) if !path.0.is_file() => Err("it is not a regular file".into()),
-        KeySource::File(path) => std::fs::File::open(&path.0)
-            .and_then(|file| file.take(MAX_KEY_BYTES + 1).read_to_string(&mut text).map(drop))
-            .map_err(|error| error.to_string()),
+        KeySource::File(path) => read_small(&path.0).map(|read| text = read).map_err(|error| error.to_string()),
     };
     let key = text.trim_start_matches('\u{feff}').trim();
     let is_key = (1..=MAX_KEY_BYTES).contains(&(key.len() as u64)) && key.bytes().all(|byte| byte.is_ascii_graphic());
@@ -157,15 +172,23 @@ fn post(endpoint: &Endpoint, body: String) -> Result<Vec<u8>, Failure> {
     let client = if is_loopback(&url) { client.no_proxy() } else { client };
     // A machine without root certificates can still use plain HTTP.
     let client = if url.scheme() == "http" { client.tls_certs_only([]) } else { client };
+    let is_azure = url.query().is_some();
     let mut request = client.build().map_err(failed)?.post(url).header("content-type", "application/json").body(body);
     if let Some(source) = &endpoint.key {
-        request = request.bearer_auth(load_key(source)?);
+        let key = load_key(source)?;
+        request = if is_azure { request.header("api-key", key) } else { request.bearer_auth(key) };
     }
     let response = request.timeout(Duration::from_secs(endpoint.timeout_sec)).send().map_err(failed)?;
     let (status, mut reply) = (response.status(), Vec::new());
     if !status.is_success() {
-        let is_about_input = matches!(status.as_u16(), 400 | 413 | 422);
-        return Err(Failure { reason: format!("it answered with the status {status}"), is_about_input });
+        let pause_sec = response.headers().get("retry-after").and_then(|value| value.to_str().ok()?.parse().ok());
+        let cause = match status.as_u16() {
+            // llama.cpp and Ollama answer 500 for a text that is too long for the model.
+            400 | 413 | 422 | 500 => Cause::Input,
+            429 => Cause::RateLimit(Duration::from_secs(pause_sec.unwrap_or(1).min(MAX_PAUSE_SEC))),
+            _ => Cause::Other,
+        };
+        return Err(Failure { reason: format!("it answered with the status {status}"), cause });
     }
     let length = response
         .take(MAX_REPLY_BYTES + 1)

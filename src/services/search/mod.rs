@@ -24,7 +24,7 @@ use crate::error::{Error, Result, refused};
 use crate::event_bus::Topic;
 use crate::event_log::closes;
 use crate::parts::Parts;
-use crate::registry::{Context, Metric, Service};
+use crate::registry::{Context, Metric, Service, Trouble, TroubleKind};
 use crate::tasks::Identity;
 use crate::util::Worker;
 
@@ -88,6 +88,8 @@ struct Counts {
     index_failures: AtomicU64,
     embedded: AtomicU64,
     embedding_failures: AtomicU64,
+    /// The indexes that were full or failing in the last round.
+    stalled: AtomicU64,
 }
 
 impl Search {
@@ -215,8 +217,14 @@ impl Service for Search {
         self.threads.lock().clear();
     }
 
+    fn troubles(&self) -> Vec<Trouble> {
+        let stalled = self.counts.stalled.load(Ordering::Relaxed);
+        let message = format!("indexes are not kept up to date ({stalled}): `nexus-fuse index ls` says why");
+        (stalled > 0).then(|| Trouble::new(TroubleKind::IndexStalled, message)).into_iter().collect()
+    }
+
     fn metrics(&self) -> Vec<Metric> {
-        let Counts { queries, indexed, index_failures, embedded, embedding_failures } = &self.counts;
+        let Counts { queries, indexed, index_failures, embedded, embedding_failures, .. } = &self.counts;
         let counters = [
             ("nexus_searches_total", "Searches that this daemon has answered.", queries),
             ("nexus_indexed_files_total", "Files that this daemon has read into an index.", indexed),

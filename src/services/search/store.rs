@@ -103,6 +103,10 @@ impl Index {
         format!("index:{}", self.id)
     }
 
+    pub(super) fn is_stalled(&self) -> bool {
+        !self.is_removed && (self.is_full || self.words.error.is_some() || self.vectors.error.is_some())
+    }
+
     pub(super) fn request_scan(&mut self) {
         self.scans_wanted += 1;
         (self.words.error, self.vectors.error) = (None, None);
@@ -233,9 +237,10 @@ pub fn model(sql: &mut Sql<'_>) -> Result<Option<Model>> {
 
 /// Also ends the leases for embedding, so that no vector of the old model arrives later.
 pub fn set_model(sql: &mut Sql<'_>, new: Option<&Model>) -> Result<()> {
-    let keeps_vectors = model(sql)?.zip(new).is_some_and(|(old, new)| old.is_like(new));
+    let old = model(sql)?;
+    let keeps_vectors = old.as_ref().zip(new).is_some_and(|(old, new)| old.is_like(new));
     sql.run(Query::delete().from_table(MODEL))?;
-    if !keeps_vectors {
+    if old.is_some() && !keeps_vectors {
         sql.define(Table::drop().table(VECTORS).if_exists())?;
     }
     if let Some(new) = new {

@@ -49,7 +49,12 @@ pub fn run(search: &Search, work: Work, step: fn(&Search, &Index) -> Result<bool
         }
         failed.retain(|_, time| time.elapsed() < BACKOFF);
         // `status` reports a record store that is away.
-        for index in search.parts.db.read().and_then(|mut sql| store::indexes(&mut sql)).unwrap_or_default() {
+        let indexes = search.parts.db.read().and_then(|mut sql| store::indexes(&mut sql)).unwrap_or_default();
+        search
+            .counts
+            .stalled
+            .store(indexes.iter().filter(|index| index.is_stalled()).count() as u64, Ordering::Relaxed);
+        for index in indexes {
             // A request for a scan ends the backoff.
             let attempt = (index.id, index.scans_wanted, index.is_removed);
             match if failed.contains_key(&attempt) || search.is_stopping() { Ok(false) } else { step(search, &index) } {

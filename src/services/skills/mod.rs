@@ -4,6 +4,7 @@
 
 pub mod format;
 pub mod store;
+mod uploads;
 mod view;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -47,6 +48,7 @@ impl SkillCatalog for Skills {
 pub struct Skills {
     parts: Parts,
     versions: view::Versions,
+    pub uploads: uploads::Uploads,
     approvals: AtomicU64,
     opens: AtomicU64,
 }
@@ -55,7 +57,13 @@ impl Skills {
     pub fn new(parts: Parts) -> Arc<Skills> {
         Arc::new_cyclic(|this: &Weak<Skills>| {
             parts.namespaces.extend_views(this.clone());
-            Skills { parts, versions: Default::default(), approvals: AtomicU64::new(0), opens: AtomicU64::new(0) }
+            Skills {
+                parts,
+                versions: Default::default(),
+                uploads: Default::default(),
+                approvals: AtomicU64::new(0),
+                opens: AtomicU64::new(0),
+            }
         })
     }
 

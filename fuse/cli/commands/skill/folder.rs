@@ -71,7 +71,7 @@ impl Walk {
         let too_large = || {
             io::Error::from(error!(
                 LimitExceeded,
-                "a skill has at most {MAX_FILES} files, 640 KiB and {MAX_DEPTH} levels"
+                "a skill has at most {MAX_FILES} files, 8 MiB and {MAX_DEPTH} levels"
             ))
         };
         for entry in Dir::read_from(dir)? {

@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use nexus_control::calls;
 use nexus_errors::{CodedResult, error};
-use nexus_services::api::RawPath;
 use nexus_services::api::skills::{SkillContent, SkillInfo, Tier};
+use nexus_services::api::{Bundle, RawPath};
 
 use self::folder::Folder;
 use self::show::{DIGITS, short};
@@ -168,6 +168,18 @@ fn versioned_name(text: &str) -> CodedResult<(String, Option<String>)> {
     }
 }
 
+fn add(volume: &Volume, tier: Tier, folder: RawPath, files: Bundle) -> CodedResult<SkillInfo> {
+    let parts = files.parts();
+    if parts.len() == 1 {
+        return volume.call(calls::add_skill(tier, folder, files));
+    }
+    let digest = files.digest()?;
+    for (number, part) in parts.into_iter().enumerate() {
+        volume.call(calls::upload_skill(digest.clone(), number, part))?;
+    }
+    volume.call(calls::add_uploaded_skill(tier, folder, digest))
+}
+
 /// Runs the command.
 pub fn run(args: &SkillArgs) -> CommandResult {
     match &args.command {
@@ -176,7 +188,7 @@ pub fn run(args: &SkillArgs) -> CommandResult {
             let files = folder::read(&dir)?;
             let (volume, tier) = tier.locate(&args.mount)?;
             let tier = tier.unwrap_or(Tier::Personal);
-            let mut skill = volume.call(calls::add_skill(tier.clone(), RawPath(dir), files))?;
+            let mut skill = add(&volume, tier.clone(), RawPath(dir), files)?;
             if let Some(version) = skill.pending.take_if(|_| *approve) {
                 skill = volume.call(calls::approve_skill(skill.name, Some(tier), version.digest))?;
             }

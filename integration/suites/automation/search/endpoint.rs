@@ -22,6 +22,8 @@ pub enum Fault {
     NotJson,
     WrongLength,
     Endless,
+    /// It takes only two texts at a time.
+    RateLimit,
 }
 
 #[derive(Default)]
@@ -70,7 +72,9 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
 fn serve(mut stream: &TcpStream, state: &Mutex<State>) -> Check {
     let (mut input, mut head) = (BufReader::new(stream), String::new());
     while input.read_line(&mut head)? > 2 {}
-    ensure!(head.starts_with("POST /v1/embeddings "), "unexpected request: {head}");
+    let is_azure = head.starts_with("POST /v1/embeddings?api-version=1 ");
+    ensure!(is_azure || head.starts_with("POST /v1/embeddings "), "unexpected request: {head}");
+    let credential = if is_azure { "api-key:" } else { "authorization: Bearer" };
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")).unwrap_or_default().parse()?;
     let mut body = String::new();
     input.by_ref().take(length).read_to_string(&mut body)?;
@@ -92,14 +96,16 @@ fn serve(mut stream: &TcpStream, state: &Mutex<State>) -> Check {
         json!({"index": index, "embedding": vector})
     };
     let (status, reply) = match fault {
-        _ if !head.contains(&format!("authorization: Bearer {KEY}\r")) => ("401 Unauthorized", head),
+        _ if !head.contains(&format!("{credential} {KEY}\r")) => ("401 Unauthorized", head),
         _ if body.contains("indigestible") => ("400 Bad Request", String::new()),
+        _ if texts.iter().any(|text| text.matches(',').count() > 300) => ("500 Internal Server Error", String::new()),
+        Fault::RateLimit if texts.len() > 2 => ("429 Too Many Requests\r\nretry-after: 0", String::new()),
         Fault::Silence => return Ok(input.read_to_end(&mut Vec::new()).map(drop)?),
         Fault::Hangup => return Ok(()),
         Fault::Redirect => ("307 Temporary Redirect\r\nlocation: /v1/elsewhere", String::new()),
         Fault::NotJson => ("200 OK", head),
         Fault::Endless => ("200 OK", " ".repeat(17 << 20)),
-        Fault::None | Fault::WrongLength => {
+        Fault::None | Fault::WrongLength | Fault::RateLimit => {
             ("200 OK", json!({"data": texts.iter().enumerate().rev().map(embed).collect::<Vec<_>>()}).to_string())
         }
     };

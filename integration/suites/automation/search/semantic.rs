@@ -41,6 +41,7 @@ pub fn cases() -> Vec<Case> {
             ranks(&mut volume, &endpoint, &Volume::sql)?;
             faults(volume, &endpoint)
         }),
+        Case::new("semantic search gets past long passages and a rate limit, at an Azure address", limits),
         Case::new("semantic search on PostgreSQL needs pgvector", on_postgres).requires(has_pgvector),
         Case::new("semantic search with a real model on SQLite", |lab| real_model(lab, Volume::new(lab)?))
             .requires(has_model)
@@ -116,6 +117,25 @@ fn ranks(volume: &mut Volume, endpoint: &Endpoint, sql: &dyn Fn(&Volume, &str) -
     volume.refuses("search --semantic kitten", "needs an endpoint")
 }
 
+fn limits(lab: &Lab) -> Check {
+    let volume = Volume::new(lab)?;
+    let endpoint = Endpoint::start()?;
+    endpoint.state().fault = Fault::RateLimit;
+    volume.root.sh("mkdir docs; cd docs; { printf ship; printf ',1%.0s' {1..450}; } >figures
+        for name in {1..9}; do echo cat number $name >$name; done; echo bread >last")?;
+    let configure = configure(&volume, &endpoint, "plain")?;
+    volume.refuses(&configure.replace("/v1", "/v1?key=secret"), "invalid URL")?;
+    volume.all(&[
+        "index add docs",
+        "index wait",
+        &configure.replace("/v1", "/v1?api-version=1"),
+        "index wait --semantic",
+    ])?;
+    finds(&volume, "--semantic boat --limit 1", &["docs/figures"])?;
+    finds(&volume, "--semantic loaf --limit 1", &["docs/last"])?;
+    volume.finish()
+}
+
 fn faults(mut volume: Volume, endpoint: &Endpoint) -> Check {
     let configure = configure(&volume, endpoint, "plain")?;
     volume.all(&[&format!("{configure} --timeout 10m"), "index wait --semantic"])?;
@@ -134,6 +154,7 @@ fn faults(mut volume: Volume, endpoint: &Endpoint) -> Check {
         volume.refuses("search --semantic loaf", message).during(format!("{fault:?}"))?;
     }
     volume.prints("index ls", &["failing, 1 file to embed"])?;
+    volume.await_conditions(&["index_stalled warning"])?;
     wait_until("all failures are counted", TIMEOUT, || {
         Ok(metric(&volume, "nexus_embedding_failures_total")? >= failures + 10)
     })?;

@@ -27,6 +27,7 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
     ];
     if !lab.servers {
         cases.extend([
+            Case::new("skills of several megabytes arrive whole", large),
             mounted("skills appear on remote mounts", views::remote),
             Case::new("skills validate as with the reference validator", corpus)
                 .requires(|lab| lab.needs_tool(REFERENCE)),
@@ -51,13 +52,24 @@ fn corpus(lab: &Lab) -> Check {
     python.env("PYTHONPATH", absolute(lab.tools.with_file_name(REFERENCE))?).ok().map(drop)
 }
 
+fn large(lab: &Lab) -> Check {
+    let mut volume = crate::services::fixture::Volume::new(lab)?;
+    let folder = write_skill(&volume.root, "fonts", "v1")?;
+    volume
+        .root
+        .sh("mkdir work; head -c 5M /dev/urandom >fonts/large; for name in {1..80}; do seq 4000 >fonts/$name; done")?;
+    volume.all(&[&format!("skill add {folder} --approve"), "skill show fonts", "agent add clerk --read work"])?;
+    volume.view("agent:clerk")?.sh(&format!("diff -r .agents/skills/fonts {folder}"))?;
+    volume.finish()
+}
+
 fn refusals(lab: &Lab) -> Check {
     let scratch = Scratch::new(&lab.scratch, "skills")?;
     let dir = Dir(scratch.path().to_owned());
     let flaws = [
         ("link", "ln -s ../SKILL.md scripts/x", "link/scripts/x: a skill cannot have symbolic links"),
         ("pipe", "mkfifo x", "special files"),
-        ("large", "truncate -s 1T x", "640 KiB"),
+        ("large", "truncate -s 1T x", "8 MiB"),
         ("many", "touch {1..255}", "256 files"),
         ("deep", "mkdir -p 1/2/3/4/5/6/7/8/9/10/11/12/13/14/15/16/17", "16 levels"),
         ("escape", "touch $'\\e'", "control characters"),

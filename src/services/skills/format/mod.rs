@@ -14,8 +14,10 @@ use yaml::Node;
 
 /// The names that a skill's main file can have, in the order of preference.
 pub const FILE_NAMES: [&str; 2] = ["SKILL.md", "skill.md"];
-/// The most content of a skill. With the other limits, it keeps the request that adds one below 1 MiB.
-pub const MAX_BYTES: usize = 640 << 10;
+/// The most content of a skill. The reply that shows one must stay below 16 MiB.
+pub const MAX_BYTES: usize = 8 << 20;
+/// The most content in one request. With the other limits, it keeps the request below 1 MiB.
+pub const MAX_PART_BYTES: usize = 640 << 10;
 /// The most files of a skill.
 pub const MAX_FILES: usize = 256;
 /// The most names in the path of a skill's file.
@@ -60,7 +62,7 @@ pub struct Frontmatter {
 /// Checks the files of the skill in `folder` against the format and the limits.
 pub fn check_files(folder: &Path, files: &Bundle) -> Result<Frontmatter, String> {
     if files.0.len() > MAX_FILES || files.0.iter().map(|file| file.content.0.len()).sum::<usize>() > MAX_BYTES {
-        return Err(format!("{} is too large: a skill has at most {MAX_FILES} files and 640 KiB", printable(folder)));
+        return Err(format!("{} is too large: a skill has at most {MAX_FILES} files and 8 MiB", printable(folder)));
     }
     files.check().map_err(|error| error.to_string())?;
     let is_plain = |path: &str| {
