@@ -26,6 +26,9 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
         Case::new("a trigger reveals nothing, and bad triggers are refused", rights),
     ];
     if !lab.servers {
+        cases.push(Case::new("a trigger waits for finished files, and finds those of a moved directory", finished));
+        cases.push(Case::new("a trigger's jobs that append to one list all get through", one_list));
+        cases.push(Case::new("a schedule goes on after the clock is set back", corrected_clock));
         cases.push(Case::new("a trigger fires for the files of remote clients", clients));
         cases.push(Case::new("a trigger fires once across the members of a zone", |lab| members(lab, "")).long());
         cases.push(Case::new("a trigger fires once with zone_commit=async", |lab| members(lab, ASYNC)).long());
@@ -288,4 +291,53 @@ fn members(lab: &Lab, options: &str) -> Check {
     three.root.create(&["zone/all/new"])?;
     one.root.await_file("zone/all/new.copy")?;
     [three, two, one].into_iter().try_for_each(Volume::finish)
+}
+
+fn finished(lab: &Lab) -> Check {
+    let volume = Volume::new(lab)?;
+    volume.root.sh("mkdir -p inbox/slow outside/batch/deep; touch outside/batch/{old,deep/older,skip.tmp}")?;
+    volume.all(&[
+        PAUSE,
+        "trigger add prompt --on closed --path inbox --exclude *.tmp --exclude slow -- true",
+        "trigger add patient --on closed --path inbox/slow --settle 5s -- true",
+    ])?;
+    volume.refuses("trigger add bad --on closed --path inbox --exclude [ -- true", "invalid pattern")?;
+    // The pause lets each close be recorded, as a slow network would.
+    volume.root.sh("cd inbox; echo 1 | tee .copy.Ab12Cd .hidden part.tmp slow/grows slow/goes; sleep 0.3
+        mv .copy.Ab12Cd copy; echo 2 >>slow/grows; rm slow/goes
+        mv ../outside/batch .; mv batch renamed; echo later >renamed/later")?;
+    fired(&volume, "prompt", "copy .hidden old older later")?;
+    fired(&volume, "patient", "grows")?;
+    volume.root.sh("mv inbox/renamed inbox/again; echo end >inbox/end")?;
+    fired(&volume, "prompt", "copy .hidden old older later end")?;
+    volume.finish()
+}
+
+fn one_list(lab: &Lab) -> Check {
+    let volume = Volume::new(lab)?;
+    volume.ok("job config --slots 4")?;
+    for (name, option) in [("serial", "--concurrency=1"), ("retrying", "--retry-conflicts")] {
+        volume.root.sh(&format!("mkdir {name}; touch {name}/list"))?;
+        let add = format!("trigger add {name} --on closed --path {name}/*.pdf --retries 0 {option} -- sh -c");
+        volume.command(add.split(' ').chain(["sleep 0.2; echo $NEXUS_EVENT_NAME >>list"])).ok()?;
+        volume.root.sh(&format!("for number in 1 2 3 4 5; do echo text >{name}/$number.pdf; done"))?;
+        wait_until("all jobs have succeeded", TIMEOUT, || {
+            Ok(jobs(&volume, name)?.iter().filter(|job| job["state"] == "succeeded").count() == 5)
+        })?;
+        volume.root.sh(&format!("[ $(sort -u {name}/list | wc -l) = 5 ]"))?;
+    }
+    volume.finish()
+}
+
+fn corrected_clock(lab: &Lab) -> Check {
+    let mut volume = Volume::new(lab)?;
+    volume.ok(PAUSE)?;
+    volume.command("trigger add tick --cron".split(' ').chain(["* * * * * *", "--", "true"])).ok()?;
+    volume.stop()?;
+    // What a daemon leaves behind whose clock was years ahead.
+    volume.sql(r#"UPDATE job_triggers SET status = '{"next_sec": 4000000000}'"#)?;
+    volume.mount.start()?;
+    let before = jobs(&volume, "tick")?.len();
+    wait_until("the schedule goes on", TIMEOUT, || Ok(jobs(&volume, "tick")?.len() > before))?;
+    volume.finish()
 }

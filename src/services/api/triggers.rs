@@ -14,6 +14,8 @@ use super::{Level, RawPath};
 pub enum TriggerRequest {
     /// Returns [`TriggerResponse::Trigger`].
     Add { name: String, when: When, spec: Box<JobSpec> },
+    /// Like `Add`, with options.
+    AddWith { name: String, when: When, spec: Box<JobSpec>, options: TriggerOptions },
     /// Returns [`TriggerResponse::Triggers`], sorted by name.
     List,
     /// Returns [`TriggerResponse::Done`]. The jobs that it has submitted stay.
@@ -32,10 +34,28 @@ impl TriggerRequest {
             TriggerRequest::Add { name, when, spec } => {
                 (format!("trigger add {name:?} {when} {}", spec.describe()), true)
             }
+            TriggerRequest::AddWith { name, when, spec, options } => {
+                let options = serde_json::to_string(options).unwrap_or_default();
+                (format!("trigger add {name:?} {when} {options} {}", spec.describe()), true)
+            }
             TriggerRequest::List => ("trigger ls".to_owned(), false),
             TriggerRequest::Remove { name } => (format!("trigger rm {name:?}"), true),
         }
     }
+}
+
+/// Which files a trigger passes over, and how its jobs share the queue.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TriggerOptions {
+    /// Globs. One with a slash starts at the directory before the pattern's first wildcard, and any other matches a name.
+    pub exclude: Vec<String>,
+    /// For how long a closed file must keep its name and content.
+    pub settle_sec: u64,
+    /// How often a job may end in a conflict without using up a retry.
+    pub conflict_retries: u64,
+    /// How many of its jobs may run at a time.
+    pub concurrency: Option<std::num::NonZeroU64>,
 }
 
 /// The reply to a [`TriggerRequest`].
@@ -146,4 +166,7 @@ pub struct TriggerStatus {
     pub next_sec: Option<i64>,
     /// Why it is waiting.
     pub error: Option<String>,
+    /// Which changes it is known to miss.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }

@@ -92,5 +92,18 @@ pub(super) fn job_definition(
         super::tasks::confinement(services, caller, &spec.rights, default_dir.map(|dir| (Action::Write, dir)), mounts)?;
     let manifest = pinned.as_ref().map(Bundle::digest).transpose()?;
     let files = program.script.is_some().then_some(script).into_iter().chain(pinned).collect();
-    Ok((Definition { program, rights, manifest, priority, timeout_sec, retries, backoff_sec }, files))
+    Ok((
+        Definition {
+            program,
+            rights,
+            manifest,
+            priority,
+            timeout_sec,
+            retries,
+            backoff_sec,
+            conflict_retries: 0,
+            concurrency: None,
+        },
+        files,
+    ))
 }

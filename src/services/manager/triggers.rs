@@ -3,14 +3,14 @@
 use super::Services;
 use crate::api::Bundle;
 use crate::api::jobs::JobSpec;
-use crate::api::triggers::{TriggerRequest, TriggerResponse, When};
+use crate::api::triggers::{TriggerOptions, TriggerRequest, TriggerResponse, When};
 use crate::error::{Result, invalid, refused};
 use crate::host::MountMap;
 use crate::pattern::PathPattern;
 use crate::principal::{Caller, Principal, checked_name};
 use crate::scheduler::Definition;
 use crate::tasks::Identity;
-use crate::triggers::{CRON_VARIABLES, FILE_VARIABLES, Schedule, Source, TriggerRegistry};
+use crate::triggers::{CRON_VARIABLES, FILE_VARIABLES, FileFilter, Schedule, Source, TriggerRegistry};
 
 pub(super) fn answer(
     services: &Services,
@@ -20,14 +20,24 @@ pub(super) fn answer(
 ) -> Result<TriggerResponse> {
     let own = (!caller.is_admin()).then(|| Identity::of(&mut services.db.read()?, &caller.identity()?)).transpose()?;
     let (triggers, owner): (&dyn TriggerRegistry, _) = (&*services.scheduler.triggers, own.as_ref());
-    match request {
-        TriggerRequest::Add { name, when, spec } => {
-            // First, because checking the job can register its agent.
-            triggers.check_room(checked_name("trigger", name)?, owner)?;
-            let (source, (definition, files)) = trigger_parts(services, caller, when, spec, mounts)?;
-            let added = triggers.add(checked_name("trigger", name)?, owner, source, definition, &files, mounts);
-            added.map(Box::new).map(TriggerResponse::Trigger)
+    let add = |name: &str, when, spec, options: &TriggerOptions| {
+        // First, because checking the job can register its agent.
+        triggers.check_room(checked_name("trigger", name)?, owner)?;
+        let filter = FileFilter::new(options)?;
+        let (mut source, (mut definition, files)) = trigger_parts(services, caller, when, spec, mounts)?;
+        match &mut source {
+            Source::Files { filter: stored, .. } => *stored = filter,
+            Source::Cron(_) if filter == FileFilter::default() => {}
+            Source::Cron(_) => return Err(invalid!("a schedule has no files to exclude or to wait for")),
         }
+        definition.conflict_retries = options.conflict_retries;
+        definition.concurrency = options.concurrency;
+        let added = triggers.add(checked_name("trigger", name)?, owner, source, definition, &files, mounts);
+        added.map(Box::new).map(TriggerResponse::Trigger)
+    };
+    match request {
+        TriggerRequest::Add { name, when, spec } => add(name, when, spec, &TriggerOptions::default()),
+        TriggerRequest::AddWith { name, when, spec, options } => add(name, when, spec, options),
         TriggerRequest::List => triggers.list(owner, mounts).map(TriggerResponse::Triggers),
         TriggerRequest::Remove { name } => {
             triggers.remove(checked_name("trigger", name)?, owner).map(|()| TriggerResponse::Done)
@@ -69,5 +79,5 @@ fn trigger_parts(
         return Err(refused!(PermissionDenied, "the trigger would never fire, because its job may not read {base}")
             .hint("give it that right"));
     }
-    Ok((Source::Files { on, pattern }, job))
+    Ok((Source::Files { on, pattern, filter: FileFilter::default() }, job))
 }

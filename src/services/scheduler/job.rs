@@ -25,6 +25,12 @@ pub struct Definition {
     pub timeout_sec: u64,
     pub retries: u64,
     pub backoff_sec: u64,
+    /// How many conflicts use up no retry.
+    #[serde(default)]
+    pub conflict_retries: u64,
+    /// How many jobs of its trigger may run at a time.
+    #[serde(default)]
+    pub concurrency: Option<std::num::NonZeroU64>,
 }
 
 /// The trigger that has submitted a job.
@@ -88,6 +94,8 @@ pub struct Job {
     pub attempts: Vec<AttemptInfo>,
     pub failures: u64,
     pub interruptions: u64,
+    #[serde(default)]
+    pub conflicts: u64,
     pub is_cancelling: bool,
 }
 
@@ -105,12 +113,18 @@ impl Job {
             attempts: Vec::new(),
             failures: 0,
             interruptions: 0,
+            conflicts: 0,
             is_cancelling: false,
         }
     }
 
     pub fn definition(&self) -> &Definition {
         &self.submitted.definition
+    }
+
+    /// The trigger that has submitted it.
+    pub fn trigger(&self) -> Option<&String> {
+        self.submitted.origin.as_ref()?.triggers.last()
     }
 
     /// The number of the latest attempt, or 0.
@@ -162,12 +176,25 @@ impl Job {
                 self.interruptions += 1;
                 retry_after((self.interruptions <= MAX_INTERRUPTIONS).then(|| (self.interruptions - 1) * 1000))
             }
+            // Another job has got through, so the queue as a whole advances.
+            Outcome::Conflict if self.conflicts < self.definition().conflict_retries => {
+                self.conflicts += 1;
+                (JobState::Queued, 0)
+            }
             Outcome::Failed | Outcome::TimedOut | Outcome::Conflict => {
                 self.failures += 1;
                 retry_after((self.failures <= self.definition().retries).then(|| self.backoff_ms()))
             }
         };
         (self.state, self.due_ms, self.is_cancelling) = (state, now_ms.saturating_add_unsigned(delay_ms), false);
+        if state == JobState::Dead
+            && outcome == Outcome::Conflict
+            && self.trigger().is_some()
+            && let Some(attempt) = self.attempts.last_mut()
+        {
+            attempt.detail +=
+                "; if the trigger's jobs change the same files, add it with --concurrency 1 or --retry-conflicts";
+        }
     }
 
     /// Up to a tenth is added, so that jobs that failed together do not all come back together.
@@ -180,6 +207,7 @@ impl Job {
     /// Queues the job again, with all its retries.
     pub fn revive(&mut self, now_ms: i64) {
         (self.state, self.due_ms, self.failures, self.interruptions) = (JobState::Queued, now_ms, 0, 0);
+        self.conflicts = 0;
     }
 
     pub fn into_info(self) -> JobInfo {
@@ -232,6 +260,8 @@ mod tests {
             timeout_sec: 1,
             retries,
             backoff_sec: 1000,
+            conflict_retries: 0,
+            concurrency: None,
         };
         Job::new(1, 0, NewJob::of(definition), 0)
     }

@@ -21,7 +21,7 @@ use crate::db::Sql;
 use crate::error::Result;
 use crate::event_bus::Topic;
 use crate::parts::Parts;
-use crate::registry::{Context, Metric, Service};
+use crate::registry::{Context, Metric, Service, Trouble, TroubleKind};
 use crate::skills::{self, SkillCatalog};
 use crate::triggers::Triggers;
 use crate::util::{Worker, random};
@@ -120,6 +120,16 @@ impl Service for Scheduler {
         let threads = std::mem::take(&mut *self.threads.lock());
         drop(threads);
         self.await_attempts();
+    }
+
+    fn troubles(&self) -> Vec<Trouble> {
+        let dead = self.counts.dead.load(Ordering::Relaxed);
+        let message = format!("jobs have used up their retries ({dead}): see `nexus-fuse job ls --state dead`");
+        (dead > 0)
+            .then(|| Trouble::new(TroubleKind::JobsDead, message))
+            .into_iter()
+            .chain(self.triggers.trouble())
+            .collect()
     }
 
     fn metrics(&self) -> Vec<Metric> {

@@ -52,6 +52,13 @@ impl JobQueue for Scheduler {
     }
 }
 
+/// Whether a job's trigger has as many jobs running as it may.
+fn is_at_limit(sql: &mut Sql<'_>, job: &Job) -> Result<bool> {
+    let Some(limit) = job.definition().concurrency else { return Ok(false) };
+    let running = store::running(sql)?.into_iter().filter(|other| other.due_ms >= now_ms());
+    Ok(running.filter(|other| other.trigger() == job.trigger()).count() as u64 >= limit.get())
+}
+
 /// Reads a job. With `owner`, those of others do not exist.
 fn owned(sql: &mut Sql<'_>, id: u64, owner: Option<&Identity>) -> Result<Job> {
     let is_visible = |job: &Job| owner.is_none_or(|owner| job.definition().rights.added_by == *owner);
@@ -204,7 +211,7 @@ impl Scheduler {
             let claimed = db.transact(|sql| {
                 let first = store::lock_first(sql, &head.lane, now_ms())?;
                 let Some(mut job) = first else { return Ok(None) };
-                if !has_room(&store::running_owners(sql, now_ms())?) {
+                if !has_room(&store::running_owners(sql, now_ms())?) || is_at_limit(sql, &job)? {
                     return Ok(None);
                 }
                 job.holder = self.holder;

@@ -46,8 +46,11 @@ fn jobs(condition: Expr) -> SelectStatement {
 
 pub fn put(sql: &mut Sql<'_>, job: &Job) -> Result<()> {
     let (definition, owner) = (job.definition(), owner_key(&job.definition().rights.added_by));
+    // A trigger that is at its limit must not hold up its owner's other jobs.
+    let limited =
+        job.trigger().filter(|_| definition.concurrency.is_some()).map_or_else(String::new, |name| format!(" {name}"));
     let lane = match job.state {
-        JobState::Queued => format!("{} {} {owner}", hex(&definition.rights.zone), definition.priority),
+        JobState::Queued => format!("{} {} {owner}{limited}", hex(&definition.rights.zone), definition.priority),
         _ => String::new(),
     };
     let key = job.submitted.key.as_ref().map(|key| format!("{owner} {key}"));

@@ -67,6 +67,11 @@ impl Schedule {
         ((self.missed == Missed::RunOnce || now - last <= MAX_DELAY_SEC).then_some(last), self.after(now))
     }
 
+    /// Whether waiting for `next` would pass over a run that is further ahead than the clocks of two nodes may differ.
+    pub fn skips_runs(&self, now: i64, next: i64) -> bool {
+        self.after(now + MAX_DELAY_SEC).is_some_and(|run| run < next)
+    }
+
     /// Returns the job of a run.
     pub(super) fn job(&self, trigger: &Trigger, sec: i64) -> NewJob {
         let values = [trigger.name.clone(), "cron".to_owned(), self.show(sec)];

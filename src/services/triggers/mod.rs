@@ -2,11 +2,15 @@
 
 mod cron;
 mod files;
+mod filter;
+mod moved;
 mod store;
 mod watcher;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+
+use nexus_kernel::ports::record_store::Dialect;
 
 use crate::api::Bundle;
 use crate::api::triggers::{FileEvent, TriggerInfo, TriggerStatus, When};
@@ -16,13 +20,14 @@ use crate::event_bus::Topic;
 use crate::event_log::{self, closes};
 use crate::host::MountMap;
 use crate::parts::Parts;
-use crate::registry::Metric;
+use crate::registry::{Metric, Trouble, TroubleKind};
 use crate::scheduler::{Definition, JobQueue};
 use crate::tasks::{Identity, bundles};
 use crate::util::{Worker, now_sec, random};
 
 pub use cron::{Schedule, VARIABLES as CRON_VARIABLES};
 pub use files::VARIABLES as FILE_VARIABLES;
+pub use filter::FileFilter;
 use store::Trigger;
 pub use store::{Source, create_tables};
 
@@ -73,6 +78,12 @@ impl Triggers {
         Ok(vec![Worker::spawn("triggers", move |stop| this.watch(stop))?])
     }
 
+    pub fn trouble(&self) -> Option<Trouble> {
+        let waiting = self.counts.waiting.load(Ordering::Relaxed);
+        let message = format!("triggers cannot submit their jobs ({waiting}): `nexus-fuse trigger ls` says why");
+        (waiting > 0).then(|| Trouble::new(TroubleKind::TriggersWaiting, message))
+    }
+
     pub fn metrics(&self) -> Vec<Metric> {
         let Counts { fired, lost, waiting, backlog } = &self.counts;
         let metric = |name: &'static str, help, value: &AtomicU64| Metric {
@@ -99,7 +110,7 @@ impl Triggers {
         let position = trigger.feed().position(sql)?;
         let backlog = event_log::end(sql)?.saturating_sub(position.unwrap_or(u64::MAX));
         let when = match trigger.source {
-            Source::Files { on, pattern } => When::Files { on, path: pattern.show(&self.parts.tree, mounts)? },
+            Source::Files { on, pattern, .. } => When::Files { on, path: pattern.show(&self.parts.tree, mounts)? },
             Source::Cron(spec) => When::Cron(spec),
         };
         let Definition { program, rights, .. } = trigger.definition;
@@ -150,7 +161,7 @@ impl TriggerRegistry for Triggers {
         let (mut status, mut needs_closes, mut is_shared) = (TriggerStatus::default(), false, false);
         match &source {
             Source::Cron(spec) => status.next_sec = Schedule::parse(spec)?.after(now_sec()),
-            Source::Files { on, pattern } => {
+            Source::Files { on, pattern, .. } => {
                 let (tree, matcher) = (&self.parts.tree, pattern.matcher(&self.parts.tree)?);
                 for (index, site) in tree.zone_sites()? {
                     let is_below = matcher.as_ref().is_some_and(|matcher| site.path.starts_with(&matcher.base));
@@ -160,6 +171,12 @@ impl TriggerRegistry for Triggers {
                     }
                 }
                 needs_closes = on.contains(&FileEvent::Closed);
+                let has_own_store = self.parts.host.records().is_ok_and(|store| store.dialect() == Dialect::Sqlite);
+                status.warning = (needs_closes && is_shared && has_own_store).then(|| {
+                    "files that other members of the zone write do not count as closed, because those members do not \
+                     share this record store: use PostgreSQL on all, or add the trigger on each"
+                        .to_owned()
+                });
                 // Earlier changes must not fire it.
                 self.parts.log.copy()?;
             }

@@ -20,7 +20,12 @@ const TABLE: &str = "job_triggers";
 /// What a trigger waits for.
 #[derive(Serialize, Deserialize)]
 pub enum Source {
-    Files { on: Vec<FileEvent>, pattern: PathPattern },
+    Files {
+        on: Vec<FileEvent>,
+        pattern: PathPattern,
+        #[serde(default)]
+        filter: super::FileFilter,
+    },
     Cron(CronSpec),
 }
 

@@ -11,13 +11,12 @@ use nexus_kernel::Error as KernelError;
 
 use super::Triggers;
 use super::cron::Schedule;
-use super::files::Effect;
+use super::files::{Effect, Effects, Watch};
 use super::store::{self, Source, Trigger};
 use crate::api::triggers::{FileEvent, TriggerStatus};
 use crate::error::{Error, Result};
 use crate::event_bus::Topic;
 use crate::event_log::{self, Feed, FeedPage};
-use crate::pattern::PathMatcher;
 use crate::scheduler::JobQueue;
 use crate::util::{Stop, now_ms, now_sec};
 
@@ -32,7 +31,7 @@ const CACHED_PAGES: usize = 4;
 
 /// A trigger's source on this node.
 enum Armed {
-    Files(Vec<FileEvent>, PathMatcher),
+    Files(Box<Watch>),
     Cron(Box<Result<Schedule>>),
 }
 
@@ -60,9 +59,18 @@ struct Pass<'a> {
 impl Triggers {
     pub(super) fn watch(&self, stop: &Stop) {
         let (mut table, bus) = (Table::default(), &self.parts.bus);
+        // The time at which the schedules were last known to agree with the clock.
+        let mut checked_sec = i64::MAX;
         while !stop.is_due() {
             let seen = bus.count(Topic::Log);
-            let pause = self.refresh(&mut table).and_then(|()| self.pass(&table, stop));
+            let now = now_sec();
+            let pause = self.refresh(&mut table).and_then(|()| {
+                if now < checked_sec {
+                    self.rewind_schedules(&table, now)?;
+                }
+                checked_sec = now;
+                self.pass(&table, stop)
+            });
             let pause = pause.inspect_err(|error| tracing::debug!("triggers wait: {error}")).unwrap_or(POLL_INTERVAL);
             let until = Instant::now() + pause;
             while bus.count(Topic::Log) == seen && Instant::now() < until && !stop.is_due() {
@@ -84,16 +92,37 @@ impl Triggers {
                 // Such a node could not tell what the job may read.
                 _ if self.parts.tree.zone_index(&trigger.definition.rights.zone).is_none() => continue,
                 Source::Cron(spec) => Armed::Cron(Box::new(Schedule::parse(spec))),
-                Source::Files { on, pattern } => {
+                Source::Files { on, pattern, filter } => {
                     let Some(matcher) = pattern.matcher(&self.parts.tree)? else { continue };
                     urgent.extend(on.contains(&FileEvent::Closed).then(|| matcher.clone()));
-                    Armed::Files(on.clone(), matcher)
+                    Armed::Files(Box::new(Watch {
+                        on: on.clone(),
+                        matcher,
+                        filter: filter.clone(),
+                        excluded: filter.excluded()?,
+                    }))
                 }
             };
             triggers.push((trigger, armed));
         }
         self.parts.log.set_urgent_closes(urgent);
         *table = Table { revision, sites, triggers };
+        Ok(())
+    }
+
+    /// Brings back the schedules whose next run was chosen by a clock that was ahead. This is done only at the start and
+    /// when the clock has gone back, or a node whose clock is behind would repeat the runs of the others forever.
+    fn rewind_schedules(&self, table: &Table, now: i64) -> Result<()> {
+        for (trigger, armed) in &table.triggers {
+            let Armed::Cron(schedule) = armed else { continue };
+            let Ok(schedule) = &**schedule else { continue };
+            self.parts.db.transact(|sql| match store::status(sql, trigger)? {
+                Some(status) if status.next_sec.is_some_and(|next| schedule.skips_runs(now, next)) => {
+                    store::set_status(sql, trigger, &TriggerStatus { next_sec: schedule.after(now), ..status })
+                }
+                _ => Ok(()),
+            })?;
+        }
         Ok(())
     }
 
@@ -109,7 +138,7 @@ impl Triggers {
         for (trigger, armed) in table.triggers.iter().take_while(|_| !stop.is_due()) {
             let Some(status) = statuses.get(&trigger.key()) else { continue };
             let fired = match armed {
-                Armed::Files(on, matcher) => self.follow(trigger, on, matcher, &mut pass),
+                Armed::Files(watch) => self.follow(trigger, watch, &mut pass),
                 Armed::Cron(schedule) => self.keep_time(trigger, schedule, status.next_sec, &mut pass),
             };
             let error = match fired {
@@ -137,7 +166,7 @@ impl Triggers {
     }
 
     /// Moves a file trigger over the next events. It stops before a job that the queue refuses.
-    fn follow(&self, trigger: &Trigger, on: &[FileEvent], matcher: &PathMatcher, pass: &mut Pass<'_>) -> Result<()> {
+    fn follow(&self, trigger: &Trigger, watch: &Watch, pass: &mut Pass<'_>) -> Result<()> {
         let feed = trigger.feed();
         let db = &self.parts.db;
         let Some(from) = feed.position(&mut db.read()?)?.filter(|from| *from < pass.log_end) else { return Ok(()) };
@@ -154,10 +183,9 @@ impl Triggers {
             }
         };
         let Some(page) = page.as_ref().filter(|page| page.from == from) else { return Ok(()) };
-        let effects = self.effects(trigger, on, matcher, page, BATCH, pass.queue)?;
-        let end = effects.last().filter(|_| effects.len() == BATCH).map_or(page.to, |(seq, _)| *seq);
+        let Effects { found: effects, end, is_waiting } = self.effects(trigger, watch, page, BATCH, pass.queue)?;
         if effects.is_empty() && page.missed == 0 {
-            pass.idle.push((feed, from, end));
+            pass.idle.extend((end != from).then_some((feed, from, end)));
         } else {
             let (fired, lost, refusal) = db.transact(|sql| {
                 let is_ours = feed.position(sql)? == Some(from);
@@ -187,7 +215,7 @@ impl Triggers {
             self.announce(fired, pass.queue);
             refusal.map_or(Ok(()), Err)?;
         }
-        if end < pass.log_end {
+        if end < pass.log_end && !is_waiting {
             pass.pause = Duration::ZERO;
         }
         Ok(())

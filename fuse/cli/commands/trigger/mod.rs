@@ -6,7 +6,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use nexus_control::calls;
 use nexus_errors::error;
 use nexus_kernel::util::text::printable;
-use nexus_services::api::triggers::{CronSpec, FileEvent, Missed, TriggerInfo, TriggerRequest, When};
+use nexus_services::api::triggers::{CronSpec, FileEvent, Missed, TriggerInfo, TriggerOptions, TriggerRequest, When};
 
 use super::job::SpecArgs;
 use crate::args::typed_path;
@@ -14,7 +14,7 @@ use crate::confined::command_line;
 use crate::exit::CommandResult;
 use crate::output::{Format, count, table};
 use crate::rules;
-use crate::services::{MountFlag, absolute, or_dash, time};
+use crate::services::{MountFlag, absolute, or_dash, time, ttl};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -86,6 +86,18 @@ struct AddArgs {
     /// What to do about runs that are more than a minute late: run-once or skip
     #[arg(long, value_name = "RULE", default_value = "run-once", conflicts_with = "on")]
     missed: Missed,
+    /// Pass over this name, or this path from the directory before the pattern's first wildcard. Can be repeated
+    #[arg(long, value_name = "GLOB", conflicts_with = "cron")]
+    exclude: Vec<String>,
+    /// Count a file as closed only if it then keeps its name and content for this long, such as 10s
+    #[arg(long, value_name = "DURATION", value_parser = ttl, conflicts_with = "cron")]
+    settle: Option<u64>,
+    /// Run a job again after a conflict without using up a retry, up to this often [default without a number: 100]
+    #[arg(long, value_name = "COUNT", num_args = 0..=1, default_missing_value = "100")]
+    retry_conflicts: Option<u64>,
+    /// Run at most this many of the trigger's jobs at a time
+    #[arg(long, value_name = "COUNT")]
+    concurrency: Option<std::num::NonZeroU64>,
     #[command(flatten)]
     format: Format,
     #[command(flatten)]
@@ -124,8 +136,19 @@ fn add(args: &AddArgs, mount: &MountFlag) -> CommandResult {
             When::Cron(CronSpec { cron, timezone, missed: args.missed })
         }
     };
-    let warnings = rules::check(&volume, &spec.rights, true)?;
-    let added = volume.call(calls::add_trigger(args.name.clone(), when, spec))?;
+    let mut warnings = rules::check(&volume, &spec.rights, true)?;
+    let options = TriggerOptions {
+        exclude: args.exclude.clone(),
+        settle_sec: args.settle.unwrap_or(0),
+        conflict_retries: args.retry_conflicts.unwrap_or(0),
+        concurrency: args.concurrency,
+    };
+    // A daemon of release 0.1.0 knows only the request without options.
+    let added = match options == TriggerOptions::default() {
+        true => volume.call(calls::add_trigger(args.name.clone(), when, spec))?,
+        false => volume.call(calls::add_trigger_with(args.name.clone(), when, spec, options))?,
+    };
+    warnings.0.extend(added.status.warning.clone());
     warnings.print();
     let next = added.status.next_sec.map(|sec| format!("; its first run is at {}", time(sec)));
     args.format.print(&[format!("added trigger {}{}", added.name, next.unwrap_or_default())], &added)
@@ -156,6 +179,7 @@ fn list(triggers: &[TriggerInfo]) -> Vec<String> {
         let losses = losses.into_iter().filter(|(number, ..)| *number > 0);
         lines.extend(losses.map(|(number, noun, what)| format!("{name}: {} {what}", count(number, noun))));
         lines.extend(status.error.as_ref().map(|error| format!("{name} is waiting: {}", printable(error))));
+        lines.extend(status.warning.as_ref().map(|warning| format!("{name}: {}", printable(warning))));
     }
     lines
 }
