@@ -49,7 +49,7 @@ pub use status::{
     AttachmentStatus, BackupStatus, ClientStatus, ContentStatus, MountStatus, ServerStatus, SpaceStatus, Status,
     StoreStatus, ZoneStatus,
 };
-pub use token::{TOKEN_VARIABLE, Token};
+pub use token::{TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, Token};
 pub use zones::{
     FailedZoneStatus, OfflineWork, SharedZoneStatus, UnjoinedZone, ZoneChange, ZoneConflictStatus, ZoneMember,
     ZoneRequest,

@@ -195,6 +195,11 @@ pub trait Daemon: Send + Sync {
         Vec::new()
     }
 
+    /// What is wrong with the mounts.
+    fn conditions(&self) -> Vec<nexus::state::Condition> {
+        Vec::new()
+    }
+
     /// The mounts that are no views, as far as `caller` may know of them.
     fn owner_mounts(&self, _caller: &Caller) -> Vec<OwnerMount> {
         Vec::new()

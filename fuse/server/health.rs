@@ -1,4 +1,4 @@
-//! The health conditions of attached buckets, and of stores whose requests fail.
+//! The health conditions of services, of attached buckets, and of stores whose requests fail.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,6 +8,7 @@ use nexus::Volume;
 use nexus::state::{Condition, ConditionKind};
 use nexus::stores::DEFAULT_STORE;
 use nexus_kernel::ports::object_store::StoreStats;
+use nexus_services::{Trouble, TroubleKind};
 use parking_lot::Mutex;
 
 use crate::attachments::{Attachments, Listed};
@@ -100,7 +101,22 @@ impl StoreMonitor {
     }
 }
 
-/// The conditions of these attachments. `obstacle` says why none can be mounted, if that is so.
+pub(super) fn service_condition(trouble: Trouble) -> Condition {
+    let kind = match trouble.kind {
+        TroubleKind::RecordStoreUnreachable => ConditionKind::RecordStoreUnreachable,
+        TroubleKind::RecordStoreSetting => ConditionKind::RecordStoreSetting,
+        TroubleKind::CacheStoreUnreachable => ConditionKind::CacheStoreUnreachable,
+        TroubleKind::AuditLogStuck => ConditionKind::AuditLogStuck,
+        TroubleKind::JobsDead => ConditionKind::JobsDead,
+        TroubleKind::TriggersWaiting => ConditionKind::TriggersWaiting,
+        TroubleKind::IndexStalled => ConditionKind::IndexStalled,
+        TroubleKind::ServiceFailing => ConditionKind::ServiceFailing,
+    };
+    let condition = Condition::new(kind, trouble.message);
+    if trouble.stops_files { condition } else { condition.warning() }
+}
+
+/// The conditions of these attachments.
 pub(super) fn attachment_conditions(attachments: &[Listed]) -> Vec<Condition> {
     let mut conditions = Vec::new();
     for attached in attachments {

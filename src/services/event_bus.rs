@@ -10,7 +10,7 @@ use nexus_kernel::ports::cache_store::{CacheStore, Message};
 use parking_lot::{Condvar, Mutex};
 
 use crate::host::Host;
-use crate::registry::{Context, Service};
+use crate::registry::{Context, Service, Trouble, TroubleKind};
 use crate::util::{Stop, Worker};
 
 const CHANNEL: &str = "nexus:changes";
@@ -43,6 +43,8 @@ struct Counts {
     jobs: AtomicU64,
     waiting: Mutex<()>,
     changed: Condvar,
+    /// Why the last attempt to subscribe failed.
+    failure: Mutex<Option<nexus_kernel::Error>>,
 }
 
 impl Counts {
@@ -109,10 +111,9 @@ fn listen(cache: &dyn CacheStore, counts: &Counts, stop: &Stop) {
         }
     };
     loop {
-        match cache.subscribe(CHANNEL) {
-            Ok(messages) => receive(messages),
-            Err(error) => tracing::debug!("cannot subscribe to the cache store: {error}"),
-        }
+        let subscribed = cache.subscribe(CHANNEL);
+        *counts.failure.lock() = subscribed.as_ref().err().cloned();
+        subscribed.into_iter().for_each(receive);
         if !stop.sleep(RETRY) {
             return;
         }
@@ -138,5 +139,11 @@ impl Service for EventBus {
     fn stop(&self) {
         self.is_running.store(false, Ordering::Relaxed);
         self.worker.lock().take();
+    }
+
+    fn troubles(&self) -> Vec<Trouble> {
+        let describe = |error| format!("{error}; changes on other nodes take up to a second to arrive");
+        let failure = self.counts.failure.lock().clone();
+        failure.map(|error| Trouble::new(TroubleKind::CacheStoreUnreachable, describe(error))).into_iter().collect()
     }
 }

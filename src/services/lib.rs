@@ -12,7 +12,7 @@ mod usage_log;
 pub use grant_keeper::{GrantKeeper, Replacement};
 pub use merge_guard::{Approval, ChangedPath, MergeGuard, PendingMerge};
 pub use raw_path::RawPath;
-pub use registry::{Context, Metric, Service, ServiceRegistry};
+pub use registry::{Context, Metric, Service, ServiceRegistry, Trouble, TroubleKind};
 pub use stack::Stack;
 pub use undo_types::{LoggedChange, Party, UndoAction, UndoChange, UndoNote};
 pub use usage_log::UsageLog;

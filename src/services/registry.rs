@@ -52,6 +52,49 @@ pub trait Service: Send + Sync {
     fn metrics(&self) -> Vec<Metric> {
         Vec::new()
     }
+    /// What is wrong with the service at present. It must not wait for a server.
+    fn troubles(&self) -> Vec<Trouble> {
+        Vec::new()
+    }
+}
+
+/// Something that is wrong with a service or with what it depends on.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Trouble {
+    /// What it is about.
+    pub kind: TroubleKind,
+    /// Whether file operations fail because of it.
+    pub stops_files: bool,
+    /// What is wrong, and what to do about it.
+    pub message: String,
+}
+
+impl Trouble {
+    /// A trouble that lets file operations go on.
+    pub fn new(kind: TroubleKind, message: impl Into<String>) -> Trouble {
+        Trouble { kind, stops_files: false, message: message.into() }
+    }
+}
+
+/// What a [`Trouble`] is about.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TroubleKind {
+    /// The record store cannot be reached or read.
+    RecordStoreUnreachable,
+    /// A setting of the record store puts records at risk.
+    RecordStoreSetting,
+    /// The cache store cannot be reached.
+    CacheStoreUnreachable,
+    /// Events do not get from the spool into the audit log.
+    AuditLogStuck,
+    /// Jobs have used up their retries.
+    JobsDead,
+    /// Triggers cannot submit their jobs.
+    TriggersWaiting,
+    /// An index cannot be updated.
+    IndexStalled,
+    /// A service did not load, or has a trouble of another kind.
+    ServiceFailing,
 }
 
 /// One figure of a service.

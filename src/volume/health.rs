@@ -87,6 +87,26 @@ kinds! {
     Stalled = "stalled",
     /// Calls in a directory wait while a large merge, restore or undo is applied.
     DirectoryBusy = "directory_busy",
+    /// The record store of the services cannot be reached or read.
+    RecordStoreUnreachable = "record_store_unreachable",
+    /// A setting of the record store puts records at risk.
+    RecordStoreSetting = "record_store_setting",
+    /// The cache store of the services cannot be reached.
+    CacheStoreUnreachable = "cache_store_unreachable",
+    /// The record store takes no events.
+    AuditLogStuck = "audit_log_stuck",
+    /// Jobs have used up their retries.
+    JobsDead = "jobs_dead",
+    /// Triggers cannot submit their jobs.
+    TriggersWaiting = "triggers_waiting",
+    /// An index is full, or cannot be updated.
+    IndexStalled = "index_stalled",
+    /// A service did not load, or reports a trouble of its own.
+    ServiceFailing = "service_failing",
+    /// A further mount, view or branch was left behind by a daemon that died.
+    MountDead = "mount_dead",
+    /// The service of an attached bucket ignores conditional writes.
+    AttachmentUnconditional = "attachment_unconditional",
 }
 
 /// Whether a condition makes the volume unhealthy.

@@ -264,6 +264,20 @@ fn condition_meaning(kind: ConditionKind) -> &'static str {
             "Calls in a directory wait while a large merge, restore or undo is applied (warning)."
         }
         ConditionKind::ZoneConflicts => "The zone has unresolved conflicts. A warning.",
+        ConditionKind::RecordStoreUnreachable => {
+            "The record store of the services cannot be reached or read. A warning unless views or clients depend on it."
+        }
+        ConditionKind::RecordStoreSetting => "A setting of the record store puts records at risk. A warning.",
+        ConditionKind::CacheStoreUnreachable => "The cache store of the services cannot be reached. A warning.",
+        ConditionKind::AuditLogStuck => "The record store takes no events. A warning until the spool is full.",
+        ConditionKind::JobsDead => "Jobs have used up their retries. A warning.",
+        ConditionKind::TriggersWaiting => "Triggers cannot submit their jobs. A warning.",
+        ConditionKind::IndexStalled => "An index is full, or cannot be updated. A warning.",
+        ConditionKind::ServiceFailing => "A service did not load, or reports a trouble of its own.",
+        ConditionKind::MountDead => "A further mount, view or branch was left behind by a daemon that died.",
+        ConditionKind::AttachmentUnconditional => {
+            "The service of an attached bucket ignores conditional writes. A warning."
+        }
         other => panic!("{other:?} is not documented"),
     }
 }

@@ -10,11 +10,11 @@ use nexus_services::api::jobs::{
 };
 use nexus_services::api::search::{Endpoint, HitInfo, IndexInfo, SearchRequest, SearchResponse};
 use nexus_services::api::skills::{SkillContent, SkillInfo, SkillRequest, SkillResponse, Tier};
-use nexus_services::api::triggers::{TriggerInfo, TriggerRequest, TriggerResponse, When};
+use nexus_services::api::triggers::{TriggerInfo, TriggerOptions, TriggerRequest, TriggerResponse, When};
 use nexus_services::api::{
-    Action, AgentInfo, Blob, Bundle, EventPage, Exit, GrantInfo, GroupInfo, Launch, Level, LogFilter, LogSettings,
-    OidcProvider, RawPath, Request as ServiceRequest, Response, RightsSpec, RunInfo, Scope, ServiceInfo, TokenInfo,
-    UndoInfo, UserInfo, Verdict, Verification,
+    Action, AgentInfo, Blob, Bundle, EventPage, Exit, GrantInfo, GroupInfo, GroupMapping, Launch, Level, LogFilter,
+    LogSettings, OidcProvider, RawPath, Request as ServiceRequest, Response, RightsSpec, RunInfo, Scope, ServiceInfo,
+    TokenInfo, UndoInfo, UserInfo, Verdict, Verification,
 };
 
 use super::call::{Answer, Call, calls, reader, records, unexpected};
@@ -87,6 +87,8 @@ calls! { ServiceRequest -> Response:
     create_token = CreateToken { principal: String, ttl_sec: u64, label: String } -> NewToken;
     list_tokens = ListTokens { principal: Option<String> } -> Vec<TokenInfo>, Response::Tokens(it) => it;
     list_providers = ListProviders -> Vec<OidcProvider>, Response::Providers(it) => it;
+    map_groups = MapGroups { provider: String, new: Option<GroupMapping> }
+        -> GroupMapping, Response::GroupMapping(it) => it;
     list_grants = ListGrants { path: RawPath } -> Vec<GrantInfo>, Response::Grants(it) => it;
     why = Why { principal: String, action: Action, path: RawPath } -> Verdict, Response::Verdict(it) => it;
     model = GetModel -> String, Response::Text(it) => it;
@@ -155,6 +157,8 @@ pub enum Preparation {
 calls! { TriggerRequest -> TriggerResponse:
     add_trigger = Add { name: String, when: When, spec: Box<JobSpec> }
         -> TriggerInfo, TriggerResponse::Trigger(it) => *it;
+    add_trigger_with = AddWith { name: String, when: When, spec: Box<JobSpec>, options: TriggerOptions }
+        -> TriggerInfo, TriggerResponse::Trigger(it) => *it;
     list_triggers = List -> Vec<TriggerInfo>, TriggerResponse::Triggers(it) => it;
 }
 
@@ -176,6 +180,9 @@ calls! { SearchRequest -> SearchResponse:
 
 calls! { SkillRequest -> SkillResponse:
     add_skill = Add { tier: Tier, folder: RawPath, files: Bundle } -> SkillInfo, SkillResponse::Skill(it) => *it;
+    upload_skill = Upload { digest: String, number: usize, part: Bundle } -> (), SkillResponse::Skills(_) => ();
+    add_uploaded_skill = AddUploaded { tier: Tier, folder: RawPath, digest: String }
+        -> SkillInfo, SkillResponse::Skill(it) => *it;
     list_skills = List { agent: Option<String> } -> Vec<SkillInfo>, SkillResponse::Skills(it) => it;
     show_skill = Show { name: String, tier: Option<Tier>, agent: Option<String>, digest: Option<String> }
         -> SkillContent, SkillResponse::Content(it) => *it;

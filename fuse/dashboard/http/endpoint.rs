@@ -73,9 +73,15 @@ impl Snapshot {
 /// does not count: it would take all nodes out of service at once.
 fn obstacles(conditions: &[Condition]) -> Vec<&'static str> {
     use ConditionKind::*;
-    let of_volume = [DiskError, DiskFull, StoreUnreachable, StoreFenced, AttachmentNotMounted];
-    let kinds =
-        of_volume.into_iter().chain([ZoneNotOpen, ZoneNotMounted, ZoneRemoved, ZoneNoQuorum, ZoneChangesStranded]);
+    let of_volume = [DiskError, DiskFull, StoreUnreachable, StoreFenced, AttachmentNotMounted, MountDead];
+    let of_services = [RecordStoreUnreachable, AuditLogStuck, ServiceFailing];
+    let kinds = of_volume.into_iter().chain(of_services).chain([
+        ZoneNotOpen,
+        ZoneNotMounted,
+        ZoneRemoved,
+        ZoneNoQuorum,
+        ZoneChangesStranded,
+    ]);
     let is_present = |kind: &ConditionKind| conditions.iter().any(|found| found.kind == *kind && found.is_error());
     kinds.filter(is_present).map(ConditionKind::as_str).collect()
 }

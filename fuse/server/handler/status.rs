@@ -12,7 +12,7 @@ use nexus_kernel::util::text::printable;
 use nexus_kernel::{Clock, StoreId, SystemClock, Timestamp};
 
 use super::VolumeServer;
-use crate::health::attachment_conditions;
+use crate::health::{attachment_conditions, service_condition};
 
 impl VolumeServer {
     /// The state of the daemon and its volume.
@@ -25,6 +25,9 @@ impl VolumeServer {
         conditions.extend(self.stores.sample(self.volume(), &attachments));
         conditions.extend(self.served.zones.conditions());
         conditions.extend(attachment_conditions(&attachments));
+        conditions.extend(self.volume().service_manager().troubles().into_iter().map(service_condition));
+        conditions.extend(self.served.attachments.warnings());
+        conditions.extend(self.daemon.conditions());
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             pid: std::process::id(),

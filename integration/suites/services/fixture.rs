@@ -87,6 +87,30 @@ impl Volume {
         refuses(self.command(line.split(' ')), message).during(line)
     }
 
+    /// Waits until `status` has exactly these conditions, each as `KIND SEVERITY`, and checks its exit status. The
+    /// test servers do not sync, so the warning about that is ignored.
+    pub fn await_conditions(&self, expected: &[&str]) -> Check {
+        let mut seen = Vec::new();
+        let waited = nexus_harness::tool::wait_until("the conditions are reported", super::TIMEOUT, || {
+            let status = nexus_harness::status::volume(&self.mount)?;
+            let conditions = status.pointer("/health/conditions").and_then(Value::as_array).into_iter().flatten();
+            let word =
+                |condition: &Value, key| condition.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
+            let shown = conditions.filter(|condition| !word(condition, "message").contains("fsync"));
+            seen =
+                shown.map(|condition| format!("{} {}", word(condition, "kind"), word(condition, "severity"))).collect();
+            Ok(seen == expected)
+        });
+        waited.during(format!("expected {expected:?}, and last saw {seen:?}"))?;
+        match expected.iter().any(|condition| condition.ends_with("error")) {
+            true => {
+                ensure!(self.ok("status .").is_err() && self.ok("doctor .").is_err(), "{expected:?} counts as healthy")
+            }
+            false => drop(self.ok("status .")?),
+        }
+        Ok(())
+    }
+
     /// A command that presents a token.
     pub fn with_token(&self, token: &str, line: &str) -> Tool {
         self.command(line.split(' ')).env("NEXUS_TOKEN", token)

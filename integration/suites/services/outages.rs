@@ -7,7 +7,7 @@ use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::servers::{Postgres, Valkey};
-use nexus_harness::tool::wait_until;
+use nexus_harness::tool::{Tool, wait_until};
 use rustix::io::Errno;
 
 use super::TIMEOUT;
@@ -27,6 +27,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("a daemon starts without PostgreSQL, and a full spool leaves a gap", start_without),
         Case::new("views refuse changes while the spool is full", full_spool),
         Case::new("without Valkey the answers are the same", cache_away),
+        Case::new("status reports dead jobs, and a view that a crash has left behind", leftovers),
+        Case::new("PostgreSQL may have an application's tables and another encoding", shared_database),
     ]
 }
 
@@ -54,7 +56,7 @@ fn outage(lab: &Lab, begin: Step<Postgres>, end: Step<Postgres>) -> Check {
     fails_with(Errno::ACCESS, bob.open("secret"))?;
     fails_with(Errno::ACCESS, file.write(b"late"))?;
     volume.root.create(&["team/meanwhile"])?;
-    volume.ok("status .")?;
+    volume.await_conditions(&["record_store_unreachable error"])?;
     volume.refuses("user add eve", "record store")?;
 
     end(&mut server)?;
@@ -63,6 +65,7 @@ fn outage(lab: &Lab, begin: Step<Postgres>, end: Step<Postgres>) -> Check {
     file.write_all(b"team").during("writing after the outage")?;
     drop(file);
     volume.logged("--op create", &["owner create team/meanwhile"])?;
+    volume.await_conditions(&[])?;
     volume.finish()
 }
 
@@ -98,6 +101,7 @@ fn full_spool(lab: &Lab) -> Check {
     fails_with(Errno::DQUOT, fs::create_dir(bob.path("team/refused")))?;
     fails_with(Errno::DQUOT, fs::remove_file(bob.path("team/file")))?;
     volume.root.create(&["team/by-owner"])?;
+    volume.await_conditions(&["audit_log_stuck error"])?;
 
     volume.sql("ALTER TABLE away RENAME TO events")?;
     wait_until("the view takes changes again", TIMEOUT, || Ok(fs::create_dir(bob.path("team/later")).is_ok()))?;
@@ -118,6 +122,11 @@ fn cache_away(lab: &Lab) -> Check {
     ];
     for (state, step) in steps {
         step(&mut server)?;
+        match state {
+            "killed" => volume.await_conditions(&["cache_store_unreachable warning"])?,
+            "restarted" => volume.await_conditions(&[])?,
+            _ => {}
+        }
         bob.shows(&["team/file"]).during(state)?;
         volume.ok("revoke bob team").during(state)?;
         bob.hides(&["team/file", "secret"]).during(state)?;
@@ -125,5 +134,42 @@ fn cache_away(lab: &Lab) -> Check {
         bob.write("team/file", "team/file").during(state)?;
     }
     volume.logged("--op write", &["user:bob write team/file"; 4])?;
+    volume.finish()
+}
+
+fn leftovers(lab: &Lab) -> Check {
+    let mut volume = Volume::new(lab)?;
+    let bob = bobs_view(&mut volume)?;
+    volume.await_conditions(&[])?;
+    let mut daemon = volume.mount.take_daemon()?;
+    daemon.kill()?;
+    daemon.wait()?;
+    nexus_harness::mount::wait_until_disconnected(&bob.0)?;
+    nexus_harness::mount::wait_until_disconnected(volume.mount.point())?;
+    volume.mount.start()?;
+    volume.await_conditions(&["mount_dead error"])?;
+    volume.ok(&format!("mount {} --data {} --as bob", bob.0.display(), volume.mount.data().display()))?;
+    volume.await_conditions(&[])?;
+    volume.ok("job submit --write team --retries 0 -- false")?;
+    volume.await_conditions(&["jobs_dead warning"])?;
+    volume.finish()
+}
+
+fn shared_database(lab: &Lab) -> Check {
+    let server = Postgres::start()?;
+    let url = format!("{}/app", server.url().trim_end_matches("/postgres"));
+    let psql = |url: &str, statements: &str| Tool::new("psql").args(["-XAt", url, "-c", statements]).ok();
+    psql(&server.url(), "CREATE DATABASE app ENCODING LATIN1 TEMPLATE template0")?;
+    psql(&url, "CREATE TABLE users (id int); CREATE TABLE counters (id int); INSERT INTO users VALUES (7)")?;
+    let mut volume = Volume::with(lab, |mount| mount.with_variable(RECORD_STORE, &url))?;
+    bobs_view(&mut volume)?;
+    volume.await_conditions(&["record_store_setting warning"])?;
+    // Its target is in the event's text, which this database cannot hold.
+    volume.root.sh("ln -s \u{65e5}\u{672c} team/link; mkdir team/later")?;
+    volume.prints("log", &["team/link", "u{65e5}", "team/later"])?;
+    volume.restart()?;
+    volume.prints("user ls", &["bob"])?;
+    let left = psql(&url, "SELECT count(*), (SELECT id FROM users) FROM pg_tables WHERE schemaname = 'public'")?;
+    ensure!(left.trim() == "2|7", "the application's schema has changed: {left}");
     volume.finish()
 }

@@ -19,4 +19,4 @@ pub use replies::{
 };
 pub use requests::Request;
 pub use tasks::{Blob, Bundle, BundleFile, CommandSpec, Exit, HostUser, Launch, RightsSpec, SkillRef};
-pub use types::{Action, Level, LogFilter, OidcIdentity, OidcProvider, RawPath, Scope, TupleText};
+pub use types::{Action, GroupMapping, Level, LogFilter, OidcIdentity, OidcProvider, RawPath, Scope, TupleText};

@@ -26,6 +26,7 @@ pub enum Response {
     },
     Tokens(Vec<TokenInfo>),
     Providers(Vec<OidcProvider>),
+    GroupMapping(super::GroupMapping),
     Grants(Vec<GrantInfo>),
     Verdict(Verdict),
     Agents(Vec<AgentInfo>),

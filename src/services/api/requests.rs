@@ -53,6 +53,8 @@ pub enum Request {
     RemoveProvider { name: String },
     /// Returns [`Response::Providers`].
     ListProviders,
+    /// Returns [`Response::GroupMapping`], after replacing it with `new`.
+    MapGroups { provider: String, new: Option<super::GroupMapping> },
 
     /// Gives `user` (`NAME`, `user:NAME`, `user:*`, `group:NAME` or any userset) a relation to a file. Below admin, it
     /// needs the right to share the file. `condition` is as in [`TupleText`].
@@ -150,7 +152,7 @@ impl Request {
             Load { .. } | Unload { .. } | Call { .. } | VerifyLog | ConfigureLog { .. } => Level::Admin,
             AddUser { .. } | ChangeUser { .. } | RemoveUser { .. } => Level::Admin,
             AddMembers { .. } | RemoveMembers { .. } | RemoveGroup { .. } => Level::Admin,
-            AddProvider { .. } | RemoveProvider { .. } | ListProviders => Level::Admin,
+            AddProvider { .. } | RemoveProvider { .. } | ListProviders | MapGroups { .. } => Level::Admin,
             SetModel { .. } | WriteTuples { .. } | Check { .. } | ListObjects { .. } | ListRelated { .. } => {
                 Level::Admin
             }

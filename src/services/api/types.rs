@@ -128,6 +128,15 @@ pub struct OidcProvider {
     pub jwks_url: Option<String>,
 }
 
+/// Which groups a claim of a provider's tokens puts its users in.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct GroupMapping {
+    /// The claim's name.
+    pub claim: String,
+    /// The group for each of its values.
+    pub groups: std::collections::BTreeMap<String, String>,
+}
+
 /// A user's account at a provider.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -29,6 +29,9 @@ const SETTINGS_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a zone is left alone after an error, because waiting for its quorum delays the others.
 const ERROR_BACKOFF: Duration = Duration::from_secs(10);
 
+/// An entry of a PostgreSQL index has room for about 2,700 bytes.
+const MAX_INDEXED_CHARS: usize = 2000;
+
 /// For each journal, the number below which this node knows its entries to be in the record store.
 pub(super) type Cursors = HashMap<String, u64>;
 
@@ -123,15 +126,21 @@ impl AuditLog {
         }
         let branch = source.is_branch.then(|| self.host.describe_branch(source.index).unwrap_or_default());
         loop {
-            let (cursor, count) = self.db.transact(|sql| {
-                let (cursor, events) = page(source, &state, sql.counter(&source.key)?, branch.as_ref())?;
-                let count = events.len() as u64;
-                if count > 0 {
-                    sql.set_counter(&source.key, cursor)?;
-                    chain::append(sql, &self.host.node(), events)?;
-                }
-                Ok((cursor, count))
-            })?;
+            let copy_page = |adapt: fn(Stored) -> Stored| {
+                self.db.transact(|sql| {
+                    let (cursor, events) = page(source, &state, sql.counter(&source.key)?, branch.as_ref())?;
+                    let count = events.len() as u64;
+                    if count > 0 {
+                        sql.set_counter(&source.key, cursor)?;
+                        chain::append(sql, &self.host.node(), events.into_iter().map(adapt).collect())?;
+                    }
+                    Ok((cursor, count))
+                })
+            };
+            let (cursor, count) = match copy_page(std::convert::identity) {
+                Err(Error::Store(nexus_kernel::Error::Io(_)) | Error::Invalid(_)) => copy_page(in_ascii)?,
+                copied => copied?,
+            };
             if count > 0 {
                 self.copied.fetch_add(count, Ordering::Relaxed);
                 self.bus.signal(Topic::Log);
@@ -161,7 +170,6 @@ impl AuditLog {
     /// The background thread.
     pub(super) fn run(&self, stop: &Stop) {
         let (mut retry_at, mut settings_at) = (HashMap::<String, Instant>::new(), Instant::now());
-        let mut is_store_away = false;
         loop {
             retry_at.retain(|_, time| *time > Instant::now());
             let mut result = Ok(());
@@ -179,10 +187,9 @@ impl AuditLog {
                 settings_at = Instant::now() + SETTINGS_INTERVAL;
                 result = self.apply_settings(&|| !stop.is_due());
             }
-            if let Some(error) = result.as_ref().err().filter(|_| !is_store_away) {
-                tracing::warn!("audit events wait in the spool: {error}");
+            if !stop.is_due() {
+                self.note_round(result);
             }
-            is_store_away = result.is_err();
             if !stop.sleep(TICK) {
                 return;
             }
@@ -260,5 +267,21 @@ fn stored_event(entry: JournalEntry, number: u64, base: &Path, blank: &Stored) -
         target: place(entry.target.unwrap_or_default()),
         detail: if entry.replaced.is_some() { "replaced".into() } else { text(entry.detail) },
         ..Stored::default()
+    }
+}
+
+/// Returns an event in a form that every database takes, whatever its encoding and the size of its index entries. One event
+/// that it rejects would hold up all later ones.
+fn in_ascii(event: Stored) -> Stored {
+    let escape = |text: &str| -> String {
+        let letter = |c: char| if c.is_ascii() && c != '\0' { c.to_string() } else { c.escape_unicode().to_string() };
+        text.chars().map(letter).collect()
+    };
+    Stored {
+        principal: escape(&event.principal).chars().take(MAX_INDEXED_CHARS).collect(),
+        op: escape(&event.op),
+        branch: escape(&event.branch),
+        detail: escape(&event.detail),
+        ..event
     }
 }

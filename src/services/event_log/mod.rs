@@ -6,6 +6,7 @@ mod changes;
 pub mod closes;
 mod copy;
 mod feed;
+mod health;
 mod read;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,7 +26,7 @@ use crate::event_bus::EventBus;
 use crate::host::Host;
 use crate::pattern::PathMatcher;
 use crate::principal::Principal;
-use crate::registry::{Context, Metric, Service};
+use crate::registry::{Context, Metric, Service, Trouble};
 use crate::tree::{DEFAULT_SPOOL_EVENTS, Tree};
 use crate::util::Worker;
 
@@ -72,6 +73,7 @@ pub struct AuditLog {
     pub closes: closes::Closes,
     cursors: Mutex<copy::Cursors>,
     copied: AtomicU64,
+    health: Mutex<health::Health>,
     is_running: AtomicBool,
     worker: Mutex<Option<Worker>>,
 }
@@ -89,6 +91,7 @@ impl AuditLog {
             bus,
             cursors: Mutex::default(),
             copied: AtomicU64::new(0),
+            health: Mutex::default(),
             is_running: AtomicBool::new(false),
             worker: Mutex::default(),
         })
@@ -199,6 +202,10 @@ impl Service for AuditLog {
         self.is_running.store(false, Ordering::SeqCst);
         self.closes.stop(&*self.host);
         self.worker.lock().take();
+    }
+
+    fn troubles(&self) -> Vec<Trouble> {
+        self.find_troubles()
     }
 
     fn metrics(&self) -> Vec<Metric> {

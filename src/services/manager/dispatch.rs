@@ -24,6 +24,7 @@ fn classify(request: &Request) -> (Option<&'static str>, bool) {
         ListServices | WhoAmI => (None, false),
         Load { .. } | Unload { .. } | Call { .. } => (None, true),
         ListUsers | ListGroups | ListTokens { .. } | ListProviders => (Some(Auth::NAME), false),
+        MapGroups { new, .. } => (Some(Auth::NAME), new.is_some()),
         AddUser { .. } | ChangeUser { .. } | RemoveUser { .. } | CreateToken { .. } | RevokeToken { .. } => {
             (Some(Auth::NAME), true)
         }
@@ -133,6 +134,10 @@ impl Services {
                 if !caller.is_admin() && principal == caller.identity()? {
                     return Err(Error::Denied("only an admin can create a token for you".into()));
                 }
+                // A token is of no use without a view, and an agent cannot load the service for that.
+                if caller.is_admin() {
+                    self.load_for_clients()?;
+                }
                 let (secret, token) = auth.create_token(&principal, *ttl_sec, label)?;
                 Ok(Response::NewToken { secret, token })
             }
@@ -154,6 +159,7 @@ impl Services {
             }
             Request::AddProvider { provider } => auth.add_provider(provider).map(done),
             Request::RemoveProvider { name } => auth.remove_provider(name).map(done),
+            Request::MapGroups { provider, new } => auth.map_groups(provider, new.as_ref()).map(Response::GroupMapping),
             Request::ListProviders => auth.providers().map(Response::Providers),
 
             Request::Grant { user, relation, path, condition } => {

@@ -31,7 +31,7 @@ use crate::namespaces::{NamespaceManager, Namespaces, View};
 use crate::parts::Parts;
 use crate::principal::{Caller, Principal};
 use crate::rebac::Rebac;
-use crate::registry::{Metric, Service, ServiceRegistry};
+use crate::registry::{Metric, Service, ServiceRegistry, Trouble, TroubleKind};
 use crate::scheduler::Scheduler;
 use crate::search::Search;
 use crate::skills::Skills;
@@ -57,6 +57,7 @@ pub struct Services {
     scheduler: Arc<Scheduler>,
     /// The services to load at the next start. Held while any are loaded or unloaded.
     remembered: Mutex<Vec<String>>,
+    failed_to_resume: Mutex<std::collections::BTreeMap<String, KernelError>>,
 }
 
 impl Services {
@@ -112,6 +113,7 @@ impl Services {
             contexts,
             scheduler,
             remembered,
+            failed_to_resume: Mutex::default(),
         })
     }
 
@@ -121,6 +123,7 @@ impl Services {
         for name in &names {
             if let Err(error) = self.registry.load_named(name) {
                 tracing::error!("cannot load the service {name:?}: {error}");
+                self.failed_to_resume.lock().insert(name.clone(), error);
             }
         }
         *remembered = names;
@@ -150,6 +153,7 @@ impl Services {
     pub fn unload(&self, name: &str) -> Result<Vec<String>> {
         let mut remembered = self.remembered.lock();
         self.require_known(name)?;
+        self.failed_to_resume.lock().remove(name);
         let mut gone = self.registry.list();
         match self.registry.unload(name) {
             Ok(()) | Err(KernelError::NotFound) => gone.retain(|name| self.registry.get(name).is_none()),
@@ -196,6 +200,23 @@ impl Services {
     /// The figures of all loaded services.
     pub fn metrics(&self) -> Vec<Metric> {
         self.registry.loaded().iter().flat_map(|service| service.metrics()).collect()
+    }
+
+    /// What is wrong with the loaded services and their stores, as their threads have last seen it.
+    pub fn troubles(&self) -> Vec<Trouble> {
+        let mut all: Vec<_> = self.registry.loaded().iter().flat_map(|service| service.troubles()).collect();
+        // Without these two, no view or client exists that the audit log or its store could stop.
+        let has_users = [Auth::NAME, Namespaces::NAME].iter().any(|name| self.registry.get(name).is_some());
+        for trouble in all.iter_mut().filter(|trouble| trouble.kind != TroubleKind::ServiceFailing) {
+            trouble.stops_files &= has_users;
+        }
+        let failures = self.failed_to_resume.lock();
+        let missing = failures.iter().filter(|(name, _)| self.registry.get(name).is_none());
+        all.extend(missing.map(|(name, error)| {
+            let message = format!("the service {name} did not load ({error}): try `nexus-fuse service load`");
+            Trouble::new(TroubleKind::ServiceFailing, message)
+        }));
+        all
     }
 
     /// Identifies a caller. `source`, such as `uid 1001`, is what failed attempts are counted and logged by.

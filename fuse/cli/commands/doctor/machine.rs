@@ -2,13 +2,16 @@
 
 use nexus_fuse_transport::Transport;
 use nexus_mount::mounting::{self as mount, MountError, MountOptions};
+use nexus_sandbox::{WITHOUT_LANDLOCK, has_landlock};
 
 use super::finding::{Finding, Level};
+use crate::commands::run::new_sandbox;
 
 pub fn check() -> Vec<Finding> {
     // The check of io_uring may start threads.
     let namespaces = namespaces();
-    vec![fuse(), io_uring(), namespaces, landlock()]
+    let sandbox = (namespaces.level == Level::Ok).then(sandbox).flatten();
+    [fuse(), io_uring(), namespaces, landlock()].into_iter().chain(sandbox).collect()
 }
 
 fn fuse() -> Finding {
@@ -50,8 +53,9 @@ fn namespaces() -> Finding {
         ),
         false => (
             "this user can create user namespaces",
-            "as root, raise the sysctl user.max_user_namespaces above 0, and where they exist, set \
-             kernel.unprivileged_userns_clone=1 and kernel.apparmor_restrict_unprivileged_userns=0",
+            "on Ubuntu 24.04 and later, copy share/nexus-fuse/apparmor/nexus-fuse of the installation to /etc/apparmor.d, \
+             and load it with `apparmor_parser -r`; elsewhere, raise the sysctl user.max_user_namespaces above 0, and set \
+             kernel.unprivileged_userns_clone=1 if it exists",
         ),
     };
     sandbox_feature("namespaces", nexus_sandbox::check_namespaces(), passed, fix)
@@ -59,7 +63,27 @@ fn namespaces() -> Finding {
 
 fn landlock() -> Finding {
     let fix = "boot Linux 5.19 or later with landlock in lsm=, and allow its system calls in a container";
+    if !has_landlock() && new_sandbox(Vec::new()).is_ok_and(|sandbox| sandbox.may_lack_landlock) {
+        return Finding::new(
+            Level::Note,
+            "landlock",
+            format!("commands run without Landlock: {WITHOUT_LANDLOCK}"),
+            fix,
+        );
+    }
     sandbox_feature("landlock", nexus_sandbox::check_restrictions(), "Landlock is available", fix)
+}
+
+/// Runs a command as `run` would, but without a view. A container may deny any step of that.
+fn sandbox() -> Option<Finding> {
+    let sandbox = new_sandbox(["/bin/sh", "-c", ":"].map(Into::into).into()).ok()?;
+    let result = match (sandbox.may_lack_landlock || has_landlock()).then(|| sandbox.run(|_| Ok(())))? {
+        Ok(0) => Ok(()),
+        Ok(status) => Err(nexus_sandbox::Error::Confine(format!("a test command exited with {status}"))),
+        Err(error) => Err(error),
+    };
+    let fix = "in a container, allow mount and pivot_root in its seccomp and AppArmor profiles";
+    Some(sandbox_feature("sandbox", result, "a test command has run in a sandbox", fix))
 }
 
 fn sandbox_feature(check: &'static str, result: Result<(), nexus_sandbox::Error>, passed: &str, fix: &str) -> Finding {

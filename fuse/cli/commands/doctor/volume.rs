@@ -185,6 +185,7 @@ fn remedy(kind: ConditionKind) -> (&'static str, &'static str) {
             ("stores", "fix what the daemon's log names and mount again, or `nexus-fuse detach` it")
         }
         AttachmentUploadsPending => ("stores", "check the bucket and its credentials; the uploads are retried"),
+        AttachmentUnconditional => ("stores", "write to the bucket from one machine only, or keep locks in a zone"),
         BackupFailing => ("backup", "check the store with `nexus-fuse store test URL`, then run `nexus-fuse flush`"),
         ZoneNotOpen => {
             ("peers", "restore the damaged file, or run `nexus-fuse zone destroy ZONE --here` and join again")
@@ -200,6 +201,19 @@ fn remedy(kind: ConditionKind) -> (&'static str, &'static str) {
         MemberLagging => ("peers", "watch it catch up in `nexus-fuse zone status`; if it does not, read its log"),
         MemberDiskFull => ("peers", "free space on that member's disk"),
         MemberStopped => ("peers", "read that member's log, then mount its volume again"),
+        RecordStoreUnreachable => {
+            ("services", "start the database, and check its address and credentials; Nexus reconnects by itself")
+        }
+        RecordStoreSetting => ("services", "change the setting on the database server"),
+        CacheStoreUnreachable => {
+            ("services", "start the server, and check its address and credentials; Nexus reconnects by itself")
+        }
+        AuditLogStuck => ("services", "fix what the database reports; the events in the spool are then copied"),
+        JobsDead => ("services", "read `nexus-fuse job show`, then retry or remove them"),
+        TriggersWaiting => ("services", "fix what `nexus-fuse trigger ls` names; they then catch up"),
+        IndexStalled => ("services", "fix what `nexus-fuse index ls` names, then run `nexus-fuse index wait`"),
+        ServiceFailing => ("services", "read the daemon's log, then load the service again"),
+        MountDead => ("daemon", "mount it again, or remove it with `nexus-fuse umount`"),
         _ => ("health", "see `nexus-fuse status`, and daemon.log in the data directory"),
     }
 }
