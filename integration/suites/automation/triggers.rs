@@ -319,7 +319,8 @@ fn one_list(lab: &Lab) -> Check {
     for (name, option) in [("serial", "--concurrency=1"), ("retrying", "--retry-conflicts")] {
         volume.root.sh(&format!("mkdir {name}; touch {name}/list"))?;
         let add = format!("trigger add {name} --on closed --path {name}/*.pdf --retries 0 {option} -- sh -c");
-        volume.command(add.split(' ').chain(["sleep 0.2; echo $NEXUS_EVENT_NAME >>list"])).ok()?;
+        let script = format!("sleep 0.2; echo $NEXUS_EVENT_NAME >>{name}/list");
+        volume.command(add.split(' ').chain([script.as_str()])).ok()?;
         volume.root.sh(&format!("for number in 1 2 3 4 5; do echo text >{name}/$number.pdf; done"))?;
         wait_until("all jobs have succeeded", TIMEOUT, || {
             Ok(jobs(&volume, name)?.iter().filter(|job| job["state"] == "succeeded").count() == 5)
