@@ -15,7 +15,8 @@ use nexus_drivers::object_store::{Claimant, CloudStore};
 use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::fs::FsOptions;
 use nexus_kernel::ports::disk::Disk;
-use nexus_kernel::{BlobId, Metastore, StoreId, Table, Timestamp};
+use nexus_kernel::util::text::{Printable, printable};
+use nexus_kernel::{BlobId, Metastore, StoreId, Table, Timestamp, ZoneIndex};
 use nexus_zone::backup::{Header, apply};
 
 use super::Volume;
@@ -157,6 +158,14 @@ fn restore_into(
         open(dir)?
     };
     notes.extend_from_slice(volume.store_manager().startup_warnings());
+    for mount in volume.engine.fs.zone_mounts(ZoneIndex(0)).map_err(failed)? {
+        let (name, path) = (&mount.target.name, mount.path.join(&b'/'));
+        notes.push(format!(
+            "the files of zone {} at /{} are not restored, because no backup has them: join it again from another member",
+            printable(name),
+            Printable(&path)
+        ));
+    }
     // The store is fenced now, so no other process can add a backup.
     if repository.numbers().map_err(failed)?.last() != Some(newest) {
         notes.push("another daemon still had the volume open: its most recent changes are not restored".to_owned());

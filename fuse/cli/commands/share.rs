@@ -18,7 +18,7 @@ use serde_json::json;
 
 use super::zone::{describe_ids, describe_mode, parse_mode, parse_replicas, parse_ttl};
 use crate::exit::CommandResult;
-use crate::output::{Format, duration};
+use crate::output::{Format, duration, warn};
 use crate::progress::Progress;
 use crate::{find, lookup, rooted};
 
@@ -107,6 +107,13 @@ pub fn run(args: &ShareArgs) -> CommandResult {
     let parsed = Invite::parse_any_age(&invite).ok();
     let expires = parsed.as_ref().and_then(|parsed| i64::try_from(parsed.expires_s).ok());
     let ids = parsed.and_then(|parsed| ids_of(&volume, &parsed.zone.to_string()));
+    if volume.status(Duration::from_secs(30)).is_ok_and(|status| status.backup.is_some()) {
+        warn(&format!(
+            "{} is no longer in the volume's backup, so `restore` cannot bring it back. Have another machine join, or \
+             keep a copy outside the zone",
+            printable(&path)
+        ));
+    }
     if !args.format.json {
         eprintln!("{} is now zone {}.", printable(&path), printable(&name));
         let availability = if mode == ZoneMode::Eventual { EVENTUAL_AVAILABILITY } else { AVAILABILITY };
