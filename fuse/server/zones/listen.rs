@@ -9,6 +9,9 @@ use nexus_errors::{CodedResult, Context};
 
 use super::{ZoneAddress, Zones};
 
+/// The most addresses of its own that a node advertises.
+const MAX_ADVERTISED: usize = 8;
+
 impl Zones {
     fn address_file(&self) -> PathBuf {
         self.volume.path().join("zones").join("listen")
@@ -27,6 +30,7 @@ impl Zones {
         let addresses = if advertised.is_empty() { reachable(bound) } else { advertised.clone() };
         let node = self.volume.zone_manager().node()?;
         node.advertise(addresses.clone());
+        *self.wildcard.lock() = Some(bound).filter(|bound| advertised.is_empty() && bound.ip().is_unspecified());
         tracing::info!("listening for other nodes at {bound}, advertising {}", addresses.join(", "));
         let kept = SocketAddr::new(address.ip(), bound.port());
         let lines: Vec<String> = std::iter::once(kept.to_string()).chain(advertised).collect();
@@ -34,6 +38,19 @@ impl Zones {
         let written = std::fs::create_dir_all(&dir)
             .and_then(|()| std::fs::write(self.address_file(), format!("{}\n", lines.join("\n"))));
         written.with_context(|| format!("cannot write {}", self.address_file().display()))
+    }
+
+    /// Advertises the machine's addresses anew if they have changed, as a laptop's do.
+    pub(super) fn follow_own_addresses(&self) {
+        let (Some(bound), Some(node)) = (*self.wildcard.lock(), self.volume.zone_manager().running_node()) else {
+            return;
+        };
+        // Without a network, the old addresses are the best guess.
+        let addresses = own_addresses(bound.port());
+        if !addresses.is_empty() && addresses != node.addresses() {
+            tracing::info!("this machine's addresses have changed: advertising {}", addresses.join(", "));
+            node.advertise(addresses);
+        }
     }
 
     /// Starts listening on all interfaces unless the node already listens. Creating or joining a zone needs this.
@@ -52,15 +69,13 @@ fn reachable(bound: SocketAddr) -> Vec<String> {
     if !bound.ip().is_unspecified() {
         return vec![bound.to_string()];
     }
-    let mut found: Vec<String> = local_addresses(Path::new("/proc/net/fib_trie"))
-        .into_iter()
-        .map(|ip| format!("{ip}:{}", bound.port()))
-        .collect();
-    if found.is_empty() {
-        found.push(format!("127.0.0.1:{}", bound.port()));
-    }
-    found.truncate(8);
-    found
+    let found = own_addresses(bound.port());
+    if found.is_empty() { vec![format!("127.0.0.1:{}", bound.port())] } else { found }
+}
+
+fn own_addresses(port: u16) -> Vec<String> {
+    let addresses = local_addresses(Path::new("/proc/net/fib_trie")).into_iter().take(MAX_ADVERTISED);
+    addresses.map(|ip| format!("{ip}:{port}")).collect()
 }
 
 /// Parses the machine's non-loopback addresses from `fib_trie`, where a `/32 host LOCAL` line follows each of them.

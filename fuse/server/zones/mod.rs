@@ -50,6 +50,8 @@ pub struct Zones {
     failed: Mutex<BTreeMap<PathBuf, String>>,
     /// Why this node does not listen for other members.
     listen_error: Mutex<Option<String>>,
+    /// The address that this node is bound to, if it advertises whichever the machine has.
+    wildcard: Mutex<Option<SocketAddr>>,
     mounted: Mutex<MountsByPath>,
     /// Unjoined zones for which the log already says how to join.
     logged: Mutex<BTreeSet<UnjoinedZone>>,
@@ -101,6 +103,7 @@ impl Zones {
             pins: Mutex::default(),
             failed: Mutex::default(),
             listen_error: Mutex::default(),
+            wildcard: Mutex::default(),
             mounted: Mutex::default(),
             logged: Mutex::default(),
             ended: Mutex::default(),
@@ -156,6 +159,7 @@ impl Zones {
                 if Instant::now() >= next_repair {
                     mounts.volume.zone_manager().sharing().recover_interrupted();
                     mounts.volume.zone_manager().content_repair().missing_blobs();
+                    mounts.follow_own_addresses();
                     next_repair = Instant::now() + REPAIR_INTERVAL;
                 }
                 if !suspended && (is_stale || mounts.has_dead()) {

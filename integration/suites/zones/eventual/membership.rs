@@ -1,10 +1,11 @@
-//! Changes of an eventual zone's membership: removals, builds below command version 13, and recovery.
+//! Changes of an eventual zone's membership: removals, new addresses, builds below command version 13, and recovery.
 
 use std::fs;
 
 use super::fixture::{Member, converge, refuses, start};
 use crate::zones::{Node, Nodes, TIMEOUT};
 use nexus_harness::failure::{Check, ensure};
+use nexus_harness::hosts::Hosts;
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
 
@@ -80,5 +81,24 @@ pub fn recovered(lab: &Lab) -> Check {
     fs::write(dave.path("later"), "later")?;
     converge(&[&alice, &dave])?;
     alice.has_no_conflicts()?;
+    nodes.finish()
+}
+
+/// A laptop works offline and gets another address, without a remount.
+pub fn new_address(lab: &Lab) -> Check {
+    let hosts = Hosts::new(3)?;
+    let on_host =
+        |(host, name)| Node::at_address(lab, name, "0.0.0.0:7420", |mount| mount.in_network(&hosts.namespace(host)));
+    let nodes = ["alice", "bob", "carol"].into_iter().enumerate().map(on_host).collect::<Check<_>>()?;
+    let nodes = Nodes::of(nodes, &["--mode", "eventual"])?;
+    let [hub, laptop] = [nodes.at(0)?, nodes.at(2)?].map(|node| Member::new(lab, node.zone.clone()));
+    laptop.disconnect()?;
+    laptop.run("echo work >note")?;
+    let (old, new) = (Hosts::address(2), Hosts::address(9));
+    let change = format!("ip addr del {old}/24 dev eth0 && ip addr add {new}/24 dev eth0");
+    Tool::new("nsenter").arg(format!("--net={}", hosts.namespace(2).display())).args(["sh", "-c", &change]).ok()?;
+    laptop.reconnect()?;
+    hub.shows("note", "work\n")?;
+    wait_until("the zone lists the new address", TIMEOUT, || Ok(hub.status("/members")?.to_string().contains(&new)))?;
     nodes.finish()
 }

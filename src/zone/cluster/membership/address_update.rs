@@ -1,11 +1,13 @@
 //! Announces a change of this node's addresses.
 //!
-//! The other members cannot reach a node that has moved, but it can reach them: it asks the leader to add it again with
-//! the new addresses. If all members have moved, an operator supplies an address with [`ZoneNode::locate`].
+//! The other members cannot reach a node that has moved, but it can reach them: it greets each from its new addresses,
+//! and asks the leader to add it again with them. If all members have moved, an operator supplies an address with
+//! [`ZoneNode::locate`].
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use nexus_kernel::model;
 use nexus_kernel::{Command, Error, Result, Zone};
 use parking_lot::RwLock;
@@ -19,6 +21,8 @@ use crate::cluster::rpc::{PeerClient, Timing};
 
 /// Polling interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a member that is offline tells the others its new addresses.
+const GREETING_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum delay between repeated announcements.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
@@ -47,6 +51,17 @@ impl ZoneNode {
 }
 
 impl JoinedZone {
+    /// Has the other members that can be reached try these addresses first for this one.
+    async fn greet_others(&self, addresses: &[String]) {
+        let members = self.zone().group().status().membership.members;
+        let others = members.iter().filter(|(id, _)| **id != self.member());
+        let greetings = others.map(|(id, other)| async move {
+            let client = self.links().client(*id, other).ok()?;
+            client.greet(self.incarnations(), addresses, GREETING_INTERVAL).await.ok()
+        });
+        join_all(greetings).await;
+    }
+
     /// Tries these addresses first for a member.
     pub(crate) fn override_addresses(&self, member: MemberId, addresses: Vec<String>) {
         if let Some(about) = self.zone().group().status().membership.members.get(&member) {
@@ -72,6 +87,12 @@ pub async fn run(zone: Weak<JoinedZone>, addresses: Arc<RwLock<Vec<String>>>) {
             heartbeat::wait_while_quiescent(&zone).await;
             continue;
         };
+        // A member that is offline proposes nothing until it has caught up, for which the leader must reach it.
+        joined.greet_others(&addresses).await;
+        if joined.zone().switch().is_disconnected() {
+            pause = GREETING_INTERVAL;
+            continue;
+        }
         let about = Member { addresses, ..known };
         let name = joined.name().to_owned();
         let result = tokio::task::spawn_blocking(move || announce(&joined, &about)).await;
