@@ -67,6 +67,17 @@ pub struct BranchZone {
     subtree_locks: SubtreeLocks,
 }
 
+/// Returns the inodes that have a record in the overlay of a branch that `host` stores.
+pub fn overlay_inodes(host: &dyn Zone, id: BranchId) -> Result<BTreeSet<Ino>> {
+    let bound = |ino| history_keys::overlay(id, Table::Inode, &keys::ino(Ino(ino)));
+    let mut found = BTreeSet::new();
+    pages_between(host, Table::Sys, bound(0).to_vec(), &bound(u64::MAX), &mut |stored, _| {
+        found.insert(Ino(keys::parse_one(history_keys::parse_inner(stored)?.1)?));
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(found)
+}
+
 impl BranchZone {
     /// Opens a branch that `host` stores. `parent` has its base snapshot, and `origin` is where its chain of parents ends.
     pub fn open(
@@ -101,13 +112,7 @@ impl BranchZone {
 
     /// Returns the inodes whose records or names may differ from the base.
     pub fn changed_inodes(&self) -> Result<BTreeSet<Ino>> {
-        let bound = |ino| history_keys::overlay(self.id, Table::Inode, &keys::ino(Ino(ino)));
-        let mut found = BTreeSet::new();
-        pages_between(&*self.host, Table::Sys, bound(0).to_vec(), &bound(u64::MAX), &mut |stored, _| {
-            found.insert(Ino(keys::parse_one(history_keys::parse_inner(stored)?.1)?));
-            Ok(ControlFlow::Continue(()))
-        })?;
-        Ok(found)
+        overlay_inodes(&*self.host, self.id)
     }
 
     fn with_view<T>(&self, mut query: impl FnMut(&BranchView<'_>) -> Result<T>) -> Result<T> {

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use nexus_kernel::model::Snapshot;
-use nexus_kernel::query::history::changed_inodes;
+use nexus_kernel::model::{BranchRole, Snapshot};
+use nexus_kernel::query::history::{all_branches, changed_inodes, read};
 use nexus_kernel::{Ino, Result as KernelResult, Zone};
+use nexus_zone::overlay_inodes;
 
 use super::attempt::{Attempt, make_current};
 use super::fork::Fork;
@@ -31,6 +32,12 @@ pub struct Comparison {
 }
 
 impl Comparison {
+    /// Compares a directory with its absence.
+    fn deleted(old: View) -> KernelResult<Comparison> {
+        let changed = old.list(old.root)?.iter().map(|entry| entry.ino).collect();
+        Ok(Comparison { new: View { is_empty: true, ..old.clone() }, old, changed, mount_points: Vec::new() })
+    }
+
     pub(crate) fn trees(&self, filter: &PathFilter) -> Attempt<(Tree, Tree)> {
         self.trees_within(filter, LiveTree::default())
     }
@@ -73,7 +80,7 @@ impl SnapshotManager {
                 None => {
                     let (timeline, snapshot) = self.catalog.find_snapshot(&request.from)?;
                     let live = LiveTree::around(self, &timeline, snapshot.home, &snapshot.path)?;
-                    (self.compare_with_live(&timeline, &snapshot)?, live)
+                    (self.compare_with_served(&timeline, &snapshot)?, live)
                 }
             };
             let (old, new) = comparison.trees_within(&request.filter, live)?;
@@ -164,18 +171,32 @@ impl SnapshotManager {
         self.catalog.require_index(timeline)?;
         let old = self.snapshot_view(timeline, snapshot)?;
         let Some(home) = timeline.find_home(snapshot.home, &snapshot.path)? else {
-            let changed = old.list(old.root)?.iter().map(|entry| entry.ino).collect();
-            return Ok(Comparison {
-                new: View { is_empty: true, ..old.clone() },
-                old,
-                changed,
-                mount_points: Vec::new(),
-            });
+            return Ok(Comparison::deleted(old)?);
         };
         let changed = changed_inodes(&*timeline.zone, snapshot.point.id, None)?;
         let new = self.view(timeline.zone.clone(), home);
         let mount_points = self.mount_points(timeline, home)?;
         Ok(Comparison { old, new, changed, mount_points })
+    }
+
+    /// Like [`SnapshotManager::compare_with_live`], but with the changes that this node has made offline.
+    fn compare_with_served(&self, timeline: &Timeline, snapshot: &Snapshot) -> Attempt<Comparison> {
+        let engine = &self.catalog.engine;
+        let served = engine.fs.router().zone(timeline.index).ok().filter(|zone| zone.is_offline());
+        let Some(served) = served else { return self.compare_with_live(timeline, snapshot) };
+        self.catalog.write_back(timeline)?;
+        self.catalog.require_index(timeline)?;
+        let mut changed = changed_inodes(&*timeline.zone, snapshot.point.id, None)?;
+        for branch in read(&*engine.root, all_branches)? {
+            if (branch.role, branch.parent) == (BranchRole::Offline, timeline.id) {
+                changed.append(&mut overlay_inodes(&*engine.root, branch.id)?);
+            }
+        }
+        let old = self.snapshot_view(timeline, snapshot)?;
+        let local = Timeline { zone: served, ..timeline.clone() };
+        let Some(home) = local.find_home(snapshot.home, &snapshot.path)? else { return Ok(Comparison::deleted(old)?) };
+        let mount_points = self.mount_points(&local, home)?;
+        Ok(Comparison { old, new: self.view(local.zone, home), changed, mount_points })
     }
 
     fn compare_snapshots(&self, from: &Selector, to: &Selector) -> Attempt<Comparison> {
