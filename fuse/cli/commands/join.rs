@@ -1,18 +1,22 @@
 //! `nexus-fuse join`: joins a zone that another machine shares.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Args;
-use nexus::zones::Invite;
-use nexus_control::calls;
+use nexus::zones::{Invite, ZoneMode};
+use nexus_control::{Request, SharedZoneStatus, ZoneRequest, calls};
 use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::{Clock, SystemClock};
 
 use super::zone::{Outcome, check_on_mount, on_empty_directory, volume_of};
 use crate::exit::CommandResult;
-use crate::output::Format;
+use crate::output::{Format, warn};
 use crate::progress::Progress;
-use crate::rooted;
+use crate::{find, rooted};
+
+/// How long `join` waits for a member of an eventual zone to be ready to go offline.
+const PREPARE_SECS: u64 = 30;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -103,9 +107,24 @@ pub fn run(args: &JoinArgs) -> CommandResult {
             Source::Node { address, names } => calls::join_by_path(address, names, inode),
         };
         let name = Progress::during("joining the zone and copying its metadata", || volume.call(call))?;
+        if let Err(error) = prepare_for_offline_work(volume, path) {
+            warn(&format!(
+                "this node may not be able to work offline yet ({error}): run `nexus-fuse zone sync --wait`"
+            ));
+        }
         Ok(Outcome::mounted(&name, path))
     })?
     .print(args.format)
+}
+
+/// Waits until this node can go offline in the zone at `path`, if that is eventual.
+fn prepare_for_offline_work(volume: &find::Volume, path: &Path) -> CodedResult<()> {
+    let is_wanted =
+        |zone: &SharedZoneStatus| zone.mode == ZoneMode::Eventual.name() && zone.places.iter().any(|at| at == path);
+    let Some(zone) = volume.call(calls::list_zones())?.zones.into_iter().find(is_wanted) else { return Ok(()) };
+    let request = Request::Zone { ask: ZoneRequest::Sync { name: zone.id, wait_ms: PREPARE_SECS * 1000 } };
+    let timeout = Duration::from_secs(PREPARE_SECS * 2);
+    Progress::during("preparing for offline work", || volume.request(&request, timeout)).map(drop)
 }
 
 /// How a zone is joined.
