@@ -1,6 +1,6 @@
 //! [`Tree`]: finds files by path and by stable key, and leads from a file to the directories above it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
@@ -65,16 +65,46 @@ pub struct Tree {
     host: Arc<dyn Host>,
     /// A directory, and the top of the branch that is shown in its place.
     graft: Option<(FileId, FileId)>,
+    /// The directories below that one which a zone or a bucket covers.
+    mount_points: Arc<BTreeSet<FileId>>,
 }
 
 impl Tree {
     pub fn new(host: Arc<dyn Host>) -> Tree {
-        Tree { host, graft: None }
+        Tree { host, graft: None, mount_points: Arc::default() }
     }
 
     /// Returns this tree with a branch in place of the directory `home`.
     pub fn with_branch(&self, home: FileId, root: FileId) -> Tree {
-        Tree { host: self.host.clone(), graft: Some((home, root)) }
+        Tree { host: self.host.clone(), graft: Some((home, root)), mount_points: Arc::default() }
+    }
+
+    /// Makes the zones and buckets that are below the branch's directory now appear in the branch too.
+    pub fn with_mount_points(self) -> Result<Tree> {
+        let Some((home, _)) = self.graft else { return Ok(self) };
+        let mut covered = self.host.covered(home.zone());
+        covered.extend(self.fs().zone_mounts(home.zone())?.iter().map(|mount| mount.node));
+        if covered.is_empty() {
+            return Ok(self);
+        }
+        let Ok(top) = self.fs().path_in_zone(home) else { return Ok(self) };
+        covered.retain(|dir| *dir != home && self.fs().path_in_zone(*dir).is_ok_and(|path| path.starts_with(&top)));
+        Ok(Tree { mount_points: Arc::new(covered.into_iter().collect()), ..self })
+    }
+
+    /// Returns the live mount point that a directory of the branch stands for, if any.
+    pub fn live_mount_point(&self, dir: FileId) -> Option<FileId> {
+        let (home, _) = self.graft.filter(|(_, root)| root.zone() == dir.zone())?;
+        Some(FileId::new(home.zone(), dir.ino())).filter(|live| self.mount_points.contains(live))
+    }
+
+    /// Returns the directory that this tree shows a zone on.
+    fn mount_point_of(&self, zone: ZoneIndex) -> Result<Option<FileId>> {
+        let in_tree = |live: FileId| match self.branch().filter(|_| self.mount_points.contains(&live)) {
+            Some(branch) => FileId::new(branch, live.ino()),
+            None => live,
+        };
+        Ok(self.zone_sites()?.get(&zone).map(|site| in_tree(site.mount_point)))
     }
 
     pub fn fs(&self) -> &NexusFs {
@@ -146,10 +176,11 @@ impl Tree {
             return Ok(Vec::new());
         }
         let named = match named.ino() == Ino::ROOT && !is_branch {
-            true => self.zone_sites()?.get(&named.zone()).map(|site| site.mount_point),
+            true => self.mount_point_of(named.zone())?,
             false => Some(named),
         };
         let Some(named) = named else { return Ok(Vec::new()) };
+        let is_branch = Some(named.zone()) == self.branch();
         let (zone, ino) = self.fs().router().resolve(named)?;
         // A branch's index also has arbitrary names of files outside it, which only the directories can refute.
         let find = || {
@@ -176,7 +207,7 @@ impl Tree {
                 Err(KernelError::NotFound.into())
             }
             _ if dir.ino() == Ino::ROOT && dir != FileId::ROOT => {
-                let outer = self.zone_sites()?.get(&dir.zone()).map(|site| site.mount_point.zone());
+                let outer = self.mount_point_of(dir.zone())?.map(|mount_point| mount_point.zone());
                 Ok(outer.into_iter().chain([dir.zone()]).collect())
             }
             _ => Ok(vec![dir.zone()]),
@@ -209,8 +240,10 @@ impl Tree {
             return Err(KernelError::NotFound.into());
         }
         let mut file = found.node;
-        if found.inode.flags.has(InodeFlags::MOUNT) {
-            let index = self.fs().mounted_at(file)?.and_then(|target| self.zone_index(&target.zone));
+        let live = self.live_mount_point(file);
+        let mount_point = live.or(Some(file).filter(|_| found.inode.flags.has(InodeFlags::MOUNT)));
+        if let Some(target) = mount_point.map(|dir| self.fs().mounted_at(dir)).transpose()?.flatten() {
+            let index = self.zone_index(&target.zone);
             file = FileId::new(index.ok_or(KernelError::Remote)?, Ino::ROOT);
         }
         let file = self.shown(file);

@@ -3,10 +3,13 @@
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
+use nexus_harness::s3::Server;
+use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, wait_until};
 use serde_json::Value;
 
 use crate::services::TIMEOUT;
+use crate::services::dir::Dir;
 use crate::services::fixture::{Volume, refuses};
 
 pub fn cases(_: &Lab) -> Vec<Case> {
@@ -14,6 +17,7 @@ pub fn cases(_: &Lab) -> Vec<Case> {
         Case::new("a job's changes land together, once, and only if it succeeds", results),
         Case::new("a job can be cancelled, time out, conflict and be retried", endings),
         Case::new("a job conflicts if its files have moved, or have become a zone", displaced),
+        Case::new("a job reads the zones and buckets below its directory", mounted_below),
         Case::new("the queue follows priorities, keys and its limits", queue),
         Case::new("a job has no more rights than its agent and its owner", rights),
     ]
@@ -134,6 +138,24 @@ fn displaced(lab: &Lab) -> Check {
     ends_as(&volume, 4, "succeeded", &["merged"])?;
     volume.root.has("app/approved/draft", "app/draft")?;
     volume.root.lists("app/approved/dir", &["first"])?;
+    volume.finish()
+}
+
+fn mounted_below(lab: &Lab) -> Check {
+    let (address, outside) = (nexus_harness::ports::address()?, Scratch::new(&lab.scratch, "bucket")?);
+    let server = Server::start(lab, &outside)?;
+    Dir(server.dir().join("bucket/shared")).create(&["dir/object"])?;
+    let volume = Volume::with(lab, |mount| server.credentials(mount).with_arguments(&["--listen", &address]))?;
+    volume.root.create(&["app/deep/zone/dir/file", "app/deep/zone/secret.key"])?;
+    volume.root.sh("mkdir app/bucket")?;
+    volume.ok("share app/deep/zone")?;
+    volume.ok(&format!("attach --endpoint {} {} app/bucket", server.endpoint(), server.url("shared")))?;
+    let script = "cd app; find bucket deep -type f | sort >names; (cd deep/zone/dir; cat file ../../../bucket/dir/object) >text; \
+                  ! touch deep/zone/new && ! touch bucket/new && ! rm deep/zone/dir/file && ! mv deep/zone moved";
+    submit(&volume, "--write app --hide *.key", script).ok()?;
+    ends_as(&volume, 1, "succeeded", &["merged"])?;
+    volume.root.has("app/names", "bucket/dir/object\ndeep/zone/dir/file\n")?;
+    volume.root.has("app/text", "app/deep/zone/dir/filedir/object")?;
     volume.finish()
 }
 

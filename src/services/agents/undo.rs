@@ -161,6 +161,14 @@ impl Undo<'_> {
             return Ok(Outcome::Expired);
         };
         self.move_grants(checkpoint, &done.undone.successors);
+        if log.has_offline_changes(&checkpoint.dir.zone, run.after_event, &self.family)? {
+            self.note(format!(
+                "what agent {} changed in {} while that zone was offline is not undone: `nexus-fuse log` lists it, and \
+                 snapshot {snapshot} has the state before the run",
+                self.name,
+                self.mounts.text(&root)
+            ));
+        }
         let is_whole = done.undone.kept.is_empty();
         if !is_whole {
             self.note(format!("snapshot {snapshot} has the state before the run"));

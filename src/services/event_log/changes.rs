@@ -9,9 +9,9 @@ use nexus_kernel::query::journal::{Touched, journal_state};
 use nexus_kernel::{Ino, ZoneIndex};
 use sea_query::{Expr, ExprTrait, Order};
 
-use super::AuditLog;
 use super::causes::with_facts;
 use super::chain::{self, Stored};
+use super::{AuditLog, OFFLINE};
 use crate::api::Cause;
 use crate::db::column;
 use crate::error::{Result, refused};
@@ -32,6 +32,8 @@ pub trait ChangeHistory: Send + Sync {
     fn committed_end(&self, index: ZoneIndex) -> Result<u64>;
     /// Returns whether a user or agent may have changed a zone. The position is as in [`ChangeHistory::changes`].
     fn has_view_changes(&self, zone: &[u8; 16], after: u64, first_entry: u64) -> Result<bool>;
+    /// Returns whether `family` has changed a zone after the event `after` while it was offline.
+    fn has_offline_changes(&self, zone: &[u8; 16], after: u64, family: &[String]) -> Result<bool>;
     /// Returns what has changed in a zone from its journal entry `first_entry` on, all of which follow the event `after`:
     /// the changes of `family`, with those that undid its runs, and the changes of all others that are not undone.
     fn changes(&self, zone: &[u8; 16], after: u64, first_entry: u64, family: &[String]) -> Result<(Touched, Touched)>;
@@ -60,8 +62,15 @@ impl ChangeHistory for AuditLog {
 
     fn has_view_changes(&self, zone: &[u8; 16], after: u64, first_entry: u64) -> Result<bool> {
         let is_view = column("principal").ne(Principal::Owner.to_string());
-        let query = Stored::after(after).and_where(changes_of(zone, first_entry).and(is_view)).limit(1).take();
-        Ok(self.db.read()?.row(&query, Stored::parse)?.is_some())
+        self.has_event(after, changes_of(zone, first_entry).and(is_view).or(offline_changes_of(zone)))
+    }
+
+    fn has_offline_changes(&self, zone: &[u8; 16], after: u64, family: &[String]) -> Result<bool> {
+        self.copy_now(ZoneIndex(0))?;
+        self.has_event(
+            after,
+            offline_changes_of(zone).and(column("principal").is_in(family.iter().map(String::as_str))),
+        )
     }
 
     fn changes(&self, zone: &[u8; 16], after: u64, first_entry: u64, family: &[String]) -> Result<(Touched, Touched)> {
@@ -152,6 +161,10 @@ impl ChangeHistory for AuditLog {
 }
 
 impl AuditLog {
+    fn has_event(&self, after: u64, wanted: Expr) -> Result<bool> {
+        Ok(self.db.read()?.row(Stored::after(after).and_where(wanted).limit(1), Stored::parse)?.is_some())
+    }
+
     fn check_complete(&self, after: u64, has_gap: bool) -> Result<()> {
         if has_gap || chain::removed(&mut self.db.read()?)? > after {
             return Err(refused!(
@@ -200,6 +213,10 @@ pub struct LoggedRun<'a> {
     pub family: &'a [String],
     /// Its changes before this entry of the journal have been undone already.
     pub undone_before: u64,
+}
+
+fn offline_changes_of(zone: &[u8; 16]) -> Expr {
+    column("zone").eq(hex(zone)).and(column("detail").eq(OFFLINE))
 }
 
 fn journal_entry(event: Stored) -> JournalEntry {

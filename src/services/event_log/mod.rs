@@ -35,6 +35,9 @@ pub use changes::{ChangeHistory, LoggedRun, undo_detail};
 pub use feed::{Change, Feed, FeedPage};
 pub use read::Selection;
 
+/// The detail of a change that a view has made in a zone that was offline.
+pub const OFFLINE: &str = "offline";
+
 const DEFAULT_RETENTION_SEC: u64 = 90 * 24 * 3600;
 const RETENTION: &str = "log_retention_sec";
 const SPOOL: &str = "log_spool_events";

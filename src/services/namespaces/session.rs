@@ -83,7 +83,7 @@ impl ViewSession {
         let branch = task.as_ref().map_or_else(|| own_run?.branch.as_ref(), |task| task.branch.as_ref());
         let branch = branch.map(|name| service.host.open_branch(name)).transpose()?;
         if let Some(branch) = &branch {
-            tree = tree.with_branch(branch.home, branch.root);
+            tree = tree.with_branch(branch.home, branch.root).with_mount_points()?;
             tree.journal(branch.root.zone())?;
         }
         let unregistered = policy.agents.first().filter(|agent| agent.record.limits.is_none() && task.is_none());
@@ -177,7 +177,7 @@ impl ViewSession {
         fresh.find(|(_, place)| place.id == file).map(|(_, place)| place.clone())
     }
 
-    /// Records an event that no journal sees by itself: an open, or a change in an attached bucket.
+    /// Records an event that no journal sees by itself: an open, or a change in an attached bucket or an offline zone.
     pub fn record(&self, op: &str, place: &Place, target: Option<&Place>, detail: &str) -> Result<()> {
         let entry = self.entry(op, Some(place), detail);
         self.service.log.note(JournalEntry { target: target.map(|target| path_in_zone(target).1), ..entry })

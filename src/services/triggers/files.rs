@@ -13,7 +13,7 @@ use crate::api::triggers::FileEvent;
 use crate::api::{Cause, RawPath};
 use crate::error::{Error, Result};
 use crate::event_log::closes::CLOSE;
-use crate::event_log::{Change, FeedPage};
+use crate::event_log::{Change, FeedPage, OFFLINE};
 use crate::pattern::PathMatcher;
 use crate::scheduler::{JobQueue, NewJob};
 use crate::tree::FileKey;
@@ -35,13 +35,18 @@ pub enum Effect {
     TooDeep,
 }
 
+/// Whether a change was made in the shared files. The merge of a branch, or of offline changes, has events of its own.
+fn is_live(change: &Change) -> bool {
+    change.branch.is_none() && change.detail != OFFLINE
+}
+
 /// Returns what a change counts as among `on`, and for which path.
 fn classify<'a>(change: &'a Change, on: &[FileEvent]) -> Option<(FileEvent, &'a Path)> {
     use FileEvent::*;
     // No close follows the changes of a merge, restore or undo.
     let is_finished = change.facts.cause.is_some();
     let events: &[_] = match change.op.as_str() {
-        _ if change.branch.is_some() => &[],
+        _ if !is_live(change) => &[],
         CLOSE => &[Closed],
         "write" if is_finished => &[Closed],
         "create" | "link" if is_finished => &[Created, Closed],
@@ -93,7 +98,7 @@ impl Watch {
 
     /// Returns the destination of a rename that may have brought files into the watched area.
     fn arrival<'a>(&self, change: &'a Change) -> Option<&'a Path> {
-        let is_rename = change.op == "rename" && change.branch.is_none() && self.on.contains(&FileEvent::Closed);
+        let is_rename = change.op == "rename" && is_live(change) && self.on.contains(&FileEvent::Closed);
         change.target.as_deref().filter(|target| is_rename && self.matcher.may_match_below(target))
     }
 }

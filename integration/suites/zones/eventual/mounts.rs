@@ -1,12 +1,14 @@
-//! Views and further mounts of a member that is offline.
+//! The views, further mounts, clients and runs of a member that is offline.
 
 use std::fs;
 
-use super::fixture::{converge, start};
-use crate::zones::TIMEOUT;
+use super::fixture::{Member, converge, start};
+use crate::zones::{Node, Nodes, TIMEOUT};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
+use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, wait_until};
+use nexus_harness::{ports, status};
 
 pub fn follow_offline_changes(lab: &Lab) -> Check {
     let (nodes, [alice, bob]) = start(lab)?;
@@ -29,7 +31,10 @@ pub fn follow_offline_changes(lab: &Lab) -> Check {
         rustix::fs::openat(&working_directory, "file", flags, rustix::fs::Mode::empty()).is_ok()
     };
     ensure!(reads_file() && fs::read(&in_further)? == b"old\n", "the other mounts lack the file");
-    ensure!(fs::write(in_view.join("new"), "unaudited").is_err(), "a view has changed an offline zone");
+    Tool::shell("echo by-dave >draft && mv draft new").within(&in_view).ok().during("writing through the view")?;
+    let log = command(&["log", "--user", "dave", "--mount"]).arg(mount.point()).ok()?;
+    let is_logged = |op: &&str| log.lines().any(|line| line.contains(op) && line.contains("dir/draft"));
+    ensure!(["create", "write", "rename"].iter().all(is_logged), "the log lacks offline changes:\n{log}");
     fs::write(&in_further, "new content\n").during("writing through a further mount")?;
     ensure!(fs::read(bob.path("granted/dir/file"))? == b"new content\n", "the first mount shows old content");
     ensure!(fs::read(in_view.join("file"))? == b"new content\n", "the view shows old content");
@@ -43,6 +48,72 @@ pub fn follow_offline_changes(lab: &Lab) -> Check {
     bob.reconnect()?;
     converge(&[&alice, &bob])?;
     alice.shows("private/dir/file", "new content\n")?;
-    alice.lacks("private/dir/new")?;
+    alice.shows("private/dir/new", "by-dave\n")?;
+    nodes.finish()
+}
+
+/// The other member of a zone of two goes away, and the first change after that is a remote client's.
+pub fn clients_of_a_hub(lab: &Lab) -> Check {
+    let address = ports::address()?;
+    let hub = Node::customised(lab, "alice", |mount| mount.with_arguments(&["--serve", &address]))?;
+    let mut nodes = Nodes::of(vec![hub, Node::new(lab, "bob")?], &["--mode", "eventual"])?;
+    let [hub, laptop] = [nodes.at(0)?, nodes.at(1)?].map(|node| Member::new(lab, node.zone.clone()));
+    laptop.zone(&["offline"]).ok().during("going offline right after the join")?;
+    laptop.reconnect()?;
+    let scratch = Scratch::new(&lab.scratch, "client")?;
+    let (token, point) = (scratch.path().join("token"), scratch.path().join("mnt"));
+    fs::write(&token, hub.on_mount(&["token", "create", "user:dave", "--mount"]).ok()?)?;
+    hub.on_zone(&["grant", "dave", "editor"]).ok()?;
+    hub.run("echo first >notes")?;
+    converge(&[&hub, &laptop])?;
+    let command = |words: &[&str]| Tool::new(&lab.binary).args(words);
+    command(&["mount", "--server", &address, "--token-file"]).arg(&token).arg(&point).ok()?;
+
+    let appended = nodes.at_mut(1).and_then(Node::stop).and_then(|()| {
+        Tool::shell("echo second >>zone/notes && echo third >>zone/notes").within(&point).ok().during("appending")
+    });
+    command(&["umount"]).arg(&point).ok()?;
+    appended?;
+    hub.shows("notes", "first\nsecond\nthird\n")?;
+    let log = hub.on_mount(&["log", "--user", "dave", "--op", "write", "--mount"]).ok()?;
+    ensure!(log.contains("zone/notes"), "the log lacks the client's changes:\n{log}");
+    nodes.at_mut(1)?.mount.start()?;
+    converge(&[&hub, &laptop])?;
+    laptop.shows("notes", "first\nsecond\nthird\n")?;
+    nodes.finish()
+}
+
+/// A run goes on while its member is offline. `diff`, a trigger and `undo` all account for what it did.
+pub fn run_goes_on(lab: &Lab) -> Check {
+    let (nodes, [alice, bob]) = start(lab)?;
+    bob.run(&format!(
+        "mkdir inbox ../out; echo old >file; {nexus} snapshot create . before
+         {nexus} trigger add arrivals --on closed --path \"$PWD/inbox/*\" --read inbox --write ../out -- true",
+        nexus = lab.binary.display()
+    ))?;
+    converge(&[&alice, &bob])?;
+    bob.run(&format!(
+        "{nexus} run --agent helper --write . -- sh -c \
+             'touch ready; until test -e go; do sleep 0.05; done; echo new >file && echo new >inbox/one' &
+         until test -e ready; do sleep 0.05; done
+         {nexus} zone offline zone --mount ..; touch go; wait $!",
+        nexus = lab.binary.display()
+    ))?;
+    let diff = bob.on_mount(&["diff", "before", "--name-status", "--mount"]).ok()?;
+    ensure!(diff.contains("file") && diff.contains("inbox/one"), "diff lacks offline changes:\n{diff}");
+
+    bob.reconnect()?;
+    alice.shows("inbox/one", "new\n")?;
+    let undone = bob.on_mount(&["undo", "--agent", "helper", "--mount"]).run()?;
+    ensure!(format!("{}{}", undone.out, undone.err).contains("was offline is not undone"), "{undone:?}");
+    // Jobs are added in the order of their events, so a second job for the first file would precede this one's.
+    bob.run("echo new >inbox/two")?;
+    let mut jobs = String::new();
+    wait_until("the second file has its job", TIMEOUT, || {
+        jobs = bob.on_mount(&["job", "ls", "--json", "--mount"]).ok()?;
+        Ok(jobs.contains("inbox/two"))
+    })?;
+    let count = status::parse::<Vec<serde_json::Value>>(&jobs)?.len();
+    ensure!(count == 2, "{count} jobs for two files: {jobs}");
     nodes.finish()
 }

@@ -109,6 +109,9 @@ impl Recorder {
 
     /// Records the closes of those files that no program is writing.
     fn check(&mut self, index: ZoneIndex, zone: &dyn Zone, files: &[File]) -> Result<()> {
+        if let Some(shared) = zone.shared().filter(|_| zone.is_offline()) {
+            return self.drop_offline_writes(zone, &*shared, files);
+        }
         zone.confirm_quorum()?;
         self.log.tree.journal(index)?;
         let (mut named, mut paths) = (Vec::new(), Vec::new());
@@ -144,6 +147,17 @@ impl Recorder {
         }
         if is_urgent && let Err(error) = self.log.copy_now(index) {
             tracing::debug!("closes wait in the spool: {error}");
+        }
+        Ok(())
+    }
+
+    /// Forgets the files that were written offline, because their merge counts as their close.
+    fn drop_offline_writes(&self, local: &dyn Zone, shared: &dyn Zone, files: &[File]) -> Result<()> {
+        for file in files {
+            let mtime = |zone: &dyn Zone| zone.inode(file.id.ino()).map(|inode| inode.map(|inode| inode.mtime));
+            if mtime(local)? != mtime(shared)? {
+                self.unclosed.remove(file);
+            }
         }
         Ok(())
     }

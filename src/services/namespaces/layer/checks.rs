@@ -109,7 +109,7 @@ impl<'a> Checker<'a> {
     /// Looks up a name without keeping a reference, and says whether the view shows it.
     pub fn find(&self, ctx: &RequestContext, dir: &Arc<Place>, name: &[u8]) -> Result<Option<(Place, Attr, bool)>> {
         let (inner, tree) = (&self.fs.inner, self.view.tree());
-        let mut attr = match inner.lookup(ctx, dir.id, name) {
+        let mut attr = match self.fs.lookup_across(ctx, dir.id, name) {
             Err(Error::NotFound) => return Ok(None),
             found => found?,
         };

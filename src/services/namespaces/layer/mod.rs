@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use super::session::ViewSession;
 use super::viewpoint::{Place, Viewpoint};
 use crate::api::Action;
+use crate::event_log::OFFLINE;
 use checks::{Checker, present};
 
 pub struct ViewLayer {
@@ -55,6 +56,7 @@ struct OpenHandle {
     /// The policy's fence at the open.
     fence: u64,
     has_written: bool,
+    has_written_offline: bool,
 }
 
 impl ViewFs {
@@ -67,7 +69,8 @@ impl ViewFs {
         let mut open = self.open.lock();
         let file = open.entry(place.id).or_insert_with(|| OpenFile { place: place.clone(), handles: HashMap::new() });
         file.place = place;
-        file.handles.insert(handle, OpenHandle { fence: view.policy.fence(), has_written: false });
+        file.handles
+            .insert(handle, OpenHandle { fence: view.policy.fence(), has_written: false, has_written_offline: false });
     }
 
     /// Counts a reference to a file of an attached bucket, and remembers its name.
@@ -80,31 +83,63 @@ impl ViewFs {
         }
     }
 
-    /// Records a change in an attached bucket, which has no journal.
-    fn changed(&self, op: &str, place: &Place, target: Option<&Place>) {
-        if is_attached(place.id)
-            && let Err(error) = self.session.record(op, place, target, "")
+    /// Makes a change, and records it if no journal does: in an attached bucket, or in a zone that is offline.
+    fn recorded<T>(
+        &self,
+        op: &str,
+        place: &Place,
+        target: Option<&Place>,
+        change: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
+        let was_offline = self.is_offline(place.id);
+        let result = change()?;
+        // A change that meets a switch may get two events, but never none.
+        let detail = if was_offline || self.is_offline(place.id) { OFFLINE } else { "" };
+        if (is_attached(place.id) || detail == OFFLINE)
+            && let Err(error) = self.session.record(op, place, target, detail)
         {
-            tracing::debug!("cannot record a change in an attached bucket: {error}");
+            tracing::warn!("cannot record a change in an attached bucket or an offline zone: {error}");
         }
+        Ok(result)
+    }
+
+    fn is_offline(&self, file: FileId) -> bool {
+        file.zone() != FileId::ROOT.zone()
+            && !is_attached(file)
+            && self.session.tree.zone(file.zone()).is_ok_and(|zone| zone.is_offline())
     }
 
     /// Checks a change of a file's attributes, and makes it.
     fn change<T>(&self, op: &'static str, file: FileId, change: impl FnOnce() -> Result<T>) -> Result<T> {
         let place = self.check(op)?.file(file, Action::Write)?;
-        change().inspect(|_| self.changed(op, &place, None))
+        self.recorded(op, &place, None, change)
     }
 
-    /// Checks a change of content. Rights are checked each time, so that a revocation stops open descriptors.
-    fn check_write(&self, file: FileId, handle: Handle) -> Result<()> {
+    /// Checks a change of content, and makes it. Rights are checked each time, so that a revocation stops open
+    /// descriptors. Only a handle's first change is recorded, and its first offline.
+    fn change_content<T>(&self, file: FileId, handle: Handle, change: impl FnOnce() -> Result<T>) -> Result<T> {
         let place = self.check("write")?.through(file, handle)?.file(file, Action::Write)?;
-        let mut open = self.open.lock();
-        let state = open.get_mut(&file).and_then(|open| open.handles.get_mut(&handle));
-        if state.is_some_and(|state| !std::mem::replace(&mut state.has_written, true)) {
-            drop(open);
-            self.changed("write", &place, None);
+        let is_offline = self.is_offline(file);
+        let is_covered = |state: &OpenHandle| if is_offline { state.has_written_offline } else { state.has_written };
+        if self.open.lock().get(&file).and_then(|open| open.handles.get(&handle)).is_none_or(is_covered) {
+            return change();
         }
-        Ok(())
+        let result = self.recorded("write", &place, None, change)?;
+        if let Some(state) = self.open.lock().get_mut(&file).and_then(|open| open.handles.get_mut(&handle)) {
+            state.has_written = true;
+            state.has_written_offline |= is_offline;
+        }
+        Ok(result)
+    }
+
+    /// Looks up a name. In a branch, a zone or bucket that covers the live directory covers the branch's too.
+    fn lookup_across(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<Attr> {
+        let (found, tree) = (self.inner.lookup(ctx, dir, name)?, &self.session.tree);
+        let live = tree.live_mount_point(found.node).and_then(|live| tree.fs().parent_and_name(live).ok());
+        let Some((parent, name)) = live else { return Ok(found) };
+        let root = self.inner.lookup(ctx, parent, &name)?;
+        let is_zone = root.node.zone() != parent.zone() && !tree.fs().router().is_view(root.node.zone());
+        Ok(if is_attached(root.node) || is_zone { root } else { found })
     }
 
     fn remove(
@@ -116,7 +151,7 @@ impl ViewFs {
         remove: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         let (place, _) = self.check(op)?.removable(ctx, dir, name)?;
-        remove().inspect(|()| self.changed(op, &place, None))
+        self.recorded(op, &place, None, remove)
     }
 
     /// Returns an entry of a listing as the view shows it, if it does.
@@ -133,7 +168,9 @@ impl ViewFs {
         let is_dir = matches!(entry.kind, FileKind::Directory | FileKind::Mount);
         let is_mount_point =
             || self.inner.cache().peek(entry.node).is_some_and(|inode| inode.flags.has(InodeFlags::MOUNT));
-        if is_dir && (self.session.tree.shown(entry.node) != entry.node || is_mount_point()) {
+        let tree = &self.session.tree;
+        let is_replaced = || tree.shown(entry.node) != entry.node || tree.live_mount_point(entry.node).is_some();
+        if is_dir && (is_replaced() || is_mount_point()) {
             let found = check.find(ctx, dir, &entry.name)?;
             return Ok(found.filter(|(.., is_shown)| *is_shown).map(|_| DirEntry { attr: None, ..entry }));
         }
@@ -165,7 +202,7 @@ impl FileSystem for ViewFs {
             }
             return Ok(shown);
         }
-        let attr = self.inner.lookup(ctx, dir, name)?;
+        let attr = self.lookup_across(ctx, dir, name)?;
         self.note_name(attr.node, dir, name, 1);
         Ok(present(attr, &place))
     }
@@ -224,17 +261,18 @@ impl FileSystem for ViewFs {
             _ => "create",
         };
         let place = self.check(op)?.new_name(dir, name, None, op == "symlink")?;
-        let attr = self.inner.mknod(ctx, dir, name, kind, mode)?;
+        let attr = self.recorded(op, &place, None, || self.inner.mknod(ctx, dir, name, kind, mode))?;
         self.note_name(attr.node, dir, name, 1);
-        self.changed(op, &place, None);
         Ok(attr)
     }
 
     fn link(&self, ctx: &RequestContext, file: FileId, dir: FileId, name: &[u8]) -> Result<Attr> {
         let check = self.check("link")?;
         let source = check.file(file, Action::Read)?;
-        check.carry(&source, &self.inner.getattr(ctx, file, None)?, dir, name)?;
-        self.inner.link(ctx, file, dir, name).inspect(|attr| self.note_name(attr.node, dir, name, 1))
+        let target = check.carry(&source, &self.inner.getattr(ctx, file, None)?, dir, name)?;
+        let attr = self.recorded("link", &target, None, || self.inner.link(ctx, file, dir, name))?;
+        self.note_name(attr.node, dir, name, 1);
+        Ok(attr)
     }
 
     fn unlink(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<()> {
@@ -263,9 +301,8 @@ impl FileSystem for ViewFs {
                 check.carry(place, attr, from.0, from.1)?;
             }
         }
-        self.inner.rename(ctx, from, to, mode, whiteout)?;
+        self.recorded("rename", &source, Some(&target), || self.inner.rename(ctx, from, to, mode, whiteout))?;
         self.note_name(attr.node, to.0, to.1, 0);
-        self.changed("rename", &source, Some(&target));
         Ok(())
     }
 
@@ -276,7 +313,10 @@ impl FileSystem for ViewFs {
             return self.inner.open(ctx, file, flags).inspect(|opened| self.track(&check.view, place, opened.handle));
         }
         let place = check.file(file, if flags.write || flags.truncate { Action::Write } else { Action::Read })?;
-        let opened = self.inner.open(ctx, file, flags)?;
+        let open = || self.inner.open(ctx, file, flags);
+        // In a bucket, truncating is part of the write that follows.
+        let is_change = flags.truncate && !is_attached(file);
+        let opened = if is_change { self.recorded("truncate", &place, None, open)? } else { open()? };
         let access =
             [("read", flags.read), ("write", flags.write)].into_iter().filter_map(|(word, is)| is.then_some(word));
         let recorded = self.session.record("open", &place, None, &access.collect::<Vec<_>>().join(" "));
@@ -295,7 +335,8 @@ impl FileSystem for ViewFs {
     ) -> Result<(Attr, Opened)> {
         let check = self.check("create")?;
         let place = check.new_name(dir, name, None, false)?;
-        let (attr, opened) = match self.inner.create(ctx, dir, name, mode, flags) {
+        let create = || self.inner.create(ctx, dir, name, mode, flags);
+        let (attr, opened) = match self.recorded("create", &place, None, create) {
             // The caller would go on to open a file that it cannot find.
             Err(Error::Exists) if matches!(check.find(ctx, &check.directory(dir)?, name)?, Some((.., false))) => {
                 return Err(check.deny(&place, Error::AccessDenied));
@@ -303,7 +344,6 @@ impl FileSystem for ViewFs {
             created => created?,
         };
         self.note_name(attr.node, dir, name, 1);
-        self.changed("create", &place, None);
         self.track(&check.view, Arc::new(place.of(attr.node)), opened.handle);
         Ok((attr, opened))
     }
@@ -322,8 +362,7 @@ impl FileSystem for ViewFs {
     }
 
     fn write(&self, ctx: &RequestContext, file: FileId, handle: Handle, at: Position, data: &[u8]) -> Result<usize> {
-        self.check_write(file, handle)?;
-        self.inner.write(ctx, file, handle, at, data)
+        self.change_content(file, handle, || self.inner.write(ctx, file, handle, at, data))
     }
 
     fn release(&self, ctx: &RequestContext, file: FileId, handle: Handle) -> Result<()> {
@@ -343,8 +382,7 @@ impl FileSystem for ViewFs {
         op: RangeOp,
         range: (u64, u64),
     ) -> Result<()> {
-        self.check_write(file, handle)?;
-        self.inner.fallocate(ctx, file, handle, op, range)
+        self.change_content(file, handle, || self.inner.fallocate(ctx, file, handle, op, range))
     }
 
     fn seek(&self, ctx: &RequestContext, file: FileId, handle: Handle, offset: u64, what: Seek) -> Result<u64> {
@@ -360,8 +398,7 @@ impl FileSystem for ViewFs {
         len: u64,
     ) -> Result<u64> {
         self.check("read")?.through(from.0, from.1)?;
-        self.check_write(to.0, to.1)?;
-        self.inner.copy_file_range(ctx, from, to, len)
+        self.change_content(to.0, to.1, || self.inner.copy_file_range(ctx, from, to, len))
     }
 
     fn opendir(&self, ctx: &RequestContext, dir: FileId) -> Result<Handle> {

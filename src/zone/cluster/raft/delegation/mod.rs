@@ -490,7 +490,7 @@ impl Shared {
         if !is_any {
             return Step::CommitAfterFlush;
         }
-        // An offline branch cannot take over the change of an author, so it must not be acknowledged early.
+        // A view must find out whether its change ends in an offline branch, which has no journal.
         let is_authored = commands.iter().any(|command| matches!(command, Command::Authored { .. }));
         let needs_quorum = is_authored && self.replica.settings().mode == ZoneMode::Eventual;
         if !is_all

@@ -219,10 +219,9 @@ impl Drop for MergePause<'_> {
     }
 }
 
-/// Whether a local branch can take a command. A branch has no journal, and no change of a view may go unrecorded.
+/// Whether a local branch can take a command. A branch has no journal, so a view records its changes there itself.
 fn changes_files(command: &Command) -> bool {
-    !matches!(command, Command::Authored { .. } | Command::Journal(_))
-        && super::delegation::can_speculate(command.unfenced())
+    !matches!(command, Command::Journal(_)) && super::delegation::can_speculate(command.unfenced())
 }
 
 /// Passes on a command that was in flight when the member went offline.

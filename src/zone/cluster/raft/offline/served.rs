@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nexus_kernel::command::JournalOp;
 use nexus_kernel::model::history_keys::NAME;
 use nexus_kernel::model::{Dentry, Extent, Inode, Usage, ZoneInfo};
 use nexus_kernel::ports::lock_sessions::LockSessions;
@@ -44,14 +45,18 @@ impl Zone for ServedZone {
     fn propose(&self, command: &Command) -> Result<Outcome> {
         let route = &self.0.route;
         let is_local = changes_files(command);
+        let without_zone = || match command {
+            Command::Journal(op) if matches!(**op, JournalOp::Written { .. }) => Ok(Outcome::default()),
+            _ => Err(offline_error()),
+        };
         if self.is_offline() && !is_local {
-            return Err(offline_error());
+            return without_zone();
         }
         self.0.propose_after_writes(command, || {
             route.change(|branch| match branch {
                 None => route.delegate.propose(command),
                 Some(branch) if is_local => branch.propose(command.unfenced()),
-                Some(_) => Err(offline_error()),
+                Some(_) => without_zone(),
             })
         })
     }
