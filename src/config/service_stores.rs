@@ -174,7 +174,7 @@ mod tests {
             ("NEXUS_RECORD_STORE", "mysql://me:secret@db", "expected sqlite, or a URL"),
             ("NEXUS_RECORD_STORE", "host=db password=secret", "expected sqlite, or a URL"),
             ("NEXUS_RECORD_STORE", "postgres://me:a@secret@db", "percent-encoded"),
-            ("NEXUS_RECORD_STORE", "postgres://me:secret@db?sslmode=on", "unknown sslmode"),
+            ("NEXUS_RECORD_STORE", "postgres://me:secret@db?sslmode=on", "unsupported sslmode"),
             ("NEXUS_CACHE_STORE", "memcached://:secret@c", "expected none, memory, or a URL"),
             ("NEXUS_CACHE_STORE", "redis://:secret@c/first", "database number"),
         ] {

@@ -32,7 +32,7 @@ fn a_bad_url_fails_the_mount_without_showing_its_password() {
     let sandbox = Sandbox::new();
     let records = format!("postgres://me:{SECRET}@/nexus?host={}", sandbox.path().display());
     for (flag, url, status, cause) in [
-        ("--record-store", format!("{records}&sslmode=on"), 2, "unknown sslmode"),
+        ("--record-store", format!("{records}&sslmode=on"), 2, "unsupported sslmode"),
         ("--cache-store", records.clone(), 2, "invalid cache store"),
         ("--record-store", format!("{records}&sslrootcert=missing"), 1, "cannot read sslrootcert"),
     ] {
