@@ -1,15 +1,18 @@
 //! Sends the answer to a request as plain JSON where an event stream is not needed. The protocol allows both, and the
 //! official Python client rejects events of more than 1 MiB.
 
+use std::convert::Infallible;
+
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use http::HeaderValue;
 use http::header::CONTENT_TYPE;
+use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::http::Response;
+type Response = http::Response<BoxBody<Bytes, Infallible>>;
 
 /// What tells the server's own requests and notifications from a response.
 #[derive(Deserialize)]

@@ -61,6 +61,10 @@ impl Auth {
         Auth { db, revision, log, limiter: Default::default(), keys: Default::default(), failures: AtomicU64::new(0) }
     }
 
+    pub fn provider_groups(&self) -> oidc_groups::ProviderGroups<'_> {
+        oidc_groups::ProviderGroups(self)
+    }
+
     /// Identifies a caller. `source` says where the attempt comes from. One that fails too often is no longer told why, but
     /// is not locked out: a gateway such as the MCP server presents the tokens of many clients.
     pub fn authenticate(&self, credential: Credential<'_>, source: &str) -> Result<Caller> {

@@ -82,7 +82,7 @@ impl Auth {
         let identity = OidcIdentity { provider: provider.to_owned(), subject: subject.to_owned() };
         let user = users::with_identity(&mut self.db.read()?, &identity)?;
         let user = user.ok_or_else(|| Error::Denied(format!("no user is {subject:?} at {provider}")))?;
-        self.follow_groups(provider, &user, claims).map(|()| user.info.name)
+        self.provider_groups().follow(provider, &user, claims).map(|()| user.info.name)
     }
 
     pub fn providers(&self) -> Result<Vec<OidcProvider>> {

@@ -71,15 +71,18 @@ fn differences(sql: &mut Sql<'_>, mapping: &GroupMapping, user: &User, claims: &
     Ok(groups.into_iter().map(|group| (group.clone(), wanted.contains(&group))).collect())
 }
 
-impl Auth {
+/// The mappings of the providers' groups.
+pub struct ProviderGroups<'a>(pub(super) &'a Auth);
+
+impl ProviderGroups<'_> {
     /// Returns a provider's mapping, after replacing it with `new`.
-    pub fn map_groups(&self, provider: &str, new: Option<&GroupMapping>) -> Result<GroupMapping> {
-        oidc::require_provider(&mut self.db.read()?, provider)?;
+    pub fn mapping(&self, provider: &str, new: Option<&GroupMapping>) -> Result<GroupMapping> {
+        oidc::require_provider(&mut self.0.db.read()?, provider)?;
         if let Some(new) = new {
             if new.claim.is_empty() && !new.groups.is_empty() {
                 return Err(invalid!("a mapping of groups needs the name of a claim"));
             }
-            self.revision.change(|sql| {
+            self.0.revision.change(|sql| {
                 let mut new = new.clone();
                 for group in new.groups.values_mut() {
                     *group = require_group(sql, group)?.id;
@@ -87,19 +90,19 @@ impl Auth {
                 store(sql, provider, &new)
             })?;
         }
-        load(&mut self.db.read()?, provider)
+        load(&mut self.0.db.read()?, provider)
     }
 
     /// Sets the user's memberships in the mapped groups as the claims of a verified token say. Only the newest token that
     /// was seen counts, so that an older one cannot bring a membership back.
-    pub(super) fn follow_groups(&self, provider: &str, user: &User, claims: &Value) -> Result<()> {
-        let mapping = load(&mut self.db.read()?, provider)?;
+    pub(super) fn follow(&self, provider: &str, user: &User, claims: &Value) -> Result<()> {
+        let mapping = load(&mut self.0.db.read()?, provider)?;
         if mapping.groups.is_empty() {
             return Ok(());
         }
         let issued = ["iat", "exp"].iter().find_map(|name| claims.get(name)?.as_f64()).unwrap_or_default() as u64;
         let counter = format!("groups_claimed:{}", user.id);
-        let newest = self.db.read()?.counter(&counter)?.unwrap_or(0);
+        let newest = self.0.db.read()?.counter(&counter)?.unwrap_or(0);
         if issued < newest {
             return Ok(());
         }
@@ -111,17 +114,17 @@ impl Auth {
             let mapping = load(sql, provider)?;
             differences(sql, &mapping, user, claims)
         };
-        if differences(&mut self.db.read()?, &mapping, user, claims)?.is_empty() {
-            return if issued > newest { self.db.transact(update).map(drop) } else { Ok(()) };
+        if differences(&mut self.0.db.read()?, &mapping, user, claims)?.is_empty() {
+            return if issued > newest { self.0.db.transact(update).map(drop) } else { Ok(()) };
         }
-        let changed = self.revision.change(|sql| {
+        let changed = self.0.revision.change(|sql| {
             let changed = update(sql)?;
             changed.iter().try_for_each(|(group, joins)| set_member(sql, group, user, *joins)).map(|()| changed)
         })?;
         for (group, joins) in changed {
             let change = if joins { "joins" } else { "leaves" };
             let detail = format!("{change} group:{group}, as the token of {provider} says");
-            self.log.note_action(&format!("user:{}", user.info.name), "admin", detail);
+            self.0.log.note_action(&format!("user:{}", user.info.name), "admin", detail);
         }
         Ok(())
     }

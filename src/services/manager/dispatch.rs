@@ -159,7 +159,9 @@ impl Services {
             }
             Request::AddProvider { provider } => auth.add_provider(provider).map(done),
             Request::RemoveProvider { name } => auth.remove_provider(name).map(done),
-            Request::MapGroups { provider, new } => auth.map_groups(provider, new.as_ref()).map(Response::GroupMapping),
+            Request::MapGroups { provider, new } => {
+                auth.provider_groups().mapping(provider, new.as_ref()).map(Response::GroupMapping)
+            }
             Request::ListProviders => auth.providers().map(Response::Providers),
 
             Request::Grant { user, relation, path, condition } => {
