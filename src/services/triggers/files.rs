@@ -127,6 +127,13 @@ impl Triggers {
                 _ => 0,
             };
             let settled_ns = change.time_ns.saturating_add(settle_sec as i64 * NANOS);
+            // A temporary name that is gone already must not hold up the events after it.
+            if let Some((FileEvent::Closed, path)) = direct
+                && settle_sec > 0
+                && is_superseded(change, path, later, settled_ns)
+            {
+                continue;
+            }
             // An event from the far future, after the clock was set back, must not hold up the rest.
             let is_waiting =
                 settle_sec > 0 && (change.time_ns - LOG_DELAY_NS..settled_ns + LOG_DELAY_NS).contains(&now_ns());
