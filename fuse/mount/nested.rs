@@ -118,6 +118,10 @@ impl Mounts for NestedMounts {
         self.set.locations().into_iter().chain(self.standalone.clone()).collect()
     }
 
+    fn has_runs(&self) -> bool {
+        self.set.has_runs()
+    }
+
     fn is_in_use(&self, zone: ZoneIndex) -> bool {
         self.set.is_in_use(zone)
     }

@@ -80,6 +80,11 @@ pub trait Mounts: Send + Sync {
         vec![self.exports().root_location()]
     }
 
+    /// Whether a command is running under `nexus-fuse run`.
+    fn has_runs(&self) -> bool {
+        false
+    }
+
     /// Whether programs use a zone or attached bucket through a mount table.
     fn is_in_use(&self, zone: ZoneIndex) -> bool {
         self.exports().is_in_use(zone, || false)

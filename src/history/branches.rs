@@ -110,7 +110,8 @@ impl SnapshotManager {
             (Some(from), _) => {
                 let (timeline, snapshot) = catalog.find_snapshot(from)?;
                 let home = timeline.find_home(snapshot.home, &snapshot.path).map_err(failed)?;
-                if dir.is_some() && dir != home.map(|home| FileId::new(timeline.index, home)) {
+                let is_elsewhere = dir.is_some() && dir != home.map(|home| FileId::new(timeline.index, home));
+                if is_elsewhere && !timeline.is_shared_since(&snapshot).map_err(failed)? {
                     return Err(Error::setting(subject("snapshot", &from.name), "it was taken of another directory"));
                 }
                 Ok((timeline, Some(snapshot)))

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use nexus_errors::error;
 use nexus_kernel::command::HistoryOp;
 use nexus_kernel::fs::{SnapshotZone, finish_interrupted_patches};
-use nexus_kernel::model::{Branch, BranchParent, BranchRole, FileKind, NameIndex, Snapshot};
+use nexus_kernel::model::{Branch, BranchParent, BranchRole, FileKind, InodeFlags, NameIndex, Snapshot};
 use nexus_kernel::ports::subtree_locks::Access;
 use nexus_kernel::query::history::{self, read};
 use nexus_kernel::router::View;
@@ -69,6 +69,21 @@ impl Timeline {
             }
         }
         Ok(Some(dir))
+    }
+
+    /// Returns whether the directory of a snapshot has become a zone since, or part of one.
+    pub fn is_shared_since(&self, snapshot: &Snapshot) -> KernelResult<bool> {
+        if let Some(home) = self.zone.inode(snapshot.home)?.filter(|inode| inode.nlink > 0) {
+            return Ok(home.flags.has(InodeFlags::MOUNT));
+        }
+        let mut dir = self.top;
+        for name in components(&snapshot.path) {
+            match self.zone.lookup(dir, Name::new(name)?)? {
+                Some((_, entry)) if entry.kind == FileKind::Directory => dir = entry.ino,
+                other => return Ok(other.is_some_and(|(_, entry)| entry.kind == FileKind::Mount)),
+            }
+        }
+        Ok(false)
     }
 }
 
@@ -369,6 +384,11 @@ impl Catalog {
             (None, _) => error!(NotFound, "there is none of that name").hint("`nexus-fuse snapshot ls` lists them"),
         };
         Err(Error::refused(subject("snapshot", name), problem))
+    }
+
+    /// See [`FrontEnd::has_runs`].
+    pub fn has_runs(&self) -> bool {
+        self.front_end().has_runs()
     }
 
     /// Describes the directory `home`, which was once at `path`.

@@ -112,6 +112,11 @@ pub trait FrontEnd: Send + Sync {
         Vec::new()
     }
 
+    /// Returns whether a command is running under `nexus-fuse run`.
+    fn has_runs(&self) -> bool {
+        false
+    }
+
     /// Returns the directories that are covered by an attached bucket that is not read-only.
     fn writable_buckets(&self) -> Vec<FileId> {
         Vec::new()

@@ -65,6 +65,10 @@ impl FrontEnd for WeakServed {
         open_files::all().into_iter().filter_map(|file| served.file_on(file.device, file.inode)).collect()
     }
 
+    fn has_runs(&self) -> bool {
+        self.0.upgrade().is_some_and(|served| served.mounts.has_runs())
+    }
+
     fn writable_buckets(&self) -> Vec<FileId> {
         self.0.upgrade().map(|served| served.attachments.covered_writable()).unwrap_or_default()
     }

@@ -33,7 +33,8 @@ impl SnapshotChecks<'_> {
         Ok(())
     }
 
-    /// Fails if `dir` or a directory below it has snapshots, a schedule or branches. A new zone starts without history.
+    /// Fails if `dir` or a directory below it has a schedule, branches, or a run that may be in progress. A new zone starts
+    /// without history: snapshots stay in the enclosing one, where they can still be read.
     pub fn check_shareable(&self, dir: FileId) -> Result<()> {
         let (catalog, failed) = (self.catalog, |error| self.catalog.error("list the directory's snapshots", error));
         let timeline = catalog.timeline_of(dir)?;
@@ -51,11 +52,14 @@ impl SnapshotChecks<'_> {
             let own = records.iter().filter(|record| (record.role, record.parent, record.base.id) == base);
             let (own, name): (Vec<_>, _) = (own.map(describe).collect(), printable(&snapshot.name));
             match snapshot.kind {
-                // A merge took it unasked, and it goes by itself.
-                SnapshotKind::BeforeRestore if snapshot.expires.is_some() => {}
-                SnapshotKind::Internal if !own.is_empty() => {}
-                SnapshotKind::Internal => found.push(format!("another member's branch (snapshot \"{name}\")")),
-                _ => found.push(format!("snapshot \"{name}\"")),
+                SnapshotKind::Internal if own.is_empty() => {
+                    found.push(format!("another member's branch (snapshot \"{name}\")"));
+                }
+                // This node does not know of the runs of other members.
+                SnapshotKind::Run if timeline.zone.is_replicated() || catalog.has_runs() => {
+                    found.push(format!("snapshot \"{name}\" of a run that may be in progress"));
+                }
+                _ => {}
             }
             found.extend(own);
         }
@@ -68,7 +72,7 @@ impl SnapshotChecks<'_> {
         if found.is_empty() {
             return Ok(());
         }
-        let problem = error!(Busy, "its snapshots and branches cannot move into a zone")
+        let problem = error!(Busy, "its schedules, branches and runs cannot move into a zone")
             .hint(format!("first remove {} (see `nexus-fuse snapshot ls` and `nexus-fuse branch ls`)", listed(found)));
         Err(Error::refused("the directory", problem))
     }

@@ -25,7 +25,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("snapshots keep the content of a removed member", content::adopted),
         Case::new("snapshots and branches stay usable without a quorum", content::without_quorum),
         Case::new("snapshots wait until all members support them", refusals::older_builds),
-        Case::new("snapshots and branches block a share or leave that would strand them", refusals::stranded),
+        Case::new("a share keeps snapshots readable, and branches block a share or leave", refusals::stranded),
     ]
 }
 

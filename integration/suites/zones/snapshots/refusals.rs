@@ -4,7 +4,7 @@ use std::fs;
 
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
-use nexus_harness::tool::wait_until;
+use nexus_harness::tool::{Tool, wait_until};
 
 use crate::zones::{Node, Nodes, TIMEOUT, expect};
 
@@ -40,9 +40,9 @@ pub fn stranded(lab: &Lab) -> Check {
     fs::create_dir_all(a.path("sub/empty"))?;
     fs::write(a.path("sub/file"), "saved")?;
     a.ok("snapshot create zone/sub below")?;
+    a.ok("snapshot create zone whole")?;
     a.ok("branch create zone try")?;
-    a.refuses("share zone", "snapshot \"below\", branch \"try\"")?;
-    a.ok("snapshot rm below")?;
+    a.refuses("share zone", "first remove branch \"try\"")?;
     a.ok("branch rm try")?;
     a.ok("snapshot create . above")?;
     let nodes = Nodes::of(vec![a, b], &[])?;
@@ -54,6 +54,16 @@ pub fn stranded(lab: &Lab) -> Check {
     ensure!(!a.mount.point().join("added").exists(), "nothing was restored");
     expect(&a.mount.point().join(".snapshots/above/zone/sub/file"), b"saved")?;
     expect(&a.path("sub/file"), b"changed")?;
+    // One from inside stays readable here, and reaches no other member.
+    expect(&a.branch("--from below zone/sub", "old")?.path("file"), b"saved")?;
+    a.ok("branch rm old")?;
+    for line in ["diff below", "snapshot restore below", "snapshot restore whole", "diff whole"] {
+        a.refuses(line, "has become a zone since the snapshot")?;
+    }
+    b.refuses("export below --file ../below.tar", "below")?;
+    a.ok("export whole --file ../whole.tar")?;
+    let saved = Tool::shell("tar -xOf ../whole.tar --wildcards '*sub/file'").within(a.mount.point()).ok()?;
+    ensure!(saved == "saved", "the exported snapshot has {saved:?}");
 
     let branch = b.branch("zone/sub", "private")?;
     a.refuses("share zone/sub", "another member's branch")?;

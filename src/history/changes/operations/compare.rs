@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
+use nexus_errors::error;
 use nexus_kernel::model::{BranchRole, Snapshot};
 use nexus_kernel::query::history::{all_branches, changed_inodes, read};
 use nexus_kernel::{Ino, Result as KernelResult, Zone};
 use nexus_zone::overlay_inodes;
 
-use super::attempt::{Attempt, make_current};
+use super::attempt::{Attempt, Failure, make_current};
 use super::fork::Fork;
 use crate::catalog::Timeline;
 use crate::changes::delta::{Delta, Purpose};
@@ -60,6 +61,16 @@ impl Comparison {
         let delta = Delta::new(&old, &new, self.changed.iter().copied(), Purpose::Compare)?;
         Ok(job_conflicts::below_mount_points(&delta, &self.mount_points))
     }
+}
+
+/// Fails if a snapshot's directory is in another zone now, with which it can be neither compared nor restored.
+pub(super) fn check_not_shared(timeline: &Timeline, snapshot: &Snapshot) -> Attempt<()> {
+    if timeline.is_shared_since(snapshot)? {
+        let problem = error!(InvalidState, "the directory has become a zone since the snapshot")
+            .hint("read the snapshot with `nexus-fuse export` or `nexus-fuse branch create --from`");
+        return Err(Failure::Obstacle(problem));
+    }
+    Ok(())
 }
 
 impl SnapshotManager {
@@ -168,6 +179,7 @@ impl SnapshotManager {
     pub(crate) fn compare_with_live(&self, timeline: &Timeline, snapshot: &Snapshot) -> Attempt<Comparison> {
         self.catalog.write_back(timeline)?;
         make_current(timeline, false)?;
+        check_not_shared(timeline, snapshot)?;
         self.catalog.require_index(timeline)?;
         let old = self.snapshot_view(timeline, snapshot)?;
         let Some(home) = timeline.find_home(snapshot.home, &snapshot.path)? else {

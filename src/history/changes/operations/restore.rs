@@ -10,6 +10,7 @@ use nexus_kernel::model::Snapshot;
 
 use super::apply::{Before, apply_with_snapshot, check_mount_points};
 use super::attempt::{Attempt, make_current};
+use super::compare::check_not_shared;
 use crate::catalog::Timeline;
 use crate::changes::delta::{Change, Delta, Purpose};
 use crate::changes::path;
@@ -67,6 +68,7 @@ impl SnapshotManager {
     fn try_restore(&self, selector: &Selector, filter: &PathFilter) -> Attempt<RestoreReport> {
         let (timeline, snapshot) = self.catalog.find_snapshot(selector)?;
         make_current(&timeline, true)?;
+        check_not_shared(&timeline, &snapshot)?;
         if timeline.find_home(snapshot.home, &snapshot.path)? != Some(snapshot.home) {
             // A bad path must be refused before the directory is created again.
             self.compare_with_live(&timeline, &snapshot)?.trees(filter)?;
