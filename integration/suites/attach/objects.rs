@@ -73,8 +73,9 @@ os.close(f)
     bench.mount.program().arg("detach").arg(bench.mounted("")).ok()?;
     expect(&bench.in_bucket("final"), b"half and rest")?;
     bench.attach("bucket/shared", &[]).ok()?;
+    let before = attachment_number(&bench, "/store/puts")?;
     Tool::shell("echo copied > ../source; cp ../source copy").within(bench.mounted("")).ok()?;
-    let puts = attachment_number(&bench, "/store/puts")?;
+    let puts = attachment_number(&bench, "/store/puts")? - before;
     ensure!(puts == 1, "cp uploaded {puts} times instead of once");
     bench.finish()
 }

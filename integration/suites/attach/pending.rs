@@ -93,11 +93,12 @@ fn beside(lab: &Lab) -> Check {
     let shell = |line: &str| Tool::shell(line).within(bench.mounted("")).ok();
 
     limit("200K")?;
+    let before = attachment_number(&bench, "/store/puts")?;
     let took = std::thread::scope(|scope| -> Check<_> {
         // Write from a separate process: this one's children would also close the file.
         let write = Tool::python("with open('large', 'wb') as f: f.write(bytes(6 << 20))").within(bench.mounted(""));
         let writer = scope.spawn(|| write.ok());
-        wait_until("the upload has begun", TIMEOUT, || Ok(attachment_number(&bench, "/store/puts")? == 1))?;
+        wait_until("the upload has begun", TIMEOUT, || Ok(attachment_number(&bench, "/store/puts")? > before))?;
         let start_time = Instant::now();
         shell("head -c 1 large; mv first second; cat second; echo x > third; rm third")?;
         let took = start_time.elapsed();
