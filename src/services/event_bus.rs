@@ -13,6 +13,8 @@ use crate::host::Host;
 use crate::registry::{Context, Service, Trouble, TroubleKind};
 use crate::util::{Stop, Worker};
 
+/// How often the cache store is tested.
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 const CHANNEL: &str = "nexus:changes";
 /// How long the listener waits for a message before it checks whether to stop.
 const POLL: Duration = Duration::from_millis(100);
@@ -43,7 +45,7 @@ struct Counts {
     jobs: AtomicU64,
     waiting: Mutex<()>,
     changed: Condvar,
-    /// Why the last attempt to subscribe failed.
+    /// Why the last attempt to reach the cache store failed.
     failure: Mutex<Option<nexus_kernel::Error>>,
 }
 
@@ -99,7 +101,14 @@ impl EventBus {
 
 fn listen(cache: &dyn CacheStore, counts: &Counts, stop: &Stop) {
     let receive = |messages: Receiver<Message>| {
+        let mut probed = Instant::now();
         while !stop.is_due() {
+            // A subscription reconnects by itself, and so does not tell of an outage.
+            if probed.elapsed() >= PROBE_INTERVAL {
+                let failure = cache.get(CHANNEL.as_bytes()).err();
+                *counts.failure.lock() = failure;
+                probed = Instant::now();
+            }
             let topic = match messages.recv_timeout(POLL) {
                 Ok(message) if *message == [Topic::Log as u8] => Topic::Log,
                 Ok(message) if *message == [Topic::Jobs as u8] => Topic::Jobs,
