@@ -95,7 +95,7 @@ kinds! {
     CacheStoreUnreachable = "cache_store_unreachable",
     /// The record store takes no events.
     AuditLogStuck = "audit_log_stuck",
-    /// Jobs have used up their retries.
+    /// Jobs have used up their retries in the last day.
     JobsDead = "jobs_dead",
     /// Triggers cannot submit their jobs.
     TriggersWaiting = "triggers_waiting",

@@ -65,6 +65,7 @@ struct Counts {
     /// Counted every few seconds, and raised by this node's submissions in between.
     queued: AtomicU64,
     dead: AtomicU64,
+    recently_dead: AtomicU64,
     succeeded: AtomicU64,
     failed: AtomicU64,
     leases_lost: AtomicU64,
@@ -123,8 +124,9 @@ impl Service for Scheduler {
     }
 
     fn troubles(&self) -> Vec<Trouble> {
-        let dead = self.counts.dead.load(Ordering::Relaxed);
-        let message = format!("jobs have used up their retries ({dead}): see `nexus-fuse job ls --state dead`");
+        let dead = self.counts.recently_dead.load(Ordering::Relaxed);
+        let message =
+            format!("jobs have used up their retries in the last day ({dead}): see `nexus-fuse job ls --state dead`");
         (dead > 0)
             .then(|| Trouble::new(TroubleKind::JobsDead, message))
             .into_iter()

@@ -108,6 +108,12 @@ pub fn count(sql: &mut Sql<'_>, state: JobState) -> Result<u64> {
     Ok(sql.row(select("jobs", &[]).expr(column("id").count()).and_where(in_state(state)), Fields::count)?.unwrap_or(0))
 }
 
+/// Counts the jobs that have died since a time.
+pub fn count_dead_since(sql: &mut Sql<'_>, since_ms: i64) -> Result<u64> {
+    let is_recent = in_state(JobState::Dead).and(column("due_ms").gte(since_ms));
+    Ok(sql.row(select("jobs", &[]).expr(column("id").count()).and_where(is_recent), Fields::count)?.unwrap_or(0))
+}
+
 /// Returns the first job of each lane, by skipping from one lane to the next in the index.
 pub fn heads(sql: &mut Sql<'_>) -> Result<Vec<Head>> {
     let mut heads = Vec::<Head>::new();

@@ -20,6 +20,8 @@ use crate::util::{Stop, Worker, now_ms};
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(200);
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(500);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
+/// How long `status` warns of a dead job.
+const DEAD_WARNING_MS: i64 = 24 * 3600 * 1000;
 
 /// Logs an error. The work is tried again shortly, and `status` reports a record store that is away.
 fn note(action: &str, result: Result<()>) {
@@ -136,6 +138,8 @@ impl Scheduler {
         let mut sql = self.parts.db.read()?;
         self.counts.queued.store(store::count(&mut sql, JobState::Queued)?, Ordering::Relaxed);
         self.counts.dead.store(store::count(&mut sql, JobState::Dead)?, Ordering::Relaxed);
+        let recently_dead = store::count_dead_since(&mut sql, now_ms() - DEAD_WARNING_MS)?;
+        self.counts.recently_dead.store(recently_dead, Ordering::Relaxed);
         let before_ms = now_ms().saturating_sub_unsigned(self.settings()?.retention_sec.saturating_mul(1000));
         while !stop.is_due() {
             let (old, mut marks) =

@@ -209,7 +209,7 @@ fn remedy(kind: ConditionKind) -> (&'static str, &'static str) {
             ("services", "start the server, and check its address and credentials; Nexus reconnects by itself")
         }
         AuditLogStuck => ("services", "fix what the database reports; the events in the spool are then copied"),
-        JobsDead => ("services", "read `nexus-fuse job show`, then retry or remove them"),
+        JobsDead => ("services", "read `nexus-fuse job show`, then `nexus-fuse job retry` those that still matter"),
         TriggersWaiting => ("services", "fix what `nexus-fuse trigger ls` names; they then catch up"),
         IndexStalled => ("services", "fix what `nexus-fuse index ls` names, then run `nexus-fuse index wait`"),
         ServiceFailing => ("services", "read the daemon's log, then load the service again"),
