@@ -295,7 +295,7 @@ fn members(lab: &Lab, options: &str) -> Check {
 
 fn finished(lab: &Lab) -> Check {
     let volume = Volume::new(lab)?;
-    volume.root.sh("mkdir -p inbox/slow outside/batch/deep; touch outside/batch/{old,deep/older,skip.tmp}")?;
+    volume.root.sh("mkdir -p inbox/slow/first outside/batch/deep; touch outside/batch/{old,deep/older,skip.tmp}")?;
     volume.all(&[
         PAUSE,
         "trigger add prompt --on closed --path inbox --exclude *.tmp --exclude slow -- true",
@@ -303,11 +303,15 @@ fn finished(lab: &Lab) -> Check {
     ])?;
     volume.refuses("trigger add bad --on closed --path inbox --exclude [ -- true", "invalid pattern")?;
     // The pause lets each close be recorded, as a slow network would.
-    volume.root.sh("cd inbox; echo 1 | tee .copy.Ab12Cd .hidden part.tmp slow/grows slow/goes; sleep 0.3
-        mv .copy.Ab12Cd copy; echo 2 >>slow/grows; rm slow/goes
-        mv ../outside/batch .; mv batch renamed; echo later >renamed/later")?;
+    volume.root.sh(
+        "cd inbox; echo 1 | tee .copy.Ab12Cd .hidden part.tmp slow/grows slow/goes slow/first/moves; sleep 0.3
+        mv slow/first slow/second; mv .copy.Ab12Cd copy; echo 2 >>slow/grows; rm slow/goes
+        mv ../outside/batch .; mv batch renamed; echo later >renamed/later",
+    )?;
     fired(&volume, "prompt", "copy .hidden old older later")?;
-    fired(&volume, "patient", "grows")?;
+    fired(&volume, "patient", "grows moves")?;
+    let paths = values(&volume, "patient", "event.path")?;
+    ensure!(paths.iter().any(|path| path.ends_with("slow/second/moves")), "the jobs have the paths {paths:?}");
     volume.root.sh("mv inbox/renamed inbox/again; echo end >inbox/end")?;
     fired(&volume, "prompt", "copy .hidden old older later end")?;
     volume.finish()

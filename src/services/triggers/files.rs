@@ -6,7 +6,7 @@ use globset::GlobSet;
 use nexus_kernel::model::FileKind;
 
 use super::Triggers;
-use super::filter::{FileFilter, MIN_SETTLE_SEC, is_superseded};
+use super::filter::{FileFilter, MIN_SETTLE_SEC, follow_directories, is_superseded};
 use super::moved::{arrivals, moved_dir};
 use super::store::Trigger;
 use crate::api::triggers::FileEvent;
@@ -147,6 +147,10 @@ impl Triggers {
             }
             let mut matches =
                 Vec::from_iter(direct.and_then(|(event, path)| self.direct_match(trigger, change, event, path)));
+            if settle_sec > 0 && moved.is_none() {
+                matches.iter_mut().for_each(|one| one.path = follow_directories(one.path.clone(), later, settled_ns));
+                matches.retain(|one| watch.matches(&one.path));
+            }
             if let Some((target, dir)) = moved {
                 let Some(files) = arrivals(&parts.tree, change, &dir)? else {
                     found.push((change.seq, Effect::Gap));

@@ -1,6 +1,6 @@
 //! [`FileFilter`]: which files a trigger excludes, and how long it waits to see whether a file is finished.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
 use serde::{Deserialize, Serialize};
@@ -24,10 +24,11 @@ pub struct FileFilter {
 
 impl FileFilter {
     pub fn new(options: &TriggerOptions) -> Result<FileFilter> {
-        if options.settle_sec > MAX_SETTLE_SEC || options.exclude.concat().len() > MAX_EXCLUDE_BYTES {
-            return Err(invalid!(
-                "a trigger can settle for an hour, and exclude patterns of {MAX_EXCLUDE_BYTES} bytes"
-            ));
+        if options.settle_sec > MAX_SETTLE_SEC {
+            return Err(invalid!("a trigger can settle for at most an hour"));
+        }
+        if options.exclude.concat().len() > MAX_EXCLUDE_BYTES {
+            return Err(invalid!("the patterns to exclude can have at most {MAX_EXCLUDE_BYTES} bytes"));
         }
         let filter = FileFilter { exclude: options.exclude.clone(), settle_sec: options.settle_sec };
         filter.excluded().map(|_| filter)
@@ -55,6 +56,17 @@ impl FileFilter {
         let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
         self.settle_sec.max(if is_hidden { MIN_SETTLE_SEC } else { 0 })
     }
+}
+
+/// Returns where the `later` events, up to `until_ns`, leave the file at `path` by renaming directories above it.
+pub(super) fn follow_directories(mut path: PathBuf, later: &[Change], until_ns: i64) -> PathBuf {
+    for next in later.iter().filter(|next| next.op == "rename" && next.branch.is_none() && next.time_ns <= until_ns) {
+        let rest = path.strip_prefix(&next.path).ok().filter(|rest| !rest.as_os_str().is_empty());
+        if let Some(moved) = next.target.as_ref().zip(rest).map(|(target, rest)| target.join(rest)) {
+            path = moved;
+        }
+    }
+    path
 }
 
 /// Whether one of the `later` events, up to `until_ns`, changes the file that was closed at `path` or takes that name.
