@@ -100,6 +100,8 @@ pub fn run(args: &ShareArgs) -> CommandResult {
         None if mode == ZoneMode::default() => calls::share(inode, name.clone(), ttl_sec, args.replicas, args.open),
         ids => calls::share_with(inode, name.clone(), ttl_sec, args.replicas, args.open, mode, ids),
     };
+    let snapshots = volume.call(calls::list_snapshots(None, false)).unwrap_or_default();
+    let has_snapshots = snapshots.iter().any(|snapshot| snapshot.of.directory.0.starts_with(&path));
     progress.set_phase(&format!("moving the files into zone {name}"));
     let invite = volume.call(call)?;
     drop(progress);
@@ -107,6 +109,12 @@ pub fn run(args: &ShareArgs) -> CommandResult {
     let parsed = Invite::parse_any_age(&invite).ok();
     let expires = parsed.as_ref().and_then(|parsed| i64::try_from(parsed.expires_s).ok());
     let ids = parsed.and_then(|parsed| ids_of(&volume, &parsed.zone.to_string()));
+    if has_snapshots {
+        warn(
+            "its earlier snapshots stay on this machine. They cannot be restored or undone any more: read them with \
+             `nexus-fuse branch create --from`",
+        );
+    }
     if volume.status(Duration::from_secs(30)).is_ok_and(|status| status.backup.is_some()) {
         warn(&format!(
             "{} is no longer in the volume's backup, so `restore` cannot bring it back. Have another machine join, or \

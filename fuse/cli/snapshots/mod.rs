@@ -165,7 +165,10 @@ pub fn warn_of_left_out(ChangeReport { left_out, notes, .. }: &ChangeReport) {
     if !left_out.is_empty() {
         let total = left_out.len() as u64;
         let named = first_paths(left_out, total);
-        warn(&format!("left out {}: {named} (--all includes .git and ignored files)", count(total, "path")));
+        warn(&format!(
+            "left out {}: {named} (--all includes .git and ignored files, but no zones or buckets)",
+            count(total, "path")
+        ));
     }
 }
 

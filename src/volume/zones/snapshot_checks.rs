@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 
 use nexus_errors::error;
 use nexus_history::catalog::Catalog;
@@ -46,6 +47,12 @@ impl SnapshotChecks<'_> {
         let (mut found, records) = (Vec::new(), catalog.records()?);
         for snapshot in read(&*timeline.zone, all_snapshots).map_err(failed)? {
             if !is_within(snapshot.home, &snapshot.path).map_err(failed)? {
+                let place = catalog.place(&timeline, snapshot.home, &snapshot.path).map_err(failed)?;
+                let is_above = Path::new(OsStr::from_bytes(&top)).starts_with(place.path);
+                if is_above && snapshot.kind == SnapshotKind::Run && catalog.has_runs() {
+                    let problem = error!(Busy, "a run that may change it is in progress").hint("wait for its end");
+                    return Err(Error::refused("the directory", problem));
+                }
                 continue;
             }
             let base = (BranchRole::Working, timeline.id, snapshot.point.id);

@@ -186,11 +186,13 @@ fn find_snapshot(session: &Session, name: &str) -> CodedResult<Option<(FileId, O
     match places.as_slice() {
         [] => Ok(None),
         [DirectoryStatus { in_branch: Some(_), .. }] => refuse("it is in a branch; use tar on the branch's mount"),
-        [DirectoryStatus { directory_deleted: true, .. }] => {
-            refuse("its directory was removed; create that again, or unmount the volume")
-        }
+        [DirectoryStatus { directory_deleted: true, .. }] => refuse(
+            "its directory was removed or shared; export a branch of it (`branch create --from`), or unmount the volume",
+        ),
         [DirectoryStatus { directory, .. }] if directory.0.is_absolute() => {
-            find_directory(session, &directory.0.join(SNAPSHOTS_DIR).join(name)).map(Some)
+            let hint = "if the directory was shared since, export a branch of the snapshot (`branch create --from`)";
+            let found = find_directory(session, &directory.0.join(SNAPSHOTS_DIR).join(name));
+            found.map(Some).map_err(|error| error.hint(hint))
         }
         _ => refuse("write it as DIR/.snapshots/NAME"),
     }

@@ -4,7 +4,7 @@ use std::fs;
 
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
-use nexus_harness::tool::{Tool, wait_until};
+use nexus_harness::tool::wait_until;
 
 use crate::zones::{Node, Nodes, TIMEOUT, expect};
 
@@ -60,10 +60,12 @@ pub fn stranded(lab: &Lab) -> Check {
     for line in ["diff below", "snapshot restore below", "snapshot restore whole", "diff whole"] {
         a.refuses(line, "has become a zone since the snapshot")?;
     }
-    b.refuses("export below --file ../below.tar", "below")?;
-    a.ok("export whole --file ../whole.tar")?;
-    let saved = Tool::shell("tar -xOf ../whole.tar --wildcards '*sub/file'").within(a.mount.point()).ok()?;
-    ensure!(saved == "saved", "the exported snapshot has {saved:?}");
+    ensure!(!b.ok("snapshot ls")?.contains("below"), "a snapshot has reached another member");
+    let old = a.branch("--from whole zone", "edited")?;
+    fs::write(old.path("new"), "work")?;
+    a.refuses("merge edited", "has become a zone")?;
+    a.refuses("branch rm edited --if-merged", "new")?;
+    a.ok("branch rm edited")?;
 
     let branch = b.branch("zone/sub", "private")?;
     a.refuses("share zone/sub", "another member's branch")?;
@@ -77,4 +79,29 @@ pub fn stranded(lab: &Lab) -> Check {
     b.ok("zone leave zone")?;
     a.ok("share zone/sub")?;
     nodes.finish()
+}
+
+/// A directory is shared after a branch and a run of its parent have changed it.
+pub fn covered_work(lab: &Lab) -> Check {
+    let node = Node::new(lab, "alice")?;
+    let top = node.mount.point().join("top");
+    fs::create_dir_all(top.join("dir"))?;
+    fs::write(top.join("dir/file"), "old")?;
+    let branch = node.branch("top", "work")?;
+    fs::write(branch.path("dir/file"), "work")?;
+    node.ok("run --agent wide --write top -- touch top/dir/by-agent top/outside")?;
+    node.ok("run --agent narrow --write top/dir -- touch top/dir/narrow")?;
+    let shared = node.command("share top/dir").run()?;
+    ensure!(shared.code == 0 && shared.err.contains("earlier snapshots stay"), "{shared:?}");
+
+    let merged = node.command("merge work").run()?;
+    ensure!(merged.err.contains("cannot be merged: copy them out"), "{merged:?}");
+    node.refuses("branch rm work --if-merged", "dir/file")?;
+    node.ok("branch rm work")?;
+    for agent in ["wide", "narrow"] {
+        let undone = node.command(&format!("undo --agent {agent}")).run()?;
+        ensure!(format!("{}{}", undone.out, undone.err).contains("cannot be undone"), "{undone:?}");
+    }
+    ensure!(!top.join("outside").exists() && top.join("dir/by-agent").exists(), "undo has changed the wrong files");
+    Nodes(vec![node]).finish()
 }

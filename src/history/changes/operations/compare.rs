@@ -49,6 +49,10 @@ impl Comparison {
         Ok((Tree::new(self.old.clone(), filter.clone())?, Tree::new(self.new.clone(), filter)?))
     }
 
+    pub(super) fn is_mount_point(&self, path: &Path) -> bool {
+        self.mount_points.iter().any(|point| point == path.as_os_str().as_encoded_bytes())
+    }
+
     /// Returns the differences at and below the mount points, as conflicts.
     pub(super) fn covered_changes(&self) -> Attempt<Vec<Conflict>> {
         if self.mount_points.is_empty() {
@@ -67,7 +71,7 @@ impl Comparison {
 pub(super) fn check_not_shared(timeline: &Timeline, snapshot: &Snapshot) -> Attempt<()> {
     if timeline.is_shared_since(snapshot)? {
         let problem = error!(InvalidState, "the directory has become a zone since the snapshot")
-            .hint("read the snapshot with `nexus-fuse export` or `nexus-fuse branch create --from`");
+            .hint("copy its files out of a branch, which `nexus-fuse branch create --from` makes");
         return Err(Failure::Obstacle(problem));
     }
     Ok(())

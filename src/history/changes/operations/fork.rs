@@ -7,7 +7,7 @@ use nexus_kernel::model::Snapshot;
 use nexus_kernel::query::history::changed_inodes;
 use nexus_kernel::{Ino, Result as KernelResult};
 
-use super::attempt::Attempt;
+use super::attempt::{Attempt, Failure};
 use crate::catalog::Timeline;
 use crate::changes::path;
 use crate::changes::types::{MergeOptions, MergeOrigin};
@@ -26,6 +26,11 @@ pub struct Fork {
 impl Fork {
     /// Returns the directory that the branch merges into.
     pub fn home(&self) -> Attempt<Ino> {
+        if self.parent.is_shared_since(&self.start)? {
+            let problem = error!(InvalidState, "its directory has become a zone since the branch's snapshot")
+                .hint("copy the files out of the branch");
+            return Err(Failure::Obstacle(problem));
+        }
         Ok(self.parent.find_home(self.start.home, &self.start.path)?.ok_or_else(|| {
             let dir = format!("directory {}", path::quoted(&path::reported(&self.start.path)));
             Error::refused(

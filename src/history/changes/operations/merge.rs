@@ -115,7 +115,8 @@ impl SnapshotManager {
             Merge { branch, options: &options, origin: &MergeOrigin::default(), may_continue: &|| true, action };
         self.catalog.retry(&merge.action, || {
             let fork = self.fork(branch)?;
-            let home = fork.parent.find_home(fork.start.home, &fork.start.path)?;
+            let is_shared = fork.parent.is_shared_since(&fork.start)?;
+            let home = fork.parent.find_home(fork.start.home, &fork.start.path)?.filter(|_| !is_shared);
             let mut report = match home {
                 Some(_) => self.try_merge(&fork, &merge, Stage::Plan(None))?,
                 None => {
@@ -135,6 +136,10 @@ impl SnapshotManager {
                 start: &self.snapshot_view(&fork.parent, &fork.start)?,
                 parent: parent.as_ref(),
             };
+            // No merge takes what a zone or bucket covers.
+            let comparison = self.compare_with_base(&fork, None)?;
+            report.conflicts.extend(comparison.covered_changes()?);
+            report.left_out.retain(|path| !comparison.is_mount_point(path));
             let (repositories, ignored): (Vec<_>, _) =
                 report.left_out.into_iter().partition(|path| path.ends_with(".git"));
             let mut refs = Vec::new();
@@ -174,7 +179,13 @@ impl SnapshotManager {
         let comparison = self.compare_with_base(fork, theirs)?;
         let (base, theirs) = comparison.trees_within(&options.filter, self.live_tree(fork)?)?;
         let ours = Tree::new(self.view(target.zone.clone(), home), base.filter.clone())?;
-        let covered = if completes.is_some() { comparison.covered_changes()? } else { Vec::new() };
+        let covered = comparison.covered_changes()?;
+        let mut notes = Vec::from_iter(covered.first().map(|first| {
+            format!(
+                "the branch's changes below a zone or bucket, such as {}, cannot be merged: copy them out of the branch",
+                path::quoted(&first.path)
+            )
+        }));
         let delta = Delta::new(&base, &theirs, comparison.changed, Purpose::Compare)?;
         let mut sides = Sides::new(Goal::Merge, &base, &ours, &theirs);
         sides.marks_conflicts = options.markers;
@@ -188,6 +199,7 @@ impl SnapshotManager {
             conflicts = [covered, job_conflicts::following_renames(&plan, &delta, &base, &ours)?].concat();
             conflicts.sort();
         }
+        notes.extend(base.filter.notes());
         let mut report = MergeReport {
             changes: delta.changes.iter().filter(|change| plan.applies(change)).filter_map(Change::reported).collect(),
             conflicts,
@@ -195,7 +207,7 @@ impl SnapshotManager {
             marked: plan.marked(),
             conflict_lines: plan.conflict_lines()?,
             undo: None,
-            notes: base.filter.notes(),
+            notes,
             left_out: delta.left_out.iter().map(|path| path::reported(path)).collect(),
         };
         let new_staging = || Staging::new(&self.catalog.engine.fs, Some(FileId::new(target.index, home)));

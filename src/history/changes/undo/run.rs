@@ -71,15 +71,27 @@ impl Context<'_> {
     }
 }
 
+/// Reports that a run's changes below a directory stay, because they are not in this zone any more.
+fn keep_covered(report: &mut UndoReport, dir: PathBuf) {
+    let text = "it has become a zone or bucket since the run, so the changes in it cannot be undone".to_owned();
+    report.notes.push(UndoNote { path: dir.clone(), text });
+    report.kept.push(dir);
+}
+
 impl RunUndo<'_> {
     pub(in crate::changes) fn attempt(&mut self) -> Attempt<UndoReport> {
         let manager = self.manager;
         let dry_run = self.request.dry_run;
         let (timeline, snapshot) = manager.catalog.find_snapshot(self.request.snapshot)?;
         make_current(&timeline, !dry_run)?;
+        let top = manager.catalog.place(&timeline, snapshot.home, &snapshot.path)?.path;
+        if timeline.is_shared_since(&snapshot)? {
+            let mut report = UndoReport::default();
+            keep_covered(&mut report, in_zone(&top, b""));
+            return Ok(report);
+        }
         let comparison = manager.compare_with_live(&timeline, &snapshot)?;
         let (saved, live) = comparison.trees(&PathFilter { all: true, ..PathFilter::default() })?;
-        let top = manager.catalog.place(&timeline, snapshot.home, &snapshot.path)?.path;
         let Some(paths) = self.paths_below(&top, &[&live, &saved])? else { return Ok(UndoReport::default()) };
         let root = in_zone(&top, b"");
         let below = |path: &PathBuf| {
@@ -132,6 +144,12 @@ impl RunUndo<'_> {
             drop(selection);
             self.commit(&context, plan, report)?
         };
+        for point in saved.filter.selected_mount_points().filter(|point| undo.agent.has_path_below(point)) {
+            let overlaps = |named: &Vec<u8>| path::is_within(named, point) || path::is_within(point, named);
+            if paths.is_empty() || paths.iter().any(overlaps) {
+                keep_covered(&mut report, in_zone(&top, point));
+            }
+        }
         report.successors.extend(self.new_home.filter(|_| report.undo.is_some()).map(|home| (saved.root.ino, home)));
         let is_gone = |ino| timeline.zone.inode(ino).is_ok_and(|old| old.is_none_or(|old| old.nlink == 0));
         report.successors.retain(|(old, _)| is_gone(*old));
