@@ -270,7 +270,7 @@ fn condition_meaning(kind: ConditionKind) -> &'static str {
         ConditionKind::RecordStoreSetting => "A setting of the record store puts records at risk. A warning.",
         ConditionKind::CacheStoreUnreachable => "The cache store of the services cannot be reached. A warning.",
         ConditionKind::AuditLogStuck => "The record store takes no events. A warning until the spool is full.",
-        ConditionKind::JobsDead => "Jobs have used up their retries. A warning.",
+        ConditionKind::JobsDead => "Jobs have used up their retries in the last day. A warning.",
         ConditionKind::TriggersWaiting => "Triggers cannot submit their jobs. A warning.",
         ConditionKind::IndexStalled => "An index is full, or cannot be updated. A warning.",
         ConditionKind::ServiceFailing => "A service did not load, or reports a trouble of its own.",
