@@ -92,11 +92,15 @@ pub fn run_goes_on(lab: &Lab) -> Check {
         nexus = lab.binary.display()
     ))?;
     converge(&[&alice, &bob])?;
+    // A close that is still to be recorded when the member returns would fire the trigger beside the merge.
     bob.run(&format!(
-        "{nexus} run --agent helper --write . -- sh -c \
+        "await_closes() {{
+             until {nexus} metrics .. | grep '^nexus_audit_unclosed_files.* 0$' >/dev/null; do sleep 0.05; done
+         }}
+         {nexus} run --agent helper --write . -- sh -c \
              'touch ready; until test -e go; do sleep 0.05; done; echo new >file && echo new >inbox/one' &
          until test -e ready; do sleep 0.05; done
-         {nexus} zone offline zone --mount ..; touch go; wait $!",
+         await_closes; {nexus} zone offline zone --mount ..; touch go; wait $!; await_closes",
         nexus = lab.binary.display()
     ))?;
     let diff = bob.on_mount(&["diff", "before", "--name-status", "--mount"]).ok()?;
