@@ -4,7 +4,7 @@ use std::fs;
 
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
-use nexus_harness::tool::wait_until;
+use nexus_harness::tool::{Tool, wait_until};
 
 use crate::zones::{Node, Nodes, TIMEOUT, expect};
 
@@ -91,6 +91,14 @@ pub fn covered_work(lab: &Lab) -> Check {
     fs::write(branch.path("dir/file"), "work")?;
     node.ok("run --agent wide --write top -- touch top/dir/by-agent top/outside")?;
     node.ok("run --agent narrow --write top/dir -- touch top/dir/narrow")?;
+    let during_run = format!(
+        "{nexus} run --agent busy --write top -- sh -c 'touch top/ready; until test -e top/go; do sleep 0.05; done' &
+         until test -e top/ready; do sleep 0.05; done
+         {nexus} share top/dir 2>&1 || true; touch top/go; wait $!",
+        nexus = lab.binary.display()
+    );
+    let refusal = Tool::shell(&during_run).within(node.mount.point()).ok()?;
+    ensure!(refusal.contains("a run that may change it is in progress"), "share said {refusal:?}");
     let shared = node.command("share top/dir").run()?;
     ensure!(shared.code == 0 && shared.err.contains("earlier snapshots stay"), "{shared:?}");
 
