@@ -194,6 +194,9 @@ pub struct BackupStatus {
     /// other stores lack.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub late_store: Option<String>,
+    /// The zones whose files this node has, but does not back up.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub zones_left_out: Vec<String>,
 }
 
 /// A store's configuration, upload backlog, and request counters since the daemon started.

@@ -93,6 +93,13 @@ pub enum ZoneRequest {
         /// The number of nodes that store content, including the writer.
         replicas: u32,
     },
+    /// Include the zone in this volume's backups, or leave it out.
+    Backup {
+        /// The zone.
+        name: String,
+        /// Whether to include it.
+        enabled: bool,
+    },
     /// Create an empty, unmounted zone.
     Create {
         /// The new zone's name.

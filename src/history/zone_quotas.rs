@@ -41,7 +41,7 @@ pub(super) fn exempt(zone: &dyn Zone, ino: Ino) -> Result<()> {
 
 /// Gives `zone`, which is a copy of the directory `top` of `source`, the quotas at and below that directory.
 pub fn carry_over(source: &dyn nexus_kernel::MetaRead, top: Ino, zone: &dyn Zone) -> Result<()> {
-    for (dir, quota) in all_quotas(source)?.into_iter().filter(|(dir, _)| *dir != Ino::ROOT) {
+    for (dir, quota) in all_quotas(source)?.into_iter().filter(|(dir, _)| *dir != Ino::ROOT || top == Ino::ROOT) {
         let dir = if dir == top { Ino::ROOT } else { dir };
         if zone.inode(dir)?.is_some() {
             set(zone, dir, Some(quota.limit.bytes), Some(quota.limit.inodes), quota.base)?;

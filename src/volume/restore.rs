@@ -4,7 +4,7 @@
 //! then move up one level, `FORMAT` last.
 
 use std::fs;
-use std::io::BufReader;
+use std::io::{BufReader, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,10 +17,11 @@ use nexus_kernel::fs::FsOptions;
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::util::text::{Printable, printable};
 use nexus_kernel::{BlobId, Metastore, StoreId, Table, Timestamp, ZoneIndex};
-use nexus_zone::backup::{Header, apply};
+use nexus_zone::backup::{Header, apply, read_header};
 
 use super::Volume;
 use super::backup::chain_state::{record_last_number, record_time};
+use super::backup::remote::zones::MAGIC as ZONE_MAGIC;
 use super::backup::remote::{LOADED_SERVICES, database};
 use super::backup::repository::{BackupRepository, chain_of};
 use super::data_dir::{DataDir, Found, Identity, Layout, id_text, parse_format};
@@ -124,7 +125,7 @@ fn restore_into(
     let dir = DataDir::create_as(work, identity)?;
     progress(&format!("{} files and directories, in {} backups", header.inodes, chain.len()));
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
-    apply_chain(&disk, &layout, &repository, &chain, dir.identity().writer).map_err(failed)?;
+    let zones = apply_chain(&disk, &layout, &repository, &chain, dir.identity().writer).map_err(failed)?;
     record_last_number(&layout.last_backup, *newest).map_err(failed)?;
     record_time(&layout, Some(header.taken));
     adopt_claims(&dir, &location, &layout)?;
@@ -158,14 +159,16 @@ fn restore_into(
         open(dir)?
     };
     notes.extend_from_slice(volume.store_manager().startup_warnings());
-    for mount in volume.engine.fs.zone_mounts(ZoneIndex(0)).map_err(failed)? {
-        let (name, path) = (&mount.target.name, mount.path.join(&b'/'));
-        notes.push(format!(
-            "the files of zone {} at /{} are not restored, because no backup has them: join it again from another member",
-            printable(name),
-            Printable(&path)
-        ));
+    let inodes = header.inodes + zones.iter().map(|zone| zone.header.inodes.saturating_sub(1)).sum::<u64>();
+    if !zones.is_empty() {
+        progress("restoring the zones");
+        notes.extend(restore_zones(&volume, &zones, &repository)?);
     }
+    drop(zones);
+    if layout.zone_images().exists() {
+        fs::remove_dir_all(layout.zone_images()).map_err(|error| Error::io("remove the zones' images", error))?;
+    }
+    notes.extend(missing_zones(&volume).map_err(failed)?);
     // The store is fenced now, so no other process can add a backup.
     if repository.numbers().map_err(failed)?.last() != Some(newest) {
         notes.push("another daemon still had the volume open: its most recent changes are not restored".to_owned());
@@ -173,7 +176,48 @@ fn restore_into(
     volume.close()?;
     drop(volume);
     move_up(work)?;
-    Ok(Restored { taken: header.taken, inodes: header.inodes, lossy, notes })
+    Ok(Restored { taken: header.taken, inodes, lossy, notes })
+}
+
+/// A zone of the backup.
+struct BackedUpZone {
+    header: Header,
+    metastore: RedbMetastore,
+}
+
+#[cfg(feature = "cluster")]
+fn restore_zones(volume: &Volume, zones: &[BackedUpZone], repository: &BackupRepository) -> Result<Vec<String>> {
+    use super::zones::backup::restore::{ZoneImage, restore};
+    let states = zones.iter().map(|zone| zone.metastore.snapshot()).collect::<nexus_kernel::Result<Vec<_>>>();
+    let states = states.map_err(|error| volume.engine.error("restore a zone of", error))?;
+    let images: Vec<_> =
+        zones.iter().zip(&states).map(|(zone, state)| ZoneImage { header: &zone.header, state: &**state }).collect();
+    restore(&volume.zones, &images, repository)
+}
+
+#[cfg(not(feature = "cluster"))]
+fn restore_zones(_: &Volume, _: &[BackedUpZone], _: &BackupRepository) -> Result<Vec<String>> {
+    Err(Error::missing_feature("the backup".to_owned(), "replicated zones", "cluster"))
+}
+
+/// A note for each mount point whose zone the backup lacks.
+fn missing_zones(volume: &Volume) -> nexus_kernel::Result<Vec<String>> {
+    let zones = volume.engine.fs.router().zones();
+    let mut notes = Vec::new();
+    for (index, _) in &zones {
+        let mut mounts = volume.engine.fs.zone_mounts(*index)?;
+        mounts.retain(|mount| zones.iter().all(|(_, zone)| zone.info().id != mount.target.zone));
+        notes.extend(mounts.iter().map(|mount| {
+            let path = mount.path.join(&b'/');
+            let place = if *index == ZoneIndex(0) { format!(" at /{}", Printable(&path)) } else { String::new() };
+            format!(
+                "the files of zone {}{place} are not restored, because the backup lacks them: join it again from another \
+                 member",
+                printable(&mount.target.name)
+            )
+        }));
+    }
+    Ok(notes)
 }
 
 fn create_dir(path: &Path) -> Result<()> {
@@ -211,31 +255,73 @@ fn identity_of(header: &Header, location: &StoreLocation, work: &Path) -> Result
 }
 
 /// Applies the backup chain to a new metastore and the services' database, and sets the blob counter above every id that
-/// may have been used.
+/// may have been used. Returns the zones of the newest backup.
 fn apply_chain(
     disk: &Arc<dyn Disk>,
     layout: &Layout,
     repository: &BackupRepository,
     chain: &[u64],
     writer: u32,
-) -> nexus_kernel::Result<()> {
+) -> nexus_kernel::Result<Vec<BackedUpZone>> {
     disk.create_dir_all(&layout.meta)?;
-    let metastore = RedbMetastore::open_or_create(disk.clone(), &layout.root_meta, RedbOptions::default())?;
+    let open = |path: &Path| RedbMetastore::open_or_create(disk.clone(), path, RedbOptions::default());
+    let metastore = open(&layout.root_meta)?;
     let mut database_hash = None;
+    let mut zones: Vec<BackedUpZone> = Vec::new();
     for number in chain {
         let mut backup = BufReader::with_capacity(1 << 20, repository.open(*number)?);
         apply(&mut backup, &metastore)?;
-        database_hash = database::restore::apply(&mut backup, layout)?.or(database_hash);
+        let mut earlier = std::mem::take(&mut zones);
+        while let Some(magic) = next_section(&mut backup)? {
+            if magic != ZONE_MAGIC {
+                database_hash =
+                    database::restore::apply(&mut magic.as_slice().chain(&mut backup), layout)?.or(database_hash);
+                continue;
+            }
+            let mut start = Vec::new();
+            let id = read_header(&mut Recording { from: &mut backup, copy: &mut start })?.volume;
+            let metastore = match earlier.extract_if(.., |zone| zone.header.volume == id).next() {
+                Some(zone) => zone.metastore,
+                None => {
+                    disk.create_dir_all(&layout.zone_images())?;
+                    open(&layout.zone_images().join(format!("{}-{number}.redb", id_text(&id))))?
+                }
+            };
+            let header = apply(&mut start.as_slice().chain(&mut backup), &metastore)?;
+            zones.push(BackedUpZone { header, metastore });
+        }
     }
     database_hash.map_or(Ok(()), |hash| database::restore::verify(layout, hash))?;
     let mut highest = 0;
-    metastore.snapshot()?.scan(Table::Blob, &[], &[0xff; 9], &mut |key, _| {
-        let (by, counter) = key.try_into().map_or((0, 0), |id| BlobId(u64::from_be_bytes(id)).origin());
-        highest = if by == writer { counter.max(highest) } else { highest };
-        std::ops::ControlFlow::Continue(())
-    })?;
+    for metastore in zones.iter().map(|zone| &zone.metastore).chain([&metastore]) {
+        metastore.snapshot()?.scan(Table::Blob, &[], &[0xff; 9], &mut |key, _| {
+            let (by, counter) = key.try_into().map_or((0, 0), |id| BlobId(u64::from_be_bytes(id)).origin());
+            highest = if by == writer { counter.max(highest) } else { highest };
+            std::ops::ControlFlow::Continue(())
+        })?;
+    }
     nexus_content::init_blob_counter(disk.clone(), &layout.folder, writer, highest + MAX_BLOBS_SINCE_BACKUP)?;
-    write_atomically(&layout.restored, format!("{}\n", highest + MAX_BLOBS_SINCE_BACKUP).as_bytes())
+    write_atomically(&layout.restored, format!("{}\n", highest + MAX_BLOBS_SINCE_BACKUP).as_bytes())?;
+    Ok(zones)
+}
+
+/// Reads the bytes that say what the next section of a backup holds, if it has one more.
+fn next_section(backup: &mut dyn Read) -> nexus_kernel::Result<Option<Vec<u8>>> {
+    let mut magic = Vec::new();
+    let read = backup.take(ZONE_MAGIC.len() as u64).read_to_end(&mut magic);
+    read.map(|len| (len > 0).then_some(magic)).map_err(|error| nexus_kernel::Error::from_io("read a backup", &error))
+}
+
+/// A reader that keeps what was read, so that it can be read again.
+struct Recording<'a> {
+    from: &'a mut dyn Read,
+    copy: &'a mut Vec<u8>,
+}
+
+impl Read for Recording<'_> {
+    fn read(&mut self, out: &mut [u8]) -> std::io::Result<usize> {
+        self.from.read(out).inspect(|len| self.copy.extend(out.iter().take(*len)))
+    }
 }
 
 /// Adopts the claims that the stores currently hold, as if this directory had made them. For an unreachable store, that

@@ -29,8 +29,8 @@ Anything written after the newest backup is lost with the machine, even if it wa
 --store-backup fsync, fsync also waits for a backup, so nothing that was synced is lost.
 
 If the volume is still mounted somewhere, that daemon is fenced and can no longer change the store.
-Zones (shared directories) are not in the backup: have another member remove the lost machine
-(`zone remove-member`), then join them again.";
+A zone that was backed up returns as a new zone with one member. If other members still have the
+old one, remove the lost machine there (`zone remove-member`), and join again.";
 
 /// Restore a lost volume from the backup in its store
 #[derive(Args, Debug, Clone)]

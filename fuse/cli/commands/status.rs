@@ -256,7 +256,11 @@ fn summary(status: &Status) -> Vec<String> {
             Some(store) => format!("; omits content pending upload to store {store}"),
             None => String::new(),
         };
-        lines.push(field("Backup", age + &late));
+        let left_out = match backup.zones_left_out.join(", ") {
+            names if names.is_empty() => names,
+            names => format!("; without zone {} (see `nexus-fuse zone backup`)", printable(&names)),
+        };
+        lines.push(field("Backup", age + &late + &left_out));
     }
     lines.push(field("Data", status.data.display()));
     lines.extend(status.server.iter().flat_map(server_lines));

@@ -118,7 +118,14 @@ impl VolumeServer {
     fn backup(&self) -> Option<BackupStatus> {
         let newest = self.volume().backups()?.newest();
         let age = |taken: Timestamp| u64::try_from(SystemClock.now().sec - taken.sec).unwrap_or(0);
-        Some(BackupStatus { age_sec: newest.map(age), late_store: self.volume().store_manager().lagging_store() })
+        let manager = self.volume().zone_manager();
+        let mut zones = manager.running_node().map(|node| node.zones()).unwrap_or_default();
+        zones.retain(|joined| !joined.is_witness() && !manager.lifecycle().is_backed_up(joined));
+        Some(BackupStatus {
+            age_sec: newest.map(age),
+            late_store: self.volume().store_manager().lagging_store(),
+            zones_left_out: zones.iter().map(|joined| joined.name().to_owned()).collect(),
+        })
     }
 
     fn stores(&self) -> Vec<StoreStatus> {

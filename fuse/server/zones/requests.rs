@@ -174,6 +174,13 @@ impl Zones {
                 self.writable_zone(&name)?.set_replicas(replicas)?;
                 Ok(Reply::Done)
             }
+            ZoneRequest::Backup { enabled: true, .. } if self.volume.backups().is_none() => {
+                Err(error!(InvalidState, "this volume makes no backups")
+                    .hint("it must have been created with --store, and be mounted without `--store-backup none`"))
+            }
+            ZoneRequest::Backup { name, enabled } => {
+                done(self.volume.zone_manager().lifecycle().set_backed_up(&*self.named(&name)?, enabled))
+            }
             ZoneRequest::SetMode { name, mode } => {
                 self.writable_zone(&name)?.zone().settings().set_mode(mode)?;
                 Ok(Reply::Done)

@@ -12,6 +12,7 @@ mod restore;
 mod transform;
 mod unreachable;
 mod upload;
+mod zones;
 
 use std::fs;
 use std::io::{Read, Write};
@@ -50,6 +51,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(local_stores::cases());
     cases.extend(limits::cases());
     cases.extend(restore::cases());
+    cases.extend(zones::cases());
     cases.extend(upload::cases());
     cases.extend(flush::cases());
     cases.extend([

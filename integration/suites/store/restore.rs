@@ -20,39 +20,22 @@ pub fn cases() -> Vec<Case> {
     vec![
         Case::new("a lost volume is restored from its bucket", restored),
         Case::new("a volume that is lost under load restores to a consistent state", lost_under_load).long(),
-        Case::new("share and restore say that a zone is not in the backup", shared),
         Case::new("synced files survive the loss of the machine", synced),
     ]
 }
 
 impl RemoteVolume {
     /// Kills the daemon and deletes the data directory.
-    fn lose(&mut self) -> Check {
+    pub(super) fn lose(&mut self) -> Check {
         self.mount.kill()?;
         fs::remove_dir_all(self.mount.data()).during("deleting the data directory")
     }
 
     /// Runs `restore` and returns its output.
-    fn restore(&self, more: &[&str]) -> Check<String> {
+    pub(super) fn restore(&self, more: &[&str]) -> Check<String> {
         let tool = self.mount.program().arg("restore").arg(self.server.url("volume")).arg("--data");
         tool.arg(self.mount.data()).args(["--endpoint", &self.server.endpoint()]).args(more).ok()
     }
-}
-
-fn shared(lab: &Lab) -> Check {
-    let mut far = RemoteVolume::with(lab, "store", &["--listen", &nexus_harness::ports::address()?])?;
-    let dir = far.mount.point().join("project");
-    fs::create_dir(&dir)?;
-    let shared = far.mount.program().arg("share").arg(&dir).run()?;
-    ensure!(shared.code == 0 && shared.err.contains("no longer in the volume's backup"), "{shared:?}");
-    far.flush(lab)?;
-    far.mount.program().arg("umount").arg(far.mount.point()).ok()?;
-    far.mount.ended()?;
-    fs::remove_dir_all(far.mount.data())?;
-    let restore = far.mount.program().arg("restore").arg(far.server.url("volume")).arg("--data").arg(far.mount.data());
-    let restored = restore.args(["--endpoint", &far.server.endpoint()]).run()?;
-    ensure!(restored.out.contains("zone project at /project are not restored"), "{restored:?}");
-    Ok(())
 }
 
 fn restored(lab: &Lab) -> Check {

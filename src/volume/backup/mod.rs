@@ -9,7 +9,7 @@ pub(super) mod local;
 pub(crate) mod remote;
 pub(super) mod repository;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use nexus_kernel::util::interrupt::run_detached;
@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 
 use self::local::LocalBackups;
 use self::remote::Backups;
+use self::remote::zones::SharedZones;
 use super::data_dir::Layout;
 use super::engine::Engine;
 use super::service_stores::ServiceStores;
@@ -43,10 +44,10 @@ impl BackupManager {
         remote: Option<remote::Parts>,
         local: Option<Arc<LocalBackups>>,
         services: Arc<ServiceStores>,
+        shared: Option<Weak<dyn SharedZones>>,
         schedule: BackupTimes,
     ) -> Result<BackupManager> {
-        let remote =
-            remote.map(|parts| Arc::new(Backups::new(parts, engine.root.clone(), engine.content.clone(), services)));
+        let remote = remote.map(|parts| Arc::new(Backups::new(parts, &engine, services, shared)));
         let mut workers = Vec::new();
         if let Some(remote) = &remote {
             if schedule == BackupTimes::Fsync {

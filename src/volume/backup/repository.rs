@@ -2,7 +2,7 @@
 //! backup's number.
 
 use std::fs::File;
-use std::io::{self, BufWriter, Read, Write};
+use std::io::{self, BufWriter, Read, Seek, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -21,6 +21,8 @@ use crate::config::Codec;
 const BATCH_SIZE: usize = 1000;
 /// Bytes of a backup per read request.
 const READ_BYTES: u64 = 4 << 20;
+/// Objects from this number on are no backups, but the copies of other members' content that they need.
+pub const FIRST_COPY: u64 = BlobId::BEFORE_CONTENT.0 / 2 + 1;
 /// Metadata compresses well.
 const CODEC: Codec = Codec { compression: Compression::Zstd(3), key: None };
 
@@ -43,6 +45,11 @@ impl BackupRepository {
     /// The numbers of the backups, in ascending order.
     pub fn numbers(&self) -> Result<Vec<u64>> {
         numbers(&*self.list)
+    }
+
+    /// The numbers of the copies, in ascending order.
+    pub fn copies(&self) -> Result<Vec<u64>> {
+        list(&*self.list, BlobId(FIRST_COPY - 1), BlobId::BEFORE_CONTENT)
     }
 
     /// Stores a backup atomically and returns its size. Fails with [`Error::Exists`] if the number is taken.
@@ -76,12 +83,17 @@ impl BackupRepository {
 
 /// The numbers of the backups in `store`, in ascending order.
 pub fn numbers(store: &dyn ObjectStore) -> Result<Vec<u64>> {
-    let (mut found, mut after) = (Vec::new(), BlobId::NONE);
+    list(store, BlobId::NONE, BlobId(FIRST_COPY - 1))
+}
+
+/// The ids above `after`, up to and including `last`.
+fn list(store: &dyn ObjectStore, mut after: BlobId, last: BlobId) -> Result<Vec<u64>> {
+    let mut found = Vec::new();
     loop {
         let page = block_on(store.list(after, BATCH_SIZE))?;
-        found.extend(page.iter().filter(|line| line.id <= BlobId::BEFORE_CONTENT).map(|line| line.id.0));
+        found.extend(page.iter().filter(|line| line.id <= last).map(|line| line.id.0));
         match page.last() {
-            Some(last) if last.id <= BlobId::BEFORE_CONTENT => after = last.id,
+            Some(line) if line.id <= last => after = line.id,
             _ => return Ok(found),
         }
     }
@@ -150,6 +162,12 @@ pub(crate) fn temporary_file(path: &Path) -> Result<File> {
         Ok(file)
     };
     make().map_err(|error: std::io::Error| Error::from_io(format!("create {}", path.display()), &error))
+}
+
+/// Appends a further section to a backup.
+pub(crate) fn append_section(mut backup: &File, mut section: &File) -> Result<()> {
+    let copied = section.rewind().and_then(|()| io::copy(&mut section, &mut backup));
+    copied.map(drop).map_err(|error| Error::from_io("write a backup", &error))
 }
 
 /// Writes a backup to a [`temporary_file`]. Without a base, it is a full backup.

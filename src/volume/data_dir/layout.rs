@@ -70,6 +70,12 @@ impl Layout {
         self.rescue.join(FORMAT)
     }
 
+    /// The zones of a backup, while a restore turns them into new ones.
+    #[cfg(any(feature = "cloud", feature = "cluster"))]
+    pub(crate) fn zone_images(&self) -> PathBuf {
+        self.meta.join("zone-images")
+    }
+
     /// The directory of the services' files.
     pub(crate) fn services(&self) -> PathBuf {
         self.folder.join("services")

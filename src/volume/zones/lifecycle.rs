@@ -46,6 +46,7 @@ impl Lifecycle<'_> {
         let joined = self.zones.node()?.create_zone(name, root).map_err(failed)?;
         self.engine.zones.add(joined.zone().clone());
         self.zones.drivers.attach(&joined).map_err(failed)?;
+        self.zones.backups.choose(joined.id(), true).map_err(failed)?;
         Ok(joined)
     }
 
@@ -100,6 +101,22 @@ impl Lifecycle<'_> {
             return Err(refused(&joined, CodedError::new(error.code(), problem)));
         }
         Ok(Unmounted::Left)
+    }
+
+    /// Includes a zone in this volume's remote backups, or leaves it out. Those that this node creates are included.
+    pub fn set_backed_up(&self, joined: &JoinedZone, is_backed_up: bool) -> Result<()> {
+        if is_backed_up && joined.is_witness() {
+            return Err(refused(joined, error!(InvalidState, "this node is only a witness and has none of its files")));
+        }
+        self.zones
+            .backups
+            .choose(joined.id(), is_backed_up)
+            .map_err(|error| self.engine.error("back up a zone of", error))
+    }
+
+    /// Whether the zone is included in this volume's remote backups, if it makes any.
+    pub fn is_backed_up(&self, joined: &JoinedZone) -> bool {
+        self.zones.backups.chosen().is_ok_and(|chosen| chosen.contains(&joined.id()))
     }
 
     /// Whether the zone is mounted anywhere on this node.

@@ -17,11 +17,12 @@ use nexus_zone::cluster::replication::SharedContent;
 use parking_lot::Mutex;
 
 use super::ZoneManager;
+use super::backup::ZoneBackups;
 use super::events::{ZoneEvents, ZoneListeners};
 use super::metastores::RedbZones;
 use super::offline::Drivers;
 use crate::config::Config;
-use crate::volume::data_dir::{DataDir, has_zones};
+use crate::volume::data_dir::{DataDir, Layout, has_zones};
 use crate::volume::engine::Engine;
 
 /// How long the members of a zone that this node joins may take to connect back to it.
@@ -132,6 +133,9 @@ impl ZoneStartup {
         for zone in &self.failed {
             zones.hold(&hold_name(zone), Held::Everything);
         }
+        if Layout::of(&self.deps.path).zone_images().exists() {
+            zones.hold("zones that are being restored", Held::Everything);
+        }
         zones
     }
 
@@ -157,8 +161,11 @@ impl ZoneStartup {
         let drivers =
             Drivers::new(engine.clone(), self.deps.shared.clone(), catalog.cache.clone(), self.deps.name.clone());
         self.joined.iter().try_for_each(|joined| drivers.attach(joined))?;
+        let backups =
+            Arc::new(ZoneBackups::new(Layout::of(engine.path()), engine.writer(), engine.all_content.clone()));
+        self.node.iter().for_each(|node| backups.attach(node));
         let (node, share_lock) = (Mutex::new(self.node), Mutex::new(()));
-        Ok(ZoneManager { drivers, engine, catalog, node, deps: self.deps, share_lock })
+        Ok(ZoneManager { drivers, engine, catalog, backups, node, deps: self.deps, share_lock })
     }
 }
 

@@ -143,7 +143,7 @@ fn space(&SpaceStatus { total_bytes, available_bytes }: &SpaceStatus) -> Finding
 }
 
 fn backup(backup: Option<&BackupStatus>) -> Finding {
-    let Some(BackupStatus { age_sec, late_store }) = backup else {
+    let Some(BackupStatus { age_sec, late_store, .. }) = backup else {
         let fix = "archive a snapshot with `nexus-fuse export` or tar; a volume with --store and --store-backup backs itself up";
         return Finding::new(Level::Note, "backup", "the metadata is not backed up to a store", fix);
     };

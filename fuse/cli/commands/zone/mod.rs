@@ -1,6 +1,7 @@
 //! `nexus-fuse zone`: the subcommands that manage zones and their members.
 
 mod audit;
+mod backup;
 mod common;
 mod create;
 mod destroy;
@@ -74,6 +75,7 @@ pub fn run(args: &ZoneArgs) -> CommandResult {
         ZoneCommand::Locate(args) => locate::run(args),
         ZoneCommand::Replicas(args) => replicas::run(args),
         ZoneCommand::Mode(args) => mode::run(args),
+        ZoneCommand::Backup(args) => backup::run(args),
         ZoneCommand::Offline(args) => offline::go_offline(args),
         ZoneCommand::Online(args) => offline::go_online(args),
         ZoneCommand::Sync(args) => sync::run(args),
@@ -94,7 +96,7 @@ pub fn run(args: &ZoneArgs) -> CommandResult {
 pub const GROUPS: help::Groups = &[
     ("Inspection", &["ls", "status", "watch", "digest", "audit"]),
     ("Membership", &["invite", "open", "remove-member", "leave", "transfer-leader", "locate"]),
-    ("Settings", &["replicas", "mode"]),
+    ("Settings", &["replicas", "mode", "backup"]),
     ("Offline work", &["offline", "online", "sync", "conflicts", "resolve", "pin", "unpin"]),
     ("Lifecycle", &["create", "mount", "unmount", "restore", "destroy", "recover"]),
 ];
@@ -114,6 +116,7 @@ enum ZoneCommand {
     Locate(locate::LocateArgs),
     Replicas(replicas::ReplicasArgs),
     Mode(mode::ModeArgs),
+    Backup(backup::BackupArgs),
     Offline(offline::OfflineArgs),
     Online(offline::OnlineArgs),
     Sync(sync::SyncArgs),

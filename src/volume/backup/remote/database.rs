@@ -11,7 +11,7 @@
 //! | end | 0, the length of the database, and the XXH3 hash of the XXH3 hashes of all its chunks |
 
 use std::fs::File;
-use std::io::{self, BufWriter, Read, Seek, Write};
+use std::io::{self, BufWriter, Read, Write};
 use std::sync::Arc;
 
 use nexus_kernel::{Error, Result};
@@ -44,7 +44,7 @@ struct Stored {
 
 /// What the next backup must contain of the database.
 pub struct Delta {
-    section: File,
+    pub section: File,
     state: Stored,
     /// Whether the database differs from its backup. A full backup needs the section either way.
     pub is_changed: bool,
@@ -97,15 +97,6 @@ impl DatabaseBackup {
             true => Ok(()),
             false => write_atomically(&self.layout.database_hashes(), &[&newest.to_be_bytes(), &hashes[..]].concat()),
         }
-    }
-}
-
-impl Delta {
-    /// Appends the section to a backup of the metadata.
-    pub fn append_to(&self, mut backup: &File) -> Result<()> {
-        let mut section = &self.section;
-        let copied = section.rewind().and_then(|()| io::copy(&mut section, &mut backup));
-        copied.map(drop).map_err(|error| failed("back up", &error))
     }
 }
 

@@ -10,20 +10,22 @@
 //! - The first backup of a chain is full. Each later one holds the changes since its predecessor.
 //! - The services' database in a backup is no newer than the metadata. Its grants name inodes, and after a restore the
 //!   numbers of newer ones would go to other files.
+//! - The replicated zones in a backup are no older than the metadata, so each of its mount points has its zone.
 
 pub(crate) mod database;
 mod parts;
+pub(crate) mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use nexus_content::{SegmentStore, Sent};
+use nexus_content::{SegmentStore, Sent, ZoneSet};
 use nexus_kernel::model::{Blob, BlobState, decode};
 use nexus_kernel::ports::metastore::MetaSnapshot;
 use nexus_kernel::query::scan::find_blob;
@@ -37,9 +39,11 @@ pub(crate) use parts::Parts;
 pub use parts::UncachedStore;
 
 use self::database::{DatabaseBackup, Delta};
+use self::zones::{SharedZones, ZoneSections};
 use super::chain_state::{Chain, last_number, record_last_number, record_time, recorded_time, save_state};
-use super::repository::{BackupRepository, write_file};
+use super::repository::{BackupRepository, append_section, write_file};
 use crate::volume::data_dir::Layout;
+use crate::volume::engine::Engine;
 use crate::volume::service_stores::ServiceStores;
 
 /// The configuration files of the data directory that each backup includes.
@@ -57,6 +61,9 @@ const QUICK_BACKUP_INODES: u64 = 50_000;
 const FSYNC_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a backup waits for content to reach an added store. After that, it and later backups go ahead without.
 const ADDED_STORE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a regular backup copies the content of other members of zones, and how long one that somebody waits for does.
+const COPY_TIME: Duration = Duration::from_secs(30);
+const BRIEF_COPY_TIME: Duration = Duration::from_secs(2);
 /// How often a backup checks whether content has been uploaded.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The default store, which also holds the backups.
@@ -72,6 +79,9 @@ pub struct Backups {
     root: Arc<LocalZone>,
     content: Arc<SegmentStore>,
     database: DatabaseBackup,
+    /// All zones that use the content.
+    users: ZoneSet,
+    shared: Option<Weak<dyn SharedZones>>,
     /// Locked while a backup is being made.
     chain: Mutex<Chain>,
     newest: Mutex<Option<Timestamp>>,
@@ -97,6 +107,24 @@ enum Occasion {
     Fsync,
     /// The timer or a user.
     Regular,
+    /// The end of the volume, when other members cannot be reached any more.
+    Close,
+}
+
+/// What one backup holds.
+struct Parcel {
+    state: Arc<dyn MetaSnapshot>,
+    files: Vec<(String, Vec<u8>)>,
+    database: Option<Delta>,
+    zones: ZoneSections,
+}
+
+/// The result of an attempt to make a backup.
+enum Attempt {
+    /// The store has it. If a zone was held back, this is why.
+    Stored(Option<Error>),
+    /// Its state refers to content that will never be uploaded.
+    Discarded,
 }
 
 /// A store that content is waiting for.
@@ -115,13 +143,13 @@ impl Lag {
 
 impl Backups {
     /// Must be called before the volume's GC starts.
-    pub(crate) fn new(
+    pub(super) fn new(
         parts: Parts,
-        root: Arc<LocalZone>,
-        content: Arc<SegmentStore>,
+        engine: &Engine,
         services: Arc<ServiceStores>,
+        shared: Option<Weak<dyn SharedZones>>,
     ) -> Backups {
-        content.retain();
+        engine.content.retain();
         let (chain, layout) = (parts.chain, Layout::of(&parts.dir));
         let newest = chain.newest.map(|(_, taken)| taken).or_else(|| recorded_time(&layout));
         let database = DatabaseBackup::new(services, layout, chain.newest.map(|(number, _)| number));
@@ -130,9 +158,11 @@ impl Backups {
         let (taken, stored, urgent, late, failure) = Default::default();
         Backups {
             parts,
-            root,
-            content,
+            root: engine.root.clone(),
+            content: engine.content.clone(),
             database,
+            users: engine.zones.clone(),
+            shared,
             chain,
             newest,
             is_newest,
@@ -201,9 +231,10 @@ impl Backups {
     }
 
     fn run(&self, interval: Duration, stop: &Stop) {
-        let mut seen = (None, None);
+        let mut seen = (None, None, None);
         while stop.sleep(interval) {
-            let now = (self.root.stats().map(|stats| stats.last).ok(), self.files().ok());
+            let zones = self.shared().map(|zones| zones.position());
+            let now = (self.root.stats().map(|stats| stats.last).ok(), self.files().ok(), zones);
             if now == seen && self.content.retained().is_empty() && !self.database.may_have_changed() {
                 continue;
             }
@@ -227,11 +258,14 @@ impl Backups {
             let free = self.content.retained();
             let (delta, left_out) = self.capture_database(chain, occasion);
             self.root.checkpoint()?;
-            if self.back_up_metastore(chain, delta, stop, state == MAX_ATTEMPTS)? {
+            let attempt = self.back_up_metastore(chain, delta, stop, occasion, state == MAX_ATTEMPTS)?;
+            if let Attempt::Stored(held_back) = attempt {
                 self.stored.store(number, Ordering::SeqCst);
-                self.content.release_retained(free);
-                if let Some(error) = left_out.filter(|_| occasion == Occasion::Regular) {
-                    return Err(error);
+                if held_back.is_none() {
+                    self.content.release_retained(free);
+                }
+                if let Some(error) = left_out.or(held_back) {
+                    return if occasion == Occasion::Regular { Err(error) } else { Ok(()) };
                 }
                 *self.failure.lock() = None;
                 return Ok(());
@@ -241,6 +275,10 @@ impl Backups {
             }
         }
         Ok(())
+    }
+
+    fn shared(&self) -> Option<Arc<dyn SharedZones>> {
+        self.shared.as_ref()?.upgrade()
     }
 
     /// Copies what the next backup needs of the services' database. If that fails, the metadata is backed up without it,
@@ -292,7 +330,12 @@ impl Backups {
         let is_quick = chain.newest.is_some() || self.root.usage()?.inodes <= QUICK_BACKUP_INODES;
         if is_quick && self.content.unsealed_bytes(u64::MAX) == 0 {
             let (delta, left_out) = self.capture_database(&chain, Occasion::Regular);
-            if let Some(error) = self.back_up_metastore(&mut chain, delta, &Stop::default(), true).err().or(left_out) {
+            let problem = match self.back_up_metastore(&mut chain, delta, &Stop::default(), Occasion::Close, true) {
+                Ok(Attempt::Stored(held_back)) => left_out.or(held_back),
+                Ok(Attempt::Discarded) => left_out,
+                Err(error) => Some(error),
+            };
+            if let Some(error) = problem {
                 tracing::warn!("the final metadata backup failed, so the store lacks the newest changes: {error}");
             }
         }
@@ -301,9 +344,16 @@ impl Backups {
         save_state(&path, &*self.parts.recorder, *chain, &self.parts.recorder.changes())
     }
 
-    /// Backs up what the metastore holds. Returns `false` if that state refers to content that will never be uploaded;
-    /// with `is_last`, it is stored anyway.
-    fn back_up_metastore(&self, chain: &mut Chain, delta: Option<Delta>, stop: &Stop, is_last: bool) -> Result<bool> {
+    /// Backs up what the metastore holds. With `is_last`, even a state that refers to content that will never be uploaded
+    /// is stored.
+    fn back_up_metastore(
+        &self,
+        chain: &mut Chain,
+        database: Option<Delta>,
+        stop: &Stop,
+        occasion: Occasion,
+        is_last: bool,
+    ) -> Result<Attempt> {
         if !self.is_newest.load(Ordering::Relaxed) {
             // The store was unreachable when the volume was opened.
             if is_outdated(&self.parts.dir, &self.parts.repository.numbers()?)? {
@@ -313,44 +363,65 @@ impl Backups {
             self.is_newest.store(true, Ordering::Relaxed);
         }
         let (changes, state) = self.parts.recorder.take()?;
-        // The files are read after the state is taken, so that the store list names every store that the state refers
-        // to.
-        let made = self.files().and_then(|files| {
-            let is_changed = !changes.is_empty() || delta.as_ref().is_some_and(|delta| delta.is_changed);
-            if !is_changed && chain.newest.is_some() && chain.files == hash_files(&files) {
-                return Ok(true);
+        let make = || {
+            let zones = self.capture_zones(chain, occasion)?;
+            let held_back = zones.held_back.clone();
+            // Read last, so that the list of stores names every store that the states refer to.
+            let files = self.files()?;
+            let is_changed =
+                zones.is_changed || !changes.is_empty() || database.as_ref().is_some_and(|delta| delta.is_changed);
+            if is_changed || chain.newest.is_none() || chain.files != hash_files(&files) {
+                if !self.store(chain, Parcel { state, files, database, zones }, &changes, stop, is_last)? {
+                    return Ok(Attempt::Discarded);
+                }
+                self.shared().inspect(|zones| zones.confirm(&self.parts.repository));
             }
-            self.store(chain, (files, delta), &changes, state, stop, is_last)
-        });
-        if !matches!(made, Ok(true)) {
+            Ok(Attempt::Stored(held_back))
+        };
+        let made = make();
+        if !matches!(made, Ok(Attempt::Stored(_))) {
             self.parts.recorder.put_back(changes);
         }
         made
     }
 
-    fn store(
-        &self,
-        chain: &mut Chain,
-        (files, delta): (Vec<(String, Vec<u8>)>, Option<Delta>),
-        changes: &Changes,
-        state: Arc<dyn MetaSnapshot>,
-        stop: &Stop,
-        is_last: bool,
-    ) -> Result<bool> {
-        let base = chain.base();
+    fn capture_zones(&self, chain: &Chain, occasion: Occasion) -> Result<ZoneSections> {
+        let copy_time = match occasion {
+            Occasion::Regular => COPY_TIME,
+            Occasion::Fsync => BRIEF_COPY_TIME,
+            Occasion::Close => Duration::ZERO,
+        };
+        let capture =
+            |zones: Arc<dyn SharedZones>| zones.capture(chain.base().is_none(), &self.parts.repository, copy_time);
+        self.shared().map_or_else(|| Ok(ZoneSections::default()), capture)
+    }
+
+    /// Returns `false` if the parcel refers to content that will never be uploaded.
+    fn store(&self, chain: &mut Chain, parcel: Parcel, changes: &Changes, stop: &Stop, is_last: bool) -> Result<bool> {
+        let Parcel { state, files, database, zones } = parcel;
+        let is_full = chain.base().is_none();
+        // The old chain goes on while it has the last state of a zone.
+        let base = match is_full && zones.held_back.is_some() {
+            true => self.parts.repository.numbers()?.last().copied(),
+            false => chain.base(),
+        };
         let header =
             Header { volume: self.parts.volume, taken: self.root.now(), base, inodes: state.usage()?.inodes, files };
-        let file = write_file(&Layout::of(&self.parts.dir).backup.with_extension("new"), &header, changes, &*state)?;
-        let blobs = open_blobs(&*state)?;
+        let everything = Changes::all();
+        let path = Layout::of(&self.parts.dir).backup.with_extension("new");
+        let file = write_file(&path, &header, if is_full { &everything } else { changes }, &*state)?;
+        let mut blobs = open_blobs(&*state)?;
+        blobs.extend(zones.open_blobs);
         // The read transaction keeps the metastore from reusing space, and the wait below may be long.
         drop(state);
-        delta.iter().try_for_each(|delta| delta.append_to(&file))?;
+        let mut sections = database.iter().map(|delta| &delta.section).chain(&zones.file);
+        sections.try_for_each(|section| append_section(&file, section))?;
         if !self.await_content(&blobs, stop, is_last)? {
             return Ok(false);
         }
         let (number, bytes) = self.put(chain, file)?;
-        *chain = chain.with((number, header.taken), bytes, hash_files(&header.files), base.is_some());
-        self.database.record(delta, base.is_none());
+        *chain = chain.with((number, header.taken), bytes, hash_files(&header.files), !is_full);
+        self.database.record(database, is_full);
         *self.newest.lock() = Some(header.taken);
         record_time(&Layout::of(&self.parts.dir), Some(header.taken));
         if base.is_none() && number > 1 {
@@ -458,7 +529,12 @@ impl Backups {
 
     /// Whether any file currently has content in a blob.
     fn is_in_use(&self, blob: BlobId) -> Result<bool> {
-        Ok(find_blob(&*self.root, blob)?.is_some_and(|blob| blob.live > 0))
+        for zone in self.users.all() {
+            if find_blob(&*zone, blob)?.is_some_and(|blob| blob.live > 0) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }
 
@@ -498,7 +574,8 @@ pub(crate) fn delete_in_background(repository: BackupRepository) {
             if !numbers.is_empty() {
                 tracing::info!("deleting the metadata backups from the store, because backups are turned off");
             }
-            repository.delete(&numbers)
+            repository.delete(&numbers)?;
+            repository.delete(&repository.copies()?)
         });
         if let Err(error) = forgotten {
             tracing::warn!("cannot delete the old metadata backups: {error}");

@@ -22,6 +22,7 @@ use super::settings::{IDS_KEY, MODE_KEY, ZoneSettings};
 use super::snapshot::Incoming;
 use super::versions::{VERSION_PREFIX, agreed_version};
 use super::witness;
+use crate::backup::Changes;
 use crate::cluster::raft::delegation::{self, DelegationTable, is_delegation_guard, respects_delegations};
 use crate::cluster::raft::log::disk_full::DiskFullGate;
 use crate::cluster::raft::log::entry::{Entry, MemberId, Membership, Payload, Position, decode, encode};
@@ -98,6 +99,8 @@ pub struct Replica {
     applying: Mutex<Applying>,
     /// Held while the metastore is written. Taken before `applying`.
     flush_lock: Mutex<()>,
+    /// The keys that were flushed since [`Replica::take_changes`], once that has been called.
+    changes: Mutex<Option<Changes>>,
     /// The position that the frozen memtable reaches.
     frozen: Mutex<Option<AppliedState>>,
     /// One past the index of the last applied entry.
@@ -164,6 +167,7 @@ impl Replica {
             state: RwLock::new(Arc::new(state)),
             applying: Mutex::new(applying),
             flush_lock: Mutex::new(()),
+            changes: Mutex::new(None),
             frozen: Mutex::new(None),
             applied,
             changed: Condvar::new(),
@@ -532,6 +536,9 @@ impl Replica {
         let Some(mark) = self.frozen.lock().clone() else { return Ok(()) };
         let state = self.state();
         let Some(frozen) = state.view.read_recursive().frozen.clone() else { return Ok(()) };
+        if let Some(changes) = &mut *self.changes.lock() {
+            frozen.iter().for_each(|(table, key, _)| changes.note(table, key));
+        }
         commit(&*state.metastore, &frozen, &mark)?;
         let base = Base::newest(state.metastore.clone())?;
         let usage = base.usage()?;
@@ -551,6 +558,15 @@ impl Replica {
         }
         let snapshot = self.state().metastore.snapshot()?;
         Ok((read_applied_state(&*snapshot)?, snapshot))
+    }
+
+    /// Checkpoints, and returns the keys that have changed since the last call with a read transaction on the metastore.
+    /// The first call reports all keys, as does the first after a Raft snapshot.
+    pub fn take_changes(&self) -> Result<(Changes, Arc<dyn MetaSnapshot>)> {
+        self.checkpoint()?;
+        let _guard = self.flush_lock.lock();
+        let snapshot = self.state().metastore.snapshot()?;
+        Ok((self.changes.lock().replace(Changes::default()).unwrap_or_else(Changes::all), snapshot))
     }
 
     /// Prepares to receive a Raft snapshot into a new metastore.
@@ -576,6 +592,7 @@ impl Replica {
         // Before the files, which must never be seen without their mapping of owners.
         *self.settings.write() = read_settings(&state)?;
         *self.state.write() = state.clone();
+        *self.changes.lock() = None;
         *self.frozen.lock() = None;
         let (failed, made) = (applying.failed.take(), std::mem::take(&mut applying.made));
         *applying = Applying { flushed: mark.clone(), mark, sessions: HashMap::new(), made, failed };

@@ -131,9 +131,14 @@ pub struct ZoneSettings {
 
 impl ZoneSettings {
     /// Reads the settings from a zone's state.
-    pub(crate) fn read(state: &dyn MetaRead) -> Result<ZoneSettings> {
+    pub fn read(state: &dyn MetaRead) -> Result<ZoneSettings> {
         let get = |key| state.get(Table::Sys, &keys::sys(key));
         Ok(ZoneSettings::decode(get(MODE_KEY)?.as_deref(), get(IDS_KEY)?.as_deref()))
+    }
+
+    /// Whether a key of the `sys` table holds a setting, or the name of a stored id.
+    pub fn is_stored_at(key: &[u8]) -> bool {
+        key == MODE_KEY.as_bytes() || key == IDS_KEY.as_bytes() || key.starts_with(b"ids/")
     }
 
     /// An unknown value counts as the most cautious one, instead of stopping the replica.
