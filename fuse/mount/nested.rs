@@ -8,6 +8,7 @@ use nexus::Volume;
 use nexus_errors::{CodedResult, error};
 use nexus_fuse_transport::{Choice, Transport};
 use nexus_kernel::{FileId, Ino, NexusFs, ZoneIndex};
+use nexus_server::attachments::Attachments;
 use nexus_server::exports::{Exports, Location};
 use nexus_server::front_end::{BucketMount, BucketOwner, LinuxMount, Mounts};
 use nexus_server::zones::{ZoneAddress, Zones};
@@ -30,12 +31,30 @@ pub struct NestedMounts {
     zone_options: Mutex<MountOptions>,
 }
 
+/// What nested mounts take from the first mount, besides its options.
+#[derive(Clone, Copy)]
+pub(crate) struct FirstMount<'a> {
+    pub source: &'a str,
+    pub transport: Transport,
+}
+
+impl FirstMount<'_> {
+    pub fn of(mounted: &Mounted) -> FirstMount<'_> {
+        FirstMount { source: mounted.source(), transport: mounted.transport() }
+    }
+}
+
 impl NestedMounts {
     /// For `set`, whose first mount is `first` and has `options`.
     pub fn new(set: Arc<MountSet>, first: Option<&Mounted>, options: &MountOptions) -> NestedMounts {
+        NestedMounts::like(set, first.map(FirstMount::of), options)
+    }
+
+    /// Like [`NestedMounts::new`], for a first mount that need not be served yet.
+    pub(crate) fn like(set: Arc<MountSet>, first: Option<FirstMount<'_>>, options: &MountOptions) -> NestedMounts {
         let zone_options = MountOptions {
             // Requests wait for other nodes, and must not block the requests behind them.
-            transport: Some(Choice::Only(match first.map(Mounted::transport) {
+            transport: Some(Choice::Only(match first.map(|first| first.transport) {
                 // fuser can't list the narrow inode numbers of `readdir32`.
                 Some(Transport::Fuser) if !options.readdir32 => Transport::Fuser,
                 _ => Transport::Device,
@@ -46,7 +65,7 @@ impl NestedMounts {
         NestedMounts {
             set,
             standalone: None,
-            source: first.map(Mounted::source).unwrap_or_default().to_owned(),
+            source: first.map(|first| first.source).unwrap_or_default().to_owned(),
             first_options: options.clone(),
             zone_options: Mutex::new(zone_options),
         }
@@ -150,7 +169,7 @@ impl Mounts for NestedMounts {
         let MountOptions { allow_other, transport, uid, gid, .. } = self.first_options;
         let read_only = Some(bucket.read_only);
         let options = MountOptions { allow_other, transport, uid, gid, read_only, ..MountOptions::default() };
-        Ok(Box::new(mounting::serve_bucket(bucket, &options)?))
+        Ok(Box::new(mounting::serve_bucket(bucket, &options, None)?))
     }
 }
 
@@ -197,6 +216,18 @@ pub fn zone_address(options: &MountOptions) -> Option<ZoneAddress> {
 /// The connections of the nested mounts of zones.
 pub(crate) fn connections(zones: &Zones) -> Vec<(ZoneIndex, Connection)> {
     zones.of_nested(|zone, mount| Some((zone, as_mounted(mount)?.connection()?)))
+}
+
+/// The connections of the nested mounts of buckets, with the numbers of their attachments.
+pub(crate) fn bucket_connections(attachments: &Attachments) -> Vec<(u64, Connection)> {
+    attachments.handover().of_nested(|number, mount| Some((number, as_mounted(mount)?.connection()?)))
+}
+
+/// Adds a bucket's nested mount of the previous daemon to `attachments`. It stays paused.
+pub(crate) fn adopt_bucket(attachments: &Attachments, number: u64, saved: SavedConnection) -> CodedResult<()> {
+    attachments.handover().adopt_mount(number, &saved.target.0.clone(), |bucket| {
+        Ok(Box::new(mounting::serve_bucket(bucket, &MountOptions::default(), Some(saved))?))
+    })
 }
 
 /// The handlers of a zone's nested mounts.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use nexus_kernel::vfs::{AttachedFileSystems, Follow, Layer, MountTable, walk};
 use nexus_kernel::{Error, FileId, FileSystem, NexusFs, RequestContext, ZoneIndex};
 use nexus_remote::Server;
-use nexus_services::{Stack, View};
+use nexus_services::{Stack, View, ViewState};
 use parking_lot::Mutex;
 
 /// How long RELEASE requests may trail the close(2) calls of a program that has just exited.
@@ -42,8 +42,15 @@ pub struct Exports {
     guards: Option<Arc<dyn Layer + Send + Sync>>,
     /// The server, once it has started. Its sessions refer to this.
     server: OnceLock<Weak<Server>>,
-    /// The root of each session.
-    sessions: Mutex<Vec<FileId>>,
+    sessions: Mutex<Vec<Session>>,
+}
+
+/// The session of a client.
+struct Session {
+    /// Its own handle to the volume.
+    fs: Arc<NexusFs>,
+    root: FileId,
+    view: Option<ViewState>,
 }
 
 /// A handle to the volume for one mount or session, and the whole tree on top of it.
@@ -58,6 +65,7 @@ pub struct OwnTree {
 pub(crate) struct SessionGuard {
     /// Holds a reference to `root`.
     table: Arc<MountTable>,
+    fs: Arc<NexusFs>,
     root: FileId,
     /// Keeps the mounts coherent with the session.
     pub coherence: Option<Box<dyn Send + Sync>>,
@@ -67,10 +75,7 @@ pub(crate) struct SessionGuard {
 impl Drop for SessionGuard {
     fn drop(&mut self) {
         self.table.forget(self.root, 1);
-        let mut sessions = self.exports.sessions.lock();
-        if let Some(index) = sessions.iter().position(|root| *root == self.root) {
-            sessions.swap_remove(index);
-        }
+        self.exports.sessions.lock().retain(|session| !Arc::ptr_eq(&session.fs, &self.fs));
     }
 }
 
@@ -125,10 +130,15 @@ impl Exports {
         self.server().inspect(|server| server.revoke_all());
     }
 
-    /// Counts a session until the result is dropped, which also gives up its reference to `root` in `table`.
-    pub(crate) fn add_session(self: &Arc<Self>, table: Arc<MountTable>, root: FileId) -> SessionGuard {
-        self.sessions.lock().push(root);
-        SessionGuard { exports: self.clone(), table, root, coherence: None }
+    /// Counts a session until the result is dropped, which also gives up its reference to `root` in `own`.
+    pub(crate) fn add_session(self: &Arc<Self>, own: &OwnTree, root: FileId, view: Option<&View>) -> SessionGuard {
+        self.sessions.lock().push(Session { fs: own.fs.clone(), root, view: view.map(View::state) });
+        SessionGuard { exports: self.clone(), table: own.table.clone(), fs: own.fs.clone(), root, coherence: None }
+    }
+
+    /// The view of the session that has this handle to the volume.
+    pub(crate) fn view_of(&self, fs: &Arc<NexusFs>) -> Option<ViewState> {
+        self.sessions.lock().iter().find(|session| Arc::ptr_eq(&session.fs, fs))?.view.clone()
     }
 
     pub(crate) fn has_sessions(&self) -> bool {
@@ -139,7 +149,7 @@ impl Exports {
     /// that are just being closed get time.
     pub fn is_in_use(&self, zone: ZoneIndex, is_used_by_mounts: impl Fn() -> bool) -> bool {
         let deadline = Instant::now() + RELEASE_DELAY;
-        let has_session = || self.sessions.lock().iter().any(|root| root.zone() == zone);
+        let has_session = || self.sessions.lock().iter().any(|session| session.root.zone() == zone);
         while is_used_by_mounts() || self.server().is_some_and(|server| server.has_open_files_in(zone)) || has_session()
         {
             if Instant::now() >= deadline {

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use nexus_kernel::util::text::printable;
+use serde::{Deserialize, Serialize};
 
 use crate::opener::{Opener, has_descriptor};
 use crate::state::{OpenFile, State};
@@ -13,6 +14,7 @@ use crate::state::{OpenFile, State};
 pub const POLL: Duration = Duration::from_millis(10);
 
 /// The state of a handle that is open for writing.
+#[derive(Serialize, Deserialize)]
 pub struct Writer {
     opener: Opener,
     is_write_only: bool,
@@ -22,6 +24,14 @@ pub struct Writer {
     changed: AtomicBool,
     /// The file has ever been changed through this handle.
     has_written: AtomicBool,
+}
+
+impl Clone for Writer {
+    fn clone(&self) -> Writer {
+        let [by_opener, changed, has_written] =
+            [&self.by_opener, &self.changed, &self.has_written].map(|flag| AtomicBool::new(flag.load(SeqCst)));
+        Writer { opener: self.opener.clone(), is_write_only: self.is_write_only, by_opener, changed, has_written }
+    }
 }
 
 impl OpenFile {

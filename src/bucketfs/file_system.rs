@@ -150,6 +150,11 @@ impl FileSystem for BucketFs {
 
     fn open(&self, ctx: &RequestContext, file: FileId, flags: OpenFlags) -> Result<Opened> {
         let (state, id) = (&self.state, file.0);
+        if let Some(handle) = ctx.reopens {
+            // It is restored with the whole state. The mount table has added to its number.
+            let handle = FileId(handle.0).ino().0;
+            return state.handle(handle).map(|_| self.opened(id, handle)).ok_or(Error::Stale);
+        }
         if flags.truncate && !flags.write {
             self.setattr(ctx, file, None, &SetAttr { size: Some(0), ..SetAttr::default() })?;
         }

@@ -7,6 +7,7 @@ use std::time::Instant;
 use nexus_drivers::object_store::ObjectInfo;
 use nexus_kernel::ports::clock::Timestamp;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use crate::staging::Staged;
 
@@ -16,7 +17,7 @@ pub const ROOT: u64 = 1;
 const MAX_RESERVED: usize = 200_000;
 
 /// What a key refers to.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Target {
     /// A directory: a prefix of other keys.
     Dir,
@@ -78,7 +79,8 @@ pub fn is_within(key: &str, dir: &str) -> bool {
 }
 
 impl BucketInode {
-    fn new(key: &str, found: Target, seen: Option<Instant>) -> BucketInode {
+    /// An inode with one reference.
+    pub fn new(key: &str, found: Target, seen: Option<Instant>) -> BucketInode {
         BucketInode {
             key: key.to_owned(),
             found,
@@ -170,6 +172,25 @@ impl InodeTable {
             next: ROOT + 1,
             reserved: Default::default(),
         }
+    }
+
+    /// Returns all inodes with their numbers.
+    pub fn all(&self) -> Vec<(u64, BucketInode)> {
+        self.by_number.clone().into_iter().collect()
+    }
+
+    /// The lowest number that has not been given out.
+    pub fn next_number(&self) -> u64 {
+        self.next
+    }
+
+    /// Adds an inode of an earlier process, which has given out the numbers below `next`.
+    pub fn insert(&mut self, id: u64, inode: BucketInode, next: u64) {
+        self.next = self.next.max(next);
+        if !inode.is_unlinked {
+            self.by_key.insert(inode.key.clone(), id);
+        }
+        self.by_number.insert(id, inode);
     }
 
     /// Returns an inode.

@@ -43,6 +43,7 @@ mod namespace;
 mod opener;
 mod prefetch;
 mod retry_queue;
+mod saved;
 mod staging;
 mod stat_cache;
 mod state;
@@ -60,6 +61,7 @@ use nexus_kernel::ports::object_store::StoreStats;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::LocalLocks;
 
+pub use crate::saved::SavedBucket;
 use crate::staging::Staged;
 pub use crate::state::BucketConfig;
 use crate::state::State;
@@ -75,13 +77,40 @@ impl BucketFs {
     /// ones. Deletes all other files in that directory. The prefetcher may be shared with other buckets.
     pub fn start(bucket: Bucket, config: BucketConfig, prefetcher: Arc<ObjectPrefetcher>) -> io::Result<BucketFs> {
         let fs = BucketFs::without_retries(bucket, config, prefetcher);
-        let context = |what: String| move |error: io::Error| io::Error::new(error.kind(), format!("{what}: {error}"));
         let dir = printable(&fs.state.config.staging_dir);
         fs.state.recover_kept().map_err(context(format!("cannot read the pending uploads in {dir}")))?;
-        let state = Arc::downgrade(&fs.state);
+        fs.with_retries()
+    }
+
+    /// Like [`BucketFs::start`], but goes on where another process has called [`BucketFs::save`], with its inode numbers,
+    /// open files and locks. That process must leave the staging directory as it is.
+    pub fn resume(
+        bucket: Bucket,
+        config: BucketConfig,
+        prefetcher: Arc<ObjectPrefetcher>,
+        saved: &SavedBucket,
+    ) -> io::Result<BucketFs> {
+        let mut state = State::new(bucket, config, prefetcher);
+        if let Err(error) = state.restore(saved) {
+            let error = context(format!("cannot open the content in {}", printable(&state.config.staging_dir)))(error);
+            // Dropping staged content would delete it, and another process may still take over.
+            std::mem::forget(state);
+            return Err(error);
+        }
+        let locks = LocalLocks::default();
+        locks.restore(&saved.locks);
+        BucketFs { state: Arc::new(state), locks }.with_retries()
+    }
+
+    /// Returns what [`BucketFs::resume`] needs. No call may be in flight.
+    pub fn save(&self) -> SavedBucket {
+        self.state.save(self.locks.save())
+    }
+
+    fn with_retries(self) -> io::Result<BucketFs> {
+        let state = Arc::downgrade(&self.state);
         let retries = std::thread::Builder::new().name("nexus-kept".into()).spawn(move || State::retry_loop(&state));
-        retries.map_err(context("cannot start a thread".to_owned()))?;
-        Ok(fs)
+        retries.map(|_| self).map_err(context("cannot start a thread".to_owned()))
     }
 
     /// Serves `bucket` without a background thread. Files whose upload fails stay in the staging directory for a later
@@ -134,4 +163,9 @@ impl BucketFs {
     pub fn stats(&self) -> StoreStats {
         self.state.client.bucket.traffic()
     }
+}
+
+/// Returns a function that puts `what` before the message of an error.
+fn context(what: String) -> impl FnOnce(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{what}: {error}"))
 }

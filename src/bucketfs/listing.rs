@@ -13,12 +13,13 @@ use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::DirSink;
 use nexus_kernel::{Error, FileId, Result};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use crate::inodes::Target;
 use crate::state::{State, join, parent_key};
 
 /// A directory entry.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListedEntry {
     /// The file name.
     pub name: String,
@@ -27,6 +28,7 @@ pub struct ListedEntry {
 }
 
 /// A directory that is being listed.
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Listing {
     /// The directory's key.
     pub key: String,

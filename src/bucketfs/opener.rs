@@ -10,6 +10,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use nexus_kernel::FileId;
+use serde::{Deserialize, Serialize};
 
 /// Programs that pass O_EXCL for each file they write, and do not use it as a lock.
 const COPY_TOOLS: [&str; 8] = ["cp", "mv", "install", "rsync", "tar", "bsdtar", "cpio", "sed"];
@@ -17,6 +18,7 @@ const COPY_TOOLS: [&str; 8] = ["cp", "mv", "install", "rsync", "tar", "bsdtar", 
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A process.
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Opener {
     /// 0 if it is outside the daemon's pid namespace.
     pid: u32,

@@ -40,7 +40,33 @@ struct Record {
     etag: Option<String>,
 }
 
+/// Staged content that another process goes on with.
+#[derive(Serialize, Deserialize)]
+pub struct SavedContent {
+    /// The name of its file.
+    name: String,
+    len: u64,
+    dirty: bool,
+    modified: SystemTime,
+}
+
 impl Staged {
+    /// Describes it for [`Staged::restore`].
+    pub fn save(&self) -> SavedContent {
+        let name = self.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        SavedContent { name, len: self.len, dirty: self.dirty, modified: self.modified }
+    }
+
+    /// Opens the content that another process has staged in `dir`, if it is still there.
+    pub fn restore(dir: &Path, saved: &SavedContent) -> io::Result<Option<Staged>> {
+        let SavedContent { len, dirty, modified, .. } = *saved;
+        let path = dir.join(&saved.name);
+        match File::options().read(true).write(true).open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            file => Ok(Some(Staged { file: Arc::new(file?), len, dirty, version: 0, modified, path })),
+        }
+    }
+
     /// Creates an empty staging file in `dir`.
     pub fn new(dir: &Path) -> Result<Staged> {
         static NEXT: AtomicU64 = AtomicU64::new(0);

@@ -59,11 +59,17 @@ impl BucketConfig {
 /// An open file.
 pub(crate) struct OpenFile {
     /// The version of the object at open(2). The handle reads no other.
-    object: ObjectInfo,
+    pub(crate) object: ObjectInfo,
     pub(crate) inode: u64,
     pub(crate) writes: bool,
     pub(crate) writer: OnceLock<Writer>,
     content: OnceLock<VersionReader>,
+}
+
+impl OpenFile {
+    pub(crate) fn new(inode: u64, object: ObjectInfo, writes: bool) -> OpenFile {
+        OpenFile { object, inode, writes, writer: OnceLock::new(), content: OnceLock::new() }
+    }
 }
 
 /// Everything that a [`BucketFs`](crate::BucketFs) shares with its background threads. Inodes and handles are plain
@@ -83,8 +89,8 @@ pub struct State {
     /// The number of `release` calls in flight.
     pub(crate) releasing: AtomicUsize,
     pub(crate) key_locks: KeyLocks,
-    next: AtomicU64,
-    began: SystemTime,
+    pub(crate) next: AtomicU64,
+    pub(crate) began: SystemTime,
     /// Simulates another client's change right after the next object is copied.
     #[cfg(test)]
     pub(crate) after_copy_hook: Mutex<Option<Hook>>,
@@ -357,10 +363,7 @@ impl State {
         inode.opens += 1;
         inode.writers += u32::from(writes);
         let handle = self.next_number();
-        self.opens.lock().insert(
-            handle,
-            Arc::new(OpenFile { object, inode: id, writes, writer: OnceLock::new(), content: OnceLock::new() }),
-        );
+        self.opens.lock().insert(handle, Arc::new(OpenFile::new(id, object, writes)));
         Ok(handle)
     }
 

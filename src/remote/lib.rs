@@ -11,7 +11,7 @@ mod wire;
 pub use client::{ClientState, ConnectError, ConnectErrorKind, ConnectOptions, Endpoint, RemoteFs, control};
 #[doc(hidden)]
 pub use server::fuzz;
-pub use server::{Backend, ClientInfo, Export, Limits, Login, Refusal, Server, ServerStats};
+pub use server::{Backend, ClientInfo, Export, Limits, Login, Refusal, SavedSession, Server, ServerStats};
 
 /// The port on which a server listens unless it is given another.
 pub const DEFAULT_PORT: u16 = 7421;

@@ -17,8 +17,8 @@ use super::history::HistoryCaches;
 use super::restart::Remount;
 use super::run::{Event, check_mount_point};
 use crate::mounting::link;
-use crate::mounting::{self, Connection, MountOptions, MountSet, MountSpec, Mounted, Unmount, VolumeMount};
-use crate::nested::{self, NestedMounts};
+use crate::mounting::{self, Connection, MountOptions, MountSet, MountSpec, Unmount, VolumeMount};
+use crate::nested::{self, FirstMount, NestedMounts};
 
 /// A volume's mounts, the zones and buckets inside them, and its mounted branches.
 pub(super) struct Mounts {
@@ -40,16 +40,16 @@ pub(super) struct Mounts {
 }
 
 impl Mounts {
-    /// Takes over a set that has its first mount, with `options`, or that is mountless. Zones and buckets are not mounted yet.
+    /// Takes over a set whose first mount has `options`, or that is mountless. Zones and buckets are not mounted yet.
     pub fn new(
         volume: &Arc<Volume>,
         set: Arc<MountSet>,
-        first: Option<&Mounted>,
+        first: Option<FirstMount<'_>>,
         options: &MountOptions,
         events: Sender<Event>,
     ) -> Arc<Mounts> {
-        let source = first.map_or_else(|| volume.path().to_string_lossy(), |first| first.source().into());
-        let nested = Arc::new(NestedMounts::new(set.clone(), first, options));
+        let source = first.map_or_else(|| volume.path().to_string_lossy(), |first| first.source.into());
+        let nested = Arc::new(NestedMounts::like(set.clone(), first, options));
         let zones = nested.zones(volume.clone());
         let branches = BranchMounts::new(volume.clone(), set.clone(), &source, options);
         let history = Arc::new(HistoryCaches {
@@ -75,9 +75,11 @@ impl Mounts {
         })
     }
 
-    /// The connections of branches, zones and mounts. The first mount comes last: requests of the others wait for it.
+    /// The connections of runs, branches, buckets, zones and mounts. The first mount comes last: requests of the others wait for it.
     pub fn connections(&self) -> Vec<Connection> {
-        let mut all = self.branches.connections();
+        let mut all = self.set.run_connections();
+        all.extend(self.branches.connections());
+        all.extend(nested::bucket_connections(&self.attachments).into_iter().map(|(_, connection)| connection));
         all.extend(nested::connections(&self.zones).into_iter().map(|(_, connection)| connection));
         all.extend(self.set.all().iter().rev().filter_map(|mount| mount.mounted.connection()));
         all

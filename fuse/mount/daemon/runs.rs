@@ -2,15 +2,19 @@
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::sync::Arc;
 
-use nexus_control::Reply;
+use nexus_control::{RawPath, Reply};
 use nexus_errors::{CodedError, CodedResult, error};
 use nexus_kernel::util::text::printable;
+use nexus_server::exports::RELEASE_DELAY;
+use nexus_services::View;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat, makedev};
 
 use super::mounts::Mounts;
 use crate::adapter::Coherence;
-use crate::mounting::{MountOptions, MountSpec};
+use crate::mounting::{MountOptions, MountSpec, RunSpec, RunView, SavedRun};
 
 /// The major and minor number of /dev/fuse.
 const FUSE_DEVICE: (u32, u32) = (10, 229);
@@ -30,17 +34,50 @@ pub(super) fn serve(mounts: &Mounts, run: Run<'_>, device: Option<OwnedFd>) -> C
     let device =
         device.filter(is_fuse).ok_or_else(|| error!(Protocol, "the request needs a descriptor of /dev/fuse"))?;
     let replaced = mounts.find(Some(replaces))?;
-    let options = MountOptions::parse(&replaced.options)?;
+    let run = RunSpec {
+        agent: agent.to_owned(),
+        generation,
+        replaces: RawPath(replaces.to_owned()),
+        options: replaced.options.clone(),
+        read_only: replaced.fs.is_read_only(),
+        quota_bytes,
+    };
+    let (spec, view) = open(mounts, &run)?;
+    watch(mounts, mounts.set.serve_run(run, &spec, &view, device)?, &view).map(|()| Reply::Done)
+}
+
+/// Takes over a run of the previous daemon. It stays paused.
+pub(super) fn adopt(mounts: &Mounts, saved: SavedRun) -> CodedResult<()> {
+    let device = saved.connection.descriptor.clone();
+    let opened = open(mounts, &saved.spec);
+    let adopted = opened.and_then(|(spec, view)| watch(mounts, mounts.set.adopt_run(saved, &spec, &view)?, &view));
+    // Its command may have exited during the restart.
+    adopted.or_else(|error| if ends_soon(&device.0) { Ok(()) } else { Err(error) })
+}
+
+/// Whether a FUSE connection has ended, or does so within a moment.
+fn ends_soon(device: &OwnedFd) -> bool {
+    let timeout = Timespec::try_from(RELEASE_DELAY).ok();
+    poll(&mut [PollFd::new(device, PollFlags::empty())], timeout.as_ref()).is_ok_and(|ready| ready > 0)
+}
+
+/// Opens the view of a run, and says how it is mounted.
+fn open(mounts: &Mounts, run: &RunSpec) -> CodedResult<(MountSpec, View)> {
+    let options = MountOptions::parse(&run.options)?;
     if options.principal.is_some() {
-        return Err(error!(InvalidInput, "{} is a view", printable(replaces))
+        return Err(error!(InvalidInput, "{} is a view", printable(&run.replaces.0))
             .hint("give paths in the volume's own mount, and --for"));
     }
-    let principal = format!("agent:{agent}");
-    let read_only = Some(replaced.fs.is_read_only());
-    let options = MountOptions { principal: Some(principal.clone()), read_only, root_only: false, ..options };
-    let spec = MountSpec { options, coherence: Coherence::Shared, ..MountSpec::new(agent, replaces) };
-    let view = mounts.volume.service_manager().open_view(&principal, Some(generation))?.with_quota(quota_bytes);
-    let run = mounts.set.serve_run(&spec, &view, device)?;
+    let principal = format!("agent:{}", run.agent);
+    let view = mounts.volume.service_manager().open_view(&principal, Some(run.generation))?;
+    let options =
+        MountOptions { principal: Some(principal), read_only: Some(run.read_only), root_only: false, ..options };
+    let spec = MountSpec { options, coherence: Coherence::Shared, ..MountSpec::new(&run.agent, &run.replaces.0) };
+    Ok((spec, view.with_quota(run.quota_bytes)))
+}
+
+/// Ends the run when its connection does.
+fn watch(mounts: &Mounts, run: Arc<RunView>, view: &View) -> CodedResult<()> {
     let set = mounts.set.clone();
     let watched = run.clone();
     let close = view.closer();
@@ -52,7 +89,7 @@ pub(super) fn serve(mounts: &Mounts, run: Run<'_>, device: Option<OwnedFd>) -> C
         set.remove_run(&watched);
     };
     let spawned = std::thread::Builder::new().name("run-watch".into()).spawn(watch);
-    spawned.map(|_| Reply::Done).map_err(|error| {
+    spawned.map(drop).map_err(|error| {
         view.closer()();
         mounts.set.remove_run(&run);
         CodedError::from(error).context("cannot start a thread")

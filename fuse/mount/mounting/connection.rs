@@ -9,6 +9,7 @@ use nexus_errors::{CodedResult, error};
 use nexus_fuse_transport::{SavedSession, Session, Transport};
 use nexus_kernel::FileId;
 use nexus_kernel::util::text::printable;
+use nexus_services::SavedView;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -46,11 +47,36 @@ pub(crate) struct SavedConnection {
 pub(crate) struct SavedVolumeMount {
     pub connection: SavedConnection,
     pub principal: Option<String>,
-    pub(super) source: String,
+    pub source: String,
     pub(super) options: String,
     pub(super) root: FileId,
     pub(super) has_mount_table: bool,
     pub(super) settings: nexus_kernel::fs::SavedMount,
+    #[serde(default)]
+    pub(super) view: Option<SavedView>,
+}
+
+/// What the daemon was asked to serve for a run.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct RunSpec {
+    pub agent: String,
+    pub generation: u64,
+    /// The mount point that its view replaces.
+    pub replaces: RawPath,
+    /// The options of that mount, as the user gave them.
+    pub options: String,
+    pub read_only: bool,
+    pub quota_bytes: Option<u64>,
+}
+
+/// The paused view of a run.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SavedRun {
+    pub spec: RunSpec,
+    pub connection: SavedConnection,
+    pub(super) root: FileId,
+    pub(super) settings: nexus_kernel::fs::SavedMount,
+    pub(super) view: SavedView,
 }
 
 impl Connection {

@@ -21,7 +21,7 @@ mod writers;
 use nexus_fuse_transport::Choice;
 
 pub use change::{remount, unmount};
-pub(crate) use connection::{Connection, SavedConnection, SavedVolumeMount};
+pub(crate) use connection::{Connection, RunSpec, SavedConnection, SavedRun, SavedVolumeMount};
 pub(crate) use direct::can_mount_beneath;
 pub use error::MountError;
 pub use nexus_server::front_end::Unmount;
@@ -32,8 +32,8 @@ pub(crate) use point::reserve;
 pub use point::{Liveness, MountPoint, detach_if_dead, prepare, probe, through_parent};
 pub use serve::{MountSpec, Mounted, serve, serve_attached, serve_remote_on};
 pub(crate) use serve::{adopt, apply_options, serve_branch, serve_bucket, serve_remote};
-pub(crate) use set::TaskView;
 pub use set::{MountSet, VolumeMount, resolve_subdir};
+pub(crate) use set::{RunView, TaskView};
 pub(crate) use writers::PlainMountProbe;
 
 /// Whether this process can call mount(2) and umount(2) directly.

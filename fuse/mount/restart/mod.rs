@@ -17,7 +17,9 @@ pub const FAILED_STATUS: i32 = 70;
 
 /// The version of all that one daemon passes to the next: state, messages, arguments and the mount helper's protocol.
 /// A release must accept the version of the release before it.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
+/// The oldest version that this build accepts. Its state has no buckets, runs or sessions.
+pub const OLDEST_VERSION: u32 = 1;
 
 /// The report of a successful restart.
 #[derive(Serialize, Deserialize)]

@@ -125,7 +125,7 @@ pub fn receive<T: DeserializeOwned>(socket: &UnixStream) -> io::Result<T> {
 pub fn answer_probe(parsed: CodedResult<()>) -> io::Result<()> {
     let socket = parent_socket()?;
     let accepted = match receive(&socket)? {
-        super::VERSION => parsed,
+        super::OLDEST_VERSION..=super::VERSION => parsed,
         other => Err(error!(Unsupported, "it cannot read version {other} of the daemon's state")
             .hint("unmount, and mount again")),
     };

@@ -5,20 +5,21 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Instant;
 
 use nexus::Volume;
 use nexus_control::{ClientStatus, Peer, ServerStatus, answer_line, denial};
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
-use nexus_remote::{Backend, Export, Login, Refusal, Server, tls};
+use nexus_remote::{Backend, Export, Login, Refusal, SavedSession, Server, tls};
 use nexus_services::api::jobs::Assignment;
 use nexus_services::{Caller, Credential};
 use parking_lot::Mutex;
 use rustix::net::{AddressFamily, SocketType, sockopt};
 
 use super::VolumeServer;
-use super::session::export;
+use super::session::{Origin, SavedLogin, export};
 use super::tickets::TicketLogin;
-use crate::admission::access;
+use crate::gate;
 use crate::settings::ServerSettings;
 
 /// The error of a request that arrives while the daemon shuts down.
@@ -83,15 +84,13 @@ impl Clients {
 
     /// Serves a local client on `stream`, as `peer` or as the principal that it names.
     pub(crate) fn connect(&self, peer: &Peer, principal: Option<&str>, stream: Option<OwnedFd>) -> CodedResult<()> {
-        let owner = self.owner()?;
-        let volume = owner.volume();
         let stream = stream
             .filter(is_unix_stream)
             .ok_or_else(|| error!(Protocol, "the request needs the descriptor of a Unix stream socket"))?;
-        let credential = (!peer.is_owner()).then(|| access::credential(peer));
-        let log_in = || volume.service_manager().log_in(credential, principal, &format!("uid {}", peer.uid));
-        let login = (credential.is_some() || principal.is_some()).then(log_in).transpose();
-        let client = Arc::new(Client::new(self.handler.clone(), login?)?);
+        let token = peer.token.as_ref().map(|token| token.expose().to_owned());
+        let origin = Origin::Local { uid: peer.uid, token, principal: principal.map(str::to_owned) };
+        let login = Client::log_in(&self.owner()?, origin, None);
+        let client = Arc::new(login.map_err(|error| if gate::is_open() { error.into() } else { gate::restarting() })?);
         self.server()?.accept_local(stream.into(), client).context("cannot connect")
     }
 
@@ -112,10 +111,7 @@ impl Clients {
 
     /// The sessions and counters, once the server has started.
     pub fn status(&self) -> Option<ServerStatus> {
-        let server = match &*self.state.lock() {
-            State::Running(server) => server.clone(),
-            State::NotStarted | State::Stopped => return None,
-        };
+        let server = self.started()?;
         let clients = server.clients().into_iter().map(|client| ClientStatus {
             principal: client.principal,
             address: client.address,
@@ -125,6 +121,57 @@ impl Clients {
         let address = self.address.get().map(ToString::to_string);
         let stats = server.stats();
         Some(ServerStatus { address, clients: clients.collect(), requests: stats.requests, refusals: stats.refusals })
+    }
+
+    fn started(&self) -> Option<Arc<Server>> {
+        match &*self.state.lock() {
+            State::Running(server) => Some(server.clone()),
+            State::NotStarted | State::Stopped => None,
+        }
+    }
+
+    /// Finishes the clients' requests, and keeps them waiting until [`Clients::resume`].
+    pub fn pause(&self, deadline: Instant) -> CodedResult<()> {
+        match self.started().is_none_or(|server| server.pause(deadline)) {
+            true => Ok(()),
+            false => Err(error!(TimedOut, "a request of a client does not finish").hint("see `nexus-fuse status`")),
+        }
+    }
+
+    /// Lets clients connect again.
+    pub fn resume(&self) {
+        self.started().inspect(|server| server.resume());
+    }
+
+    /// Fails if a client's open file could not be handed over.
+    pub fn check_open_files(&self) -> CodedResult<()> {
+        match self.started().is_some_and(|server| server.has_unreported_errors()) {
+            true => Err(error!(Busy, "a client's file has a write error that its program has not seen yet")
+                .hint("close it first, or use --force")),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns the sessions of the paused clients, for the next daemon.
+    pub fn save(&self) -> Vec<SavedSession> {
+        self.started().map(|server| server.save()).unwrap_or_default()
+    }
+
+    /// Keeps the clients of the previous daemon from starting new sessions, until [`Clients::resume`].
+    pub fn expect_sessions(&self) -> CodedResult<()> {
+        self.server()?.pause(Instant::now());
+        Ok(())
+    }
+
+    /// Continues the sessions of the previous daemon. One whose client has lost its rights since is ended.
+    pub fn adopt(&self, sessions: &[SavedSession]) {
+        let (Ok(owner), Some(server)) = (self.owner(), self.started()) else { return };
+        for session in sessions {
+            if let Err(refusal) = server.restore(session) {
+                tracing::warn!("cannot continue the session of a client: {refusal}");
+                session.discard(&owner.served().mounts.exports().tree());
+            }
+        }
     }
 
     /// Ends all sessions, and admits no more clients.
@@ -151,6 +198,8 @@ pub(super) fn running(handler: &Weak<VolumeServer>) -> Result<Arc<VolumeServer>,
 /// Only a denial is final. The cause of any other error stays on the server, since it may name hosts and files.
 pub(super) fn refusal(error: nexus_services::Error) -> Refusal {
     match error {
+        // Services that are stopping deny everybody.
+        _ if !gate::is_open() => Refusal::Unavailable(gate::restarting().to_string()),
         nexus_services::Error::Denied(reason) => Refusal::Denied(reason),
         error => {
             tracing::debug!("cannot check a client: {error}");
@@ -164,28 +213,60 @@ pub(super) fn refusal(error: nexus_services::Error) -> Refusal {
 /// Admits remote clients by their tokens.
 struct Admission(Weak<VolumeServer>);
 
+impl Admission {
+    fn admit(&self, origin: Origin, saved: Option<SavedLogin>) -> Result<Arc<dyn Login>, Refusal> {
+        match &origin {
+            Origin::Remote { token, .. } if token.starts_with(Assignment::TICKET_PREFIX) => {
+                Ok(Arc::new(TicketLogin::new(&self.0, token, saved)?))
+            }
+            _ => Ok(Arc::new(Client::log_in(&running(&self.0)?, origin, saved).map_err(refusal)?)),
+        }
+    }
+}
+
 impl Backend for Admission {
     fn login(&self, token: &str, source: &str) -> Result<Arc<dyn Login>, Refusal> {
-        if token.starts_with(Assignment::TICKET_PREFIX) {
-            return Ok(Arc::new(TicketLogin::new(&self.0, token)?));
-        }
-        let login = running(&self.0)?.volume().service_manager().log_in(Some(Credential::Token(token)), None, source);
-        Ok(Arc::new(login.and_then(|login| Client::new(self.0.clone(), Some(login))).map_err(refusal)?))
+        self.admit(Origin::Remote { token: token.to_owned(), source: source.to_owned() }, None)
+    }
+
+    fn restore(&self, saved: &str) -> Result<Arc<dyn Login>, Refusal> {
+        let saved: SavedLogin = serde_json::from_str(saved).map_err(|error| Refusal::Unavailable(error.to_string()))?;
+        self.admit(saved.origin.clone(), Some(saved))
     }
 }
 
 /// An admitted client.
 struct Client {
     handler: Weak<VolumeServer>,
+    origin: Origin,
+    /// Set if the previous daemon has admitted it.
+    saved: Option<SavedLogin>,
     /// `None` for the volume's owner, who needs no service.
     login: Option<nexus_services::Login>,
     principal: String,
 }
 
 impl Client {
-    fn new(handler: Weak<VolumeServer>, login: Option<nexus_services::Login>) -> nexus_services::Result<Client> {
+    fn log_in(
+        handler: &Arc<VolumeServer>,
+        origin: Origin,
+        saved: Option<SavedLogin>,
+    ) -> nexus_services::Result<Client> {
+        let services = handler.volume().service_manager();
+        let login = match &origin {
+            Origin::Remote { token, source } => Some(services.log_in(Some(Credential::Token(token)), None, source)?),
+            Origin::Local { uid, token, principal } => {
+                let credential = match token {
+                    Some(token) => Some(Credential::Token(token)),
+                    None => (!Peer { uid: *uid, token: None }.is_owner()).then_some(Credential::Uid(*uid)),
+                };
+                let log_in = || services.log_in(credential, principal.as_deref(), &format!("uid {uid}"));
+                (credential.is_some() || principal.is_some()).then(log_in).transpose()?
+            }
+        };
         let principal = login.as_ref().map(|login| login.check()).transpose()?.and_then(|(caller, _)| caller.principal);
-        Ok(Client { handler, login, principal: principal.unwrap_or_else(|| "owner".to_owned()) })
+        let principal = principal.unwrap_or_else(|| "owner".to_owned());
+        Ok(Client { handler: Arc::downgrade(handler), origin, saved, login, principal })
     }
 
     /// Returns the client's current identity and the revision of its rights.
@@ -218,7 +299,11 @@ impl Login for Client {
         let (caller, _) = self.identify()?;
         let open_view = || handler.volume().service_manager().open_own_view(&caller).map_err(refusal);
         let view = caller.principal.is_some().then(open_view).transpose()?;
-        export(&*handler.served().mounts, view.as_ref(), subdir, read_only)
+        export(&*handler.served().mounts, view.as_ref(), subdir, read_only, self.saved.as_ref())
+    }
+
+    fn save(&self, export: &Export) -> Option<String> {
+        SavedLogin::encode(&*self.handler.upgrade()?.served().mounts, &self.origin, export)
     }
 
     fn control(&self, request: &[u8], send: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {

@@ -3,20 +3,59 @@
 use std::path::Path;
 
 use nexus_kernel::Error;
+use nexus_kernel::fs::SavedMount;
 use nexus_remote::{Export, Refusal};
-use nexus_services::View;
+use nexus_services::{SavedView, View};
+use serde::{Deserialize, Serialize};
 
 use crate::exports::{OwnTree, find_root};
 use crate::front_end::Mounts;
 use crate::gate;
 
-/// Builds what the session of a client sees of `dir`: the whole tree, or `view`.
-pub(super) fn export(mounts: &dyn Mounts, view: Option<&View>, dir: &Path, read_only: bool) -> Result<Export, Refusal> {
-    let _no_restart = gate::enter().ok_or_else(|| Refusal::Unavailable(gate::restarting().to_string()))?;
+/// How a client has identified itself.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) enum Origin {
+    /// Over the network.
+    Remote { token: String, source: String },
+    /// Through a socket of this machine, perhaps asking to act as `principal`.
+    Local { uid: u32, token: Option<String>, principal: Option<String> },
+}
+
+/// What a restart keeps of a client. The next release reads this, so new fields need defaults.
+#[derive(Serialize, Deserialize)]
+pub(super) struct SavedLogin {
+    pub origin: Origin,
+    pub view: Option<SavedView>,
+    pub mount: SavedMount,
+}
+
+impl SavedLogin {
+    pub fn encode(mounts: &dyn Mounts, origin: &Origin, export: &Export) -> Option<String> {
+        let view = mounts.exports().view_of(&export.volume).map(|view| view.save());
+        let mount = export.volume.handover().save_mount();
+        serde_json::to_string(&SavedLogin { origin: origin.clone(), view, mount }).ok()
+    }
+}
+
+/// Builds what the session of a client sees of `dir`: the whole tree, or `view`. With `saved`, it goes on after a restart.
+pub(super) fn export(
+    mounts: &dyn Mounts,
+    view: Option<&View>,
+    dir: &Path,
+    read_only: bool,
+    saved: Option<&SavedLogin>,
+) -> Result<Export, Refusal> {
+    let enter = || gate::enter().ok_or_else(|| Refusal::Unavailable(gate::restarting().to_string()));
+    let _no_restart = saved.is_none().then(enter).transpose()?;
     let exports = mounts.exports();
-    let OwnTree { fs, table } = exports.own_tree(view);
-    mounts.configure(&fs);
+    let own = exports.own_tree(view);
+    let OwnTree { fs, table } = &own;
+    mounts.configure(fs);
     fs.set_mount_read_only(read_only);
+    saved.inspect(|saved| fs.handover().restore_mount(&saved.mount));
+    if let Some((view, state)) = view.zip(saved.and_then(|saved| saved.view.as_ref())) {
+        view.state().restore(state).map_err(|error| Refusal::Unavailable(error.to_string()))?;
+    }
     let wrap = |dir| match view {
         Some(view) => {
             view.wrap(table.clone(), dir).map(|(tree, _)| tree).map_err(|error| Refusal::Denied(error.to_string()))
@@ -28,8 +67,8 @@ pub(super) fn export(mounts: &dyn Mounts, view: Option<&View>, dir: &Path, read_
         let message = format!("subdir={}: {error}; the directory must exist in the volume", dir.display());
         if matches!(error, Error::Unavailable(_)) { Refusal::Unavailable(message) } else { Refusal::Denied(message) }
     })?;
-    let mut guard = exports.add_session(table.clone(), root);
+    let mut guard = exports.add_session(&own, root, view);
     let tree = wrap(dir)?;
     guard.coherence = Some(mounts.add_session(dir).map_err(|error| Refusal::Unavailable(error.to_string()))?);
-    Ok(Export { fs: tree, volume: fs, root, guard: Box::new(guard) })
+    Ok(Export { fs: tree, volume: fs.clone(), root, guard: Box::new(guard) })
 }

@@ -10,7 +10,7 @@ use nexus_services::api::HostUser;
 
 use super::VolumeServer;
 use super::clients::{refusal, running};
-use super::session::export;
+use super::session::{Origin, SavedLogin, export};
 
 /// The holder of an attempt's ticket.
 pub(super) struct TicketLogin {
@@ -18,12 +18,14 @@ pub(super) struct TicketLogin {
     ticket: String,
     principal: String,
     user: HostUser,
+    /// Set if the previous daemon has admitted it.
+    saved: Option<SavedLogin>,
 }
 
 impl TicketLogin {
-    pub fn new(handler: &Weak<VolumeServer>, ticket: &str) -> Result<TicketLogin, Refusal> {
+    pub fn new(handler: &Weak<VolumeServer>, ticket: &str, saved: Option<SavedLogin>) -> Result<TicketLogin, Refusal> {
         let (principal, user) = running(handler)?.volume().service_manager().ticket_holder(ticket).map_err(refusal)?;
-        Ok(TicketLogin { handler: handler.clone(), ticket: ticket.to_owned(), principal, user })
+        Ok(TicketLogin { handler: handler.clone(), ticket: ticket.to_owned(), principal, user, saved })
     }
 }
 
@@ -45,7 +47,12 @@ impl Login for TicketLogin {
     fn export(&self, subdir: &Path, read_only: bool) -> Result<Export, Refusal> {
         let handler = running(&self.handler)?;
         let view = handler.volume().service_manager().open_ticket_view(&self.ticket).map_err(refusal)?;
-        export(&*handler.served().mounts, Some(&view), subdir, read_only)
+        export(&*handler.served().mounts, Some(&view), subdir, read_only, self.saved.as_ref())
+    }
+
+    fn save(&self, export: &Export) -> Option<String> {
+        let origin = Origin::Remote { token: self.ticket.clone(), source: String::new() };
+        SavedLogin::encode(&*self.handler.upgrade()?.served().mounts, &origin, export)
     }
 
     fn control(&self, request: &[u8], send: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {

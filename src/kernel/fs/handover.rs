@@ -16,7 +16,7 @@ use crate::ids::{FileId, Ino, SnapshotId, ZoneIndex};
 use crate::model::LockSession;
 use crate::query::history::{read, snapshot};
 use crate::router::{View, ViewIndexes};
-use crate::vfs::{Handle, LockedFile};
+use crate::vfs::{Handle, SavedLocks};
 
 /// What all mounts of a volume share.
 #[derive(Serialize, Deserialize)]
@@ -24,7 +24,7 @@ pub struct SavedFs {
     pub(super) next_handle: u64,
     pub(super) orphans: Vec<FileId>,
     pub(super) views: ViewIndexes,
-    local_locks: Vec<(FileId, LockedFile)>,
+    local_locks: SavedLocks,
     zone_locks: Vec<(FileId, Vec<Held>)>,
     leases: Leases,
     losses: Vec<(FileId, Loss)>,

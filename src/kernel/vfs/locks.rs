@@ -50,7 +50,7 @@ struct State {
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(crate) struct LockedFile {
+struct LockedFile {
     locks: FileLocks,
     holders: Vec<Holder>,
 }
@@ -64,14 +64,19 @@ struct Holder {
     may_be_closing: bool,
 }
 
+/// All locks of a table. The next release reads this, after a restart.
+#[derive(Serialize, Deserialize)]
+pub struct SavedLocks(Vec<(FileId, LockedFile)>);
+
 impl LocalLocks {
-    pub(crate) fn save(&self) -> Vec<(FileId, LockedFile)> {
-        self.state.lock().files.clone().into_iter().collect()
+    /// Returns the locks, for [`LocalLocks::restore`] in another process.
+    pub fn save(&self) -> SavedLocks {
+        SavedLocks(self.state.lock().files.clone().into_iter().collect())
     }
 
     /// Adds locks that the mirror holds already.
-    pub(crate) fn restore(&self, saved: &[(FileId, LockedFile)]) {
-        self.state.lock().files.extend(saved.iter().cloned());
+    pub fn restore(&self, saved: &SavedLocks) {
+        self.state.lock().files.extend(saved.0.iter().cloned());
     }
 
     /// Sets the mirror for locks that are taken from now on.

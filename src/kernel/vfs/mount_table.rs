@@ -55,6 +55,26 @@ impl AttachedFileSystems {
         Ok(FileId::new(ZoneIndex(index), Ino::ROOT))
     }
 
+    /// The number of file systems that were ever attached.
+    pub fn count(&self) -> usize {
+        self.0.read().slots.len()
+    }
+
+    /// Goes on after an earlier process, in which [`AttachedFileSystems::count`] had reached `count`.
+    pub fn continue_after(&self, count: usize) {
+        let slots = &mut self.0.write().slots;
+        slots.resize(count.max(slots.len()), None);
+    }
+
+    /// Attaches `fs` under the id that its root had in that process.
+    pub fn attach_again(&self, mount_point: FileId, root: FileId, fs: Arc<dyn FileSystem>) -> Result<()> {
+        let mut attached = self.0.write();
+        let slot = root.zone().0.checked_sub(FIRST_ATTACHED).ok_or(Error::Invalid)?;
+        *attached.slots.get_mut(usize::from(slot)).ok_or(Error::Invalid)? = Some(fs);
+        attached.by_mount_point.insert(mount_point, root.zone());
+        Ok(())
+    }
+
     /// Uncovers a directory. The ids and handles of the file system that covered it are stale from now on.
     pub fn detach(&self, mount_point: FileId) -> Option<Arc<dyn FileSystem>> {
         let mut attached = self.0.write();

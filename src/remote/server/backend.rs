@@ -10,6 +10,11 @@ use nexus_kernel::{FileId, FileSystem, NexusFs};
 pub trait Backend: Send + Sync {
     /// Checks a token, which has no pin. `source` is the client's IP address.
     fn login(&self, token: &str, source: &str) -> Result<Arc<dyn Login>, Refusal>;
+
+    /// Identifies a client again, from what [`Login::save`] has returned in an earlier process.
+    fn restore(&self, _saved: &str) -> Result<Arc<dyn Login>, Refusal> {
+        Err(Refusal::Denied("this server keeps no sessions across a restart".to_owned()))
+    }
 }
 
 /// Why a client is not served. The client is shown the message.
@@ -38,6 +43,11 @@ pub trait Login: Send + Sync {
 
     /// Returns what the client may see below `subdir`, a path from the volume's root.
     fn export(&self, subdir: &Path, read_only: bool) -> Result<Export, Refusal>;
+
+    /// Describes the client and the state of its `export`, for [`Backend::restore`]. The result may contain its token.
+    fn save(&self, _export: &Export) -> Option<String> {
+        None
+    }
 
     /// Runs one request line of the control protocol, and passes each line of its reply to `send`.
     fn control(&self, request: &[u8], send: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> io::Result<()>;

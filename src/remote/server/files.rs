@@ -1,16 +1,16 @@
 //! [`Files`]: the handles and references of one session. Dropping it releases them, and with them the session's locks.
 
 use std::collections::{HashMap, HashSet};
-use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 use nexus_kernel::vfs::{Handle, OpenFlags, is_attached};
 use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result, ZoneIndex};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use super::Export;
 use super::outbox::Outbox;
-use super::zones::ZoneMap;
+use super::zones::{SavedZones, ZoneMap};
 use crate::wire::{self, pb};
 
 const ROOT: &RequestContext = &RequestContext::ROOT;
@@ -30,17 +30,123 @@ pub struct Files {
     handles: Mutex<HashMap<u64, Open>>,
     max_handles: usize,
     /// Keeps the client from naming the lock owners of others.
-    owner_key: RandomState,
+    owner_key: [u8; 16],
+    scope: Scope,
     pub export: Export,
+}
+
+/// What a client has asked for.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Scope {
+    /// A path from the volume's root.
+    pub subdir: Vec<u8>,
+    pub read_only: bool,
+}
+
+impl Scope {
+    pub fn of(hello: &pb::Hello) -> Scope {
+        let subdir = if hello.subdir.is_empty() { b"/".to_vec() } else { hello.subdir.to_vec() };
+        Scope { subdir, read_only: hello.read_only }
+    }
+}
+
+/// The files of a session, for the server that takes over at a restart.
+#[derive(Serialize, Deserialize)]
+pub struct SavedFiles {
+    pub scope: Scope,
+    pub handles: Vec<SavedHandle>,
+    root: FileId,
+    zones: SavedZones,
+    references: Vec<(FileId, u64)>,
+    moves: u64,
+    owner_key: [u8; 16],
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct SavedHandle {
+    /// The client's number.
+    number: u64,
+    pub file: FileId,
+    pub handle: Handle,
+    /// `None` for a directory.
+    pub access: Option<Access>,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct Access {
+    read: bool,
+    write: bool,
+    append: bool,
 }
 
 impl Files {
     pub fn new(export: Export, run: [u8; 16], hello: &pb::Hello, max_handles: usize) -> Result<Files> {
         let outbox = Arc::new(Mutex::new(Outbox::new(hello.moves)));
         let zones = ZoneMap::new(export.volume.clone(), export.root, run, &hello.zones, outbox.clone());
-        let files =
-            Files { zones, outbox, handles: Mutex::default(), max_handles, owner_key: RandomState::new(), export };
+        let owner_key = super::random().map_err(|error| Error::from_io("start a session", &error))?;
+        let scope = Scope::of(hello);
+        let files = Files { zones, outbox, handles: Mutex::default(), max_handles, owner_key, scope, export };
         files.hold(files.export.root, 0).map(|_| files)
+    }
+
+    /// Returns the state of a session in which no request is running.
+    pub fn save(&self) -> SavedFiles {
+        let save = |(number, Open { file, handle, flags }): (&u64, &Open)| SavedHandle {
+            number: *number,
+            file: *file,
+            handle: *handle,
+            access: flags.map(|flags| Access { read: flags.read, write: flags.write, append: flags.append }),
+        };
+        let handles = self.handles.lock().iter().map(save).collect();
+        let zones = self.zones.save();
+        let outbox = self.outbox.lock();
+        SavedFiles {
+            scope: self.scope.clone(),
+            handles,
+            root: self.export.root,
+            zones,
+            references: outbox.references(),
+            moves: outbox.moves(),
+            owner_key: self.owner_key,
+        }
+    }
+
+    /// Opens the handles of a saved session under their old numbers, which their locks refer to.
+    pub fn restore(export: Export, saved: &SavedFiles, max_handles: usize) -> Result<Files> {
+        if export.root != saved.root {
+            return Err(Error::Stale);
+        }
+        let outbox = Arc::new(Mutex::new(Outbox::new(saved.moves)));
+        let zones = ZoneMap::restore(export.volume.clone(), export.root, &saved.zones, outbox.clone());
+        let SavedFiles { owner_key, .. } = *saved;
+        let scope = saved.scope.clone();
+        let files = Files { zones, outbox, handles: Mutex::default(), max_handles, owner_key, scope, export };
+        for (file, references) in &saved.references {
+            if let Ok(id) = files.zones.to_client(*file) {
+                let mut outbox = files.outbox.lock();
+                outbox.hold(*file, id, *references);
+                // It may have lost its last name.
+                outbox.closed(*file);
+            }
+        }
+        for SavedHandle { number, file, handle, access } in &saved.handles {
+            let flags =
+                access.map(|Access { read, write, append }| OpenFlags { read, write, append, ..OpenFlags::default() });
+            let mut ctx = RequestContext::ROOT;
+            ctx.reopens = Some(*handle);
+            // A listing needs nothing but its number. Only a file of a skill cannot be opened like this.
+            if flags.is_none_or(|flags| files.fs().open(&ctx, *file, flags).is_ok_and(|now| now.handle == *handle)) {
+                files.insert(*number, Open { file: *file, handle: *handle, flags });
+            }
+        }
+        Ok(files)
+    }
+
+    /// Whether buffered writes were lost, and the client has yet to be told.
+    pub fn has_unreported_error(&self) -> bool {
+        let mut written: Vec<Open> = self.handles.lock().values().copied().collect();
+        written.retain(|open| open.flags.is_some_and(|flags| flags.write) && !is_attached(open.file));
+        written.iter().any(|open| self.export.volume.handover().has_unreported_error(open.file, open.handle))
     }
 
     pub fn fs(&self) -> &dyn FileSystem {
@@ -77,7 +183,8 @@ impl Files {
     }
 
     pub fn lock_owner(&self, owner: u64) -> u64 {
-        self.owner_key.hash_one(owner)
+        let digest = ring::digest::digest(&ring::digest::SHA256, &[&self.owner_key[..], &owner.to_be_bytes()].concat());
+        digest.as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes)
     }
 
     /// Records that the client gets to know a file, with `references` that a call has taken. Returns the client's id.

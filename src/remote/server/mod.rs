@@ -7,6 +7,7 @@
 //! execute       one request -> FileSystem
 //! files, zones  handles, references and the client's file ids
 //! outbox        grants, revocations and replies
+//! saved         a session across a restart
 //! ```
 
 mod backend;
@@ -16,6 +17,7 @@ mod files;
 pub mod fuzz;
 mod outbox;
 mod quota;
+mod saved;
 mod service;
 mod session;
 mod zones;
@@ -26,7 +28,7 @@ use std::net::TcpListener;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nexus_kernel::ZoneIndex;
 use nexus_kernel::util::text::printable;
@@ -40,10 +42,13 @@ use crate::tls::Identity;
 pub use backend::{Backend, Export, Login, Refusal};
 use connection::Connection;
 use quota::Quota;
+pub use saved::SavedSession;
 use session::ClientSession;
 
 /// How often leases and rights are checked.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a pause looks for requests that are still running.
+const DRAIN_INTERVAL: Duration = Duration::from_millis(2);
 /// Each takes 2 KiB.
 const MAX_ENDED_SESSIONS: usize = 1024;
 /// How long requests get to finish when the server stops.
@@ -122,6 +127,7 @@ pub(crate) struct Shared {
     /// The sessions that have ended while their clients may return, oldest first.
     ended: Mutex<std::collections::VecDeque<EndedSession>>,
     is_stopping: AtomicBool,
+    is_paused: AtomicBool,
     next_connection: AtomicU64,
     anonymous: Quota,
     connections: Quota,
@@ -145,6 +151,7 @@ impl Server {
             sessions: Mutex::default(),
             ended: Mutex::default(),
             is_stopping: AtomicBool::new(false),
+            is_paused: AtomicBool::new(false),
             next_connection: AtomicU64::new(1),
             anonymous: Quota::new(MAX_ANONYMOUS.0, MAX_ANONYMOUS.1),
             connections: Quota::new(limits.connections, limits.connections_per_principal),
@@ -206,6 +213,44 @@ impl Server {
         self.shared.all().iter().filter_map(|session| session.files()).any(|files| files.has_open_files_in(zone))
     }
 
+    /// Disconnects all clients, which keep their sessions and try to come back until [`Server::resume`]. Returns whether
+    /// their requests have finished by the deadline.
+    pub fn pause(&self, deadline: Instant) -> bool {
+        self.shared.is_paused.store(true, Ordering::SeqCst);
+        let sessions = self.shared.all();
+        sessions.iter().for_each(|session| session.set_paused(true));
+        while !sessions.iter().all(|session| session.is_idle()) {
+            if Instant::now() >= deadline {
+                return false;
+            }
+            std::thread::sleep(DRAIN_INTERVAL);
+        }
+        true
+    }
+
+    /// Lets clients connect again.
+    pub fn resume(&self) {
+        self.shared.all().iter().for_each(|session| session.set_paused(false));
+        self.shared.is_paused.store(false, Ordering::SeqCst);
+    }
+
+    /// Whether a client has yet to learn that buffered writes were lost. [`Server::save`] cannot keep that.
+    pub fn has_unreported_errors(&self) -> bool {
+        self.shared.all().iter().filter_map(|session| session.files()).any(|files| files.has_unreported_error())
+    }
+
+    /// Returns the sessions of a paused server. The process must end without stopping it, which would release their locks.
+    pub fn save(&self) -> Vec<SavedSession> {
+        let sessions = self.shared.sessions.lock().clone();
+        sessions.iter().filter_map(|(secret, session)| SavedSession::of(secret, session)).collect()
+    }
+
+    /// Adds a session of an earlier process, whose volume has been resumed in this one. After a failure, the session must
+    /// be [discarded](SavedSession::discard).
+    pub fn restore(&self, saved: &SavedSession) -> Result<(), Refusal> {
+        saved.restore(&self.shared)
+    }
+
     /// Ends all sessions, and waits for their requests.
     pub fn stop(&self) {
         let Some(runtime) = self.runtime.lock().take() else { return };
@@ -243,7 +288,7 @@ async fn maintain(server: Arc<Shared>) {
     loop {
         tokio::time::sleep(MAINTENANCE_INTERVAL).await;
         let (server, sessions) = (server.clone(), server.all());
-        if sessions.is_empty() {
+        if sessions.is_empty() || server.is_paused.load(Ordering::SeqCst) {
             continue;
         }
         let pass = tokio::task::spawn_blocking(move || {

@@ -100,6 +100,16 @@ impl Outbox {
         }
     }
 
+    /// The number of moves that the client has been told of.
+    pub fn moves(&self) -> u64 {
+        self.moves
+    }
+
+    /// The files that the client knows, with the references that the session has taken.
+    pub fn references(&self) -> Vec<(FileId, u64)> {
+        self.held.iter().map(|(file, held)| (*file, held.references)).collect()
+    }
+
     pub fn connection(&self) -> u64 {
         self.connection
     }

@@ -18,8 +18,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::connection::{Connection, blocking, status_of};
-use super::files::Files;
-use super::session::{ClientSession, SLOTS};
+use super::files::{Files, Scope};
+use super::session::{ClientSession, SLOTS, restarting};
 use super::{Login, Shared, random};
 use crate::wire::pb;
 
@@ -74,6 +74,9 @@ pub fn start(
     address: &str,
     hello: &pb::Hello,
 ) -> Result<(Arc<ClientSession>, u64), Status> {
+    if server.is_paused.load(Ordering::SeqCst) {
+        return Err(restarting());
+    }
     let connection = server.next_connection.fetch_add(1, Ordering::Relaxed);
     let welcome = |secret: &[u8], files: &Files, lost_handles| pb::Welcome {
         session: Bytes::copy_from_slice(secret),
@@ -93,8 +96,8 @@ pub fn start(
     }
     let refusal = || Status::resource_exhausted(server.session_quota.explain(login.principal(), "sessions"));
     let quota = server.session_quota.take(login.principal()).ok_or_else(refusal)?;
-    let subdir = Path::new(if hello.subdir.is_empty() { "/".as_ref() } else { OsStr::from_bytes(&hello.subdir) });
-    let export = login.export(subdir, hello.read_only).map_err(status_of)?;
+    let scope = Scope::of(hello);
+    let export = login.export(Path::new(OsStr::from_bytes(&scope.subdir)), scope.read_only).map_err(status_of)?;
     let unavailable = |error: &dyn std::fmt::Display| Status::unavailable(error.to_string());
     let files = Files::new(export, server.run, hello, server.limits.handles).map_err(|error| unavailable(&error))?;
     if files.is_empty_substitute(hello) {

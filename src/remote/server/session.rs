@@ -11,6 +11,7 @@ use nexus_kernel::fs::LockTicket;
 use nexus_kernel::{Error, FileId, ZoneIndex};
 use parking_lot::Mutex;
 use prost::Message;
+use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
@@ -48,6 +49,8 @@ struct State {
     address: String,
     last_heard: Instant,
     is_sealed: bool,
+    /// A restart has cancelled the waits for locks. The client sends those requests again.
+    is_paused: bool,
     slots: Vec<Slot>,
     queue: VecDeque<Job>,
     /// The number of threads in each zone, by the client's index.
@@ -65,6 +68,14 @@ struct Slot {
     reply: Option<Box<pb::Reply>>,
     /// The connection that has got the reply.
     answered_on: u64,
+}
+
+/// The last request of a slot, for the server that takes over at a restart.
+#[derive(Serialize, Deserialize)]
+pub struct SavedSlot {
+    sequence: u64,
+    /// Its encoded reply, unless it can simply run again.
+    reply: Option<Vec<u8>>,
 }
 
 struct Job {
@@ -91,6 +102,7 @@ impl ClientSession {
                 address: String::new(),
                 last_heard: Instant::now(),
                 is_sealed: false,
+                is_paused: false,
                 slots: vec![Slot::default(); SLOTS],
                 queue: VecDeque::new(),
                 running: HashMap::new(),
@@ -139,6 +151,41 @@ impl ClientSession {
             // First, so that a client that says goodbye finds its locks released.
             drop(files);
             self.outbox.lock().disconnect(status);
+        }
+    }
+
+    /// Disconnects the client and cancels its waits for locks, or undoes that. The server must refuse requests meanwhile.
+    pub fn set_paused(&self, is_paused: bool) {
+        let mut state = self.state.lock();
+        state.is_paused = is_paused;
+        state.last_heard = Instant::now();
+        if is_paused {
+            state.slots.iter().filter_map(|slot| slot.cancel.as_ref()).for_each(|cancel| cancel.cancel());
+            self.outbox.lock().disconnect(restarting());
+        }
+    }
+
+    /// Whether no request is queued or running.
+    pub fn is_idle(&self) -> bool {
+        let state = self.state.lock();
+        state.files.is_none() || state.slots.iter().all(|slot| slot.cancel.is_none())
+    }
+
+    pub fn save_slots(&self) -> Vec<SavedSlot> {
+        let save = |slot: &Slot| SavedSlot {
+            sequence: slot.sequence,
+            reply: slot.reply.as_ref().map(|reply| reply.encode_to_vec()),
+        };
+        self.state.lock().slots.iter().map(save).collect()
+    }
+
+    /// Makes a new session answer repeated requests as its predecessor would have.
+    pub fn restore(&self, address: &str, saved: &[SavedSlot]) {
+        let mut state = self.state.lock();
+        state.address = address.to_owned();
+        for (slot, SavedSlot { sequence, reply }) in state.slots.iter_mut().zip(saved) {
+            slot.sequence = *sequence;
+            slot.reply = reply.as_deref().and_then(|reply| pb::Reply::decode(reply).ok()).map(Box::new);
         }
     }
 
@@ -201,6 +248,9 @@ impl ClientSession {
         let mut state = self.state.lock();
         if state.is_sealed {
             return Err(Status::aborted("the session has ended"));
+        }
+        if server.is_paused.load(Ordering::SeqCst) {
+            return Err(restarting());
         }
         state.last_heard = Instant::now();
         let too_many = || Status::resource_exhausted(format!("a client may have {SLOTS} requests in flight"));
@@ -300,10 +350,19 @@ impl ClientSession {
             Some(Read(_) | Readlink(_) | Opendir(_) | Readdir(_) | Getxattr(_) | Listxattr(_))
         );
         let (mut state, mut outbox) = (self.state.lock(), self.outbox.lock());
+        let is_postponed = state.is_paused
+            && matches!(request.operation, Some(Operation::Lock(_)))
+            && reply.error.as_ref().is_some_and(|error| wire::error_from_wire(error) == Error::Interrupted);
+        let runs_again = runs_again || is_postponed;
         if let Some(slot) = request.ticket.and_then(|ticket| state.slots.get_mut(ticket.slot as usize)) {
             let kept = || Box::new(pb::Reply { data: Default::default(), is_complete: false, ..reply.clone() });
             (slot.cancel, slot.reply, slot.answered_on) = (None, (!runs_again).then(kept), outbox.connection());
         }
         send(&mut outbox, reply, Some(permit));
     }
+}
+
+/// What a client is told while the server is paused. It connects again.
+pub fn restarting() -> Status {
+    Status::unavailable("the server is restarting")
 }

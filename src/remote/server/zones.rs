@@ -16,7 +16,7 @@
 //!    id would be stale: it never leads to another zone's file.
 //!
 //! Buckets and snapshots have no id. They get one that is valid for one run of the server, so their files are stale
-//! after a restart. The exported directory is always [`FileId::ROOT`] to the client.
+//! in a new session. The exported directory is always [`FileId::ROOT`] to the client.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,6 +27,7 @@ use nexus_kernel::fs::InvalidationSink;
 use nexus_kernel::vfs::{Invalidation, is_attached};
 use nexus_kernel::{Error, FileId, Ino, NexusFs, Result, ZoneIndex};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use super::outbox::Outbox;
 use crate::wire::pb;
@@ -53,7 +54,29 @@ struct State {
     by_local: HashMap<ZoneIndex, (u16, Arc<Sink>)>,
 }
 
+/// What a client knows of the zones, for the server that takes over at a restart.
+#[derive(Serialize, Deserialize)]
+pub struct SavedZones {
+    run: ZoneId,
+    ids: HashMap<u16, ZoneId>,
+    /// Their indexes on the server, which a restart keeps.
+    local: Vec<ZoneIndex>,
+}
+
 impl ZoneMap {
+    pub fn save(&self) -> SavedZones {
+        let state = self.state.lock();
+        SavedZones { run: self.run, ids: state.ids.clone(), local: state.local.values().copied().collect() }
+    }
+
+    pub fn restore(volume: Arc<NexusFs>, root: FileId, saved: &SavedZones, outbox: Arc<Mutex<Outbox>>) -> ZoneMap {
+        let state = Mutex::new(State { ids: saved.ids.clone(), ..State::default() });
+        let map = ZoneMap { volume, root, run: saved.run, outbox, state };
+        // The files of a zone that is gone are stale.
+        saved.local.iter().for_each(|zone| drop(map.watch(&mut map.state.lock(), *zone)));
+        map
+    }
+
     pub fn new(
         volume: Arc<NexusFs>,
         root: FileId,

@@ -20,6 +20,7 @@ const FILE_LOCKS: usize = 64;
 
 pub(super) struct QuotaLayer {
     pub limit_bytes: u64,
+    pub ledger: Arc<Mutex<Ledger>>,
 }
 
 impl Layer for QuotaLayer {
@@ -28,7 +29,7 @@ impl Layer for QuotaLayer {
     }
 
     fn wrap(&self, inner: Arc<dyn FileSystem>) -> Arc<dyn FileSystem> {
-        Arc::new(RunQuota::new(inner, self.limit_bytes))
+        Arc::new(RunQuota { ledger: self.ledger.clone(), ..RunQuota::new(inner, self.limit_bytes) })
     }
 }
 
@@ -36,13 +37,13 @@ impl Layer for QuotaLayer {
 pub(super) struct RunQuota {
     inner: Arc<dyn FileSystem>,
     limit_bytes: u64,
-    ledger: Mutex<Ledger>,
+    ledger: Arc<Mutex<Ledger>>,
     /// Growth is measured around a call, so calls on one file must not overlap.
     file_locks: [Mutex<()>; FILE_LOCKS],
 }
 
 #[derive(Default)]
-struct Ledger {
+pub(super) struct Ledger {
     /// The bytes that the run has added to each file.
     added: HashMap<FileId, u64>,
     /// The cost of those files, and what the calls in flight have reserved.
@@ -50,7 +51,11 @@ struct Ledger {
 }
 
 impl Ledger {
-    fn set(&mut self, file: FileId, added: Option<u64>) {
+    pub fn entries(&self) -> Vec<(FileId, u64)> {
+        self.added.clone().into_iter().collect()
+    }
+
+    pub fn set(&mut self, file: FileId, added: Option<u64>) {
         let old = match added {
             Some(bytes) => self.added.insert(file, bytes),
             None => self.added.remove(&file),
@@ -83,7 +88,7 @@ impl Drop for Reservation<'_> {
 
 impl RunQuota {
     pub fn new(inner: Arc<dyn FileSystem>, limit_bytes: u64) -> RunQuota {
-        RunQuota { inner, limit_bytes, ledger: Mutex::default(), file_locks: [const { Mutex::new(()) }; FILE_LOCKS] }
+        RunQuota { inner, limit_bytes, ledger: Arc::default(), file_locks: [const { Mutex::new(()) }; FILE_LOCKS] }
     }
 
     fn reserve(&self, bytes: u64) -> Result<Reservation<'_>> {

@@ -36,7 +36,7 @@ pub struct RestartArgs {
     /// How long to wait for the requests in flight, and for the new binary
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = timeout)]
     timeout: u32,
-    /// Restart even if remote clients have files open, or hooks or jobs are running
+    /// Restart even if hooks or jobs are running, or a client has yet to learn of a failed write
     #[arg(long)]
     force: bool,
     #[command(flatten)]

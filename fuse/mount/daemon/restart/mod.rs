@@ -11,11 +11,13 @@ use std::time::Duration;
 
 use nexus_kernel::ZoneIndex;
 use nexus_kernel::fs::SavedFs;
+use nexus_remote::SavedSession;
+use nexus_server::attachments::SavedAttachments;
 use serde::{Deserialize, Serialize};
 
 use crate::daemon::branches::SavedBranch;
 use crate::mounting::helper::SavedHelper;
-use crate::mounting::{SavedConnection, SavedVolumeMount};
+use crate::mounting::{SavedConnection, SavedRun, SavedVolumeMount};
 use crate::restart::descriptor::Descriptor;
 pub use save::RestartRequest;
 pub(super) use save::restart;
@@ -45,6 +47,15 @@ struct State {
     /// For `readdir32`.
     #[serde(default)]
     substitute_inos: Vec<u64>,
+    #[serde(default)]
+    attachments: SavedAttachments,
+    /// The nested mounts of buckets, by the numbers of their attachments.
+    #[serde(default)]
+    buckets: Vec<(u64, SavedConnection)>,
+    #[serde(default)]
+    runs: Vec<SavedRun>,
+    #[serde(default)]
+    sessions: Vec<SavedSession>,
 }
 
 /// A remount, which may have changed settings of the whole volume.
@@ -59,7 +70,10 @@ impl State {
     fn descriptors(&self) -> Vec<Descriptor> {
         let mounts = self.mounts.iter().map(|mount| &mount.connection);
         let zones = self.zones.iter().map(|(_, connection)| connection);
-        let connections = mounts.chain(zones).chain(self.branches.iter().map(|branch| &branch.connection));
+        let buckets = self.buckets.iter().map(|(_, connection)| connection);
+        let branches = self.branches.iter().map(|branch| &branch.connection);
+        let runs = self.runs.iter().map(|run| &run.connection);
+        let connections = mounts.chain(zones).chain(buckets).chain(branches).chain(runs);
         let others = self.helper.iter().map(|helper| &helper.socket).chain([&self.lock]).chain(&self.supervisor);
         connections.map(|connection| &connection.descriptor).chain(others).cloned().collect()
     }

@@ -66,11 +66,13 @@ pub(in crate::daemon) fn restart(
     paused.gate.seal();
     let volume = &running.volume;
     let mounts = &running.mounts;
-    // It may still have invalidations of the tasks and clients to deliver, but would exit with the last of them.
+    // It may still have invalidations of the tasks to deliver, but would exit with the last of them.
     let helper = mounts.set.helper();
     running.runner.stop();
-    running.server.clients().stop();
+    let sessions = running.server.clients().save();
     mounts.zones.stop();
+    let buckets = crate::nested::bucket_connections(&mounts.attachments);
+    let runs = mounts.set.save_runs();
     let read_only = volume.fs().is_read_only();
     let fs = volume.fs().handover().save(paused.leases);
     if let Err(error) = volume.close() {
@@ -94,6 +96,10 @@ pub(in crate::daemon) fn restart(
             helper: helper.as_ref().map(|helper| helper.save()).transpose()?,
             supervisor: link::save()?,
             substitute_inos: SUBSTITUTE_INOS.save(),
+            attachments: mounts.attachments.handover().save(),
+            buckets: buckets.iter().map(|(number, bucket)| (*number, bucket.save())).collect(),
+            runs,
+            sessions,
         };
         let handover = Handover {
             new_program: RawPath(paused.new_program),
@@ -147,8 +153,12 @@ fn pause(running: &Running<'_>, request: &RestartRequest, arguments: &[OsString]
     commit_and_check()?;
     volume.checkpoint()?;
     let since = now();
-    let leases =
-        connections.iter().try_for_each(|connection| connection.pause(deadline)).and_then(|()| commit_and_check());
-    let leases = leases.inspect_err(|_| connections.iter().for_each(Connection::resume))?;
+    // The changes of clients wait for the invalidations of the mounts.
+    let clients = running.server.clients();
+    let paused = clients.pause(deadline).and_then(|()| connections.iter().try_for_each(|one| one.pause(deadline)));
+    let leases = paused.and_then(|()| commit_and_check()).inspect_err(|_| {
+        connections.iter().for_each(Connection::resume);
+        clients.resume();
+    })?;
     Ok(Paused { gate, since, leases, lock, new_program, old_program })
 }

@@ -13,19 +13,23 @@ use std::time::Instant;
 use nexus::data_dir::DataDir;
 use nexus::{DiskFullPolicy, Volume};
 use nexus_errors::{CodedResult, Context};
+use nexus_fuse_transport::Transport;
 use nexus_kernel::fs::FsOptions;
 use nexus_kernel::util::text::printable;
+use nexus_remote::SavedSession;
 use nexus_server::{Extras, gate};
 
 use super::State;
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::daemon::mounts::Mounts;
-use crate::daemon::run::{self, Event, Failure, Opened, Plan, SignalWatch, Started};
+use crate::daemon::run::{self, Event, Failure, Opened, Plan, Running, SignalWatch, Started};
+use crate::daemon::runs;
 use crate::mounting::link;
 use crate::mounting::{self, MountOptions, MountSet, Mounted, SavedVolumeMount};
+use crate::nested::{self, FirstMount};
 use crate::restart::descriptor::Descriptor;
 use crate::restart::handover::Offer;
-use crate::restart::{Outcome, Restarted, VERSION, now, program, send};
+use crate::restart::{OLDEST_VERSION, Outcome, Restarted, VERSION, now, program, send};
 
 /// A takeover that has not been confirmed yet.
 pub struct Takeover {
@@ -34,6 +38,7 @@ pub struct Takeover {
     is_fallback: bool,
     warnings: Vec<String>,
     gate: Option<gate::Closed>,
+    sessions: Vec<SavedSession>,
 }
 
 /// Runs a daemon on the connections of the previous one.
@@ -43,9 +48,9 @@ pub fn take_over(plan: Plan, extras: &Extras) -> Result<(), Failure> {
     let (offer, parent) = connect().map_err(|error| Failure::System("reach the previous daemon", error))?;
     let is_fallback = offer.failure.is_some();
     let gate = gate::close(Instant::now());
-    let mut takeover = Takeover { parent, is_fallback, warnings: Vec::new(), gate };
+    let mut takeover = Takeover { parent, is_fallback, warnings: Vec::new(), gate, sessions: Vec::new() };
     let state: State = takeover.require(match offer.version {
-        VERSION => Descriptor::try_from(offer.state).and_then(|state| state.load()),
+        OLDEST_VERSION..=VERSION => Descriptor::try_from(offer.state).and_then(|state| state.load()),
         other => Err(io::Error::other(format!("it cannot read version {other} of the daemon's state"))),
     });
     program::set_installed(offer.installed.0);
@@ -126,13 +131,19 @@ impl Takeover {
             adopt().with_context(|| format!("cannot take over {}", printable(&target)))
         };
         self.want(fs.handover().reopen_snapshots());
+        let first =
+            state.mounts.first().map(|saved| FirstMount { source: &saved.source, transport: Transport::Device });
+        let mounts = Mounts::new(volume, set.clone(), first, options, events);
+        // Before the mounts, whose handles may be in them.
+        for bucket in mounts.attachments.handover().restore(&state.attachments) {
+            self.want(bucket);
+        }
         let mut saved_mounts = state.mounts.into_iter();
         let first = saved_mounts.next().map(|saved| self.require(adopt(saved)).mounted.clone());
         if first.is_some() {
             services.set_writer_probe(mounting::PlainMountProbe::new(&set));
         }
         self.require(state.helper.map_or(Ok(()), |helper| set.adopt_helper(helper)));
-        let mounts = Mounts::new(volume, set.clone(), first.as_deref(), options, events);
         *mounts.remounts.lock() = state.remounts;
         // A view may need the zones' other members. As at a mount, a failure leaves the zones readable.
         self.warnings.extend(mounts.zones.start_listening(None).err().map(|error| error.to_string()));
@@ -145,20 +156,38 @@ impl Takeover {
         for saved in state.branches {
             self.want(mounts.branches.change().adopt(saved));
         }
+        for (number, saved) in state.buckets {
+            self.want(nested::adopt_bucket(&mounts.attachments, number, saved));
+        }
+        for saved in state.runs {
+            let agent = printable(&saved.spec.agent).to_string();
+            self.want(runs::adopt(&mounts, saved).with_context(|| format!("cannot take over the run of {agent}")));
+        }
+        self.sessions = state.sessions;
         self.want(fs.handover().reopen_snapshots());
         self.require(set.all().into_iter().try_for_each(|mount| mounts.watch(mount)));
         (mounts, first)
     }
 
+    /// Keeps the previous daemon's clients waiting until their sessions are back. Call it before any socket is served.
+    pub(in crate::daemon) fn expect_clients(&mut self, running: &Running<'_>) {
+        if !self.sessions.is_empty() {
+            self.want(running.server.clients().expect_sessions());
+        }
+    }
+
     /// Reports that the daemon is ready, waits for the confirmation, and serves the mounts.
-    pub(in crate::daemon) fn finish(self, volume: &Volume, mounts: &Mounts, before_serving: impl FnOnce()) {
+    pub(in crate::daemon) fn finish(self, running: &Running<'_>, before_serving: impl FnOnce()) {
+        let Running { volume, mounts, server, .. } = running;
         let version = env!("CARGO_PKG_VERSION").to_owned();
         let warnings = self.warnings.clone();
         let ready = Outcome::Ok(Restarted { pid: std::process::id(), version, pause_ms: 0, warnings });
         self.require(send(&self.parent, &ready).and_then(|()| program::receive::<()>(&self.parent)));
+        server.clients().adopt(&self.sessions);
         volume.fs().handover().finish();
         before_serving();
         mounts.connections().iter().for_each(mounting::Connection::resume_adopted);
+        server.clients().resume();
         drop(self.gate);
         mounts.set.finish_adopting();
         if let Err(problem) = mounts.zones.maintain() {

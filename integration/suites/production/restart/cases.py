@@ -1,6 +1,7 @@
 """The restart cases. The argument names the one to run."""
 
 import errno
+import fcntl
 import http.client
 import os
 import shutil
@@ -48,6 +49,15 @@ unset NEXUS_DATA
 export BINARY=$PWD/nexus-fuse HOME=$PWD/home PATH=/usr/bin:/bin
 chown 65534:65534 home; cd home
 setpriv --reuid 65534 --regid 65534 --clear-groups python3 ../cases.py hold_and_restart
+"""
+
+# Holds files, and goes on after a line of input.
+IN_RUN = """
+exec 3>>log 4<>gone 5<gone; echo before >&3; echo unlinked >&4; rm gone
+head -c 700000 /dev/zero >first
+echo ready; read line
+echo after >&3; cat <&5
+if [ -e .env ] || head -c 700000 /dev/zero 2>&- >second; then exit 1; fi
 """
 
 
@@ -115,10 +125,7 @@ def keeps_views_and_guards_in_force():
     volume.run("user", "add", "bob")
     nexus("grant", "bob", "editor", top / "team")
     view = volume.add("view", "--as", "bob")
-    held = Held(view / "team/held", top / "team/held", unlink=False)
-    with open(view / "team/gone", "w"):
-        (view / "team/gone").unlink()
-        volume.refuses("an unlinked file is open")
+    held = Held(view / "team/held", top / "team/held")
     with open(top / "secret/key", "w") as guarded, open(view / "team/file", "wb", buffering=0) as revoked:
         volume.run("hook", "add", "keep", "--on", "pre-open", "--path", top / "secret", "--deny-if", "true")
         volume.restart()
@@ -130,6 +137,88 @@ def keeps_views_and_guards_in_force():
         volume.restart()
         assert fails(errno.EACCES, revoked.write, b"x")
     volume.finish(view)
+
+
+def keeps_a_run_with_its_rules_and_quota():
+    volume = Volume().mount()
+    app = volume.point / "app"
+    app.mkdir()
+    (app / ".env").write_text("secret")
+    for agent, flags in [("live", []), ("aside", ["--branch", "try"])]:
+        words = ["run", "--agent", agent, "--write", app, "--hide", "**/.env", "--quota", "1M", *flags]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        run = spawn(os.environ["BINARY"], *words, "--", "sh", "-ec", IN_RUN, cwd=app, **pipes)
+        assert run.stdout.readline() == "ready\n"
+        volume.restart()
+        volume.restart()
+        assert run.communicate("\n")[0] == "unlinked\n" and run.returncode == 0
+        if flags:
+            assert os.listdir(app) == [".env"]
+            volume.run("merge", "try")
+        assert (app / "log").read_text() == "before\nafter\n"
+        if not flags:
+            volume.run("undo", "--agent", agent)
+            assert os.listdir(app) == [".env"]
+    volume.finish()
+
+
+def keeps_what_the_programs_of_a_client_hold():
+    volume, client = Volume().mount("--serve", ADDRESSES[0]), HERE / "client"
+    volume.run("user", "add", "bob")
+    nexus("grant", "bob", "editor", volume.point)
+    Path("token").touch(0o600)
+    Path("token").write_text(volume.run("token", "create", "bob"))
+    nexus("mount", client, "--server", ADDRESSES[0], "--token-file", HERE / "token")
+    held = Held(client / "held", volume.point / "held")
+    # Neither an append nor a new directory can be repeated, so each must take effect exactly once.
+    script = "i=0; while [ ! -e stop ]; do i=$((i + 1)); echo $i >> log; mkdir d$i; done; echo $i"
+    writer = spawn("sh", "-ec", script, cwd=client, stdout=subprocess.PIPE)
+    for _ in range(3):
+        before = len(os.listdir(volume.point))
+        until("the client writes", lambda before=before: len(os.listdir(volume.point)) > before + 3)
+        volume.restart()
+    (volume.point / "stop").touch()
+    count = int(writer.communicate()[0])
+    assert (volume.point / "log").read_text().split() == [str(number + 1) for number in range(count)]
+    held.check()
+    volume.finish(client)
+
+
+def keeps_what_programs_hold_in_an_attached_bucket():
+    volume = Volume().mount()
+    flags = ["--endpoint", os.environ["ENDPOINT"], "--region", "us-east-1"]
+    for name in ["earlier", "bucket"]:
+        (volume.point / name).mkdir()
+        nexus("attach", f"{os.environ['BUCKET']}-{name}", volume.point / name, *flags)
+    nexus("detach", volume.point / "earlier")
+    volume.run("user", "add", "bob")
+    nexus("grant", "bob", "editor", volume.point)
+    view = volume.add("view", "--as", "bob")
+    places = [top / "bucket" / top.name for top in [volume.point, view]]
+    held = []
+    for place in places:
+        place.mkdir()
+        (place / "old").write_bytes(CONTENT)
+        reader, writer = os.open(place / "old", os.O_RDONLY), os.open(place / "new", os.O_WRONLY | os.O_CREAT)
+        os.write(writer, b"before ")
+        fcntl.flock(reader, fcntl.LOCK_EX)
+        held.append((place, reader, writer, os.scandir(place), os.stat(place / "old").st_ino))
+    volume.restart()
+    volume.restart()
+    for place, reader, writer, listing, inode in held:
+        assert read_uncached(reader) == CONTENT and os.stat(place / "old").st_ino == inode
+        with open(place / "old") as rival:
+            assert fails(errno.EAGAIN, fcntl.flock, rival, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        assert sorted(entry.name for entry in listing) == ["new", "old"]
+        os.write(writer, b"after")
+        os.fsync(writer)
+        os.close(writer)
+        os.close(reader)
+    volume.finish(view)
+    volume.mount()
+    for place in places:
+        assert (volume.point / "bucket" / place.name / "new").read_text() == "before after"
+    volume.finish()
 
 
 def keeps_cached_writes_and_remounted_options():
@@ -158,8 +247,7 @@ def keeps_the_process_and_ports_of_a_server():
     with open(client / "file", "w+b", buffering=0) as file:
         file.write(CONTENT)
         os.fsync(file)
-        volume.refuses("clients have files open")
-        volume.restart("--force")
+        volume.restart()
         assert read_uncached(file.fileno()) == CONTENT
     assert "remote mount" in command("restart", client).stderr
     connection = http.client.HTTPConnection(ADDRESSES[1])
@@ -224,10 +312,11 @@ def is_refused_for_what_it_cannot_carry_over():
     volatile.refuses("in memory")
     nexus("umount", volatile.point)
     volume = Volume().mount()
-    words = ["run", "--read", volume.point, "--", "sh", "-c", "echo ready; read line"]
+    words = ["run", "--agent", "idle", "--read", volume.point, "--", "sh", "-c", "echo ready; read line"]
     run = spawn(os.environ["BINARY"], *words, cwd=volume.point, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     assert run.stdout.readline() == "ready\n"
-    volume.refuses("nexus-fuse run")
+    volume.run("agent", "suspend", "idle")
+    volume.refuses("has lost its rights")
     run.communicate("\n")
     further = volume.add("further")
     nexus("umount", volume.point)
@@ -279,10 +368,6 @@ def works_with_content_in_a_bucket():
     key.rename("moved")
     volume.refuses("can't be read")
     os.rename("moved", key)
-    (volume.point / "bucket").mkdir()
-    nexus("attach", f"{url}-attached", volume.point / "bucket", *flags)
-    volume.refuses("attached buckets")
-    nexus("detach", volume.point / "bucket")
     volume.restart()
     volume.finish()
 

@@ -35,7 +35,7 @@ def read_uncached(fd):
 class Held:
     """Holds things in a new directory. `other` is the same directory in another mount, where its locks must count."""
 
-    def __init__(self, top, other=None, unlink=True):
+    def __init__(self, top, other=None):
         self.top, self.other = top, other or top
         (top / "list").mkdir(parents=True)
         # More than one getdents(2) returns.
@@ -48,8 +48,7 @@ class Held:
         for name in ["open", "unlinked", "mapped", "flock", "fcntl"]:
             self.files[name] = os.open(top / name, os.O_RDWR | os.O_CREAT)
             os.write(self.files[name], CONTENT)
-        if unlink:
-            (top / "unlinked").unlink()
+        (top / "unlinked").unlink()
         self.mapping = mmap.mmap(self.files["mapped"], 0)
         self.mapping[:6] = b"before"
         self.shell = spawn("sh", "-c", "read line; echo $line > from-cwd", cwd=top, stdin=subprocess.PIPE)

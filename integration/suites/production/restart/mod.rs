@@ -17,10 +17,13 @@ const FILES: [(&str, &str); 4] = [
     ("load.py", include_str!("load.py")),
 ];
 
-const CASES: [&str; 11] = [
+const CASES: [&str; 14] = [
     "keeps what programs hold in every local mount",
     "keeps what programs hold in a zone",
     "keeps views and guards in force",
+    "keeps a run with its rules and quota",
+    "keeps what the programs of a client hold",
+    "keeps what programs hold in an attached bucket",
     "keeps cached writes and remounted options",
     "keeps the process and ports of a server",
     "leaves the old binary running if the new one fails",

@@ -64,7 +64,8 @@ impl<'a> Checker<'a> {
     pub fn through(self, file: FileId, handle: Handle) -> Result<Self> {
         let open = self
             .fs
-            .open
+            .session
+            .open_files
             .lock()
             .get(&file)
             .and_then(|open| Some((open.place.clone(), open.handles.get(&handle)?.fence)));
@@ -84,7 +85,7 @@ impl<'a> Checker<'a> {
 
     /// Returns the place of a file that the view shows, or that is open through it.
     pub fn visible(&self, file: FileId) -> Result<Arc<Place>> {
-        let opened_at = || self.fs.open.lock().get(&file).map(|open| open.place.clone());
+        let opened_at = || self.fs.session.open_files.lock().get(&file).map(|open| open.place.clone());
         match self.decide(self.view.locate(file)) {
             Ok(place) if place.standing.rights.read || opened_at().is_some() => Ok(place),
             Ok(place) => self.shown(place),

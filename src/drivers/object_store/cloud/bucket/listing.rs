@@ -17,7 +17,7 @@ use super::{Inner, count};
 pub const PAGE_KEYS: usize = 1000;
 
 /// An object in a listing.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct ObjectInfo {
     /// Its key relative to the bucket's prefix, without a trailing slash.
     pub key: String,

@@ -1,5 +1,7 @@
 //! Attaches and detaches a daemon's buckets, and saves them in the data directory for the next mount.
 
+mod handover;
+
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -8,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use nexus::Volume;
-use nexus::bucketfs::{BucketConfig, BucketFs};
+use nexus::bucketfs::{BucketConfig, BucketFs, SavedBucket};
 use nexus::cloud::{ObjectPrefetcher, TransferMemory};
 use nexus::config::{CredentialsFile, LimitsChange, StoreLocation, StoreUrl};
 use nexus::state::{Condition, ConditionKind};
@@ -23,6 +25,7 @@ use nexus_kernel::{FileId, Ino, NexusFs, ZoneIndex};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
+pub use self::handover::{AttachmentHandover, SavedAttachments};
 use crate::exports::{Location, find_root};
 use crate::front_end::{BucketMount, LinuxMount, Mounts, Unmount};
 use crate::mountinfo;
@@ -158,6 +161,11 @@ impl Attachments {
         None
     }
 
+    /// Saves and restores the buckets at a restart.
+    pub fn handover(&self) -> AttachmentHandover<'_> {
+        AttachmentHandover(self)
+    }
+
     /// Whether a bucket is attached at or below a directory.
     pub fn is_any_within(&self, dir: FileId) -> bool {
         let active = self.active.lock();
@@ -227,6 +235,15 @@ impl Attachments {
 
     /// Mounts the saved attachments. One that fails is logged, and stays saved.
     pub fn restore(&self) {
+        self.load();
+        self.resume();
+    }
+
+    /// Reads the list of attachments, unless it has been read.
+    fn load(&self) {
+        if !self.active.lock().is_empty() {
+            return;
+        }
         let specs: Vec<Saved> = match fs::read(self.file()) {
             Ok(text) => serde_json::from_slice(&text).unwrap_or_else(|error| {
                 tracing::error!("cannot parse {} ({error}): no bucket is attached", printable(&self.file()));
@@ -245,8 +262,6 @@ impl Attachments {
         {
             tracing::warn!("{problem}");
         }
-        drop(active);
-        self.resume();
     }
 
     /// Updates `spec` with its directory's current path, which a killed daemon may not have saved.
@@ -333,7 +348,7 @@ impl Attachments {
             Some(ids) => ids,
             None => {
                 let covered = self.empty_directory(spec, &target)?;
-                let attached = active.attached.clone().map_or_else(|| self.open(spec, active.keep_mtime, probe), Ok)?;
+                let attached = active.attached.clone().map_or_else(|| self.open(active, probe, None), Ok)?;
                 let root = self.mounts.exports().attached().attach(covered, active.attached.insert(attached).clone());
                 let root = root.with_context(|| format!("cannot attach at {}", printable(&target)))?;
                 self.mounts.invalidate_mount_point(covered);
@@ -370,7 +385,8 @@ impl Attachments {
         }
     }
 
-    fn open(&self, spec: &Spec, keep_mtime: bool, probe: bool) -> CodedResult<Arc<BucketFs>> {
+    fn open(&self, active: &Active, probe: bool, saved: Option<&SavedBucket>) -> CodedResult<Arc<BucketFs>> {
+        let Active { spec, keep_mtime, .. } = active;
         let credentials = spec.credentials.clone();
         let credentials = credentials.map(|file| CredentialsFile { file, profile: spec.profile.clone() });
         let place = StoreLocation {
@@ -391,10 +407,13 @@ impl Attachments {
             volume: Arc::downgrade(&self.fs),
             uid: self.mounts.bucket_owner().uid.unwrap_or_else(|| rustix::process::geteuid().as_raw()),
             gid: self.mounts.bucket_owner().gid.unwrap_or_else(|| rustix::process::getegid().as_raw()),
-            keep_mtime,
+            keep_mtime: *keep_mtime,
             staging_dir,
         };
-        Ok(Arc::new(BucketFs::start(bucket, config, prefetcher)?))
+        Ok(Arc::new(match saved {
+            Some(saved) => BucketFs::resume(bucket, config, prefetcher, saved)?,
+            None => BucketFs::start(bucket, config, prefetcher)?,
+        }))
     }
 
     fn prefetcher(&self) -> nexus_kernel::Result<Arc<ObjectPrefetcher>> {
