@@ -1,5 +1,6 @@
 //! What the services need from the volume and its front end.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
@@ -52,6 +53,10 @@ pub trait Host: Send + Sync {
     /// The directories that an attached bucket covers, unless that is read-only.
     fn writable_buckets(&self) -> Vec<FileId> {
         Vec::new()
+    }
+    /// Those of a zone's files that another member has open. Members that do not respond have none.
+    fn open_elsewhere(&self, _zone: ZoneIndex, _files: &[nexus_kernel::Ino]) -> BTreeSet<nexus_kernel::Ino> {
+        BTreeSet::new()
     }
     /// The paths in the content of a git index, or `None` if it does not tell them all.
     fn tracked_paths(&self, _index: &[u8]) -> Option<Vec<Vec<u8>>> {

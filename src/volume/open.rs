@@ -138,8 +138,14 @@ fn open(
     {
         tracing::warn!("{error}");
     }
-    let backups =
-        BackupManager::start(engine.clone(), remote_backup, local_backup, service_stores.clone(), config.store_backup);
+    let backups = BackupManager::start(
+        engine.clone(),
+        remote_backup,
+        local_backup,
+        service_stores.clone(),
+        zones.backups(),
+        config.store_backup,
+    );
     let backups = Arc::new(backups?);
     let snapshots = Arc::new(SnapshotManager::new(catalog.clone()));
     let gc = Arc::new(GarbageCollector::new(engine.clone(), backups.clone(), catalog.clone()));
@@ -156,7 +162,12 @@ fn open(
     #[cfg(feature = "services")]
     let service_manager = {
         let parts = (engine.clone(), snapshots.clone(), service_stores.clone());
-        let started = super::service_host::VolumeHost::start(parts, services.clone(), is_serving && resumes_services);
+        let started = super::service_host::VolumeHost::start(
+            parts,
+            Arc::downgrade(&zones),
+            services.clone(),
+            is_serving && resumes_services,
+        );
         started.map_err(|error| crate::error::Error::refused("the services", error.into()))?
     };
     Ok(Volume {

@@ -30,6 +30,7 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
         cases.push(Case::new("a trigger's jobs that append to one list all get through", one_list));
         cases.push(Case::new("a schedule goes on after the clock is set back", corrected_clock));
         cases.push(Case::new("a trigger fires for the files of remote clients", clients));
+        cases.push(Case::new("a trigger fires for a member that has no services", member_without_services));
         cases.push(Case::new("a trigger fires once across the members of a zone", |lab| members(lab, "")).long());
         cases.push(Case::new("a trigger fires once with zone_commit=async", |lab| members(lab, ASYNC)).long());
     }
@@ -291,6 +292,34 @@ fn members(lab: &Lab, options: &str) -> Check {
     three.root.create(&["zone/all/new"])?;
     one.root.await_file("zone/all/new.copy")?;
     [three, two, one].into_iter().try_for_each(Volume::finish)
+}
+
+fn member_without_services(lab: &Lab) -> Check {
+    let start = || {
+        let address = ports::address()?;
+        Volume::with(lab, |mount| mount.with_arguments(&["--listen", &address]))
+    };
+    let (mut one, plain) = (start()?, start()?);
+    one.root.create(&["zone/inbox/old"])?;
+    plain.ok(&format!("join {} zone", one.ok("share zone")?.trim()))?;
+    one.ok(PAUSE)?;
+    let inbox = Dir(plain.root.path("zone/inbox"));
+    inbox.create(&["earlier"])?;
+    one.root.await_file("zone/inbox/earlier")?;
+    one.ok("trigger add inbox --on closed --path zone/inbox/* -- true")?;
+    let mut slow = File::create(inbox.path("slow"))?;
+    slow.write_all(b"first half")?;
+    inbox.sh("echo x > ../part; mv ../part moved; echo x > gone; rm gone; mkdir dir; cat old")?;
+    one.root.create(&["zone/inbox/own"])?;
+    fired(&one, "inbox", "moved own")?;
+
+    // What is pending survives a crash.
+    one.kill()?;
+    one.mount.start()?;
+    one.root.await_file("zone/inbox/old")?;
+    drop(slow);
+    fired(&one, "inbox", "moved own slow")?;
+    [plain, one].into_iter().try_for_each(Volume::finish)
 }
 
 fn finished(lab: &Lab) -> Check {

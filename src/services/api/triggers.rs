@@ -166,7 +166,4 @@ pub struct TriggerStatus {
     pub next_sec: Option<i64>,
     /// Why it is waiting.
     pub error: Option<String>,
-    /// Which changes it is known to miss.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub warning: Option<String>,
 }

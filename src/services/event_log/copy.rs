@@ -92,6 +92,7 @@ impl AuditLog {
     pub(super) fn copy_journals(&self) -> Result<()> {
         // A first subscriber copies before it subscribes, and must not get the closes of earlier writes.
         self.has_closes_to_record();
+        self.closes.unreported.catch_up(self);
         for source in self.sources() {
             // Making room at once lets views go on after an outage. In a replicated zone it could wait for a quorum.
             let make_room = |end| if source.zone.is_replicated() { Ok(()) } else { source.acknowledge(end) };

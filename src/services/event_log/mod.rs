@@ -38,6 +38,9 @@ pub use read::Selection;
 /// The detail of a change that a view has made in a zone that was offline.
 pub const OFFLINE: &str = "offline";
 
+/// The counter with the seconds for which a view records no further open of a file for reading.
+pub const FOLD_READS: &str = "log_fold_reads_sec";
+
 const DEFAULT_RETENTION_SEC: u64 = 90 * 24 * 3600;
 const RETENTION: &str = "log_retention_sec";
 const SPOOL: &str = "log_spool_events";

@@ -10,8 +10,6 @@ mod watcher;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use nexus_kernel::ports::record_store::Dialect;
-
 use crate::api::Bundle;
 use crate::api::triggers::{FileEvent, TriggerInfo, TriggerStatus, When};
 use crate::db::Sql;
@@ -171,12 +169,6 @@ impl TriggerRegistry for Triggers {
                     }
                 }
                 needs_closes = on.contains(&FileEvent::Closed);
-                let has_own_store = self.parts.host.records().is_ok_and(|store| store.dialect() == Dialect::Sqlite);
-                status.warning = (needs_closes && is_shared && has_own_store).then(|| {
-                    "files that other members of the zone write do not count as closed, because those members do not \
-                     share this record store: use PostgreSQL on all, or add the trigger on each"
-                        .to_owned()
-                });
                 // Earlier changes must not fire it.
                 self.parts.log.copy()?;
             }

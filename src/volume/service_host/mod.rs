@@ -4,6 +4,7 @@ mod restore;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -27,6 +28,7 @@ use super::atomic_file::{create_private_dir, write_atomically};
 use super::data_dir::id_text;
 use super::engine::Engine;
 use super::service_stores::ServiceStores;
+use super::zones::ZoneManager;
 
 /// The file that lists the services to load, one per line.
 const LOADED: &str = "loaded";
@@ -35,6 +37,7 @@ pub(super) struct VolumeHost {
     stores: Arc<ServiceStores>,
     snapshots: Arc<SnapshotManager>,
     engine: Arc<Engine>,
+    zones: Weak<ZoneManager>,
     has_records: AtomicBool,
 }
 
@@ -42,6 +45,7 @@ impl VolumeHost {
     /// Builds the services. With `resume`, it loads those that were loaded when the volume was last open.
     pub fn start(
         (engine, snapshots, stores): (Arc<Engine>, Arc<SnapshotManager>, Arc<ServiceStores>),
+        zones: Weak<ZoneManager>,
         registry: Arc<ServiceRegistry>,
         resume: bool,
     ) -> Result<Services> {
@@ -52,7 +56,7 @@ impl VolumeHost {
         });
         // Other nodes may have stored hooks that apply here too.
         let has_records = (remembered.is_some() || stores.has_server()).into();
-        let host = VolumeHost { stores, snapshots, engine, has_records };
+        let host = VolumeHost { stores, snapshots, engine, zones, has_records };
         let services = Services::new(Arc::new(host), registry)?;
         if let Some(names) = remembered.filter(|_| resume) {
             services.resume(String::from_utf8_lossy(&names).split_whitespace().map(str::to_owned).collect());
@@ -97,6 +101,10 @@ impl Host for VolumeHost {
             .map_err(|error| nexus_kernel::Error::from_io(format!("create {}", dir.display()), &error))?;
         let lines: String = services.iter().flat_map(|name| [name, "\n"]).collect();
         Ok(write_atomically(&dir.join(LOADED), lines.as_bytes())?)
+    }
+
+    fn open_elsewhere(&self, zone: ZoneIndex, files: &[Ino]) -> BTreeSet<Ino> {
+        self.zones.upgrade().map(|zones| zones.open_elsewhere(zone, files)).unwrap_or_default()
     }
 
     fn start_journal(&self, zone: ZoneIndex, capacity: u64) -> Result<()> {

@@ -2,13 +2,14 @@
 //! there is only the root zone, and all content is this node's own.
 
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use nexus_content::{OthersContent, SegmentStore, ZoneSet};
 use nexus_history::catalog::Catalog;
 use nexus_kernel::{BlobId, Clock, ContentStore, Error, NexusFs, Result, Zone, ZoneIndex};
 use nexus_zone::Wal;
 
+use super::backup::remote::zones::SharedZones;
 use super::check::Checker;
 use super::data_dir::DataDir;
 use super::engine::Engine;
@@ -62,6 +63,19 @@ impl ZoneManager {
 
     pub fn pinned_blobs(&self, _: ZoneIndex) -> Result<std::collections::BTreeSet<BlobId>> {
         Ok(Default::default())
+    }
+
+    #[cfg(feature = "services")]
+    pub fn open_elsewhere(
+        &self,
+        _: ZoneIndex,
+        _: &[nexus_kernel::Ino],
+    ) -> std::collections::BTreeSet<nexus_kernel::Ino> {
+        Default::default()
+    }
+
+    pub fn backups(&self) -> Option<Weak<dyn SharedZones>> {
+        None
     }
 
     pub fn start(&self) -> Result<()> {

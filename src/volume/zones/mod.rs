@@ -8,6 +8,7 @@
 //! - [`Offline`]: work without a quorum in an eventual zone, and its conflicts.
 //! - [`ContentRepair`]: restore lost content from other members.
 
+pub(super) mod backup;
 mod check;
 mod content_repair;
 mod events;
@@ -26,8 +27,8 @@ mod startup;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use nexus_content::OthersContent;
@@ -38,6 +39,7 @@ pub use nexus_zone::cluster::node::ZoneReport;
 use nexus_zone::cluster::node::{FailedZone, JoinedZone, ZoneNode};
 use parking_lot::Mutex;
 
+use self::backup::ZoneBackups;
 pub use self::content_repair::ContentRepair;
 pub use self::events::{Watcher, ZoneEvents, ZoneListeners};
 pub use self::health::{quorum_advice, under_replicated_bytes};
@@ -51,6 +53,7 @@ pub use self::share::Sharing;
 use self::snapshot_checks::SnapshotChecks;
 use self::startup::NodeDeps;
 pub(super) use self::startup::ZoneStartup;
+use super::backup::remote::zones::SharedZones;
 use super::check::Checker;
 use super::engine::Engine;
 use super::health::Condition;
@@ -65,6 +68,7 @@ pub struct ZoneManager {
     drivers: Drivers,
     engine: Arc<Engine>,
     catalog: Arc<Catalog>,
+    backups: Arc<ZoneBackups>,
     node: Mutex<Option<Arc<ZoneNode>>>,
     deps: NodeDeps,
     /// Held while a directory is being turned into a zone.
@@ -104,6 +108,7 @@ impl ZoneManager {
             return Ok(node.clone());
         }
         let started = self.deps.start_node().map_err(|error| self.engine.error("start the zone node of", error))?;
+        self.backups.attach(&started);
         Ok(node.insert(started).clone())
     }
 
@@ -199,10 +204,23 @@ impl ZoneManager {
         Replicas::new(&self.deps.shared, zone)
     }
 
+    /// Those of a zone's files that another member has open.
+    #[cfg(feature = "services")]
+    pub(super) fn open_elsewhere(&self, zone: ZoneIndex, files: &[nexus_kernel::Ino]) -> BTreeSet<nexus_kernel::Ino> {
+        let joined = self.joined().into_iter().find(|joined| joined.index() == zone);
+        let holders = self.running_node().zip(joined).map(|(node, joined)| node.holders(&joined, files));
+        holders.unwrap_or_default().into_keys().collect()
+    }
+
     /// The blobs that hold a zone's pinned content.
     pub(super) fn pinned_blobs(&self, zone: ZoneIndex) -> KernelResult<BTreeSet<BlobId>> {
         let joined = self.joined().into_iter().find(|joined| joined.index() == zone);
         joined.map_or(Ok(BTreeSet::new()), |joined| self.offline().pinned_blobs(&joined))
+    }
+
+    /// The zones' part of the remote backups.
+    pub(super) fn backups(&self) -> Option<Weak<dyn SharedZones>> {
+        Some(Arc::downgrade(&self.backups) as _)
     }
 
     /// Starts the background work of eventual zones.
@@ -225,6 +243,7 @@ impl ZoneManager {
 
     /// Closes all zones and stops the node.
     pub(super) fn close(&self) -> KernelResult<()> {
+        self.backups.detach();
         self.node.lock().take().map_or(Ok(()), |node| node.close())
     }
 

@@ -136,7 +136,7 @@ fn add(args: &AddArgs, mount: &MountFlag) -> CommandResult {
             When::Cron(CronSpec { cron, timezone, missed: args.missed })
         }
     };
-    let mut warnings = rules::check(&volume, &spec.rights, true)?;
+    let warnings = rules::check(&volume, &spec.rights, true)?;
     let options = TriggerOptions {
         exclude: args.exclude.clone(),
         settle_sec: args.settle.unwrap_or(0),
@@ -148,7 +148,6 @@ fn add(args: &AddArgs, mount: &MountFlag) -> CommandResult {
         true => volume.call(calls::add_trigger(args.name.clone(), when, spec))?,
         false => volume.call(calls::add_trigger_with(args.name.clone(), when, spec, options))?,
     };
-    warnings.0.extend(added.status.warning.clone());
     warnings.print();
     let next = added.status.next_sec.map(|sec| format!("; its first run is at {}", time(sec)));
     args.format.print(&[format!("added trigger {}{}", added.name, next.unwrap_or_default())], &added)
@@ -179,7 +178,6 @@ fn list(triggers: &[TriggerInfo]) -> Vec<String> {
         let losses = losses.into_iter().filter(|(number, ..)| *number > 0);
         lines.extend(losses.map(|(number, noun, what)| format!("{name}: {} {what}", count(number, noun))));
         lines.extend(status.error.as_ref().map(|error| format!("{name} is waiting: {}", printable(error))));
-        lines.extend(status.warning.as_ref().map(|warning| format!("{name}: {}", printable(warning))));
     }
     lines
 }

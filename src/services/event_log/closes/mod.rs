@@ -2,6 +2,7 @@
 
 mod recorder;
 mod unclosed;
+mod unreported;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use crate::util::Worker;
 
 use recorder::Recorder;
 use unclosed::Unclosed;
+use unreported::Unreported;
 
 /// The operation of the events.
 pub const CLOSE: &str = "close";
@@ -65,13 +67,20 @@ pub struct Closes {
     unclosed: Arc<Unclosed>,
     probe: RwLock<Option<Arc<dyn WriterProbe>>>,
     pub(super) urgent: RwLock<Vec<PathMatcher>>,
-    worker: Mutex<Option<Worker>>,
+    pub(super) unreported: Unreported,
+    workers: Mutex<Vec<Worker>>,
 }
 
 impl Closes {
     pub(super) fn new(host: Arc<dyn Host>, bus: Arc<EventBus>) -> Closes {
         let unclosed = Arc::new(Unclosed::new(host, bus));
-        Closes { unclosed, probe: RwLock::default(), urgent: RwLock::default(), worker: Mutex::default() }
+        Closes {
+            unclosed,
+            probe: RwLock::default(),
+            urgent: RwLock::default(),
+            unreported: Unreported::default(),
+            workers: Mutex::default(),
+        }
     }
 
     pub fn set_probe(&self, probe: Arc<dyn WriterProbe>) {
@@ -86,7 +95,10 @@ impl Closes {
     /// Must precede the log's own thread, which trims the journal that recovery reads.
     pub(super) fn start(&self, log: Arc<AuditLog>) -> nexus_kernel::Result<()> {
         let recorder = Recorder::recover(log.clone())?;
-        *self.worker.lock() = Some(Worker::spawn("closes", move |stop| recorder.run(stop))?);
+        let follower = log.clone();
+        // Asking other members can take seconds, which must not delay this node's own closes.
+        let others = Worker::spawn("others-closes", move |stop| follower.closes.unreported.run(&follower, stop))?;
+        *self.workers.lock() = vec![Worker::spawn("closes", move |stop| recorder.run(stop))?, others];
         log.host.fs().watch_writes(Some(Arc::downgrade(&self.unclosed) as _));
         Ok(())
     }
@@ -95,6 +107,6 @@ impl Closes {
     pub(super) fn stop(&self, host: &dyn Host) {
         host.fs().watch_writes(None);
         self.unclosed.set_stopped(true);
-        self.worker.lock().take();
+        self.workers.lock().clear();
     }
 }

@@ -22,7 +22,7 @@ use crate::tree::{FileKey, Link};
 use crate::util::{Stop, nanoseconds};
 
 /// The most files in one question to the probe, and the most entries in one read of a journal.
-const BATCH: usize = 128;
+pub(super) const BATCH: usize = 128;
 /// A file whose writers cannot be found out counts as closed after this long without a change.
 const QUIET_TIME: Duration = Duration::from_secs(5);
 /// How long a zone is left alone after an error, because waiting for its quorum delays the others.
@@ -205,19 +205,22 @@ impl Recorder {
             return Ok(false);
         }
         for path in paths {
-            let mut path = Path::new("/").join(path).into_os_string().into_vec();
-            if path.len() > MAX_JOURNAL_PATH_BYTES {
-                path.splice(MAX_JOURNAL_PATH_BYTES - 3.., *b"...");
-            }
-            let (author, detail) =
-                (file.mark.author.clone(), if file.mark.is_written { "" } else { RENAMED }.to_owned());
-            let (op, ino) = (CLOSE.to_owned(), file.id.ino());
-            note(zone, JournalEntry { author, op, ino, path, detail, ..JournalEntry::default() })?;
+            note_close(zone, file.id.ino(), path, &file.mark)?;
         }
         commit()?;
         self.unclosed.remove(file);
         Ok(true)
     }
+}
+
+/// Adds the `close` event of a file, whose `path` starts at the zone's root.
+pub(super) fn note_close(zone: &dyn Zone, ino: Ino, path: &Path, mark: &Mark) -> Result<()> {
+    let mut path = Path::new("/").join(path).into_os_string().into_vec();
+    if path.len() > MAX_JOURNAL_PATH_BYTES {
+        path.splice(MAX_JOURNAL_PATH_BYTES - 3.., *b"...");
+    }
+    let (author, detail) = (mark.author.clone(), if mark.is_written { "" } else { RENAMED }.to_owned());
+    note(zone, JournalEntry { author, op: CLOSE.to_owned(), ino, path, detail, ..JournalEntry::default() })
 }
 
 /// Adds an entry to a zone's journal. It names the zone, which tells `undo` that it is no change.

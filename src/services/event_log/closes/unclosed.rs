@@ -84,6 +84,10 @@ impl Unclosed {
         self.state.lock().files.len() as u64
     }
 
+    pub fn has(&self, file: FileId) -> bool {
+        self.state.lock().files.contains_key(&file)
+    }
+
     pub fn set_stopped(&self, is_stopped: bool) {
         *self.state.lock() = State { is_stopped, ..State::default() };
         self.became_due.notify_all();

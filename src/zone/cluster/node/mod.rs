@@ -479,15 +479,19 @@ impl ZoneNode {
 
     /// Returns the name of another member that has one of `inodes` open. Members that do not respond are skipped.
     pub fn held_elsewhere(&self, joined: &JoinedZone, inodes: &[Ino]) -> Option<String> {
-        let members = joined.zone().group().status().membership.members;
-        members.iter().filter(|(id, _)| **id != joined.member()).find_map(|(id, about)| {
-            let client = joined.links().client(*id, about).ok()?;
-            let held = inodes.chunks(MAX_HELD_INODES).any(|inodes| {
-                let reply = self.handle.block_on(client.held(inodes, None, ADMIN_TIMEOUT));
-                reply.is_ok_and(|held| !held.is_empty())
-            });
-            held.then(|| about.name.clone())
-        })
+        self.holders(joined, inodes).into_values().next()
+    }
+
+    /// Returns those of `inodes` that another member has open, each with the name of one. Members that do not respond
+    /// are skipped.
+    pub fn holders(&self, joined: &JoinedZone, inodes: &[Ino]) -> BTreeMap<Ino, String> {
+        let (members, mut found) = (joined.zone().group().status().membership.members, BTreeMap::new());
+        for (id, about) in members.iter().filter(|(id, _)| **id != joined.member()) {
+            let Ok(client) = joined.links().client(*id, about) else { continue };
+            let ask = |inodes| self.handle.block_on(client.held(inodes, None, ADMIN_TIMEOUT)).ok();
+            found.extend(inodes.chunks(MAX_HELD_INODES).map_while(ask).flatten().map(|ino| (ino, about.name.clone())));
+        }
+        found
     }
 
     /// Removes a member from a zone. This revokes its certificate and all outstanding invitations.
