@@ -85,11 +85,9 @@ pub fn add_patterns(scope: &mut Scope, protect_git: bool, dir: Option<&Path>) ->
 /// other mistake is for the request that uses them to report.
 pub fn check(volume: &Volume, rights: &RightsSpec, on_branch: bool) -> CodedResult<Warnings> {
     let has_patterns = !(rights.scope.hide.is_empty() && rights.scope.read_only.is_empty());
-    if on_branch && !has_patterns {
-        return Ok(Warnings::default());
-    }
     Ok(Warnings(match volume.call(calls::check_rules(rights.clone(), on_branch)) {
         Ok(warnings) => warnings,
+        Err(_) if on_branch && !has_patterns => Vec::new(),
         Err(error) if !find::is_unknown_request(&error) => vec![format!("cannot check the rules: {error}")],
         Err(_) if rights.scope.protects_git() => return Err(find::needs_newer_daemon("--protect-git")),
         Err(_) if has_patterns => {

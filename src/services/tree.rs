@@ -154,7 +154,7 @@ impl Tree {
         let (is_on, state) =
             read(&*zone, |state| Ok((head(state)?.is_some_and(|head| head.has_journal), journal_state(state)?)))?;
         // Offline changes are not journaled, so no layout stays current.
-        if is_on && zone.is_offline() {
+        if zone.is_offline() {
             return Ok(JournalState { layout: RandomState::new().hash_one(()), ..state });
         }
         if is_on {

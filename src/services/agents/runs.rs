@@ -42,6 +42,9 @@ pub(super) struct Undoable {
     /// All events of the run follow this one.
     pub after_event: u64,
     pub checkpoints: Vec<Checkpoint>,
+    /// The directories that got no checkpoint, because their zone was offline.
+    #[serde(default)]
+    pub offline: Vec<FileKey>,
 }
 
 /// A snapshot, and the first entry of its zone's journal that may be newer.
@@ -75,7 +78,7 @@ impl Undoable {
     /// Stores the run, or removes it if nothing is left to undo.
     pub fn save(&self, sql: &mut Sql<'_>, agent: &str) -> Result<()> {
         let hold = format!("run:{agent}:{}", self.id);
-        if self.checkpoints.is_empty() {
+        if self.checkpoints.is_empty() && self.offline.is_empty() {
             sql.delete("runs", column("agent").eq(agent).and(column("id").eq(self.id)))?;
             return event_log::release(sql, &hold);
         }
@@ -115,10 +118,15 @@ impl Agents {
             expires,
             after_event,
             checkpoints: Vec::new(),
+            offline: Vec::new(),
         };
         let prepared = match (run.branch, dirs.first()) {
             (None, _) => dirs.iter().try_for_each(|dir| {
-                self.checkpoint(*dir, name, run.keep_sec).map(|checkpoint| undoable.checkpoints.push(checkpoint))
+                match self.tree.zone(dir.zone())?.is_offline() {
+                    true => undoable.offline.push(self.tree.key(*dir)?),
+                    false => undoable.checkpoints.push(self.checkpoint(*dir, name, run.keep_sec)?),
+                }
+                Ok(())
             }),
             (Some(branch), Some(dir)) if self.writes_only_in(limits, dir.zone()) => {
                 Ok(self.host.create_branch(*dir, branch, None)?)
@@ -162,12 +170,19 @@ impl Agents {
         })
     }
 
-    /// Returns a warning for each zone in which a run can be undone only as far as nobody else changes the same files.
+    /// Returns a warning for each zone in which a run cannot be undone, or only as far as nobody else changes the same
+    /// files.
     pub fn run_warnings(&self, name: &str, generation: u64, mounts: &MountMap) -> Result<Vec<String>> {
         let runs = Undoable::all(&mut self.db.read()?, name)?;
-        let checkpoints = runs.iter().filter(|run| run.generation == generation).flat_map(|run| &run.checkpoints);
-        let dirs = checkpoints.filter(|checkpoint| !checkpoint.keeps_versions);
-        let paths = dirs.filter_map(|checkpoint| self.tree.path(self.tree.candidates(&checkpoint.dir).pop()?).ok());
+        let Some(run) = runs.iter().find(|run| run.generation == generation) else { return Ok(Vec::new()) };
+        let dirs = run.checkpoints.iter().filter(|checkpoint| !checkpoint.keeps_versions);
+        let paths = dirs.filter_map(|checkpoint| self.path_of(&checkpoint.dir));
+        let offline = run.offline.iter().filter_map(|dir| self.path_of(dir)).map(|path| {
+            format!(
+                "{} is in a zone that is offline, so undo cannot revert what the command changes there",
+                mounts.text(&path)
+            )
+        });
         let warning = |path: PathBuf| {
             format!(
                 "if the command overwrites or deletes what others write in {} from now on, undo cannot bring that back: \
@@ -175,7 +190,11 @@ impl Agents {
                 mounts.text(&path)
             )
         };
-        Ok(paths.map(warning).collect())
+        Ok(paths.map(warning).chain(offline).collect())
+    }
+
+    pub(super) fn path_of(&self, dir: &FileKey) -> Option<PathBuf> {
+        self.tree.path(self.tree.candidates(dir).pop()?).ok()
     }
 
     pub(super) fn record_end(&self, name: &str, generation: u64) -> Result<()> {

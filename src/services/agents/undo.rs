@@ -47,9 +47,8 @@ impl Agents {
             return Err(store::unknown(name));
         }
         runs.truncate(if options.last { 1 } else { usize::MAX });
-        let dirs =
-            runs.iter().flat_map(|run| &run.checkpoints).flat_map(|checkpoint| self.tree.candidates(&checkpoint.dir));
-        dirs.into_iter().try_for_each(authorize)?;
+        let dirs = runs.iter().flat_map(|run| run.checkpoints.iter().map(|one| &one.dir).chain(&run.offline));
+        dirs.flat_map(|dir| self.tree.candidates(dir)).try_for_each(authorize)?;
         let principal = Principal::Agent(name.to_owned());
         let in_volume = |paths: &[RawPath]| paths.iter().map(|path| mounts.to_volume(&path.0)).collect();
         let mut undo = Undo {
@@ -77,6 +76,13 @@ impl Agents {
                     })?;
                 is_counted |= matches!(outcome, Outcome::Undone | Outcome::Partial);
                 run.checkpoints.extend(matches!(outcome, Outcome::Partial | Outcome::Elsewhere).then_some(checkpoint));
+            }
+            for path in run.offline.iter().filter_map(|dir| self.path_of(dir)) {
+                undo.note(format!(
+                    "what agent {name} changed in {} is not undone, because that zone was offline when its run began: \
+                     `nexus-fuse log` lists it",
+                    mounts.text(&path)
+                ));
             }
             undo.info.runs += u64::from(is_counted);
             if is_live {

@@ -134,7 +134,12 @@ impl Services {
         }
         let viewpoint = self.viewpoint(caller)?;
         let limits = Limits::new(&scope, &viewpoint, None, mounts)?.within(registered.as_ref());
-        Survey::new(&limits, &viewpoint, mounts)?.warnings(&viewpoint, &*self.host, on_branch)
+        let mut warnings = Survey::new(&limits, &viewpoint, mounts)?.warnings(&viewpoint, &*self.host, on_branch)?;
+        let zones = limits.anchors.iter().filter_map(|anchor| self.tree.zone_index(&anchor.dir.zone));
+        if on_branch && zones.filter_map(|index| self.tree.zone(index).ok()).any(|zone| zone.is_offline()) {
+            warnings.push("its zone is offline, so a job waits until `nexus-fuse zone status` shows it online".into());
+        }
+        Ok(warnings)
     }
 
     /// The grants on a file and on the directories above it, from the top down.

@@ -103,6 +103,8 @@ pub fn run_goes_on(lab: &Lab) -> Check {
          await_closes; {nexus} zone offline zone --mount ..; touch go; wait $!; await_closes",
         nexus = lab.binary.display()
     ))?;
+    let late = format!("{} run --agent late --write . -- sh -c 'echo late >late' 2>&1", lab.binary.display());
+    bob.run(&format!("{late} | grep 'is offline, so undo cannot' >/dev/null; grep -q late late"))?;
     let diff = bob.on_mount(&["diff", "before", "--name-status", "--mount"]).ok()?;
     ensure!(diff.contains("file") && diff.contains("inbox/one"), "diff lacks offline changes:\n{diff}");
 
@@ -110,6 +112,8 @@ pub fn run_goes_on(lab: &Lab) -> Check {
     alice.shows("inbox/one", "new\n")?;
     let undone = bob.on_mount(&["undo", "--agent", "helper", "--mount"]).run()?;
     ensure!(format!("{}{}", undone.out, undone.err).contains("was offline is not undone"), "{undone:?}");
+    let undone = bob.on_mount(&["undo", "--agent", "late", "--mount"]).run()?;
+    ensure!(format!("{}{}", undone.out, undone.err).contains("was offline when its run began"), "{undone:?}");
     // Jobs are added in the order of their events, so a second job for the first file would precede this one's.
     bob.run("echo new >inbox/two")?;
     let mut jobs = String::new();
