@@ -17,6 +17,7 @@
 
 mod code;
 mod coded;
+pub mod combinations;
 mod io;
 mod volume;
 

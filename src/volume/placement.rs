@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use nexus_content::{Migrated, ReclaimConfig};
-use nexus_errors::error;
+use nexus_errors::combinations::{self, Operation, Situation};
+use nexus_errors::{CodedError, error};
 use nexus_kernel::model::{FsyncLevel, Placement};
 use nexus_kernel::{FileId, Ino, Zone, ZoneIndex};
 
@@ -82,10 +83,8 @@ impl PlacementManager {
             return Err(Error::refused("cannot migrate", problem));
         }
         if files.iter().any(|file| file.zone() != ZoneIndex(0)) {
-            return Err(Error::refused(
-                "cannot migrate",
-                error!(Unsupported, "the path is in a zone, whose content stays in the default store"),
-            ));
+            let refused = |error: CodedError| Error::refused("cannot migrate", error.context("the path is in a zone"));
+            combinations::check(Operation::Migrate, Situation::InZone).map_err(refused)?;
         }
         let failed = |error| engine.error("migrate content of", error);
         let target = self.stores.list().require(store)?;

@@ -9,6 +9,7 @@ use clap::Args;
 use nexus::config::input;
 use nexus::zones::{Invite, ZoneIds, ZoneMode};
 use nexus_control::{MountStatus, calls};
+use nexus_errors::combinations::{self, Operation, Situation};
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::Timestamp;
 use nexus_kernel::util::text::printable;
@@ -115,13 +116,6 @@ pub fn run(args: &ShareArgs) -> CommandResult {
              `nexus-fuse branch create --from`",
         );
     }
-    if volume.status(Duration::from_secs(30)).is_ok_and(|status| status.backup.is_some()) {
-        warn(&format!(
-            "{} is no longer in the volume's backup, so `restore` cannot bring it back. Have another machine join, or \
-             keep a copy outside the zone",
-            printable(&path)
-        ));
-    }
     if !args.format.json {
         eprintln!("{} is now zone {}.", printable(&path), printable(&name));
         let availability = if mode == ZoneMode::Eventual { EVENTUAL_AVAILABILITY } else { AVAILABILITY };
@@ -164,9 +158,7 @@ fn prepare(volume: &find::Volume, path: &Path, progress: &Progress) -> CodedResu
         mounts.iter().find(|inner| !inner.is_zone() && inner.target != path && inner.target.starts_with(path))
     {
         let (what, at) = (&inner.source, inner.target.display());
-        return Err(
-            error!(Busy, "{what} is mounted at {at}, which the zone would hide").hint("detach or unmount it first")
-        );
+        combinations::check(Operation::Share, Situation::BucketBelow).context(format!("{what} is mounted at {at}"))?;
     }
     let paths = in_every_mount(volume, path)?;
     let users = processes_using(&paths);

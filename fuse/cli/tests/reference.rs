@@ -8,6 +8,7 @@ use nexus::Settings;
 use nexus::state::ConditionKind;
 use nexus_dashboard::metrics::catalog::{METRICS, Source};
 use nexus_errors::ErrorCode;
+use nexus_errors::combinations::{Operation, REFUSALS, Refusal, Situation};
 
 use crate::commands::mount::args::MOUNT_OPTIONS;
 use crate::commands::{GROUPS, zone};
@@ -177,6 +178,37 @@ The exit status is the same with and without `--json`.
         table(["Code", "Meaning"], rows)
     );
     check_page("errors.md", &page);
+}
+
+#[test]
+fn the_combinations_page_is_current() {
+    let operations = |list: &[Operation]| code_list(&Vec::from_iter(list.iter().map(|it| it.key())).join(", "));
+    let refusals = REFUSALS.iter().map(|row| {
+        let situations = Vec::from_iter(row.situations.iter().map(|situation| situation.text())).join("; ");
+        [situations, operations(row.operations), row.why.to_owned(), row.hint.to_owned()]
+    });
+    let refused = |situation| Operation::ALL.iter().filter(|it| Refusal::of(**it, situation).is_some()).count();
+    let free = Situation::ALL.iter().filter(|situation| refused(**situation) == 0);
+    let page = format!(
+        "# Which features combine
+
+A test tries each of these operations in each situation below, on a real mount: {}. `client` stands for the file commands
+and remote clients, and `merge` includes making the branch.
+
+Of the {} pairs, {} are refused, with an error that says so. All others work. A job in a zone that is offline waits in the
+queue until the zone is back.
+
+{}
+Nothing is refused in these situations:
+
+{}",
+        operations(Operation::ALL),
+        Operation::ALL.len() * Situation::ALL.len(),
+        Situation::ALL.iter().copied().map(refused).sum::<usize>(),
+        table(["Situation", "Refused", "Reason", "What to do"], refusals),
+        free.map(|situation| format!("- {}.\n", situation.text())).collect::<String>(),
+    );
+    check_page("combinations.md", &page);
 }
 
 #[test]

@@ -5,7 +5,8 @@
 
 use nexus::Volume;
 use nexus_control::{Request, SnapshotRequest, ZoneRequest};
-use nexus_errors::{CodedResult, error};
+use nexus_errors::CodedResult;
+use nexus_errors::combinations::{self, Operation, Situation};
 use nexus_server::Extras;
 use nexus_server::attachments::Attachments;
 use nexus_services::api;
@@ -25,8 +26,8 @@ enum Relation {
     Independent,
     /// It must see them.
     Reads,
-    /// It would bypass them. The text names the feature.
-    Conflicts(&'static str),
+    /// It would bypass them.
+    Conflicts(Operation),
 }
 
 /// Refuses the settings that exclude `writeback`, before anything is created.
@@ -88,10 +89,7 @@ pub(super) fn admit(caches: &HistoryCaches, request: &Request) -> CodedResult<()
     match relation(request) {
         Relation::Independent => Ok(()),
         Relation::Reads => Ok(set.write_back()?),
-        Relation::Conflicts(feature) => {
-            Err(error!(Unsupported, "the volume is mounted with -o writeback, which rules out {feature}")
-                .hint("unmount it, and mount it without that option"))
-        }
+        Relation::Conflicts(operation) => combinations::check(operation, Situation::Writeback),
     }
 }
 
@@ -104,7 +102,8 @@ fn relation(request: &Request) -> Relation {
     use Relation::*;
     use Request::*;
     match request {
-        Status | Trace | Top { .. } | PrivatePaths | FindDirectory { .. } | Placement { .. } => Independent,
+        Status | Trace | Top { .. } | PrivatePaths | Placement { .. } => Independent,
+        FindDirectory { .. } | FindMount { .. } => Independent,
         Ui { .. } | UiListen { .. } | UiStop => Independent,
         Gc | Garbage | Scrub { .. } | Check { .. } | Warm { .. } | Evict { .. } => Independent,
         StoreAdd { .. } | StoreSet { .. } | StoreRemove { .. } | AttachmentSet { .. } | Detach { .. } => Independent,
@@ -114,12 +113,13 @@ fn relation(request: &Request) -> Relation {
         Flush { mark: Some(_) } | FlushFiles { mark: Some(_), .. } => Independent,
         Sync | Checkpoint | Flush { mark: None } | FlushFiles { mark: None, .. } => Reads,
         Place { .. } | Migrate { .. } | Residency { .. } => Reads,
-        Attach { .. } | AttachKeepingMtime { .. } => Conflicts("attached buckets"),
-        Mount { .. } => Conflicts("further mounts"),
-        MountView { .. } | ServeRun { .. } => Conflicts("views"),
-        Connect { .. } | MakeDirectory { .. } => Conflicts("access to files through the daemon"),
+        Attach { .. } | AttachKeepingMtime { .. } => Conflicts(Operation::Attach),
+        Mount { .. } => Conflicts(Operation::Mount),
+        MountView { .. } => Conflicts(Operation::View),
+        ServeRun { .. } => Conflicts(Operation::Run),
+        Connect { .. } | MakeDirectory { .. } | Export { .. } | Import { .. } => Conflicts(Operation::Client),
         Zone { ask: ZoneRequest::List | ZoneRequest::Probe | ZoneRequest::Audit } => Independent,
-        Zone { .. } => Conflicts("zones"),
+        Zone { .. } => Conflicts(Operation::Share),
         Quota { .. } => Reads,
         Snapshots { ask } => snapshot_relation(ask),
         Services { ask } => service_relation(ask),
@@ -136,10 +136,10 @@ fn snapshot_relation(request: &SnapshotRequest) -> Relation {
         Space | FindReferences { .. } => Independent,
         SetScheduleWithRetention { .. } => Reads,
         MergeWithMarkers { dry_run: true, .. } | PreviewRestore { .. } | DiscardBranches { .. } => Reads,
-        Merge { dry_run: false, .. } | MergeWithMarkers { dry_run: false, .. } => Conflicts("merges"),
+        Merge { dry_run: false, .. } | MergeWithMarkers { dry_run: false, .. } => Conflicts(Operation::Merge),
         MergeCommits { dry_run: true, .. } => Reads,
-        MergeCommits { dry_run: false, .. } => Conflicts("merges"),
-        Restore { .. } => Conflicts("restores"),
+        MergeCommits { dry_run: false, .. } => Conflicts(Operation::Merge),
+        Restore { .. } => Conflicts(Operation::Restore),
     }
 }
 
@@ -148,11 +148,11 @@ fn service_relation(request: &api::Request) -> Relation {
     use Relation::*;
     use api::Request::*;
     match request {
-        StartRun { .. } => Conflicts("views"),
-        Undo { dry_run: false, .. } | UndoPaths { dry_run: false, .. } => Conflicts("undo"),
+        StartRun { .. } => Conflicts(Operation::Run),
+        Undo { dry_run: false, .. } | UndoPaths { dry_run: false, .. } => Conflicts(Operation::Undo),
         // Even a listing would load the service.
-        Hooks { .. } | Jobs { .. } | Triggers { .. } => Conflicts("hooks, jobs and triggers"),
-        Load { name } if CHANGING_SERVICES.contains(&name.as_str()) => Conflicts("hooks, jobs and triggers"),
+        Hooks { .. } | Jobs { .. } | Triggers { .. } => Conflicts(Operation::Job),
+        Load { name } if CHANGING_SERVICES.contains(&name.as_str()) => Conflicts(Operation::Job),
         Undo { dry_run: true, .. } | UndoPaths { dry_run: true, .. } | Context { .. } => Reads,
         Search { ask } if matches!(**ask, SearchRequest::Add { .. } | SearchRequest::Scan { .. }) => Reads,
         _ => Independent,

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 
 use nexus::zones::ZoneId;
 use nexus_control::UnjoinedZone;
-use nexus_errors::{CodedResult, error};
+use nexus_errors::CodedResult;
+use nexus_errors::combinations::{self, Operation, Situation};
 use nexus_kernel::model::MountTarget;
 use nexus_kernel::{FileId, ZoneIndex};
 
@@ -109,8 +110,7 @@ impl Zones {
     /// Fails if no mount can show zones.
     pub(super) fn check_mountable(&self) -> CodedResult<()> {
         if self.locations().is_empty() {
-            let error = error!(Unsupported, "zones can't be mounted in a mount with subdir=");
-            return Err(error.hint("mount the volume without that option"));
+            combinations::check(Operation::Share, Situation::Subdir)?;
         }
         Ok(())
     }

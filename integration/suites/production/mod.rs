@@ -1,5 +1,6 @@
 //! What an operator relies on: the dashboard, quotas, restarts of the daemon, recovery, and the tutorial.
 
+mod combinations;
 mod dashboard;
 mod quotas;
 mod recovery;
@@ -10,7 +11,7 @@ use nexus_harness::case::Case;
 
 /// The cases of this suite.
 pub fn cases() -> Vec<Case> {
-    [dashboard::cases, quotas::cases, recovery::cases, restart::cases, tour::cases]
+    [combinations::cases, dashboard::cases, quotas::cases, recovery::cases, restart::cases, tour::cases]
         .iter()
         .flat_map(|cases| cases())
         .collect()

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nexus_errors::combinations::{self, Operation, Situation};
 use nexus_errors::error;
 use nexus_history::claims::Area;
 use nexus_kernel::model::{self, MountTarget};
@@ -15,7 +16,7 @@ use nexus_kernel::query::scan::zone_blobs;
 use nexus_kernel::util::failpoint::reach;
 use nexus_kernel::{BlobId, Command, FileId, Ino, MetaRead, Result as KernelResult, Zone};
 use nexus_zone::cluster::node::{JoinedZone, NewRoot, ZoneNode};
-use nexus_zone::cluster::raft::{Pause, ZoneIds, ZoneMode};
+use nexus_zone::cluster::raft::{Pause, ZoneIds, ZoneMode, ZoneSettings};
 use nexus_zone::{ExportError, export, numbering};
 
 use super::ZoneManager;
@@ -62,6 +63,7 @@ impl From<ExportError> for ShareError {
 struct Conversion<'a> {
     engine: &'a Engine,
     drivers: &'a super::offline::Drivers,
+    backups: &'a super::backup::ZoneBackups,
     node: Arc<ZoneNode>,
     dir: FileId,
     joined: Arc<JoinedZone>,
@@ -122,7 +124,6 @@ impl Sharing<'_> {
         if !inode.is_dir() {
             return Err(refused(error!(InvalidInput, "not a directory")));
         }
-        self.zones.snapshot_checks().check_shareable(dir)?;
         let (enclosing, _) = self.engine.fs.router().resolve(dir).map_err(failed)?;
         let node = self.zones.node()?;
         let outer = node.zones().into_iter().find(|joined| joined.index() == dir.zone());
@@ -130,8 +131,9 @@ impl Sharing<'_> {
         let top = self.engine.fs.path_in_zone(dir).map_err(failed)?;
         let is_below = |node| self.engine.fs.path_in_zone(node).is_ok_and(|path| path.starts_with(&top));
         if enclosing.may_go_offline() || mode == ZoneMode::Eventual && nested.iter().any(|mount| is_below(mount.node)) {
-            return Err(refused(error!(Unsupported, "an eventual zone cannot contain other zones")));
+            combinations::check(Operation::Share, Situation::InEventualZone).map_err(refused)?;
         }
+        self.zones.snapshot_checks().check_shareable(dir, outer.as_deref())?;
         let info = enclosing.info();
         let root = NewRoot {
             hash_seed: info.hash_seed,
@@ -146,6 +148,7 @@ impl Sharing<'_> {
         let conversion = Conversion {
             engine: self.engine,
             drivers: &self.zones.drivers,
+            backups: &self.zones.backups,
             node: node.clone(),
             dir,
             joined: joined.clone(),
@@ -200,15 +203,29 @@ impl Sharing<'_> {
     }
 }
 
+/// Gives a zone that has no files yet its settings.
+pub(super) fn configure(joined: &JoinedZone, wanted: ZoneSettings) -> KernelResult<()> {
+    let settings = joined.zone().settings();
+    settings.init_ids(wanted.ids)?;
+    if wanted.mode == settings.get().mode { Ok(()) } else { settings.set_mode(wanted.mode) }
+}
+
+/// Copies the records of the directory `top` of `state` into a new zone.
+pub(super) fn import(joined: &JoinedZone, state: &dyn MetaRead, top: Ino) -> std::result::Result<(), ExportError> {
+    let zone = joined.zone();
+    export(state, top, &mut |pairs| zone.propose(&Command::Import { pairs, done: false }).map(drop))?;
+    zone.propose(&Command::Import { pairs: Vec::new(), done: true })?;
+    zone.settings().name_imported(state)?;
+    Ok(nexus_history::zone_quotas::carry_over(state, top, &**zone)?)
+}
+
 impl Conversion<'_> {
     fn configure(&self, enclosing: &dyn Zone, mode: ZoneMode, ids: ZoneIds) -> std::result::Result<(), ShareError> {
         self.joined.zone().propose(&numbering::continue_from(enclosing)?)?;
-        let settings = self.joined.zone().settings();
-        settings.init_ids(ids)?;
-        if mode != settings.get().mode {
-            settings.set_mode(mode)?;
-        }
-        Ok(())
+        let mut settings = ZoneSettings::default();
+        settings.mode = mode;
+        settings.ids = ids;
+        Ok(configure(&self.joined, settings)?)
     }
 
     /// Converts a directory of the root zone, which accepts no other changes meanwhile.
@@ -269,7 +286,7 @@ impl Conversion<'_> {
             other => other,
         })?;
         // Other members could take snapshots until now.
-        checks.check_shareable(self.dir).map_err(ShareError::Refused)?;
+        checks.check_shareable(self.dir, Some(outer)).map_err(ShareError::Refused)?;
         let (_, state) = outer.zone().replica().snapshot(true)?;
         self.fill(&*state)?;
         let inner: Arc<dyn Zone> = self.joined.zone().clone();
@@ -300,11 +317,7 @@ impl Conversion<'_> {
 
     /// Copies the directory's records into the zone.
     fn fill(&self, state: &dyn MetaRead) -> std::result::Result<(), ShareError> {
-        let zone = self.joined.zone();
-        export(state, self.dir.ino(), &mut |pairs| zone.propose(&Command::Import { pairs, done: false }).map(drop))?;
-        zone.propose(&Command::Import { pairs: Vec::new(), done: true })?;
-        zone.settings().name_imported(state)?;
-        nexus_history::zone_quotas::carry_over(state, self.dir.ino(), &**zone)?;
+        import(&self.joined, state, self.dir.ino())?;
         reach("share.filled");
         Ok(())
     }
@@ -313,6 +326,8 @@ impl Conversion<'_> {
     /// accepts no change before its mount point is committed.
     fn publish(&self, enclosing: &dyn Zone) -> KernelResult<Pause> {
         self.joined.grant_imported(enclosing)?;
+        // Before the mount point is committed, so that each backup has either the directory or the zone.
+        self.backups.choose(self.joined.id(), true)?;
         let pause = Pause::begin(self.joined.zone(), self.joined.id().0)?;
         self.drivers.attach(&self.joined)?;
         (self.show)(&self.joined);

@@ -4,7 +4,8 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use nexus_errors::error;
+use nexus_errors::combinations::{self, Operation, Situation};
+use nexus_errors::{CodedError, error};
 use nexus_history::catalog::Catalog;
 use nexus_kernel::FileId;
 use nexus_kernel::model::{Branch, BranchParent, BranchRole, SnapshotKind};
@@ -36,10 +37,11 @@ impl SnapshotChecks<'_> {
 
     /// Fails if `dir` or a directory below it has a schedule, branches, or a run that may be in progress. A new zone starts
     /// without history: snapshots stay in the enclosing one, where they can still be read.
-    pub fn check_shareable(&self, dir: FileId) -> Result<()> {
+    pub fn check_shareable(&self, dir: FileId, outer: Option<&JoinedZone>) -> Result<()> {
         let (catalog, failed) = (self.catalog, |error| self.catalog.error("list the directory's snapshots", error));
         let timeline = catalog.timeline_of(dir)?;
         timeline.catch_up();
+        let has_others = outer.is_some_and(|outer| outer.zone().group().status().membership.members.len() > 1);
         let top = catalog.engine.fs.path_in_zone(dir).map_err(failed)?.join(&b'/');
         let is_within = |home, path: &[u8]| {
             catalog.place(&timeline, home, path).map(|place| place.path.starts_with(OsStr::from_bytes(&top)))
@@ -63,7 +65,7 @@ impl SnapshotChecks<'_> {
                     found.push(format!("another member's branch (snapshot \"{name}\")"));
                 }
                 // This node does not know of the runs of other members.
-                SnapshotKind::Run if timeline.zone.is_replicated() || catalog.has_runs() => {
+                SnapshotKind::Run if has_others || catalog.has_runs() => {
                     found.push(format!("snapshot \"{name}\" of a run that may be in progress"));
                 }
                 _ => {}
@@ -79,9 +81,9 @@ impl SnapshotChecks<'_> {
         if found.is_empty() {
             return Ok(());
         }
-        let problem = error!(Busy, "its schedules, branches and runs cannot move into a zone")
-            .hint(format!("first remove {} (see `nexus-fuse snapshot ls` and `nexus-fuse branch ls`)", listed(found)));
-        Err(Error::refused("the directory", problem))
+        let Err(problem) = combinations::check(Operation::Share, Situation::Branch) else { return Ok(()) };
+        let hint = format!("first remove {} (see `nexus-fuse snapshot ls` and `nexus-fuse branch ls`)", listed(found));
+        Err(Error::refused("the directory", CodedError::new(problem.code(), problem.message()).hint(hint)))
     }
 
     /// Fails if this node has branches of a zone. They would be unreadable without it.

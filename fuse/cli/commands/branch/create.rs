@@ -10,7 +10,7 @@ use super::references::warn_of_references;
 use crate::args::typed_path;
 use crate::commands::quota::SizeLimit;
 use crate::exit::CommandResult;
-use crate::output::shell_word;
+use crate::output::{shell_word, warn};
 use crate::rooted;
 use crate::snapshots::{CommonArgs, directory, hints, name, split_snapshot_path};
 
@@ -61,6 +61,7 @@ pub fn run(args: &CreateArgs) -> CommandResult {
     let quota_bytes = args.quota.and_then(SizeLimit::finite);
     let branch = volume.call(calls::create_branch(dir, args.name.clone(), from, at, quota_bytes))?;
     warn_of_references(&volume, &branch, Some(&args.dir));
+    warn_of_inner_mounts(&args.dir);
     let line = match mounted_at(&branch) {
         Some(point) => format!("created branch {}, mounted at {point}", branch.name),
         None => format!(
@@ -70,4 +71,17 @@ pub fn run(args: &CreateArgs) -> CommandResult {
         ),
     };
     args.common.format.print(&[line], &branch)
+}
+
+/// Names the zones and buckets below `dir`, which a branch shows as empty directories.
+fn warn_of_inner_mounts(dir: &std::path::Path) {
+    let Ok(dir) = dir.canonicalize() else { return };
+    let mounts = nexus_mount::mounting::table::mounts().unwrap_or_default();
+    let nested = mounts.iter().filter(|mount| mount.is_ours() && !mount.is_nexus() && !mount.is_branch());
+    for mount in nested.filter(|mount| mount.target != dir && mount.target.starts_with(&dir)) {
+        warn(&format!(
+            "{} is a zone or bucket, and empty in the branch: `nexus-fuse run --branch` shows it read-only",
+            nexus_kernel::util::text::printable(&mount.target)
+        ));
+    }
 }
