@@ -432,6 +432,17 @@ impl Command {
         }
     }
 
+    /// Returns whether the command changes what programs see of files, other than their access times.
+    pub(crate) fn is_edit(&self) -> bool {
+        match self {
+            Command::Fenced { command, .. } | Command::Authored { command, .. } => command.is_edit(),
+            Command::History(op) => op.changes_files(),
+            Command::SetAtime { .. } | Command::SetLock { .. } | Command::EndLocks { .. } => false,
+            Command::Place { .. } | Command::Relocate { .. } | Command::Reap { .. } | Command::Journal(_) => false,
+            _ => true,
+        }
+    }
+
     /// Returns whether the command may change where zones are mounted.
     pub fn moves_mounts(&self) -> bool {
         matches!(

@@ -61,6 +61,12 @@ pub trait InvalidationSink: Send + Sync {
         let _ = files;
     }
 
+    /// A command of a replicated zone has changed these files or directories in a way that a watcher would be told of.
+    /// Must not block.
+    fn edited(&self, files: &[FileId]) {
+        let _ = files;
+    }
+
     /// Another mount has changed a file that is not replicated. Its call returns when this does, so a sink that has
     /// dropped its cache by then gives close-to-open consistency. May block.
     fn invalidate(&self, change: &Invalidation<'_>) {
@@ -199,7 +205,10 @@ impl NexusFs {
         let files = |inodes: &mut dyn Iterator<Item = Ino>| -> SmallVec<[FileId; 4]> {
             inodes.map(|ino| FileId::new(index, ino)).collect()
         };
-        if event.command.takes_names() {
+        if let Some(patch) = if let Command::History(op) = event.command { op.patch() } else { None } {
+            let unlinked = files(&mut patch.unlink.iter().map(|name| name.ino));
+            sinks.iter().for_each(|sink| sink.renamed(&unlinked));
+        } else if event.command.takes_names() {
             // The directories that the command names explicitly keep their own names.
             let named = event.command.inodes();
             let removed = event.outcome.removed.iter().map(|removed| removed.ino);
@@ -209,6 +218,9 @@ impl NexusFs {
         }
         let changed = files(&mut event.inodes.iter().copied());
         sinks.iter().for_each(|sink| sink.changed(&changed));
+        if event.command.is_edit() {
+            sinks.iter().for_each(|sink| sink.edited(&changed));
+        }
         if matches!(event.command, Command::History(op) if op.changes_files()) {
             sinks.iter().for_each(|sink| sink.rewritten(&changed));
         }

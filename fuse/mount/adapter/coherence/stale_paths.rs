@@ -20,6 +20,8 @@ const RETRY_EXPIRY: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub struct StalePaths {
     nodes: Mutex<VecDeque<(Instant, u64)>>,
+    /// Those that Linux has not looked up since. A directory has one name there, which a lookup replaces.
+    unconfirmed: Mutex<HashMap<u64, Instant>>,
     /// Threads that got ESTALE for any reason: when, and whether from OPEN. Linux retries only once.
     refused: Mutex<HashMap<u32, (Instant, bool)>>,
 }
@@ -30,7 +32,17 @@ impl StalePaths {
         let mut nodes = self.nodes.lock();
         let old = nodes.partition_point(|(at, _)| now.duration_since(*at) >= STALE_FOR);
         nodes.drain(..old);
-        nodes.extend(lost.map(|node| (now, node)));
+        let mut unconfirmed = self.unconfirmed.lock();
+        unconfirmed.retain(|_, at| now.duration_since(*at) < STALE_FOR);
+        for node in lost {
+            nodes.push_back((now, node));
+            unconfirmed.insert(node, now);
+        }
+    }
+
+    /// Records that Linux has learned the current name of a directory.
+    pub fn confirm(&self, dir: u64) {
+        self.unconfirmed.lock().remove(&dir);
     }
 
     /// Whether a path can lead through any of the recorded inodes, as decided by `leads`.
@@ -46,9 +58,9 @@ impl StalePaths {
         }
     }
 
-    /// Whether `node` has just lost a name.
+    /// Whether Linux may still know the directory `node` by a name that it has just lost.
     pub fn has(&self, node: u64, now: Instant) -> bool {
-        self.nodes.lock().iter().any(|(at, lost)| *lost == node && now.duration_since(*at) < STALE_FOR)
+        self.unconfirmed.lock().get(&node).is_some_and(|at| now.duration_since(*at) < STALE_FOR)
     }
 
     /// Whether a thread got ESTALE and has not finished resolving a path since.
