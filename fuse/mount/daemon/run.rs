@@ -31,6 +31,8 @@ use crate::nested;
 
 /// How long to wait for a daemon that is shutting down to release the data directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same once that daemon has removed its socket, and so is certain to exit. It may have much to write.
+const CLOSING_TIMEOUT: Duration = Duration::from_secs(600);
 /// The delay between attempts to lock the data directory.
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long programs get to close their files after a signal has detached the mounts.
@@ -323,8 +325,9 @@ pub(super) fn serve_opened(
     let running = Running { plan, extras, volume: volume.clone(), mounts: mounts.clone(), server, runner };
     notes.extend(running.server.unmounted());
     let start_tasks = || volume.service_manager().set_runner(Some(running.runner.clone()));
-    if takeover.is_none() {
-        start_tasks();
+    match &mut takeover {
+        Some(takeover) => takeover.expect_clients(&running),
+        None => start_tasks(),
     }
     // The mount works and can be unmounted without a socket, but commands cannot reach the daemon.
     let socket = ControlSocket::start(&Layout::of(volume.path()).socket, running.server.clone())
@@ -346,6 +349,10 @@ pub(super) fn serve_opened(
         tracing::info!("{} is mounted at {}", plan.source, mounted.target().display());
     }
     notes.extend(http.as_ref().map(|http| format!("metrics are at http://{}/metrics", http.address())));
+    if made {
+        tracing::info!("created a new, empty volume in {}", volume.path().display());
+    }
+    notes.iter().for_each(|note| tracing::info!("{note}"));
     let report = Ready {
         pid: std::process::id(),
         target: mounted.as_deref().map_or(&*plan.target, Mounted::target).to_owned(),
@@ -365,7 +372,7 @@ pub(super) fn serve_opened(
                 http.set_ready(move || Some(Snapshot::of(&server.upgrade()?.status())));
             }
             if let Some(takeover) = takeover {
-                takeover.finish(&volume, &mounts, start_tasks);
+                takeover.finish(&running, start_tasks);
             }
             ready(report, address);
             supervise(&receiver, &running, http.as_ref(), None)
@@ -442,10 +449,11 @@ fn open_data_dir(config: &Config) -> Result<DataDir, Failure> {
     // The key is read first, so that a bad one leaves no store directory behind.
     let cloud = nexus::cloud::new_place(config)?;
     nexus::cloud::check_new(config)?;
-    let deadline = Instant::now() + LOCK_TIMEOUT;
+    let (start, socket) = (Instant::now(), nexus::data_dir::Layout::of(&config.data).socket);
+    let has_time = || start.elapsed() < if socket.exists() { LOCK_TIMEOUT } else { CLOSING_TIMEOUT };
     loop {
         match DataDir::open_or_create(&config.data, config.drivers, cloud.clone()) {
-            Err(nexus::Error::InUse { mounts, .. }) if is_closing(&mounts) && Instant::now() < deadline => {
+            Err(nexus::Error::InUse { mounts, .. }) if is_closing(&mounts) && has_time() => {
                 std::thread::sleep(LOCK_RETRY_DELAY);
             }
             other => return Ok(other?),
@@ -488,7 +496,7 @@ fn start_mounts(
     volume.service_manager().set_writer_probe(mounting::PlainMountProbe::new(&set));
     let spec = MountSpec { options: options.clone(), ..MountSpec::new(&plan.source, &plan.target) };
     let first = set.mount(spec, &plan.config.options)?;
-    let mounts = Mounts::new(volume, set, Some(&first.mounted), options, events);
+    let mounts = Mounts::new(volume, set, Some(nested::FirstMount::of(&first.mounted)), options, events);
     mounts.watch(first.clone()).map_err(|error| Failure::System("watch the mount", error))?;
     Ok(Started { mounts, first: Some(first.mounted.clone()), signals })
 }

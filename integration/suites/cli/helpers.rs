@@ -145,13 +145,17 @@ fn mount_8_and_fstab_find_the_helper() {
 }
 
 #[test]
-fn only_a_writable_mount_creates_a_volume_and_says_so() {
+fn only_a_writable_mount_creates_a_volume_and_only_its_log_says_so() {
     let sandbox = Sandbox::new();
     helper(&sandbox, &["./v", "m", "-o", "ro"]).failed(32, &["there is no volume here", "-o ro"]);
     helper(&sandbox, &["./v", "m", "-o", "nocreate"]).failed(32, &["there is no volume here", "-o nocreate"]);
     assert!(!sandbox.at("v").exists() && !sandbox.at("m").exists(), "nothing may be made");
     let created = helper(&sandbox, &["~/v", "m"]);
-    assert!(created.err.contains(&format!("new, empty volume in {}", sandbox.at("v").display())), "{created:?}");
+    assert_eq!((created.status, &*created.out, &*created.err), (0, "", ""));
+    let log = fs::read_to_string(sandbox.at("v/daemon.log")).unwrap();
+    assert!(log.contains(&format!("new, empty volume in {}", sandbox.at("v").display())), "{log}");
+    let further = helper(&sandbox, &["~/v", "further"]);
+    assert_eq!((further.status, &*further.out, &*further.err), (0, "", ""));
 }
 
 #[test]

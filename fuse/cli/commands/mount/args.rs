@@ -115,6 +115,11 @@ pub const MOUNT_OPTIONS: &[(&str, &str)] = &[
         "Let Linux cache writes, which makes small ones faster. A write that was neither synced nor closed is lost if \
          the daemon is killed. Only this mount may change the volume's files",
     ),
+    (
+        "lookupcache=all|none",
+        "Whether Linux caches names, attributes and listings in a view or further mount. On the first mount, it applies to \
+         runs and jobs [default: all for views, none for further mounts]",
+    ),
     ("nocreate", "Fail if the volume does not exist. Implied by ro and subdir"),
     ("nonempty", "Allow a mount point that is not empty"),
     ("data=DIR, memory=SIZE, cache_size=SIZE", "The same as --data, --memory and --cache"),

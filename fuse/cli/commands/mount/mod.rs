@@ -3,6 +3,7 @@
 pub mod args;
 mod remote;
 
+use std::io::IsTerminal;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -78,7 +79,7 @@ fn start_supervised(plan: &Plan, extras: &Extras) -> CodedResult<Ready> {
     })
 }
 
-/// Runs as the helper of mount(8), which prints only warnings and errors unless it is verbose.
+/// Runs as the helper of mount(8).
 pub fn run_helper(call: &MountCall) -> CodedResult<()> {
     if let Some(namespace) = &call.namespace {
         enter_namespace(namespace)?;
@@ -113,16 +114,20 @@ pub fn run_helper(call: &MountCall) -> CodedResult<()> {
         daemon: None,
     };
     let (plan, extras) = plan(&args)?;
-    let ready = start(&plan, &extras)?;
+    report_to_helper(call, &start(&plan, &extras)?);
+    Ok(())
+}
+
+/// Like mount(8), prints nothing on success. Only a person at a terminal gets the notes, which the daemon also logs.
+fn report_to_helper(call: &MountCall, ready: &Ready) {
     if call.verbose {
-        println!("{}", announce(&ready));
-    } else {
+        println!("{}", announce(ready));
+    } else if std::io::stderr().is_terminal() {
         if ready.made {
             warn(&format!("created a new, empty volume in {}", printable(&ready.data)));
         }
         ready.notes.iter().for_each(|note| warn(note));
     }
-    Ok(())
 }
 
 /// Has the volume's daemon add the mount, or starts a daemon if there is none.
@@ -140,8 +145,7 @@ fn start(plan: &Plan, extras: &Extras) -> CodedResult<Ready> {
         return Err(error!(InvalidState, "`nexus-fuse serve` (process {}) has the volume open", status.pid)
             .hint("mount it with --server, or stop that and use `mount --serve`"));
     }
-    let mounted = mount::table::nexus_mounts().unwrap_or_default();
-    let is_mounted = status.mounts.iter().any(|mount| mounted.iter().any(|entry| entry.target == mount.target));
+    let is_mounted = is_still_mounted(&status.mounts);
     // The daemon mounts as its own user and in its own namespace. Otherwise a new one reports the volume as in use, or
     // waits for the old one to close it.
     let owner =
@@ -163,12 +167,21 @@ fn start(plan: &Plan, extras: &Extras) -> CodedResult<Ready> {
             .hint("leave out --store"));
     }
     let call = calls::mount(plan.target.clone(), plan.source.clone(), plan.config.options.clone());
-    let target = volume.try_call(call, REMOUNT_TIMEOUT)?;
+    let target = match volume.try_call(call, REMOUNT_TIMEOUT).map_err(CodedError::from) {
+        // Its last mount has gone meanwhile. A new daemon waits until it has closed the volume.
+        Err(_) if !is_still_mounted(&status.mounts) => return daemon::start_daemon(plan, extras),
+        mounted => mounted?,
+    };
     let note = format!(
         "the volume's running daemon (process {}) serves this mount too, with the stores, services, limits and addresses that it has",
         status.pid
     );
     Ok(Ready { pid: status.pid, target, data: status.data, made: false, throwaway: false, notes: vec![note] })
+}
+
+fn is_still_mounted(mounts: &[nexus_control::MountStatus]) -> bool {
+    let table = mount::table::nexus_mounts().unwrap_or_default();
+    mounts.iter().any(|mount| table.iter().any(|entry| entry.target == mount.target && entry.source == mount.source))
 }
 
 /// Has the volume's daemon mount a view. It never starts a daemon, whose first mount would show everything.
@@ -364,6 +377,7 @@ fn check_fixed_options_unchanged(target: &Path, wanted: &MountOptions, used: &Mo
         ("subdir", wanted.subdir.is_some() && wanted.subdir != used.subdir),
         ("as", wanted.principal.is_some() && wanted.principal != used.principal),
         ("http", wanted.http.is_some() && wanted.http != used.http),
+        ("lookupcache", wanted.lookup_cache.is_some() && wanted.lookup_cache != used.lookup_cache),
         ("uid", wanted.uid.is_some() && wanted.uid != used.uid),
         ("gid", wanted.gid.is_some() && wanted.gid != used.gid),
         ("memory", wanted.memory_bytes.is_some() && wanted.memory_bytes != used.memory_bytes),

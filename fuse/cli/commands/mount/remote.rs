@@ -18,7 +18,7 @@ use super::args::MountArgs;
 use crate::connect::{ServerFlags, address, server_flags, variable};
 use crate::exit::CommandResult;
 use crate::mount_helper::MountCall;
-use crate::output::{PROGRAM, field, shell_word, warn};
+use crate::output::{PROGRAM, field, shell_word};
 use crate::progress::Progress;
 
 /// Runs `mount` if it is for a server.
@@ -72,11 +72,7 @@ fn mount_for_helper(call: &MountCall) -> CodedResult<()> {
     }
     // mount(8) recognises a mounted fstab line by its source.
     let plan = Plan { source: source.into_owned(), ..plan(&call.target, &ServerFlags::default(), options)? };
-    let ready = start(&plan, &call.options, LevelFilter::Info)?;
-    match call.verbose {
-        true => println!("{}", announce(&ready)),
-        false => ready.notes.iter().for_each(|note| warn(note)),
-    }
+    super::report_to_helper(call, &start(&plan, &call.options, LevelFilter::Info)?);
     Ok(())
 }
 
