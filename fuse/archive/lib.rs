@@ -7,6 +7,7 @@ mod decompress;
 mod export;
 mod import;
 mod notes;
+mod site;
 pub mod tar;
 #[cfg(test)]
 mod tests;
@@ -23,6 +24,7 @@ use nexus_kernel::{Error, FileId, FileSystem, RequestContext};
 pub use decompress::decompress;
 pub use export::export;
 pub use import::{ImportOptions, import};
+pub use site::Site;
 
 /// The size of each read and write.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -40,7 +42,7 @@ pub struct Directory<'a> {
 pub type Report<'a> = &'a mut dyn FnMut(&str);
 
 /// What an export or import has done.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Totals {
     /// The entries that were transferred.
     pub entries: u64,

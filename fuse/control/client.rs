@@ -1,7 +1,7 @@
 //! The client of the control protocol: one connection for each request, to a socket or to a server.
 
 use std::io::{self, BufReader};
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -132,6 +132,19 @@ impl Client {
         self.exchange(request, None, timeout, parts)
     }
 
+    /// Like [`Client::stream`], with a copy of the descriptor `fd` and without a timeout.
+    pub fn stream_with_fd(&self, request: &Request, fd: OwnedFd, parts: &mut Parts<'_>) -> Result<Reply, ControlError> {
+        let Route::Socket(path, token) = &self.route else { return self.stream(request, Duration::MAX, parts) };
+        let receiver = Receiver { parts, progress: None };
+        let mut line =
+            receiver.encode(request, token.as_ref().map(Token::expose)).map_err(|error| self.convert(error))?;
+        line.push(b'\n');
+        let lines = BufReader::new(self.send(path, &line, Some(fd.as_fd()), Duration::MAX)?);
+        // The other end must notice when the daemon closes its copy.
+        drop(fd);
+        self.receive_all(lines, receiver, Duration::MAX)
+    }
+
     fn exchange(
         &self,
         request: &Request,
@@ -149,9 +162,19 @@ impl Client {
         };
         let mut line = receiver.encode(request, token.as_ref().map(Token::expose)).map_err(convert)?;
         line.push(b'\n');
-        let mut lines = BufReader::new(self.send(path, &line, fd, timeout)?);
+        self.receive_all(BufReader::new(self.send(path, &line, fd, timeout)?), receiver, timeout)
+    }
+
+    fn receive_all(
+        &self,
+        mut lines: impl io::BufRead,
+        mut receiver: Receiver<'_, Reply>,
+        timeout: Duration,
+    ) -> Result<Reply, ControlError> {
         loop {
-            if let Some(reply) = receiver.accept(&self.receive(&mut lines, timeout)?).map_err(convert)? {
+            if let Some(reply) =
+                receiver.accept(&self.receive(&mut lines, timeout)?).map_err(|error| self.convert(error))?
+            {
                 return Ok(reply);
             }
         }

@@ -41,7 +41,7 @@ pub use nexus::remote::messages::{
 pub use nexus_remote::lines::{MAX_REQUEST_BYTES, VERSION};
 pub use progress::with_progress;
 pub use quotas::{QuotaRequest, QuotaStatus};
-pub use reply::{Parts, Reply};
+pub use reply::{MountedTree, Parts, Reply};
 pub use request::{Request, StoreLimitsText, StorePlace};
 pub use server::{ControlSocket, DENIED, Incoming, Peer, Responder, answer_line, denial};
 pub use socket::Listener;

@@ -38,7 +38,8 @@ impl Request {
     pub fn level(&self) -> Level {
         use Request::*;
         match self {
-            Connect { .. } | FindDirectory { .. } => Level::Agent,
+            Connect { .. } | FindDirectory { .. } | FindMount { .. } => Level::Agent,
+            Export { .. } | Import { .. } => Level::Admin,
             Status | Sync | Flush { .. } => Level::Operator,
             FlushFiles { .. } | Residency { .. } | Warm { .. } | Evict { .. } => Level::Operator,
             Placement { .. } | Place { .. } | Migrate { .. } => Level::Operator,
@@ -70,7 +71,7 @@ impl Request {
             FlushFiles { .. } | Residency { .. } | Warm { .. } | Evict { .. } => false,
             Placement { .. } | Place { .. } | Migrate { .. } | StoreSet { .. } | StoreRemove { .. } => false,
             FindDirectory { .. } | MakeDirectory { .. } => false,
-            Trace | Top { .. } => true,
+            Trace | Top { .. } | FindMount { .. } | Export { .. } | Import { .. } => true,
             Ui { .. } | UiListen { .. } | UiStop => true,
             Zone { ask } => matches!(ask, ZoneRequest::Unmount { .. }),
             Quota { .. } => false,
@@ -101,7 +102,7 @@ impl Request {
             Attach { .. } | AttachKeepingMtime { .. } | AttachmentSet { .. } | Detach { .. } => true,
             Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } | Restart { .. } => true,
             Suspend { .. } | Resume | Unmount | MakeDirectory { .. } => true,
-            Trace | Top { .. } => false,
+            Trace | Top { .. } | FindMount { .. } | Export { .. } | Import { .. } => false,
             Ui { .. } | UiListen { .. } | UiStop => true,
             Zone { ask } => !matches!(
                 ask,
@@ -158,6 +159,7 @@ fn zone_level(request: &ZoneRequest) -> Level {
         Join { .. } | JoinByPath { .. } | Witness { .. } | Leave { .. } => Level::Admin,
         Create { .. } | Mount { .. } | Unmount { .. } | Destroy { .. } | Recover { .. } => Level::Admin,
         Open { .. } | RemoveMember { .. } | TransferLeader { .. } | Locate { .. } | SetReplicas { .. } => Level::Admin,
+        Backup { .. } => Level::Admin,
         SetMode { .. } | SetRetention { .. } | Audit | Changes { .. } | Digest { .. } => Level::Admin,
         Sync { .. } | Conflicts { .. } | Pins { .. } => Level::Operator,
         Offline { .. } | Online { .. } | Resolve { .. } | Pin { .. } | Unpin { .. } => Level::Admin,

@@ -8,6 +8,15 @@ use crate::status::Status;
 /// Receives the parts of a streamed result. It blocks while the receiver is behind, and fails once that is gone.
 pub type Parts<'a> = dyn FnMut(Reply) -> CodedResult<()> + 'a;
 
+/// What a mount shows of its volume.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct MountedTree {
+    /// The mounted directory, relative to the volume's root.
+    pub subdir: super::RawPath,
+    /// Whose view it is, if it is one.
+    pub principal: Option<String>,
+}
+
 /// The daemon's reply to a successful request.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(tag = "is", rename_all = "snake_case")]
@@ -170,6 +179,16 @@ pub enum Reply {
     Top {
         /// The figures of one interval.
         report: Box<super::TopReport>,
+    },
+    /// Reply to [`super::Request::FindMount`].
+    Mount {
+        /// What it shows.
+        shows: MountedTree,
+    },
+    /// Reply to [`super::Request::Export`] and [`super::Request::Import`].
+    Transferred {
+        /// What was done.
+        totals: nexus_archive::Totals,
     },
     /// Reply to [`super::Request::PrivatePaths`].
     Paths {

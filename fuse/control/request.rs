@@ -258,6 +258,28 @@ pub enum Request {
     UiStop,
     /// List the files outside the volume that hold its data or secrets. Returns [`super::Reply::Paths`].
     PrivatePaths,
+    /// Tell what one of the daemon's mounts shows. Returns [`super::Reply::Mount`].
+    FindMount {
+        /// The mount's device number.
+        device: (u32, u32),
+    },
+    /// Write a directory as a tar archive to the Unix stream that is sent with the request. Each problem is a part of the
+    /// result. Returns [`super::Reply::Transferred`].
+    Export {
+        /// The directory.
+        site: nexus_archive::Site,
+        /// The paths in it to leave out.
+        excluded: Vec<super::RawPath>,
+    },
+    /// The reverse of [`Request::Export`].
+    Import {
+        /// The directory.
+        site: nexus_archive::Site,
+        /// Give files the owners that the archive names.
+        restores_owners: bool,
+        /// Leave what exists as it is.
+        keeps_existing: bool,
+    },
     /// Serves the protocol of remote clients, without TLS, on the Unix stream that is sent with the request.
     Connect {
         /// Whom the client acts as, if not as the sender. Only an admin may name another.

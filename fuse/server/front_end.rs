@@ -200,6 +200,11 @@ pub trait Daemon: Send + Sync {
         Vec::new()
     }
 
+    /// What the mount with a device number shows.
+    fn mounted_tree(&self, _device: (u32, u32)) -> Option<nexus_control::MountedTree> {
+        None
+    }
+
     /// What is wrong with the mounts.
     fn conditions(&self) -> Vec<nexus::state::Condition> {
         Vec::new()

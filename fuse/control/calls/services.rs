@@ -109,6 +109,7 @@ calls! { ServiceRequest -> Response:
     read_log = ReadLog { filter: LogFilter, after: Option<u64>, wait_ms: u64 } -> EventPage, Response::Events(it) => it;
     log_end = LogEnd -> EventPage, Response::Events(it) => it;
     verify_log = VerifyLog -> Verification, Response::Verified(it) => it;
+    fold_reads = FoldReads { window_sec: Option<u64> } -> u64, Response::FoldReads(it) => it;
     configure_log = ConfigureLog { retention_sec: Option<u64>, spool_events: Option<u64> }
         -> LogSettings, Response::LogSettings(it) => it;
 }

@@ -50,6 +50,7 @@ calls! { Request -> Reply:
         -> PathBuf, Reply::Text { text } => text.into();
     dashboard_link = Ui { read_only: bool } -> String, Reply::Text { text } => text;
     private_paths = PrivatePaths -> Vec<RawPath>, Reply::Paths { paths } => paths;
+    find_mount = FindMount { device: (u32, u32) } -> crate::MountedTree, Reply::Mount { shows } => shows;
     find_directory = FindDirectory { path: RawPath } -> u64, Reply::Directory { inode } => inode;
     make_directory = MakeDirectory { path: RawPath } -> u64, Reply::Directory { inode } => inode;
 }

@@ -53,6 +53,12 @@ impl Daemon for MountCommands {
         self.mounts.set.all().iter().map(status).collect()
     }
 
+    fn mounted_tree(&self, device: (u32, u32)) -> Option<nexus_control::MountedTree> {
+        let mount = self.mounts.set.all().into_iter().find(|mount| mount.mounted.device() == device)?;
+        let options = MountOptions::parse(&mount.options).ok()?;
+        Some(nexus_control::MountedTree { subdir: RawPath(options.relative_subdir()), principal: options.principal })
+    }
+
     fn conditions(&self) -> Vec<Condition> {
         let served = self.mounts.set.all();
         let branches = self.mounts.branches.connections();
@@ -90,7 +96,7 @@ impl Daemon for MountCommands {
     }
 
     fn await_leases(&self) {
-        self.mounts.set.handlers().iter().for_each(|handler| handler.await_leases());
+        self.mounts.set.handlers().iter().for_each(|handler| handler.follow_rights());
     }
 
     fn execute(&self, request: Request, fd: Option<OwnedFd>, parts: &mut Parts<'_>) -> CodedResult<Reply> {

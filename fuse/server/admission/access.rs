@@ -95,6 +95,8 @@ impl<'a> Access<'a> {
             }
             // The services check the rights on their files and agents.
             Request::Services { .. } | Request::Connect { .. } | Request::FindDirectory { .. } => Ok(()),
+            // The mounted directory is looked up in the caller's view.
+            Request::FindMount { .. } => Ok(()),
             // The list leaves out what the caller may not read.
             Request::Quota { ask: QuotaRequest::List { .. } } => Ok(()),
             Request::Placement { inode } => on_each(&[*inode], Action::Read),

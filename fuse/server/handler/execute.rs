@@ -4,12 +4,13 @@ use std::os::fd::OwnedFd;
 
 use nexus::content::{Cursor, Garbage, Residency};
 use nexus_control::{Parts, Reply, Request, ZoneRequest, reply_with};
+use nexus_errors::combinations::{self, Operation, Situation};
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
 use nexus_kernel::{BlobId, FileId};
 use nexus_services::api;
 use nexus_services::api::hooks::HookResponse;
 
-use super::{Sender, VolumeServer};
+use super::{Sender, VolumeServer, archive};
 use crate::admission::access::Access;
 use crate::admission::naming;
 use crate::served::Served;
@@ -37,7 +38,9 @@ impl VolumeServer {
         }
         // Of the changes, these can take rights away. Views must not go on showing directories that they have cached.
         let is_routine = matches!(request, api::Request::EndRun { .. } | api::Request::Heartbeat { .. });
-        if answer == api::Response::Done && !is_routine || matches!(request, api::Request::Unload { .. }) {
+        if answer == api::Response::Done && !is_routine
+            || matches!(request, api::Request::Unload { .. } | api::Request::StartRun { .. })
+        {
             self.daemon.await_leases();
         }
         if let api::Response::NewToken { secret, .. } = &mut answer
@@ -80,6 +83,21 @@ impl VolumeServer {
                 Ok(Reply::Done)
             }
             Request::PrivatePaths => Ok(Reply::Paths { paths: self.private_paths() }),
+            Request::FindMount { device } => {
+                let unknown = || error!(NotFound, "the volume has no such mount, or it is hidden from you");
+                let shows = self.daemon.mounted_tree(device).ok_or_else(unknown)?;
+                if !caller.is_admin() {
+                    let dir = std::path::Path::new("/").join(&shows.subdir.0);
+                    naming::find_directory(self.volume(), exports, caller, &dir).map_err(|_| unknown())?;
+                }
+                Ok(Reply::Mount { shows })
+            }
+            Request::Export { .. } | Request::Import { .. } if caller.principal.is_some() => {
+                Err(nexus_control::denial("only the volume's owner may transfer an archive inside the daemon"))
+            }
+            Request::Export { .. } | Request::Import { .. } => {
+                archive::transfer(&*self.served.mounts, &request, fd, parts)
+            }
             Request::Sync => Ok(self.volume().sync().map(|()| Reply::Done)?),
             Request::Checkpoint => Ok(self.volume().checkpoint().map(|()| Reply::Done)?),
             Request::Gc => Ok(Reply::Reclaimed { bytes: self.volume().reclaim()? }),
@@ -158,12 +176,11 @@ impl VolumeServer {
             Request::Detach { target, discard } => {
                 self.served.attachments.detach(&target, discard).map(|()| Reply::Done)
             }
-            Request::Zone { ask: ZoneRequest::Share { inode, .. } | ZoneRequest::ShareWith { inode, .. } }
-                if self.served.attachments.is_any_within(naming.node(inode)) =>
-            {
-                Err(error!(Busy, "a bucket is attached in that directory").hint("detach it first"))
-            }
             Request::Zone { ask: ask @ (ZoneRequest::Share { inode, .. } | ZoneRequest::ShareWith { inode, .. }) } => {
+                if self.served.attachments.is_any_within(naming.node(inode)) {
+                    combinations::check(Operation::Share, Situation::BucketBelow)
+                        .context("a bucket is attached in that directory")?;
+                }
                 let share = || self.served.zones.handle(ask, |inode| naming.node(inode)).map_err(ShareError);
                 self.volume().service_manager().carrying_over(naming.node(inode), share).map_err(|error| error.0)
             }

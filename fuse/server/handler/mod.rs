@@ -1,5 +1,6 @@
 //! [`VolumeServer`]: checks and records the control requests of commands and clients.
 
+mod archive;
 mod clients;
 mod execute;
 mod session;

@@ -202,3 +202,20 @@ fn the_shared_socket_is_a_setting_and_is_among_the_private_paths() {
         assert!(reply["reply"]["paths"].as_array().unwrap().contains(&json!(sandbox.at(name))), "no {name} in {reply}");
     }
 }
+
+#[test]
+fn the_level_for_an_archive_does_not_depend_on_how_its_path_is_written() {
+    let sandbox = volume();
+    script(
+        &sandbox,
+        "(cd m; n agent add helper --for bob --write team; n token create agent:helper > ../helper.token)
+        n mount part --data d -o subdir=team; n mount closed --data d -o subdir=vault; ln -s m/team link
+        export NEXUS_TOKEN_FILE=$PWD/helper.token
+        for path in m/team $PWD/m/team/ m/docs/../team link part; do
+            n export $path -f team.tar; tar -tf team.tar | grep -q file; n import $path -f team.tar
+        done
+        n --mount d export nexus:/team -f team.tar
+        for path in m/vault closed; do n export $path -f vault.tar && exit 1; done
+        unset NEXUS_TOKEN_FILE; n umount part; n umount closed",
+    );
+}

@@ -1,15 +1,16 @@
 //! `nexus-fuse export`: writes a directory or snapshot as a tar archive.
 
 use std::fs::File;
-use std::io::{self, BufWriter, IsTerminal, Write};
+use std::io::{self, BufReader, BufWriter, IsTerminal, Write};
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
 use std::path::{Component, Path, PathBuf};
 
 use clap::Args;
 use nexus_archive::{self as archive, Totals};
-use nexus_control::{DirectoryStatus, calls};
+use nexus_control::{DirectoryStatus, RawPath, Request, calls};
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::FileId;
 use nexus_kernel::util::text::printable;
@@ -68,8 +69,16 @@ pub fn export(args: &ExportArgs) -> CommandResult {
         check_outside(&session, file, &excluded)?;
     }
     let write = |out: &mut dyn Write| {
-        let out = BufWriter::with_capacity(BUFFER_BYTES, out);
-        session.within(root, live, |from| archive::export(from, &excluded, out, &mut warn))
+        let site = session.site(root, live);
+        let request = Request::Export { site: site.clone(), excluded: excluded.iter().cloned().map(RawPath).collect() };
+        let copy = |stream: &UnixStream| {
+            let copied = io::copy(&mut BufReader::with_capacity(BUFFER_BYTES, stream), &mut *out);
+            copied.map(drop).context("cannot write the archive")
+        };
+        session.in_daemon((&site, &request), copy).unwrap_or_else(|| {
+            let out = BufWriter::with_capacity(BUFFER_BYTES, out);
+            site.enter(&**session.fs.file_system(), |from| archive::export(from, &excluded, out, &mut warn))
+        })
     };
     let totals = match (stream, file) {
         (Some(mut stream), _) => write(&mut stream)?,

@@ -1,19 +1,22 @@
 //! `nexus-fuse import`: extracts a tar archive into a directory.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, IsTerminal};
+use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
+use std::net::Shutdown;
 use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nexus_archive::{self as archive, ImportOptions};
+use nexus_control::Request;
 use nexus_errors::{Context, error};
 use nexus_kernel::FileId;
 use parking_lot::Mutex;
 
 use super::common::{BUFFER_BYTES, cannot};
 use super::export::conclude;
-use super::session::{Session, SessionArgs};
+use super::session::{Session, SessionArgs, UNFINISHED};
 use super::target::on_signal;
 use crate::args::typed_path;
 use crate::exit::CommandResult;
@@ -30,8 +33,8 @@ complete, and then replaces any file of its name. Extended attributes that canno
 those of macOS, are left out with a warning. An entry that could land outside the directory is
 refused. What is refused or cannot be created is reported, and the exit status is then 1.";
 
-/// Keeps a signal from ending the process while a temporary name exists.
-static TEMPORARY_NAME: Mutex<()> = Mutex::new(());
+/// The stream to a daemon that imports. A signal ends it, so that the daemon removes the file that it is working on.
+static STREAM: Mutex<Option<UnixStream>> = Mutex::new(None);
 
 /// Extract a tar archive into a directory, without a mount
 #[derive(Args, Debug)]
@@ -67,18 +70,41 @@ pub fn import(args: &ImportArgs) -> CommandResult {
     if input.fill_buf().map_err(cannot("read", name))?.is_empty() {
         return Err(cannot("read", name)(io::Error::from(error!(InvalidInput, "it is empty"))));
     }
-    let input = archive::decompress(input).map_err(cannot("read", name))?;
+    let mut input = archive::decompress(input).map_err(cannot("read", name))?;
     let session = Session::open(&args.session, &args.dir, false)?;
     let root = find_or_create(&session).map_err(cannot("import into", &session.path))?;
-    on_signal(|| TEMPORARY_NAME.lock()).context("cannot handle signals")?;
-    let options = ImportOptions {
-        restores_owners: !args.no_same_owner && rustix::process::geteuid().is_root(),
-        keeps_existing: args.keep_existing,
-        temporary_name: &TEMPORARY_NAME,
+    let end_stream = || {
+        let stream = STREAM.lock();
+        stream.iter().for_each(|stream| _ = stream.shutdown(Shutdown::Write));
+        (stream, UNFINISHED.lock())
     };
-    let totals = session.within(root, None, |into| archive::import(into, &options, input, &mut warn))?;
+    on_signal(end_stream).context("cannot handle signals")?;
+    let site = session.site(root, None);
+    let (restores_owners, keeps_existing) = (!args.no_same_owner && site.uid == 0, args.keep_existing);
+    let request = Request::Import { site: site.clone(), restores_owners, keeps_existing };
+    let in_daemon =
+        session.in_daemon((&site, &request), |stream| send(&mut input, stream).map_err(cannot("read", name)));
+    // After a signal this waits for the end of the process, whose status must show it.
+    STREAM.lock().take();
+    let totals = in_daemon.unwrap_or_else(|| {
+        let options = ImportOptions { restores_owners, keeps_existing, temporary_name: &UNFINISHED };
+        site.enter(&**session.fs.file_system(), |into| archive::import(into, &options, input, &mut warn))
+    })?;
     session.close()?;
     conclude("imported", totals)
+}
+
+/// Passes the archive to the daemon. If that stops reading, its reply gives the reason.
+fn send(input: &mut dyn Read, mut stream: &UnixStream) -> io::Result<()> {
+    *STREAM.lock() = Some(stream.try_clone()?);
+    let mut buffer = vec![0; BUFFER_BYTES];
+    loop {
+        match input.read(&mut buffer) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Ok(len) if len == 0 || stream.write_all(buffer.get(..len).unwrap_or_default()).is_err() => return Ok(()),
+            read => _ = read?,
+        }
+    }
 }
 
 fn find_or_create(session: &Session) -> io::Result<FileId> {

@@ -3,35 +3,38 @@
 
 use std::ffi::OsStr;
 use std::io;
+use std::net::Shutdown;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nexus::data_dir::{DataDir, Found, Layout};
 use nexus::remote::ConnectOptions;
 use nexus::{Fs, Settings, VolumeBuilder};
-use nexus_archive::Directory;
-use nexus_control::{Client, Spec, calls};
-use nexus_errors::{CodedError, CodedResult, Context, error};
-use nexus_kernel::fs::{Attr, FsOptions};
-use nexus_kernel::model::InodeFlags;
+use nexus_archive::{Site, Totals};
+use nexus_control::{Client, MountedTree, RawPath, Reply, Request, Spec, Token, calls};
+use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
+use nexus_kernel::fs::FsOptions;
 use nexus_kernel::util::text::printable;
-use nexus_kernel::vfs::{Follow, Groups, walk};
-use nexus_kernel::{FileId, Ino, RequestContext, ZoneIndex};
+use nexus_kernel::vfs::is_attached;
+use nexus_kernel::{FileId, Ino, ZoneIndex};
 use nexus_mount::daemon::logger;
 use nexus_mount::mounting::{MountOptions, table};
 use nexus_mount::remote::RemoteMount;
+use parking_lot::Mutex;
 use rustix::fs::Mode;
 
 use super::common::{Access, PREFIX, after_prefix, cannot};
 use crate::args::typed_path;
 use crate::commands::mount::configure;
 use crate::find::{self, STEP_TIMEOUT};
+use crate::output::warn;
 use crate::{connect, endpoint, rooted};
 
-const UNOPENED_BUCKET: &str = "a bucket is attached there but not open: mount the volume, and see `nexus-fuse status`";
-const MOUNT_POINT_IN_SNAPSHOT: &str = "a zone or bucket is mounted there, and snapshots do not include those";
+/// Keeps a signal from ending the process while a temporary name may exist in the volume.
+pub static UNFINISHED: Mutex<()> = Mutex::new(());
 
 /// The flags of a [`Session`].
 #[derive(Args, Debug)]
@@ -48,6 +51,8 @@ pub struct Session {
     pub fs: Fs,
     /// The daemon or server, unless the volume is open in this process.
     pub client: Option<Client>,
+    /// The local daemon, if this is its owner.
+    daemon: Option<Client>,
     /// The path from the root that the command's argument stands for.
     pub path: PathBuf,
     /// The same place in a local mount, if the argument named it that way.
@@ -104,32 +109,65 @@ impl Session {
         let attached = attachment_paths(&fs, client.as_ref(), volume.data.as_deref())?;
         let covered = attached.iter().filter_map(|path| Some(fs.metadata(path).ok()?.file_id()));
         let unopened_buckets = covered.filter(|id| id.ino() != Ino::ROOT).collect();
-        Ok(Session { fs, client, path, local_path: mounted.map(|(_, path)| path), unopened_buckets })
+        let me = rustix::process::geteuid();
+        let is_mine = |data: &Path| me.is_root() || data.metadata().is_ok_and(|found| found.uid() == me.as_raw());
+        let is_owner = client.is_some() && principal.is_none() && !connect::has_server() && Token::find()?.is_none();
+        let daemon = volume.data.as_deref().filter(|data| is_owner && is_mine(data));
+        let daemon = daemon.map(|data| Client::new(&Layout::of(data).socket));
+        Ok(Session { fs, client, daemon, path, local_path: mounted.map(|(_, path)| path), unopened_buckets })
     }
 
-    /// Calls `work` with the directory `root`. If that is in a snapshot, `live` is the directory that it is a copy of.
-    pub fn within<T>(&self, root: FileId, live: Option<FileId>, work: impl FnOnce(&Directory<'_>) -> T) -> T {
-        let groups: Vec<u32> = rustix::process::getgroups().unwrap_or_default().iter().map(|id| id.as_raw()).collect();
-        let mut ctx = RequestContext::new(rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-        (ctx.groups, ctx.umask) = (Groups::List(&groups), umask());
-        let fs = &**self.fs.file_system();
-        let obstacle = |path: &[u8], dir: &Attr| match live {
-            None => self.unopened_buckets.contains(&dir.node).then_some(UNOPENED_BUCKET),
-            // A snapshot shows a mount point as an ordinary empty directory.
-            Some(_) if path.is_empty() || dir.inode.size > 0 => None,
-            Some(live) => {
-                let Attr { node, inode } = walk(fs, &ctx, live, path, Follow::Never).ok()?.attr;
-                let is_mounted = node.ino() == Ino::ROOT || inode.flags.has(InodeFlags::MOUNT);
-                (is_mounted || self.unopened_buckets.contains(&node)).then_some(MOUNT_POINT_IN_SNAPSHOT)
+    /// Describes the directory `root`. If that is in a snapshot, `live` is the directory that it is a copy of.
+    pub fn site(&self, root: FileId, live: Option<FileId>) -> Site {
+        Site {
+            root: root.0,
+            live: live.map(|dir| dir.0),
+            unopened_buckets: self.unopened_buckets.iter().map(|dir| dir.0).collect(),
+            uid: rustix::process::geteuid().as_raw(),
+            gid: rustix::process::getegid().as_raw(),
+            groups: rustix::process::getgroups().unwrap_or_default().iter().map(|id| id.as_raw()).collect(),
+            umask: umask(),
+        }
+    }
+
+    /// Sends an export or import to the daemon, while `pump` serves the other end of the archive's stream. Returns `None`,
+    /// before it calls `pump`, if this process has to do the work.
+    pub fn in_daemon(
+        &self,
+        (site, request): (&Site, &Request),
+        pump: impl FnOnce(&UnixStream) -> CodedResult<()>,
+    ) -> Option<CodedResult<Totals>> {
+        // The ids of a bucket's files hold only within a session.
+        let daemon = self.daemon.as_ref().filter(|_| !is_attached(FileId(site.root)))?;
+        // Without a descriptor, the request fails at once. The error tells whether the daemon knows it.
+        let refusal = daemon.ask(request, STEP_TIMEOUT).err().map(CodedError::from)?;
+        let (ours, theirs) = UnixStream::pair().ok().filter(|_| refusal.code() == ErrorCode::Protocol)?;
+        let ask = || {
+            let _unfinished = UNFINISHED.lock();
+            let mut report = |part| {
+                if let Reply::Text { text } = part {
+                    warn(&text);
+                }
+                Ok(())
+            };
+            match daemon.stream_with_fd(request, theirs.into(), &mut report)? {
+                Reply::Transferred { totals } => Ok(totals),
+                _ => Err(error!(Protocol, "the daemon has sent an unexpected reply")),
             }
         };
-        work(&Directory { fs, ctx, root, obstacle: &obstacle })
+        Some(std::thread::scope(|scope| {
+            let asking = scope.spawn(ask);
+            let pumped = pump(&ours);
+            let _ = ours.shutdown(Shutdown::Both);
+            let result = asking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            pumped.and(result)
+        }))
     }
 
     /// The id of a directory whose files can be reached.
     pub fn directory(&self, path: &Path) -> io::Result<FileId> {
         let id = self.fs.subtree(path)?.metadata("/")?.file_id();
-        self.within(id, None, |dir| {
+        self.site(id, None).enter(&**self.fs.file_system(), |dir| {
             let attr = dir.fs.getattr(&dir.ctx, id, None).map_err(io::Error::other)?;
             dir.check_reachable(b"", &attr).map(|()| id).map_err(io::Error::other)
         })
@@ -172,20 +210,26 @@ fn in_local_mount(typed: &Path) -> CodedResult<Option<(find::Volume, PathBuf)>> 
 
 /// Converts a path in the mount through which `volume` was found. If that is a view, also returns its principal.
 fn path_from_root(volume: &find::Volume, path: &Path) -> CodedResult<(PathBuf, Option<String>)> {
-    let status = volume.status(STEP_TIMEOUT)?;
-    let convert = |entry: &table::Entry| {
-        let mount = status.mounts.iter().find(|mount| find::is_same_file_system(&mount.target, entry))?;
-        let options = MountOptions::parse(&mount.options).ok()?;
-        let bound = table::bound_directory(entry)?;
-        let subdir = options.relative_subdir();
-        let rest = path.strip_prefix(&entry.target).ok()?;
-        Some((Path::new("/").iter().chain(&subdir).chain(&bound).chain(rest).collect(), options.principal))
-    };
     let unknown = || {
         error!(InvalidState, "cannot tell where {} is in its volume", printable(path))
             .hint(format!("write it as {PREFIX}/PATH"))
     };
-    volume.mount.as_ref().and_then(convert).ok_or_else(unknown)
+    let entry = volume.mount.as_ref().ok_or_else(unknown)?;
+    let MountedTree { subdir, principal } = match volume.call(calls::find_mount(entry.device)) {
+        Err(error) if error.code() == ErrorCode::UnknownRequest => from_status(volume, entry)?.ok_or_else(unknown)?,
+        Err(error) if error.code() == ErrorCode::NotFound => return Err(unknown()),
+        found => found?,
+    };
+    let (bound, rest) = table::bound_directory(entry).zip(path.strip_prefix(&entry.target).ok()).ok_or_else(unknown)?;
+    Ok((Path::new("/").iter().chain(&subdir.0).chain(&bound).chain(rest).collect(), principal))
+}
+
+/// Asks a daemon of release 0.1.0, which tells only operators.
+fn from_status(volume: &find::Volume, entry: &table::Entry) -> CodedResult<Option<MountedTree>> {
+    let mounts = volume.status(STEP_TIMEOUT)?.mounts;
+    let mount = mounts.iter().find(|mount| find::is_same_file_system(&mount.target, entry));
+    let options = mount.and_then(|mount| MountOptions::parse(&mount.options).ok());
+    Ok(options.map(|options| MountedTree { subdir: RawPath(options.relative_subdir()), principal: options.principal }))
 }
 
 /// Opens a volume that no daemon has open.
