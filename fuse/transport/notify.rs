@@ -17,6 +17,7 @@ pub struct Notifier {
     device: Arc<OwnedFd>,
     expires: bool,
     prunes: bool,
+    maps_direct_io: bool,
 }
 
 /// The minor protocol version that introduced `FUSE_NOTIFY_PRUNE` (Linux 6.18).
@@ -25,12 +26,13 @@ const PRUNE_MIN_MINOR: u32 = 45;
 impl Notifier {
     pub(crate) fn new(device: Arc<OwnedFd>, negotiated: &Negotiated) -> Notifier {
         let expires = negotiated.flags & abi::init::HAS_EXPIRE_ONLY != 0;
-        Notifier { device, expires, prunes: negotiated.minor >= PRUNE_MIN_MINOR }
+        let maps_direct_io = negotiated.flags & abi::init::DIRECT_IO_ALLOW_MMAP != 0;
+        Notifier { device, expires, prunes: negotiated.minor >= PRUNE_MIN_MINOR, maps_direct_io }
     }
 
     /// A notifier for a connection that another process serves. `expires` is what its [`Notifier::expires`] returned.
     pub fn from_device(device: OwnedFd, expires: bool) -> Notifier {
-        Notifier { device: Arc::new(device), expires, prunes: false }
+        Notifier { device: Arc::new(device), expires, prunes: false, maps_direct_io: false }
     }
 
     /// Duplicates the connection's descriptor, for [`Notifier::from_device`]. The connection stays up while it is open.
@@ -41,6 +43,11 @@ impl Notifier {
     /// Whether Linux can expire an entry without dropping it.
     pub fn expires(&self) -> bool {
         self.expires
+    }
+
+    /// Whether a file that was opened for direct I/O can be mapped.
+    pub fn maps_direct_io(&self) -> bool {
+        self.maps_direct_io
     }
 
     /// Invalidates the attributes of `node`, and `len` bytes of its cached data from `offset` (0 means up to the end).

@@ -73,7 +73,7 @@ pub use {
     hooks::Restored,
     host::{Host, Merged, MountMap, OpenedBranch, PatchRequest, RunUndoRequest, RunUndone, Undone},
     manager::Services,
-    namespaces::{View, escape as escape_pattern},
+    namespaces::{SavedView, View, ViewRights, ViewState, escape as escape_pattern},
     principal::Caller,
     tasks::{Runner, Stream, Watcher, is_temporary_branch},
 };

@@ -5,6 +5,7 @@ mod cancel;
 mod coherence;
 pub(crate) mod covered;
 mod handler;
+mod inotify;
 mod lock_waits;
 mod observed;
 pub(crate) mod patch;
@@ -18,7 +19,8 @@ pub use coherence::Outdated;
 use coherence::PatchChanges;
 pub(crate) use coherence::WritebackSender;
 pub(crate) use handler::{
-    AppendGate, SavedHandler, WriteBackError, disown_old_nodes, drop_old_names, write_back_pages,
+    AppendGate, SavedHandler, WAKE_TIME, WriteBackError, cache_names, disown_old_nodes, drop_old_names, wake_watchers,
+    write_back_pages,
 };
 pub use handler::{BlockingInvalidator, FuseHandler, HandlerOptions};
 pub use lock_waits::MAX_LOCK_WAITS;

@@ -62,6 +62,9 @@ fn refresh(handler: &FuseHandler, changes: &PatchChanges, progress: mpsc::Sender
         send(batch);
         let _ = progress.send(());
     }
+    for batch in handler.detached_by(changes).chunks(BATCH) {
+        helper.iter().for_each(|helper| helper.look_up(batch));
+    }
     drop(progress);
     std::thread::sleep(REPEAT_DELAY);
     handler.outdated_names(changes, true).chunks(BATCH).for_each(send);

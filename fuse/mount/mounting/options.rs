@@ -76,6 +76,8 @@ pub struct MountOptions {
     pub principal: Option<String>,
     /// `supervised`: the guards of hooks apply although the mount is no view.
     pub supervised: bool,
+    /// `lookupcache=all|none`: whether Linux caches names and attributes in a view or further mount.
+    pub lookup_cache: Option<bool>,
     /// `writeback`: Linux caches writes until close(2) or fsync(2).
     pub writeback: bool,
     /// `data=PATH`: the volume's data directory.
@@ -194,6 +196,13 @@ impl MountOptions {
                 let seconds = Some(seconds).filter(|seconds| (1..=MAX_ZONE_TIMEOUT_SEC).contains(seconds));
                 let seconds = seconds.ok_or_else(|| bad(name, value, "must be 1 to 3600 seconds"))?;
                 self.zone_timeout = Some(Duration::from_secs(seconds));
+            }
+            "lookupcache" => {
+                self.lookup_cache = Some(match input::keyword(needed(name, value)?).as_str() {
+                    "all" => true,
+                    "none" => false,
+                    _ => return Err(bad(name, value, "must be all or none")),
+                });
             }
             "zone_errno" => {
                 self.zone_read_only = Some(match input::keyword(needed(name, value)?).as_str() {

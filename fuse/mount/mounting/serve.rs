@@ -28,7 +28,7 @@ use super::{BRANCH_TYPE, Unmount, attach};
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::adapter::{
     BlockingInvalidator, Coherence, FuseHandler, HandlerOptions, MAX_LOCK_WAITS, Observed, Ownership, SavedHandler,
-    View, disown_old_nodes, drop_old_names,
+    View, disown_old_nodes, drop_old_names, wake_watchers,
 };
 use crate::mounting::link::{self, HeldConnection};
 
@@ -312,36 +312,39 @@ pub(crate) fn adopt(
 ) -> Result<(Mounted, Arc<FuseHandler>), MountError> {
     let failed = |error| MountError::Session { target: spec.target.clone(), error };
     let (handler, view) = new_handler(&spec, tree, (root, first_mount_root), false, Some(&saved.handler));
-    saved.handler.restore(&handler).map_err(io::Error::other).map_err(failed)?;
     let observed = Observed::new(handler.clone(), view, (&spec.target, spec.options.principal.clone()), false);
-    let is_branch = spec.fs_type == BRANCH_TYPE;
-    let (device, (threads, max_threads)) = (saved.descriptor.duplicate().map_err(failed)?, pool_size(view, is_branch));
-    let session = Session::adopt(device, observed, saved.session, threads, max_threads).map_err(failed)?;
+    let device = saved.device;
+    let session =
+        adopt_session(&handler, observed, saved, pool_size(view, spec.fs_type == BRANCH_TYPE)).map_err(failed)?;
     let numbering = View { root: first_mount_root.unwrap_or(root), ..view };
-    Ok(connect(Mounted::taken_over(spec, saved.device, numbering, session), handler))
+    Ok(connect(Mounted::taken_over(spec, device, numbering, session), handler))
 }
 
 /// Gives a handler the means to invalidate the caches of its mount.
 fn connect(mut mounted: Mounted, handler: Arc<FuseHandler>) -> (Mounted, Arc<FuseHandler>) {
     Connection::register(&handler);
     mounted.handler = Arc::downgrade(&handler);
-    let (target, notifier) = (mounted.helper_target(&handler), mounted.notifier());
-    handler.set_helper_factory(Box::new(move || -> Arc<dyn BlockingInvalidator> {
-        match Helper::start(&target, notifier.clone()) {
-            Ok(helper) => Arc::new(helper),
-            Err(error) => {
-                tracing::warn!("cannot start the mount helper process: {error}");
-                Arc::new(notifier.clone())
-            }
-        }
-    }));
     set_notifier(&handler, mounted.notifier(), mounted.helper_target(&handler));
+    wake_watchers(&handler, mounted.device);
     (mounted, handler)
 }
 
-/// Gives a handler its connection's notifier, and a helper process for write-backs.
+/// Gives a handler its connection's notifier, and the means to start helper processes.
 fn set_notifier(handler: &FuseHandler, notifier: Notifier, target: Target) {
     handler.connect(notifier.clone());
+    let target = Target { can_expire: notifier.expires(), ..target };
+    if handler.serves_volume() {
+        let (target, notifier) = (target.clone(), notifier.clone());
+        handler.set_helper_factory(Box::new(move || -> Arc<dyn BlockingInvalidator> {
+            match Helper::start(&target, notifier.clone()) {
+                Ok(helper) => Arc::new(helper),
+                Err(error) => {
+                    tracing::warn!("cannot start the mount helper process: {error}");
+                    Arc::new(notifier.clone())
+                }
+            }
+        }));
+    }
     handler.set_writeback_helper(move || Helper::for_writeback(&target, notifier.clone()));
 }
 
@@ -356,6 +359,33 @@ pub(super) fn start_on_device(
     let observed = Observed::new(handler.clone(), view, (&spec.target, spec.options.principal.clone()), true);
     let session = start_session(device, &handler, observed);
     Ok((session.map_err(|error| MountError::Session { target: spec.target.clone(), error })?, handler))
+}
+
+/// Like [`start_on_device`], for a connection of the previous daemon. It stays paused.
+pub(super) fn adopt_device(
+    spec: &MountSpec,
+    tree: (Arc<dyn FileSystem>, Arc<NexusFs>),
+    (root, first_mount_root): (FileId, FileId),
+    saved: SavedConnection,
+) -> Result<(Session, Arc<FuseHandler>), MountError> {
+    let (handler, view) = new_handler(spec, tree, (root, Some(first_mount_root)), false, Some(&saved.handler));
+    let observed = Observed::new(handler.clone(), view, (&spec.target, spec.options.principal.clone()), true);
+    let target = Target::foreign(&*saved.descriptor.0);
+    let session = adopt_session(&handler, observed, saved, (1, MAX_THREADS + MAX_LOCK_WAITS));
+    let session = session.map_err(|error| MountError::Session { target: spec.target.clone(), error })?;
+    set_notifier(&handler, session.notifier(), target);
+    Ok((session, handler))
+}
+
+/// Restores the state of `handler`, and serves its connection with `outer`, which wraps it.
+fn adopt_session(
+    handler: &FuseHandler,
+    outer: Arc<Observed>,
+    saved: SavedConnection,
+    (threads, max_threads): (usize, usize),
+) -> io::Result<Session> {
+    saved.handler.restore(handler).map_err(io::Error::other)?;
+    Session::adopt(saved.descriptor.duplicate()?, outer, saved.session, threads, max_threads)
 }
 
 /// Serves the files of a server on a connection that another process has mounted.
@@ -400,13 +430,28 @@ fn new_handler(
     (FuseHandler::succeeding(fs, Some(volume), view, handler_options, previous), view)
 }
 
-/// Mounts the attached bucket whose root in `tree` is `root` on the empty directory `target`.
-pub(crate) fn serve_bucket(bucket: BucketMount<'_>, options: &MountOptions) -> Result<Mounted, MountError> {
+/// Mounts an attached bucket on an empty directory, or takes over the `saved` mount of the previous daemon.
+pub(crate) fn serve_bucket(
+    bucket: BucketMount<'_>,
+    options: &MountOptions,
+    saved: Option<SavedConnection>,
+) -> Result<Mounted, MountError> {
     let BucketMount { url: source, target, tree, root, .. } = bucket;
     let view = View { root, owner: Ownership::default(), coherence: Coherence::Shared };
-    let handler = FuseHandler::new(tree, None, view, HandlerOptions::default());
+    let previous = saved.as_ref().map(|saved| &saved.handler);
+    let handler = FuseHandler::succeeding(tree, None, view, HandlerOptions::default(), previous);
     let observed = Observed::new(handler.clone(), view, (target, None), false);
-    let mounted = serve_attached(source, target, options, observed, &handler.settings())?;
+    let mut mounted = match saved {
+        None => serve_attached(source, target, options, observed, &handler.settings())?,
+        Some(saved) => {
+            let device = saved.device;
+            let session = adopt_session(&handler, observed, saved, pool_size(view, false));
+            let session = session.map_err(|error| MountError::Session { target: target.to_owned(), error })?;
+            Mounted::taken_over(MountSpec::new(source, target), device, View { root: FileId::ROOT, ..view }, session)
+        }
+    };
+    Connection::register(&handler);
+    mounted.handler = Arc::downgrade(&handler);
     set_notifier(&handler, mounted.notifier(), mounted.helper_target(&handler));
     Ok(mounted)
 }

@@ -5,19 +5,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
+use nexus_errors::combinations::{self, Operation, Situation};
 use nexus_errors::{CodedError, CodedResult, error};
 use nexus_fuse_transport::{Choice, Session, Transport};
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::{AttachedFileSystems, Layer, MountTable};
 use nexus_kernel::{FileId, FileSystem, NexusFs, ZoneIndex};
 use nexus_server::exports::{Exports, Location, OwnTree, RELEASE_DELAY, find_root};
-use nexus_services::View;
+use nexus_services::{View, ViewState};
 use parking_lot::Mutex;
 
+use super::connection::{Connection, RunSpec, SavedRun};
 use super::helper::{Helper, SavedHelper};
-use super::serve::{adopt, apply_options, start_on, start_on_device};
+use super::serve::{adopt, adopt_device, apply_options, start_on, start_on_device};
 use super::{MountError, MountOptions, MountSpec, Mounted, SavedVolumeMount, is_root};
-use crate::adapter::{AppendGate, Coherence, FuseHandler, WriteBackError, write_back_pages};
+use crate::adapter::{AppendGate, Coherence, FuseHandler, WriteBackError, cache_names, write_back_pages};
 use crate::mounting::link;
 use crate::restart::recovery::Shown;
 
@@ -52,6 +54,7 @@ pub struct VolumeMount {
     is_first: bool,
     /// Whose view it is.
     principal: Option<String>,
+    view: Option<ViewState>,
     handler: Arc<FuseHandler>,
 }
 
@@ -60,9 +63,20 @@ type Prepared = (Arc<NexusFs>, Arc<dyn FileSystem>, FileId);
 
 /// The view of a run. It is mounted in the run's own namespace, so the daemon knows only its connection.
 pub(crate) struct RunView {
-    pub session: Session,
+    pub session: Arc<Session>,
+    /// `None` for the view of a hook or job, which does not outlive the daemon.
+    spec: Option<RunSpec>,
+    view: ViewState,
+    root: FileId,
     fs: Arc<NexusFs>,
     handler: Arc<FuseHandler>,
+}
+
+impl RunView {
+    fn connection(&self) -> Option<Connection> {
+        let target = self.spec.as_ref()?.replaces.0.clone();
+        Some(Connection { target, device: (0, 0), session: self.session.clone(), handler: self.handler.clone() })
+    }
 }
 
 /// Keeps the view of a hook's or job's command in a [`MountSet`]. Unlike a run, it does not make the volume busy.
@@ -246,7 +260,7 @@ impl MountSet {
                 "`nexus-fuse serve` has the volume open: mount it with --server, or serve it with `mount --serve`";
             return Err(refusal(&spec.target, error!(InvalidState, "{reason}")));
         }
-        // The first mount caches names, which a view must not.
+        // Changes wait for the first mount's invalidations, which an agent must not be able to hold up.
         if spec.options.principal.is_some() && view.is_none() || view.is_some() && state.first_root.is_none() {
             return Err(refusal(&spec.target, error!(InvalidState, "a view needs the volume to be mounted first")));
         }
@@ -266,6 +280,7 @@ impl MountSet {
             // Over io_uring, a call that waits for another machine holds up those queued behind it.
             spec.options.transport = Some(Choice::Only(Transport::Device));
         }
+        let lookup_cache = spec.options.lookup_cache;
         let served: Arc<dyn FileSystem> = if is_plain { fs.clone() } else { tree };
         let mounted = self
             .start_helper(&mut state, &spec.target)
@@ -275,7 +290,7 @@ impl MountSet {
             fs.remove_invalidation_sinks();
             self.drop_what_is_unused(&mut state);
         })?;
-        handler.share_appends(&self.appends);
+        self.connect(&handler, view, lookup_cache);
         let (is_first, has_mount_table) = (state.first_root.is_none(), !is_plain);
         let mounted = Arc::new(VolumeMount {
             mounted: Arc::new(mounted),
@@ -287,6 +302,7 @@ impl MountSet {
             is_supervised,
             is_first,
             principal: view.map(|view| view.author().principal),
+            view: view.map(View::state),
             handler,
         });
         state.first_root.get_or_insert(root);
@@ -316,8 +332,14 @@ impl MountSet {
     }
 
     /// Serves the view of a run on `device`, which its sandbox has mounted as `spec` says.
-    pub(crate) fn serve_run(&self, spec: &MountSpec, view: &View, device: OwnedFd) -> Result<Arc<RunView>, MountError> {
-        self.serve_device(spec, view, (device, false), false)
+    pub(crate) fn serve_run(
+        &self,
+        run: RunSpec,
+        spec: &MountSpec,
+        view: &View,
+        device: OwnedFd,
+    ) -> Result<Arc<RunView>, MountError> {
+        self.serve_device(Some(run), spec, view, (device, false))
     }
 
     /// Serves the view of a task as [`MountSet::serve_run`] does. With `drops_set_id`, it can make no setuid file.
@@ -328,16 +350,17 @@ impl MountSet {
         device: OwnedFd,
         drops_set_id: bool,
     ) -> Result<TaskView, MountError> {
-        self.serve_device(spec, view, (device, drops_set_id), true).map(|run| TaskView { set: self.clone(), run })
+        self.serve_device(None, spec, view, (device, drops_set_id)).map(|run| TaskView { set: self.clone(), run })
     }
 
     fn serve_device(
         &self,
+        run: Option<RunSpec>,
         spec: &MountSpec,
         view: &View,
         connection: (OwnedFd, bool),
-        is_task: bool,
     ) -> Result<Arc<RunView>, MountError> {
+        let is_task = run.is_none();
         let (fs, tree, root) = self.prepare(spec, Some(view))?;
         let first_root = {
             let mut state = self.state.lock();
@@ -351,11 +374,29 @@ impl MountSet {
         // Without the lock, because the handshake waits for the client.
         let started = start_on_device(spec, (tree, fs.clone()), (root, first_root), connection);
         let (session, handler) = started.inspect_err(|_| self.forget_run(&fs, is_task))?;
+        Ok(self.add_run(
+            RunView { session: Arc::new(session), spec: run, view: view.state(), root, fs, handler },
+            spec,
+            view,
+        ))
+    }
+
+    /// Orders a new connection's appends with those of the others, and lets it cache names if it is to.
+    fn connect(&self, handler: &Arc<FuseHandler>, view: Option<&View>, lookup_cache: Option<bool>) {
         handler.share_appends(&self.appends);
-        view.branch().map(|branch| handler.sink(branch));
-        let run = Arc::new(RunView { session, fs, handler });
+        if lookup_cache.unwrap_or(view.is_some())
+            && let Some(rights) = view.map_or(Some(None), |view| view.rights().map(Some))
+        {
+            cache_names(handler, rights);
+        }
+    }
+
+    fn add_run(&self, run: RunView, spec: &MountSpec, view: &View) -> Arc<RunView> {
+        view.branch().map(|branch| run.handler.sink(branch));
+        self.connect(&run.handler, Some(view), spec.options.lookup_cache);
+        let run = Arc::new(run);
         self.state.lock().runs.push(run.clone());
-        Ok(run)
+        run
     }
 
     /// Takes the view of a run out of the set, once its connection has ended.
@@ -403,17 +444,15 @@ impl MountSet {
         Ok(())
     }
 
-    /// Has a first mount with a mount table look a directory up again, because a zone or bucket was mounted on it or
-    /// unmounted from it. Further mounts cache no names. This waits for the lock of the directory's parent, and so for
-    /// any change in it. Clients drop their caches too.
+    /// Has the mounts with a mount table look a directory up again, because a zone or bucket was mounted on it or
+    /// unmounted from it. This waits for the first mount's lock of the directory's parent, and so for any change in it.
+    /// Clients drop their caches too.
     pub fn invalidate_mount_point(&self, mount_point: FileId) {
         self.exports.invalidate_sessions();
+        let Ok((dir, name)) = self.volume.parent_and_name(mount_point) else { return };
         let first = self.state.lock().first().filter(|first| first.has_mount_table).cloned();
-        if let Some(first) = first
-            && let Ok((dir, name)) = self.volume.parent_and_name(mount_point)
-        {
-            first.handler.invalidate_mount_point(dir, &name);
-        }
+        first.iter().for_each(|first| first.handler.invalidate_mount_point(dir, &name));
+        self.handlers().iter().for_each(|handler| handler.invalidate_cached_name(dir, &name));
     }
 
     fn allow_changes(&self, is_needed: bool, target: &Path) -> Result<(), MountError> {
@@ -425,10 +464,7 @@ impl MountSet {
         let Some(first) = state.first().filter(|_| state.helper.is_none()) else { return Ok(()) };
         // Every further mount, view and session passes here.
         if first.handler.has_writeback_cache() {
-            return Err(refusal(
-                target,
-                error!(Unsupported, "the volume is mounted with -o writeback, which rules out views and clients"),
-            ));
+            combinations::check(Operation::Client, Situation::Writeback).map_err(|error| refusal(target, error))?;
         }
         let helper = Helper::start(&first.mounted.helper_target(&first.handler), first.mounted.notifier())
             .map_err(|error| MountError::Session { target: target.to_owned(), error })?;
@@ -472,21 +508,70 @@ impl MountSet {
     }
 
     /// Fails unless [`MountSet::adopt`] could rebuild every mount.
-    pub(crate) fn check_restart(&self, open_view: impl Fn(&str) -> nexus_services::Result<View>) -> CodedResult<()> {
+    pub(crate) fn check_restart(
+        &self,
+        open_view: impl Fn(&str, Option<u64>) -> nexus_services::Result<View>,
+    ) -> CodedResult<()> {
         if !self.is_mountless && self.state.lock().first().is_none() {
             return Err(error!(InvalidState, "the volume's first mount, which has the daemon's settings, is gone"));
         }
         for mount in self.all() {
             let Some(principal) = &mount.principal else { continue };
             let dir = Path::new("/").join(&mount.subdir);
-            let root = open_view(principal).and_then(|view| view.wrap(Arc::new(self.tree()), &dir));
+            let root = open_view(principal, None).and_then(|view| view.wrap(Arc::new(self.tree()), &dir));
             if !mount.handler.can_list_root() || root.ok().map(|(_, root)| root) != Some(mount.root) {
                 let target = printable(mount.mounted.target());
                 return Err(error!(InvalidState, "the view at {target} has lost its principal or directory")
                     .hint("unmount it first"));
             }
         }
+        let runs = self.state.lock().runs.clone();
+        for run in runs {
+            let Some(RunSpec { agent, generation, .. }) = &run.spec else { continue };
+            let Err(error) = open_view(&format!("agent:{agent}"), Some(*generation)) else { continue };
+            // The connection of a command that has just exited gets time to end.
+            std::thread::sleep(RELEASE_DELAY);
+            if run.session.is_served() {
+                return Err(error!(Busy, "the run of agent {} has lost its rights: {error}", printable(agent))
+                    .hint("end its command first"));
+            }
+        }
         Ok(())
+    }
+
+    /// The connections of the runs.
+    pub(crate) fn run_connections(&self) -> Vec<Connection> {
+        self.state.lock().runs.iter().filter_map(|run| run.connection()).collect()
+    }
+
+    /// Returns the state of the runs, which must be paused.
+    pub(crate) fn save_runs(&self) -> Vec<SavedRun> {
+        let save = |run: &Arc<RunView>| {
+            Some(SavedRun {
+                connection: run.connection()?.save(),
+                spec: run.spec.clone()?,
+                root: run.root,
+                settings: run.fs.handover().save_mount(),
+                view: run.view.save(),
+            })
+        };
+        let runs = self.state.lock().runs.clone();
+        runs.iter().filter_map(save).collect()
+    }
+
+    /// Adds a run of the previous daemon, after the mounts. It stays paused.
+    pub(crate) fn adopt_run(&self, saved: SavedRun, spec: &MountSpec, view: &View) -> Result<Arc<RunView>, MountError> {
+        let (fs, tree, root) = self.prepare(spec, Some(view))?;
+        if root != saved.root {
+            return Err(refusal(&spec.target, error!(NotFound, "the view has lost its directory")));
+        }
+        fs.handover().restore_mount(&saved.settings);
+        view.state().restore(&saved.view).map_err(|error| refusal(&spec.target, error.into()))?;
+        let first_root = self.state.lock().first_root.unwrap_or(FileId::ROOT);
+        let (session, handler) = adopt_device(spec, (tree, fs.clone()), (root, first_root), saved.connection)?;
+        self.state.lock().run_count += 1;
+        let run = RunView { session: Arc::new(session), spec: Some(saved.spec), view: view.state(), root, fs, handler };
+        Ok(self.add_run(run, spec, view))
     }
 
     /// Returns the state of the mounts, which must be paused.
@@ -500,6 +585,7 @@ impl MountSet {
                 root: mount.root,
                 has_mount_table: mount.has_mount_table,
                 settings: mount.fs.handover().save_mount(),
+                view: mount.view.as_ref().map(ViewState::save),
             })
         };
         self.all().iter().filter_map(save).collect()
@@ -512,7 +598,11 @@ impl MountSet {
         view: Option<&View>,
         readdir32: bool,
     ) -> Result<Arc<VolumeMount>, MountError> {
-        let SavedVolumeMount { connection, principal, source, options: text, root, has_mount_table, settings } = saved;
+        if let Some((view, state)) = view.zip(saved.view.as_ref()) {
+            view.state().restore(state).map_err(|error| refusal(&saved.connection.target.0, error.into()))?;
+        }
+        let SavedVolumeMount { connection, principal, source, options: text, root, has_mount_table, settings, .. } =
+            saved;
         let options = MountOptions { principal: principal.clone(), readdir32, ..MountOptions::parse(&text)? };
         let (subdir, is_supervised) = (options.relative_subdir(), view.is_none().then_some(options.supervised));
         let coherence = if has_mount_table { Coherence::Shared } else { Coherence::Sole };
@@ -527,8 +617,9 @@ impl MountSet {
             None => table,
         };
         let first_root = self.state.lock().first_root;
+        let lookup_cache = spec.options.lookup_cache;
         let (mounted, handler) = adopt(spec, (tree, fs.clone()), (root, first_root), connection)?;
-        handler.share_appends(&self.appends);
+        self.connect(&handler, view, lookup_cache);
         let (mounted, is_first) = (Arc::new(mounted), first_root.is_none());
         let mount = Arc::new(VolumeMount {
             mounted,
@@ -540,6 +631,7 @@ impl MountSet {
             is_supervised,
             is_first,
             principal,
+            view: view.map(View::state),
             handler,
         });
         let mut state = self.state.lock();
@@ -557,7 +649,7 @@ impl MountSet {
         Ok(())
     }
 
-    /// Stops the helper if only the previous daemon's tasks and clients needed it.
+    /// Stops the helper if only the previous daemon's tasks needed it.
     pub(crate) fn finish_adopting(&self) {
         self.drop_what_is_unused(&mut self.state.lock());
     }

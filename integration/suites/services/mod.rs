@@ -4,6 +4,7 @@ mod agents;
 mod audit;
 mod auth;
 mod background;
+mod caches;
 pub(crate) mod dir;
 mod edges;
 pub(crate) mod events;
@@ -39,6 +40,7 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
     // These choose their own stores, or do not depend on them.
     if !lab.servers {
         cases.extend([story::cases(), registry::cases(), outages::cases(), nodes::cases(), shared_work::cases()]);
+        cases.push(caches::cases());
     }
     cases.into_iter().flatten().collect()
 }

@@ -35,6 +35,8 @@ pub enum Response {
     Events(EventPage),
     Verified(Verification),
     LogSettings(LogSettings),
+    /// The window in seconds, or 0 if each open is recorded.
+    FoldReads(u64),
     Hooks(Box<super::hooks::HookResponse>),
     Jobs(Box<super::jobs::JobResponse>),
     Triggers(Box<super::triggers::TriggerResponse>),

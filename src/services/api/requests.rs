@@ -116,6 +116,8 @@ pub enum Request {
     VerifyLog,
     /// Changes what is given, and returns [`Response::LogSettings`].
     ConfigureLog { retention_sec: Option<u64>, spool_events: Option<u64> },
+    /// Sets, if given, for how long a view records no further open of a file for reading. Returns [`Response::FoldReads`].
+    FoldReads { window_sec: Option<u64> },
 
     /// Returns [`Response::Hooks`].
     Hooks { ask: Box<super::hooks::HookRequest> },
@@ -149,7 +151,8 @@ impl Request {
             ListServices | ListUsers | ListGroups | GetModel | Undo { .. } | UndoPaths { .. } => Level::Operator,
             // Whoever mounts a run's view chooses the user ids that its requests carry.
             StartRun { .. } | RunWarnings { .. } | EndRun { .. } => Level::Admin,
-            Load { .. } | Unload { .. } | Call { .. } | VerifyLog | ConfigureLog { .. } => Level::Admin,
+            Load { .. } | Unload { .. } | Call { .. } | VerifyLog => Level::Admin,
+            ConfigureLog { .. } | FoldReads { .. } => Level::Admin,
             AddUser { .. } | ChangeUser { .. } | RemoveUser { .. } => Level::Admin,
             AddMembers { .. } | RemoveMembers { .. } | RemoveGroup { .. } => Level::Admin,
             AddProvider { .. } | RemoveProvider { .. } | ListProviders | MapGroups { .. } => Level::Admin,

@@ -10,6 +10,7 @@ use crate::agents::{AgentRegistry, Agents, Limits, NewRun, UndoOptions, store};
 use crate::api::{Action, EventPage, LogFilter, Request, Response, Scope, TupleText, UserInfo};
 use crate::auth::{Auth, users};
 use crate::error::{Error, Result, invalid, refused};
+use crate::event_log::FOLD_READS;
 use crate::event_log::{AuditLog, Selection};
 use crate::host::MountMap;
 use crate::namespaces::Namespaces;
@@ -49,6 +50,7 @@ fn classify(request: &Request) -> (Option<&'static str>, bool) {
         Skills { ask } if !ask.describe().1 => (Some(Namespaces::NAME), false),
         Skills { .. } => (Some(crate::skills::NAME), true),
         ReadLog { .. } | LogEnd | VerifyLog => (Some(AuditLog::NAME), false),
+        FoldReads { window_sec } => (Some(AuditLog::NAME), window_sec.is_some()),
         ConfigureLog { retention_sec, spool_events } => {
             (Some(AuditLog::NAME), retention_sec.or(*spool_events).is_some())
         }
@@ -271,6 +273,12 @@ impl Services {
             Request::Search { ask } => search::answer(self, caller, ask, mounts).map(Box::new).map(Response::Search),
             Request::Skills { ask } => skills::answer(self, caller, ask, mounts).map(Box::new).map(Response::Skills),
             Request::LogEnd => Ok(Response::Events(EventPage { next: self.log.end()?, ..EventPage::default() })),
+            Request::FoldReads { window_sec } => {
+                window_sec
+                    .iter()
+                    .try_for_each(|sec| self.parts.revision.change(|sql| sql.set_counter(FOLD_READS, *sec)))?;
+                Ok(Response::FoldReads(self.db.read()?.counter(FOLD_READS)?.unwrap_or(0)))
+            }
             Request::VerifyLog => self.log.verify().map(Response::Verified),
             Request::ConfigureLog { retention_sec, spool_events } => {
                 self.log.configure(*retention_sec, *spool_events).map(Response::LogSettings)

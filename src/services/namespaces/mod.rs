@@ -4,9 +4,12 @@ mod ancestors;
 mod copies;
 pub mod git_guard;
 mod layer;
+mod open_files;
 mod policy;
 mod quota;
+mod rights;
 mod rules;
+mod saved;
 mod session;
 mod viewpoint;
 mod why;
@@ -36,7 +39,9 @@ use crate::tree::Tree;
 use crate::util::Worker;
 
 use policy::Policy;
+pub use rights::ViewRights;
 pub use rules::{RuleState, Rules, escape};
+pub use saved::{SavedView, ViewState};
 pub use session::ViewSession;
 pub use viewpoint::Viewpoint;
 
@@ -96,7 +101,10 @@ pub struct View {
     /// The layers of other services.
     layers: Vec<Box<dyn Layer>>,
     extensions: Vec<Arc<dyn ViewExtension>>,
+    /// Whether a service of another crate has a layer, whose answers may change at any time.
+    has_foreign_layers: bool,
     quota_bytes: Option<u64>,
+    ledger: Arc<Mutex<quota::Ledger>>,
 }
 
 impl View {
@@ -109,6 +117,16 @@ impl View {
     /// [`NexusFs::new_mount_as`](nexus_kernel::NexusFs::new_mount_as).
     pub fn author(&self) -> Author {
         self.session.author.clone()
+    }
+
+    /// What a restart must carry over.
+    pub fn state(&self) -> ViewState {
+        ViewState { session: self.session.clone(), ledger: self.ledger.clone() }
+    }
+
+    /// Starts following the view's rights. Returns `None` if its answers must not be cached.
+    pub fn rights(&self) -> Option<ViewRights> {
+        if self.has_foreign_layers { None } else { ViewRights::follow(self.session.clone()) }
     }
 
     /// The branch that the view shows in place of its directory, if any.
@@ -139,7 +157,7 @@ impl View {
         let mut owned: Vec<_> = extensions.filter_map(|extension| extension.outer_layer(&self.session, root)).collect();
         owned.push(Box::new(layer::ViewLayer { session: self.session.clone(), root }));
         if let Some(limit_bytes) = self.quota_bytes {
-            owned.push(Box::new(quota::QuotaLayer { limit_bytes }));
+            owned.push(Box::new(quota::QuotaLayer { limit_bytes, ledger: self.ledger.clone() }));
         }
         Ok(Stack { borrowed: self.layers.iter().map(|layer| &**layer as &dyn Layer).collect(), owned, root })
     }
@@ -195,14 +213,14 @@ impl Namespaces {
                 layers.push(layer);
             }
         }
-        let this = self.this.upgrade().ok_or(KernelError::Stale)?;
+        let (this, has_foreign_layers) = (self.this.upgrade().ok_or(KernelError::Stale)?, !layers.is_empty());
         let session = Arc::new(ViewSession::open(this, principal, run, task, needs)?);
         let extensions: Vec<_> = self.extensions.lock().iter().filter_map(Weak::upgrade).collect();
         layers.extend(extensions.iter().cloned().filter_map(|extension| extension.layer(&session)));
         let mut sessions = self.sessions.lock();
         sessions.retain(|session| session.strong_count() > 0);
         sessions.push(Arc::downgrade(&session));
-        Ok(View { session, layers, extensions, quota_bytes: None })
+        Ok(View { session, layers, extensions, has_foreign_layers, quota_bytes: None, ledger: Arc::default() })
     }
 
     fn open_sessions(&self) -> Vec<Arc<ViewSession>> {

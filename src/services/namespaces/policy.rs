@@ -29,6 +29,8 @@ pub struct Policy {
     /// Whether nothing may be changed outside the view's own branch.
     pub is_confined: bool,
     pub is_read_only: bool,
+    /// For how long after an open for reading further ones of the same file are not recorded.
+    pub fold_reads: std::time::Duration,
 }
 
 /// Everything that a policy knows about one path.
@@ -69,6 +71,7 @@ impl Policy {
         scopes.extend(agents.iter().filter(|agent| agent.limits().next().is_none()).map(|_| HashMap::new()));
         Ok(Policy {
             principal: principal.clone(),
+            fold_reads: std::time::Duration::from_secs(sql.counter(crate::event_log::FOLD_READS)?.unwrap_or(0)),
             id: agents.first().map(|agent| agent.record.id).or(user.as_ref().map(|user| user.id)).unwrap_or(0),
             relations: user.map(|user| rebac.relations(sql, &user.info.name)).transpose()?,
             rules: Rules::compile(limits().flat_map(|limits| &limits.rules))?,
@@ -91,6 +94,7 @@ impl Policy {
             rules,
             is_confined: false,
             is_read_only: false,
+            fold_reads: std::time::Duration::ZERO,
         }
     }
 

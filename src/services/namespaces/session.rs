@@ -1,8 +1,8 @@
 //! [`ViewSession`]: one open view. It keeps its viewpoint current, and records what the view opens and denies.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::os::unix::ffi::OsStringExt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -11,6 +11,7 @@ use nexus_kernel::{FileId, Ino};
 use parking_lot::{Mutex, RwLock};
 
 use super::Namespaces;
+use super::open_files::OpenFile;
 use super::viewpoint::{BucketNames, Place, Viewpoint};
 use crate::agents::store::Agent;
 use crate::error::{Error, Result};
@@ -24,11 +25,14 @@ const CONDITION_LIFETIME: Duration = Duration::from_millis(500);
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// How many lookups are remembered, and for how long, so that a file can be opened although it was replaced in between.
 const RECENT_LOOKUPS: (usize, Duration) = (256, Duration::from_secs(2));
+/// Most files whose reads are folded at a time.
+const MAX_FOLDED_READS: usize = 100_000;
 
 pub struct ViewSession {
     pub author: Author,
     pub tree: Tree,
     pub bucket_names: Arc<BucketNames>,
+    pub(super) open_files: Mutex<HashMap<FileId, OpenFile>>,
     /// What the view was opened for, if a service did that.
     pub task: Option<Task>,
     pub principal: Principal,
@@ -44,6 +48,10 @@ pub struct ViewSession {
     is_closed: AtomicBool,
     branch: Mutex<Option<Box<dyn Send + Sync>>>,
     current: RwLock<Current>,
+    /// How often `current` was replaced.
+    reloads: AtomicU64,
+    /// When an open for reading was last recorded, by the path in its zone. It is used only if reads are folded.
+    reads: Mutex<HashMap<(FileId, Vec<u8>), Instant>>,
     last_denial: Mutex<Option<(JournalEntry, Instant)>>,
     /// The regular files that were looked up last.
     recent: Mutex<VecDeque<(Instant, Arc<Place>)>>,
@@ -95,6 +103,7 @@ impl ViewSession {
             author: Author { principal: author, generation: run.unwrap_or(0) },
             tree,
             bucket_names,
+            open_files: Mutex::default(),
             service,
             principal,
             id,
@@ -104,6 +113,8 @@ impl ViewSession {
             is_closed: AtomicBool::new(false),
             branch: Mutex::new(branch.map(|branch| branch.guard)),
             current: RwLock::new(Current { revision, loaded: Instant::now(), viewpoint }),
+            reloads: AtomicU64::new(0),
+            reads: Mutex::default(),
             last_denial: Mutex::default(),
             recent: Mutex::default(),
         };
@@ -160,7 +171,31 @@ impl ViewSession {
         let policy = self.service.policy(&self.principal, self.task.as_ref())?;
         let viewpoint = Arc::new(Viewpoint::new(policy, self.tree.clone(), self.bucket_names.clone()));
         *current = Current { revision, loaded: Instant::now(), viewpoint: viewpoint.clone() };
+        self.reloads.fetch_add(1, Ordering::SeqCst);
         Ok(viewpoint)
+    }
+
+    pub fn reloads(&self) -> u64 {
+        self.reloads.load(Ordering::SeqCst)
+    }
+
+    /// Records an open for reading, unless one at the same path was recorded within `window`.
+    pub fn record_read(&self, place: &Place, window: Duration) -> Result<()> {
+        let entry = self.entry("open", Some(place), "read");
+        if window.is_zero() {
+            return self.service.log.note(entry);
+        }
+        let key = (place.id, entry.path.clone());
+        if self.reads.lock().get(&key).is_some_and(|at| at.elapsed() < window) {
+            return Ok(());
+        }
+        self.service.log.note(entry)?;
+        let mut reads = self.reads.lock();
+        if reads.len() >= MAX_FOLDED_READS {
+            reads.clear();
+        }
+        reads.insert(key, Instant::now());
+        Ok(())
     }
 
     /// Remembers where a regular file was found.

@@ -46,7 +46,7 @@ The log starts when the event-log service is loaded. Reads through the owner's m
     group = ArgGroup::new("reading")
         .args(["agent", "user", "path", "op", "since", "after", "follow", "summary"])
         .multiple(true),
-    group = ArgGroup::new("configuring").args(["retention", "spool", "settings"]).multiple(true).conflicts_with("reading")
+    group = ArgGroup::new("configuring").args(["retention", "spool", "fold_reads", "settings"]).multiple(true).conflicts_with("reading")
 )]
 pub struct LogArgs {
     /// Only the events of this agent and its sub-agents
@@ -82,7 +82,10 @@ pub struct LogArgs {
     /// Set how many events of a zone may wait for the record store before views refuse changes
     #[arg(long, value_name = "EVENTS", value_parser = input::count)]
     spool: Option<u64>,
-    /// Print the retention and the size of the spool
+    /// Record one event for all of a view's opens of a file for reading within this time. 0, the default, records each
+    #[arg(long, value_name = "DURATION", value_parser = input::seconds)]
+    fold_reads: Option<u64>,
+    /// Print these settings
     #[arg(long)]
     settings: bool,
     #[command(flatten)]
@@ -113,7 +116,7 @@ pub fn run(args: &LogArgs) -> CommandResult {
     if args.verify {
         return verify(&volume, args.format);
     }
-    if args.settings || args.retention.is_some() || args.spool.is_some() {
+    if args.settings || args.retention.or(args.spool).or(args.fold_reads).is_some() {
         return configure(&volume, args);
     }
     let mut reader = Reader { volume, filter, after: args.after };
@@ -139,9 +142,22 @@ fn verify(volume: &Volume, format: Format) -> CommandResult {
 }
 
 fn configure(volume: &Volume, args: &LogArgs) -> CommandResult {
-    let settings = volume.call(calls::configure_log(args.retention, args.spool))?;
-    let retention = field("Retention", duration(settings.retention_sec));
-    args.format.print(&[retention, field("Spool", count(settings.spool_events, "event"))], &settings)
+    let fold_reads_sec = match volume.call(calls::fold_reads(args.fold_reads)) {
+        Err(error) if error.code() == nexus_errors::ErrorCode::UnknownRequest && args.fold_reads.is_none() => 0,
+        result => result?,
+    };
+    let log = volume.call(calls::configure_log(args.retention, args.spool))?;
+    let mut lines =
+        vec![field("Retention", duration(log.retention_sec)), field("Spool", count(log.spool_events, "event"))];
+    lines.extend((fold_reads_sec > 0).then(|| field("Fold reads", duration(fold_reads_sec))));
+    args.format.print(&lines, &Settings { log, fold_reads_sec })
+}
+
+#[derive(serde::Serialize)]
+struct Settings {
+    #[serde(flatten)]
+    log: nexus_services::api::LogSettings,
+    fold_reads_sec: u64,
 }
 
 /// Parses a time, or a duration before `now_sec`, into seconds since 1970.

@@ -1,7 +1,7 @@
-//! [`DirectoryLeases`]: lets a view cache directories for a moment, which saves two requests per path component.
+//! [`DirectoryLeases`]: lets a view cache, for a moment, the directories that it may not cache until they are invalidated.
 //!
-//! A view's names cannot be invalidated, because two mounts that waited for each other's directory locks could deadlock.
-//! Instead, whoever renames or removes a directory, or changes rights, waits until the lease has run out.
+//! That saves two requests per path component. Whoever renames or removes such a directory, or changes rights, waits
+//! until the lease has run out.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};

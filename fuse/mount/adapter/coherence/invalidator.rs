@@ -176,6 +176,17 @@ impl Invalidator {
             && !self.shared.is_in_grace(node)
     }
 
+    /// Whether `node` may have changed after `since`.
+    pub fn has_changed(&self, node: u64, since: Option<Since>) -> bool {
+        since.is_none_or(|since| self.shared.changes.has_any(node, since))
+    }
+
+    /// Queues the invalidation of the attributes of all inodes that `select` accepts, and makes no reply in flight cacheable.
+    pub fn changed_all(&self, select: impl Fn(u64) -> bool) {
+        self.shared.changes.note_all();
+        self.changed(self.shared.lookups.all().into_iter().filter(|node| select(*node)), false);
+    }
+
     /// Whether Linux supports pruning the dentries of an inode.
     pub fn can_prune(&self) -> bool {
         self.notifier.get().is_some_and(Notifier::prunes)

@@ -6,11 +6,11 @@ use std::time::Duration;
 use nexus_fuse_transport::abi::fopen;
 use nexus_fuse_transport::{Attr, Entry};
 use nexus_kernel::model::{FileKind, SNAPSHOTS_NAME};
-use nexus_kernel::vfs::{CachePolicy, OpenFlags, Opened};
+use nexus_kernel::vfs::{CachePolicy, Handle, OpenFlags, Opened};
 use nexus_kernel::{FileId, fs};
 
-use super::FuseHandler;
-use crate::adapter::coherence::Since;
+use super::{FuseHandler, names};
+use crate::adapter::coherence::{CACHED_TTL, Since};
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::adapter::view::{FILE_TTL, LONG_TTL, NAME_TTL, View};
 
@@ -62,6 +62,13 @@ impl FuseHandler {
             CachePolicy::Expires { ttl, .. } => ttl,
             CachePolicy::Local if self.is_in_snapshot(file) => LONG_TTL,
             CachePolicy::Local if self.patches.may_have_changed(since) => Duration::ZERO,
+            CachePolicy::Local if names::may_cache(self, attr) => {
+                if is_current() {
+                    CACHED_TTL
+                } else {
+                    Duration::ZERO
+                }
+            }
             CachePolicy::Local if !self.caches_local_files() => {
                 // Granted first: a change from now on either finds the lease, or is found here.
                 let leases = self.leases.as_ref().filter(|_| is_sent && attr.inode.is_dir());
@@ -89,7 +96,8 @@ impl FuseHandler {
             CachePolicy::Local if self.is_in_snapshot(dir) => Some(LONG_TTL),
             // It appears with the directory's first snapshot.
             CachePolicy::Local if name == SNAPSHOTS_NAME => None,
-            CachePolicy::Local if !self.caches_local_files() || self.patches.may_have_changed(since) => None,
+            CachePolicy::Local if self.patches.may_have_changed(since) => None,
+            CachePolicy::Local if !self.caches_local_files() => names::absent_ttl(self, dir, name, since),
             CachePolicy::Local if self.has_other_mounts() => Some(FILE_TTL),
             CachePolicy::Local => Some(LONG_TTL),
             CachePolicy::Replicated { .. } => None,
@@ -98,6 +106,23 @@ impl FuseHandler {
 
     /// The flags of the reply to OPEN or CREATE. The handle is in the table already.
     pub(super) fn open_flags(&self, file: FileId, flags: OpenFlags, opened: Opened) -> u32 {
+        let is_locked = || self.volume.as_ref().is_none_or(|volume| volume.local_locks().has_locks(file));
+        let flushes = self.needs_flush(file, flags) || is_locked();
+        self.page_flags(file, flags, opened) | if flushes { 0 } else { fopen::NOFLUSH }
+    }
+
+    /// Whether closing a handle has more to do than to release locks.
+    pub(super) fn needs_flush(&self, file: FileId, flags: OpenFlags) -> bool {
+        flags.write || self.policy(file) != CachePolicy::Local
+    }
+
+    /// Whether a further mount appends through the page cache. Before Linux 6.6, the file could not be mapped otherwise.
+    pub(super) fn appends_to_pages(&self, file: FileId, flags: OpenFlags) -> bool {
+        let maps_direct_io = || self.invalidator.notifier().is_none_or(|notifier| notifier.maps_direct_io());
+        flags.append && flags.read && !maps_direct_io() && self.policy(file) == CachePolicy::Local
+    }
+
+    fn page_flags(&self, file: FileId, flags: OpenFlags, opened: Opened) -> u32 {
         let node = self.view.fuse_id(file);
         let may_keep = match self.policy(file) {
             CachePolicy::Local if self.is_in_snapshot(file) => return fopen::KEEP_CACHE,
@@ -106,7 +131,7 @@ impl FuseHandler {
             }
             // Where others append too, Linux does not know at which offset its data ends up. And when another node
             // extends a file, a reader finds zeros in a last page that was cached before the new size arrived.
-            _ if flags.append => None,
+            _ if flags.append => self.appends_to_pages(file, flags).then_some(false),
             CachePolicy::Replicated { strict: true } => None,
             CachePolicy::Replicated { .. } => Some(!self.sink(file.zone()).is_shared()),
             CachePolicy::Local | CachePolicy::Expires { .. } => Some(!self.options.note_every_read),
@@ -122,10 +147,18 @@ impl FuseHandler {
     }
 
     /// The flags of the reply to OPENDIR.
-    pub(super) fn opendir_flags(&self, dir: FileId) -> u32 {
-        let is_cached =
-            self.policy(dir) == CachePolicy::Local && (self.caches_local_files() || self.is_in_snapshot(dir));
-        if is_cached { fopen::CACHE_DIR | fopen::KEEP_CACHE } else { 0 }
+    pub(super) fn opendir_flags(&self, dir: FileId, handle: Handle) -> u32 {
+        if self.policy(dir) != CachePolicy::Local {
+            return 0;
+        }
+        let keeps = match names::listings_version(self) {
+            _ if self.caches_local_files() || self.is_in_snapshot(dir) => true,
+            Some(version) if names::may_cache_listing(self, dir) => {
+                self.pages.lock().opened(self.view.fuse_id(dir), handle.0, version)
+            }
+            _ => return 0,
+        };
+        fopen::CACHE_DIR | if keeps { fopen::KEEP_CACHE } else { 0 }
     }
 
     /// Runs a change of content that clears the file's privileges if `drops_privileges`. Linux updates only the size and

@@ -7,7 +7,8 @@ use nexus_kernel::Result;
 use nexus_kernel::fs::DirEntry;
 use nexus_kernel::vfs::{Handle, is_attached};
 
-use super::FuseHandler;
+use super::{FuseHandler, names};
+use crate::adapter::coherence::{CACHED_TTL, CachedName};
 use crate::adapter::translate::context;
 
 impl FuseHandler {
@@ -28,13 +29,20 @@ impl FuseHandler {
             let added = match &entry.attr {
                 _ if !with_attr => listing.add(&line),
                 Some(attr) => {
-                    let (node, ttl) = (self.view.fuse_id(file), self.ttl(attr, since, false));
+                    let ttl = names::limit_ttl((dir, &entry.name), file, self.ttl(attr, since, false));
+                    let node = self.view.fuse_id(file);
                     let added = listing.add_plus(&line, &Entry { node, attr: self.shown(attr), ttl });
                     if added {
                         self.lookups.add(node);
                         // A patch that has come since the TTL was chosen may not have seen this count.
-                        if !ttl.is_zero() && self.patches.may_have_changed(since) {
+                        let is_kept = ttl == CACHED_TTL;
+                        if !ttl.is_zero() && self.patches.may_have_changed(since)
+                            || is_kept && self.invalidator.has_changed(node, since)
+                        {
                             self.invalidate_attributes(file);
+                            if is_kept {
+                                self.names.queue(CachedName { dir: header.node, name: Box::from(&*entry.name) });
+                            }
                         }
                     }
                     added

@@ -5,10 +5,13 @@ mod caching;
 mod chattr;
 mod dirty_pages;
 mod listing;
+mod names;
 mod nodes;
+mod paths;
 mod requests;
 mod saved;
 mod sink;
+mod watchers;
 mod writeback_cache;
 mod zones;
 
@@ -25,7 +28,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::cancel::Callers;
 use super::coherence::{
-    DirectoryLeases, InFlight, Invalidator, LookupCounts, Pages, Patches, StaleNames, StalePaths, Writeback,
+    DirectoryLeases, InFlight, Invalidator, LookupCounts, NameCache, Pages, Patches, StaleNames, StalePaths, Writeback,
 };
 use super::lock_waits::LockWaits;
 use super::patch::Progress;
@@ -35,12 +38,16 @@ use super::view::{Coherence, View};
 pub(crate) use appends::AppendGate;
 use dirty_pages::PageWrites;
 pub(crate) use dirty_pages::{WriteBackError, write_back_pages};
+use names::Caching;
+pub(crate) use names::cache_names;
 pub(super) use nodes::file_of;
 use nodes::{Nodes, is_disowned};
 pub(crate) use nodes::{disown_old_nodes, drop_old_names};
 pub(crate) use saved::SavedHandler;
 pub use sink::BlockingInvalidator;
 use sink::{HelperFactory, ZoneSink};
+use watchers::Watchers;
+pub(crate) use watchers::{WAKE_TIME, wake_watchers};
 use writeback_cache::WritebackCache;
 
 /// The options of a mount that concern its handler.
@@ -55,8 +62,8 @@ pub struct HandlerOptions {
     pub readdir32: bool,
     /// For a further mount of a volume: the root of the first mount, whose inode numbers this one shows too.
     ///
-    /// Only the first mount caches the names of local files. Invalidating a name takes the directory's lock, so two
-    /// mounts that invalidated each other's names could deadlock.
+    /// Changes wait as long as it takes only for the invalidations of the first mount. Invalidating a name takes the
+    /// directory's lock, so two such mounts could deadlock.
     pub first_mount_root: Option<FileId>,
     /// The mount's root is that of a branch.
     pub is_branch: bool,
@@ -94,6 +101,11 @@ pub struct FuseHandler {
     invalidator: Invalidator,
     /// Present in a view.
     leases: Option<DirectoryLeases>,
+    /// Set if a view or further mount caches names.
+    caching: OnceLock<Caching>,
+    names: Arc<NameCache>,
+    /// Set for a mount of the owner.
+    watchers: OnceLock<Watchers>,
     patches: Patches,
     writeback: Writeback,
     page_writes: PageWrites,
@@ -160,6 +172,9 @@ impl FuseHandler {
             in_flight: InFlight::default(),
             pages: Mutex::default(),
             leases: options.is_view.then(DirectoryLeases::default),
+            caching: OnceLock::new(),
+            names: Arc::default(),
+            watchers: OnceLock::new(),
             patches: Patches::default(),
             writeback: Writeback::default(),
             page_writes: PageWrites::default(),
@@ -257,6 +272,11 @@ impl FuseHandler {
         self.fs.opendir(ctx, root).and_then(|handle| self.fs.releasedir(ctx, root, handle)).is_ok()
     }
 
+    /// Whether its files are those of a volume that is open in this process.
+    pub(crate) fn serves_volume(&self) -> bool {
+        self.volume.is_some()
+    }
+
     /// Whether the connection has ended.
     pub(crate) fn has_ended(&self) -> bool {
         self.handles.is_closed()
@@ -318,19 +338,26 @@ impl FuseHandler {
     }
 
     fn bulk(&self, header: &Header, bulk: Bulk, out: &mut [u8]) -> Result<usize> {
-        match bulk {
-            Bulk::Read { handle, offset, .. } => {
-                if !self.is_plain() {
-                    self.pages.lock().read(header.node, handle);
-                }
-                self.fs.read(&context(header), self.view.node(header.node), Handle(handle), offset, out)
-            }
-            Bulk::Readdir { handle, offset, .. } => self.list(header, Handle(handle), offset, false, out),
-            Bulk::Readdirplus { handle, offset, .. } => {
-                let _call = self.is_replicated(header.node).then(|| self.in_flight.begin());
-                self.list(header, Handle(handle), offset, true, out)
-            }
+        let (Bulk::Read { handle, .. } | Bulk::Readdir { handle, .. } | Bulk::Readdirplus { handle, .. }) = bulk;
+        if !self.is_plain() {
+            self.pages.lock().read(header.node, handle);
         }
+        let (handle, listings) = (Handle(handle), names::listings_version(self));
+        let listed = match bulk {
+            Bulk::Read { offset, .. } => {
+                return self.fs.read(&context(header), self.view.node(header.node), handle, offset, out);
+            }
+            Bulk::Readdir { offset, .. } => self.list(header, handle, offset, false, out),
+            Bulk::Readdirplus { offset, .. } => {
+                let _call = self.is_replicated(header.node).then(|| self.in_flight.begin());
+                self.list(header, handle, offset, true, out)
+            }
+        };
+        // Linux may store this reply in the cache of a later open.
+        if names::listings_version(self) != listings {
+            self.pages.lock().forget(header.node);
+        }
+        listed
     }
 }
 
@@ -343,6 +370,7 @@ impl Handler for FuseHandler {
         let _request = self.requests.enter(header.unique, header.pid);
         let reply = match self.is_replicated(header.node) {
             true => self.dispatch_in_zone(header, operation),
+            false if self.caching.get().is_some() => names::dispatch(self, header, operation),
             false => self.dispatch(header, operation),
         };
         // A caller that has waited for other nodes' changes must not find older attributes in the cache.

@@ -70,9 +70,7 @@ pub(super) fn is_disowned(handler: &FuseHandler, node: u64) -> bool {
 /// Has Linux drop the names in the root, and with them all that it has cached of a crashed daemon's nodes.
 pub(crate) fn drop_old_names(handler: &Arc<FuseHandler>) -> Result<()> {
     let mut outdated = vec![Outdated::Pages(ROOT_ID)];
-    if handler.caches_local_files() {
-        outdated.extend(root_names(handler)?.into_iter().map(|name| Outdated::Name(ROOT_ID, name, false)));
-    }
+    outdated.extend(root_names(handler)?.into_iter().map(|name| Outdated::Name(ROOT_ID, name, false)));
     patch::wait(&patch::drop_pages(handler.clone(), outdated));
     Ok(())
 }

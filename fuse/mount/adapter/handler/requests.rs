@@ -12,11 +12,15 @@ use nexus_kernel::{Clock, Error, FileId, Name, RequestContext, Result, SystemClo
 
 use super::FuseHandler;
 use super::caching::leads_on;
+use super::watchers::is_wake_up;
 use super::writeback_cache::is_touch;
 use crate::adapter::coherence::{Since, seek_past_dirty_pages};
 use crate::adapter::covered;
 use crate::adapter::translate::{self, LockKind, XattrAnswer, context};
 use crate::adapter::view::BLOCK_BYTES;
+
+/// A lock owner that Linux does not use.
+const NO_LOCK_OWNER: u64 = 0;
 
 impl FuseHandler {
     pub(super) fn dispatch(&self, header: &Header, operation: Operation<'_>) -> Result<Reply> {
@@ -33,6 +37,9 @@ impl FuseHandler {
             Operation::Getattr { handle } => fs.getattr(ctx, file, handle.map(Handle)).map(attributes),
             Operation::Statx { .. } => {
                 fs.getattr(ctx, file, None).map(|attr| Reply::Statx(self.shown(&attr), self.ttl(&attr, since, true)))
+            }
+            Operation::Setattr(set) if is_wake_up(self, &set) => {
+                fs.getattr(ctx, file, None).map(|attr| Reply::Attr(self.shown(&attr), Default::default()))
             }
             Operation::Setattr(set) if self.bypasses_writeback_cache(file) && is_touch(&set, SystemClock.now().sec) => {
                 fs.setattr(ctx, file, None, &vfs::SetAttr::TOUCH).map(attributes)
@@ -131,7 +138,7 @@ impl FuseHandler {
                 if !self.handles.insert(handle, OpenFile { file, flags: OpenFlags::READ, is_dir: true }) {
                     fs.releasedir(ctx, file, handle)?;
                 }
-                Ok(Reply::Opened(Opened { handle: handle.0, flags: self.opendir_flags(file) }))
+                Ok(Reply::Opened(Opened { handle: handle.0, flags: self.opendir_flags(file, handle) }))
             }
             Operation::Statfs => self.statfs(ctx, file),
 
@@ -198,7 +205,11 @@ impl FuseHandler {
         }
         let found = self.view.lookup(&*self.fs, ctx, dir, name)?;
         self.stale_names.looked_up(header.pid, header.node, found.as_ref().map(leads_on));
-        match (found, self.negative_ttl(dir, name, since)) {
+        if let Some(found) = found.as_ref().filter(|found| found.inode.is_dir() && self.is_replicated(header.node)) {
+            self.stale_paths.confirm(self.view.fuse_id(found.node));
+        }
+        let negative_ttl = found.is_none().then(|| self.negative_ttl(dir, name, since)).flatten();
+        match (found, negative_ttl) {
             // The name of a snapshot can go at any time, unlike what is below it.
             (Some(attr), _) if attr.node.zone() != dir.zone() && self.is_in_snapshot(attr.node) => {
                 Ok(Reply::Entry(Entry { ttl: Default::default(), ..self.entry(&attr, since) }))
@@ -276,14 +287,18 @@ impl FuseHandler {
             }
             policy => policy.is_some(),
         };
+        let is_cached = || {
+            self.caches_local_files()
+                || self.handles.get(handle).is_some_and(|open| self.appends_to_pages(file, open.flags))
+        };
         let at = if is_contended { Position::End } else { Position::At(offset) };
         let write = || self.change_content(file, ctx.drops_privileges, || self.fs.write(ctx, file, handle, at, data));
         let written = match self.appends.get().filter(|_| is_contended && policy == Some(CachePolicy::Local)) {
-            Some(gate) => gate.run(file, self.caches_local_files().then_some((offset, data.len())), write),
+            Some(gate) => gate.run(file, is_cached().then_some((offset, data.len())), write),
             None => write(),
         };
         let range = offset..offset.saturating_add(data.len() as u64);
-        let is_cached_append = is_contended && policy == Some(CachePolicy::Local) && self.caches_local_files();
+        let is_cached_append = is_contended && policy == Some(CachePolicy::Local) && is_cached();
         // The cache must not keep data that was refused, or that went to another offset.
         if matches!(written, Err(Error::NotPermitted | Error::ReadOnly)) {
             self.writeback.drop_refused(self.view.fuse_id(file), range);
@@ -336,6 +351,12 @@ impl FuseHandler {
         match wait {
             true => self.lock_waits.wait(header.unique, |token| take(&ctx.with_cancel(token)))?,
             false => take(ctx)?,
+        }
+        // Only RELEASE will tell of this close, after it has returned. This has conflicting locks allow for that.
+        if !lock.flock
+            && self.handles.get(Handle(request.handle)).is_some_and(|open| !self.needs_flush(file, open.flags))
+        {
+            self.fs.flush(ctx, file, Handle(request.handle), NO_LOCK_OWNER)?;
         }
         // The mount has ended meanwhile, so nobody would release the lock.
         if self.handles.is_closed() { unlock() } else { Ok(()) }

@@ -7,8 +7,12 @@ use nexus_kernel::{FileId, RequestContext, Result, ZoneIndex};
 use serde::{Deserialize, Serialize};
 
 use super::FuseHandler;
+use crate::adapter::coherence::SavedNames;
 use crate::adapter::readdir32::{Cookies, Table};
 use crate::adapter::{Outdated, patch};
+
+/// Where the ids of the files are that a view adds for skills.
+const SKILLS_INDEX: ZoneIndex = ZoneIndex(u16::MAX);
 
 /// The next release reads this: see [`crate::restart::VERSION`].
 #[derive(Serialize, Deserialize)]
@@ -26,6 +30,8 @@ pub(crate) struct SavedHandler {
     interrupts: Vec<u64>,
     cookies32: Option<Table>,
     snapshot_inos: Vec<(u64, u64)>,
+    #[serde(default)]
+    names: SavedNames,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -41,23 +47,13 @@ struct SavedHandle {
 impl SavedHandler {
     /// Fails if an open file could not be restored as it is.
     pub fn check(handler: &FuseHandler) -> std::result::Result<(), &'static str> {
-        for (handle, OpenFile { file, flags, is_dir }) in handler.handles.all() {
-            if is_attached(file) {
+        for (handle, OpenFile { file, flags, .. }) in handler.handles.all() {
+            if file.zone() == SKILLS_INDEX {
                 return Err("a file of a skill is open");
             }
-            if flags.write && handler.volume.as_ref().is_some_and(|fs| fs.handover().has_unreported_error(file, handle))
-            {
+            let volume = handler.volume.as_ref().filter(|_| flags.write && !is_attached(file));
+            if volume.is_some_and(|fs| fs.handover().has_unreported_error(file, handle)) {
                 return Err("an open file has a write error that its program has not seen yet");
-            }
-            if handler.options.is_view && !is_dir {
-                if handler.fs.cache().peek(file).is_none_or(|inode| inode.nlink == 0) {
-                    return Err("an unlinked file is open, and a view needs a name to decide on its rights");
-                }
-                // Restoring a fenced handle would make it work again.
-                let read = handler.fs.read(&RequestContext::ROOT, file, handle, 0, &mut []);
-                if read.is_err() && handler.handles.get(handle).is_some() {
-                    return Err("a file is open that the view may no longer use");
-                }
             }
         }
         Ok(())
@@ -85,6 +81,7 @@ impl SavedHandler {
             interrupts: handler.lock_waits.interrupts(),
             cookies32: handler.cookies32.as_ref().map(Cookies::save),
             snapshot_inos: handler.snapshot_inos.save(),
+            names: handler.names.save(),
         }
     }
 
@@ -95,11 +92,12 @@ impl SavedHandler {
         self.interrupts.into_iter().for_each(|unique| handler.lock_waits.interrupt(unique));
         handler.cookies32.iter().zip(self.cookies32).for_each(|(cookies, saved)| cookies.restore(saved));
         handler.snapshot_inos.restore(self.snapshot_inos);
+        handler.names.restore(self.names);
         for SavedHandle { handle, file, is_dir, read, write, append } in self.handles {
             let (mut ctx, flags) = (RequestContext::ROOT, OpenFlags { read, write, append, ..OpenFlags::default() });
             ctx.reopens = Some(handle);
             if is_dir {
-                // Listings go by cookie, so the file system keeps nothing for a directory's handle.
+                // Listings go by cookie, so the volume keeps nothing for a directory's handle.
                 let _ = handler.handles.insert(handle, OpenFile { file, flags, is_dir });
             } else {
                 handler.track(file, flags, handler.fs.open(&ctx, file, flags)?)?;

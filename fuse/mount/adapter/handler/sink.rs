@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
@@ -12,8 +13,9 @@ use nexus_kernel::model::MAX_FILE_BYTES;
 use nexus_kernel::vfs::{CachePolicy, Invalidation};
 use nexus_kernel::{FileId, Ino, ZoneIndex};
 
-use super::FuseHandler;
-use crate::adapter::coherence::{Outdated, PatchChanges};
+use super::paths::entry_path;
+use super::{FuseHandler, names, watchers};
+use crate::adapter::coherence::{CachedName, Outdated, PatchChanges};
 use crate::adapter::patch::{self, Progress};
 
 /// Sends the invalidations that wait for a lock inside Linux.
@@ -37,6 +39,12 @@ pub trait BlockingInvalidator: Send + Sync {
             }
         }
     }
+
+    /// Has Linux look up paths below the mount point.
+    fn look_up(&self, _paths: &[PathBuf]) {}
+
+    /// Has Linux report a change of the files at paths below the mount point to inotify.
+    fn touch(&self, _paths: &[PathBuf]) {}
 }
 
 /// Starts a [`BlockingInvalidator`], which ends when it is dropped.
@@ -99,6 +107,21 @@ impl FuseHandler {
         self.invalidator.unnamed(self.view.fuse_id(dir), name);
     }
 
+    /// Has a view or further mount look a name up again, although the name has not changed.
+    pub(crate) fn invalidate_cached_name(&self, dir: FileId, name: &[u8]) {
+        if self.caching.get().is_some() {
+            self.invalidator.changed_all(|_| false);
+            names::changed(self, dir, name, None);
+            self.names.invalidate(Vec::from_iter(self.known(dir).map(|dir| CachedName { dir, name: name.into() })));
+        }
+    }
+
+    /// Returns once a view shows nothing that it has cached before a change of rights.
+    pub(crate) fn follow_rights(&self) {
+        names::confirm_rights(self);
+        self.await_leases();
+    }
+
     /// Waits until a view has dropped the directories that it has cached.
     pub(crate) fn await_leases(&self) {
         self.leases.iter().for_each(|leases| leases.wait(None));
@@ -123,7 +146,7 @@ impl FuseHandler {
     pub(in crate::adapter) fn outdated_by(&self, changes: &PatchChanges) -> Vec<Outdated> {
         self.invalidator.changed(changes.attributes.iter().map(|file| self.view.fuse_id(*file)), false);
         if !self.caches_local_files() {
-            // Names are revalidated anyway. But an unlinked file takes space until Linux drops its dentry.
+            // An unlinked file takes space until Linux drops its dentry.
             let is_unlinked = |file: &FileId| self.fs.cache().peek(*file).is_some_and(|inode| inode.nlink == 0);
             let known = changes
                 .entries
@@ -132,6 +155,9 @@ impl FuseHandler {
             self.invalidator.changed(known.filter(is_unlinked).map(|file| self.view.fuse_id(file)), true);
         }
         self.invalidator.deliver(ROOT_ID);
+        let cached =
+            changes.entries.iter().filter_map(|(dir, name, previous)| names::changed(self, *dir, name, *previous));
+        self.names.invalidate(cached.collect());
         self.await_leases();
         let mut outdated = self.outdated_names(changes, false);
         outdated.extend(changes.contents.iter().filter_map(|file| self.known(*file)).map(Outdated::Pages));
@@ -142,6 +168,9 @@ impl FuseHandler {
     pub(in crate::adapter) fn outdated_names(&self, changes: &PatchChanges, expire_only: bool) -> Vec<Outdated> {
         let (mut outdated, mut dirs) = (Vec::new(), BTreeSet::new());
         for (dir, name, previous) in changes.entries.iter().filter(|_| self.caches_local_files()) {
+            if expire_only && self.detached_directory(*dir, name).is_some() {
+                continue;
+            }
             let Some(dir) = self.known(*dir) else { continue };
             outdated.push(Outdated::Name(dir, name.clone(), expire_only || self.is_linked_directory(*previous)));
             dirs.insert(dir);
@@ -150,8 +179,21 @@ impl FuseHandler {
         outdated
     }
 
+    /// The paths that Linux must look up after the invalidations of a patch. See [`FuseHandler::detached_directory`].
+    pub(in crate::adapter) fn detached_by(&self, changes: &PatchChanges) -> Vec<PathBuf> {
+        changes.entries.iter().filter_map(|(dir, name, _)| self.detached_directory(*dir, name)).collect()
+    }
+
+    /// The path of a directory that a program may be working in, if invalidating its name detaches it. A Linux that
+    /// cannot expire names does that, and getcwd(2) then fails until the directory is looked up again.
+    fn detached_directory(&self, dir: FileId, name: &[u8]) -> Option<PathBuf> {
+        self.invalidator.notifier().filter(|notifier| !notifier.expires() && self.caches_local_files())?;
+        let found = self.volume.as_ref()?.lookup(dir, name).ok().filter(|found| found.inode.is_dir())?;
+        self.known(found.node).and_then(|_| entry_path(self, dir, name))
+    }
+
     /// The node id of a file that Linux holds.
-    fn known(&self, file: FileId) -> Option<u64> {
+    pub(super) fn known(&self, file: FileId) -> Option<u64> {
         Some(self.view.fuse_id(file)).filter(|node| self.lookups.has(*node))
     }
 
@@ -171,9 +213,12 @@ impl FuseHandler {
         self.helper_factory.get().map(|start| start())
     }
 
-    /// Whether a file that has lost a name is a directory that was moved. Programs may be working in it.
+    /// Whether a file that has lost a name is a directory that was moved, and that Linux holds. Programs may be working in it.
     fn is_linked_directory(&self, file: Option<FileId>) -> bool {
-        let file = file.filter(|file| self.known(*file).is_some());
+        self.is_moved_directory(file.filter(|file| self.known(*file).is_some()))
+    }
+
+    pub(super) fn is_moved_directory(&self, file: Option<FileId>) -> bool {
         file.and_then(|file| self.fs.cache().peek(file)).is_some_and(|inode| inode.is_dir() && inode.nlink > 0)
     }
 
@@ -188,11 +233,16 @@ impl FuseHandler {
         };
         let node = self.view.fuse_id(file);
         if !self.caches_local_files() {
-            // Everything is revalidated anyway. But an unlinked file takes space until Linux drops its dentry.
+            // An unlinked file takes space until Linux drops its dentry.
             self.invalidator.changed(self.nodes(previous.as_slice()), true);
-            if let Some(leases) = self.leases.as_ref().filter(|_| !matches!(change, Invalidation::Content(..))) {
+            if self.caching.get().is_some() || self.leases.is_some() && !matches!(change, Invalidation::Content(..)) {
                 self.invalidator.changed([node].into_iter(), false);
                 self.invalidator.deliver(node);
+            }
+            if let Invalidation::Entry { name, .. } = change {
+                self.names.invalidate(Vec::from_iter(names::changed(self, file, name, previous)));
+            }
+            if let Some(leases) = &self.leases {
                 let is_dir = |file: &FileId| self.fs.cache().peek(*file).is_none_or(|inode| inode.is_dir());
                 previous
                     .filter(is_dir)
@@ -206,9 +256,10 @@ impl FuseHandler {
         self.invalidator.deliver(node);
         let fallback = || self.invalidator.notifier().map(|notifier| Arc::new(notifier.clone()) as _);
         let blocking = self.blocking.read().clone();
-        let Some(blocking) = blocking.or_else(fallback).filter(|_| self.lookups.has(node)) else { return };
+        let Some(blocking) = blocking.or_else(fallback) else { return };
         match change {
             Invalidation::Attributes(_) => {}
+            Invalidation::Content(..) if !self.lookups.has(node) => {}
             Invalidation::Content(_, range) => {
                 if let Some(gate) = self.appends.get() {
                     gate.release(file);
@@ -216,7 +267,10 @@ impl FuseHandler {
                 blocking.pages(node, range.clone());
             }
             Invalidation::Entry { name, .. } => {
-                blocking.entry(node, name, self.is_linked_directory(previous));
+                if self.lookups.has(node) {
+                    blocking.entry(node, name, self.is_linked_directory(previous));
+                }
+                self.detached_directory(file, name).into_iter().for_each(|path| blocking.look_up(&[path]));
             }
         }
     }
@@ -265,6 +319,9 @@ impl InvalidationSink for ZoneSink {
                 let cached = || named().filter(|node| *node != ROOT_ID && handler.lookups.has(*node));
                 handler.stale_names.note(cached(), Instant::now());
                 handler.stale_paths.note(cached(), Instant::now());
+                if cached().next().is_some() {
+                    names::moved(handler);
+                }
             }
             handler.invalidator.changed(handler.nodes(files), true);
         });
@@ -302,8 +359,13 @@ impl InvalidationSink for ZoneSink {
         }
     }
 
+    fn edited(&self, files: &[FileId]) {
+        self.with(|handler| watchers::changed(handler, files));
+    }
+
     fn invalidate(&self, change: &Invalidation<'_>) {
         self.with(|handler| {
+            watchers::local_change(handler, change);
             if !handler.patches.record(change) {
                 handler.invalidate_local(change);
             }

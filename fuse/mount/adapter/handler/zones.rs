@@ -58,7 +58,7 @@ impl FuseHandler {
             }
             return Err(Error::Stale);
         }
-        if opened.is_ok() && self.is_replicated(header.node) {
+        if opened.is_ok() && (self.is_replicated(header.node) || self.caching.get().is_some()) {
             self.invalidator.opened(header.node);
         }
         opened
@@ -104,7 +104,8 @@ impl FuseHandler {
             || self.stale_paths.is_any(now, |node| !self.is_regular(node))
     }
 
-    /// Whether a thread that did not find a name may have been led to the wrong directory.
+    /// Whether a thread that did not find a name may have been led to the wrong directory. Linux does not retry
+    /// mkdir(2), mknod(2) or link(2) after the lookup of the new name, so this must rarely be wrong.
     pub(super) fn is_in_stale_tree(&self, header: &Header) -> bool {
         let (stale, now) = (&self.stale_paths, Instant::now());
         let ancestors = std::iter::successors(Some(header.node), |dir| self.parent(*dir));

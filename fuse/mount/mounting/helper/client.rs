@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
@@ -186,6 +187,15 @@ impl BlockingInvalidator for Helper {
         if self.call_within(&Request::InvalidateAll(batch.to_vec()), Duration::MAX).is_none() {
             self.notifier.all(batch);
         }
+    }
+
+    /// Every helper knows this request, which opens each path.
+    fn look_up(&self, paths: &[PathBuf]) {
+        self.has_writers(paths.iter().map(Into::into).collect());
+    }
+
+    fn touch(&self, paths: &[PathBuf]) {
+        self.call(&Request::Touch(paths.iter().map(Into::into).collect()));
     }
 }
 

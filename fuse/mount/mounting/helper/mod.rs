@@ -1,12 +1,13 @@
 //! The helper process that acts on a volume's first mount on behalf of its other mounts, and on any mount for a
 //! merge, a restore or a write-back.
 //!
-//! It does four things that can make a thread wait, unkillably, for a reply of the daemon. A daemon that did them itself
+//! It does five things that can make a thread wait, unkillably, for a reply of the daemon. A daemon that did them itself
 //! could never exit after SIGKILL.
 //! - It invalidates names and pages, which takes locks that callers hold during their requests.
 //! - It mirrors locks. Linux keeps those of a plain mount itself, so the helper takes each lock of the other mounts
 //!   there too, through an open file description per owner.
 //! - It opens files of a plain mount, to ask Linux whether they have writers.
+//! - It touches files, so that Linux wakes their watchers.
 //! - It syncs a plain mount, so that Linux writes back mapped pages.
 //!
 //! The two sides exchange lines of JSON over the helper's standard input, a socket. Its standard output is the mount's
@@ -16,6 +17,7 @@ mod client;
 mod fusectl;
 mod locks;
 mod server;
+mod touch;
 mod writers;
 
 use std::path::PathBuf;
@@ -42,7 +44,7 @@ pub fn set_available() {
 }
 
 /// The first message: the mount to act on.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Target {
     /// The mount point, as bytes. It is empty for a mount in another namespace.
     pub path: std::ffi::OsString,
@@ -109,6 +111,8 @@ enum Request {
     },
     /// Takes paths below the mount point.
     HasWriters(Vec<std::ffi::OsString>),
+    /// Takes paths below the mount point. A helper that was adopted from an older daemon does not know it.
+    Touch(Vec<std::ffi::OsString>),
     /// Calls syncfs(2) on the mount.
     Sync,
     /// Calls statfs(2), which Linux always passes on.

@@ -15,7 +15,7 @@ use rustix::fs::OFlags;
 use rustix::mount::UnmountFlags;
 
 use super::locks::MirroredLocks;
-use super::{Request, Response, Target, fusectl, send, writers};
+use super::{Request, Response, Target, fusectl, send, touch, writers};
 use crate::adapter::{BlockingInvalidator, WritebackSender};
 use crate::mounting::table::mount_at;
 
@@ -49,6 +49,7 @@ pub fn run() -> io::Result<()> {
             Request::InvalidateEntry { dir, name, expire_only } => notifier.entry(dir, &name, expire_only),
             Request::InvalidateAll(batch) => notifier.all(&batch),
             Request::HasWriters(paths) => return Response::Writers(writers::probe(&probed, &paths)),
+            Request::Touch(paths) => return outcome(touch::all(&probed, &paths)),
             Request::Sync => return outcome(probed.open_root().and_then(|root| Ok(rustix::fs::syncfs(root)?))),
             Request::RoundTrip => return outcome(probed.open_root().and_then(|root| Ok(rustix::fs::fstatfs(root)?))),
             _ => {}
@@ -74,7 +75,7 @@ pub fn run() -> io::Result<()> {
             Request::InvalidatePages { .. } | Request::InvalidateEntry { .. } | Request::InvalidateAll(_) => {
                 &invalidations
             }
-            Request::HasWriters(_) | Request::Sync | Request::RoundTrip => &invalidations,
+            Request::HasWriters(_) | Request::Touch(_) | Request::Sync | Request::RoundTrip => &invalidations,
             Request::TryLock { .. } | Request::Unlock { .. } | Request::TestLock { .. } => &locks,
         };
         server.in_progress.fetch_add(1, Ordering::SeqCst);

@@ -13,8 +13,8 @@ use nexus_kernel::fs::{Attr, DirEntry, LockFound, LockRequest, Seek, XattrFlags}
 use nexus_kernel::model::{FileKind, InodeFlags, Protection, XATTR_ACL_ACCESS};
 use nexus_kernel::vfs::{DirSink, Handle, Layer, OpenFlags, Opened, Position, SetAttr, Stage, is_attached};
 use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result, forward};
-use parking_lot::Mutex;
 
+use super::open_files::{OpenFile, OpenHandle};
 use super::session::ViewSession;
 use super::viewpoint::{Place, Viewpoint};
 use crate::api::Action;
@@ -33,8 +33,7 @@ impl Layer for ViewLayer {
     }
 
     fn wrap(&self, inner: Arc<dyn FileSystem>) -> Arc<dyn FileSystem> {
-        let (session, root) = (self.session.clone(), self.root);
-        Arc::new(ViewFs { inner, session, root, open: Mutex::default() })
+        Arc::new(ViewFs { inner, session: self.session.clone(), root: self.root })
     }
 }
 
@@ -42,21 +41,6 @@ struct ViewFs {
     inner: Arc<dyn FileSystem>,
     session: Arc<ViewSession>,
     root: FileId,
-    open: Mutex<HashMap<FileId, OpenFile>>,
-}
-
-/// A file that is open through the view.
-struct OpenFile {
-    /// Where it was last opened. That place decides its rights once it has no name.
-    place: Arc<Place>,
-    handles: HashMap<Handle, OpenHandle>,
-}
-
-struct OpenHandle {
-    /// The policy's fence at the open.
-    fence: u64,
-    has_written: bool,
-    has_written_offline: bool,
 }
 
 impl ViewFs {
@@ -66,7 +50,7 @@ impl ViewFs {
     }
 
     fn track(&self, view: &Viewpoint, place: Arc<Place>, handle: Handle) {
-        let mut open = self.open.lock();
+        let mut open = self.session.open_files.lock();
         let file = open.entry(place.id).or_insert_with(|| OpenFile { place: place.clone(), handles: HashMap::new() });
         file.place = place;
         file.handles
@@ -121,11 +105,13 @@ impl ViewFs {
         let place = self.check("write")?.through(file, handle)?.file(file, Action::Write)?;
         let is_offline = self.is_offline(file);
         let is_covered = |state: &OpenHandle| if is_offline { state.has_written_offline } else { state.has_written };
-        if self.open.lock().get(&file).and_then(|open| open.handles.get(&handle)).is_none_or(is_covered) {
+        if self.session.open_files.lock().get(&file).and_then(|open| open.handles.get(&handle)).is_none_or(is_covered) {
             return change();
         }
         let result = self.recorded("write", &place, None, change)?;
-        if let Some(state) = self.open.lock().get_mut(&file).and_then(|open| open.handles.get_mut(&handle)) {
+        if let Some(state) =
+            self.session.open_files.lock().get_mut(&file).and_then(|open| open.handles.get_mut(&handle))
+        {
             state.has_written = true;
             state.has_written_offline |= is_offline;
         }
@@ -230,7 +216,7 @@ impl FileSystem for ViewFs {
         let attr = self.inner.getattr(ctx, file, handle)?;
         match shown {
             Ok(place) => Ok(present(attr, &place)),
-            Err(Error::NotFound) if self.open.lock().contains_key(&file) => Ok(attr),
+            Err(Error::NotFound) if self.session.open_files.lock().contains_key(&file) => Ok(attr),
             // A removed directory can still be somebody's working directory.
             Err(Error::NotFound) if attr.inode.nlink == 0 => Ok(attr),
             Err(error) => Err(error),
@@ -308,7 +294,11 @@ impl FileSystem for ViewFs {
 
     fn open(&self, ctx: &RequestContext, file: FileId, flags: OpenFlags) -> Result<Opened> {
         let check = self.check("open")?;
-        if ctx.reopens.is_some() {
+        if let Some(handle) = ctx.reopens {
+            if self.session.open_files.lock().get(&file).is_some_and(|open| open.handles.contains_key(&handle)) {
+                return self.inner.open(ctx, file, flags);
+            }
+            // A daemon of 0.1.0 saves nothing of a view.
             let place = check.decide(check.view.locate(file))?;
             return self.inner.open(ctx, file, flags).inspect(|opened| self.track(&check.view, place, opened.handle));
         }
@@ -317,9 +307,11 @@ impl FileSystem for ViewFs {
         // In a bucket, truncating is part of the write that follows.
         let is_change = flags.truncate && !is_attached(file);
         let opened = if is_change { self.recorded("truncate", &place, None, open)? } else { open()? };
-        let access =
-            [("read", flags.read), ("write", flags.write)].into_iter().filter_map(|(word, is)| is.then_some(word));
-        let recorded = self.session.record("open", &place, None, &access.collect::<Vec<_>>().join(" "));
+        let recorded = match (flags.read, flags.write) {
+            (true, false) => self.session.record_read(&place, check.view.policy.fold_reads),
+            (true, true) => self.session.record("open", &place, None, "read write"),
+            (false, write) => self.session.record("open", &place, None, if write { "write" } else { "" }),
+        };
         check.decide(recorded).inspect_err(|_| drop(self.inner.release(ctx, file, opened.handle)))?;
         self.track(&check.view, place, opened.handle);
         Ok(opened)
@@ -366,7 +358,7 @@ impl FileSystem for ViewFs {
     }
 
     fn release(&self, ctx: &RequestContext, file: FileId, handle: Handle) -> Result<()> {
-        let mut open = self.open.lock();
+        let mut open = self.session.open_files.lock();
         if open.get_mut(&file).is_some_and(|open| open.handles.remove(&handle).is_some() && open.handles.is_empty()) {
             open.remove(&file);
         }

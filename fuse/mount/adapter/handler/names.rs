@@ -1,0 +1,206 @@
+//! Lets Linux cache names, attributes and listings in a view or further mount, and invalidates them when files or
+//! rights change. docs/internals/vfs.md gives the guarantees.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use nexus_fuse_transport::abi::ROOT_ID;
+use nexus_fuse_transport::{Header, Operation, Reply};
+use nexus_kernel::vfs::CachePolicy;
+use nexus_kernel::{Error, FileId, Result, fs};
+use nexus_server::gate;
+use nexus_services::ViewRights;
+use parking_lot::Mutex;
+
+use super::{BlockingInvalidator, FuseHandler};
+use crate::adapter::coherence::{CACHED_TTL, CachedName, NameCache, Outdated, Since};
+use crate::adapter::view::{FILE_TTL, NAME_TTL};
+
+/// How often the rights of a view are checked for a change.
+const TICK: Duration = Duration::from_millis(100);
+/// How long the helper process stays without work.
+const HELPER_IDLE: Duration = Duration::from_secs(10);
+
+/// The state of a connection that caches names.
+pub(super) struct Caching {
+    /// `None` for a mount of the owner.
+    rights: Option<ViewRights>,
+    /// The version of the rights under which Linux has filled its caches. `None` while they cannot be confirmed.
+    version: Mutex<Option<u64>>,
+    is_confirmed: AtomicBool,
+    /// A directory has moved, which may have changed the rights on everything below it.
+    has_moved: AtomicBool,
+    /// Changes whenever a listing may have. A name in one directory can decide whether another one is shown.
+    listings: AtomicU64,
+}
+
+/// Starts caching, unless Linux would detach a directory that is in use when its name is invalidated.
+pub(crate) fn cache_names(handler: &Arc<FuseHandler>, rights: Option<ViewRights>) {
+    if handler.caches_local_files() || !handler.invalidator.notifier().is_some_and(|notifier| notifier.expires()) {
+        return;
+    }
+    let (this, names) = (Arc::downgrade(handler), handler.names.clone());
+    let run = move || {
+        let mut sender = Sender::default();
+        loop {
+            names.await_work(TICK);
+            let Some(handler) = this.upgrade().filter(|handler| !handler.has_ended()) else { return };
+            follow_rights(&handler);
+            sender.send_due(&handler, &names);
+        }
+    };
+    if let Err(error) = std::thread::Builder::new().name("name-notices".into()).spawn(run) {
+        return tracing::warn!("cannot start a thread, so a mount caches no names: {error}");
+    }
+    let (is_confirmed, has_moved) = Default::default();
+    let _ = handler.caching.set(Caching { rights, version: None.into(), is_confirmed, has_moved, listings: 0.into() });
+    follow_rights(handler);
+}
+
+/// Sends invalidations through a helper process, which it keeps while there are any.
+#[derive(Default)]
+struct Sender(Option<(Arc<dyn BlockingInvalidator>, Instant)>);
+
+impl Sender {
+    fn send_due(&mut self, handler: &FuseHandler, names: &NameCache) {
+        // A restart hands the queue over.
+        let Some(_no_restart) = gate::try_enter() else { return std::thread::sleep(TICK / 10) };
+        let due = names.take_due();
+        if due.is_empty() {
+            self.0.take_if(|(_, used)| used.elapsed() > HELPER_IDLE);
+            return;
+        }
+        let outdated = |CachedName { dir, name }: &CachedName| match name.is_empty() {
+            true => Outdated::Pages(*dir),
+            false => Outdated::Name(*dir, name.clone(), true),
+        };
+        let Some(helper) = self.0.take().map(|(helper, _)| helper).or_else(|| handler.start_helper()) else { return };
+        helper.all(&due.iter().map(|(name, _)| outdated(name)).collect::<Vec<_>>());
+        self.0 = Some((helper, Instant::now()));
+    }
+}
+
+/// Confirms the view's rights now, and invalidates what they may no longer allow.
+pub(super) fn confirm_rights(handler: &FuseHandler) {
+    handler.caching.get().and_then(|caching| caching.rights.as_ref()).inspect(|rights| rights.confirm());
+    follow_rights(handler);
+}
+
+/// Invalidates all attributes and listings if rights may have changed. Names can stay: Linux needs the attributes of
+/// each file on a path, and the view refuses those of a hidden one.
+fn follow_rights(handler: &FuseHandler) {
+    let Some(caching) = handler.caching.get() else { return };
+    let mut version = caching.version.lock();
+    let current = caching.rights.as_ref().map_or(Some(0), ViewRights::version);
+    if !caching.has_moved.swap(false, Ordering::SeqCst) && *version == current {
+        return;
+    }
+    *version = current;
+    caching.is_confirmed.store(current.is_some(), Ordering::SeqCst);
+    caching.listings.fetch_add(1, Ordering::SeqCst);
+    handler.invalidator.changed_all(|node| handler.policy(handler.view.node(node)) == CachePolicy::Local);
+    handler.invalidator.deliver(ROOT_ID);
+    for (_, open) in handler.handles.all().into_iter().filter(|(_, open)| open.is_dir) {
+        handler.names.queue(CachedName { dir: handler.view.fuse_id(open.file), name: Box::default() });
+    }
+}
+
+/// Reports that a directory has moved, or a name in a replicated zone has gone. It does not block.
+pub(super) fn moved(handler: &FuseHandler) {
+    if let Some(caching) = handler.caching.get().filter(|caching| caching.rights.is_some()) {
+        caching.has_moved.store(true, Ordering::SeqCst);
+    }
+}
+
+/// Records that somebody else has changed a name, which referred to `previous`. Returns it if Linux may have cached it.
+pub(super) fn changed(handler: &FuseHandler, dir: FileId, name: &[u8], previous: Option<FileId>) -> Option<CachedName> {
+    handler.caching.get()?.listings.fetch_add(1, Ordering::SeqCst);
+    if handler.is_moved_directory(previous) {
+        moved(handler);
+    }
+    let name = CachedName { dir: handler.known(dir)?, name: name.into() };
+    (handler.names.take_absent(&name) || previous.and_then(|file| handler.known(file)).is_some()).then_some(name)
+}
+
+/// Whether Linux may keep the attributes of a local file until they are invalidated.
+pub(super) fn may_cache(handler: &FuseHandler, attr: &fs::Attr) -> bool {
+    // A directory that only leads to readable files, and an open file, are shown without the right to read them.
+    may_cache_file(handler, attr.node, attr.inode.is_dir() || handler.handles.is_open(attr.node))
+}
+
+fn may_cache_file(handler: &FuseHandler, file: FileId, may_be_unreadable: bool) -> bool {
+    handler.caching.get().is_some_and(|caching| {
+        caching.is_confirmed.load(Ordering::SeqCst)
+            && caching.rights.as_ref().is_none_or(|rights| !may_be_unreadable || rights.may_read(file))
+    })
+}
+
+/// A number that changes whenever somebody else may have changed a listing.
+pub(super) fn listings_version(handler: &FuseHandler) -> Option<u64> {
+    handler.caching.get().map(|caching| caching.listings.load(Ordering::SeqCst))
+}
+
+/// Whether Linux may keep the listing of a local directory.
+pub(super) fn may_cache_listing(handler: &FuseHandler, dir: FileId) -> bool {
+    may_cache_file(handler, dir, true)
+}
+
+/// Limits the lifetime of a name whose changes would not be reported.
+pub(super) fn limit_ttl((dir, name): (FileId, &[u8]), file: FileId, ttl: Duration) -> Duration {
+    let is_reported = || file.zone() == dir.zone() && !ViewRights::may_cover(name);
+    if ttl == CACHED_TTL && !is_reported() { NAME_TTL } else { ttl }
+}
+
+/// Whether a change of `dir` after `since` may have missed what has just been recorded about it.
+fn has_raced(handler: &FuseHandler, dir: FileId, since: Option<Since>) -> bool {
+    handler.invalidator.has_changed(handler.view.fuse_id(dir), since) || handler.patches.may_have_changed(since)
+}
+
+/// How long Linux may cache that a lookup in a local directory has found nothing.
+pub(super) fn absent_ttl(handler: &FuseHandler, dir: FileId, name: &[u8], since: Option<Since>) -> Option<Duration> {
+    // Each attempt to reach a hidden file must be logged.
+    let is_absent = || handler.volume.as_ref().is_some_and(|fs| matches!(fs.lookup(dir, name), Err(Error::NotFound)));
+    let node = handler.view.fuse_id(dir);
+    let may_cache = may_cache_file(handler, dir, false)
+        && !ViewRights::may_cover(name)
+        && is_absent()
+        && handler.names.add_absent(CachedName { dir: node, name: name.into() })
+        && !has_raced(handler, dir, since);
+    // The root outlives a crash of the daemon, whose successor does not know of these names.
+    may_cache.then_some(if node == ROOT_ID { FILE_TTL } else { CACHED_TTL })
+}
+
+/// Runs a request about local files, in a connection that caches names.
+pub(super) fn dispatch(handler: &FuseHandler, header: &Header, operation: Operation<'_>) -> Result<Reply> {
+    use Operation::*;
+    let file = handler.view.node(header.node);
+    let (name, is_change) = match operation {
+        Lookup { name } => (Some(name), false),
+        Create { name, .. } | Mknod { name, .. } | Mkdir { name, .. } => (Some(name), true),
+        Symlink { name, .. } | Link { name, .. } => (Some(name), true),
+        Unlink { .. } | Rmdir { .. } | Rename { .. } | Setattr(_) => (None, true),
+        _ => (None, false),
+    };
+    let follows_name = matches!(operation, Open { .. } | Getxattr { .. } | Readlink | Setattr(_));
+    let target = if let Rename { new_parent, .. } = operation { Some(new_parent) } else { None };
+    let _changing = [is_change.then_some(header.node), target].map(|dir| Some(handler.names.begin_change(dir?)));
+    let mut reply = handler.dispatch(header, operation);
+    match (&mut reply, name) {
+        (Ok(Reply::Entry(entry) | Reply::Created(entry, _)), Some(name)) if entry.node != 0 => {
+            // Most names are looked up just before they are created.
+            if is_change {
+                handler.names.take_absent(&CachedName { dir: header.node, name: name.into() });
+            }
+            entry.ttl = limit_ttl((file, name), handler.view.node(entry.node), entry.ttl);
+        }
+        // The file was replaced after Linux had followed its name. It now looks that up again.
+        (Err(error @ Error::NotFound), _) if follows_name && is_unlinked(handler, file) => *error = Error::Stale,
+        _ => {}
+    }
+    reply
+}
+
+fn is_unlinked(handler: &FuseHandler, file: FileId) -> bool {
+    handler.fs.cache().peek(file).is_none_or(|inode| inode.nlink == 0 && !inode.is_dir())
+}
