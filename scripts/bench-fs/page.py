@@ -116,6 +116,19 @@ SECTIONS = {
         ], ["untar", "cargo build"]),
         Table("Load", PEAK_MEMORY, ["50 agents under run=memory with 50 agents under `run`, each having copied 50 files"]),
     ]),
+    "agents-work": Section("--services work --runs 3", [
+        Table("Workload", [
+            Column("ext4", "ext4", "work: {}"),
+            Column("run/ext4", "run/ext4", "work: {}"),
+            Column("run", "run", "work: {}"),
+            Column("Plain mount", "plain mount", "work: {}"),
+            Column("bubblewrap", "bubblewrap", "work: {}"),
+            Column("fuse-overlayfs", "fuse-overlayfs", "work: {}"),
+        ], [
+            "git status, warm", "grep -r, warm", "rg, warm", "create", "untar", "cp -r", "npm ci", "python -m venv",
+            "cargo build",
+        ]),
+    ]),
     "remote": Section("--remote loopback --runs 2", [
         Table("Workload", [
             Column("Remote mount", "remote"),

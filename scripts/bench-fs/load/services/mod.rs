@@ -6,6 +6,7 @@ mod jobs;
 mod listing;
 mod revocation;
 mod runs;
+mod work;
 
 use std::process::Command;
 
@@ -23,6 +24,9 @@ pub enum Part {
     Run,
     /// untar and cargo build in an audited view, and on a plain mount with event-log, against one without services.
     Audit,
+    /// git status, searches, npm ci, a virtual environment and a build under `run`, against ext4, bubblewrap and
+    /// fuse-overlayfs.
+    Work,
     /// A filtered listing of 100,000 entries, against an unfiltered one.
     Listing,
     /// The time until a revocation takes effect, on this node and on another. Needs PostgreSQL, and Valkey or Redis.
@@ -97,6 +101,7 @@ impl<'a> Bench<'a> {
             self.attempt(&format!("{part:?}").to_lowercase(), &mut outcome, |outcome| match part {
                 Part::Run => runs::start_up(self, outcome),
                 Part::Audit => audit::measure(self, outcome),
+                Part::Work => work::measure(self, outcome),
                 Part::Listing => listing::measure(self, outcome),
                 Part::Revocation => revocation::measure(self, outcome),
                 Part::Agents => runs::many_agents(self, outcome),
