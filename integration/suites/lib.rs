@@ -9,6 +9,7 @@ mod automation;
 mod clouds;
 mod crash;
 mod fsx;
+mod guest;
 mod history;
 mod limits;
 pub mod matrix;
@@ -75,6 +76,8 @@ pub enum Suite {
     Zones,
     /// Commands, clients, servers and zone members of the releases, together with this build.
     Upgrade,
+    /// The package in an emulated Debian machine, with systemd and older kernels.
+    Guest,
     /// Linearizability of a zone under partitions, suspensions and kills.
     History,
     /// An S3 server behind a faulty network.
@@ -107,6 +110,7 @@ impl Suite {
             Suite::Production => production::cases(),
             Suite::Zones => zones::cases(),
             Suite::Upgrade => zones::released::cases(),
+            Suite::Guest => guest::cases(),
             Suite::History => history::cases(lab),
             Suite::Network => network::cases(),
             Suite::Limits => limits::cases(),

@@ -85,6 +85,7 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Crash, &[(Plain, 9)]),
     (Suite::History, &[(Plain, 1)]),
     (Suite::Upgrade, &[(Plain, 0)]),
+    (Suite::Guest, &[(Plain, 0)]),
     (Suite::Zones, &[(Plain, ALL)]),
     (Suite::Store, &[(Plain, ALL)]),
     (Suite::Network, &[(Plain, ALL)]),
@@ -201,7 +202,7 @@ mod tests {
         let entries = entries(&Lab::default(), false);
         for suite in Suite::value_variants() {
             let runs = entries.iter().any(|entry| !entry.needs_full && entry.name.starts_with(&format!("{suite}::")));
-            assert_eq!(runs, !matches!(suite, Suite::Soak | Suite::Upgrade), "{suite}");
+            assert_eq!(runs, !matches!(suite, Suite::Soak | Suite::Upgrade | Suite::Guest), "{suite}");
         }
     }
 }

@@ -10,6 +10,7 @@ AZURITE_VERSION=3.37.0
 MCP_SDK_VERSION=1.32.3
 MCP_FILESYSTEM_VERSION=2026.8.31
 # Drives Chromium in the dashboard's tests.
+CHOKIDAR_VERSION=4.0.3
 PLAYWRIGHT_VERSION=1.64.1
 # PostgreSQL's vector extension, from conda-forge.
 PGVECTOR_VERSION=0.8.1
@@ -180,6 +181,24 @@ need_playwright() {
     echo "installing $package"
     npm install --prefix "$there" --no-audit --no-fund --ignore-scripts "$package" \
         >"$LOGS/playwright.log" 2>&1 || { tail -20 "$LOGS/playwright.log" >&2; die "cannot install $package"; }
+}
+
+# The file watcher of most development servers, into target/tools/chokidar.
+need_chokidar() {
+    local there=target/tools/chokidar
+    grep -qs "\"version\": \"$CHOKIDAR_VERSION\"" "$there/node_modules/chokidar/package.json" && return 0
+    echo "installing chokidar@$CHOKIDAR_VERSION"
+    npm install --prefix "$there" --no-audit --no-fund --ignore-scripts "chokidar@$CHOKIDAR_VERSION" \
+        >"$LOGS/chokidar.log" 2>&1 || { tail -20 "$LOGS/chokidar.log" >&2; die "cannot install chokidar"; }
+}
+
+# QEMU, and the disk and kernels of the guest suite in target/tools/guest.
+need_guest() {
+    need qemu-system-x86_64:qemu-system-x86 mmdebstrap:mmdebstrap
+    [ target/tools/guest/root.img -nt scripts/lib/guest-image ] && return 0
+    echo "building the guest's disk"
+    scripts/lib/guest-image target/tools/guest >"$LOGS/guest.log" 2>&1 ||
+        { tail -20 "$LOGS/guest.log" >&2; rm -rf target/tools/guest; die "cannot build the guest's disk"; }
 }
 
 # The reference validator of skills, into target/tools/skills-ref.
