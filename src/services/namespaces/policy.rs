@@ -103,6 +103,10 @@ impl Policy {
         self.agents.iter().map(|agent| agent.record.fence).sum()
     }
 
+    pub fn has_conditions(&self) -> bool {
+        self.relations.as_ref().is_some_and(|relations| relations.has_conditions)
+    }
+
     /// The branch outside which nothing may be changed.
     pub fn branch(&self) -> Option<&str> {
         branch_of(&self.agents)

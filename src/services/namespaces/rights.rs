@@ -3,10 +3,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use nexus_kernel::FileId;
 use parking_lot::Mutex;
 
 use super::session::ViewSession;
+use crate::tree::Link;
 
 /// How often the rights are confirmed.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -53,6 +55,17 @@ impl ViewRights {
         self.0.session.viewpoint().and_then(|view| view.rights(file)).is_ok_and(|rights| rights.read)
     }
 
+    /// Those names of a file that the view does not show, each with its directory. A denial is not recorded.
+    pub fn hidden_names(&self, file: FileId) -> Vec<(FileId, Bytes)> {
+        let Ok(view) = self.0.session.viewpoint() else { return Vec::new() };
+        let is_shown = |link: &Link| {
+            let place = view.directory(link.dir).and_then(|dir| view.existing(&dir, link.name.clone(), file));
+            place.and_then(|place| view.shows(&place)).unwrap_or(false)
+        };
+        let links = view.links(file, true).unwrap_or_default().into_iter();
+        links.filter(|link| !is_shown(link)).map(|link| (link.dir, link.name)).collect()
+    }
+
     /// Whether a change of an agent's skills can make this name lead elsewhere.
     pub fn may_cover(name: &[u8]) -> bool {
         matches!(name, b".agents" | b"skills")
@@ -62,7 +75,8 @@ impl ViewRights {
 impl Shared {
     /// Returns whether the view is still open.
     fn confirm(&self) -> bool {
-        let is_valid = self.session.viewpoint().is_ok();
+        // A condition can change its answer at any time.
+        let is_valid = self.session.viewpoint().is_ok_and(|view| !view.policy.has_conditions());
         *self.confirmed.lock() = is_valid.then(Instant::now);
         self.session.is_open()
     }

@@ -65,7 +65,7 @@ struct Current {
 
 impl Current {
     fn at(&self, revision: u64) -> Option<Arc<Viewpoint>> {
-        let has_conditions = self.viewpoint.policy.relations.as_ref().is_some_and(|relations| relations.has_conditions);
+        let has_conditions = self.viewpoint.policy.has_conditions();
         let is_valid = self.revision == revision && !(has_conditions && self.loaded.elapsed() > CONDITION_LIFETIME);
         is_valid.then(|| self.viewpoint.clone())
     }

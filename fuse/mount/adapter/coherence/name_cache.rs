@@ -2,10 +2,11 @@
 //!
 //! Invalidating a name takes its directory's lock in Linux, which a caller holds during a change. Two mounts that
 //! waited for each other's invalidations could deadlock. So one thread sends them, and leaves out the directories in
-//! which the view is making a change. Others wait for it only while it can make progress, and never for long.
+//! which the view is making a change. Others wait for it only while it can make progress, and never for long. If
+//! they give up, the directory is *overdue*, and it is the view's next path walk through it that waits instead.
 
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
@@ -18,6 +19,8 @@ pub const CACHED_TTL: Duration = Duration::from_secs(300);
 const MAX_ABSENT: usize = 32_768;
 /// The longest that a change waits for an invalidation, which still follows afterwards.
 const MAX_WAIT: Duration = Duration::from_millis(250);
+/// For how long path walks wait in an overdue directory. A guard can keep its lock for much longer.
+const MAX_OVERDUE: Duration = Duration::from_secs(1);
 /// How often it is checked whether a directory is still being changed.
 const POLL: Duration = Duration::from_millis(2);
 /// The delays before an invalidation is repeated. Linux stores a reply on its caller's thread, possibly much later.
@@ -53,6 +56,8 @@ pub struct Changing<'a>(Option<&'a AtomicU32>);
 pub struct NameCache {
     state: Mutex<State>,
     has_work: Condvar,
+    has_sent: Condvar,
+    has_overdue: AtomicBool,
     changing: [AtomicU32; SLOTS],
 }
 
@@ -63,12 +68,22 @@ struct State {
     /// Before this, looking for expired ones is pointless.
     next_expiry: Option<Instant>,
     due: HashMap<CachedName, Queued>,
+    /// The directories of the invalidations that are being sent.
+    sending: HashSet<u64>,
+    /// Since when each directory has had an outdated name whose change has returned.
+    overdue: HashMap<u64, Instant>,
     repeats: [VecDeque<(Instant, CachedName)>; REPEAT_DELAYS.len()],
 }
 
 impl Default for NameCache {
     fn default() -> NameCache {
-        NameCache { state: Mutex::default(), has_work: Condvar::new(), changing: [const { AtomicU32::new(0) }; SLOTS] }
+        NameCache {
+            state: Mutex::default(),
+            has_work: Condvar::new(),
+            has_sent: Condvar::new(),
+            has_overdue: AtomicBool::new(false),
+            changing: [const { AtomicU32::new(0) }; SLOTS],
+        }
     }
 }
 
@@ -102,9 +117,10 @@ impl NameCache {
     }
 
     /// Queues invalidations, and waits for them unless the view holds a lock that they need, and may be waiting in turn.
-    pub fn invalidate(&self, names: Vec<CachedName>) {
+    /// Returns the directories that are overdue as a result.
+    pub fn invalidate(&self, names: Vec<CachedName>) -> Vec<u64> {
         if names.is_empty() {
-            return;
+            return Vec::new();
         }
         let dirs: HashSet<u64> = names.iter().map(|name| name.dir).collect();
         let (deadline, (waiter, sent)) = (Instant::now() + MAX_WAIT, mpsc::channel());
@@ -119,9 +135,39 @@ impl NameCache {
         self.has_work.notify_one();
         while sent.recv_timeout(POLL) == Err(RecvTimeoutError::Timeout) {
             if dirs.iter().all(|dir| self.is_changing(*dir)) || Instant::now() >= deadline {
-                return;
+                break;
             }
         }
+        let mut state = self.state.lock();
+        let unsent = state.unsent();
+        let overdue: Vec<u64> = dirs.into_iter().filter(|dir| unsent.contains(dir)).collect();
+        state.overdue.extend(overdue.iter().map(|dir| (*dir, Instant::now())));
+        self.has_overdue.store(!state.overdue.is_empty(), Ordering::SeqCst);
+        overdue
+    }
+
+    pub fn is_overdue(&self, dir: u64) -> bool {
+        self.has_overdue.load(Ordering::SeqCst) && self.state.lock().overdue.contains_key(&dir)
+    }
+
+    /// Waits while a directory is overdue. The caller may hold its lock, so this gives up too.
+    pub fn await_overdue(&self, dir: u64) {
+        if self.has_overdue.load(Ordering::SeqCst) {
+            let (mut state, limit) = (self.state.lock(), Instant::now() + MAX_WAIT);
+            let Some(deadline) = state.overdue.get(&dir).map(|since| limit.min(*since + MAX_OVERDUE)) else { return };
+            self.has_sent.wait_while_until(&mut state, |state| state.overdue.contains_key(&dir), deadline);
+        }
+    }
+
+    /// Records that the result of [`NameCache::take_due`] has been sent.
+    pub fn sent(&self, taken: Vec<(CachedName, Queued)>) {
+        let mut state = self.state.lock();
+        state.sending.clear();
+        let unsent = state.unsent();
+        state.overdue.retain(|dir, _| unsent.contains(dir));
+        self.has_overdue.store(!state.overdue.is_empty(), Ordering::SeqCst);
+        drop((state, taken));
+        self.has_sent.notify_all();
     }
 
     /// Waits up to `timeout` for invalidations to become due.
@@ -137,7 +183,7 @@ impl NameCache {
     /// Takes the invalidations that can be sent now, and schedules their repeats.
     pub fn take_due(&self) -> Vec<(CachedName, Queued)> {
         let (mut state, now) = (self.state.lock(), Instant::now());
-        let State { due, repeats, .. } = &mut *state;
+        let State { due, repeats, sending, .. } = &mut *state;
         for (round, queue) in (1..).zip(repeats.iter_mut()) {
             for (_, name) in queue.drain(..queue.partition_point(|(at, _)| *at <= now)) {
                 due.entry(name).or_insert(Queued { round, waiters: Vec::new() });
@@ -145,6 +191,7 @@ impl NameCache {
         }
         let taken: Vec<_> = due.extract_if(|name, _| !self.is_changing(name.dir)).collect();
         for (name, Queued { round, .. }) in &taken {
+            sending.extend((*round == 0).then_some(name.dir));
             if let Some((queue, delay)) = repeats.get_mut(*round).zip(REPEAT_DELAYS.get(*round)) {
                 queue.push_back((now + *delay, name.clone()));
             }
@@ -172,6 +219,14 @@ impl NameCache {
     }
 }
 
+impl State {
+    /// The directories with an invalidation that has not been sent even once.
+    fn unsent(&self) -> HashSet<u64> {
+        let first = self.due.iter().filter(|(_, queued)| queued.round == 0);
+        first.map(|(name, _)| name.dir).chain(self.sending.iter().copied()).collect()
+    }
+}
+
 impl Drop for Changing<'_> {
     fn drop(&mut self) {
         self.0.map(|count| count.fetch_sub(1, Ordering::SeqCst));
@@ -190,13 +245,16 @@ mod tests {
     fn a_directory_that_is_being_changed_holds_up_nobody() {
         let cache = NameCache::default();
         let changing = cache.begin_change(1);
-        cache.invalidate(vec![name(1)]);
+        assert_eq!(cache.invalidate(vec![name(1)]), [1]);
         cache.queue(name(2));
         let dirs =
             || Vec::from_iter(cache.take_due().into_iter().filter(|(_, it)| it.round == 0).map(|(it, _)| it.dir));
         assert_eq!(dirs(), [2]);
         drop(changing);
         assert_eq!(dirs(), [1]);
+        assert!(cache.is_overdue(1));
+        cache.sent(Vec::new());
+        assert!(!cache.is_overdue(1));
     }
 
     #[test]

@@ -62,6 +62,7 @@ impl FuseHandler {
             CachePolicy::Expires { ttl, .. } => ttl,
             CachePolicy::Local if self.is_in_snapshot(file) => LONG_TTL,
             CachePolicy::Local if self.patches.may_have_changed(since) => Duration::ZERO,
+            CachePolicy::Local if self.names.is_overdue(node) => Duration::ZERO,
             CachePolicy::Local if names::may_cache(self, attr) => {
                 if is_current() {
                     CACHED_TTL
@@ -107,7 +108,7 @@ impl FuseHandler {
     /// The flags of the reply to OPEN or CREATE. The handle is in the table already.
     pub(super) fn open_flags(&self, file: FileId, flags: OpenFlags, opened: Opened) -> u32 {
         let is_locked = || self.volume.as_ref().is_none_or(|volume| volume.local_locks().has_locks(file));
-        let flushes = self.needs_flush(file, flags) || is_locked();
+        let flushes = self.needs_flush(file, flags) || self.readers_lock.load(Ordering::SeqCst) || is_locked();
         self.page_flags(file, flags, opened) | if flushes { 0 } else { fopen::NOFLUSH }
     }
 

@@ -104,6 +104,8 @@ pub struct FuseHandler {
     /// Set if a view or further mount caches names.
     caching: OnceLock<Caching>,
     names: Arc<NameCache>,
+    /// A reader has taken an fcntl(2) lock, so later ones flush when they close.
+    readers_lock: AtomicBool,
     /// Set for a mount of the owner.
     watchers: OnceLock<Watchers>,
     patches: Patches,
@@ -174,6 +176,7 @@ impl FuseHandler {
             leases: options.is_view.then(DirectoryLeases::default),
             caching: OnceLock::new(),
             names: Arc::default(),
+            readers_lock: AtomicBool::new(false),
             watchers: OnceLock::new(),
             patches: Patches::default(),
             writeback: Writeback::default(),

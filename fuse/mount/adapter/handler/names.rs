@@ -19,6 +19,8 @@ use crate::adapter::view::{FILE_TTL, NAME_TTL};
 
 /// How often the rights of a view are checked for a change.
 const TICK: Duration = Duration::from_millis(100);
+/// How many nodes are checked for hidden names between two batches of invalidations.
+const SWEEP_STEP: usize = 128;
 /// How long the helper process stays without work.
 const HELPER_IDLE: Duration = Duration::from_secs(10);
 
@@ -31,30 +33,44 @@ pub(super) struct Caching {
     is_confirmed: AtomicBool,
     /// A directory has moved, which may have changed the rights on everything below it.
     has_moved: AtomicBool,
+    /// Linux may hold names that have become hidden.
+    must_sweep: AtomicBool,
     /// Changes whenever a listing may have. A name in one directory can decide whether another one is shown.
     listings: AtomicU64,
 }
 
-/// Starts caching, unless Linux would detach a directory that is in use when its name is invalidated.
+/// Starts caching, unless Linux would detach a directory that is in use when its name is invalidated, or would not ask
+/// for the attributes of the directories on a path.
 pub(crate) fn cache_names(handler: &Arc<FuseHandler>, rights: Option<ViewRights>) {
-    if handler.caches_local_files() || !handler.invalidator.notifier().is_some_and(|notifier| notifier.expires()) {
+    let can_expire = handler.invalidator.notifier().is_some_and(|notifier| notifier.expires());
+    if handler.caches_local_files() || !can_expire || handler.options.root_only {
         return;
     }
     let (this, names) = (Arc::downgrade(handler), handler.names.clone());
     let run = move || {
-        let mut sender = Sender::default();
+        let (mut sender, mut unswept) = (Sender::default(), Vec::new());
         loop {
-            names.await_work(TICK);
+            if unswept.is_empty() {
+                names.await_work(TICK);
+            }
             let Some(handler) = this.upgrade().filter(|handler| !handler.has_ended()) else { return };
             follow_rights(&handler);
+            sweep(&handler, &mut unswept);
             sender.send_due(&handler, &names);
         }
     };
     if let Err(error) = std::thread::Builder::new().name("name-notices".into()).spawn(run) {
         return tracing::warn!("cannot start a thread, so a mount caches no names: {error}");
     }
-    let (is_confirmed, has_moved) = Default::default();
-    let _ = handler.caching.set(Caching { rights, version: None.into(), is_confirmed, has_moved, listings: 0.into() });
+    let (is_confirmed, has_moved, must_sweep) = Default::default();
+    let _ = handler.caching.set(Caching {
+        rights,
+        version: None.into(),
+        is_confirmed,
+        has_moved,
+        must_sweep,
+        listings: 0.into(),
+    });
     follow_rights(handler);
 }
 
@@ -75,9 +91,38 @@ impl Sender {
             true => Outdated::Pages(*dir),
             false => Outdated::Name(*dir, name.clone(), true),
         };
-        let Some(helper) = self.0.take().map(|(helper, _)| helper).or_else(|| handler.start_helper()) else { return };
-        helper.all(&due.iter().map(|(name, _)| outdated(name)).collect::<Vec<_>>());
-        self.0 = Some((helper, Instant::now()));
+        if let Some(helper) = self.0.take().map(|(helper, _)| helper).or_else(|| handler.start_helper()) {
+            helper.all(&due.iter().map(|(name, _)| outdated(name)).collect::<Vec<_>>());
+            self.0 = Some((helper, Instant::now()));
+        }
+        names.sent(due);
+    }
+}
+
+/// Takes the next step through the nodes that Linux holds, and invalidates those of their names that are hidden by now.
+/// A few calls, such as readlink(2), need no attributes.
+fn sweep(handler: &FuseHandler, unswept: &mut Vec<u64>) {
+    let Some(Caching { rights: Some(rights), must_sweep, .. }) = handler.caching.get() else { return };
+    if unswept.is_empty() && must_sweep.swap(false, Ordering::SeqCst) {
+        *unswept = handler.lookups.all();
+    }
+    let files = unswept.drain(unswept.len().saturating_sub(SWEEP_STEP)..).map(|node| handler.view.node(node));
+    for file in files.filter(|file| handler.policy(*file) == CachePolicy::Local) {
+        for (dir, name) in rights.hidden_names(file) {
+            handler
+                .known(dir)
+                .into_iter()
+                .for_each(|dir| handler.names.queue(CachedName { dir, name: name[..].into() }));
+        }
+    }
+}
+
+/// Invalidates names. If that has to be finished later, path walks through their directories wait for it.
+pub(super) fn invalidate(handler: &FuseHandler, names: Vec<CachedName>) {
+    let overdue = handler.names.invalidate(names);
+    if !overdue.is_empty() {
+        handler.invalidator.changed(overdue.into_iter(), false);
+        handler.invalidator.deliver(ROOT_ID);
     }
 }
 
@@ -87,14 +132,17 @@ pub(super) fn confirm_rights(handler: &FuseHandler) {
     follow_rights(handler);
 }
 
-/// Invalidates all attributes and listings if rights may have changed. Names can stay: Linux needs the attributes of
-/// each file on a path, and the view refuses those of a hidden one.
+/// Invalidates all attributes and listings if rights may have changed. Linux needs the attributes of each file on a
+/// path, and the view refuses those of a hidden one.
 fn follow_rights(handler: &FuseHandler) {
     let Some(caching) = handler.caching.get() else { return };
     let mut version = caching.version.lock();
     let current = caching.rights.as_ref().map_or(Some(0), ViewRights::version);
     if !caching.has_moved.swap(false, Ordering::SeqCst) && *version == current {
         return;
+    }
+    if *version != current && current.is_some() {
+        caching.must_sweep.store(true, Ordering::SeqCst);
     }
     *version = current;
     caching.is_confirmed.store(current.is_some(), Ordering::SeqCst);
@@ -107,9 +155,10 @@ fn follow_rights(handler: &FuseHandler) {
 }
 
 /// Reports that a directory has moved, or a name in a replicated zone has gone. It does not block.
-pub(super) fn moved(handler: &FuseHandler) {
+pub(super) fn moved(handler: &FuseHandler, may_hide_names: bool) {
     if let Some(caching) = handler.caching.get().filter(|caching| caching.rights.is_some()) {
         caching.has_moved.store(true, Ordering::SeqCst);
+        caching.must_sweep.fetch_or(may_hide_names, Ordering::SeqCst);
     }
 }
 
@@ -117,7 +166,7 @@ pub(super) fn moved(handler: &FuseHandler) {
 pub(super) fn changed(handler: &FuseHandler, dir: FileId, name: &[u8], previous: Option<FileId>) -> Option<CachedName> {
     handler.caching.get()?.listings.fetch_add(1, Ordering::SeqCst);
     if handler.is_moved_directory(previous) {
-        moved(handler);
+        moved(handler, previous.and_then(|dir| handler.known(dir)).is_some());
     }
     let name = CachedName { dir: handler.known(dir)?, name: name.into() };
     (handler.names.take_absent(&name) || previous.and_then(|file| handler.known(file)).is_some()).then_some(name)
@@ -182,7 +231,20 @@ pub(super) fn dispatch(handler: &FuseHandler, header: &Header, operation: Operat
         Unlink { .. } | Rmdir { .. } | Rename { .. } | Setattr(_) => (None, true),
         _ => (None, false),
     };
-    let follows_name = matches!(operation, Open { .. } | Getxattr { .. } | Readlink | Setattr(_));
+    let (is_open, thread) = (matches!(operation, Open { .. }), header.pid);
+    let follows_name = is_open || matches!(operation, Getxattr { .. } | Readlink | Setattr(_));
+    // Has Linux follow the path again, which it does only once, if the file was replaced after its name was looked up.
+    let may_retry = || thread != 0 && !handler.stale_names.is_retrying(thread) && is_unlinked(handler, file);
+    let retry = || {
+        handler.stale_names.begin_retry(thread, Instant::now());
+        Err(Error::Stale)
+    };
+    if is_open && may_retry() {
+        return retry();
+    }
+    if matches!(operation, Getattr { .. } | Statx { .. }) {
+        handler.names.await_overdue(header.node);
+    }
     let target = if let Rename { new_parent, .. } = operation { Some(new_parent) } else { None };
     let _changing = [is_change.then_some(header.node), target].map(|dir| Some(handler.names.begin_change(dir?)));
     let mut reply = handler.dispatch(header, operation);
@@ -194,9 +256,11 @@ pub(super) fn dispatch(handler: &FuseHandler, header: &Header, operation: Operat
             }
             entry.ttl = limit_ttl((file, name), handler.view.node(entry.node), entry.ttl);
         }
-        // The file was replaced after Linux had followed its name. It now looks that up again.
-        (Err(error @ Error::NotFound), _) if follows_name && is_unlinked(handler, file) => *error = Error::Stale,
+        (Err(Error::NotFound), _) if follows_name && may_retry() => return retry(),
         _ => {}
+    }
+    if is_open {
+        handler.stale_names.end_retry(thread);
     }
     reply
 }

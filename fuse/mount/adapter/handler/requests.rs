@@ -356,6 +356,7 @@ impl FuseHandler {
         if !lock.flock
             && self.handles.get(Handle(request.handle)).is_some_and(|open| !self.needs_flush(file, open.flags))
         {
+            self.readers_lock.store(true, std::sync::atomic::Ordering::SeqCst);
             self.fs.flush(ctx, file, Handle(request.handle), NO_LOCK_OWNER)?;
         }
         // The mount has ended meanwhile, so nobody would release the lock.

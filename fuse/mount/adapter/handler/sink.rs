@@ -112,7 +112,7 @@ impl FuseHandler {
         if self.caching.get().is_some() {
             self.invalidator.changed_all(|_| false);
             names::changed(self, dir, name, None);
-            self.names.invalidate(Vec::from_iter(self.known(dir).map(|dir| CachedName { dir, name: name.into() })));
+            names::invalidate(self, Vec::from_iter(self.known(dir).map(|dir| CachedName { dir, name: name.into() })));
         }
     }
 
@@ -157,7 +157,7 @@ impl FuseHandler {
         self.invalidator.deliver(ROOT_ID);
         let cached =
             changes.entries.iter().filter_map(|(dir, name, previous)| names::changed(self, *dir, name, *previous));
-        self.names.invalidate(cached.collect());
+        names::invalidate(self, cached.collect());
         self.await_leases();
         let mut outdated = self.outdated_names(changes, false);
         outdated.extend(changes.contents.iter().filter_map(|file| self.known(*file)).map(Outdated::Pages));
@@ -240,7 +240,7 @@ impl FuseHandler {
                 self.invalidator.deliver(node);
             }
             if let Invalidation::Entry { name, .. } = change {
-                self.names.invalidate(Vec::from_iter(names::changed(self, file, name, previous)));
+                names::invalidate(self, Vec::from_iter(names::changed(self, file, name, previous)));
             }
             if let Some(leases) = &self.leases {
                 let is_dir = |file: &FileId| self.fs.cache().peek(*file).is_none_or(|inode| inode.is_dir());
@@ -320,7 +320,7 @@ impl InvalidationSink for ZoneSink {
                 handler.stale_names.note(cached(), Instant::now());
                 handler.stale_paths.note(cached(), Instant::now());
                 if cached().next().is_some() {
-                    names::moved(handler);
+                    names::moved(handler, false);
                 }
             }
             handler.invalidator.changed(handler.nodes(files), true);

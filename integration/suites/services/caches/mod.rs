@@ -22,6 +22,7 @@ pub fn cases() -> Vec<Case> {
     vec![
         case("views.py", "a warm view needs few requests"),
         case("views.py", "a cached view shows each change at once"),
+        case("views.py", "opens stay exact while the view changes the directory"),
         case("views.py", "a cached view follows rights and logs each denial"),
         case("views.py", "cached mounts that change one directory do not deadlock"),
         case("views.py", "closing a reader releases its lock"),

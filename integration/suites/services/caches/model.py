@@ -101,17 +101,16 @@ def cached_views_agree_with_uncached_ones():
                     change_rights(choose, volume, paths, grants)
                 else:
                     change_tree(choose, choose.choice([root] * 3 + [cached for cached, _ in pairs]), paths, dirs)
-                # A name that Linux knows goes on leading to a file which another name makes readable.
-                single = [path for path in probes if not (root / path).is_file() or (root / path).stat().st_nlink == 1]
-                files = [path for path in single if (root / path).is_file()]
+                # For a moment, a hidden name can lead to a file that another name makes readable.
+                files = [path for path in probes if (root / path).is_file() and (root / path).stat().st_nlink == 1]
                 for cached, uncached in pairs * (not is_racing):
                     found, expected = opens(cached, files), opens(uncached, files)
                     assert found == expected, (step, cached, {path: (found[path], it) for path, it in expected.items() if found[path] != it})
             deadline = time.monotonic() + LAG_S
             for cached, uncached in pairs:
-                expected = shown(uncached, single)
+                expected = shown(uncached, probes)
                 seen += len(expected[0])
-                while (late := time.monotonic() > deadline, found := shown(cached, single))[1] != expected:
+                while (late := time.monotonic() > deadline, found := shown(cached, probes))[1] != expected:
                     assert not late, (step, cached, set(found[0]) ^ set(expected[0]), found[1].items() ^ expected[1].items())
     assert seen > 50, seen
     volume.finish(*(point for pair in pairs for point in pair))

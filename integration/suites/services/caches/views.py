@@ -6,11 +6,13 @@ import json
 import os
 import platform
 import re
+import shutil
 import subprocess
+import sys
 import threading
 import time
 
-from daemon import ADDRESSES, HERE, Volume, fails, nexus, run_case, until
+from daemon import ADDRESSES, HERE, Volume, fails, nexus, run_case, spawn, until
 
 CAN_CACHE = tuple(map(int, re.findall(r"\d+", platform.release())[:2])) >= (6, 5)
 
@@ -22,7 +24,7 @@ def start():
     app.mkdir()
     volume.run("user", "add", "bob")
     nexus("grant", "bob", "editor", app)
-    volume.run("agent", "add", "helper", "--for", "bob", "--write", app, "--hide", "**/secret")
+    volume.run("agent", "add", "helper", "--for", "bob", "--write", app, "--hide", "**/secret", "--hide", "**/private/link")
     return volume, app, volume.add("view", "--as", "agent:helper") / "app"
 
 
@@ -129,6 +131,27 @@ def a_cached_view_shows_each_change_at_once():
     volume.finish(view.parent)
 
 
+def opens_stay_exact_while_the_view_changes_the_directory():
+    volume, app, view = start()
+    (app / "file").touch()
+    program = "import os\nwhile True: held = open('file'); open('other', 'w').close(); os.unlink('other')"
+    busy = spawn(sys.executable, "-c", program, cwd=view)
+    for number in range(150):
+        (app / "new").write_text(str(number))
+        (app / "new").rename(app / "file")
+        with open(view / "file", "a") as file:
+            file.write("+")
+        assert (app / "file").read_text() == f"{number}+"
+        assert not (view / "added").exists()
+        (app / "added").touch()
+        open(view / "added").close()
+        (app / "added").unlink()
+    assert busy.poll() is None
+    busy.kill()
+    busy.wait()
+    volume.finish(view.parent)
+
+
 def a_cached_view_follows_rights_and_logs_each_denial():
     volume, app, view = start()
     (app / "dir/deep").mkdir(parents=True)
@@ -148,6 +171,14 @@ def a_cached_view_follows_rights_and_logs_each_denial():
     assert fails(errno.ENOENT, lambda: os.open("file", os.O_RDONLY, dir_fd=inside))
     until("stat fails in the hidden directory", lambda: fails(errno.ENOENT, lambda: os.stat("file", dir_fd=inside)))
     os.close(inside)
+
+    # Reading a link needs none of its attributes.
+    (app / "moved").mkdir()
+    (app / "moved/link").symlink_to("target")
+    assert os.readlink(view / "moved/link") == "target"
+    (app / "moved").rename(app / "private")
+    until("the link is hidden", lambda: fails(errno.ENOENT, os.readlink, view / "private/link"))
+    shutil.rmtree(app / "private")
 
     (app / "file").write_text("text")
     for _ in range(3):
