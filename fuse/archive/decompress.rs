@@ -76,7 +76,10 @@ impl Read for Decompressor {
         match self.input_error.try_recv() {
             Ok(error) => Err(error),
             Err(_) if status.success() => Ok(0),
-            Err(_) => Err(io::Error::other(format!("{} could not decompress it ({status})", self.program))),
+            Err(_) => Err(io::Error::other(format!(
+                "{} could not decompress it ({status}), so any file that was imported from it may be damaged",
+                self.program
+            ))),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use nexus_kernel::fs::Attr;
 use nexus_kernel::model::InodeFlags;
-use nexus_kernel::vfs::{Follow, Groups, walk};
+use nexus_kernel::vfs::{Follow, Groups, is_attached, walk};
 use nexus_kernel::{FileId, FileSystem, Ino, RequestContext};
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +19,9 @@ pub struct Site {
     pub root: u64,
     /// If that is in a snapshot, the directory that it is a copy of.
     pub live: Option<u64>,
+    /// The paths of those two from the volume's root, if they have any.
+    pub root_path: Option<Vec<u8>>,
+    pub live_path: Option<Vec<u8>>,
     /// The directories that buckets are attached to, but do not cover now.
     pub unopened_buckets: Vec<u64>,
     pub uid: u32,
@@ -28,6 +31,18 @@ pub struct Site {
 }
 
 impl Site {
+    /// Returns the same place with the ids that it has in `fs`. Each client numbers zones in its own way.
+    pub fn translate(&self, fs: &dyn FileSystem) -> Option<Site> {
+        let find = |id: u64, path: &Option<Vec<u8>>| {
+            let found = walk(fs, &RequestContext::ROOT, FileId::ROOT, path.as_ref()?, Follow::Never).ok()?.attr.node;
+            // The ids of a bucket's files hold only while they are referenced.
+            (found.ino() == FileId(id).ino() && !is_attached(found)).then_some(found.0)
+        };
+        let live = self.live.map_or(Some(None), |live| find(live, &self.live_path).map(Some))?;
+        let root = find(self.root, &self.root_path).filter(|_| self.unopened_buckets.is_empty())?;
+        Some(Site { root, live, ..self.clone() })
+    }
+
     /// Calls `work` with the directory in `fs`.
     pub fn enter<T>(&self, fs: &dyn FileSystem, work: impl FnOnce(&Directory<'_>) -> T) -> T {
         let mut ctx = RequestContext::new(self.uid, self.gid);

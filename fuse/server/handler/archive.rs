@@ -24,26 +24,31 @@ pub(super) fn transfer(
     stream: Option<OwnedFd>,
     parts: &mut Parts<'_>,
 ) -> CodedResult<Reply> {
-    let stream = UnixStream::from(stream.ok_or_else(|| error!(Protocol, "the request needs a descriptor"))?);
     let _no_restart = gate::enter().ok_or_else(gate::restarting)?;
-    let open = |read_only| {
-        session::export(mounts, None, Path::new("/"), read_only, None)
-            .map_err(|refusal| error!(Unavailable, "{refusal}"))
+    let (Request::Export { site, .. } | Request::Import { site, .. }) = request else {
+        return Err(error!(Protocol, "{} transfers no archive", request.name()));
     };
+    let read_only = matches!(request, Request::Export { .. });
+    let export = session::export(mounts, None, Path::new("/"), read_only, None);
+    let export = export.map_err(|refusal| error!(Unavailable, "{refusal}"))?;
+    let site =
+        site.translate(&*export.fs).ok_or_else(|| error!(Unsupported, "only a client can reach that directory"))?;
+    // Checked last, so that a client can ask whether all else is in order.
+    let stream = UnixStream::from(stream.ok_or_else(|| error!(Protocol, "the request needs a descriptor"))?);
     // A client that is gone has closed the stream too.
     let mut report = |text: &str| drop(parts(Reply::Text { text: text.to_owned() }));
     let totals = match request {
-        Request::Export { site, excluded } => {
-            let (export, out) = (open(true)?, BufWriter::with_capacity(BUFFER_BYTES, stream));
-            let excluded: Vec<PathBuf> = excluded.iter().map(|RawPath(path)| path.clone()).collect();
-            site.enter(&*export.fs, |from| nexus_archive::export(from, &excluded, out, &mut report))?
-        }
-        &Request::Import { ref site, restores_owners, keeps_existing } => {
-            let (export, input) = (open(false)?, BufReader::with_capacity(BUFFER_BYTES, stream));
+        &Request::Import { restores_owners, keeps_existing, .. } => {
             let options = ImportOptions { restores_owners, keeps_existing, temporary_name: &Mutex::new(()) };
+            let input = BufReader::with_capacity(BUFFER_BYTES, stream);
             site.enter(&*export.fs, |into| nexus_archive::import(into, &options, input, &mut report))?
         }
-        _ => return Err(error!(Protocol, "{} transfers no archive", request.name())),
+        Request::Export { excluded, .. } => {
+            let excluded: Vec<PathBuf> = excluded.iter().map(|RawPath(path)| path.clone()).collect();
+            let out = BufWriter::with_capacity(BUFFER_BYTES, stream);
+            site.enter(&*export.fs, |from| nexus_archive::export(from, &excluded, out, &mut report))?
+        }
+        _ => Default::default(),
     };
     Ok(Reply::Transferred { totals })
 }

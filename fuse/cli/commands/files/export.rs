@@ -9,15 +9,14 @@ use std::os::unix::net::UnixStream;
 use std::path::{Component, Path, PathBuf};
 
 use clap::Args;
-use nexus_archive::{self as archive, Totals};
+use nexus_archive::{self as archive, Site, Totals};
 use nexus_control::{DirectoryStatus, RawPath, Request, calls};
 use nexus_errors::{CodedResult, Context, error};
-use nexus_kernel::FileId;
 use nexus_kernel::util::text::printable;
 use nexus_server::SNAPSHOTS_DIR;
 
 use super::common::{BUFFER_BYTES, after_prefix, cannot};
-use super::session::{Session, SessionArgs};
+use super::session::{Session, SessionArgs, live_path};
 use super::side::Side;
 use super::target::{Dir, Unfinished, clean_up_on_signal};
 use crate::args::typed_path;
@@ -64,18 +63,17 @@ pub fn export(args: &ExportArgs) -> CommandResult {
     }
     let excluded = args.exclude.iter().map(|path| relative(path)).collect::<Result<Vec<_>, _>>()?;
     let session = Session::open(&args.session, &args.source, true)?;
-    let (root, live) = find_source(&session, &args.source)?;
-    if live.is_none() {
+    let site = find_source(&session, &args.source)?;
+    if site.live.is_none() {
         check_outside(&session, file, &excluded)?;
     }
     let write = |out: &mut dyn Write| {
-        let site = session.site(root, live);
         let request = Request::Export { site: site.clone(), excluded: excluded.iter().cloned().map(RawPath).collect() };
         let copy = |stream: &UnixStream| {
             let copied = io::copy(&mut BufReader::with_capacity(BUFFER_BYTES, stream), &mut *out);
             copied.map(drop).context("cannot write the archive")
         };
-        session.in_daemon((&site, &request), copy).unwrap_or_else(|| {
+        session.in_daemon(&request, copy).unwrap_or_else(|| {
             let out = BufWriter::with_capacity(BUFFER_BYTES, out);
             site.enter(&**session.fs.file_system(), |from| archive::export(from, &excluded, out, &mut warn))
         })
@@ -152,8 +150,8 @@ fn check_outside(session: &Session, file: Option<&Path>, excluded: &[PathBuf]) -
     }
 }
 
-/// The directory to export and, if that is in a snapshot, the live directory that it is a copy of.
-fn find_source(session: &Session, typed: &Path) -> CodedResult<(FileId, Option<FileId>)> {
+/// The directory to export.
+fn find_source(session: &Session, typed: &Path) -> CodedResult<Site> {
     let is_word = after_prefix(typed).is_none() && !typed.as_os_str().as_bytes().contains(&b'/');
     let snapshot = typed.to_str().filter(|name| is_word && !matches!(*name, "." | ".."));
     match snapshot.map(|name| find_snapshot(session, name)).transpose()?.flatten() {
@@ -167,19 +165,18 @@ fn find_source(session: &Session, typed: &Path) -> CodedResult<(FileId, Option<F
     }
 }
 
-fn find_directory(session: &Session, path: &Path) -> CodedResult<(FileId, Option<FileId>)> {
+fn find_directory(session: &Session, path: &Path) -> CodedResult<Site> {
     let root = session.directory(path).map_err(cannot("export", path))?;
-    let at = path.iter().position(|name| name == SNAPSHOTS_DIR);
-    let live = at.map(|at| path.iter().take(at).chain(path.iter().skip(at + 2)).collect::<PathBuf>());
-    Ok((root, live.and_then(|live| Some(session.fs.metadata(live).ok()?.file_id()))))
+    let live = live_path(path).and_then(|live| Some(session.fs.metadata(live).ok()?.file_id()));
+    Ok(session.site(root, live, Some(path)))
 }
 
-fn find_snapshot(session: &Session, name: &str) -> CodedResult<Option<(FileId, Option<FileId>)>> {
+fn find_snapshot(session: &Session, name: &str) -> CodedResult<Option<Site>> {
     if let Some(volume) = session.fs.volume() {
         let all = volume.snapshots().list(false)?;
         let Some(found) = all.iter().find(|snapshot| snapshot.name == name) else { return Ok(None) };
         let root = volume.snapshots().open_snapshot(&name.into())?;
-        return Ok(Some((root, found.place.dir)));
+        return Ok(Some(session.site(root, found.place.dir, None)));
     }
     let all = match session
         .client

@@ -79,11 +79,10 @@ pub fn import(args: &ImportArgs) -> CommandResult {
         (stream, UNFINISHED.lock())
     };
     on_signal(end_stream).context("cannot handle signals")?;
-    let site = session.site(root, None);
+    let site = session.site(root, None, Some(&session.path));
     let (restores_owners, keeps_existing) = (!args.no_same_owner && site.uid == 0, args.keep_existing);
     let request = Request::Import { site: site.clone(), restores_owners, keeps_existing };
-    let in_daemon =
-        session.in_daemon((&site, &request), |stream| send(&mut input, stream).map_err(cannot("read", name)));
+    let in_daemon = session.in_daemon(&request, |stream| send(&mut input, stream).map_err(cannot("read", name)));
     // After a signal this waits for the end of the process, whose status must show it.
     STREAM.lock().take();
     let totals = in_daemon.unwrap_or_else(|| {

@@ -18,7 +18,6 @@ use nexus_control::{Client, MountedTree, RawPath, Reply, Request, Spec, Token, c
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
 use nexus_kernel::fs::FsOptions;
 use nexus_kernel::util::text::printable;
-use nexus_kernel::vfs::is_attached;
 use nexus_kernel::{FileId, Ino, ZoneIndex};
 use nexus_mount::daemon::logger;
 use nexus_mount::mounting::{MountOptions, table};
@@ -117,11 +116,15 @@ impl Session {
         Ok(Session { fs, client, daemon, path, local_path: mounted.map(|(_, path)| path), unopened_buckets })
     }
 
-    /// Describes the directory `root`. If that is in a snapshot, `live` is the directory that it is a copy of.
-    pub fn site(&self, root: FileId, live: Option<FileId>) -> Site {
+    /// Describes the directory `root`, which has `path` if any. If it is in a snapshot, `live` is the directory that it is
+    /// a copy of.
+    pub fn site(&self, root: FileId, live: Option<FileId>, path: Option<&Path>) -> Site {
+        let bytes = |path: &Path| path.as_os_str().as_bytes().to_vec();
         Site {
             root: root.0,
             live: live.map(|dir| dir.0),
+            root_path: path.map(bytes),
+            live_path: path.and_then(live_path).as_deref().map(bytes),
             unopened_buckets: self.unopened_buckets.iter().map(|dir| dir.0).collect(),
             uid: rustix::process::geteuid().as_raw(),
             gid: rustix::process::getegid().as_raw(),
@@ -134,12 +137,11 @@ impl Session {
     /// before it calls `pump`, if this process has to do the work.
     pub fn in_daemon(
         &self,
-        (site, request): (&Site, &Request),
+        request: &Request,
         pump: impl FnOnce(&UnixStream) -> CodedResult<()>,
     ) -> Option<CodedResult<Totals>> {
-        // The ids of a bucket's files hold only within a session.
-        let daemon = self.daemon.as_ref().filter(|_| !is_attached(FileId(site.root)))?;
-        // Without a descriptor, the request fails at once. The error tells whether the daemon knows it.
+        let daemon = self.daemon.as_ref()?;
+        // Without a descriptor, the request fails at once. The error tells whether the daemon could execute it.
         let refusal = daemon.ask(request, STEP_TIMEOUT).err().map(CodedError::from)?;
         let (ours, theirs) = UnixStream::pair().ok().filter(|_| refusal.code() == ErrorCode::Protocol)?;
         let ask = || {
@@ -167,7 +169,7 @@ impl Session {
     /// The id of a directory whose files can be reached.
     pub fn directory(&self, path: &Path) -> io::Result<FileId> {
         let id = self.fs.subtree(path)?.metadata("/")?.file_id();
-        self.site(id, None).enter(&**self.fs.file_system(), |dir| {
+        self.site(id, None, None).enter(&**self.fs.file_system(), |dir| {
             let attr = dir.fs.getattr(&dir.ctx, id, None).map_err(io::Error::other)?;
             dir.check_reachable(b"", &attr).map(|()| id).map_err(io::Error::other)
         })
@@ -177,6 +179,12 @@ impl Session {
     pub fn close(self) -> CodedResult<()> {
         self.fs.close().context("cannot close the volume")
     }
+}
+
+/// The path of the directory that `path` is a copy of, if it is in a snapshot.
+pub fn live_path(path: &Path) -> Option<PathBuf> {
+    let at = path.iter().position(|name| name == nexus_server::SNAPSHOTS_DIR)?;
+    Some(path.iter().take(at).chain(path.iter().skip(at + 2)).collect())
 }
 
 /// Reading the mask clears it for a moment, so it is set to one that is safe for any file created meanwhile.
