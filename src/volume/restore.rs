@@ -164,6 +164,14 @@ fn restore_into(
         progress("restoring the zones");
         notes.extend(restore_zones(&volume, &zones, &repository)?);
     }
+    for zone in zones.iter().filter(|zone| zone.is_held_back && zone.header.inodes > 0) {
+        let name = zone.header.files.first().map(|(_, name)| name.as_slice()).unwrap_or_default();
+        notes.push(format!(
+            "zone {} is {} s older than that, because later backups could not get the content of another member",
+            Printable(name),
+            header.taken.sec - zone.header.taken.sec
+        ));
+    }
     drop(zones);
     if layout.zone_images().exists() {
         fs::remove_dir_all(layout.zone_images()).map_err(|error| Error::io("remove the zones' images", error))?;
@@ -182,6 +190,8 @@ fn restore_into(
 /// A zone of the backup.
 struct BackedUpZone {
     header: Header,
+    /// Whether the newest backup has left it at the state of an earlier one, whose header this is.
+    is_held_back: bool,
     metastore: RedbMetastore,
 }
 
@@ -211,8 +221,8 @@ fn missing_zones(volume: &Volume) -> nexus_kernel::Result<Vec<String>> {
             let path = mount.path.join(&b'/');
             let place = if *index == ZoneIndex(0) { format!(" at /{}", Printable(&path)) } else { String::new() };
             format!(
-                "the files of zone {}{place} are not restored, because the backup lacks them: join it again from another \
-                 member",
+                "the files of zone {}{place} are not restored, because the backup lacks them: join it again, if it has \
+                 another member",
                 printable(&mount.target.name)
             )
         }));
@@ -280,19 +290,23 @@ fn apply_chain(
             }
             let mut start = Vec::new();
             let id = read_header(&mut Recording { from: &mut backup, copy: &mut start })?.volume;
-            let metastore = match earlier.extract_if(.., |zone| zone.header.volume == id).next() {
-                Some(zone) => zone.metastore,
+            let (metastore, last) = match earlier.extract_if(.., |zone| zone.header.volume == id).next() {
+                Some(zone) => (zone.metastore, Some(zone.header)),
                 None => {
                     disk.create_dir_all(&layout.zone_images())?;
-                    open(&layout.zone_images().join(format!("{}-{number}.redb", id_text(&id))))?
+                    open(&layout.zone_images().join(format!("{}-{number}.redb", id_text(&id))))
+                        .map(|new| (new, None))?
                 }
             };
             let header = apply(&mut start.as_slice().chain(&mut backup), &metastore)?;
-            zones.push(BackedUpZone { header, metastore });
+            let is_held_back = header.taken == Timestamp::default();
+            let header = last.filter(|_| is_held_back).unwrap_or(header);
+            zones.push(BackedUpZone { header, is_held_back, metastore });
         }
     }
     database_hash.map_or(Ok(()), |hash| database::restore::verify(layout, hash))?;
-    let mut highest = 0;
+    // The store may still have unused blobs from after an earlier restore.
+    let mut highest = layout.restored_below().map_err(|error| nexus_kernel::Error::Corrupt(error.to_string()))?;
     for metastore in zones.iter().map(|zone| &zone.metastore).chain([&metastore]) {
         metastore.snapshot()?.scan(Table::Blob, &[], &[0xff; 9], &mut |key, _| {
             let (by, counter) = key.try_into().map_or((0, 0), |id| BlobId(u64::from_be_bytes(id)).origin());

@@ -71,7 +71,9 @@ fn fill(dir: &Path) -> Check {
 }
 
 fn is_as(expected: &tree::Tree, dir: &Path) -> Check {
-    let differences = tree::differences(expected, &tree::read(dir)?, |one, other| one.mtime == other.mtime);
+    // Mounting the new inner zone changes its directory.
+    let same_times = |one: &tree::Entry, other: &tree::Entry| one.mtime == other.mtime || one.first_name.is_empty();
+    let differences = tree::differences(expected, &tree::read(dir)?, same_times);
     ensure!(differences.is_empty(), "the restored zone differs: {differences:?}");
     Ok(())
 }
@@ -158,7 +160,9 @@ fn joined(lab: &Lab) -> Check {
     choose(&pair, &["--no"])?;
     let said = pair.restore()?;
     ensure!(said.contains("zone project at /project are not restored"), "{said}");
-    Ok(())
+    // The store has blobs of the first restore that no file uses, whose ids must not be given out again.
+    fs::write(pair.far.mount.point().join("later"), "new")?;
+    flush(&pair.far.mount).ok().map(drop)
 }
 
 fn out_of_reach(lab: &Lab) -> Check {
@@ -178,9 +182,12 @@ fn out_of_reach(lab: &Lab) -> Check {
     let flushed = flush(&pair.far.mount).run()?;
     ensure!(flushed.code != 0 && flushed.err.contains("zone project is left out for now"), "{flushed:?}");
 
+    let status = pair.far.mount.program().arg("status").arg(pair.far.mount.point()).run()?;
+    ensure!(status.out.contains("zone project is left out for now"), "{status:?}");
     pair.far.mount.program().arg("gc").arg(pair.far.mount.point()).run()?;
 
-    pair.restore()?;
+    let said = pair.restore()?;
+    ensure!(said.contains("s older than that"), "{said}");
     ensure!(
         fs::read(pair.far.mount.point().join("outside"))? == b"backed up",
         "the rest of the volume was held back too"

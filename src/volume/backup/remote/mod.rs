@@ -47,7 +47,7 @@ use crate::volume::engine::Engine;
 use crate::volume::service_stores::ServiceStores;
 
 /// The configuration files of the data directory that each backup includes.
-const FILES: [&str; 4] = ["FORMAT", "stores", "attachments.json", LOADED_SERVICES];
+const FILES: [&str; 5] = ["FORMAT", "stores", "attachments.json", "restored", LOADED_SERVICES];
 /// The list of loaded services, the only one of those files that is in a subdirectory.
 pub(crate) const LOADED_SERVICES: &str = "services/loaded";
 /// The maximum number of states that one backup tries. A state is discarded if it refers to content that was deleted
@@ -265,6 +265,9 @@ impl Backups {
                     self.content.release_retained(free);
                 }
                 if let Some(error) = left_out.or(held_back) {
+                    if self.failure.lock().replace(error.to_string()).is_none() {
+                        tracing::warn!("the backup is incomplete (retrying): {error}");
+                    }
                     return if occasion == Occasion::Regular { Err(error) } else { Ok(()) };
                 }
                 *self.failure.lock() = None;
