@@ -306,19 +306,20 @@ fn member_without_services(lab: &Lab) -> Check {
     let inbox = Dir(plain.root.path("zone/inbox"));
     inbox.create(&["earlier"])?;
     one.root.await_file("zone/inbox/earlier")?;
-    one.ok("trigger add inbox --on closed --path zone/inbox/* -- true")?;
+    one.ok("trigger add inbox --on closed --path zone/inbox/** -- true")?;
     let mut slow = File::create(inbox.path("slow"))?;
     slow.write_all(b"first half")?;
     inbox.sh("echo x > ../part; mv ../part moved; echo x > gone; rm gone; mkdir dir; cat old")?;
+    inbox.sh("mkdir ../batch; echo x > ../batch/inner; mv ../batch .")?;
     one.root.create(&["zone/inbox/own"])?;
-    fired(&one, "inbox", "moved own")?;
+    fired(&one, "inbox", "inner moved own")?;
 
     // What is pending survives a crash.
     one.kill()?;
     one.mount.start()?;
     one.root.await_file("zone/inbox/old")?;
     drop(slow);
-    fired(&one, "inbox", "moved own slow")?;
+    fired(&one, "inbox", "inner moved own slow")?;
     [plain, one].into_iter().try_for_each(Volume::finish)
 }
 

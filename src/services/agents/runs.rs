@@ -45,6 +45,9 @@ pub(super) struct Undoable {
     /// The directories that got no checkpoint, because their zone was offline.
     #[serde(default)]
     pub offline: Vec<FileKey>,
+    /// The directories of the attached buckets that the run could change.
+    #[serde(default)]
+    pub buckets: Vec<FileKey>,
 }
 
 /// A snapshot, and the first entry of its zone's journal that may be newer.
@@ -78,7 +81,7 @@ impl Undoable {
     /// Stores the run, or removes it if nothing is left to undo.
     pub fn save(&self, sql: &mut Sql<'_>, agent: &str) -> Result<()> {
         let hold = format!("run:{agent}:{}", self.id);
-        if self.checkpoints.is_empty() && self.offline.is_empty() {
+        if self.checkpoints.is_empty() && self.offline.is_empty() && self.buckets.is_empty() {
             sql.delete("runs", column("agent").eq(agent).and(column("id").eq(self.id)))?;
             return event_log::release(sql, &hold);
         }
@@ -119,6 +122,7 @@ impl Agents {
             after_event,
             checkpoints: Vec::new(),
             offline: Vec::new(),
+            buckets: if run.branch.is_none() { self.writable_buckets(limits) } else { Vec::new() },
         };
         let prepared = match (run.branch, dirs.first()) {
             (None, _) => dirs.iter().try_for_each(|dir| {
@@ -235,6 +239,14 @@ impl Agents {
         let mut paths = Vec::from_iter(common.into_values());
         paths.sort();
         paths.iter().map(|path| Ok(self.tree.resolve(path)?.node)).collect()
+    }
+
+    fn writable_buckets(&self, limits: &Limits) -> Vec<FileKey> {
+        let writable = limits.anchors.iter().filter(|anchor| anchor.is_writable);
+        let tops: Vec<_> = writable.filter_map(|anchor| self.anchor_path(anchor)).collect();
+        let is_below =
+            |dir: &FileId| self.tree.path(*dir).is_ok_and(|path| tops.iter().any(|top| path.starts_with(top)));
+        self.host.writable_buckets().into_iter().filter(is_below).filter_map(|dir| self.tree.key(dir).ok()).collect()
     }
 
     pub(super) fn writes_only_in(&self, limits: &Limits, zone: ZoneIndex) -> bool {

@@ -47,7 +47,9 @@ impl Agents {
             return Err(store::unknown(name));
         }
         runs.truncate(if options.last { 1 } else { usize::MAX });
-        let dirs = runs.iter().flat_map(|run| run.checkpoints.iter().map(|one| &one.dir).chain(&run.offline));
+        let dirs = runs
+            .iter()
+            .flat_map(|run| run.checkpoints.iter().map(|one| &one.dir).chain(&run.offline).chain(&run.buckets));
         dirs.flat_map(|dir| self.tree.candidates(dir)).try_for_each(authorize)?;
         let principal = Principal::Agent(name.to_owned());
         let in_volume = |paths: &[RawPath]| paths.iter().map(|path| mounts.to_volume(&path.0)).collect();
@@ -81,6 +83,12 @@ impl Agents {
                 undo.note(format!(
                     "what agent {name} changed in {} is not undone, because that zone was offline when its run began: \
                      `nexus-fuse log` lists it",
+                    mounts.text(&path)
+                ));
+            }
+            for path in run.buckets.iter().filter_map(|dir| self.path_of(dir)) {
+                undo.note(format!(
+                    "anything that agent {name} changed in the bucket at {} stays: `nexus-fuse log` lists it",
                     mounts.text(&path)
                 ));
             }

@@ -204,6 +204,9 @@ def zone_below():
 def bucket_below():
     volume, directory = mounted()
     with_bucket(directory / "bucket")
+    nexus("run", "--agent", "uploader", "--write", directory, "--", "touch", directory / "bucket/object")
+    undone = command("--mount", volume.data, "undo", "--agent", "uploader")
+    assert "in the bucket at" in undone.stdout + undone.stderr, undone
     try_all(volume, directory)
 
 

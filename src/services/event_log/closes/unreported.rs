@@ -4,6 +4,7 @@
 //! of each replicated zone, and adds the event for a file that was changed, is open nowhere, and still has none.
 
 use std::collections::HashMap;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use nexus_kernel::command::ReadSet;
@@ -47,6 +48,8 @@ struct Pending {
     /// The numbers of its first and last entries in the journal.
     first: u64,
     last: u64,
+    /// Its path in the zone at the last entry, unless it was found open afterwards.
+    closed_at: Option<Vec<u8>>,
     /// Since when it has been found closed on all members.
     closed_since: Option<Instant>,
 }
@@ -138,6 +141,7 @@ impl Unreported {
                     return false;
                 };
                 let is_closed = !open.contains(ino) && !log.closes.unclosed.has(FileId::new(index, *ino));
+                file.closed_at.take_if(|_| !is_closed);
                 file.closed_since = is_closed.then(|| file.closed_since.unwrap_or_else(Instant::now));
                 file.closed_since.is_some_and(|since| since.elapsed() >= grace)
             });
@@ -153,9 +157,7 @@ impl Unreported {
             for (ino, file) in batch {
                 let is_unchanged =
                     |position: &Position| position.files.get(ino).is_some_and(|now| now.last == file.last);
-                if self.0.lock().get(&id).is_some_and(is_unchanged)
-                    && !record(log, FileId::new(index, *ino), &file.mark)?
-                {
+                if self.0.lock().get(&id).is_some_and(is_unchanged) && !record(log, FileId::new(index, *ino), file)? {
                     self.0.lock().entry(id).or_default().files.remove(ino);
                 }
             }
@@ -176,9 +178,9 @@ impl Position {
             self.files.remove(&entry.ino);
         } else if is_change {
             let mark = Mark { author: entry.author, is_written };
-            let new = Pending { mark: mark.clone(), first: number, last: number, closed_since: None };
+            let new = Pending { mark: mark.clone(), first: number, last: number, closed_at: None, closed_since: None };
             let file = self.files.entry(entry.ino).or_insert(new);
-            (file.last, file.closed_since) = (number, None);
+            (file.last, file.closed_since, file.closed_at) = (number, None, entry.target.or(Some(entry.path)));
             // A rename does not take the file from its writer.
             if is_written {
                 file.mark = mark;
@@ -211,14 +213,19 @@ fn take_lease(log: &AuditLog, zone: &dyn Zone) -> Result<bool> {
 }
 
 /// Adds the event, or returns `false` if this is no regular file with a name.
-fn record(log: &AuditLog, file: FileId, mark: &Mark) -> Result<bool> {
+fn record(log: &AuditLog, file: FileId, Pending { mark, closed_at, .. }: &Pending) -> Result<bool> {
     let (tree, zone) = (&log.tree, log.tree.zone(file.zone())?);
     if zone.inode(file.ino())?.is_none_or(|inode| inode.kind != FileKind::Regular || inode.nlink == 0) {
         return Ok(false);
     }
     let (top, mut is_named) = (tree.path(FileId::new(file.zone(), Ino::ROOT))?, false);
-    for link in tree.links(file, mark.is_written)?.into_iter().take(BATCH) {
+    let links = tree.links(file, mark.is_written)?;
+    let is_watched = |path: &Path| log.closes.urgent.read().iter().any(|matcher| matcher.matches(path));
+    // If its directory has since been moved to where a trigger watches, that move has fired for it.
+    let earlier = closed_at.as_ref().map(|path| join(&top, path)).filter(|path| links.len() == 1 && !is_watched(path));
+    for link in links.into_iter().take(BATCH) {
         let Ok(path) = tree.path(link.dir).map(|dir| join(&dir, &link.name)) else { continue };
+        let path = earlier.clone().filter(|_| is_watched(&path)).unwrap_or(path);
         if let Ok(in_zone) = path.strip_prefix(&top) {
             note_close(&*zone, file.ino(), in_zone, mark)?;
             is_named = true;
