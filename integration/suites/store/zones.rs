@@ -124,7 +124,7 @@ fn shared(lab: &Lab) -> Check {
     third.kill()?;
     pair.restore()?;
     is_as(&expected, &here)?;
-    pair.far.mount.stop()?;
+    pair.far.mount.kill()?;
     pair.far.mount.fsck()
 }
 

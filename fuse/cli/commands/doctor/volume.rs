@@ -232,7 +232,7 @@ mod tests {
     #[test]
     fn a_missing_or_delayed_backup_is_a_warning_and_an_old_one_a_note() {
         let level = |age_sec, late: Option<&str>| {
-            backup(Some(&BackupStatus { age_sec, late_store: late.map(str::to_owned) })).level
+            backup(Some(&BackupStatus { age_sec, late_store: late.map(str::to_owned), ..Default::default() })).level
         };
         assert_eq!([level(Some(60), None), level(Some(OLD_BACKUP_SEC), None)], [Level::Ok, Level::Note]);
         assert_eq!([level(None, None), level(Some(60), Some("cold"))], [Level::Warning; 2]);

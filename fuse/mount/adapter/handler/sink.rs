@@ -172,7 +172,7 @@ impl FuseHandler {
                 continue;
             }
             let Some(dir) = self.known(*dir) else { continue };
-            outdated.push(Outdated::Name(dir, name.clone(), expire_only || self.is_linked_directory(*previous)));
+            outdated.push(Outdated::Name(dir, name.clone(), expire_only || self.may_lead_to_directory(*previous)));
             dirs.insert(dir);
         }
         outdated.extend(dirs.into_iter().map(Outdated::Pages));
@@ -213,9 +213,10 @@ impl FuseHandler {
         self.helper_factory.get().map(|start| start())
     }
 
-    /// Whether a file that has lost a name is a directory that was moved, and that Linux holds. Programs may be working in it.
-    fn is_linked_directory(&self, file: Option<FileId>) -> bool {
-        self.is_moved_directory(file.filter(|file| self.known(*file).is_some()))
+    /// Whether Linux may know a directory that still exists by a name that referred to `previous`. Programs may be working
+    /// in it. A name that was absent can be one that such a directory had earlier.
+    fn may_lead_to_directory(&self, previous: Option<FileId>) -> bool {
+        previous.is_none() || self.is_moved_directory(previous.filter(|file| self.known(*file).is_some()))
     }
 
     pub(super) fn is_moved_directory(&self, file: Option<FileId>) -> bool {
@@ -268,7 +269,7 @@ impl FuseHandler {
             }
             Invalidation::Entry { name, .. } => {
                 if self.lookups.has(node) {
-                    blocking.entry(node, name, self.is_linked_directory(previous));
+                    blocking.entry(node, name, self.may_lead_to_directory(previous));
                 }
                 self.detached_directory(file, name).into_iter().for_each(|path| blocking.look_up(&[path]));
             }

@@ -5,7 +5,17 @@ import os
 import subprocess
 from pathlib import Path
 
-from daemon import ADDRESSES, CLEANUP, HERE, Volume, command, nexus, run_case, spawn, until
+from daemon import (
+    ADDRESSES,
+    CLEANUP,
+    HERE,
+    Volume,
+    command,
+    nexus,
+    run_case,
+    spawn,
+    until,
+)
 
 BUCKET_FLAGS = ["--endpoint", os.environ["ENDPOINT"], "--region", "us-east-1"]
 
@@ -186,7 +196,7 @@ def offline():
 
 
 def in_bucket():
-    volume, directory = mounted()
+    volume, _ = mounted()
     with_bucket(volume.point / "bucket")
     (volume.point / "bucket/dir").mkdir()
     try_all(volume, volume.point / "bucket/dir")

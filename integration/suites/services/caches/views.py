@@ -122,6 +122,14 @@ def a_cached_view_shows_each_change_at_once():
     check((app / "dir").mkdir)
     check(lambda: (nexus("share", app / "dir"), (app / "dir/a").write_text("in the zone")))
 
+    # A working directory stays valid when it is moved away and back.
+    (app / "here").mkdir()
+    os.chdir(app / "here")
+    (view / "here").rename(view / "there")
+    (view / "there").rename(view / "here")
+    assert os.getcwd() == str(app / "here")
+    os.chdir(HERE)
+
     # A file that is being replaced can always be opened.
     replacer = threading.Thread(target=lambda: [replace() for _ in range(300)])
     replace()
