@@ -38,7 +38,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     // The FUSE protocol and its transports know nothing of Nexus.
     ("nexus-fuse-transport", &[]),
     ("nexus-sandbox", &[]),
-    ("nexus-control", &["nexus", "nexus-errors", "nexus-kernel", "nexus-remote", "nexus-services"]),
+    ("nexus-control", &["nexus", "nexus-archive", "nexus-errors", "nexus-kernel", "nexus-remote", "nexus-services"]),
     ("nexus-archive", &["nexus", "nexus-errors", "nexus-kernel"]),
     ("nexus-dashboard", &["nexus", "nexus-control", "nexus-errors", "nexus-kernel", "nexus-net", "nexus-services"]),
     // The server must not need FUSE.
@@ -46,6 +46,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
         "nexus-server",
         &[
             "nexus",
+            "nexus-archive",
             "nexus-control",
             "nexus-dashboard",
             "nexus-errors",
@@ -104,8 +105,8 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "nexus-services",
         ],
     ),
-    // These use the daemon only through its command line and its mounts.
-    ("nexus-integration", &["nexus-harness"]),
+    // These use the daemon only through its command line and its mounts. The suites also read the table of combinations.
+    ("nexus-integration", &["nexus-errors", "nexus-harness"]),
     ("nexus-harness", &[]),
     ("nexus-s3-server", &[]),
     // The benchmark's no-op file system uses the same transports, and its database servers are those of the tests.
