@@ -91,7 +91,7 @@ impl BucketFs {
         saved: &SavedBucket,
     ) -> io::Result<BucketFs> {
         let mut state = State::new(bucket, config, prefetcher);
-        if let Err(error) = state.restore(saved) {
+        if let Err(error) = saved.restore(&mut state) {
             let error = context(format!("cannot open the content in {}", printable(&state.config.staging_dir)))(error);
             // Dropping staged content would delete it, and another process may still take over.
             std::mem::forget(state);
@@ -104,7 +104,7 @@ impl BucketFs {
 
     /// Returns what [`BucketFs::resume`] needs. No call may be in flight.
     pub fn save(&self) -> SavedBucket {
-        self.state.save(self.locks.save())
+        SavedBucket::of(&self.state, self.locks.save())
     }
 
     fn with_retries(self) -> io::Result<BucketFs> {

@@ -53,11 +53,11 @@ struct SavedHandle {
     writer: Option<Writer>,
 }
 
-impl State {
-    pub(crate) fn save(&self, locks: SavedLocks) -> SavedBucket {
+impl SavedBucket {
+    pub(crate) fn of(state: &State, locks: SavedLocks) -> Self {
         // Cloned first, because staged content is locked before the inode table.
         let (inodes, next_inode) = {
-            let table = self.inodes.lock();
+            let table = state.inodes.lock();
             (table.all(), table.next_number())
         };
         let inode = |(id, inode): (u64, BucketInode)| SavedInode {
@@ -78,32 +78,32 @@ impl State {
             writes: open.writes,
             writer: open.writer.get().cloned(),
         };
-        SavedBucket {
+        Self {
             inodes: inodes.into_iter().map(inode).collect(),
             next_inode,
-            handles: self.opens.lock().iter().map(handle).collect(),
-            listings: self.listings.lock().iter().map(|(handle, listing)| (*handle, listing.lock().clone())).collect(),
-            next_handle: self.next_number(),
-            remembered_dirs: self.remembered_dirs.lock().iter().cloned().collect(),
-            began: self.began,
+            handles: state.opens.lock().iter().map(handle).collect(),
+            listings: state.listings.lock().iter().map(|(handle, listing)| (*handle, listing.lock().clone())).collect(),
+            next_handle: state.next_number(),
+            remembered_dirs: state.remembered_dirs.lock().iter().cloned().collect(),
+            began: state.began,
             locks,
         }
     }
 
     /// Fills a new state. Names and attributes are fetched again when they are next used.
-    pub(crate) fn restore(&mut self, saved: &SavedBucket) -> io::Result<()> {
-        self.began = saved.began;
-        self.next.store(saved.next_handle, Ordering::Relaxed);
-        self.remembered_dirs.get_mut().extend(saved.remembered_dirs.iter().cloned());
-        let listings = saved.listings.iter().map(|(handle, listing)| (*handle, Arc::new(Mutex::new(listing.clone()))));
-        self.listings.get_mut().extend(listings);
-        let table = self.inodes.get_mut();
-        for old in &saved.inodes {
-            let staged = old.content.as_ref().map(|content| Staged::restore(&self.config.staging_dir, content));
+    pub(crate) fn restore(&self, state: &mut State) -> io::Result<()> {
+        state.began = self.began;
+        state.next.store(self.next_handle, Ordering::Relaxed);
+        state.remembered_dirs.get_mut().extend(self.remembered_dirs.iter().cloned());
+        let listings = self.listings.iter().map(|(handle, listing)| (*handle, Arc::new(Mutex::new(listing.clone()))));
+        state.listings.get_mut().extend(listings);
+        let table = state.inodes.get_mut();
+        for old in &self.inodes {
+            let staged = old.content.as_ref().map(|content| Staged::restore(&state.config.staging_dir, content));
             let staged = staged.transpose()?.flatten();
             // A retry may have uploaded it since, and deleted its content.
             let is_kept = old.is_kept && staged.is_some();
-            self.kept.get_mut().extend(is_kept.then_some(old.id));
+            state.kept.get_mut().extend(is_kept.then_some(old.id));
             let inode = BucketInode {
                 staged: staged.map(|staged| Arc::new(Mutex::new(staged))),
                 is_kept,
@@ -114,15 +114,15 @@ impl State {
                 lookups: old.lookups,
                 ..BucketInode::new(&old.key, old.found.clone(), None::<Instant>)
             };
-            table.insert(old.id, inode, saved.next_inode);
+            table.insert(old.id, inode, self.next_inode);
         }
-        for SavedHandle { handle, inode, object, writes, writer } in &saved.handles {
+        for SavedHandle { handle, inode, object, writes, writer } in &self.handles {
             let Some(entry) = table.get_mut(*inode) else { continue };
             entry.opens += 1;
             entry.writers += u32::from(*writes);
             let open = OpenFile::new(*inode, object.clone(), *writes);
             writer.iter().for_each(|writer| _ = open.writer.set(writer.clone()));
-            self.opens.get_mut().insert(*handle, Arc::new(open));
+            state.opens.get_mut().insert(*handle, Arc::new(open));
         }
         Ok(())
     }
