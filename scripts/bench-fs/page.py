@@ -140,13 +140,15 @@ SECTIONS = {
             *(f"{name}=loopback, {name}" for name in ("sequential write+fsync", "sequential read cold")),
         ]),
     ]),
-    "production": Section("--production --groups files --runs 2", [
+    "production": Section("--production overhead,zones --groups files --runs 2", [
         Table("Time relative to a plain mount", [
             Column("Scraped every second", "metrics/plain", "overhead: {}"),
             Column("Under a quota", "quota/plain", "overhead: {}"),
         ], CHANGES),
-        Table("Time relative to tar", [Column("On a mounted volume", "nexus-fuse/tar")], ["import", "export"]),
         Table("Load", [Column("Daemon's memory", "fact")], ["empty zones=memory with empty zones"]),
+    ]),
+    "archives": Section("--production archives --runs 3", [
+        Table("Time relative to tar", [Column("On a mounted volume", "nexus-fuse/tar")], ["import", "export"]),
     ]),
     "clients": Section("--remote visibility,crowd --runs 1", [
         Table("From a close to a stat on another client", [
