@@ -20,7 +20,7 @@ pub struct Watches {
 }
 
 impl Watches {
-    pub fn new((major, minor): (u32, u32)) -> Watches {
+    pub fn new(major: u32, minor: u32) -> Watches {
         Watches {
             device: format!("sdev:{:x}", major << 20 | minor),
             instances: Vec::new(),
@@ -76,6 +76,6 @@ mod tests {
     #[test]
     fn only_watches_of_the_device_count() {
         let info = "pos:\t0\nino:\t1057\ninotify wd:2 ino:1f sdev:2d mask:3ce\ninotify wd:1 ino:7 sdev:800001 mask:2\n";
-        assert_eq!(parse(info, &Watches::new((0, 45)).device), [31]);
+        assert_eq!(parse(info, &Watches::new(0, 45).device), [31]);
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use super::handler::HeldEvents;
 use super::view::NAME_TTL;
 use super::{FuseHandler, Outdated, PatchChanges};
 use nexus_server::gate;
@@ -25,6 +26,7 @@ pub(super) type Progress = mpsc::Receiver<()>;
 /// Runs `commit`, which applies a patch to a local zone or a branch and reports its changes on this thread. Returns once
 /// Linux has dropped what the connections of `handlers` had cached of them.
 pub(crate) fn apply_local<T>(handlers: &[Arc<FuseHandler>], commit: impl FnOnce() -> T) -> T {
+    let _held: Vec<_> = handlers.iter().map(HeldEvents::new).collect();
     handlers.iter().for_each(|handler| handler.begin_patch());
     let result = commit();
     let start = |handler: &Arc<FuseHandler>| {

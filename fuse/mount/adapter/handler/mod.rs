@@ -47,7 +47,7 @@ pub(crate) use saved::SavedHandler;
 pub use sink::BlockingInvalidator;
 use sink::{HelperFactory, ZoneSink};
 use watchers::Watchers;
-pub(crate) use watchers::{WAKE_TIME, wake_watchers};
+pub(crate) use watchers::{HeldEvents, WAKE_TIME, wake_watchers};
 use writeback_cache::WritebackCache;
 
 /// The options of a mount that concern its handler.

@@ -366,10 +366,11 @@ impl InvalidationSink for ZoneSink {
 
     fn invalidate(&self, change: &Invalidation<'_>) {
         self.with(|handler| {
-            watchers::local_change(handler, change);
             if !handler.patches.record(change) {
                 handler.invalidate_local(change);
             }
+            // Only now can the helper's touch find a new name.
+            watchers::local_change(handler, change);
         });
     }
 }

@@ -50,6 +50,26 @@ struct Pending {
     /// Names that were added, replaced or removed.
     names: HashSet<Link>,
     has_thread: bool,
+    /// The merges, restores and undos whose changes Linux may still have cached the old names of.
+    patches: usize,
+}
+
+/// Holds a mount's events back. A touch that finds a cached absence of the name would report nothing.
+pub(crate) struct HeldEvents(Arc<FuseHandler>);
+
+impl HeldEvents {
+    pub fn new(handler: &Arc<FuseHandler>) -> HeldEvents {
+        handler.watchers.get().inspect(|watchers| watchers.pending.lock().patches += 1);
+        HeldEvents(handler.clone())
+    }
+}
+
+impl Drop for HeldEvents {
+    fn drop(&mut self) {
+        if let Some(mut pending) = self.0.watchers.get().map(|watchers| watchers.pending.lock()) {
+            pending.patches = pending.patches.saturating_sub(1);
+        }
+    }
 }
 
 /// Starts waking the watchers of the owner's mount with this device number.
@@ -90,7 +110,7 @@ fn record(handler: &FuseHandler, add: impl FnOnce(&mut Pending)) {
     let mut pending = watchers.pending.lock();
     add(&mut pending);
     if !pending.has_thread {
-        let (this, watches) = (handler.this.clone(), Watches::new(watchers.device));
+        let (this, watches) = (handler.this.clone(), Watches::new(watchers.device.0, watchers.device.1));
         pending.has_thread =
             std::thread::Builder::new().name("watchers".into()).spawn(move || run(&this, watches)).is_ok();
     }
@@ -122,6 +142,9 @@ fn run(this: &Weak<FuseHandler>, mut watches: Watches) {
 fn take_batch(handler: &FuseHandler, watchers: &Watchers, watched: &HashSet<u64>) -> Vec<PathBuf> {
     let (files, names) = {
         let mut pending = watchers.pending.lock();
+        if pending.patches > 0 {
+            return Vec::new();
+        }
         (std::mem::take(&mut pending.files), std::mem::take(&mut pending.names))
     };
     if watched.is_empty() {
