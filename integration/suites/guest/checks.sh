@@ -53,6 +53,63 @@ kernel() {
     nexus-fuse umount /mnt/first
 }
 
+# usage: hits LIMIT ARGUMENT...     `run` fails, and names the limit.
+hits() {
+    local limit=$1 status=0
+    shift
+    timeout -s KILL 300 nexus-fuse run --project "$PWD" "$@" 2>../stderr || status=$?
+    cat ../stderr
+    [ "$status" != 0 ]
+    grep -q "hit the $limit limit" ../stderr
+}
+
+# The limits hold for the current user, wherever in the cgroup tree this runs.
+check_limits() {
+    cd "$(mktemp -d -p /var/tmp)"
+    mkdir project
+    cd project
+    nexus-fuse run --project "$PWD" --memory 64M --pids 10 -- cat /proc/self/cgroup 2>&1 | tee ../output
+    grep -Eq "$1" ../output
+    grep 'hit the' ../output && false
+    hits memory --memory 64M -- dd if=/dev/zero of=/dev/null bs=200M count=1
+    hits memory --memory 64M -- dd if=/dev/zero of=/tmp/file bs=1M count=200
+    # shellcheck disable=SC2016
+    hits process --pids 10 -- sh -c 'for _ in $(seq 30); do sleep 60 & done'
+    # Not every systemd delegates the cpu controller to users.
+    if nexus-fuse run --project "$PWD" --cpus 0.2 -- sh -c 'timeout 3 sh -c "while :; do :; done"; true' 2>../stderr; then
+        grep 'hit the processor limit' ../stderr
+    else
+        grep -e '--cpus cannot be enforced: .* has no cpu controller' ../stderr
+        [ "$UID" != 0 ]
+    fi
+}
+
+# Limits in cgroup v2: in a scope of the system, in a delegated subtree, and in a scope of a user who has logged in.
+limits() {
+    local script
+    script=$(mktemp -p /var/tmp)
+    { declare -f hits check_limits; echo 'set -euxo pipefail; check_limits "$@"'; } >"$script"
+    chmod a+r "$script"
+    bash "$script" '^0::/system.slice/nexus-run-.*scope/nexus-run-'
+
+    # shellcheck disable=SC2016
+    systemd-run --scope --unit delegated --property Delegate=yes bash -ec \
+        'cd /sys/fs/cgroup/system.slice/delegated.scope; mkdir main; echo $$ >main/cgroup.procs; exec bash "$@"' \
+        - "$script" '/delegated.scope/nexus-run-'
+
+    # The disk lacks the package dbus-user-session, which consists of these two units.
+    printf '[Socket]\nListenStream=%%t/bus\n' >/etc/systemd/user/dbus.socket
+    printf '[Unit]\nRequires=dbus.socket\n[Service]\nExecStart=%s\n' \
+        'dbus-daemon --session --address=systemd: --nofork --nopidfile --systemd-activation' >/etc/systemd/user/dbus.service
+    systemctl --global add-wants sockets.target dbus.socket
+    useradd --create-home --shell /bin/bash limited
+    runuser --login limited --command "bash $script '/user@.*/nexus-run-.*scope/nexus-run-'"
+
+    # systemd removes a scope shortly after its last process has ended.
+    # shellcheck disable=SC2016
+    timeout 60 sh -c 'while [ -n "$(find /sys/fs/cgroup -name "nexus-run-*")" ]; do sleep 1; done'
+}
+
 tour() {
     mkdir -p /srv/tour /usr/share/doc/data
     echo text >/usr/share/doc/data/file
