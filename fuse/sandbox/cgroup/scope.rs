@@ -1,7 +1,7 @@
 //! Asks systemd for a transient scope whose subtree is delegated to the caller.
 //!
-//! systemd removes a scope as soon as it is empty, and with it the counters that tell why the command ended. So an idle
-//! `cat`, the keeper, stays in the scope, outside the limits. It reads a pipe from the caller, and ends with the caller.
+//! systemd removes a scope as soon as it is empty, and with it the counters that tell why the command ended. So an
+//! idle `cat`, the keeper, stays in the scope, outside the limits. It reads a pipe from the caller, and ends with it.
 
 use std::io;
 use std::os::unix::process::CommandExt;
