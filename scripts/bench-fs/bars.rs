@@ -15,6 +15,12 @@ pub enum Limit {
     Millis(f64),
     /// At least this many operations per second.
     Rate(f64),
+    /// At least this many megabytes (10^6 bytes) per second.
+    Bandwidth(f64),
+    /// At most this many milliseconds more than the local file system's time.
+    AddedMillis(f64),
+    /// At least one of two limits.
+    Either(&'static Limit, &'static Limit),
 }
 
 /// The limits of one row.
@@ -38,7 +44,7 @@ const fn row(row: &'static str, limits: &'static [Limit]) -> Bar {
     Bar { row, limits }
 }
 
-use Limit::{BelowLocal, Floor, Local, Millis, Rate};
+use Limit::{AddedMillis, Bandwidth, BelowLocal, Either, Floor, Local, Millis, Rate};
 
 /// All bars of the table.
 pub const BARS: &[Bar] = &[
@@ -117,6 +123,19 @@ pub const BARS: &[Bar] = &[
     // "As fast", with an allowance for noise.
     row("take and run a job", &[Local(1.1)]),
     row("resolve 1,000 files", &[Millis(300.0)]),
+    // The first two are compared with a small directory: "the same", with an allowance for noise.
+    row("tracked: run -- true", &[Millis(100.0), Local(1.25)]),
+    row("tracked: run -- true, starting the daemon", &[Millis(400.0), Local(1.25)]),
+    row("tracked: run -- true, a user's first", &[Millis(400.0)]),
+    row("tracked: exec -- true", &[Millis(20.0)]),
+    row("tracked: git status, warm", &[Local(1.5)]),
+    row("tracked: cargo build", &[Local(1.1)]),
+    row("tracked: npm ci, against fuse-overlayfs", &[Local(1.2)]),
+    row("tracked: rm -rf node_modules, against bindfs", &[Local(2.0)]),
+    // Compared with a run that has no network rules.
+    row("network: run -- true", &[AddedMillis(15.0)]),
+    row("network: connection", &[AddedMillis(1.0)]),
+    row("network: download", &[Either(&Bandwidth(300.0), &Local(2.0))]),
     row("loopback:", &[Local(3.0)]),
     row("change visible, loopback: median", &[Millis(5.0)]),
     row("change visible, 10 ms: median", &[Millis(15.0)]),
@@ -137,10 +156,15 @@ impl Limit {
             Limit::Floor(max) => format!("≤{max:.2} floor"),
             Limit::Millis(max) => format!("≤{max:.0} ms"),
             Limit::Rate(min) => format!("≥{min:.0}/s"),
+            Limit::Bandwidth(min) => format!("≥{min:.0} MB/s"),
+            Limit::AddedMillis(max) => format!("≤{local} + {max:.0} ms"),
+            Limit::Either(first, second) => format!("{} or {}", first.show(local), second.show(local)),
         }
     }
 
     /// Whether `own_s` is within the limit, or `None` if its baseline was not measured.
+    ///
+    /// In a row that shows a rate, times are those of one operation or one byte.
     pub fn holds(self, own_s: f64, local_s: Option<f64>, floor_s: Option<f64>) -> Option<bool> {
         match self {
             Limit::Local(max) => local_s.map(|local| own_s <= local * max),
@@ -148,6 +172,13 @@ impl Limit {
             Limit::Floor(max) => floor_s.map(|floor| own_s <= floor * max),
             Limit::Millis(max) => Some(own_s * 1000.0 <= max),
             Limit::Rate(min) => Some(own_s * min <= 1.0),
+            Limit::Bandwidth(min) => Some(own_s * min * 1e6 <= 1.0),
+            Limit::AddedMillis(max) => local_s.map(|local| (own_s - local) * 1000.0 <= max),
+            Limit::Either(first, second) => match [first, second].map(|limit| limit.holds(own_s, local_s, floor_s)) {
+                [Some(true), _] | [_, Some(true)] => Some(true),
+                [Some(false), Some(false)] => Some(false),
+                _ => None,
+            },
         }
     }
 }
@@ -188,6 +219,21 @@ mod tests {
         assert_eq!(Limit::BelowLocal.holds(0.99, Some(1.0), None), Some(true));
         assert_eq!(Limit::Millis(50.0).holds(0.05, None, None), Some(true));
         assert_eq!([0.001, 0.002].map(|each| Limit::Rate(800.0).holds(each, None, None)), [Some(true), Some(false)]);
+    }
+
+    #[test]
+    fn added_time_is_the_difference_from_the_baseline() {
+        assert_eq!([0.054, 0.056].map(|own| AddedMillis(15.0).holds(own, Some(0.04), None)), [Some(true), Some(false)]);
+    }
+
+    #[test]
+    fn either_of_two_limits_is_enough() {
+        let limit = Either(&Bandwidth(300.0), &Local(2.0));
+        let holds = |own: f64, direct: Option<f64>| limit.holds(1e-6 / own, direct.map(|rate| 1e-6 / rate), None);
+        assert_eq!(holds(310.0, Some(5000.0)), Some(true));
+        assert_eq!(holds(290.0, Some(500.0)), Some(true));
+        assert_eq!(holds(290.0, Some(600.0)), Some(false));
+        assert_eq!(holds(290.0, None), None);
     }
 
     #[test]

@@ -58,6 +58,7 @@ LOCAL_COLUMNS = [
 ]
 CHANGES = ["create, 1 process", "rename, 1 process", "unlink, 1 process", "create, 4 processes", "unlink, 4 processes"]
 PEAK_MEMORY = [Column("Daemon's peak memory", "peak")]
+ALLOW_FLAGS = ("allow-host", "allow-local")
 
 SECTIONS = {
     "large-changes": Section("--snapshots large --runs 1", [
@@ -128,6 +129,23 @@ SECTIONS = {
             "git status, warm", "grep -r, warm", "rg, warm", "create", "untar", "cp -r", "npm ci", "python -m venv",
             "cargo build",
         ]),
+    ]),
+    "tracked": Section("--tracked --runs 3", [
+        Table("Whole command", [Column(files, files, "tracked: {}") for files in ("100 files", "500,000 files")], [
+            "run -- true", "run -- true, starting the daemon", "run -- true, a user's first", "exec -- true",
+        ]),
+        Table("Workload", [
+            Column(name, name, "tracked: {}")
+            for name in ("run", "ext4", "run/ext4", "run/fuse-overlayfs", "run/bindfs")
+        ], ["git status, warm", "cargo build", "npm ci", "rm -rf node_modules"]),
+        Table("Time", [
+            Column("Open network", "open", "network: {}"),
+            *(Column(f"Added by --{flag}", "fact", f"added by {flag} to {{}}") for flag in ("no-network", *ALLOW_FLAGS)),
+        ], ["run -- true", "connection"]),
+        Table("Bandwidth", [
+            Column("Open network", "open", "network: {}"),
+            *(Column(f"With --{flag}", flag, "network: {}") for flag in ALLOW_FLAGS),
+        ], ["download"]),
     ]),
     "remote": Section("--remote loopback --runs 2", [
         Table("Workload", [

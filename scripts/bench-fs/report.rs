@@ -186,7 +186,7 @@ impl Report {
     }
 
     pub(crate) fn met(&self, row: &Row, subject: usize) -> Option<bool> {
-        let count = if let Unit::Operations(count) = row.unit { count as f64 } else { 1.0 };
+        let count = if let Unit::Operations(count) | Unit::Bytes(count) = row.unit { count as f64 } else { 1.0 };
         let median = |subject: Option<usize>| Some(row.median_s(subject?)? / count);
         bar(&row.name)?.met(median(Some(subject))?, median(self.local()), median(self.floor_of(subject)))
     }

@@ -11,6 +11,7 @@ mod scenario;
 mod services;
 mod snapshots;
 mod subject;
+mod tracked;
 mod worker;
 mod workloads;
 
@@ -26,6 +27,7 @@ use crate::interrupt::Interrupt;
 use crate::scenario::Outcome;
 use crate::subject::transport::{Switch, Wanted};
 use crate::subject::wait_until_idle;
+use crate::tracked::download::Download;
 use crate::worker::Work;
 use crate::workloads::programs::Inputs;
 use crate::workloads::{Bench, Group, Sizes};
@@ -45,13 +47,16 @@ enum Action {
     /// One worker process; started by `run`.
     #[command(hide = true)]
     Work(Work),
+    /// The client that `run --tracked` starts in a sandbox.
+    #[command(hide = true)]
+    Download(Download),
 }
 
 const HELP: &str = "\
 Examples:
   scripts/bench                                  nexus, the floor (a minimal FUSE file system) and ext4; an hour
   scripts/bench --quick --groups files,sync      a smoke test; its numbers are meaningless
-  scripts/bench --page [SECTION...]              rewrite the tables of docs/performance.md; twelve minutes
+  scripts/bench --page [SECTION...]              rewrite the tables of docs/performance.md; a quarter of an hour
   scripts/bench --peers                          also bindfs and JuiceFS
   scripts/bench --store s3 --peers               content in S3, against JuiceFS, s3fs and rclone
   scripts/bench --cluster --peers                three daemons, against GlusterFS and MooseFS
@@ -60,6 +65,7 @@ Examples:
   scripts/bench --snapshots --peers              snapshots and branches, against cp, git, JuiceFS and btrfs
   scripts/bench --snapshots overhead --baseline OLD/nexus-fuse
   scripts/bench --services                       views, the audit log, revocations, `run`, hooks and jobs
+  scripts/bench --tracked                        `run` in a directory of the host, and its network rules
   scripts/bench --remote                         remote mounts, against a local view, sshfs and JuiceFS
   scripts/bench --production                     the cost of metrics, quotas and zones; import against untar
   scripts/bench --no-build --only floor,ext4     skip the build, and measure only these two
@@ -125,6 +131,9 @@ struct Run {
     /// Measure metrics, quotas, archives and the memory of zones: these parts, or all if none is named.
     #[arg(long, value_enum, value_name = "PARTS", value_delimiter = ',', num_args = 0.., conflicts_with_all = ["store", "cluster", "snapshots", "services", "remote", "peers"])]
     production: Option<Vec<production::Part>>,
+    /// Measure `run` in a tracked directory, and its network rules: these parts, or all if none is named.
+    #[arg(long, value_enum, value_name = "PARTS", value_delimiter = ',', num_args = 0.., conflicts_with_all = ["store", "cluster", "snapshots", "services", "remote", "production", "peers", "transport"])]
+    tracked: Option<Vec<tracked::Part>>,
     /// Another build of nexus-fuse. The overhead part of --snapshots compares a volume without snapshots with it.
     #[arg(long, value_name = "PROGRAM", requires = "snapshots")]
     baseline: Option<PathBuf>,
@@ -132,7 +141,7 @@ struct Run {
     #[arg(long)]
     large_mib: Option<u64>,
     /// Runs of each workload; the table gives medians [default: 5, or 3 with --store, --cluster, --snapshots,
-    /// --services or --remote].
+    /// --services, --remote or --tracked].
     #[arg(long)]
     runs: Option<usize>,
     /// Do one run with small sizes, as a smoke test. Its numbers are meaningless.
@@ -172,6 +181,7 @@ fn main() -> ExitCode {
     let result = match Options::parse().command {
         Action::Run(run) => run.run(),
         Action::Work(work) => work.run(),
+        Action::Download(download) => download.run(),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -188,7 +198,9 @@ impl Run {
             return Err(Failure::new("mounting and dropping caches needs root"));
         }
         if self.remote.is_some() {
-            remote::isolate()?;
+            remote::isolate(&[])?;
+        } else if self.tracked.is_some() {
+            remote::isolate(&["--mount"])?;
         }
         let interrupt = Interrupt::listen()?;
         let directory = tempfile::Builder::new()
@@ -198,7 +210,8 @@ impl Run {
         let load = machine::load_average();
         let mut sizes = self.size(Sizes::QUICK, Sizes::MEDIUM, Sizes::FULL);
         sizes.latency_s = self.latency_s.unwrap_or(sizes.latency_s);
-        let is_scenario = self.snapshots.is_some() || self.services.is_some() || self.remote.is_some();
+        let is_scenario =
+            self.snapshots.is_some() || self.services.is_some() || self.remote.is_some() || self.tracked.is_some();
         let default = if self.store.is_some() || self.cluster || is_scenario { 3 } else { 5 };
         let runs = if self.quick { 1 } else { self.runs.unwrap_or(default).max(1) };
         eprintln!("working in {}, seed {}", directory.path().display(), self.seed);
@@ -217,6 +230,12 @@ impl Run {
             let parts = if parts.is_empty() { services::Part::value_variants() } else { parts };
             let sizes = self.size(services::Sizes::QUICK, services::Sizes::MEDIUM, services::Sizes::FULL);
             return self.run_scenario(directory.path(), runs, load, &interrupt, sizes, |bench| bench.run(parts));
+        }
+        if let Some(parts) = &self.tracked {
+            let parts = if parts.is_empty() { tracked::Part::value_variants() } else { parts };
+            let sizes = if self.quick { tracked::Sizes::QUICK } else { tracked::Sizes::FULL };
+            return self
+                .run_scenario(directory.path(), runs, load, &interrupt, sizes, |bench| tracked::run(bench, parts));
         }
         if let Some(parts) = &self.production {
             let parts = if parts.is_empty() { production::Part::value_variants() } else { parts };

@@ -73,13 +73,18 @@ const ROUND_TRIP: Duration = Duration::from_millis(10);
 
 /// Runs this program again in a network namespace of its own, unless it is in one already. The servers of the peers
 /// ask for no password, so nothing else may reach them.
-pub fn isolate() -> Result<(), Failure> {
+///
+/// `flags` are those of unshare(1) for further namespaces.
+pub fn isolate(flags: &[&str]) -> Result<(), Failure> {
     const MARK: &str = "NEXUS_BENCH_ISOLATED";
     if std::env::var_os(MARK).is_some() {
         return Ok(());
     }
     let mut command = Command::new("unshare");
-    command.args(["--net", "sh", "-c", r#"ip link set lo up && exec "$@""#, "sh"]).args(std::env::args_os());
+    command
+        .args(flags)
+        .args(["--net", "sh", "-c", r#"ip link set lo up && exec "$@""#, "sh"])
+        .args(std::env::args_os());
     Err(Failure::new(format!("starting unshare: {}", command.env(MARK, "1").exec())))
 }
 

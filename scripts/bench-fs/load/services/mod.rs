@@ -6,7 +6,7 @@ mod jobs;
 mod listing;
 mod revocation;
 mod runs;
-mod work;
+pub mod work;
 
 use std::process::Command;
 
@@ -91,7 +91,7 @@ impl Sizes {
 type Bench<'a> = scenario::Bench<'a, Sizes>;
 
 /// The pattern that every agent has, so that its view must match each name.
-const HIDE: &str = "**/*.key";
+pub const HIDE: &str = "**/*.key";
 
 impl<'a> Bench<'a> {
     /// Runs `parts`. One that fails is reported in the outcome, and the others still run.

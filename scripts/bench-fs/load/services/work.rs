@@ -1,17 +1,29 @@
 //! Times the work of an agent under `run`, beside the plain mount, the local file system and two other sandboxes.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use nexus_bench::{Context, Failure, Report, Role, Tree, Unit};
+use nexus_bench::{Context, CrateTree, Failure, Report, Role, Tree, Unit};
 
 use super::{Bench, HIDE};
-use crate::scenario::{Outcome, in_turn};
+use crate::scenario::{self, Outcome, in_turn};
 use crate::subject::wait_until_idle;
 use crate::worker::group::time_program;
 
-const WORK: &str = include_str!("work.sh");
+/// The script that runs and times the steps.
+pub const WORK: &str = include_str!("work.sh");
+const STEPS: [&str; 9] = [
+    "git status, warm",
+    "grep -r, warm",
+    "rg, warm",
+    "create",
+    "untar",
+    "cp -r",
+    "npm ci",
+    "python -m venv",
+    "cargo build",
+];
 /// Makes a repository of the project `$1`, in which each top directory of the tree is also a package for npm.
 const PREPARE: &str = r#"cd "$1"; tar -cf tree.tar tree; mkdir vendor; echo '{}' >package.json
     for dir in tree/*/; do
@@ -43,16 +55,14 @@ pub fn measure(bench: &Bench<'_>, outcome: &mut Outcome) -> Result<(), Failure> 
     // Without services, as most plain mounts are.
     let plain = bench.volume()?;
     let (local, viewed, mounted) = (scratch.path().join("app"), volume.work.join("app"), plain.work.join("app"));
-    let written = Tree::plan(bench.options.seed, sizes.tree_files).write(&local.join("tree"));
-    written.and_then(|()| sizes.crates.write(&local.join("crates"))).during(|| "writing the project".to_owned())?;
-    time_program(bench.interrupt, Command::new("bash").args(["-ec", PREPARE, "bash"]).arg(&local))?;
+    write_project(bench, &local, sizes.tree_files, sizes.crates)?;
     for copy in [&viewed, &mounted] {
         time_program(bench.interrupt, Command::new("cp").arg("-a").arg(&local).arg(copy))?;
     }
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let words = |words: &[&str]| Vec::from_iter(words.iter().map(|word| (*word).to_owned()));
     let mut run = words(&[&text(bench.program), "run", "--hide", HIDE, "--write", &text(&viewed)]);
-    run.extend(toolchain().iter().flat_map(|dir| ["--read".to_owned(), text(dir)]).chain(["--".to_owned()]));
+    run.extend(toolchain().iter().flat_map(|(_, dir)| ["--read".to_owned(), text(dir)]).chain(["--".to_owned()]));
     let setting = |name, role, project: &Path, prefix| Setting { name, role, project: project.to_owned(), prefix };
     let mut settings = vec![
         setting("ext4", Role::Local, &local, Vec::new()),
@@ -72,7 +82,7 @@ pub fn measure(bench: &Bench<'_>, outcome: &mut Outcome) -> Result<(), Failure> 
         &text(&local),
         &text(&local),
     ]);
-    let overlay = words(&["unshare", "--mount", "bash", "-ec", IN_OVERLAY, "bash", &text(&local)]);
+    let overlay = in_overlay(&local);
     for (name, program, prefix) in [("bubblewrap", "bwrap", bubblewrap), ("fuse-overlayfs", "fuse-overlayfs", overlay)]
     {
         match Command::new(program).arg("--version").output() {
@@ -86,12 +96,10 @@ pub fn measure(bench: &Bench<'_>, outcome: &mut Outcome) -> Result<(), Failure> 
             wait_until_idle([&volume.subject, &plain.subject]);
             let mut command = Command::new("env");
             command.args(&setting.prefix).args(["bash", "-c", WORK, "bash"]).arg(&setting.project);
-            command.arg(sizes.tree_files.to_string()).current_dir("/").stdin(Stdio::null());
+            command.arg(sizes.tree_files.to_string()).args(STEPS).current_dir("/").stdin(Stdio::null());
             let (_, output) = time_program(bench.interrupt, &mut command).during(|| setting.name.to_owned())?;
-            for line in String::from_utf8_lossy(&output.stdout).lines() {
-                let step = line.split_once(' ').and_then(|(time, name)| Some((time.parse().ok()?, name)));
-                let (micros, name) = step.ok_or_else(|| Failure::new(format!("unexpected output: {line}")))?;
-                report.record(&format!("work: {name}"), Unit::Latency, column, Duration::from_micros(micros));
+            for (name, time) in parse_steps(&output)? {
+                report.record(&format!("work: {name}"), Unit::Latency, column, time);
             }
         }
     }
@@ -99,9 +107,43 @@ pub fn measure(bench: &Bench<'_>, outcome: &mut Outcome) -> Result<(), Failure> 
     Ok(())
 }
 
-/// The directories of cargo and rustup.
-fn toolchain() -> Vec<PathBuf> {
+/// Writes a git repository with a tree of `files` files, its archive and npm packages, and a cargo workspace.
+pub fn write_project<S>(
+    bench: &scenario::Bench<'_, S>,
+    dir: &Path,
+    files: usize,
+    crates: CrateTree,
+) -> Result<(), Failure> {
+    let written = Tree::plan(bench.options.seed, files).write(&dir.join("tree"));
+    written.and_then(|()| crates.write(&dir.join("crates"))).during(|| "writing the project".to_owned())?;
+    time_program(bench.interrupt, Command::new("bash").args(["-ec", PREPARE, "bash"]).arg(dir)).map(drop)
+}
+
+/// Returns the words before a command that is to see `project` through fuse-overlayfs.
+pub fn in_overlay(project: &Path) -> Vec<String> {
+    // The PID namespace ends fuse-overlayfs even if the command is killed.
+    let unshare = ["unshare", "--pid", "--kill-child", "--mount-proc"];
+    unshare
+        .into_iter()
+        .chain(["bash", "-ec", IN_OVERLAY, "bash", &project.to_string_lossy()])
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Returns the name and the time of each step that [`WORK`] has printed.
+pub fn parse_steps(output: &Output) -> Result<Vec<(String, Duration)>, Failure> {
+    let parse = |line: &str| {
+        let step = line.split_once(' ').and_then(|(time, name)| Some((time.parse().ok()?, name)));
+        let (micros, name) = step.ok_or_else(|| Failure::new(format!("unexpected output: {line}")))?;
+        Ok((name.to_owned(), Duration::from_micros(micros)))
+    };
+    String::from_utf8_lossy(&output.stdout).lines().map(parse).collect()
+}
+
+/// The directories of cargo and rustup, each with the variable that names it.
+pub fn toolchain() -> Vec<(&'static str, PathBuf)> {
     let home = std::env::home_dir().unwrap_or_default();
-    let dir = |(variable, default)| std::env::var_os(variable).map_or_else(|| home.join(default), PathBuf::from);
-    [("CARGO_HOME", ".cargo"), ("RUSTUP_HOME", ".rustup")].into_iter().map(dir).filter(|dir| dir.is_dir()).collect()
+    let dir = |variable, default| std::env::var_os(variable).map_or_else(|| home.join(default), PathBuf::from);
+    let dirs = [("CARGO_HOME", ".cargo"), ("RUSTUP_HOME", ".rustup")].map(|(name, default)| (name, dir(name, default)));
+    dirs.into_iter().filter(|(_, dir)| dir.is_dir()).collect()
 }

@@ -151,7 +151,14 @@ impl Run {
 
     /// The path of `nexus-fuse`.
     pub fn nexus_program(&self) -> Result<PathBuf, Failure> {
-        self.bin.clone().map_or_else(|| sibling_program("nexus-fuse"), Ok)
+        match &self.bin {
+            // Commands start in other directories. A bare name is looked up in `PATH`.
+            Some(bin) if bin.components().count() > 1 => {
+                std::path::absolute(bin).during(|| format!("resolving {}", bin.display()))
+            }
+            Some(bin) => Ok(bin.clone()),
+            None => sibling_program("nexus-fuse"),
+        }
     }
 }
 

@@ -1,0 +1,78 @@
+//! The benchmark of `nexus-fuse run` in a tracked directory of the host, and of its network rules.
+
+pub mod download;
+mod network;
+mod start;
+mod user;
+mod work;
+
+use clap::ValueEnum;
+use nexus_bench::{CrateTree, Failure};
+
+use crate::scenario::{self, Outcome};
+
+/// A part of the benchmark that can be run alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Part {
+    /// `run -- true` and `exec -- true`, in a small directory and in a large one.
+    Start,
+    /// git status, a build, npm ci and rm -rf, against ext4, fuse-overlayfs and bindfs.
+    Work,
+    /// What network rules add to `run -- true`, to a connection and to a download.
+    Network,
+}
+
+/// The size of each workload.
+#[derive(Clone, Copy)]
+pub struct Sizes {
+    /// How often each run repeats a short command.
+    repeats: usize,
+    /// Files of the large directory.
+    large_files: u64,
+    /// Files of the project's tree, and of its `node_modules`.
+    tree_files: usize,
+    /// The workspace that cargo builds.
+    crates: CrateTree,
+    /// Connections in each run.
+    connections: u64,
+    /// The size of a download.
+    download_mib: u64,
+}
+
+impl Sizes {
+    /// The default sizes, which are also those of docs/performance.md.
+    pub const FULL: Sizes = Sizes {
+        repeats: 7,
+        large_files: 500_000,
+        tree_files: 5_000,
+        crates: CrateTree { libraries: 4, modules: 2 },
+        connections: 500,
+        download_mib: 1024,
+    };
+    /// The sizes of a smoke test.
+    pub const QUICK: Sizes = Sizes {
+        repeats: 2,
+        large_files: 1_000,
+        tree_files: 100,
+        crates: CrateTree { libraries: 1, modules: 1 },
+        connections: 20,
+        download_mib: 16,
+    };
+}
+
+type Bench<'a> = scenario::Bench<'a, Sizes>;
+
+/// Runs `parts`. One that fails is reported in the outcome, and the others still run.
+///
+/// The process must have network and mount namespaces of its own.
+pub fn run(bench: &Bench<'_>, parts: &[Part]) -> Result<Outcome, Failure> {
+    let mut outcome = Outcome::default();
+    for part in parts {
+        bench.attempt(&format!("{part:?}").to_lowercase(), &mut outcome, |outcome| match part {
+            Part::Start => start::measure(bench, outcome),
+            Part::Work => work::measure(bench, outcome),
+            Part::Network => network::measure(bench, outcome),
+        })?;
+    }
+    Ok(outcome)
+}
