@@ -4,6 +4,7 @@
 //! configurations, as `scripts/test` does. The `nexus-suite` program runs one suite in any configuration, with any
 //! seed or duration.
 
+mod agents;
 mod attach;
 mod automation;
 mod clouds;
@@ -64,6 +65,8 @@ pub enum Suite {
     Snapshots,
     /// Commands confined by `nexus-fuse run`, as root and as an ordinary user.
     Run,
+    /// Claude Code, Codex and Gemini CLI under their presets, against a scripted model.
+    Agents,
     /// Users, grants, views, agents, the audit log and undo, on each record and cache store.
     Services,
     /// Hooks, jobs, triggers, workers, context manifests, search and skills, on each record and cache store.
@@ -104,6 +107,7 @@ impl Suite {
             Suite::Mounts => mounts::cases(),
             Suite::Snapshots => snapshots::cases(),
             Suite::Run => run::cases(),
+            Suite::Agents => agents::cases(),
             Suite::Automation => automation::cases(lab),
             Suite::Services => services::cases(lab),
             Suite::Remote => remote::cases(lab),

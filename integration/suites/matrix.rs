@@ -86,6 +86,7 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::History, &[(Plain, 1)]),
     (Suite::Upgrade, &[(Plain, 0)]),
     (Suite::Guest, &[(Plain, 0)]),
+    (Suite::Agents, &[(Plain, 0)]),
     (Suite::Zones, &[(Plain, ALL)]),
     (Suite::Store, &[(Plain, ALL)]),
     (Suite::Network, &[(Plain, ALL)]),
@@ -202,7 +203,7 @@ mod tests {
         let entries = entries(&Lab::default(), false);
         for suite in Suite::value_variants() {
             let runs = entries.iter().any(|entry| !entry.needs_full && entry.name.starts_with(&format!("{suite}::")));
-            assert_eq!(runs, !matches!(suite, Suite::Soak | Suite::Upgrade | Suite::Guest), "{suite}");
+            assert_eq!(runs, !matches!(suite, Suite::Soak | Suite::Upgrade | Suite::Guest | Suite::Agents), "{suite}");
         }
     }
 }

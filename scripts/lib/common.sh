@@ -12,6 +12,8 @@ MCP_FILESYSTEM_VERSION=2026.8.31
 # Drives Chromium in the dashboard's tests.
 CHOKIDAR_VERSION=4.0.3
 PLAYWRIGHT_VERSION=1.64.1
+# The coding agents that run under their presets, from their makers' npm packages.
+AGENT_PACKAGES=(@anthropic-ai/claude-code@2.1.358 @openai/codex@0.177.3 @google/gemini-cli@0.72.0)
 # PostgreSQL's vector extension, from conda-forge.
 PGVECTOR_VERSION=0.8.1
 # A real embedding model from Hugging Face, and what runs it, from PyPI.
@@ -190,6 +192,19 @@ need_chokidar() {
     echo "installing chokidar@$CHOKIDAR_VERSION"
     npm install --prefix "$there" --no-audit --no-fund --ignore-scripts "chokidar@$CHOKIDAR_VERSION" \
         >"$LOGS/chokidar.log" 2>&1 || { tail -20 "$LOGS/chokidar.log" >&2; die "cannot install chokidar"; }
+}
+
+# The coding agents, into the npm prefix target/tools/agents. Claude Code's install script links its program into place.
+need_agents() {
+    local there=target/tools/agents
+    grep -qsxF "${AGENT_PACKAGES[*]}" "$there/installed" && return 0
+    echo "installing ${AGENT_PACKAGES[*]}"
+    rm -rf "$there"
+    {
+        npm install --global --prefix "$there" --no-audit --no-fund --ignore-scripts "${AGENT_PACKAGES[@]}" &&
+            node "$there/lib/node_modules/@anthropic-ai/claude-code/install.cjs"
+    } >"$LOGS/agents.log" 2>&1 || { tail -20 "$LOGS/agents.log" >&2; die "cannot install ${AGENT_PACKAGES[*]}"; }
+    echo "${AGENT_PACKAGES[*]}" >"$there/installed"
 }
 
 # QEMU, and the disk and kernels of the guest suite in target/tools/guest.
