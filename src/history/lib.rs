@@ -27,6 +27,8 @@ pub mod zone_quotas;
 
 pub use branches::OpenBranch;
 pub use changes::git::index::tracked_paths;
+#[doc(hidden)]
+pub use changes::plain;
 pub use changes::{
     BranchCommits, ChangeStatus, CommitsReport, Conflict, ConflictKind, ConflictLines, Diff, DiffRequest, ExcludesFile,
     MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, Omission, PathChange, PathFilter, RestorePreview,

@@ -14,6 +14,7 @@ mod memory;
 mod operations;
 mod patch_text;
 mod path;
+pub mod plain;
 mod plan;
 #[cfg(feature = "cluster")]
 mod reconcile;

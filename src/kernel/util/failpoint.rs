@@ -45,6 +45,16 @@ const PATCH_STEPS: [&str; 2] = [
     "patch.applied",
 ];
 
+/// The names of the failpoints of an undo or merge in a tracked directory.
+const TRACKED_STEPS: [&str; 3] = [
+    // The intent is durable, and its removals are done.
+    "tracked.removed",
+    // One of its paths has been written.
+    "tracked.written",
+    // A file has been rewritten in place, but its attributes have not been set.
+    "tracked.rewritten",
+];
+
 struct Armed {
     name: String,
     left: AtomicU64,
@@ -57,7 +67,7 @@ pub fn reach(name: &str) {
     if !cfg!(debug_assertions) {
         return;
     }
-    debug_assert!(STEPS.contains(&name) || PATCH_STEPS.contains(&name), "unknown failpoint {name}");
+    debug_assert!([&STEPS[..], &PATCH_STEPS, &TRACKED_STEPS].concat().contains(&name), "unknown failpoint {name}");
     let armed = ARMED.get_or_init(|| parse(&std::env::var("NEXUS_FAILPOINT").ok()?));
     if let Some(armed) = armed
         && armed.name == name

@@ -53,6 +53,11 @@ pub trait CacheControl {
 
     /// Whether this node may hold replicated locks on `file`, which closing it has to release.
     fn has_replicated_locks(&self, file: FileId) -> bool;
+
+    /// The inode number that programs should see, if that is not derived from the id.
+    fn inode_number(&self, _file: FileId) -> Option<u64> {
+        None
+    }
 }
 
 /// A change made through one mount, which the other mounts of the volume must drop from their caches.

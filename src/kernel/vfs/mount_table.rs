@@ -472,4 +472,9 @@ impl CacheControl for MountTable {
     fn has_replicated_locks(&self, file: FileId) -> bool {
         self.route(file).is_ok_and(|route| route.fs().cache().has_replicated_locks(route.id(file)))
     }
+
+    fn inode_number(&self, file: FileId) -> Option<u64> {
+        let route = self.route(file).ok()?;
+        route.fs().cache().inode_number(route.id(file))
+    }
 }

@@ -165,7 +165,8 @@ impl Filter {
     }
 }
 
-fn matches(pattern: &Pattern, path: &[u8], is_dir: bool) -> bool {
+/// Returns whether a pattern of `.gitignore` matches a path from its directory.
+pub fn matches(pattern: &Pattern, path: &[u8], is_dir: bool) -> bool {
     let name_start = path.iter().rposition(|byte| *byte == b'/').map(|slash| slash + 1);
     let mode = wildmatch::Mode::NO_MATCH_SLASH_LITERAL;
     pattern.matches_repo_relative_path(path.into(), name_start, Some(is_dir), Case::Sensitive, mode)

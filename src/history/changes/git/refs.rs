@@ -39,9 +39,13 @@ pub fn read(view: &View, git_dir: Ino) -> Result<Refs> {
 
 /// Returns the refs in `packed-refs`, some of which a loose ref may override.
 pub fn read_packed(view: &View, git_dir: Ino) -> Result<Refs> {
-    let text = view.read_small(git_dir, PACKED_REFS, MAX_PACKED_BYTES)?.unwrap_or_default();
+    Ok(packed(&view.read_small(git_dir, PACKED_REFS, MAX_PACKED_BYTES)?.unwrap_or_default()))
+}
+
+/// Returns the refs in the text of `packed-refs`.
+pub fn packed(text: &[u8]) -> Refs {
     let lines = text.split(|byte| *byte == b'\n').filter_map(parse_packed);
-    Ok(lines.map(|packed| (packed.name.to_vec(), packed.id.to_vec())).collect())
+    lines.map(|packed| (packed.name.to_vec(), packed.id.to_vec())).collect()
 }
 
 /// Returns the name of the ref that a symbolic ref's value points to.

@@ -6,8 +6,7 @@ use flate2::Compression;
 use flate2::write::ZlibEncoder;
 use ring::digest;
 
-use super::{unreadable, unwritable};
-use crate::changes::tree::{Entry, Tree};
+use super::unwritable;
 use crate::error::Result;
 
 /// `git apply` takes a patch of less than 1 GiB, and both versions of a file grow by a quarter in it.
@@ -21,9 +20,10 @@ const NO_ID: &str = "0000000000000000000000000000000000000000";
 /// One version of a regular file.
 #[derive(Clone, Copy)]
 pub struct Blob<'a> {
-    pub tree: &'a Tree,
     /// `None` if the file does not exist on this side.
-    pub file: Option<&'a Entry>,
+    pub size: Option<u64>,
+    /// Returns the bytes at an offset, given their number.
+    pub read: &'a dyn Fn(u64, u64) -> Result<Vec<u8>>,
 }
 
 /// Writes all that follows the header of a file's patch. The old version lets `git apply --reverse` take it.
@@ -35,20 +35,17 @@ pub fn write(out: &mut dyn Write, old: Blob<'_>, new: Blob<'_>) -> Result<()> {
 
 impl Blob<'_> {
     fn size(self) -> u64 {
-        self.file.map_or(0, |file| file.inode.size)
+        self.size.unwrap_or(0)
     }
 
     fn read(self, mut consume: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
-        let Some(file) = self.file else { return Ok(()) };
-        (0..self.size()).step_by(READ_BYTES as usize).try_for_each(|at| {
-            let bytes = self.tree.view.read(file.ino, at, READ_BYTES.min(self.size() - at));
-            consume(&bytes.map_err(|error| unreadable(file, error))?)
-        })
+        let mut offsets = (0..self.size()).step_by(READ_BYTES as usize);
+        offsets.try_for_each(|at| consume(&(self.read)(at, READ_BYTES.min(self.size() - at))?))
     }
 
     /// Returns git's object id. `git apply` checks it, so it refuses a file that has changed while it was read.
     fn id(self) -> Result<String> {
-        if self.file.is_none() {
+        if self.size.is_none() {
             return Ok(NO_ID.to_owned());
         }
         let mut hash = digest::Context::new(&digest::SHA1_FOR_LEGACY_USE_ONLY);

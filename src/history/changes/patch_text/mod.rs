@@ -81,13 +81,20 @@ struct Writer<'a> {
 
 /// One side of a file's patch.
 #[derive(Clone, Copy)]
-struct File<'a> {
-    entry: &'a Entry,
-    path: &'a [u8],
+pub struct File<'a> {
+    /// From the top directory.
+    pub path: &'a [u8],
     /// The mode as git records it.
-    mode: u32,
+    pub mode: u32,
     /// `None` if the file is not text.
-    text: Option<&'a [u8]>,
+    pub text: Option<&'a [u8]>,
+}
+
+/// A [`File`] in a tree.
+#[derive(Clone, Copy)]
+struct Side<'a> {
+    entry: &'a Entry,
+    file: File<'a>,
 }
 
 impl Writer<'_> {
@@ -158,13 +165,22 @@ impl Writer<'_> {
     }
 
     /// Writes the patch of one file.
-    fn section(&mut self, old: Option<File<'_>>, new: Option<File<'_>>) -> Result<()> {
-        if old.iter().chain(&new).all(|file| file.text.is_some()) {
-            return write_text_file(self.out, old, new).map_err(unwritable);
+    fn section(&mut self, old: Option<Side<'_>>, new: Option<Side<'_>>) -> Result<()> {
+        let [old_file, new_file] = [old, new].map(|side| side.map(|side| side.file));
+        if old_file.iter().chain(&new_file).all(|file| file.text.is_some()) {
+            return write_text_file(self.out, old_file, new_file).map_err(unwritable);
         }
-        write_header(self.out, old, new).map_err(unwritable)?;
-        let old = Blob { tree: self.old, file: old.map(|file| file.entry) };
-        binary::write(self.out, old, Blob { tree: self.new, file: new.map(|file| file.entry) })
+        write_header(self.out, old_file, new_file).map_err(unwritable)?;
+        let size = |side: Option<Side<'_>>| side.map(|side| side.entry.inode.size);
+        let read = |tree: &Tree, side: Option<Side<'_>>, at, len| match side {
+            Some(Side { entry, .. }) => tree.view.read(entry.ino, at, len).map_err(|error| unreadable(entry, error)),
+            None => Ok(Vec::new()),
+        };
+        binary::write(
+            self.out,
+            Blob { size: size(old), read: &|at, len| read(self.old, old, at, len) },
+            Blob { size: size(new), read: &|at, len| read(self.new, new, at, len) },
+        )
     }
 
     /// Records the attributes that git does not know: those that changed, or the unusual ones of a new file.
@@ -242,8 +258,20 @@ fn unwritable(error: io::Error) -> Error {
     Error::io("write the patch", error)
 }
 
-fn side<'a>(entry: Option<&'a Entry>, text: Option<&'a [u8]>) -> Option<File<'a>> {
-    Some(File { entry: entry?, path: &entry?.path, mode: git_mode(entry?)?, text })
+fn side<'a>(entry: Option<&'a Entry>, text: Option<&'a [u8]>) -> Option<Side<'a>> {
+    Some(Side { entry: entry?, file: File { path: &entry?.path, mode: git_mode(entry?)?, text } })
+}
+
+/// Writes the patch of a file that is not text. The `text` of each side is its whole content.
+pub fn write_binary_file(out: &mut dyn Write, old: Option<File<'_>>, new: Option<File<'_>>) -> io::Result<()> {
+    write_header(out, old, new)?;
+    let [old, new] = [old, new].map(|file| file.and_then(|file| file.text));
+    let size = |bytes: Option<&[u8]>| bytes.map(|bytes| bytes.len() as u64);
+    let read = |bytes: Option<&[u8]>, at: u64, len: u64| {
+        Ok(bytes.and_then(|bytes| bytes.get(at as usize..(at + len) as usize)).unwrap_or_default().to_vec())
+    };
+    let old = Blob { size: size(old), read: &|at, len| read(old, at, len) };
+    binary::write(out, old, Blob { size: size(new), read: &|at, len| read(new, at, len) }).map_err(io::Error::other)
 }
 
 fn git_mode(entry: &Entry) -> Option<u32> {
@@ -280,7 +308,8 @@ fn write_header(out: &mut dyn Write, old: Option<File<'_>>, new: Option<File<'_>
     Ok(())
 }
 
-fn write_text_file(out: &mut dyn Write, old: Option<File<'_>>, new: Option<File<'_>>) -> io::Result<()> {
+/// Writes the patch of a text file or symbolic link.
+pub fn write_text_file(out: &mut dyn Write, old: Option<File<'_>>, new: Option<File<'_>>) -> io::Result<()> {
     if old.map(|file| (file.path, file.mode, file.text)) == new.map(|file| (file.path, file.mode, file.text)) {
         return Ok(());
     }
@@ -335,7 +364,7 @@ fn write_lines(out: &mut dyn Write, marker: &[u8], lines: Option<&[&[u8]]>) -> i
 }
 
 /// Returns a path as git writes it: in quotes and with C escapes, unless it is plain ASCII.
-fn quote(prefix: &str, path: &[u8]) -> String {
+pub fn quote(prefix: &str, path: &[u8]) -> String {
     let mut escaped = String::from(prefix);
     for byte in path {
         match byte {

@@ -11,6 +11,8 @@ mod three_way;
 mod touched;
 mod units;
 
+pub use self::git::is_derived;
+
 use std::cell::OnceCell;
 use std::path::{Path, PathBuf};
 

@@ -1,0 +1,323 @@
+//! [`Branch`]: takes the changes to a tracked directory, which itself stays as it is.
+//!
+//! The branch has a directory `files` with its own version of each changed path, and a journal. A path that `files`
+//! lacks shows the host's current file, unless the journal has a *whiteout* for it. Directories show the entries of
+//! both. Before a path first changes, the journal gets the host's version, which is the base of a later merge.
+//!
+//! A directory in `files` that only leads to changed paths is a *scaffold*, and shows the host's attributes.
+
+use std::collections::{HashMap, HashSet};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use nexus_history::plain::{ancestors, join};
+use nexus_kernel::{Error, Result};
+use parking_lot::{Mutex, MutexGuard};
+use rustix::fs::{AtFlags, Mode, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
+
+use crate::disk::{Identity, Listed, Location, OrError, Root, Status, copy_entry, set_times, split, unless_absent};
+use crate::ignore::Ignore;
+use crate::record::{Budget, Entry, Journal, Store, Version, packed_refs_of};
+use crate::tree::read_small;
+
+const FILES: &str = "files";
+/// The name of a copy until it is complete.
+const PARTIAL: &[u8] = b"partial";
+
+/// A branch of a tracked directory.
+pub struct Branch {
+    pub(crate) host: Root,
+    pub(crate) files: Arc<Root>,
+    home: Root,
+    pub(crate) store: Store,
+    state: Mutex<State>,
+}
+
+pub(crate) struct State {
+    pub journal: Journal,
+    /// The identities that the copies had in the host.
+    origins: HashMap<Identity, Identity>,
+    ignore: Ignore,
+}
+
+impl Branch {
+    /// Opens or creates the branch of `dir` that is stored in `home`.
+    pub fn open(dir: &Path, home: &Path, budget: Arc<dyn Budget>) -> Result<Arc<Branch>> {
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(home.join(FILES)).or_error()?;
+        let home = home.canonicalize().or_error()?;
+        let state = State { journal: Journal::open(&home)?, origins: HashMap::new(), ignore: Ignore::default() };
+        Ok(Arc::new(Branch {
+            host: Root::open(dir)?,
+            files: Arc::new(Root::open(&home.join(FILES))?),
+            home: Root::open(&home)?,
+            store: Store::open(&home, budget)?,
+            state: Mutex::new(state),
+        }))
+    }
+
+    /// The space that the saved bases of its changes take.
+    pub fn saved_bytes(&self) -> u64 {
+        self.store.used_bytes()
+    }
+
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
+    }
+
+    pub(crate) fn status(&self, path: &[u8]) -> Result<Option<Status>> {
+        self.status_in(&self.state(), path)
+    }
+
+    fn status_in(&self, state: &State, path: &[u8]) -> Result<Option<Status>> {
+        let own = self.files.status(path)?;
+        let is_hidden = state.journal.record.whiteouts.contains(path) || own.is_some_and(|own| !own.is_dir());
+        Ok(state.combine(path, own, if is_hidden { None } else { self.host.status(path)? }))
+    }
+
+    pub(crate) fn list(&self, path: &[u8]) -> Result<Vec<Listed>> {
+        self.list_in(&self.state(), path)
+    }
+
+    fn list_in(&self, state: &State, path: &[u8]) -> Result<Vec<Listed>> {
+        let mut own: HashMap<_, _> =
+            self.files.list(path)?.into_iter().map(|entry| (entry.name, entry.status)).collect();
+        let mut listed = Vec::new();
+        for Listed { name, status } in self.host.list(path)? {
+            let path = join(path, &name);
+            if !state.journal.record.whiteouts.contains(&path) {
+                listed.extend(
+                    state.combine(&path, own.remove(&name), Some(status)).map(|status| Listed { name, status }),
+                );
+            }
+        }
+        let added = own.into_iter().filter_map(|(name, status)| {
+            Some(Listed { status: state.combine(&join(path, &name), Some(status), None)?, name })
+        });
+        listed.extend(added);
+        Ok(listed)
+    }
+
+    /// Finds the file that a path shows, for reading.
+    pub(crate) fn locate<'a>(&self, path: &'a [u8]) -> Result<Location<'a>> {
+        let status = self.status(path)?.ok_or(Error::NotFound)?;
+        if status.is_below_branch { &self.host } else { &self.files }.locate(path)
+    }
+
+    /// Gives the branch its own version of a file, and returns that.
+    pub(crate) fn for_change<'a>(&self, path: &'a [u8]) -> Result<Location<'a>> {
+        self.copy_up(&mut self.state(), path)?;
+        self.files.locate(path)
+    }
+
+    /// Returns where to create a file.
+    pub(crate) fn for_create<'a>(&self, path: &'a [u8]) -> Result<Location<'a>> {
+        let mut state = self.state();
+        if self.status_in(&state, path)?.is_some() {
+            return Err(Error::Exists);
+        }
+        self.claim(&mut state, path)?;
+        self.files.locate(path)
+    }
+
+    pub(crate) fn remove(&self, path: &[u8], is_dir: bool) -> Result<()> {
+        let mut state = self.state();
+        let status = self.status_in(&state, path)?.ok_or(Error::NotFound)?;
+        self.check_replaceable(&state, path, &status, is_dir)?;
+        self.claim(&mut state, path)?;
+        self.hide(&mut state, path)?;
+        let own = self.files.locate(path)?;
+        if unless_absent(own.remove(is_dir))?.is_some() {
+            return Ok(());
+        }
+        let time = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
+        let times = Timestamps { last_access: time(UTIME_OMIT), last_modification: time(UTIME_NOW) };
+        rustix::fs::utimensat(&own.dir, ".", &times, AtFlags::empty()).or_error()
+    }
+
+    /// Makes it possible to rename `from` to `to` within `files`, or with `is_exchange`, to exchange them.
+    pub(crate) fn prepare_rename(&self, from: &[u8], to: &[u8], is_exchange: bool) -> Result<()> {
+        let mut state = self.state();
+        let source = self.status_in(&state, from)?.ok_or(Error::NotFound)?;
+        if let Some(target) = self.status_in(&state, to)?.filter(|_| !is_exchange) {
+            self.check_replaceable(&state, to, &target, source.is_dir())?;
+        }
+        self.prepare_move(&mut state, from, to)?;
+        if is_exchange { self.prepare_move(&mut state, to, from) } else { Ok(()) }
+    }
+
+    /// Copies a whole tree into the branch, so that the host has no part in it any more.
+    fn prepare_move(&self, state: &mut State, from: &[u8], to: &[u8]) -> Result<()> {
+        let mut pending = vec![Vec::new()];
+        let mut below = Vec::new();
+        while let Some(rest) = pending.pop() {
+            let path = join(from, &rest);
+            pending.extend(self.list_in(state, &path)?.iter().map(|entry| join(&rest, &entry.name)));
+            below.push(rest);
+        }
+        // A read-only directory gets its mode after its entries.
+        below.iter().rev().try_for_each(|rest| self.copy_up(state, &join(from, rest)))?;
+        self.claim(state, to)?;
+        for rest in &below {
+            self.record_base(state, &join(to, rest))?;
+            self.hide(state, &join(from, rest))?;
+        }
+        Ok(())
+    }
+
+    fn check_replaceable(&self, state: &State, path: &[u8], status: &Status, by_dir: bool) -> Result<()> {
+        match (status.is_dir(), by_dir) {
+            (true, false) => Err(Error::IsDirectory),
+            (false, true) => Err(Error::NotDirectory),
+            (true, true) if !self.list_in(state, path)?.is_empty() => Err(Error::NotEmpty),
+            _ => Ok(()),
+        }
+    }
+
+    fn hide(&self, state: &mut State, path: &[u8]) -> Result<()> {
+        let was_in_host =
+            state.journal.record.paths.get(path).is_some_and(|all| all.iter().any(|one| one.found.is_some()));
+        if state.journal.record.whiteouts.contains(path) || !was_in_host && self.host.status(path)?.is_none() {
+            return Ok(());
+        }
+        state.journal.append(Entry::Whiteout { path: path.to_vec() })
+    }
+
+    fn copy_up(&self, state: &mut State, path: &[u8]) -> Result<()> {
+        let shown = self.status_in(state, path)?.ok_or(Error::NotFound)?;
+        if !shown.is_below_branch {
+            return Ok(());
+        }
+        self.claim(state, path)?;
+        let original = self.host.locate(path)?;
+        let own = self.files.locate(path)?;
+        if shown.is_dir() {
+            self.scaffold(state, path)?;
+            let _ = own.set_owner(Some(shown.inode.uid), Some(shown.inode.gid));
+            crate::disk::write_xattrs(&own, &crate::disk::read_xattrs(&original))?;
+            own.set_mode(shown.inode.mode)?;
+        } else {
+            let partial = self.home.locate(PARTIAL)?;
+            let _ = partial.remove(false);
+            let before = Status::of(&own.dir)?.inode.mtime;
+            copy_entry(&original, &shown, &partial)?;
+            partial.move_to(&own)?;
+            set_times(&own.sibling(b".")?, None, before)?;
+        }
+        let copy = own.status()?;
+        state.origins.insert(copy.identity, shown.identity);
+        let version = Version::read(&own, &copy, Default::default())?;
+        state.journal.append(Entry::Left { path: path.to_vec(), version: Some(version) })
+    }
+
+    /// Prepares for a change of a path: makes the directories above it, and records its base.
+    fn claim(&self, state: &mut State, path: &[u8]) -> Result<()> {
+        if !path.is_empty() && self.files.status(split(path).0)?.is_none() {
+            let dirs: Vec<_> = ancestors(path).map(|(dir, _)| dir).collect();
+            dirs.into_iter().rev().try_for_each(|dir| self.scaffold(state, dir))?;
+        }
+        for packed_refs in packed_refs_of(path).collect::<Vec<_>>() {
+            if !state.journal.record.paths.contains_key(&packed_refs) {
+                self.record_base(state, &packed_refs)?;
+            }
+        }
+        self.record_base(state, path)
+    }
+
+    fn scaffold(&self, state: &mut State, dir: &[u8]) -> Result<()> {
+        if self.files.status(dir)?.is_some() {
+            return Ok(());
+        }
+        let shown = self.status_in(state, dir)?.filter(Status::is_dir).ok_or(Error::NotFound)?;
+        let own = self.files.locate(dir)?;
+        let before = Status::of(&own.dir)?.inode.mtime;
+        rustix::fs::mkdirat(&own.dir, own.name, Mode::RWXU).or_error()?;
+        // New files inherit the group of a setgid directory.
+        let _ = own.set_owner(None, Some(shown.inode.gid));
+        own.set_mode(shown.inode.mode | 0o700)?;
+        set_times(&own, None, shown.inode.mtime)?;
+        set_times(&own.sibling(b".")?, None, before)?;
+        state.origins.insert(own.status()?.identity, shown.identity);
+        Ok(())
+    }
+
+    /// Records the host's version of a path, unless the branch has its own already.
+    fn record_base(&self, state: &mut State, path: &[u8]) -> Result<()> {
+        if state.journal.record.paths.contains_key(path) {
+            if self.has_changed(state, path)? {
+                return Ok(());
+            }
+            self.forget_bases(state, path, 0)?;
+        }
+        let is_hidden = state.journal.record.whiteouts.contains(path);
+        self.add_base(state, path, if is_hidden { None } else { Some(&self.host) })
+    }
+
+    /// Whether the branch has its own version of a recorded path, or has deleted it.
+    pub(crate) fn has_changed(&self, state: &State, path: &[u8]) -> Result<bool> {
+        Ok(state.journal.record.whiteouts.contains(path) || self.files.status(path)?.is_some())
+    }
+
+    /// Makes the branch's version of a path the base of later merges.
+    pub(crate) fn rebase(&self, state: &mut State, path: &[u8]) -> Result<()> {
+        self.forget_bases(state, path, 1)?;
+        self.add_base(state, path, Some(&self.files))
+    }
+
+    fn forget_bases(&self, state: &mut State, path: &[u8], remaining: usize) -> Result<()> {
+        let forgotten = state.journal.record.paths.get(path).into_iter().flatten().skip(remaining);
+        let blobs: HashSet<_> = forgotten.filter_map(|base| Some(base.found.as_ref()?.stored()?.blob)).collect();
+        state.journal.append(Entry::Forgotten { path: path.to_vec(), remaining })?;
+        blobs.into_iter().for_each(|blob| self.store.remove(blob));
+        Ok(())
+    }
+
+    fn add_base(&self, state: &mut State, path: &[u8], side: Option<&Root>) -> Result<()> {
+        let mut version = None;
+        if let Some(side) = side
+            && let Some(status) = side.status(path)?
+        {
+            let file = side.locate(path)?;
+            let blob = state.journal.record.new_blob();
+            let read = |path: &[u8]| read_small(self.host.locate(path));
+            if status.is_regular()
+                && state.ignore.is_worth_keeping(path, status.inode.size, &read)
+                && let Ok(content) = file.open_regular()
+            {
+                self.store.copy(blob, &content)?;
+            }
+            version = Some(Version::read(&file, &status, blob)?);
+        }
+        state.journal.append(Entry::Found { path: path.to_vec(), version })
+    }
+
+    /// Makes the branch durable.
+    pub(crate) fn sync(&self) -> Result<()> {
+        self.files.sync_all()?;
+        self.state().journal.sync()
+    }
+}
+
+impl State {
+    /// Returns what a path shows, given the branch's file and the host's.
+    fn combine(&self, path: &[u8], own: Option<Status>, host: Option<Status>) -> Option<Status> {
+        let host = host.map(|mut host| {
+            host.identity.path_hash = xxhash_rust::xxh3::xxh3_64(path);
+            Status { is_below_branch: true, ..host }
+        });
+        let Some(mut own) = own else { return host };
+        own.identity = self.origins.get(&own.identity).copied().unwrap_or(own.identity);
+        let Some(host) = host.filter(|host| host.is_dir() && own.is_dir()) else { return Some(own) };
+        // A directory that the branch has made or copied has a version of its own in the journal.
+        let is_own =
+            self.journal.record.paths.get(path).into_iter().flatten().any(|one| one.found.is_none() || !one.is_open);
+        let mut shown = if is_own { own } else { host };
+        if !is_own {
+            shown.inode.mtime = own.inode.mtime.max(host.inode.mtime);
+        }
+        shown.inode.ctime = own.inode.ctime.max(host.inode.ctime);
+        // The number of subdirectories is not known, and 1 tells programs so.
+        shown.inode.nlink = 1;
+        Some(shown)
+    }
+}

@@ -1,0 +1,172 @@
+//! [`Root`]: resolves paths below one directory. It keeps only that directory open.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use nexus_kernel::{Error, Result};
+use rustix::fs::{AtFlags, Mode, OFlags, RawDir, ResolveFlags};
+
+use super::{OrError, Status, unless_absent};
+
+/// Linux refuses a path that leaves the directory, passes a symbolic link, or enters another mount.
+const CONFINED: ResolveFlags = ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_XDEV);
+/// A longer path is resolved in pieces.
+const MAX_PATH_BYTES: usize = 4000;
+const LISTING_BUFFER_BYTES: usize = 32 << 10;
+
+/// An open directory.
+pub struct Root(OwnedFd);
+
+/// A name in an open directory. It need not exist.
+pub struct Location<'a> {
+    pub dir: OwnedFd,
+    pub name: &'a [u8],
+}
+
+/// An entry of a directory.
+pub struct Listed {
+    pub name: Bytes,
+    pub status: Status,
+}
+
+/// Returns a path's directory and its last name.
+pub fn split(path: &[u8]) -> (&[u8], &[u8]) {
+    match path.iter().rposition(|byte| *byte == b'/') {
+        Some(slash) => (path.get(..slash).unwrap_or_default(), path.get(slash + 1..).unwrap_or_default()),
+        None => (b"", path),
+    }
+}
+
+impl Root {
+    /// Opens a directory by its canonical path. A symbolic link that has appeared in it since is refused.
+    pub fn open(path: &Path) -> Result<Root> {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        rustix::fs::openat2(rustix::fs::CWD, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS).or_error().map(Root)
+    }
+
+    /// Opens a directory below this one. With [`OFlags::PATH`] that needs no right to read it.
+    pub fn directory(&self, mut path: &[u8], flags: OFlags) -> Result<OwnedFd> {
+        let open = |dir: &OwnedFd, path: &[u8], flags: OFlags| {
+            let path = if path.is_empty() { b"." } else { path };
+            rustix::fs::openat2(dir, path, flags | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty(), CONFINED)
+                .or_error()
+        };
+        let mut reached = None;
+        while let Some(start) = path.get(..MAX_PATH_BYTES) {
+            let (piece, _) = split(start);
+            reached = Some(open(reached.as_ref().unwrap_or(&self.0), piece, OFlags::PATH)?);
+            path = path.get(piece.len() + 1..).unwrap_or_default();
+        }
+        open(reached.as_ref().unwrap_or(&self.0), path, flags)
+    }
+
+    /// Opens the directory that has a path's last name.
+    pub fn locate<'a>(&self, path: &'a [u8]) -> Result<Location<'a>> {
+        let (dir, name) = split(path);
+        if name == b".." {
+            return Err(Error::Invalid);
+        }
+        Ok(Location { dir: self.directory(dir, OFlags::PATH)?, name: if name.is_empty() { b"." } else { name } })
+    }
+
+    pub fn status(&self, path: &[u8]) -> Result<Option<Status>> {
+        match split(path) {
+            (b"", name) if name != b".." => unless_absent(Status::at(&self.0, name)),
+            _ => unless_absent(self.locate(path).and_then(|location| location.status())),
+        }
+    }
+
+    /// Returns the entries of a directory. One that is missing, or is a mount point, has none.
+    pub fn list(&self, path: &[u8]) -> Result<Vec<Listed>> {
+        let Some(dir) = unless_absent(self.directory(path, OFlags::RDONLY))? else { return Ok(Vec::new()) };
+        let mut buffer = Vec::with_capacity(LISTING_BUFFER_BYTES);
+        let mut entries = RawDir::new(&dir, buffer.spare_capacity_mut());
+        let mut listed = Vec::new();
+        while let Some(entry) = entries.next() {
+            let Some(entry) = unless_absent(entry.or_error())? else { break };
+            let name = entry.file_name().to_bytes();
+            if matches!(name, b"." | b"..") {
+                continue;
+            }
+            match Status::at(&dir, name) {
+                Ok(status) => listed.push(Listed { name: Bytes::copy_from_slice(name), status }),
+                // It is gone, or is the mount point of a file system that does not answer.
+                Err(Error::NotFound | Error::Io(_) | Error::AccessDenied) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(listed)
+    }
+
+    /// Makes everything on the directory's file system durable.
+    pub fn sync_all(&self) -> Result<()> {
+        rustix::fs::syncfs(self.directory(b"", OFlags::RDONLY)?).or_error()
+    }
+}
+
+impl Location<'_> {
+    pub fn status(&self) -> Result<Status> {
+        Status::at(&self.dir, self.name)
+    }
+
+    /// Opens a file. A named pipe that has taken its place does not block the call.
+    pub fn open(&self, flags: OFlags, mode: u32) -> Result<File> {
+        let flags = flags | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY;
+        rustix::fs::openat2(&self.dir, self.name, flags, Mode::from_raw_mode(mode), CONFINED).or_error().map(File::from)
+    }
+
+    /// Opens a regular file for reading.
+    pub fn open_regular(&self) -> Result<File> {
+        let file = self.open(OFlags::RDONLY, 0)?;
+        if Status::of(&file)?.is_regular() { Ok(file) } else { Err(Error::NotFound) }
+    }
+
+    /// A path for the calls that take no descriptor. They must not follow its last name.
+    pub fn as_path(&self) -> PathBuf {
+        Path::new(&format!("/proc/self/fd/{}", self.dir.as_raw_fd())).join(OsStr::from_bytes(self.name))
+    }
+
+    pub fn read_link(&self) -> Result<Vec<u8>> {
+        Ok(rustix::fs::readlinkat(&self.dir, self.name, Vec::new()).or_error()?.into_bytes())
+    }
+
+    /// Changes the mode. chmod(2) would follow a symbolic link.
+    pub fn set_mode(&self, mode: u32) -> Result<()> {
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = rustix::fs::openat2(&self.dir, self.name, flags, Mode::empty(), CONFINED).or_error()?;
+        if Status::of(&file)?.inode.kind == nexus_kernel::model::FileKind::Symlink {
+            return Err(Error::NotSupported);
+        }
+        rustix::fs::chmod(format!("/proc/self/fd/{}", file.as_raw_fd()), Mode::from_raw_mode(mode)).or_error()
+    }
+
+    pub fn set_owner(&self, uid: Option<u32>, gid: Option<u32>) -> Result<()> {
+        let uid = uid.map(rustix::fs::Uid::from_raw_unchecked);
+        let gid = gid.map(rustix::fs::Gid::from_raw_unchecked);
+        rustix::fs::chownat(&self.dir, self.name, uid, gid, AtFlags::SYMLINK_NOFOLLOW).or_error()
+    }
+
+    pub fn remove(&self, is_dir: bool) -> Result<()> {
+        rustix::fs::unlinkat(&self.dir, self.name, if is_dir { AtFlags::REMOVEDIR } else { AtFlags::empty() })
+            .or_error()
+    }
+
+    /// Gives the file another name.
+    pub fn link_to(&self, new: &Location<'_>) -> Result<()> {
+        rustix::fs::linkat(&self.dir, self.name, &new.dir, new.name, AtFlags::empty()).or_error()
+    }
+
+    /// Moves the file, in place of any other.
+    pub fn move_to(&self, new: &Location<'_>) -> Result<()> {
+        rustix::fs::renameat(&self.dir, self.name, &new.dir, new.name).or_error()
+    }
+
+    /// Another name in the same directory.
+    pub fn sibling<'a>(&self, name: &'a [u8]) -> Result<Location<'a>> {
+        Ok(Location { dir: self.dir.try_clone().or_error()?, name })
+    }
+}

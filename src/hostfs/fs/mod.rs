@@ -1,0 +1,397 @@
+//! [`HostFs`]: gives the files of a tree ids and handles, and follows what the host changes meanwhile.
+//!
+//! An id stands for a file and the names by which it was reached. Each call resolves such a name anew from the top
+//! directory, and checks that it still leads to that file. So only open files take descriptors, and a call always acts
+//! at the path that a view has checked.
+
+mod file_system;
+mod locks;
+mod nodes;
+mod watch;
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use nexus_history::plain::join;
+use nexus_kernel::fs::Attr;
+use nexus_kernel::model::Inode;
+use nexus_kernel::vfs::{Barrier, CacheControl, CachePolicy, Handle, Invalidation, LocalLocks, OpenFlags, Opened};
+use nexus_kernel::{Error, FileId, Name, Result};
+use nexus_services::TrackedFiles;
+use parking_lot::{Mutex, RwLock};
+use rustix::fs::OFlags;
+
+use self::locks::HostLocks;
+use self::nodes::{Link, Node, Nodes};
+use self::watch::Watch;
+use crate::disk::Status;
+use crate::record::Recorder;
+use crate::tree::Tree;
+
+/// How long a name and its attributes may be cached. inotify misses writes to a mapping, so even a watch has a limit.
+const WATCHED_TTL: Duration = Duration::from_secs(60);
+const UNWATCHED_TTL: Duration = Duration::from_secs(1);
+/// How long the watching thread may outlive the file system.
+const WATCH_TIMEOUT: Duration = Duration::from_millis(500);
+
+type Listener = Box<dyn Fn(&Invalidation<'_>) + Send + Sync>;
+
+/// A tracked directory as a [`FileSystem`](nexus_kernel::FileSystem), whose changes go through a [`Recorder`].
+pub struct HostFs {
+    recorder: Arc<Recorder>,
+    /// Held for writing while the paths of files change, and for reading while a call relies on them.
+    paths: RwLock<()>,
+    nodes: Mutex<Nodes>,
+    handles: Mutex<HashMap<Handle, Open>>,
+    last_handle: AtomicU64,
+    locks: LocalLocks,
+    watch: Option<Arc<Watch>>,
+    listener: OnceLock<Listener>,
+}
+
+#[derive(Clone)]
+enum Open {
+    File { file: Arc<File>, flags: OpenFlags },
+    Directory(Option<Arc<Listing>>),
+}
+
+/// The entries of a directory at one moment. It holds a reference to each.
+struct Listing {
+    entries: Vec<(Bytes, FileId)>,
+    made: Instant,
+}
+
+/// A name of a file that has just been verified.
+struct Resolved {
+    /// `None` for the top directory.
+    link: Option<Link>,
+    path: Vec<u8>,
+    status: Status,
+}
+
+impl HostFs {
+    /// Serves the tree of a recorder.
+    pub fn new(recorder: Arc<Recorder>) -> Result<Arc<HostFs>> {
+        let root = recorder.tree.status(b"")?.ok_or(Error::NotFound)?;
+        let fs = Arc::new(HostFs {
+            watch: Watch::new(&recorder.tree.host).map(Arc::new),
+            recorder,
+            paths: RwLock::default(),
+            nodes: Mutex::new(Nodes::new(root)),
+            handles: Mutex::default(),
+            last_handle: AtomicU64::new(0),
+            locks: LocalLocks::default(),
+            listener: OnceLock::new(),
+        });
+        if fs.tree().branch.is_none() {
+            fs.locks.set_mirror(Some(Arc::new(HostLocks { fs: Arc::downgrade(&fs), holders: Mutex::default() })));
+        }
+        if let Some(watch) = fs.watch.clone() {
+            let weak = Arc::downgrade(&fs);
+            let spawned = std::thread::Builder::new().name("host-watch".into()).spawn(move || follow(&weak, &watch));
+            spawned.map_err(|error| Error::from_io("start a thread", &error))?;
+        }
+        Ok(fs)
+    }
+
+    /// Sets who is told of the host's changes. It must not block on an [`Invalidation::Attributes`].
+    pub fn set_listener(&self, listener: impl Fn(&Invalidation<'_>) + Send + Sync + 'static) {
+        let _ = self.listener.set(Box::new(listener));
+    }
+
+    /// Reports all that has changed other than through this file system, also where nothing is watched.
+    pub fn refresh(&self) {
+        let links = self.nodes.lock().all_links();
+        self.revalidate(links, vec![FileId::ROOT]);
+    }
+
+    fn tree(&self) -> &Tree {
+        &self.recorder.tree
+    }
+
+    fn report(&self, change: &Invalidation<'_>) {
+        self.listener.get().inspect(|listener| listener(change));
+    }
+
+    /// Compares names and directories with the host, and reports the differences.
+    fn revalidate(&self, links: Vec<Link>, mut files: Vec<FileId>) {
+        let paths = self.paths.write();
+        let mut replaced = Vec::new();
+        for link in links {
+            let Some(path) = self.nodes.lock().path(&link) else { continue };
+            let status = self.tree().status(&path).ok().flatten();
+            let mut nodes = self.nodes.lock();
+            let previous = nodes.at(&link);
+            let current = status.and_then(|status| nodes.with_identity(&status));
+            files.extend(current);
+            if previous != current {
+                nodes.unname(&link);
+                // A file that has moved here keeps its id, so that a working directory or an open file follows.
+                current.into_iter().for_each(|file| nodes.name(link.clone(), file));
+                previous.inspect(|file| files.push(*file));
+                replaced.extend(previous.map(|previous| (link, previous)));
+            }
+        }
+        for file in files {
+            let stamp = self.resolve(file).ok().map(|resolved| resolved.status.stamp());
+            self.report_unless(file, stamp);
+        }
+        // The front end may wait for a call that is waiting for the lock.
+        drop(paths);
+        for (Link { dir, name }, previous) in replaced {
+            self.report(&Invalidation::Entry { dir, name: &name, previous: Some(previous) });
+        }
+    }
+
+    /// Reports a change of a file's attributes, unless the front end has those with this stamp.
+    fn report_unless(&self, file: FileId, stamp: Option<u64>) {
+        let reported =
+            self.nodes.lock().get_mut(file).map(|node| std::mem::replace(&mut node.reported, stamp.unwrap_or(0)));
+        if reported.is_some() && reported != stamp {
+            self.report(&Invalidation::Attributes(file));
+        }
+    }
+
+    /// Finds a name that still leads to a file, and forgets those that do not.
+    fn resolve(&self, file: FileId) -> Result<Resolved> {
+        loop {
+            let (link, path, identity) = {
+                let nodes = self.nodes.lock();
+                let node = nodes.get(file).ok_or(Error::Stale)?;
+                let named = node.links.iter().rev().find_map(|link| Some((Some(link.clone()), nodes.path(link)?)));
+                let (link, path) = named.or((file == FileId::ROOT).then(Default::default)).ok_or(Error::Stale)?;
+                (link, path, node.status.identity)
+            };
+            let status = self.tree().status(&path)?.filter(|status| link.is_none() || status.identity == identity);
+            let mut nodes = self.nodes.lock();
+            if let Some(status) = status {
+                nodes.get_mut(file).into_iter().for_each(|node| node.status = status);
+                return Ok(Resolved { link, path, status });
+            }
+            let link = link.ok_or(Error::Stale)?;
+            if nodes.at(&link) == Some(file) {
+                nodes.unname(&link);
+            }
+        }
+    }
+
+    /// Returns the path of a directory, which is watched from now on if possible.
+    fn enter(&self, dir: FileId) -> Result<Vec<u8>> {
+        let mut nodes = self.nodes.lock();
+        let node = nodes.get(dir).ok_or(Error::Stale)?;
+        if !node.status.is_dir() {
+            return Err(Error::NotDirectory);
+        }
+        let is_watched = node.watch.is_some();
+        let path = match node.links.first() {
+            None if dir == FileId::ROOT => Vec::new(),
+            link => link.and_then(|link| nodes.path(link)).ok_or(Error::NotFound)?,
+        };
+        if let Some(watch) = self.watch.as_ref().filter(|_| !is_watched) {
+            std::mem::take(&mut nodes.unused_watches).into_iter().for_each(|unused| watch.remove(unused));
+            let added = (nodes.by_watch.len() < watch.limit).then(|| watch.add(&self.tree().host, &path)).flatten();
+            // In a branch, a new directory may have the path of one that is watched under another id.
+            if let Some(previous) = added.and_then(|added| nodes.by_watch.insert(added, dir)) {
+                nodes.get_mut(previous).into_iter().for_each(|node| node.watch = None);
+            }
+            nodes.get_mut(dir).into_iter().for_each(|node| node.watch = added);
+        }
+        Ok(path)
+    }
+
+    /// Returns the path of a name.
+    fn child(&self, dir: FileId, name: &[u8]) -> Result<Vec<u8>> {
+        let path = self.enter(dir)?;
+        Name::new(name)?;
+        Ok(join(&path, name))
+    }
+
+    /// Takes a reference to the file that has a name.
+    fn find(&self, dir: FileId, name: &[u8]) -> Result<Attr> {
+        let status = self.tree().status(&self.child(dir, name)?)?;
+        let mut nodes = self.nodes.lock();
+        let link = Link::new(dir, name);
+        let Some(status) = status else {
+            nodes.unname(&link);
+            return Err(Error::NotFound);
+        };
+        Ok(Attr { node: nodes.enter(Some(link), status), inode: status.inode })
+    }
+
+    /// Returns a file's path, after making it safe to change in place.
+    fn for_change(&self, file: FileId) -> Result<Vec<u8>> {
+        let Resolved { link, path, status } = self.resolve(file)?;
+        if !status.is_below_branch && (status.is_dir() || status.inode.nlink <= 1) {
+            return Ok(path);
+        }
+        let mut recording = self.recorder.lock();
+        if !recording.make_private(&path)? {
+            return Ok(path);
+        }
+        let copy = self.tree().status(&path)?.ok_or(Error::Stale)?;
+        let handles = {
+            let mut nodes = self.nodes.lock();
+            link.iter().for_each(|link| nodes.replace_content(file, link, copy));
+            nodes.get(file).map(|node| node.handles.clone()).unwrap_or_default()
+        };
+        // Readers must see what is written from now on.
+        for handle in handles {
+            if let Some(Open::File { file, .. }) = self.handles.lock().get_mut(&handle) {
+                *file = Arc::new(self.tree().locate(&path)?.open(OFlags::RDONLY, 0)?);
+            }
+        }
+        self.report(&Invalidation::Attributes(file));
+        Ok(path)
+    }
+
+    /// Changes the content of an open file.
+    fn change_content<T>(&self, file: FileId, handle: Handle, change: impl FnOnce(&File) -> Result<T>) -> Result<T> {
+        let Some(Open::File { file: open, flags: OpenFlags { write: true, .. } }) = self.open_of(handle) else {
+            return Err(Error::BadHandle);
+        };
+        let _paths = self.paths.read();
+        let path = self.resolve(file).ok().map(|resolved| resolved.path);
+        let (result, status) = self.recorder.lock().write(path.as_deref(), &open, || change(&open))?;
+        self.update(file, status);
+        Ok(result)
+    }
+
+    /// Takes the status of an open file after the run's own change.
+    fn update(&self, file: FileId, status: Status) {
+        let identified = |node: &Node| Status { identity: node.status.identity, ..status };
+        self.nodes.lock().get_mut(file).into_iter().for_each(|node| node.update(identified(node)));
+    }
+
+    /// Ends the changes through a handle that is being closed.
+    fn finish_writes(&self, file: FileId, handle: Handle) -> Result<()> {
+        if !matches!(self.open_of(handle), Some(Open::File { flags: OpenFlags { write: true, .. }, .. })) {
+            return Ok(());
+        }
+        let _paths = self.paths.read();
+        self.resolve(file).map_or(Ok(()), |Resolved { path, status, .. }| self.recorder.lock().close(&path, &status))
+    }
+
+    fn add_handle(&self, file: FileId, open: Open) -> Handle {
+        let handle = Handle(self.last_handle.fetch_add(1, Ordering::Relaxed) + 1);
+        self.handles.lock().insert(handle, open);
+        let mut nodes = self.nodes.lock();
+        nodes.hold(file);
+        nodes.get_mut(file).into_iter().for_each(|node| node.handles.push(handle));
+        handle
+    }
+
+    fn add_file(&self, file: FileId, open: File, flags: OpenFlags, status: &Status) -> Opened {
+        Opened {
+            handle: self.add_handle(file, Open::File { file: Arc::new(open), flags }),
+            version: Some(status.stamp()),
+        }
+    }
+
+    fn remove_handle(&self, file: FileId, handle: Handle) -> Result<()> {
+        let open = self.handles.lock().remove(&handle).ok_or(Error::BadHandle)?;
+        let mut nodes = self.nodes.lock();
+        if let Open::Directory(Some(listing)) = &open {
+            listing.entries.iter().for_each(|(_, entry)| nodes.release(*entry, 1));
+        }
+        nodes.get_mut(file).into_iter().for_each(|node| node.handles.retain(|other| *other != handle));
+        nodes.release(file, 1);
+        Ok(())
+    }
+
+    fn open_of(&self, handle: Handle) -> Option<Open> {
+        self.handles.lock().get(&handle).cloned()
+    }
+
+    fn file_of(&self, handle: Handle) -> Result<Arc<File>> {
+        if let Some(Open::File { file, .. }) = self.open_of(handle) { Ok(file) } else { Err(Error::BadHandle) }
+    }
+
+    /// A descriptor of a file, if it is open.
+    fn any_open(&self, file: FileId) -> Option<Arc<File>> {
+        let handle = *self.nodes.lock().get(file)?.handles.first()?;
+        self.file_of(handle).ok()
+    }
+}
+
+/// Reports the host's changes until the file system is gone.
+fn follow(fs: &Weak<HostFs>, watch: &Watch) {
+    loop {
+        watch.wait(WATCH_TIMEOUT);
+        let Some(fs) = fs.upgrade() else { return };
+        let events = watch.take();
+        if events.is_incomplete {
+            fs.refresh();
+        } else if !events.names.is_empty() {
+            let nodes = fs.nodes.lock();
+            let known = events
+                .names
+                .into_iter()
+                .filter_map(|(watch, name)| Some(Link { dir: *nodes.by_watch.get(&watch)?, name }));
+            let mut links: Vec<_> = known.collect();
+            drop(nodes);
+            let dirs: std::collections::HashSet<_> = links.iter().map(|link| link.dir).collect();
+            links.retain(|link| !link.name.is_empty());
+            fs.revalidate(links, dirs.into_iter().collect());
+        }
+    }
+}
+
+impl CacheControl for HostFs {
+    fn policy(&self, file: FileId) -> CachePolicy {
+        let nodes = self.nodes.lock();
+        let has_watch = |dir: FileId| nodes.get(dir).is_some_and(|dir| dir.watch.is_some());
+        let is_watched = nodes.get(file).is_some_and(|node| match node.links.as_slice() {
+            [] => file == FileId::ROOT && node.watch.is_some(),
+            [link] if node.status.is_dir() => node.watch.is_some() && has_watch(link.dir),
+            // A change through another name would not be reported.
+            [link] => node.status.inode.nlink == 1 && has_watch(link.dir),
+            _ => false,
+        });
+        CachePolicy::Expires { ttl: if is_watched { WATCHED_TTL } else { UNWATCHED_TTL }, negative_ttl: Duration::ZERO }
+    }
+
+    fn peek(&self, file: FileId) -> Option<Inode> {
+        let nodes = self.nodes.lock();
+        let Node { status, links, .. } = nodes.get(file)?;
+        Some(Inode {
+            nlink: if links.is_empty() && file != FileId::ROOT { 0 } else { status.inode.nlink },
+            ..status.inode
+        })
+    }
+
+    fn catch_up(&self, _: FileId, _: Barrier) -> Result<()> {
+        Ok(())
+    }
+
+    fn has_replicated_locks(&self, _: FileId) -> bool {
+        false
+    }
+
+    /// Git compares the inode numbers in its index, so they must be the host's.
+    fn inode_number(&self, file: FileId) -> Option<u64> {
+        self.nodes.lock().get(file).map(|node| node.status.identity.number.inode)
+    }
+}
+
+impl TrackedFiles for HostFs {
+    fn names(&self, file: FileId) -> Vec<(FileId, Bytes)> {
+        let nodes = self.nodes.lock();
+        nodes.get(file).into_iter().flat_map(|node| &node.links).map(|link| (link.dir, link.name.clone())).collect()
+    }
+
+    fn has_entry(&self, dir: FileId, name: &[u8]) -> bool {
+        let path = {
+            let nodes = self.nodes.lock();
+            nodes.path(&Link::new(dir, name))
+        };
+        path.is_some_and(|path| matches!(self.tree().status(&path), Ok(Some(_))))
+    }
+
+    fn layout(&self) -> u64 {
+        self.nodes.lock().layout
+    }
+}

@@ -1,0 +1,205 @@
+//! [`Nodes`]: the files that have an id, and the names by which they were reached.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use nexus_history::plain::join;
+use nexus_kernel::FileId;
+use nexus_kernel::vfs::Handle;
+
+use crate::disk::{Identity, Status};
+
+/// A path cannot have more names.
+const MAX_DEPTH: usize = 4096;
+
+/// A name in a directory.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub struct Link {
+    pub dir: FileId,
+    pub name: Bytes,
+}
+
+impl Link {
+    pub fn new(dir: FileId, name: &[u8]) -> Link {
+        Link { dir, name: Bytes::copy_from_slice(name) }
+    }
+}
+
+pub struct Node {
+    /// As it was last seen.
+    pub status: Status,
+    /// The stamp of the last status that the front end's caches are known to agree with.
+    pub reported: u64,
+    /// A directory has at most one. Each holds a reference to its directory.
+    pub links: Vec<Link>,
+    pub handles: Vec<Handle>,
+    /// The inotify watch of a directory.
+    pub watch: Option<i32>,
+    /// The run has removed its last name.
+    pub is_removed: bool,
+    references: u64,
+}
+
+pub struct Nodes {
+    by_id: HashMap<FileId, Node>,
+    by_identity: HashMap<Identity, FileId>,
+    by_link: HashMap<Link, FileId>,
+    pub by_watch: HashMap<i32, FileId>,
+    /// The watches of directories that have lost their id.
+    pub unused_watches: Vec<i32>,
+    /// Changes whenever the path of a directory may have.
+    pub layout: u64,
+    last_id: u64,
+}
+
+impl Nodes {
+    pub fn new(root: Status) -> Nodes {
+        Nodes {
+            by_id: HashMap::from([(FileId::ROOT, Node { references: u64::MAX / 2, ..Node::new(root) })]),
+            by_identity: HashMap::from([(root.identity, FileId::ROOT)]),
+            by_link: HashMap::new(),
+            by_watch: HashMap::new(),
+            unused_watches: Vec::new(),
+            layout: 0,
+            last_id: FileId::ROOT.0,
+        }
+    }
+
+    pub fn get(&self, file: FileId) -> Option<&Node> {
+        self.by_id.get(&file)
+    }
+
+    pub fn get_mut(&mut self, file: FileId) -> Option<&mut Node> {
+        self.by_id.get_mut(&file)
+    }
+
+    pub fn at(&self, link: &Link) -> Option<FileId> {
+        self.by_link.get(link).copied()
+    }
+
+    pub fn with_identity(&self, status: &Status) -> Option<FileId> {
+        self.by_identity.get(&status.identity).copied()
+    }
+
+    pub fn all_links(&self) -> Vec<Link> {
+        self.by_link.keys().cloned().collect()
+    }
+
+    /// The path of a name, unless a directory above it has lost its own.
+    pub fn path(&self, link: &Link) -> Option<Vec<u8>> {
+        let mut names = vec![&link.name];
+        let mut dir = link.dir;
+        while dir != FileId::ROOT {
+            let above = self.get(dir)?.links.first().filter(|_| names.len() < MAX_DEPTH)?;
+            names.push(&above.name);
+            dir = above.dir;
+        }
+        Some(names.iter().rev().fold(Vec::new(), |path, name| join(&path, name)))
+    }
+
+    /// Takes a reference to a file, which gets an id if it has none.
+    pub fn enter(&mut self, link: Option<Link>, status: Status) -> FileId {
+        let file = *self.by_identity.entry(status.identity).or_insert_with(|| {
+            self.last_id += 1;
+            FileId(self.last_id)
+        });
+        let node = self.by_id.entry(file).or_insert_with(|| Node::new(status));
+        node.status = status;
+        node.references += 1;
+        link.into_iter().for_each(|link| self.name(link, file));
+        file
+    }
+
+    pub fn hold(&mut self, file: FileId) {
+        self.get_mut(file).into_iter().for_each(|node| node.references += 1);
+    }
+
+    /// Records that a name leads to a file.
+    pub fn name(&mut self, link: Link, file: FileId) {
+        if self.at(&link) == Some(file) || file == FileId::ROOT {
+            return;
+        }
+        self.hold(link.dir);
+        self.unname(&link);
+        let moved_from =
+            self.get(file).filter(|node| node.status.is_dir()).and_then(|node| node.links.first().cloned());
+        if let Some(old) = moved_from {
+            self.unname(&old);
+        }
+        self.get_mut(file).into_iter().for_each(|node| node.links.push(link.clone()));
+        self.by_link.insert(link, file);
+    }
+
+    /// Records that a name is gone, and returns the file that it led to.
+    pub fn unname(&mut self, link: &Link) -> Option<FileId> {
+        let file = self.by_link.remove(link)?;
+        if let Some(node) = self.by_id.get_mut(&file) {
+            node.links.retain(|other| other != link);
+            self.layout += u64::from(node.status.is_dir());
+        }
+        self.release(link.dir, 1);
+        Some(file)
+    }
+
+    /// Records that the run has removed a name. Without any other, the file's numbers may be reused at once.
+    pub fn remove(&mut self, link: &Link) {
+        let Some(node) = self.unname(link).and_then(|file| self.by_id.get_mut(&file)) else { return };
+        let inode = &mut node.status.inode;
+        inode.nlink = if inode.is_dir() { 0 } else { inode.nlink.saturating_sub(1) };
+        if inode.nlink == 0 {
+            node.is_removed = true;
+            self.by_identity.remove(&node.status.identity);
+        }
+    }
+
+    /// Records that the name `link` of a file now leads to a copy, which takes over its id.
+    pub fn replace_content(&mut self, file: FileId, link: &Link, status: Status) {
+        let Some(node) = self.by_id.get_mut(&file) else { return };
+        self.by_identity.remove(&node.status.identity);
+        self.by_identity.insert(status.identity, file);
+        node.status = status;
+        for other in node.links.clone().iter().filter(|other| *other != link) {
+            self.unname(other);
+        }
+    }
+
+    pub fn release(&mut self, file: FileId, count: u64) {
+        let mut pending = vec![(file, count)];
+        while let Some((file, count)) = pending.pop() {
+            let Some(node) = self.by_id.get_mut(&file) else { continue };
+            node.references = node.references.saturating_sub(count);
+            let Some(node) = (node.references == 0).then(|| self.by_id.remove(&file)).flatten() else { continue };
+            if self.with_identity(&node.status) == Some(file) {
+                self.by_identity.remove(&node.status.identity);
+            }
+            if let Some(watch) = node.watch.filter(|watch| self.by_watch.get(watch) == Some(&file)) {
+                self.by_watch.remove(&watch);
+                self.unused_watches.push(watch);
+            }
+            for link in node.links {
+                self.by_link.remove(&link);
+                pending.push((link.dir, 1));
+            }
+        }
+    }
+}
+
+impl Node {
+    fn new(status: Status) -> Node {
+        Node {
+            status,
+            reported: status.stamp(),
+            links: Vec::new(),
+            handles: Vec::new(),
+            watch: None,
+            is_removed: false,
+            references: 0,
+        }
+    }
+
+    /// Takes a status that the front end learns of, because it has caused it.
+    pub fn update(&mut self, status: Status) {
+        self.status = status;
+        self.reported = status.stamp();
+    }
+}

@@ -1,0 +1,33 @@
+//! A *tracked* directory: a directory of the host, served as a [`FileSystem`](nexus_kernel::FileSystem) that keeps
+//! what is needed to show, undo and merge a run's changes. docs/internals/tracked-directories.md explains it.
+//!
+//! ```text
+//! HostFs      ids, handles, locks, and the watch that keeps caches current     (fs/)
+//! Recorder    what a run found and left at each path, and the saved versions   (record/)
+//! Tree        the directory itself, or a Branch on top of it                   (disk/, branch.rs)
+//! ```
+//!
+//! `changes/` reads those records: it writes diffs, and plans and applies undos and merges.
+//!
+//! Paths are bytes, relative to the tracked directory, whose own path is empty. The crate serves to wire a daemon,
+//! and may change in any release.
+
+mod branch;
+mod changes;
+mod disk;
+mod fs;
+mod ignore;
+mod record;
+#[cfg(test)]
+mod tests;
+mod tree;
+
+pub use branch::Branch;
+pub use changes::{
+    Change, Diff, Filter, IsOpen, MergeOutcome, MergeRequest, MovedRef, UndoOutcome, UndoRequest, copy_commits,
+    finish_interrupted, merge, moved_refs, undo,
+};
+pub use disk::FileNumber;
+pub use fs::HostFs;
+pub use record::{Budget, Recorder};
+pub use tree::Tree;

@@ -1,0 +1,118 @@
+//! [`Tree`]: the files of a tracked directory, in place or on a branch.
+
+use std::io::Read;
+use std::path::Path;
+use std::sync::Arc;
+
+use nexus_history::plain::join;
+use nexus_kernel::command::RenameMode;
+use nexus_kernel::{Error, Result};
+use rustix::fs::{OFlags, RenameFlags};
+
+use crate::branch::Branch;
+use crate::disk::{Listed, Location, OrError, Root, Status};
+
+/// The largest index, `packed-refs` or reflog that is read.
+const MAX_SMALL_BYTES: u64 = 256 << 20;
+
+/// The files that a run works on. Changes that go directly to it are not recorded.
+#[derive(Clone)]
+pub struct Tree {
+    /// The directory itself.
+    pub(crate) host: Arc<Root>,
+    pub(crate) branch: Option<Arc<Branch>>,
+}
+
+/// Reads a regular file whole, if there is one.
+pub fn read_small(file: Result<Location<'_>>) -> Option<Vec<u8>> {
+    let mut bytes = Vec::new();
+    file.ok()?.open_regular().ok()?.take(MAX_SMALL_BYTES + 1).read_to_end(&mut bytes).ok()?;
+    (bytes.len() as u64 <= MAX_SMALL_BYTES).then_some(bytes)
+}
+
+impl Tree {
+    /// Opens a directory by its canonical path, to change it in place or through one of its branches.
+    pub fn open(dir: &Path, branch: Option<Arc<Branch>>) -> Result<Tree> {
+        Ok(Tree { host: Arc::new(Root::open(dir)?), branch })
+    }
+
+    /// Where changes go.
+    pub(crate) fn writable(&self) -> &Root {
+        self.branch.as_ref().map_or(&self.host, |branch| &branch.files).as_ref()
+    }
+
+    pub(crate) fn status(&self, path: &[u8]) -> Result<Option<Status>> {
+        self.branch.as_ref().map_or_else(|| self.host.status(path), |branch| branch.status(path))
+    }
+
+    pub(crate) fn list(&self, path: &[u8]) -> Result<Vec<Listed>> {
+        self.branch.as_ref().map_or_else(|| self.host.list(path), |branch| branch.list(path))
+    }
+
+    /// Returns the paths of all that is below a directory, from that directory.
+    pub(crate) fn descendants(&self, dir: &[u8]) -> Result<Vec<Vec<u8>>> {
+        let mut found = Vec::new();
+        let mut pending = vec![Vec::new()];
+        while let Some(rest) = pending.pop() {
+            for entry in self.list(&join(dir, &rest))? {
+                let path = join(&rest, &entry.name);
+                pending.extend(entry.status.is_dir().then(|| path.clone()));
+                found.push(path);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Finds a file for reading.
+    pub(crate) fn locate<'a>(&self, path: &'a [u8]) -> Result<Location<'a>> {
+        self.branch.as_ref().map_or_else(|| self.host.locate(path), |branch| branch.locate(path))
+    }
+
+    pub(crate) fn read(&self, path: &[u8]) -> Option<Vec<u8>> {
+        read_small(self.locate(path))
+    }
+
+    /// Finds a file to change it.
+    pub(crate) fn for_change<'a>(&self, path: &'a [u8]) -> Result<Location<'a>> {
+        self.branch.as_ref().map_or_else(|| self.host.locate(path), |branch| branch.for_change(path))
+    }
+
+    /// Returns where to create a file.
+    pub(crate) fn for_create<'a>(&self, path: &'a [u8]) -> Result<Location<'a>> {
+        self.branch.as_ref().map_or_else(|| self.host.locate(path), |branch| branch.for_create(path))
+    }
+
+    pub(crate) fn remove(&self, path: &[u8], is_dir: bool) -> Result<()> {
+        self.branch
+            .as_ref()
+            .map_or_else(|| self.host.locate(path)?.remove(is_dir), |branch| branch.remove(path, is_dir))
+    }
+
+    pub(crate) fn rename(&self, from: &[u8], to: &[u8], mode: RenameMode) -> Result<()> {
+        if let Some(branch) = &self.branch {
+            match (mode, branch.status(to)?) {
+                (RenameMode::NoReplace, Some(_)) => return Err(Error::Exists),
+                (RenameMode::Exchange, None) => return Err(Error::NotFound),
+                _ => branch.prepare_rename(from, to, mode == RenameMode::Exchange)?,
+            }
+        }
+        let flags = match mode {
+            RenameMode::Replace => RenameFlags::empty(),
+            RenameMode::NoReplace => RenameFlags::NOREPLACE,
+            RenameMode::Exchange => RenameFlags::EXCHANGE,
+        };
+        let from = self.writable().locate(from)?;
+        let to = self.writable().locate(to)?;
+        rustix::fs::renameat_with(&from.dir, from.name, &to.dir, to.name, flags).or_error()
+    }
+
+    /// Makes a file and its name durable, as far as they still exist.
+    pub(crate) fn sync_path(&self, path: &[u8]) -> Result<()> {
+        let file = self.writable().locate(path).and_then(|file| file.open_regular()).ok();
+        let dir = self.writable().directory(crate::disk::split(path).0, OFlags::RDONLY).ok();
+        file.map(Into::into)
+            .into_iter()
+            .chain(dir)
+            .try_for_each(|open| rustix::fs::fsync::<std::os::fd::OwnedFd>(open).or_error())
+    }
+}
