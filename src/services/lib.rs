@@ -58,6 +58,8 @@ mod skills;
 #[cfg(feature = "builtin")]
 mod tasks;
 #[cfg(feature = "builtin")]
+mod tracked;
+#[cfg(feature = "builtin")]
 mod tree;
 #[cfg(feature = "builtin")]
 mod triggers;
@@ -66,14 +68,15 @@ mod util;
 
 #[cfg(feature = "builtin")]
 pub use {
-    agents::user_git_paths,
+    agents::{undo_summary, user_git_paths},
     auth::{Credential, Login},
     error::{Error, Result},
     event_log::closes::WriterProbe,
     hooks::Restored,
     host::{Host, Merged, MountMap, OpenedBranch, PatchRequest, RunUndoRequest, RunUndone, Undone},
-    manager::Services,
+    manager::{RunPoint, RunStart, Services, StartedRun},
     namespaces::{SavedView, View, ViewRights, ViewState, escape as escape_pattern},
     principal::Caller,
     tasks::{Runner, Stream, Watcher, is_temporary_branch},
+    tracked::{Tracked, TrackedFiles},
 };

@@ -8,22 +8,26 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nexus_kernel::fs::Attr;
-use nexus_kernel::model::{InodeFlags, JournalState};
+use nexus_kernel::model::{Inode, InodeFlags, JournalState};
 use nexus_kernel::query::history::{head, read};
 use nexus_kernel::query::journal::journal_state;
 use nexus_kernel::query::names::{first_name, names_of};
-use nexus_kernel::vfs::is_attached;
+use nexus_kernel::vfs::{CacheControl, is_attached};
 use nexus_kernel::{Error as KernelError, FileId, Ino, Name, NexusFs, Zone, ZoneIndex};
 use serde::{Deserialize, Serialize};
 
 use crate::error::Result;
 use crate::host::{Host, join, names};
+use crate::tracked::Tracked;
 use crate::util::hex;
 
 /// The deepest directory that a view shows. A path of 4,096 bytes cannot lead deeper.
 pub const MAX_DEPTH: usize = 2048;
 /// How many events of a zone may wait for the record store, unless that has been configured.
 pub const DEFAULT_SPOOL_EVENTS: u64 = 250_000;
+
+/// Stands for the zone in the keys of a tracked directory's files, which hold only for one run.
+const TRACKED_ZONE: [u8; 16] = *b"tracked director";
 
 /// Identifies a file on every node and across renames. A file has the same key in a branch.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
@@ -67,16 +71,47 @@ pub struct Tree {
     graft: Option<(FileId, FileId)>,
     /// The directories below that one which a zone or a bucket covers.
     mount_points: Arc<BTreeSet<FileId>>,
+    tracked: Option<Tracked>,
 }
 
 impl Tree {
     pub fn new(host: Arc<dyn Host>) -> Tree {
-        Tree { host, graft: None, mount_points: Arc::default() }
+        Tree { host, graft: None, mount_points: Arc::default(), tracked: None }
+    }
+
+    /// Returns this tree with a directory of the host in it.
+    pub fn with_tracked(self, tracked: Option<Tracked>) -> Tree {
+        Tree { tracked, ..self }
+    }
+
+    pub fn tracked(&self) -> Option<&Tracked> {
+        self.tracked.as_ref()
+    }
+
+    /// The tracked directory, if `file` is in it.
+    pub fn tracking(&self, file: FileId) -> Option<&Tracked> {
+        self.tracked.as_ref().filter(|tracked| tracked.has(file))
+    }
+
+    /// Whether a file is in an attached bucket, which has neither keys nor an index of names.
+    pub fn is_in_bucket(&self, file: FileId) -> bool {
+        is_attached(file) && self.tracking(file).is_none()
+    }
+
+    /// A file's inode as it was last seen.
+    pub fn peek(&self, file: FileId) -> Option<Inode> {
+        self.tracking(file).map_or_else(|| self.fs().peek(file), |tracked| tracked.peek(file))
+    }
+
+    /// A number that changes whenever the path of a directory in a zone may have.
+    pub fn layout(&self, zone: ZoneIndex) -> Result<u64> {
+        let tracked = self.tracking(FileId::new(zone, Ino::ROOT));
+        tracked.map_or_else(|| Ok(self.journal(zone)?.layout), |tracked| Ok(tracked.layout()))
     }
 
     /// Returns this tree with a branch in place of the directory `home`.
     pub fn with_branch(&self, home: FileId, root: FileId) -> Tree {
-        Tree { host: self.host.clone(), graft: Some((home, root)), mount_points: Arc::default() }
+        Tree { host: self.host.clone(), graft: Some((home, root)), mount_points: Arc::default(), tracked: None }
     }
 
     /// Makes the zones and buckets that are below the branch's directory now appear in the branch too.
@@ -126,7 +161,8 @@ impl Tree {
 
     /// Returns the file that the tree shows in place of `file`.
     pub fn shown(&self, file: FileId) -> FileId {
-        self.graft.filter(|(home, _)| *home == file).map_or(file, |(_, root)| root)
+        let graft = self.graft.or(self.tracked.as_ref().map(|tracked| (tracked.site, tracked.root)));
+        graft.filter(|(home, _)| *home == file).map_or(file, |(_, root)| root)
     }
 
     pub fn root(&self) -> FileId {
@@ -134,7 +170,11 @@ impl Tree {
     }
 
     pub fn key(&self, file: FileId) -> Result<FileKey> {
-        Ok(FileKey { zone: self.zone(file.zone())?.info().id, ino: file.ino().0 })
+        match self.tracking(file) {
+            Some(tracked) if file == tracked.root => self.key(tracked.site),
+            Some(_) => Ok(FileKey { zone: TRACKED_ZONE, ino: file.ino().0 }),
+            None => Ok(FileKey { zone: self.zone(file.zone())?.info().id, ino: file.ino().0 }),
+        }
     }
 
     pub fn zone_index(&self, id: &[u8; 16]) -> Option<ZoneIndex> {
@@ -144,6 +184,10 @@ impl Tree {
     /// Returns the ids that a file may have in this tree. It need not exist.
     pub fn candidates(&self, key: &FileKey) -> Vec<FileId> {
         let live = self.zone_index(&key.zone);
+        if let Some(tracked) = &self.tracked {
+            let zone = if key.zone == TRACKED_ZONE { Some(tracked.root.zone()) } else { live };
+            return Vec::from_iter(zone.map(|zone| self.shown(FileId::new(zone, Ino(key.ino)))));
+        }
         let in_branch = self.graft.filter(|(home, _)| Some(home.zone()) == live).map(|(_, root)| root.zone());
         in_branch.into_iter().chain(live).map(|index| FileId::new(index, Ino(key.ino))).collect()
     }
@@ -166,6 +210,14 @@ impl Tree {
 
     /// Returns the names of a file, or only one. The root has none, and so has whatever is outside the tree.
     pub fn links(&self, file: FileId, all: bool) -> Result<Vec<Link>> {
+        match self.tracking(file) {
+            Some(tracked) if file == tracked.root => return self.links(tracked.site, all),
+            Some(tracked) => {
+                let names = tracked.names(file).into_iter().rev().take(if all { usize::MAX } else { 1 });
+                return Ok(names.map(|(dir, name)| Link { dir, name }).collect());
+            }
+            None => {}
+        }
         let named = match self.graft {
             Some((home, root)) if file == root => home,
             Some((home, _)) if file == home => return Ok(Vec::new()),
@@ -201,7 +253,7 @@ impl Tree {
     /// branch that the tree does not show.
     pub fn naming_zones(&self, dir: FileId) -> Result<Vec<ZoneIndex>> {
         match self.graft {
-            _ if is_attached(dir) => Ok(Vec::new()),
+            _ if is_attached(dir) => Ok(Vec::from_iter(self.tracking(dir).map(|_| dir.zone()))),
             Some((home, root)) if dir == root => Ok([self.naming_zones(home)?, vec![dir.zone()]].concat()),
             _ if self.fs().router().is_view(dir.zone()) && Some(dir.zone()) != self.branch() => {
                 Err(KernelError::NotFound.into())
@@ -235,6 +287,9 @@ impl Tree {
 
     /// Looks up a name, and crosses into the zone or branch that is shown there.
     pub fn child(&self, dir: FileId, name: &[u8]) -> Result<Attr> {
+        if let Some(tracked) = self.tracking(dir) {
+            return Ok(tracked.lookup(dir, name)?);
+        }
         let found = self.fs().lookup(dir, name)?;
         if found.node.zone() != dir.zone() {
             return Err(KernelError::NotFound.into());
@@ -247,11 +302,18 @@ impl Tree {
             file = FileId::new(index.ok_or(KernelError::Remote)?, Ino::ROOT);
         }
         let file = self.shown(file);
-        Ok(if file == found.node { found } else { self.fs().getattr(file)? })
+        Ok(match self.tracking(file) {
+            Some(tracked) => tracked.lookup(file, b".")?,
+            None if file == found.node => found,
+            None => self.fs().getattr(file)?,
+        })
     }
 
     /// Whether a directory has an entry, as far as this node knows.
     pub fn has_entry(&self, dir: FileId, name: &[u8]) -> Result<bool> {
+        if let Some(tracked) = self.tracking(dir) {
+            return Ok(tracked.has_entry(dir, name));
+        }
         Ok(self.zone(dir.zone())?.lookup(dir.ino(), Name::new(name)?)?.is_some())
     }
 

@@ -6,7 +6,7 @@ mod scope;
 pub mod store;
 mod survey;
 mod undo;
-mod undo_summary;
+pub mod undo_summary;
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ pub use runs::NewRun;
 pub use scope::{Anchor, Limits, Rule};
 use store::{Agent, MAX_CHAIN, Record};
 pub use survey::{Survey, user_git_paths};
-pub use undo::UndoOptions;
+pub use undo::{RunPoint, UndoOptions};
 
 /// An agent counts as running for this long after a heartbeat.
 const HEARTBEAT_SEC: i64 = 30;

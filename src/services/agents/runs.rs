@@ -16,7 +16,7 @@ use crate::error::{Result, invalid, refused};
 use crate::event_log;
 use crate::host::{MountMap, join};
 use crate::principal::{Principal, checked_name};
-use crate::tasks::Identity;
+use crate::tasks::{Identity, is_temporary_branch};
 use crate::tree::FileKey;
 use crate::util::{now_ns, now_sec};
 
@@ -29,6 +29,8 @@ pub struct NewRun<'a> {
     pub limits: Limits,
     pub branch: Option<&'a str>,
     pub keep_sec: u64,
+    /// It works in a directory of the host, whose versions and branches the volume does not keep.
+    pub is_tracked: bool,
 }
 
 /// What is needed to undo a run.
@@ -124,7 +126,9 @@ impl Agents {
             offline: Vec::new(),
             buckets: if run.branch.is_none() { self.writable_buckets(limits) } else { Vec::new() },
         };
+        let resumed = run.branch.map(|branch| self.resumable(branch, &dirs)).transpose()?.unwrap_or(false);
         let prepared = match (run.branch, dirs.first()) {
+            _ if run.is_tracked => Ok(()),
             (None, _) => dirs.iter().try_for_each(|dir| {
                 match self.tree.zone(dir.zone())?.is_offline() {
                     true => undoable.offline.push(self.tree.key(*dir)?),
@@ -133,7 +137,11 @@ impl Agents {
                 Ok(())
             }),
             (Some(branch), Some(dir)) if self.writes_only_in(limits, dir.zone()) => {
-                Ok(self.host.create_branch(*dir, branch, None)?)
+                if resumed {
+                    Ok(())
+                } else {
+                    self.host.create_branch(*dir, branch, None)
+                }
             }
             (Some(_), _) => return Err(invalid!("--branch needs --write paths, all in one zone")),
         };
@@ -158,7 +166,7 @@ impl Agents {
         });
         if let Err(error) = started {
             undoable.checkpoints.iter().for_each(|checkpoint| self.discard(checkpoint));
-            run.branch.into_iter().for_each(|branch| drop(self.host.remove_branch(branch)));
+            run.branch.filter(|_| !resumed).into_iter().for_each(|branch| drop(self.host.remove_branch(branch)));
             return Err(error);
         }
         Ok(RunInfo {
@@ -172,6 +180,43 @@ impl Agents {
                 .map(|path| mounts.show(&path))
                 .collect(),
         })
+    }
+
+    /// Whether a branch exists already. Fails if it does not have all of `dirs`.
+    fn resumable(&self, branch: &str, dirs: &[FileId]) -> Result<bool> {
+        if !self.host.branch_ids()?.iter().any(|(name, _)| name == branch) {
+            return Ok(false);
+        }
+        let home = self.tree.path(self.host.open_branch(branch)?.home)?;
+        let is_inside = |dir: &FileId| self.tree.path(*dir).is_ok_and(|path| path.starts_with(&home));
+        if is_temporary_branch(branch) || !dirs.iter().all(is_inside) {
+            return Err(refused!(AlreadyExists, "the branch {branch:?} already exists, and is of another directory")
+                .hint("choose another name"));
+        }
+        Ok(true)
+    }
+
+    /// Takes further snapshots for a run in progress, from which it can be undone too. Returns their names.
+    pub fn add_checkpoint(&self, name: &str, generation: u64, keep_sec: u64) -> Result<Vec<String>> {
+        let (agent, after_event) = {
+            let mut sql = self.db.read()?;
+            (store::require(&mut sql, name)?, event_log::end(&mut sql)?)
+        };
+        let run = agent.record.run.filter(|run| run.ended.is_none() && agent.record.generation == generation);
+        let limits = run.and_then(|run| run.limits).ok_or_else(|| refused!(InvalidState, "the run has ended"))?;
+        let checkpoints = self.writable_dirs(&limits)?.into_iter().map(|dir| self.checkpoint(dir, name, keep_sec));
+        let undoable = Undoable {
+            id: now_ns(),
+            owner: agent.owner.to_string(),
+            generation,
+            expires: now_sec().saturating_add_unsigned(keep_sec),
+            after_event,
+            checkpoints: checkpoints.collect::<Result<_>>()?,
+            offline: Vec::new(),
+            buckets: Vec::new(),
+        };
+        self.db.transact(|sql| undoable.save(sql, name))?;
+        Ok(undoable.checkpoints.into_iter().map(|checkpoint| checkpoint.snapshot).collect())
     }
 
     /// Returns a warning for each zone in which a run cannot be undone, or only as far as nobody else changes the same

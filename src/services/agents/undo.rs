@@ -21,11 +21,24 @@ use crate::undo_types::{LoggedChange, UndoAction, UndoChange};
 /// The most paths of each kind in the report of an undo.
 const MAX_REPORTED: usize = 1000;
 
+/// The start of a run in a volume, or one of its checkpoints.
+#[derive(Clone, Copy)]
+pub struct RunPoint<'a> {
+    /// Its agent.
+    pub agent: &'a str,
+    /// The generation of that.
+    pub generation: u64,
+    /// The snapshots that were taken there.
+    pub snapshots: &'a [String],
+}
+
 /// What to undo.
 pub struct UndoOptions<'a> {
     pub agent: &'a str,
     /// Only its last run.
     pub last: bool,
+    /// Only the run or checkpoint that begins here.
+    pub point: Option<RunPoint<'a>>,
     pub dry_run: bool,
     /// Only what is at and below these paths.
     pub paths: Option<&'a [RawPath]>,
@@ -46,7 +59,12 @@ impl Agents {
         if agent.is_none() && runs.is_empty() {
             return Err(store::unknown(name));
         }
-        runs.truncate(if options.last { 1 } else { usize::MAX });
+        if let Some(RunPoint { generation, snapshots, .. }) = options.point {
+            let has_point = |run: &Undoable| run.checkpoints.iter().all(|one| snapshots.contains(&one.snapshot));
+            runs.retain(|run| run.generation == generation && has_point(run));
+        }
+        let last = runs.first().map(|run| run.generation);
+        runs.retain(|run| !options.last || Some(run.generation) == last);
         let dirs = runs
             .iter()
             .flat_map(|run| run.checkpoints.iter().map(|one| &one.dir).chain(&run.offline).chain(&run.buckets));

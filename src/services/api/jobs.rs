@@ -37,6 +37,9 @@ pub enum JobRequest {
     /// Renews the attempt's lease and adds to its output. With `exit`, which must follow the last write, it ends the
     /// attempt. Returns [`JobResponse::MayContinue`].
     Report { ticket: String, output: Blob, exit: Option<Exit> },
+    /// Records the command's connections, and the resource limits that it has hit. Returns
+    /// [`JobResponse::MayContinue`].
+    ReportUse { ticket: String, connections: Vec<super::Connection>, limits_hit: Vec<String> },
 }
 
 impl JobRequest {
@@ -46,7 +49,7 @@ impl JobRequest {
         match self {
             Configure { change } if *change != SettingsChange::default() => Level::Admin,
             // A worker sees the files of everybody's jobs.
-            Take { .. } | Prepare { .. } | Report { .. } => Level::Admin,
+            Take { .. } | Prepare { .. } | Report { .. } | ReportUse { .. } => Level::Admin,
             Submit { .. } | List { .. } | Show { .. } | Output { .. } | Configure { .. } => Level::Operator,
             Cancel { .. } | Retry { .. } | Rerun { .. } => Level::Operator,
         }
@@ -65,7 +68,7 @@ impl JobRequest {
                 (format!("job config {text}"), *change != SettingsChange::default())
             }
             List { .. } | Show { .. } | Output { .. } => ("job show".to_owned(), false),
-            Take { .. } | Prepare { .. } | Report { .. } => ("worker".to_owned(), false),
+            Take { .. } | Prepare { .. } | Report { .. } | ReportUse { .. } => ("worker".to_owned(), false),
         }
     }
 }

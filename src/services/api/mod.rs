@@ -1,5 +1,6 @@
 //! The requests that the built-in services answer, and their replies. Front ends carry them as JSON.
 
+mod containment;
 pub mod context;
 mod facts;
 pub mod hooks;
@@ -12,6 +13,7 @@ mod tasks;
 pub mod triggers;
 mod types;
 
+pub use containment::{Connection, Containment, NetworkRules};
 pub use facts::{Cause, EventFacts};
 pub use replies::{
     AgentInfo, ChainHead, Event, EventPage, GrantInfo, GroupInfo, LogSettings, Response, RunInfo, ServiceInfo,

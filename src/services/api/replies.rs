@@ -203,7 +203,7 @@ pub struct Event {
     pub principal: String,
     /// The agent's generation, or 0.
     pub generation: u64,
-    /// One of [`Event::OPS`].
+    /// One of [`Event::all_ops`].
     pub op: String,
     /// The file. If this node does not show its zone, the path starts with the zone's id instead of a slash.
     pub path: Option<RawPath>,
@@ -216,7 +216,7 @@ pub struct Event {
 }
 
 impl Event {
-    /// All operations. `continue` is the first write since a snapshot through a descriptor that wrote before it. A
+    /// The operations on files and services. `continue` is the first write since a snapshot through a descriptor that wrote before it. A
     /// `gap` stands for events that were not recorded.
     pub const OPS: [&str; 24] = [
         "open",
@@ -244,6 +244,11 @@ impl Event {
         "login-failed",
         "gap",
     ];
+
+    /// [`Event::OPS`], and the operation of connections.
+    pub fn all_ops() -> Vec<&'static str> {
+        [&Event::OPS[..], &[super::Connection::OP]].concat()
+    }
 }
 
 /// A part of the log.

@@ -8,7 +8,7 @@ use sea_query::ExprTrait;
 
 use super::chain::{self, PAGE, Stored};
 use super::{AuditLog, EventLog};
-use crate::api::{Event, EventPage, RawPath, Verification};
+use crate::api::{Connection, Event, EventPage, RawPath, Verification};
 use crate::db::column;
 use crate::error::{Result, invalid, refused};
 use crate::event_bus::Topic;
@@ -48,8 +48,8 @@ impl AuditLog {
         wait: Duration,
         mounts: &MountMap,
     ) -> Result<EventPage> {
-        if let Some(op) = selection.ops.iter().find(|op| !Event::OPS.contains(&op.as_str())) {
-            return Err(invalid!("unknown operation {op:?}: expected one of {}", Event::OPS.join(", ")));
+        if let Some(op) = selection.ops.iter().find(|op| !Event::all_ops().contains(&op.as_str())) {
+            return Err(invalid!("unknown operation {op:?}: expected one of {}", Event::all_ops().join(", ")));
         }
         let (deadline, mut after) = (Instant::now() + wait.min(MAX_WAIT), after);
         self.copy()?;
@@ -88,7 +88,11 @@ impl AuditLog {
         query.and_where(column("seq").lte(last));
         // Whatever else is selected, a gap may hide some of it.
         for (name, values) in [("principal", &*selection.principals), ("op", selection.ops)] {
-            let wanted = column(name).is_in(values.iter().cloned()).or(column("op").eq("gap"));
+            let mut wanted = column(name).is_in(values.iter().cloned()).or(column("op").eq("gap"));
+            if name == "op" && values.iter().any(|op| op == "denied") {
+                let is_denied = column("detail").like(format!("{}%", Connection::DENIED));
+                wanted = wanted.or(column("op").eq(Connection::OP).and(is_denied));
+            }
             query.and_where_option((!values.is_empty()).then_some(wanted));
         }
         query.and_where_option(selection.since_sec.map(|sec| column("time_ns").gte(sec.saturating_mul(1_000_000_000))));

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use nexus_rebac::Tuple;
 
-use super::{Services, context, hooks, jobs, search, skills, triggers};
-use crate::agents::{AgentRegistry, Agents, Limits, NewRun, UndoOptions, store};
-use crate::api::{Action, EventPage, LogFilter, Request, Response, Scope, TupleText, UserInfo};
+use super::{RunStart, Services, context, hooks, jobs, search, skills, triggers};
+use crate::agents::{AgentRegistry, Agents, UndoOptions, store};
+use crate::api::{Action, EventPage, LogFilter, Request, Response, TupleText, UserInfo};
 use crate::auth::{Auth, users};
 use crate::error::{Error, Result, invalid, refused};
 use crate::event_log::FOLD_READS;
@@ -239,15 +239,9 @@ impl Services {
                 _ => Err(invalid!("only an agent has a heartbeat").hint("name one")),
             },
             Request::StartRun { agent, owner, scope, branch, keep_sec } => {
-                let (owner, limits) = self.run_limits(
-                    caller,
-                    agent,
-                    owner.as_ref().map(|_| owner_or_caller(owner)).transpose()?,
-                    scope,
-                    mounts,
-                )?;
-                let run = NewRun { agent, owner: &owner, limits, branch: branch.as_deref(), keep_sec: *keep_sec };
-                agents.start_run(&run, mounts).map(Response::Run)
+                let (owner, branch) = (owner.as_deref(), branch.as_deref());
+                let start = RunStart { agent, owner, scope, branch, keep_sec: *keep_sec, tracked: None };
+                self.begin_run(caller, &start, mounts).map(|started| Response::Run(started.info))
             }
             Request::RunWarnings { agent, generation } => {
                 agents.run_warnings(agent, *generation, mounts).map(Response::Names)
@@ -256,7 +250,7 @@ impl Services {
             Request::Undo { agent, last, dry_run } | Request::UndoPaths { agent, last, dry_run, .. } => {
                 self.managed_agent(caller, agent)?;
                 let paths = if let Request::UndoPaths { paths, .. } = request { Some(&paths[..]) } else { None };
-                let options = UndoOptions { agent, last: *last, dry_run: *dry_run, paths };
+                let options = UndoOptions { agent, last: *last, point: None, dry_run: *dry_run, paths };
                 let authorize = |dir| self.require_subtree(caller, dir, Action::Write);
                 agents.undo(&options, &authorize, mounts).map(Response::Undone)
             }
@@ -290,27 +284,6 @@ impl Services {
         let (object, condition) =
             (self.rebac.parse_object(&text.object, mounts)?, parse_condition(text.condition.as_ref())?);
         Ok(Tuple { object, relation: text.relation.clone(), user: parse_grantee(&text.user)?, condition })
-    }
-
-    /// Returns the owner of the agent that is to run, and the run's own limits.
-    pub(super) fn run_limits(
-        &self,
-        caller: &Caller,
-        name: &str,
-        owner: Option<Principal>,
-        scope: &Scope,
-        mounts: &MountMap,
-    ) -> Result<(Principal, Limits)> {
-        let (owner, registered) = match store::named(&mut self.db.read()?, name)? {
-            None => (owner.map_or_else(|| caller.identity(), Ok)?, None),
-            Some(agent) if owner.is_none_or(|owner| owner == agent.owner) => (agent.owner, agent.record.limits),
-            Some(agent) => {
-                return Err(refused!(AlreadyExists, "agent {name:?} belongs to {}", agent.owner)
-                    .hint("leave --for out, or choose another name"));
-            }
-        };
-        let limits = self.limits(caller, &owner, scope, mounts)?.within(registered.as_ref());
-        Ok((owner, self.surveyed(caller, limits, mounts)?))
     }
 
     fn read_log(

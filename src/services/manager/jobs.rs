@@ -66,6 +66,9 @@ pub(super) fn answer(
             scheduler.take(worker, Duration::from_millis(*wait_ms)).map(JobResponse::Taken)
         }
         JobRequest::Prepare { ticket } => Ok(scheduler.prepared(ticket)),
+        JobRequest::ReportUse { ticket, connections, limits_hit } => {
+            Ok(JobResponse::MayContinue(scheduler.report_use(ticket, connections, limits_hit)))
+        }
         JobRequest::Report { ticket, output, exit } => {
             Ok(JobResponse::MayContinue(scheduler.report(ticket, &output.0, exit.clone())))
         }

@@ -7,6 +7,7 @@ mod dispatch;
 mod front_end;
 mod hooks;
 mod jobs;
+mod runs;
 mod search;
 mod skills;
 mod tasks;
@@ -37,6 +38,9 @@ use crate::search::Search;
 use crate::skills::Skills;
 use crate::tasks::Tasks;
 use crate::tree::Tree;
+
+pub use crate::agents::RunPoint;
+pub use runs::{RunStart, StartedRun};
 
 /// The built-in services of an open volume. Until one is loaded, they run nothing and store nothing.
 pub struct Services {

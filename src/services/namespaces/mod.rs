@@ -14,18 +14,19 @@ mod session;
 mod viewpoint;
 mod why;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use nexus_kernel::model::Author;
-use nexus_kernel::vfs::{Layer, MountTable};
+use nexus_kernel::vfs::{AttachedFileSystems, Layer, MountTable};
 use nexus_kernel::{Error as KernelError, FileId, FileSystem, NexusFs, ZoneIndex};
 use parking_lot::Mutex;
 
 use crate::agents::{AgentRegistry, Agents, store};
+use crate::api::{Connection, Containment};
 use crate::db::{Db, Revision};
 use crate::error::{Result, invalid};
 use crate::event_log::EventLog;
@@ -35,6 +36,7 @@ use crate::rebac::Rebac;
 use crate::registry::{Context, Metric, Service, ServiceRegistry};
 use crate::stack::Stack;
 use crate::tasks::Task;
+use crate::tracked::Tracked;
 use crate::tree::Tree;
 use crate::util::Worker;
 
@@ -64,6 +66,8 @@ pub trait NamespaceManager: Send + Sync {
     fn extend_views(&self, extension: Weak<dyn ViewExtension>);
     /// Opens the view of a principal, or that of one `run` of an agent.
     fn open(&self, principal: Principal, run: Option<u64>, registry: &ServiceRegistry) -> Result<View>;
+    /// Has the view of the agent's next run show a directory of the host.
+    fn track(&self, agent: &str, tracked: Option<Tracked>);
     /// Opens the view of a task.
     fn open_task(&self, task: &Task, registry: &ServiceRegistry) -> Result<View>;
     /// Closes the views of a run, and records its end.
@@ -81,6 +85,8 @@ pub struct Namespaces {
     agents: Arc<dyn AgentRegistry>,
     sessions: Mutex<Vec<Weak<ViewSession>>>,
     extensions: Mutex<Vec<Weak<dyn ViewExtension>>>,
+    /// The tracked directory of each agent whose run has no view yet.
+    tracked: Mutex<HashMap<String, Tracked>>,
     denials: AtomicU64,
     worker: Mutex<Option<Worker>>,
 }
@@ -127,6 +133,26 @@ impl View {
     /// Starts following the view's rights. Returns `None` if its answers must not be cached.
     pub fn rights(&self) -> Option<ViewRights> {
         if self.has_foreign_layers { None } else { ViewRights::follow(self.session.clone()) }
+    }
+
+    /// The directory of the host that the view shows, if any.
+    pub fn tracked(&self) -> Option<&Tracked> {
+        self.session.tree.tracked()
+    }
+
+    /// The file systems that the view's mount table must have in place of the volume's buckets, if any.
+    pub fn attached(&self) -> Option<Arc<AttachedFileSystems>> {
+        self.tracked().map(|tracked| tracked.attached.clone())
+    }
+
+    /// The network rules and resource limits of its principal, all of which apply.
+    pub fn containment(&self) -> Result<Vec<Containment>> {
+        self.session.viewpoint()?.containment()
+    }
+
+    /// Records a connection that the view's command has made or was denied.
+    pub fn record_connection(&self, connection: &Connection) -> Result<()> {
+        self.session.record_connection(connection)
     }
 
     /// The branch that the view shows in place of its directory, if any.
@@ -190,6 +216,7 @@ impl Namespaces {
             agents,
             sessions: Mutex::default(),
             extensions: Mutex::default(),
+            tracked: Mutex::default(),
             denials: AtomicU64::new(0),
             worker: Mutex::default(),
         })
@@ -262,6 +289,12 @@ impl NamespaceManager for Namespaces {
             return Err(invalid!("the volume's owner has no view").hint("mount it without --as"));
         }
         self.open_session(principal, run, None, registry)
+    }
+
+    fn track(&self, agent: &str, tracked: Option<Tracked>) {
+        let mut all = self.tracked.lock();
+        all.remove(agent);
+        all.extend(tracked.map(|tracked| (agent.to_owned(), tracked)));
     }
 
     fn open_task(&self, task: &Task, registry: &ServiceRegistry) -> Result<View> {

@@ -3,7 +3,7 @@
 //! The state after a directory's path decides how the rules apply to everything that is or will be below it. Comparing
 //! two states therefore tells whether a rename would carry files out from under a rule, without visiting any.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -14,6 +14,7 @@ use globset::{GlobBuilder, GlobMatcher};
 use super::copies::originals;
 use super::git_guard::GitPlace;
 use crate::agents::Rule;
+use crate::api::Containment;
 use crate::error::{Error, Result, invalid};
 use crate::tree::FileKey;
 
@@ -23,8 +24,8 @@ const MAX_ALTERNATIVES: usize = 64;
 
 /// One step of a pattern.
 enum Step {
-    /// `**`: any number of directories.
-    AnyDepth,
+    /// `**`: any number of directories. With `**!a!b`, none of them has one of these names.
+    AnyDepth(Vec<Vec<u8>>),
     Name(Vec<u8>),
     Glob(GlobMatcher),
     /// The pattern has matched.
@@ -36,7 +37,7 @@ impl Step {
         match self {
             Step::Name(wanted) => wanted == name,
             Step::Glob(glob) => glob.is_match(OsStr::from_bytes(name)),
-            Step::AnyDepth | Step::End => false,
+            Step::AnyDepth(_) | Step::End => false,
         }
     }
 }
@@ -97,6 +98,10 @@ impl Rules {
                 compiled.protects_git = true;
                 continue;
             }
+            if Containment::is_entry(&rule.pattern) {
+                Containment::from_entry(&rule.pattern)?;
+                continue;
+            }
             let refuse = |problem: Error| invalid!("invalid pattern {:?}: {problem}", rule.pattern);
             if rule.pattern.len() > MAX_PATTERN_BYTES {
                 return Err(refuse(invalid!("it is longer than 1,024 bytes")));
@@ -115,7 +120,19 @@ impl Rules {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.rules.is_empty()
+        self.steps.is_empty() && !self.protects_git
+    }
+
+    /// The network rules and resource limits among the rules.
+    pub fn containment(&self) -> Result<Vec<Containment>> {
+        let entries = self.rules.iter().filter(|rule| Containment::is_entry(&rule.pattern));
+        entries.map(|rule| Containment::from_entry(&rule.pattern)).collect()
+    }
+
+    /// The names without wildcards that would advance a pattern in a directory.
+    pub fn expected_names(&self, dir: &RuleState) -> BTreeSet<&[u8]> {
+        let steps = dir.pending.iter().filter_map(|at| self.steps.get(*at));
+        steps.filter_map(|(step, _)| if let Step::Name(name) = step { Some(&**name) } else { None }).collect()
     }
 
     pub fn hides_any(&self) -> bool {
@@ -141,7 +158,7 @@ impl Rules {
         }
         let mut next = self.advanced_steps(dir, name);
         let leads_to_read_only = next.iter().filter_map(|at| self.steps.get(*at)).any(|(_, rule)| !self.hides(*rule));
-        next.extend(dir.pending.iter().filter(|at| matches!(self.steps.get(**at), Some((Step::AnyDepth, _)))));
+        next.extend(dir.pending.iter().filter(|at| matches!(self.steps.get(**at), Some((Step::AnyDepth(except), _)) if except.iter().all(|other| other != name))));
         next.extend(key.and_then(|key| self.starts.get(&Some(key))).into_iter().flatten());
         RuleState { leads_to_read_only, git: dir.git.descend(name), ..self.advance(dir, next) }
     }
@@ -177,7 +194,7 @@ impl Rules {
                 Some((Step::End, rule)) if self.hides(*rule) => drop(state.hidden_by.get_or_insert(*rule)),
                 Some((Step::End, rule)) => drop(state.read_only_by.get_or_insert(*rule)),
                 Some((step, _)) => {
-                    reached.extend(matches!(step, Step::AnyDepth).then_some(at + 1));
+                    reached.extend(matches!(step, Step::AnyDepth(_)).then_some(at + 1));
                     pending.push(at);
                 }
                 None => {}
@@ -198,7 +215,7 @@ fn names(pattern: &str, at_any_depth: bool) -> Result<Vec<&str>> {
     if at_any_depth && names.is_empty() || names.contains(&"..") {
         return Err(invalid!("expected names or globs such as **/.env, without \"..\""));
     }
-    if at_any_depth {
+    if at_any_depth && !names.first().is_some_and(|first| first.starts_with("**!")) {
         names.insert(0, "**");
     }
     names.dedup_by(|one, other| *one == "**" && *other == "**");
@@ -209,7 +226,9 @@ fn names(pattern: &str, at_any_depth: bool) -> Result<Vec<&str>> {
 
 fn step(name: &str) -> Result<Step> {
     match name {
-        "**" => Ok(Step::AnyDepth),
+        _ if name == "**" || name.starts_with("**!") => {
+            Ok(Step::AnyDepth(name.split('!').skip(1).map(Vec::from).collect()))
+        }
         _ if !name.contains(['*', '?', '[', '\\']) => Ok(Step::Name(name.into())),
         _ => {
             let glob =
@@ -293,7 +312,8 @@ mod tests {
     #[test]
     fn patterns_match_paths_and_all_below_them() {
         type Paths = &'static [&'static [u8]];
-        let cases: [(&str, Paths, Paths); 6] = [
+        let cases: [(&str, Paths, Paths); 7] = [
+            ("**!lib!pkg/.env", &[b".env", b"a/libs/.env"], &[b"lib/.env", b"a/pkg/b/.env"]),
             ("**/.env", &[b".env", b"a/b/.env", b".env/x"], &[b"a.env", b"a/.envy"]),
             ("*.key", &[b"a/b.key", b".key", b"\xff\n.key"], &[b"key", b"a.keys"]),
             ("**/.git/{hooks/**,config}", &[b"a/.git/config", b".git/hooks/a/b"], &[b".git/hooks", b"config"]),

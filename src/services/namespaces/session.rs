@@ -14,6 +14,7 @@ use super::Namespaces;
 use super::open_files::OpenFile;
 use super::viewpoint::{BucketNames, Place, Viewpoint};
 use crate::agents::store::Agent;
+use crate::api::Connection;
 use crate::error::{Error, Result};
 use crate::principal::Principal;
 use crate::tasks::Task;
@@ -87,6 +88,9 @@ impl ViewSession {
         }
         if let Some(task) = task.as_ref().filter(|task| task.identity.id != policy.id) {
             return Err(task.identity.removed());
+        }
+        if let (Principal::Agent(name), Some(_)) = (&principal, run) {
+            tree = tree.with_tracked(service.tracked.lock().remove(name));
         }
         let branch = task.as_ref().map_or_else(|| own_run?.branch.as_ref(), |task| task.branch.as_ref());
         let branch = branch.map(|name| service.host.open_branch(name)).transpose()?;
@@ -216,6 +220,10 @@ impl ViewSession {
     pub fn record(&self, op: &str, place: &Place, target: Option<&Place>, detail: &str) -> Result<()> {
         let entry = self.entry(op, Some(place), detail);
         self.service.log.note(JournalEntry { target: target.map(|target| path_in_zone(target).1), ..entry })
+    }
+
+    pub fn record_connection(&self, connection: &Connection) -> Result<()> {
+        self.service.log.note(self.entry(Connection::OP, None, &connection.to_string()))
     }
 
     /// Records a denial, unless the spool is full.

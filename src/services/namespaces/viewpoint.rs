@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nexus_kernel::fs::Attr;
-use nexus_kernel::vfs::{CacheControl, is_attached};
+use nexus_kernel::vfs::is_attached;
 use nexus_kernel::{Error as KernelError, FileId, Ino, ZoneIndex};
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
@@ -17,7 +17,7 @@ use super::ancestors::Ancestors;
 use super::policy::{Policy, Standing, allowed_by};
 use super::rules::RuleState;
 use crate::agents::Anchor;
-use crate::api::Action;
+use crate::api::{Action, Containment};
 use crate::error::{Error, Result, refused};
 use crate::host::{MountMap, join, names};
 use crate::principal::Principal;
@@ -106,6 +106,11 @@ impl Viewpoint {
         self.policy.fence()
     }
 
+    /// The network rules and resource limits of the principal and of the agents above it.
+    pub fn containment(&self) -> Result<Vec<Containment>> {
+        self.policy.rules.containment()
+    }
+
     pub fn tree(&self) -> &Tree {
         &self.tree
     }
@@ -135,7 +140,7 @@ impl Viewpoint {
             let is_covered = own.iter().all(|layout| place.layouts.contains(layout));
             let layouts = if is_covered { child.layouts.clone() } else { [&child.layouts[..], &own].concat().into() };
             place = Arc::new(Place { layouts, ..child });
-            if !is_attached(id) {
+            if !self.tree.is_in_bucket(id) {
                 self.directories.insert(id, place.clone());
             }
         }
@@ -143,18 +148,17 @@ impl Viewpoint {
     }
 
     fn cached(&self, dir: FileId) -> Option<Arc<Place>> {
-        let is_current =
-            |(zone, layout): &(ZoneIndex, u64)| self.tree.journal(*zone).is_ok_and(|now| now.layout == *layout);
+        let is_current = |(zone, layout): &(ZoneIndex, u64)| self.tree.layout(*zone).is_ok_and(|now| now == *layout);
         self.directories.get(&dir).filter(|place| place.layouts.iter().all(is_current))
     }
 
     /// The layouts that a directory's name depends on.
     fn layouts(&self, dir: FileId) -> Result<Vec<(ZoneIndex, u64)>> {
-        self.tree.naming_zones(dir)?.into_iter().map(|zone| Ok((zone, self.tree.journal(zone)?.layout))).collect()
+        self.tree.naming_zones(dir)?.into_iter().map(|zone| Ok((zone, self.tree.layout(zone)?))).collect()
     }
 
     pub(super) fn links(&self, file: FileId, all: bool) -> Result<Vec<Link>> {
-        match is_attached(file) {
+        match self.tree.is_in_bucket(file) {
             true => Ok(Vec::from_iter(self.bucket_names.lock().get(&file).map(|(link, _)| link.clone()))),
             false => self.tree.links(file, all),
         }
@@ -166,6 +170,7 @@ impl Viewpoint {
             return Err(KernelError::NameTooLong.into());
         }
         let key = match (file, dir.key) {
+            (Some(file), _) if self.tree.tracking(file).is_some() => Some(self.tree.key(file)?),
             (Some(file), Some(_)) if is_attached(file) && !is_attached(dir.id) => {
                 Some(self.tree.key(self.tree.fs().lookup(dir.id, &name)?.node)?)
             }
@@ -191,8 +196,8 @@ impl Viewpoint {
 
     /// Tells git directories by their content. In an attached bucket, `.git` is read-only as a whole.
     fn refine(&self, mut rules: RuleState, file: Option<FileId>) -> Result<RuleState> {
-        let file = file.filter(|file| !is_attached(*file));
-        let is_directory = || file.and_then(|file| self.tree.fs().peek(file)).is_some_and(|inode| inode.is_dir());
+        let file = file.filter(|file| !self.tree.is_in_bucket(*file));
+        let is_directory = || file.and_then(|file| self.tree.peek(file)).is_some_and(|inode| inode.is_dir());
         let has = |name: &[u8]| file.map_or(Ok(false), |dir| self.tree.has_entry(dir, name));
         rules.git = rules.git.refine(is_directory, has)?;
         Ok(rules)
@@ -260,7 +265,7 @@ impl Viewpoint {
     }
 
     fn has_several_names(&self, file: FileId) -> bool {
-        self.tree.fs().peek(file).is_some_and(|inode| inode.nlink > 1 && !inode.is_dir())
+        self.tree.peek(file).is_some_and(|inode| inode.nlink > 1 && !inode.is_dir())
     }
 
     /// Like [`Viewpoint::entry`] for a file that has the name, but with the rules that match its other names.
@@ -279,7 +284,7 @@ impl Viewpoint {
 
     /// Whether the view shows a file: it is readable, or a directory on the way to one that is.
     pub(super) fn shows(&self, place: &Place) -> Result<bool> {
-        let is_dir = || self.tree.fs().peek(place.id).is_some_and(|inode| inode.is_dir());
+        let is_dir = || self.tree.peek(place.id).is_some_and(|inode| inode.is_dir());
         Ok(place.standing.rights.read
             || place.parent.is_none()
             || is_dir() && self.ancestors.contains(self, place.id)?)

@@ -135,19 +135,34 @@ impl Scheduler {
         (task.is_read_only, task.branch) = (branch.is_none(), branch.as_ref().map(|branch| branch.name.clone()));
         task.skills = Some(inputs.skills);
 
-        let mut output = Output { scheduler: self, attempt, pending: Vec::new(), end: 0, stored: Instant::now() };
+        let mut output = Output {
+            scheduler: self,
+            attempt,
+            pending: Vec::new(),
+            limits_hit: String::new(),
+            end: 0,
+            stored: Instant::now(),
+        };
         let exit = match &attempt.worker {
-            Some(worker) => worker.run(&task, launch, &mut output),
+            Some(worker) => {
+                launch.contain(&self.parts.namespaces.task_viewpoint(&task)?.containment()?);
+                worker.run(&task, launch, &mut output)
+            }
             None if !tasks.has_runner() => Exit::Stopped,
             None => tasks.try_run(&task, &launch, &mut output)?,
         };
         output.store();
+        let of_rules = self.parts.namespaces.task_viewpoint(&task).and_then(|rights| rights.containment());
+        let timeout_sec =
+            of_rules.iter().flatten().filter_map(|one| one.timeout_sec).fold(definition.timeout_sec, u64::min);
         match exit {
             _ if !self.may_continue(attempt) => return Err(interrupted("")),
             Exit::Status(0) => {}
-            Exit::TimedOut => return Err(End(Outcome::TimedOut, format!("after {} s", definition.timeout_sec))),
+            Exit::TimedOut => {
+                return Err(End(Outcome::TimedOut, format!("after {} s{}", timeout_sec, output.limits_hit)));
+            }
             Exit::Status(_) | Exit::Failed(_) if attempt.worker.is_some() || tasks.has_runner() => {
-                return Err(End(Outcome::Failed, format!("the command {exit}")));
+                return Err(End(Outcome::Failed, format!("the command {exit}{}", output.limits_hit)));
             }
             _ => return Err(interrupted("its worker exited")),
         }
@@ -227,6 +242,8 @@ struct Output<'a> {
     scheduler: &'a Scheduler,
     attempt: &'a Attempt,
     pending: Vec<u8>,
+    /// The end of a sentence about the command.
+    limits_hit: String,
     /// The offset after `pending`.
     end: u64,
     stored: Instant,
@@ -257,6 +274,10 @@ impl Watcher for Output<'_> {
         if self.pending.len() as u64 > 2 * store::MAX_OUTPUT_BYTES {
             self.trim();
         }
+    }
+
+    fn limit_hit(&mut self, limit: &str) {
+        self.limits_hit += &format!(", and hit {limit}");
     }
 
     fn may_continue(&mut self) -> bool {

@@ -10,7 +10,7 @@ use super::attempt::Attempt;
 use super::queue::POLL_INTERVAL;
 use super::{Scheduler, store};
 use crate::api::jobs::{Assignment, JobResponse};
-use crate::api::{Exit, HostUser, Launch};
+use crate::api::{Connection, Exit, HostUser, Launch};
 use crate::error::{Error, Result, invalid};
 use crate::event_bus::Topic;
 use crate::namespaces::View;
@@ -20,6 +20,8 @@ use crate::util::random;
 const MAX_WAIT: Duration = Duration::from_secs(5);
 const STEP: Duration = Duration::from_millis(100);
 const MAX_NAME_BYTES: usize = 128;
+/// There are no more kinds of resource limits.
+const MAX_LIMITS: usize = 4;
 
 /// The worker of one attempt.
 pub struct RemoteWorker {
@@ -37,6 +39,7 @@ struct State {
     /// Each closes a view.
     views: Vec<Box<dyn FnOnce() + Send>>,
     output: Vec<u8>,
+    limits_hit: Vec<String>,
     exit: Option<Exit>,
 }
 
@@ -57,6 +60,7 @@ impl RemoteWorker {
             let mut state = self.state.lock();
             self.changed.wait_while_for(&mut state, |state| state.exit.is_none(), STEP);
             let (output, exit) = (std::mem::take(&mut state.output), state.exit.clone());
+            state.limits_hit.drain(..).for_each(|limit| watcher.limit_hit(&limit));
             drop(state);
             watcher.output(Stream::Output, &output);
             match exit {
@@ -87,8 +91,14 @@ impl Scheduler {
             let (seen, settings) = (self.parts.bus.count(Topic::Jobs), self.settings()?);
             if let Some(job) = self.claim(&settings, Some(name))? {
                 let ticket = format!("{}{:016x}{:016x}", Assignment::TICKET_PREFIX, random()?, random()?);
-                let state =
-                    State { heard: Instant::now(), command: None, views: Vec::new(), output: Vec::new(), exit: None };
+                let state = State {
+                    heard: Instant::now(),
+                    command: None,
+                    views: Vec::new(),
+                    output: Vec::new(),
+                    limits_hit: Vec::new(),
+                    exit: None,
+                };
                 let worker = RemoteWorker {
                     ticket_hash: bundles::sha256(ticket.as_bytes()),
                     lease: Duration::from_secs(settings.lease_sec),
@@ -138,6 +148,18 @@ impl Scheduler {
             })
         };
         self.with_worker(ticket, report).is_some()
+    }
+
+    /// Records what a worker's command has done under its network rules and limits. Returns whether it may go on.
+    pub fn report_use(&self, ticket: &str, connections: &[Connection], limits_hit: &[String]) -> bool {
+        let report = |worker: &RemoteWorker| {
+            let mut state = worker.state.lock();
+            state.limits_hit.extend(limits_hit.iter().take(MAX_LIMITS).map(|limit| printable(limit).to_string()));
+            state.command.as_ref().map(|(task, _)| task.identity.name.clone())
+        };
+        let Some(principal) = self.with_worker(ticket, report) else { return false };
+        connections.iter().for_each(|one| self.parts.log.note_action(&principal, Connection::OP, one.to_string()));
+        true
     }
 
     /// Returns the principal and the Unix user of a ticket's command, while that may run.

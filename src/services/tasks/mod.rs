@@ -252,7 +252,9 @@ impl Tasks {
             refused!(Unsupported, "this program cannot confine commands: only a running nexus-fuse daemon can")
         })?;
         let view = self.open(task)?;
-        let exit = runner.run(launch, &view, watcher);
+        let mut launch = launch.clone();
+        launch.contain(&view.containment()?);
+        let exit = runner.run(&launch, &view, watcher);
         view.closer()();
         Ok(exit)
     }

@@ -1,6 +1,6 @@
 //! [`Runner`]: how the services have a front end start confined commands.
 
-use crate::api::{Exit, Launch};
+use crate::api::{Connection, Exit, Launch};
 use crate::namespaces::View;
 
 /// Starts commands in a sandbox.
@@ -24,6 +24,10 @@ pub trait Watcher {
     fn output(&mut self, stream: Stream, bytes: &[u8]);
     /// Whether the command may go on. It is asked at least ten times a second.
     fn may_continue(&mut self) -> bool;
+    /// Takes a connection that the command has made or was denied under network rules.
+    fn connection(&mut self, _connection: Connection) {}
+    /// Learns that the command has hit a resource limit, in words such as "the memory limit".
+    fn limit_hit(&mut self, _limit: &str) {}
 }
 
 /// A [`Watcher`] that keeps the start of standard output, and the end of standard error.

@@ -41,7 +41,11 @@ impl Files<'_> {
 
     /// Returns a page of a directory's entries. One that has been removed has none.
     pub fn entries(&self, dir: FileId, after: u64, limit: usize) -> Result<Vec<(u64, Dentry)>> {
-        Ok(unless_absent(self.tree.fs().local_entries(dir, after, limit).map_err(Error::from))?.unwrap_or_default())
+        let entries = match self.tree.tracking(dir) {
+            Some(tracked) => tracked.entries(dir, limit),
+            None => self.tree.fs().local_entries(dir, after, limit),
+        };
+        Ok(unless_absent(entries.map_err(Error::from))?.unwrap_or_default())
     }
 
     /// Follows the links of a path.
@@ -80,7 +84,9 @@ impl Files<'_> {
             if let Some(link) = self.find(&at)?.filter(|found| found.inode.kind == FileKind::Symlink)
                 && links.len() < MAX_LINKS
             {
-                let target = unless_absent(self.tree.fs().readlink(link.node).map_err(Error::from))?;
+                let tracked = self.tree.tracking(link.node);
+                let target = tracked.map_or_else(|| self.tree.fs().readlink(link.node), |it| it.read_link(link.node));
+                let target = unless_absent(target.map_err(Error::from))?;
                 next = target.map(|target| OsStr::from_bytes(&target).into());
                 links.push(at.clone());
                 at.pop();
@@ -92,6 +98,9 @@ impl Files<'_> {
     fn enter_volume(&self, path: &Path) -> Result<Option<PathBuf>> {
         let start: PathBuf = path.components().take_while(|part| *part != Component::ParentDir).collect();
         let Ok(inside) = self.mounts.to_volume(&start) else { return Ok(None) };
+        if let Some(tracked) = self.tree.tracked() {
+            return Ok(inside.starts_with(self.tree.path(tracked.root)?).then(|| path.to_owned()));
+        }
         // The paths of a server's client start at the root, which does not tell where that is mounted.
         let is_unmapped = self.mounts.mount_of(&inside).is_some_and(|(point, _)| point == Path::new("/"));
         if is_unmapped && self.find(&inside.components().take(2).collect::<PathBuf>())?.is_none() {
@@ -115,16 +124,19 @@ impl Files<'_> {
             ));
         }
         let mut bytes = vec![0; inode.size as usize];
-        let len = self.tree.fs().read_from(&*self.tree.zone(node.zone())?, node.ino(), 0, &mut bytes)?;
+        let len = match self.tree.tracking(node) {
+            Some(tracked) => tracked.read(node, &mut bytes)?,
+            None => self.tree.fs().read_from(&*self.tree.zone(node.zone())?, node.ino(), 0, &mut bytes)?,
+        };
         bytes.truncate(len);
         Ok(Some(bytes))
     }
 }
 
 fn unless_absent<T>(result: Result<T>) -> Result<Option<T>> {
-    use KernelError::{Invalid, NameTooLong, NotDirectory, NotFound, Remote, Stale};
+    use KernelError::{AccessDenied, Invalid, NameTooLong, NotDirectory, NotFound, Remote, Stale};
     match result {
-        Err(Error::Volume(NotFound | NotDirectory | NameTooLong | Invalid | Remote | Stale)) => Ok(None),
+        Err(Error::Volume(NotFound | NotDirectory | NameTooLong | Invalid | Remote | Stale | AccessDenied)) => Ok(None),
         result => result.map(Some),
     }
 }

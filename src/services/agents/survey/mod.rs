@@ -21,6 +21,7 @@ use nexus_kernel::{FileId, Ino};
 
 use self::files::Files;
 use super::{Limits, Rule};
+use crate::api::Containment;
 use crate::error::Result;
 use crate::host::{Host, MountMap, join, names};
 use crate::namespaces::git_guard::{is_dot_git, is_git_directory};
@@ -125,7 +126,14 @@ impl<'a> Survey<'a> {
 
     /// The pattern that the user gave for a rule. The rule for a read-only path inside a writable one has none.
     fn given(&self, rule: usize) -> Option<&'a str> {
-        self.limits.given.hide.iter().chain(&self.limits.given.read_only).nth(rule).map(String::as_str)
+        self.limits
+            .given
+            .hide
+            .iter()
+            .chain(&self.limits.given.read_only)
+            .nth(rule)
+            .map(String::as_str)
+            .filter(|text| !Containment::is_entry(text))
     }
 
     fn root(&self) -> Result<Visit> {
@@ -164,6 +172,16 @@ impl<'a> Survey<'a> {
                 continue;
             }
             let is_repository = self.note_repository(&dir)?;
+            // A run must start at once in a host's directory of any size, so that is never listed.
+            if self.files.tree.tracking(dir.file).is_some() {
+                let names: Vec<_> = self.rules.expected_names(&dir.state).into_iter().map(<[u8]>::to_vec).collect();
+                for name in names {
+                    if let Some(found) = self.files.find(&join(&dir.path, &name))? {
+                        pending.extend(self.enter(&dir, &name, found.node, found.inode.kind)?);
+                    }
+                }
+                continue;
+            }
             let mut after = 0;
             loop {
                 if listed >= max_names {

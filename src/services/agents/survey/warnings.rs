@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nexus_kernel::model::FileKind;
 
@@ -14,6 +14,8 @@ use crate::host::Host;
 use crate::namespaces::Viewpoint;
 
 const MAX_INDEX_BYTES: u64 = 64 << 20;
+/// About 40,000 files. A larger index would delay the start of every run in a tracked directory.
+const MAX_TRACKED_INDEX_BYTES: u64 = 4 << 20;
 /// The most links that are reported for one pattern.
 const MAX_LINKS: usize = 3;
 
@@ -42,7 +44,7 @@ pub(super) fn collect(
     let mut writer = Writer { survey, caller, lines: Vec::new() };
     let mut hidden = Vec::new();
     let Scope { hide, read_only, .. } = &survey.limits.given;
-    for (rule, text) in hide.iter().chain(read_only).enumerate().filter(|(_, text)| *text != Scope::PROTECT_GIT) {
+    for (rule, text) in hide.iter().chain(read_only).enumerate().filter(|(_, text)| Scope::is_pattern(text)) {
         let hides = rule < hide.len();
         let matches = survey.matches.get(&rule).into_iter().flatten().filter(|found| writer.may_name(&found.path));
         let label = format!("{} '{text}'", if hides { "--hide" } else { "--read-only" });
@@ -51,7 +53,12 @@ pub(super) fn collect(
         writer.check_links(&given)?;
         hidden.extend(given.matches.iter().filter(|found| hides && found.is_complete).map(|found| &*found.path));
     }
-    writer.check_tracked(&hidden, host)?;
+    match survey.files.tree.tracked() {
+        Some(tracked) if survey.rules.hides_any() => {
+            writer.check_index(&survey.files.tree.path(tracked.root)?, host)?
+        }
+        _ => writer.check_tracked(&hidden, host)?,
+    }
     if !on_branch {
         writer.check_buckets(host)?;
     }
@@ -149,30 +156,63 @@ impl Writer<'_> {
             }
         }
         for (top, hidden) in by_work_tree {
-            let Some(index) = git::git_directory(files, top)?.path.map(|dir| dir.join("index")) else { continue };
-            if self.access(&index)?.is_none() || !self.may_name(&index) {
-                continue;
-            }
-            let content = files.read(&files.resolve(&index)?, MAX_INDEX_BYTES).ok().flatten();
-            let Some(tracked) = content.and_then(|bytes| host.tracked_paths(&bytes)) else {
-                self.lines.push(format!("cannot tell whether git tracks hidden files in {}: its index is split, sparse, damaged or too large", self.show(top)));
-                continue;
-            };
             let hidden: std::collections::HashSet<_> =
                 hidden.iter().filter_map(|path| path.strip_prefix(top).ok()).collect();
-            let tracked = tracked.iter().map(|path| Path::new(OsStr::from_bytes(path)));
-            let mut both = tracked.filter(|path| path.ancestors().any(|above| hidden.contains(above)));
-            if let Some(first) = both.next() {
-                let more = match both.count() {
-                    0 => String::new(),
-                    count => format!(" and {count} more"),
-                };
-                self.lines.push(format!(
-                    "git tracks the hidden file {}{more}: the command can read it from the history, and its `git commit \
-                     -a` would record a deletion. Untrack it, or hide .git too",
-                    self.show(&top.join(first))
-                ));
+            self.check_repository(top, host, MAX_INDEX_BYTES, |path| {
+                path.ancestors().any(|above| hidden.contains(above))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Checks the repository at the top of a tracked directory, whose hidden files have not been listed.
+    fn check_index(&mut self, top: &Path, host: &dyn Host) -> Result<()> {
+        let rules = &self.survey.rules;
+        let mut above = vec![(PathBuf::new(), self.survey.state_at(top)?)];
+        // The index is sorted, so the states of the last path's directories mostly hold for the next.
+        let is_hidden = |path: &Path| {
+            above.retain(|(dir, _)| path.starts_with(dir));
+            for name in path.iter().skip(above.len() - 1) {
+                let next =
+                    above.last().map(|(dir, state)| (dir.join(name), rules.descend(state, name.as_bytes(), None)));
+                above.extend(next);
             }
+            above.last().is_some_and(|(_, state)| state.hidden_by.is_some())
+        };
+        self.check_repository(top, host, MAX_TRACKED_INDEX_BYTES, is_hidden)
+    }
+
+    fn check_repository(
+        &mut self,
+        top: &Path,
+        host: &dyn Host,
+        max_bytes: u64,
+        mut is_hidden: impl FnMut(&Path) -> bool,
+    ) -> Result<()> {
+        let files = self.survey.files;
+        let Some(index) = git::git_directory(files, top)?.path.map(|dir| dir.join("index")) else { return Ok(()) };
+        if self.access(&index)?.is_none() || !self.may_name(&index) || files.find(&top.join(".git"))?.is_none() {
+            return Ok(());
+        }
+        let content = files.read(&files.resolve(&index)?, max_bytes).ok().flatten();
+        let Some(tracked) = content.and_then(|bytes| host.tracked_paths(&bytes)) else {
+            self.lines.push(format!(
+                "cannot tell whether git tracks hidden files in {}: its index is split, sparse, damaged or too large",
+                self.show(top)
+            ));
+            return Ok(());
+        };
+        let mut both = tracked.iter().map(|path| Path::new(OsStr::from_bytes(path))).filter(|path| is_hidden(path));
+        if let Some(first) = both.next() {
+            let more = match both.count() {
+                0 => String::new(),
+                count => format!(" and {count} more"),
+            };
+            self.lines.push(format!(
+                "git tracks the hidden file {}{more}: the command can read it from the history, and its `git commit \
+                 -a` would record a deletion. Untrack it, or hide .git too",
+                self.show(&top.join(first))
+            ));
         }
         Ok(())
     }
@@ -216,7 +256,7 @@ fn hint_if_unmatched(text: &str) -> Option<&'static str> {
         Some("white space and quotes are part of a name")
     } else if text.contains([',', ' ']) && !text.contains('{') {
         Some("give the flag once for each pattern")
-    } else if text.starts_with('/') || text.trim_end_matches('/').contains('/') && !text.starts_with("**/") {
+    } else if text.starts_with('/') || text.trim_end_matches('/').contains('/') && !text.starts_with("**") {
         Some("check its path, unless that is yet to be created")
     } else {
         None

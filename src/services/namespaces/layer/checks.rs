@@ -19,6 +19,33 @@ pub struct Checker<'a> {
     pub view: Arc<Viewpoint>,
 }
 
+/// A file at a name.
+pub struct Found<'a> {
+    pub place: Place,
+    pub attr: Attr,
+    pub is_shown: bool,
+    pub reference: Reference<'a>,
+}
+
+/// The reference that a lookup has taken in an attached file system. No other counts them.
+pub struct Reference<'a> {
+    fs: &'a ViewFs,
+    file: Option<FileId>,
+}
+
+impl Reference<'_> {
+    /// Leaves it to the caller of the lookup.
+    pub fn hand_over(mut self) {
+        self.file = None;
+    }
+}
+
+impl Drop for Reference<'_> {
+    fn drop(&mut self) {
+        self.file.into_iter().for_each(|file| self.fs.inner.forget(file, 1));
+    }
+}
+
 /// Turns a failure to decide into a denial.
 fn decide<T>(fs: &ViewFs, result: crate::Result<T>) -> Result<T> {
     result.map_err(|error| match error {
@@ -107,16 +134,15 @@ impl<'a> Checker<'a> {
         self.require(&place, action).map(|()| place)
     }
 
-    /// Looks up a name without keeping a reference, and says whether the view shows it.
-    pub fn find(&self, ctx: &RequestContext, dir: &Arc<Place>, name: &[u8]) -> Result<Option<(Place, Attr, bool)>> {
+    /// Looks up a name, and says whether the view shows it.
+    pub fn find(&self, ctx: &RequestContext, dir: &Arc<Place>, name: &[u8]) -> Result<Option<Found<'a>>> {
         let (inner, tree) = (&self.fs.inner, self.view.tree());
         let mut attr = match self.fs.lookup_across(ctx, dir.id, name) {
             Err(Error::NotFound) => return Ok(None),
             found => found?,
         };
-        if is_attached(attr.node) {
-            inner.forget(attr.node, 1);
-        } else if tree.shown(attr.node) != attr.node {
+        let reference = Reference { fs: self.fs, file: Some(attr.node).filter(|file| is_attached(*file)) };
+        if tree.shown(attr.node) != attr.node {
             attr = inner.getattr(ctx, tree.shown(attr.node), None)?;
         }
         let place = match self.decide(self.view.existing(dir, Bytes::copy_from_slice(name), attr.node)) {
@@ -124,14 +150,14 @@ impl<'a> Checker<'a> {
             place => place?,
         };
         let is_shown = self.decide(self.view.shows(&place))?;
-        Ok(Some((place, attr, is_shown)))
+        Ok(Some(Found { place, attr, is_shown, reference }))
     }
 
     /// Looks up a name that the view shows.
-    pub fn named(&self, ctx: &RequestContext, dir: &Arc<Place>, name: &[u8]) -> Result<(Place, Attr)> {
+    pub fn named(&self, ctx: &RequestContext, dir: &Arc<Place>, name: &[u8]) -> Result<Found<'a>> {
         match self.find(ctx, dir, name)? {
-            Some((place, attr, true)) => Ok((place, attr)),
-            Some((place, ..)) => Err(self.deny(&place, Error::NotFound)),
+            Some(found) if found.is_shown => Ok(found),
+            Some(found) => Err(self.deny(&found.place, Error::NotFound)),
             None => Err(Error::NotFound),
         }
     }
@@ -139,7 +165,7 @@ impl<'a> Checker<'a> {
     /// Checks that a name can be removed.
     pub fn removable(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<(Place, Attr)> {
         let dir = self.directory(dir)?;
-        let (place, attr) = self.named(ctx, &dir, name)?;
+        let Found { place, attr, .. } = self.named(ctx, &dir, name)?;
         let is_allowed =
             dir.standing.rights.write && place.standing.rights.write && !place.standing.rules.git.is_fixed();
         if is_allowed { Ok((place, attr)) } else { Err(self.deny(&place, Error::AccessDenied)) }

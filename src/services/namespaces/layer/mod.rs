@@ -19,7 +19,7 @@ use super::session::ViewSession;
 use super::viewpoint::{Place, Viewpoint};
 use crate::api::Action;
 use crate::event_log::OFFLINE;
-use checks::{Checker, present};
+use checks::{Checker, Found, present};
 
 pub struct ViewLayer {
     pub session: Arc<ViewSession>,
@@ -59,7 +59,7 @@ impl ViewFs {
 
     /// Counts a reference to a file of an attached bucket, and remembers its name.
     fn note_name(&self, file: FileId, dir: FileId, name: &[u8], references: u64) {
-        if is_attached(file) && !matches!(name, b"." | b"..") {
+        if self.session.tree.is_in_bucket(file) && !matches!(name, b"." | b"..") {
             let link = crate::tree::Link { dir, name: Bytes::copy_from_slice(name) };
             let mut names = self.session.bucket_names.lock();
             let count = names.get(&file).map_or(0, |(_, count)| *count) + references;
@@ -67,7 +67,8 @@ impl ViewFs {
         }
     }
 
-    /// Makes a change, and records it if no journal does: in an attached bucket, or in a zone that is offline.
+    /// Makes a change, and records it if no journal does: in an attached bucket, a tracked directory, or a zone that is
+    /// offline.
     fn recorded<T>(
         &self,
         op: &str,
@@ -75,10 +76,21 @@ impl ViewFs {
         target: Option<&Place>,
         change: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
+        self.recorded_with(op, place, target, "", change)
+    }
+
+    fn recorded_with<T>(
+        &self,
+        op: &str,
+        place: &Place,
+        target: Option<&Place>,
+        detail: &str,
+        change: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
         let was_offline = self.is_offline(place.id);
         let result = change()?;
         // A change that meets a switch may get two events, but never none.
-        let detail = if was_offline || self.is_offline(place.id) { OFFLINE } else { "" };
+        let detail = if was_offline || self.is_offline(place.id) { OFFLINE } else { detail };
         if (is_attached(place.id) || detail == OFFLINE)
             && let Err(error) = self.session.record(op, place, target, detail)
         {
@@ -158,7 +170,7 @@ impl ViewFs {
         let is_replaced = || tree.shown(entry.node) != entry.node || tree.live_mount_point(entry.node).is_some();
         if is_dir && (is_replaced() || is_mount_point()) {
             let found = check.find(ctx, dir, &entry.name)?;
-            return Ok(found.filter(|(.., is_shown)| *is_shown).map(|_| DirEntry { attr: None, ..entry }));
+            return Ok(found.filter(|found| found.is_shown).map(|_| DirEntry { attr: None, ..entry }));
         }
         let place = check.decide(check.view.existing(dir, entry.name.clone(), entry.node))?;
         entry.attr = entry.attr.map(|attr| present(attr, &place));
@@ -179,18 +191,14 @@ impl FileSystem for ViewFs {
             place.parent.iter().for_each(|parent| self.note_name(attr.node, parent.id, &place.name, 1));
             return Ok(present(attr, &place));
         }
-        let (place, attr) = check.named(ctx, &check.directory(dir)?, name)?;
-        // Only buckets count references, and the check has returned its own.
-        if !is_attached(attr.node) {
-            let shown = present(attr, &place);
-            if attr.inode.kind == FileKind::Regular {
-                self.session.note_lookup(place);
-            }
-            return Ok(shown);
-        }
-        let attr = self.lookup_across(ctx, dir, name)?;
+        let Found { place, attr, reference, .. } = check.named(ctx, &check.directory(dir)?, name)?;
+        reference.hand_over();
         self.note_name(attr.node, dir, name, 1);
-        Ok(present(attr, &place))
+        let shown = present(attr, &place);
+        if attr.inode.kind == FileKind::Regular && !self.session.tree.is_in_bucket(attr.node) {
+            self.session.note_lookup(place);
+        }
+        Ok(shown)
     }
 
     fn forget(&self, file: FileId, count: u64) {
@@ -281,13 +289,15 @@ impl FileSystem for ViewFs {
         let (source, attr) = check.removable(ctx, from.0, from.1)?;
         let target = check.carry(&source, &attr, to.0, to.1)?;
         let replaced = check.find(ctx, &check.directory(to.0)?, to.1)?;
-        if let Some((place, attr, _)) = replaced.as_ref().filter(|_| mode != RenameMode::NoReplace) {
+        if let Some(Found { place, attr, .. }) = replaced.as_ref().filter(|_| mode != RenameMode::NoReplace) {
             check.require(place, Action::Write)?;
             if mode == RenameMode::Exchange {
                 check.carry(place, attr, from.0, from.1)?;
             }
         }
-        self.recorded("rename", &source, Some(&target), || self.inner.rename(ctx, from, to, mode, whiteout))?;
+        let op = if mode == RenameMode::Exchange { "exchange" } else { "rename" };
+        let detail = if replaced.is_some() && mode != RenameMode::Exchange { "replaced" } else { "" };
+        self.recorded_with(op, &source, Some(&target), detail, || self.inner.rename(ctx, from, to, mode, whiteout))?;
         self.note_name(attr.node, to.0, to.1, 0);
         Ok(())
     }
@@ -330,7 +340,9 @@ impl FileSystem for ViewFs {
         let create = || self.inner.create(ctx, dir, name, mode, flags);
         let (attr, opened) = match self.recorded("create", &place, None, create) {
             // The caller would go on to open a file that it cannot find.
-            Err(Error::Exists) if matches!(check.find(ctx, &check.directory(dir)?, name)?, Some((.., false))) => {
+            Err(Error::Exists)
+                if check.find(ctx, &check.directory(dir)?, name)?.is_some_and(|found| !found.is_shown) =>
+            {
                 return Err(check.deny(&place, Error::AccessDenied));
             }
             created => created?,

@@ -372,4 +372,8 @@ impl CacheControl for SkillFs {
     fn has_replicated_locks(&self, file: FileId) -> bool {
         !is_ours(file) && self.inner.cache().has_replicated_locks(file)
     }
+
+    fn inode_number(&self, file: FileId) -> Option<u64> {
+        if is_ours(file) { None } else { self.inner.cache().inode_number(file) }
+    }
 }

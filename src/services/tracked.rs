@@ -1,0 +1,98 @@
+//! [`Tracked`]: a directory of the host that a view shows in place of one of the volume's.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use nexus_kernel::fs::Attr;
+use nexus_kernel::model::Dentry;
+use nexus_kernel::vfs::{AttachedFileSystems, OpenFlags};
+use nexus_kernel::{FileId, FileSystem, RequestContext, Result, ZoneIndex};
+
+const CTX: &RequestContext = &RequestContext::ROOT;
+
+/// A file system that knows the names of its files, as a view needs them.
+pub trait TrackedFiles: FileSystem {
+    /// The names by which a file has been reached, each with its directory.
+    fn names(&self, file: FileId) -> Vec<(FileId, Bytes)>;
+    /// Whether a directory has an entry.
+    fn has_entry(&self, dir: FileId, name: &[u8]) -> bool;
+    /// A number that changes whenever the path of a directory may have.
+    fn layout(&self) -> u64;
+}
+
+/// The files of one run's tracked directory, with the ids of a mount table.
+///
+/// What it looks up keeps its id for good, so that the run's rules can refer to it.
+#[derive(Clone)]
+pub struct Tracked {
+    /// The volume's directory that it covers.
+    pub(crate) site: FileId,
+    pub(crate) root: FileId,
+    pub(crate) attached: Arc<AttachedFileSystems>,
+    files: Arc<dyn TrackedFiles>,
+}
+
+impl Tracked {
+    /// Shows `files` in place of the volume's directory `site`.
+    pub fn new(site: FileId, files: Arc<dyn TrackedFiles>) -> Result<Tracked> {
+        let attached = Arc::<AttachedFileSystems>::default();
+        Ok(Tracked { site, root: attached.attach(site, files.clone())?, attached, files })
+    }
+
+    /// The id in a view of one of the file system's own ids.
+    pub fn outer(&self, file: FileId) -> FileId {
+        FileId::new(self.root.zone(), file.ino())
+    }
+
+    fn inner(file: FileId) -> FileId {
+        FileId::new(ZoneIndex(0), file.ino())
+    }
+
+    pub(crate) fn has(&self, file: FileId) -> bool {
+        file.zone() == self.root.zone()
+    }
+
+    pub(crate) fn names(&self, file: FileId) -> Vec<(FileId, Bytes)> {
+        self.files.names(Tracked::inner(file)).into_iter().map(|(dir, name)| (self.outer(dir), name)).collect()
+    }
+
+    pub(crate) fn has_entry(&self, dir: FileId, name: &[u8]) -> bool {
+        self.files.has_entry(Tracked::inner(dir), name)
+    }
+
+    pub(crate) fn layout(&self) -> u64 {
+        self.files.layout()
+    }
+
+    pub(crate) fn peek(&self, file: FileId) -> Option<nexus_kernel::model::Inode> {
+        self.files.cache().peek(Tracked::inner(file))
+    }
+
+    pub(crate) fn lookup(&self, dir: FileId, name: &[u8]) -> Result<Attr> {
+        self.files.lookup(CTX, Tracked::inner(dir), name).map(|attr| Attr { node: self.outer(attr.node), ..attr })
+    }
+
+    pub(crate) fn read_link(&self, file: FileId) -> Result<Bytes> {
+        self.files.readlink(CTX, Tracked::inner(file))
+    }
+
+    pub(crate) fn read(&self, file: FileId, out: &mut [u8]) -> Result<usize> {
+        let file = Tracked::inner(file);
+        let handle = self.files.open(CTX, file, OpenFlags::READ)?.handle;
+        let read = self.files.read(CTX, file, handle, 0, out);
+        self.files.release(CTX, file, handle).and(read)
+    }
+
+    /// The first entries of a directory, each with its position.
+    pub(crate) fn entries(&self, dir: FileId, limit: usize) -> Result<Vec<(u64, Dentry)>> {
+        let dir = Tracked::inner(dir);
+        let handle = self.files.opendir(CTX, dir)?;
+        let mut entries = Vec::new();
+        let listed = self.files.readdir(CTX, dir, handle, 0, false, &mut |entry| {
+            entries.push((entry.cookie, Dentry { ino: entry.node.ino(), kind: entry.kind, name: entry.name }));
+            if entries.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        });
+        self.files.releasedir(CTX, dir, handle).and(listed).map(|()| entries)
+    }
+}
