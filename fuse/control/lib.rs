@@ -16,6 +16,7 @@ mod progress;
 mod quotas;
 mod reply;
 mod request;
+mod runs;
 mod server;
 pub mod socket;
 mod status;
@@ -43,6 +44,10 @@ pub use progress::with_progress;
 pub use quotas::{QuotaRequest, QuotaStatus};
 pub use reply::{MountedTree, Parts, Reply};
 pub use request::{Request, StoreLimitsText, StorePlace};
+pub use runs::{
+    ChangeCounts, NewRun, PrivateFolder, RunKind, RunPointStatus, RunReply, RunRequest, RunSelector, RunState,
+    RunStatus, SavedSpace,
+};
 pub use server::{ControlSocket, DENIED, Incoming, Peer, Responder, answer_line, denial};
 pub use socket::Listener;
 pub use status::{

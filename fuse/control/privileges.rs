@@ -7,7 +7,7 @@ use nexus::zones::ZoneIds;
 use nexus_services::api::{self, Level};
 use serde_json::Value;
 
-use super::{QuotaRequest, Request, SnapshotRequest, ZoneRequest};
+use super::{QuotaRequest, Request, RunRequest, SnapshotRequest, ZoneRequest};
 
 /// The arguments that a description has. All others are left out, since invitations, URLs and key commands are secret.
 const DESCRIBED_ARGUMENTS: &[&str] = &[
@@ -16,6 +16,7 @@ const DESCRIBED_ARGUMENTS: &[&str] = &[
     "at",
     "binary",
     "discard",
+    "hosts",
     "inode",
     "keep",
     "limit_bytes",
@@ -23,6 +24,7 @@ const DESCRIBED_ARGUMENTS: &[&str] = &[
     "member",
     "name",
     "names",
+    "number",
     "open",
     "options",
     "path",
@@ -48,7 +50,7 @@ impl Request {
             Attach { .. } | AttachKeepingMtime { .. } | AttachmentSet { .. } | Detach { .. } => Level::Admin,
             Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } | Restart { .. } => Level::Admin,
             Suspend { .. } | Resume | Unmount | ServeRun { .. } | PrivatePaths | MakeDirectory { .. } => Level::Admin,
-            Trace | Top { .. } => Level::Admin,
+            Trace | Top { .. } | Runs { .. } => Level::Admin,
             Ui { .. } => Level::Agent,
             UiListen { .. } | UiStop => Level::Admin,
             Zone { ask } => zone_level(ask),
@@ -75,6 +77,7 @@ impl Request {
             Ui { .. } | UiListen { .. } | UiStop => true,
             Zone { ask } => matches!(ask, ZoneRequest::Unmount { .. }),
             Quota { .. } => false,
+            Runs { .. } => true,
             Snapshots { ask } => matches!(
                 ask,
                 SnapshotRequest::CreateBranch { at: Some(_), .. }
@@ -115,6 +118,12 @@ impl Request {
                     | ZoneRequest::Conflicts { .. }
                     | ZoneRequest::Pins { .. }
                     | ZoneRequest::Recover { yes: false, .. }
+            ),
+            Runs { ask } => matches!(
+                ask,
+                RunRequest::Undo { dry_run: false, .. }
+                    | RunRequest::Allow { .. }
+                    | RunRequest::Limit { limit_bytes: Some(_) }
             ),
             Quota { ask } => !matches!(ask, QuotaRequest::List { .. }),
             Snapshots { ask } => !matches!(

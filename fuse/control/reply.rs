@@ -163,6 +163,11 @@ pub enum Reply {
         /// The quotas that were set or asked for.
         quotas: Vec<super::QuotaStatus>,
     },
+    /// Reply to [`super::Request::Runs`].
+    Runs {
+        /// The reply.
+        answer: super::RunReply,
+    },
     /// Reply to [`super::Request::Services`].
     Services {
         /// The reply.

@@ -198,6 +198,11 @@ pub enum Request {
         /// The request.
         ask: super::QuotaRequest,
     },
+    /// A request about runs. Returns [`super::Reply::Runs`].
+    Runs {
+        /// The request.
+        ask: super::RunRequest,
+    },
     /// A request to the services. Returns [`super::Reply::Services`].
     Services {
         /// The request.

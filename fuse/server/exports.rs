@@ -109,7 +109,8 @@ impl Exports {
     /// Makes a new handle to the volume, whose changes are those of `view` if there is one.
     pub fn own_tree(&self, view: Option<&View>) -> OwnTree {
         let fs = Arc::new(view.map_or_else(|| self.volume.new_mount(), |view| self.volume.new_mount_as(view.author())));
-        OwnTree { table: Arc::new(MountTable::new(fs.clone(), self.attached.clone())), fs }
+        let attached = view.and_then(View::attached).unwrap_or_else(|| self.attached.clone());
+        OwnTree { table: Arc::new(MountTable::new(fs.clone(), attached)), fs }
     }
 
     /// Applies the guards of hooks to a tree that is no view.

@@ -29,6 +29,7 @@ mod health;
 pub mod mountinfo;
 mod private_paths;
 mod quotas;
+pub mod runs;
 mod served;
 mod settings;
 mod snapshots;

@@ -5,12 +5,14 @@
 //! [`Client::call`]: crate::Client::call
 
 mod call;
+mod runs;
 mod services;
 mod snapshots;
 mod volume;
 mod zones;
 
 pub use call::{Call, unexpected};
+pub use runs::*;
 pub use services::*;
 pub use snapshots::*;
 pub use volume::*;

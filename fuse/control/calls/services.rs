@@ -131,6 +131,8 @@ calls! { JobRequest -> JobResponse:
     job_output = Output { id: u64, attempt: Option<u64>, offset: u64 } -> Output;
     configure_jobs = Configure { change: SettingsChange } -> Settings, JobResponse::Settings(it) => it;
     take_job = Take { worker: String, wait_ms: u64 } -> Option<Assignment>, JobResponse::Taken(it) => it;
+    report_job_use = ReportUse { ticket: String, connections: Vec<nexus_services::api::Connection>, limits_hit: Vec<String> }
+        -> bool, JobResponse::MayContinue(it) => it;
     report_job = Report { ticket: String, output: Blob, exit: Option<Exit> }
         -> bool, JobResponse::MayContinue(it) => it;
 }

@@ -33,7 +33,7 @@ pub fn render(client: &Client, query: &Query, agents: &[AgentInfo]) -> CodedResu
             } }
             label { "Operation" select name="op" {
                 option value="" { "All" }
-                @for op in ["denied"].into_iter().chain(Event::OPS.into_iter().filter(|op| *op != "denied")) {
+                @for op in ["denied"].into_iter().chain(Event::all_ops().into_iter().filter(|op| *op != "denied")) {
                     option selected[op == query.op] { (op) }
                 }
             } }

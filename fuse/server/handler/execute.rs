@@ -3,7 +3,7 @@
 use std::os::fd::OwnedFd;
 
 use nexus::content::{Cursor, Garbage, Residency};
-use nexus_control::{Parts, Reply, Request, ZoneRequest, reply_with};
+use nexus_control::{Parts, Reply, Request, RunRequest, ZoneRequest, reply_with};
 use nexus_errors::combinations::{self, Operation, Situation};
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
 use nexus_kernel::{BlobId, FileId};
@@ -15,7 +15,7 @@ use crate::admission::access::Access;
 use crate::admission::naming;
 use crate::served::Served;
 use crate::stores::{self, limits_change};
-use crate::{quotas, snapshots};
+use crate::{quotas, runs, snapshots};
 
 /// The error of a share. `Services::carrying_over` reports its own failures, those of the record store, as text.
 struct ShareError(CodedError);
@@ -62,7 +62,18 @@ impl VolumeServer {
         let Sender { caller, naming } = sender;
         let exports = self.served.mounts.exports();
         self.daemon.admit(&request)?;
+        let mounts = naming.mount_map(&*self.served.mounts);
+        let of_runs = runs::Context { served: &self.served, caller, mounts: &mounts };
+        if let Some(reply) = runs::answer_for_tracked(&of_runs, &request, parts)? {
+            return Ok(reply);
+        }
         match request {
+            Request::Runs { ask } => {
+                let is_start = matches!(ask, RunRequest::Start { .. });
+                let answer = runs::answer(&of_runs, ask, parts)?;
+                is_start.then(|| self.daemon.await_leases());
+                Ok(Reply::Runs { answer })
+            }
             Request::Status => Ok(Reply::Status(Box::new(self.status()))),
             Request::Trace
             | Request::Top { .. }

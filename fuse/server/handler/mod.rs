@@ -151,13 +151,18 @@ impl VolumeServer {
         parts: &mut Parts<'_>,
     ) -> CodedResult<Reply> {
         let Sender { caller, naming } = sender;
+        let _busy = self.served.runs.mark_busy();
         let access = Access::new(self.volume(), caller);
         let services = self.volume().service_manager();
         let allowed = access.check_level(&request).and_then(|()| self.resolve_paths(caller, &mut request));
         let allowed = allowed.and_then(|()| access.check_rights(&request, naming, &self.served));
         allowed
             .inspect_err(|refusal| services.record_command(caller, &request.describe(), Some(&refusal.to_string())))?;
-        let excludes_restart = request.is_recorded() || matches!(request, Request::ServeRun { .. });
+        let excludes_restart = request.is_recorded()
+            || matches!(
+                request,
+                Request::ServeRun { .. } | Request::Runs { ask: nexus_control::RunRequest::Start { .. } }
+            );
         let _no_restart = excludes_restart.then(|| gate::enter().ok_or_else(gate::restarting)).transpose()?;
         let mut description = request.is_recorded().then(|| request.describe());
         // Once the mounts are gone, the event log closes.

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use nexus::remote::messages::{conflict_name, status_name};
 use nexus::snapshots::{
-    Conflict, ConflictLines, DiffRequest, ExcludesFile, MergeOptions, MergeOrigin, PathChange, PathFilter, Selector,
-    Side,
+    Conflict, ConflictLines, Diff, DiffRequest, ExcludesFile, MergeOptions, MergeOrigin, PathChange, PathFilter,
+    Selector, Side,
 };
 use nexus_control::{
     ChangeReport, ChangedPath, ConflictLinesStatus, ConflictStatus, DiffDetail, MergeSide, NameRef, OmittedPath, Parts,
@@ -63,12 +63,12 @@ pub fn preview_restore(
     Ok(SnapshotReply::Restored { undo: None, changed: preview.changed })
 }
 
+pub fn sample(paths: Vec<PathBuf>) -> PathSample {
+    PathSample { count: paths.len() as u64, paths: paths.into_iter().take(SAMPLED_PATHS).map(RawPath).collect() }
+}
+
 /// Describes what only a branch has, if there is anything. A branch that cannot be read must still be removable.
 pub fn unmerged(served: &Served, name: &str, excludes_file: Option<ExcludesFile>) -> Option<UnmergedStatus> {
-    let sample = |paths: Vec<PathBuf>| PathSample {
-        count: paths.len() as u64,
-        paths: paths.into_iter().take(SAMPLED_PATHS).map(RawPath).collect(),
-    };
     let branch = name.to_owned();
     let status =
         match served.volume.snapshots().unmerged_work(name, PathFilter { excludes_file, ..PathFilter::default() }) {
@@ -95,9 +95,13 @@ pub fn diff(
     let from = selector(served, from)?;
     let to = to.map(|to| selector(served, to)).transpose()?;
     let filter = filter(served, &[&from].into_iter().chain(&to).collect::<Vec<_>>(), selection)?;
-    let diff = served.volume.snapshots().diff(&DiffRequest { from, to, filter })?;
+    send_diff(&served.volume.snapshots().diff(&DiffRequest { from, to, filter })?, detail, parts)
+}
+
+/// Streams a diff.
+pub fn send_diff(diff: &Diff, detail: DiffDetail, parts: &mut Parts<'_>) -> CodedResult<SnapshotReply> {
     if matches!(detail, DiffDetail::Patch | DiffDetail::BinaryPatch) {
-        let mut out = BufWriter::with_capacity(PATCH_PART_BYTES, PatchSender(parts));
+        let mut out = patch_sender(parts);
         let omitted = match detail {
             DiffDetail::BinaryPatch => diff.write_binary_patch(&mut out)?,
             _ => diff.write_patch(&mut out).map(|()| Vec::new())?,
@@ -159,7 +163,7 @@ fn resolve<'a>(
     paths.map(|path| relative(path, &tops, &first.name)).collect()
 }
 
-fn filter(served: &Served, names: &[&Selector], selection: &PathSelection) -> CodedResult<PathFilter> {
+pub fn filter(served: &Served, names: &[&Selector], selection: &PathSelection) -> CodedResult<PathFilter> {
     let mut paths = resolve(served, names, selection.paths.iter())?;
     if paths.iter().any(|path| path.as_os_str().is_empty()) {
         // The top directory covers the others.
@@ -174,7 +178,7 @@ fn filter(served: &Served, names: &[&Selector], selection: &PathSelection) -> Co
 }
 
 /// Sends `items` as one list of a report.
-fn send<T>(
+pub fn send<T>(
     parts: &mut Parts<'_>,
     items: impl Iterator<Item = T>,
     list: fn(&mut ChangeReport) -> &mut Vec<T>,
@@ -188,10 +192,15 @@ fn send<T>(
     Ok(())
 }
 
-/// Sends what is written to it as the parts of a patch.
-struct PatchSender<'a, 'b>(&'a mut Parts<'b>);
+/// Returns a writer for the parts of a patch.
+pub fn patch_sender<'a>(parts: &'a mut Parts<'_>) -> impl Write + 'a {
+    BufWriter::with_capacity(PATCH_PART_BYTES, PatchSender(parts))
+}
 
-impl Write for PatchSender<'_, '_> {
+/// Sends what is written to it as the parts of a patch.
+struct PatchSender<'a>(&'a mut Parts<'a>);
+
+impl Write for PatchSender<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let part = bytes.get(..PATCH_PART_BYTES).unwrap_or(bytes);
         let answer = SnapshotReply::Patch(BASE64_STANDARD.encode(part));
@@ -203,18 +212,21 @@ impl Write for PatchSender<'_, '_> {
     }
 }
 
-fn changed_path(change: &PathChange, lines: Option<(u64, u64)>) -> ChangedPath {
-    let kind = match change.kind {
+pub fn kind_name(kind: FileKind) -> &'static str {
+    match kind {
         FileKind::Regular => "file",
         FileKind::Directory | FileKind::Mount => "directory",
         FileKind::Symlink => "symlink",
         FileKind::Fifo | FileKind::Socket | FileKind::CharDevice | FileKind::BlockDevice => "special",
-    };
+    }
+}
+
+fn changed_path(change: &PathChange, lines: Option<(u64, u64)>) -> ChangedPath {
     ChangedPath {
         status: status_name(change.status).to_owned(),
         path: RawPath(change.path.clone()),
         old_path: change.old_path.clone().map(RawPath),
-        kind: kind.to_owned(),
+        kind: kind_name(change.kind).to_owned(),
         added_lines: lines.map(|(added, _)| added),
         deleted_lines: lines.map(|(_, deleted)| deleted),
     }
@@ -224,7 +236,7 @@ fn conflict_lines(ConflictLines { path, line, ours, theirs, .. }: ConflictLines)
     ConflictLinesStatus { path: RawPath(path), line, ours, theirs }
 }
 
-fn conflict_status(conflict: Conflict) -> ConflictStatus {
+pub fn conflict_status(conflict: Conflict) -> ConflictStatus {
     let kind = conflict_name(conflict.kind);
     ConflictStatus { path: RawPath(conflict.path), kind: kind.to_owned(), message: conflict.kind.to_string() }
 }

@@ -1,6 +1,6 @@
 //! Executes the control requests about snapshots and branches: translates them for the library, and checks rights.
 
-mod changes;
+pub(crate) mod changes;
 mod commits;
 pub(crate) mod own;
 mod places;
@@ -9,7 +9,7 @@ mod requests;
 mod rights;
 
 pub(crate) use changes::check_guards;
-pub(crate) use places::{Places, directory};
+pub(crate) use places::{Places, directory, relative};
 pub(crate) use requests::handle;
 pub(crate) use rights::{check_rights, guarding_dir};
 

@@ -1,0 +1,42 @@
+//! The calls about runs.
+
+use nexus_errors::CodedResult;
+use nexus_services::api::{Connection, Containment, UndoInfo};
+
+use super::call::{Answer, Call, calls, reader, records, unexpected};
+use crate::{NewRun, PathArgument, Reply, Request, RunReply, RunRequest, RunSelector, RunStatus, SavedSpace};
+
+impl From<RunRequest> for Request {
+    fn from(ask: RunRequest) -> Request {
+        Request::Runs { ask }
+    }
+}
+
+impl Answer for RunReply {
+    fn from_reply(reply: Reply) -> CodedResult<RunReply> {
+        if let Reply::Runs { answer } = reply { Ok(answer) } else { Err(unexpected(&reply)) }
+    }
+
+    fn into_reply(self) -> Reply {
+        Reply::Runs { answer: self }
+    }
+}
+
+records! {
+    RunReply::Started { run: Box<RunStatus>, warnings: Vec<String> }
+    RunReply::Undone { runs: Vec<u64>, info: Box<UndoInfo> }
+}
+
+calls! {
+    RunRequest -> RunReply:
+    inherited_limits = Inherit { agent: String, owner: Option<String> } -> Vec<Containment>, RunReply::Inherited(it) => it;
+    start_numbered_run = Start { run: Box<NewRun> } -> Started;
+    end_numbered_run = End { number: u64, counts_changes: bool } -> Box<RunStatus>, RunReply::Run(it) => it;
+    list_runs = List -> Vec<RunStatus>, RunReply::Runs(it) => it;
+    find_runs = Find { runs: RunSelector } -> Vec<RunStatus>, RunReply::Runs(it) => it;
+    undo_runs = Undo { runs: RunSelector, since: u32, paths: Vec<PathArgument>, dry_run: bool } -> Undone;
+    add_checkpoint = Checkpoint { number: u64 } -> u32, RunReply::Checkpoint(it) => it;
+    report_connections = Report { number: u64, connections: Vec<Connection>, applied: usize }
+        -> Vec<String>, RunReply::Allowed(it) => it;
+    limit_saved_versions = Limit { limit_bytes: Option<u64> } -> SavedSpace, RunReply::Space(it) => it;
+}

@@ -1,0 +1,239 @@
+//! The requests about numbered runs, and where a user's private volume is.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use nexus::config::Environment;
+use nexus_errors::CodedResult;
+use nexus_services::api::{Connection, Containment, Scope, UndoInfo};
+use serde::{Deserialize, Serialize};
+
+use crate::{DiffDetail, PathArgument, PathSelection, RawPath};
+
+/// A request about runs. All are for admins.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
+#[allow(missing_docs, reason = "the fields are the arguments of the commands")]
+#[non_exhaustive]
+pub enum RunRequest {
+    /// Returns [`RunReply::Inherited`]: the limits that a run of the agent can only narrow.
+    Inherit { agent: String, owner: Option<String> },
+    /// Starts a run, whose view [`Request::ServeRun`](crate::Request::ServeRun) then serves. Returns [`RunReply::Started`].
+    Start { run: Box<NewRun> },
+    /// Ends a run, and makes its changes durable. Repeating it is harmless. Returns [`RunReply::Run`].
+    End { number: u64, counts_changes: bool },
+    /// Returns [`RunReply::Runs`], oldest first.
+    List,
+    /// Returns [`RunReply::Runs`], oldest first. There is at least one.
+    Find { runs: RunSelector },
+    /// Streams what runs have done since a checkpoint, as [`SnapshotRequest::Diff`](crate::SnapshotRequest::Diff) does.
+    Diff { runs: RunSelector, since: u32, selection: PathSelection, detail: DiffDetail },
+    /// Returns [`RunReply::Undone`].
+    Undo { runs: RunSelector, since: u32, paths: Vec<PathArgument>, dry_run: bool },
+    /// Returns the new checkpoint's number as [`RunReply::Checkpoint`].
+    Checkpoint { number: u64 },
+    /// Records connections. Returns [`RunReply::Allowed`], of which the sender has applied the first `applied`.
+    Report { number: u64, connections: Vec<Connection>, applied: usize },
+    /// Allows further hosts, and returns once the run has applied them.
+    Allow { number: u64, hosts: Vec<String> },
+    /// Sets, if given, how much the saved versions of tracked directories may take. Returns [`RunReply::Space`].
+    Limit { limit_bytes: Option<u64> },
+}
+
+/// A run to start.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewRun {
+    /// The agent's name.
+    pub agent: String,
+    /// If that agent is running, use another name instead of ending its run.
+    pub may_rename: bool,
+    /// For whom it works, if not for the sender.
+    pub owner: Option<String>,
+    /// Its limits.
+    pub scope: Scope,
+    /// The branch that it works on, which is created if it does not exist.
+    pub branch: Option<String>,
+    /// For how long it can be undone.
+    pub keep_sec: u64,
+    /// Its tracked directory. Only a private volume takes one.
+    pub project: Option<RawPath>,
+    /// The name of its sandbox, if that is detached.
+    pub name: Option<String>,
+    /// Its command, for lists.
+    pub command: String,
+    /// Whether it has network rules.
+    pub has_network_rules: bool,
+}
+
+/// Names some runs.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RunSelector {
+    /// One run.
+    Number(u64),
+    /// The last run or merge in a directory that contains this one.
+    LastIn(RawPath),
+    /// An agent's runs.
+    Agent(String),
+    /// An agent's last run.
+    LastOf(String),
+}
+
+/// The reply to a [`RunRequest`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[allow(missing_docs, reason = "each request names its reply")]
+#[non_exhaustive]
+pub enum RunReply {
+    Done,
+    Inherited(Vec<Containment>),
+    Started { run: Box<RunStatus>, warnings: Vec<String> },
+    Run(Box<RunStatus>),
+    Runs(Vec<RunStatus>),
+    Undone { runs: Vec<u64>, info: Box<UndoInfo> },
+    Checkpoint(u32),
+    Allowed(Vec<String>),
+    Space(SavedSpace),
+}
+
+/// What has made changes under a number.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RunKind {
+    /// A command.
+    #[default]
+    Run,
+    /// An undo in a tracked directory.
+    Undo,
+    /// A merge into a tracked directory.
+    Merge,
+}
+
+/// How far a run has got.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RunState {
+    /// Its sandbox exists.
+    #[default]
+    Running,
+    /// It has ended.
+    Finished,
+    /// Its daemon has died.
+    Interrupted,
+    /// All its changes have been taken back.
+    Undone,
+    /// Its saved versions are gone.
+    Expired,
+}
+
+/// A run. The daemon stores it in this form.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct RunStatus {
+    /// Its number in its volume.
+    pub number: u64,
+    /// What it is.
+    pub kind: RunKind,
+    /// How far it has got.
+    pub state: RunState,
+    /// Its agent. An undo or merge has none.
+    pub agent: String,
+    /// The generation of that.
+    pub generation: u64,
+    /// Its tracked directory, or its first path in the volume.
+    pub directory: RawPath,
+    /// Whether that is a directory of the host.
+    pub tracked: bool,
+    /// The branch that it works on.
+    pub branch: Option<String>,
+    /// The name of its sandbox, if that is detached.
+    pub name: Option<String>,
+    /// Its command.
+    pub command: String,
+    /// In seconds since 1970.
+    pub started: i64,
+    /// In nanoseconds since 1970.
+    pub ended_ns: Option<i64>,
+    /// When it can no longer be undone, in seconds since 1970.
+    pub expires: i64,
+    /// Its start, and then its checkpoints.
+    pub points: Vec<RunPointStatus>,
+    /// What it has changed, once that has been counted.
+    pub changes: Option<ChangeCounts>,
+    /// The space that its saved versions take.
+    pub saved_bytes: u64,
+    /// The number of changes that failed because the old version could not be saved.
+    pub refused: u64,
+}
+
+/// A point to which a run can be undone.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct RunPointStatus {
+    /// The cursor of the log there.
+    pub after_event: u64,
+    /// In a volume, the snapshots that were taken there.
+    pub snapshots: Vec<String>,
+}
+
+/// The size of a diff.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ChangeCounts {
+    /// The changed files, without directories.
+    pub files: u64,
+    /// The added and the deleted lines, unless there were too many files to count them.
+    pub lines: Option<(u64, u64)>,
+    /// The ignored files and directories, and the repositories, that have changed too.
+    pub ignored: u64,
+}
+
+/// The space for the saved versions of tracked directories.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SavedSpace {
+    /// What they take.
+    pub used_bytes: u64,
+    /// Beyond this, the oldest runs expire, and then changes fail.
+    pub limit_bytes: u64,
+    /// The runs that have any.
+    pub runs: u64,
+}
+
+/// The folder of a user's private volume, which has the records of tracked directories.
+pub struct PrivateFolder(pub PathBuf);
+
+impl PrivateFolder {
+    /// No volume can have this name.
+    const NAME: &str = ".private";
+
+    /// That of this process's user. It need not exist.
+    pub fn of_user() -> CodedResult<PrivateFolder> {
+        let volumes = Environment { root: false, ..Environment::of_process() }.volumes()?;
+        Ok(PrivateFolder(volumes.join(PrivateFolder::NAME)))
+    }
+
+    /// The folder that has a data directory, if that is a private volume's.
+    pub fn around(data: &Path) -> Option<PrivateFolder> {
+        data.parent().filter(|dir| dir.ends_with(PrivateFolder::NAME)).map(|dir| PrivateFolder(dir.to_owned()))
+    }
+
+    /// The volume's data directory.
+    pub fn data(&self) -> PathBuf {
+        self.0.join("volume")
+    }
+
+    /// The directory with the sockets of detached sandboxes.
+    pub fn sandboxes(&self) -> PathBuf {
+        self.0.join("sandboxes")
+    }
+
+    /// The file whose existence says that a directory has been tracked. Commands need no daemon to find that out.
+    pub fn marker(&self, project: &Path) -> PathBuf {
+        self.0.join("projects").join(PrivateFolder::key(project))
+    }
+
+    /// A file name that stands for a directory.
+    pub fn key(project: &Path) -> String {
+        format!("{:032x}", xxhash_rust::xxh3::xxh3_128(project.as_os_str().as_bytes()))
+    }
+}

@@ -1,0 +1,316 @@
+//! The branches of tracked directories. In a private volume, the requests about branches mean these.
+
+use std::collections::HashMap;
+use std::fs::{self, DirBuilder};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+
+use nexus_control::{
+    BranchStatus, CommitStatus, ConflictLinesStatus, DirectoryStatus, MergeSide, Parts, PathSelection, RawPath,
+    RunKind, RunState, RunStatus, SnapshotReply, SnapshotRequest, UnmergedStatus,
+};
+use nexus_errors::{CodedResult, Context as _, error};
+use nexus_hostfs::{Branch, Diff, Filter, MergeRequest, MovedRef, Tree};
+use nexus_kernel::util::text::printable;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::ledger::{Unlimited, write_json};
+use super::tracked::{self, OwnChanges};
+use super::{Context, Runs, now_sec};
+use crate::snapshots::changes;
+
+const STATUS: &str = "branch.json";
+const MAX_NAME_BYTES: usize = 128;
+/// The most conflicts of one file, and the most lines of each, that a report shows.
+const MAX_SHOWN: usize = 10;
+
+/// Each has a directory `branches/NAME` in the data directory.
+pub(super) struct Branches {
+    dir: PathBuf,
+    open: Mutex<HashMap<String, Weak<Branch>>>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    directory: RawPath,
+    created: i64,
+}
+
+fn check_name(name: &str) -> CodedResult<()> {
+    let is_plain = name.chars().all(|c| c.is_alphanumeric() || "._-".contains(c)) && !name.starts_with(['.', '-']);
+    match is_plain && (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.contains("..") && !name.ends_with(".lock") {
+        true => Ok(()),
+        false => Err(error!(InvalidInput, "invalid branch name {name:?}")
+            .hint("use letters, digits, dots, hyphens and underscores")),
+    }
+}
+
+impl Branches {
+    pub fn new(data: &Path) -> Branches {
+        Branches { dir: data.join("branches"), open: Mutex::default() }
+    }
+
+    fn read(&self, name: &str) -> CodedResult<Stored> {
+        let json = check_name(name).ok().and_then(|()| fs::read(self.dir.join(name).join(STATUS)).ok());
+        let stored = json.and_then(|json| serde_json::from_slice(&json).ok());
+        stored.ok_or_else(|| {
+            error!(NotFound, "no tracked directory has a branch {name:?}").hint("`nexus-fuse branch ls` lists them")
+        })
+    }
+
+    /// Creates the branch of a new run, unless that resumes it.
+    pub fn prepare(&self, runs: &Runs, name: &str, run: &RunStatus) -> CodedResult<()> {
+        check_name(name)?;
+        let Ok(stored) = self.read(name) else {
+            let home = self.dir.join(name);
+            remove_tree(&home);
+            DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&home)
+                .with_context(|| format!("cannot create {}", home.display()))?;
+            return write_json(
+                &home.join(STATUS),
+                &Stored { directory: run.directory.clone(), created: now_sec() },
+                true,
+            );
+        };
+        if stored.directory != run.directory {
+            return Err(error!(AlreadyExists, "the branch {name} is one of {}", printable(&stored.directory.0))
+                .hint("choose another name"));
+        }
+        check_unused(runs, name, Some(run.number))
+    }
+
+    pub fn tree(&self, name: &str) -> CodedResult<Tree> {
+        let dir = self.read(name)?.directory.0;
+        let mut open = self.open.lock();
+        let branch = match open.get(name).and_then(Weak::upgrade) {
+            Some(branch) => Ok(branch),
+            None => Branch::open(&dir, &self.dir.join(name), Arc::new(Unlimited(None))),
+        };
+        let cannot = || format!("cannot open the branch {name} of {}", printable(&dir));
+        let branch = branch.with_context(cannot)?;
+        open.insert(name.to_owned(), Arc::downgrade(&branch));
+        Tree::open(&dir, Some(branch)).with_context(cannot)
+    }
+
+    fn list(&self) -> Vec<BranchStatus> {
+        let describe = |entry: fs::DirEntry| {
+            let name = entry.file_name().into_string().ok()?;
+            let Stored { directory, created } = self.read(&name).ok()?;
+            let parent = Some(DirectoryStatus { directory_deleted: !directory.0.is_dir(), directory, in_branch: None });
+            let age_sec = (now_sec() - created).max(0).unsigned_abs();
+            Some(BranchStatus {
+                name,
+                parent,
+                from: None,
+                created,
+                age_sec,
+                depth: 1,
+                mount_point: None,
+                mounted: false,
+                read_only: false,
+            })
+        };
+        let mut all: Vec<_> = fs::read_dir(&self.dir).into_iter().flatten().flatten().filter_map(describe).collect();
+        all.sort_by(|one, other| one.name.cmp(&other.name));
+        all
+    }
+
+    fn remove(&self, runs: &Runs, name: &str) -> CodedResult<()> {
+        let home = self.dir.join(name);
+        fs::remove_file(home.join(STATUS)).with_context(|| format!("cannot remove the branch {name}"))?;
+        self.open.lock().remove(name);
+        runs.ledger
+            .all()
+            .iter()
+            .filter(|run| run.branch.as_deref() == Some(name))
+            .for_each(|run| runs.ledger.expire(run.number));
+        remove_tree(&home);
+        Ok(())
+    }
+}
+
+/// Removes a directory, also with read-only ones in it.
+fn remove_tree(top: &Path) {
+    if fs::remove_dir_all(top).is_ok() {
+        return;
+    }
+    let mut pending = vec![top.to_owned()];
+    while let Some(dir) = pending.pop() {
+        let _ = fs::set_permissions(&dir, fs::Permissions::from_mode(0o700));
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        pending.extend(
+            entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()),
+        );
+    }
+    let _ = fs::remove_dir_all(top);
+}
+
+fn check_unused(runs: &Runs, name: &str, except: Option<u64>) -> CodedResult<()> {
+    let uses = |run: &RunStatus| {
+        run.state == RunState::Running && run.branch.as_deref() == Some(name) && Some(run.number) != except
+    };
+    match runs.ledger.all().into_iter().find(uses) {
+        Some(run) => Err(error!(Busy, "run {} is working on the branch {name}", run.number).hint("end it first")),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn answer(
+    context: &Context<'_>,
+    request: &SnapshotRequest,
+    parts: &mut Parts<'_>,
+) -> CodedResult<SnapshotReply> {
+    let runs = &context.served.runs;
+    let branches = &runs.branches;
+    runs.recover();
+    match request {
+        SnapshotRequest::Branches => Ok(SnapshotReply::Branches(branches.list())),
+        SnapshotRequest::List { .. } | SnapshotRequest::ListNamed { .. } => Ok(SnapshotReply::Snapshots(Vec::new())),
+        SnapshotRequest::Schedules { .. } => Ok(SnapshotReply::Schedules(Vec::new())),
+        SnapshotRequest::Diff { from, to: None, selection, detail } => {
+            let filter = tracked::filter(selection, &branches.read(&from.name)?.directory.0, &from.name)?;
+            tracked::send_diff(Diff::of_branch(&branches.tree(&from.name)?, &filter)?, *detail, parts)
+                .map(|()| SnapshotReply::Done)
+        }
+        SnapshotRequest::Merge { name, selection, prefer, dry_run, again }
+        | SnapshotRequest::MergeWithMarkers { name, selection, prefer, dry_run, again } => {
+            let markers = matches!(request, SnapshotRequest::MergeWithMarkers { .. });
+            merge(runs, &Merge { name, selection, prefer: *prefer, markers, dry_run: *dry_run, again: *again }, parts)
+                .map(|()| SnapshotReply::Done)
+        }
+        SnapshotRequest::MergeCommits { name, dry_run } => {
+            let _reading = runs.ledger.reading.lock();
+            let dir = branches.read(name)?.directory.0;
+            let tree = branches.tree(name)?;
+            let refs = nexus_hostfs::moved_refs(&tree, name)?;
+            let own = OwnChanges::new(runs, RunKind::Merge, &dir, None, format!("merge {name} --commits"));
+            let copied =
+                (!dry_run && !refs.is_empty()).then(|| nexus_hostfs::copy_commits(&tree, &refs, &|| own.begin()));
+            own.finish()?;
+            Ok(SnapshotReply::Commits { refs: commit_statuses(&dir, &refs), copied: copied.transpose()?.unwrap_or(0) })
+        }
+        SnapshotRequest::RemoveBranches { names } => remove(runs, names, false).map(|_| SnapshotReply::Done),
+        SnapshotRequest::DiscardBranches { names, if_merged, .. } => remove(runs, names, *if_merged),
+        _ => Err(error!(
+            Unsupported,
+            "a tracked directory has no snapshots, and only `nexus-fuse run --branch` creates and opens its branches"
+        )),
+    }
+}
+
+fn commit_statuses<'a>(dir: &Path, refs: impl IntoIterator<Item = &'a MovedRef>) -> Vec<CommitStatus> {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let status = |moved: &MovedRef| CommitStatus {
+        repository: RawPath(dir.join(".git")),
+        reference: text(&moved.copy),
+        commit: text(&moved.id),
+        previous: moved.previous.as_deref().map(text),
+    };
+    refs.into_iter().map(status).collect()
+}
+
+struct Merge<'a> {
+    name: &'a str,
+    selection: &'a PathSelection,
+    prefer: Option<MergeSide>,
+    markers: bool,
+    dry_run: bool,
+    again: bool,
+}
+
+fn merge(runs: &Runs, merge: &Merge<'_>, parts: &mut Parts<'_>) -> CodedResult<()> {
+    let Merge { name, markers, dry_run, again, .. } = *merge;
+    let _reading = runs.ledger.reading.lock();
+    let dir = runs.branches.read(name)?.directory.0;
+    let tree = runs.branches.tree(name)?;
+    let own = OwnChanges::new(runs, RunKind::Merge, &dir, None, format!("merge {name}"));
+    let request = MergeRequest {
+        filter: &tracked::filter(merge.selection, &dir, name)?,
+        prefer: merge.prefer.map(changes::side),
+        markers,
+        again,
+        dry_run,
+        is_open: &tracked::open_file_test(),
+        new_recorder: &|| own.begin(),
+    };
+    let merged = nexus_hostfs::merge(&tree, &request);
+    let own_number = own.finish()?;
+    let merged = merged.with_context(|| format!("cannot merge {name}"))?;
+    merged.open_database.map_or(Ok(()), |database| Err(tracked::database_in_use(&dir.join(database))))?;
+    tracked::partial_failure("merge", &dir, &merged.failures)?;
+
+    let mut lines = Vec::new();
+    for (path, marked) in merged.marked.iter().take(MAX_SHOWN) {
+        let shown = |range: &std::ops::Range<usize>| {
+            String::from_utf8_lossy(marked.text.get(range.clone()).unwrap_or_default())
+                .lines()
+                .take(MAX_SHOWN)
+                .map(str::to_owned)
+                .collect()
+        };
+        lines.extend(marked.conflicts.iter().take(MAX_SHOWN).map(|conflict| ConflictLinesStatus {
+            path: RawPath(path.clone()),
+            line: conflict.line as u64,
+            ours: shown(&conflict.ours),
+            theirs: shown(&conflict.theirs),
+        }));
+    }
+    let has_left_git = merged.left_out.iter().any(|path| path == Path::new(".git"));
+    let refs = if has_left_git { nexus_hostfs::moved_refs(&tree, name)? } else { Vec::new() };
+    let marked = merged.marked.into_iter().filter(|_| markers).map(|(path, _)| RawPath(path));
+    let note = own_number.map(|number| format!("for a day, `nexus-fuse undo --run {number}` undoes this merge"));
+    changes::send(parts, merged.changes.iter().map(|change| tracked::changed_path(change, None)), |report| {
+        &mut report.changes
+    })?;
+    changes::send(parts, merged.conflicts.into_iter().map(changes::conflict_status), |report| &mut report.conflicts)?;
+    changes::send(parts, merged.resolved.into_iter().map(changes::conflict_status), |report| &mut report.resolved)?;
+    changes::send(
+        parts,
+        commit_statuses(&dir, refs.iter().filter(|moved| !moved.is_copied())).into_iter(),
+        |report| &mut report.commits,
+    )?;
+    changes::send(parts, merged.left_out.into_iter().map(RawPath), |report| &mut report.left_out)?;
+    changes::send(parts, marked, |report| &mut report.marked)?;
+    changes::send(parts, lines.into_iter(), |report| &mut report.conflict_lines)?;
+    changes::send(parts, note.into_iter(), |report| &mut report.notes)
+}
+
+fn remove(runs: &Runs, names: &[String], if_merged: bool) -> CodedResult<SnapshotReply> {
+    let _no_start = runs.starting.lock();
+    let _reading = runs.ledger.reading.lock();
+    names.iter().try_for_each(|name| runs.branches.read(name).and_then(|_| check_unused(runs, name, None)))?;
+    let mut unmerged: Vec<_> = names
+        .iter()
+        .map(|name| {
+            unmerged(runs, name).unwrap_or_else(|error| UnmergedStatus {
+                branch: name.clone(),
+                error: Some(error.to_string()),
+                ..UnmergedStatus::default()
+            })
+        })
+        .collect();
+    unmerged.retain(|one| one.has_work() || one.ignored.count > 0);
+    let removed = !if_merged || !unmerged.iter().any(UnmergedStatus::has_work);
+    names.iter().filter(|_| removed).try_for_each(|name| runs.branches.remove(runs, name))?;
+    Ok(SnapshotReply::Discarded { removed, unmerged })
+}
+
+fn unmerged(runs: &Runs, name: &str) -> CodedResult<UnmergedStatus> {
+    let tree = runs.branches.tree(name)?;
+    let diff = Diff::of_branch(&tree, &Filter::default())?;
+    let path = |bytes: &[u8]| PathBuf::from(std::ffi::OsStr::from_bytes(bytes));
+    let refs = nexus_hostfs::moved_refs(&tree, name)?.into_iter().filter(|moved| !moved.is_copied());
+    Ok(UnmergedStatus {
+        branch: name.to_owned(),
+        changes: changes::sample(diff.changes.iter().map(|change| path(&change.path)).collect()),
+        refs: changes::sample(refs.map(|moved| Path::new(".git").join(path(&moved.name))).collect()),
+        ignored: changes::sample(diff.left_out.into_iter().filter(|path| !path.ends_with(".git")).collect()),
+        error: None,
+    })
+}

@@ -1,0 +1,232 @@
+//! [`Ledger`]: the numbered runs in a data directory, and the space that their saved versions take.
+//!
+//! Each run has a directory `runs/NUMBER`, with its [`RunStatus`] in `run.json`.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io::Write;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
+
+use nexus_control::{RunState, RunStatus, SavedSpace};
+use nexus_errors::{CodedResult, Context, error};
+use nexus_hostfs::Budget;
+use parking_lot::Mutex;
+use serde::Serialize;
+
+use super::now_sec;
+
+const RUNS: &str = "runs";
+const STATUS: &str = "run.json";
+const LIMIT: &str = "limit";
+const DEFAULT_LIMIT_BYTES: u64 = 20 << 30;
+
+type Statuses = Mutex<BTreeMap<u64, RunStatus>>;
+
+pub(super) struct Ledger {
+    dir: PathBuf,
+    runs: LazyLock<Statuses, Box<dyn FnOnce() -> Statuses + Send>>,
+    used_bytes: AtomicU64,
+    limit_bytes: AtomicU64,
+    /// Held while the record of a finished run is read, so that it does not expire meanwhile.
+    pub reading: Mutex<()>,
+}
+
+fn read_all(dir: &Path) -> BTreeMap<u64, RunStatus> {
+    let read = |entry: fs::DirEntry| {
+        let number = entry.file_name().to_str()?.parse().ok()?;
+        let stored = fs::read(entry.path().join(STATUS)).ok().and_then(|json| serde_json::from_slice(&json).ok());
+        // After a power cut, a run that had not synced anything yet may lack its status.
+        let mut lost = RunStatus::default();
+        (lost.number, lost.state) = (number, RunState::Expired);
+        Some((number, stored.unwrap_or(lost)))
+    };
+    fs::read_dir(dir).into_iter().flatten().flatten().filter_map(read).collect()
+}
+
+fn read_limit(dir: &Path) -> u64 {
+    fs::read_to_string(dir.join(LIMIT)).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(DEFAULT_LIMIT_BYTES)
+}
+
+/// Returns the space that the finished runs of a private volume take. It needs no daemon.
+pub fn saved_space(data: &Path) -> SavedSpace {
+    let dir = data.join(RUNS);
+    let sizes: Vec<_> = read_all(&dir).into_values().map(|run| run.saved_bytes).filter(|bytes| *bytes > 0).collect();
+    SavedSpace { used_bytes: sizes.iter().sum(), limit_bytes: read_limit(&dir), runs: sizes.len() as u64 }
+}
+
+/// Replaces a file with JSON.
+pub(super) fn write_json(path: &Path, value: &impl Serialize, is_durable: bool) -> CodedResult<()> {
+    let partial = path.with_extension("partial");
+    let write = || {
+        let mut file = File::create(&partial)?;
+        file.write_all(&serde_json::to_vec(value)?)?;
+        is_durable.then(|| file.sync_all()).transpose()?;
+        fs::rename(&partial, path)?;
+        path.ancestors().skip(1).take(if is_durable { 3 } else { 0 }).try_for_each(|dir| File::open(dir)?.sync_all())
+    };
+    write().with_context(|| format!("cannot write {}", path.display()))
+}
+
+impl Ledger {
+    pub fn new(data: &Path) -> Arc<Ledger> {
+        let dir = data.join(RUNS);
+        let to_read = dir.clone();
+        Arc::new(Ledger {
+            runs: LazyLock::new(Box::new(move || Mutex::new(read_all(&to_read)))),
+            used_bytes: AtomicU64::new(0),
+            limit_bytes: AtomicU64::new(read_limit(&dir)),
+            reading: Mutex::default(),
+            dir,
+        })
+    }
+
+    /// The directory of a run.
+    pub fn home(&self, number: u64) -> PathBuf {
+        self.dir.join(number.to_string())
+    }
+
+    /// All runs, oldest first.
+    pub fn all(&self) -> Vec<RunStatus> {
+        self.runs.lock().values().filter(|run| run.started > 0).cloned().collect()
+    }
+
+    pub fn get(&self, number: u64) -> CodedResult<RunStatus> {
+        let found = self.runs.lock().get(&number).filter(|run| run.started > 0).cloned();
+        found.ok_or_else(|| error!(NotFound, "there is no run {number}").hint("`nexus-fuse runs` lists them"))
+    }
+
+    /// Gives a run its number, and stores it.
+    pub fn add(&self, mut run: RunStatus, is_durable: bool) -> CodedResult<RunStatus> {
+        let mut runs = self.runs.lock();
+        run.number = runs.keys().last().map_or(1, |last| last + 1);
+        run.started = now_sec();
+        let home = self.home(run.number);
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&home)
+            .with_context(|| format!("cannot create {}", home.display()))?;
+        write_json(&home.join(STATUS), &run, is_durable)?;
+        runs.insert(run.number, run.clone());
+        Ok(run)
+    }
+
+    pub fn change(&self, number: u64, is_durable: bool, change: impl FnOnce(&mut RunStatus)) -> CodedResult<()> {
+        let mut runs = self.runs.lock();
+        let Some(run) = runs.get_mut(&number) else { return Ok(()) };
+        change(run);
+        write_json(&self.home(number).join(STATUS), run, is_durable)
+    }
+
+    /// Forgets a run that has not started after all.
+    pub fn remove(&self, number: u64) {
+        self.runs.lock().remove(&number);
+        let _ = fs::remove_dir_all(self.home(number));
+    }
+
+    /// Removes the saved versions of a finished run.
+    pub fn expire(&self, number: u64) {
+        let mut freed = 0;
+        let expired = self.change(number, true, |run| {
+            run.state = RunState::Expired;
+            freed = std::mem::take(&mut run.saved_bytes);
+        });
+        expired.unwrap_or_else(|error| tracing::warn!("{error}"));
+        for entry in
+            fs::read_dir(self.home(number)).into_iter().flatten().flatten().filter(|entry| entry.file_name() != STATUS)
+        {
+            let _ = fs::remove_file(entry.path()).or_else(|_| fs::remove_dir_all(entry.path()));
+        }
+        self.give_back(freed);
+    }
+
+    /// Removes the runs whose time is up. The last one keeps its status, so that no number is used twice.
+    pub fn remove_expired(&self) {
+        let Some(_unread) = self.reading.try_lock() else { return };
+        let now = now_sec();
+        let runs = self.runs.lock();
+        let last = runs.keys().last().copied();
+        let due: Vec<_> =
+            runs.values().filter(|run| run.state != RunState::Running && run.expires < now).cloned().collect();
+        drop(runs);
+        for run in due {
+            if Some(run.number) != last {
+                self.remove(run.number);
+                self.give_back(run.saved_bytes);
+            } else if run.state != RunState::Expired {
+                self.expire(run.number);
+            }
+        }
+    }
+
+    /// Sets the used space to that of the finished runs. No run may be saving versions.
+    pub fn recount(&self) {
+        self.used_bytes.store(self.runs.lock().values().map(|run| run.saved_bytes).sum(), Ordering::Relaxed);
+    }
+
+    pub fn space(&self) -> SavedSpace {
+        let runs = self.runs.lock().values().filter(|run| run.saved_bytes > 0).count() as u64;
+        SavedSpace {
+            used_bytes: self.used_bytes.load(Ordering::Relaxed),
+            limit_bytes: self.limit_bytes.load(Ordering::Relaxed),
+            runs,
+        }
+    }
+
+    pub fn set_limit(&self, limit_bytes: u64) -> CodedResult<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.dir).context("cannot store the limit")?;
+        write_json(&self.dir.join(LIMIT), &limit_bytes, true)?;
+        self.limit_bytes.store(limit_bytes, Ordering::Relaxed);
+        self.make_room(0);
+        Ok(())
+    }
+
+    /// Lets the oldest runs expire until `bytes` more fit. If that would not be enough, none does.
+    fn make_room(&self, bytes: u64) -> bool {
+        let excess = || {
+            self.used_bytes
+                .load(Ordering::Relaxed)
+                .saturating_add(bytes)
+                .saturating_sub(self.limit_bytes.load(Ordering::Relaxed))
+        };
+        if excess() == 0 {
+            return true;
+        }
+        let Some(_unread) = self.reading.try_lock() else { return false };
+        let is_spare = |run: &&RunStatus| run.state != RunState::Running && run.saved_bytes > 0;
+        let spare: Vec<_> =
+            self.runs.lock().values().filter(is_spare).map(|run| (run.number, run.saved_bytes)).collect();
+        if spare.iter().map(|(_, bytes)| bytes).sum::<u64>() >= excess() {
+            spare.iter().take_while(|_| excess() > 0).for_each(|(number, _)| self.expire(*number));
+        }
+        excess() == 0
+    }
+}
+
+impl Budget for Ledger {
+    fn take(&self, bytes: u64) -> bool {
+        (bytes == 0 || self.make_room(bytes)).then(|| self.used_bytes.fetch_add(bytes, Ordering::Relaxed)).is_some()
+    }
+
+    fn give_back(&self, bytes: u64) {
+        let _ =
+            self.used_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| Some(used.saturating_sub(bytes)));
+    }
+}
+
+/// Never refuses, since an undo or merge must not fail halfway. With a ledger, that counts the space.
+pub(super) struct Unlimited(pub Option<Arc<Ledger>>);
+
+impl Budget for Unlimited {
+    fn take(&self, bytes: u64) -> bool {
+        self.0.iter().for_each(|ledger| _ = ledger.used_bytes.fetch_add(bytes, Ordering::Relaxed));
+        true
+    }
+
+    fn give_back(&self, bytes: u64) {
+        self.0.iter().for_each(|ledger| ledger.give_back(bytes));
+    }
+}

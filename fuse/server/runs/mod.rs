@@ -1,0 +1,210 @@
+//! Numbers a volume's runs, and executes the requests about them.
+//!
+//! A run in the volume is shown and undone through its snapshots (`in_volume`). Only a user's private volume has runs in
+//! tracked directories (`tracked`), and branches of those (`branches`).
+
+mod branches;
+mod in_volume;
+mod ledger;
+mod requests;
+mod tracked;
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use nexus_control::{PrivateFolder, RunState};
+use nexus_errors::CodedResult;
+use nexus_hostfs::{HostFs, Recorder};
+use nexus_kernel::{Clock, SystemClock};
+use nexus_services::{Caller, MountMap};
+use parking_lot::{Condvar, Mutex};
+
+use self::ledger::Ledger;
+pub use self::ledger::saved_space;
+pub(crate) use self::requests::{answer, answer_for_tracked};
+use crate::Served;
+
+/// The runs of a volume on this node.
+pub struct Runs {
+    ledger: Arc<Ledger>,
+    private: Option<PrivateFolder>,
+    /// The runs that this daemon has started, until they have ended.
+    active: Mutex<HashMap<u64, Active>>,
+    /// Signalled when a run has applied further network rules.
+    applied: Condvar,
+    branches: branches::Branches,
+    /// Held while a run starts, since that chooses its agent's name.
+    starting: Mutex<()>,
+    /// Held while a run ends, so that a second caller waits for the first.
+    ending: Mutex<()>,
+    /// Whether what a crash has left has been completed.
+    is_recovered: Mutex<bool>,
+    requests: AtomicUsize,
+    last_request: Mutex<Instant>,
+    is_closed: Mutex<bool>,
+}
+
+struct Active {
+    agent: String,
+    generation: u64,
+    keep_sec: u64,
+    tracked: Option<TrackedRun>,
+    /// The hosts that an admin has allowed since, or `None` without network rules.
+    allowed: Option<Vec<String>>,
+    /// How many of them are in effect.
+    applied: usize,
+}
+
+#[derive(Clone)]
+struct TrackedRun {
+    recorder: Arc<Recorder>,
+    fs: Arc<HostFs>,
+}
+
+/// Who has sent a request, and to which volume.
+pub(crate) struct Context<'a> {
+    pub served: &'a Served,
+    pub caller: &'a Caller,
+    pub mounts: &'a MountMap,
+}
+
+/// Counts a request in progress.
+pub(crate) struct Busy<'a>(&'a Runs);
+
+impl Drop for Busy<'_> {
+    fn drop(&mut self) {
+        *self.0.last_request.lock() = Instant::now();
+        self.0.requests.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+fn now_sec() -> i64 {
+    SystemClock.now().sec
+}
+
+impl Runs {
+    /// For the volume in a data directory. Nothing is read yet.
+    pub(crate) fn new(data: &Path) -> Arc<Runs> {
+        Arc::new(Runs {
+            ledger: Ledger::new(data),
+            private: PrivateFolder::around(data),
+            active: Mutex::default(),
+            applied: Condvar::new(),
+            branches: branches::Branches::new(data),
+            starting: Mutex::default(),
+            ending: Mutex::default(),
+            is_recovered: Mutex::default(),
+            requests: AtomicUsize::new(0),
+            last_request: Mutex::new(Instant::now()),
+            is_closed: Mutex::default(),
+        })
+    }
+
+    /// Whether the volume is a user's private one.
+    pub fn is_private(&self) -> bool {
+        self.private.is_some()
+    }
+
+    pub(crate) fn mark_busy(&self) -> Busy<'_> {
+        self.requests.fetch_add(1, Ordering::SeqCst);
+        Busy(self)
+    }
+
+    /// Refuses all further requests about runs, if for `idle` there has been neither a run nor a request.
+    pub fn close_if_idle(&self, idle: Duration) -> bool {
+        let mut is_closed = self.is_closed.lock();
+        let is_in_use = self.requests.load(Ordering::SeqCst) > 0 || !self.active.lock().is_empty();
+        *is_closed |= !is_in_use && self.last_request.lock().elapsed() >= idle;
+        *is_closed
+    }
+
+    /// The files of a run's tracked directory, if it has one.
+    pub fn files_of(&self, agent: &str, generation: u64) -> Option<Arc<HostFs>> {
+        let active = self.active.lock();
+        let run = active.values().find(|run| run.agent == agent && run.generation == generation)?;
+        Some(run.tracked.as_ref()?.fs.clone())
+    }
+
+    /// Goes on with a run of the previous daemon, whose view this one has taken over.
+    pub fn adopt(&self, agent: &str, generation: u64) {
+        if let Some(run) = self.ledger.all().into_iter().rfind(|run| run.agent == agent && run.generation == generation)
+        {
+            let keep_sec = run.expires.saturating_sub(run.started).unsigned_abs();
+            let active =
+                Active { agent: run.agent, generation, keep_sec, tracked: None, allowed: Some(Vec::new()), applied: 0 };
+            self.active.lock().insert(run.number, active);
+        }
+    }
+
+    /// Ends the run whose view has closed.
+    pub fn view_closed(&self, agent: &str, generation: u64) {
+        let _busy = self.mark_busy();
+        let is_it = |run: &Active| run.agent == agent && run.generation == generation;
+        let number = self.active.lock().iter().find(|(_, run)| is_it(run)).map(|(number, _)| *number);
+        if let Some(Err(error)) = number.map(|number| self.end(number)) {
+            tracing::error!("cannot end a run of agent {agent}: {error}");
+        }
+    }
+
+    /// Ends all runs, because the daemon is exiting.
+    pub fn end_all(&self) {
+        let runs: Vec<_> = self.active.lock().values().map(|run| (run.agent.clone(), run.generation)).collect();
+        runs.iter().for_each(|(agent, generation)| self.view_closed(agent, *generation));
+    }
+
+    fn end(&self, number: u64) -> CodedResult<()> {
+        let _ending = self.ending.lock();
+        let Some(recorder) =
+            self.active.lock().get(&number).map(|run| run.tracked.as_ref().map(|it| it.recorder.clone()))
+        else {
+            return Ok(());
+        };
+        let synced = recorder.as_ref().map_or(Ok(()), |recorder| recorder.sync());
+        let has_changes = recorder.as_ref().is_some_and(|recorder| !recorder.is_empty());
+        let keep_sec = self.active.lock().get(&number).map_or(0, |run| run.keep_sec);
+        let saved = self.ledger.change(number, has_changes, |run| {
+            let now = SystemClock.now();
+            run.state = RunState::Finished;
+            run.ended_ns = Some(now.sec.saturating_mul(1_000_000_000) + i64::from(now.nsec));
+            if let Some(recorder) = &recorder {
+                run.expires = now.sec.saturating_add_unsigned(keep_sec);
+                run.saved_bytes = recorder.saved_bytes();
+            }
+        });
+        let refused = recorder.map_or(0, |recorder| recorder.refused_changes());
+        let saved = saved.and_then(|()| {
+            if refused > 0 { self.ledger.change(number, false, |run| run.refused = refused) } else { Ok(()) }
+        });
+        self.active.lock().remove(&number);
+        synced
+            .map_err(|error| nexus_errors::CodedError::from(error).context("cannot make the run's changes durable"))
+            .and(saved)
+    }
+
+    /// Completes, once, what a crash has left: runs that did not end, and undos and merges that were being applied.
+    fn recover(&self) {
+        let mut is_recovered = self.is_recovered.lock();
+        if std::mem::replace(&mut *is_recovered, true) {
+            return;
+        }
+        let is_orphan = |number: u64| !self.active.lock().contains_key(&number);
+        for run in self.ledger.all().iter().filter(|run| run.state == RunState::Running && is_orphan(run.number)) {
+            let saved_bytes = run.tracked.then(|| tracked::recover(self, run)).transpose().unwrap_or_else(|error| {
+                tracing::error!("cannot recover run {}: {error}", run.number);
+                None
+            });
+            let interrupted = self.ledger.change(run.number, true, |run| {
+                run.state =
+                    if run.kind == nexus_control::RunKind::Run { RunState::Interrupted } else { RunState::Finished };
+                run.saved_bytes = saved_bytes.unwrap_or(run.saved_bytes);
+                run.expires = run.expires.max(now_sec() + tracked::OWN_KEEP_SEC);
+            });
+            interrupted.unwrap_or_else(|error| tracing::error!("{error}"));
+        }
+        self.ledger.recount();
+        self.ledger.remove_expired();
+    }
+}

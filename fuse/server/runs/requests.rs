@@ -1,0 +1,341 @@
+//! Executes the requests about runs, whatever they work in.
+
+use std::path::Path;
+use std::time::Duration;
+
+use nexus_control::{
+    NewRun, Parts, PathArgument, RawPath, Reply, Request, RunKind, RunPointStatus, RunReply, RunRequest, RunSelector,
+    RunState, RunStatus,
+};
+use nexus_errors::{CodedResult, error};
+use nexus_kernel::util::text::printable;
+use nexus_services::api::hooks::{HookRequest, Phase};
+use nexus_services::api::{self, Response, UndoInfo};
+use nexus_services::{RunStart, StartedRun};
+
+use super::{Active, Context, branches, in_volume, now_sec, tracked};
+
+/// How long a run may take to apply a further host.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most hosts that can be allowed while a run goes on.
+const MAX_ALLOWED: usize = 1024;
+/// The most runs whose changes one list counts.
+const MAX_COUNTED: usize = 20;
+const MAX_COMMAND_BYTES: usize = 200;
+
+pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Parts<'_>) -> CodedResult<RunReply> {
+    let runs = &context.served.runs;
+    let services = context.served.volume.service_manager();
+    if *runs.is_closed.lock() {
+        return Err(crate::exiting());
+    }
+    runs.recover();
+    match request {
+        RunRequest::Inherit { agent, owner } => {
+            Ok(RunReply::Inherited(services.inherited_containment(context.caller, &agent, owner.as_deref())?))
+        }
+        RunRequest::Start { run } => start(context, &run),
+        RunRequest::End { number, counts_changes } => {
+            let RunStatus { agent, generation, .. } = runs.ledger.get(number)?;
+            let closed = context.ask(api::Request::EndRun { agent, generation });
+            runs.end(number).and(closed)?;
+            let run = runs.ledger.get(number)?;
+            Ok(RunReply::Run(Box::new(if counts_changes { counted(context, run) } else { run })))
+        }
+        RunRequest::List => {
+            runs.ledger.remove_expired();
+            let mut all = runs.ledger.all();
+            for run in all.iter_mut().rev().filter(|run| run.changes.is_none()).take(MAX_COUNTED) {
+                *run = counted(context, run.clone());
+            }
+            Ok(RunReply::Runs(all))
+        }
+        RunRequest::Find { runs } => find(context, &runs).map(RunReply::Runs),
+        RunRequest::Diff { runs, since, selection, detail } => {
+            for run in usable(find(context, &runs)?, since)? {
+                let diff = if run.tracked { tracked::diff } else { in_volume::diff };
+                diff(context, &run, since, &selection, detail, parts)?;
+            }
+            Ok(RunReply::Done)
+        }
+        RunRequest::Undo { runs, since, paths, dry_run } => {
+            let runs = usable(find(context, &runs)?, since)?;
+            let info = Box::new(undo(context, &runs, since, &paths, dry_run)?);
+            Ok(RunReply::Undone { runs: runs.iter().map(|run| run.number).collect(), info })
+        }
+        RunRequest::Checkpoint { number } => checkpoint(context, number).map(RunReply::Checkpoint),
+        RunRequest::Report { number, connections, applied } => {
+            let run = runs.ledger.get(number)?;
+            services.record_connections(&run.agent, run.generation, &connections)?;
+            let mut active = runs.active.lock();
+            let allowed = active.get_mut(&number).and_then(|run| {
+                run.applied = applied;
+                run.allowed.clone()
+            });
+            runs.applied.notify_all();
+            Ok(RunReply::Allowed(allowed.unwrap_or_default()))
+        }
+        RunRequest::Allow { number, hosts } => allow(context, number, hosts).map(|()| RunReply::Done),
+        RunRequest::Limit { limit_bytes } => {
+            limit_bytes.map(|bytes| runs.ledger.set_limit(bytes)).transpose()?;
+            Ok(RunReply::Space(runs.ledger.space()))
+        }
+        _ => Err(error!(UnknownRequest, "the daemon does not know this request about runs")),
+    }
+}
+
+/// In a private volume, answers the requests about branches and undo, since those mean its tracked directories.
+pub(crate) fn answer_for_tracked(
+    context: &Context<'_>,
+    request: &Request,
+    parts: &mut Parts<'_>,
+) -> CodedResult<Option<Reply>> {
+    if !context.served.runs.is_private() {
+        return Ok(None);
+    }
+    // Rights on the volume's files say nothing about the host's.
+    if !context.caller.is_admin() {
+        return Err(nexus_control::denial("only its owner may use a private volume"));
+    }
+    let (agent, last, dry_run, paths) = match request {
+        Request::Snapshots { ask } => {
+            return branches::answer(context, ask, parts).map(|answer| Some(Reply::Snapshots { answer }));
+        }
+        Request::Services { ask: api::Request::Hooks { ask } } if matches!(&**ask, HookRequest::Add { spec } if spec.phase == Phase::PreMerge) =>
+        {
+            return Err(error!(Unsupported, "a merge into a tracked directory runs no hooks")
+                .hint("guard the operations of its runs instead"));
+        }
+        Request::Services { ask: api::Request::Undo { agent, last, dry_run } } => (agent, last, dry_run, &[][..]),
+        Request::Services { ask: api::Request::UndoPaths { agent, last, dry_run, paths } } => {
+            (agent, last, dry_run, &paths[..])
+        }
+        _ => return Ok(None),
+    };
+    let selector = if *last { RunSelector::LastOf(agent.clone()) } else { RunSelector::Agent(agent.clone()) };
+    let paths: Vec<_> =
+        paths.iter().map(|path| PathArgument { typed: path.clone(), absolute: Some(path.clone()) }).collect();
+    let info = undo(context, &usable(find(context, &selector)?, 0)?, 0, &paths, *dry_run)?;
+    Ok(Some(Reply::Services { answer: Response::Undone(info) }))
+}
+
+impl Context<'_> {
+    pub(super) fn ask(&self, request: api::Request) -> CodedResult<Response> {
+        Ok(self.served.volume.service_manager().handle(self.caller, &request, self.mounts)?)
+    }
+
+    pub(super) fn log_end(&self) -> CodedResult<u64> {
+        Ok(if let Response::Events(page) = self.ask(api::Request::LogEnd)? { page.next } else { 0 })
+    }
+}
+
+fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
+    let runs = &context.served.runs;
+    let services = context.served.volume.service_manager();
+    let _starting = runs.starting.lock();
+    runs.ledger.remove_expired();
+    let mut run = RunStatus::default();
+    run.agent = if new.may_rename { idle_agent(context, &new.agent)? } else { new.agent.clone() };
+    run.directory =
+        new.project.iter().chain(&new.scope.write).chain(&new.scope.read).next().cloned().unwrap_or_default();
+    run.tracked = new.project.is_some();
+    run.branch = new.branch.clone();
+    run.name = new.name.clone();
+    run.command = new.command.get(..new.command.floor_char_boundary(MAX_COMMAND_BYTES)).unwrap_or_default().to_owned();
+    run.expires = now_sec().saturating_add_unsigned(new.keep_sec);
+    let after_event = context.log_end()?;
+    let mut run = runs.ledger.add(run, false)?;
+    let begin = || -> CodedResult<_> {
+        let opened = new.project.as_ref().map(|_| tracked::open(context, &run)).transpose()?;
+        let start = RunStart {
+            agent: &run.agent,
+            owner: new.owner.as_deref(),
+            scope: &new.scope,
+            branch: new.branch.as_deref().filter(|_| !run.tracked),
+            keep_sec: new.keep_sec,
+            tracked: opened.as_ref().map(|(_, shown)| shown),
+        };
+        Ok((services.begin_run(context.caller, &start, context.mounts)?, opened.map(|(tracked, _)| tracked)))
+    };
+    let (StartedRun { info, mut warnings }, tracked) = begin().inspect_err(|_| runs.ledger.remove(run.number))?;
+    let described =
+        format!("start_run agent={:?} number={} scope={}", run.agent, run.number, serde_json::json!(new.scope));
+    services.record_command(context.caller, &described, None);
+    run.generation = info.generation;
+    run.directory =
+        Some(run.directory).filter(|dir| dir.0.is_absolute()).or(info.paths.into_iter().next()).unwrap_or_default();
+    run.points = vec![RunPointStatus { after_event, snapshots: info.snapshots }];
+    let allowed = new.has_network_rules.then(Vec::new);
+    let active = Active {
+        agent: run.agent.clone(),
+        generation: run.generation,
+        keep_sec: new.keep_sec,
+        tracked,
+        allowed,
+        applied: 0,
+    };
+    runs.active.lock().insert(run.number, active);
+    runs.ledger.change(run.number, false, |stored| *stored = run.clone())?;
+    if let Response::Names(more) =
+        context.ask(api::Request::RunWarnings { agent: run.agent.clone(), generation: run.generation })?
+    {
+        warnings.extend(more);
+    }
+    Ok(RunReply::Started { run: Box::new(run), warnings })
+}
+
+/// Returns `name`, or if that agent is running, the first of `name-2`, `name-3` and so on that is not. A registered agent
+/// keeps its name, since another would lack its limits.
+fn idle_agent(context: &Context<'_>, name: &str) -> CodedResult<String> {
+    let Response::Agents(agents) = context.ask(api::Request::ListAgents { name: None })? else {
+        return Ok(name.to_owned());
+    };
+    let active = context.served.runs.active.lock();
+    let is_registered = |name: &str| agents.iter().any(|agent| agent.name == name && agent.scope.is_some());
+    let is_suspended = |name: &str| agents.iter().any(|agent| agent.name == name && agent.state == "suspended");
+    if is_registered(name) || is_suspended(name) {
+        return Ok(name.to_owned());
+    }
+    let mut names = std::iter::once(name.to_owned()).chain((2..).map(|number| format!("{name}-{number}")));
+    Ok(names
+        .find(|name| !is_registered(name) && !is_suspended(name) && active.values().all(|run| run.agent != *name))
+        .unwrap_or_default())
+}
+
+fn find(context: &Context<'_>, selector: &RunSelector) -> CodedResult<Vec<RunStatus>> {
+    let ledger = &context.served.runs.ledger;
+    let mut all = ledger.all().into_iter();
+    let (found, missing): (Vec<_>, _) = match selector {
+        RunSelector::Number(number) => return Ok(vec![ledger.get(*number)?]),
+        RunSelector::LastIn(RawPath(dir)) => {
+            let is_here = |run: &RunStatus| {
+                run.kind != RunKind::Undo && run.directory.0.is_absolute() && dir.starts_with(&run.directory.0)
+            };
+            (Vec::from_iter(all.rfind(is_here)), format!("there has been no run in {}", printable(dir)))
+        }
+        RunSelector::Agent(name) => {
+            (all.filter(|run| run.agent == *name).collect(), format!("agent {name} has no run"))
+        }
+        RunSelector::LastOf(name) => {
+            (Vec::from_iter(all.rfind(|run| run.agent == *name)), format!("agent {name} has no run"))
+        }
+    };
+    if found.is_empty() { Err(error!(NotFound, "{missing}").hint("`nexus-fuse runs` lists them")) } else { Ok(found) }
+}
+
+/// Leaves out the runs that have expired. Fails if that leaves none, or if one lacks the checkpoint `since`.
+fn usable(mut runs: Vec<RunStatus>, since: u32) -> CodedResult<Vec<RunStatus>> {
+    let last = runs.last().map_or(0, |run| run.number);
+    runs.retain(|run| run.state != RunState::Expired);
+    if runs.is_empty() {
+        return Err(error!(
+            NotFound,
+            "the saved versions of run {last} are gone: they have expired, or made room for later ones"
+        ));
+    }
+    match runs.iter().find(|run| since > 0 && run.points.len() <= since as usize) {
+        Some(run) => Err(error!(NotFound, "run {} has no checkpoint {since}", run.number)),
+        None => Ok(runs),
+    }
+}
+
+/// Adds the size of its diff to a run, and remembers it if the run has ended.
+fn counted(context: &Context<'_>, mut run: RunStatus) -> RunStatus {
+    if run.changes.is_none() && run.state != RunState::Expired {
+        let counts = if run.tracked { tracked::count(context, &run) } else { in_volume::count(context, &run) };
+        run.changes =
+            counts.inspect_err(|error| tracing::warn!("cannot count the changes of run {}: {error}", run.number)).ok();
+        if run.state != RunState::Running {
+            let _ = context.served.runs.ledger.change(run.number, false, |stored| stored.changes = run.changes);
+        }
+    }
+    run
+}
+
+/// Undoes runs, newest first.
+fn undo(
+    context: &Context<'_>,
+    runs: &[RunStatus],
+    since: u32,
+    paths: &[PathArgument],
+    dry_run: bool,
+) -> CodedResult<UndoInfo> {
+    let is_within = |run: &RunStatus, path: &PathArgument| {
+        path.absolute.as_ref().is_some_and(|RawPath(path)| {
+            path.starts_with(&run.directory.0) || Path::starts_with(&run.directory.0, path)
+        })
+    };
+    let mut all = UndoInfo::default();
+    for run in runs.iter().rev() {
+        // Of an agent's runs in several directories, the paths choose some.
+        let paths: Vec<_> = match runs.len() > 1 && !paths.is_empty() {
+            true if !paths.iter().any(|path| is_within(run, path)) => continue,
+            true => paths.iter().filter(|path| is_within(run, path)).cloned().collect(),
+            false => paths.to_vec(),
+        };
+        let run = &if dry_run { run.clone() } else { counted(context, run.clone()) };
+        let one = if run.tracked { tracked::undo } else { in_volume::undo }(context, run, since, &paths, dry_run)?;
+        all.runs += one.runs;
+        all.restored_count += one.restored_count;
+        all.kept_count += one.kept_count;
+        all.restored.extend(one.restored);
+        all.kept.extend(one.kept);
+        all.snapshots.extend(one.snapshots);
+        all.notes.extend(one.notes);
+        all.summary.extend(one.summary);
+        if !dry_run
+            && since == 0
+            && paths.is_empty()
+            && one.kept_count == 0
+            && one.restored_count > 0
+            && run.state != RunState::Running
+        {
+            context.served.runs.ledger.change(run.number, false, |run| run.state = RunState::Undone)?;
+        }
+    }
+    Ok(all)
+}
+
+fn checkpoint(context: &Context<'_>, number: u64) -> CodedResult<u32> {
+    let runs = &context.served.runs;
+    let _one_at_a_time = runs.starting.lock();
+    let run = runs.ledger.get(number)?;
+    let active = runs.active.lock().get(&number).map(|active| (active.tracked.clone(), active.keep_sec));
+    let (tracked, keep_sec) = active.ok_or_else(|| error!(InvalidState, "run {number} has ended"))?;
+    let after_event = context.log_end()?;
+    let snapshots = match (tracked, &run.branch) {
+        (Some(tracked), _) => tracked.recorder.checkpoint().map(|_| Vec::new())?,
+        (None, None) => context.served.volume.service_manager().add_checkpoint(&run.agent, run.generation, keep_sec)?,
+        (None, Some(branch)) => {
+            return Err(error!(
+                Unsupported,
+                "run {number} works on the volume's branch {branch}, which has no checkpoints"
+            )
+            .hint("take a snapshot of the branch instead"));
+        }
+    };
+    runs.ledger.change(number, true, |run| run.points.push(RunPointStatus { after_event, snapshots }))?;
+    Ok(run.points.len() as u32)
+}
+
+fn allow(context: &Context<'_>, number: u64, hosts: Vec<String>) -> CodedResult<()> {
+    let runs = &context.served.runs;
+    runs.ledger.get(number)?;
+    let mut active = runs.active.lock();
+    let run = active.get_mut(&number).ok_or_else(|| error!(InvalidState, "run {number} has ended"))?;
+    let allowed = run.allowed.as_mut().ok_or_else(|| error!(InvalidState, "run {number} has an open network"))?;
+    if allowed.len() + hosts.len() > MAX_ALLOWED {
+        return Err(error!(LimitExceeded, "at most {MAX_ALLOWED} hosts can be added to a run"));
+    }
+    allowed.extend(hosts);
+    let count = allowed.len();
+    let is_pending = |active: &mut std::collections::HashMap<u64, Active>| {
+        active.get(&number).is_some_and(|run| run.applied < count)
+    };
+    runs.applied.wait_while_for(&mut active, is_pending, APPLY_TIMEOUT);
+    match active.get(&number) {
+        Some(run) if run.applied >= count => Ok(()),
+        Some(_) => Err(error!(Unavailable, "run {number} has not applied the hosts yet").hint("it may be suspended")),
+        None => Err(error!(InvalidState, "run {number} has ended")),
+    }
+}

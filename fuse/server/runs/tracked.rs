@@ -1,0 +1,307 @@
+//! Starts, shows and undoes a run in a tracked directory.
+
+use std::cell::{Cell, LazyCell};
+use std::io::Write;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use nexus::remote::messages::status_name;
+use nexus_control::{
+    ChangeCounts, ChangedPath, DiffDetail, OmittedPath, Parts, PathArgument, PathSelection, RawPath, RunKind, RunState,
+    RunStatus,
+};
+use nexus_errors::{CodedError, CodedResult, Context as _, error};
+use nexus_hostfs::{Change, Diff, FileNumber, Filter, HostFs, Recorder, Tree, UndoRequest};
+use nexus_kernel::FileId;
+use nexus_kernel::model::FileKind;
+use nexus_kernel::util::text::printable;
+use nexus_services::api::UndoInfo;
+use nexus_services::{Tracked, UndoAction, UndoChange, UndoNote, undo_summary};
+
+use super::ledger::Unlimited;
+use super::{Context, Runs, TrackedRun, now_sec};
+use crate::admission::naming;
+use crate::served::open_files::{self, OpenFile};
+use crate::snapshots::{changes, relative};
+
+/// For how long an undo or merge can itself be undone.
+pub(super) const OWN_KEEP_SEC: i64 = 24 * 3600;
+/// The lines of more files are not counted.
+pub(super) const MAX_COUNTED_FILES: u64 = 2000;
+/// The most paths and notes of each kind in the report of an undo.
+const MAX_REPORTED: usize = 1000;
+const MAX_NOTES: usize = 50;
+
+/// Opens the directory of a new run, and returns it also as its view will show it.
+pub(super) fn open(context: &Context<'_>, run: &RunStatus) -> CodedResult<(TrackedRun, Tracked)> {
+    let runs = &context.served.runs;
+    let dir = &run.directory.0;
+    let private = runs
+        .private
+        .as_ref()
+        .ok_or_else(|| error!(Unsupported, "only a private volume tracks directories of the host"))?;
+    Tree::open(dir, None).with_context(|| format!("cannot track {}", printable(dir)))?;
+    run.branch.as_deref().map(|name| runs.branches.prepare(runs, name, run)).transpose()?;
+    let recorder = Recorder::open(tree(runs, run)?, &runs.ledger.home(run.number), runs.ledger.clone())?;
+    let fs = HostFs::new(recorder.clone())?;
+    // The volume has an empty directory at the same path, so that paths in the log and in rules are the host's.
+    let mut site = FileId::ROOT;
+    for above in dir.ancestors().collect::<Vec<_>>().into_iter().rev() {
+        site = naming::make_directory(&context.served.volume, context.served.mounts.exports(), above)?;
+    }
+    let marker = private.marker(dir);
+    if !marker.exists() {
+        let write = || {
+            std::fs::create_dir_all(marker.parent().unwrap_or(&private.0))
+                .and_then(|()| std::fs::write(&marker, dir.as_os_str().as_bytes()))
+        };
+        write().with_context(|| format!("cannot write {}", marker.display()))?;
+    }
+    Ok((TrackedRun { recorder, fs: fs.clone() }, Tracked::new(site, fs)?))
+}
+
+fn tree(runs: &Runs, run: &RunStatus) -> CodedResult<Tree> {
+    match &run.branch {
+        Some(name) => runs.branches.tree(name),
+        None => {
+            Tree::open(&run.directory.0, None).with_context(|| format!("cannot open {}", printable(&run.directory.0)))
+        }
+    }
+}
+
+/// The record of a run. If that has ended, the caller must hold [`Ledger::reading`](super::Ledger).
+fn recorder(runs: &Runs, run: &RunStatus) -> CodedResult<Arc<Recorder>> {
+    if let Some(active) = runs.active.lock().get(&run.number).and_then(|active| active.tracked.as_ref()) {
+        return Ok(active.recorder.clone());
+    }
+    let budget = Arc::new(Unlimited(Some(runs.ledger.clone())));
+    Recorder::open(tree(runs, run)?, &runs.ledger.home(run.number), budget)
+        .with_context(|| format!("cannot read the record of run {}", run.number))
+}
+
+/// Completes the record of a run that did not end, and returns the space that it takes.
+pub(super) fn recover(runs: &Runs, run: &RunStatus) -> CodedResult<u64> {
+    let recorder = recorder(runs, run)?;
+    for path in nexus_hostfs::finish_interrupted(&recorder, &runs.ledger.home(run.number))? {
+        tracing::warn!("run {} was interrupted, and {} has changed since, so it stays", run.number, printable(&path));
+    }
+    recorder.sync()?;
+    Ok(recorder.saved_bytes())
+}
+
+/// Makes paths relative to a directory. The directory itself, or one above it, stands for all.
+pub(super) fn relative_paths(paths: &[PathArgument], dir: &Path, of: &str) -> CodedResult<Vec<Vec<u8>>> {
+    if paths.iter().any(|path| path.absolute.as_ref().is_some_and(|path| dir.starts_with(&path.0))) {
+        return Ok(Vec::new());
+    }
+    paths.iter().map(|path| Ok(relative(path, &[dir.to_owned()], of)?.as_os_str().as_bytes().to_vec())).collect()
+}
+
+pub(super) fn filter(selection: &PathSelection, dir: &Path, of: &str) -> CodedResult<Filter> {
+    Ok(Filter {
+        paths: relative_paths(&selection.paths, dir, of)?,
+        exclude: selection.exclude.clone(),
+        all: selection.all,
+        user_rules: selection.excludes_file.as_ref().map(|file| file.rules.clone()).unwrap_or_default(),
+    })
+}
+
+pub(super) fn diff(
+    context: &Context<'_>,
+    run: &RunStatus,
+    since: u32,
+    selection: &PathSelection,
+    detail: DiffDetail,
+    parts: &mut Parts<'_>,
+) -> CodedResult<()> {
+    let runs = &context.served.runs;
+    let _reading = runs.ledger.reading.lock();
+    let filter = filter(selection, &run.directory.0, &format!("run {}", run.number))?;
+    let mut diff = Diff::of_run(&*recorder(runs, run)?, since, &filter)?;
+    diff.notes.extend((run.state == RunState::Undone).then(|| format!("run {} has been undone", run.number)));
+    send_diff(diff, detail, parts)
+}
+
+pub(super) fn changed_path(change: &Change, lines: Option<(u64, u64)>) -> ChangedPath {
+    let raw = |path: &[u8]| RawPath(std::ffi::OsStr::from_bytes(if path.is_empty() { b"." } else { path }).into());
+    ChangedPath {
+        status: status_name(change.status()).to_owned(),
+        path: raw(&change.path),
+        old_path: change.old_path.as_deref().map(raw),
+        kind: changes::kind_name(change.kind()).to_owned(),
+        added_lines: lines.map(|(added, _)| added),
+        deleted_lines: lines.map(|(_, deleted)| deleted),
+    }
+}
+
+pub(super) fn send_diff(diff: Diff, detail: DiffDetail, parts: &mut Parts<'_>) -> CodedResult<()> {
+    if matches!(detail, DiffDetail::Patch | DiffDetail::BinaryPatch) {
+        let mut out = changes::patch_sender(parts);
+        let omitted = diff.write_patch(&mut out, detail == DiffDetail::BinaryPatch)?;
+        out.flush()?;
+        drop(out);
+        let omitted =
+            omitted.into_iter().map(|(path, what)| OmittedPath { path: RawPath(path), what: what.to_owned() });
+        changes::send(parts, omitted.filter(|_| detail == DiffDetail::BinaryPatch), |report| &mut report.omitted)?;
+    } else {
+        let lines = |change: &Change| (detail == DiffDetail::Lines).then(|| change.line_counts()).flatten();
+        changes::send(parts, diff.changes.iter().map(|change| changed_path(change, lines(change))), |report| {
+            &mut report.changes
+        })?;
+    }
+    changes::send(parts, diff.notes.into_iter(), |report| &mut report.notes)?;
+    changes::send(parts, diff.left_out.into_iter().map(RawPath), |report| &mut report.left_out)
+}
+
+pub(super) fn count(context: &Context<'_>, run: &RunStatus) -> CodedResult<ChangeCounts> {
+    let runs = &context.served.runs;
+    let _reading = runs.ledger.reading.lock();
+    let diff = Diff::of_run(&*recorder(runs, run)?, 0, &Filter::default())?;
+    let files: Vec<_> = diff.changes.iter().filter(|change| change.kind() != FileKind::Directory).collect();
+    let sum = || {
+        files.iter().filter_map(|change| change.line_counts()).fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
+    };
+    let count = files.len() as u64;
+    Ok(ChangeCounts {
+        files: count,
+        lines: (count <= MAX_COUNTED_FILES).then(sum),
+        ignored: diff.left_out.len() as u64,
+    })
+}
+
+/// Says whether a program has a file open. It asks Linux once, and only when it is called.
+pub(super) fn open_file_test() -> impl Fn(FileNumber) -> bool {
+    let open = LazyCell::new(open_files::all);
+    move |file| open.contains(&OpenFile { device: file.device, inode: file.inode })
+}
+
+pub(super) fn database_in_use(path: &Path) -> CodedError {
+    error!(Busy, "cannot change the database {}: it is in use, and changing it under a program would corrupt it. Nothing was changed", printable(path))
+        .hint("stop the programs that have it open, and try again")
+}
+
+/// The changes that an undo or merge makes itself. They get a number once there are any.
+pub(super) struct OwnChanges<'a> {
+    runs: &'a Runs,
+    status: RunStatus,
+    begun: Cell<Option<(u64, Arc<Recorder>)>>,
+}
+
+impl<'a> OwnChanges<'a> {
+    pub fn new(runs: &'a Runs, kind: RunKind, dir: &Path, branch: Option<&str>, command: String) -> OwnChanges<'a> {
+        let mut status = RunStatus::default();
+        status.kind = kind;
+        status.directory = RawPath(dir.to_owned());
+        status.tracked = true;
+        status.branch = branch.map(str::to_owned);
+        status.command = command;
+        status.expires = now_sec() + OWN_KEEP_SEC;
+        OwnChanges { runs, status, begun: Cell::new(None) }
+    }
+
+    /// Returns their recorder and its directory.
+    pub fn begin(&self) -> nexus_kernel::Result<(Arc<Recorder>, PathBuf)> {
+        let begin = || -> CodedResult<_> {
+            let run = self.runs.ledger.add(self.status.clone(), true)?;
+            let recorder = recorder(self.runs, &run)?;
+            self.begun.set(Some((run.number, recorder.clone())));
+            Ok((recorder, self.runs.ledger.home(run.number)))
+        };
+        begin().map_err(|error| nexus_kernel::Error::Io(error.to_string()))
+    }
+
+    /// Returns their number, if there were any. The runs in the same directory see them from now on.
+    pub fn finish(self) -> CodedResult<Option<u64>> {
+        let Some((number, recorder)) = self.begun.take() else { return Ok(None) };
+        let open: Vec<_> =
+            self.runs.active.lock().values().filter_map(|run| Some(run.tracked.as_ref()?.fs.clone())).collect();
+        open.iter().for_each(|fs| fs.refresh());
+        // After an error, the intent may be left, or staged files without one.
+        nexus_hostfs::finish_interrupted(&recorder, &self.runs.ledger.home(number))?;
+        self.runs.ledger.change(number, true, |run| {
+            run.state = RunState::Finished;
+            run.saved_bytes = recorder.saved_bytes();
+        })?;
+        Ok(Some(number))
+    }
+}
+
+/// The error of an undo or merge that has changed some paths, but not these.
+pub(super) fn partial_failure(verb: &str, dir: &Path, failures: &[UndoNote]) -> CodedResult<()> {
+    let Some(UndoNote { path, text }) = failures.first() else { return Ok(()) };
+    let more = if failures.len() > 1 { format!(", and {} more paths", failures.len() - 1) } else { String::new() };
+    Err(error!(Io, "cannot {verb} {} ({text}){more}; the rest is done", printable(&dir.join(path)))
+        .hint(format!("remove the cause, and {verb} again")))
+}
+
+pub(super) fn undo(
+    context: &Context<'_>,
+    run: &RunStatus,
+    since: u32,
+    paths: &[PathArgument],
+    dry_run: bool,
+) -> CodedResult<UndoInfo> {
+    let runs = &context.served.runs;
+    let dir = &run.directory.0;
+    let _reading = runs.ledger.reading.lock();
+    let recorder = recorder(runs, run)?;
+    let own = OwnChanges::new(runs, RunKind::Undo, dir, run.branch.as_deref(), format!("undo --run {}", run.number));
+    let named = relative_paths(paths, dir, &format!("run {}", run.number))?;
+    let is_counted = !recorder.is_empty();
+    let request =
+        UndoRequest { paths: &named, since, dry_run, is_open: &open_file_test(), new_recorder: &|| own.begin() };
+    let outcome = nexus_hostfs::undo(&recorder, &request);
+    let own_number = own.finish()?;
+    let outcome = outcome.with_context(|| format!("cannot undo run {}", run.number))?;
+    if run.state != RunState::Running {
+        runs.ledger.change(run.number, false, |run| run.saved_bytes = recorder.saved_bytes())?;
+    }
+    outcome.open_database.map_or(Ok(()), |database| Err(database_in_use(&dir.join(database))))?;
+    partial_failure("undo", dir, &outcome.failures)?;
+
+    let place = |path: &Path| dir.join(path).components().collect::<PathBuf>();
+    let shown = outcome.changes.into_iter().map(|UndoChange { path, action }| UndoChange {
+        path: place(&path),
+        action: if let UndoAction::MovedBack(from) = action { UndoAction::MovedBack(place(&from)) } else { action },
+    });
+    let shown: Vec<_> = shown.collect();
+    let kept: Vec<_> = outcome.kept.iter().map(|path| RawPath(place(path))).collect();
+    let mut notes: Vec<_> = outcome
+        .notes
+        .iter()
+        .rev()
+        .take(MAX_NOTES)
+        .rev()
+        .map(|note| format!("{}: {}", printable(&place(&note.path)), note.text))
+        .collect();
+    notes.extend(
+        (outcome.notes.len() > MAX_NOTES).then(|| format!("and {} more such paths", outcome.notes.len() - MAX_NOTES)),
+    );
+    for path in named.iter().map(|path| place(Path::new(std::ffi::OsStr::from_bytes(path)))) {
+        if !shown
+            .iter()
+            .map(|change| &change.path)
+            .chain(kept.iter().map(|kept| &kept.0))
+            .any(|done| done.starts_with(&path))
+        {
+            notes.push(format!("run {} has no change to undo at {}", run.number, printable(&path)));
+        }
+    }
+    notes.extend(
+        run.branch
+            .iter()
+            .map(|branch| format!("these are the files of the branch {branch}: the directory is untouched")),
+    );
+    notes.extend(own_number.map(|number| format!("for a day, `nexus-fuse undo --run {number}` takes this undo back")));
+    Ok(UndoInfo {
+        runs: u64::from(is_counted),
+        restored_count: shown.len() as u64,
+        restored: shown.iter().take(MAX_REPORTED).map(|change| RawPath(change.path.clone())).collect(),
+        kept_count: kept.len() as u64,
+        summary: [undo_summary::of_changes(&shown), undo_summary::of_kept(&kept)].concat(),
+        kept: kept.into_iter().take(MAX_REPORTED).collect(),
+        snapshots: Vec::new(),
+        notes,
+    })
+}
