@@ -17,6 +17,7 @@ use crate::error::{Error, Refusal};
 use crate::events::{Connection, Events, NOT_ALLOWED};
 use crate::monitor::Monitor;
 use crate::rules::{Policy, Rule};
+use crate::services::Services;
 use crate::stand_in::{self, Family, RESOLVER, StandIns};
 
 /// Creates a socket in the sandbox's network namespace.
@@ -58,6 +59,7 @@ pub(crate) struct Gateway {
     listening: Mutex<HashSet<SocketAddr>>,
     /// Indexed by their keys in `epoll`.
     sources: Mutex<Vec<Arc<Source>>>,
+    services: Services,
     pub epoll: OwnedFd,
     pub events: Events,
 }
@@ -74,6 +76,7 @@ impl Gateway {
             stand_ins: Mutex::default(),
             listening: Mutex::default(),
             sources: Mutex::default(),
+            services: Services::default(),
             epoll: epoll::create(epoll::CreateFlags::CLOEXEC).map_err(|errno| Error::Start(errno.into()))?,
             events: Events::default(),
         };
@@ -224,7 +227,14 @@ impl Gateway {
         if !stand_in::is_own(destination.ip()) {
             let host = self.name_of(destination.ip()).unwrap_or_else(|| destination.ip().to_string());
             self.events.deny(&host, Some(destination.port()), reason);
+        } else if reason == NOT_ALLOWED && self.is_unshared_service(destination.port()) {
+            self.events.deny("localhost", Some(destination.port()), reason);
         }
+    }
+
+    fn is_unshared_service(&self, port: u16) -> bool {
+        // The relay itself listens on a published port.
+        !self.policy.read().publish.contains(&port) && self.services.has(port)
     }
 
     fn name_of(&self, address: IpAddr) -> Option<String> {

@@ -36,6 +36,7 @@ mod proxy;
 mod pump;
 mod rules;
 mod server;
+mod services;
 mod session;
 mod stand_in;
 

@@ -1,10 +1,11 @@
-//! The messages between the supervisor and init.
+//! The messages between init and the supervisor, or a client of a detached sandbox.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::time::Instant;
 
-use rustix::event::{PollFd, PollFlags};
+use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
@@ -16,12 +17,15 @@ use crate::Error;
 
 /// Enough for an error that names a path of the greatest length, with every byte escaped.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
+const MAX_FDS: usize = 4;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Message {
     /// From init, with the FUSE device: serve it, then send `Continue`.
     Serve,
-    /// From init: the sandbox is complete. Take over the signals, then send `Continue`.
+    /// From init, perhaps with what the relay learns of denied packets from: start the relay, then send `Continue`.
+    Network,
+    /// From init, with the home directory if there is one: the sandbox is complete. Take over the signals, then send `Continue`.
     Ready,
     /// From init: the command will not start.
     Failed(Error),
@@ -33,10 +37,21 @@ pub enum Message {
     Resumed,
     /// From the supervisor: it has received this signal.
     Signal(i32),
+    /// From the relay: send a socket of this family and type with `Continue`.
+    Socket { family: u16, kind: u32 },
+    /// From a client, with a file that holds an [`Exec`](crate::Exec), and with those of its standard streams that are
+    /// no terminal.
+    Exec { is_terminal: [bool; 3], rows: u16, columns: u16 },
+    /// To a client, with the master of its command's terminal if that has one.
+    Started,
+    /// To a client: its command has ended with this status.
+    Exited(u8),
+    /// From a client: end the sandbox.
+    Stop,
 }
 
 /// One end of a connection.
-pub struct Channel(OwnedFd);
+pub struct Channel(pub OwnedFd);
 
 impl Channel {
     pub fn pair() -> io::Result<(Channel, Channel)> {
@@ -44,13 +59,13 @@ impl Channel {
         Ok((Channel(a), Channel(b)))
     }
 
-    /// Sends a message, and a descriptor with it. A peer that has ended is no error: the next `receive` reports it.
-    pub fn send(&self, message: &Message, fd: Option<BorrowedFd<'_>>) -> io::Result<()> {
+    /// Sends a message, and descriptors with it. A peer that has ended is no error: the next `receive` reports it.
+    pub fn send(&self, message: &Message, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
         let bytes = serde_json::to_vec(message)?;
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS))];
         let mut control = SendAncillaryBuffer::new(&mut space);
-        if fd.is_some() {
-            control.push(SendAncillaryMessage::ScmRights(fd.as_slice()));
+        if !fds.is_empty() {
+            control.push(SendAncillaryMessage::ScmRights(fds));
         }
         match retry_on_intr(|| rustix::net::sendmsg(self, &[IoSlice::new(&bytes)], &mut control, SendFlags::NOSIGNAL)) {
             Ok(_) | Err(Errno::PIPE | Errno::CONNRESET) => Ok(()),
@@ -58,10 +73,10 @@ impl Channel {
         }
     }
 
-    /// Waits for the next message and its descriptor. Returns `None` once the peer has ended.
-    pub fn receive(&self) -> io::Result<Option<(Message, Option<OwnedFd>)>> {
+    /// Waits for the next message and its descriptors. Returns `None` once the peer has ended.
+    pub fn receive(&self) -> io::Result<Option<(Message, Vec<OwnedFd>)>> {
         let mut bytes = vec![0; MAX_MESSAGE_BYTES];
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let length = loop {
             match rustix::net::recvmsg(self, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC)
@@ -71,20 +86,25 @@ impl Channel {
                 result => break result?.bytes,
             }
         };
-        let fd = control.drain().find_map(|message| match message {
-            RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
-            _ => None,
-        });
+        let mut fds = Vec::new();
+        for message in control.drain() {
+            if let RecvAncillaryMessage::ScmRights(received) = message {
+                fds.extend(received);
+            }
+        }
         bytes.truncate(length);
-        if bytes.is_empty() { Ok(None) } else { Ok(Some((serde_json::from_slice(&bytes)?, fd))) }
+        if bytes.is_empty() { Ok(None) } else { Ok(Some((serde_json::from_slice(&bytes)?, fds))) }
     }
+}
 
-    /// Waits until the channel or `other` is readable, and returns whether the channel is.
-    pub fn wait_with(&self, other: impl AsFd) -> io::Result<bool> {
-        let mut fds = [PollFd::new(self, PollFlags::IN), PollFd::new(&other, PollFlags::IN)];
-        retry_on_intr(|| rustix::event::poll(&mut fds, None))?;
-        Ok(!fds[0].revents().is_empty())
-    }
+/// Waits until one of `fds` is readable, or until `deadline`. Returns for each whether it is.
+pub fn wait(fds: &[BorrowedFd<'_>], deadline: Option<Instant>) -> io::Result<Vec<bool>> {
+    let mut polled: Vec<_> = fds.iter().map(|fd| PollFd::new(fd, PollFlags::IN)).collect();
+    retry_on_intr(|| {
+        let left = deadline.and_then(|at| Timespec::try_from(at.saturating_duration_since(Instant::now())).ok());
+        rustix::event::poll(&mut polled, left.as_ref())
+    })?;
+    Ok(polled.iter().map(|fd| !fd.revents().is_empty()).collect())
 }
 
 impl AsFd for Channel {

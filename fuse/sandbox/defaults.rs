@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::Uid;
 
-use crate::Sandbox;
+use crate::{FileCopy, Sandbox};
 
 /// The variables that pass, besides `LC_*`.
 const VARIABLES: [&str; 18] = [
@@ -84,6 +84,7 @@ pub fn profile(env: &BTreeMap<OsString, OsString>) -> Sandbox {
             .collect(),
         read_if_present: SYSTEM_FILES.map(PathBuf::from).into(),
         hide: SYSTEM_SECRETS.map(PathBuf::from).into(),
+        copies: if Uid::effective().is_root() { Vec::new() } else { ssh_settings() },
         ..Sandbox::default()
     };
     let home = sandbox.homes.first().cloned();
@@ -99,6 +100,12 @@ pub fn profile(env: &BTreeMap<OsString, OsString>) -> Sandbox {
         sandbox.hide.extend(paths(toolchain.credentials).chain(secret));
     }
     sandbox
+}
+
+/// Copies of the files that ssh includes. It refuses the originals, since root's files are nobody's in a user namespace.
+fn ssh_settings() -> Vec<FileCopy> {
+    let paths = std::fs::read_dir("/etc/ssh/ssh_config.d").into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.filter_map(|path| Some(FileCopy { content: std::fs::read(&path).ok()?, path })).collect()
 }
 
 /// Takes what is the caller's own out of the default profile.
@@ -125,7 +132,7 @@ fn can_be_replaced(home: &Path) -> bool {
 }
 
 /// Whether a settings file sets a token or password, or has a URL with a password in it.
-fn seems_secret(text: &str) -> bool {
+pub fn seems_secret(text: &str) -> bool {
     let settings = text.lines().filter(|line| !line.trim_start().starts_with('#'));
     settings.map(str::to_ascii_lowercase).any(|line| {
         let keys = line.rsplit_once('=').map_or("", |(keys, _)| keys);

@@ -1,20 +1,25 @@
 //! Process 1 of the sandbox: builds it, starts the command, delivers signals and reaps orphans.
 
+use std::cell::Cell;
+use std::ffi::OsString;
+use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Instant;
 
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::unistd::{Pid, getpgid};
 use rustix::process::{DumpableBehavior, WaitOptions, WaitStatus};
 
-use crate::channel::{Channel, Message};
+use crate::channel::{self, Channel, Message};
 use crate::error::{Context, Error};
 use crate::mount_table::MountTable;
+use crate::network::{self, HostNetwork};
 use crate::plan::Plan;
-use crate::{Sandbox, User, mounts, restrict, sys};
+use crate::{Sandbox, User, detached, mounts, restrict, sys};
 
 /// The exit status of init if the command did not start. The supervisor reports the error instead.
 const FAILED: u8 = 125;
@@ -67,42 +72,135 @@ impl Identity {
     }
 }
 
-/// Runs in the new namespaces, and returns the command's exit status.
-pub fn main(sandbox: &Sandbox, identity: Identity, has_job_control: bool, channel: &Channel) -> u8 {
-    let status = confine(sandbox, identity, channel)
-        .and_then(|working_dir| start(sandbox, &working_dir, channel))
-        .and_then(|command| supervise(command, has_job_control, channel).context("wait for the command"));
-    status.unwrap_or_else(|error| {
-        let _ = channel.send(&Message::Failed(error), None);
-        FAILED
-    })
+/// What init gets from the supervisor.
+pub struct Init<'a> {
+    pub sandbox: &'a Sandbox,
+    pub network: &'a HostNetwork,
+    pub identity: Identity,
+    pub has_job_control: bool,
+    pub channel: &'a Channel,
+    /// Where the relay asks for sockets, for as long as it does.
+    pub sockets: Cell<Option<&'a Channel>>,
 }
 
-/// Confines this process, and returns the directory that it has entered.
-fn confine(sandbox: &Sandbox, identity: Identity, channel: &Channel) -> Result<PathBuf, Error> {
-    (forwarded() | Signal::SIGCHLD).thread_block().context("block signals")?;
-    if !identity.is_root() {
-        identity.map().map_err(|error| identity.refusal("map the user into its namespace", &error))?;
+impl Init<'_> {
+    /// Runs in the new namespaces, and returns the command's exit status.
+    pub fn main(&self) -> u8 {
+        let status = self.confine().and_then(|working_dir| {
+            self.report_ready()?;
+            match &self.sandbox.detached {
+                Some(detached) => detached::serve(self, detached, &working_dir).context("serve the sandbox's clients"),
+                None => self.supervise(start(self.sandbox, &working_dir)?).context("wait for the command"),
+            }
+        });
+        status.unwrap_or_else(|error| {
+            let _ = self.channel.send(&Message::Failed(error), &[]);
+            FAILED
+        })
     }
-    sandbox.user.as_ref().map_or(Ok(()), User::take_groups).context("switch to the user's groups")?;
-    protect()?;
-    mounts::make_private().map_err(|error| identity.refusal("make the mounts private", &error))?;
 
-    // No mount can appear any more, so the plan misses none.
-    let plan = Plan::new(sandbox, &MountTable::read().context("read the mount table")?, identity.is_root())?;
-    let fuse = sandbox.fuse.as_ref().map(|fuse| mounts::open_fuse_device().map(|device| (fuse, device))).transpose()?;
-    mounts::build(&plan, sandbox)?;
-    if let Some((fuse, device)) = fuse {
-        mounts::mount_fuse(fuse, &device, identity.uid, identity.gid)?;
-        channel.send(&Message::Serve, Some(device.as_fd())).context("pass on the FUSE device")?;
-        // A copy here would keep the connection open if its server died.
-        drop(device);
-        wait_for_supervisor(channel)?;
+    /// Confines this process, and returns the directory that it has entered.
+    fn confine(&self) -> Result<PathBuf, Error> {
+        let Init { sandbox, identity, .. } = *self;
+        (forwarded() | Signal::SIGCHLD).thread_block().context("block signals")?;
+        if !identity.is_root() {
+            identity.map().map_err(|error| identity.refusal("map the user into its namespace", &error))?;
+        }
+        sandbox.user.as_ref().map_or(Ok(()), User::take_groups).context("switch to the user's groups")?;
+        protect()?;
+        mounts::make_private().map_err(|error| identity.refusal("make the mounts private", &error))?;
+        if !sandbox.network.is_empty() {
+            let packets = nexus_relay::prepare_namespace().context("set up the network namespace")?;
+            self.ask(&Message::Network, packets)?;
+        }
+
+        // No mount can appear any more, so the plan misses none.
+        let table = MountTable::read().context("read the mount table")?;
+        let plan = Plan::new(sandbox, self.network, &table, identity.is_root())?;
+        let fuse =
+            sandbox.fuse.as_ref().map(|fuse| mounts::open_fuse_device().map(|device| (fuse, device))).transpose()?;
+        let on_fuse = mounts::build(&plan, sandbox)?;
+        if let Some((fuse, device)) = fuse {
+            mounts::mount_fuse(fuse, &device, identity.uid, identity.gid)?;
+            self.ask(&Message::Serve, Some(device))?;
+        }
+        for (tree, bind) in on_fuse.into_iter().zip(&plan.on_fuse) {
+            mounts::attach(&tree, &bind.target).map_err(|error| Error::path(&bind.target, error))?;
+        }
+        restrict::apply(plan.writable(), sandbox)?;
+        protect()?;
+        let entered = plan.working_dirs.into_iter().find(|dir| std::env::set_current_dir(dir).is_ok());
+        Ok(entered.unwrap_or_else(|| "/".into()))
     }
-    restrict::apply(plan.writable(), sandbox)?;
-    protect()?;
-    let entered = plan.working_dirs.into_iter().find(|dir| std::env::set_current_dir(dir).is_ok());
-    Ok(entered.unwrap_or_else(|| "/".into()))
+
+    fn report_ready(&self) -> Result<(), Error> {
+        let home = self.sandbox.homes.first().and_then(|home| File::open(home).ok());
+        self.ask(&Message::Ready, home.map(OwnedFd::from))?;
+        // The command has missed the signals that the process group got so far, so `deliver` must not skip them.
+        take_pending(&forwarded());
+        Ok(())
+    }
+
+    /// Sends the supervisor a message, and waits until that has acted on it.
+    fn ask(&self, message: &Message, fd: Option<OwnedFd>) -> Result<(), Error> {
+        self.channel.send(message, fd.as_ref().map(AsFd::as_fd).as_slice()).context("reach the supervisor")?;
+        // A copy of the FUSE device here would keep the connection open if its server died.
+        drop(fd);
+        self.wait(&[self.channel.as_fd()], None).context("wait for the supervisor")?;
+        match self.channel.receive().context("hear from the supervisor")? {
+            Some((Message::Continue, _)) => Ok(()),
+            _ => Err(Error::Confine("the supervisor has ended".to_owned())),
+        }
+    }
+
+    /// Waits as [`channel::wait`] does, and gives the relay its sockets meanwhile.
+    pub fn wait(&self, fds: &[BorrowedFd<'_>], deadline: Option<Instant>) -> io::Result<Vec<bool>> {
+        while let Some(sockets) = self.sockets.get() {
+            let mut ready = channel::wait(&[fds, &[sockets.as_fd()]].concat(), deadline)?;
+            let is_asked = ready.pop() == Some(true);
+            if is_asked && !network::give_socket(sockets)? {
+                self.sockets.set(None);
+            }
+            if !is_asked || ready.contains(&true) {
+                return Ok(ready);
+            }
+        }
+        channel::wait(fds, deadline)
+    }
+
+    /// Waits until the command or the supervisor ends.
+    fn supervise(&self, command: Pid) -> io::Result<u8> {
+        let children = signal_fd(&Signal::SIGCHLD.into())?;
+        let mut is_suspended = false;
+        loop {
+            if self.wait(&[self.channel.as_fd(), children.as_fd()], None)?.first() == Some(&true) {
+                match self.channel.receive()? {
+                    // It could arrive after the shell has resumed the job, and stop the command again.
+                    Some((Message::Signal(libc::SIGTSTP | libc::SIGTTIN | libc::SIGTTOU), _)) if is_suspended => {}
+                    Some((Message::Resumed, _)) => {
+                        is_suspended = false;
+                        if !shares_group(command) {
+                            let _ = kill(command, Signal::SIGCONT);
+                        }
+                    }
+                    Some((Message::Signal(signal), _)) => deliver(Signal::try_from(signal)?, command),
+                    _ => return Ok(FAILED),
+                }
+            }
+            children.read_signal()?;
+            while let Some((pid, status)) = rustix::process::wait(WaitOptions::NOHANG | WaitOptions::UNTRACED)? {
+                if pid.as_raw_pid() != command.as_raw() {
+                    continue;
+                }
+                if let Some(signal) = status.stopping_signal().filter(|_| self.has_job_control) {
+                    is_suspended = true;
+                    self.channel.send(&Message::Stopped(signal), &[])?;
+                } else if let Some(status) = exit_status(status) {
+                    return Ok(status);
+                }
+            }
+        }
+    }
 }
 
 /// Ties this process to the supervisor's life, and shields it from the command. A change of its ids undoes both.
@@ -114,61 +212,32 @@ fn protect() -> Result<(), Error> {
     rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable).context("protect the first process")
 }
 
-fn wait_for_supervisor(channel: &Channel) -> Result<(), Error> {
-    match channel.receive().context("hear from the supervisor")? {
-        Some((Message::Continue, _)) => Ok(()),
-        _ => Err(Error::Confine("the supervisor has ended".to_owned())),
-    }
+fn start(sandbox: &Sandbox, working_dir: &Path) -> Result<Pid, Error> {
+    spawn(&mut new_command(sandbox, &sandbox.command, working_dir)?)
 }
 
-fn start(sandbox: &Sandbox, working_dir: &Path, channel: &Channel) -> Result<Pid, Error> {
-    let (program, arguments) = sandbox.command.split_first().ok_or(Error::NotFound("an empty command".to_owned()))?;
+/// A command with the sandbox's environment.
+pub fn new_command(sandbox: &Sandbox, words: &[OsString], working_dir: &Path) -> Result<Command, Error> {
+    let (program, arguments) = words.split_first().ok_or(Error::NotFound("an empty command".to_owned()))?;
     let mut command = Command::new(program);
     command.args(arguments).env_clear().envs(&sandbox.env).env("PWD", working_dir);
+    if !sandbox.network.is_empty() {
+        // The relay uses the proxy. For the command, it would be a way around the rules.
+        for name in nexus_relay::PROXY_VARIABLES {
+            command.env_remove(name);
+        }
+    }
     sys::unblock_signals_in(&mut command);
-    channel.send(&Message::Ready, None).context("reach the supervisor")?;
-    wait_for_supervisor(channel)?;
-    // The command has missed the signals that the process group got so far, so `deliver` must not skip them.
-    take_pending(&forwarded());
-    let program = program.display().to_string();
+    Ok(command)
+}
+
+/// Starts a command. Init reaps it like any other process.
+pub fn spawn(command: &mut Command) -> Result<Pid, Error> {
+    let program = command.get_program().display().to_string();
     match command.spawn() {
         Ok(child) => Ok(Pid::from_raw(child.id() as i32)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(Error::NotFound(program)),
         Err(error) => Err(Error::Exec { program, cause: error.to_string() }),
-    }
-}
-
-/// Waits until the command or the supervisor ends.
-fn supervise(command: Pid, has_job_control: bool, channel: &Channel) -> io::Result<u8> {
-    let children = signal_fd(&Signal::SIGCHLD.into())?;
-    let mut is_suspended = false;
-    loop {
-        if channel.wait_with(&children)? {
-            match channel.receive()? {
-                // It could arrive after the shell has resumed the job, and stop the command again.
-                Some((Message::Signal(libc::SIGTSTP | libc::SIGTTIN | libc::SIGTTOU), _)) if is_suspended => {}
-                Some((Message::Resumed, _)) => {
-                    is_suspended = false;
-                    if !shares_group(command) {
-                        let _ = kill(command, Signal::SIGCONT);
-                    }
-                }
-                Some((Message::Signal(signal), _)) => deliver(Signal::try_from(signal)?, command),
-                _ => return Ok(FAILED),
-            }
-        }
-        children.read_signal()?;
-        while let Some((pid, status)) = rustix::process::wait(WaitOptions::NOHANG | WaitOptions::UNTRACED)? {
-            if pid.as_raw_pid() != command.as_raw() {
-                continue;
-            }
-            if let Some(signal) = status.stopping_signal().filter(|_| has_job_control) {
-                is_suspended = true;
-                channel.send(&Message::Stopped(signal), None)?;
-            } else if let Some(status) = exit_status(status) {
-                return Ok(status);
-            }
-        }
     }
 }
 

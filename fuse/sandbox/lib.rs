@@ -1,7 +1,7 @@
 //! Confines a command with Linux namespaces, Landlock and seccomp.
 //!
 //! The command sees the machine read-only, with a private `/tmp`, `/run`, `/dev`, `/proc` and home directory. It has no
-//! capabilities and cannot gain any. The network is not confined.
+//! capabilities and cannot gain any. Its network is the host's, unless it has rules (`network`).
 //!
 //! ```no_run
 //! let mut sandbox = nexus_sandbox::Sandbox::new(vec!["make".into(), "test".into()]);
@@ -17,12 +17,16 @@
 //! (`restrict`, `seccomp`), and starts the command. When the command or the caller ends, so does init, and Linux
 //! removes every process and mount of the sandbox.
 
+mod cgroup;
 mod channel;
 mod defaults;
+mod detached;
 mod error;
 mod init;
+mod monitor;
 mod mount_table;
 mod mounts;
+mod network;
 mod plan;
 mod resolve;
 mod restrict;
@@ -36,8 +40,16 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+pub use cgroup::Limits;
+pub use defaults::seems_secret;
+pub use detached::{Connection, Detached, Exec};
 pub use error::Error;
+pub use monitor::Monitor;
+pub use network::host_sockets;
+pub use nexus_relay as relay;
+pub use plan::Shown;
 pub use resolve::{Resolved, resolve};
 pub use restrict::has_landlock;
 pub use support::{check_namespaces, check_restrictions};
@@ -46,6 +58,9 @@ pub use user::User;
 /// What a sandbox without Landlock does not prevent.
 pub const WITHOUT_LANDLOCK: &str = "the command can then write to the named pipes that it sees, and to a file that is \
     its standard input";
+
+/// The exit status of a command that has run out of time, as with timeout(1).
+pub const TIMED_OUT: u8 = 124;
 
 /// A command, and what it may reach. All paths are absolute, and mean the same inside the sandbox as outside.
 #[derive(Default)]
@@ -78,6 +93,38 @@ pub struct Sandbox {
     pub is_killed_by_sigterm: bool,
     /// Whether to go on where Linux has no usable Landlock. See [`WITHOUT_LANDLOCK`].
     pub may_lack_landlock: bool,
+    /// Directories of the host to show writable at other paths, or on top of the FUSE mount.
+    pub binds: Vec<Bind>,
+    /// Files to show in place of the host's. They can be changed where the sandbox has a directory of its own.
+    pub copies: Vec<FileCopy>,
+    /// Whether the command may start sandboxes of its own. That costs Landlock's rules for files.
+    pub is_nested: bool,
+    /// The command reaches only what all of these allow. Without any, it has the host's network.
+    pub network: Vec<relay::Rules>,
+    /// How much of the machine it may use.
+    pub limits: Limits,
+    /// The time after which it is killed.
+    pub timeout: Option<Duration>,
+    /// Makes the sandbox run the commands of its clients instead of `command`.
+    pub detached: Option<Detached>,
+}
+
+/// A file or directory of the host that the command can change.
+#[derive(Clone, Debug)]
+pub struct Bind {
+    /// Its path on the host.
+    pub source: PathBuf,
+    /// Its path in the sandbox.
+    pub target: PathBuf,
+}
+
+/// A file in memory.
+#[derive(Clone, Debug)]
+pub struct FileCopy {
+    /// Its path in the sandbox.
+    pub path: PathBuf,
+    /// What it starts with.
+    pub content: Vec<u8>,
 }
 
 /// A read-only directory in memory.
@@ -122,6 +169,22 @@ impl Sandbox {
     /// when a server answers on the device, in another process: the calling process must have a single thread, because
     /// it forks, and because it takes over the signals that it forwards.
     pub fn run(&self, serve: impl FnOnce(OwnedFd) -> Result<(), String>) -> Result<u8, Error> {
-        supervisor::run(self, serve)
+        self.run_watched(serve, &mut |_| ())
+    }
+
+    /// Like [`Sandbox::run`]. Another thread calls `watch` when the command starts, a few times a second while it runs,
+    /// and once after it has ended.
+    pub fn run_watched(
+        &self,
+        serve: impl FnOnce(OwnedFd) -> Result<(), String>,
+        watch: &mut (dyn FnMut(&Monitor) + Send),
+    ) -> Result<u8, Error> {
+        supervisor::run(self, serve, watch)
+    }
+
+    /// What the command would find at each path, and beneath it unless a deeper path says otherwise.
+    pub fn explain(&self) -> Result<BTreeMap<PathBuf, Shown>, Error> {
+        let table = error::Context::context(mount_table::MountTable::read(), "read the mount table")?;
+        Ok(plan::Plan::new(self, &network::HostNetwork::read(self), &table, true)?.explain())
     }
 }

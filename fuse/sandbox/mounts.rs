@@ -4,8 +4,9 @@
 
 use std::ffi::CString;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags};
@@ -14,11 +15,12 @@ use rustix::mount::{MountAttrFlags, MountFlags, MountPropagationFlags, MoveMount
 use crate::error::{Context, Error};
 use crate::mount_table::file_type;
 use crate::plan::{Plan, Step, is_unreachable};
-use crate::{FuseMount, Sandbox, sys};
+use crate::{Bind, FuseMount, Sandbox, sys};
 
 const OLD: &str = "/old";
 const NEW: &str = "/new";
 const EMPTY_FILE: &str = "/empty";
+const FILES: &str = "/files";
 const SAFE: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV);
 
 /// Stops mounts from propagating to or from the host.
@@ -26,8 +28,9 @@ pub fn make_private() -> io::Result<()> {
     Ok(rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?)
 }
 
-/// Replaces the root, and the working directory, with the tree that `plan` describes.
-pub fn build(plan: &Plan, sandbox: &Sandbox) -> Result<(), Error> {
+/// Replaces the root, and the working directory, with the tree that `plan` describes. Returns what is left to be
+/// [`attach`]ed: a mount for each of [`Plan::on_fuse`].
+pub fn build(plan: &Plan, sandbox: &Sandbox) -> Result<Vec<OwnedFd>, Error> {
     for mount in &plan.released {
         // Mounts may be stacked.
         while rustix::mount::unmount(mount, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).is_ok() {}
@@ -57,7 +60,11 @@ pub fn build(plan: &Plan, sandbox: &Sandbox) -> Result<(), Error> {
         sys::restrict_mount(dir, MountAttrFlags::MOUNT_ATTR_RDONLY, false).context("make a mount read-only")?;
     }
     rustix::process::umask(umask);
-    enter_new_root().context("change the root directory")
+    let safe = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
+    let clone =
+        |bind: &Bind| clone_tree(&under(OLD, &bind.source), safe).map_err(|error| Error::path(&bind.source, error));
+    let on_fuse = plan.on_fuse.iter().map(clone).collect::<Result<_, _>>()?;
+    enter_new_root().context("change the root directory").map(|()| on_fuse)
 }
 
 fn enter_scratch_root() -> io::Result<()> {
@@ -88,7 +95,7 @@ fn has_subject(step: &Step, target: &Path, creates: bool) -> bool {
     let exists = |path: &Path| !open(path).is_err_and(|error| is_unreachable(&error));
     match step {
         Step::Host { source, .. } => exists(&under(OLD, source)),
-        Step::EmptyDir | Step::EmptyFile => creates || exists(target),
+        Step::EmptyDir | Step::EmptyFile | Step::File(_) => creates || exists(target),
         _ => true,
     }
 }
@@ -115,14 +122,22 @@ fn apply(step: &Step, target: &Path, creates: bool) -> io::Result<()> {
         Step::EmptyFile => {
             prepare(false).and_then(|()| bind(Path::new(EMPTY_FILE), target, MountAttrFlags::MOUNT_ATTR_RDONLY))
         }
+        Step::File(content) if creates => write_file(target, content),
+        Step::File(content) => {
+            let source = under(FILES, target);
+            write_file(&source, content)?;
+            fs::set_permissions(&source, fs::Permissions::from_mode(0o644))?;
+            bind(&source, target, MountAttrFlags::MOUNT_ATTR_RDONLY)
+        }
         Step::Private { mode } => prepare(true).and_then(|()| mount_tmpfs(target, *mode)),
         Step::EmptyDir => prepare(true).and_then(|()| mount_tmpfs(target, 0o755)),
         Step::Dir | Step::Fuse => prepare(true),
         Step::Link(content) => create_parent(target).and_then(|()| std::os::unix::fs::symlink(content, target)),
-        Step::Proc => {
+        Step::Proc { writable } => {
             prepare(true)?;
             // Read-only as a whole: uid 0 needs no capability to write most of /proc/sys, or to change modes here.
-            let flags = SAFE | MountFlags::NOEXEC | MountFlags::RDONLY;
+            let mut flags = SAFE | MountFlags::NOEXEC;
+            flags.set(MountFlags::RDONLY, !writable);
             Ok(rustix::mount::mount("proc", target, "proc", flags, c"hidepid=ptraceable")?)
         }
         Step::Pts => {
@@ -131,6 +146,11 @@ fn apply(step: &Step, target: &Path, creates: bool) -> io::Result<()> {
             Ok(rustix::mount::mount("devpts", target, "devpts", flags, c"newinstance,ptmxmode=0666,mode=0620")?)
         }
     }
+}
+
+fn write_file(path: &Path, content: &[u8]) -> io::Result<()> {
+    create_parent(path)?;
+    File::options().write(true).create_new(true).mode(0o600).open(path)?.write_all(content)
 }
 
 fn create_parent(path: &Path) -> io::Result<()> {
@@ -143,14 +163,22 @@ fn open(path: &Path) -> io::Result<OwnedFd> {
 }
 
 fn bind(source: &Path, target: &Path, attributes: MountAttrFlags) -> io::Result<()> {
+    attach(&clone_tree(source, attributes)?, target)
+}
+
+fn clone_tree(source: &Path, attributes: MountAttrFlags) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_RECURSIVE
         | OpenTreeFlags::AT_EMPTY_PATH;
     let tree = rustix::mount::open_tree(open(source)?, "", flags)?;
-    sys::restrict_mount(&tree, attributes, true)?;
+    sys::restrict_mount(&tree, attributes, true).map(|()| tree)
+}
+
+/// Mounts a detached tree.
+pub fn attach(tree: &OwnedFd, target: &Path) -> io::Result<()> {
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-    Ok(rustix::mount::move_mount(&tree, "", open(target)?, "", flags)?)
+    Ok(rustix::mount::move_mount(tree, "", open(target)?, "", flags)?)
 }
 
 fn mount_tmpfs(target: &Path, mode: u32) -> io::Result<()> {
@@ -160,7 +188,10 @@ fn mount_tmpfs(target: &Path, mode: u32) -> io::Result<()> {
 
 /// Opens the FUSE device. Linux mounts it only in the user namespace in which it was opened.
 pub fn open_fuse_device() -> Result<OwnedFd, Error> {
-    rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()).context("open /dev/fuse")
+    rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()).map_err(|errno| {
+        let advice = if errno == rustix::io::Errno::ACCESS { ". As root, `chmod 666 /dev/fuse` allows it" } else { "" };
+        Error::Confine(format!("failed to open /dev/fuse: {}{advice}", io::Error::from(errno)))
+    })
 }
 
 /// Mounts `device`. Any access to the mount blocks until a server answers.

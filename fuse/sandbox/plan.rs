@@ -9,8 +9,10 @@ use rustix::io::Errno;
 
 use crate::error::{Context, Error};
 use crate::mount_table::{MountTable, file_type};
+use crate::network::HostNetwork;
+use crate::resolve::resolve_existing;
 use crate::user::may_access;
-use crate::{Sandbox, User, resolve};
+use crate::{Bind, FileCopy, Sandbox, User, resolve};
 
 const DEVICES: [&str; 6] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty"];
 const DEVICE_LINKS: [(&str, &str); 5] = [
@@ -58,10 +60,14 @@ pub enum Step {
     EmptyDir,
     /// An empty, read-only file.
     EmptyFile,
+    /// A file in memory. It is read-only unless it is in a `Private` directory.
+    File(Vec<u8>),
     /// A plain directory inside an `EmptyDir`.
     Dir,
     Link(PathBuf),
-    Proc,
+    Proc {
+        writable: bool,
+    },
     Pts,
     /// The mount point of the FUSE mount.
     Fuse,
@@ -78,6 +84,23 @@ impl Step {
     }
 }
 
+/// What a command finds at a path.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Shown {
+    /// The host's files, which it cannot change.
+    ReadOnly,
+    /// The host's files at this path, which it can change.
+    Writable(PathBuf),
+    /// A directory in memory, which ends with the sandbox.
+    Private,
+    /// A file in memory.
+    Copy,
+    /// Nothing of the host's.
+    Hidden,
+    /// The FUSE mount.
+    View,
+}
+
 /// The sandbox's file system.
 #[derive(Default)]
 pub struct Plan {
@@ -87,6 +110,8 @@ pub struct Plan {
     pub released: BTreeSet<PathBuf>,
     /// The candidates for the working directory that are shown.
     pub working_dirs: Vec<PathBuf>,
+    /// What is mounted on top of the FUSE mount.
+    pub on_fuse: Vec<Bind>,
     hidden: BTreeSet<PathBuf>,
     /// The symbolic links that lead to what is shown.
     links: Vec<(PathBuf, PathBuf)>,
@@ -94,10 +119,10 @@ pub struct Plan {
 
 impl Plan {
     /// `can_unmount` tells whether inherited mounts can be unmounted. In a user namespace they cannot.
-    pub fn new(sandbox: &Sandbox, table: &MountTable, can_unmount: bool) -> Result<Plan, Error> {
+    pub fn new(sandbox: &Sandbox, network: &HostNetwork, table: &MountTable, can_unmount: bool) -> Result<Plan, Error> {
         let mut plan = Plan::default();
         plan.find_hidden(sandbox, table)?;
-        plan.add_system();
+        plan.add_system(sandbox.is_nested);
         for home in &sandbox.homes {
             plan.add_home(home, table)?;
         }
@@ -105,9 +130,14 @@ impl Plan {
             paths.iter().try_for_each(|path| plan.show(path, writable))?;
         }
         sandbox.read_if_present.iter().for_each(|path| plan.show_if_present(path));
+        sandbox.binds.iter().for_each(|bind| plan.add_bind(bind, sandbox));
         for path in plan.hidden.clone() {
             plan.mask(&path)?;
         }
+        for socket in &network.sockets {
+            plan.mask_socket(socket, table)?;
+        }
+        sandbox.copies.iter().chain(&network.settings).for_each(|copy| plan.add_copy(copy));
         let is_shown = |dir: &&PathBuf| {
             matches!(plan.step_at(dir), Some(Step::Host { .. }))
                 || sandbox.fuse.as_ref().is_some_and(|fuse| dir.starts_with(&fuse.target))
@@ -128,6 +158,22 @@ impl Plan {
             plan.add_own_mount(&fuse.target, Step::Fuse, sandbox.user.as_ref())?;
         }
         Ok(plan)
+    }
+
+    /// The steps that a user needs to know of.
+    pub fn explain(&self) -> BTreeMap<PathBuf, Shown> {
+        let shown = |step: &Step| match step {
+            Step::Host { writable: false, .. } => Some(Shown::ReadOnly),
+            Step::Host { source, .. } => Some(Shown::Writable(source.clone())),
+            Step::Private { .. } => Some(Shown::Private),
+            Step::EmptyDir | Step::EmptyFile => Some(Shown::Hidden),
+            Step::File(_) => Some(Shown::Copy),
+            Step::Fuse => Some(Shown::View),
+            Step::Dir | Step::Link(_) | Step::Proc { .. } | Step::Pts => None,
+        };
+        let steps = self.steps.iter().filter(|(path, _)| !path.starts_with("/dev") && !path.starts_with("/proc"));
+        let on_fuse = self.on_fuse.iter().map(|bind| (bind.target.clone(), Shown::Writable(bind.source.clone())));
+        steps.filter_map(|(path, step)| Some((path.clone(), shown(step)?))).chain(on_fuse).collect()
     }
 
     /// The step that decides about `path`: its own, or its nearest ancestor's.
@@ -161,11 +207,12 @@ impl Plan {
         Ok(())
     }
 
-    fn add_system(&mut self) {
+    fn add_system(&mut self, is_nested: bool) {
         let mut add = |path: &str, step| self.steps.insert(path.into(), step);
         add("/", Step::host(Path::new("/"), false));
-        add("/proc", Step::Proc);
-        for name in MASKED_IN_PROC {
+        add("/proc", Step::Proc { writable: is_nested });
+        // Linux mounts a further /proc only where no part of this one is covered.
+        for name in MASKED_IN_PROC.iter().filter(|_| !is_nested) {
             add(&format!("/proc/{name}"), Step::EmptyFile);
         }
         add("/dev", Step::EmptyDir);
@@ -221,6 +268,41 @@ impl Plan {
         self.links.extend(resolved.links);
     }
 
+    fn add_bind(&mut self, bind: &Bind, sandbox: &Sandbox) {
+        let target = resolve_existing(&bind.target);
+        let source = resolve_existing(&bind.source).path;
+        self.links.extend(target.links);
+        let is_in_own_dir = target.path.parent().and_then(|dir| self.step_at(dir)).is_some_and(Step::is_own_dir);
+        if sandbox.fuse.as_ref().is_some_and(|fuse| target.path.starts_with(&fuse.target)) {
+            self.on_fuse.push(Bind { source, target: target.path });
+        } else if is_in_own_dir || target.path.exists() {
+            // What is shown below it would need mount points in the source.
+            self.steps.retain(|path, _| !path.starts_with(&target.path));
+            self.steps.insert(target.path, Step::Host { source, writable: true });
+        }
+    }
+
+    fn add_copy(&mut self, copy: &FileCopy) {
+        let (Some(dir), Some(name)) = (copy.path.parent().map(resolve_existing), copy.path.file_name()) else { return };
+        let place = match self.step_at(&dir.path) {
+            Some(Step::Private { .. }) => crate::Resolved { path: dir.path.join(name), ..dir },
+            _ => resolve_existing(&copy.path),
+        };
+        let has_place = place.path.is_file() || self.step_at(&place.path).is_some_and(Step::is_own_dir);
+        if has_place && self.hidden_ancestor(&place.path).is_none() {
+            self.pin_ancestors(&place.path);
+            self.links.extend(place.links);
+            self.steps.insert(place.path, Step::File(copy.content.clone()));
+        }
+    }
+
+    fn mask_socket(&mut self, path: &Path, table: &MountTable) -> Result<(), Error> {
+        // Looking into a hidden mount could hang.
+        let found = self.hidden_ancestor(path).is_none().then(|| resolve(path).ok()).flatten();
+        let Some(socket) = found.filter(|found| file_type(&found.path) == Ok(FileType::Socket)) else { return Ok(()) };
+        table.aliases(&socket.path).iter().chain([&socket.path]).try_for_each(|path| self.mask(path))
+    }
+
     /// Covers `path` with something empty, if it would be shown otherwise.
     fn mask(&mut self, path: &Path) -> Result<(), Error> {
         if matches!(self.step_at(path), Some(Step::Host { .. }))
@@ -237,7 +319,8 @@ impl Plan {
     /// move a hidden file to where the next sandbox shows it, and put its own in its place.
     fn pin_ancestors(&mut self, path: &Path) {
         for dir in path.ancestors().skip(1) {
-            if matches!(self.step_at(dir), Some(Step::Host { writable: true, .. })) {
+            let shown = dir.ancestors().find_map(|top| self.steps.get_key_value(top));
+            if matches!(shown, Some((top, Step::Host { source, writable: true })) if source == top) {
                 self.steps.insert(dir.to_owned(), Step::host(dir, true));
             }
         }
@@ -263,7 +346,7 @@ impl Plan {
                     self.pin_ancestors(dir);
                     self.steps.insert(dir.to_owned(), Step::EmptyDir);
                 }
-                Some(Step::Host { .. } | Step::Link(_) | Step::EmptyFile) => {
+                Some(Step::Host { .. } | Step::Link(_) | Step::EmptyFile | Step::File(_)) => {
                     if let Some(&Step::Host { writable, .. }) = self.step_at(parent) {
                         self.steps.insert(parent.to_owned(), Step::EmptyDir);
                         if allows(parent, Access::READ_OK)? {
@@ -349,7 +432,7 @@ mod tests {
     }
 
     fn plan(sandbox: &Sandbox) -> Result<Plan, Error> {
-        Plan::new(sandbox, &MountTable::read().unwrap(), true)
+        Plan::new(sandbox, &HostNetwork::default(), &MountTable::read().unwrap(), true)
     }
 
     #[test]

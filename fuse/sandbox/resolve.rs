@@ -22,6 +22,16 @@ pub fn resolve(path: &Path) -> io::Result<Resolved> {
     Ok(resolved)
 }
 
+/// Resolves an absolute path as far as it exists.
+pub(crate) fn resolve_existing(path: &Path) -> Resolved {
+    let with_rest = |dir: &Path| {
+        let found = resolve(dir).ok()?;
+        let rest = path.strip_prefix(dir).ok()?;
+        Some(Resolved { path: found.path.components().chain(rest.components()).collect(), ..found })
+    };
+    path.ancestors().find_map(with_rest).unwrap_or_else(|| Resolved { path: path.to_owned(), links: Vec::new() })
+}
+
 fn follow(path: &Path, resolved: &mut Resolved) -> io::Result<()> {
     for component in path.components() {
         match component {

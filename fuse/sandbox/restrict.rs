@@ -8,12 +8,13 @@ use landlock::{
     ABI, Access, AccessFs, BitFlags, CompatLevel, Compatible, PathBeneath, Ruleset, RulesetAttr, RulesetCreatedAttr,
     RulesetError, Scope, path_beneath_rules,
 };
+use nix::sched::CloneFlags;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::thread::{CapabilitiesSecureBits, CapabilitySet, CapabilitySets};
 
 use crate::error::{Context, Error};
-use crate::{Sandbox, User, seccomp};
+use crate::{Limits, Sandbox, User, seccomp};
 
 /// The first version that allows renames between directories (Linux 5.19).
 const OLDEST: ABI = ABI::V2;
@@ -31,7 +32,7 @@ pub fn has_landlock() -> bool {
 
 /// Fails if this machine cannot apply the restrictions.
 pub fn check_support(may_lack_landlock: bool) -> Result<(), Error> {
-    seccomp::filter()?;
+    seccomp::filter(CloneFlags::empty())?;
     match may_lack_landlock || has_landlock() {
         true => Ok(()),
         false => Err(Error::Confine(format!(
@@ -46,7 +47,12 @@ pub fn check_support(may_lack_landlock: bool) -> Result<(), Error> {
 pub fn apply<'a>(writable: impl Iterator<Item = &'a Path>, sandbox: &Sandbox) -> Result<(), Error> {
     let user = sandbox.user.as_ref();
     rustix::thread::set_no_new_privs(true).context("set no_new_privs")?;
-    if !sandbox.may_lack_landlock || has_landlock() {
+    if sandbox.is_nested {
+        // Landlock forbids mounts under any rule for files.
+        let scoped =
+            Ruleset::default().scope(Scope::from_all(NEWEST)).and_then(|rules| rules.create()?.restrict_self());
+        scoped.map_err(io::Error::other).context("apply the Landlock rules")?;
+    } else if !sandbox.may_lack_landlock || has_landlock() {
         apply_landlock(writable).map_err(io::Error::other).context("apply the Landlock rules")?;
     }
     forbid_capabilities().context("drop capabilities")?;
@@ -54,7 +60,13 @@ pub fn apply<'a>(writable: impl Iterator<Item = &'a Path>, sandbox: &Sandbox) ->
     let none = CapabilitySet::empty();
     rustix::thread::set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })
         .context("drop capabilities")?;
-    seccompiler::apply_filter(&seccomp::filter()?).map_err(io::Error::other).context("install the seccomp filter")
+    let denied = match sandbox.is_nested {
+        false => CloneFlags::CLONE_NEWUSER,
+        true if sandbox.limits == Limits::default() => CloneFlags::empty(),
+        // In a cgroup namespace of its own, the command could mount its cgroup and raise its limits.
+        true => CloneFlags::CLONE_NEWCGROUP,
+    };
+    seccompiler::apply_filter(&seccomp::filter(denied)?).map_err(io::Error::other).context("install the seccomp filter")
 }
 
 /// Repeats what the read-only mounts enforce, and covers what they do not: FIFOs, sockets, signals to the process

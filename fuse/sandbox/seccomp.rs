@@ -4,6 +4,7 @@
 //! The program is assembled here because seccompiler's filters cover one ABI, and kill 32-bit programs.
 
 use libc::{BPF_ABS, BPF_JEQ, BPF_JGE, BPF_JMP, BPF_JSET, BPF_K, BPF_LD, BPF_RET, BPF_W};
+use nix::sched::CloneFlags;
 use seccompiler::{BpfProgram, sock_filter};
 
 use crate::Error;
@@ -40,8 +41,9 @@ const ARM64: Abi = Abi { arch: 0xC000_00B7, ioctl: 29, clone: 220, unshare: 97, 
 const ARM: Abi = Abi { arch: 0x4000_0028, ioctl: 54, clone: 120, unshare: 337, setns: 375, keyring: [309, 310, 311] };
 const RISCV64: Abi = Abi { arch: 0xC000_00F3, ..ARM64 };
 
-/// The filter for this machine. A call through an ABI that it does not know kills the process.
-pub fn filter() -> Result<BpfProgram, Error> {
+/// The filter for this machine. A call through an ABI that it does not know kills the process. `denied` are the
+/// namespaces that cannot be created.
+pub fn filter(denied: CloneFlags) -> Result<BpfProgram, Error> {
     let abis: &[Abi] = match std::env::consts::ARCH {
         "x86_64" | "x86" => &[X86_64, I386],
         "aarch64" | "arm" if cfg!(target_endian = "little") => &[ARM64, ARM],
@@ -49,27 +51,27 @@ pub fn filter() -> Result<BpfProgram, Error> {
         other => return Err(Error::Confine(format!("there is no seccomp filter for the architecture {other}"))),
     };
     let mut program = vec![load(ARCH)];
-    program.extend(abis.iter().flat_map(|abi| when(BPF_JEQ, abi.arch, rules(abi))));
+    program.extend(abis.iter().flat_map(|abi| when(BPF_JEQ, abi.arch, rules(abi, denied))));
     program.push(ret(libc::SECCOMP_RET_KILL_PROCESS));
     Ok(program)
 }
 
-fn rules(abi: &Abi) -> BpfProgram {
+fn rules(abi: &Abi, denied: CloneFlags) -> BpfProgram {
     let fail = |errno: i32| vec![ret(libc::SECCOMP_RET_ERRNO | errno as u32)];
     let allow = || vec![ret(libc::SECCOMP_RET_ALLOW)];
     let deny_if = |test, value| when(test, value, fail(libc::EPERM));
     let typing =
         [vec![load(SECOND_ARGUMENT)], deny_if(BPF_JEQ, TIOCSTI), deny_if(BPF_JEQ, TIOCLINUX), allow()].concat();
-    let new_user = [vec![load(FIRST_ARGUMENT)], deny_if(BPF_JSET, libc::CLONE_NEWUSER as u32), allow()].concat();
+    let new_namespace = [vec![load(FIRST_ARGUMENT)], deny_if(BPF_JSET, denied.bits() as u32), allow()].concat();
     [
         vec![load(NUMBER)],
         when(BPF_JGE, X32_BIT, fail(libc::ENOSYS)),
         when(BPF_JEQ, abi.ioctl, typing),
-        when(BPF_JEQ, abi.clone, new_user.clone()),
-        when(BPF_JEQ, abi.unshare, new_user),
+        when(BPF_JEQ, abi.clone, new_namespace.clone()),
+        when(BPF_JEQ, abi.unshare, new_namespace),
         // Its flags are in memory, which a filter cannot read. C libraries fall back to clone(2).
         when(BPF_JEQ, CLONE3, fail(libc::ENOSYS)),
-        deny_if(BPF_JEQ, abi.setns),
+        if denied.contains(CloneFlags::CLONE_NEWUSER) { deny_if(BPF_JEQ, abi.setns) } else { Vec::new() },
         abi.keyring.iter().flat_map(|number| deny_if(BPF_JEQ, *number)).collect(),
         allow(),
     ]

@@ -5,7 +5,11 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
 
+use nexus_relay::Relay;
 use nix::errno::Errno;
 use nix::sched::CloneFlags;
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, kill, killpg};
@@ -13,90 +17,187 @@ use nix::unistd::{Pid, getpgrp, tcgetpgrp, tcsetpgrp};
 use rustix::fs::FileType;
 use rustix::process::WaitOptions;
 
-use crate::channel::{Channel, Message};
+use crate::cgroup::Cgroup;
+use crate::channel::{self, Channel, Message};
 use crate::error::{Context, Error};
-use crate::init::{self, Identity};
-use crate::{Sandbox, restrict, sys};
+use crate::init::{self, Identity, Init};
+use crate::monitor::{Home, Monitor};
+use crate::network::{self, HostNetwork};
+use crate::{Sandbox, TIMED_OUT, restrict, sys};
 
-pub fn run(sandbox: &Sandbox, serve: impl FnOnce(OwnedFd) -> Result<(), String>) -> Result<u8, Error> {
+/// The time between two calls of the caller's `watch`.
+const WATCH_INTERVAL: Duration = Duration::from_millis(250);
+
+pub fn run(
+    sandbox: &Sandbox,
+    serve: impl FnOnce(OwnedFd) -> Result<(), String>,
+    watch: &mut (dyn FnMut(&Monitor) + Send),
+) -> Result<u8, Error> {
     check_standard_streams()?;
-    restrict::check_support(sandbox.may_lack_landlock)?;
-    let (channel, theirs) = Channel::pair().context("create a socket")?;
-    let (identity, terminal) = (Identity::current(), Terminal::open());
+    restrict::check_support(sandbox.may_lack_landlock || sandbox.is_nested)?;
+    let terminal = Terminal::open();
     // Without a terminal there is no job control, and nobody would resume this process.
-    let has_job_control = terminal.is_some();
-    let mut namespaces = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWIPC;
-    namespaces.set(CloneFlags::CLONE_NEWUSER, !identity.is_root());
-    let init = sys::fork_into(namespaces, theirs.as_fd(), || init::main(sandbox, identity, has_job_control, &theirs))
-        .map_err(|error| identity.refusal("create namespaces", &error))?;
-    drop(theirs);
-
+    let (supervisor, sockets) = Supervisor::start(sandbox, terminal.is_some())?;
     let mask = SigSet::thread_get_mask().context("read the signal mask")?;
-    let result = set_up(&channel, serve).and_then(|()| relay(&channel, sandbox.is_killed_by_sigterm.then_some(init)));
-    if result.is_err() {
-        let _ = kill(init, Signal::SIGKILL);
-    }
-    let status = wait(init).context("wait for the sandbox");
+    let mut monitor = Monitor::default();
+    let result = match supervisor.set_up(sockets, serve, &mut monitor) {
+        Ok(()) => supervisor.follow(&monitor, watch),
+        Err(error) => supervisor.end(Err(error)),
+    };
     if let Some(terminal) = terminal {
         terminal.reclaim();
     }
     // Signals that came too late for the command must not replace its exit status.
     init::take_pending(&init::forwarded());
     let _ = mask.thread_set_mask();
-    result.and(status)
+    result
+}
+
+struct Supervisor<'a> {
+    sandbox: &'a Sandbox,
+    init: Pid,
+    channel: Channel,
+}
+
+impl Supervisor<'_> {
+    /// Starts init. Also returns the channel on which that gives out sockets.
+    fn start(sandbox: &Sandbox, has_job_control: bool) -> Result<(Supervisor<'_>, Channel), Error> {
+        let identity = Identity::current();
+        if sandbox.is_nested && identity.is_root() {
+            return Err(Error::Confine(
+                "--nested is for ordinary users: root could change the kernel's settings".to_owned(),
+            ));
+        }
+        let (channel, theirs) = Channel::pair().context("create a socket")?;
+        let (sockets, their_sockets) = Channel::pair().context("create a socket")?;
+        let mut namespaces = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWIPC;
+        namespaces.set(CloneFlags::CLONE_NEWUSER, !identity.is_root());
+        namespaces.set(CloneFlags::CLONE_NEWNET, !sandbox.network.is_empty());
+        let network = &HostNetwork::read(sandbox);
+        let first = Init {
+            sandbox,
+            network,
+            identity,
+            has_job_control,
+            channel: &theirs,
+            sockets: Some(&their_sockets).into(),
+        };
+        let mut kept = vec![theirs.as_fd(), their_sockets.as_fd()];
+        kept.extend(sandbox.detached.as_ref().map(|detached| detached.listener.as_fd()));
+        let init = sys::fork_into(namespaces, &kept, || first.main())
+            .map_err(|error| identity.refusal("create namespaces", &error))?;
+        Ok((Supervisor { sandbox, init, channel }, sockets))
+    }
+
+    fn send(&self, message: &Message) -> Result<(), Error> {
+        self.channel.send(message, &[]).context("reach the sandbox")
+    }
+
+    /// Answers init until the sandbox is complete. Meanwhile signals act on this process as usual, and init dies with it.
+    fn set_up(
+        &self,
+        sockets: Channel,
+        serve: impl FnOnce(OwnedFd) -> Result<(), String>,
+        monitor: &mut Monitor,
+    ) -> Result<(), Error> {
+        monitor.cgroup = Cgroup::confine(self.init, self.sandbox.limits)?;
+        let receive = || self.channel.receive().context("hear from the sandbox");
+        let mut next = receive()?;
+        if let Some((Message::Network, packets)) = &mut next {
+            // The relay's threads must leave the signals to this one.
+            let mask = init::forwarded().thread_swap_mask(SigmaskHow::SIG_BLOCK).context("block signals")?;
+            let relay = network::start_relay(self.sandbox, sockets, packets.pop());
+            mask.thread_set_mask().context("unblock signals")?;
+            monitor.relay = Some(relay?);
+            next = self.send(&Message::Continue).and_then(|()| receive())?;
+        }
+        if let Some((Message::Serve, fds)) = &mut next
+            && let Some(device) = fds.pop()
+        {
+            serve(device).map_err(Error::Serve)?;
+            next = self.send(&Message::Continue).and_then(|()| receive())?;
+        }
+        match next {
+            Some((Message::Ready, mut fds)) => {
+                let path = self.sandbox.homes.first().and_then(|home| home.canonicalize().ok());
+                monitor.home = path.zip(fds.pop()).map(|(path, dir)| Home { path, dir });
+                init::forwarded().thread_block().context("block signals")
+            }
+            Some((Message::Failed(error), _)) => Err(error),
+            _ if !monitor.limits_hit().is_empty() => {
+                Err(Error::Confine("its limits leave no room to start it".to_owned()))
+            }
+            _ => Err(Error::Confine("the sandbox's first process ended during the set-up".to_owned())),
+        }
+    }
+
+    /// Runs the command, and has `watch` called meanwhile and afterwards.
+    fn follow(&self, monitor: &Monitor, watch: &mut (dyn FnMut(&Monitor) + Send)) -> Result<u8, Error> {
+        let (running, ended) = mpsc::channel::<()>();
+        let keep_watching = move || {
+            watch(monitor);
+            while ended.recv_timeout(WATCH_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                watch(monitor);
+            }
+            monitor.relay.iter().for_each(Relay::finish);
+            watch(monitor);
+        };
+        std::thread::scope(|scope| {
+            let _running = running;
+            let watching = std::thread::Builder::new().spawn_scoped(scope, keep_watching).context("start a thread");
+            let status = self.end(watching.and_then(|_| self.forward(monitor)))?;
+            Ok(if monitor.has_timed_out.load(Ordering::SeqCst) { TIMED_OUT } else { status })
+        })
+    }
+
+    /// Waits for init, which is killed after an error.
+    fn end(&self, result: Result<(), Error>) -> Result<u8, Error> {
+        if result.is_err() {
+            let _ = kill(self.init, Signal::SIGKILL);
+        }
+        result.and(wait(self.init).context("wait for the sandbox"))
+    }
+
+    /// Lets the command start, then forwards signals to it and mirrors its stops until init ends.
+    fn forward(&self, monitor: &Monitor) -> Result<(), Error> {
+        let signals = init::signal_fd(&init::forwarded()).context("receive signals")?;
+        let deadline = self.sandbox.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        let kill_all = || kill(self.init, Signal::SIGKILL).context("kill the sandbox");
+        self.send(&Message::Continue)?;
+        loop {
+            let ready =
+                channel::wait(&[self.channel.as_fd(), signals.as_fd()], deadline).context("wait for the sandbox")?;
+            if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                monitor.has_timed_out.store(true, Ordering::SeqCst);
+                return kill_all();
+            } else if ready.first() == Some(&true) {
+                match self.channel.receive().context("hear from the sandbox")? {
+                    None => return Ok(()),
+                    Some((Message::Failed(error), _)) => return Err(error),
+                    Some((Message::Stopped(signal), _)) => {
+                        suspend_job(signal).context("suspend the job")?;
+                        init::take_pending(&Signal::SIGCONT.into());
+                        self.send(&Message::Resumed)?;
+                    }
+                    _ => {}
+                }
+            } else if let Some(signal) = signals.read_signal().context("receive signals")? {
+                match signal.ssi_signo as i32 {
+                    libc::SIGTERM if self.sandbox.is_killed_by_sigterm => kill_all()?,
+                    signal => self.send(&Message::Signal(signal))?,
+                }
+            }
+        }
+    }
 }
 
 /// A directory descriptor would lead out of the sandbox through `..`.
-fn check_standard_streams() -> Result<(), Error> {
+pub fn check_standard_streams() -> Result<(), Error> {
     let is_directory =
         |fd| rustix::fs::fstat(fd).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Directory);
     match restrict::standard_streams().into_iter().any(is_directory) {
         true => Err(Error::Confine("its standard input, output or error is a directory".to_owned())),
         false => Ok(()),
-    }
-}
-
-/// Answers init until the sandbox is complete. Meanwhile signals act on this process as usual, and init dies with it.
-fn set_up(channel: &Channel, serve: impl FnOnce(OwnedFd) -> Result<(), String>) -> Result<(), Error> {
-    let receive = || channel.receive().context("hear from the sandbox");
-    let mut next = receive()?;
-    if let Some((Message::Serve, Some(device))) = next {
-        serve(device).map_err(Error::Serve)?;
-        channel.send(&Message::Continue, None).context("reach the sandbox")?;
-        next = receive()?;
-    }
-    match next {
-        Some((Message::Ready, _)) => Ok(()),
-        Some((Message::Failed(error), _)) => Err(error),
-        _ => Err(Error::Confine("the sandbox's first process ended during the set-up".to_owned())),
-    }
-}
-
-/// Lets the command start, then forwards signals to it and mirrors its stops until init ends. SIGTERM kills
-/// `to_kill` instead, if there is one.
-fn relay(channel: &Channel, to_kill: Option<Pid>) -> Result<(), Error> {
-    let forwarded = init::forwarded();
-    forwarded.thread_block().context("block signals")?;
-    let signals = init::signal_fd(&forwarded).context("receive signals")?;
-    channel.send(&Message::Continue, None).context("reach the sandbox")?;
-    loop {
-        if channel.wait_with(&signals).context("wait for the sandbox")? {
-            match channel.receive().context("hear from the sandbox")? {
-                None => return Ok(()),
-                Some((Message::Failed(error), _)) => return Err(error),
-                Some((Message::Stopped(signal), _)) => {
-                    suspend_job(signal).context("suspend the job")?;
-                    init::take_pending(&Signal::SIGCONT.into());
-                    channel.send(&Message::Resumed, None).context("reach the sandbox")?;
-                }
-                _ => {}
-            }
-        } else if let Some(signal) = signals.read_signal().context("receive signals")? {
-            match (signal.ssi_signo as i32, to_kill) {
-                (libc::SIGTERM, Some(init)) => kill(init, Signal::SIGKILL).context("kill the sandbox")?,
-                (signal, _) => channel.send(&Message::Signal(signal), None).context("reach the sandbox")?,
-            }
-        }
     }
 }
 

@@ -25,8 +25,8 @@ pub fn check_namespaces() -> Result<(), Error> {
         let failed = mapped.and_then(|()| mounts::make_private()).err();
         failed.map_or(0, |error| error.raw_os_error().unwrap_or(libc::EIO) as u8)
     };
-    let child = sys::fork_into(namespaces, rustix::stdio::stderr(), try_out)
-        .map_err(|error| identity.refusal("create namespaces", &error))?;
+    let child =
+        sys::fork_into(namespaces, &[], try_out).map_err(|error| identity.refusal("create namespaces", &error))?;
     match supervisor::wait(child).context("wait for a child process")? {
         0 => Ok(()),
         errno => Err(identity.refusal("set up namespaces", &io::Error::from_raw_os_error(errno.into()))),

@@ -22,7 +22,7 @@ fn check(result: libc::c_long) -> io::Result<libc::c_long> {
 /// Forks into new `namespaces`. The child runs `child` and exits with its result.
 ///
 /// The child keeps only the standard streams and `keep`, so `child` must use no other descriptor of the parent.
-pub fn fork_into(namespaces: CloneFlags, keep: BorrowedFd<'_>, child: impl FnOnce() -> u8) -> io::Result<Pid> {
+pub fn fork_into(namespaces: CloneFlags, keep: &[BorrowedFd<'_>], child: impl FnOnce() -> u8) -> io::Result<Pid> {
     if std::fs::read_dir("/proc/self/task")?.count() != 1 {
         return Err(io::Error::other("the process has several threads"));
     }
@@ -35,8 +35,11 @@ pub fn fork_into(namespaces: CloneFlags, keep: BorrowedFd<'_>, child: impl FnOnc
     if pid != 0 {
         return Ok(Pid::from_raw(pid as libc::pid_t));
     }
-    let keep = keep.as_raw_fd() as u32;
-    let mut others = [(3, keep.saturating_sub(1)), (keep + 1, u32::MAX)].into_iter().filter(|(from, to)| from <= to);
+    let mut kept: Vec<u32> = keep.iter().map(|fd| fd.as_raw_fd() as u32).chain([2, u32::MAX]).collect();
+    kept.retain(|fd| *fd >= 2);
+    kept.sort_unstable();
+    let gaps = kept.iter().zip(kept.iter().skip(1)).map(|(below, above)| (below + 1, above - 1));
+    let mut others = gaps.filter(|(from, to)| from <= to);
     // SAFETY: the owners of these descriptors are in the callers' frames, to which the child never returns.
     let closed = others.all(|(from, to)| unsafe { libc::syscall(libc::SYS_close_range, from, to, 0) } == 0);
     let status = if closed { catch_unwind(AssertUnwindSafe(child)).unwrap_or(CHILD_FAILED) } else { CHILD_FAILED };
@@ -57,4 +60,14 @@ pub fn restrict_mount(mount: impl AsFd, attributes: MountAttrFlags, recursive: b
 pub fn unblock_signals_in(command: &mut Command) {
     // SAFETY: setting the signal mask is async-signal-safe.
     unsafe { command.pre_exec(|| Ok(SigSet::empty().thread_set_mask()?)) };
+}
+
+/// Makes `command` lead a session of its own, whose controlling terminal is its standard stream `terminal`, if any.
+pub fn start_session_in(command: &mut Command, terminal: Option<BorrowedFd<'static>>) {
+    let start = move || {
+        rustix::process::setsid()?;
+        Ok(terminal.map_or(Ok(()), rustix::process::ioctl_tiocsctty)?)
+    };
+    // SAFETY: these are plain system calls, which are async-signal-safe.
+    unsafe { command.pre_exec(start) };
 }

@@ -1,0 +1,195 @@
+//! A sandbox that outlives its commands. Init listens on a socket that is out of their reach, and starts one command for
+//! each client that connects (`client`).
+
+mod client;
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Seek};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
+use rustix::process::WaitOptions;
+use rustix::pty::OpenptFlags;
+use rustix::termios::Winsize;
+use serde::{Deserialize, Serialize};
+
+pub use self::client::Connection;
+use crate::channel::{Channel, Message};
+use crate::error::{Context, Error};
+use crate::init::{self, Init};
+use crate::{Sandbox, restrict, sys};
+
+/// The most clients at once. Further ones wait.
+const MAX_CLIENTS: usize = 256;
+
+/// Where a sandbox waits for commands.
+pub struct Detached {
+    pub(crate) listener: OwnedFd,
+    expiry: Duration,
+}
+
+/// A command for a detached sandbox.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Exec {
+    /// The program and its arguments.
+    pub command: Vec<OsString>,
+    /// Variables besides those of the sandbox.
+    pub env: Vec<(OsString, OsString)>,
+    /// Its working directory. A relative path starts at that of the sandbox.
+    pub dir: Option<OsString>,
+}
+
+impl Detached {
+    /// Listens at `path`. The sandbox ends once it has had no client for `expiry`.
+    pub fn listen(path: &Path, expiry: Duration) -> io::Result<Detached> {
+        let listener = with_address(path, |socket, address| rustix::net::bind(socket, address))?;
+        rustix::net::listen(&listener, MAX_CLIENTS as i32)?;
+        Ok(Detached { listener, expiry })
+    }
+}
+
+/// Makes a socket, and binds or connects it to a path, which may be longer than an address.
+fn with_address(path: &Path, apply: fn(&OwnedFd, &SocketAddrUnix) -> rustix::io::Result<()>) -> io::Result<OwnedFd> {
+    let dir = File::open(path.parent().unwrap_or(path))?;
+    let short = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(path.file_name().unwrap_or_default());
+    let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+    apply(&socket, &SocketAddrUnix::new(short)?)?;
+    Ok(socket)
+}
+
+struct Client {
+    channel: Channel,
+    /// Its command, which leads a process group.
+    command: Option<Pid>,
+}
+
+/// Runs as init until the sandbox is stopped or expires.
+pub(crate) fn serve(init: &Init<'_>, detached: &Detached, working_dir: &Path) -> io::Result<u8> {
+    // Whoever has started the sandbox waits for these to be closed.
+    let null = File::options().read(true).write(true).open("/dev/null")?;
+    rustix::stdio::dup2_stdout(&null).and_then(|()| rustix::stdio::dup2_stderr(&null))?;
+    let children = init::signal_fd(&Signal::SIGCHLD.into())?;
+    let mut clients: Vec<Client> = Vec::new();
+    let mut last_use = Instant::now();
+    loop {
+        let deadline = last_use.checked_add(detached.expiry).filter(|_| clients.is_empty());
+        let mut fds = vec![init.channel.as_fd(), children.as_fd()];
+        fds.extend(clients.iter().map(|client| client.channel.as_fd()));
+        fds.extend((clients.len() < MAX_CLIENTS).then(|| detached.listener.as_fd()));
+        let ready = init.wait(&fds, deadline)?;
+        if !ready.contains(&true) {
+            return Ok(0);
+        }
+        let mut ready = ready.into_iter();
+        let mut is_ready = || ready.next() == Some(true);
+        if is_ready() && init.channel.receive()?.is_none() {
+            return Ok(0);
+        }
+        let has_ended_child = is_ready();
+        let mut is_stopped = false;
+        clients.retain_mut(|client| {
+            last_use = Instant::now();
+            !is_ready() || client.hear(init.sandbox, working_dir, &mut is_stopped)
+        });
+        if is_stopped {
+            return Ok(0);
+        }
+        if is_ready()
+            && let Ok(socket) = rustix::net::accept_with(&detached.listener, SocketFlags::CLOEXEC)
+        {
+            clients.push(Client { channel: Channel(socket), command: None });
+        }
+        if has_ended_child {
+            children.read_signal()?;
+            reap(&mut clients);
+        }
+    }
+}
+
+fn reap(clients: &mut Vec<Client>) {
+    while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {
+        let is_its = |client: &mut Client| client.command == Some(Pid::from_raw(pid.as_raw_pid()));
+        for client in clients.extract_if(.., is_its) {
+            let _ = client.channel.send(&Message::Exited(init::exit_status(status).unwrap_or(u8::MAX)), &[]);
+        }
+    }
+}
+
+impl Client {
+    /// Acts on the client's next message. Returns whether the client is still there. Its command does not outlive it.
+    fn hear(&mut self, sandbox: &Sandbox, working_dir: &Path, is_stopped: &mut bool) -> bool {
+        let signal_command = |signal| self.command.map(|command| killpg(command, signal));
+        match self.channel.receive() {
+            Ok(Some((Message::Exec { is_terminal, rows, columns }, fds))) if self.command.is_none() => {
+                let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
+                if let Err(error) = self.start(sandbox, working_dir, Streams { is_terminal, size, fds }) {
+                    let _ = self.channel.send(&Message::Failed(error), &[]);
+                }
+            }
+            Ok(Some((Message::Signal(signal), _))) => drop(Signal::try_from(signal).map(signal_command)),
+            Ok(Some((Message::Stop, _))) => *is_stopped = true,
+            _ => {
+                signal_command(Signal::SIGKILL);
+                return false;
+            }
+        }
+        true
+    }
+
+    fn start(&mut self, sandbox: &Sandbox, working_dir: &Path, streams: Streams) -> Result<(), Error> {
+        let mut fds = streams.fds.into_iter();
+        let mut next = || fds.next().ok_or_else(|| io::Error::other("a descriptor is missing"));
+        let exec = next().and_then(read_exec).context("read the command")?;
+        let dir = exec.dir.map_or_else(|| working_dir.to_owned(), |dir| working_dir.join(dir));
+        if !dir.is_dir() {
+            return Err(Error::path(&dir, "the sandbox has no such directory"));
+        }
+        let terminal = streams.is_terminal.contains(&true).then(|| Terminal::open(streams.size));
+        let terminal = terminal.transpose().context("open a terminal")?;
+        let [input, output, errors] = streams.is_terminal.map(|is_terminal| {
+            let stream = terminal.as_ref().filter(|_| is_terminal).map_or_else(&mut next, |it| it.slave.try_clone());
+            stream.context("pass on the standard streams")
+        });
+        let mut command = init::new_command(sandbox, &exec.command, &dir)?;
+        command.envs(exec.env).current_dir(&dir).stdin(input?).stdout(output?).stderr(errors?);
+        let controlling = restrict::standard_streams().into_iter().zip(streams.is_terminal).find(|(_, is_it)| *is_it);
+        sys::start_session_in(&mut command, controlling.map(|(stream, _)| stream));
+        self.command = Some(init::spawn(&mut command)?);
+        let master = terminal.as_ref().map(|terminal| terminal.master.as_fd());
+        self.channel.send(&Message::Started, master.as_slice()).context("answer the client")
+    }
+}
+
+/// The parts of a [`Message::Exec`].
+struct Streams {
+    is_terminal: [bool; 3],
+    size: Winsize,
+    fds: Vec<OwnedFd>,
+}
+
+fn read_exec(file: OwnedFd) -> io::Result<Exec> {
+    let mut file = File::from(file);
+    file.rewind()?;
+    Ok(serde_json::from_reader(io::BufReader::new(file))?)
+}
+
+/// A terminal inside the sandbox. A process that stayed behind could go on reading the client's own.
+struct Terminal {
+    master: OwnedFd,
+    slave: OwnedFd,
+}
+
+impl Terminal {
+    fn open(size: Winsize) -> io::Result<Terminal> {
+        let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+        let master = rustix::pty::openpt(flags)?;
+        rustix::pty::unlockpt(&master)?;
+        rustix::termios::tcsetwinsize(&master, size)?;
+        Ok(Terminal { slave: rustix::pty::ioctl_tiocgptpeer(&master, flags)?, master })
+    }
+}

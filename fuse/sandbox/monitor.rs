@@ -1,0 +1,57 @@
+//! [`Monitor`]: what the caller can learn about a sandbox, and change in it, while it runs.
+
+use std::fs::File;
+use std::io::Read;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use nexus_relay::Relay;
+use rustix::fs::{Mode, OFlags, ResolveFlags};
+
+use crate::cgroup::Cgroup;
+use crate::resolve::resolve_existing;
+
+/// The largest file that is read back from the home directory.
+const MAX_FILE_BYTES: u64 = 16 << 20;
+
+/// A sandbox that runs, or has just ended.
+#[derive(Default)]
+pub struct Monitor {
+    pub(crate) relay: Option<Relay>,
+    pub(crate) cgroup: Option<Cgroup>,
+    pub(crate) home: Option<Home>,
+    pub(crate) has_timed_out: AtomicBool,
+}
+
+/// The sandbox's private home directory. The descriptor keeps it after the sandbox has ended.
+pub(crate) struct Home {
+    pub path: PathBuf,
+    pub dir: OwnedFd,
+}
+
+impl Monitor {
+    /// The relay, if the sandbox has network rules.
+    pub fn relay(&self) -> Option<&Relay> {
+        self.relay.as_ref()
+    }
+
+    /// The limits that the command has hit, in words such as "the memory limit".
+    pub fn limits_hit(&self) -> Vec<&'static str> {
+        let time = self.has_timed_out.load(Ordering::SeqCst).then_some("the time limit");
+        self.cgroup.iter().flat_map(Cgroup::hits).chain(time).collect()
+    }
+
+    /// The content of a regular file in the private home directory. The command's links and mounts are not followed.
+    pub fn home_file(&self, path: &Path) -> Option<Vec<u8>> {
+        let home = self.home.as_ref()?;
+        let path = resolve_existing(path.parent()?).path.join(path.file_name()?);
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let confined = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+        let below = path.strip_prefix(&home.path).ok()?;
+        let file = File::from(rustix::fs::openat2(&home.dir, below, flags, Mode::empty(), confined).ok()?);
+        file.metadata().ok().filter(|metadata| metadata.is_file() && metadata.len() <= MAX_FILE_BYTES)?;
+        let mut content = Vec::new();
+        file.take(MAX_FILE_BYTES).read_to_end(&mut content).ok().map(|_| content)
+    }
+}

@@ -1,0 +1,75 @@
+//! Connects a sandbox that has network rules to its relay.
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use nexus_relay::{RESOLV_CONF, Relay};
+use parking_lot::Mutex;
+use rustix::net::{AddressFamily, SocketFlags, SocketType};
+
+use crate::channel::{Channel, Message};
+use crate::{Error, FileCopy, Sandbox};
+
+/// What a sandbox with network rules must not get of the host. It is read outside, where /proc shows the host's sockets.
+#[derive(Default)]
+pub struct HostNetwork {
+    /// The resolver's settings, which send every name to the relay.
+    pub settings: Vec<FileCopy>,
+    /// The Unix sockets that the command was not given.
+    pub sockets: Vec<PathBuf>,
+}
+
+impl HostNetwork {
+    pub fn read(sandbox: &Sandbox) -> HostNetwork {
+        if sandbox.network.is_empty() {
+            return HostNetwork::default();
+        }
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let switch = std::fs::read_to_string("/etc/nsswitch.conf").unwrap_or_default();
+        let switch =
+            switch.lines().filter(|line| !line.trim_start().starts_with("hosts:")).chain(["hosts: files dns\n"]);
+        let file = |path: &str, content: String| FileCopy { path: path.into(), content: content.into_bytes() };
+        let given: Vec<_> =
+            sandbox.read.iter().chain(&sandbox.write).filter_map(|path| path.canonicalize().ok()).collect();
+        HostNetwork {
+            settings: vec![
+                file("/etc/resolv.conf", RESOLV_CONF.to_owned()),
+                file("/etc/hosts", format!("127.0.0.1 localhost {host}\n::1 localhost\n")),
+                file("/etc/nsswitch.conf", switch.collect::<Vec<_>>().join("\n")),
+            ],
+            sockets: host_sockets().into_iter().filter(|path| !given.iter().any(|dir| path.starts_with(dir))).collect(),
+        }
+    }
+}
+
+/// The paths to which Unix sockets are bound in this network namespace.
+pub fn host_sockets() -> Vec<PathBuf> {
+    let table = std::fs::read("/proc/net/unix").unwrap_or_default();
+    let table = String::from_utf8_lossy(&table);
+    let mut paths: Vec<_> =
+        table.lines().filter_map(|line| Some(Path::new("/").join(line.split_once(" /")?.1))).collect();
+    paths.sort();
+    paths.dedup();
+    paths
+}
+
+/// Starts the relay. It asks init for sockets on `sockets`.
+pub fn start_relay(sandbox: &Sandbox, sockets: Channel, packets: Option<OwnedFd>) -> Result<Relay, Error> {
+    let sockets = Mutex::new(sockets);
+    let inside = move |family: AddressFamily, kind: SocketType| {
+        let channel = sockets.lock();
+        channel.send(&Message::Socket { family: family.as_raw(), kind: kind.as_raw() }, &[])?;
+        let socket = channel.receive()?.and_then(|(_, mut fds)| fds.pop());
+        socket.ok_or_else(|| io::Error::other("the sandbox gives no socket of this kind"))
+    };
+    Relay::start(&sandbox.network, Box::new(inside), packets).map_err(|error| Error::Confine(error.to_string()))
+}
+
+/// Answers one request of the relay, as init. Returns whether there may be more.
+pub fn give_socket(sockets: &Channel) -> io::Result<bool> {
+    let Some((Message::Socket { family, kind }, _)) = sockets.receive()? else { return Ok(false) };
+    let family = AddressFamily::from_raw(family);
+    let socket = rustix::net::socket_with(family, SocketType::from_raw(kind), SocketFlags::CLOEXEC, None);
+    sockets.send(&Message::Continue, socket.as_ref().ok().map(AsFd::as_fd).as_slice()).map(|()| true)
+}
