@@ -19,8 +19,8 @@ pub use coherence::Outdated;
 use coherence::PatchChanges;
 pub(crate) use coherence::WritebackSender;
 pub(crate) use handler::{
-    AppendGate, SavedHandler, WAKE_TIME, WriteBackError, cache_names, disown_old_nodes, drop_old_names, wake_watchers,
-    write_back_pages,
+    AppendGate, SavedHandler, WAKE_TIME, WriteBackError, cache_names, disown_old_nodes, drop_old_names,
+    listener_for_tracked, wake_watchers, write_back_pages,
 };
 pub use handler::{BlockingInvalidator, FuseHandler, HandlerOptions};
 pub use lock_waits::MAX_LOCK_WAITS;

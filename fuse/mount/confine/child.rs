@@ -10,12 +10,12 @@ use std::process::ExitCode;
 
 use nexus_control::socket;
 use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
-use nexus_sandbox::{Files, FuseMount, Sandbox, User};
+use nexus_sandbox::{Files, FuseMount, Monitor, Sandbox, User};
 use nexus_services::api::{HostUser, Launch};
 use rustix::fs::{MemfdFlags, Mode};
 use rustix::process::{Resource, Rlimit, Signal};
 
-use super::{Order, effective_user, write_bundle};
+use super::{Notice, Order, contain, effective_user, take_connections, write_bundle};
 use crate::mounting::FS_TYPE;
 
 /// The usual soft limit on open files. The daemon has raised its own, which would break select(2).
@@ -28,15 +28,22 @@ pub type NewSandbox = fn(Vec<OsString>) -> CodedResult<Sandbox>;
 pub fn main(new_sandbox: NewSandbox) -> ExitCode {
     let Ok(parent) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return ExitCode::FAILURE };
     run(&parent, new_sandbox).map(ExitCode::from).unwrap_or_else(|problem| {
-        let _ = (&parent).write_all(problem.to_string().as_bytes());
+        tell(&parent, &Notice::Failed(problem.to_string()));
         ExitCode::FAILURE
     })
+}
+
+/// A parent that has gone takes this process with it, so there is no error to handle.
+fn tell(mut parent: &UnixStream, notice: &Notice) {
+    let _ = crate::restart::send(&mut parent, notice);
 }
 
 fn run(mut parent: &UnixStream, new_sandbox: NewSandbox) -> CodedResult<u8> {
     let failed = |error: io::Error| CodedError::from(error).context("cannot prepare the command's process");
     let Order { launch, hide } = detach().and_then(|()| receive(parent)).map_err(failed)?;
-    let Launch { argv, env, mount_point, working_dirs, files, input, user, .. } = launch.into_owned();
+    let mut launch = launch.into_owned();
+    let containment = launch.take_containment()?;
+    let Launch { argv, env, mount_point, working_dirs, files, input, user, .. } = launch;
 
     let mut sandbox = new_sandbox(argv.into_iter().map(|word| word.0.into()).collect())?;
     if let Some(user) = other_user(user)? {
@@ -50,18 +57,34 @@ fn run(mut parent: &UnixStream, new_sandbox: NewSandbox) -> CodedResult<u8> {
     sandbox.working_dirs = working_dirs.into_iter().map(|dir| dir.0).collect();
     sandbox.fuse = Some(FuseMount { target: mount_point.0, fs_type: FS_TYPE.to_owned(), source: "nexus".to_owned() });
     sandbox.is_killed_by_sigterm = true;
+    contain(&mut sandbox, &containment);
+    // The parent keeps the time.
+    sandbox.timeout = None;
     if !files.0.is_empty() {
         let write = move |dir: &Path| write_bundle(&files, dir).map_err(|error| error.to_string());
         sandbox.files = Some(Files { dir: Launch::FILES.into(), write: Box::new(write) });
     }
     set_input(&input.0).map_err(failed)?;
 
+    let to_parent = parent;
+    let mut told = Vec::new();
+    let mut watch = |monitor: &Monitor| {
+        take_connections(monitor).into_iter().for_each(|connection| tell(to_parent, &Notice::Connection(connection)));
+        for limit in monitor.limits_hit() {
+            if !told.contains(&limit) {
+                told.push(limit);
+                tell(to_parent, &Notice::LimitHit(limit.to_owned()));
+            }
+        }
+    };
     let mut serve = |device: OwnedFd| {
         socket::send(parent, &[0], Some(device.as_fd()))?;
         drop(device);
         parent.read_exact(&mut [0])
     };
-    sandbox.run(|device| serve(device).map_err(|error| failed(error).to_string())).or_code(ErrorCode::CommandFailed)
+    sandbox
+        .run_watched(|device| serve(device).map_err(|error| failed(error).to_string()), &mut watch)
+        .or_code(ErrorCode::CommandFailed)
 }
 
 /// Ties this process to its parent's life, and drops what it has inherited of that one's settings.

@@ -2,10 +2,11 @@
 //!
 //! The sandbox needs a caller with a single thread, so the program starts itself once more (`child`), with a socket as
 //! its standard input. The parent (`process`) sends an [`Order`] as a line of JSON. The child answers with a byte that
-//! carries the FUSE device, and gets a byte back once that is served. Anything else that it sends is the reason why the
-//! command has not started. Otherwise its exit status is the command's.
+//! carries the FUSE device, and gets a byte back once that is served. Anything else that it sends is a [`Notice`] on each
+//! line. Unless one says that the command has failed to start, its exit status is the command's.
 
 pub mod child;
+mod containment;
 mod process;
 
 use std::borrow::Cow;
@@ -17,10 +18,11 @@ use std::path::Path;
 use nexus_errors::{CodedResult, Context};
 use nexus_kernel::util::text::printable;
 use nexus_sandbox::User;
-use nexus_services::api::{Bundle, HostUser, Launch, RawPath};
+use nexus_services::api::{Bundle, Connection, HostUser, Launch, RawPath};
 use serde::{Deserialize, Serialize};
 
 use crate::adapter::Ownership;
+pub use containment::{contain, take_connections};
 pub use process::run;
 
 /// The `argv[0]` that makes the program run as the child.
@@ -32,6 +34,15 @@ struct Order<'a> {
     launch: Cow<'a, Launch>,
     /// The parent's private files.
     hide: Vec<RawPath>,
+}
+
+/// What the child tells its parent.
+#[derive(Serialize, Deserialize)]
+enum Notice {
+    /// The command has not started, for this reason.
+    Failed(String),
+    Connection(Connection),
+    LimitHit(String),
 }
 
 /// Treats the ids that cannot be an unprivileged user's as nobody.

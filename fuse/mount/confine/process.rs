@@ -17,7 +17,7 @@ use nexus_services::{Stream, Watcher};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
-use super::{Order, PROCESS_NAME};
+use super::{Notice, Order, PROCESS_NAME};
 
 /// The interval between the checks of the timeout and of the watcher.
 const STEP: Duration = Duration::from_millis(50);
@@ -79,7 +79,9 @@ struct Process {
     /// Those that are still open.
     pipes: Vec<(Stream, File)>,
     /// Why the command has not started, as the child tells it.
-    problem: Vec<u8>,
+    problem: Option<String>,
+    /// The start of the child's next notice.
+    partial: Vec<u8>,
     /// Why and when it was told to stop.
     stopped: Option<(Exit, Instant)>,
 }
@@ -92,7 +94,7 @@ impl Process {
         command.arg0(PROCESS_NAME).current_dir("/").stdin(OwnedFd::from(theirs)).stdout(output.1).stderr(stderr);
         let pipes = [(Stream::Output, output.0), (Stream::Error, errors.0)];
         let pipes = pipes.map(|(stream, pipe)| (stream, OwnedFd::from(pipe).into())).into();
-        Ok(Process { child: command.spawn()?, socket, pipes, problem: Vec::new(), stopped: None })
+        Ok(Process { child: command.spawn()?, socket, pipes, problem: None, partial: Vec::new(), stopped: None })
     }
 
     fn send(&mut self, order: &Order<'_>) -> io::Result<()> {
@@ -109,7 +111,10 @@ impl Process {
         on_device: &mut dyn FnMut(OwnedFd) -> CodedResult<()>,
         watcher: &mut dyn Watcher,
     ) -> io::Result<()> {
-        let (started, timeout) = (Instant::now(), Duration::from_millis(launch.timeout_ms));
+        let started = Instant::now();
+        let of_rules =
+            launch.clone().take_containment().unwrap_or_default().into_iter().filter_map(|one| one.timeout_sec);
+        let timeout = of_rules.map(Duration::from_secs).fold(Duration::from_millis(launch.timeout_ms), Duration::min);
         let (mut check_at, mut buffer) = (started, vec![0; PIPE_BYTES]);
         loop {
             if check_at <= Instant::now() {
@@ -132,11 +137,25 @@ impl Process {
                     Err(problem) => self.stop(Exit::Failed(problem.to_string())),
                 },
                 (Ok(0), None) => return self.pass_output(Duration::ZERO, &mut buffer, watcher).map(drop),
-                (Ok(length), None) => self.problem.extend(buffer.iter().take(length)),
+                (Ok(length), None) => self.hear(buffer.get(..length).unwrap_or_default(), watcher)?,
                 (Err(error), None) if error.kind() == io::ErrorKind::Interrupted => {}
                 (Err(error), None) => return Err(error),
             }
         }
+    }
+
+    fn hear(&mut self, bytes: &[u8], watcher: &mut dyn Watcher) -> io::Result<()> {
+        self.partial.extend(bytes);
+        let complete = self.partial.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+        let lines: Vec<u8> = self.partial.drain(..complete).collect();
+        for notice in serde_json::Deserializer::from_slice(&lines).into_iter() {
+            match notice? {
+                Notice::Failed(problem) => self.problem = Some(problem),
+                Notice::Connection(connection) => watcher.connection(connection),
+                Notice::LimitHit(limit) => watcher.limit_hit(&limit),
+            }
+        }
+        Ok(())
     }
 
     /// Waits up to `wait` for output or a message, and passes on the output. Returns whether there is a message.
@@ -171,7 +190,7 @@ impl Process {
     fn wait(mut self) -> Exit {
         match (self.child.wait(), self.stopped) {
             (_, Some((why, _))) => why,
-            _ if !self.problem.is_empty() => Exit::Failed(String::from_utf8_lossy(&self.problem).into_owned()),
+            _ if self.problem.is_some() => Exit::Failed(self.problem.unwrap_or_default()),
             (Ok(status), None) => match status.code() {
                 Some(code) => Exit::Status(code as u8),
                 None => Exit::Failed(format!("its sandbox was killed ({status})")),

@@ -7,6 +7,7 @@ mod launch;
 pub mod logger;
 mod mounts;
 pub mod panics;
+pub mod private;
 pub mod restart;
 pub mod run;
 mod runner;

@@ -24,7 +24,7 @@ use super::launch::Ready;
 use super::mounts::Mounts;
 use super::restart::{RestartRequest, Takeover, recover, restart};
 use super::runner::TaskRunner;
-use super::{logger, panics, writeback};
+use super::{logger, panics, private, writeback};
 use crate::mounting::link;
 use crate::mounting::{self, MountError, MountOptions, MountSet, MountSpec, Mounted};
 use crate::nested;
@@ -201,7 +201,7 @@ fn check_may_create(config: &Config, options: &MountOptions) -> Result<(), nexus
 }
 
 /// Runs a daemon with its first mount at `point`, or with none.
-fn run_on(
+pub(super) fn run_on(
     plan: &Plan,
     extras: &Extras,
     options: MountOptions,
@@ -387,6 +387,7 @@ pub(super) fn serve_opened(
     drop(http);
     running.runner.stop();
     running.server.clients().stop();
+    mounts.served.runs.end_all();
     mounts.branches.close();
     mounts.unmount_nested();
     mounts.zones.stop();
@@ -514,6 +515,7 @@ fn supervise(
     loop {
         let event = match (first.take(), deadline) {
             (Some(event), _) => Ok(event),
+            (None, None) if mounts.served.runs.is_private() => Ok(private::next_event(receiver, &mounts.served.runs)),
             (None, None) => receiver.recv().map_err(|_| RecvTimeoutError::Disconnected),
             (None, Some(deadline)) => receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())),
         };

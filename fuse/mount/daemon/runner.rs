@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use nexus_errors::CodedResult;
 use nexus_server::VolumeServer;
-use nexus_services::api::{Exit, HostUser, Launch};
+use nexus_services::api::{Connection, Exit, HostUser, Launch};
 use nexus_services::{Runner, Stream, View, Watcher};
 use parking_lot::RwLock;
 
@@ -49,7 +49,7 @@ impl Runner for TaskRunner {
         let is_exiting = || self.is_stopped.is_locked_exclusive() || mounts.set.is_closed();
         let hide = server.private_paths();
         let serve = |device| serve(&mounts, launch, view, device);
-        match confine::run(launch, hide, serve, &mut Until { watcher, is_exiting: &is_exiting }) {
+        match confine::run(launch, hide, serve, &mut Until { watcher, view, is_exiting: &is_exiting }) {
             // A service manager signals the daemon and all its descendants at once.
             exit if exit != Exit::Status(0) && is_exiting() => Exit::Stopped,
             exit => exit,
@@ -78,15 +78,26 @@ fn serve(mounts: &Mounts, launch: &Launch, view: &View, device: OwnedFd) -> Code
     Ok(mounts.set.serve_task(&spec, view, device, launch.user != HostUser::Own)?)
 }
 
-/// A [`Watcher`] that also stops its command when the daemon exits.
+/// A [`Watcher`] that also logs its command's connections, and stops it when the daemon exits.
 struct Until<'a> {
     watcher: &'a mut dyn Watcher,
+    view: &'a View,
     is_exiting: &'a dyn Fn() -> bool,
 }
 
 impl Watcher for Until<'_> {
     fn output(&mut self, stream: Stream, bytes: &[u8]) {
         self.watcher.output(stream, bytes);
+    }
+
+    fn connection(&mut self, connection: Connection) {
+        if let Err(error) = self.view.record_connection(&connection) {
+            tracing::error!("cannot log a connection ({connection}): {error}");
+        }
+    }
+
+    fn limit_hit(&mut self, limit: &str) {
+        self.watcher.limit_hit(limit);
     }
 
     fn may_continue(&mut self) -> bool {

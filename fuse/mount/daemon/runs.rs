@@ -13,7 +13,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat, makedev};
 
 use super::mounts::Mounts;
-use crate::adapter::Coherence;
+use crate::adapter::{Coherence, listener_for_tracked};
 use crate::mounting::{MountOptions, MountSpec, RunSpec, RunView, SavedRun};
 
 /// The major and minor number of /dev/fuse.
@@ -23,7 +23,7 @@ const FUSE_DEVICE: (u32, u32) = (10, 229);
 pub(super) struct Run<'a> {
     pub agent: &'a str,
     pub generation: u64,
-    /// The mount point that its view replaces.
+    /// The mount point or tracked directory that its view replaces.
     pub replaces: &'a Path,
     pub quota_bytes: Option<u64>,
 }
@@ -33,22 +33,28 @@ pub(super) fn serve(mounts: &Mounts, run: Run<'_>, device: Option<OwnedFd>) -> C
     let Run { agent, generation, replaces, quota_bytes } = run;
     let device =
         device.filter(is_fuse).ok_or_else(|| error!(Protocol, "the request needs a descriptor of /dev/fuse"))?;
-    let replaced = mounts.find(Some(replaces))?;
+    let files = mounts.served.runs.files_of(agent, generation);
+    let replaced = files.is_none().then(|| mounts.find(Some(replaces))).transpose()?;
     let run = RunSpec {
         agent: agent.to_owned(),
         generation,
         replaces: RawPath(replaces.to_owned()),
-        options: replaced.options.clone(),
-        read_only: replaced.fs.is_read_only(),
+        options: replaced.as_ref().map(|mount| mount.options.clone()).unwrap_or_default(),
+        read_only: replaced.is_some_and(|mount| mount.fs.is_read_only()),
         quota_bytes,
     };
     let (spec, view) = open(mounts, &run)?;
-    watch(mounts, mounts.set.serve_run(run, &spec, &view, device)?, &view).map(|()| Reply::Done)
+    let served = mounts.set.serve_run(run, &spec, &view, device)?;
+    if let Some((files, tracked)) = files.zip(view.tracked()) {
+        files.set_listener(listener_for_tracked(&served.handler, tracked));
+    }
+    watch(mounts, served, &view).map(|()| Reply::Done)
 }
 
 /// Takes over a run of the previous daemon. It stays paused.
 pub(super) fn adopt(mounts: &Mounts, saved: SavedRun) -> CodedResult<()> {
     let device = saved.connection.descriptor.clone();
+    mounts.served.runs.adopt(&saved.spec.agent, saved.spec.generation);
     let opened = open(mounts, &saved.spec);
     let adopted = opened.and_then(|(spec, view)| watch(mounts, mounts.set.adopt_run(saved, &spec, &view)?, &view));
     // Its command may have exited during the restart.
@@ -70,8 +76,14 @@ fn open(mounts: &Mounts, run: &RunSpec) -> CodedResult<(MountSpec, View)> {
     }
     let principal = format!("agent:{}", run.agent);
     let view = mounts.volume.service_manager().open_view(&principal, Some(run.generation))?;
-    let options =
-        MountOptions { principal: Some(principal), read_only: Some(run.read_only), root_only: false, ..options };
+    let subdir = view.tracked().map(|_| run.replaces.0.clone()).or(options.subdir);
+    let options = MountOptions {
+        subdir,
+        principal: Some(principal),
+        read_only: Some(run.read_only),
+        root_only: false,
+        ..options
+    };
     let spec = MountSpec { options, coherence: Coherence::Shared, ..MountSpec::new(&run.agent, &run.replaces.0) };
     Ok((spec, view.with_quota(run.quota_bytes)))
 }
@@ -81,11 +93,13 @@ fn watch(mounts: &Mounts, run: Arc<RunView>, view: &View) -> CodedResult<()> {
     let set = mounts.set.clone();
     let watched = run.clone();
     let close = view.closer();
+    let runs = mounts.served.runs.clone();
     let watch = move || {
         if let Err(problem) = watched.session.wait() {
             tracing::error!("the view of a run has failed: {problem}");
         }
         close();
+        watched.spec.iter().for_each(|run| runs.view_closed(&run.agent, run.generation));
         set.remove_run(&watched);
     };
     let spawned = std::thread::Builder::new().name("run-watch".into()).spawn(watch);

@@ -65,11 +65,11 @@ type Prepared = (Arc<NexusFs>, Arc<dyn FileSystem>, FileId);
 pub(crate) struct RunView {
     pub session: Arc<Session>,
     /// `None` for the view of a hook or job, which does not outlive the daemon.
-    spec: Option<RunSpec>,
+    pub spec: Option<RunSpec>,
     view: ViewState,
     root: FileId,
     fs: Arc<NexusFs>,
-    handler: Arc<FuseHandler>,
+    pub handler: Arc<FuseHandler>,
 }
 
 impl RunView {
@@ -339,7 +339,9 @@ impl MountSet {
         view: &View,
         device: OwnedFd,
     ) -> Result<Arc<RunView>, MountError> {
-        self.serve_device(Some(run), spec, view, (device, false))
+        // Outside the sandbox, a tracked directory is no nosuid mount.
+        let drops_set_id = view.tracked().is_some() && rustix::process::geteuid().is_root();
+        self.serve_device(Some(run), spec, view, (device, drops_set_id))
     }
 
     /// Serves the view of a task as [`MountSet::serve_run`] does. With `drops_set_id`, it can make no setuid file.

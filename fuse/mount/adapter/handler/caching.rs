@@ -9,7 +9,7 @@ use nexus_kernel::model::{FileKind, SNAPSHOTS_NAME};
 use nexus_kernel::vfs::{CachePolicy, Handle, OpenFlags, Opened};
 use nexus_kernel::{FileId, fs};
 
-use super::{FuseHandler, names};
+use super::{FuseHandler, names, tracked};
 use crate::adapter::coherence::{CACHED_TTL, Since};
 use crate::adapter::readdir32::SUBSTITUTE_INOS;
 use crate::adapter::view::{FILE_TTL, LONG_TTL, NAME_TTL, View};
@@ -29,6 +29,7 @@ impl FuseHandler {
         let ino = View { root: self.options.first_mount_root.unwrap_or(self.view.root), ..*self.view }.fuse_id(file);
         let is_in_branch = self.options.is_branch && file.zone() == self.view.root.zone();
         match self.options.readdir32 {
+            _ if self.is_tracked => self.fs.cache().inode_number(file).unwrap_or(ino),
             // A bucket that has a device to itself needs no index in its numbers.
             _ if self.is_bucket => file.ino().0,
             // Nor does a branch. Its files keep the numbers of the originals, which git compares with its index.
@@ -59,6 +60,7 @@ impl FuseHandler {
         let (file, node) = (attr.node, self.view.fuse_id(attr.node));
         let is_current = || self.invalidator.may_keep(node, since, is_sent);
         match self.policy(file) {
+            CachePolicy::Expires { ttl, .. } if self.is_tracked => tracked::ttl(self, attr, ttl, is_current),
             CachePolicy::Expires { ttl, .. } => ttl,
             CachePolicy::Local if self.is_in_snapshot(file) => LONG_TTL,
             CachePolicy::Local if self.patches.may_have_changed(since) => Duration::ZERO,
@@ -114,7 +116,7 @@ impl FuseHandler {
 
     /// Whether closing a handle has more to do than to release locks.
     pub(super) fn needs_flush(&self, file: FileId, flags: OpenFlags) -> bool {
-        flags.write || self.policy(file) != CachePolicy::Local
+        flags.write || !self.is_tracked && self.policy(file) != CachePolicy::Local
     }
 
     /// Whether a further mount appends through the page cache. Before Linux 6.6, the file could not be mapped otherwise.
@@ -149,10 +151,12 @@ impl FuseHandler {
 
     /// The flags of the reply to OPENDIR.
     pub(super) fn opendir_flags(&self, dir: FileId, handle: Handle) -> u32 {
-        if self.policy(dir) != CachePolicy::Local {
-            return 0;
-        }
-        let keeps = match names::listings_version(self) {
+        let version = match self.policy(dir) {
+            CachePolicy::Local => names::listings_version(self),
+            _ if self.is_tracked => tracked::listing_version(self, dir),
+            _ => return 0,
+        };
+        let keeps = match version {
             _ if self.caches_local_files() || self.is_in_snapshot(dir) => true,
             Some(version) if names::may_cache_listing(self, dir) => {
                 self.pages.lock().opened(self.view.fuse_id(dir), handle.0, version)

@@ -35,7 +35,7 @@ impl FuseHandler {
                     if added {
                         self.lookups.add(node);
                         // A patch that has come since the TTL was chosen may not have seen this count.
-                        let is_kept = ttl == CACHED_TTL;
+                        let is_kept = ttl == CACHED_TTL || self.is_tracked && !ttl.is_zero();
                         if !ttl.is_zero() && self.patches.may_have_changed(since)
                             || is_kept && self.invalidator.has_changed(node, since)
                         {

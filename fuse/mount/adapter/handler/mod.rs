@@ -11,6 +11,7 @@ mod paths;
 mod requests;
 mod saved;
 mod sink;
+mod tracked;
 mod watchers;
 mod writeback_cache;
 mod zones;
@@ -46,6 +47,7 @@ pub(crate) use nodes::{disown_old_nodes, drop_old_names};
 pub(crate) use saved::SavedHandler;
 pub use sink::BlockingInvalidator;
 use sink::{HelperFactory, ZoneSink};
+pub(crate) use tracked::listener_for_tracked;
 use watchers::Watchers;
 pub(crate) use watchers::{HeldEvents, WAKE_TIME, wake_watchers};
 use writeback_cache::WritebackCache;
@@ -86,6 +88,8 @@ pub struct FuseHandler {
     skips_open: bool,
     /// The connection serves an attached bucket alone.
     is_bucket: bool,
+    /// The connection serves a tracked directory of the host.
+    is_tracked: bool,
     handles: HandleTable,
     requests: Requests,
     lock_waits: LockWaits,
@@ -163,6 +167,7 @@ impl FuseHandler {
             is_bucket: matches!(fs.cache().policy(view.root), CachePolicy::Expires { .. })
                 && volume.is_none()
                 && !options.is_remote,
+            is_tracked: fs.cache().inode_number(view.root).is_some(),
             handles: HandleTable::default(),
             requests: Requests::default(),
             lock_waits: LockWaits::default(),

@@ -107,7 +107,7 @@ fn sweep(handler: &FuseHandler, unswept: &mut Vec<u64>) {
         *unswept = handler.lookups.all();
     }
     let files = unswept.drain(unswept.len().saturating_sub(SWEEP_STEP)..).map(|node| handler.view.node(node));
-    for file in files.filter(|file| handler.policy(*file) == CachePolicy::Local) {
+    for file in files.filter(|file| follows_rights(handler, *file)) {
         for (dir, name) in rights.hidden_names(file) {
             handler
                 .known(dir)
@@ -115,6 +115,11 @@ fn sweep(handler: &FuseHandler, unswept: &mut Vec<u64>) {
                 .for_each(|dir| handler.names.queue(CachedName { dir, name: name[..].into() }));
         }
     }
+}
+
+/// Whether Linux keeps what it knows of a file until that is invalidated.
+fn follows_rights(handler: &FuseHandler, file: FileId) -> bool {
+    handler.is_tracked || handler.policy(file) == CachePolicy::Local
 }
 
 /// Invalidates names. If that has to be finished later, path walks through their directories wait for it.
@@ -147,7 +152,7 @@ fn follow_rights(handler: &FuseHandler) {
     *version = current;
     caching.is_confirmed.store(current.is_some(), Ordering::SeqCst);
     caching.listings.fetch_add(1, Ordering::SeqCst);
-    handler.invalidator.changed_all(|node| handler.policy(handler.view.node(node)) == CachePolicy::Local);
+    handler.invalidator.changed_all(|node| follows_rights(handler, handler.view.node(node)));
     handler.invalidator.deliver(ROOT_ID);
     for (_, open) in handler.handles.all().into_iter().filter(|(_, open)| open.is_dir) {
         handler.names.queue(CachedName { dir: handler.view.fuse_id(open.file), name: Box::default() });

@@ -227,7 +227,7 @@ impl FuseHandler {
         files.iter().map(|file| self.view.fuse_id(*file))
     }
 
-    fn invalidate_local(&self, change: &Invalidation<'_>) {
+    pub(super) fn invalidate_local(&self, change: &Invalidation<'_>) {
         let (file, previous) = match *change {
             Invalidation::Attributes(file) | Invalidation::Content(file, _) => (file, None),
             Invalidation::Entry { dir, previous, .. } => (dir, previous),

@@ -1,0 +1,36 @@
+//! Puts a sandbox under network rules and resource limits.
+
+use std::time::Duration;
+
+use nexus_sandbox::{Limits, Monitor, Sandbox, relay};
+use nexus_services::api::{Connection, Containment, NetworkRules};
+
+/// Applies all of them: the lowest of each limit counts, and a host must be allowed by each that has network rules.
+pub fn contain(sandbox: &mut Sandbox, all: &[Containment]) {
+    let lowest = |limit: fn(&Containment) -> Option<u64>| all.iter().filter_map(limit).min();
+    let for_relay = |rules: NetworkRules| relay::Rules {
+        allow_host: rules.allow_host,
+        allow_local: rules.allow_local,
+        publish: rules.publish,
+    };
+    sandbox.network = all.iter().filter_map(|one| one.network.clone()).map(for_relay).collect();
+    sandbox.limits = Limits {
+        memory_bytes: lowest(|one| one.memory_bytes),
+        cpu_thousandths: lowest(|one| one.cpu_thousandths),
+        pids: lowest(|one| one.pids),
+    };
+    sandbox.timeout = lowest(|one| one.timeout_sec).map(Duration::from_secs);
+}
+
+/// The connections that have ended or were denied since the last call.
+pub fn take_connections(monitor: &Monitor) -> Vec<Connection> {
+    let for_log = |relay::Connection { host, port, sent_bytes, received_bytes, denied, failed }| Connection {
+        host,
+        port,
+        sent_bytes,
+        received_bytes,
+        denied,
+        failed,
+    };
+    monitor.relay().into_iter().flat_map(relay::Relay::take_events).map(for_log).collect()
+}
