@@ -19,6 +19,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("nexus-services", &["nexus-kernel", "nexus-errors", "nexus-rebac"]),
     ("nexus-history", &["nexus-kernel", "nexus-errors", "nexus-zone", "nexus-services"]),
     ("nexus-bucketfs", &["nexus-kernel", "nexus-drivers"]),
+    ("nexus-hostfs", &["nexus-kernel", "nexus-history", "nexus-services"]),
     (
         "nexus",
         &[
@@ -37,7 +38,8 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("nexus-mcp", &["nexus", "nexus-errors", "nexus-net"]),
     // The FUSE protocol and its transports know nothing of Nexus.
     ("nexus-fuse-transport", &[]),
-    ("nexus-sandbox", &[]),
+    ("nexus-relay", &[]),
+    ("nexus-sandbox", &["nexus-relay"]),
     ("nexus-control", &["nexus", "nexus-archive", "nexus-errors", "nexus-kernel", "nexus-remote", "nexus-services"]),
     ("nexus-archive", &["nexus", "nexus-errors", "nexus-kernel"]),
     ("nexus-dashboard", &["nexus", "nexus-control", "nexus-errors", "nexus-kernel", "nexus-net", "nexus-services"]),
@@ -50,6 +52,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "nexus-control",
             "nexus-dashboard",
             "nexus-errors",
+            "nexus-hostfs",
             "nexus-kernel",
             "nexus-remote",
             "nexus-services",
@@ -79,6 +82,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "nexus-dashboard",
             "nexus-errors",
             "nexus-fuse-transport",
+            "nexus-hostfs",
             "nexus-kernel",
             "nexus-mcp",
             "nexus-mount",

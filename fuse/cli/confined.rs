@@ -42,6 +42,8 @@ pub struct RightsArgs {
     pub read_only: Vec<String>,
     #[arg(long, help = rules::PROTECT_GIT_HELP)]
     pub protect_git: bool,
+    #[command(flatten)]
+    pub containment: rules::ContainmentArgs,
 }
 
 impl RightsArgs {
@@ -52,6 +54,7 @@ impl RightsArgs {
         let mut scope = Scope { read: resolve(&self.read)?, write: resolve(&self.write)?, hide, read_only };
         let dir = std::env::current_dir().ok().filter(|dir| !connect::has_server() && find::around(dir).is_some());
         rules::add_patterns(&mut scope, self.protect_git, dir.as_deref().filter(|_| self.write.is_empty()))?;
+        scope.contain(&self.containment.get());
         Ok(RightsSpec { agent: self.agent.clone(), scope, dir: dir.map(RawPath) })
     }
 }

@@ -7,15 +7,15 @@ use std::time::Duration;
 use nexus::config::Environment;
 use nexus::data_dir::{DataDir, Found, Layout};
 use nexus_control::calls::{self, Call};
-use nexus_control::{Client, ControlError, Parts, Reply, Request, Status, Token};
+use nexus_control::{Client, ControlError, Parts, PrivateFolder, Reply, Request, Status, Token};
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::mounting::table::{self, Entry};
 use nexus_mount::mounting::through_parent;
 use nexus_mount::remote::RemoteMount;
 
-use crate::connect;
 use crate::output::warn;
+use crate::{connect, private};
 
 /// The timeout for one step of a long operation, which may transfer several segments over a slow network.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -59,9 +59,14 @@ impl Volume {
         self.data.is_none() && self.mount.is_none() && connect::has_server()
     }
 
-    /// Whether `nexus-fuse serve` has it open. Every other daemon records a mount before it creates its socket.
+    /// Its folder, if it is a private volume.
+    pub fn private_folder(&self) -> Option<PrivateFolder> {
+        self.data.as_deref().and_then(PrivateFolder::around)
+    }
+
+    /// Whether `nexus-fuse serve` has it open. Any daemon with a mount records a mount before it creates its socket.
     pub fn is_served(&self) -> bool {
-        self.data.as_deref().filter(|_| self.mount.is_none()).is_some_and(|data| {
+        self.data.as_deref().filter(|_| self.mount.is_none() && self.private_folder().is_none()).is_some_and(|data| {
             Layout::of(data).socket.exists()
                 && matches!(DataDir::holder(data), Ok(Some(holder)) if holder.mounts.is_empty())
         })
@@ -98,6 +103,7 @@ impl Volume {
 
     /// A client for its local daemon, which presents `token` instead of that of the process.
     pub fn client_with(&self, token: Option<Token>) -> Result<Client, ControlError> {
+        self.private_folder().as_ref().map_or(Ok(()), private::wake)?;
         let has_token = token.is_some() || matches!(Token::find(), Ok(Some(_)));
         let client = |socket: &Path| Ok(token.into_iter().fold(Client::new(socket), Client::with_token));
         let refuse = |problem: &str| Err(error!(PermissionDenied, "{problem}").hint(SHARED_SOCKET_ADVICE).into());
@@ -297,12 +303,13 @@ pub fn nested_error(path: &Path, top: &Path, is_zone: bool) -> CodedError {
     }
 }
 
-/// The server's volume; else the mount that contains the current directory, also from within a zone, an attached bucket,
+/// The server's volume; else the private volume in a tracked directory; else the mount that contains the current directory, also from within a zone, an attached bucket,
 /// a branch or a remote mount; else the volume behind `NEXUS_SOCKET`; else the default volume if `serve` has it open; else the only
 /// mount; else the only served volume.
 pub fn nearest() -> CodedResult<Volume> {
-    nearest_quietly()
-        .map(|volume| if volume.data.is_some() || volume.mount.is_some() { announced(volume) } else { volume })
+    let is_named =
+        |volume: &Volume| volume.private_folder().is_none() && (volume.data.is_some() || volume.mount.is_some());
+    nearest_quietly().map(|volume| if is_named(&volume) { announced(volume) } else { volume })
 }
 
 /// Like [`nearest`], without reporting the choice.
@@ -311,7 +318,8 @@ pub fn nearest_quietly() -> CodedResult<Volume> {
         return Ok(Volume::OF_SERVER);
     }
     let (here, default) = (std::env::current_dir().unwrap_or_default(), Volume { data: default_data(), mount: None });
-    let around_here = RemoteMount::around(&here).map(Volume::of_remote).or(enclosing(&here)?);
+    let around_here =
+        private::around(&here).or_else(|| RemoteMount::around(&here).map(Volume::of_remote)).or(enclosing(&here)?);
     match (around_here, mounted()?.as_slice()) {
         (Some(volume), _) => Ok(volume),
         (None, _) if shared_socket().is_some() => Ok(Volume { data: None, mount: None }),
@@ -319,8 +327,10 @@ pub fn nearest_quietly() -> CodedResult<Volume> {
         (None, [only]) => Ok(only.clone()),
         (None, []) => match served().as_slice() {
             [only] => Ok(only.clone()),
-            [] => Err(error!(NotMounted, "no volume is mounted")
-                .hint("select a served one with --mount, or a server with --server")),
+            [] => private::as_default().ok_or_else(|| {
+                error!(NotMounted, "no volume is mounted")
+                    .hint("select a served one with --mount, or a server with --server")
+            }),
             _ => Err(error!(InvalidInput, "several volumes are served").hint("select one with --mount")),
         },
         (None, _) => Err(error!(InvalidInput, "several volumes are mounted").hint("select one with --mount")),
@@ -372,7 +382,8 @@ fn warn_if_within_another(default: &Volume) {
 /// The default volume if it exists and `is_usable`, as in 0.1.0; else [`nearest`].
 fn unnamed(file: Option<&Path>, is_usable: fn(&Path) -> bool) -> CodedResult<Volume> {
     let is_in_remote = || std::env::current_dir().is_ok_and(|here| RemoteMount::around(&here).is_some());
-    if connect::has_server() || file.is_none() && (shared_socket().is_some() || is_in_remote()) {
+    let is_tracked = || std::env::current_dir().is_ok_and(|here| private::around(&here).is_some());
+    if connect::has_server() || file.is_none() && (shared_socket().is_some() || is_in_remote() || is_tracked()) {
         return nearest();
     }
     let config = nexus::Config::load(file, nexus::Settings::default())?;

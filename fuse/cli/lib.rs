@@ -14,6 +14,7 @@ mod help;
 mod lookup;
 mod mount_helper;
 mod output;
+mod private;
 mod progress;
 mod rooted;
 mod rules;
@@ -71,6 +72,7 @@ struct Cli {
 
 const HELP: &str = "\
 Examples:
+  nexus-fuse run --preset claude  # run an agent in this directory; then `diff` and `undo`
   nexus-fuse mount /mnt/nexus     # create or open the default volume, and mount it
   nexus-fuse status               # health and space of all mounts
   nexus-fuse umount /mnt/nexus    # unmount, and wait until everything is on disk
@@ -99,6 +101,9 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
         },
         Some(nexus_mount::mounting::helper::PROCESS_NAME) => {
             exit(nexus_mount::mounting::helper::run().map(|()| ExitCode::SUCCESS).map_err(CodedError::from), 1)
+        }
+        Some(nexus_mount::daemon::private::PROCESS_NAME) => {
+            nexus_mount::daemon::private::main(&rest.collect::<PathBuf>())
         }
         Some(nexus_mount::confine::PROCESS_NAME) => nexus_mount::confine::child::main(commands::new_sandbox),
         _ => {

@@ -14,7 +14,7 @@ use nexus_server::SNAPSHOTS_DIR;
 use crate::find::{
     Volume, around, by_name, check_within, data_of, mount_containing, nearest, nested_error, resolve_parents,
 };
-use crate::{connect, rooted};
+use crate::{connect, private, rooted};
 
 /// The volume's mount that contains `path`, and the canonical path. Fails for a path in a zone or attached bucket.
 pub fn containing(path: &Path) -> CodedResult<(Volume, PathBuf)> {
@@ -72,7 +72,9 @@ pub fn by_paths<'a>(name: Option<&Path>, paths: impl IntoIterator<Item = &'a Pat
     if let Some(volume) = rooted::selected().or_else(|| named().filter(Volume::has_paths_from_root)) {
         return Ok(volume);
     }
-    let volume_at = |path: &Path| around(path).or_else(|| RemoteMount::around(path).map(Volume::of_remote));
+    let volume_at = |path: &Path| {
+        private::around(path).or_else(|| around(path)).or_else(|| RemoteMount::around(path).map(Volume::of_remote))
+    };
     let by_path = paths.into_iter().filter_map(resolve_parents).find_map(|path| Some((volume_at(&path)?, path)));
     match (name, by_path) {
         (Some(name), Some((volume, path))) => check_within(name, &path).map(|()| volume),

@@ -9,8 +9,8 @@ use nexus_errors::CodedResult;
 use nexus_mount::mounting::table;
 use nexus_mount::remote::RemoteMount;
 
-use crate::connect;
 use crate::find::{self, Volume};
+use crate::{connect, private};
 
 /// The volume of the first path that was converted, which that path no longer tells.
 static SELECTED: OnceLock<Volume> = OnceLock::new();
@@ -23,7 +23,11 @@ pub fn locate(typed: &Path) -> Option<(Volume, PathBuf)> {
         _ if connect::has_server() => Volume::OF_SERVER,
         (Some(name), _) => find::by_name(Some(name), None).ok()?,
         (None, Some(remote)) => Volume::of_remote(remote.clone()),
-        (None, None) if here.as_deref().is_some_and(|path| find::around(path).is_some()) => return None,
+        (None, None)
+            if here.as_deref().is_some_and(|path| private::around(path).or_else(|| find::around(path)).is_some()) =>
+        {
+            return None;
+        }
         (None, None) => find::nearest_quietly().ok()?,
     };
     let path = match (volume.remote(), in_remote) {

@@ -14,7 +14,7 @@ use nexus_services::api::{RawPath, Request, Verdict};
 use crate::exit::CommandResult;
 use crate::find::{self, Volume};
 use crate::output::{Format, check_status, print_line};
-use crate::{lookup, rooted};
+use crate::{lookup, private, rooted};
 
 /// The `--mount` flag of a command and its subcommands.
 #[derive(Args, Debug, Clone)]
@@ -39,7 +39,7 @@ impl MountFlag {
     /// Resolves a path that must be on a Nexus mount or a server, and finds its volume.
     pub fn locate(&self, typed: &Path) -> CodedResult<(Volume, RawPath)> {
         let path = absolute(typed)?;
-        if rooted::locate(typed).is_none() && find::around(&path.0).is_none() {
+        if rooted::locate(typed).is_none() && private::around(&path.0).or_else(|| find::around(&path.0)).is_none() {
             return Err(error!(NotMounted, "{} is not on a Nexus mount", printable(typed)));
         }
         Ok((self.volume_of([&path])?, path))

@@ -29,11 +29,13 @@ mod metrics;
 mod migrate;
 pub mod mount;
 mod place;
+mod preset;
 mod quota;
 mod rebac;
 mod restart;
 mod restore;
 mod run;
+mod runs;
 mod scrub;
 mod search;
 mod serve;
@@ -58,8 +60,9 @@ use nexus_errors::{CodedResult, error};
 
 use crate::exit::CommandResult;
 use crate::help::Groups;
-use crate::{connect, find};
+use crate::{connect, find, private};
 
+pub use self::quota::SizeLimit;
 pub use self::run::new_sandbox;
 
 /// The exit status of `doctor`, `fsck` and `scrub` when the volume could not be checked.
@@ -72,7 +75,8 @@ pub const GROUPS: Groups = &[
     ("Servers and clients", &["serve", "mcp", "ls", "cat", "cp", "rm"]),
     ("Archives", &["export", "import"]),
     ("Snapshots and branches", &["snapshot", "branch", "diff", "merge"]),
-    ("Agents and auditing", &["run", "agent", "log", "undo"]),
+    ("Agents and auditing", &["run", "preset", "runs", "agent", "log", "undo", "allow"]),
+    ("Detached sandboxes", &["exec", "checkpoint", "stop"]),
     ("Hooks and jobs", &["hook", "job", "trigger", "worker"]),
     ("Context and skills", &["context", "index", "search", "skill"]),
     ("Identity", &["user", "group", "token", "oidc", "whoami"]),
@@ -111,6 +115,12 @@ pub enum Command {
     Diff(diff::DiffArgs),
     Merge(merge::MergeArgs),
     Run(Box<run::RunArgs>),
+    Preset(preset::PresetArgs),
+    Runs(runs::RunsArgs),
+    Allow(runs::AllowArgs),
+    Exec(runs::ExecArgs),
+    Checkpoint(runs::CheckpointArgs),
+    Stop(runs::StopArgs),
     Agent(agent::AgentArgs),
     Log(log::LogArgs),
     Undo(undo::UndoArgs),
@@ -159,6 +169,9 @@ impl Command {
     ///
     /// `grammar` makes the whole command line, which `completions` and `man` describe.
     pub fn run(&self, grammar: fn() -> clap::Command) -> CommandResult {
+        if self.concerns_runs() {
+            private::consider();
+        }
         match self {
             Command::Mount(args) => mount::run(args),
             Command::Umount(args) => umount::run(args),
@@ -184,6 +197,12 @@ impl Command {
             Command::Diff(args) => diff::run(args),
             Command::Merge(args) => merge::run(args),
             Command::Run(args) => run::run(args),
+            Command::Preset(args) => preset::run(args),
+            Command::Runs(args) => runs::list(args),
+            Command::Allow(args) => runs::allow(args),
+            Command::Exec(args) => runs::exec(args),
+            Command::Checkpoint(args) => runs::checkpoint(args),
+            Command::Stop(args) => runs::stop(args),
             Command::Agent(args) => agent::run(args),
             Command::Log(args) => log::run(args),
             Command::Undo(args) => undo::run(args),
@@ -227,11 +246,30 @@ impl Command {
         }
     }
 
+    /// Whether, in a tracked directory, the command is about that.
+    fn concerns_runs(&self) -> bool {
+        use Command::*;
+        matches!(
+            self,
+            Runs(_)
+                | Allow(_)
+                | Checkpoint(_)
+                | Diff(_)
+                | Undo(_)
+                | Log(_)
+                | Merge(_)
+                | Branch(_)
+                | Agent(_)
+                | Hook(_)
+                | Ui(_)
+        )
+    }
+
     /// The exit status if the command returns an error.
     pub fn error_status(&self) -> u8 {
         match self {
             Command::Doctor(_) | Command::Fsck(_) | Command::Scrub(_) => NOT_CHECKED,
-            Command::Run(_) => run::FAILED,
+            Command::Run(_) | Command::Exec(_) => run::FAILED,
             _ => 1,
         }
     }
@@ -242,7 +280,12 @@ impl Command {
             _ if connect::server_flags().server.is_empty() => Ok(()),
             Command::Serve(_) => Err(error!(InvalidInput, "--server names a server to use")
                 .hint("give the address to serve on with --listen")),
-            Command::Umount(_) | Command::Restart(_) | Command::Run(_) | Command::Restore(_) => {
+            Command::Umount(_)
+            | Command::Restart(_)
+            | Command::Run(_)
+            | Command::Exec(_)
+            | Command::Stop(_)
+            | Command::Restore(_) => {
                 Err(error!(InvalidInput, "this command acts only on this machine").hint("leave out --server"))
             }
             _ => Ok(()),

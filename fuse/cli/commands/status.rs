@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use nexus::state::{Condition, ConditionKind};
 use nexus::stores::DEFAULT_STORE;
-use nexus_control::{AttachmentStatus, ControlError, Health, ServerStatus, Status, Token, calls};
+use nexus_control::{AttachmentStatus, ControlError, Health, PrivateFolder, ServerStatus, Status, Token, calls};
 use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
 use nexus_mount::remote::{Info, RemoteMount};
@@ -51,6 +51,10 @@ pub fn run(args: &StatusArgs) -> CommandResult {
     let mut lines = volumes.iter().map(|state| describe(state, args.verbose)).collect::<Vec<_>>().join(&String::new());
     if volumes.is_empty() {
         lines.push("nothing is mounted (`nexus-fuse mount DIR` mounts the default volume)".to_owned());
+    }
+    let private = PrivateFolder::of_user().ok().filter(|_| args.volume.name().is_none() && !connect::has_server());
+    if let Some(data) = private.map(|folder| folder.data()).filter(|data| data.exists()) {
+        lines.extend([String::new(), super::runs::describe_space(&nexus_server::runs::saved_space(&data))]);
     }
     args.format.print(&lines, &volumes)?;
     Ok(check_status(volumes.iter().all(|state| match state {

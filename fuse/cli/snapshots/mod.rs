@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nexus_control::{
-    ChangeReport, DirectoryStatus, FileRef, NameRef, PathArgument, PathSelection, RawPath, Reply, SnapshotReply,
-    SnapshotRequest, calls,
+    ChangeReport, DirectoryStatus, FileRef, NameRef, PathArgument, PathSelection, RawPath, Reply, Request,
+    SnapshotReply, SnapshotRequest, calls,
 };
 use nexus_errors::{CodedError, CodedResult, error};
 use nexus_kernel::util::text::printable;
@@ -18,7 +18,7 @@ use nexus_server::SNAPSHOTS_DIR;
 
 use crate::find::{self, STEP_TIMEOUT, Volume};
 use crate::output::{Format, count, warn};
-use crate::{lookup, rooted};
+use crate::{lookup, private, rooted};
 
 /// How many paths a warning names.
 const NAMED_PATHS: usize = 5;
@@ -85,6 +85,10 @@ pub fn directory(typed: &Path) -> CodedResult<FileRef> {
     if !metadata.is_dir() {
         return Err(error!(InvalidInput, "{} is not a directory", printable(typed)));
     }
+    if private::around(&path).is_some() {
+        return Err(error!(InvalidInput, "{} is a tracked directory", printable(typed))
+            .hint("`nexus-fuse run --branch NAME` makes its branches"));
+    }
     if find::around(&path).is_none() {
         return Err(error!(NotMounted, "{} is not on a Nexus mount", printable(typed)));
     }
@@ -121,7 +125,7 @@ pub fn path_argument(typed: &Path) -> PathArgument {
 /// Sends a request for a diff or merge, and collects its report. `patch` receives the parts of a patch.
 pub fn ask_for_report(
     volume: &Volume,
-    ask: SnapshotRequest,
+    ask: impl Into<Request>,
     patch: impl FnMut(&str) -> CodedResult<()>,
 ) -> CodedResult<ChangeReport> {
     ask_with_report(volume, ask, patch).map(|(report, _)| report)
@@ -130,14 +134,18 @@ pub fn ask_for_report(
 /// Sends a request whose result is streamed, and returns its report and the final reply.
 pub fn ask_with_report(
     volume: &Volume,
-    ask: SnapshotRequest,
+    ask: impl Into<Request>,
     mut patch: impl FnMut(&str) -> CodedResult<()>,
 ) -> CodedResult<(ChangeReport, Reply)> {
     let mut report = ChangeReport::default();
     // A merge waits for its hooks, and for those of the merges before it.
-    let is_merge = matches!(ask, SnapshotRequest::Merge { .. } | SnapshotRequest::MergeWithMarkers { .. });
+    let request = ask.into();
+    let is_merge = matches!(
+        request,
+        Request::Snapshots { ask: SnapshotRequest::Merge { .. } | SnapshotRequest::MergeWithMarkers { .. } }
+    );
     let timeout = if is_merge { 24 * STEP_TIMEOUT } else { STEP_TIMEOUT };
-    let reply = volume.stream(&ask.into(), timeout, &mut |part| match part {
+    let reply = volume.stream(&request, timeout, &mut |part| match part {
         Reply::Snapshots { answer: SnapshotReply::Report(part) } => {
             report.extend(part);
             Ok(())

@@ -43,6 +43,11 @@ pub struct AddArgs {
     read_only: Vec<String>,
     #[arg(long, help = rules::PROTECT_GIT_HELP)]
     protect_git: bool,
+    #[command(flatten)]
+    containment: rules::ContainmentArgs,
+    /// Kill each of its commands after this time
+    #[arg(long, value_name = "DURATION", value_parser = ttl)]
+    timeout: Option<u64>,
     /// Let it expire after this time [default: never]
     #[arg(long, value_name = "DURATION", value_parser = ttl)]
     ttl: Option<u64>,
@@ -50,10 +55,13 @@ pub struct AddArgs {
 
 /// Runs the command.
 pub fn run(args: AddArgs, mount: &MountFlag) -> CommandResult {
-    let AddArgs { name, owner, read, write, hide, read_only, protect_git, ttl } = args;
+    let AddArgs { name, owner, read, write, hide, read_only, protect_git, containment, timeout, ttl } = args;
     let resolve = |paths: &[PathBuf]| paths.iter().map(|path| absolute(path)).collect::<Result<Vec<_>, _>>();
     let mut scope = Scope { read: resolve(&read)?, write: resolve(&write)?, hide, read_only };
     rules::add_patterns(&mut scope, protect_git, None)?;
+    let mut containment = containment.get();
+    containment.timeout_sec = timeout;
+    scope.contain(&containment);
     let volume = mount.volume_of(scope.write.iter().chain(&scope.read))?;
     let warnings = rules::check(&volume, &RightsSpec { scope: scope.clone(), ..RightsSpec::default() }, false)?;
     let done = format!("added agent {name}");

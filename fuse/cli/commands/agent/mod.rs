@@ -43,7 +43,7 @@ pub struct AgentArgs {
 
 #[derive(Subcommand, Debug, Clone)]
 enum AgentCommand {
-    Add(add::AddArgs),
+    Add(Box<add::AddArgs>),
     /// List agents, with their owner and state
     #[command(after_help = "Examples:\n  nexus-fuse agent ls --json")]
     Ls {
@@ -86,7 +86,7 @@ struct Named {
 /// Runs the command.
 pub fn run(args: &AgentArgs) -> CommandResult {
     let (done, request) = match args.command.clone() {
-        AgentCommand::Add(add) => return add::run(add, &args.mount),
+        AgentCommand::Add(add) => return add::run(*add, &args.mount),
         AgentCommand::Ls { format } => return show::all(&args.mount.volume()?, format),
         AgentCommand::Show { agent, format } => return show::one(&args.mount.volume()?, &agent.name, format),
         AgentCommand::Suspend(Named { name }) => {

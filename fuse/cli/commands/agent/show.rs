@@ -8,6 +8,7 @@ use nexus_services::api::{AgentInfo, Scope};
 use crate::exit::CommandResult;
 use crate::find::Volume;
 use crate::output::{Format, field, table};
+use crate::rules::describe_containment;
 use crate::services::{or_dash, time};
 
 /// Prints a table of all agents that the caller may see.
@@ -51,8 +52,9 @@ fn rules(scope: &Scope) -> impl Iterator<Item = String> {
     let read = scope.read.iter().map(|path| field("Read", printable(&path.0)));
     read.chain(scope.write.iter().map(|path| field("Write", printable(&path.0))))
         .chain(scope.hide.iter().map(|pattern| field("Hide", pattern)))
-        .chain(scope.read_only.iter().map(|pattern| match pattern.as_str() {
-            Scope::PROTECT_GIT => field("Git", "protected"),
-            _ => field("Read-only", pattern),
-        }))
+        .chain(
+            scope.read_only.iter().filter(|entry| Scope::is_pattern(entry)).map(|pattern| field("Read-only", pattern)),
+        )
+        .chain(scope.protects_git().then(|| field("Git", "protected")))
+        .chain(scope.containment().into_iter().flat_map(|one| describe_containment(&one)))
 }

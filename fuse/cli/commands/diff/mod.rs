@@ -1,4 +1,4 @@
-//! `nexus-fuse diff`: shows what has changed since a snapshot, or in a branch.
+//! `nexus-fuse diff`: shows what has changed in a run, since a snapshot, or in a branch.
 
 mod patch;
 pub(super) mod summary;
@@ -9,13 +9,19 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use nexus_control::{DiffDetail, OmittedPath, RawPath, SnapshotRequest};
+use nexus_control::{
+    DiffDetail, DirectoryStatus, NameRef, OmittedPath, RawPath, Request, RunRequest, RunSelector, SnapshotRequest,
+    calls,
+};
+use nexus_errors::CodedResult;
 use serde_json::json;
 
+use super::runs::{RunName, Selected, explain_old_daemon, select};
 use crate::exit::CommandResult;
-use crate::find::is_unknown_request;
+use crate::find::{Volume, is_unknown_request};
 use crate::output::{count, warn};
 use crate::progress::Progress;
+use crate::services::agent_name;
 use crate::snapshots::{
     CommonArgs, FilterArgs, ask_for_report, branch_directory, first_paths, hints, name, snapshot_directory,
     warn_of_left_out,
@@ -24,6 +30,8 @@ use patch::PatchPrinter;
 
 const EXAMPLES: &str = "\
 Examples:
+  nexus-fuse diff                            # the last run in this directory
+  nexus-fuse diff --run 7 --stat
   nexus-fuse diff before-upgrade             # a snapshot against the current files
   nexus-fuse diff attempt --stat             # a branch against its base
   nexus-fuse diff monday tuesday --name-status
@@ -33,14 +41,25 @@ Unless it goes to a terminal, the patch includes binary files, and standard erro
 that it cannot carry. Changes in .git and in files that git would ignore are left out, unless --all or a
 PATH includes them. In JSON, a path that is not UTF-8 is an array of bytes.";
 
-/// Show what has changed since a snapshot, between two snapshots, or in a branch
+/// Show what has changed in a run, since a snapshot, between two snapshots, or in a branch
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
 pub struct DiffArgs {
-    /// A snapshot, to compare with the current files; or a branch, to compare with its base
-    name: PathBuf,
+    /// A snapshot, to compare with the current files; or a branch, to compare with its base [default: the last run in
+    /// the current directory]
+    #[arg(conflicts_with_all = ["run", "agent", "since"])]
+    name: Option<PathBuf>,
     /// A second snapshot, to compare with instead of the current files
     name2: Option<PathBuf>,
+    /// Show what the run with this number did, or that of this sandbox
+    #[arg(long, value_name = "RUN")]
+    run: Option<RunName>,
+    /// Show what this agent did, run by run
+    #[arg(long, value_name = "NAME", value_parser = agent_name, conflicts_with_all = ["run", "since"])]
+    agent: Option<String>,
+    /// Show only what the run did after this checkpoint
+    #[arg(long, value_name = "CHECKPOINT")]
+    since: Option<u32>,
     /// Print the number of changed lines of each file, instead of a patch
     #[arg(long, conflicts_with_all = ["name_status", "json"])]
     stat: bool,
@@ -56,11 +75,29 @@ pub struct DiffArgs {
     paths: Vec<PathBuf>,
 }
 
+/// What is compared.
+enum Subject {
+    Named { from: NameRef, to: Option<NameRef> },
+    Runs(RunSelector),
+}
+
+fn find_subject(args: &DiffArgs) -> CodedResult<(Volume, Subject)> {
+    match (&args.name, &args.agent) {
+        (Some(from), _) => {
+            let from = name(from)?;
+            let to = args.name2.as_deref().map(name).transpose()?;
+            Ok((args.common.volume(hints([&from].into_iter().chain(&to), &args.paths))?, Subject::Named { from, to }))
+        }
+        (None, Some(agent)) => {
+            Ok((args.common.volume(hints([], &args.paths))?, Subject::Runs(RunSelector::Agent(agent.clone()))))
+        }
+        (None, None) => select(args.run.as_ref(), &[]).map(|Selected { volume, runs }| (volume, Subject::Runs(runs))),
+    }
+}
+
 /// Runs the command.
 pub fn run(args: &DiffArgs) -> CommandResult {
-    let from = name(&args.name)?;
-    let to = args.name2.as_deref().map(name).transpose()?;
-    let volume = args.common.volume(hints([&from].into_iter().chain(&to), &args.paths))?;
+    let (volume, subject) = find_subject(args)?;
     let format = args.common.format;
     let detail = match args {
         DiffArgs { name_status: true, .. } => DiffDetail::Names,
@@ -68,13 +105,27 @@ pub fn run(args: &DiffArgs) -> CommandResult {
         _ if std::io::stdout().is_terminal() => DiffDetail::Patch,
         _ => DiffDetail::BinaryPatch,
     };
-    let dir =
-        || snapshot_directory(&volume, to.as_ref().unwrap_or(&from)).or_else(|| branch_directory(&volume, &from.name));
+    let dir = || match &subject {
+        Subject::Named { from, to } => {
+            snapshot_directory(&volume, to.as_ref().unwrap_or(from)).or_else(|| branch_directory(&volume, &from.name))
+        }
+        Subject::Runs(runs) => {
+            let directory = volume.call(calls::find_runs(runs.clone())).ok()?.pop()?.directory;
+            Some(DirectoryStatus { directory, directory_deleted: false, in_branch: None })
+        }
+    };
     let selection = args.filter.select(&args.paths, &volume, dir);
     let mut printer = PatchPrinter::new();
     let mut ask = |detail| {
-        let request =
-            SnapshotRequest::Diff { from: from.clone(), to: to.clone(), selection: selection.clone(), detail };
+        let selection = selection.clone();
+        let request: Request = match &subject {
+            Subject::Named { from, to } => {
+                SnapshotRequest::Diff { from: from.clone(), to: to.clone(), selection, detail }.into()
+            }
+            Subject::Runs(runs) => {
+                RunRequest::Diff { runs: runs.clone(), since: args.since.unwrap_or(0), selection, detail }.into()
+            }
+        };
         let progress = Progress::spinner("comparing");
         let print = |part: &str| {
             progress.clear();
@@ -83,6 +134,7 @@ pub fn run(args: &DiffArgs) -> CommandResult {
         progress.follow(|| ask_for_report(&volume, request, print))
     };
     let report = match ask(detail) {
+        Err(error) if matches!(subject, Subject::Runs(_)) => return Err(explain_old_daemon(error)),
         Err(error) if is_unknown_request(&error) => {
             warn("the daemon runs version 0.1.0, whose patches only name binary files in comments");
             ask(DiffDetail::Patch)?

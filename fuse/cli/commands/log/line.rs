@@ -2,7 +2,7 @@
 
 use nexus_kernel::ports::clock::Timestamp;
 use nexus_kernel::util::text::printable;
-use nexus_services::api::Event;
+use nexus_services::api::{Connection, Event};
 use serde_json::{Value, json};
 
 use crate::output::{Format, count, escape_json};
@@ -67,6 +67,11 @@ fn cloud_event(event: &Event, time: &str) -> Value {
     });
     if let (Some(Value::Object(data)), Value::Object(facts)) = (object.get_mut("data"), json!(event.facts())) {
         data.extend(facts);
+        if let Value::Object(connection) =
+            json!(Connection::parse(&event.detail).filter(|_| event.op == Connection::OP))
+        {
+            data.extend(connection);
+        }
     }
     // An attribute may be neither empty nor hold control characters. The exact path is in the data.
     let subject = event.path.as_ref().map(|path| printable(&path.0).to_string()).filter(|path| !path.is_empty());

@@ -17,6 +17,7 @@ use nexus_errors::{CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{Event, LogFilter};
 
+use super::runs::{Located, RunName};
 use crate::exit::CommandResult;
 use crate::find::Volume;
 use crate::output::{Format, check_status, count, duration, field, section, table};
@@ -28,6 +29,7 @@ const EXAMPLES: &str = "\
 Examples:
   nexus-fuse log --agent fixer --summary
   nexus-fuse log --path /mnt/nexus/deals --op unlink,rename --since 10m
+  nexus-fuse log --run 7 --op connect
   nexus-fuse log --follow --json
   nexus-fuse log --follow --after 1042    # resume after the line that began with 1042
   nexus-fuse log --verify
@@ -44,7 +46,7 @@ The log starts when the event-log service is loaded. Reads through the owner's m
 #[command(
     after_help = EXAMPLES,
     group = ArgGroup::new("reading")
-        .args(["agent", "user", "path", "op", "since", "after", "follow", "summary"])
+        .args(["agent", "run", "user", "path", "op", "since", "after", "follow", "summary"])
         .multiple(true),
     group = ArgGroup::new("configuring").args(["retention", "spool", "fold_reads", "settings"]).multiple(true).conflicts_with("reading")
 )]
@@ -52,6 +54,9 @@ pub struct LogArgs {
     /// Only the events of this agent and its sub-agents
     #[arg(long, value_name = "NAME", value_parser = agent_name)]
     agent: Option<String>,
+    /// Only the events of the run with this number, or that of this sandbox
+    #[arg(long, value_name = "RUN", conflicts_with_all = ["agent", "user"])]
+    run: Option<RunName>,
     /// Only the events of this user, or with `owner`, those of the volume's owner
     #[arg(long, value_name = "NAME", conflicts_with = "agent")]
     user: Option<String>,
@@ -59,7 +64,7 @@ pub struct LogArgs {
     #[arg(long)]
     path: Option<PathBuf>,
     /// Only these operations, comma-separated or repeated
-    #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(Event::OPS))]
+    #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(Event::all_ops()))]
     op: Vec<String>,
     /// Only the events since this long ago, such as 10m, or since a time such as 2026-01-31T09:00:00Z
     #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_since(text, now_sec()))]
@@ -112,18 +117,30 @@ impl LogArgs {
 /// Runs the command.
 pub fn run(args: &LogArgs) -> CommandResult {
     let filter = args.filter()?;
-    let volume = args.mount.volume_of(&filter.path)?;
+    let located =
+        args.run.as_ref().map(|run| run.locate(filter.path.as_ref().map(|path| path.0.as_path()))).transpose()?;
+    let run = located.as_ref().map(Located::status).transpose()?;
+    let volume = located.map_or_else(|| args.mount.volume_of(&filter.path), |located| Ok(located.volume))?;
     if args.verify {
         return verify(&volume, args.format);
     }
     if args.settings || args.retention.or(args.spool).or(args.fold_reads).is_some() {
         return configure(&volume, args);
     }
-    let mut reader = Reader { volume, filter, after: args.after };
+    let mut reader = Reader { volume, filter, after: args.after, generation: None };
+    if let Some(run) = run {
+        reader.filter.principal = Some(format!("agent:{}", run.agent));
+        reader.after = args.after.or(run.points.first().map(|start| start.after_event));
+        reader.generation = Some(run.generation);
+        if run.agent.is_empty() {
+            return Err(error!(InvalidInput, "{} is an undo or merge, which has no log of its own", run.number)
+                .hint(format!("`nexus-fuse diff --run {}` shows it", run.number)));
+        }
+    }
     if args.summary {
         return reader.summarise(args.format);
     }
-    if args.follow && args.after.is_none() && args.since.is_none() {
+    if args.follow && reader.after.is_none() && args.since.is_none() {
         reader.skip_to_end()?;
     }
     reader.print(args.follow, args.format)

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use nexus_control::calls::{self, Call};
 use nexus_errors::{CodedError, CodedResult};
-use nexus_services::api::{EventPage, LogFilter};
+use nexus_services::api::{Event, EventPage, LogFilter};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::line;
@@ -23,6 +23,8 @@ pub struct Reader {
     pub filter: LogFilter,
     /// The cursor. `None` is before the oldest event.
     pub after: Option<u64>,
+    /// The only generation of the filter's agent that is wanted, if any.
+    pub generation: Option<u64>,
 }
 
 impl Reader {
@@ -68,7 +70,12 @@ impl Reader {
     }
 
     fn next(&mut self, wait_ms: u64) -> CodedResult<EventPage> {
-        self.advance(calls::read_log(self.filter.clone(), self.after, wait_ms))
+        let mut page = self.advance(calls::read_log(self.filter.clone(), self.after, wait_ms))?;
+        let is_of_run = |event: &Event| {
+            Some(&event.principal) == self.filter.principal.as_ref() && Some(event.generation) == self.generation
+        };
+        page.events.retain(|event| self.generation.is_none() || is_of_run(event));
+        Ok(page)
     }
 
     fn advance(&mut self, call: Call<EventPage>) -> CodedResult<EventPage> {

@@ -1,6 +1,7 @@
 //! `nexus-fuse mcp`: serves a principal's view to agents over the Model Context Protocol.
 
 mod control;
+mod in_run;
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -32,6 +33,7 @@ Examples:
 ///
 /// It has the tools of the reference filesystem server, and tools for snapshots and the agent's own log. The client
 /// talks on standard input and output, and gets the view of --as or of the token. The volume's owner is never served.
+/// Inside `run`, it serves that run's files.
 #[derive(clap::Args, Debug)]
 #[command(after_help = HELP)]
 pub struct McpArgs {
@@ -71,6 +73,9 @@ fn host(text: &str) -> CodedResult<String> {
 }
 
 pub fn run(args: &McpArgs) -> CommandResult {
+    if let Some(view) = in_run::view().filter(|_| !connect::has_server()) {
+        return in_run::serve(args, view);
+    }
     let (volume, mounts) = if connect::has_server() { (None, Vec::new()) } else { local_volume(&args.dirs)? };
     let options = Options { dirs: args.dirs.clone(), read_only: args.read_only, mounts };
     let served = match args.http {

@@ -1,137 +1,276 @@
-//! `nexus-fuse run`: runs a command in a sandbox, in which an agent's view replaces the volume.
+//! `nexus-fuse run`: runs a command in a sandbox, in which an agent's view replaces a tracked directory or a volume.
 
+mod explain;
 mod outside;
 mod paths;
-mod rules;
+mod project;
+pub(super) mod rules;
+mod session;
+pub(super) mod summary;
+pub(super) mod toml_file;
 
 use std::ffi::OsString;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use nexus_control::{Request, calls};
-use nexus_errors::{CodedError, CodedResult};
-use nexus_mount::confine::write_bundle;
+use nexus_control::{NewRun, RawPath, calls};
+use nexus_errors::{CodedResult, error};
+use nexus_mount::confine::{contain, write_bundle};
 use nexus_mount::mounting::{ATTACHED_TYPE, BRANCH_TYPE, FS_TYPE, REMOTE_TYPE, ZONE_TYPE};
-use nexus_sandbox::{Error, Files, FuseMount, Sandbox};
+use nexus_sandbox::{Error, FileCopy, Files, FuseMount, Sandbox};
 use nexus_services::api::context::Reader;
-use nexus_services::api::{self, Launch, RightsSpec, Scope};
+use nexus_services::api::{Containment, Launch, RightsSpec, Scope};
 
-use self::rules::Rules;
+use self::project::Site;
+use self::rules::{GIT_RULE, Rules};
+use self::session::Session;
 use super::context;
+use super::preset::{self, Logins, Preset};
 use super::quota::SizeLimit;
+use super::runs::{self, Keeper};
 use crate::args::typed_path;
-use crate::confined::Variable;
+use crate::confined::{Variable, command_line};
 use crate::exit::CommandResult;
-use crate::find::{STEP_TIMEOUT, Volume};
-use crate::output::warn;
+use crate::find::{self, Volume};
+use crate::output::{print_lines, shell_word, warn};
 use crate::rules::{Warnings, check};
-use crate::services;
+use crate::services::{self, ttl};
 
 /// The exit status if `run` itself fails. This and the next two are those of env(1).
 pub const FAILED: u8 = 125;
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 
+/// Exists only inside a run, and holds the path of its view.
+pub const VIEW_FILE: &str = "/run/nexus-view";
+
 const DEFAULT_AGENT: &str = "run";
 const DEFAULT_KEEP_SEC: u64 = 7 * 24 * 3600;
 
 const EXAMPLES: &str = "\
 Examples:
+  nexus-fuse run --preset claude                 # in this directory; then `diff` and `undo`
+  nexus-fuse run --preset codex --branch try-2   # the directory stays as it is until `merge try-2`
+  nexus-fuse run --project . --no-network --memory 4G --timeout 30m -- make test
+  nexus-fuse run --preset shell --detach box     # then `exec box -- make`, and `stop box`
   nexus-fuse run --agent fixer --write /mnt/nexus/app --hide '**/.env' --protect-git -- bash
-  nexus-fuse run --branch attempt --write . --write ~/.config/my-agent --env API_KEY -- my-agent
   nexus-fuse run --profile fixer.toml -- cargo test
 
-The command sees only the given paths of the volume. The rest of the machine is read-only, and the home
-directory is hidden except for toolchains. The network is not confined. `nexus-fuse undo --agent NAME`
-reverts the changes in the volume. Patterns, the log and undo do not apply outside it, and `run` warns
+The command can change only its project and the given paths. The rest of the machine is read-only, and the
+home directory is hidden except for toolchains and what a preset shows. The network is open, unless a flag
+or preset gives rules. Patterns, the log and undo apply only in the project or volume, and `run` warns
 about that, and about any other rule that will not apply as it seems to be meant.
 
-The exit status is the command's, or 125 if it could not be confined.";
+The exit status is the command's, 124 after --timeout, or 125 if it could not be confined.";
 
-/// Run a command as an agent, confined to a view of the volume
+/// Run a command as an agent, confined to a directory or to a view of a volume
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
 pub struct RunArgs {
+    /// Use the command and rules of this preset, in the current directory. `nexus-fuse preset ls` lists them
+    #[arg(long, value_name = "NAME")]
+    preset: Option<String>,
     #[command(flatten)]
     rules: Rules,
-    /// Read more rules from this TOML file, whose keys are the flags above
+    /// Read more rules from this TOML file, whose keys are the flags above, except --preset
     #[arg(long, value_name = "FILE", value_parser = typed_path())]
     profile: Option<PathBuf>,
+    /// Print what the command would see, and run nothing
+    #[arg(long)]
+    explain: bool,
+    /// Leave a sandbox with this name running, for `exec`, `checkpoint` and `stop`
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["command", "explain"], value_parser = runs::sandbox_name)]
+    detach: Option<String>,
+    /// End a detached sandbox once it has had no command for this long
+    #[arg(long, value_name = "DURATION", requires = "detach", default_value = "8h", value_parser = ttl)]
+    expire: u64,
     /// A mount point, data directory or volume name [default: the volume of the paths, else that of the current
     /// directory, else the only mount]
     #[arg(long, value_name = "VOLUME")]
     mount: Option<PathBuf>,
-    /// The program and its arguments
-    #[arg(required = true, trailing_var_arg = true)]
+    /// The program and its arguments [default: the preset's]
+    #[arg(required_unless_present_any = ["preset", "detach", "explain"], trailing_var_arg = true)]
     command: Vec<OsString>,
+}
+
+/// A run that is ready to start.
+struct Prepared {
+    site: Site,
+    rules: Rules,
+    /// The rules that `--lift` can drop.
+    liftable: Vec<String>,
+    new: NewRun,
+    /// The agent's network rules and limits, and the run's own.
+    containment: Vec<Containment>,
+    sandbox: Sandbox,
+    logins: Logins,
+    warnings: Warnings,
 }
 
 /// Runs the command.
 pub fn run(args: &RunArgs) -> CommandResult {
-    let profile = args.profile.as_deref().map(Rules::from_file).transpose()?;
-    let rules = args.rules.clone().over(profile.unwrap_or_default());
-    let agent = &services::agent_name(rules.agent.as_deref().unwrap_or(DEFAULT_AGENT))?;
-    let (volume, mount) = paths::volume(&rules, args.mount.as_deref())?;
+    match &args.detach {
+        Some(name) => runs::detach(name, args.expire, |keeper| execute(args, Some(keeper))),
+        None if args.explain => {
+            let prepared = prepare(args)?;
+            prepared.warnings.print();
+            print_lines(&explain::lines(&prepared)?)
+        }
+        None => execute(args, None),
+    }
+}
 
-    let mut sandbox = new_sandbox(args.command.clone())?;
-    let scope = paths::divide(&rules, &mount.target, &mut sandbox)?;
-    sandbox.hide.extend(volume.call(calls::private_paths())?.into_iter().map(|path| path.0));
-    let registered = registered_scope(&volume, agent).unwrap_or_default();
-    let rights = RightsSpec { agent: Some(agent.clone()), scope: scope.clone(), dir: None };
-    let mut warnings = Warnings(outside::warnings(&rules, &[&scope, &registered], &sandbox, &mount.target));
-    sandbox.may_lack_landlock |= rules.without_landlock;
-    if sandbox.may_lack_landlock && !nexus_sandbox::has_landlock() {
-        warnings.0.push(format!("running without Landlock: {}", nexus_sandbox::WITHOUT_LANDLOCK));
-    }
-    warnings.0.extend(check(&volume, &rights, rules.branch.is_some())?.0);
-    sandbox.fuse = Some(FuseMount { target: mount.target.clone(), fs_type: FS_TYPE.to_owned(), source: mount.source });
-    sandbox.working_dirs.extend(std::env::current_dir());
-    sandbox.working_dirs.extend(paths_in_volume(&scope, &registered));
-    sandbox.working_dirs.push(mount.target.clone());
-    for Variable { name, value } in &rules.env {
-        let value = value.as_ref().map(OsString::from).or_else(|| std::env::var_os(name));
-        sandbox.env.extend(value.map(|value| (name.into(), value)));
-    }
-    if let Some(manifest) = &rules.context {
-        let reader = Reader::Run { agent: agent.clone(), owner: rules.owner.clone(), scope: scope.clone() };
-        let files =
-            volume.call(calls::resolve_context(context::read_manifest(manifest)?, reader, None, Default::default()))?;
-        let dir = Path::new(Launch::FILES).join("context");
-        sandbox.env.insert("NEXUS_CONTEXT".into(), dir.clone().into());
-        sandbox.files = Some(Files {
-            dir,
-            write: Box::new(move |dir: &Path| write_bundle(&files, dir).map_err(|error| error.to_string())),
-        });
-    }
-
+fn execute(args: &RunArgs, mut keeper: Option<&mut Keeper>) -> CommandResult {
+    let Prepared { site, rules, liftable, new, mut sandbox, logins, warnings, .. } = prepare(args)?;
+    sandbox.detached = keeper.as_mut().map(|keeper| keeper.listen()).transpose()?;
+    let session = Session::new(&site, new, logins, keeper.as_deref());
+    let quota_bytes = rules.quota.and_then(SizeLimit::finite);
     // The run starts only once the sandbox stands, so that a refusal leaves no snapshot or branch, and fences nobody.
-    let mut started = None;
-    let result = sandbox.run(|device| {
-        let generation = *started.insert(start(&volume, agent, &rules, scope).map_err(|error| error.to_string())?);
-        // A daemon of release 0.1.0 does not know this request.
-        let of_run = volume.call(calls::run_warnings(agent.clone(), generation));
-        warnings.0.extend(of_run.unwrap_or_default());
-        warnings.print();
-        let (replaces, quota_bytes) = (mount.target.clone(), rules.quota.and_then(SizeLimit::finite));
-        serve(&volume, &Request::ServeRun { agent: agent.clone(), generation, replaces, quota_bytes }, &device)
-            .map_err(|error| error.to_string())
-    });
-    // The daemon notices the end by itself too, but perhaps only after the next command, such as `undo`.
-    if let Some(generation) = started
-        && let Err(problem) = volume.send(api::Request::EndRun { agent: agent.clone(), generation })
-    {
-        warn(&format!("cannot end the run: {problem}"));
+    let serve = |device| session.start(warnings, quota_bytes, &device).map_err(|error| error.to_string());
+    let result = sandbox.run_watched(serve, &mut |monitor| session.watch(monitor));
+    let wants_summary = result.is_ok() && (args.preset.is_some() || rustix::termios::isatty(std::io::stderr()));
+    session.end(wants_summary && keeper.is_none(), &liftable);
+    match result {
+        Ok(1..=125) if wants_summary => warn(summary::IF_SOMETHING_WAS_MISSING),
+        Err(error) if keeper.is_some() => return Err(error!(CommandFailed, "{error}")),
+        _ => {}
     }
-    Ok(ExitCode::from(result.unwrap_or_else(|error| {
-        warn(&error.to_string());
+    Ok(exit_code(result))
+}
+
+/// The exit status for a command's result. An error is reported.
+pub fn exit_code(result: Result<u8, Error>) -> ExitCode {
+    ExitCode::from(result.unwrap_or_else(|error| {
+        let on_host =
+            if let Error::NotFound(program) = &error { preset::installation(program.as_ref()) } else { Vec::new() };
+        let flags: String = on_host.iter().map(|path| format!(" --read {}", shell_word(path))).collect();
+        warn(&if flags.is_empty() { error.to_string() } else { format!("{error}: give `run`{flags}") });
         match error {
             Error::NotFound(_) => NOT_FOUND,
             Error::Exec { .. } => NOT_EXECUTABLE,
             Error::Confine(_) | Error::Path { .. } | Error::Serve(_) => FAILED,
         }
-    })))
+    }))
+}
+
+fn prepare(args: &RunArgs) -> CodedResult<Prepared> {
+    let preset = args.preset.as_deref().map(Preset::load).transpose()?;
+    let profile = args.profile.as_deref().map(Rules::from_file).transpose()?.unwrap_or_default();
+    let of_preset = preset.as_ref().map(Preset::applicable_rules).transpose()?.unwrap_or_default();
+    let mut only_of_preset = [of_preset.hide.as_slice(), &of_preset.read_only].concat();
+    for own in [&profile, &args.rules] {
+        only_of_preset.retain(|pattern| !own.hide.contains(pattern) && !own.read_only.contains(pattern));
+    }
+    let inherited = profile.over(of_preset);
+    let mut liftable = [inherited.hide.as_slice(), &inherited.read_only].concat();
+    liftable.extend(inherited.protect_git.then(|| GIT_RULE.to_owned()));
+    if let Some(unknown) = args.rules.lift.iter().find(|rule| !liftable.contains(rule)) {
+        return Err(
+            error!(InvalidInput, "there is no pattern '{unknown}' to lift").hint("--explain lists the patterns")
+        );
+    }
+    let mut rules = args.rules.clone().over(inherited);
+    let agent = services::agent_name(rules.agent.as_deref().or(args.preset.as_deref()).unwrap_or(DEFAULT_AGENT))?;
+    let site = Site::choose(&mut rules, args.mount.as_deref(), preset.is_some())?;
+    let volume = &site.volume;
+
+    let command = preset.as_ref().map_or_else(|| args.command.clone(), |preset| preset.command(&args.command));
+    if command.is_empty() && args.detach.is_none() && !args.explain {
+        return Err(error!(InvalidInput, "the preset has no command").hint("give one after --"));
+    }
+    let mut sandbox = new_sandbox(command)?;
+    let mut warnings = Warnings(project::add_repository(&site, &mut rules, preset.is_some(), &mut sandbox));
+    let mut scope = paths::divide(&rules, &site.top, &mut sandbox)?;
+    sandbox.hide.extend(volume.call(calls::private_paths())?.into_iter().map(|path| path.0));
+    let registered = registered_scope(volume, &agent).unwrap_or_default();
+    warnings.0.extend(outside::warnings(&rules, &[&scope, &registered], &sandbox, &site));
+    site.project.iter().for_each(|project| paths::keep_within(project, &mut scope));
+    paths::spare_packages(site.project.as_deref().unwrap_or(&site.top), &only_of_preset, &mut scope);
+    warnings.0.extend(project::add_plain(&site, &rules, &mut sandbox)?);
+    warnings.0.extend(project::warnings(&site, &scope, &sandbox));
+    sandbox.is_nested = rules.nested;
+    sandbox.may_lack_landlock |= rules.without_landlock;
+    if sandbox.may_lack_landlock && !nexus_sandbox::has_landlock() {
+        warnings.0.push(format!("running without Landlock: {}", nexus_sandbox::WITHOUT_LANDLOCK));
+    }
+    if !site.is_tracked {
+        let rights = RightsSpec { agent: Some(agent.clone()), scope: scope.clone(), dir: None };
+        warnings.0.extend(check(volume, &rights, rules.branch.is_some())?.0);
+    }
+    let containment = all_containment(volume, &agent, &rules)?;
+    contain(&mut sandbox, &containment);
+    warnings.0.extend(outside::of_sockets(&sandbox));
+
+    sandbox.fuse =
+        Some(FuseMount { target: site.top.clone(), fs_type: FS_TYPE.to_owned(), source: site.source.clone() });
+    sandbox.copies.push(FileCopy { path: VIEW_FILE.into(), content: site.top.as_os_str().as_bytes().to_vec() });
+    let is_in_project = |dir: &PathBuf| site.project.as_ref().is_none_or(|project| dir.starts_with(project));
+    sandbox.working_dirs.extend(std::env::current_dir().ok().filter(is_in_project));
+    sandbox.working_dirs.extend(site.project.iter().cloned().chain(paths_in_volume(&scope, &registered)));
+    sandbox.working_dirs.push(site.top.clone());
+    add_variables(&rules.env, &mut sandbox);
+    let project = site.project.as_deref().unwrap_or(&site.top);
+    let logins =
+        preset.map(|preset| preset.furnish(project, &mut sandbox, &mut scope)).transpose()?.unwrap_or_default();
+    if let Some(manifest) = &rules.context {
+        let reader = Reader::Run { agent: agent.clone(), owner: rules.owner.clone(), scope: scope.clone() };
+        add_context(&site, manifest, reader, &mut sandbox)?;
+    }
+    scope.contain(&rules.contained());
+    let words: Vec<_> = sandbox.command.iter().map(|word| RawPath(word.into())).collect();
+    let new = NewRun {
+        agent,
+        may_rename: rules.agent.is_none(),
+        owner: rules.owner.clone(),
+        scope,
+        branch: rules.branch.clone(),
+        keep_sec: rules.keep_snapshot.map_or(DEFAULT_KEEP_SEC, |keep| keep.sec),
+        project: site.is_tracked.then(|| RawPath(site.top.clone())),
+        name: args.detach.clone(),
+        command: if args.detach.is_some() { String::new() } else { command_line(&words) },
+        has_network_rules: !sandbox.network.is_empty(),
+    };
+    Ok(Prepared { site, rules, liftable, new, containment, sandbox, logins, warnings })
+}
+
+/// The network rules and limits of the agent and its owners, and the run's own.
+fn all_containment(volume: &Volume, agent: &str, rules: &Rules) -> CodedResult<Vec<Containment>> {
+    let own = Some(rules.contained()).filter(|own| *own != Containment::default());
+    match volume.call(calls::inherited_limits(agent.to_owned(), rules.owner.clone())) {
+        Ok(inherited) => Ok(inherited.into_iter().chain(own).collect()),
+        Err(error) if !find::is_unknown_request(&error) => Err(error),
+        Err(_) if own.is_some() => Err(find::needs_newer_daemon("a network rule or resource limit")),
+        Err(_) => Ok(Vec::new()),
+    }
+}
+
+fn add_variables(variables: &[Variable], sandbox: &mut Sandbox) {
+    for Variable { name, value } in variables {
+        match (value, name.strip_suffix('*')) {
+            (Some(value), _) => drop(sandbox.env.insert(name.into(), value.into())),
+            (None, None) => sandbox.env.extend(std::env::var_os(name).map(|value| (name.into(), value))),
+            (None, Some(prefix)) => {
+                sandbox
+                    .env
+                    .extend(std::env::vars_os().filter(|(name, _)| name.as_bytes().starts_with(prefix.as_bytes())));
+            }
+        }
+    }
+}
+
+fn add_context(site: &Site, manifest: &Path, reader: Reader, sandbox: &mut Sandbox) -> CodedResult<()> {
+    if site.is_tracked {
+        return Err(error!(Unsupported, "--context reads a volume, and a tracked directory is in none"));
+    }
+    let call = calls::resolve_context(context::read_manifest(manifest)?, reader, None, Default::default());
+    let files = site.volume.call(call)?;
+    let dir = Path::new(Launch::FILES).join("context");
+    sandbox.env.insert("NEXUS_CONTEXT".into(), dir.clone().into());
+    let write = move |dir: &Path| write_bundle(&files, dir).map_err(|error| error.to_string());
+    sandbox.files = Some(Files { dir, write: Box::new(write) });
+    Ok(())
 }
 
 /// A sandbox with the default profile, which hides the mounts, data and settings of all volumes.
@@ -153,17 +292,4 @@ fn paths_in_volume(scope: &Scope, registered: &Scope) -> Vec<PathBuf> {
 /// The scope that the agent has from `agent add`, if any.
 fn registered_scope(volume: &Volume, agent: &str) -> Option<Scope> {
     volume.call(calls::list_agents(Some(agent.to_owned()))).ok()?.into_iter().next()?.scope
-}
-
-/// Starts a new generation of the agent, with its snapshot or branch, and returns its number.
-fn start(volume: &Volume, agent: &str, rules: &Rules, scope: Scope) -> CodedResult<u64> {
-    let keep_sec = rules.keep_snapshot.map_or(DEFAULT_KEEP_SEC, |keep| keep.sec);
-    let call = calls::start_run(agent.to_owned(), rules.owner.clone(), scope, rules.branch.clone(), keep_sec);
-    Ok(volume.call(call)?.generation)
-}
-
-/// Has the daemon serve the run's view on `device`.
-fn serve(volume: &Volume, request: &Request, device: &OwnedFd) -> CodedResult<()> {
-    let reply = volume.client().and_then(|client| client.ask_with_fd(request, device.as_fd(), STEP_TIMEOUT));
-    reply.map(drop).map_err(CodedError::from)
 }

@@ -1,4 +1,4 @@
-//! Warns about the paths of a run that are outside the volume, where patterns, the log and undo do not apply.
+//! Warns about the paths of a run that are outside its volume or tracked directory, where patterns, the log and undo do not apply.
 
 use std::path::{Path, PathBuf};
 
@@ -6,14 +6,20 @@ use nexus_sandbox::Sandbox;
 use nexus_services::api::Scope;
 
 use super::paths::{Pattern, classify};
+use super::project::Site;
 use super::rules::Rules;
 use crate::find;
+use crate::output::shell_word;
 
 /// The host's directories that the sandbox replaces with empty ones, besides the home directory.
 const PRIVATE_DIRS: [&str; 3] = ["/tmp", "/run", "/dev"];
 
+/// The most patterns of a kind that a warning names.
+const MAX_LABELS: usize = 4;
+
 /// Returns the warnings. `scopes` are the run's and the one that its agent was registered with.
-pub fn warnings(rules: &Rules, scopes: &[&Scope], sandbox: &Sandbox, mount_point: &Path) -> Vec<String> {
+pub fn warnings(rules: &Rules, scopes: &[&Scope], sandbox: &Sandbox, site: &Site) -> Vec<String> {
+    let mount_point = site.top.as_path();
     let on_host = |paths: &[PathBuf]| -> Vec<PathBuf> {
         paths.iter().filter_map(|path| path.canonicalize().ok()).filter(|path| !path.starts_with(mount_point)).collect()
     };
@@ -21,7 +27,12 @@ pub fn warnings(rules: &Rules, scopes: &[&Scope], sandbox: &Sandbox, mount_point
     let mut all = [hiding.clone(), labels("--read-only", scopes.iter().flat_map(|scope| &scope.read_only))].concat();
     all.extend(rules.branch.as_ref().map(|_| "--branch".to_owned()));
     all.extend(rules.quota.map(|_| "--quota".to_owned()));
-    let outside = |path: &Path| format!("{} is outside the volume at {}", path.display(), mount_point.display());
+    let kind = if site.is_tracked { "tracked directory" } else { "volume at" };
+    let outside = |path: &Path| format!("{} is outside the {kind} {}", path.display(), mount_point.display());
+    let advice = |path: &Path| match path.is_dir() && !site.is_tracked && !mount_point.starts_with(path) {
+        true => format!(". --project {} would track it", shell_word(path)),
+        false => String::new(),
+    };
 
     let mut lines = Vec::new();
     let writable = on_host(&sandbox.write);
@@ -31,10 +42,10 @@ pub fn warnings(rules: &Rules, scopes: &[&Scope], sandbox: &Sandbox, mount_point
         if !all.is_empty() {
             line += &format!(", and these have no effect there: {}", all.join(", "));
         }
-        if mount_point.starts_with(path) {
+        if mount_point.starts_with(path) && !site.is_tracked {
             line += ". It gives no rights in the volume";
         }
-        lines.push(line);
+        lines.push(line + &advice(path));
     }
     if !hiding.is_empty() {
         let mut readable = on_host(&sandbox.read);
@@ -44,12 +55,13 @@ pub fn warnings(rules: &Rules, scopes: &[&Scope], sandbox: &Sandbox, mount_point
             on_host(&[".".into()]).into_iter().filter(|here| here.parent().is_some() && find::around(here).is_none());
         let is_covered = |here: &PathBuf| private.iter().chain(&readable).any(|dir| here.starts_with(dir));
         let here: Vec<_> = here.filter(|here| !is_covered(here)).collect();
-        readable.extend(here);
+        readable.extend(here.into_iter().filter(|_| site.project.is_none()));
         for path in readable.iter().filter(|path| path.is_dir() && !writable.iter().any(|dir| path.starts_with(dir))) {
             lines.push(format!(
-                "{}: the command can read it, and these have no effect there: {}",
+                "{}: the command can read it, and these have no effect there: {}{}",
                 outside(path),
-                hiding.join(", ")
+                hiding.join(", "),
+                advice(path)
             ));
         }
     }
@@ -66,11 +78,26 @@ pub fn warnings(rules: &Rules, scopes: &[&Scope], sandbox: &Sandbox, mount_point
     lines
 }
 
+/// Warns about the host's Unix sockets in the paths of a sandbox with network rules. All others are hidden.
+pub fn of_sockets(sandbox: &Sandbox) -> Vec<String> {
+    let given = sandbox.read.iter().chain(&sandbox.write).filter(|_| !sandbox.network.is_empty());
+    let dirs: Vec<_> = given.filter_map(|path| path.canonicalize().ok()).filter(|path| path.is_dir()).collect();
+    let sockets = if dirs.is_empty() { Vec::new() } else { nexus_sandbox::host_sockets() };
+    let reachable = sockets.into_iter().filter(|socket| dirs.iter().any(|dir| socket.starts_with(dir)));
+    reachable.map(|socket| format!("the network rules do not apply to the socket {}", socket.display())).collect()
+}
+
 /// The flags of the patterns that match at every depth. The others say themselves where they apply.
 fn labels<'a>(flag: &str, patterns: impl Iterator<Item = &'a String>) -> Vec<String> {
     let label = |pattern: &String| match pattern.as_str() {
         Scope::PROTECT_GIT => "--protect-git".to_owned(),
         _ => format!("{flag} '{pattern}'"),
     };
-    patterns.filter(|pattern| !pattern.starts_with('/')).map(label).collect()
+    let is_general =
+        |entry: &&String| !entry.starts_with('/') && (Scope::is_pattern(entry) || *entry == Scope::PROTECT_GIT);
+    let mut labels: Vec<_> = patterns.filter(is_general).map(label).collect();
+    if labels.len() > MAX_LABELS {
+        labels.splice(MAX_LABELS.., ["...".to_owned()]);
+    }
+    labels
 }

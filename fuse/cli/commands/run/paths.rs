@@ -7,11 +7,14 @@ use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
 use nexus_mount::mounting::Entry;
 use nexus_sandbox::{Resolved, Sandbox};
 use nexus_services::api::{RawPath, Scope};
+use nexus_services::escape_pattern;
 
 use super::rules::Rules;
 use crate::find::{self, Volume};
 use crate::lookup;
 use crate::rules::{expand_home, git_patterns};
+
+const PACKAGE_DIRS: [&str; 2] = ["node_modules", "site-packages"];
 
 /// The volume and the mount that the view replaces: that of the first path in a volume, else the one called `name`,
 /// else that of the current directory, else the only one.
@@ -41,7 +44,11 @@ pub fn divide(rules: &Rules, mount_point: &Path, sandbox: &mut Sandbox) -> Coded
     {
         for typed in paths {
             match resolve(typed, mount_point)? {
-                path if path.starts_with(mount_point) => in_volume.push(RawPath(path)),
+                path if path.starts_with(mount_point) => {
+                    // For the links on the way.
+                    sandbox.read_if_present.extend(std::path::absolute(typed).ok().filter(|typed| *typed != path));
+                    in_volume.push(RawPath(path));
+                }
                 // As typed, so that the sandbox has the links on the way too.
                 _ => on_host.push(std::path::absolute(typed).map_err(|error| inaccessible(typed, error))?),
             }
@@ -61,6 +68,43 @@ pub fn divide(rules: &Rules, mount_point: &Path, sandbox: &mut Sandbox) -> Coded
         }
     }
     Ok(scope)
+}
+
+/// Whether a pattern matches an absolute path, or a directory above it. It is for advice: the daemon decides access.
+pub fn covers(pattern: &str, path: &Path) -> bool {
+    let pattern = pattern.trim_end_matches("/**").trim_end_matches('/');
+    let pattern = if pattern.starts_with('/') { pattern.to_owned() } else { format!("**/{pattern}") };
+    let glob = globset::GlobBuilder::new(&pattern).literal_separator(true).build().map(|glob| glob.compile_matcher());
+    glob.is_ok_and(|glob| path.ancestors().any(|part| glob.is_match(part)))
+}
+
+/// Keeps patterns from matching the path to a project: `src/**` does not mean all of `~/src/app`.
+pub fn keep_within(project: &Path, scope: &mut Scope) {
+    let project_text = project.to_string_lossy();
+    // Most patterns have a word that the path lacks, and need not be compiled.
+    let may_match = |pattern: &str| {
+        let mut words = pattern.split('/').filter(|word| !word.contains(['*', '?', '[', ']', '{', '}', ',', '\\']));
+        words.all(|word| project_text.contains(word))
+    };
+    let is_general = |entry: &&mut String| Scope::is_pattern(entry) && !entry.starts_with('/');
+    for pattern in scope.hide.iter_mut().chain(&mut scope.read_only).filter(is_general) {
+        if may_match(pattern) && covers(pattern, project) {
+            *pattern = format!("{}/**/{}", escape_pattern(project), pattern.trim_start_matches("**/"));
+        }
+    }
+}
+
+/// Makes those of the scope's patterns that are among `patterns` spare installed packages. Many of these have files with
+/// the names of secrets or of an agent's settings, and could not be installed otherwise.
+pub fn spare_packages(project: &Path, patterns: &[String], scope: &mut Scope) {
+    if project.iter().any(|name| PACKAGE_DIRS.iter().any(|dir| name == *dir)) {
+        return;
+    }
+    for pattern in scope.hide.iter_mut().chain(&mut scope.read_only).filter(|pattern| patterns.contains(pattern)) {
+        if let Some(rest) = pattern.strip_prefix("**/") {
+            *pattern = format!("**!{}/{rest}", PACKAGE_DIRS.join("!"));
+        }
+    }
 }
 
 /// Takes write access to a canonical host path away, without showing anything more.

@@ -1,64 +1,76 @@
 //! The rules of a run, from its flags and its profile file.
 
-use std::fs::File;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use clap::Args;
 use nexus::config::input;
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode, error};
+use nexus_services::api::Containment;
 use serde::Deserialize;
 
+use super::toml_file::TomlFile;
 use crate::args::typed_path;
 use crate::commands::quota::SizeLimit;
 use crate::confined::Variable;
-use crate::rules::PROTECT_GIT_HELP;
+use crate::rules::{ContainmentArgs, PROTECT_GIT_HELP};
 use crate::services::ttl;
 
-const MAX_PROFILE_BYTES: u64 = 1 << 20;
+/// The value of `--lift` that stands for `--protect-git`.
+pub const GIT_RULE: &str = "protect-git";
 
 /// The flags, which are also the keys of a profile.
 #[derive(Args, Deserialize, Debug, Clone, Default, PartialEq)]
-#[serde(default, deny_unknown_fields)]
+#[serde(default)]
 pub struct Rules {
     /// The agent's name, for `log` and `undo`. A new run of an agent ends the access of its earlier ones
-    /// [default: run]
+    /// [default: the preset's name, or run; with a number if that is running]
     #[arg(long, value_name = "NAME")]
     pub agent: Option<String>,
     /// The user for whom the agent works, and whose rights limit it [default: you]
     #[arg(long = "for", value_name = "USER")]
     #[serde(rename = "for")]
     pub owner: Option<String>,
+    /// Let the command change this directory, with the patterns, log, diff and undo of a volume, also if it is in none
+    /// [default: with --preset or --branch, the current one]
+    #[arg(long, value_name = "DIR", value_parser = typed_path())]
+    pub project: Option<PathBuf>,
+    /// Give the command this path in the project directly, as sockets and shared SQLite databases need it. No pattern,
+    /// log or undo applies there. Can be repeated
+    #[arg(long, value_name = "PATH", value_parser = typed_path())]
+    pub plain: Vec<PathBuf>,
     /// Let the command read this path, in the volume or outside it. Can be repeated
     #[arg(long, value_name = "PATH", value_parser = typed_path())]
     pub read: Vec<PathBuf>,
     /// Let the command read and change this path, in the volume or outside it. Can be repeated
     #[arg(long, value_name = "PATH", value_parser = typed_path())]
     pub write: Vec<PathBuf>,
-    /// Hide what matches this pattern in the volume, or this path outside it. Can be repeated
+    /// Hide what matches this pattern in the project or volume, or this path outside it. Can be repeated
     #[arg(long, value_name = "GLOB")]
     pub hide: Vec<String>,
-    /// Refuse changes to what matches this pattern in the volume, or to this path outside it. Can be repeated
+    /// Refuse changes to what matches this pattern in the project or volume, or to this path outside it. Can be repeated
     #[arg(long, value_name = "GLOB")]
     #[serde(alias = "read-only")]
     pub read_only: Vec<String>,
     #[arg(long, help = PROTECT_GIT_HELP)]
     #[serde(alias = "protect-git")]
     pub protect_git: bool,
-    /// Work on a new branch with this name, to be reviewed with `diff` and `merge`
+    /// Drop this pattern of the preset or profile, or with protect-git, that flag. Can be repeated
+    #[arg(long, value_name = "GLOB")]
+    pub lift: Vec<String>,
+    /// Work on the branch with this name, which is created if need be, to be reviewed with `diff` and `merge`
     #[arg(long, value_name = "NAME")]
     pub branch: Option<String>,
-    /// Let the command add at most this much to the volume, such as 500M or 10G
+    /// Let the command add at most this much to the project or volume, such as 500M or 10G
     #[arg(long, value_name = "SIZE")]
     pub quota: Option<SizeLimit>,
     /// Resolve this manifest with the run's rights, into the directory $NEXUS_CONTEXT
     #[arg(long, value_name = "FILE", value_parser = typed_path())]
     pub context: Option<PathBuf>,
-    /// Pass this environment variable on, or set it. Can be repeated
+    /// Pass this environment variable on, or set it. A * at the end of a name stands for any rest. Can be repeated
     #[arg(long, value_name = "NAME[=VALUE]")]
     pub env: Vec<Variable>,
-    /// How long to keep the snapshot that `undo` needs, such as 12h or 30d [default: 7d]
+    /// How long to keep what `undo` needs, such as 12h or 30d [default: 7d]
     #[arg(long, value_name = "DURATION")]
     #[serde(alias = "keep-snapshot")]
     pub keep_snapshot: Option<Lifetime>,
@@ -66,39 +78,69 @@ pub struct Rules {
     #[arg(long)]
     #[serde(alias = "without-landlock")]
     pub without_landlock: bool,
+    /// Let the command start sandboxes of its own, as bubblewrap and Chromium do. It weakens this one
+    #[arg(long)]
+    pub nested: bool,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub containment: ContainmentArgs,
+    /// Lift the network rules of the preset or profile
+    #[arg(long, conflicts_with_all = ["allow_host", "allow_local", "publish", "no_network"])]
+    #[serde(alias = "open-network")]
+    pub open_network: bool,
+    /// Kill the command after this time, such as 30m, and exit with 124
+    #[arg(long, value_name = "DURATION")]
+    pub timeout: Option<Lifetime>,
 }
 
 impl Rules {
     /// Reads a profile file.
     pub fn from_file(path: &Path) -> CodedResult<Rules> {
-        let mut bytes = Vec::new();
-        File::open(path)
-            .and_then(|file| file.take(MAX_PROFILE_BYTES + 1).read_to_end(&mut bytes))
-            .with_context(|| format!("cannot read the profile {}", path.display()))?;
-        if bytes.len() as u64 > MAX_PROFILE_BYTES {
-            return Err(error!(LimitExceeded, "{}: a profile must not be longer than 1 MiB", path.display()));
+        let file = TomlFile::read(path, "profile")?;
+        Rules::parse(&file, &[]).map_err(|error| error.reword(|error| format!("{}, {error}", path.display())))
+    }
+
+    /// Parses a file that may have `other_keys` too.
+    pub fn parse(file: &TomlFile, other_keys: &[&str]) -> CodedResult<Rules> {
+        let flags = Rules::augment_args(clap::Command::new("run"));
+        let is_flag = |key: &str| flags.get_arguments().any(|flag| flag.get_long() == Some(&key.replace('_', "-")));
+        file.check_keys(|key| is_flag(key) || other_keys.contains(&key))?;
+        let mut rules = Rules { containment: file.parse()?, ..file.parse()? };
+        let single = rules.context.iter_mut().chain(&mut rules.project);
+        for typed in rules.read.iter_mut().chain(&mut rules.write).chain(&mut rules.plain).chain(single) {
+            *typed =
+                input::path(typed).or_code(ErrorCode::InvalidInput).with_context(|| typed.display().to_string())?;
         }
-        let mut rules =
-            Rules::parse(&bytes).map_err(|error| error.reword(|error| format!("{}, {error}", path.display())))?;
-        for typed in rules.read.iter_mut().chain(&mut rules.write).chain(&mut rules.context) {
-            *typed = input::path(typed).or_code(ErrorCode::InvalidInput).with_context(|| path.display())?;
+        if rules.open_network && rules.containment.get().network.is_some() {
+            return Err(error!(InvalidInput, "open_network contradicts the file's network rules"));
         }
         Ok(rules)
     }
 
-    fn parse(bytes: &[u8]) -> CodedResult<Rules> {
-        let text = input::decode(bytes).map_err(|line| error!(InvalidInput, "line {line}: this is not UTF-8 text"))?;
-        toml::from_str(&text).map_err(|error| {
-            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-            let line = before.split('\n').count();
-            let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
-            error!(InvalidInput, "line {line}, column {column}: {}", error.message().replace('\n', ", "))
-        })
+    /// The network rules and resource limits.
+    pub fn contained(&self) -> Containment {
+        let mut containment = self.containment.get();
+        containment.timeout_sec = self.timeout.map(|timeout| timeout.sec);
+        containment
     }
 
     /// These rules on top of a profile's: lists are joined, and single values replace the profile's.
-    pub fn over(self, profile: Rules) -> Rules {
+    pub fn over(self, mut profile: Rules) -> Rules {
+        profile.hide.retain(|pattern| !self.lift.contains(pattern));
+        profile.read_only.retain(|pattern| !self.lift.contains(pattern));
+        profile.protect_git &= !self.lift.iter().any(|rule| rule == GIT_RULE);
+        if self.open_network {
+            let ContainmentArgs { memory, cpus, pids, .. } = profile.containment;
+            profile.containment = ContainmentArgs { memory, cpus, pids, ..ContainmentArgs::default() };
+        }
         Rules {
+            project: self.project.or(profile.project),
+            plain: [self.plain, profile.plain].concat(),
+            lift: self.lift,
+            nested: self.nested || profile.nested,
+            open_network: self.open_network,
+            containment: self.containment.over(profile.containment),
+            timeout: self.timeout.or(profile.timeout),
             agent: self.agent.or(profile.agent),
             owner: self.owner.or(profile.owner),
             // The first path chooses the volume and the working directory, and the last value of a variable counts.
@@ -117,7 +159,7 @@ impl Rules {
     }
 }
 
-/// How long a snapshot is kept.
+/// A time of at least a second.
 #[derive(Deserialize, Debug, Clone, Copy, PartialEq)]
 #[serde(try_from = "String")]
 pub struct Lifetime {
@@ -144,10 +186,14 @@ impl TryFrom<String> for Lifetime {
 mod tests {
     use super::*;
 
+    fn parse(bytes: &[u8]) -> CodedResult<Rules> {
+        Rules::parse(&TomlFile::decode(bytes)?, &[])
+    }
+
     #[test]
     fn a_profile_from_windows_has_the_keys_of_the_flags() {
         let text = "\u{feff}for = 'bob'\r\nread-only = ['*.lock']\r\nenv = ['A', 'B=c=d']\r\nkeep_snapshot = '2h'\r\n";
-        let rules = Rules::parse(text.as_bytes()).unwrap();
+        let rules = parse(text.as_bytes()).unwrap();
         assert_eq!((rules.owner.as_deref(), rules.read_only), (Some("bob"), vec!["*.lock".to_owned()]));
         assert_eq!(rules.env.iter().map(|set| set.value.as_deref()).collect::<Vec<_>>(), [None, Some("c=d")]);
         assert_eq!(rules.keep_snapshot, Some(Lifetime { sec: 7200 }));
@@ -157,18 +203,20 @@ mod tests {
     fn errors_give_their_position() {
         for (text, expected) in [
             (&b"agent = 'a'\n  wirte = []"[..], "line 2, column 3: unknown field `wirte`"),
+            (b"allow-host = ['https://a.example/']", "line 1, column 1"),
+            (b"cpus = 0", "line 1, column 8: expected a number of processors"),
             (b"read = '/srv'", "line 1, column 8: invalid type"),
             (b"\nkeep_snapshot = 'soon'", "line 2, column 17: "),
             (b"\n\nagent = '\xff'", "line 3: this is not UTF-8"),
         ] {
-            let error = Rules::parse(text).unwrap_err().to_string();
+            let error = parse(text).unwrap_err().to_string();
             assert!(error.starts_with(expected), "{error}");
         }
     }
 
     #[test]
     fn flags_add_to_lists_and_replace_single_values() {
-        let parse = |text: &str| Rules::parse(text.as_bytes()).unwrap();
+        let parse = |text: &str| parse(text.as_bytes()).unwrap();
         let rules = parse("agent = 'flag'\nhide = ['a']").over(parse("agent = 'file'\nbranch = 'b'\nhide = ['b']"));
         assert_eq!(rules, parse("agent = 'flag'\nbranch = 'b'\nhide = ['a', 'b']"));
     }

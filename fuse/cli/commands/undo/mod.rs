@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use nexus_control::calls;
+use nexus_control::{PathArgument, calls};
 use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{RawPath, UndoInfo, UndoLine};
 
+use super::runs::{RunName, Selected, explain_old_daemon, select};
 use crate::exit::CommandResult;
 use crate::output::{Format, count, shell_word};
 use crate::progress::Progress;
@@ -16,29 +17,39 @@ use crate::snapshots::write_back_mappings;
 
 const EXAMPLES: &str = "\
 Examples:
+  nexus-fuse undo                         # the last run in this directory
+  nexus-fuse undo src/auth.rs             # only what it did there
+  nexus-fuse undo --run box --to 2        # back to a checkpoint
   nexus-fuse undo --agent fixer --dry-run
   nexus-fuse undo --agent fixer
   nexus-fuse undo --agent fixer --last    # only its last run
   nexus-fuse undo --agent fixer src/db    # only what it did there
 
-Takes back what this agent did in its runs, as a three-way merge: other people's lines in the same file
+Takes back what a run or an agent did, as a three-way merge: other people's lines in the same file
 stay, and their work that it deleted comes back. In a git repository, the refs and index entries that
 only the agent changed are set back. Changes that conflict with those of others are listed and left as
 they are, which is not a failure. Each zone is changed atomically, and its previous state is first saved
-in a snapshot. Attached buckets and paths outside the volume are not covered.";
+in a snapshot. In a tracked directory the undo gets a number, by which it can be undone itself. Attached
+buckets and paths outside the volume or tracked directory are not covered.";
 
-/// Undo an agent's changes, and keep everyone else's
+/// Undo the changes of a run or an agent, and keep everyone else's
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
 pub struct UndoArgs {
     /// Undo only what the agent did at or below these paths, which need not exist any more
     #[arg(value_name = "PATH")]
     paths: Vec<PathBuf>,
-    /// The agent
+    /// Undo all runs of this agent
     #[arg(long, value_name = "NAME", value_parser = agent_name)]
-    agent: String,
-    /// Undo only its last run
-    #[arg(long)]
+    agent: Option<String>,
+    /// Undo the run with this number, or that of this sandbox [default: the last run in the current directory]
+    #[arg(long, value_name = "RUN", conflicts_with = "agent")]
+    run: Option<RunName>,
+    /// Undo only what the run did after this checkpoint
+    #[arg(long, value_name = "CHECKPOINT", conflicts_with = "agent")]
+    to: Option<u32>,
+    /// Undo only the agent's last run
+    #[arg(long, requires = "agent")]
     last: bool,
     /// Show what would be restored, and change nothing
     #[arg(short = 'n', long)]
@@ -52,19 +63,40 @@ pub struct UndoArgs {
 /// Runs the command.
 pub fn run(args: &UndoArgs) -> CommandResult {
     let paths = args.paths.iter().map(|path| locate(path)).collect::<Result<Vec<_>, _>>()?;
+    let Some(agent) = &args.agent else { return undo_run(args, &paths) };
     let volume = args.mount.volume_of(&paths)?;
     if !args.dry_run {
         volume.check_writable()?;
     }
     write_back_mappings(&volume);
-    let agent = args.agent.clone();
     let call = if paths.is_empty() {
-        calls::undo(agent, args.last, args.dry_run)
+        calls::undo(agent.clone(), args.last, args.dry_run)
     } else {
-        calls::undo_paths(agent, args.last, args.dry_run, paths)
+        calls::undo_paths(agent.clone(), args.last, args.dry_run, paths)
     };
     let undone = Progress::during("undoing", || volume.call(call))?;
-    args.format.print(&report(&args.agent, &undone, args.dry_run), &undone)
+    args.format.print(&report(agent, &undone, args.dry_run), &undone)
+}
+
+fn undo_run(args: &UndoArgs, paths: &[RawPath]) -> CommandResult {
+    let Selected { volume, runs } = select(args.run.as_ref(), paths)?;
+    if !args.dry_run {
+        volume.check_writable()?;
+    }
+    write_back_mappings(&volume);
+    let argument = |(typed, path): (&PathBuf, &RawPath)| PathArgument {
+        typed: RawPath(typed.clone()),
+        absolute: Some(path.clone()),
+    };
+    let call = calls::undo_runs(
+        runs,
+        args.to.unwrap_or(0),
+        args.paths.iter().zip(paths).map(argument).collect(),
+        args.dry_run,
+    );
+    let calls::Undone { runs, info } = Progress::during("undoing", || volume.call(call)).map_err(explain_old_daemon)?;
+    let run = format!("run {}", runs.last().unwrap_or(&0));
+    args.format.print(&report_of(&run, &info, args.dry_run), &info)
 }
 
 /// Makes a path absolute. A symbolic link stands for itself, since the agent may have made it.
@@ -76,10 +108,17 @@ fn locate(typed: &Path) -> CodedResult<RawPath> {
 }
 
 fn report(agent: &str, undone: &UndoInfo, dry_run: bool) -> Vec<String> {
+    let mut lines = report_of(&format!("{} of agent {agent}", count(undone.runs, "run")), undone, dry_run);
+    if undone.runs == 0 && undone.restored_count == 0 {
+        lines.splice(..1, [format!("agent {agent} has no run to undo")]);
+    }
+    lines
+}
+
+/// `runs` says what was undone.
+fn report_of(runs: &str, undone: &UndoInfo, dry_run: bool) -> Vec<String> {
     let (restored, left) = if dry_run { ("would restore", "would leave") } else { ("restored", "left") };
-    let runs = format!("{} of agent {agent}", count(undone.runs, "run"));
     let mut lines = vec![match undone.restored_count {
-        0 if undone.runs == 0 => format!("agent {agent} has no run to undo"),
         0 => format!("nothing to restore from {runs}"),
         paths => format!("{restored} {} from {runs}:", count(paths, "path")),
     }];

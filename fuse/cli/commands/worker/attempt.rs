@@ -13,9 +13,9 @@ use nexus_mount::adapter::Ownership;
 use nexus_mount::{confine, mounting as mount};
 use nexus_remote::{ConnectErrorKind, ConnectOptions, RemoteFs};
 use nexus_services::api::jobs::Assignment;
-use nexus_services::api::{Blob, Exit, Launch, RawPath};
+use nexus_services::api::{Blob, Connection, Exit, Launch, RawPath};
 use nexus_services::{Stream, Watcher};
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::server::Server;
 
@@ -27,6 +27,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const REPORT_BYTES: usize = 512 << 10;
 /// The most output that waits to be reported, which is what the server keeps. The oldest is dropped.
 const PENDING_BYTES: usize = 1 << 20;
+/// The most connections in one report.
+const REPORT_CONNECTIONS: usize = 1000;
 /// The longest that a call waits for a server that is away, however long the lease is.
 const MAX_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -44,12 +46,21 @@ struct State {
     /// The server has ended the attempt, or has been silent for longer than the lease.
     is_lost: bool,
     output: VecDeque<u8>,
+    connections: Vec<Connection>,
+    limits_hit: Vec<String>,
     exit: Option<Exit>,
 }
 
 impl<'a> Attempt<'a> {
     pub fn new(server: &'a Server, assignment: Assignment, is_stopping: &'a AtomicBool) -> Attempt<'a> {
-        let state = State { confirmed: Instant::now(), is_lost: false, output: VecDeque::new(), exit: None };
+        let state = State {
+            confirmed: Instant::now(),
+            is_lost: false,
+            output: VecDeque::new(),
+            connections: Vec::new(),
+            limits_hit: Vec::new(),
+            exit: None,
+        };
         Attempt { server, assignment, is_stopping, state: Mutex::new(state), ended: Condvar::new() }
     }
 
@@ -118,6 +129,20 @@ impl<'a> Attempt<'a> {
         }
     }
 
+    /// Reports connections and limits. What the server has not taken stays for the next time.
+    fn report_use(&self, state: &mut MutexGuard<'_, State>) {
+        let connections: Vec<_> = state.connections.iter().take(REPORT_CONNECTIONS).cloned().collect();
+        let limits_hit = state.limits_hit.clone();
+        if connections.is_empty() && limits_hit.is_empty() {
+            return;
+        }
+        let call = calls::report_job_use(self.assignment.ticket.clone(), connections.clone(), limits_hit.clone());
+        if MutexGuard::unlocked(state, || self.server.call(call, self.timeout())).is_ok() {
+            state.connections.drain(..connections.len());
+            state.limits_hit.drain(..limits_hit.len());
+        }
+    }
+
     /// Reports until the server has the exit, or the attempt is lost.
     fn report(&self) {
         let (mut state, interval) = (self.state.lock(), (self.lease() / 5).min(REPORT_INTERVAL));
@@ -126,11 +151,13 @@ impl<'a> Attempt<'a> {
             self.ended.wait_while_for(&mut state, is_idle, interval);
             let length = state.output.len().min(REPORT_BYTES);
             let output: Vec<_> = state.output.drain(..length).collect();
-            let exit = state.exit.clone().filter(|_| state.output.is_empty());
+            self.report_use(&mut state);
+            let is_all_told = state.output.is_empty() && state.connections.is_empty() && state.limits_hit.is_empty();
+            let exit = state.exit.clone().filter(|_| is_all_told);
             let (ticket, is_last) = (self.assignment.ticket.clone(), exit.is_some());
             let call = calls::report_job(ticket, Blob(output.clone()), exit);
             let send = || self.server.call(call, self.timeout()).inspect_err(|_| thread::sleep(RETRY_DELAY));
-            match parking_lot::MutexGuard::unlocked(&mut state, send) {
+            match MutexGuard::unlocked(&mut state, send) {
                 Ok(true) if is_last => return,
                 Ok(true) => state.confirmed = Instant::now(),
                 Ok(false) => state.is_lost = true,
@@ -160,6 +187,14 @@ impl State {
 impl Watcher for &Attempt<'_> {
     fn output(&mut self, _: Stream, bytes: &[u8]) {
         self.state.lock().add_output(bytes);
+    }
+
+    fn connection(&mut self, connection: Connection) {
+        self.state.lock().connections.push(connection);
+    }
+
+    fn limit_hit(&mut self, limit: &str) {
+        self.state.lock().limits_hit.push(limit.to_owned());
     }
 
     fn may_continue(&mut self) -> bool {

@@ -1,6 +1,8 @@
 //! The patterns of `--hide`, `--read-only` and `--protect-git`, for all commands that take them: prepares them, and
 //! has the daemon check them.
 
+mod containment;
+
 use std::path::{Component, Path, PathBuf};
 
 use nexus::config::input;
@@ -9,6 +11,7 @@ use nexus_errors::{CodedResult, error};
 use nexus_services::api::{RightsSpec, Scope};
 use nexus_services::{escape_pattern, user_git_paths};
 
+pub use self::containment::{ContainmentArgs, HostRule, describe_containment};
 use crate::find::{self, Volume};
 use crate::output::warn;
 

@@ -1,0 +1,218 @@
+//! [`Preset`]: a named profile, put together from the files that extend each other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use nexus::config::{Environment, input};
+use nexus_errors::{CodedResult, Context, ErrorCode, OrCode, error};
+use serde::{Deserialize, Serialize};
+
+use crate::commands::run::rules::Rules;
+use crate::commands::run::toml_file::TomlFile;
+use crate::rules::expand_home;
+
+const BUILT_IN: [(&str, &str); 8] = [
+    ("agent-settings", include_str!("builtin/agent-settings.toml")),
+    ("aider", include_str!("builtin/aider.toml")),
+    ("base", include_str!("builtin/base.toml")),
+    ("claude", include_str!("builtin/claude.toml")),
+    ("codex", include_str!("builtin/codex.toml")),
+    ("gemini", include_str!("builtin/gemini.toml")),
+    ("opencode", include_str!("builtin/opencode.toml")),
+    ("shell", include_str!("builtin/shell.toml")),
+];
+/// What a user's preset extends by default.
+const BASE: &str = "base";
+/// Those that are only parts of others.
+const UNLISTED: [&str; 2] = ["agent-settings", BASE];
+const MAX_LAYERS: usize = 32;
+const KEYS: [&str; 10] =
+    ["description", "extends", "command", "arguments", "install", "state", "copy", "keep", "keep_keys", "cache"];
+
+/// A preset, with all that it extends.
+#[derive(Default)]
+pub struct Preset {
+    pub(super) rules: Rules,
+    pub(super) settings: Settings,
+    /// Its own file first.
+    pub(super) layers: Vec<Layer>,
+}
+
+/// The keys that a preset has besides those of a profile.
+#[derive(Deserialize, Default)]
+#[serde(default)]
+pub(super) struct Settings {
+    pub description: String,
+    extends: Option<String>,
+    command: Vec<String>,
+    /// What always follows the program.
+    arguments: Vec<String>,
+    /// Shown read-only.
+    pub install: Vec<PathBuf>,
+    /// Shown writable, and created if missing: as a directory if it ends in a slash.
+    pub state: Vec<String>,
+    /// Files that each run gets a copy of.
+    pub copy: Vec<PathBuf>,
+    /// The same, but written back.
+    pub keep: Vec<PathBuf>,
+    /// JSON files of which only these keys are written back.
+    pub keep_keys: BTreeMap<PathBuf, Vec<String>>,
+    /// Directories that last between the runs in a project, apart from the owner's.
+    pub cache: Vec<PathBuf>,
+}
+
+/// One file of a preset.
+#[derive(Serialize)]
+pub(super) struct Layer {
+    pub name: String,
+    pub source: String,
+    pub text: String,
+}
+
+/// The folder of the user's own presets.
+fn folder() -> Option<PathBuf> {
+    Some(Environment { root: false, ..Environment::of_process() }.config_file()?.with_file_name("presets"))
+}
+
+/// The names of all presets that can be run.
+pub(super) fn names() -> BTreeSet<String> {
+    let files = folder().and_then(|dir| dir.read_dir().ok()).into_iter().flatten().flatten();
+    let own = files.filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".toml")?.to_owned()));
+    let all = BUILT_IN.iter().map(|(name, _)| (*name).to_owned()).chain(own);
+    all.filter(|name| is_name(name) && !UNLISTED.contains(&name.as_str())).collect()
+}
+
+fn is_name(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
+}
+
+/// Expands `~`. A preset is used in any directory, so it can have no relative path.
+pub(super) fn absolute(typed: &Path) -> CodedResult<PathBuf> {
+    let path = input::path(typed).or_code(ErrorCode::InvalidInput)?;
+    match path.is_absolute() {
+        true => Ok(path),
+        false => Err(error!(InvalidInput, "the path {} must start with / or ~/", typed.display())),
+    }
+}
+
+impl Preset {
+    /// Loads the user's preset of this name, or else the built-in one.
+    pub fn load(name: &str) -> CodedResult<Preset> {
+        Preset::load_layer(name, true, MAX_LAYERS)
+    }
+
+    fn load_layer(name: &str, may_be_own: bool, layers_left: usize) -> CodedResult<Preset> {
+        let layers_left =
+            layers_left.checked_sub(1).ok_or_else(|| error!(InvalidInput, "the preset {name} extends itself"))?;
+        let built_in = BUILT_IN.iter().find(|(known, _)| *known == name).map(|(_, text)| *text);
+        let own = folder().filter(|_| may_be_own && is_name(name)).map(|dir| dir.join(format!("{name}.toml")));
+        let own = own.filter(|path| path.symlink_metadata().is_ok());
+        let file = match (&own, built_in) {
+            (Some(path), _) => TomlFile::read(path, "preset")?,
+            (None, Some(text)) => TomlFile(text.to_owned()),
+            (None, None) => {
+                let known = Vec::from_iter(names()).join(", ");
+                return Err(error!(NotFound, "there is no preset {name:?}").hint(format!("choose one of {known}")));
+            }
+        };
+        let source = own.as_ref().map_or("built in".to_owned(), |path| path.display().to_string());
+        let parse = || -> CodedResult<_> { Ok((Rules::parse(&file, &KEYS)?, file.parse::<Settings>()?.checked()?)) };
+        let (rules, settings) = parse().map_err(|error| error.reword(|error| format!("{source}, {error}")))?;
+        let by_default = own.as_ref().map(|_| if built_in.is_some() { name } else { BASE });
+        let extended = settings.extends.as_deref().or(by_default);
+        let load = |other: &str| Preset::load_layer(other, other != name || built_in.is_none(), layers_left);
+        let mut below = extended.map(load).transpose()?.unwrap_or_default();
+        below.layers.insert(0, Layer { name: name.to_owned(), source, text: file.0 });
+        Ok(Preset { rules: rules.over(below.rules), settings: settings.over(below.settings), layers: below.layers })
+    }
+
+    /// Its rules, without the paths that do not exist yet. Those to write are created.
+    pub fn applicable_rules(&self) -> CodedResult<Rules> {
+        let mut rules = self.rules.clone();
+        let applies = |pattern: &String| {
+            let path = expand_home(pattern).unwrap_or_else(|| pattern.clone());
+            !path.starts_with('/') || path.contains(['*', '?', '[', '{']) || Path::new(&path).exists()
+        };
+        rules.hide.retain(applies);
+        rules.read_only.retain(applies);
+        rules.read.retain(|path| path.exists());
+        rules.plain.retain(|path| path.exists());
+        for path in rules.write.iter().filter(|path| !path.exists()) {
+            std::fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))?;
+        }
+        Ok(rules)
+    }
+
+    /// The command to run. Words that start with an option are arguments for the preset's own.
+    pub fn command(&self, given: &[OsString]) -> Vec<OsString> {
+        let expand = |word: &String| match word.as_str() {
+            "$SHELL" => std::env::var_os("SHELL").unwrap_or_else(|| "sh".into()),
+            _ => expand_home(word).unwrap_or_else(|| word.clone()).into(),
+        };
+        let own: Vec<_> = self.settings.command.iter().map(expand).collect();
+        let has_program = given.first().is_some_and(|word| !word.as_encoded_bytes().starts_with(b"-"));
+        let mut words = if has_program { given.to_vec() } else { [own.as_slice(), given].concat() };
+        let program = |words: &[OsString]| Some(Path::new(words.first()?).file_name()?.to_owned());
+        if program(&own).is_some() && program(&words) == program(&own) {
+            words.splice(1..1, self.settings.arguments.iter().map(OsString::from));
+        }
+        words
+    }
+}
+
+impl Settings {
+    fn checked(self) -> CodedResult<Settings> {
+        let paths =
+            self.install.iter().chain(&self.copy).chain(&self.keep).chain(&self.cache).chain(self.keep_keys.keys());
+        paths
+            .map(PathBuf::as_path)
+            .chain(self.state.iter().map(Path::new))
+            .try_for_each(|path| absolute(path).map(drop))?;
+        Ok(self)
+    }
+
+    fn over(self, mut below: Settings) -> Settings {
+        self.keep_keys.into_iter().for_each(|(path, keys)| below.keep_keys.entry(path).or_default().extend(keys));
+        let has_command = !self.command.is_empty();
+        Settings {
+            description: if self.description.is_empty() { below.description } else { self.description },
+            extends: None,
+            command: if has_command { self.command } else { below.command },
+            arguments: [below.arguments, self.arguments].concat(),
+            install: [below.install, self.install].concat(),
+            state: [below.state, self.state].concat(),
+            copy: [below.copy, self.copy].concat(),
+            keep: [below.keep, self.keep].concat(),
+            keep_keys: below.keep_keys,
+            cache: [below.cache, self.cache].concat(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_built_in_preset_has_a_command_network_rules_and_the_base() {
+        for (name, _) in BUILT_IN.iter().filter(|(name, _)| !UNLISTED.contains(name)) {
+            let preset = Preset::load_layer(name, false, MAX_LAYERS).unwrap();
+            assert!(!preset.command(&[]).is_empty() && preset.rules.contained().network.is_some(), "{name}");
+            assert!(preset.rules.protect_git && !preset.rules.nested && preset.rules.hide.contains(&"**/.env".into()));
+        }
+    }
+
+    #[test]
+    fn its_arguments_follow_only_its_own_program() {
+        let settings = Settings { command: vec!["tool".into()], arguments: vec!["-x".into()], ..Settings::default() };
+        let preset = Preset { settings, ..Preset::default() };
+        for (given, expected) in
+            [("", "tool -x"), ("-p hi", "tool -x -p hi"), ("/bin/tool a", "/bin/tool -x a"), ("ls", "ls")]
+        {
+            let given: Vec<_> = given.split_whitespace().map(OsString::from).collect();
+            assert_eq!(preset.command(&given).join(" ".as_ref()), expected);
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! `nexus-fuse run --explain`: prints what a command would see.
+
+use nexus_errors::{CodedResult, ErrorCode, OrCode};
+use nexus_kernel::util::text::printable;
+use nexus_sandbox::{Shown, relay};
+use nexus_services::api::Scope;
+
+use super::{Prepared, VIEW_FILE};
+use crate::output::{field, section, table};
+use crate::rules::describe_containment;
+
+pub(super) fn lines(prepared: &Prepared) -> CodedResult<Vec<String>> {
+    let Prepared { site, new, sandbox, containment, .. } = prepared;
+    let mut lines = vec![format!("agent:{}", new.agent), field("Command", printable(&new.command))];
+    lines.push(field(if site.is_tracked { "Tracked" } else { "Volume" }, printable(&site.top)));
+    lines.extend(new.branch.iter().map(|branch| field("Branch", printable(branch))));
+    lines.extend(new.scope.read.iter().map(|path| field("Read", printable(&path.0))));
+    lines.extend(new.scope.write.iter().map(|path| field("Write", printable(&path.0))));
+    lines.extend(new.scope.hide.iter().map(|pattern| field("Hide", printable(pattern))));
+    let read_only = new.scope.read_only.iter().filter(|entry| Scope::is_pattern(entry));
+    lines.extend(read_only.map(|pattern| field("Read-only", printable(pattern))));
+    lines.extend(new.scope.protects_git().then(|| field("Git", "protected")));
+    lines.extend(sandbox.network.is_empty().then(|| field("Network", "open")));
+    lines.extend(containment.iter().flat_map(describe_containment));
+    let is_used =
+        |set: &&relay::HostSet| sandbox.network.iter().flat_map(|rules| &rules.allow_host).any(|host| host == set.name);
+    lines.extend(relay::SETS.iter().filter(is_used).map(|set| field(set.name, set.hosts.join(", "))));
+    // Values may be secret.
+    let names = sandbox.env.keys().map(|name| printable(name).to_string());
+    let passes = |name: &String| sandbox.network.is_empty() || !relay::PROXY_VARIABLES.contains(&name.as_str());
+    lines.push(field("Variables", names.filter(passes).collect::<Vec<_>>().join(", ")));
+
+    let paths = sandbox.explain().or_code(ErrorCode::InvalidInput)?.into_iter();
+    let rows = paths.filter(|(path, _)| path.as_os_str() != VIEW_FILE).map(|(path, shown)| {
+        let access = match shown {
+            Shown::ReadOnly => "read-only".to_owned(),
+            Shown::Writable(source) if source == path => "writable, without log or undo".to_owned(),
+            Shown::Writable(source) => format!("writable, stored in {}", printable(&source)),
+            Shown::Private => "empty and private".to_owned(),
+            Shown::Copy => "a copy".to_owned(),
+            Shown::Hidden => "hidden".to_owned(),
+            Shown::View => "under the rules above, with log and undo".to_owned(),
+        };
+        [printable(&path).to_string(), access]
+    });
+    lines.extend(section(table(["PATH", "ACCESS"], rows)));
+    Ok(lines)
+}

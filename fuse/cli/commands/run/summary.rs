@@ -1,0 +1,137 @@
+//! The closing summary of a run, on standard error.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use nexus_control::{ChangeCounts, RunStatus, calls};
+use nexus_errors::CodedResult;
+use nexus_kernel::util::text::printable;
+use nexus_sandbox::relay::NOT_ALLOWED;
+use nexus_services::api::{Connection, Event, LogFilter};
+
+use super::paths::covers;
+use super::rules::GIT_RULE;
+use crate::find::Volume;
+use crate::output::{count, shell_word, warn};
+
+/// What a sandbox withholds without noticing.
+pub const IF_SOMETHING_WAS_MISSING: &str = "if the command missed a file or variable, --explain shows what it sees, and \
+    --read, --write and --env give it more";
+/// The most paths, rules and hosts that are named.
+const MAX_NAMED: usize = 5;
+const MAX_DENIED: usize = 100_000;
+
+/// Says what has gone wrong in a run, and with `is_wanted`, what it has done. `liftable` are the values for `--lift`.
+pub fn print(volume: &Volume, run: &RunStatus, is_wanted: bool, liftable: &[String]) {
+    if is_wanted {
+        let denied = denied_paths(volume, run).inspect_err(|error| warn(&format!("cannot read the log: {error}")));
+        let denied = denied.unwrap_or_default();
+        eprintln!("{}", printable(&headline(run, &denied)));
+        let mut by_rule = BTreeMap::new();
+        for path in &denied {
+            by_rule.extend(
+                liftable
+                    .iter()
+                    .find(|rule| covers(if *rule == GIT_RULE { ".git" } else { rule }, &run.directory.0.join(path)))
+                    .map(|rule| (rule, path)),
+            );
+        }
+        for (rule, path) in by_rule.into_iter().take(MAX_NAMED) {
+            warn(&format!("--lift {} would allow {}", shell_word(rule), path.display()));
+        }
+    }
+    if run.refused > 0 {
+        warn(&format!(
+            "{} failed, because the old version could not be saved: free some space, or raise `nexus-fuse runs --limit`",
+            count(run.refused, "change")
+        ));
+    }
+}
+
+/// The size of a diff, in words.
+pub fn changes(counts: &ChangeCounts) -> String {
+    let lines = counts.lines.filter(|_| counts.files > 0).map(|(added, deleted)| format!(" (+{added} -{deleted})"));
+    let ignored = (counts.ignored > 0).then(|| format!(", and {}", count(counts.ignored, "ignored path")));
+    format!("{} changed{}{}", count(counts.files, "file"), lines.unwrap_or_default(), ignored.unwrap_or_default())
+}
+
+fn headline(run: &RunStatus, denied: &BTreeSet<PathBuf>) -> String {
+    let mut line = format!("run {}: {}", run.number, run.changes.as_ref().map_or("ended".to_owned(), changes));
+    if !denied.is_empty() {
+        let named = denied.iter().take(MAX_NAMED).map(|path| path.display().to_string());
+        let named: Vec<_> = named.chain((denied.len() > MAX_NAMED).then(|| "...".to_owned())).collect();
+        line += &format!(", {} denied ({})", denied.len(), named.join(", "));
+    }
+    let is_here = std::env::current_dir().is_ok_and(|here| here.starts_with(&run.directory.0));
+    let flag = if is_here { String::new() } else { format!(" --run {}", run.number) };
+    match &run.branch {
+        _ if run.changes.is_some_and(|counts| counts.files + counts.ignored == 0) => line,
+        Some(branch) => format!("{line}. See `nexus-fuse diff {0}`, or `nexus-fuse merge {0}`", shell_word(branch)),
+        None => format!("{line}. See `nexus-fuse diff{flag}`, or `nexus-fuse undo{flag}`"),
+    }
+}
+
+/// The paths that a run was denied, relative to its directory if they are in it.
+fn denied_paths(volume: &Volume, run: &RunStatus) -> CodedResult<BTreeSet<PathBuf>> {
+    let paths = denials(volume, run)?.into_iter().filter_map(|event| event.path);
+    Ok(paths.map(|path| path.0.strip_prefix(&run.directory.0).unwrap_or(&path.0).to_owned()).collect())
+}
+
+/// The lines of [`DeniedHosts`] for a run that another process has followed.
+pub fn logged_denials(volume: &Volume, run: &RunStatus) -> Vec<String> {
+    let events = denials(volume, run).unwrap_or_default().into_iter().filter(|event| event.op == Connection::OP);
+    let mut denied = DeniedHosts::default();
+    events.filter_map(|event| Connection::parse(&event.detail)).for_each(|connection| denied.add(&connection));
+    denied.lines(volume, &run.agent)
+}
+
+/// The events of all that a run was denied.
+fn denials(volume: &Volume, run: &RunStatus) -> CodedResult<Vec<Event>> {
+    let principal = Some(format!("agent:{}", run.agent));
+    let filter = LogFilter { principal, ops: vec!["denied".to_owned()], ..LogFilter::default() };
+    let mut after = run.points.first().map(|start| start.after_event);
+    let mut events = Vec::new();
+    loop {
+        let page = volume.call(calls::read_log(filter.clone(), after, 0))?;
+        events.extend(page.events.into_iter().filter(|event| event.generation == run.generation));
+        after = Some(page.next);
+        if !page.more {
+            return Ok(events);
+        }
+    }
+}
+
+/// One denied connection for each host, port and reason.
+#[derive(Default)]
+pub struct DeniedHosts(BTreeMap<String, Connection>);
+
+impl DeniedHosts {
+    /// Remembers a connection if it was denied.
+    pub fn add(&mut self, connection: &Connection) {
+        if connection.denied.is_some() && self.0.len() < MAX_DENIED {
+            self.0.insert(connection.to_string(), connection.clone());
+        }
+    }
+
+    /// A line for each, with what would allow it.
+    pub fn lines(&self, volume: &Volume, agent: &str) -> Vec<String> {
+        let inherited = (!self.0.is_empty()).then(|| volume.call(calls::inherited_limits(agent.to_owned(), None)).ok());
+        let has_own_rules = inherited.flatten().is_some_and(|all| all.iter().any(|one| one.network.is_some()));
+        let describe = |connection: &Connection| {
+            let target = connection.target();
+            let flag = match connection.port.filter(|_| connection.host == "localhost") {
+                Some(port) => format!("--allow-local {port}"),
+                None => format!("--allow-host {}", shell_word(&target)),
+            };
+            match connection.denied.as_deref().unwrap_or_default() {
+                NOT_ALLOWED if has_own_rules => format!("denied {target}: both agent {agent} and its run need {flag}"),
+                NOT_ALLOWED => format!("denied {target}: {flag} would allow it"),
+                why => format!("denied {target}: {why}"),
+            }
+        };
+        let rest = self.0.len().saturating_sub(2 * MAX_NAMED) as u64;
+        let rest =
+            (rest > 0).then(|| format!("denied {}: `nexus-fuse log --op connect` lists all", count(rest, "more host")));
+        self.0.values().take(2 * MAX_NAMED).map(describe).chain(rest).collect()
+    }
+}

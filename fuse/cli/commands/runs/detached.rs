@@ -1,0 +1,221 @@
+//! Sandboxes that outlive a command: `nexus-fuse run --detach`, `exec` and `stop`.
+//!
+//! A background process, the keeper, holds each. In the private folder, it locks `NAME.json`, which names its run, and
+//! its sandbox listens on `NAME.sock`.
+
+use std::ffi::OsString;
+use std::fs::{DirBuilder, File, TryLockError};
+use std::io::Write;
+use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+use std::time::Duration;
+
+use clap::Args;
+use nexus_control::{PrivateFolder, RawPath, calls};
+use nexus_errors::{CodedError, CodedResult, Context, error};
+use nexus_mount::daemon::{Ready, Reporter, spawn};
+use nexus_sandbox::{Connection, Detached, Exec};
+use serde::{Deserialize, Serialize};
+
+use super::Located;
+use crate::commands::run::{exit_code, summary};
+use crate::confined::Variable;
+use crate::exit::CommandResult;
+use crate::find::{self, Volume};
+use crate::output::{Format, print_line, warn};
+use crate::services::ttl;
+
+/// The `argv[0]` of a keeper. Its arguments are those of the `run` that has started it.
+const PROCESS_NAME: &str = "nexus-sandbox";
+const MAX_NAME_BYTES: usize = 64;
+
+/// Checks the name of a sandbox, which must not look like the number of a run.
+pub fn sandbox_name(text: &str) -> CodedResult<String> {
+    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c)) && text.len() <= MAX_NAME_BYTES;
+    match is_plain && text.starts_with(|c: char| c.is_ascii_alphabetic()) {
+        true => Ok(text.to_owned()),
+        false => Err(error!(
+            InvalidInput,
+            "a sandbox's name is a letter and up to 63 letters, digits, dots, hyphens and underscores"
+        )),
+    }
+}
+
+fn path_of(name: &str, extension: &str) -> CodedResult<PathBuf> {
+    Ok(PrivateFolder::of_user()?.sandboxes().join(format!("{name}.{extension}")))
+}
+
+/// The content of `NAME.json`. It stays after the sandbox has ended.
+#[derive(Serialize, Deserialize)]
+struct Record {
+    run: u64,
+    /// The volume's mount point. A tracked directory has none.
+    mount: Option<RawPath>,
+}
+
+/// The run of the sandbox that has this name, or that had it last.
+pub(super) fn locate(name: &str) -> CodedResult<Located> {
+    let record = std::fs::read(path_of(name, "json")?).ok().and_then(|json| serde_json::from_slice(&json).ok());
+    let unknown =
+        || error!(NotFound, "there is no sandbox {name}").hint(format!("`nexus-fuse run --detach {name}` starts one"));
+    let Record { run, mount } = record.ok_or_else(unknown)?;
+    let volume = mount.map_or_else(crate::private::volume, |mount| find::by_name(Some(&mount.0), None))?;
+    Ok(Located { volume, number: run })
+}
+
+/// The background process of a sandbox.
+pub struct Keeper {
+    record: File,
+    socket: PathBuf,
+    expiry: Duration,
+    reporter: Reporter,
+}
+
+/// Has `keep` called in a background process, and returns once that has announced its sandbox.
+pub fn detach(name: &str, expire_sec: u64, keep: impl FnOnce(&mut Keeper) -> CommandResult) -> CommandResult {
+    if std::env::args_os().next().is_none_or(|program| program != PROCESS_NAME) {
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0(PROCESS_NAME).args(std::env::args_os().skip(1));
+        spawn(command, "standard error".as_ref())?;
+        return print_line(&format!("sandbox {name} is run {}", locate(name)?.number));
+    }
+    let reporter = Reporter::begin();
+    let kept = Keeper::new(name, expire_sec).and_then(|mut keeper| keep(&mut keeper));
+    Ok(kept.inspect_err(|error| reporter.report(error)).unwrap_or(ExitCode::FAILURE))
+}
+
+impl Keeper {
+    fn new(name: &str, expire_sec: u64) -> CodedResult<Keeper> {
+        let path = path_of(name, "json")?;
+        let open = || {
+            DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&path))?;
+            File::options().append(true).create(true).open(&path)
+        };
+        let record = open().with_context(|| format!("cannot create {}", path.display()))?;
+        record.try_lock().map_err(|error| match error {
+            TryLockError::WouldBlock => {
+                error!(AlreadyExists, "the sandbox {name} is running").hint(format!("`nexus-fuse stop {name}` ends it"))
+            }
+            TryLockError::Error(error) => CodedError::from(error).context(format!("cannot lock {}", path.display())),
+        })?;
+        let reporter = Reporter { keeps_stderr: false };
+        Ok(Keeper { record, socket: path_of(name, "sock")?, expiry: Duration::from_secs(expire_sec), reporter })
+    }
+
+    /// Creates the sandbox's socket.
+    pub fn listen(&self) -> CodedResult<Detached> {
+        let _ = std::fs::remove_file(&self.socket);
+        Detached::listen(&self.socket, self.expiry)
+            .with_context(|| format!("cannot listen on {}", self.socket.display()))
+    }
+
+    /// Lets the command that has started this process return.
+    pub fn announce(&self, volume: &Volume, run: u64) {
+        let mount = volume
+            .private_folder()
+            .is_none()
+            .then(|| volume.mount.as_ref().map(|mount| &mount.target).or(volume.data.as_ref()));
+        let record = serde_json::json!(Record { run, mount: mount.flatten().cloned().map(RawPath) });
+        match self.record.set_len(0).and_then(|()| (&self.record).write_all(record.to_string().as_bytes())) {
+            Ok(()) => self.reporter.ready(&Ready {
+                pid: std::process::id(),
+                target: PathBuf::new(),
+                data: PathBuf::new(),
+                made: false,
+                throwaway: false,
+                notes: Vec::new(),
+            }),
+            Err(error) => {
+                self.reporter.report(&CodedError::from(error).context("cannot record the sandbox"));
+                let _ = Connection::open(&self.socket).and_then(Connection::stop);
+            }
+        }
+    }
+}
+
+impl Drop for Keeper {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.socket);
+    }
+}
+
+/// Run a command in a detached sandbox
+#[derive(Args, Debug, Clone)]
+#[command(after_help = "\
+Examples:
+  nexus-fuse run --preset shell --detach box
+  nexus-fuse exec box -- make test
+  nexus-fuse exec box --dir src --timeout 5m -- ./refactor.sh
+
+The commands of a sandbox can run at once, and share its rules, its /tmp and its undo point. If `exec` is
+killed, so is its command. The exit status is the command's, 124 after --timeout, or 125 if it could not start.")]
+pub struct ExecArgs {
+    /// The sandbox
+    #[arg(value_parser = sandbox_name)]
+    name: String,
+    /// Start in this directory. A relative path starts where the sandbox did
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Pass this environment variable on, or set it. Can be repeated
+    #[arg(long, value_name = "NAME[=VALUE]")]
+    env: Vec<Variable>,
+    /// Kill the command after this time, such as 90s
+    #[arg(long, value_name = "DURATION", value_parser = ttl)]
+    timeout: Option<u64>,
+    /// The program and its arguments
+    #[arg(required = true, trailing_var_arg = true)]
+    command: Vec<OsString>,
+}
+
+fn connect(name: &str) -> CodedResult<Connection> {
+    Connection::open(&path_of(name, "sock")?).or_else(|_| {
+        let number = locate(name)?.number;
+        Err(error!(InvalidState, "the sandbox {name} has ended")
+            .hint(format!("`nexus-fuse diff --run {name}` shows its run {number}")))
+    })
+}
+
+/// Runs `exec`.
+pub fn exec(args: &ExecArgs) -> CommandResult {
+    let value = |Variable { name, value }: &Variable| {
+        Some((name.into(), value.as_ref().map(OsString::from).or_else(|| std::env::var_os(name))?))
+    };
+    let env = args.env.iter().filter_map(value).collect();
+    let exec = Exec { command: args.command.clone(), env, dir: args.dir.clone().map(OsString::from) };
+    Ok(exit_code(connect(&args.name)?.exec(&exec, args.timeout.map(Duration::from_secs))))
+}
+
+/// End a detached sandbox, with all its commands
+#[derive(Args, Debug, Clone)]
+#[command(after_help = "\
+Examples:
+  nexus-fuse stop box
+
+Its changes stay, and `diff` and `undo` go on taking --run NAME. A sandbox that has ended already is no error.")]
+pub struct StopArgs {
+    /// The sandbox
+    #[arg(value_parser = sandbox_name)]
+    name: String,
+    #[command(flatten)]
+    format: Format,
+}
+
+/// Runs `stop`.
+pub fn stop(args: &StopArgs) -> CommandResult {
+    let name = &args.name;
+    if let Ok(connection) = connect(name) {
+        connection.stop().with_context(|| format!("cannot stop the sandbox {name}"))?;
+    }
+    let Located { volume, number } = locate(name)?;
+    await_keeper(&path_of(name, "json")?).context("cannot wait for the sandbox")?;
+    let run = volume.call(calls::end_numbered_run(number, true))?;
+    summary::print(&volume, &run, !args.format.json, &[]);
+    summary::logged_denials(&volume, &run).iter().for_each(|line| warn(line));
+    args.format.print(&[], &run)
+}
+
+fn await_keeper(record: &Path) -> std::io::Result<()> {
+    File::open(record)?.lock_shared()
+}

@@ -1,0 +1,213 @@
+//! `nexus-fuse runs`, `checkpoint` and `allow`, and how other commands name a run.
+
+mod detached;
+
+use std::path::Path;
+use std::str::FromStr;
+
+use clap::Args;
+use nexus_control::{RawPath, RunKind, RunRequest, RunSelector, RunStatus, SavedSpace, calls};
+use nexus_errors::{CodedError, CodedResult, Context, error};
+use nexus_kernel::util::text::printable;
+use serde_json::json;
+
+pub use self::detached::{ExecArgs, Keeper, StopArgs, detach, exec, sandbox_name, stop};
+use super::quota::SizeLimit;
+use super::run::summary;
+use crate::exit::CommandResult;
+use crate::find::{self, Volume};
+use crate::output::{Format, count, print_line, size, table};
+use crate::rules::HostRule;
+use crate::services::{or_dash, time};
+use crate::{connect, lookup, private};
+
+/// A run, by its number or by the name of its detached sandbox.
+#[derive(Debug, Clone)]
+pub enum RunName {
+    Number(u64),
+    Sandbox(String),
+}
+
+/// A run with its volume.
+pub struct Located {
+    pub volume: Volume,
+    pub number: u64,
+}
+
+impl FromStr for RunName {
+    type Err = CodedError;
+
+    fn from_str(text: &str) -> CodedResult<RunName> {
+        text.parse().map(RunName::Number).or_else(|_| sandbox_name(text).map(RunName::Sandbox))
+    }
+}
+
+impl RunName {
+    /// A number is one of the volume that `paths`, `--mount` or the current directory select.
+    pub fn locate<'a>(&self, paths: impl IntoIterator<Item = &'a Path>) -> CodedResult<Located> {
+        match self {
+            RunName::Number(number) => {
+                Ok(Located { volume: lookup::by_paths(connect::mount_flag(), paths)?, number: *number })
+            }
+            RunName::Sandbox(name) => detached::locate(name),
+        }
+    }
+}
+
+impl Located {
+    pub fn status(&self) -> CodedResult<RunStatus> {
+        let found = self.volume.call(calls::find_runs(RunSelector::Number(self.number))).map_err(explain_old_daemon)?;
+        found.into_iter().next().ok_or_else(|| error!(NotFound, "there is no run {}", self.number))
+    }
+}
+
+/// Some runs with their volume.
+pub struct Selected {
+    pub volume: Volume,
+    pub runs: RunSelector,
+}
+
+/// The run that `--run` names, or else the last one in the current directory, or around the first of `paths`.
+pub fn select(run: Option<&RunName>, paths: &[RawPath]) -> CodedResult<Selected> {
+    if let Some(run) = run {
+        let Located { volume, number } = run.locate(paths.iter().map(|path| path.0.as_path()))?;
+        return Ok(Selected { volume, runs: RunSelector::Number(number) });
+    }
+    let here = std::env::current_dir().context("cannot find the current directory")?;
+    let dir = paths.first().filter(|path| !here.starts_with(&path.0)).map_or(here, |path| path.0.clone());
+    let no_run = |problem: CodedError| match find::mounted().is_ok_and(|all| all.is_empty()) {
+        true => error!(
+            NotFound,
+            "there has been no run in {}",
+            printable(dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(&dir))
+        ),
+        false => problem,
+    };
+    let volume = lookup::by_paths(connect::mount_flag(), [dir.as_path()]).map_err(no_run)?;
+    Ok(Selected { volume, runs: RunSelector::LastIn(RawPath(dir)) })
+}
+
+/// Explains the refusal of a daemon that does not number its runs.
+pub fn explain_old_daemon(error: CodedError) -> CodedError {
+    if find::is_unknown_request(&error) { find::needs_newer_daemon("naming a run") } else { error }
+}
+
+/// The space of saved versions, in words.
+pub fn describe_space(space: &SavedSpace) -> String {
+    let SavedSpace { used_bytes, limit_bytes, runs } = *space;
+    format!(
+        "saved versions of tracked directories: {} of {}, for {}",
+        size(used_bytes),
+        size(limit_bytes),
+        count(runs, "run")
+    )
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse runs
+  nexus-fuse runs --limit 50G
+
+Each volume numbers its own runs, and your tracked directories share one count. An undo or merge in a tracked
+directory has a number too, so that `nexus-fuse undo --run NUMBER` takes it back.";
+
+/// List the runs, with their directories and changes
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct RunsArgs {
+    /// List those of your tracked directories, also from inside a volume
+    #[arg(long)]
+    tracked: bool,
+    /// Print the space that the saved versions of tracked directories take
+    #[arg(long)]
+    space: bool,
+    /// Set how much they may take. Beyond that the oldest runs expire, and then changes fail [default: 20G]
+    #[arg(long, value_name = "SIZE")]
+    limit: Option<SizeLimit>,
+    #[command(flatten)]
+    format: Format,
+}
+
+/// Runs `runs`.
+pub fn list(args: &RunsArgs) -> CommandResult {
+    if args.space || args.limit.is_some() {
+        let space = private::volume()?.call(calls::limit_saved_versions(args.limit.map(|limit| limit.bytes)))?;
+        return args.format.print(&[describe_space(&space)], &space);
+    }
+    let is_bare = || {
+        connect::mount_flag().is_none()
+            && find::nearest_quietly().is_err()
+            && find::mounted().is_ok_and(|all| all.is_empty())
+    };
+    let volume =
+        if args.tracked || is_bare() { private::volume()? } else { lookup::by_paths(connect::mount_flag(), [])? };
+    let runs = volume.call(calls::list_runs()).map_err(explain_old_daemon)?;
+    let header = ["RUN", "STARTED", "STATE", "AGENT", "DIRECTORY", "CHANGES", "COMMAND"];
+    args.format.print(&table(header, runs.iter().map(row)), &runs)
+}
+
+fn row(run: &RunStatus) -> [String; 7] {
+    let word = |value: serde_json::Value| value.as_str().unwrap_or_default().to_owned();
+    let command = match (&run.name, run.kind) {
+        (Some(name), _) => format!("(sandbox {name})"),
+        (None, RunKind::Run) => run.command.clone(),
+        (None, kind) if run.command.is_empty() => word(json!(kind)),
+        (None, _) => format!("({})", run.command),
+    };
+    let branch = run.branch.as_ref().map(|branch| format!(" (branch {branch})")).unwrap_or_default();
+    [
+        run.number.to_string(),
+        time(run.started),
+        word(json!(run.state)),
+        or_dash(Some(&run.agent)),
+        format!("{}{branch}", printable(&run.directory.0)),
+        or_dash(run.changes.as_ref().map(summary::changes)),
+        printable(&command).to_string(),
+    ]
+}
+
+/// Add a point to which a running sandbox can be undone, and print its number
+#[derive(Args, Debug, Clone)]
+#[command(after_help = "\
+Examples:
+  nexus-fuse checkpoint box                # prints 1
+  nexus-fuse diff --run box --since 1
+  nexus-fuse undo --run box --to 1")]
+pub struct CheckpointArgs {
+    /// The name of a detached sandbox, or the number of a run
+    run: RunName,
+    #[command(flatten)]
+    format: Format,
+}
+
+/// Runs `checkpoint`.
+pub fn checkpoint(args: &CheckpointArgs) -> CommandResult {
+    let Located { volume, number } = args.run.locate([])?;
+    let checkpoint = volume.call(calls::add_checkpoint(number)).map_err(explain_old_daemon)?;
+    args.format.print(&[checkpoint.to_string()], &json!({ "run": number, "checkpoint": checkpoint }))
+}
+
+/// Let a running sandbox reach further hosts
+#[derive(Args, Debug, Clone)]
+#[command(after_help = "\
+Examples:
+  nexus-fuse allow 7 docs.rs
+  nexus-fuse allow box @npm db.example.com:5432
+
+It returns once the hosts can be reached, which they can until the run ends.")]
+pub struct AllowArgs {
+    /// The name of a detached sandbox, or the number of a run
+    run: RunName,
+    /// What `run --allow-host` takes
+    #[arg(value_name = "HOST[:PORT]", required = true)]
+    hosts: Vec<HostRule>,
+}
+
+/// Runs `allow`.
+pub fn allow(args: &AllowArgs) -> CommandResult {
+    let Located { volume, number } = args.run.locate([])?;
+    let hosts: Vec<_> = args.hosts.iter().map(|host| host.0.clone()).collect();
+    let done = format!("run {number} may reach {}", hosts.join(", "));
+    volume.send(RunRequest::Allow { number, hosts }).map_err(explain_old_daemon)?;
+    print_line(&done)
+}

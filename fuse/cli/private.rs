@@ -1,0 +1,59 @@
+//! The user's private volume, which has the records of tracked directories: when a command means it, and how its
+//! daemon is started.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use nexus::data_dir::{DataDir, Layout};
+use nexus_control::{Client, PrivateFolder, calls};
+use nexus_errors::CodedResult;
+
+use crate::connect;
+use crate::find::{STEP_TIMEOUT, Volume};
+
+/// How long another daemon may take to start or to exit.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
+
+static IS_CONSIDERED: AtomicBool = AtomicBool::new(false);
+
+/// Lets this command choose the private volume by default. Only the commands about runs and their results do.
+pub fn consider() {
+    IS_CONSIDERED.store(true, Ordering::Relaxed);
+}
+
+/// The private volume. It is created when it is first asked something.
+pub fn volume() -> CodedResult<Volume> {
+    Ok(Volume { data: Some(PrivateFolder::of_user()?.data()), mount: None })
+}
+
+/// The private volume, if it exists and this command may choose it.
+pub fn as_default() -> Option<Volume> {
+    let is_free = IS_CONSIDERED.load(Ordering::Relaxed) && !connect::has_server() && connect::mount_flag().is_none();
+    volume().ok().filter(|volume| is_free && volume.data.as_deref().is_some_and(Path::exists))
+}
+
+/// The same, if a canonical path is in a directory that has been tracked.
+pub fn around(path: &Path) -> Option<Volume> {
+    let folder = PrivateFolder::of_user().ok()?;
+    as_default().filter(|_| path.ancestors().any(|dir| folder.marker(dir).exists()))
+}
+
+/// Starts the daemon unless it runs. Being asked keeps it from exiting for a while.
+pub fn wake(folder: &PrivateFolder) -> CodedResult<()> {
+    let client = Client::new(&Layout::of(&folder.data()).socket);
+    let start = Instant::now();
+    while let Err(unanswered) = client.call(calls::limit_saved_versions(None), STEP_TIMEOUT) {
+        let is_held = || matches!(DataDir::holder(&folder.data()), Ok(Some(_)));
+        if start.elapsed() > START_TIMEOUT {
+            return Err(unanswered.into());
+        } else if is_held() {
+            std::thread::sleep(RETRY_DELAY);
+        } else {
+            // Another command may have been faster.
+            nexus_mount::daemon::private::start(folder).or_else(|error| if is_held() { Ok(()) } else { Err(error) })?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,141 @@
+//! The flags for network rules and resource limits, for all commands that take them.
+
+use std::num::{NonZeroU16, NonZeroU64};
+use std::str::FromStr;
+
+use clap::Args;
+use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
+use nexus_services::api::{Containment, NetworkRules};
+use serde::Deserialize;
+
+use crate::commands::SizeLimit;
+use crate::output::{duration, field, size};
+
+/// The flags, which are also keys of a profile or preset.
+#[derive(Args, Deserialize, Debug, Clone, Default, PartialEq)]
+#[serde(default)]
+pub struct ContainmentArgs {
+    /// Allow this name, *.domain, address, range or set (@rust, @npm, @python, @github), and deny the rest of the network.
+    /// The ports are 443 and 80 by default. Can be repeated
+    #[arg(long, value_name = "HOST[:PORT]")]
+    #[serde(alias = "allow-host")]
+    pub allow_host: Vec<HostRule>,
+    /// Allow the service on this port of this machine, and deny the rest of the network. Can be repeated
+    #[arg(long, value_name = "PORT")]
+    #[serde(alias = "allow-local")]
+    pub allow_local: Vec<NonZeroU16>,
+    /// Let this machine's loopback reach the command's server on this port, and deny the rest of the network. Can be
+    /// repeated
+    #[arg(long, value_name = "PORT")]
+    pub publish: Vec<NonZeroU16>,
+    /// Deny the whole network
+    #[arg(long, conflicts_with = "allow_host")]
+    #[serde(alias = "no-network")]
+    pub no_network: bool,
+    /// Limit its memory, with its /tmp and home, such as 4G
+    #[arg(long, value_name = "SIZE")]
+    pub memory: Option<SizeLimit>,
+    /// Limit its processor time to that of this many processors, such as 2 or 0.5
+    #[arg(long, value_name = "COUNT")]
+    pub cpus: Option<Processors>,
+    /// Limit its processes and threads
+    #[arg(long, value_name = "COUNT")]
+    pub pids: Option<NonZeroU64>,
+}
+
+impl ContainmentArgs {
+    /// These flags on top of a file's: lists are joined, and single values replace the file's.
+    pub fn over(self, file: ContainmentArgs) -> ContainmentArgs {
+        let file = match self.no_network {
+            true => ContainmentArgs { allow_host: Vec::new(), allow_local: Vec::new(), publish: Vec::new(), ..file },
+            false => file,
+        };
+        ContainmentArgs {
+            allow_host: [self.allow_host, file.allow_host].concat(),
+            allow_local: [self.allow_local, file.allow_local].concat(),
+            publish: [self.publish, file.publish].concat(),
+            no_network: self.no_network || file.no_network,
+            memory: self.memory.or(file.memory),
+            cpus: self.cpus.or(file.cpus),
+            pids: self.pids.or(file.pids),
+        }
+    }
+
+    /// The same rules in the form of the services.
+    pub fn get(&self) -> Containment {
+        let mut network = NetworkRules::default();
+        network.allow_host = self.allow_host.iter().map(|host| host.0.clone()).collect();
+        network.allow_local = self.allow_local.iter().map(|port| port.get()).collect();
+        network.publish = self.publish.iter().map(|port| port.get()).collect();
+        let mut containment = Containment::default();
+        containment.network = (self.no_network || network != NetworkRules::default()).then_some(network);
+        containment.memory_bytes = self.memory.and_then(SizeLimit::finite);
+        containment.cpu_thousandths = self.cpus.map(|cpus| cpus.thousandths);
+        containment.pids = self.pids.map(NonZeroU64::get);
+        containment
+    }
+}
+
+/// A line for each rule and limit.
+pub fn describe_containment(containment: &Containment) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Some(network) = &containment.network {
+        let hosts = if network.allow_host.is_empty() { "none".to_owned() } else { network.allow_host.join(", ") };
+        lines.push(field("Hosts", hosts));
+        lines.extend(network.allow_local.iter().map(|port| field("Local port", port)));
+        lines.extend(network.publish.iter().map(|port| field("Publish", port)));
+    }
+    lines.extend(containment.memory_bytes.map(|bytes| field("Memory", size(bytes))));
+    lines.extend(containment.cpu_thousandths.map(|thousandths| field("Processors", thousandths as f64 / 1000.0)));
+    lines.extend(containment.pids.map(|pids| field("Processes", pids)));
+    lines.extend(containment.timeout_sec.map(|sec| field("Timeout", duration(sec))));
+    lines
+}
+
+/// A valid value of `--allow-host`.
+#[derive(Deserialize, Debug, Clone, PartialEq)]
+#[serde(try_from = "String")]
+pub struct HostRule(pub String);
+
+impl FromStr for HostRule {
+    type Err = CodedError;
+
+    fn from_str(text: &str) -> CodedResult<HostRule> {
+        let text = nexus::config::input::clean(text);
+        nexus_sandbox::relay::check_host(text).or_code(ErrorCode::InvalidInput).map(|()| HostRule(text.to_owned()))
+    }
+}
+
+impl TryFrom<String> for HostRule {
+    type Error = CodedError;
+
+    fn try_from(text: String) -> CodedResult<HostRule> {
+        text.parse()
+    }
+}
+
+/// A number of processors.
+#[derive(Deserialize, Debug, Clone, Copy, PartialEq)]
+#[serde(try_from = "f64")]
+pub struct Processors {
+    thousandths: u64,
+}
+
+impl TryFrom<f64> for Processors {
+    type Error = CodedError;
+
+    fn try_from(count: f64) -> CodedResult<Processors> {
+        match (0.01..=100_000.0).contains(&count) {
+            true => Ok(Processors { thousandths: (count * 1000.0).round() as u64 }),
+            false => Err(error!(InvalidInput, "expected a number of processors, at least 0.01")),
+        }
+    }
+}
+
+impl FromStr for Processors {
+    type Err = CodedError;
+
+    fn from_str(text: &str) -> CodedResult<Processors> {
+        text.trim().parse().unwrap_or(f64::NAN).try_into()
+    }
+}
