@@ -6,6 +6,7 @@ trap 'grep -hE " (WARN|ERROR) " /tmp/*.log | tail -n 3 >&2 || true; echo "line $
 
 app=/mnt/nexus/app
 data=/mnt/host/state/data
+private=~/.local/state/nexus/.private/volume
 
 holds() { [ "$(cat "$1")" = "$2" ]; }
 lists() { has "(${*:2})" "($(ls -A "$1" 2>&1 | paste -sd " "))"; }
@@ -50,6 +51,14 @@ start_daemon() {
     nexus-fuse mount --foreground --data "$2" "$1" >>"/tmp/$(basename "$1").log" 2>&1 &
     daemon=$!
     soon nexus-fuse branch ls --mount "$1"
+}
+
+# Ends the daemon of tracked directories, if it runs. After a failed case it exits by itself.
+stop_private_daemon() {
+    local pid
+    pid=$(nexus-fuse status --json "$private" 2>/dev/null | grep -oP -m 1 '"pid": *\K\d+') || return 0
+    kill "$pid"
+    soon test ! -e "/proc/$pid/exe"
 }
 
 an_agent_is_let_loose_and_only_its_work_is_undone() {
@@ -461,12 +470,17 @@ END
     has 'Hello, world!' "$($app/hello/target/debug/hello)"
 }
 
-start_daemon /mnt/nexus $data
-put $app/.env secret
-put $app/TODO nothing
-put $app/data/rows 1,2,3
-"$1"
-cd /
-nexus-fuse umount /mnt/nexus
-wait "$daemon"
-if grep -E ' ERROR |panicked' /tmp/*.log; then exit 1; fi
+if [[ $1 == tracked_* ]]; then
+    "$1"
+else
+    start_daemon /mnt/nexus $data
+    put $app/.env secret
+    put $app/TODO nothing
+    put $app/data/rows 1,2,3
+    "$1"
+    cd /
+    nexus-fuse umount /mnt/nexus
+    wait "$daemon"
+fi
+stop_private_daemon
+if grep -sE ' ERROR |panicked' /tmp/*.log "$private/daemon.log" | grep -v failpoint; then exit 1; fi

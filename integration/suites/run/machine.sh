@@ -17,6 +17,7 @@ mkdir -p bin dev home host/state nexus alias second
 chown -R "$uid:$uid" home host nexus second
 touch bin/nexus-fuse
 mount --bind "$PROGRAM" bin/nexus-fuse
+if [[ $case == *pjdfstest* ]]; then cp "$TOOLS/pjdfstest" "$TOOLS/fsx" bin; fi
 mount --rbind . /mnt
 cd /mnt
 mount --bind host alias
@@ -42,7 +43,7 @@ else
     PATH=/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin
 fi
 
-unset NEXUS_DATA XDG_CONFIG_HOME XDG_STATE_HOME
-export HOME=/mnt/home PATH=/mnt/bin:$PATH
+unset NEXUS_DATA XDG_CONFIG_HOME XDG_STATE_HOME XDG_CACHE_HOME
+export HOME=/mnt/home PATH=/mnt/bin:$PATH NEXUS_PRIVATE_IDLE=20
 cd home
 exec setpriv --reuid "$uid" --regid "$uid" --clear-groups bash -c "$CASES" bash "$case"

@@ -1,7 +1,7 @@
-//! `nexus-fuse run` on real mounts. Each case is a function of `cases.sh` or `rules.sh`.
+//! `nexus-fuse run` on real mounts. Each case is a function of one of the shell scripts here.
 
 use nexus_harness::case::Case;
-use nexus_harness::failure::Check;
+use nexus_harness::failure::{Check, Stop};
 use nexus_harness::lab::Lab;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::Tool;
@@ -47,27 +47,85 @@ const RULE_CASES: &[&str] = &[
     "git commits under protect git",
     "protect git leaves nothing for the owners git to run",
 ];
+/// Those of `tracked.sh`, which run as an ordinary user.
+const TRACKED_CASES: &[&str] = &[
+    STORY,
+    "tracked branches are resumed and merged",
+    "tracked rules guards and limits hold",
+    "tracked presets bring tools and keep settings safe",
+    "tracked sandboxes outlive their commands",
+    "tracked runs nest and serve mcp",
+    "tracked directories follow the model",
+    "presets and numbered runs work in a volume",
+];
+const STORY: &str = "tracked changes are live shown and undone";
+/// Those of `network.sh` and `limits.sh`, which run as an ordinary user in the namespaces of `internet.sh`.
+const NETWORK_CASES: &[&str] = &[
+    DENIALS,
+    "everyday tools reach allowed hosts without proxy variables",
+    "only the named ports and sockets of the machine are shared",
+    "presets profiles and proxies decide how the network is reached",
+    "connections are logged and a running sandbox can be allowed more",
+    "a flood to a stalled peer leaves another run alone",
+    "the rules of an agent bind its runs jobs hooks and workers",
+    "without cgroups limits are refused but a timeout holds",
+];
+const DENIALS: &str = "what is denied fails at once and sends no packet";
+const LIMITS: &str = "a command that hits a limit suffers alone";
+/// `cases.sh` comes last, because it runs the case.
+const FUNCTIONS: &str = concat!(
+    include_str!("network.sh"),
+    include_str!("limits.sh"),
+    include_str!("tracked.sh"),
+    include_str!("rules.sh"),
+    include_str!("cases.sh")
+);
 
 pub fn cases() -> Vec<Case> {
-    let for_both = CASES.iter().flat_map(|&name| [(name, ROOT), (name, NOBODY)]);
-    let case = |(name, uid): (&'static str, u32)| {
-        let user = if uid == ROOT { "root" } else { "an ordinary user" };
-        Case::new(format!("{name}, as {user}"), move |lab| run(lab, name, uid))
-    };
     // Only root can reach the toolchain, which is in its home directory.
-    for_both.chain([("cargo works", ROOT)]).chain(RULE_CASES.iter().map(|&name| (name, NOBODY))).map(case).collect()
+    let of_root = ["cargo works", STORY, DENIALS, "tracked directories on the mount of root belong to their users"];
+    let as_root = CASES.iter().chain(&of_root).map(|name| case(name, ROOT));
+    let as_user = [CASES, RULE_CASES, TRACKED_CASES, NETWORK_CASES].concat().into_iter().map(|name| case(name, NOBODY));
+    let posix = case("tracked directories pass pjdfstest and fsx", NOBODY)
+        .requires(|lab| lab.needs_tool("bin/pjdfstest").and_then(|()| lab.needs_tool("bin/fsx")));
+    as_root.chain(as_user).chain([posix, case(LIMITS, ROOT).requires(|_| needs_cgroups())]).collect()
+}
+
+fn case(name: &'static str, uid: u32) -> Case {
+    let user = if uid == ROOT { "root" } else { "an ordinary user" };
+    Case::new(format!("{name}, as {user}"), move |lab| run(lab, name, uid))
+}
+
+fn needs_cgroups() -> Check {
+    let is_writable = |path: &str| rustix::fs::access(path, rustix::fs::Access::WRITE_OK).is_ok();
+    let unified = "/sys/fs/cgroup/cgroup.subtree_control";
+    let enabled = std::fs::read_to_string(unified).ok().filter(|_| is_writable(unified)).unwrap_or_default();
+    let has = |name: &&str| enabled.contains(name) || is_writable(&format!("/sys/fs/cgroup/{name}/cgroup.procs"));
+    match ["memory", "pids", "cpu"].iter().all(has) {
+        true => Ok(()),
+        false => Err(Stop::Skipped("needs writable cgroups with the memory, pids and cpu controllers".to_owned())),
+    }
 }
 
 fn run(lab: &Lab, name: &str, uid: u32) -> Check {
     let scratch = Scratch::new(&lab.scratch, "run")?;
-    Tool::new("unshare")
-        .args(["--mount", "--propagation", "private", "bash", "-c", include_str!("machine.sh"), "bash"])
+    let mut tool = Tool::new("unshare");
+    if NETWORK_CASES.contains(&name) || name == LIMITS {
+        tool = tool.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
+        tool = tool.args(["bash", "-c", include_str!("internet.sh"), "bash", "unshare"]);
+    }
+    tool.args(["--mount", "--propagation", "private", "bash", "-c", include_str!("machine.sh"), "bash"])
         .args([uid.to_string(), name.replace(' ', "_")])
         .within(scratch.path())
         .env("PROGRAM", &lab.binary)
-        .env("CASES", concat!(include_str!("rules.sh"), include_str!("cases.sh")))
+        .env("TOOLS", &lab.tools)
+        .env("CASES", FUNCTIONS)
         .env("TERMINAL", include_str!("terminal.py"))
-        .timeout_s(120)
+        .env("PEERS", include_str!("peers.py"))
+        .env("MODEL", include_str!("model.py"))
+        .env("SEED", lab.seed.to_string())
+        .env("ROUNDS", lab.scale(2, 40).to_string())
+        .timeout_s(lab.scale(240, 1800))
         .run()?
         .check()
 }
