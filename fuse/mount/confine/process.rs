@@ -152,7 +152,10 @@ impl Process {
             match notice? {
                 Notice::Failed(problem) => self.problem = Some(problem),
                 Notice::Connection(connection) => watcher.connection(connection),
-                Notice::LimitHit(limit) => watcher.limit_hit(&limit),
+                Notice::LimitHit(limit) => {
+                    watcher.output(Stream::Error, format!("nexus-fuse: the command hit {limit}\n").as_bytes());
+                    watcher.limit_hit(&limit);
+                }
             }
         }
         Ok(())

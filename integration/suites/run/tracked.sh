@@ -127,7 +127,7 @@ END
     start_inside --project . <<'END'
 cd src
 echo started
-soon test -L ../src
+soon test -L ~/src/app/src
 put new file 2>/dev/null || true
 rm key 2>/dev/null || true
 END

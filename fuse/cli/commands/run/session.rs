@@ -125,6 +125,10 @@ impl<'a> Session<'a> {
         let volume = &self.site.volume;
         state.logins.finish();
         let Some(Started { agent, generation, number }) = state.started else { return };
+        if let Some((keeper, number)) = self.keeper.zip(number).filter(|_| !state.limits_hit.is_empty()) {
+            // A keeper has nobody to report a failure to.
+            let _ = keeper.record(volume, number, &state.limits_hit);
+        }
         let ended = match number {
             Some(number) => volume.call(calls::end_numbered_run(number, wants_summary)).map(|run| {
                 summary::print(volume, &run, wants_summary, liftable);

@@ -1,7 +1,7 @@
 //! The closing summary of a run, on standard error.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use nexus_control::{ChangeCounts, RunStatus, calls};
 use nexus_errors::CodedResult;

@@ -5,8 +5,7 @@
 
 use std::ffi::OsString;
 use std::fs::{DirBuilder, File, TryLockError};
-use std::io::Write;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -53,14 +52,21 @@ struct Record {
     run: u64,
     /// The volume's mount point. A tracked directory has none.
     mount: Option<RawPath>,
+    limits_hit: Vec<String>,
+}
+
+impl Record {
+    fn read(name: &str) -> CodedResult<Record> {
+        let record = std::fs::read(path_of(name, "json")?).ok().and_then(|json| serde_json::from_slice(&json).ok());
+        record.ok_or_else(|| {
+            error!(NotFound, "there is no sandbox {name}").hint(format!("`nexus-fuse run --detach {name}` starts one"))
+        })
+    }
 }
 
 /// The run of the sandbox that has this name, or that had it last.
 pub(super) fn locate(name: &str) -> CodedResult<Located> {
-    let record = std::fs::read(path_of(name, "json")?).ok().and_then(|json| serde_json::from_slice(&json).ok());
-    let unknown =
-        || error!(NotFound, "there is no sandbox {name}").hint(format!("`nexus-fuse run --detach {name}` starts one"));
-    let Record { run, mount } = record.ok_or_else(unknown)?;
+    let Record { run, mount, .. } = Record::read(name)?;
     let volume = mount.map_or_else(crate::private::volume, |mount| find::by_name(Some(&mount.0), None))?;
     Ok(Located { volume, number: run })
 }
@@ -91,7 +97,7 @@ impl Keeper {
         let path = path_of(name, "json")?;
         let open = || {
             DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&path))?;
-            File::options().append(true).create(true).open(&path)
+            File::options().write(true).create(true).truncate(false).open(&path)
         };
         let record = open().with_context(|| format!("cannot create {}", path.display()))?;
         record.try_lock().map_err(|error| match error {
@@ -111,14 +117,18 @@ impl Keeper {
             .with_context(|| format!("cannot listen on {}", self.socket.display()))
     }
 
+    /// Records the sandbox's run, and the limits that it has hit.
+    pub fn record(&self, volume: &Volume, run: u64, limits_hit: &[&str]) -> std::io::Result<()> {
+        let mount = volume.mount.as_ref().map(|mount| RawPath(mount.target.clone()));
+        let mount = mount.or(volume.data.clone().map(RawPath)).filter(|_| volume.private_folder().is_none());
+        let limits_hit = limits_hit.iter().map(|limit| (*limit).to_owned()).collect();
+        let json = serde_json::to_vec(&Record { run, mount, limits_hit })?;
+        self.record.write_all_at(&json, 0).and_then(|()| self.record.set_len(json.len() as u64))
+    }
+
     /// Lets the command that has started this process return.
     pub fn announce(&self, volume: &Volume, run: u64) {
-        let mount = volume
-            .private_folder()
-            .is_none()
-            .then(|| volume.mount.as_ref().map(|mount| &mount.target).or(volume.data.as_ref()));
-        let record = serde_json::json!(Record { run, mount: mount.flatten().cloned().map(RawPath) });
-        match self.record.set_len(0).and_then(|()| (&self.record).write_all(record.to_string().as_bytes())) {
+        match self.record(volume, run, &[]) {
             Ok(()) => self.reporter.ready(&Ready {
                 pid: std::process::id(),
                 target: PathBuf::new(),
@@ -213,6 +223,7 @@ pub fn stop(args: &StopArgs) -> CommandResult {
     let run = volume.call(calls::end_numbered_run(number, true))?;
     summary::print(&volume, &run, !args.format.json, &[]);
     summary::logged_denials(&volume, &run).iter().for_each(|line| warn(line));
+    Record::read(name)?.limits_hit.iter().for_each(|limit| warn(&format!("the command hit {limit}")));
     args.format.print(&[], &run)
 }
 

@@ -106,8 +106,11 @@ impl Writer<'_> {
         {
             self.lines.push(format!("{label} covers all of {}, which --read or --write names", self.show(path)));
         }
+        // A tracked directory is not listed, so only plain names are found in it.
+        let is_unknown = self.survey.files.tree.tracked().is_some() && text.contains(['*', '?', '[']);
         if matches.is_empty()
             && self.survey.stopped_after.is_none()
+            && !is_unknown
             && let Some(hint) = hint_if_unmatched(text)
         {
             self.lines.push(format!("{label} matches nothing in the paths of the volume that the command has: {hint}"));
