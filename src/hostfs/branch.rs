@@ -16,10 +16,11 @@ use nexus_kernel::{Error, Result};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{AtFlags, Mode, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
 
-use crate::disk::{Identity, Listed, Location, OrError, Root, Status, copy_entry, set_times, split, unless_absent};
+use crate::disk::{
+    Identity, Listed, Location, OrError, Root, Status, copy_entry, read_small, set_times, split, unless_absent,
+};
 use crate::ignore::Ignore;
 use crate::record::{Budget, Entry, Journal, Store, Version, packed_refs_of};
-use crate::tree::read_small;
 
 const FILES: &str = "files";
 /// The name of a copy until it is complete.

@@ -18,6 +18,7 @@ mod disk;
 mod fs;
 mod ignore;
 mod record;
+mod recorder;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -25,9 +26,11 @@ mod tree;
 pub use branch::Branch;
 pub use changes::{
     Change, Diff, Filter, IsOpen, MergeOutcome, MergeRequest, MovedRef, UndoOutcome, UndoRequest, copy_commits,
-    finish_interrupted, merge, moved_refs, undo,
+    finish_interrupted, merge, moved_refs, repositories, undo,
 };
 pub use disk::FileNumber;
 pub use fs::HostFs;
-pub use record::{Budget, Recorder};
+pub use nexus_history::plain::verify_commits;
+pub use record::Budget;
+pub use recorder::Recorder;
 pub use tree::Tree;

@@ -1,6 +1,5 @@
 //! [`Tree`]: the files of a tracked directory, in place or on a branch.
 
-use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,10 +9,7 @@ use nexus_kernel::{Error, Result};
 use rustix::fs::{OFlags, RenameFlags};
 
 use crate::branch::Branch;
-use crate::disk::{Listed, Location, OrError, Root, Status};
-
-/// The largest index, `packed-refs` or reflog that is read.
-const MAX_SMALL_BYTES: u64 = 256 << 20;
+use crate::disk::{Listed, Location, OrError, Root, Status, read_small};
 
 /// The files that a run works on. Changes that go directly to it are not recorded.
 #[derive(Clone)]
@@ -21,13 +17,6 @@ pub struct Tree {
     /// The directory itself.
     pub(crate) host: Arc<Root>,
     pub(crate) branch: Option<Arc<Branch>>,
-}
-
-/// Reads a regular file whole, if there is one.
-pub fn read_small(file: Result<Location<'_>>) -> Option<Vec<u8>> {
-    let mut bytes = Vec::new();
-    file.ok()?.open_regular().ok()?.take(MAX_SMALL_BYTES + 1).read_to_end(&mut bytes).ok()?;
-    (bytes.len() as u64 <= MAX_SMALL_BYTES).then_some(bytes)
 }
 
 impl Tree {

@@ -1,6 +1,7 @@
 //! The parts of diff, merge and undo that work on bytes alone, for trees that are not in a volume.
 
 pub use super::filter::matches;
+pub use super::git::commits::{GitFiles, MissingObjects, verify_commits};
 pub use super::git::index::{INDEX, Index};
 pub use super::git::reflog::{has_only_commits, newest_id, with_dropped, without_added};
 pub use super::git::refs::{HEAD, PACKED_REFS, Refs, packed, remove_packed, target};

@@ -17,7 +17,8 @@ use super::file::{File, Source};
 use super::plan::Plan;
 use super::three_way::Outcome;
 use crate::disk::{Location, OrError, Root, copy_content, set_times, split, write_xattrs};
-use crate::record::{Content, Recorder, Recording, TEMPORARY_NAME, Version};
+use crate::record::{Content, Version};
+use crate::recorder::{Recorder, Recording, TEMPORARY_NAME};
 
 const INTENT: &str = "intent";
 const STAGED: &str = "staged";

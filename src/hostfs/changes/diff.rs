@@ -13,7 +13,8 @@ use super::file::{File, is_same, is_unchanged};
 use super::filter::Filter;
 use super::steps::{RunVersions, Step, Steps, of_branch};
 use super::three_way::{Policy, carry};
-use crate::record::{Content, Recorder};
+use crate::record::Content;
+use crate::recorder::Recorder;
 use crate::tree::Tree;
 
 const MAX_BINARY_BYTES: u64 = 256 << 20;

@@ -16,7 +16,7 @@ use super::filter::Filter;
 use super::plan::{IsOpen, Plan};
 use super::steps::{BranchSteps, of_branch};
 use super::three_way::{Outcome, Policy};
-use crate::record::Recorder;
+use crate::recorder::Recorder;
 use crate::tree::Tree;
 
 /// How to merge.

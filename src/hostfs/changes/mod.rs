@@ -17,7 +17,7 @@ mod three_way;
 mod undo;
 
 pub use apply::finish_interrupted;
-pub use commits::{MovedRef, copy_commits, moved_refs};
+pub use commits::{MovedRef, copy_commits, moved_refs, repositories};
 pub use diff::{Change, Diff};
 pub use filter::Filter;
 pub use merge::{MergeOutcome, MergeRequest, merge};

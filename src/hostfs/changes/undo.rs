@@ -16,7 +16,8 @@ use super::plan::{IsOpen, Plan};
 use super::steps::{RunVersions, Steps};
 use super::three_way::{Outcome, Policy};
 use crate::ignore::Ignore;
-use crate::record::{Blob, Record, Recorder, Recording, Version};
+use crate::record::{Blob, Record, Version};
+use crate::recorder::{Recorder, Recording};
 
 /// What to undo.
 pub struct UndoRequest<'a> {

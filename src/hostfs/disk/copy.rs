@@ -73,12 +73,12 @@ pub fn set_times(file: &Location<'_>, atime: Option<Timestamp>, mtime: Timestamp
 /// Returns the extended attributes that can be read, by name. Security labels are the machine's, and are left out.
 pub fn read_xattrs(file: &Location<'_>) -> Vec<Xattr> {
     let path = file.as_path();
-    let mut names = vec![0; rustix::fs::llistxattr(&path, &mut [0u8; 0]).unwrap_or(0)];
+    let mut names = vec![0; rustix::fs::llistxattr_query(&path).unwrap_or(0)];
     if names.is_empty() || rustix::fs::llistxattr(&path, &mut names).is_err() {
         return Vec::new();
     }
     let read = |name: &[u8]| {
-        let mut value = vec![0; rustix::fs::lgetxattr(&path, name, &mut [0u8; 0]).ok()?];
+        let mut value = vec![0; rustix::fs::lgetxattr_query(&path, name).ok()?];
         let len = rustix::fs::lgetxattr(&path, name, &mut value).ok()?;
         value.truncate(len);
         Some(Xattr { name: name.to_vec(), value })

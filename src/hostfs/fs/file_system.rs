@@ -543,10 +543,7 @@ impl FileSystem for HostFs {
     }
 
     fn getxattr(&self, _: &RequestContext, file: FileId, name: &[u8]) -> Result<Bytes> {
-        let read = |get: &dyn Fn(&mut [u8]) -> rustix::io::Result<usize>| {
-            let mut value = vec![0; get(&mut [])?.min(MAX_XATTR_BYTES)];
-            get(&mut value).map(|len| value.truncate(len)).map(|()| Bytes::from(value))
-        };
+        let read = |get: &dyn Fn(&mut [u8]) -> rustix::io::Result<usize>| read_xattr_bytes(get).map(Bytes::from);
         let found = self.reading(
             file,
             |file| read(&|out| rustix::fs::lgetxattr(file.as_path(), name, out)),
@@ -574,14 +571,10 @@ impl FileSystem for HostFs {
     }
 
     fn listxattr(&self, _: &RequestContext, file: FileId) -> Result<Vec<u8>> {
-        let read = |list: &dyn Fn(&mut [u8]) -> rustix::io::Result<usize>| {
-            let mut names = vec![0; list(&mut [])?.min(MAX_XATTR_BYTES)];
-            list(&mut names).map(|len| names.truncate(len)).map(|()| names)
-        };
         self.reading(
             file,
-            |file| read(&|out| rustix::fs::llistxattr(file.as_path(), out)),
-            |open| read(&|out| rustix::fs::flistxattr(open, out)),
+            |file| read_xattr_bytes(&|out| rustix::fs::llistxattr(file.as_path(), out)),
+            |open| read_xattr_bytes(&|out| rustix::fs::flistxattr(open, out)),
         )
     }
 
@@ -615,4 +608,13 @@ impl FileSystem for HostFs {
     fn cache(&self) -> &dyn CacheControl {
         self
     }
+}
+
+/// Reads an attribute or their list. Most are missing or short, so a small buffer is tried first.
+fn read_xattr_bytes(get: &dyn Fn(&mut [u8]) -> rustix::io::Result<usize>) -> rustix::io::Result<Vec<u8>> {
+    let read = |size_bytes: usize| {
+        let mut bytes = vec![0; size_bytes];
+        get(&mut bytes).map(|len| bytes.truncate(len)).map(|()| bytes)
+    };
+    read(256).or_else(|errno| if errno == rustix::io::Errno::RANGE { read(MAX_XATTR_BYTES) } else { Err(errno) })
 }

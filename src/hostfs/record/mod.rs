@@ -1,13 +1,10 @@
 //! What a run has found and left at each path, and the content of those versions.
 
 mod journal;
-mod recorder;
 mod store;
 mod version;
 
 pub use journal::{Entry, Interval, Journal, Record};
-pub use recorder::Recorder;
-pub(crate) use recorder::{Recording, TEMPORARY_NAME};
 pub use store::{Budget, Store};
 pub use version::{Blob, Content, Stored, Version};
 

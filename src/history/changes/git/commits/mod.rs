@@ -6,6 +6,7 @@
 //! The branch is read while programs may change it. That is safe because each object is verified against its id whenever
 //! it is read.
 
+mod files;
 mod object;
 mod pack;
 mod reader;
@@ -21,7 +22,8 @@ use nexus_kernel::command::{Patch, PatchInode, PatchName};
 use nexus_kernel::model::{FileKind, Inode, InodeFlags};
 use nexus_kernel::{FileId, Ino};
 
-use self::object::{ObjectError, ObjectId, ObjectKind};
+pub use self::files::GitFiles;
+use self::object::{HashKind, ObjectError, ObjectId, ObjectKind};
 use self::store::ObjectStore;
 use self::tips::Tip;
 use self::transfer::StagedFile;
@@ -104,6 +106,35 @@ pub fn has_object(view: &View, git_dir: Ino, id: &[u8]) -> bool {
     let Ok(hash) = tips::hash_of(view, git_dir) else { return false };
     let Some(id) = ObjectId::from_hex(hash, id) else { return false };
     ObjectStore::open(view, git_dir, hash).and_then(|store| store.contains(&id)).unwrap_or(false)
+}
+
+/// The objects that a repository lacks.
+#[derive(Default)]
+pub struct MissingObjects {
+    /// The path that each has in a git directory, unless it is packed.
+    pub loose_paths: Vec<Vec<u8>>,
+    /// How many of them are commits.
+    pub commits: u64,
+}
+
+/// Verifies that `source` has all that `target` lacks of the commits `tips`, which are in hexadecimal.
+pub fn verify_commits<'a>(
+    source: Box<dyn GitFiles + 'a>,
+    target: Box<dyn GitFiles + 'a>,
+    tips: &[&[u8]],
+) -> nexus_errors::CodedResult<MissingObjects> {
+    let is_long = tips.first().is_some_and(|tip| tip.len() == 2 * HashKind::Sha256.id_bytes());
+    let hash = if is_long { HashKind::Sha256 } else { HashKind::Sha1 };
+    let verify = || {
+        let ids = tips.iter().map(|tip| ObjectId::from_hex(hash, tip).ok_or(ObjectError::Damaged("a ref")));
+        let ids = ids.collect::<object::Result<Vec<_>>>()?;
+        transfer::missing_objects(&ObjectStore::of(source, hash)?, &ObjectStore::of(target, hash)?, &ids)
+    };
+    let missing = verify().map_err(Problem::Object).map_err(|problem| CodedError::new(problem.code(), problem))?;
+    Ok(MissingObjects {
+        loose_paths: missing.iter().map(|link| store::loose_path(&link.id)).collect(),
+        commits: missing.iter().filter(|link| link.kind == ObjectKind::Commit).count() as u64,
+    })
 }
 
 impl SnapshotManager {

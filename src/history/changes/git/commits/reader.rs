@@ -5,8 +5,8 @@ use std::cell::Cell;
 use flate2::{Decompress, FlushDecompress, Status};
 use nexus_kernel::Ino;
 
+use super::files::GitFiles;
 use super::object::{ObjectError, Result};
-use crate::changes::view::View;
 
 /// An object is held in memory, and so are the base and the delta that it is made of.
 const MAX_OBJECT_BYTES: u64 = 128 << 20;
@@ -18,13 +18,13 @@ const MIN_CHUNK_BYTES: usize = 512;
 const MAX_CHUNK_BYTES: usize = 256 << 10;
 
 pub struct Reader<'a> {
-    pub view: &'a View,
+    pub files: Box<dyn GitFiles + 'a>,
     work_bytes: Cell<u64>,
 }
 
 impl<'a> Reader<'a> {
-    pub fn new(view: &'a View) -> Reader<'a> {
-        Reader { view, work_bytes: Cell::new(0) }
+    pub fn new(files: Box<dyn GitFiles + 'a>) -> Reader<'a> {
+        Reader { files, work_bytes: Cell::new(0) }
     }
 
     fn spend(&self, bytes: u64) -> Result<()> {
@@ -42,7 +42,7 @@ impl<'a> Reader<'a> {
     /// Returns `len` bytes of a file, or fewer at its end.
     pub fn read(&self, file: Ino, offset: u64, len: usize) -> Result<Vec<u8>> {
         self.spend((len as u64).max(MIN_READ_COST_BYTES))?;
-        Ok(self.view.read(file, offset, len as u64)?)
+        Ok(self.files.read(file, offset, len)?)
     }
 
     /// Returns the content of the zlib stream at `offset`, which must be `len` bytes.

@@ -1,8 +1,8 @@
 //! [`ObjectStore`]: the loose and packed objects of a repository. Alternates are not followed.
 
 use nexus_kernel::Ino;
-use nexus_kernel::model::FileKind;
 
+use super::files::{GitFiles, InView};
 use super::object::{HashKind, Object, ObjectError, ObjectId, ObjectKind, Result};
 use super::pack::Pack;
 use super::reader::Reader;
@@ -15,7 +15,6 @@ const MAX_HEADER_BYTES: usize = 32;
 
 pub struct ObjectStore<'a> {
     reader: Reader<'a>,
-    git_dir: Ino,
     pub hash: HashKind,
     packs: Vec<Pack>,
 }
@@ -34,19 +33,22 @@ struct Header {
 
 impl<'a> ObjectStore<'a> {
     pub fn open(view: &'a View, git_dir: Ino, hash: HashKind) -> Result<ObjectStore<'a>> {
-        let reader = Reader::new(view);
+        ObjectStore::of(Box::new(InView { view, git_dir }), hash)
+    }
+
+    pub fn of(files: Box<dyn GitFiles + 'a>, hash: HashKind) -> Result<ObjectStore<'a>> {
+        let reader = Reader::new(files);
         let mut packs = Vec::new();
-        if let Some(dir) = view.find(git_dir, b"objects/pack")? {
-            for index in view.list(dir.ino)?.into_iter().filter(|entry| entry.kind == FileKind::Regular) {
-                let Some(stem) = index.name.strip_suffix(b".idx") else { continue };
-                let Some(file) = regular_file(view, dir.ino, &[stem, b".pack"].concat())? else { continue };
-                if packs.len() == MAX_PACKS {
-                    return Err(ObjectError::Limit("4,096 packs"));
-                }
-                packs.push(Pack::open(&reader, file, index.ino, hash)?);
+        for name in reader.files.names(b"objects/pack")? {
+            let Some(stem) = name.strip_suffix(b".idx") else { continue };
+            let find = |extension: &[u8]| reader.files.find(&[b"objects/pack/", stem, extension].concat());
+            let Some((file, index)) = find(b".pack")?.zip(find(b".idx")?) else { continue };
+            if packs.len() == MAX_PACKS {
+                return Err(ObjectError::Limit("4,096 packs"));
             }
+            packs.push(Pack::open(&reader, file, index, hash)?);
         }
-        Ok(ObjectStore { reader, git_dir, hash, packs })
+        Ok(ObjectStore { reader, hash, packs })
     }
 
     pub fn contains(&self, id: &ObjectId) -> Result<bool> {
@@ -87,9 +89,7 @@ impl<'a> ObjectStore<'a> {
                 return Ok(Some(Location::Packed(pack, offset)));
             }
         }
-        let mut name = id.to_string();
-        name.insert(2, '/');
-        Ok(regular_file(self.reader.view, self.git_dir, format!("objects/{name}").as_bytes())?.map(Location::Loose))
+        Ok(self.reader.files.find(&loose_path(id))?.map(Location::Loose))
     }
 
     fn header(&self, file: Ino) -> Result<Header> {
@@ -104,6 +104,9 @@ impl<'a> ObjectStore<'a> {
     }
 }
 
-fn regular_file(view: &View, dir: Ino, path: &[u8]) -> Result<Option<Ino>> {
-    Ok(view.find(dir, path)?.filter(|file| file.inode.kind == FileKind::Regular).map(|file| file.ino))
+/// Where an object is in a git directory, unless it is packed.
+pub fn loose_path(id: &ObjectId) -> Vec<u8> {
+    let mut name = id.to_string();
+    name.insert(2, '/');
+    format!("objects/{name}").into_bytes()
 }

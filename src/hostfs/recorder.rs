@@ -21,9 +21,9 @@ use nexus_kernel::command::RenameMode;
 use nexus_kernel::{Error, Result, Timestamp};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{Blob, Budget, Content, Entry, Interval, Journal, Record, Store, Version, packed_refs_of};
 use crate::disk::{FileNumber, Identity, Location, Status, copy_entry};
 use crate::ignore::Ignore;
+use crate::record::{Blob, Budget, Content, Entry, Interval, Journal, Record, Store, Stored, Version, packed_refs_of};
 use crate::tree::Tree;
 
 /// A path that changes hands more often between two checkpoints is left alone by an undo.
@@ -276,12 +276,8 @@ impl Recording<'_> {
         self.state.known.insert(after.number, now);
         for name in &names {
             if let Some(Interval { left: Some(left), .. }) = self.state.journal.record.last_mut(name) {
-                left.content = super::Content::File(super::Stored {
-                    blob,
-                    number: after.number,
-                    size: now.size,
-                    is_below_branch: false,
-                });
+                left.content =
+                    Content::File(Stored { blob, number: after.number, size: now.size, is_below_branch: false });
                 left.mtime = now.mtime;
                 left.mode = after.inode.mode;
             }
