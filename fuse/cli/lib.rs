@@ -14,7 +14,6 @@ mod help;
 mod lookup;
 mod mount_helper;
 mod output;
-mod private;
 mod progress;
 mod rooted;
 mod rules;

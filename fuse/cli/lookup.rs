@@ -12,9 +12,9 @@ use nexus_mount::remote::RemoteMount;
 use nexus_server::SNAPSHOTS_DIR;
 
 use crate::find::{
-    Volume, around, by_name, check_within, data_of, mount_containing, nearest, nested_error, resolve_parents,
+    Volume, around, by_name, check_within, data_of, mount_containing, nearest, nested_error, private, resolve_parents,
 };
-use crate::{connect, private, rooted};
+use crate::{connect, rooted};
 
 /// The volume's mount that contains `path`, and the canonical path. Fails for a path in a zone or attached bucket.
 pub fn containing(path: &Path) -> CodedResult<(Volume, PathBuf)> {

@@ -9,8 +9,8 @@ use nexus_errors::CodedResult;
 use nexus_mount::mounting::table;
 use nexus_mount::remote::RemoteMount;
 
-use crate::find::{self, Volume};
-use crate::{connect, private};
+use crate::connect;
+use crate::find::{self, Volume, private};
 
 /// The volume of the first path that was converted, which that path no longer tells.
 static SELECTED: OnceLock<Volume> = OnceLock::new();

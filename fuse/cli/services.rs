@@ -12,9 +12,9 @@ use nexus_mount::daemon::logger::rfc3339;
 use nexus_services::api::{RawPath, Request, Verdict};
 
 use crate::exit::CommandResult;
-use crate::find::{self, Volume};
+use crate::find::{self, Volume, private};
 use crate::output::{Format, check_status, print_line};
-use crate::{lookup, private, rooted};
+use crate::{lookup, rooted};
 
 /// The `--mount` flag of a command and its subcommands.
 #[derive(Args, Debug, Clone)]

@@ -10,8 +10,8 @@ use nix::sys::signal::{SigSet, Signal};
 use rustix::fs::MemfdFlags;
 use rustix::termios::{self, OptionalActions, Termios, isatty};
 
-use super::{Exec, with_address};
 use crate::channel::{self, Channel, Message};
+use crate::detached::{Exec, with_address};
 use crate::error::{Context, Error};
 use crate::{TIMED_OUT, init, restrict, supervisor};
 

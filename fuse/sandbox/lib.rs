@@ -19,6 +19,7 @@
 
 mod cgroup;
 mod channel;
+mod connection;
 mod defaults;
 mod detached;
 mod error;
@@ -43,8 +44,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub use cgroup::Limits;
+pub use connection::Connection;
 pub use defaults::seems_secret;
-pub use detached::{Connection, Detached, Exec};
+pub use detached::{Detached, Exec};
 pub use error::Error;
 pub use monitor::Monitor;
 pub use network::host_sockets;
@@ -58,6 +60,9 @@ pub use user::User;
 /// What a sandbox without Landlock does not prevent.
 pub const WITHOUT_LANDLOCK: &str = "the command can then write to the named pipes that it sees, and to a file that is \
     its standard input";
+
+/// The source of a sandbox's mounts in memory, such as /dev. A program can tell from it that it is inside one.
+pub const MOUNT_SOURCE: &str = "nexus-sandbox";
 
 /// The exit status of a command that has run out of time, as with timeout(1).
 pub const TIMED_OUT: u8 = 124;

@@ -183,7 +183,13 @@ pub fn attach(tree: &OwnedFd, target: &Path) -> io::Result<()> {
 
 fn mount_tmpfs(target: &Path, mode: u32) -> io::Result<()> {
     open(target)?;
-    Ok(rustix::mount::mount("tmpfs", target, "tmpfs", SAFE, CString::new(format!("mode={mode:o}"))?.as_c_str())?)
+    Ok(rustix::mount::mount(
+        crate::MOUNT_SOURCE,
+        target,
+        "tmpfs",
+        SAFE,
+        CString::new(format!("mode={mode:o}"))?.as_c_str(),
+    )?)
 }
 
 /// Opens the FUSE device. Linux mounts it only in the user namespace in which it was opened.

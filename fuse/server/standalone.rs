@@ -51,7 +51,8 @@ impl Standalone {
         let exports = Exports::new(volume.fs().clone(), Some(volume.service_manager().owner_guards()));
         let mounts = Arc::new(NoMounts(exports));
         let served = Served::new(&volume, mounts.clone(), mounts.clone(), Zones::new(volume.clone(), mounts.clone()));
-        let server = VolumeServer::start(served.clone(), mounts, config, extras);
+        let server =
+            VolumeServer::start(served.clone(), crate::runs::Runs::new(served.volume.path()), mounts, config, extras);
         // From here on, a failure stops what has been started.
         let mut standalone = Standalone { server: server.clone(), address: settings.address, sockets: Vec::new() };
         // As at a mount, a failure leaves the zones readable, and is a health condition.

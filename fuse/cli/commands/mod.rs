@@ -59,10 +59,10 @@ use clap::Subcommand;
 use nexus_errors::{CodedResult, error};
 
 use crate::exit::CommandResult;
+use crate::find::private;
 use crate::help::Groups;
-use crate::{connect, find, private};
+use crate::{connect, find};
 
-pub use self::quota::SizeLimit;
 pub use self::run::new_sandbox;
 
 /// The exit status of `doctor`, `fsck` and `scrub` when the volume could not be checked.
@@ -117,13 +117,13 @@ pub enum Command {
     Run(Box<run::RunArgs>),
     Preset(preset::PresetArgs),
     Runs(runs::RunsArgs),
+    Agent(agent::AgentArgs),
+    Log(log::LogArgs),
+    Undo(undo::UndoArgs),
     Allow(runs::AllowArgs),
     Exec(runs::ExecArgs),
     Checkpoint(runs::CheckpointArgs),
     Stop(runs::StopArgs),
-    Agent(agent::AgentArgs),
-    Log(log::LogArgs),
-    Undo(undo::UndoArgs),
     Hook(Box<hook::HookArgs>),
     Job(Box<job::JobArgs>),
     Trigger(Box<trigger::TriggerArgs>),

@@ -1,5 +1,7 @@
 //! Finds the volume that the user means (by mount point, data directory, name or default), and talks to its daemon.
 
+pub mod private;
+
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
@@ -14,8 +16,8 @@ use nexus_mount::mounting::table::{self, Entry};
 use nexus_mount::mounting::through_parent;
 use nexus_mount::remote::RemoteMount;
 
+use crate::connect;
 use crate::output::warn;
-use crate::{connect, private};
 
 /// The timeout for one step of a long operation, which may transfer several segments over a slow network.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(3600);

@@ -9,8 +9,8 @@ use nexus::data_dir::{DataDir, Layout};
 use nexus_control::{Client, PrivateFolder, calls};
 use nexus_errors::CodedResult;
 
+use super::{STEP_TIMEOUT, Volume};
 use crate::connect;
-use crate::find::{STEP_TIMEOUT, Volume};
 
 /// How long another daemon may take to start or to exit.
 const START_TIMEOUT: Duration = Duration::from_secs(60);

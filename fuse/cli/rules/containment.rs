@@ -8,7 +8,7 @@ use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
 use nexus_services::api::{Containment, NetworkRules};
 use serde::Deserialize;
 
-use crate::commands::SizeLimit;
+use super::limit::SizeLimit;
 use crate::output::{duration, field, size};
 
 /// The flags, which are also keys of a profile or preset.

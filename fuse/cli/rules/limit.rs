@@ -1,4 +1,4 @@
-//! Parses the limits of quotas.
+//! Parses the limits of quotas and runs.
 
 use std::str::FromStr;
 

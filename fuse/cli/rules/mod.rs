@@ -2,6 +2,7 @@
 //! has the daemon check them.
 
 mod containment;
+pub mod limit;
 
 use std::path::{Component, Path, PathBuf};
 

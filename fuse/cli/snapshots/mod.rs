@@ -16,9 +16,9 @@ use nexus_kernel::util::text::printable;
 use nexus_mount::mounting::table;
 use nexus_server::SNAPSHOTS_DIR;
 
-use crate::find::{self, STEP_TIMEOUT, Volume};
+use crate::find::{self, STEP_TIMEOUT, Volume, private};
 use crate::output::{Format, count, warn};
-use crate::{lookup, private, rooted};
+use crate::{lookup, rooted};
 
 /// How many paths a warning names.
 const NAMED_PATHS: usize = 5;

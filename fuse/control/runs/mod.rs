@@ -1,13 +1,11 @@
 //! The requests about numbered runs, and where a user's private volume is.
 
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+mod private_folder;
 
-use nexus::config::Environment;
-use nexus_errors::CodedResult;
 use nexus_services::api::{Connection, Containment, Scope, UndoInfo};
 use serde::{Deserialize, Serialize};
 
+pub use self::private_folder::PrivateFolder;
 use crate::{DiffDetail, PathArgument, PathSelection, RawPath};
 
 /// A request about runs. All are for admins.
@@ -146,6 +144,10 @@ pub struct RunStatus {
     pub directory: RawPath,
     /// Whether that is a directory of the host.
     pub tracked: bool,
+    /// Tells that directory from a later one at its path.
+    pub identity: Option<DirectoryIdentity>,
+    /// The number that it takes back, if it is an undo.
+    pub undoes: Option<u64>,
     /// The branch that it works on.
     pub branch: Option<String>,
     /// The name of its sandbox, if that is detached.
@@ -168,6 +170,15 @@ pub struct RunStatus {
     pub refused: u64,
 }
 
+/// A directory of the host, whatever its path.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DirectoryIdentity {
+    /// Its inode number.
+    pub inode: u64,
+    /// When it was created, in nanoseconds since 1970.
+    pub birth_ns: u64,
+}
+
 /// A point to which a run can be undone.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RunPointStatus {
@@ -175,6 +186,9 @@ pub struct RunPointStatus {
     pub after_event: u64,
     /// In a volume, the snapshots that were taken there.
     pub snapshots: Vec<String>,
+    /// An undo has gone back to before it.
+    #[serde(default)]
+    pub is_undone: bool,
 }
 
 /// The size of a diff.
@@ -197,43 +211,4 @@ pub struct SavedSpace {
     pub limit_bytes: u64,
     /// The runs that have any.
     pub runs: u64,
-}
-
-/// The folder of a user's private volume, which has the records of tracked directories.
-pub struct PrivateFolder(pub PathBuf);
-
-impl PrivateFolder {
-    /// No volume can have this name.
-    const NAME: &str = ".private";
-
-    /// That of this process's user. It need not exist.
-    pub fn of_user() -> CodedResult<PrivateFolder> {
-        let volumes = Environment { root: false, ..Environment::of_process() }.volumes()?;
-        Ok(PrivateFolder(volumes.join(PrivateFolder::NAME)))
-    }
-
-    /// The folder that has a data directory, if that is a private volume's.
-    pub fn around(data: &Path) -> Option<PrivateFolder> {
-        data.parent().filter(|dir| dir.ends_with(PrivateFolder::NAME)).map(|dir| PrivateFolder(dir.to_owned()))
-    }
-
-    /// The volume's data directory.
-    pub fn data(&self) -> PathBuf {
-        self.0.join("volume")
-    }
-
-    /// The directory with the sockets of detached sandboxes.
-    pub fn sandboxes(&self) -> PathBuf {
-        self.0.join("sandboxes")
-    }
-
-    /// The file whose existence says that a directory has been tracked. Commands need no daemon to find that out.
-    pub fn marker(&self, project: &Path) -> PathBuf {
-        self.0.join("projects").join(PrivateFolder::key(project))
-    }
-
-    /// A file name that stands for a directory.
-    pub fn key(project: &Path) -> String {
-        format!("{:032x}", xxhash_rust::xxh3::xxh3_128(project.as_os_str().as_bytes()))
-    }
 }

@@ -8,6 +8,7 @@ use nexus::Volume;
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_server::Served;
 use nexus_server::attachments::Attachments;
+use nexus_server::runs::Runs;
 use nexus_server::zones::Zones;
 use nexus_services::View;
 use parking_lot::Mutex;
@@ -29,6 +30,7 @@ pub(super) struct Mounts {
     pub attachments: Arc<Attachments>,
     pub branches: Arc<BranchMounts>,
     pub served: Arc<Served>,
+    pub runs: Arc<Runs>,
     pub volume: Arc<Volume>,
     /// The first mount's options, some of which apply to the whole volume.
     pub first_options: MountOptions,
@@ -65,6 +67,7 @@ impl Mounts {
             history,
             zones,
             branches,
+            runs: Runs::new(volume.path()),
             served,
             set,
             volume: volume.clone(),

@@ -320,7 +320,7 @@ pub(super) fn serve_opened(
     let Started { mounts, first: mounted, signals } = started;
     let Listeners { shared, for_clients, http } = listeners;
     let commands = Arc::new(MountCommands { mounts: mounts.clone(), first: mounted.clone() });
-    let server = VolumeServer::start(mounts.served.clone(), commands, &plan.config, extras);
+    let server = VolumeServer::start(mounts.served.clone(), mounts.runs.clone(), commands, &plan.config, extras);
     let runner = TaskRunner::new(&server, &mounts);
     let running = Running { plan, extras, volume: volume.clone(), mounts: mounts.clone(), server, runner };
     notes.extend(running.server.unmounted());
@@ -387,7 +387,7 @@ pub(super) fn serve_opened(
     drop(http);
     running.runner.stop();
     running.server.clients().stop();
-    mounts.served.runs.end_all();
+    mounts.runs.end_all();
     mounts.branches.close();
     mounts.unmount_nested();
     mounts.zones.stop();
@@ -515,7 +515,7 @@ fn supervise(
     loop {
         let event = match (first.take(), deadline) {
             (Some(event), _) => Ok(event),
-            (None, None) if mounts.served.runs.is_private() => Ok(private::next_event(receiver, &mounts.served.runs)),
+            (None, None) if mounts.runs.is_private() => Ok(private::next_event(receiver, &mounts.runs)),
             (None, None) => receiver.recv().map_err(|_| RecvTimeoutError::Disconnected),
             (None, Some(deadline)) => receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())),
         };

@@ -33,7 +33,7 @@ pub(super) fn serve(mounts: &Mounts, run: Run<'_>, device: Option<OwnedFd>) -> C
     let Run { agent, generation, replaces, quota_bytes } = run;
     let device =
         device.filter(is_fuse).ok_or_else(|| error!(Protocol, "the request needs a descriptor of /dev/fuse"))?;
-    let files = mounts.served.runs.files_of(agent, generation);
+    let files = mounts.runs.files_of(agent, generation);
     let replaced = files.is_none().then(|| mounts.find(Some(replaces))).transpose()?;
     let run = RunSpec {
         agent: agent.to_owned(),
@@ -54,7 +54,7 @@ pub(super) fn serve(mounts: &Mounts, run: Run<'_>, device: Option<OwnedFd>) -> C
 /// Takes over a run of the previous daemon. It stays paused.
 pub(super) fn adopt(mounts: &Mounts, saved: SavedRun) -> CodedResult<()> {
     let device = saved.connection.descriptor.clone();
-    mounts.served.runs.adopt(&saved.spec.agent, saved.spec.generation);
+    mounts.runs.adopt(&saved.spec.agent, saved.spec.generation);
     let opened = open(mounts, &saved.spec);
     let adopted = opened.and_then(|(spec, view)| watch(mounts, mounts.set.adopt_run(saved, &spec, &view)?, &view));
     // Its command may have exited during the restart.
@@ -93,7 +93,7 @@ fn watch(mounts: &Mounts, run: Arc<RunView>, view: &View) -> CodedResult<()> {
     let set = mounts.set.clone();
     let watched = run.clone();
     let close = view.closer();
-    let runs = mounts.served.runs.clone();
+    let runs = mounts.runs.clone();
     let watch = move || {
         if let Err(problem) = watched.session.wait() {
             tracing::error!("the view of a run has failed: {problem}");

@@ -1,66 +1,23 @@
-//! A sandbox that outlives its commands. Init listens on a socket that is out of their reach, and starts one command for
-//! each client that connects (`client`).
+//! Runs the commands of a detached sandbox's clients.
 
-mod client;
-
-use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Seek};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+use std::time::Instant;
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
+use rustix::net::SocketFlags;
 use rustix::process::WaitOptions;
 use rustix::pty::OpenptFlags;
 use rustix::termios::Winsize;
-use serde::{Deserialize, Serialize};
 
-pub use self::client::Connection;
+use super::{Init, exit_status, new_command, signal_fd, spawn};
 use crate::channel::{Channel, Message};
+use crate::detached::{Detached, Exec, MAX_CLIENTS};
 use crate::error::{Context, Error};
-use crate::init::{self, Init};
 use crate::{Sandbox, restrict, sys};
-
-/// The most clients at once. Further ones wait.
-const MAX_CLIENTS: usize = 256;
-
-/// Where a sandbox waits for commands.
-pub struct Detached {
-    pub(crate) listener: OwnedFd,
-    expiry: Duration,
-}
-
-/// A command for a detached sandbox.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Exec {
-    /// The program and its arguments.
-    pub command: Vec<OsString>,
-    /// Variables besides those of the sandbox.
-    pub env: Vec<(OsString, OsString)>,
-    /// Its working directory. A relative path starts at that of the sandbox.
-    pub dir: Option<OsString>,
-}
-
-impl Detached {
-    /// Listens at `path`. The sandbox ends once it has had no client for `expiry`.
-    pub fn listen(path: &Path, expiry: Duration) -> io::Result<Detached> {
-        let listener = with_address(path, |socket, address| rustix::net::bind(socket, address))?;
-        rustix::net::listen(&listener, MAX_CLIENTS as i32)?;
-        Ok(Detached { listener, expiry })
-    }
-}
-
-/// Makes a socket, and binds or connects it to a path, which may be longer than an address.
-fn with_address(path: &Path, apply: fn(&OwnedFd, &SocketAddrUnix) -> rustix::io::Result<()>) -> io::Result<OwnedFd> {
-    let dir = File::open(path.parent().unwrap_or(path))?;
-    let short = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(path.file_name().unwrap_or_default());
-    let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
-    apply(&socket, &SocketAddrUnix::new(short)?)?;
-    Ok(socket)
-}
 
 struct Client {
     channel: Channel,
@@ -69,11 +26,11 @@ struct Client {
 }
 
 /// Runs as init until the sandbox is stopped or expires.
-pub(crate) fn serve(init: &Init<'_>, detached: &Detached, working_dir: &Path) -> io::Result<u8> {
+pub fn serve(init: &Init<'_>, detached: &Detached, working_dir: &Path) -> io::Result<u8> {
     // Whoever has started the sandbox waits for these to be closed.
     let null = File::options().read(true).write(true).open("/dev/null")?;
     rustix::stdio::dup2_stdout(&null).and_then(|()| rustix::stdio::dup2_stderr(&null))?;
-    let children = init::signal_fd(&Signal::SIGCHLD.into())?;
+    let children = signal_fd(&Signal::SIGCHLD.into())?;
     let mut clients: Vec<Client> = Vec::new();
     let mut last_use = Instant::now();
     loop {
@@ -115,7 +72,7 @@ fn reap(clients: &mut Vec<Client>) {
     while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {
         let is_its = |client: &mut Client| client.command == Some(Pid::from_raw(pid.as_raw_pid()));
         for client in clients.extract_if(.., is_its) {
-            let _ = client.channel.send(&Message::Exited(init::exit_status(status).unwrap_or(u8::MAX)), &[]);
+            let _ = client.channel.send(&Message::Exited(exit_status(status).unwrap_or(u8::MAX)), &[]);
         }
     }
 }
@@ -155,11 +112,11 @@ impl Client {
             let stream = terminal.as_ref().filter(|_| is_terminal).map_or_else(&mut next, |it| it.slave.try_clone());
             stream.context("pass on the standard streams")
         });
-        let mut command = init::new_command(sandbox, &exec.command, &dir)?;
+        let mut command = new_command(sandbox, &exec.command, &dir)?;
         command.envs(exec.env).current_dir(&dir).stdin(input?).stdout(output?).stderr(errors?);
         let controlling = restrict::standard_streams().into_iter().zip(streams.is_terminal).find(|(_, is_it)| *is_it);
         sys::start_session_in(&mut command, controlling.map(|(stream, _)| stream));
-        self.command = Some(init::spawn(&mut command)?);
+        self.command = Some(spawn(&mut command)?);
         let master = terminal.as_ref().map(|terminal| terminal.master.as_fd());
         self.channel.send(&Message::Started, master.as_slice()).context("answer the client")
     }

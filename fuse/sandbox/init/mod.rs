@@ -1,5 +1,7 @@
 //! Process 1 of the sandbox: builds it, starts the command, delivers signals and reaps orphans.
 
+mod clients;
+
 use std::cell::Cell;
 use std::ffi::OsString;
 use std::fs::File;
@@ -19,7 +21,7 @@ use crate::error::{Context, Error};
 use crate::mount_table::MountTable;
 use crate::network::{self, HostNetwork};
 use crate::plan::Plan;
-use crate::{Sandbox, User, detached, mounts, restrict, sys};
+use crate::{Sandbox, User, mounts, restrict, sys};
 
 /// The exit status of init if the command did not start. The supervisor reports the error instead.
 const FAILED: u8 = 125;
@@ -89,7 +91,7 @@ impl Init<'_> {
         let status = self.confine().and_then(|working_dir| {
             self.report_ready()?;
             match &self.sandbox.detached {
-                Some(detached) => detached::serve(self, detached, &working_dir).context("serve the sandbox's clients"),
+                Some(detached) => clients::serve(self, detached, &working_dir).context("serve the sandbox's clients"),
                 None => self.supervise(start(self.sandbox, &working_dir)?).context("wait for the command"),
             }
         });

@@ -63,7 +63,7 @@ impl VolumeServer {
         let exports = self.served.mounts.exports();
         self.daemon.admit(&request)?;
         let mounts = naming.mount_map(&*self.served.mounts);
-        let of_runs = runs::Context { served: &self.served, caller, mounts: &mounts };
+        let of_runs = runs::Context { served: &self.served, runs: &self.runs, caller, mounts: &mounts };
         if let Some(reply) = runs::answer_for_tracked(&of_runs, &request, parts)? {
             return Ok(reply);
         }

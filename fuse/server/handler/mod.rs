@@ -22,6 +22,7 @@ use crate::admission::access::{self, Access};
 use crate::admission::naming::{self, Naming};
 use crate::front_end::Daemon;
 use crate::health::StoreMonitor;
+use crate::runs::Runs;
 use crate::served::Served;
 use crate::settings::Extras;
 use crate::{gate, private_paths};
@@ -29,6 +30,7 @@ use crate::{gate, private_paths};
 /// Serves an open volume to commands, clients and the dashboard.
 pub struct VolumeServer {
     served: Arc<Served>,
+    runs: Arc<Runs>,
     daemon: Arc<dyn Daemon>,
     clients: Clients,
     dashboard: Dashboard,
@@ -47,7 +49,13 @@ struct Sender<'a> {
 
 impl VolumeServer {
     /// A server that starts now. It listens on no socket yet.
-    pub fn start(served: Arc<Served>, daemon: Arc<dyn Daemon>, config: &Config, extras: &Extras) -> Arc<VolumeServer> {
+    pub fn start(
+        served: Arc<Served>,
+        runs: Arc<Runs>,
+        daemon: Arc<dyn Daemon>,
+        config: &Config,
+        extras: &Extras,
+    ) -> Arc<VolumeServer> {
         Arc::new_cyclic(|this| VolumeServer {
             clients: Clients::new(this.clone(), extras.server.clone()),
             dashboard: Dashboard::new(Weak::<VolumeServer>::clone(this), daemon.operation_counters()),
@@ -56,6 +64,7 @@ impl VolumeServer {
             stores: StoreMonitor::start(&served.volume, &served.attachments),
             started: Instant::now(),
             served,
+            runs,
             daemon,
         })
     }
@@ -151,7 +160,7 @@ impl VolumeServer {
         parts: &mut Parts<'_>,
     ) -> CodedResult<Reply> {
         let Sender { caller, naming } = sender;
-        let _busy = self.served.runs.mark_busy();
+        let _busy = self.runs.mark_busy();
         let access = Access::new(self.volume(), caller);
         let services = self.volume().service_manager();
         let allowed = access.check_level(&request).and_then(|()| self.resolve_paths(caller, &mut request));

@@ -166,7 +166,7 @@ pub(super) fn answer(
     request: &SnapshotRequest,
     parts: &mut Parts<'_>,
 ) -> CodedResult<SnapshotReply> {
-    let runs = &context.served.runs;
+    let runs = context.runs;
     let branches = &runs.branches;
     runs.recover();
     match request {
@@ -190,10 +190,16 @@ pub(super) fn answer(
             let tree = branches.tree(name)?;
             let refs = nexus_hostfs::moved_refs(&tree, name)?;
             let own = OwnChanges::new(runs, RunKind::Merge, &dir, None, format!("merge {name} --commits"));
-            let copied =
-                (!dry_run && !refs.is_empty()).then(|| nexus_hostfs::copy_commits(&tree, &refs, &|| own.begin()));
+            let [source, target] = nexus_hostfs::repositories(&tree);
+            let tips: Vec<_> = refs.iter().map(|moved| &*moved.id).collect();
+            let missing = nexus_hostfs::verify_commits(source, target, &tips).map_err(|error| {
+                error.reword(|error| format!("cannot copy the commits of {name}: {error}. Nothing was changed, and `merge {name}` takes its files"))
+            })?;
+            let copy = || nexus_hostfs::copy_commits(&tree, &refs, &missing, &|| own.begin());
+            let copied = (!dry_run && !refs.is_empty()).then(copy);
             own.finish()?;
-            Ok(SnapshotReply::Commits { refs: commit_statuses(&dir, &refs), copied: copied.transpose()?.unwrap_or(0) })
+            copied.transpose()?;
+            Ok(SnapshotReply::Commits { refs: commit_statuses(&dir, &refs), copied: missing.commits })
         }
         SnapshotRequest::RemoveBranches { names } => remove(runs, names, false).map(|_| SnapshotReply::Done),
         SnapshotRequest::DiscardBranches { names, if_merged, .. } => remove(runs, names, *if_merged),

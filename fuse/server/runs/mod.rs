@@ -67,6 +67,7 @@ struct TrackedRun {
 /// Who has sent a request, and to which volume.
 pub(crate) struct Context<'a> {
     pub served: &'a Served,
+    pub runs: &'a Runs,
     pub caller: &'a Caller,
     pub mounts: &'a MountMap,
 }
@@ -87,7 +88,7 @@ fn now_sec() -> i64 {
 
 impl Runs {
     /// For the volume in a data directory. Nothing is read yet.
-    pub(crate) fn new(data: &Path) -> Arc<Runs> {
+    pub fn new(data: &Path) -> Arc<Runs> {
         Arc::new(Runs {
             ledger: Ledger::new(data),
             private: PrivateFolder::around(data),

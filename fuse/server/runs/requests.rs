@@ -24,7 +24,7 @@ const MAX_COUNTED: usize = 20;
 const MAX_COMMAND_BYTES: usize = 200;
 
 pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Parts<'_>) -> CodedResult<RunReply> {
-    let runs = &context.served.runs;
+    let runs = context.runs;
     let services = context.served.volume.service_manager();
     if *runs.is_closed.lock() {
         return Err(crate::exiting());
@@ -52,16 +52,17 @@ pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Par
         }
         RunRequest::Find { runs } => find(context, &runs).map(RunReply::Runs),
         RunRequest::Diff { runs, since, selection, detail } => {
-            for run in usable(find(context, &runs)?, since)? {
+            for run in usable(with_repeats(context, find(context, &runs)?, since), since)? {
                 let diff = if run.tracked { tracked::diff } else { in_volume::diff };
                 diff(context, &run, since, &selection, detail, parts)?;
             }
             Ok(RunReply::Done)
         }
         RunRequest::Undo { runs, since, paths, dry_run } => {
-            let runs = usable(find(context, &runs)?, since)?;
-            let info = Box::new(undo(context, &runs, since, &paths, dry_run)?);
-            Ok(RunReply::Undone { runs: runs.iter().map(|run| run.number).collect(), info })
+            let found = find(context, &runs)?;
+            let numbers = found.iter().map(|run| run.number).collect();
+            let runs = usable(with_repeats(context, found, since), since)?;
+            Ok(RunReply::Undone { runs: numbers, info: Box::new(undo(context, &runs, since, &paths, dry_run)?) })
         }
         RunRequest::Checkpoint { number } => checkpoint(context, number).map(RunReply::Checkpoint),
         RunRequest::Report { number, connections, applied } => {
@@ -90,7 +91,7 @@ pub(crate) fn answer_for_tracked(
     request: &Request,
     parts: &mut Parts<'_>,
 ) -> CodedResult<Option<Reply>> {
-    if !context.served.runs.is_private() {
+    if !context.runs.is_private() {
         return Ok(None);
     }
     // Rights on the volume's files say nothing about the host's.
@@ -130,7 +131,7 @@ impl Context<'_> {
 }
 
 fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
-    let runs = &context.served.runs;
+    let runs = context.runs;
     let services = context.served.volume.service_manager();
     let _starting = runs.starting.lock();
     runs.ledger.remove_expired();
@@ -139,6 +140,7 @@ fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
     run.directory =
         new.project.iter().chain(&new.scope.write).chain(&new.scope.read).next().cloned().unwrap_or_default();
     run.tracked = new.project.is_some();
+    run.identity = new.project.as_ref().and_then(|dir| tracked::identity(&dir.0));
     run.branch = new.branch.clone();
     run.name = new.name.clone();
     run.command = new.command.get(..new.command.floor_char_boundary(MAX_COMMAND_BYTES)).unwrap_or_default().to_owned();
@@ -164,7 +166,7 @@ fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
     run.generation = info.generation;
     run.directory =
         Some(run.directory).filter(|dir| dir.0.is_absolute()).or(info.paths.into_iter().next()).unwrap_or_default();
-    run.points = vec![RunPointStatus { after_event, snapshots: info.snapshots }];
+    run.points = vec![RunPointStatus { after_event, snapshots: info.snapshots, is_undone: false }];
     let allowed = new.has_network_rules.then(Vec::new);
     let active = Active {
         agent: run.agent.clone(),
@@ -190,7 +192,7 @@ fn idle_agent(context: &Context<'_>, name: &str) -> CodedResult<String> {
     let Response::Agents(agents) = context.ask(api::Request::ListAgents { name: None })? else {
         return Ok(name.to_owned());
     };
-    let active = context.served.runs.active.lock();
+    let active = context.runs.active.lock();
     let is_registered = |name: &str| agents.iter().any(|agent| agent.name == name && agent.scope.is_some());
     let is_suspended = |name: &str| agents.iter().any(|agent| agent.name == name && agent.state == "suspended");
     if is_registered(name) || is_suspended(name) {
@@ -203,7 +205,7 @@ fn idle_agent(context: &Context<'_>, name: &str) -> CodedResult<String> {
 }
 
 fn find(context: &Context<'_>, selector: &RunSelector) -> CodedResult<Vec<RunStatus>> {
-    let ledger = &context.served.runs.ledger;
+    let ledger = &context.runs.ledger;
     let mut all = ledger.all().into_iter();
     let (found, missing): (Vec<_>, _) = match selector {
         RunSelector::Number(number) => return Ok(vec![ledger.get(*number)?]),
@@ -223,6 +225,18 @@ fn find(context: &Context<'_>, selector: &RunSelector) -> CodedResult<Vec<RunSta
     if found.is_empty() { Err(error!(NotFound, "{missing}").hint("`nexus-fuse runs` lists them")) } else { Ok(found) }
 }
 
+/// Adds the undos that have taken back an undo of one of `runs`, since those now hold its changes.
+fn with_repeats(context: &Context<'_>, mut runs: Vec<RunStatus>, since: u32) -> Vec<RunStatus> {
+    let all = if since == 0 { context.runs.ledger.all() } else { Vec::new() };
+    for later in all.iter().filter(|run| run.undoes.is_some()) {
+        let first = all.iter().find(|undo| Some(undo.number) == later.undoes).and_then(|undo| undo.undoes);
+        if runs.iter().any(|run| Some(run.number) == first) {
+            runs.push(later.clone());
+        }
+    }
+    runs
+}
+
 /// Leaves out the runs that have expired. Fails if that leaves none, or if one lacks the checkpoint `since`.
 fn usable(mut runs: Vec<RunStatus>, since: u32) -> CodedResult<Vec<RunStatus>> {
     let last = runs.last().map_or(0, |run| run.number);
@@ -233,8 +247,11 @@ fn usable(mut runs: Vec<RunStatus>, since: u32) -> CodedResult<Vec<RunStatus>> {
             "the saved versions of run {last} are gone: they have expired, or made room for later ones"
         ));
     }
-    match runs.iter().find(|run| since > 0 && run.points.len() <= since as usize) {
-        Some(run) => Err(error!(NotFound, "run {} has no checkpoint {since}", run.number)),
+    match runs.iter().find(|run| since > 0 && run.points.get(since as usize).is_none_or(|point| point.is_undone)) {
+        Some(run) if run.points.len() <= since as usize => {
+            Err(error!(NotFound, "run {} has no checkpoint {since}", run.number))
+        }
+        Some(run) => Err(error!(InvalidState, "run {} has been undone to before its checkpoint {since}", run.number)),
         None => Ok(runs),
     }
 }
@@ -246,7 +263,7 @@ fn counted(context: &Context<'_>, mut run: RunStatus) -> RunStatus {
         run.changes =
             counts.inspect_err(|error| tracing::warn!("cannot count the changes of run {}: {error}", run.number)).ok();
         if run.state != RunState::Running {
-            let _ = context.served.runs.ledger.change(run.number, false, |stored| stored.changes = run.changes);
+            let _ = context.runs.ledger.change(run.number, false, |stored| stored.changes = run.changes);
         }
     }
     run
@@ -283,21 +300,29 @@ fn undo(
         all.snapshots.extend(one.snapshots);
         all.notes.extend(one.notes);
         all.summary.extend(one.summary);
-        if !dry_run
-            && since == 0
-            && paths.is_empty()
-            && one.kept_count == 0
-            && one.restored_count > 0
-            && run.state != RunState::Running
+    }
+    if dry_run || !paths.is_empty() || all.restored_count == 0 {
+        return Ok(all);
+    }
+    let ledger = &context.runs.ledger;
+    for run in runs {
+        ledger.change(run.number, false, |run| {
+            run.points.iter_mut().skip(since as usize + 1).for_each(|point| point.is_undone = true);
+            if since == 0 && all.kept_count == 0 && run.state != RunState::Running {
+                run.state = RunState::Undone;
+            }
+        })?;
+        if let Some(Ok(repeated)) = run.undoes.map(|number| ledger.get(number))
+            && repeated.state == RunState::Undone
         {
-            context.served.runs.ledger.change(run.number, false, |run| run.state = RunState::Undone)?;
+            ledger.change(repeated.number, false, |run| run.state = RunState::Finished)?;
         }
     }
     Ok(all)
 }
 
 fn checkpoint(context: &Context<'_>, number: u64) -> CodedResult<u32> {
-    let runs = &context.served.runs;
+    let runs = context.runs;
     let _one_at_a_time = runs.starting.lock();
     let run = runs.ledger.get(number)?;
     let active = runs.active.lock().get(&number).map(|active| (active.tracked.clone(), active.keep_sec));
@@ -314,12 +339,13 @@ fn checkpoint(context: &Context<'_>, number: u64) -> CodedResult<u32> {
             .hint("take a snapshot of the branch instead"));
         }
     };
-    runs.ledger.change(number, true, |run| run.points.push(RunPointStatus { after_event, snapshots }))?;
+    runs.ledger
+        .change(number, true, |run| run.points.push(RunPointStatus { after_event, snapshots, is_undone: false }))?;
     Ok(run.points.len() as u32)
 }
 
 fn allow(context: &Context<'_>, number: u64, hosts: Vec<String>) -> CodedResult<()> {
-    let runs = &context.served.runs;
+    let runs = context.runs;
     runs.ledger.get(number)?;
     let mut active = runs.active.lock();
     let run = active.get_mut(&number).ok_or_else(|| error!(InvalidState, "run {number} has ended"))?;

@@ -3,13 +3,14 @@
 use std::cell::{Cell, LazyCell};
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nexus::remote::messages::status_name;
 use nexus_control::{
-    ChangeCounts, ChangedPath, DiffDetail, OmittedPath, Parts, PathArgument, PathSelection, RawPath, RunKind, RunState,
-    RunStatus,
+    ChangeCounts, ChangedPath, DiffDetail, DirectoryIdentity, OmittedPath, Parts, PathArgument, PathSelection, RawPath,
+    RunKind, RunState, RunStatus,
 };
 use nexus_errors::{CodedError, CodedResult, Context as _, error};
 use nexus_hostfs::{Change, Diff, FileNumber, Filter, HostFs, Recorder, Tree, UndoRequest};
@@ -35,7 +36,7 @@ const MAX_NOTES: usize = 50;
 
 /// Opens the directory of a new run, and returns it also as its view will show it.
 pub(super) fn open(context: &Context<'_>, run: &RunStatus) -> CodedResult<(TrackedRun, Tracked)> {
-    let runs = &context.served.runs;
+    let runs = context.runs;
     let dir = &run.directory.0;
     let private = runs
         .private
@@ -61,7 +62,28 @@ pub(super) fn open(context: &Context<'_>, run: &RunStatus) -> CodedResult<(Track
     Ok((TrackedRun { recorder, fs: fs.clone() }, Tracked::new(site, fs)?))
 }
 
+/// Identifies a directory, if its file system knows when it was created.
+pub(super) fn identity(dir: &Path) -> Option<DirectoryIdentity> {
+    let metadata = dir.metadata().ok()?;
+    let birth = metadata.created().ok()?.duration_since(std::time::UNIX_EPOCH).ok()?;
+    Some(DirectoryIdentity { inode: metadata.ino(), birth_ns: birth.as_nanos() as u64 })
+}
+
+/// Fails if the run's directory has been moved away.
+fn check_directory(run: &RunStatus) -> CodedResult<()> {
+    let dir = &run.directory.0;
+    // Some file systems change one of the two by themselves.
+    let is_other =
+        |(then, now): (DirectoryIdentity, DirectoryIdentity)| then.inode != now.inode && then.birth_ns != now.birth_ns;
+    match !dir.is_dir() || run.branch.is_none() && run.identity.zip(identity(dir)).is_some_and(is_other) {
+        true => Err(error!(InvalidState, "the directory of run {} is no longer at {}", run.number, printable(dir))
+            .hint("move it back")),
+        false => Ok(()),
+    }
+}
+
 fn tree(runs: &Runs, run: &RunStatus) -> CodedResult<Tree> {
+    check_directory(run)?;
     match &run.branch {
         Some(name) => runs.branches.tree(name),
         None => {
@@ -115,7 +137,7 @@ pub(super) fn diff(
     detail: DiffDetail,
     parts: &mut Parts<'_>,
 ) -> CodedResult<()> {
-    let runs = &context.served.runs;
+    let runs = context.runs;
     let _reading = runs.ledger.reading.lock();
     let filter = filter(selection, &run.directory.0, &format!("run {}", run.number))?;
     let mut diff = Diff::of_run(&*recorder(runs, run)?, since, &filter)?;
@@ -155,7 +177,7 @@ pub(super) fn send_diff(diff: Diff, detail: DiffDetail, parts: &mut Parts<'_>) -
 }
 
 pub(super) fn count(context: &Context<'_>, run: &RunStatus) -> CodedResult<ChangeCounts> {
-    let runs = &context.served.runs;
+    let runs = context.runs;
     let _reading = runs.ledger.reading.lock();
     let diff = Diff::of_run(&*recorder(runs, run)?, 0, &Filter::default())?;
     let files: Vec<_> = diff.changes.iter().filter(|change| change.kind() != FileKind::Directory).collect();
@@ -194,6 +216,7 @@ impl<'a> OwnChanges<'a> {
         status.kind = kind;
         status.directory = RawPath(dir.to_owned());
         status.tracked = true;
+        status.identity = identity(dir);
         status.branch = branch.map(str::to_owned);
         status.command = command;
         status.expires = now_sec() + OWN_KEEP_SEC;
@@ -242,11 +265,13 @@ pub(super) fn undo(
     paths: &[PathArgument],
     dry_run: bool,
 ) -> CodedResult<UndoInfo> {
-    let runs = &context.served.runs;
+    let runs = context.runs;
     let dir = &run.directory.0;
     let _reading = runs.ledger.reading.lock();
     let recorder = recorder(runs, run)?;
-    let own = OwnChanges::new(runs, RunKind::Undo, dir, run.branch.as_deref(), format!("undo --run {}", run.number));
+    let mut own =
+        OwnChanges::new(runs, RunKind::Undo, dir, run.branch.as_deref(), format!("undo --run {}", run.number));
+    own.status.undoes = Some(run.number);
     let named = relative_paths(paths, dir, &format!("run {}", run.number))?;
     let is_counted = !recorder.is_empty();
     let request =
@@ -288,11 +313,9 @@ pub(super) fn undo(
             notes.push(format!("run {} has no change to undo at {}", run.number, printable(&path)));
         }
     }
-    notes.extend(
-        run.branch
-            .iter()
-            .map(|branch| format!("these are the files of the branch {branch}: the directory is untouched")),
-    );
+    notes.extend(run.branch.iter().map(|branch| {
+        format!("run {} worked on the branch {branch}, so its paths here are those of that branch", run.number)
+    }));
     notes.extend(own_number.map(|number| format!("for a day, `nexus-fuse undo --run {number}` takes this undo back")));
     Ok(UndoInfo {
         runs: u64::from(is_counted),

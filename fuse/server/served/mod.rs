@@ -8,7 +8,6 @@ use nexus_kernel::{FileId, ZoneIndex};
 
 use crate::attachments::Attachments;
 use crate::front_end::{HistoryMounts, Mounts};
-use crate::runs::Runs;
 use crate::zones::Zones;
 
 pub(crate) mod open_files;
@@ -26,8 +25,6 @@ pub struct Served {
     pub zones: Arc<Zones>,
     /// Its attached buckets.
     pub attachments: Arc<Attachments>,
-    /// Its runs.
-    pub runs: Arc<Runs>,
     /// Whether requests and replies have paths from the volume's root, instead of paths in the daemon's mounts.
     pub(crate) paths_from_root: bool,
 }
@@ -41,15 +38,8 @@ impl Served {
         zones: Arc<Zones>,
     ) -> Arc<Served> {
         let attachments = Arc::new(Attachments::new(volume, mounts.clone()));
-        let served = Arc::new(Served {
-            volume: volume.clone(),
-            mounts,
-            history,
-            zones,
-            attachments,
-            runs: Runs::new(volume.path()),
-            paths_from_root: false,
-        });
+        let served =
+            Arc::new(Served { volume: volume.clone(), mounts, history, zones, attachments, paths_from_root: false });
         volume.snapshots().set_front_end(Arc::new(WeakServed(Arc::downgrade(&served))));
         served
     }

@@ -53,10 +53,12 @@ start_daemon() {
     soon nexus-fuse branch ls --mount "$1"
 }
 
+private_pid() { nexus-fuse status --json "$private" 2>/dev/null | grep -oP '"pid": *\K\d+'; }
+
 # Ends the daemon of tracked directories, if it runs. After a failed case it exits by itself.
 stop_private_daemon() {
     local pid
-    pid=$(nexus-fuse status --json "$private" 2>/dev/null | grep -oP -m 1 '"pid": *\K\d+') || return 0
+    pid=$(private_pid) || return 0
     kill "$pid"
     soon test ! -e "/proc/$pid/exe"
 }

@@ -51,7 +51,7 @@ assert time.monotonic() - start > 0.7'
     has 'hit the memory limit' "$(nexus-fuse job show 1 --json)"
     nexus-fuse hook add greedy --on pre-create --path "$app/guarded" --memory 32M -- "${allocate[@]}"
     inside --write "$app" <<<'fails "Operation not permitted" put guarded text'
-    has 'hook greedy: the command exited with status 137' "$(nexus-fuse log --op denied)"
+    has 'hook greedy: nexus-fuse: the command hit the memory limit' "$(nexus-fuse log --op denied)"
 
     # The commands of a detached sandbox share its limits.
     nexus-fuse run --write "$app" --pids 10 --detach box

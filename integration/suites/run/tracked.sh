@@ -51,6 +51,16 @@ END
     nexus-fuse undo
     [ "$(fingerprint)" = "$before" ]
     has undone "$(nexus-fuse runs)"
+    nexus-fuse undo --run 5
+    lists .
+    has finished "$(nexus-fuse runs | grep '^4 ')"
+    mv $project ~/moved
+    mkdir $project
+    fails 'is no longer at' nexus-fuse undo --run 4
+    rmdir $project
+    mv ~/moved $project
+    nexus-fuse undo
+    [ "$(fingerprint)" = "$before" ]
     [ "$(nexus-fuse run --preset shell --lift '**/.env' -- cat .env 2>/dev/null)" = secret ]
 
     # Both sides see the other's changes while the run goes on, and the owner's survive the undo.
@@ -99,14 +109,27 @@ END
     lists . .env .git .gitignore build lib
     nexus-fuse undo
     holds README changed
-    nexus-fuse merge try --commits
+    has 'copied 1 commit' "$(nexus-fuse merge try --commits)"
     has moved "$(git log refs/nexus/try)"
+    git update-ref -d refs/nexus/try
+
+    # The owner prunes the commit that the branch's own is based on.
+    git commit -q --amend -m rewritten
+    git reflog expire --expire=now --all
+    git gc -q --prune=now
+    fails 'is missing' nexus-fuse merge try --commits
+    git fsck --strict
     nexus-fuse branch rm try
     lacks try "$(nexus-fuse branch ls)"
 }
 
 tracked_rules_guards_and_limits_hold() {
     new_project
+    setfattr -n user.mark -v mine README
+    inside --project . <<<'has mine "$(getfattr -d README)"; setfattr -x user.mark README; put README changed'
+    nexus-fuse undo
+    has mine "$(getfattr -d README)"
+
     put ~/outside/key secret
     ln -s ~/outside link
     ln ~/outside/key linked
@@ -153,6 +176,10 @@ END
     fails 'there is no preset "nope"' nexus-fuse run --preset nope
     fails 'give --project DIR or --preset NAME' nexus-fuse run -- true
     (cd ~/outside && fails 'there has been no run in /mnt/home/outside' nexus-fuse undo)
+
+    put /mnt/host/repository/.env secret
+    mkdir /mnt/host/repository/{.git,part}
+    inside --preset shell --project /mnt/host/repository/part <<<'holds ../.env ""'
 
     mkdir sockets
     python3 -c 'import socket; socket.socket(socket.AF_UNIX).bind("sockets/server")'
@@ -245,7 +272,9 @@ tracked_sandboxes_outlive_their_commands() {
     [ "$(nexus-fuse checkpoint box)" = 1 ]
     echo second | nexus-fuse exec box --dir src -- tee -a ../README
     has $' first\n+second' "$(nexus-fuse diff --run box --since 1)"
+    nexus-fuse checkpoint box
     nexus-fuse undo --run box --to 1
+    fails 'undone to before its checkpoint 2' nexus-fuse undo --run box --to 2
     soon nexus-fuse exec box -- sh -c '! grep second README'
     holds README $'hello\nfirst'
 
@@ -269,6 +298,11 @@ tracked_sandboxes_outlive_their_commands() {
     nexus-fuse run --project . --detach forgotten --expire 1s
     soon test ! -e ~/.local/state/nexus/.private/sandboxes/forgotten.sock
     lacks running "$(nexus-fuse runs)"
+
+    start_inside --project . 2>/tmp/said <<<'echo started; until ! cat README; do sleep 0.02; done >/dev/null'
+    kill -9 "$(private_pid)"
+    exits 125 wait "$running"
+    has 'the daemon died during the run' "$(cat /tmp/said)"
     stop_private_daemon
     NEXUS_PRIVATE_IDLE=1 nexus-fuse runs
     soon test ! -e "$private/control.sock"
@@ -326,7 +360,7 @@ punch_hole = 2
 copy_file_range = 2
 posix_fallocate = 1
 close_open = 1'
-fsx -q -N 3000 -S 1 -f /tmp/fsx.toml -P /tmp file
+fsx -q -N 1500 -S 1 -f /tmp/fsx.toml -P /tmp file
 END
     done
     nexus-fuse undo

@@ -8,10 +8,10 @@ use nexus_control::calls;
 use super::mount::{mount_point, mounted_at};
 use super::references::warn_of_references;
 use crate::args::typed_path;
-use crate::commands::quota::SizeLimit;
 use crate::exit::CommandResult;
 use crate::output::{shell_word, warn};
 use crate::rooted;
+use crate::rules::limit::SizeLimit;
 use crate::snapshots::{CommonArgs, directory, hints, name, split_snapshot_path};
 
 const EXAMPLES: &str = "\

@@ -1,8 +1,6 @@
 //! `nexus-fuse mcp` inside a run. No daemon can be reached from there, so it works on the run's mount like any program,
 //! with that agent's rights and in its log.
 
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -12,15 +10,16 @@ use nexus_errors::{CodedError, Context, ErrorCode, error};
 use nexus_hostfs::{Budget, HostFs, Recorder, Tree};
 use nexus_kernel::FileId;
 use nexus_mcp::{Control, LogPage, Options, Refusal, Snapshot, Workspace};
+use nexus_mount::mounting::table;
 
 use super::McpArgs;
-use crate::commands::run::VIEW_FILE;
 use crate::exit::CommandResult;
 use crate::output::warn;
 
 /// The path of the run's view, if this process is in a run.
 pub fn view() -> Option<PathBuf> {
-    std::fs::read(VIEW_FILE).ok().map(|path| OsString::from_vec(path).into())
+    table::mount_at(Path::new("/dev")).ok()?.filter(|entry| entry.source == nexus_sandbox::MOUNT_SOURCE)?;
+    Some(table::nexus_mounts().ok()?.pop()?.target)
 }
 
 pub fn serve(args: &McpArgs, view: PathBuf) -> CommandResult {

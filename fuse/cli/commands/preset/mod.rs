@@ -65,9 +65,13 @@ pub fn run(args: &PresetArgs) -> CommandResult {
                 let source = preset.layers.first().map(|layer| layer.source.clone()).unwrap_or_default();
                 Ok(Listed { name, source, description: preset.settings.description })
             };
-            let all = definition::names().into_iter().map(describe).collect::<CodedResult<Vec<_>>>()?;
+            let loaded: Vec<CodedResult<_>> = definition::names().into_iter().map(describe).collect();
+            let problem = loaded.iter().find_map(|one| one.as_ref().err().cloned());
+            let all: Vec<_> = loaded.into_iter().flatten().collect();
             let row = |one: &Listed| [&one.name, &one.source, &one.description].map(|text| printable(text).to_string());
-            format.print(&table(["NAME", "SOURCE", "DESCRIPTION"], all.iter().map(row)), &all)
+            format
+                .print(&table(["NAME", "SOURCE", "DESCRIPTION"], all.iter().map(row)), &all)
+                .and_then(|status| problem.map_or(Ok(status), Err))
         }
         Action::Show { name, format } => {
             let layers = Preset::load(name)?.layers;

@@ -1,7 +1,5 @@
 //! `nexus-fuse quota`: sets, lists and removes the quotas of directories and branches.
 
-mod limit;
-
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
@@ -12,7 +10,7 @@ use crate::exit::CommandResult;
 use crate::output::{size, table, warn};
 use crate::snapshots::{CommonArgs, directory};
 
-pub use self::limit::SizeLimit;
+use crate::rules::limit::{self, SizeLimit};
 
 const EXAMPLES: &str = "\
 Examples:

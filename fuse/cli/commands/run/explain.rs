@@ -5,7 +5,7 @@ use nexus_kernel::util::text::printable;
 use nexus_sandbox::{Shown, relay};
 use nexus_services::api::Scope;
 
-use super::{Prepared, VIEW_FILE};
+use super::Prepared;
 use crate::output::{field, section, table};
 use crate::rules::describe_containment;
 
@@ -16,9 +16,9 @@ pub(super) fn lines(prepared: &Prepared) -> CodedResult<Vec<String>> {
     lines.extend(new.branch.iter().map(|branch| field("Branch", printable(branch))));
     lines.extend(new.scope.read.iter().map(|path| field("Read", printable(&path.0))));
     lines.extend(new.scope.write.iter().map(|path| field("Write", printable(&path.0))));
-    lines.extend(new.scope.hide.iter().map(|pattern| field("Hide", printable(pattern))));
+    lines.extend(new.scope.hide.iter().map(|pattern| field("Hide", describe_pattern(pattern))));
     let read_only = new.scope.read_only.iter().filter(|entry| Scope::is_pattern(entry));
-    lines.extend(read_only.map(|pattern| field("Read-only", printable(pattern))));
+    lines.extend(read_only.map(|pattern| field("Read-only", describe_pattern(pattern))));
     lines.extend(new.scope.protects_git().then(|| field("Git", "protected")));
     lines.extend(sandbox.network.is_empty().then(|| field("Network", "open")));
     lines.extend(containment.iter().flat_map(describe_containment));
@@ -31,7 +31,7 @@ pub(super) fn lines(prepared: &Prepared) -> CodedResult<Vec<String>> {
     lines.push(field("Variables", names.filter(passes).collect::<Vec<_>>().join(", ")));
 
     let paths = sandbox.explain().or_code(ErrorCode::InvalidInput)?.into_iter();
-    let rows = paths.filter(|(path, _)| path.as_os_str() != VIEW_FILE).map(|(path, shown)| {
+    let rows = paths.map(|(path, shown)| {
         let access = match shown {
             Shown::ReadOnly => "read-only".to_owned(),
             Shown::Writable(source) if source == path => "writable, without log or undo".to_owned(),
@@ -45,4 +45,12 @@ pub(super) fn lines(prepared: &Prepared) -> CodedResult<Vec<String>> {
     });
     lines.extend(section(table(["PATH", "ACCESS"], rows)));
     Ok(lines)
+}
+
+/// A pattern as `--lift` takes it.
+fn describe_pattern(pattern: &str) -> String {
+    match pattern.strip_prefix("**!").and_then(|rest| rest.split_once('/')) {
+        Some((except, rest)) => printable(&format!("**/{rest}  (not in {})", except.replace('!', " or "))).to_string(),
+        None => printable(pattern).to_string(),
+    }
 }

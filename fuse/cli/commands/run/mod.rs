@@ -19,7 +19,7 @@ use nexus_control::{NewRun, RawPath, calls};
 use nexus_errors::{CodedResult, error};
 use nexus_mount::confine::{contain, write_bundle};
 use nexus_mount::mounting::{ATTACHED_TYPE, BRANCH_TYPE, FS_TYPE, REMOTE_TYPE, ZONE_TYPE};
-use nexus_sandbox::{Error, FileCopy, Files, FuseMount, Sandbox};
+use nexus_sandbox::{Error, Files, FuseMount, Sandbox};
 use nexus_services::api::context::Reader;
 use nexus_services::api::{Containment, Launch, RightsSpec, Scope};
 
@@ -28,13 +28,13 @@ use self::rules::{GIT_RULE, Rules};
 use self::session::Session;
 use super::context;
 use super::preset::{self, Logins, Preset};
-use super::quota::SizeLimit;
 use super::runs::{self, Keeper};
 use crate::args::typed_path;
 use crate::confined::{Variable, command_line};
 use crate::exit::CommandResult;
 use crate::find::{self, Volume};
 use crate::output::{print_lines, shell_word, warn};
+use crate::rules::limit::SizeLimit;
 use crate::rules::{Warnings, check};
 use crate::services::{self, ttl};
 
@@ -43,10 +43,8 @@ pub const FAILED: u8 = 125;
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 
-/// Exists only inside a run, and holds the path of its view.
-pub const VIEW_FILE: &str = "/run/nexus-view";
-
 const DEFAULT_AGENT: &str = "run";
+const DEFAULT_EXPIRE_SEC: u64 = 8 * 3600;
 const DEFAULT_KEEP_SEC: u64 = 7 * 24 * 3600;
 
 const EXAMPLES: &str = "\
@@ -83,9 +81,9 @@ pub struct RunArgs {
     /// Leave a sandbox with this name running, for `exec`, `checkpoint` and `stop`
     #[arg(long, value_name = "NAME", conflicts_with_all = ["command", "explain"], value_parser = runs::sandbox_name)]
     detach: Option<String>,
-    /// End a detached sandbox once it has had no command for this long
-    #[arg(long, value_name = "DURATION", requires = "detach", default_value = "8h", value_parser = ttl)]
-    expire: u64,
+    /// End a detached sandbox once it has had no command for this long [default: 8h]
+    #[arg(long, value_name = "DURATION", requires = "detach", conflicts_with = "command", value_parser = ttl)]
+    expire: Option<u64>,
     /// A mount point, data directory or volume name [default: the volume of the paths, else that of the current
     /// directory, else the only mount]
     #[arg(long, value_name = "VOLUME")]
@@ -112,7 +110,9 @@ struct Prepared {
 /// Runs the command.
 pub fn run(args: &RunArgs) -> CommandResult {
     match &args.detach {
-        Some(name) => runs::detach(name, args.expire, |keeper| execute(args, Some(keeper))),
+        Some(name) => {
+            runs::detach(name, args.expire.unwrap_or(DEFAULT_EXPIRE_SEC), |keeper| execute(args, Some(keeper)))
+        }
         None if args.explain => {
             let prepared = prepare(args)?;
             prepared.warnings.print();
@@ -131,9 +131,10 @@ fn execute(args: &RunArgs, mut keeper: Option<&mut Keeper>) -> CommandResult {
     let serve = |device| session.start(warnings, quota_bytes, &device).map_err(|error| error.to_string());
     let result = sandbox.run_watched(serve, &mut |monitor| session.watch(monitor));
     let wants_summary = result.is_ok() && (args.preset.is_some() || rustix::termios::isatty(std::io::stderr()));
-    session.end(wants_summary && keeper.is_none(), &liftable);
+    let is_whole = session.end(wants_summary && keeper.is_none(), &liftable);
     match result {
-        Ok(1..=125) if wants_summary => warn(summary::IF_SOMETHING_WAS_MISSING),
+        Ok(0) if !is_whole => return Ok(ExitCode::from(FAILED)),
+        Ok(1..nexus_sandbox::TIMED_OUT) if wants_summary => warn(summary::IF_SOMETHING_WAS_MISSING),
         Err(error) if keeper.is_some() => return Err(error!(CommandFailed, "{error}")),
         _ => {}
     }
@@ -187,6 +188,9 @@ fn prepare(args: &RunArgs) -> CodedResult<Prepared> {
     let registered = registered_scope(volume, &agent).unwrap_or_default();
     warnings.0.extend(outside::warnings(&rules, &[&scope, &registered], &sandbox, &site));
     site.project.iter().for_each(|project| paths::keep_within(project, &mut scope));
+    if preset.is_some() && site.is_tracked {
+        sandbox.hide.extend(project::secrets_around(&site.top, &rules.hide));
+    }
     paths::spare_packages(site.project.as_deref().unwrap_or(&site.top), &only_of_preset, &mut scope);
     warnings.0.extend(project::add_plain(&site, &rules, &mut sandbox)?);
     warnings.0.extend(project::warnings(&site, &scope, &sandbox));
@@ -205,7 +209,6 @@ fn prepare(args: &RunArgs) -> CodedResult<Prepared> {
 
     sandbox.fuse =
         Some(FuseMount { target: site.top.clone(), fs_type: FS_TYPE.to_owned(), source: site.source.clone() });
-    sandbox.copies.push(FileCopy { path: VIEW_FILE.into(), content: site.top.as_os_str().as_bytes().to_vec() });
     let is_in_project = |dir: &PathBuf| site.project.as_ref().is_none_or(|project| dir.starts_with(project));
     sandbox.working_dirs.extend(std::env::current_dir().ok().filter(is_in_project));
     sandbox.working_dirs.extend(site.project.iter().cloned().chain(paths_in_volume(&scope, &registered)));

@@ -13,9 +13,8 @@ use nexus_services::api::Scope;
 
 use super::paths;
 use super::rules::Rules;
-use crate::find::{self, Volume};
+use crate::find::{self, Volume, private};
 use crate::output::shell_word;
-use crate::private;
 
 /// The directories that a sandbox needs as they are, or replaces.
 const SYSTEM_DIRS: [&str; 14] = [
@@ -199,6 +198,20 @@ pub fn add_repository(site: &Site, rules: &mut Rules, has_preset: bool, sandbox:
         "this is a linked worktree: commits go to {}, where they are not logged or undone, and git cannot delete or pack refs",
         common.display()
     )]
+}
+
+/// Returns what `patterns` match among the dotfiles of the repository around a project: in the directories from its top
+/// down to the project, and at the top of a linked worktree's main one. The command could read those.
+pub fn secrets_around(project: &Path, patterns: &[String]) -> Vec<PathBuf> {
+    let depth = project.ancestors().position(|dir| dir.join(".git").exists()).unwrap_or(0);
+    let main = Worktree::at(project).and_then(|worktree| Some(worktree.common.parent()?.to_owned()));
+    let dirs = project.ancestors().skip(1).take(depth).chain(main.as_deref());
+    let entries = dirs.filter_map(|dir| dir.read_dir().ok()).flatten().flatten();
+    let dotfiles =
+        entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b".")).map(|entry| entry.path());
+    dotfiles
+        .filter(|path| !project.starts_with(path) && patterns.iter().any(|pattern| paths::covers(pattern, path)))
+        .collect()
 }
 
 /// The directories of a linked worktree in its repository.

@@ -11,8 +11,8 @@ use serde::Deserialize;
 
 use super::toml_file::TomlFile;
 use crate::args::typed_path;
-use crate::commands::quota::SizeLimit;
 use crate::confined::Variable;
+use crate::rules::limit::SizeLimit;
 use crate::rules::{ContainmentArgs, PROTECT_GIT_HELP};
 use crate::services::ttl;
 

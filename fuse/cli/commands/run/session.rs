@@ -3,7 +3,7 @@
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-use nexus_control::{NewRun, Request, calls};
+use nexus_control::{NewRun, Request, RunState, calls};
 use nexus_errors::{CodedError, CodedResult};
 use nexus_mount::confine::take_connections;
 use nexus_sandbox::Monitor;
@@ -119,12 +119,13 @@ impl<'a> Session<'a> {
     }
 
     /// Ends the run, and says how it went. The daemon notices the end by itself too, but perhaps only after the next
-    /// command, such as `undo`.
-    pub fn end(self, wants_summary: bool, liftable: &[String]) {
+    /// command, such as `undo`. Returns whether the command has had its files until the end.
+    pub fn end(self, wants_summary: bool, liftable: &[String]) -> bool {
         let state = self.state.into_inner();
         let volume = &self.site.volume;
         state.logins.finish();
-        let Some(Started { agent, generation, number }) = state.started else { return };
+        let Some(Started { agent, generation, number }) = state.started else { return true };
+        let mut is_whole = true;
         if let Some((keeper, number)) = self.keeper.zip(number).filter(|_| !state.limits_hit.is_empty()) {
             // A keeper has nobody to report a failure to.
             let _ = keeper.record(volume, number, &state.limits_hit);
@@ -132,6 +133,7 @@ impl<'a> Session<'a> {
         let ended = match number {
             Some(number) => volume.call(calls::end_numbered_run(number, wants_summary)).map(|run| {
                 summary::print(volume, &run, wants_summary, liftable);
+                is_whole = run.state != RunState::Interrupted;
             }),
             None => volume.send(api::Request::EndRun { agent: agent.clone(), generation }),
         };
@@ -142,5 +144,6 @@ impl<'a> Session<'a> {
         if lost > 0 {
             warn(&format!("the log lacks {}, because the daemon did not answer", count(lost as u64, "connection")));
         }
+        is_whole
     }
 }

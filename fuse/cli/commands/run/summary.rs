@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use nexus_control::{ChangeCounts, RunStatus, calls};
+use nexus_control::{ChangeCounts, RunState, RunStatus, calls};
 use nexus_errors::CodedResult;
 use nexus_kernel::util::text::printable;
 use nexus_sandbox::relay::NOT_ALLOWED;
@@ -39,6 +39,9 @@ pub fn print(volume: &Volume, run: &RunStatus, is_wanted: bool, liftable: &[Stri
         for (rule, path) in by_rule.into_iter().take(MAX_NAMED) {
             warn(&format!("--lift {} would allow {}", shell_word(rule), path.display()));
         }
+    }
+    if run.state == RunState::Interrupted {
+        warn("the daemon died during the run, and the command lost its files then. What it had changed can be undone");
     }
     if run.refused > 0 {
         warn(&format!(

@@ -67,7 +67,7 @@ impl Record {
 /// The run of the sandbox that has this name, or that had it last.
 pub(super) fn locate(name: &str) -> CodedResult<Located> {
     let Record { run, mount, .. } = Record::read(name)?;
-    let volume = mount.map_or_else(crate::private::volume, |mount| find::by_name(Some(&mount.0), None))?;
+    let volume = mount.map_or_else(find::private::volume, |mount| find::by_name(Some(&mount.0), None))?;
     Ok(Located { volume, number: run })
 }
 

@@ -12,14 +12,14 @@ use nexus_kernel::util::text::printable;
 use serde_json::json;
 
 pub use self::detached::{ExecArgs, Keeper, StopArgs, detach, exec, sandbox_name, stop};
-use super::quota::SizeLimit;
 use super::run::summary;
 use crate::exit::CommandResult;
-use crate::find::{self, Volume};
+use crate::find::{self, Volume, private};
 use crate::output::{Format, count, print_line, size, table};
 use crate::rules::HostRule;
+use crate::rules::limit::SizeLimit;
 use crate::services::{or_dash, time};
-use crate::{connect, lookup, private};
+use crate::{connect, lookup};
 
 /// A run, by its number or by the name of its detached sandbox.
 #[derive(Debug, Clone)]

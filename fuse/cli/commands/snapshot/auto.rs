@@ -6,10 +6,10 @@ use clap::Args;
 use nexus::snapshots::Retention;
 use nexus_control::{ScheduleStatus, ScheduleTimes, SnapshotRequest, calls};
 
-use crate::commands::quota::SizeLimit;
 use crate::exit::CommandResult;
 use crate::find;
 use crate::output::{duration, size, table};
+use crate::rules::limit::SizeLimit;
 use crate::services::{or_dash, seconds};
 use crate::snapshots::{CommonArgs, describe, directory};
 
