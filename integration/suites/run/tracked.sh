@@ -370,7 +370,7 @@ END
 tracked_directories_follow_the_model() { python3 -c "$MODEL" "$SEED" "$ROUNDS"; }
 
 presets_and_numbered_runs_work_in_a_volume() {
-    ln -s $app ~/app
+    ln -s "$app" ~/app
     cd ~/app || return
     inside --preset shell 2>/tmp/said <<<'fails "" cat .env; put ~/app/TODO done'
     has 'run 1: 1 file changed (+1 -1), 1 denied (.env)' "$(cat /tmp/said)"
@@ -397,15 +397,15 @@ presets_and_numbered_runs_work_in_a_volume() {
 }
 
 tracked_directories_on_the_mount_of_root_belong_to_their_users() {
-    start_daemon /mnt/nexus $data
-    put $app/file original
-    chown -R 65534:65534 $app /mnt/second
-    has 'belongs to user 65534' "$(nexus-fuse run --write $app -- true 2>&1)"
+    start_daemon /mnt/nexus "$data"
+    put "$app"/file original
+    chown -R 65534:65534 "$app" /mnt/second
+    has 'belongs to user 65534' "$(nexus-fuse run --write "$app" -- true 2>&1)"
     (
         export HOME=/mnt/second
         private=$HOME/.local/state/nexus/.private/volume
         nexus-fuse() { setpriv --reuid 65534 --regid 65534 --clear-groups nexus-fuse "$@"; }
-        cd $app
+        cd "$app" || exit
         inside --preset shell <<<'put file changed'
         holds file changed
         has +changed "$(nexus-fuse diff)"
