@@ -53,9 +53,9 @@ const ALL: usize = usize::MAX;
 /// Each suite's variants, with the number of leading cases that run without `--full`.
 const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     // The second case tests a read-only mount, which Linux enforces whatever is below it.
-    (Suite::Pjdfstest, &[(DEVICE, ALL), (RING, 1), (FUSER, 1), (Store, 1), (Zone, ALL), (ZoneAsync, ALL)]),
+    (Suite::Pjdfstest, &[(DEVICE, ALL), (RING, 1), (FUSER, 0), (Store, 1), (Zone, ALL), (ZoneAsync, 0)]),
     // Six profiles make one seed.
-    (Suite::Fsx, &[(DEVICE, 6), (RING, 2), (FUSER, 2), (Store, 0), (Zone, 0), (ZoneAsync, 0)]),
+    (Suite::Fsx, &[(DEVICE, 6), (RING, 2), (FUSER, 1), (Store, 0), (Zone, 0), (ZoneAsync, 0)]),
     (Suite::Model, &[(DEVICE, 0), (RING, 0), (FUSER, 0), (Store, 0), (Zone, 0), (ZoneAsync, 0), (ZoneSpread, 0)]),
     (Suite::Model, &[(Plain, ALL)]),
     (Suite::Pjdfstest, &[(ZoneEventual, 0), (ZoneOffline, ALL)]),

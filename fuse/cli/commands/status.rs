@@ -128,7 +128,7 @@ fn query_each(target: Option<&Path>, complete: fn(&find::Volume, &mut Status)) -
 fn add_snapshot_space(volume: &find::Volume, status: &mut Status) {
     match volume.call_within(calls::snapshot_space(), TIMEOUT) {
         Ok(space) => status.snapshots = Some(space),
-        Err(error) if find::is_unknown_request(&error) => {}
+        Err(error) if find::is_unknown_request(&error) || volume.private_folder().is_some() => {}
         Err(problem) => warn(&format!("cannot measure the snapshots of {}: {problem}", volume.name())),
     }
 }
