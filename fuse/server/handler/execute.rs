@@ -64,6 +64,7 @@ impl VolumeServer {
         self.daemon.admit(&request)?;
         let mounts = naming.mount_map(&*self.served.mounts);
         let of_runs = runs::Context { served: &self.served, runs: &self.runs, caller, mounts: &mounts };
+        runs::check_containment(&of_runs, &request)?;
         if let Some(reply) = runs::answer_for_tracked(&of_runs, &request, parts)? {
             return Ok(reply);
         }

@@ -24,7 +24,7 @@ use parking_lot::{Condvar, Mutex};
 
 use self::ledger::Ledger;
 pub use self::ledger::saved_space;
-pub(crate) use self::requests::{answer, answer_for_tracked};
+pub(crate) use self::requests::{answer, answer_for_tracked, check_containment};
 use crate::Served;
 
 /// The runs of a volume on this node.

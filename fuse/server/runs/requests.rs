@@ -85,6 +85,19 @@ pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Par
     }
 }
 
+/// Refuses the older request to start a run if the agent has network rules or limits, since its sender applies none.
+pub(crate) fn check_containment(context: &Context<'_>, request: &Request) -> CodedResult<()> {
+    let Request::Services { ask: api::Request::StartRun { agent, owner, .. } } = request else { return Ok(()) };
+    // Any other mistake is for the request itself to report.
+    match context.served.volume.service_manager().inherited_containment(context.caller, agent, owner.as_deref()) {
+        Ok(all) if !all.is_empty() => {
+            Err(error!(Unsupported, "agent {agent} has network rules or limits, which this client cannot apply")
+                .hint("use nexus-fuse 0.2.0 or later"))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// In a private volume, answers the requests about branches and undo, since those mean its tracked directories.
 pub(crate) fn answer_for_tracked(
     context: &Context<'_>,

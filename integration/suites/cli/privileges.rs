@@ -88,6 +88,19 @@ fn the_daemon_refuses_and_records_every_request_above_a_tokens_level() {
 }
 
 #[test]
+fn an_older_client_cannot_run_an_agent_without_its_network_rules() {
+    let sandbox = volume();
+    let token = script(
+        &sandbox,
+        "cd m; n agent add offline --write team --no-network >&2; n user add root2 --level admin >&2; n token create root2",
+    );
+    let request =
+        json!({ "do": "services", "ask": { "op": "start_run", "agent": "offline", "scope": {}, "keep_sec": 1 } });
+    let error = refusal(&sandbox, &token, &request);
+    assert!(error.contains("has network rules or limits, which this client cannot apply"), "{error}");
+}
+
+#[test]
 fn snapshots_and_branches_are_no_way_around_a_view() {
     let sandbox = volume();
     script(
