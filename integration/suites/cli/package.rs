@@ -67,7 +67,7 @@ fn the_deb_and_the_tarball_install_and_mount() {
     let mut package = Command::new(format!("{SCRIPTS}/package"));
     package.args(["--binary", &binary(), "--out"]).arg(sandbox.path()).env("DPKG_DEB_COMPRESSOR_TYPE", "none");
     let built = Ended::of(package.output().unwrap());
-    assert_eq!((built.status, built.out.lines().count()), (0, 2), "{built:?}");
+    assert_eq!((built.status, built.out.lines().count()), (0, 3), "{built:?}");
 
     // Triggers would write outside the overlays, and container images configure dpkg to leave out man pages.
     run_isolated(
