@@ -1,4 +1,4 @@
-//! Installs the .deb, the tarball and what `scripts/install` ships, and mounts a volume with each.
+//! Installs the .deb, the tarball and what `scripts/install` ships, and mounts a volume with each. Runs the image.
 //!
 //! Each installation happens in a private mount namespace with overlays on the system directories, so the machine does
 //! not change. `NEXUS_PACKAGE_BINARY` names the program to ship; the default is the one under test.
@@ -9,6 +9,7 @@ use std::process::Command;
 use super::sandbox::{Ended, PROGRAM, Sandbox};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts");
+const IMAGE_TEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../integration/suites/cli/image.sh");
 
 /// Sets up the overlays, and defines `check PREFIX`, which verifies an installation and uses it.
 const PRELUDE: &str = r#"
@@ -56,8 +57,20 @@ fn run_isolated(sandbox: &Sandbox, script: &str) {
     assert_eq!(ended.status, 0, "{}\n{}", ended.out, ended.err);
 }
 
+/// Runs a server and its clients from the container image in the sandbox.
+fn run_image(sandbox: &Sandbox) {
+    if !["/usr/sbin/runc", "/usr/bin/skopeo", "/usr/bin/umoci"].iter().all(|tool| Path::new(tool).exists()) {
+        eprintln!("skipped: running the image needs runc, skopeo and umoci, which scripts/test installs");
+        return;
+    }
+    let mut command = sandbox.command("unshare");
+    command.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc", "bash", IMAGE_TEST, SCRIPTS]);
+    let ended = Ended::of(command.output().unwrap());
+    assert_eq!(ended.status, 0, "{}\n{}", ended.out, ended.err);
+}
+
 #[test]
-fn the_deb_and_the_tarball_install_and_mount() {
+fn the_deb_and_the_tarball_install_and_mount_and_the_image_runs() {
     if !Path::new("/usr/bin/dpkg-shlibdeps").exists() {
         eprintln!("skipped: building the packages needs dpkg-dev");
         return;
@@ -66,6 +79,7 @@ fn the_deb_and_the_tarball_install_and_mount() {
     // Not `Sandbox::command`: cargo needs the real home directory.
     let mut package = Command::new(format!("{SCRIPTS}/package"));
     package.args(["--binary", &binary(), "--out"]).arg(sandbox.path()).env("DPKG_DEB_COMPRESSOR_TYPE", "none");
+    package.env("GZIP", "-1");
     let built = Ended::of(package.output().unwrap());
     assert_eq!((built.status, built.out.lines().count()), (0, 3), "{built:?}");
 
@@ -91,6 +105,7 @@ fn the_deb_and_the_tarball_install_and_mount() {
         check /usr/local
         "#,
     );
+    run_image(&sandbox);
 }
 
 #[test]

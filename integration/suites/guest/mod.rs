@@ -41,7 +41,7 @@ fn boot(lab: &Lab, kernel: &str, checks: &str) -> Check {
     fs::write(files.join("test"), format!("S3_KEY={} bash /opt/checks.sh {checks}", s3::KEYS.0))?;
     fs::copy(lab.binary.with_file_name("nexus-s3-server"), files.join("nexus-s3-server"))?;
     Tool::new(PACKAGE_SCRIPT).arg("--binary").arg(&lab.binary).arg("--out").arg(&files).timeout_s(600).ok()?;
-    Tool::shell("rm files/*.tar.*; mkfs.ext4 -q -L test -d files test.img 1G").within(scratch.path()).ok()?;
+    Tool::shell("rm files/*.tar*; mkfs.ext4 -q -L test -d files test.img 1G").within(scratch.path()).ok()?;
     let machine = format!(
         "qemu-system-x86_64 -accel tcg -cpu max -smp 2 -m 2G -nic none -display none -no-reboot -snapshot \
          -kernel \"$IMAGE/{kernel}.kernel\" \
