@@ -16,6 +16,8 @@ PLAYWRIGHT_VERSION=1.64.1
 AGENT_PACKAGES=(@anthropic-ai/claude-code@2.1.358 @openai/codex@0.177.3 @google/gemini-cli@0.72.0)
 # PostgreSQL's vector extension, from conda-forge.
 PGVECTOR_VERSION=0.8.1
+# Serves a view over S3, NFS and WebDAV, from conda-forge. Debian 12's can serve only WebDAV.
+RCLONE_VERSION=1.73.3
 # A real embedding model from Hugging Face, and what runs it, from PyPI.
 EMBEDDING_MODEL=Xenova/all-MiniLM-L6-v2
 EMBEDDING_PACKAGES=(huggingface_hub==2.8.0 numpy==2.4.6 onnxruntime==1.32.0 tokenizers==1.0.1)
@@ -235,6 +237,19 @@ need_minio() {
         tail -5 "$LOGS/minio.log" >&2
     fi
     echo "SKIPPED: there is no minio in the path; its cases do not run"
+}
+
+# rclone, into target/tools/rclone, where micromamba can install it.
+need_rclone() {
+    compgen -G "target/tools/rclone/conda-meta/rclone-$RCLONE_VERSION-*" >/dev/null && return 0
+    rm -rf target/tools/rclone
+    if ! command -v micromamba >/dev/null; then
+        echo "SKIPPED: micromamba is missing, so there is no rclone; its case does not run"
+        return 0
+    fi
+    echo "installing rclone $RCLONE_VERSION"
+    micromamba create -y -q -p "$PWD/target/tools/rclone" -c conda-forge "rclone=$RCLONE_VERSION" >"$LOGS/rclone.log" 2>&1 ||
+        { tail -20 "$LOGS/rclone.log" >&2; die "cannot install rclone $RCLONE_VERSION"; }
 }
 
 # A PostgreSQL server with pgvector, which Debian 12 lacks, where micromamba can install it. It cannot be moved, and its

@@ -2,6 +2,7 @@
 
 mod combinations;
 mod dashboard;
+mod gateways;
 mod quotas;
 mod recovery;
 mod restart;
@@ -11,8 +12,16 @@ use nexus_harness::case::Case;
 
 /// The cases of this suite.
 pub fn cases() -> Vec<Case> {
-    [combinations::cases, dashboard::cases, quotas::cases, recovery::cases, restart::cases, tour::cases]
-        .iter()
-        .flat_map(|cases| cases())
-        .collect()
+    [
+        combinations::cases,
+        dashboard::cases,
+        gateways::cases,
+        quotas::cases,
+        recovery::cases,
+        restart::cases,
+        tour::cases,
+    ]
+    .iter()
+    .flat_map(|cases| cases())
+    .collect()
 }
