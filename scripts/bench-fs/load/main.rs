@@ -67,6 +67,7 @@ Examples:
   scripts/bench --services                       views, the audit log, revocations, `run`, hooks and jobs
   scripts/bench --tracked                        `run` in a directory of the host, and its network rules
   scripts/bench --remote                         remote mounts, against a local view, sshfs and JuiceFS
+  scripts/bench --remote workspaces --help       delegated branches, forks, 500 clients and 10 million files
   scripts/bench --production                     the cost of metrics, quotas and zones; import against untar
   scripts/bench --no-build --only floor,ext4     skip the build, and measure only these two
 

@@ -1,0 +1,1 @@
+"""`scripts/bench --remote workspaces`: measures branches that are mounted through a server."""
