@@ -137,6 +137,7 @@ fn run(arguments: Arguments) -> Check<bool> {
         writeback: arguments.writeback,
         servers: arguments.servers,
         soak: arguments.soak,
+        brief: false,
         seed: arguments.seed,
         seconds: arguments.seconds,
     };

@@ -76,6 +76,8 @@ pub struct Lab {
     pub servers: bool,
     /// Whether to use the sizes and durations of a soak test.
     pub soak: bool,
+    /// Whether to use the fewest rounds and smallest sizes, as `scripts/test` does without `--full`.
+    pub brief: bool,
     /// The first seed of randomised tests.
     pub seed: u64,
     /// Overrides the duration of the suites that run for a fixed time.
@@ -252,6 +254,11 @@ impl Lab {
             true => Ok(()),
             false => Err(Stop::Skipped(format!("needs {path}, which scripts/test installs"))),
         }
+    }
+
+    /// Returns `brief` without `--full`, and `usual` otherwise.
+    pub fn shorten<T>(&self, brief: T, usual: T) -> T {
+        if self.brief { brief } else { usual }
     }
 
     /// Returns `long` in a soak test, and `short` otherwise.

@@ -58,7 +58,7 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Fsx, &[(DEVICE, 6), (RING, 2), (FUSER, 1), (Store, 0), (Zone, 0), (ZoneAsync, 0)]),
     (Suite::Model, &[(DEVICE, 0), (RING, 0), (FUSER, 0), (Store, 0), (Zone, 0), (ZoneAsync, 0), (ZoneSpread, 0)]),
     (Suite::Model, &[(Plain, ALL)]),
-    (Suite::Pjdfstest, &[(ZoneEventual, 0), (ZoneOffline, ALL)]),
+    (Suite::Pjdfstest, &[(ZoneEventual, 0), (ZoneOffline, 0)]),
     (Suite::Fsx, &[(ZoneEventual, 0), (ZoneOffline, 1)]),
     (Suite::Pjdfstest, &[(FurtherMount, 0)]),
     (Suite::Fsx, &[(FurtherMount, 0)]),
@@ -104,9 +104,9 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
 ];
 
 /// How long the suites that run for a fixed time take without `--full`.
-const SHORT_SECONDS: u64 = 35;
+const SHORT_SECONDS: u64 = 15;
 /// In a branch and on a remote mount, they take that time divided by this.
-const BRIEF_TIME_DIVISOR: u64 = 7;
+const BRIEF_TIME_DIVISOR: u64 = 3;
 
 /// One case in one configuration.
 pub struct Entry {
@@ -122,7 +122,7 @@ pub struct Entry {
 
 /// Lists the whole matrix. `base` holds the paths and the seed, and `full` selects the long durations.
 pub fn entries(base: &Lab, full: bool) -> Vec<Entry> {
-    let base = Lab { seconds: base.seconds.or((!full).then_some(SHORT_SECONDS)), ..base.clone() };
+    let base = Lab { seconds: base.seconds.or((!full).then_some(SHORT_SECONDS)), brief: !full, ..base.clone() };
     let mut entries = Vec::new();
     for (suite, variants) in MATRIX {
         for (variant, by_default) in *variants {

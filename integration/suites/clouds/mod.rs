@@ -26,14 +26,16 @@ pub fn cases() -> Vec<Case> {
     let mut cases = Vec::new();
     for cloud in [Cloud::Azure, Cloud::Gcs, Cloud::Minio] {
         let name = |what: &str| format!("{}: {what}", cloud.scheme());
+        // The long ones repeat on another provider what the suites `store` and `attach` check on S3.
         let all = [
             Case::new(name("the driver passes the conformance suite"), move |lab| conforms(lab, cloud)),
-            Case::new(name("a volume is read back from its bucket"), move |lab| read_back(lab, cloud)),
+            Case::new(name("a volume is read back from its bucket"), move |lab| read_back(lab, cloud)).long(),
             Case::new(name("a wrong bucket or key is reported"), move |lab| refusals(lab, cloud)),
             Case::new(name("an emptied bucket deletes nothing locally"), move |lab| emptied(lab, cloud)),
             Case::new(name("an attached bucket behaves like a directory"), move |lab| {
                 attached::behaves_like_a_directory(lab, cloud)
-            }),
+            })
+            .long(),
         ];
         // Azurite is slow, so by default only the case below uses it.
         let all = all.map(|case| if matches!(cloud, Cloud::Azure) { case.long() } else { case });

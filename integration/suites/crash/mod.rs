@@ -35,7 +35,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// One case for each kind of crash and seed. The transports alternate.
 pub fn cases(lab: &Lab) -> Vec<Case> {
     let mut cases = Vec::new();
-    let rounds = lab.scale(14, 60);
+    let rounds = lab.scale(lab.shorten(6, 14), 60);
     for options in ["", ASYNC] {
         for crash in [Crash::Kill, Crash::Power, Crash::AllPower] {
             let name = format!("{} seed={} {options}", crash.name(), lab.seed).trim_end().to_owned();

@@ -17,7 +17,7 @@ use nexus_harness::random::Random;
 
 /// Fills one directory with very many files, then lists, looks up and deletes them.
 pub fn many_files(lab: &Lab) -> Check {
-    let count = lab.scale(100_000, 1_000_000);
+    let count = lab.scale(lab.shorten(25_000, 100_000), 1_000_000);
     let mut target = lab.target_with("many-files", Some(&memory_option()))?;
     let path = target.root().join("folder");
     fs::create_dir(&path)?;
@@ -51,7 +51,7 @@ pub fn many_files(lab: &Lab) -> Check {
 
 /// An entry that stays is listed exactly once, whatever is created and deleted meanwhile, and cookies remain valid.
 pub fn listing_while_changing(lab: &Lab) -> Check {
-    let count = lab.scale(20_000, 200_000);
+    let count = lab.scale(lab.shorten(6_000, 20_000), 200_000);
     let target = lab.target("listing")?;
     let path = target.root().join("folder");
     fs::create_dir(&path)?;

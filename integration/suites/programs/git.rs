@@ -15,7 +15,7 @@ pub fn run(lab: &Lab) -> Check {
     let origin = target.outside().join("origin.git");
     let at = |dir: &Path| Git { home: target.outside().to_owned(), dir: dir.to_owned() };
     at(target.outside()).run(&["init", "-q", "--bare", "-b", "main", "origin.git"])?;
-    let commits = lab.scale(3000, 20_000);
+    let commits = lab.scale(lab.shorten(1000, 3000), 20_000);
     at(&origin).tool(&["fast-import", "--quiet"]).input(history(lab.seed, commits)).ok()?;
 
     let clone = target.root().join("clone");

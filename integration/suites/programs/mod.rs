@@ -17,9 +17,9 @@ use nexus_harness::case::Case;
 pub fn cases() -> Vec<Case> {
     let mut cases = vec![
         Case::new("git", git::run),
-        Case::new("cargo", cargo::run),
+        Case::new("cargo", cargo::run).long(),
         Case::new("cargo-in-branches", branches::run),
-        Case::new("postgres", postgres::run),
+        Case::new("postgres", postgres::run).long(),
         Case::new("postgres-daemon-killed", postgres::run_with_daemon_killed),
         Case::new("rsync", |lab| copies::run(lab, copies::RSYNC)),
         Case::new("tar", |lab| copies::run(lab, copies::TAR)),

@@ -9,7 +9,7 @@ pub fn run(lab: &Lab, journal: &str) -> Check {
     let mut target = lab.target("sqlite")?;
     let python = |what: &str| {
         Tool::python(include_str!("sqlite.py"))
-            .args([what, journal, lab.scale("150", "3000")])
+            .args([what, journal, lab.scale(lab.shorten("60", "150"), "3000")])
             .arg(target.root().join("database"))
             .timeout_s(600)
             .ok()

@@ -39,6 +39,17 @@ const CASES: &[&str] = &[
     "name resolution survives a private run directory",
     "git and python work",
 ];
+/// Those of [`CASES`] that do not depend on how the command is confined. Root runs them only with `--full`.
+const SAME_FOR_ROOT: &[&str] = &[
+    "work on a branch is reviewed and merged",
+    "the commits of three agents end in one history",
+    "the environment is scrubbed",
+    "the exit status passes through",
+    "the working directory is kept if it is shown",
+    "a profile holds the rules",
+    "bad arguments are refused",
+    "git and python work",
+];
 /// Those of `rules.sh`, which run only as an ordinary user.
 const RULE_CASES: &[&str] = &[
     "paths outside the volume are warned of",
@@ -84,9 +95,13 @@ const FUNCTIONS: &str = concat!(
 pub fn cases() -> Vec<Case> {
     // Only root can reach the toolchain, which is in its home directory.
     let of_root = ["cargo works", STORY, DENIALS, "tracked directories on the mount of root belong to their users"];
-    let as_root = CASES.iter().chain(&of_root).map(|name| case(name, ROOT));
+    let as_root = CASES.iter().chain(&of_root).map(|name| {
+        let case = case(name, ROOT);
+        if SAME_FOR_ROOT.contains(name) { case.long() } else { case }
+    });
     let as_user = [CASES, RULE_CASES, TRACKED_CASES, NETWORK_CASES].concat().into_iter().map(|name| case(name, NOBODY));
     let posix = case("tracked directories pass pjdfstest and fsx", NOBODY)
+        .long()
         .requires(|lab| lab.needs_tool("bin/pjdfstest").and_then(|()| lab.needs_tool("bin/fsx")));
     as_root.chain(as_user).chain([posix, case(LIMITS, ROOT).requires(|_| needs_cgroups())]).collect()
 }
@@ -124,7 +139,7 @@ fn run(lab: &Lab, name: &str, uid: u32) -> Check {
         .env("PEERS", include_str!("peers.py"))
         .env("MODEL", include_str!("model.py"))
         .env("SEED", lab.seed.to_string())
-        .env("ROUNDS", lab.scale(2, 40).to_string())
+        .env("ROUNDS", lab.scale(lab.shorten(1, 2), 40).to_string())
         .timeout_s(lab.scale(240, 1800))
         .run()?
         .check()

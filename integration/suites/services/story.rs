@@ -16,7 +16,10 @@ pub fn cases() -> Vec<Case> {
     let pairs = ["SQLite", "PostgreSQL"].map(|records| ["none", "memory", "Valkey"].map(|cache| (records, cache)));
     let case = |(records, cache): (&'static str, &'static str)| {
         let name = format!("a team folder has a view for each, with records in {records} and the cache {cache}");
-        Case::new(name, move |lab| on_stores(lab, records, cache))
+        let case = Case::new(name, move |lab| on_stores(lab, records, cache));
+        // Each store takes part in one of these.
+        let is_default = matches!((records, cache), ("SQLite", "none" | "memory") | ("PostgreSQL", "Valkey"));
+        if is_default { case } else { case.long() }
     };
     pairs.into_iter().flatten().map(case).collect()
 }

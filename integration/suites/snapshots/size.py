@@ -1,6 +1,7 @@
 """Checks that the daemon's CPU time is linear in the changed files, and that a merge shows progress and obeys Ctrl-C.
 
-Arguments: the program, a directory outside the volume, and the daemon's pid. It runs in the volume's root.
+Arguments: the program, a directory outside the volume, the daemon's pid, and the smaller number of files. It runs in the
+volume's root.
 """
 
 import fcntl
@@ -16,8 +17,8 @@ from pathlib import Path
 PROGRAM = sys.argv[1]
 OUTSIDE = Path(sys.argv[2])
 DAEMON = int(sys.argv[3])
-FEW = 1_500
-MANY = 12_000
+FEW = int(sys.argv[4])
+MANY = 8 * FEW
 # Linear cost gives a factor of 8, and quadratic cost one of 64.
 MAX_FACTOR = 20
 # A shorter time is mostly rounding to clock ticks.

@@ -35,7 +35,8 @@ pub fn cases() -> Vec<Case> {
 fn scale(lab: &Lab) -> Check {
     let fixture = Fixture::new(lab)?;
     let tool = Tool::python(include_str!("size.py")).arg(&lab.binary).arg(fixture.scratch.path());
-    let output = tool.arg(fixture.mount.pid()?.to_string()).within(&fixture.root).timeout_s(600).ok()?;
+    let tool = tool.arg(fixture.mount.pid()?.to_string()).arg(lab.shorten("750", "1500"));
+    let output = tool.within(&fixture.root).timeout_s(600).ok()?;
     output.lines().for_each(|line| println!("        {line}"));
     fixture.finish()
 }

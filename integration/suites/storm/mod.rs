@@ -123,7 +123,9 @@ pub fn run(lab: &Lab, filter: &[String]) -> Tally {
     };
     let mut numbers: Box<dyn Iterator<Item = u64>> =
         if wanted.is_empty() { Box::new(0..) } else { Box::new(wanted.into_iter()) };
-    while let Some(number) = numbers.next().filter(|_| Instant::now() < end || !filter.is_empty()) {
+    // The crowded round runs however short the time is.
+    let is_due = |number: &u64| *number <= ROUND_OF_MANY || Instant::now() < end || !filter.is_empty();
+    while let Some(number) = numbers.next().filter(is_due) {
         let start = Instant::now();
         let mut summary = String::new();
         let result = storm.round(number, &mut summary);

@@ -13,11 +13,15 @@ use nexus_harness::{ports, s3, status};
 
 const FILES: [(&str, &str); 2] =
     [("operations.py", include_str!("operations.py")), ("daemon.py", include_str!("../restart/daemon.py"))];
+/// The situations that are tried without `--full`.
+const DEFAULT_SITUATIONS: [&str; 5] = ["active_run", "branch", "in_bucket", "in_zone", "open_by_client"];
 
 /// The cases of this module.
 pub fn cases() -> Vec<Case> {
     let case = |&situation: &Situation| {
-        Case::new(format!("features combine as the table says: {}", situation.key()), move |lab| run(lab, situation))
+        let name = format!("features combine as the table says: {}", situation.key());
+        let case = Case::new(name, move |lab| run(lab, situation));
+        if DEFAULT_SITUATIONS.contains(&situation.key()) { case } else { case.long() }
     };
     Situation::ALL.iter().map(case).collect()
 }

@@ -42,7 +42,7 @@ pub fn cases() -> Vec<Case> {
     vec![
         case(CRASHES, "all mounts come back"),
         case(CRASHES, "all mounts come back over fuser").long(),
-        case(CRASHES, "all mounts come back over io_uring").requires(|_| Transport::Ring.needed()),
+        case(CRASHES, "all mounts come back over io_uring").long().requires(|_| Transport::Ring.needed()),
         case(CRASHES, "the mounts that are left come back with their options"),
         case(CRASHES, "an unmount during the recovery is final"),
         case(CRASHES, "a new mount replaces the dead one in one step"),

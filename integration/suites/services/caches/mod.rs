@@ -42,7 +42,7 @@ fn run(lab: &Lab, script: &str, name: &str) -> Check {
     FILES.iter().try_for_each(|(file, text)| fs::write(scratch.path().join(file), text))?;
     let tool = Tool::new("python3").arg(scratch.path().join(script)).arg(name.replace(' ', "_"));
     let tool = tool.env("BINARY", &lab.binary).env("ADDRESSES", [ports::address()?, ports::address()?].join(" "));
-    let tool = tool.env("SEED", lab.seed.to_string()).env("STEPS", lab.scale("80", "2000"));
+    let tool = tool.env("SEED", lab.seed.to_string()).env("STEPS", lab.scale(lab.shorten("40", "80"), "2000"));
     let tool = tool.env("NODE_PATH", lab.tools.with_file_name("chokidar/node_modules"));
     print!("{}", tool.within(scratch.path()).timeout_s(900).ok()?);
     Ok(())

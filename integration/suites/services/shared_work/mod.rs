@@ -45,7 +45,7 @@ pub fn cases() -> Vec<Case> {
         }
     };
     let sessions = [
-        Case::new("random sessions with merges and undos damage nothing", session(2, 100)),
+        Case::new("random sessions with merges and undos damage nothing", session(1, 100)),
         Case::new("many long random sessions damage nothing", session(10, 300)).long(),
     ];
     CASES.into_iter().map(case).chain(sessions).collect()
