@@ -43,13 +43,17 @@ impl Token {
 
     /// The token of `--token-file`, else that in `NEXUS_TOKEN`, else in the file that `NEXUS_TOKEN_FILE` names. Empty variables count as unset.
     pub fn find() -> CodedResult<Option<Token>> {
+        TOKEN.get_or_init(Token::from_environment).clone()
+    }
+
+    /// The token that the environment names now. Unlike [`Token::find`], every call reads it again.
+    pub fn from_environment() -> CodedResult<Option<Token>> {
         let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-        let find = || match (variable(TOKEN_VARIABLE), variable(TOKEN_FILE_VARIABLE)) {
+        match (variable(TOKEN_VARIABLE), variable(TOKEN_FILE_VARIABLE)) {
             (Some(token), _) => Token::parse(token.as_encoded_bytes(), TOKEN_VARIABLE).map(Some),
             (None, Some(file)) => Token::read(Path::new(&file), TOKEN_FILE_VARIABLE).map(Some),
             (None, None) => Ok(None),
-        };
-        TOKEN.get_or_init(find).clone()
+        }
     }
 
     /// Like [`Token::find`], with the error as text.
