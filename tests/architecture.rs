@@ -109,12 +109,14 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "nexus-services",
         ],
     ),
+    ("nexus-python", &["nexus", "nexus-control"]),
     // These use the daemon only through its command line and its mounts. The suites also read the table of combinations.
     ("nexus-integration", &["nexus-errors", "nexus-harness"]),
     ("nexus-harness", &[]),
     ("nexus-s3-server", &[]),
-    // The benchmark's no-op file system uses the same transports, and its database servers are those of the tests.
-    ("nexus-bench", &["nexus-fuse-transport", "nexus-harness"]),
+    // The benchmark's no-op file system uses the same transports, and its database servers are those of the tests. It
+    // compares the Python package with the library.
+    ("nexus-bench", &["nexus", "nexus-fuse-transport", "nexus-harness"]),
     // The fuzz targets call each parser directly.
     (
         "nexus-fuzz",
@@ -376,7 +378,7 @@ fn cycles(mut graph: ImportGraph) -> ImportGraph {
 fn only_the_known_modules_of_any_crate_import_each_other() {
     let workspace: toml::Table = std::fs::read_to_string(root().join("Cargo.toml")).unwrap().parse().unwrap();
     let members = workspace["workspace"]["default-members"].as_array().unwrap();
-    for member in members.iter().map(|member| member.as_str().unwrap()) {
+    for member in members.iter().map(|member| member.as_str().unwrap()).chain(["python/native"]) {
         let directory = root().join(if member == "." { "src" } else { member });
         // A crate's root re-exports what its modules define.
         let mut graph = import_graph(&directory);

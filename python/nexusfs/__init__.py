@@ -1,0 +1,59 @@
+"""Nexus from Python: files with snapshots and branches, in a data directory or on a server, and sandboxes."""
+
+from nexusfs._native import VERSION as __version__
+from nexusfs.errors import MergeConflictError, NexusError, UnmergedBranchWarning
+from nexusfs.file import RawFile, fsync
+from nexusfs.fs import Branch, Fs, connect, open
+from nexusfs.results import Change, Changes, Conflict, DirEntry, Restored, Saved, Stat
+from nexusfs.sandbox import (
+    AsyncProcess,
+    AsyncSandbox,
+    ExecResult,
+    LogEvent,
+    Output,
+    Process,
+    Rules,
+    RunChange,
+    RunDiff,
+    RunMerge,
+    RunSummary,
+    Sandbox,
+    SandboxWarning,
+    UndoResult,
+)
+from nexusfs.tree import Tree
+
+__all__ = [
+    "AsyncProcess",
+    "AsyncSandbox",
+    "Branch",
+    "Change",
+    "Changes",
+    "Conflict",
+    "DirEntry",
+    "ExecResult",
+    "Fs",
+    "LogEvent",
+    "MergeConflictError",
+    "NexusError",
+    "Output",
+    "Process",
+    "RawFile",
+    "Restored",
+    "Rules",
+    "RunChange",
+    "RunDiff",
+    "RunMerge",
+    "RunSummary",
+    "Sandbox",
+    "SandboxWarning",
+    "Saved",
+    "Stat",
+    "Tree",
+    "UndoResult",
+    "UnmergedBranchWarning",
+    "__version__",
+    "connect",
+    "fsync",
+    "open",
+]

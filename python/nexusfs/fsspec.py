@@ -1,0 +1,320 @@
+"""The `nexus://` protocol of fsspec, which finds it by an entry point."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import glob
+import io
+import os
+import posixpath
+import secrets
+import shutil
+import threading
+import weakref
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from datetime import datetime, timezone
+from typing import IO, TYPE_CHECKING, Any
+
+from fsspec import AbstractFileSystem
+from fsspec.utils import stringify_path
+
+import nexusfs
+from nexusfs import _native
+from nexusfs.errors import from_code
+from nexusfs.results import Stat
+from nexusfs.tree import Tree
+
+if TYPE_CHECKING:
+    from _typeshed import StrOrBytesPath
+
+_SCHEME = "nexus://"
+
+
+@dataclass(frozen=True)
+class _Location:
+    """Where the files are, and how to reach them."""
+
+    data_dir: StrOrBytesPath | None
+    address: str | None
+    token: str | None = field(repr=False)
+    token_file: StrOrBytesPath | None
+    tls_ca: StrOrBytesPath | None
+    timeout: float | None
+
+    def open(self) -> Tree:
+        if self.data_dir is not None:
+            return nexusfs.open(self.data_dir)
+        return nexusfs.connect(
+            self.address, self.token, token_file=self.token_file, tls_ca=self.tls_ca, timeout=self.timeout
+        )
+
+
+class _SharedTrees:
+    """One tree per location. fsspec makes an instance per thread, but a volume can be opened only once."""
+
+    def __init__(self) -> None:
+        self._reset()
+        os.register_at_fork(after_in_child=self._reset)
+
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
+        self._trees: weakref.WeakValueDictionary[_Location, Tree] = weakref.WeakValueDictionary()
+
+    def get(self, location: _Location) -> Tree:
+        with self._lock:
+            tree = self._trees.get(location)
+            if tree is None or tree.closed:
+                tree = self._trees[location] = location.open()
+            return tree
+
+
+_SHARED = _SharedTrees()
+
+
+class _PendingFile(io.BufferedWriter):
+    """A file of a transaction, which has a temporary name until the transaction ends."""
+
+    def __init__(self, files: Tree, path: str, replace: bool) -> None:
+        self._files = files
+        self._path = path
+        self._replace = replace
+        self._temporary = posixpath.join(posixpath.dirname(path), f".nexus-fsspec-{secrets.token_hex(8)}")
+        super().__init__(files.open(self._temporary, "xb", 0))
+
+    def commit(self) -> None:
+        self.close()
+        self._files.rename(self._temporary, self._path, replace=self._replace)
+
+    def discard(self) -> None:
+        self.close()
+        self._files.remove(self._temporary)
+
+
+class NexusFileSystem(AbstractFileSystem):
+    """The files of a server, as `nexus://HOST:PORT/PATH`, or of a volume or open tree, as `nexus:///PATH`.
+
+    Args:
+        address: The server, unless the URL names it. `token`, `token_file`, `tls_ca`, `timeout` and all their defaults
+            are those of `nexusfs.connect`.
+        data_dir: A volume to open in this process, instead of a server.
+        fs: An open `nexusfs.Fs`, snapshot or branch, instead of a server.
+        auto_mkdir: Create the missing directories of a file that is written.
+    """
+
+    protocol = "nexus"
+    root_marker = "/"
+
+    def __init__(
+        self,
+        address: str | None = None,
+        *,
+        token: str | None = None,
+        token_file: StrOrBytesPath | None = None,
+        tls_ca: StrOrBytesPath | None = None,
+        timeout: float | None = None,
+        data_dir: StrOrBytesPath | None = None,
+        fs: Tree | None = None,
+        auto_mkdir: bool = False,
+        **options: Any,
+    ) -> None:
+        if sum(source is not None for source in (address, data_dir, fs)) > 1:
+            raise ValueError("name only one of a server, data_dir and fs: a URL without a server is nexus:///PATH")
+        super().__init__(**options)
+        self.auto_mkdir = auto_mkdir
+        self._is_borrowed = fs is not None
+        self._location = _Location(
+            data_dir=None if data_dir is None else os.path.realpath(os.fsdecode(data_dir)),
+            address=address,
+            token=token,
+            token_file=token_file,
+            tls_ca=tls_ca,
+            timeout=timeout,
+        )
+        self._files = fs or _SHARED.get(self._location)
+
+    @property
+    def files(self) -> Tree:
+        """The tree below this file system. Unless it was passed as `fs`, it is opened again after `close` or a fork."""
+        if self._files.closed and not self._is_borrowed:
+            self._files = _SHARED.get(self._location)
+        return self._files
+
+    def close(self) -> None:
+        """Closes the volume or connection, for all instances that share it. A tree passed as `fs` stays open."""
+        if not self._is_borrowed:
+            self._files.close()
+
+    @classmethod
+    def _strip_protocol(cls, path: Any) -> Any:
+        if isinstance(path, list):
+            return [cls._strip_protocol(one) for one in path]
+        path = stringify_path(path)
+        if path.startswith(_SCHEME):
+            path = path.removeprefix(_SCHEME).partition("/")[2]
+        return "/" + path.strip("/")
+
+    @staticmethod
+    def _get_kwargs_from_urls(path: str) -> dict[str, str]:
+        address = path.removeprefix(_SCHEME).partition("/")[0] if path.startswith(_SCHEME) else ""
+        if "@" in address:
+            raise ValueError("a nexus:// URL takes no user or token: pass the option token, or set NEXUS_TOKEN")
+        return {"address": address} if address else {}
+
+    def unstrip_protocol(self, name: str) -> str:
+        return f"{_SCHEME}{self._location.address or ''}{self._strip_protocol(name)}"
+
+    def info(self, path: str, **options: Any) -> dict[str, Any]:
+        path = self._strip_protocol(path)
+        return self._describe(path, self.files.stat(path, follow_symlinks=False))
+
+    def ls(self, path: str, detail: bool = True, **options: Any) -> list[Any]:
+        path = self._strip_protocol(path)
+        try:
+            entries = [self._describe(entry.path, entry.stat) for entry in self.files.scandir(path)]
+        except NotADirectoryError:
+            entries = [self.info(path)]
+        for entry in entries:
+            # fsspec descends into whatever a listing calls a directory, and links can form a cycle.
+            if entry["islink"] and entry["type"] == "directory":
+                entry["type"] = "other"
+        entries.sort(key=lambda entry: entry["name"])
+        return entries if detail else [entry["name"] for entry in entries]
+
+    def _describe(self, path: str, stat: Stat) -> dict[str, Any]:
+        link: dict[str, Any] = {"islink": stat.is_symlink()}
+        if stat.is_symlink():
+            link["destination"] = self.files.readlink(path)
+            try:
+                stat = self.files.stat(path)
+            except OSError as error:
+                if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EACCES):
+                    raise
+        return {
+            "name": path,
+            "size": stat.st_size,
+            "type": "directory" if stat.is_dir() else "file" if stat.is_file() else "other",
+            "mode": stat.st_mode,
+            "uid": stat.st_uid,
+            "gid": stat.st_gid,
+            "ino": stat.st_ino,
+            "nlink": stat.st_nlink,
+            "mtime": stat.st_mtime,
+            "created": stat.st_birthtime,
+            **link,
+        }
+
+    # fsspec's own versions of these answer False after any exception, such as a lost server or Ctrl-C.
+    def exists(self, path: str, **options: Any) -> bool:
+        return self.files.exists(self._strip_protocol(path))
+
+    def lexists(self, path: str, **options: Any) -> bool:
+        return self.files.exists(self._strip_protocol(path), follow_symlinks=False)
+
+    def isfile(self, path: str) -> bool:
+        return self.files.isfile(self._strip_protocol(path))
+
+    def isdir(self, path: str) -> bool:
+        return self.files.isdir(self._strip_protocol(path))
+
+    def created(self, path: str) -> datetime:
+        return datetime.fromtimestamp(self.info(path)["created"], timezone.utc)
+
+    def modified(self, path: str) -> datetime:
+        return datetime.fromtimestamp(self.info(path)["mtime"], timezone.utc)
+
+    def mkdir(self, path: str, create_parents: bool = True, **options: Any) -> None:
+        (self.files.makedirs if create_parents else self.files.mkdir)(self._strip_protocol(path))
+
+    def makedirs(self, path: str, exist_ok: bool = False) -> None:
+        self.files.makedirs(self._strip_protocol(path), exist_ok=exist_ok)
+
+    def rmdir(self, path: str) -> None:
+        self.files.rmdir(self._strip_protocol(path))
+
+    def rm_file(self, path: str) -> None:
+        self.files.remove(self._strip_protocol(path))
+
+    def rm(self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None) -> None:
+        if maxdepth is not None:
+            raise from_code("unsupported", "rm takes no maxdepth", "remove the results of find or glob instead")
+        # fsspec's own version would remove what a symbolic link to a directory points to.
+        for one in sorted(set(self._matches(path if isinstance(path, list) else [path])), reverse=True):
+            if recursive and self.files.stat(one, follow_symlinks=False).is_dir():
+                self.files.rmtree(one)
+            else:
+                self.files.remove(one)
+
+    def _matches(self, patterns: Iterable[str]) -> Iterable[str]:
+        for pattern in map(self._strip_protocol, patterns):
+            yield from self.expand_path(pattern) if self._is_pattern(pattern) else [pattern]
+
+    def _is_pattern(self, path: str) -> bool:
+        return glob.has_magic(path) and not self.lexists(path)
+
+    def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any) -> None:
+        is_several = isinstance(path1, list) or isinstance(path2, list) or self._is_pattern(stringify_path(path1))
+        if not is_several and maxdepth is None:
+            source = self._strip_protocol(path1)
+            target = self._strip_protocol(path2)
+            if source != target and (stringify_path(path2).endswith("/") or self.isdir(target)):
+                target = posixpath.join(target, posixpath.basename(source))
+            try:
+                self.files.rename(source, self._writable_path(target))
+                return
+            except OSError as error:
+                # Only a copy can cross into another zone, and without `recursive` it would skip a directory.
+                if error.errno != errno.EXDEV or (self.isdir(source) and not recursive):
+                    raise
+        super().mv(path1, path2, recursive=recursive, maxdepth=maxdepth, **options)
+
+    def cp_file(self, path1: str, path2: str, **options: Any) -> None:
+        source = self._strip_protocol(path1)
+        stat = self.files.stat(source)
+        if stat.is_dir():
+            self.makedirs(path2, exist_ok=True)
+            return
+        target = self._writable_path(path2)
+        with contextlib.suppress(FileNotFoundError):
+            if self.files.stat(target).st_ino == stat.st_ino:
+                raise shutil.SameFileError(f"{source!r} and {target!r} are the same file")
+        with self.files.open(source, "rb") as reader, self.files.open(target, "wb") as writer:
+            shutil.copyfileobj(reader, writer, _native.CHUNK_BYTES)
+
+    def cat_file(self, path: str, start: int | None = None, end: int | None = None, **options: Any) -> bytes:
+        path = self._strip_protocol(path)
+        if start is None and end is None:
+            return self.files.read_bytes(path)
+        with self.files.open(path, "rb") as file:
+            wanted = range(file.seek(0, os.SEEK_END))[start:end]
+            file.seek(wanted.start)
+            return file.read(len(wanted))
+
+    def _open(
+        self,
+        path: str,
+        mode: str = "rb",
+        block_size: int | None = None,
+        autocommit: bool = True,
+        cache_options: object = None,
+        **options: Any,
+    ) -> IO[bytes]:
+        path = self._strip_protocol(path) if "r" in mode else self._writable_path(path)
+        if not autocommit and mode != "rb":
+            if mode not in ("wb", "xb"):
+                raise from_code("unsupported", f"a transaction cannot open a file with the mode {mode!r}")
+            return _PendingFile(self.files, path, replace=mode == "wb")
+        file: IO[bytes] = self.files.open(path, mode)
+        # Users of fsspec expect these attributes of its own file class.
+        vars(file).update(fs=self, path=path, blocksize=_native.CHUNK_BYTES)
+        if mode == "rb":
+            vars(file).update(size=file.seek(0, os.SEEK_END))
+            file.seek(0)
+        return file
+
+    def _writable_path(self, path: str) -> str:
+        stripped: str = self._strip_protocol(path)
+        if self.auto_mkdir:
+            self.makedirs(self._parent(stripped), exist_ok=True)
+        return stripped
