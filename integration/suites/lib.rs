@@ -20,6 +20,7 @@ mod network;
 mod pjdfstest;
 mod production;
 mod programs;
+mod python;
 mod remote;
 mod run;
 mod services;
@@ -75,6 +76,8 @@ pub enum Suite {
     Remote,
     /// The dashboard, quotas, and restarts of the daemon.
     Production,
+    /// The Python package, installed from its wheel.
+    Python,
     /// Directories replicated among several daemons.
     Zones,
     /// Commands, clients, servers and zone members of the releases, together with this build.
@@ -112,6 +115,7 @@ impl Suite {
             Suite::Services => services::cases(lab),
             Suite::Remote => remote::cases(lab),
             Suite::Production => production::cases(),
+            Suite::Python => python::cases(),
             Suite::Zones => zones::cases(),
             Suite::Upgrade => zones::released::cases(),
             Suite::Guest => guest::cases(),

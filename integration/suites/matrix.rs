@@ -99,6 +99,7 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Automation, &[(Plain, ALL), (Servers, 0)]),
     (Suite::Remote, &[(Plain, ALL)]),
     (Suite::Production, &[(Plain, ALL)]),
+    (Suite::Python, &[(Plain, ALL)]),
     (Suite::Programs, &[(Plain, ALL)]),
     (Suite::Limits, &[(Plain, ALL)]),
 ];

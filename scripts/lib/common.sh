@@ -228,6 +228,9 @@ need_skills_ref() {
         >"$LOGS/skills-ref.log" 2>&1 || { tail -20 "$LOGS/skills-ref.log" >&2; die "cannot install ${packages[*]}"; }
 }
 
+# What the Python package's tests need, into target/tools/python.
+need_python_packages() { scripts/lib/python-packages; }
+
 # MinIO, into target/tools/minio, where micromamba can install it.
 need_minio() {
     [ -x target/tools/minio/bin/minio ] || command -v minio >/dev/null && return 0

@@ -1,0 +1,39 @@
+//! The Python package. Each case installs its wheel in a new virtual environment, and runs a part of `python/tests`.
+
+use nexus_harness::case::Case;
+use nexus_harness::failure::{Check, Stop};
+use nexus_harness::lab::Lab;
+use nexus_harness::scratch::Scratch;
+use nexus_harness::tool::Tool;
+
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/python/run");
+/// The one test that compiles the workspace again.
+const COMPILING_TEST: &str = "test_pip_compiles";
+
+/// The cases of this suite. Together they run every test.
+pub fn cases() -> Vec<Case> {
+    let case = |name: &str, timeout_s, arguments: Vec<String>| {
+        Case::new(name, move |lab| run(lab, &arguments, timeout_s))
+            .requires(|lab| lab.needs_tool("python/installed"))
+            .requires(needs_module)
+    };
+    vec![
+        case("files, fsspec and installers", 900, vec!["--ignore=sandbox".into(), format!("-knot {COMPILING_TEST}")]),
+        case("sandboxes and agent frameworks", 900, vec!["sandbox".into()]),
+        case("pip compiles it from a git URL", 7200, vec!["packaging".into(), format!("-k{COMPILING_TEST}")]).long(),
+    ]
+}
+
+fn needs_module(lab: &Lab) -> Check {
+    match lab.binary.with_file_name("libnexusfs.so").exists() {
+        true => Ok(()),
+        false => Err(Stop::Skipped("needs cargo build --workspace".to_owned())),
+    }
+}
+
+fn run(lab: &Lab, arguments: &[String], timeout_s: u64) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "py")?;
+    let ended = Tool::new(SCRIPT).arg(&lab.binary).arg(scratch.path()).args(arguments).timeout_s(timeout_s).run()?;
+    println!("{}{}", ended.err, ended.out);
+    ended.check()
+}

@@ -1,0 +1,175 @@
+"""The `nexus://` protocol: fsspec's own suite, what it leaves out, and pandas and pyarrow."""
+
+import multiprocessing
+import pickle
+import posixpath
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+
+import fsspec
+import pandas as pd
+import pyarrow as pa
+import pyarrow.dataset
+import pyarrow.parquet
+import pytest
+from fsspec.tests import abstract
+
+import nexusfs
+
+
+@pytest.fixture(scope="module", params=["embedded", "remote"])
+def options(request, tmp_path_factory):
+    if request.param == "embedded":
+        options = {"data_dir": str(tmp_path_factory.mktemp("fsspec"))}
+    else:
+        server = request.getfixturevalue("server")
+        options = {"address": server.address, "token": server.token}
+    yield options
+    fsspec.filesystem("nexus", **options).close()
+
+
+@pytest.fixture
+def nexus(options):
+    return fsspec.filesystem("nexus", auto_mkdir=True, **options)
+
+
+@pytest.fixture
+def top(nexus):
+    nexus.mkdir("/fsspec")
+    yield "/fsspec"
+    nexus.rm("/fsspec", recursive=True)
+
+
+class Fixtures(abstract.AbstractFixtures):
+    @pytest.fixture
+    def fs(self, nexus):
+        return nexus
+
+    @pytest.fixture
+    def fs_path(self, top):
+        return top
+
+    @pytest.fixture
+    def fs_join(self):
+        return posixpath.join
+
+
+class TestCopy(abstract.AbstractCopyTests, Fixtures): ...
+
+
+class TestGet(abstract.AbstractGetTests, Fixtures): ...
+
+
+class TestPut(abstract.AbstractPutTests, Fixtures): ...
+
+
+class TestPipe(abstract.AbstractPipeTests, Fixtures): ...
+
+
+class TestOpen(abstract.AbstractOpenTests, Fixtures): ...
+
+
+@pytest.fixture
+def frame():
+    return pd.DataFrame({"year": [2024, 2025, 2026] * 10_000, "name": [f"é{number}" for number in range(30_000)]})
+
+
+def test_pandas_round_trips(nexus, options, top, frame):
+    url = nexus.unstrip_protocol(top)
+    storage = {name: value for name, value in options.items() if name != "address"}
+    frame.to_parquet(f"{url}/x.parquet", storage_options=storage)
+    pd.testing.assert_frame_equal(pd.read_parquet(f"{url}/x.parquet", storage_options=storage), frame)
+    frame.to_csv(f"{url}/new/x.csv.gz", index=False, storage_options=storage)
+    pd.testing.assert_frame_equal(pd.read_csv(f"{url}/new/x.csv.gz", storage_options=storage), frame)
+
+
+def test_pyarrow_round_trips_a_partitioned_dataset(nexus, top, frame):
+    table = pa.Table.from_pandas(frame)
+    pa.parquet.write_to_dataset(table, top, partition_cols=["year"], filesystem=nexus)
+    assert len(nexus.glob(f"{top}/year=*/*.parquet")) == 3
+    read = pa.dataset.dataset(top, filesystem=nexus, partitioning="hive").to_table()
+    assert read.sort_by("name").to_pylist() == table.sort_by("name").to_pylist()
+
+
+def test_the_token_comes_from_the_environment_and_never_from_the_url(server, monkeypatch, frame):
+    with pytest.raises(ValueError, match="takes no user or token") as caught:
+        fsspec.open(f"nexus://secret@{server.address}/x.parquet")
+    assert "secret" not in str(caught.value)
+    monkeypatch.setenv("NEXUS_TOKEN", server.token)
+    url = f"nexus://{server.address}/x.parquet"
+    frame.to_parquet(url)
+    pd.testing.assert_frame_equal(pd.read_parquet(url), frame)
+    fsspec.url_to_fs(url)[0].close()
+
+
+def test_ranges_count_from_either_end(nexus, top):
+    nexus.pipe_file(f"{top}/file", b"0123456789")
+    for start, end in (2, 5), (-3, None), (None, -8), (8, 100), (20, 30), (5, 2):
+        assert nexus.cat_file(f"{top}/file", start, end) == b"0123456789"[start:end]
+
+
+def test_links_are_neither_walked_nor_removed_through(nexus, top):
+    nexus.pipe_file(f"{top}/dir/file", b"kept")
+    nexus.files.symlink("..", f"{top}/dir/cycle")
+    nexus.files.symlink("dir", f"{top}/link")
+    nexus.files.symlink("missing", f"{top}/dangling")
+    assert nexus.find(top) == [f"{top}/{name}" for name in ("dangling", "dir/cycle", "dir/file", "link")]
+    assert nexus.info(f"{top}/link")["destination"] == "dir"
+    nexus.rm(f"{top}/link", recursive=True)
+    assert nexus.cat_file(f"{top}/dir/file") == b"kept"
+
+
+def test_rm_takes_patterns_but_prefers_a_file_of_that_name(nexus, top):
+    nexus.pipe({f"{top}/{name}": b"" for name in ("a[1]", "a1", "b1", "b2", "dir/c")})
+    nexus.rm([f"{top}/a[1]", f"{top}/b*"])
+    with pytest.raises(IsADirectoryError):
+        nexus.rm(f"{top}/dir")
+    assert nexus.find(top) == [f"{top}/a1", f"{top}/dir/c"]
+
+
+def test_mv_renames_and_cp_refuses_the_same_file(nexus, top):
+    nexus.pipe_file(f"{top}/a", b"content")
+    inode = nexus.info(f"{top}/a")["ino"]
+    nexus.mv(f"{top}/a", f"{top}/dir/")
+    nexus.mv(f"{top}/dir", f"{top}/other", recursive=True)
+    assert nexus.info(f"{top}/other/a")["ino"] == inode
+    with pytest.raises(shutil.SameFileError):
+        nexus.cp_file(f"{top}/other/a", f"{top}/other/a")
+    nexus.mv(f"{top}/other/*", f"{top}/")
+    assert nexus.cat(f"{top}/**/a") == {f"{top}/a": b"content"}
+
+
+def test_a_transaction_shows_its_files_at_its_end_or_never(nexus, top):
+    with nexus.transaction:
+        nexus.pipe_file(f"{top}/kept", b"content")
+        assert not nexus.exists(f"{top}/kept")
+    with pytest.raises(ZeroDivisionError), nexus.transaction:
+        nexus.pipe_file(f"{top}/dropped", b"content")
+        raise ZeroDivisionError
+    assert nexus.cat(nexus.find(top)) == {f"{top}/kept": b"content"}
+
+
+def test_threads_and_pickles_share_one_volume_or_connection(nexus, options):
+    with ThreadPoolExecutor(1) as pool:
+        other = pool.submit(fsspec.filesystem, "nexus", **options).result()
+    assert other is not nexus and other.files is nexus.files is pickle.loads(pickle.dumps(nexus)).files
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_a_forked_process_connects_again(server):
+    nexus = fsspec.filesystem("nexus", address=server.address, token=server.token)
+    child = multiprocessing.get_context("fork").Process(target=nexus.pipe_file, args=("/forked", b"content"))
+    child.start()
+    child.join()
+    assert nexus.cat_file("/forked") == b"content"
+    nexus.close()
+
+
+def test_an_open_branch_is_a_file_system(tmp_path, frame):
+    with nexusfs.open(tmp_path) as fs:
+        fs.mkdir("data")
+        with fs.branch("data", "try") as branch:
+            frame.to_parquet("nexus:///x.parquet", storage_options={"fs": branch})
+            assert fs.listdir("data") == []
+            branch.merge()
+        pd.testing.assert_frame_equal(pd.read_parquet("nexus:///data/x.parquet", storage_options={"fs": fs}), frame)
