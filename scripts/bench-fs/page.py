@@ -147,6 +147,23 @@ SECTIONS = {
             *(Column(f"With --{flag}", flag, "network: {}") for flag in ALLOW_FLAGS),
         ], ["download"]),
     ]),
+    "python": Section("--python --runs 5", [
+        Table("Sandbox", [
+            Column("Python", "python", "python: {}"),
+            Column("nexus-fuse exec", "command", "python: {}"),
+            Column("Python/command", "python/command", "python: {}"),
+        ], ['box.exec("true")=exec true']),
+        Table("10,000 files of 1 KiB", [
+            Column("Embedded", "embedded", "python: {} small files"),
+            Column("Through a mount", "mount", "python: {} small files"),
+            Column("Embedded/mount", "embedded/mount", "python: {} small files"),
+        ], ["write", "read", "write and read"]),
+        Table("Reading 1 GiB from a server", [
+            Column("Python", "python", "python: read from a server, {}"),
+            Column("Rust library", "rust", "python: read from a server, {}"),
+            Column("Python/Rust", "python/rust", "python: read from a server, {}"),
+        ], ["in chunks", "whole"]),
+    ]),
     "remote": Section("--remote loopback --runs 2", [
         Table("Workload", [
             Column("Remote mount", "remote"),

@@ -6,6 +6,7 @@ mod interrupt;
 mod machine;
 mod production;
 mod publish;
+mod python;
 mod remote;
 mod scenario;
 mod services;
@@ -66,6 +67,7 @@ Examples:
   scripts/bench --snapshots overhead --baseline OLD/nexus-fuse
   scripts/bench --services                       views, the audit log, revocations, `run`, hooks and jobs
   scripts/bench --tracked                        `run` in a directory of the host, and its network rules
+  scripts/bench --python                         the Python package, against a mount and the Rust library
   scripts/bench --remote                         remote mounts, against a local view, sshfs and JuiceFS
   scripts/bench --remote workspaces --help       delegated branches, forks, 500 clients and 10 million files
   scripts/bench --production                     the cost of metrics, quotas and zones; import against untar
@@ -135,6 +137,9 @@ struct Run {
     /// Measure `run` in a tracked directory, and its network rules: these parts, or all if none is named.
     #[arg(long, value_enum, value_name = "PARTS", value_delimiter = ',', num_args = 0.., conflicts_with_all = ["store", "cluster", "snapshots", "services", "remote", "production", "peers", "transport"])]
     tracked: Option<Vec<tracked::Part>>,
+    /// Measure the Python package, which scripts/bench installs in the directory `python` next to this program.
+    #[arg(long, conflicts_with_all = ["store", "cluster", "snapshots", "services", "remote", "production", "tracked", "peers"])]
+    python: bool,
     /// Another build of nexus-fuse. The overhead part of --snapshots compares a volume without snapshots with it.
     #[arg(long, value_name = "PROGRAM", requires = "snapshots")]
     baseline: Option<PathBuf>,
@@ -237,6 +242,10 @@ impl Run {
             let sizes = if self.quick { tracked::Sizes::QUICK } else { tracked::Sizes::FULL };
             return self
                 .run_scenario(directory.path(), runs, load, &interrupt, sizes, |bench| tracked::run(bench, parts));
+        }
+        if self.python {
+            let sizes = if self.quick { python::Sizes::QUICK } else { python::Sizes::FULL };
+            return self.run_scenario(directory.path(), runs, load, &interrupt, sizes, python::run);
         }
         if let Some(parts) = &self.production {
             let parts = if parts.is_empty() { production::Part::value_variants() } else { parts };

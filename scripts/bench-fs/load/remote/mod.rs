@@ -111,6 +111,6 @@ fn record(report: &mut Report, row: &str, unit: Unit, column: usize, time: Durat
 }
 
 /// Converts a result of the test harness.
-fn checked<T>(result: Check<T>) -> Result<T, Failure> {
+pub fn checked<T>(result: Check<T>) -> Result<T, Failure> {
     result.map_err(|stop| Failure::new(stop.reason()))
 }

@@ -3,7 +3,7 @@
 pub mod download;
 mod network;
 mod start;
-mod user;
+pub mod user;
 mod work;
 
 use clap::ValueEnum;

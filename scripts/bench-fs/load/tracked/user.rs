@@ -11,7 +11,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tempfile::TempDir;
 
-use super::Bench;
+use crate::interrupt::Interrupt;
+use crate::scenario::Bench;
 use crate::services::HIDE;
 use crate::services::work::toolchain;
 use crate::subject::{cpu_time, wait_for_idle_cpu};
@@ -23,7 +24,8 @@ const EXIT_TIMEOUT: Timespec = Timespec { tv_sec: 30, tv_nsec: 0 };
 
 /// A user who has never run Nexus. On drop, the daemon is stopped and the home directory removed.
 pub struct User<'a> {
-    bench: &'a Bench<'a>,
+    program: &'a Path,
+    interrupt: &'a Interrupt,
     home: TempDir,
 }
 
@@ -35,8 +37,8 @@ pub struct Sandbox<'a> {
 
 impl<'a> User<'a> {
     /// Creates the home directory. It is on the projects' file system, so saving a deleted file copies nothing.
-    pub fn new(bench: &'a Bench<'a>) -> Result<Self, Failure> {
-        Ok(User { bench, home: bench.scratch()? })
+    pub fn new<S>(bench: &Bench<'a, S>) -> Result<Self, Failure> {
+        Ok(User { program: bench.program, interrupt: bench.interrupt, home: bench.scratch()? })
     }
 
     /// Returns a command that has the caller's toolchain, but none of the caller's settings or proxies.
@@ -50,14 +52,14 @@ impl<'a> User<'a> {
 
     /// Returns a `run` command in `project`, to which more flags can be added. Like a preset, it hides a pattern.
     pub fn run(&self, project: &Path) -> Command {
-        let mut command = self.command(self.bench.program);
+        let mut command = self.command(self.program);
         command.args(["run", "--hide", HIDE, "--project"]).arg(project);
         command
     }
 
     /// Times the whole command `run -- true`.
     pub fn time_run(&self, project: &Path, flags: &[&str]) -> Result<Duration, Failure> {
-        let (time, _) = time_program(self.bench.interrupt, self.run(project).args(flags).args(["--", "true"]))?;
+        let (time, _) = time_program(self.interrupt, self.run(project).args(flags).args(["--", "true"]))?;
         Ok(time)
     }
 
@@ -65,7 +67,7 @@ impl<'a> User<'a> {
     pub fn detach(&self, project: &Path, name: String) -> Result<Sandbox<'_>, Failure> {
         // The guard comes first, because an interrupted command may already have started the sandbox.
         let sandbox = Sandbox { user: self, name };
-        time_program(self.bench.interrupt, self.run(project).args(["--detach", &sandbox.name]))?;
+        time_program(self.interrupt, self.run(project).args(["--detach", &sandbox.name]))?;
         Ok(sandbox)
     }
 
@@ -112,9 +114,8 @@ impl Drop for User<'_> {
 impl Sandbox<'_> {
     /// Times the whole command `exec -- true`.
     pub fn time_exec(&self) -> Result<Duration, Failure> {
-        let bench = self.user.bench;
-        let mut command = self.user.command(bench.program);
-        let (time, _) = time_program(bench.interrupt, command.args(["exec", &self.name, "--", "true"]))?;
+        let mut command = self.user.command(self.user.program);
+        let (time, _) = time_program(self.user.interrupt, command.args(["exec", &self.name, "--", "true"]))?;
         Ok(time)
     }
 }
@@ -122,6 +123,6 @@ impl Sandbox<'_> {
 impl Drop for Sandbox<'_> {
     fn drop(&mut self) {
         // Not `time_program`, which starts nothing after an interruption.
-        let _ = self.user.command(self.user.bench.program).args(["stop", &self.name]).output();
+        let _ = self.user.command(self.user.program).args(["stop", &self.name]).output();
     }
 }
