@@ -1,0 +1,140 @@
+"""`Sandbox` and `Process`: the blocking forms of `AsyncSandbox` and `AsyncProcess`."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar
+
+from nexusfs.sandbox._async import AsyncSandbox
+from nexusfs.sandbox._process import AsyncProcess
+from nexusfs.sandbox._results import Output, RunSummary
+from nexusfs.sandbox._rules import Rules, StrPath
+from nexusfs.sandbox._waiting import run_blocking
+
+if TYPE_CHECKING:
+    from typing_extensions import Self, Unpack
+
+A = TypeVar("A")
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class _Blocking(Generic[A]):
+    aio: A
+    """The same object for asyncio."""
+
+
+def _blocking(method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[_Blocking[A], P], T]:
+    @functools.wraps(method)
+    def call(self: _Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return run_blocking(method(self.aio, *args, **kwargs))
+
+    return call
+
+
+class Process(_Blocking[AsyncProcess]):
+    """A running command. Iterating over it yields its output, and leaving `with` kills it.
+
+    It pauses when a pipe of unread output is full. One thread at a time can read or wait.
+    """
+
+    def __init__(self, process: AsyncProcess) -> None:
+        self.aio = process
+
+    read = _blocking(AsyncProcess.read)
+    wait = _blocking(AsyncProcess.wait)
+
+    def write(self, data: str | bytes | Iterable[bytes]) -> None:
+        """Adds to the command's input without blocking. What a pipe cannot hold is sent by later reads and waits."""
+        self.aio.write(data)
+
+    def close_input(self) -> None:
+        """Ends the command's input after what has been written."""
+        self.aio.close_input()
+
+    def kill(self) -> None:
+        """Kills the command's process group. Any thread can call this."""
+        self.aio.kill()
+
+    def close(self) -> None:
+        """Kills the command if it is running, and drops its unread output."""
+        self.aio.close()
+
+    def __iter__(self) -> Iterator[Output]:
+        return iter(self.read, None)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def _spawning(
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, AsyncProcess]],
+) -> Callable[Concatenate[_Blocking[A], P], Process]:
+    @functools.wraps(method)
+    def call(self: _Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> Process:
+        return Process(run_blocking(method(self.aio, *args, **kwargs)))
+
+    return call
+
+
+class Sandbox(_Blocking[AsyncSandbox]):
+    """A sandbox in which commands can change `project` and nothing else. Several threads can use it at once.
+
+    It runs within `with`, or from `start` to `close`, and never outlives the program. Its changes stay, and `diff`,
+    `undo`, `log` and `merge` still work after it has ended. A relative path in it starts at the project.
+    """
+
+    def __init__(self, project: StrPath = ".", **rules: Unpack[Rules]) -> None:
+        self.aio = AsyncSandbox(project, **rules)
+        self.project = self.aio.project
+        """The project's path, which is the same inside and outside."""
+        self.name = self.aio.name
+        """Its name for `nexus-fuse`."""
+        self.branch = self.aio.branch
+        """The branch that it works on."""
+
+    def __repr__(self) -> str:
+        return repr(self.aio)
+
+    @property
+    def run(self) -> int | None:
+        """The number of its run, once it has started."""
+        return self.aio.run
+
+    @property
+    def summary(self) -> RunSummary | None:
+        """How it has ended, once it is closed."""
+        return self.aio.summary
+
+    def start(self) -> Self:
+        """Starts the sandbox. Doubtful rules are reported as a `SandboxWarning`."""
+        run_blocking(self.aio.start())
+        return self
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    close = _blocking(AsyncSandbox.close)
+    exec = _blocking(AsyncSandbox.exec)
+    spawn = _spawning(AsyncSandbox.spawn)
+    allow = _blocking(AsyncSandbox.allow)
+    read_bytes = _blocking(AsyncSandbox.read_bytes)
+    read_text = _blocking(AsyncSandbox.read_text)
+    write_bytes = _blocking(AsyncSandbox.write_bytes)
+    write_text = _blocking(AsyncSandbox.write_text)
+    upload = _blocking(AsyncSandbox.upload)
+    download = _blocking(AsyncSandbox.download)
+    checkpoint = _blocking(AsyncSandbox.checkpoint)
+    diff = _blocking(AsyncSandbox.diff)
+    undo = _blocking(AsyncSandbox.undo)
+    log = _blocking(AsyncSandbox.log)
+    diff_branch = _blocking(AsyncSandbox.diff_branch)
+    merge = _blocking(AsyncSandbox.merge)
+    remove_branch = _blocking(AsyncSandbox.remove_branch)
