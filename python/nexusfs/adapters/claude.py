@@ -1,0 +1,110 @@
+"""A sandbox for the Claude Agent SDK, with a checkpoint before each prompt.
+
+The SDK's own checkpoints cover only its editing tools. Here Claude Code itself runs in the sandbox, so a checkpoint
+also covers what Bash and sub-agents change.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import shlex
+import shutil
+from io import FileIO
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import claude_agent_sdk
+from claude_agent_sdk import (
+    ClaudeAgentOptions,
+    HookContext,
+    HookInput,
+    HookJSONOutput,
+    HookMatcher,
+)
+
+from nexusfs.errors import from_code
+from nexusfs.sandbox import AsyncSandbox, Rules
+from nexusfs.sandbox._rules import StrPath, as_list, host_path
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+__all__ = ["ClaudeSandbox", "Prompt"]
+
+# The SDK tells Claude Code about the session through variables of its own. Only names go on the command line.
+_LAUNCHER = r"""#!/bin/sh
+exec {exec} $(env | sed -n 's/^\(CLAUDE_\(CODE\|AGENT_SDK\)_[A-Z0-9_]*\)=.*/--env=\1/p') -- {cli} "$@"
+"""
+
+
+@dataclasses.dataclass(frozen=True)
+class Prompt:
+    """A prompt, and the checkpoint from just before it."""
+
+    text: str
+    session_id: str
+    checkpoint: int
+
+
+class ClaudeSandbox(AsyncSandbox):
+    """An `AsyncSandbox` under the preset `claude`, unless the rules name another.
+
+    `cli_path` is Claude Code's program. The default is the one that comes with the SDK, or else the one on PATH.
+    """
+
+    def __init__(self, project: StrPath = ".", *, cli_path: StrPath | None = None, **rules: Unpack[Rules]) -> None:
+        self._cli = os.path.realpath(host_path(cli_path or _find_cli()))
+        rules.setdefault("preset", "claude")
+        rules["read"] = [*as_list(rules.get("read") or ()), self._cli]
+        super().__init__(project, **rules)
+        self.prompts: list[Prompt] = []
+        """The prompts so far, oldest first."""
+        self._launchers: dict[str, FileIO] = {}
+
+    def options(self, options: ClaudeAgentOptions | None = None) -> ClaudeAgentOptions:
+        """Returns a copy of the SDK's options that starts Claude Code in this sandbox, and has the hook."""
+        options = options or ClaudeAgentOptions()
+        if options.cli_path is not None:
+            raise ValueError("give cli_path to ClaudeSandbox, which must show that program to the sandbox")
+        hooks = dict(options.hooks or {})
+        hooks["UserPromptSubmit"] = [HookMatcher(hooks=[self._before_prompt]), *hooks.get("UserPromptSubmit", [])]
+        cwd = self._inside(options.cwd) if options.cwd else self.project
+        flags = [f"--dir={cwd}", *(f"--env={name}" for name in options.env)]
+        return dataclasses.replace(options, cli_path=self._launcher(flags), cwd=cwd, hooks=hooks)
+
+    def _launcher(self, flags: list[str]) -> str:
+        """The SDK takes a program without arguments. This one is in memory, so no crash can leave it behind."""
+        words = [self._command.program, "exec", self._started_name(), *flags]
+        script = _LAUNCHER.format(exec=shlex.join(words), cli=shlex.quote(self._cli))
+        if script not in self._launchers:
+            with FileIO(os.memfd_create("claude"), "w") as file:
+                file.write(os.fsencode(script))
+                # Linux refuses to execute a file that is open for writing.
+                self._launchers[script] = FileIO(f"/proc/self/fd/{file.fileno()}")
+        return f"/proc/{os.getpid()}/fd/{self._launchers[script].fileno()}"
+
+    async def _before_prompt(self, event: HookInput, _tool_use: str | None, _context: HookContext) -> HookJSONOutput:
+        if event["hook_event_name"] == "UserPromptSubmit":
+            try:
+                self.prompts.append(Prompt(event["prompt"], event["session_id"], await self.checkpoint()))
+            except OSError as error:
+                # After an exception, Claude Code would go on with a prompt that cannot be undone by itself.
+                return {"decision": "block", "reason": f"Nexus cannot make a checkpoint: {error}"}
+        return {}
+
+    async def close(self) -> None:
+        """Ends the sandbox with all its processes. The options that it has returned no longer work."""
+        try:
+            await super().close()
+        finally:
+            while self._launchers:
+                self._launchers.popitem()[1].close()
+
+
+def _find_cli() -> str:
+    bundled = Path(claude_agent_sdk.__file__).with_name("_bundled")
+    found = shutil.which("claude", path=bundled) or shutil.which("claude")
+    if not found:
+        raise from_code("not_found", "Claude Code is neither in the SDK nor on PATH", "give its program as cli_path")
+    return found

@@ -1,0 +1,96 @@
+"""A back end for LangChain's deepagents, whose file tools and `execute` then work in a sandbox."""
+
+from __future__ import annotations
+
+import errno
+
+from deepagents.backends import CompositeBackend
+from deepagents.backends.protocol import (
+    ExecuteResponse,
+    FileDownloadResponse,
+    FileUploadResponse,
+)
+from deepagents.backends.sandbox import BaseSandbox
+
+from nexusfs.sandbox import AsyncSandbox, Sandbox
+from nexusfs.sandbox._waiting import run_blocking
+
+__all__ = ["NexusBackend", "create_backend"]
+
+DEFAULT_TIMEOUT_SECONDS = 120
+
+_FILE_ERRORS: dict[int | None, str] = {
+    errno.ENOENT: "file_not_found",
+    errno.EACCES: "permission_denied",
+    errno.EPERM: "permission_denied",
+    errno.EROFS: "permission_denied",
+    errno.EISDIR: "is_directory",
+    errno.ENOTDIR: "invalid_path",
+    errno.EINVAL: "invalid_path",
+}
+
+
+def create_backend(sandbox: Sandbox | AsyncSandbox, *, timeout: int = DEFAULT_TIMEOUT_SECONDS) -> CompositeBackend:
+    """Returns the `backend` for `create_deep_agent`. `timeout` is for commands to which the model gives none.
+
+    deepagents saves long results and old messages in `/`, which is read-only in a sandbox. This moves them to its /tmp.
+    """
+    return CompositeBackend(NexusBackend(sandbox, timeout=timeout), routes={}, artifacts_root="/tmp/deepagents")
+
+
+class NexusBackend(BaseSandbox):
+    """Works in a sandbox that the caller starts and closes. deepagents' file tools need `python3` in it."""
+
+    def __init__(self, sandbox: Sandbox | AsyncSandbox, *, timeout: int = DEFAULT_TIMEOUT_SECONDS) -> None:
+        self._sandbox = sandbox.aio if isinstance(sandbox, Sandbox) else sandbox
+        self._timeout = timeout
+
+    @property
+    def id(self) -> str:
+        return self._sandbox.name
+
+    def execute(self, command: str, *, timeout: int | None = None) -> ExecuteResponse:
+        return run_blocking(self.aexecute(command, timeout=timeout))
+
+    def upload_files(self, files: list[tuple[str, bytes]]) -> list[FileUploadResponse]:
+        return run_blocking(self.aupload_files(files))
+
+    def download_files(self, paths: list[str]) -> list[FileDownloadResponse]:
+        return run_blocking(self.adownload_files(paths))
+
+    async def aexecute(self, command: str, *, timeout: int | None = None) -> ExecuteResponse:
+        seconds = self._timeout if timeout is None else timeout
+        try:
+            # In deepagents, a timeout of 0 stands for none.
+            result = await self._sandbox.exec(command, timeout=seconds or None, combine_output=True)
+        except OSError as error:
+            if error.errno != errno.E2BIG:
+                raise
+            return ExecuteResponse("The command is too long. Write it to a file, and run that.", exit_code=126)
+        notice = f"\nThe command was killed at its timeout of {seconds} s." if result.timed_out else ""
+        return ExecuteResponse(result.stdout + notice, exit_code=result.exit_code, truncated=result.truncated)
+
+    async def aupload_files(self, files: list[tuple[str, bytes]]) -> list[FileUploadResponse]:
+        return [await self._upload(path, content) for path, content in files]
+
+    async def adownload_files(self, paths: list[str]) -> list[FileDownloadResponse]:
+        return [await self._download(path) for path in paths]
+
+    async def _upload(self, path: str, content: bytes) -> FileUploadResponse:
+        try:
+            await self._sandbox.write_bytes(_checked(path), content)
+        except OSError as error:
+            return FileUploadResponse(path, error=_FILE_ERRORS.get(error.errno, str(error)))
+        return FileUploadResponse(path)
+
+    async def _download(self, path: str) -> FileDownloadResponse:
+        try:
+            return FileDownloadResponse(path, content=await self._sandbox.read_bytes(_checked(path)))
+        except OSError as error:
+            return FileDownloadResponse(path, error=_FILE_ERRORS.get(error.errno, str(error)))
+
+
+def _checked(path: str) -> str:
+    if not path.startswith("/") or "\0" in path:
+        raise OSError(errno.EINVAL, "deepagents takes only absolute paths", path)
+    return path
