@@ -1,0 +1,86 @@
+"""Runs Claude Code against a scripted model on the loopback interface. `run_isolated` starts this script."""
+
+import asyncio
+import json
+import os
+import sys
+from pathlib import Path
+
+import sandbox_support as support
+from claude_agent_sdk import ClaudeAgentOptions, ClaudeSDKClient, HookMatcher
+
+from nexusfs import NexusError
+from nexusfs.adapters.claude import ClaudeSandbox
+
+sys.path.append(str(support.REPOSITORY / "integration/suites/agents"))
+from model_server import ANTHROPIC, ModelServer, ToolCall
+
+FIRST = [ToolCall("Bash", {"command": "cat .env; printenv GREETING; echo 'port = 80' >config.toml"})]
+
+
+class Model(ModelServer):
+    """Goes on with further calls after the guide's second prompt."""
+
+    def answer(self, request):
+        write = ToolCall("Write", {"file_path": str(Path.home() / "src/app/notes"), "content": "tidy"})
+        second = [ToolCall("Bash", {"command": "rm config.toml && echo removed-$?"}), write]
+        self.calls = FIRST + second if "Tidy up" in json.dumps(request["messages"]) else FIRST
+        return super().answer(request)
+
+    def results(self):
+        return [str(result["content"]) for result in ANTHROPIC.results(self.turns[-1])]
+
+
+def the_guides_second_prompt_is_undone(project, model):
+    support.run_example("Claude Agent SDK")
+    read, removed, written = model.results()
+    assert ".env: No such file" in read, read
+    assert "removed-0" in removed, removed
+    assert "created" in written, written
+    assert sorted(os.listdir(project)) == [".env", "config.toml"]
+    assert (project / "config.toml").read_text() == "port = 80\n"
+
+
+async def ask(client, prompt):
+    await client.query(prompt)
+    return [message async for message in client.receive_response()]
+
+
+async def options_are_kept_and_a_failed_checkpoint_blocks_the_prompt(project, model):
+    seen = []
+
+    async def own_hook(event, _tool_use, _context):
+        seen.append(event["prompt"])
+        return {}
+
+    async def fail():
+        raise NexusError("the disk is full")
+
+    hooks = {"UserPromptSubmit": [HookMatcher(hooks=[own_hook])]}
+    own = ClaudeAgentOptions(allowed_tools=["Bash"], env={"GREETING": "it's $me"}, hooks=hooks)
+    async with ClaudeSandbox(project) as box, ClaudeSDKClient(box.options(own)) as client:
+        await ask(client, "Greet")
+        assert "it's $me" in model.results()[0], model.results()
+        assert [(prompt.text, prompt.checkpoint) for prompt in box.prompts] == [("Greet", 1)]
+        assert seen == ["Greet"]
+
+        model.turns.clear()
+        box.checkpoint = fail
+        messages = await ask(client, "Greet again")
+        assert not model.turns
+        assert "the disk is full" in str(messages), messages
+
+
+def main() -> None:
+    project = support.make_project(Path.home() / "src/app")
+    model = Model(ANTHROPIC, [])
+    os.environ.update(ANTHROPIC_API_KEY="scripted", ANTHROPIC_BASE_URL=f"http://127.0.0.1:{model.server_port}")
+    preset = Path.home() / ".config/nexus/presets/claude.toml"
+    preset.parent.mkdir(parents=True)
+    preset.write_text(f"allow_local = [{model.server_port}]\n")
+    the_guides_second_prompt_is_undone(project, model)
+    asyncio.run(options_are_kept_and_a_failed_checkpoint_blocks_the_prompt(project, model))
+
+
+if __name__ == "__main__":
+    main()

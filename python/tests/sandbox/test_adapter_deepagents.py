@@ -1,0 +1,84 @@
+"""The deepagents back end, under LangChain's own suite and in a real agent loop."""
+
+import asyncio
+import inspect
+import shutil
+
+import pytest
+from deepagents import create_deep_agent
+from langchain_core.language_models import GenericFakeChatModel
+from langchain_core.messages import AIMessage, ToolMessage
+from langchain_tests.integration_tests import SandboxIntegrationTests
+from sandbox_support import CONFIG, make_project, run_example
+
+from nexusfs import Sandbox
+from nexusfs.adapters.deepagents import NexusBackend, create_backend
+
+
+class TestLangChainSuite(SandboxIntegrationTests):
+    @pytest.fixture(scope="class")
+    @classmethod
+    def sandbox(cls, home):
+        project = make_project(home / "suite")
+        with Sandbox(project, network=False, env={"PATH": "/tmp:/usr/bin:/bin"}) as box:
+            # The suite also calls Python by this name.
+            box.exec("ln -s /usr/bin/python3 /tmp/python").check()
+            yield NexusBackend(box)
+        shutil.rmtree(project)
+
+
+# The suite leaves it to its user to run its coroutines.
+for _, case in inspect.getmembers(TestLangChainSuite, inspect.iscoroutinefunction):
+    pytest.mark.asyncio(case)
+
+
+class ScriptedModel(GenericFakeChatModel):
+    def bind_tools(self, tools, **_):
+        return self
+
+
+def scripted(*calls):
+    turns = [AIMessage("", tool_calls=[{"name": n, "args": a, "id": f"call{i}"}]) for i, (n, a) in enumerate(calls)]
+    return ScriptedModel(messages=iter([*turns, AIMessage("Done")]), disable_streaming=True)
+
+
+def tool_results(state):
+    return [message.text for message in state["messages"] if isinstance(message, ToolMessage)]
+
+
+def test_the_guides_agent_works_under_the_rules_and_is_undone(project):
+    model = scripted(
+        ("execute", {"command": "cat .env"}),
+        ("read_file", {"file_path": f"{project}/.env"}),
+        ("read_file", {"file_path": f"{project}/config.toml"}),
+        ("edit_file", {"file_path": f"{project}/config.toml", "old_string": "8080", "new_string": "80"}),
+    )
+    names = run_example("deepagents", model=model)
+    executed, hidden, shown, _ = tool_results(names["state"])
+    assert "No such file" in executed
+    assert "not_found" in hidden
+    assert CONFIG.strip() in shown
+    assert (project / "config.toml").read_text() == "port = 80\n"
+    names["box"].undo()
+    assert (project / "config.toml").read_text() == CONFIG
+
+
+def test_an_asynchronous_agent_can_read_a_long_result_later(box):
+    model = scripted(
+        ("execute", {"command": "seq 100000"}),
+        ("execute", {"command": "grep -rhx 54321 /tmp/deepagents"}),
+        ("write_file", {"file_path": f"{box.project}/new/.env", "content": ""}),
+    )
+    agent = create_deep_agent(model, backend=create_backend(box.aio))
+    long, found, refused = tool_results(asyncio.run(agent.ainvoke({"messages": ["Count"]})))
+    assert "/tmp/deepagents/large_tool_results/" in long
+    assert found.startswith("54321\n")
+    assert "permission_denied" in refused
+
+
+def test_the_model_learns_why_a_command_was_ended(box):
+    backend = NexusBackend(box, timeout=1)
+    response = backend.execute("sleep 600")
+    assert (response.exit_code, response.output.strip()) == (124, "The command was killed at its timeout of 1 s.")
+    assert backend.execute("true", timeout=0).exit_code == 0
+    assert "too long" in backend.execute("#" * (4 << 20)).output

@@ -1,0 +1,78 @@
+"""File transfer obeys a sandbox's rules."""
+
+import os
+from pathlib import Path
+
+import pytest
+from sandbox_support import CONFIG
+
+from nexusfs import NexusError
+
+
+@pytest.mark.parametrize("name", ["-", "--help", "$(touch owned) 'a\"", "new/dir/two\nlines", os.fsdecode(b"\xff*")])
+def test_any_name_and_content_round_trip(box, name):
+    data = bytes(range(256)) + b"\r\n"
+    box.write_bytes(name, data)
+    assert box.read_bytes(name) == data == Path(box.project, name).read_bytes()
+    assert not Path(box.project, "owned").exists()
+
+
+def test_the_sandboxs_own_tmp_is_used(box):
+    box.write_text(f"/tmp/{box.name}", "é", encoding="latin-1")
+    assert box.read_text(f"/tmp/{box.name}", encoding="latin-1") == "é"
+    assert not Path(f"/tmp/{box.name}").exists()
+
+
+def test_hidden_and_read_only_files_stay_so(box):
+    with pytest.raises(FileNotFoundError) as raised:
+        box.read_text(".env")
+    assert (raised.value.code, raised.value.filename) == ("not_found", ".env")
+    with pytest.raises(PermissionError):
+        box.write_text("config.toml", "")
+    assert box.read_text("config.toml") == CONFIG
+
+
+def test_a_link_does_not_lead_out(box, scratch):
+    outside = scratch / "outside"
+    outside.write_text("mine")
+    box.exec(["ln", "-s", outside, "link"]).check()
+    with pytest.raises(FileNotFoundError):
+        box.read_text("link")
+    with pytest.raises(FileNotFoundError):
+        box.write_text("link", "theirs")
+    assert outside.read_text() == "mine"
+
+
+def test_what_is_no_regular_file_is_refused(box):
+    box.exec("mkfifo /tmp/pipe").check()
+    with pytest.raises(IsADirectoryError):
+        box.read_bytes(".")
+    with pytest.raises(IsADirectoryError):
+        box.write_bytes("/tmp", b"x")
+    with pytest.raises(NotADirectoryError):
+        box.write_bytes("config.toml/x", b"x")
+    for path in ("/tmp/pipe", "/dev/zero"):
+        with pytest.raises(NexusError) as raised:
+            box.read_bytes(path)
+        assert raised.value.code == "invalid_input"
+
+
+def test_upload_and_download_copy_more_than_a_result_keeps(box, scratch):
+    data = os.urandom(17 << 20)
+    (scratch / "up").write_bytes(data)
+    box.upload(scratch / "up", "/tmp/large")
+    box.download("/tmp/large", scratch / "down")
+    assert (scratch / "down").read_bytes() == data
+
+
+def test_a_failed_transfer_destroys_nothing(box, scratch):
+    (scratch / "kept").write_text("old")
+    with pytest.raises(FileNotFoundError):
+        box.download("missing", scratch / "kept")
+    assert {path.name: path.read_text() for path in scratch.iterdir()} == {"kept": "old"}
+    box.write_text("same", "content")
+    with pytest.raises(FileNotFoundError):
+        box.upload(scratch / "missing", "same")
+    with pytest.raises(NexusError, match="onto itself"):
+        box.upload(Path(box.project, "same"), "same")
+    assert box.read_text("same") == "content"
