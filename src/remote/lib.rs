@@ -7,11 +7,19 @@ pub mod lines;
 mod server;
 pub mod tls;
 mod wire;
+mod workspace;
 
-pub use client::{ClientState, ConnectError, ConnectErrorKind, ConnectOptions, Endpoint, RemoteFs, control};
+pub use client::{
+    CacheOptions, ClientState, ConnectError, ConnectErrorKind, ConnectOptions, DelegationStatus, Endpoint, RemoteFs,
+    SavedClient, control,
+};
 #[doc(hidden)]
 pub use server::fuzz;
-pub use server::{Backend, ClientInfo, Export, Limits, Login, Refusal, SavedSession, Server, ServerStats};
+pub use server::{
+    Backend, ClientInfo, Delegator, Export, FileRights, Fork, Limits, Login, Refusal, SavedSession, Server,
+    ServerStats, WorkspaceExport, WorkspaceRequest,
+};
+pub use workspace::Workspace;
 
 /// The port on which a server listens unless it is given another.
 pub const DEFAULT_PORT: u16 = 7421;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use nexus_kernel::command::{NewKind, RangeOp, RenameMode, XattrMode};
 use nexus_kernel::fs::{Attr, FsStats, LockRequest};
 use nexus_kernel::model::{FileKind, FileLock, Inode, InodeFlags, LAST_BYTE, LockOwner, LockSession};
@@ -26,6 +27,9 @@ pub const FRAME_BYTES: u32 = 256 << 10;
 pub const KEEPALIVE: Duration = Duration::from_secs(5);
 /// The most files on which a session has grants.
 pub const MAX_GRANTED_FILES: usize = 100_000;
+
+/// The most inode numbers in one reservation.
+pub const MAX_RESERVED: u32 = 4096;
 
 const TYPE_BITS: u32 = 0o170_000;
 const KINDS: [FileKind; 7] = [
@@ -78,18 +82,29 @@ pub fn is_change(operation: &Operation) -> bool {
         Lookup(_) | Getattr(_) | Readlink(_) | Tmpfile(_) | Read(_) | Flush(_) | Release(_) | Fsync(_) => false,
         Seek(_) | Opendir(_) | Readdir(_) | Statfs(_) | Getxattr(_) | Listxattr(_) => false,
         TestLock(_) | Lock(_) | Unlock(_) => false,
+        Delegate(_) | Undelegate(_) | Reserve(_) | Finish(_) | Describe(_) => false,
     }
+}
+
+/// Whether a listed name is one component. Callers join it to paths on their own machine.
+pub fn is_valid_name(name: &[u8]) -> bool {
+    !name.is_empty() && !name.contains(&b'/') && !name.contains(&0)
+}
+
+/// Whether a name contains one of `Delegation.ruled_names`.
+pub fn is_ruled(ruled_names: &[Bytes], name: &[u8]) -> bool {
+    ruled_names.iter().any(|part| memchr::memmem::find(name, part).is_some())
 }
 
 pub fn kind_from_wire(mode: u32) -> Result<FileKind> {
     KINDS.into_iter().find(|kind| kind.mode_bits() == mode & TYPE_BITS).ok_or(Error::Invalid)
 }
 
-fn time_to_wire(time: Timestamp) -> Option<pb::Time> {
+pub fn time_to_wire(time: Timestamp) -> Option<pb::Time> {
     Some(pb::Time { sec: time.sec, nsec: time.nsec })
 }
 
-fn time_from_wire(time: Option<pb::Time>) -> Result<Timestamp> {
+pub fn time_from_wire(time: Option<pb::Time>) -> Result<Timestamp> {
     let pb::Time { sec, nsec } = time.filter(|time| time.nsec < 1_000_000_000).ok_or(Error::Invalid)?;
     Ok(Timestamp { sec, nsec })
 }

@@ -3,6 +3,7 @@
 //! Commands run through the usual state machine, on the branch's overlay above its base snapshot. Their effects are then
 //! proposed to the *host*, the local zone that stores the overlay, so a branch is exactly as durable as that zone.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -29,6 +30,33 @@ use quick_cache::sync::{Cache, GuardResult};
 
 /// The memory per cached record, excluding its value.
 const RECORD_BYTES: u64 = 160;
+
+/// The outcome of a change that the holder of a branch's delegation has already reported to its programs.
+#[derive(Clone, Copy, Default)]
+pub struct Preassigned {
+    /// The number of the file that the change creates. It must come from [`Zone::allocate_ino`], and be unused.
+    pub ino: Option<Ino>,
+    /// The time of the change.
+    pub time: Option<Timestamp>,
+}
+
+thread_local! {
+    static PREASSIGNED: Cell<Option<(BranchId, Preassigned)>> = const { Cell::new(None) };
+}
+
+impl Preassigned {
+    /// Calls `change`, whose commands in `branch` get these values, however many layers they pass on this thread.
+    pub fn apply<T>(self, branch: BranchId, change: impl FnOnce() -> T) -> T {
+        PREASSIGNED.set(Some((branch, self)));
+        let result = change();
+        PREASSIGNED.set(None);
+        result
+    }
+
+    fn of(branch: BranchId) -> Preassigned {
+        PREASSIGNED.get().filter(|(id, _)| *id == branch).map(|(_, values)| values).unwrap_or_default()
+    }
+}
 
 /// A branch, a table, and the one or two numbers of a key.
 type CacheKey = (BranchId, Table, u64, u64);
@@ -238,6 +266,10 @@ impl Zone for BranchZone {
 
     /// A branch and all its relatives draw from one supply, so a file keeps its number when it is merged.
     fn allocate_ino(&self) -> Result<Ino> {
+        if let values @ Preassigned { ino: Some(ino), .. } = Preassigned::of(self.id) {
+            PREASSIGNED.set(Some((self.id, Preassigned { ino: None, ..values })));
+            return Ok(ino);
+        }
         // A member of a zone may hold numbers that it reserved before the snapshot. Once such a file was merged, later
         // changes to it would show through the base, which keeps no history of files outside it.
         loop {
@@ -249,7 +281,7 @@ impl Zone for BranchZone {
     }
 
     fn now(&self) -> Timestamp {
-        self.host.now()
+        Preassigned::of(self.id).time.unwrap_or_else(|| self.host.now())
     }
 
     fn owners(&self) -> Result<Option<Owners>> {

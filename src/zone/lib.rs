@@ -27,7 +27,7 @@ mod replica;
 mod testing;
 mod wal;
 
-pub use crate::branch::{BranchCache, BranchZone, overlay_inodes};
+pub use crate::branch::{BranchCache, BranchZone, Preassigned, overlay_inodes};
 #[allow(deprecated, reason = "these are the deprecated names")]
 pub use crate::compat::*;
 pub use crate::digest::digest;

@@ -65,7 +65,7 @@ impl Cache {
         self.clear();
     }
 
-    fn clear(&mut self) {
+    pub fn clear(&mut self) {
         (self.nodes, self.names) = Default::default();
     }
 

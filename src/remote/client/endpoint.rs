@@ -45,6 +45,15 @@ pub enum Endpoint {
 }
 
 impl Endpoint {
+    /// Tells the servers from others: by the key that the token pins, or else by their certified names.
+    pub(super) fn identity(&self) -> String {
+        match self {
+            Endpoint::Servers { token, .. } if tls::is_pinned(token) => token.replacen(tls::strip_pin(token), "", 1),
+            Endpoint::Servers { addresses, .. } => addresses.join(","),
+            Endpoint::Local(_) => String::new(),
+        }
+    }
+
     /// Returns this endpoint with the token that a file has now, if that is another one. Only a regular file is read.
     pub fn renewed_from(&self, token_file: &std::path::Path) -> Option<Endpoint> {
         let Endpoint::Servers { addresses, token: old, ca_file } = self else { return None };

@@ -1,5 +1,7 @@
 //! [`RemoteFs`] as a [`FileSystem`].
 
+use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -13,6 +15,7 @@ use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result};
 
 use super::cache::DIRECTORY_TTL;
 use super::caller::{retries_lookups, thread_of};
+use super::disk_cache::BLOCK_BYTES;
 use super::prefetch::{Chunk, Prefetcher};
 use super::state::Audience;
 use super::{Reader, RemoteFs, request};
@@ -41,6 +44,51 @@ impl RemoteFs {
         Opened { handle, version: reply.opened.and_then(|opened| opened.version) }
     }
 
+    /// Records a file that was opened without the server.
+    fn opened_locally(&self, opened: Opened) -> Opened {
+        self.readers.lock().insert(opened.handle, Reader::File(Prefetcher::new(self.prefetched_bytes.clone())));
+        opened
+    }
+
+    fn open_on_server(&self, ctx: &RequestContext, dir: FileId) -> Result<Handle> {
+        let handle = self.new_handle();
+        let page = self.link.wait(ctx, &self.submit(ctx, (dir, handle), Operation::Opendir(EMPTY)))?;
+        self.readers.lock().insert(handle, Reader::Directory { cookie: 0, page, is_used: false });
+        Ok(handle)
+    }
+
+    /// Reads all entries of a directory from the server.
+    pub(super) fn list_on_server(&self, ctx: &RequestContext, dir: FileId) -> Result<Vec<DirEntry>> {
+        let handle = self.open_on_server(ctx, dir)?;
+        let mut entries = Vec::<DirEntry>::new();
+        let listed = loop {
+            let before = entries.len();
+            let cookie = entries.last().map_or(0, |entry| entry.cookie);
+            let page = self.readdir(ctx, dir, handle, cookie, false, &mut |entry| {
+                entries.push(entry);
+                ControlFlow::Continue(())
+            });
+            if page.is_err() || entries.len() == before {
+                break page;
+            }
+        };
+        self.releasedir(ctx, dir, handle).and(listed).map(|()| entries)
+    }
+
+    fn is_local_directory(&self, handle: Handle) -> bool {
+        matches!(self.readers.lock().get(&handle), Some(Reader::LocalDirectory(_)))
+    }
+
+    /// Reads from the disk cache. The handle shows that the server, or its delegation, has allowed that.
+    fn read_cached(&self, file: FileId, handle: Handle, offset: u64, out: &mut [u8]) -> Option<usize> {
+        let cache = self.disk_cache.as_ref()?;
+        let content = {
+            let state = self.link.state();
+            state.current_content(file).filter(|_| state.handles.can_read(handle.0))?
+        };
+        cache.read(&content, offset, out)
+    }
+
     fn create_with(&self, ctx: &RequestContext, dir: FileId, operation: Operation) -> Result<(Attr, Opened)> {
         let handle = self.new_handle();
         let reply = self.call(ctx, (dir, handle), operation)?;
@@ -50,7 +98,9 @@ impl RemoteFs {
     /// Does not wait for the server, since nobody learns the result of a release.
     fn close_handle(&self, ctx: &RequestContext, file: FileId, handle: Handle) -> Result<()> {
         let mut state = self.link.state();
-        self.readers.lock().remove(&handle).ok_or(Error::BadHandle)?;
+        if let Reader::LocalDirectory(_) = self.readers.lock().remove(&handle).ok_or(Error::BadHandle)? {
+            return Ok(());
+        }
         state.send_batch(file);
         let operation = Some(Operation::Release(EMPTY));
         let request = pb::Request { ordered: true, operation, ..request(&state, ctx, file, handle) };
@@ -75,11 +125,20 @@ impl RemoteFs {
         let mut state = self.link.state();
         state.handles.check(handle.0)?;
         let is_dirty = state.send_batch(file).is_some();
-        let attr = state.cache.attr(file).filter(|_| !is_dirty);
+        let attr = state.attr(file).filter(|_| !is_dirty);
+        let mut wanted = offset..offset.saturating_add(len);
+        if state.handles.can_read(handle.0) && state.delegated_attr(file).is_some_and(|attr| offset >= attr.size()) {
+            return Ok(Vec::new());
+        }
+        // The disk cache takes only whole blocks. It cannot take those of a file that is being written.
+        if self.disk_cache.is_some() && state.handles.check_write(handle.0).is_err() && !wanted.is_empty() {
+            let end = wanted.end.checked_next_multiple_of(BLOCK_BYTES).unwrap_or(wanted.end);
+            wanted = offset - offset % BLOCK_BYTES..end;
+        }
         let current = attr.map(|attr| (state.handles.generation(file), attr.size()));
         let mut readers = self.readers.lock();
         let Some(Reader::File(prefetcher)) = readers.get_mut(&handle) else { return Err(Error::BadHandle) };
-        Ok(prefetcher.plan(offset..offset.saturating_add(len), current, |range, is_prefetch| {
+        Ok(prefetcher.plan(wanted, current, |range, is_prefetch| {
             let operation = Some(Operation::Read(pb::Range { offset: range.start, length: range.end - range.start }));
             // In order, so that the server sees a sequential reader and prefetches too.
             let request =
@@ -89,7 +148,7 @@ impl RemoteFs {
     }
 
     /// Returns the entries after `cookie` from the page that has them: that page, and the index of the first.
-    fn cached_page(&self, dir: FileId, handle: Handle, cookie: u64) -> Option<(std::sync::Arc<pb::Reply>, usize)> {
+    fn cached_page(&self, dir: FileId, handle: Handle, cookie: u64) -> Option<(Arc<pb::Reply>, usize)> {
         let state = self.link.state();
         let mut readers = self.readers.lock();
         let Some(Reader::Directory { cookie: start, page, is_used }) = readers.get_mut(&handle) else { return None };
@@ -107,6 +166,9 @@ impl RemoteFs {
 impl FileSystem for RemoteFs {
     fn lookup(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<Attr> {
         let name = bytes(name)?;
+        if let Some(attr) = self.lookup_locally(ctx, dir, &name)? {
+            return Ok(attr);
+        }
         let cached = self.link.state().cache.lookup(thread_of(ctx), dir, &name);
         if let Some(attr) = cached {
             return if self.drain(ctx, attr.node)? { self.getattr(ctx, attr.node, None) } else { Ok(attr) };
@@ -120,13 +182,17 @@ impl FileSystem for RemoteFs {
             return Err(Error::Stale);
         }
         let attr = if reply.error.is_some() { Err(Error::NotFound) } else { attr_of(&reply) }?;
-        if dirty.contains(&attr.node) { self.getattr(ctx, attr.node, None) } else { Ok(attr) }
+        let is_outdated = dirty.contains(&attr.node) || self.link.state().delegated_attr(attr.node).is_some();
+        if is_outdated { self.getattr(ctx, attr.node, None) } else { Ok(attr) }
     }
 
     fn forget(&self, _: FileId, _: u64) {}
 
     fn getattr(&self, ctx: &RequestContext, file: FileId, handle: Option<Handle>) -> Result<Attr> {
         self.drain(ctx, file)?;
+        if let Some(attr) = self.getattr_locally(ctx, file)? {
+            return Ok(attr);
+        }
         let cached = {
             let cache = &self.link.state().cache;
             if handle.is_some() { cache.watched_attr(file) } else { cache.attr(file) }
@@ -136,6 +202,9 @@ impl FileSystem for RemoteFs {
     }
 
     fn setattr(&self, ctx: &RequestContext, file: FileId, handle: Option<Handle>, change: &SetAttr) -> Result<Attr> {
+        if let Some(attr) = self.setattr_locally(ctx, file, handle.unwrap_or(NONE), change)? {
+            return Ok(attr);
+        }
         // While a file is open for writing, its close can report an error.
         if change.size.is_none() && change.mode.is_none_or(|mode| mode & 0o6000 == 0) {
             let mut state = self.link.state_for_writing(ctx)?;
@@ -154,25 +223,35 @@ impl FileSystem for RemoteFs {
     }
 
     fn readlink(&self, ctx: &RequestContext, file: FileId) -> Result<Bytes> {
-        Ok(self.call(ctx, (file, NONE), Operation::Readlink(EMPTY))?.data.clone())
+        let ask = || Ok(self.call(ctx, (file, NONE), Operation::Readlink(EMPTY))?.data.clone());
+        self.readlink_locally(ctx, file)?.map_or_else(ask, Ok)
     }
 
     fn mknod(&self, ctx: &RequestContext, dir: FileId, name: &[u8], kind: NewKind, mode: u32) -> Result<Attr> {
         let mknod = wire::mknod_to_wire(&bytes(name)?, kind, mode);
         bytes(&mknod.target)?;
+        if let Some((attr, _)) = self.create_locally(ctx, dir, &mknod, NONE, None)? {
+            return Ok(attr);
+        }
         attr_of(&*self.call(ctx, (dir, NONE), Operation::Mknod(mknod))?)
     }
 
     fn link(&self, ctx: &RequestContext, file: FileId, dir: FileId, name: &[u8]) -> Result<Attr> {
-        attr_of(&*self.call(ctx, (file, NONE), Operation::Link(pb::Entry { dir: dir.0, name: bytes(name)? }))?)
+        let to = pb::Entry { dir: dir.0, name: bytes(name)? };
+        let local = self.link_locally(ctx, file, &to)?;
+        local.map_or_else(|| attr_of(&*self.call(ctx, (file, NONE), Operation::Link(to))?), Ok)
     }
 
     fn unlink(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<()> {
-        self.call(ctx, (dir, NONE), Operation::Unlink(bytes(name)?)).map(drop)
+        let name = bytes(name)?;
+        let local = self.remove_locally(ctx, dir, &name, false)?;
+        local.map_or_else(|| self.call(ctx, (dir, NONE), Operation::Unlink(name)).map(drop), Ok)
     }
 
     fn rmdir(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<()> {
-        self.call(ctx, (dir, NONE), Operation::Rmdir(bytes(name)?)).map(drop)
+        let name = bytes(name)?;
+        let local = self.remove_locally(ctx, dir, &name, true)?;
+        local.map_or_else(|| self.call(ctx, (dir, NONE), Operation::Rmdir(name)).map(drop), Ok)
     }
 
     fn rename(
@@ -185,13 +264,21 @@ impl FileSystem for RemoteFs {
     ) -> Result<()> {
         let (name, to) = (bytes(from.1)?, Some(pb::Entry { dir: to.0.0, name: bytes(to.1)? }));
         let rename = pb::Rename { name, to, mode: wire::rename_to_wire(mode), whiteout };
-        self.call(ctx, (from.0, NONE), Operation::Rename(rename)).map(drop)
+        let local = self.rename_locally(ctx, from.0, &rename)?;
+        local.map_or_else(|| self.call(ctx, (from.0, NONE), Operation::Rename(rename)).map(drop), Ok)
     }
 
     fn open(&self, ctx: &RequestContext, file: FileId, flags: OpenFlags) -> Result<Opened> {
-        // Only Linux keeps content from one open to the next.
+        if let Some(handle) = ctx.reopens {
+            return Ok(self.opened_locally(Opened { handle, version: None }));
+        }
+        let handle = self.new_handle();
+        if let Some(opened) = self.open_locally(ctx, file, handle, flags)? {
+            return Ok(self.opened_locally(opened));
+        }
+        // Only Linux keeps content in memory from one open to the next.
         let cached_version = self.link.state().cache.version(file).filter(|_| ctx.pid != 0);
-        let (handle, open) = (self.new_handle(), pb::Open { flags: wire::flags_to_wire(flags), cached_version });
+        let open = pb::Open { flags: wire::flags_to_wire(flags), cached_version };
         let pending = self.submit(ctx, (file, handle), Operation::Open(open));
         let answer = self.link.wait(ctx, &pending)?;
         let (mut prefetcher, len) = (Prefetcher::new(self.prefetched_bytes.clone()), answer.reply.data.len() as u64);
@@ -212,10 +299,14 @@ impl FileSystem for RemoteFs {
         mode: u32,
         flags: OpenFlags,
     ) -> Result<(Attr, Opened)> {
+        let mknod = wire::mknod_to_wire(&bytes(name)?, NewKind::Regular, mode);
+        if let Some((attr, opened)) = self.create_locally(ctx, dir, &mknod, self.new_handle(), Some(flags))? {
+            return Ok((attr, self.opened_locally(opened)));
+        }
         self.create_with(
             ctx,
             dir,
-            Operation::Create(pb::Create { name: bytes(name)?, mode, flags: wire::flags_to_wire(flags) }),
+            Operation::Create(pb::Create { name: mknod.name, mode, flags: wire::flags_to_wire(flags) }),
         )
     }
 
@@ -224,6 +315,9 @@ impl FileSystem for RemoteFs {
     }
 
     fn read(&self, ctx: &RequestContext, file: FileId, handle: Handle, offset: u64, out: &mut [u8]) -> Result<usize> {
+        if let Some(length) = self.read_cached(file, handle, offset, out) {
+            return Ok(length);
+        }
         let mut done = 0;
         for Chunk { range, pending } in self.plan_read(ctx, (file, handle), offset, out.len() as u64)? {
             let reply = match self.link.watch(ctx, &pending).flatten() {
@@ -233,7 +327,8 @@ impl FileSystem for RemoteFs {
                     return Err(error);
                 }
             };
-            let skip = usize::try_from(offset + done as u64 - range.start).unwrap_or(usize::MAX);
+            let Some(skip) = (offset + done as u64).checked_sub(range.start) else { break };
+            let skip = usize::try_from(skip).unwrap_or(usize::MAX);
             let data = reply.data.get(skip..).unwrap_or_default();
             let len = data.len().min(out.len() - done);
             if let (Some(target), Some(data)) = (out.get_mut(done..done + len), data.get(..len)) {
@@ -250,6 +345,9 @@ impl FileSystem for RemoteFs {
     fn write(&self, ctx: &RequestContext, file: FileId, handle: Handle, at: Position, data: &[u8]) -> Result<usize> {
         for (piece, skipped) in data.chunks(MAX_DATA_BYTES).zip((0..).step_by(MAX_DATA_BYTES)) {
             let offset = if let Position::At(offset) = at { Some(offset.saturating_add(skipped)) } else { None };
+            if self.write_locally(ctx, file, handle, offset.map_or(Position::End, Position::At), piece)?.is_some() {
+                continue;
+            }
             let mut state = self.link.state_for_writing(ctx)?;
             state.handles.check_write(handle.0)?;
             let fits = offset.is_none_or(|offset| offset.saturating_add(piece.len() as u64) <= MAX_FILE_BYTES);
@@ -267,10 +365,17 @@ impl FileSystem for RemoteFs {
     }
 
     fn flush(&self, ctx: &RequestContext, file: FileId, handle: Handle, lock_owner: u64) -> Result<()> {
-        if !self.link.state().handles.needs_flush(handle.0) {
+        let mut state = self.link.state();
+        if !state.handles.needs_flush(handle.0) {
             return Ok(());
         }
-        self.call(ctx, (file, handle), Operation::Flush(lock_owner)).map(drop)
+        if state.is_delegated(file) && !state.handles.has_locks(file) && !state.writes.is_dirty(file) {
+            state.send_predicted_batch();
+            return state.handles.close_locally(handle.0);
+        }
+        drop(state);
+        let flushed = self.call(ctx, (file, handle), Operation::Flush(lock_owner));
+        self.link.state().delegation.check().and(flushed).map(drop)
     }
 
     fn release(&self, ctx: &RequestContext, file: FileId, handle: Handle) -> Result<()> {
@@ -278,7 +383,8 @@ impl FileSystem for RemoteFs {
     }
 
     fn fsync(&self, ctx: &RequestContext, file: FileId, handle: Handle, data_only: bool) -> Result<()> {
-        self.call(ctx, (file, handle), Operation::Fsync(data_only)).map(drop)
+        let synced = self.call(ctx, (file, handle), Operation::Fsync(data_only));
+        self.link.state().delegation.check().and(synced).map(drop)
     }
 
     fn fallocate(
@@ -311,22 +417,34 @@ impl FileSystem for RemoteFs {
     }
 
     fn opendir(&self, ctx: &RequestContext, dir: FileId) -> Result<Handle> {
+        if !self.lists_locally(ctx, dir)? {
+            return self.open_on_server(ctx, dir);
+        }
         let handle = self.new_handle();
-        let page = self.link.wait(ctx, &self.submit(ctx, (dir, handle), Operation::Opendir(EMPTY)))?;
-        self.readers.lock().insert(handle, Reader::Directory { cookie: 0, page, is_used: false });
+        self.readers.lock().insert(handle, Reader::LocalDirectory(None));
         Ok(handle)
     }
 
-    /// Entries have no attributes, but a lookup finds them in the cache.
+    /// Without a delegation, entries have no attributes, but a lookup finds them in the cache.
     fn readdir(
         &self,
         ctx: &RequestContext,
         dir: FileId,
         handle: Handle,
         cookie: u64,
-        _: bool,
+        with_attr: bool,
         sink: &mut DirSink<'_>,
     ) -> Result<()> {
+        let local = match self.readers.lock().get(&handle) {
+            Some(Reader::LocalDirectory(entries)) => Some(entries.clone().filter(|_| cookie != 0)),
+            _ => None,
+        };
+        if let Some(known) = local {
+            let entries = known.map_or_else(|| self.list_whole(ctx, dir).map(Arc::new), Ok)?;
+            self.readers.lock().entry(handle).and_modify(|at| *at = Reader::LocalDirectory(Some(entries.clone())));
+            self.pass_entries(dir, &entries, cookie, with_attr, sink);
+            return Ok(());
+        }
         let (reply, first) = match self.cached_page(dir, handle, cookie) {
             Some(cached) => cached,
             None => {
@@ -340,8 +458,7 @@ impl FileSystem for RemoteFs {
             }
         };
         for pb::DirEntry { cookie, file, kind, name } in reply.entries.iter().skip(first).cloned() {
-            // Callers join these names to paths on their own machine.
-            if name.is_empty() || name.contains(&b'/') || name.contains(&0) {
+            if !wire::is_valid_name(&name) {
                 return Err(Error::Io("the server has listed an invalid name".to_owned()));
             }
             if sink(DirEntry { cookie, node: FileId(file), kind: wire::kind_from_wire(kind)?, name, attr: None })
@@ -358,7 +475,7 @@ impl FileSystem for RemoteFs {
     }
 
     fn fsyncdir(&self, ctx: &RequestContext, dir: FileId, handle: Handle) -> Result<()> {
-        self.fsync(ctx, dir, handle, false)
+        self.fsync(ctx, dir, if self.is_local_directory(handle) { NONE } else { handle }, false)
     }
 
     fn statfs(&self, ctx: &RequestContext, file: FileId) -> Result<FsStats> {
@@ -418,15 +535,20 @@ impl FileSystem for RemoteFs {
     }
 }
 
-/// Linux asks for every file's attributes, so that revocations need not reach it.
+/// Revocations need not reach Linux: it asks for every file's attributes, or under a delegation keeps them for less time
+/// than a recall takes.
 impl CacheControl for RemoteFs {
     fn policy(&self, file: FileId) -> CachePolicy {
-        let ttl = if self.link.state().cache.is_stable_directory(file) { DIRECTORY_TTL } else { Duration::ZERO };
+        let mut state = self.link.state();
+        if let Some((ttl, is_listed)) = state.delegated_ttl(file) {
+            return CachePolicy::Expires { ttl, negative_ttl: if is_listed { ttl } else { Duration::ZERO } };
+        }
+        let ttl = if state.cache.is_stable_directory(file) { DIRECTORY_TTL } else { Duration::ZERO };
         CachePolicy::Expires { ttl, negative_ttl: Duration::ZERO }
     }
 
     fn peek(&self, file: FileId) -> Option<Inode> {
-        self.link.state().cache.attr(file).map(|attr| attr.inode)
+        self.link.state().attr(file).map(|attr| attr.inode)
     }
 
     fn catch_up(&self, _: FileId, _: Barrier) -> Result<()> {

@@ -4,6 +4,8 @@ use std::collections::HashMap;
 
 use nexus_kernel::model::{FileLock, FileLocks, LAST_BYTE, LockOwner};
 use nexus_kernel::{Error, FileId, Result};
+use prost::Message;
+use serde::{Deserialize, Serialize};
 
 use crate::wire::{self, Operation, pb};
 
@@ -20,6 +22,8 @@ struct Open {
     write_error: Option<Error>,
     /// Why it can no longer be used.
     lost: Option<Error>,
+    /// It was opened under a delegation, and the server has yet to answer.
+    is_predicted: bool,
 }
 
 #[derive(Default)]
@@ -38,7 +42,89 @@ pub struct Handles {
     files: HashMap<FileId, File>,
 }
 
+/// The handles of a client, for the process that takes its session over.
+#[derive(Serialize, Deserialize)]
+pub struct SavedHandles {
+    open: Vec<SavedOpen>,
+    locks: Vec<(FileId, FileLocks)>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct SavedOpen {
+    handle: u64,
+    file: FileId,
+    /// As in the protocol.
+    flags: Option<Vec<u8>>,
+    writes_through: bool,
+    is_dirty: bool,
+    owners: Vec<LockOwner>,
+    is_lost: bool,
+}
+
 impl Handles {
+    /// Returns `None` if a handle has an error to report.
+    pub fn save(&self) -> Option<SavedHandles> {
+        let save = |(handle, open): (&u64, &Open)| {
+            open.write_error.is_none().then(|| SavedOpen {
+                handle: *handle,
+                file: open.file,
+                flags: open.flags.map(|flags| flags.encode_to_vec()),
+                writes_through: open.writes_through,
+                is_dirty: self.files.get(&open.file).is_some_and(|file| file.is_dirty),
+                owners: open.owners.clone(),
+                is_lost: open.lost.is_some(),
+            })
+        };
+        let locks = self.files.iter().map(|(id, file)| (*id, file.locks.clone())).collect();
+        Some(SavedHandles { open: self.open.iter().map(save).collect::<Option<_>>()?, locks })
+    }
+
+    pub fn restore(saved: SavedHandles) -> Handles {
+        let mut handles = Handles::default();
+        for SavedOpen { handle, file, flags, writes_through, is_dirty, owners, is_lost } in saved.open {
+            let flags = flags.map(|flags| pb::OpenFlags::decode(&*flags).unwrap_or_default());
+            let open = handles.insert(handle, (file, flags), writes_through);
+            open.owners = owners;
+            open.lost = is_lost.then_some(Error::LockLost);
+            // Whether a close is still to come is not known, so no error may be left for one.
+            open.awaits_close = false;
+            handles.files.entry(file).or_default().is_dirty = is_dirty;
+        }
+        for (file, locks) in saved.locks {
+            handles.files.entry(file).and_modify(|file| file.locks = locks);
+        }
+        handles
+    }
+
+    pub fn count(&self) -> usize {
+        self.open.len()
+    }
+
+    pub fn is_open(&self, file: FileId) -> bool {
+        self.files.contains_key(&file)
+    }
+
+    pub fn can_read(&self, handle: u64) -> bool {
+        self.open.get(&handle).is_some_and(|open| open.lost.is_none() && open.flags.is_some_and(|flags| flags.read))
+    }
+
+    /// Adds a handle that a delegation has allowed.
+    pub fn insert_predicted(&mut self, handle: u64, file: FileId, flags: pb::OpenFlags) {
+        self.insert(handle, (file, Some(flags)), true).is_predicted = true;
+    }
+
+    /// Makes all further calls through a handle fail.
+    pub fn lose(&mut self, handle: u64, error: &Error) {
+        self.open.entry(handle).and_modify(|open| open.lost = Some(error.clone()));
+    }
+
+    /// Closes a descriptor without the server, and returns the error that it has to report.
+    pub fn close_locally(&mut self, handle: u64) -> Result<()> {
+        let open = self.open.get_mut(&handle).ok_or(Error::BadHandle)?;
+        open.awaits_close = false;
+        open.lost.clone().or(open.write_error.clone()).map_or(Ok(()), Err)
+    }
+
     /// Fails if the handle is unknown or lost.
     pub fn check(&self, handle: u64) -> Result<()> {
         self.open.get(&handle).ok_or(Error::BadHandle)?.lost.clone().map_or(Ok(()), Err)
@@ -105,10 +191,13 @@ impl Handles {
         let writes_through = reply.opened.is_some_and(|opened| opened.writes_through);
         let read_write = Some(pb::OpenFlags { read: true, write: true, ..Default::default() });
         match &request.operation {
-            Some(Operation::Open(open)) => self.insert(handle, (file, open.flags), writes_through),
-            Some(Operation::Create(create)) => self.insert(handle, (new_file, create.flags), writes_through),
-            Some(Operation::Tmpfile(_)) => self.insert(handle, (new_file, read_write), writes_through),
-            Some(Operation::Opendir(_)) => self.insert(handle, (file, None), true),
+            Some(Operation::Open(_) | Operation::Create(_)) if request.prediction.is_some() => {
+                self.open.entry(handle).and_modify(|open| open.is_predicted = false);
+            }
+            Some(Operation::Open(open)) => _ = self.insert(handle, (file, open.flags), writes_through),
+            Some(Operation::Create(create)) => _ = self.insert(handle, (new_file, create.flags), writes_through),
+            Some(Operation::Tmpfile(_)) => _ = self.insert(handle, (new_file, read_write), writes_through),
+            Some(Operation::Opendir(_)) => _ = self.insert(handle, (file, None), true),
             Some(Operation::Unlock(lock)) => self.unlock(file, &wire::lock_from_wire(lock)),
             Some(Operation::Flush(owner)) => self.unlock(file, &whole_file(*owner)),
             _ => {}
@@ -139,11 +228,24 @@ impl Handles {
         Ok(())
     }
 
-    fn insert(&mut self, handle: u64, (file, flags): (FileId, Option<pb::OpenFlags>), writes_through: bool) {
-        let open =
-            Open { file, flags, writes_through, awaits_close: true, owners: Vec::new(), write_error: None, lost: None };
-        self.open.insert(handle, open);
+    fn insert(
+        &mut self,
+        handle: u64,
+        (file, flags): (FileId, Option<pb::OpenFlags>),
+        writes_through: bool,
+    ) -> &mut Open {
+        let open = Open {
+            file,
+            flags,
+            writes_through,
+            awaits_close: true,
+            owners: Vec::new(),
+            write_error: None,
+            lost: None,
+            is_predicted: false,
+        };
         self.files.entry(file).or_default().handles.push(handle);
+        self.open.entry(handle).insert_entry(open).into_mut()
     }
 
     fn unlock(&mut self, file: FileId, range: &FileLock) {
@@ -170,7 +272,10 @@ impl Handles {
     /// has kept what it had not synced.
     pub fn session_lost(&mut self, lost: &[u64], is_same_storage: bool) {
         for handle in lost {
-            self.open.entry(*handle).and_modify(|open| open.lost = Some(Error::Stale));
+            // The request that opens a predicted one is sent again.
+            if self.open.get(handle).is_some_and(|open| !open.is_predicted) {
+                self.lose(*handle, &Error::Stale);
+            }
         }
         for open in self.open.values_mut() {
             let Some(file) = self.files.get(&open.file) else { continue };

@@ -18,6 +18,7 @@ use tonic::Streaming;
 use super::ConnectOptions;
 use super::endpoint::{ConnectError, ConnectErrorKind, Dialer, most_telling, new_runtime};
 use super::state::{Answer, Pending, State};
+use crate::Workspace;
 use crate::wire::pb;
 
 /// How often a waiting thread checks for cancellation and for its timeout.
@@ -50,8 +51,8 @@ struct Shared {
     /// The dialer with a renewed token that has yet to be tried.
     renewed: Mutex<Option<Arc<Dialer>>>,
     token_changed: Notify,
-    subdir: Bytes,
-    read_only: bool,
+    /// What each session is asked to show.
+    wanted: pb::Hello,
 }
 
 /// A connection whose session has started.
@@ -62,17 +63,38 @@ struct Connection {
 }
 
 impl Link {
-    pub fn connect(dialer: Dialer, options: &ConnectOptions) -> std::result::Result<Link, ConnectError> {
-        let (subdir, read_only) = (Bytes::copy_from_slice(options.subdir.as_os_str().as_bytes()), options.read_only);
-        let (state, progress, new_batch, renewed, token_changed) = Default::default();
+    /// Starts to connect. For a new session, it waits for the first attempt.
+    pub fn connect(dialer: Dialer, options: &ConnectOptions, state: State) -> std::result::Result<Link, ConnectError> {
+        let mut workspace = pb::Workspace { confinement: options.confinement.clone().into(), ..Default::default() };
+        match &options.workspace {
+            Some(Workspace::Branch(name)) => workspace.branch = name.clone(),
+            Some(Workspace::Snapshot(name)) => workspace.snapshot = name.clone(),
+            None => {}
+        }
+        if options.workspace.is_some() && workspace.branch.is_empty() && workspace.snapshot.is_empty() {
+            return Err(ConnectError::new(ConnectErrorKind::Invalid, "the name of the branch or snapshot is empty"));
+        }
+        let wanted = pb::Hello {
+            subdir: Bytes::copy_from_slice(options.subdir.as_os_str().as_bytes()),
+            read_only: options.read_only,
+            workspace: Some(workspace),
+            ..Default::default()
+        };
+        let is_new = state.session.is_empty();
+        let (progress, new_batch, renewed, token_changed) = Default::default();
         let dialer = Mutex::new(Arc::new(dialer));
-        let shared = Arc::new(Shared { state, progress, new_batch, dialer, renewed, token_changed, subdir, read_only });
-        let (runtime, (sender, first)) = (new_runtime()?, mpsc::channel());
-        runtime.spawn(shared.clone().stay_connected(sender));
+        let state = Mutex::new(state);
+        let shared = Arc::new(Shared { state, progress, new_batch, dialer, renewed, token_changed, wanted });
+        let runtime = new_runtime()?;
+        let (sender, first) = mpsc::channel();
+        runtime.spawn(shared.clone().stay_connected(is_new.then_some(sender)));
         runtime.spawn(shared.clone().send_batches());
         options.token_file.clone().map(|file| runtime.spawn(shared.clone().watch_token(file)));
         let link = Link { shared, runtime: Some(runtime), timeout: options.timeout };
-        first.recv().unwrap_or_else(|error| Err(ConnectError::new(ConnectErrorKind::Unreachable, error))).map(|()| link)
+        if is_new {
+            first.recv().unwrap_or_else(|error| Err(ConnectError::new(ConnectErrorKind::Unreachable, error)))?;
+        }
+        Ok(link)
     }
 
     /// The endpoint, with the token that was last accepted.
@@ -121,15 +143,29 @@ impl Link {
 
     /// Returns the state once more may be written.
     pub fn state_for_writing(&self, ctx: &RequestContext) -> Result<MutexGuard<'_, State>> {
-        let (start, mut state) = (Instant::now(), self.state());
-        while state.writes.is_congested() {
-            state.check_outage(Some(start), self.timeout)?;
-            let is_idle = self.shared.progress.wait_for(&mut state, POLL_INTERVAL).timed_out();
-            if is_idle && MutexGuard::unlocked(&mut state, || ctx.is_cancelled()) {
-                return Err(Error::Interrupted);
-            }
+        self.state_when(ctx, |state| !state.writes.is_congested())
+    }
+
+    /// Returns the state once replies have made `is_ready` true.
+    pub fn state_when(&self, ctx: &RequestContext, is_ready: impl Fn(&State) -> bool) -> Result<MutexGuard<'_, State>> {
+        let start = Instant::now();
+        let mut state = self.state();
+        while !is_ready(&state) {
+            self.await_progress(ctx, &mut state, start)?;
         }
         Ok(state)
+    }
+
+    /// Waits a moment for the next message. Fails if a call that began at `start` should give up.
+    pub fn await_progress(
+        &self,
+        ctx: &RequestContext,
+        state: &mut MutexGuard<'_, State>,
+        start: Instant,
+    ) -> Result<()> {
+        state.check_outage(Some(start), self.timeout)?;
+        let is_idle = self.shared.progress.wait_for(state, POLL_INTERVAL).timed_out();
+        if is_idle && MutexGuard::unlocked(state, || ctx.is_cancelled()) { Err(Error::Interrupted) } else { Ok(()) }
     }
 
     /// Ends the session, which closes its handles.
@@ -149,9 +185,13 @@ impl Drop for Link {
 }
 
 impl Shared {
-    /// Reports the first round of attempts to `first`, and gives up only if that fails.
-    async fn stay_connected(self: Arc<Self>, first: mpsc::Sender<std::result::Result<(), ConnectError>>) {
-        let (mut first, mut index, mut backoff) = (Some(first), 0, BACKOFF.0);
+    /// Reports the first round of attempts to `first`, if there is one, and gives up only if that fails.
+    async fn stay_connected(self: Arc<Self>, mut first: Option<mpsc::Sender<std::result::Result<(), ConnectError>>>) {
+        let mut backoff = BACKOFF.0;
+        // After a restart, that server has the session.
+        let last = self.state.lock().server.clone();
+        let dialer = self.dialer.lock().clone();
+        let mut index = (0..dialer.count()).find(|index| dialer.name(*index) == last).unwrap_or(0);
         while !self.state.lock().is_closed {
             let started = Instant::now();
             let error = match (self.connect_with_newest_token(&mut index).await, first.take()) {
@@ -251,7 +291,8 @@ impl Shared {
         let mut client = dialer.dial(index).await?;
         let failed = |status| ConnectError::of_status(&name, &status);
         let (sender, outgoing) = tokio::sync::mpsc::unbounded_channel();
-        let (sent, hello) = (Instant::now(), self.state.lock().hello(self.subdir.clone(), self.read_only));
+        let (sent, hello) = (Instant::now(), self.state.lock().hello(&self.wanted));
+        let asked = hello.workspace.clone().unwrap_or_default();
         let _ = sender.send(pb::ClientMessage { body: Some(Body::Hello(hello)) });
         let call = client.session(dialer.request(UnboundedReceiverStream::new(outgoing)));
         let mut messages = call.await.map_err(failed)?.into_inner();
@@ -260,6 +301,18 @@ impl Shared {
         // A margin for clocks that run at different rates.
         let lease = Duration::from_millis(welcome.lease_ms.into()).mul_f64(0.9);
         let mut state = self.state.lock();
+        let opened = welcome.workspace.as_ref().map(|opened| opened.id.clone()).unwrap_or_default();
+        let problem = match &state.workspace_id {
+            _ if !welcome.knows_workspaces && asked != pb::Workspace::default() => {
+                Some("is of release 0.1.0, which serves no branches, snapshots, delegations or runs: upgrade it")
+            }
+            Some(id) if *id != opened => Some("would show other files than before: mount again to see them"),
+            _ => None,
+        };
+        if let Some(problem) = problem {
+            let _ = sender.send(pb::ClientMessage { body: Some(Body::Goodbye(pb::Empty {})) });
+            return Err(ConnectError::new(ConnectErrorKind::Refused, format!("{name} {problem}")));
+        }
         if state.outage.is_some() {
             tracing::info!("connected to {name} again");
         }
@@ -291,8 +344,12 @@ impl Shared {
                 Err(status) => return ConnectError::of_status(&name, &status),
             };
             let renewed = renewals.iter().find(|(number, _)| *number == message.renewed).map(|(_, sent)| *sent);
+            let starts_timer = message.recall || message.reply.as_ref().is_some_and(|reply| reply.delegation.is_some());
             let mut state = self.state.lock();
             state.receive(message);
+            if starts_timer || renewed.is_some() && state.delegation.is_wanted() {
+                self.new_batch.notify_one();
+            }
             renewed.into_iter().for_each(|sent| state.cache.extend_lease(sent + lease));
             self.progress.notify_all();
         }
@@ -300,9 +357,12 @@ impl Shared {
 
     async fn send_batches(self: Arc<Self>) {
         loop {
-            let next = self.state.lock().send_due_batches();
+            let next = {
+                let mut state = self.state.lock();
+                state.send_due_batches().into_iter().chain(state.run_delegation_timers()).min()
+            };
             match next {
-                Some(due) => tokio::time::sleep_until(due.into()).await,
+                Some(due) => drop(tokio::time::timeout_at(due.into(), self.new_batch.notified()).await),
                 None => self.new_batch.notified().await,
             }
         }

@@ -6,15 +6,20 @@
 //! link, endpoint      connecting, reconnecting and waiting
 //! state               calls in flight; applies the server's messages to
 //! cache, handles      the grants, and the open files with their locks
+//! delegation          answering calls locally, in a branch that nobody else uses
+//! disk_cache, saved   what outlives the process: content, and at a restart the session
 //! ```
 
 mod cache;
 mod caller;
+mod delegation;
+mod disk_cache;
 mod endpoint;
 mod file_system;
 mod handles;
 mod link;
 mod prefetch;
+mod saved;
 mod state;
 mod writes;
 
@@ -30,12 +35,18 @@ use nexus_kernel::vfs::Handle;
 use nexus_kernel::{FileId, RequestContext, Result};
 use parking_lot::Mutex;
 
+use crate::Workspace;
 use crate::wire::{Operation, pb};
 use caller::thread_of;
+pub use delegation::DelegationStatus;
+use delegation::{Delegation, ListedDirectory};
+pub use disk_cache::CacheOptions;
+use disk_cache::DiskCache;
 use endpoint::Dialer;
 pub use endpoint::{ConnectError, ConnectErrorKind, Endpoint, control};
 use link::Link;
 use prefetch::Prefetcher;
+pub use saved::SavedClient;
 use state::{Answer, Audience, Pending, State};
 
 /// The settings of a [`RemoteFs`].
@@ -51,6 +62,15 @@ pub struct ConnectOptions {
     pub checks_paths: bool,
     /// A file in which the endpoint's token is renewed. The session goes on with a new token that the server accepts.
     pub token_file: Option<PathBuf>,
+    /// The branch or snapshot to open, at whose top `subdir` then starts. A branch's token needs none.
+    pub workspace: Option<Workspace>,
+    /// Ask for a delegation of the branch. While the client has it, most calls return without waiting for the server.
+    /// `fsync` and [`RemoteFs::finish`] report if one has failed there.
+    pub delegate: bool,
+    /// Keep the content that is read on the local disk.
+    pub cache: Option<CacheOptions>,
+    /// Narrows the view, in a form that the server's [`Login`](crate::Login) understands.
+    pub confinement: Vec<u8>,
 }
 
 impl Default for ConnectOptions {
@@ -61,6 +81,10 @@ impl Default for ConnectOptions {
             timeout: Duration::from_secs(60),
             checks_paths: true,
             token_file: None,
+            workspace: None,
+            delegate: false,
+            cache: None,
+            confinement: Vec::new(),
         }
     }
 }
@@ -91,6 +115,8 @@ pub struct ClientState {
 pub struct RemoteFs {
     link: Link,
     checks_paths: bool,
+    wants_delegation: bool,
+    disk_cache: Option<Arc<DiskCache>>,
     next_handle: AtomicU64,
     /// Locked after the link's state.
     readers: Mutex<HashMap<Handle, Reader>>,
@@ -106,6 +132,8 @@ enum Reader {
         page: Answer,
         is_used: bool,
     },
+    /// A directory that was opened under a delegation, and its entries once it has been read.
+    LocalDirectory(Option<Arc<ListedDirectory>>),
 }
 
 impl RemoteFs {
@@ -116,14 +144,50 @@ impl RemoteFs {
 
     /// Starts a session on the first server that admits the client. Fails if none does.
     pub fn connect(endpoint: &Endpoint, options: &ConnectOptions) -> std::result::Result<RemoteFs, ConnectError> {
-        let link = Link::connect(Dialer::new(endpoint)?, options)?;
+        let mut state = State::default();
+        if options.delegate {
+            let client = ring::rand::generate::<[u8; 16]>(&ring::rand::SystemRandom::new());
+            let failed = |_| ConnectError::new(ConnectErrorKind::Invalid, "the system has no source of random numbers");
+            state.delegation = Delegation::new(client.map_err(failed)?.expose().to_vec().into());
+        }
+        let fs = RemoteFs::start(endpoint, options, state)?;
+        // A refusal leaves the client working, and shows in its status.
+        let _ = fs.request_delegation();
+        Ok(fs)
+    }
+
+    fn start(
+        endpoint: &Endpoint,
+        options: &ConnectOptions,
+        mut state: State,
+    ) -> std::result::Result<RemoteFs, ConnectError> {
+        let open_cache = |cache: &CacheOptions| {
+            DiskCache::open(cache, endpoint.identity()).map(Arc::new).map_err(|error| {
+                let message = format!("cannot use the cache in {}: {error}", printable(&cache.dir));
+                ConnectError::new(ConnectErrorKind::Invalid, message)
+            })
+        };
+        let disk_cache = options.cache.as_ref().map(open_cache).transpose()?;
+        state.disk_cache = disk_cache.clone();
         Ok(RemoteFs {
-            link,
+            wants_delegation: state.delegation.is_wanted(),
+            link: Link::connect(Dialer::new(endpoint)?, options, state)?,
             checks_paths: options.checks_paths,
+            disk_cache,
             next_handle: AtomicU64::new(1),
             readers: Mutex::default(),
             prefetched_bytes: Arc::default(),
         })
+    }
+
+    /// Describes the branch or snapshot that the server has opened, as in `branch NAME`.
+    pub fn workspace(&self) -> Option<String> {
+        self.link.state().workspace.as_ref().map(|opened| printable(&opened.description).to_string())
+    }
+
+    /// Returns the state of the delegation, if one was asked for.
+    pub fn delegation(&self) -> Option<DelegationStatus> {
+        self.link.state().delegation_status()
     }
 
     /// Returns the state of the connection, without waiting.
@@ -146,13 +210,21 @@ impl RemoteFs {
             tracing::error!("writes to files that were still open are lost: {error}");
         }
         self.link.close();
+        self.disk_cache.iter().for_each(|cache| cache.close());
     }
 
     /// Closes like [`RemoteFs::close`], and fails unless the server has made every change that was reported as done.
     pub fn finish(&self) -> Result<()> {
         let drained = self.drain_all(&RequestContext::ROOT);
         self.link.close();
-        drained.and(self.link.state().lost_change.clone().map_or(Ok(()), Err))
+        self.disk_cache.iter().for_each(|cache| cache.close());
+        self.link.state().lost_change.clone().map_or(drained, Err)
+    }
+
+    /// Waits until the server has made all changes. Fails if one that a delegation had allowed is lost.
+    pub fn send_changes(&self) -> Result<()> {
+        let drained = self.drain_all(&RequestContext::ROOT);
+        self.link.state().delegation.check().and(drained)
     }
 
     /// Waits until the server has answered all changes of a file. Returns whether there were any.
@@ -164,12 +236,25 @@ impl RemoteFs {
 
     fn drain_all(&self, ctx: &RequestContext) -> Result<()> {
         let files = self.link.state().writes.dirty_files();
-        files.into_iter().try_for_each(|file| self.drain(ctx, file).map(drop))
+        files.into_iter().try_for_each(|file| self.drain(ctx, file).map(drop))?;
+        let mut state = self.link.state();
+        let start = std::time::Instant::now();
+        while !state.delegation.is_finished() {
+            state.finish_changes();
+            if !state.delegation.is_finished() {
+                self.link.await_progress(ctx, &mut state, start)?;
+            }
+        }
+        // The end of the session would overtake it.
+        let finish = state.delegation.last_finish.take();
+        drop(state);
+        finish.map_or(Ok(()), |finish| self.link.watch(ctx, &finish).flatten().map(drop))
     }
 
     /// Sends a call. It runs after the file's pending changes.
     fn submit(&self, ctx: &RequestContext, (file, handle): (FileId, Handle), operation: Operation) -> Pending {
         use Operation::{Create, Flush, Fsync, Link, Lookup, Mknod, Open, Opendir, Rename, Rmdir, Unlink};
+        let skips_content = matches!(operation, Open(_)) && self.has_cached_start(file);
         let (mut state, thread) = (self.link.state(), thread_of(ctx));
         let resolved_at = match operation {
             Lookup(_) => state.cache.resolved_at(thread, false),
@@ -178,11 +263,18 @@ impl RemoteFs {
             }
             _ => None,
         };
-        let resolved_at = resolved_at.filter(|_| self.checks_paths);
+        let resolved_at = resolved_at.filter(|_| self.checks_paths && !state.is_delegated(file));
         let ordered = state.send_batch(file).is_some() || matches!(operation, Flush(_) | Fsync(_));
+        let operation = Some(operation);
         let request =
-            pb::Request { ordered, resolved_at, operation: Some(operation), ..request(&state, ctx, file, handle) };
+            pb::Request { ordered, resolved_at, skips_content, operation, ..request(&state, ctx, file, handle) };
         state.submit(request, Audience::Caller(thread))
+    }
+
+    fn has_cached_start(&self, file: FileId) -> bool {
+        let Some(cache) = &self.disk_cache else { return false };
+        let content = self.link.state().current_content(file);
+        content.is_some_and(|content| cache.has_start(&content))
     }
 
     fn call(&self, ctx: &RequestContext, target: (FileId, Handle), operation: Operation) -> Result<Arc<pb::Reply>> {
@@ -199,7 +291,7 @@ impl Drop for RemoteFs {
 /// A request without an operation.
 fn request(state: &State, ctx: &RequestContext, file: FileId, handle: Handle) -> pb::Request {
     // Reading the caller's groups is slow, and they matter only for the setgid bit.
-    let group = state.cache.attr(file).filter(|attr| attr.inode.mode & S_ISGID != 0).map(|attr| attr.inode.gid);
+    let group = state.attr(file).filter(|attr| attr.inode.mode & S_ISGID != 0).map(|attr| attr.inode.gid);
     let groups = group.into_iter().filter(|gid| ctx.in_group(*gid) != Some(false)).collect();
     let RequestContext { uid, gid, umask, drops_privileges, .. } = *ctx;
     let caller = Some(pb::Caller { uid, gid, umask, groups, drops_privileges });

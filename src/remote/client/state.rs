@@ -6,12 +6,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use nexus_kernel::fs::Attr;
 use nexus_kernel::{Error, FileId, Result};
 use parking_lot::{Condvar, Mutex};
 use pb::client_message::Body;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::cache::Cache;
+use super::delegation::Delegation;
+use super::disk_cache::{Content, DiskCache};
 use super::endpoint::{ConnectError, ConnectErrorKind};
 use super::handles::Handles;
 use super::writes::Writes;
@@ -21,7 +24,7 @@ use crate::wire::{self, Code, Operation, pb};
 const MAX_SLOTS: u32 = 1024;
 
 /// A successful reply.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Answer {
     pub reply: Arc<pb::Reply>,
     /// The file's generation when the reply arrived, if the server reports its next change.
@@ -57,7 +60,7 @@ pub enum Audience {
     Caller(u64),
     /// The next close or fsync of the file, since the call was reported as done.
     File,
-    /// Nobody. What the call opens or locks is given back.
+    /// Nobody. What the call opens or locks is given back, unless it was predicted.
     Nobody,
 }
 
@@ -67,6 +70,8 @@ struct Call {
     audience: Audience,
     completion: Arc<Completion>,
     is_cancelled: bool,
+    /// That of the delegation when it was submitted.
+    epoch: u64,
 }
 
 #[derive(Default)]
@@ -74,6 +79,12 @@ pub struct State {
     pub cache: Cache,
     pub handles: Handles,
     pub writes: Writes,
+    pub delegation: Delegation,
+    pub disk_cache: Option<Arc<DiskCache>>,
+    /// What the server has opened in place of the live files.
+    pub workspace: Option<pb::OpenedWorkspace>,
+    /// The id of that, or an empty one for the live files. No later session may show anything else.
+    pub workspace_id: Option<Bytes>,
     pub server: String,
     pub principal: String,
     /// Since when, and why, there is no connection.
@@ -89,9 +100,9 @@ pub struct State {
     calls: BTreeMap<u64, Call>,
     unsent: VecDeque<u64>,
     free_slots: Vec<u32>,
-    session: Bytes,
-    storage_epoch: Bytes,
-    zones: HashMap<u32, Bytes>,
+    pub session: Bytes,
+    pub storage_epoch: Bytes,
+    pub zones: HashMap<u32, Bytes>,
 }
 
 impl State {
@@ -104,12 +115,15 @@ impl State {
 
     /// Queues a call. Calls are sent in this order.
     pub fn submit(&mut self, request: pb::Request, audience: Audience) -> Pending {
+        self.send_predicted_batch();
         if self.publishes(&request) {
             self.writes.dirty_files().into_iter().for_each(|file| drop(self.send_batch(file)));
         }
+        self.count_for_delegation(&request);
         self.sequence += 1;
         let pending = Pending { sequence: self.sequence, completion: Arc::default() };
-        let call = Call { request, audience, completion: pending.completion.clone(), is_cancelled: false };
+        let epoch = self.delegation.epoch;
+        let call = Call { request, audience, completion: pending.completion.clone(), is_cancelled: false, epoch };
         self.calls.insert(self.sequence, call);
         self.unsent.push_back(self.sequence);
         self.pump();
@@ -122,6 +136,7 @@ impl State {
             Some(Operation::Lock(_) | Operation::Unlock(_) | Operation::Rename(_)) => true,
             Some(Operation::Flush(_) | Operation::Release(_)) => self.handles.has_locks(FileId(request.file)),
             Some(Operation::Fsync(_)) => request.handle == 0,
+            Some(Operation::Describe(_)) => true,
             _ => false,
         }
     }
@@ -132,6 +147,11 @@ impl State {
             return false;
         };
         let is_lock = matches!(request.operation, Some(Operation::Lock(_)));
+        // The server keeps the order of all such a client's requests, except those that wait for a lock.
+        if self.delegation.is_wanted() {
+            let waits = |request: &pb::Request| matches!(request.operation, Some(Operation::Lock(lock)) if lock.wait);
+            return waits(request) && self.calls.range(..sequence).any(|(_, earlier)| !waits(&earlier.request));
+        }
         self.calls.range(..sequence).any(|(_, earlier)| match (earlier.audience, &earlier.request.operation) {
             // The server keeps the order within a file.
             (Audience::File, _) => earlier.request.file != request.file || !request.ordered || is_lock,
@@ -150,7 +170,9 @@ impl State {
             self.unsent.pop_front();
             let Some(call) = self.calls.get_mut(&sequence) else { continue };
             let is_release = matches!(call.request.operation, Some(Operation::Release(_)));
-            match self.handles.check(call.request.handle) {
+            let is_change = call.request.operation.as_ref().is_some_and(wire::is_change);
+            let allowed = if is_change { self.delegation.check() } else { Ok(()) };
+            match allowed.and(self.handles.check(call.request.handle)) {
                 // The server may have opened it again, but a lost lock must stop its writes.
                 Err(error) if error != Error::BadHandle && !is_release => self.complete(sequence, Err(error), false),
                 _ => {
@@ -202,7 +224,7 @@ impl State {
 
     /// `is_granted` means that the reply came with a grant on the call's file.
     fn complete(&mut self, sequence: u64, result: Result<pb::Reply>, is_granted: bool) {
-        let Some(Call { request, audience, completion, .. }) = self.calls.remove(&sequence) else { return };
+        let Some(Call { request, audience, completion, epoch, .. }) = self.calls.remove(&sequence) else { return };
         let file = FileId(request.file);
         // Unlocking the range would also take away what the owner has been told that it holds.
         let is_locking = matches!(&request.operation, Some(Operation::Lock(lock)) if self.is_locking(file.0, lock));
@@ -211,7 +233,11 @@ impl State {
         let undo =
             |operation| pb::Request { ticket: None, resolved_at: None, operation: Some(operation), ..request.clone() };
         match (audience, &result, &request.operation) {
-            (.., Some(Operation::Release(_))) => self.handles.remove(request.handle),
+            _ if request.prediction.is_some() => {}
+            (.., Some(Operation::Release(_))) => {
+                self.handles.remove(request.handle);
+                self.forget_if_removed(file);
+            }
             (Audience::File, Err(error), _) => {
                 tracing::warn!("a change of inode {} has failed after its call returned: {error}", file.0);
                 self.handles.write_failed(file, error);
@@ -230,6 +256,7 @@ impl State {
         if audience == Audience::File {
             self.writes.completed(&request, sequence);
         }
+        self.complete_for_delegation(&request, epoch, &result);
         let generation = is_granted.then(|| self.handles.generation(file));
         *completion.result.lock() = Some(result.map(|reply| Answer { reply: Arc::new(reply), generation }));
         completion.done.notify_all();
@@ -244,7 +271,10 @@ impl State {
             self.handles.all_changed();
         }
         message.changed.iter().for_each(|file| self.handles.changed(FileId(*file)));
-        message.grants.iter().for_each(|grant| self.cache.grant(grant));
+        if !self.delegation.is_ahead() {
+            message.grants.iter().for_each(|grant| self.cache.grant(grant));
+        }
+        self.obey(&message);
         let Some((ticket, reply)) = message.reply.and_then(|reply| Some((reply.ticket?, reply))) else { return };
         let Some(call) = self.calls.get(&ticket.sequence).filter(|call| call.request.ticket == Some(ticket)) else {
             return;
@@ -258,16 +288,65 @@ impl State {
         let error = reply.error.as_ref().filter(|_| !is_left_to_caller).map(wire::error_from_wire);
         let is_granted =
             message.grants.iter().any(|grant| grant.attr.is_some_and(|attr| attr.file == call.request.file));
+        self.keep_on_disk(&call.request, &reply);
+        if self.delegation.is_wanted() {
+            let request = call.request.clone();
+            self.follow_in_tree(&request, &reply, &message.grants);
+        }
         self.free_slots.push(ticket.slot);
         self.complete(ticket.sequence, error.map_or(Ok(reply), Err), is_granted);
         self.pump();
     }
 
-    /// The first message of a connection.
-    pub fn hello(&self, subdir: Bytes, read_only: bool) -> pb::Hello {
-        let zones = self.zones.iter().map(|(index, id)| pb::Zone { index: *index, id: id.clone() }).collect();
-        let (session, handles, moves) = (self.session.clone(), self.handles.to_reopen(), self.cache.moves());
-        pb::Hello { session, subdir, read_only, zones, handles, moves }
+    pub fn is_idle(&self) -> bool {
+        self.calls.is_empty()
+    }
+
+    /// The attributes of a file as they are now, if the client can tell.
+    pub fn attr(&self, file: FileId) -> Option<Attr> {
+        self.delegated_attr(file).or_else(|| self.cache.attr(file))
+    }
+
+    /// Names a file's content in the disk cache, if the client would learn of a change.
+    pub fn current_content(&self, file: FileId) -> Option<Content> {
+        let attr = self.delegated_attr(file).or_else(|| self.cache.watched_attr(file));
+        self.content(&attr.filter(|_| !self.writes.is_dirty(file))?)
+    }
+
+    fn content(&self, attr: &Attr) -> Option<Content> {
+        let zone = self.zones.get(&attr.node.zone().0.into())?;
+        // All branches share the blocks of the files that they have not changed.
+        let is_unchanged = |workspace: &&pb::OpenedWorkspace| {
+            workspace.id == zone && wire::time_from_wire(workspace.forked).is_ok_and(|time| attr.inode.ctime < time)
+        };
+        let zone = self.workspace.as_ref().filter(is_unchanged).map_or(zone, |workspace| &workspace.origin);
+        Some(self.disk_cache.as_ref()?.content(zone, attr.node.ino().0, &attr.inode))
+    }
+
+    fn keep_on_disk(&self, request: &pb::Request, reply: &pb::Reply) {
+        let Some(cache) = &self.disk_cache else { return };
+        let offset = if let Some(Operation::Read(range)) = &request.operation { range.offset } else { 0 };
+        let attr = wire::attr_from_wire(reply.content_of.as_ref()).ok();
+        if let Some(content) = attr.and_then(|attr| self.content(&attr)) {
+            cache.insert(&content, offset, &reply.data);
+        }
+    }
+
+    /// The first message of a connection. `wanted` has what the options say.
+    pub fn hello(&self, wanted: &pb::Hello) -> pb::Hello {
+        let workspace = pb::Workspace {
+            id: self.workspace_id.clone().unwrap_or_default(),
+            client: self.delegation.client.clone(),
+            ..wanted.workspace.clone().unwrap_or_default()
+        };
+        pb::Hello {
+            session: self.session.clone(),
+            zones: self.zones.iter().map(|(index, id)| pb::Zone { index: *index, id: id.clone() }).collect(),
+            handles: self.handles.to_reopen(),
+            moves: self.cache.moves(),
+            workspace: Some(workspace),
+            ..wanted.clone()
+        }
     }
 
     /// Goes on with the calls in flight on a new connection.
@@ -275,10 +354,19 @@ impl State {
         let sent: Vec<_> = self.calls.values().filter_map(|call| call.request.ticket).collect();
         let is_resumed = self.session == welcome.session;
         if !is_resumed {
-            self.handles.session_lost(&welcome.lost_handles, self.storage_epoch == welcome.storage_epoch);
-            self.free_slots = (0..welcome.slots.min(MAX_SLOTS)).rev().collect();
-            sent.iter().rev().for_each(|ticket| self.restart(*ticket, &welcome.reached));
+            let is_same_storage = self.storage_epoch == welcome.storage_epoch;
+            self.handles.session_lost(&welcome.lost_handles, is_same_storage);
+            let has_unconfirmed = self.calls.values().any(|call| is_predicted_change(&call.request));
+            if !is_same_storage && self.delegation.has_reservation() || welcome.applied.is_none() && has_unconfirmed {
+                self.lose_changes(Error::Io("the server has lost track of the changes in progress".to_owned()));
+            }
+            sent.iter().rev().for_each(|ticket| self.restart(*ticket, welcome));
         }
+        if !is_resumed || self.connections == 0 {
+            self.free_slots = (0..welcome.slots.min(MAX_SLOTS)).rev().collect();
+        }
+        self.workspace = welcome.workspace.clone();
+        self.workspace_id = Some(welcome.workspace.as_ref().map(|opened| opened.id.clone()).unwrap_or_default());
         (self.session, self.storage_epoch) = (welcome.session.to_vec().into(), welcome.storage_epoch.to_vec().into());
         (self.server, self.principal) = (server, welcome.principal.clone());
         (self.sender, self.outage, self.connections) = (Some(sender), None, self.connections + 1);
@@ -293,16 +381,18 @@ impl State {
         self.pump();
     }
 
-    /// Decides about a call whose session has ended before it was answered. `reached` is the last sequence number that
-    /// the server had in each slot, if it knows.
-    fn restart(&mut self, ticket: pb::Ticket, reached: &[u64]) {
+    /// Decides about a call whose session has ended before it was answered.
+    fn restart(&mut self, ticket: pb::Ticket, welcome: &pb::Welcome) {
         let sequence = ticket.sequence;
         let Some(call) = self.calls.get_mut(&sequence) else { return };
-        let had_no_effect = reached.get(ticket.slot as usize).is_some_and(|last| *last < sequence);
+        let had_no_effect = welcome.reached.get(ticket.slot as usize).is_some_and(|last| *last < sequence);
         // A write at an offset can be made twice.
         let is_repeatable = matches!(&call.request.operation, Some(Operation::Write(write)) if write.offset.is_some());
         let is_wanted = call.audience != Audience::Nobody;
-        if call.request.operation.as_ref().is_some_and(wire::is_change)
+        if is_predicted_change(&call.request) && welcome.applied.is_some_and(|applied| sequence <= applied) {
+            self.complete(sequence, Ok(pb::Reply::default()), false);
+        } else if call.request.operation.as_ref().is_some_and(wire::is_change)
+            && call.request.prediction.is_none()
             && !(is_wanted && (had_no_effect || is_repeatable))
         {
             let unknown = "the session ended before the server answered, so the change may or may not have been made";
@@ -320,6 +410,7 @@ impl State {
         self.outage = Some((self.outage.take().map_or_else(Instant::now, |(since, _)| since), error));
         self.cache.end_lease();
         self.handles.all_changed();
+        self.end_delegation();
     }
 
     /// Whether a call closes a descriptor.
@@ -339,4 +430,8 @@ impl State {
             _ => Ok(()),
         }
     }
+}
+
+fn is_predicted_change(request: &pb::Request) -> bool {
+    request.prediction.is_some() && request.operation.as_ref().is_some_and(wire::is_change)
 }

@@ -15,7 +15,7 @@ use crate::wire::{self, MAX_DATA_BYTES, Operation, pb};
 /// How long a write waits for the next, with which it can share a request.
 pub const BATCH_DELAY: Duration = Duration::from_millis(2);
 /// Writers wait while this much is in flight. Other calls queue behind it.
-const MAX_IN_FLIGHT_BYTES: usize = 8 << 20;
+pub const MAX_IN_FLIGHT_BYTES: usize = 8 << 20;
 /// What a request counts for besides its data.
 const REQUEST_BYTES: usize = 4096;
 
@@ -41,13 +41,17 @@ pub struct Writes {
     in_flight_bytes: usize,
 }
 
-fn cost(request: &pb::Request) -> usize {
+pub fn cost(request: &pb::Request) -> usize {
     REQUEST_BYTES + if let Some(Operation::Write(write)) = &request.operation { write.data.len() } else { 0 }
 }
 
 impl Writes {
     pub fn dirty_files(&self) -> Vec<FileId> {
         self.files.keys().copied().collect()
+    }
+
+    pub fn is_dirty(&self, file: FileId) -> bool {
+        self.files.contains_key(&file)
     }
 
     pub fn is_congested(&self) -> bool {
@@ -68,6 +72,9 @@ impl State {
     /// The attributes that a file will have, if changing it can be reported as done before the server has answered. The
     /// server decides by rules of its own for a file with privileges, protection or extended attributes.
     pub fn expected_attr(&self, file: FileId) -> Option<Attr> {
+        if self.is_delegated(file) || self.delegation.failure.is_some() {
+            return None;
+        }
         let attr = self.writes.files.get(&file).map_or_else(|| self.cache.attr(file), |dirty| dirty.expected)?;
         let is_plain = attr.inode.mode & 0o6000 == 0 && !attr.inode.has_privileges();
         (is_plain && attr.inode.protection() == Default::default() && self.cache.has_lease()).then_some(attr)

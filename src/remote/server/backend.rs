@@ -1,10 +1,12 @@
 //! What a [`Server`](super::Server) needs from the program around it.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use nexus_kernel::{FileId, FileSystem, NexusFs};
+use nexus_kernel::{FileId, FileSystem, NexusFs, Timestamp};
+
+use crate::Workspace;
 
 /// Identifies clients. Calls may block.
 pub trait Backend: Send + Sync {
@@ -44,6 +46,20 @@ pub trait Login: Send + Sync {
     /// Returns what the client may see below `subdir`, a path from the volume's root.
     fn export(&self, subdir: &Path, read_only: bool) -> Result<Export, Refusal>;
 
+    /// Returns the branch, snapshot or confined view that the client asks for, or that its token stands for. `None` leaves
+    /// the session to [`Login::export`].
+    fn export_workspace(&self, request: &WorkspaceRequest) -> Result<Option<WorkspaceExport>, Refusal> {
+        match request.workspace.is_none() && request.confinement.is_empty() {
+            true => Ok(None),
+            false => Err(Refusal::Denied("this client can open no branches, snapshots or runs".to_owned())),
+        }
+    }
+
+    /// The branch that the token is limited to, if any. A session goes on only with a token for the same one.
+    fn branch(&self) -> Option<u64> {
+        None
+    }
+
     /// Describes the client and the state of its `export`, for [`Backend::restore`]. The result may contain its token.
     fn save(&self, _export: &Export) -> Option<String> {
         None
@@ -63,4 +79,85 @@ pub struct Export {
     pub root: FileId,
     /// Is dropped when the session has ended and its handles are closed.
     pub guard: Box<dyn Send + Sync>,
+}
+
+/// What a client asks to see.
+#[non_exhaustive]
+pub struct WorkspaceRequest {
+    /// The branch or snapshot that it has named.
+    pub workspace: Option<Workspace>,
+    /// The directory to serve, as a path from the top of that.
+    pub subdir: PathBuf,
+    /// Whether changes are to be refused.
+    pub read_only: bool,
+    /// From [`ConnectOptions::confinement`](crate::ConnectOptions::confinement).
+    pub confinement: Vec<u8>,
+    /// Identifies the client across sessions, if it may ask for a delegation.
+    pub client: Option<u128>,
+}
+
+/// The files of a session that does not show the live view of its token.
+pub struct WorkspaceExport {
+    /// The files.
+    pub export: Export,
+    /// Set for a branch or snapshot. The session reaches nothing outside it.
+    pub fork: Option<Fork>,
+    /// Set if the client can get a delegation.
+    pub delegator: Option<Box<dyn Delegator>>,
+    /// Fails once the session must end. It is called after each [`Login::check`], with the result of that.
+    pub check: Box<dyn Fn(u64) -> Result<(), Refusal> + Send + Sync>,
+}
+
+/// Identifies a branch or snapshot.
+pub struct Fork {
+    /// It stays the same for as long as that exists, and is never given to another.
+    pub id: [u8; 16],
+    /// For people.
+    pub description: String,
+    /// When it was made. Only its files with an earlier ctime are still those of the original.
+    pub forked: Timestamp,
+}
+
+/// What the holder of a delegation may do with a file without asking.
+#[derive(Clone, Copy, Default)]
+pub struct FileRights {
+    /// It may be opened for reading.
+    pub read: bool,
+    /// It may be changed. A directory may get the names that are not [ruled](Delegator::ruled_names), at any depth.
+    pub write: bool,
+}
+
+/// Delegates a branch to one client. The calls that take a sequence number come in its order, one at a time.
+pub trait Delegator: Send + Sync {
+    /// Fails if there can be no delegation now. Otherwise returns texts of which each name has one that the rules may treat
+    /// differently from the others in its directory.
+    fn ruled_names(&self) -> Result<Vec<Vec<u8>>, Refusal>;
+
+    /// The client's rights on a file.
+    fn rights(&self, file: FileId) -> FileRights;
+
+    /// Records that changes are to come, and returns inode numbers for them in ascending order.
+    fn reserve(&self, sequence: u64, count: usize) -> nexus_kernel::Result<Vec<u64>>;
+
+    /// Calls `change`, so that it stamps files with `time`, and gives the one that it creates the reserved number `ino`.
+    /// Once a change has failed, all later ones fail too.
+    fn apply(
+        &self,
+        sequence: u64,
+        time: Timestamp,
+        ino: Option<u64>,
+        change: &mut dyn FnMut() -> nexus_kernel::Result<()>,
+    ) -> nexus_kernel::Result<()>;
+
+    /// The last change that was made, perhaps in an earlier session or process, if further ones can follow.
+    fn applied(&self) -> Option<u64>;
+
+    /// Whether changes are still to come.
+    fn is_changing(&self) -> bool;
+
+    /// Records that none are.
+    fn finish(&self) -> nexus_kernel::Result<()>;
+
+    /// Records that changes are lost.
+    fn lose(&self, reason: &str) -> nexus_kernel::Result<()>;
 }

@@ -8,7 +8,7 @@ use nexus_kernel::fs::{Attr, DirEntry, LockRequest, LockTicket, Seek, XattrFlags
 use nexus_kernel::model::mode::{S_ISGID, S_ISUID};
 use nexus_kernel::model::{FileKind, Inode, LAST_BYTE, MAX_FILE_BYTES, Protection, XATTR_ACL_ACCESS};
 use nexus_kernel::vfs::{Barrier, CachePolicy, Groups, Handle, OpenFlags, Opened, Position, Resolved, is_attached};
-use nexus_kernel::{Error, FileId, RequestContext, Result};
+use nexus_kernel::{Clock, Error, FileId, RequestContext, Result, SystemClock};
 
 use super::files::{Files, Open};
 use super::outbox::{Offer, Since};
@@ -21,12 +21,16 @@ const PAGE_ENTRIES: usize = 512;
 /// The most that one copy moves, so that it occupies a thread only briefly.
 const MAX_COPY_BYTES: u64 = 1 << 30;
 
-/// The most memory that the reply to an operation takes.
-pub fn reply_bytes(operation: &Operation) -> usize {
-    match operation {
-        Operation::Read(range) => range.length.min(MAX_DATA_BYTES as u64) as usize,
-        Operation::Opendir(_) | Operation::Readdir(_) => PAGE_ENTRIES << 10,
-        Operation::Open(_) | Operation::Getxattr(_) | Operation::Listxattr(_) => INLINE_BYTES,
+/// The most memory that the reply to a request takes.
+pub fn reply_bytes(request: &pb::Request) -> usize {
+    match &request.operation {
+        Some(Operation::Read(range)) => range.length.min(MAX_DATA_BYTES as u64) as usize,
+        Some(Operation::Opendir(_) | Operation::Readdir(_)) => PAGE_ENTRIES << 10,
+        Some(Operation::Describe(describe)) if describe.budget > 0 => 4 << 20,
+        Some(Operation::Open(_)) if request.skips_content => 4096,
+        Some(Operation::Open(_) | Operation::Getxattr(_) | Operation::Listxattr(_) | Operation::Reserve(_)) => {
+            INLINE_BYTES
+        }
         _ => 4096,
     }
 }
@@ -55,7 +59,7 @@ pub fn execute(
     let caller = request.caller.as_ref().unwrap_or(&nobody);
     let mut ctx = RequestContext::new(caller.uid, caller.gid).with_umask(caller.umask & 0o777).with_cancel(cancel);
     (ctx.groups, ctx.drops_privileges) = (Groups::List(&caller.groups), caller.drops_privileges);
-    if let Err(error) = request.operation.as_ref().ok_or(Error::NotSupported).and_then(|op| execution.run(ctx, op)) {
+    if let Err(error) = request.operation.as_ref().ok_or(Error::NotSupported).and_then(|op| execution.start(ctx, op)) {
         if matches!(error, Error::Io(_) | Error::Corrupt(_) | Error::UnknownVersion(_) | Error::NoMajority(_)) {
             tracing::error!("a client's request failed: {error}");
         }
@@ -69,6 +73,28 @@ pub fn execute(
 }
 
 impl Execution<'_> {
+    /// Runs an operation, with what the client has predicted of it.
+    fn start(&mut self, ctx: RequestContext<'_>, operation: &Operation) -> Result<()> {
+        let files = self.files;
+        let delegation = || files.delegation.as_ref().ok_or(Error::NotSupported);
+        let sequence = self.request.ticket.map_or(0, |ticket| ticket.sequence);
+        match (operation, self.request.prediction) {
+            (Operation::Delegate(_), _) => self.reply.delegation = Some(delegation()?.grant(files.max_handles)),
+            (Operation::Undelegate(_), _) => delegation()?.take_back(),
+            (Operation::Reserve(count), _) => self.reply = delegation()?.reserve(files, sequence, *count)?,
+            (Operation::Finish(lost), _) => delegation()?.finish(lost)?,
+            (Operation::Describe(describe), _) => self.reply = delegation()?.describe(files, describe)?,
+            (_, Some(pb::Prediction { time, ino })) if wire::is_change(operation) => {
+                let ino = Some(ino).filter(|ino| *ino != 0);
+                delegation()?
+                    .host()
+                    .apply(sequence, wire::time_from_wire(time)?, ino, &mut || self.run(ctx, operation))?;
+            }
+            _ => self.run(ctx, operation)?,
+        }
+        Ok(())
+    }
+
     fn run(&mut self, ctx: RequestContext<'_>, operation: &Operation) -> Result<()> {
         use Operation as Op;
         match operation {
@@ -289,7 +315,9 @@ impl Execution<'_> {
         if !flags.truncate {
             self.check_path(file).inspect_err(|_| drop(files.release(self.request.handle)))?;
         }
-        if flags.read && !flags.write && (open.cached_version.is_none() || open.cached_version != opened.version) {
+        let is_cached =
+            self.request.skips_content || open.cached_version.is_some() && open.cached_version == opened.version;
+        if flags.read && !flags.write && !is_cached {
             let since = files.outbox.lock().now();
             let data = self.read(ctx, Open { file, handle: opened.handle, flags: Some(flags) }, 0, INLINE_BYTES);
             self.reply.is_complete = data.as_ref().is_ok_and(|data| data.len() < INLINE_BYTES);
@@ -309,10 +337,18 @@ impl Execution<'_> {
         self.reply.opened = Some(pb::Opened { version: opened.version, writes_through });
     }
 
-    fn read(&self, ctx: &RequestContext<'_>, open: Open, offset: u64, length: usize) -> Result<Bytes> {
+    fn read(&mut self, ctx: &RequestContext<'_>, open: Open, offset: u64, length: usize) -> Result<Bytes> {
+        let fs = self.files.fs();
+        let version = |inode: &Inode| (inode.ctime, inode.mtime, inode.size);
+        let is_reader = open.flags.is_some_and(|flags| !flags.write) && !is_attached(open.file);
+        // While the clock is behind a file's ctime, a further change could leave that as it is.
+        let before = is_reader.then(|| fs.cache().peek(open.file)).flatten().filter(|it| it.ctime < SystemClock.now());
         let mut data = vec![0; length];
-        let read = self.files.fs().read(ctx, open.file, open.handle, offset.min(MAX_FILE_BYTES), &mut data)?;
+        let read = fs.read(ctx, open.file, open.handle, offset.min(MAX_FILE_BYTES), &mut data)?;
         data.truncate(read);
+        let after = before.filter(|before| fs.cache().peek(open.file).as_ref().map(version) == Some(version(before)));
+        let id = self.files.zones.to_client(open.file)?;
+        self.reply.content_of = after.map(|inode| wire::attr_to_wire(id, &inode));
         Ok(data.into())
     }
 
@@ -397,7 +433,9 @@ impl Execution<'_> {
     }
 
     fn refresh(&mut self, file: FileId, name: Option<&[u8]>, since: Since) {
-        if let Ok(attr) = self.files.fs().getattr(&RequestContext::ROOT, file, None) {
+        if self.request.prediction.is_none()
+            && let Ok(attr) = self.files.fs().getattr(&RequestContext::ROOT, file, None)
+        {
             self.offer(&attr, name, since);
         }
     }

@@ -1,6 +1,8 @@
 //! [`Files`]: the handles and references of one session. Dropping it releases them, and with them the session's locks.
 
 use std::collections::{HashMap, HashSet};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
 use nexus_kernel::vfs::{Handle, OpenFlags, is_attached};
@@ -8,9 +10,11 @@ use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result, ZoneIndex}
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::Export;
+use super::delegation::Delegation;
 use super::outbox::Outbox;
 use super::zones::{SavedZones, ZoneMap};
+use super::{Export, Fork, Login, Refusal, WorkspaceExport, WorkspaceRequest};
+use crate::Workspace;
 use crate::wire::{self, pb};
 
 const ROOT: &RequestContext = &RequestContext::ROOT;
@@ -28,10 +32,13 @@ pub struct Files {
     pub outbox: Arc<Mutex<Outbox>>,
     /// By the client's number.
     handles: Mutex<HashMap<u64, Open>>,
-    max_handles: usize,
+    pub max_handles: usize,
     /// Keeps the client from naming the lock owners of others.
     owner_key: [u8; 16],
     scope: Scope,
+    pub fork: Option<Fork>,
+    pub delegation: Option<Delegation>,
+    pub check: Box<dyn Fn(u64) -> std::result::Result<(), Refusal> + Send + Sync>,
     pub export: Export,
 }
 
@@ -41,12 +48,43 @@ pub struct Scope {
     /// A path from the volume's root.
     pub subdir: Vec<u8>,
     pub read_only: bool,
+    #[serde(default)]
+    workspace: Option<Workspace>,
+    #[serde(default)]
+    confinement: Vec<u8>,
+    /// Set if the client may ask for a delegation.
+    #[serde(default)]
+    client: Option<[u8; 16]>,
 }
 
 impl Scope {
     pub fn of(hello: &pb::Hello) -> Scope {
         let subdir = if hello.subdir.is_empty() { b"/".to_vec() } else { hello.subdir.to_vec() };
-        Scope { subdir, read_only: hello.read_only }
+        let pb::Workspace { branch, snapshot, confinement, client, .. } = hello.workspace.clone().unwrap_or_default();
+        let branch = (!branch.is_empty()).then_some(Workspace::Branch(branch));
+        let workspace = (!snapshot.is_empty()).then_some(Workspace::Snapshot(snapshot)).or(branch);
+        let client = <[u8; 16]>::try_from(&*client).ok();
+        Scope { subdir, read_only: hello.read_only, workspace, confinement: confinement.to_vec(), client }
+    }
+
+    /// Returns the files that a client with this scope gets.
+    pub fn open(&self, login: &dyn Login) -> std::result::Result<WorkspaceExport, Refusal> {
+        let request = WorkspaceRequest {
+            workspace: self.workspace.clone(),
+            subdir: OsStr::from_bytes(&self.subdir).into(),
+            read_only: self.read_only,
+            confinement: self.confinement.clone(),
+            client: self.client.map(u128::from_be_bytes),
+        };
+        let opened = login.export_workspace(&request)?;
+        if request.client.is_some() && opened.as_ref().is_none_or(|opened| opened.delegator.is_none()) {
+            return Err(Refusal::Denied("only the view of a branch can be delegated".to_owned()));
+        }
+        let live = || {
+            let export = login.export(&request.subdir, self.read_only)?;
+            Ok(WorkspaceExport { export, fork: None, delegator: None, check: Box::new(|_| Ok(())) })
+        };
+        opened.map_or_else(live, Ok)
     }
 }
 
@@ -80,13 +118,30 @@ pub struct Access {
 }
 
 impl Files {
-    pub fn new(export: Export, run: [u8; 16], hello: &pb::Hello, max_handles: usize) -> Result<Files> {
+    pub fn new(opened: WorkspaceExport, run: [u8; 16], hello: &pb::Hello, max_handles: usize) -> Result<Files> {
+        let WorkspaceExport { export, fork, delegator, check } = opened;
         let outbox = Arc::new(Mutex::new(Outbox::new(hello.moves)));
         let zones = ZoneMap::new(export.volume.clone(), export.root, run, &hello.zones, outbox.clone());
-        let owner_key = super::random().map_err(|error| Error::from_io("start a session", &error))?;
-        let scope = Scope::of(hello);
-        let files = Files { zones, outbox, handles: Mutex::default(), max_handles, owner_key, scope, export };
+        let files = Files {
+            zones: zones.of_fork(fork.as_ref().map(|fork| fork.id)),
+            outbox,
+            handles: Mutex::default(),
+            max_handles,
+            owner_key: super::random().map_err(|error| Error::from_io("start a session", &error))?,
+            scope: Scope::of(hello),
+            fork,
+            delegation: delegator.map(|delegator| Delegation::new(delegator, false)),
+            check,
+            export,
+        };
         files.hold(files.export.root, 0).map(|_| files)
+    }
+
+    /// Tells the client to stop answering calls by itself, if it may be doing that.
+    pub fn recall(&self) {
+        if self.delegation.as_ref().is_some_and(Delegation::is_held) {
+            self.outbox.lock().amend(|message| message.recall = true);
+        }
     }
 
     /// Returns the state of a session in which no request is running.
@@ -112,15 +167,25 @@ impl Files {
     }
 
     /// Opens the handles of a saved session under their old numbers, which their locks refer to.
-    pub fn restore(export: Export, saved: &SavedFiles, max_handles: usize) -> Result<Files> {
+    pub fn restore(opened: WorkspaceExport, saved: &SavedFiles, max_handles: usize) -> Result<Files> {
+        let WorkspaceExport { export, fork, delegator, check } = opened;
         if export.root != saved.root {
             return Err(Error::Stale);
         }
         let outbox = Arc::new(Mutex::new(Outbox::new(saved.moves)));
-        let zones = ZoneMap::restore(export.volume.clone(), export.root, &saved.zones, outbox.clone());
-        let SavedFiles { owner_key, .. } = *saved;
-        let scope = saved.scope.clone();
-        let files = Files { zones, outbox, handles: Mutex::default(), max_handles, owner_key, scope, export };
+        let zones = ZoneMap::new(export.volume.clone(), export.root, saved.zones.run, &[], outbox.clone());
+        let files = Files {
+            zones: zones.of_fork(fork.as_ref().map(|fork| fork.id)).restore(&saved.zones),
+            outbox,
+            handles: Mutex::default(),
+            max_handles,
+            owner_key: saved.owner_key,
+            scope: saved.scope.clone(),
+            fork,
+            delegation: delegator.map(|delegator| Delegation::new(delegator, true)),
+            check,
+            export,
+        };
         for (file, references) in &saved.references {
             if let Ok(id) = files.zones.to_client(*file) {
                 let mut outbox = files.outbox.lock();
@@ -158,7 +223,7 @@ impl Files {
         let own = self.export.volume.router().zone(self.export.root.zone()).map(|zone| zone.info().id);
         let is_substitute =
             hello.zones.iter().any(|zone| zone.index == 0 && own.as_ref().is_ok_and(|own| zone.id != own[..]));
-        is_substitute && self.is_empty() == Ok(true)
+        is_substitute && self.fork.is_none() && self.is_empty() == Ok(true)
     }
 
     fn is_empty(&self) -> Result<bool> {

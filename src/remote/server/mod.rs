@@ -7,16 +7,20 @@
 //! execute       one request -> FileSystem
 //! files, zones  handles, references and the client's file ids
 //! outbox        grants, revocations and replies
+//! delegation    what a client that is alone in a branch may know and do
+//! recall        taking that back
 //! saved         a session across a restart
 //! ```
 
 mod backend;
 mod connection;
+mod delegation;
 mod execute;
 mod files;
 pub mod fuzz;
 mod outbox;
 mod quota;
+mod recall;
 mod saved;
 mod service;
 mod session;
@@ -39,7 +43,7 @@ use tokio_rustls::TlsAcceptor;
 use tonic::Status;
 
 use crate::tls::Identity;
-pub use backend::{Backend, Export, Login, Refusal};
+pub use backend::{Backend, Delegator, Export, FileRights, Fork, Login, Refusal, WorkspaceExport, WorkspaceRequest};
 use connection::Connection;
 use quota::Quota;
 pub use saved::SavedSession;
@@ -73,11 +77,20 @@ pub struct Limits {
     pub connections_per_principal: usize,
     /// The most open files and directories of one session.
     pub handles: usize,
+    /// The most branches that a user who is no admin may have, together with its agents. The [`Backend`] applies it, and
+    /// has the default.
+    pub branches: Option<usize>,
 }
 
 impl Default for Limits {
     fn default() -> Limits {
-        Limits { lease: Duration::from_secs(30), connections: 1024, connections_per_principal: 64, handles: 16_384 }
+        Limits {
+            lease: Duration::from_secs(30),
+            connections: 1024,
+            connections_per_principal: 64,
+            handles: 16_384,
+            branches: None,
+        }
     }
 }
 
@@ -205,7 +218,7 @@ impl Server {
 
     /// Has all clients drop their caches, because a zone or bucket was mounted or unmounted.
     pub fn revoke_all(&self) {
-        self.shared.all().iter().for_each(|session| session.outbox.lock().revoke_all());
+        self.shared.all().iter().for_each(|session| session.revoke_all());
     }
 
     /// Whether a client has a file open in a zone or attached bucket, or has its root there.

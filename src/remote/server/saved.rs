@@ -2,9 +2,6 @@
 //!
 //! The next release reads these types. Rename nothing in them, and give new fields defaults.
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
 use std::sync::Arc;
 
 use nexus_kernel::vfs::OpenFlags;
@@ -42,9 +39,7 @@ impl SavedSession {
         let login = server.backend.restore(&self.login)?;
         let refusal = || Refusal::Unavailable(server.session_quota.explain(login.principal(), "sessions"));
         let quota = server.session_quota.take(login.principal()).ok_or_else(refusal)?;
-        let scope = &self.files.scope;
-        let export = login.export(Path::new(OsStr::from_bytes(&scope.subdir)), scope.read_only)?;
-        let files = Files::restore(export, &self.files, server.limits.handles);
+        let files = Files::restore(self.files.scope.open(&*login)?, &self.files, server.limits.handles);
         let files = files.map_err(|error| Refusal::Unavailable(error.to_string()))?;
         let session = ClientSession::new(login, files, quota);
         session.restore(&self.address, &self.slots);

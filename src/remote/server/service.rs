@@ -1,9 +1,6 @@
 //! The two calls of the gRPC service.
 
-use std::ffi::OsStr;
 use std::io;
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,7 +18,7 @@ use super::connection::{Connection, blocking, status_of};
 use super::files::{Files, Scope};
 use super::session::{ClientSession, SLOTS, restarting};
 use super::{Login, Shared, random};
-use crate::wire::pb;
+use crate::wire::{self, pb};
 
 #[tonic::async_trait]
 impl pb::file_system_server::FileSystem for Connection {
@@ -86,9 +83,13 @@ pub fn start(
         lost_handles,
         slots: SLOTS as u32,
         reached: Vec::new(),
+        knows_workspaces: true,
+        workspace: describe_fork(files),
+        applied: files.delegation.as_ref().and_then(|delegation| delegation.host().applied()),
     };
     let old = server.sessions.lock().get(&*hello.session).cloned();
-    if let Some(session) = old.filter(|session| session.login().principal() == login.principal())
+    let is_same_client = |old: Arc<dyn Login>| old.principal() == login.principal() && old.branch() == login.branch();
+    if let Some(session) = old.filter(|session| is_same_client(session.login()))
         && let Some(files) = session.files()
         && session.connect(connection, (&login, address), welcome(&hello.session, &files, Vec::new()))
     {
@@ -96,8 +97,11 @@ pub fn start(
     }
     let refusal = || Status::resource_exhausted(server.session_quota.explain(login.principal(), "sessions"));
     let quota = server.session_quota.take(login.principal()).ok_or_else(refusal)?;
-    let scope = Scope::of(hello);
-    let export = login.export(Path::new(OsStr::from_bytes(&scope.subdir)), scope.read_only).map_err(status_of)?;
+    let export = Scope::of(hello).open(&*login).map_err(status_of)?;
+    let expected = hello.workspace.as_ref().map(|workspace| &workspace.id).filter(|id| !id.is_empty());
+    if expected.is_some_and(|id| export.fork.as_ref().is_none_or(|fork| fork.id != **id)) {
+        return Err(Status::permission_denied("the client's branch or snapshot has been replaced by another"));
+    }
     let unavailable = |error: &dyn std::fmt::Display| Status::unavailable(error.to_string());
     let files = Files::new(export, server.run, hello, server.limits.handles).map_err(|error| unavailable(&error))?;
     if files.is_empty_substitute(hello) {
@@ -119,6 +123,17 @@ pub fn start(
     }
     sessions.insert(secret.to_vec(), session.clone());
     Ok((session, connection))
+}
+
+fn describe_fork(files: &Files) -> Option<pb::OpenedWorkspace> {
+    let fork = files.fork.as_ref()?;
+    let origin = files.export.volume.router().zone(files.export.root.zone()).map(|zone| zone.info().id);
+    Some(pb::OpenedWorkspace {
+        id: Bytes::copy_from_slice(&fork.id),
+        description: fork.description.clone(),
+        origin: Bytes::copy_from_slice(&origin.unwrap_or(fork.id)),
+        forked: wire::time_to_wire(fork.forked),
+    })
 }
 
 /// Writes that were not synced survive the server's process, because they are in the page cache of its machine.

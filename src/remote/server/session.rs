@@ -37,6 +37,8 @@ pub struct ClientSession {
     login: Mutex<Arc<dyn Login>>,
     pub outbox: Arc<Mutex<Outbox>>,
     budget: Arc<Semaphore>,
+    /// Whether its requests run one at a time, as those of a client that may have a delegation do.
+    is_serial: bool,
     /// The last result of [`Login::check`].
     rights: AtomicU64,
     state: Mutex<State>,
@@ -82,12 +84,8 @@ struct Job {
     request: pb::Request,
     cancel: Arc<LockTicket>,
     permit: OwnedSemaphorePermit,
-}
-
-impl Job {
-    fn zone(&self) -> ZoneIndex {
-        FileId(self.request.file).zone()
-    }
+    /// The zone whose threads run it.
+    zone: ZoneIndex,
 }
 
 impl ClientSession {
@@ -96,6 +94,7 @@ impl ClientSession {
             rights: AtomicU64::new(login.check().unwrap_or_default()),
             login: Mutex::new(login),
             outbox: files.outbox.clone(),
+            is_serial: files.delegation.is_some(),
             budget: Arc::new(Semaphore::new(BUDGET_BYTES)),
             state: Mutex::new(State {
                 files: Some(Arc::new(files)),
@@ -210,12 +209,20 @@ impl ClientSession {
     }
 
     fn check_login(&self) -> Result<(), Refusal> {
-        let checked = self.login().check();
+        let files = self.files();
+        let still_open = |rights| files.as_ref().map_or(Ok(()), |files| (files.check)(rights)).map(|()| rights);
+        let checked = self.login().check().and_then(still_open);
         let rights = *checked.as_ref().unwrap_or(&u64::MAX);
         if self.rights.swap(rights, Ordering::SeqCst) != rights {
-            self.outbox.lock().revoke_all();
+            self.revoke_all();
         }
         checked.map(drop)
+    }
+
+    /// Revokes all grants, and the delegation. The client asks for that again at once.
+    pub fn revoke_all(&self) {
+        self.outbox.lock().revoke_all();
+        self.files().inspect(|files| files.recall());
     }
 
     pub fn cancel(&self, ticket: pb::Ticket) {
@@ -231,7 +238,7 @@ impl ClientSession {
         drop(request);
         let request =
             pb::Request::decode(encoded.clone()).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let cost = encoded.len() + request.operation.as_ref().map_or(4096, reply_bytes);
+        let cost = encoded.len() + reply_bytes(&request);
         let mut acquire = std::pin::pin!(self.budget.clone().acquire_many_owned(cost as u32));
         let permit = loop {
             match tokio::time::timeout(server.limits.lease / 4, &mut acquire).await {
@@ -272,7 +279,8 @@ impl ClientSession {
         let cancel = Arc::<LockTicket>::default();
         *slot = Slot { sequence: ticket.sequence, cancel: Some(cancel.clone()), ..Slot::default() };
         server.requests.fetch_add(1, Ordering::Relaxed);
-        let (job, this) = (Job { request, cancel, permit }, self.clone());
+        let zone = if self.is_serial { ZoneIndex(0) } else { FileId(request.file).zone() };
+        let (job, this) = (Job { request, cancel, permit, zone }, self.clone());
         if matches!(job.request.operation, Some(Operation::Lock(pb::Lock { wait: true, .. }))) {
             drop(state);
             match server.lock_waits.take(self.login().principal()) {
@@ -282,10 +290,9 @@ impl ClientSession {
             return Ok(());
         }
         let is_blocked = job.request.ordered && state.busy.contains(&job.request.file);
-        let zone = job.zone();
         state.queue.push_back(job);
         let running = state.running.entry(zone).or_default();
-        if *running < MAX_RUNNING && !is_blocked {
+        if *running < if self.is_serial { 1 } else { MAX_RUNNING } && !is_blocked {
             *running += 1;
             Handle::current().spawn_blocking(move || this.work(zone));
         }
@@ -296,9 +303,10 @@ impl ClientSession {
     fn work(&self, zone: ZoneIndex) {
         let mut state = self.state.lock();
         loop {
-            let next = state.queue.iter().position(|job| {
-                job.zone() == zone && (!job.request.ordered || !state.busy.contains(&job.request.file))
-            });
+            let next = state
+                .queue
+                .iter()
+                .position(|job| job.zone == zone && (!job.request.ordered || !state.busy.contains(&job.request.file)));
             let Some(job) = next.and_then(|index| state.queue.remove(index)) else { break };
             let lane = job.request.ordered.then_some(job.request.file);
             state.busy.extend(lane);
@@ -321,6 +329,13 @@ impl ClientSession {
                     Refusal::Denied(_) => Error::AccessDenied,
                     Refusal::Unavailable(reason) => Error::Unavailable(reason),
                 };
+                let is_change = job.request.operation.as_ref().is_some_and(wire::is_change);
+                if let Some(delegation) =
+                    files.delegation.as_ref().filter(|_| job.request.prediction.is_some() && is_change)
+                    && let Err(error) = delegation.host().lose(&error.to_string())
+                {
+                    tracing::error!("cannot record that a client's change has failed: {error}");
+                }
                 self.fail(job, &error);
             }
             _ => {
@@ -344,10 +359,10 @@ impl ClientSession {
         reply: pb::Reply,
         send: impl FnOnce(&mut Outbox, pb::Reply, Option<OwnedSemaphorePermit>),
     ) {
-        use Operation::{Getxattr, Listxattr, Opendir, Read, Readdir, Readlink};
+        use Operation::{Describe, Getxattr, Listxattr, Opendir, Read, Readdir, Readlink};
         let runs_again = matches!(
             request.operation,
-            Some(Read(_) | Readlink(_) | Opendir(_) | Readdir(_) | Getxattr(_) | Listxattr(_))
+            Some(Describe(_) | Read(_) | Readlink(_) | Opendir(_) | Readdir(_) | Getxattr(_) | Listxattr(_))
         );
         let (mut state, mut outbox) = (self.state.lock(), self.outbox.lock());
         let is_postponed = state.is_paused
@@ -355,7 +370,9 @@ impl ClientSession {
             && reply.error.as_ref().is_some_and(|error| wire::error_from_wire(error) == Error::Interrupted);
         let runs_again = runs_again || is_postponed;
         if let Some(slot) = request.ticket.and_then(|ticket| state.slots.get_mut(ticket.slot as usize)) {
-            let kept = || Box::new(pb::Reply { data: Default::default(), is_complete: false, ..reply.clone() });
+            let kept = || {
+                Box::new(pb::Reply { data: Default::default(), is_complete: false, content_of: None, ..reply.clone() })
+            };
             (slot.cancel, slot.reply, slot.answered_on) = (None, (!runs_again).then(kept), outbox.connection());
         }
         send(&mut outbox, reply, Some(permit));

@@ -17,6 +17,9 @@
 //!
 //! Buckets and snapshots have no id. They get one that is valid for one run of the server, so their files are stale
 //! in a new session. The exported directory is always [`FileId::ROOT`] to the client.
+//!
+//! A session of a branch or snapshot gives that an id of its own, which lasts as long as it does. Such a session reaches
+//! other zones only by looking them up below its root, never by an id that the client names.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -42,6 +45,8 @@ pub struct ZoneMap {
     root: FileId,
     /// Random in each run of the server. It makes the ids of buckets and snapshots, which have none.
     run: ZoneId,
+    /// The id of the branch or snapshot that has the root, if one does.
+    fork: Option<ZoneId>,
     outbox: Arc<Mutex<Outbox>>,
     state: Mutex<State>,
 }
@@ -57,7 +62,7 @@ struct State {
 /// What a client knows of the zones, for the server that takes over at a restart.
 #[derive(Serialize, Deserialize)]
 pub struct SavedZones {
-    run: ZoneId,
+    pub run: ZoneId,
     ids: HashMap<u16, ZoneId>,
     /// Their indexes on the server, which a restart keeps.
     local: Vec<ZoneIndex>,
@@ -69,12 +74,15 @@ impl ZoneMap {
         SavedZones { run: self.run, ids: state.ids.clone(), local: state.local.values().copied().collect() }
     }
 
-    pub fn restore(volume: Arc<NexusFs>, root: FileId, saved: &SavedZones, outbox: Arc<Mutex<Outbox>>) -> ZoneMap {
-        let state = Mutex::new(State { ids: saved.ids.clone(), ..State::default() });
-        let map = ZoneMap { volume, root, run: saved.run, outbox, state };
+    pub fn restore(mut self, saved: &SavedZones) -> ZoneMap {
+        self.state.get_mut().ids = saved.ids.clone();
         // The files of a zone that is gone are stale.
-        saved.local.iter().for_each(|zone| drop(map.watch(&mut map.state.lock(), *zone)));
-        map
+        saved.local.iter().for_each(|zone| drop(self.watch(&mut self.state.lock(), *zone)));
+        self
+    }
+
+    pub fn of_fork(self, fork: Option<ZoneId>) -> ZoneMap {
+        ZoneMap { fork, ..self }
     }
 
     pub fn new(
@@ -86,7 +94,7 @@ impl ZoneMap {
     ) -> ZoneMap {
         let parse = |zone: &pb::Zone| Some((u16::try_from(zone.index).ok()?, ZoneId::try_from(&*zone.id).ok()?));
         let ids = known.iter().take(MAX_ZONES).filter_map(parse).collect();
-        ZoneMap { volume, root, run, outbox, state: Mutex::new(State { ids, ..State::default() }) }
+        ZoneMap { volume, root, run, fork: None, outbox, state: Mutex::new(State { ids, ..State::default() }) }
     }
 
     /// Tells the client all its zones, since it may have missed some.
@@ -120,6 +128,9 @@ impl ZoneMap {
 
     /// Finds a zone or bucket. A snapshot can be reached only by its path.
     fn find(&self, id: &ZoneId) -> Option<ZoneIndex> {
+        if self.fork.is_some() {
+            return None;
+        }
         let [.., high, low] = *id;
         let bucket = ZoneIndex(u16::from_be_bytes([high, low]));
         if is_attached(FileId::new(bucket, Ino::ROOT)) && self.id_of(bucket).as_ref() == Ok(id) {
@@ -129,6 +140,9 @@ impl ZoneMap {
     }
 
     fn id_of(&self, zone: ZoneIndex) -> Result<ZoneId> {
+        if let Some(fork) = self.fork.filter(|_| zone == self.root.zone()) {
+            return Ok(fork);
+        }
         if !is_attached(FileId::new(zone, Ino::ROOT)) && !self.volume.router().is_view(zone) {
             return Ok(self.volume.router().zone(zone)?.info().id);
         }

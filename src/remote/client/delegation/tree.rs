@@ -1,0 +1,228 @@
+//! [`Tree`]: what the holder of a delegation knows of its branch. Nobody else changes the branch, so it never expires.
+
+use std::collections::{HashMap, HashSet};
+
+use bytes::Bytes;
+use nexus_kernel::fs::Attr;
+use nexus_kernel::model::FileKind;
+use nexus_kernel::{FileId, ZoneIndex};
+
+use crate::wire::{self, Operation, pb};
+
+/// The most files that are kept, each in about 300 bytes. Beyond it the tree starts over.
+const MAX_NODES: usize = 500_000;
+/// How many entries the first request asks for. Each further one asks for twice as many, so that a short command stays
+/// cheap and a walk of the whole branch takes few round trips.
+const FIRST_BUDGET: u32 = 128;
+const MAX_BUDGET: u32 = 4096;
+/// The most directories that one request names for prefetching.
+const MAX_PREFETCHED: usize = 512;
+
+/// Whether a file is in the branch itself, and not in a zone or bucket below it.
+pub fn is_in_branch(file: FileId) -> bool {
+    file.zone() == ZoneIndex(0)
+}
+
+#[derive(Clone)]
+pub struct Node {
+    pub attr: Attr,
+    pub may_read: bool,
+    /// In a directory, this also covers the new names that no rule concerns.
+    pub may_write: bool,
+    /// Of a symbolic link.
+    pub target: Bytes,
+    /// The directory in which it was found or created, if that is known.
+    pub parent: Option<FileId>,
+    /// How far it is below the nearest directory that the server has described.
+    pub depth: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Entry {
+    pub file: FileId,
+    pub kind: FileKind,
+}
+
+/// All entries of a directory.
+pub struct Listing {
+    pub parent: FileId,
+    pub entries: HashMap<Bytes, Entry>,
+}
+
+#[derive(Default)]
+pub struct Tree {
+    pub nodes: HashMap<FileId, Node>,
+    pub listings: HashMap<FileId, Listing>,
+    /// The directories that are too large to be listed in one reply.
+    unlistable: HashSet<FileId>,
+    /// The files that may have a name in a directory without a listing.
+    loose: HashSet<FileId>,
+    /// Directories that were not listed when they were found, the latest last.
+    frontier: Vec<FileId>,
+    budget: u32,
+}
+
+impl Tree {
+    pub fn is_full(&self) -> bool {
+        self.nodes.len() >= MAX_NODES
+    }
+
+    /// Whether the server has nothing more to tell about a file. `with_entries` also needs its listing.
+    pub fn knows(&self, file: FileId, with_entries: bool) -> bool {
+        let is_listed = || self.listings.contains_key(&file) || self.unlistable.contains(&file);
+        self.nodes.get(&file).is_some_and(|node| !with_entries || !node.attr.inode.is_dir() || is_listed())
+    }
+
+    /// Returns the request for a file, which prefetches the directories that a walk would enter next.
+    pub fn describe(&mut self, file: FileId, with_entries: bool) -> pb::Describe {
+        if !with_entries || self.listings.contains_key(&file) {
+            return pb::Describe { files: vec![file.0], budget: 0 };
+        }
+        self.budget = (self.budget * 2).clamp(FIRST_BUDGET, MAX_BUDGET);
+        let mut frontier = std::mem::take(&mut self.frontier);
+        frontier.retain(|dir| self.nodes.contains_key(dir) && !self.knows(*dir, true));
+        let others = frontier.iter().rev().filter(|dir| **dir != file).take(MAX_PREFETCHED);
+        let files = [&file].into_iter().chain(others).map(|file| file.0).collect();
+        self.frontier = frontier;
+        pb::Describe { files, budget: self.budget }
+    }
+
+    /// Adds the reply to [`Tree::describe`]. What the tree has already stays, because it may be newer.
+    pub fn add(&mut self, request: &pb::Describe, reply: &pb::Reply) {
+        let described: HashMap<u64, &pb::Description> =
+            reply.descriptions.iter().filter_map(|description| Some((description.attr?.file, description))).collect();
+        let Some(first) = request.files.first().copied().map(FileId) else { return };
+        described.get(&first.0).into_iter().for_each(|description| self.add_node(description, None));
+        for listing in &reply.listings {
+            let dir = FileId(listing.dir);
+            if !self.nodes.contains_key(&dir) || self.listings.contains_key(&dir) {
+                continue;
+            }
+            let Some(entries) = entries_of(listing) else { continue };
+            for entry in entries.values() {
+                described.get(&entry.file.0).into_iter().for_each(|description| self.add_node(description, Some(dir)));
+                self.frontier.extend((entry.kind == FileKind::Directory).then_some(entry.file));
+            }
+            self.listings.insert(dir, Listing { parent: FileId(listing.parent), entries });
+        }
+        if request.budget > 0 && !self.listings.contains_key(&first) {
+            self.unlistable.insert(first);
+        }
+    }
+
+    fn add_node(&mut self, description: &pb::Description, parent: Option<FileId>) {
+        let Ok(attr) = wire::attr_from_wire(description.attr.as_ref()) else { return };
+        if is_in_branch(attr.node) && !self.nodes.contains_key(&attr.node) {
+            let pb::Description { may_read, may_write, .. } = *description;
+            let target = Bytes::copy_from_slice(&description.target);
+            self.insert(Node { attr, may_read, may_write, target, parent, depth: 0 });
+        }
+    }
+
+    pub fn insert(&mut self, node: Node) {
+        if node.parent.is_none() || !node.attr.inode.is_dir() && node.attr.inode.nlink > 1 {
+            self.loose.insert(node.attr.node);
+        }
+        self.nodes.insert(node.attr.node, node);
+    }
+
+    pub fn remove(&mut self, file: FileId) {
+        self.nodes.remove(&file);
+        self.listings.remove(&file);
+        self.loose.remove(&file);
+    }
+
+    pub fn entry(&self, dir: FileId, name: &[u8]) -> Option<Entry> {
+        self.listings.get(&dir)?.entries.get(name).copied()
+    }
+
+    pub fn set_entry(&mut self, dir: FileId, name: &[u8], entry: Entry) {
+        if let Some(listing) = self.listings.get_mut(&dir) {
+            listing.entries.insert(Bytes::copy_from_slice(name), entry);
+        }
+    }
+
+    pub fn take_entry(&mut self, dir: FileId, name: &[u8]) -> Option<Entry> {
+        self.listings.get_mut(&dir)?.entries.remove(name)
+    }
+
+    /// Follows a change that the server has made without a prediction. `grants` has the attributes after it. Returns
+    /// `false` if the tree cannot tell what has changed, and must be dropped.
+    pub fn follow(&mut self, request: &pb::Request, reply: &pb::Reply, grants: &[pb::Grant]) -> bool {
+        let file = FileId(request.file);
+        let answer = wire::attr_from_wire(reply.attr.as_ref()).ok().filter(|_| reply.error.is_none());
+        let entry = answer.map(|attr| Entry { file: attr.node, kind: attr.inode.kind });
+        match (&request.operation, entry) {
+            // A zone or skill below the branch can make directories appear in it.
+            _ if !is_in_branch(file) => return false,
+            _ if reply.error.is_some() => {}
+            (
+                Some(Operation::Mknod(pb::Mknod { name, .. }) | Operation::Create(pb::Create { name, .. })),
+                Some(entry),
+            ) => {
+                self.set_entry(file, name, entry);
+            }
+            (Some(Operation::Link(to)), Some(entry)) => {
+                self.set_entry(FileId(to.dir), &to.name, entry);
+                self.refresh(FileId(to.dir), grants);
+                self.remove(file);
+            }
+            (Some(Operation::Unlink(name) | Operation::Rmdir(name)), _) => self.unname(file, name),
+            (Some(Operation::Rename(rename)), _) => {
+                let Some(to) = &rename.to else { return false };
+                let to_dir = FileId(to.dir);
+                let is_plain = rename.mode() != pb::rename::Mode::Exchange && !rename.whiteout;
+                let Some(moved) = self.entry(file, &rename.name).filter(|_| is_plain) else { return false };
+                // Two names of one file both stay.
+                if self.entry(to_dir, &to.name) != Some(moved) {
+                    if !self.listings.contains_key(&to_dir) {
+                        return false;
+                    }
+                    self.unname(file, &rename.name);
+                    self.unname(to_dir, &to.name);
+                    self.set_entry(to_dir, &to.name, moved);
+                }
+                self.refresh(to_dir, grants);
+            }
+            _ => {}
+        }
+        self.refresh(file, grants);
+        true
+    }
+
+    /// Removes an entry, and forgets all that it led to: their link counts or rights have changed.
+    fn unname(&mut self, dir: FileId, name: &[u8]) {
+        if !self.listings.contains_key(&dir) {
+            for file in std::mem::take(&mut self.loose) {
+                self.nodes.remove(&file);
+            }
+        }
+        let mut pending = Vec::from_iter(self.take_entry(dir, name).map(|entry| entry.file));
+        while let Some(file) = pending.pop() {
+            let listing = self.listings.remove(&file);
+            pending
+                .extend(listing.into_iter().flat_map(|listing| listing.entries.into_values()).map(|entry| entry.file));
+            if self.unlistable.contains(&file) {
+                pending.extend(self.loose.drain());
+            }
+            self.remove(file);
+        }
+    }
+
+    fn refresh(&mut self, file: FileId, grants: &[pb::Grant]) {
+        let mut granted = grants.iter().rev().filter_map(|grant| wire::attr_from_wire(grant.attr.as_ref()).ok());
+        match (granted.find(|attr| attr.node == file), self.nodes.get_mut(&file)) {
+            (Some(attr), Some(node)) => node.attr = attr,
+            _ => drop(self.nodes.remove(&file)),
+        }
+    }
+}
+
+/// Returns the entries of a listing, unless one is invalid.
+fn entries_of(listing: &pb::Listing) -> Option<HashMap<Bytes, Entry>> {
+    let parse = |entry: &pb::DirEntry| {
+        let kind = wire::kind_from_wire(entry.kind).ok().filter(|_| wire::is_valid_name(&entry.name))?;
+        Some((Bytes::copy_from_slice(&entry.name), Entry { file: FileId(entry.file), kind }))
+    };
+    listing.entries.iter().map(parse).collect()
+}

@@ -1,0 +1,75 @@
+//! Makes the holders of a branch's delegation send their changes, or give it up.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nexus_kernel::ZoneIndex;
+
+use super::Server;
+use super::delegation::Delegation;
+use super::files::Files;
+use crate::wire::pb;
+
+/// How long a client may take to answer. A slow or hostile one delays others no longer than this.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a client without a connection is waited for. It gives its delegation up when it notices that.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A request can be lost with a connection, or cross one of the client's.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+impl Server {
+    /// Has the clients of a branch send the changes that they have reported as done. Returns whether all have.
+    pub fn collect_changes(&self, branch: ZoneIndex) -> bool {
+        let mut has_all = true;
+        for files in self.delegates_of(branch) {
+            let before = files.delegation.as_ref().map_or(0, Delegation::finishes);
+            let is_done = |delegation: &Delegation| !delegation.host().is_changing() || delegation.finishes() > before;
+            has_all &= ask(&files, |message| message.flush = true, is_done);
+        }
+        has_all
+    }
+
+    /// Takes the delegation of a branch back, with the changes that were made under it. The caller must keep it from
+    /// being given again. A client that does not answer loses it all the same, and its changes may arrive later.
+    pub fn recall(&self, branch: ZoneIndex) {
+        for files in self.delegates_of(branch) {
+            let is_done = |delegation: &Delegation| !delegation.is_held();
+            if !ask(&files, |message| message.recall = true, is_done) {
+                tracing::warn!("a client has not given its delegation back in time");
+                files.recall();
+                files.delegation.iter().for_each(Delegation::take_back);
+            }
+        }
+    }
+
+    fn delegates_of(&self, branch: ZoneIndex) -> Vec<Arc<Files>> {
+        let all = self.shared.all().into_iter().filter_map(|session| session.files());
+        all.filter(|files| files.delegation.is_some() && files.export.root.zone() == branch).collect()
+    }
+}
+
+/// Repeats a request to a client until `is_done`. Returns whether that came in time.
+fn ask(files: &Arc<Files>, request: fn(&mut pb::ServerMessage), is_done: impl Fn(&Delegation) -> bool) -> bool {
+    let start = Instant::now();
+    let mut last_connected = start;
+    let mut asked: Option<Instant> = None;
+    while !files.delegation.as_ref().is_none_or(&is_done) {
+        let mut outbox = files.outbox.lock();
+        if outbox.connection() != 0 {
+            last_connected = Instant::now();
+        }
+        // Nobody else has the files of a session that has ended.
+        let has_ended = Arc::strong_count(files) == 1;
+        if has_ended || start.elapsed() > ANSWER_TIMEOUT || last_connected.elapsed() > RECONNECT_TIMEOUT {
+            return false;
+        }
+        if asked.is_none_or(|at| at.elapsed() > REPEAT_INTERVAL) {
+            asked = Some(Instant::now());
+            outbox.amend(request);
+        }
+        drop(outbox);
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    true
+}
