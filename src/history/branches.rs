@@ -207,7 +207,7 @@ impl SnapshotManager {
         Ok(base.map(|base| (parent, base)))
     }
 
-    fn record_named(&self, name: &str) -> Result<Branch> {
+    pub(super) fn record_named(&self, name: &str) -> Result<Branch> {
         let unknown = || {
             Error::refused(
                 subject("branch", name),
@@ -283,7 +283,28 @@ impl SnapshotManager {
             return Err(self.catalog.error("open the branch", KernelError::Conflict));
         }
         *users.entry(id).or_default() += 1;
-        Ok(OpenBranch { catalog: Arc::downgrade(&self.catalog), id, root: FileId::new(branch.index, branch.top) })
+        drop(users);
+        Ok(self.recalled(id, &branch))
+    }
+
+    /// Keeps a timeline from being delegated until the result is dropped, if it is a branch that is open.
+    pub(super) fn exclude_delegation(&self, timeline: &Timeline) -> Option<OpenBranch> {
+        let id = timeline.branch.as_ref()?.0.id;
+        *self.catalog.users.lock().get_mut(&id)? += 1;
+        Some(self.recalled(id, timeline))
+    }
+
+    /// Completes the opening of a branch whose users count the caller already.
+    fn recalled(&self, id: BranchId, branch: &Timeline) -> OpenBranch {
+        self.catalog.front_end().recall_delegation(branch.index);
+        OpenBranch { catalog: Arc::downgrade(&self.catalog), id, root: FileId::new(branch.index, branch.top) }
+    }
+
+    /// Returns the directory that a branch merges into, unless that has been deleted or its zone is not open.
+    #[doc(hidden)]
+    pub fn branch_directory(&self, name: &str) -> Result<Option<FileId>> {
+        let info = self.branch_info(self.record_named(name)?);
+        Ok(info.map_err(|error| self.catalog.error("find the branch", error))?.parent.and_then(|parent| parent.dir))
     }
 
     /// Records where a branch is mounted.
@@ -333,6 +354,7 @@ impl SnapshotManager {
         drop(users);
         // The hold must outlive the record, also across a power loss.
         catalog.engine.sync()?;
+        catalog.remove_notes(record.id);
         let hold = Hold { host: catalog.host_id(), branch: record.id };
         let release =
             |parent: Timeline| catalog.propose(&parent, HistoryOp::SetHold { id: record.base.id, hold, held: false });

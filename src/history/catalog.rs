@@ -98,6 +98,8 @@ pub struct Catalog {
     open: Mutex<HashMap<BranchId, Timeline>>,
     /// The number of [`OpenBranch`](super::OpenBranch)es of each branch.
     pub users: Mutex<HashMap<BranchId, usize>>,
+    /// The records of the clients that have a session, each once for every session.
+    pub(super) client_records: Mutex<Vec<std::path::PathBuf>>,
     pub cache: Arc<BranchCache>,
     /// Held by each short change that consists of several commands, so that it is not mistaken for an interrupted one.
     pub changing: Mutex<()>,
@@ -118,6 +120,7 @@ impl Catalog {
         Catalog {
             open: Mutex::default(),
             users: Mutex::default(),
+            client_records: Mutex::default(),
             cache,
             changing: Mutex::default(),
             claims: Claims::default(),
@@ -135,6 +138,8 @@ impl Catalog {
 
     /// See [`FrontEnd::write_back`].
     pub(super) fn write_back(&self, timeline: &Timeline) -> KernelResult<()> {
+        // A client that does not answer stops only a merge.
+        timeline.branch.is_some().then(|| self.front_end().collect_changes(timeline.index));
         self.front_end().write_back(timeline.index)
     }
 

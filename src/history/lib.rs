@@ -6,10 +6,12 @@
 //! Programs use this crate through `nexus::snapshots` and `nexus::quotas`. What `nexus` does not export, and the methods
 //! that are hidden from the documentation, serve to wire a volume and may change in any release.
 
+mod branch_notes;
 mod branches;
 pub mod catalog;
 mod changes;
 pub mod claims;
+mod client_changes;
 mod engine_parts;
 mod error;
 mod hidden_branch;
@@ -25,17 +27,20 @@ mod types;
 pub mod units;
 pub mod zone_quotas;
 
+pub use branch_notes::BranchNotes;
 pub use branches::OpenBranch;
 pub use changes::git::index::tracked_paths;
 #[doc(hidden)]
 pub use changes::plain;
 pub use changes::{
     BranchCommits, ChangeStatus, CommitsReport, Conflict, ConflictKind, ConflictLines, Diff, DiffRequest, ExcludesFile,
-    MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, Omission, PathChange, PathFilter, RestorePreview,
-    RestoreReport, RunDetails, Side, Touched, UndoReport, UndoRequest, UnmergedWork, merge_text,
+    MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, MergeRights, Omission, PathChange, PathFilter,
+    RestorePreview, RestoreReport, RunDetails, Side, Touched, UndoReport, UndoRequest, UnmergedWork, merge_text,
 };
 #[cfg(feature = "cluster")]
 pub use changes::{WHOLE_ZONE, is_program};
+#[doc(hidden)]
+pub use client_changes::ClientChanges;
 pub use engine_parts::{DataDirectory, EngineParts};
 pub use manager::SnapshotManager;
 pub use quotas::{QuotaChange, QuotaInfo, QuotaManager};

@@ -69,13 +69,14 @@ struct Progress {
 }
 
 /// Runs until it is stopped.
-pub(super) fn run(catalog: &Catalog, stop: &Stop) {
+pub(super) fn run(catalog: &Catalog, stop: &Stop, remove_expired_branches: &dyn Fn()) {
     let mut progress = HashMap::<BranchParent, Progress>::new();
     let started = catalog.host().zone.now();
     while stop.sleep(TICK) {
         if catalog.engine.fs.is_read_only() {
             continue;
         }
+        remove_expired_branches();
         let go_on = &mut || !stop.is_due() && !catalog.engine.fs.is_read_only();
         let timelines = sweep_removed(catalog, go_on).and_then(|()| catalog.timelines()).unwrap_or_else(|error| {
             tracing::warn!("{error}");

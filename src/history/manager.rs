@@ -49,8 +49,10 @@ impl SnapshotManager {
     /// Starts the thread that takes and expires automatic snapshots, and frees what no snapshot needs.
     #[doc(hidden)]
     pub fn start(&self) -> Result<()> {
-        let catalog = self.catalog.clone();
-        let worker = Worker::spawn_detachable("nexus-snapshots", move |stop| maintenance::run(&catalog, stop));
+        let manager = SnapshotManager::new(self.catalog.clone());
+        let worker = Worker::spawn_detachable("nexus-snapshots", move |stop| {
+            maintenance::run(&manager.catalog, stop, &|| manager.remove_expired_branches());
+        });
         *self.worker.lock() =
             Some(worker.map_err(|error| self.catalog.engine.error("maintain the snapshots of", error))?);
         Ok(())
@@ -346,6 +348,7 @@ impl SnapshotManager {
     pub(crate) fn apply(&self, timeline: &Timeline, patch: Patch) -> nexus_kernel::Result<()> {
         timeline.zone.confirm_quorum()?;
         self.catalog.admit(timeline, None)?;
+        let _not_delegated = self.exclude_delegation(timeline);
         let front_end = self.catalog.front_end();
         let mut patch = Some(patch);
         let mut commit =

@@ -129,6 +129,17 @@ pub trait FrontEnd: Send + Sync {
         Ok(())
     }
 
+    /// Has the clients that hold a delegation of a branch send their changes. Returns whether all have.
+    fn collect_changes(&self, branch: ZoneIndex) -> bool {
+        let _ = branch;
+        true
+    }
+
+    /// Takes the delegation of a branch back, because somebody else is about to use it.
+    fn recall_delegation(&self, branch: ZoneIndex) {
+        let _ = branch;
+    }
+
     /// Calls `commit` once. It changes many files of a zone or branch, and then sends invalidations for them.
     fn apply(&self, zone: ZoneIndex, commit: &mut dyn FnMut() -> nexus_kernel::Result<()>) -> nexus_kernel::Result<()> {
         let _ = zone;

@@ -27,6 +27,7 @@ mod view;
 
 pub use diff::Diff;
 pub use git::commits::{BranchCommits, CommitsReport};
+pub use operations::MergeRights;
 #[cfg(feature = "cluster")]
 pub use reconcile::{ContentSource, Reconciliation, WHOLE_ZONE, is_program};
 pub use text::merge as merge_text;

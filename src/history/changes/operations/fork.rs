@@ -8,6 +8,7 @@ use nexus_kernel::query::history::changed_inodes;
 use nexus_kernel::{Ino, Result as KernelResult};
 
 use super::attempt::{Attempt, Failure};
+use super::rights::MergeRights;
 use crate::catalog::Timeline;
 use crate::changes::path;
 use crate::changes::types::{MergeOptions, MergeOrigin};
@@ -57,6 +58,8 @@ pub struct Merge<'a> {
     pub options: &'a MergeOptions,
     pub origin: &'a MergeOrigin,
     pub may_continue: &'a dyn Fn() -> bool,
+    /// What its sender may change, unless that is everything.
+    pub rights: Option<&'a dyn MergeRights>,
     /// What errors call it.
     pub action: String,
 }

@@ -14,6 +14,7 @@ use super::apply::{Before, apply_with_snapshot, check_mount_points};
 use super::attempt::{Attempt, make_current};
 use super::fork::{Fork, Merge, Stage};
 use super::review::{Review, guard_of, review};
+use super::rights::{MergeRights, check_patch, check_paths};
 use crate::catalog::Timeline;
 use crate::changes::delta::{Change, Delta, Purpose};
 use crate::changes::git::unmerged::{Versions, unmerged_refs};
@@ -48,13 +49,31 @@ impl SnapshotManager {
         origin: &MergeOrigin,
         may_continue: &dyn Fn() -> bool,
     ) -> Result<MergeReport> {
-        let catalog = &self.catalog;
         let action = format!("merge {}", names::subject("branch", branch));
-        let merge = Merge { branch, options, origin, may_continue, action };
+        self.run_merge(Merge { branch, options, origin, may_continue, rights: None, action })
+    }
+
+    /// Merges as [`SnapshotManager::merge_for`] does, but fails and changes nothing unless `rights` allow every change.
+    pub fn merge_within(
+        &self,
+        branch: &str,
+        options: &MergeOptions,
+        origin: &MergeOrigin,
+        rights: &dyn MergeRights,
+    ) -> Result<MergeReport> {
+        let action = format!("merge {}", names::subject("branch", branch));
+        let may_continue = &|| progress::check().is_ok();
+        self.run_merge(Merge { branch, options, origin, may_continue, rights: Some(rights), action })
+    }
+
+    fn run_merge(&self, merge: Merge<'_>) -> Result<MergeReport> {
+        let catalog = &self.catalog;
+        let Merge { branch, options, .. } = merge;
         let open = || self.fork(branch).map(|fork| Fork { base: fork.base.filter(|_| !options.again), ..fork });
         if options.dry_run {
             return self.catalog.retry(&merge.action, || self.try_merge(&open()?, &merge, Stage::Plan(None)));
         }
+        catalog.check_complete(&open()?.branch)?;
         let guard = guard_of(self, &merge)?;
         let mut claim = Some(self.claim_merge(branch)?);
         let mut fork = open()?;
@@ -111,8 +130,14 @@ impl SnapshotManager {
     pub fn unmerged_work(&self, branch: &str, filter: PathFilter) -> Result<UnmergedWork> {
         let options = MergeOptions { filter, dry_run: true, ..MergeOptions::default() };
         let action = format!("find the unmerged work of {}", names::subject("branch", branch));
-        let merge =
-            Merge { branch, options: &options, origin: &MergeOrigin::default(), may_continue: &|| true, action };
+        let merge = Merge {
+            branch,
+            options: &options,
+            origin: &MergeOrigin::default(),
+            may_continue: &|| true,
+            rights: None,
+            action,
+        };
         self.catalog.retry(&merge.action, || {
             let fork = self.fork(branch)?;
             let is_shared = fork.parent.is_shared_since(&fork.start)?;
@@ -210,6 +235,9 @@ impl SnapshotManager {
             notes,
             left_out: delta.left_out.iter().map(|path| path::reported(path)).collect(),
         };
+        if let Some(rights) = merge.rights {
+            check_paths(rights, FileId::new(parent.index, fork.home()?), &report.changes)?;
+        }
         let new_staging = || Staging::new(&self.catalog.engine.fs, Some(FileId::new(target.index, home)));
         let reason = match stage {
             _ if !report.conflicts.is_empty() || delta.changes.is_empty() && completes.is_none() => return Ok(report),
@@ -225,6 +253,7 @@ impl SnapshotManager {
         if !plan.is_empty() || completes.is_some() {
             let mut staging = new_staging();
             let patch = plan.patch(&mut staging)?;
+            merge.rights.map_or(Ok(()), |rights| check_patch(rights, parent.index, &patch))?;
             let _grants = CarriedGrants::new(self, parent, &plan.replacements(&patch))?;
             drop(plan);
             check_open_databases(&self.catalog, parent, &patch)?;

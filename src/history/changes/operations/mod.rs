@@ -10,6 +10,8 @@ mod fork;
 mod merge;
 mod restore;
 mod review;
+mod rights;
 
 pub(super) use self::apply::check_mount_points;
 pub(super) use self::attempt::{Attempt, Failure, make_current};
+pub use rights::MergeRights;

@@ -1,0 +1,291 @@
+//! [`ClientChanges`]: the record of a client that reports changes to a branch as done before the server has them.
+//!
+//! The record exists from the client's first such change until it says that all have been sent. It serves two purposes:
+//!
+//! - If the client never says so, or a change fails, the branch is *incomplete*, and cannot be merged by accident.
+//! - If the client's session is lost, as when the server is killed, the record tells which changes have to be sent again.
+//!
+//! It is a text file among the branch's notes. The first line has three numbers of a fixed width, and is overwritten around
+//! each change: the sequence numbers of the last change that was begun and of the last that was made, and the last inode
+//! number in use. The other lines have the principal, the reserved inode numbers, and the reason of a failure. Only a
+//! failure is synced, since a client notices a power loss by itself.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+
+use nexus_errors::error;
+use nexus_kernel::util::text::printable;
+use nexus_kernel::{BranchId, Error as KernelError, Ino, Result as KernelResult, Timestamp, Zone};
+use nexus_zone::Preassigned;
+use parking_lot::Mutex;
+
+use crate::branch_notes::write_note;
+use crate::catalog::{Catalog, Timeline};
+use crate::error::{Error, Result};
+use crate::manager::SnapshotManager;
+use crate::names::subject;
+
+const EXTENSION: &str = "changes";
+/// How far the time of a change may lie before and after the moment at which it arrives, in seconds.
+const MAX_DELAY_SEC: i64 = 60;
+const MAX_LEAD_SEC: i64 = 1;
+/// The longest reason that is kept, since it may be a client's text.
+const MAX_REASON_BYTES: usize = 256;
+
+#[derive(Default)]
+struct Record {
+    begun: u64,
+    applied: u64,
+    last_ino: u64,
+    principal: String,
+    /// In ascending order.
+    inos: Vec<u64>,
+    failure: Option<String>,
+}
+
+impl Record {
+    fn progress_line(&self) -> String {
+        format!("{:020} {:020} {:020}\n", self.begun, self.applied, self.last_ino)
+    }
+
+    fn text(&self) -> String {
+        let inos: Vec<_> = self.inos.iter().map(u64::to_string).collect();
+        let failure = self.failure.as_deref().unwrap_or_default();
+        format!("{}{}\n{}\n{failure}", self.progress_line(), self.principal, inos.join(" "))
+    }
+
+    fn parse(text: &str) -> Option<Record> {
+        let mut lines = text.splitn(4, '\n');
+        let numbers = |line: &str| line.split_whitespace().map(|word| word.parse().ok()).collect::<Option<Vec<u64>>>();
+        let [begun, applied, last_ino] = numbers(lines.next()?)?.try_into().ok()?;
+        let principal = lines.next()?.to_owned();
+        let inos = numbers(lines.next()?)?;
+        let failure = Some(lines.next()?.to_owned()).filter(|failure| !failure.is_empty());
+        Some(Record { begun, applied, last_ino, principal, inos, failure })
+    }
+
+    /// Reads a record. One that is damaged counts as a failure.
+    fn load(path: &Path) -> Option<Record> {
+        let damaged = || Record {
+            principal: "a client".to_owned(),
+            failure: Some("the record of its progress is damaged".to_owned()),
+            ..Record::default()
+        };
+        match fs::read_to_string(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            read => Some(read.ok().and_then(|text| Record::parse(&text)).unwrap_or_else(damaged)),
+        }
+    }
+}
+
+#[derive(Default)]
+struct State {
+    record: Option<Record>,
+    /// The record's file, once this process has written it.
+    file: Option<File>,
+}
+
+/// The changes of one client to one branch, for as long as its session lasts.
+pub struct ClientChanges {
+    catalog: Weak<Catalog>,
+    branch: BranchId,
+    zone: Arc<dyn Zone>,
+    /// When the branch's base was taken. No change may look older.
+    forked: Timestamp,
+    principal: String,
+    path: PathBuf,
+    state: Mutex<State>,
+}
+
+impl ClientChanges {
+    /// Whether the caller is the only one who has the branch open.
+    pub fn is_alone(&self) -> bool {
+        self.catalog.upgrade().is_some_and(|catalog| catalog.users.lock().get(&self.branch) == Some(&1))
+    }
+
+    /// Whether the client may have changes that it has not sent yet.
+    pub fn is_changing(&self) -> bool {
+        self.state.lock().record.as_ref().is_some_and(|record| record.failure.is_none())
+    }
+
+    /// The sequence number of the last change that was made, if further ones can follow.
+    pub fn applied(&self) -> Option<u64> {
+        self.state.lock().record.as_ref().filter(|record| record.failure.is_none()).map(|record| record.applied)
+    }
+
+    /// Starts or renews the record at the request `sequence`, and returns new inode numbers in place of the earlier ones.
+    pub fn reserve(&self, sequence: u64, count: usize) -> KernelResult<Vec<u64>> {
+        let mut state = self.state.lock();
+        check(state.record.as_ref())?;
+        let mut inos = (0..count).map(|_| Ok(self.zone.allocate_ino()?.0)).collect::<KernelResult<Vec<_>>>()?;
+        inos.sort_unstable();
+        let principal = self.principal.clone();
+        let record = Record { begun: sequence, applied: sequence, principal, inos: inos.clone(), ..Record::default() };
+        let file = write_note(&self.path, &record.text(), false)?;
+        *state = State { record: Some(record), file: Some(file) };
+        Ok(inos)
+    }
+
+    /// Makes the change `sequence` with the client's time and inode number. If it fails, so do all later ones.
+    pub fn apply(
+        &self,
+        sequence: u64,
+        time: Timestamp,
+        ino: Option<u64>,
+        change: &mut dyn FnMut() -> KernelResult<()>,
+    ) -> KernelResult<()> {
+        let State { record, file } = &mut *self.state.lock();
+        check(record.as_ref())?;
+        let record = record.as_mut().ok_or(KernelError::Invalid)?;
+        let mut attempt = || {
+            // It was in progress when the last session ended.
+            let is_repeat = record.begun == sequence && record.applied < sequence;
+            let is_free = |ino: u64| (ino > record.last_ino || is_repeat) && record.inos.binary_search(&ino).is_ok();
+            if sequence <= record.applied || !ino.is_none_or(is_free) {
+                return Err(KernelError::Invalid);
+            }
+            record.begun = sequence;
+            record.last_ino = record.last_ino.max(ino.unwrap_or(0));
+            self.save_progress(record, file)?;
+            let now = self.zone.now();
+            let earliest = self.forked.max(Timestamp { sec: now.sec - MAX_DELAY_SEC, ..now });
+            let time = time.min(Timestamp { sec: now.sec + MAX_LEAD_SEC, ..now }).max(earliest);
+            match (Preassigned { ino: ino.map(Ino), time: Some(time) }).apply(self.branch, &mut *change) {
+                // The client has checked the names, so these mean that the change was made.
+                Err(KernelError::Exists | KernelError::NotFound) if is_repeat => {}
+                made => made?,
+            }
+            record.applied = sequence;
+            self.save_progress(record, file)
+        };
+        attempt().inspect_err(|error| {
+            if let Err(error) = self.fail(record, &error.to_string()) {
+                tracing::error!("cannot record that a client's change has failed: {error}");
+            }
+        })
+    }
+
+    fn save_progress(&self, record: &Record, file: &mut Option<File>) -> KernelResult<()> {
+        let Some(open) = file else {
+            return write_note(&self.path, &record.text(), false).map(|open| *file = Some(open));
+        };
+        let written = open.write_all_at(record.progress_line().as_bytes(), 0);
+        written.map_err(|error| KernelError::from_io("record a client's progress", &error))
+    }
+
+    fn fail(&self, record: &mut Record, reason: &str) -> KernelResult<()> {
+        let mut reason = printable(reason).to_string();
+        reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
+        tracing::warn!("changes of {} to a branch are lost: {reason}", self.principal);
+        record.failure = Some(reason);
+        write_note(&self.path, &record.text(), true).map(drop)
+    }
+
+    /// Records that changes are lost, unless that is known already.
+    pub fn lose(&self, reason: &str) -> KernelResult<()> {
+        let mut state = self.state.lock();
+        let record =
+            state.record.get_or_insert_with(|| Record { principal: self.principal.clone(), ..Record::default() });
+        if record.failure.is_none() { self.fail(record, reason) } else { Ok(()) }
+    }
+
+    /// Removes the record, because the client has sent all its changes.
+    pub fn finish(&self) -> KernelResult<()> {
+        let mut state = self.state.lock();
+        check(state.record.as_ref())?;
+        remove(&self.path).map(|()| *state = State::default())
+    }
+}
+
+impl Drop for ClientChanges {
+    fn drop(&mut self) {
+        let Some(catalog) = self.catalog.upgrade() else { return };
+        let mut connected = catalog.client_records.lock();
+        connected.iter().position(|path| *path == self.path).map(|index| connected.swap_remove(index));
+    }
+}
+
+fn check(record: Option<&Record>) -> KernelResult<()> {
+    match record.and_then(|record| record.failure.as_ref()) {
+        Some(failure) => Err(KernelError::Unavailable(format!("an earlier change has failed: {failure}"))),
+        None => Ok(()),
+    }
+}
+
+fn remove(path: &Path) -> KernelResult<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(KernelError::from_io(format!("remove {}", path.display()), &error))
+        }
+        _ => Ok(()),
+    }
+}
+
+impl Catalog {
+    /// The records of a branch whose changes have failed, or whose clients are gone.
+    fn abandoned_records(&self, branch: BranchId) -> Vec<(PathBuf, Record)> {
+        let paths = fs::read_dir(self.notes_dir(branch)).into_iter().flatten().flatten().map(|entry| entry.path());
+        let load = |path: PathBuf| {
+            // First, because a client that leaves in order removes its record before its session ends.
+            let is_connected = self.client_records.lock().contains(&path);
+            let record = Record::load(&path).filter(|record| record.failure.is_some() || !is_connected)?;
+            Some((path, record))
+        };
+        paths.filter(|path| path.extension().is_some_and(|it| it == EXTENSION)).filter_map(load).collect()
+    }
+
+    /// Says why a branch may lack changes that a client has reported as done, if it may.
+    pub(crate) fn incompleteness(&self, branch: BranchId) -> Option<String> {
+        let (_, Record { principal, failure, .. }) = self.abandoned_records(branch).into_iter().next()?;
+        Some(match failure {
+            Some(failure) => format!("changes of {principal} were lost after their calls had returned ({failure})"),
+            None => format!("a client of {principal} has disappeared while it was sending changes"),
+        })
+    }
+
+    /// Collects the changes of a branch's clients, and fails if any may be missing.
+    pub(crate) fn check_complete(&self, timeline: &Timeline) -> Result<()> {
+        let Some((record, _)) = &timeline.branch else { return Ok(()) };
+        let has_all = self.front_end().collect_changes(timeline.index);
+        let problem = match self.incompleteness(record.id) {
+            Some(why) => error!(InvalidState, "it is incomplete: {why}")
+                .hint("review it with `nexus-fuse diff`, and merge it as it is with --accept-incomplete"),
+            None if has_all => return Ok(()),
+            None => error!(Unavailable, "a client has changes to it in progress, and does not answer")
+                .hint("try again when it is back, or its lease has ended"),
+        };
+        Err(Error::refused(subject("branch", &record.name), problem))
+    }
+}
+
+impl SnapshotManager {
+    /// Follows the changes of the client with the id `client` to a branch, where its last session has left off.
+    #[doc(hidden)]
+    pub fn client_changes(&self, name: &str, client: u128, principal: &str) -> Result<ClientChanges> {
+        let branch = self.record_named(name)?.id;
+        let (timeline, _, base) = self.find_branch(name)?;
+        let path = self.catalog.notes_dir(branch).join(format!("{client:032x}.{EXTENSION}"));
+        self.catalog.client_records.lock().push(path.clone());
+        Ok(ClientChanges {
+            catalog: Arc::downgrade(&self.catalog),
+            branch,
+            zone: timeline.zone,
+            forked: base.created,
+            principal: principal.to_owned(),
+            state: Mutex::new(State { record: Record::load(&path), file: None }),
+            path,
+        })
+    }
+
+    /// Lets a branch be merged although it may lack changes that a client has reported as done. Returns why it may have.
+    pub fn accept_incomplete(&self, name: &str) -> Result<Option<String>> {
+        self.catalog.engine.check_writable()?;
+        let branch = self.record_named(name)?.id;
+        let why = self.catalog.incompleteness(branch);
+        let removed = self.catalog.abandoned_records(branch).iter().try_for_each(|(path, _)| remove(path));
+        removed.map(|()| why).map_err(|error| self.catalog.error("accept the branch", error))
+    }
+}
