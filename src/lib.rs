@@ -122,7 +122,8 @@ pub mod quotas {
 #[cfg(feature = "remote")]
 pub mod remote {
     pub use nexus_remote::{
-        ClientState, ConnectError, ConnectErrorKind, ConnectOptions, DEFAULT_PORT, Endpoint, RemoteFs, control,
+        CacheOptions, ClientState, ConnectError, ConnectErrorKind, ConnectOptions, DEFAULT_PORT, DelegationStatus,
+        Endpoint, RemoteFs, Workspace, control,
     };
 
     pub use crate::api::messages;
@@ -139,10 +140,12 @@ pub mod snapshots {
     pub use nexus_services::{UndoAction, UndoChange, UndoNote};
 
     pub use crate::api::{Change, Changes, Saved};
+    #[doc(hidden)]
+    pub use nexus_history::ClientChanges;
     pub use nexus_history::{
-        BranchCommits, BranchInfo, ChangeStatus, CommitsReport, Conflict, ConflictKind, ConflictLines, Diff,
-        DiffRequest, ExcludesFile, FrontEnd, MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, Omission,
-        OpenBranch, PathChange, PathFilter, Place, RestorePreview, RestoreReport, Schedule, Selector, Side,
+        BranchCommits, BranchInfo, BranchNotes, ChangeStatus, CommitsReport, Conflict, ConflictKind, ConflictLines,
+        Diff, DiffRequest, ExcludesFile, FrontEnd, MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, MergeRights,
+        Omission, OpenBranch, PathChange, PathFilter, Place, RestorePreview, RestoreReport, Schedule, Selector, Side,
         SnapshotInfo, SnapshotManager, SnapshotSpace, Touched, UndoReport, UndoRequest, UnmergedWork,
     };
 }

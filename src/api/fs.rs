@@ -90,7 +90,15 @@ impl Fs {
     /// Dropping the last handle closes too, but can only log an error.
     pub fn close(self) -> io::Result<()> {
         let volume = self.tree.origin.volume.clone();
+        #[cfg(feature = "remote")]
+        let server = self.tree.origin.server.clone();
         drop(self);
+        #[cfg(feature = "remote")]
+        if let Some(server) = server.filter(|server| server.session.delegation().is_some()) {
+            let is_last = Arc::strong_count(&server) == 1;
+            let session = &server.session;
+            return if is_last { session.finish() } else { session.send_changes() }.map_err(crate::error::io_error);
+        }
         match volume.map(Arc::try_unwrap) {
             Some(Ok(mut last)) => Ok(last.close()?),
             Some(Err(shared)) => Ok(shared.volume.sync()?),

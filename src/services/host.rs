@@ -95,6 +95,10 @@ pub trait Host: Send + Sync {
     fn remove_branch(&self, name: &str) -> Result<()>;
     /// Opens a branch.
     fn open_branch(&self, name: &str) -> Result<OpenedBranch>;
+    /// The directory that a branch was made of. Unlike opening the branch, this recalls no delegation.
+    fn branch_directory(&self, name: &str) -> Result<FileId> {
+        self.open_branch(name).map(|branch| branch.home)
+    }
     /// The name of the branch at an index, and the path of the directory that it was made of, in its zone.
     fn describe_branch(&self, index: ZoneIndex) -> Option<(String, PathBuf)>;
 

@@ -69,12 +69,15 @@ mod util;
 #[cfg(feature = "builtin")]
 pub use {
     agents::{undo_summary, user_git_paths},
-    auth::{Credential, Login},
+    auth::{Credential, Login, is_branch_token},
     error::{Error, Result},
     event_log::closes::WriterProbe,
     hooks::Restored,
     host::{Host, Merged, MountMap, OpenedBranch, PatchRequest, RunUndoRequest, RunUndone, Undone},
-    manager::{RunPoint, RunStart, Services, StartedRun},
+    manager::{
+        DelegatedRights, RunPoint, RunStart, Services, StartedRun, WorkspaceCloser, WorkspaceSource, WorkspaceView,
+        WriteRights,
+    },
     namespaces::{SavedView, View, ViewRights, ViewState, escape as escape_pattern},
     principal::Caller,
     tasks::{Runner, Stream, Watcher, is_temporary_branch},

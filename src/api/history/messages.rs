@@ -70,6 +70,10 @@ pub enum SnapshotRequest {
     },
     /// Copy the git commits of a branch into its parent's repositories. Returns [`SnapshotReply::Commits`].
     MergeCommits { name: String, dry_run: bool },
+    /// Have a branch removed after this time. Returns [`SnapshotReply::Branch`].
+    ExpireBranch { name: String, ttl_sec: u64 },
+    /// Let a branch be merged although changes of a client are lost. Returns it as it was, as [`SnapshotReply::Branch`].
+    AcceptIncomplete { name: String },
 }
 
 impl SnapshotRequest {
@@ -86,7 +90,7 @@ impl SnapshotRequest {
             }
             Diff { from, to, .. } => [from].into_iter().chain(to).flat_map(|name| &mut name.dir).collect(),
             ListNamed { .. } | MergeCommits { .. } | MergeWithMarkers { .. } | DiscardBranches { .. } => Vec::new(),
-            Space | FindReferences { .. } => Vec::new(),
+            Space | FindReferences { .. } | ExpireBranch { .. } | AcceptIncomplete { .. } => Vec::new(),
             Branches | MountBranch { .. } | RemoveBranches { .. } | UnmountBranches { .. } | Merge { .. } => Vec::new(),
         }
     }
@@ -301,7 +305,7 @@ pub struct Reference {
 }
 
 /// A branch.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct BranchStatus {
     /// Its name.
     pub name: String,
@@ -321,6 +325,15 @@ pub struct BranchStatus {
     pub mounted: bool,
     /// Whether it is mounted read-only.
     pub read_only: bool,
+    /// The user or agent that has created it, unless the volume's owner has.
+    #[serde(default)]
+    pub creator: Option<String>,
+    /// When it will be removed, in seconds since the Unix epoch.
+    #[serde(default)]
+    pub expires: Option<i64>,
+    /// Why it may lack changes that a client has reported as done.
+    #[serde(default)]
+    pub incomplete: Option<String>,
 }
 
 /// The result of a diff or merge.

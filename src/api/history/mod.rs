@@ -95,9 +95,14 @@ impl Fs {
         self.history()?.list_snapshots()
     }
 
-    /// Returns the files of a snapshot, which are read-only. A connection does not support this.
+    /// Returns the files of a snapshot, which are read-only. On a server, that needs the right to read its directory and
+    /// everything below it.
     pub fn open_snapshot(&self, name: &str) -> io::Result<Fs> {
-        let volume = self.volume().ok_or_else(|| unsupported("only a volume in this process can open a snapshot"))?;
+        #[cfg(feature = "remote")]
+        if let Some(opened) = self.open_on_server(nexus_remote::Workspace::Snapshot(name.to_owned())) {
+            return opened;
+        }
+        let volume = self.volume().ok_or_else(|| unsupported("a view or subtree has no snapshots"))?;
         Ok(Fs::of(self.tree.at(volume.snapshots().open_snapshot(&name.into())?, ())))
     }
 
@@ -122,9 +127,14 @@ impl Fs {
         self.history()?.list_branches()
     }
 
-    /// Returns the files of a branch, which cannot be removed while it is open. A connection does not support this.
+    /// Returns the files of a branch, which cannot be removed while it is open. On a server, that needs the same right as a
+    /// snapshot, and the rights of the view apply in it.
     pub fn open_branch(&self, name: &str) -> io::Result<Fs> {
-        let volume = self.volume().ok_or_else(|| unsupported("only a volume in this process can open a branch"))?;
+        #[cfg(feature = "remote")]
+        if let Some(opened) = self.open_on_server(nexus_remote::Workspace::Branch(name.to_owned())) {
+            return opened;
+        }
+        let volume = self.volume().ok_or_else(|| unsupported("a view or subtree has no branches"))?;
         let branch = volume.snapshots().open_branch(name)?;
         Ok(Fs::of(self.tree.at(branch.root(), branch)))
     }

@@ -2,13 +2,14 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use nexus_errors::error;
 use nexus_kernel::Timestamp;
 use nexus_kernel::util::text::printable;
 use nexus_remote::lines::{CallError, Receiver};
-use nexus_remote::{ConnectOptions, Endpoint};
+use nexus_remote::{ConnectOptions, Endpoint, RemoteFs};
 use serde::{Deserialize, Serialize};
 
 use super::messages::{
@@ -48,6 +49,7 @@ struct Answer {
 pub(in crate::api) struct ServerHistory {
     pub endpoint: Endpoint,
     pub options: ConnectOptions,
+    pub session: Arc<RemoteFs>,
 }
 
 impl ServerHistory {
@@ -81,6 +83,9 @@ impl ServerHistory {
     /// Names a directory by its path from the volume's root.
     fn directory(&self, fs: &Fs, dir: &Path) -> io::Result<FileRef> {
         fs.hold_dir(dir)?;
+        if let Some(workspace) = self.session.workspace() {
+            return Err(error!(Unsupported, "a client cannot take a snapshot or branch inside {workspace}").into());
+        }
         let top: PathBuf = Path::new("/").join(&self.options.subdir);
         Ok(FileRef::by_path(&top.iter().chain(fs.canonicalize(dir)?.iter().skip(1)).collect::<PathBuf>()))
     }

@@ -43,6 +43,9 @@ pub enum Request {
     ListGroups,
     /// Returns [`Response::NewToken`]. Below admin, only for one of the caller's agents.
     CreateToken { principal: String, ttl_sec: u64, label: String },
+    /// Like [`Request::CreateToken`], for a token that opens one branch and allows nothing else. The caller must be able to
+    /// read the branch's directory and everything below it.
+    CreateBranchToken { principal: String, ttl_sec: u64, label: String, branch: String },
     /// Returns [`Response::Tokens`]: below admin, those of the caller and its agents.
     ListTokens { principal: Option<String> },
     /// Revokes one of those.
@@ -141,7 +144,7 @@ impl Request {
             WhoAmI | CreateToken { .. } | ListTokens { .. } | RevokeToken { .. } => Level::Agent,
             Grant { .. } | Revoke { .. } | ListGrants { .. } | Why { .. } | ReadLog { .. } | LogEnd => Level::Agent,
             AddAgent { .. } | ListAgents { .. } | SetSuspended { .. } | RemoveAgent { .. } => Level::Agent,
-            Heartbeat { .. } | CheckRules { .. } => Level::Agent,
+            Heartbeat { .. } | CheckRules { .. } | CreateBranchToken { .. } => Level::Agent,
             Hooks { ask } => ask.level(),
             Jobs { ask } => ask.level(),
             Triggers { ask } => ask.level(),

@@ -83,6 +83,11 @@ impl Login {
         Ok((caller?, revision))
     }
 
+    /// The id of the branch that the client's token is limited to, if any.
+    pub fn branch(&self) -> Option<u64> {
+        if let Proof::Token(token) = &self.proof { super::tokens::branch_of(token) } else { None }
+    }
+
     fn identify(&self) -> Result<(Caller, Option<i64>)> {
         let (caller, expires) = match &self.proof {
             Proof::Owner => (Caller::OWNER, None),

@@ -25,6 +25,8 @@ use crate::registry::{Context, Metric, Service};
 
 pub use groups::require_group;
 pub use login::Login;
+pub use tokens::is_branch_token;
+pub(crate) use tokens::refuse_branch_token;
 
 /// What a caller presents.
 #[derive(Clone, Copy)]
@@ -68,12 +70,16 @@ impl Auth {
     /// Identifies a caller. `source` says where the attempt comes from. One that fails too often is no longer told why, but
     /// is not locked out: a gateway such as the MCP server presents the tokens of many clients.
     pub fn authenticate(&self, credential: Credential<'_>, source: &str) -> Result<Caller> {
-        self.identify(credential).map(|(caller, _)| caller).map_err(|error| {
-            let wait = self.limiter.wait(source).filter(|_| matches!(error, Error::Denied(_)));
-            self.note_failure(&error, source);
-            let limited = |wait: Duration| format!("too many failed attempts: try again in {} s", wait.as_secs() + 1);
-            wait.map_or(error, |wait| Error::Denied(limited(wait)))
-        })
+        let branch = if let Credential::Token(token) = credential { tokens::branch_of(token) } else { None };
+        self.identify(credential).and_then(|(caller, _)| refuse_branch_token(branch).map(|()| caller)).map_err(
+            |error| {
+                let wait = self.limiter.wait(source).filter(|_| matches!(error, Error::Denied(_)));
+                self.note_failure(&error, source);
+                let limited =
+                    |wait: Duration| format!("too many failed attempts: try again in {} s", wait.as_secs() + 1);
+                wait.map_or(error, |wait| Error::Denied(limited(wait)))
+            },
+        )
     }
 
     /// Counts a refusal, and logs it unless its source has failed too often.

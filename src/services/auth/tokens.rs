@@ -1,5 +1,8 @@
 //! API tokens. One is `nxs_ID_SECRET`, and only the SHA-256 hash of the whole is stored. It may be followed by a dot
 //! and the pin of the server's key, which only clients use.
+//!
+//! A branch's token is `nxs_ID_SECRET_BRANCH`, with the id of that branch. Its hash is made differently, so that a server
+//! of release 0.1.0 with the same record store does not take it for an ordinary one.
 
 use nexus_kernel::util::text::printable;
 use ring::digest;
@@ -33,7 +36,24 @@ fn parse(row: &mut Fields) -> Result<TokenInfo> {
 }
 
 fn hash(token: &str) -> Vec<u8> {
-    digest::digest(&digest::SHA256, token.as_bytes()).as_ref().to_vec()
+    let kind = if branch_of(token).is_some() { "branch " } else { "" };
+    digest::digest(&digest::SHA256, [kind, token].concat().as_bytes()).as_ref().to_vec()
+}
+
+/// The id of the branch that a token is limited to, if any. The token still has to be verified.
+pub(super) fn branch_of(token: &str) -> Option<u64> {
+    let unpinned = token.strip_prefix(PREFIX)?.split('.').next()?;
+    u64::from_str_radix(unpinned.split('_').nth(2)?, 16).ok()
+}
+
+/// Whether a token has the form of one that is limited to a branch.
+pub fn is_branch_token(token: &str) -> bool {
+    branch_of(token).is_some()
+}
+
+/// Fails for a branch's token, which only the sessions of a server can keep to its branch.
+pub(crate) fn refuse_branch_token(branch: Option<u64>) -> Result<()> {
+    branch.map_or(Ok(()), |_| Err(Error::Denied("a branch's token only opens that branch, through a server".into())))
 }
 
 fn random_hex<const BYTES: usize>() -> Result<String> {
@@ -65,8 +85,14 @@ pub(super) fn verify(sql: &mut Sql<'_>, token: &str) -> Result<(Principal, u64, 
 }
 
 impl Auth {
-    /// Returns a new token and its description.
-    pub fn create_token(&self, principal: &Principal, ttl_sec: u64, label: &str) -> Result<(String, TokenInfo)> {
+    /// Returns a new token and its description. It opens only the branch with the id `branch`, if there is one.
+    pub fn create_token(
+        &self,
+        principal: &Principal,
+        ttl_sec: u64,
+        label: &str,
+        branch: Option<u64>,
+    ) -> Result<(String, TokenInfo)> {
         if !(1..=MAX_TTL_SEC).contains(&ttl_sec) {
             return Err(invalid!("a token's lifetime must be between a second and ten years"));
         }
@@ -74,7 +100,8 @@ impl Auth {
             return Err(invalid!("a label has at most {MAX_LABEL_BYTES} bytes, and no control characters"));
         }
         let (id, created) = (random_hex::<8>()?, now_sec());
-        let secret = format!("{PREFIX}{id}_{}", random_hex::<32>()?);
+        let branch = branch.map(|branch| format!("_{branch:x}")).unwrap_or_default();
+        let secret = format!("{PREFIX}{id}_{}{branch}", random_hex::<32>()?);
         let expires = created.saturating_add_unsigned(ttl_sec);
         let info = TokenInfo { id, principal: principal.to_string(), label: label.to_owned(), created, expires };
         self.db.transact(|sql| {

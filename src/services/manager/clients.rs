@@ -5,7 +5,7 @@ use std::path::Path;
 use nexus_kernel::fs::Attr;
 
 use super::Services;
-use crate::auth::{Auth, Credential, Login};
+use crate::auth::{Auth, Credential, Login, refuse_branch_token};
 use crate::error::Result;
 use crate::host::MountMap;
 use crate::namespaces::{Namespaces, View};
@@ -36,6 +36,13 @@ impl Services {
             // Resolving a name tells whether it exists, so the credential comes first.
             Some(name) => log_in(None).and_then(|_| log_in(Some(self.principal(name)?))),
         }
+        .and_then(|login| refuse_branch_token(login.branch()).map(|()| login))
+    }
+
+    /// Admits the holder of a token, which may be a branch's. The caller must then keep it to [`Login::branch`].
+    pub fn log_in_with_any_token(&self, token: &str, source: &str) -> Result<Login> {
+        self.require_auth()?;
+        Login::new(self.auth.clone(), self.registry.watch(Auth::NAME), Some(Credential::Token(token)), None, source)
     }
 
     /// Returns a number that changes whenever anybody's rights may have changed.

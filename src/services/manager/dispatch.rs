@@ -40,7 +40,7 @@ fn classify(request: &Request) -> (Option<&'static str>, bool) {
         AddAgent { .. } | SetSuspended { .. } | RemoveAgent { .. } => (Some(Agents::NAME), true),
         Undo { dry_run, .. } | UndoPaths { dry_run, .. } => (Some(Agents::NAME), !dry_run),
         Why { .. } | RunWarnings { .. } | EndRun { .. } => (Some(Namespaces::NAME), false),
-        StartRun { .. } => (Some(Namespaces::NAME), true),
+        StartRun { .. } | CreateBranchToken { .. } => (Some(Namespaces::NAME), true),
         Hooks { ask } => (Some(crate::hooks::NAME), ask.describe().1),
         Jobs { ask } => (Some(crate::scheduler::NAME), ask.describe().1),
         Triggers { ask } => (Some(crate::scheduler::NAME), ask.describe().1),
@@ -130,7 +130,8 @@ impl Services {
             Request::RemoveMembers { group, members } => auth.remove_members(group, members).map(done),
             Request::RemoveGroup { group } => auth.remove_group(group).map(done),
             Request::ListGroups => auth.groups().map(Response::Groups),
-            Request::CreateToken { principal, ttl_sec, label } => {
+            Request::CreateToken { principal, ttl_sec, label }
+            | Request::CreateBranchToken { principal, ttl_sec, label, .. } => {
                 let principal = self.represented(caller, principal)?;
                 // Otherwise a token could outlive its expiry and its revocation in another.
                 if !caller.is_admin() && principal == caller.identity()? {
@@ -140,7 +141,10 @@ impl Services {
                 if caller.is_admin() {
                     self.load_for_clients()?;
                 }
-                let (secret, token) = auth.create_token(&principal, *ttl_sec, label)?;
+                if let Request::CreateBranchToken { branch, .. } = request {
+                    return self.create_branch_token(caller, &principal, branch, *ttl_sec, label);
+                }
+                let (secret, token) = auth.create_token(&principal, *ttl_sec, label, None)?;
                 Ok(Response::NewToken { secret, token })
             }
             Request::ListTokens { principal } => {

@@ -12,6 +12,7 @@ mod search;
 mod skills;
 mod tasks;
 mod triggers;
+mod workspaces;
 
 use std::sync::Arc;
 
@@ -41,6 +42,7 @@ use crate::tree::Tree;
 
 pub use crate::agents::RunPoint;
 pub use runs::{RunStart, StartedRun};
+pub use workspaces::{DelegatedRights, WorkspaceCloser, WorkspaceSource, WorkspaceView, WriteRights};
 
 /// The built-in services of an open volume. Until one is loaded, they run nothing and store nothing.
 pub struct Services {

@@ -4,8 +4,8 @@ use nexus_kernel::model::{Author, JournalEntry};
 
 use super::Services;
 use crate::agents::{Limits, NewRun, RunPoint, Survey, UndoOptions, store};
-use crate::api::{Connection, Containment, RawPath, RunInfo, Scope, UndoInfo};
-use crate::error::{Result, refused};
+use crate::api::{Action, Connection, Containment, RawPath, RunInfo, Scope, UndoInfo};
+use crate::error::{Error, Result, refused};
 use crate::event_log::EventLog;
 use crate::host::MountMap;
 use crate::namespaces::{Namespaces, Rules, Viewpoint};
@@ -37,13 +37,16 @@ pub struct StartedRun {
 }
 
 impl Services {
-    /// Starts a run for an admin.
+    /// Starts a run. Below admin, it must be of one of the caller's agents, and in the volume's live files.
     pub fn begin_run(&self, caller: &Caller, start: &RunStart<'_>, mounts: &MountMap) -> Result<StartedRun> {
-        self.load(Namespaces::NAME)?;
+        self.load_for(caller, Namespaces::NAME)?;
+        if !caller.is_admin() && (start.tracked.is_some() || start.branch.is_some()) {
+            return Err(Error::Denied("only an admin may start such a run".into()));
+        }
         let owner = start.owner.map(|text| self.represented(caller, text)).transpose()?;
         let (owner, limits) = self.owner_and_limits(caller, start.agent, owner)?;
         let tree = self.tree.clone().with_tracked(start.tracked.cloned());
-        let viewpoint = Viewpoint::unlimited(tree);
+        let viewpoint = if caller.is_admin() { Viewpoint::unlimited(tree) } else { self.viewpoint(caller)? };
         let parent = matches!(owner, Principal::Agent(_)) && start.tracked.is_none();
         let parent = parent.then(|| self.namespaces.viewpoint(&owner)).transpose()?;
         let mut limits = Limits::new(start.scope, &viewpoint, parent.as_ref(), mounts)?.within(limits.as_ref());
@@ -67,6 +70,9 @@ impl Services {
     ) -> Result<(Principal, Option<Limits>)> {
         match store::named(&mut self.db.read()?, name)? {
             None => Ok((owner.map_or_else(|| caller.identity(), Ok)?, None)),
+            Some(_) if self.managed_agent(caller, name).is_err() && !caller.is_admin() => {
+                Err(refused!(AlreadyExists, "agent {name:?} is not one of yours").hint("choose another name"))
+            }
             Some(agent) if owner.is_none_or(|owner| owner == agent.owner) => Ok((agent.owner, agent.record.limits)),
             Some(agent) => Err(refused!(AlreadyExists, "agent {name:?} belongs to {}", agent.owner)
                 .hint("leave --for out, or choose another name")),
@@ -89,7 +95,7 @@ impl Services {
 
     /// The network rules and resource limits that a new run of an agent can only narrow.
     pub fn inherited_containment(&self, caller: &Caller, agent: &str, owner: Option<&str>) -> Result<Vec<Containment>> {
-        self.load(Namespaces::NAME)?;
+        self.load_for(caller, Namespaces::NAME)?;
         let owner = owner.map(|text| self.represented(caller, text)).transpose()?;
         let (owner, registered) = self.owner_and_limits(caller, agent, owner)?;
         let mut all = Rules::compile(registered.iter().flat_map(|limits| &limits.rules))?.containment()?;
@@ -102,9 +108,11 @@ impl Services {
         self.agents.add_checkpoint(agent, generation, keep_sec)
     }
 
-    /// Undoes what a run has done since one of its points, or only at some paths. It is for admins only.
+    /// Undoes what a run has done since one of its points, or only at some paths. The caller must have checked whose run
+    /// it is, and be able to write all that it could.
     pub fn undo_from(
         &self,
+        caller: &Caller,
         point: RunPoint<'_>,
         paths: &[RawPath],
         dry_run: bool,
@@ -113,7 +121,17 @@ impl Services {
         self.load(Namespaces::NAME)?;
         let paths = Some(paths).filter(|paths| !paths.is_empty());
         let options = UndoOptions { agent: point.agent, last: false, point: Some(point), dry_run, paths };
-        self.agents.undo(&options, &|_| Ok(()), mounts)
+        self.agents.undo(&options, &|dir| self.require_subtree(caller, dir, Action::Write), mounts)
+    }
+
+    /// Closes the view of a run, and records its end. The caller has checked who asks for that.
+    pub fn end_run(&self, agent: &str, generation: u64) -> Result<()> {
+        self.namespaces.end_run(agent, generation)
+    }
+
+    /// Returns what the user should know of a run that has started.
+    pub fn run_warnings(&self, agent: &str, generation: u64, mounts: &MountMap) -> Result<Vec<String>> {
+        self.agents.run_warnings(agent, generation, mounts)
     }
 
     /// Records the connections of a run.

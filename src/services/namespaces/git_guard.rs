@@ -61,6 +61,9 @@ pub enum GitPlace {
 }
 
 impl GitPlace {
+    /// The names that [`GitPlace::descend`] tells from the others in a directory that can get any other name.
+    pub const MEANINGFUL_NAMES: [&str; 5] = [".git", "HEAD", "objects", "commondir", "info"];
+
     /// The place of a name in this directory, as far as the name tells.
     pub fn descend(self, name: &[u8]) -> GitPlace {
         use GitPlace::*;

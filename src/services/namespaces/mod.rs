@@ -2,6 +2,7 @@
 
 mod ancestors;
 mod copies;
+mod delegation;
 pub mod git_guard;
 mod layer;
 mod open_files;
@@ -123,6 +124,14 @@ impl View {
     /// [`NexusFs::new_mount_as`](nexus_kernel::NexusFs::new_mount_as).
     pub fn author(&self) -> Author {
         self.session.author.clone()
+    }
+
+    pub(crate) fn session(&self) -> &Arc<ViewSession> {
+        &self.session
+    }
+
+    pub(crate) fn has_foreign_layers(&self) -> bool {
+        self.has_foreign_layers
     }
 
     /// What a restart must carry over.

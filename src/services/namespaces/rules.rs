@@ -135,6 +135,18 @@ impl Rules {
         steps.filter_map(|(step, _)| if let Step::Name(name) = step { Some(&**name) } else { None }).collect()
     }
 
+    /// Returns texts of which each name has one that advances a pattern other than by `*`, or that git gives a meaning.
+    pub fn ruled_names(&self) -> Vec<Vec<u8>> {
+        let named =
+            self.steps.iter().zip(&self.texts).filter(|((step, _), _)| matches!(step, Step::Name(_) | Step::Glob(_)));
+        let of_git = GitPlace::MEANINGFUL_NAMES.into_iter().filter(|_| self.protects_git);
+        let mut names: Vec<_> = named.filter(|(_, text)| *text != "*").map(|(_, text)| required_part(text)).collect();
+        names.extend(of_git);
+        // No name has a slash. It tells that there are rules all the same.
+        names.extend((!self.is_empty()).then_some("/"));
+        names.into_iter().map(Vec::from).collect()
+    }
+
     pub fn hides_any(&self) -> bool {
         self.hides_any
     }
@@ -207,6 +219,13 @@ impl Rules {
         }
         state
     }
+}
+
+/// Returns a part of a glob that all its matches contain, and their copies too. Those differ only at dots and at the ends.
+fn required_part(glob: &str) -> &str {
+    // What follows a class or an escape is not examined.
+    let plain = glob.split(['[', '\\']).next().unwrap_or_default();
+    plain.split(['*', '?', '.']).max_by_key(|part| part.len()).unwrap_or_default()
 }
 
 /// Splits a pattern without braces into the texts of its steps.

@@ -332,6 +332,16 @@ impl Viewpoint {
         Ok(place.standing.rights.read && elsewhere.all(|place| place.standing.rights.read))
     }
 
+    /// The rights on what is or would be at a path below a directory.
+    pub fn rights_at(&self, dir: FileId, path: &Path) -> Result<Rights> {
+        let mut place = self.directory(dir)?;
+        for name in names(path).filter(|name| *name != b".") {
+            let file = self.tree.child(place.id, name).ok().map(|attr| attr.node);
+            place = Arc::new(self.entry(&place, Bytes::copy_from_slice(name), file)?);
+        }
+        Ok(place.standing.rights)
+    }
+
     /// Whether the principal has a right on a directory, and on everything that is or will be below it.
     pub fn allows_everywhere(&self, dir: FileId, action: Action) -> Result<bool> {
         let has_rules =

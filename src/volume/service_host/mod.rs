@@ -257,11 +257,12 @@ impl Host for VolumeHost {
 
     fn open_branch(&self, name: &str) -> Result<OpenedBranch> {
         let branch = self.snapshots.open_branch(name).map_err(refused)?;
-        let found = self.snapshots.branches().map_err(refused)?.into_iter().find(|other| other.name == name);
-        let home = found.and_then(|found| found.parent?.dir);
-        let home =
-            home.ok_or_else(|| Error::Refused(error!(NotFound, "the directory of branch {name:?} has been deleted")))?;
-        Ok(OpenedBranch { home, root: branch.root(), guard: Box::new(branch) })
+        Ok(OpenedBranch { home: self.branch_directory(name)?, root: branch.root(), guard: Box::new(branch) })
+    }
+
+    fn branch_directory(&self, name: &str) -> Result<FileId> {
+        let deleted = || Error::Refused(error!(NotFound, "the directory of branch {name:?} has been deleted"));
+        self.snapshots.branch_directory(name).map_err(refused)?.ok_or_else(deleted)
     }
 
     fn describe_branch(&self, index: ZoneIndex) -> Option<(String, PathBuf)> {

@@ -1,0 +1,264 @@
+//! Opens branches and snapshots for the clients of a server. Their views are those of tasks, as for a worker's ticket.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use nexus_kernel::{FileId, Timestamp};
+
+use super::Services;
+use crate::agents::{Limits, Survey};
+use crate::api::hooks::Phase;
+use crate::api::{Action, Connection, Containment, RawPath, Response, Scope};
+use crate::error::{Error, Result, refused};
+use crate::hooks::Hooks;
+use crate::host::MountMap;
+use crate::namespaces::{Namespaces, View, ViewSession, Viewpoint};
+use crate::principal::{Caller, Principal};
+use crate::tasks::{Identity, Task, TempBranch, is_temporary_branch};
+
+/// What a client wants to see in place of the live files.
+#[derive(Clone, Copy, Debug)]
+pub enum WorkspaceSource<'a> {
+    /// The branch with this name. The caller must be able to read its directory and everything below that.
+    Branch(&'a str),
+    /// The snapshot with this name, for which the same holds.
+    Snapshot(&'a str),
+    /// The branch with this id, which the caller's token stands for.
+    TokenBranch(u64),
+}
+
+/// The view of a branch or snapshot.
+pub struct WorkspaceView {
+    /// The view, in which the branch is at `path`.
+    pub view: View,
+    /// The directory that it was made of.
+    pub dir: FileId,
+    /// The path of that, from the volume's root.
+    pub path: PathBuf,
+    /// The name of the branch. A snapshot is shown through a temporary one.
+    pub branch: String,
+    /// The id of that.
+    pub branch_id: u64,
+    /// When its files were copied.
+    pub forked: Timestamp,
+    /// Closes the view when it is dropped.
+    pub closer: WorkspaceCloser,
+}
+
+/// Keeps a [`WorkspaceView`] open.
+pub struct WorkspaceCloser {
+    session: Arc<ViewSession>,
+    _temporary: Option<TempBranch>,
+}
+
+impl Drop for WorkspaceCloser {
+    fn drop(&mut self) {
+        self.session.close();
+    }
+}
+
+/// The rights of a view, as a delegation passes them on to a client.
+pub struct DelegatedRights {
+    session: Arc<ViewSession>,
+    hooks: Arc<Hooks>,
+    has_foreign_layers: bool,
+}
+
+impl DelegatedRights {
+    /// Returns texts of which each name that the rules treat specially has one. Fails with [`Error::Denied`] if the server
+    /// has to decide each call.
+    pub fn ruled_names(&self) -> Result<Vec<Vec<u8>>> {
+        let table = self.hooks.table()?;
+        let principal = self.session.principal.to_string();
+        let mut guards = Phase::FILE_GUARDS.into_iter().flat_map(|phase| table.of(phase));
+        if self.has_foreign_layers || guards.any(|guard| guard.hook.applies_to(&principal)) {
+            return Err(Error::Denied("a hook or service guards its file operations".into()));
+        }
+        self.session.viewpoint()?.ruled_names()
+    }
+
+    /// The most that may be done with a file without asking. Writing to a directory includes all new names below it that
+    /// are not ruled. A denial is not recorded.
+    pub fn allowed(&self, file: FileId) -> Option<Action> {
+        let rights = self.session.viewpoint().and_then(|view| view.delegated_rights(file)).ok()?;
+        [Action::Write, Action::Read].into_iter().find(|action| rights.read && rights.allows(*action))
+    }
+}
+
+/// What a caller may change in the live files.
+pub struct WriteRights(Viewpoint);
+
+impl WriteRights {
+    /// Whether it may change a file, or the entries of a directory.
+    pub fn may_change(&self, file: FileId) -> bool {
+        self.0.rights(file).is_ok_and(|rights| rights.write)
+    }
+
+    /// Whether it may change what is or would be at a path below `dir`.
+    pub fn may_change_path(&self, dir: FileId, path: &Path) -> bool {
+        self.0.rights_at(dir, path).is_ok_and(|rights| rights.write)
+    }
+}
+
+impl Services {
+    /// Opens the caller's view of a branch or snapshot. `scope` narrows it, and its paths start at their top.
+    pub fn open_workspace(&self, caller: &Caller, source: WorkspaceSource<'_>, scope: &Scope) -> Result<WorkspaceView> {
+        self.load_for(caller, Namespaces::NAME)?;
+        let mut temporary = None;
+        let (branch, dir) = match source {
+            WorkspaceSource::Branch(name) => (name.to_owned(), self.readable_branch(caller, name)?),
+            WorkspaceSource::TokenBranch(id) => {
+                let found = self.host.branch_ids()?.into_iter().find(|(_, other)| *other == id);
+                let gone = || Error::Denied("the token's branch has been removed, or is on another server".into());
+                let (name, _) = found.ok_or_else(gone)?;
+                let dir = self.branch_directory(&name)?;
+                (name, dir)
+            }
+            WorkspaceSource::Snapshot(name) => {
+                let dir = self.readable_snapshot(caller, name)?;
+                // A server without hooks and jobs has no other occasion.
+                let _ = self.parts.tasks.sweep();
+                (temporary.insert(self.parts.tasks.branch(dir, Some(name), None)?).name.clone(), dir)
+            }
+        };
+        let path = self.tree.path(dir)?;
+        let ids = self.host.branch_ids()?;
+        let branch_id = ids.into_iter().find(|(name, _)| *name == branch).map_or(0, |(_, id)| id);
+        let forked = self.host.branch_point(&branch)?;
+        let identity = Identity::of(&mut self.db.read()?, &caller.identity()?)?;
+        let mut task = Task { branch: Some(branch.clone()), is_read_only: temporary.is_some(), ..Task::new(identity) };
+        if *scope != Scope::default() {
+            let whole = self.parts.tasks.open(&task)?;
+            let limits = whole.session().viewpoint().and_then(|viewpoint| narrowed(&viewpoint, &path, scope));
+            whole.closer()();
+            task.limits.push(limits?);
+        }
+        let view = self.parts.tasks.open(&task)?;
+        let closer = WorkspaceCloser { session: view.session().clone(), _temporary: temporary };
+        // The name may have passed to another branch meanwhile.
+        if !self.host.branch_ids()?.contains(&(branch.clone(), branch_id))
+            || matches!(source, WorkspaceSource::TokenBranch(id) if id != branch_id)
+        {
+            return Err(refused!(Conflict, "the branch has been replaced while it was opened"));
+        }
+        Ok(WorkspaceView { view, dir, path, branch, branch_id, forked, closer })
+    }
+
+    fn branch_directory(&self, name: &str) -> Result<FileId> {
+        let dir = self.host.branch_directory(name)?;
+        if self.host.fs().router().is_view(dir.zone()) {
+            return Err(refused!(Unsupported, "branch {name:?} is of another branch, which a client cannot open"));
+        }
+        Ok(dir)
+    }
+
+    /// Returns the directory of a branch. One that is hidden from the caller gets the same error as a missing one.
+    fn readable_branch(&self, caller: &Caller, name: &str) -> Result<FileId> {
+        let missing = || refused!(NotFound, "there is no branch {name:?} of a directory that you may read all of");
+        match self.branch_directory(name) {
+            _ if is_temporary_branch(name) => Err(missing()),
+            Ok(dir) if self.may_read_all(caller, dir)? => Ok(dir),
+            Err(error) if caller.is_admin() => Err(error),
+            Ok(_) | Err(Error::Refused(_)) => Err(missing()),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn readable_snapshot(&self, caller: &Caller, name: &str) -> Result<FileId> {
+        let mut readable = Vec::new();
+        for dir in self.host.snapshot_dirs(name)? {
+            readable.extend(self.may_read_all(caller, dir)?.then_some(dir));
+        }
+        match readable[..] {
+            [dir] => Ok(dir),
+            [] => Err(refused!(NotFound, "there is no snapshot {name:?} of a directory that you may read all of")),
+            _ => Err(refused!(InvalidInput, "several zones have a snapshot {name:?}").hint("open a branch of one")),
+        }
+    }
+
+    /// A branch or snapshot can have a file that has since moved to a hidden path, so a part is not enough.
+    fn may_read_all(&self, caller: &Caller, dir: FileId) -> Result<bool> {
+        match self.require_subtree(caller, dir, Action::Read) {
+            Err(Error::Denied(_)) => Ok(false),
+            checked => checked.map(|()| true),
+        }
+    }
+
+    /// Answers [`Request::CreateBranchToken`](crate::api::Request::CreateBranchToken).
+    pub(super) fn create_branch_token(
+        &self,
+        caller: &Caller,
+        principal: &Principal,
+        branch: &str,
+        ttl_sec: u64,
+        label: &str,
+    ) -> Result<Response> {
+        let dir = self.readable_branch(caller, branch)?;
+        let path = self.tree.path(dir)?;
+        if self.namespaces.viewpoint(principal)?.resolve(&path, &MountMap::identity()).is_err() {
+            return Err(refused!(
+                PermissionDenied,
+                "{principal} may see nothing of the directory of branch {branch:?}"
+            )
+            .hint("a branch's token adds no rights: give it some there first"));
+        }
+        let found = self.host.branch_ids()?.into_iter().find(|(name, _)| name == branch);
+        let (_, id) = found.ok_or_else(|| refused!(NotFound, "branch {branch:?} has been removed"))?;
+        let label = if label.is_empty() { format!("branch {branch}") } else { format!("branch {branch}: {label}") };
+        let (secret, token) = self.auth.create_token(principal, ttl_sec, &label, Some(id))?;
+        Ok(Response::NewToken { secret, token })
+    }
+
+    /// The rights of a view, for a delegation.
+    pub fn delegated_rights(&self, view: &View) -> DelegatedRights {
+        let has_foreign_layers = view.has_foreign_layers();
+        DelegatedRights { session: view.session().clone(), hooks: self.hooks.clone(), has_foreign_layers }
+    }
+
+    /// What the caller may change, as it is now.
+    pub fn write_rights(&self, caller: &Caller) -> Result<WriteRights> {
+        self.load_for(caller, Namespaces::NAME)?;
+        self.viewpoint(caller).map(WriteRights)
+    }
+
+    /// The user at the top of the caller's chain of agents, followed by all agents below that user.
+    pub fn whole_family(&self, caller: &Caller) -> Result<Vec<String>> {
+        let mut sql = self.db.read()?;
+        let top = match caller.identity()? {
+            Principal::Agent(name) => match crate::agents::store::chain(&mut sql, &name)?.pop() {
+                Some(top) if top.owner == Principal::Owner => top.principal(),
+                top => top.map_or(Principal::Owner, |top| top.owner),
+            },
+            user => user,
+        };
+        Ok(crate::agents::store::family(&mut sql, &top)?.iter().map(Principal::to_string).collect())
+    }
+
+    /// Whether the caller is an admin, or `principal` is the caller or one of its agents.
+    pub fn acts_for(&self, caller: &Caller, principal: &str) -> Result<bool> {
+        Ok(self.family(caller)?.is_none_or(|family| family.iter().any(|member| member == principal)))
+    }
+
+    /// Records the connections of a command that the caller confines on its own machine, and returns the network rules
+    /// and limits that it has to apply.
+    pub fn report_own_command(&self, caller: &Caller, connections: &[Connection]) -> Result<Vec<Containment>> {
+        self.load_for(caller, Namespaces::NAME)?;
+        let principal = caller.identity()?;
+        let name = principal.to_string();
+        connections.iter().for_each(|one| self.parts.log.note_action(&name, Connection::OP, one.to_string()));
+        self.namespaces.viewpoint(&principal)?.containment()
+    }
+}
+
+/// Resolves a scope in the branch that `viewpoint` shows at `top`.
+fn narrowed(viewpoint: &Viewpoint, top: &Path, scope: &Scope) -> Result<Limits> {
+    let mut scope = scope.clone();
+    if scope.read.is_empty() && scope.write.is_empty() {
+        scope.write.push(RawPath("/".into()));
+    }
+    let mounts = MountMap::new([("/".into(), top.to_owned())]);
+    let mut limits = Limits::new(&scope, viewpoint, None, &mounts)?;
+    let derived = Survey::new(&limits, viewpoint, &mounts)?.into_rules()?;
+    limits.rules.extend(derived);
+    Ok(limits)
+}
