@@ -45,8 +45,8 @@ pub use quotas::{QuotaRequest, QuotaStatus};
 pub use reply::{MountedTree, Parts, Reply};
 pub use request::{Request, StoreLimitsText, StorePlace};
 pub use runs::{
-    ChangeCounts, DirectoryIdentity, NewRun, PrivateFolder, RunKind, RunPointStatus, RunReply, RunRequest, RunSelector,
-    RunState, RunStatus, SavedSpace,
+    ChangeCounts, Confinement, DirectoryIdentity, NewRun, PrivateFolder, RunKind, RunPointStatus, RunReply, RunRequest,
+    RunSelector, RunState, RunStatus, SavedSpace,
 };
 pub use server::{ControlSocket, DENIED, Incoming, Peer, Responder, answer_line, denial};
 pub use socket::Listener;

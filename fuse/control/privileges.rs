@@ -50,7 +50,9 @@ impl Request {
             Attach { .. } | AttachKeepingMtime { .. } | AttachmentSet { .. } | Detach { .. } => Level::Admin,
             Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } | Restart { .. } => Level::Admin,
             Suspend { .. } | Resume | Unmount | ServeRun { .. } | PrivatePaths | MakeDirectory { .. } => Level::Admin,
-            Trace | Top { .. } | Runs { .. } => Level::Admin,
+            Trace | Top { .. } => Level::Admin,
+            Runs { ask: RunRequest::Limit { .. } | RunRequest::Allow { .. } } => Level::Admin,
+            Runs { .. } => Level::Agent,
             Ui { .. } => Level::Agent,
             UiListen { .. } | UiStop => Level::Admin,
             Zone { ask } => zone_level(ask),
@@ -77,7 +79,8 @@ impl Request {
             Ui { .. } | UiListen { .. } | UiStop => true,
             Zone { ask } => matches!(ask, ZoneRequest::Unmount { .. }),
             Quota { .. } => false,
-            Runs { .. } => true,
+            Runs { ask: RunRequest::Start { run } } => run.project.is_some(),
+            Runs { ask } => matches!(ask, RunRequest::Limit { .. }),
             Snapshots { ask } => matches!(
                 ask,
                 SnapshotRequest::CreateBranch { at: Some(_), .. }
@@ -179,11 +182,13 @@ fn snapshot_level(request: &SnapshotRequest) -> Level {
     use SnapshotRequest::*;
     match request {
         Create { .. } | List { .. } | Restore { .. } | Remove { .. } | Diff { .. } => Level::Operator,
-        ListNamed { .. } | SetSchedule { .. } | Schedules { .. } | MergeCommits { .. } => Level::Operator,
+        ListNamed { .. } | SetSchedule { .. } | Schedules { .. } => Level::Operator,
         SetScheduleWithRetention { .. } | Space => Level::Operator,
         FindReferences { .. } => Level::Admin,
-        CreateBranch { at: None, .. } | Branches | RemoveBranches { .. } | Merge { .. } => Level::Operator,
-        MergeWithMarkers { .. } | PreviewRestore { .. } | DiscardBranches { .. } => Level::Operator,
+        CreateBranch { at: None, .. } | Branches | RemoveBranches { .. } | DiscardBranches { .. } => Level::Agent,
+        Merge { .. } | MergeWithMarkers { .. } | MergeCommits { .. } => Level::Agent,
+        ExpireBranch { .. } | AcceptIncomplete { .. } => Level::Agent,
+        PreviewRestore { .. } => Level::Operator,
         CreateBranch { at: Some(_), .. } | MountBranch { .. } | UnmountBranches { .. } => Level::Admin,
     }
 }

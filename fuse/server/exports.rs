@@ -122,7 +122,7 @@ impl Exports {
         let _ = self.server.set(Arc::downgrade(server));
     }
 
-    fn server(&self) -> Option<Arc<Server>> {
+    pub(crate) fn server(&self) -> Option<Arc<Server>> {
         self.server.get()?.upgrade()
     }
 
@@ -164,11 +164,16 @@ impl Exports {
 
 /// Finds the directory that `subdir=` names, and takes a reference to it. Symbolic links are not followed.
 pub fn find_root(fs: &dyn FileSystem, path: &Path) -> Result<FileId, Error> {
+    find_below(fs, FileId::ROOT, path)
+}
+
+/// Like [`find_root`], for a path that starts at `top`.
+pub(crate) fn find_below(fs: &dyn FileSystem, top: FileId, path: &Path) -> Result<FileId, Error> {
     if path.components().any(|part| part == Component::ParentDir) {
         return Err(Error::Invalid);
     }
     let ctx = &RequestContext::ROOT;
     let path = [b"/", path.as_os_str().as_bytes(), b"/"].concat();
     // The second lookup takes the reference.
-    Ok(fs.lookup(ctx, walk(fs, ctx, FileId::ROOT, &path, Follow::Never)?.id(), b".")?.node)
+    Ok(fs.lookup(ctx, walk(fs, ctx, top, &path, Follow::Never)?.id(), b".")?.node)
 }

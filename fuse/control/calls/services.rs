@@ -85,6 +85,7 @@ calls! { ServiceRequest -> Response:
     list_users = ListUsers -> Vec<UserInfo>, Response::Users(it) => it;
     list_groups = ListGroups -> Vec<GroupInfo>, Response::Groups(it) => it;
     create_token = CreateToken { principal: String, ttl_sec: u64, label: String } -> NewToken;
+    create_branch_token = CreateBranchToken { principal: String, ttl_sec: u64, label: String, branch: String } -> NewToken;
     list_tokens = ListTokens { principal: Option<String> } -> Vec<TokenInfo>, Response::Tokens(it) => it;
     list_providers = ListProviders -> Vec<OidcProvider>, Response::Providers(it) => it;
     map_groups = MapGroups { provider: String, new: Option<GroupMapping> }

@@ -47,6 +47,8 @@ calls! { SnapshotRequest -> SnapshotReply:
     create_branch = CreateBranch {
         dir: Option<FileRef>, name: String, from: Option<NameRef>, at: Option<RawPath>, quota_bytes: Option<u64>
     } -> BranchStatus, SnapshotReply::Branch(it) => it;
+    expire_branch = ExpireBranch { name: String, ttl_sec: u64 } -> BranchStatus, SnapshotReply::Branch(it) => it;
+    accept_incomplete = AcceptIncomplete { name: String } -> BranchStatus, SnapshotReply::Branch(it) => it;
     list_branches = Branches -> Vec<BranchStatus>, SnapshotReply::Branches(it) => it;
     mount_branch = MountBranch { name: String, at: Option<RawPath>, read_only: bool }
         -> BranchStatus, SnapshotReply::Branch(it) => it;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub use self::private_folder::PrivateFolder;
 use crate::{DiffDetail, PathArgument, PathSelection, RawPath};
 
-/// A request about runs. All are for admins.
+/// A request about runs. Below admin, a sender knows only the runs that it or its agents have started.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
 #[allow(missing_docs, reason = "the fields are the arguments of the commands")]
@@ -16,7 +16,8 @@ use crate::{DiffDetail, PathArgument, PathSelection, RawPath};
 pub enum RunRequest {
     /// Returns [`RunReply::Inherited`]: the limits that a run of the agent can only narrow.
     Inherit { agent: String, owner: Option<String> },
-    /// Starts a run, whose view [`Request::ServeRun`](crate::Request::ServeRun) then serves. Returns [`RunReply::Started`].
+    /// Starts a run, whose view [`Request::ServeRun`](crate::Request::ServeRun) or a session with a [`Confinement`] then
+    /// serves. Returns [`RunReply::Started`].
     Start { run: Box<NewRun> },
     /// Ends a run, and makes its changes durable. Repeating it is harmless. Returns [`RunReply::Run`].
     End { number: u64, counts_changes: bool },
@@ -36,6 +37,21 @@ pub enum RunRequest {
     Allow { number: u64, hosts: Vec<String> },
     /// Sets, if given, how much the saved versions of tracked directories may take. Returns [`RunReply::Space`].
     Limit { limit_bytes: Option<u64> },
+    /// Records the connections of a command that the sender confines in a branch under its own name. Returns
+    /// [`RunReply::Inherited`]: the limits of the sender.
+    Own { connections: Vec<Connection> },
+}
+
+/// What a client of a server asks of the session in which it runs a command.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Confinement {
+    /// The run whose view the session shows. It ends with the session.
+    pub run: Option<u64>,
+    /// Without a run, what narrows the view of a branch or snapshot. Its paths start at the top of that.
+    pub scope: Scope,
+    /// The most bytes that the session may add.
+    pub quota_bytes: Option<u64>,
 }
 
 /// A run to start.
@@ -70,7 +86,7 @@ pub struct NewRun {
 pub enum RunSelector {
     /// One run.
     Number(u64),
-    /// The last run or merge in a directory that contains this one.
+    /// The last run or merge in a directory that contains this one. A server's client gets its last run anywhere.
     LastIn(RawPath),
     /// An agent's runs.
     Agent(String),
@@ -138,12 +154,16 @@ pub struct RunStatus {
     pub state: RunState,
     /// Its agent. An undo or merge has none.
     pub agent: String,
-    /// The generation of that.
+    /// The user or agent that has started it, unless the volume's owner has.
+    pub sender: Option<String>,
+    /// The generation of its agent.
     pub generation: u64,
     /// Its tracked directory, or its first path in the volume.
     pub directory: RawPath,
     /// Whether that is a directory of the host.
     pub tracked: bool,
+    /// Whether that is a path from the volume's root, as a server's client gives it.
+    pub from_root: bool,
     /// Tells that directory from a later one at its path.
     pub identity: Option<DirectoryIdentity>,
     /// The number that it takes back, if it is an undo.

@@ -4,11 +4,12 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use nexus::Volume;
+use nexus::snapshots::SnapshotKind;
 use nexus::state::{Condition, ConditionKind};
 use nexus::zones::ZoneId;
 use nexus_control::{
-    Health, MountStatus, Peer, QuotaRequest, Reply, Request, SharedZoneStatus, SnapshotReply, SnapshotRequest, Status,
-    ZoneRequest, denial, own_snapshots,
+    Health, MountStatus, Peer, QuotaRequest, Reply, Request, RunRequest, SharedZoneStatus, SnapshotReply,
+    SnapshotRequest, Status, ZoneRequest, denial, own_snapshots,
 };
 use nexus_errors::{CodedError, CodedResult, ErrorCode};
 use nexus_kernel::{FileId, Ino, ZoneIndex};
@@ -19,7 +20,7 @@ use super::naming::Naming;
 use crate::exports::{Location, find_root};
 use crate::front_end::Mounts;
 use crate::served::Served;
-use crate::snapshots::{self, own};
+use crate::snapshots::{self, BranchRights, own};
 
 /// Finds out who `peer` is. For the volume's owner, no service is involved.
 pub(crate) fn authenticate(volume: &Volume, peer: &Peer) -> CodedResult<Caller> {
@@ -75,6 +76,20 @@ impl<'a> Access<'a> {
             (Some(principal), Request::Snapshots { ask }) if own_snapshots::covers(principal, ask) => {
                 own::check_limits(self.volume, principal, ask)
             }
+            (Some(principal), Request::Snapshots { ask }) if request.level() == Level::Agent => {
+                own::check_limits(self.volume, principal, ask)
+            }
+            (Some(_), Request::Snapshots { ask: SnapshotRequest::Diff { from, to: None, .. } })
+                if from.dir.is_none() && self.volume.snapshots().branch_directory(&from.name).is_ok() =>
+            {
+                Ok(())
+            }
+            (Some(_), Request::Runs { ask: RunRequest::Start { .. } | RunRequest::Checkpoint { .. } }) => {
+                own::check_count(self.volume, SnapshotKind::Run, "runs")
+            }
+            (Some(_), Request::Runs { ask: RunRequest::Undo { dry_run: false, .. } }) => {
+                own::check_count(self.volume, SnapshotKind::BeforeRestore, "merges and restores")
+            }
             _ => check_level(self.caller, request),
         }
     }
@@ -95,6 +110,12 @@ impl<'a> Access<'a> {
             }
             // The services check the rights on their files and agents.
             Request::Services { .. } | Request::Connect { .. } | Request::FindDirectory { .. } => Ok(()),
+            Request::Runs { ask: RunRequest::Start { run } } if !run.may_rename => {
+                let exists = self.volume.service_manager().acts_for(self.caller, &format!("agent:{}", run.agent))?;
+                if exists { Ok(()) } else { own::check_name_is_free(self.volume, &run.agent) }
+            }
+            // They reach only the caller's own runs.
+            Request::Runs { .. } => Ok(()),
             // The mounted directory is looked up in the caller's view.
             Request::FindMount { .. } => Ok(()),
             // The list leaves out what the caller may not read.
@@ -124,7 +145,10 @@ impl<'a> Access<'a> {
                 // Removing an own snapshot needs the same right as taking it.
                 let removes_own = self.below_operator().is_some() && matches!(ask, SnapshotRequest::Remove { .. });
                 let require = |dir, action| self.require(dir, if removes_own { Action::Read } else { action });
-                snapshots::check_rights(served, ask, &require).map_err(deny)
+                let acts_for =
+                    &|other: &str| self.volume.service_manager().acts_for(self.caller, other).unwrap_or(false);
+                let branches = BranchRights { is_operator: self.below_operator().is_none(), acts_for };
+                snapshots::check_rights(served, ask, &require, &branches).map_err(deny)
             }
             // A request whose level is lowered stays closed until it has a rule above.
             _ => Err(denial(format!("only an admin may send {}", request.name()))),
@@ -164,6 +188,7 @@ impl<'a> Access<'a> {
             Reply::Snapshots { answer: SnapshotReply::Branches(branches) } => {
                 branches.iter_mut().for_each(|branch| branch.mount_point = None);
             }
+            Reply::Snapshots { answer: SnapshotReply::Branch(branch) } => branch.mount_point = None,
             Reply::Zones { zones, closed, elsewhere } => {
                 self.filter_zones(zones);
                 closed.clear();

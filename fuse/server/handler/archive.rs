@@ -29,7 +29,13 @@ pub(super) fn transfer(
         return Err(error!(Protocol, "{} transfers no archive", request.name()));
     };
     let read_only = matches!(request, Request::Export { .. });
-    let export = session::export(mounts, None, Path::new("/"), read_only, None);
+    let export = session::export(
+        mounts,
+        session::Shown::Whole { top: nexus_kernel::FileId::ROOT },
+        Path::new("/"),
+        read_only,
+        None,
+    );
     let export = export.map_err(|refusal| error!(Unavailable, "{refusal}"))?;
     let site =
         site.translate(&*export.fs).ok_or_else(|| error!(Unsupported, "only a client can reach that directory"))?;

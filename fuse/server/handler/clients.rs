@@ -8,17 +8,20 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Instant;
 
 use nexus::Volume;
-use nexus_control::{ClientStatus, Peer, ServerStatus, answer_line, denial};
+use nexus_control::{ClientStatus, Peer, Request, RunRequest, ServerStatus, answer_line, denial};
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, error};
-use nexus_remote::{Backend, Export, Login, Refusal, SavedSession, Server, tls};
+use nexus_kernel::FileId;
+use nexus_remote::{Backend, Export, Login, Refusal, SavedSession, Server, WorkspaceExport, WorkspaceRequest, tls};
+use nexus_services::api;
 use nexus_services::api::jobs::Assignment;
 use nexus_services::{Caller, Credential};
 use parking_lot::Mutex;
 use rustix::net::{AddressFamily, SocketType, sockopt};
 
 use super::VolumeServer;
-use super::session::{Origin, SavedLogin, export};
+use super::session::{Origin, SavedLogin, Shown, export};
 use super::tickets::TicketLogin;
+use super::workspaces::Opening;
 use crate::gate;
 use crate::settings::ServerSettings;
 
@@ -254,7 +257,7 @@ impl Client {
     ) -> nexus_services::Result<Client> {
         let services = handler.volume().service_manager();
         let login = match &origin {
-            Origin::Remote { token, source } => Some(services.log_in(Some(Credential::Token(token)), None, source)?),
+            Origin::Remote { token, source } => Some(services.log_in_with_any_token(token, source)?),
             Origin::Local { uid, token, principal } => {
                 let credential = match token {
                     Some(token) => Some(Credential::Token(token)),
@@ -287,7 +290,7 @@ impl Login for Client {
     }
 
     fn is_admin(&self) -> bool {
-        self.identify().is_ok_and(|(caller, _)| caller.is_admin())
+        self.branch().is_none() && self.identify().is_ok_and(|(caller, _)| caller.is_admin())
     }
 
     fn check(&self) -> Result<u64, Refusal> {
@@ -297,9 +300,24 @@ impl Login for Client {
     fn export(&self, subdir: &Path, read_only: bool) -> Result<Export, Refusal> {
         let handler = running(&self.handler)?;
         let (caller, _) = self.identify()?;
+        if self.branch().is_some() {
+            return Err(Refusal::Denied("the token opens only its branch".to_owned()));
+        }
         let open_view = || handler.volume().service_manager().open_own_view(&caller).map_err(refusal);
         let view = caller.principal.is_some().then(open_view).transpose()?;
-        export(&*handler.served().mounts, view.as_ref(), subdir, read_only, self.saved.as_ref())
+        let shown = view.as_ref().map(|view| Shown::View { view, top: Path::new("/") });
+        let shown = shown.unwrap_or(Shown::Whole { top: FileId::ROOT });
+        export(&*handler.served().mounts, shown, subdir, read_only, self.saved.as_ref())
+    }
+
+    fn export_workspace(&self, request: &WorkspaceRequest) -> Result<Option<WorkspaceExport>, Refusal> {
+        let server = &*running(&self.handler)?;
+        let (caller, _) = &self.identify()?;
+        Opening { server, caller, request, token_branch: self.branch(), saved: self.saved.as_ref() }.open()
+    }
+
+    fn branch(&self) -> Option<u64> {
+        self.login.as_ref()?.branch()
     }
 
     fn save(&self, export: &Export) -> Option<String> {
@@ -313,6 +331,13 @@ impl Login for Client {
                 Refusal::Unavailable(reason) => CodedError::new(ErrorCode::Unavailable, reason),
             };
             let (caller, _) = self.identify().map_err(explain)?;
+            let is_about_itself = matches!(
+                request,
+                Request::Services { ask: api::Request::WhoAmI } | Request::Runs { ask: RunRequest::Own { .. } }
+            );
+            if self.branch().is_some() && !is_about_itself {
+                return Err(denial("a branch's token opens its files, and allows no command"));
+            }
             running(&self.handler).map_err(explain)?.serve_client(&caller, request, parts)
         })
     }

@@ -14,6 +14,7 @@ use super::{Sender, VolumeServer, archive};
 use crate::admission::access::Access;
 use crate::admission::naming;
 use crate::served::Served;
+use crate::snapshots::Requester;
 use crate::stores::{self, limits_change};
 use crate::{quotas, runs, snapshots};
 
@@ -63,7 +64,8 @@ impl VolumeServer {
         let exports = self.served.mounts.exports();
         self.daemon.admit(&request)?;
         let mounts = naming.mount_map(&*self.served.mounts);
-        let of_runs = runs::Context { served: &self.served, runs: &self.runs, caller, mounts: &mounts };
+        let served = Served { paths_from_root: naming.is_root(), ..(*self.served).clone() };
+        let of_runs = runs::Context { served: &served, runs: &self.runs, caller, mounts: &mounts };
         runs::check_containment(&of_runs, &request)?;
         if let Some(reply) = runs::answer_for_tracked(&of_runs, &request, parts)? {
             return Ok(reply);
@@ -199,19 +201,18 @@ impl VolumeServer {
             Request::Snapshots { ask } => {
                 let access = Access::new(self.volume(), caller);
                 let may_read: &dyn Fn(FileId) -> bool = &|dir| access.may_read(dir);
-                let served = Served { paths_from_root: naming.is_root(), ..(*self.served).clone() };
                 // An admin's own `snapshot restore` is how a guarded directory is repaired.
                 if !caller.is_admin() || naming.is_root() {
                     snapshots::check_guards(&served, caller, &ask)?;
                 }
                 let may_read = (!caller.is_admin()).then_some(may_read);
-                snapshots::handle(&served, ask, caller.principal.as_deref(), may_read, parts)
+                let max_branches = self.extras.server.as_ref().and_then(|server| server.limits.branches);
+                snapshots::handle(&served, ask, &Requester { caller, may_read, max_branches }, parts)
                     .map(|answer| Reply::Snapshots { answer })
             }
             Request::Quota { ask } => {
                 let access = Access::new(self.volume(), caller);
                 let may_read: &dyn Fn(FileId) -> bool = &|dir| access.may_read(dir);
-                let served = Served { paths_from_root: naming.is_root(), ..(*self.served).clone() };
                 quotas::handle(&served, ask, (!caller.is_admin()).then_some(may_read))
                     .map(|quotas| Reply::Quotas { quotas })
             }

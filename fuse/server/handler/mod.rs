@@ -6,6 +6,7 @@ mod execute;
 mod session;
 mod status;
 mod tickets;
+mod workspaces;
 
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};

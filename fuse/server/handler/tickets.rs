@@ -10,7 +10,7 @@ use nexus_services::api::HostUser;
 
 use super::VolumeServer;
 use super::clients::{refusal, running};
-use super::session::{Origin, SavedLogin, export};
+use super::session::{Origin, SavedLogin, Shown, export};
 
 /// The holder of an attempt's ticket.
 pub(super) struct TicketLogin {
@@ -47,7 +47,8 @@ impl Login for TicketLogin {
     fn export(&self, subdir: &Path, read_only: bool) -> Result<Export, Refusal> {
         let handler = running(&self.handler)?;
         let view = handler.volume().service_manager().open_ticket_view(&self.ticket).map_err(refusal)?;
-        export(&*handler.served().mounts, Some(&view), subdir, read_only, self.saved.as_ref())
+        let shown = Shown::View { view: &view, top: Path::new("/") };
+        export(&*handler.served().mounts, shown, subdir, read_only, self.saved.as_ref())
     }
 
     fn save(&self, export: &Export) -> Option<String> {

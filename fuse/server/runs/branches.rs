@@ -104,17 +104,7 @@ impl Branches {
             let Stored { directory, created } = self.read(&name).ok()?;
             let parent = Some(DirectoryStatus { directory_deleted: !directory.0.is_dir(), directory, in_branch: None });
             let age_sec = (now_sec() - created).max(0).unsigned_abs();
-            Some(BranchStatus {
-                name,
-                parent,
-                from: None,
-                created,
-                age_sec,
-                depth: 1,
-                mount_point: None,
-                mounted: false,
-                read_only: false,
-            })
+            Some(BranchStatus { name, parent, created, age_sec, depth: 1, ..BranchStatus::default() })
         };
         let mut all: Vec<_> = fs::read_dir(&self.dir).into_iter().flatten().flatten().filter_map(describe).collect();
         all.sort_by(|one, other| one.name.cmp(&other.name));

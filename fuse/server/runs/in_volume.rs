@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use nexus::snapshots::{Diff, DiffRequest, PathChange, PathFilter, Selector, SnapshotKind};
-use nexus_control::{ChangeCounts, DiffDetail, Parts, PathArgument, PathSelection, RunStatus};
+use nexus_control::{ChangeCounts, DiffDetail, Parts, PathArgument, PathSelection, RunStatus, denial};
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::model::FileKind;
 use nexus_services::RunPoint;
-use nexus_services::api::{self, LogFilter, Response, UndoInfo};
+use nexus_services::api::{self, Action, LogFilter, Response, UndoInfo};
 
 use super::Context;
 use super::tracked::MAX_COUNTED_FILES;
-use crate::snapshots::{Places, changes};
+use crate::snapshots::{Places, changes, guarding_dir};
 
 const CHANGES: [&str; 13] = [
     "write", "continue", "create", "mkdir", "symlink", "link", "unlink", "rmdir", "rename", "exchange", "truncate",
@@ -59,7 +59,7 @@ pub(super) fn undo(
     let snapshots = run.points.get(since as usize).map_or(&[][..], |point| &point.snapshots);
     let point = RunPoint { agent: &run.agent, generation: run.generation, snapshots };
     let paths: Vec<_> = paths.iter().filter_map(|path| path.absolute.clone()).collect();
-    Ok(context.served.volume.service_manager().undo_from(point, &paths, dry_run, context.mounts)?)
+    Ok(context.served.volume.service_manager().undo_from(context.caller, point, &paths, dry_run, context.mounts)?)
 }
 
 /// Compares each of the run's snapshots with the state that the run has left, at the paths that it has touched.
@@ -77,6 +77,10 @@ fn diffs(context: &Context<'_>, run: &RunStatus, since: u32, selection: &PathSel
     let touched = if own.is_empty() { Touched::default() } else { Touched::read(context, run, point.after_event)? };
     let mut diffs = Vec::new();
     for snapshot in own {
+        if !context.caller.is_admin() {
+            let dir = guarding_dir(&snapshot.place).ok_or_else(|| denial("the run's directory is gone"))?;
+            context.served.volume.service_manager().require_subtree(context.caller, dir, Action::Read)?;
+        }
         let selector = |name: &str| Selector { name: name.to_owned(), dir: snapshot.place.dir };
         // Before anybody else changes a file that the run has left, the zone takes such a snapshot.
         let later = all.iter().filter(|other| {

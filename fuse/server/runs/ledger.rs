@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use nexus_control::{RunState, RunStatus, SavedSpace};
-use nexus_errors::{CodedResult, Context, error};
+use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_hostfs::Budget;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -57,6 +57,10 @@ pub fn saved_space(data: &Path) -> SavedSpace {
     SavedSpace { used_bytes: sizes.iter().sum(), limit_bytes: read_limit(&dir), runs: sizes.len() as u64 }
 }
 
+pub(super) fn no_such_run(number: u64) -> CodedError {
+    error!(NotFound, "there is no run {number}").hint("`nexus-fuse runs` lists them")
+}
+
 /// Replaces a file with JSON.
 pub(super) fn write_json(path: &Path, value: &impl Serialize, is_durable: bool) -> CodedResult<()> {
     let partial = path.with_extension("partial");
@@ -95,7 +99,7 @@ impl Ledger {
 
     pub fn get(&self, number: u64) -> CodedResult<RunStatus> {
         let found = self.runs.lock().get(&number).filter(|run| run.started > 0).cloned();
-        found.ok_or_else(|| error!(NotFound, "there is no run {number}").hint("`nexus-fuse runs` lists them"))
+        found.ok_or_else(|| no_such_run(number))
     }
 
     /// Gives a run its number, and stores it.

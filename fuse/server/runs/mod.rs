@@ -15,11 +15,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use nexus_control::{PrivateFolder, RunState};
+use nexus_control::{PrivateFolder, RunState, RunStatus};
 use nexus_errors::CodedResult;
 use nexus_hostfs::{HostFs, Recorder};
 use nexus_kernel::{Clock, SystemClock};
-use nexus_services::{Caller, MountMap};
+use nexus_services::{Caller, MountMap, Services};
 use parking_lot::{Condvar, Mutex};
 
 use self::ledger::Ledger;
@@ -82,6 +82,12 @@ impl Drop for Busy<'_> {
     }
 }
 
+/// Another user's new agent may have the name of a removed one, so the sender of the run counts too.
+fn is_own(services: &Services, caller: &Caller, run: &RunStatus) -> bool {
+    let acts_for = |principal: &str| services.acts_for(caller, principal).unwrap_or(false);
+    caller.is_admin() || run.sender.as_deref().is_some_and(acts_for) && acts_for(&format!("agent:{}", run.agent))
+}
+
 fn now_sec() -> i64 {
     SystemClock.now().sec
 }
@@ -138,6 +144,22 @@ impl Runs {
                 Active { agent: run.agent, generation, keep_sec, tracked: None, allowed: Some(Vec::new()), applied: 0 };
             self.active.lock().insert(run.number, active);
         }
+    }
+
+    /// Returns a run, if it is of one of the caller's agents. For an admin, all are.
+    pub(crate) fn own(&self, services: &Services, caller: &Caller, number: u64) -> CodedResult<RunStatus> {
+        let run = self.ledger.get(number)?;
+        if is_own(services, caller, &run) { Ok(run) } else { Err(ledger::no_such_run(number)) }
+    }
+
+    /// Goes on with a run whose client has outlived the previous daemon. One that is active stays as it is.
+    pub(crate) fn resume(&self, number: u64) -> CodedResult<()> {
+        let RunStatus { agent, generation, .. } = self.ledger.get(number)?;
+        if self.active.lock().contains_key(&number) {
+            return Ok(());
+        }
+        self.adopt(&agent, generation);
+        self.ledger.change(number, false, |run| run.state = RunState::Running)
     }
 
     /// Ends the run whose view has closed.

@@ -13,7 +13,7 @@ use nexus_services::api::hooks::{HookRequest, Phase};
 use nexus_services::api::{self, Response, UndoInfo};
 use nexus_services::{RunStart, StartedRun};
 
-use super::{Active, Context, branches, in_volume, now_sec, tracked};
+use super::{Active, Context, branches, in_volume, is_own, now_sec, tracked};
 
 /// How long a run may take to apply a further host.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -21,6 +21,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_ALLOWED: usize = 1024;
 /// The most runs whose changes one list counts.
 const MAX_COUNTED: usize = 20;
+const MAX_KEEP_DAYS: u64 = 30;
 const MAX_COMMAND_BYTES: usize = 200;
 
 pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Parts<'_>) -> CodedResult<RunReply> {
@@ -36,15 +37,15 @@ pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Par
         }
         RunRequest::Start { run } => start(context, &run),
         RunRequest::End { number, counts_changes } => {
-            let RunStatus { agent, generation, .. } = runs.ledger.get(number)?;
-            let closed = context.ask(api::Request::EndRun { agent, generation });
+            let RunStatus { agent, generation, .. } = context.run(number)?;
+            let closed = services.end_run(&agent, generation).map_err(Into::into);
             runs.end(number).and(closed)?;
             let run = runs.ledger.get(number)?;
             Ok(RunReply::Run(Box::new(if counts_changes { counted(context, run) } else { run })))
         }
         RunRequest::List => {
             runs.ledger.remove_expired();
-            let mut all = runs.ledger.all();
+            let mut all = context.all_runs();
             for run in all.iter_mut().rev().filter(|run| run.changes.is_none()).take(MAX_COUNTED) {
                 *run = counted(context, run.clone());
             }
@@ -66,7 +67,7 @@ pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Par
         }
         RunRequest::Checkpoint { number } => checkpoint(context, number).map(RunReply::Checkpoint),
         RunRequest::Report { number, connections, applied } => {
-            let run = runs.ledger.get(number)?;
+            let run = context.run(number)?;
             services.record_connections(&run.agent, run.generation, &connections)?;
             let mut active = runs.active.lock();
             let allowed = active.get_mut(&number).and_then(|run| {
@@ -80,6 +81,9 @@ pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Par
         RunRequest::Limit { limit_bytes } => {
             limit_bytes.map(|bytes| runs.ledger.set_limit(bytes)).transpose()?;
             Ok(RunReply::Space(runs.ledger.space()))
+        }
+        RunRequest::Own { connections } => {
+            Ok(RunReply::Inherited(services.report_own_command(context.caller, &connections)?))
         }
         _ => Err(error!(UnknownRequest, "the daemon does not know this request about runs")),
     }
@@ -138,6 +142,17 @@ impl Context<'_> {
         Ok(self.served.volume.service_manager().handle(self.caller, &request, self.mounts)?)
     }
 
+    fn run(&self, number: u64) -> CodedResult<RunStatus> {
+        self.runs.own(self.served.volume.service_manager(), self.caller, number)
+    }
+
+    /// The runs that the sender may know of, oldest first.
+    fn all_runs(&self) -> Vec<RunStatus> {
+        let mut all = self.runs.ledger.all();
+        all.retain(|run| is_own(self.served.volume.service_manager(), self.caller, run));
+        all
+    }
+
     pub(super) fn log_end(&self) -> CodedResult<u64> {
         Ok(if let Response::Events(page) = self.ask(api::Request::LogEnd)? { page.next } else { 0 })
     }
@@ -146,10 +161,15 @@ impl Context<'_> {
 fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
     let runs = context.runs;
     let services = context.served.volume.service_manager();
+    if !context.caller.is_admin() && new.keep_sec > MAX_KEEP_DAYS * 24 * 3600 {
+        return Err(error!(LimitExceeded, "only an admin may keep a run for more than {MAX_KEEP_DAYS} days"));
+    }
     let _starting = runs.starting.lock();
     runs.ledger.remove_expired();
     let mut run = RunStatus::default();
     run.agent = if new.may_rename { idle_agent(context, &new.agent)? } else { new.agent.clone() };
+    run.sender = context.caller.principal.clone();
+    run.from_root = context.served.paths_from_root && new.project.is_none();
     run.directory =
         new.project.iter().chain(&new.scope.write).chain(&new.scope.read).next().cloned().unwrap_or_default();
     run.tracked = new.project.is_some();
@@ -191,17 +211,16 @@ fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
     };
     runs.active.lock().insert(run.number, active);
     runs.ledger.change(run.number, false, |stored| *stored = run.clone())?;
-    if let Response::Names(more) =
-        context.ask(api::Request::RunWarnings { agent: run.agent.clone(), generation: run.generation })?
-    {
-        warnings.extend(more);
-    }
+    warnings.extend(services.run_warnings(&run.agent, run.generation, context.mounts)?);
     Ok(RunReply::Started { run: Box::new(run), warnings })
 }
 
 /// Returns `name`, or if that agent is running, the first of `name-2`, `name-3` and so on that is not. A registered agent
-/// keeps its name, since another would lack its limits.
+/// keeps its name, since another would lack its limits. Below admin, the sender's name is added, since all users share the
+/// names of agents.
 fn idle_agent(context: &Context<'_>, name: &str) -> CodedResult<String> {
+    let sender = context.caller.principal.as_deref().filter(|_| !context.caller.is_admin());
+    let name = &sender.map_or(name.to_owned(), |sender| format!("{name}.{}", sender.replace(':', ".")));
     let Response::Agents(agents) = context.ask(api::Request::ListAgents { name: None })? else {
         return Ok(name.to_owned());
     };
@@ -209,22 +228,26 @@ fn idle_agent(context: &Context<'_>, name: &str) -> CodedResult<String> {
     let is_registered = |name: &str| agents.iter().any(|agent| agent.name == name && agent.scope.is_some());
     let is_suspended = |name: &str| agents.iter().any(|agent| agent.name == name && agent.state == "suspended");
     if is_registered(name) || is_suspended(name) {
-        return Ok(name.to_owned());
+        return Ok(name.clone());
     }
-    let mut names = std::iter::once(name.to_owned()).chain((2..).map(|number| format!("{name}-{number}")));
+    let mut names = std::iter::once(name.clone()).chain((2..).map(|number| format!("{name}-{number}")));
     Ok(names
         .find(|name| !is_registered(name) && !is_suspended(name) && active.values().all(|run| run.agent != *name))
         .unwrap_or_default())
 }
 
 fn find(context: &Context<'_>, selector: &RunSelector) -> CodedResult<Vec<RunStatus>> {
-    let ledger = &context.runs.ledger;
-    let mut all = ledger.all().into_iter();
+    let mut all = context.all_runs().into_iter();
     let (found, missing): (Vec<_>, _) = match selector {
-        RunSelector::Number(number) => return Ok(vec![ledger.get(*number)?]),
+        RunSelector::Number(number) => return Ok(vec![context.run(*number)?]),
+        RunSelector::LastIn(_) if context.served.paths_from_root && !context.runs.is_private() => {
+            let is_own = |run: &RunStatus| run.from_root && run.sender == context.caller.principal;
+            (Vec::from_iter(all.rfind(is_own)), "you have had no run on this server".to_owned())
+        }
         RunSelector::LastIn(RawPath(dir)) => {
             let is_here = |run: &RunStatus| {
-                run.kind != RunKind::Undo && run.directory.0.is_absolute() && dir.starts_with(&run.directory.0)
+                let is_within = run.directory.0.is_absolute() && dir.starts_with(&run.directory.0);
+                run.kind != RunKind::Undo && !run.from_root && is_within
             };
             (Vec::from_iter(all.rfind(is_here)), format!("there has been no run in {}", printable(dir)))
         }
@@ -337,7 +360,7 @@ fn undo(
 fn checkpoint(context: &Context<'_>, number: u64) -> CodedResult<u32> {
     let runs = context.runs;
     let _one_at_a_time = runs.starting.lock();
-    let run = runs.ledger.get(number)?;
+    let run = context.run(number)?;
     let active = runs.active.lock().get(&number).map(|active| (active.tracked.clone(), active.keep_sec));
     let (tracked, keep_sec) = active.ok_or_else(|| error!(InvalidState, "run {number} has ended"))?;
     let after_event = context.log_end()?;

@@ -53,6 +53,12 @@ impl Served {
 /// The reference is weak because the volume owns this.
 struct WeakServed(Weak<Served>);
 
+impl WeakServed {
+    fn server(&self) -> Option<Arc<nexus_remote::Server>> {
+        self.0.upgrade()?.mounts.exports().server()
+    }
+}
+
 impl FrontEnd for WeakServed {
     fn covered(&self, zone: ZoneIndex) -> Vec<FileId> {
         let Some(served) = self.0.upgrade() else { return Vec::new() };
@@ -75,6 +81,14 @@ impl FrontEnd for WeakServed {
 
     fn write_back(&self, zone: ZoneIndex) -> nexus_kernel::Result<()> {
         self.0.upgrade().map_or(Ok(()), |served| served.history.write_back(zone))
+    }
+
+    fn collect_changes(&self, branch: ZoneIndex) -> bool {
+        self.server().is_none_or(|server| server.collect_changes(branch))
+    }
+
+    fn recall_delegation(&self, branch: ZoneIndex) {
+        self.server().inspect(|server| server.recall(branch));
     }
 
     fn apply(&self, zone: ZoneIndex, commit: &mut dyn FnMut() -> nexus_kernel::Result<()>) -> nexus_kernel::Result<()> {

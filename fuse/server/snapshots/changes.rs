@@ -1,21 +1,22 @@
 //! Executes diff, merge and restore, and streams their results to the command line.
 
 use std::io::{self, BufWriter, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use nexus::remote::messages::{conflict_name, status_name};
 use nexus::snapshots::{
-    Conflict, ConflictLines, Diff, DiffRequest, ExcludesFile, MergeOptions, MergeOrigin, PathChange, PathFilter,
-    Selector, Side,
+    Conflict, ConflictLines, Diff, DiffRequest, ExcludesFile, MergeOptions, MergeOrigin, MergeRights, PathChange,
+    PathFilter, Selector, Side,
 };
 use nexus_control::{
     ChangeReport, ChangedPath, ConflictLinesStatus, ConflictStatus, DiffDetail, MergeSide, NameRef, OmittedPath, Parts,
     PathArgument, PathSample, PathSelection, RawPath, Reply, SnapshotReply, SnapshotRequest, UnmergedStatus,
 };
 use nexus_errors::CodedResult;
+use nexus_kernel::FileId;
 use nexus_kernel::model::FileKind;
-use nexus_services::Caller;
+use nexus_services::{Caller, WriteRights};
 
 use super::places::{Places, relative, selector};
 use crate::served::Served;
@@ -95,7 +96,10 @@ pub fn diff(
     let from = selector(served, from)?;
     let to = to.map(|to| selector(served, to)).transpose()?;
     let filter = filter(served, &[&from].into_iter().chain(&to).collect::<Vec<_>>(), selection)?;
-    send_diff(&served.volume.snapshots().diff(&DiffRequest { from, to, filter })?, detail, parts)
+    let name = from.name.clone();
+    let mut diff = served.volume.snapshots().diff(&DiffRequest { from, to, filter })?;
+    diff.notes.extend(Places::new(served).notes(&name).incomplete.map(|why| format!("{name} is incomplete: {why}")));
+    send_diff(&diff, detail, parts)
 }
 
 /// Streams a diff.
@@ -124,18 +128,37 @@ pub fn side(side: MergeSide) -> Side {
     if side == MergeSide::Ours { Side::Ours } else { Side::Theirs }
 }
 
+struct ViewRights(WriteRights);
+
+impl MergeRights for ViewRights {
+    fn may_change_path(&self, dir: FileId, path: &Path) -> bool {
+        self.0.may_change_path(dir, path)
+    }
+
+    fn may_change(&self, file: FileId) -> bool {
+        self.0.may_change(file)
+    }
+}
+
 /// Merges the paths of `selection`, which replaces the filter of `options`.
 pub fn merge(
     served: &Served,
     name: &str,
-    principal: Option<&str>,
+    caller: &Caller,
     selection: &PathSelection,
     options: MergeOptions,
     parts: &mut Parts<'_>,
 ) -> CodedResult<SnapshotReply> {
     let options = MergeOptions { filter: filter(served, &[&Selector::from(name)], selection)?, ..options };
-    let origin = MergeOrigin { principal: principal.map(str::to_owned), job: None };
-    let merged = served.volume.snapshots().merge_for(name, &options, &origin)?;
+    let origin = MergeOrigin { principal: caller.principal.clone(), job: None };
+    let manager = served.volume.snapshots();
+    let merged = match caller.is_admin() {
+        true => manager.merge_for(name, &options, &origin)?,
+        false => {
+            let rights = ViewRights(served.volume.service_manager().write_rights(caller)?);
+            manager.merge_within(name, &options, &origin, &rights)?
+        }
+    };
     send(parts, merged.changes.iter().map(|change| changed_path(change, None)), |report| &mut report.changes)?;
     send(parts, merged.conflicts.into_iter().map(conflict_status), |report| &mut report.conflicts)?;
     send(parts, merged.resolved.into_iter().map(conflict_status), |report| &mut report.resolved)?;

@@ -10,8 +10,8 @@ mod rights;
 
 pub(crate) use changes::check_guards;
 pub(crate) use places::{Places, directory, relative};
-pub(crate) use requests::handle;
-pub(crate) use rights::{check_rights, guarding_dir};
+pub(crate) use requests::{Requester, handle};
+pub(crate) use rights::{BranchRights, check_rights, guarding_dir};
 
 /// The hidden directory that holds a directory's snapshots.
 pub const SNAPSHOTS_DIR: &str = ".snapshots";

@@ -1,16 +1,20 @@
-//! The limits on the snapshots that principals below the operator level own.
+//! The limits on the snapshots and branches that principals below admin own.
 
 use nexus::Volume;
 use nexus::snapshots::SnapshotKind;
 use nexus_control::SnapshotRequest;
 use nexus_control::own_snapshots::prefix;
 use nexus_errors::{CodedResult, error};
+use nexus_services::Caller;
+use nexus_services::api::Level;
 
 const MAX_OWN_SNAPSHOTS: usize = 64;
 /// A user can have many agents, and together they must not use up the snapshots that a zone can have.
 const MAX_OF_ALL_PRINCIPALS: usize = 4096;
 /// Each restore leaves a snapshot that its sender cannot remove. They must not use up those that a zone can have.
 const MAX_BEFORE_RESTORE: usize = 1024;
+/// The branches of a user below the operator level and its agents, unless the server has another limit.
+const DEFAULT_MAX_BRANCHES: usize = 64;
 
 /// Fails if a request would add a snapshot beyond the limits.
 pub fn check_limits(volume: &Volume, principal: &str, request: &SnapshotRequest) -> CodedResult<()> {
@@ -35,7 +39,35 @@ pub fn check_limits(volume: &Volume, principal: &str, request: &SnapshotRequest)
             Err(error!(LimitExceeded, "the volume has {MAX_BEFORE_RESTORE} before-restore snapshots")
                 .hint("an operator must remove some"))
         }
+        SnapshotRequest::Merge { .. } | SnapshotRequest::MergeWithMarkers { .. } => {
+            check_count(volume, SnapshotKind::BeforeRestore, "merges and restores")
+        }
         _ => Ok(()),
+    }
+}
+
+/// Fails if the volume has so many snapshots of a kind that only operators may cause more. `causes` leave such snapshots.
+pub fn check_count(volume: &Volume, kind: SnapshotKind, causes: &str) -> CodedResult<()> {
+    match volume.snapshots().list(false)?.iter().filter(|one| one.kind == kind).count() < MAX_OF_ALL_PRINCIPALS {
+        true => Ok(()),
+        false => Err(error!(LimitExceeded, "the volume has {MAX_OF_ALL_PRINCIPALS} snapshots of {causes}")
+            .hint("an operator must remove some")),
+    }
+}
+
+/// Records the caller as the creator of a new branch. Fails if its user and that user's agents then have too many.
+pub fn claim_branch(volume: &Volume, caller: &Caller, name: &str, limit: Option<usize>) -> CodedResult<()> {
+    let manager = volume.snapshots();
+    let Some(principal) = &caller.principal else { return Ok(()) };
+    manager.set_branch_creator(name, principal)?;
+    let default = (caller.level < Level::Operator).then_some(DEFAULT_MAX_BRANCHES);
+    let Some(limit) = limit.or(default).filter(|_| !caller.is_admin()) else { return Ok(()) };
+    let family = volume.service_manager().whole_family(caller)?;
+    let creators = manager.branch_ids()?.into_iter().filter_map(|(_, id)| manager.branch_notes(id).creator);
+    match creators.filter(|creator| family.contains(creator)).count() <= limit {
+        true => Ok(()),
+        false => Err(error!(LimitExceeded, "a user and its agents may have {limit} branches")
+            .hint("remove one, or have an admin raise --max-branches")),
     }
 }
 

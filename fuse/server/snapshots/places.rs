@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
-use nexus::snapshots::{Place, Selector};
+use nexus::snapshots::{BranchNotes, Place, Selector};
 use nexus_control::{DirectoryStatus, FileRef, NameRef, PathArgument, RawPath};
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
@@ -21,11 +21,20 @@ pub struct Places<'a> {
     pub branches: BTreeMap<String, Entry>,
     /// The mount points of the zones that were asked for.
     zones: BTreeMap<ZoneIndex, Vec<PathBuf>>,
+    /// The ids of all branches, once they were asked for.
+    branch_ids: Option<BTreeMap<String, u64>>,
 }
 
 impl<'a> Places<'a> {
     pub fn new(served: &'a Served) -> Places<'a> {
-        Places { served, branches: served.history.branches(), zones: BTreeMap::new() }
+        Places { served, branches: served.history.branches(), zones: BTreeMap::new(), branch_ids: None }
+    }
+
+    /// The notes about a branch. One that is gone has none.
+    pub fn notes(&mut self, branch: &str) -> BranchNotes {
+        let manager = self.served.volume.snapshots();
+        let ids = self.branch_ids.get_or_insert_with(|| manager.branch_ids().into_iter().flatten().collect());
+        ids.get(branch).map(|id| manager.branch_notes(*id)).unwrap_or_default()
     }
 
     /// The absolute paths of a directory, oldest mount first. The directory need not exist any more.

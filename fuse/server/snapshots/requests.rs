@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use nexus::quotas::QuotaChange;
-use nexus::snapshots::{BranchInfo, MergeOptions, Place, Schedule, SnapshotInfo, SnapshotKind};
+use nexus::snapshots::{BranchInfo, BranchNotes, MergeOptions, Place, Schedule, SnapshotInfo, SnapshotKind};
 use nexus_control::{
     BranchStatus, FileRef, NameRef, Parts, RawPath, ScheduleStatus, ScheduleTimes, SnapshotReply, SnapshotRequest,
     SnapshotStatus, UnmergedStatus,
@@ -13,25 +13,34 @@ use nexus_control::{
 use nexus_errors::{CodedError, CodedResult, error};
 use nexus_kernel::util::progress;
 use nexus_kernel::{Clock, FileId, SystemClock, Timestamp};
-use nexus_services::is_temporary_branch;
+use nexus_services::{Caller, is_temporary_branch};
 
 use super::places::{Places, directory, selector};
 use super::rights::guarding_dir;
-use super::{changes, references};
+use super::{changes, own, references};
 use crate::front_end::Unmount;
 use crate::served::Served;
 
 /// How long `status` waits for the space that snapshots hold.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Executes a request of `principal`. A long result goes to `parts`. `may_read` limits what lists show; an admin has none.
+/// The sender of a request.
+pub struct Requester<'a> {
+    pub caller: &'a Caller,
+    /// Limits what lists show. An admin has none.
+    pub may_read: Option<&'a dyn Fn(FileId) -> bool>,
+    /// The server's setting of [`Limits::branches`](nexus_remote::Limits::branches).
+    pub max_branches: Option<usize>,
+}
+
+/// Executes a request. A long result goes to `parts`.
 pub fn handle(
     served: &Served,
     request: SnapshotRequest,
-    principal: Option<&str>,
-    may_read: Option<&dyn Fn(FileId) -> bool>,
+    requester: &Requester<'_>,
     parts: &mut Parts<'_>,
 ) -> CodedResult<SnapshotReply> {
+    let Requester { caller, may_read, max_branches } = *requester;
     let shows =
         |place: Option<&Place>| may_read.is_none_or(|may_read| place.and_then(guarding_dir).is_some_and(may_read));
     let manager = served.volume.snapshots();
@@ -99,6 +108,7 @@ pub fn handle(
                 Ok(()) => problem,
                 Err(error) => problem.reword(|problem| format!("{problem}; branch {name} remains: {error}")),
             };
+            own::claim_branch(&served.volume, caller, &name, max_branches).map_err(roll_back)?;
             if quota_bytes.is_some() {
                 let change = QuotaChange { bytes: quota_bytes, inodes: None };
                 let set = manager.open_branch(&name).and_then(|open| served.volume.quotas().set(open.root(), change));
@@ -115,6 +125,14 @@ pub fn handle(
             branches
                 .retain(|one| shows(one.parent.as_ref()) && (may_read.is_none() || !is_temporary_branch(&one.name)));
             Ok(SnapshotReply::Branches(branches.into_iter().map(|one| branch_status(&mut places, one)).collect()))
+        }
+        SnapshotRequest::ExpireBranch { name, ttl_sec } => {
+            manager.set_branch_expiry(&name, SystemClock.now().sec.saturating_add_unsigned(ttl_sec))?;
+            describe_branch(served, &name).map(SnapshotReply::Branch)
+        }
+        SnapshotRequest::AcceptIncomplete { name } => {
+            let incomplete = manager.accept_incomplete(&name)?;
+            Ok(SnapshotReply::Branch(BranchStatus { incomplete, ..describe_branch(served, &name)? }))
         }
         SnapshotRequest::MountBranch { name, at, read_only } => {
             let branch = named(manager.branches()?.iter(), &name)?.clone();
@@ -139,12 +157,12 @@ pub fn handle(
         }
         SnapshotRequest::Merge { name, selection, prefer, dry_run, again } => {
             let options = MergeOptions { prefer: prefer.map(changes::side), dry_run, again, ..MergeOptions::default() };
-            changes::merge(served, &name, principal, &selection, options, parts)
+            changes::merge(served, &name, caller, &selection, options, parts)
         }
         SnapshotRequest::MergeWithMarkers { name, selection, prefer, dry_run, again } => {
             let prefer = prefer.map(changes::side);
             let options = MergeOptions { prefer, dry_run, again, markers: true, ..MergeOptions::default() };
-            changes::merge(served, &name, principal, &selection, options, parts)
+            changes::merge(served, &name, caller, &selection, options, parts)
         }
         SnapshotRequest::PreviewRestore { snapshot, path } => {
             changes::preview_restore(served, &snapshot, path.as_ref(), parts)
@@ -174,6 +192,8 @@ fn check_not_temporary(request: &SnapshotRequest, is_admin: bool) -> CodedResult
         | SnapshotRequest::MountBranch { name, .. }
         | SnapshotRequest::MergeWithMarkers { name, .. }
         | SnapshotRequest::MergeCommits { name, .. }
+        | SnapshotRequest::ExpireBranch { name, .. }
+        | SnapshotRequest::AcceptIncomplete { name }
         | SnapshotRequest::Merge { name, .. } => std::slice::from_ref(name),
         SnapshotRequest::RemoveBranches { names } | SnapshotRequest::DiscardBranches { names, .. } => names,
         SnapshotRequest::Diff { from, .. } if !is_admin => std::slice::from_ref(&from.name),
@@ -292,7 +312,13 @@ fn snapshot_status(places: &mut Places<'_>, snapshot: SnapshotInfo) -> SnapshotS
     }
 }
 
+fn describe_branch(served: &Served, name: &str) -> CodedResult<BranchStatus> {
+    let branch = named(served.volume.snapshots().branches()?.iter(), name)?.clone();
+    Ok(branch_status(&mut Places::new(served), branch))
+}
+
 fn branch_status(places: &mut Places<'_>, branch: BranchInfo) -> BranchStatus {
+    let BranchNotes { creator, expires, incomplete, .. } = places.notes(&branch.name);
     let entry = places.branches.get(&branch.name).cloned();
     BranchStatus {
         parent: branch.parent.map(|parent| places.describe(&parent)),
@@ -304,5 +330,8 @@ fn branch_status(places: &mut Places<'_>, branch: BranchInfo) -> BranchStatus {
         read_only: entry.as_ref().is_some_and(|entry| entry.is_read_only()),
         mount_point: entry.map(|entry| entry.target).or(branch.mount_point).map(RawPath),
         name: branch.name,
+        creator,
+        expires,
+        incomplete,
     }
 }

@@ -6,15 +6,28 @@ use nexus_errors::{CodedResult, error};
 use nexus_kernel::FileId;
 use nexus_services::api::Action;
 
-use super::places::{directory, selector};
+use super::places::{Places, directory, selector};
 use crate::served::Served;
 
 /// Fails unless the caller has a right on a directory and on everything below it.
 pub type Require<'a> = dyn Fn(FileId, Action) -> CodedResult<()> + 'a;
 
+/// Whose branches the caller may merge and remove.
+pub struct BranchRights<'a> {
+    /// Whether it may do so with those of others, as far as its rights on their directories go.
+    pub is_operator: bool,
+    /// Whether a principal is the caller, or one of its agents.
+    pub acts_for: &'a dyn Fn(&str) -> bool,
+}
+
 /// Fails unless the caller has the rights on all directories that a request is about. A snapshot or branch that is
 /// hidden from the caller gets the same error as one that does not exist.
-pub fn check_rights(served: &Served, request: &SnapshotRequest, require: &Require<'_>) -> CodedResult<()> {
+pub fn check_rights(
+    served: &Served,
+    request: &SnapshotRequest,
+    require: &Require<'_>,
+    branches: &BranchRights<'_>,
+) -> CodedResult<()> {
     let on_dir = |dir: &FileRef, action| require(directory(served, dir)?, action);
     let on_name = |name: &NameRef, action| {
         let dirs = directories(served, name)?;
@@ -26,7 +39,15 @@ pub fn check_rights(served: &Served, request: &SnapshotRequest, require: &Requir
             )),
         }
     };
-    let on_branch = |name: &String| on_name(&NameRef { name: name.clone(), dir: None }, Action::Write);
+    let is_own = |name: &str| Places::new(served).notes(name).creator.is_some_and(|it| (branches.acts_for)(&it));
+    let on_branch = |name: &String, action| {
+        on_name(&NameRef { name: name.clone(), dir: None }, action)?;
+        match branches.is_operator || is_own(name) {
+            true => Ok(()),
+            false => Err(denial(format!("only its creator and operators may do this with branch {name:?}"))),
+        }
+    };
+    let to_manage = |name: &String| on_branch(name, if is_own(name) { Action::Read } else { Action::Write });
     match request {
         // These leave out what the caller may not read.
         SnapshotRequest::List { .. }
@@ -47,15 +68,18 @@ pub fn check_rights(served: &Served, request: &SnapshotRequest, require: &Requir
         }
         SnapshotRequest::Remove { snapshots, .. } => snapshots.iter().try_for_each(|name| on_name(name, Action::Write)),
         SnapshotRequest::CreateBranch { dir, from, at: None, .. } => {
-            dir.iter().try_for_each(|dir| on_dir(dir, Action::Write))?;
-            from.iter().try_for_each(|from| on_name(from, Action::Write))
+            dir.iter().try_for_each(|dir| on_dir(dir, Action::Read))?;
+            from.iter().try_for_each(|from| on_name(from, Action::Read))
         }
         SnapshotRequest::RemoveBranches { names } | SnapshotRequest::DiscardBranches { names, .. } => {
-            names.iter().try_for_each(on_branch)
+            names.iter().try_for_each(to_manage)
         }
-        SnapshotRequest::Merge { name, .. }
-        | SnapshotRequest::MergeCommits { name, .. }
-        | SnapshotRequest::MergeWithMarkers { name, .. } => on_branch(name),
+        SnapshotRequest::ExpireBranch { name, .. } | SnapshotRequest::AcceptIncomplete { name } => to_manage(name),
+        // The merge checks each path that it changes.
+        SnapshotRequest::Merge { name, .. } | SnapshotRequest::MergeWithMarkers { name, .. } => {
+            on_branch(name, Action::Read)
+        }
+        SnapshotRequest::MergeCommits { name, .. } => on_branch(name, Action::Write),
         SnapshotRequest::CreateBranch { at: Some(_), .. }
         | SnapshotRequest::MountBranch { .. }
         | SnapshotRequest::FindReferences { .. }
