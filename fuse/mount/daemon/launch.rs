@@ -191,6 +191,9 @@ pub(super) fn command(program: &Path, plan: &Plan, extras: &Extras, flags: &[&st
         command.arg("--max-connections").arg(limits.connections.to_string());
         command.arg("--max-client-connections").arg(limits.connections_per_principal.to_string());
         command.arg("--max-client-handles").arg(limits.handles.to_string());
+        if let Some(count) = limits.branches {
+            command.arg("--max-branches").arg(count.to_string());
+        }
         if let Some((chain, key)) = certificate {
             command.arg("--tls-cert").arg(chain).arg("--tls-key").arg(key);
         }

@@ -134,7 +134,7 @@ fn snapshot_relation(request: &SnapshotRequest) -> Relation {
         List { .. } | ListNamed { .. } | Remove { .. } | Schedules { .. } => Independent,
         Branches | MountBranch { .. } | RemoveBranches { .. } | UnmountBranches { .. } => Independent,
         Create { .. } | SetSchedule { .. } | CreateBranch { .. } | Diff { .. } | Merge { dry_run: true, .. } => Reads,
-        Space | FindReferences { .. } => Independent,
+        Space | FindReferences { .. } | ExpireBranch { .. } | AcceptIncomplete { .. } => Independent,
         SetScheduleWithRetention { .. } => Reads,
         MergeWithMarkers { dry_run: true, .. } | PreviewRestore { .. } | DiscardBranches { .. } => Reads,
         Merge { dry_run: false, .. } | MergeWithMarkers { dry_run: false, .. } => Conflicts(Operation::Merge),

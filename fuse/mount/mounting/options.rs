@@ -16,7 +16,8 @@ use nexus_dashboard::http;
 const MAX_ZONE_TIMEOUT_SEC: u64 = 3600;
 
 /// The options that only a remote mount takes.
-pub(crate) const REMOTE_OPTIONS: [&str; 4] = ["server", "token_file", "tls_ca", "server_timeout"];
+pub(crate) const REMOTE_OPTIONS: [&str; 9] =
+    ["server", "token_file", "tls_ca", "server_timeout", "branch", "snapshot", "delegate", "cache", "cache_dir"];
 
 /// Why an option list is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]

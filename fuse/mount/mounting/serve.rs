@@ -287,7 +287,7 @@ fn revive(
     spec: MountSpec,
     held: HeldConnection,
     handler: Arc<FuseHandler>,
-    observed: Arc<Observed>,
+    observed: Arc<dyn Handler>,
     view: View,
 ) -> Result<(Mounted, Arc<FuseHandler>), MountError> {
     let failed = |error| MountError::Session { target: spec.target.clone(), error };
@@ -380,7 +380,7 @@ pub(super) fn adopt_device(
 /// Restores the state of `handler`, and serves its connection with `outer`, which wraps it.
 fn adopt_session(
     handler: &FuseHandler,
-    outer: Arc<Observed>,
+    outer: Arc<dyn Handler>,
     saved: SavedConnection,
     (threads, max_threads): (usize, usize),
 ) -> io::Result<Session> {
@@ -463,15 +463,45 @@ pub(crate) fn serve_remote(
     options: &MountOptions,
     fs: Arc<dyn FileSystem>,
 ) -> Result<Mounted, MountError> {
-    let owner = Ownership { uid: options.uid, gid: options.gid };
-    let view = View { root: FileId::ROOT, owner, coherence: Coherence::Shared };
-    let handler_options = HandlerOptions { root_only: options.root_only, is_remote: true, ..HandlerOptions::default() };
-    let handler = FuseHandler::new(fs, None, view, handler_options);
+    let (handler, view) = remote_handler(options, fs, None);
+    if let Some(held) = link::take_held(&point.target) {
+        let spec = MountSpec { fs_type: super::REMOTE_TYPE, ..MountSpec::new(source, point.target) };
+        return Ok(revive(spec, held, handler.clone(), handler, view)?.0);
+    }
     let settings = handler.settings();
     let mut mounted = start(super::REMOTE_TYPE, source.to_owned(), options, (point, view), handler.clone(), &settings)?;
     mounted.handler = Arc::downgrade(&handler);
     set_notifier(&handler, mounted.notifier(), mounted.helper_target(&handler));
     Ok(mounted)
+}
+
+/// Like [`serve_remote`], for a mount that the previous daemon has made. It stays paused, and is not accessed.
+pub(crate) fn adopt_remote(
+    source: &str,
+    options: &MountOptions,
+    fs: Arc<dyn FileSystem>,
+    saved: SavedConnection,
+) -> Result<Mounted, MountError> {
+    let spec = MountSpec { fs_type: super::REMOTE_TYPE, ..MountSpec::new(source, saved.target.0.clone()) };
+    let (handler, view) = remote_handler(options, fs, Some(&saved.handler));
+    let device = saved.device;
+    let session = adopt_session(&handler, handler.clone(), saved, pool_size(view, false));
+    let session = session.map_err(|error| MountError::Session { target: spec.target.clone(), error })?;
+    let mut mounted = Mounted::taken_over(spec, device, view, session);
+    mounted.handler = Arc::downgrade(&handler);
+    set_notifier(&handler, mounted.notifier(), mounted.helper_target(&handler));
+    Ok(mounted)
+}
+
+fn remote_handler(
+    options: &MountOptions,
+    fs: Arc<dyn FileSystem>,
+    previous: Option<&SavedHandler>,
+) -> (Arc<FuseHandler>, View) {
+    let owner = Ownership { uid: options.uid, gid: options.gid };
+    let view = View { root: FileId::ROOT, owner, coherence: Coherence::Shared };
+    let handler_options = HandlerOptions { root_only: options.root_only, is_remote: true, ..HandlerOptions::default() };
+    (FuseHandler::succeeding(fs, None, view, handler_options, previous), view)
 }
 
 /// Mounts an attached bucket, served by `handler`, on the empty directory `target`.

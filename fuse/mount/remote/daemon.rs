@@ -3,168 +3,220 @@
 use std::fs::DirBuilder;
 use std::ops::ControlFlow;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::mpsc::{self, Receiver};
+use std::sync::mpsc::{self, Receiver, Sender};
 
 use nexus_control::Listener;
-use nexus_errors::{CodedError, CodedResult};
-use nexus_fuse_transport::{Choice, Transport};
+use nexus_errors::{CodedError, CodedResult, Context};
 use nexus_kernel::util::text::printable;
 use nexus_kernel::{FileId, FileSystem, RequestContext};
-use nexus_remote::{ClientState, ConnectOptions, Endpoint, RemoteFs};
+use nexus_remote::{ClientState, RemoteFs};
+use parking_lot::Mutex;
 
+use super::Info;
+use super::plan::{Plan, socket_path};
 use super::relay::Relay;
-use super::{Info, RemoteOptions, socket_path};
+use super::restart::{Adopted, Takeover, restart};
+use crate::daemon::restart::check_still_wanted;
 use crate::daemon::run::{DETACH_TIMEOUT, Event, Failure, SignalWatch};
 use crate::daemon::{Ready, logger, panics};
-use crate::mounting::{self, MountOptions, MountPoint, Mounted, Unmount};
-
-/// What to mount where.
-pub struct Plan {
-    /// The mount point, an absolute path.
-    pub target: PathBuf,
-    /// The source that /proc/mounts shows.
-    pub source: String,
-    /// The servers and the token.
-    pub endpoint: Endpoint,
-    /// The mount options.
-    pub options: RemoteOptions,
-    /// The log file, or `None` for standard error.
-    pub log: Option<PathBuf>,
-}
+use crate::mounting::{self, MountPoint, Mounted, Unmount, link};
+use crate::restart::recovery::Shown;
+use crate::restart::send;
 
 /// Runs a client daemon in this process until its mount is gone. Calls `ready` once the mount responds.
 pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> CodedResult<()> {
-    let options = with_defaults(plan.options.mount.clone());
+    let options = plan.options.with_defaults();
     mounting::check_able(&options)?;
-    let defaults = ConnectOptions::default();
-    let wanted = ConnectOptions {
-        subdir: Path::new("/").join(options.subdir.clone().unwrap_or_default()),
-        read_only: options.is_read_only(),
-        timeout: plan.options.timeout.unwrap_or(defaults.timeout),
-        token_file: plan.options.token_file.clone(),
-        ..defaults
-    };
-    let fs = Arc::new(RemoteFs::connect(&plan.endpoint, &wanted)?);
+    let fs = Arc::new(RemoteFs::connect(&plan.endpoint, &plan.options.to_connect()?)?);
+    check_still_wanted(&plan.target)?;
     let point = mounting::reserve(&plan.target, options.nonempty)?;
-    serve(plan, &options, &point, &fs, ready).map_err(|failure| {
+    let mut start = || -> Result<Daemon<'_>, Failure> {
+        let watch = Watch::start(plan)?;
+        let mounted = mounting::serve_remote(&plan.source, point.clone(), &options, fs.clone())?;
+        link::mounted(&mounted, Shown::Volume, "");
+        link::recovered();
+        let mut daemon = Daemon::start(plan, watch, mounted, fs.clone())?;
+        ready(&daemon.report(&point));
+        Ok(daemon)
+    };
+    start().map_err(CodedError::from).and_then(Daemon::serve).inspect_err(|failure| {
         tracing::error!("{failure}");
         if point.created {
             // This removes the directory only if it is still empty.
             let _ = std::fs::remove_dir(&point.target);
         }
-        failure.into()
     })
 }
 
-fn with_defaults(mut options: MountOptions) -> MountOptions {
-    // A compromised server must not be able to gain root on its clients.
-    options.nosuid.get_or_insert(true);
-    options.nodev.get_or_insert(true);
-    if matches!(options.transport, None | Some(Choice::Auto)) {
-        // Over io_uring, a call that waits for the server holds up those queued behind it.
-        options.transport = Some(Choice::Only(Transport::Device));
-    }
-    let user = rustix::process::geteuid();
-    if !user.is_root() && !options.lets_others_in(false) {
-        // The mount has one user, whose id on this machine says nothing about who owns files on the server.
-        options.uid.get_or_insert(user.as_raw());
-        options.gid.get_or_insert(rustix::process::getegid().as_raw());
-    }
-    options
+/// Runs a client daemon on the mount and the session of the previous one.
+pub fn take_over(plan: Plan) -> CodedResult<()> {
+    let (takeover, Adopted { plan, mounted, fs }) =
+        Takeover::begin(plan).context("cannot reach the previous daemon")?;
+    let watch = takeover.require(Watch::start(&plan));
+    let mut daemon = takeover.require(Daemon::start(&plan, watch, mounted, fs));
+    takeover.finish(&daemon.mounted, std::mem::take(&mut daemon.watch.notes));
+    daemon.serve().inspect_err(|failure| tracing::error!("{failure}"))
 }
 
-fn serve(
-    plan: &Plan,
-    options: &MountOptions,
-    point: &MountPoint,
-    fs: &Arc<RemoteFs>,
-    ready: &mut dyn FnMut(&Ready),
-) -> Result<(), Failure> {
-    let mut notes = Vec::new();
-    if let Some(Err(error)) = plan.log.as_deref().map(|log| create_parent(log).and_then(|()| logger::to_file(log))) {
-        notes.push(format!("cannot open the log ({error}), so nothing is logged"));
-    }
-    let (events, receiver) = mpsc::channel();
-    panics::watch(events.clone());
-    let signals =
-        SignalWatch::start(events.clone()).map_err(|error| Failure::System("install signal handlers", error))?;
-    let mounted = Arc::new(mounting::serve_remote(&plan.source, point.clone(), options, fs.clone())?);
-    let watched = mounted.clone();
-    let watch = move || events.send(Event::Ended(watched.wait().map_err(CodedError::from)));
-    std::thread::Builder::new().spawn(watch).map_err(|error| Failure::System("watch the mount", error))?;
-
-    let listener = listen(plan, &mounted, fs);
-    if let Err(error) = &listener {
-        notes.push(format!("cannot create the control socket ({error}), so commands need --server"));
-    }
-    if point.cleared > 0 {
-        notes.push("detached the mount that a dead daemon left behind".to_owned());
-    }
-    let ClientState { server, principal, .. } = fs.state();
-    notes.push(format!("this is the view of {principal} on {server}"));
-    if is_empty(&**fs) == Ok(true) {
-        notes.push(format!(
-            "the view is empty. Without a grant it stays so: on the server, `nexus-fuse grant {principal} editor /`"
-        ));
-    }
-    tracing::info!("the view of {principal} on {server} is mounted on {}", printable(mounted.target()));
-    let (target, data) = (mounted.target().to_owned(), plan.log.clone().unwrap_or_default());
-    ready(&Ready { pid: std::process::id(), target, data, made: false, throwaway: false, notes });
-
-    let ended = supervise(&receiver, &mounted);
-    if matches!(ended, Err(Failure::Panicked)) {
-        drop(listener);
-        std::process::exit(panics::EXIT_STATUS);
-    }
-    fs.close();
-    // `umount` waits for the socket to disappear.
-    drop(listener);
-    signals.end();
-    tracing::info!("the daemon is exiting");
-    ended
+/// The log, and the events of the process.
+struct Watch {
+    events: Sender<Event>,
+    receiver: Receiver<Event>,
+    signals: SignalWatch,
+    /// Warnings for the user.
+    notes: Vec<String>,
 }
 
-/// Waits until the mount is gone, and unmounts it when a signal asks for it.
-fn supervise(events: &Receiver<Event>, mounted: &Mounted) -> Result<(), Failure> {
-    let mut event = events.recv().ok();
-    // After a panic the mount stays, so that programs get errors instead of writing into the directory below it.
-    if !matches!(event, Some(Event::Ended(_) | Event::Panicked)) {
-        mounted.unmount(Unmount::Lazy)?;
+impl Watch {
+    fn start(plan: &Plan) -> Result<Watch, Failure> {
+        let logged = plan.log.as_deref().map(|log| create_parent(log).and_then(|()| logger::to_file(log)));
+        let note = |error| format!("cannot open the log ({error}), so nothing is logged");
+        let notes = logged.and_then(Result::err).map(note).into_iter().collect();
+        let (events, receiver) = mpsc::channel();
+        panics::watch(events.clone());
+        let signals =
+            SignalWatch::start(events.clone()).map_err(|error| Failure::System("install signal handlers", error))?;
+        Ok(Watch { events, receiver, signals, notes })
     }
-    while matches!(event, Some(Event::Terminate)) {
-        event = events.recv_timeout(DETACH_TIMEOUT).ok();
-    }
-    match event {
-        Some(Event::Ended(result)) => {
-            mounted.clear_if_dead();
-            result.map_err(|problem| Failure::System("serve the mount", std::io::Error::other(problem)))
+}
+
+struct Daemon<'a> {
+    plan: &'a Plan,
+    watch: Watch,
+    mounted: Arc<Mounted>,
+    fs: Arc<RemoteFs>,
+    listener: Option<Listener>,
+    /// The connections of `umount`, which wait for the result.
+    waiting: Arc<Mutex<Vec<UnixStream>>>,
+}
+
+impl<'a> Daemon<'a> {
+    fn start(plan: &'a Plan, watch: Watch, mounted: Mounted, fs: Arc<RemoteFs>) -> Result<Daemon<'a>, Failure> {
+        let mounted = Arc::new(mounted);
+        let watched = mounted.clone();
+        let events = watch.events.clone();
+        let report_end = move || events.send(Event::Ended(watched.wait().map_err(CodedError::from)));
+        std::thread::Builder::new().spawn(report_end).map_err(|error| Failure::System("watch the mount", error))?;
+        let mut daemon = Daemon { plan, watch, mounted, fs, listener: None, waiting: Arc::default() };
+        match daemon.listen() {
+            Ok(listener) => daemon.listener = Some(listener),
+            Err(error) => {
+                let note = format!("cannot create the control socket ({error}), so commands need --server");
+                daemon.watch.notes.push(note);
+            }
         }
-        Some(Event::Panicked) => Err(Failure::Panicked),
-        _ => {
-            tracing::warn!("files are still open; their users will get errors");
-            Ok(())
+        Ok(daemon)
+    }
+
+    /// Starts the control socket, which lasts as long as the result.
+    fn listen(&self) -> std::io::Result<Listener> {
+        let path = socket_path(self.mounted.device()).map_err(std::io::Error::other)?;
+        create_parent(&path)?;
+        let listener = Listener::private(&path)?;
+        let subdir = Path::new("/").join(self.plan.options.mount.relative_subdir());
+        let handler = self.mounted.handler().as_ref().map(Arc::downgrade).unwrap_or_default();
+        let mounted = Arc::downgrade(&self.mounted);
+        let fs = Arc::downgrade(&self.fs);
+        let is_read_only = self.plan.options.mount.is_read_only();
+        let client = fs.clone();
+        let info = Box::new(move || {
+            let client = client.upgrade()?;
+            let ClientState { server, principal, problem, reconnects, requests } = client.state();
+            Some(Info {
+                pid: std::process::id(),
+                subdir: subdir.clone(),
+                server,
+                principal,
+                problem,
+                reconnects,
+                requests,
+                is_read_only,
+                is_mounted: mounted.upgrade()?.is_served(),
+                workspace: client.workspace(),
+                delegation: client.delegation(),
+                can_restart: true,
+            })
+        });
+        let relay = Relay { fs, handler, info, events: self.watch.events.clone(), waiting: self.waiting.clone() };
+        relay.start(listener.socket.try_clone()?)?;
+        Ok(listener)
+    }
+
+    /// Describes the new mount for the user.
+    fn report(&mut self, point: &MountPoint) -> Ready {
+        let mut notes = std::mem::take(&mut self.watch.notes);
+        if point.cleared > 0 {
+            notes.push("detached the mount that a dead daemon left behind".to_owned());
+        }
+        let ClientState { server, principal, .. } = self.fs.state();
+        let workspace = self.fs.workspace();
+        let view = format!("the view of {principal} on {server}");
+        let view = workspace.as_ref().map_or(view.clone(), |workspace| format!("{workspace}, in {view}"));
+        notes.push(format!("this is {view}"));
+        if workspace.is_none() && is_empty(&*self.fs) == Ok(true) {
+            notes.push(format!(
+                "the view is empty. Without a grant it stays so: on the server, `nexus-fuse grant {principal} editor /`"
+            ));
+        }
+        if let Some(refusal) = self.fs.delegation().filter(|status| !status.is_held).and_then(|status| status.refusal) {
+            notes.push(format!("it has no delegation for now, and waits for the server: {refusal}"));
+        }
+        let target = self.mounted.target().to_owned();
+        tracing::info!("{view} is mounted on {}", printable(&target));
+        let data = self.plan.log.clone().unwrap_or_default();
+        Ready { pid: std::process::id(), target, data, made: false, throwaway: false, notes }
+    }
+
+    fn serve(self) -> CodedResult<()> {
+        let ended = self.await_end();
+        if matches!(ended, Err(Failure::Panicked)) {
+            drop(self.listener);
+            std::process::exit(panics::EXIT_STATUS);
+        }
+        link::unmounted(&self.mounted);
+        let finished = self.fs.finish().context("changes that were reported as done are lost");
+        for stream in self.waiting.lock().drain(..) {
+            // The command may have been interrupted.
+            let _ = send(&stream, &finished);
+        }
+        // `umount` waits for the socket to disappear.
+        drop(self.listener);
+        self.watch.signals.end();
+        tracing::info!("the daemon is exiting");
+        ended.map_err(CodedError::from).and(finished)
+    }
+
+    /// Waits until the mount is gone, and unmounts it when a signal asks for it.
+    fn await_end(&self) -> Result<(), Failure> {
+        let events = &self.watch.receiver;
+        let mut event = loop {
+            match events.recv().ok() {
+                Some(Event::Restart(request)) => restart(request, self.plan, &self.mounted, &self.fs, events),
+                other => break other,
+            }
+        };
+        // After a panic the mount stays, so that programs get errors instead of writing into the directory below it.
+        if !matches!(event, Some(Event::Ended(_) | Event::Panicked)) {
+            self.mounted.unmount(Unmount::Lazy)?;
+        }
+        while matches!(event, Some(Event::Terminate | Event::Restart(_))) {
+            event = events.recv_timeout(DETACH_TIMEOUT).ok();
+        }
+        match event {
+            Some(Event::Ended(result)) => {
+                self.mounted.clear_if_dead();
+                result.map_err(|problem| Failure::System("serve the mount", std::io::Error::other(problem)))
+            }
+            Some(Event::Panicked) => Err(Failure::Panicked),
+            _ => {
+                tracing::warn!("files are still open; their users will get errors");
+                Ok(())
+            }
         }
     }
-}
-
-/// Starts the control socket, which lasts as long as the result.
-fn listen(plan: &Plan, mounted: &Arc<Mounted>, fs: &Arc<RemoteFs>) -> std::io::Result<Listener> {
-    let path = socket_path(mounted.device()).map_err(std::io::Error::other)?;
-    create_parent(&path)?;
-    let (listener, subdir) = (Listener::private(&path)?, Path::new("/").join(plan.options.mount.relative_subdir()));
-    let handler = mounted.handler().as_ref().map(Arc::downgrade).unwrap_or_default();
-    let (mounted, fs) = (Arc::downgrade(mounted), Arc::downgrade(fs));
-    let is_read_only = plan.options.mount.is_read_only();
-    let client = fs.clone();
-    let info = Box::new(move || {
-        let ClientState { server, principal, problem, reconnects, requests } = client.upgrade()?.state();
-        let (pid, subdir, is_mounted) = (std::process::id(), subdir.clone(), mounted.upgrade()?.is_served());
-        Some(Info { pid, subdir, server, principal, problem, reconnects, requests, is_read_only, is_mounted })
-    });
-    Relay { fs, handler, info }.start(listener.socket.try_clone()?)?;
-    Ok(listener)
 }
 
 fn create_parent(path: &Path) -> std::io::Result<()> {

@@ -1,25 +1,29 @@
 //! The client daemon, which mounts the files of a server, and how commands find and reach it.
 
 mod daemon;
+mod launch;
 mod options;
+mod plan;
 mod relay;
+mod restart;
 
-use std::io::{BufReader, Write};
+use std::io::{self, BufReader, Write};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nexus::config::Environment;
 use nexus_control::{Client, MAX_REQUEST_BYTES, socket};
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
+use nexus_remote::DelegationStatus;
 use serde::{Deserialize, Serialize};
 
 use crate::mounting::table::{self, Entry};
-pub use daemon::{Plan, run};
+pub use daemon::{run, take_over};
+pub use launch::{command, supervise};
 pub use options::RemoteOptions;
-
-/// The directory with the control sockets of root's remote mounts.
-pub const ROOT_SOCKETS: &str = "/run/nexus-remote";
+use plan::socket_path;
+pub use plan::{Plan, ROOT_SOCKETS, default_cache_dir, log_path};
 
 /// How long the client daemon may take to report its state, for which it does not need the server.
 const INFO_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,6 +56,27 @@ pub struct Info {
     pub is_read_only: bool,
     /// False once the last mount is gone, while the daemon sends what is pending.
     pub is_mounted: bool,
+    /// The mounted branch or snapshot, as in `branch NAME`. `subdir` then starts at its top.
+    #[serde(default)]
+    pub workspace: Option<String>,
+    /// The state of the delegation, if the mount asks for one.
+    #[serde(default)]
+    pub delegation: Option<DelegationStatus>,
+    /// False for a daemon of release 0.1.0, which can neither restart nor say how it has ended.
+    #[serde(default)]
+    pub can_restart: bool,
+}
+
+/// A connection on which a client daemon says, as it exits, whether its server has all changes.
+pub struct Farewell(BufReader<UnixStream>);
+
+impl Farewell {
+    /// Waits for the daemon's result.
+    pub fn result(mut self) -> CodedResult<()> {
+        let line = socket::read_line(&mut self.0, MAX_REQUEST_BYTES).ok().flatten().unwrap_or_default();
+        let died = |_| Err(error!(Unavailable, "the daemon has died before the server confirmed its last changes"));
+        serde_json::from_slice(&line).unwrap_or_else(died)
+    }
 }
 
 impl RemoteMount {
@@ -82,13 +107,23 @@ impl RemoteMount {
 
     /// Asks the client daemon for its state.
     pub fn info(&self) -> CodedResult<Info> {
+        self.ask(relay::INFO_REQUEST, |line, _| Ok(serde_json::from_slice(line)?))
+    }
+
+    /// Has the client daemon report how it ends.
+    pub fn farewell(&self) -> CodedResult<Farewell> {
+        self.ask(relay::FAREWELL_REQUEST, |_, rest| Ok(Farewell(rest)))
+    }
+
+    /// Sends a line that the client daemon answers by itself, and passes on the first line of the answer and the rest.
+    fn ask<T>(&self, request: &[u8], read: fn(&[u8], BufReader<UnixStream>) -> io::Result<T>) -> CodedResult<T> {
         let socket = self.socket()?;
-        let ask = || -> std::io::Result<Info> {
+        let ask = || -> io::Result<T> {
             let mut stream = socket::connect(&socket)?;
             stream.set_read_timeout(Some(INFO_TIMEOUT))?;
-            stream.write_all(relay::INFO_REQUEST)?;
-            let line = socket::read_line(&mut BufReader::new(stream), MAX_REQUEST_BYTES)?;
-            Ok(serde_json::from_slice(&line.unwrap_or_default())?)
+            stream.write_all(request)?;
+            let mut reader = BufReader::new(stream);
+            read(&socket::read_line(&mut reader, MAX_REQUEST_BYTES)?.unwrap_or_default(), reader)
         };
         ask().map_err(|error| {
             error!(Unavailable, "cannot reach the daemon of {}: {error}", printable(&self.entry.target))
@@ -102,30 +137,5 @@ impl RemoteMount {
             false => Err(error!(PermissionDenied, "{} belongs to another user", printable(&self.entry.target))
                 .hint("give --server and --token-file to reach its server")),
         }
-    }
-}
-
-/// The control socket of this user's mount with this device number.
-fn socket_path(device: (u32, u32)) -> CodedResult<PathBuf> {
-    let (major, minor) = device;
-    Ok(directory(ROOT_SOCKETS)?.join(format!("{major}:{minor}.sock")))
-}
-
-/// The log of this user's background daemon on the absolute path `target`.
-pub fn log_path(target: &Path) -> CodedResult<PathBuf> {
-    /// Leaves room for the endings of the log and of its rotated copy.
-    const MAX_NAME_CHARS: usize = 200;
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._".contains(c);
-    let name = target.to_string_lossy().trim_matches('/').replace(|c| !is_plain(c), "-");
-    let name = name.get(name.len().saturating_sub(MAX_NAME_CHARS)..).unwrap_or_default();
-    Ok(directory("/var/log/nexus")?.join(format!("{name}.log")))
-}
-
-/// Where client daemons keep files: `of_root`, or beside a user's volumes, whose names cannot start with a dot.
-fn directory(of_root: &str) -> CodedResult<PathBuf> {
-    let environment = Environment::of_process();
-    match environment.root {
-        true => Ok(of_root.into()),
-        false => Ok(environment.volumes().map_err(|_| error!(InvalidInput, "HOME is not set"))?.join(".remote")),
     }
 }

@@ -6,11 +6,13 @@ use std::time::Duration;
 use nexus::config::input;
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::fs::AtimePolicy;
+use nexus_remote::Workspace;
 
 use crate::mounting::options::{MountOptions, OptionError, REMOTE_OPTIONS, bad, needed, split};
 
 /// The largest `server_timeout`, in seconds.
 const MAX_TIMEOUT_SEC: u64 = 86_400;
+const MIN_CACHE_BYTES: u64 = 1 << 20;
 
 /// Parsed options of a remote mount.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -23,6 +25,16 @@ pub struct RemoteOptions {
     pub tls_ca: Option<PathBuf>,
     /// `server_timeout=SECONDS`: how long a call waits while no server is connected.
     pub timeout: Option<Duration>,
+    /// `branch=NAME` or `snapshot=NAME`.
+    pub workspace: Option<Workspace>,
+    /// `delegate`.
+    pub delegate: bool,
+    /// `cache`, which the next two imply.
+    pub has_cache: bool,
+    /// `cache_dir=DIR`.
+    pub cache_dir: Option<PathBuf>,
+    /// `cache_size=SIZE`, in bytes.
+    pub cache_bytes: Option<u64>,
     /// The options that every mount has.
     pub mount: MountOptions,
 }
@@ -55,6 +67,9 @@ impl RemoteOptions {
                 );
             }
         }
+        if matches!(options.workspace, Some(Workspace::Snapshot(_))) {
+            options.mount.read_only = Some(true);
+        }
         Ok(options)
     }
 
@@ -72,7 +87,27 @@ impl RemoteOptions {
                 }
                 self.timeout = Some(Duration::from_secs(seconds));
             }
+            "branch" | "snapshot" if self.workspace.is_some() => {
+                return Err(bad(name, value, "a mount has only one branch or snapshot"));
+            }
+            "branch" => self.workspace = Some(Workspace::Branch(needed(name, value)?.to_owned())),
+            "snapshot" => self.workspace = Some(Workspace::Snapshot(needed(name, value)?.to_owned())),
+            "delegate" | "cache" if value.is_some() => return Err(bad(name, value, "takes no value")),
+            "delegate" => self.delegate = true,
+            "cache" => {}
+            "cache_dir" => self.cache_dir = Some(path()?).filter(|dir| dir.is_absolute()),
+            "cache_size" => {
+                let bytes = input::size(needed(name, value)?).map_err(|why| bad(name, value, &why))?;
+                self.cache_bytes = Some(bytes).filter(|bytes| *bytes >= MIN_CACHE_BYTES);
+            }
             _ => self.mount.set(option)?,
+        }
+        match name {
+            // The daemon leaves its working directory.
+            "cache_dir" if self.cache_dir.is_none() => return Err(bad(name, value, "must be an absolute path")),
+            "cache_size" if self.cache_bytes.is_none() => return Err(bad(name, value, "must be at least 1M")),
+            "cache" | "cache_dir" | "cache_size" => self.has_cache = true,
+            _ => {}
         }
         Ok(())
     }
@@ -114,6 +149,7 @@ mod tests {
             tls_ca: Some("/c".into()),
             timeout: Some(Duration::from_secs(120)),
             mount: MountOptions::parse("rw,subdir=x,uid=7").unwrap(),
+            ..RemoteOptions::default()
         };
         assert_eq!(RemoteOptions::parse(list, false), Ok(expected));
         assert!(RemoteOptions::are_in(list) && !RemoteOptions::are_in("ro,subdir=server"));
@@ -130,5 +166,18 @@ mod tests {
         assert!(RemoteOptions::parse("server_timeout=0", false).unwrap_err().to_string().contains("1 to 86400"));
         assert!(RemoteOptions::parse("frob", false).is_err() && RemoteOptions::parse("frob", true).is_ok());
         assert!(!RemoteOptions::parse("token=secret", false).unwrap_err().to_string().contains("secret"));
+    }
+
+    #[test]
+    fn a_workspace_and_its_cache_are_parsed() {
+        let parse = |list| RemoteOptions::parse(list, false);
+        let options = parse("branch=a,delegate,cache_size=2G").unwrap().to_connect().unwrap();
+        assert_eq!(options.workspace, Some(Workspace::Branch("a".to_owned())));
+        assert!(options.delegate && options.cache.unwrap().limit_bytes == 2 << 30);
+        let options = parse("snapshot=a").unwrap().to_connect().unwrap();
+        assert!(options.read_only && !options.delegate && options.cache.is_none());
+        for bad in ["branch=a,snapshot=b", "branch=", "delegate=no", "cache=loose", "cache_dir=x", "cache_size=1K"] {
+            assert!(parse(bad).is_err(), "{bad}");
+        }
     }
 }

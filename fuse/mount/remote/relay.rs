@@ -4,22 +4,29 @@
 use std::io::{self, BufReader, Write};
 use std::ops::ControlFlow;
 use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::mpsc::Sender;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use nexus_control::{MAX_REQUEST_BYTES, Peer, Request, denial, socket};
+use nexus_control::{MAX_REQUEST_BYTES, Peer, Reply, Request, denial, socket};
 use nexus_errors::{CodedError, error};
 use nexus_remote::RemoteFs;
 use nexus_remote::lines::ReplyLine;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::Info;
 use crate::adapter::{FuseHandler, write_back_pages};
 use crate::daemon::concerns_files;
+use crate::daemon::restart::RestartRequest;
+use crate::daemon::run::Event;
 
 /// The line that asks for the daemon's [`Info`].
 pub const INFO_REQUEST: &[u8] = b"info\n";
+
+/// The line that asks for an empty line now, and for the daemon's result when it exits.
+pub const FAREWELL_REQUEST: &[u8] = b"farewell\n";
 
 /// How long a command may take to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,6 +42,9 @@ pub struct Relay {
     /// The handler of the mount, whose mapped pages the server knows nothing of.
     pub handler: Weak<FuseHandler>,
     pub info: Box<dyn Fn() -> Option<Info> + Send + Sync>,
+    pub events: Sender<Event>,
+    /// The connections that wait for the daemon's result.
+    pub waiting: Arc<Mutex<Vec<UnixStream>>>,
 }
 
 impl Relay {
@@ -60,19 +70,31 @@ impl Relay {
         if !(Peer { uid: rustix::net::sockopt::socket_peercred(stream)?.uid.as_raw(), token: None }).is_owner() {
             return refuse(denial("the mount belongs to another user"));
         }
-        stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
-        let Some(line) = socket::read_line(&mut BufReader::new(stream), MAX_REQUEST_BYTES)? else { return Ok(()) };
+        let mut reader =
+            BufReader::new(socket::Receiver { stream, deadline: Instant::now() + REQUEST_TIMEOUT, fd: None });
+        let Some(line) = socket::read_line(&mut reader, MAX_REQUEST_BYTES)? else { return Ok(()) };
+        if line == FAREWELL_REQUEST {
+            self.waiting.lock().push(stream.try_clone()?);
+            return send(b"");
+        }
         if line == INFO_REQUEST {
             return send(&serde_json::to_vec(&(self.info)())?);
         }
-        // A caller that presents a token expects that token's rights, not the mount's.
         let parsed = serde_json::from_slice::<Value>(&line).unwrap_or_default();
+        // A request of a later release may concern files too.
+        let request = parsed.get("request").and_then(|request| Request::deserialize(request).ok());
+        if let (Some(Request::Restart { binary, timeout_sec, force }), Some(fd)) = (&request, reader.into_inner().fd) {
+            let binary = binary.clone().map(|path| path.0);
+            let timeout = Duration::from_secs((*timeout_sec).max(1).into());
+            let restart = RestartRequest { binary, timeout, force: *force, requester: fd.into() };
+            let sent = self.events.send(Event::Restart(restart)).map_err(|_| nexus_server::exiting());
+            return send(&ReplyLine::Result(sent.map(|()| Reply::Done)).encode()?);
+        }
+        // A caller that presents a token expects that token's rights, not the mount's.
         if parsed.get("token").is_some_and(Value::is_string) {
             let error = error!(InvalidInput, "a remote mount sends requests with its own token");
             return refuse(error.hint("to use another, give --server too"));
         }
-        // A request of a later release may concern files too.
-        let request = parsed.get("request").and_then(|request| Request::deserialize(request).ok());
         let handler = self.handler.upgrade().filter(|_| request.as_ref().is_none_or(concerns_files));
         if let Some(Err(error)) = handler.map(|handler| write_back_pages(&handler, None)) {
             return refuse(error.into());

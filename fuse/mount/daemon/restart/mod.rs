@@ -19,9 +19,11 @@ use crate::daemon::branches::SavedBranch;
 use crate::mounting::helper::SavedHelper;
 use crate::mounting::{SavedConnection, SavedRun, SavedVolumeMount};
 use crate::restart::descriptor::Descriptor;
+pub(crate) use recover::check_still_wanted;
 pub use save::RestartRequest;
 pub(super) use save::restart;
 pub use supervise::supervise;
+pub(crate) use supervise::{Daemons, keep_running};
 pub(super) use take_over::Takeover;
 pub use take_over::take_over;
 

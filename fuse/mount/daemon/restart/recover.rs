@@ -20,8 +20,9 @@ use crate::mounting::{MountError, MountOptions, table};
 use crate::restart::recovery::{MountRecord, Shown};
 
 /// Fails if somebody has unmounted the dead mount on `target` while this daemon was recovering the volume.
-pub(in crate::daemon) fn check_still_wanted(target: &Path) -> Result<(), MountError> {
-    let is_gone = || matches!(table::mount_at(target), Ok(top) if !top.as_ref().is_some_and(table::Entry::is_nexus));
+pub(crate) fn check_still_wanted(target: &Path) -> Result<(), MountError> {
+    let is_ours = |entry: &table::Entry| entry.is_nexus() || entry.is_remote();
+    let is_gone = || matches!(table::mount_at(target), Ok(top) if !top.as_ref().is_some_and(is_ours));
     if link::follows_crash() && is_gone() { Err(MountError::NotMounted(target.to_owned())) } else { Ok(()) }
 }
 

@@ -1,7 +1,7 @@
 //! `mount --supervise`: runs the daemon as a child, and brings its mounts back after it has crashed.
 
-use std::path::Path;
-use std::process::ExitCode;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
 use nexus_errors::{CodedError, CodedResult, Context};
@@ -20,17 +20,69 @@ const MAX_ATTEMPTS: u32 = 10;
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// The options that the first mount gets after a crash.
 const RECOVERY_OPTIONS: &str = "nocreate,nonempty";
+/// The attempt whose delay is kept for as long as a problem lasts that may pass.
+const PATIENT_ATTEMPT: u32 = 5;
+
+/// The daemons of one mount, as their supervisor starts them.
+pub(crate) trait Daemons {
+    /// The first mount point.
+    fn target(&self) -> &Path;
+    /// The log file, unless they log to standard error.
+    fn log(&self) -> Option<PathBuf>;
+    /// The command of the next one.
+    fn command(&self, program: &Path) -> Command;
+    /// Is called once the first is ready.
+    fn started(&mut self, first: &Ready);
+    /// Is called before each attempt to mount again.
+    fn prepare_recovery(&mut self, ledger: &Ledger);
+    /// Whether an attempt has failed for a reason that no number of attempts is enough for.
+    fn may_pass(&self, _problem: &CodedError) -> bool {
+        false
+    }
+}
+
+struct VolumeDaemons {
+    plan: Plan,
+    extras: Extras,
+}
+
+impl Daemons for VolumeDaemons {
+    fn target(&self) -> &Path {
+        &self.plan.target
+    }
+
+    fn log(&self) -> Option<PathBuf> {
+        self.plan.log_to_file.then(|| self.plan.daemon_log())
+    }
+
+    fn command(&self, program: &Path) -> Command {
+        launch::command(program, &self.plan, &self.extras, if self.plan.log_to_file { &[] } else { &["--foreground"] })
+    }
+
+    fn started(&mut self, first: &Ready) {
+        (self.plan, self.extras) = launch::for_later_start(&self.plan, &self.extras);
+        self.plan.target = first.target.clone();
+    }
+
+    fn prepare_recovery(&mut self, ledger: &Ledger) {
+        follow_first_mount(&mut self.plan, ledger);
+    }
+}
 
 /// Supervises daemons until one exits on purpose. Calls `ready` once the first has mounted the volume.
 pub fn supervise(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) -> CodedResult<ExitCode> {
+    nexus_server::distro::check(&plan.config, &extras.stores, &extras.composition)?;
+    keep_running(&mut VolumeDaemons { plan: plan.clone(), extras: extras.clone() }, ready)
+}
+
+/// Like [`supervise`], for any kind of daemon.
+pub(crate) fn keep_running(daemons: &mut dyn Daemons, ready: &mut dyn FnMut(&Ready)) -> CodedResult<ExitCode> {
     let failed = |error: std::io::Error| CodedError::from(error).context("cannot supervise the daemon");
     let mut supervisor = Supervisor::new().map_err(failed)?;
-    nexus_server::distro::check(&plan.config, &extras.stores, &extras.composition)?;
     let mut ledger = Ledger::default();
-    let mut daemon = start(&supervisor, &mut ledger, plan, extras)?;
+    let mut daemon = start(&supervisor, &mut ledger, daemons)?;
     ready(&daemon);
-    let (mut plan, extras) = launch::for_later_start(plan, extras);
-    plan.target = daemon.target.clone();
+    daemons.started(&daemon);
     let mut attempts = 0..MAX_ATTEMPTS;
     loop {
         let started = Instant::now();
@@ -38,42 +90,48 @@ pub fn supervise(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) ->
         ledger.update();
         // Release 0.1.0 reports no mounts, and detaches them after a panic.
         let has_detached = status.code() == Some(panics::EXIT_STATUS) && ledger.records().is_empty();
-        let is_wanted = |plan: &Plan, ledger: &Ledger| {
-            let is_mounted = matches!(table::mount_at(&plan.target), Ok(Some(entry)) if entry.is_nexus());
+        let is_wanted = |target: &Path, ledger: &Ledger| {
+            let is_mounted =
+                matches!(table::mount_at(target), Ok(Some(entry)) if entry.is_nexus() || entry.is_remote());
             is_mounted || has_detached || ledger.first().is_some()
         };
-        let has_crashed = !status.success() && is_wanted(&plan, &ledger);
+        let has_crashed = !status.success() && is_wanted(daemons.target(), &ledger);
         if !has_crashed {
             return Ok(exit_code(status));
         }
         if started.elapsed() >= STABLE_AFTER {
             attempts = 0..MAX_ATTEMPTS;
         }
-        if plan.log_to_file {
-            let _ = logger::to_file(&plan.daemon_log());
+        if let Some(log) = daemons.log() {
+            let _ = logger::to_file(&log);
         }
         tracing::warn!("the daemon {}: mounting again", launch::describe(status));
         daemon = loop {
             let Some(attempt) = attempts.next() else {
                 tracing::error!(
                     "the supervisor gives up: {} stays dead until you mount it again",
-                    plan.target.display()
+                    daemons.target().display()
                 );
                 return Ok(exit_code(status));
             };
             if !supervisor.sleep(FIRST_DELAY * (1 << attempt)) {
-                detach_all(ledger, &plan.target);
+                detach_all(ledger, daemons.target());
                 return Ok(exit_code(status));
             }
             ledger.update();
-            if !is_wanted(&plan, &ledger) {
+            if !is_wanted(daemons.target(), &ledger) {
                 tracing::info!("the volume has been unmounted since the crash");
                 return Ok(ExitCode::SUCCESS);
             }
-            follow_first_mount(&mut plan, &ledger);
-            match start(&supervisor, &mut ledger, &plan, &extras) {
+            daemons.prepare_recovery(&ledger);
+            match start(&supervisor, &mut ledger, daemons) {
                 Ok(daemon) => break daemon,
-                Err(problem) => tracing::warn!("cannot mount again: {problem}"),
+                Err(problem) => {
+                    tracing::warn!("cannot mount again: {problem}");
+                    if daemons.may_pass(&problem) {
+                        attempts.start = attempts.start.min(PATIENT_ATTEMPT);
+                    }
+                }
             }
         };
     }
@@ -104,10 +162,9 @@ fn detach_all(mut ledger: Ledger, first: &Path) {
     records.iter().rev().map(|record| &*record.target.0).chain([first]).for_each(mounting::detach_if_dead);
 }
 
-fn start(supervisor: &Supervisor, ledger: &mut Ledger, plan: &Plan, extras: &Extras) -> CodedResult<Ready> {
-    let flags: &[&str] = if plan.log_to_file { &[] } else { &["--foreground"] };
-    let mut command = launch::command(&supervisor.program(), plan, extras, flags);
+fn start(supervisor: &Supervisor, ledger: &mut Ledger, daemons: &dyn Daemons) -> CodedResult<Ready> {
+    let mut command = daemons.command(&supervisor.program());
     supervisor.introduce(&mut command);
     let socket = ledger.connect().context("cannot supervise the daemon")?;
-    launch::spawn_with_input(command, socket.into(), &plan.daemon_log())
+    launch::spawn_with_input(command, socket.into(), &daemons.log().unwrap_or_else(|| "its output".into()))
 }

@@ -47,7 +47,9 @@ pub struct MountRecord {
 impl MountRecord {
     /// Its entry in the mount table, if it is still there. Bind mounts of it come later in the table.
     pub fn find_in<'a>(&self, table: &'a [Entry]) -> Option<&'a Entry> {
-        table.iter().find(|entry| entry.is_ours() && entry.device == self.device && entry.source == self.source)
+        table
+            .iter()
+            .find(|entry| entry.is_ours_or_remote() && entry.device == self.device && entry.source == self.source)
     }
 
     /// Whether its mount point is inside another mount. It is detached when that is replaced.
