@@ -9,6 +9,7 @@ use clap::{Arg, Args, Command};
 use nexus::config::{Count, CredentialsFile, LimitsChange, Rate, StoreUrl, input};
 use nexus_control::StoreLimitsText;
 use nexus_errors::{CodedResult, ErrorCode, OrCode};
+use nexus_remote::Workspace;
 
 /// The help of `--no-fencing`.
 pub const NO_FENCING_HELP: &str = "Allow a service without conditional writes, such as Backblaze B2. Two machines \
@@ -126,4 +127,21 @@ impl<T: Clone + Send + Sync + 'static> TypedValueParser for Confidential<T> {
 /// Parses a path whose `~` no shell has expanded, as in `--flag=~/file`.
 pub fn typed_path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|path| input::path(&path))
+}
+
+/// Selects a branch or snapshot in place of the live files.
+#[derive(clap::Args, Debug, Clone, Default)]
+pub struct WorkspaceFlags {
+    /// Work in this branch, at whose top paths then start. A branch's token needs no flag
+    #[arg(long, value_name = "NAME")]
+    branch: Option<String>,
+    /// Read this snapshot, at whose top paths then start
+    #[arg(long, value_name = "NAME", conflicts_with = "branch")]
+    snapshot: Option<String>,
+}
+
+impl WorkspaceFlags {
+    pub fn get(&self) -> Option<Workspace> {
+        self.branch.clone().map(Workspace::Branch).or(self.snapshot.clone().map(Workspace::Snapshot))
+    }
 }

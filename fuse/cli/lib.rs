@@ -31,9 +31,10 @@ use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser};
-use nexus_errors::{CodedError, ErrorCode, OrCode, error};
+use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::restart::{handover, program};
+use nexus_mount::{daemon, remote};
 
 use crate::commands::{Command, mount, umount};
 use crate::exit::{BROKEN_PIPE, CommandResult};
@@ -116,10 +117,35 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     }
 }
 
+/// The settings of the daemon that follows a restart.
+enum NextDaemon {
+    Volume { plan: Box<daemon::Plan>, extras: Box<daemon::Extras> },
+    Client(Box<remote::Plan>),
+}
+
+impl NextDaemon {
+    fn take_over(self) -> CodedResult<()> {
+        match self {
+            NextDaemon::Volume { plan, extras } => {
+                daemon::logger::init(plan.config.log);
+                Ok(daemon::restart::take_over(*plan, &extras)?)
+            }
+            NextDaemon::Client(plan) => {
+                daemon::logger::init(plan.level);
+                remote::take_over(*plan)
+            }
+        }
+    }
+}
+
 /// Runs as one of the processes of a restart, if the first argument says so.
 fn run_restart_step(args: &[OsString]) -> Option<CommandResult> {
-    let plan = || match try_parse(args.iter().skip(1)).or_code(ErrorCode::InvalidInput)?.command {
-        Command::Mount(args) => mount::plan(&args),
+    let plan = || match try_parse(args.iter().skip(1)).or_code(ErrorCode::InvalidInput)? {
+        Cli { command: Command::Mount(args), server, .. } if !server.server.is_empty() => {
+            mount::remote_plan(&args, &server).map(|plan| NextDaemon::Client(Box::new(plan)))
+        }
+        Cli { command: Command::Mount(args), .. } => mount::plan(&args)
+            .map(|(plan, extras)| NextDaemon::Volume { plan: Box::new(plan), extras: Box::new(extras) }),
         _ => Err(error!(InvalidInput, "expected the arguments of `mount`")),
     };
     Some(match args.get(1)?.to_str()? {
@@ -127,11 +153,7 @@ fn run_restart_step(args: &[OsString]) -> Option<CommandResult> {
         program::PROBE_FLAG => {
             program::answer_probe(plan().map(drop)).map(|()| ExitCode::SUCCESS).map_err(CodedError::from)
         }
-        program::TAKE_OVER_FLAG => plan().and_then(|(plan, extras)| {
-            nexus_mount::daemon::logger::init(plan.config.log);
-            let ended = nexus_mount::daemon::restart::take_over(plan, &extras);
-            ended.map(|()| ExitCode::SUCCESS).map_err(CodedError::from)
-        }),
+        program::TAKE_OVER_FLAG => plan().and_then(NextDaemon::take_over).map(|()| ExitCode::SUCCESS),
         _ => return None,
     })
 }

@@ -34,7 +34,13 @@ pub fn locate(typed: &Path) -> Option<(Volume, PathBuf)> {
         (Some(named), Some(around)) if named.entry.device == around.entry.device => {
             // The server follows no symbolic links.
             let path = typed.canonicalize().ok().filter(|real| real.starts_with(&around.entry.target)).or(here)?;
-            let top = around.info().ok()?.subdir.join(table::bound_directory(&around.entry)?);
+            // A path in a branch or snapshot must not stand for the live file.
+            let top = around
+                .info()
+                .ok()
+                .filter(|info| info.workspace.is_none())?
+                .subdir
+                .join(table::bound_directory(&around.entry)?);
             from_root(&top.join(path.strip_prefix(&around.entry.target).ok()?))
         }
         // A relative path that leaves the mount must not stand for the volume's root.

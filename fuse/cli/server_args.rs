@@ -39,6 +39,9 @@ pub struct ServerArgs {
     /// The most open files and directories of one client [default: 16384]
     #[arg(long, value_name = "N", requires = "serve", value_parser = clap::value_parser!(u32).range(LIMITS), help_heading = SERVER_OPTIONS)]
     max_client_handles: Option<u32>,
+    /// The most branches of a user who is no admin, with its agents [default: 64, and no limit for operators]
+    #[arg(long, value_name = "N", requires = "serve", help_heading = SERVER_OPTIONS)]
+    max_branches: Option<usize>,
 }
 
 impl ServerArgs {
@@ -50,6 +53,7 @@ impl ServerArgs {
             connections: or(self.max_connections, default.connections),
             connections_per_principal: or(self.max_client_connections, default.connections_per_principal),
             handles: or(self.max_client_handles, default.handles),
+            branches: self.max_branches,
         };
         let absolute = |path: &Option<PathBuf>| {
             path.as_deref().map(|path| input::path_from(path, None)).transpose().or_code(ErrorCode::InvalidInput)

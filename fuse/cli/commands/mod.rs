@@ -280,12 +280,7 @@ impl Command {
             _ if connect::server_flags().server.is_empty() => Ok(()),
             Command::Serve(_) => Err(error!(InvalidInput, "--server names a server to use")
                 .hint("give the address to serve on with --listen")),
-            Command::Umount(_)
-            | Command::Restart(_)
-            | Command::Run(_)
-            | Command::Exec(_)
-            | Command::Stop(_)
-            | Command::Restore(_) => {
+            Command::Umount(_) | Command::Restart(_) | Command::Exec(_) | Command::Stop(_) | Command::Restore(_) => {
                 Err(error!(InvalidInput, "this command acts only on this machine").hint("leave out --server"))
             }
             _ => Ok(()),

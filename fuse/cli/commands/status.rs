@@ -60,7 +60,7 @@ pub fn run(args: &StatusArgs) -> CommandResult {
     Ok(check_status(volumes.iter().all(|state| match state {
         VolumeState::Running(status) => status.health.ok,
         VolumeState::NotMounted { .. } | VolumeState::Foreign { .. } => true,
-        VolumeState::Remote { client, .. } => client.problem.is_none(),
+        VolumeState::Remote { client, .. } => client.problem.is_none() && lost_changes(client).is_none(),
         VolumeState::Unresponsive { .. } => false,
     })))
 }
@@ -206,11 +206,22 @@ fn describe(state: &VolumeState, verbose: bool) -> Vec<String> {
         VolumeState::Running(status) if verbose => [summary(status), internals(status)].concat(),
         VolumeState::Running(status) => summary(status),
         VolumeState::Remote { name, client } => {
-            let state = if client.problem.is_none() { "connected" } else { "DISCONNECTED" };
+            let state = match (&client.problem, lost_changes(client)) {
+                (Some(_), _) => "DISCONNECTED",
+                (None, Some(_)) => "UNHEALTHY",
+                (None, None) => "connected",
+            };
             let mut lines = vec![format!("{name}: {state}")];
             lines.extend(client.problem.iter().map(|problem| field("Error", problem)));
             lines.push(field("Server", format!("{}, as {}", client.server, client.principal)));
+            lines.extend(lost_changes(client).map(|why| field("Error", format!("changes are lost: {why}"))));
+            lines.extend(client.workspace.iter().map(|workspace| field("Shows", workspace)));
             lines.push(field("Directory", client.subdir.display()));
+            lines.extend(client.delegation.iter().map(|delegation| match &delegation.refusal {
+                _ if delegation.is_held => field("Delegation", "held"),
+                Some(refusal) => field("Delegation", format!("not held: {refusal}")),
+                None => field("Delegation", "not held"),
+            }));
             lines
         }
         VolumeState::Foreign { name } => {
@@ -223,6 +234,11 @@ fn describe(state: &VolumeState, verbose: bool) -> Vec<String> {
             lines
         }
     }
+}
+
+/// Why changes of a remote mount were lost after they had been reported as done, if any were.
+fn lost_changes(client: &Info) -> Option<&str> {
+    client.delegation.as_ref()?.lost.as_deref()
 }
 
 /// What a user cares about: health, space, pending uploads, stores, buckets and zones.

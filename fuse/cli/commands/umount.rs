@@ -10,7 +10,7 @@ use nexus::data_dir::{DataDir, Layout};
 use nexus_control::{ControlError, Request};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_mount::mounting::{self as mount, Unmount};
-use nexus_mount::remote::RemoteMount;
+use nexus_mount::remote::{Farewell, RemoteMount};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify;
 
@@ -133,6 +133,7 @@ fn unmount(target: &Path, lazy: bool) -> CodedResult<()> {
 /// Unmounts a server's files, and waits until the client daemon has sent what is pending.
 fn unmount_remote(remote: &RemoteMount, how: Unmount) -> CodedResult<()> {
     let daemon = remote.info().ok().filter(|_| how == Unmount::WhenIdle);
+    let farewell = daemon.as_ref().filter(|daemon| daemon.can_restart).and_then(|_| remote.farewell().ok());
     mount::unmount(&remote.entry.target, how)?;
     let (Some(daemon), start) = (daemon, Instant::now()) else { return Ok(()) };
     let is_bound = |other: &RemoteMount| other.entry.device == remote.entry.device;
@@ -140,7 +141,7 @@ fn unmount_remote(remote: &RemoteMount, how: Unmount) -> CodedResult<()> {
         while let Some(now) = remote.info().ok().filter(|now| now.pid == daemon.pid) {
             if now.is_mounted && (start.elapsed() > REQUEST_TIMEOUT || RemoteMount::all().iter().any(is_bound)) {
                 warn("the daemon keeps running, because its files are still mounted elsewhere");
-                break;
+                return Ok(());
             }
             if start.elapsed() > CLOSE_TIMEOUT {
                 let problem = now.problem.unwrap_or_else(|| "the server does not answer".to_owned());
@@ -151,7 +152,9 @@ fn unmount_remote(remote: &RemoteMount, how: Unmount) -> CodedResult<()> {
             }
             std::thread::sleep(CLOSE_POLL_INTERVAL);
         }
-        Ok(())
+        farewell
+            .map_or(Ok(()), Farewell::result)
+            .map_err(|error| error.reword(|error| format!("unmounted, but {error}")))
     })
 }
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use nexus_control::calls;
+use nexus_control::{SnapshotRequest, calls};
 
 use super::mount::{mount_point, mounted_at};
 use super::references::warn_of_references;
@@ -12,13 +12,15 @@ use crate::exit::CommandResult;
 use crate::output::{shell_word, warn};
 use crate::rooted;
 use crate::rules::limit::SizeLimit;
-use crate::snapshots::{CommonArgs, directory, hints, name, split_snapshot_path};
+use crate::services::ttl;
+use crate::snapshots::{CommonArgs, directory, explain_unknown, hints, name, split_snapshot_path};
 
 const EXAMPLES: &str = "\
 Examples:
   nexus-fuse branch create /mnt/nexus/project attempt --at /mnt/attempt
   nexus-fuse branch create /mnt/nexus/project old --from before-upgrade --at /mnt/old
   nexus-fuse branch create /mnt/attempt variant --at /mnt/variant    # a branch of a branch
+  nexus-fuse branch create /mnt/nexus/project task-17 --quota 5G --ttl 1d    # for a remote client
 
 A branch copies no content, and keeps times and hard links, so build output stays fresh. It survives
 restarts; `nexus-fuse branch mount NAME` mounts it again.
@@ -43,6 +45,10 @@ pub struct CreateArgs {
     /// Let the branch grow by at most this much, such as 500M or 10G
     #[arg(long, value_name = "SIZE")]
     quota: Option<SizeLimit>,
+    /// Remove the branch after this time, such as 12h, with all changes that have not been merged. Its remote clients
+    /// lose it then, and a local mount delays that
+    #[arg(long, value_name = "DURATION", value_parser = ttl)]
+    ttl: Option<u64>,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -59,11 +65,25 @@ pub fn run(args: &CreateArgs) -> CommandResult {
     volume.check_writable()?;
     let at = args.at.as_deref().map(mount_point).transpose()?;
     let quota_bytes = args.quota.and_then(SizeLimit::finite);
-    let branch = volume.call(calls::create_branch(dir, args.name.clone(), from, at, quota_bytes))?;
+    let mut branch = volume.call(calls::create_branch(dir, args.name.clone(), from, at, quota_bytes))?;
+    if let Some(ttl_sec) = args.ttl {
+        branch = volume.call(calls::expire_branch(args.name.clone(), ttl_sec)).map_err(|error| {
+            let error = explain_unknown(error, "--ttl");
+            match volume.send(SnapshotRequest::RemoveBranches { names: vec![args.name.clone()] }) {
+                Ok(()) => error,
+                Err(_) => error.reword(|error| format!("{error}; branch {} remains, and does not expire", args.name)),
+            }
+        })?;
+    }
     warn_of_references(&volume, &branch, Some(&args.dir));
     warn_of_inner_mounts(&args.dir);
     let line = match mounted_at(&branch) {
         Some(point) => format!("created branch {}, mounted at {point}", branch.name),
+        None if volume.has_paths_from_root() => format!(
+            "created branch {}; `nexus-fuse token create agent:NAME --branch {}` gives a token for it",
+            branch.name,
+            shell_word(&branch.name)
+        ),
         None => format!(
             "created branch {}; `nexus-fuse branch mount {} MOUNTPOINT` mounts it",
             branch.name,

@@ -5,7 +5,8 @@ use nexus_control::{BranchStatus, calls};
 
 use super::mount::mounted_at;
 use crate::exit::CommandResult;
-use crate::output::{duration, table};
+use crate::output::{duration, table, warn};
+use crate::services::time;
 use crate::snapshots::{CommonArgs, describe};
 
 const EXAMPLES: &str = "\
@@ -25,6 +26,14 @@ pub struct LsArgs {
 pub fn run(args: &LsArgs) -> CommandResult {
     let branches = args.common.volume([])?.call(calls::list_branches())?;
     let lines = table(["NAME", "PARENT", "FROM", "AGE", "MOUNTED AT"], branches.iter().map(row));
+    let notes = branches.iter().flat_map(|branch| {
+        let expires = branch.expires.map(|expires| format!("expires at {}", time(expires)));
+        let incomplete = branch.incomplete.iter().map(|why| format!("is incomplete: {why}"));
+        expires.into_iter().chain(incomplete).map(|note| format!("{} {note}", branch.name))
+    });
+    if !args.common.format.json {
+        notes.for_each(|note| warn(&note));
+    }
     args.common.format.print(&lines, &branches)
 }
 

@@ -12,6 +12,7 @@ use nexus::remote::ConnectOptions;
 use nexus_errors::{CodedError, CodedResult};
 use nexus_kernel::util::text::printable;
 
+use crate::args::WorkspaceFlags;
 use crate::exit::{BROKEN_PIPE, CommandResult};
 use crate::output::{check_status, warn};
 use crate::{connect, endpoint};
@@ -28,12 +29,14 @@ pub struct Access {
     /// Act as this user or agent. For admins of the local daemon only
     #[arg(long = "as", value_name = "PRINCIPAL")]
     pub principal: Option<String>,
+    #[command(flatten)]
+    pub workspace: WorkspaceFlags,
 }
 
 impl Access {
     pub fn connect(&self, read_only: bool) -> CodedResult<Fs> {
         let endpoint = endpoint::of_principal(connect::mount_flag(), self.principal.as_deref())?;
-        let options = ConnectOptions { read_only, ..ConnectOptions::default() };
+        let options = ConnectOptions { read_only, workspace: self.workspace.get(), ..ConnectOptions::default() };
         Fs::connect_to(&endpoint, &options).map_err(CodedError::from)
     }
 }

@@ -64,7 +64,8 @@ impl Session {
     /// Opens the volume of `typed`, which is a path in a local mount or from the root of the selected volume.
     pub fn open(args: &SessionArgs, typed: &Path, read_only: bool) -> CodedResult<Session> {
         let flag = connect::mount_flag();
-        let mounted = in_local_mount(typed)?;
+        let workspace = args.access.workspace.get();
+        let mounted = if workspace.is_some() { None } else { in_local_mount(typed)? };
         let volume = match (&mounted, flag) {
             (Some((volume, path)), _) => {
                 flag.map_or(Ok(()), |name| find::check_within(name, path)).map(|()| volume.clone())?
@@ -100,11 +101,14 @@ impl Session {
                 let name = volume.mount.as_ref().map(|mount| mount.target.as_path()).or(volume.data.as_deref());
                 let endpoint = endpoint::of_principal(name, principal)?;
                 // Archives are walked by id, and any other client's arrival would make paths look stale.
-                let options = ConnectOptions { read_only, checks_paths: false, ..ConnectOptions::default() };
+                let options = ConnectOptions { read_only, checks_paths: false, workspace, ..ConnectOptions::default() };
                 let fs = Fs::connect_to(&endpoint, &options)?;
                 (fs, Some(Client::of_endpoint(endpoint)))
             }
         };
+        if fs.connection().is_some_and(|connection| connection.workspace().is_some()) {
+            return Ok(Session { fs, client, daemon: None, path, local_path: None, unopened_buckets: Vec::new() });
+        }
         let attached = attachment_paths(&fs, client.as_ref(), volume.data.as_deref())?;
         let covered = attached.iter().filter_map(|path| Some(fs.metadata(path).ok()?.file_id()));
         let unopened_buckets = covered.filter(|id| id.ino() != Ino::ROOT).collect();
@@ -211,7 +215,7 @@ fn in_local_mount(typed: &Path) -> CodedResult<Option<(find::Volume, PathBuf)>> 
         return refuse("a remote mount", "give --server and the path on the server");
     }
     if table::containing(&path).is_ok_and(|entry| entry.is_some_and(|entry| entry.is_branch())) {
-        return refuse("a branch", "use tar on its mount");
+        return refuse("a branch", "give --branch and the path in it");
     }
     Ok(find::around(&path).map(|volume| (volume, path)))
 }
@@ -243,8 +247,12 @@ fn from_status(volume: &find::Volume, entry: &table::Entry) -> CodedResult<Optio
 /// Opens a volume that no daemon has open.
 fn open_here(args: &SessionArgs, data: &Path, read_only: bool) -> CodedResult<Fs> {
     let refuse = |problem| error!(NotMounted, "{} is not mounted, and {problem}", printable(data));
-    if args.access.principal.is_some() {
-        return Err(refuse("--as needs its daemon"));
+    if args.access.principal.is_some() || args.access.workspace.get().is_some() {
+        return Err(refuse(if args.access.principal.is_some() {
+            "--as needs its daemon"
+        } else {
+            "only its daemon opens that"
+        }));
     }
     // Its owner could not open the files that another user creates in it.
     if data.metadata().map_err(cannot("access", data))?.uid() != rustix::process::geteuid().as_raw() {

@@ -2,14 +2,15 @@
 
 use clap::{Args, Subcommand};
 use nexus_control::calls;
-use nexus_errors::CodedResult;
-use nexus_services::api::{Level, Request, TokenInfo};
+use nexus_errors::{CodedResult, error};
+use nexus_services::api::{Level, Request, Scope, TokenInfo};
 use serde_json::json;
 
 use crate::exit::CommandResult;
 use crate::find::Volume;
 use crate::output::{Format, table, warn};
 use crate::services::{MountFlag, change, or_dash, time, ttl};
+use crate::snapshots::explain_unknown;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -21,13 +22,15 @@ const CREATE: &str = "\
 Examples:
   (umask 077; nexus-fuse token create bob --label laptop > bob.token)
   nexus-fuse token create agent:reviewer --ttl 2h
+  nexus-fuse token create agent:worker --branch task-17
 
 Prints the secret, and nothing else, on standard output. Only its hash is stored, so it cannot be
 shown again. It ends with the pin of the volume's TLS key, by which clients recognise the server,
 unless the daemon serves a certificate of --tls-cert.
 
 With user:NAME, an admin also adds that user if it is missing. A new user sees no files until it is
-granted some.";
+granted some. With agent:NAME and --branch, a missing agent is added, and may change the branch's
+directory as far as you may.";
 
 /// Create, list and revoke API tokens
 #[derive(Args, Debug, Clone)]
@@ -49,6 +52,9 @@ enum TokenCommand {
         /// How long it is valid
         #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = ttl)]
         ttl: u64,
+        /// Let it open this branch through a server, and nothing else. The rules of its principal still apply
+        #[arg(long, value_name = "NAME")]
+        branch: Option<String>,
         /// A note for `token ls`
         #[arg(long, value_name = "TEXT")]
         label: Option<String>,
@@ -78,10 +84,17 @@ enum TokenCommand {
 pub fn run(args: &TokenArgs) -> CommandResult {
     let volume = args.mount.volume()?;
     match args.command.clone() {
-        TokenCommand::Create { principal, ttl, label, no_pin, format } => {
+        TokenCommand::Create { principal, ttl, branch, label, no_pin, format } => {
             add_missing_user(&volume, &principal)?;
-            let calls::NewToken { secret, token } =
-                volume.call(calls::create_token(principal, ttl, label.unwrap_or_default()))?;
+            let label = label.unwrap_or_default();
+            let calls::NewToken { secret, token } = match branch {
+                None => volume.call(calls::create_token(principal, ttl, label))?,
+                Some(branch) => {
+                    add_missing_agent(&volume, &principal, &branch)?;
+                    let created = volume.call(calls::create_branch_token(principal, ttl, label, branch));
+                    created.map_err(|error| explain_unknown(error, "--branch"))?
+                }
+            };
             let secret = if no_pin { nexus_remote::tls::strip_pin(&secret).to_owned() } else { secret };
             warn(&format!("created token {} for {}, until {}", token.id, token.principal, time(token.expires)));
             format.print(std::slice::from_ref(&secret), &json!({ "secret": secret, "token": token }))
@@ -108,6 +121,25 @@ fn add_missing_user(volume: &Volume, principal: &str) -> CodedResult<()> {
         warn(&format!(
             "added user {name}, who sees only what is granted: `nexus-fuse grant {name} editor {root}` shares all"
         ));
+    }
+    Ok(())
+}
+
+/// Adds the agent of `agent:NAME`, with the right to write the directory of a branch.
+fn add_missing_agent(volume: &Volume, principal: &str, branch: &str) -> CodedResult<()> {
+    let Some(name) = principal.strip_prefix("agent:") else { return Ok(()) };
+    let found = volume.call(calls::list_branches())?.into_iter().find(|other| other.name == branch);
+    let found = found.ok_or_else(|| {
+        error!(NotFound, "there is no branch named {branch}").hint("`nexus-fuse branch ls` lists the branches")
+    })?;
+    let parent = found.parent.filter(|parent| parent.in_branch.is_none() && !parent.directory_deleted);
+    if let Some(parent) = parent
+        && volume.call(calls::list_agents(None))?.iter().all(|agent| agent.name != name)
+    {
+        let done = format!("added agent {name}, which may change {}", parent.directory.0.display());
+        let scope = Scope { write: vec![parent.directory], ..Scope::default() };
+        volume.send(Request::AddAgent { name: name.to_owned(), owner: None, scope, ttl_sec: None })?;
+        warn(&done);
     }
     Ok(())
 }

@@ -23,6 +23,8 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 pub struct Daemon {
     client: Client,
     principal: String,
+    /// The branch or snapshot that is served in place of the live files, which the daemon's requests are about.
+    pub workspace: Option<String>,
 }
 
 impl Daemon {
@@ -30,7 +32,7 @@ impl Daemon {
     pub fn new(endpoint: Endpoint) -> Result<Daemon, Refusal> {
         let client = Client::of_endpoint(endpoint);
         match identify(&client)? {
-            principal if principal.contains(':') => Ok(Daemon { client, principal }),
+            principal if principal.contains(':') => Ok(Daemon { client, principal, workspace: None }),
             _ => Err(Refusal::Forbidden(
                 "the owner's whole volume is never served: give --as PRINCIPAL, or a token. `nexus-fuse agent add` \
                  registers an agent"
@@ -42,6 +44,10 @@ impl Daemon {
     /// Sends a request. [`Control`] takes errors as text.
     fn call<T>(&self, call: Call<T>) -> Result<T, String> {
         self.client.call(call, STEP_TIMEOUT).map_err(|error| error.to_string())
+    }
+
+    fn check_live(&self) -> Result<(), String> {
+        self.workspace.as_ref().map_or(Ok(()), |workspace| Err(format!("this tool does not work in {workspace}")))
     }
 
     fn own(&self, name: &str) -> NameRef {
@@ -73,10 +79,15 @@ impl Control for Daemon {
     }
 
     fn has_own_grants(&self, file: &Path) -> Result<bool, String> {
+        // A merge passes the grants of a file on to the one that replaces it.
+        if self.workspace.is_some() {
+            return Ok(false);
+        }
         Ok(self.call(calls::list_grants(RawPath(file.to_owned())))?.iter().any(|grant| grant.path.0 == file))
     }
 
     fn snapshots(&self) -> Result<Vec<Snapshot>, String> {
+        self.check_live()?;
         let prefix = own_snapshots::prefix(&self.principal);
         let all = self.call(calls::snapshots_named(prefix.clone()))?;
         let present = all.into_iter().filter(|one| one.of.in_branch.is_none() && !one.of.directory_deleted);
@@ -88,15 +99,18 @@ impl Control for Daemon {
     }
 
     fn create_snapshot(&self, dir: &Path, name: &str) -> Result<(), String> {
+        self.check_live()?;
         self.call(calls::create_snapshot(FileRef::by_path(dir), Some(self.own(name).name))).map(drop)
     }
 
     fn remove_snapshot(&self, name: &str) -> Result<(), String> {
+        self.check_live()?;
         let ask = SnapshotRequest::Remove { snapshots: vec![self.own(name)], force: false };
         self.client.ask(&ask.into(), STEP_TIMEOUT).map(drop).map_err(|error| error.to_string())
     }
 
     fn diff(&self, name: &str, path: &Path, names_only: bool, max_bytes: usize) -> Result<String, String> {
+        self.check_live()?;
         let selection = PathSelection { paths: vec![argument(path)], ..PathSelection::default() };
         let detail = if names_only { DiffDetail::Names } else { DiffDetail::Patch };
         let (ask, mut text) = (SnapshotRequest::Diff { from: self.own(name), to: None, selection, detail }, Vec::new());
@@ -124,6 +138,7 @@ impl Control for Daemon {
     }
 
     fn restore(&self, name: &str, path: &Path) -> Result<u64, String> {
+        self.check_live()?;
         Ok(self.call(calls::restore_snapshot(self.own(name), Some(argument(path))))?.changed)
     }
 
@@ -145,7 +160,7 @@ impl Control for Daemon {
 
     fn skills(&self) -> Result<Vec<(String, String)>, String> {
         // A user's list has the skills that it manages, which are for its agents.
-        if !self.principal.starts_with("agent:") {
+        if !self.principal.starts_with("agent:") || self.workspace.is_some() {
             return Ok(Vec::new());
         }
         let skills = self.call(calls::list_skills(None))?;

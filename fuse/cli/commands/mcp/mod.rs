@@ -16,6 +16,7 @@ use nexus_mcp::{Options, Refusal, Workspace};
 use nexus_mount::mounting::MountOptions;
 use nexus_remote::{ConnectOptions, Endpoint};
 
+use crate::args::WorkspaceFlags;
 use crate::exit::CommandResult;
 use crate::output::{print_line, warn};
 use crate::{connect, endpoint, lookup};
@@ -52,6 +53,8 @@ pub struct McpArgs {
     /// Leave out the tools that change anything
     #[arg(long)]
     read_only: bool,
+    #[command(flatten)]
+    workspace: WorkspaceFlags,
 }
 
 fn directory(text: &str) -> CodedResult<PathBuf> {
@@ -73,20 +76,25 @@ fn host(text: &str) -> CodedResult<String> {
 }
 
 pub fn run(args: &McpArgs) -> CommandResult {
-    if let Some(view) = in_run::view().filter(|_| !connect::has_server()) {
+    if let Some(view) = in_run::view().filter(|_| !connect::has_server() && args.workspace.get().is_none()) {
         return in_run::serve(args, view);
     }
     let (volume, mounts) = if connect::has_server() { (None, Vec::new()) } else { local_volume(&args.dirs)? };
-    let options = Options { dirs: args.dirs.clone(), read_only: args.read_only, mounts };
+    let workspace = args.workspace.get();
+    let read_only = args.read_only || matches!(workspace, Some(nexus_remote::Workspace::Snapshot(_)));
+    let mounts = if workspace.is_some() { Vec::new() } else { mounts };
+    let options = Options { dirs: args.dirs.clone(), read_only, mounts };
+    let wanted = ConnectOptions { read_only, workspace, ..ConnectOptions::default() };
     let served = match args.http {
         None => {
             let endpoint = endpoint::of_principal(volume.as_deref(), args.principal.as_deref())?;
-            nexus_mcp::serve_stdio(open(endpoint, &options).map_err(coded)?)
+            nexus_mcp::serve_stdio(open(endpoint, &wanted, &options).map_err(coded)?)
         }
         Some(address) => {
             let login = move |token: &str| {
                 open(
                     endpoint::of_token(volume.as_deref(), token).map_err(|error| Refusal::Denied(error.to_string()))?,
+                    &wanted,
                     &options,
                 )
             };
@@ -121,10 +129,13 @@ fn listen(address: SocketAddr) -> CodedResult<TcpListener> {
     Ok(listener)
 }
 
-fn open(endpoint: Endpoint, options: &Options) -> Result<Workspace, Refusal> {
-    let daemon = Daemon::new(endpoint.clone())?;
-    let fs = Fs::connect_to(&endpoint, &ConnectOptions { read_only: options.read_only, ..ConnectOptions::default() })
-        .map_err(|error| Refusal::Unavailable(error.to_string()))?;
+fn open(endpoint: Endpoint, wanted: &ConnectOptions, options: &Options) -> Result<Workspace, Refusal> {
+    let mut daemon = Daemon::new(endpoint.clone())?;
+    let fs = Fs::connect_to(&endpoint, wanted).map_err(|error| match error.kind() {
+        std::io::ErrorKind::PermissionDenied => Refusal::Forbidden(error.to_string()),
+        _ => Refusal::Unavailable(error.to_string()),
+    })?;
+    daemon.workspace = fs.connection().and_then(nexus_remote::RemoteFs::workspace);
     Workspace::new(fs, Box::new(daemon), options).map_err(Refusal::Forbidden)
 }
 

@@ -5,7 +5,7 @@ mod commits;
 use std::path::PathBuf;
 
 use clap::Args;
-use nexus_control::{ChangeReport, ConflictLinesStatus, MergeSide, SnapshotRequest};
+use nexus_control::{ChangeReport, ConflictLinesStatus, MergeSide, SnapshotRequest, calls};
 use nexus_kernel::util::text::printable;
 use serde_json::json;
 
@@ -60,6 +60,9 @@ pub struct MergeArgs {
     /// Copy the branch's git commits to refs/nexus/NAME instead, for `git merge`. No working file changes
     #[arg(long, conflicts_with_all = ["paths", "markers", "ours", "theirs", "again", "all", "exclude"])]
     commits: bool,
+    /// Merge although a remote client has lost changes to the branch that it had reported as done
+    #[arg(long, conflicts_with = "dry_run")]
+    accept_incomplete: bool,
     #[command(flatten)]
     filter: FilterArgs,
     #[command(flatten)]
@@ -71,6 +74,11 @@ pub fn run(args: &MergeArgs) -> CommandResult {
     let volume = args.common.volume(hints([], &args.paths))?;
     if !args.dry_run {
         volume.check_writable()?;
+    }
+    if args.accept_incomplete {
+        let branch = volume.call(calls::accept_incomplete(args.name.clone()));
+        let why = branch.map_err(|error| explain_unknown(error, "--accept-incomplete"))?.incomplete;
+        why.into_iter().for_each(|why| warn(&format!("taking {} as it is, although {why}", args.name)));
     }
     if args.commits {
         return commits::run(&volume, &args.name, args.dry_run, args.common.format);

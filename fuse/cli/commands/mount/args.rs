@@ -15,7 +15,7 @@ use crate::server_args::{SERVER_OPTIONS, ServerArgs, listen_address};
 use crate::volume_args::VolumeArgs;
 
 /// The arguments of `mount` that apply to a remote mount, by their ids. The others concern a volume.
-const APPLICABLE: [&str; 6] = ["target", "options", "transport", "log", "foreground", "daemon"];
+const APPLICABLE: [&str; 7] = ["target", "options", "transport", "log", "foreground", "supervise", "daemon"];
 
 /// Which arguments of `mount` were given, so that a remote mount can refuse those that it would ignore.
 #[derive(Debug, Clone, Default)]
@@ -149,6 +149,17 @@ pub const MOUNT_OPTIONS: &[(&str, &str)] = &[
         "The same as the flags of these names: mount the files of a server. In fstab, the source is the server",
     ),
     ("server_timeout=SECONDS", "How long a call waits while no server is connected, before it fails [default: 60]"),
+    ("branch=NAME, snapshot=NAME", "Mount this branch or snapshot of a server. A branch's token needs neither"),
+    (
+        "delegate",
+        "In a server's branch that nobody else has open, work without waiting for the server. Errors then surface at \
+         fsync and unmount, and a crash of the client loses what it has not sent yet",
+    ),
+    (
+        "cache, cache_dir=DIR, cache_size=SIZE",
+        "In a remote mount, keep the content that is read on the local disk, for later mounts too [default: 10G in \
+         /var/cache/nexus for root, else in ~/.local/state/nexus/.remote]",
+    ),
 ];
 
 /// The help of `-o` in `--help`. The short `-h` leaves the list out.

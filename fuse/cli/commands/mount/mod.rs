@@ -27,6 +27,7 @@ use crate::progress::Progress;
 use crate::volume_args::VolumeArgs;
 
 pub use args::MountArgs;
+pub use remote::daemon_plan as remote_plan;
 
 /// The daemon applies new options immediately, so this is generous.
 const REMOUNT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,8 +1,7 @@
 //! `nexus-fuse mount --server`: mounts the files of a server.
 
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 
 use log::LevelFilter;
 use nexus::config::input;
@@ -10,22 +9,21 @@ use nexus_control::{TOKEN_FILE_VARIABLE, TOKEN_VARIABLE};
 use nexus_errors::{CodedError, CodedResult, Context, ErrorCode, OrCode, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::daemon::{self, Ready, Reporter, logger};
-use nexus_mount::mounting::{self as mount, MountError};
+use nexus_mount::mounting::{self as mount, MountError, link};
 use nexus_mount::remote::{self, Plan, RemoteMount, RemoteOptions};
-use nexus_remote::Endpoint;
 
 use super::args::MountArgs;
 use crate::connect::{ServerFlags, address, server_flags, variable};
 use crate::exit::CommandResult;
 use crate::mount_helper::MountCall;
-use crate::output::{PROGRAM, field, shell_word};
+use crate::output::{field, shell_word};
 use crate::progress::Progress;
 
 /// Runs `mount` if it is for a server.
 pub fn run(args: &MountArgs) -> Option<CommandResult> {
-    let (flags, options) = (server_flags(), args.all_options());
+    let flags = server_flags();
     let has_flags = !flags.server.is_empty() || flags.token_file.is_some() || flags.tls_ca.is_some();
-    (has_flags || is_for_remote(&args.target, &options)).then(|| mount(args, flags, &options))
+    (has_flags || is_for_remote(&args.target, &args.all_options())).then(|| mount(args, flags))
 }
 
 /// Runs the helper of mount(8) if it is for a server.
@@ -38,24 +36,30 @@ fn is_for_remote(target: &Path, options: &str) -> bool {
     RemoteOptions::are_in(options) || is_remount() && RemoteMount::at(target).is_some()
 }
 
-fn mount(args: &MountArgs, flags: &ServerFlags, list: &str) -> CommandResult {
+fn mount(args: &MountArgs, flags: &ServerFlags) -> CommandResult {
     args.remote.check()?;
-    let level = args.volume.log.unwrap_or(LevelFilter::Info);
-    if let Some(source) = &args.daemon {
-        return Ok(run_daemon(source, &args.target, flags, list, level));
+    if args.daemon.is_some() {
+        return Ok(run_daemon(args, flags));
     }
-    let options = RemoteOptions::parse(list, false)?;
+    let list = args.all_options();
+    let options = RemoteOptions::parse(&list, false)?;
     if options.mount.remount {
         return remount(&args.target, &options).map(|()| ExitCode::SUCCESS);
     }
-    let plan = plan(&args.target, flags, options)?;
+    let plan =
+        Plan { level: args.volume.log.unwrap_or(LevelFilter::Info), ..plan(&args.target, flags, options, &list)? };
     if args.foreground {
-        logger::init(level);
-        remote::run(&plan, &mut |ready| println!("{}", announce(ready)))?;
-    } else {
-        println!("{}", announce(&Progress::during("connecting", || start(&plan, list, level))?));
+        return run_here(args, &plan, &mut |ready| println!("{}", announce(ready)));
     }
+    let flags: &[&str] = if args.supervise { &["--supervise"] } else { &[] };
+    println!("{}", announce(&Progress::during("connecting", || start(&plan, flags))?));
     Ok(ExitCode::SUCCESS)
+}
+
+/// Runs the daemon, or its supervisor, in this process.
+fn run_here(args: &MountArgs, plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> CommandResult {
+    logger::init(plan.level);
+    if args.supervise { remote::supervise(plan, ready) } else { remote::run(plan, ready).map(|()| ExitCode::SUCCESS) }
 }
 
 fn mount_for_helper(call: &MountCall) -> CodedResult<()> {
@@ -71,13 +75,14 @@ fn mount_for_helper(call: &MountCall) -> CodedResult<()> {
         options.servers = source.split(',').map(str::to_owned).collect();
     }
     // mount(8) recognises a mounted fstab line by its source.
-    let plan = Plan { source: source.into_owned(), ..plan(&call.target, &ServerFlags::default(), options)? };
-    super::report_to_helper(call, &start(&plan, &call.options, LevelFilter::Info)?);
+    let plan =
+        Plan { source: source.into_owned(), ..plan(&call.target, &ServerFlags::default(), options, &call.options)? };
+    super::report_to_helper(call, &start(&plan, &[])?);
     Ok(())
 }
 
-/// Combines the flags with the options, which they override, and reads the token.
-fn plan(target: &Path, flags: &ServerFlags, options: RemoteOptions) -> CodedResult<Plan> {
+/// Combines the flags with the options, which they override, and reads the token. `list` is the text of the options.
+fn plan(target: &Path, flags: &ServerFlags, options: RemoteOptions, list: &str) -> CodedResult<Plan> {
     let target = std::path::absolute(input::path(target).or_code(ErrorCode::InvalidInput)?)
         .with_context(|| format!("cannot access {}", printable(target)))?;
     let servers = if flags.server.is_empty() { &options.servers } else { &flags.server };
@@ -93,39 +98,49 @@ fn plan(target: &Path, flags: &ServerFlags, options: RemoteOptions) -> CodedResu
         || variable(TOKEN_FILE_VARIABLE).filter(|_| variable(TOKEN_VARIABLE).is_none()).map(PathBuf::from);
     let token_file = flags.token_file.clone().or_else(of_environment).and_then(|file| std::path::absolute(file).ok());
     let options = RemoteOptions { token_file, ..options };
-    Ok(Plan { target, source: flags.server.join(","), endpoint: flags.endpoint()?, options, log: None })
+    Ok(Plan {
+        target,
+        source: flags.server.join(","),
+        endpoint: flags.endpoint()?,
+        options,
+        option_list: list.to_owned(),
+        level: LevelFilter::Info,
+        log: None,
+    })
 }
 
-/// Starts the daemon in the background. `list` is the text of the plan's options.
-fn start(plan: &Plan, list: &str, level: LevelFilter) -> CodedResult<Ready> {
+/// Starts the daemon in the background.
+fn start(plan: &Plan, flags: &[&str]) -> CodedResult<Ready> {
     // The daemon reports in JSON, which cannot hold such a path.
     if plan.target.to_str().is_none() {
         return Err(error!(InvalidInput, "{} is not UTF-8", printable(&plan.target)).hint("choose another name"));
     }
-    let mut command = Command::new("/proc/self/exe");
-    command.arg0(PROGRAM).args(["mount", "--daemon", &plan.source, "--log", level.as_str(), "-o", list]);
-    if let Endpoint::Servers { addresses, token, ca_file } = &plan.endpoint {
-        // Other users cannot read the environment, and the token's file may be a pipe that has been read.
-        command.env(TOKEN_VARIABLE, token).args(["--server", &addresses.join(",")]);
-        command.args(ca_file.iter().flat_map(|file| [PathBuf::from("--tls-ca"), file.clone()]));
-    }
-    command.env(TOKEN_FILE_VARIABLE, plan.options.token_file.clone().unwrap_or_default());
-    command.arg("--").arg(&plan.target);
+    let command = remote::command("/proc/self/exe".as_ref(), plan, flags);
     daemon::spawn(command, &remote::log_path(&plan.target).unwrap_or_default())
 }
 
-/// Runs as the background daemon that [`start`] spawned.
-fn run_daemon(source: &str, target: &Path, flags: &ServerFlags, list: &str, level: LevelFilter) -> ExitCode {
-    let reporter = Reporter::begin_for(target);
+/// The plan of a daemon that [`remote::command`] describes.
+pub fn daemon_plan(args: &MountArgs, flags: &ServerFlags) -> CodedResult<Plan> {
+    let list = args.all_options();
     // The command has refused unknown options, unless it was told to skip them.
-    let result = RemoteOptions::parse(list, true).and_then(|options| {
-        let mut plan = plan(target, flags, RemoteOptions { token_file: None, ..options })?;
-        plan.options.token_file = variable(TOKEN_FILE_VARIABLE).map(PathBuf::from);
-        let plan = Plan { source: source.to_owned(), log: remote::log_path(&plan.target).ok(), ..plan };
-        logger::init(level);
-        remote::run(&plan, &mut |ready| reporter.ready(ready))
-    });
-    result.inspect_err(|problem| reporter.report(problem)).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    let options = RemoteOptions { token_file: None, ..RemoteOptions::parse(&list, true)? };
+    let mut plan = plan(&args.target, flags, options, &list)?;
+    plan.options.token_file = variable(TOKEN_FILE_VARIABLE).map(PathBuf::from);
+    Ok(Plan {
+        source: args.daemon.clone().unwrap_or_default(),
+        level: args.volume.log.unwrap_or(LevelFilter::Info),
+        log: remote::log_path(&plan.target).ok().filter(|_| !args.foreground),
+        ..plan
+    })
+}
+
+/// Runs as the background daemon that [`start`] spawned.
+fn run_daemon(args: &MountArgs, flags: &ServerFlags) -> ExitCode {
+    let mut reporter = Reporter::begin_for(&args.target);
+    reporter.keeps_stderr = args.foreground;
+    let plan = link::connect().context("cannot reach the supervisor").and_then(|()| daemon_plan(args, flags));
+    let result = plan.and_then(|plan| run_here(args, &plan, &mut |ready| reporter.ready(ready)));
+    result.inspect_err(|problem| reporter.report(problem)).unwrap_or(ExitCode::FAILURE)
 }
 
 /// Changes the flags that Linux enforces. The session with the server stays as it is.

@@ -24,7 +24,7 @@ Examples:
 Programs see a short pause, and keep their open files, mappings and locks. If the new binary fails
 to start, the old one goes on. The mounts must use the transport `device`.";
 
-/// Replace a volume's daemon without unmounting
+/// Replace the daemon of a volume or remote mount without unmounting
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
 pub struct RestartArgs {
@@ -53,8 +53,12 @@ fn timeout(text: &str) -> CodedResult<u32> {
 /// Runs the command.
 pub fn run(args: &RestartArgs) -> CommandResult {
     let volume = find::by_name(args.volume.name(), None)?;
-    if volume.is_on_server() || volume.remote().is_some() {
-        return Err(error!(Unsupported, "cannot restart a remote mount, or a server from another machine"));
+    if volume.is_on_server() {
+        return Err(error!(Unsupported, "cannot restart a server from another machine"));
+    }
+    if volume.remote().map(|remote| remote.info()).transpose()?.is_some_and(|info| !info.can_restart) {
+        return Err(error!(UnknownRequest, "the mount's daemon is older than 0.2.0, and cannot restart")
+            .hint("unmount, and mount again"));
     }
 
     let binary = args.binary.as_ref().map(std::path::absolute).transpose()?.map(RawPath);

@@ -11,8 +11,11 @@ use crate::rules::describe_containment;
 
 pub(super) fn lines(prepared: &Prepared) -> CodedResult<Vec<String>> {
     let Prepared { site, new, sandbox, containment, .. } = prepared;
-    let mut lines = vec![format!("agent:{}", new.agent), field("Command", printable(&new.command))];
+    let principal =
+        if site.is_workspace() { "the token's principal".to_owned() } else { format!("agent:{}", new.agent) };
+    let mut lines = vec![principal, field("Command", printable(&new.command))];
     lines.push(field(if site.is_tracked { "Tracked" } else { "Volume" }, printable(&site.top)));
+    lines.extend(site.remote.iter().map(|_| field("Server", format!("{}, with paths from its top", site.source))));
     lines.extend(new.branch.iter().map(|branch| field("Branch", printable(branch))));
     lines.extend(new.scope.read.iter().map(|path| field("Read", printable(&path.0))));
     lines.extend(new.scope.write.iter().map(|path| field("Write", printable(&path.0))));

@@ -4,6 +4,7 @@ mod explain;
 mod outside;
 mod paths;
 mod project;
+mod remote;
 pub(super) mod rules;
 mod session;
 pub(super) mod summary;
@@ -55,6 +56,8 @@ Examples:
   nexus-fuse run --preset shell --detach box     # then `exec box -- make`, and `stop box`
   nexus-fuse run --agent fixer --write /mnt/nexus/app --hide '**/.env' --protect-git -- bash
   nexus-fuse run --profile fixer.toml -- cargo test
+  nexus-fuse run --server hub --token-file branch.token -o delegate,cache -- make    # in /work
+  nexus-fuse run --server hub --token-file my.token --project /work/app -- make
 
 The command can change only its project and the given paths. The rest of the machine is read-only, and the
 home directory is hidden except for toolchains and what a preset shows. The network is open, unless a flag
@@ -88,6 +91,13 @@ pub struct RunArgs {
     /// directory, else the only mount]
     #[arg(long, value_name = "VOLUME")]
     mount: Option<PathBuf>,
+    /// With --server: where the command sees the server's files, or the branch. Paths below it are the server's, and all
+    /// others this machine's [default: /work]
+    #[arg(long, value_name = "DIR")]
+    at: Option<PathBuf>,
+    /// With --server: the mount options delegate, cache, cache_dir=, cache_size=, snapshot= and server_timeout=
+    #[arg(short = 'o', long = "options", value_name = "OPTIONS")]
+    options: Vec<String>,
     /// The program and its arguments [default: the preset's]
     #[arg(required_unless_present_any = ["preset", "detach", "explain"], trailing_var_arg = true)]
     command: Vec<OsString>,
@@ -124,18 +134,21 @@ pub fn run(args: &RunArgs) -> CommandResult {
 
 fn execute(args: &RunArgs, mut keeper: Option<&mut Keeper>) -> CommandResult {
     let Prepared { site, rules, liftable, new, mut sandbox, logins, warnings, .. } = prepare(args)?;
+    site.remote.iter().try_for_each(|_| remote::await_single_thread())?;
     sandbox.detached = keeper.as_mut().map(|keeper| keeper.listen()).transpose()?;
     let session = Session::new(&site, new, logins, keeper.as_deref());
     let quota_bytes = rules.quota.and_then(SizeLimit::finite);
     // The run starts only once the sandbox stands, so that a refusal leaves no snapshot or branch, and fences nobody.
-    let serve = |device| session.start(warnings, quota_bytes, &device).map_err(|error| error.to_string());
+    let mut refusal = None;
+    let serve =
+        |device| session.start(warnings, quota_bytes, device).map_err(|error| refusal.insert(error).to_string());
     let result = sandbox.run_watched(serve, &mut |monitor| session.watch(monitor));
     let wants_summary = result.is_ok() && (args.preset.is_some() || rustix::termios::isatty(std::io::stderr()));
     let is_whole = session.end(wants_summary && keeper.is_none(), &liftable);
     match result {
         Ok(0) if !is_whole => return Ok(ExitCode::from(FAILED)),
         Ok(1..nexus_sandbox::TIMED_OUT) if wants_summary => warn(summary::IF_SOMETHING_WAS_MISSING),
-        Err(error) if keeper.is_some() => return Err(error!(CommandFailed, "{error}")),
+        Err(error) if keeper.is_some() => return Err(refusal.unwrap_or_else(|| error!(CommandFailed, "{error}"))),
         _ => {}
     }
     Ok(exit_code(result))
@@ -174,7 +187,7 @@ fn prepare(args: &RunArgs) -> CodedResult<Prepared> {
     }
     let mut rules = args.rules.clone().over(inherited);
     let agent = services::agent_name(rules.agent.as_deref().or(args.preset.as_deref()).unwrap_or(DEFAULT_AGENT))?;
-    let site = Site::choose(&mut rules, args.mount.as_deref(), preset.is_some())?;
+    let site = choose_site(args, &mut rules)?;
     let volume = &site.volume;
 
     let command = preset.as_ref().map_or_else(|| args.command.clone(), |preset| preset.command(&args.command));
@@ -183,9 +196,13 @@ fn prepare(args: &RunArgs) -> CodedResult<Prepared> {
     }
     let mut sandbox = new_sandbox(command)?;
     let mut warnings = Warnings(project::add_repository(&site, &mut rules, preset.is_some(), &mut sandbox));
-    let mut scope = paths::divide(&rules, &site.top, &mut sandbox)?;
-    sandbox.hide.extend(volume.call(calls::private_paths())?.into_iter().map(|path| path.0));
-    let registered = registered_scope(volume, &agent).unwrap_or_default();
+    let mut scope = paths::divide(&rules, &site.top, site.remote.is_some(), &mut sandbox)?;
+    match &site.remote {
+        Some(remote) => sandbox.hide.extend(remote.create_cache()?),
+        None => sandbox.hide.extend(volume.call(calls::private_paths())?.into_iter().map(|path| path.0)),
+    }
+    let registered = site.remote.is_none().then(|| registered_scope(volume, &agent)).flatten().unwrap_or_default();
+    let for_daemon = |scope: Scope| if site.remote.is_some() { remote::for_server(scope, &site.top) } else { scope };
     warnings.0.extend(outside::warnings(&rules, &[&scope, &registered], &sandbox, &site));
     site.project.iter().for_each(|project| paths::keep_within(project, &mut scope));
     if preset.is_some() && site.is_tracked {
@@ -199,29 +216,35 @@ fn prepare(args: &RunArgs) -> CodedResult<Prepared> {
     if sandbox.may_lack_landlock && !nexus_sandbox::has_landlock() {
         warnings.0.push(format!("running without Landlock: {}", nexus_sandbox::WITHOUT_LANDLOCK));
     }
-    if !site.is_tracked {
-        let rights = RightsSpec { agent: Some(agent.clone()), scope: scope.clone(), dir: None };
+    if !site.is_tracked && !site.is_workspace() {
+        let named = Some(agent.clone()).filter(|_| site.remote.is_none() || rules.agent.is_some());
+        let rights = RightsSpec { agent: named, scope: for_daemon(scope.clone()), dir: None };
         warnings.0.extend(check(volume, &rights, rules.branch.is_some())?.0);
     }
-    let containment = all_containment(volume, &agent, &rules)?;
+    let containment = all_containment(&site, &agent, &rules)?;
     contain(&mut sandbox, &containment);
     warnings.0.extend(outside::of_sockets(&sandbox));
 
     sandbox.fuse =
         Some(FuseMount { target: site.top.clone(), fs_type: FS_TYPE.to_owned(), source: site.source.clone() });
-    let is_in_project = |dir: &PathBuf| site.project.as_ref().is_none_or(|project| dir.starts_with(project));
+    let is_in_project =
+        |dir: &PathBuf| site.remote.is_none() && site.project.as_ref().is_none_or(|project| dir.starts_with(project));
     sandbox.working_dirs.extend(std::env::current_dir().ok().filter(is_in_project));
     sandbox.working_dirs.extend(site.project.iter().cloned().chain(paths_in_volume(&scope, &registered)));
     sandbox.working_dirs.push(site.top.clone());
     add_variables(&rules.env, &mut sandbox);
     let project = site.project.as_deref().unwrap_or(&site.top);
+    let project = &site.remote.as_ref().map_or_else(|| project.to_owned(), |remote| remote.project_key(project));
     let logins =
         preset.map(|preset| preset.furnish(project, &mut sandbox, &mut scope)).transpose()?.unwrap_or_default();
     if let Some(manifest) = &rules.context {
         let reader = Reader::Run { agent: agent.clone(), owner: rules.owner.clone(), scope: scope.clone() };
         add_context(&site, manifest, reader, &mut sandbox)?;
     }
-    scope.contain(&rules.contained());
+    let mut scope = for_daemon(scope);
+    if !site.is_workspace() {
+        scope.contain(&rules.contained());
+    }
     let words: Vec<_> = sandbox.command.iter().map(|word| RawPath(word.into())).collect();
     let new = NewRun {
         agent,
@@ -238,11 +261,31 @@ fn prepare(args: &RunArgs) -> CodedResult<Prepared> {
     Ok(Prepared { site, rules, liftable, new, containment, sandbox, logins, warnings })
 }
 
+fn choose_site(args: &RunArgs, rules: &mut Rules) -> CodedResult<Site> {
+    match crate::connect::server_flags().server.is_empty() {
+        true if args.at.is_some() || !args.options.is_empty() => Err(error!(InvalidInput, "--at and -o need --server")),
+        true => Site::choose(rules, args.mount.as_deref(), args.preset.is_some()),
+        false if args.detach.is_some() => Err(error!(Unsupported, "--detach does not work with --server")
+            .hint("mount the files with --server, or start a `run` for each command")),
+        false => {
+            let top = args.at.as_deref().unwrap_or(remote::DEFAULT_TOP.as_ref());
+            Site::on_server(rules, top, &args.options.join(","))
+        }
+    }
+}
+
 /// The network rules and limits of the agent and its owners, and the run's own.
-fn all_containment(volume: &Volume, agent: &str, rules: &Rules) -> CodedResult<Vec<Containment>> {
+fn all_containment(site: &Site, agent: &str, rules: &Rules) -> CodedResult<Vec<Containment>> {
     let own = Some(rules.contained()).filter(|own| *own != Containment::default());
-    match volume.call(calls::inherited_limits(agent.to_owned(), rules.owner.clone())) {
+    let call = match site.is_workspace() {
+        true => calls::report_own_command(Vec::new()),
+        false => calls::inherited_limits(agent.to_owned(), rules.owner.clone()),
+    };
+    match site.volume.call(call) {
         Ok(inherited) => Ok(inherited.into_iter().chain(own).collect()),
+        Err(error) if site.remote.is_some() && find::is_unknown_request(&error) => {
+            Err(error!(Unsupported, "the server is older than 0.2.0, and has no runs for its clients"))
+        }
         Err(error) if !find::is_unknown_request(&error) => Err(error),
         Err(_) if own.is_some() => Err(find::needs_newer_daemon("a network rule or resource limit")),
         Err(_) => Ok(Vec::new()),

@@ -1,5 +1,6 @@
 //! Finds the volume of a run, and sorts the paths of its rules into those of the volume and those of the host.
 
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use nexus::config::{Environment, input};
@@ -36,14 +37,23 @@ fn only_mount_point() -> CodedResult<Option<PathBuf>> {
     Ok(only.and_then(|[volume]| volume.mount).map(|mount| mount.target))
 }
 
-/// Adds the host's paths to `sandbox`, and returns the rules for the volume at `mount_point`.
-pub fn divide(rules: &Rules, mount_point: &Path, sandbox: &mut Sandbox) -> CodedResult<Scope> {
+/// Adds the host's paths to `sandbox`, and returns the rules for the volume at `mount_point`. If that `is_remote`, it
+/// exists only in the sandbox.
+pub fn divide(rules: &Rules, mount_point: &Path, is_remote: bool, sandbox: &mut Sandbox) -> CodedResult<Scope> {
     let mut scope = Scope::default();
     for (paths, in_volume, on_host) in
         [(&rules.read, &mut scope.read, &mut sandbox.read), (&rules.write, &mut scope.write, &mut sandbox.write)]
     {
         for typed in paths {
+            if is_remote && typed.starts_with(mount_point) {
+                in_volume.push(RawPath(super::remote::inner_path(typed)?));
+                continue;
+            }
             match resolve(typed, mount_point)? {
+                path if is_remote && path.starts_with(mount_point) => {
+                    return Err(error!(InvalidInput, "the server's files would cover {}", path.display())
+                        .hint("show them elsewhere with --at"));
+                }
                 path if path.starts_with(mount_point) => {
                     // For the links on the way.
                     sandbox.read_if_present.extend(std::path::absolute(typed).ok().filter(|typed| *typed != path));
@@ -165,6 +175,13 @@ pub fn private_to_nexus() -> CodedResult<Vec<PathBuf>> {
     let named = named.map(PathBuf::from).chain(crate::connect::server_flags().token_file.clone());
     paths.extend(named.filter_map(|path| std::path::absolute(path).ok()));
     paths.push(nexus_mount::remote::ROOT_SOCKETS.into());
+    if let Ok(cache) = nexus_mount::remote::default_cache_dir() {
+        // A mount may start to use it while the command runs, and a sandbox hides only what exists.
+        if rustix::process::geteuid().is_root() {
+            let _ = std::fs::DirBuilder::new().mode(0o700).create(&cache);
+        }
+        paths.push(cache);
+    }
     for root in [true, false] {
         let environment = Environment { root, ..Environment::of_process() };
         paths.extend(environment.volumes());

@@ -12,6 +12,7 @@ use nexus_sandbox::{Bind, FileCopy, Sandbox};
 use nexus_services::api::Scope;
 
 use super::paths;
+use super::remote::{self, Remote};
 use super::rules::Rules;
 use crate::find::{self, Volume, private};
 use crate::output::shell_word;
@@ -38,9 +39,40 @@ pub struct Site {
     pub is_tracked: bool,
     /// The canonical project directory, if the run has one.
     pub project: Option<PathBuf>,
+    /// Set if the files are those of a server. `top` and `project` then exist only in the sandbox.
+    pub remote: Option<Remote>,
 }
 
 impl Site {
+    /// The files of the server that the flags name, which the command sees at `top`. `options` are those of `-o`.
+    pub fn on_server(rules: &mut Rules, top: &Path, options: &str) -> CodedResult<Site> {
+        let top = remote::inner_path(top)?;
+        if SYSTEM_DIRS.iter().any(|dir| top == Path::new(dir)) || KERNEL_DIRS.iter().any(|dir| top.starts_with(dir)) {
+            return Err(error!(InvalidInput, "the sandbox needs {} as it is", top.display()).hint("give another --at"));
+        }
+        let remote = Remote::new(rules, options)?;
+        let has_paths = rules.write.iter().chain(&rules.read).any(|path| path.starts_with(&top));
+        let project = match &rules.project {
+            Some(typed) if typed.starts_with(&top) => Some(remote::inner_path(typed)?),
+            None if has_paths || rules.agent.is_some() => None,
+            None if remote.is_workspace => Some(top.clone()),
+            _ => {
+                return Err(error!(InvalidInput, "the command sees the server's files below {}", top.display())
+                    .hint(format!("name a directory there, as in --project {}", shell_word(top.join("app")))));
+            }
+        };
+        if let Some(project) = project.clone().filter(|project| !rules.read.contains(project)) {
+            rules.write.insert(0, project);
+        }
+        let volume = Volume::OF_SERVER;
+        Ok(Site { source: volume.name(), volume, top, is_tracked: false, project, remote: Some(remote) })
+    }
+
+    /// Whether the command works in a server's branch or snapshot, and is no numbered run.
+    pub fn is_workspace(&self) -> bool {
+        self.remote.as_ref().is_some_and(|remote| remote.is_workspace)
+    }
+
     /// Adds the project, if there is one, to the paths of `rules`. `mount` is the value of `--mount`.
     pub fn choose(rules: &mut Rules, mount: Option<&Path>, has_preset: bool) -> CodedResult<Site> {
         let in_volume = |path: &&PathBuf| path.canonicalize().is_ok_and(|path| is_in_own_volume(&path));
@@ -77,11 +109,12 @@ impl Site {
                     source: "nexus".to_owned(),
                     is_tracked: true,
                     project: Some(project),
+                    remote: None,
                 })
             }
             project => {
                 let (volume, entry) = paths::volume(rules, mount).map_err(suggest_project)?;
-                Ok(Site { volume, top: entry.target, source: entry.source, is_tracked: false, project })
+                Ok(Site { volume, top: entry.target, source: entry.source, is_tracked: false, project, remote: None })
             }
         }
     }
@@ -160,7 +193,9 @@ pub fn add_plain(site: &Site, rules: &Rules, sandbox: &mut Sandbox) -> CodedResu
 pub fn add_repository(site: &Site, rules: &mut Rules, has_preset: bool, sandbox: &mut Sandbox) -> Vec<String> {
     let given: Vec<_> = rules.write.iter().chain(&rules.read).filter_map(|path| path.canonicalize().ok()).collect();
     let is_given = |path: &Path| given.iter().any(|dir| path.starts_with(dir));
-    let Some(dir) = given.first().filter(|dir| dir.starts_with(&site.top)) else { return Vec::new() };
+    let Some(dir) = given.first().filter(|dir| dir.starts_with(&site.top) && site.remote.is_none()) else {
+        return Vec::new();
+    };
     let Some(Worktree { own, common }) = Worktree::at(dir).filter(|worktree| !is_given(&worktree.common)) else {
         let top = dir.ancestors().find(|dir| dir.join(".git").exists()).filter(|top| has_preset && !is_given(top));
         let warning = |top| {
@@ -236,7 +271,9 @@ impl Worktree {
 /// The warnings about what the run cannot change or use in its own directories.
 pub fn warnings(site: &Site, scope: &Scope, sandbox: &Sandbox) -> Vec<String> {
     let mut lines = Vec::new();
-    for dir in scope.write.iter().map(|path| &path.0).filter(|_| rustix::process::geteuid().is_root()) {
+    for dir in
+        scope.write.iter().map(|path| &path.0).filter(|_| site.remote.is_none() && rustix::process::geteuid().is_root())
+    {
         if let Some(owner) = dir.metadata().ok().filter(|it| it.uid() != 0 && it.mode() & 0o022 == 0).map(|it| it.uid())
         {
             lines.push(format!(

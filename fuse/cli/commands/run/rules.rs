@@ -58,7 +58,7 @@ pub struct Rules {
     /// Drop this pattern of the preset or profile, or with protect-git, that flag. Can be repeated
     #[arg(long, value_name = "GLOB")]
     pub lift: Vec<String>,
-    /// Work on the branch with this name, which is created if need be, to be reviewed with `diff` and `merge`
+    /// Work on the branch with this name, to be reviewed with `diff` and `merge`. Without --server, it is created if need be
     #[arg(long, value_name = "NAME")]
     pub branch: Option<String>,
     /// Let the command add at most this much to the project or volume, such as 500M or 10G

@@ -3,7 +3,7 @@
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-use nexus_control::{NewRun, Request, RunState, calls};
+use nexus_control::{Confinement, NewRun, Request, RunState, calls};
 use nexus_errors::{CodedError, CodedResult};
 use nexus_mount::confine::take_connections;
 use nexus_sandbox::Monitor;
@@ -11,6 +11,7 @@ use nexus_services::api::{self, Connection};
 use parking_lot::Mutex;
 
 use super::project::Site;
+use super::remote::ServedFiles;
 use super::summary::{self, DeniedHosts};
 use crate::commands::preset::Logins;
 use crate::commands::runs::Keeper;
@@ -36,6 +37,8 @@ pub struct Session<'a> {
 #[derive(Default)]
 struct State {
     started: Option<Started>,
+    /// The files of a server, which this process serves.
+    served: Option<ServedFiles>,
     has_announced: bool,
     logins: Logins,
     unreported: Vec<Connection>,
@@ -62,8 +65,13 @@ impl<'a> Session<'a> {
     }
 
     /// Starts a new generation of the agent, with its undo point or branch, and has its view served on `device`.
-    pub fn start(&self, mut warnings: Warnings, quota_bytes: Option<u64>, device: &OwnedFd) -> CodedResult<()> {
+    pub fn start(&self, mut warnings: Warnings, quota_bytes: Option<u64>, device: OwnedFd) -> CodedResult<()> {
         let volume = &self.site.volume;
+        if let Some(remote) = self.site.remote.as_ref().filter(|remote| remote.is_workspace) {
+            warnings.print();
+            let confinement = Confinement { run: None, scope: self.new.scope.clone(), quota_bytes };
+            return remote.serve(&confinement, device).map(|served| self.state.lock().served = Some(served));
+        }
         let started = match volume.call(calls::start_numbered_run(Box::new(self.new.clone()))) {
             Ok(calls::Started { run, warnings: of_run }) => {
                 warnings.0.extend(of_run);
@@ -78,8 +86,12 @@ impl<'a> Session<'a> {
                 Started { agent, generation, number: None }
             }
         };
-        let Started { agent, generation, .. } = self.state.lock().started.insert(started).clone();
+        let Started { agent, generation, number } = self.state.lock().started.insert(started).clone();
         warnings.print();
+        if let Some(remote) = &self.site.remote {
+            let confinement = Confinement { run: number, scope: api::Scope::default(), quota_bytes };
+            return remote.serve(&confinement, device).map(|served| self.state.lock().served = Some(served));
+        }
         let request = Request::ServeRun { agent, generation, replaces: self.site.top.clone(), quota_bytes };
         let reply = volume.client().and_then(|client| client.ask_with_fd(&request, device.as_fd(), STEP_TIMEOUT));
         reply.map(drop).map_err(CodedError::from)
@@ -90,8 +102,13 @@ impl<'a> Session<'a> {
         let state = &mut *self.state.lock();
         state.limits_hit = monitor.limits_hit();
         state.logins.follow(monitor);
-        let Some(number) = state.started.as_ref().and_then(|started| started.number) else { return };
-        if let Some(keeper) = self.keeper.filter(|_| !std::mem::replace(&mut state.has_announced, true)) {
+        let number = state.started.as_ref().and_then(|started| started.number);
+        if number.is_none() && !self.site.is_workspace() {
+            return;
+        }
+        if let Some((keeper, number)) =
+            self.keeper.zip(number).filter(|_| !std::mem::replace(&mut state.has_announced, true))
+        {
             keeper.announce(&self.site.volume, number);
         }
         let Some(relay) = monitor.relay() else { return };
@@ -102,13 +119,13 @@ impl<'a> Session<'a> {
                 false => state.dropped += 1,
             }
         }
-        let mut is_due = state.reported_at.get_or_insert_with(Instant::now).elapsed() > POLL_INTERVAL;
+        let mut is_due =
+            number.is_some() && state.reported_at.get_or_insert_with(Instant::now).elapsed() > POLL_INTERVAL;
         while is_due || !state.unreported.is_empty() {
             state.reported_at = Some(Instant::now());
             let part: Vec<_> = state.unreported.iter().take(REPORT_CONNECTIONS).cloned().collect();
             let length = part.len();
-            let call = calls::report_connections(number, part, state.applied);
-            let Ok(allowed) = self.site.volume.call_within(call, REPORT_TIMEOUT) else { return };
+            let Ok(allowed) = self.report(number, part, state.applied) else { return };
             state.unreported.drain(..length);
             is_due = allowed.len() > state.applied;
             for host in allowed.iter().skip(state.applied) {
@@ -118,27 +135,45 @@ impl<'a> Session<'a> {
         }
     }
 
+    /// Has connections recorded, and returns the hosts that an admin has allowed since the start.
+    fn report(&self, number: Option<u64>, connections: Vec<Connection>, applied: usize) -> CodedResult<Vec<String>> {
+        let volume = &self.site.volume;
+        match number {
+            Some(number) => volume.call_within(calls::report_connections(number, connections, applied), REPORT_TIMEOUT),
+            None => volume.call_within(calls::report_own_command(connections), REPORT_TIMEOUT).map(|_| Vec::new()),
+        }
+    }
+
     /// Ends the run, and says how it went. The daemon notices the end by itself too, but perhaps only after the next
     /// command, such as `undo`. Returns whether the command has had its files until the end.
     pub fn end(self, wants_summary: bool, liftable: &[String]) -> bool {
         let state = self.state.into_inner();
         let volume = &self.site.volume;
         state.logins.finish();
-        let Some(Started { agent, generation, number }) = state.started else { return true };
-        let mut is_whole = true;
-        if let Some((keeper, number)) = self.keeper.zip(number).filter(|_| !state.limits_hit.is_empty()) {
-            // A keeper has nobody to report a failure to.
-            let _ = keeper.record(volume, number, &state.limits_hit);
+        let workspace = state.served.as_ref().and_then(ServedFiles::workspace);
+        let finished = state.served.as_ref().map_or(Ok(()), ServedFiles::finish);
+        let mut is_whole = finished.inspect_err(|problem| warn(&problem.to_string())).is_ok();
+        if let Some(name) = workspace.as_deref().and_then(|it| it.strip_prefix("branch ")).filter(|_| wants_summary) {
+            eprintln!(
+                "the changes are in branch {name}. On the server, see `nexus-fuse diff` and `merge` with that name"
+            );
         }
-        let ended = match number {
-            Some(number) => volume.call(calls::end_numbered_run(number, wants_summary)).map(|run| {
-                summary::print(volume, &run, wants_summary, liftable);
-                is_whole = run.state != RunState::Interrupted;
-            }),
-            None => volume.send(api::Request::EndRun { agent: agent.clone(), generation }),
-        };
-        ended.unwrap_or_else(|problem| warn(&format!("cannot end the run: {problem}")));
-        state.denied.lines(volume, &agent).iter().for_each(|line| warn(line));
+        if let Some(Started { agent, generation, number }) = &state.started {
+            if let Some((keeper, number)) = self.keeper.zip(*number).filter(|_| !state.limits_hit.is_empty()) {
+                // A keeper has nobody to report a failure to.
+                let _ = keeper.record(volume, number, &state.limits_hit);
+            }
+            let ended = match *number {
+                Some(number) => volume.call(calls::end_numbered_run(number, wants_summary)).map(|run| {
+                    summary::print(volume, &run, wants_summary, liftable);
+                    is_whole &= run.state != RunState::Interrupted;
+                }),
+                None => volume.send(api::Request::EndRun { agent: agent.clone(), generation: *generation }),
+            };
+            ended.unwrap_or_else(|problem| warn(&format!("cannot end the run: {problem}")));
+        }
+        let agent = state.started.as_ref().map_or(&self.new.agent, |started| &started.agent);
+        state.denied.lines(volume, agent).iter().for_each(|line| warn(line));
         state.limits_hit.iter().for_each(|limit| warn(&format!("the command hit {limit}")));
         let lost = state.unreported.len() + state.dropped;
         if lost > 0 {

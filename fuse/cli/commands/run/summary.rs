@@ -26,7 +26,7 @@ pub fn print(volume: &Volume, run: &RunStatus, is_wanted: bool, liftable: &[Stri
     if is_wanted {
         let denied = denied_paths(volume, run).inspect_err(|error| warn(&format!("cannot read the log: {error}")));
         let denied = denied.unwrap_or_default();
-        eprintln!("{}", printable(&headline(run, &denied)));
+        eprintln!("{}", printable(&headline(volume, run, &denied)));
         let mut by_rule = BTreeMap::new();
         for path in &denied {
             by_rule.extend(
@@ -58,7 +58,7 @@ pub fn changes(counts: &ChangeCounts) -> String {
     format!("{} changed{}{}", count(counts.files, "file"), lines.unwrap_or_default(), ignored.unwrap_or_default())
 }
 
-fn headline(run: &RunStatus, denied: &BTreeSet<PathBuf>) -> String {
+fn headline(volume: &Volume, run: &RunStatus, denied: &BTreeSet<PathBuf>) -> String {
     let mut line = format!("run {}: {}", run.number, run.changes.as_ref().map_or("ended".to_owned(), changes));
     if !denied.is_empty() {
         let named = denied.iter().take(MAX_NAMED).map(|path| path.display().to_string());
@@ -66,7 +66,11 @@ fn headline(run: &RunStatus, denied: &BTreeSet<PathBuf>) -> String {
         line += &format!(", {} denied ({})", denied.len(), named.join(", "));
     }
     let is_here = std::env::current_dir().is_ok_and(|here| here.starts_with(&run.directory.0));
-    let flag = if is_here { String::new() } else { format!(" --run {}", run.number) };
+    let flag = match volume.is_on_server() {
+        true => format!(" --server {} --run {}", shell_word(volume.name()), run.number),
+        false if is_here => String::new(),
+        false => format!(" --run {}", run.number),
+    };
     match &run.branch {
         _ if run.changes.is_some_and(|counts| counts.files + counts.ignored == 0) => line,
         Some(branch) => format!("{line}. See `nexus-fuse diff {0}`, or `nexus-fuse merge {0}`", shell_word(branch)),

@@ -15,7 +15,7 @@ use clap::Args;
 use nexus_control::{PrivateFolder, RawPath, calls};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_mount::daemon::{Ready, Reporter, spawn};
-use nexus_sandbox::{Connection, Detached, Exec};
+use nexus_sandbox::{Connection, Detached, Error, Exec};
 use serde::{Deserialize, Serialize};
 
 use super::Located;
@@ -29,6 +29,8 @@ use crate::services::ttl;
 /// The `argv[0]` of a keeper. Its arguments are those of the `run` that has started it.
 const PROCESS_NAME: &str = "nexus-sandbox";
 const MAX_NAME_BYTES: usize = 64;
+/// How long the name of a sandbox that has ended stands for its run.
+const RECORD_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Checks the name of a sandbox, which must not look like the number of a run.
 pub fn sandbox_name(text: &str) -> CodedResult<String> {
@@ -61,6 +63,19 @@ impl Record {
         record.ok_or_else(|| {
             error!(NotFound, "there is no sandbox {name}").hint(format!("`nexus-fuse run --detach {name}` starts one"))
         })
+    }
+}
+
+/// A program may give each sandbox a new name. The runs of the removed ones can still be named by number.
+fn remove_old_records(dir: &Path) {
+    let is_old = |file: &File| {
+        file.metadata().and_then(|it| it.modified()).is_ok_and(|at| at.elapsed().is_ok_and(|age| age > RECORD_LIFETIME))
+    };
+    for path in dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path()) {
+        let record = File::open(&path).ok().filter(|_| path.extension().is_some_and(|it| it == "json"));
+        if record.as_ref().is_some_and(|record| is_old(record) && record.try_lock().is_ok()) {
+            let _ = std::fs::remove_file(&path);
+        }
     }
 }
 
@@ -106,6 +121,7 @@ impl Keeper {
             }
             TryLockError::Error(error) => CodedError::from(error).context(format!("cannot lock {}", path.display())),
         })?;
+        path.parent().into_iter().for_each(remove_old_records);
         let reporter = Reporter { keeps_stderr: false };
         Ok(Keeper { record, socket: path_of(name, "sock")?, expiry: Duration::from_secs(expire_sec), reporter })
     }
@@ -194,7 +210,11 @@ pub fn exec(args: &ExecArgs) -> CommandResult {
     };
     let env = args.env.iter().filter_map(value).collect();
     let exec = Exec { command: args.command.clone(), env, dir: args.dir.clone().map(OsString::from) };
-    Ok(exit_code(connect(&args.name)?.exec(&exec, args.timeout.map(Duration::from_secs))))
+    match connect(&args.name)?.exec(&exec, args.timeout.map(Duration::from_secs)) {
+        Err(error @ Error::Path { .. }) => Err(error!(NotFound, "{error}")),
+        Err(error @ (Error::Serve(_) | Error::Confine(_))) => Err(error!(CommandFailed, "{error}")),
+        result => Ok(exit_code(result)),
+    }
 }
 
 /// End a detached sandbox, with all its commands
