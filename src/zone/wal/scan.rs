@@ -12,7 +12,7 @@ use super::config::WalConfig;
 use super::format::{
     HEADER_BYTES, HEADER_USED, NO_ZONE, ParsedHeader, RecordKind, SegmentHeader, mask_image, parse_image,
 };
-use super::segment::{FileRole, Records, evidence, read_file, search, segment_path};
+use super::segment::{FileRole, Records, evidence, evidence_in_rest, read_file, search, segment_path};
 
 /// A segment and the extent of its valid records.
 #[derive(Clone, Debug)]
@@ -264,7 +264,7 @@ fn find_ends(disk: &dyn Disk, dir: &Path, candidates: &[Candidate], damage: &mut
             }
             let end = End { lsn: records.next_lsn(), offset: records.offset(), zones, has_images, is_clean };
             if end.lsn < limit {
-                durable = durable.max(evidence(&bytes, end.offset, end.lsn..limit, header.epoch).durable);
+                durable = durable.max(evidence_in_rest(&bytes, end.offset, end.lsn..limit, header.epoch).durable);
             }
             ends.durable = ends.durable.max(durable);
             end

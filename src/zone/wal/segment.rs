@@ -119,6 +119,13 @@ pub fn evidence(bytes: &[u8], offset: u64, lsns: Range<Lsn>, epoch: u32) -> Evid
     })
 }
 
+/// Like [`evidence`], for the rest of a segment whose next record would have the LSN `lsns.start`. Later ones are close
+/// to that, which spares most of the stale bytes in a recycled file a checksum over a false length.
+pub fn evidence_in_rest(bytes: &[u8], offset: u64, lsns: Range<Lsn>, epoch: u32) -> Evidence {
+    let most_records = (bytes.len() / RECORD_HEADER_BYTES) as u64;
+    evidence(bytes, offset, lsns.start..lsns.end.min(Lsn(lsns.start.0.saturating_add(most_records))), epoch)
+}
+
 /// Searches from `offset` for intact records with an LSN in `lsns` and at least this `epoch`. Stale records in a
 /// recycled file have older epochs or lower LSNs.
 pub fn search(bytes: &[u8], offset: u64, lsns: Range<Lsn>, epoch: u32) -> impl Iterator<Item = RecordHeader> {
@@ -140,6 +147,9 @@ pub fn search(bytes: &[u8], offset: u64, lsns: Range<Lsn>, epoch: u32) -> impl I
 
 #[cfg(test)]
 mod tests {
+    use nexus_kernel::ZoneIndex;
+
+    use super::super::format::RecordKind;
     use super::*;
 
     #[test]
@@ -153,5 +163,23 @@ mod tests {
         {
             assert_eq!(FileRole::of(foreign), FileRole::Foreign, "{foreign}");
         }
+    }
+
+    #[test]
+    fn stale_bytes_that_look_like_long_records_do_not_slow_a_search() {
+        let header = |lsn, len| RecordHeader {
+            len,
+            epoch: 1,
+            zone: ZoneIndex(0),
+            kind: RecordKind::Clean,
+            lsn: Lsn(lsn),
+            durable: Lsn(7),
+        };
+        let mut stale = Vec::new();
+        header(1 << 40, 8 << 20).encode(&[], &mut stale);
+        // Their checksums would cover two terabytes.
+        let mut bytes = stale.repeat((16 << 20) / stale.len());
+        header(100, 0).encode(&[], &mut bytes);
+        assert_eq!(evidence_in_rest(&bytes, 0, Lsn(8)..Lsn(u64::MAX), 1), Evidence { durable: Lsn(7), epoch: 1 });
     }
 }
