@@ -284,6 +284,8 @@ impl SnapshotManager {
     pub fn accept_incomplete(&self, name: &str) -> Result<Option<String>> {
         self.catalog.engine.check_writable()?;
         let branch = self.record_named(name)?.id;
+        // The session of a client that has just died may end meanwhile.
+        self.catalog.front_end().collect_changes(self.find_branch(name)?.0.index);
         let why = self.catalog.incompleteness(branch);
         let removed = self.catalog.abandoned_records(branch).iter().try_for_each(|(path, _)| remove(path));
         removed.map(|()| why).map_err(|error| self.catalog.error("accept the branch", error))

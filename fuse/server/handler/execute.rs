@@ -27,6 +27,11 @@ impl From<String> for ShareError {
     }
 }
 
+fn is_revocation(request: &api::Request) -> bool {
+    use api::Request::*;
+    matches!(request, Revoke { .. } | RevokeToken { .. } | SetSuspended { .. } | RemoveAgent { .. } | RemoveUser { .. })
+}
+
 impl VolumeServer {
     /// Asks the services. A new token gets the pin of the server's key.
     fn ask_services(&self, sender: Sender<'_>, request: &api::Request) -> CodedResult<api::Response> {
@@ -36,6 +41,9 @@ impl VolumeServer {
             && let HookResponse::Added { mounts, .. } = &mut **answer
         {
             mounts.extend(self.daemon.owner_mounts(sender.caller));
+        }
+        if is_revocation(request) {
+            self.served.mounts.exports().server().inspect(|server| server.recall_after_revocation());
         }
         // Of the changes, these can take rights away. Views must not go on showing directories that they have cached.
         let is_routine = matches!(request, api::Request::EndRun { .. } | api::Request::Heartbeat { .. });

@@ -362,6 +362,9 @@ impl State {
             }
             sent.iter().rev().for_each(|ticket| self.restart(*ticket, welcome));
         }
+        if welcome.applied.is_some() {
+            self.delegation.finish_again();
+        }
         if !is_resumed || self.connections == 0 {
             self.free_slots = (0..welcome.slots.min(MAX_SLOTS)).rev().collect();
         }

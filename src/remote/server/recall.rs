@@ -43,6 +43,15 @@ impl Server {
         }
     }
 
+    /// Recalls all delegations at once if rights have changed, instead of at the next maintenance. It waits for no client.
+    pub fn recall_after_revocation(&self) {
+        let is_delegated = |files: Arc<Files>| files.delegation.as_ref().is_some_and(Delegation::is_held);
+        for session in self.shared.all().iter().filter(|session| session.files().is_some_and(is_delegated)) {
+            // The next maintenance ends a session that is refused.
+            let _ = session.check_login();
+        }
+    }
+
     fn delegates_of(&self, branch: ZoneIndex) -> Vec<Arc<Files>> {
         let all = self.shared.all().into_iter().filter_map(|session| session.files());
         all.filter(|files| files.delegation.is_some() && files.export.root.zone() == branch).collect()

@@ -208,7 +208,7 @@ impl ClientSession {
         None
     }
 
-    fn check_login(&self) -> Result<(), Refusal> {
+    pub fn check_login(&self) -> Result<(), Refusal> {
         let files = self.files();
         let still_open = |rights| files.as_ref().map_or(Ok(()), |files| (files.check)(rights)).map(|()| rights);
         let checked = self.login().check().and_then(still_open);
@@ -320,11 +320,11 @@ impl ClientSession {
     }
 
     fn run(&self, job: Job) {
-        use Operation::{Flush, Release, Unlock};
+        use Operation::{Finish, Flush, Release, Undelegate, Unlock};
         let Some(files) = self.files() else { return };
         match self.check_login() {
-            // Closing must work, or the handle and its locks would stay.
-            Err(refusal) if !matches!(job.request.operation, Some(Flush(_) | Release(_) | Unlock(_))) => {
+            // Closing must work, or the handle and its locks would stay, and a branch would look incomplete.
+            Err(refusal) if !matches!(job.request.operation, Some(Flush(_) | Release(_) | Unlock(_) | Finish(_) | Undelegate(_))) => {
                 let error = match refusal {
                     Refusal::Denied(_) => Error::AccessDenied,
                     Refusal::Unavailable(reason) => Error::Unavailable(reason),

@@ -153,6 +153,13 @@ impl Delegation {
         !matches!(self.phase, Phase::Idle)
     }
 
+    /// Has `finish` sent again, because the server does not know that it has all changes.
+    pub fn finish_again(&mut self) {
+        if matches!(self.phase, Phase::Idle) {
+            self.phase = Phase::Draining;
+        }
+    }
+
     pub fn check(&self) -> Result<()> {
         self.failure.clone().map_or(Ok(()), Err)
     }
@@ -362,9 +369,7 @@ impl State {
         }
         // The server repeats it if it crosses a request for a reservation.
         if message.flush && self.delegation.asking.is_none() {
-            if matches!(self.delegation.phase, Phase::Idle) {
-                self.delegation.phase = Phase::Draining;
-            }
+            self.delegation.finish_again();
             self.finish_changes();
         }
     }
