@@ -71,6 +71,12 @@ struct Arguments {
     /// Test the remote mount of an admin who has all rights.
     #[arg(long, conflicts_with_all = ["no_mount", "store", "zone", "zone_async", "zone_spread", "further_mount", "branch", "snapshots", "view"])]
     remote: bool,
+    /// Make that the mount of a branch, with a delegation and a disk cache.
+    #[arg(long, requires = "remote")]
+    delegated: bool,
+    /// Recall that delegation, and cut its connection, at random.
+    #[arg(long, requires = "delegated")]
+    disturbed: bool,
     /// Mount with `-o writeback`.
     #[arg(long, conflicts_with_all = ["no_mount", "zone", "zone_async", "zone_spread", "further_mount", "branch", "view", "remote"])]
     writeback: bool,
@@ -134,6 +140,8 @@ fn run(arguments: Arguments) -> Check<bool> {
         snapshots: arguments.snapshots,
         view: arguments.view,
         remote: arguments.remote,
+        delegated: arguments.delegated,
+        disturbed: arguments.disturbed,
         writeback: arguments.writeback,
         servers: arguments.servers,
         soak: arguments.soak,

@@ -1,6 +1,7 @@
 //! The settings of a test run, and the file system under test that they describe.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::cluster::Cluster;
@@ -70,6 +71,10 @@ pub struct Lab {
     pub view: bool,
     /// Whether targets are the remote mount of an admin who has all rights.
     pub remote: bool,
+    /// Whether that mount is of a branch, with a delegation and a disk cache.
+    pub delegated: bool,
+    /// Whether that delegation is recalled, and its connection is cut, at random.
+    pub disturbed: bool,
     /// Whether targets are mounted with `-o writeback`.
     pub writeback: bool,
     /// Whether the services suite uses PostgreSQL and Valkey instead of SQLite and no cache.
@@ -108,6 +113,16 @@ struct History {
     /// The program that takes snapshots, and the number of the next one.
     snapshots: Option<(PathBuf, u64)>,
     snapshotter: Option<Snapshotter>,
+    delegation: Option<Delegation>,
+}
+
+/// The state of a target that is a delegated branch.
+struct Delegation {
+    proxy: Arc<remote::Proxy>,
+    binary: PathBuf,
+    /// The seed of the next faults, if there are any.
+    seed: Option<u64>,
+    disturber: Option<remote::Disturber>,
 }
 
 impl Lab {
@@ -165,23 +180,7 @@ impl Lab {
             });
         }
         if self.remote {
-            let server = remote::Server::start(self)?;
-            let options = format!("suid,dev,{}", options.unwrap_or_default());
-            let client = server.prepare_client(server.address(), &server.admin(USER)?, &options)?;
-            let mut client = client.with_transport(self.transport);
-            client.start()?;
-            return Ok(Target {
-                root: client.point().to_owned(),
-                elsewhere: Vec::new(),
-                is_view: false,
-                history: History::default(),
-                mount: Some(client),
-                zone: None,
-                remote: Some(server),
-                _server: None,
-                scratch,
-                _stand_in: None,
-            });
+            return self.remote_target(scratch, options.unwrap_or_default());
         }
         let server = if self.store { Some(Server::start(self, &scratch)?) } else { None };
         let mut mount = match &server {
@@ -201,7 +200,7 @@ impl Lab {
         let history = History {
             base: self.branch.then(Tree::new),
             snapshots: self.snapshots.then(|| (self.binary.clone(), 0)),
-            snapshotter: None,
+            ..History::default()
         };
         let mut target = Target {
             root,
@@ -216,6 +215,39 @@ impl Lab {
             _stand_in: None,
         };
         target.start()?;
+        Ok(target)
+    }
+
+    fn remote_target(&self, scratch: Scratch, options: &str) -> Check<Target> {
+        // A killed client keeps the next one from a delegation for as long as its lease.
+        let lease: &[&str] = if self.delegated { &["--lease", "10s"] } else { &[] };
+        let server = remote::Server::with(self, false, |daemon| daemon.with_arguments(lease))?;
+        let mut options = format!("suid,dev,{options}");
+        let mut history = History::default();
+        if self.delegated {
+            server.ok(&format!("branch create / {BRANCH}"))?;
+            options += &format!(",branch={BRANCH},delegate,cache_dir={}", scratch.path().join("cache").display());
+            let proxy = Arc::new(remote::Proxy::start(server.address())?);
+            let seed = self.disturbed.then_some(self.seed);
+            history.delegation = Some(Delegation { proxy, binary: self.binary.clone(), seed, disturber: None });
+        }
+        let address = history.delegation.as_ref().map_or(server.address(), |it| it.proxy.address());
+        let mut client = server.prepare_client(address, &server.admin(USER)?, &options)?.with_transport(self.transport);
+        client.start()?;
+        ensure!(!client.log()?.contains("no delegation"), "the client has no delegation: {}", client.log()?);
+        let mut target = Target {
+            root: client.point().to_owned(),
+            elsewhere: Vec::new(),
+            is_view: false,
+            history,
+            mount: Some(client),
+            zone: None,
+            remote: Some(server),
+            _server: None,
+            scratch,
+            _stand_in: None,
+        };
+        target.disturb();
         Ok(target)
     }
 
@@ -325,11 +357,26 @@ impl Target {
         }
         let History { snapshots, snapshotter, .. } = &mut self.history;
         *snapshotter = snapshots.as_ref().map(|(binary, next)| Snapshotter::start(binary, &self.root, *next));
+        self.disturb();
         Ok(())
     }
 
-    /// Stops taking snapshots, and checks that a branch has not changed its parent.
+    /// Starts the faults of a delegation, if it is to have any.
+    fn disturb(&mut self) {
+        if let (Some(Delegation { proxy, binary, seed: Some(seed), disturber }), Some(server)) =
+            (&mut self.history.delegation, &self.remote)
+        {
+            let binary = binary.clone();
+            let data = server.daemon.data().to_owned();
+            let open = move || Tool::new(&binary).args(["ls", "/", "--branch", BRANCH, "--mount"]).arg(&data);
+            *seed += 1;
+            *disturber = Some(remote::Disturber::start(proxy.clone(), *seed, open));
+        }
+    }
+
+    /// Stops taking snapshots and causing faults, and checks that a branch has not changed its parent.
     fn pause(&mut self) -> Check {
+        self.history.delegation.as_mut().and_then(|it| it.disturber.take()).map_or(Ok(()), remote::Disturber::stop)?;
         if let (Some(snapshotter), Some((_, next))) = (self.history.snapshotter.take(), &mut self.history.snapshots) {
             *next = snapshotter.stop()?;
         }
@@ -392,6 +439,14 @@ impl Target {
         match &mut self.mount {
             Some(mount) => {
                 match &mut self.remote {
+                    // The client sends again what the server has not made. Then it dies itself, with nothing left to send.
+                    Some(server) if self.history.delegation.is_some() => {
+                        server.daemon.kill()?;
+                        server.restart()?;
+                        std::fs::File::open(mount.point())?.sync_all()?;
+                        mount.kill()?;
+                        server.daemon.kill()?;
+                    }
                     // A client batches changes, so only what it has sent must survive.
                     Some(server) => mount.stop().and_then(|()| server.daemon.kill())?,
                     None => mount.kill()?,
@@ -414,6 +469,10 @@ impl Target {
             return zone.finish();
         }
         if let Some(server) = self.remote.take() {
+            if self.history.delegation.is_some() {
+                // It fails if the branch is incomplete.
+                server.ok(&format!("merge {BRANCH} --exclude *"))?;
+            }
             return server.finish(self.mount.take());
         }
         match &mut self.mount {

@@ -117,7 +117,9 @@ impl Suite {
             Suite::Production => production::cases(),
             Suite::Python => python::cases(),
             Suite::Zones => zones::cases(),
-            Suite::Upgrade => zones::released::cases(),
+            Suite::Upgrade => {
+                zones::released::cases().into_iter().chain([remote::workspaces::with_releases()]).collect()
+            }
             Suite::Guest => guest::cases(),
             Suite::History => history::cases(lab),
             Suite::Network => network::cases(),

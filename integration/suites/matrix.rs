@@ -6,8 +6,8 @@ use nexus_harness::transport::Transport;
 
 use crate::Suite;
 use Variant::{
-    Branch, FurtherMount, Plain, Remote, Servers, Snapshots, Store, Via, View, Writeback, Zone, ZoneAsync,
-    ZoneEventual, ZoneOffline, ZoneSpread,
+    Branch, Delegated, Disturbed, FurtherMount, Plain, Remote, Servers, Snapshots, Store, Via, View, Writeback, Zone,
+    ZoneAsync, ZoneEventual, ZoneOffline, ZoneSpread,
 };
 
 /// A configuration of the file system under test.
@@ -39,6 +39,10 @@ enum Variant {
     View,
     /// The remote mount of an admin who has all rights.
     Remote,
+    /// The same of a branch, with a delegation and a disk cache.
+    Delegated,
+    /// The same, while the delegation is recalled and the connection is cut at random.
+    Disturbed,
     /// A local volume with this transport and Linux's writeback cache.
     Writeback(Transport),
     /// The services use PostgreSQL and Valkey.
@@ -72,6 +76,9 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     (Suite::Pjdfstest, &[(Remote, ALL)]),
     (Suite::Fsx, &[(Remote, 1)]),
     (Suite::Model, &[(Remote, ALL)]),
+    (Suite::Pjdfstest, &[(Delegated, 0), (Disturbed, ALL)]),
+    (Suite::Fsx, &[(Delegated, 0), (Disturbed, 1)]),
+    (Suite::Model, &[(Delegated, ALL), (Disturbed, ALL)]),
     (
         Suite::Pjdfstest,
         &[(Writeback(Transport::Device), 0), (Writeback(Transport::Ring), 0), (Writeback(Transport::Fuser), 0)],
@@ -157,6 +164,11 @@ impl Variant {
             FurtherMount => ("::further_mount".to_owned(), Lab { further_mount: true, ..lab }),
             Branch => ("::branch".to_owned(), Lab { branch: true, seconds: brief, ..lab }),
             Remote => ("::remote".to_owned(), Lab { remote: true, seconds: brief, ..lab }),
+            Delegated => ("::delegated".to_owned(), Lab { remote: true, delegated: true, seconds: brief, ..lab }),
+            Disturbed => (
+                "::disturbed".to_owned(),
+                Lab { remote: true, delegated: true, disturbed: true, seconds: brief, ..lab },
+            ),
             Snapshots => ("::snapshots".to_owned(), Lab { snapshots: true, ..lab }),
             View => ("::view".to_owned(), Lab { view: true, ..lab }),
             Writeback(transport) => {

@@ -3,19 +3,24 @@
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use nexus::snapshots::ClientChanges;
 use nexus::{Volume, VolumeBuilder};
 use nexus_harness::proxy::Proxy;
 use nexus_kernel::fs::{FsOptions, LockRequest};
 use nexus_kernel::vfs::{Handle, MountTable, OpenFlags, Position};
-use nexus_kernel::{Error, FileId, FileSystem, NexusFs, RequestContext, Result};
-use nexus_remote::{Backend, ConnectOptions, Endpoint, Export, Limits, Login, Refusal, RemoteFs, Server, tls};
+use nexus_kernel::{Error, FileId, FileSystem, NexusFs, RequestContext, Result, Timestamp};
+use nexus_remote::{
+    Backend, ConnectOptions, Delegator, Endpoint, Export, FileRights, Fork, Limits, Login, Refusal, RemoteFs, Server,
+    WorkspaceExport, WorkspaceRequest, tls,
+};
 use parking_lot::Mutex;
 
 pub const CTX: &RequestContext = &RequestContext::ROOT;
+pub const BRANCH: &str = "branch";
 pub const ROOT: FileId = FileId::ROOT;
 pub const WHOLE_FILE: LockRequest =
     LockRequest { owner: 1, flock: false, pid: 0, exclusive: true, start: 0, end: u64::MAX };
@@ -24,6 +29,7 @@ pub const WHOLE_FILE: LockRequest =
 #[derive(Clone)]
 pub struct Guest {
     fs: Arc<NexusFs>,
+    volume: Weak<Volume>,
     name: String,
     pub is_revoked: Arc<AtomicBool>,
 }
@@ -57,8 +63,64 @@ impl Login for Guest {
         })
     }
 
+    fn export_workspace(&self, request: &WorkspaceRequest) -> std::result::Result<Option<WorkspaceExport>, Refusal> {
+        let Some(volume) = self.volume.upgrade().filter(|_| request.workspace.is_some()) else { return Ok(None) };
+        let branch = volume.snapshots().open_branch(BRANCH).unwrap();
+        let changes =
+            request.client.map(|client| volume.snapshots().client_changes(BRANCH, client, &self.name).unwrap());
+        let export = Export { root: branch.root(), guard: Box::new(branch), ..self.export(Path::new("/"), false)? };
+        Ok(Some(WorkspaceExport {
+            export,
+            fork: Some(Fork { id: [1; 16], description: BRANCH.to_owned(), forked: Timestamp::default() }),
+            delegator: changes.map(|changes| Box::new(AllRights(changes)) as _),
+            check: Box::new(|_| Ok(())),
+        }))
+    }
+
     fn control(&self, request: &[u8], send: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
         send(request)
+    }
+}
+
+struct AllRights(ClientChanges);
+
+impl Delegator for AllRights {
+    fn ruled_names(&self) -> std::result::Result<Vec<Vec<u8>>, Refusal> {
+        self.0.is_alone().then(Vec::new).ok_or(Refusal::Denied("it is shared".to_owned()))
+    }
+
+    fn rights(&self, _: FileId) -> FileRights {
+        FileRights { read: true, write: true }
+    }
+
+    fn reserve(&self, sequence: u64, count: usize) -> Result<Vec<u64>> {
+        self.0.reserve(sequence, count)
+    }
+
+    fn apply(
+        &self,
+        sequence: u64,
+        time: Timestamp,
+        ino: Option<u64>,
+        change: &mut dyn FnMut() -> Result<()>,
+    ) -> Result<()> {
+        self.0.apply(sequence, time, ino, change)
+    }
+
+    fn applied(&self) -> Option<u64> {
+        self.0.applied()
+    }
+
+    fn is_changing(&self) -> bool {
+        self.0.is_changing()
+    }
+
+    fn finish(&self) -> Result<()> {
+        self.0.finish()
+    }
+
+    fn lose(&self, reason: &str) -> Result<()> {
+        self.0.lose(reason)
     }
 }
 
@@ -70,7 +132,7 @@ pub struct Hub {
     proxies: Mutex<Vec<Arc<Proxy>>>,
     key: Vec<u8>,
     limits: Limits,
-    pub volume: Volume,
+    pub volume: Arc<Volume>,
     _dir: tempfile::TempDir,
 }
 
@@ -82,8 +144,13 @@ impl Hub {
     pub fn with(limits: Limits) -> Hub {
         let (dir, key) = (tempfile::tempdir().unwrap(), tls::generate_key().unwrap());
         let options = FsOptions { caching_client: true, ..FsOptions::default() };
-        let volume = VolumeBuilder::new(dir.path()).unwrap().fs_options(options).open().unwrap();
-        let guest = Guest { fs: volume.fs().clone(), name: "nxs_guest".to_owned(), is_revoked: Arc::default() };
+        let volume = Arc::new(VolumeBuilder::new(dir.path()).unwrap().fs_options(options).open().unwrap());
+        let guest = Guest {
+            fs: volume.fs().clone(),
+            volume: Arc::downgrade(&volume),
+            name: "nxs_guest".to_owned(),
+            is_revoked: Arc::default(),
+        };
         let (server, address) = serve(&guest, &key, &limits);
         Hub { server, guest, address, proxies: Mutex::default(), key, limits, volume, _dir: dir }
     }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "tests")]
 
 mod caching;
+mod delegation;
 mod fixture;
 mod hostile;
 mod recovery;

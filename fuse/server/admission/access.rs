@@ -110,10 +110,6 @@ impl<'a> Access<'a> {
             }
             // The services check the rights on their files and agents.
             Request::Services { .. } | Request::Connect { .. } | Request::FindDirectory { .. } => Ok(()),
-            Request::Runs { ask: RunRequest::Start { run } } if !run.may_rename => {
-                let exists = self.volume.service_manager().acts_for(self.caller, &format!("agent:{}", run.agent))?;
-                if exists { Ok(()) } else { own::check_name_is_free(self.volume, &run.agent) }
-            }
             // They reach only the caller's own runs.
             Request::Runs { .. } => Ok(()),
             // The mounted directory is looked up in the caller's view.

@@ -14,6 +14,7 @@ use nexus_services::api::{self, Response, UndoInfo};
 use nexus_services::{RunStart, StartedRun};
 
 use super::{Active, Context, branches, in_volume, is_own, now_sec, tracked};
+use crate::snapshots::own;
 
 /// How long a run may take to apply a further host.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -168,6 +169,9 @@ fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
     runs.ledger.remove_expired();
     let mut run = RunStatus::default();
     run.agent = if new.may_rename { idle_agent(context, &new.agent)? } else { new.agent.clone() };
+    if !services.acts_for(context.caller, &format!("agent:{}", run.agent))? {
+        own::check_name_is_free(&context.served.volume, &run.agent)?;
+    }
     run.sender = context.caller.principal.clone();
     run.from_root = context.served.paths_from_root && new.project.is_none();
     run.directory =
@@ -216,11 +220,8 @@ fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
 }
 
 /// Returns `name`, or if that agent is running, the first of `name-2`, `name-3` and so on that is not. A registered agent
-/// keeps its name, since another would lack its limits. Below admin, the sender's name is added, since all users share the
-/// names of agents.
+/// keeps its name, since another would lack its limits.
 fn idle_agent(context: &Context<'_>, name: &str) -> CodedResult<String> {
-    let sender = context.caller.principal.as_deref().filter(|_| !context.caller.is_admin());
-    let name = &sender.map_or(name.to_owned(), |sender| format!("{name}.{}", sender.replace(':', ".")));
     let Response::Agents(agents) = context.ask(api::Request::ListAgents { name: None })? else {
         return Ok(name.to_owned());
     };
@@ -228,9 +229,9 @@ fn idle_agent(context: &Context<'_>, name: &str) -> CodedResult<String> {
     let is_registered = |name: &str| agents.iter().any(|agent| agent.name == name && agent.scope.is_some());
     let is_suspended = |name: &str| agents.iter().any(|agent| agent.name == name && agent.state == "suspended");
     if is_registered(name) || is_suspended(name) {
-        return Ok(name.clone());
+        return Ok(name.to_owned());
     }
-    let mut names = std::iter::once(name.clone()).chain((2..).map(|number| format!("{name}-{number}")));
+    let mut names = std::iter::once(name.to_owned()).chain((2..).map(|number| format!("{name}-{number}")));
     Ok(names
         .find(|name| !is_registered(name) && !is_suspended(name) && active.values().all(|run| run.agent != *name))
         .unwrap_or_default())

@@ -1,5 +1,7 @@
 //! A server with its users and tokens, the mounts of its clients, and a network between them that can fail.
 
+mod disturber;
+
 use std::ffi::OsStr;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -11,6 +13,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+pub use self::disturber::Disturber;
 use crate::failure::{Check, During};
 use crate::lab::Lab;
 use crate::mount::{Mount, Role};

@@ -6,13 +6,14 @@ mod files;
 mod mcp;
 mod mounting;
 mod serving;
+pub mod workspaces;
 
 use nexus_harness::case::Case;
 use nexus_harness::lab::Lab;
 
 /// The cases of this suite.
 pub fn cases(lab: &Lab) -> Vec<Case> {
-    [distros::cases, faults::cases, files::cases, mcp::cases, mounting::cases, serving::cases]
+    [distros::cases, faults::cases, files::cases, mcp::cases, mounting::cases, serving::cases, workspaces::cases]
         .iter()
         .flat_map(|cases| cases(lab))
         .collect()

@@ -133,7 +133,7 @@ def filled_volume(lab: Lab, files: int) -> Path:
 
     # Not a server, whose audit log would record every file.
     words = ["mount", str(point), "--foreground", "--config", "/dev/null"]
-    with daemon(lab.directory() / "log", point.is_mount, program, *words, "--data", home / "data") as process:
+    with daemon(lab.directory() / "log", "mounted at ", program, *words, "--data", home / "data") as process:
         project.mkdir()
         with ThreadPoolExecutor(IMPORTS) as pool:
             list(pool.map(fill, range(files // part_files)))

@@ -79,14 +79,19 @@ impl RemoteFs {
         matches!(self.readers.lock().get(&handle), Some(Reader::LocalDirectory(_)))
     }
 
-    /// Reads from the disk cache. The handle shows that the server, or its delegation, has allowed that.
+    /// Reads what the client has written, or has on its disk. The handle shows that the server, or its delegation, has
+    /// allowed that.
     fn read_cached(&self, file: FileId, handle: Handle, offset: u64, out: &mut [u8]) -> Option<usize> {
-        let cache = self.disk_cache.as_ref()?;
-        let content = {
-            let state = self.link.state();
-            state.current_content(file).filter(|_| state.handles.can_read(handle.0))?
-        };
-        cache.read(&content, offset, out)
+        if !self.wants_delegation && self.disk_cache.is_none() {
+            return None;
+        }
+        let state = Some(self.link.state()).filter(|state| state.handles.can_read(handle.0))?;
+        if let Some(length) = state.read_written(file, offset, out) {
+            return Some(length);
+        }
+        let content = state.current_content(file)?;
+        drop(state);
+        self.disk_cache.as_ref()?.read(&content, offset, out)
     }
 
     fn create_with(&self, ctx: &RequestContext, dir: FileId, operation: Operation) -> Result<(Attr, Opened)> {

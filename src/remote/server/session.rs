@@ -324,7 +324,12 @@ impl ClientSession {
         let Some(files) = self.files() else { return };
         match self.check_login() {
             // Closing must work, or the handle and its locks would stay, and a branch would look incomplete.
-            Err(refusal) if !matches!(job.request.operation, Some(Flush(_) | Release(_) | Unlock(_) | Finish(_) | Undelegate(_))) => {
+            Err(refusal)
+                if !matches!(
+                    job.request.operation,
+                    Some(Flush(_) | Release(_) | Unlock(_) | Finish(_) | Undelegate(_))
+                ) =>
+            {
                 let error = match refusal {
                     Refusal::Denied(_) => Error::AccessDenied,
                     Refusal::Unavailable(reason) => Error::Unavailable(reason),

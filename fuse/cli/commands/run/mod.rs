@@ -189,6 +189,8 @@ fn prepare(args: &RunArgs) -> CodedResult<Prepared> {
     let agent = services::agent_name(rules.agent.as_deref().or(args.preset.as_deref()).unwrap_or(DEFAULT_AGENT))?;
     let site = choose_site(args, &mut rules)?;
     let volume = &site.volume;
+    let is_default = site.remote.is_some() && !site.is_workspace() && rules.agent.is_none();
+    let agent = if is_default { remote::own_agent(volume, agent)? } else { agent };
 
     let command = preset.as_ref().map_or_else(|| args.command.clone(), |preset| preset.command(&args.command));
     if command.is_empty() && args.detach.is_none() && !args.explain {
@@ -217,8 +219,7 @@ fn prepare(args: &RunArgs) -> CodedResult<Prepared> {
         warnings.0.push(format!("running without Landlock: {}", nexus_sandbox::WITHOUT_LANDLOCK));
     }
     if !site.is_tracked && !site.is_workspace() {
-        let named = Some(agent.clone()).filter(|_| site.remote.is_none() || rules.agent.is_some());
-        let rights = RightsSpec { agent: named, scope: for_daemon(scope.clone()), dir: None };
+        let rights = RightsSpec { agent: Some(agent.clone()).filter(|_| !is_default), scope: for_daemon(scope.clone()), dir: None };
         warnings.0.extend(check(volume, &rights, rules.branch.is_some())?.0);
     }
     let containment = all_containment(&site, &agent, &rules)?;

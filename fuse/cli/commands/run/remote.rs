@@ -7,19 +7,20 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nexus_control::{Confinement, RawPath};
-use nexus_errors::{CodedError, CodedResult, Context, error};
+use nexus_control::{Confinement, RawPath, calls};
+use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use nexus_mount::adapter::Ownership;
 use nexus_mount::mounting::{self, MountOptions};
 use nexus_mount::remote::RemoteOptions;
 use nexus_remote::{ConnectOptions, Endpoint, RemoteFs, Workspace};
-use nexus_services::api::Scope;
+use nexus_services::api::{Level, Scope};
 use nexus_services::escape_pattern;
 use nix::sys::signal::SigSet;
 
 use super::rules::Rules;
 use crate::connect::server_flags;
+use crate::find::Volume;
 use crate::output::warn;
 
 /// Where the command sees the files, unless `--at` says otherwise.
@@ -131,6 +132,12 @@ impl ServedFiles {
     }
 }
 
+/// Adds the caller's name to the default name of an agent, since all users of a server share those names.
+pub fn own_agent(volume: &Volume, name: String) -> CodedResult<String> {
+    let caller = volume.call(calls::who_am_i())?;
+    Ok(if caller.level == Level::Admin { name } else { format!("{name}.{}", caller.principal.replace(':', ".")) })
+}
+
 /// Checks the value of `--at`, or a path below it, which does not exist on this machine.
 pub fn inner_path(typed: &Path) -> CodedResult<PathBuf> {
     match typed.is_absolute() && !typed.components().any(|part| part == Component::ParentDir) {
@@ -156,7 +163,7 @@ pub fn for_server(mut scope: Scope, top: &Path) -> Scope {
 }
 
 /// Waits for the threads of the requests that were sent, since a sandbox can only be started without any.
-pub fn await_single_thread() -> Result<(), CodedError> {
+pub fn await_single_thread() -> CodedResult<()> {
     let deadline = Instant::now() + THREAD_TIMEOUT;
     while std::fs::read_dir("/proc/self/task")?.count() > 1 && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(1));

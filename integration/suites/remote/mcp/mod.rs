@@ -20,6 +20,7 @@ pub fn cases(_: &Lab) -> Vec<Case> {
         case("serves only the view, and roots only narrow it", true, include_str!("view.js")),
         case("gives an agent its own snapshots and log", false, include_str!("history.js")),
         case("offers an agent its approved skills", false, include_str!("skills.js")),
+        case("serves a branch or snapshot", true, include_str!("branch.js")),
         case("over HTTP checks tokens, hosts and limits", false, include_str!("http.js")),
     ]
 }

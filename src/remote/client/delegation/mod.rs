@@ -4,6 +4,7 @@
 //! mod        getting and losing the delegation; reservations; failures
 //! tree       the cached files and directories
 //! predict    the effect of each change on the tree
+//! written    the content that the client has written
 //! calls      the calls of a file system, which wait until they can be answered locally
 //! ```
 //!
@@ -25,6 +26,7 @@
 mod calls;
 mod predict;
 mod tree;
+mod written;
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -38,6 +40,7 @@ use super::writes::{BATCH_DELAY, MAX_IN_FLIGHT_BYTES, cost};
 use crate::wire::{self, Operation, pb};
 pub use calls::ListedDirectory;
 use tree::{Tree, is_in_branch};
+use written::Written;
 
 /// How long Linux may cache what the tree has. A recall takes that long.
 const LINUX_TTL: Duration = Duration::from_secs(1);
@@ -103,6 +106,8 @@ pub struct Delegation {
     pub client: Bytes,
     terms: Option<Terms>,
     tree: Tree,
+    /// It has only files of which every change was predicted.
+    written: Written,
     /// Grows when the tree is dropped, so that the replies to earlier requests are not added to the next.
     pub epoch: u64,
     /// The `delegate` or `reserve` that is in flight.
@@ -170,6 +175,7 @@ impl Delegation {
 
     fn drop_tree(&mut self) {
         self.tree = Tree::default();
+        self.written = Written::default();
         self.epoch += 1;
     }
 
@@ -188,6 +194,16 @@ impl State {
     /// A file's attributes, if the tree has them.
     pub fn delegated_attr(&self, file: FileId) -> Option<Attr> {
         self.delegation.tree.nodes.get(&file).filter(|_| self.is_delegated(file)).map(|node| node.attr)
+    }
+
+    /// Reads what the client has written itself, if it has kept that.
+    pub fn read_written(&self, file: FileId, offset: u64, out: &mut [u8]) -> Option<usize> {
+        let content =
+            self.delegation.written.get(file).filter(|_| self.is_delegated(file) && !self.writes.is_dirty(file))?;
+        let rest = content.get(usize::try_from(offset).ok()?..).unwrap_or_default();
+        let length = rest.len().min(out.len());
+        out.get_mut(..length)?.copy_from_slice(rest.get(..length)?);
+        Some(length)
     }
 
     pub fn delegation_status(&self) -> Option<DelegationStatus> {
@@ -238,7 +254,10 @@ impl State {
     pub(super) fn count_for_delegation(&mut self, request: &pb::Request) {
         match request.prediction {
             Some(_) => self.delegation.in_flight_bytes += cost(request),
-            None if request.operation.as_ref().is_some_and(wire::is_change) => self.delegation.unpredicted += 1,
+            None if request.operation.as_ref().is_some_and(wire::is_change) => {
+                self.delegation.unpredicted += 1;
+                self.delegation.written.remove(FileId(request.file));
+            }
             None => {}
         }
     }

@@ -184,6 +184,7 @@ impl State {
         let tree = &mut self.delegation.tree;
         if tree.nodes.get(&file).is_some_and(|node| node.attr.inode.nlink == 0) && !self.handles.is_open(file) {
             tree.remove(file);
+            self.delegation.written.remove(file);
         }
     }
 
@@ -315,7 +316,8 @@ impl State {
         let is_plain_size = |size: u64| size == 0 || (old.size..=MAX_FILE_BYTES).contains(&size);
         require(change.size.is_none_or(|size| old.kind == FileKind::Regular && is_plain_size(size)))?;
         let stamp = self.stamp(Demand::default())?;
-        if change.size.is_some() {
+        if let Some(size) = change.size {
+            self.delegation.written.resize(file, size);
             self.handles.changed(file);
         }
         self.send_predicted(request, stamp, Operation::Setattr(wire::set_attr_to_wire(change)));
@@ -360,6 +362,10 @@ impl State {
             self.send_predicted_batch();
         }
         self.handles.changed(file);
+        match self.writes.is_dirty(file) {
+            true => self.delegation.written.remove(file),
+            false => self.delegation.written.write(file, size, offset, data),
+        }
         self.update(file, |inode| {
             // Within the old size this is an estimate, since the client does not know the holes.
             let filled = end.min(size).saturating_sub(offset).min(size.saturating_sub(inode.allocated));

@@ -1,0 +1,140 @@
+//! A delegation whose server or client dies, or whose changes fail after their calls have returned.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::PathBuf;
+
+use nexus_harness::case::Case;
+use nexus_harness::failure::{Check, ensure};
+use nexus_harness::lab::Lab;
+use nexus_harness::mount::Mount;
+use nexus_harness::remote::{Link, Proxy, Server, TIMEOUT};
+use nexus_harness::tool::{Tool, wait_until};
+
+/// Creates and renames files, and logs each, until the file in its argument exists. Prints how many.
+const WORK: &str = "
+import os, sys
+count = 0
+with open('log', 'ab', 0) as log:
+    while not os.path.exists(sys.argv[1]):
+        folder = f'd{count % 20}'
+        os.makedirs(folder, exist_ok=True)
+        with open(f'{folder}/new', 'w') as file:
+            file.write(str(count))
+        os.rename(f'{folder}/new', f'{folder}/{count}')
+        log.write(b'%d\\n' % count)
+        count += 1
+    os.fsync(log.fileno())
+print(count)";
+
+pub fn cases() -> Vec<Case> {
+    vec![
+        Case::new("workspaces: delegated changes survive kills of the server", killed_server),
+        Case::new("workspaces: a killed client leaves a branch that is not merged by accident", killed_client),
+        Case::new("workspaces: a failed change surfaces at fsync and unmount, and blocks the merge", failed_change),
+    ]
+}
+
+/// A client with the delegation of the branch `task`, behind a proxy.
+struct Delegated {
+    client: Mount,
+    proxy: Proxy,
+    server: Server,
+}
+
+impl Delegated {
+    fn start(lab: &Lab) -> Check<Delegated> {
+        let server = Server::with(lab, false, |daemon| daemon.with_arguments(&["--lease", "5s"]))?;
+        server.ok("branch create / task")?;
+        let proxy = Proxy::start(server.address())?;
+        let client = server.client_via(proxy.address(), &server.token("agent:worker --branch task")?, "delegate")?;
+        Ok(Delegated { client, proxy, server })
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.client.point().join(name)
+    }
+
+    /// Creates `sent`, and then `held`, whose requests stay in the proxy.
+    fn write_while_stalled(&self) -> Check<File> {
+        fs::write(self.path("sent"), "sent")?;
+        wait_until("the server has the file", TIMEOUT, || {
+            fs::write(self.path("busy"), "")?;
+            Ok(self.server.ok("log --op write")?.contains("sent"))
+        })?;
+        // A reservation lasts only while changes keep coming.
+        fs::write(self.path("busy"), "")?;
+        self.proxy.set(Link::Stalled);
+        let mut held = File::create(self.path("held"))?;
+        held.write_all(b"held")?;
+        Ok(held)
+    }
+
+    fn check_merge_is_blocked(&self) -> Check {
+        let is_blocked = || Ok(self.server.command(["merge", "task"]).run()?.err.contains("--accept-incomplete"));
+        wait_until("the merge is refused as incomplete", TIMEOUT, is_blocked)?;
+        let names = self.server.ok("ls /")?;
+        ensure!(names.is_empty(), "the branch was merged: {names}");
+        let listed = self.server.ok("branch ls --json")?;
+        ensure!(listed.contains("agent:worker"), "the list does not say that it is incomplete: {listed}");
+        self.server.ok("merge task --accept-incomplete")?;
+        let names = self.server.ok("ls /")?;
+        ensure!(names.contains("sent") && !names.contains("held"), "the merge has brought {names}");
+        Ok(())
+    }
+}
+
+fn killed_server(lab: &Lab) -> Check {
+    let mut run = Delegated::start(lab)?;
+    let stop = run.server.scratch.path().join("stop");
+    // In another process, since a child of this one would wait for the server to close the inherited files.
+    let work = Tool::python(WORK).arg(&stop).within(run.client.point());
+    let worker = std::thread::spawn(move || work.ok());
+    for _ in 0..lab.shorten(4, 30) {
+        let before = run.proxy.pieces_sent();
+        wait_until("the client works", TIMEOUT, || Ok(worker.is_finished() || run.proxy.pieces_sent() > before + 100))?;
+        run.server.daemon.kill()?;
+        run.server.restart()?;
+    }
+    fs::write(stop, "")?;
+    let output = worker.join().map_err(|_| std::io::Error::other("the worker has panicked"))??;
+    let count: usize = output.trim().parse().map_err(std::io::Error::other)?;
+    run.client.stop()?;
+    run.server.ok("merge task")?;
+    let merged = run.server.client(&run.server.admin("reader")?)?;
+    let expected: String = (0..count).map(|number| format!("{number}\n")).collect();
+    ensure!(fs::read_to_string(merged.point().join("log"))? == expected, "the log does not have each line once");
+    for number in 0..count {
+        let found = fs::read_to_string(merged.point().join(format!("d{}/{number}", number % 20)))?;
+        ensure!(found == number.to_string(), "file {number} has {found:?}");
+    }
+    run.client.check_log()?;
+    run.server.finish([merged])
+}
+
+fn killed_client(lab: &Lab) -> Check {
+    let mut run = Delegated::start(lab)?;
+    drop(run.write_while_stalled()?);
+    run.client.kill()?;
+    run.proxy.set(Link::Down);
+    run.check_merge_is_blocked()?;
+    run.server.finish([])
+}
+
+fn failed_change(lab: &Lab) -> Check {
+    let mut run = Delegated::start(lab)?;
+    let held = run.write_while_stalled()?;
+    run.server.ok("agent suspend worker")?;
+    run.proxy.set(Link::Up);
+    ensure!(held.sync_all().is_err(), "fsync has succeeded");
+    drop(held);
+    run.server.ok("agent resume worker")?;
+    ensure!(fs::write(run.path("later"), "").is_err(), "a later change was taken");
+    let status = run.client.program().arg("status").arg(run.client.point()).run()?;
+    ensure!(status.code != 0 && status.out.contains("changes are lost"), "{status:?}");
+    let unmounted = run.client.program().arg("umount").arg(run.client.point()).run()?;
+    ensure!(unmounted.code != 0 && unmounted.err.contains("are lost"), "{unmounted:?}");
+    ensure!(run.client.ended().is_err(), "the daemon has exited successfully");
+    run.check_merge_is_blocked()?;
+    run.server.finish([])
+}

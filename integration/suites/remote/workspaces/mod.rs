@@ -1,0 +1,60 @@
+//! Branches and snapshots through a server: tokens, `run --server`, delegations, the disk cache, and the restart of a
+//! client's daemon.
+
+mod faults;
+
+use nexus_harness::case::Case;
+use nexus_harness::failure::Check;
+use nexus_harness::lab::Lab;
+use nexus_harness::remote::Server;
+use nexus_harness::tool::Tool;
+
+const SCRIPTS: [&str; 5] = [
+    include_str!("prelude.sh"),
+    include_str!("rights.sh"),
+    include_str!("runs.sh"),
+    include_str!("delegations.sh"),
+    include_str!("daemons.sh"),
+];
+
+pub fn cases(_: &Lab) -> Vec<Case> {
+    let case = |name: &str, test: &'static str| Case::new(format!("workspaces: {name}"), move |lab| run(lab, test));
+    let mut cases = vec![
+        case("a branch is mounted with its token, diffed and merged", "story"),
+        case("a branch's token opens nothing else, and keeps its agent's rules", "token"),
+        case("opening, branching and merging need their rights", "rights"),
+        case("snapshots and branches open in mounts and file commands", "file_commands"),
+        case("a branch expires, and has its quota", "limits"),
+        case("run confines a command in a server's branch", "run_in_branch"),
+        case("run has its log, diff and undo on the server", "numbered_run"),
+        case("an ordinary user runs a command with a disk cache", "ordinary_user"),
+        case("git, make and SQLite work under a delegation", "programs"),
+        case("a delegation is recalled, and its opens are logged", "recall"),
+        case("the disk cache is shared, bounded and verified", "disk_cache"),
+        case("a client's daemon restarts under open files", "restart"),
+        case("a supervised client comes back after a crash", "supervise"),
+    ];
+    cases.extend(faults::cases());
+    cases
+}
+
+/// The case of the upgrade suite.
+pub fn with_releases() -> Case {
+    Case::new("cdc5c94e: its clients open a branch by token, and its server refuses one", |lab| run(lab, "released"))
+        .requires(|lab| lab.needs_tool(&lab.releases.join("cdc5c94e/nexus-fuse").to_string_lossy()))
+}
+
+/// Runs a function of the scripts against a server that has a mount of its own.
+fn run(lab: &Lab, test: &str) -> Check {
+    let server = Server::with(lab, true, |daemon| daemon.with_arguments(&["--max-branches", "2", "--lease", "5s"]))?;
+    let script = format!("{}\ntest_{test}", SCRIPTS.concat());
+    Tool::new("unshare")
+        .args(["--mount", "--propagation", "private", "bash", "-c", &script])
+        .within(server.scratch.subdir("client")?)
+        .env("PROGRAM", &lab.binary)
+        .env("RELEASED", lab.releases.join("cdc5c94e/nexus-fuse"))
+        .env("SERVER", server.address())
+        .env("HUB", server.daemon.point())
+        .ok()?;
+    server.finish([])
+}

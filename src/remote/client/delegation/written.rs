@@ -1,0 +1,86 @@
+//! [`Written`]: the content of the files that the holder of a delegation has written itself. Builds read those back
+//! at once, and each would cost a round trip.
+
+use std::collections::{HashMap, VecDeque};
+
+use nexus_kernel::FileId;
+
+/// A larger file is read from the server, where prefetching hides the distance.
+const MAX_FILE_BYTES: usize = 8 << 20;
+/// Beyond this, the files that were begun first are dropped.
+const MAX_TOTAL_BYTES: usize = 128 << 20;
+
+#[derive(Default)]
+pub struct Written {
+    /// Whole files.
+    files: HashMap<FileId, Vec<u8>>,
+    /// Oldest first. It may have files that have been dropped since.
+    order: VecDeque<FileId>,
+    total_bytes: usize,
+}
+
+impl Written {
+    pub fn get(&self, file: FileId) -> Option<&[u8]> {
+        self.files.get(&file).map(Vec::as_slice)
+    }
+
+    /// Follows a write to a file that had `old_size` bytes.
+    pub fn write(&mut self, file: FileId, old_size: u64, offset: u64, data: &[u8]) {
+        if old_size == 0 && self.files.get(&file).is_none_or(|content| !content.is_empty()) {
+            self.remove(file);
+            self.files.insert(file, Vec::new());
+            self.order.push_back(file);
+        }
+        let end = offset.saturating_add(data.len() as u64);
+        self.resize(file, old_size.max(end));
+        if let Some(range) =
+            self.files.get_mut(&file).and_then(|content| content.get_mut(offset as usize..end as usize))
+        {
+            range.copy_from_slice(data);
+        }
+    }
+
+    /// Follows a change of a file's size.
+    pub fn resize(&mut self, file: FileId, size: u64) {
+        match self.files.get_mut(&file) {
+            Some(content) if size <= MAX_FILE_BYTES as u64 => {
+                self.total_bytes -= content.capacity();
+                content.resize(size as usize, 0);
+                self.total_bytes += content.capacity();
+            }
+            _ => self.remove(file),
+        }
+        while self.total_bytes > MAX_TOTAL_BYTES
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.remove(oldest);
+        }
+        if self.order.len() > 2 * self.files.len() {
+            let mut seen = std::collections::HashSet::new();
+            self.order.retain(|file| self.files.contains_key(file) && seen.insert(*file));
+        }
+    }
+
+    pub fn remove(&mut self, file: FileId) {
+        self.total_bytes -= self.files.remove(&file).map_or(0, |content| content.capacity());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_files_are_kept_and_the_oldest_make_room() {
+        let mut written = Written::default();
+        written.write(FileId(1), 5, 5, b"rest");
+        written.write(FileId(2), 0, 2, b"ab");
+        written.write(FileId(2), 4, 0, b"c");
+        assert_eq!([written.get(FileId(1)), written.get(FileId(2))], [None, Some(&b"c\0ab"[..])]);
+        written.write(FileId(3), 0, MAX_FILE_BYTES as u64, b"x");
+        assert_eq!(written.get(FileId(3)), None);
+        (10..30).for_each(|file| written.write(FileId(file), 0, MAX_FILE_BYTES as u64 - 1, b"x"));
+        assert!(written.total_bytes <= MAX_TOTAL_BYTES && written.get(FileId(2)).is_none());
+        assert!(written.get(FileId(29)).is_some());
+    }
+}

@@ -1,0 +1,94 @@
+//! A client with the delegation of a branch.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use nexus_harness::proxy::Link;
+use nexus_kernel::command::RenameMode;
+use nexus_kernel::{Error, FileSystem, conformance};
+use nexus_remote::{ConnectOptions, Workspace};
+
+use crate::fixture::*;
+
+fn delegate(hub: &Hub) -> ConnectOptions {
+    hub.volume.snapshots().create_branch(Some(ROOT), BRANCH, None).unwrap();
+    ConnectOptions {
+        workspace: Some(Workspace::Branch(BRANCH.to_owned())),
+        delegate: true,
+        ..ConnectOptions::default()
+    }
+}
+
+#[test]
+fn a_delegated_branch_conforms() {
+    let hub = Hub::new();
+    let (client, _proxy) = hub.proxied_client_with(&delegate(&hub));
+    assert!(client.delegation().unwrap().is_held);
+    conformance::file_system::run(&client, ROOT);
+    assert_eq!(client.finish(), Ok(()));
+}
+
+#[test]
+fn it_conforms_while_it_is_recalled_and_cut() {
+    let hub = Hub::new();
+    let (client, proxy) = hub.proxied_client_with(&delegate(&hub));
+    let branch = hub.volume.snapshots().open_branch(BRANCH).unwrap().root().zone();
+    let is_done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for round in (0..).take_while(|_| !is_done.load(Ordering::SeqCst)) {
+                let sent = proxy.pieces_sent();
+                wait_until(|| is_done.load(Ordering::SeqCst) || proxy.pieces_sent() > sent + 7 + round % 23);
+                if round % 3 == 0 { hub.server.recall(branch) } else { proxy.cut() }
+            }
+        });
+        let conforming = scope.spawn(|| {
+            for round in (0..).take_while(|round| *round < 3 || client.state().reconnects < 5) {
+                let name = format!("round{round}");
+                let dir = client.mknod(CTX, ROOT, name.as_bytes(), nexus_kernel::command::NewKind::Directory, 0o755);
+                conformance::file_system::run(&client, dir.unwrap().node);
+            }
+        });
+        let result = conforming.join();
+        is_done.store(true, Ordering::SeqCst);
+        result.unwrap();
+    });
+    assert_eq!(client.finish(), Ok(()));
+}
+
+#[test]
+fn small_files_need_no_round_trip() {
+    let hub = Hub::new();
+    let options = ConnectOptions { timeout: Duration::from_secs(5), ..delegate(&hub) };
+    let (client, proxy) = hub.proxied_client_with(&options);
+    put(&client, "first", b"");
+    proxy.set(Link::Stalled);
+    let file = put(&client, "new", b"content");
+    client.rename(CTX, (ROOT, b"new"), (ROOT, b"renamed"), RenameMode::Replace, false).unwrap();
+    assert_eq!((find(&client, "renamed"), find(&client, "new")), (Ok(file), Err(Error::NotFound)));
+    assert_eq!(get(&client, "renamed"), b"content");
+    let predicted = client.getattr(CTX, file, None).unwrap().inode;
+    proxy.set(Link::Up);
+    assert_eq!(client.finish(), Ok(()));
+
+    let branch = hub.volume.snapshots().open_branch(BRANCH).unwrap();
+    let made = hub.local().lookup(CTX, branch.root(), b"renamed").unwrap();
+    assert_eq!(made.node.ino(), file.ino());
+    assert_eq!((made.inode.size, made.inode.mtime, made.inode.ctime), (7, predicted.mtime, predicted.ctime));
+}
+
+#[test]
+fn a_new_server_gets_each_unsent_change_once() {
+    let mut hub = Hub::new();
+    let (client, proxy) = hub.proxied_client_with(&delegate(&hub));
+    put(&client, "first", b"1");
+    proxy.set(Link::RepliesStalled);
+    put(&client, "unconfirmed", b"2");
+    proxy.set(Link::Stalled);
+    put(&client, "unsent", b"3");
+    hub.restart();
+    proxy.cut();
+    proxy.set(Link::Up);
+    assert_eq!(client.send_changes(), Ok(()));
+    assert_eq!(["first", "unconfirmed", "unsent"].map(|name| get(&client, name)), [b"1", b"2", b"3"]);
+}
