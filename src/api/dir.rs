@@ -9,6 +9,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use nexus_kernel::fs::DirEntry as RawEntry;
+use nexus_kernel::util::progress;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::{Follow, Handle, Resolved};
 use nexus_kernel::{Error, FileId, Result};
@@ -47,6 +48,7 @@ impl Fs {
 fn remove_tree(tree: &Arc<Tree>, (parent, name): (FileId, Bytes), top: Listing) -> Result<()> {
     let mut open = vec![(parent, name, top)];
     while let Some((parent, name, mut listing)) = open.pop() {
+        progress::check()?;
         let (dir, ctx) = (listing.dir.id, tree.ctx());
         let removed = match listing.next().transpose()? {
             None => {

@@ -10,15 +10,17 @@ import time
 
 import pytest
 
+import nexusfs
+
 # Far less than the 30 s or more that each call would otherwise wait, with room for a busy machine.
 PROMPTLY_S = 10
 
 
 @contextlib.contextmanager
-def interrupted():
+def interrupted(after_s=0.3):
     """Expects the block to wait until a SIGINT ends it."""
     previous = signal.signal(signal.SIGINT, signal.default_int_handler)
-    timer = threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGINT))
+    timer = threading.Timer(after_s, os.kill, (os.getpid(), signal.SIGINT))
     start = time.monotonic()
     try:
         with pytest.raises(KeyboardInterrupt):
@@ -44,6 +46,29 @@ def test_ctrl_c_ends_each_kind_of_call_and_the_connection_survives(own_server):
         own_server.resume()
         assert file.read(100) == data[3 << 20 :][:100]
         assert fs.listdir() == ["large"]
+
+
+def open_when_free(data_dir):
+    """A volume stays open until its last call has ended."""
+    deadline = time.monotonic() + PROMPTLY_S
+    while True:
+        try:
+            return nexusfs.open(data_dir)
+        except nexusfs.NexusError as error:
+            if error.code != "busy" or time.monotonic() > deadline:
+                raise
+        time.sleep(0.01)
+
+
+def test_ctrl_c_stops_the_removal_of_a_tree(tmp_path):
+    with nexusfs.open(tmp_path) as fs:
+        fs.mkdir("top")
+        for number in range(10_000):
+            fs.mkdir(f"top/{number}")
+        with interrupted(after_s=0.02):
+            fs.rmtree("top")
+    with open_when_free(tmp_path) as fs:
+        assert fs.listdir("top")
 
 
 def test_a_handler_that_returns_lets_the_call_finish(own_server):
