@@ -7,20 +7,20 @@ use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::Tool;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/python/run");
-/// The one test that compiles the workspace again.
-const COMPILING_TEST: &str = "test_pip_compiles";
+/// The plugins of the agent frameworks take seconds to import.
+const NO_PLUGINS: &str = "--disable-plugin-autoload";
 
 /// The cases of this suite. Together they run every test.
 pub fn cases() -> Vec<Case> {
-    let case = |name: &str, timeout_s, arguments: Vec<String>| {
-        Case::new(name, move |lab| run(lab, &arguments, timeout_s))
+    let case = |name: &str, timeout_s, arguments: &'static [&str]| {
+        Case::new(name, move |lab| run(lab, arguments, timeout_s))
             .requires(|lab| lab.needs_tool("python/installed"))
             .requires(needs_module)
     };
     vec![
-        case("files, fsspec and installers", 900, vec!["--ignore=sandbox".into(), format!("-knot {COMPILING_TEST}")]),
-        case("sandboxes and agent frameworks", 900, vec!["sandbox".into()]),
-        case("pip compiles it from a git URL", 7200, vec!["packaging".into(), format!("-k{COMPILING_TEST}")]).long(),
+        case("files, fsspec and installers", 900, &["--ignore=sandbox", "-k", "not test_pip_compiles", NO_PLUGINS]),
+        case("sandboxes and agent frameworks", 900, &["sandbox"]),
+        case("pip compiles it from a git URL", 7200, &["packaging", "-k", "test_pip_compiles", NO_PLUGINS]).long(),
     ]
 }
 
@@ -31,7 +31,7 @@ fn needs_module(lab: &Lab) -> Check {
     }
 }
 
-fn run(lab: &Lab, arguments: &[String], timeout_s: u64) -> Check {
+fn run(lab: &Lab, arguments: &[&str], timeout_s: u64) -> Check {
     let scratch = Scratch::new(&lab.scratch, "py")?;
     let ended = Tool::new(SCRIPT).arg(&lab.binary).arg(scratch.path()).args(arguments).timeout_s(timeout_s).run()?;
     println!("{}{}", ended.err, ended.out);

@@ -1,7 +1,6 @@
 """Snapshots, branches, diff and merge."""
 
 import contextlib
-import errno
 import os
 import pickle
 from datetime import datetime, timedelta, timezone
@@ -45,7 +44,8 @@ def test_a_snapshot_is_compared_read_restored_and_removed(whole, name, tree):
         assert snapshot.read_text("old") == "first"
         with pytest.raises(OSError) as caught:
             snapshot.write_text("old", "")
-        assert (caught.value.errno, caught.value.code) == (errno.EROFS, "read_only")
+        # On a server, the view's own check comes first.
+        assert caught.value.code in ("read_only", "permission_denied")
 
     restored = whole.restore_snapshot(name)
     assert restored.changed == 2 and restored.undo in [snapshot.name for snapshot in whole.snapshots()]
@@ -124,7 +124,8 @@ def test_a_conflict_is_an_error_until_a_side_is_preferred(whole, name, tree):
 
 
 def test_a_name_that_is_taken_or_missing_is_an_error(whole, name):
-    with pytest.raises(FileNotFoundError):
+    # A server refuses the session.
+    with pytest.raises((FileNotFoundError, PermissionError), match=name):
         whole.open_branch(name)
     whole.create_branch(name, name)
     with pytest.raises(NexusError) as caught:

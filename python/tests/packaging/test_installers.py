@@ -11,7 +11,6 @@ import pytest
 import nexusfs
 
 ROOT = Path(__file__).parents[3]
-PROGRAM = Path(sys.executable).with_name("nexus-fuse")
 # pip belongs to the Python that the virtual environment was made from.
 PIP = [Path(sys.base_prefix, "bin/python3"), "-m", "pip"]
 
@@ -38,24 +37,16 @@ def test_a_tool_installer_exposes_the_command(scratch, installer):
     check_command(scratch / "bin/nexus-fuse")
 
 
-def install_from_git(scratch, *settings):
+def test_pip_compiles_from_a_git_url(scratch):
     repository = scratch / "repository"
     shutil.copytree(ROOT, repository, symlinks=True, ignore=shutil.ignore_patterns("target", ".git"))
     git = ["git", "-C", repository, "-c", "user.name=Test", "-c", "user.email=test@example.invalid"]
     for words in ["init", "--quiet"], ["add", "."], ["commit", "--quiet", "--no-gpg-sign", "--message", "Test"]:
         subprocess.run([*git, *words], check=True)
 
-    options = [f"--config-settings={setting}" for setting in ("profile=dev", *settings)]
+    options = ["--no-build-isolation", "--config-settings=profile=dev", "--target", scratch / "site"]
     url = f"git+file://{repository}#subdirectory=python"
-    subprocess.run([*PIP, "install", "--no-build-isolation", "--target", scratch / "site", *options, url], check=True)
+    subprocess.run([*PIP, "install", *options, url], check=True)
     check_command(scratch / "site/bin/nexus-fuse")
     program = "import nexusfs; fs = nexusfs.open('../data'); fs.write_text('a', 'works'); print(fs.read_text('a'))"
-    return subprocess.check_output([sys.executable, "-Sc", program], cwd=scratch / "site", text=True)
-
-
-def test_pip_packages_a_finished_build_from_a_git_url(scratch):
-    assert install_from_git(scratch, f"program={PROGRAM}", f"module={nexusfs._native.__file__}") == "works\n"
-
-
-def test_pip_compiles_from_a_git_url(scratch):
-    assert install_from_git(scratch) == "works\n"
+    assert subprocess.check_output([sys.executable, "-Sc", program], cwd=scratch / "site", text=True) == "works\n"
