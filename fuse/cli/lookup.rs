@@ -41,7 +41,7 @@ fn within(path: &Path, accepts_zones: bool) -> CodedResult<(Volume, PathBuf)> {
     }
     let path = path.canonicalize().with_context(|| format!("cannot access {}", path.display()))?;
     let entry = mount_containing(&path)?.filter(Entry::is_ours);
-    let entry = entry.ok_or_else(|| error!(NotMounted, "{} is not on a Nexus mount", path.display()))?;
+    let entry = entry.ok_or_else(|| crate::find::not_on_a_mount(&path, &path))?;
     if entry.is_branch() {
         let (path, target) = (path.display(), entry.target.display());
         return Err(error!(InvalidState, "{path} is in the branch that is mounted at {target}")

@@ -40,7 +40,7 @@ impl MountFlag {
     pub fn locate(&self, typed: &Path) -> CodedResult<(Volume, RawPath)> {
         let path = absolute(typed)?;
         if rooted::locate(typed).is_none() && private::around(&path.0).or_else(|| find::around(&path.0)).is_none() {
-            return Err(error!(NotMounted, "{} is not on a Nexus mount", printable(typed)));
+            return Err(find::not_on_a_mount(&path.0, typed));
         }
         Ok((self.volume_of([&path])?, path))
     }

@@ -21,6 +21,8 @@ use crate::{progress, socket};
 #[derive(Clone, Debug)]
 pub struct Client {
     route: Route,
+    /// Whether it ignores the process's token.
+    is_own_user: bool,
 }
 
 #[derive(Clone)]
@@ -91,12 +93,17 @@ impl From<ControlError> for CodedError {
 impl Client {
     /// Creates a client for the daemon that listens on `socket`.
     pub fn new(socket: &Path) -> Client {
-        Client { route: Route::Socket(socket.to_owned(), None) }
+        Client { route: Route::Socket(socket.to_owned(), None), is_own_user: false }
     }
 
     /// Creates a client for a server. Its requests and their replies name files by paths from the volume's root.
     pub fn of_endpoint(endpoint: Endpoint) -> Client {
-        Client { route: Route::Endpoint(endpoint) }
+        Client { route: Route::Endpoint(endpoint), is_own_user: false }
+    }
+
+    /// Makes the client of a socket ignore the token of [`Token::find`], and act as the process's user.
+    pub fn as_own_user(self) -> Client {
+        Client { is_own_user: true, ..self }
     }
 
     /// Makes the client of a socket present `token`. That of a server keeps the token of its endpoint.
@@ -158,6 +165,7 @@ impl Client {
         let (path, token) = match &self.route {
             Route::Endpoint(endpoint) => return receiver.call(endpoint, request, timeout).map_err(convert),
             Route::Socket(path, Some(token)) => (path, Some(token.clone())),
+            Route::Socket(path, None) if self.is_own_user => (path, None),
             Route::Socket(path, None) => (path, Token::find()?),
         };
         let mut line = receiver.encode(request, token.as_ref().map(Token::expose)).map_err(convert)?;

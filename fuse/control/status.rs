@@ -92,7 +92,7 @@ pub struct ServerStatus {
 }
 
 /// The session of a client.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ClientStatus {
     /// Whom it acts as.
     pub principal: String,
@@ -102,6 +102,9 @@ pub struct ClientStatus {
     pub connected: bool,
     /// Its open files and directories.
     pub handles: u64,
+    /// The branch or snapshot that it has open, as in `branch NAME`.
+    #[serde(default)]
+    pub workspace: Option<String>,
 }
 
 /// A mount.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import warnings
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Literal
@@ -20,7 +21,7 @@ def open(data_dir: StrOrBytesPath) -> Fs:
 
     It needs no daemon and no FUSE. The error code is `busy` if the volume is mounted or open already.
     """
-    return Fs(_native.open(data_dir))
+    return Fs(_native.open(os.path.expanduser(os.fspath(data_dir))))
 
 
 def connect(

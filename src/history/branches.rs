@@ -348,7 +348,11 @@ impl SnapshotManager {
         let record = self.record_named(name)?;
         let users = catalog.users.lock();
         if users.contains_key(&record.id) {
-            return Err(Error::refused(subject("branch", name), error!(Busy, "it is in use").hint("unmount it first")));
+            return Err(Error::refused(
+                subject("branch", name),
+                error!(Busy, "it is in use")
+                    .hint("unmount it first. `nexus-fuse status` lists the clients that have it open"),
+            ));
         }
         catalog.mark_removed(&record).map_err(|error| catalog.error("remove the branch", error))?;
         drop(users);

@@ -219,8 +219,8 @@ fn describe(state: &VolumeState, verbose: bool) -> Vec<String> {
             lines.push(field("Directory", client.subdir.display()));
             lines.extend(client.delegation.iter().map(|delegation| match &delegation.refusal {
                 _ if delegation.is_held => field("Delegation", "held"),
-                Some(refusal) => field("Delegation", format!("not held: {refusal}")),
-                None => field("Delegation", "not held"),
+                Some(refusal) => field("Delegation", format!("not held: at the last attempt, {refusal}")),
+                None => field("Delegation", "not held: the next call asks for it"),
             }));
             lines
         }
@@ -298,7 +298,8 @@ fn server_lines(server: &ServerStatus) -> Vec<String> {
     let clients = count(server.clients.len() as u64, "client");
     let rows = server.clients.iter().map(|client| {
         let state = if client.connected { "connected" } else { "disconnected" };
-        [client.principal.clone(), client.address.clone(), state.to_owned(), client.handles.to_string()]
+        let state = client.workspace.as_ref().map_or(state.to_owned(), |workspace| format!("{state}, in {workspace}"));
+        [client.principal.clone(), client.address.clone(), state, client.handles.to_string()]
     });
     let line = server.address.iter().map(|address| field("Server", format!("listening on {address}, {clients}")));
     line.chain(section(table(["CLIENT", "ADDRESS", "STATE", "HANDLES"], rows))).collect()

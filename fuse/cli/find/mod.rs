@@ -105,7 +105,12 @@ impl Volume {
 
     /// A client for its local daemon, which presents `token` instead of that of the process.
     pub fn client_with(&self, token: Option<Token>) -> Result<Client, ControlError> {
-        self.private_folder().as_ref().map_or(Ok(()), private::wake)?;
+        if let Some(folder) = self.private_folder() {
+            private::wake(&folder)?;
+            if token.is_none() && connect::server_flags().token_file.is_none() {
+                return Ok(private::client(&folder));
+            }
+        }
         let has_token = token.is_some() || matches!(Token::find(), Ok(Some(_)));
         let client = |socket: &Path| Ok(token.into_iter().fold(Client::new(socket), Client::with_token));
         let refuse = |problem: &str| Err(error!(PermissionDenied, "{problem}").hint(SHARED_SOCKET_ADVICE).into());
@@ -287,6 +292,16 @@ pub fn by_branch_mount_point(target: &Path) -> Option<Volume> {
 /// The mount that contains `path`: the deepest, and the newest of those on the same mount point.
 pub fn mount_containing(path: &Path) -> CodedResult<Option<Entry>> {
     table::containing(path).context("cannot read the mount table")
+}
+
+/// The error for a canonical path whose volume cannot be found.
+pub fn not_on_a_mount(path: &Path, typed: &Path) -> CodedError {
+    match RemoteMount::around(path).and_then(|remote| remote.info().ok()?.workspace) {
+        Some(workspace) => {
+            error!(Unsupported, "{} is in {workspace} of a server, where this does not work", printable(typed))
+        }
+        None => error!(NotMounted, "{} is not on a Nexus mount", printable(typed)),
+    }
 }
 
 /// The error for a path in a zone or attached bucket, where the command does not apply.

@@ -40,9 +40,14 @@ pub fn around(path: &Path) -> Option<Volume> {
     as_default().filter(|_| path.ancestors().any(|dir| folder.marker(dir).exists()))
 }
 
+/// A client of the private volume. Only its owner may use that, so a token in the environment is for something else.
+pub fn client(folder: &PrivateFolder) -> Client {
+    Client::new(&Layout::of(&folder.data()).socket).as_own_user()
+}
+
 /// Starts the daemon unless it runs. Being asked keeps it from exiting for a while.
 pub fn wake(folder: &PrivateFolder) -> CodedResult<()> {
-    let client = Client::new(&Layout::of(&folder.data()).socket);
+    let client = client(folder);
     let start = Instant::now();
     while let Err(unanswered) = client.call(calls::limit_saved_versions(None), STEP_TIMEOUT) {
         let is_held = || matches!(DataDir::holder(&folder.data()), Ok(Some(_)));

@@ -90,7 +90,7 @@ pub fn directory(typed: &Path) -> CodedResult<FileRef> {
             .hint("`nexus-fuse run --branch NAME` makes its branches"));
     }
     if find::around(&path).is_none() {
-        return Err(error!(NotMounted, "{} is not on a Nexus mount", printable(typed)));
+        return Err(find::not_on_a_mount(&path, typed));
     }
     let device = (rustix::fs::major(metadata.dev()), rustix::fs::minor(metadata.dev()));
     Ok(FileRef { device, inode: metadata.ino(), path: RawPath(path) })

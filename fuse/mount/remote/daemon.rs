@@ -177,7 +177,10 @@ impl<'a> Daemon<'a> {
             std::process::exit(panics::EXIT_STATUS);
         }
         link::unmounted(&self.mounted);
-        let finished = self.fs.finish().context("changes that were reported as done are lost");
+        let finished = self.fs.finish().with_context(|| match self.fs.delegation().and_then(|status| status.lost) {
+            Some(_) => "changes that were reported as done are lost",
+            None => "the server has not confirmed all changes",
+        });
         for stream in self.waiting.lock().drain(..) {
             // The command may have been interrupted.
             let _ = send(&stream, &finished);

@@ -120,6 +120,7 @@ impl Clients {
             address: client.address,
             connected: client.is_connected,
             handles: client.handles as u64,
+            workspace: client.workspace,
         });
         let address = self.address.get().map(ToString::to_string);
         let stats = server.stats();
@@ -181,6 +182,7 @@ impl Clients {
     pub fn stop(&self) {
         let state = std::mem::replace(&mut *self.state.lock(), State::Stopped);
         if let State::Running(server) = state {
+            server.collect_all_changes();
             server.stop();
         }
     }
@@ -338,7 +340,13 @@ impl Login for Client {
             if self.branch().is_some() && !is_about_itself {
                 return Err(denial("a branch's token opens its files, and allows no command"));
             }
-            running(&self.handler).map_err(explain)?.serve_client(&caller, request, parts)
+            let server = running(&self.handler).map_err(explain)?;
+            if let Some(id) = self.branch()
+                && server.volume().snapshots().branch_ids()?.iter().all(|(_, other)| *other != id)
+            {
+                return Err(denial("the token's branch has been removed, or is on another server"));
+            }
+            server.serve_client(&caller, request, parts)
         })
     }
 }

@@ -166,7 +166,9 @@ pub fn merge(
     send(parts, merged.left_out.into_iter().map(RawPath), |report| &mut report.left_out)?;
     send(parts, merged.marked.into_iter().map(RawPath), |report| &mut report.marked)?;
     send(parts, merged.conflict_lines.into_iter().map(conflict_lines), |report| &mut report.conflict_lines)?;
-    send(parts, merged.notes.into_iter(), |report| &mut report.notes)?;
+    let incomplete = options.dry_run.then(|| Places::new(served).notes(name).incomplete).flatten();
+    let refusal = incomplete.map(|why| format!("the merge will need --accept-incomplete: {why}"));
+    send(parts, merged.notes.into_iter().chain(refusal), |report| &mut report.notes)?;
     if merged.undo.is_some() {
         let report = ChangeReport { undo: merged.undo, ..ChangeReport::default() };
         parts(Reply::Snapshots { answer: SnapshotReply::Report(report) })?;

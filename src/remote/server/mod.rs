@@ -105,6 +105,8 @@ pub struct ClientInfo {
     pub is_connected: bool,
     /// Its open files and directories.
     pub handles: usize,
+    /// The branch or snapshot that it has open, as in `branch NAME`.
+    pub workspace: Option<String>,
 }
 
 /// Counts since the server started.
@@ -203,6 +205,7 @@ impl Server {
             principal: session.login().principal().to_owned(),
             address: session.address(),
             handles: session.files().map_or(0, |files| files.handle_count()),
+            workspace: session.files().and_then(|files| Some(files.fork.as_ref()?.description.clone())),
             is_connected: session.outbox.lock().connection() != 0,
         };
         let mut clients: Vec<_> = self.shared.all().into_iter().map(describe).collect();

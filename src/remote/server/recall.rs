@@ -30,6 +30,17 @@ impl Server {
         has_all
     }
 
+    /// Gives all clients a moment to send their changes, so that stopping leaves no branch incomplete.
+    pub fn collect_all_changes(&self) {
+        let deadline = Instant::now() + RECONNECT_TIMEOUT;
+        let mut waiting: Vec<_> = self.shared.all().iter().filter_map(|session| session.files()).collect();
+        while !waiting.is_empty() && Instant::now() < deadline {
+            waiting.retain(|files| files.delegation.as_ref().is_some_and(|it| it.host().is_changing()));
+            waiting.iter().for_each(|files| files.outbox.lock().amend(|message| message.flush = true));
+            std::thread::sleep(if waiting.is_empty() { Duration::ZERO } else { REPEAT_INTERVAL });
+        }
+    }
+
     /// Takes the delegation of a branch back, with the changes that were made under it. The caller must keep it from
     /// being given again. A client that does not answer loses it all the same, and its changes may arrive later.
     pub fn recall(&self, branch: ZoneIndex) {

@@ -254,18 +254,21 @@ fn stored_event(entry: JournalEntry, number: u64, base: &Path, blank: &Stored) -
         entry.author.map_or((blank.principal.clone(), 0), |author| (author.principal, author.generation));
     // PostgreSQL has no NUL in text, and an entry that it refused would block the log.
     let text = |text: String| if text.contains('\0') { text.replace('\0', "\u{fffd}") } else { text };
+    let noted_branch = entry.target.as_deref().and_then(|target| target.strip_prefix(super::BRANCH_MARK));
+    let noted_branch = noted_branch.map(|name| text(String::from_utf8_lossy(name).into_owned()));
+    let target = entry.target.filter(|_| noted_branch.is_none());
     Stored {
         time_ns: nanoseconds(entry.time),
         principal: text(principal),
         generation: generation.min(i64::MAX as u64),
         op: text(entry.op),
         zone: entry.zone.map_or_else(|| blank.zone.clone(), |zone| hex(&zone)),
-        branch: blank.branch.clone(),
+        branch: noted_branch.unwrap_or_else(|| blank.branch.clone()),
         entry: if is_change { number } else { 0 },
         ino: entry.ino.0,
         replaced: entry.replaced.map_or(0, |ino| ino.0),
         path: place(entry.path),
-        target: place(entry.target.unwrap_or_default()),
+        target: place(target.unwrap_or_default()),
         detail: if entry.replaced.is_some() { "replaced".into() } else { text(entry.detail) },
         ..Stored::default()
     }

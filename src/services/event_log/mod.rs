@@ -69,6 +69,9 @@ pub trait EventLog: Send + Sync {
     fn set_urgent_closes(&self, paths: Vec<PathMatcher>);
 }
 
+/// A note has no field for its branch, so its target may be this and the branch's name. No path starts with it.
+pub const BRANCH_MARK: &[u8] = b"\0";
+
 /// Records events, and copies them to the record store.
 pub struct AuditLog {
     this: Weak<AuditLog>,

@@ -126,7 +126,17 @@ impl Services {
         let branch_id = ids.into_iter().find(|(name, _)| *name == branch).map_or(0, |(_, id)| id);
         let forked = self.host.branch_point(&branch)?;
         let identity = Identity::of(&mut self.db.read()?, &caller.identity()?)?;
-        let mut task = Task { branch: Some(branch.clone()), is_read_only: temporary.is_some(), ..Task::new(identity) };
+        let mut task = Task {
+            branch: Some(branch.clone()),
+            workspace: Some(if let WorkspaceSource::Snapshot(name) = source {
+                name.to_owned()
+            } else {
+                branch.clone()
+            }),
+            is_snapshot: temporary.is_some(),
+            is_read_only: temporary.is_some(),
+            ..Task::new(identity)
+        };
         if *scope != Scope::default() {
             let whole = self.parts.tasks.open(&task)?;
             let limits = whole.session().viewpoint().and_then(|viewpoint| narrowed(&viewpoint, &path, scope));

@@ -16,6 +16,7 @@ use super::viewpoint::{BucketNames, Place, Viewpoint};
 use crate::agents::store::Agent;
 use crate::api::Connection;
 use crate::error::{Error, Result};
+use crate::event_log::BRANCH_MARK;
 use crate::principal::Principal;
 use crate::tasks::Task;
 use crate::tree::Tree;
@@ -95,7 +96,10 @@ impl ViewSession {
         let branch = task.as_ref().map_or_else(|| own_run?.branch.as_ref(), |task| task.branch.as_ref());
         let branch = branch.map(|name| service.host.open_branch(name)).transpose()?;
         if let Some(branch) = &branch {
-            tree = tree.with_branch(branch.home, branch.root).with_mount_points()?;
+            tree = tree.with_branch(branch.home, branch.root);
+            if task.as_ref().is_none_or(|task| !task.is_snapshot) {
+                tree = tree.with_mount_points()?;
+            }
             tree.journal(branch.root.zone())?;
         }
         let unregistered = policy.agents.first().filter(|agent| agent.record.limits.is_none() && task.is_none());
@@ -219,7 +223,8 @@ impl ViewSession {
     /// Records an event that no journal sees by itself: an open, or a change in an attached bucket or an offline zone.
     pub fn record(&self, op: &str, place: &Place, target: Option<&Place>, detail: &str) -> Result<()> {
         let entry = self.entry(op, Some(place), detail);
-        self.service.log.note(JournalEntry { target: target.map(|target| path_in_zone(target).1), ..entry })
+        let target = target.map(|target| path_in_zone(target).1).or(entry.target);
+        self.service.log.note(JournalEntry { target, ..entry })
     }
 
     pub fn record_connection(&self, connection: &Connection) -> Result<()> {
@@ -241,7 +246,10 @@ impl ViewSession {
 
     fn entry(&self, op: &str, place: Option<&Place>, detail: &str) -> JournalEntry {
         let (zone, path) = place.map(path_in_zone).unzip();
+        let is_in_branch = place.is_some_and(|place| Some(place.id.zone()) == self.tree.branch());
+        let workspace = self.task.as_ref().and_then(|task| task.workspace.as_ref()).filter(|_| is_in_branch);
         JournalEntry {
+            target: workspace.map(|name| [BRANCH_MARK, name.as_bytes()].concat()),
             author: Some(self.author.clone()),
             op: op.to_owned(),
             ino: Ino(place.and_then(|place| place.key).map_or(0, |key| key.ino)),

@@ -47,6 +47,10 @@ pub struct Task {
     pub run: Option<Limits>,
     /// The branch that is shown in place of its directory. Nothing outside it can be changed.
     pub branch: Option<String>,
+    /// The name under which a server's client has opened that, which the log adds to its opens and denials.
+    pub workspace: Option<String>,
+    /// Whether the branch stands for a snapshot, which must not show the live files of zones and buckets.
+    pub is_snapshot: bool,
     pub is_read_only: bool,
     /// What the audit log calls it, if not by its principal.
     pub author: Option<String>,
@@ -64,6 +68,8 @@ impl Task {
             limits: Vec::new(),
             run: None,
             branch: None,
+            workspace: None,
+            is_snapshot: false,
             is_read_only: false,
             author: None,
             hooks: Vec::new(),

@@ -100,7 +100,7 @@ fn warn_of_inner_mounts(dir: &std::path::Path) {
     let nested = mounts.iter().filter(|mount| mount.is_ours() && !mount.is_nexus() && !mount.is_branch());
     for mount in nested.filter(|mount| mount.target != dir && mount.target.starts_with(&dir)) {
         warn(&format!(
-            "{} is a zone or bucket, and empty in the branch: `nexus-fuse run --branch` shows it read-only",
+            "{} is a zone or bucket, and empty in the branch: `nexus-fuse run --branch` and remote clients show it read-only",
             nexus_kernel::util::text::printable(&mount.target)
         ));
     }

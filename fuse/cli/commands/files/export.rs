@@ -196,7 +196,10 @@ fn find_snapshot(session: &Session, name: &str) -> CodedResult<Option<Site>> {
             "its directory was removed or shared; export a branch of it (`branch create --from`), or unmount the volume",
         ),
         [DirectoryStatus { directory, .. }] if directory.0.is_absolute() => {
-            let hint = "if the directory was shared since, export a branch of the snapshot (`branch create --from`)";
+            let hint = match crate::connect::has_server() {
+                true => "on a server, export / with --snapshot NAME",
+                false => "if the directory was shared since, export a branch of the snapshot (`branch create --from`)",
+            };
             let found = find_directory(session, &directory.0.join(SNAPSHOTS_DIR).join(name));
             found.map(Some).map_err(|error| error.hint(hint))
         }

@@ -1,8 +1,9 @@
 //! `nexus-fuse token`: creates, lists and revokes API tokens.
 
 use clap::{Args, Subcommand};
-use nexus_control::calls;
-use nexus_errors::{CodedResult, error};
+use nexus_control::{BranchStatus, calls};
+use nexus_errors::{CodedResult, ErrorCode, error};
+use nexus_kernel::{Clock, SystemClock};
 use nexus_services::api::{Level, Request, Scope, TokenInfo};
 use serde_json::json;
 
@@ -90,7 +91,10 @@ pub fn run(args: &TokenArgs) -> CommandResult {
             let calls::NewToken { secret, token } = match branch {
                 None => volume.call(calls::create_token(principal, ttl, label))?,
                 Some(branch) => {
-                    add_missing_agent(&volume, &principal, &branch)?;
+                    let found = find_branch(&volume, &branch)?;
+                    add_missing_agent(&volume, &principal, &found)?;
+                    let left = found.expires.map(|expires| (expires - SystemClock.now().sec).max(1).unsigned_abs());
+                    let ttl = left.map_or(ttl, |left| left.min(ttl));
                     let created = volume.call(calls::create_branch_token(principal, ttl, label, branch));
                     created.map_err(|error| explain_unknown(error, "--branch"))?
                 }
@@ -125,20 +129,30 @@ fn add_missing_user(volume: &Volume, principal: &str) -> CodedResult<()> {
     Ok(())
 }
 
+fn find_branch(volume: &Volume, name: &str) -> CodedResult<BranchStatus> {
+    volume.call(calls::list_branches())?.into_iter().find(|branch| branch.name == name).ok_or_else(|| {
+        error!(NotFound, "there is no branch named {name}").hint("`nexus-fuse branch ls` lists the branches")
+    })
+}
+
 /// Adds the agent of `agent:NAME`, with the right to write the directory of a branch.
-fn add_missing_agent(volume: &Volume, principal: &str, branch: &str) -> CodedResult<()> {
+fn add_missing_agent(volume: &Volume, principal: &str, branch: &BranchStatus) -> CodedResult<()> {
     let Some(name) = principal.strip_prefix("agent:") else { return Ok(()) };
-    let found = volume.call(calls::list_branches())?.into_iter().find(|other| other.name == branch);
-    let found = found.ok_or_else(|| {
-        error!(NotFound, "there is no branch named {branch}").hint("`nexus-fuse branch ls` lists the branches")
-    })?;
-    let parent = found.parent.filter(|parent| parent.in_branch.is_none() && !parent.directory_deleted);
+    let parent = branch.parent.clone().filter(|parent| parent.in_branch.is_none() && !parent.directory_deleted);
     if let Some(parent) = parent
         && volume.call(calls::list_agents(None))?.iter().all(|agent| agent.name != name)
     {
         let done = format!("added agent {name}, which may change {}", parent.directory.0.display());
         let scope = Scope { write: vec![parent.directory], ..Scope::default() };
-        volume.send(Request::AddAgent { name: name.to_owned(), owner: None, scope, ttl_sec: None })?;
+        volume.send(Request::AddAgent { name: name.to_owned(), owner: None, scope, ttl_sec: None }).map_err(
+            |error| {
+                if error.code() == ErrorCode::AlreadyExists {
+                    error.hint("it is not yours, so choose another name")
+                } else {
+                    error
+                }
+            },
+        )?;
         warn(&done);
     }
     Ok(())

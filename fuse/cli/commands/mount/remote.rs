@@ -37,12 +37,15 @@ fn is_for_remote(target: &Path, options: &str) -> bool {
 }
 
 fn mount(args: &MountArgs, flags: &ServerFlags) -> CommandResult {
-    args.remote.check()?;
     if args.daemon.is_some() {
         return Ok(run_daemon(args, flags));
     }
     let list = args.all_options();
     let options = RemoteOptions::parse(&list, false)?;
+    if flags.server.is_empty() && options.servers.is_empty() && !options.mount.remount {
+        return Err(needs_server());
+    }
+    args.remote.check()?;
     if options.mount.remount {
         return remount(&args.target, &options).map(|()| ExitCode::SUCCESS);
     }
@@ -81,6 +84,11 @@ fn mount_for_helper(call: &MountCall) -> CodedResult<()> {
     Ok(())
 }
 
+fn needs_server() -> CodedError {
+    error!(InvalidInput, "a token, branch=, snapshot=, delegate and cache are for a remote mount, which needs a server")
+        .hint("give --server HOST:PORT")
+}
+
 /// Combines the flags with the options, which they override, and reads the token. `list` is the text of the options.
 fn plan(target: &Path, flags: &ServerFlags, options: RemoteOptions, list: &str) -> CodedResult<Plan> {
     let target = std::path::absolute(input::path(target).or_code(ErrorCode::InvalidInput)?)
@@ -92,7 +100,10 @@ fn plan(target: &Path, flags: &ServerFlags, options: RemoteOptions, list: &str) 
         tls_ca: flags.tls_ca.clone().or(options.tls_ca.clone()),
     };
     if flags.server.is_empty() {
-        return Err(error!(InvalidInput, "a remote mount needs a server").hint("give --server HOST:PORT"));
+        return Err(needs_server());
+    }
+    if options.cache_dir.as_ref().is_some_and(|dir| dir.starts_with(&target)) {
+        return Err(error!(InvalidInput, "cache_dir= is inside the mount point").hint("put it on a local disk"));
     }
     let of_environment =
         || variable(TOKEN_FILE_VARIABLE).filter(|_| variable(TOKEN_VARIABLE).is_none()).map(PathBuf::from);

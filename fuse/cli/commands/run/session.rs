@@ -70,7 +70,14 @@ impl<'a> Session<'a> {
         if let Some(remote) = self.site.remote.as_ref().filter(|remote| remote.is_workspace) {
             warnings.print();
             let confinement = Confinement { run: None, scope: self.new.scope.clone(), quota_bytes };
-            return remote.serve(&confinement, device).map(|served| self.state.lock().served = Some(served));
+            let top = self.site.top.display();
+            let has_inner_paths =
+                self.new.scope.write.iter().chain(&self.new.scope.read).any(|path| path.0.parent().is_some());
+            let served = remote.serve(&confinement, device).map_err(|error| match has_inner_paths {
+                true => error.reword(|error| format!("{error}. Note that {top} is the top of the branch or snapshot")),
+                false => error,
+            });
+            return served.map(|served| self.state.lock().served = Some(served));
         }
         let started = match volume.call(calls::start_numbered_run(Box::new(self.new.clone()))) {
             Ok(calls::Started { run, warnings: of_run }) => {

@@ -30,6 +30,7 @@ print(count)";
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("workspaces: delegated changes survive kills of the server", killed_server),
+        Case::new("workspaces: a server that stops collects its clients' changes", stopped_server),
         Case::new("workspaces: a killed client leaves a branch that is not merged by accident", killed_client),
         Case::new("workspaces: a failed change surfaces at fsync and unmount, and blocks the merge", failed_change),
     ]
@@ -73,6 +74,8 @@ impl Delegated {
     fn check_merge_is_blocked(&self) -> Check {
         let is_blocked = || Ok(self.server.command(["merge", "task"]).run()?.err.contains("--accept-incomplete"));
         wait_until("the merge is refused as incomplete", TIMEOUT, is_blocked)?;
+        let preview = self.server.command(["merge", "task", "--dry-run"]).run()?;
+        ensure!(preview.err.contains("--accept-incomplete"), "the dry run does not say so: {preview:?}");
         let names = self.server.ok("ls /")?;
         ensure!(names.is_empty(), "the branch was merged: {names}");
         let listed = self.server.ok("branch ls --json")?;
@@ -110,6 +113,17 @@ fn killed_server(lab: &Lab) -> Check {
     }
     run.client.check_log()?;
     run.server.finish([merged])
+}
+
+fn stopped_server(lab: &Lab) -> Check {
+    let mut run = Delegated::start(lab)?;
+    fs::write(run.path("last"), "content")?;
+    run.server.daemon.stop()?;
+    run.client.kill()?;
+    run.server.restart()?;
+    run.server.ok("merge task")?;
+    ensure!(run.server.ok("cat /last")? == "content", "the last change is missing");
+    run.server.finish([])
 }
 
 fn killed_client(lab: &Lab) -> Check {

@@ -6,6 +6,7 @@ mod faults;
 use nexus_harness::case::Case;
 use nexus_harness::failure::Check;
 use nexus_harness::lab::Lab;
+use nexus_harness::ports;
 use nexus_harness::remote::Server;
 use nexus_harness::tool::Tool;
 
@@ -46,7 +47,10 @@ pub fn with_releases() -> Case {
 
 /// Runs a function of the scripts against a server that has a mount of its own.
 fn run(lab: &Lab, test: &str) -> Check {
-    let server = Server::with(lab, true, |daemon| daemon.with_arguments(&["--max-branches", "2", "--lease", "5s"]))?;
+    let zones = ports::address()?;
+    let server = Server::with(lab, true, |daemon| {
+        daemon.with_arguments(&["--max-branches", "2", "--lease", "5s", "--listen", &zones])
+    })?;
     let script = format!("{}\ntest_{test}", SCRIPTS.concat());
     Tool::new("unshare")
         .args(["--mount", "--propagation", "private", "bash", "-c", &script])

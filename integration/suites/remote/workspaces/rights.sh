@@ -11,14 +11,17 @@ test_story() {
     prints "+two" hub diff task
     prints "task expires at" hub branch ls
     refused "in use" hub branch rm task
+    prints "in branch task" hub status
+    refused "is in branch task of a server" nexus-fuse snapshot create mnt/src inside
     nexus-fuse umount mnt
     hub merge task
     is "$(cat "$HUB/app/src/a" "$HUB/app/b")" $'two\nnew'
-    prints agent:worker hub log --op write
+    prints "src/a [branch task]" hub log --op write
+    prints "[branch task]" hub log --op open
     hub branch rm task
     # A later branch of that name is another.
     hub branch create "$HUB/app" task
-    refused "removed" with task ls /
+    for command in whoami ls; do refused "removed" with task $command; done
 }
 
 test_token() {
@@ -117,6 +120,15 @@ test_file_commands() {
     refused "" hub cat /../other/file --branch work
     is "$(ls "$HUB/app/docs")" manual
     refused "only the view of a branch" with bob mount mnt -o delegate
+    refused "inside the mount point" with bob mount mnt -o "cache_dir=$WORK/mnt/cache"
+    refused "needs a server" nexus-fuse mount mnt --data unused -o cache
+
+    # A zone is not part of a snapshot, whose readers must not get its live files instead.
+    hub share "$HUB/app/docs" >/dev/null
+    hub snapshot create "$HUB/app" later
+    with bob branch create /app beside
+    is "$(with bob ls /docs --snapshot later)" ""
+    is "$(with bob ls /docs --branch beside)" manual
 }
 
 test_limits() {

@@ -80,6 +80,11 @@ test_ordinary_user() {
         as_user nexus-fuse --server "$SERVER" --token-file task run -o delegate,cache --env 'GIT_*' -- \
             sh -ec 'cat src/a; echo $0 >>src/log; git init -q; git add .; git commit -qm $0' $round
     done
+    # A server's token is not for the private volume.
+    mkdir home/project
+    chown 65534 home/project
+    as_user NEXUS_TOKEN_FILE="$WORK/task" timeout 30 nexus-fuse run --project home/project -- true
+    kill "$(head -1 home/.local/state/nexus/.private/volume/LOCK | grep -o '[0-9]*' | head -1)"
     is "$(with task cat /src/log)" $'1\n2'
     is "$(find home -path '*blocks-1*' -perm /077)" ""
     is "$(find home -path '*blocks-1/*/*' -type f | head -1 | wc -l)" 1

@@ -332,7 +332,7 @@ impl State {
             Err(error) => error.to_string(),
         };
         if delegation.refusal.as_ref() != Some(&refusal) {
-            tracing::info!("there is no delegation, so calls wait for the server: {refusal}");
+            tracing::debug!("there is no delegation, so calls wait for the server: {refusal}");
         }
         delegation.refusal = Some(refusal);
         delegation.retry_at = Some(Instant::now() + RETRY_INTERVAL);
