@@ -138,3 +138,12 @@ def test_a_name_that_is_taken_or_missing_is_an_error(whole, name):
 def test_one_string_is_not_taken_for_a_list_of_paths(whole, name):
     with pytest.raises(TypeError):
         whole.diff(name, paths="src")
+
+
+def test_a_branch_is_free_as_soon_as_it_is_closed(whole, name):
+    # The release of the file races with the end of the session, and is rarely the later one.
+    for _ in range(30):
+        branch = whole.branch(name, name)
+        branch.write_text("file", "work")
+        branch.discard()
+    assert not has_branch(whole, name)

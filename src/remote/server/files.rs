@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, mpsc};
 
 use nexus_kernel::vfs::{Handle, OpenFlags, is_attached};
 use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result, ZoneIndex};
@@ -40,6 +40,8 @@ pub struct Files {
     pub delegation: Option<Delegation>,
     pub check: Box<dyn Fn(u64) -> std::result::Result<(), Refusal> + Send + Sync>,
     pub export: Export,
+    /// The last field, so its receiver is disconnected once everything else is released.
+    pub release_signal: OnceLock<mpsc::Sender<()>>,
 }
 
 /// What a client has asked for.
@@ -133,6 +135,7 @@ impl Files {
             delegation: delegator.map(|delegator| Delegation::new(delegator, false)),
             check,
             export,
+            release_signal: OnceLock::new(),
         };
         files.hold(files.export.root, 0).map(|_| files)
     }
@@ -185,6 +188,7 @@ impl Files {
             delegation: delegator.map(|delegator| Delegation::new(delegator, true)),
             check,
             export,
+            release_signal: OnceLock::new(),
         };
         for (file, references) in &saved.references {
             if let Ok(id) = files.zones.to_client(*file) {

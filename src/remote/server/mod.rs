@@ -290,8 +290,12 @@ impl Shared {
     }
 
     fn end(&self, session: &Arc<ClientSession>, status: Status) {
-        self.sessions.lock().retain(|_, other| !Arc::ptr_eq(other, session));
+        self.remove(session);
         session.end(status);
+    }
+
+    fn remove(&self, session: &Arc<ClientSession>) {
+        self.sessions.lock().retain(|_, other| !Arc::ptr_eq(other, session));
     }
 
     fn count_refusal(&self) {

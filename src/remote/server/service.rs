@@ -184,7 +184,10 @@ pub async fn handle(
         Some(Body::Cancel(ticket)) => session.cancel(ticket),
         Some(Body::Goodbye(_)) => {
             let (server, session) = (server.clone(), session.clone());
-            tokio::task::spawn_blocking(move || server.end(&session, Status::aborted("the session has ended")));
+            tokio::task::spawn_blocking(move || {
+                server.remove(&session);
+                session.end_after_goodbye();
+            });
         }
         Some(Body::Hello(_)) => return Err(Status::invalid_argument("a session has one Hello")),
         // From a later version.

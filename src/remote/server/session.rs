@@ -31,6 +31,8 @@ const BUDGET_BYTES: usize = 8 << 20;
 /// a quorum thus leave the other zones alone.
 const MAX_RUNNING: usize = 8;
 const MAX_GROUPS: usize = 64;
+/// How long a goodbye waits for requests that are still running. The client waits longer for the answer.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub struct ClientSession {
     /// That of the latest connection.
@@ -140,6 +142,16 @@ impl ClientSession {
 
     /// Ends the session. Blocks while its files are closed, unless a request is still using them.
     pub fn end(&self, status: Status) {
+        self.end_within(status, Duration::ZERO);
+    }
+
+    /// Ends the session at its client's request. The client does not wait for its last releases, so they may still be
+    /// running, and it may remove its branch next.
+    pub fn end_after_goodbye(&self) {
+        self.end_within(Status::aborted("the session has ended"), RELEASE_TIMEOUT);
+    }
+
+    fn end_within(&self, status: Status, timeout: Duration) {
         let mut state = self.state.lock();
         let files = state.files.take();
         state.queue.clear();
@@ -148,7 +160,10 @@ impl ClientSession {
         self.budget.close();
         if let Some(files) = files {
             // First, so that a client that says goodbye finds its locks released.
+            let (signal, released) = std::sync::mpsc::channel();
+            let _ = files.release_signal.set(signal);
             drop(files);
+            let _ = released.recv_timeout(timeout);
             self.outbox.lock().disconnect(status);
         }
     }
