@@ -145,8 +145,8 @@ pub mod snapshots {
     pub use nexus_history::{
         BranchCommits, BranchInfo, BranchNotes, ChangeStatus, CommitsReport, Conflict, ConflictKind, ConflictLines,
         Diff, DiffRequest, ExcludesFile, FrontEnd, MAX_TEXT_BYTES, MergeOptions, MergeOrigin, MergeReport, MergeRights,
-        Omission, OpenBranch, PathChange, PathFilter, Place, RestorePreview, RestoreReport, Schedule, Selector, Side,
-        SnapshotInfo, SnapshotManager, SnapshotSpace, Touched, UndoReport, UndoRequest, UnmergedWork,
+        Notes, Omission, OpenBranch, PathChange, PathFilter, Place, RestorePreview, RestoreReport, Schedule, Selector,
+        Side, SnapshotInfo, SnapshotManager, SnapshotSpace, Touched, UndoReport, UndoRequest, UnmergedWork,
     };
 }
 

@@ -70,26 +70,26 @@ fn expiry(dir: &Path) -> Option<i64> {
     fs::read_to_string(dir.join(EXPIRES)).ok()?.parse().ok()
 }
 
-impl SnapshotManager {
+/// Reads and writes the notes of a volume's branches, from [`SnapshotManager::notes`].
+pub struct Notes<'a>(pub(crate) &'a SnapshotManager);
+
+impl Notes<'_> {
     /// Returns the notes about the branch with this id, from [`SnapshotManager::branch_ids`].
-    #[doc(hidden)]
     pub fn branch_notes(&self, id: u64) -> BranchNotes {
-        let dir = self.catalog.notes_dir(BranchId(id));
+        let dir = self.0.catalog.notes_dir(BranchId(id));
         BranchNotes {
             creator: fs::read_to_string(dir.join(CREATOR)).ok(),
             expires: expiry(&dir),
-            incomplete: self.catalog.incompleteness(BranchId(id)),
+            incomplete: self.0.catalog.incompleteness(BranchId(id)),
         }
     }
 
     /// Returns only [`BranchNotes::expires`].
-    #[doc(hidden)]
     pub fn branch_expiry(&self, id: u64) -> Option<i64> {
-        expiry(&self.catalog.notes_dir(BranchId(id)))
+        expiry(&self.0.catalog.notes_dir(BranchId(id)))
     }
 
     /// Records who has created a branch.
-    #[doc(hidden)]
     pub fn set_branch_creator(&self, name: &str, principal: &str) -> Result<()> {
         self.set_note(name, CREATOR, principal)
     }
@@ -101,22 +101,22 @@ impl SnapshotManager {
     }
 
     fn set_note(&self, name: &str, note: &str, text: &str) -> Result<()> {
-        self.catalog.engine.check_writable()?;
-        let path = self.catalog.notes_dir(self.record_named(name)?.id).join(note);
-        write_note(&path, text, true).map(drop).map_err(|error| self.catalog.error("describe the branch", error))
+        self.0.catalog.engine.check_writable()?;
+        let path = self.0.catalog.notes_dir(self.0.record_named(name)?.id).join(note);
+        write_note(&path, text, true).map(drop).map_err(|error| self.0.catalog.error("describe the branch", error))
     }
 
     /// Removes the branches that have expired and are not in use.
     pub(crate) fn remove_expired_branches(&self) {
-        let Ok(dirs) = fs::read_dir(self.catalog.engine.dir.path().join(NOTES_DIR)) else { return };
-        let now = self.catalog.engine.root.now().sec;
+        let Ok(dirs) = fs::read_dir(self.0.catalog.engine.dir.path().join(NOTES_DIR)) else { return };
+        let now = self.0.catalog.engine.root.now().sec;
         for dir in dirs.flatten().filter(|dir| expiry(&dir.path()).is_some_and(|expires| expires <= now)) {
             let id = dir.file_name().to_str().and_then(|name| u64::from_str_radix(name, 16).ok());
-            let Some((id, all)) = id.zip(self.branch_ids().ok()) else { continue };
-            match all.into_iter().find(|(_, other)| *other == id).map(|(name, _)| (self.remove_branch(&name), name)) {
+            let Some((id, all)) = id.zip(self.0.branch_ids().ok()) else { continue };
+            match all.into_iter().find(|(_, other)| *other == id).map(|(name, _)| (self.0.remove_branch(&name), name)) {
                 Some((Ok(()), name)) => tracing::info!("removed branch {name}, which has expired"),
                 Some((Err(error), _)) => tracing::debug!("an expired branch stays for now: {error}"),
-                None => self.catalog.remove_notes(BranchId(id)),
+                None => self.0.catalog.remove_notes(BranchId(id)),
             }
         }
     }

@@ -15,6 +15,7 @@ use nexus_kernel::query::history::{self, read};
 use nexus_kernel::router::View;
 use nexus_kernel::{BranchId, Error as KernelError, FileId, Result as KernelResult};
 
+use super::branch_notes::Notes;
 use super::catalog::{Catalog, Timeline};
 use super::claims::{Area, Claim};
 use super::names::{self, subject};
@@ -305,6 +306,11 @@ impl SnapshotManager {
     pub fn branch_directory(&self, name: &str) -> Result<Option<FileId>> {
         let info = self.branch_info(self.record_named(name)?);
         Ok(info.map_err(|error| self.catalog.error("find the branch", error))?.parent.and_then(|parent| parent.dir))
+    }
+
+    /// What this node remembers about its branches besides their files.
+    pub fn notes(&self) -> Notes<'_> {
+        Notes(self)
     }
 
     /// Records where a branch is mounted.

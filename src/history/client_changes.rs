@@ -22,10 +22,9 @@ use nexus_kernel::{BranchId, Error as KernelError, Ino, Result as KernelResult, 
 use nexus_zone::Preassigned;
 use parking_lot::Mutex;
 
-use crate::branch_notes::write_note;
+use crate::branch_notes::{Notes, write_note};
 use crate::catalog::{Catalog, Timeline};
 use crate::error::{Error, Result};
-use crate::manager::SnapshotManager;
 use crate::names::subject;
 
 const EXTENSION: &str = "changes";
@@ -261,16 +260,15 @@ impl Catalog {
     }
 }
 
-impl SnapshotManager {
+impl Notes<'_> {
     /// Follows the changes of the client with the id `client` to a branch, where its last session has left off.
-    #[doc(hidden)]
     pub fn client_changes(&self, name: &str, client: u128, principal: &str) -> Result<ClientChanges> {
-        let branch = self.record_named(name)?.id;
-        let (timeline, _, base) = self.find_branch(name)?;
-        let path = self.catalog.notes_dir(branch).join(format!("{client:032x}.{EXTENSION}"));
-        self.catalog.client_records.lock().push(path.clone());
+        let branch = self.0.record_named(name)?.id;
+        let (timeline, _, base) = self.0.find_branch(name)?;
+        let path = self.0.catalog.notes_dir(branch).join(format!("{client:032x}.{EXTENSION}"));
+        self.0.catalog.client_records.lock().push(path.clone());
         Ok(ClientChanges {
-            catalog: Arc::downgrade(&self.catalog),
+            catalog: Arc::downgrade(&self.0.catalog),
             branch,
             zone: timeline.zone,
             forked: base.created,
@@ -282,12 +280,12 @@ impl SnapshotManager {
 
     /// Lets a branch be merged although it may lack changes that a client has reported as done. Returns why it may have.
     pub fn accept_incomplete(&self, name: &str) -> Result<Option<String>> {
-        self.catalog.engine.check_writable()?;
-        let branch = self.record_named(name)?.id;
+        self.0.catalog.engine.check_writable()?;
+        let branch = self.0.record_named(name)?.id;
         // The session of a client that has just died may end meanwhile.
-        self.catalog.front_end().collect_changes(self.find_branch(name)?.0.index);
-        let why = self.catalog.incompleteness(branch);
-        let removed = self.catalog.abandoned_records(branch).iter().try_for_each(|(path, _)| remove(path));
-        removed.map(|()| why).map_err(|error| self.catalog.error("accept the branch", error))
+        self.0.catalog.front_end().collect_changes(self.0.find_branch(name)?.0.index);
+        let why = self.0.catalog.incompleteness(branch);
+        let removed = self.0.catalog.abandoned_records(branch).iter().try_for_each(|(path, _)| remove(path));
+        removed.map(|()| why).map_err(|error| self.0.catalog.error("accept the branch", error))
     }
 }

@@ -27,7 +27,7 @@ mod types;
 pub mod units;
 pub mod zone_quotas;
 
-pub use branch_notes::BranchNotes;
+pub use branch_notes::{BranchNotes, Notes};
 pub use branches::OpenBranch;
 pub use changes::git::index::tracked_paths;
 #[doc(hidden)]

@@ -51,7 +51,7 @@ impl SnapshotManager {
     pub fn start(&self) -> Result<()> {
         let manager = SnapshotManager::new(self.catalog.clone());
         let worker = Worker::spawn_detachable("nexus-snapshots", move |stop| {
-            maintenance::run(&manager.catalog, stop, &|| manager.remove_expired_branches());
+            maintenance::run(&manager.catalog, stop, &|| manager.notes().remove_expired_branches());
         });
         *self.worker.lock() =
             Some(worker.map_err(|error| self.catalog.engine.error("maintain the snapshots of", error))?);

@@ -67,7 +67,7 @@ impl Login for Guest {
         let Some(volume) = self.volume.upgrade().filter(|_| request.workspace.is_some()) else { return Ok(None) };
         let branch = volume.snapshots().open_branch(BRANCH).unwrap();
         let changes =
-            request.client.map(|client| volume.snapshots().client_changes(BRANCH, client, &self.name).unwrap());
+            request.client.map(|client| volume.snapshots().notes().client_changes(BRANCH, client, &self.name).unwrap());
         let export = Export { root: branch.root(), guard: Box::new(branch), ..self.export(Path::new("/"), false)? };
         Ok(Some(WorkspaceExport {
             export,

@@ -100,7 +100,8 @@ impl Opening<'_> {
         let export = self.export(Shown::View { view: &opened.view, top: &opened.path }, read_only)?;
         let delegator = self.request.client.map(|client| -> Result<Box<dyn Delegator>, Refusal> {
             let principal = self.caller.principal.as_deref().unwrap_or("owner");
-            let changes = volume.snapshots().client_changes(&opened.branch, client, principal).map_err(explain)?;
+            let changes =
+                volume.snapshots().notes().client_changes(&opened.branch, client, principal).map_err(explain)?;
             // The client could not tell the owner of a new file where a zone translates ids.
             let zone = volume.fs().router().zone(export.root.zone()).map_err(explain)?;
             let may_write =
@@ -209,7 +210,7 @@ impl Watch {
     }
 
     fn check_expiry(&self) -> Result<(), Refusal> {
-        match self.volume.snapshots().branch_expiry(self.branch) {
+        match self.volume.snapshots().notes().branch_expiry(self.branch) {
             Some(expires) if expires <= SystemClock.now().sec => Err(denied("the branch has expired")),
             _ => Ok(()),
         }

@@ -59,11 +59,11 @@ pub fn check_count(volume: &Volume, kind: SnapshotKind, causes: &str) -> CodedRe
 pub fn claim_branch(volume: &Volume, caller: &Caller, name: &str, limit: Option<usize>) -> CodedResult<()> {
     let manager = volume.snapshots();
     let Some(principal) = &caller.principal else { return Ok(()) };
-    manager.set_branch_creator(name, principal)?;
+    manager.notes().set_branch_creator(name, principal)?;
     let default = (caller.level < Level::Operator).then_some(DEFAULT_MAX_BRANCHES);
     let Some(limit) = limit.or(default).filter(|_| !caller.is_admin()) else { return Ok(()) };
     let family = volume.service_manager().whole_family(caller)?;
-    let creators = manager.branch_ids()?.into_iter().filter_map(|(_, id)| manager.branch_notes(id).creator);
+    let creators = manager.branch_ids()?.into_iter().filter_map(|(_, id)| manager.notes().branch_notes(id).creator);
     match creators.filter(|creator| family.contains(creator)).count() <= limit {
         true => Ok(()),
         false => Err(error!(LimitExceeded, "a user and its agents may have {limit} branches")

@@ -34,7 +34,7 @@ impl<'a> Places<'a> {
     pub fn notes(&mut self, branch: &str) -> BranchNotes {
         let manager = self.served.volume.snapshots();
         let ids = self.branch_ids.get_or_insert_with(|| manager.branch_ids().into_iter().flatten().collect());
-        ids.get(branch).map(|id| manager.branch_notes(*id)).unwrap_or_default()
+        ids.get(branch).map(|id| manager.notes().branch_notes(*id)).unwrap_or_default()
     }
 
     /// The absolute paths of a directory, oldest mount first. The directory need not exist any more.

@@ -127,11 +127,11 @@ pub fn handle(
             Ok(SnapshotReply::Branches(branches.into_iter().map(|one| branch_status(&mut places, one)).collect()))
         }
         SnapshotRequest::ExpireBranch { name, ttl_sec } => {
-            manager.set_branch_expiry(&name, SystemClock.now().sec.saturating_add_unsigned(ttl_sec))?;
+            manager.notes().set_branch_expiry(&name, SystemClock.now().sec.saturating_add_unsigned(ttl_sec))?;
             describe_branch(served, &name).map(SnapshotReply::Branch)
         }
         SnapshotRequest::AcceptIncomplete { name } => {
-            let incomplete = manager.accept_incomplete(&name)?;
+            let incomplete = manager.notes().accept_incomplete(&name)?;
             Ok(SnapshotReply::Branch(BranchStatus { incomplete, ..describe_branch(served, &name)? }))
         }
         SnapshotRequest::MountBranch { name, at, read_only } => {

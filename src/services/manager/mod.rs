@@ -1,7 +1,6 @@
 //! [`Services`]: builds the built-in services, loads them when they are needed, and answers requests to them.
 
 mod access;
-mod clients;
 mod context;
 mod dispatch;
 mod front_end;

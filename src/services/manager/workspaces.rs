@@ -29,7 +29,7 @@ pub enum WorkspaceSource<'a> {
 
 /// The view of a branch or snapshot.
 pub struct WorkspaceView {
-    /// The view, in which the branch is at `path`.
+    /// The view, in which the branch is at `path`. That of a snapshot must be served read-only.
     pub view: View,
     /// The directory that it was made of.
     pub dir: FileId,
@@ -134,7 +134,6 @@ impl Services {
                 branch.clone()
             }),
             is_snapshot: temporary.is_some(),
-            is_read_only: temporary.is_some(),
             ..Task::new(identity)
         };
         if *scope != Scope::default() {

@@ -103,7 +103,7 @@ test_file_commands() {
     echo two >"$HUB/app/src/a"
     is "$(with bob cat /src/a --snapshot old)" one
     is "$(hub cat /src/a --snapshot old)" one
-    echo x | refused "" with bob cp - nexus:/b --snapshot old
+    echo x | refused "Read-only" with bob cp - nexus:/b --snapshot old
     echo x | refused "" hub cp - nexus:/b --snapshot old
     refused "no snapshot" with bob ls / --snapshot missing
     with bob mount mnt -o snapshot=old,subdir=src

@@ -87,7 +87,7 @@ impl State {
         require(self.is_delegated(dir))?;
         let tree = &self.delegation.tree;
         let obstacle = || if tree.knows(dir, true) { Obstacle::Unpredictable } else { Obstacle::Unlisted(dir) };
-        tree.listings.get(&dir).ok_or_else(obstacle)
+        tree.listing(dir).ok_or_else(obstacle)
     }
 
     /// Returns a file that may be changed.
@@ -235,7 +235,8 @@ impl State {
         let target = mknod.target.clone();
         let tree = &mut self.delegation.tree;
         tree.insert(Node { attr, target, parent: Some(dir), depth: parent.depth + 1, ..parent });
-        tree.listings.extend(is_dir.then(|| (file, Listing { parent: dir, entries: HashMap::new() })));
+        tree.listings
+            .extend(is_dir.then(|| (file, Listing { parent: dir, entries: HashMap::new(), is_unused: false.into() })));
         self.add_name(dir, &mknod.name, Entry { file, kind }, stamp.time)?;
         let operation = match flags {
             Some(flags) => {

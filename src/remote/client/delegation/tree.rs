@@ -1,5 +1,6 @@
 //! [`Tree`]: what the holder of a delegation knows of its branch. Nobody else changes the branch, so it never expires.
 
+use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;
@@ -11,10 +12,11 @@ use crate::wire::{self, Operation, pb};
 
 /// The most files that are kept, each in about 300 bytes. Beyond it the tree starts over.
 const MAX_NODES: usize = 500_000;
-/// How many entries the first request asks for. Each further one asks for twice as many, so that a short command stays
-/// cheap and a walk of the whole branch takes few round trips.
-const FIRST_BUDGET: u32 = 128;
-const MAX_BUDGET: u32 = 4096;
+/// How many entries a request asks for. It depends on how many have been of use, so that scattered calls stay cheap and a
+/// walk of the whole branch takes few round trips.
+const MIN_BUDGET: usize = 128;
+const MAX_BUDGET: usize = 4096;
+const FETCHED_PER_USED: usize = 3;
 /// The most directories that one request names for prefetching.
 const MAX_PREFETCHED: usize = 512;
 
@@ -47,6 +49,8 @@ pub struct Entry {
 pub struct Listing {
     pub parent: FileId,
     pub entries: HashMap<Bytes, Entry>,
+    /// Set from when the server has sent it until a call needs it.
+    pub is_unused: Cell<bool>,
 }
 
 #[derive(Default)]
@@ -59,7 +63,9 @@ pub struct Tree {
     loose: HashSet<FileId>,
     /// Directories that were not listed when they were found, the latest last.
     frontier: Vec<FileId>,
-    budget: u32,
+    /// The entries of all listings that the server has sent, and of those that calls have needed.
+    fetched: usize,
+    used: Cell<usize>,
 }
 
 impl Tree {
@@ -73,18 +79,27 @@ impl Tree {
         self.nodes.get(&file).is_some_and(|node| !with_entries || !node.attr.inode.is_dir() || is_listed())
     }
 
+    /// Returns the entries of a directory for a call.
+    pub fn listing(&self, dir: FileId) -> Option<&Listing> {
+        let listing = self.listings.get(&dir)?;
+        if listing.is_unused.take() {
+            self.used.set(self.used.get() + listing.entries.len());
+        }
+        Some(listing)
+    }
+
     /// Returns the request for a file, which prefetches the directories that a walk would enter next.
     pub fn describe(&mut self, file: FileId, with_entries: bool) -> pb::Describe {
         if !with_entries || self.listings.contains_key(&file) {
             return pb::Describe { files: vec![file.0], budget: 0 };
         }
-        self.budget = (self.budget * 2).clamp(FIRST_BUDGET, MAX_BUDGET);
+        let budget = (FETCHED_PER_USED * self.used.get()).saturating_sub(self.fetched).clamp(MIN_BUDGET, MAX_BUDGET);
         let mut frontier = std::mem::take(&mut self.frontier);
         frontier.retain(|dir| self.nodes.contains_key(dir) && !self.knows(*dir, true));
         let others = frontier.iter().rev().filter(|dir| **dir != file).take(MAX_PREFETCHED);
         let files = [&file].into_iter().chain(others).map(|file| file.0).collect();
         self.frontier = frontier;
-        pb::Describe { files, budget: self.budget }
+        pb::Describe { files, budget: budget as u32 }
     }
 
     /// Adds the reply to [`Tree::describe`]. What the tree has already stays, because it may be newer.
@@ -103,7 +118,8 @@ impl Tree {
                 described.get(&entry.file.0).into_iter().for_each(|description| self.add_node(description, Some(dir)));
                 self.frontier.extend((entry.kind == FileKind::Directory).then_some(entry.file));
             }
-            self.listings.insert(dir, Listing { parent: FileId(listing.parent), entries });
+            self.fetched += entries.len();
+            self.listings.insert(dir, Listing { parent: FileId(listing.parent), entries, is_unused: Cell::new(true) });
         }
         if request.budget > 0 && !self.listings.contains_key(&first) {
             self.unlistable.insert(first);
@@ -225,4 +241,24 @@ fn entries_of(listing: &pb::Listing) -> Option<HashMap<Bytes, Entry>> {
         Some((Bytes::copy_from_slice(&entry.name), Entry { file: FileId(entry.file), kind }))
     };
     listing.entries.iter().map(parse).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefetching_grows_only_while_its_listings_are_used() {
+        let entry = Entry { file: FileId(9), kind: FileKind::Regular };
+        let mut tree = Tree::default();
+        for dir in (100..120).map(FileId) {
+            let entries = (0..100).map(|number| (Bytes::from(number.to_string()), entry)).collect();
+            tree.listings.insert(dir, Listing { parent: FileId::ROOT, entries, is_unused: Cell::new(true) });
+            tree.fetched += 100;
+        }
+        (0..50).for_each(|_| assert!(tree.listing(FileId(100)).is_some()));
+        assert_eq!(tree.describe(FileId(5), true).budget as usize, MIN_BUDGET);
+        (100..120).for_each(|dir| assert!(tree.listing(FileId(dir)).is_some()));
+        assert_eq!(tree.describe(FileId(5), true).budget, 4000);
+    }
 }
