@@ -177,10 +177,7 @@ impl<'a> Daemon<'a> {
             std::process::exit(panics::EXIT_STATUS);
         }
         link::unmounted(&self.mounted);
-        let finished = self.fs.finish().with_context(|| match self.fs.delegation().and_then(|status| status.lost) {
-            Some(_) => "changes that were reported as done are lost",
-            None => "the server has not confirmed all changes",
-        });
+        let finished = self.finish_session();
         for stream in self.waiting.lock().drain(..) {
             // The command may have been interrupted.
             let _ = send(&stream, &finished);
@@ -190,6 +187,18 @@ impl<'a> Daemon<'a> {
         self.watch.signals.end();
         tracing::info!("the daemon is exiting");
         ended.map_err(CodedError::from).and(finished)
+    }
+
+    /// Without a delegation, `close` has told each program of its own errors.
+    fn finish_session(&self) -> CodedResult<()> {
+        if !self.plan.options.delegate {
+            self.fs.close();
+            return Ok(());
+        }
+        self.fs.finish().with_context(|| match self.fs.delegation().and_then(|status| status.lost) {
+            Some(_) => "changes that were reported as done are lost",
+            None => "the server has not confirmed all changes",
+        })
     }
 
     /// Waits until the mount is gone, and unmounts it when a signal asks for it.

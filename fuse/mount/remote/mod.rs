@@ -62,7 +62,7 @@ pub struct Info {
     /// The state of the delegation, if the mount asks for one.
     #[serde(default)]
     pub delegation: Option<DelegationStatus>,
-    /// False for a daemon of release 0.1.0, which can neither restart nor say how it has ended.
+    /// False for a daemon of release 0.1.0, which cannot restart.
     #[serde(default)]
     pub can_restart: bool,
 }

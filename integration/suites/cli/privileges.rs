@@ -110,6 +110,7 @@ fn snapshots_and_branches_are_no_way_around_a_view() {
             n branch create m/$dir try-$dir
             echo new > m/$dir/file
         done
+        echo added | n cp - nexus:/added --branch try-docs
         n snapshot create m of-all
         n snapshot auto m/vault --every 1h --keep 2h",
     );
@@ -130,7 +131,7 @@ fn snapshots_and_branches_are_no_way_around_a_view() {
         "snapshot create m",
         "snapshot restore of-docs",
         "snapshot auto m/docs --every 1h --keep 2h",
-        "merge try-docs",
+        "branch rm try-docs",
         "branch create m/vault mine",
         "branch create m/team mine --at b",
         "du --cached m/vault",
@@ -138,6 +139,7 @@ fn snapshots_and_branches_are_no_way_around_a_view() {
     ] {
         as_bob(&sandbox, line).failed(1, &["permission denied"]);
     }
+    as_bob(&sandbox, "merge try-docs").failed(1, &["you may not change"]);
     for line in [
         "snapshot create m/docs",
         "snapshot restore of-team",

@@ -249,7 +249,8 @@ def keeps_the_process_and_ports_of_a_server():
         os.fsync(file)
         volume.restart()
         assert read_uncached(file.fileno()) == CONTENT
-    assert "remote mount" in command("restart", client).stderr
+        nexus("restart", client)
+        assert read_uncached(file.fileno()) == CONTENT
     connection = http.client.HTTPConnection(ADDRESSES[1])
     connection.request("GET", "/readyz")
     assert connection.getresponse().status == 200

@@ -82,7 +82,7 @@ fn on_a_server(lab: &Lab) -> Check {
     converse(
         shell(&admin)?,
         "snapshot create link s; snapshot create a s; snapshot ls; mv link/f link/g; diff s; snapshot cat s f",
-        &["AlreadyExists", "s", "Renamed g", "Unsupported"],
+        &["AlreadyExists", "s", "Renamed g", "old"],
     )?;
     converse(
         shell(&admin)?,

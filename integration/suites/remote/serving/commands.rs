@@ -139,7 +139,7 @@ fn local_only(lab: &Lab) -> Check {
     ensure!(!outside.exists(), "a client has created {path}");
     root.prints("log --op denied", "store_add")?;
     root.refused("du --cached /", "needs a path in a local mount")?;
-    root.refused("run -- true", "leave out --server")?;
+    root.refused("exec box -- true", "leave out --server")?;
     fails(server.command(["status", "--server", server.address()]), "leave one out")?;
     server.finish([])
 }

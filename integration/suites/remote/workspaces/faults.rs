@@ -47,8 +47,10 @@ impl Delegated {
     fn start(lab: &Lab) -> Check<Delegated> {
         let server = Server::with(lab, false, |daemon| daemon.with_arguments(&["--lease", "5s"]))?;
         server.ok("branch create / task")?;
+        server.user("bob", "viewer", "/")?;
+        server.grant("bob", "editor", "/")?;
         let proxy = Proxy::start(server.address())?;
-        let client = server.client_via(proxy.address(), &server.token("agent:worker --branch task")?, "delegate")?;
+        let client = server.client_via(proxy.address(), &server.token("bob --branch task")?, "delegate")?;
         Ok(Delegated { client, proxy, server })
     }
 
@@ -79,7 +81,7 @@ impl Delegated {
         let names = self.server.ok("ls /")?;
         ensure!(names.is_empty(), "the branch was merged: {names}");
         let listed = self.server.ok("branch ls --json")?;
-        ensure!(listed.contains("agent:worker"), "the list does not say that it is incomplete: {listed}");
+        ensure!(listed.contains("user:bob"), "the list does not say that it is incomplete: {listed}");
         self.server.ok("merge task --accept-incomplete")?;
         let names = self.server.ok("ls /")?;
         ensure!(names.contains("sent") && !names.contains("held"), "the merge has brought {names}");
@@ -138,11 +140,11 @@ fn killed_client(lab: &Lab) -> Check {
 fn failed_change(lab: &Lab) -> Check {
     let mut run = Delegated::start(lab)?;
     let held = run.write_while_stalled()?;
-    run.server.ok("agent suspend worker")?;
+    run.server.ok("revoke bob editor /")?;
     run.proxy.set(Link::Up);
     ensure!(held.sync_all().is_err(), "fsync has succeeded");
     drop(held);
-    run.server.ok("agent resume worker")?;
+    run.server.grant("bob", "editor", "/")?;
     ensure!(fs::write(run.path("later"), "").is_err(), "a later change was taken");
     let status = run.client.program().arg("status").arg(run.client.point()).run()?;
     ensure!(status.code != 0 && status.out.contains("changes are lost"), "{status:?}");

@@ -48,7 +48,7 @@ pub fn with_releases() -> Case {
 /// Runs a function of the scripts against a server that has a mount of its own.
 fn run(lab: &Lab, test: &str) -> Check {
     let zones = ports::address()?;
-    let server = Server::with(lab, true, |daemon| {
+    let mut server = Server::with(lab, true, |daemon| {
         daemon.with_arguments(&["--max-branches", "2", "--lease", "5s", "--listen", &zones])
     })?;
     let script = format!("{}\ntest_{test}", SCRIPTS.concat());
@@ -60,5 +60,9 @@ fn run(lab: &Lab, test: &str) -> Check {
         .env("SERVER", server.address())
         .env("HUB", server.daemon.point())
         .ok()?;
-    server.finish([])
+    // Unlike umount(2), it also removes the mounts of zones.
+    server.daemon.program().arg("umount").arg(server.daemon.point()).ok()?;
+    server.daemon.ended()?;
+    server.daemon.check_log()?;
+    server.daemon.fsck()
 }
