@@ -219,7 +219,11 @@ fn prepare(args: &RunArgs) -> CodedResult<Prepared> {
         warnings.0.push(format!("running without Landlock: {}", nexus_sandbox::WITHOUT_LANDLOCK));
     }
     if !site.is_tracked && !site.is_workspace() {
-        let rights = RightsSpec { agent: Some(agent.clone()).filter(|_| !is_default), scope: for_daemon(scope.clone()), dir: None };
+        let rights = RightsSpec {
+            agent: Some(agent.clone()).filter(|_| !is_default),
+            scope: for_daemon(scope.clone()),
+            dir: None,
+        };
         warnings.0.extend(check(volume, &rights, rules.branch.is_some())?.0);
     }
     let containment = all_containment(&site, &agent, &rules)?;
