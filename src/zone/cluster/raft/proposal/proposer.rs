@@ -22,7 +22,7 @@ use crate::cluster::raft::log::entry::{MemberId, Position};
 use crate::cluster::raft::messages::{Links, Refusal};
 use crate::cluster::raft::read::lease::ReadLease;
 use crate::cluster::raft::read::lease_grantor::steady_now;
-use crate::cluster::raft::read::read_index::ReadIndexBatcher;
+use crate::cluster::raft::read::read_index::{ReadIndexBatcher, leader_timed_out};
 use crate::cluster::raft::state::replica::Replica;
 use crate::cluster::raft::zone::next_leader;
 
@@ -116,7 +116,7 @@ impl Proposer {
     pub fn read_index(&self, until: Instant) -> Result<u64> {
         let disconnection = &self.client.replica.disconnection;
         self.read_index_batcher
-            .request(|| self.runtime.block_on(disconnection.interrupt(self.client.read_index(until))))
+            .request(until, || self.runtime.block_on(disconnection.interrupt(self.client.read_index(until))))
     }
 
     /// Performs a ReadIndex request of its own, even while this member is offline.
@@ -363,7 +363,7 @@ impl LeaderClient {
         loop {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                return Err(Error::Unavailable("the zone's leader did not respond in time".into()));
+                return Err(leader_timed_out());
             }
             let (sent, wants_lease) = (steady_now(), self.lease.is_supported());
             let response = async {
