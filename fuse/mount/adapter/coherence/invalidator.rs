@@ -10,8 +10,8 @@
 //! and with a real TTL only once Linux has stored them.
 //!
 //! Linux discards a reply that crosses an invalidation, so a read that has asked for the new size would end at the old
-//! one. A file that is opened before Linux has its new size therefore gets a *grace period* without invalidations. It
-//! needs none, because its attributes are not cacheable meanwhile.
+//! one. A file that is opened after a change therefore gets a *grace period* without invalidations, which lasts until
+//! Linux has been sent its size. It needs none, because its attributes are not cacheable meanwhile.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -32,8 +32,11 @@ const REPEAT_DELAY: Duration = Duration::from_millis(20);
 const CACHED_FOR: Duration = FILE_TTL;
 /// The time allowed for the caller's thread to store a reply's attributes in Linux's cache.
 const STORE_DELAY: Duration = Duration::from_millis(10);
-/// The time allowed for a program that has opened a file to ask for its size.
-const GRACE_PERIOD: Duration = Duration::from_millis(500);
+/// The time allowed for a program that has opened a file to ask for its size, and for the reply, which may wait for a
+/// quorum's disks.
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// What remains of a grace period after that reply.
+const GRACE_AFTER_REPLY: Duration = Duration::from_millis(500);
 /// The number of slots that record changes. Inodes share slots.
 const SLOTS: usize = 4096;
 
@@ -49,7 +52,7 @@ struct Shared {
     changes: Changes,
     /// Inodes whose new attributes Linux may still be storing.
     arriving: Mutex<Arriving>,
-    /// The end of each grace period. Changed only with `sending` locked.
+    /// The end of each grace period. They are added and removed only with `sending` locked.
     grace: Mutex<HashMap<u64, Instant>>,
     /// Whether `state` has invalidations to send before the next reply.
     has_pending: AtomicBool,
@@ -171,9 +174,11 @@ impl Invalidator {
     /// Whether Linux may cache attributes of `node` that were read after `since`. `is_certain` is false for a directory
     /// entry, which is only sent if it fits in the reply.
     pub fn may_keep(&self, node: u64, since: Option<Since>, is_certain: bool) -> bool {
-        since.is_some_and(|since| !self.shared.changes.has_any(node, since))
-            && self.shared.arrived(node, Instant::now(), is_certain)
-            && !self.shared.is_in_grace(node)
+        let (shared, now) = (&self.shared, Instant::now());
+        let is_current =
+            since.is_some_and(|since| !shared.changes.has_any(node, since)) && shared.arrived(node, now, is_certain);
+        let is_in_grace = if is_certain { shared.shorten_grace(node, now) } else { shared.is_in_grace(node) };
+        is_current && !is_in_grace
     }
 
     /// Whether `node` may have changed after `since`.
@@ -198,7 +203,7 @@ impl Invalidator {
         let shared = &self.shared;
         // Record the change first: a concurrent reply then either sees it, or has already counted its lookup.
         let nodes = nodes.inspect(|node| shared.changes.note(*node));
-        let known: Vec<u64> = nodes.filter(|node| shared.lookups.has(*node)).collect();
+        let known: Vec<u64> = nodes.filter(|node| shared.lookups.mark_changed(*node)).collect();
         let Some(notifier) = self.notifier.get() else { return };
         if known.is_empty() {
             return;
@@ -278,7 +283,7 @@ impl Invalidator {
         let Some(notifier) = self.notifier.get() else { return };
         let shared = &self.shared;
         self.deliver(node);
-        if !shared.lookups.is_dropped(node) {
+        if !shared.take_size_doubt(node) {
             return;
         }
         let turn = shared.sending.lock();
@@ -341,6 +346,25 @@ impl Shared {
 
     fn is_in_grace(&self, node: u64) -> bool {
         self.grace.lock().contains_key(&node)
+    }
+
+    /// Whether Linux may have an old size of a file that is being opened. A reply since the invalidation proves
+    /// nothing: if its request was queued before that, Linux has discarded it.
+    fn take_size_doubt(&self, node: u64) -> bool {
+        self.lookups.take_changed(node) || self.lookups.is_dropped(node)
+    }
+
+    /// Lets the grace period of an inode end soon, because its attributes are being sent. Returns whether it has one.
+    fn shorten_grace(&self, node: u64, now: Instant) -> bool {
+        let mut grace = self.grace.lock();
+        let Some(end) = grace.get_mut(&node) else { return false };
+        if *end > now + GRACE_AFTER_REPLY {
+            *end = now + GRACE_AFTER_REPLY;
+            drop(grace);
+            let _state = self.state.lock();
+            self.wake_up.notify_one();
+        }
+        true
     }
 
     /// Ends the grace periods that are over. Each ends with an invalidation, because Linux caches ACLs without a TTL.
@@ -488,6 +512,34 @@ mod tests {
         assert!(
             record_result(5, false, REPEAT_DELAY) && lookups.remove(5, 1) && !record_result(5, false, REPEAT_DELAY)
         );
+    }
+
+    #[test]
+    fn a_reply_that_linux_may_have_discarded_does_not_settle_the_size() {
+        let lookups = Arc::new(LookupCounts::new());
+        let invalidator = Invalidator::new(lookups.clone());
+        let shared = &invalidator.shared;
+        lookups.add(5);
+        assert!(!shared.take_size_doubt(5), "nothing has changed");
+        invalidator.changed([5].into_iter(), false);
+        lookups.drop_attributes(5);
+        invalidator.may_keep(5, Some(shared.changes.now()), true);
+        assert!(!lookups.is_dropped(5) && shared.take_size_doubt(5));
+        assert!(!shared.take_size_doubt(5), "the first open has had a grace period");
+    }
+
+    #[test]
+    fn a_grace_period_is_shortened_only_by_the_first_reply() {
+        let invalidator = Invalidator::new(Arc::new(LookupCounts::new()));
+        let (shared, start) = (&invalidator.shared, Instant::now());
+        let end = || shared.grace.lock()[&5];
+        shared.grace.lock().insert(5, start + GRACE_PERIOD);
+        assert!(!invalidator.may_keep(5, Some(shared.changes.now()), false));
+        assert_eq!(end(), start + GRACE_PERIOD, "a listed entry may not be sent");
+        let replied = start + 2 * GRACE_AFTER_REPLY;
+        assert!(shared.shorten_grace(5, replied) && shared.shorten_grace(5, replied + REPEAT_DELAY));
+        assert_eq!(end(), replied + GRACE_AFTER_REPLY);
+        assert!(!shared.shorten_grace(6, replied));
     }
 
     #[test]

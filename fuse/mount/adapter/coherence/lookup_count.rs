@@ -35,6 +35,8 @@ struct Block {
     counts: [u8; BLOCK as usize],
     /// One bit per inode whose attributes were invalidated and have not been sent since.
     dropped: u64,
+    /// One bit per inode that others have changed since it was last opened.
+    changed: u64,
 }
 
 impl LookupCounts {
@@ -82,12 +84,23 @@ impl LookupCounts {
 
     /// Clears the invalidation flag of `node`, and returns whether it was set.
     pub fn take_dropped(&self, node: u64) -> bool {
-        let take = |shard: &mut Shard| {
+        let take = |shard: &mut Shard| Some(take_bit(&mut shard.blocks.get_mut(&(node / BLOCK))?.dropped, node));
+        self.with(node, take).flatten().unwrap_or(false)
+    }
+
+    /// Flags `node` as changed by others. Returns whether Linux holds a reference to it.
+    pub fn mark_changed(&self, node: u64) -> bool {
+        let mark = |shard: &mut Shard| {
             let block = shard.blocks.get_mut(&(node / BLOCK))?;
-            let before = block.dropped;
-            block.dropped &= !(1 << (node % BLOCK));
-            Some(before != block.dropped)
+            block.changed |= 1 << (node % BLOCK);
+            Some(*block.counts.get((node % BLOCK) as usize)? > 0)
         };
+        self.with(node, mark).flatten().unwrap_or(false)
+    }
+
+    /// Clears the flag of [`LookupCounts::mark_changed`], and returns whether it was set.
+    pub fn take_changed(&self, node: u64) -> bool {
+        let take = |shard: &mut Shard| Some(take_bit(&mut shard.blocks.get_mut(&(node / BLOCK))?.changed, node));
         self.with(node, take).flatten().unwrap_or(false)
     }
 
@@ -132,8 +145,12 @@ impl Shard {
     }
 
     fn add(&mut self, node: u64) {
-        let block =
-            self.blocks.entry(node / BLOCK).or_insert(Block { used: 0, counts: [0; BLOCK as usize], dropped: 0 });
+        let block = self.blocks.entry(node / BLOCK).or_insert(Block {
+            used: 0,
+            counts: [0; BLOCK as usize],
+            dropped: 0,
+            changed: 0,
+        });
         let Some(count) = block.counts.get_mut((node % BLOCK) as usize) else { return };
         match *count {
             LARGE => *self.large.entry(node).or_insert(u64::from(LARGE)) += 1,
@@ -141,6 +158,7 @@ impl Shard {
                 *count = 1;
                 block.used += 1;
                 block.dropped &= !(1 << (node % BLOCK));
+                block.changed &= !(1 << (node % BLOCK));
             }
             before => {
                 *count = before + 1;
@@ -175,6 +193,13 @@ impl Shard {
         }
         left == 0
     }
+}
+
+/// Clears the bit of `node` in the flags of its block, and returns whether it was set.
+fn take_bit(flags: &mut u64, node: u64) -> bool {
+    let before = *flags;
+    *flags &= !(1 << (node % BLOCK));
+    before != *flags
 }
 
 /// A cheap hasher for consecutive numbers. It needs no collision resistance, because users do not choose the keys.

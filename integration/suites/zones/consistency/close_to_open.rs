@@ -63,7 +63,9 @@ pub fn while_attributes_change(lab: &Lab) -> Check {
             changer.join().unwrap_or_else(|_| Err(io::Error::other("chmod panicked"))).and(len)
         })
         .during("read a file while another node changes its mode")?;
-        ensure!(read == content, "{name} has {len} bytes elsewhere instead of {}", content.len());
+        // The log tells whether the read barrier has timed out.
+        let log = || reader.mount.log_tail();
+        ensure!(read == content, "{name} has {len} bytes elsewhere instead of {}: {}", content.len(), log());
     }
     Ok(())
 }
