@@ -31,7 +31,8 @@ fn a_delegated_branch_conforms() {
 #[test]
 fn it_conforms_while_it_is_recalled_and_cut() {
     let hub = Hub::new();
-    let (client, proxy) = hub.proxied_client_with(&delegate(&hub));
+    // Every reconnection outdates the resolved paths, and the suite works by ids and repeats no call.
+    let (client, proxy) = hub.proxied_client_with(&ConnectOptions { checks_paths: false, ..delegate(&hub) });
     let branch = hub.volume.snapshots().open_branch(BRANCH).unwrap().root().zone();
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {

@@ -108,7 +108,7 @@ pub struct ClientState {
 ///
 /// It departs from a local [`FileSystem`](nexus_kernel::FileSystem) in three ways:
 /// - A call fails with `Error::Stale`, and has no effect, if its path was resolved from cached names that another client
-///   has moved. The same thread must then resolve the path again and repeat the call, as Linux does. See
+///   has moved, or before a reconnection. The same thread must then resolve the path again and repeat the call, as Linux does. See
 ///   [`ConnectOptions::checks_paths`].
 /// - Writes are sent in the background. `flush` and `fsync` report their errors.
 /// - References do not keep a removed file. Only handles do.
