@@ -5,7 +5,7 @@ inBrowser(async ({ page, see, texts, follow }) => {
   sh(`nexus user add bob --level operator; nexus user add eve
       for dir in open secret; do
         mkdir "$MNT/$dir"; nexus snapshot create "$MNT/$dir" $dir-snapshot; echo text > "$MNT/$dir/file"
-        nexus branch create "$MNT/$dir" $dir-branch
+        nexus branch create "$MNT/$dir" $dir-branch --at $dir-branch; echo new > $dir-branch/new
       done
       nexus agent add secret-agent --read "$MNT/secret"
       for user in bob eve; do nexus grant $user viewer "$MNT/open"; (umask 077; nexus token create $user > $user); done`);
@@ -37,9 +37,12 @@ inBrowser(async ({ page, see, texts, follow }) => {
   const [bob, eve] = [await logIn(sh("nexus --token-file bob ui")), await logIn(sh("nexus --token-file eve ui"))];
   assert.match((await eve("GET /page/overview")).text, /needs the level operator/);
   assert.match((await bob("GET /page/snapshot?name=secret-snapshot")).text, /there is no snapshot/);
-  for (const action of ["merge?name=open-branch", "discard?name=secret-branch", "restore?name=open-snapshot"]) {
+  for (const action of ["discard?name=secret-branch", "discard?name=open-branch", "restore?name=open-snapshot"]) {
     for (const user of [bob, eve]) assert.match((await user(`POST /action/${action}`)).text, /^permission denied/);
   }
+  assert.match((await bob("POST /action/merge?name=open-branch")).text, /you may not change "new"/);
+  assert.match((await eve("POST /action/merge?name=open-branch")).text, /^permission denied/);
+  assert.equal(sh('ls "$MNT/open"'), "file");
   for (const flags of ["--listen 0", "--stop"]) {
     assert.throws(() => sh(`nexus --token-file bob ui ${flags}`), /needs the level admin/);
   }
