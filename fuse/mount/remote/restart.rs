@@ -26,7 +26,7 @@ use crate::daemon::run::Event;
 use crate::mounting::{self, Mounted, SavedConnection, link};
 use crate::restart::descriptor::Descriptor;
 use crate::restart::handover::{Handover, Offer};
-use crate::restart::{OLDEST_VERSION, Outcome, Restarted, VERSION, now, program, send, supervisor};
+use crate::restart::{OLDEST_VERSION, Outcome, Restarted, VERSION, now, program, send};
 
 /// All that a daemon passes to the next, which may be of a later release: see [`VERSION`].
 #[derive(Serialize, Deserialize)]
@@ -79,12 +79,7 @@ pub(super) fn restart(
             descriptors: state.supervisor.iter().chain([&state.connection.descriptor]).cloned().collect(),
             requester: Descriptor::new(request.requester),
         };
-        // A blocked signal stays pending across execve(2).
-        supervisor::forwarded_signals().thread_block()?;
-        if events.try_iter().any(|event| matches!(event, Event::Terminate)) {
-            nix::sys::signal::raise(nix::sys::signal::SIGTERM)?;
-        }
-        handover.exec(&next)
+        handover.exec(&next, || events.try_iter().any(|event| matches!(event, Event::Terminate)))
     };
     if let Err(error) = exec() {
         tracing::error!("cannot hand the mount over: {error}");

@@ -52,8 +52,14 @@ pub struct Offer {
 }
 
 impl Handover {
-    /// Replaces this process, with the environment of `daemon`. Returns only if that fails.
-    pub fn exec(self, daemon: &Command) -> io::Result<()> {
+    /// Replaces this process, with the environment of `daemon`. Returns only if that fails. If `must_exit`, which is
+    /// asked once no further signal can arrive, the next daemon gets SIGTERM.
+    pub fn exec(self, daemon: &Command, must_exit: impl FnOnce() -> bool) -> io::Result<()> {
+        // A blocked signal stays pending across execve(2).
+        supervisor::forwarded_signals().thread_block()?;
+        if must_exit() {
+            nix::sys::signal::raise(nix::sys::signal::SIGTERM)?;
+        }
         let stored = Descriptor::store(&self)?;
         self.descriptors
             .iter()

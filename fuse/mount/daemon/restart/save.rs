@@ -22,7 +22,7 @@ use crate::mounting::Connection;
 use crate::mounting::link;
 use crate::restart::descriptor::Descriptor;
 use crate::restart::handover::Handover;
-use crate::restart::{Outcome, now, program, send, supervisor};
+use crate::restart::{Outcome, now, program, send};
 
 /// A restart that has been allowed.
 #[derive(Debug)]
@@ -111,12 +111,7 @@ pub(in crate::daemon) fn restart(
             descriptors: state.descriptors(),
             requester: Descriptor::new(request.requester),
         };
-        // A blocked signal stays pending across execve(2).
-        supervisor::forwarded_signals().thread_block()?;
-        if events.try_iter().any(|event| matches!(event, Event::Terminate)) {
-            nix::sys::signal::raise(nix::sys::signal::SIGTERM)?;
-        }
-        handover.exec(&next)
+        handover.exec(&next, || events.try_iter().any(|event| matches!(event, Event::Terminate)))
     };
     if let Err(error) = exec() {
         tracing::error!("cannot hand the mounts over: {error}");
