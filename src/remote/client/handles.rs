@@ -83,7 +83,7 @@ impl Handles {
         let mut handles = Handles::default();
         for SavedOpen { handle, file, flags, writes_through, is_dirty, owners, is_lost } in saved.open {
             let flags = flags.map(|flags| pb::OpenFlags::decode(&*flags).unwrap_or_default());
-            let open = handles.insert(handle, (file, flags), writes_through);
+            let open = handles.insert(handle, file, flags, writes_through);
             open.owners = owners;
             open.lost = is_lost.then_some(Error::LockLost);
             // Whether a close is still to come is not known, so no error may be left for one.
@@ -110,7 +110,7 @@ impl Handles {
 
     /// Adds a handle that a delegation has allowed.
     pub fn insert_predicted(&mut self, handle: u64, file: FileId, flags: pb::OpenFlags) {
-        self.insert(handle, (file, Some(flags)), true).is_predicted = true;
+        self.insert(handle, file, Some(flags), true).is_predicted = true;
     }
 
     /// Makes all further calls through a handle fail.
@@ -194,10 +194,10 @@ impl Handles {
             Some(Operation::Open(_) | Operation::Create(_)) if request.prediction.is_some() => {
                 self.open.entry(handle).and_modify(|open| open.is_predicted = false);
             }
-            Some(Operation::Open(open)) => _ = self.insert(handle, (file, open.flags), writes_through),
-            Some(Operation::Create(create)) => _ = self.insert(handle, (new_file, create.flags), writes_through),
-            Some(Operation::Tmpfile(_)) => _ = self.insert(handle, (new_file, read_write), writes_through),
-            Some(Operation::Opendir(_)) => _ = self.insert(handle, (file, None), true),
+            Some(Operation::Open(open)) => _ = self.insert(handle, file, open.flags, writes_through),
+            Some(Operation::Create(create)) => _ = self.insert(handle, new_file, create.flags, writes_through),
+            Some(Operation::Tmpfile(_)) => _ = self.insert(handle, new_file, read_write, writes_through),
+            Some(Operation::Opendir(_)) => _ = self.insert(handle, file, None, true),
             Some(Operation::Unlock(lock)) => self.unlock(file, &wire::lock_from_wire(lock)),
             Some(Operation::Flush(owner)) => self.unlock(file, &whole_file(*owner)),
             _ => {}
@@ -228,12 +228,7 @@ impl Handles {
         Ok(())
     }
 
-    fn insert(
-        &mut self,
-        handle: u64,
-        (file, flags): (FileId, Option<pb::OpenFlags>),
-        writes_through: bool,
-    ) -> &mut Open {
+    fn insert(&mut self, handle: u64, file: FileId, flags: Option<pb::OpenFlags>, writes_through: bool) -> &mut Open {
         let open = Open {
             file,
             flags,
