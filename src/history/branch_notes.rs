@@ -16,7 +16,7 @@ use crate::error::Result;
 use crate::manager::SnapshotManager;
 
 const NOTES_DIR: &str = "branch-notes";
-/// Has the principal.
+/// Has the creator's lineage, a principal on each line.
 const CREATOR: &str = "creator";
 /// Has the time in seconds since 1970.
 const EXPIRES: &str = "expires";
@@ -25,8 +25,8 @@ const EXPIRES: &str = "expires";
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct BranchNotes {
-    /// The user or agent that has created it, unless the volume's owner has.
-    pub creator: Option<String>,
+    /// The user or agent that has created it, followed by those above that one. It is empty for the volume's owner.
+    pub lineage: Vec<String>,
     /// When it is removed, in seconds since 1970.
     pub expires: Option<i64>,
     /// Why it may lack changes that a client has reported as done. It cannot be merged then.
@@ -78,7 +78,7 @@ impl Notes<'_> {
     pub fn branch_notes(&self, id: u64) -> BranchNotes {
         let dir = self.0.catalog.notes_dir(BranchId(id));
         BranchNotes {
-            creator: fs::read_to_string(dir.join(CREATOR)).ok(),
+            lineage: fs::read_to_string(dir.join(CREATOR)).unwrap_or_default().lines().map(str::to_owned).collect(),
             expires: expiry(&dir),
             incomplete: self.0.catalog.incompleteness(BranchId(id)),
         }
@@ -89,9 +89,9 @@ impl Notes<'_> {
         expiry(&self.0.catalog.notes_dir(BranchId(id)))
     }
 
-    /// Records who has created a branch.
-    pub fn set_branch_creator(&self, name: &str, principal: &str) -> Result<()> {
-        self.set_note(name, CREATOR, principal)
+    /// Records who has created a branch, as [`BranchNotes::lineage`].
+    pub fn set_branch_creator(&self, name: &str, lineage: &[String]) -> Result<()> {
+        self.set_note(name, CREATOR, &lineage.join("\n"))
     }
 
     /// Has a branch removed at a time, in seconds since 1970, with all changes that have not been merged. That waits

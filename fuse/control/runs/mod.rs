@@ -154,8 +154,8 @@ pub struct RunStatus {
     pub state: RunState,
     /// Its agent. An undo or merge has none.
     pub agent: String,
-    /// The user or agent that has started it, unless the volume's owner has.
-    pub sender: Option<String>,
+    /// The user or agent that has started it, followed by those above that one. It is empty for the volume's owner.
+    pub lineage: Vec<String>,
     /// The generation of its agent.
     pub generation: u64,
     /// Its tracked directory, or its first path in the volume.

@@ -141,9 +141,9 @@ impl<'a> Access<'a> {
                 // Removing an own snapshot needs the same right as taking it.
                 let removes_own = self.below_operator().is_some() && matches!(ask, SnapshotRequest::Remove { .. });
                 let require = |dir, action| self.require(dir, if removes_own { Action::Read } else { action });
-                let acts_for =
-                    &|other: &str| self.volume.service_manager().acts_for(self.caller, other).unwrap_or(false);
-                let branches = BranchRights { is_operator: self.below_operator().is_none(), acts_for };
+                let lineage = || self.volume.service_manager().lineage(self.caller);
+                let is_own = &|creator: &[String]| lineage().is_ok_and(|own| creator.ends_with(&own));
+                let branches = BranchRights { is_operator: self.below_operator().is_none(), is_own };
                 snapshots::check_rights(served, ask, &require, &branches).map_err(deny)
             }
             // A request whose level is lowered stays closed until it has a rule above.

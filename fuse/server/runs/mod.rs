@@ -84,8 +84,9 @@ impl Drop for Busy<'_> {
 
 /// Another user's new agent may have the name of a removed one, so the sender of the run counts too.
 fn is_own(services: &Services, caller: &Caller, run: &RunStatus) -> bool {
-    let acts_for = |principal: &str| services.acts_for(caller, principal).unwrap_or(false);
-    caller.is_admin() || run.sender.as_deref().is_some_and(acts_for) && acts_for(&format!("agent:{}", run.agent))
+    caller.is_admin()
+        || services.lineage(caller).is_ok_and(|own| run.lineage.ends_with(&own))
+            && services.acts_for(caller, &format!("agent:{}", run.agent)).unwrap_or(false)
 }
 
 fn now_sec() -> i64 {

@@ -34,6 +34,8 @@ pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Par
     runs.recover();
     match request {
         RunRequest::Inherit { agent, owner } => {
+            // The start either chooses another name too, or refuses this one.
+            let agent = if is_foreign(context, &agent)? { idle_agent(context, &agent)? } else { agent };
             Ok(RunReply::Inherited(services.inherited_containment(context.caller, &agent, owner.as_deref())?))
         }
         RunRequest::Start { run } => start(context, &run),
@@ -172,7 +174,7 @@ fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
     if !services.acts_for(context.caller, &format!("agent:{}", run.agent))? {
         own::check_name_is_free(&context.served.volume, &run.agent)?;
     }
-    run.sender = context.caller.principal.clone();
+    run.lineage = services.lineage(context.caller)?;
     run.from_root = context.served.paths_from_root && new.project.is_none();
     run.directory =
         new.project.iter().chain(&new.scope.write).chain(&new.scope.read).next().cloned().unwrap_or_default();
@@ -219,22 +221,31 @@ fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
     Ok(RunReply::Started { run: Box::new(run), warnings })
 }
 
-/// Returns `name`, or if that agent is running, the first of `name-2`, `name-3` and so on that is not. A registered agent
-/// keeps its name, since another would lack its limits.
+/// Returns `name`, or if that agent is running or somebody else's, the first of `name-2`, `name-3` and so on that is not.
+/// A registered agent keeps its name, since another would lack its limits.
 fn idle_agent(context: &Context<'_>, name: &str) -> CodedResult<String> {
     let Response::Agents(agents) = context.ask(api::Request::ListAgents { name: None })? else {
         return Ok(name.to_owned());
     };
-    let active = context.runs.active.lock();
+    let is_running = |name: &str| context.runs.active.lock().values().any(|run| run.agent == name);
     let is_registered = |name: &str| agents.iter().any(|agent| agent.name == name && agent.scope.is_some());
     let is_suspended = |name: &str| agents.iter().any(|agent| agent.name == name && agent.state == "suspended");
     if is_registered(name) || is_suspended(name) {
         return Ok(name.to_owned());
     }
-    let mut names = std::iter::once(name.to_owned()).chain((2..).map(|number| format!("{name}-{number}")));
-    Ok(names
-        .find(|name| !is_registered(name) && !is_suspended(name) && active.values().all(|run| run.agent != *name))
-        .unwrap_or_default())
+    for name in std::iter::once(name.to_owned()).chain((2..).map(|number| format!("{name}-{number}"))) {
+        if !is_registered(&name) && !is_suspended(&name) && !is_running(&name) && !is_foreign(context, &name)? {
+            return Ok(name);
+        }
+    }
+    Err(error!(LimitExceeded, "there is no free name for an agent like {name:?}"))
+}
+
+/// Whether an agent that is not the caller's has this name, or has left snapshots under it.
+fn is_foreign(context: &Context<'_>, name: &str) -> CodedResult<bool> {
+    let (volume, services) = (&context.served.volume, context.served.volume.service_manager());
+    let is_own = services.acts_for(context.caller, &format!("agent:{name}"))?;
+    Ok(!is_own && (services.has_agent(name)? || own::has_snapshots(volume, name)?))
 }
 
 fn find(context: &Context<'_>, selector: &RunSelector) -> CodedResult<Vec<RunStatus>> {
@@ -242,7 +253,7 @@ fn find(context: &Context<'_>, selector: &RunSelector) -> CodedResult<Vec<RunSta
     let (found, missing): (Vec<_>, _) = match selector {
         RunSelector::Number(number) => return Ok(vec![context.run(*number)?]),
         RunSelector::LastIn(_) if context.served.paths_from_root && !context.runs.is_private() => {
-            let is_own = |run: &RunStatus| run.from_root && run.sender == context.caller.principal;
+            let is_own = |run: &RunStatus| run.from_root && run.lineage.first() == context.caller.principal.as_ref();
             (Vec::from_iter(all.rfind(is_own)), "you have had no run on this server".to_owned())
         }
         RunSelector::LastIn(RawPath(dir)) => {

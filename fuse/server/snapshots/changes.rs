@@ -135,6 +135,10 @@ impl MergeRights for ViewRights {
         self.0.may_change_path(dir, path)
     }
 
+    fn may_move_directory(&self, dir: FileId, from: &Path, to: &Path) -> bool {
+        self.0.may_move_directory(dir, from, to)
+    }
+
     fn may_change(&self, file: FileId) -> bool {
         self.0.may_change(file)
     }

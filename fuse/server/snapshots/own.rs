@@ -58,13 +58,15 @@ pub fn check_count(volume: &Volume, kind: SnapshotKind, causes: &str) -> CodedRe
 /// Records the caller as the creator of a new branch. Fails if its user and that user's agents then have too many.
 pub fn claim_branch(volume: &Volume, caller: &Caller, name: &str, limit: Option<usize>) -> CodedResult<()> {
     let manager = volume.snapshots();
-    let Some(principal) = &caller.principal else { return Ok(()) };
-    manager.notes().set_branch_creator(name, principal)?;
+    if caller.principal.is_none() {
+        return Ok(());
+    }
+    let lineage = volume.service_manager().lineage(caller)?;
+    manager.notes().set_branch_creator(name, &lineage)?;
     let default = (caller.level < Level::Operator).then_some(DEFAULT_MAX_BRANCHES);
     let Some(limit) = limit.or(default).filter(|_| !caller.is_admin()) else { return Ok(()) };
-    let family = volume.service_manager().whole_family(caller)?;
-    let creators = manager.branch_ids()?.into_iter().filter_map(|(_, id)| manager.notes().branch_notes(id).creator);
-    match creators.filter(|creator| family.contains(creator)).count() <= limit {
+    let creators = manager.branch_ids()?.into_iter().map(|(_, id)| manager.notes().branch_notes(id).lineage);
+    match creators.filter(|creator| creator.last() == lineage.last()).count() <= limit {
         true => Ok(()),
         false => Err(error!(LimitExceeded, "a user and its agents may have {limit} branches")
             .hint("remove one, or have an admin raise --max-branches")),
@@ -73,9 +75,14 @@ pub fn claim_branch(volume: &Volume, caller: &Caller, name: &str, limit: Option<
 
 /// Fails if a new agent would inherit the snapshots of a removed one, and with them files that its owner may not read.
 pub fn check_name_is_free(volume: &Volume, agent: &str) -> CodedResult<()> {
-    let prefix = prefix(&format!("agent:{agent}"));
-    match volume.snapshots().list(false)?.iter().any(|one| one.name.starts_with(&prefix)) {
+    match has_snapshots(volume, agent)? {
         true => Err(error!(AlreadyExists, "an agent {agent:?} still has snapshots").hint("choose another name")),
         false => Ok(()),
     }
+}
+
+/// Whether any snapshot belongs to the agent of this name, which may have been removed.
+pub fn has_snapshots(volume: &Volume, agent: &str) -> CodedResult<bool> {
+    let prefix = prefix(&format!("agent:{agent}"));
+    Ok(volume.snapshots().list(false)?.iter().any(|one| one.name.starts_with(&prefix)))
 }

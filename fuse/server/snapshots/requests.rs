@@ -318,7 +318,7 @@ fn describe_branch(served: &Served, name: &str) -> CodedResult<BranchStatus> {
 }
 
 fn branch_status(places: &mut Places<'_>, branch: BranchInfo) -> BranchStatus {
-    let BranchNotes { creator, expires, incomplete, .. } = places.notes(&branch.name);
+    let BranchNotes { lineage, expires, incomplete, .. } = places.notes(&branch.name);
     let entry = places.branches.get(&branch.name).cloned();
     BranchStatus {
         parent: branch.parent.map(|parent| places.describe(&parent)),
@@ -330,7 +330,7 @@ fn branch_status(places: &mut Places<'_>, branch: BranchInfo) -> BranchStatus {
         read_only: entry.as_ref().is_some_and(|entry| entry.is_read_only()),
         mount_point: entry.map(|entry| entry.target).or(branch.mount_point).map(RawPath),
         name: branch.name,
-        creator,
+        creator: lineage.into_iter().next(),
         expires,
         incomplete,
     }

@@ -16,8 +16,8 @@ pub type Require<'a> = dyn Fn(FileId, Action) -> CodedResult<()> + 'a;
 pub struct BranchRights<'a> {
     /// Whether it may do so with those of others, as far as its rights on their directories go.
     pub is_operator: bool,
-    /// Whether a principal is the caller, or one of its agents.
-    pub acts_for: &'a dyn Fn(&str) -> bool,
+    /// Whether the creator with this lineage is the caller, or is or was one of its agents.
+    pub is_own: &'a dyn Fn(&[String]) -> bool,
 }
 
 /// Fails unless the caller has the rights on all directories that a request is about. A snapshot or branch that is
@@ -39,7 +39,7 @@ pub fn check_rights(
             )),
         }
     };
-    let is_own = |name: &str| Places::new(served).notes(name).creator.is_some_and(|it| (branches.acts_for)(&it));
+    let is_own = |name: &str| (branches.is_own)(&Places::new(served).notes(name).lineage);
     let on_branch = |name: &String, action| {
         on_name(&NameRef { name: name.clone(), dir: None }, action)?;
         match branches.is_operator || is_own(name) {

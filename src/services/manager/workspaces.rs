@@ -6,7 +6,7 @@ use std::sync::Arc;
 use nexus_kernel::{FileId, Timestamp};
 
 use super::Services;
-use crate::agents::{Limits, Survey};
+use crate::agents::{Limits, Survey, store};
 use crate::api::hooks::Phase;
 use crate::api::{Action, Connection, Containment, RawPath, Response, Scope};
 use crate::error::{Error, Result, refused};
@@ -97,6 +97,12 @@ impl WriteRights {
     /// Whether it may change what is or would be at a path below `dir`.
     pub fn may_change_path(&self, dir: FileId, path: &Path) -> bool {
         self.0.rights_at(dir, path).is_ok_and(|rights| rights.write)
+    }
+
+    /// Whether a directory can move between two paths below `dir` without taking its files into or out of a rule.
+    pub fn may_move_directory(&self, dir: FileId, from: &Path, to: &Path) -> bool {
+        let places = self.0.place_at(dir, from).ok().zip(self.0.place_at(dir, to).ok());
+        places.is_some_and(|(from, to)| from.standing.rules.continues_like(&to.standing.rules))
     }
 }
 
@@ -230,17 +236,23 @@ impl Services {
         self.viewpoint(caller).map(WriteRights)
     }
 
-    /// The user at the top of the caller's chain of agents, followed by all agents below that user.
-    pub fn whole_family(&self, caller: &Caller) -> Result<Vec<String>> {
-        let mut sql = self.db.read()?;
-        let top = match caller.identity()? {
-            Principal::Agent(name) => match crate::agents::store::chain(&mut sql, &name)?.pop() {
-                Some(top) if top.owner == Principal::Owner => top.principal(),
-                top => top.map_or(Principal::Owner, |top| top.owner),
-            },
-            user => user,
-        };
-        Ok(crate::agents::store::family(&mut sql, &top)?.iter().map(Principal::to_string).collect())
+    /// The caller followed by the agents and the user above it, such as `["agent:test", "agent:lead", "user:bob"]`. The
+    /// volume's owner is left out.
+    ///
+    /// What records the lineage of its creator belongs to each caller whose lineage it ends with. That still holds after
+    /// the creator is removed, and after another user has taken its name.
+    pub fn lineage(&self, caller: &Caller) -> Result<Vec<String>> {
+        let mut lineage = vec![caller.identity()?];
+        if let Some(Principal::Agent(name)) = lineage.first() {
+            let chain = store::chain(&mut self.db.read()?, name)?;
+            lineage.extend(chain.into_iter().map(|agent| agent.owner));
+        }
+        Ok(lineage.iter().filter(|one| **one != Principal::Owner).map(Principal::to_string).collect())
+    }
+
+    /// Whether anybody has an agent of this name.
+    pub fn has_agent(&self, name: &str) -> Result<bool> {
+        Ok(store::named(&mut self.db.read()?, name)?.is_some())
     }
 
     /// Whether the caller is an admin, or `principal` is the caller or one of its agents.

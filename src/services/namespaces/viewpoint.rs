@@ -334,12 +334,17 @@ impl Viewpoint {
 
     /// The rights on what is or would be at a path below a directory.
     pub fn rights_at(&self, dir: FileId, path: &Path) -> Result<Rights> {
+        Ok(self.place_at(dir, path)?.standing.rights)
+    }
+
+    /// The place of what is or would be at a path below a directory.
+    pub(crate) fn place_at(&self, dir: FileId, path: &Path) -> Result<Arc<Place>> {
         let mut place = self.directory(dir)?;
         for name in names(path).filter(|name| *name != b".") {
             let file = self.tree.child(place.id, name).ok().map(|attr| attr.node);
             place = Arc::new(self.entry(&place, Bytes::copy_from_slice(name), file)?);
         }
-        Ok(place.standing.rights)
+        Ok(place)
     }
 
     /// Whether the principal has a right on a directory, and on everything that is or will be below it.

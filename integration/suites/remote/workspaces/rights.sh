@@ -97,6 +97,54 @@ test_rights() {
     refused "" cat mnt/src/a
 }
 
+test_removed_agents() {
+    user bob editor app
+    user eve editor app
+    with bob agent add helper --write /app
+    with bob token create agent:helper >helper
+    for name in first second; do with helper branch create /app $name; done
+    echo two | with helper cp - nexus:/src/a --branch first
+    with helper run --project /work/app -- true bobs-argument
+    with bob agent rm helper
+
+    for name in helper run.agent.helper; do with eve agent add $name --write /app; done
+    with eve token create agent:helper >namesake
+    for token in eve namesake; do
+        refused "only its creator" with $token merge first
+        refused "only its creator" with $token branch rm first
+        [[ $(with $token runs --json) != *bobs-argument* ]]
+    done
+    refused "may have 2 branches" with bob branch create /app third
+    with namesake branch create /app hers
+    with bob merge first
+    with bob branch rm first second
+    is "$(cat "$HUB/app/src/a")" two
+
+    # Taking the name of somebody's default agent does not stop their runs.
+    with eve agent add run.user.bob --read /app
+    with bob run --project /work/app -- touch his
+    with bob undo
+    test ! -e "$HUB/app/his"
+}
+
+test_moved_directories() {
+    mkdir "$HUB/app/src/sub"
+    hub agent add worker --write "$HUB/app" --read-only '**/docs/*'
+    hub token create agent:worker >worker
+    with worker branch create /app moves
+    user bob editor app
+    with bob mount mnt -o branch=moves
+    mv mnt/docs mnt/free
+    refused 'you may not change "docs"' with worker merge moves
+    mv mnt/free mnt/docs
+    mv mnt/src/sub mnt/src/docs
+    refused 'you may not change "src/sub"' with worker merge moves
+    mv mnt/src/docs mnt/src/other
+    with worker merge moves
+    is "$(echo "$HUB"/app/{docs,src}/*)" "$HUB/app/docs/manual $HUB/app/src/a $HUB/app/src/other"
+    nexus-fuse umount mnt
+}
+
 test_file_commands() {
     user bob editor app
     hub snapshot create "$HUB/app" old

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use nexus_errors::error;
 use nexus_kernel::command::Patch;
+use nexus_kernel::model::FileKind;
 use nexus_kernel::{FileId, ZoneIndex};
 
 use super::attempt::{Attempt, Failure};
@@ -15,14 +16,22 @@ use crate::changes::types::PathChange;
 pub trait MergeRights {
     /// Whether it may create, change or remove what is at a path below `dir`.
     fn may_change_path(&self, dir: FileId, path: &Path) -> bool;
+    /// Whether it may move a directory, with all that is in it, between two paths below `dir`.
+    fn may_move_directory(&self, dir: FileId, from: &Path, to: &Path) -> bool;
     /// Whether it may change an existing file, or the entries of an existing directory.
     fn may_change(&self, file: FileId) -> bool;
 }
 
 /// Fails unless all paths of `changes` below `dir` may be changed.
 pub(super) fn check_paths(rights: &dyn MergeRights, dir: FileId, changes: &[PathChange]) -> Attempt<()> {
-    let paths = changes.iter().flat_map(|change| change.old_path.iter().chain([&change.path]));
-    let mut denied = paths.filter(|path| !rights.may_change_path(dir, path));
+    let is_refused_move = |change: &PathChange| {
+        let from = change.old_path.as_ref().filter(|_| change.kind == FileKind::Directory);
+        from.is_some_and(|from| !rights.may_move_directory(dir, from, &change.path))
+    };
+    let mut denied = changes.iter().flat_map(|change| {
+        let paths = change.old_path.iter().chain([&change.path]);
+        paths.filter(move |path| !rights.may_change_path(dir, path) || is_refused_move(change))
+    });
     let Some(first) = denied.next() else { return Ok(()) };
     let more = match denied.count() {
         0 => String::new(),
