@@ -45,7 +45,7 @@ pub fn begin(handler: &dyn Handler, request: Result<Request<'_>, ParseError>, he
         _ => match Bulk::parse(&request) {
             Ok(Some(bulk)) => Pending::Fill(header, bulk),
             Ok(None) => match Operation::parse(&request) {
-                Ok(operation) => Pending::Replied(call(handler, &header, operation)),
+                Ok(operation) => Pending::Replied(call(handler, &request.header, operation)),
                 Err(error) => rejected(error),
             },
             Err(error) => rejected(error),

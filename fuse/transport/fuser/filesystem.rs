@@ -289,9 +289,11 @@ impl Filesystem for Bridge {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let append = flags.0 & libc::O_APPEND != 0 && !write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let is_writeback = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let header = Header { is_writeback, ..header(req, opcode::WRITE, ino) };
+        let append = flags.0 & libc::O_APPEND != 0 && !is_writeback;
         let kill_privileges = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-        self.call_with(header(req, opcode::WRITE, ino), reply, [data], move |[data]| Operation::Write {
+        self.call_with(header, reply, [data], move |[data]| Operation::Write {
             handle: fh.0,
             offset,
             data,

@@ -38,6 +38,8 @@ pub struct Header {
     /// The caller's thread id. It is 0 if Linux itself issued the request, or if the caller is in another pid
     /// namespace.
     pub pid: u32,
+    /// Whether it is a WRITE of cached pages, for whose result no program waits.
+    pub is_writeback: bool,
     /// Total size of the request in bytes.
     pub(crate) len: u32,
     /// Size of the trailing extensions in bytes.
@@ -51,7 +53,7 @@ impl Header {
         let (unique, node) = (read.u64()?, read.u64()?);
         let (uid, gid, pid) = (read.u32()?, read.u32()?, read.u32()?);
         let extensions = u32::from(read.u16()?) * 8;
-        Ok(Header { opcode, unique, node, uid, gid, pid, len, extensions })
+        Ok(Header { opcode, unique, node, uid, gid, pid, is_writeback: false, len, extensions })
     }
 }
 
@@ -181,7 +183,13 @@ impl<'a> Request<'a> {
         Request::with_extensions(header, operation, payload)
     }
 
-    fn with_extensions(header: Header, operation: &'a [u8], rest: &'a [u8]) -> Result<Request<'a>, ParseError> {
+    fn with_extensions(mut header: Header, operation: &'a [u8], rest: &'a [u8]) -> Result<Request<'a>, ParseError> {
+        if header.opcode == opcode::WRITE {
+            let mut read = Reader::new(operation);
+            // The handle, the offset and the size.
+            read.skip(20)?;
+            header.is_writeback = read.u32()? & abi::WRITE_CACHE != 0;
+        }
         let body = rest.len().checked_sub(header.extensions as usize).ok_or(ParseError::Length)?;
         let (payload, extensions) = rest.split_at_checked(body).ok_or(ParseError::Length)?;
         Ok(Request { header, operation, payload, extensions })

@@ -27,6 +27,8 @@ pub struct RequestContext<'a> {
     pub cancel: Option<&'a LockTicket>,
     /// Makes `open` restore this handle, which an earlier process has allowed and recorded.
     pub reopens: Option<Handle>,
+    /// Whether Linux is writing back cached pages. The program that has changed them takes that for done.
+    pub is_writeback: bool,
 }
 
 /// Where a caller's supplementary groups come from.
@@ -54,6 +56,7 @@ impl<'a> RequestContext<'a> {
             drops_privileges: uid != 0,
             cancel: None,
             reopens: None,
+            is_writeback: false,
         }
     }
 

@@ -35,6 +35,35 @@ fn attr_of(reply: &pb::Reply) -> Result<Attr> {
 }
 
 impl RemoteFs {
+    fn write_pieces(
+        &self,
+        ctx: &RequestContext,
+        file: FileId,
+        handle: Handle,
+        at: Position,
+        data: &[u8],
+    ) -> Result<usize> {
+        for (piece, skipped) in data.chunks(MAX_DATA_BYTES).zip((0..).step_by(MAX_DATA_BYTES)) {
+            let offset = if let Position::At(offset) = at { Some(offset.saturating_add(skipped)) } else { None };
+            if self.write_locally(ctx, file, handle, offset.map_or(Position::End, Position::At), piece)?.is_some() {
+                continue;
+            }
+            let mut state = self.link.state_for_writing(ctx)?;
+            state.handles.check_write(handle.0)?;
+            let fits = offset.is_none_or(|offset| offset.saturating_add(piece.len() as u64) <= MAX_FILE_BYTES);
+            if state.expected_attr(file).is_none() || !fits {
+                drop(state);
+                self.call(ctx, (file, handle), Operation::Write(pb::Write { offset, data: piece.to_vec().into() }))?;
+                continue;
+            }
+            let request = request(&state, ctx, file, handle);
+            if state.write(request, offset.map_or(Position::End, Position::At), piece) {
+                self.link.schedule_batch();
+            }
+        }
+        Ok(data.len())
+    }
+
     fn new_handle(&self) -> Handle {
         Handle(self.next_handle.fetch_add(1, Ordering::Relaxed))
     }
@@ -348,25 +377,12 @@ impl FileSystem for RemoteFs {
     }
 
     fn write(&self, ctx: &RequestContext, file: FileId, handle: Handle, at: Position, data: &[u8]) -> Result<usize> {
-        for (piece, skipped) in data.chunks(MAX_DATA_BYTES).zip((0..).step_by(MAX_DATA_BYTES)) {
-            let offset = if let Position::At(offset) = at { Some(offset.saturating_add(skipped)) } else { None };
-            if self.write_locally(ctx, file, handle, offset.map_or(Position::End, Position::At), piece)?.is_some() {
-                continue;
+        self.write_pieces(ctx, file, handle, at, data).inspect_err(|error| {
+            // The data of a mapping is lost, unless its file has no name any more.
+            if ctx.is_writeback && self.wants_delegation && *error != Error::Stale {
+                self.link.state().lose_changes(error.clone());
             }
-            let mut state = self.link.state_for_writing(ctx)?;
-            state.handles.check_write(handle.0)?;
-            let fits = offset.is_none_or(|offset| offset.saturating_add(piece.len() as u64) <= MAX_FILE_BYTES);
-            if state.expected_attr(file).is_none() || !fits {
-                drop(state);
-                self.call(ctx, (file, handle), Operation::Write(pb::Write { offset, data: piece.to_vec().into() }))?;
-                continue;
-            }
-            let request = request(&state, ctx, file, handle);
-            if state.write(request, offset.map_or(Position::End, Position::At), piece) {
-                self.link.schedule_batch();
-            }
-        }
-        Ok(data.len())
+        })
     }
 
     fn flush(&self, ctx: &RequestContext, file: FileId, handle: Handle, lock_owner: u64) -> Result<()> {

@@ -34,6 +34,8 @@ struct File {
     is_dirty: bool,
     /// Changes whenever content that was read before may be outdated.
     generation: u64,
+    /// It has lost its last name, so that it does not outlive the server's process.
+    is_unlinked: bool,
 }
 
 #[derive(Default)]
@@ -111,6 +113,16 @@ impl Handles {
     /// Adds a handle that a delegation has allowed.
     pub fn insert_predicted(&mut self, handle: u64, file: FileId, flags: pb::OpenFlags) {
         self.insert(handle, file, Some(flags), true).is_predicted = true;
+    }
+
+    pub fn mark_unlinked(&mut self, file: FileId) {
+        self.files.entry(file).and_modify(|file| file.is_unlinked = true);
+    }
+
+    /// Whether a handle is lost because its file had no name when the server's process ended.
+    pub fn is_gone(&self, handle: u64) -> bool {
+        let open = self.open.get(&handle).filter(|open| open.lost == Some(Error::Stale));
+        open.and_then(|open| self.files.get(&open.file)).is_some_and(|file| file.is_unlinked)
     }
 
     /// Makes all further calls through a handle fail.

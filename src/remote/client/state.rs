@@ -392,7 +392,12 @@ impl State {
         // A write at an offset can be made twice.
         let is_repeatable = matches!(&call.request.operation, Some(Operation::Write(write)) if write.offset.is_some());
         let is_wanted = call.audience != Audience::Nobody;
-        if is_predicted_change(&call.request) && welcome.applied.is_some_and(|applied| sequence <= applied) {
+        let has_run = welcome.applied.is_some_and(|applied| sequence <= applied);
+        // The last session had opened the handle, and its file has been removed since.
+        if has_run && welcome.lost_handles.contains(&call.request.handle) {
+            self.handles.lose(call.request.handle, &Error::Stale);
+        }
+        if is_predicted_change(&call.request) && has_run {
             self.complete(sequence, Ok(pb::Reply::default()), false);
         } else if call.request.operation.as_ref().is_some_and(wire::is_change)
             && call.request.prediction.is_none()

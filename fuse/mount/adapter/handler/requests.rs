@@ -104,7 +104,8 @@ impl FuseHandler {
                 // Linux names no process in the requests that it makes by itself.
                 let _page_write = (self.skips_open && header.pid == 0).then(|| self.page_writes.begin());
                 // The write-back of a mapping never asks for it.
-                let ctx = dropping(kill_privileges || self.options.drops_set_id);
+                let mut ctx = dropping(kill_privileges || self.options.drops_set_id);
+                ctx.is_writeback = header.is_writeback;
                 self.write(&ctx, file, Handle(handle), (offset, append), data).map(Reply::Written)
             }
             Operation::Flush { handle, owner } => fs.flush(ctx, file, Handle(handle), owner).map(done),

@@ -119,3 +119,30 @@ test_disk_cache() {
     [ "$(find small -type f -printf '%s\n' | awk '{ sum += $1 } END { print sum }')" -le $((2 << 20)) ]
     refused "cannot use the cache" with first mount mnt -o "cache_dir=$WORK/large"
 }
+
+test_full_quota() {
+    fork task --quota 40M
+    with task mount mnt -o delegate
+    # Room that the server has given away in between is not promised again.
+    refused "quota exceeded" python3 -c '
+import os
+first, second = (os.open(name, os.O_CREAT | os.O_WRONLY) for name in ("mnt/first", "mnt/second"))
+os.posix_fallocate(first, 0, 38 << 20)
+os.write(second, bytes(4 << 20))
+os.write(second, bytes(4 << 20))'
+    rm mnt/first mnt/second
+    nexus-fuse umount mnt
+    hub merge task
+
+    # Closing a mapping reports nothing.
+    fork mapped --quota 10M
+    with mapped mount mnt -o delegate
+    python3 -c '
+import mmap, os
+file = os.open("mnt/large", os.O_CREAT | os.O_RDWR)
+os.ftruncate(file, 20 << 20)
+with mmap.mmap(file, 0) as mapping:
+    mapping[:] = b"x" * len(mapping)'
+    refused "are lost" nexus-fuse umount mnt
+    refused "--accept-incomplete" hub merge mapped
+}

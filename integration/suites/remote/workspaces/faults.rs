@@ -11,10 +11,11 @@ use nexus_harness::mount::Mount;
 use nexus_harness::remote::{Link, Proxy, Server, TIMEOUT};
 use nexus_harness::tool::{Tool, wait_until};
 
-/// Creates and renames files, and logs each, until the file in its argument exists. Prints how many.
+/// Creates and renames files, and logs each, until the file in its argument exists. Prints how many. It also writes to
+/// files without a name, which end with the server.
 const WORK: &str = "
-import os, sys
-count = 0
+import errno, os, sys
+count, scratch = 0, None
 with open('log', 'ab', 0) as log:
     while not os.path.exists(sys.argv[1]):
         folder = f'd{count % 20}'
@@ -24,6 +25,14 @@ with open('log', 'ab', 0) as log:
         os.rename(f'{folder}/new', f'{folder}/{count}')
         log.write(b'%d\\n' % count)
         count += 1
+        try:
+            if scratch is None:
+                scratch = os.open(f'scratch{count}', os.O_CREAT | os.O_WRONLY)
+                os.unlink(f'scratch{count}')
+            os.write(scratch, b'temporary')
+        except OSError as error:
+            assert error.errno == errno.ESTALE, error
+            scratch = None
     os.fsync(log.fileno())
 print(count)";
 

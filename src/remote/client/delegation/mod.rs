@@ -83,6 +83,23 @@ struct Reservation {
     is_fresh: bool,
 }
 
+impl Reservation {
+    /// Takes away the room that a change which was not predicted may have used.
+    fn charge(&mut self, change: &Operation, reply: &pb::Reply) {
+        let bytes = match change {
+            Operation::Write(write) => write.data.len() as u64,
+            Operation::Fallocate(fallocate) => fallocate.range.map_or(0, |range| range.length),
+            Operation::Copy(_) => reply.number,
+            _ => 0,
+        };
+        let creates = matches!(change, Operation::Create(_) | Operation::Mknod(_));
+        // An empty one is not worth renewing at each change.
+        self.is_fresh &= bytes.min(self.bytes) == 0;
+        self.bytes = self.bytes.saturating_sub(bytes);
+        self.entries = self.entries.saturating_sub(creates.into());
+    }
+}
+
 #[derive(Default)]
 enum Phase {
     #[default]
@@ -290,13 +307,18 @@ impl State {
                     if matches!(request.operation, Some(Operation::Open(_) | Operation::Create(_))) {
                         self.handles.lose(request.handle, error);
                     }
-                    if is_change {
+                    if is_change && !self.handles.is_gone(request.handle) {
                         self.lose_changes(error.clone());
                     }
                 }
                 self.finish_if_drained();
             }
-            _ if is_change => delegation.unpredicted -= 1,
+            (Some(change), _) if is_change => {
+                delegation.unpredicted -= 1;
+                if let (Phase::Changing(reservation), Ok(reply)) = (&mut delegation.phase, result) {
+                    reservation.charge(change, reply);
+                }
+            }
             (Some(Operation::Delegate(_)), _) => {
                 delegation.asking = None;
                 // It was recalled, or the connection has broken, before the reply came.

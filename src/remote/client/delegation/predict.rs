@@ -179,6 +179,13 @@ impl State {
         Ok(())
     }
 
+    /// Remembers that the branch would lose nothing if a change of this file failed with the server's process.
+    fn note_if_unlinked(&mut self, file: FileId) {
+        if self.delegation.tree.nodes.get(&file).map(|node| node.attr).is_some_and(|attr| attr.inode.nlink == 0) {
+            self.handles.mark_unlinked(file);
+        }
+    }
+
     /// Drops a file that has neither a name nor a handle from the tree.
     pub fn forget_if_removed(&mut self, file: FileId) {
         let tree = &mut self.delegation.tree;
@@ -313,6 +320,8 @@ impl State {
         let old = self.writable(file)?.attr.inode;
         require(change.mode.is_none_or(|mode| mode & (S_ISUID | S_ISGID) == 0) && old.mode & (S_ISUID | S_ISGID) == 0)?;
         require(request.handle == 0 || self.handles.check_write(request.handle).is_ok())?;
+        require(request.handle != 0 || old.nlink > 0)?;
+        self.note_if_unlinked(file);
         // How much stays allocated of a file that is cut short depends on its holes.
         let is_plain_size = |size: u64| size == 0 || (old.size..=MAX_FILE_BYTES).contains(&size);
         require(change.size.is_none_or(|size| old.kind == FileKind::Regular && is_plain_size(size)))?;
@@ -346,6 +355,7 @@ impl State {
         let length = data.len() as u64;
         let end = offset.saturating_add(length);
         require(end <= MAX_FILE_BYTES && self.handles.check_write(request.handle).is_ok())?;
+        self.note_if_unlinked(file);
         let stamp = self.stamp(Demand { bytes: length, ..Demand::default() })?;
         let continues = |batch: &Batch| {
             let is_same_writer = batch.request.handle == request.handle && batch.request.caller == request.caller;
