@@ -5,16 +5,15 @@ from __future__ import annotations
 import contextlib
 import errno
 import glob
-import io
 import os
 import posixpath
-import secrets
 import shutil
 import threading
 import weakref
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
+from functools import partial
 from typing import IO, TYPE_CHECKING, Any
 
 from fsspec import AbstractFileSystem
@@ -22,6 +21,7 @@ from fsspec.utils import stringify_path
 
 import nexusfs
 from nexusfs import _native
+from nexusfs._moving import Move, PendingFile, move_all
 from nexusfs.errors import from_code
 from nexusfs.results import Stat
 from nexusfs.tree import Tree
@@ -73,26 +73,32 @@ class _SharedTrees:
 _SHARED = _SharedTrees()
 
 
-class _PendingFile(io.BufferedWriter):
-    """A file of a transaction, which has a temporary name until the transaction ends."""
-
-    def __init__(self, files: Tree, path: str, replace: bool) -> None:
-        self._files = files
-        self._path = path
-        self._replace = replace
-        self._temporary = posixpath.join(posixpath.dirname(path), f".nexus-fsspec-{secrets.token_hex(8)}")
-        super().__init__(files.open(self._temporary, "xb", 0))
-
-    def commit(self) -> None:
-        self.close()
-        self._files.rename(self._temporary, self._path, replace=self._replace)
-
-    def discard(self) -> None:
-        self.close()
-        self._files.remove(self._temporary)
+def _address_in(path: str) -> str:
+    """Returns the server that a URL names, or an empty string."""
+    address = path.removeprefix(_SCHEME).partition("/")[0] if path.startswith(_SCHEME) else ""
+    if "@" in address:
+        raise ValueError("a nexus:// URL takes no user or token: pass the option token, or set NEXUS_TOKEN")
+    return address
 
 
-class NexusFileSystem(AbstractFileSystem):
+def _path_on(server: str | None, path: Any) -> Any:
+    """Strips the protocol, and refuses the URL of another server."""
+    for one in path if isinstance(path, list) else [path]:
+        if _address_in(stringify_path(one)) not in ("", server):
+            raise ValueError(f"{one} is not on this file system: open it with fsspec.url_to_fs")
+    return NexusFileSystem._strip_protocol(path)
+
+
+class _CachedByRealPath(type(AbstractFileSystem)):  # type: ignore[misc]  # fsspec's metaclass has no public name.
+    """fsspec caches and pickles an instance by its options, so they must not depend on the working directory."""
+
+    def __call__(cls, *arguments: Any, **options: Any) -> Any:
+        if options.get("data_dir"):
+            options["data_dir"] = os.path.realpath(os.fsdecode(options["data_dir"]))
+        return super().__call__(*arguments, **options)
+
+
+class NexusFileSystem(AbstractFileSystem, metaclass=_CachedByRealPath):
     """The files of a server, as `nexus://HOST:PORT/PATH`, or of a volume or open tree, as `nexus:///PATH`.
 
     Args:
@@ -125,7 +131,7 @@ class NexusFileSystem(AbstractFileSystem):
         self.auto_mkdir = auto_mkdir
         self._is_borrowed = fs is not None
         self._location = _Location(
-            data_dir=None if data_dir is None else os.path.realpath(os.fsdecode(data_dir)),
+            data_dir=data_dir,
             address=address,
             token=token,
             token_file=token_file,
@@ -133,6 +139,9 @@ class NexusFileSystem(AbstractFileSystem):
             timeout=timeout,
         )
         self._files = fs or _SHARED.get(self._location)
+        server = (address or os.environ.get("NEXUS_SERVER")) if fs is None and data_dir is None else None
+        # Every path passes through this method, which fsspec also calls without an instance.
+        vars(self)["_strip_protocol"] = partial(_path_on, server)
 
     @property
     def files(self) -> Tree:
@@ -157,9 +166,7 @@ class NexusFileSystem(AbstractFileSystem):
 
     @staticmethod
     def _get_kwargs_from_urls(path: str) -> dict[str, str]:
-        address = path.removeprefix(_SCHEME).partition("/")[0] if path.startswith(_SCHEME) else ""
-        if "@" in address:
-            raise ValueError("a nexus:// URL takes no user or token: pass the option token, or set NEXUS_TOKEN")
+        address = _address_in(path)
         return {"address": address} if address else {}
 
     def unstrip_protocol(self, name: str) -> str:
@@ -254,20 +261,23 @@ class NexusFileSystem(AbstractFileSystem):
         return glob.has_magic(path) and not self.lexists(path)
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any) -> None:
-        is_several = isinstance(path1, list) or isinstance(path2, list) or self._is_pattern(stringify_path(path1))
-        if not is_several and maxdepth is None:
-            source = self._strip_protocol(path1)
+        # fsspec's own version copies the sources and then removes them, including what it has not copied.
+        if maxdepth is not None:
+            raise from_code("unsupported", "mv takes no maxdepth", "move the results of find or glob instead")
+        named = self._strip_protocol(path1 if isinstance(path1, list) else [path1])
+        if isinstance(path2, list):
+            moves = [Move(source, self._writable_path(target)) for source, target in zip(named, path2, strict=True)]
+        else:
             target = self._strip_protocol(path2)
-            if source != target and (stringify_path(path2).endswith("/") or self.isdir(target)):
-                target = posixpath.join(target, posixpath.basename(source))
-            try:
-                self.files.rename(source, self._writable_path(target))
+            if named == [target] and self.lexists(target):
                 return
-            except OSError as error:
-                # Only a copy can cross into another zone, and without `recursive` it would skip a directory.
-                if error.errno != errno.EXDEV or (self.isdir(source) and not recursive):
-                    raise
-        super().mv(path1, path2, recursive=recursive, maxdepth=maxdepth, **options)
+            is_several = isinstance(path1, list) or self._is_pattern(named[0])
+            is_into = is_several or stringify_path(path2).endswith("/") or self.isdir(target)
+            moves = [
+                Move(source, self._writable_path(f"{target}/{posixpath.basename(source)}" if is_into else target))
+                for source in dict.fromkeys(self._matches(named))
+            ]
+        move_all(self.files, moves)
 
     def cp_file(self, path1: str, path2: str, **options: Any) -> None:
         source = self._strip_protocol(path1)
@@ -304,7 +314,7 @@ class NexusFileSystem(AbstractFileSystem):
         if not autocommit and mode != "rb":
             if mode not in ("wb", "xb"):
                 raise from_code("unsupported", f"a transaction cannot open a file with the mode {mode!r}")
-            return _PendingFile(self.files, path, replace=mode == "wb")
+            return PendingFile(self.files, path, like=path, replace=mode == "wb")
         file: IO[bytes] = self.files.open(path, mode)
         # Users of fsspec expect these attributes of its own file class.
         vars(file).update(fs=self, path=path, blocksize=_native.CHUNK_BYTES)

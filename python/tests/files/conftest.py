@@ -41,8 +41,8 @@ class Server:
 
 
 @contextlib.contextmanager
-def serving(data):
-    command = [PROGRAM, "serve", "--listen", "127.0.0.1:0", "--data", data, "--log", "warn"]
+def serving(data, *flags):
+    command = [PROGRAM, "serve", "--listen", "127.0.0.1:0", "--data", data, "--log", "warn", *flags]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             server = Server(process, data, address=process.stdout.readline().split()[-1])
@@ -72,6 +72,16 @@ def server(tmp_path_factory):
 def own_server(tmp_path):
     """A server that the test may stop."""
     with serving(tmp_path / "server") as server:
+        yield server
+
+
+@pytest.fixture
+def server_with_zone(tmp_path):
+    """A server whose directory /zone is shared."""
+    with serving(tmp_path / "server", "--zone-listen", "127.0.0.1:0") as server:
+        with server.connect() as fs:
+            fs.mkdir("zone")
+        server.command("share", "/zone")
         yield server
 
 

@@ -1,5 +1,6 @@
 """The `nexus://` protocol: fsspec's own suite, what it leaves out, and pandas and pyarrow."""
 
+import errno
 import multiprocessing
 import pickle
 import posixpath
@@ -137,6 +138,64 @@ def test_mv_renames_and_cp_refuses_the_same_file(nexus, top):
         nexus.cp_file(f"{top}/other/a", f"{top}/other/a")
     nexus.mv(f"{top}/other/*", f"{top}/")
     assert nexus.cat(f"{top}/**/a") == {f"{top}/a": b"content"}
+
+
+def test_mv_of_several_files_loses_none(nexus, top):
+    files = {f"{top}/{name}": name.encode() for name in ("a", "b", "dir/a", "out/c")}
+    nexus.pipe(files)
+    with pytest.raises(nexusfs.NexusError, match="into itself"):
+        nexus.mv(f"{top}/*", f"{top}/out/", recursive=True)
+    with pytest.raises(nexusfs.NexusError, match="maxdepth"):
+        nexus.mv(f"{top}/dir", f"{top}/new", recursive=True, maxdepth=1)
+    with pytest.raises(FileExistsError):
+        nexus.mv(f"{top}/**/a", f"{top}/out")
+    with pytest.raises(FileExistsError):
+        nexus.mv([f"{top}/a", f"{top}/b"], [f"{top}/b", f"{top}/a"])
+    nexus.mv(f"{top}/?", top)
+    assert nexus.cat(nexus.find(top)) == files
+    nexus.mv([f"{top}/b", f"{top}/a"], [f"{top}/c", f"{top}/b"])
+    assert nexus.cat(f"{top}/?") == {f"{top}/b": b"a", f"{top}/c": b"b"}
+
+
+def test_mv_into_a_zone_keeps_permissions_and_links(server_with_zone):
+    with server_with_zone.connect() as fs:
+        fs.makedirs("dir/sub")
+        fs.write_text("dir/sub/script", "content")
+        fs.chmod("dir/sub/script", 0o700)
+        fs.symlink("missing", "dir/link")
+        with pytest.raises(OSError) as raised:
+            fs.rename("dir", "zone/dir")
+        assert raised.value.errno == errno.EXDEV
+        fsspec.filesystem("nexus", fs=fs).mv("dir", "zone")
+        assert fs.listdir() == ["zone"] and fs.readlink("zone/dir/link") == "missing"
+        assert fs.read_text("zone/dir/sub/script") == "content"
+        assert fs.stat("zone/dir/sub/script").st_mode & 0o777 == 0o700
+
+
+def test_the_url_of_another_server_is_refused(nexus, top):
+    nexus.pipe_file(f"{top}/file", b"content")
+    for call in nexus.rm, nexus.touch, nexus.cat:
+        with pytest.raises(ValueError, match="not on this file system"):
+            call(f"nexus://127.0.0.1:0{top}/file")
+    assert nexus.cat(nexus.unstrip_protocol(f"{top}/file")) == b"content"
+
+
+def test_a_relative_data_dir_follows_the_working_directory(tmp_path, monkeypatch):
+    for name in "first", "second":
+        (tmp_path / name).mkdir()
+        monkeypatch.chdir(tmp_path / name)
+        nexus = fsspec.filesystem("nexus", data_dir="volume")
+        nexus.touch(name)
+        assert nexus.find("/") == [f"/{name}"]
+        nexus.close()
+
+
+def test_a_transaction_keeps_permissions(nexus, top):
+    nexus.touch(f"{top}/private")
+    nexus.files.chmod(f"{top}/private", 0o600)
+    with nexus.transaction:
+        nexus.pipe_file(f"{top}/private", b"content")
+    assert nexus.info(f"{top}/private")["mode"] & 0o777 == 0o600
 
 
 def test_a_transaction_shows_its_files_at_its_end_or_never(nexus, top):
