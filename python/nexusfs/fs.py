@@ -57,6 +57,13 @@ def connect(
     )
 
 
+def _selected(paths: Sequence[StrOrBytesPath] | None) -> Sequence[StrOrBytesPath]:
+    """The library takes no paths for all of them, which a filter that has found nothing does not mean."""
+    if paths is not None and not paths:
+        raise ValueError("the list of paths is empty: None stands for all paths")
+    return paths or ()
+
+
 class Fs(Tree):
     """The files of a volume or server, from `nexusfs.open` or `nexusfs.connect`.
 
@@ -113,7 +120,12 @@ class Fs(Tree):
         self._native.remove_branch(name)
 
     def diff(
-        self, name: str, *, paths: Sequence[StrOrBytesPath] = (), exclude: Sequence[str] = (), all: bool = False
+        self,
+        name: str,
+        *,
+        paths: Sequence[StrOrBytesPath] | None = None,
+        exclude: Sequence[str] = (),
+        all: bool = False,
     ) -> Changes:
         """Returns what has changed since a snapshot, or what a branch has changed and not yet merged.
 
@@ -123,13 +135,13 @@ class Fs(Tree):
             exclude: Patterns to leave out, in the syntax of `.gitignore`.
             all: Also cover `.git` and what `.gitignore` files ignore.
         """
-        return self._native.diff(name, {"paths": paths, "exclude": exclude, "all": all})
+        return self._native.diff(name, {"paths": _selected(paths), "exclude": exclude, "all": all})
 
     def merge(
         self,
         name: str,
         *,
-        paths: Sequence[StrOrBytesPath] = (),
+        paths: Sequence[StrOrBytesPath] | None = None,
         exclude: Sequence[str] = (),
         all: bool = False,
         prefer: Literal["ours", "theirs"] | None = None,
@@ -152,7 +164,7 @@ class Fs(Tree):
         result = self._native.merge(
             name,
             {
-                "filter": {"paths": paths, "exclude": exclude, "all": all},
+                "filter": {"paths": _selected(paths), "exclude": exclude, "all": all},
                 "prefer": prefer,
                 "markers": markers,
                 "dry_run": dry_run,
@@ -198,14 +210,16 @@ class Branch(Tree):
             stacklevel=2,
         )
 
-    def diff(self, *, paths: Sequence[StrOrBytesPath] = (), exclude: Sequence[str] = (), all: bool = False) -> Changes:
+    def diff(
+        self, *, paths: Sequence[StrOrBytesPath] | None = None, exclude: Sequence[str] = (), all: bool = False
+    ) -> Changes:
         """Returns what the branch has changed and not yet merged. The arguments are those of `Fs.diff`."""
         return self._fs.diff(self.name, paths=paths, exclude=exclude, all=all)
 
     def merge(
         self,
         *,
-        paths: Sequence[StrOrBytesPath] = (),
+        paths: Sequence[StrOrBytesPath] | None = None,
         exclude: Sequence[str] = (),
         all: bool = False,
         prefer: Literal["ours", "theirs"] | None = None,

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Literal
 
@@ -146,8 +147,8 @@ class AsyncSandbox:
         argv = ["sh", "-c", "--", command] if isinstance(command, str) else [os.fspath(word) for word in command]
         if not argv:
             raise ValueError("the command is empty")
-        if timeout is not None and not timeout > 0:
-            raise ValueError(f"the timeout must be positive or None, not {timeout}")
+        if timeout is not None and not 0 < timeout < math.inf:
+            raise ValueError(f"the timeout must be positive and finite, or None, not {timeout}")
         options = [self._started_name(), *env_flags(env or {})]
         if cwd is not None:
             options.append(f"--dir={self._inside(cwd)}")
@@ -169,6 +170,8 @@ class AsyncSandbox:
     # Files
 
     def _inside(self, path: StrPath) -> str:
+        if not os.fspath(path):
+            raise ValueError("a path cannot be empty")
         return os.path.join(self.project, path)
 
     async def read_bytes(self, path: StrPath) -> bytes:
@@ -183,7 +186,7 @@ class AsyncSandbox:
 
     async def write_bytes(self, path: StrPath, data: bytes) -> None:
         """Creates or overwrites a file, and the directories above it, as a command in the sandbox would."""
-        await self._write(path, [data])
+        await self._write(path, [memoryview(data).tobytes()])
 
     async def write_text(self, path: StrPath, text: str, encoding: str = "utf-8") -> None:
         """Creates or overwrites a text file, and the directories above it."""
@@ -198,15 +201,8 @@ class AsyncSandbox:
 
     async def download(self, path: StrPath, destination: StrPath) -> None:
         """Copies the content of `path` in the sandbox to the host's file `destination`, which only success replaces."""
-        final = host_path(destination)
-        partial_file = os.path.join(os.path.dirname(final), f".nexus-download-{os.urandom(8).hex()}")
-        try:
-            with open(partial_file, "xb") as file:  # noqa: ASYNC230
-                await self._read(path, file.write)
-            os.replace(partial_file, final)
-        finally:
-            with suppress(FileNotFoundError):
-                os.unlink(partial_file)
+        with _transfer.replacing(host_path(destination)) as file:
+            await self._read(path, file.write)
 
     async def _read(self, path: StrPath, store: Callable[[bytes], object]) -> None:
         with closing(await self.spawn(_transfer.read_command(self._inside(path)), env=_transfer.ENV)) as process:

@@ -1,15 +1,19 @@
-"""The commands that move a file's content into and out of a sandbox.
+"""Moves a file's content into and out of a sandbox.
 
-They run inside it, so its rules hold and a symbolic link leads only to what it may see. A path is always an argument,
-and never part of a script.
+The commands run inside it, so its rules hold and a symbolic link leads only to what it may see. A path is always an
+argument, and never part of a script.
 """
 
 from __future__ import annotations
 
 import errno
 import os
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import BinaryIO
 
-from nexusfs.errors import from_code
+from nexusfs.errors import NexusError, from_code
 from nexusfs.sandbox._results import ExecResult
 
 # A named pipe or a device might never end.
@@ -45,6 +49,8 @@ def read_command(path: str) -> list[str]:
 
 def write_command(path: str) -> list[str]:
     """Stores its input at an absolute path, and creates the directories above it."""
+    if path.endswith("/"):
+        raise _error(errno.EISDIR, path)
     return ["sh", "-c", _REFUSE_SPECIAL + _WRITE, "sh", path, os.path.dirname(path)]
 
 
@@ -53,7 +59,49 @@ def check(result: ExecResult, path: str) -> None:
     if result.ok:
         return
     said = result.stderr.strip()
-    for number, code in _CODES.items():
+    for number in _CODES:
         if said.endswith(os.strerror(number)):
-            raise from_code(code, os.strerror(number), errno=number, filename=path)
+            raise _error(number, path)
     raise from_code("io", said or f"the transfer ended with status {result.exit_code}", filename=path)
+
+
+def _error(number: int, path: str) -> NexusError:
+    return from_code(_CODES.get(number, "io"), os.strerror(number), errno=number, filename=path)
+
+
+def _replaceable(path: str) -> os.stat_result | None:
+    """Returns the attributes of the host's file, if there is one."""
+    if not os.path.lexists(path):
+        return None
+    old = os.lstat(path)
+    if stat.S_ISDIR(old.st_mode):
+        raise _error(errno.EISDIR, path)
+    # A symbolic link is not followed, because the sandbox may have made it.
+    if not stat.S_ISREG(old.st_mode):
+        raise from_code("invalid_input", "the destination is a symbolic link or a special file", filename=path)
+    if not os.access(path, os.W_OK, effective_ids=True):
+        raise _error(errno.EACCES, path)
+    return old
+
+
+@contextmanager
+def replacing(path: str) -> Iterator[BinaryIO]:
+    """Yields a file that takes the place and permissions of the host's file if the block succeeds."""
+    old = _replaceable(path)
+    temporary = os.path.join(os.path.dirname(path), f".nexus-download-{os.urandom(8).hex()}")
+    try:
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if old else 0o666)
+    except OSError as error:
+        raise _error(error.errno or errno.EIO, path) from None
+    try:
+        with open(descriptor, "wb") as file:
+            yield file
+            if old:
+                # Only root can keep another user's ownership.
+                with suppress(PermissionError):
+                    os.fchown(descriptor, old.st_uid, old.st_gid)
+                os.fchmod(descriptor, old.st_mode & 0o777)
+        os.replace(temporary, path)
+    finally:
+        with suppress(FileNotFoundError):
+            os.unlink(temporary)

@@ -147,3 +147,12 @@ def test_a_branch_is_free_as_soon_as_it_is_closed(whole, name):
         branch.write_text("file", "work")
         branch.discard()
     assert not has_branch(whole, name)
+
+
+def test_an_empty_list_of_paths_does_not_merge_everything(whole, name):
+    with whole.branch(name, name) as branch:
+        branch.write_text("unapproved", "content")
+        with pytest.raises(ValueError, match="empty"):
+            branch.merge(paths=[])
+        assert whole.listdir(name) == []
+        branch.merge()

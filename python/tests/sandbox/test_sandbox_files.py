@@ -76,3 +76,27 @@ def test_a_failed_transfer_destroys_nothing(box, scratch):
     with pytest.raises(NexusError, match="onto itself"):
         box.upload(Path(box.project, "same"), "same")
     assert box.read_text("same") == "content"
+
+
+def test_download_keeps_permissions_and_replaces_only_regular_files(box, scratch):
+    (scratch / "private").touch(0o700)
+    box.download("config.toml", scratch / "private")
+    assert (scratch / "private").stat().st_mode & 0o777 == 0o700
+    (scratch / "link").symlink_to("private")
+    os.mkfifo(scratch / "pipe")
+    for name in "link", "pipe", "missing/file":
+        with pytest.raises(NexusError, match=f"{scratch}/{name}"):
+            box.download("config.toml", scratch / name)
+    assert (scratch / "link").is_symlink() and (scratch / "pipe").is_fifo()
+
+
+def test_a_malformed_write_changes_nothing(box):
+    box.write_text("precious", "content")
+    for data in None, 0, "":
+        with pytest.raises(TypeError):
+            box.write_bytes("precious", data)
+    with pytest.raises(ValueError, match="empty"):
+        box.undo(paths="")
+    with pytest.raises(IsADirectoryError):
+        box.write_text("unmade/", "content")
+    assert box.read_text("precious") == "content" and not Path(box.project, "unmade").exists()
