@@ -142,7 +142,7 @@ fn add_missing_agent(volume: &Volume, principal: &str, branch: &BranchStatus) ->
     if let Some(parent) = parent
         && volume.call(calls::list_agents(None))?.iter().all(|agent| agent.name != name)
     {
-        let done = format!("added agent {name}, which may change {}", parent.directory.0.display());
+        let done = format!("added agent {name}, which may change {} as far as you may", parent.directory.0.display());
         let scope = Scope { write: vec![parent.directory], ..Scope::default() };
         volume.send(Request::AddAgent { name: name.to_owned(), owner: None, scope, ttl_sec: None }).map_err(
             |error| {

@@ -138,7 +138,11 @@ fn report_of(runs: &str, undone: &UndoInfo, dry_run: bool) -> Vec<String> {
     }
     lines.extend(undone.notes.iter().map(|note| format!("note: {note}")));
     lines.extend(undone.snapshots.iter().map(|name| {
-        format!("`nexus-fuse snapshot restore {}` takes the undo back, and all later changes with it", shell_word(name))
+        let who = if crate::connect::has_server() { "for an operator, " } else { "" };
+        format!(
+            "{who}`nexus-fuse snapshot restore {}` takes the undo back, and all later changes with it",
+            shell_word(name)
+        )
     }));
     lines
 }
