@@ -31,6 +31,8 @@ pub struct BranchNotes {
     pub expires: Option<i64>,
     /// Why it may lack changes that a client has reported as done. It cannot be merged then.
     pub incomplete: Option<String>,
+    /// Whether a client did not send its changes for the last diff, merge or snapshot.
+    pub is_behind_client: bool,
 }
 
 impl Catalog {
@@ -39,6 +41,7 @@ impl Catalog {
     }
 
     pub(crate) fn remove_notes(&self, branch: BranchId) {
+        self.behind_clients.lock().remove(&branch);
         match fs::remove_dir_all(self.notes_dir(branch)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::warn!("cannot remove the notes of a removed branch: {error}");
@@ -81,6 +84,7 @@ impl Notes<'_> {
             lineage: fs::read_to_string(dir.join(CREATOR)).unwrap_or_default().lines().map(str::to_owned).collect(),
             expires: expiry(&dir),
             incomplete: self.0.catalog.incompleteness(BranchId(id)),
+            is_behind_client: self.0.catalog.behind_clients.lock().contains(&BranchId(id)),
         }
     }
 

@@ -276,6 +276,12 @@ impl SnapshotManager {
 
     /// Opens a branch, so that its files can be used.
     pub fn open_branch(&self, name: &str) -> Result<OpenBranch> {
+        let branch = self.open_branch_unfenced(name)?;
+        self.notes().fence_clients(name, None).map(|()| branch)
+    }
+
+    /// Opens a branch for a caller that changes no file before it has called [`Notes::fence_clients`].
+    pub fn open_branch_unfenced(&self, name: &str) -> Result<OpenBranch> {
         let id = self.record_named(name)?.id;
         let (branch, ..) = self.find_branch(name)?;
         let mut users = self.catalog.users.lock();

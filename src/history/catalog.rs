@@ -3,7 +3,8 @@
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
-use std::sync::Arc;
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
 
 use nexus_errors::error;
 use nexus_kernel::command::HistoryOp;
@@ -98,8 +99,10 @@ pub struct Catalog {
     open: Mutex<HashMap<BranchId, Timeline>>,
     /// The number of [`OpenBranch`](super::OpenBranch)es of each branch.
     pub users: Mutex<HashMap<BranchId, usize>>,
-    /// The records of the clients that have a session, each once for every session.
-    pub(super) client_records: Mutex<Vec<std::path::PathBuf>>,
+    /// The records of the clients that have a session, by their paths.
+    pub(super) client_records: Mutex<HashMap<PathBuf, Weak<Mutex<crate::client_changes::State>>>>,
+    /// The branches with a client that did not send its changes when it was last asked to.
+    pub(super) behind_clients: Mutex<HashSet<BranchId>>,
     pub cache: Arc<BranchCache>,
     /// Held by each short change that consists of several commands, so that it is not mistaken for an interrupted one.
     pub changing: Mutex<()>,
@@ -121,6 +124,7 @@ impl Catalog {
             open: Mutex::default(),
             users: Mutex::default(),
             client_records: Mutex::default(),
+            behind_clients: Mutex::default(),
             cache,
             changing: Mutex::default(),
             claims: Claims::default(),
@@ -139,7 +143,7 @@ impl Catalog {
     /// See [`FrontEnd::write_back`].
     pub(super) fn write_back(&self, timeline: &Timeline) -> KernelResult<()> {
         // A client that does not answer stops only a merge.
-        timeline.branch.is_some().then(|| self.front_end().collect_changes(timeline.index));
+        self.collect_changes(timeline);
         self.front_end().write_back(timeline.index)
     }
 

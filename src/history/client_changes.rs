@@ -5,7 +5,10 @@
 //! - If the client never says so, or a change fails, the branch is *incomplete*, and cannot be merged by accident.
 //! - If the client's session is lost, as when the server is killed, the record tells which changes have to be sent again.
 //!
-//! It is a text file among the branch's notes. The first line has three numbers of a fixed width, and is overwritten around
+//! Whoever else is about to change the branch *fences* a client that has left its record behind. The client's late changes
+//! then fail, instead of overwriting newer ones.
+//!
+//! The record is text among the branch's notes. The first line has three numbers of a fixed width, and is overwritten around
 //! each change: the sequence numbers of the last change that was begun and of the last that was made, and the last inode
 //! number in use. The other lines have the principal, the reserved inode numbers, and the reason of a failure. Only a
 //! failure is synced, since a client notices a power loss by itself.
@@ -33,6 +36,10 @@ const MAX_DELAY_SEC: i64 = 60;
 const MAX_LEAD_SEC: i64 = 1;
 /// The longest reason that is kept, since it may be a client's text.
 const MAX_REASON_BYTES: usize = 256;
+/// The failure of a client that has been fenced.
+const FENCED: &str = "it was out of reach when somebody else opened the branch for writing";
+const NO_ANSWER: &str = "a client has changes to it in progress, and does not answer";
+const TRY_AGAIN: &str = "try again when it is back, or its lease has ended";
 
 #[derive(Default)]
 struct Record {
@@ -66,6 +73,14 @@ impl Record {
         Some(Record { begun, applied, last_ino, principal, inos, failure })
     }
 
+    fn fail(&mut self, path: &Path, reason: &str) -> KernelResult<()> {
+        let mut reason = printable(reason).to_string();
+        reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
+        tracing::warn!("changes of {} to a branch are lost: {reason}", self.principal);
+        self.failure = Some(reason);
+        write_note(path, &self.text(), true).map(drop)
+    }
+
     /// Reads a record. One that is damaged counts as a failure.
     fn load(path: &Path) -> Option<Record> {
         let damaged = || Record {
@@ -80,8 +95,9 @@ impl Record {
     }
 }
 
+/// What all sessions of one client share.
 #[derive(Default)]
-struct State {
+pub(crate) struct State {
     record: Option<Record>,
     /// The record's file, once this process has written it.
     file: Option<File>,
@@ -96,7 +112,7 @@ pub struct ClientChanges {
     forked: Timestamp,
     principal: String,
     path: PathBuf,
-    state: Mutex<State>,
+    state: Arc<Mutex<State>>,
 }
 
 impl ClientChanges {
@@ -161,7 +177,7 @@ impl ClientChanges {
             self.save_progress(record, file)
         };
         attempt().inspect_err(|error| {
-            if let Err(error) = self.fail(record, &error.to_string()) {
+            if let Err(error) = record.fail(&self.path, &error.to_string()) {
                 tracing::error!("cannot record that a client's change has failed: {error}");
             }
         })
@@ -175,12 +191,9 @@ impl ClientChanges {
         written.map_err(|error| KernelError::from_io("record a client's progress", &error))
     }
 
-    fn fail(&self, record: &mut Record, reason: &str) -> KernelResult<()> {
-        let mut reason = printable(reason).to_string();
-        reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
-        tracing::warn!("changes of {} to a branch are lost: {reason}", self.principal);
-        record.failure = Some(reason);
-        write_note(&self.path, &record.text(), true).map(drop)
+    /// Fails if an earlier change has failed, so that no later one may be made.
+    pub fn check(&self) -> KernelResult<()> {
+        check(self.state.lock().record.as_ref())
     }
 
     /// Records that changes are lost, unless that is known already.
@@ -188,22 +201,15 @@ impl ClientChanges {
         let mut state = self.state.lock();
         let record =
             state.record.get_or_insert_with(|| Record { principal: self.principal.clone(), ..Record::default() });
-        if record.failure.is_none() { self.fail(record, reason) } else { Ok(()) }
+        if record.failure.is_none() { record.fail(&self.path, reason) } else { Ok(()) }
     }
 
     /// Removes the record, because the client has sent all its changes.
     pub fn finish(&self) -> KernelResult<()> {
         let mut state = self.state.lock();
-        check(state.record.as_ref())?;
+        // A fenced client that gets here had nothing left to send.
+        check(state.record.as_ref().filter(|record| record.failure.as_deref() != Some(FENCED)))?;
         remove(&self.path).map(|()| *state = State::default())
-    }
-}
-
-impl Drop for ClientChanges {
-    fn drop(&mut self) {
-        let Some(catalog) = self.catalog.upgrade() else { return };
-        let mut connected = catalog.client_records.lock();
-        connected.iter().position(|path| *path == self.path).map(|index| connected.swap_remove(index));
     }
 }
 
@@ -224,22 +230,72 @@ fn remove(path: &Path) -> KernelResult<()> {
 }
 
 impl Catalog {
+    fn record_path(&self, branch: BranchId, client: u128) -> PathBuf {
+        self.notes_dir(branch).join(format!("{client:032x}.{EXTENSION}"))
+    }
+
+    fn record_paths(&self, branch: BranchId) -> impl Iterator<Item = PathBuf> {
+        let paths = fs::read_dir(self.notes_dir(branch)).into_iter().flatten().flatten().map(|entry| entry.path());
+        paths.filter(|path| path.extension().is_some_and(|it| it == EXTENSION))
+    }
+
+    fn client_state(&self, path: &Path) -> Arc<Mutex<State>> {
+        let mut states = self.client_records.lock();
+        states.retain(|_, state| state.strong_count() > 0);
+        states.get(path).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let state = Arc::new(Mutex::new(State { record: Record::load(path), file: None }));
+            states.insert(path.to_owned(), Arc::downgrade(&state));
+            state
+        })
+    }
+
+    /// See [`Notes::fence_clients`].
+    pub(crate) fn fence_clients(&self, timeline: &Timeline, except: Option<u128>) -> KernelResult<()> {
+        let Some((branch, _)) = timeline.branch.as_ref().filter(|_| self.engine.check_writable().is_ok()) else {
+            return Ok(());
+        };
+        let own = except.map(|client| self.record_path(branch.id, client));
+        let is_unfinished = |path: &Path| Record::load(path).is_some_and(|record| record.failure.is_none());
+        for path in self.record_paths(branch.id).filter(|path| own.as_ref() != Some(path) && is_unfinished(path)) {
+            if self.front_end().expects_changes(timeline.index) {
+                return Err(KernelError::Unavailable(format!("{NO_ANSWER}: {TRY_AGAIN}")));
+            }
+            let state = self.client_state(&path);
+            if let Some(record) = state.lock().record.as_mut().filter(|record| record.failure.is_none()) {
+                record.fail(&path, FENCED)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Has the clients of a branch send their changes. Returns and remembers whether all have.
+    pub(crate) fn collect_changes(&self, timeline: &Timeline) -> bool {
+        let Some((branch, _)) = &timeline.branch else { return true };
+        let has_all = self.front_end().collect_changes(timeline.index);
+        let mut behind = self.behind_clients.lock();
+        if has_all {
+            behind.remove(&branch.id);
+        } else {
+            behind.insert(branch.id);
+        }
+        has_all
+    }
+
     /// The records of a branch whose changes have failed, or whose clients are gone.
     fn abandoned_records(&self, branch: BranchId) -> Vec<(PathBuf, Record)> {
-        let paths = fs::read_dir(self.notes_dir(branch)).into_iter().flatten().flatten().map(|entry| entry.path());
         let load = |path: PathBuf| {
             // First, because a client that leaves in order removes its record before its session ends.
-            let is_connected = self.client_records.lock().contains(&path);
+            let is_connected = self.client_records.lock().get(&path).is_some_and(|state| state.strong_count() > 0);
             let record = Record::load(&path).filter(|record| record.failure.is_some() || !is_connected)?;
             Some((path, record))
         };
-        paths.filter(|path| path.extension().is_some_and(|it| it == EXTENSION)).filter_map(load).collect()
+        self.record_paths(branch).filter_map(load).collect()
     }
 
     /// Says why a branch may lack changes that a client has reported as done, if it may.
     pub(crate) fn incompleteness(&self, branch: BranchId) -> Option<String> {
         let (_, Record { principal, failure, .. }) = self.abandoned_records(branch).into_iter().next()?;
-        Some(match failure {
+        Some(match failure.filter(|failure| failure != FENCED) {
             Some(failure) => format!("changes of {principal} were lost after their calls had returned ({failure})"),
             None => format!("a client of {principal} has disappeared while it was sending changes"),
         })
@@ -248,13 +304,12 @@ impl Catalog {
     /// Collects the changes of a branch's clients, and fails if any may be missing.
     pub(crate) fn check_complete(&self, timeline: &Timeline) -> Result<()> {
         let Some((record, _)) = &timeline.branch else { return Ok(()) };
-        let has_all = self.front_end().collect_changes(timeline.index);
+        let has_all = self.collect_changes(timeline);
         let problem = match self.incompleteness(record.id) {
             Some(why) => error!(InvalidState, "it is incomplete: {why}")
                 .hint("review it with `nexus-fuse diff`, and merge it as it is with --accept-incomplete"),
             None if has_all => return Ok(()),
-            None => error!(Unavailable, "a client has changes to it in progress, and does not answer")
-                .hint("try again when it is back, or its lease has ended"),
+            None => error!(Unavailable, "{NO_ANSWER}").hint(TRY_AGAIN),
         };
         Err(Error::refused(subject("branch", &record.name), problem))
     }
@@ -265,16 +320,25 @@ impl Notes<'_> {
     pub fn client_changes(&self, name: &str, client: u128, principal: &str) -> Result<ClientChanges> {
         let branch = self.0.record_named(name)?.id;
         let (timeline, _, base) = self.0.find_branch(name)?;
-        let path = self.0.catalog.notes_dir(branch).join(format!("{client:032x}.{EXTENSION}"));
-        self.0.catalog.client_records.lock().push(path.clone());
+        let path = self.0.catalog.record_path(branch, client);
         Ok(ClientChanges {
             catalog: Arc::downgrade(&self.0.catalog),
             branch,
             zone: timeline.zone,
             forked: base.created,
             principal: principal.to_owned(),
-            state: Mutex::new(State { record: Record::load(&path), file: None }),
+            state: self.0.catalog.client_state(&path),
             path,
+        })
+    }
+
+    /// Lets the caller change a branch that it has open: the changes that clients other than `except` have not sent yet
+    /// will fail. If such a client is still connected, it may only be slow, and this fails instead.
+    pub fn fence_clients(&self, name: &str, except: Option<u128>) -> Result<()> {
+        let (timeline, ..) = self.0.find_branch(name)?;
+        self.0.catalog.fence_clients(&timeline, except).map_err(|error| match error {
+            KernelError::Unavailable(why) => Error::refused(subject("branch", name), error!(Unavailable, "{why}")),
+            error => self.0.catalog.error("open the branch", error),
         })
     }
 
@@ -283,7 +347,7 @@ impl Notes<'_> {
         self.0.catalog.engine.check_writable()?;
         let branch = self.0.record_named(name)?.id;
         // The session of a client that has just died may end meanwhile.
-        self.0.catalog.front_end().collect_changes(self.0.find_branch(name)?.0.index);
+        self.0.catalog.collect_changes(&self.0.find_branch(name)?.0);
         let why = self.0.catalog.incompleteness(branch);
         let removed = self.0.catalog.abandoned_records(branch).iter().try_for_each(|(path, _)| remove(path));
         removed.map(|()| why).map_err(|error| self.0.catalog.error("accept the branch", error))

@@ -349,6 +349,7 @@ impl SnapshotManager {
         timeline.zone.confirm_quorum()?;
         self.catalog.admit(timeline, None)?;
         let _not_delegated = self.exclude_delegation(timeline);
+        self.catalog.fence_clients(timeline, None)?;
         let front_end = self.catalog.front_end();
         let mut patch = Some(patch);
         let mut commit =

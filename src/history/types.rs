@@ -135,6 +135,12 @@ pub trait FrontEnd: Send + Sync {
         true
     }
 
+    /// Whether a client of a branch is connected, and may have changes that it has not sent yet.
+    fn expects_changes(&self, branch: ZoneIndex) -> bool {
+        let _ = branch;
+        false
+    }
+
     /// Takes the delegation of a branch back, because somebody else is about to use it.
     fn recall_delegation(&self, branch: ZoneIndex) {
         let _ = branch;

@@ -95,6 +95,11 @@ pub trait Host: Send + Sync {
     fn remove_branch(&self, name: &str) -> Result<()>;
     /// Opens a branch.
     fn open_branch(&self, name: &str) -> Result<OpenedBranch>;
+    /// Makes the unsent changes of a branch's absent clients fail, because the caller has opened it to change it.
+    fn fence_clients(&self, branch: &str) -> Result<()> {
+        let _ = branch;
+        Ok(())
+    }
     /// The directory that a branch was made of. Unlike opening the branch, this recalls no delegation.
     fn branch_directory(&self, name: &str) -> Result<FileId> {
         self.open_branch(name).map(|branch| branch.home)

@@ -93,3 +93,41 @@ fn a_new_server_gets_each_unsent_change_once() {
     assert_eq!(client.send_changes(), Ok(()));
     assert_eq!(["first", "unconfirmed", "unsent"].map(|name| get(&client, name)), [b"1", b"2", b"3"]);
 }
+
+#[test]
+fn an_awaited_change_does_not_land_behind_a_failed_one() {
+    let hub = Hub::new();
+    let (client, proxy) = hub.proxied_client_with(&delegate(&hub));
+    let dir = client.mknod(CTX, ROOT, b"dir", nexus_kernel::command::NewKind::Directory, 0o755).unwrap().node;
+    put(&client, "old", b"content");
+    let branch = hub.volume.snapshots().open_branch_unfenced(BRANCH).unwrap();
+    wait_until(|| hub.local().lookup(CTX, branch.root(), b"old").is_ok());
+    // A reservation lasts only while changes keep coming.
+    put(&client, "busy", b"");
+    proxy.set(Link::Stalled);
+    put(&client, "lost", b"content");
+    hub.volume.snapshots().notes().fence_clients(BRANCH, None).unwrap();
+    std::thread::scope(|scope| {
+        let before = client.state().requests;
+        let renaming = scope.spawn(|| client.rename(CTX, (ROOT, b"old"), (dir, b"new"), RenameMode::Replace, false));
+        wait_until(|| client.state().requests > before);
+        proxy.set(Link::Up);
+        assert!(renaming.join().unwrap().is_err());
+    });
+    assert!(hub.local().lookup(CTX, branch.root(), b"old").is_ok());
+}
+
+#[test]
+fn a_fenced_client_with_nothing_left_to_send_goes_on() {
+    let hub = Hub::new();
+    hub.volume.snapshots().create_branch(Some(ROOT), BRANCH, None).unwrap();
+    let notes = hub.volume.snapshots().notes();
+    let changes = notes.client_changes(BRANCH, 1, "bob").unwrap();
+    changes.reserve(1, 1).unwrap();
+    notes.fence_clients(BRANCH, Some(1)).unwrap();
+    assert_eq!(changes.check(), Ok(()));
+    notes.fence_clients(BRANCH, Some(2)).unwrap();
+    assert!(changes.check().is_err());
+    assert_eq!(changes.finish().and_then(|()| changes.check()), Ok(()));
+    assert_eq!(notes.accept_incomplete(BRANCH).unwrap(), None);
+}

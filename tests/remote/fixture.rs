@@ -65,7 +65,7 @@ impl Login for Guest {
 
     fn export_workspace(&self, request: &WorkspaceRequest) -> std::result::Result<Option<WorkspaceExport>, Refusal> {
         let Some(volume) = self.volume.upgrade().filter(|_| request.workspace.is_some()) else { return Ok(None) };
-        let branch = volume.snapshots().open_branch(BRANCH).unwrap();
+        let branch = volume.snapshots().open_branch_unfenced(BRANCH).unwrap();
         let changes =
             request.client.map(|client| volume.snapshots().notes().client_changes(BRANCH, client, &self.name).unwrap());
         let export = Export { root: branch.root(), guard: Box::new(branch), ..self.export(Path::new("/"), false)? };
@@ -105,6 +105,10 @@ impl Delegator for AllRights {
         change: &mut dyn FnMut() -> Result<()>,
     ) -> Result<()> {
         self.0.apply(sequence, time, ino, change)
+    }
+
+    fn check(&self) -> Result<()> {
+        self.0.check()
     }
 
     fn applied(&self) -> Option<u64> {

@@ -84,6 +84,16 @@ impl Opening<'_> {
         export(&*self.server.served().mounts, shown, &self.request.subdir, read_only, self.saved)
     }
 
+    /// Keeps the late changes of other clients from overwriting those of this one.
+    fn fence_others(&self, workspace: &Workspace) -> Result<(), Refusal> {
+        match workspace {
+            Workspace::Branch(name) if !self.request.read_only && self.saved.is_none() => {
+                self.server.volume().snapshots().notes().fence_clients(name, self.request.client).map_err(explain)
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn open_view(&self, source: WorkspaceSource<'_>, confinement: &Confinement) -> Result<WorkspaceExport, Refusal> {
         let volume = &self.server.served().volume;
         let services = volume.service_manager();
@@ -116,6 +126,7 @@ impl Opening<'_> {
             last: Mutex::default(),
         };
         watch.check_expiry()?;
+        self.fence_others(&workspace)?;
         Ok(WorkspaceExport {
             fork: Some(Fork { id: id.to_be_bytes(), description: workspace.to_string(), forked: opened.forked }),
             delegator: delegator.transpose()?,
@@ -128,11 +139,12 @@ impl Opening<'_> {
     fn open_for_owner(&self, workspace: &Workspace) -> Result<WorkspaceExport, Refusal> {
         let manager = self.server.served().volume.snapshots();
         let (top, branch) = match workspace {
-            Workspace::Branch(name) => manager.open_branch(name).map(|branch| (branch.root(), Some(branch))),
+            Workspace::Branch(name) => manager.open_branch_unfenced(name).map(|branch| (branch.root(), Some(branch))),
             Workspace::Snapshot(name) => manager.open_snapshot(&name.as_str().into()).map(|top| (top, None)),
         }
         .map_err(explain)?;
         let export = self.export(Shown::Whole { top }, self.request.read_only || branch.is_none())?;
+        self.fence_others(workspace)?;
         let zone = export.volume.router().zone(top.zone()).map_err(explain)?;
         let fork = Fork { id: zone.info().id, description: workspace.to_string(), forked: Timestamp::default() };
         let export = holding(export, branch);
@@ -248,6 +260,10 @@ impl Delegator for BranchDelegator {
         change: &mut dyn FnMut() -> nexus_kernel::Result<()>,
     ) -> nexus_kernel::Result<()> {
         self.changes.apply(sequence, time, ino, change)
+    }
+
+    fn check(&self) -> nexus_kernel::Result<()> {
+        self.changes.check()
     }
 
     fn applied(&self) -> Option<u64> {

@@ -87,6 +87,10 @@ impl FrontEnd for WeakServed {
         self.server().is_none_or(|server| server.collect_changes(branch))
     }
 
+    fn expects_changes(&self, branch: ZoneIndex) -> bool {
+        self.server().is_some_and(|server| server.expects_changes(branch))
+    }
+
     fn recall_delegation(&self, branch: ZoneIndex) {
         self.server().inspect(|server| server.recall(branch));
     }

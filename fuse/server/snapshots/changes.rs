@@ -85,6 +85,15 @@ pub fn unmerged(served: &Served, name: &str, excludes_file: Option<ExcludesFile>
     (status.has_work() || status.ignored.count > 0).then_some(status)
 }
 
+/// Warns if a branch that has just been compared may lack changes of a client.
+fn missing_changes(served: &Served, name: &str) -> Option<String> {
+    let notes = Places::new(served).notes(name);
+    match notes.incomplete {
+        Some(why) => Some(format!("{name} is incomplete: {why}. A merge will need --accept-incomplete")),
+        None => notes.is_behind_client.then(|| format!("{name} may lack changes: its client does not answer")),
+    }
+}
+
 pub fn diff(
     served: &Served,
     from: &NameRef,
@@ -98,7 +107,7 @@ pub fn diff(
     let filter = filter(served, &[&from].into_iter().chain(&to).collect::<Vec<_>>(), selection)?;
     let name = from.name.clone();
     let mut diff = served.volume.snapshots().diff(&DiffRequest { from, to, filter })?;
-    diff.notes.extend(Places::new(served).notes(&name).incomplete.map(|why| format!("{name} is incomplete: {why}")));
+    diff.notes.extend(missing_changes(served, &name));
     send_diff(&diff, detail, parts)
 }
 
@@ -170,8 +179,7 @@ pub fn merge(
     send(parts, merged.left_out.into_iter().map(RawPath), |report| &mut report.left_out)?;
     send(parts, merged.marked.into_iter().map(RawPath), |report| &mut report.marked)?;
     send(parts, merged.conflict_lines.into_iter().map(conflict_lines), |report| &mut report.conflict_lines)?;
-    let incomplete = options.dry_run.then(|| Places::new(served).notes(name).incomplete).flatten();
-    let refusal = incomplete.map(|why| format!("the merge will need --accept-incomplete: {why}"));
+    let refusal = options.dry_run.then(|| missing_changes(served, name)).flatten();
     send(parts, merged.notes.into_iter().chain(refusal), |report| &mut report.notes)?;
     if merged.undo.is_some() {
         let report = ChangeReport { undo: merged.undo, ..ChangeReport::default() };

@@ -80,7 +80,7 @@ pub fn handle(
         }
         SnapshotRequest::Space => Ok(SnapshotReply::Space(manager.space(SPACE_TIMEOUT)?)),
         SnapshotRequest::FindReferences { name, dirs } => {
-            let branch = manager.open_branch(&name)?;
+            let branch = manager.open_branch_unfenced(&name)?;
             Ok(SnapshotReply::References(references::find(served.volume.fs(), branch.root(), &dirs)))
         }
         SnapshotRequest::Schedules { dir } => {

@@ -149,6 +149,9 @@ pub trait Delegator: Send + Sync {
         change: &mut dyn FnMut() -> nexus_kernel::Result<()>,
     ) -> nexus_kernel::Result<()>;
 
+    /// Fails if a change has failed, so that no later one may be made.
+    fn check(&self) -> nexus_kernel::Result<()>;
+
     /// The last change that was made, perhaps in an earlier session or process, if further ones can follow.
     fn applied(&self) -> Option<u64>;
 

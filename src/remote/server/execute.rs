@@ -90,7 +90,12 @@ impl Execution<'_> {
                     .host()
                     .apply(sequence, wire::time_from_wire(time)?, ino, &mut || self.run(ctx, operation))?;
             }
-            _ => self.run(ctx, operation)?,
+            _ => {
+                // The client may have sent it before it heard that a predicted change has failed.
+                let ordered_after = files.delegation.as_ref().filter(|_| wire::is_change(operation));
+                ordered_after.map_or(Ok(()), |delegation| delegation.host().check())?;
+                self.run(ctx, operation)?;
+            }
         }
         Ok(())
     }

@@ -30,6 +30,13 @@ impl Server {
         has_all
     }
 
+    /// Whether a client of a branch is connected, and may have changes that it has not sent yet.
+    pub fn expects_changes(&self, branch: ZoneIndex) -> bool {
+        self.delegates_of(branch).iter().any(|files| {
+            files.delegation.as_ref().is_some_and(|it| it.host().is_changing()) && files.outbox.lock().connection() != 0
+        })
+    }
+
     /// Gives all clients a moment to send their changes, so that stopping leaves no branch incomplete.
     pub fn collect_all_changes(&self) {
         let deadline = Instant::now() + RECONNECT_TIMEOUT;
@@ -42,10 +49,11 @@ impl Server {
     }
 
     /// Takes the delegation of a branch back, with the changes that were made under it. The caller must keep it from
-    /// being given again. A client that does not answer loses it all the same, and its changes may arrive later.
+    /// being given again. A client that does not answer loses it all the same, and its changes may arrive later
+    /// unless the caller fences it.
     pub fn recall(&self, branch: ZoneIndex) {
         for files in self.delegates_of(branch) {
-            let is_done = |delegation: &Delegation| !delegation.is_held();
+            let is_done = |delegation: &Delegation| !delegation.is_held() && !delegation.host().is_changing();
             if !ask(&files, |message| message.recall = true, is_done) {
                 tracing::warn!("a client has not given its delegation back in time");
                 files.recall();

@@ -256,8 +256,12 @@ impl Host for VolumeHost {
     }
 
     fn open_branch(&self, name: &str) -> Result<OpenedBranch> {
-        let branch = self.snapshots.open_branch(name).map_err(refused)?;
+        let branch = self.snapshots.open_branch_unfenced(name).map_err(refused)?;
         Ok(OpenedBranch { home: self.branch_directory(name)?, root: branch.root(), guard: Box::new(branch) })
+    }
+
+    fn fence_clients(&self, branch: &str) -> Result<()> {
+        self.snapshots.notes().fence_clients(branch, None).map_err(refused)
     }
 
     fn branch_directory(&self, name: &str) -> Result<FileId> {

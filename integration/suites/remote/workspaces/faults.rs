@@ -42,6 +42,9 @@ pub fn cases() -> Vec<Case> {
         Case::new("workspaces: a server that stops collects its clients' changes", stopped_server),
         Case::new("workspaces: a killed client leaves a branch that is not merged by accident", killed_client),
         Case::new("workspaces: a failed change surfaces at fsync and unmount, and blocks the merge", failed_change),
+        Case::new("workspaces: an absent client's late changes overwrite no newer ones", absent_client_and_writer),
+        Case::new("workspaces: readers are warned of an absent client, and cost it nothing", absent_client_and_reader),
+        Case::new("workspaces: a slow client keeps writers out until it has sent its changes", slow_client),
     ]
 }
 
@@ -54,7 +57,11 @@ struct Delegated {
 
 impl Delegated {
     fn start(lab: &Lab) -> Check<Delegated> {
-        let server = Server::with(lab, false, |daemon| daemon.with_arguments(&["--lease", "5s"]))?;
+        Delegated::with_lease(lab, "5s")
+    }
+
+    fn with_lease(lab: &Lab, lease: &str) -> Check<Delegated> {
+        let server = Server::with(lab, false, |daemon| daemon.with_arguments(&["--lease", lease]))?;
         server.ok("branch create / task")?;
         server.user("bob", "viewer", "/")?;
         server.grant("bob", "editor", "/")?;
@@ -80,6 +87,17 @@ impl Delegated {
         let mut held = File::create(self.path("held"))?;
         held.write_all(b"held")?;
         Ok(held)
+    }
+
+    fn check_nothing_is_lost(mut self) -> Check {
+        self.proxy.set(Link::Up);
+        File::open(self.path("held"))?.sync_all()?;
+        self.client.stop()?;
+        let shown = self.server.command(["diff", "task"]).run()?;
+        ensure!(shown.err.is_empty(), "diff still warns: {shown:?}");
+        self.server.ok("merge task")?;
+        ensure!(self.server.ok("cat /held")? == "held", "the late change is missing");
+        self.server.finish([])
     }
 
     fn check_merge_is_blocked(&self) -> Check {
@@ -162,4 +180,48 @@ fn failed_change(lab: &Lab) -> Check {
     ensure!(run.client.ended().is_err(), "the daemon has exited successfully");
     run.check_merge_is_blocked()?;
     run.server.finish([])
+}
+
+fn absent_client_and_writer(lab: &Lab) -> Check {
+    for is_session_lost in [false, true] {
+        let mut run = Delegated::with_lease(lab, "60s")?;
+        drop(run.write_while_stalled()?);
+        File::options().write(true).open(run.path("sent"))?.write_all(b"older")?;
+        run.proxy.set(Link::Down);
+        if is_session_lost {
+            run.server.daemon.kill()?;
+            run.server.restart()?;
+        }
+        let mut other = run.server.client(&run.server.token("bob --branch task")?)?;
+        fs::write(other.point().join("sent"), "newer")?;
+        other.stop()?;
+        run.proxy.set(Link::Up);
+        let unmounted = run.client.program().arg("umount").arg(run.client.point()).run()?;
+        ensure!(unmounted.code != 0 && unmounted.err.contains("are lost"), "{unmounted:?}");
+        ensure!(run.client.ended().is_err(), "the daemon has exited successfully");
+        run.check_merge_is_blocked()?;
+        ensure!(run.server.ok("cat /sent")? == "newer", "the late change was made");
+        run.server.finish([])?;
+    }
+    Ok(())
+}
+
+fn absent_client_and_reader(lab: &Lab) -> Check {
+    let run = Delegated::with_lease(lab, "60s")?;
+    drop(run.write_while_stalled()?);
+    run.proxy.set(Link::Down);
+    run.server.ok("ls / --branch task")?;
+    for review in ["diff task", "merge task --dry-run"] {
+        let shown = run.server.command(review.split(' ')).run()?;
+        ensure!(shown.err.contains("may lack changes"), "{review} does not warn: {shown:?}");
+    }
+    run.check_nothing_is_lost()
+}
+
+fn slow_client(lab: &Lab) -> Check {
+    let run = Delegated::with_lease(lab, "60s")?;
+    drop(run.write_while_stalled()?);
+    let removed = run.server.command(["rm", "/sent", "--branch", "task"]).run()?;
+    ensure!(removed.code != 0 && removed.err.contains("does not answer"), "{removed:?}");
+    run.check_nothing_is_lost()
 }
