@@ -192,3 +192,13 @@ fn a_revoked_token_stops_open_handles_and_cached_answers() {
     assert_eq!(client.getattr(CTX, file, None), Err(Error::AccessDenied));
     assert_eq!(get(hub.local(), "file"), b"");
 }
+
+#[test]
+fn a_new_socket_is_not_refused_for_its_path_because_bind_would_not_retry() {
+    let hub = Hub::new();
+    let client = hub.client("admin");
+    let dir = retrying(|| client.mknod(CTX, ROOT, b"dir", NewKind::Directory, 0o755)).unwrap().node;
+    assert_eq!(find(&client, "dir"), Ok(dir));
+    hub.server.revoke_all();
+    client.mknod(CTX, dir, b"socket", NewKind::Socket, 0o644).unwrap();
+}

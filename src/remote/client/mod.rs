@@ -29,6 +29,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use nexus_kernel::command::NewKind;
 use nexus_kernel::model::mode::S_ISGID;
 use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::Handle;
@@ -36,7 +37,7 @@ use nexus_kernel::{FileId, RequestContext, Result};
 use parking_lot::Mutex;
 
 use crate::Workspace;
-use crate::wire::{Operation, pb};
+use crate::wire::{self, Operation, pb};
 use caller::thread_of;
 pub use delegation::DelegationStatus;
 use delegation::{Delegation, ListedDirectory};
@@ -263,7 +264,10 @@ impl RemoteFs {
             }
             _ => None,
         };
-        let resolved_at = resolved_at.filter(|_| self.checks_paths && !state.is_delegated(file));
+        // Linux does not repeat bind(2) after ESTALE.
+        let binds =
+            matches!(&operation, Mknod(mknod) if matches!(wire::new_kind_from_wire(mknod), Ok(NewKind::Socket)));
+        let resolved_at = resolved_at.filter(|_| self.checks_paths && !binds && !state.is_delegated(file));
         let ordered = state.send_batch(file).is_some() || matches!(operation, Flush(_) | Fsync(_));
         let operation = Some(operation);
         let request =
