@@ -239,6 +239,13 @@ impl Catalog {
         paths.filter(|path| path.extension().is_some_and(|it| it == EXTENSION))
     }
 
+    /// The records of the clients other than `except` whose further changes would still be made.
+    fn unfinished_records(&self, branch: BranchId, except: Option<u128>) -> Vec<PathBuf> {
+        let own = except.map(|client| self.record_path(branch, client));
+        let is_unfinished = |path: &Path| Record::load(path).is_some_and(|record| record.failure.is_none());
+        self.record_paths(branch).filter(|path| own.as_ref() != Some(path) && is_unfinished(path)).collect()
+    }
+
     fn client_state(&self, path: &Path) -> Arc<Mutex<State>> {
         let mut states = self.client_records.lock();
         states.retain(|_, state| state.strong_count() > 0);
@@ -254,9 +261,7 @@ impl Catalog {
         let Some((branch, _)) = timeline.branch.as_ref().filter(|_| self.engine.check_writable().is_ok()) else {
             return Ok(());
         };
-        let own = except.map(|client| self.record_path(branch.id, client));
-        let is_unfinished = |path: &Path| Record::load(path).is_some_and(|record| record.failure.is_none());
-        for path in self.record_paths(branch.id).filter(|path| own.as_ref() != Some(path) && is_unfinished(path)) {
+        for path in self.unfinished_records(branch.id, except) {
             if self.front_end().expects_changes(timeline.index) {
                 return Err(KernelError::Unavailable(format!("{NO_ANSWER}: {TRY_AGAIN}")));
             }
@@ -340,6 +345,11 @@ impl Notes<'_> {
             KernelError::Unavailable(why) => Error::refused(subject("branch", name), error!(Unavailable, "{why}")),
             error => self.0.catalog.error("open the branch", error),
         })
+    }
+
+    /// Whether [`Notes::fence_clients`] would find a client of the branch with this id.
+    pub fn would_fence(&self, id: u64, except: Option<u128>) -> bool {
+        !self.0.catalog.unfinished_records(BranchId(id), except).is_empty()
     }
 
     /// Lets a branch be merged although it may lack changes that a client has reported as done. Returns why it may have.

@@ -132,9 +132,14 @@ fn unmount(target: &Path, lazy: bool) -> CodedResult<()> {
 
 /// Unmounts a server's files, and waits until the client daemon has sent what is pending.
 fn unmount_remote(remote: &RemoteMount, how: Unmount) -> CodedResult<()> {
-    let daemon = remote.info().ok().filter(|_| how == Unmount::WhenIdle);
+    let info = remote.info();
+    let unreachable = info.as_ref().err().map(ToString::to_string);
+    let daemon = info.ok().filter(|_| how == Unmount::WhenIdle);
     let farewell = daemon.as_ref().filter(|daemon| daemon.delegation.is_some()).and_then(|_| remote.farewell().ok());
     mount::unmount(&remote.entry.target, how)?;
+    if let Some(why) = unreachable {
+        warn(&format!("unmounted, but changes that were not sent to the server may be lost: {why}"));
+    }
     let (Some(daemon), start) = (daemon, Instant::now()) else { return Ok(()) };
     let is_bound = |other: &RemoteMount| other.entry.device == remote.entry.device;
     Progress::during("sending pending changes", || {

@@ -85,9 +85,9 @@ impl Opening<'_> {
     }
 
     /// Keeps the late changes of other clients from overwriting those of this one.
-    fn fence_others(&self, workspace: &Workspace) -> Result<(), Refusal> {
+    fn fence_others(&self, workspace: &Workspace, read_only: bool) -> Result<(), Refusal> {
         match workspace {
-            Workspace::Branch(name) if !self.request.read_only && self.saved.is_none() => {
+            Workspace::Branch(name) if !read_only && self.saved.is_none() => {
                 self.server.volume().snapshots().notes().fence_clients(name, self.request.client).map_err(explain)
             }
             _ => Ok(()),
@@ -97,6 +97,13 @@ impl Opening<'_> {
     fn open_view(&self, source: WorkspaceSource<'_>, confinement: &Confinement) -> Result<WorkspaceExport, Refusal> {
         let volume = &self.server.served().volume;
         let services = volume.service_manager();
+        // Before opening it, which would disturb the client of a newer branch with that name.
+        if let (WorkspaceSource::Branch(name), Some(previous)) = (source, self.request.previous_id) {
+            let ids = volume.snapshots().branch_ids().map_err(explain)?;
+            if !ids.iter().any(|(other, id)| other == name && u128::from(*id).to_be_bytes() == previous) {
+                return Err(denied("the client's branch has been removed, or replaced by another"));
+            }
+        }
         let mut opened = services.open_workspace(self.caller, source, &confinement.scope).map_err(explain_service)?;
         opened.view = opened.view.with_quota(confinement.quota_bytes);
         let (workspace, id) = match source {
@@ -106,7 +113,10 @@ impl Opening<'_> {
         if self.request.workspace.as_ref().is_some_and(|asked| *asked != workspace) {
             return Err(Refusal::Denied(format!("the token opens only {workspace}")));
         }
-        let read_only = self.request.read_only || matches!(workspace, Workspace::Snapshot(_));
+        // A mere reader must not cost an absent client its changes, nor overtake them after a later grant.
+        let yields = volume.snapshots().notes().would_fence(opened.branch_id, self.request.client)
+            && !opened.may_write().map_err(explain_service)?;
+        let read_only = self.request.read_only || yields || matches!(workspace, Workspace::Snapshot(_));
         let export = self.export(Shown::View { view: &opened.view, top: &opened.path }, read_only)?;
         let delegator = self.request.client.map(|client| -> Result<Box<dyn Delegator>, Refusal> {
             let principal = self.caller.principal.as_deref().unwrap_or("owner");
@@ -126,7 +136,7 @@ impl Opening<'_> {
             last: Mutex::default(),
         };
         watch.check_expiry()?;
-        self.fence_others(&workspace)?;
+        self.fence_others(&workspace, read_only)?;
         Ok(WorkspaceExport {
             fork: Some(Fork { id: id.to_be_bytes(), description: workspace.to_string(), forked: opened.forked }),
             delegator: delegator.transpose()?,
@@ -144,7 +154,7 @@ impl Opening<'_> {
         }
         .map_err(explain)?;
         let export = self.export(Shown::Whole { top }, self.request.read_only || branch.is_none())?;
-        self.fence_others(workspace)?;
+        self.fence_others(workspace, self.request.read_only)?;
         let zone = export.volume.router().zone(top.zone()).map_err(explain)?;
         let fork = Fork { id: zone.info().id, description: workspace.to_string(), forked: Timestamp::default() };
         let export = holding(export, branch);

@@ -78,7 +78,7 @@ pub fn unmerged(served: &Served, name: &str, excludes_file: Option<ExcludesFile>
                 changes: sample(work.paths),
                 refs: sample(work.refs),
                 ignored: sample(work.ignored),
-                error: None,
+                error: missing_changes(served, name),
             },
             Err(error) => UnmergedStatus { branch, error: Some(error.to_string()), ..UnmergedStatus::default() },
         };

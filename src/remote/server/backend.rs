@@ -94,6 +94,8 @@ pub struct WorkspaceRequest {
     pub confinement: Vec<u8>,
     /// Identifies the client across sessions, if it may ask for a delegation.
     pub client: Option<u128>,
+    /// The [`Fork::id`] of its last session, if it has had one.
+    pub previous_id: Option<[u8; 16]>,
 }
 
 /// The files of a session that does not show the live view of its token.

@@ -57,16 +57,19 @@ pub struct Scope {
     /// Set if the client may ask for a delegation.
     #[serde(default)]
     client: Option<[u8; 16]>,
+    #[serde(skip)]
+    previous_id: Option<[u8; 16]>,
 }
 
 impl Scope {
     pub fn of(hello: &pb::Hello) -> Scope {
         let subdir = if hello.subdir.is_empty() { b"/".to_vec() } else { hello.subdir.to_vec() };
-        let pb::Workspace { branch, snapshot, confinement, client, .. } = hello.workspace.clone().unwrap_or_default();
+        let pb::Workspace { branch, snapshot, confinement, client, id } = hello.workspace.clone().unwrap_or_default();
         let branch = (!branch.is_empty()).then_some(Workspace::Branch(branch));
         let workspace = (!snapshot.is_empty()).then_some(Workspace::Snapshot(snapshot)).or(branch);
         let client = <[u8; 16]>::try_from(&*client).ok();
-        Scope { subdir, read_only: hello.read_only, workspace, confinement: confinement.to_vec(), client }
+        let previous_id = <[u8; 16]>::try_from(&*id).ok();
+        Scope { subdir, read_only: hello.read_only, workspace, confinement: confinement.to_vec(), client, previous_id }
     }
 
     /// Returns the files that a client with this scope gets.
@@ -77,6 +80,7 @@ impl Scope {
             read_only: self.read_only,
             confinement: self.confinement.clone(),
             client: self.client.map(u128::from_be_bytes),
+            previous_id: self.previous_id,
         };
         let opened = login.export_workspace(&request)?;
         if request.client.is_some() && opened.as_ref().is_none_or(|opened| opened.delegator.is_none()) {

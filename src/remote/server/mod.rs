@@ -141,6 +141,7 @@ pub(crate) struct Shared {
     sessions: Mutex<HashMap<Vec<u8>, Arc<ClientSession>>>,
     /// The sessions that have ended while their clients may return, oldest first.
     ended: Mutex<std::collections::VecDeque<EndedSession>>,
+    started: Instant,
     is_stopping: AtomicBool,
     is_paused: AtomicBool,
     next_connection: AtomicU64,
@@ -165,6 +166,7 @@ impl Server {
             run: random()?,
             sessions: Mutex::default(),
             ended: Mutex::default(),
+            started: Instant::now(),
             is_stopping: AtomicBool::new(false),
             is_paused: AtomicBool::new(false),
             next_connection: AtomicU64::new(1),

@@ -30,8 +30,10 @@ impl Server {
         has_all
     }
 
-    /// Whether a client of a branch is connected, and may have changes that it has not sent yet.
+    /// Whether a client of a branch is connected, and may have changes that it has not sent yet. A server that has just
+    /// started first gives the clients of its predecessor the time to reconnect.
     pub fn expects_changes(&self, branch: ZoneIndex) -> bool {
+        std::thread::sleep(RECONNECT_TIMEOUT.saturating_sub(self.shared.started.elapsed()));
         self.delegates_of(branch).iter().any(|files| {
             files.delegation.as_ref().is_some_and(|it| it.host().is_changing()) && files.outbox.lock().connection() != 0
         })

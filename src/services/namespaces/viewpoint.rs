@@ -347,13 +347,24 @@ impl Viewpoint {
         Ok(place)
     }
 
+    /// A directory, and the places below it that have rights of their own.
+    fn distinct_places(&self, dir: FileId) -> Result<Vec<Arc<Place>>> {
+        let mut places = self.ancestors.special_places(self)?;
+        places.retain(|place| place.upward().any(|above| above.id == dir));
+        places.push(self.locate(dir)?);
+        Ok(places)
+    }
+
+    /// Whether the principal has a right on a directory, or on anything below it.
+    pub(crate) fn allows_anywhere(&self, dir: FileId, action: Action) -> Result<bool> {
+        Ok(self.distinct_places(dir)?.iter().any(|place| place.standing.rights.allows(action)))
+    }
+
     /// Whether the principal has a right on a directory, and on everything that is or will be below it.
     pub fn allows_everywhere(&self, dir: FileId, action: Action) -> Result<bool> {
         let has_rules =
             if action == Action::Read { self.policy.rules.hides_any() } else { !self.policy.rules.is_empty() };
-        let mut special = self.ancestors.special_places(self)?;
-        special.retain(|place| place.upward().any(|above| above.id == dir));
-        for mut place in special.into_iter().chain([self.locate(dir)?]) {
+        for mut place in self.distinct_places(dir)? {
             for _ in 0..=PLAIN_LEVELS {
                 if !place.standing.rights.allows(action) {
                     return Ok(false);

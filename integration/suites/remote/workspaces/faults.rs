@@ -45,6 +45,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("workspaces: an absent client's late changes overwrite no newer ones", absent_client_and_writer),
         Case::new("workspaces: readers are warned of an absent client, and cost it nothing", absent_client_and_reader),
         Case::new("workspaces: a slow client keeps writers out until it has sent its changes", slow_client),
+        Case::new("workspaces: the client of a removed branch does not fence that of its namesake", namesake),
     ]
 }
 
@@ -105,6 +106,10 @@ impl Delegated {
         wait_until("the merge is refused as incomplete", TIMEOUT, is_blocked)?;
         let preview = self.server.command(["merge", "task", "--dry-run"]).run()?;
         ensure!(preview.err.contains("--accept-incomplete"), "the dry run does not say so: {preview:?}");
+        for command in ["merge task --commits", "branch rm task --if-merged"] {
+            let refused = self.server.command(command.split(' ')).run()?;
+            ensure!(refused.code != 0 && refused.err.contains("is incomplete"), "{command}: {refused:?}");
+        }
         let names = self.server.ok("ls /")?;
         ensure!(names.is_empty(), "the branch was merged: {names}");
         let listed = self.server.ok("branch ls --json")?;
@@ -158,7 +163,11 @@ fn stopped_server(lab: &Lab) -> Check {
 fn killed_client(lab: &Lab) -> Check {
     let mut run = Delegated::start(lab)?;
     drop(run.write_while_stalled()?);
-    run.client.kill()?;
+    let mut daemon = run.client.take_daemon()?;
+    daemon.kill()?;
+    daemon.wait()?;
+    let unmounted = run.client.program().arg("umount").arg(run.client.point()).run()?;
+    ensure!(unmounted.code == 0 && unmounted.err.contains("may be lost"), "{unmounted:?}");
     run.proxy.set(Link::Down);
     run.check_merge_is_blocked()?;
     run.server.finish([])
@@ -210,6 +219,8 @@ fn absent_client_and_reader(lab: &Lab) -> Check {
     let run = Delegated::with_lease(lab, "60s")?;
     drop(run.write_while_stalled()?);
     run.proxy.set(Link::Down);
+    run.server.user("eve", "viewer", "/")?;
+    run.server.client(&run.server.token("eve --branch task")?)?.stop()?;
     run.server.ok("ls / --branch task")?;
     for review in ["diff task", "merge task --dry-run"] {
         let shown = run.server.command(review.split(' ')).run()?;
@@ -223,5 +234,25 @@ fn slow_client(lab: &Lab) -> Check {
     drop(run.write_while_stalled()?);
     let removed = run.server.command(["rm", "/sent", "--branch", "task"]).run()?;
     ensure!(removed.code != 0 && removed.err.contains("does not answer"), "{removed:?}");
+    run.check_nothing_is_lost()
+}
+
+fn namesake(lab: &Lab) -> Check {
+    let mut run = Delegated::with_lease(lab, "60s")?;
+    let token = run.server.token("bob")?;
+    run.client.stop()?;
+    let old_link = Proxy::start(run.server.address())?;
+    let mut old = run.server.client_via(old_link.address(), &token, "branch=task")?;
+    old_link.set(Link::Down);
+    run.server.daemon.kill()?;
+    run.server.restart()?;
+    run.server.ok("branch rm task")?;
+    run.server.ok("branch create / task")?;
+    run.client = run.server.client_via(run.proxy.address(), &token, "branch=task,delegate")?;
+    drop(run.write_while_stalled()?);
+    run.proxy.set(Link::Down);
+    old_link.set(Link::Up);
+    ensure!(fs::write(old.point().join("stray"), "").is_err(), "the old client has reached the new branch");
+    old.kill()?;
     run.check_nothing_is_lost()
 }

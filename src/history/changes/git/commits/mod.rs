@@ -154,6 +154,7 @@ impl SnapshotManager {
         let action = format!("copy the commits of {}", names::subject("branch", branch));
         if step == Step::Copy {
             self.catalog.engine.check_writable()?;
+            self.catalog.check_complete(&self.fork(branch)?.branch)?;
         }
         self.catalog.retry(&action, || self.try_commits(branch, step, &action))
     }
