@@ -100,7 +100,7 @@ pub struct Catalog {
     /// The number of [`OpenBranch`](super::OpenBranch)es of each branch.
     pub users: Mutex<HashMap<BranchId, usize>>,
     /// The records of the clients that have a session, by their paths.
-    pub(super) client_records: Mutex<HashMap<PathBuf, Weak<Mutex<crate::client_changes::State>>>>,
+    pub(super) client_records: Mutex<HashMap<PathBuf, Weak<Mutex<crate::client_record::State>>>>,
     /// The branches with a client that did not send its changes when it was last asked to.
     pub(super) behind_clients: Mutex<HashSet<BranchId>>,
     pub cache: Arc<BranchCache>,

@@ -7,11 +7,6 @@
 //!
 //! Whoever else is about to change the branch *fences* a client that has left its record behind. The client's late changes
 //! then fail, instead of overwriting newer ones.
-//!
-//! The record is text among the branch's notes. The first line has three numbers of a fixed width, and is overwritten around
-//! each change: the sequence numbers of the last change that was begun and of the last that was made, and the last inode
-//! number in use. The other lines have the principal, the reserved inode numbers, and the reason of a failure. Only a
-//! failure is synced, since a client notices a power loss by itself.
 
 use std::fs::{self, File};
 use std::io;
@@ -27,6 +22,7 @@ use parking_lot::Mutex;
 
 use crate::branch_notes::{Notes, write_note};
 use crate::catalog::{Catalog, Timeline};
+use crate::client_record::{Record, State};
 use crate::error::{Error, Result};
 use crate::names::subject;
 
@@ -41,38 +37,7 @@ const FENCED: &str = "it was out of reach when somebody else opened the branch f
 const NO_ANSWER: &str = "a client has changes to it in progress, and does not answer";
 const TRY_AGAIN: &str = "try again when it is back, or its lease has ended";
 
-#[derive(Default)]
-struct Record {
-    begun: u64,
-    applied: u64,
-    last_ino: u64,
-    principal: String,
-    /// In ascending order.
-    inos: Vec<u64>,
-    failure: Option<String>,
-}
-
 impl Record {
-    fn progress_line(&self) -> String {
-        format!("{:020} {:020} {:020}\n", self.begun, self.applied, self.last_ino)
-    }
-
-    fn text(&self) -> String {
-        let inos: Vec<_> = self.inos.iter().map(u64::to_string).collect();
-        let failure = self.failure.as_deref().unwrap_or_default();
-        format!("{}{}\n{}\n{failure}", self.progress_line(), self.principal, inos.join(" "))
-    }
-
-    fn parse(text: &str) -> Option<Record> {
-        let mut lines = text.splitn(4, '\n');
-        let numbers = |line: &str| line.split_whitespace().map(|word| word.parse().ok()).collect::<Option<Vec<u64>>>();
-        let [begun, applied, last_ino] = numbers(lines.next()?)?.try_into().ok()?;
-        let principal = lines.next()?.to_owned();
-        let inos = numbers(lines.next()?)?;
-        let failure = Some(lines.next()?.to_owned()).filter(|failure| !failure.is_empty());
-        Some(Record { begun, applied, last_ino, principal, inos, failure })
-    }
-
     fn fail(&mut self, path: &Path, reason: &str) -> KernelResult<()> {
         let mut reason = printable(reason).to_string();
         reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
@@ -80,27 +45,6 @@ impl Record {
         self.failure = Some(reason);
         write_note(path, &self.text(), true).map(drop)
     }
-
-    /// Reads a record. One that is damaged counts as a failure.
-    fn load(path: &Path) -> Option<Record> {
-        let damaged = || Record {
-            principal: "a client".to_owned(),
-            failure: Some("the record of its progress is damaged".to_owned()),
-            ..Record::default()
-        };
-        match fs::read_to_string(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            read => Some(read.ok().and_then(|text| Record::parse(&text)).unwrap_or_else(damaged)),
-        }
-    }
-}
-
-/// What all sessions of one client share.
-#[derive(Default)]
-pub(crate) struct State {
-    record: Option<Record>,
-    /// The record's file, once this process has written it.
-    file: Option<File>,
 }
 
 /// The changes of one client to one branch, for as long as its session lasts.

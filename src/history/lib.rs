@@ -12,6 +12,7 @@ pub mod catalog;
 mod changes;
 pub mod claims;
 mod client_changes;
+mod client_record;
 mod engine_parts;
 mod error;
 mod hidden_branch;
