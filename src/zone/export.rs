@@ -65,6 +65,8 @@ pub fn export(
         linked: HashMap::new(),
         live: BTreeMap::new(),
     };
+    // The counters come last, but a replica ignores inodes above `next_ino`. It may checkpoint after any batch.
+    export.put_usage()?;
     let mut root = state.inode(top)?.ok_or(Error::Stale)?;
     root.parent = Ino::ROOT;
     export.inode(top, Ino::ROOT, root)?;
@@ -76,10 +78,9 @@ pub fn export(
         return Err(ExportError::Linked { ino: *ino, name: name.clone() });
     }
     export.blobs()?;
-    let usage = export.usage;
-    export.put(Table::Sys, keys::sys(Usage::KEY), &model::encode(&usage)?)?;
+    export.put_usage()?;
     export.emit_batch()?;
-    Ok(usage)
+    Ok(export.usage)
 }
 
 impl Export<'_> {
@@ -87,6 +88,10 @@ impl Export<'_> {
         self.bytes += key.len() + value.len() + 8;
         self.batch.push((table as u8, key.to_vec(), value.to_vec()));
         if self.bytes >= BATCH_BYTES { self.emit_batch() } else { Ok(()) }
+    }
+
+    fn put_usage(&mut self) -> Result<()> {
+        self.put(Table::Sys, keys::sys(Usage::KEY), &model::encode(&self.usage)?)
     }
 
     fn emit_batch(&mut self) -> Result<()> {

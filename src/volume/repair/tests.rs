@@ -20,7 +20,7 @@ fn read(volume: &Volume, parent: FileId, name: &[u8]) -> Vec<u8> {
     data
 }
 
-/// Deletes a file's directory entry from the metastore of a closed volume, and adds an orphan record without an inode.
+/// Deletes a file's directory entry from the metastore of a closed volume.
 fn remove_dentry(config: &Config, ino: Ino) {
     let path = Layout::of(&config.data).root_meta;
     let metastore = RedbMetastore::open(Arc::new(RealDisk::new()), &path, RedbOptions::default()).unwrap();
@@ -34,9 +34,16 @@ fn remove_dentry(config: &Config, ino: Ino) {
             std::ops::ControlFlow::Continue(())
         })
         .unwrap();
-    let usage = (Table::Orphan, keys::ino(Ino(4711)), Some(Vec::new().into()));
-    let batch = WriteBatch { expect: Vec::new(), writes: vec![(Table::Dentry, key.unwrap(), None), usage] };
+    let batch = WriteBatch { expect: Vec::new(), writes: vec![(Table::Dentry, key.unwrap(), None)] };
     metastore.commit(&batch, Durability::Durable).unwrap();
+}
+
+/// Adds an orphan record without an inode to a closed volume. The next mount would delete it.
+fn add_stray_orphan(config: &Config) {
+    let path = Layout::of(&config.data).root_meta;
+    let metastore = RedbMetastore::open(Arc::new(RealDisk::new()), &path, RedbOptions::default()).unwrap();
+    let writes = vec![(Table::Orphan, keys::ino(Ino(4711)), Some(Vec::new().into()))];
+    metastore.commit(&WriteBatch { expect: Vec::new(), writes }, Durability::Durable).unwrap();
 }
 
 #[test]
@@ -54,6 +61,7 @@ fn a_repair_fixes_the_volume_and_keeps_the_old_metastore() {
     write(&volume, b"later", b"only in the log");
     volume.sync().unwrap();
     drop(volume);
+    add_stray_orphan(&config);
 
     let before = crate::check::offline(&config, true).unwrap();
     let damage = before.findings.iter().filter(|line| line.starts_with("damage")).count();

@@ -72,8 +72,8 @@ impl Inner {
         batch.writes.extend(frozen.iter().map(|(table, key, change)| (table, Key::from_slice(key), change.clone())));
         self.commit(batch, last)?;
         let base = Base::newest(self.state.metastore.clone())?;
-        let usage = base.usage()?;
-        let old = self.state.view.write().rebase(base, usage);
+        let first_new_ino = base.first_new_ino()?;
+        let old = self.state.view.write().rebase(base, first_new_ino);
         drop(old);
         Ok(())
     }

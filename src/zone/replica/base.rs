@@ -1,10 +1,19 @@
 //! The flushed state below a zone's memtables.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use nexus_kernel::ports::metastore::{MetaSnapshot, Visitor};
 use nexus_kernel::{Error, MetaRead, Metastore, Result, Table};
+
+/// Whether the keys of a table start with an inode number.
+pub fn is_keyed_by_inode(table: Table) -> bool {
+    match table {
+        Table::Inode | Table::Dentry | Table::Extent | Table::Symlink | Table::Xattr | Table::Orphan => true,
+        Table::Blob | Table::BlobRef | Table::Sys => false,
+    }
+}
 
 /// A read transaction on the metastore that falls back to a newer one if it fails.
 ///
@@ -22,6 +31,22 @@ impl Base {
     pub fn newest(metastore: Arc<dyn Metastore>) -> Result<Base> {
         let snapshot = metastore.snapshot()?;
         Ok(Base { metastore, snapshot })
+    }
+
+    /// Returns an inode number from which on there is no record.
+    ///
+    /// The zone's counter is not enough: the imports that 0.2.0 logged set it after their records.
+    pub fn first_new_ino(&self) -> Result<u64> {
+        let mut first = self.usage()?.next_ino.0;
+        for table in Table::ALL.into_iter().filter(|table| is_keyed_by_inode(*table)) {
+            self.scan_back(table, &[], &[0xff; 9], &mut |key, _| {
+                if let Some(ino) = key.first_chunk::<8>() {
+                    first = first.max(u64::from_be_bytes(*ino).saturating_add(1));
+                }
+                ControlFlow::Break(())
+            })?;
+        }
+        Ok(first)
     }
 
     /// Reads from the transaction or, if that fails, from the newest state.

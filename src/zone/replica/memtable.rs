@@ -56,7 +56,7 @@ impl Ord for ShortKey {
 }
 
 /// The changes to one table. They are in `short` until a key does not fit, and from then on all in `long`.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Tree {
     short: BTreeMap<ShortKey, Change>,
     long: BTreeMap<Key, Change>,
@@ -98,7 +98,7 @@ impl Tree {
 }
 
 /// Sorted in-memory changes to all tables.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct MemTable {
     tables: [Tree; Table::ALL.len()],
     bytes: u64,

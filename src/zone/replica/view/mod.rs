@@ -12,7 +12,7 @@ use nexus_kernel::query::empty_ranges::EmptyRanges;
 use nexus_kernel::query::overlay::{self, Direction};
 use nexus_kernel::{Ino, Lsn, MetaRead, Result, Table};
 
-use super::base::Base;
+use super::base::{Base, is_keyed_by_inode};
 use super::caches::{Caches, Place};
 use super::memtable::{Change, MemTable};
 
@@ -43,14 +43,27 @@ impl View {
         Ok(View {
             active: MemTable::default(),
             frozen: None,
+            first_new_ino: base.first_new_ino()?,
             base,
-            first_new_ino: usage.next_ino.0,
             usage,
             info,
             head,
             quota_dirs,
             empty_ranges: EmptyRanges::default(),
         })
+    }
+
+    /// Returns a copy that later changes and flushes do not affect.
+    pub fn copy(&self) -> View {
+        View {
+            active: self.active.clone(),
+            frozen: self.frozen.clone(),
+            base: self.base.clone(),
+            head: self.head.clone(),
+            quota_dirs: self.quota_dirs.clone(),
+            empty_ranges: EmptyRanges::default(),
+            ..*self
+        }
     }
 
     /// The zone's counters.
@@ -120,10 +133,12 @@ impl View {
         self.frozen = Some(Arc::new(std::mem::take(&mut self.active)));
     }
 
-    /// Switches to a base that includes the frozen memtable, and returns that memtable.
-    pub fn rebase(&mut self, base: Base, base_usage: Usage) -> Option<Arc<MemTable>> {
+    /// Switches to a base that includes the frozen memtable, and returns that memtable. `first_new_ino` is
+    /// [`Base::first_new_ino`], which the caller reads before it takes the lock.
+    pub fn rebase(&mut self, base: Base, first_new_ino: u64) -> Option<Arc<MemTable>> {
         self.base = base;
-        self.first_new_ino = base_usage.next_ino.0;
+        // The cache misses changes to entries above this number, so it must not fall below a cached one.
+        self.first_new_ino = self.first_new_ino.max(first_new_ino);
         self.empty_ranges = EmptyRanges::default();
         self.frozen.take()
     }
@@ -136,11 +151,8 @@ impl View {
     /// Whether this key, and every greater key of its table, belongs to an inode created after the base. This avoids
     /// metastore lookups, above all for new directories and files.
     pub fn is_newer_than_base(&self, table: Table, key: &[u8]) -> bool {
-        let of_inode = match table {
-            Table::Inode | Table::Dentry | Table::Extent | Table::Symlink | Table::Xattr | Table::Orphan => true,
-            Table::Blob | Table::BlobRef | Table::Sys => false,
-        };
-        of_inode && key.first_chunk::<8>().is_some_and(|ino| u64::from_be_bytes(*ino) >= self.first_new_ino)
+        is_keyed_by_inode(table)
+            && key.first_chunk::<8>().is_some_and(|ino| u64::from_be_bytes(*ino) >= self.first_new_ino)
     }
 
     fn scan(

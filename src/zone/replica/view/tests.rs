@@ -80,8 +80,7 @@ fn reads_as_a_plain_map_would() {
         let mut random = Rng::with_seed(seed);
         let store = Arc::new(MemoryMetastore::new());
         let mut model = Model::new();
-        // The lowest inode number that the base lacks changes with each flush, and is always accurate.
-        let mut usage = Usage { next_ino: Ino(0), ..Usage::default() };
+        // As in an import, the counter of inode numbers is never written.
         let (mut view, caches) = (View::new(Base::newest(store.clone()).unwrap()).unwrap(), Caches::new(0));
         let mut lsn = 0;
         for _ in 0..60 {
@@ -90,13 +89,10 @@ fn reads_as_a_plain_map_would() {
                 (1, Some(frozen)) => {
                     let writes: Vec<_> =
                         frozen.iter().map(|(t, key, change)| (t, Key::from_slice(key), change.clone())).collect();
-                    let highest = writes
-                        .iter()
-                        .filter(|(t, ..)| *t != Table::Blob)
-                        .map(|(_, k, _)| keys::parse_pair(k).unwrap().0);
-                    usage.next_ino = usage.next_ino.max(Ino(highest.max().map_or(0, |highest| highest + 1)));
                     store.commit(&WriteBatch { expect: Vec::new(), writes }, Durability::Durable).unwrap();
-                    view.rebase(Base::newest(store.clone()).unwrap(), usage);
+                    let base = Base::newest(store.clone()).unwrap();
+                    let first_new_ino = base.first_new_ino().unwrap();
+                    view.rebase(base, first_new_ino);
                 }
                 _ => {
                     lsn += 1;

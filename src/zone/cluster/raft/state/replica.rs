@@ -541,8 +541,8 @@ impl Replica {
         }
         commit(&*state.metastore, &frozen, &mark)?;
         let base = Base::newest(state.metastore.clone())?;
-        let usage = base.usage()?;
-        let old = state.view.write().rebase(base, usage);
+        let first_new_ino = base.first_new_ino()?;
+        let old = state.view.write().rebase(base, first_new_ino);
         *self.frozen.lock() = None;
         self.applying.lock().flushed = mark;
         drop((old, frozen));
