@@ -168,6 +168,8 @@ pub mod stores {
 /// Replicated zones. [`ZoneManager`](zones::ZoneManager) is the entry point.
 #[cfg(feature = "cluster")]
 pub mod zones {
+    #[doc(hidden)]
+    pub use nexus_zone::cluster::integrity::{LastCopies, census::Cause, digests::Verdict};
     pub use nexus_zone::cluster::membership::{RecoveryError, RecoveryPlan, plan_recovery};
     pub use nexus_zone::cluster::node::{
         Delegation, FailedZone, JoinedZone, MemberStatus, NamedChange, PathChange, Probe, WatchEvent, ZoneReport,
@@ -183,4 +185,6 @@ pub mod zones {
         ContentRepair, KeptVersion, Lifecycle, Membership, Offline, OfflineStatus, RedbZones, Sharing, Unmounted,
         Watcher, ZoneConflict, ZoneEvents, ZoneListeners, ZoneManager, quorum_advice, under_replicated_bytes,
     };
+    #[doc(hidden)]
+    pub use crate::volume::zones::{LostContent, LostFile, SavedFiles, Withheld, ZoneRepair};
 }

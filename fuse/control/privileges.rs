@@ -120,6 +120,8 @@ impl Request {
                     | ZoneRequest::Sync { .. }
                     | ZoneRequest::Conflicts { .. }
                     | ZoneRequest::Pins { .. }
+                    | ZoneRequest::Lost { .. }
+                    | ZoneRequest::Repair { yes: false, .. }
                     | ZoneRequest::Recover { yes: false, .. }
             ),
             Runs { ask } => matches!(
@@ -171,7 +173,7 @@ fn zone_level(request: &ZoneRequest) -> Level {
         Join { .. } | JoinByPath { .. } | Witness { .. } | Leave { .. } => Level::Admin,
         Create { .. } | Mount { .. } | Unmount { .. } | Destroy { .. } | Recover { .. } => Level::Admin,
         Open { .. } | RemoveMember { .. } | TransferLeader { .. } | Locate { .. } | SetReplicas { .. } => Level::Admin,
-        Backup { .. } => Level::Admin,
+        Backup { .. } | Lost { .. } | Repair { .. } | ForceLeave { .. } => Level::Admin,
         SetMode { .. } | SetRetention { .. } | Audit | Changes { .. } | Digest { .. } => Level::Admin,
         Sync { .. } | Conflicts { .. } | Pins { .. } => Level::Operator,
         Offline { .. } | Online { .. } | Resolve { .. } | Pin { .. } | Unpin { .. } => Level::Admin,

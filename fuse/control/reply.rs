@@ -153,6 +153,18 @@ pub enum Reply {
         /// A summary of what was checked.
         checked: String,
     },
+    /// Reply to [`super::ZoneRequest::Lost`].
+    #[doc(hidden)]
+    LostFiles {
+        /// The files.
+        page: super::LostFiles,
+    },
+    /// Reply to [`super::ZoneRequest::Repair`].
+    #[doc(hidden)]
+    ZoneRepair {
+        /// What was found and done.
+        report: super::RepairReport,
+    },
     /// Reply to [`super::Request::Snapshots`].
     Snapshots {
         /// The reply.

@@ -247,6 +247,77 @@ pub enum ZoneRequest {
         /// The zone.
         name: String,
     },
+    /// List the files with content that no member serves.
+    #[doc(hidden)]
+    Lost {
+        /// The zone.
+        name: String,
+        /// The number of files that earlier pages had.
+        skip: u64,
+    },
+    /// Check a zone, and make the repairs that need the operator.
+    #[doc(hidden)]
+    Repair {
+        /// The zone.
+        name: String,
+        /// `false` only reports.
+        yes: bool,
+        /// The caller's uid, for the audit log.
+        user: u32,
+    },
+    /// Leave a zone, even if that deletes the last copy of some content.
+    #[doc(hidden)]
+    ForceLeave {
+        /// The zone.
+        name: String,
+        /// The caller's uid, for the audit log.
+        user: u32,
+    },
+}
+
+/// A page of the files with content that no member serves.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct LostFiles {
+    /// The files, sorted by path.
+    pub files: Vec<LostFileStatus>,
+    /// Whether there is another page.
+    pub has_more: bool,
+    /// The missing bytes of snapshots and branches.
+    pub snapshot_bytes: u64,
+    /// The names of the members that did not respond.
+    pub absent: Vec<String>,
+}
+
+impl LostFiles {
+    /// Whether nothing is missing.
+    pub fn is_empty(&self) -> bool {
+        self.files.is_empty() && self.snapshot_bytes == 0
+    }
+}
+
+/// A file with content that no member serves.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LostFileStatus {
+    /// The path from the zone's root.
+    pub path: RawPath,
+    /// The number of missing bytes.
+    pub bytes: u64,
+    /// `lost`, `unreachable` or `withheld`.
+    pub cause: String,
+}
+
+/// The result of [`ZoneRequest::Repair`].
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct RepairReport {
+    /// What was repaired.
+    pub done: Vec<String>,
+    /// What is still wrong, and what to do about it.
+    pub problems: Vec<String>,
+    /// The directory with this node's side of a divergence, if it had files of its own.
+    pub saved: Option<RawPath>,
 }
 
 /// The state of a replicated zone, as this node sees it.

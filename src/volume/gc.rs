@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use super::backup::BackupManager;
 use super::engine::Engine;
 use super::tuning;
+use super::zones::ZoneManager;
 use crate::error::Result;
 
 /// The maximum number of GC passes in one round of `reclaim`.
@@ -23,12 +24,18 @@ pub struct GarbageCollector {
     thread: Mutex<Option<ReclaimHandle>>,
     backups: Arc<BackupManager>,
     catalog: Arc<Catalog>,
+    zones: Arc<ZoneManager>,
     engine: Arc<Engine>,
 }
 
 impl GarbageCollector {
-    pub(super) fn new(engine: Arc<Engine>, backups: Arc<BackupManager>, catalog: Arc<Catalog>) -> GarbageCollector {
-        GarbageCollector { thread: Mutex::new(None), backups, catalog, engine }
+    pub(super) fn new(
+        engine: Arc<Engine>,
+        backups: Arc<BackupManager>,
+        catalog: Arc<Catalog>,
+        zones: Arc<ZoneManager>,
+    ) -> GarbageCollector {
+        GarbageCollector { thread: Mutex::new(None), backups, catalog, zones, engine }
     }
 
     /// Starts the background thread.
@@ -51,7 +58,8 @@ impl GarbageCollector {
         maintenance::collect(&self.catalog)?;
         engine.checkpoint()?;
         let reclaimer = engine.reclaimer(ReclaimConfig { drop_grace_ms: 0, idle_seal_ms: 0, ..self.config() });
-        let freed = self.run_passes(&reclaimer)?;
+        let replicas = self.zones.free_dead_replicas().map_err(|error| engine.error("free the replicas of", error))?;
+        let freed = replicas.saturating_add(self.run_passes(&reclaimer)?);
         if engine.content.retained().is_empty() {
             return Ok(freed);
         }

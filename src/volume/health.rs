@@ -107,6 +107,14 @@ kinds! {
     MountDead = "mount_dead",
     /// The service of an attached bucket ignores conditional writes.
     AttachmentUnconditional = "attachment_unconditional",
+    /// No member of a zone has a good copy of some content.
+    ZoneContentLost = "zone_content_lost",
+    /// Some content of a zone is only on members that do not respond.
+    ZoneContentUnreachable = "zone_content_unreachable",
+    /// A member does not serve files that a release shared incompletely.
+    ZoneContentWithheld = "zone_content_withheld",
+    /// The members of a zone have different states.
+    ZoneDiverged = "zone_diverged",
 }
 
 /// Whether a condition makes the volume unhealthy.

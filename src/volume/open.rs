@@ -148,7 +148,7 @@ fn open(
     );
     let backups = Arc::new(backups?);
     let snapshots = Arc::new(SnapshotManager::new(catalog.clone()));
-    let gc = Arc::new(GarbageCollector::new(engine.clone(), backups.clone(), catalog.clone()));
+    let gc = Arc::new(GarbageCollector::new(engine.clone(), backups.clone(), catalog.clone(), zones.clone()));
     let stores = Arc::new(StoreManager::new(stores, engine.clone(), gc.clone(), backups.clone(), catalog));
     let services = Arc::new(ServiceRegistry::new(Context { router: engine.fs.router().clone() }));
     let usage_log = Arc::new(UsageLog::new(USAGE_INTERVAL));

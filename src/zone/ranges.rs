@@ -1,12 +1,50 @@
 //! A set of `u64` values, stored as ranges.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// A set of offsets, stored as half-open ranges that neither overlap nor touch.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Ranges(BTreeMap<u64, u64>);
 
 impl Ranges {
+    /// The set of one range.
+    pub(crate) fn of(range: Range<u64>) -> Ranges {
+        Ranges::from_bounds([(range.start, range.end)])
+    }
+
+    /// The union of ranges, each given by its start and end.
+    pub(crate) fn from_bounds(bounds: impl IntoIterator<Item = (u64, u64)>) -> Ranges {
+        let mut all = Ranges::default();
+        for (start, end) in bounds {
+            all.add(start, end);
+        }
+        all
+    }
+
+    /// Adds all of `other`.
+    pub(crate) fn add_all(&mut self, other: &Ranges) {
+        for (start, end) in other.iter() {
+            self.add(start, end);
+        }
+    }
+
+    /// Returns the parts of this set that are not in `other`.
+    pub(crate) fn without(&self, other: &Ranges) -> Ranges {
+        Ranges::from_bounds(self.iter().flat_map(|(start, end)| other.missing(start, end)))
+    }
+
+    /// Returns the parts of this set that are also in `other`.
+    pub(crate) fn within(&self, other: &Ranges) -> Ranges {
+        self.without(&self.without(other))
+    }
+
+    /// Returns how much of `range` is in the set.
+    pub(crate) fn overlap(&self, range: Range<u64>) -> u64 {
+        let missing: u64 = self.missing(range.start, range.end).iter().map(|(start, end)| end - start).sum();
+        range.end.saturating_sub(range.start) - missing
+    }
+
     /// Adds `[start, end)`.
     pub fn add(&mut self, start: u64, end: u64) {
         let (mut start, mut end) = (start, end);
@@ -90,6 +128,10 @@ mod tests {
                     prop_assert_eq!(missing[at as usize], (from..to).contains(&at) && !set[at as usize]);
                 }
                 prop_assert_eq!(ranges.bytes(), set.iter().filter(|byte| **byte).count() as u64);
+                let window = Ranges::of(from..to);
+                prop_assert_eq!(window.without(&ranges), Ranges::from_bounds(ranges.missing(from, to)));
+                let common = (from..to).filter(|at| set[*at as usize]).count() as u64;
+                prop_assert_eq!((ranges.within(&window).bytes(), ranges.overlap(from..to)), (common, common));
                 let parts: Vec<_> = ranges.iter().collect();
                 prop_assert!(parts.windows(2).all(|pair| pair[0].1 < pair[1].0));
             }

@@ -276,6 +276,14 @@ fn condition_meaning(kind: ConditionKind) -> &'static str {
         ConditionKind::ZoneUnderReplicated => {
             "Content is on fewer disks than `zone replicas` requires. A warning while the zone has a single member."
         }
+        ConditionKind::ZoneContentLost => "No member has a good copy of some content. `zone lost` lists the files.",
+        ConditionKind::ZoneContentUnreachable => {
+            "Some content is only on members that do not respond. A warning in an eventual zone."
+        }
+        ConditionKind::ZoneContentWithheld => {
+            "A member does not serve files that a release before 0.3.0 shared incompletely. Run `zone repair` there."
+        }
+        ConditionKind::ZoneDiverged => "The members have different states. See `zone repair`.",
         ConditionKind::NotListening => "This node could not listen at its address, so other members can't reach it.",
         ConditionKind::MemberUnreachable => {
             "A member did not respond within two seconds. A warning in an eventual zone."

@@ -8,7 +8,10 @@ use nexus::zones::{KeptVersion, ZoneIds, ZoneMode};
 use super::call::{Answer, Call, calls, reader, records, unexpected};
 use crate::reply::Reply;
 use crate::request::Request;
-use crate::zones::{FailedZoneStatus, SharedZoneStatus, UnjoinedZone, ZoneChange, ZoneConflictStatus, ZoneRequest};
+use crate::zones::{
+    FailedZoneStatus, LostFiles, RepairReport, SharedZoneStatus, UnjoinedZone, ZoneChange, ZoneConflictStatus,
+    ZoneRequest,
+};
 
 impl From<ZoneRequest> for Request {
     fn from(ask: ZoneRequest) -> Request {
@@ -40,6 +43,8 @@ calls! { ZoneRequest -> Reply:
     destroy_zone = Destroy { name: String, here: bool, user: u32 } -> String, Reply::Text { text } => text;
     recover_zone = Recover { name: String, keep: Vec<String>, yes: bool, user: u32 }
         -> String, Reply::Text { text } => text;
+    lost_files = Lost { name: String, skip: u64 } -> LostFiles, Reply::LostFiles { page } => page;
+    repair_zone = Repair { name: String, yes: bool, user: u32 } -> RepairReport, Reply::ZoneRepair { report } => report;
     zone_audit = Audit -> String, Reply::Text { text } => text;
     zone_digest = Digest { name: String } -> String, Reply::Text { text } => text;
     zone_changes = Changes { name: String, from: Option<u64>, member: Option<String>, wait_ms: u64 } -> Changes;

@@ -8,6 +8,7 @@ mod changes;
 mod listen;
 mod nested;
 mod offline;
+mod repair;
 mod requests;
 mod status;
 mod survey;

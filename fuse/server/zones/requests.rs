@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nexus::zones::{
-    Invite, JoinedZone, RecoveryError, Role, Unmounted, ZoneIds, ZoneMode, plan_recovery, quorum_advice,
+    Invite, JoinedZone, LastCopies, RecoveryError, Role, Unmounted, ZoneIds, ZoneMode, plan_recovery, quorum_advice,
 };
 use nexus_control::{RawPath, Reply, ZoneRequest};
 use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
@@ -13,6 +13,7 @@ use nexus_kernel::{Clock, FileId, SystemClock, ZoneIndex};
 
 use super::changes::next_changes;
 use super::offline::conflict_reply;
+use super::repair::{Repair, lost_files};
 use super::{Zones, audit};
 use crate::front_end::Unmount;
 use crate::mountinfo;
@@ -61,6 +62,8 @@ impl Zones {
             | ZoneRequest::SetRetention { name, .. }
             | ZoneRequest::Open { name, .. }
             | ZoneRequest::Destroy { name, here: false, .. }
+            | ZoneRequest::Repair { name, .. }
+            | ZoneRequest::ForceLeave { name, .. }
             | ZoneRequest::Leave { name } => self.named(name).ok(),
             ZoneRequest::Unmount { path } => {
                 let place = self.survey().into_iter().find(|place| place.path == *path)?;
@@ -231,21 +234,15 @@ impl Zones {
             ZoneRequest::Destroy { name, here, user } => self.destroy(&name, here, user),
             ZoneRequest::Recover { name, keep, yes, user } => self.recover(&name, &keep, yes, user),
             ZoneRequest::Audit => Ok(Reply::Text { text: audit::read(self.volume.path())? }),
-            ZoneRequest::Leave { name } => {
-                let joined = self.named(&name)?;
-                let report = joined.report()?;
-                if report.members.len() < 2 && report.group.role != Role::Stopped {
-                    return Err(error!(
-                        InvalidState,
-                        "this node is the last member of zone {name}, so leaving would delete its files"
-                    )
-                    .hint("unmount it, which puts it in the trash, or have another node join first"));
-                }
-                self.volume.zone_manager().check_no_branches(&joined)?;
-                self.take_down(joined.index())?;
-                let left = self.volume.zone_manager().membership().leave(&joined);
-                self.refresh();
-                done(left)
+            ZoneRequest::Leave { name } => self.leave(&name, LastCopies::Keep),
+            ZoneRequest::ForceLeave { name, user } => {
+                let id = self.named(&name)?.id();
+                audit::record(self.volume.path(), &format!("user {user}: zone {name} ({id}) is left by force"))?;
+                self.leave(&name, LastCopies::Delete)
+            }
+            ZoneRequest::Lost { name, skip } => lost_files(self, &*self.named(&name)?, skip),
+            ZoneRequest::Repair { name, yes, user } => {
+                Repair { zones: self, joined: &*self.writable_zone(&name)?, is_confirmed: yes, user }.run()
             }
             ZoneRequest::Changes { name, from, member, wait_ms } => {
                 let joined = self.named(&name)?;
@@ -264,6 +261,24 @@ impl Zones {
                 Ok(Reply::Text { text: format!("{digest:032x} at {index}") })
             }
         }
+    }
+
+    fn leave(&self, name: &str, last_copies: LastCopies) -> CodedResult<Reply> {
+        let joined = self.named(name)?;
+        let report = joined.report()?;
+        if report.members.len() < 2 && report.group.role != Role::Stopped {
+            return Err(error!(
+                InvalidState,
+                "this node is the last member of zone {name}, so leaving would delete its files"
+            )
+            .hint("unmount it, which puts it in the trash, or have another node join first"));
+        }
+        self.volume.zone_manager().check_no_branches(&joined)?;
+        self.take_down(joined.index())?;
+        let left = self.volume.zone_manager().membership().leave_with(&joined, last_copies);
+        self.refresh();
+        left?;
+        Ok(Reply::Done)
     }
 
     fn named(&self, name: &str) -> CodedResult<Arc<JoinedZone>> {
@@ -415,10 +430,13 @@ impl Zones {
         let recovered = self.volume.zone_manager().membership().recover(&joined, &plan);
         self.refresh();
         let lacking = recovered?;
-        let content = if lacking.is_empty() {
+        let list = format!("`nexus-fuse zone lost {name}` lists the files");
+        let content = if !lacking.is_empty() {
+            format!("content stored only on these members is lost: {}; {list}", lacking.join(", "))
+        } else if self.volume.zone_manager().repair().lost(&*self.named(name)?)?.files.is_empty() {
             "no content was lost".to_owned()
         } else {
-            format!("content stored only on these members is lost: {}", lacking.join(", "))
+            format!("some content has no copy left: {list}")
         };
         Ok(Reply::Text { text: format!("recovered (remaining members: {}); {content}", plan.membership.members.len()) })
     }
@@ -455,7 +473,7 @@ impl Zones {
     }
 
     /// Unmounts all mounts of a zone. Fails if one is busy.
-    fn take_down(&self, index: ZoneIndex) -> CodedResult<()> {
+    pub(super) fn take_down(&self, index: ZoneIndex) -> CodedResult<()> {
         self.places(index)
             .iter()
             .try_for_each(|place| self.check_unused(index, place).and_then(|()| self.take_down_at(place)))

@@ -61,6 +61,10 @@ impl ZoneManager {
         NoReplicas
     }
 
+    pub fn free_dead_replicas(&self) -> Result<u64> {
+        Ok(0)
+    }
+
     pub fn pinned_blobs(&self, _: ZoneIndex) -> Result<std::collections::BTreeSet<BlobId>> {
         Ok(Default::default())
     }

@@ -1,6 +1,7 @@
 //! The health conditions of zones and their members.
 
 use nexus_errors::CodedResult;
+use nexus_zone::cluster::integrity::{self, Damage};
 use nexus_zone::cluster::node::{JoinedZone, MemberStatus, Probe, ZoneNode, ZoneReport};
 use nexus_zone::cluster::raft::{Role, ZoneMode};
 use nexus_zone::cluster::rpc::PeerHealth;
@@ -47,6 +48,7 @@ fn examine(joined: &JoinedZone, offline: &Offline<'_>) -> CodedResult<(ZoneRepor
         is_destroyed: joined.is_ended(),
         status: offline.status(joined)?,
         conflicts: offline.conflict_count(joined)?,
+        damage: integrity::damage(joined),
     };
     let conditions = state.conditions(&report);
     Ok((report, conditions))
@@ -59,6 +61,7 @@ struct Eventual {
     is_destroyed: bool,
     status: OfflineStatus,
     conflicts: u64,
+    damage: Damage,
 }
 
 impl Eventual {
@@ -100,11 +103,16 @@ impl Eventual {
             all.push(Condition::new(ZoneConflicts, message).warning());
         }
         let own = all.into_iter().map(|condition| condition.of_zone(name, Some(report.id)));
-        let general = zone_conditions(report).into_iter().filter_map(|condition| match condition.kind {
-            ZoneNoQuorum if is_offline => None,
+        let general = zone_conditions(report).into_iter().chain(damage_conditions(report, &self.damage));
+        let general = general.filter_map(|condition| match condition.kind {
+            ZoneNoQuorum | ZoneContentUnreachable if is_offline => None,
             ZoneRemoved if is_stranded => None,
-            MemberUnreachable | MemberLagging if self.is_eventual || is_offline => Some(condition.warning()),
-            ZoneUnderReplicated if is_offline => Some(condition.warning()),
+            MemberUnreachable | MemberLagging | ZoneContentUnreachable if self.is_eventual || is_offline => {
+                Some(condition.warning())
+            }
+            ZoneUnderReplicated if is_offline || self.is_eventual && has_absent_member(report) => {
+                Some(condition.warning())
+            }
             _ => Some(condition),
         });
         own.chain(general).collect()
@@ -148,7 +156,8 @@ fn zone_conditions(report: &ZoneReport) -> Vec<Condition> {
     if report.removed {
         let message = format!(
             "this node was removed from zone {name} by another member: what it has is as of then, and can only be read; \
-             `nexus-fuse zone leave {name}` deletes it"
+             copy out any files that `nexus-fuse zone lost` lists on a member, then `nexus-fuse zone leave {name}` \
+             deletes it"
         );
         conditions.push(Condition::new(ConditionKind::ZoneRemoved, message));
     } else {
@@ -201,6 +210,60 @@ fn copies_condition(report: &ZoneReport) -> Option<Condition> {
     let condition = Condition::new(ConditionKind::ZoneUnderReplicated, message);
     // Every zone starts with one member, and is then as safe as the directory was before.
     Some(if report.members.len() == 1 { condition.warning() } else { condition })
+}
+
+/// What this node and the probed members know to be lost, withheld or diverged.
+fn damage_conditions(report: &ZoneReport, damage: &Damage) -> Vec<Condition> {
+    use ConditionKind::*;
+    let name = &report.name;
+    let mut conditions = Vec::new();
+    if report.removed {
+        return conditions;
+    }
+    let mut lost_bytes = damage.lost_bytes;
+    for member in &report.members {
+        let health = health_of(member).unwrap_or_default();
+        lost_bytes = lost_bytes.max(health.lost_bytes);
+        let withheld_bytes = if member.id == report.member { damage.withheld_bytes } else { health.withheld_bytes };
+        if withheld_bytes > 0 {
+            let message = format!(
+                "zone {name}: the other members can't read {} of files that {} shared with a release before 0.3.0: run \
+                 `nexus-fuse zone repair {name}` there. Until then, it frees none of the zone's content",
+                ByteSize(withheld_bytes),
+                title(member)
+            );
+            conditions.push(Condition::new(ZoneContentWithheld, message).of_member(&member.about.name, member.id));
+        }
+    }
+    // Withheld content counts as lost, and must not be given up.
+    if lost_bytes > 0 && conditions.is_empty() {
+        let message = format!(
+            "zone {name}: no member has a good copy of {} of content, so reading it fails: `nexus-fuse zone lost {name}` \
+             lists the files; replace them from a backup, or delete them",
+            ByteSize(lost_bytes)
+        );
+        conditions.push(Condition::new(ZoneContentLost, message));
+    }
+    if damage.unreachable_bytes > 0 {
+        let message = format!(
+            "zone {name}: {} of content is on no member that responds, so reading it fails: `nexus-fuse zone lost \
+             {name}` lists the files",
+            ByteSize(damage.unreachable_bytes)
+        );
+        conditions.push(Condition::new(ZoneContentUnreachable, message));
+    }
+    if damage.is_diverged {
+        let message = format!(
+            "the members of zone {name} have different states, so they may show different files: see `nexus-fuse zone \
+             repair {name}`. Until then, none of its content is freed"
+        );
+        conditions.push(Condition::new(ZoneDiverged, message));
+    }
+    conditions.into_iter().map(|condition| condition.of_zone(name, Some(report.id))).collect()
+}
+
+fn has_absent_member(report: &ZoneReport) -> bool {
+    report.members.iter().any(|member| matches!(member.probe, Some(Probe::Unreachable(_))))
 }
 
 fn health_of(member: &MemberStatus) -> Option<PeerHealth> {
@@ -277,6 +340,22 @@ mod tests {
         let mut lagging = report(&[says(up)]);
         lagging.members[1].unapplied = Some(MAX_LAG);
         assert_eq!(errors(&lagging), ["member_lagging"]);
+    }
+
+    #[test]
+    fn damage_that_any_member_knows_of_is_an_error() {
+        let up = PeerHealth::default();
+        let kinds = |health, damage: Damage| -> Vec<&str> {
+            let found = damage_conditions(&report(&[Probe::Reachable(Some(health))]), &damage);
+            found.iter().filter(|found| found.is_error()).map(|found| found.kind.as_str()).collect()
+        };
+        let none = Damage::default;
+        assert_eq!(kinds(up, none()), [""; 0]);
+        assert_eq!(kinds(up, Damage { lost_bytes: 1, ..none() }), ["zone_content_lost"]);
+        assert_eq!(kinds(PeerHealth { lost_bytes: 1, ..up }, none()), ["zone_content_lost"]);
+        assert_eq!(kinds(PeerHealth { lost_bytes: 1, withheld_bytes: 1, ..up }, none()), ["zone_content_withheld"]);
+        assert_eq!(kinds(up, Damage { unreachable_bytes: 1, ..none() }), ["zone_content_unreachable"]);
+        assert_eq!(kinds(up, Damage { is_diverged: true, ..none() }), ["zone_diverged"]);
     }
 
     #[test]

@@ -8,6 +8,7 @@ use nexus_errors::error;
 use nexus_history::claims::Area;
 use nexus_kernel::model::MountTarget;
 use nexus_kernel::{FileId, Zone, ZoneIndex};
+use nexus_zone::cluster::integrity::LastCopies;
 use nexus_zone::cluster::membership::RecoveryPlan;
 use nexus_zone::cluster::node::{JoinedZone, ZoneNode};
 use nexus_zone::cluster::pki::{Invite, ZoneId};
@@ -103,7 +104,14 @@ impl Membership<'_> {
     }
 
     /// Leaves a zone, which no program may be using. Its mount points in the root zone become directories again.
+    /// Fails if this node may have the last copy of any content.
     pub fn leave(&self, joined: &Arc<JoinedZone>) -> Result<()> {
+        self.leave_with(joined, LastCopies::Keep)
+    }
+
+    /// Leaves a zone as [`Membership::leave`] does, and treats last copies as given.
+    #[doc(hidden)]
+    pub fn leave_with(&self, joined: &Arc<JoinedZone>, last_copies: LastCopies) -> Result<()> {
         let failed = |error| self.engine.error("leave a zone with", error);
         if joined.is_witness() {
             return self.zones.node()?.leave(joined).map_err(failed);
@@ -116,7 +124,7 @@ impl Membership<'_> {
         self.zones.drivers.detach(joined.index()).map_err(failed)?;
         drop(exclusive);
         drop(claim);
-        if let Err(error) = self.zones.node()?.leave(joined) {
+        if let Err(error) = self.zones.node()?.leave_with(joined, last_copies) {
             // This node is still a member.
             self.zones.drivers.attach(joined).map_err(failed)?;
             return Err(failed(error));

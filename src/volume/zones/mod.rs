@@ -7,10 +7,13 @@
 //! - [`Sharing`]: turn a directory into a zone.
 //! - [`Offline`]: work without a quorum in an eventual zone, and its conflicts.
 //! - [`ContentRepair`]: restore lost content from other members.
+//! - `ZoneRepair`: list the files that are lost, and make the repairs that need the operator.
 
 pub(super) mod backup;
 mod check;
 mod content_repair;
+mod damage;
+mod diverged;
 mod events;
 mod health;
 mod lifecycle;
@@ -35,12 +38,17 @@ use nexus_content::OthersContent;
 use nexus_errors::{CodedError, error};
 use nexus_history::catalog::Catalog;
 use nexus_kernel::{BlobId, Result as KernelResult, ZoneIndex};
+use nexus_zone::cluster::integrity;
 pub use nexus_zone::cluster::node::ZoneReport;
 use nexus_zone::cluster::node::{FailedZone, JoinedZone, ZoneNode};
 use parking_lot::Mutex;
 
 use self::backup::ZoneBackups;
 pub use self::content_repair::ContentRepair;
+#[doc(hidden)]
+pub use self::damage::{LostContent, LostFile, Withheld, ZoneRepair};
+#[doc(hidden)]
+pub use self::diverged::SavedFiles;
 pub use self::events::{Watcher, ZoneEvents, ZoneListeners};
 pub use self::health::{quorum_advice, under_replicated_bytes};
 pub use self::lifecycle::{Lifecycle, Unmounted};
@@ -99,6 +107,12 @@ impl ZoneManager {
     /// Restores lost content from other members.
     pub fn content_repair(&self) -> ContentRepair<'_> {
         ContentRepair { engine: &self.engine, zones: self }
+    }
+
+    /// Lists lost files, and makes the repairs that need the operator.
+    #[doc(hidden)]
+    pub fn repair(&self) -> ZoneRepair<'_> {
+        ZoneRepair { engine: &self.engine }
     }
 
     /// Returns this machine's node, and starts it if it is not running.
@@ -202,6 +216,11 @@ impl ZoneManager {
     /// This node's copies of other members' content in a zone.
     pub(super) fn replicas(&self, zone: ZoneIndex) -> impl OthersContent {
         Replicas::new(&self.deps.shared, zone)
+    }
+
+    /// Deletes this node's copies of other members' dead content. Returns the bytes freed.
+    pub(super) fn free_dead_replicas(&self) -> KernelResult<u64> {
+        self.joined().iter().map(|joined| integrity::free_dead_replicas(joined)).sum()
     }
 
     /// Those of a zone's files that another member has open.

@@ -160,7 +160,13 @@ impl ZoneStartup {
         }));
         let drivers =
             Drivers::new(engine.clone(), self.deps.shared.clone(), catalog.cache.clone(), self.deps.name.clone());
-        self.joined.iter().try_for_each(|joined| drivers.attach(joined))?;
+        for joined in &self.joined {
+            // Before the zone is served, backed up or collected. It is tried again at the next start.
+            if let Err(error) = super::damage::audit_grants(&engine, joined) {
+                tracing::error!("cannot check which files of zone {} its members may read: {error}", joined.name());
+            }
+            drivers.attach(joined)?;
+        }
         let backups =
             Arc::new(ZoneBackups::new(Layout::of(engine.path()), engine.writer(), engine.all_content.clone()));
         self.node.iter().for_each(|node| backups.attach(node));

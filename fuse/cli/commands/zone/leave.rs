@@ -10,8 +10,9 @@ const EXAMPLES: &str = "\
 Examples:
   nexus-fuse zone leave project
 
-A quorum of the remaining members must be reachable, and so must every member that this node keeps
-replicas for.";
+A quorum of the remaining members must be reachable. They first take over what this node wrote.
+Without --force, the command fails if this node may have the last copy of anything else, also after
+it was removed. `zone lost` on a member lists what the zone lacks.";
 
 /// Leave a zone, which the other members keep
 #[derive(Args, Debug, Clone)]
@@ -19,12 +20,18 @@ replicas for.";
 pub struct LeaveArgs {
     #[command(flatten)]
     selector: ZoneSelector,
+    /// Leave even if that deletes the last copy of some content
+    #[arg(long)]
+    force: bool,
 }
 
 /// Runs the command.
 pub fn run(args: &LeaveArgs) -> CommandResult {
     args.selector.run("leaving the zone", |target, zone| {
-        target.send(|name| ZoneRequest::Leave { name })?;
+        let user = rustix::process::getuid().as_raw();
+        target.send(
+            |name| if args.force { ZoneRequest::ForceLeave { name, user } } else { ZoneRequest::Leave { name } },
+        )?;
         Ok(Outcome::message(zone, format!("this node has left zone {zone}")))
     })
 }

@@ -4,6 +4,7 @@ mod audit;
 mod backup;
 mod common;
 mod create;
+mod damage;
 mod destroy;
 mod digest;
 mod eventual;
@@ -28,6 +29,7 @@ use clap::{Args, Subcommand};
 
 use crate::exit::CommandResult;
 use crate::help;
+use damage::{lost, repair};
 use eventual::{conflicts, offline, pin, sync};
 
 pub(super) use common::{Outcome, parse_ttl, volume_of};
@@ -66,6 +68,7 @@ pub fn run(args: &ZoneArgs) -> CommandResult {
         ZoneCommand::Status(args) => status::run(args),
         ZoneCommand::Watch(args) => watch::run(args),
         ZoneCommand::Digest(args) => digest::run(args),
+        ZoneCommand::Lost(args) => lost::run(args),
         ZoneCommand::Audit(args) => audit::run(args),
         ZoneCommand::Invite(args) => invite::run(args),
         ZoneCommand::Open(args) => open::run(args),
@@ -89,16 +92,17 @@ pub fn run(args: &ZoneArgs) -> CommandResult {
         ZoneCommand::Restore(args) => mount::restore(args),
         ZoneCommand::Destroy(args) => destroy::run(args),
         ZoneCommand::Recover(args) => recover::run(args),
+        ZoneCommand::Repair(args) => repair::run(args),
     }
 }
 
 /// The headings of `zone --help`.
 pub const GROUPS: help::Groups = &[
-    ("Inspection", &["ls", "status", "watch", "digest", "audit"]),
+    ("Inspection", &["ls", "status", "watch", "digest", "lost", "audit"]),
     ("Membership", &["invite", "open", "remove-member", "leave", "transfer-leader", "locate"]),
     ("Settings", &["replicas", "mode", "backup"]),
     ("Offline work", &["offline", "online", "sync", "conflicts", "resolve", "pin", "unpin"]),
-    ("Lifecycle", &["create", "mount", "unmount", "restore", "destroy", "recover"]),
+    ("Lifecycle", &["create", "mount", "unmount", "restore", "destroy", "recover", "repair"]),
 ];
 
 #[derive(Subcommand, Debug, Clone)]
@@ -107,6 +111,7 @@ enum ZoneCommand {
     Status(status::StatusArgs),
     Watch(watch::WatchArgs),
     Digest(digest::DigestArgs),
+    Lost(lost::LostArgs),
     Audit(audit::AuditArgs),
     Invite(invite::InviteArgs),
     Open(open::OpenArgs),
@@ -130,6 +135,7 @@ enum ZoneCommand {
     Restore(mount::RestoreArgs),
     Destroy(destroy::DestroyArgs),
     Recover(recover::RecoverArgs),
+    Repair(repair::RepairArgs),
 }
 
 impl ZoneArgs {

@@ -1,19 +1,22 @@
 //! Safety checks before a member is removed: the zone must keep a quorum and must not lose content.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use nexus_kernel::query::scan::zone_blobs;
 use nexus_kernel::{Error, ReadSet, Result, Zone};
 
+use super::reconciler::Departure;
+use crate::cluster::integrity::{LastCopies, census};
 use crate::cluster::node::JoinedZone;
 use crate::cluster::raft::{Member, MemberId, Membership};
-use crate::cluster::replication::ReplicaStore;
-use crate::cluster::replication::replica_repair::live;
 
 /// Timeout of a liveness check.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(3);
+/// The end of each refusal to delete a last copy.
+const FORCE_ADVICE: &str = "`nexus-fuse zone leave --force` deletes it regardless";
 
 /// Fails if only witnesses would remain after removing `member`.
 pub fn check_data_member_remains(joined: &JoinedZone, member: MemberId) -> Result<()> {
@@ -52,44 +55,70 @@ async fn check_quorum_of(joined: &JoinedZone, membership: &Membership, member: M
     }
 }
 
-/// Fails if this node may hold the last copy of another member's content. Must not be called from an async task.
-pub fn check_no_last_copy(joined: &JoinedZone, replica_store: &ReplicaStore) -> Result<()> {
+/// Decides how this node leaves. Must not be called from an async task.
+///
+/// The leader adopts all that this node wrote and can serve. With [`LastCopies::Keep`], this fails if anything else here
+/// has no copy on another member.
+pub fn plan_departure(joined: &JoinedZone, last_copies: LastCopies) -> Result<Departure> {
+    if joined.is_witness() {
+        return Ok(Departure::Leaving);
+    }
     // A member that has just started may not know of new content, nor that old content was adopted.
     joined.zone().catch_up(ReadSet::Anything)?;
-    let members = joined.zone().group().status().membership.members;
-    let others = || members.iter().filter(|(id, _)| **id != joined.member());
-    let unreachable_writer = |writer: u32| {
-        let matching: BTreeMap<_, _> = others().filter(|(_, about)| about.writer == writer).collect();
-        joined.block_on(unreachable(joined, &matching, 1))
-    };
-    let mut reachable = BTreeSet::new();
-    for (blob, _) in replica_store.blobs(joined.index()) {
-        let writer = blob.origin().0;
-        if reachable.contains(&writer) {
-            continue;
+    let mut writers = Vec::new();
+    let found = census::take(joined, 2, &mut |_, copies| {
+        let writer = copies.blob.origin().0;
+        if writer != joined.writer() && !copies.only_on(joined.member()).is_empty() {
+            writers.push(writer);
         }
-        let kept = replica_store.ranges(joined.index(), blob)?;
-        if live(&**joined.zone(), blob)?.iter().all(|range| kept.missing(range.0, range.1) == [range]) {
-            continue;
-        }
-        let detail = match unreachable_writer(writer) {
-            None => {
-                reachable.insert(writer);
-                continue;
-            }
-            Some(name) if name.is_empty() => {
-                "a former member: the leader adopts such data within a minute (see `nexus-fuse zone status` \
-                 on the leader)"
-                    .to_owned()
-            }
-            Some(name) => format!(
-                "{name}, which does not respond: wait for it to return, or remove it first if it is permanently gone \
-                 (`nexus-fuse zone remove-member`)"
-            ),
-        };
-        return Err(Error::Unavailable(format!("this node may have the last copy of data written by {detail}")));
+        Ok(())
+    })?;
+    let cannot_be_adopted = found.gaps.iter().any(|gap| gap.blob.origin().0 == joined.writer());
+    if last_copies == LastCopies::Delete {
+        // The leader lets a member leave only after adopting all of its content, but removes one regardless.
+        return Ok(if cannot_be_adopted { Departure::Removed } else { Departure::Leaving });
     }
-    Ok(())
+    if cannot_be_adopted {
+        return Err(Error::Unavailable(format!(
+            "the other members cannot take over all that this node wrote: `nexus-fuse zone lost` lists the files. Copy \
+             out what is still readable here. {FORCE_ADVICE}"
+        )));
+    }
+    let Some(writer) = writers.first() else { return Ok(Departure::Leaving) };
+    let members = joined.zone().group().status().membership.members;
+    let detail = match members.iter().find(|(_, about)| about.writer == *writer) {
+        None => {
+            "a former member: the leader adopts such data within a minute (see `nexus-fuse zone status` on the leader)"
+                .to_owned()
+        }
+        Some((id, about)) if found.absent.contains_key(id) => format!(
+            "{}, which does not respond: wait for it to return, or remove it first if it is permanently gone \
+             (`nexus-fuse zone remove-member`)",
+            about.name
+        ),
+        Some((_, about)) => format!("{}, whose own copy is damaged: wait until that is repaired", about.name),
+    };
+    Err(Error::Unavailable(format!("this node may have the last copy of data written by {detail}. {FORCE_ADVICE}")))
+}
+
+/// Fails unless this node, which was removed, has none of the zone's content, or a member confirms that the zone has all
+/// of it. Must not be called from an async task.
+pub fn check_not_needed(joined: &JoinedZone) -> Result<()> {
+    let is_here = |blob: nexus_kernel::BlobId| blob.origin().0 == joined.writer() || joined.replica_store().knows(blob);
+    if !zone_blobs(&**joined.zone())?.into_iter().any(|(id, blob)| blob.live > 0 && is_here(id)) {
+        return Ok(());
+    }
+    for (id, about) in census::other_data_members(joined) {
+        let client = joined.links().client(id, &about)?;
+        client.reset_backoff();
+        if joined.block_on(client.needs_none_of_our_content(LIVENESS_TIMEOUT)) {
+            return Ok(());
+        }
+    }
+    Err(Error::Unavailable(format!(
+        "this node was removed, and may have the last copy of some files: no member confirms that the zone has all its \
+         content. `nexus-fuse zone lost` on a member lists what it lacks; copy those files from here. {FORCE_ADVICE}"
+    )))
 }
 
 /// Returns `None` once `enough` of the members respond, or else the names of those that do not.

@@ -4,16 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt};
 use nexus_kernel::command::known_version;
-use nexus_kernel::model::BlobLocator;
 use nexus_kernel::model::{self, LockSession, keys};
 use nexus_kernel::query::history;
-use nexus_kernel::query::scan::find_blob;
 use nexus_kernel::{BlobId, Command, Error, Ino, ReadSet, Result, Table, Zone};
 
 use super::joined::JoinedZone;
 use super::{ZoneNode, orphans};
+use crate::cluster::integrity::resync;
 use crate::cluster::membership::reconciler::{Departure, JOINING, is_revoked, request_removal};
 use crate::cluster::membership::records::{
     CA_KEY, InviteRecord, MemberRecord, invite_key, is_known, is_member, member_key, pin_key, read, witness_invite_key,
@@ -23,16 +22,14 @@ use crate::cluster::pki::{self, Fingerprint, Invite, ZoneCa, ZoneId};
 use crate::cluster::raft::{
     AppliedState, MemberId, Position, ProcessId, QuiesceOffer, Vote, WITNESS_VERSION, version_key,
 };
+use crate::cluster::replication::serving::{self, Gaps};
 use crate::cluster::replication::{Part, Ranges};
 use crate::cluster::rpc::links::Frames;
 use crate::cluster::rpc::{
-    Admission, BlobRange, BoxStream, Caller, JoinRequest, Joined, Peer, PeerAuthorizer, Proposal, Resolved, RpcFuture,
-    SnapshotHead, ZoneAddress,
+    Admission, BlobRange, BoxStream, Caller, JoinRequest, Joined, Padded, Peer, PeerAuthorizer, Proposal, Resolved,
+    RpcFuture, SnapshotHead, ZoneAddress,
 };
 use crate::cluster::{raft, rpc};
-
-/// Size of the messages in which a blob is streamed.
-const STREAM_PIECE: usize = 128 << 10;
 
 pub(crate) fn refused(error: &Error) -> rpc::RpcError {
     match error {
@@ -94,6 +91,10 @@ impl PeerAuthorizer for ZoneNode {
             false if was_member => Admission::Revoked,
             false => Admission::Unknown,
         }
+    }
+
+    fn has_all_content(&self, zone: ZoneId) -> bool {
+        self.zone(zone).is_some_and(|joined| joined.integrity.has_all_content(&joined))
     }
 }
 
@@ -224,7 +225,7 @@ impl Peer for ZoneNode {
         Box::pin(async move {
             let joined = self.find_zone(caller.zone)?;
             tokio::task::block_in_place(|| {
-                let kept = blobs.iter().map(|blob| self.replica_store.ranges(joined.index(), *blob));
+                let kept = blobs.iter().map(|blob| serving::inventory(&joined, *blob));
                 kept.collect::<Result<Vec<_>>>().map_err(|error| refused(&error))
             })
         })
@@ -316,49 +317,26 @@ impl Peer for ZoneNode {
         range: BlobRange,
     ) -> RpcFuture<'_, BoxStream<std::result::Result<Bytes, rpc::RpcError>>> {
         Box::pin(async move {
+            let pieces = serving::stream(self.zone_for_caller(&caller)?, range, Gaps::Refuse)?;
+            Ok(Box::pin(pieces.map_ok(|piece| piece.bytes)) as BoxStream<_>)
+        })
+    }
+
+    fn fetch_padded(
+        &self,
+        caller: Caller,
+        range: BlobRange,
+    ) -> RpcFuture<'_, BoxStream<std::result::Result<Padded, rpc::RpcError>>> {
+        Box::pin(async move { serving::stream(self.zone_for_caller(&caller)?, range, Gaps::Pad) })
+    }
+
+    fn fetch_state(&self, caller: Caller) -> RpcFuture<'_, BoxStream<std::result::Result<Bytes, rpc::RpcError>>> {
+        Box::pin(async move {
             let joined = self.zone_for_caller(&caller)?;
-            let (index, end) = (joined.index(), range.offset.saturating_add(range.len));
-            // Serve only content that belongs to this zone.
-            let known = find_blob(&**joined.zone(), range.blob).map_err(|error| refused(&error))?;
-            let Some(hidden) = known.and_then(|_| joined.grants().hidden(range.blob, &(range.offset..end))) else {
-                return Err(rpc::RpcError::NotFound("the zone has no such blob".into()));
-            };
-            let (content, replica_store, hidden) =
-                (self.parts.content.clone(), self.replica_store.clone(), Arc::new(hidden));
-            let is_own = range.blob.origin().0 == self.parts.writer;
-            if is_own && range.at_hand && !content.is_at_hand(range.blob, range.offset..end) {
-                return Err(rpc::RpcError::NotFound("the data is only in the object store".into()));
+            if joined.is_witness() || joined.is_witness_member(caller.member) {
+                return Err(rpc::RpcError::Denied("a witness has no files".into()));
             }
-            let chunks = stream::unfold(Some(range.offset), move |at| {
-                let (content, replica_store, hidden) = (content.clone(), replica_store.clone(), hidden.clone());
-                async move {
-                    let at = at.filter(|at| *at < end)?;
-                    let len = BlobLocator::CHUNK.min(end - at);
-                    let read = tokio::task::block_in_place(|| -> Result<Bytes> {
-                        let mut bytes = vec![0; len as usize];
-                        // Verify the checksums, because the caller may store a copy.
-                        if is_own {
-                            content.read_to_copy(range.blob, at, &mut bytes)?;
-                        } else if !replica_store.read_for(index, range.blob, at, &mut bytes)? {
-                            return Err(Error::NotFound);
-                        }
-                        let within = |offset: u64| (offset.clamp(at, at + len) - at) as usize;
-                        for (from, to) in hidden.iter() {
-                            bytes.get_mut(within(*from)..within(*to)).ok_or(Error::Invalid)?.fill(0);
-                        }
-                        Ok(Bytes::from(bytes))
-                    });
-                    match read {
-                        Ok(bytes) => Some((Ok(bytes), Some(at + len))),
-                        Err(error) => Some((Err(refused(&error)), None)),
-                    }
-                }
-            });
-            let pieces = |bytes: Bytes| {
-                let starts = (0..bytes.len()).step_by(STREAM_PIECE);
-                stream::iter(starts.map(move |at| Ok(bytes.slice(at..bytes.len().min(at + STREAM_PIECE)))))
-            };
-            Ok(Box::pin(chunks.map_ok(pieces).try_flatten()) as BoxStream<_>)
+            resync::send_state(&joined)
         })
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nexus_kernel::ports::zone::ZoneStats;
 use nexus_kernel::query::scan::zone_blobs;
-use nexus_kernel::{Command, Error, Result, Zone, ZoneIndex};
+use nexus_kernel::{Command, ContentStore, Error, Result, Zone, ZoneIndex};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -16,6 +16,7 @@ use super::change_paths::NameCache;
 use super::probe::{Probe, Probes};
 use super::zone_dirs::ZoneFiles;
 use super::{Listeners, ZoneNode, orphans};
+use crate::cluster::integrity::{Integrity, digests, released_replicas};
 use crate::cluster::locks;
 use crate::cluster::locks::{LockSessionDeps, LockSessionManager};
 use crate::cluster::membership::records::REPLICAS_KEY;
@@ -28,7 +29,7 @@ use crate::cluster::raft::{
 use crate::cluster::replication::ReplicaStore;
 use crate::cluster::replication::grants::BlobGrants;
 use crate::cluster::replication::replicator::{Replicator, ReplicatorDeps, encode_replicas};
-use crate::cluster::replication::{locators, replica_repair};
+use crate::cluster::replication::{locators, replica_cleanup, replica_repair};
 use crate::cluster::rpc::links::ClientLinks;
 
 /// An open zone that this node is a member of.
@@ -48,9 +49,11 @@ pub struct JoinedZone {
     incarnations: Vec<u64>,
     feed: Arc<ChangeFeed>,
     replica_store: Arc<ReplicaStore>,
+    content: Arc<dyn ContentStore>,
     runtime: Handle,
     listeners: Arc<dyn Listeners>,
     writer: u32,
+    pub(crate) integrity: Integrity,
     pub(crate) probes: Probes,
     pub(crate) names: NameCache,
     /// Set once this node learns that another member has removed it.
@@ -163,6 +166,7 @@ impl JoinedZone {
         let greeting = (&*incarnations, &*node.addresses());
         node.peer_incarnations.greet(&links, &membership, (record.member, &record.about), greeting).await?;
         let grants = Arc::new(BlobGrants::open(&node.zone_dirs.of(index), parts.writer, parts.content.blobs_made())?);
+        let integrity = Integrity::open(node.zone_dirs.of(index), replica.clone())?;
         let group = Group::start(
             replica.clone(),
             LogStore::new(log.clone(), replica.room.clone()),
@@ -217,6 +221,8 @@ impl JoinedZone {
             incarnations,
             feed,
             replica_store: node.replica_store.clone(),
+            content: parts.content.clone(),
+            integrity,
             runtime: node.handle.clone(),
             listeners: parts.listeners.clone(),
             writer: parts.writer,
@@ -240,16 +246,13 @@ impl JoinedZone {
             // A witness has no files, locks or content to maintain.
             return;
         }
-        let repair = replica_repair::run(
-            Arc::downgrade(self),
-            node.replica_store.clone(),
-            node.parts.content.clone(),
-            node.parts.writer,
-        );
         let lock_manager = locks::run(Arc::downgrade(self));
         let orphans = orphans::run(Arc::downgrade(self));
         self.tasks.lock().extend([
-            self.runtime.spawn(repair),
+            self.runtime.spawn(replica_repair::run(Arc::downgrade(self))),
+            self.runtime.spawn(replica_cleanup::run(Arc::downgrade(self))),
+            self.runtime.spawn(digests::run(Arc::downgrade(self))),
+            self.runtime.spawn(released_replicas::run(Arc::downgrade(self))),
             self.runtime.spawn(locators::run(Arc::downgrade(self), node.parts.content.clone(), node.parts.writer)),
             self.runtime.spawn(lock_manager),
             self.runtime.spawn(orphans),
@@ -264,6 +267,21 @@ impl JoinedZone {
     /// Returns the content replicator.
     pub(crate) fn copies(&self) -> &Arc<Replicator> {
         &self.copies
+    }
+
+    /// Returns this node's copies of other members' content.
+    pub(crate) fn replica_store(&self) -> &Arc<ReplicaStore> {
+        &self.replica_store
+    }
+
+    /// Returns the content that this node wrote.
+    pub(crate) fn content(&self) -> &dyn ContentStore {
+        &*self.content
+    }
+
+    /// Returns this node's writer id.
+    pub(crate) fn writer(&self) -> u32 {
+        self.writer
     }
 
     /// Returns the blob ranges that this node has granted to the zone.

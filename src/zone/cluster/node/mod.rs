@@ -11,8 +11,8 @@ pub(crate) mod heartbeat;
 pub(crate) mod joined;
 mod lifecycle;
 mod orphans;
-mod probe;
-mod stored;
+pub(crate) mod probe;
+pub(crate) mod stored;
 pub(crate) mod zone_dirs;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +28,7 @@ use nexus_kernel::{Clock, Command, ContentStore, Error, Ino, Metastore, ReadSet,
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Runtime;
 
+use crate::cluster::integrity::{LastCopies, released_replicas};
 use crate::cluster::pki::{Fingerprint, Invite, NodeKey, Token, ZoneCa, ZoneId, check_name};
 use crate::cluster::raft::{
     Flusher, GroupConfig, GroupLog, Listener, Member, MemberId, Metastores, ProcessId, RaftZoneConfig, ReplicaConfig,
@@ -314,6 +315,7 @@ impl ZoneNode {
     ) -> Result<Arc<JoinedZone>> {
         let _opening = self.served.opening(files.record.zone());
         let joined = Arc::new(self.handle.block_on(JoinedZone::open(self, index, files, log))?);
+        released_replicas::distrust_zeros(&joined);
         if let Err(error) = self.served.put(&joined.identity(), &self.parts.clock) {
             joined.close()?;
             return Err(bad_identity(&error));
@@ -501,23 +503,43 @@ impl ZoneNode {
         reconciler::remove(joined, member)
     }
 
-    /// Leaves a zone and deletes this node's copy of it. The other members continue.
+    /// Leaves a zone and deletes this node's copy of it. The other members continue. Fails if this node may have the
+    /// last copy of any content.
     pub fn leave(&self, joined: &Arc<JoinedZone>) -> Result<()> {
+        self.leave_with(joined, LastCopies::Keep)
+    }
+
+    /// Leaves a zone as [`ZoneNode::leave`] does, and treats last copies as given.
+    #[doc(hidden)]
+    pub fn leave_with(&self, joined: &Arc<JoinedZone>, last_copies: LastCopies) -> Result<()> {
         let status = joined.zone().group().status();
         let is_silent = status.quorum_silent.is_some_and(|silent| silent > NO_QUORUM_THRESHOLD);
         if joined.is_removed() || is_silent && joined.confirm_removed() {
-            return self.forget(joined);
+            return self.forget_removed(joined, last_copies);
         }
         if status.membership.members.len() > 1 {
             removal_checks::check_data_member_remains(joined, joined.member())?;
             joined.block_on(removal_checks::check_quorum_remains(joined, joined.member()))?;
-            removal_checks::check_no_last_copy(joined, &self.replica_store)?;
+            let departure = match removal_checks::plan_departure(joined, last_copies) {
+                // A member that has just started may only now learn that it was removed.
+                Err(_) if joined.confirm_removed() => return self.forget_removed(joined, last_copies),
+                departure => departure?,
+            };
             if status.role == Role::Leader {
                 self.transfer_leadership(joined)?;
             }
-            let requested = reconciler::request_removal(joined, joined.member(), reconciler::Departure::Leaving);
-            // A member that has just started may only now learn that it was removed.
-            requested.or_else(|error| if joined.is_removed() { Ok(()) } else { Err(error) })?;
+            match reconciler::request_removal(joined, joined.member(), departure) {
+                Err(_) if joined.is_removed() => return self.forget_removed(joined, last_copies),
+                requested => requested?,
+            }
+        }
+        self.forget(joined)
+    }
+
+    /// Deletes this node's copy of a zone from which another member has removed it.
+    fn forget_removed(&self, joined: &Arc<JoinedZone>, last_copies: LastCopies) -> Result<()> {
+        if last_copies == LastCopies::Keep {
+            removal_checks::check_not_needed(joined)?;
         }
         self.forget(joined)
     }

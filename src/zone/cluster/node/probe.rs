@@ -62,20 +62,35 @@ impl ZoneNode {
     /// Returns the health that this node reports to a probe.
     pub(crate) fn own_health(&self, joined: &JoinedZone) -> Result<PeerHealth> {
         let replica = joined.zone().replica();
+        let digest = joined.integrity.digests.own().unwrap_or_default();
         Ok(PeerHealth {
             applied: replica.applied(),
             disk_full: replica.room.is_stalled() || self.parts.content.check_space(1).is_err(),
             stopped: joined.zone().group().status().role == Role::Stopped,
             under_replicated_bytes: joined.under_replicated_bytes()?,
+            inventory_version: joined.integrity.inventory_version(joined),
+            lost_bytes: joined.integrity.lost_bytes(),
+            withheld_bytes: joined.integrity.withheld_bytes(),
+            digest_index: digest.index,
+            digest: digest.hash,
         })
     }
 }
 
 async fn probe_zone(joined: &JoinedZone) {
-    let (applied, members) = (joined.zone().replica().applied(), joined.zone().group().status().membership.members);
+    let applied = joined.zone().replica().applied();
+    let members = probe_others(joined).await;
+    *joined.probes.0.lock() = Some((Instant::now(), Round { applied, members }));
+}
+
+/// Probes the other members of a zone, and lets its integrity checks know the results.
+pub(crate) async fn probe_others(joined: &JoinedZone) -> BTreeMap<MemberId, Probe> {
+    let members = joined.zone().group().status().membership.members;
     let others = members.iter().filter(|(id, _)| **id != joined.member());
     let results = join_all(others.map(async |(id, about)| (*id, probe(joined, *id, about).await))).await;
-    *joined.probes.0.lock() = Some((Instant::now(), Round { applied, members: results.into_iter().collect() }));
+    let results = results.into_iter().collect();
+    joined.integrity.observe(joined, &results);
+    results
 }
 
 async fn probe(joined: &JoinedZone, id: MemberId, about: &Member) -> Probe {

@@ -15,7 +15,7 @@ pub struct StoredZone {
 }
 
 /// Refuses to replace the metastore.
-struct NoReplacement;
+pub(crate) struct NoReplacement;
 
 impl Metastores for NoReplacement {
     fn stage(&self) -> Result<Arc<dyn Metastore>> {

@@ -20,13 +20,19 @@ const CA: &str = "ca.der";
 const CERTIFICATE: &str = "node.der";
 const KEY: &str = "node.key";
 /// Exists while a directory is being imported into the zone. Holds the parent zone's id.
-const IMPORTING: &str = "making";
+pub(crate) const IMPORTING: &str = "making";
 /// Exists while the zone is in the trash. Holds the Unix time at which it was moved there.
 const TRASHED: &str = "trashed";
 /// The incarnation history: one big-endian `u64` for each time the zone was opened, oldest first.
 const INCARNATIONS: &str = "openings";
 /// The blob grants; see [`BlobGrants`](crate::cluster::replication::grants::BlobGrants).
 pub(crate) const GRANTS: &str = "disclosed";
+/// Exists once the grants are known to cover all that this node imported.
+pub(crate) const GRANTS_CHECKED: &str = "grants-checked";
+/// Exists while no replica can hold zeros that a release sent in the place of content.
+pub(crate) const REPLICAS_CHECKED: &str = "replicas-checked";
+/// Exists while the members' states are known to differ.
+pub(crate) const DIVERGED: &str = "diverged";
 /// The highest zone index ever allocated. This file is next to the zone directories.
 const LAST_INDEX: &str = "last";
 /// Suffix of the directory of a zone that is being deleted.
@@ -164,7 +170,9 @@ impl ZoneDirs {
         write(&new.join(CA), &files.ca)?;
         write(&new.join(CERTIFICATE), &files.certificate)?;
         write(&new.join(KEY), files.key.as_bytes())?;
-        write(&new.join(GRANTS), &[])?;
+        for empty in [GRANTS, GRANTS_CHECKED, REPLICAS_CHECKED] {
+            write(&new.join(empty), &[])?;
+        }
         if let Some(outer) = import_parent {
             write(&new.join(IMPORTING), &outer)?;
         }
@@ -266,6 +274,20 @@ pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
     let (path, new) = (dir.join(name), dir.join(format!("{name}.new")));
     write(&new, bytes)?;
     fs::rename(&new, &path).map_err(failed("write", &path))?;
+    sync_dir(dir)
+}
+
+/// Durably creates or removes an empty file.
+pub(crate) fn set_marker(dir: &Path, name: &str, is_set: bool) -> Result<()> {
+    let path = dir.join(name);
+    if path.exists() == is_set {
+        return Ok(());
+    }
+    if is_set {
+        write(&path, &[])?;
+    } else {
+        fs::remove_file(&path).map_err(failed("remove", &path))?;
+    }
     sync_dir(dir)
 }
 

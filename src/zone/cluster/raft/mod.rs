@@ -51,6 +51,7 @@ pub use pause::{LEASE as PAUSE_LEASE, Pause};
 pub use proposal::batch::{Batch, DedupResult, Session};
 pub use quiescence::{ProcessId, QuiesceOffer, Quiescence, QuiescenceConfig, Timers};
 pub use settings::Settings;
+pub(crate) use state::check::CHECK_KEY;
 pub use state::listener::{Change, Listener, NoopListener};
 pub use state::replica::{AppliedState, Metastores, Replica, ReplicaConfig};
 pub use state::settings::{ZoneIds, ZoneMode, ZoneSettings};

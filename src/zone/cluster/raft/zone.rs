@@ -334,6 +334,10 @@ impl RaftZone {
 
 impl Zone for RaftZone {
     fn propose(&self, command: &Command) -> Result<Outcome> {
+        if matches!(command, Command::DropBlob { .. }) && self.replica().keeps_blobs.load(Ordering::Acquire) {
+            // The collector takes this for a blob that is still in use.
+            return Err(Error::Conflict);
+        }
         let next = || self.delegate.propose(command);
         // Offline, the buffered writes belong to the local branch.
         if self.route.is_offline() { next() } else { self.propose_after_writes(command, next) }

@@ -15,7 +15,7 @@
 //! 28  4  CRC-32C of the preceding bytes
 //! ```
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::ops::{ControlFlow, Range};
@@ -36,11 +36,14 @@ const RECORD_SIZE: usize = 32;
 /// A blob and a byte range in it.
 type Grant = (BlobId, u64, u64);
 
+/// Byte ranges of several blobs.
+pub type BlobRanges = BTreeMap<BlobId, Ranges>;
+
 /// The blob ranges that this node has granted to one zone.
 pub struct BlobGrants {
     dir: PathBuf,
     writer: u32,
-    granted: RwLock<BTreeSet<Grant>>,
+    granted: RwLock<BlobRanges>,
     /// The number of records in the file. The lock also serialises writes to the file.
     records: Mutex<usize>,
 }
@@ -61,14 +64,17 @@ impl BlobGrants {
         match granted {
             Some(granted) => {
                 *grants.records.lock() = granted.len();
-                grants.granted.write().extend(granted);
+                let mut all = grants.granted.write();
+                for (blob, start, end) in granted {
+                    all.entry(blob).or_default().add(start, end);
+                }
             }
             None => {
                 tracing::warn!(
                     "{} is missing or damaged: access checks cover only data written from now on",
                     path.display()
                 );
-                grants.granted.write().insert((BlobId::NONE, 0, existing_blobs));
+                grants.granted.write().insert(BlobId::NONE, Ranges::of(0..existing_blobs));
                 grants.rewrite(&mut grants.records.lock())?;
             }
         }
@@ -78,16 +84,25 @@ impl BlobGrants {
     /// Returns the parts of `range` that the zone may not read, or `None` if it may read nothing of the blob. Other
     /// members' blobs are unrestricted here, because their writers enforce the grants.
     pub fn hidden(&self, blob: BlobId, range: &Range<u64>) -> Option<Vec<(u64, u64)>> {
-        let (granted, (writer, number)) = (self.granted.read(), blob.origin());
-        let of = |blob| granted.range((blob, 0, 0)..=(blob, u64::MAX, u64::MAX)).map(|(_, start, end)| *start..*end);
-        if writer != self.writer || of(BlobId::NONE).any(|numbers| numbers.contains(&number)) {
+        let granted = self.granted.read();
+        if self.is_unrestricted(&granted, blob) {
             return Some(Vec::new());
         }
-        of(blob).next()?;
-        let mut allowed = Ranges::default();
-        let touching = of(blob).take_while(|grant| grant.start < range.end).filter(|grant| grant.end > range.start);
-        touching.for_each(|grant| allowed.add(grant.start, grant.end));
-        Some(allowed.missing(range.start, range.end))
+        Some(granted.get(&blob)?.missing(range.start, range.end))
+    }
+
+    /// Returns the ranges of a blob that the zone may read.
+    pub fn granted(&self, blob: BlobId) -> Ranges {
+        let granted = self.granted.read();
+        if self.is_unrestricted(&granted, blob) {
+            return Ranges::of(0..u64::MAX);
+        }
+        granted.get(&blob).cloned().unwrap_or_default()
+    }
+
+    fn is_unrestricted(&self, granted: &BlobRanges, blob: BlobId) -> bool {
+        let (writer, number) = blob.origin();
+        writer != self.writer || granted.get(&BlobId::NONE).is_some_and(|all| all.overlap(number..number + 1) > 0)
     }
 
     /// Returns whether the zone may read all of `span`.
@@ -99,50 +114,54 @@ impl BlobGrants {
     /// Durably grants the blobs that this node wrote for the zone. Must be called before their metadata is proposed.
     pub fn note(&self, spans: &[Span]) -> Result<()> {
         let new = spans.iter().filter(|span| !self.has(span));
-        self.add(new.map(|span| (span.blob, 0, u64::MAX)).collect())
+        self.add(&new.map(|span| (span.blob, Ranges::of(0..u64::MAX))).collect())
     }
 
     /// Durably grants the ranges of this node's blobs that `zone` imported from its parent `parent`, provided that the
     /// parent could read them.
     pub fn grant_imported(&self, zone: &dyn Zone, parent: &dyn Zone) -> Result<()> {
-        let mut all = BTreeSet::new();
+        let mut all = BlobRanges::new();
         pages(zone, Table::Extent, 0, u64::MAX, &mut |_, value| {
             let Extent { blob, blob_offset, len } = model::decode("extent", value)?;
             if blob.is_some() && blob.origin().0 == self.writer && parent.is_entitled(blob, blob_offset, len) {
-                all.insert((blob, blob_offset, blob_offset.saturating_add(len)));
+                all.entry(blob).or_default().add(blob_offset, blob_offset.saturating_add(len));
             }
             Ok(ControlFlow::Continue(()))
         })?;
-        self.add(merged(all))
+        self.add(&all)
     }
 
     /// Drops the grants of deleted blobs. Blob numbers are never reused.
     pub fn forget(&self, is_gone: impl Fn(BlobId) -> bool) -> Result<()> {
-        let blobs: BTreeSet<BlobId> = self.granted.read().iter().map(|(blob, ..)| *blob).collect();
+        let blobs: BTreeSet<BlobId> = self.granted.read().keys().copied().collect();
         let gone: BTreeSet<BlobId> = blobs.into_iter().filter(|blob| blob.is_some() && is_gone(*blob)).collect();
         let mut records = self.records.lock();
-        self.granted.write().retain(|(blob, ..)| !gone.contains(blob));
-        let is_sparse = *records > 2 * self.granted.read().len();
+        self.granted.write().retain(|blob, _| !gone.contains(blob));
+        let is_sparse = *records > 2 * self.granted.read().values().map(Ranges::len).sum::<usize>();
         if is_sparse { self.rewrite(&mut records) } else { Ok(()) }
     }
 
-    fn add(&self, granted: BTreeSet<Grant>) -> Result<()> {
+    /// Durably grants ranges. The caller must know from local records or from the operator that they are the zone's.
+    pub fn add(&self, granted: &BlobRanges) -> Result<()> {
         if granted.is_empty() {
             return Ok(());
         }
         let (path, mut records) = (self.dir.join(GRANTS), self.records.lock());
-        let bytes: Vec<u8> = granted.iter().flat_map(encode).collect();
+        let bytes = encode_all(granted);
         // Writing at a known offset overwrites what a failed append left behind.
         let append =
             |file: File| file.write_all_at(&bytes, (*records * RECORD_SIZE) as u64).and_then(|()| file.sync_data());
         OpenOptions::new().write(true).open(&path).and_then(append).map_err(|error| failed(&path, &error))?;
-        *records += granted.len();
-        self.granted.write().extend(granted);
+        *records += bytes.len() / RECORD_SIZE;
+        let mut all = self.granted.write();
+        for (blob, ranges) in granted {
+            all.entry(*blob).or_default().add_all(ranges);
+        }
         Ok(())
     }
 
     fn rewrite(&self, records: &mut usize) -> Result<()> {
-        let bytes: Vec<u8> = self.granted.read().iter().flat_map(encode).collect();
+        let bytes = encode_all(&self.granted.read());
         let replaced = replace(&self.dir, GRANTS, &bytes);
         // A failure can come before or after the rename, so measure the file.
         let path = self.dir.join(GRANTS);
@@ -151,16 +170,14 @@ impl BlobGrants {
     }
 }
 
-/// Merges adjacent and overlapping ranges.
-fn merged(granted: BTreeSet<Grant>) -> BTreeSet<Grant> {
-    let mut all: Vec<Grant> = Vec::new();
-    for (blob, start, end) in granted {
-        match all.last_mut() {
-            Some((last, _, until)) if *last == blob && start <= *until => *until = end.max(*until),
-            _ => all.push((blob, start, end)),
+fn encode_all(granted: &BlobRanges) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for (blob, ranges) in granted {
+        for (start, end) in ranges.iter() {
+            bytes.extend(encode(&(*blob, start, end)));
         }
     }
-    all.into_iter().collect()
+    bytes
 }
 
 fn encode((blob, start, end): &Grant) -> Vec<u8> {
@@ -195,7 +212,7 @@ mod tests {
         let open = || BlobGrants::open(dir.path(), 1, 100).unwrap();
         let (list, mixed) = (open(), span(9).blob);
         list.note(&[span(5), span(6), span(7), span(8)]).unwrap();
-        list.add(merged([(mixed, 0, 4), (mixed, 4, 12), (mixed, 15, 18)].into())).unwrap();
+        list.add(&[(mixed, Ranges::from_bounds([(0, 4), (4, 12), (15, 18)]))].into()).unwrap();
         let list = open();
         assert_eq!([4, 5, 9].map(|number| list.has(&span(number))), [false, true, false]);
         assert_eq!(list.hidden(mixed, &(10..20)), Some(vec![(12, 15), (18, 20)]));

@@ -1,17 +1,19 @@
 //! Replication of file content, which does not go through the Raft log.
 //!
 //! A writer copies new data to other members (`replicator`) before it proposes the metadata. They keep it in their
-//! [`ReplicaStore`], and `replica_repair` makes up for missing copies. Readers fetch what they lack through
-//! [`SharedContent`].
+//! [`ReplicaStore`], `replica_repair` makes up for missing copies, and `replica_cleanup` deletes dead ones. Readers
+//! fetch what they lack through [`SharedContent`], from the `serving` side of other members.
 
 pub(crate) mod grants;
 pub(crate) mod locators;
+pub(crate) mod replica_cleanup;
 pub(crate) mod replica_repair;
 pub(crate) mod replica_store;
 pub(crate) mod replicator;
+pub(crate) mod serving;
 mod shared_content;
 mod shortfall;
-mod sources;
+pub(crate) mod sources;
 mod transfer_window;
 
 pub use replica_store::{Part, Ranges, ReplicaStore};

@@ -1,55 +1,79 @@
-//! Repairs under-replicated content in the background.
+//! Makes the missing copies of a zone's content in the background.
 //!
-//! The task makes missing copies after a member was down or has left, or after the replica count was raised. On the
-//! leader it adopts the content of former members. It also deletes local copies of blobs that the zone has dropped.
+//! Each pass is a [`census`]. A writer sends what is short of copies to the other members. Where the writer is gone or has
+//! lost its own copy, the members that should hold one fetch it from those that do. On the leader, a pass also adopts the
+//! content of former members.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use nexus_kernel::machine::FILLING_KEY;
-use nexus_kernel::model::{BlobState, keys};
-use nexus_kernel::query::scan::{blob_extents, find_blob, zone_blobs};
-use nexus_kernel::{BlobId, Command, ContentStore, Error, ReadSet, Result, Table, Zone, ZoneIndex};
+use nexus_kernel::model::{BlobLocator, BlobState, keys};
+use nexus_kernel::query::scan::zone_blobs;
+use nexus_kernel::{BlobId, Command, Error, Result, Table, Zone};
 
-use super::replica_store::{Ranges, ReplicaStore};
-use super::replicator::Replicator;
-use crate::cluster::node::JoinedZone;
-use crate::cluster::node::heartbeat;
+use super::replica_store::{Part, Ranges};
+use super::shortfall::Target;
+use super::sources::{RecentFailures, Sources};
+use crate::cluster::integrity::census::{self, BlobCopies, Holder};
+use crate::cluster::integrity::damage_events;
+use crate::cluster::node::probe::probe_others;
+use crate::cluster::node::{JoinedZone, heartbeat};
 use crate::cluster::raft::{Role, Span};
+use crate::cluster::rpc::PeerClient;
 
 /// Polling interval.
 const TICK: Duration = Duration::from_secs(1);
 /// Delay of a pass after a write with too few copies. The delay after an incomplete pass doubles from this to `RETRY`.
 const REPAIR_DELAY: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_secs(20);
-/// Interval between passes while nothing is under-replicated.
+/// A pass that is only a retry waits for at least this multiple of the last pass's duration.
+const RETRY_FACTOR: u32 = 10;
+/// Interval between passes while nothing is wrong.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
-/// Interval between sweeps for dropped blobs.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
-/// Grace period for a copy of a blob that the zone does not know yet. Longer than a proposal can be in flight.
-const GRACE_PERIOD: Duration = Duration::from_secs(600);
-/// Number of blobs in one `KeptContent` request.
-const BLOBS_PER_REQUEST: usize = 8;
-/// Maximum number of extents examined per blob.
-const MAX_EXTENTS: usize = 1 << 18;
-/// Timeout of a `KeptContent` request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Bytes sent per step.
+/// Interval between probes of the other members.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a pass copies. The next one continues at once, but first sees whether a member has returned.
+const COPY_TIME: Duration = Duration::from_secs(30);
+/// Bytes and ranges sent per step.
 const STEP_BYTES: u64 = 4 << 20;
+const STEP_RANGES: usize = 4096;
+
+/// What makes a pass due when it changes.
+#[derive(Clone, PartialEq, Eq)]
+struct Triggers {
+    target: Target,
+    /// The target misses a learner's removal, and a member that came and went between two ticks. Both can leave content
+    /// that needs adoption.
+    membership_changes: u64,
+    presence_changes: u64,
+    inventory_version: u64,
+}
+
+impl Triggers {
+    fn of(joined: &JoinedZone) -> Triggers {
+        Triggers {
+            target: joined.copies().target(),
+            membership_changes: joined.zone().replica().membership_changes(),
+            presence_changes: joined.integrity.presence.changes(),
+            inventory_version: joined.integrity.inventory_version(joined),
+        }
+    }
+}
 
 /// Runs until the zone is closed.
-pub async fn run(
-    zone: Weak<JoinedZone>,
-    replica_store: Arc<ReplicaStore>,
-    content: Arc<dyn ContentStore>,
-    writer: u32,
-) {
-    let began = Instant::now();
-    let start = zone.upgrade().map(|joined| (joined.copies().shortfall().clone(), joined.copies().target()));
-    let Some((shortfall, mut seen)) = start else { return };
-    let (mut due, mut sweep, mut retry) = (began + REPAIR_DELAY, began + SWEEP_INTERVAL, REPAIR_DELAY);
-    let mut membership_changes = 0;
+pub async fn run(zone: Weak<JoinedZone>) {
+    let Some(joined) = zone.upgrade() else { return };
+    let shortfall = joined.copies().shortfall().clone();
+    let mut seen = Triggers::of(&joined);
+    drop(joined);
+    let mut due = Instant::now() + REPAIR_DELAY;
+    let mut next_probe = due;
+    let mut retry = REPAIR_DELAY;
+    // The count of damage up to which this node has replaced its replicas.
+    let mut damage_repaired = 0;
     loop {
         let pause = async {
             tokio::time::sleep(TICK).await;
@@ -63,46 +87,262 @@ pub async fn run(
             () = shortfall.recheck.notified() => {}
         }
         let Some(joined) = zone.upgrade() else { return };
-        let (now, target) = (Instant::now(), joined.copies().target());
-        if seen != target {
-            (seen, due, retry) = (target.clone(), now, REPAIR_DELAY);
+        if joined.is_removed() {
+            return;
         }
-        // The target misses a learner's removal, and a member that came and went between two ticks. Both can leave
-        // content that needs adoption.
-        let before = std::mem::replace(&mut membership_changes, joined.zone().replica().membership_changes());
-        if joined.copies().take_repair_needed() || membership_changes != before {
-            due = due.min(now + REPAIR_DELAY);
+        if Instant::now() >= next_probe {
+            probe_others(&joined).await;
+            next_probe = Instant::now() + PROBE_INTERVAL;
         }
-        if now >= due {
-            let (at, pass) = (joined.clone(), shortfall.begin_pass());
-            let result = tokio::task::spawn_blocking(move || Ok((adopt_abandoned(&at)?, repair(&at, writer)?))).await;
-            let is_done = match result.unwrap_or_else(|error| Err(Error::Io(error.to_string()))) {
-                Ok((inherited, left)) => {
-                    shortfall.finish_pass(pass, target, left, inherited);
-                    inherited + left == 0
+        let began = Instant::now();
+        let triggers = Triggers::of(&joined);
+        if triggers != seen {
+            let is_only_membership =
+                triggers == Triggers { membership_changes: triggers.membership_changes, ..seen.clone() };
+            due = if is_only_membership { due.min(began + REPAIR_DELAY) } else { began };
+            retry = REPAIR_DELAY;
+            seen = triggers;
+        }
+        if joined.copies().take_repair_needed() {
+            due = due.min(began + REPAIR_DELAY);
+        }
+        if began < due {
+            continue;
+        }
+        let written = shortfall.begin_pass();
+        let damage = damage_events(&joined);
+        let pass = Pass::new(joined.clone(), damage != damage_repaired);
+        let result = tokio::task::spawn_blocking(move || pass.run()).await;
+        let outcome = result.unwrap_or_else(|error| Err(Error::Io(error.to_string())));
+        let retry_at = Instant::now() + retry.max(began.elapsed().saturating_mul(RETRY_FACTOR).min(10 * RETRY));
+        retry = RETRY.min(2 * retry);
+        due = match outcome {
+            Ok(None) => retry_at,
+            Ok(Some(outcome)) => {
+                shortfall.finish_pass(written, seen.target.clone(), outcome.own_bytes, outcome.foreign_bytes);
+                if outcome.foreign_bytes == 0 {
+                    damage_repaired = damage;
                 }
-                Err(error) => {
-                    tracing::warn!("cannot check the content replicas of zone {}: {error}", joined.name());
-                    false
+                if outcome.is_cut_short {
+                    Instant::now()
+                } else if outcome.own_bytes + outcome.foreign_bytes > 0 && outcome.can_improve || outcome.has_gaps {
+                    retry_at
+                } else {
+                    retry = REPAIR_DELAY;
+                    Instant::now() + IDLE_INTERVAL
                 }
-            };
-            due = Instant::now() + if is_done { IDLE_INTERVAL } else { retry };
-            retry = if is_done { REPAIR_DELAY } else { RETRY.min(2 * retry) };
-        }
-        if now >= sweep {
-            sweep = now + SWEEP_INTERVAL;
-            let (at, replica_store, content) = (joined.clone(), replica_store.clone(), content.clone());
-            let swept = tokio::task::spawn_blocking(move || {
-                let is_unknown = |blob| matches!(find_blob(&**at.zone(), blob), Ok(None));
-                at.grants().forget(|blob| is_unknown(blob) && content.is_gone(blob))?;
-                delete_obsolete(&**at.zone(), at.index(), &replica_store, began)
-            });
-            let swept = swept.await;
-            if let Ok(Err(error)) = swept {
-                tracing::warn!("cannot delete obsolete content replicas of zone {}: {error}", joined.name());
             }
+            Err(error) => {
+                tracing::warn!("cannot check the content replicas of zone {}: {error}", joined.name());
+                retry_at
+            }
+        };
+    }
+}
+
+/// What a pass has left undone.
+#[derive(Default)]
+struct Outcome {
+    /// Bytes with too few copies that this node wrote.
+    own_bytes: u64,
+    /// Those that others wrote, and that their writers do not know of.
+    foreign_bytes: u64,
+    /// Whether some bytes have no copy. That ends when their files are deleted or replaced.
+    has_gaps: bool,
+    /// Whether a copy has failed, or content awaits adoption. Otherwise only a change of members can help.
+    can_improve: bool,
+    /// Whether it ran out of [`COPY_TIME`].
+    is_cut_short: bool,
+}
+
+/// One pass over a zone's content.
+struct Pass {
+    joined: Arc<JoinedZone>,
+    /// The replica count.
+    wanted: usize,
+    /// Whether this node has found damage, of which the writers of its replicas may not know yet.
+    has_damage: bool,
+    copy_until: Instant,
+    failures: Arc<RecentFailures>,
+    outcome: Outcome,
+}
+
+impl Pass {
+    fn new(joined: Arc<JoinedZone>, has_damage: bool) -> Pass {
+        Pass {
+            wanted: joined.copies().replica_count(),
+            joined,
+            has_damage,
+            copy_until: Instant::now() + COPY_TIME,
+            failures: Arc::default(),
+            outcome: Outcome::default(),
         }
     }
+
+    /// Returns `None` if the zone is still being filled.
+    fn run(mut self) -> Result<Option<Outcome>> {
+        let joined = self.joined.clone();
+        let is_filling = joined.zone().replica().state().fetch(Table::Sys, &keys::sys(FILLING_KEY))?.is_some();
+        if is_filling || joined.integrity.is_importing() {
+            return Ok(None);
+        }
+        self.outcome.foreign_bytes = adopt_abandoned(&joined)?;
+        self.outcome.can_improve = self.outcome.foreign_bytes > 0;
+        self.copy_until = Instant::now() + COPY_TIME;
+        let found = census::take(&joined, self.wanted, &mut |holders, copies| {
+            match copies.blob.origin().0 == joined.writer() {
+                true => self.repair_own(holders, copies),
+                false => self.repair_foreign(holders, copies),
+            }
+            Ok(())
+        })?;
+        // The return of a member that is gone makes a pass due by itself.
+        let is_gone = |id| joined.integrity.presence.is_gone(id);
+        self.outcome.can_improve |= !found.absent.keys().copied().all(is_gone);
+        self.outcome.has_gaps = !found.gaps.is_empty() && !found.absent.keys().copied().any(is_gone);
+        self.outcome.has_gaps |= !found.marked_lost.is_empty();
+        Ok(Some(self.outcome))
+    }
+
+    fn repair_own(&mut self, holders: &[Holder], copies: &mut BlobCopies) {
+        let here = copies.held.get(&self.joined.member()).cloned().unwrap_or_default();
+        for holder in by_preference(holders, copies) {
+            let Some(client) = &holder.client else { continue };
+            let wanted = lacking(copies, holder, self.wanted).within(&here);
+            if !wanted.is_empty() && self.copy(copies.blob, |pass| pass.send(client, copies.blob, &wanted)) {
+                copies.held.entry(holder.id).or_default().add_all(&wanted);
+            }
+        }
+        let short = copies.short_of(self.wanted);
+        // Others fetch what this node cannot send.
+        self.outcome.can_improve |= !short.without(&here).is_empty();
+        self.outcome.own_bytes += short.bytes();
+    }
+
+    fn repair_foreign(&mut self, holders: &[Holder], copies: &mut BlobCopies) {
+        let short = copies.short_of(self.wanted);
+        let writer = copies.blob.origin().0;
+        let members = self.joined.zone().group().status().membership.members;
+        let member = members.iter().find(|(_, about)| about.writer == writer).map(|(id, _)| *id);
+        let is_gone = member.is_some_and(|id| self.joined.integrity.presence.is_gone(id));
+        let is_damaged_here = self.has_damage && self.joined.replica_store().knows(copies.blob);
+        let is_damaged_there =
+            member.and_then(|id| copies.held.get(&id)).is_some_and(|held| !short.without(held).is_empty());
+        let is_left_to_writer = member.is_some() && !is_gone && !is_damaged_here && !is_damaged_there;
+        if short.is_empty() || is_left_to_writer || self.joined.zone().switch().is_disconnected() {
+            return;
+        }
+        // All members go through the same order, and each fetches its own share.
+        let held = copies.held.clone();
+        let mut fetched = Ranges::default();
+        for holder in by_preference(holders, copies) {
+            if holder.writer == writer || holder.is_released_build() || holder.health.disk_full {
+                continue;
+            }
+            let wanted = lacking(copies, holder, self.wanted);
+            self.outcome.can_improve |= !wanted.is_empty();
+            if holder.client.is_none() && !wanted.is_empty() {
+                if !self.copy(copies.blob, |pass| pass.fetch(copies.blob, &wanted)) {
+                    continue;
+                }
+                self.joined.integrity.announce_inventory();
+                fetched = wanted.clone();
+            }
+            copies.held.entry(holder.id).or_default().add_all(&wanted);
+        }
+        // Only this node's own share is known to be done.
+        copies.held = held;
+        copies.held.entry(self.joined.member()).or_default().add_all(&fetched);
+        // A former member's bytes are counted until they are adopted, and a present one counts its own.
+        if is_gone || member.is_some() && is_damaged_here {
+            self.outcome.foreign_bytes += copies.short_of(self.wanted).bytes();
+        }
+    }
+
+    /// Runs a transfer if there is time left. Returns whether it succeeded.
+    fn copy(&mut self, blob: BlobId, transfer: impl FnOnce(&Pass) -> Result<()>) -> bool {
+        if Instant::now() >= self.copy_until {
+            self.outcome.is_cut_short = true;
+            return false;
+        }
+        let Err(error) = transfer(self) else { return true };
+        // The blob may have been deleted in the meantime.
+        if error != Error::NotFound {
+            tracing::warn!("cannot replicate blob {:016x}: {error}", blob.0);
+        }
+        self.outcome.can_improve = true;
+        false
+    }
+
+    /// Stores ranges of one of this node's blobs on another member.
+    fn send(&self, client: &PeerClient, blob: BlobId, ranges: &Ranges) -> Result<()> {
+        let mut step: Vec<Span> = Vec::new();
+        let mut step_bytes = 0;
+        for (start, end) in ranges.iter() {
+            for offset in (start..end).step_by(STEP_BYTES as usize) {
+                let len = STEP_BYTES.min(end - offset);
+                step.push(Span { blob, offset, len });
+                step_bytes += len;
+                if step_bytes >= STEP_BYTES || step.len() >= STEP_RANGES {
+                    self.joined.block_on(self.joined.copies().send(client, &std::mem::take(&mut step)))?;
+                    step_bytes = 0;
+                }
+            }
+        }
+        self.joined.block_on(self.joined.copies().send(client, &step))
+    }
+
+    /// Makes a local copy of ranges of another member's blob.
+    fn fetch(&self, blob: BlobId, ranges: &Ranges) -> Result<()> {
+        let joined = &self.joined;
+        let sources = Sources::in_zones(std::slice::from_ref(joined), blob, self.failures.clone())?;
+        for (start, wanted) in by_chunk(ranges) {
+            joined.content().check_space(wanted.iter().map(|range| range.end - range.start).sum())?;
+            let needed = wanted.last().map_or(0, |last| last.end - start);
+            let chunk = joined.block_on(sources.chunk(start, needed));
+            let mut parts = Vec::new();
+            for range in wanted {
+                let within = (range.start - start) as usize..(range.end - start) as usize;
+                let offset = range.start;
+                let bytes = match &chunk {
+                    Some(chunk) if within.end <= chunk.bytes.len() && chunk.gaps.overlap(range.clone()) == 0 => {
+                        chunk.bytes.slice(within)
+                    }
+                    _ => joined.block_on(sources.any(range))?,
+                };
+                parts.push(Part { blob, offset, bytes });
+            }
+            joined.replica_store().put(joined.index(), &parts, &[])?;
+        }
+        joined.replica_store().put(joined.index(), &[], &[blob])
+    }
+}
+
+/// Orders the members so that those with most of a blob get the rest of it.
+fn by_preference<'a>(holders: &'a [Holder], copies: &BlobCopies) -> Vec<&'a Holder> {
+    let missing_bytes = |holder: &Holder| copies.held.get(&holder.id).map(|held| copies.live.without(held).bytes());
+    let mut ordered: Vec<&Holder> = holders.iter().collect();
+    // Mixing in the blob spreads the copies evenly.
+    ordered.sort_by_cached_key(|holder| {
+        (missing_bytes(holder), crc32c::crc32c(&(holder.id.0 ^ copies.blob.0).to_be_bytes()))
+    });
+    ordered
+}
+
+/// Returns the ranges that are short of copies, and that a member does not have.
+fn lacking(copies: &BlobCopies, holder: &Holder, wanted: usize) -> Ranges {
+    copies.held.get(&holder.id).map(|held| copies.short_of(wanted).without(held)).unwrap_or_default()
+}
+
+/// Splits ranges at the borders of chunks, and groups them by the start of their chunk.
+fn by_chunk(ranges: &Ranges) -> BTreeMap<u64, Vec<Range<u64>>> {
+    let mut chunks: BTreeMap<u64, Vec<Range<u64>>> = BTreeMap::new();
+    for (start, end) in ranges.iter() {
+        for chunk in (start - start % BlobLocator::CHUNK..end).step_by(BlobLocator::CHUNK as usize) {
+            chunks.entry(chunk).or_default().push(start.max(chunk)..end.min(chunk.saturating_add(BlobLocator::CHUNK)));
+        }
+    }
+    chunks
 }
 
 /// On the leader, adopts the live data in former members' blobs and drops the emptied blobs. Returns the bytes that
@@ -112,9 +352,6 @@ pub async fn run(
 /// returns.
 fn adopt_abandoned(joined: &JoinedZone) -> Result<u64> {
     let (zone, status) = (joined.zone(), joined.zone().group().status());
-    if zone.replica().state().fetch(Table::Sys, &keys::sys(FILLING_KEY))?.is_some() {
-        return Ok(0);
-    }
     let left = || -> Result<Vec<_>> {
         // Read in this order, because a writer becomes a member before it creates blobs.
         let (blobs, members) = (zone_blobs(&**zone)?, zone.group().status().membership.members);
@@ -131,116 +368,11 @@ fn adopt_abandoned(joined: &JoinedZone) -> Result<u64> {
             if blob.state == BlobState::Open {
                 zone.propose(&Command::SealBlob { blob: id, len: blob.len })?;
             }
-            zone.propose(&Command::DropBlob { blob: id })?;
+            match zone.propose(&Command::DropBlob { blob: id }) {
+                Ok(_) | Err(Error::Conflict) => {}
+                Err(error) => return Err(error),
+            }
         }
     }
     Ok(left()?.iter().map(|(_, blob)| blob.live).sum())
-}
-
-/// Sends the missing parts of this node's content to the members that should hold them. Returns the bytes that are
-/// still under-replicated.
-pub fn repair(joined: &JoinedZone, writer: u32) -> Result<u64> {
-    let copies: &Replicator = joined.copies();
-    let data_members = copies.data_members();
-    let needed = copies.replica_count().saturating_sub(1);
-    if needed == 0 {
-        return Ok(0);
-    }
-    let zone: &dyn Zone = &**joined.zone();
-    let own: Vec<BlobId> = zone_blobs(zone)?
-        .into_iter()
-        .filter(|(id, blob)| id.origin().0 == writer && blob.live > 0)
-        .map(|(id, _)| id)
-        .collect();
-    let mut under_replicated = 0;
-    for blobs in own.chunks(BLOBS_PER_REQUEST) {
-        let mut kept = Vec::new();
-        for (id, member) in &data_members {
-            let client = copies.client(*id, member)?;
-            match joined.block_on(client.kept_content(blobs, REQUEST_TIMEOUT)) {
-                Ok(ranges) => kept.push((client, ranges)),
-                Err(error) => tracing::debug!("cannot list the content replicas on member {id}: {error}"),
-            }
-        }
-        for (at, blob) in blobs.iter().enumerate() {
-            let live = live(zone, *blob)?;
-            // Prefer the members that already have most of the blob.
-            let mut targets: Vec<_> = kept
-                .iter()
-                .map(|(client, ranges)| (client, ranges.get(at).map(|kept| missing(&live, kept)).unwrap_or_default()))
-                .collect();
-            targets.sort_by_key(|(_, spans)| spans.iter().map(|(from, to)| to - from).sum::<u64>());
-            let mut done = 0;
-            for (client, gaps) in targets {
-                if done == needed {
-                    break;
-                }
-                match send(joined, copies, client, *blob, &gaps) {
-                    Ok(()) => done += 1,
-                    // The blob's files were deleted in the meantime.
-                    Err(Error::NotFound) if !is_live(zone, *blob)? => done = needed,
-                    Err(error) => tracing::warn!("cannot replicate blob {:016x}: {error}", blob.0),
-                }
-            }
-            if done < needed {
-                under_replicated += live.bytes();
-            }
-        }
-    }
-    Ok(under_replicated)
-}
-
-fn is_live(zone: &dyn Zone, blob: BlobId) -> Result<bool> {
-    Ok(find_blob(zone, blob)?.is_some_and(|blob| blob.live > 0))
-}
-
-fn send(
-    joined: &JoinedZone,
-    copies: &Replicator,
-    client: &crate::cluster::rpc::PeerClient,
-    blob: BlobId,
-    gaps: &[(u64, u64)],
-) -> Result<()> {
-    for (start, end) in gaps {
-        let mut at = *start;
-        while at < *end {
-            let len = STEP_BYTES.min(end - at);
-            joined.block_on(copies.send(client, &[Span { blob, offset: at, len }]))?;
-            at += len;
-        }
-    }
-    Ok(())
-}
-
-/// Returns the ranges of a blob that the zone's files refer to and that the zone may read.
-pub fn live(zone: &dyn Zone, blob: BlobId) -> Result<Ranges> {
-    let mut live = Ranges::default();
-    for extent in blob_extents(zone, blob, MAX_EXTENTS)?.0 {
-        if zone.is_entitled(blob, extent.blob_offset, extent.len) {
-            live.add(extent.blob_offset, extent.blob_offset + extent.len);
-        }
-    }
-    Ok(live)
-}
-
-fn missing(live: &Ranges, kept: &Ranges) -> Vec<(u64, u64)> {
-    live.iter().flat_map(|(start, end)| kept.missing(start, end)).collect()
-}
-
-/// Deletes the copies of blobs that the zone does not know, once their grace period is over.
-pub fn delete_obsolete(zone: &dyn Zone, index: ZoneIndex, replica_store: &ReplicaStore, began: Instant) -> Result<u64> {
-    let old = |touched: Option<Instant>| touched.unwrap_or(began).elapsed() >= GRACE_PERIOD;
-    let candidates: Vec<_> = replica_store.blobs(index).into_iter().filter(|(_, touched)| old(*touched)).collect();
-    if candidates.is_empty() {
-        return Ok(0);
-    }
-    // Catch up first: this node may not yet have seen that a blob was created or dropped.
-    zone.be_current(ReadSet::Anything)?;
-    let mut dropped = 0;
-    for (blob, touched) in candidates {
-        if find_blob(zone, blob)?.is_none() && replica_store.remove_untouched(index, blob, touched)? {
-            dropped += 1;
-        }
-    }
-    Ok(dropped)
 }

@@ -147,11 +147,6 @@ impl Replicator {
         &self.shared.shortfall
     }
 
-    /// Returns the RPC client for a member.
-    pub fn client(&self, id: MemberId, member: &Member) -> Result<PeerClient> {
-        self.shared.parts.links.client(id, member)
-    }
-
     /// Stores `spans` durably on one member.
     pub async fn send(&self, client: &PeerClient, spans: &[Span]) -> Result<()> {
         self.shared.send(client, spans, RETRY_TIMEOUT).await.map_err(|failure| match failure {

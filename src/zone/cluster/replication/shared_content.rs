@@ -23,6 +23,7 @@ use super::replica_store::{Part, Ranges, ReplicaStore};
 use super::sources::{RecentFailures, Sources};
 use super::transfer_window::TransferWindow;
 use crate::cluster::node::ZoneNode;
+use crate::cluster::rpc::Padded;
 
 /// Size and alignment of a fetch.
 const CHUNK: u64 = BlobLocator::CHUNK;
@@ -57,7 +58,7 @@ pub struct SharedContent {
 /// A blob and the offset of a chunk in it.
 type ChunkKey = (BlobId, u64);
 /// A cached or in-flight chunk. It is shorter than [`CHUNK`] if the blob ended within it at the time of the fetch.
-type Chunk = Shared<BoxFuture<'static, Option<Bytes>>>;
+type Chunk = Shared<BoxFuture<'static, Option<Arc<Padded>>>>;
 
 #[derive(Default)]
 struct ChunkCache {
@@ -70,7 +71,7 @@ struct ChunkCache {
 impl ChunkCache {
     /// Returns a chunk that is in flight, or is cached with at least `needed` bytes.
     fn get(&self, key: ChunkKey, needed: usize) -> Option<Chunk> {
-        let has_enough = |done: &Option<Bytes>| done.as_ref().is_some_and(|bytes| bytes.len() >= needed);
+        let has_enough = |done: &Option<Arc<Padded>>| done.as_ref().is_some_and(|done| done.bytes.len() >= needed);
         self.chunks.get(&key).filter(|chunk| chunk.peek().is_none_or(has_enough)).cloned()
     }
 
@@ -202,15 +203,19 @@ impl SharedContent {
                 break;
             }
         }
-        let mut bytes = chunk.await;
-        if bytes.as_ref().is_some_and(|bytes| bytes.len() < needed) {
+        let mut chunk = chunk.await;
+        if chunk.as_ref().is_some_and(|chunk| chunk.bytes.len() < needed) {
             // The blob has grown since the chunk was fetched.
-            bytes = self.get_or_fetch(node, (blob, start), needed)?.await;
+            chunk = self.get_or_fetch(node, (blob, start), needed)?.await;
         }
-        if let Some(bytes) = bytes.filter(|bytes| bytes.len() >= needed) {
-            return Ok(bytes.slice(skip..needed));
+        if let Some(chunk) = chunk
+            && chunk.bytes.len() >= needed
+            && chunk.gaps.overlap(range.clone()) == 0
+        {
+            return Ok(chunk.bytes.slice(skip..needed));
         }
-        let any = node.handle.spawn(Sources::of(node, blob, self.failures.clone())?.any(range));
+        let sources = Sources::of(node, blob, self.failures.clone())?;
+        let any = node.handle.spawn(async move { sources.any(range).await });
         any.await.unwrap_or_else(|error| Err(Error::Io(error.to_string())))
     }
 
@@ -254,13 +259,13 @@ impl SharedContent {
         let fetched = node.handle.spawn(async move {
             let began = Instant::now();
             let chunk = sources.chunk(key.1, needed as u64).await;
-            if chunk.as_ref().is_some_and(|bytes| bytes.len() as u64 == CHUNK) {
+            if chunk.as_ref().is_some_and(|chunk| chunk.bytes.len() as u64 == CHUNK) {
                 window.record(prefetch, began.elapsed());
                 if began.elapsed() < LOW_LATENCY {
                     *last_fast_fetch.lock() = Some(Instant::now());
                 }
             }
-            chunk
+            chunk.map(Arc::new)
         });
         let chunk = fetched.map(|done| done.ok().flatten()).boxed().shared();
         cache.put(key, chunk.clone());
@@ -394,7 +399,7 @@ mod tests {
         let at = |n: u64| (BlobId(7), n * CHUNK);
         let mut cache = ChunkCache::default();
         let put = |cache: &mut ChunkCache, n, len: usize| {
-            let chunk = futures_util::future::ready(Some(Bytes::from(vec![0; len]))).boxed().shared();
+            let chunk = futures_util::future::ready(Some(Arc::new(Bytes::from(vec![0; len]).into()))).boxed().shared();
             assert!(chunk.clone().now_or_never().is_some());
             cache.put(at(n), chunk);
         };

@@ -39,7 +39,7 @@ struct State {
     left: u64,
     /// Bytes written with too few copies since that pass began.
     written: u64,
-    /// Bytes of former members that no member has taken over yet.
+    /// Bytes with too few copies that no other member reports, because their writer is gone.
     inherited: u64,
 }
 
@@ -61,7 +61,7 @@ impl Shortfall {
         Some(state.left + state.written)
     }
 
-    /// Bytes of former members that no member has taken over yet.
+    /// Bytes with too few copies that no other member reports, because their writer is gone.
     pub fn inherited_bytes(&self) -> u64 {
         self.state.lock().inherited
     }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
 use nexus_kernel::model::BlobLocator;
 use nexus_kernel::query::scan::find_blob;
@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 
 use super::replica_store::{Ranges, ReplicaStore};
 use crate::cluster::membership::records::read;
-use crate::cluster::node::ZoneNode;
-use crate::cluster::rpc::{BlobRange, CallError, PeerClient, RpcError};
+use crate::cluster::node::{JoinedZone, ZoneNode};
+use crate::cluster::rpc::{BlobRange, CallError, Padded, PeerClient, RpcError};
 
 /// Timeout for a chunk from a store, or for one message from a member, before the next source is tried. The connection
 /// to a dead member fails much sooner.
@@ -47,8 +47,8 @@ pub struct Sources {
     /// zones refer to its content for a while, and the writer may already have dropped it from one of them.
     writers: Vec<Peer>,
     others: Vec<Peer>,
-    /// The local replica store, and the zones for which it may hold part of the blob.
-    replica_store: (Arc<ReplicaStore>, Vec<ZoneIndex>),
+    /// The local replica store, once for each zone for which it may hold part of the blob.
+    replicas: Vec<(Arc<ReplicaStore>, ZoneIndex)>,
     /// The blob's bucket and locator, if this node has access to the same bucket.
     store: Option<(Arc<dyn ObjectStore>, BlobLocator)>,
     failures: Arc<RecentFailures>,
@@ -63,13 +63,25 @@ struct Peer {
 impl Sources {
     /// Finds the sources of `blob` in the zones of `node`. Fails with [`Error::Remote`] if those are offline.
     pub fn of(node: &ZoneNode, blob: BlobId, failures: Arc<RecentFailures>) -> Result<Sources> {
-        let (writers, others, replica_store) = (Vec::new(), Vec::new(), (node.replica_store.clone(), Vec::new()));
-        let mut all = Sources { blob, len: 0, writers, others, replica_store, store: None, failures };
+        Sources::in_zones(&node.zones(), blob, failures)
+    }
+
+    /// Finds the sources of `blob` in `zones`. Fails with [`Error::Remote`] if those are offline.
+    pub fn in_zones(zones: &[Arc<JoinedZone>], blob: BlobId, failures: Arc<RecentFailures>) -> Result<Sources> {
+        let mut all = Sources {
+            blob,
+            len: 0,
+            writers: Vec::new(),
+            others: Vec::new(),
+            replicas: Vec::new(),
+            store: None,
+            failures,
+        };
         let mut offline = false;
-        for joined in node.zones() {
+        for joined in zones {
             let Some(known) = find_blob(&**joined.zone(), blob)? else { continue };
             all.len = all.len.max(known.len);
-            all.replica_store.1.push(joined.index());
+            all.replicas.push((joined.replica_store().clone(), joined.index()));
             if joined.zone().switch().is_disconnected() {
                 offline = true;
                 continue;
@@ -80,10 +92,9 @@ impl Sources {
                 let client = joined.links().client(id, &member)?;
                 peers.push(Peer { client, name: member.name, holder: Holder::Member(member.writer) });
             }
-            let mut locator: Option<BlobLocator> = None;
-            joined.zone().read(&mut |state| read(state, &BlobLocator::key(blob)).map(|found| locator = found))?;
-            let store = |locator: BlobLocator| Some((node.parts.content.store_at(&locator.address)?, locator));
-            all.store = all.store.or_else(|| locator.and_then(store));
+            if all.store.is_none() {
+                all.store = bucket_of(joined, blob)?;
+            }
         }
         if offline && all.writers.is_empty() && all.others.is_empty() {
             tracing::debug!("blob {:016x} is not on this machine, and its zone is offline", blob.0);
@@ -98,13 +109,15 @@ impl Sources {
     }
 
     /// Fetches at least `needed` bytes of the chunk at `start` from the first source that has them and responds in
-    /// time. Members are tried before the store, because reading their disks costs no store request.
-    pub async fn chunk(self, start: u64, needed: u64) -> Option<Bytes> {
+    /// time. Members are tried before the store, because reading their disks costs no store request. The chunk
+    /// has gaps where that source has nothing for the zone.
+    pub async fn chunk(&self, start: u64, needed: u64) -> Option<Padded> {
         let range = start..start + self.len.saturating_sub(start).min(BlobLocator::CHUNK).max(needed);
         let has_store = self.store.is_some() && self.is_usable(self.store_holder());
         for peer in self.writers.iter().chain(&self.others).filter(|peer| self.is_usable(peer.holder)) {
-            if let Ok(bytes) = self.fetch_from(peer, &range, has_store, FETCH_TIMEOUT).await {
-                return Some(bytes);
+            let range = self.blob_range(&range, has_store);
+            if let Ok(chunk) = self.result_from(peer, peer.client.fetch_range(range, true, FETCH_TIMEOUT).await) {
+                return Some(chunk);
             }
         }
         if !has_store {
@@ -119,7 +132,7 @@ impl Sources {
             tracing::warn!("cannot read blob {:016x} from its store; falling back to its writer: {error}", self.blob.0);
             self.failures.0.lock().insert(self.store_holder(), Instant::now() + STORE_PENALTY);
         }
-        stored.ok()
+        stored.ok().map(Padded::from)
     }
 
     /// Fetches exactly `range` from other members' copies, which may not cover the whole chunk.
@@ -142,8 +155,7 @@ impl Sources {
     async fn assemble(&self, range: &Range<u64>, peers: &[&Peer]) -> Option<Bytes> {
         let (mut bytes, mut had) = (vec![0; (range.end - range.start) as usize], Ranges::default());
         let place = |(start, end): (u64, u64)| (start - range.start) as usize..(end - range.start) as usize;
-        let (replica_store, zones) = &self.replica_store;
-        for zone in zones {
+        for (replica_store, zone) in &self.replicas {
             for part in common(&replica_store.ranges(*zone, self.blob).unwrap_or_default(), &had, range) {
                 if replica_store.read_for(*zone, self.blob, part.0, bytes.get_mut(place(part))?).unwrap_or(false) {
                     had.add(part.0, part.1);
@@ -162,7 +174,7 @@ impl Sources {
     }
 
     /// Fetches a range within one chunk from any source, including slow ones and those that failed recently.
-    pub async fn any(self, range: Range<u64>) -> Result<Bytes> {
+    pub async fn any(&self, range: Range<u64>) -> Result<Bytes> {
         if let Some(bytes) = self.copy(&range).await {
             return Ok(bytes);
         }
@@ -201,9 +213,18 @@ impl Sources {
     }
 
     async fn fetch_from(&self, peer: &Peer, range: &Range<u64>, at_hand: bool, timeout: Duration) -> Result<Bytes> {
-        let range = BlobRange { blob: self.blob, offset: range.start, len: range.end - range.start, at_hand };
-        match receive(&peer.client, range, timeout).await {
-            Ok(bytes) => Ok(bytes),
+        let fetched = peer.client.fetch_range(self.blob_range(range, at_hand), false, timeout).await;
+        Ok(self.result_from(peer, fetched)?.bytes)
+    }
+
+    fn blob_range(&self, range: &Range<u64>, at_hand: bool) -> BlobRange {
+        BlobRange { blob: self.blob, offset: range.start, len: range.end - range.start, at_hand }
+    }
+
+    /// Converts a member's reply, and remembers a failure.
+    fn result_from(&self, peer: &Peer, reply: std::result::Result<Padded, CallError>) -> Result<Padded> {
+        match reply {
+            Ok(padded) => Ok(padded),
             Err(CallError::Refused(RpcError::NotFound(_))) => Err(Error::NotFound),
             Err(error) => {
                 self.failures.0.lock().insert(peer.holder, Instant::now() + MEMBER_PENALTY);
@@ -227,15 +248,10 @@ fn common(kept: &Ranges, had: &Ranges, range: &Range<u64>) -> Vec<(u64, u64)> {
     kept.iter().flat_map(|(start, end)| had.missing(start.max(range.start), end.min(range.end))).collect()
 }
 
-/// Fetches all of `range` from one member.
-async fn receive(client: &PeerClient, range: BlobRange, timeout: Duration) -> std::result::Result<Bytes, CallError> {
-    let mut pieces = client.fetch_blob(range, timeout).await?;
-    let mut bytes = BytesMut::with_capacity(range.len as usize);
-    while let Some(piece) = pieces.next().await {
-        bytes.extend_from_slice(&piece?);
-    }
-    match bytes.len() as u64 == range.len {
-        true => Ok(bytes.freeze()),
-        false => Err(CallError::Protocol("received fewer bytes than requested".into())),
-    }
+/// Returns a blob's bucket and locator, if it was uploaded to a bucket that this node has access to.
+pub fn bucket_of(joined: &JoinedZone, blob: BlobId) -> Result<Option<(Arc<dyn ObjectStore>, BlobLocator)>> {
+    let mut locator: Option<BlobLocator> = None;
+    joined.zone().read(&mut |state| read(state, &BlobLocator::key(blob)).map(|found| locator = found))?;
+    let Some(locator) = locator else { return Ok(None) };
+    Ok(joined.content().store_at(&locator.address).map(|store| (store, locator)))
 }

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::{Stream, StreamExt, stream};
+use bytes::{Bytes, BytesMut};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use nexus_kernel::{BlobId, Clock, Ino};
 use nexus_proto as proto;
 use nexus_proto::zone_api_service_client::ZoneApiServiceClient;
+use nexus_proto::zone_repair_service_client::ZoneRepairServiceClient;
 use nexus_proto::zone_transport_service_client::ZoneTransportServiceClient;
 use tokio::runtime::Handle;
 use tonic::transport::Channel;
@@ -18,10 +19,10 @@ use tonic::{Code, Response, Status, Streaming};
 use super::connect::{Connector, Target, Timing, explain};
 use super::convert::{Malformed, Step};
 use super::peer::{
-    Alive, Append, AppendReply, BlobRange, BoxStream, PeerHealth, Proposal, Query, QueryAnswer, RpcError, SnapshotHead,
-    TransferLeader, VoteReply, VoteRequest, WatchEvent,
+    Alive, Append, AppendReply, BlobRange, BoxStream, Padded, PeerHealth, Proposal, Query, QueryAnswer, RpcError,
+    SnapshotHead, TransferLeader, VoteReply, VoteRequest, WatchEvent,
 };
-use super::service::{MAX_LARGE, MAX_SMALL, split};
+use super::service::{HAS_ALL_CONTENT, MAX_LARGE, MAX_SMALL, split};
 use super::{convert, convert_watch};
 use crate::cluster::pki::identity::ZoneId;
 use crate::cluster::pki::invite::Invite;
@@ -92,6 +93,7 @@ pub struct PeerClient {
     clock: Arc<dyn Clock>,
     transport: ZoneTransportServiceClient<Channel>,
     api: ZoneApiServiceClient<Channel>,
+    repair: ZoneRepairServiceClient<Channel>,
 }
 
 impl PeerClient {
@@ -109,9 +111,10 @@ impl PeerClient {
         let target = Arc::new(Target::new(zone.member_dns_name(member), addresses, config));
         let channel = Connector::new(Arc::clone(&target), timing).channel(handle);
         let transport = ZoneTransportServiceClient::new(channel.clone()).max_decoding_message_size(MAX_SMALL);
+        let repair = ZoneRepairServiceClient::new(channel.clone()).max_decoding_message_size(MAX_SMALL);
         let api = ZoneApiServiceClient::new(channel).max_decoding_message_size(MAX_SMALL);
         let transport = transport.max_encoding_message_size(MAX_LARGE);
-        Ok(PeerClient { zone, member, target, clock, transport, api: api.max_encoding_message_size(MAX_LARGE) })
+        Ok(PeerClient { zone, member, target, clock, transport, repair, api: api.max_encoding_message_size(MAX_LARGE) })
     }
 
     /// Returns the id of the member that this client calls.
@@ -231,12 +234,14 @@ impl PeerClient {
         let header = convert::to_header(self.zone);
         let request = proto::KeptContentRequest { header, blobs: Vec::new(), want_health: true };
         let reply = with_timeout(timeout, self.transport.clone().kept_content(request)).await?;
-        Ok(reply.health.map(|proto::MemberHealth { applied, disk_full, stopped, under_replicated_bytes }| PeerHealth {
-            applied,
-            disk_full,
-            stopped,
-            under_replicated_bytes,
-        }))
+        Ok(reply.health.map(convert::health))
+    }
+
+    /// Returns whether the member has revoked this node, and says that the zone has all its content without it.
+    pub(crate) async fn needs_none_of_our_content(&self, timeout: Duration) -> bool {
+        let request = proto::KeptContentRequest { header: convert::to_header(self.zone), ..Default::default() };
+        let reply = tokio::time::timeout(timeout, self.transport.clone().kept_content(request)).await;
+        matches!(reply, Ok(Err(refusal)) if refusal.metadata().contains_key(HAS_ALL_CONTENT))
     }
 
     /// Asks the member to quiesce the zone. Returns its process id if it agrees.
@@ -311,23 +316,42 @@ impl PeerClient {
     ) -> Result<BoxStream<Result<Bytes, CallError>>, CallError> {
         let request = convert::to_blob_range(self.zone, range);
         let chunks = with_timeout(timeout, self.api.clone().fetch_blob(request)).await?;
-        Ok(Box::pin(stream::unfold(Some((chunks, range.len)), move |state| async move {
-            let (mut chunks, left) = state?;
-            let next = match tokio::time::timeout(timeout, chunks.message()).await {
-                Err(_) => Err(CallError::TimedOut),
-                Ok(Err(status)) => Err(status.into()),
-                Ok(Ok(None)) => return None,
-                Ok(Ok(Some(chunk))) => convert::chunk(chunk).map_err(CallError::from),
-            };
-            let next = next.and_then(|bytes| match left.checked_sub(bytes.len() as u64) {
-                Some(left) => Ok((bytes, left)),
-                None => Err(CallError::Protocol("received more bytes than requested".into())),
-            });
-            Some(match next {
-                Ok((bytes, left)) => (Ok(bytes), Some((chunks, left))),
-                Err(error) => (Err(error), None),
-            })
+        Ok(Box::pin(pieces_of(chunks, range.len, timeout).map(|piece| match piece? {
+            Padded { bytes, gaps } if gaps.is_empty() => Ok(bytes),
+            _ => Err(CallError::Protocol("received padding that was not asked for".into())),
         })))
+    }
+
+    /// Fetches all of a range of a blob. With `accepts_gaps`, the member pads the parts that it cannot serve.
+    pub(crate) async fn fetch_range(
+        &self,
+        range: BlobRange,
+        accepts_gaps: bool,
+        timeout: Duration,
+    ) -> Result<Padded, CallError> {
+        let request = proto::FetchBlobRequest { accepts_gaps, ..convert::to_blob_range(self.zone, range) };
+        let chunks = with_timeout(timeout, self.api.clone().fetch_blob(request)).await?;
+        let mut pieces = pieces_of(chunks, range.len, timeout);
+        let mut bytes = BytesMut::with_capacity(range.len as usize);
+        let mut gaps = Ranges::default();
+        while let Some(piece) = pieces.try_next().await? {
+            bytes.extend_from_slice(&piece.bytes);
+            gaps.add_all(&piece.gaps);
+        }
+        if bytes.len() as u64 != range.len || !accepts_gaps && !gaps.is_empty() {
+            return Err(CallError::Protocol("received fewer bytes than requested".into()));
+        }
+        Ok(Padded { bytes: bytes.freeze(), gaps })
+    }
+
+    /// Streams the member's state, as the chunks of a Raft snapshot. `timeout` applies to each.
+    pub(crate) async fn fetch_state(
+        &self,
+        timeout: Duration,
+    ) -> Result<BoxStream<Result<Bytes, CallError>>, CallError> {
+        let request = proto::FetchStateRequest { header: convert::to_header(self.zone) };
+        let chunks = with_timeout(timeout, self.repair.clone().fetch_state(request)).await?;
+        Ok(Box::pin(pieces_of(chunks, u64::MAX, timeout).map_ok(|piece| piece.bytes)))
     }
 
     /// Runs a linearizable metadata query that also sees all entries before the index `at_least`.
@@ -400,6 +424,23 @@ pub(super) async fn with_timeout<T>(
         Ok(Err(status)) => Err(status.into()),
         Err(_) => Err(CallError::TimedOut),
     }
+}
+
+/// Validates a stream of chunks with at most `max_bytes` in all. `timeout` applies to each.
+fn pieces_of(
+    chunks: Streaming<proto::Chunk>,
+    max_bytes: u64,
+    timeout: Duration,
+) -> BoxStream<Result<Padded, CallError>> {
+    Box::pin(stream::try_unfold((chunks, max_bytes), move |(mut chunks, left)| async move {
+        let next = tokio::time::timeout(timeout, chunks.message()).await.map_err(|_| CallError::TimedOut)?;
+        let Some(chunk) = next? else { return Ok(None) };
+        let piece = convert::padded(chunk)?;
+        match left.checked_sub(piece.bytes.len() as u64) {
+            Some(left) => Ok(Some((piece, (chunks, left)))),
+            None => Err(CallError::Protocol("received more bytes than requested".into())),
+        }
+    }))
 }
 
 /// Converts a stream of replies, ending it after the first error.

@@ -10,8 +10,8 @@ use nexus_kernel::{BlobId, Ino, Name};
 use nexus_proto as proto;
 
 use super::peer::{
-    Alive, Append, AppendReply, BlobRange, JoinRequest, Joined, Proposal, Resolved, RpcError, SnapshotHead,
-    TransferLeader, VoteReply, VoteRequest, ZoneAddress,
+    Alive, Append, AppendReply, BlobRange, JoinRequest, Joined, Padded, PeerHealth, Proposal, Resolved, RpcError,
+    SnapshotHead, TransferLeader, VoteReply, VoteRequest, ZoneAddress,
 };
 use crate::cluster::pki::certificates::MAX_DER;
 use crate::cluster::pki::identity::{Fingerprint, ZoneId};
@@ -271,7 +271,12 @@ pub(super) fn snapshot_head(head: proto::SnapshotHead) -> Result<SnapshotHead> {
 }
 
 pub(super) fn to_chunk(bytes: Bytes) -> proto::Chunk {
-    proto::Chunk { crc32c: crc32c::crc32c(&bytes), bytes }
+    proto::Chunk { crc32c: crc32c::crc32c(&bytes), bytes, gaps: Vec::new() }
+}
+
+pub(super) fn padded(mut message: proto::Chunk) -> Result<Padded> {
+    let gaps = ranges(&std::mem::take(&mut message.gaps))?;
+    Ok(Padded { bytes: chunk(message)?, gaps })
 }
 
 pub(super) fn chunk(chunk: proto::Chunk) -> Result<Bytes> {
@@ -319,23 +324,55 @@ pub(super) fn blobs(blobs: &[u64]) -> Result<Vec<BlobId>> {
 }
 
 pub(super) fn to_kept(kept: &[Ranges]) -> Vec<proto::KeptBlob> {
-    let bounds = |ranges: &Ranges| ranges.iter().flat_map(|(start, end)| [start, end]).collect();
-    kept.iter().map(|ranges| proto::KeptBlob { bounds: bounds(ranges) }).collect()
+    kept.iter().map(|ranges| proto::KeptBlob { bounds: to_bounds(ranges) }).collect()
 }
 
 pub(super) fn kept(blobs: Vec<proto::KeptBlob>) -> Result<Vec<Ranges>> {
     limit(blobs.len(), MAX_BLOBS, "blobs")?;
-    let ranges = |kept: proto::KeptBlob| {
-        let mut ranges = Ranges::default();
-        for bounds in kept.bounds.chunks(2) {
-            match bounds {
-                [start, end] if start < end => ranges.add(*start, *end),
-                _ => return invalid("invalid list of ranges"),
-            }
+    blobs.iter().map(|kept| ranges(&kept.bounds)).collect()
+}
+
+pub(super) fn to_bounds(ranges: &Ranges) -> Vec<u64> {
+    ranges.iter().flat_map(|(start, end)| [start, end]).collect()
+}
+
+fn ranges(bounds: &[u64]) -> Result<Ranges> {
+    let mut ranges = Ranges::default();
+    for bounds in bounds.chunks(2) {
+        match bounds {
+            [start, end] if start < end => ranges.add(*start, *end),
+            _ => return invalid("invalid list of ranges"),
         }
-        Ok(ranges)
-    };
-    blobs.into_iter().map(ranges).collect()
+    }
+    Ok(ranges)
+}
+
+pub(super) fn to_health(health: PeerHealth) -> proto::MemberHealth {
+    proto::MemberHealth {
+        applied: health.applied,
+        disk_full: health.disk_full,
+        stopped: health.stopped,
+        under_replicated_bytes: health.under_replicated_bytes,
+        inventory_version: health.inventory_version,
+        lost_bytes: health.lost_bytes,
+        withheld_bytes: health.withheld_bytes,
+        digest_index: health.digest_index,
+        digest: health.digest,
+    }
+}
+
+pub(super) fn health(health: proto::MemberHealth) -> PeerHealth {
+    PeerHealth {
+        applied: health.applied,
+        disk_full: health.disk_full,
+        stopped: health.stopped,
+        under_replicated_bytes: health.under_replicated_bytes,
+        inventory_version: health.inventory_version,
+        lost_bytes: health.lost_bytes,
+        withheld_bytes: health.withheld_bytes,
+        digest_index: health.digest_index,
+        digest: health.digest,
+    }
 }
 
 pub(super) fn to_inodes(inodes: &[Ino]) -> Vec<u64> {
@@ -411,7 +448,7 @@ pub(super) fn refusal(refusal: proto::Refusal) -> Result<RpcError> {
 
 pub(super) fn to_blob_range(zone: ZoneId, range: BlobRange) -> proto::FetchBlobRequest {
     let BlobRange { blob, offset, len, at_hand } = range;
-    proto::FetchBlobRequest { header: to_header(zone), blob: blob.0, offset, len, at_hand }
+    proto::FetchBlobRequest { header: to_header(zone), blob: blob.0, offset, len, at_hand, accepts_gaps: false }
 }
 
 pub(super) fn blob_range(request: &proto::FetchBlobRequest) -> Result<BlobRange> {

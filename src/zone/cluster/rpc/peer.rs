@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::Stream;
+use futures_util::{Stream, TryStreamExt};
 use nexus_kernel::{BlobId, Ino};
 
 use crate::cluster::pki::identity::{Fingerprint, MembershipProofs, ZoneId};
@@ -110,6 +110,22 @@ pub struct BlobRange {
     pub len: u64,
     /// Serve the range only from local disk, without reading the object store. Builds before 0.1.0 (de83ad5) ignore this.
     pub at_hand: bool,
+}
+
+/// Consecutive bytes of a blob, some of which may only be padding.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Padded {
+    /// The bytes.
+    pub bytes: Bytes,
+    /// The ranges of the blob for which the sender has put zeros. They must never be taken for content.
+    pub gaps: Ranges,
+}
+
+impl From<Bytes> for Padded {
+    fn from(bytes: Bytes) -> Padded {
+        Padded { bytes, gaps: Ranges::default() }
+    }
 }
 
 /// A node's request to become a member.
@@ -236,6 +252,21 @@ pub struct PeerHealth {
     pub stopped: bool,
     /// Bytes that it wrote and that have fewer copies than the zone requires.
     pub under_replicated_bytes: u64,
+    /// Changes when it restarts, and when it finds or repairs damage in its content. 0 before release 0.3.0.
+    #[doc(hidden)]
+    pub inventory_version: u64,
+    /// Bytes of the zone of which its last census found no copy on any member.
+    #[doc(hidden)]
+    pub lost_bytes: u64,
+    /// Bytes that it has, but does not serve until its operator allows it.
+    #[doc(hidden)]
+    pub withheld_bytes: u64,
+    /// The number of log entries in the last state that it has hashed for a comparison, or 0.
+    #[doc(hidden)]
+    pub digest_index: u64,
+    /// That state's digest.
+    #[doc(hidden)]
+    pub digest: u64,
 }
 
 /// The authorisation status of a certificate signed by a zone's CA.
@@ -256,6 +287,13 @@ pub enum Admission {
 pub trait PeerAuthorizer: Send + Sync + 'static {
     /// Returns the caller's current status in its zone.
     fn admission(&self, caller: &Caller) -> Admission;
+
+    /// Returns whether the zone's present members are known to have all of its content. A revoked caller is told, so
+    /// that it can delete its copy.
+    #[doc(hidden)]
+    fn has_all_content(&self, _zone: ZoneId) -> bool {
+        false
+    }
 }
 
 /// The RPC handlers of a node.
@@ -335,6 +373,20 @@ pub trait Peer: Send + Sync + 'static {
 
     /// Streams a range of a blob in pieces of any size. The stream is shorter if the blob ends early.
     fn fetch_blob(&self, caller: Caller, range: BlobRange) -> RpcFuture<'_, BoxStream<Result<Bytes, RpcError>>>;
+
+    /// Streams a range of a blob as [`Peer::fetch_blob`] does, but pads the parts that this node cannot serve.
+    #[doc(hidden)]
+    fn fetch_padded(&self, caller: Caller, range: BlobRange) -> RpcFuture<'_, BoxStream<Result<Padded, RpcError>>> {
+        Box::pin(
+            async move { Ok(Box::pin(self.fetch_blob(caller, range).await?.map_ok(Padded::from)) as BoxStream<_>) },
+        )
+    }
+
+    /// Streams this node's state, as the chunks of a Raft snapshot.
+    #[doc(hidden)]
+    fn fetch_state(&self, _caller: Caller) -> RpcFuture<'_, BoxStream<Result<Bytes, RpcError>>> {
+        Box::pin(std::future::ready(Err(RpcError::Denied("this node does not send its state".into()))))
+    }
 
     /// Admits the holder of an invitation token as a member. The caller is unauthenticated.
     fn join(&self, zone: ZoneId, request: JoinRequest) -> RpcFuture<'_, Joined>;

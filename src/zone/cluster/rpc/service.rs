@@ -5,19 +5,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use http::{Request as HttpRequest, Response as HttpResponse};
 use hyper::body::Incoming;
 use nexus_proto as proto;
 use nexus_proto::zone_api_service_server::{ZoneApiService, ZoneApiServiceServer};
+use nexus_proto::zone_repair_service_server::{ZoneRepairService, ZoneRepairServiceServer};
 use nexus_proto::zone_transport_service_server::{ZoneTransportService, ZoneTransportServiceServer};
 use parking_lot::Mutex;
 use tonic::body::Body;
 use tonic::codegen::Service as _;
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::convert::{MAX_CHUNK, Malformed, PROTOCOL_VERSION, Step};
-use super::peer::{Admission, Append, BoxStream, Caller, PeerHealth, RpcError, RpcFuture, SnapshotHead};
+use super::peer::{Admission, Append, BoxStream, Caller, Padded, RpcError, RpcFuture, SnapshotHead};
 use super::refusals::Reason;
 use super::server::Connection;
 use super::{convert, convert_watch};
@@ -25,6 +27,9 @@ use crate::cluster::pki::identity::ZoneId;
 
 const TRANSPORT: &str = "/nexus.zone.v1.ZoneTransportService/";
 const API: &str = "/nexus.zone.v1.ZoneApiService/";
+const REPAIR: &str = "/nexus.zone.v1.ZoneRepairService/";
+/// The refusal of a revoked caller has this metadata key if the remaining members have all of the zone's content.
+pub(super) const HAS_ALL_CONTENT: &str = "nexus-has-all-content";
 /// The methods that anonymous clients may call.
 const ANONYMOUS_METHODS: [&str; 2] = ["JoinZone", "Resolve"];
 /// The methods whose requests may carry a 15 MiB batch.
@@ -118,7 +123,13 @@ impl Connection {
         }
         match self.shared.parts.guard.admission(caller) {
             Admission::Member => Ok(*caller),
-            Admission::Revoked => Err(self.refuse(Reason::Revoked, "it does not belong to a member")),
+            Admission::Revoked => {
+                let mut refusal = self.refuse(Reason::Revoked, "it does not belong to a member");
+                if self.shared.parts.guard.has_all_content(self.zone) {
+                    refusal.metadata_mut().insert(HAS_ALL_CONTENT, MetadataValue::from_static("1"));
+                }
+                Err(refusal)
+            }
             Admission::Unknown => Err(self.refuse(Reason::Unknown, "this node has no record of it yet")),
         }
     }
@@ -183,6 +194,8 @@ impl Service {
             ZoneTransportServiceServer::new(self).max_decoding_message_size(max_size).call(request).await
         } else if api {
             ZoneApiServiceServer::new(self).max_decoding_message_size(max_size).call(request).await
+        } else if path.starts_with(REPAIR) {
+            ZoneRepairServiceServer::new(self).max_decoding_message_size(max_size).call(request).await
         } else {
             return Status::unimplemented("no such service").into_http();
         };
@@ -279,9 +292,7 @@ impl ZoneTransportService for Service {
         let kept = self.0.run_handler(self.0.shared.parts.peer.kept_content(caller, blobs)).await?;
         let health =
             if request.want_health { self.0.run_handler(self.0.shared.parts.peer.health(caller)).await? } else { None };
-        let health = health.map(|PeerHealth { applied, disk_full, stopped, under_replicated_bytes }| {
-            proto::MemberHealth { applied, disk_full, stopped, under_replicated_bytes }
-        });
+        let health = health.map(convert::to_health);
         Ok(Response::new(proto::KeptContentReply { blobs: convert::to_kept(&kept), health }))
     }
 
@@ -426,16 +437,12 @@ impl ZoneApiService for Service {
         let request = request.into_inner();
         let caller = self.0.member(request.header.as_ref())?;
         let range = convert::blob_range(&request).map_err(|error| self.0.malformed(error))?;
-        let pieces = self.0.run_handler(self.0.shared.parts.peer.fetch_blob(caller, range)).await?;
-        let connection = Arc::clone(&self.0);
-        let chunks = pieces.flat_map(move |piece| {
-            let parts = match connection.authorize().and_then(|_| piece.map_err(status)) {
-                Ok(piece) => split(piece).map(|part| Ok(convert::to_chunk(part))).collect(),
-                Err(refused) => vec![Err(refused)],
-            };
-            stream::iter(parts)
-        });
-        Ok(Response::new(Box::pin(chunks)))
+        let peer = &self.0.shared.parts.peer;
+        let pieces = match request.accepts_gaps {
+            true => self.0.run_handler(peer.fetch_padded(caller, range)).await?,
+            false => Box::pin(self.0.run_handler(peer.fetch_blob(caller, range)).await?.map_ok(Padded::from)),
+        };
+        Ok(Response::new(outgoing_chunks(Arc::clone(&self.0), pieces)))
     }
 
     async fn join_zone(&self, request: Request<proto::JoinRequest>) -> Reply<proto::JoinReply> {
@@ -492,6 +499,34 @@ impl ZoneApiService for Service {
         });
         Ok(Response::new(Box::pin(events)))
     }
+}
+
+#[tonic::async_trait]
+impl ZoneRepairService for Service {
+    type FetchStateStream = Outgoing<proto::Chunk>;
+
+    async fn fetch_state(&self, request: Request<proto::FetchStateRequest>) -> Reply<Self::FetchStateStream> {
+        let caller = self.0.member(request.into_inner().header.as_ref())?;
+        let pieces = self.0.run_handler(self.0.shared.parts.peer.fetch_state(caller)).await?;
+        Ok(Response::new(outgoing_chunks(Arc::clone(&self.0), Box::pin(pieces.map_ok(Padded::from)))))
+    }
+}
+
+/// Sends pieces as chunks, for as long as the caller is a member.
+fn outgoing_chunks(connection: Arc<Connection>, pieces: BoxStream<Result<Padded, RpcError>>) -> Outgoing<proto::Chunk> {
+    Box::pin(pieces.flat_map(move |piece| {
+        let chunks = match connection.authorize().and_then(|_| piece.map_err(status)) {
+            Ok(Padded { bytes, gaps }) => {
+                let mut chunks: Vec<proto::Chunk> = split(bytes).map(convert::to_chunk).collect();
+                if let Some(first) = chunks.first_mut() {
+                    first.gaps = convert::to_bounds(&gaps);
+                }
+                chunks.into_iter().map(Ok).collect()
+            }
+            Err(refused) => vec![Err(refused)],
+        };
+        stream::iter(chunks)
+    }))
 }
 
 /// Splits `bytes` into chunks of at most [`MAX_CHUNK`].

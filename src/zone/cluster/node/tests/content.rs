@@ -6,8 +6,7 @@ use nexus_kernel::ports::disk::DiskSpace;
 use nexus_kernel::{BlobId, ContentStore, StoreId};
 
 use super::*;
-use crate::cluster::replication::Part;
-use crate::cluster::replication::SharedContent;
+use crate::cluster::replication::{Part, Ranges, SharedContent};
 
 /// A store that holds all blobs of one writer, filled with one byte. If the flag is set, they fail their checksums.
 struct FilledStore(u32, u8, bool);
@@ -160,6 +159,51 @@ fn a_forged_extent_does_not_expose_ungranted_blobs() {
     shared.connect(&nodes[1]);
     assert!(shared.read(blob, 0, &mut [0; 100]).is_err());
     assert!(!joined[0].zone().is_entitled(blob, 0, 100), "GC must not copy it either");
+    nodes.iter().for_each(|node| node.close().unwrap());
+}
+
+#[test]
+fn ungranted_bytes_next_to_granted_ones_are_never_read_as_zeros() {
+    let (machines, nodes, joined) = members::<2>();
+    let blob = BlobId::new(1, 9);
+    refer(&joined[1], blob);
+    assert!(has(&**joined[0].zone(), "file"));
+    joined[0].grants().add(&[(blob, Ranges::of(0..40))].into()).unwrap();
+    let shared = SharedContent::new(machines[1].content.clone(), 2);
+    shared.connect(&nodes[1]);
+    let mut granted = [0; 40];
+    shared.read(blob, 0, &mut granted).unwrap();
+    assert_eq!(granted, [7; 40]);
+    assert!(shared.read(blob, 30, &mut [0; 20]).is_err(), "the cached chunk has a gap there");
+    // A release does not know of gaps, and asks for whole chunks.
+    let members = joined[1].zone().group().status().membership.members;
+    let client = joined[1].links().client(joined[0].member(), &members[&joined[0].member()]).unwrap();
+    let range = crate::cluster::rpc::BlobRange { blob, offset: 0, len: 100, at_hand: false };
+    assert!(joined[1].block_on(client.fetch_range(range, false, TIMEOUT)).is_err());
+    let padded = joined[1].block_on(client.fetch_range(range, true, TIMEOUT)).unwrap();
+    assert_eq!((&padded.bytes[39..41], padded.gaps), (&[7, 0][..], Ranges::of(40..100)));
+    nodes.iter().for_each(|node| node.close().unwrap());
+}
+
+#[test]
+fn zeros_that_a_release_put_in_a_replica_are_not_served_and_are_replaced() {
+    let (machines, nodes, joined) = members::<2>();
+    let blob = BlobId::new(1, 9);
+    refer(&joined[0], blob);
+    assert!(has(&**joined[1].zone(), "file"));
+    let (replicas, index) = (&nodes[1].replica_store, joined[1].index());
+    replicas.put(index, &[Part { blob, offset: 0, bytes: vec![0; 100].into() }], &[blob]).unwrap();
+    let marker = nodes[1].zone_dirs.of(index).join(zone_dirs::REPLICAS_CHECKED);
+    std::fs::remove_file(&marker).unwrap();
+    crate::cluster::integrity::released_replicas::distrust_zeros(&joined[1]);
+    let shared = SharedContent::new(machines[1].content.clone(), 2);
+    shared.connect(&nodes[1]);
+    let mut bytes = [0; 100];
+    shared.read(blob, 0, &mut bytes).unwrap();
+    assert_eq!(bytes, [7; 100]);
+    wait_until("the replicas are checked", || marker.exists());
+    assert!(replicas.read_for(index, blob, 0, &mut bytes).unwrap());
+    assert_eq!(bytes, [7; 100]);
     nodes.iter().for_each(|node| node.close().unwrap());
 }
 

@@ -1,5 +1,6 @@
 //! The replicated state machine: applying committed entries, and transferring the result as a Raft snapshot.
 
+pub mod check;
 pub mod listener;
 pub mod replica;
 pub mod settings;

@@ -17,6 +17,7 @@ use parking_lot::{Condvar, Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
+use super::check::{CHECK_KEY, CheckedState};
 use super::listener::{Change, Listener};
 use super::settings::{IDS_KEY, MODE_KEY, ZoneSettings};
 use super::snapshot::Incoming;
@@ -119,6 +120,12 @@ pub struct Replica {
     /// Whether the entry being applied announces a member's command version.
     announced: AtomicBool,
     settings: RwLock<ZoneSettings>,
+    /// Whether the entry being applied asks for a comparison of the members' states.
+    is_check: AtomicBool,
+    /// The state after the last such entry, until it is taken to be hashed.
+    pub(crate) to_check: Mutex<Option<CheckedState>>,
+    /// Set while blobs must not be dropped, because the zone is damaged and may yet need them.
+    pub(crate) keeps_blobs: AtomicBool,
 }
 
 /// The state protected by the apply lock.
@@ -179,6 +186,9 @@ impl Replica {
             commands,
             announced: AtomicBool::new(false),
             settings,
+            is_check: AtomicBool::new(false),
+            to_check: Mutex::new(None),
+            keeps_blobs: AtomicBool::new(false),
         })
     }
 
@@ -317,6 +327,9 @@ impl Replica {
             return applied;
         }
         applying.mark.applied = Some(entry.position);
+        if self.is_check.swap(false, Ordering::AcqRel) {
+            *self.to_check.lock() = Some(CheckedState::of(&self.state(), entry.position));
+        }
         self.applied.store(entry.position.index + 1, Ordering::Release);
         self.listener.reached(entry.position.index + 1);
         drop(applying);
@@ -455,6 +468,9 @@ impl Replica {
         if matches!(command, Command::SetSys { key, .. } if key.starts_with(VERSION_PREFIX)) {
             self.announced.store(true, Ordering::Release);
         }
+        if !self.is_witness && matches!(command, Command::SetSys { key, .. } if key == CHECK_KEY) {
+            self.is_check.store(true, Ordering::Release);
+        }
         if matches!(command, Command::SetLock { .. } | Command::EndLocks { .. }) {
             self.locks.notify();
         }
@@ -569,6 +585,11 @@ impl Replica {
         Ok((self.changes.lock().replace(Changes::default()).unwrap_or_else(Changes::all), snapshot))
     }
 
+    /// Makes the next [`Replica::take_changes`] report all keys.
+    pub(crate) fn forget_changes(&self) {
+        *self.changes.lock() = None;
+    }
+
     /// Prepares to receive a Raft snapshot into a new metastore.
     pub fn stage(&self) -> Result<Incoming> {
         let staged = self.metastores.stage()?;
@@ -581,11 +602,33 @@ impl Replica {
         if mark.applied != expect {
             return Err(Error::Corrupt("a zone's Raft snapshot does not end at the position that it claims".into()));
         }
+        let _guard = self.flush_lock.lock();
+        self.install_locked(self.applying.lock(), staged, mark)
+    }
+
+    /// Replaces the state with another member's, without a change of position. No entry is applied meanwhile.
+    /// `catch_up` must bring `staged` to the number of applied entries that it is given.
+    pub(crate) fn replace(&self, staged: &Arc<dyn Metastore>, catch_up: impl FnOnce(u64) -> Result<()>) -> Result<()> {
+        let _guard = self.flush_lock.lock();
+        let applying = self.applying.lock();
+        catch_up(self.applied())?;
+        let mark = read_applied_state(&*staged.snapshot()?)?;
+        if mark != applying.mark {
+            return Err(Error::Corrupt("the other member's state does not continue with this node's log".into()));
+        }
+        self.install_locked(applying, staged, mark)
+    }
+
+    fn install_locked(
+        &self,
+        mut applying: parking_lot::MutexGuard<'_, Applying>,
+        staged: &Arc<dyn Metastore>,
+        mark: AppliedState,
+    ) -> Result<()> {
         if nexus_kernel::query::history::head(&*staged.snapshot()?)?.is_some() {
             self.listener.receives_history();
         }
-        let _guard = self.flush_lock.lock();
-        let mut applying = self.applying.lock();
+        let expect = mark.applied;
         self.metastores.promote(staged)?;
         let state = Arc::new(State::over(staged.clone(), self.config.cache_bytes)?);
         self.listener.publishes(None);

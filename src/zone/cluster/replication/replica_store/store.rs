@@ -19,6 +19,11 @@ const MAX_OPEN_FILES: usize = 128;
 /// Maximum number of in-memory index entries of those files.
 const MAX_INDEX_ENTRIES: usize = 1 << 18;
 
+/// The end of the name of a file that is being rewritten.
+const UNFINISHED_SUFFIX: &str = ".new";
+/// Bytes that a rewrite copies at a time.
+const REWRITE_BYTES: u64 = 256 << 10;
+
 /// A range of a blob with its data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Part {
@@ -37,6 +42,8 @@ pub struct ReplicaStore {
     disk: Arc<dyn Disk>,
     root: PathBuf,
     state: Mutex<State>,
+    /// Held while a file is rewritten.
+    rewriting: Mutex<()>,
 }
 
 #[derive(Default)]
@@ -48,6 +55,8 @@ struct State {
     order: VecDeque<Key>,
     /// When this process last wrote to each copy.
     touched: HashMap<Key, Instant>,
+    /// Ranges that are not served, because they may never have held the right bytes.
+    distrusted: HashMap<Key, Ranges>,
     /// Zones whose directory needs an fsync for new files.
     new_names: BTreeSet<ZoneIndex>,
 }
@@ -64,12 +73,14 @@ impl ReplicaStore {
             // The previous process may have been killed before it synced the directory.
             state.new_names.insert(*zone);
             for (name, _) in names {
-                if let Some(blob) = name.strip_suffix(".mir").and_then(|id| u64::from_str_radix(id, 16).ok()) {
-                    state.known.entry(BlobId(blob)).or_default().push(*zone);
+                if let Some(blob) = blob_of(&name) {
+                    state.known.entry(blob).or_default().push(*zone);
+                } else if name.ends_with(UNFINISHED_SUFFIX) {
+                    disk.remove(&root.join(zone.to_string()).join(name))?;
                 }
             }
         }
-        Ok(ReplicaStore { disk, root, state: Mutex::new(state) })
+        Ok(ReplicaStore { disk, root, state: Mutex::new(state), rewriting: Mutex::new(()) })
     }
 
     fn dir(&self, zone: ZoneIndex) -> PathBuf {
@@ -105,27 +116,35 @@ impl ReplicaStore {
 
     /// Fills `buf` and returns `true` if some zone's copy has the whole range.
     pub fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<bool> {
-        self.find(blob, |file| file.read(offset, buf))
+        self.find(blob, offset, buf.len(), |file| file.read(offset, buf))
     }
 
     /// Reads like [`ReplicaStore::read`], but verifies the checksums first. For callers that make another copy.
     pub fn read_to_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<bool> {
-        self.find(blob, |file| Ok(file.check(blob, offset, buf.len() as u64)? && file.read(offset, buf)?))
+        self.find(blob, offset, buf.len(), |file| {
+            Ok(file.check(blob, offset, buf.len() as u64)? && file.read(offset, buf)?)
+        })
     }
 
     /// Reads and verifies a range from the copy held for `zone` only. For requests from that zone's members.
     pub fn read_for(&self, zone: ZoneIndex, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<bool> {
-        match self.file((zone, blob), false) {
+        match self.file_to_read((zone, blob), offset, buf.len()) {
             Err(Error::NotFound) => Ok(false),
             file => file.and_then(|file| Ok(file.check(blob, offset, buf.len() as u64)? && file.read(offset, buf)?)),
         }
     }
 
     /// Calls `read` on each zone's copy of `blob` until it returns `true`.
-    fn find(&self, blob: BlobId, mut read: impl FnMut(&ReplicaFile) -> Result<bool>) -> Result<bool> {
+    fn find(
+        &self,
+        blob: BlobId,
+        offset: u64,
+        len: usize,
+        mut read: impl FnMut(&ReplicaFile) -> Result<bool>,
+    ) -> Result<bool> {
         let zones = self.state.lock().known.get(&blob).cloned().unwrap_or_default();
         for zone in zones {
-            match self.file((zone, blob), false) {
+            match self.file_to_read((zone, blob), offset, len) {
                 Ok(file) if read(&file)? => return Ok(true),
                 Ok(_) | Err(Error::NotFound) => {}
                 Err(error) => return Err(error),
@@ -137,7 +156,10 @@ impl ReplicaStore {
     /// Returns the ranges of `blob` that are stored durably for `zone`.
     pub fn ranges(&self, zone: ZoneIndex, blob: BlobId) -> Result<Ranges> {
         match self.file((zone, blob), false) {
-            Ok(file) => file.durable(),
+            Ok(file) => Ok(match (file.durable()?, self.state.lock().distrusted.get(&(zone, blob))) {
+                (held, Some(distrusted)) => held.without(distrusted),
+                (held, None) => held,
+            }),
             Err(Error::NotFound) => Ok(Ranges::default()),
             Err(error) => Err(error),
         }
@@ -154,6 +176,94 @@ impl ReplicaStore {
     pub fn bytes(&self, zone: ZoneIndex) -> u64 {
         let names = self.disk.list(&self.dir(zone)).unwrap_or_default();
         names.iter().map(|(_, len)| len).sum()
+    }
+
+    /// Returns the size of the file of each blob with a copy for `zone`.
+    pub(crate) fn file_sizes(&self, zone: ZoneIndex) -> BTreeMap<BlobId, u64> {
+        let names = self.disk.list(&self.dir(zone)).unwrap_or_default();
+        names.into_iter().filter_map(|(name, len)| Some((blob_of(&name)?, len))).collect()
+    }
+
+    /// Stops serving some ranges of a copy, until [`ReplicaStore::trust`].
+    pub(crate) fn distrust(&self, zone: ZoneIndex, blob: BlobId, ranges: &Ranges) {
+        if !ranges.is_empty() {
+            self.state.lock().distrusted.entry((zone, blob)).or_default().add_all(ranges);
+        }
+    }
+
+    /// Serves all of a copy again.
+    pub(crate) fn trust(&self, zone: ZoneIndex, blob: BlobId) {
+        self.state.lock().distrusted.remove(&(zone, blob));
+    }
+
+    /// Returns the ranges of a zone's copies that are not served.
+    pub(crate) fn distrusted(&self, zone: ZoneIndex) -> BTreeMap<BlobId, Ranges> {
+        let state = self.state.lock();
+        let of_zone = state.distrusted.iter().filter(|(key, _)| key.0 == zone);
+        of_zone.map(|(key, ranges)| (key.1, ranges.clone())).collect()
+    }
+
+    /// Opens a copy's file to read a range. Fails with [`Error::NotFound`] if that range is not served.
+    fn file_to_read(&self, key: Key, offset: u64, len: usize) -> Result<Arc<ReplicaFile>> {
+        let range = offset..offset.saturating_add(len as u64);
+        if self.state.lock().distrusted.get(&key).is_some_and(|distrusted| distrusted.overlap(range) > 0) {
+            return Err(Error::NotFound);
+        }
+        self.file(key, false)
+    }
+
+    /// Rewrites the copy of a blob without the ranges `dropped`, if `is_worthwhile` accepts the number of bytes that
+    /// stay. Fails with [`Error::Busy`] if the copy was written to meanwhile, and with [`Error::NotFound`] if some of those
+    /// bytes cannot be read.
+    pub(crate) fn drop_ranges(
+        &self,
+        zone: ZoneIndex,
+        blob: BlobId,
+        dropped: &Ranges,
+        is_worthwhile: impl FnOnce(u64) -> bool,
+    ) -> Result<()> {
+        let _rewriting = self.rewriting.lock();
+        let key = (zone, blob);
+        let path = self.dir(zone).join(format!("{:016x}{UNFINISHED_SUFFIX}", blob.0));
+        let old = self.file(key, false)?;
+        // Measured first, so that any write that `keep` lacks is noticed.
+        let old_len = old.size().0;
+        let keep = old.durable()?.without(dropped);
+        if !is_worthwhile(keep.bytes()) {
+            return Ok(());
+        }
+        let replaced = self.copy_to(&path, key, &keep).and_then(|()| {
+            let mut state = self.state.lock();
+            // The other reference is the cache's. A third could be about to write to the old file.
+            if Arc::strong_count(&old) != 2 || old.size().0 != old_len {
+                return Err(Error::Busy);
+            }
+            self.disk.rename(&path, &self.path(key))?;
+            state.open.remove(&key);
+            state.order.retain(|other| *other != key);
+            state.new_names.insert(zone);
+            Ok(())
+        });
+        if replaced.is_err() {
+            let _ = self.disk.remove(&path);
+        }
+        replaced?;
+        self.put(zone, &[], &[blob])
+    }
+
+    /// Writes some ranges of a copy to a new file, durably.
+    fn copy_to(&self, path: &Path, (zone, blob): Key, ranges: &Ranges) -> Result<()> {
+        let new = ReplicaFile::open(blob, self.disk.create(path)?)?;
+        for (start, end) in ranges.iter() {
+            for offset in (start..end).step_by(REWRITE_BYTES as usize) {
+                let mut bytes = vec![0; REWRITE_BYTES.min(end - offset) as usize];
+                if !self.read_for(zone, blob, offset, &mut bytes)? {
+                    return Err(Error::NotFound);
+                }
+                new.put(offset, &bytes)?;
+            }
+        }
+        new.sync()
     }
 
     /// Deletes the copy of a blob.
@@ -225,11 +335,17 @@ impl ReplicaStore {
     }
 }
 
+/// Returns the blob whose copy has this file name.
+fn blob_of(name: &str) -> Option<BlobId> {
+    u64::from_str_radix(name.strip_suffix(".mir")?, 16).ok().map(BlobId)
+}
+
 impl State {
     fn forget(&mut self, key: Key) {
         self.open.remove(&key);
         self.order.retain(|other| *other != key);
         self.touched.remove(&key);
+        self.distrusted.remove(&key);
         if let Some(zones) = self.known.get_mut(&key.1) {
             zones.retain(|zone| *zone != key.0);
             if zones.is_empty() {

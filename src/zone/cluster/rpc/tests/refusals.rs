@@ -78,10 +78,12 @@ fn every_rpc_needs_a_certificate_unless_it_is_documented_as_open() {
     let fixture = Fixture::new();
     let mut channel = anonymous_channel(&fixture);
     let page = include_str!("../../../../../docs/reference/privileges.md");
-    for (service, source) in [
-        ("ZoneApiService", include_str!("../../../../../proto/zone_api.proto")),
-        ("ZoneTransportService", include_str!("../../../../../proto/zone_transport.proto")),
-    ] {
+    let sources = [
+        include_str!("../../../../../proto/zone_api.proto"),
+        include_str!("../../../../../proto/zone_transport.proto"),
+    ];
+    let services = sources.iter().flat_map(|source| source.split("\nservice ").skip(1));
+    for (service, source) in services.filter_map(|text| text.split_once(' ')) {
         for (method, _) in source.lines().filter_map(|line| line.trim().strip_prefix("rpc ")?.split_once('(')) {
             let row = page.lines().find(|row| row.contains(&format!("`{method}`")));
             let is_open = row.unwrap_or_else(|| panic!("{method} is not documented")).starts_with("| anybody |");

@@ -1,0 +1,141 @@
+//! Finds replicas in which a release before 0.3.0 has put zeros, and corrects them.
+//!
+//! Those releases sent zeros for ranges without a grant, and `warmup` or a pin stored them with valid checksums. Such a
+//! range is a whole extent of zeros. It is not served until the writer, once upgraded, has confirmed or replaced it.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use nexus_kernel::command::ZONE_CONTENT_VERSION;
+use nexus_kernel::model::BlobLocator;
+use nexus_kernel::query::scan::{BlobExtent, blob_extents};
+use nexus_kernel::{BlobId, Error, Ino, Result};
+
+use super::census::{live_ranges, other_data_members};
+use crate::cluster::node::zone_dirs::{REPLICAS_CHECKED, set_marker};
+use crate::cluster::node::{JoinedZone, heartbeat};
+use crate::cluster::replication::{Part, Ranges};
+use crate::cluster::rpc::{BlobRange, CallError, RpcError};
+
+/// Polling interval.
+const TICK: Duration = Duration::from_secs(2);
+/// How much of an extent is read at a time. Most have a byte other than zero near their start.
+const STEP_BYTES: u64 = 4096;
+/// Timeout of a fetch from the writer.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Stops serving the doubtful ranges of a zone's replicas, unless they have been checked. Call it before any is read.
+pub fn distrust_zeros(joined: &JoinedZone) {
+    if joined.integrity.dir.join(REPLICAS_CHECKED).exists() {
+        return;
+    }
+    for (blob, _) in joined.replica_store().blobs(joined.index()) {
+        match zero_extents(joined, blob) {
+            Ok(zeros) => joined.replica_store().distrust(joined.index(), blob, &zeros),
+            Err(error) => tracing::warn!("cannot check the copy of blob {:016x}: {error}", blob.0),
+        }
+    }
+}
+
+/// Checks the doubtful ranges whenever no member is left that sends zeros. Runs until the zone is closed.
+pub async fn run(zone: Weak<JoinedZone>) {
+    let mut has_looked = false;
+    loop {
+        tokio::time::sleep(TICK).await;
+        heartbeat::wait_while_quiescent(&zone).await;
+        let Some(joined) = zone.upgrade() else { return };
+        let has_released_member = joined.zone().replica().command_version() < ZONE_CONTENT_VERSION;
+        let is_checked = joined.integrity.dir.join(REPLICAS_CHECKED).exists();
+        if !joined.has_vote() || has_released_member != is_checked {
+            continue;
+        }
+        let must_look = !has_released_member && !has_looked;
+        has_looked = !has_released_member;
+        let step = tokio::task::spawn_blocking(move || {
+            if must_look {
+                // A released member may have sent more since the zone was opened.
+                distrust_zeros(&joined);
+            }
+            let is_checked = !has_released_member && check_all(&joined);
+            set_marker(&joined.integrity.dir, REPLICAS_CHECKED, is_checked)
+        });
+        if let Ok(Err(error)) = step.await {
+            tracing::warn!("cannot record the check of a zone's replicas: {error}");
+        }
+    }
+}
+
+fn zero_extents(joined: &JoinedZone, blob: BlobId) -> Result<Ranges> {
+    let mut zeros = Ranges::default();
+    for extent in blob_extents(&**joined.zone(), blob, usize::MAX)?.0 {
+        if is_doubtful(joined, blob, &extent)? {
+            zeros.add(extent.blob_offset, extent.blob_offset.saturating_add(extent.len));
+        }
+    }
+    Ok(zeros)
+}
+
+/// Whether the replica has an extent as zeros. A pin joins adjacent extents, so in a pin any zero is doubtful.
+fn is_doubtful(joined: &JoinedZone, blob: BlobId, extent: &BlobExtent) -> Result<bool> {
+    let is_pin = extent.ino == Ino(0);
+    let end = extent.blob_offset.saturating_add(extent.len);
+    let mut has_zeros = false;
+    for start in (extent.blob_offset..end).step_by(STEP_BYTES as usize) {
+        let mut bytes = vec![0; STEP_BYTES.min(end - start) as usize];
+        if !joined.replica_store().read_for(joined.index(), blob, start, &mut bytes)? {
+            break;
+        }
+        has_zeros |= bytes.contains(&0);
+        let is_decided = if is_pin { has_zeros } else { bytes.iter().any(|byte| *byte != 0) };
+        if is_decided {
+            return Ok(is_pin);
+        }
+    }
+    Ok(has_zeros)
+}
+
+/// Checks all doubtful ranges against their writers. Returns whether none is left.
+fn check_all(joined: &JoinedZone) -> bool {
+    let mut is_done = true;
+    for (blob, doubtful) in joined.replica_store().distrusted(joined.index()) {
+        match check(joined, blob, &doubtful) {
+            Ok(()) => joined.integrity.announce_inventory(),
+            Err(error) => {
+                tracing::debug!("cannot check the copy of blob {:016x} yet: {error}", blob.0);
+                is_done = false;
+            }
+        }
+    }
+    is_done
+}
+
+/// Replaces the doubtful ranges of a blob with what its writer has.
+fn check(joined: &JoinedZone, blob: BlobId, doubtful: &Ranges) -> Result<()> {
+    let replicas = joined.replica_store();
+    let writer = other_data_members(joined).into_iter().find(|(_, about)| about.writer == blob.origin().0);
+    let Some((id, about)) = writer else {
+        tracing::warn!("the copy of blob {:016x} has zeros that no writer is left to confirm; they are kept", blob.0);
+        replicas.trust(joined.index(), blob);
+        return Ok(());
+    };
+    let client = joined.links().client(id, &about)?;
+    let unreachable = |error: CallError| Error::Unavailable(error.to_string());
+    if joined.block_on(client.health(TIMEOUT)).map_err(unreachable)?.is_some_and(|health| health.withheld_bytes > 0) {
+        return Err(Error::Unavailable("its writer withholds content".into()));
+    }
+    // The doubtful ranges are dropped first, because a replica keeps the first bytes that it got for a range. If the
+    // fetch then fails, the census and the pins see them missing.
+    replicas.drop_ranges(joined.index(), blob, doubtful, |_| true)?;
+    replicas.trust(joined.index(), blob);
+    for (start, end) in doubtful.within(&live_ranges(&**joined.zone(), blob)?).iter() {
+        for offset in (start..end).step_by(BlobLocator::CHUNK as usize) {
+            let range = BlobRange { blob, offset, len: BlobLocator::CHUNK.min(end - offset), at_hand: false };
+            match joined.block_on(client.fetch_range(range, false, TIMEOUT)) {
+                Ok(fetched) => replicas.put(joined.index(), &[Part { blob, offset, bytes: fetched.bytes }], &[])?,
+                Err(CallError::Refused(RpcError::NotFound(_))) => {}
+                Err(error) => return Err(unreachable(error)),
+            }
+        }
+    }
+    replicas.put(joined.index(), &[], &[blob])
+}

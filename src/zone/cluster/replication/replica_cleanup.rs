@@ -1,0 +1,234 @@
+//! Frees the disk space of replicas that the zone no longer needs.
+//!
+//! A replica arrives before the command that refers to it, so a range that is not live may be dead or just in flight.
+//! Only a sealed blob gets no further commands. That is enough while there is space. But a writer may rewrite one file
+//! many times within an open blob, and has no reason to compact while its own disk is empty. So a member that is short of
+//! space also drops the ranges that have not become live within [`SETTLE_TIME`]. If a command for one of them still
+//! commits, its writer has the bytes, and the next census replaces the copy.
+
+use std::collections::BTreeSet;
+use std::sync::Weak;
+use std::time::{Duration, Instant};
+
+use nexus_kernel::model::{self, Blob, BlobState, keys};
+use nexus_kernel::query::scan::blob_extents;
+use nexus_kernel::{BlobId, Error, ReadSet, Result, Table, Zone};
+
+use super::Ranges;
+use super::grants::BlobRanges;
+use crate::cluster::node::{JoinedZone, heartbeat};
+
+/// Minimum interval between passes.
+const TICK: Duration = Duration::from_millis(500);
+/// While there is space, the interval is at least this multiple of the last pass's duration.
+const INTERVAL_FACTOR: u32 = 100;
+/// Interval between passes in an unchanging zone, and between sweeps for the grants of deleted blobs.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+/// Grace period for a copy of a blob that the zone does not know yet. Longer than a proposal can be in flight.
+const GRACE_PERIOD: Duration = Duration::from_secs(600);
+/// How long a range that has arrived may take to become live while space is short.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+/// Space is short if less than a quarter of the disk is free, and less than this.
+const LOW_SPACE_BYTES: u64 = 2 << 30;
+/// A copy is rewritten if less than this percentage of its file would stay, and [`MIN_FREED_BYTES`] are freed.
+const REWRITE_BELOW_PERCENT: u64 = 80;
+const MIN_FREED_BYTES: u64 = 64 << 10;
+
+/// How hard a pass tries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Effort {
+    /// Deletes the copies of dead blobs.
+    Routine,
+    /// Also drops the dead ranges of sealed blobs.
+    Thorough,
+    /// Also drops the ranges that are probably dead.
+    LowSpace,
+}
+
+/// What the passes of one zone remember.
+struct Cleaner {
+    began: Instant,
+    /// The blobs that the zone has had a record of. Once that is gone, they are dead.
+    known: BTreeSet<BlobId>,
+    /// What this node held of blobs that were not sealed, and when. Only while space is short.
+    arrived: Option<(Instant, BlobRanges)>,
+}
+
+/// Runs until the zone is closed.
+pub async fn run(zone: Weak<JoinedZone>) {
+    let mut cleaner = Cleaner::new();
+    let mut seen = None;
+    let mut next_pass = Instant::now();
+    let mut next_sweep = next_pass + SWEEP_INTERVAL;
+    loop {
+        tokio::time::sleep(TICK).await;
+        if cleaner.arrived.is_none() && seen == zone.upgrade().map(|joined| joined.zone().replica().applied()) {
+            heartbeat::wait_while_quiescent(&zone).await;
+        }
+        let Some(joined) = zone.upgrade() else { return };
+        let now = Instant::now();
+        let applied = Some(joined.zone().replica().applied());
+        let effort = if is_space_short(&joined) { Effort::LowSpace } else { Effort::Routine };
+        let sweeps = now >= next_sweep;
+        let is_due = match effort {
+            Effort::LowSpace => applied != seen || cleaner.arrived.is_some(),
+            Effort::Routine | Effort::Thorough => applied != seen && now >= next_pass || cleaner.arrived.is_some(),
+        };
+        if !is_due && !sweeps {
+            continue;
+        }
+        let pass = tokio::task::spawn_blocking(move || {
+            let forgotten = if sweeps { forget_grants(&joined) } else { Ok(()) };
+            if let Err(error) = cleaner.pass(&joined, effort).and(forgotten) {
+                tracing::debug!("cannot delete the dead replicas of zone {} yet: {error}", joined.name());
+            }
+            cleaner
+        });
+        let Ok(returned) = pass.await else { return };
+        cleaner = returned;
+        seen = applied;
+        next_pass = now + now.elapsed().saturating_mul(INTERVAL_FACTOR).min(SWEEP_INTERVAL);
+        if sweeps {
+            next_sweep = now + SWEEP_INTERVAL;
+        }
+    }
+}
+
+/// Frees all that is certainly dead, and returns the bytes freed. Must not be called from an async task.
+pub fn free_now(joined: &JoinedZone) -> Result<u64> {
+    Cleaner::new().pass(joined, Effort::Thorough)
+}
+
+fn is_space_short(joined: &JoinedZone) -> bool {
+    joined.content().space().is_ok_and(|space| space.available < LOW_SPACE_BYTES.min(space.total / 4))
+}
+
+fn forget_grants(joined: &JoinedZone) -> Result<()> {
+    joined.grants().forget(|blob| matches!(committed_blob(joined, blob), Ok(None)) && joined.content().is_gone(blob))
+}
+
+/// Returns a blob's record without this node's uncommitted changes, which may yet be undone.
+fn committed_blob(joined: &JoinedZone, blob: BlobId) -> Result<Option<Blob>> {
+    let found = joined.zone().replica().state().fetch(Table::Blob, &keys::blob(blob))?;
+    found.map(|bytes| model::decode("blob", &bytes)).transpose()
+}
+
+/// Returns the live ranges of a blob, unless they changed while they were being listed.
+fn stable_live_ranges(joined: &JoinedZone, blob: BlobId) -> Result<Option<Ranges>> {
+    let live_bytes = || -> Result<u64> { Ok(committed_blob(joined, blob)?.map_or(0, |record| record.live)) };
+    let before = live_bytes()?;
+    let (extents, _) = blob_extents(&**joined.zone(), blob, usize::MAX)?;
+    if extents.iter().map(|extent| extent.len).sum::<u64>() != before || live_bytes()? != before {
+        return Ok(None);
+    }
+    Ok(Some(Ranges::from_bounds(extents.iter().map(|at| (at.blob_offset, at.blob_offset.saturating_add(at.len))))))
+}
+
+impl Cleaner {
+    fn new() -> Cleaner {
+        Cleaner { began: Instant::now(), known: BTreeSet::new(), arrived: None }
+    }
+
+    /// Returns the bytes freed. Whole copies go first, since a rewrite needs space.
+    fn pass(&mut self, joined: &JoinedZone, effort: Effort) -> Result<u64> {
+        if effort != Effort::LowSpace || joined.integrity.is_collection_suspended() {
+            self.arrived = None;
+        }
+        // A removed node may have the last copy of what the zone has lost.
+        if joined.integrity.is_collection_suspended() || joined.is_removed() {
+            return Ok(0);
+        }
+        let before = joined.replica_store().bytes(joined.index());
+        self.delete_dead(joined)?;
+        if effort != Effort::Routine {
+            self.shrink_sealed(joined)?;
+        }
+        if effort == Effort::LowSpace {
+            self.shrink_unsealed(joined)?;
+        }
+        Ok(before.saturating_sub(joined.replica_store().bytes(joined.index())))
+    }
+
+    fn delete_dead(&mut self, joined: &JoinedZone) -> Result<()> {
+        let replicas = joined.replica_store();
+        let mut never_seen = Vec::new();
+        let mut known = BTreeSet::new();
+        for (blob, touched) in replicas.blobs(joined.index()) {
+            match committed_blob(joined, blob)? {
+                Some(record) if record.live > 0 || record.state == BlobState::Open => {
+                    known.insert(blob);
+                }
+                None if !self.known.contains(&blob) => never_seen.push((blob, touched)),
+                Some(_) | None => replicas.remove(joined.index(), blob)?,
+            }
+        }
+        self.known = known;
+        never_seen.retain(|(_, touched)| touched.unwrap_or(self.began).elapsed() >= GRACE_PERIOD);
+        if !never_seen.is_empty() {
+            // This node may not yet have seen that a blob was created.
+            joined.zone().be_current(ReadSet::Anything)?;
+        }
+        for (blob, touched) in never_seen {
+            if committed_blob(joined, blob)?.is_none() {
+                replicas.remove_untouched(joined.index(), blob, touched)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn shrink_sealed(&self, joined: &JoinedZone) -> Result<()> {
+        for (blob, size) in joined.replica_store().file_sizes(joined.index()) {
+            let record = committed_blob(joined, blob)?;
+            if record.is_some_and(|record| record.state == BlobState::Sealed && is_worth_rewriting(size, record.live)) {
+                shrink(joined, blob, size, &Ranges::of(0..u64::MAX))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes what has arrived, and a pass after [`SETTLE_TIME`] drops the parts of it that are not live.
+    fn shrink_unsealed(&mut self, joined: &JoinedZone) -> Result<()> {
+        let replicas = joined.replica_store();
+        let sizes = replicas.file_sizes(joined.index());
+        if self.arrived.as_ref().is_some_and(|(at, _)| at.elapsed() < SETTLE_TIME) {
+            return Ok(());
+        }
+        if let Some((_, arrived)) = self.arrived.take() {
+            // Without a quorum, commands stay in flight.
+            joined.zone().be_current(ReadSet::Anything)?;
+            for (blob, settled) in arrived {
+                let Some(size) = sizes.get(&blob) else { continue };
+                shrink(joined, blob, *size, &settled)?;
+            }
+        }
+        let mut arrived = BlobRanges::new();
+        for (blob, size) in replicas.file_sizes(joined.index()) {
+            let record = committed_blob(joined, blob)?;
+            if record.is_some_and(|record| record.state == BlobState::Sealed) {
+                continue;
+            }
+            let held = replicas.ranges(joined.index(), blob)?;
+            // Headers are no garbage, or a copy of many tiny writes would be examined for ever.
+            if is_worth_rewriting(size.min(held.bytes()), record.map_or(0, |record| record.live)) {
+                arrived.insert(blob, held);
+            }
+        }
+        self.arrived = (!arrived.is_empty()).then(|| (Instant::now(), arrived));
+        Ok(())
+    }
+}
+
+fn is_worth_rewriting(size: u64, kept_bytes: u64) -> bool {
+    size.saturating_sub(kept_bytes) >= MIN_FREED_BYTES && kept_bytes < size / 100 * REWRITE_BELOW_PERCENT
+}
+
+/// Drops the parts of `settled` that are not live from the copy of a blob, whose file has `size` bytes.
+fn shrink(joined: &JoinedZone, blob: BlobId, size: u64, settled: &Ranges) -> Result<()> {
+    let Some(live) = stable_live_ranges(joined, blob)? else { return Ok(()) };
+    let dead = settled.without(&live);
+    match joined.replica_store().drop_ranges(joined.index(), blob, &dead, |kept| is_worth_rewriting(size, kept)) {
+        // A later pass tries again, after others have freed their space.
+        Ok(()) | Err(Error::Busy | Error::NoSpace | Error::NotFound) => Ok(()),
+        Err(error) => Err(error),
+    }
+}

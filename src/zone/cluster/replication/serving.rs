@@ -1,0 +1,118 @@
+//! What this node serves of a zone's content: its inventory, and the ranges that other members fetch.
+//!
+//! A reply never has other bytes than those that were written. Readers fetch whole chunks, in which a blob from before
+//! `share` also has private files and a replica may have holes. Those parts are sent as zeros, but only to a reader that
+//! has asked for the list of such gaps.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use nexus_kernel::model::BlobLocator;
+use nexus_kernel::query::scan::find_blob;
+use nexus_kernel::{BlobId, Error, Result};
+
+use super::Ranges;
+use crate::cluster::node::JoinedZone;
+use crate::cluster::node::handlers::refused;
+use crate::cluster::rpc::{BlobRange, BoxStream, Padded, RpcError};
+
+/// Size of the messages in which a blob is streamed.
+const STREAM_PIECE: usize = 128 << 10;
+
+/// What to do with the parts of a range that this node cannot serve.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Gaps {
+    /// Fail the request.
+    Refuse,
+    /// Send zeros, and say where.
+    Pad,
+}
+
+/// Returns the ranges of a blob that this node can serve to the zone, as far as it knows.
+pub fn inventory(joined: &JoinedZone, blob: BlobId) -> Result<Ranges> {
+    if blob.origin().0 != joined.writer() {
+        return joined.replica_store().ranges(joined.index(), blob);
+    }
+    let damaged = joined.content().damaged_ranges(blob).into_iter().map(|range| (range.start, range.end));
+    Ok(joined.grants().granted(blob).without(&Ranges::from_bounds(damaged)))
+}
+
+/// Streams a range of one of the zone's blobs.
+pub fn stream(
+    joined: Arc<JoinedZone>,
+    range: BlobRange,
+    gaps: Gaps,
+) -> std::result::Result<BoxStream<std::result::Result<Padded, RpcError>>, RpcError> {
+    let blob = range.blob;
+    let end = range.offset.saturating_add(range.len);
+    if find_blob(&**joined.zone(), blob).map_err(|error| refused(&error))?.is_none() {
+        return Err(RpcError::NotFound("the zone has no such blob".into()));
+    }
+    let is_own = blob.origin().0 == joined.writer();
+    if is_own && range.at_hand && !joined.content().is_at_hand(blob, range.offset..end) {
+        return Err(RpcError::NotFound("the data is only in the object store".into()));
+    }
+    let chunks = stream::iter((range.offset..end).step_by(BlobLocator::CHUNK as usize)).map(move |start| {
+        let chunk = start..end.min(start.saturating_add(BlobLocator::CHUNK));
+        let read = if is_own { read_own } else { read_replica };
+        tokio::task::block_in_place(|| read(&joined, blob, chunk, gaps)).map_err(|error| refused(&error))
+    });
+    Ok(Box::pin(chunks.map_ok(|chunk| stream::iter(pieces(chunk)).map(Ok)).try_flatten()))
+}
+
+fn read_own(joined: &JoinedZone, blob: BlobId, range: Range<u64>, gaps: Gaps) -> Result<Padded> {
+    let hidden = Ranges::from_bounds(joined.grants().hidden(blob, &range).ok_or(Error::NotFound)?);
+    check_gaps(&hidden, &range, gaps)?;
+    let mut bytes = vec![0; (range.end - range.start) as usize];
+    joined.content().read_to_copy(blob, range.start, &mut bytes)?;
+    for (start, end) in hidden.iter() {
+        part_of(&mut bytes, &range, start..end)?.fill(0);
+    }
+    Ok(Padded { bytes: Bytes::from(bytes), gaps: hidden })
+}
+
+fn read_replica(joined: &JoinedZone, blob: BlobId, range: Range<u64>, gaps: Gaps) -> Result<Padded> {
+    let replicas = joined.replica_store();
+    let mut bytes = vec![0; (range.end - range.start) as usize];
+    if replicas.read_for(joined.index(), blob, range.start, &mut bytes)? {
+        return Ok(Bytes::from(bytes).into());
+    }
+    let wanted = Ranges::of(range.clone());
+    let missing = wanted.without(&replicas.ranges(joined.index(), blob)?);
+    check_gaps(&missing, &range, gaps)?;
+    // The first attempt may have left damaged bytes behind.
+    bytes.fill(0);
+    for (start, end) in wanted.without(&missing).iter() {
+        if !replicas.read_for(joined.index(), blob, start, part_of(&mut bytes, &range, start..end)?)? {
+            return Err(Error::NotFound);
+        }
+    }
+    Ok(Padded { bytes: Bytes::from(bytes), gaps: missing })
+}
+
+/// Fails if the caller accepts no gaps and there are some, or if there would be nothing else.
+fn check_gaps(missing: &Ranges, range: &Range<u64>, gaps: Gaps) -> Result<()> {
+    let is_refused = match gaps {
+        Gaps::Refuse => !missing.is_empty(),
+        Gaps::Pad => missing.bytes() == range.end - range.start,
+    };
+    if is_refused { Err(Error::NotFound) } else { Ok(()) }
+}
+
+/// Returns the bytes of `part` in a buffer that holds the range `whole`.
+fn part_of<'a>(bytes: &'a mut [u8], whole: &Range<u64>, part: Range<u64>) -> Result<&'a mut [u8]> {
+    bytes.get_mut((part.start - whole.start) as usize..(part.end - whole.start) as usize).ok_or(Error::Invalid)
+}
+
+/// Splits a chunk into messages. The first has all of its gaps.
+fn pieces(chunk: Padded) -> Vec<Padded> {
+    let Padded { mut bytes, mut gaps } = chunk;
+    let mut pieces = Vec::new();
+    while !bytes.is_empty() {
+        pieces.push(Padded { bytes: bytes.split_to(bytes.len().min(STREAM_PIECE)), gaps: std::mem::take(&mut gaps) });
+    }
+    pieces
+}
+use crate::cluster::Tmp; // TMP
