@@ -45,6 +45,9 @@ pub struct Zone {
     pub lacking_bytes: u64,
     /// The under-replicated bytes of all members that responded.
     pub under_replicated_bytes: u64,
+    /// What is wrong with it.
+    #[serde(default)]
+    pub conditions: Vec<Value>,
     /// The number of blobs that members can read from a shared bucket.
     pub bucket_objects: usize,
     /// The newest command version that all members support.
@@ -94,6 +97,11 @@ impl Zone {
     /// Whether any content has fewer replicas than configured.
     pub fn is_under_replicated(&self) -> bool {
         self.lacking_bytes > 0 || self.under_replicated_bytes > 0
+    }
+
+    /// Whether it has a condition of this kind.
+    pub fn has_condition(&self, kind: &str) -> bool {
+        self.conditions.iter().any(|condition| condition.get("kind").is_some_and(|found| found == kind))
     }
 
     /// The member that was queried.

@@ -121,6 +121,8 @@ pub fn cases() -> Vec<Case> {
     ];
     cases.extend(admin::mode::cases());
     cases.extend(admin::owners::cases());
+    cases.extend(content::losses::cases());
+    cases.extend(content::repair::cases());
     cases.extend(eventual::cases());
     cases.extend(snapshots::cases());
     cases.extend(stress::cases());

@@ -3,5 +3,7 @@
 pub mod buckets;
 pub mod fsck;
 pub mod isolation;
+pub mod losses;
 pub mod missing;
+pub mod repair;
 pub mod replication;

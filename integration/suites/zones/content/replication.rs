@@ -13,7 +13,7 @@ pub fn bytes(seed: u32, len: u32) -> Vec<u8> {
 }
 
 /// The total size of the replicas that a node keeps for others.
-fn mirrored(data: &Path) -> u64 {
+pub fn mirrored(data: &Path) -> u64 {
     let dirs = fs::read_dir(data.join("mirror")).into_iter().flatten().flatten();
     let files = dirs.flat_map(|dir| fs::read_dir(dir.path()).into_iter().flatten().flatten());
     files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()

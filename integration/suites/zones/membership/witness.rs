@@ -43,7 +43,7 @@ fn refused(tool: Tool, words: &str) -> Check {
 }
 
 /// Starts two full members and a witness.
-fn with_witness(lab: &Lab) -> Check<(Nodes, Node)> {
+pub fn with_witness(lab: &Lab) -> Check<(Nodes, Node)> {
     let nodes = Nodes::new(lab, 2)?;
     let witness = Node::new(lab, "carol")?;
     let invite = nodes.at(0)?.zone(&["invite", "zone", "--witness"]).ok()?;

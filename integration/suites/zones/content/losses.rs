@@ -1,0 +1,135 @@
+//! The zone answers for its content: it replaces lost copies, keeps last ones, frees dead ones, and says what it lacks.
+
+use std::fs::{self, OpenOptions};
+use std::io::Write;
+use std::path::Path;
+
+use nexus_harness::case::Case;
+use nexus_harness::cluster::Cluster;
+use nexus_harness::failure::{Check, During, ensure, fail};
+use nexus_harness::lab::Lab;
+use nexus_harness::tool::wait_until;
+
+use super::replication::{bytes, mirrored};
+use crate::zones::membership::witness::with_witness;
+use crate::zones::{Node, Nodes, TIMEOUT, expect};
+
+pub fn cases() -> Vec<Case> {
+    vec![
+        Case::new("removing the member with the last copy names the files, and it keeps them", last_copy_is_kept),
+        Case::new("a removed member deletes a last copy only by force", last_copy_is_deleted_by_force),
+        Case::new("survivors replace the copies of a member that is gone", survivors_copy),
+        Case::new("rewrites do not fill another member's disk", rewrites_are_freed),
+    ]
+}
+
+/// The zone of two members and a witness, after the first wrote `only` alone, was switched off, and was removed.
+fn without_the_last_copy(lab: &Lab) -> Check<(Nodes, Node)> {
+    let (mut nodes, witness) = with_witness(lab)?;
+    wait_until("the first file has two copies", TIMEOUT, || Ok(mirrored(nodes.at(1)?.mount.data()) > 0))?;
+    let gone = nodes.at(0)?.member()?;
+    nodes.at_mut(1)?.stop()?;
+    fs::write(nodes.at(0)?.path("only"), "contract")?;
+    nodes.at_mut(0)?.stop()?;
+    nodes.at_mut(1)?.mount.start()?;
+    let survivor = nodes.at(1)?;
+    wait_until("the survivor has a quorum", TIMEOUT, || Ok(fs::write(survivor.path("back"), "").is_ok()))?;
+    let lost = survivor.zone(&["lost", "zone"]).run()?;
+    ensure!(lost.code == 1 && lost.out.contains("zone/only") && lost.out.contains("unreachable"), "{lost:?}");
+    let removed = survivor.zone(&["remove-member", "zone", &gone]).run()?;
+    ensure!(
+        removed.code == 1 && removed.out.contains("zone/only") && !removed.out.contains("zone/before"),
+        "{removed:?}"
+    );
+    ensure!(removed.out.contains("copy them"), "it does not say how to save the files: {removed:?}");
+    ensure!(survivor.status()?.members.len() == 2, "the member is not removed");
+    ensure!(survivor.status()?.has_condition("zone_content_lost"), "{:?}", survivor.status()?);
+    ensure!(witness.status()?.has_condition("zone_content_lost"), "{:?}", witness.status()?);
+    ensure!(fs::read(survivor.path("only")).is_err(), "a file without a copy is readable");
+    nodes.at_mut(0)?.mount.start()?;
+    let removed = nodes.at(0)?;
+    wait_until("it knows that it was removed", TIMEOUT, || {
+        Ok(removed.zone(&["status", "zone"]).ok()?.contains("REMOVED"))
+    })?;
+    let refused = removed.zone(&["leave", "zone"]).run()?;
+    ensure!(refused.code != 0 && refused.err.contains("last copy"), "{refused:?}");
+    Ok((nodes, witness))
+}
+
+fn last_copy_is_kept(lab: &Lab) -> Check {
+    let (nodes, mut witness) = without_the_last_copy(lab)?;
+    let [removed, survivor] = nodes.0.as_slice() else { fail!("two nodes") };
+    fs::copy(removed.path("only"), survivor.path("only")).during("following the advice")?;
+    expect(&survivor.path("only"), b"contract")?;
+    survivor.zone(&["lost", "zone"]).ok()?;
+    ensure!(!survivor.status()?.has_condition("zone_content_lost"), "{:?}", survivor.status()?);
+    removed.zone(&["leave", "zone"]).ok()?;
+    witness.stop()?;
+    nodes.finish()
+}
+
+fn last_copy_is_deleted_by_force(lab: &Lab) -> Check {
+    let (nodes, _witness) = without_the_last_copy(lab)?;
+    let removed = nodes.at(0)?;
+    removed.zone(&["leave", "zone", "--force"]).ok()?;
+    ensure!(removed.zones()?.is_empty(), "the zone is still listed");
+    let audit = removed.zone(&["audit"]).ok()?;
+    ensure!(audit.contains("left by force"), "{audit}");
+    Ok(())
+}
+
+/// Nobody removes the writer. Its content, part of which is mixed with private files, still gets a second copy.
+fn survivors_copy(lab: &Lab) -> Check {
+    let writer = Node::new(lab, "alice")?;
+    fs::create_dir(&writer.zone)?;
+    for number in 0..50 {
+        fs::write(writer.path(&format!("small {number}")), bytes(number, 3000))?;
+        fs::write(writer.mount.point().join(format!("private {number}")), "private")?;
+    }
+    let mut nodes = Nodes::of(vec![writer, Node::new(lab, "bob")?, Node::new(lab, "carol")?], &[])?;
+    let large = bytes(7, 3_000_000);
+    fs::write(nodes.at(0)?.path("large"), &large)?;
+    wait_until("all content has two copies", TIMEOUT, || Ok(!nodes.at(0)?.status()?.is_under_replicated()))?;
+    nodes.at_mut(0)?.mount.kill()?;
+    let has_all = |node: &Node| mirrored(node.mount.data()) >= 3_150_000;
+    wait_until("both survivors have all content", 2 * TIMEOUT, || {
+        Ok(has_all(nodes.at(1)?) && has_all(nodes.at(2)?) && !nodes.at(1)?.status()?.is_under_replicated())
+    })?;
+    for (alone, other) in [(1, 2), (2, 1)] {
+        nodes.at_mut(other)?.stop()?;
+        let node = nodes.at(alone)?;
+        expect(&node.path("large"), &large)?;
+        for number in 0..50 {
+            expect(&node.path(&format!("small {number}")), &bytes(number, 3000))?;
+        }
+        nodes.at_mut(other)?.mount.start()?;
+    }
+    drop(nodes.0.remove(0));
+    nodes.finish()
+}
+
+/// The writer has a large disk, so it has no reason to hurry. It writes three times what the other member can hold.
+fn rewrites_are_freed(lab: &Lab) -> Check {
+    let cluster = Cluster::on_disks(lab, 2, "", |number| (number == 1).then_some(160))?;
+    let path = cluster.zone(0).join("out");
+    let content = bytes(1, 8 << 20);
+    let rewrite = |path: &Path, truncates: bool| -> std::io::Result<()> {
+        let mut file = OpenOptions::new().write(true).create(true).truncate(truncates).open(path)?;
+        file.write_all(&content)?;
+        file.sync_all()
+    };
+    for truncates in [true, false] {
+        for round in 0..25 {
+            rewrite(&path, truncates).during(format!("round {round}, truncating: {truncates}"))?;
+        }
+    }
+    expect(&cluster.zone(1).join("out"), &content)?;
+    fs::write(cluster.zone(1).join("own"), &content).during("a write on the small member")?;
+    fs::remove_file(&path)?;
+    wait_until("the replicas of the deleted file are freed", TIMEOUT, || {
+        cluster.command(0, &["gc"]).ok()?;
+        cluster.command(1, &["gc"]).ok()?;
+        Ok(mirrored(&cluster.disk(1).join("data")) < 1 << 20)
+    })?;
+    cluster.finish()
+}
