@@ -81,7 +81,7 @@ pub(super) fn recover(
         content: tuning::content_config_for(identity.drivers, config),
         wal: tuning::wal_config(config),
         zone: ZoneConfig {
-            memtable_bytes: memory.pending / 3,
+            memtable_bytes: tuning::memtable_bytes(memory.pending / 3),
             cache_bytes: memory.inode_cache,
             ..ZoneConfig::default()
         },

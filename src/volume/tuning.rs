@@ -1,8 +1,8 @@
-//! Segment sizes and sealing delays for stores outside the data directory, and sizes for a small memory limit.
+//! Segment sizes and sealing delays for stores outside the data directory, and sizes for little memory or a test.
 
 use nexus_content::{ContentConfig, ReclaimConfig, StoreShape};
 use nexus_kernel::model::FsyncLevel;
-use nexus_zone::WalConfig;
+use nexus_zone::{WalConfig, or_tiny};
 
 use crate::config::memory::{MIN_BYTES, MemoryPlan};
 use crate::config::{Config, Drivers, ObjectStoreKind, StoreLocation};
@@ -33,17 +33,35 @@ pub fn shape(fsync: FsyncLevel, location: &StoreLocation) -> StoreShape {
 
 /// The content settings for a volume's default store.
 pub(super) fn content_config_for(drivers: Drivers, config: &Config) -> ContentConfig {
-    match drivers.object_store {
+    let usual = match drivers.object_store {
         ObjectStoreKind::Cloud => content_config(),
         // Compaction holds the list of a segment's extents in memory.
         _ if is_small(config) => ContentConfig { segment_bytes: 4 << 20, ..ContentConfig::default() },
         _ => ContentConfig::default(),
-    }
+    };
+    let tiny = ContentConfig {
+        segment_bytes: 128 << 10,
+        stream_segment_bytes: 512 << 10,
+        stream_after_bytes: 64 << 10,
+        allocate_step_bytes: 64 << 10,
+        sealed_files: 4,
+        closed_files: 4,
+        ..usual
+    };
+    or_tiny(usual, tiny)
 }
 
 /// The GC settings for a volume's default store.
 pub(super) fn reclaim_config_for(drivers: Drivers) -> ReclaimConfig {
-    if drivers.object_store == ObjectStoreKind::Cloud { reclaim_config() } else { ReclaimConfig::default() }
+    let usual =
+        if drivers.object_store == ObjectStoreKind::Cloud { reclaim_config() } else { ReclaimConfig::default() };
+    let tiny = ReclaimConfig { interval_ms: 500, idle_seal_bytes: 1, merge_blobs: 4, moves_per_command: 4, ..usual };
+    or_tiny(usual, tiny)
+}
+
+/// The size at which a memtable is flushed, given its share of the memory limit.
+pub(super) fn memtable_bytes(share: u64) -> u64 {
+    or_tiny(share, 16 << 10)
 }
 
 /// Whether the memory limit is below that of any daemon.
@@ -58,7 +76,7 @@ pub(super) fn memory_plan(config: &Config) -> MemoryPlan {
 
 /// The WAL settings for a memory limit. Recovery holds a whole segment and the journaled data in memory.
 pub(super) fn wal_config(config: &Config) -> WalConfig {
-    match is_small(config) {
+    match or_tiny(is_small(config), true) {
         true => WalConfig { segment_bytes: 2 << 20, unsettled_bytes: 1 << 20, ..WalConfig::default() },
         false => WalConfig::default(),
     }

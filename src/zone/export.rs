@@ -87,7 +87,7 @@ impl Export<'_> {
     fn put(&mut self, table: Table, key: Key, value: &[u8]) -> Result<()> {
         self.bytes += key.len() + value.len() + 8;
         self.batch.push((table as u8, key.to_vec(), value.to_vec()));
-        if self.bytes >= BATCH_BYTES { self.emit_batch() } else { Ok(()) }
+        if self.bytes >= crate::or_tiny(BATCH_BYTES, 2 << 10) { self.emit_batch() } else { Ok(()) }
     }
 
     fn put_usage(&mut self) -> Result<()> {

@@ -25,6 +25,7 @@ mod ranges;
 mod replica;
 #[cfg(test)]
 mod testing;
+mod tiny_sizes;
 mod wal;
 
 pub use crate::branch::{BranchCache, BranchZone, Preassigned, overlay_inodes};
@@ -33,4 +34,6 @@ pub use crate::compat::*;
 pub use crate::digest::digest;
 pub use crate::export::{ExportError, Pair, export};
 pub use crate::local::{Access, Background, LocalZone, NewZone, Subtree, ZoneConfig, ZoneParts};
+#[doc(hidden)]
+pub use crate::tiny_sizes::or_tiny;
 pub use crate::wal::{Preallocate, SpaceClass, Truncation, Wal, WalConfig, WalStats};

@@ -10,10 +10,10 @@ use nexus_drivers::disk::RealDisk;
 use nexus_history::catalog::Catalog;
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Clock, ContentStore, Error, NexusFs, Result, Zone};
-use nexus_zone::Wal;
 use nexus_zone::cluster::node::{FailedZone, JoinedZone, NodeParts, ZoneNode};
 use nexus_zone::cluster::raft::{GroupConfig, QuorumTimeout, RaftZoneConfig, ReplicaConfig};
 use nexus_zone::cluster::replication::SharedContent;
+use nexus_zone::{Wal, or_tiny};
 use parking_lot::Mutex;
 
 use super::ZoneManager;
@@ -24,6 +24,7 @@ use super::offline::Drivers;
 use crate::config::Config;
 use crate::volume::data_dir::{DataDir, Layout, has_zones};
 use crate::volume::engine::Engine;
+use crate::volume::tuning;
 
 /// How long the members of a zone that this node joins may take to connect back to it.
 const CONNECT_BACK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,6 +51,8 @@ impl NodeDeps {
     pub fn start_node(&self) -> Result<Arc<ZoneNode>> {
         let memory = self.zone_memory_bytes;
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
+        let tiny_group =
+            GroupConfig { snapshot_entries: 100, keep_entries: 50, message_entries: 4, ..GroupConfig::default() };
         let node = ZoneNode::new(NodeParts {
             folder: self.path.join("zones"),
             mirror: self.path.join("mirror"),
@@ -61,13 +64,13 @@ impl NodeDeps {
             metastores: Arc::new(RedbZones::new(disk, self.path.join("meta"), memory / 2)),
             listeners: Arc::new(ZoneListeners(self.events.clone())),
             clock: self.clock.clone(),
-            replica: ReplicaConfig { memtable_bytes: memory / 4, cache_bytes: memory / 4 },
+            replica: ReplicaConfig { memtable_bytes: tuning::memtable_bytes(memory / 4), cache_bytes: memory / 4 },
             zone: RaftZoneConfig {
                 patience: self.quorum_timeout.clone(),
                 may_be_alone: self.may_delegate.clone(),
                 ..RaftZoneConfig::default()
             },
-            group: GroupConfig::default(),
+            group: or_tiny(GroupConfig::default(), tiny_group),
             reached_within: CONNECT_BACK_TIMEOUT,
         })?;
         self.shared.connect(&node);

@@ -202,7 +202,7 @@ impl Batch<'_> {
     fn put(&mut self, table: Table, key: Key, value: Option<Bytes>) -> Result<()> {
         self.bytes += 64 + key.len() + value.as_ref().map_or(0, Bytes::len);
         self.changes.writes.push((table, key, value));
-        if self.bytes >= BATCH_BYTES { self.commit(Durability::Buffered) } else { Ok(()) }
+        if self.bytes >= crate::or_tiny(BATCH_BYTES, 2 << 10) { self.commit(Durability::Buffered) } else { Ok(()) }
     }
 
     fn commit(&mut self, durability: Durability) -> Result<()> {

@@ -59,7 +59,7 @@ impl Outgoing {
                 }
                 bytes += key.len() + value.len() + 8;
                 piece.pairs.push((table as u8, Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-                if bytes < CHUNK_BYTES {
+                if bytes < crate::or_tiny(CHUNK_BYTES, 4 << 10) {
                     return ControlFlow::Continue(());
                 }
                 resume = Some([key, &[0]].concat());
