@@ -89,10 +89,10 @@ struct Arguments {
     /// The duration of the suites that run for a fixed time.
     #[arg(long)]
     seconds: Option<u64>,
-    /// The number of runs of the history suite, each with the next seed.
+    /// The number of runs of the history or lifecycle suite, each with the next seed.
     #[arg(long)]
     seeds: Option<u64>,
-    /// The duration of the history suite, instead of a number of runs.
+    /// The duration of the history or lifecycle suite, instead of a number of runs.
     #[arg(long, conflicts_with = "seeds")]
     minutes: Option<u64>,
     /// Use the sizes and durations of a soak test.

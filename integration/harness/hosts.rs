@@ -61,6 +61,16 @@ impl Hosts {
         Tool::shell(&(0..self.count).map(line).collect::<String>()).ok().map(drop).during("limiting bandwidth")
     }
 
+    /// Limits one host's incoming bandwidth to `rate`, in the syntax of tc(8), or lifts that limit.
+    pub fn limit_incoming(&self, host: usize, rate: Option<&str>) -> Check {
+        let link = format!("{}v{host}", self.prefix);
+        let script = match rate {
+            Some(rate) => format!("tc qdisc add dev {link} root tbf rate {rate} burst 4k latency 50ms"),
+            None => format!("tc qdisc del dev {link} root"),
+        };
+        Tool::shell(&script).ok().map(drop).during("limiting bandwidth")
+    }
+
     /// Drops the packets of each (sender, receiver) pair in `cuts`, takes the links of `unplugged` down, and restores
     /// all other connectivity.
     pub fn set(&mut self, cuts: BTreeSet<(usize, usize)>, unplugged: BTreeSet<usize>) -> Check {

@@ -12,6 +12,7 @@ mod crash;
 mod fsx;
 mod guest;
 mod history;
+mod lifecycle;
 mod limits;
 pub mod matrix;
 mod model;
@@ -86,6 +87,8 @@ pub enum Suite {
     Guest,
     /// Linearizability of a zone under partitions, suspensions and kills.
     History,
+    /// The life of a zone, from `share` to `restore`, under faults and compared with a plain directory.
+    Lifecycle,
     /// An S3 server behind a faulty network.
     Network,
     /// Many files, large files and full disks.
@@ -122,6 +125,7 @@ impl Suite {
             }
             Suite::Guest => guest::cases(),
             Suite::History => history::cases(lab),
+            Suite::Lifecycle => lifecycle::cases(lab),
             Suite::Network => network::cases(),
             Suite::Limits => limits::cases(),
             Suite::Soak => soak::cases(),
@@ -129,13 +133,14 @@ impl Suite {
     }
 
     /// Runs the suite in this process and prints each result. `filter` selects cases by name, or lists the seeds or
-    /// rounds of a randomised suite. `amount` applies to [`Suite::History`].
+    /// rounds of a randomised suite. `amount` applies to [`Suite::History`] and [`Suite::Lifecycle`].
     pub fn run(self, lab: &Lab, filter: &[String], amount: Amount) -> Tally {
         match self {
             Suite::Pjdfstest => pjdfstest::run(lab, filter),
             Suite::Model => model::run(lab, filter),
             Suite::Storm => storm::run(lab, filter),
             Suite::History => history::run(lab, amount, filter),
+            Suite::Lifecycle => lifecycle::run(lab, amount, filter),
             _ => case::run(lab, &self.cases(lab), filter),
         }
     }

@@ -91,6 +91,7 @@ const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
     // The six zone cases, and the three of the first seed.
     (Suite::Crash, &[(Plain, 9)]),
     (Suite::History, &[(Plain, 1)]),
+    (Suite::Lifecycle, &[(Plain, ALL)]),
     (Suite::Upgrade, &[(Plain, 0)]),
     (Suite::Guest, &[(Plain, 0)]),
     (Suite::Agents, &[(Plain, 0)]),

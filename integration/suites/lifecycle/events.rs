@@ -1,0 +1,386 @@
+//! The steps of a seeded run: the first files, each event, and the file work between the events.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use nexus_harness::close::close;
+use nexus_harness::failure::{Check, During, ensure, fail};
+use nexus_harness::random::Random;
+use nexus_harness::tool::wait_until;
+use rustix::fs::{XattrFlags, removexattr, setxattr};
+use rustix::process::Signal;
+
+use super::checks::{self, Fault};
+use super::damage::{self, Place};
+use super::members::{COUNT, Mode};
+use super::plan::{Event, Length, Plan};
+use super::work::{Data, Work, area, notes};
+use super::zone::Zone;
+
+/// The file operations in a step of random work.
+const OPERATIONS: usize = 5;
+/// An attribute that stands for the metadata of some hundred files, and costs the comparisons nothing.
+const PADDING: &str = "user.padding";
+const PADDING_BYTES: usize = 50_000;
+/// The small files of each area at the start. With padding, they overflow a memtable of `--memory 32M`.
+const FIRST_FILES: u64 = 10;
+/// The paddings that a member misses. At [`SLOW_LINK`], they take longer than the three seconds of a read barrier.
+const BACKLOG: u64 = 30;
+const SLOW_LINK: &str = "2mbit";
+/// Longer than the others wait before they elect a new leader, and revoke a delegation.
+const PAUSE: Duration = Duration::from_secs(6);
+/// Enough changes in a row for a member to get a write delegation.
+const DRAFTS: usize = 40;
+/// The size of a file in which a byte flips.
+const FLIPPED_BYTES: u64 = 40_000;
+/// Its size if a segment of the usual size must be sealed.
+const SEALED_BYTES: u64 = 24 << 20;
+/// How often such a file is written before its bytes must be in the wanted place.
+const FLIP_ATTEMPTS: u32 = 4;
+
+struct Player<'a> {
+    zone: &'a mut Zone,
+    random: Random,
+    length: Length,
+    mode: Mode,
+}
+
+/// Takes all steps of a plan.
+pub fn play(zone: &mut Zone, plan: &Plan) -> Check {
+    let mut player = Player { zone, random: Random::new(!plan.seed), length: plan.length, mode: plan.setup.mode };
+    player.share(plan.events.contains(&Event::LargeShare))?;
+    for event in &plan.events {
+        player.work(None)?;
+        player.event(*event)?;
+    }
+    player.work(None)?;
+    player.zone.remount()
+}
+
+impl Player<'_> {
+    fn event(&mut self, event: Event) -> Check {
+        let member = self.member(None);
+        match event {
+            Event::LargeShare => Ok(()),
+            Event::Pause => self.pause(member),
+            Event::Partition => self.partition(member),
+            Event::Crash => self.crash(member),
+            Event::SlowReturn => self.slow_return(member),
+            Event::FullDisk => self.full_disk(member),
+            Event::FlipSegment => self.flip(Place::Segment),
+            Event::FlipBlob => self.flip(Place::Blob),
+            Event::FlipReplica => self.flip(Place::Replica),
+            Event::FlipAll => self.flip_all(),
+            Event::Replace => self.zone.replace(member),
+            Event::Leave => {
+                self.zone.recover(format!("member {member} leaves"), |zone| zone.members.leave(member))?;
+                self.zone.join_all()
+            }
+            Event::Gc => self.zone.step("all members collect garbage", |zone| {
+                (0..COUNT).try_for_each(|number| zone.members.run(number, &["gc"]).map(drop))
+            }),
+            Event::Backup => self.zone.back_up(),
+            Event::Restore => self.zone.restore(),
+        }
+    }
+
+    /// Draws a member.
+    fn member(&mut self, except: Option<usize>) -> usize {
+        let others: Vec<usize> = (0..COUNT).filter(|number| Some(*number) != except).collect();
+        self.random.pick(&others)
+    }
+
+    fn steps_of_work(&self) -> usize {
+        if self.length == Length::Short { 1 } else { 3 }
+    }
+
+    /// Some steps of random work, which keep away from the member that a fault affects, and from its area.
+    fn work(&mut self, affected: Option<usize>) -> Check {
+        for _ in 0..self.steps_of_work() {
+            let member = self.member(affected);
+            let area = area(self.member(affected));
+            self.work_in(member, &area)?;
+        }
+        Ok(())
+    }
+
+    /// A step of several operations. No other member reads between them, so they can be buffered and delegated.
+    fn work_in(&mut self, member: usize, area: &Path) -> Check {
+        self.zone.step(format!("member {member} works"), |zone| {
+            for _ in 0..OPERATIONS {
+                let work = Work::draw(&mut self.random, zone.oracle.root(), area)?;
+                println!("        {work:?}");
+                zone.apply(member, &work).during(format!("{work:?}"))?;
+            }
+            Ok(())
+        })
+    }
+
+    fn share(&mut self, is_large: bool) -> Check {
+        let random = &mut self.random;
+        let mut padded = Vec::new();
+        self.zone.step("member 0 writes the first files", |zone| {
+            for number in 0..COUNT {
+                zone.apply(0, &Work::SmallFiles { directory: area(number), count: 0, seed: 0 })?;
+                zone.apply(0, &Work::Write(notes(number), Data::new(random, 100)))?;
+                for _ in 0..5 {
+                    let work = Work::draw(random, zone.oracle.root(), &area(number))?;
+                    zone.apply(0, &work)?;
+                }
+                let directory = area(number).join("first");
+                let seed = random.next_u64() as u32;
+                zone.apply(0, &Work::SmallFiles { directory: directory.clone(), count: FIRST_FILES, seed })?;
+                if is_large {
+                    let directory = zone.members.at(0)?.dir().join(directory);
+                    padded.extend((0..FIRST_FILES).map(|file| directory.join(file.to_string())));
+                }
+            }
+            padded.iter().try_for_each(|path| pad(path, 0))
+        })?;
+        self.zone.share()?;
+        // Left in place, the padding would slow down every Raft snapshot.
+        padded.iter().try_for_each(|path| Ok(removexattr(path, PADDING)?))
+    }
+
+    fn pause(&mut self, member: usize) -> Check {
+        let path = notes(member);
+        let data = Data::new(&mut self.random, 100);
+        self.zone.step(format!("member {member} saves {path:?}, and is suspended at once"), |zone| {
+            let machine = zone.members.at(member)?;
+            let draft = machine.dir().join(area(member)).join("draft");
+            for number in 0..DRAFTS {
+                fs::write(&draft, number.to_string())?;
+            }
+            fs::remove_file(&draft)?;
+            let mut file = File::create(machine.dir().join(&path))?;
+            // The truncation commits before the write is made.
+            std::thread::sleep(Duration::from_millis(200));
+            file.write_all(&data.bytes())?;
+            close(file)?;
+            machine.signal(Signal::STOP)?;
+            zone.begin(Fault::Absent(member));
+            zone.apply_to_oracle(&Work::Truncate(path.clone(), 0))?;
+            zone.apply_to_oracle(&Work::Write(path.clone(), data))?;
+            if zone.members.setup.mode != Mode::Strong {
+                zone.allowance.unsent = Some(path.clone());
+            }
+            let until = Instant::now() + PAUSE;
+            is_missed(zone, member)?;
+            std::thread::sleep(until.saturating_duration_since(Instant::now()));
+            Ok(())
+        })?;
+        self.work(Some(member))?;
+        self.zone.recover(format!("member {member} continues"), |zone| {
+            zone.members.at(member)?.signal(Signal::CONT)?;
+            zone.members.await_sync()?;
+            // A member that has missed too much cannot send an unsynced save. It must keep it, and say so.
+            let kept = zone.members.at(member)?.take_rejected()?;
+            if !kept.is_empty() {
+                println!("        the zone has rejected the save");
+                ensure!(zone.allowance.unsent.is_some(), "a strong zone has rejected a closed file");
+                ensure!(kept.contains(&data.bytes()), "the rejected changes lack the saved bytes");
+                zone.allowance.failed_save = Some(path);
+            }
+            Ok(())
+        })
+    }
+
+    fn partition(&mut self, member: usize) -> Check {
+        let is_eventual = self.mode == Mode::Eventual;
+        self.zone.step(format!("member {member} is cut off"), |zone| {
+            if is_eventual {
+                let area = zone.members.at(member)?.dir().join(area(member));
+                zone.members.program(member)?.args(["zone", "pin"]).arg(area).ok()?;
+                checks::await_health(&zone.members)?;
+            }
+            zone.members.cut_off(Some(member))?;
+            zone.begin(Fault::CutOff(member));
+            is_missed(zone, member)
+        })?;
+        self.work(Some(member))?;
+        if is_eventual {
+            self.zone.allowance.unsent = Some(area(member));
+            for _ in 0..self.steps_of_work() {
+                self.work_in(member, &area(member))?;
+            }
+        } else if self.length == Length::Long {
+            // It takes the whole `zone_timeout` to fail.
+            self.try_to_save(member)?;
+        }
+        self.zone.recover("the partition ends", |zone| zone.members.cut_off(None))
+    }
+
+    fn crash(&mut self, member: usize) -> Check {
+        self.zone.step(format!("member {member} is killed"), |zone| {
+            zone.members.at_mut(member)?.mount.kill()?;
+            zone.begin(Fault::Absent(member));
+            is_missed(zone, member)
+        })?;
+        self.work(Some(member))?;
+        self.zone.recover(format!("member {member} starts again"), |zone| zone.members.start_again(member))
+    }
+
+    fn slow_return(&mut self, member: usize) -> Check {
+        let colleague = self.member(Some(member));
+        self.zone.step(format!("member {member} is unmounted, and misses many changes"), |zone| {
+            zone.members.stop(member)?;
+            zone.begin(Fault::Absent(member));
+            let root = zone.members.at(colleague)?.dir();
+            (0..BACKLOG).try_for_each(|seed| pad(&root, seed))?;
+            Ok(removexattr(&root, PADDING)?)
+        })?;
+        self.zone.work(colleague, &Work::Edit(notes(colleague), Data::new(&mut self.random, 20)))?;
+        // A member of an eventual zone may go offline instead of waiting, and its edit would then be a conflict.
+        let path = notes(if self.mode == Mode::Eventual { member } else { colleague });
+        let edit = Work::Edit(path.clone(), Data::new(&mut self.random, 20));
+        self.zone.recover(format!("member {member} returns over a slow link, and at once: {edit:?}"), |zone| {
+            zone.members.hosts.limit_incoming(member, Some(SLOW_LINK))?;
+            zone.members.start_again(member)?;
+            zone.begin(Fault::Behind(member));
+            zone.try_to_save(member, &path, &edit)?;
+            zone.members.hosts.limit_incoming(member, None)
+        })
+    }
+
+    fn full_disk(&mut self, member: usize) -> Check {
+        self.zone.step(format!("the disk of member {member} fills up"), |zone| {
+            zone.begin(Fault::DiskFull(member));
+            zone.members.at(member)?.fill_disk()
+        })?;
+        self.try_to_save(member)?;
+        self.work(Some(member))?;
+        self.zone.recover("the disk has space again", |zone| zone.members.at(member)?.free_disk())
+    }
+
+    fn try_to_save(&mut self, member: usize) -> Check {
+        let path = notes(member);
+        let save = Work::Save(path.clone(), Data::new(&mut self.random, 300_000));
+        self.zone.step(format!("member {member} tries: {save:?}"), |zone| zone.try_to_save(member, &path, &save))
+    }
+
+    /// One copy is damaged, so no read may fail, and the zone must get its two good copies back.
+    fn flip(&mut self, place: Place) -> Check {
+        // The keeper's segments are uploaded within a second.
+        let writer = self.member((place == Place::Segment).then_some(self.zone.members.setup.keeper));
+        let mut file = Flipped::new(&mut self.random, writer);
+        self.zone.step(format!("member {writer} writes {:?}, and a byte of a {place:?} flips", file.path), |zone| {
+            file.write_and_flip(zone, place)
+        })?;
+        self.zone.recover("the damage is repaired", |zone| {
+            let timeout = zone.members.setup.timeout();
+            wait_until("two members have a good copy", timeout, || Ok(file.good_copies(zone)? >= 2))?;
+            // Later steps need not read a large file.
+            zone.apply(writer, &Work::Truncate(file.path.clone(), FLIPPED_BYTES))
+        })
+    }
+
+    fn flip_all(&mut self) -> Check {
+        let writer = self.member(Some(self.zone.members.setup.keeper));
+        let file = Flipped::new(&mut self.random, writer);
+        self.zone.step(format!("member {writer} writes {:?}, and a byte of every copy flips", file.path), |zone| {
+            file.write(zone)?;
+            zone.begin(Fault::Damaged(file.path.clone()));
+            let mut flipped = 0;
+            for number in 0..COUNT {
+                for place in Place::ALL {
+                    flipped += file.flip_in(zone, number, place)?;
+                }
+            }
+            ensure!(flipped >= 2, "a synced file has {flipped} copies");
+            Ok(())
+        })?;
+        self.zone.recover("the damaged file is deleted", |zone| zone.apply(writer, &Work::Delete(file.path.clone())))
+    }
+}
+
+/// Fails unless another member's `status` says that this one is missing (I23).
+fn is_missed(zone: &Zone, member: usize) -> Check {
+    Fault::Absent(member).is_reported_by(zone.members.at(zone.members.other_than(member)?)?)
+}
+
+fn pad(path: &Path, seed: u64) -> Check {
+    Ok(setxattr(path, PADDING, &Random::new(seed).bytes(PADDING_BYTES), XattrFlags::empty())?)
+}
+
+/// A new file in which a byte flips before any member has read it into a cache.
+struct Flipped {
+    writer: usize,
+    path: PathBuf,
+    data: Data,
+    /// The offset of the byte in the file.
+    offset: usize,
+    /// The number of attempts depends on timing, so they do not draw from the run's generator.
+    random: Random,
+}
+
+impl Flipped {
+    fn new(random: &mut Random, writer: usize) -> Flipped {
+        let mut random = Random::new(random.next_u64());
+        let path = PathBuf::from(format!("flipped-{:08x}", random.next_u64() as u32));
+        let data = Data::new(&mut random, FLIPPED_BYTES);
+        Flipped { writer, path, data, offset: random.below(FLIPPED_BYTES - 32) as usize, random }
+    }
+
+    /// Bytes by which a copy is recognised. The first is the one that flips.
+    fn sample(&self) -> Vec<u8> {
+        let mut start = self.data;
+        start.len = self.offset as u64 + 16;
+        start.bytes().split_off(self.offset)
+    }
+
+    fn write(&self, zone: &mut Zone) -> Check {
+        zone.apply(self.writer, &Work::Save(self.path.clone(), self.data))
+    }
+
+    fn write_and_flip(&mut self, zone: &mut Zone, place: Place) -> Check {
+        self.write(zone)?;
+        for _ in 0..FLIP_ATTEMPTS {
+            if place == Place::Blob {
+                zone.members.run(self.writer, &["gc"])?;
+                if zone.members.at(self.writer)?.store.is_some() {
+                    // Reads would not get past the disk cache.
+                    let path = zone.members.at(self.writer)?.dir().join(&self.path);
+                    zone.members.program(self.writer)?.arg("evict").arg(path).ok()?;
+                }
+            }
+            for number in (0..COUNT).filter(|number| (*number == self.writer) != (place == Place::Replica)) {
+                if self.flip_in(zone, number, place)? > 0 {
+                    return Ok(());
+                }
+            }
+            // Without tiny sizes, only a large segment is sealed. With them, a full one is sealed too early.
+            let len = if place == Place::Blob { SEALED_BYTES } else { FLIPPED_BYTES };
+            self.data = Data::new(&mut self.random, len);
+            self.offset = (len / 4) as usize;
+            self.write(zone)?;
+        }
+        fail!("no {place:?} has the bytes of the file")
+    }
+
+    /// Flips the byte in all of a member's copies in one place, and returns their number.
+    fn flip_in(&self, zone: &Zone, member: usize, place: Place) -> Check<usize> {
+        let mut flipped = 0;
+        for spot in damage::find(zone.members.at(member)?, place, &self.sample())? {
+            flipped += usize::from(spot.flip()?);
+        }
+        Ok(flipped)
+    }
+
+    /// The number of members whose disk has the right bytes.
+    fn good_copies(&self, zone: &Zone) -> Check<usize> {
+        let mut count = 0;
+        for number in 0..COUNT {
+            // The keeper's store has the backup too, which is not one of the zone's copies.
+            let places: &[Place] = if number == self.writer { &Place::ALL } else { &[Place::Replica] };
+            for place in places {
+                if !damage::find(zone.members.at(number)?, *place, &self.sample())?.is_empty() {
+                    count += 1;
+                    break;
+                }
+            }
+        }
+        Ok(count)
+    }
+}
