@@ -183,7 +183,8 @@ pub mod zones {
     pub use crate::volume::data_dir::has_zones;
     pub use crate::volume::zones::{
         ContentRepair, KeptVersion, Lifecycle, Membership, Offline, OfflineStatus, RedbZones, Sharing, Unmounted,
-        Watcher, ZoneConflict, ZoneEvents, ZoneListeners, ZoneManager, quorum_advice, under_replicated_bytes,
+        Watcher, ZoneConflict, ZoneEvents, ZoneListeners, ZoneManager, quorum_advice, recovery_obstacle,
+        under_replicated_bytes,
     };
     #[doc(hidden)]
     pub use crate::volume::zones::{LostContent, LostFile, SavedFiles, Withheld, ZoneRepair};

@@ -115,6 +115,12 @@ kinds! {
     ZoneContentWithheld = "zone_content_withheld",
     /// The members of a zone have different states.
     ZoneDiverged = "zone_diverged",
+    /// A zone has rejected changes that this node had acknowledged. They are kept in the data directory.
+    ZoneChangesRejected = "zone_changes_rejected",
+    /// A member responds, but cannot connect to this node.
+    MemberOneWay = "member_one_way",
+    /// This node's data directory is a copy or an older state of a member that has run since.
+    ZoneOutdated = "zone_outdated",
 }
 
 /// Whether a condition makes the volume unhealthy.

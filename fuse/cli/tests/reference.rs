@@ -288,7 +288,9 @@ fn condition_meaning(kind: ConditionKind) -> &'static str {
         ConditionKind::MemberUnreachable => {
             "A member did not respond within two seconds. A warning in an eventual zone."
         }
-        ConditionKind::MemberLagging => "A member is 1,024 or more log entries behind, or has not finished joining.",
+        ConditionKind::MemberLagging => {
+            "A member is 1,024 or more log entries behind or has not finished joining, or this node's reads wait for entries."
+        }
         ConditionKind::MemberDiskFull => "A member is out of disk space.",
         ConditionKind::MemberStopped => "A member's replication has stopped after an error.",
         ConditionKind::ZoneOffline => "This node works offline in an eventual zone. A warning.",
@@ -303,6 +305,11 @@ fn condition_meaning(kind: ConditionKind) -> &'static str {
         ConditionKind::DirectoryBusy => {
             "Calls in a directory wait while a large merge, restore or undo is applied (warning)."
         }
+        ConditionKind::ZoneChangesRejected => {
+            "A zone has rejected changes that this node had acknowledged. Lasts until you delete the kept files."
+        }
+        ConditionKind::MemberOneWay => "A member responds, but cannot connect to this node.",
+        ConditionKind::ZoneOutdated => "The data directory is a copy or an older state of a member that has run since.",
         ConditionKind::ZoneConflicts => "The zone has unresolved conflicts. A warning.",
         ConditionKind::RecordStoreUnreachable => {
             "The record store of the services cannot be reached or read. A warning unless views or clients depend on it."

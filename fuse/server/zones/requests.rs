@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use nexus::zones::{
     Invite, JoinedZone, LastCopies, RecoveryError, Role, Unmounted, ZoneIds, ZoneMode, plan_recovery, quorum_advice,
+    recovery_obstacle,
 };
 use nexus_control::{RawPath, Reply, ZoneRequest};
 use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
@@ -399,9 +400,10 @@ impl Zones {
             }
         })?;
         // The same verdict as in `zone status`, whose probes notice a lost quorum before Raft does.
-        if report.has_quorum && self.quorum_advice(&joined).is_none() {
-            return Err(error!(InvalidState, "zone {name} has a quorum and needs no recovery")
-                .hint("remove lost members with `nexus-fuse zone remove-member`"));
+        self.volume.zone_manager().probe_members();
+        if let Some(obstacle) = recovery_obstacle(&joined.report()?) {
+            return Err(error!(InvalidState, "{obstacle}")
+                .hint("see `nexus-fuse zone status`, and remove lost members with `nexus-fuse zone remove-member`"));
         }
         self.volume.zone_manager().check_no_branch_in_use(&joined)?;
         let lost: Vec<String> = plan.lost.iter().map(|(id, name)| format!("{name} ({id})")).collect();

@@ -124,8 +124,13 @@ fn member_status(report: &ZoneReport, member: &MemberStatus) -> ZoneMember {
         here,
         lag: unreplicated.or(member.unapplied),
         alone: member.alone.map(|alone| if alone == Delegation::InAll { "all" } else { "part" }.to_owned()),
-        reachable: member.probe.as_ref().map(|probe| matches!(probe, Probe::Reachable(_))).or(here.then_some(true)),
+        reachable: member.probe.as_ref().map(is_reachable).or(here.then_some(true)),
     }
+}
+
+/// Members need connections in both directions.
+fn is_reachable(probe: &Probe) -> bool {
+    matches!(probe, Probe::Reachable(health) if health.is_none_or(|health| !health.cannot_reach_caller))
 }
 
 fn places_of(places: &[Place], id: ZoneId) -> Vec<PathBuf> {

@@ -2,6 +2,7 @@
 //!
 //! This file lists all cases and holds the basic ones: sharing, joining, failover, losing the quorum, and leaving.
 
+mod absences;
 mod admin;
 mod conditions;
 mod consistency;
@@ -119,6 +120,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("reports show a lost quorum", reports::quorum_lost),
         Case::new("fsck checks zones", fsck::checks_zones),
     ];
+    cases.extend(absences::cases());
     cases.extend(admin::mode::cases());
     cases.extend(admin::owners::cases());
     cases.extend(content::losses::cases());

@@ -1,11 +1,15 @@
 //! The health conditions of zones and their members.
 
+mod quorum;
+
 use nexus_errors::CodedResult;
 use nexus_zone::cluster::integrity::{self, Damage};
-use nexus_zone::cluster::node::{JoinedZone, MemberStatus, Probe, ZoneNode, ZoneReport};
+use nexus_zone::cluster::node::{JoinedZone, MemberStatus, Probe, Rejections, ZoneNode, ZoneReport};
 use nexus_zone::cluster::raft::{Role, ZoneMode};
 use nexus_zone::cluster::rpc::PeerHealth;
 
+use self::quorum::Quorum;
+pub use self::quorum::{quorum_advice, recovery_obstacle};
 use super::offline::{Offline, OfflineStatus};
 use crate::config::ByteSize;
 use crate::volume::health::{Condition, ConditionKind};
@@ -38,6 +42,7 @@ pub(super) fn collect(node: &ZoneNode, offline: &Offline<'_>) -> (Vec<ZoneReport
         );
         conditions.push(Condition::new(ConditionKind::ZoneNotOpen, message).of_zone(&zone.title(), zone.id));
     }
+    conditions.extend(rejection_conditions(&node.rejections(), &reports));
     (reports, conditions)
 }
 
@@ -46,6 +51,8 @@ fn examine(joined: &JoinedZone, offline: &Offline<'_>) -> CodedResult<(ZoneRepor
     let state = Eventual {
         is_eventual: joined.zone().settings().get().mode == ZoneMode::Eventual,
         is_destroyed: joined.is_ended(),
+        is_outdated: joined.is_outdated(),
+        is_behind: joined.zone().is_behind(),
         status: offline.status(joined)?,
         conflicts: offline.conflict_count(joined)?,
         damage: integrity::damage(joined),
@@ -59,6 +66,9 @@ fn examine(joined: &JoinedZone, offline: &Offline<'_>) -> CodedResult<(ZoneRepor
 struct Eventual {
     is_eventual: bool,
     is_destroyed: bool,
+    is_outdated: bool,
+    /// Whether reads wait for entries.
+    is_behind: bool,
     status: OfflineStatus,
     conflicts: u64,
     damage: Damage,
@@ -70,7 +80,24 @@ impl Eventual {
         use ConditionKind::*;
         let (name, changes, is_offline) = (&report.name, self.status.changes, self.status.since.is_some());
         let is_stranded = changes > 0 && (report.removed || self.is_destroyed);
+        if self.is_outdated {
+            let rescue = match changes {
+                0 => String::new(),
+                _ => format!("Its offline changes ({changes}) cannot be merged: copy the files out with `cp -a`. "),
+            };
+            let message = format!(
+                "zone {name}: this node is outdated, because its data directory was copied from a member that has run \
+                 since, or was rolled back. {rescue}If the original is gone, run `nexus-fuse zone remove-member {name} \
+                 {}` on another member. Then join again from a new data directory",
+                report.member
+            );
+            return vec![Condition::new(ZoneOutdated, message).of_zone(name, Some(report.id))];
+        }
         let mut all = Vec::new();
+        if self.is_behind && !is_offline && !report.removed && quorum_advice(report).is_none() {
+            let message = format!("zone {name}: this node is behind, so programs wait until it has caught up");
+            all.push(Condition::new(MemberLagging, message));
+        }
         if is_stranded {
             let cause = if report.removed { "this node was removed from it" } else { "it was destroyed" };
             let message = format!(
@@ -125,29 +152,24 @@ pub fn under_replicated_bytes(report: &ZoneReport) -> u64 {
     others.fold(report.lacking_bytes, u64::saturating_add)
 }
 
-/// Why the zone has no quorum and what to do, if it has none.
-pub fn quorum_advice(report: &ZoneReport) -> Option<String> {
-    let is_down = |member: &&MemberStatus| member.votes && matches!(member.probe, Some(Probe::Unreachable(_)));
-    let down: Vec<_> = report.members.iter().filter(is_down).collect();
-    let voters = report.members.iter().filter(|member| member.votes).count();
-    // A sole voter elects itself at once. Raft notices a lost quorum only after seconds, a probe at once; but a
-    // follower needs to reach no one except the leader.
-    let is_sole_voter = voters == 1 && report.members.iter().any(|member| member.votes && member.id == report.member);
-    let needs_majority = report.group.role == Role::Leader || down.iter().any(|member| member.leads);
-    let has_quorum = is_sole_voter || report.has_quorum && !(needs_majority && 2 * down.len() >= voters);
-    if has_quorum || report.removed {
-        return None;
+/// The conditions of the changes that zones have rejected, also those of zones that this node has left.
+fn rejection_conditions(rejections: &Rejections, reports: &[ZoneReport]) -> Vec<Condition> {
+    let mut conditions = Vec::new();
+    for (id, count) in &rejections.counts {
+        let name = reports.iter().find(|report| report.id.to_string() == *id).map_or(id, |report| &report.name);
+        let message = format!(
+            "zone {name} has rejected changes that programs on this node had made. They are kept in {} ({count} \
+             directories): read changes.txt in each, copy back what you need, then delete it",
+            rejections.path.display()
+        );
+        conditions.push(Condition::new(ConditionKind::ZoneChangesRejected, message).of_zone(name, Some(id)));
     }
-    let names: Vec<_> = down.iter().map(|member| title(member)).collect();
-    let cause = match names.is_empty() {
-        true => "no leader is elected. Check that its members are up and can reach each other".to_owned(),
-        false => format!("no response from {}. Bring them back", names.join(", ")),
-    };
-    let name = &report.name;
-    Some(format!(
-        "zone {name} has no quorum, so it accepts no changes: {cause}; if they are gone for good or have lost their \
-         data, run `nexus-fuse zone recover {name}`"
-    ))
+    if rejections.has_failed {
+        let message = "a zone has rejected changes that programs on this node had made, and they could not be kept: \
+                       see the daemon's log";
+        conditions.push(Condition::new(ConditionKind::ZoneChangesRejected, message));
+    }
+    conditions
 }
 
 fn zone_conditions(report: &ZoneReport) -> Vec<Condition> {
@@ -162,6 +184,14 @@ fn zone_conditions(report: &ZoneReport) -> Vec<Condition> {
         conditions.push(Condition::new(ConditionKind::ZoneRemoved, message));
     } else {
         conditions.extend(quorum_advice(report).map(|advice| Condition::new(ConditionKind::ZoneNoQuorum, advice)));
+        if let Quorum::LeaderNotHeard(leader) = Quorum::of(report) {
+            let message = format!(
+                "zone {name} has a quorum, but this node receives nothing from the leader, {}: if that lasts, check \
+                 that the leader can connect to this node",
+                title(leader)
+            );
+            conditions.push(Condition::new(ConditionKind::MemberLagging, message));
+        }
         conditions.extend(report.members.iter().filter_map(|member| member_condition(report, member)));
         conditions.extend(copies_condition(report));
     }
@@ -183,6 +213,9 @@ fn member_condition(report: &ZoneReport, member: &MemberStatus) -> Option<Condit
         (ConditionKind::MemberUnreachable, format!("is unreachable ({why})"))
     } else if health.stopped {
         (ConditionKind::MemberStopped, "has stopped replicating: see its log, then mount its volume again".to_owned())
+    } else if health.cannot_reach_caller {
+        let problem = "responds, but cannot connect to this node: check this node's firewall and address";
+        (ConditionKind::MemberOneWay, problem.to_owned())
     } else if health.disk_full {
         (ConditionKind::MemberDiskFull, "is out of disk space: free some there".to_owned())
     } else if lag >= MAX_LAG {
@@ -280,9 +313,11 @@ fn title(member: &MemberStatus) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use nexus_kernel::ZoneIndex;
     use nexus_zone::cluster::pki::ZoneId;
-    use nexus_zone::cluster::raft::{GroupStatus, Member, MemberId};
+    use nexus_zone::cluster::raft::{GroupStatus, Member, MemberId, Membership};
 
     use super::*;
 
@@ -299,12 +334,14 @@ mod tests {
             probe,
             unapplied: None,
         });
+        let voters = vec![members.clone().map(|member| member.id).collect()];
+        let membership = Membership { voters, ..Membership::default() };
         ZoneReport {
             index: ZoneIndex(1),
             id: ZoneId([1; 16]),
             name: "p".to_owned(),
             member: MemberId(1),
-            group: GroupStatus { role: Role::Leader, ..GroupStatus::default() },
+            group: GroupStatus { role: Role::Leader, membership, ..GroupStatus::default() },
             members: members.collect(),
             has_quorum: true,
             removed: false,
@@ -340,6 +377,54 @@ mod tests {
         let mut lagging = report(&[says(up)]);
         lagging.members[1].unapplied = Some(MAX_LAG);
         assert_eq!(errors(&lagging), ["member_lagging"]);
+    }
+
+    /// The report of a follower of member 2 that last heard from it so many seconds ago.
+    fn follower_report(silent_secs: u64, others: &[Probe]) -> ZoneReport {
+        let mut report = ZoneReport { has_quorum: silent_secs < 3, ..report(others) };
+        report.group.role = Role::Follower;
+        report.group.quorum_silent = Some(Duration::from_secs(silent_secs));
+        report.members.iter_mut().for_each(|member| member.leads = member.id == MemberId(2));
+        report
+    }
+
+    #[test]
+    fn recovery_is_advised_and_allowed_only_if_a_majority_is_gone() {
+        let is_advised = |report: ZoneReport| {
+            let conditions = zone_conditions(&report);
+            let is_advised = conditions.iter().any(|condition| condition.message.contains("zone recover"));
+            assert!(conditions.iter().any(Condition::is_error), "{conditions:?}");
+            assert_eq!(is_advised, recovery_obstacle(&report).is_none(), "{conditions:?}");
+            is_advised
+        };
+        let down = || Probe::Unreachable("refused".to_owned());
+        let hears =
+            |id: Option<u64>| Probe::Reachable(Some(PeerHealth { leader: id.map(MemberId), ..PeerHealth::default() }));
+        let stopped = Probe::Reachable(Some(PeerHealth { stopped: true, ..PeerHealth::default() }));
+        assert!(is_advised(follower_report(9, &[down(), down()])));
+        assert!(is_advised(follower_report(9, &[down(), stopped])));
+        assert!(is_advised(follower_report(9, &[down(), down(), down(), hears(None)])));
+        assert!(is_advised(report(&[down(), down(), down(), hears(Some(1))])), "a leader with one of four followers");
+
+        assert!(!is_advised(follower_report(9, &[hears(Some(2)), hears(Some(2))])), "only behind");
+        assert!(!is_advised(follower_report(9, &[Probe::Reachable(None), Probe::Reachable(None)])), "older members");
+        assert!(!is_advised(follower_report(9, &[down(), hears(None)])), "an election");
+        assert!(!is_advised(follower_report(0, &[down(), down()])), "outgoing connections are blocked");
+        assert!(!is_advised(follower_report(9, &[down(), down(), down(), hears(Some(2))])), "another hears the leader");
+        let mut unprobed = follower_report(9, &[down(), down()]);
+        unprobed.members.iter_mut().for_each(|member| member.probe = None);
+        assert!(!is_advised(unprobed));
+        let mut stopped_here = follower_report(9, &[hears(None)]);
+        stopped_here.group.role = Role::Stopped;
+        assert!(!is_advised(stopped_here));
+    }
+
+    #[test]
+    fn a_member_that_is_behind_does_not_report_a_lost_quorum() {
+        let says = Probe::Reachable(Some(PeerHealth { leader: Some(MemberId(2)), ..PeerHealth::default() }));
+        assert_eq!(errors(&follower_report(9, &[says.clone(), says])), ["member_lagging"]);
+        let one_way = Probe::Reachable(Some(PeerHealth { cannot_reach_caller: true, ..PeerHealth::default() }));
+        assert_eq!(errors(&report(&[one_way])), ["member_one_way"]);
     }
 
     #[test]

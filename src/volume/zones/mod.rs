@@ -50,7 +50,7 @@ pub use self::damage::{LostContent, LostFile, Withheld, ZoneRepair};
 #[doc(hidden)]
 pub use self::diverged::SavedFiles;
 pub use self::events::{Watcher, ZoneEvents, ZoneListeners};
-pub use self::health::{quorum_advice, under_replicated_bytes};
+pub use self::health::{quorum_advice, recovery_obstacle, under_replicated_bytes};
 pub use self::lifecycle::{Lifecycle, Unmounted};
 pub use self::membership::Membership;
 pub use self::metastores::RedbZones;

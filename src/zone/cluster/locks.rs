@@ -396,6 +396,10 @@ pub async fn run(zone: Weak<JoinedZone>) {
             && let Err(error) = lock_manager.renew(number, REQUEST_TIMEOUT).await
         {
             tracing::warn!("zone {}: cannot renew this node's locks, which will expire soon: {error}", joined.name());
+            if let Some(leader) = joined.zone().group().status().leader {
+                let zone = joined.zone().clone();
+                tokio::spawn(async move { zone.failover().replace_unreachable(leader).await });
+            }
         }
         let expired = lock_manager.expired(&sessions).await;
         if !expired.is_empty() && !lock_manager.ending.swap(true, Ordering::AcqRel) {

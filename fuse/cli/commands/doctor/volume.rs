@@ -192,7 +192,12 @@ fn remedy(kind: ConditionKind) -> (&'static str, &'static str) {
         }
         ZoneNotMounted => ("peers", "fix what the daemon's log names, and mount the volume again"),
         ZoneRemoved => ("peers", "run `nexus-fuse zone destroy ZONE --here`, and join again with a new invitation"),
-        ZoneNoQuorum => ("peers", "bring members back; if they are lost for good, see `nexus-fuse help zone recover`"),
+        ZoneNoQuorum => ("peers", "start the members, and check the network and the firewalls between them"),
+        ZoneChangesRejected => ("peers", "read each changes.txt, copy back what you need, then delete the directories"),
+        MemberOneWay => {
+            ("peers", "let the members connect to this node's address: check its firewall, and --advertise")
+        }
+        ZoneOutdated => ("peers", "copy out what you need, remove this member, and join from a new data directory"),
         ZoneUnderReplicated => ("peers", "bring members back or add one, or lower `nexus-fuse zone replicas`"),
         NotListening => ("peers", "mount the volume again with a free address in --listen"),
         MemberUnreachable => {

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use rustix::fs::{SeekFrom as Seeks, seek};
 use rustix::io::Errno;
 
+use crate::zones::absences::await_rejected;
 use crate::zones::{Node, Nodes, PROMPT, TIMEOUT, errno, expect};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
@@ -170,7 +171,7 @@ pub fn untar(lab: &Lab) -> Check {
 }
 
 /// Without a quorum, write succeeds, but fsync and close report the loss. The write and all later ones are then
-/// discarded locally too.
+/// discarded locally too, and kept outside the zone.
 pub fn lost(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 3)?;
     fs::write(nodes.at(0)?.path("file"), "as it was")?;
@@ -198,6 +199,8 @@ pub fn lost(lab: &Lab) -> Check {
     let Ok(closed) = closing.join() else { fail!("the thread panicked") };
     ensure!(closed?.contains("EIO"), "close did not report the loss");
     expect(&path, b"as it was").during("after the writes were lost")?;
+    expect(&await_rejected(alone, "-file")?, b"ASwill be")?;
+    expect(&await_rejected(alone, "-other")?, b"lost")?;
     nodes.at_mut(1)?.mount.start()?;
     nodes.at_mut(2)?.mount.start()?;
     // The open file is usable again.

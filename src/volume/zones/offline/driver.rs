@@ -202,6 +202,9 @@ impl Driver {
         let switch = self.joined.zone().switch();
         let (mut started, mut outage, mut probed) = (0, None::<Instant>, None::<Instant>);
         while stop.sleep(TICK) {
+            if self.joined.is_outdated() {
+                continue;
+            }
             if switch.is_disconnected() {
                 let is_due = switch.is_in_contact() || probed.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL);
                 if is_due && self.branch().is_some_and(|branch| !branch.absence().by_hand) {
@@ -214,7 +217,7 @@ impl Driver {
             let is_stalled = returned < std::mem::replace(&mut started, now_started);
             let can_merge = !self.engine.fs.is_read_only() && !self.joined.is_removed() && !self.joined.is_ended();
             let may_switch = switch.is_offline() || self.is_eventual() && can_merge;
-            if !may_switch || switch.is_in_contact() && !is_stalled || switch.probe(PROBE_TIMEOUT).is_some() {
+            if !may_switch || switch.is_in_contact() && !is_stalled || switch.is_connected(PROBE_TIMEOUT) {
                 outage = None;
                 continue;
             }
@@ -323,6 +326,10 @@ impl Driver {
                 branch.reap(orphans)?;
             }
             state.reap_after = Some(Instant::now() + 3 * TICK);
+        }
+        if self.joined.is_outdated() {
+            self.report(Some("its changes cannot be merged, because this node's data directory is outdated".into()));
+            return Ok(());
         }
         if self.joined.is_removed() || self.joined.is_ended() {
             self.report(Some(

@@ -91,6 +91,13 @@ impl Offline<'_> {
     pub fn sync(&self, joined: &JoinedZone, timeout: Duration) -> Result<()> {
         let (driver, began) = (self.driver(joined)?, Instant::now());
         loop {
+            if joined.is_outdated() {
+                return Err(refused(
+                    joined,
+                    error!(InvalidState, "this node's data directory is an outdated copy, so it cannot get in sync")
+                        .hint("see `nexus-fuse zone status`"),
+                ));
+            }
             if driver.branch().is_some_and(|branch| branch.absence().by_hand) {
                 return Err(refused(
                     joined,

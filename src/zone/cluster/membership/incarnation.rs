@@ -3,9 +3,13 @@
 //! Raft is unsafe if a member runs twice or forgets its vote. Each time a node opens a zone, it appends a random
 //! incarnation id to its history and sends the history to the other members. A peer that knows an id missing from that
 //! history has seen a later state or a clone of the data directory, and rejects the node.
+//!
+//! A peer that does not respond then is asked when it sends its first Raft request, which waits for the answer. So a
+//! copy that starts without a network is found out before it votes or accepts an entry.
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -15,13 +19,20 @@ use parking_lot::Mutex;
 use super::records::{incarnation_key, read};
 use crate::cluster::node::JoinedZone;
 use crate::cluster::pki::ZoneId;
-use crate::cluster::raft::{Member, MemberId, Membership};
+use crate::cluster::raft::{Member, MemberId, Membership, Role};
 use crate::cluster::rpc::links::ClientLinks;
+use crate::cluster::rpc::{CallError, RpcError};
 
 /// How long to wait for the other members before opening the zone without their answer.
 const GREET_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an unresponsive peer is skipped. A node may share many zones with the same peers.
 const SKIP_UNRESPONSIVE: Duration = Duration::from_secs(30);
+/// How long a peer's first Raft requests wait for its answer. It may be unable to receive the question.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause before a peer that has not answered is asked again.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The polling interval of a check, and of the requests that wait for it.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The latest incarnation id that each peer has reported to this process, and the peers that did not respond.
 #[derive(Default)]
@@ -30,7 +41,88 @@ pub struct PeerIncarnations {
     silent: Mutex<HashMap<Vec<String>, Instant>>,
 }
 
-fn clone_error() -> Error {
+/// What the other members of one zone have said about this node's history.
+#[derive(Default)]
+pub struct PeerChecks {
+    checks: Mutex<HashMap<MemberId, Check>>,
+    is_outdated: AtomicBool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Check {
+    /// The peer is being asked for the first time.
+    Running,
+    /// It was last asked at this time.
+    Unanswered(Instant),
+    Answered,
+}
+
+impl PeerChecks {
+    /// Whether a peer or the zone's state has rejected the history.
+    pub fn is_outdated(&self) -> bool {
+        self.is_outdated.load(Ordering::Acquire)
+    }
+}
+
+/// Asks `peer` about this node's history, unless it has answered before. Fails if this node is outdated.
+pub async fn check_with(joined: &Arc<JoinedZone>, peer: MemberId) -> Result<()> {
+    let checks = &joined.peer_checks.checks;
+    let known = checks.lock().get(&peer).copied();
+    let next = match known {
+        None => Some(Check::Running),
+        Some(Check::Unanswered(at)) if at.elapsed() >= CHECK_INTERVAL => Some(Check::Unanswered(Instant::now())),
+        Some(_) => None,
+    };
+    // A member that has just joined does not know the peer's addresses yet.
+    if let Some(next) = next
+        && let Some(about) = joined.zone().group().status().membership.members.remove(&peer)
+    {
+        checks.lock().insert(peer, next);
+        // Raft cancels its requests sooner than this may take.
+        tokio::spawn(ask(joined.clone(), peer, about));
+    }
+    while checks.lock().get(&peer) == Some(&Check::Running) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    if joined.is_outdated() { Err(clone_error()) } else { Ok(()) }
+}
+
+async fn ask(joined: Arc<JoinedZone>, peer: MemberId, about: Member) {
+    let answer = async {
+        let client = joined.links().client(peer, &about).ok()?;
+        client.reset_backoff();
+        loop {
+            match client.greet(joined.incarnations(), &[], CHECK_TIMEOUT).await {
+                Ok(is_continuation) => return Some(is_continuation),
+                // The peer is from before 0.1.0 (de83ad5), without this RPC.
+                Err(CallError::Refused(RpcError::Invalid(_))) => return Some(true),
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    };
+    let answer = tokio::time::timeout(CHECK_TIMEOUT, answer).await.ok().flatten();
+    let is_news = answer == Some(false) && !joined.peer_checks.is_outdated.swap(true, Ordering::AcqRel);
+    let check = if answer.is_some() { Check::Answered } else { Check::Unanswered(Instant::now()) };
+    joined.peer_checks.checks.lock().insert(peer, check);
+    if is_news {
+        tokio::task::spawn_blocking(move || retire(&joined));
+    }
+}
+
+/// Ends an outdated node's part in the zone. Must not be called from an async task.
+pub fn retire(joined: &JoinedZone) {
+    tracing::error!("zone {}: {}; this node takes no more part in it", joined.name(), clone_error());
+    joined.peer_checks.is_outdated.store(true, Ordering::Release);
+    if joined.zone().group().status().role != Role::Stopped {
+        joined.block_on(joined.zone().group().shut_down());
+    }
+    joined.zone().stop_waiting();
+    if let Err(error) = joined.zone().reject_uncommitted() {
+        tracing::warn!("zone {}: {error}", joined.name());
+    }
+}
+
+pub fn clone_error() -> Error {
     Error::Corrupt(
         "the data directory was copied from a member that has run since, or was rolled back to an older state".into(),
     )
@@ -63,7 +155,7 @@ impl PeerIncarnations {
         membership: &Membership,
         (me, about): (MemberId, &Member),
         (incarnations, addresses): (&[u64], &[String]),
-    ) -> Result<()> {
+    ) -> PeerChecks {
         let others = membership.members.iter().filter(|(id, _)| **id != me).map(|(id, other)| (*id, other));
         let own = membership.members.get(&me).unwrap_or(about);
         let now = Instant::now();
@@ -75,15 +167,17 @@ impl PeerIncarnations {
             let client = links.client(id, other).ok()?;
             // An error is ignored: the peer may be from before 0.1.0 (de83ad5), without this RPC.
             let reply = client.greet(incarnations, addresses, GREET_TIMEOUT).await;
-            if let Err(crate::cluster::rpc::CallError::Unreachable(_) | crate::cluster::rpc::CallError::TimedOut) =
-                reply
-            {
+            if let Err(CallError::Unreachable(_) | CallError::TimedOut) = reply {
                 self.silent.lock().insert(other.addresses.clone(), Instant::now());
             }
-            reply.ok()
+            Some((id, reply.ok()?))
         });
-        let replies = join_all(requests).await;
-        if replies.into_iter().flatten().any(|is_continuation| !is_continuation) { Err(clone_error()) } else { Ok(()) }
+        let checks = PeerChecks::default();
+        for (id, is_continuation) in join_all(requests).await.into_iter().flatten() {
+            checks.checks.lock().insert(id, Check::Answered);
+            checks.is_outdated.fetch_or(!is_continuation, Ordering::AcqRel);
+        }
+        checks
     }
 }
 
@@ -104,9 +198,7 @@ pub fn record(joined: &JoinedZone) -> Result<()> {
     match recorded {
         Some(recorded) if recorded == last => return Ok(()),
         Some(recorded) if !incarnations.contains(&recorded) => {
-            tracing::error!("zone {}: {}; this node takes no more part in it", joined.name(), clone_error());
-            joined.zone().stop_waiting();
-            joined.block_on(joined.zone().group().shut_down());
+            retire(joined);
             return Ok(());
         }
         _ => {}

@@ -31,7 +31,12 @@ pub async fn run(zone: Weak<JoinedZone>) {
             tracing::warn!("this node was removed from zone {} by another member", joined.name());
             joined.removed.store(true, Ordering::Release);
             // Its proposals can never commit.
-            joined.zone().stop_waiting();
+            tokio::task::spawn_blocking(move || {
+                joined.zone().stop_waiting();
+                if let Err(error) = joined.zone().reject_uncommitted() {
+                    tracing::warn!("zone {}: {error}", joined.name());
+                }
+            });
             return;
         }
     }

@@ -24,11 +24,13 @@ const GENERATION: usize = 16_384;
 const PAGE: usize = 4096;
 /// Time that one batch of events may spend on scans. Inodes not found by then have no path.
 const SCAN_TIME: Duration = Duration::from_secs(5);
+/// Time that [`paths_of`] may spend on scans. A program may be waiting for it.
+const SHORT_SCAN_TIME: Duration = Duration::from_secs(1);
 /// How long to wait for the local replica to apply events that another member reported.
 const APPLY_TIME: Duration = Duration::from_secs(1);
 
 /// A directory and a name in it.
-type Link = (Ino, Bytes);
+pub(super) type Link = (Ino, Bytes);
 
 /// One change in a zone, with its path at the time of the change.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -107,6 +109,35 @@ impl JoinedZone {
                 return Ok(changes);
             }
             resolver.find_unknown()?;
+        }
+    }
+}
+
+/// The present paths of inodes, as far as they are found. `former` has names for those that have none.
+pub(super) fn paths_of(
+    zone: &dyn Zone,
+    inodes: &BTreeSet<Ino>,
+    former: &HashMap<Ino, Link>,
+) -> Result<HashMap<Ino, Vec<u8>>> {
+    let mut resolver = Resolver {
+        zone,
+        cache: &NameCache::default(),
+        removed: HashMap::new(),
+        current: HashMap::new(),
+        unknown: HashSet::new(),
+        deadline: Instant::now() + SHORT_SCAN_TIME,
+    };
+    loop {
+        let mut paths = HashMap::new();
+        for ino in inodes {
+            paths.extend(resolver.path(*ino, 0)?.map(|path| (*ino, path)));
+        }
+        if resolver.unknown.is_empty() {
+            return Ok(paths);
+        }
+        resolver.find_unknown()?;
+        for (ino, link) in resolver.current.iter_mut().filter(|(_, link)| link.is_none()) {
+            *link = former.get(ino).cloned();
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The node's RPC handlers: its implementations of [`Peer`] and [`PeerAuthorizer`].
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
@@ -11,8 +11,9 @@ use nexus_kernel::query::history;
 use nexus_kernel::{BlobId, Command, Error, Ino, ReadSet, Result, Table, Zone};
 
 use super::joined::JoinedZone;
-use super::{ZoneNode, orphans};
+use super::{ZoneNode, orphans, probe};
 use crate::cluster::integrity::resync;
+use crate::cluster::membership::incarnation;
 use crate::cluster::membership::reconciler::{Departure, JOINING, is_revoked, request_removal};
 use crate::cluster::membership::records::{
     CA_KEY, InviteRecord, MemberRecord, invite_key, is_known, is_member, member_key, pin_key, read, witness_invite_key,
@@ -52,6 +53,13 @@ impl ZoneNode {
             true => Err(rpc::RpcError::Denied("this member is being removed from the zone".into())),
             false => Ok(joined),
         }
+    }
+
+    /// Returns the zone of a Raft request, unless this node's data directory is outdated.
+    async fn zone_for_raft(&self, caller: &Caller) -> std::result::Result<Arc<JoinedZone>, rpc::RpcError> {
+        let joined = self.find_zone(caller.zone)?;
+        incarnation::check_with(&joined, caller.member).await.map_err(|error| refused(&error))?;
+        Ok(joined)
     }
 
     fn not_leader(joined: &JoinedZone, refusal: &raft::Refusal) -> rpc::RpcError {
@@ -101,7 +109,7 @@ impl PeerAuthorizer for ZoneNode {
 impl Peer for ZoneNode {
     fn vote(&self, caller: Caller, request: rpc::VoteRequest) -> RpcFuture<'_, rpc::VoteReply> {
         Box::pin(async move {
-            let joined = self.find_zone(caller.zone)?;
+            let joined = self.zone_for_raft(&caller).await?;
             joined.zone().group().on_vote(request).await.map_err(|error| refused(&error))
         })
     }
@@ -126,7 +134,7 @@ impl Peer for ZoneNode {
         appends: BoxStream<rpc::Append>,
     ) -> RpcFuture<'_, BoxStream<std::result::Result<rpc::AppendReply, rpc::RpcError>>> {
         Box::pin(async move {
-            let joined = self.find_zone(caller.zone)?;
+            let joined = self.zone_for_raft(&caller).await?;
             let last = Arc::new(parking_lot::Mutex::new(std::collections::VecDeque::new()));
             let queue = last.clone();
             let appends = appends.inspect(move |append| {
@@ -153,7 +161,7 @@ impl Peer for ZoneNode {
         mut chunks: BoxStream<std::result::Result<Bytes, String>>,
     ) -> RpcFuture<'_, Vote> {
         Box::pin(async move {
-            let joined = self.find_zone(caller.zone)?;
+            let joined = self.zone_for_raft(&caller).await?;
             // A witness's state lacks the files.
             if joined.is_witness_member(caller.member) {
                 return Err(rpc::RpcError::Denied("a witness cannot send a Raft snapshot".into()));
@@ -171,6 +179,8 @@ impl Peer for ZoneNode {
             let mut incoming = incoming.ok_or_else(|| refused(&Error::Invalid))?;
             let mut frames = Frames::default();
             while let Some(chunk) = chunks.next().await {
+                // On a slow link, the heartbeats queue behind the snapshot.
+                joined.zone().group().rest().note_leader_contact(Instant::now());
                 frames.feed(&chunk.map_err(rpc::RpcError::Invalid)?);
                 work(&mut || {
                     while let Some(piece) = frames.next()? {
@@ -191,7 +201,7 @@ impl Peer for ZoneNode {
         Box::pin(async move {
             let joined = self.find_zone(caller.zone)?;
             let Some(applied) = as_of else { return Ok(self.parts.listeners.held(joined.index(), &inodes)) };
-            tokio::task::block_in_place(|| orphans::in_use(&joined, inodes, applied)).map_err(|error| refused(&error))
+            Ok(tokio::task::block_in_place(|| orphans::in_use(&joined, inodes, applied)))
         })
     }
 
@@ -234,7 +244,9 @@ impl Peer for ZoneNode {
     fn health(&self, caller: Caller) -> RpcFuture<'_, Option<rpc::PeerHealth>> {
         Box::pin(async move {
             let joined = self.find_zone(caller.zone)?;
-            tokio::task::block_in_place(|| self.own_health(&joined)).map(Some).map_err(|error| refused(&error))
+            let cannot_reach_caller = !probe::call_back(&joined, caller.member).await;
+            let health = tokio::task::block_in_place(|| self.own_health(&joined)).map_err(|error| refused(&error))?;
+            Ok(Some(rpc::PeerHealth { cannot_reach_caller, ..health }))
         })
     }
 

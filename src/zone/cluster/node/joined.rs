@@ -1,7 +1,7 @@
 //! One open replicated zone: its Raft group, its background tasks and its status report.
 
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use nexus_kernel::ports::zone::ZoneStats;
@@ -14,17 +14,20 @@ use tokio::task::JoinHandle;
 use super::change_feed::{ChangeFeed, FeedListener};
 use super::change_paths::NameCache;
 use super::probe::{Probe, Probes};
+use super::rejected::ZoneRejections;
 use super::zone_dirs::ZoneFiles;
 use super::{Listeners, ZoneNode, orphans};
 use crate::cluster::integrity::{Integrity, digests, released_replicas};
 use crate::cluster::locks;
 use crate::cluster::locks::{LockSessionDeps, LockSessionManager};
+use crate::cluster::membership::incarnation::{self, PeerChecks};
 use crate::cluster::membership::records::REPLICAS_KEY;
 use crate::cluster::membership::{address_update, reconciler, removal_detection, versions};
 use crate::cluster::pki::auth_cache::PeerAuthCache;
 use crate::cluster::pki::{NodeIdentity, NodeKey, ZoneId, renewal};
 use crate::cluster::raft::{
-    Consensus, Group, GroupLog, GroupStatus, LogStore, Member, MemberId, RaftParts, RaftZone, Replica, Role, ServedZone,
+    Consensus, Group, GroupLog, GroupStatus, LogStore, Member, MemberId, RaftParts, RaftZone, Replica, Role,
+    ServedZone, ZoneMode,
 };
 use crate::cluster::replication::ReplicaStore;
 use crate::cluster::replication::grants::BlobGrants;
@@ -58,6 +61,8 @@ pub struct JoinedZone {
     pub(crate) names: NameCache,
     /// Set once this node learns that another member has removed it.
     pub(crate) removed: AtomicBool,
+    /// Which members have accepted this node's incarnation history.
+    pub(crate) peer_checks: PeerChecks,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -164,7 +169,20 @@ impl JoinedZone {
         let incarnations = node.zone_dirs.add_incarnation(index, u64::from_be_bytes(super::random()?))?;
         let membership = replica.applied_state().membership;
         let greeting = (&*incarnations, &*node.addresses());
-        node.peer_incarnations.greet(&links, &membership, (record.member, &record.about), greeting).await?;
+        let peer_checks =
+            node.peer_incarnations.greet(&links, &membership, (record.member, &record.about), greeting).await;
+        // An eventual zone opens anyway, since offline changes can be read only on top of it.
+        if peer_checks.is_outdated() && replica.settings().mode != ZoneMode::Eventual {
+            return Err(incarnation::clone_error());
+        }
+        let rejections = Arc::new(ZoneRejections {
+            dir: node.rejected.clone(),
+            id: record.zone(),
+            name: record.name.clone(),
+            feed: feed.clone(),
+            zone: OnceLock::new(),
+        });
+        let _ = replica.rejected.set(rejections.clone());
         let grants = Arc::new(BlobGrants::open(&node.zone_dirs.of(index), parts.writer, parts.content.blobs_made())?);
         let integrity = Integrity::open(node.zone_dirs.of(index), replica.clone())?;
         let group = Group::start(
@@ -175,6 +193,9 @@ impl JoinedZone {
         )
         .await?;
         let group: Arc<dyn Consensus> = Arc::new(group);
+        if peer_checks.is_outdated() {
+            group.shut_down().await;
+        }
         let copies = ReplicatorDeps {
             replica: replica.clone(),
             group: group.clone(),
@@ -204,6 +225,7 @@ impl JoinedZone {
             folder: Some(node.zone_dirs.of(index)),
         };
         let zone = Arc::new(RaftZone::new(raft, parts.zone.clone())?);
+        let _ = rejections.zone.set(Arc::downgrade(&zone));
         zone.set_lock_sessions(lock_manager.clone());
         Ok(JoinedZone {
             index,
@@ -229,12 +251,16 @@ impl JoinedZone {
             probes: Probes::default(),
             names: NameCache::default(),
             removed: AtomicBool::new(false),
+            peer_checks,
             tasks: Mutex::default(),
         })
     }
 
     /// Starts the zone's background tasks.
     pub(crate) fn start_tasks(self: &Arc<JoinedZone>, node: &ZoneNode) {
+        if self.is_outdated() {
+            return incarnation::retire(self);
+        }
         self.tasks.lock().extend([
             self.runtime.spawn(reconciler::run(Arc::downgrade(self))),
             self.runtime.spawn(renewal::run(Arc::downgrade(self), renewal::Renewal::new(node))),
@@ -297,6 +323,12 @@ impl JoinedZone {
     /// Returns this node's incarnation history, oldest first.
     pub(crate) fn incarnations(&self) -> &[u64] {
         &self.incarnations
+    }
+
+    /// Returns whether this node has turned out to be a copy or an older state of a member that has run since.
+    #[doc(hidden)]
+    pub fn is_outdated(&self) -> bool {
+        self.peer_checks.is_outdated()
     }
 
     /// Returns the cache of authorised peers.

@@ -12,6 +12,7 @@ pub(crate) mod joined;
 mod lifecycle;
 mod orphans;
 pub(crate) mod probe;
+mod rejected;
 pub(crate) mod stored;
 pub(crate) mod zone_dirs;
 
@@ -42,6 +43,7 @@ use crate::cluster::membership::records::{
     CA_KEY, InviteRecord, MemberRecord, NAME_KEY, invite_key, member_key, pin_key, witness_invite_key,
 };
 use crate::cluster::membership::{incarnation, reconciler, removal_checks};
+use rejected::RejectedDir;
 use zone_dirs::{ZoneDirs, ZoneRecord};
 
 pub use crate::cluster::rpc::{NamedChange, WatchEvent};
@@ -49,6 +51,7 @@ pub use change_paths::PathChange;
 pub use failed::FailedZone;
 pub use joined::{Delegation, JoinedZone, MemberStatus, ZoneReport};
 pub use probe::Probe;
+pub use rejected::Rejections;
 pub use stored::{StoredZone, stored_zones};
 pub use zone_dirs::ZoneFiles;
 
@@ -158,6 +161,7 @@ pub struct ZoneNode {
     /// Identifies this process to other nodes.
     process: ProcessId,
     pub(crate) zone_dirs: ZoneDirs,
+    rejected: Arc<RejectedDir>,
     flusher: Arc<Flusher>,
     pub(crate) replica_store: Arc<ReplicaStore>,
     zones: RwLock<BTreeMap<ZoneIndex, Arc<JoinedZone>>>,
@@ -193,9 +197,11 @@ impl ZoneNode {
             zone_dirs.list()?.into_iter().map(|(index, _)| index).chain(zone_dirs.list_deleted()?).collect();
         let replica_store = Arc::new(ReplicaStore::open(parts.disk.clone(), parts.mirror.clone(), &indexes)?);
         let handle = runtime.handle().clone();
+        let rejected = RejectedDir::new(parts.folder.join("rejected"), parts.content.clone(), parts.clock.clone());
         let node = Arc::new(ZoneNode {
             process: ProcessId(random()?),
             zone_dirs,
+            rejected: Arc::new(rejected),
             flusher,
             replica_store,
             parts,
@@ -249,6 +255,12 @@ impl ZoneNode {
     /// Returns the zones that failed to open.
     pub fn failed_zones(&self) -> Vec<FailedZone> {
         self.failed.read().clone()
+    }
+
+    /// Returns the acknowledged changes that zones have rejected, and that the user has not deleted yet.
+    #[doc(hidden)]
+    pub fn rejections(&self) -> Rejections {
+        self.rejected.rejections()
     }
 
     /// Starts the RPC server on `address` and returns the bound address. Other nodes are given `advertised`, or the

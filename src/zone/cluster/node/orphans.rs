@@ -36,15 +36,15 @@ const EXTENT_BUDGET: u32 = 4096;
 
 /// Returns those of `inodes` that programs on this node use, after waiting for `applied` entries to be applied. Must
 /// not be called from an async task.
-pub fn in_use(joined: &JoinedZone, inodes: Vec<Ino>, applied: u64) -> Result<Vec<Ino>> {
+pub fn in_use(joined: &JoinedZone, inodes: Vec<Ino>, applied: u64) -> Vec<Ino> {
     if applied > 0 && !joined.zone().replica().wait_applied(applied - 1, CATCH_UP_TIMEOUT) {
-        return Err(Error::Unavailable("this member is behind".into()));
+        // An error would count as silence, which in the end frees the files that programs here have open.
+        return inodes;
     }
     // If the answer is not known in time, report all of them as used.
-    let used = joined.listeners().in_use(joined.index(), &inodes, IN_FLIGHT_TIMEOUT).unwrap_or(inodes);
+    let used = joined.listeners().in_use(joined.index(), &inodes, IN_FLIGHT_TIMEOUT).unwrap_or_else(|| inodes.clone());
     // Flush the write-behind buffer: it may hold a new link to one of them that the others have not seen.
-    joined.zone().flush()?;
-    Ok(used)
+    if joined.zone().flush().is_ok() { used } else { inodes }
 }
 
 /// The leader's knowledge of a zone's orphans.
@@ -192,7 +192,7 @@ async fn poll_members(joined: &Arc<JoinedZone>, inodes: &[Ino], applied: u64) ->
     let polled = users.map(|(id, about)| async move {
         if *id == joined.member() {
             let (joined, inodes) = (joined.clone(), inodes.to_vec());
-            return (*id, blocking(move || in_use(&joined, inodes, applied)).await.ok());
+            return (*id, blocking(move || Ok(in_use(&joined, inodes, applied))).await.ok());
         }
         let reply = match joined.links().client(*id, about) {
             Ok(client) => client.held(inodes, Some(applied), REPLY_TIMEOUT).await.ok(),

@@ -4,6 +4,7 @@
 //! quiescent.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -12,11 +13,15 @@ use parking_lot::Mutex;
 
 use super::ZoneNode;
 use super::joined::JoinedZone;
-use crate::cluster::raft::{Member, MemberId, Role};
+use crate::cluster::raft::{Member, MemberId, Role, is_in_contact};
 use crate::cluster::rpc::{CallError, PeerHealth};
 
 /// How long a member has to respond. Covers a new connection (three round trips) at the longest supported latency.
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a probed member tries to reach the node that asks. With its reply, this must fit into [`TIMEOUT`].
+const CALL_BACK_TIMEOUT: Duration = Duration::from_millis(1250);
+/// The polling interval while waiting for a heartbeat.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a result is included in reports.
 const MAX_AGE: Duration = Duration::from_secs(5);
 
@@ -63,10 +68,13 @@ impl ZoneNode {
     pub(crate) fn own_health(&self, joined: &JoinedZone) -> Result<PeerHealth> {
         let replica = joined.zone().replica();
         let digest = joined.integrity.digests.own().unwrap_or_default();
+        let status = joined.zone().group().status();
         Ok(PeerHealth {
             applied: replica.applied(),
             disk_full: replica.room.is_stalled() || self.parts.content.check_space(1).is_err(),
-            stopped: joined.zone().group().status().role == Role::Stopped,
+            stopped: status.role == Role::Stopped,
+            cannot_reach_caller: false,
+            leader: status.leader.filter(|_| is_in_contact(&status)),
             under_replicated_bytes: joined.under_replicated_bytes()?,
             inventory_version: joined.integrity.inventory_version(joined),
             lost_bytes: joined.integrity.lost_bytes(),
@@ -77,9 +85,44 @@ impl ZoneNode {
     }
 }
 
+/// Returns whether this node can reach the member that probes it. If that is the leader and it cannot, starts to replace
+/// it.
+pub(super) async fn call_back(joined: &Arc<JoinedZone>, caller: MemberId) -> bool {
+    let status = joined.zone().group().status();
+    let Some(about) = status.membership.members.get(&caller) else { return true };
+    if let Ok(client) = joined.links().client(caller, about) {
+        client.reset_backoff();
+    }
+    let responds = joined.links().is_alive(caller, about, Instant::now() + CALL_BACK_TIMEOUT).await;
+    if !responds && status.leader == Some(caller) {
+        let zone = joined.zone().clone();
+        tokio::spawn(async move { zone.failover().replace_unreachable(caller).await });
+    }
+    responds
+}
+
+/// If the leader or half of the members have not responded, waits until Raft's contact has lapsed or has been renewed
+/// since `began`. That tells members that have just exited from those that only this node cannot connect to.
+async fn await_heartbeat(joined: &JoinedZone, results: &BTreeMap<MemberId, Probe>, began: Instant) {
+    let unreachable: Vec<_> = results.iter().filter(|(_, probe)| matches!(probe, Probe::Unreachable(_))).collect();
+    loop {
+        let status = joined.zone().group().status();
+        let voters = status.membership.voters.iter().map(|voters| voters.len()).min().unwrap_or(0);
+        let is_in_doubt =
+            2 * unreachable.len() >= voters || unreachable.iter().any(|(id, _)| status.leader == Some(**id));
+        if !is_in_doubt || !is_in_contact(&status) || status.quorum_silent.is_none_or(|silent| silent < began.elapsed())
+        {
+            return;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
 async fn probe_zone(joined: &JoinedZone) {
+    let began = Instant::now();
     let applied = joined.zone().replica().applied();
     let members = probe_others(joined).await;
+    await_heartbeat(joined, &members, began).await;
     *joined.probes.0.lock() = Some((Instant::now(), Round { applied, members }));
 }
 

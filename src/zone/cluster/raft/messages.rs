@@ -85,6 +85,11 @@ pub trait Link: Send + Sync {
     /// the machine does not respond at all.
     fn is_gone(&self) -> BoxFuture<'static, bool>;
 
+    /// Whether the member's machine accepts a new connection at once. Returns `false` if the transport cannot tell.
+    fn is_listening(&self) -> BoxFuture<'static, bool> {
+        Box::pin(std::future::ready(false))
+    }
+
     /// Sends a RequestVote or PreVote request.
     fn vote(&self, request: VoteRequest) -> BoxFuture<'static, Result<VoteReply>>;
 

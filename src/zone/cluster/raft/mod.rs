@@ -13,7 +13,8 @@
 //! | `log` | Log entries, and their storage in the WAL. |
 //! | `state` | The state machine, Raft snapshots and witnesses. |
 //! | `engine` | Implements [`Consensus`] with openraft, which no other module refers to. |
-//! | `quiescence`, `failover` | Stop an idle group's timers; replace an exited leader at once. |
+//! | `quiescence`, `failover` | Stop an idle group's timers; replace a leader that has exited or is unreachable. |
+//! | `reachability` | Tells a lost quorum from a slow or one-way link. |
 
 mod consensus;
 mod copies;
@@ -26,6 +27,7 @@ mod offline;
 mod pause;
 mod proposal;
 mod quiescence;
+mod reachability;
 mod read;
 mod settings;
 mod state;
@@ -50,8 +52,10 @@ pub use offline::{InFlight, LocalBranch, MergePause, ServedZone, Switch, check_n
 pub use pause::{LEASE as PAUSE_LEASE, Pause};
 pub use proposal::batch::{Batch, DedupResult, Session};
 pub use quiescence::{ProcessId, QuiesceOffer, Quiescence, QuiescenceConfig, Timers};
+pub(crate) use read::outage::is_in_contact;
 pub use settings::Settings;
 pub(crate) use state::check::CHECK_KEY;
+pub(crate) use state::listener::RejectedChanges;
 pub use state::listener::{Change, Listener, NoopListener};
 pub use state::replica::{AppliedState, Metastores, Replica, ReplicaConfig};
 pub use state::settings::{ZoneIds, ZoneMode, ZoneSettings};

@@ -27,14 +27,14 @@ use tokio::runtime::Handle;
 
 use super::consensus::{Consensus, Role};
 use super::copies::{Copies, Span};
-use super::delegation::{AccessSet, Delegate};
+use super::delegation::Delegate;
 use super::failover::FastFailover;
 use super::messages::{Links, Refusal};
 use super::offline::{Route, Switch, nested_zones_error, offline_error};
 use super::pause::is_detached;
 use super::proposal::proposer::Proposer;
 use super::proposal::queue::{ProposalQueue, outcome_unknown};
-use super::read::lease::ReadCheck;
+use super::read::barrier::{Lag, ReadBarrier};
 use super::read::outage::Outage;
 use super::settings::{NameMap, Settings};
 use super::state::replica::Replica;
@@ -48,15 +48,13 @@ pub(super) const INO_BLOCK: u64 = 4096;
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the flush thread wakes when the zone is unchanged and fully flushed.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
-/// How long a reader with a lease waits for an appended entry to be applied before it falls back to ReadIndex.
-const APPLY_WAIT: Duration = Duration::from_micros(500);
 
 /// Settings of a replicated zone.
 #[derive(Clone, Debug)]
 pub struct RaftZoneConfig {
     /// The quorum timeout: how long a change waits for a quorum before it fails.
     pub patience: Arc<QuorumTimeout>,
-    /// The timeout of a read barrier. After it, reads use the local replica.
+    /// The timeout of a strict read barrier. Other reads use the local replica after it, if no quorum can be reached.
     pub read_patience: Duration,
     /// How long after the last change an idle zone is checkpointed.
     pub checkpoint_idle: Duration,
@@ -110,6 +108,7 @@ pub struct RaftZone {
     clock: Arc<dyn Clock>,
     time: SteadyTime,
     outage: Outage,
+    lag: Lag,
     /// Inode numbers that this member has reserved and not yet used.
     inos: Arc<Mutex<Range<u64>>>,
     config: RaftZoneConfig,
@@ -150,6 +149,7 @@ impl RaftZone {
             clock,
             time: SteadyTime::default(),
             outage: Outage::default(),
+            lag: Lag::default(),
             inos,
             config,
             locks: OnceLock::new(),
@@ -176,6 +176,12 @@ impl RaftZone {
     pub(crate) fn release_inherited_delegation(&self) -> Result<()> {
         self.delegate.await_restored(Instant::now() + self.config.read_patience)?;
         self.delegate.release_inherited()
+    }
+
+    /// Keeps the acknowledged changes that are still in the intent journal. For a member that can never commit them,
+    /// after [`RaftZone::stop_waiting`].
+    pub(crate) fn reject_uncommitted(&self) -> Result<()> {
+        self.delegate.reject_journal()
     }
 
     /// The zone's Raft group.
@@ -249,28 +255,28 @@ impl Drop for RaftZone {
 }
 
 impl RaftZone {
-    /// Waits until this node has applied every entry that was committed before the call and may affect `interest`.
-    fn await_entries(&self, interest: ReadSet<'_>) -> Result<()> {
-        match self.proposals.proposer().lease().check(interest) {
-            ReadCheck::Current => return Ok(()),
-            ReadCheck::WaitFor(index) if self.replica().wait_applied(index - 1, APPLY_WAIT) => return Ok(()),
-            // The ReadIndex round also delivers the commit index, which would otherwise wait for the next entry.
-            ReadCheck::WaitFor(_) | ReadCheck::NeedsReadIndex => {}
+    fn barrier(&self) -> ReadBarrier<'_> {
+        ReadBarrier {
+            replica: self.replica(),
+            group: &**self.group(),
+            proposals: &self.proposals,
+            delegate: &self.delegate,
+            outage: &self.outage,
+            lag: &self.lag,
+            timeout: self.config.read_patience,
         }
-        let until = Instant::now() + self.config.read_patience;
-        let index = self.proposals.proposer().read_index(until)?;
-        let left = until.saturating_duration_since(Instant::now());
-        if index == 0 || self.replica().wait_applied(index - 1, left) { Ok(()) } else { Err(is_behind()) }
+    }
+
+    /// Whether reads have waited for entries that this member has still not applied.
+    #[doc(hidden)]
+    pub fn is_behind(&self) -> bool {
+        self.barrier().is_behind()
     }
 
     /// Waits until every change acknowledged under a write delegation is committed.
     pub fn flush(&self) -> Result<()> {
         self.delegate.flush()
     }
-}
-
-fn is_behind() -> Error {
-    Error::Unavailable("this member of the zone cannot catch up with the leader in time".into())
 }
 
 impl Shared {
@@ -393,23 +399,13 @@ impl Zone for RaftZone {
     }
 
     fn catch_up(&self, interest: ReadSet<'_>) -> Result<bool> {
-        // Without a leader, serve reads from the local replica, so that files stay readable whatever happens to the
-        // other members. During an outage, reads skip the barrier.
-        if self.replica().disconnection.is_set() || self.outage.is_active(|| self.group().status()) {
+        if self.replica().disconnection.is_set() || self.barrier().is_in_outage() {
             return Ok(true);
         }
         if self.delegate.knows(interest) {
             return Ok(false);
         }
-        if let Err(error) = self.be_current(interest)
-            && self.outage.begin(&self.group().status())
-        {
-            let id = u128::from_be_bytes(self.info().id);
-            tracing::warn!("zone {id:032x}: {error}; reads use the local replica until the leader responds");
-            let outage = self.outage.clone();
-            self.proposals.proposer().when_current(move || outage.end());
-        }
-        Ok(true)
+        self.barrier().close_to_open(interest).map(|()| true)
     }
 
     fn is_renaming(&self, name: Option<(Ino, &[u8])>) -> bool {
@@ -432,10 +428,7 @@ impl Zone for RaftZone {
         if self.delegate.knows(interest) {
             return Ok(());
         }
-        self.delegate.await_restored(Instant::now() + self.config.read_patience)?;
-        self.await_entries(interest)?;
-        // Another member may hold acknowledged but uncommitted changes under a delegation.
-        self.proposals.recall(&AccessSet::read(interest))
+        self.barrier().strict(interest)
     }
 
     fn confirm_quorum(&self) -> Result<()> {

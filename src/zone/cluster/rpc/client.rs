@@ -127,6 +127,11 @@ impl PeerClient {
         self.target.is_gone().await
     }
 
+    /// Returns whether one of the member's addresses accepts a new connection at once.
+    pub(crate) async fn is_listening(&self) -> bool {
+        self.target.is_listening().await
+    }
+
     /// Lets the next call connect immediately, despite recent failures. For callers that have no other peer to try.
     pub fn reset_backoff(&self) {
         self.target.reset_backoff();

@@ -24,7 +24,7 @@ use super::cork::Corked;
 use super::idle_timeout::IdleTimeoutStream;
 use crate::cluster::pki::tls;
 
-/// How long to wait for an address to refuse a connection.
+/// How long to wait for an address to accept or refuse a connection.
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(200);
 /// HTTP/2 ping timeout. It matters only while other data is flowing: on a silent connection, [`IdleTimeoutStream`]
 /// times out sooner.
@@ -105,6 +105,14 @@ impl Target {
             matches!(tried, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
         });
         !addresses.is_empty() && join_all(refused).await.into_iter().all(|refused| refused)
+    }
+
+    pub(super) async fn is_listening(&self) -> bool {
+        let addresses = self.state.lock().addresses.clone();
+        let accepted = addresses.iter().map(|address| async move {
+            matches!(tokio::time::timeout(REFUSAL_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)))
+        });
+        join_all(accepted).await.contains(&true)
     }
 
     pub(super) fn set_tls(&self, tls: ClientConfig) {

@@ -349,6 +349,8 @@ fn ranges(bounds: &[u64]) -> Result<Ranges> {
 
 pub(super) fn to_health(health: PeerHealth) -> proto::MemberHealth {
     proto::MemberHealth {
+        cannot_reach_caller: health.cannot_reach_caller,
+        leader: health.leader.map(|id| id.0),
         applied: health.applied,
         disk_full: health.disk_full,
         stopped: health.stopped,
@@ -363,6 +365,8 @@ pub(super) fn to_health(health: PeerHealth) -> proto::MemberHealth {
 
 pub(super) fn health(health: proto::MemberHealth) -> PeerHealth {
     PeerHealth {
+        cannot_reach_caller: health.cannot_reach_caller,
+        leader: health.leader.map(MemberId),
         applied: health.applied,
         disk_full: health.disk_full,
         stopped: health.stopped,

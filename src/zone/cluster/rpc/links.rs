@@ -191,6 +191,17 @@ impl Link for ClientLink {
         .boxed()
     }
 
+    fn is_listening(&self) -> BoxFuture<'static, bool> {
+        let client = self.0.clone();
+        async move {
+            match client {
+                Ok(client) => client.is_listening().await,
+                Err(_) => false,
+            }
+        }
+        .boxed()
+    }
+
     fn vote(&self, request: VoteRequest) -> BoxFuture<'static, Result<VoteReply>> {
         let client = self.0.clone();
         async move { client?.vote(request, REQUEST_TIMEOUT).await.map_err(failed) }.boxed()

@@ -267,6 +267,10 @@ pub struct PeerHealth {
     /// That state's digest.
     #[doc(hidden)]
     pub digest: u64,
+    /// Whether its own requests to the node that asked get no response.
+    pub cannot_reach_caller: bool,
+    /// The leader that it hears from. A leader names itself only while it hears from a quorum.
+    pub leader: Option<MemberId>,
 }
 
 /// The authorisation status of a certificate signed by a zone's CA.

@@ -13,10 +13,13 @@
 //!   So it cannot lose the delegation unknowingly: revoking it from an unresponsive holder commits only after the lease
 //!   has expired.
 //! - Each round's entry starts with a compare-and-swap that checks that the member is still the holder.
-//! - Acknowledged changes survive the holder's process in the intent [`Journal`], unless the delegation is revoked
-//!   before it restarts. An fsync waits for the commit. If changes to a file are lost, its next fsync reports an error.
+//! - Acknowledged changes survive the holder's process in the intent [`Journal`]. An fsync waits for the commit.
+//! - After a revocation, the holder commits its changes up to the first that conflicts with another member's
+//!   ([`replay`]). The rest are kept outside the zone, and the next fsync of their files reports an error.
 
 mod journal;
+mod replay;
+mod revocation;
 mod speculative;
 mod table;
 mod worker;
@@ -46,6 +49,7 @@ use journal::{Journal, JournalRound};
 use speculative::SpeculativeState;
 use table::ends_delegation;
 
+pub(crate) use revocation::RevocationWatch;
 pub use table::{
     AccessSet, DELEGATION_VERSION, DelegationRecord, DelegationScope, DelegationTable, can_speculate, holder_key,
     is_delegation_guard, recall_key, respects_delegations,
@@ -240,7 +244,7 @@ impl Delegate {
             (ReadSet::Anything, scope) => scope.everything,
             (ReadSet::Name(ino, _) | ReadSet::Inode(ino), scope) => scope.has(ino),
         };
-        has && shared.is_delegated.load(Ordering::Acquire) && shared.proposals.proposer().lease().is_delegation_valid()
+        has && shared.is_delegated.load(Ordering::Acquire) && shared.is_confirmed()
     }
 
     /// Executes a command, speculatively if possible, and returns its result.
@@ -344,6 +348,11 @@ impl Delegate {
         self.shared.settle(state, Instant::now() + self.shared.proposals.timeout()).map(drop)
     }
 
+    /// Whether any acknowledged command has neither committed nor failed yet.
+    pub fn has_uncommitted(&self) -> bool {
+        !self.shared.speculative.is_clean()
+    }
+
     /// Waits until the diverted proposal queue has taken all acknowledged commands, and schedules the release of the
     /// delegation.
     pub fn hand_over(&self) -> Result<()> {
@@ -362,6 +371,17 @@ impl Delegate {
     /// Empties this process's intent journal, once the commands in it are durable elsewhere.
     pub fn clear_journal(&self) -> Result<()> {
         self.shared.state.lock().journal.as_mut().map_or(Ok(()), Journal::clear)
+    }
+
+    /// Keeps the commands in the intent journal as rejected, and empties it. Call it only after [`Delegate::stop`].
+    pub fn reject_journal(&self) -> Result<()> {
+        let Some(dir) = &self.shared.journal_dir else { return Ok(()) };
+        let left = Journal::read_rounds(dir)?;
+        if left.is_empty() {
+            return Ok(());
+        }
+        self.shared.reject_journal(&left);
+        Journal::open(dir, self.shared.replica.session())?.clear()
     }
 
     /// Stops taking delegations, and waits up to `at_most` for the current one to be released.
@@ -460,11 +480,25 @@ impl Sink for Delegate {
     fn lost(&self, ino: Ino) {
         self.shared.proposals.lost(ino);
     }
+
+    fn catch_up(&self, ino: Ino) -> Result<()> {
+        self.shared.proposals.catch_up(ino)
+    }
+
+    fn reject(&self, commands: &[Command], error: &Error) {
+        self.shared.proposals.reject(commands, error);
+    }
 }
 
 impl Shared {
     fn is_allowed(&self) -> bool {
         self.allowed.load(Ordering::Relaxed) || self.replica.settings().mode.delegates()
+    }
+
+    /// Whether this member certainly still has its delegation. The worker may not have noticed a revocation yet.
+    fn is_confirmed(&self) -> bool {
+        // In this order, since the lease vouches only for entries that are not applied yet.
+        self.proposals.proposer().lease().is_delegation_valid() && self.replica.held.is_held_by(self.replica.me())
     }
 
     fn step(&self, state: &mut State, commands: &[&Command]) -> Step {
@@ -503,7 +537,7 @@ impl Shared {
         match &state.stuck {
             Some(error) => Step::Fail(error.clone()),
             None if state.is_full() => Step::Wait,
-            None if self.proposals.proposer().lease().is_delegation_valid() => Step::Speculate,
+            None if self.is_confirmed() => Step::Speculate,
             None => Step::Renew,
         }
     }

@@ -141,6 +141,23 @@ impl DelegationTable {
         if self.count.load(Ordering::Acquire) == 0 { None } else { self.holders.read().get(&member).cloned() }
     }
 
+    /// Whether a member has a delegation.
+    pub(crate) fn is_held_by(&self, member: MemberId) -> bool {
+        self.holders.read().contains_key(&member)
+    }
+
+    /// The delegation of `member`, if `command` removes it.
+    pub(crate) fn removed_by(&self, command: &Command, member: MemberId) -> Option<DelegationRecord> {
+        match command {
+            Command::CompareSys { key, value: None, .. } | Command::SetSys { key, value: None }
+                if member_of(key.as_bytes()) == Some(member) =>
+            {
+                self.by(member)
+            }
+            _ => None,
+        }
+    }
+
     /// Whether any member other than `me` has a delegation.
     pub fn is_held_by_others(&self, me: MemberId) -> bool {
         self.count.load(Ordering::Acquire) > 0 && self.holders.read().keys().any(|member| *member != me)

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nexus_kernel::model::keys;
-use nexus_kernel::{Command, Error, Ino, Result, Table};
+use nexus_kernel::{Command, Error, Ino, Outcome, Result, Table};
 use parking_lot::MutexGuard;
 
 use super::journal::{Journal, JournalRound};
+use super::replay::{CutOff, REVOKED, is_refused};
 use super::table::{AccessSet, DELEGATION_VERSION, DelegationRecord, DelegationScope, holder_key, recall_key};
 use super::{Mode, Shared, State, created};
 use crate::cluster::raft::write_behind::Sink;
@@ -39,7 +40,7 @@ const MAX_CONTESTED: usize = 4096;
 /// How often the holder signals progress while it releases a recalled delegation.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a failed step is retried.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long the worker sleeps when it has nothing to do.
 const IDLE_SLEEP: Duration = Duration::from_secs(60);
 
@@ -207,7 +208,7 @@ impl Shared {
     }
 
     /// Whether this process is shutting down.
-    fn is_shutting_down(&self) -> bool {
+    pub(super) fn is_shutting_down(&self) -> bool {
         self.proposals.is_closed() || self.state.lock().stopping
     }
 
@@ -216,7 +217,7 @@ impl Shared {
         self.replica.held.by(self.replica.me()).filter(|holder| holder.session == self.replica.session())
     }
 
-    /// Replays an earlier process's intent journal, provided that its delegation has not been revoked.
+    /// Replays an earlier process's intent journal.
     fn restore(&self, left: &[JournalRound]) {
         while let Err(error) = self.replica_is_current() {
             if self.is_shutting_down() {
@@ -225,56 +226,62 @@ impl Shared {
             tracing::debug!("the replay of the intent journal is waiting for the zone: {error}");
             std::thread::sleep(RETRY_DELAY);
         }
-        let is_left = |holder: &DelegationRecord| left.iter().any(|entry| holder.session == entry.session);
-        let held_by_it = || self.replica.held.by(self.replica.me()).filter(is_left);
-        let mut held = held_by_it();
-        if held.is_none() {
-            let count: usize = left.iter().map(|entry| entry.commands.len()).sum();
-            tracing::error!(
-                "another member has revoked this node's write delegation: {count} changes that were not synced may be lost"
-            );
+        if self.commit_journal(left).is_err() {
+            return;
         }
-        let mut last = None;
-        while let Some(holder) = held {
-            let next = JournalRound::next(left, (holder.session, holder.round), last);
-            let commands = next.map_or(&[][..], |next| &next.commands);
-            let whole = commands.iter().take_while(|command| self.proposals.has_content(command)).count();
-            if whole < commands.len() {
-                tracing::error!(
-                    "{} changes that were not synced are lost: their content did not survive the power failure",
-                    commands.len() - whole
-                );
-            }
-            let Some(commands) = commands.get(..whole).filter(|commands| !commands.is_empty()) else {
-                while let Err(error) = self.compare(Some(&holder), None) {
-                    if error == Error::Conflict || self.is_shutting_down() {
-                        break;
-                    }
-                    std::thread::sleep(RETRY_DELAY);
-                }
-                break;
-            };
-            match self.proposals.commit_round(&holder, commands) {
-                Ok(results) => {
-                    if let Some(error) = results.iter().find_map(|answer| answer.as_ref().err()) {
-                        tracing::error!("changes that were not synced are lost: {error}");
-                    }
-                    tracing::info!("replayed {whole} changes from the intent journal");
-                    (last, held) = (Some(whole as u64), held_by_it());
-                }
-                Err(_) if self.is_shutting_down() => return,
-                Err(_) => {
-                    std::thread::sleep(RETRY_DELAY);
-                    held = Some(holder);
-                }
-            }
-        }
+        self.replica.revocation.end();
         let mut state = self.state.lock();
         if let Err(error) = self.begin_journal(&mut state) {
             tracing::warn!("{error}");
         }
         self.is_restoring.store(false, Ordering::Release);
         self.set_mode(&mut state, Mode::Replicated);
+    }
+
+    /// Commits the journal's rounds under the delegation that they were written under, and then releases it.
+    fn commit_journal(&self, left: &[JournalRound]) -> std::result::Result<(), CutOff> {
+        let is_left = |holder: &DelegationRecord| {
+            left.iter().any(|entry| holder.session == entry.session && holder.round <= entry.round)
+        };
+        let held_by_it = || self.replica.held.by(self.replica.me()).filter(is_left);
+        let mut last = None;
+        while let Some(holder) = held_by_it() {
+            let next = JournalRound::next(left, (holder.session, holder.round), last);
+            let commands = next.map_or(&[][..], |next| &next.commands);
+            let intact = commands.get(..self.count_intact(commands)).unwrap_or_default();
+            if intact.is_empty() {
+                while let Err(error) = self.compare(Some(&holder), None) {
+                    if error == Error::Conflict || self.is_shutting_down() {
+                        break;
+                    }
+                    std::thread::sleep(RETRY_DELAY);
+                }
+                return Ok(());
+            }
+            match self.proposals.commit_round(&holder, intact) {
+                Ok(results) if self.is_cut_off(&results) => return Err(CutOff),
+                Ok(results) if is_refused(&results) && held_by_it().is_none() => break,
+                Ok(results) => {
+                    if let Some((failed, cause)) = failures(intact, &results) {
+                        self.replica.reject(&failed, &cause);
+                    }
+                    tracing::info!("replayed {} changes from the intent journal", intact.len());
+                    last = Some(intact.len() as u64);
+                    // No later round may follow one that a power failure has cut short.
+                    if intact.len() < commands.len() && held_by_it().is_none() {
+                        return Ok(());
+                    }
+                }
+                Err(_) if self.is_shutting_down() => return Err(CutOff),
+                Err(_) => std::thread::sleep(RETRY_DELAY),
+            }
+        }
+        self.replay_journal(left)
+    }
+
+    /// Whether a shutdown has kept a round from getting its results.
+    fn is_cut_off(&self, results: &[Result<Outcome>]) -> bool {
+        results.iter().all(|result| result.as_ref().is_err_and(Error::is_indeterminate)) && self.is_shutting_down()
     }
 
     /// Waits until every committed entry is applied locally.
@@ -308,14 +315,14 @@ impl Shared {
     pub(super) fn renew(&self, until: Instant) -> Result<()> {
         let proposer = self.proposals.proposer();
         proposer.read_index(until)?;
-        if !proposer.lease().await_delegation_valid() {
+        if !proposer.lease().await_delegation_valid() || self.held().is_none() {
             self.state.lock().must_release = true;
             self.signal.notify();
         }
         Ok(())
     }
 
-    fn compare(&self, expect: Option<&DelegationRecord>, value: Option<&DelegationRecord>) -> Result<()> {
+    pub(super) fn compare(&self, expect: Option<&DelegationRecord>, value: Option<&DelegationRecord>) -> Result<()> {
         let encode = |holder: Option<&DelegationRecord>| holder.map(DelegationRecord::encode).transpose();
         let key = holder_key(self.replica.me());
         let command = Command::CompareSys { key, expect: encode(expect)?, value: encode(value)? };
@@ -348,7 +355,14 @@ impl Shared {
             false => state.times.wanted(&state.scope, &recent, new, now),
         };
         let was = state.mode;
-        if !may_take || was == Mode::Switching || scope == state.scope || scope == DelegationScope::default() {
+        // After a revocation, a new record would let the queued commands commit without a check for conflicts.
+        let is_revoked = was == Mode::Delegated && held.is_none();
+        if !may_take
+            || is_revoked
+            || was == Mode::Switching
+            || scope == state.scope
+            || scope == DelegationScope::default()
+        {
             state.times.not_before = Some(now + QUIET_PERIOD);
             return;
         }
@@ -421,54 +435,52 @@ impl Shared {
             }
             std::thread::sleep(RETRY_DELAY);
         };
-        let is_cut_off =
-            results.iter().all(|answer| answer.as_ref().is_err_and(Error::is_indeterminate)) && self.is_shutting_down();
-        let mut state = self.state.lock();
-        state.stuck = None;
-        if is_cut_off {
-            tracing::warn!(
-                "{} uncommitted changes of a zone stay in the intent journal until it is mounted again",
-                commands.len()
-            );
+        self.state.lock().stuck = None;
+        if self.is_cut_off(&results) {
+            warn_cut_off(commands.len());
             self.speculative.finish_round();
-            state.settled += commands.len() as u64;
-            self.changed.notify_all();
-            return;
-        }
-        let failed = commands.iter().zip(results).filter_map(|(command, answer)| Some((command, answer.err()?)));
-        let failed: Vec<(&Command, Error)> = failed.collect();
-        if failed.is_empty() {
-            self.speculative.finish_round();
+        } else if let Some((failed, cause)) = failures(&commands, &results) {
+            let is_this_round =
+                |record: &DelegationRecord| (record.session, record.round) == (holder.session, holder.round);
+            match is_refused(&results) {
+                true => self.recover(failed, self.replica.revocation.record().filter(is_this_round), REVOKED),
+                false => self.recover(failed, None, &cause),
+            }
         } else {
-            self.lose(&mut state, &failed);
+            self.speculative.finish_round();
         }
-        state.settled += commands.len() as u64;
-        drop(state);
+        self.state.lock().settled += commands.len() as u64;
         self.changed.notify_all();
     }
 
-    /// Handles acknowledged commands that failed to commit. The queued commands are dropped too, since they may depend
-    /// on them.
-    fn lose(&self, state: &mut State, failed: &[(&Command, Error)]) {
-        let Some((_, error)) = failed.first() else { return };
-        let behind = std::mem::take(&mut state.queue);
-        let count = failed.len() + behind.len();
-        match error {
-            Error::Paused => tracing::error!(
-                "{count} changes of a zone that were not synced are lost: this node did not respond, and another member \
-                 has revoked its write delegation"
-            ),
-            error => tracing::error!("{count} changes of a zone that were not synced are lost: {error}"),
+    /// Handles acknowledged commands that failed to commit, and the queued ones, which may depend on them. If they are
+    /// all that followed the delegation `revoked`, they are proposed again.
+    fn recover(&self, mut commands: Vec<Command>, revoked: Option<DelegationRecord>, cause: &str) {
+        let queued = {
+            let mut state = self.state.lock();
+            (state.bytes, state.content, state.must_release) = (0, 0, true);
+            std::mem::take(&mut state.queue)
+        };
+        let queued_count = queued.len() as u64;
+        commands.extend(queued);
+        let speculated = inodes_of(&commands);
+        let count = commands.len();
+        let rejected = match revoked {
+            Some(revoked) => self.replay(&revoked, commands),
+            None => Ok(commands),
+        };
+        match rejected {
+            Ok(rejected) => {
+                // Until the speculative state is discarded, it keeps the content from being collected.
+                self.replica.reject(&rejected, cause);
+                self.replica.listener().undone(&inodes_of(&rejected));
+            }
+            Err(CutOff) => warn_cut_off(count),
         }
-        let commands = failed.iter().map(|(command, _)| *command).chain(&behind);
-        let inodes: BTreeSet<Ino> =
-            commands.flat_map(|command| command.inodes().into_iter().chain(created(command))).collect();
-        let inodes: Vec<Ino> = inodes.into_iter().collect();
-        self.replica.listener().undone(&inodes);
-        inodes.iter().for_each(|ino| self.proposals.lost(*ino));
-        (state.bytes, state.content, state.must_release) = (0, 0, true);
-        state.settled += behind.len() as u64;
         self.speculative.discard();
+        // The speculative state has hidden other members' changes to these inodes, even if all commands have committed.
+        speculated.into_iter().for_each(|ino| self.proposals.lost(ino));
+        self.state.lock().settled += queued_count;
     }
 
     /// Commits all queued commands and releases the delegation.
@@ -512,6 +524,7 @@ impl Shared {
         {
             tracing::warn!("{error}");
         }
+        self.replica.revocation.end();
         (state.must_release, state.wants_more, state.made) = (false, false, 0);
         state.scope = DelegationScope::default();
         state.recent.clear();
@@ -533,4 +546,22 @@ impl Shared {
             }
         }
     }
+}
+
+/// The commands of a round that have failed, and the first one's error.
+fn failures(commands: &[Command], results: &[Result<Outcome>]) -> Option<(Vec<Command>, String)> {
+    let cause = results.iter().find_map(|result| result.as_ref().err())?.to_string();
+    let failed = commands.iter().zip(results).filter(|(_, result)| result.is_err());
+    Some((failed.map(|(command, _)| command.clone()).collect(), cause))
+}
+
+/// The inodes that the commands name or create.
+fn inodes_of(commands: &[Command]) -> Vec<Ino> {
+    let inodes: BTreeSet<Ino> =
+        commands.iter().flat_map(|command| command.inodes().into_iter().chain(created(command))).collect();
+    inodes.into_iter().collect()
+}
+
+fn warn_cut_off(count: usize) {
+    tracing::warn!("{count} uncommitted changes of a zone stay in the intent journal until it is mounted again");
 }

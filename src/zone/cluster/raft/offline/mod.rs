@@ -84,6 +84,15 @@ impl<'a> Switch<'a> {
         self.proposals.proposer().probe(Instant::now() + timeout).ok()
     }
 
+    /// Whether a quorum responds within `timeout`, and its changes reach this member. Behind a firewall, a member can
+    /// send requests and yet never learn their results.
+    #[doc(hidden)]
+    pub fn is_connected(&self, timeout: Duration) -> bool {
+        let Some(entries) = self.probe(timeout) else { return false };
+        let is_current = || entries == 0 || self.replica.wait_applied(entries - 1, timeout);
+        self.is_in_contact() || is_current() || self.is_in_contact()
+    }
+
     /// Goes offline. `capture` reads the applied state, and `build` makes a branch of it that is durable and includes
     /// the changes in flight. It returns their results, which their callers then get. If either fails, the member
     /// stays online.

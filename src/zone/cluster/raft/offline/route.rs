@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nexus_kernel::model::Inode;
-use nexus_kernel::{Command, Ino, Outcome, Result};
+use nexus_kernel::{Command, Error, Ino, Outcome, Result};
 use parking_lot::{Condvar, Mutex};
 
 use super::{LocalBranch, adopt};
@@ -14,6 +14,8 @@ use crate::cluster::raft::write_behind::Sink;
 
 /// How long a read waits for [`Phase::Draining`] to end. It is bounded because a listener may read.
 const DRAIN_WAIT: Duration = Duration::from_secs(2);
+/// How long it waits while the branch still lacks acknowledged changes. Then it fails.
+const MAX_DRAIN_WAIT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Default)]
 pub enum Phase {
@@ -104,15 +106,24 @@ impl Route {
     }
 
     /// The branch that reads go to, if any.
-    pub(super) fn branch(&self) -> Option<Arc<dyn LocalBranch>> {
+    pub(super) fn branch(&self) -> Result<Option<Arc<dyn LocalBranch>>> {
         if !self.is_offline() {
-            return None;
+            return Ok(None);
         }
+        let began = Instant::now();
         let mut state = self.state.lock();
-        self.changed.wait_while_for(&mut state, |state| matches!(state.phase, Phase::Draining(_)), DRAIN_WAIT);
-        match &state.phase {
-            Phase::Online | Phase::Building => None,
-            Phase::Draining(branch) | Phase::Offline(branch) | Phase::Merging(branch) => Some(branch.clone()),
+        loop {
+            self.changed.wait_while_for(&mut state, |state| matches!(state.phase, Phase::Draining(_)), DRAIN_WAIT);
+            match &state.phase {
+                Phase::Online | Phase::Building => return Ok(None),
+                Phase::Draining(_) if self.delegate.has_uncommitted() => {}
+                Phase::Draining(branch) | Phase::Offline(branch) | Phase::Merging(branch) => {
+                    return Ok(Some(branch.clone()));
+                }
+            }
+            if began.elapsed() >= MAX_DRAIN_WAIT {
+                return Err(Error::Unavailable("this member of the zone is still going offline".into()));
+            }
         }
     }
 
@@ -166,10 +177,18 @@ impl Sink for Route {
     }
 
     fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
-        self.branch().map_or_else(|| self.delegate.inode(ino), |branch| branch.inode(ino))
+        self.branch()?.map_or_else(|| self.delegate.inode(ino), |branch| branch.inode(ino))
     }
 
     fn lost(&self, ino: Ino) {
         self.delegate.lost(ino);
+    }
+
+    fn catch_up(&self, ino: Ino) -> Result<()> {
+        self.delegate.catch_up(ino)
+    }
+
+    fn reject(&self, commands: &[Command], error: &Error) {
+        self.delegate.reject(commands, error);
     }
 }

@@ -62,7 +62,7 @@ impl Zone for ServedZone {
     }
 
     fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
-        match self.0.route.branch() {
+        match self.0.route.branch()? {
             None => self.0.read(read),
             Some(branch) => {
                 branch.read(&mut |files| self.0.read_committed(&mut |shared| read(&OfflineState { files, shared })))
@@ -83,7 +83,7 @@ impl Zone for ServedZone {
     }
 
     fn lookup(&self, parent: Ino, name: Name<'_>) -> Result<Option<(u64, Dentry)>> {
-        self.0.route.branch().map_or_else(|| self.0.lookup(parent, name), |branch| branch.lookup(parent, name))
+        self.0.route.branch()?.map_or_else(|| self.0.lookup(parent, name), |branch| branch.lookup(parent, name))
     }
 
     fn sync(&self) -> Result<()> {

@@ -20,6 +20,7 @@ use crate::cluster::raft::consensus::Consensus;
 use crate::cluster::raft::failover::FastFailover;
 use crate::cluster::raft::log::entry::{MemberId, Position};
 use crate::cluster::raft::messages::{Links, Refusal};
+use crate::cluster::raft::reachability::Reachability;
 use crate::cluster::raft::read::lease::ReadLease;
 use crate::cluster::raft::read::lease_grantor::steady_now;
 use crate::cluster::raft::read::read_index::{ReadIndexBatcher, leader_timed_out};
@@ -146,21 +147,26 @@ impl Proposer {
         self.runtime.block_on(async { tokio::time::timeout_at(until.into(), commit).await.ok() })
     }
 
-    /// Calls `done` once the leader confirms an index that this replica has applied. Keeps trying in the background
-    /// until then, or until the proposer stops.
-    pub fn when_current(&self, done: impl FnOnce() + Send + 'static) {
+    /// Calls `done` once the zone may have a quorum again. Keeps trying in the background until then, or until the
+    /// proposer stops.
+    pub fn when_reachable(&self, done: impl FnOnce() + Send + 'static) {
         let (client, queue) = (self.client.clone(), self.sender.clone());
         let probe = async move {
-            loop {
-                let index = client.read_index(Instant::now() + 2 * LEADER_TIMEOUT).await;
-                let has_applied = |index| client.replica.applied() >= index;
-                if !index.as_ref().is_ok_and(|index| has_applied(*index)) {
+            let ask_leader = async {
+                while client.read_index(Instant::now() + 2 * LEADER_TIMEOUT).await.is_err() {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
-                if index.is_ok_and(has_applied) {
-                    return done();
+            };
+            let poll_voters = async {
+                while !client.failover.reachability().may_have_quorum(LEADER_TIMEOUT).await {
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
+            };
+            tokio::select! {
+                () = ask_leader => {}
+                () = poll_voters => {}
             }
+            done();
         };
         self.runtime.spawn(async move {
             tokio::select! {
@@ -173,6 +179,11 @@ impl Proposer {
     /// The group's fast failover logic.
     pub fn failover(&self) -> &Arc<FastFailover> {
         &self.client.failover
+    }
+
+    /// Polls the other voters.
+    pub fn reachability(&self) -> &Reachability {
+        self.client.failover.reachability()
     }
 
     /// This member's read lease.
@@ -339,7 +350,10 @@ impl LeaderClient {
         }
         if let (Refusal::Unclear(_), Some(last)) = (refusal, last.filter(|last| *last != self.replica.me())) {
             let failover = self.failover.clone();
-            tokio::spawn(async move { failover.replace(last).await });
+            tokio::spawn(async move {
+                failover.replace(last).await;
+                failover.replace_unreachable(last).await;
+            });
         }
         let other = self.group.other_leader(last, RETRY_DELAY.min(left)).await;
         if other.is_some() {

@@ -35,6 +35,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(300);
 const RECALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout of a command that was already acknowledged under a delegation: in effect, until the node shuts down.
 const FOREVER: Duration = Duration::from_secs(24 * 3600);
+/// How long the leader has to respond when writes have timed out, for them to be proposed again.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long past the quorum timeout a caller waits for the proposer to fail its command.
 const BACKSTOP: Duration = Duration::from_secs(5);
 
@@ -375,6 +377,18 @@ impl Sink for ProposalQueue {
 
     fn lost(&self, ino: Ino) {
         self.replica.listener().lost(ino);
+    }
+
+    fn catch_up(&self, ino: Ino) -> Result<()> {
+        let index = self.proposer.read_index(Instant::now() + CATCH_UP_TIMEOUT)?;
+        if index > 0 && !self.replica.wait_applied(index - 1, self.timeout()) {
+            return Err(outcome_unknown("this member is behind"));
+        }
+        self.recall(&AccessSet::Inodes(SmallVec::from_slice(&[ino])))
+    }
+
+    fn reject(&self, commands: &[Command], error: &Error) {
+        self.replica.reject(commands, &error.to_string());
     }
 }
 

@@ -1,5 +1,6 @@
 //! The read path: linearizable reads through a read lease, or through ReadIndex when there is no lease.
 
+pub mod barrier;
 pub mod lease;
 pub mod lease_grantor;
 pub mod outage;

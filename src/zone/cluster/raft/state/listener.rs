@@ -31,6 +31,12 @@ pub trait Listener: Send + Sync {
     fn reached(&self, _next: u64) {}
 }
 
+/// Receives the changes that this node has acknowledged, and that the zone has not accepted.
+pub(crate) trait RejectedChanges: Send + Sync {
+    /// Keeps the changes for the user. Their content may be deleted once this returns.
+    fn keep(&self, commands: &[Command], cause: &str);
+}
+
 /// A command that was applied.
 pub struct Change<'a> {
     /// The command.

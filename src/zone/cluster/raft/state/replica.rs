@@ -3,8 +3,8 @@
 //! Committed entries are applied in order to a memtable, which is flushed to the metastore in the background.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use nexus_kernel::machine::{self, Applied};
@@ -18,13 +18,15 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use super::check::{CHECK_KEY, CheckedState};
-use super::listener::{Change, Listener};
+use super::listener::{Change, Listener, RejectedChanges};
 use super::settings::{IDS_KEY, MODE_KEY, ZoneSettings};
 use super::snapshot::Incoming;
 use super::versions::{VERSION_PREFIX, agreed_version};
 use super::witness;
 use crate::backup::Changes;
-use crate::cluster::raft::delegation::{self, DelegationTable, is_delegation_guard, respects_delegations};
+use crate::cluster::raft::delegation::{
+    self, DelegationTable, RevocationWatch, is_delegation_guard, respects_delegations,
+};
 use crate::cluster::raft::log::disk_full::DiskFullGate;
 use crate::cluster::raft::log::entry::{Entry, MemberId, Membership, Payload, Position, decode, encode};
 use crate::cluster::raft::offline::Disconnection;
@@ -92,6 +94,10 @@ pub struct Replica {
     pub locks: Arc<LockSignal>,
     /// The write delegations of all members.
     pub held: DelegationTable,
+    /// What has changed since this member's delegation was revoked.
+    pub(crate) revocation: RevocationWatch,
+    /// Keeps what [`Replica::reject`] is given.
+    pub(crate) rejected: OnceLock<Arc<dyn RejectedChanges>>,
     /// Stalls this replica while the disk is full.
     pub room: Arc<DiskFullGate>,
     /// Ends all waits for other members while this one is offline.
@@ -169,6 +175,8 @@ impl Replica {
             pending: Pending::default(),
             locks: Arc::default(),
             held,
+            revocation: RevocationWatch::default(),
+            rejected: OnceLock::new(),
             room: Arc::default(),
             disconnection: Disconnection::default(),
             state: RwLock::new(Arc::new(state)),
@@ -451,6 +459,11 @@ impl Replica {
         if matches!(command, Command::SetSys { .. } | Command::CompareSys { .. } | Command::Import { .. }) {
             self.records.fetch_add(1, Ordering::AcqRel);
         }
+        match self.held.removed_by(command, self.me) {
+            Some(_) if ours => self.revocation.end(),
+            Some(record) => self.revocation.begin(record),
+            None => self.revocation.applied(command, &inodes),
+        }
         self.held.applied(command)?;
         if let Command::SetSys { key, .. } | Command::CompareSys { key, .. } = command
             && [MODE_KEY, IDS_KEY].contains(&key.as_str())
@@ -476,6 +489,17 @@ impl Replica {
         }
         self.listener.applied(&Change { command, outcome: &outcome, inodes: &inodes, ours });
         Ok(outcome)
+    }
+
+    /// Reports acknowledged changes that the zone has not accepted, and keeps them for the user. It reads the zone.
+    pub(crate) fn reject(&self, commands: &[Command], cause: &str) {
+        if commands.is_empty() {
+            return;
+        }
+        tracing::error!("{} acknowledged changes are not in their zone: {cause}", commands.len());
+        if let Some(rejected) = self.rejected.get() {
+            rejected.keep(commands, cause);
+        }
     }
 
     /// The replica's change listener.
@@ -645,6 +669,7 @@ impl Replica {
         self.records.fetch_add(1, Ordering::AcqRel);
         self.memberships.fetch_add(1, Ordering::AcqRel);
         self.paused.store(pause_mark(&state)?.is_some(), Ordering::Release);
+        self.revocation.replaced();
         self.held.reload(&state)?;
         self.commands.store(agreed_version(&state, &applying.mark.membership)?, Ordering::Release);
         self.complete_from_snapshot(&state)?;

@@ -27,6 +27,7 @@ mod fuzz;
 mod history;
 mod offline;
 mod paused;
+mod revocation;
 mod sim;
 
 /// Metastores in memory.

@@ -11,6 +11,7 @@
 mod dirty_extents;
 mod overlay;
 mod readers;
+mod retry;
 #[cfg(test)]
 mod tests;
 
@@ -57,6 +58,12 @@ pub trait Sink: Send + Sync {
 
     /// Reports that a file's buffered writes were lost, so that it has reverted to its committed state.
     fn lost(&self, ino: Ino);
+
+    /// Waits until [`Sink::inode`] shows all acknowledged changes to a file. Fails soon if there is no quorum.
+    fn catch_up(&self, ino: Ino) -> Result<()>;
+
+    /// Keeps lost writes for the user. Called without the buffer's lock, while their content is still pinned.
+    fn reject(&self, commands: &[Command], error: &Error);
 }
 
 /// A file's layers, oldest first. Usually at most two.
@@ -119,6 +126,15 @@ struct Round {
     layer: Arc<DirtyExtents>,
     pins: Pins,
     completion: Completion,
+}
+
+/// Layers whose writes are lost.
+struct Lost {
+    ino: Ino,
+    layers: Layers,
+    error: Error,
+    /// Keeps their content until it has been copied.
+    _pins: Pins,
 }
 
 /// The next step towards learning a layer's result.
@@ -239,7 +255,7 @@ impl WriteBehindBuffer {
     }
 
     /// Stops the thread. If it is stuck in a proposal, it exits once that fails. Writes that are still buffered are
-    /// lost.
+    /// rejected.
     pub fn stop(&self) {
         let until = Instant::now() + SHUTDOWN_TIMEOUT;
         let mut state = self.shared.state.lock();
@@ -455,13 +471,13 @@ impl Shared {
             return None;
         };
         let [written, answer] = self.sink.propose_in_order(write, then);
-        self.end(round, written.map(drop));
+        self.end_all(vec![round], vec![written.map(drop)]);
         Some(answer)
     }
 
     fn run(&self, rounds: Vec<Round>) {
-        let results = self.propose(&rounds);
-        rounds.into_iter().zip(results).for_each(|(round, result)| self.end(round, result));
+        let results = self.propose_with_retry(&rounds);
+        self.end_all(rounds, results);
     }
 
     /// Proposes the layers and returns the result of each.
@@ -487,7 +503,23 @@ impl Shared {
         results
     }
 
-    fn end(&self, round: Round, result: Result<()>) {
+    /// Retires layers, and has the writes of those that failed kept.
+    fn end_all(&self, rounds: Vec<Round>, results: Vec<Result<()>>) {
+        let mut lost: Vec<Lost> =
+            rounds.into_iter().zip(results).filter_map(|(round, result)| self.end(round, result)).collect();
+        // A copy would defeat the limit that the writes have run into.
+        lost.retain(|lost| !matches!(lost.error, Error::QuotaExceeded | Error::NoSpace));
+        let Some(first) = lost.first() else { return };
+        let mut commands = Vec::new();
+        for Lost { ino, layers, .. } in &lost {
+            for layer in layers.iter().filter(|layer| !layer.is_touch()) {
+                commands.extend(layer.commands(*ino, self.sink.version()));
+            }
+        }
+        self.sink.reject(&commands, &first.error);
+    }
+
+    fn end(&self, round: Round, result: Result<()>) -> Option<Lost> {
         let Round { ino, layer, mut pins, completion } = round;
         if result.as_ref().is_err_and(Error::is_indeterminate) {
             // The command may still commit, so its content must stay pinned for the life of this process.
@@ -498,6 +530,7 @@ impl Shared {
         state.readers.keep(self.retired.fetch_add(1, Ordering::SeqCst) + 1, ino, &layer);
         state.writes = state.writes.saturating_sub(layer.len());
         let mut handles: SmallVec<[u64; 4]> = layer.handles().iter().copied().collect();
+        let mut layers = Layers::from_iter([layer.clone()]);
         if let Some(file) = state.files.get_mut(&ino) {
             file.in_flight = None;
             if let (Err(error), false) = (&result, file.open.is_empty()) {
@@ -506,6 +539,7 @@ impl Shared {
                 pins.append(&mut file.pins);
                 state.writes = state.writes.saturating_sub(behind.len());
                 handles.extend(behind.handles().iter().copied());
+                layers.push(behind);
                 let _ = std::mem::take(&mut file.completion).set(Err(error.clone()));
             }
             if file.open.is_empty() {
@@ -531,10 +565,10 @@ impl Shared {
             // Invalidate caches before any waiter learns of the failure.
             self.sink.lost(ino);
         }
-        let _ = completion.set(result);
+        let _ = completion.set(result.clone());
         self.progress.notify_all();
         // Only now may the blobs be sealed or dropped.
-        drop(pins);
+        result.err().map(|error| Lost { ino, layers, error, _pins: pins })
     }
 
     fn run_due(&self) {
@@ -552,11 +586,11 @@ impl Shared {
                 // Writers that wait for an empty open layer can continue.
                 self.progress.notify_all();
                 MutexGuard::unlocked(&mut state, || {
-                    let results = self.propose(&rounds);
+                    let results = self.propose_with_retry(&rounds);
                     // Clear this before the results are published, so that blocked writers leave the next layers to
                     // this thread.
                     self.state.lock().running = false;
-                    rounds.into_iter().zip(results).for_each(|(round, result)| self.end(round, result));
+                    self.end_all(rounds, results);
                 });
                 continue;
             }
@@ -566,6 +600,10 @@ impl Shared {
                 None => self.due.wait(&mut state),
             }
         }
+        let dirty: Vec<Ino> = state.files.keys().copied().collect();
+        let rounds: Vec<Round> = dirty.into_iter().filter_map(|ino| state.take(ino)).collect();
+        let results = vec![Err(Error::Unavailable("the zone is closed".into())); rounds.len()];
+        MutexGuard::unlocked(&mut state, || self.end_all(rounds, results));
         state.stopped = true;
         self.progress.notify_all();
     }

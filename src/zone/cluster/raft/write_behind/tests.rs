@@ -72,6 +72,9 @@ struct TestSink {
     version: AtomicUsize,
     seen: Mutex<Vec<Command>>,
     lost: Mutex<Vec<Ino>>,
+    rejected: Mutex<Vec<Command>>,
+    /// If set, the zone has a quorum again after a failure, and has meanwhile applied these commands.
+    on_return: Mutex<Option<Vec<Command>>>,
 }
 
 impl TestSink {
@@ -86,6 +89,8 @@ impl TestSink {
             version: AtomicUsize::new(COMMAND_VERSION.into()),
             seen: Mutex::default(),
             lost: Mutex::default(),
+            rejected: Mutex::default(),
+            on_return: Mutex::default(),
         })
     }
 
@@ -146,6 +151,16 @@ impl Sink for TestSink {
 
     fn lost(&self, ino: Ino) {
         self.lost.lock().push(ino);
+    }
+
+    fn catch_up(&self, _: Ino) -> Result<()> {
+        let applied = self.on_return.lock().take().ok_or(Error::Unavailable("no quorum".into()))?;
+        *self.fails.lock() = None;
+        applied.iter().try_for_each(|command| self.zone.propose(command).map(drop))
+    }
+
+    fn reject(&self, commands: &[Command], _: &Error) {
+        self.rejected.lock().extend_from_slice(commands);
     }
 }
 
@@ -566,4 +581,39 @@ fn readers_never_see_less_than_was_acknowledged() {
     });
     behind.flush_all().unwrap();
     assert!(inos.iter().all(|ino| sink.size(*ino) == 3200));
+}
+
+fn commands_of(write: &FileWrite) -> Vec<Command> {
+    let mut layer = DirtyExtents::default();
+    layer.add(write);
+    layer.commands(write.ino, COMMAND_VERSION)
+}
+
+#[test]
+fn a_write_that_timed_out_is_proposed_again_only_if_its_file_is_unchanged() {
+    let own = |ino| write(ino, 0, 10, 100, 1);
+    let others = |ino| write(ino, 0, 4, 200, 2);
+    let timed_out = Error::NoMajority("timed out".into());
+    // What the zone has applied meanwhile, the number of proposals, and whether the write survives.
+    for (has_own, has_others, proposals, survives) in
+        [(false, false, 2, true), (true, false, 1, true), (false, true, 1, false), (true, true, 1, false)]
+    {
+        let (sink, behind, ino) = begin(NEVER);
+        let applied = [has_own.then(|| own(ino)), has_others.then(|| others(ino))];
+        *sink.on_return.lock() = Some(applied.iter().flatten().flat_map(commands_of).collect());
+        *sink.fails.lock() = Some(timed_out.clone());
+        behind.write(own(ino)).unwrap();
+        assert_eq!(behind.sync(ino, HANDLE), if survives { Ok(()) } else { Err(timed_out.clone()) });
+        assert_eq!(sink.seen.lock().len(), proposals);
+        assert_eq!(*sink.rejected.lock(), if survives { Vec::new() } else { commands_of(&own(ino)) });
+        assert_eq!(sink.size(ino), if survives || has_own { 10 } else { 4 });
+    }
+}
+
+#[test]
+fn writes_that_a_shutdown_leaves_behind_are_rejected() {
+    let (sink, behind, ino) = begin(NEVER);
+    behind.write(write(ino, 0, 10, 100, 1)).unwrap();
+    behind.stop();
+    assert_eq!(*sink.rejected.lock(), commands_of(&write(ino, 0, 10, 100, 1)));
 }

@@ -1,0 +1,76 @@
+//! Members that sleep, lag, sit behind a firewall or come back from a copy. No timeout may cost a save.
+
+mod links;
+mod restored;
+mod sleep;
+
+use std::fs;
+use std::path::PathBuf;
+
+use serde_json::Value;
+
+use super::conditions::bandwidth::needs_tbf;
+use super::{Node, TIMEOUT};
+use nexus_harness::case::Case;
+use nexus_harness::failure::{Check, During, fail};
+use nexus_harness::status;
+use nexus_harness::tool::wait_until;
+
+pub fn cases() -> Vec<Case> {
+    vec![
+        Case::new("absences: a member that is catching up serves no old text", links::catching_up)
+            .requires(|_| needs_tbf()),
+        Case::new("absences: reads are current as soon as a partition ends", links::healed),
+        Case::new("absences: a leader that nobody can reach is replaced", links::incoming_blocked),
+        Case::new("absences: a leader that can reach nobody is not told to recover", links::outgoing_blocked),
+        Case::new("absences: a save survives sleep in an eventual zone", |lab| sleep::save(lab, "eventual")),
+        Case::new("absences: a save survives sleep in a fast zone", |lab| sleep::save(lab, "fast")).long(),
+        Case::new("absences: a save survives sleep in a strong zone", sleep::buffered),
+        Case::new("absences: a save survives a crash and a revocation", sleep::killed),
+        Case::new("absences: a save that conflicts after sleep is kept and reported", sleep::conflict),
+        Case::new("absences: a restored laptop says that it is outdated", restored::laptop),
+    ]
+}
+
+/// The conditions of a node's volume.
+fn conditions(node: &Node) -> Check<Vec<Value>> {
+    let status = status::volume(&node.mount)?;
+    Ok(status.pointer("/health/conditions").and_then(Value::as_array).cloned().unwrap_or_default())
+}
+
+/// The message of a node's error of this kind, if it has one.
+fn error(node: &Node, kind: &str) -> Check<Option<String>> {
+    let found = conditions(node)?.into_iter().find(|found| found["kind"] == kind && found["severity"] == "error");
+    Ok(found.map(|found| found.get("message").and_then(Value::as_str).unwrap_or_default().to_owned()))
+}
+
+/// Waits until a node reports an error of this kind, and returns its message.
+fn await_error(node: &Node, kind: &str) -> Check<String> {
+    let mut message = None;
+    let waited = wait_until(&format!("status reports {kind}"), TIMEOUT, || {
+        message = error(node, kind)?;
+        Ok(message.is_some())
+    });
+    waited.during(format!("{:?}", conditions(node)?))?;
+    Ok(message.unwrap_or_default())
+}
+
+/// Waits for `status` to name the directory of rejected changes. Returns the file in it whose name ends with `name`.
+pub(super) fn await_rejected(node: &Node, name: &str) -> Check<PathBuf> {
+    let message = await_error(node, "zone_changes_rejected")?;
+    let Some(dir) = message.split(' ').find(|word| word.ends_with("/zones/rejected")) else { fail!("{message}") };
+    let mut found = PathBuf::new();
+    wait_until(&format!("{name} is kept"), TIMEOUT, || {
+        for rejection in fs::read_dir(dir)? {
+            for file in fs::read_dir(rejection?.path())? {
+                let path = file?.path();
+                if path.to_string_lossy().ends_with(name) && path.with_file_name("changes.txt").exists() {
+                    found = path;
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    })?;
+    Ok(found)
+}

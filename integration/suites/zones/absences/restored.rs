@@ -1,0 +1,61 @@
+//! A data directory that is restored from a copy, and starts without a network.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use super::await_error;
+use crate::zones::{Node, Nodes, expect};
+use nexus_harness::failure::{Check, ensure, fail};
+use nexus_harness::hosts::Hosts;
+use nexus_harness::lab::Lab;
+use nexus_harness::tool::Tool;
+
+/// The laptop learns from the first member that it meets that it is outdated. Its offline work stays readable.
+pub fn laptop(lab: &Lab) -> Check {
+    let mut hosts = Hosts::new(3)?;
+    let on_host = |(host, name)| {
+        let address = format!("{}:7420", Hosts::address(host));
+        Node::at_address(lab, name, &address, |mount| mount.in_network(&hosts.namespace(host)))
+    };
+    let nodes = ["hub", "desk", "laptop"].into_iter().enumerate().map(on_host).collect::<Check<_>>()?;
+    let mut nodes = Nodes::of(nodes, &["--mode", "eventual"])?;
+    let Some(mut laptop) = nodes.0.pop() else { fail!("no laptop") };
+    let sync = |node: &Node| node.zone(&["sync", "zone", "--wait", "--timeout", "60s"]);
+    let data = laptop.mount.data().to_owned();
+    let copy = data.with_file_name("copy");
+    sync(&laptop).ok()?;
+    laptop.zone(&["offline", "zone"]).ok()?;
+    laptop.stop()?;
+    Tool::new("cp").arg("-a").arg(&data).arg(&copy).ok()?;
+    laptop.mount.start()?;
+    laptop.zone(&["online", "zone"]).ok()?;
+    fs::write(laptop.path("by the original"), "x")?;
+    sync(&laptop).ok()?;
+    laptop.stop()?;
+    fs::remove_dir_all(&data)?;
+    fs::rename(&copy, &data)?;
+
+    hosts.set(BTreeSet::new(), BTreeSet::from([2]))?;
+    laptop.mount.start()?;
+    fs::write(laptop.path("by the copy"), "offline work")?;
+    hosts.set(BTreeSet::new(), BTreeSet::new())?;
+    laptop.zone(&["online", "zone"]).ok()?;
+    for is_restarted in [false, true] {
+        if is_restarted {
+            laptop.stop()?;
+            laptop.mount.start()?;
+        }
+        let refusal = sync(&laptop).run()?;
+        ensure!(refusal.code != 0 && refusal.err.contains("outdated"), "{refusal:?}");
+        let advice = await_error(&laptop, "zone_outdated")?;
+        ensure!(advice.contains("cp -a") && advice.contains(&laptop.member()?), "{advice}");
+        expect(&laptop.path("by the copy"), b"offline work")?;
+    }
+
+    let hub = nodes.at(0)?;
+    hub.zone(&["remove-member", "zone", &laptop.member()?]).ok()?;
+    expect(&hub.path("by the original"), b"x")?;
+    ensure!(!hub.path("by the copy").exists(), "the copy has changed the zone");
+    laptop.stop()?;
+    nodes.finish()
+}

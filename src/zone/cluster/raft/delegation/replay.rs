@@ -1,0 +1,154 @@
+//! Commits the acknowledged changes of a member whose write delegation was revoked.
+//!
+//! The member takes a new delegation for the whole zone, so that nothing changes while it compares its commands with
+//! what has happened since the revocation. It commits those before the first conflict, which keeps the guarantee that
+//! the others see a prefix of its changes. The rest are rejected.
+//!
+//! For example, a save truncates a file and writes to it. The truncation commits, the machine sleeps, and a reader
+//! revokes the delegation. If the file is still empty when the machine wakes, it gets its text. If a colleague has
+//! written to it, that version stays, and the rejected text is kept outside the zone.
+
+use nexus_kernel::{Command, Error, MetaRead, Outcome, Result, machine};
+
+use super::Shared;
+use super::journal::JournalRound;
+use super::revocation::LaterChanges;
+use super::speculative::SpeculativeState;
+use super::table::{AccessSet, DelegationRecord, DelegationScope};
+use super::worker::RETRY_DELAY;
+
+/// How often the new delegation is requested while other members keep taking one first.
+const MAX_ATTEMPTS: usize = 16;
+
+/// Why changes are rejected after a revocation.
+pub const REVOKED: &str = "this node did not respond for a while, and other members went on without these changes";
+/// Why changes are kept although the zone may have some of them.
+const UNDECIDED: &str = "this node stopped before it knew whether these changes had reached the zone";
+
+/// The process is shutting down, and leaves the commands in the intent journal.
+pub struct CutOff;
+
+/// Whether a round was refused because its delegation no longer exists.
+pub fn is_refused(results: &[Result<Outcome>]) -> bool {
+    !results.is_empty() && results.iter().all(|result| matches!(result, Err(Error::Paused)))
+}
+
+impl Shared {
+    /// Commits as many as possible of the commands that follow the last round of the `revoked` delegation. Returns the
+    /// others. May leave a delegation behind, which the caller must release.
+    pub(super) fn replay(
+        &self,
+        revoked: &DelegationRecord,
+        mut commands: Vec<Command>,
+    ) -> std::result::Result<Vec<Command>, CutOff> {
+        let mut conflicts = 0;
+        while self.replica.revocation.changes_since(revoked).is_some() && conflicts < MAX_ATTEMPTS {
+            match self.commit_unaffected(revoked, &commands) {
+                Ok(results) => {
+                    let is_unknown = |result: &Result<Outcome>| result.as_ref().is_err_and(Error::is_indeterminate);
+                    if self.is_shutting_down() && results.iter().any(is_unknown) {
+                        return Err(CutOff);
+                    }
+                    let mut results = results.iter();
+                    commands.retain(|_| !matches!(results.next(), Some(Ok(_))));
+                    break;
+                }
+                Err(_) if self.is_shutting_down() => return Err(CutOff),
+                // Like any acknowledged change, these wait for as long as the quorum is away.
+                Err(Error::NoMajority(_)) => {}
+                Err(_) => conflicts += 1,
+            }
+            std::thread::sleep(RETRY_DELAY);
+        }
+        Ok(commands)
+    }
+
+    /// Commits the commands before the first conflict, and returns their results. An error means that none was proposed.
+    fn commit_unaffected(&self, revoked: &DelegationRecord, commands: &[Command]) -> Result<Vec<Result<Outcome>>> {
+        // This may take long, so it comes before other members have to wait.
+        self.proposals.persist_content(commands.iter())?;
+        let holder = self.unused_record();
+        // A member that is going offline puts the commands into its branch, where nobody else changes anything.
+        if !self.proposals.is_diverted() {
+            self.proposals.recall(&AccessSet::Everything)?;
+            self.compare(self.replica.held.by(self.replica.me()).as_ref(), Some(&holder))?;
+        }
+        let count = match self.replica.revocation.changes_since(revoked) {
+            Some(changes) => self.count_unaffected(&changes, commands)?,
+            None => 0,
+        };
+        if count == 0 {
+            return Ok(Vec::new());
+        }
+        tracing::info!("proposing {count} changes again, which a revoked write delegation had left uncommitted");
+        self.proposals.commit_round(&holder, commands.get(..count).unwrap_or_default())
+    }
+
+    /// A record for the whole zone. Its round is past those of the journal, so that a restart does not take it for the
+    /// delegation that they were written under.
+    fn unused_record(&self) -> DelegationRecord {
+        let mut state = self.state.lock();
+        state.round += 2;
+        let scope = DelegationScope { everything: true, ..DelegationScope::default() };
+        DelegationRecord { session: self.replica.session(), began: state.round, round: state.round, scope }
+    }
+
+    /// The number of commands before the first that would fail, or that conflicts with `changes`.
+    fn count_unaffected(&self, changes: &LaterChanges, commands: &[Command]) -> Result<usize> {
+        let trial = SpeculativeState::default();
+        for (count, command) in commands.iter().enumerate() {
+            let mut applied = None;
+            trial.read(|read| self.replica.state().read(read), &mut |state: &dyn MetaRead| {
+                applied = machine::apply_acknowledged(state, command).ok();
+                Ok(())
+            })?;
+            match applied {
+                Some(applied) if !changes.conflicts_with(command, &applied) => trial.take(applied),
+                _ => return Ok(count),
+            }
+        }
+        Ok(commands.len())
+    }
+
+    /// Deals with the journal of an earlier process whose delegation no longer exists.
+    pub(super) fn replay_journal(&self, left: &[JournalRound]) -> std::result::Result<(), CutOff> {
+        let is_of_journal = |record: &DelegationRecord| {
+            left.iter().any(|entry| {
+                entry.session == record.session && (record.round..=record.round + 1).contains(&entry.round)
+            })
+        };
+        let Some(revoked) = self.replica.revocation.record().filter(is_of_journal) else {
+            self.reject_journal(left);
+            return Ok(());
+        };
+        let mut commands = Vec::new();
+        let mut next = JournalRound::next(left, (revoked.session, revoked.round), None);
+        while let Some(entry) = next {
+            commands.extend_from_slice(&entry.commands);
+            next = JournalRound::next(left, (entry.session, entry.round), Some(entry.commands.len() as u64));
+        }
+        commands.truncate(self.count_intact(&commands));
+        if !commands.is_empty() {
+            self.replica.reject(&self.replay(&revoked, commands)?, REVOKED);
+        }
+        Ok(())
+    }
+
+    /// Keeps all commands of a journal, for lack of a way to tell which of them have committed.
+    pub(super) fn reject_journal(&self, left: &[JournalRound]) {
+        let commands: Vec<Command> = left.iter().flat_map(|entry| entry.commands.iter().cloned()).collect();
+        self.replica.reject(&commands, UNDECIDED);
+    }
+
+    /// The number of commands before the first whose content a power failure has destroyed.
+    pub(super) fn count_intact(&self, commands: &[Command]) -> usize {
+        let intact = commands.iter().take_while(|command| self.proposals.has_content(command)).count();
+        if intact < commands.len() {
+            tracing::error!(
+                "{} changes that were not synced are lost: their content did not survive the power failure",
+                commands.len() - intact
+            );
+        }
+        intact
+    }
+}

@@ -1,0 +1,120 @@
+//! [`RevocationWatch`]: tracks what has changed in a zone since this member lost its write delegation.
+//!
+//! Until the revocation, nobody else could change the delegated inodes. The holder's uncommitted commands are
+//! therefore still valid, unless they concern an inode that has changed since.
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use nexus_kernel::machine::Applied;
+use nexus_kernel::{Command, Ino};
+use parking_lot::Mutex;
+
+use super::table::DelegationRecord;
+
+/// The most changed inodes that are tracked. Beyond that, anything may have changed.
+const MAX_TRACKED: usize = 1 << 16;
+
+/// Follows the applied commands from the revocation until the holder has dealt with it.
+#[derive(Default)]
+pub struct RevocationWatch {
+    /// Whether there is a revocation, readable without the lock.
+    is_active: AtomicBool,
+    revocation: Mutex<Option<Revocation>>,
+}
+
+struct Revocation {
+    record: DelegationRecord,
+    /// `None` if anything may have changed.
+    changes: Option<LaterChanges>,
+}
+
+/// The inodes that have changed since a revocation.
+#[derive(Clone, Default)]
+pub struct LaterChanges {
+    changed: HashSet<Ino>,
+    /// Those whose content has changed.
+    written: HashSet<Ino>,
+}
+
+impl RevocationWatch {
+    /// Starts tracking, because the delegation `record` has been removed.
+    pub fn begin(&self, record: DelegationRecord) {
+        *self.revocation.lock() = Some(Revocation { record, changes: Some(LaterChanges::default()) });
+        self.is_active.store(true, Ordering::Release);
+    }
+
+    /// Stops tracking.
+    pub fn end(&self) {
+        self.is_active.store(false, Ordering::Release);
+        *self.revocation.lock() = None;
+    }
+
+    /// Records an applied command, and the inodes that it has changed.
+    pub fn applied(&self, command: &Command, inodes: &[Ino]) {
+        if !self.is_active.load(Ordering::Acquire) || command.is_maintenance() {
+            return;
+        }
+        let mut revocation = self.revocation.lock();
+        let Some(Revocation { changes: slot, .. }) = &mut *revocation else { return };
+        let Some(changes) = slot else { return };
+        changes.changed.extend(inodes);
+        if changes_content(command) || matches!(command.unfenced(), Command::History(_)) {
+            changes.written.extend(inodes);
+        }
+        // A directory that becomes a zone takes its files along without changing them.
+        if changes.changed.len() > MAX_TRACKED || matches!(command, Command::MountFilled { .. }) {
+            *slot = None;
+        }
+    }
+
+    /// Records that a Raft snapshot has replaced the state.
+    pub fn replaced(&self) {
+        if let Some(revocation) = &mut *self.revocation.lock() {
+            revocation.changes = None;
+        }
+    }
+
+    /// The delegation as it was when it was removed.
+    pub fn record(&self) -> Option<DelegationRecord> {
+        self.revocation.lock().as_ref().map(|revocation| revocation.record.clone())
+    }
+
+    /// What has changed since the removal of the delegation `record`, if that is known.
+    pub fn changes_since(&self, record: &DelegationRecord) -> Option<LaterChanges> {
+        let revocation = self.revocation.lock();
+        revocation.as_ref().filter(|revocation| revocation.record == *record)?.changes.clone()
+    }
+}
+
+impl LaterChanges {
+    /// Whether a command of the former holder would destroy one of these changes, or be lost to one. `applied` is what
+    /// it would do now.
+    pub fn conflicts_with(&self, command: &Command, applied: &Applied) -> bool {
+        let named = command.inodes();
+        let is_write = changes_content(command);
+        let is_append = matches!(command.unfenced(), Command::Append { .. });
+        if is_write && !is_append && named.iter().any(|ino| self.written.contains(ino)) {
+            return true;
+        }
+        applied.inodes.iter().filter(|(ino, _)| self.changed.contains(ino)).any(|(ino, inode)| match inode {
+            // A write follows its file to a new name.
+            Some(inode) if is_write => inode.nlink == 0,
+            // A directory changes with each of its entries. Those that the command concerns are checked themselves.
+            Some(inode) => !(inode.is_dir() && named.contains(ino)),
+            None => true,
+        })
+    }
+}
+
+fn changes_content(command: &Command) -> bool {
+    match command.unfenced() {
+        Command::SetAttr { change, .. } => change.size.is_some(),
+        Command::Write { .. }
+        | Command::WriteMany { .. }
+        | Command::Append { .. }
+        | Command::Range { .. }
+        | Command::Clone { .. } => true,
+        _ => false,
+    }
+}
