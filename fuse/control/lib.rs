@@ -56,6 +56,6 @@ pub use status::{
 };
 pub use token::{TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, Token};
 pub use zones::{
-    FailedZoneStatus, LostFileStatus, LostFiles, OfflineWork, RepairReport, SharedZoneStatus, UnjoinedZone, ZoneChange,
-    ZoneConflictStatus, ZoneMember, ZoneRequest,
+    FailedZoneStatus, LostFileStatus, LostFiles, NestedMembership, OfflineWork, RepairReport, SharedZoneStatus,
+    UnjoinedZone, ZoneChange, ZoneConflictStatus, ZoneMember, ZoneRequest,
 };

@@ -170,6 +170,7 @@ fn zone_level(request: &ZoneRequest) -> Level {
         // It gives the files to the daemon's user for good, who may be root.
         ShareWith { ids: Some(ZoneIds::Own), .. } => Level::Admin,
         List | Probe | Share { .. } | ShareWith { .. } | Invite { .. } => Level::Operator,
+        MemberWriter { .. } | NestedMemberships { .. } => Level::Admin,
         Join { .. } | JoinByPath { .. } | Witness { .. } | Leave { .. } => Level::Admin,
         Create { .. } | Mount { .. } | Unmount { .. } | Destroy { .. } | Recover { .. } => Level::Admin,
         Open { .. } | RemoveMember { .. } | TransferLeader { .. } | Locate { .. } | SetReplicas { .. } => Level::Admin,

@@ -23,6 +23,16 @@ pub struct MountedTree {
 pub enum Reply {
     /// Success, with nothing to report.
     Done,
+    /// Reply to [`super::ZoneRequest::MemberWriter`].
+    Writer {
+        /// The writer id.
+        writer: u32,
+    },
+    /// Reply to [`super::ZoneRequest::NestedMemberships`].
+    NestedMemberships {
+        /// The zones, each after the one that it is mounted in.
+        zones: Vec<super::NestedMembership>,
+    },
     /// Reply to [`super::ZoneRequest::Changes`].
     Changes {
         /// The cursor for the next request.

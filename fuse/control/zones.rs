@@ -70,6 +70,20 @@ pub enum ZoneRequest {
         /// The member's name, or a prefix of its id.
         member: String,
     },
+    /// Get a member's writer id, which identifies its node in every zone. A member's id differs between zones.
+    MemberWriter {
+        /// The zone.
+        name: String,
+        /// The member's name, or a prefix of its id.
+        member: String,
+    },
+    /// List the zones below a zone, at any depth, of which a node is or may be a member.
+    NestedMemberships {
+        /// The outer zone.
+        name: String,
+        /// The node's writer id.
+        writer: u32,
+    },
     /// Transfer leadership to another member.
     TransferLeader {
         /// The zone.
@@ -480,6 +494,21 @@ impl UnjoinedZone {
              {name}` there), then `nexus-fuse join INVITATION {path}`"
         )
     }
+}
+
+/// What this node knows of another node's membership in a nested zone.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct NestedMembership {
+    /// The zone's name.
+    pub name: String,
+    /// The zone's id.
+    pub id: String,
+    /// Its mount point, from the root of the outer zone.
+    pub path: RawPath,
+    /// The other node's member id there, if it is known to be a member.
+    pub member: Option<String>,
+    /// Why this node cannot check the zone, or the zones below it.
+    pub unchecked: Option<String>,
 }
 
 /// A change made by an entry of a zone's log.

@@ -9,8 +9,8 @@ use super::call::{Answer, Call, calls, reader, records, unexpected};
 use crate::reply::Reply;
 use crate::request::Request;
 use crate::zones::{
-    FailedZoneStatus, LostFiles, RepairReport, SharedZoneStatus, UnjoinedZone, ZoneChange, ZoneConflictStatus,
-    ZoneRequest,
+    FailedZoneStatus, LostFiles, NestedMembership, RepairReport, SharedZoneStatus, UnjoinedZone, ZoneChange,
+    ZoneConflictStatus, ZoneRequest,
 };
 
 impl From<ZoneRequest> for Request {
@@ -38,6 +38,9 @@ calls! { ZoneRequest -> Reply:
     join_by_path = JoinByPath { address: String, names: Vec<String>, inode: u64 }
         -> String, Reply::Text { text } => text;
     join_as_witness = Witness { invite: String } -> String, Reply::Text { text } => text;
+    member_writer = MemberWriter { name: String, member: String } -> u32, Reply::Writer { writer } => writer;
+    nested_memberships = NestedMemberships { name: String, writer: u32 }
+        -> Vec<NestedMembership>, Reply::NestedMemberships { zones } => zones;
     create_zone = Create { name: String, owner: (u32, u32) } -> String, Reply::Text { text } => text;
     unmount_zone = Unmount { path: PathBuf } -> String, Reply::Text { text } => text;
     destroy_zone = Destroy { name: String, here: bool, user: u32 } -> String, Reply::Text { text } => text;

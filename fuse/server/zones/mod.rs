@@ -7,6 +7,7 @@ mod audit;
 mod changes;
 mod listen;
 mod nested;
+mod nested_members;
 mod offline;
 mod repair;
 mod requests;

@@ -15,7 +15,7 @@ use nexus_kernel::{Clock, FileId, SystemClock, ZoneIndex};
 use super::changes::next_changes;
 use super::offline::conflict_reply;
 use super::repair::{Repair, lost_files};
-use super::{Zones, audit};
+use super::{Zones, audit, nested_members};
 use crate::front_end::Unmount;
 use crate::mountinfo;
 
@@ -162,6 +162,15 @@ impl Zones {
                 let node = self.volume.zone_manager().node()?;
                 node.transfer(&joined, member)?;
                 Ok(Reply::Done)
+            }
+            ZoneRequest::MemberWriter { name, member } => {
+                let joined = self.writable_zone(&name)?;
+                let member = find_member(&joined, &member)?;
+                Ok(Reply::Writer { writer: nested_members::writer_of(&joined, member)? })
+            }
+            ZoneRequest::NestedMemberships { name, writer } => {
+                let zones = nested_members::find(&self.volume, &self.named(&name)?, writer)?;
+                Ok(Reply::NestedMemberships { zones })
             }
             ZoneRequest::Locate { name, member, address } => {
                 let joined = self.named(&name)?;

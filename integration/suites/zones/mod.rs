@@ -24,7 +24,7 @@ use conditions::{bandwidth, latency, quiescence, stress};
 use consistency::{close_to_open, contention, delegation, invalidation, locks, unlinked, watch, write_behind};
 use content::{buckets, fsck, isolation, missing, replication};
 pub use membership::released;
-use membership::{certificates, cloned, open_join, recover, upgrade, witness};
+use membership::{certificates, cloned, nested_removal, open_join, recover, upgrade, witness};
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
@@ -110,6 +110,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("an interrupted nested share is atomic", nested::interrupted),
         Case::new("a nested zone moves with its parent directory", nested::moved),
         Case::new("a witness of a nested zone sees none of its files", nested::witnessed),
+        Case::new("a removal names the nested zones that the member is still in", nested_removal::named),
+        Case::new("a removal with --nested takes the member out of the zones below", nested_removal::removed),
         Case::new("an open nested zone is joined by path", open_join::by_path),
         Case::new("an open nested zone is joined by address and path", open_join::by_address),
         Case::new("a zone is created, mounted, trashed and destroyed", lifecycle::alone),

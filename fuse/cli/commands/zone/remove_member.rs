@@ -1,17 +1,26 @@
 //! `nexus-fuse zone remove-member`: removes a member, even if it is down.
 
+mod nested;
+
 use clap::Args;
 use nexus_control::ZoneRequest;
+use nexus_errors::{CodedResult, ErrorCode};
 
-use super::common::MemberSelector;
+use self::nested::Node;
+use super::common::{MemberSelector, Outcome, Target};
 use crate::exit::CommandResult;
+use crate::progress::Progress;
 
 const EXAMPLES: &str = "\
 Examples:
   nexus-fuse zone remove-member project bob
+  nexus-fuse zone remove-member project bob --nested
 
 The member's certificate is rejected from then on, and unused invitations are revoked. A quorum of
-the remaining members must be reachable.";
+the remaining members must be reachable.
+
+A zone that is mounted inside this one has members of its own. The command names those that the node is
+still in, and those that it cannot check. With --nested, it fails if any such zone is left.";
 
 /// Remove a member, even if it is down
 #[derive(Args, Debug, Clone)]
@@ -19,12 +28,42 @@ the remaining members must be reachable.";
 pub struct RemoveMemberArgs {
     #[command(flatten)]
     selector: MemberSelector,
+    /// Also remove the node from the zones that are mounted inside this one, at any depth
+    #[arg(long)]
+    nested: bool,
 }
 
 /// Runs the command.
 pub fn run(args: &RemoveMemberArgs) -> CommandResult {
-    args.selector.run("removing the member", |target, zone, member| {
-        target.send(|name| ZoneRequest::RemoveMember { name, member: member.to_owned() })?;
-        Ok(format!("removed {member} from zone {zone}; unused invitations are revoked"))
-    })
+    let (target, member) = args.selector.find()?;
+    // Once it is removed, the zone no longer knows which node it was.
+    let node = Node::identify(&target, &member, args.nested)?;
+    // The outer zone goes first, since its members can join the open zones inside it.
+    let removed = Progress::during("removing the member", || remove(&target, &member));
+    if removed.as_ref().is_err_and(|error| error.code() == ErrorCode::Unavailable) {
+        // The removal may still complete, and then this command cannot be repeated.
+        node.nested_zones().warn();
+    }
+    let outcome = removed?;
+    let mut nested = Progress::during("checking the nested zones", || node.nested_zones());
+    if args.nested {
+        Progress::during("removing it from the nested zones", || nested.remove_all(remove));
+    }
+    let outcome = outcome.with("nested", nested.to_json());
+    let mut lines = vec![outcome.line];
+    lines.extend(nested.removal_lines());
+    let status = args.selector.common.format.print(&lines, &outcome.json)?;
+    nested.warn();
+    if args.nested {
+        nested.check_none_left()?;
+    }
+    Ok(status)
+}
+
+/// Removes a member from one zone.
+fn remove(target: &Target, member: &str) -> CodedResult<Outcome> {
+    target.send(|name| ZoneRequest::RemoveMember { name, member: member.to_owned() })?;
+    let zone = &target.zone.name;
+    let message = format!("removed {member} from zone {zone}; unused invitations are revoked");
+    Ok(Outcome::message(zone, message).with("member", member).with("id", target.zone.id.as_str()))
 }

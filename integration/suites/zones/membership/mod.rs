@@ -2,6 +2,7 @@
 
 pub mod certificates;
 pub mod cloned;
+pub mod nested_removal;
 pub mod open_join;
 pub mod recover;
 pub mod released;

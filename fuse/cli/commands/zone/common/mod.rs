@@ -103,22 +103,29 @@ pub struct MemberSelector {
     #[arg(value_name = "MEMBER")]
     second: Option<PathBuf>,
     #[command(flatten)]
-    common: CommonArgs,
+    pub common: CommonArgs,
 }
 
 impl MemberSelector {
     /// Calls `command` with the zone, its name and the member, and prints the message that it returns.
     pub fn run(&self, phase: &str, command: impl FnOnce(&Target, &str, &str) -> CodedResult<String>) -> CommandResult {
-        let word = self.second.as_ref().map(|_| &*self.first);
-        let member = self.second.as_ref().unwrap_or(&self.first).to_string_lossy();
-        self.common.run(word, phase, |target, zone| {
-            // The user may have left out the member, and a member may have the same name as the zone.
-            if word.is_none() && member == zone {
-                return Err(error!(InvalidInput, "{zone} is the zone")
-                    .hint("give the member after it (see `nexus-fuse zone status`)"));
-            }
+        let (target, member) = self.find()?;
+        self.common.run_on(&target, phase, |target, zone| {
             Ok(Outcome::message(zone, command(target, zone, &member)?).with("member", &*member))
         })
+    }
+
+    /// Finds the zone, and returns it with the member as it was typed.
+    pub fn find(&self) -> CodedResult<(Target, String)> {
+        let word = self.second.as_ref().map(|_| &*self.first);
+        let member = self.second.as_ref().unwrap_or(&self.first).to_string_lossy();
+        let target = Target::find(word, self.common.mount.as_deref())?;
+        // The user may have left out the member, and a member may have the same name as the zone.
+        if word.is_none() && member == target.zone.name {
+            return Err(error!(InvalidInput, "{member} is the zone")
+                .hint("give the member after it (see `nexus-fuse zone status`)"));
+        }
+        Ok((target, member.into_owned()))
     }
 }
 
