@@ -27,7 +27,7 @@ STRICTYAML_VERSION=1.7.3
 # Installed only if cargo-nextest is missing.
 NEXTEST_VERSION=0.9.143
 # The releases that this build must work with.
-RELEASED_COMMITS=(de83ad5 cdc5c94e)
+RELEASED_COMMITS=(de83ad5 cdc5c94e 4ab2dbd9)
 # Compiles the workspace's crates and lints them in the same pass. `cargo clippy` would check every dependency again.
 # shellcheck disable=SC2034
 COMPILER=clippy-driver

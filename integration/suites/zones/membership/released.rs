@@ -29,6 +29,7 @@ struct Release {
 
 const DE83AD5: Release = Release { commit: "de83ad5", command_version: 10 };
 const CDC5C94E: Release = Release { commit: "cdc5c94e", command_version: 14 };
+const V0_2_0: Release = Release { commit: "4ab2dbd9", command_version: 15 };
 
 impl Release {
     fn binary(self, lab: &Lab) -> Check<PathBuf> {
@@ -51,7 +52,7 @@ enum Build {
 pub fn cases() -> Vec<Case> {
     use Build::{Current, Released};
     let mut cases = vec![DE83AD5.case("it refuses a volume with snapshots, and its backup", refuses_snapshots)];
-    for release in [DE83AD5, CDC5C94E] {
+    for release in [DE83AD5, CDC5C94E, V0_2_0] {
         for (name, builds) in [
             ("a zone that it created is upgraded", [Released, Current, Released]),
             ("a zone that it joined is upgraded", [Current, Released, Current]),
@@ -70,11 +71,20 @@ pub fn cases() -> Vec<Case> {
         ("members work offline in its zone", "offline", Released),
         ("it works offline in a current zone", "offline", Current),
     ] {
-        cases.push(CDC5C94E.case(name, move |lab| mixed_builds(lab, script, first)));
+        for release in [CDC5C94E, V0_2_0] {
+            cases.push(release.case(name, move |lab| mixed_builds(lab, release, script, first)));
+        }
     }
-    cases.push(
-        CDC5C94E.case("the commands of either build report every key from the other's daemon", reports_every_key),
-    );
+    for release in [CDC5C94E, V0_2_0] {
+        let name = "the commands of either build report every key from the other's daemon";
+        cases.push(release.case(name, move |lab| reports_every_key(lab, release)));
+    }
+    for (name, script, first) in [
+        ("its daemon removes a member for the current command", "removal_by_older_daemon", Released),
+        ("its member is removed from nested zones", "nested_removal", Current),
+    ] {
+        cases.push(V0_2_0.case(name, move |lab| mixed_builds(lab, V0_2_0, script, first)));
+    }
     cases
 }
 
@@ -83,17 +93,17 @@ fn script(name: &str) -> Tool {
 }
 
 /// Runs a case of the script, with the build `first` and then the other.
-fn mixed_builds(lab: &Lab, case: &str, first: Build) -> Check {
-    let mut binaries = [CDC5C94E.binary(lab)?, lab.binary.clone()];
+fn mixed_builds(lab: &Lab, release: Release, case: &str, first: Build) -> Check {
+    let mut binaries = [release.binary(lab)?, lab.binary.clone()];
     if first == Build::Current {
         binaries.reverse();
     }
     script("mixed-builds").arg(case).args(binaries).ok().map(drop)
 }
 
-fn reports_every_key(lab: &Lab) -> Check {
-    let old = CDC5C94E.binary(lab)?;
-    let recorded = fs::read_to_string(format!("{SCRIPTS}/cdc5c94e/service-output.txt"))?;
+fn reports_every_key(lab: &Lab, release: Release) -> Check {
+    let old = release.binary(lab)?;
+    let recorded = fs::read_to_string(format!("{SCRIPTS}/{}/service-output.txt", release.commit))?;
     for [client, daemon] in [[&old, &lab.binary], [&lab.binary, &old]] {
         let output = script("list-service-output").arg(client).arg(daemon).ok().during(client.display())?;
         let missing: Vec<_> = recorded.lines().filter(|key| !output.lines().any(|line| line == *key)).collect();
