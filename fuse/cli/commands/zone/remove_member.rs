@@ -8,7 +8,9 @@ use nexus_errors::{CodedResult, ErrorCode};
 
 use self::nested::Node;
 use super::common::{MemberSelector, Outcome, Target};
+use super::damage::lost::after_removal;
 use crate::exit::CommandResult;
+use crate::output::{check_status, warn};
 use crate::progress::Progress;
 
 const EXAMPLES: &str = "\
@@ -44,26 +46,48 @@ pub fn run(args: &RemoveMemberArgs) -> CommandResult {
         // The removal may still complete, and then this command cannot be repeated.
         node.nested_zones().warn();
     }
-    let outcome = removed?;
+    let removal = removed?;
     let mut nested = Progress::during("checking the nested zones", || node.nested_zones());
     if args.nested {
         Progress::during("removing it from the nested zones", || nested.remove_all(remove));
     }
-    let outcome = outcome.with("nested", nested.to_json());
-    let mut lines = vec![outcome.line];
-    lines.extend(nested.removal_lines());
-    let status = args.selector.common.format.print(&lines, &outcome.json)?;
+    let mut lines = Vec::new();
+    let mut is_whole = true;
+    for done in std::iter::once(&removal).chain(nested.removals()) {
+        lines.push(done.outcome.line.clone());
+        lines.extend_from_slice(&done.notes);
+        is_whole &= done.is_whole;
+    }
+    let json = removal.outcome.with("nested", nested.to_json()).json;
+    args.selector.common.format.print(&lines, &json)?;
     nested.warn();
     if args.nested {
         nested.check_none_left()?;
     }
-    Ok(status)
+    Ok(check_status(is_whole))
+}
+
+/// A member's removal from one zone.
+struct Removal {
+    outcome: Outcome,
+    /// The files that are left without a copy, and how to save them.
+    notes: Vec<String>,
+    /// `false` if the zone has lost content, or that could not be checked.
+    is_whole: bool,
 }
 
 /// Removes a member from one zone.
-fn remove(target: &Target, member: &str) -> CodedResult<Outcome> {
+fn remove(target: &Target, member: &str) -> CodedResult<Removal> {
     target.send(|name| ZoneRequest::RemoveMember { name, member: member.to_owned() })?;
     let zone = &target.zone.name;
     let message = format!("removed {member} from zone {zone}; unused invitations are revoked");
-    Ok(Outcome::message(zone, message).with("member", member).with("id", target.zone.id.as_str()))
+    let outcome = Outcome::message(zone, message).with("member", member).with("id", target.zone.id.as_str());
+    Ok(match after_removal(target, member) {
+        Ok(lost) => Removal { outcome: outcome.with("files", lost.files), notes: lost.lines, is_whole: !lost.has_lost },
+        // The member is removed all the same.
+        Err(error) => {
+            warn(&format!("cannot check whether {member} had the last copy of a file in zone {zone}: {error}"));
+            Removal { outcome, notes: Vec::new(), is_whole: false }
+        }
+    })
 }

@@ -63,7 +63,9 @@ pub struct AfterRemoval {
 pub fn after_removal(target: &Target, member: &str) -> CodedResult<AfterRemoval> {
     let lost = match fetch(target) {
         // An older daemon cannot count, and a witness has no files.
-        Err(error) if matches!(error.code(), ErrorCode::Unsupported | ErrorCode::InvalidState) => {
+        Err(error)
+            if matches!(error.code(), ErrorCode::UnknownRequest | ErrorCode::Unsupported | ErrorCode::InvalidState) =>
+        {
             warn(&format!(
                 "{member} may have had the last copy of some files: check with `nexus-fuse zone lost {}` on a full member \
                  that runs 0.3.0 or later",

@@ -4,12 +4,13 @@ use nexus_control::{NestedMembership, calls};
 use nexus_errors::{CodedError, CodedResult, error};
 use serde_json::{Value, json};
 
-use crate::commands::zone::common::{Outcome, Target};
+use super::Removal;
+use crate::commands::zone::common::Target;
 use crate::find::is_unknown_request;
 use crate::output::{shell_word, warn};
 
 /// The node behind a member of a zone.
-pub struct Node<'a> {
+pub(super) struct Node<'a> {
     outer: &'a Target,
     /// The member, as the user named it.
     name: &'a str,
@@ -18,7 +19,7 @@ pub struct Node<'a> {
 }
 
 /// The zones below the outer one that the node is or may be in.
-pub struct NestedZones<'a> {
+pub(super) struct NestedZones<'a> {
     node: &'a Node<'a>,
     zones: Vec<NestedZone>,
 }
@@ -26,7 +27,7 @@ pub struct NestedZones<'a> {
 struct NestedZone {
     membership: NestedMembership,
     /// `None` unless the removal was tried.
-    removal: Option<CodedResult<Outcome>>,
+    removal: Option<CodedResult<Removal>>,
 }
 
 impl<'a> Node<'a> {
@@ -65,7 +66,7 @@ impl<'a> Node<'a> {
 
 impl NestedZones<'_> {
     /// Calls `remove` with each zone that the node is in, and its member id there. A failure does not stop the others.
-    pub fn remove_all(&mut self, remove: impl Fn(&Target, &str) -> CodedResult<Outcome>) {
+    pub fn remove_all(&mut self, remove: impl Fn(&Target, &str) -> CodedResult<Removal>) {
         for zone in &mut self.zones {
             if let Some(member) = &zone.membership.member {
                 let target = Target::named(self.node.outer.volume.clone(), &zone.membership.id);
@@ -74,9 +75,9 @@ impl NestedZones<'_> {
         }
     }
 
-    /// The results of the removals that succeeded.
-    pub fn removal_lines(&self) -> Vec<String> {
-        self.zones.iter().filter_map(NestedZone::removed).map(|outcome| outcome.line.clone()).collect()
+    /// The removals that succeeded.
+    pub fn removals(&self) -> impl Iterator<Item = &Removal> {
+        self.zones.iter().filter_map(NestedZone::removed)
     }
 
     /// One object for each zone.
@@ -89,7 +90,7 @@ impl NestedZones<'_> {
                 "path": self.node.outer.show(&zone.membership.path.0),
                 "member": zone.membership.member,
                 "unchecked": zone.membership.unchecked,
-                "removed": zone.removed().map(|outcome| &outcome.json),
+                "removed": zone.removed().map(|removal| &removal.outcome.json),
                 "error": zone.error().map(ToString::to_string),
             }));
         }
@@ -151,7 +152,7 @@ impl NestedZones<'_> {
 }
 
 impl NestedZone {
-    fn removed(&self) -> Option<&Outcome> {
+    fn removed(&self) -> Option<&Removal> {
         self.removal.as_ref()?.as_ref().ok()
     }
 
