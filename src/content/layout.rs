@@ -10,16 +10,23 @@ use nexus_kernel::{BlobId, Error, Result};
 pub struct Layout {
     /// Unsealed segments, the blob id counter and the list of damaged ranges.
     pub segments: PathBuf,
-    /// Checksums of sealed blobs.
+    /// Checksums of segments and sealed blobs, and the list of defects.
     pub sums: PathBuf,
     /// Placeholders for the space that fallocate(2) has reserved.
     pub reserved: PathBuf,
+    /// This node's versions of content that has no checksum and differs from its copies.
+    pub diverged: PathBuf,
 }
 
 impl Layout {
     /// The layout of the content store in `dir`.
     pub fn new(dir: &Path) -> Layout {
-        Layout { segments: dir.join("segments"), sums: dir.join("sums"), reserved: dir.join("reserved") }
+        Layout {
+            segments: dir.join("segments"),
+            sums: dir.join("sums"),
+            reserved: dir.join("reserved"),
+            diverged: dir.join("diverged"),
+        }
     }
 
     /// A segment's file.
@@ -35,6 +42,16 @@ impl Layout {
     /// The temporary file used to replace a blob's checksum file.
     pub fn sum_new(&self, id: BlobId) -> PathBuf {
         self.sums.join(format!("{:016x}.new", id.0))
+    }
+
+    /// The checksum log of a segment.
+    pub fn sum_log(&self, id: BlobId) -> PathBuf {
+        self.sums.join(format!("{:016x}.log", id.0))
+    }
+
+    /// The list of defects.
+    pub fn defects(&self) -> PathBuf {
+        self.sums.join("defects")
     }
 
     /// The blob id counter's file.

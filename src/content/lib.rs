@@ -3,7 +3,7 @@
 //! This crate stores bytes and knows nothing of FUSE or file names. The extents that map files to those bytes are
 //! metadata, which it reaches through [`nexus_kernel::Zone`].
 //!
-//! A write is appended to a *segment*, a local file. A full or idle segment is *sealed*: it is checksummed and moved
+//! A write is appended to a *segment*, a local file. A full or idle segment is *sealed*: it is moved
 //! into an object store as an immutable *blob*. The [`Reclaimer`] seals segments, compacts blobs that are mostly dead
 //! and deletes those that no file refers to. [`SegmentStore`] is the entry point.
 //!
@@ -12,7 +12,8 @@
 //! | `segment_store`, `port` | the facade: wiring, the public methods and the kernel's ports |
 //! | `write`, `read` | the write and read paths |
 //! | `segment` | segment files, the choice of segment for each write, and syncs |
-//! | `checksum` | checksums of sealed blobs |
+//! | `checksum` | checksums of segments and sealed blobs |
+//! | `integrity` | known damage, scrubbing and repair |
 //! | `upload` | sealing segments into their stores |
 //! | `space` | admission, fallocate reservations, backpressure and deletion |
 //! | `recovery` | WAL replay, and reconciling content with metadata at startup |
@@ -26,6 +27,8 @@ mod context;
 mod fsck;
 mod gc;
 mod group_commit;
+#[doc(hidden)]
+pub mod integrity;
 mod layout;
 mod metadata;
 mod port;

@@ -9,6 +9,7 @@ use nexus_kernel::ports::disk::DiskSpace;
 use nexus_kernel::{BlobId, Ino, ObjectStore, Result, StoreId, Zone};
 
 use crate::SegmentStore;
+use crate::integrity::defects::Defect;
 
 impl ContentSync for SegmentStore {
     fn sync(&self) -> Result<()> {
@@ -50,7 +51,19 @@ impl ContentStore for SegmentStore {
     }
 
     fn read_to_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
-        self.reader.read_to_copy(blob, offset, buf)
+        self.reader.read_verified(blob, offset, buf)
+    }
+
+    fn damaged_ranges(&self, blob: BlobId) -> Vec<Range<u64>> {
+        let mut ranges = self.segments.defects.ranges(blob, Defect::DAMAGE);
+        for piece in self.segments.damaged.all().iter().filter(|piece| piece.blob == blob) {
+            ranges.add(piece.blob_offset..piece.blob_offset.saturating_add(piece.len));
+        }
+        ranges.to_vec()
+    }
+
+    fn damage_events(&self) -> u64 {
+        self.segments.defects.events() + self.segments.damaged.changes()
     }
 
     fn is_fetched(&self, blob: BlobId) -> bool {

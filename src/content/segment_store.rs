@@ -14,6 +14,7 @@ use crate::checksum::ChecksumStore;
 use crate::config::ContentConfig;
 use crate::context::Context;
 use crate::gc::GcTotals;
+use crate::integrity::defects::{Defect, WHOLE_BLOB};
 use crate::layout::Layout;
 use crate::read::BlobReader;
 use crate::read::fragmented::FragmentedFiles;
@@ -98,6 +99,7 @@ impl SegmentStore {
         let gauge = SpaceGauge::new(disk.clone(), clock.clone(), dir.to_owned(), config.reserve_bytes);
         let ctx = Arc::new(Context::new(disk, clock, layout, config));
         let segments = Arc::new(SegmentTable::open(ctx.clone(), stores.clone())?);
+        segments.load_checksums(StoreId(0))?;
 
         let signal = Arc::new(GcSignal::default());
         let overlay = Arc::new(RecoveryOverlay::default());
@@ -197,15 +199,14 @@ impl SegmentStore {
         self.recovery.run(set)
     }
 
-    /// Blobs that only replicated zones refer to, that were missing or truncated at startup and have not been forgotten
-    /// since.
+    /// Blobs that have been found missing, truncated or without their checksums, and have not been forgotten since.
     pub fn missing(&self) -> Vec<BlobId> {
-        self.recovery.missing()
+        self.segments.defects.blobs(Defect::Missing)
     }
 
     /// Removes a blob from the missing list once no file refers to it.
     pub fn forget_missing(&self, id: BlobId) {
-        self.recovery.forget_missing(id);
+        self.segments.defects.remove(id, Defect::Missing, &[WHOLE_BLOB]);
     }
 
     /// Blobs that were missing from an additional store at startup, because the volume was restored from a backup taken
@@ -229,7 +230,8 @@ impl SegmentStore {
     /// one can be added at any time.
     pub fn mount_store(&self, id: StoreId, objects: Arc<dyn ObjectStore>, shape: StoreShape) -> Result<()> {
         let total = self.space.budget.gauge.space()?.total;
-        self.stores.add(MountedStore::new(id, objects, shape, stream_sizes(&self.ctx.config, &shape, total)))
+        self.stores.add(MountedStore::new(id, objects, shape, stream_sizes(&self.ctx.config, &shape, total)))?;
+        self.segments.load_checksums(id)
     }
 
     /// Removes a store, which should be empty, and rejects further writes to it. Returns it, so that the caller can
@@ -256,6 +258,12 @@ impl SegmentStore {
     /// The backlog limit and what writes do on a full disk.
     pub fn disk_full_policy(&self) -> DiskFullPolicy {
         self.space.waiter.policy()
+    }
+
+    /// Sets whether all reads from local files are verified, and not only those of replicated zones and of copies.
+    #[doc(hidden)]
+    pub fn set_verify_reads(&self, verifies: bool) {
+        self.reader.set_verify_all(verifies);
     }
 
     /// The number of segment and blob files that are open.

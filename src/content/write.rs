@@ -126,12 +126,14 @@ impl SegmentWriter {
                 },
             )?;
             let segment = reserved.segment();
+            if created && origin.domain() != SecurityDomain::Private {
+                segment.mark_replicated();
+            }
             let step = self.ctx.config.writeback_step_bytes;
             let crc = if is_uncached {
                 segment.write_uncached(part, reserved.at, step)?
             } else {
-                segment.write(part, reserved.at, step)?;
-                segment.record_checksums(part, reserved.at)
+                segment.write(part, reserved.at, step)?
             };
             self.syncer.record_write(segment, reserved.at, reserved.at + part.len() as u64);
             pieces.push(BlobSlice { len: part.len() as u64, blob: segment.id(), blob_offset: reserved.at, crc });

@@ -223,6 +223,10 @@ impl Zone for BranchZone {
         Ok(applied.outcome)
     }
 
+    fn has_replicated_content(&self) -> bool {
+        self.base.has_replicated_content()
+    }
+
     /// Only the command's effects are logged.
     fn propose_large(&self, command: &Command) -> Result<Outcome> {
         self.propose(command)

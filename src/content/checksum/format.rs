@@ -18,8 +18,11 @@
 //!     4  CRC-32C of all preceding bytes
 //! ```
 
+use std::ops::Range;
+
 use nexus_kernel::ports::disk::DiskFile;
 use nexus_kernel::util::checksum::combine;
+use nexus_kernel::util::verified_read::{RangeChecksum, split_at_frames};
 use nexus_kernel::{BlobId, Error, Result};
 
 /// The largest frame size.
@@ -48,36 +51,11 @@ pub struct FrameChecksums {
 impl FrameChecksums {
     /// Checksums the first `len` bytes of a file, for a store that is read in blocks of `grain` bytes.
     pub fn from_file(id: BlobId, file: &dyn DiskFile, len: u64, grain: u64) -> Result<FrameChecksums> {
-        FrameChecksums::from_file_or_known(id, file, len, grain, &[])
-    }
-
-    /// Checksums the first `len` bytes of a file, skipping the read where `known` already has the checksums.
-    pub fn from_file_or_known(
-        id: BlobId,
-        file: &dyn DiskFile,
-        len: u64,
-        grain: u64,
-        known: &[Option<u32>],
-    ) -> Result<FrameChecksums> {
         let frame_log2 = frame_log2(grain);
-        let frame_bytes = 1 << frame_log2;
-        let mut frames = Vec::with_capacity(usize::try_from(len.div_ceil(frame_bytes)).unwrap_or(0));
-        let mut buf = Vec::new();
-        let mut at = 0;
-        while at < len {
-            let step = (len - at).min(READ_BYTES) as usize;
-            let (first, whole) = ((at / frame_bytes) as usize, step / frame_bytes as usize);
-            let passed = known.get(first..first + whole).and_then(|passed| passed.iter().copied().collect());
-            if let Some(sums) = passed.filter(|sums: &Vec<u32>| !sums.is_empty()) {
-                at += sums.len() as u64 * frame_bytes;
-                frames.extend(sums);
-                continue;
-            }
-            buf.resize(READ_BYTES as usize, 0);
-            let part = buf.get_mut(..step).unwrap_or_default();
-            file.read_at(part, at)?;
-            frames.extend(part.chunks(frame_bytes as usize).map(crc32c::crc32c));
-            at += step as u64;
+        let mut frames = Vec::new();
+        for range in split_at_frames(0..len, READ_BYTES) {
+            let bytes = file.read_new((range.end - range.start) as usize, range.start)?;
+            frames.extend(bytes.chunks(1 << frame_log2).map(crc32c::crc32c));
         }
         Ok(FrameChecksums { id, len, frame_log2, frames })
     }
@@ -133,26 +111,21 @@ impl FrameChecksums {
         Ok(())
     }
 
-    /// Whether `known` has a checksum for every whole frame in the first `len` bytes, and there is at least one such
-    /// frame.
-    pub fn covers_whole_frames(known: &[Option<u32>], len: u64, grain: u64) -> bool {
-        let whole = (len >> frame_log2(grain)) as usize;
-        whole > 0 && known.get(..whole).is_some_and(|known| known.iter().all(Option::is_some))
-    }
-
-    /// Compares the checksums with those recorded at write time. Fails on a mismatch; otherwise returns whether `known`
-    /// covers every frame.
-    pub fn verify_against(&self, known: &[Option<u32>]) -> Result<bool> {
-        let mut known = known.iter();
-        let mut are_all = true;
-        for (sum, index) in self.frames.iter().zip(0u64..) {
-            match known.next().copied().flatten() {
-                Some(noted) if noted != *sum => return Err(write_mismatch(index << self.frame_log2)),
-                Some(_) => {}
-                None => are_all = false,
-            }
+    /// The checksums of the frames that overlap a range.
+    pub fn overlapping(&self, range: &Range<u64>) -> Vec<RangeChecksum> {
+        if range.is_empty() || range.start >= self.len {
+            return Vec::new();
         }
-        Ok(are_all)
+        let first = range.start >> self.frame_log2;
+        let end = range.end.min(self.len).next_multiple_of(self.frame_bytes()).min(self.len);
+        let frames = split_at_frames(first << self.frame_log2..end, self.frame_bytes());
+        let crcs = self.frames.get(first as usize..).unwrap_or_default();
+        let checksum = |(frame, crc): (Range<u64>, &u32)| RangeChecksum {
+            offset: frame.start,
+            len: (frame.end - frame.start) as u32,
+            crc: *crc,
+        };
+        frames.zip(crcs).map(checksum).collect()
     }
 
     /// Serializes to the file format.
@@ -251,22 +224,32 @@ impl StreamVerifier {
     }
 
     /// Verifies the next chunk.
-    pub fn pass(&mut self, mut data: &[u8]) -> Result<()> {
+    pub fn pass(&mut self, data: &[u8]) -> Result<()> {
+        match self.damaged_frames(data).first() {
+            Some(frame) => Err(write_mismatch(frame.start)),
+            None => Ok(()),
+        }
+    }
+
+    /// Verifies the next chunk, and returns the damaged frames that end in it. Data beyond the blob counts as damaged.
+    pub fn damaged_frames(&mut self, mut data: &[u8]) -> Vec<Range<u64>> {
+        let mut damaged = Vec::new();
         while !data.is_empty() {
+            if self.at == self.sums.len {
+                damaged.push(self.at..self.at + data.len() as u64);
+                break;
+            }
             let frame = self.at >> self.sums.frame_log2;
             let end = ((frame + 1) << self.sums.frame_log2).min(self.sums.len);
             let (part, rest) = data.split_at_checked((end - self.at) as usize).unwrap_or((data, &[]));
             self.begun = crc32c::crc32c_append(self.begun, part);
             self.at += part.len() as u64;
             data = rest;
-            let is_over = part.is_empty();
-            if is_over
-                || self.at == end && self.sums.frames.get(frame as usize) != Some(&std::mem::take(&mut self.begun))
-            {
-                return Err(write_mismatch(frame << self.sums.frame_log2));
+            if self.at == end && self.sums.frames.get(frame as usize) != Some(&std::mem::take(&mut self.begun)) {
+                damaged.push(frame << self.sums.frame_log2..end);
             }
         }
-        Ok(())
+        damaged
     }
 }
 
@@ -361,12 +344,6 @@ mod tests {
                 assert!(matches!(pass(&bad), Err(Error::Io(_))), "byte {at}, by {piece}");
             }
         }
-        let known: Vec<Option<u32>> = data.chunks(frame).map(|frame| Some(crc32c::crc32c(frame))).collect();
-        assert_eq!((sums.verify_against(&known), sums.verify_against(&known[..2])), (Ok(true), Ok(false)));
-        assert!(sums.verify_against(&[Some(1)]).is_err());
-        let covers_whole_frames = |known| FrameChecksums::covers_whole_frames(known, data.len() as u64, frame as u64);
-        assert!(covers_whole_frames(&known[..2]) && !covers_whole_frames(&known[..1]));
-        assert!(!FrameChecksums::covers_whole_frames(&[], 10, 4096), "there is no whole frame");
     }
 
     #[test]

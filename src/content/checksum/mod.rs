@@ -3,6 +3,7 @@
 pub(crate) mod cache;
 pub(crate) mod format;
 pub(crate) mod inline;
+pub(crate) mod log;
 
 use std::sync::Arc;
 
@@ -153,6 +154,7 @@ impl ChecksumStore {
     pub fn remove(&self, blob: BlobId) -> Result<()> {
         self.ctx.remove_file(&self.ctx.layout.sum(blob))?;
         self.ctx.remove_file(&self.ctx.layout.sum_new(blob))?;
+        self.ctx.remove_file(&self.ctx.layout.sum_log(blob))?;
         self.cache.remove(blob);
         Ok(())
     }

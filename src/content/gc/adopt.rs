@@ -1,12 +1,14 @@
-//! Takes over the content of a node that is leaving a zone.
+//! Rewrites content into new blobs: that of a node that is leaving a zone, and damaged content that has a good copy.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Instant;
 
-use nexus_kernel::{BlobId, Error, Result, StoreId, Zone};
+use nexus_kernel::{BlobId, ContentStore, Error, Result, StoreId, Zone};
 
 use super::batch::Batch;
 use super::{GcState, Progress, Reclaimer};
+use crate::integrity::{RangeSet, extents_within};
 use crate::metadata::zone_blobs;
 use crate::zones::is_own;
 
@@ -51,6 +53,38 @@ impl Reclaimer {
         }
         self.commit(&mut batch, &mut Progress::default())?;
         Ok(copied)
+    }
+
+    /// Moves a zone's data in `ranges` of a damaged blob to a new blob, as far as the source can supply it before
+    /// `deadline`. Returns the bytes copied.
+    #[doc(hidden)]
+    pub fn rewrite(&self, zone: &Arc<dyn Zone>, blob: BlobId, ranges: &RangeSet, deadline: Instant) -> Result<u64> {
+        let extents = extents_within(&**zone, blob, ranges)?;
+        if extents.is_empty() {
+            return Ok(0);
+        }
+        // Its file may be gone, so it must take no more data.
+        self.store.stores.close_segments(|open| open.id == blob);
+        let _pass = self.store.gc_lock.lock();
+        let target = if self.store.has_store(blob.store()) { blob.store() } else { StoreId(0) };
+        let mut batch = Batch::new(target, &**zone);
+        let mut budget = u64::MAX;
+        let mut state = GcState::default();
+        let mut progress = Progress::default();
+        self.copy_out(zone, blob, extents, &mut batch, &mut budget, &mut state, &mut progress)?;
+        self.commit(&mut batch, &mut progress)?;
+        if !state.excluded.contains(&blob) {
+            return Ok(progress.copied_bytes);
+        }
+        // Data without a copy must not hold up the files after it.
+        for extent in extents_within(&**zone, blob, ranges)? {
+            self.copy_out(zone, blob, vec![extent], &mut batch, &mut budget, &mut state, &mut progress)?;
+            if Instant::now() >= deadline {
+                break;
+            }
+        }
+        self.commit(&mut batch, &mut progress)?;
+        Ok(progress.copied_bytes)
     }
 
     /// Copies the live data out of another node's blob. Returns the bytes copied, and an error if some could not be

@@ -13,6 +13,7 @@ use nexus_kernel::{BlobId, Error, Result, Zone};
 
 use super::batch::{Batch, Batches};
 use super::{GcState, LAST_RESORT_LIVE_PERCENT, Progress, Reclaimer, Urgency};
+use crate::integrity::defects::{Defect, WHOLE_BLOB};
 use crate::metadata::{BlobExtent, KnownBlob, blob_extents, find_blob, known_blobs, known_blobs_exactly};
 
 /// Maximum bytes copied at a time, and so held in memory.
@@ -112,10 +113,14 @@ impl Reclaimer {
         };
         let percent =
             |id, len| if is_oversized(id, len) { LAST_RESORT_LIVE_PERCENT } else { self.compact_below(urgency) };
+        // A copy would look verified, so such a blob waits for its comparison unless space is wanted.
+        let waits = |id: BlobId| {
+            urgency == Urgency::Routine && self.store.segments.defects.affects(id, &[Defect::Unverified], &WHOLE_BLOB)
+        };
         let mut sparse: Vec<_> = known
             .iter()
             .filter(|(id, blob)| blob.state == BlobState::Sealed && blob.live > 0 && self.may_compact(**id, state))
-            .filter(|(id, blob)| blob.is_below(percent(**id, blob.len)))
+            .filter(|(id, blob)| blob.is_below(percent(**id, blob.len)) && !waits(**id))
             .map(|(id, blob)| (u128::from(blob.live) * 1_000_000 / u128::from(blob.len.max(1)), *id))
             .collect();
         sparse.sort_unstable();

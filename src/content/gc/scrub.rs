@@ -1,11 +1,11 @@
-//! Read-only inspection: a GC dry run, and incremental scrubbing of sealed blobs.
+//! Inspection: a GC dry run, and incremental scrubbing.
 
 use nexus_kernel::model::BlobState;
-use nexus_kernel::{BlobId, Error, Result};
+use nexus_kernel::{BlobId, Result};
 
 use super::Reclaimer;
-use crate::metadata::{known_blobs, known_blobs_exactly};
-use crate::segment::table::BlobPhase;
+use crate::integrity::{Integrity, scrub_step};
+use crate::metadata::known_blobs_exactly;
 
 /// What GC would free.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -55,33 +55,9 @@ impl Reclaimer {
         Ok(found)
     }
 
-    /// Reads about `budget` bytes of sealed blobs with ids above `after` from their stores and verifies their
-    /// checksums. Call it again with [`Scrubbed::after`] until that is `None`.
+    /// Reads about `budget` bytes of the segments and blobs with ids above `after` and verifies their checksums. Call it
+    /// again with [`Scrubbed::after`] until that is `None`.
     pub fn scrub(&self, after: BlobId, budget: u64) -> Result<Scrubbed> {
-        let known = known_blobs(&self.zones.all())?;
-        let sealed = |id: BlobId| self.is_own(id) && self.store.segments.phase_of(id) == BlobPhase::NotASegment;
-        let mut done = Scrubbed::default();
-        let mut left = known.range(after..).filter(|(id, blob)| **id > after && blob.live > 0 && sealed(**id));
-        for (id, blob) in left.by_ref() {
-            match self.store.reader.scrub(*id) {
-                Ok(_) => {}
-                // Dropped since it was listed.
-                Err(Error::NotFound) if self.records(*id)?.is_empty() => {}
-                Err(Error::NotFound) => done.damage.push(format!("blob {:016x} is missing", id.0)),
-                Err(Error::Corrupt(text) | Error::Io(text) | Error::UnknownVersion(text)) => done.damage.push(text),
-                Err(error) => return Err(error),
-            }
-            done.blobs += 1;
-            done.bytes += blob.len;
-            if done.bytes >= budget {
-                done.after = Some(*id);
-                break;
-            }
-        }
-        done.left_bytes = left.map(|(_, blob)| blob.len).sum();
-        if done.left_bytes == 0 {
-            done.after = None;
-        }
-        Ok(done)
+        scrub_step(&[&Integrity::new(self.store.clone(), self.zones.clone())], after, budget)
     }
 }

@@ -41,8 +41,8 @@ impl CompactionWriter {
         let Some(reserved) = segment.append(len, 1, ctx.config.allocate_step_bytes, ctx.now_ms())? else {
             return Ok(None);
         };
-        segment.write(data, reserved.at, ctx.config.writeback_step_bytes)?;
-        let piece = BlobSlice { len, blob: segment.id(), blob_offset: reserved.at, crc: crc32c::crc32c(data) };
+        let crc = segment.write(data, reserved.at, ctx.config.writeback_step_bytes)?;
+        let piece = BlobSlice { len, blob: segment.id(), blob_offset: reserved.at, crc };
         self.pin.get_or_insert(reserved.into_pin());
         Ok(Some(piece))
     }

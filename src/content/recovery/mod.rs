@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 
 use crate::checksum::ChecksumStore;
 use crate::context::Context;
+use crate::integrity::defects::Defect;
 use crate::layout::parse_name;
 use crate::metadata::{KnownBlob, known_blobs};
 use crate::segment::Segment;
@@ -29,7 +30,7 @@ use crate::zones::{ZoneSet, is_own};
 /// Page size when listing a store.
 const LIST_BLOBS: usize = 1024;
 
-/// Runs startup recovery, and remembers the blobs that it found missing.
+/// Runs startup recovery.
 pub struct Recovery {
     ctx: Arc<Context>,
     stores: Arc<StoreTable>,
@@ -39,7 +40,6 @@ pub struct Recovery {
     zones: Arc<ZoneRegistry>,
     reservations: Arc<Reservations>,
     signal: Arc<GcSignal>,
-    missing: Mutex<BTreeSet<BlobId>>,
     never_sent: Mutex<BTreeSet<BlobId>>,
 }
 
@@ -64,7 +64,6 @@ impl Recovery {
             zones,
             reservations,
             signal,
-            missing: Mutex::default(),
             never_sent: Mutex::default(),
         }
     }
@@ -100,7 +99,7 @@ impl Recovery {
         }
         let local: Vec<_> = zones.iter().filter(|zone| !zone.is_replicated()).cloned().collect();
         let local = known_blobs(&local)?;
-        let (mut missing, mut never_sent) = (BTreeSet::new(), BTreeSet::new());
+        let mut never_sent = BTreeSet::new();
         for (id, blob) in &known {
             match self.check_present(*id, blob, sealed.get(id).copied()) {
                 // Backups do not wait for an additional store that is unreachable.
@@ -111,12 +110,12 @@ impl Recovery {
                 // Other members may have copies, and the rest of the volume should stay available.
                 Err(error) if local.get(id).is_none_or(|blob| blob.live == 0) => {
                     tracing::error!("content of a replicated zone is unavailable: {error}");
-                    missing.insert(*id);
+                    let present = self.present_bytes(*id, sealed.get(id).copied());
+                    self.segments.defects.add_missing(*id, present.unwrap_or(0));
                 }
                 other => other?,
             }
         }
-        *self.missing.lock() = missing;
         *self.never_sent.lock() = never_sent;
         {
             let mut counter = self.segments.counter();
@@ -128,6 +127,7 @@ impl Recovery {
         }
         if set.holds_anything() || zones.iter().any(|zone| zone.is_replicated()) {
             self.deletions.defer_leftovers(self.unknown(&known, &sealed)?);
+            self.note_unverified(&known, &local);
         } else {
             self.resume_segments(&known, &sealed)?;
             self.condemn_unknown(&known, &sealed)?;
@@ -139,19 +139,26 @@ impl Recovery {
         Ok(())
     }
 
-    /// See [`crate::SegmentStore::missing`].
-    pub fn missing(&self) -> Vec<BlobId> {
-        self.missing.lock().iter().copied().collect()
-    }
-
     /// See [`crate::SegmentStore::never_sent`].
     pub fn never_sent(&self) -> Vec<BlobId> {
         self.never_sent.lock().iter().copied().collect()
     }
 
-    /// See [`crate::SegmentStore::forget_missing`].
-    pub fn forget_missing(&self, id: BlobId) {
-        self.missing.lock().remove(&id);
+    /// Records the zones' data in inherited segments that has no checksum, because an earlier release wrote it or power
+    /// failed. Sealing gives it one, which proves nothing until the data has been compared with a copy.
+    fn note_unverified(&self, known: &BTreeMap<BlobId, KnownBlob>, local: &BTreeMap<BlobId, KnownBlob>) {
+        if self.ctx.config.look_only {
+            return;
+        }
+        let mut unverified = Vec::new();
+        for segment in self.segments.all() {
+            let id = segment.id();
+            let Some(blob) = known.get(&id) else { continue };
+            if blob.live > local.get(&id).map_or(0, |blob| blob.live) {
+                unverified.push((id, segment.checksums().uncovered(0..blob.len)));
+            }
+        }
+        self.segments.defects.add_all(Defect::Unverified, &unverified);
     }
 
     /// Condemns the leftovers that no zone refers to. Call this once all zones are up to date.
@@ -191,10 +198,13 @@ impl Recovery {
         present.map(|(id, blob)| (*id, blob.len)).collect()
     }
 
+    /// The length of a blob's segment or of its `sealed` object, whichever is longer.
+    fn present_bytes(&self, id: BlobId, sealed: Option<u64>) -> Option<u64> {
+        sealed.max(self.segments.get(id).map(|segment| segment.tail()))
+    }
+
     fn check_present(&self, id: BlobId, blob: &KnownBlob, sealed: Option<u64>) -> Result<()> {
-        let segment = self.segments.get(id).map(|segment| segment.tail());
-        let present = sealed.into_iter().chain(segment).max();
-        match present {
+        match self.present_bytes(id, sealed) {
             Some(len) if len >= blob.len => Ok(()),
             _ if blob.live == 0 => Ok(()),
             Some(len) => Err(Error::Corrupt(format!(
@@ -246,12 +256,18 @@ impl Recovery {
             }
             let begun = self.upload_begun(id, blob.len);
             segment.cut_tail(begun.unwrap_or(blob.len));
+            // The bytes beyond the metadata will be overwritten, so their checksums must be gone first.
+            if begun.is_none() && segment.checksums().forget(blob.len..u64::MAX) && !self.ctx.config.look_only {
+                segment.sync(&*self.ctx.disk)?;
+            }
             let limit = streams.sizes().shared;
-            if blob.state == BlobState::Open && blob.len < limit && begun.is_none() {
+            let can_grow = blob.len < limit && begun.is_none() && !segment.checksums().is_log_stale();
+            if blob.state == BlobState::Open && can_grow {
                 let file = self.ctx.disk.open(segment.path())?;
                 let tail = blob.len.next_multiple_of(4096);
                 let len = file.len()?;
-                let inherited = Segment::inherited(id, segment.path().to_owned(), len, self.ctx.now_ms());
+                let inherited = Segment::inherited(id, segment.path().to_owned(), len, self.ctx.now_ms())
+                    .with_checksums(segment.checksums().clone());
                 let reopened = Arc::new(inherited.reopen(tail, limit.max(len), file));
                 if streams.adopt(&reopened) {
                     segments.insert(id, reopened);
@@ -284,7 +300,7 @@ impl Recovery {
         let mut unknown: BTreeSet<BlobId> = self.segments.ids().into_iter().collect();
         unknown.extend(sealed.keys().copied());
         for (name, _) in self.ctx.disk.list(&self.ctx.layout.sums)? {
-            unknown.extend(parse_name(&name, ".sum").or_else(|| parse_name(&name, ".new")));
+            unknown.extend([".sum", ".new", ".log"].into_iter().find_map(|suffix| parse_name(&name, suffix)));
         }
         unknown.retain(|id| !known.contains_key(id));
         Ok(unknown)

@@ -47,7 +47,7 @@ impl Replay {
             return Ok(true);
         }
         let segment = self.segments.get(piece.blob);
-        if let Some(segment) = segment {
+        if let Some(segment) = &segment {
             segment.reread(&*self.ctx.disk);
         }
         match self.reader.blob_len(piece.blob) {
@@ -57,16 +57,26 @@ impl Replay {
         }
         let mut buf = vec![0; VERIFY_BYTES.min(usize::try_from(piece.len).unwrap_or(VERIFY_BYTES))];
         let (mut at, mut crc) = (piece.blob_offset, 0);
+        let mut checksums = Vec::new();
         while at < end {
             let step = usize::try_from(end - at).unwrap_or(usize::MAX).min(buf.len());
             let part = buf.get_mut(..step).unwrap_or_default();
-            match self.reader.read(piece.blob, at, part) {
+            match self.reader.read_unverified(piece.blob, at, part) {
                 Ok(()) => {}
                 Err(Error::NotFound | Error::Corrupt(_)) => return Ok(false),
                 Err(error) => return Err(error),
             }
             crc = crc32c::crc32c_append(crc, part);
+            if let Some(segment) = &segment {
+                checksums.extend(segment.checksums().missing_for(at, part));
+            }
             at += step as u64;
+        }
+        // The checksums of data that was never synced ended with the process that wrote it.
+        if crc == piece.crc
+            && let Some(segment) = segment
+        {
+            segment.checksums().add(&checksums);
         }
         Ok(crc == piece.crc)
     }
@@ -77,6 +87,7 @@ impl Replay {
         // deleted, or sealed and already durable.
         let Some(segment) = self.segments.get(image.blob) else { return Ok(()) };
         segment.reread(&*self.ctx.disk);
+        segment.checksums().add(&segment.checksums().missing_for(image.offset, image.bytes));
         let mut on_disk = vec![0; image.bytes.len()];
         match self.ctx.disk.open(segment.path())?.read_at(&mut on_disk, image.offset) {
             Ok(()) if on_disk == image.bytes => return Ok(()),
@@ -105,8 +116,10 @@ impl Replay {
 
     /// See [`crate::SegmentStore::restore_damaged`].
     pub fn restore_damaged(&self, piece: &BlobSlice, bytes: Option<&[u8]>) -> Result<()> {
-        let segment = self.segments.get(piece.blob);
-        if let (Some(bytes), Some(segment)) = (bytes, segment) {
+        let Some(segment) = self.segments.get(piece.blob) else { return self.segments.damaged.forget(piece) };
+        let range = piece.blob_offset..piece.blob_offset.saturating_add(piece.len);
+        let checksums = segment.checksums();
+        if let Some(bytes) = bytes {
             if bytes.len() as u64 != piece.len || crc32c::crc32c(bytes) != piece.crc {
                 return Err(Error::Corrupt(format!(
                     "the replacement data for blob {:016x} does not match its checksum",
@@ -116,8 +129,15 @@ impl Replay {
             let file = self.ctx.disk.open(segment.path())?;
             file.write_at(bytes, piece.blob_offset)?;
             file.sync_data()?;
-            segment.extend_tail(piece.blob_offset.saturating_add(piece.len));
+            segment.extend_tail(range.end);
+            checksums.add(&checksums.missing_for(range.start, bytes));
+        } else {
+            // Its checksum would fail the rest of its frame once the segment is sealed.
+            checksums.forget(range.clone());
         }
+        segment.sync(&*self.ctx.disk).map_err(|error| self.ctx.poison.set(error))?;
+        // A checksum may also cover neighbouring data, which nobody has restored.
+        self.reader.scrub(piece.blob, range)?;
         self.segments.damaged.forget(piece)
     }
 }

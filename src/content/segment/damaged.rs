@@ -4,7 +4,7 @@
 //! list is kept in `segments/damaged`, in the WAL's encoding, so that it survives a restart.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use nexus_kernel::model::{self, BlobSlice};
 use nexus_kernel::ports::disk::Disk;
@@ -18,6 +18,7 @@ pub struct DamagedRanges {
     disk: Arc<dyn Disk>,
     layout: Layout,
     any: AtomicBool,
+    changes: AtomicU64,
     pieces: Mutex<Vec<BlobSlice>>,
 }
 
@@ -43,7 +44,13 @@ impl DamagedRanges {
             Err(Error::NotFound) => Vec::new(),
             Err(error) => return Err(error),
         };
-        Ok(DamagedRanges { disk, layout, any: AtomicBool::new(!pieces.is_empty()), pieces: Mutex::new(pieces) })
+        Ok(DamagedRanges {
+            disk,
+            layout,
+            any: AtomicBool::new(!pieces.is_empty()),
+            changes: AtomicU64::new(0),
+            pieces: Mutex::new(pieces),
+        })
     }
 
     /// Fails with [`Error::Corrupt`] if the range overlaps a damaged one.
@@ -68,6 +75,11 @@ impl DamagedRanges {
         if self.any.load(Ordering::Acquire) { self.pieces.lock().clone() } else { Vec::new() }
     }
 
+    /// How often the list has changed.
+    pub fn changes(&self) -> u64 {
+        self.changes.load(Ordering::Acquire)
+    }
+
     /// Marks a range as damaged. Readers see this immediately.
     pub fn add(&self, piece: BlobSlice) -> Result<()> {
         self.change(|pieces| {
@@ -90,6 +102,7 @@ impl DamagedRanges {
         if pieces.len() == before {
             return Ok(());
         }
+        self.changes.fetch_add(1, Ordering::AcqRel);
         replace_file(&*self.disk, &self.layout.damaged(), &model::encode(&*pieces)?)
     }
 }

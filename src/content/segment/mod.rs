@@ -24,7 +24,6 @@ use nexus_kernel::ports::disk::{Disk, DiskFile};
 use nexus_kernel::{BlobId, Error, Result};
 use parking_lot::{Condvar, Mutex, RwLock};
 
-use crate::checksum::format::MAX_FRAME_BYTES;
 use crate::checksum::inline::InlineChecksums;
 use crate::segment::fill::{Fill, Place};
 
@@ -62,7 +61,9 @@ pub struct Segment {
     inherited: bool,
     /// Whether it will be uploaded and deleted soon. Only an explicit sync writes a transient segment to disk.
     transient: bool,
-    frames: InlineChecksums,
+    /// Whether it holds the content of a replicated zone.
+    replicated: AtomicBool,
+    checksums: Arc<InlineChecksums>,
 }
 
 struct State {
@@ -116,9 +117,9 @@ impl Segment {
         Segment { transient: true, ..self }
     }
 
-    /// Sets the checksum frame size to suit a store that is read in blocks of `grain` bytes.
-    pub fn with_block_size(self, grain: u64) -> Segment {
-        Segment { frames: InlineChecksums::of(grain), ..self }
+    /// Sets its checksums.
+    pub fn with_checksums(self, checksums: Arc<InlineChecksums>) -> Segment {
+        Segment { checksums, ..self }
     }
 
     fn with(
@@ -149,7 +150,8 @@ impl Segment {
             redundant: AtomicBool::new(false),
             inherited: false,
             transient: false,
-            frames: InlineChecksums::of(MAX_FRAME_BYTES),
+            replicated: AtomicBool::new(false),
+            checksums: Arc::new(InlineChecksums::inherited()),
         }
     }
 
@@ -166,6 +168,17 @@ impl Segment {
     /// Records that all of its data also exists in a blob that the metadata refers to.
     pub fn mark_redundant(&self) {
         self.redundant.store(true, Ordering::Relaxed);
+    }
+
+    /// Records that it holds the content of a replicated zone.
+    pub fn mark_replicated(&self) {
+        self.replicated.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether it may hold the only copy of data that has not reached the disk. Damage then means that writeback has
+    /// failed.
+    pub fn has_unsynced_only_copy(&self) -> bool {
+        !self.inherited && !self.replicated.load(Ordering::Relaxed) && self.is_dirty()
     }
 
     /// Whether a previous process wrote it.
@@ -267,7 +280,7 @@ impl Segment {
         let allocated = self.fill.lock().allocated;
         let state = State { fill: Fill::up_to(tail), allocated, closed: false, abandoned: Vec::new() };
         let now_ms = self.last_write_ms();
-        Segment::with(self.id, self.path, limit, Some(file), state, true, now_ms)
+        Segment::with(self.id, self.path, limit, Some(file), state, true, now_ms).with_checksums(self.checksums)
     }
 
     /// Raises the tail of an inherited segment to at least `end`.
@@ -325,34 +338,29 @@ impl Segment {
     /// Writes to an allocated range, bypassing the page cache if the write is large. Returns the checksum of `data`.
     pub fn write_uncached(&self, data: &[u8], at: u64, writeback_step: u64) -> Result<u32> {
         if data.len() < MIN_UNCACHED_BYTES {
-            self.write(data, at, writeback_step)?;
-            return Ok(crc32c::crc32c(data));
+            return self.write(data, at, writeback_step);
         }
         let written = self.open_file()?.write_through(data, at);
         self.dirty.store(true, Ordering::Release);
         if !written? {
             self.pace_writeback(data.len(), writeback_step)?;
         }
-        Ok(self.frames.note(at, data))
+        Ok(self.checksums.note(at, data))
     }
 
-    /// Records the frame checksums of data written at `at`, and returns the checksum of all of `data`.
-    pub fn record_checksums(&self, data: &[u8], at: u64) -> u32 {
-        self.frames.note(at, data)
+    /// The checksums of what has been written.
+    pub fn checksums(&self) -> &Arc<InlineChecksums> {
+        &self.checksums
     }
 
-    /// The frame checksums recorded at write time, by frame index, for a store that is read in blocks of `grain` bytes.
-    pub fn inline_checksums(&self, grain: u64) -> Vec<Option<u32>> {
-        self.frames.all(grain)
-    }
-
-    /// Writes to an allocated range.
-    pub fn write(&self, data: &[u8], at: u64, writeback_step: u64) -> Result<()> {
+    /// Writes to an allocated range. Returns the checksum of `data`.
+    pub fn write(&self, data: &[u8], at: u64, writeback_step: u64) -> Result<u32> {
         let result = self.open_file()?.write_at(data, at);
         // Even a failed write may have dirtied pages. The flag must be set after the write, not before.
         self.dirty.store(true, Ordering::Release);
         result?;
-        self.pace_writeback(data.len(), writeback_step)
+        self.pace_writeback(data.len(), writeback_step)?;
+        Ok(self.checksums.note(at, data))
     }
 
     /// Starts writeback every `writeback_step` bytes, which bounds dirty data and keeps a later sync short.
@@ -381,6 +389,14 @@ impl Segment {
     /// already in flight, since that one may cover the caller's data.
     pub fn sync(&self, disk: &dyn Disk) -> Result<bool> {
         let _syncing = self.syncing.lock();
+        // A checksum is recorded after its data is written, so the sync covers all that are taken before it.
+        let unlogged = self.checksums.take_unlogged();
+        let synced = self.sync_data(disk)?;
+        self.checksums.write_log(disk, &unlogged);
+        Ok(synced)
+    }
+
+    fn sync_data(&self, disk: &dyn Disk) -> Result<bool> {
         if !self.dirty.swap(false, Ordering::AcqRel) {
             return Ok(false);
         }
@@ -399,6 +415,7 @@ impl Segment {
     pub fn park(&self, disk: &dyn Disk) -> Result<()> {
         self.sync(disk)?;
         if self.is_settled() {
+            self.checksums.shrink();
             let file = self.file.write().take();
             drop(file);
         }

@@ -55,6 +55,16 @@ pub enum Origin {
     Gc(SecurityDomain),
 }
 
+impl Origin {
+    /// The nodes that may read the data.
+    pub fn domain(self) -> SecurityDomain {
+        match self {
+            Origin::File(hint) => hint.audience,
+            Origin::Gc(domain) => domain,
+        }
+    }
+}
+
 /// All write streams of one store.
 pub struct WriteStreams {
     sizes: StreamSizes,
@@ -110,9 +120,8 @@ impl WriteStreams {
         if self.shut_down {
             return Err(Error::NoStore);
         }
-        let (Origin::File(WriteHint { audience: domain, .. }) | Origin::Gc(domain)) = origin;
         let step = if preallocate { self.sizes.step } else { 0 };
-        self.domain(domain).reserve(origin, (len, step), now_ms, make)
+        self.domain(origin.domain()).reserve(origin, (len, step), now_ms, make)
     }
 
     /// Closes all segments and rejects further writes.

@@ -12,7 +12,10 @@ use super::counter::BlobCounter;
 use super::damaged::DamagedRanges;
 use super::dir_sync::DirSync;
 use super::file_cache::FileCache;
+use crate::checksum::inline::InlineChecksums;
+use crate::checksum::log::ChecksumLog;
 use crate::context::Context;
+use crate::integrity::defects::DefectList;
 use crate::layout::parse_name;
 use crate::store_table::StoreTable;
 
@@ -36,6 +39,7 @@ pub struct SegmentTable {
     dir_sync: DirSync,
     files: FileCache,
     pub damaged: DamagedRanges,
+    pub defects: DefectList,
 }
 
 impl SegmentTable {
@@ -57,6 +61,7 @@ impl SegmentTable {
             dir_sync: DirSync::default(),
             files: FileCache::new(config.sealed_files),
             damaged: DamagedRanges::open(Arc::clone(disk), layout.clone())?,
+            defects: DefectList::open(Arc::clone(disk), layout.defects()),
             ctx,
             stores,
         })
@@ -68,11 +73,30 @@ impl SegmentTable {
         let path = self.ctx.layout.segment(id);
         let file = self.ctx.disk.create(&path)?;
         self.dir_sync.changed();
-        let segment = Segment::new(id, path, limit, file, self.ctx.now_ms())
-            .with_block_size(self.stores.get(store)?.objects.grain());
+        let checksums = InlineChecksums::new(self.stores.get(store)?.objects.grain(), self.checksum_log(id));
+        let segment = Segment::new(id, path, limit, file, self.ctx.now_ms()).with_checksums(Arc::new(checksums));
         let segment = Arc::new(if transient { segment.transient() } else { segment });
         self.segments.write().insert(id, Arc::clone(&segment));
         Ok(segment)
+    }
+
+    /// Loads the checksums of the segments that a previous process left for a store. Their frame size depends on it.
+    pub fn load_checksums(&self, store: StoreId) -> Result<()> {
+        let grain = self.stores.get(store)?.objects.grain();
+        for segment in self.all().iter().filter(|segment| segment.id().store() == store) {
+            let log = self.checksum_log(segment.id());
+            if let Err(error) = segment.checksums().load(&*self.ctx.disk, &log, grain, segment.tail()) {
+                tracing::error!("part of blob {:016x} cannot be verified: {error}", segment.id().0);
+            }
+            if !self.ctx.config.look_only {
+                segment.checksums().attach_log(log);
+            }
+        }
+        Ok(())
+    }
+
+    fn checksum_log(&self, blob: BlobId) -> ChecksumLog {
+        ChecksumLog { blob, path: self.ctx.layout.sum_log(blob) }
     }
 
     /// The blob's segment, unless it is sealed or deleted.
@@ -164,19 +188,24 @@ impl SegmentTable {
         if let Some(file) = self.files.get(blob) {
             return Ok(file);
         }
-        let opened = match segment {
+        let file = self.open_by_name(blob)?;
+        self.files.insert(blob, Arc::clone(&file));
+        Ok(file)
+    }
+
+    /// Opens the local file of a segment or sealed blob anew, which shows whether it has been deleted or replaced.
+    pub fn open_by_name(&self, blob: BlobId) -> Result<Arc<dyn DiskFile>> {
+        let opened = match self.get(blob) {
             Some(segment) => self.ctx.disk.open(segment.path()),
             None => Err(Error::NotFound),
         };
-        let file = match opened {
+        match opened {
             // It is sealed, possibly since the lookup above.
             Err(Error::NotFound) => {
-                self.ctx.disk.open(&self.stores.of(blob)?.objects.local_path(blob).ok_or(Error::NotFound)?)?
+                self.ctx.disk.open(&self.stores.of(blob)?.objects.local_path(blob).ok_or(Error::NotFound)?)
             }
-            other => other?,
-        };
-        self.files.insert(blob, Arc::clone(&file));
-        Ok(file)
+            other => other,
+        }
     }
 
     /// The number of segment and blob files that are open.
@@ -220,7 +249,9 @@ impl SegmentTable {
         }
         self.segments.write().remove(&segment.id());
         // A local store has already renamed the file.
-        self.ctx.remove_file(segment.path())
+        self.ctx.remove_file(segment.path())?;
+        segment.checksums().detach_log();
+        self.ctx.remove_file(&self.ctx.layout.sum_log(segment.id()))
     }
 
     /// Removes an uploaded segment. The WAL relies on the store's copy, so the unsynced file must not reappear after a
@@ -242,7 +273,10 @@ impl SegmentTable {
     /// Closes a blob's file and deletes its segment, if it has one.
     pub fn delete(&self, blob: BlobId) -> Result<()> {
         self.files.remove(blob);
-        self.segments.write().remove(&blob);
+        let removed = self.segments.write().remove(&blob);
+        if let Some(segment) = removed {
+            segment.checksums().detach_log();
+        }
         self.ctx.remove_file(&self.ctx.layout.segment(blob))
     }
 }

@@ -187,6 +187,7 @@ impl DeletionQueue {
         for blob in blobs {
             self.checksums.remove(*blob)?;
             self.segments.close_file(*blob);
+            self.segments.defects.forget(*blob);
             self.condemned.lock().remove(blob);
         }
         if let Some(released) = &mut *self.released.lock() {

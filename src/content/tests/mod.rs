@@ -3,6 +3,7 @@
 mod basic;
 mod gc;
 mod history;
+mod integrity;
 pub(crate) mod random;
 mod recovery;
 mod remote;

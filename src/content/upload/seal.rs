@@ -1,6 +1,6 @@
 //! [`Sealer`]: turns a settled segment into a checksummed blob in its object store.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -13,6 +13,7 @@ use nexus_kernel::{BlobId, Error, ObjectStore, Result, block_on};
 use crate::checksum::ChecksumStore;
 use crate::checksum::format::{FrameChecksums, StreamVerifier};
 use crate::context::Context;
+use crate::integrity::defects::Defect;
 use crate::read::BlobReader;
 use crate::segment::Segment;
 use crate::segment::table::SegmentTable;
@@ -21,9 +22,6 @@ use crate::upload::progress::UploadProgress;
 
 /// Sealing punches holes in unused ranges of at least this size.
 const MIN_PUNCH_BYTES: u64 = 64 << 10;
-
-/// A segment up to this size is read into memory once, for both its checksums and its upload.
-const READ_WHOLE_BYTES: u64 = 8 << 20;
 
 /// Moves segments into their stores.
 pub struct Sealer {
@@ -101,24 +99,22 @@ impl Sealer {
         }
         let is_local = store.is_local();
         let grain = store.objects.grain();
-        let known = segment.inline_checksums(grain);
-        let is_known = !is_local && FrameChecksums::covers_whole_frames(&known, len, grain);
-        let pending = Some(PendingChecksums { blob, grain, inherited: inherited && !is_local, known, is_local });
+        let is_covered = segment.checksums().uncovered(0..len).is_empty();
         let mut source = SegmentSource {
             sealer: self,
-            path: segment.path().to_owned(),
+            segment,
             file: Arc::clone(&file),
             len,
             at: 0,
-            pending,
-            whole: Bytes::new(),
-            is_known,
+            is_local,
+            has_checksums: false,
+            mapped: Bytes::new(),
             expected: None,
-            checked: is_local || is_known && len.is_multiple_of(grain),
+            checked: is_local || is_covered,
             conflicting: None,
             is_first: false,
         };
-        if is_local || is_known {
+        if is_local || is_covered && !inherited && len >= grain {
             // A local store moves the file without reading it. An upload should hold no memory while the checksum file
             // syncs.
             source.write_checksums()?;
@@ -161,7 +157,7 @@ impl Sealer {
     fn confirm_or_replace(&self, store: &dyn ObjectStore, blob: BlobId, source: SegmentSource<'_>) -> Result<u64> {
         let len = source.len;
         let stored = self.stores.sealed_len(blob);
-        match stored.and_then(|stored| if stored == len { self.reader.scrub(blob) } else { Ok(stored) }) {
+        match stored.and_then(|stored| if stored == len { self.reader.verify_upload(blob) } else { Ok(stored) }) {
             Ok(stored) if stored == len => return Ok(len),
             Ok(_) | Err(Error::Corrupt(_)) => {}
             Err(error) => return Err(error),
@@ -169,7 +165,7 @@ impl Sealer {
         tracing::warn!("the store holds different data for blob {:016x}; replacing it", blob.0);
         block_on(store.delete(blob))?;
         let expected = Some(StreamVerifier::of(self.checksums.load(blob)?));
-        block_on(store.put(blob, &mut SegmentSource { at: 0, whole: Bytes::new(), expected, ..source }))?;
+        block_on(store.put(blob, &mut SegmentSource { at: 0, mapped: Bytes::new(), expected, ..source }))?;
         Ok(len)
     }
 }
@@ -177,19 +173,19 @@ impl Sealer {
 /// Feeds a segment to an object store, making its checksums durable before the first byte.
 struct SegmentSource<'a> {
     sealer: &'a Sealer,
-    path: PathBuf,
+    segment: &'a Segment,
     file: Arc<dyn DiskFile>,
     len: u64,
     at: u64,
-    /// Set until the checksums have been written.
-    pending: Option<PendingChecksums>,
-    /// The data not yet consumed, if the segment is mapped or was read into memory for its checksums.
-    whole: Bytes,
-    /// Whether all frame checksums were computed at write time, so that the data need not be read for them.
-    is_known: bool,
-    /// Verifies the data against those checksums as it is read.
+    /// Whether the store is local.
+    is_local: bool,
+    /// Whether the checksums have been written.
+    has_checksums: bool,
+    /// The data not yet consumed, if the segment is mapped.
+    mapped: Bytes,
+    /// Verifies the data against its checksums as it is read.
     expected: Option<StreamVerifier>,
-    /// Whether the data is known to be what was written.
+    /// Whether a failed writeback would have been noticed.
     checked: bool,
     /// The segment's checksums, if they differ from its checksum file: a previous process began to upload data that a
     /// power failure then lost locally. The store may have that version, or may receive this one.
@@ -198,39 +194,16 @@ struct SegmentSource<'a> {
     is_first: bool,
 }
 
-/// What is needed to compute a blob's checksums.
-struct PendingChecksums {
-    blob: BlobId,
-    grain: u64,
-    /// Whether a previous process may have written a checksum file.
-    inherited: bool,
-    /// Frame checksums computed at write time.
-    known: Vec<Option<u32>>,
-    /// Whether the store is local, so that frames with known checksums need not be read.
-    is_local: bool,
-}
-
 impl SegmentSource<'_> {
-    /// Computes the checksums and makes them durable, once.
+    /// Combines the checksums that were made at write time and makes them durable, once.
     fn write_checksums(&mut self) -> Result<()> {
-        let Some(PendingChecksums { blob, grain, inherited, known, is_local }) = self.pending.take() else {
+        if std::mem::replace(&mut self.has_checksums, true) {
             return Ok(());
-        };
-        let sums = if is_local || self.is_known {
-            let sums = FrameChecksums::from_file_or_known(blob, &*self.file, self.len, grain, &known)?;
-            self.expected = (!is_local).then(|| StreamVerifier::of(sums.clone()));
-            sums
-        } else if self.len <= READ_WHOLE_BYTES {
-            if self.whole.is_empty() {
-                self.whole = self.file.read_new(self.len as usize, 0)?.into();
-            }
-            let sums = FrameChecksums::from_bytes(blob, &self.whole, grain);
-            self.checked = sums.verify_against(&known).map_err(|error| self.sealer.ctx.poison.set(error))?;
-            sums
-        } else {
-            FrameChecksums::from_file(blob, &*self.file, self.len, grain)?
-        };
-        if inherited {
+        }
+        let blob = self.segment.id();
+        let sums = self.segment.checksums().to_frames(blob, &*self.file, self.len)?;
+        self.expected = (!self.is_local).then(|| StreamVerifier::of(sums.clone()));
+        if self.segment.is_inherited() && !self.is_local {
             let existing = self.sealer.checksums.load(blob).ok();
             self.is_first = existing.is_none();
             if existing.is_some_and(|existing| existing != sums) {
@@ -240,6 +213,19 @@ impl SegmentSource<'_> {
         }
         self.sealer.checksums.write(&sums)?;
         reach("seal.summed");
+        Ok(())
+    }
+
+    /// Verifies the next chunk.
+    ///
+    /// Damage to data that was durable or has copies does not stop the upload, which the segment's other files need. The
+    /// blob keeps its original checksums, so the damaged frames are never served.
+    fn verify(&mut self, bytes: &[u8]) -> Result<()> {
+        let Some(expected) = &mut self.expected else { return Ok(()) };
+        if self.segment.has_unsynced_only_copy() {
+            return expected.pass(bytes).map_err(|error| self.sealer.ctx.poison.set(error));
+        }
+        self.sealer.segments.defects.add(self.segment.id(), Defect::Corrupt, &expected.damaged_frames(bytes));
         Ok(())
     }
 
@@ -260,13 +246,11 @@ impl BlobSource for SegmentSource<'_> {
         let step = (self.len - self.at).min(max as u64);
         self.at += step;
         self.sealer.uploads.transferred(step);
-        let bytes = match self.whole.is_empty() {
-            false => self.whole.split_to(step as usize),
+        let bytes = match self.mapped.is_empty() {
+            false => self.mapped.split_to(step as usize),
             true => self.file.read_new(step as usize, self.at - step)?.into(),
         };
-        if let Some(expected) = &mut self.expected {
-            expected.pass(&bytes).map_err(|error| self.sealer.ctx.poison.set(error))?;
-        }
+        self.verify(&bytes)?;
         if self.at == self.len && !self.checked {
             self.checked = true;
             self.check()?;
@@ -279,10 +263,10 @@ impl BlobSource for SegmentSource<'_> {
     }
 
     fn map(&mut self) -> bool {
-        self.file.map(self.len as usize).map(|pages| self.whole = pages).is_some()
+        self.file.map(self.len as usize).map(|pages| self.mapped = pages).is_some()
     }
 
     fn local_file(&self) -> Option<&Path> {
-        Some(&self.path)
+        Some(self.segment.path())
     }
 }

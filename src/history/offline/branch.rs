@@ -246,7 +246,11 @@ impl OfflineBranch {
         for part in read(&*self.zone, |state| state.locate(extent))? {
             let start = bytes.len();
             bytes.resize(start + part.len as usize, 0);
-            match self.member.content.read(part.blob, part.blob_offset, bytes.get_mut(start..).unwrap_or_default()) {
+            match self.member.content.read_to_copy(
+                part.blob,
+                part.blob_offset,
+                bytes.get_mut(start..).unwrap_or_default(),
+            ) {
                 Err(Error::NotFound) => return Err(Error::Io(format!("blob {} is missing", part.blob))),
                 read => read?,
             }
@@ -436,6 +440,10 @@ impl Zone for OfflineBranch {
 
     fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
         self.zone.read(read)
+    }
+
+    fn has_replicated_content(&self) -> bool {
+        true
     }
 
     fn inode(&self, ino: Ino) -> Result<Option<Inode>> {

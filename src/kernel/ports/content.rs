@@ -151,11 +151,26 @@ pub trait ContentStore: ContentSync {
     /// stale: look the extent up again.
     fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()>;
 
-    /// Verified read, for data that is about to be copied. The copy gets new checksums that would hide corruption, so
-    /// data on a local disk is first verified against its existing checksums. Fails with [`Error::Corrupt`] on a
+    /// Verified read, for the files of replicated zones and for data that is about to be copied. Even data on a local
+    /// disk is verified against the checksums that were made when it was written. Fails with [`Error::Corrupt`] on a
     /// mismatch.
+    #[doc(alias = "read_verified")]
     fn read_to_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         self.read(blob, offset, buf)
+    }
+
+    /// Returns the ranges of one of this node's blobs that it is known to be unable to serve, disjoint and in order.
+    /// For a missing blob that is `0..u64::MAX`.
+    #[doc(hidden)]
+    fn damaged_ranges(&self, blob: BlobId) -> Vec<Range<u64>> {
+        let _ = blob;
+        Vec::new()
+    }
+
+    /// Returns a counter that grows whenever damage to this node's blobs is found or repaired.
+    #[doc(hidden)]
+    fn damage_events(&self) -> u64 {
+        0
     }
 
     /// Returns whether a blob is remote, so that sequential reads benefit from prefetching with [`ContentStore::want`].

@@ -179,6 +179,13 @@ pub trait Zone: Send + Sync {
         false
     }
 
+    /// Returns whether its files may have content of a replicated zone, which is verified at every read. A zone that
+    /// shows the files of another must pass the call on.
+    #[doc(hidden)]
+    fn has_replicated_content(&self) -> bool {
+        self.is_replicated()
+    }
+
     /// Returns whether this node goes on in a local branch when it loses the quorum.
     fn may_go_offline(&self) -> bool {
         false

@@ -7,4 +7,6 @@ pub mod interrupt;
 pub mod progress;
 pub mod stream_detector;
 pub mod text;
+#[doc(hidden)]
+pub mod verified_read;
 pub mod worker;

@@ -4,10 +4,14 @@ use std::collections::BTreeSet;
 
 use nexus_kernel::model::{self, Blob, BlobState, Extent, keys};
 use nexus_kernel::ports::metastore::MetaRead;
+use nexus_kernel::query::history::pins_in;
 use nexus_kernel::{BlobId, Error, Result, Table};
 
 use super::Checker;
 use crate::SegmentStore;
+use crate::fsck::holders::damage_of;
+use crate::integrity::defects::Defect;
+use crate::integrity::{RangeSet, WHOLE_BLOB, describe_damage};
 use crate::segment::table::BlobPhase;
 
 /// The suffix of a note about a blob that this zone does not refer to. If several zones share the store, the blob may
@@ -16,6 +20,23 @@ pub const NO_FILE: &str = "belongs to no file and will be deleted";
 
 /// Maximum number of inodes listed for one damaged blob.
 const MAX_LISTED_INODES: usize = 20;
+
+/// A blob that has failed verification.
+pub(super) struct DamagedBlob {
+    text: String,
+    ranges: RangeSet,
+    /// The files with data in `ranges`.
+    inodes: BTreeSet<u64>,
+    /// Whether the damage affects a file, a snapshot or a branch.
+    is_needed: bool,
+}
+
+impl DamagedBlob {
+    /// Whether any of the `len` bytes at `offset` is damaged.
+    pub(super) fn affects(&self, offset: u64, len: u64) -> bool {
+        self.ranges.overlaps(&(offset..offset.saturating_add(len)))
+    }
+}
 
 impl Checker<'_> {
     pub(super) fn check_content(&mut self, store: &SegmentStore) -> Result<()> {
@@ -42,19 +63,7 @@ impl Checker<'_> {
             if !present || !self.scope.deep {
                 continue;
             }
-            if blob.state != BlobState::Sealed || store.segments.phase_of(id) != BlobPhase::NotASegment {
-                self.summary.unsealed_bytes += blob.live;
-                continue;
-            }
-            match store.reader.scrub(id) {
-                Ok(bytes) => self.summary.verified_bytes += bytes,
-                Err(Error::Corrupt(_)) if blob.live == 0 => {
-                    self.note(format_args!("blob {:016x} is damaged, and {NO_FILE}", id.0));
-                }
-                Err(Error::Corrupt(text)) => drop(self.damaged.insert(id, (text, BTreeSet::new()))),
-                Err(Error::Io(text) | Error::UnknownVersion(text)) => self.damage(text),
-                Err(error) => return Err(error),
-            }
+            self.verify_blob(store, id, &blob)?;
         }
         for (id, len) in files {
             if !self.blobs.contains_key(&id) {
@@ -65,16 +74,53 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// Finds the files with data in the corrupt ranges of local blobs.
-    pub(super) fn find_damaged(&mut self, state: &dyn MetaRead, store: &SegmentStore) -> Result<()> {
+    /// Verifies a blob against its checksums.
+    fn verify_blob(&mut self, store: &SegmentStore, id: BlobId, blob: &Blob) -> Result<()> {
+        let defects = &store.segments.defects;
+        let (text, ranges, is_needed) = match store.reader.scrub(id, WHOLE_BLOB) {
+            Ok(bytes) => {
+                self.summary.verified_bytes += bytes;
+                if store.segments.contains(id) {
+                    self.summary.unsealed_bytes += blob.live.min(blob.len).saturating_sub(bytes);
+                }
+                let ranges = defects.ranges(id, Defect::WRONG);
+                if ranges.is_empty() {
+                    return Ok(());
+                }
+                (describe_damage(id, &ranges.to_vec()), ranges, false)
+            }
+            Err(Error::Corrupt(text)) => (text, defects.ranges(id, Defect::DAMAGE), true),
+            Err(Error::NotFound) => (format!("blob {:016x} is missing", id.0), RangeSet::from_iter([WHOLE_BLOB]), true),
+            Err(Error::Io(text) | Error::UnknownVersion(text)) => {
+                self.damage(text);
+                return Ok(());
+            }
+            Err(error) => return Err(error),
+        };
+        if blob.live == 0 {
+            self.note(format_args!("blob {:016x} is damaged, and {NO_FILE}", id.0));
+        } else {
+            self.damaged.insert(id, DamagedBlob { text, ranges, inodes: BTreeSet::new(), is_needed });
+        }
+        Ok(())
+    }
+
+    /// Finds the files and pins with data in the damaged ranges.
+    pub(super) fn find_damaged(&mut self, state: &dyn MetaRead) -> Result<()> {
+        for (id, blob) in &mut self.damaged {
+            blob.is_needed |= match damage_of(pins_in(state, *id))? {
+                Ok(pins) => pins.iter().any(|(_, pin)| blob.affects(pin.blob_offset, pin.len)),
+                Err(_) => true,
+            };
+        }
         self.each(state, Table::Extent, |checker, key, value| {
             let (ino, _) = keys::parse_pair(key)?;
             let extent: Extent = model::decode("extent", value)?;
-            let Some((_, inodes)) = checker.damaged.get_mut(&extent.blob) else { return Ok(()) };
-            let range = extent.blob_offset..extent.blob_offset.saturating_add(extent.len);
-            if !inodes.contains(&ino) && matches!(store.reader.verify_local(extent.blob, range), Err(Error::Corrupt(_)))
+            if let Some(blob) = checker.damaged.get_mut(&extent.blob)
+                && blob.affects(extent.blob_offset, extent.len)
             {
-                inodes.insert(ino);
+                blob.inodes.insert(ino);
+                blob.is_needed = true;
             }
             Ok(())
         })
@@ -82,7 +128,11 @@ impl Checker<'_> {
 
     /// Reports the corrupt blobs and the files to restore from a backup.
     pub(super) fn report_damaged(&mut self) {
-        for (text, inodes) in std::mem::take(&mut self.damaged).into_values() {
+        for DamagedBlob { text, inodes, is_needed, .. } in std::mem::take(&mut self.damaged).into_values() {
+            if !is_needed {
+                self.note(format_args!("{text}, which no file refers to"));
+                continue;
+            }
             if inodes.is_empty() {
                 self.damage(text);
                 continue;

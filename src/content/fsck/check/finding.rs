@@ -43,7 +43,8 @@ pub struct CheckSummary {
     pub blobs: u64,
     /// Bytes verified against checksums.
     pub verified_bytes: u64,
-    /// Bytes of files that have no checksums yet, as their segments are not sealed.
+    /// Bytes of files in unsealed segments that have no checksums, because an earlier release wrote them or power
+    /// failed.
     pub unsealed_bytes: u64,
     /// Findings of damage.
     pub damage: u64,

@@ -1,4 +1,4 @@
-//! The consistency check. It changes nothing.
+//! The consistency check. It changes nothing but the list of damaged content.
 //!
 //! `names`, `files` and `pins` check the metadata against itself, and `blobs` checks it against the stored content.
 //! Memory use is a few bytes per inode, plus the lists of blobs and pins.
@@ -16,19 +16,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::ControlFlow;
 
-use nexus_kernel::model::{Blob, Extent};
+use nexus_kernel::model::Blob;
 use nexus_kernel::ports::metastore::MetaRead;
 use nexus_kernel::{BlobId, Error, Result, Table, Zone};
 
 use super::history;
 use crate::SegmentStore;
+use blobs::DamagedBlob;
 use marks::Marks;
 
 pub use blobs::NO_FILE;
 pub use finding::{CheckSummary, Finding, Severity};
 
-/// Checks a zone and its content, passing each finding to `report`. With `deep`, also verifies the checksums of sealed
-/// blobs. The zone is read in one transaction and should not change meanwhile. An error means that the check could not
+/// Checks a zone and its content, passing each finding to `report`. With `deep`, also verifies the checksums of the
+/// content. The zone is read in one transaction and should not change meanwhile. An error means that the check could not
 /// be completed.
 pub fn check(
     zone: &dyn Zone,
@@ -42,7 +43,7 @@ pub fn check(
 /// What a check covers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Scope {
-    /// Whether to verify the checksums of sealed blobs.
+    /// Whether to verify the checksums of the content.
     pub deep: bool,
     /// If set, only this writer's blobs must be present; other nodes hold the rest.
     pub writer: Option<u32>,
@@ -82,15 +83,10 @@ pub fn check_state(
     })?;
     checker.check_content(store)?;
     if !checker.damaged.is_empty() {
-        reading(&mut |state| checker.find_damaged(state, store))?;
+        reading(&mut |state| checker.find_damaged(state))?;
     }
     if !checker.damaged.is_empty() || !checker.suspects.is_empty() {
-        // Only local blobs can be verified in part.
-        let is_corrupt = |part: &Extent| {
-            let range = part.blob_offset..part.blob_offset.saturating_add(part.len);
-            store.stores.is_remote(part.blob) || store.reader.verify_local(part.blob, range).is_err()
-        };
-        reading(&mut |state| checker.report_holders(state, &is_corrupt))?;
+        reading(&mut |state| checker.report_holders(state))?;
     }
     checker.report_damaged();
     Ok(checker.summary)
@@ -112,8 +108,8 @@ struct Checker<'a> {
     marks: Marks,
     /// Each blob's record, and the live bytes counted from its extents and pins.
     blobs: BTreeMap<BlobId, (Blob, u64)>,
-    /// Each corrupt blob's error message, and the inodes affected.
-    damaged: BTreeMap<BlobId, (String, BTreeSet<u64>)>,
+    /// The blobs that have failed verification.
+    damaged: BTreeMap<BlobId, DamagedBlob>,
     /// The blobs that are missing or too short, or whose pins are damaged.
     suspects: BTreeSet<BlobId>,
     /// The total length of the pins.

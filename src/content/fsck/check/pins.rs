@@ -90,11 +90,11 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// Names the snapshots and branches that have content in the blobs that were reported as damaged. `is_corrupt` tells
-    /// whether a range of a blob with a checksum error is affected.
-    pub(super) fn report_holders(&mut self, state: &dyn MetaRead, is_corrupt: &dyn Fn(&Extent) -> bool) -> Result<()> {
+    /// Names the snapshots and branches that have content in the blobs that were reported as damaged.
+    pub(super) fn report_holders(&mut self, state: &dyn MetaRead) -> Result<()> {
         let found: BTreeMap<_, _> = holders(state, &mut |part| {
-            self.suspects.contains(&part.blob) || self.damaged.contains_key(&part.blob) && is_corrupt(part)
+            self.suspects.contains(&part.blob)
+                || self.damaged.get(&part.blob).is_some_and(|blob| blob.affects(part.blob_offset, part.len))
         })?;
         for (blob, titles) in found {
             let named: Vec<_> = titles.iter().take(MAX_LISTED_HOLDERS).map(String::as_str).collect();

@@ -247,7 +247,7 @@ fn the_summary_counts_what_was_checked() {
     let volume = volume();
     let mut none = |finding| panic!("{finding}");
     let unsealed = super::check(&*volume.rig.zone, &volume.rig.store, true, &mut none).unwrap();
-    assert!(unsealed.unsealed_bytes >= 15_000 && unsealed.verified_bytes == 0, "{unsealed:?}");
+    assert!(unsealed.verified_bytes >= 15_000 && unsealed.unsealed_bytes == 0, "{unsealed:?}");
     volume.rig.collect().unwrap();
     let summary = super::check(&*volume.rig.zone, &volume.rig.store, true, &mut none).unwrap();
     let mut inodes = 0;

@@ -244,7 +244,9 @@ fn a_large_file_is_uploaded_unsynced_and_is_transient_unless_a_caller_syncs() {
 #[test]
 fn corrupt_data_is_not_uploaded() {
     let remote = Arc::<RemoteStore>::default();
-    let rig = Rig::over(SimDisk::new(), memory(), remote.clone(), small()).unwrap();
+    // The data must stay unsynced, and closing a segment's file would sync it.
+    let config = crate::ContentConfig { closed_files: 64, ..small() };
+    let rig = Rig::over(SimDisk::new(), memory(), remote.clone(), config).unwrap();
     let (ino, _) = stream(&rig, &mut Rng::with_seed(8));
     let extent = rig.extents(ino).unwrap()[2].1;
     let name = format!("{:016x}.seg", extent.blob.0);

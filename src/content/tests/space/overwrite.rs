@@ -88,7 +88,9 @@ fn overwrites_succeed_when_the_wal_shares_the_disk() {
 
 #[test]
 fn a_full_disk_refuses_new_data_but_takes_overwrites_and_writes_after_a_deletion() {
-    let rig = small_disk(memory());
+    // The checksum logs of the four open segments take a block each. Overwrites may borrow a quarter of the reserve, and
+    // at this scale those blocks would be a quarter of that.
+    let rig = disk_with_reserve(memory(), (256 << 10) + 4 * (4 * 4096));
     let small = fill(&rig, 16);
     let (large, blocks) = fill(&rig, CAPACITY * 13 / 16 / BLOCK);
     // With segments this small, the checksum files take a good part of the reserve if they come last.

@@ -81,6 +81,7 @@ impl NexusFs {
                         "{} bytes of inode {ino} at offset {run_offset} are lost: a repair found their blob missing",
                         extent.len
                     ))),
+                    blob if zone.has_replicated_content() => self.content.read_to_copy(blob, extent.blob_offset, run),
                     blob => self.content.read(blob, extent.blob_offset, run),
                 };
                 match read {

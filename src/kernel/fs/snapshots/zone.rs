@@ -60,6 +60,10 @@ impl Zone for SnapshotZone {
         Err(Error::ReadOnly)
     }
 
+    fn has_replicated_content(&self) -> bool {
+        self.live.has_replicated_content()
+    }
+
     fn is_read_only(&self) -> bool {
         true
     }
