@@ -16,5 +16,7 @@ mod shortfall;
 pub(crate) mod sources;
 mod transfer_window;
 
+#[doc(hidden)]
+pub use replica_store::{FileFault, ReplicaCheck};
 pub use replica_store::{Part, Ranges, ReplicaStore};
 pub use shared_content::SharedContent;

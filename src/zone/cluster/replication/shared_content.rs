@@ -16,6 +16,7 @@ use nexus_kernel::ports::content::{
 };
 use nexus_kernel::ports::disk::DiskSpace;
 use nexus_kernel::util::interrupt::unless_cancelled;
+use nexus_kernel::util::verified_read::{indexes, overlap};
 use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Zone, ZoneIndex};
 use parking_lot::Mutex;
 
@@ -38,9 +39,6 @@ const PREFETCH_EXPIRY: Duration = Duration::from_secs(2);
 /// If chunks arrive within this time, [`BLOB_PREFETCH_CHUNKS`] of them saturate the link, and more would only sit in
 /// buffers.
 const LOW_LATENCY: Duration = Duration::from_millis(25);
-
-/// A method that reads the local copy of another member's blob.
-type ReadReplica = fn(&ReplicaStore, BlobId, u64, &mut [u8]) -> Result<bool>;
 
 /// Wraps the local content store and adds read access to the blobs of other members.
 pub struct SharedContent {
@@ -158,28 +156,70 @@ impl SharedContent {
         Ok(())
     }
 
+    /// Returns this node's copies of other members' blobs, while the node runs.
+    #[doc(hidden)]
+    pub fn replica_store(&self) -> Option<Arc<ReplicaStore>> {
+        Some(self.node.get()?.upgrade()?.replica_store.clone())
+    }
+
+    /// Fills `buf` from other members' copies of one of this node's blobs. Returns whether they have all of it.
+    #[doc(hidden)]
+    pub fn read_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> bool {
+        let Some(node) = self.node.get().and_then(Weak::upgrade) else { return false };
+        let Ok(sources) = Sources::of(&node, blob, self.failures.clone()) else { return false };
+        let Some(copy) = node.handle.block_on(sources.copy(&(offset..offset + buf.len() as u64))) else { return false };
+        buf.copy_from_slice(&copy);
+        true
+    }
+
     /// Falls back to another member's copy if the local read found this node's own content damaged or missing.
     fn or_copy(&self, here: Result<()>, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         let Err(error @ (Error::NotFound | Error::Corrupt(_) | Error::Io(_) | Error::Unavailable(_))) = here else {
             return here;
         };
-        let copy = self.node.get().and_then(Weak::upgrade).and_then(|node| {
-            let sources = Sources::of(&node, blob, self.failures.clone()).ok()?;
-            node.handle.block_on(sources.copy(&(offset..offset + buf.len() as u64)))
-        });
-        buf.copy_from_slice(&copy.ok_or(error)?);
+        if self.read_copy(blob, offset, buf) {
+            return Ok(());
+        }
+        // The copies may be damaged too, but in other places.
+        let whole = offset..offset + buf.len() as u64;
+        let mut bounds = vec![whole.start];
+        for damaged in self.local.damaged_ranges(blob).iter().filter_map(|damaged| overlap(damaged, &whole)) {
+            bounds.extend([damaged.start, damaged.end]);
+        }
+        bounds.push(whole.end);
+        bounds.dedup();
+        if bounds.len() <= 2 {
+            return Err(error);
+        }
+        for (start, end) in bounds.iter().zip(bounds.iter().skip(1)) {
+            let part = buf.get_mut(indexes(&(*start..*end), offset)).ok_or(Error::Invalid)?;
+            if self.local.read_to_copy(blob, *start, part).is_err() && !self.read_copy(blob, *start, part) {
+                return Err(error);
+            }
+        }
         Ok(())
     }
 
-    /// Reads another member's blob, trying the local copy first through `own`. The blob id names one of the writer's
-    /// stores, so this node's stores are not consulted.
-    fn fetch(&self, own: ReadReplica, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
+    /// Reads another member's blob from the local copy, and fetches what that lacks. The blob id names one of the
+    /// writer's stores, so this node's stores are not consulted.
+    fn read_foreign(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         let node = self.node.get().and_then(Weak::upgrade).ok_or(Error::NotFound)?;
-        match own(&node.replica_store, blob, offset, buf) {
-            Ok(true) => return Ok(()),
-            Ok(false) => {}
-            Err(error) => tracing::error!("cannot read the local copy of blob {:016x}: {error}", blob.0),
+        let missing = match node.replica_store.read_available(blob, offset, buf) {
+            Ok(missing) => missing,
+            Err(error) => {
+                tracing::error!("cannot read the local copy of blob {:016x}: {error}", blob.0);
+                return self.fetch(blob, offset, buf);
+            }
+        };
+        for range in missing {
+            self.fetch(blob, range.start, buf.get_mut(indexes(&range, offset)).ok_or(Error::Invalid)?)?;
         }
+        Ok(())
+    }
+
+    /// Fetches a range of another member's blob.
+    fn fetch(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
+        let node = self.node.get().and_then(Weak::upgrade).ok_or(Error::NotFound)?;
         let (first, rest) = buf.split_at_mut(buf.len().min((CHUNK - offset % CHUNK) as usize));
         let mut at = offset;
         for to in std::iter::once(first).chain(rest.chunks_mut(CHUNK as usize)) {
@@ -322,15 +362,23 @@ impl ContentStore for SharedContent {
     fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         match blob.origin().0 == self.writer {
             true => self.or_copy(self.local.read(blob, offset, buf), blob, offset, buf),
-            false => self.fetch(ReplicaStore::read, blob, offset, buf),
+            false => self.read_foreign(blob, offset, buf),
         }
     }
 
     fn read_to_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         match blob.origin().0 == self.writer {
             true => self.or_copy(self.local.read_to_copy(blob, offset, buf), blob, offset, buf),
-            false => self.fetch(ReplicaStore::read_to_copy, blob, offset, buf),
+            false => self.read_foreign(blob, offset, buf),
         }
+    }
+
+    fn damaged_ranges(&self, blob: BlobId) -> Vec<Range<u64>> {
+        self.local.damaged_ranges(blob)
+    }
+
+    fn damage_events(&self) -> u64 {
+        self.local.damage_events()
     }
 
     fn fsync_uploads(&self, placement: Placement) -> bool {

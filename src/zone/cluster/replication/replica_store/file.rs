@@ -1,207 +1,184 @@
-//! The file that holds the local copy of one blob: a sequence of records, each a header followed by data.
+//! [`ReplicaFile`]: the local copy of one blob, in the format of `record`.
 //!
-//! A header records how much of the file was durable when it was written. Data after the largest such length may have
-//! reached the disk in any order before a crash, so its checksums are verified when the file is opened. Everything
-//! before it is trusted.
+//! Every read is verified. A frame that fails is recorded as damaged in the file, and from then on counts as absent, so
+//! that it is stored again.
+//!
+//! Records beyond the durable length may have reached the disk in any order before a crash. They are verified when the
+//! file is opened, and it is cut at the first bad one. Below that length, nothing is ever cut.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use nexus_kernel::ports::disk::DiskFile;
-use nexus_kernel::{BlobId, Error, Result};
+use nexus_kernel::util::verified_read::{RangeChecksum, indexes, overlap, read_verified, split_at_frames};
+use nexus_kernel::{Error, Result};
 use parking_lot::Mutex;
 
+use super::damage::{DamageReporter, FileFault};
+use super::record::{HEADER_BYTES, Header, Kind, Record, Scan, frame_crcs, scan};
 use crate::ranges::Ranges;
 
-const MAGIC: [u8; 4] = *b"NXM1";
-const HEADER_SIZE: usize = 32;
-/// Buffer size for checksum verification.
-const VERIFY_BUFFER: usize = 256 << 10;
+/// Read size when scrubbing.
+const SCRUB_BYTES: u64 = 1 << 20;
 /// Writeback starts immediately for records above this size, so that it overlaps with receiving the next.
 const WRITEBACK_THRESHOLD: u64 = 256 << 10;
-
-/// A record's header.
-struct Header {
-    /// The data's offset in the blob.
-    offset: u64,
-    len: u32,
-    crc: u32,
-    /// The durable length of the file when the record was written.
-    durable: u64,
-}
-
-impl Header {
-    fn encode(&self) -> [u8; HEADER_SIZE] {
-        let mut bytes = [0; HEADER_SIZE];
-        let fields = [
-            &MAGIC[..],
-            &self.offset.to_le_bytes(),
-            &self.len.to_le_bytes(),
-            &self.crc.to_le_bytes(),
-            &self.durable.to_le_bytes(),
-        ];
-        let joined = fields.concat();
-        let crc = crc32c::crc32c(&joined).to_le_bytes();
-        for (to, from) in bytes.iter_mut().zip(joined.iter().chain(&crc)) {
-            *to = *from;
-        }
-        bytes
-    }
-
-    fn decode(bytes: &[u8; HEADER_SIZE]) -> Option<Header> {
-        let (fields, crc) = bytes.split_last_chunk::<4>()?;
-        if u32::from_le_bytes(*crc) != crc32c::crc32c(fields) {
-            return None;
-        }
-        let rest = fields.strip_prefix(&MAGIC)?;
-        let (offset, rest) = rest.split_first_chunk::<8>()?;
-        let (len, rest) = rest.split_first_chunk::<4>()?;
-        let (crc, rest) = rest.split_first_chunk::<4>()?;
-        let (durable, _) = rest.split_first_chunk::<8>()?;
-        Some(Header {
-            offset: u64::from_le_bytes(*offset),
-            len: u32::from_le_bytes(*len),
-            crc: u32::from_le_bytes(*crc),
-            durable: u64::from_le_bytes(*durable),
-        })
-    }
-}
+/// This many frame checksums take as much memory as an index entry.
+const FRAMES_PER_ENTRY: usize = 8;
 
 /// The local copy of one blob.
 pub struct ReplicaFile {
     file: Arc<dyn DiskFile>,
+    reporter: DamageReporter,
+    /// Whether the file must not be changed, so that damage is noted only in memory.
+    is_read_only: bool,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// Maps a blob offset to a length and a file offset. The ranges do not overlap.
-    index: BTreeMap<u64, (u64, u64)>,
-    /// All records, in file order.
+    /// Where the intact data is, by its offset in the blob. The ranges do not overlap.
+    index: BTreeMap<u64, Location>,
+    /// All records of data, in file order.
     records: Vec<Record>,
+    /// The number of frames in those records.
+    frames: usize,
+    /// The damaged ranges of the file.
+    damaged: Ranges,
+    /// The ranges of the blob that were there. Later records may have them again.
+    lost: Ranges,
     end: u64,
     durable: u64,
 }
 
-/// A record's header fields, and the file offset `at` of its data.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct Record {
-    at: u64,
-    offset: u64,
-    len: u32,
-    crc: u32,
+/// The end of a range of the blob, and the number of the record that has it.
+#[derive(Clone, Copy)]
+struct Location {
+    end: u64,
+    record: usize,
+}
+
+/// A range of the blob, and the record that has it.
+struct Source {
+    range: Range<u64>,
+    number: usize,
+    record: Record,
 }
 
 impl State {
     fn covered(&self) -> Ranges {
         let mut ranges = Ranges::default();
-        self.index.iter().for_each(|(offset, (len, _))| ranges.add(*offset, offset + len));
+        self.index.iter().for_each(|(start, location)| ranges.add(*start, location.end));
         ranges
     }
 
-    /// Returns the gaps in `[start, end)`.
-    fn missing(&self, start: u64, end: u64) -> Vec<(u64, u64)> {
-        let mut near = Ranges::default();
-        let first = self.index.range(..=start).next_back();
-        for (offset, (len, _)) in first.into_iter().chain(self.index.range(start..end)) {
-            near.add(*offset, offset + len);
-        }
-        near.missing(start, end)
+    /// Returns the parts of `range` that are stored, in order.
+    fn locations(&self, range: &Range<u64>) -> impl Iterator<Item = (Range<u64>, usize)> {
+        let before = self.index.range(..range.start).next_back();
+        let near = before.into_iter().chain(self.index.range(range.start..range.end.max(range.start)));
+        near.filter_map(|(start, location)| Some((overlap(&(*start..location.end), range)?, location.record)))
     }
 
-    /// Indexes a record. Ranges that are already present keep their location, since a blob's bytes never change.
+    /// Returns the gaps in `range`.
+    fn missing(&self, range: &Range<u64>) -> Vec<Range<u64>> {
+        let mut near = Ranges::default();
+        self.locations(range).for_each(|(part, _)| near.add(part.start, part.end));
+        near.missing(range.start, range.end).into_iter().map(|(start, end)| start..end).collect()
+    }
+
+    fn sources(&self, range: &Range<u64>) -> Vec<Source> {
+        let source =
+            |(range, number): (_, usize)| Some(Source { range, number, record: self.records.get(number)?.clone() });
+        self.locations(range).filter_map(source).collect()
+    }
+
+    /// Returns the ranges of the blob that were damaged and have not been stored again.
+    fn still_lost(&self) -> Vec<Range<u64>> {
+        self.lost.iter().flat_map(|(start, end)| self.missing(&(start..end))).collect()
+    }
+
+    /// Indexes the intact parts of a record. Ranges that are already present keep their location, since a blob's bytes
+    /// never change.
     fn note(&mut self, record: Record) {
-        let Record { at, offset, len, .. } = record;
-        for (start, end) in self.missing(offset, offset + u64::from(len)) {
-            self.index.insert(start, (end - start, at + (start - offset)));
+        let mut at = record.header.offset;
+        for (start, end) in self.damaged.missing(record.data_at(), record.end()) {
+            let intact = record.offset(start)..record.offset(end);
+            for gap in self.missing(&intact) {
+                self.index.insert(gap.start, Location { end: gap.end, record: self.records.len() });
+            }
+            self.lost.add(at, intact.start);
+            at = intact.end;
         }
+        self.lost.add(at, record.header.range().end);
+        self.frames += record.header.frame_count() as usize;
         self.records.push(record);
     }
 
-    /// Drops a record and rebuilds the index, since other records may cover the same range.
-    fn forget(&mut self, record: Record) {
+    /// Rebuilds the index after damage, since other records may cover the same ranges.
+    fn reindex(&mut self) {
         self.index.clear();
-        let records = std::mem::take(&mut self.records);
-        records.into_iter().filter(|other| *other != record).for_each(|other| self.note(other));
+        self.frames = 0;
+        for record in std::mem::take(&mut self.records) {
+            self.note(record);
+        }
     }
 
-    /// Returns the blob offset, length and file offset of the stored ranges that may overlap `[start, end)`.
-    fn parts(&self, start: u64, end: u64) -> Vec<(u64, u64, u64)> {
-        let first = self.index.range(..=start).next_back();
-        let parts = first.into_iter().chain(self.index.range(start.saturating_add(1)..end));
-        parts.map(|(start, (len, at))| (*start, *len, *at)).collect()
-    }
-
-    /// Returns the records that hold the data of `[start, end)`.
-    fn sources(&self, start: u64, end: u64) -> Vec<Record> {
-        let before = |at: u64| self.records.partition_point(|record| record.at <= at).checked_sub(1);
-        let source = |(.., at): (u64, u64, u64)| self.records.get(before(at)?).copied();
-        let mut found: Vec<Record> = self.parts(start, end).into_iter().filter_map(source).collect();
-        found.dedup();
-        found
+    fn is_damaged(&self, positions: &Range<u64>) -> bool {
+        self.damaged.missing(positions.start, positions.end).is_empty()
     }
 }
 
 impl ReplicaFile {
     /// Recovers a copy from `file`, truncating any torn tail.
-    pub fn open(blob: BlobId, file: Arc<dyn DiskFile>) -> Result<ReplicaFile> {
+    pub fn open(file: Arc<dyn DiskFile>, reporter: DamageReporter, is_read_only: bool) -> Result<ReplicaFile> {
         let len = file.len()?;
-        let mut records = Vec::new();
-        let (mut at, mut durable) = (0, 0);
-        let mut bytes = [0; HEADER_SIZE];
-        while at + HEADER_SIZE as u64 <= len {
-            file.read_at(&mut bytes, at)?;
-            let Some(header) = Header::decode(&bytes) else { break };
-            let end = at + HEADER_SIZE as u64 + u64::from(header.len);
-            if end > len || header.offset.checked_add(u64::from(header.len)).is_none() {
-                break;
-            }
-            durable = durable.max(header.durable);
-            records.push((at, header));
-            at = end;
+        let found = scan(&*file, reporter.blob, len)?;
+        let intact = intact_len(&*file, &found)?;
+        if intact < len && !is_read_only {
+            tracing::info!("the copy of blob {:016x} is incomplete after byte {intact} of its file", reporter.blob.0);
+            file.set_len(intact)?;
         }
-        let mut state = State { durable, ..State::default() };
-        for (at, header) in &records {
-            let record =
-                Record { at: at + HEADER_SIZE as u64, offset: header.offset, len: header.len, crc: header.crc };
-            let end = record.at + u64::from(header.len);
-            if end > durable && !is_intact(&*file, record)? {
-                break;
+
+        let mut state = State { end: intact, ..State::default() };
+        for (at, header) in found.damage.iter().filter(|(at, _)| *at < intact) {
+            state.damaged.add(header.range().start, header.range().end);
+            if header.len == 0 && at + HEADER_BYTES == intact {
+                state.end = *at;
             }
+        }
+        state.durable = found.durable.min(state.end);
+        for record in found.records.into_iter().filter(|record| record.at < intact) {
             state.note(record);
-            state.end = end;
         }
-        if state.end < durable {
-            tracing::error!(
-                "the copy of blob {:016x} is damaged after byte {}; it will be fetched again",
-                blob.0,
-                state.end
-            );
+        let mut unreadable = found.unreadable;
+        unreadable.retain(|range| range.start < intact && !state.is_damaged(range));
+        if !state.still_lost().is_empty() {
+            reporter.remembered();
         }
-        if state.end < len {
-            file.set_len(state.end)?;
-        }
-        state.durable = durable.min(state.end);
-        Ok(ReplicaFile { file, state: Mutex::new(state) })
+
+        let replica = ReplicaFile { file, reporter, is_read_only, state: Mutex::new(state) };
+        replica.mark_damaged(&unreadable, Some(FileFault::DamagedHeader));
+        Ok(replica)
     }
 
     /// Appends data of the blob. It is durable after [`ReplicaFile::sync`].
     pub fn put(&self, offset: u64, bytes: &[u8]) -> Result<()> {
-        let len = u32::try_from(bytes.len()).map_err(|_| Error::Invalid)?;
-        let to = offset.checked_add(u64::from(len)).ok_or(Error::Invalid)?;
+        let range = offset..offset.checked_add(bytes.len() as u64).ok_or(Error::Invalid)?;
         let mut state = self.state.lock();
-        if state.missing(offset, to).is_empty() {
+        if state.missing(&range).is_empty() {
             return Ok(());
         }
-        let header = Header { offset, len, crc: crc32c::crc32c(bytes), durable: state.durable };
-        let record = [&header.encode()[..], bytes].concat();
-        self.file.write_at(&record, state.end)?;
-        if record.len() as u64 > WRITEBACK_THRESHOLD {
-            self.file.start_writeback(state.end, record.len() as u64)?;
+        let record = Record::new(state.end, offset, bytes, state.durable)?;
+        let encoded = [&record.encode_head(self.reporter.blob)[..], bytes].concat();
+        self.file.write_at(&encoded, state.end)?;
+        if encoded.len() as u64 > WRITEBACK_THRESHOLD {
+            self.file.start_writeback(state.end, encoded.len() as u64)?;
         }
-        let at = state.end + HEADER_SIZE as u64;
-        state.note(Record { at, offset, len, crc: header.crc });
-        state.end = at + u64::from(len);
+        let lost_before = state.still_lost();
+        state.end = record.end();
+        state.note(record);
+        let lost = state.still_lost();
+        self.reporter.stored(lost != lost_before, !lost.is_empty());
         Ok(())
     }
 
@@ -209,7 +186,7 @@ impl ReplicaFile {
     pub fn sync(&self) -> Result<()> {
         let end = {
             let state = self.state.lock();
-            if state.durable >= state.end {
+            if state.durable >= state.end || self.is_read_only {
                 return Ok(());
             }
             state.end
@@ -217,55 +194,141 @@ impl ReplicaFile {
         self.file.sync_data()?;
         let mut state = self.state.lock();
         state.durable = state.durable.max(end);
+        // Without this, later damage to the last records would be mistaken for a torn write. The data is durable anyway.
+        if let Err(error) = self.write_damage_header(&state, 0, 0) {
+            tracing::debug!("cannot record the durable length of blob {:016x}: {error}", self.reporter.blob.0);
+        }
         Ok(())
     }
 
-    /// Fills `buf` and returns `true` if the whole range is present.
+    /// Fills `buf` and returns `true` if the whole range is present and intact.
     pub fn read(&self, offset: u64, buf: &mut [u8]) -> Result<bool> {
-        let end = offset.checked_add(buf.len() as u64).ok_or(Error::Invalid)?;
-        let parts = {
-            let state = self.state.lock();
-            if !state.missing(offset, end).is_empty() {
-                return Ok(false);
-            }
-            state.parts(offset, end)
-        };
-        for (start, len, at) in parts {
-            let (from, to) = (start.max(offset), (start + len).min(end));
-            let target = usize::try_from(from - offset).ok().zip(usize::try_from(to - offset).ok());
-            let target = target.and_then(|(from, to)| buf.get_mut(from..to)).ok_or(Error::Invalid)?;
-            self.file.read_at(target, at + (from - start))?;
-        }
-        Ok(true)
+        let range = offset..offset.checked_add(buf.len() as u64).ok_or(Error::Invalid)?;
+        let is_present = self.state.lock().missing(&range).is_empty();
+        Ok(is_present && self.read_available(offset, buf)?.is_empty())
     }
 
-    /// Verifies the checksums of a range, and returns whether all of it is present and intact. Damaged records are
-    /// dropped, so that the writer sends them again.
-    pub fn check(&self, blob: BlobId, offset: u64, len: u64) -> Result<bool> {
-        let end = offset.checked_add(len).ok_or(Error::Invalid)?;
+    /// Fills those parts of `buf` that are present and intact, and returns the ranges of the others.
+    pub fn read_available(&self, offset: u64, buf: &mut [u8]) -> Result<Vec<Range<u64>>> {
+        let range = offset..offset.checked_add(buf.len() as u64).ok_or(Error::Invalid)?;
+        // Each round but the last removes a damaged range from the index.
         loop {
-            let records = {
+            let (sources, missing) = {
                 let state = self.state.lock();
-                if !state.missing(offset, end).is_empty() {
-                    return Ok(false);
-                }
-                state.sources(offset, end)
+                (state.sources(&range), state.missing(&range))
             };
-            let mut damaged = None;
-            for record in records {
-                if !is_intact(&*self.file, record)? {
-                    damaged = Some(record);
-                    break;
-                }
+            let mut damaged = Vec::new();
+            for source in sources {
+                let target = buf.get_mut(indexes(&source.range, offset)).ok_or(Error::Invalid)?;
+                damaged.extend(self.read_source(source, target)?);
             }
-            let Some(record) = damaged else { return Ok(true) };
-            tracing::error!("the copy of blob {:016x} is damaged after byte {}", blob.0, record.offset);
-            self.state.lock().forget(record);
+            if damaged.is_empty() {
+                return Ok(missing);
+            }
+            tracing::error!("the copy of blob {:016x} is damaged near byte {offset}", self.reporter.blob.0);
+            self.mark_damaged(&damaged, None);
         }
+    }
+
+    /// Reads a range of one record. Returns the positions in the file that are damaged.
+    fn read_source(&self, source: Source, buf: &mut [u8]) -> Result<Vec<Range<u64>>> {
+        let mut record = source.record;
+        if record.frames.is_none() && record.header.frame_count() > 1 {
+            // A record of a release has one checksum. Verify that once, so that later reads need only their frames.
+            let Header { offset, len, crc, .. } = record.header;
+            let read = |offset, part: &mut [u8]| self.file.read_at(part, record.position(offset));
+            let Some(data) = RangeChecksum { offset, len, crc }.read(&read)? else {
+                let positions = record.data_at()..record.end();
+                return Ok(vec![positions]);
+            };
+            record.frames = Some(frame_crcs(offset, &data));
+            if let Some(stored) = self.state.lock().records.get_mut(source.number) {
+                stored.frames.clone_from(&record.frames);
+            }
+        }
+        read_record(&*self.file, &record, source.range.start, buf)
+    }
+
+    /// Verifies the data of a range, and repairs the headers of its records. Returns the number of intact bytes.
+    pub fn scrub(&self, range: &Range<u64>) -> Result<u64> {
+        let sources = self.state.lock().sources(range);
+        let mut buf = Vec::new();
+        let mut intact = 0;
+        for source in sources {
+            self.repair_head(&source.record)?;
+            for step in split_at_frames(source.range, SCRUB_BYTES) {
+                buf.resize((step.end - step.start) as usize, 0);
+                let missing: u64 =
+                    self.read_available(step.start, &mut buf)?.iter().map(|gap| gap.end - gap.start).sum();
+                intact += buf.len() as u64 - missing;
+            }
+        }
+        Ok(intact)
+    }
+
+    /// Rewrites a record's header and table from memory if they are damaged on disk.
+    fn repair_head(&self, record: &Record) -> Result<()> {
+        let head = record.encode_head(self.reporter.blob);
+        if self.is_read_only || self.file.read_new(head.len(), record.at).is_ok_and(|stored| stored == head) {
+            return Ok(());
+        }
+        self.reporter.found(Some(FileFault::DamagedHeader));
+        self.file.write_at(&head, record.at)?;
+        self.file.sync_data()
+    }
+
+    /// Notices if the file has been truncated since it was opened.
+    pub fn check_length(&self) -> Result<()> {
+        let state = self.state.lock();
+        let cut = self.file.len()?..state.end;
+        if !cut.is_empty() && !state.is_damaged(&cut) {
+            drop(state);
+            self.mark_damaged(&[cut], Some(FileFault::Truncated));
+        }
+        Ok(())
+    }
+
+    /// Stops using ranges of the file, durably if the disk allows it.
+    fn mark_damaged(&self, positions: &[Range<u64>], fault: Option<FileFault>) {
+        if positions.is_empty() {
+            return;
+        }
+        let mut state = self.state.lock();
+        let mut merged = Ranges::default();
+        for range in positions {
+            merged.add(range.start, range.end);
+            state.damaged.add(range.start, range.end);
+        }
+        state.reindex();
+        let written = if self.is_read_only { Ok(()) } else { self.append_damage(&mut state, &merged) };
+        drop(state);
+        if let Err(error) = written.and_then(|()| self.sync()) {
+            tracing::error!("cannot record the damage to the copy of blob {:016x}: {error}", self.reporter.blob.0);
+        }
+        self.reporter.found(fault);
+    }
+
+    fn append_damage(&self, state: &mut State, positions: &Ranges) -> Result<()> {
+        for range in positions.iter().flat_map(|(start, end)| split_at_frames(start..end, u64::from(u32::MAX))) {
+            self.write_damage_header(state, range.start, (range.end - range.start) as u32)?;
+            state.end += HEADER_BYTES;
+        }
+        Ok(())
+    }
+
+    fn write_damage_header(&self, state: &State, offset: u64, len: u32) -> Result<()> {
+        let header = Header { kind: Kind::Damage, offset, len, crc: 0, durable: state.durable };
+        self.file.write_at(&header.encode(self.reporter.blob, state.end), state.end)
+    }
+
+    /// Returns the ranges of the blob that were damaged and have not been stored again.
+    pub fn damaged_ranges(&self) -> Vec<Range<u64>> {
+        self.state.lock().still_lost()
     }
 
     /// Syncs the file and returns the ranges that it holds.
     pub fn durable(&self) -> Result<Ranges> {
+        self.check_length()?;
         self.sync()?;
         Ok(self.state.lock().covered())
     }
@@ -273,20 +336,26 @@ impl ReplicaFile {
     /// Returns the file's length and the number of its in-memory index entries.
     pub fn size(&self) -> (u64, usize) {
         let state = self.state.lock();
-        (state.end, state.index.len() + state.records.len())
+        (state.end, state.index.len() + state.records.len() + state.frames / FRAMES_PER_ENTRY)
     }
 }
 
-fn is_intact(file: &dyn DiskFile, record: Record) -> Result<bool> {
-    let mut buf = vec![0; VERIFY_BUFFER.min(record.len as usize)];
-    let (mut at, mut left, mut crc) = (record.at, record.len as usize, 0);
-    while left > 0 {
-        let step = left.min(buf.len());
-        let part = buf.get_mut(..step).unwrap_or_default();
-        file.read_at(part, at)?;
-        crc = crc32c::crc32c_append(crc, part);
-        at += step as u64;
-        left -= step;
+/// Reads and verifies data of a record from `offset` in the blob. Returns the positions in the file that are damaged.
+fn read_record(file: &dyn DiskFile, record: &Record, offset: u64, buf: &mut [u8]) -> Result<Vec<Range<u64>>> {
+    let checksums = record.checksums(&(offset..offset + buf.len() as u64));
+    let damaged = read_verified(&checksums, offset, buf, &|offset, part| file.read_at(part, record.position(offset)))?;
+    Ok(damaged.into_iter().map(|range| record.position(range.start)..record.position(range.end)).collect())
+}
+
+/// Returns the position of the first torn write, or else the end of the last record.
+fn intact_len(file: &dyn DiskFile, found: &Scan) -> Result<u64> {
+    let torn = found.unreadable.iter().find(|range| range.start >= found.durable);
+    let end = torn.map_or(found.end, |range| range.start);
+    for record in found.records.iter().filter(|record| record.at >= found.durable && record.at < end) {
+        let mut data = vec![0; record.header.len as usize];
+        if !read_record(file, record, record.header.offset, &mut data)?.is_empty() {
+            return Ok(record.at);
+        }
     }
-    Ok(crc == record.crc)
+    Ok(end)
 }

@@ -3,10 +3,13 @@
 //! Each blob has a file `<zone>/<blob>.mir`, to which ranges are appended as they arrive. The file is deleted after the
 //! zone drops the blob.
 
+mod damage;
 mod file;
+mod record;
 mod store;
 #[cfg(test)]
 mod tests;
 
 pub use crate::ranges::Ranges;
+pub use damage::{FileFault, ReplicaCheck};
 pub use store::{Part, ReplicaStore};

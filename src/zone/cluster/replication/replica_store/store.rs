@@ -1,16 +1,19 @@
 //! The directory of all content replicas on a node, with a cache of open files.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 use nexus_kernel::ports::disk::Disk;
+use nexus_kernel::util::verified_read::{indexes, overlap};
 use nexus_kernel::{BlobId, Error, Result, ZoneIndex};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
+use super::damage::{DamageLog, DamageReporter, FileFault, ReplicaCheck};
 use super::file::ReplicaFile;
 use crate::ranges::Ranges;
 
@@ -41,6 +44,8 @@ type Key = (ZoneIndex, BlobId);
 pub struct ReplicaStore {
     disk: Arc<dyn Disk>,
     root: PathBuf,
+    is_read_only: bool,
+    damage: Arc<DamageLog>,
     state: Mutex<State>,
     /// Held while a file is rewritten.
     rewriting: Mutex<()>,
@@ -80,7 +85,20 @@ impl ReplicaStore {
                 }
             }
         }
-        Ok(ReplicaStore { disk, root, state: Mutex::new(state), rewriting: Mutex::new(()) })
+        Ok(ReplicaStore {
+            disk,
+            root,
+            is_read_only: false,
+            damage: Arc::default(),
+            state: Mutex::new(state),
+            rewriting: Mutex::new(()),
+        })
+    }
+
+    /// Loads the copies of `zones` to check them, which then changes none of them.
+    #[doc(hidden)]
+    pub fn open_to_check(disk: Arc<dyn Disk>, root: PathBuf, zones: &[ZoneIndex]) -> Result<ReplicaStore> {
+        Ok(ReplicaStore { is_read_only: true, ..ReplicaStore::open(disk, root, zones)? })
     }
 
     fn dir(&self, zone: ZoneIndex) -> PathBuf {
@@ -114,24 +132,67 @@ impl ReplicaStore {
         self.state.lock().known.get(&blob).is_some_and(|zones| !zones.is_empty())
     }
 
-    /// Fills `buf` and returns `true` if some zone's copy has the whole range.
+    /// Fills `buf` and returns `true` if some zone's copy has the whole range, and it passes its checksums.
     pub fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<bool> {
         self.find(blob, offset, buf.len(), |file| file.read(offset, buf))
     }
 
-    /// Reads like [`ReplicaStore::read`], but verifies the checksums first. For callers that make another copy.
+    /// Reads data that is about to be copied. [`ReplicaStore::read`] verifies just as much.
     pub fn read_to_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<bool> {
-        self.find(blob, offset, buf.len(), |file| {
-            Ok(file.check(blob, offset, buf.len() as u64)? && file.read(offset, buf)?)
-        })
+        self.read(blob, offset, buf)
     }
 
     /// Reads and verifies a range from the copy held for `zone` only. For requests from that zone's members.
     pub fn read_for(&self, zone: ZoneIndex, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<bool> {
         match self.file_to_read((zone, blob), offset, buf.len()) {
             Err(Error::NotFound) => Ok(false),
-            file => file.and_then(|file| Ok(file.check(blob, offset, buf.len() as u64)? && file.read(offset, buf)?)),
+            file => file?.read(offset, buf),
         }
+    }
+
+    /// Fills those parts of `buf` that some zone's copy has intact, and returns the ranges of the others.
+    pub(crate) fn read_available(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<Vec<Range<u64>>> {
+        let whole = offset..offset.saturating_add(buf.len() as u64);
+        let mut missing = vec![whole];
+        self.find(blob, offset, buf.len(), |file| {
+            for range in std::mem::take(&mut missing) {
+                let part = buf.get_mut(indexes(&range, offset)).ok_or(Error::Invalid)?;
+                missing.extend(file.read_available(range.start, part)?);
+            }
+            Ok(missing.is_empty())
+        })?;
+        Ok(missing)
+    }
+
+    /// Verifies a range of the copy held for `zone`. What is damaged counts as absent from then on.
+    #[doc(hidden)]
+    pub fn scrub(&self, zone: ZoneIndex, blob: BlobId, range: Range<u64>) -> Result<ReplicaCheck> {
+        let mut check = ReplicaCheck::default();
+        if let Some(file) = self.existing_file((zone, blob))? {
+            file.check_length()?;
+            check.bytes = file.scrub(&range)?;
+            check.damaged = file.damaged_ranges().iter().filter_map(|damaged| overlap(damaged, &range)).collect();
+        }
+        Ok(ReplicaCheck { fault: self.damage.take_fault(zone, blob), ..check })
+    }
+
+    /// Returns the ranges of a zone's copies that have been found damaged and have not been stored again.
+    #[doc(hidden)]
+    pub fn damaged(&self, zone: ZoneIndex) -> Result<BTreeMap<BlobId, Vec<Range<u64>>>> {
+        let mut damaged = BTreeMap::new();
+        for blob in self.damage.blobs(zone) {
+            if let Some(file) = self.existing_file((zone, blob))? {
+                damaged.insert(blob, file.damaged_ranges());
+            }
+        }
+        damaged.retain(|_, ranges| !ranges.is_empty());
+        Ok(damaged)
+    }
+
+    /// Returns a counter that grows whenever damage to a copy is found or repaired.
+    #[doc(hidden)]
+    pub fn damage_events(&self) -> u64 {
+        self.damage.events()
     }
 
     /// Calls `read` on each zone's copy of `blob` until it returns `true`.
@@ -153,15 +214,14 @@ impl ReplicaStore {
         Ok(false)
     }
 
-    /// Returns the ranges of `blob` that are stored durably for `zone`.
+    /// Returns the ranges of `blob` that are stored durably for `zone`, without those that are known to be damaged.
     pub fn ranges(&self, zone: ZoneIndex, blob: BlobId) -> Result<Ranges> {
-        match self.file((zone, blob), false) {
-            Ok(file) => Ok(match (file.durable()?, self.state.lock().distrusted.get(&(zone, blob))) {
+        match self.existing_file((zone, blob))? {
+            Some(file) => Ok(match (file.durable()?, self.state.lock().distrusted.get(&(zone, blob))) {
                 (held, Some(distrusted)) => held.without(distrusted),
                 (held, None) => held,
             }),
-            Err(Error::NotFound) => Ok(Ranges::default()),
-            Err(error) => Err(error),
+            None => Ok(Ranges::default()),
         }
     }
 
@@ -253,7 +313,9 @@ impl ReplicaStore {
 
     /// Writes some ranges of a copy to a new file, durably.
     fn copy_to(&self, path: &Path, (zone, blob): Key, ranges: &Ranges) -> Result<()> {
-        let new = ReplicaFile::open(blob, self.disk.create(path)?)?;
+        // It is not the replica yet, so what happens to it is not reported.
+        let reporter = DamageReporter { log: Arc::default(), zone, blob };
+        let new = ReplicaFile::open(self.disk.create(path)?, reporter, false)?;
         for (start, end) in ranges.iter() {
             for offset in (start..end).step_by(REWRITE_BYTES as usize) {
                 let mut bytes = vec![0; REWRITE_BYTES.min(end - offset) as usize];
@@ -284,6 +346,7 @@ impl ReplicaStore {
 
     fn remove_one(&self, state: &mut State, key: Key) -> Result<()> {
         state.forget(key);
+        self.damage.forget(key.0, key.1);
         match self.disk.remove(&self.path(key)) {
             Err(Error::NotFound) => Ok(()),
             other => other,
@@ -296,6 +359,28 @@ impl ReplicaStore {
             self.remove(zone, blob)?;
         }
         Ok(())
+    }
+
+    /// Opens a copy's file, unless there is none. An open file that somebody has deleted counts as none.
+    fn existing_file(&self, key: Key) -> Result<Option<Arc<ReplicaFile>>> {
+        let mut state = self.state.lock();
+        if state.open.contains_key(&key) && matches!(self.disk.open(&self.path(key)), Err(Error::NotFound)) {
+            self.note_deleted(&mut state, key);
+        }
+        drop(state);
+        match self.file(key, false) {
+            Err(Error::NotFound) => Ok(None),
+            file => file.map(Some),
+        }
+    }
+
+    fn note_deleted(&self, state: &mut State, key: Key) {
+        state.forget(key);
+        self.reporter(key).found(Some(FileFault::Deleted));
+    }
+
+    fn reporter(&self, (zone, blob): Key) -> DamageReporter {
+        DamageReporter { log: self.damage.clone(), zone, blob }
     }
 
     /// Opens a copy's file, creating it if `create` is set.
@@ -312,11 +397,18 @@ impl ReplicaStore {
         let is_known = state.known.get(&key.1).is_some_and(|zones| zones.contains(&key.0));
         let path = self.path(key);
         let file = match (is_known, create) {
-            (true, _) => self.disk.open(&path)?,
+            (true, _) => match self.disk.open(&path) {
+                Err(Error::NotFound) => {
+                    self.note_deleted(&mut state, key);
+                    drop(state);
+                    return self.file(key, create);
+                }
+                file => file?,
+            },
             (false, false) => return Err(Error::NotFound),
             (false, true) => self.create(&path)?,
         };
-        let file = Arc::new(ReplicaFile::open(key.1, file)?);
+        let file = Arc::new(ReplicaFile::open(file, self.reporter(key), self.is_read_only)?);
         if !is_known {
             state.new_names.insert(key.0);
             state.known.entry(key.1).or_default().push(key.0);

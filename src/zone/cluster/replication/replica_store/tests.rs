@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nexus_drivers::disk::SimDisk;
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{BlobId, ZoneIndex};
 
 use crate::cluster::replication::*;
@@ -151,5 +152,138 @@ fn a_sync_covers_a_file_created_by_a_killed_process() {
         open(&disk).put(ZONE, &[part(blob, 0, 10)], &[]).unwrap();
         open(&disk).put(ZONE, &[part(blob, 10, 10)], &[blob]).unwrap();
         assert_eq!(open(&disk.power_cut(seed)).ranges(ZONE, blob).unwrap().bytes(), 20, "seed {seed}");
+    }
+}
+
+fn held(store: &ReplicaStore, blob: BlobId) -> Vec<(u64, u64)> {
+    store.ranges(ZONE, blob).unwrap().iter().collect()
+}
+
+fn reads_correctly(store: &ReplicaStore, blob: BlobId, offset: u64, len: u64) -> bool {
+    let mut buf = vec![0; len as usize];
+    let is_present = store.read(blob, offset, &mut buf).unwrap();
+    assert!(!is_present || buf == content(blob, offset, len), "wrong bytes in {len} at {offset}");
+    is_present
+}
+
+#[test]
+fn a_flipped_byte_costs_one_frame_until_that_is_stored_again() {
+    let disk = SimDisk::new();
+    let store = open(&disk);
+    let blob = BlobId(7);
+    store.put(ZONE, &[part(blob, 0, 1 << 20)], &[blob]).unwrap();
+    disk.damage(&disk.files()[0].0, 40_000, 1).unwrap();
+    assert!(reads_correctly(&store, blob, 500_000, 4096));
+    assert_eq!(store.damage_events(), 0, "a small read does not touch the rest of the record");
+    assert!(!reads_correctly(&store, blob, 39_000, 10));
+    assert_eq!(store.damage_events(), 1);
+
+    let disk = disk.power_cut(1);
+    let store = open(&disk);
+    assert_eq!(held(&store, blob), [(0, 32 << 10), (48 << 10, 1 << 20)]);
+    let events = store.damage_events();
+    store.put(ZONE, &[part(blob, 32 << 10, 16 << 10)], &[blob]).unwrap();
+    assert!(store.damage_events() > events && store.damaged(ZONE).unwrap().is_empty());
+    assert!(reads_correctly(&open(&disk), blob, 0, 1 << 20));
+}
+
+#[test]
+fn any_damaged_byte_is_reported_and_spares_the_other_records() {
+    let blob = BlobId(7);
+    let whole = SimDisk::new();
+    // The second record touches two frames, and so has a table.
+    let records = [(0, 50), (16_380, 10), (20_000, 50)];
+    for (offset, len) in records {
+        open(&whole).put(ZONE, &[part(blob, offset, len)], &[blob]).unwrap();
+    }
+    let (path, len) = whole.files().remove(0);
+    for position in 0..len - 32 {
+        for is_open in [false, true] {
+            let disk = whole.fork();
+            let store = open(&disk);
+            if is_open {
+                held(&store, blob);
+            }
+            disk.damage(&path, position, 4).unwrap();
+            let check = store.scrub(ZONE, blob, 0..u64::MAX).unwrap();
+            assert!(check.fault.is_some() || !check.damaged.is_empty(), "byte {position}");
+            let store = open(&disk);
+            let intact = records.iter().filter(|(offset, len)| reads_correctly(&store, blob, *offset, *len));
+            assert!(intact.count() >= 2, "byte {position}");
+            store.put(ZONE, &records.map(|(offset, len)| part(blob, offset, len)), &[blob]).unwrap();
+            let check = open(&disk).scrub(ZONE, blob, 0..u64::MAX).unwrap();
+            assert_eq!(check, ReplicaCheck { bytes: 110, ..ReplicaCheck::default() }, "byte {position}");
+        }
+    }
+}
+
+#[test]
+fn data_that_looks_like_a_record_is_not_mistaken_for_one() {
+    let blob = BlobId(7);
+    let other = SimDisk::new();
+    open(&other).put(ZONE, &[part(blob, 5000, 50)], &[blob]).unwrap();
+    let (path, len) = other.files().remove(0);
+    let mut bytes = other.open(&path).unwrap().read_new(len as usize, 0).unwrap();
+    bytes.extend(released_record(blob, 6000, 50, 0));
+
+    let disk = SimDisk::new();
+    open(&disk).put(ZONE, &[Part { blob, offset: 0, bytes: bytes.into() }, part(blob, 1000, 50)], &[blob]).unwrap();
+    disk.damage(&path, 1, 1).unwrap();
+    assert_eq!(held(&open(&disk), blob), [(1000, 1050)]);
+}
+
+#[test]
+fn a_deleted_or_truncated_file_can_be_filled_again() {
+    let blob = BlobId(7);
+    for is_open in [false, true] {
+        for kept in [None, Some(82)] {
+            let disk = SimDisk::new();
+            let parts = [part(blob, 0, 50), part(blob, 50, 50)];
+            open(&disk).put(ZONE, &parts, &[blob]).unwrap();
+            let store = open(&disk);
+            if is_open {
+                held(&store, blob);
+            }
+            let (path, _) = disk.files().remove(0);
+            match kept {
+                Some(len) => disk.open(&path).unwrap().set_len(len).unwrap(),
+                None => disk.remove(&path).unwrap(),
+            }
+            assert_eq!(held(&store, blob), Vec::from_iter(kept.map(|_| (0, 50))));
+            store.put(ZONE, &parts, &[blob]).unwrap();
+            assert!(reads_correctly(&open(&disk), blob, 0, 100));
+        }
+    }
+}
+
+/// A record as releases up to 0.2.0 wrote it.
+fn released_record(blob: BlobId, offset: u64, len: u32, durable: u64) -> Vec<u8> {
+    let data = content(blob, offset, len.into());
+    let crc = crc32c::crc32c(&data).to_le_bytes();
+    let header = [b"NXM1", &offset.to_le_bytes()[..], &len.to_le_bytes(), &crc, &durable.to_le_bytes()].concat();
+    [&header[..], &crc32c::crc32c(&header).to_le_bytes(), &data].concat()
+}
+
+#[test]
+fn the_records_of_a_release_are_verified_and_survive_a_damaged_neighbour() {
+    let blob = BlobId(7);
+    let mut bytes = Vec::new();
+    for number in 0..3 {
+        bytes.extend(released_record(blob, number * 100_000, 100_000, bytes.len() as u64));
+    }
+    // In the first record: nowhere, its magic, its length, its checksum and its data.
+    for position in [None, Some(0), Some(13), Some(17), Some(50_000)] {
+        let disk = SimDisk::new();
+        let path = PathBuf::from("/replica_store/3/0000000000000007.mir");
+        disk.create_dir_all(path.parent().unwrap()).unwrap();
+        disk.create(&path).unwrap().write_at(&bytes, 0).unwrap();
+        if let Some(position) = position {
+            disk.damage(&path, position, 1).unwrap();
+        }
+        let store = open(&disk);
+        assert_eq!(reads_correctly(&store, blob, 10, 10), position.is_none());
+        assert!(reads_correctly(&store, blob, 100_000, 200_000), "{position:?}");
+        store.put(ZONE, &[part(blob, 0, 100_000)], &[blob]).unwrap();
+        assert!(reads_correctly(&open(&disk), blob, 0, 300_000), "{position:?}");
     }
 }
