@@ -109,6 +109,7 @@ pub mod content {
     pub use crate::volume::cache::{CacheManager, Flushed};
     pub use crate::volume::gc::GarbageCollector;
     pub use crate::volume::placement::PlacementManager;
+    pub use crate::volume::scrub::{ScrubScope, VerifyPolicy};
 }
 
 /// Quotas of directories and branches. [`Volume::quotas`] is the entry point.

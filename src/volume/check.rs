@@ -84,7 +84,7 @@ pub(super) fn describe(summary: &CheckSummary) -> String {
     let count = |number: u64, noun: &str| format!("{number} {noun}{}", if number == 1 { "" } else { "s" });
     let unsealed = match summary.unsealed_bytes {
         0 => String::new(),
-        bytes => format!(", {} too new to have checksums", ByteSize(bytes)),
+        bytes => format!(", {} without checksums", ByteSize(bytes)),
     };
     format!(
         "{}, {}, {}, {}, {} of content read{unsealed}",

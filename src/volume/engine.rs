@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use nexus_content::integrity::Integrity;
 use nexus_content::{ReclaimConfig, Reclaimer, SegmentStore, ZoneSet};
 use nexus_history::{DataDirectory, EngineParts};
 use nexus_kernel::{Clock, ContentStore, NexusFs, Zone};
@@ -62,6 +63,11 @@ impl Engine {
     /// A reclaimer that can also read other members' content, in order to rewrite it into this node's blobs.
     pub fn rewriter(&self) -> Reclaimer {
         self.reclaimer(ReclaimConfig::default()).with_source(self.all_content.clone())
+    }
+
+    /// The known damage to this node's blobs, and its repair.
+    pub fn integrity(&self) -> Integrity {
+        Integrity::new(self.content.clone(), self.zones.clone())
     }
 
     /// What snapshots and branches are kept in.

@@ -1,4 +1,4 @@
-//! [`GarbageCollector`]: a volume's background GC thread, and GC and scrubbing on demand.
+//! [`GarbageCollector`]: a volume's garbage collection and scrubbing, in the background and on demand.
 
 use std::sync::Arc;
 
@@ -10,18 +10,18 @@ use parking_lot::Mutex;
 
 use super::backup::BackupManager;
 use super::engine::Engine;
+use super::scrub::{Scrubber, VerifyPolicy};
 use super::tuning;
 use super::zones::ZoneManager;
 use crate::error::Result;
 
 /// The maximum number of GC passes in one round of `reclaim`.
 const MAX_PASSES: usize = 10_000;
-/// The approximate number of bytes that one scrub step reads.
-const SCRUB_STEP_BYTES: u64 = 64 << 20;
 
 /// Frees content that no file refers to, and verifies the rest.
 pub struct GarbageCollector {
     thread: Mutex<Option<ReclaimHandle>>,
+    scrubber: Scrubber,
     backups: Arc<BackupManager>,
     catalog: Arc<Catalog>,
     zones: Arc<ZoneManager>,
@@ -35,17 +35,19 @@ impl GarbageCollector {
         catalog: Arc<Catalog>,
         zones: Arc<ZoneManager>,
     ) -> GarbageCollector {
-        GarbageCollector { thread: Mutex::new(None), backups, catalog, zones, engine }
+        let scrubber = Scrubber::new(engine.clone(), zones.clone());
+        GarbageCollector { thread: Mutex::new(None), scrubber, backups, catalog, zones, engine }
     }
 
-    /// Starts the background thread.
+    /// Starts the background threads.
     pub(super) fn start(&self) -> nexus_kernel::Result<()> {
         *self.thread.lock() = Some(self.engine.reclaimer(self.config()).spawn()?);
-        Ok(())
+        self.scrubber.start()
     }
 
-    /// Stops the background thread and waits for it.
+    /// Stops the background threads and waits for them.
     pub(super) fn stop(&self) {
+        self.scrubber.stop();
         if let Some(thread) = self.thread.lock().take() {
             thread.stop();
         }
@@ -74,10 +76,20 @@ impl GarbageCollector {
         garbage.map_err(|error| self.engine.error("look for garbage in", error))
     }
 
-    /// Reads the next batch of sealed blobs with ids above `after` back from their stores, and verifies them.
+    /// Reads back and verifies the next batch of blobs with ids above `after`: this node's own, sealed or not, and its
+    /// copies of other members' blobs.
     pub fn scrub(&self, after: BlobId) -> Result<Scrubbed> {
-        let scrubbed = self.engine.reclaimer(ReclaimConfig::default()).scrub(after, SCRUB_STEP_BYTES);
-        scrubbed.map_err(|error| self.engine.error("scrub", error))
+        self.scrubber.step(after).map_err(|error| self.engine.error("scrub", error))
+    }
+
+    /// How content is verified, on reads and in the background.
+    pub fn verify_policy(&self) -> VerifyPolicy {
+        self.scrubber.policy()
+    }
+
+    /// Sets how content is verified. It also applies to a background scrub in progress.
+    pub fn set_verify_policy(&self, policy: VerifyPolicy) {
+        self.scrubber.set_policy(policy);
     }
 
     fn run_passes(&self, reclaimer: &Reclaimer) -> Result<u64> {

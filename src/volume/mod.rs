@@ -29,6 +29,7 @@ pub(crate) mod repair;
 #[cfg(feature = "cloud")]
 pub(crate) mod restore;
 mod root_zone;
+pub(crate) mod scrub;
 #[cfg(feature = "services")]
 mod service_host;
 #[cfg_attr(not(feature = "services"), path = "service_stores/disabled.rs")]

@@ -16,9 +16,9 @@ use super::backup::BackupManager;
 use super::backup::remote::Backups;
 use super::engine::Engine;
 use super::health::{Condition, ConditionKind, problems};
-use super::stalls;
 use super::stores::{DEFAULT_STORE, StoreManager};
 use super::zones::{ZoneManager, ZoneReport};
+use super::{scrub, stalls};
 
 /// A store that content has waited for this long makes the volume unhealthy. Shorter delays are only warnings, because
 /// a burst of writes takes time to upload.
@@ -111,8 +111,9 @@ pub(super) fn collect(
         Err(error) => errors.push(format!("content: {error}")),
     }
     state.conditions.extend(errors.into_iter().map(|error| Condition::new(DiskError, error)));
-    let missing = [missing_blobs(engine), never_uploaded(engine, stores), lost_ranges(engine)];
+    let missing = [never_uploaded(engine, stores), lost_ranges(engine)];
     state.conditions.extend(missing.into_iter().flatten().map(|problem| Condition::new(ContentMissing, problem)));
+    state.conditions.extend(scrub::conditions(engine, zones));
     if engine.content.check_space(1).is_err() {
         let problem = "the disk of the data directory is full, so writes are refused until space is freed";
         state.conditions.push(Condition::new(DiskFull, problem));
@@ -175,18 +176,6 @@ fn lost_ranges(engine: &Engine) -> Option<String> {
              restored from other members' copies; bytes without a copy can't be read"
         )
     })
-}
-
-/// Reports content files of zones that are missing or truncated.
-fn missing_blobs(engine: &Engine) -> Option<String> {
-    let missing = engine.content.missing();
-    let first = missing.first()?;
-    Some(format!(
-        "{} content files of zones are missing here or truncated, such as {:016x}: they are read and restored from \
-         other members' copies; content without a copy can't be read",
-        missing.len(),
-        first.0
-    ))
 }
 
 /// Adds a zone's blobs to `content`.

@@ -1,4 +1,4 @@
-//! `nexus-fuse scrub`: verifies all sealed content against its checksums.
+//! `nexus-fuse scrub`: verifies all content against its checksums.
 
 use clap::Args;
 use nexus_control::{ControlError, calls};
@@ -17,10 +17,11 @@ Examples:
   nexus-fuse scrub /mnt/nexus
 
 Works while the volume is in use. It bypasses the cache, so content in a bucket is downloaded,
-which costs requests and traffic. Lists the damaged blobs. Exits with 0 if there are none, 1 if
-there are some, and 2 if the volume could not be checked.";
+which costs requests and traffic. It includes this node's copies of other members' content.
+Lists the damaged blobs, and those of zones are then repaired from a good copy. Exits with 0 if
+there are none, 1 if there are some, and 2 if the volume could not be checked.";
 
-/// Verify all sealed content against its checksums
+/// Verify all content against its checksums
 #[derive(Args, Debug, Clone)]
 #[command(after_help = EXAMPLES)]
 pub struct ScrubArgs {

@@ -200,6 +200,8 @@ impl MountCommands {
             .volume
             .cache_manager()
             .set_disk_full_policy(options.room_policy(self.mounts.volume.cache_manager().disk_full_policy()));
+        let gc = self.mounts.volume.gc();
+        gc.set_verify_policy(options.verify_policy(gc.verify_policy()));
         if !mount.has_mount_table {
             self.mounts.nested.remount(&self.mounts.zones, &options);
             self.mounts.branches.inherit(&options);

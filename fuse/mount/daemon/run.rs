@@ -229,6 +229,7 @@ pub(super) fn run_on(
         FsOptions { atime: options.atime_policy(), read_only: options.is_read_only(), caching_client: true };
     let volume = Arc::new(Volume::open_with(folder, &plan.config, &extras.stores, fs_options)?);
     volume.cache_manager().set_disk_full_policy(options.room_policy(DiskFullPolicy::default()));
+    volume.gc().set_verify_policy(options.verify_policy(volume.gc().verify_policy()));
     let closed_dirs = point
         .filter(|point| point.cleared > 0)
         .map(|point| recover::close_mount_points(&volume, &point.target, &options));

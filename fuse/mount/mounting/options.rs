@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use nexus::config::{ByteSize, input};
+use nexus::content::{ScrubScope, VerifyPolicy};
 use nexus::{DiskFullPolicy, WhenFull};
 use nexus_fuse_transport::Choice;
 use nexus_kernel::fs::{AtimePolicy, Consistency, SyncPolicy};
@@ -14,6 +15,8 @@ use nexus_dashboard::http;
 
 /// The largest `zone_timeout`, in seconds.
 const MAX_ZONE_TIMEOUT_SEC: u64 = 3600;
+/// The smallest `scrub_rate`.
+const MIN_SCRUB_BYTES_PER_S: u64 = 64 << 10;
 
 /// The options that only a remote mount takes.
 pub(crate) const REMOTE_OPTIONS: [&str; 9] =
@@ -109,6 +112,14 @@ pub struct MountOptions {
     pub backlog_bytes: Option<u64>,
     /// `full=enospc|wait`: what a write does when there is no space for it.
     pub when_full: Option<WhenFull>,
+    /// `verify`, `noverify`: whether reads of local content outside zones are verified.
+    pub verify: Option<bool>,
+    /// `scrub=all|local|off`: what the background scrub verifies.
+    pub scrub: Option<ScrubScope>,
+    /// `scrub_rate=RATE`: the most that the background scrub reads, in bytes per second.
+    pub scrub_bytes_per_s: Option<u64>,
+    /// `scrub_interval=TIME`: the time between background scrubs.
+    pub scrub_interval: Option<Duration>,
     /// `nonempty`: mount over a directory that has entries.
     pub nonempty: bool,
     /// `readdir32`: directory cookies and inode numbers fit 32-bit programs without large file support.
@@ -227,6 +238,28 @@ impl MountOptions {
                     _ => return Err(bad(name, value, "must be enospc or wait")),
                 });
             }
+            "scrub" => {
+                self.scrub = Some(match input::keyword(needed(name, value)?).as_str() {
+                    "all" => ScrubScope::All,
+                    "local" => ScrubScope::Local,
+                    "off" => ScrubScope::Off,
+                    _ => return Err(bad(name, value, "must be all, local or off")),
+                });
+            }
+            "scrub_rate" => {
+                let rate = input::rate(needed(name, value)?).map_err(|why| bad(name, value, &why))?;
+                if rate < MIN_SCRUB_BYTES_PER_S {
+                    return Err(bad(name, value, "must be at least 64K per second; scrub=off stops the scrub"));
+                }
+                self.scrub_bytes_per_s = Some(rate);
+            }
+            "scrub_interval" => {
+                let interval = input::duration_with_unit(needed(name, value)?).map_err(|why| bad(name, value, &why))?;
+                if interval < Duration::from_secs(1) {
+                    return Err(bad(name, value, "must be at least 1s; scrub=off stops the scrub"));
+                }
+                self.scrub_interval = Some(interval);
+            }
             "max_read" => {
                 let bytes = size(name, value)?;
                 let bytes = u32::try_from(bytes).ok().filter(|bytes| *bytes >= 4096);
@@ -272,6 +305,8 @@ impl MountOptions {
             "readdir32" => self.readdir32 = true,
             "supervised" => self.supervised = true,
             "writeback" => self.writeback = true,
+            "verify" => self.verify = Some(true),
+            "noverify" => self.verify = Some(false),
             "nocreate" => self.nocreate = true,
             "nosymfollow" => self.nosymfollow = Some(true),
             "symfollow" => self.nosymfollow = Some(false),
@@ -289,6 +324,16 @@ impl MountOptions {
             backlog_bytes: self.backlog_bytes.or(base.backlog_bytes),
             when_full: self.when_full.unwrap_or(base.when_full),
         }
+    }
+
+    /// How content is verified: `base`, overridden by `verify` and the options of the scrub.
+    pub fn verify_policy(&self, base: VerifyPolicy) -> VerifyPolicy {
+        let mut policy = base;
+        policy.verify_reads = self.verify.unwrap_or(base.verify_reads);
+        policy.scrub = self.scrub.unwrap_or(base.scrub);
+        policy.scrub_bytes_per_s = self.scrub_bytes_per_s.unwrap_or(base.scrub_bytes_per_s);
+        policy.scrub_interval = self.scrub_interval.unwrap_or(base.scrub_interval);
+        policy
     }
 
     /// Whether the mount is read-only.
@@ -315,6 +360,10 @@ impl MountOptions {
             ("zone_commit", differs(self.zone_async, first.zone_async)),
             ("backlog", differs(self.backlog_bytes, first.backlog_bytes)),
             ("full", differs(self.when_full, first.when_full)),
+            ("verify", self.verify.is_some_and(|verify| verify != first.verify.unwrap_or_default())),
+            ("scrub", differs(self.scrub, first.scrub)),
+            ("scrub_rate", differs(self.scrub_bytes_per_s, first.scrub_bytes_per_s)),
+            ("scrub_interval", differs(self.scrub_interval, first.scrub_interval)),
             ("memory", differs(self.memory_bytes, first.memory_bytes)),
             ("cache_size", differs(self.cache_bytes, first.cache_bytes)),
             ("readdir32", self.readdir32 && !first.readdir32),
@@ -520,7 +569,8 @@ mod tests {
         let options = MountOptions::parse(
             "ro,root_only,allow_other,default_permissions,noatime,nodiratime,noexec,nosuid,nodev,sync,dirsync,uid=1000,gid=0,\
              subdir=/a/b,data=/srv/x,cache_size=64M,memory=2G,max_read=128K,consistency=strict,\
-             zone_timeout=5,zone_errno=EROFS,zone_commit=async,backlog=1G,full=wait,nonempty",
+             zone_timeout=5,zone_errno=EROFS,zone_commit=async,backlog=1G,full=wait,nonempty,\
+             verify,scrub=local,scrub_rate=2M,scrub_interval=1h",
         )
         .unwrap();
         let expected = MountOptions {
@@ -550,6 +600,10 @@ mod tests {
             zone_async: Some(true),
             backlog_bytes: Some(1 << 30),
             when_full: Some(WhenFull::Wait),
+            verify: Some(true),
+            scrub: Some(ScrubScope::Local),
+            scrub_bytes_per_s: Some(2 << 20),
+            scrub_interval: Some(Duration::from_secs(3600)),
             nonempty: true,
             ..MountOptions::default()
         };
@@ -599,6 +653,9 @@ mod tests {
         assert!(message("zone_timeout=3601").contains("1 to 3600"));
         assert!(message("zone_errno=EPERM").contains("EROFS"));
         assert!(message("zone_commit=later").contains("sync or async"));
+        assert!(message("scrub=often").contains("all, local or off"));
+        assert!(message("scrub_rate=0").contains("scrub=off"));
+        assert!(message("scrub_interval=0s").contains("scrub=off"));
     }
 
     #[test]

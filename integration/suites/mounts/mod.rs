@@ -6,6 +6,7 @@ mod lifecycle;
 mod monitoring;
 mod options;
 mod ordinary_user;
+pub mod scrub;
 mod writeback;
 
 use std::fs;
@@ -58,6 +59,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(options::cases());
     cases.extend(lifecycle::cases());
     cases.extend(doctor::cases());
+    cases.extend(scrub::cases());
     cases.extend(monitoring::cases());
     cases.extend(ordinary_user::cases());
     cases.extend(writeback::cases());

@@ -351,7 +351,7 @@ fn killed(lab: &Lab) -> Check {
 }
 
 fn scrub_and_dry_run(lab: &Lab) -> Check {
-    let near = TieredVolume::new(lab)?;
+    let mut near = TieredVolume::new(lab)?;
     fs::create_dir(near.path("dir"))?;
     near.place(lab, "dir", "far")?;
     let content = near.file("dir/kept", 6 << 20)?;
@@ -380,7 +380,11 @@ fn scrub_and_dry_run(lab: &Lab) -> Check {
     Tool::new(&lab.binary).args(["gc", "--dry-run"]).arg(near.mount.point()).ok()?;
     ensure!(near.stored()? == stored, "a dry run changed the bucket");
     near.expect("dir/kept", &content)?;
-    near.finish()
+    near.mount.stop()?;
+    let log = near.mount.log()?;
+    let errors: Vec<&str> = log.lines().filter(|line| line.contains(" ERROR ") || line.contains("panicked")).collect();
+    ensure!(matches!(errors[..], [error] if error.contains(&name)), "the damage is not the one error: {errors:?}");
+    near.mount.fsck()
 }
 
 fn resident(lab: &Lab) -> Check {

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use admin::{failed, lifecycle, nested, options, reports};
 use conditions::{bandwidth, latency, quiescence, stress};
 use consistency::{close_to_open, contention, delegation, invalidation, locks, unlinked, watch, write_behind};
-use content::{buckets, fsck, isolation, missing, replication};
+use content::{buckets, damage, fsck, isolation, missing, replication};
 pub use membership::released;
 use membership::{certificates, cloned, nested_removal, open_join, recover, upgrade, witness};
 use nexus_harness::case::Case;
@@ -102,6 +102,12 @@ pub fn cases() -> Vec<Case> {
         Case::new("a zone that fails to open does not affect the volume", failed::closed),
         Case::new("missing content files are restored from replicas", missing::restored),
         Case::new("content lost in a power failure is restored from replicas", missing::lost_with_power),
+        Case::new("damage: two damaged copies repair each other", damage::both_copies),
+        Case::new("damage: content from before the share is verified and repaired", damage::from_before_share),
+        Case::new("damage: without a good copy, reads fail and every check says so", damage::no_good_copy),
+        Case::new("damage: deleted content and checksum files are restored", damage::deleted_files),
+        Case::new("damage: an object in a bucket is replaced", damage::in_a_bucket),
+        Case::new("damage: content without checksums is compared with its copy", damage::without_checksums),
         Case::new("wiped and cloned nodes are not members", cloned::wiped_and_copied),
         Case::new("a rolling upgrade works under load", upgrade::rolling),
         Case::new("a released build joins until the zone uses chattr", upgrade::released_build_joins),

@@ -6,7 +6,9 @@
 //! log/          the WAL
 //! meta/         a redb file for each zone
 //! segments/     content that is being written
-//! sums/         checksums of sealed content
+//! sums/         checksums of content, and the list of what is damaged
+//! scrub.*       the progress of the background scrub
+//! diverged/     this node's versions of zone content that had no checksum and differed from its copy
 //! blobs/        sealed content, if the default store is local
 //! cache/        the cache of the default store, if it is remote
 //! store.claim   the claim (fencing token) last written to the default store

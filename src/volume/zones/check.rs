@@ -1,26 +1,46 @@
-//! Checks this node's replica of each zone for damage.
+//! Checks this node's replica of each zone, and its copies of other members' content, for damage.
 
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use nexus_content::{Reading, Scope};
+use nexus_content::integrity::{RangeSet, WHOLE_BLOB};
+use nexus_content::{Finding, Reading, Scope, Severity};
 use nexus_drivers::disk::RealDisk;
-use nexus_kernel::{Result, Zone, ZoneIndex};
+use nexus_kernel::model::{Blob, Extent, decode, keys};
+use nexus_kernel::query::history::pins_in;
+use nexus_kernel::{BlobId, Error, Result, Table, Zone, ZoneIndex};
 use nexus_zone::cluster::node::{self, StoredZone, ZoneFiles, ZoneNode};
+use nexus_zone::cluster::replication::{ReplicaCheck, ReplicaStore};
 
 use super::metastores::RedbZones;
+use super::replica_integrity;
+use crate::config::ByteSize;
 use crate::volume::check::{Checker, describe, is_unused_blob};
 use crate::volume::data_dir::has_zones;
 use crate::volume::engine::Engine;
 
 /// The cache size of a metastore that is opened only to be checked.
 const CACHE_BYTES: u64 = 8 << 20;
+/// Maximum number of inodes listed for one damaged replica.
+const MAX_LISTED_INODES: usize = 20;
 
 /// Checks the zones of a running node.
-pub(super) fn open_zones(engine: &Engine, node: &ZoneNode, checker: &mut Checker) -> Result<()> {
+pub(super) fn open_zones(
+    engine: &Engine,
+    node: &ZoneNode,
+    replicas: Option<&ReplicaStore>,
+    checker: &mut Checker,
+) -> Result<()> {
     for joined in node.zones() {
-        match joined.is_witness() {
-            true => skip_witness(joined.name(), checker),
-            false => check_zone(engine, joined.name(), checker, &mut |read| joined.zone().read_committed(read))?,
+        if joined.is_witness() {
+            skip_witness(joined.name(), checker);
+            continue;
+        }
+        let reading: &mut Reading<'_> = &mut |read| joined.zone().read_committed(read);
+        check_zone(engine, joined.name(), checker, reading)?;
+        if let Some(replicas) = replicas {
+            check_replicas(replicas, joined.index(), joined.name(), checker, reading)?;
         }
     }
     for zone in node.failed_zones() {
@@ -41,7 +61,11 @@ pub(super) fn stored_zones(engine: &Engine, checker: &mut Checker) -> Result<()>
                 skip_witness(&name, checker);
                 return Ok(());
             }
-            check_zone(engine, &name, checker, &mut |read| stored.read(read))
+            let reading: &mut Reading<'_> = &mut |read| stored.read(read);
+            check_zone(engine, &name, checker, reading)?;
+            let root = engine.path().join("mirror");
+            let replicas = ReplicaStore::open_to_check(Arc::new(RealDisk::new()), root, &[index])?;
+            check_replicas(&replicas, index, &name, checker, reading)
         });
         if let Err(error) = checked {
             checker.add_damage(&format!("zone {name} can't be opened: {error}"));
@@ -65,6 +89,77 @@ fn check_zone(engine: &Engine, name: &str, checker: &mut Checker, reading: &mut 
     })?;
     checker.add_checked(prefix + &describe(&summary));
     Ok(())
+}
+
+/// In a deep check, verifies this node's copies of other members' content in a zone.
+fn check_replicas(
+    replicas: &ReplicaStore,
+    zone: ZoneIndex,
+    name: &str,
+    checker: &mut Checker,
+    reading: &mut Reading<'_>,
+) -> Result<()> {
+    if !checker.deep {
+        return Ok(());
+    }
+    let mut bytes = 0;
+    for (blob, _) in replicas.blobs(zone) {
+        let mut record: Option<Blob> = None;
+        reading(&mut |state| {
+            record = state.get(Table::Blob, &keys::blob(blob))?.map(|value| decode("blob", &value)).transpose()?;
+            Ok(())
+        })?;
+        if record.is_none_or(|record| record.live == 0) {
+            continue;
+        }
+        let damage = match replicas.scrub(zone, blob, WHOLE_BLOB) {
+            Ok(check) => {
+                bytes += check.bytes;
+                describe_replica(blob, &check, reading)?
+            }
+            Err(Error::Corrupt(text) | Error::Io(text)) => Some(text),
+            Err(error) => return Err(error),
+        };
+        if let Some(text) = damage {
+            checker.add(&format!("zone {name}: "), &Finding { severity: Severity::Damage, text });
+        }
+    }
+    if bytes > 0 {
+        checker.add_checked(format!("zone {name}: {} of other members' content read", ByteSize(bytes)));
+    }
+    Ok(())
+}
+
+/// Describes the damage to a replica that matters to the zone, with the inodes affected.
+fn describe_replica(blob: BlobId, check: &ReplicaCheck, reading: &mut Reading<'_>) -> Result<Option<String>> {
+    let damaged: RangeSet = check.damaged.iter().cloned().collect();
+    let mut live = Vec::new();
+    let mut inodes = BTreeSet::new();
+    if !damaged.is_empty() {
+        let parts = |offset: u64, len: u64| damaged.within(&(offset..offset.saturating_add(len)));
+        reading(&mut |state| {
+            for (_, pin) in pins_in(state, blob)? {
+                live.extend(parts(pin.blob_offset, pin.len));
+            }
+            state.try_scan(Table::Extent, &[], &[0xff; 17], &mut |key, value| {
+                let extent: Extent = decode("extent", value)?;
+                if extent.blob == blob && !parts(extent.blob_offset, extent.len).is_empty() {
+                    live.extend(parts(extent.blob_offset, extent.len));
+                    inodes.insert(keys::parse_pair(key)?.0);
+                }
+                Ok(ControlFlow::Continue(()))
+            })
+        })?;
+    }
+    let Some(text) = replica_integrity::describe(blob, &live.into_iter().collect(), check.fault) else {
+        return Ok(None);
+    };
+    if inodes.is_empty() {
+        return Ok(Some(text));
+    }
+    let named: Vec<_> = inodes.iter().take(MAX_LISTED_INODES).map(u64::to_string).collect();
+    let more = if inodes.len() > MAX_LISTED_INODES { ", ..." } else { "" };
+    Ok(Some(format!("{text}; affected inodes (use `find -inum` to get their paths): {}{more}", named.join(", "))))
 }
 
 fn open_stored(engine: &Engine, index: ZoneIndex, files: &ZoneFiles, deep: bool) -> Result<StoredZone> {

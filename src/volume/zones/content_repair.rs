@@ -1,8 +1,9 @@
-//! [`ContentRepair`]: restores zone content that this node has lost, whole blobs or ranges, from other members' copies.
+//! [`ContentRepair`]: restores zone content that is lost or damaged on this node from other members' copies.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nexus_content::integrity::{RangeSet, WHOLE_BLOB};
 use nexus_kernel::model::{BlobSlice, BlobState};
 use nexus_kernel::query::scan::{blob_extents, find_blob};
 use nexus_kernel::{BlobId, Command, ReadSet, Result as KernelResult, Zone};
@@ -56,6 +57,53 @@ impl ContentRepair<'_> {
         is_complete
     }
 
+    /// Repairs this node's blobs and replicas where they have failed their checksums, and compares content that has none
+    /// with its copies. Returns whether nothing is left to do.
+    pub(super) fn corrupt_content(&self) -> bool {
+        let integrity = self.engine.integrity();
+        let mut is_complete = true;
+        let mut note = |result: KernelResult<bool>| {
+            is_complete &=
+                result.inspect_err(|error| tracing::debug!("content is not repaired yet: {error}")) == Ok(true);
+        };
+        // Each kind of work has its own time, so that one that is stuck does not starve the others.
+        let deadline = Instant::now() + ROUND_TIMEOUT;
+        for blob in integrity.unverified_blobs() {
+            let copies = |offset, buf: &mut [u8]| self.zones.deps.shared.read_copy(blob, offset, buf);
+            note(integrity.compare(blob, &copies, deadline).map(|()| !integrity.unverified_blobs().contains(&blob)));
+        }
+        let deadline = Instant::now() + ROUND_TIMEOUT;
+        for blob in integrity.damaged_blobs() {
+            note(if Instant::now() < deadline { self.repair_corrupt_blob(blob, deadline) } else { Ok(false) });
+        }
+        let deadline = Instant::now() + ROUND_TIMEOUT;
+        for joined in self.zones.joined() {
+            note(self.zones.replica_integrity().repair(&joined, deadline));
+        }
+        is_complete
+    }
+
+    /// Repairs what the zones refer to in the damaged ranges of a blob. Returns whether that was all of it.
+    fn repair_corrupt_blob(&self, blob: BlobId, deadline: Instant) -> KernelResult<bool> {
+        let integrity = self.engine.integrity();
+        let copies = |offset, buf: &mut [u8]| self.zones.deps.shared.read_copy(blob, offset, buf);
+        let mut bytes = integrity.repair_in_place(blob, &copies, deadline).unwrap_or_else(|error| {
+            tracing::warn!("cannot repair blob {:016x} in place: {error}", blob.0);
+            0
+        });
+        for joined in self.zones.joined() {
+            // What is left after the deadline may still be repairable in place.
+            if Instant::now() < deadline || bytes == 0 {
+                let zone: Arc<dyn Zone> = joined.zone().clone();
+                bytes += self.engine.rewriter().rewrite(&zone, blob, &integrity.wrong_ranges(blob), deadline)?;
+            }
+        }
+        if bytes > 0 {
+            tracing::info!("{bytes} damaged bytes of blob {:016x} are restored from other members' copies", blob.0);
+        }
+        Ok(integrity.live(blob, &integrity.wrong_ranges(blob))?.replicated.is_empty())
+    }
+
     fn repair_range(&self, slice: &BlobSlice) -> KernelResult<()> {
         if !self.may_need(slice)? {
             return self.engine.content.restore_damaged(slice, None);
@@ -90,14 +138,17 @@ impl ContentRepair<'_> {
 
     /// Rewrites a blob's live content. Returns whether no file refers to the blob any more.
     fn repair_blob(&self, blob: BlobId) -> KernelResult<bool> {
-        let mut done = true;
+        let mut done = find_blob(&*self.engine.root, blob)?.is_none_or(|known| known.live == 0);
         for joined in self.zones.joined() {
             let zone: Arc<dyn Zone> = joined.zone().clone();
             let Some(known) = find_blob(&*zone, blob)? else { continue };
             zone.be_current(ReadSet::Anything)?;
             if known.live > 0 {
-                let bytes = self.engine.rewriter().take_over(&zone, &[blob])?;
-                tracing::info!("{bytes} bytes of zone {} were rewritten from other members' copies", joined.name());
+                let all = RangeSet::from_iter([WHOLE_BLOB]);
+                let bytes = self.engine.rewriter().rewrite(&zone, blob, &all, Instant::now() + ROUND_TIMEOUT)?;
+                if bytes > 0 {
+                    tracing::info!("{bytes} bytes of zone {} were rewritten from other members' copies", joined.name());
+                }
             }
             let Some(known) = find_blob(&*zone, blob)? else { continue };
             if known.live == 0 && known.state == BlobState::Open {

@@ -4,6 +4,7 @@
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
+use nexus_content::integrity::{Scrubbable, StoredBlob, Verification};
 use nexus_content::{OthersContent, SegmentStore, ZoneSet};
 use nexus_history::catalog::Catalog;
 use nexus_kernel::{BlobId, Clock, ContentStore, Error, NexusFs, Result, Zone, ZoneIndex};
@@ -65,6 +66,14 @@ impl ZoneManager {
         Ok(0)
     }
 
+    pub fn replica_integrity(&self) -> NoReplicas {
+        NoReplicas
+    }
+
+    pub fn repair_content(&self) -> bool {
+        true
+    }
+
     pub fn pinned_blobs(&self, _: ZoneIndex) -> Result<std::collections::BTreeSet<BlobId>> {
         Ok(Default::default())
     }
@@ -95,7 +104,27 @@ impl ZoneManager {
     }
 }
 
-struct NoReplicas;
+pub(super) struct NoReplicas;
+
+impl NoReplicas {
+    pub fn damage_events(&self) -> u64 {
+        0
+    }
+
+    pub fn problem(&self) -> Option<String> {
+        None
+    }
+}
+
+impl Scrubbable for NoReplicas {
+    fn blobs(&self) -> Result<Vec<StoredBlob>> {
+        Ok(Vec::new())
+    }
+
+    fn scrub(&self, _: BlobId, _: Range<u64>) -> Result<Verification> {
+        Ok(Verification::default())
+    }
+}
 
 impl OthersContent for NoReplicas {
     fn has(&mut self, _: BlobId, _: Range<u64>) -> Result<u64> {

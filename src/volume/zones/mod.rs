@@ -22,6 +22,7 @@ mod metastores;
 mod mount_points;
 mod offline;
 mod path_join;
+pub(super) mod replica_integrity;
 mod replicas;
 mod share;
 mod share_recovery;
@@ -56,6 +57,7 @@ pub use self::membership::Membership;
 pub use self::metastores::RedbZones;
 use self::mount_points::MountPoints;
 pub use self::offline::*;
+use self::replica_integrity::ReplicaIntegrity;
 use self::replicas::Replicas;
 pub use self::share::Sharing;
 use self::snapshot_checks::SnapshotChecks;
@@ -208,9 +210,19 @@ impl ZoneManager {
     /// Checks this node's replica of each zone.
     pub(super) fn check(&self, checker: &mut Checker) -> KernelResult<()> {
         match self.running_node() {
-            Some(node) => check::open_zones(&self.engine, &node, checker),
+            Some(node) => check::open_zones(&self.engine, &node, self.deps.shared.replica_store().as_deref(), checker),
             None => check::stored_zones(&self.engine, checker),
         }
+    }
+
+    /// Scrubs and repairs this node's copies of other members' content.
+    pub(super) fn replica_integrity(&self) -> ReplicaIntegrity<'_> {
+        ReplicaIntegrity { zones: self }
+    }
+
+    /// Runs a round of repairs of content that has failed its checksums. Returns whether nothing is left to do.
+    pub(super) fn repair_content(&self) -> bool {
+        self.content_repair().corrupt_content()
     }
 
     /// This node's copies of other members' content in a zone.

@@ -97,7 +97,7 @@ pub const MOUNT_OPTIONS: &[(&str, &str)] = &[
     (
         "remount",
         "Change an existing mount: the flags of mount(8), and backlog, full, consistency, zone_commit, \
-         zone_timeout and zone_errno",
+         zone_timeout, zone_errno, verify and the options of the scrub",
     ),
     ("allow_other", "Let other users use the mount. Always on when root mounts, except with root_only"),
     (
@@ -133,6 +133,18 @@ pub const MOUNT_OPTIONS: &[(&str, &str)] = &[
         "When the disk or the backlog is full and nothing frees space, a write fails with ENOSPC, or waits until \
          there is space or the program is killed [default: enospc]",
     ),
+    (
+        "verify, noverify",
+        "Verify every read of content in the data directory against its checksum. Reads in zones and from stores \
+         always are [default: noverify]",
+    ),
+    (
+        "scrub=all|local|off",
+        "What is verified in the background. all includes content in stores, which is downloaded at a 64th of the \
+         rate and a quarter as often [default: all]",
+    ),
+    ("scrub_rate=RATE", "The most that the background scrub reads per second [default: 8M]"),
+    ("scrub_interval=TIME", "The time from the end of one background scrub to the start of the next [default: 7d]"),
     (
         "consistency=close-to-open|strict|relaxed",
         "How stale a read in a zone may be after another node's change [default: close-to-open]",

@@ -87,12 +87,14 @@ impl Takeover {
     fn open(&mut self, plan: &Plan, extras: &Extras, state: State) -> Opened {
         let mut options = self.require(MountOptions::parse(&plan.config.options));
         let mut policy = options.room_policy(DiskFullPolicy::default());
+        let mut verify_policy = options.verify_policy(nexus::content::VerifyPolicy::default());
         for remount in &state.remounts {
             let change = self.require(MountOptions::parse(&remount.options));
             options = if remount.is_plain { options.remounted(&change) } else { options };
             options.zone_timeout = change.zone_timeout.or(options.zone_timeout);
             options.zone_async = change.zone_async.or(options.zone_async);
             policy = change.room_policy(policy);
+            verify_policy = change.verify_policy(verify_policy);
         }
         let dir = self.require(DataDir::inherit(&plan.config.data, self.require(state.lock.duplicate())));
         let (events, receiver) = self.require(run::begin(plan, &dir));
@@ -101,6 +103,7 @@ impl Takeover {
         let fs_options = FsOptions { atime: options.atime_policy(), read_only: state.read_only, caching_client: true };
         let volume = Arc::new(self.require(Volume::resume(dir, &plan.config, &extras.stores, fs_options, &state.fs)));
         volume.cache_manager().set_disk_full_policy(policy);
+        volume.gc().set_verify_policy(verify_policy);
         volume.fs().handover().restore(&state.fs, now().saturating_sub(state.saved_at));
         let (mounts, first) = self.adopt(&volume, &options, state, events);
         Opened {

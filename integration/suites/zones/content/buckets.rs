@@ -19,7 +19,7 @@ use nexus_harness::tool::{Tool, wait_until};
 /// The size of a test file: several chunks and a short last one.
 const LEN: usize = 3_000_000;
 
-fn in_bucket(lab: &Lab, server: &Server, name: &str, more: &[&str]) -> Check<Node> {
+pub(super) fn in_bucket(lab: &Lab, server: &Server, name: &str, more: &[&str]) -> Check<Node> {
     let (url, endpoint) = (server.url(name), server.endpoint());
     let store = ["--store", &url, "--endpoint", &endpoint, "--store-backup", "none"];
     Node::customised(lab, name, |mount| server.credentials(mount.with_arguments(&store).with_arguments(more)))

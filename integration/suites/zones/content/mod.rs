@@ -1,6 +1,7 @@
 //! File content in a zone: where it is stored, replicated, repaired and verified.
 
 pub mod buckets;
+pub mod damage;
 pub mod fsck;
 pub mod isolation;
 pub mod losses;

@@ -1,0 +1,172 @@
+//! [`Scrubber`]: verifies all content, on demand and in the background, and has what is damaged repaired.
+
+mod cycle;
+mod health;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nexus_content::Scrubbed;
+use nexus_content::integrity::{Scrubbable, scrub_step};
+use nexus_kernel::util::worker::{Stop, Worker};
+use nexus_kernel::{BlobId, ContentStore, Result};
+use parking_lot::Mutex;
+
+use self::cycle::{Cycle, Place};
+pub(super) use self::health::conditions;
+use super::engine::Engine;
+use super::zones::ZoneManager;
+
+/// The approximate number of bytes that one step of a scrub on demand reads.
+const STEP_BYTES: u64 = 64 << 20;
+/// How soon the thread notices new damage or a new policy.
+const TICK: Duration = Duration::from_secs(1);
+/// While damage remains, the delay between rounds of repairs doubles up to this.
+const MAX_REPAIR_DELAY: Duration = Duration::from_secs(20);
+
+/// Which content the background scrub verifies.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub enum ScrubScope {
+    /// All of it. Content in remote stores is downloaded at a 64th of the rate, and a quarter as often.
+    #[default]
+    All,
+    /// Only what is in the data directory.
+    Local,
+    /// None. Damage that reads find is still repaired.
+    Off,
+}
+
+/// How a volume verifies its content.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct VerifyPolicy {
+    /// Whether reads of local files outside replicated zones are verified too.
+    pub verify_reads: bool,
+    /// What the background scrub verifies.
+    pub scrub: ScrubScope,
+    /// The most that the background scrub reads, in bytes per second.
+    pub scrub_bytes_per_s: u64,
+    /// The time from the end of one background scrub to the start of the next.
+    pub scrub_interval: Duration,
+}
+
+impl Default for VerifyPolicy {
+    fn default() -> VerifyPolicy {
+        VerifyPolicy {
+            verify_reads: false,
+            scrub: ScrubScope::All,
+            scrub_bytes_per_s: 8 << 20,
+            scrub_interval: Duration::from_secs(7 * 24 * 3600),
+        }
+    }
+}
+
+/// Verifies this node's blobs, and its copies of other members' blobs.
+pub(super) struct Scrubber {
+    // First, so that the thread ends before what it uses is dropped.
+    thread: Mutex<Option<Worker>>,
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    engine: Arc<Engine>,
+    zones: Arc<ZoneManager>,
+    policy: Mutex<VerifyPolicy>,
+}
+
+/// When the next round of repairs is due.
+struct RepairSchedule {
+    /// The count of damage events before the last round.
+    events: u64,
+    /// The number of rounds since that count changed.
+    rounds: u32,
+    /// `None` if no defect is known.
+    due: Option<Instant>,
+}
+
+impl Scrubber {
+    pub fn new(engine: Arc<Engine>, zones: Arc<ZoneManager>) -> Scrubber {
+        Scrubber { thread: Mutex::new(None), shared: Arc::new(Shared { engine, zones, policy: Mutex::default() }) }
+    }
+
+    /// Starts the background thread.
+    pub fn start(&self) -> Result<()> {
+        let shared = self.shared.clone();
+        *self.thread.lock() = Some(Worker::spawn("nexus-scrub", move |stop| shared.run(stop))?);
+        Ok(())
+    }
+
+    /// Stops the background thread and waits for it.
+    pub fn stop(&self) {
+        let thread = self.thread.lock().take();
+        drop(thread);
+    }
+
+    pub fn policy(&self) -> VerifyPolicy {
+        *self.shared.policy.lock()
+    }
+
+    pub fn set_policy(&self, policy: VerifyPolicy) {
+        *self.shared.policy.lock() = policy;
+        self.shared.engine.content.set_verify_reads(policy.verify_reads);
+    }
+
+    /// Verifies the next batch of blobs with ids above `after`, as fast as possible.
+    pub fn step(&self, after: BlobId) -> Result<Scrubbed> {
+        scrub_step(&[&self.shared.engine.integrity(), &self.shared.zones.replica_integrity()], after, STEP_BYTES)
+    }
+}
+
+impl Shared {
+    fn run(&self, stop: &Stop) {
+        let own = self.engine.integrity();
+        let replicas = self.zones.replica_integrity();
+        let holders: [&dyn Scrubbable; 2] = [&own, &replicas];
+        let mut cycles =
+            [Place::Local, Place::Remote].map(|place| Cycle::load(place, self.engine.path(), self.now_s()));
+        let mut repairs = RepairSchedule { events: 0, rounds: 0, due: Some(Instant::now()) };
+        let mut pause = TICK;
+        while stop.sleep(pause) {
+            self.repair_if_due(&mut repairs);
+            let policy = *self.policy.lock();
+            pause = TICK;
+            for cycle in &mut cycles {
+                if let Some(wait) = cycle.advance(&holders, &policy, self.now_s()) {
+                    pause = pause.min(wait);
+                }
+            }
+        }
+        cycles.iter_mut().for_each(Cycle::save);
+    }
+
+    fn now_s(&self) -> u64 {
+        u64::try_from(self.engine.clock.now().sec).unwrap_or(0)
+    }
+
+    /// Runs a round of repairs after new damage, and from time to time while any remains.
+    fn repair_if_due(&self, schedule: &mut RepairSchedule) {
+        let events = self.engine.content.damage_events() + self.zones.replica_integrity().damage_events();
+        if events != schedule.events {
+            *schedule = RepairSchedule { events, rounds: 0, due: Some(Instant::now()) };
+        }
+        if schedule.due.is_none_or(|due| Instant::now() < due) {
+            return;
+        }
+        schedule.rounds = schedule.rounds.saturating_add(1);
+        let integrity = self.engine.integrity();
+        let mut blobs = integrity.damaged_blobs();
+        blobs.extend(self.engine.content.missing());
+        for blob in &blobs {
+            // Requests to a store cost money, so they become ever rarer.
+            if (!integrity.is_remote(*blob) || schedule.rounds.is_power_of_two())
+                && let Err(error) = integrity.recheck(*blob)
+            {
+                tracing::debug!("cannot verify blob {:016x} again: {error}", blob.0);
+            }
+        }
+        let is_repaired = self.zones.repair_content();
+        let delay = MAX_REPAIR_DELAY.min(TICK.saturating_mul(2u32.saturating_pow(schedule.rounds)));
+        schedule.due = (!is_repaired || !blobs.is_empty()).then(|| Instant::now() + delay);
+    }
+}
