@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use nexus_kernel::util::verified_read::{RangeChecksum, crc32c, indexes, overlap, split_at_frames};
-use nexus_kernel::{BlobId, ContentStore, Error, Result, Zone};
+use nexus_kernel::{BlobId, Error, Result, Zone};
 
 use crate::SegmentStore;
 use crate::layout::replace_file;
@@ -94,7 +94,7 @@ impl Integrity {
 
     /// The directory in which [`Integrity::compare`] has saved anything.
     pub fn diverged_dir(&self) -> Option<&Path> {
-        let dir = &self.store.ctx.layout.diverged;
+        let dir = self.store.ctx.layout.diverged.as_path();
         self.store.ctx.disk.list(dir).is_ok_and(|files| !files.is_empty()).then_some(dir)
     }
 

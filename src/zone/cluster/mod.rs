@@ -19,13 +19,3 @@ pub mod pki;
 pub mod raft;
 pub mod replication;
 pub mod rpc;
-pub(crate) trait Tmp {
-    fn damage_events(&self) -> u64 {
-        0
-    }
-    fn damaged_ranges(&self, _b: nexus_kernel::BlobId) -> Vec<std::ops::Range<u64>> {
-        vec![]
-    }
-} // TMP
-impl Tmp for dyn nexus_kernel::ContentStore + '_ {} // TMP
-impl Tmp for replication::ReplicaStore {} // TMP

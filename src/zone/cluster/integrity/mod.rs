@@ -185,4 +185,3 @@ impl Integrity {
 pub(crate) fn damage_events(joined: &JoinedZone) -> u64 {
     joined.content().damage_events().wrapping_add(joined.replica_store().damage_events())
 }
-use crate::cluster::Tmp; // TMP

@@ -115,4 +115,3 @@ fn pieces(chunk: Padded) -> Vec<Padded> {
     }
     pieces
 }
-use crate::cluster::Tmp; // TMP

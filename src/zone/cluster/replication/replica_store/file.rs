@@ -76,7 +76,7 @@ impl State {
     fn locations(&self, range: &Range<u64>) -> impl Iterator<Item = (Range<u64>, usize)> {
         let before = self.index.range(..range.start).next_back();
         let near = before.into_iter().chain(self.index.range(range.start..range.end.max(range.start)));
-        near.filter_map(|(start, location)| Some((overlap(&(*start..location.end), range)?, location.record)))
+        near.filter_map(move |(start, location)| Some((overlap(&(*start..location.end), range)?, location.record)))
     }
 
     /// Returns the gaps in `range`.
