@@ -31,6 +31,21 @@ const OFFLINE: &str = "
     mv b a/
     mkdir new && echo offline >new/offline";
 
+pub fn saves_and_renames(lab: &Lab) -> Check {
+    let (nodes, [alice, bob]) = start(lab)?;
+    bob.run("for name in a b c; do seq -f $name%g 9 >$name; done")?;
+    bob.disconnect()?;
+    bob.run("sed -i s/a9/offline/ a; mv b b2; sed -i s/c9/offline/ c; mv c c2")?;
+    alice.run("mv a a2; sed -i s/b1/online/ b; sed -i s/c1/online/ c")?;
+    alice.sync()?;
+    bob.reconnect()?;
+    fixture::converge(&[&alice, &bob])?;
+    let edits = alice.run("ls | grep '^[abc]2*$'; grep line ?2")?;
+    ensure!(edits == "a2\nb2\nc2\na2:offline\nb2:online\nc2:online\nc2:offline\n", "{edits}");
+    alice.has_no_conflicts()?;
+    nodes.finish()
+}
+
 pub fn conflicts(lab: &Lab) -> Check {
     let (nodes, [alice, bob, carol]) = start(lab)?;
     bob.run(BASE)?;

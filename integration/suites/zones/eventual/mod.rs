@@ -20,6 +20,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("eventual: writers continue through many partitions", |lab| partitions::writers(lab, 6)).long(),
         Case::new("eventual: git, an editor and SQLite work on both sides of a partition", partitions::programs),
         Case::new("eventual: changes merge, and conflicts keep both versions", merges::conflicts),
+        Case::new("eventual: an editor's save follows a rename on either side", merges::saves_and_renames),
         Case::new("eventual: two members that were offline converge", |lab| merges::converge(lab, 2)).long(),
         Case::new("eventual: three members that were offline converge", |lab| merges::converge(lab, 3)),
         Case::new("eventual: a merge waits for a file that is open for writing", merges::postponed).long(),

@@ -1,6 +1,6 @@
 //! [`Delta`]: the differences between two trees, found from the inodes that changed and not by walking the trees.
 
-mod renames;
+pub mod renames;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 

@@ -22,6 +22,8 @@ const MAX_EXTENSION_BYTES: usize = 16;
 pub enum Arrival {
     /// A name of an inode that the zone has.
     Existing(Entry),
+    /// The new name of a file that the zone has under this other inode number.
+    Renamed(Entry, Ino),
     /// A file or an empty directory that the zone gets a copy of.
     Copy(Entry),
     /// A version of a file that cannot be combined with the zone's.
@@ -36,6 +38,7 @@ impl Arrival {
     fn path(&self) -> &[u8] {
         match self {
             Arrival::Existing(entry)
+            | Arrival::Renamed(entry, _)
             | Arrival::Copy(entry)
             | Arrival::Conflicting(entry)
             | Arrival::Subtree(entry, _) => &entry.path,
@@ -77,6 +80,10 @@ impl Planner<'_> {
                 Arrival::Existing(entry) => {
                     let parent = self.parent_for(&entry)?;
                     self.add(parent, &entry, entry.ino, None)?;
+                }
+                Arrival::Renamed(entry, ino) => {
+                    let parent = self.parent_for(&entry)?;
+                    self.add(parent, &entry, ino, None)?;
                 }
                 Arrival::Copy(entry) => {
                     let parent = self.parent_for(&entry)?;

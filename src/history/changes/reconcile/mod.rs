@@ -4,8 +4,9 @@
 //! because programs have the files open. The sides are the *base*, the *local* branch and the *shared* zone.
 //!
 //! The result is a [`Draft`] of the zone: the names to remove and add, the inodes to write, and the ctimes that the patch
-//! relies on. `units` finds the repositories and databases that both sides have changed, which stay whole. `names` goes
-//! through the inodes that the branch has changed, lets `files` combine the versions of each, and removes the names
+//! relies on. `units` finds the repositories and databases that both sides have changed, which stay whole. `saves` takes
+//! the files that were renamed while an editor gave them a new inode. `names` goes
+//! through the other inodes that the branch has changed, lets `files` combine the versions of each, and removes the names
 //! that are gone. `arrivals` then places the names that the branch has added, under another name where one is taken. If
 //! the moves of both sides would put a directory inside itself, planning starts over without the local move.
 //!
@@ -26,6 +27,7 @@
 mod arrivals;
 mod files;
 mod names;
+mod saves;
 mod units;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};

@@ -16,7 +16,7 @@ use crate::changes::unit::repository_kind;
 pub struct Names {
     pub base: Vec<Entry>,
     pub local: Vec<Entry>,
-    shared: Vec<Entry>,
+    pub shared: Vec<Entry>,
 }
 
 fn has(names: &[Entry], name: &Entry) -> bool {
@@ -47,6 +47,8 @@ impl Planner<'_> {
             }
         }
         let mut units = Units::find(self, &all)?;
+        let followed = self.follow_saves(&all, &mut units)?;
+        all.retain(|names| !names.base.iter().chain(&names.local).any(|name| followed.contains(&name.ino)));
         let mut deleted_dirs = Vec::new();
         for mut names in all {
             let count = names.base.len() + names.local.len();

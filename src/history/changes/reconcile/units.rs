@@ -10,7 +10,7 @@ use super::names::Names;
 use super::{Planner, Sides};
 use crate::changes::tree::{Entry, Slot, Tree};
 use crate::changes::types::ConflictKind;
-use crate::changes::unit::{Repositories, UnitKind, UnitVersion, lock_holders};
+use crate::changes::unit::{Repositories, UnitKind, UnitVersion, lock_holders, repository_of};
 use crate::units::{DATABASE, stem};
 
 /// The side that a changed name is on.
@@ -91,6 +91,13 @@ impl<'a> Units<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether [`Units::exclude`] removes a name.
+    pub fn has_dealt_with(&mut self, origin: Origin, name: &Entry) -> Result<bool> {
+        let mut names = vec![name.clone()];
+        self.exclude(origin, &mut names)?;
+        Ok(names.is_empty())
     }
 
     /// Returns the unit that an entry may belong to. Any file may be a database.
@@ -196,6 +203,20 @@ impl<'a> Units<'a> {
         }
         Ok(true)
     }
+}
+
+/// Returns whether a file is in a repository, is a journal, or has one beside it.
+pub fn is_in_unit(tree: &Tree, file: &Entry) -> Result<bool> {
+    let name = &file.slot.name;
+    if stem(name).len() < name.len() || repository_of(tree, file)?.is_some() {
+        return Ok(true);
+    }
+    for suffix in DATABASE.iter().filter(|suffix| !suffix.is_empty()) {
+        if tree.child_of(file.slot.parent, &[name, suffix.as_bytes()].concat())?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns whether a program on another member has a database open. It must keep the version that it knows.

@@ -50,6 +50,35 @@ fn an_edit_follows_a_rename() {
 }
 
 #[test]
+fn a_save_follows_a_rename_on_either_side() {
+    let base = "mkdir d; put f 1,2,3,4,";
+    let cases = [
+        ("put t 1,2,3,5,; mv t f", "mv f g", "d/ g=1,2,3,5,"),
+        ("put t 1,2,3,5,; mv t f", "mv f d/g", "d/ d/g=1,2,3,5,"),
+        ("put t 1,2,3,5,; mv t f", "write f 0 6,; mv f g", "d/ g=6,2,3,5,"),
+        ("mv f f~; put f 1,2,3,5,", "mv f g", "d/ f~=1,2,3,4, g=1,2,3,5,"),
+        ("write f 6 5,", "put u 6,2,3,4,; mv u f; mv f g", "d/ g=6,2,3,5,"),
+        ("put t 1,2,3,5,; mv t f", "mv f g; put u 6,2,3,4,; mv u g", "d/ g=6,2,3,5,"),
+    ];
+    for (edit, rename, files) in cases {
+        check(fork(base, edit, rename), files, &[]);
+        check(fork(base, rename, edit), files, &[]);
+    }
+}
+
+#[test]
+fn a_save_that_conflicts_with_a_renamed_file_becomes_a_copy() {
+    check(fork("put f 1,", "write f 0 2,; mv f g", "put t 3,; mv t f"), "f#=3, g=2,", &[BothChanged]);
+    check(fork("put f 1,", "put t 3,; mv t f", "write f 0 2,; mv f g"), "f=3, g#=2,", &[BothChanged]);
+}
+
+#[test]
+fn a_new_file_is_not_taken_for_a_save() {
+    check(fork("put f 1,", "mv f f.1; put f 2,", "mv f g"), "f=2, f.1=1,", &[TwoRenames]);
+    check(fork("put f 1,2,", "rm f; put g 7,8,", "write f 0 3,"), "f=3,2, g=7,8,", &[ChangedAndDeleted]);
+}
+
+#[test]
 fn the_rename_of_the_zone_stands() {
     check(fork("put f 1,", "mv f g", "mv f h"), "g=1,", &[TwoRenames]);
     check(fork("mkdir d; mkdir e", "mv d e/d", "mv e d/e"), "e/ e/d/", &[RenameCycle]);
