@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use nexus_kernel::FileId;
-use nexus_kernel::util::text::printable;
+use nexus_kernel::util::text::{Printable, printable};
+use nexus_kernel::{FileId, ZoneIndex};
 
 use super::engine::Engine;
 use super::health::{Condition, ConditionKind};
@@ -24,9 +24,20 @@ pub(super) fn of_root_zone(engine: &Engine) -> Option<Condition> {
     engine.root.is_stalled(ZONE_TIMEOUT).then(|| Condition::new(ConditionKind::Stalled, message))
 }
 
-/// Returns a condition for each directory that a large patch has locked.
+/// Returns a condition for each directory that a large patch has locked, or that is being shared.
 pub(super) fn of_locked_directories(engine: &Engine) -> Vec<Condition> {
     let mut conditions = Vec::new();
+    if let Some((top, since)) = engine.root.frozen_subtree()
+        && since.elapsed() >= MIN_LOCKED_TIME
+    {
+        let names = engine.fs.path_in_zone(FileId::new(ZoneIndex(0), top)).unwrap_or_default();
+        let message = format!(
+            "changes in /{} wait for `share`, which has been running for {} s",
+            Printable(&names.join(&b'/')),
+            since.elapsed().as_secs()
+        );
+        conditions.push(Condition::new(ConditionKind::DirectoryBusy, message).warning());
+    }
     for (zone, lock) in engine.fs.locked_subtrees() {
         let names = engine.fs.path_in_zone(FileId::new(zone, lock.top)).unwrap_or_default();
         let path = printable(&*String::from_utf8_lossy(&names.join(&b'/'))).to_string();

@@ -33,6 +33,8 @@ pub use crate::branch::{BranchCache, BranchZone, Preassigned, overlay_inodes};
 pub use crate::compat::*;
 pub use crate::digest::digest;
 pub use crate::export::{ExportError, Pair, export};
+#[doc(hidden)]
+pub use crate::local::FrozenSubtree;
 pub use crate::local::{Access, Background, LocalZone, NewZone, Subtree, ZoneConfig, ZoneParts};
 #[doc(hidden)]
 pub use crate::tiny_sizes::or_tiny;

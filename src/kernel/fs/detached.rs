@@ -1,7 +1,7 @@
 //! Incrementally deletes the hidden contents of directories that have been replaced by a zone.
 
-use super::NexusFs;
 use super::ops::directory::entries;
+use super::{NexusFs, flush_if_behind};
 use crate::command::{Command, SmallBytes};
 use crate::error::{Error, Result};
 use crate::ids::{FileId, Ino, ZoneIndex};
@@ -65,6 +65,7 @@ impl NexusFs {
             let dir = *dir;
             let page = entries(zone, dir, 0, PAGE)?;
             let mut below = None;
+            flush_if_behind(zone);
             unprotect(zone, dir)?;
             for (_, dentry) in &page {
                 unprotect(zone, dentry.ino)?;

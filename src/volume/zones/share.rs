@@ -1,23 +1,26 @@
 //! [`Sharing`]: turns a directory of the root zone, or of a replicated zone, into a zone of its own.
 //!
-//! Changes to the enclosing zone are paused while the directory's records are copied. One command then replaces the
-//! directory with a mount point, atomically for all members.
+//! Changes to the directory wait while its records are copied. In a replicated zone, all changes of that zone do. One
+//! command then replaces the directory with a mount point, atomically for all members.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nexus_content::Held;
 use nexus_errors::combinations::{self, Operation, Situation};
 use nexus_errors::error;
 use nexus_history::claims::Area;
 use nexus_kernel::model::{self, MountTarget};
-use nexus_kernel::ports::metastore::Table;
-use nexus_kernel::query::scan::zone_blobs;
+use nexus_kernel::ports::metastore::{MetaSnapshot, Table};
+use nexus_kernel::query::scan::{find_blob, zone_blobs};
 use nexus_kernel::util::failpoint::reach;
 use nexus_kernel::{BlobId, Command, FileId, Ino, MetaRead, Result as KernelResult, Zone};
 use nexus_zone::cluster::node::{JoinedZone, NewRoot, ZoneNode};
 use nexus_zone::cluster::raft::{Pause, ZoneIds, ZoneMode, ZoneSettings};
-use nexus_zone::{ExportError, export, numbering};
+use nexus_zone::{ExportError, FrozenSubtree, export, numbering};
 
 use super::ZoneManager;
 use super::metastores::inodes_below_root;
@@ -27,6 +30,12 @@ use crate::volume::engine::Engine;
 
 /// How long sharing waits for the directory's files to be closed on all members.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long sharing waits for a command on snapshots or branches, which may itself be waiting for the directory.
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(60);
+/// The name under which the directory's content is held while its records are copied.
+const CONTENT_HOLD: &str = "sharing";
+/// How many states of the directory are tried, if garbage collection keeps moving its content.
+const MAX_STATES: usize = 8;
 
 /// Why sharing failed.
 enum ShareError {
@@ -118,8 +127,10 @@ impl Sharing<'_> {
             ));
         }
         let _guard = self.zones.share_lock.lock();
-        let _claim = self.zones.catalog.claim(vec![Area::Everything])?;
-        let _exclusive = self.zones.catalog.begin_change()?;
+        let top = self.engine.fs.path_in_zone(dir).map_err(failed)?;
+        let path = top.iter().map(|name| OsStr::from_bytes(name)).collect();
+        let _claim = self.zones.catalog.claim(vec![Area::Directory(self.zones.catalog.timeline_of(dir)?.id, path)])?;
+        let exclusive = self.zones.catalog.begin_change()?;
         let inode = self.engine.fs.getattr(dir).map_err(failed)?.inode;
         if !inode.is_dir() {
             return Err(refused(error!(InvalidInput, "not a directory")));
@@ -128,7 +139,6 @@ impl Sharing<'_> {
         let node = self.zones.node()?;
         let outer = node.zones().into_iter().find(|joined| joined.index() == dir.zone());
         let nested = self.engine.fs.zone_mounts(dir.zone()).map_err(failed)?;
-        let top = self.engine.fs.path_in_zone(dir).map_err(failed)?;
         let is_below = |node| self.engine.fs.path_in_zone(node).is_ok_and(|path| path.starts_with(&top));
         if enclosing.may_go_offline() || mode == ZoneMode::Eventual && nested.iter().any(|mount| is_below(mount.node)) {
             combinations::check(Operation::Share, Situation::InEventualZone).map_err(refused)?;
@@ -154,10 +164,18 @@ impl Sharing<'_> {
             joined: joined.clone(),
             show,
         };
+        let checks = self.zones.snapshot_checks();
         let shared = conversion.configure(&*enclosing, mode, ids).and_then(|()| match &outer {
-            Some(outer) => conversion.convert_in_replicated_zone(outer, &enclosing, &self.zones.snapshot_checks()),
-            None => conversion.convert_in_root_zone(),
+            Some(outer) => {
+                let _exclusive = exclusive;
+                conversion.convert_in_replicated_zone(outer, &enclosing, &checks)
+            }
+            None => {
+                drop(exclusive);
+                conversion.convert_in_root_zone(&checks)
+            }
         });
+        self.engine.zones.release(CONTENT_HOLD);
         if let Err(failure) = shared {
             if !matches!(failure, ShareError::Indeterminate(_))
                 && let Err(error) = self.roll_back(&joined)
@@ -185,6 +203,7 @@ impl Sharing<'_> {
             });
         }
         node.finish_import(&joined).map_err(failed)?;
+        self.zones.backups.announce(&joined);
         if let Err(error) = self.engine.fs.empty_detached(dir.zone()) {
             tracing::warn!("cannot yet remove the old copy of the shared directory: {error}");
         }
@@ -219,6 +238,22 @@ pub(super) fn import(joined: &JoinedZone, state: &dyn MetaRead, top: Ino) -> std
     Ok(nexus_history::zone_quotas::carry_over(state, top, &**zone)?)
 }
 
+/// The blobs that the files below the directory `top` refer to.
+fn blobs_below(state: &dyn MetaRead, top: Ino) -> std::result::Result<BTreeSet<BlobId>, ExportError> {
+    let mut blobs = BTreeSet::new();
+    export(state, top, &mut |pairs| {
+        for (table, key, _) in pairs {
+            if table == Table::Blob as u8
+                && let Ok(id) = key.as_slice().try_into()
+            {
+                blobs.insert(BlobId(u64::from_be_bytes(id)));
+            }
+        }
+        Ok(())
+    })?;
+    Ok(blobs)
+}
+
 impl Conversion<'_> {
     fn configure(&self, enclosing: &dyn Zone, mode: ZoneMode, ids: ZoneIds) -> std::result::Result<(), ShareError> {
         self.joined.zone().propose(&numbering::continue_from(enclosing)?)?;
@@ -228,36 +263,46 @@ impl Conversion<'_> {
         Ok(configure(&self.joined, settings)?)
     }
 
-    /// Converts a directory of the root zone, which accepts no other changes meanwhile.
-    fn convert_in_root_zone(&self) -> std::result::Result<(), ShareError> {
+    /// Converts a directory of the root zone. Changes elsewhere wait only while the zone is mounted.
+    fn convert_in_root_zone(&self, checks: &SnapshotChecks<'_>) -> std::result::Result<(), ShareError> {
         let root = &self.engine.root;
-        let mut failure = None;
-        let mut inner = None;
-        let done = root.replace_subtree(|| {
-            let mut filled = Ok(());
-            root.read(&mut |state| {
-                filled = self.fill(state);
-                Ok(())
-            })?;
-            let shown = filled.and_then(|()| Ok(self.publish(&**root)?));
-            match shown {
-                Ok(pause) => inner = Some(pause),
-                Err(error) => {
-                    failure = Some(error);
-                    return Err(nexus_kernel::Error::Invalid);
-                }
-            }
+        let frozen = root.freeze_subtree(self.dir.ino())?;
+        self.fill(&*self.hold_content(&frozen)?)?;
+        self.prepare(&**root)?;
+        let tree = frozen.subtree();
+        let Some(_exclusive) = checks.catalog.changing.try_lock_for(CATALOG_TIMEOUT) else {
+            let problem = error!(Busy, "a command on snapshots or branches is in the way").hint("try again");
+            return Err(ShareError::Refused(Error::refused("the directory", problem)));
+        };
+        // Schedules, branches and runs could begin until now.
+        checks.check_shareable(self.dir, None).map_err(ShareError::Refused)?;
+        let _pause = self.pause()?;
+        root.replace_subtree(|| {
+            // The directory can be renamed until now.
             let (parent, name, target) = self.mount_point()?;
-            let tree = nexus_zone::Subtree { top: self.dir.ino(), below: inodes_below_root(&**self.joined.zone())? };
+            (self.show)(&self.joined);
             Ok((Command::MountZone { parent, name, replace: true, target, now: root.now() }, tree))
-        });
-        if let Some(failure) = failure {
-            return Err(failure);
-        }
-        done?;
+        })?;
         root.sync().map_err(ShareError::Indeterminate)?;
         reach("share.mounted");
         Ok(())
+    }
+
+    /// Returns a state of the frozen directory, and holds the content in it. Garbage collection goes on, and would delete
+    /// a blob that it has compacted before the new zone has a record of it.
+    fn hold_content(&self, frozen: &FrozenSubtree<'_>) -> std::result::Result<Arc<dyn MetaSnapshot>, ShareError> {
+        'states: for _ in 0..MAX_STATES {
+            let state = frozen.state()?;
+            let blobs = blobs_below(&*state, self.dir.ino())?;
+            self.engine.zones.hold(CONTENT_HOLD, Held::Blobs(blobs.clone()));
+            for blob in blobs {
+                if find_blob(&*self.engine.root, blob)?.is_none() {
+                    continue 'states;
+                }
+            }
+            return Ok(state);
+        }
+        Err(nexus_kernel::Error::Unavailable("the directory's content is being compacted: try again".into()).into())
     }
 
     /// Converts a directory of a replicated zone. All its members pause. Content that they wrote is copied to this
@@ -270,13 +315,8 @@ impl Conversion<'_> {
     ) -> std::result::Result<(), ShareError> {
         // Copy most of the content before pausing, to keep the pause short.
         let (_, state) = outer.zone().replica().snapshot(true)?;
-        let mut foreign = BTreeSet::new();
-        export(&*state, self.dir.ino(), &mut |pairs| {
-            let blobs = pairs.iter().filter(|(table, ..)| *table == Table::Blob as u8);
-            let ids = blobs.filter_map(|(_, key, _)| Some(BlobId(u64::from_be_bytes(key.as_slice().try_into().ok()?))));
-            foreign.extend(ids.filter(|blob| self.is_foreign(*blob)));
-            Ok(())
-        })?;
+        let mut foreign = blobs_below(&*state, self.dir.ino())?;
+        foreign.retain(|blob| self.is_foreign(*blob));
         drop(state);
         self.engine.rewriter().take_over(enclosing, &foreign.into_iter().collect::<Vec<_>>())?;
         let pause = Pause::begin(outer.zone(), self.joined.id().0).map_err(|error| match error {
@@ -296,7 +336,9 @@ impl Conversion<'_> {
         self.wait_unused(outer)?;
         pause.check()?;
         let (parent, name, target) = self.mount_point()?;
-        let inner = self.publish(&**enclosing)?;
+        self.prepare(&**enclosing)?;
+        let inner = self.pause()?;
+        (self.show)(&self.joined);
         let now = outer.zone().now();
         let placed = pause.end_with(|mark| Command::MountFilled { parent, name, mark, target, now });
         drop(inner);
@@ -322,15 +364,18 @@ impl Conversion<'_> {
         Ok(())
     }
 
-    /// Makes the zone visible at the directory's path. The zone is paused until the result is dropped, so that it
-    /// accepts no change before its mount point is committed.
-    fn publish(&self, enclosing: &dyn Zone) -> KernelResult<Pause> {
+    /// Lets the filled zone read its content, and includes it in the backups.
+    fn prepare(&self, enclosing: &dyn Zone) -> KernelResult<()> {
         self.joined.grant_imported(enclosing)?;
         // Before the mount point is committed, so that each backup has either the directory or the zone.
-        self.backups.choose(self.joined.id(), true)?;
+        self.backups.choose(self.joined.id(), true)
+    }
+
+    /// Adds the zone to the file system. It is paused until the result is dropped, so that it accepts no change before
+    /// its mount point is committed.
+    fn pause(&self) -> KernelResult<Pause> {
         let pause = Pause::begin(self.joined.zone(), self.joined.id().0)?;
         self.drivers.attach(&self.joined)?;
-        (self.show)(&self.joined);
         Ok(pause)
     }
 

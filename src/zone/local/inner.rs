@@ -11,6 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::backpressure::Backpressure;
 use super::config::{Access, Background, ZoneConfig};
+use super::frozen::Freezer;
 use super::moved::{Moved, Subtree};
 use super::threads::Wake;
 use crate::replica::{Reader, State};
@@ -28,6 +29,7 @@ pub struct Inner {
     /// Held while the metastore is written.
     pub flush_lock: Mutex<()>,
     pub moved: Moved,
+    pub freezer: Freezer,
     pub subtree_locks: SubtreeLocks,
     pub backpressure: Backpressure,
     pub wake: Wake,
@@ -82,8 +84,14 @@ impl Inner {
         let (payload, shared) = (command.encode()?, self.moved.count());
         self.admit(command)?;
         let mut writer = self.writer.lock();
-        while self.is_delayed(command)? {
-            MutexGuard::unlocked(&mut writer, || self.subtree_locks.wait())?;
+        loop {
+            if self.freezer.delays(command)? {
+                MutexGuard::unlocked(&mut writer, || self.freezer.wait())?;
+            } else if self.is_delayed(command)? {
+                MutexGuard::unlocked(&mut writer, || self.subtree_locks.wait())?;
+            } else {
+                break;
+            }
         }
         self.moved.check(command, shared)?;
         let outcome = self.order(&mut writer, command, &payload)?;

@@ -8,6 +8,7 @@
 mod backpressure;
 mod checkpoint;
 mod config;
+mod frozen;
 mod inner;
 mod moved;
 mod open;
@@ -17,5 +18,6 @@ mod threads;
 mod zone;
 
 pub use config::{Access, Background, NewZone, ZoneConfig, ZoneParts};
+pub use frozen::FrozenSubtree;
 pub use moved::Subtree;
 pub use zone::LocalZone;

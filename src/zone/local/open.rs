@@ -91,6 +91,7 @@ impl LocalZone {
             state: State::new(metastore, caches, view),
             writer: Mutex::new(Writing::Open),
             moved: Default::default(),
+            freezer: Default::default(),
             subtree_locks: Default::default(),
             flush_lock: Mutex::new(()),
             backpressure,
