@@ -1,6 +1,7 @@
 //! Progress bars and spinners, drawn on standard error if it is a terminal.
 
-use std::time::Duration;
+use std::cell::Cell;
+use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use nexus_kernel::util::text::printable;
@@ -8,6 +9,8 @@ use nexus_kernel::util::text::printable;
 use nexus_control::with_progress;
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(120);
+/// How often [`Progress::during_or_logged`] prints a line.
+const LOG_INTERVAL: Duration = Duration::from_secs(3);
 const SPINNER: &str = "{spinner} [{elapsed}] {wide_msg}";
 const BYTES: &str = "{msg} [{bar:24}] {binary_bytes} of {binary_total_bytes}, {binary_bytes_per_sec}, {eta} left";
 
@@ -28,6 +31,22 @@ impl Progress {
     /// Shows a spinner while `work` runs, with what the daemon reports about its requests.
     pub fn during<T>(phase: &str, work: impl FnOnce() -> T) -> T {
         Progress::spinner(phase).follow(work)
+    }
+
+    /// Like [`Progress::during`], but prints a line every few seconds if standard error is no terminal.
+    pub fn during_or_logged<T>(phase: &'static str, work: impl FnOnce() -> T) -> T {
+        let progress = Progress::spinner(phase);
+        if !progress.0.is_hidden() {
+            return progress.follow(work);
+        }
+        let printed = Cell::new(Instant::now());
+        let print = move |text: &str| {
+            if printed.get().elapsed() >= LOG_INTERVAL {
+                printed.set(Instant::now());
+                eprintln!("{phase}: {}", printable(text));
+            }
+        };
+        with_progress(print, work)
     }
 
     /// Runs `work`, and adds to the current phase what the daemon reports about its requests.

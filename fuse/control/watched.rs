@@ -8,7 +8,7 @@ use std::time::Duration;
 use nexus_errors::{CodedError, CodedResult, Context};
 use nexus_kernel::util::progress::Operation;
 
-use super::{Parts, Reply, Request};
+use super::{Parts, Reply, Request, ZoneRequest};
 
 /// How often the client gets the progress, and is checked for.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -25,11 +25,14 @@ pub(super) trait Recipient {
     fn is_gone(&self) -> bool;
 }
 
-/// Returns whether a request may compare or change any number of files.
+/// Returns whether a request may compare, change or fetch any number of files.
 fn may_take_long(request: &Request) -> bool {
     match request {
         Request::Snapshots { .. } => true,
         Request::Services { .. } => request.name().starts_with("services undo"),
+        Request::Zone { ask } => {
+            matches!(ask, ZoneRequest::Join { .. } | ZoneRequest::JoinByPath { .. } | ZoneRequest::Witness { .. })
+        }
         _ => false,
     }
 }

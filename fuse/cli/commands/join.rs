@@ -13,7 +13,8 @@ use super::zone::{Outcome, check_on_mount, on_empty_directory, volume_of};
 use crate::exit::CommandResult;
 use crate::output::{Format, warn};
 use crate::progress::Progress;
-use crate::{find, rooted};
+use crate::snapshots::zones::warn_of_schedules_above;
+use crate::{find, lookup, rooted};
 
 /// How long `join` waits for a member of an eventual zone to be ready to go offline.
 const PREPARE_SECS: u64 = 30;
@@ -29,6 +30,9 @@ Examples:
 An invitation works once, for one node; `nexus-fuse zone invite` creates another. All members must
 be able to reach each other's listening ports, in both directions. Behind NAT, use a remote mount
 (`nexus-fuse mount --server`) instead.
+
+The command waits for as long as the copying makes progress. If you interrupt it, the daemon goes on
+and mounts the zone. Repeat the command, with the same invitation, to wait for that.
 
 nexus://HOST:PORT/PATH needs no invitation if this node and that one are members of the same zone.
 PATH starts at that zone's root and leads through open zones (`zone open`), all of which are joined.
@@ -76,7 +80,7 @@ pub fn run(args: &JoinArgs) -> CommandResult {
         }
         let call = calls::join_as_witness(invitation(&joined(&args.places))?);
         let volume = volume_of(args.mount.as_deref())?;
-        let name = Progress::during("joining the zone as a witness", || volume.call(call))?;
+        let name = Progress::during_or_logged("joining the zone as a witness", || volume.call(call))?;
         return Outcome::message(&name, format!("this node is a witness of zone {name}")).print(args.format);
     }
     let Some((directory, words)) = args.places.split_last() else {
@@ -94,6 +98,9 @@ pub fn run(args: &JoinArgs) -> CommandResult {
     }
     check_on_mount(directory)?;
     let text = joined(words);
+    if let Some(outcome) = finished_join(&text, directory) {
+        return outcome.print(args.format);
+    }
     let source = match invitation(&text) {
         _ if words.is_empty() => Source::Invitation(None),
         Ok(invite) => Source::Invitation(Some(invite)),
@@ -106,15 +113,25 @@ pub fn run(args: &JoinArgs) -> CommandResult {
             Source::Invitation(invite) => calls::join(invite, inode),
             Source::Node { address, names } => calls::join_by_path(address, names, inode),
         };
-        let name = Progress::during("joining the zone and copying its metadata", || volume.call(call))?;
+        let name = Progress::during_or_logged("joining the zone and copying its metadata", || volume.call(call))?;
         if let Err(error) = prepare_for_offline_work(volume, path) {
             warn(&format!(
                 "this node may not be able to work offline yet ({error}): run `nexus-fuse zone sync --wait`"
             ));
         }
+        warn_of_schedules_above(volume, path);
         Ok(Outcome::mounted(&name, path))
     })?
     .print(args.format)
+}
+
+/// The result of an earlier join, if the invitation's zone is mounted at `directory` already.
+fn finished_join(invitation: &str, directory: &Path) -> Option<Outcome> {
+    let id = Invite::parse_any_age(invitation).ok()?.zone.to_string();
+    let (volume, path) = lookup::containing_zones(directory).ok()?;
+    let zone = volume.call(calls::list_zones()).ok()?.zones.into_iter().find(|zone| zone.id == id)?;
+    let votes = zone.members.iter().any(|member| member.here && member.votes);
+    (votes && !zone.removed && zone.mounts.contains(&path)).then(|| Outcome::mounted(&zone.name, &path))
 }
 
 /// Waits until this node can go offline in the zone at `path`, if that is eventual.

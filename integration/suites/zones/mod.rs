@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use admin::{failed, lifecycle, nested, options, reports};
-use conditions::{bandwidth, latency, quiescence, stress};
+use conditions::{bandwidth, large, latency, quiescence, stress};
 use consistency::{close_to_open, contention, delegation, invalidation, locks, unlinked, watch, write_behind};
 use content::{buckets, damage, fsck, isolation, missing, replication};
 pub use membership::released;
@@ -56,6 +56,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("a zone that is left or destroyed frees its objects", buckets::objects_are_freed),
         Case::new("cached content is readable without its writer", buckets::warmed),
         Case::new("writes during a share are not lost", contention::shared_meanwhile),
+        Case::new("a share stalls only its own directory", large::share_stalls_only_its_directory),
+        Case::new("a slow join shows its progress, and can be repeated", large::join_is_repeated),
         Case::new("programs work across nodes", programs),
         Case::new("the leader is killed or unmounted under load", leader_gone).alone(),
         Case::new("a quiescent zone uses no CPU, and wakes", quiescence::quiescent).long().alone(),

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
 
-/// What a diff, merge, restore or undo is doing.
+/// What a diff, merge, restore, undo or join is doing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Progress {
@@ -35,6 +35,15 @@ pub enum Progress {
     },
     /// The files have changed, and only records and caches are left to update.
     Finishing,
+    /// A new member of a zone receives the zone's state.
+    CatchingUp {
+        /// The bytes of Raft snapshots that have arrived.
+        snapshot_bytes: u64,
+        /// The last log entry that has arrived.
+        logged: u64,
+        /// The last log entry that has been applied.
+        applied: u64,
+    },
 }
 
 impl fmt::Display for Progress {
@@ -47,6 +56,12 @@ impl fmt::Display for Progress {
             Progress::Preparing => out.write_str("checking the plan"),
             Progress::Applying { done, total } => {
                 write!(out, "{}% applied; this goes on if you interrupt the command", done * 100 / total.max(1))
+            }
+            Progress::CatchingUp { snapshot_bytes, logged, applied } => {
+                if snapshot_bytes > 0 {
+                    write!(out, "received {} KiB, ", snapshot_bytes >> 10)?;
+                }
+                write!(out, "applied {applied} of {} log entries so far", logged.max(applied))
             }
             Progress::Finishing => out.write_str("applied; finishing"),
         }

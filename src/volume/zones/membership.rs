@@ -38,17 +38,17 @@ impl Membership<'_> {
         self.invitation_text(self.zones.node()?.invite_witness(joined, ttl))
     }
 
-    /// Joins the zone of an invitation and mounts it at `dir`, which must be empty or already its mount point.
+    /// Joins the zone of an invitation and mounts it at `dir`, which must be empty or already its mount point. It can be
+    /// repeated, also while an earlier call is still waiting.
     pub fn join(&self, invite: &Invite, dir: FileId) -> Result<Arc<JoinedZone>> {
         self.zones.snapshot_checks().check_live(dir)?;
         let mounts = self.zones.mount_points();
-        let is_mounted = mounts.is_at(invite.zone, dir)?;
-        if !is_mounted {
+        if !mounts.is_at(invite.zone, dir)? {
             self.engine.check_writable()?;
         }
         mounts.check_no_cycle(self.zones.running_node().as_deref(), invite.zone, dir.zone())?;
         let node = self.zones.node()?;
-        let joined = match node.zone(invite.zone) {
+        match node.zone(invite.zone) {
             Some(joined) if joined.is_witness() => {
                 return Err(refused(
                     &joined,
@@ -61,10 +61,17 @@ impl Membership<'_> {
                     .hint("run `nexus-fuse zone leave` to delete the old replica, then join again");
                 return Err(refused(&joined, problem));
             }
+            Some(joined) if !joined.has_vote() || !mounts.is_anywhere(invite.zone)? => {
+                node.finish_join(&joined).map_err(|error| self.join_failed(error))?;
+            }
+            _ => {}
+        }
+        let _guard = self.zones.joins.begin(invite.zone);
+        let joined = match node.zone(invite.zone) {
             Some(joined) => joined,
             None => self.join_unmounted(&node, invite)?,
         };
-        if !is_mounted {
+        if !mounts.is_at(invite.zone, dir)? {
             // The zone's own mount points are known only after joining.
             mounts.check_no_cycle(Some(&node), invite.zone, dir.zone())?;
             let (zone, name) = (invite.zone.0, joined.name().to_owned());

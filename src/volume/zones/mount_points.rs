@@ -75,6 +75,10 @@ impl MountPoints<'_> {
             }
             // A witness does not know what is mounted in its zone.
             let Some(joined) = node.zone(next).filter(|joined| !joined.is_witness()) else { continue };
+            // One that is still being joined is not in the file system yet. The join checks again at its end.
+            if self.engine.fs.router().zone(joined.index()).is_err() {
+                continue;
+            }
             if joined.index() == parent {
                 let problem = error!(
                     InvalidState,

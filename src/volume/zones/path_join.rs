@@ -83,6 +83,12 @@ impl Membership<'_> {
             remaining = remaining.get(mount.path.len()..).unwrap_or_default();
             let (id, is_last) = (ZoneId(mount.target.zone), remaining.is_empty());
             if let Some(joined) = node.zone(id) {
+                // An earlier join may have ended before this node had caught up.
+                let needs_no_mount = joined.is_witness() || joined.is_removed();
+                if !(needs_no_mount || joined.has_vote() && self.zones.lifecycle().is_mounted(&joined)?) {
+                    node.finish_join(&joined).map_err(failed)?;
+                }
+                let _guard = self.zones.joins.begin(id);
                 if is_last {
                     self.zones.lifecycle().mount(&joined, dir)?;
                     return Ok(joined);

@@ -1,6 +1,7 @@
 //! Zones on slow networks, under heavy load, and idle.
 
 pub mod bandwidth;
+pub mod large;
 pub mod latency;
 pub mod quiescence;
 pub mod stress;

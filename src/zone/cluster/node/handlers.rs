@@ -1,6 +1,7 @@
 //! The node's RPC handlers: its implementations of [`Peer`] and [`PeerAuthorizer`].
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -181,7 +182,9 @@ impl Peer for ZoneNode {
             while let Some(chunk) = chunks.next().await {
                 // On a slow link, the heartbeats queue behind the snapshot.
                 joined.zone().group().rest().note_leader_contact(Instant::now());
-                frames.feed(&chunk.map_err(rpc::RpcError::Invalid)?);
+                let chunk = chunk.map_err(rpc::RpcError::Invalid)?;
+                joined.snapshot_bytes.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+                frames.feed(&chunk);
                 work(&mut || {
                     while let Some(piece) = frames.next()? {
                         incoming.take(&piece)?;

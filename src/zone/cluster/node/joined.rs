@@ -1,6 +1,6 @@
 //! One open replicated zone: its Raft group, its background tasks and its status report.
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -63,6 +63,8 @@ pub struct JoinedZone {
     pub(crate) removed: AtomicBool,
     /// Which members have accepted this node's incarnation history.
     pub(crate) peer_checks: PeerChecks,
+    /// The bytes of Raft snapshots that this node has received.
+    pub(crate) snapshot_bytes: AtomicU64,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -252,6 +254,7 @@ impl JoinedZone {
             names: NameCache::default(),
             removed: AtomicBool::new(false),
             peer_checks,
+            snapshot_bytes: AtomicU64::new(0),
             tasks: Mutex::default(),
         })
     }

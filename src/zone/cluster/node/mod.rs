@@ -3,6 +3,7 @@
 //! [`ZoneNode`] owns the async runtime, the RPC server and one [`JoinedZone`] for each zone that the node is a member
 //! of. It creates, joins and leaves zones, and serves the other members' requests.
 
+mod catch_up;
 mod change_feed;
 mod change_paths;
 mod failed;
@@ -21,11 +22,11 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nexus_kernel::command::known_version;
 use nexus_kernel::ports::disk::Disk;
-use nexus_kernel::{Clock, Command, ContentStore, Error, Ino, Metastore, ReadSet, Result, Zone, ZoneIndex};
+use nexus_kernel::{Clock, Command, ContentStore, Error, Ino, Metastore, Result, Zone, ZoneIndex};
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Runtime;
 
@@ -43,6 +44,7 @@ use crate::cluster::membership::records::{
     CA_KEY, InviteRecord, MemberRecord, NAME_KEY, invite_key, member_key, pin_key, witness_invite_key,
 };
 use crate::cluster::membership::{incarnation, reconciler, removal_checks};
+use catch_up::{NotCaughtUp, STALL_TIMEOUT};
 use rejected::RejectedDir;
 use zone_dirs::{ZoneDirs, ZoneRecord};
 
@@ -58,8 +60,6 @@ pub use zone_dirs::ZoneFiles;
 /// Bounds on the runtime's worker threads, of which there is one per two CPUs. Tasks are short and mostly sequential,
 /// so extra threads would only add wake-ups. Slow work leaves the workers through `block_in_place`.
 const WORKER_THREADS: std::ops::RangeInclusive<usize> = 1..=4;
-/// How long a new member may take to catch up and become a voter.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
 /// A leaving node that has had no contact with a quorum for this long first checks whether it was already removed.
 const NO_QUORUM_THRESHOLD: Duration = Duration::from_secs(3);
 /// Maximum number of inodes in one `Held` request.
@@ -470,25 +470,36 @@ impl ZoneNode {
         let index = self.zone_dirs.next_index()?;
         self.zone_dirs.add(index, &files, None)?;
         let joined = self.start(index, &files)?;
-        let (began, until) = (Instant::now(), Instant::now() + CATCH_UP_TIMEOUT);
-        while !joined.has_vote() {
-            if began.elapsed() >= self.parts.reached_within && joined.zone().group().status().leader.is_none() {
-                self.forget(&joined)?;
-                return Err(Error::Unavailable(format!(
+        self.finish_join(&joined)?;
+        Ok(joined)
+    }
+
+    /// Waits until this node has caught up with a zone that it is joining, and is a voter.
+    #[doc(hidden)]
+    pub fn finish_join(&self, joined: &Arc<JoinedZone>) -> Result<()> {
+        let problem = match catch_up::wait(joined, self.parts.reached_within) {
+            Ok(()) => return Ok(()),
+            Err(NotCaughtUp::Unreached) => {
+                self.forget(joined)?;
+                format!(
                     "no member of the zone could connect to this node at {}: make it reachable or advertise another \
                      address (`nexus-fuse mount --advertise`), then join with a new invitation. {REMOTE_MOUNT_ADVICE}",
                     self.addresses().join(", ")
-                )));
+                )
             }
-            if Instant::now() >= until {
-                return Err(Error::Unavailable(
-                    "still catching up with the zone; the join continues (see `nexus-fuse zone status`)".into(),
-                ));
+            Err(NotCaughtUp::Stalled) => format!(
+                "catching up with the zone has made no progress for {} seconds: see `nexus-fuse zone status`. It \
+                 continues in the background. Repeat this command to wait again and mount the zone, or undo it with \
+                 `nexus-fuse zone leave`",
+                STALL_TIMEOUT.as_secs()
+            ),
+            Err(NotCaughtUp::Stopped) => {
+                "the zone has stopped on this node before it had caught up: see `nexus-fuse zone \
+                                          status`, and then repeat this command"
+                    .to_owned()
             }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        joined.zone().be_current(ReadSet::Anything)?;
-        Ok(joined)
+        };
+        Err(Error::Unavailable(problem))
     }
 
     /// Returns the name of another member that has one of `inodes` open. Members that do not respond are skipped.

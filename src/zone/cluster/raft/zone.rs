@@ -223,6 +223,11 @@ impl RaftZone {
         self.replica().pending.fail_all(&Error::Unavailable("this node is shutting down".into()));
     }
 
+    /// Whether [`RaftZone::stop_waiting`] or [`RaftZone::close`] has been called.
+    pub(crate) fn is_closing(&self) -> bool {
+        self.proposals.is_closed()
+    }
+
     /// Shuts the zone down cleanly on this node. The other members carry on.
     pub fn close(&self) -> Result<()> {
         if self.shared.closed.swap(true, Ordering::AcqRel) {
