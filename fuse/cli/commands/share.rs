@@ -21,6 +21,7 @@ use super::zone::{describe_ids, describe_mode, parse_mode, parse_replicas, parse
 use crate::exit::CommandResult;
 use crate::output::{Format, duration, warn};
 use crate::progress::Progress;
+use crate::snapshots::zones::warn_of_schedules_above;
 use crate::{find, lookup, rooted};
 
 const EXAMPLES: &str = "\
@@ -116,6 +117,7 @@ pub fn run(args: &ShareArgs) -> CommandResult {
              `nexus-fuse branch create --from`",
         );
     }
+    warn_of_schedules_above(&volume, &path);
     if !args.format.json {
         eprintln!("{} is now zone {}.", printable(&path), printable(&name));
         let availability = if mode == ZoneMode::Eventual { EVENTUAL_AVAILABILITY } else { AVAILABILITY };

@@ -1,6 +1,7 @@
 //! What the snapshot, branch, diff and merge commands share: finding their volume, and resolving their arguments.
 
 pub mod excludes;
+pub mod zones;
 
 use std::ffi::OsStr;
 use std::os::unix::fs::MetadataExt;

@@ -13,6 +13,7 @@ use crate::output::{shell_word, warn};
 use crate::rooted;
 use crate::rules::limit::SizeLimit;
 use crate::services::ttl;
+use crate::snapshots::zones::InnerZones;
 use crate::snapshots::{CommonArgs, directory, explain_unknown, hints, name, split_snapshot_path};
 
 const EXAMPLES: &str = "\
@@ -76,7 +77,9 @@ pub fn run(args: &CreateArgs) -> CommandResult {
         })?;
     }
     warn_of_references(&volume, &branch, Some(&args.dir));
-    warn_of_inner_mounts(&args.dir);
+    let zones = InnerZones::below(&volume, &branch.parent);
+    zones.warn_not_in_branch();
+    warn_of_inner_mounts(&args.dir, &zones);
     let line = match mounted_at(&branch) {
         Some(point) => format!("created branch {}, mounted at {point}", branch.name),
         None if volume.has_paths_from_root() => format!(
@@ -93,12 +96,14 @@ pub fn run(args: &CreateArgs) -> CommandResult {
     args.common.format.print(&[line], &branch)
 }
 
-/// Names the zones and buckets below `dir`, which a branch shows as empty directories.
-fn warn_of_inner_mounts(dir: &std::path::Path) {
+/// Names the mounts below `dir` other than `zones`, which a branch shows as empty directories.
+fn warn_of_inner_mounts(dir: &std::path::Path, zones: &InnerZones) {
     let Ok(dir) = dir.canonicalize() else { return };
     let mounts = nexus_mount::mounting::table::mounts().unwrap_or_default();
     let nested = mounts.iter().filter(|mount| mount.is_ours() && !mount.is_nexus() && !mount.is_branch());
-    for mount in nested.filter(|mount| mount.target != dir && mount.target.starts_with(&dir)) {
+    for mount in
+        nested.filter(|mount| mount.target != dir && mount.target.starts_with(&dir) && !zones.has(&mount.target))
+    {
         warn(&format!(
             "{} is a zone or bucket, and empty in the branch: `nexus-fuse run --branch` and remote clients show it read-only",
             nexus_kernel::util::text::printable(&mount.target)

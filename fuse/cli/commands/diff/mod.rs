@@ -22,6 +22,7 @@ use crate::find::{Volume, is_unknown_request};
 use crate::output::{count, warn};
 use crate::progress::Progress;
 use crate::services::agent_name;
+use crate::snapshots::zones::InnerZones;
 use crate::snapshots::{
     CommonArgs, FilterArgs, ask_for_report, branch_directory, first_paths, hints, name, snapshot_directory,
     warn_of_left_out,
@@ -105,10 +106,14 @@ pub fn run(args: &DiffArgs) -> CommandResult {
         _ if std::io::stdout().is_terminal() => DiffDetail::Patch,
         _ => DiffDetail::BinaryPatch,
     };
-    let dir = || match &subject {
+    let directory = match &subject {
         Subject::Named { from, to } => {
             snapshot_directory(&volume, to.as_ref().unwrap_or(from)).or_else(|| branch_directory(&volume, &from.name))
         }
+        Subject::Runs(_) => None,
+    };
+    let dir = || match &subject {
+        Subject::Named { .. } => directory.clone(),
         Subject::Runs(runs) => {
             let directory = volume.call(calls::find_runs(runs.clone())).ok()?.pop()?.directory;
             Some(DirectoryStatus { directory, directory_deleted: false, in_branch: None })
@@ -142,6 +147,7 @@ pub fn run(args: &DiffArgs) -> CommandResult {
         report => report?,
     };
     printer.finish()?;
+    InnerZones::below(&volume, &directory).near(&selection.paths).warn_not_compared();
     if format.json {
         let json = json!({ "changes": report.changes, "left_out": report.left_out, "notes": report.notes });
         return format.print(&[], &json);

@@ -11,6 +11,7 @@ use crate::find;
 use crate::output::{duration, size, table};
 use crate::rules::limit::SizeLimit;
 use crate::services::{or_dash, seconds};
+use crate::snapshots::zones::warn_of_unscheduled;
 use crate::snapshots::{CommonArgs, describe, directory};
 
 const EXAMPLES: &str = "\
@@ -71,6 +72,7 @@ pub fn run(args: &AutoArgs) -> CommandResult {
         }
     }
     let schedules = volume.call(calls::list_schedules(dir))?;
+    warn_of_unscheduled(&volume, &schedules);
     let row = |ScheduleStatus { of, times, max_size_bytes, keep_at_least }: &ScheduleStatus| {
         [
             describe(of),

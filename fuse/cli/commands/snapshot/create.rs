@@ -8,6 +8,7 @@ use nexus_kernel::util::text::printable;
 
 use crate::exit::CommandResult;
 use crate::snapshots::CommonArgs;
+use crate::snapshots::zones::InnerZones;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -35,6 +36,7 @@ pub fn run(args: &CreateArgs) -> CommandResult {
     volume.check_writable()?;
     let path = dir.path.0.clone();
     let snapshot = volume.call(calls::create_snapshot(dir, args.name.clone()))?;
+    InnerZones::below(&volume, [&snapshot.of]).warn_not_in_snapshot();
     let line = format!("created snapshot {} of {}", snapshot.name, printable(&path));
     args.common.format.print(&[line], &snapshot)
 }

@@ -7,6 +7,7 @@ use nexus_control::{SnapshotStatus, calls};
 
 use crate::exit::CommandResult;
 use crate::output::{duration, size, table};
+use crate::snapshots::zones::InnerZones;
 use crate::snapshots::{CommonArgs, describe, directory};
 
 const EXAMPLES: &str = "\
@@ -34,6 +35,7 @@ pub fn run(args: &LsArgs) -> CommandResult {
     let dir = args.dir.as_deref().map(directory).transpose()?;
     let volume = args.common.volume(dir.iter().map(|dir| dir.path.0.as_path()))?;
     let snapshots = volume.call(calls::list_snapshots(dir, args.all))?;
+    InnerZones::below(&volume, snapshots.iter().map(|snapshot| &snapshot.of)).warn_without_snapshots(&snapshots);
     let lines = table(["NAME", "DIRECTORY", "AGE", "EXCLUSIVE", "EXPIRES"], snapshots.iter().map(row));
     args.common.format.print(&lines, &snapshots)
 }

@@ -12,6 +12,7 @@ use crate::exit::CommandResult;
 use crate::find::Volume;
 use crate::output::{count, shell_word};
 use crate::progress::Progress;
+use crate::snapshots::zones::InnerZones;
 use crate::snapshots::{
     CommonArgs, ask_with_report, describe, explain_unknown, hints, name, path_argument, snapshot_directory,
     write_back_mappings,
@@ -49,6 +50,8 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
     let snapshot = name(&args.name)?;
     let volume = args.common.volume(hints([&snapshot], args.path.as_slice()))?;
     let path = args.path.as_deref().map(path_argument);
+    // First, because it also explains why a path in a zone is not found.
+    InnerZones::below(&volume, &snapshot_directory(&volume, &snapshot)).near(path.as_slice()).warn_not_restored();
     if args.dry_run {
         return preview(args, &volume, &snapshot, path);
     }

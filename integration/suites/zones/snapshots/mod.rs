@@ -1,5 +1,6 @@
 //! Snapshots, branches, merges and restores in zones.
 
+mod above;
 mod changes;
 mod content;
 mod refusals;
@@ -19,6 +20,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("snapshots are the same on every member, and on one that joins later", changes::everywhere),
         Case::new("snapshots include the changes made under a delegation", changes::delegated),
         Case::new("snapshots on a schedule are taken once for all members", changes::scheduled),
+        Case::new("snapshots above a zone say that they leave it out", above::left_out),
         Case::new("snapshots are restored by another member", changes::restored),
         Case::new("snapshots and branches: a branch is private until it is merged", changes::merged),
         Case::new("snapshots keep content that its writer has compacted", content::compacted),
