@@ -71,9 +71,11 @@ pub use volume::{Volume, data_dir};
 pub mod backup {
     #[allow(deprecated, reason = "these are the deprecated names")]
     pub use crate::compat::in_backup::*;
+    #[doc(hidden)]
+    pub use crate::volume::backup::lost_files::path as lost_files_path;
     pub use crate::volume::backup::remote::Backups;
     #[cfg(feature = "cloud")]
-    pub use crate::volume::restore::{Restored, restore};
+    pub use crate::volume::restore::{RestoreOptions, Restored, restore, restore_with};
 }
 
 /// Consistency checks (`fsck`).
@@ -187,6 +189,7 @@ pub mod zones {
         Watcher, ZoneConflict, ZoneEvents, ZoneListeners, ZoneManager, quorum_advice, recovery_obstacle,
         under_replicated_bytes,
     };
+    pub use crate::volume::zones::{KEEP_TIME, KeptBackup, KeptReason, RestoredZone};
     #[doc(hidden)]
     pub use crate::volume::zones::{LostContent, LostFile, SavedFiles, Withheld, ZoneRepair};
 }

@@ -115,6 +115,7 @@ impl Request {
                 ZoneRequest::List
                     | ZoneRequest::Probe
                     | ZoneRequest::Audit
+                    | ZoneRequest::KeptBackups
                     | ZoneRequest::Changes { .. }
                     | ZoneRequest::Digest { .. }
                     | ZoneRequest::Sync { .. }
@@ -175,6 +176,7 @@ fn zone_level(request: &ZoneRequest) -> Level {
         Create { .. } | Mount { .. } | Unmount { .. } | Destroy { .. } | Recover { .. } => Level::Admin,
         Open { .. } | RemoveMember { .. } | TransferLeader { .. } | Locate { .. } | SetReplicas { .. } => Level::Admin,
         Backup { .. } | Lost { .. } | Repair { .. } | ForceLeave { .. } => Level::Admin,
+        KeptBackups | RestoreBackup { .. } | ForgetBackup { .. } => Level::Admin,
         SetMode { .. } | SetRetention { .. } | Audit | Changes { .. } | Digest { .. } => Level::Admin,
         Sync { .. } | Conflicts { .. } | Pins { .. } => Level::Operator,
         Offline { .. } | Online { .. } | Resolve { .. } | Pin { .. } | Unpin { .. } => Level::Admin,

@@ -45,6 +45,22 @@ pub enum Reply {
         /// The conflicts, by path.
         conflicts: Vec<super::ZoneConflictStatus>,
     },
+    /// Reply to [`super::ZoneRequest::KeptBackups`].
+    KeptBackups {
+        /// The backups, oldest first.
+        backups: Vec<nexus::zones::KeptBackup>,
+    },
+    /// Reply to [`super::ZoneRequest::RestoreBackup`].
+    RestoredZone {
+        /// The new zone's name.
+        name: String,
+        /// The new zone's id.
+        id: String,
+        /// The time of the restored state, in Unix seconds.
+        taken: Option<i64>,
+        /// Warnings for the user.
+        notes: Vec<String>,
+    },
     /// Reply to [`super::ZoneRequest::Pins`].
     Pins {
         /// The pinned paths, from the zone's root.

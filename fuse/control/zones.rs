@@ -114,6 +114,20 @@ pub enum ZoneRequest {
         /// Whether to include it.
         enabled: bool,
     },
+    /// List the backups of zones that are kept beside the volume's newest one.
+    KeptBackups,
+    /// Create a zone from a kept backup, and mount it.
+    RestoreBackup {
+        /// The zone that the backup is of.
+        name: String,
+        /// The inode number of an empty directory.
+        inode: u64,
+    },
+    /// Delete a kept backup.
+    ForgetBackup {
+        /// The zone that the backup is of.
+        name: String,
+    },
     /// Create an empty, unmounted zone.
     Create {
         /// The new zone's name.

@@ -348,6 +348,18 @@ impl SegmentStore {
         self.deletions.release(blobs);
     }
 
+    /// Takes retained blobs out of the deletion queue, because a zone that is being restored refers to them.
+    #[doc(hidden)]
+    pub fn reprieve(&self, blobs: &BTreeSet<BlobId>) {
+        self.deletions.reprieve(blobs);
+    }
+
+    /// Lists the segments and the blobs in all stores, with their lengths.
+    #[doc(hidden)]
+    pub fn stored_blobs(&self) -> Result<std::collections::BTreeMap<BlobId, u64>> {
+        self.recovery.list_files()
+    }
+
     /// Whether the first `len` bytes of a blob have reached its store.
     pub fn sent(&self, blob: BlobId, len: u64) -> Result<Sent> {
         self.deletions.sent(blob, len)

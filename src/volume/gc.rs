@@ -78,7 +78,22 @@ impl GarbageCollector {
 
     /// Reads back and verifies the next batch of blobs with ids above `after`: this node's own, sealed or not, and its
     /// copies of other members' blobs.
+    ///
+    /// The backups in the default store have the lowest ids. They are not counted, and are made again if they are damaged.
     pub fn scrub(&self, after: BlobId) -> Result<Scrubbed> {
+        let Some(backups) = self.backups.remote().filter(|_| after < BlobId::BEFORE_CONTENT) else {
+            return self.scrub_content(after);
+        };
+        let step = backups.scrub(after.0).map_err(|error| self.engine.error("scrub the backups of", error))?;
+        let mut scrubbed = match step.after {
+            Some(number) => Scrubbed { after: Some(BlobId(number)), ..Scrubbed::default() },
+            None => self.scrub_content(BlobId::NONE)?,
+        };
+        scrubbed.damage.extend(step.damage);
+        Ok(scrubbed)
+    }
+
+    fn scrub_content(&self, after: BlobId) -> Result<Scrubbed> {
         self.scrubber.step(after).map_err(|error| self.engine.error("scrub", error))
     }
 

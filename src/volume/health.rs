@@ -121,6 +121,10 @@ kinds! {
     MemberOneWay = "member_one_way",
     /// This node's data directory is a copy or an older state of a member that has run since.
     ZoneOutdated = "zone_outdated",
+    /// A zone had backups, and no member makes any now.
+    ZoneNotBackedUp = "zone_not_backed_up",
+    /// A zone's backup has copies that release 0.2.0 may have filled with zeros, and that have not been replaced yet.
+    ZoneBackupUnchecked = "zone_backup_unchecked",
 }
 
 /// Whether a condition makes the volume unhealthy.

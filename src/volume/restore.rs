@@ -17,13 +17,14 @@ use nexus_kernel::fs::FsOptions;
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::util::text::{Printable, printable};
 use nexus_kernel::{BlobId, Metastore, StoreId, Table, Timestamp, ZoneIndex};
-use nexus_zone::backup::{Header, apply, read_header};
+use nexus_zone::backup::{Header, apply};
 
 use super::Volume;
 use super::backup::chain_state::{record_last_number, record_time};
-use super::backup::remote::zones::MAGIC as ZONE_MAGIC;
+use super::backup::lost_files;
+use super::backup::remote::sections::{Section, newest_intact, next_section};
 use super::backup::remote::{LOADED_SERVICES, database};
-use super::backup::repository::{BackupRepository, chain_of};
+use super::backup::repository::{BackupRepository, chain_of, is_damage};
 use super::data_dir::{DataDir, Found, Identity, Layout, id_text, parse_format};
 use super::repair::repair_metadata;
 use super::stores::{StoreList, cloud};
@@ -44,15 +45,29 @@ pub struct Restored {
     pub taken: Timestamp,
     /// The number of files and directories.
     pub inodes: u64,
-    /// The paths of files with content that was never uploaded. Reading that content fails with EIO.
+    /// The paths of files with content that the stores lack, or have only damaged. Reading that content fails with EIO.
     pub lossy: Vec<String>,
     /// Warnings for the user, one sentence each.
     pub notes: Vec<String>,
 }
 
+/// How to restore a volume.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct RestoreOptions {
+    /// If the newest backup of the metadata is damaged, takes the newest intact one. If there is none, leaves out the
+    /// zones that the damage affects. The restored volume deletes what was left out from its stores.
+    pub salvage: bool,
+}
+
 /// Restores the volume whose default store is `config.cloud` into `config.data`, which must not hold a volume. This
 /// fences any process that still has the volume open. `progress` receives messages for the user.
 pub fn restore(config: &Config, progress: &mut dyn FnMut(&str)) -> Result<Restored> {
+    restore_with(config, RestoreOptions::default(), progress)
+}
+
+/// Restores a volume as [`restore`] does, with these options.
+pub fn restore_with(config: &Config, options: RestoreOptions, progress: &mut dyn FnMut(&str)) -> Result<Restored> {
     let Some(location) = &config.cloud else {
         return Err(Error::setting("restore", "give the volume's store, such as s3://BUCKET/PREFIX"));
     };
@@ -69,7 +84,7 @@ pub fn restore(config: &Config, progress: &mut dyn FnMut(&str)) -> Result<Restor
         return Err(Error::refused("restore", problem));
     }
     let existed = config.data.exists();
-    let restored = restore_into(config, location, &work, progress);
+    let restored = restore_into(config, location, options, &work, progress);
     if restored.is_err() {
         let _ = fs::remove_dir_all(&work);
         if !existed {
@@ -82,6 +97,7 @@ pub fn restore(config: &Config, progress: &mut dyn FnMut(&str)) -> Result<Restor
 fn restore_into(
     config: &Config,
     location: &StoreLocation,
+    options: RestoreOptions,
     work: &Path,
     progress: &mut dyn FnMut(&str),
 ) -> Result<Restored> {
@@ -107,7 +123,26 @@ fn restore_into(
         };
         return Err(store_error(error!(NotFound, "volume {owner} has no backup of its metadata there{key}")));
     };
-    let (chain, header) = chain_of(&repository, *newest).map_err(failed)?;
+    let unreadable = |error| match error {
+        nexus_kernel::Error::Corrupt(_) | nexus_kernel::Error::NotFound if is_damage(&error) && !options.salvage => {
+            let problem = match error {
+                nexus_kernel::Error::Corrupt(problem) => problem,
+                _ => "a backup of the metadata is missing".to_owned(),
+            };
+            store_error(CodedError::new(ErrorCode::Damaged, problem).hint("--salvage restores what is still intact"))
+        }
+        other => failed(other),
+    };
+    let mut notes = Vec::new();
+    let mut chosen = *newest;
+    if options.salvage {
+        progress("verifying the backups");
+        chosen = newest_intact(&repository, &numbers).map_err(failed)?.unwrap_or(chosen);
+    }
+    if chosen != *newest {
+        notes.push("later backups are damaged, so the changes since that time are lost".to_owned());
+    }
+    let (chain, header) = chain_of(&repository, chosen).map_err(unreadable)?;
     let identity = identity_of(&header, &location, work)?;
     if id_text(&identity.id) != owner {
         return Err(store_error(error!(
@@ -125,7 +160,7 @@ fn restore_into(
     let dir = DataDir::create_as(work, identity)?;
     progress(&format!("{} files and directories, in {} backups", header.inodes, chain.len()));
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
-    let zones = apply_chain(&disk, &layout, &repository, &chain, dir.identity().writer).map_err(failed)?;
+    let zones = apply_chain(&disk, &layout, &repository, &chain, dir.identity().writer, options).map_err(unreadable)?;
     record_last_number(&layout.last_backup, *newest).map_err(failed)?;
     record_time(&layout, Some(header.taken));
     adopt_claims(&dir, &location, &layout)?;
@@ -135,7 +170,6 @@ fn restore_into(
     let store_backup = BackupTimes::default();
     let config = Config { data: work.to_owned(), cloud: None, store_backup, ..config.clone() };
     let open = |dir| Volume::open(dir, &config, FsOptions::default());
-    let mut notes = Vec::new();
     let opened = open(dir);
     let is_complete = match &opened {
         Ok(volume) => volume.engine.content.never_sent().is_empty(),
@@ -162,12 +196,14 @@ fn restore_into(
     let inodes = header.inodes + zones.iter().map(|zone| zone.header.inodes.saturating_sub(1)).sum::<u64>();
     if !zones.is_empty() {
         progress("restoring the zones");
-        notes.extend(restore_zones(&volume, &zones, &repository)?);
     }
+    notes.extend(restore_zones(&volume, &zones, &repository)?);
+    let lost = lost_files::record(&volume.engine).map_err(failed)?;
+    lossy.extend(lost.into_iter().filter(|file| file.zone != ZoneIndex(0)).map(|file| file.path));
     for zone in zones.iter().filter(|zone| zone.is_held_back && zone.header.inodes > 0) {
         let name = zone.header.files.first().map(|(_, name)| name.as_slice()).unwrap_or_default();
         notes.push(format!(
-            "zone {} is {} s older than that, because later backups could not get the content of another member",
+            "zone {} is {} s older than that, because the content of other members was still being copied",
             Printable(name),
             header.taken.sec - zone.header.taken.sec
         ));
@@ -197,16 +233,17 @@ struct BackedUpZone {
 
 #[cfg(feature = "cluster")]
 fn restore_zones(volume: &Volume, zones: &[BackedUpZone], repository: &BackupRepository) -> Result<Vec<String>> {
-    use super::zones::backup::restore::{ZoneImage, restore};
-    let states = zones.iter().map(|zone| zone.metastore.snapshot()).collect::<nexus_kernel::Result<Vec<_>>>();
-    let states = states.map_err(|error| volume.engine.error("restore a zone of", error))?;
+    use super::zones::backup::restore::of_volume::{ZoneImage, restore};
     let images: Vec<_> =
-        zones.iter().zip(&states).map(|(zone, state)| ZoneImage { header: &zone.header, state: &**state }).collect();
+        zones.iter().map(|zone| ZoneImage { header: &zone.header, metastore: &zone.metastore }).collect();
     restore(&volume.zones, &images, repository)
 }
 
 #[cfg(not(feature = "cluster"))]
-fn restore_zones(_: &Volume, _: &[BackedUpZone], _: &BackupRepository) -> Result<Vec<String>> {
+fn restore_zones(_: &Volume, zones: &[BackedUpZone], _: &BackupRepository) -> Result<Vec<String>> {
+    if zones.is_empty() {
+        return Ok(Vec::new());
+    }
     Err(Error::missing_feature("the backup".to_owned(), "replicated zones", "cluster"))
 }
 
@@ -272,6 +309,7 @@ fn apply_chain(
     repository: &BackupRepository,
     chain: &[u64],
     writer: u32,
+    options: RestoreOptions,
 ) -> nexus_kernel::Result<Vec<BackedUpZone>> {
     disk.create_dir_all(&layout.meta)?;
     let open = |path: &Path| RedbMetastore::open_or_create(disk.clone(), path, RedbOptions::default());
@@ -279,29 +317,40 @@ fn apply_chain(
     let mut database_hash = None;
     let mut zones: Vec<BackedUpZone> = Vec::new();
     for number in chain {
-        let mut backup = BufReader::with_capacity(1 << 20, repository.open(*number)?);
-        apply(&mut backup, &metastore)?;
         let mut earlier = std::mem::take(&mut zones);
-        while let Some(magic) = next_section(&mut backup)? {
-            if magic != ZONE_MAGIC {
-                database_hash =
-                    database::restore::apply(&mut magic.as_slice().chain(&mut backup), layout)?.or(database_hash);
-                continue;
+        let mut is_in_zones = false;
+        let applied = repository.read(*number, |backup: &mut dyn Read| {
+            let mut backup = BufReader::with_capacity(1 << 20, backup);
+            apply(&mut backup, &metastore)?;
+            loop {
+                is_in_zones = true;
+                let (id, mut bytes) = match next_section(&mut backup)? {
+                    None => return Ok(()),
+                    Some(Section::Zone { id, bytes }) => (id, bytes),
+                    Some(Section::Database(mut bytes)) => {
+                        // The database comes first, so after a zone this is the damaged start of another one.
+                        is_in_zones = !zones.is_empty();
+                        database_hash = database::restore::apply(&mut bytes, layout)?.or(database_hash);
+                        continue;
+                    }
+                };
+                let (metastore, last) = match earlier.extract_if(.., |zone| zone.header.volume == id).next() {
+                    Some(zone) => (zone.metastore, Some(zone.header)),
+                    None => {
+                        disk.create_dir_all(&layout.zone_images())?;
+                        (open(&layout.zone_images().join(format!("{}-{number}.redb", id_text(&id))))?, None)
+                    }
+                };
+                let header = apply(&mut bytes, &metastore)?;
+                let is_held_back = header.taken == Timestamp::default();
+                let header = last.filter(|_| is_held_back).unwrap_or(header);
+                zones.push(BackedUpZone { header, is_held_back, metastore });
             }
-            let mut start = Vec::new();
-            let id = read_header(&mut Recording { from: &mut backup, copy: &mut start })?.volume;
-            let (metastore, last) = match earlier.extract_if(.., |zone| zone.header.volume == id).next() {
-                Some(zone) => (zone.metastore, Some(zone.header)),
-                None => {
-                    disk.create_dir_all(&layout.zone_images())?;
-                    open(&layout.zone_images().join(format!("{}-{number}.redb", id_text(&id))))
-                        .map(|new| (new, None))?
-                }
-            };
-            let header = apply(&mut start.as_slice().chain(&mut backup), &metastore)?;
-            let is_held_back = header.taken == Timestamp::default();
-            let header = last.filter(|_| is_held_back).unwrap_or(header);
-            zones.push(BackedUpZone { header, is_held_back, metastore });
+        });
+        match applied {
+            // The zones that are left out start afresh in the next backup, and are not restored unless that has all of them.
+            Err(error @ nexus_kernel::Error::Corrupt(_)) if options.salvage && is_in_zones && is_damage(&error) => {}
+            applied => applied?,
         }
     }
     database_hash.map_or(Ok(()), |hash| database::restore::verify(layout, hash))?;
@@ -317,25 +366,6 @@ fn apply_chain(
     nexus_content::init_blob_counter(disk.clone(), &layout.folder, writer, highest + MAX_BLOBS_SINCE_BACKUP)?;
     write_atomically(&layout.restored, format!("{}\n", highest + MAX_BLOBS_SINCE_BACKUP).as_bytes())?;
     Ok(zones)
-}
-
-/// Reads the bytes that say what the next section of a backup holds, if it has one more.
-fn next_section(backup: &mut dyn Read) -> nexus_kernel::Result<Option<Vec<u8>>> {
-    let mut magic = Vec::new();
-    let read = backup.take(ZONE_MAGIC.len() as u64).read_to_end(&mut magic);
-    read.map(|len| (len > 0).then_some(magic)).map_err(|error| nexus_kernel::Error::from_io("read a backup", &error))
-}
-
-/// A reader that keeps what was read, so that it can be read again.
-struct Recording<'a> {
-    from: &'a mut dyn Read,
-    copy: &'a mut Vec<u8>,
-}
-
-impl Read for Recording<'_> {
-    fn read(&mut self, out: &mut [u8]) -> std::io::Result<usize> {
-        self.from.read(out).inspect(|len| self.copy.extend(out.iter().take(*len)))
-    }
 }
 
 /// Adopts the claims that the stores currently hold, as if this directory had made them. For an unreachable store, that

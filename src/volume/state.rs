@@ -12,8 +12,8 @@ use nexus_kernel::query::scan::find_blob;
 use nexus_kernel::{BlobId, ContentStore, Zone, ZoneIndex};
 use nexus_zone::WalStats;
 
-use super::backup::BackupManager;
 use super::backup::remote::Backups;
+use super::backup::{BackupManager, lost_files};
 use super::engine::Engine;
 use super::health::{Condition, ConditionKind, problems};
 use super::stores::{DEFAULT_STORE, StoreManager};
@@ -114,6 +114,7 @@ pub(super) fn collect(
     let missing = [never_uploaded(engine, stores), lost_ranges(engine)];
     state.conditions.extend(missing.into_iter().flatten().map(|problem| Condition::new(ContentMissing, problem)));
     state.conditions.extend(scrub::conditions(engine, zones));
+    state.conditions.extend(lost_files::condition(engine));
     if engine.content.check_space(1).is_err() {
         let problem = "the disk of the data directory is full, so writes are refused until space is freed";
         state.conditions.push(Condition::new(DiskFull, problem));

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use nexus::Config;
+use nexus::backup::{RestoreOptions, lost_files_path, restore_with};
 use nexus::config::{KeySource, StoreUrl, input};
 use nexus_kernel::util::text::printable;
 use nexus_mount::daemon::logger::rfc3339;
@@ -27,6 +28,8 @@ Credentials come from the same places as for `mount`.
 
 Anything written after the newest backup is lost with the machine, even if it was synced. With
 --store-backup fsync, fsync also waits for a backup, so nothing that was synced is lost.
+
+Files whose content is missing or damaged in the store are listed, and reading those parts fails.
 
 If the volume is still mounted somewhere, that daemon is fenced and can no longer change the store.
 A zone that was backed up returns as a new zone with one member. If other members still have the
@@ -57,6 +60,10 @@ pub struct RestoreArgs {
     /// The key of an encrypted store: file:/PATH, env:NAME or command:COMMAND
     #[arg(long, value_name = "SOURCE")]
     store_key: Option<KeySource>,
+    /// If the newest backup of the metadata is damaged, restore the newest intact one, or else leave out the damaged
+    /// zones. What is left out is then deleted from the store
+    #[arg(long)]
+    salvage: bool,
 }
 
 /// Runs the command.
@@ -75,7 +82,9 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
     };
     let config = flags.settings().and_then(|settings| Config::load(None, settings))?;
     let progress = Progress::spinner("restoring the metadata");
-    let restored = nexus::backup::restore(&config, &mut |text| progress.suspend(|| eprintln!("{text}")));
+    let mut options = RestoreOptions::default();
+    options.salvage = args.salvage;
+    let restored = restore_with(&config, options, &mut |text| progress.suspend(|| eprintln!("{text}")));
     drop(progress);
     let restored = restored?;
     let data = printable(&config.data);
@@ -95,7 +104,7 @@ pub fn run(args: &RestoreArgs) -> CommandResult {
             .push(format!("{files} had content that is not in the store; reading the missing parts returns an error:"));
         lines.extend(restored.lossy.iter().take(MAX_LISTED).map(|path| format!("  {}", printable(path))));
         if restored.lossy.len() > MAX_LISTED {
-            lines.push("  ... (`nexus-fuse fsck` lists them all)".to_owned());
+            lines.push(format!("  ... ({} lists them all)", printable(&lost_files_path(&config.data))));
         }
     }
     print_lines(&lines)

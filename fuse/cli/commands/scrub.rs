@@ -19,7 +19,10 @@ Examples:
 Works while the volume is in use. It bypasses the cache, so content in a bucket is downloaded,
 which costs requests and traffic. It includes this node's copies of other members' content.
 Lists the damaged blobs, and those of zones are then repaired from a good copy. Exits with 0 if
-there are none, 1 if there are some, and 2 if the volume could not be checked.";
+there are none, 1 if there are some, and 2 if the volume could not be checked.
+
+The backups in the store, and their copies of other members' content, are verified too. Damaged ones
+are made again.";
 
 /// Verify all content against its checksums
 #[derive(Args, Debug, Clone)]

@@ -107,7 +107,7 @@ impl InnerZones {
     fn warn(&self, matter: &str, advice: impl Fn(&str) -> String) {
         for (place, zone) in &self.0 {
             let advice = match zone.is_open {
-                true => advice(&shell_word(&place.to_string_lossy())),
+                true => advice(&shell_word(place)),
                 false => "this node does not have its files, so use one of its members".to_owned(),
             };
             warn(&format!("zone {} at {} {matter}: {advice}", printable(&zone.name), printable(place)));

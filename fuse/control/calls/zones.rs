@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use nexus::remote::messages::RawPath;
-use nexus::zones::{KeptVersion, ZoneIds, ZoneMode};
+use nexus::zones::{KeptBackup, KeptVersion, ZoneIds, ZoneMode};
 
 use super::call::{Answer, Call, calls, reader, records, unexpected};
 use crate::reply::Reply;
@@ -22,6 +22,7 @@ impl From<ZoneRequest> for Request {
 records! {
     #[derive(Default, serde::Serialize)]
     Reply::Zones { zones: Vec<SharedZoneStatus>, closed: Vec<FailedZoneStatus>, elsewhere: Vec<UnjoinedZone> }
+    Reply::RestoredZone { name: String, id: String, taken: Option<i64>, notes: Vec<String> }
     Reply::Changes { next: u64, changes: Vec<ZoneChange> }
 }
 
@@ -48,6 +49,8 @@ calls! { ZoneRequest -> Reply:
         -> String, Reply::Text { text } => text;
     lost_files = Lost { name: String, skip: u64 } -> LostFiles, Reply::LostFiles { page } => page;
     repair_zone = Repair { name: String, yes: bool, user: u32 } -> RepairReport, Reply::ZoneRepair { report } => report;
+    kept_backups = KeptBackups -> Vec<KeptBackup>, Reply::KeptBackups { backups } => backups;
+    restore_zone_backup = RestoreBackup { name: String, inode: u64 } -> RestoredZone;
     zone_audit = Audit -> String, Reply::Text { text } => text;
     zone_digest = Digest { name: String } -> String, Reply::Text { text } => text;
     zone_changes = Changes { name: String, from: Option<u64>, member: Option<String>, wait_ms: u64 } -> Changes;

@@ -5,6 +5,7 @@
 
 mod audit;
 mod changes;
+mod kept;
 mod listen;
 mod nested;
 mod nested_members;

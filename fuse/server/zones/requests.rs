@@ -15,7 +15,7 @@ use nexus_kernel::{Clock, FileId, SystemClock, ZoneIndex};
 use super::changes::next_changes;
 use super::offline::conflict_reply;
 use super::repair::{Repair, lost_files};
-use super::{Zones, audit, nested_members};
+use super::{Zones, audit, kept, nested_members};
 use crate::front_end::Unmount;
 use crate::mountinfo;
 
@@ -36,6 +36,7 @@ impl Zones {
                 | ZoneRequest::ShareWith { .. }
                 | ZoneRequest::Join { .. }
                 | ZoneRequest::JoinByPath { .. }
+                | ZoneRequest::RestoreBackup { .. }
                 | ZoneRequest::Mount { .. }
         ) {
             self.check_mountable().map_err(|why| why.reword(|why| format!("{why}. Nothing was changed")))?;
@@ -193,6 +194,19 @@ impl Zones {
             }
             ZoneRequest::Backup { name, enabled } => {
                 done(self.volume.zone_manager().lifecycle().set_backed_up(&*self.named(&name)?, enabled))
+            }
+            ZoneRequest::KeptBackups => {
+                Ok(Reply::KeptBackups { backups: self.volume.zone_manager().lifecycle().kept_backups()? })
+            }
+            ZoneRequest::RestoreBackup { name, inode } => {
+                self.ensure_listening()?;
+                let restored = kept::restore(&self.volume, &name, node(inode));
+                self.refresh();
+                restored
+            }
+            ZoneRequest::ForgetBackup { name } => {
+                let lifecycle = self.volume.zone_manager().lifecycle();
+                done(lifecycle.forget_kept_backup(&lifecycle.find_kept_backup(&name)?))
             }
             ZoneRequest::SetMode { name, mode } => {
                 self.writable_zone(&name)?.zone().settings().set_mode(mode)?;

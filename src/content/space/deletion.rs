@@ -92,6 +92,11 @@ impl DeletionQueue {
         self.condemned.lock().extend(condemned);
     }
 
+    /// Takes blobs out of the queue. They must be retained, so that no deletion has begun.
+    pub fn reprieve(&self, blobs: &BTreeSet<BlobId>) {
+        self.condemned.lock().retain(|id| !blobs.contains(id));
+    }
+
     /// Whether a blob is queued for deletion.
     pub fn is_condemned(&self, blob: BlobId) -> bool {
         self.condemned.lock().contains(&blob)

@@ -39,9 +39,9 @@ pub enum Progress {
     CatchingUp {
         /// The bytes of Raft snapshots that have arrived.
         snapshot_bytes: u64,
-        /// The last log entry that has arrived.
+        /// The number of log entries that have arrived.
         logged: u64,
-        /// The last log entry that has been applied.
+        /// The number of log entries that have been applied.
         applied: u64,
     },
 }

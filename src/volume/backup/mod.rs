@@ -6,6 +6,7 @@
 
 pub(super) mod chain_state;
 pub(super) mod local;
+pub(crate) mod lost_files;
 pub(crate) mod remote;
 pub(super) mod repository;
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nexus_drivers::object_store::Compression;
+use nexus_drivers::object_store::{Compression, TransformStore};
 use nexus_errors::{CodedResult, ErrorCode, OrCode};
 use nexus_kernel::ports::object_store::BlobSource;
 use nexus_kernel::util::block_on::block_on;
@@ -21,6 +21,9 @@ use crate::config::Codec;
 const BATCH_SIZE: usize = 1000;
 /// Bytes of a backup per read request.
 const READ_BYTES: u64 = 4 << 20;
+/// The unit in which a damaged object is read, which is the frame size of its compression.
+#[cfg(feature = "cluster")]
+const SALVAGE_BYTES: u64 = 64 << 10;
 /// Objects from this number on are no backups, but the copies of other members' content that they need.
 pub const FIRST_COPY: u64 = BlobId::BEFORE_CONTENT.0 / 2 + 1;
 /// Metadata compresses well.
@@ -32,6 +35,23 @@ pub struct BackupRepository {
     /// The store without the compression that is added here, so that backups can be listed without reading all objects.
     list: Arc<dyn ObjectStore>,
     objects: Arc<dyn ObjectStore>,
+}
+
+/// What can be read of an object.
+#[cfg(feature = "cluster")]
+#[derive(Default)]
+pub struct Salvaged {
+    /// Its bytes, with zeros for those that cannot be read. The caller's checksums tell them from the real ones.
+    pub bytes: Vec<u8>,
+    /// Whether all could be read.
+    pub is_whole: bool,
+}
+
+/// Returns whether reading an object has failed because it is damaged or missing, and not because the store is
+/// unreachable or a key was not given.
+pub fn is_damage(error: &Error) -> bool {
+    matches!(error, Error::NotFound | Error::Corrupt(_) | Error::UnknownVersion(_) | Error::Io(_))
+        && !TransformStore::is_missing_key(error)
 }
 
 impl BackupRepository {
@@ -61,9 +81,46 @@ impl BackupRepository {
 
     /// Opens a backup for sequential reading.
     pub fn open(&self, number: u64) -> Result<impl Read> {
+        self.reader(number)
+    }
+
+    fn reader(&self, number: u64) -> Result<BackupReader> {
         let id = BlobId(number);
         let len = block_on(self.objects.head(id))?.len;
-        Ok(BackupReader { objects: self.objects.clone(), id, len, at: 0, piece: Bytes::new() })
+        Ok(BackupReader { objects: self.objects.clone(), id, len, at: 0, piece: Bytes::new(), failure: None })
+    }
+
+    /// Calls `read` with the bytes of an object. If the store fails meanwhile, the result is the store's own error.
+    pub fn read<T>(&self, number: u64, read: impl FnOnce(&mut dyn Read) -> Result<T>) -> Result<T> {
+        let mut reader = self.reader(number)?;
+        let result = read(&mut reader);
+        result.map_err(|error| reader.failure.unwrap_or(error))
+    }
+
+    /// Reads as much as possible of an object that may be damaged or missing.
+    #[cfg(feature = "cluster")]
+    pub fn salvage(&self, number: u64) -> Result<Salvaged> {
+        let id = BlobId(number);
+        let len = match block_on(self.objects.head(id)) {
+            Err(error) if is_damage(&error) => return Ok(Salvaged::default()),
+            head => head?.len,
+        };
+        match block_on(self.objects.get(id, 0..len)) {
+            Err(error) if is_damage(&error) => {}
+            all => return Ok(Salvaged { bytes: all?.into(), is_whole: true }),
+        }
+        let mut salvaged = Salvaged { bytes: Vec::new(), is_whole: true };
+        for start in (0..len).step_by(SALVAGE_BYTES as usize) {
+            let end = len.min(start + SALVAGE_BYTES);
+            match block_on(self.objects.get(id, start..end)) {
+                Err(error) if is_damage(&error) => {
+                    salvaged.bytes.resize(end as usize, 0);
+                    salvaged.is_whole = false;
+                }
+                part => salvaged.bytes.extend_from_slice(&part?),
+            }
+        }
+        Ok(salvaged)
     }
 
     /// Deletes the backups before `number`, which starts a new chain.
@@ -127,13 +184,21 @@ struct BackupReader {
     len: u64,
     at: u64,
     piece: Bytes,
+    /// Why the store has failed, which an `io::Error` would not preserve.
+    failure: Option<Error>,
 }
 
 impl Read for BackupReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if self.piece.is_empty() && self.at < self.len {
             let end = self.len.min(self.at + READ_BYTES);
-            self.piece = block_on(self.objects.get(self.id, self.at..end)).map_err(io::Error::other)?;
+            match block_on(self.objects.get(self.id, self.at..end)) {
+                Ok(piece) => self.piece = piece,
+                Err(error) => {
+                    self.failure = Some(error.clone());
+                    return Err(io::Error::other(error));
+                }
+            }
             self.at = end;
         }
         let part = self.piece.split_to(out.len().min(self.piece.len()));
@@ -144,11 +209,11 @@ impl Read for BackupReader {
 
 /// Returns the numbers of the chain that ends with `newest`, oldest first, and the header of `newest`.
 pub(crate) fn chain_of(repository: &BackupRepository, newest: u64) -> Result<(Vec<u64>, Header)> {
-    let header = read_header(&mut repository.open(newest)?)?;
+    let header = repository.read(newest, read_header)?;
     let (mut chain, mut base) = (vec![newest], header.base);
     while let Some(number) = base.filter(|number| chain.last().is_some_and(|after| number < after)) {
         chain.push(number);
-        base = read_header(&mut repository.open(number)?)?.base;
+        base = repository.read(number, read_header)?.base;
     }
     chain.reverse();
     Ok((chain, header))

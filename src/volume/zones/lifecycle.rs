@@ -9,8 +9,9 @@ use nexus_kernel::{FileId, Zone};
 use nexus_zone::cluster::node::{FailedZone, JoinedZone, NewRoot};
 use nexus_zone::cluster::pki::ZoneId;
 
+use super::backup::restore::restore_kept;
 use super::startup::{hold_name, publish_failed};
-use super::{ZoneManager, refused};
+use super::{KeptBackup, RestoredZone, ZoneManager, is_id_prefix, refused};
 use crate::error::{Error, Result};
 use crate::volume::data_dir::random_u64;
 use crate::volume::engine::Engine;
@@ -47,6 +48,7 @@ impl Lifecycle<'_> {
         self.engine.zones.add(joined.zone().clone());
         self.zones.drivers.attach(&joined).map_err(failed)?;
         self.zones.backups.choose(joined.id(), true).map_err(failed)?;
+        self.zones.backups.announce(&joined);
         Ok(joined)
     }
 
@@ -104,14 +106,45 @@ impl Lifecycle<'_> {
     }
 
     /// Includes a zone in this volume's remote backups, or leaves it out. Those that this node creates are included.
+    /// Leaving out a zone that is left out already ends the warning that nobody backs it up any more.
     pub fn set_backed_up(&self, joined: &JoinedZone, is_backed_up: bool) -> Result<()> {
         if is_backed_up && joined.is_witness() {
             return Err(refused(joined, error!(InvalidState, "this node is only a witness and has none of its files")));
         }
-        self.zones
-            .backups
-            .choose(joined.id(), is_backed_up)
-            .map_err(|error| self.engine.error("back up a zone of", error))
+        let failed = |error| self.engine.error("back up a zone of", error);
+        let backups = &self.zones.backups;
+        let was_chosen = self.is_backed_up(joined);
+        backups.choose(joined.id(), is_backed_up).map_err(failed)?;
+        backups.announce(joined);
+        if !was_chosen && !is_backed_up && !joined.is_witness() {
+            backups.accept_end(joined).map_err(failed)?;
+        }
+        Ok(())
+    }
+
+    /// The backups of zones that are kept beside the volume's newest one, oldest first.
+    pub fn kept_backups(&self) -> Result<Vec<KeptBackup>> {
+        self.zones.backups.kept_backups().map_err(|error| self.engine.error("list the kept backups of", error))
+    }
+
+    /// Finds the newest kept backup by its zone's name or a prefix of its id.
+    pub fn find_kept_backup(&self, name: &str) -> Result<KeptBackup> {
+        let found = self.kept_backups()?.into_iter().rfind(|kept| kept.name == name || is_id_prefix(name, &kept.id));
+        found.ok_or_else(|| {
+            let problem =
+                error!(NotFound, "this volume keeps no backup of it").hint("see `nexus-fuse zone backup --kept`");
+            Error::refused(format!("zone {name}"), problem)
+        })
+    }
+
+    /// Creates a new zone from a kept backup, and mounts it at the empty directory `dir`.
+    pub fn restore_kept_backup(&self, backup: &KeptBackup, dir: FileId) -> Result<RestoredZone> {
+        restore_kept(self.zones, backup, dir)
+    }
+
+    /// Gives a kept backup up. The next backup of the volume deletes it.
+    pub fn forget_kept_backup(&self, backup: &KeptBackup) -> Result<()> {
+        self.zones.backups.forget_kept(backup).map_err(|error| self.engine.error("delete a kept backup of", error))
     }
 
     /// Whether the zone is included in this volume's remote backups, if it makes any.
@@ -161,11 +194,13 @@ impl Lifecycle<'_> {
         self.zones.joined().into_iter().filter(|joined| joined.is_ended() && may_go(joined)).collect()
     }
 
-    /// Deletes this node's replica of a zone, without involving the other members.
+    /// Deletes this node's replica of a zone, without involving the other members. Its last backup is kept for
+    /// [`KEEP_TIME`](super::KEEP_TIME).
     pub fn delete_local(&self, joined: &Arc<JoinedZone>) -> Result<()> {
         let failed = |error| self.engine.error("delete a zone of", error);
         let zone: Arc<dyn Zone> = joined.zone().clone();
         if !joined.is_witness() {
+            self.zones.backups.keep_last(joined.id(), joined.name()).map_err(failed)?;
             self.zones.offline().discard_empty(joined)?;
             self.zones.drivers.detach(joined.index()).map_err(failed)?;
         }
@@ -183,7 +218,11 @@ impl Lifecycle<'_> {
             ));
         };
         let node = self.zones.node()?;
-        node.forget_failed(index).map_err(|error| self.engine.error("delete a zone of", error))?;
+        let failed = |error| self.engine.error("delete a zone of", error);
+        if let Some(id) = zone.id {
+            self.zones.backups.keep_last(id, &zone.title()).map_err(failed)?;
+        }
+        node.forget_failed(index).map_err(failed)?;
         // Its content is identified as garbage at the next start.
         self.engine.zones.release(&hold_name(zone));
         publish_failed(&self.engine.fs, &node.failed_zones());

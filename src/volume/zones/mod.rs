@@ -16,6 +16,7 @@ mod damage;
 mod diverged;
 mod events;
 mod health;
+mod joins;
 mod lifecycle;
 mod membership;
 mod metastores;
@@ -45,6 +46,8 @@ use nexus_zone::cluster::node::{FailedZone, JoinedZone, ZoneNode};
 use parking_lot::Mutex;
 
 use self::backup::ZoneBackups;
+pub use self::backup::restore::RestoredZone;
+pub use self::backup::{KEEP_TIME, KeptBackup, KeptReason};
 pub use self::content_repair::ContentRepair;
 #[doc(hidden)]
 pub use self::damage::{LostContent, LostFile, Withheld, ZoneRepair};
@@ -52,6 +55,7 @@ pub use self::damage::{LostContent, LostFile, Withheld, ZoneRepair};
 pub use self::diverged::SavedFiles;
 pub use self::events::{Watcher, ZoneEvents, ZoneListeners};
 pub use self::health::{quorum_advice, recovery_obstacle, under_replicated_bytes};
+use self::joins::Joins;
 pub use self::lifecycle::{Lifecycle, Unmounted};
 pub use self::membership::Membership;
 pub use self::metastores::RedbZones;
@@ -83,6 +87,7 @@ pub struct ZoneManager {
     deps: NodeDeps,
     /// Held while a directory is being turned into a zone.
     share_lock: Mutex<()>,
+    joins: Joins,
 }
 
 impl ZoneManager {
@@ -204,7 +209,10 @@ impl ZoneManager {
 
     /// The reports of the open zones, and the conditions of all zones.
     pub fn health(&self) -> (Vec<ZoneReport>, Vec<Condition>) {
-        self.running_node().map(|node| health::collect(&node, &self.offline())).unwrap_or_default()
+        let Some(node) = self.running_node() else { return Default::default() };
+        let (reports, mut conditions) = health::collect(&node, &self.offline());
+        conditions.extend(self.backups.conditions(&node, &reports));
+        (reports, conditions)
     }
 
     /// Checks this node's replica of each zone.
@@ -254,13 +262,15 @@ impl ZoneManager {
         Some(Arc::downgrade(&self.backups) as _)
     }
 
-    /// Starts the background work of eventual zones.
+    /// Starts the background work of eventual zones and of backups.
     pub(super) fn start(&self) -> KernelResult<()> {
+        self.backups.start()?;
         self.drivers.start()
     }
 
     /// Ends that work.
     pub(super) fn stop(&self) {
+        self.backups.stop();
         self.drivers.stop();
     }
 

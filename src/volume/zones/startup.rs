@@ -170,11 +170,21 @@ impl ZoneStartup {
             }
             drivers.attach(joined)?;
         }
-        let backups =
-            Arc::new(ZoneBackups::new(Layout::of(engine.path()), engine.writer(), engine.all_content.clone()));
+        let layout = Layout::of(engine.path());
+        let backups = ZoneBackups::new(layout, engine.writer(), engine.all_content.clone(), engine.clock.clone());
+        let backups = Arc::new(backups);
         self.node.iter().for_each(|node| backups.attach(node));
         let (node, share_lock) = (Mutex::new(self.node), Mutex::new(()));
-        Ok(ZoneManager { drivers, engine, catalog, backups, node, deps: self.deps, share_lock })
+        Ok(ZoneManager {
+            drivers,
+            engine,
+            catalog,
+            backups,
+            node,
+            deps: self.deps,
+            share_lock,
+            joins: Default::default(),
+        })
     }
 }
 

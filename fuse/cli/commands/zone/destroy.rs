@@ -3,20 +3,25 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nexus::zones::KEEP_TIME;
 use nexus_control::calls;
 use nexus_errors::error;
 
+use super::backup::time;
 use super::common::{CommonArgs, Outcome};
 use crate::exit::CommandResult;
+use crate::output::shell_word;
 
 const EXAMPLES: &str = "\
 Examples:
   nexus-fuse zone destroy notes --yes           # on all members; needs a quorum
   nexus-fuse zone destroy notes --here --yes    # only this node's copy
 
-This deletes all files in the zone and cannot be undone. --here also works for a zone that cannot
-be opened or has lost its quorum. The other members then keep their copies, and see this node as
-unreachable. `zone audit` shows who destroyed what, and when.";
+This deletes all files in the zone. Only a backup can bring them back: each member that backs the zone
+up keeps its last backup for 7 days (see `zone backup`).
+
+--here also works for a zone that cannot be opened or has lost its quorum. The other members then keep
+their copies, and see this node as unreachable. `zone audit` shows who destroyed what, and when.";
 
 /// Delete a zone permanently, on all members or only on this node
 #[derive(Args, Debug, Clone)]
@@ -57,6 +62,23 @@ pub fn run(args: &DestroyArgs) -> CommandResult {
         }
         let user = rustix::process::getuid().as_raw();
         let result = target.call(|name| calls::destroy_zone(name, here, user))?;
-        Ok(Outcome::message(zone, format!("zone {zone}: {result}")))
+        let mut message = format!("zone {zone}: {result}");
+        // A daemon of release 0.2.0 keeps none, and refuses the request.
+        let kept = target.volume.call(calls::kept_backups()).unwrap_or_default();
+        let expires = kept.iter().rfind(|kept| kept.id == target.zone.id).map(|kept| kept.expires);
+        if let Some(expires) = expires {
+            message.push_str(&format!(
+                ". Its last backup, if one was made, is kept for {} days, until {}: `nexus-fuse zone restore {} PATH \
+                 --from-backup` restores it",
+                KEEP_TIME.as_secs() / (24 * 3600),
+                time(expires),
+                shell_word(zone)
+            ));
+        }
+        let outcome = Outcome::message(zone, message);
+        Ok(match expires {
+            Some(expires) => outcome.with("backup_expires", expires),
+            None => outcome,
+        })
     })
 }

@@ -5,12 +5,15 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nexus_control::ZoneRequest;
+use nexus_control::calls::{self, RestoredZone};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 
+use super::backup::time;
 use super::common::{Outcome, Target};
 use crate::exit::CommandResult;
-use crate::output::Format;
+use crate::output::{Format, warn};
 use crate::progress::Progress;
+use crate::snapshots::zones::warn_of_schedules_above;
 use crate::{find, lookup, rooted};
 
 const EXAMPLES: &str = "\
@@ -36,7 +39,9 @@ pub fn run(args: &MountArgs) -> CommandResult {
 const RESTORE_EXAMPLES: &str = "\
 Examples:
   nexus-fuse zone ls --trash
-  nexus-fuse zone restore notes /mnt/nexus/notes";
+  nexus-fuse zone restore notes /mnt/nexus/notes
+  nexus-fuse zone backup --kept
+  nexus-fuse zone restore notes /mnt/nexus/notes --from-backup    # after `zone destroy`";
 
 /// Mount a zone from the trash on an empty directory
 #[derive(Args, Debug, Clone)]
@@ -44,11 +49,30 @@ Examples:
 pub struct RestoreArgs {
     #[command(flatten)]
     pub placement: ZoneAndPath,
+    /// Make a new zone, with this node as its only member, from the kept backup of ZONE
+    #[arg(long, requires = "second")]
+    from_backup: bool,
 }
 
 /// Runs `zone restore`.
 pub fn restore(args: &RestoreArgs) -> CommandResult {
-    args.placement.mount(true)
+    if !args.from_backup {
+        return args.placement.mount(true);
+    }
+    let name = args.placement.first.to_string_lossy().into_owned();
+    let outcome = on_empty_directory(args.placement.directory(), |volume, path, inode| {
+        let call = calls::restore_zone_backup(name, inode);
+        let RestoredZone { name, id, taken, notes } = Progress::during("restoring the zone", || volume.call(call))?;
+        for note in &notes {
+            warn(note);
+        }
+        warn_of_schedules_above(volume, path);
+        let as_of = taken.map(|taken| format!(" as of {}", time(taken))).unwrap_or_default();
+        let outcome =
+            Outcome::message(&name, format!("zone {name} is restored{as_of}, and mounted at {}", path.display()));
+        Ok(outcome.with("path", path.to_string_lossy()).with("id", id).with("taken", taken).with("notes", notes))
+    })?;
+    outcome.print(args.placement.format)
 }
 
 /// The arguments of `zone mount` and `zone restore`.
@@ -78,6 +102,7 @@ impl ZoneAndPath {
                 None => Target::only(volume.clone(), |in_trash| in_trash || !from_trash)?,
             };
             Progress::during("mounting the zone", || volume.send(ZoneRequest::Mount { name: target.key, inode }))?;
+            warn_of_schedules_above(volume, path);
             Ok(Outcome::mounted(&target.zone.name, path).with("id", target.zone.id))
         })?;
         outcome.print(self.format)

@@ -28,6 +28,8 @@ pub use keys::{Key, KeyRing};
 
 /// How much of an object's end is read before its table's length is known. It is enough for a 64 MiB blob.
 const TAIL: u64 = 4 * 1024 + FOOTER as u64;
+/// How the error about an unknown key ends.
+const MISSING_KEY: &str = "which is not in the key ring";
 /// The most frame tables cached. That of a 64 MiB blob takes 12 KiB.
 const MAX_TABLES: usize = 256;
 /// The most frames in all cached tables: 3 MiB at 12 bytes each. A larger table is cached alone.
@@ -140,6 +142,12 @@ impl TransformStore {
         })
     }
 
+    /// Returns whether an object is unreadable only because the key ring lacks its key.
+    #[doc(hidden)]
+    pub fn is_missing_key(error: &Error) -> bool {
+        matches!(error, Error::Corrupt(text) if text.ends_with(MISSING_KEY))
+    }
+
     /// The suffix added to the inner store's address. It includes the id of the key that encrypts names, if any.
     fn coding(&self) -> String {
         let hex_id = self.keys.as_ref().and_then(KeyRing::names_id).into_iter().flatten();
@@ -158,7 +166,7 @@ impl TransformStore {
         let key = self.keys.as_ref().and_then(|keys| keys.find(key_id));
         let key = key.ok_or_else(|| {
             let hex_id: String = key_id.iter().map(|byte| format!("{byte:02x}")).collect();
-            Error::Corrupt(format!("blob {:016x} was encrypted with key {hex_id}, which is not in the key ring", id.0))
+            Error::Corrupt(format!("blob {:016x} was encrypted with key {hex_id}, {MISSING_KEY}", id.0))
         })?;
         key.cipher(&footer.salt, id).map(Some).ok_or_else(crypto_error)
     }

@@ -119,6 +119,48 @@ fn write_section(database: &mut dyn Read, known: &[u8], mut out: impl Write) -> 
     Ok(hashes)
 }
 
+/// The hashes of the database's chunks, as the sections of a chain give them.
+#[derive(Clone, Default)]
+pub(crate) struct ChunkHashes(Vec<[u8; 8]>);
+
+impl ChunkHashes {
+    /// Reads the next section of the chain, and checks that the database would be intact after it.
+    pub fn verify_section(&mut self, section: &mut dyn Read) -> Result<()> {
+        self.read_section(section).map_err(|_| damaged())
+    }
+
+    fn read_section(&mut self, section: &mut dyn Read) -> io::Result<()> {
+        let check = |is_valid: bool| if is_valid { Ok(()) } else { Err(io::Error::from(io::ErrorKind::InvalidData)) };
+        check(number(section)?.to_be_bytes() == *MAGIC)?;
+        loop {
+            let bytes = number(section)?;
+            let place = number(section)?;
+            if bytes == 0 {
+                self.0.truncate(place.div_ceil(CHUNK_BYTES) as usize);
+                return check(number(section)? == xxh3_64(self.0.as_flattened()));
+            }
+            check(bytes <= CHUNK_BYTES && place <= self.0.len() as u64)?;
+            let mut chunk = vec![0; bytes as usize];
+            section.read_exact(&mut chunk)?;
+            let hash = xxh3_64(&chunk).to_be_bytes();
+            match self.0.get_mut(place as usize) {
+                Some(known) => *known = hash,
+                None => self.0.push(hash),
+            }
+        }
+    }
+}
+
+fn number(from: &mut dyn Read) -> io::Result<u64> {
+    let mut bytes = [0; 8];
+    from.read_exact(&mut bytes)?;
+    Ok(u64::from_be_bytes(bytes))
+}
+
+fn damaged() -> Error {
+    Error::Corrupt("the backup of the services' database is damaged".to_owned())
+}
+
 fn failed(action: &str, error: &io::Error) -> Error {
     Error::from_io(format!("{action} the database of the services"), error)
 }
@@ -178,16 +220,6 @@ pub(crate) mod restore {
         }
     }
 
-    fn number(from: &mut dyn Read) -> io::Result<u64> {
-        let mut bytes = [0; 8];
-        from.read_exact(&mut bytes)?;
-        Ok(u64::from_be_bytes(bytes))
-    }
-
-    fn damaged() -> Error {
-        Error::Corrupt("the backup of the services' database is damaged".to_owned())
-    }
-
     #[cfg(test)]
     mod tests {
         use super::*;
@@ -221,6 +253,9 @@ pub(crate) mod restore {
                 let mut flipped = section.clone();
                 flipped[at] ^= 0x41;
                 assert_eq!(restored(&[&flipped]), Err(damaged()), "byte {at}");
+                // The length has no hash, and only a restore applies it.
+                let is_length = (section.len() - 16..section.len() - 8).contains(&at);
+                assert!(is_length || ChunkHashes::default().verify_section(&mut &*flipped).is_err(), "byte {at}");
             }
             assert_eq!(restored(&[&section[..section.len() - 1]]), Err(damaged()));
         }

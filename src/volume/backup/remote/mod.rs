@@ -14,6 +14,8 @@
 
 pub(crate) mod database;
 mod parts;
+mod scrub;
+pub(crate) mod sections;
 pub(crate) mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,7 +41,7 @@ pub(crate) use parts::Parts;
 pub use parts::UncachedStore;
 
 use self::database::{DatabaseBackup, Delta};
-use self::zones::{SharedZones, ZoneSections};
+use self::zones::{CopyTimes, SharedZones, ZoneSections};
 use super::chain_state::{Chain, last_number, record_last_number, record_time, recorded_time, save_state};
 use super::repository::{BackupRepository, append_section, write_file};
 use crate::volume::data_dir::Layout;
@@ -47,7 +49,7 @@ use crate::volume::engine::Engine;
 use crate::volume::service_stores::ServiceStores;
 
 /// The configuration files of the data directory that each backup includes.
-const FILES: [&str; 5] = ["FORMAT", "stores", "attachments.json", "restored", LOADED_SERVICES];
+const FILES: [&str; 6] = ["FORMAT", "stores", "attachments.json", "restored", "backup.kept", LOADED_SERVICES];
 /// The list of loaded services, the only one of those files that is in a subdirectory.
 pub(crate) const LOADED_SERVICES: &str = "services/loaded";
 /// The maximum number of states that one backup tries. A state is discarded if it refers to content that was deleted
@@ -64,6 +66,8 @@ const ADDED_STORE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a regular backup copies the content of other members of zones, and how long one that somebody waits for does.
 const COPY_TIME: Duration = Duration::from_secs(30);
 const BRIEF_COPY_TIME: Duration = Duration::from_secs(2);
+/// How long a regular backup tries to copy content again.
+const IMPROVE_TIME: Duration = Duration::from_secs(15);
 /// How often a backup checks whether content has been uploaded.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The default store, which also holds the backups.
@@ -89,9 +93,13 @@ pub struct Backups {
     is_newest: AtomicBool,
     /// The store is known to hold such a backup: this data directory is an outdated copy.
     is_outdated: AtomicBool,
+    /// The chain in the store is known to be damaged, so a full backup is due although nothing has changed.
+    is_damaged: AtomicBool,
     /// The number of states taken so far, and the number of the last one that was stored.
     taken: AtomicU64,
     stored: AtomicU64,
+    /// The number in the store of the newest backup that this process knows of, or 0.
+    last_stored: AtomicU64,
     /// The number of fsync calls that wait for a backup. While there are any, content is uploaded at once.
     urgent: AtomicUsize,
     /// The stores that content is waiting for.
@@ -121,8 +129,13 @@ struct Parcel {
 
 /// The result of an attempt to make a backup.
 enum Attempt {
-    /// The store has it. If a zone was held back, this is why.
-    Stored(Option<Error>),
+    /// The store has it.
+    Stored {
+        /// Why a zone was held back, if one was.
+        held_back: Option<Error>,
+        /// What another zone lacks.
+        incomplete: Option<Error>,
+    },
     /// Its state refers to content that will never be uploaded.
     Discarded,
 }
@@ -150,6 +163,10 @@ impl Backups {
         shared: Option<Weak<dyn SharedZones>>,
     ) -> Backups {
         engine.content.retain();
+        if let Some(zones) = shared.as_ref().and_then(Weak::upgrade) {
+            zones.connect(&parts.repository);
+        }
+        let last_stored = AtomicU64::new(parts.chain.newest.map_or(0, |(number, _)| number));
         let (chain, layout) = (parts.chain, Layout::of(&parts.dir));
         let newest = chain.newest.map(|(_, taken)| taken).or_else(|| recorded_time(&layout));
         let database = DatabaseBackup::new(services, layout, chain.newest.map(|(number, _)| number));
@@ -167,8 +184,10 @@ impl Backups {
             newest,
             is_newest,
             is_outdated,
+            is_damaged: AtomicBool::new(false),
             taken,
             stored,
+            last_stored,
             urgent,
             late,
             failure,
@@ -235,7 +254,11 @@ impl Backups {
         while stop.sleep(interval) {
             let zones = self.shared().map(|zones| zones.position());
             let now = (self.root.stats().map(|stats| stats.last).ok(), self.files().ok(), zones);
-            if now == seen && self.content.retained().is_empty() && !self.database.may_have_changed() {
+            if now == seen
+                && !self.is_damaged.load(Ordering::Relaxed)
+                && self.not_kept(self.content.retained()).is_empty()
+                && !self.database.may_have_changed()
+            {
                 continue;
             }
             match self.make(stop) {
@@ -259,12 +282,12 @@ impl Backups {
             let (delta, left_out) = self.capture_database(chain, occasion);
             self.root.checkpoint()?;
             let attempt = self.back_up_metastore(chain, delta, stop, occasion, state == MAX_ATTEMPTS)?;
-            if let Attempt::Stored(held_back) = attempt {
+            if let Attempt::Stored { held_back, incomplete } = attempt {
                 self.stored.store(number, Ordering::SeqCst);
                 if held_back.is_none() {
-                    self.content.release_retained(free);
+                    self.content.release_retained(self.not_kept(free));
                 }
-                if let Some(error) = left_out.or(held_back) {
+                if let Some(error) = left_out.or(held_back).or(incomplete) {
                     if self.failure.lock().replace(error.to_string()).is_none() {
                         tracing::warn!("the backup is incomplete (retrying): {error}");
                     }
@@ -278,6 +301,14 @@ impl Backups {
             }
         }
         Ok(())
+    }
+
+    /// Those of `blobs` that no kept backup of a zone needs.
+    fn not_kept(&self, blobs: BTreeSet<BlobId>) -> BTreeSet<BlobId> {
+        match self.shared() {
+            Some(zones) => &blobs - &zones.kept_blobs(),
+            None => blobs,
+        }
     }
 
     fn shared(&self) -> Option<Arc<dyn SharedZones>> {
@@ -334,7 +365,7 @@ impl Backups {
         if is_quick && self.content.unsealed_bytes(u64::MAX) == 0 {
             let (delta, left_out) = self.capture_database(&chain, Occasion::Regular);
             let problem = match self.back_up_metastore(&mut chain, delta, &Stop::default(), Occasion::Close, true) {
-                Ok(Attempt::Stored(held_back)) => left_out.or(held_back),
+                Ok(Attempt::Stored { held_back, incomplete }) => left_out.or(held_back).or(incomplete),
                 Ok(Attempt::Discarded) => left_out,
                 Err(error) => Some(error),
             };
@@ -368,7 +399,7 @@ impl Backups {
         let (changes, state) = self.parts.recorder.take()?;
         let make = || {
             let zones = self.capture_zones(chain, occasion)?;
-            let held_back = zones.held_back.clone();
+            let stored = Attempt::Stored { held_back: zones.held_back.clone(), incomplete: zones.incomplete.clone() };
             // Read last, so that the list of stores names every store that the states refer to.
             let files = self.files()?;
             let is_changed =
@@ -379,23 +410,23 @@ impl Backups {
                 }
                 self.shared().inspect(|zones| zones.confirm(&self.parts.repository));
             }
-            Ok(Attempt::Stored(held_back))
+            Ok(stored)
         };
         let made = make();
-        if !matches!(made, Ok(Attempt::Stored(_))) {
+        if !matches!(made, Ok(Attempt::Stored { .. })) {
             self.parts.recorder.put_back(changes);
         }
         made
     }
 
     fn capture_zones(&self, chain: &Chain, occasion: Occasion) -> Result<ZoneSections> {
-        let copy_time = match occasion {
-            Occasion::Regular => COPY_TIME,
-            Occasion::Fsync => BRIEF_COPY_TIME,
-            Occasion::Close => Duration::ZERO,
+        let times = match occasion {
+            Occasion::Regular => CopyTimes { new: COPY_TIME, improve: Some(IMPROVE_TIME) },
+            Occasion::Fsync => CopyTimes { new: BRIEF_COPY_TIME, improve: None },
+            Occasion::Close => CopyTimes { new: Duration::ZERO, improve: None },
         };
         let capture =
-            |zones: Arc<dyn SharedZones>| zones.capture(chain.base().is_none(), &self.parts.repository, copy_time);
+            |zones: Arc<dyn SharedZones>| zones.capture(chain.base().is_none(), &self.parts.repository, times);
         self.shared().map_or_else(|| Ok(ZoneSections::default()), capture)
     }
 
@@ -424,6 +455,8 @@ impl Backups {
         }
         let (number, bytes) = self.put(chain, file)?;
         *chain = chain.with((number, header.taken), bytes, hash_files(&header.files), !is_full);
+        self.is_damaged.fetch_and(base.is_some(), Ordering::Relaxed);
+        self.last_stored.store(number, Ordering::SeqCst);
         self.database.record(database, is_full);
         *self.newest.lock() = Some(header.taken);
         record_time(&Layout::of(&self.parts.dir), Some(header.taken));

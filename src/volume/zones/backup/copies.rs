@@ -1,171 +1,208 @@
-//! [`Copies`]: the content of other members that a backup needs, as objects in this node's store.
+//! [`Copies`]: the index of the objects in this node's store that hold other members' content.
 //!
 //! Each object holds ranges of one blob, and is deleted when no backed-up zone uses that blob any more. The blob's writer
-//! compacts it, which also bounds the waste here.
-//!
-//! | Bytes | Field |
-//! |---|---|
-//! | 8 | `NXSCOPY1` |
-//! | 4 | the length of the header, big-endian |
-//! | | the [`CopyHeader`], in postcard |
-//! | | the bytes of its ranges |
+//! compacts it, which also bounds the waste here. A damaged or doubtful object stays until better ones replace it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io::Write;
 use std::path::PathBuf;
-use std::time::Instant;
 
 use nexus_kernel::model::{decode, encode};
-use nexus_kernel::{BlobId, ContentStore, Error, Result};
+use nexus_kernel::{BlobId, Error, Result};
 use nexus_zone::cluster::replication::Ranges;
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
 
+use super::copy_format::{CopyWriter, Quality, ReleasedHeader};
+use super::image::Extents;
 use crate::volume::atomic_file::write_atomically;
+use crate::volume::backup::chain_state::forget;
 use crate::volume::backup::repository::{BackupRepository, FIRST_COPY, temporary_file};
 use crate::volume::data_dir::Layout;
 
-pub(super) const MAGIC: &[u8; 8] = b"NXSCOPY1";
-/// The most content in one object.
-const OBJECT_BYTES: u64 = 8 << 20;
-
 /// What one object holds.
-#[derive(Clone, Serialize, Deserialize)]
-pub(super) struct CopyHeader {
-    pub blob: BlobId,
+#[derive(Serialize, Deserialize)]
+struct Entry {
     /// The start and end of each range.
-    pub ranges: Vec<(u64, u64)>,
-    /// The XXH3 hash of their bytes.
-    pub hash: u64,
+    ranges: Vec<(u64, u64)>,
+    quality: Quality,
 }
 
 /// The objects that are known to be in the store.
 pub(super) struct Copies {
     /// Caches `objects`. Without it, everything is copied again.
     index: PathBuf,
+    /// The index of release 0.2.0. If it exists, it is the newer one.
+    released_index: PathBuf,
     scratch: PathBuf,
-    objects: BTreeMap<u64, CopyHeader>,
-    copied: BTreeMap<BlobId, Ranges>,
+    /// The objects by their blobs and numbers.
+    objects: BTreeMap<(BlobId, u64), Entry>,
     /// The numbers in the store, once it has been listed.
     listed: Option<BTreeSet<u64>>,
     is_saved: bool,
 }
 
+/// The objects that must stay.
+#[derive(Default)]
+pub(super) struct Needed {
+    /// The blobs that the zones refer to.
+    pub blobs: BTreeSet<BlobId>,
+    /// Objects of those blobs that better ones have replaced.
+    pub replaced: BTreeSet<u64>,
+    /// Objects that stay whatever they hold.
+    pub kept: BTreeSet<u64>,
+    /// Whether a zone lacks content, which an object that the index does not know may have.
+    pub is_incomplete: bool,
+}
+
 impl Copies {
     pub fn load(layout: &Layout) -> Copies {
-        let index = layout.backup.with_extension("copies");
-        let objects = std::fs::read(&index).ok().and_then(|bytes| decode("copies", &bytes).ok()).unwrap_or_default();
-        let scratch = layout.backup.with_extension("copy");
-        Copies { index, scratch, objects, copied: BTreeMap::new(), listed: None, is_saved: true }
+        let mut copies = Copies {
+            index: layout.backup.with_extension("index"),
+            released_index: layout.backup.with_extension("copies"),
+            scratch: layout.backup.with_extension("copy"),
+            objects: BTreeMap::new(),
+            listed: None,
+            is_saved: true,
+        };
+        if let Ok(bytes) = std::fs::read(&copies.released_index) {
+            for (number, header) in decode::<BTreeMap<u64, ReleasedHeader>>("copies", &bytes).unwrap_or_default() {
+                let entry = Entry { ranges: header.ranges, quality: Quality::Doubtful };
+                copies.objects.insert((header.blob, number), entry);
+            }
+            copies.is_saved = false;
+        } else if let Ok(bytes) = std::fs::read(&copies.index) {
+            copies.objects = decode("copies", &bytes).unwrap_or_default();
+        }
+        copies
     }
 
     pub fn save(&mut self) -> Result<()> {
         if !self.is_saved {
             write_atomically(&self.index, &encode(&self.objects)?)?;
+            forget(&self.released_index)?;
             self.is_saved = true;
         }
         Ok(())
     }
 
     /// Returns the numbers in the store. The first call forgets the objects that are gone.
-    fn listed(&mut self, repository: &BackupRepository) -> Result<&mut BTreeSet<u64>> {
+    pub fn listed(&mut self, repository: &BackupRepository) -> Result<&mut BTreeSet<u64>> {
         if self.listed.is_none() {
             let listed: BTreeSet<u64> = repository.copies()?.into_iter().collect();
-            self.objects.retain(|number, _| listed.contains(number));
-            self.objects.values().for_each(|header| note(&mut self.copied, header));
+            self.forget_objects(|_, number| !listed.contains(&number));
+            // The index must not outlive an object, whose number can be used again.
+            self.save()?;
             self.listed = Some(listed);
         }
         Ok(self.listed.get_or_insert_default())
     }
 
-    /// Copies the parts of `wanted` that the store lacks. Fails if some are left at the time `until`.
-    pub fn add(
-        &mut self,
-        repository: &BackupRepository,
-        content: &dyn ContentStore,
-        blob: BlobId,
-        wanted: &Ranges,
-        until: Instant,
-    ) -> Result<()> {
-        self.listed(repository)?;
-        loop {
-            let copied = self.copied.entry(blob).or_default();
-            let ranges = first_bytes(wanted.iter().flat_map(|(start, end)| copied.missing(start, end)), OBJECT_BYTES);
-            if ranges.is_empty() {
-                return Ok(());
-            }
-            if Instant::now() >= until {
-                return Err(Error::Io("the content that other members wrote is still being copied".to_owned()));
-            }
-            let mut data = Vec::new();
-            for (start, end) in &ranges {
-                let mut piece = vec![0; (end - start) as usize];
-                let read = content.read_to_copy(blob, *start, &mut piece);
-                read.map_err(|error| Error::Io(format!("cannot read content that another member wrote: {error}")))?;
-                data.append(&mut piece);
-            }
-            self.put(repository, CopyHeader { blob, ranges, hash: xxh3_64(&data) }, &data)?;
-        }
+    /// The numbers of the objects in the index.
+    pub fn numbers(&self) -> BTreeSet<u64> {
+        self.objects.keys().map(|(_, number)| *number).collect()
     }
 
-    fn put(&mut self, repository: &BackupRepository, header: CopyHeader, data: &[u8]) -> Result<()> {
-        let encoded = encode(&header)?;
+    /// The numbers of the objects with content of a blob.
+    pub fn numbers_of(&self, blob: BlobId) -> impl Iterator<Item = u64> {
+        self.of(blob).map(|(number, _)| number)
+    }
+
+    fn of(&self, blob: BlobId) -> impl Iterator<Item = (u64, &Entry)> {
+        self.objects.range((blob, 0)..=(blob, u64::MAX)).map(|((_, number), entry)| (*number, entry))
+    }
+
+    /// The ranges of a blob that have a copy of at least this quality.
+    pub fn copied(&self, blob: BlobId, quality: Quality) -> Ranges {
+        let mut copied = Ranges::default();
+        for (_, entry) in self.of(blob).filter(|(_, entry)| entry.quality >= quality) {
+            for (start, end) in &entry.ranges {
+                copied.add(*start, *end);
+            }
+        }
+        copied
+    }
+
+    /// The objects of a blob that add nothing to the better ones, given all `extents` that refer to it.
+    pub fn replaced(&self, blob: BlobId, extents: &Extents) -> Vec<u64> {
+        let mut replaced = Vec::new();
+        for (quality, better) in [(Quality::Damaged, Quality::Doubtful), (Quality::Doubtful, Quality::Good)] {
+            let mut objects = self.of(blob).filter(|(_, entry)| entry.quality == quality).peekable();
+            if objects.peek().is_none() {
+                continue;
+            }
+            let copied = self.copied(blob, better);
+            let mut left = Ranges::default();
+            for (start, end) in extents.iter().flat_map(|extent| copied.missing(extent.start, extent.end)) {
+                left.add(start, end);
+            }
+            for (number, entry) in objects {
+                if entry.ranges.iter().all(|(start, end)| left.missing(*start, *end) == [(*start, *end)]) {
+                    replaced.push(number);
+                }
+            }
+        }
+        replaced
+    }
+
+    /// Records that an object is damaged or missing, so that its content is copied again.
+    pub fn mark_damaged(&mut self, damaged: u64) -> Result<()> {
+        for (_, entry) in self.objects.iter_mut().filter(|((_, number), _)| *number == damaged) {
+            entry.quality = Quality::Damaged;
+        }
+        self.is_saved = false;
+        self.save()
+    }
+
+    /// Stores a copy, unless it is empty.
+    pub fn put(&mut self, repository: &BackupRepository, copy: &CopyWriter) -> Result<()> {
+        if copy.size_bytes() == 0 {
+            return Ok(());
+        }
         let mut file = temporary_file(&self.scratch)?;
-        let parts: [&[u8]; 4] = [MAGIC, &(encoded.len() as u32).to_be_bytes(), &encoded, data];
-        let written = parts.into_iter().try_for_each(|part| file.write_all(part));
+        let written = file.write_all(&copy.encode()?);
         written.map_err(|error| Error::from_io("write a copy of another member's content", &error))?;
+        let number = self.put_file(repository, file)?;
+        let mut ranges = Ranges::default();
+        for range in copy.ranges() {
+            ranges.add(range.start, range.end);
+        }
+        self.objects.insert((copy.blob(), number), Entry { ranges: ranges.iter().collect(), quality: copy.quality() });
+        self.is_saved = false;
+        Ok(())
+    }
+
+    /// Stores any object under the next number, and returns that.
+    pub fn put_file(&mut self, repository: &BackupRepository, file: File) -> Result<u64> {
         let listed = self.listed(repository)?;
         let number = listed.last().map_or(FIRST_COPY, |last| last + 1);
         // Listed first, because a request that fails may still arrive.
         listed.insert(number);
         repository.put(number, file)?;
-        note(&mut self.copied, &header);
-        self.objects.insert(number, header);
-        self.is_saved = false;
-        Ok(())
+        Ok(number)
     }
 
-    /// Deletes all objects except those with content of `needed`.
-    pub fn retain(&mut self, repository: &BackupRepository, needed: &BTreeSet<BlobId>) -> Result<()> {
-        let listed = self.listed(repository)?.clone();
-        self.objects.retain(|_, header| needed.contains(&header.blob));
-        self.copied.retain(|blob, _| needed.contains(blob));
-        let unused: Vec<u64> = listed.into_iter().filter(|number| !self.objects.contains_key(number)).collect();
-        if unused.is_empty() {
-            return Ok(());
+    /// Deletes the objects that are not needed.
+    pub fn retain(&mut self, repository: &BackupRepository, needed: &Needed) -> Result<()> {
+        let mut unused = self.listed(repository)?.clone();
+        if needed.is_incomplete {
+            unused = self.numbers();
         }
+        self.forget_objects(|blob, number| {
+            !needed.kept.contains(&number) && (!needed.blobs.contains(&blob) || needed.replaced.contains(&number))
+        });
+        let used = self.numbers();
+        unused.retain(|number| !used.contains(number) && !needed.kept.contains(number));
         // The index must not outlive an object, whose number can be used again.
-        self.is_saved = false;
         self.save()?;
-        repository.delete(&unused)?;
-        self.listed = Some(self.objects.keys().copied().collect());
+        repository.delete(&Vec::from_iter(unused.iter().copied()))?;
+        self.listed(repository)?.retain(|number| !unused.contains(number));
         Ok(())
     }
-}
 
-fn note(copied: &mut BTreeMap<BlobId, Ranges>, header: &CopyHeader) {
-    header.ranges.iter().for_each(|(start, end)| copied.entry(header.blob).or_default().add(*start, *end));
-}
-
-/// The leading ranges, cut off after `bytes` in all.
-fn first_bytes(ranges: impl Iterator<Item = (u64, u64)>, mut bytes: u64) -> Vec<(u64, u64)> {
-    let cut = |(start, end): (u64, u64)| {
-        let len = (end - start).min(bytes);
-        bytes -= len;
-        (len > 0).then_some((start, start + len))
-    };
-    ranges.map_while(cut).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_object_takes_ranges_up_to_its_size() {
-        let ranges = [(0, 4), (10, 20), (30, 40)];
-        assert_eq!(first_bytes(ranges.into_iter(), 7), [(0, 4), (10, 13)]);
-        assert_eq!(first_bytes(ranges.into_iter(), 4), [(0, 4)]);
-        assert_eq!(first_bytes(ranges.into_iter(), 100), ranges);
+    fn forget_objects(&mut self, is_gone: impl Fn(BlobId, u64) -> bool) {
+        let before = self.objects.len();
+        self.objects.retain(|(blob, number), _| !is_gone(*blob, *number));
+        self.is_saved &= self.objects.len() == before;
     }
 }

@@ -1,16 +1,21 @@
 //! [`Image`]: the part of a zone's state that a backup holds.
 
-use std::collections::BTreeMap;
-use std::ops::ControlFlow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use nexus_kernel::model::{self, Blob, BlobState, Extent, Usage, ZoneInfo, history_keys, keys};
-use nexus_kernel::ports::metastore::{MetaSnapshot, Visitor};
-use nexus_kernel::{BlobId, MetaRead, Result, Table, Zone};
+use nexus_kernel::ports::metastore::{Key, MetaSnapshot, Visitor};
+use nexus_kernel::{BlobId, Ino, MetaRead, Result, Table, Zone};
 use nexus_zone::backup::Changes;
 use nexus_zone::cluster::raft::{RaftZone, ZoneSettings};
 use nexus_zone::cluster::replication::Ranges;
+
+use crate::volume::backup::lost_files::paths_of;
+
+/// The ranges of one blob that extents refer to. They may overlap.
+pub type Extents = Vec<Range<u64>>;
 
 /// A state of a zone, with only its files, its quotas and the settings that say what they mean. The zone's keys stay out of
 /// the store.
@@ -27,7 +32,9 @@ pub struct Blobs {
     /// The blobs of other members.
     pub foreign: Vec<BlobId>,
     /// The parts of those that changed extents refer to.
-    pub foreign_ranges: BTreeMap<BlobId, Ranges>,
+    pub foreign_extents: BTreeMap<BlobId, Extents>,
+    /// The keys of the changed extents in this node's blobs that the zone may not read.
+    pub withheld: BTreeSet<Key>,
 }
 
 impl Image {
@@ -45,15 +52,31 @@ impl Image {
             Ok(ControlFlow::Continue(()))
         })?;
         for (_, start, end) in changes.ranges().filter(|(table, ..)| *table == Table::Extent) {
-            self.state.try_scan(Table::Extent, start, end, &mut |_, value| {
+            self.state.try_scan(Table::Extent, start, end, &mut |key, value| {
                 let Extent { blob, blob_offset, len } = model::decode("extent", value)?;
                 if is_foreign(blob) {
-                    found.foreign_ranges.entry(blob).or_default().add(blob_offset, blob_offset.saturating_add(len));
+                    found.foreign_extents.entry(blob).or_default().push(blob_offset..blob_offset.saturating_add(len));
+                } else if blob.is_some() && !self.zone.is_entitled(blob, blob_offset, len) {
+                    found.withheld.insert(Key::from_slice(key));
                 }
                 Ok(ControlFlow::Continue(()))
             })?;
         }
         Ok(found)
+    }
+
+    /// Returns the path of a file that has content in these ranges of a blob, unless it has no name.
+    pub fn path_with(&self, blob: BlobId, ranges: &Ranges) -> Result<Option<String>> {
+        let mut files = BTreeSet::new();
+        self.state.try_scan(Table::Extent, &[], &[0xff; 9], &mut |key, value| {
+            let extent: Extent = model::decode("extent", value)?;
+            let (start, end) = (extent.blob_offset, extent.blob_offset.saturating_add(extent.len));
+            if extent.blob == blob && ranges.missing(start, end) != [(start, end)] {
+                files.insert(Ino(keys::parse_pair(key)?.0));
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(paths_of(&*self.zone, &files)?.into_iter().next().map(|(_, path)| path))
     }
 
     /// Returns a record's value as the backup has it, if it has the record.

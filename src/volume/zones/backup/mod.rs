@@ -1,37 +1,53 @@
 //! [`ZoneBackups`]: adds replicated zones to the volume's remote backups.
 //!
 //! A zone's section holds its files, without its members, keys and snapshots ([`image`]). The content that this node wrote
-//! is in the store anyway. That of other members is copied there ([`copies`]). If some of it cannot be copied, the zone's
-//! section stays empty, so a restore always finds a state of the zone with all its content.
+//! is in the store anyway. That of other members is copied there ([`copier`]), and until all of it has been tried, the
+//! section stays empty, which leaves the zone as the previous backup has it. Content that cannot be read is left out, and
+//! tried again with each backup. The zone's last complete backup is [`kept`] meanwhile, as is that of a destroyed zone.
 
+mod copier;
 mod copies;
+mod copy_format;
+mod copy_reader;
+mod coverage;
 mod image;
-#[cfg(feature = "cloud")]
+mod kept;
 pub(in crate::volume) mod restore;
+#[cfg(test)]
+mod tests;
+mod tracked;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufWriter, Write};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use nexus_kernel::util::text::printable;
-use nexus_kernel::{BlobId, ContentStore, Error, MetaRead, Result, Zone};
+use nexus_kernel::util::worker::Worker;
+use nexus_kernel::{BlobId, Clock, ContentStore, Error, MetaRead, Result, Zone};
 use nexus_zone::backup::{Changes, Header};
-use nexus_zone::cluster::node::ZoneNode;
+use nexus_zone::cluster::node::{JoinedZone, ZoneNode, ZoneReport};
 use nexus_zone::cluster::pki::ZoneId;
-use nexus_zone::cluster::raft::RaftZone;
 use parking_lot::Mutex;
 
-use self::copies::Copies;
-use self::image::{Blobs, Image};
+use self::copies::{Copies, Needed};
+pub use self::kept::{KEEP_TIME, KeptBackup, KeptReason};
+use self::kept::{KeptBackups, Record};
+use self::tracked::{Prepared, Round, Tracked};
 use crate::volume::atomic_file::write_atomically;
-use crate::volume::backup::remote::zones::{MAGIC, SharedZones, ZoneSections};
-use crate::volume::backup::repository::{BackupRepository, temporary_file};
+use crate::volume::backup::remote::zones::{CopyTimes, MAGIC, SharedZones, ZoneSections};
+use crate::volume::backup::repository::{BackupRepository, is_damage, temporary_file};
 use crate::volume::data_dir::Layout;
+use crate::volume::health::{Condition, ConditionKind};
 
 /// The entry of a section's header that has the zone's name.
 const NAME_ENTRY: &str = "name";
+/// The entry of a section's header that says that the store lacks content of other members.
+const INCOMPLETE_ENTRY: &str = "incomplete";
+/// How often this node checks that the zones know whether it backs them up.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Knows which zones this node backs up, and what the backups lack of them.
 pub(super) struct ZoneBackups {
@@ -39,11 +55,23 @@ pub(super) struct ZoneBackups {
     writer: u32,
     /// Reads the content of all members.
     content: Arc<dyn ContentStore>,
+    clock: Arc<dyn Clock>,
+    /// Where the backups go, if the volume makes any.
+    repository: OnceLock<BackupRepository>,
     /// The node while it runs. Afterwards, the final backup uses the zones that were open last.
     node: Mutex<Option<Arc<ZoneNode>>>,
     /// Held while the list of chosen zones is rewritten.
     choosing: Mutex<()>,
+    kept: KeptBackups,
+    /// Held for as long as a capture takes.
     state: Mutex<State>,
+    /// The warnings of the last capture.
+    warnings: Mutex<Vec<Condition>>,
+    /// Grows whenever work is left for the next backup, although no zone has changed.
+    unfinished: AtomicU64,
+    announcer: Mutex<Option<Worker>>,
+    /// Held while a zone is told whether this node backs it up.
+    announcing: Mutex<()>,
 }
 
 #[derive(Default)]
@@ -51,31 +79,27 @@ struct State {
     zones: BTreeMap<ZoneId, Tracked>,
     /// The zones that have a section in the newest backup, if this process has made it.
     stored: Option<BTreeSet<ZoneId>>,
-    /// The blobs of other members that the last capture refers to. Unknown if it has held a zone back.
-    needed: Option<BTreeSet<BlobId>>,
+    /// The copies that the last capture refers to. Unknown if it has held a zone back.
+    needed: Option<Needed>,
     copies: Option<Copies>,
 }
 
-/// A zone that is backed up.
-struct Tracked {
-    name: String,
-    /// `None` if it has failed to open.
-    zone: Option<Arc<RaftZone>>,
-    /// The changes that no stored backup has.
-    pending: Changes,
-    /// Whether the last capture has them.
-    is_captured: bool,
-}
-
 impl ZoneBackups {
-    pub fn new(layout: Layout, writer: u32, content: Arc<dyn ContentStore>) -> ZoneBackups {
+    pub fn new(layout: Layout, writer: u32, content: Arc<dyn ContentStore>, clock: Arc<dyn Clock>) -> ZoneBackups {
         ZoneBackups {
+            kept: KeptBackups::new(&layout, writer),
             layout,
             writer,
             content,
+            clock,
+            repository: OnceLock::new(),
             node: Mutex::default(),
             choosing: Mutex::default(),
             state: Mutex::default(),
+            warnings: Mutex::default(),
+            unfinished: AtomicU64::new(0),
+            announcer: Mutex::default(),
+            announcing: Mutex::default(),
         }
     }
 
@@ -93,6 +117,62 @@ impl ZoneBackups {
             tracing::warn!("{error}");
         }
         self.node.lock().take();
+    }
+
+    /// Starts the thread that repeats [`ZoneBackups::announce`] for all zones.
+    pub fn start(self: &Arc<Self>) -> Result<()> {
+        let weak = Arc::downgrade(self);
+        let announcer = Worker::spawn_detachable("nexus-zone-backups", move |stop| {
+            while stop.sleep(ANNOUNCE_INTERVAL) {
+                let Some(this) = weak.upgrade() else { return };
+                let node = this.node.lock().clone();
+                for joined in node.iter().flat_map(|node| node.zones()) {
+                    this.announce(&joined);
+                }
+            }
+        })?;
+        *self.announcer.lock() = Some(announcer);
+        Ok(())
+    }
+
+    /// Ends that thread.
+    pub fn stop(&self) {
+        self.announcer.lock().take();
+    }
+
+    /// Tells a zone's members whether this node backs it up. Without a quorum, that happens later.
+    pub fn announce(&self, joined: &JoinedZone) {
+        let _announcing = self.announcing.lock();
+        if !joined.is_witness()
+            && let Err(error) = self.is_active(joined.id()).and_then(|is_active| coverage::publish(joined, is_active))
+        {
+            tracing::debug!("cannot tell zone {} yet whether this node backs it up: {error}", joined.name());
+        }
+    }
+
+    /// Ends the warning that nobody backs a zone up any more.
+    pub fn accept_end(&self, joined: &JoinedZone) -> Result<()> {
+        coverage::accept_end(joined)
+    }
+
+    /// The warnings about the backups of these zones.
+    pub fn conditions(&self, node: &ZoneNode, reports: &[ZoneReport]) -> Vec<Condition> {
+        let mut conditions = self.warnings.lock().clone();
+        for report in reports {
+            // The other checks report a zone or a list that cannot be read.
+            if let Some(joined) = node.zone(report.id)
+                && self.is_active(report.id) == Ok(false)
+                && let Ok(condition) = coverage::condition(&joined, report)
+            {
+                conditions.extend(condition);
+            }
+        }
+        conditions
+    }
+
+    /// Whether the volume makes backups, and they include this zone.
+    fn is_active(&self, zone: ZoneId) -> Result<bool> {
+        Ok(self.repository.get().is_some() && self.chosen()?.contains(&zone))
     }
 
     /// The zones that are to be backed up.
@@ -115,6 +195,30 @@ impl ZoneBackups {
         if is_changed { write_atomically(&self.list_path(), text.as_bytes()) } else { Ok(()) }
     }
 
+    /// Keeps the last backup of a zone for [`KEEP_TIME`]. Must be called before the zone is deleted, so that no backup
+    /// goes without both.
+    pub fn keep_last(&self, zone: ZoneId, name: &str) -> Result<()> {
+        if !self.is_active(zone)? {
+            return Ok(());
+        }
+        self.kept.change(|records| {
+            records.retain(|record| !record.is_for(zone, KeptReason::Destroyed));
+            records.push(Record::new(zone, name, KeptReason::Destroyed, self.clock.now()));
+        })
+    }
+
+    /// The kept backups, oldest first.
+    pub fn kept_backups(&self) -> Result<Vec<KeptBackup>> {
+        let records = if self.repository.get().is_some() { self.kept.records()? } else { Vec::new() };
+        Ok(records.into_iter().map(|record| record.about).collect())
+    }
+
+    /// Lets the next backup delete a kept one.
+    pub fn forget_kept(&self, backup: &KeptBackup) -> Result<()> {
+        let _not_in_use = self.kept.begin_restoring();
+        self.kept.change(|records| records.retain(|record| record.about != *backup))
+    }
+
     fn list_path(&self) -> PathBuf {
         self.layout.backup.with_extension("zones")
     }
@@ -123,99 +227,168 @@ impl ZoneBackups {
     fn refresh(&self, state: &mut State) -> Result<()> {
         let Some(node) = self.node.lock().clone() else { return Ok(()) };
         let failed = node.failed_zones();
+        let chosen = self.chosen()?;
         let mut before = std::mem::take(&mut state.zones);
-        for id in self.chosen()? {
+        for id in chosen {
             let open = node.zone(id).filter(|joined| !joined.is_witness());
             let (name, zone) = match (open, failed.iter().find(|zone| zone.id.is_none_or(|own| own == id))) {
-                (Some(joined), _) => (joined.name().to_owned(), Some(joined.zone().clone())),
+                (Some(joined), _) => (joined.name().to_owned(), Some(joined)),
                 (None, Some(failed)) => (failed.title(), None),
                 (None, None) => continue,
             };
             // A zone that was opened again reports everything as changed.
-            let pending = before.remove(&id).map_or_else(Changes::all, |tracked| tracked.pending);
-            state.zones.insert(id, Tracked { name, zone, pending, is_captured: false });
+            let mut tracked = before.remove(&id).unwrap_or_else(Tracked::new);
+            tracked.name = name;
+            tracked.zone = zone;
+            tracked.is_captured = false;
+            state.zones.insert(id, tracked);
         }
         Ok(())
     }
-}
 
-/// One call of [`SharedZones::capture`].
-struct Capture<'a> {
-    backups: &'a ZoneBackups,
-    repository: &'a BackupRepository,
-    copies: &'a mut Copies,
-    copy_until: Instant,
-    is_full: bool,
-}
-
-impl Capture<'_> {
-    /// Takes a state of the zone, and copies the other members' content in it.
-    fn prepare(&mut self, tracked: &mut Tracked) -> Result<(Image, Blobs)> {
-        let zone = tracked.zone.clone().ok_or_else(|| Error::Unavailable("it has failed to open".to_owned()))?;
-        let (changes, state) = zone.replica().take_changes()?;
-        tracked.pending.add(if self.is_full { Changes::all() } else { changes });
-        let image = Image { state, zone };
-        let blobs = image.blobs(self.backups.writer, &tracked.pending)?;
-        for (blob, ranges) in &blobs.foreign_ranges {
-            self.copies.add(self.repository, &*self.backups.content, *blob, ranges, self.copy_until)?;
+    /// Prepares a zone's section. Before the first that lacks content, the one before it is set aside.
+    fn prepare(&self, id: ZoneId, tracked: &mut Tracked, round: &mut Round<'_>) -> Result<Prepared> {
+        let prepared = tracked.prepare(round)?;
+        if let Some(problem) = tracked.problem().filter(|_| tracked.is_incomplete() && !tracked.has_kept_last_complete)
+        {
+            if round.improve_until.is_none() {
+                return Err(Error::Io(problem));
+            }
+            if !self.kept.records()?.iter().any(|record| record.is_for(id, KeptReason::LastComplete)) {
+                let record = Record::new(id, &tracked.name, KeptReason::LastComplete, self.clock.now());
+                self.kept.set_aside(round.repository, round.copies, record)?;
+            }
+            tracked.has_kept_last_complete = true;
         }
-        Ok((image, blobs))
+        Ok(prepared)
     }
+
+    /// Removes the kept backups that have expired, and those of zones whose next backup is complete.
+    fn expire(&self, zones: &BTreeMap<ZoneId, Tracked>) -> Result<()> {
+        let now = self.clock.now();
+        self.kept.change(|records| {
+            records.retain_mut(|record| match zones.get(&ZoneId(record.zone)) {
+                // Its deletion may still be under way, or was interrupted.
+                Some(_) if record.about.reason == KeptReason::Destroyed => record.about.expires > now.sec,
+                Some(tracked) if tracked.is_captured && !tracked.is_incomplete() => self.kept.is_restoring(),
+                Some(_) => {
+                    record.extend(now);
+                    true
+                }
+                None => record.about.expires > now.sec,
+            });
+        })
+    }
+}
+
+/// Writes the section of a zone that stays as the previous backup has it.
+fn hold_back(out: &mut dyn Write, header: &Header, name: &str, cause: &Error) -> Result<Error> {
+    write_section(out, header, &Changes::default(), &image::Nothing)?;
+    Ok(Error::Unavailable(format!("zone {} is left out for now: {cause}", printable(name))))
+}
+
+fn write_section(out: &mut dyn Write, header: &Header, changes: &Changes, state: &dyn MetaRead) -> Result<()> {
+    out.write_all(MAGIC).map_err(|error| Error::from_io("write the backup of a zone", &error))?;
+    nexus_zone::backup::write(out, header, changes, state).map(drop)
+}
+
+fn header_of(zone: ZoneId, name: &str) -> Header {
+    Header { volume: zone.0, files: vec![(NAME_ENTRY.to_owned(), name.as_bytes().to_vec())], ..Header::default() }
 }
 
 impl SharedZones for ZoneBackups {
-    fn position(&self) -> Vec<u64> {
-        let Some(node) = self.node.lock().clone() else { return Vec::new() };
-        let chosen = self.chosen().unwrap_or_default();
-        let zones = chosen.into_iter().filter_map(|id| node.zone(id));
-        zones.flat_map(|joined| [joined.index().0.into(), joined.zone().replica().applied()]).collect()
+    fn connect(&self, repository: &BackupRepository) {
+        self.repository.get_or_init(|| repository.clone());
     }
 
-    fn capture(&self, is_full: bool, repository: &BackupRepository, copy_time: Duration) -> Result<ZoneSections> {
+    fn position(&self) -> Vec<u64> {
+        let now = self.clock.now().sec;
+        let expired = self.kept.records().unwrap_or_default().iter().filter(|kept| kept.about.expires <= now).count();
+        let mut position = vec![self.unfinished.load(Ordering::Relaxed), expired as u64];
+        if let Some(node) = self.node.lock().clone() {
+            for joined in self.chosen().unwrap_or_default().into_iter().filter_map(|id| node.zone(id)) {
+                position.extend([joined.index().0.into(), joined.zone().replica().applied()]);
+            }
+        }
+        position
+    }
+
+    fn capture(&self, is_full: bool, repository: &BackupRepository, times: CopyTimes) -> Result<ZoneSections> {
         if self.layout.zone_images().exists() {
             return Err(Error::Unavailable("the zones of the last backup are still being restored".to_owned()));
         }
         let mut state = self.state.lock();
         self.refresh(&mut state)?;
-        let State { zones, stored, needed, copies } = &mut *state;
+        let State { zones, stored, needed: last_needed, copies } = &mut *state;
         let ids: BTreeSet<ZoneId> = zones.keys().copied().collect();
         let is_changed = stored.as_ref().map_or(self.list_path().exists(), |stored| *stored != ids);
         let mut sections = ZoneSections { is_changed, ..ZoneSections::default() };
-        *needed = Some(BTreeSet::new());
-        if zones.is_empty() {
+        *last_needed = None;
+        if !self.list_path().exists() && !self.kept.is_in_use() {
             return Ok(sections);
         }
-        let copies = copies.get_or_insert_with(|| Copies::load(&self.layout));
-        let copy_until = Instant::now() + copy_time;
-        let mut capture = Capture { backups: self, repository, copies, copy_until, is_full };
+        let began = Instant::now();
+        let mut round = Round {
+            repository,
+            content: &*self.content,
+            copies: copies.get_or_insert_with(|| Copies::load(&self.layout)),
+            writer: self.writer,
+            copy_until: began + times.new,
+            improve_until: times.improve.map(|time| began + time),
+            is_full,
+        };
         let file = temporary_file(&self.layout.backup.with_extension("new"))?;
         let mut out = BufWriter::new(&file);
-        let failed = |error| Error::from_io("write the backup of a zone", &error);
+        let mut needed = Needed::default();
+        let mut warnings = Vec::new();
         for (id, tracked) in zones.iter_mut() {
-            let prepared = capture.prepare(tracked);
-            out.write_all(MAGIC).map_err(failed)?;
-            let files = vec![(NAME_ENTRY.to_owned(), tracked.name.clone().into_bytes())];
-            let header = Header { volume: id.0, files, ..Header::default() };
-            tracked.is_captured = prepared.is_ok();
-            match prepared {
-                Ok((image, blobs)) => {
-                    let header = Header { taken: image.zone.now(), inodes: image.usage()?.inodes, ..header };
-                    nexus_zone::backup::write(&mut out, &header, &tracked.pending, &image)?;
-                    sections.is_changed |= !tracked.pending.is_empty();
+            let mut header = header_of(*id, &tracked.name);
+            match self.prepare(*id, tracked, &mut round) {
+                Ok(Prepared { image, blobs, replaced }) => {
+                    header.taken = image.zone.now();
+                    header.inodes = image.usage()?.inodes;
+                    if tracked.is_incomplete() {
+                        header.files.push((INCOMPLETE_ENTRY.to_owned(), Vec::new()));
+                        needed.is_incomplete = true;
+                    }
+                    write_section(&mut out, &header, &tracked.pending, &image)?;
+                    tracked.is_captured = true;
+                    // Copies are deleted only after a backup.
+                    sections.is_changed |= !tracked.pending.is_empty() || !replaced.is_empty();
                     sections.open_blobs.extend(blobs.own_open);
-                    needed.iter_mut().for_each(|needed| needed.extend(&blobs.foreign));
+                    sections.incomplete = tracked.problem().map(Error::Io).or(sections.incomplete);
+                    needed.blobs.extend(blobs.foreign);
+                    needed.replaced.extend(replaced);
                 }
-                Err(error) => {
-                    nexus_zone::backup::write(&mut out, &header, &Changes::default(), &image::Nothing)?;
-                    let name = printable(&tracked.name);
-                    sections.held_back = Some(Error::Unavailable(format!("zone {name} is left out for now: {error}")));
-                    *needed = None;
-                }
+                Err(error) => sections.held_back = Some(hold_back(&mut out, &header, &tracked.name, &error)?),
+            }
+            if let Some(doubt) = tracked.doubt() {
+                let condition = Condition::new(ConditionKind::ZoneBackupUnchecked, doubt);
+                warnings.push(condition.warning().of_zone(&tracked.name, Some(id)));
+            }
+            if tracked.needs_survey {
+                self.unfinished.fetch_add(1, Ordering::Relaxed);
             }
         }
-        out.flush().map_err(failed)?;
+        *self.warnings.lock() = warnings;
+        self.expire(zones)?;
+        for record in self.kept.records()? {
+            let id = ZoneId(record.zone);
+            if record.object.is_none()
+                && !zones.contains_key(&id)
+                && let Err(error) = self.kept.set_aside(repository, round.copies, record.clone())
+            {
+                let name = &record.about.name;
+                sections.held_back = Some(hold_back(&mut out, &header_of(id, name), name, &error)?);
+            }
+        }
+        needed.kept = self.kept.content(repository)?.copies;
+        out.flush().map_err(|error| Error::from_io("write the backup of a zone", &error))?;
         drop(out);
-        capture.copies.save()?;
+        round.copies.save()?;
+        if sections.held_back.is_none() {
+            *last_needed = Some(needed);
+        }
         Ok(ZoneSections { file: Some(file), ..sections })
     }
 
@@ -225,10 +398,46 @@ impl SharedZones for ZoneBackups {
             tracked.pending = Changes::default();
         }
         state.stored = Some(state.zones.keys().copied().collect());
-        let Some(needed) = state.needed.take().filter(|_| self.list_path().exists()) else { return };
+        let Some(needed) = state.needed.take() else { return };
         let copies = state.copies.get_or_insert_with(|| Copies::load(&self.layout));
         if let Err(error) = copies.retain(repository, &needed) {
             tracing::warn!("cannot delete old copies of other members' content yet: {error}");
         }
+    }
+
+    fn kept_blobs(&self) -> BTreeSet<BlobId> {
+        self.kept.blobs()
+    }
+
+    fn objects(&self) -> Result<BTreeSet<u64>> {
+        let mut state = self.state.lock();
+        let mut numbers = state.copies.get_or_insert_with(|| Copies::load(&self.layout)).numbers();
+        numbers.extend(self.kept.records()?.iter().filter_map(|record| record.object));
+        Ok(numbers)
+    }
+
+    fn verify(&self, repository: &BackupRepository, number: u64) -> Result<Option<String>> {
+        if let Some(record) = self.kept.records()?.iter().find(|record| record.object == Some(number)) {
+            return match kept::verify(repository, number) {
+                Err(error) if is_damage(&error) => {
+                    Ok(Some(format!("the kept backup of zone {} is damaged or missing", record.about.name)))
+                }
+                verified => verified.map(|_| None),
+            };
+        }
+        let object = repository.salvage(number)?;
+        if object.is_whole && copy_format::examine(&object.bytes).is_some_and(|contents| contents.is_whole) {
+            return Ok(None);
+        }
+        Ok(Some(format!("object {number:016x}, the backup's copy of other members' content, is damaged or missing")))
+    }
+
+    fn mark_damaged(&self, number: u64) -> Result<()> {
+        let mut state = self.state.lock();
+        for tracked in state.zones.values_mut() {
+            tracked.needs_survey = true;
+        }
+        self.unfinished.fetch_add(1, Ordering::Relaxed);
+        state.copies.get_or_insert_with(|| Copies::load(&self.layout)).mark_damaged(number)
     }
 }

@@ -1,82 +1,294 @@
 //! Turns the zones of a backup into new zones, whose only member is this node.
+//!
+//! Content that the stores lack, or have only in a damaged copy, is marked as lost, so that reading it fails.
 
-use std::collections::BTreeMap;
-use std::io::{self, Read};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use nexus_kernel::model::{BlobSlice, MountTarget, decode};
-use nexus_kernel::ports::content::{ContentSync, Staged, WriteHint};
-use nexus_kernel::ports::disk::DiskSpace;
+use nexus_content::Sent;
+use nexus_errors::error;
+use nexus_kernel::model::{self, Extent, keys};
+use nexus_kernel::ports::metastore::{Durability, WriteBatch};
 use nexus_kernel::query::scan::zone_blobs;
-use nexus_kernel::util::text::printable;
-use nexus_kernel::{BlobId, ContentStore, Error as KernelError, Ino, MetaRead, Result as KernelResult, Zone};
+use nexus_kernel::{
+    BlobId, Error as KernelError, FileId, Ino, MetaRead, Metastore, Result as KernelResult, StoreId, Table, Zone,
+};
 use nexus_zone::ExportError;
-use nexus_zone::backup::Header;
 use nexus_zone::cluster::node::{JoinedZone, NewRoot};
 use nexus_zone::cluster::raft::ZoneSettings;
-use parking_lot::Mutex;
-use xxhash_rust::xxh3::xxh3_64;
 
-use super::NAME_ENTRY;
-use super::copies::{CopyHeader, MAGIC};
-use crate::error::Result;
-use crate::volume::backup::repository::BackupRepository;
+use super::KeptBackup;
+use super::copy_reader::CopyReader;
+use crate::error::{Error, Result};
+use crate::volume::backup::lost_files::{self, paths_of};
+use crate::volume::engine::Engine;
 use crate::volume::zones::{ZoneManager, share};
 
-/// The longest header of a copy that is accepted.
-const MAX_HEADER_BYTES: u32 = 64 << 20;
+/// The most changes of extents in one commit.
+const BATCH_WRITES: usize = 10_000;
+/// The most files that a note names.
+const MAX_NAMED: usize = 20;
 
-/// A zone as the newest backup has it.
-pub struct ZoneImage<'a> {
-    pub header: &'a Header,
-    pub state: &'a dyn MetaRead,
+/// A zone that was restored from a kept backup.
+#[non_exhaustive]
+pub struct RestoredZone {
+    /// The new zone.
+    pub zone: Arc<JoinedZone>,
+    /// Warnings for the user, one sentence each.
+    pub notes: Vec<String>,
 }
 
-/// Creates a zone from each image, and mounts it wherever its original was. Returns notes for the user.
-pub fn restore(zones: &ZoneManager, images: &[ZoneImage<'_>], repository: &BackupRepository) -> Result<Vec<String>> {
-    let failed = |error| zones.engine.error("restore a zone of", error);
-    // A zone needs an address. The first mount replaces it with the machine's own.
-    zones.listen(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), Vec::new())?;
-    let copies = Arc::new(CopyReader::open(repository).map_err(failed)?);
-    let mut successors = BTreeMap::new();
-    for image in images {
-        let node = zones.node()?;
-        // It was chosen, but its content was never copied in full.
-        let Some(info) = image.state.zone_info().map_err(failed)? else { continue };
-        let root = image.state.inode(Ino::ROOT).and_then(|root| root.ok_or(KernelError::Stale)).map_err(failed)?;
-        let within = Some(zones.engine.root.info().id);
-        let root = NewRoot { hash_seed: info.hash_seed, mode: root.mode, uid: root.uid, gid: root.gid, within };
-        let joined = node.create_zone(&name_of(image.header), root).map_err(failed)?;
-        fill(zones, &joined, image.state, &copies).and_then(|()| node.finish_import(&joined)).map_err(failed)?;
-        successors.insert(image.header.volume, joined);
+/// The zones of the volume's newest backup.
+#[cfg(feature = "cloud")]
+pub(in crate::volume) mod of_volume {
+    use std::net::{Ipv4Addr, SocketAddr};
+
+    use nexus_kernel::model::MountTarget;
+    use nexus_kernel::util::text::printable;
+    use nexus_zone::backup::Header;
+
+    use super::super::{KeptReason, NAME_ENTRY};
+    use super::*;
+    use crate::volume::backup::repository::BackupRepository;
+
+    /// A zone as the newest backup has it.
+    pub struct ZoneImage<'a> {
+        pub header: &'a Header,
+        pub metastore: &'a dyn Metastore,
     }
-    let mount_points = zones.mount_points();
-    for (index, _) in zones.engine.fs.router().zones() {
-        for (dir, old) in mount_points.list(index)? {
-            let Some(joined) = successors.get(&old.zone) else { continue };
-            mount_points.remove(dir).map_err(failed)?;
-            mount_points.add(dir, &MountTarget { zone: joined.id().0, addresses: Vec::new(), ..old })?;
+
+    /// Creates a zone from each image, and mounts it wherever its original was. Returns notes for the user.
+    pub fn restore(
+        zones: &ZoneManager,
+        images: &[ZoneImage<'_>],
+        repository: &BackupRepository,
+    ) -> Result<Vec<String>> {
+        let failed = |error| zones.engine.error("restore a zone of", error);
+        let mut notes = Vec::new();
+        for kept in zones.backups.kept_backups().map_err(failed)? {
+            let which = match kept.reason {
+                KeptReason::Destroyed => "the last backup of the destroyed zone",
+                KeptReason::LastComplete => "an older backup, which lacks no content, of zone",
+            };
+            let name = printable(&kept.name);
+            notes.push(format!("{which} {name} is kept too: `nexus-fuse zone restore {name} DIR --from-backup`"));
         }
+        if images.is_empty() {
+            return Ok(notes);
+        }
+        // A zone needs an address. The first mount replaces it with the machine's own.
+        zones.listen(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), Vec::new())?;
+        let numbers = repository.copies().map_err(failed)?.into_iter().collect();
+        let copies = Arc::new(CopyReader::open(repository, &numbers).map_err(failed)?);
+        let mut successors = BTreeMap::new();
+        for image in images {
+            if let Some(restored) = create(zones, &name_of(image.header), image.metastore, &copies)? {
+                zones.node()?.finish_import(&restored.zone).map_err(failed)?;
+                notes.extend(restored.notes);
+                successors.insert(image.header.volume, restored.zone);
+            }
+        }
+        let mount_points = zones.mount_points();
+        for (index, _) in zones.engine.fs.router().zones() {
+            for (dir, old) in mount_points.list(index)? {
+                let Some(joined) = successors.get(&old.zone) else { continue };
+                mount_points.remove(dir).map_err(failed)?;
+                mount_points.add(dir, &MountTarget { zone: joined.id().0, addresses: Vec::new(), ..old })?;
+            }
+        }
+        for joined in successors.values() {
+            if !zones.lifecycle().is_mounted(joined)? {
+                zones.lifecycle().trash(joined)?;
+                let name = printable(joined.name());
+                notes.push(format!(
+                    "zone {name} has no mount point: `nexus-fuse zone restore` takes it out of the trash"
+                ));
+            }
+        }
+        Ok(notes)
     }
-    let mut notes = Vec::new();
-    for joined in successors.values() {
-        let name = printable(joined.name());
-        notes.push(format!(
-            "zone {name} is a new zone, with this node as its only member: invite the others again. Its snapshots, and the \
-             grants on its files, are not restored"
+
+    fn name_of(header: &Header) -> String {
+        let name = header.files.iter().find(|(entry, _)| entry == NAME_ENTRY);
+        name.map(|(_, name)| String::from_utf8_lossy(name).into_owned()).unwrap_or_default()
+    }
+}
+
+/// Creates a zone from a kept backup, and mounts it at the empty directory `dir`. The backup stays.
+pub(in crate::volume::zones) fn restore_kept(
+    zones: &ZoneManager,
+    backup: &KeptBackup,
+    dir: FileId,
+) -> Result<RestoredZone> {
+    let engine = &zones.engine;
+    let failed = |error| engine.error("restore a zone of", error);
+    let kept = &zones.backups.kept;
+    engine.check_writable()?;
+    zones.snapshot_checks().check_live(dir)?;
+    // The new zone is unfinished for a while, and must not be taken for an interrupted share.
+    let _sharing = zones.share_lock.lock();
+    let _restoring = kept.begin_restoring();
+    let mut object = None;
+    let extended = kept.change(|records| {
+        for record in records.iter_mut().filter(|record| record.about == *backup) {
+            record.extend(engine.clock.now());
+            object = record.object;
+        }
+    });
+    extended.map_err(failed)?;
+    let unavailable = || {
+        let problem = error!(Unavailable, "its last backup has not been set aside yet")
+            .hint("`nexus-fuse flush` does that, or says why it cannot");
+        Error::refused(format!("zone {}", backup.name), problem)
+    };
+    let (repository, number) = zones.backups.repository.get().zip(object).ok_or_else(unavailable)?;
+    let (loaded, content) = kept.load(repository, number).map_err(failed)?;
+    let copies = Arc::new(CopyReader::open(repository, &content.copies).map_err(failed)?);
+    let mut name = backup.name.clone();
+    while zones.joined().iter().any(|joined| joined.name() == name) {
+        name.push_str("-restored");
+    }
+    // Before, so that the blobs count as stored, and after, since they can be condemned until a zone refers to them.
+    engine.content.reprieve(&content.blobs);
+    let mut restored = create(zones, &name, &loaded.metastore, &copies)?.ok_or_else(unavailable)?;
+    engine.content.reprieve(&content.blobs);
+    if let Err(error) = zones.lifecycle().mount(&restored.zone, dir) {
+        zones.sharing().roll_back(&restored.zone).map_err(failed)?;
+        return Err(error);
+    }
+    zones.node()?.finish_import(&restored.zone).map_err(failed)?;
+    zones.backups.announce(&restored.zone);
+    let mut lost = lost_files::record(engine).map_err(failed)?;
+    lost.retain(|file| file.zone == restored.zone.index());
+    if !lost.is_empty() {
+        restored.notes.push(format!(
+            "these files had content that is not in the store, and reading it returns an error ({} lists all): {}",
+            lost_files::path(engine.path()).display(),
+            listed(lost.into_iter().map(|file| file.path).collect())
         ));
-        if !zones.lifecycle().is_mounted(joined)? {
-            zones.lifecycle().trash(joined)?;
-            notes.push(format!("zone {name} has no mount point: `nexus-fuse zone restore` takes it out of the trash"));
-        }
     }
-    Ok(notes)
+    Ok(restored)
 }
 
-fn name_of(header: &Header) -> String {
-    let name = header.files.iter().find(|(entry, _)| entry == NAME_ENTRY);
-    name.map(|(_, name)| String::from_utf8_lossy(name).into_owned()).unwrap_or_default()
+/// Creates an unfinished zone from the state in `image`, which it changes. Returns `None` if that is empty, because the
+/// zone's content was never copied in full.
+fn create(
+    zones: &ZoneManager,
+    name: &str,
+    image: &dyn Metastore,
+    copies: &Arc<CopyReader>,
+) -> Result<Option<RestoredZone>> {
+    let failed = |error| zones.engine.error("restore a zone of", error);
+    let doubtful = mark_lost(&zones.engine, image, copies).map_err(failed)?;
+    let state = image.snapshot().map_err(failed)?;
+    let Some(info) = state.zone_info().map_err(failed)? else { return Ok(None) };
+    let root = state.inode(Ino::ROOT).and_then(|root| root.ok_or(KernelError::Stale)).map_err(failed)?;
+    let within = Some(zones.engine.root.info().id);
+    let root = NewRoot { hash_seed: info.hash_seed, mode: root.mode, uid: root.uid, gid: root.gid, within };
+    let zone = zones.node()?.create_zone(name, root).map_err(failed)?;
+    if let Err(error) = fill(zones, &zone, &*state, copies) {
+        if let Err(error) = zones.sharing().roll_back(&zone) {
+            tracing::warn!("cannot remove the unfinished zone: {error}");
+        }
+        return Err(failed(error));
+    }
+    let name = nexus_kernel::util::text::printable(name);
+    let mut notes = vec![format!(
+        "zone {name} is a new zone, with this node as its only member: invite the others again. Its snapshots, and the \
+         grants on its files, are not restored"
+    )];
+    let doubtful = paths_of(&**zone.zone(), &doubtful).map_err(failed)?;
+    if !doubtful.is_empty() {
+        notes.push(format!(
+            "check these files of zone {name}. They have zeros that were copied while a member ran release 0.2.0, which \
+             could send zeros in place of content: {}",
+            listed(doubtful.into_iter().map(|(_, path)| path).collect())
+        ));
+    }
+    Ok(Some(RestoredZone { zone, notes }))
+}
+
+fn listed(mut paths: Vec<String>) -> String {
+    let more = paths.drain(MAX_NAMED.min(paths.len())..).count();
+    if more == 0 { paths.join(", ") } else { format!("{} and {more} more", paths.join(", ")) }
+}
+
+/// Tells which of this node's blobs the stores have.
+struct OwnBlobs<'a> {
+    engine: &'a Engine,
+    /// The length of each blob that is known to exist. A listing spares most requests.
+    stored: BTreeMap<BlobId, u64>,
+    missing: BTreeSet<BlobId>,
+    unreachable: BTreeSet<StoreId>,
+}
+
+impl OwnBlobs<'_> {
+    /// Returns whether a blob is certain to lack the bytes up to `end`.
+    fn lacks(&mut self, blob: BlobId, end: u64) -> bool {
+        if let Some(len) = self.stored.get(&blob) {
+            return *len < end;
+        }
+        if !self.missing.contains(&blob) && !self.unreachable.contains(&blob.store()) {
+            match self.engine.content.sent(blob, 0) {
+                Ok(Sent::Never) => self.missing.extend([blob]),
+                Err(KernelError::Unavailable(_)) => self.unreachable.extend([blob.store()]),
+                // Reading it says what is wrong.
+                Ok(_) | Err(_) => self.stored.extend([(blob, u64::MAX)]),
+            }
+        }
+        self.missing.contains(&blob)
+    }
+}
+
+/// Marks the parts of the image's extents that the stores lack as lost. Returns the files with doubtful zeros.
+fn mark_lost(engine: &Engine, image: &dyn Metastore, copies: &CopyReader) -> KernelResult<BTreeSet<Ino>> {
+    let stored = engine.content.stored_blobs().unwrap_or_default();
+    let mut own = OwnBlobs { engine, stored, missing: BTreeSet::new(), unreachable: BTreeSet::new() };
+    let mut doubtful = BTreeSet::new();
+    let mut batch = WriteBatch::default();
+    image.snapshot()?.try_scan(Table::Extent, &[], &[0xff; 9], &mut |key, value| {
+        let extent: Extent = model::decode("extent", value)?;
+        let (ino, offset) = keys::parse_pair(key)?;
+        let range = extent.blob_offset..extent.blob_offset.saturating_add(extent.len);
+        let mut missing = Vec::new();
+        if extent.blob.is_some() && extent.blob.origin().0 != engine.writer() {
+            missing = copies.missing(extent.blob, &range);
+            if copies.is_doubtful(extent.blob, &range) {
+                doubtful.insert(Ino(ino));
+            }
+        } else if extent.blob.is_some() && own.lacks(extent.blob, range.end) {
+            missing.push((range.start, range.end));
+        }
+        for (skip, part) in split(extent, &missing) {
+            batch.writes.push((Table::Extent, keys::pair(ino, offset + skip), Some(model::encode(&part)?)));
+        }
+        if batch.writes.len() >= BATCH_WRITES {
+            image.commit(&std::mem::take(&mut batch), Durability::Buffered)?;
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    image.commit(&batch, Durability::Buffered)?;
+    Ok(doubtful)
+}
+
+/// Returns the extents that replace one whose blob lacks the `missing` ranges, each with its distance from the start.
+/// There are none if nothing is missing.
+fn split(extent: Extent, missing: &[(u64, u64)]) -> Vec<(u64, Extent)> {
+    let mut parts = Vec::new();
+    let mut at = 0;
+    for (start, end) in missing {
+        let skip = start - extent.blob_offset;
+        if skip > at {
+            parts.push((at, extent.part(at, skip - at)));
+        }
+        parts.push((skip, Extent { len: end - start, blob: BlobId::LOST, blob_offset: 0 }));
+        at = end - extent.blob_offset;
+    }
+    if !missing.is_empty() && at < extent.len {
+        parts.push((at, extent.part(at, extent.len - at)));
+    }
+    parts
 }
 
 /// Imports the files, and rewrites the content of other members as this node's own.
@@ -97,114 +309,41 @@ fn fill(
         }
     })?;
     joined.grant_imported(&*engine.root)?;
-    let foreign: Vec<BlobId> =
-        zone_blobs(&*zone)?.into_keys().filter(|blob| blob.origin().0 != engine.writer()).collect();
-    engine.reclaimer(Default::default()).with_source(copies.clone()).take_over(&zone, &foreign)?;
+    let rewriter = engine.reclaimer(Default::default()).with_source(copies.clone());
+    // One call moves only so many extents of each blob.
+    loop {
+        let mut foreign = zone_blobs(&*zone)?;
+        foreign.retain(|id, blob| id.origin().0 != engine.writer() && blob.live > 0);
+        if foreign.is_empty() {
+            break;
+        }
+        if rewriter.take_over(&zone, &Vec::from_iter(foreign.into_keys()))? == 0 {
+            return Err(KernelError::Unavailable("the content of other members could not be rewritten".to_owned()));
+        }
+    }
     zones.drivers.attach(joined)?;
     zones.backups.choose(joined.id(), true)
 }
 
-/// Reads the blobs of other members from their copies.
-struct CopyReader {
-    repository: BackupRepository,
-    /// The objects of each blob, by their numbers.
-    objects: BTreeMap<BlobId, BTreeMap<u64, CopyHeader>>,
-    /// The number and the content of the object that was read last.
-    last: Mutex<(u64, Vec<u8>)>,
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-impl CopyReader {
-    fn open(repository: &BackupRepository) -> KernelResult<CopyReader> {
-        let mut objects = BTreeMap::<_, BTreeMap<_, _>>::new();
-        for number in repository.copies()? {
-            let header = read_header(&mut repository.open(number)?)?;
-            objects.entry(header.blob).or_default().insert(number, header);
-        }
-        Ok(CopyReader { repository: repository.clone(), objects, last: Mutex::default() })
-    }
-
-    fn load(&self, number: u64) -> KernelResult<Vec<u8>> {
-        let mut object = self.repository.open(number)?;
-        let header = read_header(&mut object)?;
-        let mut data = Vec::new();
-        object.read_to_end(&mut data).map_err(unreadable)?;
-        if xxh3_64(&data) == header.hash { Ok(data) } else { Err(damaged()) }
-    }
-}
-
-fn read_header(object: &mut dyn Read) -> KernelResult<CopyHeader> {
-    let mut magic = [0; MAGIC.len()];
-    let mut len = [0; 4];
-    object.read_exact(&mut magic).and_then(|()| object.read_exact(&mut len)).map_err(unreadable)?;
-    let len = u32::from_be_bytes(len);
-    if magic != *MAGIC || len > MAX_HEADER_BYTES {
-        return Err(damaged());
-    }
-    let mut encoded = vec![0; len as usize];
-    object.read_exact(&mut encoded).map_err(unreadable)?;
-    decode("copy", &encoded)
-}
-
-fn unreadable(error: io::Error) -> KernelError {
-    KernelError::from_io("read a copy of another member's content", &error)
-}
-
-fn damaged() -> KernelError {
-    KernelError::Corrupt("a copy of another member's content is damaged".to_owned())
-}
-
-impl ContentSync for CopyReader {
-    fn sync(&self) -> KernelResult<()> {
-        Ok(())
-    }
-
-    fn verify(&self, _: &BlobSlice) -> KernelResult<bool> {
-        Err(KernelError::NotSupported)
-    }
-}
-
-impl ContentStore for CopyReader {
-    fn write(&self, _: WriteHint, _: &[u8]) -> KernelResult<Staged> {
-        Err(KernelError::ReadOnly)
-    }
-
-    fn closed(&self, _: Ino) {}
-
-    fn scattered(&self, _: Ino, _: std::ops::Range<u64>) {}
-
-    fn check_space(&self, _: u64) -> KernelResult<()> {
-        Err(KernelError::ReadOnly)
-    }
-
-    fn space(&self) -> KernelResult<DiskSpace> {
-        Err(KernelError::NotSupported)
-    }
-
-    fn read(&self, blob: BlobId, offset: u64, out: &mut [u8]) -> KernelResult<()> {
-        let wanted = offset..offset + out.len() as u64;
-        let mut found = nexus_zone::cluster::replication::Ranges::default();
-        let mut last = self.last.lock();
-        for (number, header) in self.objects.get(&blob).into_iter().flatten() {
-            let mut position = 0;
-            for (start, end) in header.ranges.iter().copied() {
-                let common = start.max(wanted.start)..end.min(wanted.end);
-                if !common.is_empty() {
-                    if last.0 != *number {
-                        *last = (*number, self.load(*number)?);
-                    }
-                    let len = (common.end - common.start) as usize;
-                    let source =
-                        last.1.get((position + common.start - start) as usize..).and_then(|rest| rest.get(..len));
-                    let target = out.get_mut((common.start - offset) as usize..).and_then(|rest| rest.get_mut(..len));
-                    target.zip(source).map(|(target, source)| target.copy_from_slice(source)).ok_or_else(damaged)?;
-                    found.add(common.start, common.end);
-                }
-                position += end - start;
-            }
-        }
-        match found.missing(wanted.start, wanted.end).is_empty() {
-            true => Ok(()),
-            false => Err(KernelError::Corrupt("the store lacks a copy of another member's content".to_owned())),
-        }
+    #[test]
+    fn only_the_missing_parts_of_an_extent_are_lost() {
+        let extent = Extent { len: 100, blob: BlobId(9), blob_offset: 1000 };
+        let lost = |len| Extent { len, blob: BlobId::LOST, blob_offset: 0 };
+        assert_eq!(split(extent, &[]), []);
+        assert_eq!(split(extent, &[(1000, 1100)]), [(0, lost(100))]);
+        assert_eq!(
+            split(extent, &[(1010, 1020), (1050, 1060)]),
+            [
+                (0, extent.part(0, 10)),
+                (10, lost(10)),
+                (20, extent.part(20, 30)),
+                (50, lost(10)),
+                (60, extent.part(60, 40))
+            ]
+        );
     }
 }

@@ -12,7 +12,7 @@ pub mod census;
 pub mod digests;
 pub(crate) mod presence;
 pub mod released_grants;
-pub(crate) mod released_replicas;
+pub mod released_replicas;
 pub mod resync;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -28,7 +28,7 @@ pub(super) enum NotCaughtUp {
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 struct Position {
     snapshot_bytes: u64,
-    /// The last entry in its log.
+    /// The number of entries that its log has had, and of those that it has applied.
     logged: u64,
     applied: u64,
 }
@@ -69,17 +69,25 @@ impl Watchdog {
 pub(super) fn wait(joined: &JoinedZone, reached_within: Duration) -> Result<(), NotCaughtUp> {
     let zone = joined.zone();
     let mut watchdog = Watchdog::new(reached_within, Instant::now());
-    // The vote comes with a log entry, which may be long before the earlier ones are applied.
-    while !joined.has_vote() || zone.be_current(ReadSet::Anything).is_err() {
+    // The end of the log when the vote came, which may be long before the earlier entries are applied.
+    let mut voted_at = None;
+    loop {
         let status = zone.group().status();
         if status.role == Role::Stopped || zone.is_closing() || joined.is_removed() {
             return Err(NotCaughtUp::Stopped);
         }
         let position = Position {
             snapshot_bytes: joined.snapshot_bytes.load(Ordering::Relaxed),
-            logged: status.last.unwrap_or(0),
+            logged: status.last.map_or(0, |last| last + 1),
             applied: zone.replica().applied(),
         };
+        if joined.has_vote() {
+            let wanted = *voted_at.get_or_insert(position.logged);
+            // The read barrier would wait too, but report nothing meanwhile.
+            if position.applied >= wanted.min(position.logged) && zone.be_current(ReadSet::Anything).is_ok() {
+                return Ok(());
+            }
+        }
         progress::report(Progress::CatchingUp {
             snapshot_bytes: position.snapshot_bytes,
             logged: position.logged,
@@ -88,7 +96,6 @@ pub(super) fn wait(joined: &JoinedZone, reached_within: Duration) -> Result<(), 
         watchdog.observe(position, status.leader.is_some(), Instant::now())?;
         std::thread::sleep(POLL_INTERVAL);
     }
-    Ok(())
 }
 
 #[cfg(test)]

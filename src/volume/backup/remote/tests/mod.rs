@@ -15,6 +15,7 @@ use crate::config::{Codec, KeySource, parse_compression};
 use crate::data_dir::DataDir;
 use crate::error::Error as VolumeError;
 
+mod damage;
 mod frozen_copy;
 mod outdated_copies;
 #[cfg(feature = "services")]
@@ -415,6 +416,9 @@ fn backups_and_gc_continue_while_an_added_store_is_offline() {
     assert_eq!((restored.lossy, restored.notes), (vec!["/lost".to_owned()], vec![]));
     let volume = fixture.open("second");
     assert_eq!((read(&volume, "there"), read(&volume, "sent")), (Some(vec![1; 10_000]), Some(vec![3; 10_000])));
+    let problems = volume.state().problems;
+    assert!(problems.len() == 1 && problems[0].contains("such as /lost"), "{problems:?}");
+    remove(&volume, "lost");
     assert_eq!(volume.state().problems, Vec::<String>::new());
 }
 

@@ -1,0 +1,76 @@
+//! Verifies the backups in the store, and the copies that they need. What is damaged is made again.
+
+use std::sync::atomic::Ordering;
+
+use nexus_kernel::Result;
+use nexus_kernel::util::worker::Stop;
+
+use super::sections::newest_intact;
+use super::{Backups, Chain};
+use crate::volume::backup::REQUEST_TIMEOUT;
+
+/// The number of copies that one step reads. Each has 8 MiB at most.
+const COPIES_PER_STEP: usize = 16;
+
+/// The result of one step.
+pub(crate) struct ScrubStep {
+    /// The last object that was verified, unless all have been.
+    pub after: Option<u64>,
+    /// One message for each problem.
+    pub damage: Vec<String>,
+}
+
+impl Backups {
+    /// Verifies some of the objects with numbers above `after`, which is 0 at first.
+    ///
+    /// Backups go on meanwhile, and delete objects. So what seems damaged is read again while they wait.
+    pub(crate) fn scrub(&self, after: u64) -> Result<ScrubStep> {
+        let repository = &self.parts.repository;
+        let mut step = ScrubStep { after: None, damage: Vec::new() };
+        if after == 0 && !self.is_chain_intact()? {
+            let mut chain = self.lock_chain(&Stop::after(REQUEST_TIMEOUT))?;
+            if !self.is_chain_intact()? {
+                step.damage.push("a backup of the metadata in the store is damaged or missing".to_owned());
+                *chain = Chain::default();
+                self.is_damaged.store(true, Ordering::Relaxed);
+            }
+        }
+        if let Some(zones) = self.shared() {
+            let objects = zones.objects()?;
+            let mut left = objects.range(after + 1..);
+            for number in left.by_ref().take(COPIES_PER_STEP) {
+                step.after = Some(*number);
+                if zones.verify(repository, *number)?.is_none() {
+                    continue;
+                }
+                let _chain = self.lock_chain(&Stop::after(REQUEST_TIMEOUT))?;
+                if zones.objects()?.contains(number)
+                    && let Some(problem) = zones.verify(repository, *number)?
+                {
+                    step.damage.push(problem);
+                    zones.mark_damaged(*number)?;
+                }
+            }
+            if left.next().is_none() {
+                step.after = None;
+            }
+        }
+        if !step.damage.is_empty() {
+            let outcome = match self.make(&Stop::after(REQUEST_TIMEOUT)) {
+                Ok(()) => "the newest backup has been made again, and is complete".to_owned(),
+                Err(error) => format!("the backup could not be made again yet (retrying): {error}"),
+            };
+            for problem in &mut step.damage {
+                problem.push_str(&format!("; {outcome}"));
+            }
+        }
+        Ok(step)
+    }
+
+    fn is_chain_intact(&self) -> Result<bool> {
+        let stored = self.last_stored.load(Ordering::SeqCst);
+        let numbers = self.parts.repository.numbers()?;
+        let newest = numbers.last().copied().unwrap_or(0).max(stored);
+        Ok(newest_intact(&self.parts.repository, &numbers)?.unwrap_or(0) == newest)
+    }
+}

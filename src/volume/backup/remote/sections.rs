@@ -1,0 +1,90 @@
+//! Reads the sections that follow the volume's metadata in a backup, and verifies whole chains.
+
+use std::collections::BTreeMap;
+use std::io::{BufReader, Cursor, Read};
+
+use nexus_kernel::{Error, Result};
+use nexus_zone::backup::{read_header, verify};
+
+use super::database::ChunkHashes;
+use super::zones::MAGIC as ZONE_MAGIC;
+use crate::volume::backup::repository::{BackupRepository, is_damage};
+
+/// The bytes of a section. They must be read to the section's end, and no further.
+pub(crate) type SectionBytes<'a> = std::io::Chain<Cursor<Vec<u8>>, &'a mut dyn Read>;
+
+/// A section that is about to be read.
+pub(crate) enum Section<'a> {
+    /// The database of the services.
+    Database(SectionBytes<'a>),
+    /// A zone, in the format of the volume's own metadata.
+    Zone {
+        #[cfg_attr(
+            not(any(feature = "cloud", feature = "cluster")),
+            allow(dead_code, reason = "only restores need it")
+        )]
+        id: [u8; 16],
+        bytes: SectionBytes<'a>,
+    },
+}
+
+impl Section<'_> {
+    /// Reads and verifies the section. `database` has the hashes from the earlier backups of the chain.
+    pub fn verify(self, database: &mut ChunkHashes) -> Result<()> {
+        match self {
+            Section::Database(mut bytes) => database.verify_section(&mut bytes),
+            Section::Zone { mut bytes, .. } => verify(&mut bytes).map(drop),
+        }
+    }
+}
+
+/// Begins the next section of a backup, if it has one more.
+pub(crate) fn next_section(backup: &mut dyn Read) -> Result<Option<Section<'_>>> {
+    let mut magic = Vec::new();
+    let read = backup.take(ZONE_MAGIC.len() as u64).read_to_end(&mut magic);
+    if read.map_err(|error| Error::from_io("read a backup", &error))? == 0 {
+        return Ok(None);
+    }
+    if magic != ZONE_MAGIC {
+        return Ok(Some(Section::Database(Cursor::new(magic).chain(backup))));
+    }
+    let mut start = Vec::new();
+    let id = read_header(&mut Recording { from: backup, copy: &mut start })?.volume;
+    Ok(Some(Section::Zone { id, bytes: Cursor::new(start).chain(backup) }))
+}
+
+/// A reader that keeps what was read, so that it can be read again.
+struct Recording<'a> {
+    from: &'a mut dyn Read,
+    copy: &'a mut Vec<u8>,
+}
+
+impl Read for Recording<'_> {
+    fn read(&mut self, out: &mut [u8]) -> std::io::Result<usize> {
+        self.from.read(out).inspect(|len| self.copy.extend(out.iter().take(*len)))
+    }
+}
+
+/// Reads the backups with these ascending numbers. Returns the newest one that is intact, and builds only on such.
+pub(crate) fn newest_intact(repository: &BackupRepository, numbers: &[u64]) -> Result<Option<u64>> {
+    let mut intact = BTreeMap::<u64, ChunkHashes>::new();
+    for number in numbers {
+        let verified = repository.read(*number, |object| {
+            let mut object = BufReader::new(object);
+            let mut database = match verify(&mut object)?.base {
+                Some(base) => intact.get(&base).cloned().ok_or(Error::NotFound)?,
+                None => ChunkHashes::default(),
+            };
+            while let Some(section) = next_section(&mut object)? {
+                section.verify(&mut database)?;
+            }
+            Ok(database)
+        });
+        match verified {
+            Ok(database) => drop(intact.insert(*number, database)),
+            Err(error) if is_damage(&error) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(intact.into_keys().next_back())
+}

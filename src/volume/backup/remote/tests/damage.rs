@@ -1,0 +1,58 @@
+//! Tests of backups that are damaged in the store.
+
+use super::*;
+use crate::backup::{RestoreOptions, restore_with};
+
+/// Makes a full and an incremental backup, and returns their objects.
+fn two_backups(fixture: &Fixture) -> (Volume, Vec<PathBuf>) {
+    let volume = fixture.open("first");
+    for name in ["old", "new"] {
+        write(&volume, name, name.as_bytes());
+        flush(&volume).unwrap();
+    }
+    let mut objects = fixture.objects();
+    objects.truncate(fixture.backups());
+    assert_eq!(objects.len(), 2);
+    (volume, objects)
+}
+
+fn flip(path: &Path) {
+    let mut bytes = std::fs::read(path).unwrap();
+    bytes[40] ^= 1;
+    std::fs::write(path, bytes).unwrap();
+}
+
+#[test]
+fn scrub_finds_a_damaged_or_missing_backup_and_makes_it_again() {
+    for (which, is_missing) in [(0, false), (1, false), (0, true), (1, true)] {
+        let fixture = Fixture::new();
+        let (volume, backups) = two_backups(&fixture);
+        let damage = || volume.gc().scrub(BlobId::NONE).unwrap().damage;
+        assert_eq!(damage(), [""; 0]);
+        if is_missing {
+            std::fs::remove_file(&backups[which]).unwrap();
+        } else {
+            flip(&backups[which]);
+        }
+        let found = damage();
+        assert!(found.len() == 1 && found[0].contains("made again, and is complete"), "{found:?}");
+        assert_eq!(damage(), [""; 0]);
+        lose(volume);
+        fixture.restore("second").unwrap();
+        assert_eq!(read(&fixture.open("second"), "new").unwrap(), b"new");
+    }
+}
+
+#[test]
+fn only_a_salvage_goes_back_to_the_newest_intact_backup() {
+    let fixture = Fixture::new();
+    let (volume, backups) = two_backups(&fixture);
+    lose(volume);
+    flip(&backups[1]);
+    let refused = fixture.restore("second").unwrap_err().to_string();
+    assert!(refused.contains("--salvage"), "{refused}");
+    let restored = restore_with(&fixture.config("second"), RestoreOptions { salvage: true }, &mut |_| {}).unwrap();
+    assert!(restored.notes.iter().any(|note| note.contains("later backups are damaged")), "{restored:?}");
+    let volume = fixture.open("second");
+    assert_eq!((read(&volume, "old"), read(&volume, "new")), (Some(b"old".to_vec()), None));
+}
