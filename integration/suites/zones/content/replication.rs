@@ -1,6 +1,7 @@
 //! Content replication: synced data survives the loss of the writer's disk.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use crate::zones::{Node, Nodes, TIMEOUT, expect};
@@ -16,7 +17,7 @@ pub fn bytes(seed: u32, len: u32) -> Vec<u8> {
 pub fn mirrored(data: &Path) -> u64 {
     let dirs = fs::read_dir(data.join("mirror")).into_iter().flatten().flatten();
     let files = dirs.flat_map(|dir| fs::read_dir(dir.path()).into_iter().flatten().flatten());
-    files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
+    files.filter_map(|file| file.metadata().ok()).map(|file| file.len().min(file.blocks() * 512)).sum()
 }
 
 /// The writer is killed right after its last fsync, and its disk is lost for good.

@@ -125,7 +125,7 @@ fn check(joined: &JoinedZone, blob: BlobId, doubtful: &Ranges) -> Result<()> {
     }
     // The doubtful ranges are dropped first, because a replica keeps the first bytes that it got for a range. If the
     // fetch then fails, the census and the pins see them missing.
-    replicas.drop_ranges(joined.index(), blob, doubtful, |_| true)?;
+    replicas.drop_ranges(joined.index(), blob, doubtful)?;
     replicas.trust(joined.index(), blob);
     for (start, end) in doubtful.within(&live_ranges(&**joined.zone(), blob)?).iter() {
         for offset in (start..end).step_by(BlobLocator::CHUNK as usize) {

@@ -30,8 +30,8 @@ const GRACE_PERIOD: Duration = Duration::from_secs(600);
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// Space is short if less than a quarter of the disk is free, and less than this.
 const LOW_SPACE_BYTES: u64 = 2 << 30;
-/// A copy is rewritten if less than this percentage of its file would stay, and [`MIN_FREED_BYTES`] are freed.
-const REWRITE_BELOW_PERCENT: u64 = 80;
+/// A copy is examined if less than this percentage of it is live, and [`MIN_FREED_BYTES`] could be freed.
+const SHRINK_BELOW_PERCENT: u64 = 90;
 const MIN_FREED_BYTES: u64 = 64 << 10;
 
 /// How hard a pass tries.
@@ -129,7 +129,7 @@ impl Cleaner {
         Cleaner { began: Instant::now(), known: BTreeSet::new(), arrived: None }
     }
 
-    /// Returns the bytes freed. Whole copies go first, since a rewrite needs space.
+    /// Returns the bytes freed.
     fn pass(&mut self, joined: &JoinedZone, effort: Effort) -> Result<u64> {
         if effort != Effort::LowSpace || joined.integrity.is_collection_suspended() {
             self.arrived = None;
@@ -179,8 +179,12 @@ impl Cleaner {
     fn shrink_sealed(&self, joined: &JoinedZone) -> Result<()> {
         for (blob, size) in joined.replica_store().file_sizes(joined.index()) {
             let record = committed_blob(joined, blob)?;
-            if record.is_some_and(|record| record.state == BlobState::Sealed && is_worth_rewriting(size, record.live)) {
-                shrink(joined, blob, size, &Ranges::of(0..u64::MAX))?;
+            let Some(record) = record.filter(|record| record.state == BlobState::Sealed) else { continue };
+            if is_worth_shrinking(size, record.live) {
+                let held = joined.replica_store().ranges(joined.index(), blob)?;
+                if is_worth_shrinking(held.bytes(), record.live) {
+                    shrink(joined, blob, &held)?;
+                }
             }
         }
         Ok(())
@@ -189,7 +193,6 @@ impl Cleaner {
     /// Notes what has arrived, and a pass after [`SETTLE_TIME`] drops the parts of it that are not live.
     fn shrink_unsealed(&mut self, joined: &JoinedZone) -> Result<()> {
         let replicas = joined.replica_store();
-        let sizes = replicas.file_sizes(joined.index());
         if self.arrived.as_ref().is_some_and(|(at, _)| at.elapsed() < SETTLE_TIME) {
             return Ok(());
         }
@@ -197,19 +200,17 @@ impl Cleaner {
             // Without a quorum, commands stay in flight.
             joined.zone().be_current(ReadSet::Anything)?;
             for (blob, settled) in arrived {
-                let Some(size) = sizes.get(&blob) else { continue };
-                shrink(joined, blob, *size, &settled)?;
+                shrink(joined, blob, &settled)?;
             }
         }
         let mut arrived = BlobRanges::new();
-        for (blob, size) in replicas.file_sizes(joined.index()) {
+        for (blob, _) in replicas.blobs(joined.index()) {
             let record = committed_blob(joined, blob)?;
             if record.is_some_and(|record| record.state == BlobState::Sealed) {
                 continue;
             }
             let held = replicas.ranges(joined.index(), blob)?;
-            // Headers are no garbage, or a copy of many tiny writes would be examined for ever.
-            if is_worth_rewriting(size.min(held.bytes()), record.map_or(0, |record| record.live)) {
+            if is_worth_shrinking(held.bytes(), record.map_or(0, |record| record.live)) {
                 arrived.insert(blob, held);
             }
         }
@@ -218,17 +219,16 @@ impl Cleaner {
     }
 }
 
-fn is_worth_rewriting(size: u64, kept_bytes: u64) -> bool {
-    size.saturating_sub(kept_bytes) >= MIN_FREED_BYTES && kept_bytes < size / 100 * REWRITE_BELOW_PERCENT
+fn is_worth_shrinking(size: u64, kept_bytes: u64) -> bool {
+    size.saturating_sub(kept_bytes) >= MIN_FREED_BYTES && kept_bytes < size / 100 * SHRINK_BELOW_PERCENT
 }
 
-/// Drops the parts of `settled` that are not live from the copy of a blob, whose file has `size` bytes.
-fn shrink(joined: &JoinedZone, blob: BlobId, size: u64, settled: &Ranges) -> Result<()> {
+/// Drops the parts of `settled` that are not live from the copy of a blob.
+fn shrink(joined: &JoinedZone, blob: BlobId, settled: &Ranges) -> Result<()> {
     let Some(live) = stable_live_ranges(joined, blob)? else { return Ok(()) };
-    let dead = settled.without(&live);
-    match joined.replica_store().drop_ranges(joined.index(), blob, &dead, |kept| is_worth_rewriting(size, kept)) {
+    match joined.replica_store().drop_ranges(joined.index(), blob, &settled.without(&live)) {
         // A later pass tries again, after others have freed their space.
-        Ok(()) | Err(Error::Busy | Error::NoSpace | Error::NotFound) => Ok(()),
-        Err(error) => Err(error),
+        Err(Error::NoSpace) => Ok(()),
+        other => other,
     }
 }

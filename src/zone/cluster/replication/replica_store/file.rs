@@ -3,6 +3,8 @@
 //! Every read is verified. A frame that fails is recorded as damaged in the file, and from then on counts as absent, so
 //! that it is stored again.
 //!
+//! Dead ranges are freed in place, by punching holes, since the disk may have no room for a second file.
+//!
 //! Records beyond the durable length may have reached the disk in any order before a crash. They are verified when the
 //! file is opened, and it is cut at the first bad one. Below that length, nothing is ever cut.
 
@@ -45,7 +47,9 @@ struct State {
     frames: usize,
     /// The damaged ranges of the file.
     damaged: Ranges,
-    /// The ranges of the blob that were there. Later records may have them again.
+    /// The ranges of the file that are no longer used.
+    freed: Ranges,
+    /// The ranges of the blob that were in damaged ones. Later records may have them again.
     lost: Ranges,
     end: u64,
     durable: u64,
@@ -100,23 +104,29 @@ impl State {
     /// Indexes the intact parts of a record. Ranges that are already present keep their location, since a blob's bytes
     /// never change.
     fn note(&mut self, record: Record) {
-        let mut at = record.header.offset;
-        for (start, end) in self.damaged.missing(record.data_at(), record.end()) {
-            let intact = record.offset(start)..record.offset(end);
-            for gap in self.missing(&intact) {
-                self.index.insert(gap.start, Location { end: gap.end, record: self.records.len() });
-            }
-            self.lost.add(at, intact.start);
-            at = intact.end;
+        if self.is_freed(&(record.data_at()..record.end())) {
+            return;
         }
-        self.lost.add(at, record.header.range().end);
+        for (used_start, used_end) in self.freed.missing(record.data_at(), record.end()) {
+            let mut at = record.offset(used_start);
+            for (start, end) in self.damaged.missing(used_start, used_end) {
+                let intact = record.offset(start)..record.offset(end);
+                for gap in self.missing(&intact) {
+                    self.index.insert(gap.start, Location { end: gap.end, record: self.records.len() });
+                }
+                self.lost.add(at, intact.start);
+                at = intact.end;
+            }
+            self.lost.add(at, record.offset(used_end));
+        }
         self.frames += record.header.frame_count() as usize;
         self.records.push(record);
     }
 
-    /// Rebuilds the index after damage, since other records may cover the same ranges.
+    /// Rebuilds the index after damage or freeing, since other records may cover the same ranges.
     fn reindex(&mut self) {
         self.index.clear();
+        self.lost = Ranges::default();
         self.frames = 0;
         for record in std::mem::take(&mut self.records) {
             self.note(record);
@@ -125,6 +135,27 @@ impl State {
 
     fn is_damaged(&self, positions: &Range<u64>) -> bool {
         self.damaged.missing(positions.start, positions.end).is_empty()
+    }
+
+    fn is_freed(&self, positions: &Range<u64>) -> bool {
+        self.freed.missing(positions.start, positions.end).is_empty()
+    }
+
+    /// Returns the positions that have `ranges` of the blob and are not freed yet, with the headers of the records of
+    /// which nothing else is used.
+    fn positions_to_free(&self, ranges: &Ranges) -> Ranges {
+        let mut positions = Ranges::default();
+        for record in &self.records {
+            let Range { start, end } = record.header.range();
+            let kept = ranges
+                .missing(start, end)
+                .into_iter()
+                .map(|(start, end)| (record.position(start), record.position(end)));
+            let kept = Ranges::from_bounds(kept).without(&self.freed);
+            let first = if kept.is_empty() { record.at } else { record.data_at() };
+            positions.add_all(&Ranges::from_bounds(kept.missing(first, record.end())));
+        }
+        positions.without(&self.freed)
     }
 }
 
@@ -140,8 +171,9 @@ impl ReplicaFile {
         }
 
         let mut state = State { end: intact, ..State::default() };
-        for (at, header) in found.damage.iter().filter(|(at, _)| *at < intact) {
-            state.damaged.add(header.range().start, header.range().end);
+        for (at, header) in found.marks.iter().filter(|(at, _)| *at < intact) {
+            let marked = if header.kind == Kind::Freed { &mut state.freed } else { &mut state.damaged };
+            marked.add(header.range().start, header.range().end);
             if header.len == 0 && at + HEADER_BYTES == intact {
                 state.end = *at;
             }
@@ -151,7 +183,7 @@ impl ReplicaFile {
             state.note(record);
         }
         let mut unreadable = found.unreadable;
-        unreadable.retain(|range| range.start < intact && !state.is_damaged(range));
+        unreadable.retain(|range| range.start < intact && !state.is_damaged(range) && !state.is_freed(range));
         if !state.still_lost().is_empty() {
             reporter.remembered();
         }
@@ -195,7 +227,7 @@ impl ReplicaFile {
         let mut state = self.state.lock();
         state.durable = state.durable.max(end);
         // Without this, later damage to the last records would be mistaken for a torn write. The data is durable anyway.
-        if let Err(error) = self.write_damage_header(&state, 0, 0) {
+        if let Err(error) = self.write_mark(&state, Kind::Damage, 0, 0) {
             tracing::debug!("cannot record the durable length of blob {:016x}: {error}", self.reporter.blob.0);
         }
         Ok(())
@@ -211,7 +243,7 @@ impl ReplicaFile {
     /// Fills those parts of `buf` that are present and intact, and returns the ranges of the others.
     pub fn read_available(&self, offset: u64, buf: &mut [u8]) -> Result<Vec<Range<u64>>> {
         let range = offset..offset.checked_add(buf.len() as u64).ok_or(Error::Invalid)?;
-        // Each round but the last removes a damaged range from the index.
+        // Each round but the last finds a range that is damaged or has just been freed.
         loop {
             let (sources, missing) = {
                 let state = self.state.lock();
@@ -225,8 +257,11 @@ impl ReplicaFile {
             if damaged.is_empty() {
                 return Ok(missing);
             }
-            tracing::error!("the copy of blob {:016x} is damaged near byte {offset}", self.reporter.blob.0);
-            self.mark_damaged(&damaged, None);
+            damaged.retain(|positions| !self.state.lock().is_freed(positions));
+            if !damaged.is_empty() {
+                tracing::error!("the copy of blob {:016x} is damaged near byte {offset}", self.reporter.blob.0);
+                self.mark_damaged(&damaged, None);
+            }
         }
     }
 
@@ -242,7 +277,9 @@ impl ReplicaFile {
                 return Ok(vec![positions]);
             };
             record.frames = Some(frame_crcs(offset, &data));
-            if let Some(stored) = self.state.lock().records.get_mut(source.number) {
+            if let Some(stored) =
+                self.state.lock().records.get_mut(source.number).filter(|stored| stored.at == record.at)
+            {
                 stored.frames.clone_from(&record.frames);
             }
         }
@@ -270,6 +307,9 @@ impl ReplicaFile {
     fn repair_head(&self, record: &Record) -> Result<()> {
         let head = record.encode_head(self.reporter.blob);
         if self.is_read_only || self.file.read_new(head.len(), record.at).is_ok_and(|stored| stored == head) {
+            return Ok(());
+        }
+        if self.state.lock().is_freed(&(record.at..record.end())) {
             return Ok(());
         }
         self.reporter.found(Some(FileFault::DamagedHeader));
@@ -300,7 +340,7 @@ impl ReplicaFile {
             state.damaged.add(range.start, range.end);
         }
         state.reindex();
-        let written = if self.is_read_only { Ok(()) } else { self.append_damage(&mut state, &merged) };
+        let written = if self.is_read_only { Ok(()) } else { self.append_marks(&mut state, Kind::Damage, &merged) };
         drop(state);
         if let Err(error) = written.and_then(|()| self.sync()) {
             tracing::error!("cannot record the damage to the copy of blob {:016x}: {error}", self.reporter.blob.0);
@@ -308,16 +348,39 @@ impl ReplicaFile {
         self.reporter.found(fault);
     }
 
-    fn append_damage(&self, state: &mut State, positions: &Ranges) -> Result<()> {
+    /// Stops holding `ranges` of the blob, durably, and returns their space to the file system.
+    pub fn free(&self, ranges: &Ranges) -> Result<()> {
+        // The marks must show that the records are durable, or their holes would be mistaken for a torn write.
+        self.sync()?;
+        let mut state = self.state.lock();
+        let positions = state.positions_to_free(ranges).within(&Ranges::of(0..state.durable));
+        if positions.is_empty() {
+            return Ok(());
+        }
+        self.append_marks(&mut state, Kind::Freed, &positions)?;
+        state.freed.add_all(&positions);
+        let touched = state.records.iter().filter(|record| positions.overlap(record.at..record.end()) > 0);
+        let holes = touched.flat_map(|record| record.unneeded(&state.freed)).map(|hole| (hole.start, hole.end));
+        let holes = Ranges::from_bounds(holes);
+        let lost_before = state.still_lost();
+        state.reindex();
+        let lost = state.still_lost();
+        self.reporter.stored(lost != lost_before, !lost.is_empty());
+        drop(state);
+        self.sync()?;
+        holes.iter().try_for_each(|(start, end)| self.file.punch_hole(start, end - start))
+    }
+
+    fn append_marks(&self, state: &mut State, kind: Kind, positions: &Ranges) -> Result<()> {
         for range in positions.iter().flat_map(|(start, end)| split_at_frames(start..end, u64::from(u32::MAX))) {
-            self.write_damage_header(state, range.start, (range.end - range.start) as u32)?;
+            self.write_mark(state, kind, range.start, (range.end - range.start) as u32)?;
             state.end += HEADER_BYTES;
         }
         Ok(())
     }
 
-    fn write_damage_header(&self, state: &State, offset: u64, len: u32) -> Result<()> {
-        let header = Header { kind: Kind::Damage, offset, len, crc: 0, durable: state.durable };
+    fn write_mark(&self, state: &State, kind: Kind, offset: u64, len: u32) -> Result<()> {
+        let header = Header { kind, offset, len, crc: 0, durable: state.durable };
         self.file.write_at(&header.encode(self.reporter.blob, state.end), state.end)
     }
 
@@ -333,10 +396,10 @@ impl ReplicaFile {
         Ok(self.state.lock().covered())
     }
 
-    /// Returns the file's length and the number of its in-memory index entries.
-    pub fn size(&self) -> (u64, usize) {
+    /// Returns the number of its in-memory index entries.
+    pub fn index_entries(&self) -> usize {
         let state = self.state.lock();
-        (state.end, state.index.len() + state.records.len() + state.frames / FRAMES_PER_ENTRY)
+        state.index.len() + state.records.len() + state.frames / FRAMES_PER_ENTRY
     }
 }
 

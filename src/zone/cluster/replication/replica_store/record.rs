@@ -15,6 +15,7 @@
 //! |---|---|
 //! | `NXM2` | Data. If it touches more than one 16 KiB frame of the blob, a table has the CRC-32C of each part |
 //! | `NXMD` | A header alone, whose offset and length give a damaged range of this file |
+//! | `NXMF` | A header alone, whose offset and length give a freed range of this file. It may be a hole, headers included |
 //! | `NXM1` | Data of releases up to 0.2.0. It has no table, and the header's CRC covers only its 28 bytes |
 //!
 //! After a sync, an `NXMD` of length 0 is written at the end, to record the durable length. The next record overwrites
@@ -29,6 +30,8 @@ use std::sync::Arc;
 use nexus_kernel::ports::disk::DiskFile;
 use nexus_kernel::util::verified_read::{RangeChecksum, checksum_frames, crc32c, overlap, split_at_frames};
 use nexus_kernel::{BlobId, Error, Result};
+
+use crate::ranges::Ranges;
 
 pub const HEADER_BYTES: u64 = 32;
 /// The most that has to be read to verify one byte.
@@ -45,6 +48,7 @@ type HeaderBytes = [u8; HEADER_BYTES as usize];
 pub enum Kind {
     Data,
     Damage,
+    Freed,
     ReleasedData,
 }
 
@@ -73,8 +77,8 @@ pub struct Record {
 pub struct Scan {
     /// The records of data, in file order.
     pub records: Vec<Record>,
-    /// The records of damage, each with its position.
-    pub damage: Vec<(u64, Header)>,
+    /// The records of damaged and freed ranges, each with its position.
+    pub marks: Vec<(u64, Header)>,
     /// The ranges of the file that have a damaged header or table.
     pub unreadable: Vec<Range<u64>>,
     /// The end of the last record.
@@ -88,13 +92,19 @@ impl Kind {
         match self {
             Kind::Data => b"NXM2",
             Kind::Damage => b"NXMD",
+            Kind::Freed => b"NXMF",
             Kind::ReleasedData => b"NXM1",
         }
+    }
+
+    /// Whether it is a header alone, which describes a range of the file.
+    fn is_mark(self) -> bool {
+        matches!(self, Kind::Damage | Kind::Freed)
     }
 }
 
 impl Header {
-    /// The range of the blob, or for [`Kind::Damage`] of the file.
+    /// The range of the blob, or for a mark of the file.
     pub fn range(&self) -> Range<u64> {
         self.offset..self.offset.saturating_add(u64::from(self.len))
     }
@@ -109,7 +119,7 @@ impl Header {
     }
 
     fn record_bytes(&self) -> u64 {
-        let data_bytes = if self.kind == Kind::Damage { 0 } else { u64::from(self.len) };
+        let data_bytes = if self.kind.is_mark() { 0 } else { u64::from(self.len) };
         HEADER_BYTES + self.table_bytes() + data_bytes
     }
 
@@ -122,14 +132,14 @@ impl Header {
         bytes.extend(self.durable.to_le_bytes());
         let salt = match self.kind {
             Kind::ReleasedData => 0,
-            Kind::Data | Kind::Damage => crc32c([blob.0.to_le_bytes(), at.to_le_bytes()].as_flattened()),
+            Kind::Data | Kind::Damage | Kind::Freed => crc32c([blob.0.to_le_bytes(), at.to_le_bytes()].as_flattened()),
         };
         bytes.extend(crc32c::crc32c_append(salt, &bytes).to_le_bytes());
         bytes
     }
 
     fn decode(bytes: &[u8], blob: BlobId, at: u64) -> Option<Header> {
-        let kinds = [Kind::Data, Kind::Damage, Kind::ReleasedData];
+        let kinds = [Kind::Data, Kind::Damage, Kind::Freed, Kind::ReleasedData];
         let kind = kinds.into_iter().find(|kind| bytes.starts_with(kind.magic()))?;
         let header = Header::parse_unchecked(kind, bytes)?;
         header.offset.checked_add(u64::from(header.len))?;
@@ -181,6 +191,21 @@ impl Record {
     /// The offset in the blob of the byte at a position.
     pub fn offset(&self, position: u64) -> u64 {
         self.header.offset + (position - self.data_at())
+    }
+
+    /// Returns the positions of `freed` that no read of the rest of this record needs.
+    pub fn unneeded(&self, freed: &Ranges) -> Vec<Range<u64>> {
+        let is_freed = |positions: &Range<u64>| freed.missing(positions.start, positions.end).is_empty();
+        let mut units = match self.header.kind {
+            // Its header stays, since a scan cannot find a released header after a hole.
+            Kind::ReleasedData => Vec::from_iter(Some(self.data_at()..self.end())),
+            _ if is_freed(&(self.at..self.end())) => Vec::from_iter(Some(self.at..self.end())),
+            _ => split_at_frames(self.header.range(), FRAME_BYTES)
+                .map(|frame| self.position(frame.start)..self.position(frame.end))
+                .collect(),
+        };
+        units.retain(is_freed);
+        units
     }
 
     /// Encodes all that precedes its data.
@@ -235,8 +260,8 @@ pub fn scan(file: &dyn DiskFile, blob: BlobId, len: u64) -> Result<Scan> {
         at = record.end();
         scan.end = at;
         scan.durable = scan.durable.max(header.durable);
-        if header.kind == Kind::Damage {
-            scan.damage.push((record.at, header));
+        if header.kind.is_mark() {
+            scan.marks.push((record.at, header));
             continue;
         }
         if header.table_bytes() > 0 {
@@ -265,6 +290,9 @@ fn find_header(
     for range in split_at_frames(data_at..len, SEARCH_BYTES) {
         let end = len.min(range.end + HEADER_BYTES - 1);
         let chunk = file.read_new((end - range.start) as usize, range.start)?;
+        if chunk.iter().fold(0, |bits, byte| bits | byte) == 0 {
+            continue;
+        }
         for (at, bytes) in (range.start..).zip(chunk.windows(HEADER_BYTES as usize)) {
             let Some(header) = Header::decode(bytes, blob, at) else { continue };
             // A released header is valid anywhere, so what is left of the damaged one has to confirm its position.

@@ -22,11 +22,6 @@ const MAX_OPEN_FILES: usize = 128;
 /// Maximum number of in-memory index entries of those files.
 const MAX_INDEX_ENTRIES: usize = 1 << 18;
 
-/// The end of the name of a file that is being rewritten.
-const UNFINISHED_SUFFIX: &str = ".new";
-/// Bytes that a rewrite copies at a time.
-const REWRITE_BYTES: u64 = 256 << 10;
-
 /// A range of a blob with its data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Part {
@@ -47,8 +42,6 @@ pub struct ReplicaStore {
     is_read_only: bool,
     damage: Arc<DamageLog>,
     state: Mutex<State>,
-    /// Held while a file is rewritten.
-    rewriting: Mutex<()>,
 }
 
 #[derive(Default)]
@@ -77,22 +70,11 @@ impl ReplicaStore {
             };
             // The previous process may have been killed before it synced the directory.
             state.new_names.insert(*zone);
-            for (name, _) in names {
-                if let Some(blob) = blob_of(&name) {
-                    state.known.entry(blob).or_default().push(*zone);
-                } else if name.ends_with(UNFINISHED_SUFFIX) {
-                    disk.remove(&root.join(zone.to_string()).join(name))?;
-                }
+            for blob in names.iter().filter_map(|(name, _)| blob_of(name)) {
+                state.known.entry(blob).or_default().push(*zone);
             }
         }
-        Ok(ReplicaStore {
-            disk,
-            root,
-            is_read_only: false,
-            damage: Arc::default(),
-            state: Mutex::new(state),
-            rewriting: Mutex::new(()),
-        })
+        Ok(ReplicaStore { disk, root, is_read_only: false, damage: Arc::default(), state: Mutex::new(state) })
     }
 
     /// Loads the copies of `zones` to check them, which then changes none of them.
@@ -232,16 +214,19 @@ impl ReplicaStore {
         of_zone.map(|(blob, _)| (*blob, state.touched.get(&(zone, *blob)).copied())).collect()
     }
 
-    /// Returns the total size of a zone's files.
+    /// Returns the disk space that a zone's files take.
     pub fn bytes(&self, zone: ZoneIndex) -> u64 {
-        let names = self.disk.list(&self.dir(zone)).unwrap_or_default();
-        names.iter().map(|(_, len)| len).sum()
+        self.file_sizes(zone).values().sum()
     }
 
-    /// Returns the size of the file of each blob with a copy for `zone`.
+    /// Returns the disk space that the file of each blob with a copy for `zone` takes.
     pub(crate) fn file_sizes(&self, zone: ZoneIndex) -> BTreeMap<BlobId, u64> {
-        let names = self.disk.list(&self.dir(zone)).unwrap_or_default();
-        names.into_iter().filter_map(|(name, len)| Some((blob_of(&name)?, len))).collect()
+        let size = |(name, len): (String, u64)| {
+            let blob = blob_of(&name)?;
+            let allocated = self.disk.open(&self.path((zone, blob))).and_then(|file| file.allocated_bytes());
+            Some((blob, allocated.map_or(len, |allocated| allocated.min(len))))
+        };
+        self.disk.list(&self.dir(zone)).unwrap_or_default().into_iter().filter_map(size).collect()
     }
 
     /// Stops serving some ranges of a copy, until [`ReplicaStore::trust`].
@@ -272,60 +257,9 @@ impl ReplicaStore {
         self.file(key, false)
     }
 
-    /// Rewrites the copy of a blob without the ranges `dropped`, if `is_worthwhile` accepts the number of bytes that
-    /// stay. Fails with [`Error::Busy`] if the copy was written to meanwhile, and with [`Error::NotFound`] if some of those
-    /// bytes cannot be read.
-    pub(crate) fn drop_ranges(
-        &self,
-        zone: ZoneIndex,
-        blob: BlobId,
-        dropped: &Ranges,
-        is_worthwhile: impl FnOnce(u64) -> bool,
-    ) -> Result<()> {
-        let _rewriting = self.rewriting.lock();
-        let key = (zone, blob);
-        let path = self.dir(zone).join(format!("{:016x}{UNFINISHED_SUFFIX}", blob.0));
-        let old = self.file(key, false)?;
-        // Measured first, so that any write that `keep` lacks is noticed.
-        let old_len = old.size().0;
-        let keep = old.durable()?.without(dropped);
-        if !is_worthwhile(keep.bytes()) {
-            return Ok(());
-        }
-        let replaced = self.copy_to(&path, key, &keep).and_then(|()| {
-            let mut state = self.state.lock();
-            // The other reference is the cache's. A third could be about to write to the old file.
-            if Arc::strong_count(&old) != 2 || old.size().0 != old_len {
-                return Err(Error::Busy);
-            }
-            self.disk.rename(&path, &self.path(key))?;
-            state.open.remove(&key);
-            state.order.retain(|other| *other != key);
-            state.new_names.insert(zone);
-            Ok(())
-        });
-        if replaced.is_err() {
-            let _ = self.disk.remove(&path);
-        }
-        replaced?;
-        self.put(zone, &[], &[blob])
-    }
-
-    /// Writes some ranges of a copy to a new file, durably.
-    fn copy_to(&self, path: &Path, (zone, blob): Key, ranges: &Ranges) -> Result<()> {
-        // It is not the replica yet, so what happens to it is not reported.
-        let reporter = DamageReporter { log: Arc::default(), zone, blob };
-        let new = ReplicaFile::open(self.disk.create(path)?, reporter, false)?;
-        for (start, end) in ranges.iter() {
-            for offset in (start..end).step_by(REWRITE_BYTES as usize) {
-                let mut bytes = vec![0; REWRITE_BYTES.min(end - offset) as usize];
-                if !self.read_for(zone, blob, offset, &mut bytes)? {
-                    return Err(Error::NotFound);
-                }
-                new.put(offset, &bytes)?;
-            }
-        }
-        new.sync()
+    /// Stops holding some ranges of the copy of a blob, and frees their space. It needs no free space to speak of.
+    pub(crate) fn drop_ranges(&self, zone: ZoneIndex, blob: BlobId, dropped: &Ranges) -> Result<()> {
+        self.existing_file((zone, blob))?.map_or(Ok(()), |file| file.free(dropped))
     }
 
     /// Deletes the copy of a blob.
@@ -449,14 +383,14 @@ impl State {
     /// Closes the least recently used files while a limit is exceeded. Files in use stay open, because two handles to
     /// one file would overwrite each other's records.
     fn shrink(&mut self) {
-        let mut ranges: usize = self.open.values().map(|file| file.size().1).sum();
+        let mut ranges: usize = self.open.values().map(|file| file.index_entries()).sum();
         let mut at = 0;
         while self.open.len() > MAX_OPEN_FILES || ranges > MAX_INDEX_ENTRIES && self.open.len() > 1 {
             let Some(key) = self.order.get(at).copied() else { return };
             match self.open.get(&key) {
                 Some(file) if Arc::strong_count(file) > 1 => at += 1,
                 Some(file) => {
-                    ranges -= file.size().1;
+                    ranges -= file.index_entries();
                     self.open.remove(&key);
                     self.order.remove(at);
                 }

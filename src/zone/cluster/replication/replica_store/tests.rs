@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nexus_drivers::disk::SimDisk;
+use nexus_drivers::disk::{RealDisk, SimDisk};
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{BlobId, ZoneIndex};
 
@@ -286,4 +286,35 @@ fn the_records_of_a_release_are_verified_and_survive_a_damaged_neighbour() {
         store.put(ZONE, &[part(blob, 0, 100_000)], &[blob]).unwrap();
         assert!(reads_correctly(&open(&disk), blob, 0, 300_000), "{position:?}");
     }
+}
+
+#[test]
+fn dropped_ranges_free_their_space_and_can_be_stored_again() {
+    // The simulated disk does not account for holes.
+    let dir = tempfile::tempdir().unwrap();
+    let open = || ReplicaStore::open(Arc::new(RealDisk::new()), dir.path().to_owned(), &[ZONE]).unwrap();
+    let store = open();
+    let blob = BlobId(1);
+    let small = (0..200).map(|number| part(blob, number * 3000, 3000));
+    let parts: Vec<Part> = small.chain([part(blob, 600_000, 900_000)]).collect();
+    store.put(ZONE, &parts, &[blob]).unwrap();
+    let dropped = Ranges::from_bounds([(4500, 700_001), (800_000, 1_400_000)]);
+    store.drop_ranges(ZONE, blob, &dropped).unwrap();
+    assert!(store.bytes(ZONE) < 300_000, "{}", store.bytes(ZONE));
+    for store in [store, open()] {
+        let kept = store.ranges(ZONE, blob).unwrap();
+        assert_eq!(kept, Ranges::of(0..1_500_000).without(&dropped));
+        for (start, end) in kept.iter() {
+            let mut buf = vec![0; (end - start) as usize];
+            assert!(store.read(blob, start, &mut buf).unwrap());
+            assert_eq!(buf, content(blob, start, end - start));
+        }
+        assert!(!store.read(blob, 4500, &mut [0]).unwrap());
+        assert_eq!(store.scrub(ZONE, blob, 0..1_500_000).unwrap().bytes, kept.bytes());
+        assert_eq!(store.damage_events(), 0, "a hole is no damage");
+    }
+    open().put(ZONE, &[part(blob, 0, 10_000)], &[blob]).unwrap();
+    let mut buf = vec![0; 10_000];
+    assert!(open().read(blob, 0, &mut buf).unwrap());
+    assert_eq!(buf, content(blob, 0, 10_000));
 }
