@@ -42,7 +42,7 @@ impl GarbageCollector {
     /// Starts the background threads.
     pub(super) fn start(&self) -> nexus_kernel::Result<()> {
         *self.thread.lock() = Some(self.engine.reclaimer(self.config()).spawn()?);
-        self.scrubber.start()
+        self.scrubber.start(self.backups.shared_remote())
     }
 
     /// Stops the background threads and waits for them.

@@ -75,6 +75,11 @@ impl BackupManager {
         self.remote.as_deref()
     }
 
+    /// The remote backups, for another thread.
+    pub fn shared_remote(&self) -> Option<Arc<Backups>> {
+        self.remote.clone()
+    }
+
     /// Makes a remote backup of the current metadata, if the volume makes any.
     pub fn back_up(&self) -> Result<()> {
         let Some(remote) = &self.remote else { return Ok(()) };

@@ -84,9 +84,14 @@ impl BackupRepository {
         self.reader(number)
     }
 
+    /// The length of an object.
+    pub fn size(&self, number: u64) -> Result<u64> {
+        Ok(block_on(self.objects.head(BlobId(number)))?.len)
+    }
+
     fn reader(&self, number: u64) -> Result<BackupReader> {
         let id = BlobId(number);
-        let len = block_on(self.objects.head(id))?.len;
+        let len = self.size(number)?;
         Ok(BackupReader { objects: self.objects.clone(), id, len, at: 0, piece: Bytes::new(), failure: None })
     }
 

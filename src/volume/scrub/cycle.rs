@@ -21,11 +21,11 @@ const MIN_STEP_BYTES: u64 = 64 << 10;
 /// How much progress a crash can lose.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 /// The pause after a failure, such as an unreachable store.
-const RETRY_DELAY: Duration = Duration::from_secs(600);
+pub const RETRY_DELAY: Duration = Duration::from_secs(600);
 /// Downloads cost money, so the rate is divided by this for remote stores.
-const REMOTE_RATE_DIVISOR: u64 = 64;
+pub const REMOTE_RATE_DIVISOR: u64 = 64;
 /// The interval is multiplied by this for remote stores.
-const REMOTE_INTERVAL_FACTOR: u32 = 4;
+pub const REMOTE_INTERVAL_FACTOR: u32 = 4;
 
 /// Where content is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

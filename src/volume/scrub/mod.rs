@@ -1,5 +1,6 @@
 //! [`Scrubber`]: verifies all content, on demand and in the background, and has what is damaged repaired.
 
+mod backups;
 mod cycle;
 mod health;
 
@@ -12,8 +13,10 @@ use nexus_kernel::util::worker::{Stop, Worker};
 use nexus_kernel::{BlobId, ContentStore, Result};
 use parking_lot::Mutex;
 
+use self::backups::BackupCycle;
 use self::cycle::{Cycle, Place};
 pub(super) use self::health::conditions;
+use super::backup::remote::Backups;
 use super::engine::Engine;
 use super::zones::ZoneManager;
 
@@ -66,13 +69,14 @@ impl Default for VerifyPolicy {
 pub(super) struct Scrubber {
     // First, so that the thread ends before what it uses is dropped.
     thread: Mutex<Option<Worker>>,
+    backups_thread: Mutex<Option<Worker>>,
     shared: Arc<Shared>,
 }
 
 struct Shared {
     engine: Arc<Engine>,
     zones: Arc<ZoneManager>,
-    policy: Mutex<VerifyPolicy>,
+    policy: Arc<Mutex<VerifyPolicy>>,
 }
 
 /// When the next round of repairs is due.
@@ -87,18 +91,26 @@ struct RepairSchedule {
 
 impl Scrubber {
     pub fn new(engine: Arc<Engine>, zones: Arc<ZoneManager>) -> Scrubber {
-        Scrubber { thread: Mutex::new(None), shared: Arc::new(Shared { engine, zones, policy: Mutex::default() }) }
+        let shared = Arc::new(Shared { engine, zones, policy: Arc::default() });
+        Scrubber { thread: Mutex::new(None), backups_thread: Mutex::new(None), shared }
     }
 
-    /// Starts the background thread.
-    pub fn start(&self) -> Result<()> {
+    /// Starts the background threads.
+    pub fn start(&self, backups: Option<Arc<Backups>>) -> Result<()> {
+        if let Some(backups) = backups {
+            let Shared { engine, policy, .. } = &*self.shared;
+            let path = engine.path().join("scrub.backups");
+            let cycle = BackupCycle { backups, policy: policy.clone(), clock: engine.clock.clone(), path };
+            *self.backups_thread.lock() = Some(Worker::spawn_detachable("nexus-scrub", move |stop| cycle.run(stop))?);
+        }
         let shared = self.shared.clone();
         *self.thread.lock() = Some(Worker::spawn("nexus-scrub", move |stop| shared.run(stop))?);
         Ok(())
     }
 
-    /// Stops the background thread and waits for it.
+    /// Stops the background threads and waits for them.
     pub fn stop(&self) {
+        self.backups_thread.lock().take();
         let thread = self.thread.lock().take();
         drop(thread);
     }

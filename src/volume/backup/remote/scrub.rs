@@ -16,6 +16,8 @@ const COPIES_PER_STEP: usize = 16;
 pub(crate) struct ScrubStep {
     /// The last object that was verified, unless all have been.
     pub after: Option<u64>,
+    /// The size of the copies that were read.
+    pub copy_bytes: u64,
     /// One message for each problem.
     pub damage: Vec<String>,
 }
@@ -26,7 +28,7 @@ impl Backups {
     /// Backups go on meanwhile, and delete objects. So what seems damaged is read again while they wait.
     pub(crate) fn scrub(&self, after: u64) -> Result<ScrubStep> {
         let repository = &self.parts.repository;
-        let mut step = ScrubStep { after: None, damage: Vec::new() };
+        let mut step = ScrubStep { after: None, copy_bytes: 0, damage: Vec::new() };
         if after == 0 && !self.is_chain_intact()? {
             let mut chain = self.lock_chain(&Stop::after(REQUEST_TIMEOUT))?;
             if !self.is_chain_intact()? {
@@ -40,6 +42,7 @@ impl Backups {
             let mut left = objects.range(after + 1..);
             for number in left.by_ref().take(COPIES_PER_STEP) {
                 step.after = Some(*number);
+                step.copy_bytes += repository.size(*number).unwrap_or(0);
                 if zones.verify(repository, *number)?.is_none() {
                     continue;
                 }

@@ -56,3 +56,22 @@ fn only_a_salvage_goes_back_to_the_newest_intact_backup() {
     let volume = fixture.open("second");
     assert_eq!((read(&volume, "old"), read(&volume, "new")), (Some(b"old".to_vec()), None));
 }
+
+#[test]
+fn the_background_scrub_makes_a_damaged_backup_again() {
+    let fixture = Fixture::new();
+    let (volume, backups) = two_backups(&fixture);
+    flip(&backups[0]);
+    let mut policy = volume.gc().verify_policy();
+    policy.scrub_interval = Duration::ZERO;
+    volume.gc().set_verify_policy(policy);
+    let until = Instant::now() + Duration::from_secs(60);
+    while backups[0].exists() {
+        assert!(Instant::now() < until, "the damaged backup was not replaced");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    volume.close().unwrap();
+    lose(volume);
+    fixture.restore("second").unwrap();
+    assert_eq!(read(&fixture.open("second"), "old").unwrap(), b"old");
+}
