@@ -1,13 +1,17 @@
 """Prints Rust code that uses every public item of some crates, for tests/released_api.
 
-usage: list_api.py CRATE.json...     the JSON output of rustdoc 1.95
+usage: list_api.py CRATE.json... EARLIER.items...
 
-A signature that names a type of another library cannot be written there, and is reported instead.
+CRATE.json is the JSON output of rustdoc 1.95. Lines that an earlier list has are left out, since they would only cost
+time to compile. Where the test cannot name the type of an argument, a result or a field, the compiler infers it. Any
+other item that names such a type is reported instead.
 """
 
 import json
 import sys
 from collections import deque
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 # The public paths of the standard items that signatures name. The prelude's need none.
@@ -45,6 +49,11 @@ FOREIGN = {
     "bytes::bytes::Bytes": "bytes::Bytes",
     "log::LevelFilter": "log::LevelFilter",
     "tokio::runtime::handle::Handle": "tokio::runtime::Handle",
+    "futures_core::stream::Stream": "tokio_stream::Stream",
+    "tonic::request::Request": "tonic::Request",
+    "tonic::response::Response": "tonic::Response",
+    "tonic::status::Status": "tonic::Status",
+    "tonic::codec::decode::Streaming": "tonic::Streaming",
     "serde_json::value::Value": "serde_json::Value",
     "serde_core::ser::Serialize": "serde::Serialize",
     "serde_core::de::DeserializeOwned": "serde::de::DeserializeOwned",
@@ -62,15 +71,9 @@ def variant_of(tagged):
     return (tagged, None) if isinstance(tagged, str) else next(iter(tagged.items()))
 
 
-def ids_in(value):
-    """The ids of all types that a signature names."""
-    if isinstance(value, dict):
-        if "resolved_path" in value:
-            yield value["resolved_path"]["id"]
-        value = list(value.values())
-    if isinstance(value, list):
-        for inner in value:
-            yield from ids_in(inner)
+def with_parameters(path: str, generics: dict) -> str:
+    names = ", ".join(parameter["name"] for parameter in generics["params"])
+    return f"{path}<{names}>" if names else path
 
 
 class Crate:
@@ -84,6 +87,8 @@ class Crate:
         self.self_type = "Self"
         self.paths = []
         self.items = {}
+        self.names_by_module = {}
+        self.foreign_modules = []
         root = self.index[document["root"]]
         modules = deque([(root, root["name"])])
         while modules:
@@ -96,12 +101,16 @@ class Crate:
             if kind == "use":
                 name = inner["name"]
                 item = self.index.get(inner["id"])
+                if not item:
+                    target = prefix if inner["is_glob"] else f"{prefix}::{name}"
+                    self.foreign_modules.append((self.definitions.get(inner["id"]), target))
                 if inner["is_glob"]:
                     if item and "module" in item["inner"]:
                         modules.append((item, prefix))
                     continue
             path = f"{prefix}::{name}"
             self.paths.append(path)
+            self.names_by_module.setdefault(self.definitions.get(module["id"]), set()).add(name)
             if item and "module" in item["inner"]:
                 modules.append((item, path))
             elif item:
@@ -113,6 +122,9 @@ class Crate:
         if definition == "futures_core::future::BoxFuture":
             lifetime, output = self.arguments(path["args"])[1:-1].split(", ", 1)
             return f"std::pin::Pin<Box<dyn Future<Output = {output}> + Send + {lifetime}>>"
+        if definition == "futures_core::stream::BoxStream":
+            lifetime, item = self.arguments(path["args"])[1:-1].split(", ", 1)
+            return f"std::pin::Pin<Box<dyn tokio_stream::Stream<Item = {item}> + Send + {lifetime}>>"
         name = self.items.get(path["id"]) or self.public.get(definition) or FOREIGN.get(definition)
         if not name and definition.split("::")[0] in ("std", "core", "alloc"):
             name = STANDARD.get(definition.split("::")[-1])
@@ -168,10 +180,30 @@ class Crate:
                 return "dyn " + " + ".join([*map(self.trait, inner["traits"]), *filter(None, [inner["lifetime"]])])
             case "impl_trait":
                 return "impl " + self.bounds(inner)
+            case "qualified_path" if inner["self_type"] == {"generic": "Self"} and self.self_type in ("Self", "This"):
+                return f"{self.self_type}::{inner['name']}"
             case "function_pointer":
                 inputs = ", ".join(self.type(type_) for _, type_ in inner["sig"]["inputs"])
                 return f"fn({inputs}){self.result(inner['sig']['output'])}"
         raise Unnameable(kind)
+
+    def type_or_inferred(self, type_: object) -> str:
+        try:
+            return self.type(type_)
+        except Unnameable:
+            return "_"
+
+    def values(self, types: list[object]) -> tuple[str, list[str]]:
+        """The parameters that declare a value of each type, and an expression for each value."""
+        declared = []
+        passed = []
+        for number, name in enumerate(map(self.type_or_inferred, types)):
+            if name == "_":
+                passed.append("any()")
+            else:
+                declared.append(f"a{number}: {name}")
+                passed.append(f"a{number}")
+        return ", ".join(declared), passed
 
     def generics(self, *all_generics, extra=()):
         """The parameter list and the where clause."""
@@ -190,28 +222,37 @@ class Crate:
             for kind, inner in map(variant_of, generics["where_predicates"]):
                 if kind == "bound_predicate":
                     clauses.append(f"{self.type(inner['type'])}: {self.bounds(inner['bounds'])}")
+                elif kind == "lifetime_predicate":
+                    clauses.append(f"{inner['lifetime']}: {' + '.join(inner['outlives'])}")
         parameters = ", ".join(lifetimes + types)
         return f"<{parameters}>" if parameters else "", f" where {', '.join(clauses)}" if clauses else ""
 
     def call(self, callee, function, *outer, extra=()):
         parameters, where = self.generics(*outer, function["generics"], extra=extra)
-        inputs = [self.type(type_) for _, type_ in function["sig"]["inputs"]]
-        output = self.type(function["sig"]["output"] or {"tuple": []})
-        declared = ", ".join(f"a{number}: {type_}" for number, type_ in enumerate(inputs))
-        passed = ", ".join(f"a{number}" for number in range(len(inputs)))
+        inputs = [type_ for _, type_ in function["sig"]["inputs"]]
+        declared, values = self.values(inputs)
+        if "any()" in values and function["generics"]["params"]:
+            raise Unnameable("an argument of a generic function")
+        output = self.type_or_inferred(function["sig"]["output"] or {"tuple": []})
+        passed = ", ".join(values)
         is_async = function["header"]["is_async"]
         body = f"let _: {'_' if 'impl ' in output else output} = {callee}({passed}){'.await' * is_async};"
         return f"pin! {{ {'async ' * is_async}fn f{parameters}({declared}){where} {{ {body} }} }}"
 
     def literal(self, path, fields, *generics):
         parameters, where = self.generics(*generics)
-        declared = ", ".join(f"a{number}: {self.type(it['inner']['struct_field'])}" for number, it in enumerate(fields))
-        passed = ", ".join(f"{field['name']}: a{number}" for number, field in enumerate(fields))
-        return f"pin! {{ fn f{parameters}({declared}){where} {{ let _ = {path} {{ {passed} }}; }} }}"
+        declared, values = self.values([field["inner"]["struct_field"] for field in fields])
+        passed = ", ".join(f"{field['name']}: {value}" for field, value in zip(fields, values, strict=True))
+        pattern = f"_: {self.self_type}" if parameters else "_"
+        return f"pin! {{ fn f{parameters}({declared}){where} {{ let {pattern} = {path} {{ {passed} }}; }} }}"
+
+    def constant(self, path: str, generics: dict) -> str:
+        parameters, where = self.generics(generics)
+        return f"pin! {{ fn f{parameters}(){where} {{ let _ = {path}; }} }}"
 
     def field(self, field, generics):
         parameters, where = self.generics(generics)
-        body = f"let _: &{self.type(field['inner']['struct_field'])} = &a.{field['name']};"
+        body = f"let _: &{self.type_or_inferred(field['inner']['struct_field'])} = &a.{field['name']};"
         return f"pin! {{ fn f{parameters}(a: &{self.self_type}){where} {{ {body} }} }}"
 
     def fields(self, shape):
@@ -229,7 +270,7 @@ class Crate:
                 continue
             try:
                 if self.type(impl["for"]) == self.self_type:
-                    names.append(self.path(trait))
+                    names.append(self.path(trait).replace("<&", "<&'static "))
             except Unnameable:
                 continue
         return f"pin! {{ fn f() where {self.self_type}: {' + '.join(sorted(set(names)) or ['Sized'])} {{}} }}"
@@ -239,60 +280,59 @@ class Crate:
         methods = []
         for item in map(self.index.get, trait["items"]):
             kind, function = variant_of(item["inner"])
-            if kind != "function":
+            if kind == "assoc_type":
+                # Those of the gRPC services are streams.
+                methods.append(f"type {item['name']} = std::pin::Pin<Box<dyn {self.bounds(function['bounds'])}>>;")
+            elif kind != "function":
                 raise Unnameable(kind)
-            if not function["has_body"]:
+            elif not function["has_body"]:
                 parameters, where = self.generics(function["generics"])
                 inputs = function["sig"]["inputs"]
                 declared = ", ".join(f"{'self' if name == 'self' else '_'}: {self.type(it)}" for name, it in inputs)
                 signature = f"{item['name']}{parameters}({declared}){self.result(function['sig']['output'])}{where}"
                 methods.append(f"{'async ' * function['header']['is_async']}fn {signature} {{ unreachable!() }}")
-        return f"impl {path} for Driver {{ {' '.join(methods)} }}"
+        parameters, where = self.generics(trait["generics"])
+        return f"impl{parameters} {with_parameters(path, trait['generics'])} for Driver{where} {{ {' '.join(methods)} }}"
 
-    def built_by_callers(self):
-        """The definitions of the types that functions take, and that implementations of traits return."""
-        for item in self.index.values():
-            kind, function = variant_of(item["inner"])
-            if kind == "function":
-                passed = [type_ for name, type_ in function["sig"]["inputs"] if name != "self"]
-                returned = None if function["has_body"] else function["sig"]["output"]
-                yield from map(self.definitions.get, ids_in([passed, returned]))
-
-    def uses(self, item, path, built):
+    def uses(self, item, path):
         """Yields a function and its arguments for each line about an item."""
         kind, inner = variant_of(item["inner"])
         if kind == "function":
             yield self.call, path, inner
         elif kind == "constant":
             yield lambda: f"const _: {self.type(inner['type'])} = {path};",
+        elif kind == "type_alias" and not inner["generics"]["params"]:
+            reference = {"borrowed_ref": {"lifetime": None, "is_mutable": False, "type": inner["type"]}}
+            yield lambda: f"pin! {{ fn f(a: &{path}) {{ let _: {self.type(reference)} = a; }} }}",
         elif kind == "trait":
             yield self.implementation, path, inner
             self.self_type = "This"
+            bound = with_parameters(path, inner["generics"])
             for method in map(self.index.get, inner["items"]):
                 if function := method["inner"].get("function"):
-                    callee = f"<This as {path}>::{method['name']}"
-                    yield lambda callee, it: self.call(callee, it, extra=[f"This: {path}"]), callee, function
+                    callee = f"<This as {bound}>::{method['name']}"
+                    yield partial(self.call, extra=[f"This: {bound}"]), callee, function, inner["generics"]
         elif kind in ("struct", "enum"):
-            yield from self.uses_of_type(item, path, built)
+            yield from self.uses_of_type(item, path)
 
-    def uses_of_type(self, item, path, built):
+    def uses_of_type(self, item, path):
         inner = variant_of(item["inner"])[1]
         generics = inner["generics"]
-        names = ", ".join(parameter["name"] for parameter in generics["params"])
-        self.self_type = f"{path}<{names}>" if names else path
+        self.self_type = with_parameters(path, generics)
         impls = [self.index[id_]["inner"]["impl"] for id_ in inner["impls"]]
-        if not names:
+        if not generics["params"]:
             yield self.implemented, impls
         for variant in map(self.index.get, inner.get("variants", [])):
             fields, _ = self.fields(variant["inner"]["variant"]["kind"])
             yield self.literal, f"{path}::{variant['name']}", fields, generics
         if "kind" in inner:
             fields, is_whole = self.fields(inner["kind"])
-            yield from ((self.field, field, generics) for field in fields)
             has_default = any(impl["trait"] and impl["trait"]["path"] == "Default" for impl in impls)
             is_open = "non_exhaustive" in item["attrs"]
-            if is_whole and not has_default and not is_open and self.definitions.get(item["id"]) in built:
+            if is_whole and not has_default and not is_open:
                 yield self.literal, path, fields, generics
+            else:
+                yield from ((self.field, field, generics) for field in fields)
         for impl in (impl for impl in impls if not impl["trait"]):
             self.self_type = self.type(impl["for"])
             for member in map(self.index.get, impl["items"]):
@@ -300,23 +340,35 @@ class Crate:
                 if function := member["inner"].get("function"):
                     yield self.call, callee, function, impl["generics"]
                 else:
-                    yield lambda callee: f"pin! {{ fn f() {{ let _ = {callee}; }} }}", callee
+                    yield self.constant, callee, impl["generics"]
 
 
-def main():
+def lines(crate: Crate, names_by_module: dict[str, set[str]]) -> Iterator[str]:
+    paths = set(crate.paths)
+    # A module of another crate that this one exports again, by its name or with `*`.
+    for module, prefix in crate.foreign_modules:
+        paths.update(f"{prefix}::{name}" for name in names_by_module.get(module, ()))
+    yield from (f"use {path} as _;" for path in sorted(paths))
+    for id_, path in crate.items.items():
+        for write, *arguments in crate.uses(crate.index[id_], path):
+            try:
+                yield write(*arguments)
+            except Unnameable as error:
+                print(f"left out a part of {path}, which names {error}", file=sys.stderr)
+
+
+def main() -> None:
     public = {}
-    crates = [Crate(file, public) for file in sys.argv[1:]]
-    built = {definition for crate in crates for definition in crate.built_by_callers()}
-    print("// The public items of a release and their signatures, listed by integration/compat/list_api.py.")
+    crates = [Crate(file, public) for file in sys.argv[1:] if file.endswith(".json")]
+    earlier = {line for file in sys.argv[1:] if file.endswith(".items") for line in Path(file).read_text().splitlines()}
+    names_by_module = {module: names for crate in crates for module, names in crate.names_by_module.items() if module}
+    print("// The public items that a release added and their signatures, listed by integration/compat/list_api.py.")
     print("// Never edit this file: a line that stops compiling is a program that stops compiling.")
     for crate in crates:
-        print("\n".join(f"use {path} as _;" for path in sorted(set(crate.paths))))
-        for id_, path in crate.items.items():
-            for write, *arguments in crate.uses(crate.index[id_], path, built):
-                try:
-                    print(write(*arguments))
-                except Unnameable as error:
-                    print(f"left out a part of {path}, which names {error}", file=sys.stderr)
+        for line in lines(crate, names_by_module):
+            # An implementation may be needed by that of another trait.
+            if line not in earlier or line.startswith("impl"):
+                print(line)
 
 
 if __name__ == "__main__":
