@@ -3,7 +3,8 @@
 use super::{DIRECTORY, run_script};
 use crate::sandbox::{Ended, PROGRAM, Sandbox};
 
-const RELEASES: [&str; 2] = ["de83ad5", "cdc5c94e"];
+const RELEASES: [&str; 3] = ["de83ad5", "cdc5c94e", "4ab2dbd9"];
+const RELEASES_WITH_SERVICES: [&str; 2] = ["cdc5c94e", "4ab2dbd9"];
 
 /// Shell functions for the scripts below.
 const FUNCTIONS: &str = r#"
@@ -41,7 +42,14 @@ fn run(fixture: &str, script: &str) {
 }
 
 fn use_service_fixture(name: &str) {
-    run_script("use-service-fixtures", &[PROGRAM, &format!("{DIRECTORY}/cdc5c94e/{name}.tar.xz")]);
+    for release in RELEASES_WITH_SERVICES {
+        run_script("use-service-fixtures", &[PROGRAM, &format!("{DIRECTORY}/{release}/{name}.tar.xz")]);
+    }
+}
+
+#[test]
+fn the_runs_checkpoints_branch_and_preset_of_a_private_volume_work() {
+    run_script("tracked", &["use", PROGRAM, &format!("{DIRECTORY}/4ab2dbd9")]);
 }
 
 #[test]

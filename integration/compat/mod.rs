@@ -1,4 +1,4 @@
-//! Compatibility with releases de83ad5 and cdc5c94e: their data directories open, and their output keeps every key.
+//! Compatibility with releases de83ad5, cdc5c94e and 4ab2dbd9: their data directories open, and their output keeps every key.
 //!
 //! The files in the directories of those names were recorded from them, and are never edited. See docs/reference/compatibility.md.
 
@@ -18,7 +18,7 @@ fn run_script(name: &str, arguments: &[&str]) -> String {
     let mut command = sandbox.command("timeout");
     command.args(["600", &format!("{DIRECTORY}/{name}")]).args(arguments);
     let ended = Ended::of(command.output().unwrap());
-    assert_eq!(ended.status, 0, "{}\n{}", ended.out, ended.err);
+    assert_eq!(ended.status, 0, "{name} {arguments:?}: {}\n{}", ended.out, ended.err);
     ended.out
 }
 
@@ -33,12 +33,20 @@ fn every_json_key_and_metric_is_still_reported() {
     let output = run_script("list-output", &[PROGRAM]);
     assert_reports(&output, include_str!("de83ad5/output.txt"));
     assert_reports(&output, include_str!("cdc5c94e/output.txt"));
+    assert_reports(&output, include_str!("4ab2dbd9/output.txt"));
 }
 
 #[test]
 fn every_json_key_metric_and_mcp_tool_of_the_services_is_still_reported() {
     let output = run_script("list-service-output", &[PROGRAM, PROGRAM]);
     assert_reports(&output, include_str!("cdc5c94e/service-output.txt"));
+    assert_reports(&output, include_str!("4ab2dbd9/service-output.txt"));
+}
+
+#[test]
+fn every_json_key_of_runs_and_every_built_in_preset_is_still_reported() {
+    let output = run_script("tracked", &["list", PROGRAM]);
+    assert_reports(&output, include_str!("4ab2dbd9/run-output.txt"));
 }
 
 #[test]

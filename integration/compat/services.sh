@@ -123,6 +123,19 @@ list_records() {
     done
 }
 
+# The values in a file of JSON, without ages.
+values() { python3 "${BASH_SOURCE[0]%/*}/output_keys.py" values "${1##*/}" <"$1" | sed '/age_sec /d' | LC_ALL=C sort; }
+
+# Checks that every value in the directory `recorded` is in `reported` too.
+compare_records() {
+    local file
+    for file in recorded/*.json; do
+        values "$file" >old
+        values "reported/${file#*/}" >new
+        equal "$(LC_ALL=C comm -23 old new)" ''
+    done
+}
+
 # Uses everything that populate_services has made.
 use_services() (
     cd team.mnt

@@ -1,9 +1,9 @@
-//! Every command line, mount option, setting, metric and RPC of releases de83ad5 and cdc5c94e still exists.
+//! Every command line, mount option, setting, metric and RPC of the releases still exists.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 
-use clap::Parser;
+use clap::FromArgMatches;
 use clap::error::ErrorKind;
 use nexus::Settings;
 
@@ -13,14 +13,15 @@ use crate::mount_helper::{MountCall, UmountCall};
 use nexus_control::{BackupStatus, MountStatus};
 use nexus_dashboard::metrics::catalog::METRICS;
 use nexus_mount::mounting::MountOptions;
+use nexus_mount::remote::RemoteOptions;
 
-/// A list of one release, or those of both.
+/// A list of one release, or those of all.
 macro_rules! recorded {
     ($release:literal, $name:literal) => {
         include_str!(concat!("../../../integration/compat/", $release, "/", $name))
     };
     ($name:literal) => {
-        concat!(recorded!("de83ad5", $name), recorded!("cdc5c94e", $name))
+        concat!(recorded!("de83ad5", $name), recorded!("cdc5c94e", $name), recorded!("4ab2dbd9", $name))
     };
 }
 
@@ -29,7 +30,8 @@ fn words(line: &str) -> impl Iterator<Item = OsString> {
 }
 
 fn parse(line: &str) -> Result<Cli, clap::Error> {
-    Cli::try_parse_from(words("nexus-fuse").chain(words(line)))
+    let matches = crate::definition().try_get_matches_from(words("nexus-fuse").chain(words(line)))?;
+    Cli::from_arg_matches(&matches)
 }
 
 #[test]
@@ -60,12 +62,15 @@ fn every_mount_option_is_accepted() {
     for option in recorded!("mount-options.txt").split_whitespace() {
         assert_eq!(MountOptions::parse(option).err(), None, "{option}");
     }
+    for options in recorded!("4ab2dbd9", "remote-options.txt").split_whitespace() {
+        assert_eq!(RemoteOptions::parse(options, false).err(), None, "{options}");
+    }
 }
 
 #[test]
 fn every_variable_and_configuration_key_means_the_same_as_its_flag() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    for line in recorded!("settings.txt").lines() {
+    for line in concat!(recorded!("de83ad5", "settings.txt"), recorded!("cdc5c94e", "settings.txt")).lines() {
         let [variable, key, flag, value] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
         let Command::Mount(args) = parse(&format!("mount /mnt/v {flag} {value}")).unwrap().command else {
             panic!("{line}")
@@ -120,7 +125,8 @@ fn every_rpc_and_field_keeps_its_name_type_and_number() {
         include_str!("../../../proto/zone_api.proto"),
         include_str!("../../../proto/zone_transport.proto")
     ));
-    let mut missing = declarations(recorded!("cdc5c94e", "protocols.txt"));
+    let mut missing =
+        declarations(concat!(recorded!("cdc5c94e", "protocols.txt"), recorded!("4ab2dbd9", "protocols.txt")));
     assert!(missing.len() > 350, "{missing:#?}");
     // A message without fields may get some.
     missing.retain(|declaration| !current.contains(declaration) && !declaration.ends_with("{}"));
