@@ -68,6 +68,11 @@ fn the_unsent_changes_of_an_offline_member_arrive() {
 }
 
 #[test]
+fn a_zone_that_a_large_share_damaged_serves_no_zeros_and_heals() {
+    run_script("use-damaged-zone", &[PROGRAM, &format!("{DIRECTORY}/4ab2dbd9/damaged-zone.tar.xz")]);
+}
+
+#[test]
 fn a_local_volume_opens_whole() {
     run("local", "check local");
 }
