@@ -24,7 +24,9 @@ pub fn cases() -> Vec<Case> {
         Case::new("absences: a leader that nobody can reach is replaced", links::incoming_blocked),
         Case::new("absences: a leader that can reach nobody is not told to recover", links::outgoing_blocked),
         Case::new("absences: a save survives sleep in an eventual zone", |lab| sleep::save(lab, "eventual")),
-        Case::new("absences: a save survives sleep in a fast zone", |lab| sleep::save(lab, "fast")).long(),
+        Case::new("absences: a save survives sleep in a fast zone", |lab| sleep::save(lab, "fast")),
+        Case::new("absences: a conflict after sleep loses nothing in an eventual zone", sleep::eventual_conflict)
+            .long(),
         Case::new("absences: a save survives sleep in a strong zone", sleep::buffered),
         Case::new("absences: a save survives a crash and a revocation", sleep::killed),
         Case::new("absences: a save that conflicts after sleep is kept and reported", sleep::conflict),

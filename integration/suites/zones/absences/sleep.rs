@@ -95,6 +95,27 @@ pub fn conflict(lab: &Lab) -> Check {
     nodes.finish()
 }
 
+/// A colleague writes to the file in an eventual zone. If the member goes offline when it wakes, its text becomes a conflict copy.
+pub fn eventual_conflict(lab: &Lab) -> Check {
+    let nodes = start(lab, "eventual")?;
+    save_and_sleep(&nodes)?;
+    let (alice, bob) = (nodes.at(0)?, nodes.at(1)?);
+    let edited = fs::write(bob.path("report"), "by bob\n");
+    signal(alice.mount.pid()?, Signal::CONT)?;
+    edited?;
+    for node in [bob, alice] {
+        node.zone(&["sync", "zone", "--wait", "--timeout", "60s"]).ok()?;
+    }
+    expect(&alice.path("report"), b"by bob\n")?;
+    let mut paths = fs::read_dir(&alice.zone)?.flatten().map(|entry| entry.path());
+    match paths.find(|path| path.to_string_lossy().contains("report.conflict-")) {
+        Some(copy) => expect(&copy, TEXT)?,
+        None => expect(&await_rejected(alice, "-report")?, TEXT)?,
+    }
+    drop(paths);
+    nodes.finish()
+}
+
 /// A buffered write is in flight, and its member sleeps for longer than the quorum timeout.
 pub fn buffered(lab: &Lab) -> Check {
     const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
@@ -102,6 +123,8 @@ pub fn buffered(lab: &Lab) -> Check {
     let nodes = super::links::start(lab, &hosts, "zone_timeout=30")?;
     let alice = nodes.at(0)?;
     let pid = alice.mount.pid()?;
+    // Otherwise the write would wait for its replica, and not for the quorum.
+    alice.zone(&["replicas", "zone", "1"]).ok()?;
     let options = format!("remount,zone_timeout={}", QUORUM_TIMEOUT.as_secs());
     alice.mount.program().args(["mount", "-o", &options]).arg(alice.mount.point()).ok()?;
     // The write stays in flight while the link is down. Another process makes it, since each child of this one would

@@ -131,6 +131,11 @@ impl<'a> Switch<'a> {
     fn capture<T>(&self, capture: &mut impl FnMut(&dyn MetaRead) -> Result<T>) -> Result<(T, Vec<InFlight>, Vec<u64>)> {
         let mut captured = None;
         let groups = self.replica.between_entries(|| {
+            // The state may already have other members' changes to the same files. The branch would overwrite those,
+            // and its merge would see no conflict.
+            if self.route.delegate.has_uncommitted() && !self.replica.held.is_held_by(self.replica.me()) {
+                return Err(Error::Unavailable("changes under a revoked write delegation are not settled yet".into()));
+            }
             self.replica.state().read(&mut |state| capture(state).map(|state| captured = Some(state)))?;
             Ok::<_, Error>(self.replica.pending.groups())
         })?;
