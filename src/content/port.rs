@@ -57,7 +57,10 @@ impl ContentStore for SegmentStore {
     fn damaged_ranges(&self, blob: BlobId) -> Vec<Range<u64>> {
         let mut ranges = self.segments.defects.ranges(blob, Defect::DAMAGE);
         for piece in self.segments.damaged.all().iter().filter(|piece| piece.blob == blob) {
-            ranges.add(piece.blob_offset..piece.blob_offset.saturating_add(piece.len));
+            let range = piece.blob_offset..piece.blob_offset.saturating_add(piece.len);
+            for part in self.reader.without_checksums(blob, range) {
+                ranges.add(part);
+            }
         }
         ranges.to_vec()
     }

@@ -75,7 +75,11 @@ impl BlobReader {
     /// Fills `buf`, and verifies it even if the blob is local.
     pub fn read_verified(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         let range = offset..offset.saturating_add(buf.len() as u64);
-        self.segments.damaged.check(blob, offset, buf.len() as u64)?;
+        if self.segments.damaged.has(blob) {
+            for part in self.without_checksums(blob, range.clone()) {
+                self.segments.damaged.check(blob, part.start, part.end - part.start)?;
+            }
+        }
         if self.segments.defects.affects(blob, &[Defect::Diverged], &range) {
             return Err(Error::Corrupt(describe_damage(blob, &[range])));
         }
@@ -86,6 +90,15 @@ impl BlobReader {
         let checksums = self.checksums_of(blob, &range)?;
         let damaged = read_verified(&checksums, offset, buf, &|at, part| self.read_file(blob, &*file, at, part))?;
         self.fail_if_damaged(blob, &damaged)
+    }
+
+    /// The parts of a range for which no checksum of a segment exists. Recovery can only tell that a whole write is
+    /// damaged. Elsewhere, checksums tell which of its frames, and the others may be the only good copy.
+    pub fn without_checksums(&self, blob: BlobId, range: Range<u64>) -> Vec<Range<u64>> {
+        match self.segments.get(blob) {
+            Some(segment) => segment.checksums().uncovered(range),
+            None => vec![range],
+        }
     }
 
     /// The checksums that overlap a range of a segment or sealed blob.

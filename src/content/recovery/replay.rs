@@ -111,7 +111,8 @@ impl Replay {
             piece.blob_offset,
             piece.blob.0
         );
-        self.segments.damaged.add(*piece)
+        self.segments.damaged.add(*piece)?;
+        self.reader.scrub(piece.blob, piece.blob_offset..piece.blob_offset.saturating_add(piece.len)).map(drop)
     }
 
     /// See [`crate::SegmentStore::restore_damaged`].

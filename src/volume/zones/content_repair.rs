@@ -109,7 +109,7 @@ impl ContentRepair<'_> {
             return self.engine.content.restore_damaged(slice, None);
         }
         let mut bytes = vec![0; slice.len as usize];
-        self.engine.all_content.read(slice.blob, slice.blob_offset, &mut bytes)?;
+        self.engine.all_content.read_to_copy(slice.blob, slice.blob_offset, &mut bytes)?;
         self.engine.content.restore_damaged(slice, Some(&bytes))
     }
 

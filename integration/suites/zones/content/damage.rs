@@ -108,7 +108,10 @@ pub fn from_before_share(lab: &Lab) -> Check {
         let problems = problems(&writer.mount)?;
         Ok(problems.contains("content is damaged") && !problems.contains("zones' content"))
     })?;
-    fs::remove_file(writer.mount.point().join("private"))?;
+    // The first of the filling files begins in that frame too.
+    for name in ["private", "0"] {
+        fs::remove_file(writer.mount.point().join(name))?;
+    }
     wait_for_repair(writer)?;
     expect(&writer.path("file"), &shared)?;
     nodes.finish()
