@@ -33,7 +33,9 @@ fn save_and_sleep(nodes: &Nodes) -> Check {
         file.write_all(TEXT)?;
         drop(file);
         signal(pid, Signal::STOP)?;
-        let seen = fs::read(nodes.at(1)?.path("report"));
+        // If Alice was the leader, a mere read could take Bob offline instead.
+        let synced = nodes.at(1)?.zone(&["sync", "zone", "--wait", "--timeout", "60s"]).ok();
+        let seen = synced.and_then(|_| Ok(fs::read(nodes.at(1)?.path("report"))?));
         if seen.as_ref().is_ok_and(Vec::is_empty) {
             return Ok(());
         }
