@@ -112,7 +112,10 @@ fn describe(target: &Target, lost: &LostFiles, max_files: usize) -> Vec<String> 
         lines.push(format!("and {more} more, which `nexus-fuse zone lost {}` lists", target.zone.name));
     }
     if lost.snapshot_bytes > 0 {
-        lines.push(format!("{} of snapshots or branches are missing", ByteSize(lost.snapshot_bytes)));
+        lines.push(format!(
+            "{} of snapshots or branches are missing. If no member brings them back, delete the snapshots and branches that have the lost files: see `nexus-fuse snapshot ls` and `nexus-fuse snapshot rm`",
+            ByteSize(lost.snapshot_bytes)
+        ));
     }
     if !lost.absent.is_empty() {
         lines.push(format!("no response from {}", lost.absent.join(", ")));
