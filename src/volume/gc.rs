@@ -81,8 +81,9 @@ impl GarbageCollector {
     ///
     /// The backups in the default store have the lowest ids. They are not counted, and are made again if they are damaged.
     pub fn scrub(&self, after: BlobId) -> Result<Scrubbed> {
-        let Some(backups) = self.backups.remote().filter(|_| after < BlobId::BEFORE_CONTENT) else {
-            return self.scrub_content(after);
+        let backups = match self.backups.remote() {
+            Some(backups) if after < BlobId::BEFORE_CONTENT => backups,
+            _ => return self.scrub_content(after),
         };
         let step = backups.scrub(after.0).map_err(|error| self.engine.error("scrub the backups of", error))?;
         let mut scrubbed = match step.after {

@@ -343,7 +343,7 @@ fn apply_chain(
                 };
                 let header = apply(&mut bytes, &metastore)?;
                 let is_held_back = header.taken == Timestamp::default();
-                let header = last.filter(|_| is_held_back).unwrap_or(header);
+                let header = if is_held_back { last.unwrap_or(header) } else { header };
                 zones.push(BackedUpZone { header, is_held_back, metastore });
             }
         });

@@ -120,12 +120,9 @@ impl FrameChecksums {
         let end = range.end.min(self.len).next_multiple_of(self.frame_bytes()).min(self.len);
         let frames = split_at_frames(first << self.frame_log2..end, self.frame_bytes());
         let crcs = self.frames.get(first as usize..).unwrap_or_default();
-        let checksum = |(frame, crc): (Range<u64>, &u32)| RangeChecksum {
-            offset: frame.start,
-            len: (frame.end - frame.start) as u32,
-            crc: *crc,
-        };
-        frames.zip(crcs).map(checksum).collect()
+        let checksum =
+            |frame: Range<u64>, crc| RangeChecksum { offset: frame.start, len: (frame.end - frame.start) as u32, crc };
+        frames.zip(crcs).map(|(frame, crc)| checksum(frame, *crc)).collect()
     }
 
     /// Serializes to the file format.

@@ -249,7 +249,9 @@ impl ZoneBackups {
     /// Prepares a zone's section. Before the first that lacks content, the one before it is set aside.
     fn prepare(&self, id: ZoneId, tracked: &mut Tracked, round: &mut Round<'_>) -> Result<Prepared> {
         let prepared = tracked.prepare(round)?;
-        if let Some(problem) = tracked.problem().filter(|_| tracked.is_incomplete() && !tracked.has_kept_last_complete)
+        if tracked.is_incomplete()
+            && !tracked.has_kept_last_complete
+            && let Some(problem) = tracked.problem()
         {
             if round.improve_until.is_none() {
                 return Err(Error::Io(problem));

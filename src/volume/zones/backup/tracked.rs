@@ -159,7 +159,7 @@ impl Tracked {
         if !copier.copy_new(extents, round.copy_until)? {
             return Err(Error::Io("the content that other members wrote is still being copied".to_owned()));
         }
-        if let Some(until) = round.improve_until.filter(|_| is_survey) {
+        if is_survey && let Some(until) = round.improve_until {
             copier.improve(extents, until)?;
         }
         let uncopied = missing(round.copies, extents, Quality::Doubtful);
