@@ -45,6 +45,8 @@ mod upload;
 mod write;
 mod zones;
 
+#[doc(hidden)]
+pub use checksum::transfer as checksum_transfer;
 #[allow(deprecated, reason = "the released names stay available")]
 pub use compat::*;
 pub use config::{ContentConfig, ReclaimConfig};

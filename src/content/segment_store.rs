@@ -52,6 +52,7 @@ pub struct SegmentStore {
     pub(crate) ctx: Arc<Context>,
     pub(crate) stores: Arc<StoreTable>,
     pub(crate) segments: Arc<SegmentTable>,
+    pub(crate) checksums: Arc<ChecksumStore>,
     pub(crate) reader: Arc<BlobReader>,
     pub(crate) writer: SegmentWriter,
     pub(crate) syncer: Arc<Syncer>,
@@ -152,7 +153,7 @@ impl SegmentStore {
                 ctx.clone(),
                 stores.clone(),
                 segments.clone(),
-                checksums,
+                checksums.clone(),
                 deletions.clone(),
                 zones,
                 reservations,
@@ -166,6 +167,7 @@ impl SegmentStore {
             ctx,
             stores,
             segments,
+            checksums,
             reader,
             syncer,
             sealer,
@@ -173,6 +175,13 @@ impl SegmentStore {
             deletions,
             signal,
         }))
+    }
+
+    /// Sets how to count the dead bytes in this node's copies of other members' content, which share the disk. A write
+    /// that finds the disk full waits while they are being freed.
+    #[doc(hidden)]
+    pub fn set_dead_replica_counter(&self, count: Box<dyn Fn() -> u64 + Send + Sync>) {
+        self.space.waiter.dead_replicas.set_counter(count);
     }
 
     /// What garbage collection has done since the store was opened.

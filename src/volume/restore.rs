@@ -9,11 +9,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use nexus_content::checksum_transfer;
 use nexus_drivers::disk::RealDisk;
 use nexus_drivers::metastore::{RedbMetastore, RedbOptions};
 use nexus_drivers::object_store::{Claimant, CloudStore};
 use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::fs::FsOptions;
+use nexus_kernel::model::{Blob, decode};
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::util::text::{Printable, printable};
 use nexus_kernel::{BlobId, Metastore, StoreId, Table, Timestamp, ZoneIndex};
@@ -23,12 +25,12 @@ use super::Volume;
 use super::backup::chain_state::{record_last_number, record_time};
 use super::backup::lost_files;
 use super::backup::remote::sections::{Section, newest_intact, next_section};
-use super::backup::remote::{LOADED_SERVICES, database};
+use super::backup::remote::{LOADED_SERVICES, checksums, database};
 use super::backup::repository::{BackupRepository, chain_of, is_damage};
 use super::data_dir::{DataDir, Found, Identity, Layout, id_text, parse_format};
 use super::repair::repair_metadata;
 use super::stores::{StoreList, cloud};
-use crate::config::{BackupTimes, Config, StoreLocation};
+use crate::config::{BackupTimes, ByteSize, Config, StoreLocation};
 use crate::error::{Error, Result};
 use crate::volume::atomic_file::{create_private_dir, write_atomically};
 
@@ -160,7 +162,15 @@ fn restore_into(
     let dir = DataDir::create_as(work, identity)?;
     progress(&format!("{} files and directories, in {} backups", header.inodes, chain.len()));
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
-    let zones = apply_chain(&disk, &layout, &repository, &chain, dir.identity().writer, options).map_err(unreadable)?;
+    let AppliedChain { zones, unchecked_bytes } =
+        apply_chain(&disk, &layout, &repository, &chain, dir.identity().writer, options).map_err(unreadable)?;
+    if unchecked_bytes > 0 {
+        notes.push(format!(
+            "the backup has no checksums for {} of content (those of releases before 0.3.0 have none), so damage that \
+             it has suffered in a store without compression or encryption goes unnoticed",
+            ByteSize(unchecked_bytes)
+        ));
+    }
     record_last_number(&layout.last_backup, *newest).map_err(failed)?;
     record_time(&layout, Some(header.taken));
     adopt_claims(&dir, &location, &layout)?;
@@ -301,8 +311,16 @@ fn identity_of(header: &Header, location: &StoreLocation, work: &Path) -> Result
     Ok(identity)
 }
 
-/// Applies the backup chain to a new metastore and the services' database, and sets the blob counter above every id that
-/// may have been used. Returns the zones of the newest backup.
+/// The result of [`apply_chain`].
+struct AppliedChain {
+    /// The zones of the newest backup.
+    zones: Vec<BackedUpZone>,
+    /// The content that this volume wrote, and for which the chain has no checksums.
+    unchecked_bytes: u64,
+}
+
+/// Applies the backup chain to a new metastore, the services' database and the checksum files, and sets the blob counter
+/// above every id that may have been used.
 fn apply_chain(
     disk: &Arc<dyn Disk>,
     layout: &Layout,
@@ -310,7 +328,7 @@ fn apply_chain(
     chain: &[u64],
     writer: u32,
     options: RestoreOptions,
-) -> nexus_kernel::Result<Vec<BackedUpZone>> {
+) -> nexus_kernel::Result<AppliedChain> {
     disk.create_dir_all(&layout.meta)?;
     let open = |path: &Path| RedbMetastore::open_or_create(disk.clone(), path, RedbOptions::default());
     let metastore = open(&layout.root_meta)?;
@@ -327,6 +345,10 @@ fn apply_chain(
                 let (id, mut bytes) = match next_section(&mut backup)? {
                     None => return Ok(()),
                     Some(Section::Zone { id, bytes }) => (id, bytes),
+                    Some(Section::Checksums(bytes)) => {
+                        checksums::read_section(bytes, &mut |blob, file| write_checksums(layout, blob, file))?;
+                        continue;
+                    }
                     Some(Section::Database(mut bytes)) => {
                         // The database comes first, so after a zone this is the damaged start of another one.
                         is_in_zones = !zones.is_empty();
@@ -356,16 +378,33 @@ fn apply_chain(
     database_hash.map_or(Ok(()), |hash| database::restore::verify(layout, hash))?;
     // The store may still have unused blobs from after an earlier restore.
     let mut highest = layout.restored_below().map_err(|error| nexus_kernel::Error::Corrupt(error.to_string()))?;
+    let mut unchecked_bytes = 0;
     for metastore in zones.iter().map(|zone| &zone.metastore).chain([&metastore]) {
-        metastore.snapshot()?.scan(Table::Blob, &[], &[0xff; 9], &mut |key, _| {
-            let (by, counter) = key.try_into().map_or((0, 0), |id| BlobId(u64::from_be_bytes(id)).origin());
-            highest = if by == writer { counter.max(highest) } else { highest };
+        metastore.snapshot()?.scan(Table::Blob, &[], &[0xff; 9], &mut |key, value| {
+            let blob = key.try_into().map_or(BlobId::NONE, |id| BlobId(u64::from_be_bytes(id)));
+            let (by, counter) = blob.origin();
+            if by == writer {
+                highest = counter.max(highest);
+                if !checksum_transfer::path(&layout.folder, blob).exists() {
+                    unchecked_bytes += decode::<Blob>("blob", value).map_or(0, |record| record.live);
+                }
+            }
             std::ops::ControlFlow::Continue(())
         })?;
     }
+    // One call instead of one for each checksum file.
+    let synced = fs::File::open(&layout.folder).and_then(|dir| Ok(rustix::fs::syncfs(dir)?));
+    synced.map_err(|error| nexus_kernel::Error::from_io("sync the restored checksums", &error))?;
     nexus_content::init_blob_counter(disk.clone(), &layout.folder, writer, highest + MAX_BLOBS_SINCE_BACKUP)?;
     write_atomically(&layout.restored, format!("{}\n", highest + MAX_BLOBS_SINCE_BACKUP).as_bytes())?;
-    Ok(zones)
+    Ok(AppliedChain { zones, unchecked_bytes })
+}
+
+/// Writes the checksum file of a blob, without syncing it.
+fn write_checksums(layout: &Layout, blob: BlobId, file: &[u8]) -> nexus_kernel::Result<()> {
+    let path = checksum_transfer::path(&layout.folder, blob);
+    let written = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&path, file));
+    written.map_err(|error| nexus_kernel::Error::from_io(format!("write {}", path.display()), &error))
 }
 
 /// Adopts the claims that the stores currently hold, as if this directory had made them. For an unreachable store, that

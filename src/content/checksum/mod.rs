@@ -4,6 +4,7 @@ pub(crate) mod cache;
 pub(crate) mod format;
 pub(crate) mod inline;
 pub(crate) mod log;
+pub mod transfer;
 
 use std::sync::Arc;
 
@@ -63,8 +64,8 @@ impl ChecksumStore {
         FrameChecksums::decode(blob, &bytes)
     }
 
-    /// Reads a blob's checksum file. For a blob uploaded before the volume was restored from a backup, a missing file
-    /// is rebuilt from the stored object.
+    /// Reads a blob's checksum file. If the volume was restored from a backup that lacked it, as those of releases
+    /// before 0.3.0 do, it is rebuilt from the stored object.
     pub fn load_or_rebuild(&self, blob: BlobId) -> Result<FrameChecksums> {
         match self.load(blob) {
             Err(Error::NotFound) => {}

@@ -12,6 +12,7 @@
 //!   numbers of newer ones would go to other files.
 //! - The replicated zones in a backup are no older than the metadata, so each of its mount points has its zone.
 
+pub(crate) mod checksums;
 pub(crate) mod database;
 mod parts;
 mod scrub;
@@ -40,6 +41,7 @@ use parking_lot::{Mutex, MutexGuard};
 pub(crate) use parts::Parts;
 pub use parts::UncachedStore;
 
+use self::checksums::ChecksumBackup;
 use self::database::{DatabaseBackup, Delta};
 use self::zones::{CopyTimes, SharedZones, ZoneSections};
 use super::chain_state::{Chain, last_number, record_last_number, record_time, recorded_time, save_state};
@@ -83,6 +85,7 @@ pub struct Backups {
     root: Arc<LocalZone>,
     content: Arc<SegmentStore>,
     database: DatabaseBackup,
+    checksums: ChecksumBackup,
     /// All zones that use the content.
     users: ZoneSet,
     shared: Option<Weak<dyn SharedZones>>,
@@ -169,7 +172,9 @@ impl Backups {
         let last_stored = AtomicU64::new(parts.chain.newest.map_or(0, |(number, _)| number));
         let (chain, layout) = (parts.chain, Layout::of(&parts.dir));
         let newest = chain.newest.map(|(_, taken)| taken).or_else(|| recorded_time(&layout));
-        let database = DatabaseBackup::new(services, layout, chain.newest.map(|(number, _)| number));
+        let newest_number = chain.newest.map(|(number, _)| number);
+        let checksums = ChecksumBackup::new(engine.content.clone(), &layout, newest_number);
+        let database = DatabaseBackup::new(services, layout, newest_number);
         let is_newest = AtomicBool::new(parts.is_newest);
         let (chain, newest, is_outdated) = (Mutex::new(chain), Mutex::new(newest), AtomicBool::new(false));
         let (taken, stored, urgent, late, failure) = Default::default();
@@ -178,6 +183,7 @@ impl Backups {
             root: engine.root.clone(),
             content: engine.content.clone(),
             database,
+            checksums,
             users: engine.zones.clone(),
             shared,
             chain,
@@ -373,7 +379,10 @@ impl Backups {
                 tracing::warn!("the final metadata backup failed, so the store lacks the newest changes: {error}");
             }
         }
-        chain.newest.map_or(Ok(()), |(number, _)| self.database.save(number))?;
+        if let Some((number, _)) = chain.newest {
+            self.database.save(number)?;
+            self.checksums.save(number)?;
+        }
         let path = Layout::of(&self.parts.dir).backup;
         save_state(&path, &*self.parts.recorder, *chain, &self.parts.recorder.changes())
     }
@@ -453,7 +462,10 @@ impl Backups {
         if !self.await_content(&blobs, stop, is_last)? {
             return Ok(false);
         }
+        // Only now do all blobs of the state have their checksums.
+        let covered = self.checksums.append(&file, is_full)?;
         let (number, bytes) = self.put(chain, file)?;
+        self.checksums.record(covered);
         *chain = chain.with((number, header.taken), bytes, hash_files(&header.files), !is_full);
         self.is_damaged.fetch_and(base.is_some(), Ordering::Relaxed);
         self.last_stored.store(number, Ordering::SeqCst);

@@ -6,6 +6,7 @@ use std::io::{BufReader, Cursor, Read};
 use nexus_kernel::{Error, Result};
 use nexus_zone::backup::{read_header, verify};
 
+use super::checksums;
 use super::database::ChunkHashes;
 use super::zones::MAGIC as ZONE_MAGIC;
 use crate::volume::backup::repository::{BackupRepository, is_damage};
@@ -26,6 +27,8 @@ pub(crate) enum Section<'a> {
         id: [u8; 16],
         bytes: SectionBytes<'a>,
     },
+    /// The checksums of blobs, from after the section's magic.
+    Checksums(&'a mut dyn Read),
 }
 
 impl Section<'_> {
@@ -34,6 +37,7 @@ impl Section<'_> {
         match self {
             Section::Database(mut bytes) => database.verify_section(&mut bytes),
             Section::Zone { mut bytes, .. } => verify(&mut bytes).map(drop),
+            Section::Checksums(bytes) => checksums::read_section(bytes, &mut |_, _| Ok(())),
         }
     }
 }
@@ -44,6 +48,9 @@ pub(crate) fn next_section(backup: &mut dyn Read) -> Result<Option<Section<'_>>>
     let read = backup.take(ZONE_MAGIC.len() as u64).read_to_end(&mut magic);
     if read.map_err(|error| Error::from_io("read a backup", &error))? == 0 {
         return Ok(None);
+    }
+    if magic == checksums::MAGIC {
+        return Ok(Some(Section::Checksums(backup)));
     }
     if magic != ZONE_MAGIC {
         return Ok(Some(Section::Database(Cursor::new(magic).chain(backup))));

@@ -75,3 +75,40 @@ fn the_background_scrub_makes_a_damaged_backup_again() {
     fixture.restore("second").unwrap();
     assert_eq!(read(&fixture.open("second"), "old").unwrap(), b"old");
 }
+
+#[test]
+fn content_that_was_damaged_in_the_store_is_not_served_after_a_restore() {
+    let fixture = Fixture::new();
+    let names = ["full", "incremental", "after a restart"];
+    let content = |name: &str| name.repeat(10_000).into_bytes();
+    let mut volume = fixture.open("first");
+    for name in names {
+        if name == "after a restart" {
+            volume.close().unwrap();
+            drop(volume);
+            volume = fixture.open("first");
+        }
+        write(&volume, name, &content(name));
+        flush(&volume).unwrap();
+    }
+    write(&volume, "intact", b"intact");
+    flush(&volume).unwrap();
+    lose(volume);
+    for name in names {
+        let has_file = |path: &PathBuf| std::fs::read(path).unwrap().starts_with(&content(name));
+        flip(&fixture.objects().into_iter().find(has_file).unwrap());
+    }
+    // The second time, the backups are those of a restored volume.
+    for data in ["second", "third"] {
+        assert_eq!(fixture.restore(data).unwrap().notes, [""; 0]);
+        let volume = fixture.open(data);
+        assert_eq!(volume.gc().scrub(BlobId::NONE).unwrap().damage.len(), names.len());
+        for name in names {
+            let file = volume.fs().lookup(FileId::ROOT, name.as_bytes()).unwrap().node;
+            assert!(volume.fs().read(file, 0, 0, &mut [0; 100]).is_err(), "{name} is served");
+        }
+        assert_eq!(read(&volume, "intact").unwrap(), b"intact");
+        flush(&volume).unwrap();
+        lose(volume);
+    }
+}

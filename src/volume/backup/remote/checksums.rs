@@ -1,0 +1,119 @@
+//! [`ChecksumBackup`]: adds the checksums of blobs to the remote backups, so that a restored volume notices damage that
+//! its stores had suffered before.
+//!
+//! A full backup has those of all sealed blobs, and an incremental one those that its chain lacks. They are its last
+//! section. All integers have 8 bytes and are big-endian.
+//!
+//! | Part | Content |
+//! |---|---|
+//! | start | `NXSBSUM1` |
+//! | each blob | its id, the length of its checksum file, and that file |
+//! | end | 0 |
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, BufWriter, Read, Write};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use nexus_content::{SegmentStore, checksum_transfer};
+use nexus_kernel::model::{decode, encode};
+use nexus_kernel::{BlobId, Error, Result};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::volume::atomic_file::write_atomically;
+use crate::volume::data_dir::Layout;
+
+pub(super) const MAGIC: &[u8; 8] = b"NXSBSUM1";
+/// The longest checksum file that a reader accepts: that of a blob of 128 GiB.
+const MAX_FILE_BYTES: u64 = 8 << 20;
+
+/// Tracks which blobs have their checksums in the chain.
+pub struct ChecksumBackup {
+    content: Arc<SegmentStore>,
+    path: PathBuf,
+    stored: Mutex<BTreeSet<BlobId>>,
+}
+
+/// What is kept while the volume is closed.
+#[derive(Serialize, Deserialize)]
+struct Saved {
+    /// The number of the chain's last backup.
+    newest: u64,
+    blobs: BTreeSet<BlobId>,
+}
+
+impl ChecksumBackup {
+    /// Continues the chain whose newest backup has the number `newest`.
+    pub fn new(content: Arc<SegmentStore>, layout: &Layout, newest: Option<u64>) -> ChecksumBackup {
+        let path = layout.backup.with_extension("blobs");
+        let saved: Option<Saved> = std::fs::read(&path).ok().and_then(|bytes| decode("list of blobs", &bytes).ok());
+        let stored = saved.filter(|saved| Some(saved.newest) == newest).map(|saved| saved.blobs);
+        ChecksumBackup { content, path, stored: Mutex::new(stored.unwrap_or_default()) }
+    }
+
+    /// Appends the section to a backup. Returns the blobs that the chain covers with it.
+    pub fn append(&self, backup: &File, is_full: bool) -> Result<BTreeSet<BlobId>> {
+        let sealed = checksum_transfer::sealed_blobs(&self.content)?;
+        let mut covered = if is_full { BTreeSet::new() } else { &sealed & &*self.stored.lock() };
+        let lacking = &sealed - &covered;
+        if lacking.is_empty() {
+            return Ok(covered);
+        }
+        let failed = |error| Error::from_io("write the checksums into a backup", &error);
+        let mut out = BufWriter::new(backup);
+        out.write_all(MAGIC).map_err(failed)?;
+        for blob in lacking {
+            let bytes = match checksum_transfer::export(&self.content, blob) {
+                // The blob was just deleted, or has lost its checksums, which a read or a scrub reports.
+                Err(Error::NotFound | Error::Corrupt(_)) => continue,
+                other => other?,
+            };
+            out.write_all([blob.0, bytes.len() as u64].map(u64::to_be_bytes).as_flattened()).map_err(failed)?;
+            out.write_all(&bytes).map_err(failed)?;
+            covered.insert(blob);
+        }
+        out.write_all(&0u64.to_be_bytes()).and_then(|()| out.flush()).map_err(failed)?;
+        Ok(covered)
+    }
+
+    /// Records that a backup is in the store. `covered` is the result of [`ChecksumBackup::append`] for it.
+    pub fn record(&self, covered: BTreeSet<BlobId>) {
+        *self.stored.lock() = covered;
+    }
+
+    /// Saves what the chain that ends with backup `newest` covers, so that the next start can continue it.
+    pub fn save(&self, newest: u64) -> Result<()> {
+        write_atomically(&self.path, &encode(&Saved { newest, blobs: self.stored.lock().clone() })?)
+    }
+}
+
+/// Reads a section from after its magic, and passes each verified checksum file to `keep`.
+pub(crate) fn read_section(section: &mut dyn Read, keep: &mut dyn FnMut(BlobId, &[u8]) -> Result<()>) -> Result<()> {
+    let damaged = || Error::Corrupt("the checksums in a backup are damaged".to_owned());
+    let failed = |error: io::Error| match error.kind() {
+        io::ErrorKind::UnexpectedEof => damaged(),
+        _ => Error::from_io("read the checksums in a backup", &error),
+    };
+    loop {
+        let blob = BlobId(read_number(section).map_err(failed)?);
+        if blob == BlobId::NONE {
+            return Ok(());
+        }
+        let len = read_number(section).map_err(failed)?;
+        if len > MAX_FILE_BYTES {
+            return Err(damaged());
+        }
+        let mut bytes = vec![0; len as usize];
+        section.read_exact(&mut bytes).map_err(failed)?;
+        checksum_transfer::verify(blob, &bytes).map_err(|_| damaged())?;
+        keep(blob, &bytes)?;
+    }
+}
+
+fn read_number(from: &mut dyn Read) -> io::Result<u64> {
+    let mut bytes = [0; 8];
+    from.read_exact(&mut bytes)?;
+    Ok(u64::from_be_bytes(bytes))
+}
