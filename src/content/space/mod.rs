@@ -2,9 +2,10 @@
 //!
 //! [`SpaceManager`] admits writes. It draws on the free space ([`budget`], [`gauge`]) and on space set aside by
 //! fallocate(2) ([`reservations`]). A write that does not fit waits ([`waiter`]) while GC, woken through [`gc_signal`],
-//! deletes blobs ([`deletion`]).
+//! deletes blobs ([`deletion`]), or while zones free their [`dead_replicas`].
 
 pub(crate) mod budget;
+pub(crate) mod dead_replicas;
 pub(crate) mod deletion;
 pub(crate) mod gauge;
 pub(crate) mod gc_signal;

@@ -15,6 +15,7 @@ use super::LAST_RESORT_LIVE_PERCENT;
 use crate::context::Context;
 use crate::metadata::known_blobs_exactly;
 use crate::segment::table::SegmentTable;
+use crate::space::dead_replicas::{self, DeadReplicas};
 use crate::space::deletion::DeletionQueue;
 use crate::space::gc_signal::{Changes, GcSignal, Waiter};
 use crate::space::zones::{Orphans, ZoneRegistry};
@@ -105,6 +106,7 @@ pub struct SpaceWaiter {
     writes: AtomicU64,
     /// The orphans that a blocked write last saw, and since when they have been the same.
     orphans: Mutex<Option<(Orphans, Instant)>>,
+    pub(crate) dead_replicas: DeadReplicas,
 }
 
 impl SpaceWaiter {
@@ -129,6 +131,7 @@ impl SpaceWaiter {
             waits: AtomicBool::new(false),
             writes: AtomicU64::new(0),
             orphans: Mutex::new(None),
+            dead_replicas: DeadReplicas::default(),
         }
     }
 
@@ -174,12 +177,15 @@ impl SpaceWaiter {
         }
         // Check this before GC's state, so that a file freed right now shows up in one or the other.
         let is_reaping = wanted == WaitFor::Space && self.is_reaping()?;
+        let has_dead_replicas = wanted == WaitFor::Space && self.dead_replicas.are_being_freed();
         if self.await_gc(wait, wanted)? {
             return Ok(());
         }
         wait.futile_passes = 0;
-        // Other members of a zone may go on deleting files for ever.
-        let is_reaping = is_reaping && wait.exhausted_at.get_or_insert_with(Instant::now).elapsed() < ZONE_REAP_TIMEOUT;
+        // Other members of a zone may go on deleting and rewriting files for ever.
+        let mut is_within = |timeout| wait.exhausted_at.get_or_insert_with(Instant::now).elapsed() < timeout;
+        let is_reaping =
+            is_reaping && is_within(ZONE_REAP_TIMEOUT) || has_dead_replicas && is_within(dead_replicas::FREE_TIMEOUT);
         let waits = !wait.ignores_policy && self.waits.load(Ordering::Relaxed);
         let waits =
             waits || is_reaping || self.signal.has_freed_within(FREE_DELAY) || self.uploads_are_progressing(wait);

@@ -12,7 +12,7 @@ use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Clock, ContentStore, Error, NexusFs, Result, Zone};
 use nexus_zone::cluster::node::{FailedZone, JoinedZone, NodeParts, ZoneNode};
 use nexus_zone::cluster::raft::{GroupConfig, QuorumTimeout, RaftZoneConfig, ReplicaConfig};
-use nexus_zone::cluster::replication::SharedContent;
+use nexus_zone::cluster::replication::{SharedContent, dead_replica_bytes};
 use nexus_zone::{Wal, or_tiny};
 use parking_lot::Mutex;
 
@@ -74,6 +74,10 @@ impl NodeDeps {
             reached_within: CONNECT_BACK_TIMEOUT,
         })?;
         self.shared.connect(&node);
+        let weak = Arc::downgrade(&node);
+        self.content.set_dead_replica_counter(Box::new(move || {
+            weak.upgrade().map_or(0, |node| node.zones().iter().map(|joined| dead_replica_bytes(joined)).sum())
+        }));
         Ok(node)
     }
 }

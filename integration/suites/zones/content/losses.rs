@@ -124,7 +124,8 @@ fn rewrites_are_freed(lab: &Lab) -> Check {
         }
     }
     expect(&cluster.zone(1).join("out"), &content)?;
-    fs::write(cluster.zone(1).join("own"), &content).during("a write on the small member")?;
+    // This fits only once most of the dead replicas have gone, so it has to wait for that.
+    fs::write(cluster.zone(1).join("own"), content.repeat(4)).during("a write on the small member")?;
     fs::remove_file(&path)?;
     wait_until("the replicas of the deleted file are freed", TIMEOUT, || {
         cluster.command(0, &["gc"]).ok()?;

@@ -17,6 +17,8 @@ pub(crate) mod sources;
 mod transfer_window;
 
 #[doc(hidden)]
+pub use replica_cleanup::dead_bytes as dead_replica_bytes;
+#[doc(hidden)]
 pub use replica_store::{FileFault, ReplicaCheck};
 pub use replica_store::{Part, Ranges, ReplicaStore};
 pub use shared_content::SharedContent;

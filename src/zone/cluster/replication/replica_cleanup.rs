@@ -99,6 +99,22 @@ pub fn free_now(joined: &JoinedZone) -> Result<u64> {
     Cleaner::new().pass(joined, Effort::Thorough)
 }
 
+/// Estimates what the next passes will free if space is short.
+pub fn dead_bytes(joined: &JoinedZone) -> u64 {
+    if joined.integrity.is_collection_suspended() || joined.is_removed() {
+        return 0;
+    }
+    let mut dead_bytes = 0;
+    for (blob, size) in joined.replica_store().file_sizes(joined.index()) {
+        let Ok(record) = committed_blob(joined, blob) else { continue };
+        let live_bytes = record.map_or(0, |record| record.live);
+        if is_worth_shrinking(size, live_bytes) {
+            dead_bytes += size - live_bytes;
+        }
+    }
+    dead_bytes
+}
+
 fn is_space_short(joined: &JoinedZone) -> bool {
     joined.content().space().is_ok_and(|space| space.available < LOW_SPACE_BYTES.min(space.total / 4))
 }
