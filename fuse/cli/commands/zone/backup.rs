@@ -70,7 +70,7 @@ fn list_kept(args: &BackupArgs) -> CommandResult {
             KeptReason::Destroyed => "the zone was destroyed",
             _ => "later backups lack content",
         };
-        let taken = backup.taken.map_or("-".to_owned(), time);
+        let taken = backup.taken.map_or("the last backup".to_owned(), time);
         [backup.name.clone(), backup.id.clone(), taken, time(backup.expires), reason.to_owned()]
     };
     let lines = match backups.is_empty() {

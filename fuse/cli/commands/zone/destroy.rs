@@ -69,7 +69,7 @@ pub fn run(args: &DestroyArgs) -> CommandResult {
         if let Some(expires) = expires {
             message.push_str(&format!(
                 ". Its last backup, if one was made, is kept for {} days, until {}: `nexus-fuse zone restore {} PATH \
-                 --from-backup` restores it",
+                 --from-backup` restores it, without the changes since that backup",
                 KEEP_TIME.as_secs() / (24 * 3600),
                 time(expires),
                 shell_word(zone)

@@ -4,6 +4,7 @@ use clap::Args;
 use nexus_control::{OfflineWork, SharedZoneStatus, ZoneMember};
 use nexus_errors::{CodedError, ErrorCode, error};
 use nexus_kernel::Timestamp;
+use nexus_kernel::command::ZONE_CONTENT_VERSION;
 use nexus_mount::daemon::logger::rfc3339;
 
 use super::common::{Target, ZoneSelector, probe, volume_of};
@@ -85,6 +86,11 @@ fn describe(zone: &SharedZoneStatus, verbose: bool) -> Vec<String> {
     }
     lines.push(field("Owners", describe_ids(&zone.ids)));
     lines.push(field("Replicas", replicas(zone)));
+    if zone.commands < ZONE_CONTENT_VERSION && !zone.removed {
+        let text =
+            "not verified everywhere: a member before 0.3.0 can serve and spread damaged bytes. Upgrade all members";
+        lines.push(field("Checksums", text));
+    }
     lines.push(field(
         "Joining",
         if zone.open { "open to members of parent zones, or by invitation" } else { "by invitation" },
