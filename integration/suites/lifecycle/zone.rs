@@ -72,7 +72,13 @@ impl Zone {
         match (work.apply(&machine.dir()), &self.allowance.fault) {
             (Err(error), Some(fault)) if fault.excuses_error(member, path) => {
                 println!("        the save has failed: {error}");
-                fault.is_reported_by(machine).during(error)?;
+                // On a slow link, a member of an eventual zone may be offline for too short a time to ask `status`.
+                let log = machine.mount.log()?;
+                let since_start = log.rsplit(" is opening ").next().unwrap_or_default();
+                if !(matches!(fault, Fault::Behind(_)) && since_start.contains("offline; changes go to a local branch"))
+                {
+                    fault.is_reported_by(machine).during(error)?;
+                }
                 self.allowance.failed_save = Some(path.to_owned());
             }
             (result, _) => result?,

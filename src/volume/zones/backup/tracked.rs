@@ -190,8 +190,10 @@ impl Tracked {
     fn describe(&self, image: &Image, ranges: &BTreeMap<BlobId, Ranges>) -> Result<Option<Gap>> {
         let Some((blob, first)) = ranges.first_key_value() else { return Ok(None) };
         let mut example = image.path_with(*blob, first)?.unwrap_or_else(|| "a deleted file".to_owned());
-        if let Some(error) = self.failures.error_of(*blob) {
-            example.push_str(&format!(" ({error})"));
+        match self.failures.error_of(*blob) {
+            Some(Error::Remote) => example.push_str(" (the zone was offline)"),
+            Some(error) => example.push_str(&format!(" ({error})")),
+            None => {}
         }
         Ok(Some(Gap { bytes: ranges.values().map(Ranges::bytes).sum(), example }))
     }
