@@ -1,30 +1,50 @@
 //! The checksums of sealed blobs in the form in which a backup carries them.
 //!
-//! That is their file format with the largest frames: 64 MiB for each TiB of content.
+//! That is their file format with the largest frames: 64 MiB for each TiB of content. A blob that is known to be damaged
+//! keeps its own frames, because a larger one would fail the intact bytes next to the damage.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use nexus_kernel::{BlobId, Result};
+use serde::{Deserialize, Serialize};
 
 use super::format::{FrameChecksums, MAX_FRAME_BYTES};
 use crate::SegmentStore;
+use crate::integrity::WHOLE_BLOB;
+use crate::integrity::defects::Defect;
 use crate::layout::{Layout, parse_name};
 
-/// The blobs that are in their stores and have checksums.
-pub fn sealed_blobs(store: &SegmentStore) -> Result<BTreeSet<BlobId>> {
+/// A blob that is in its store and has checksums.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SealedBlob {
+    /// The blob.
+    pub id: BlobId,
+    /// Whether a part of it has failed its checksum.
+    pub is_damaged: bool,
+}
+
+/// Lists the sealed blobs.
+pub fn sealed_blobs(store: &SegmentStore) -> Result<BTreeSet<SealedBlob>> {
     let mut blobs = BTreeSet::new();
     for (name, _) in store.ctx.disk.list(&store.ctx.layout.sums)? {
         // The checksums of a segment may still be replaced.
-        blobs.extend(parse_name(&name, ".sum").filter(|blob| !store.segments.contains(*blob)));
+        if let Some(id) = parse_name(&name, ".sum")
+            && !store.segments.contains(id)
+        {
+            blobs.insert(SealedBlob { id, is_damaged: store.segments.defects.affects(id, Defect::WRONG, &WHOLE_BLOB) });
+        }
     }
     Ok(blobs)
 }
 
 /// Encodes the checksums of a sealed blob.
-pub fn export(store: &SegmentStore, blob: BlobId) -> Result<Vec<u8>> {
-    let sums = store.checksums.load(blob)?;
-    Ok(FrameChecksums::from_frames(blob, sums.len, MAX_FRAME_BYTES, sums.coarser(MAX_FRAME_BYTES)).encode())
+pub fn export(store: &SegmentStore, blob: SealedBlob) -> Result<Vec<u8>> {
+    let sums = store.checksums.load(blob.id)?;
+    if blob.is_damaged {
+        return Ok(sums.encode());
+    }
+    Ok(FrameChecksums::from_frames(blob.id, sums.len, MAX_FRAME_BYTES, sums.coarser(MAX_FRAME_BYTES)).encode())
 }
 
 /// Fails unless [`export`] returned these bytes for this blob.

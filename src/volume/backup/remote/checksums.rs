@@ -1,8 +1,8 @@
 //! [`ChecksumBackup`]: adds the checksums of blobs to the remote backups, so that a restored volume notices damage that
 //! its stores had suffered before.
 //!
-//! A full backup has those of all sealed blobs, and an incremental one those that its chain lacks. They are its last
-//! section. All integers have 8 bytes and are big-endian.
+//! A full backup has those of all sealed blobs, and an incremental one those that its chain lacks, or has from
+//! before damage was found. They are its last section. All integers have 8 bytes and are big-endian.
 //!
 //! | Part | Content |
 //! |---|---|
@@ -16,7 +16,8 @@ use std::io::{self, BufWriter, Read, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use nexus_content::{SegmentStore, checksum_transfer};
+use nexus_content::SegmentStore;
+use nexus_content::checksum_transfer::{self, SealedBlob};
 use nexus_kernel::model::{decode, encode};
 use nexus_kernel::{BlobId, Error, Result};
 use parking_lot::Mutex;
@@ -26,14 +27,14 @@ use crate::volume::atomic_file::write_atomically;
 use crate::volume::data_dir::Layout;
 
 pub(super) const MAGIC: &[u8; 8] = b"NXSBSUM1";
-/// The longest checksum file that a reader accepts: that of a blob of 128 GiB.
+/// The longest checksum file that a reader accepts, which is also the content store's limit.
 const MAX_FILE_BYTES: u64 = 8 << 20;
 
 /// Tracks which blobs have their checksums in the chain.
 pub struct ChecksumBackup {
     content: Arc<SegmentStore>,
     path: PathBuf,
-    stored: Mutex<BTreeSet<BlobId>>,
+    stored: Mutex<BTreeSet<SealedBlob>>,
 }
 
 /// What is kept while the volume is closed.
@@ -41,7 +42,7 @@ pub struct ChecksumBackup {
 struct Saved {
     /// The number of the chain's last backup.
     newest: u64,
-    blobs: BTreeSet<BlobId>,
+    blobs: BTreeSet<SealedBlob>,
 }
 
 impl ChecksumBackup {
@@ -54,7 +55,7 @@ impl ChecksumBackup {
     }
 
     /// Appends the section to a backup. Returns the blobs that the chain covers with it.
-    pub fn append(&self, backup: &File, is_full: bool) -> Result<BTreeSet<BlobId>> {
+    pub fn append(&self, backup: &File, is_full: bool) -> Result<BTreeSet<SealedBlob>> {
         let sealed = checksum_transfer::sealed_blobs(&self.content)?;
         let mut covered = if is_full { BTreeSet::new() } else { &sealed & &*self.stored.lock() };
         let lacking = &sealed - &covered;
@@ -70,7 +71,7 @@ impl ChecksumBackup {
                 Err(Error::NotFound | Error::Corrupt(_)) => continue,
                 other => other?,
             };
-            out.write_all([blob.0, bytes.len() as u64].map(u64::to_be_bytes).as_flattened()).map_err(failed)?;
+            out.write_all([blob.id.0, bytes.len() as u64].map(u64::to_be_bytes).as_flattened()).map_err(failed)?;
             out.write_all(&bytes).map_err(failed)?;
             covered.insert(blob);
         }
@@ -79,7 +80,7 @@ impl ChecksumBackup {
     }
 
     /// Records that a backup is in the store. `covered` is the result of [`ChecksumBackup::append`] for it.
-    pub fn record(&self, covered: BTreeSet<BlobId>) {
+    pub fn record(&self, covered: BTreeSet<SealedBlob>) {
         *self.stored.lock() = covered;
     }
 

@@ -112,3 +112,20 @@ fn content_that_was_damaged_in_the_store_is_not_served_after_a_restore() {
         lose(volume);
     }
 }
+
+#[test]
+fn known_damage_fails_no_more_bytes_after_a_restore() {
+    let fixture = Fixture::new();
+    let volume = fixture.open("first");
+    write(&volume, "damaged", &[1; 8192]);
+    write(&volume, "neighbour", &[2; 8192]);
+    flush(&volume).unwrap();
+    let has_both = |path: &PathBuf| std::fs::read(path).unwrap() == [[1; 8192], [2; 8192]].concat();
+    flip(&fixture.objects().into_iter().find(has_both).unwrap());
+    assert_eq!(volume.gc().scrub(BlobId::NONE).unwrap().damage.len(), 1);
+    remove(&volume, "damaged");
+    flush(&volume).unwrap();
+    lose(volume);
+    fixture.restore("second").unwrap();
+    assert_eq!(read(&fixture.open("second"), "neighbour").unwrap(), [2; 8192]);
+}
