@@ -4,7 +4,7 @@
 //! Only a sealed blob gets no further commands. That is enough while there is space. But a writer may rewrite one file
 //! many times within an open blob, and has no reason to compact while its own disk is empty. So a member that is short of
 //! space also drops the ranges that have not become live within [`SETTLE_TIME`]. If a command for one of them still
-//! commits, its writer has the bytes, and the next census replaces the copy.
+//! commits, its writer has the bytes, and this member asks for a census, which replaces the copy.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -16,6 +16,7 @@ use nexus_kernel::{BlobId, Error, ReadSet, Result, Table, Zone};
 
 use super::Ranges;
 use super::grants::BlobRanges;
+use crate::cluster::integrity::census::live_ranges;
 use crate::cluster::node::{JoinedZone, heartbeat};
 
 /// Minimum interval between passes.
@@ -52,6 +53,8 @@ struct Cleaner {
     known: BTreeSet<BlobId>,
     /// What this node held of blobs that were not sealed, and when. Only while space is short.
     arrived: Option<(Instant, BlobRanges)>,
+    /// The ranges that were dropped from blobs that may still get commands.
+    presumed_dead: BlobRanges,
 }
 
 /// Runs until the zone is closed.
@@ -142,7 +145,7 @@ fn stable_live_ranges(joined: &JoinedZone, blob: BlobId) -> Result<Option<Ranges
 
 impl Cleaner {
     fn new() -> Cleaner {
-        Cleaner { began: Instant::now(), known: BTreeSet::new(), arrived: None }
+        Cleaner { began: Instant::now(), known: BTreeSet::new(), arrived: None, presumed_dead: BlobRanges::new() }
     }
 
     /// Returns the bytes freed.
@@ -150,6 +153,7 @@ impl Cleaner {
         if effort != Effort::LowSpace || joined.integrity.is_collection_suspended() {
             self.arrived = None;
         }
+        self.announce_late_commits(joined)?;
         // A removed node may have the last copy of what the zone has lost.
         if joined.integrity.is_collection_suspended() || joined.is_removed() {
             return Ok(0);
@@ -163,6 +167,27 @@ impl Cleaner {
             self.shrink_unsealed(joined)?;
         }
         Ok(before.saturating_sub(joined.replica_store().bytes(joined.index())))
+    }
+
+    /// Asks for a census if a dropped range has become live, since its writer still counts this node's copy.
+    fn announce_late_commits(&mut self, joined: &JoinedZone) -> Result<()> {
+        let mut undecided = BlobRanges::new();
+        for (blob, dropped) in &self.presumed_dead {
+            // Read before the live ranges, so that those are final if the blob is sealed.
+            let is_final = match committed_blob(joined, *blob)? {
+                Some(record) => record.state == BlobState::Sealed,
+                None => !joined.replica_store().knows(*blob),
+            };
+            let live = live_ranges(&**joined.zone(), *blob)?;
+            if !dropped.within(&live).is_empty() {
+                joined.integrity.announce_inventory();
+            }
+            if !is_final {
+                undecided.insert(*blob, dropped.without(&live));
+            }
+        }
+        self.presumed_dead = undecided;
+        Ok(())
     }
 
     fn delete_dead(&mut self, joined: &JoinedZone) -> Result<()> {
@@ -216,7 +241,8 @@ impl Cleaner {
             // Without a quorum, commands stay in flight.
             joined.zone().be_current(ReadSet::Anything)?;
             for (blob, settled) in arrived {
-                shrink(joined, blob, &settled)?;
+                let dropped = shrink(joined, blob, &settled)?;
+                self.presumed_dead.entry(blob).or_default().add_all(&dropped);
             }
         }
         let mut arrived = BlobRanges::new();
@@ -239,12 +265,13 @@ fn is_worth_shrinking(size: u64, kept_bytes: u64) -> bool {
     size.saturating_sub(kept_bytes) >= MIN_FREED_BYTES && kept_bytes < size / 100 * SHRINK_BELOW_PERCENT
 }
 
-/// Drops the parts of `settled` that are not live from the copy of a blob.
-fn shrink(joined: &JoinedZone, blob: BlobId, settled: &Ranges) -> Result<()> {
-    let Some(live) = stable_live_ranges(joined, blob)? else { return Ok(()) };
-    match joined.replica_store().drop_ranges(joined.index(), blob, &settled.without(&live)) {
-        // A later pass tries again, after others have freed their space.
-        Err(Error::NoSpace) => Ok(()),
-        other => other,
+/// Drops the parts of `settled` that are not live from the copy of a blob, and returns them.
+fn shrink(joined: &JoinedZone, blob: BlobId, settled: &Ranges) -> Result<Ranges> {
+    let Some(live) = stable_live_ranges(joined, blob)? else { return Ok(Ranges::default()) };
+    let dead = settled.without(&live);
+    match joined.replica_store().drop_ranges(joined.index(), blob, &dead) {
+        // Without space, a later pass tries again, after others have freed theirs.
+        Ok(()) | Err(Error::NoSpace) => Ok(dead),
+        Err(error) => Err(error),
     }
 }

@@ -8,6 +8,8 @@ use nexus_kernel::{BlobId, ContentStore, StoreId};
 use super::*;
 use crate::cluster::replication::{Part, Ranges, SharedContent};
 
+const WRITER_SHORT_OF_SPACE: u32 = 99;
+
 /// A store that holds all blobs of one writer, filled with one byte. If the flag is set, they fail their checksums.
 struct FilledStore(u32, u8, bool);
 
@@ -49,7 +51,8 @@ impl ContentStore for FilledStore {
     }
 
     fn space(&self) -> Result<DiskSpace> {
-        Ok(DiskSpace::default())
+        let available = if self.0 == WRITER_SHORT_OF_SPACE { 1 } else { 100 };
+        Ok(DiskSpace { total: 100, available, ..DiskSpace::default() })
     }
 }
 
@@ -242,4 +245,24 @@ fn a_blob_dropped_by_one_zone_is_fetched_through_another() {
     shared.read(blob, 0, &mut bytes).unwrap();
     assert_eq!(bytes, [7; 100]);
     nodes.iter().for_each(|node| node.close().unwrap());
+}
+
+#[test]
+fn a_member_that_has_dropped_a_copy_in_flight_asks_for_a_census() {
+    let (_machines, [first], [writer]) = members::<1>();
+    let content = Arc::new(FilledStore(WRITER_SHORT_OF_SPACE, 7, false));
+    let machine = Machine { content, ..Machine::new(WRITER_SHORT_OF_SPACE) };
+    let second = machine.started();
+    let small = second.join(&first.invite(&writer, Duration::from_secs(60)).unwrap()).unwrap();
+    let blob = BlobId::new(1, 9);
+    let part = Part { blob, offset: 0, bytes: vec![7; 256 << 10].into() };
+    second.replica_store.put(small.index(), &[part], &[blob]).unwrap();
+    create(&**writer.zone(), "other").unwrap();
+    wait_until("the copy is dropped", || second.replica_store.ranges(small.index(), blob).unwrap().is_empty());
+
+    let before = small.integrity.inventory_version(&small);
+    refer(&writer, blob);
+    wait_until("a census is due", || small.integrity.inventory_version(&small) != before);
+    first.close().unwrap();
+    second.close().unwrap();
 }
