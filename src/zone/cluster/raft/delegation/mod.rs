@@ -132,6 +132,8 @@ struct State {
     /// The round that new commands join; 0 before the first delegation.
     round: u64,
     journal: Option<Journal>,
+    /// A shutdown has left acknowledged commands that only the journal has.
+    keeps_journal: bool,
     times: worker::Times,
     stopping: bool,
     stopped: bool,
@@ -221,6 +223,15 @@ impl Delegate {
         Ok(())
     }
 
+    /// Waits until the changes under a revoked delegation have committed or are rejected. Until then, reads show them in
+    /// place of what other members have saved since.
+    pub(crate) fn await_revoked_changes(&self, until: Instant) -> Result<()> {
+        if !self.shared.has_revoked_changes() {
+            return Ok(());
+        }
+        self.shared.settle(self.shared.state.lock(), until).map(drop)
+    }
+
     /// Releases a delegation that an earlier process left behind. Call it only after [`Delegate::await_restored`].
     pub fn release_inherited(&self) -> Result<()> {
         let replica = &self.shared.replica;
@@ -244,7 +255,7 @@ impl Delegate {
             (ReadSet::Anything, scope) => scope.everything,
             (ReadSet::Name(ino, _) | ReadSet::Inode(ino), scope) => scope.has(ino),
         };
-        has && shared.is_delegated.load(Ordering::Acquire) && shared.is_confirmed()
+        has && shared.is_delegated.load(Ordering::Acquire) && shared.is_confirmed() && !shared.has_revoked_changes()
     }
 
     /// Executes a command, speculatively if possible, and returns its result.
@@ -499,6 +510,16 @@ impl Shared {
     fn is_confirmed(&self) -> bool {
         // In this order, since the lease vouches only for entries that are not applied yet.
         self.proposals.proposer().lease().is_delegation_valid() && self.replica.held.is_held_by(self.replica.me())
+    }
+
+    /// Whether the speculative state has changes whose delegation is gone.
+    fn has_revoked_changes(&self) -> bool {
+        if self.speculative.is_clean() {
+            return false;
+        }
+        // Their replay takes a new delegation.
+        let is_replaying = self.replica.revocation.record().is_some_and(|it| it.session == self.replica.session());
+        is_replaying || !self.replica.held.is_held_by(self.replica.me())
     }
 
     fn step(&self, state: &mut State, commands: &[&Command]) -> Step {

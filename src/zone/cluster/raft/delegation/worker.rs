@@ -358,6 +358,7 @@ impl Shared {
         // After a revocation, a new record would let the queued commands commit without a check for conflicts.
         let is_revoked = was == Mode::Delegated && held.is_none();
         if !may_take
+            || state.keeps_journal
             || is_revoked
             || was == Mode::Switching
             || scope == state.scope
@@ -437,7 +438,7 @@ impl Shared {
         };
         self.state.lock().stuck = None;
         if self.is_cut_off(&results) {
-            warn_cut_off(commands.len());
+            self.leave_in_journal(commands.len());
             self.speculative.finish_round();
         } else if let Some((failed, cause)) = failures(&commands, &results) {
             let is_this_round =
@@ -475,12 +476,18 @@ impl Shared {
                 self.replica.reject(&rejected, cause);
                 self.replica.listener().undone(&inodes_of(&rejected));
             }
-            Err(CutOff) => warn_cut_off(count),
+            Err(CutOff) => self.leave_in_journal(count),
         }
         self.speculative.discard();
         // The speculative state has hidden other members' changes to these inodes, even if all commands have committed.
         speculated.into_iter().for_each(|ino| self.proposals.lost(ino));
         self.state.lock().settled += queued_count;
+    }
+
+    /// Gives up on commands at a shutdown. The next process commits them, or keeps them as rejected.
+    fn leave_in_journal(&self, count: usize) {
+        self.state.lock().keeps_journal = true;
+        tracing::warn!("{count} uncommitted changes of a zone stay in the intent journal until it is mounted again");
     }
 
     /// Commits all queued commands and releases the delegation.
@@ -520,6 +527,7 @@ impl Shared {
             state.times.recalled(mark.as_ref(), now);
         }
         if self.held().is_none()
+            && !state.keeps_journal
             && let Some(Err(error)) = state.journal.as_mut().map(Journal::clear)
         {
             tracing::warn!("{error}");
@@ -560,8 +568,4 @@ fn inodes_of(commands: &[Command]) -> Vec<Ino> {
     let inodes: BTreeSet<Ino> =
         commands.iter().flat_map(|command| command.inodes().into_iter().chain(created(command))).collect();
     inodes.into_iter().collect()
-}
-
-fn warn_cut_off(count: usize) {
-    tracing::warn!("{count} uncommitted changes of a zone stay in the intent journal until it is mounted again");
 }

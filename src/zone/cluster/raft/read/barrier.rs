@@ -105,8 +105,11 @@ impl ReadBarrier<'_> {
     /// `index` keeps the read index from one attempt to the next, or a member that lags behind a busy zone would never
     /// reach it.
     fn attempt(&self, interest: ReadSet<'_>, index: &mut Option<u64>, timeout: Duration) -> Result<()> {
-        self.delegate.await_restored(Instant::now() + timeout)?;
+        // The entries come first: they tell whether this member is behind, and may revoke its delegation.
         self.await_entries(interest, index, timeout)?;
+        let until = Instant::now() + timeout;
+        self.delegate.await_restored(until)?;
+        self.delegate.await_revoked_changes(until)?;
         // Another member may hold acknowledged but uncommitted changes under a delegation.
         self.proposals.recall(&AccessSet::read(interest))
     }

@@ -28,10 +28,12 @@ pub(super) fn three(cluster: &Cluster) -> [RaftZone; 3] {
     three_with_listener(cluster, Arc::new(NoopListener))
 }
 
-/// Three members that may all take delegations, with `listener` on the second.
+/// Three members that may all take delegations, with `listener` and the cluster's intent journal on the second.
 fn three_with_listener(cluster: &Cluster, listener: Arc<dyn Listener>) -> [RaftZone; 3] {
     cluster.alone.store(true, Ordering::SeqCst);
+    let journal = cluster.folder.lock().take();
     let a = cluster.found(1);
+    *cluster.folder.lock() = journal;
     let (b, c) = (cluster.join_with_listener(&a, 2, listener), cluster.join(&a, 3));
     for id in 1..=3 {
         let value = Some(model::encode(&COMMAND_VERSION).unwrap().to_vec());

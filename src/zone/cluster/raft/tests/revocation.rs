@@ -119,3 +119,56 @@ fn a_rename_commits_if_only_its_directory_has_changed() {
 fn a_rename_never_replaces_an_edited_file_and_no_later_change_overtakes_it() {
     assert_eq!(revoke(save_by_rename, edit, "report"), (2, 3));
 }
+
+fn wait_until(what: &str, condition: impl Fn() -> bool) {
+    let until = Instant::now() + Duration::from_secs(30);
+    while !condition() {
+        assert!(Instant::now() < until, "timed out: {what}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// The holder writes 10 bytes to a file, and after the revocation another member writes 3. Calls `check` once the holder
+/// knows of that, while none of its proposals reaches the leader.
+fn before_the_replay(check: fn(&RaftZone, Ino, &Kept)) {
+    let journal = tempfile::tempdir().unwrap();
+    let cluster = Cluster::new();
+    *cluster.folder.lock() = Some(journal.path().to_owned());
+    let [leader, holder, other] = three(&cluster);
+    let kept = Arc::new(Kept::default());
+    assert!(holder.replica().rejected.set(kept.clone()).is_ok());
+    let cut = cluster.net.cut_of(MemberId(2));
+    acquire(&holder, "early");
+    let report = create(&holder, "report").unwrap();
+    holder.sync().unwrap();
+    create(&holder, "renews the lease").unwrap();
+    cut.store(true, Ordering::SeqCst);
+    holder.propose(&write(&holder, report, 10)).unwrap();
+    edit(&other, report);
+
+    let (sender, _held_back) = std::sync::mpsc::channel();
+    *cluster.net.held_back.lock() = Some(sender);
+    cut.store(false, Ordering::SeqCst);
+    wait_until("the holder has caught up", || holder.replica().applied() >= other.replica().applied());
+    check(&holder, report, &kept);
+    [leader, holder, other].iter().for_each(|zone| zone.close().unwrap());
+}
+
+#[test]
+fn a_revoked_write_never_hides_another_members_from_a_reader() {
+    before_the_replay(|holder, report, _| {
+        let size = holder.be_current(ReadSet::Inode(report)).map(|()| holder.inode(report).unwrap().unwrap().size);
+        assert!(matches!(size, Ok(3) | Err(Error::NoMajority(_))), "{size:?}");
+    });
+}
+
+#[test]
+fn a_shutdown_before_the_replay_leaves_the_write_in_the_journal() {
+    before_the_replay(|holder, report, kept| {
+        holder.close().unwrap();
+        wait_until("the worker is done", || holder.replica().revocation.record().is_none());
+        holder.reject_uncommitted().unwrap();
+        let kept = kept.0.lock();
+        assert!(kept.iter().any(|it| matches!(it, Command::Write { ino, .. } if *ino == report)), "{kept:?}");
+    });
+}
