@@ -30,7 +30,12 @@ pub fn cases() -> Vec<Case> {
         Case::new("absences: a save survives sleep in a strong zone", sleep::buffered),
         Case::new("absences: a save survives a crash and a revocation", sleep::killed),
         Case::new("absences: a save that conflicts after sleep is kept and reported", sleep::conflict),
-        Case::new("absences: a restored laptop says that it is outdated", restored::laptop),
+        Case::new("absences: a restored laptop says that it is outdated", |lab| {
+            restored::laptop(lab, restored::Leader::Known)
+        }),
+        Case::new("absences: a restored laptop is found out under a leader that it does not know", |lab| {
+            restored::laptop(lab, restored::Leader::JoinedSince)
+        }),
     ]
 }
 

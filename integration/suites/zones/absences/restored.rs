@@ -4,15 +4,22 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use super::await_error;
-use crate::zones::{Node, Nodes, expect};
+use crate::zones::{Node, Nodes, TIMEOUT, expect};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::hosts::Hosts;
 use nexus_harness::lab::Lab;
-use nexus_harness::tool::Tool;
+use nexus_harness::tool::{Tool, wait_until};
+
+/// Who leads the zone when the copy returns.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Leader {
+    Known,
+    JoinedSince,
+}
 
 /// The laptop learns from the first member that it meets that it is outdated. Its offline work stays readable.
-pub fn laptop(lab: &Lab) -> Check {
-    let mut hosts = Hosts::new(3)?;
+pub fn laptop(lab: &Lab, leader: Leader) -> Check {
+    let mut hosts = Hosts::new(4)?;
     let on_host = |(host, name)| {
         let address = format!("{}:7420", Hosts::address(host));
         Node::at_address(lab, name, &address, |mount| mount.in_network(&hosts.namespace(host)))
@@ -34,6 +41,17 @@ pub fn laptop(lab: &Lab) -> Check {
     laptop.stop()?;
     fs::remove_dir_all(&data)?;
     fs::rename(&copy, &data)?;
+    if leader == Leader::JoinedSince {
+        let newcomer = on_host((3, "newcomer"))?;
+        let invitation = nodes.at(0)?.zone(&["invite", "zone"]).ok()?;
+        newcomer.mount.program().args(["join", invitation.trim()]).arg(&newcomer.zone).ok()?;
+        let member = newcomer.member()?;
+        nodes.0.push(newcomer);
+        wait_until("the newcomer leads", TIMEOUT, || {
+            nodes.at(nodes.leader()?)?.zone(&["transfer-leader", "zone", &member]).run()?;
+            nodes.at(2)?.leads()
+        })?;
+    }
 
     hosts.set(BTreeSet::new(), BTreeSet::from([2]))?;
     laptop.mount.start()?;

@@ -5,7 +5,7 @@
 //! history has seen a later state or a clone of the data directory, and rejects the node.
 //!
 //! A peer that does not respond then is asked when it sends its first Raft request, which waits for the answer. So a
-//! copy that starts without a network is found out before it votes or accepts an entry.
+//! copy that starts without a network is found out before it votes or accepts an entry, if it can reach that peer.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -66,22 +66,25 @@ impl PeerChecks {
 
 /// Asks `peer` about this node's history, unless it has answered before. Fails if this node is outdated.
 pub async fn check_with(joined: &Arc<JoinedZone>, peer: MemberId) -> Result<()> {
-    let checks = &joined.peer_checks.checks;
-    let known = checks.lock().get(&peer).copied();
-    let next = match known {
-        None => Some(Check::Running),
-        Some(Check::Unanswered(at)) if at.elapsed() >= CHECK_INTERVAL => Some(Check::Unanswered(Instant::now())),
-        Some(_) => None,
-    };
-    // A member that has just joined does not know the peer's addresses yet.
-    if let Some(next) = next
-        && let Some(about) = joined.zone().group().status().membership.members.remove(&peer)
-    {
-        checks.lock().insert(peer, next);
-        // Raft cancels its requests sooner than this may take.
-        tokio::spawn(ask(joined.clone(), peer, about));
+    let mut asked = joined.zone().group().status().membership.members;
+    asked.remove(&joined.member());
+    // A copy has no address for a peer that joined after it was made, so it asks the members that it knows.
+    if asked.contains_key(&peer) {
+        asked.retain(|id, _| *id == peer);
     }
-    while checks.lock().get(&peer) == Some(&Check::Running) {
+    let checks = &joined.peer_checks.checks;
+    for (id, about) in &asked {
+        let mut checks = checks.lock();
+        let next = match checks.get(id) {
+            None => Check::Running,
+            Some(Check::Unanswered(at)) if at.elapsed() >= CHECK_INTERVAL => Check::Unanswered(Instant::now()),
+            Some(_) => continue,
+        };
+        checks.insert(*id, next);
+        // Raft cancels its requests sooner than this may take.
+        tokio::spawn(ask(joined.clone(), *id, about.clone()));
+    }
+    while asked.keys().any(|id| checks.lock().get(id) == Some(&Check::Running)) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     if joined.is_outdated() { Err(clone_error()) } else { Ok(()) }
