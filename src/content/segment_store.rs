@@ -369,6 +369,12 @@ impl SegmentStore {
         self.recovery.list_files()
     }
 
+    /// The length of a blob's segment or object. It asks the store, since a checksum file may come from a backup.
+    #[doc(hidden)]
+    pub fn stored_len(&self, blob: BlobId) -> Result<u64> {
+        self.reader.blob_len(blob)
+    }
+
     /// Whether the first `len` bytes of a blob have reached its store.
     pub fn sent(&self, blob: BlobId, len: u64) -> Result<Sent> {
         self.deletions.sent(blob, len)

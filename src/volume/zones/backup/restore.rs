@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use nexus_content::Sent;
 use nexus_errors::error;
 use nexus_kernel::model::{self, Extent, keys};
 use nexus_kernel::ports::metastore::{Durability, WriteBatch};
@@ -217,34 +216,35 @@ fn listed(mut paths: Vec<String>) -> String {
 /// Tells which of this node's blobs the stores have.
 struct OwnBlobs<'a> {
     engine: &'a Engine,
-    /// The length of each blob that is known to exist. A listing spares most requests.
+    /// The lengths that are known, with 0 for a missing blob. A listing spares most requests.
     stored: BTreeMap<BlobId, u64>,
-    missing: BTreeSet<BlobId>,
     unreachable: BTreeSet<StoreId>,
 }
 
 impl OwnBlobs<'_> {
     /// Returns whether a blob is certain to lack the bytes up to `end`.
     fn lacks(&mut self, blob: BlobId, end: u64) -> bool {
-        if let Some(len) = self.stored.get(&blob) {
-            return *len < end;
-        }
-        if !self.missing.contains(&blob) && !self.unreachable.contains(&blob.store()) {
-            match self.engine.content.sent(blob, 0) {
-                Ok(Sent::Never) => self.missing.extend([blob]),
-                Err(KernelError::Unavailable(_)) => self.unreachable.extend([blob.store()]),
+        if !self.stored.contains_key(&blob) && !self.unreachable.contains(&blob.store()) {
+            let len = match self.engine.content.stored_len(blob) {
+                Ok(len) => len,
+                Err(KernelError::NotFound | KernelError::NoStore) => 0,
+                Err(KernelError::Unavailable(_)) => {
+                    self.unreachable.insert(blob.store());
+                    return false;
+                }
                 // Reading it says what is wrong.
-                Ok(_) | Err(_) => self.stored.extend([(blob, u64::MAX)]),
-            }
+                Err(_) => u64::MAX,
+            };
+            self.stored.insert(blob, len);
         }
-        self.missing.contains(&blob)
+        self.stored.get(&blob).is_some_and(|len| *len < end)
     }
 }
 
 /// Marks the parts of the image's extents that the stores lack as lost. Returns the files with doubtful zeros.
 fn mark_lost(engine: &Engine, image: &dyn Metastore, copies: &CopyReader) -> KernelResult<BTreeSet<Ino>> {
     let stored = engine.content.stored_blobs().unwrap_or_default();
-    let mut own = OwnBlobs { engine, stored, missing: BTreeSet::new(), unreachable: BTreeSet::new() };
+    let mut own = OwnBlobs { engine, stored, unreachable: BTreeSet::new() };
     let mut doubtful = BTreeSet::new();
     let mut batch = WriteBatch::default();
     image.snapshot()?.try_scan(Table::Extent, &[], &[0xff; 9], &mut |key, value| {
