@@ -16,6 +16,7 @@ use crate::context::Context;
 use crate::store_table::{StoreTable, check_length};
 use cache::ChecksumCache;
 use format::{FrameChecksums, MAX_FRAME_BYTES};
+use inline::InlineChecksums;
 
 /// Read size when checksumming or verifying a whole remote blob, where each request has a cost.
 pub const REMOTE_READ_BYTES: u64 = 64 * MAX_FRAME_BYTES;
@@ -115,12 +116,14 @@ impl ChecksumStore {
         self.compute_from_store(blob, len).map(|sums| sums.len)
     }
 
-    /// Whether an inherited segment matches its checksum file, and so matches what was uploaded.
-    pub fn matches_segment(&self, blob: BlobId) -> bool {
+    /// Whether an inherited segment matches its checksum file, and so matches what was uploaded. `written` has the
+    /// checksums of its writes, which also match if the segment has been damaged since.
+    pub fn matches_segment(&self, blob: BlobId, written: &InlineChecksums) -> bool {
         let compare = || -> Result<bool> {
             let (sums, file) = (self.load(blob)?, self.ctx.disk.open(&self.ctx.layout.segment(blob))?);
             Ok(file.len()? >= sums.len
-                && FrameChecksums::from_file(blob, &*file, sums.len, sums.frame_bytes())? == sums)
+                && (written.to_frames(blob, &*file, sums.len)? == sums
+                    || FrameChecksums::from_file(blob, &*file, sums.len, sums.frame_bytes())? == sums))
         };
         // An unreadable file proves nothing.
         compare().unwrap_or(false)

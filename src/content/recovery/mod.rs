@@ -233,7 +233,11 @@ impl Recovery {
             if is_sealed && self.ctx.config.look_only {
                 continue;
             }
-            if is_sealed && self.stores.is_remote(id) && !self.checksums.matches_segment(id) {
+            if is_sealed
+                && self.stores.is_remote(id)
+                && let Some(segment) = self.segments.get(id)
+                && !self.checksums.matches_segment(id, segment.checksums())
+            {
                 // Either power failed after the upload, or another copy of this data directory uploaded it, possibly
                 // with more data.
                 match self.checksums.recompute(id) {

@@ -121,6 +121,22 @@ fn a_segment_that_was_damaged_on_disk_is_uploaded_with_its_original_checksums() 
 }
 
 #[test]
+fn a_crash_after_the_upload_of_a_damaged_segment_gives_it_no_new_checksums() {
+    let objects = Arc::new(MemoryStore::new());
+    let rig = Rig::over(SimDisk::new(), memory(), objects.clone(), small()).unwrap();
+    let extent = write(&rig, 1);
+    rig.store.sync().unwrap();
+    flip(&rig, &extent);
+    // At the crash, the disk has the checksum file, and still the segment.
+    let crashed = rig.disk.fork();
+    rig.collect().unwrap();
+    let sums = rig.store.checksums.load(extent.blob).unwrap();
+    crashed.create(&rig.store.ctx.layout.sum(extent.blob)).unwrap().write_at(&sums.encode(), 0).unwrap();
+    let rig = Rig::over(crashed, rig.metadata.clone(), objects, small()).unwrap();
+    assert!(matches!(rig.store.read(extent.blob, 0, &mut [0; 5000]), Err(Error::Corrupt(_))));
+}
+
+#[test]
 fn bytes_that_no_file_got_can_be_overwritten_after_a_restart() {
     let rig = Rig::new();
     write(&rig, 1);
