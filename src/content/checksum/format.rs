@@ -178,15 +178,16 @@ impl FrameChecksums {
         if magic != *MAGIC {
             return Err(bad("bad magic number"));
         }
+        // Before the version, so that damage to that is recorded and repaired like any other.
+        if crc32c::crc32c(rest) != u32::from_be_bytes(*stored) {
+            return Err(bad("damaged"));
+        }
         let version = u16::from_be_bytes([v0, v1]);
         if version != COARSE && version != FINE {
             return Err(Error::UnknownVersion(format!(
                 "the checksum file of blob {:016x} has version {version}",
                 id.0
             )));
-        }
-        if crc32c::crc32c(rest) != u32::from_be_bytes(*stored) {
-            return Err(bad("damaged"));
         }
         let len = u64::from_be_bytes([l0, l1, l2, l3, l4, l5, l6, l7]);
         let (frames, tail) = sums.as_chunks::<4>();

@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::volume::atomic_file::write_atomically;
+use crate::volume::backup::repository::is_damage;
 use crate::volume::data_dir::Layout;
 
 pub(super) const MAGIC: &[u8; 8] = b"NXSBSUM1";
@@ -68,7 +69,7 @@ impl ChecksumBackup {
         for blob in lacking {
             let bytes = match checksum_transfer::export(&self.content, blob) {
                 // The blob was just deleted, or has lost its checksums, which a read or a scrub reports.
-                Err(Error::NotFound | Error::Corrupt(_)) => continue,
+                Err(error) if is_damage(&error) => continue,
                 other => other?,
             };
             out.write_all([blob.id.0, bytes.len() as u64].map(u64::to_be_bytes).as_flattened()).map_err(failed)?;

@@ -1,5 +1,7 @@
 //! Tests of backups that are damaged in the store.
 
+use nexus_content::checksum_transfer;
+
 use super::*;
 use crate::backup::{RestoreOptions, restore_with};
 
@@ -128,4 +130,18 @@ fn known_damage_fails_no_more_bytes_after_a_restore() {
     lose(volume);
     fixture.restore("second").unwrap();
     assert_eq!(read(&fixture.open("second"), "neighbour").unwrap(), [2; 8192]);
+}
+
+#[test]
+fn an_unreadable_checksum_file_does_not_stop_the_backups() {
+    let fixture = Fixture::new();
+    let (volume, _) = two_backups(&fixture);
+    let blob = checksum_transfer::sealed_blobs(&volume.engine.content).unwrap().first().unwrap().id;
+    let path = checksum_transfer::path(volume.path(), blob);
+    // Opening a link to itself gives an I/O error.
+    std::fs::remove_file(&path).unwrap();
+    std::os::unix::fs::symlink(&path, &path).unwrap();
+    *volume.backups().unwrap().chain.lock() = Chain::default();
+    flush(&volume).unwrap();
+    assert_eq!(fixture.backups(), 1);
 }
