@@ -22,7 +22,6 @@ const BATCH_SIZE: usize = 1000;
 /// Bytes of a backup per read request.
 const READ_BYTES: u64 = 4 << 20;
 /// The unit in which a damaged object is read, which is the frame size of its compression.
-#[cfg(feature = "cluster")]
 const SALVAGE_BYTES: u64 = 64 << 10;
 /// Objects from this number on are no backups, but the copies of other members' content that they need.
 pub const FIRST_COPY: u64 = BlobId::BEFORE_CONTENT.0 / 2 + 1;
@@ -92,7 +91,15 @@ impl BackupRepository {
     fn reader(&self, number: u64) -> Result<BackupReader> {
         let id = BlobId(number);
         let len = self.size(number)?;
-        Ok(BackupReader { objects: self.objects.clone(), id, len, at: 0, piece: Bytes::new(), failure: None })
+        Ok(BackupReader {
+            objects: self.objects.clone(),
+            id,
+            len,
+            at: 0,
+            step_bytes: READ_BYTES,
+            piece: Bytes::new(),
+            failure: None,
+        })
     }
 
     /// Calls `read` with the bytes of an object. If the store fails meanwhile, the result is the store's own error.
@@ -188,6 +195,7 @@ struct BackupReader {
     id: BlobId,
     len: u64,
     at: u64,
+    step_bytes: u64,
     piece: Bytes,
     /// Why the store has failed, which an `io::Error` would not preserve.
     failure: Option<Error>,
@@ -196,9 +204,14 @@ struct BackupReader {
 impl Read for BackupReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if self.piece.is_empty() && self.at < self.len {
-            let end = self.len.min(self.at + READ_BYTES);
+            let end = self.len.min(self.at + self.step_bytes);
             match block_on(self.objects.get(self.id, self.at..end)) {
                 Ok(piece) => self.piece = piece,
+                // One bad frame fails a whole request, but the sections before it are of use.
+                Err(Error::Corrupt(_)) if self.step_bytes > SALVAGE_BYTES => {
+                    self.step_bytes = SALVAGE_BYTES;
+                    return self.read(out);
+                }
                 Err(error) => {
                     self.failure = Some(error.clone());
                     return Err(io::Error::other(error));

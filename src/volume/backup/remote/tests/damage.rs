@@ -1,5 +1,7 @@
 //! Tests of backups that are damaged in the store.
 
+use std::io::{Read, Write};
+
 use nexus_content::checksum_transfer;
 
 use super::*;
@@ -144,4 +146,24 @@ fn an_unreadable_checksum_file_does_not_stop_the_backups() {
     *volume.backups().unwrap().chain.lock() = Chain::default();
     flush(&volume).unwrap();
     assert_eq!(fixture.backups(), 1);
+}
+
+#[test]
+fn a_backup_is_readable_up_to_its_damaged_frame() {
+    let fixture = Fixture::encrypted();
+    let volume = fixture.open("first");
+    let repository = &volume.backups().unwrap().parts.repository;
+    let mut bytes = vec![0; 1 << 20];
+    fastrand::Rng::with_seed(1).fill(&mut bytes);
+    let mut file = tempfile::tempfile().unwrap();
+    file.write_all(&bytes).unwrap();
+    repository.put(1000, file).unwrap();
+    let object = fixture.objects().into_iter().max_by_key(|path| path.metadata().unwrap().len()).unwrap();
+    let mut stored = std::fs::read(&object).unwrap();
+    stored[600 << 10] ^= 1;
+    std::fs::write(object, stored).unwrap();
+
+    let mut intact = Vec::new();
+    assert!(repository.open(1000).unwrap().read_to_end(&mut intact).is_err());
+    assert!(intact.len() >= 512 << 10 && bytes.starts_with(&intact), "{} bytes", intact.len());
 }
