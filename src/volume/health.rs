@@ -125,6 +125,8 @@ kinds! {
     ZoneNotBackedUp = "zone_not_backed_up",
     /// A zone's backup has copies that release 0.2.0 may have filled with zeros, and that have not been replaced yet.
     ZoneBackupUnchecked = "zone_backup_unchecked",
+    /// A backup of a zone that was to be kept was damaged.
+    ZoneBackupLost = "zone_backup_lost",
 }
 
 /// Whether a condition makes the volume unhealthy.

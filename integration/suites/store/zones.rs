@@ -30,6 +30,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("copies are made again once all members are upgraded", upgraded),
         Case::new("a zone that nobody backs up any more is a warning", abandoned),
         Case::new("a zone's last backup outlives its destruction", destroyed),
+        Case::new("a damaged last backup of a zone is reported, and no later one builds on it", destroyed_and_damaged),
         Case::new("a zone that is larger than its memtables is restored whole", large),
     ]
 }
@@ -424,6 +425,22 @@ fn destroyed(lab: &Lab) -> Check {
     let refused = command(&pair.far.mount, "zone restore project back --from-backup").run()?;
     ensure!(refused.code != 0 && refused.err.contains("keeps no backup"), "{refused:?}");
     Ok(())
+}
+
+fn destroyed_and_damaged(lab: &Lab) -> Check {
+    let mut pair = Pair::new(lab)?;
+    share(&pair.far.mount, &pair.other, &[])?;
+    let diary = pair.far.file("diary", 1000)?;
+    flush(&pair.far.mount).ok()?;
+    for backup in pair.far.server.backups("volume")? {
+        flip(&backup, 40)?;
+    }
+    command(&pair.far.mount, "zone destroy project --yes").ok()?;
+    flush(&pair.far.mount).ok()?;
+    let status = command(&pair.far.mount, "status .").run()?;
+    ensure!(status.out.contains("the kept backup of zone project was damaged"), "{status:?}");
+    pair.restore()?;
+    pair.far.expect("diary", &diary)
 }
 
 /// With the least memory, a zone's memtable has 512 KiB. The records of these files fill several, and several batches of an

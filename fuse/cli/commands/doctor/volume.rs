@@ -188,6 +188,7 @@ fn remedy(kind: ConditionKind) -> (&'static str, &'static str) {
         AttachmentUnconditional => ("stores", "write to the bucket from one machine only, or keep locks in a zone"),
         BackupFailing => ("backup", "check the store with `nexus-fuse store test URL`, then run `nexus-fuse flush`"),
         ZoneNotBackedUp => ("backup", "run `nexus-fuse zone backup ZONE` on a member that has a store"),
+        ZoneBackupLost => ("backup", "look for further damage with `nexus-fuse scrub`"),
         ZoneBackupUnchecked => ("backup", "bring the zone's members back, then run `nexus-fuse flush`"),
         ZoneNotOpen => {
             ("peers", "restore the damaged file, or run `nexus-fuse zone destroy ZONE --here` and join again")

@@ -289,6 +289,17 @@ impl Backups {
             self.root.checkpoint()?;
             let attempt = self.back_up_metastore(chain, delta, stop, occasion, state == MAX_ATTEMPTS)?;
             if let Attempt::Stored { held_back, incomplete } = attempt {
+                if self.is_damaged.load(Ordering::Relaxed) {
+                    // This backup builds on a damaged one. A zone that is held back has no state outside that chain.
+                    if let Some(cause) = held_back {
+                        let error =
+                            Error::Unavailable(format!("the backup is damaged, and cannot be replaced: {cause}"));
+                        *self.failure.lock() = Some(error.to_string());
+                        return Err(error);
+                    }
+                    *chain = Chain::default();
+                    return self.make_next(chain, stop, occasion);
+                }
                 self.stored.store(number, Ordering::SeqCst);
                 if held_back.is_none() {
                     self.content.release_retained(self.not_kept(free));
@@ -379,6 +390,10 @@ impl Backups {
                 tracing::warn!("the final metadata backup failed, so the store lacks the newest changes: {error}");
             }
         }
+        if self.is_damaged.load(Ordering::Relaxed) {
+            // The next process must not build on it.
+            *chain = Chain::default();
+        }
         if let Some((number, _)) = chain.newest {
             self.database.save(number)?;
             self.checksums.save(number)?;
@@ -408,6 +423,7 @@ impl Backups {
         let (changes, state) = self.parts.recorder.take()?;
         let make = || {
             let zones = self.capture_zones(chain, occasion)?;
+            self.is_damaged.fetch_or(zones.is_chain_damaged, Ordering::Relaxed);
             let stored = Attempt::Stored { held_back: zones.held_back.clone(), incomplete: zones.incomplete.clone() };
             // Read last, so that the list of stores names every store that the states refer to.
             let files = self.files()?;

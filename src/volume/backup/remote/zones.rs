@@ -57,6 +57,8 @@ pub(crate) struct ZoneSections {
     pub file: Option<File>,
     /// Whether they differ from those of the last backup.
     pub is_changed: bool,
+    /// Whether an earlier backup has turned out to be damaged.
+    pub is_chain_damaged: bool,
     /// The blobs of this node that may not be uploaded yet, with their lengths.
     pub open_blobs: Vec<(BlobId, u64)>,
     /// Why a zone stays as an earlier backup has it. That backup and its content must then be kept.

@@ -9,6 +9,7 @@ use std::io::{BufReader, BufWriter, Read, Write};
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use nexus_drivers::disk::RealDisk;
@@ -120,6 +121,9 @@ pub(super) struct KeptBackups {
     restoring: Mutex<()>,
     /// The content of the objects, by their numbers.
     contents: Mutex<BTreeMap<u64, Content>>,
+    /// The names of the zones whose backups this process has had to give up.
+    lost: Mutex<BTreeSet<String>>,
+    has_found_chain_damage: AtomicBool,
 }
 
 impl KeptBackups {
@@ -131,7 +135,19 @@ impl KeptBackups {
             changing: Mutex::default(),
             restoring: Mutex::default(),
             contents: Mutex::default(),
+            lost: Mutex::default(),
+            has_found_chain_damage: AtomicBool::new(false),
         }
+    }
+
+    /// The names of the zones whose backups should be kept, but were damaged.
+    pub fn lost(&self) -> BTreeSet<String> {
+        self.lost.lock().clone()
+    }
+
+    /// Whether the chain was found to be damaged since the last call.
+    pub fn take_chain_damage(&self) -> bool {
+        self.has_found_chain_damage.swap(false, Ordering::Relaxed)
     }
 
     /// Whether any backup has ever been kept.
@@ -175,6 +191,8 @@ impl KeptBackups {
         let mut loaded = match self.load_from_chain(repository, zone) {
             Err(error @ (Error::Corrupt(_) | Error::NotFound)) => {
                 tracing::error!("the last backup of zone {} cannot be kept: {error}", record.about.name);
+                self.lost.lock().insert(record.about.name.clone());
+                self.has_found_chain_damage.store(true, Ordering::Relaxed);
                 None
             }
             loaded => loaded?,
@@ -222,6 +240,8 @@ impl KeptBackups {
                             let header = backup::apply(&mut bytes, &metastore)?;
                             let is_held_back = header.taken == Timestamp::default();
                             found = if is_held_back { earlier.take() } else { Some(header) };
+                            // Damage in a later section does not concern this zone.
+                            break;
                         }
                         other => other.verify(&mut hashes)?,
                     }
@@ -274,7 +294,10 @@ impl KeptBackups {
                 Ok(content) => drop(self.contents.lock().insert(*number, content)),
                 Err(error @ (Error::Corrupt(_) | Error::NotFound)) if is_damage(&error) => {
                     tracing::error!("the kept backup of a zone is lost: {error}");
-                    self.change(|records| records.retain(|record| record.object != Some(*number)))?;
+                    self.change(|records| {
+                        let lost = records.extract_if(.., |record| record.object == Some(*number));
+                        self.lost.lock().extend(lost.map(|record| record.about.name));
+                    })?;
                 }
                 Err(error) => return Err(error),
             }

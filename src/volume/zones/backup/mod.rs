@@ -158,6 +158,13 @@ impl ZoneBackups {
     /// The warnings about the backups of these zones.
     pub fn conditions(&self, node: &ZoneNode, reports: &[ZoneReport]) -> Vec<Condition> {
         let mut conditions = self.warnings.lock().clone();
+        for name in self.kept.lost() {
+            let message = format!(
+                "the kept backup of zone {} was damaged in the store, and is lost. This warning ends with the next mount",
+                printable(&name)
+            );
+            conditions.push(Condition::new(ConditionKind::ZoneBackupLost, message).warning());
+        }
         for report in reports {
             // The other checks report a zone or a list that cannot be read.
             if let Some(joined) = node.zone(report.id)
@@ -391,7 +398,7 @@ impl SharedZones for ZoneBackups {
         if sections.held_back.is_none() {
             *last_needed = Some(needed);
         }
-        Ok(ZoneSections { file: Some(file), ..sections })
+        Ok(ZoneSections { file: Some(file), is_chain_damaged: self.kept.take_chain_damage(), ..sections })
     }
 
     fn confirm(&self, repository: &BackupRepository) {
