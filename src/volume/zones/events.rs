@@ -130,8 +130,10 @@ impl Listeners for ZoneListeners {
     }
 
     fn adopt(&self, index: ZoneIndex, writer: u32) -> KernelResult<()> {
-        let adopter = self.0.adopter.read().clone();
-        adopter.map_or(Ok(()), |adopter| adopter(index, writer))
+        let Some(adopter) = self.0.adopter.read().clone() else {
+            return Err(nexus_kernel::Error::Unavailable("the volume is still being opened".to_owned()));
+        };
+        adopter(index, writer)
     }
 
     fn held(&self, index: ZoneIndex, inodes: &[Ino]) -> Vec<Ino> {

@@ -149,6 +149,8 @@ fn divergence(lab: &Lab) -> Check {
     for node in [odd, a, b] {
         wait_until("status reports the divergence", TIMEOUT, || Ok(node.status()?.has_condition("zone_diverged")))?;
     }
+    let left = odd.zone(&["leave", "zone"]).run()?;
+    ensure!(left.code != 0 && left.err.contains("zone repair"), "{left:?}");
     let elsewhere = a.zone(&["repair", "zone", "--yes"]).run()?;
     ensure!(elsewhere.code == 1 && elsewhere.out.contains(&odd.member()?), "{elsewhere:?}");
     let plan = odd.zone(&["repair", "zone"]).run()?;

@@ -15,6 +15,9 @@ use crate::cluster::raft::{Member, MemberId, Membership};
 
 /// Timeout of a liveness check.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a member that has left waits for proof that its content was adopted, and how often it looks.
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The end of each refusal to delete a last copy.
 const FORCE_ADVICE: &str = "`nexus-fuse zone leave --force` deletes it regardless";
 
@@ -99,6 +102,32 @@ pub fn plan_departure(joined: &JoinedZone, last_copies: LastCopies) -> Result<De
         Some((_, about)) => format!("{}, whose own copy is damaged: wait until that is repaired", about.name),
     };
     Err(Error::Unavailable(format!("this node may have the last copy of data written by {detail}. {FORCE_ADVICE}")))
+}
+
+/// Fails if this node may have files that the other members' states lack.
+pub fn check_not_diverged(joined: &JoinedZone) -> Result<()> {
+    if !joined.integrity.digests.is_diverged() {
+        return Ok(());
+    }
+    let remedy = if joined.is_removed() { "copy out what you need" } else { "run `nexus-fuse zone repair`" };
+    Err(Error::Unavailable(format!(
+        "the members' states differ, so this node may have the last copy of some files: {remedy} first. {FORCE_ADVICE}"
+    )))
+}
+
+/// Fails unless the zone has what this node, which has just left, wrote. Another member may have removed it while it was
+/// waiting, and a removal goes ahead without the content. Must not be called from an async task.
+pub fn check_adopted(joined: &JoinedZone) -> Result<()> {
+    let until = Instant::now() + ADOPTION_TIMEOUT;
+    while zone_blobs(&**joined.zone())?.iter().any(|(id, blob)| blob.live > 0 && id.origin().0 == joined.writer()) {
+        // This node may have missed the last entries, and the others need a moment for their census.
+        let confirmed = check_not_needed(joined);
+        if confirmed.is_ok() || Instant::now() >= until {
+            return confirmed;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
 }
 
 /// Fails unless this node, which was removed, has none of the zone's content, or a member confirms that the zone has all

@@ -535,6 +535,9 @@ impl ZoneNode {
     /// Leaves a zone as [`ZoneNode::leave`] does, and treats last copies as given.
     #[doc(hidden)]
     pub fn leave_with(&self, joined: &Arc<JoinedZone>, last_copies: LastCopies) -> Result<()> {
+        if last_copies == LastCopies::Keep {
+            removal_checks::check_not_diverged(joined)?;
+        }
         let status = joined.zone().group().status();
         let is_silent = status.quorum_silent.is_some_and(|silent| silent > NO_QUORUM_THRESHOLD);
         if joined.is_removed() || is_silent && joined.confirm_removed() {
@@ -554,6 +557,9 @@ impl ZoneNode {
             match reconciler::request_removal(joined, joined.member(), departure) {
                 Err(_) if joined.is_removed() => return self.forget_removed(joined, last_copies),
                 requested => requested?,
+            }
+            if last_copies == LastCopies::Keep {
+                removal_checks::check_adopted(joined)?;
             }
         }
         self.forget(joined)

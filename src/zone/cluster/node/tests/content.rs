@@ -136,6 +136,17 @@ fn a_member_with_the_last_copy_cannot_leave() {
 }
 
 #[test]
+fn a_member_keeps_its_content_if_it_was_let_go_without_an_adoption() {
+    // These nodes adopt nothing.
+    let (_machines, nodes, joined) = members::<3>();
+    refer(&joined[2], BlobId::new(3, 9));
+    let refused = nodes[2].leave(&joined[2]).unwrap_err().to_string();
+    assert!(refused.contains("was removed, and may have the last copy"), "{refused}");
+    assert_eq!(nodes[2].zones().len(), 1);
+    nodes.iter().for_each(|node| node.close().unwrap());
+}
+
+#[test]
 fn the_content_of_a_short_lived_member_is_reported_until_it_is_adopted() {
     let (_machines, nodes, joined) = members::<3>();
     joined[0].set_replicas(1).unwrap();
