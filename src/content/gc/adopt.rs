@@ -31,7 +31,10 @@ impl Reclaimer {
             for id in blobs.into_keys() {
                 let (bytes, unread) = self.copy_foreign_blob(zone, id, &mut batch)?;
                 copied += bytes;
-                if let Some(error) = unread {
+                // One call moves only so many extents, so the blob may have more that are readable.
+                if let Some(error) = unread
+                    && bytes == 0
+                {
                     lost.insert(id);
                     failed.get_or_insert(error);
                 }

@@ -20,6 +20,9 @@ use crate::metadata::{BlobExtent, KnownBlob, blob_extents, find_blob, known_blob
 const COPY_BYTES: u64 = 1 << 20;
 /// Maximum number of a blob's extents handled at a time.
 const EXTENTS: usize = 1 << 16;
+/// How many unreadable chunks of another node's blob are tried again extent by extent. Each extent costs requests, and
+/// all of the blob may be lost.
+const MAX_SPLIT_CHUNKS: usize = 16;
 /// An oversized blob is compacted early once fewer than this many of it fit on the disk.
 const OVERSIZED_HEADROOM: u64 = 4;
 
@@ -212,6 +215,7 @@ impl Reclaimer {
         state: &mut GcState,
         progress: &mut Progress,
     ) -> Result<()> {
+        let mut split_chunks = 0;
         for chunk in chunks(extents, COPY_BYTES.min(self.store.writer.max_slice_bytes())) {
             if *budget == 0 || self.store.signal.is_stopped() {
                 break;
@@ -236,7 +240,16 @@ impl Reclaimer {
                     tracing::error!("cannot read blob {:016x}, so its space cannot be reclaimed: {error}", blob.0);
                 }
                 // Some ranges of another node's blob may have a replica even if this one has none.
-                if error == Error::NotFound && !self.is_own(blob) {
+                if matches!(error, Error::NotFound | Error::Corrupt(_)) && !self.is_own(blob) {
+                    if chunk.parts.len() > 1 && split_chunks < MAX_SPLIT_CHUNKS {
+                        split_chunks += 1;
+                        for part in chunk.parts {
+                            self.copy_out(zone, blob, vec![part], batch, budget, state, progress)?;
+                            if state.failed.is_some() {
+                                return Ok(());
+                            }
+                        }
+                    }
                     continue;
                 }
                 return if error == Error::NotFound { Ok(()) } else { state.skip_error(error) };

@@ -8,9 +8,11 @@ use nexus_harness::case::Case;
 use nexus_harness::cluster::Cluster;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
+use nexus_harness::random::Random;
 use nexus_harness::tool::wait_until;
 
 use super::replication::{bytes, mirrored};
+use crate::mounts::scrub::{StoredByte, expect_eio};
 use crate::zones::membership::witness::with_witness;
 use crate::zones::{Node, Nodes, TIMEOUT, expect};
 
@@ -18,6 +20,7 @@ pub fn cases() -> Vec<Case> {
     vec![
         Case::new("removing the member with the last copy names the files, and it keeps them", last_copy_is_kept),
         Case::new("a removed member deletes a last copy only by force", last_copy_is_deleted_by_force),
+        Case::new("leaving by force costs only the files that are listed as lost", forced_leave_loses_what_is_listed),
         Case::new("survivors replace the copies of a member that is gone", survivors_copy),
         Case::new("rewrites do not fill another member's disk", rewrites_are_freed),
     ]
@@ -75,6 +78,24 @@ fn last_copy_is_deleted_by_force(lab: &Lab) -> Check {
     ensure!(removed.zones()?.is_empty(), "the zone is still listed");
     let audit = removed.zone(&["audit"]).ok()?;
     ensure!(audit.contains("left by force"), "{audit}");
+    Ok(())
+}
+
+fn forced_leave_loses_what_is_listed(lab: &Lab) -> Check {
+    let nodes = Nodes::of(vec![Node::new(lab, "alice")?, Node::new(lab, "bob")?], &["--replicas", "1"])?;
+    let [survivor, leaver] = nodes.0.as_slice() else { fail!("two nodes") };
+    let content = |number| Random::new(number).bytes(256 << 10);
+    for number in 0..8 {
+        fs::write(leaver.path(&format!("file{number}")), content(number))?;
+    }
+    StoredByte::own(&leaver.mount, &content(1), 128 << 10)?.flip()?;
+    expect_eio(&survivor.path("file1"))?;
+    let lost = leaver.zone(&["lost", "zone"]).run()?;
+    ensure!(lost.out.matches("zone/file").count() == 1 && lost.out.contains("zone/file1"), "{lost:?}");
+    leaver.zone(&["leave", "zone", "--force"]).ok()?;
+    for number in (0..8).filter(|number| *number != 1) {
+        expect(&survivor.path(&format!("file{number}")), &content(number))?;
+    }
     Ok(())
 }
 

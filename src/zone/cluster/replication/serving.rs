@@ -66,7 +66,11 @@ fn read_own(joined: &JoinedZone, blob: BlobId, range: Range<u64>, gaps: Gaps) ->
     let hidden = Ranges::from_bounds(joined.grants().hidden(blob, &range).ok_or(Error::NotFound)?);
     check_gaps(&hidden, &range, gaps)?;
     let mut bytes = vec![0; (range.end - range.start) as usize];
-    joined.content().read_to_copy(blob, range.start, &mut bytes)?;
+    match joined.content().read_to_copy(blob, range.start, &mut bytes) {
+        // As in the inventory, damaged bytes are absent. After any other error, the caller gives up on this node.
+        Err(Error::Corrupt(_)) => return Err(Error::NotFound),
+        read => read?,
+    }
     for (start, end) in hidden.iter() {
         part_of(&mut bytes, &range, start..end)?.fill(0);
     }
