@@ -51,6 +51,7 @@ impl Repair<'_> {
     pub fn run(&self) -> CodedResult<Reply> {
         let mut report = RepairReport::default();
         self.allow_withheld(&mut report)?;
+        self.accept_unconfirmed(&mut report)?;
         match self.reconcile_states(&mut report) {
             Ok(()) => {}
             Err(error) if report.done.is_empty() && report.problems.is_empty() => return Err(error),
@@ -89,6 +90,27 @@ impl Repair<'_> {
                  one, replace it on this node with a copy made by `cp --reflink=never`",
                 withheld.private_files.len(),
                 some_of(&withheld.private_files)
+            ));
+        }
+        Ok(())
+    }
+
+    fn accept_unconfirmed(&self, report: &mut RepairReport) -> CodedResult<()> {
+        let repair = self.zones.volume.zone_manager().repair();
+        let bytes = repair.unconfirmed_bytes(self.joined);
+        if bytes == 0 {
+            return Ok(());
+        }
+        if self.is_confirmed {
+            self.record(&format!("has {bytes} unconfirmed bytes accepted"))?;
+            repair.accept_unconfirmed(self.joined);
+            report.done.push(format!("{bytes} bytes with unconfirmed zeros are now served as this node has them"));
+        } else {
+            report.problems.push(format!(
+                "this node's copy of {bytes} bytes has zeros, which a release before 0.3.0 may have sent in place of \
+                 content. Their writer cannot confirm them. If its volume still exists, copy the files that `nexus-fuse \
+                 zone lost {}` lists from there. With --yes, the zeros are served as they are",
+                self.joined.name()
             ));
         }
         Ok(())

@@ -14,6 +14,7 @@ use nexus_zone::cluster::integrity::census::{self, Cause};
 use nexus_zone::cluster::integrity::digests::{self, Verdict};
 use nexus_zone::cluster::integrity::released_grants::{self, GrantPlan};
 use nexus_zone::cluster::integrity::resync::OtherState;
+use nexus_zone::cluster::integrity::{damage, released_replicas};
 use nexus_zone::cluster::node::JoinedZone;
 use nexus_zone::cluster::raft::MemberId;
 
@@ -92,6 +93,16 @@ impl ZoneRepair<'_> {
     /// Lets the other members read the withheld files.
     pub fn allow(&self, joined: &JoinedZone, withheld: &Withheld) -> Result<()> {
         withheld.plan.apply(joined).map_err(|error| self.engine.error("repair a zone of", error))
+    }
+
+    /// The bytes of this node's replicas in which an earlier release may have put zeros, and that no writer can confirm.
+    pub fn unconfirmed_bytes(&self, joined: &JoinedZone) -> u64 {
+        damage(joined).unconfirmed_bytes
+    }
+
+    /// Serves the unconfirmed parts of this node's replicas as they are.
+    pub fn accept_unconfirmed(&self, joined: &JoinedZone) {
+        released_replicas::accept_unconfirmed(joined);
     }
 
     /// Compares the states of all members.

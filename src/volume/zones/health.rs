@@ -270,9 +270,13 @@ fn damage_conditions(report: &ZoneReport, damage: &Damage) -> Vec<Condition> {
     }
     // Withheld content counts as lost, and must not be given up.
     if lost_bytes > 0 && conditions.is_empty() {
+        let remedy = match damage.unconfirmed_bytes {
+            0 => "replace them from a backup, or delete them".to_owned(),
+            _ => format!("this node has an unconfirmed copy, so see `nexus-fuse zone repair {name}` first"),
+        };
         let message = format!(
             "zone {name}: no member has a good copy of {} of content, so reading it fails: `nexus-fuse zone lost {name}` \
-             lists the files; replace them from a backup, or delete them",
+             lists the files; {remedy}",
             ByteSize(lost_bytes)
         );
         conditions.push(Condition::new(ZoneContentLost, message));

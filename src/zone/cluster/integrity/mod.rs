@@ -49,6 +49,8 @@ pub struct Damage {
     pub unreachable_bytes: u64,
     /// Bytes that this node has, but does not serve until its operator allows it.
     pub withheld_bytes: u64,
+    /// Bytes of this node's replicas in which an earlier release may have put zeros, and that no writer can confirm.
+    pub unconfirmed_bytes: u64,
     /// Whether the members' states differ.
     pub is_diverged: bool,
 }
@@ -57,7 +59,9 @@ pub struct Damage {
 pub fn damage(joined: &JoinedZone) -> Damage {
     let integrity = &joined.integrity;
     let unreachable_bytes = integrity.last_census.lock().as_ref().map_or(0, |census| census.unreachable_bytes);
+    let unconfirmed_bytes = integrity.unconfirmed.lock().values().map(|ranges| ranges.bytes()).sum();
     Damage {
+        unconfirmed_bytes,
         lost_bytes: integrity.lost_bytes(),
         unreachable_bytes,
         withheld_bytes: integrity.withheld_bytes(),
@@ -88,6 +92,8 @@ pub(crate) struct Integrity {
     last_census: Mutex<Option<CensusTotals>>,
     /// Ranges of this node's blobs that the zone's files refer to, and that only the operator can grant.
     withheld: Mutex<BlobRanges>,
+    /// Doubtful ranges of this node's replicas that only the operator can accept.
+    unconfirmed: Mutex<BlobRanges>,
     /// Starts at a random number, so that it differs after a restart.
     inventory_changes: AtomicU64,
 }
@@ -102,6 +108,7 @@ impl Integrity {
             presence: Presence::default(),
             last_census: Mutex::default(),
             withheld: Mutex::default(),
+            unconfirmed: Mutex::default(),
             inventory_changes: AtomicU64::new(u64::from_be_bytes(random()?) / 2 + 1),
         };
         integrity.suspend_collection_if_damaged();

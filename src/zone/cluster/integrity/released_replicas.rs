@@ -2,7 +2,9 @@
 //!
 //! Those releases sent zeros for ranges without a grant, and `warmup` or a pin stored them with valid checksums. Such a
 //! range is a whole extent of zeros. It is not served until the writer, once upgraded, has confirmed or replaced it.
+//! If the writer is gone or has lost it, only the operator can say whether the file had zeros there.
 
+use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
 
@@ -55,6 +57,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
             if must_look {
                 // A released member may have sent more since the zone was opened.
                 distrust_zeros(&joined);
+                joined.integrity.announce_inventory();
             }
             let is_checked = !has_released_member && check_all(&joined);
             set_marker(&joined.integrity.dir, REPLICAS_CHECKED, is_checked)
@@ -94,40 +97,53 @@ fn is_doubtful(joined: &JoinedZone, blob: BlobId, extent: &BlobExtent) -> Result
     Ok(has_zeros)
 }
 
+/// Serves the doubtful ranges that no writer can confirm. For the operator's `zone repair --yes`.
+pub fn accept_unconfirmed(joined: &JoinedZone) {
+    let unconfirmed = std::mem::take(&mut *joined.integrity.unconfirmed.lock());
+    for (blob, ranges) in unconfirmed {
+        joined.replica_store().trust(joined.index(), blob, &ranges);
+    }
+    joined.integrity.announce_inventory();
+}
+
 /// Checks all doubtful ranges against their writers. Returns whether none is left.
 fn check_all(joined: &JoinedZone) -> bool {
-    let mut is_done = true;
-    for (blob, doubtful) in joined.replica_store().distrusted(joined.index()) {
-        match check(joined, blob, &doubtful) {
-            Ok(()) => joined.integrity.announce_inventory(),
-            Err(error) => {
-                tracing::debug!("cannot check the copy of blob {:016x} yet: {error}", blob.0);
-                is_done = false;
-            }
+    let before = joined.replica_store().distrusted(joined.index());
+    let mut checked = BTreeSet::new();
+    for (blob, doubtful) in &before {
+        match check(joined, *blob, doubtful) {
+            Ok(()) => drop(checked.insert(*blob)),
+            Err(error) => tracing::debug!("cannot check the copy of blob {:016x} yet: {error}", blob.0),
         }
     }
+    let mut left = joined.replica_store().distrusted(joined.index());
+    if left != before {
+        joined.integrity.announce_inventory();
+    }
+    let is_done = left.is_empty();
+    left.retain(|blob, _| checked.contains(blob));
+    *joined.integrity.unconfirmed.lock() = left;
     is_done
 }
 
-/// Replaces the doubtful ranges of a blob with what its writer has.
+/// Replaces the doubtful ranges of a blob with what its writer has. Those that it lacks stay doubtful.
 fn check(joined: &JoinedZone, blob: BlobId, doubtful: &Ranges) -> Result<()> {
     let replicas = joined.replica_store();
+    let live = doubtful.within(&live_ranges(&**joined.zone(), blob)?);
+    let dead = doubtful.without(&live);
+    if !dead.is_empty() {
+        replicas.drop_ranges(joined.index(), blob, &dead)?;
+        replicas.trust(joined.index(), blob, &dead);
+    }
     let writer = other_data_members(joined).into_iter().find(|(_, about)| about.writer == blob.origin().0);
-    let Some((id, about)) = writer else {
-        tracing::warn!("the copy of blob {:016x} has zeros that no writer is left to confirm; they are kept", blob.0);
-        replicas.trust(joined.index(), blob);
-        return Ok(());
-    };
+    let Some((id, about)) = writer else { return Ok(()) };
     let client = joined.links().client(id, &about)?;
     let unreachable = |error: CallError| Error::Unavailable(error.to_string());
     if joined.block_on(client.health(TIMEOUT)).map_err(unreachable)?.is_some_and(|health| health.withheld_bytes > 0) {
         return Err(Error::Unavailable("its writer withholds content".into()));
     }
-    // The doubtful ranges are dropped first, because a replica keeps the first bytes that it got for a range. If the
-    // fetch then fails, the census and the pins see them missing.
-    replicas.drop_ranges(joined.index(), blob, doubtful)?;
-    replicas.trust(joined.index(), blob);
-    for (start, end) in doubtful.within(&live_ranges(&**joined.zone(), blob)?).iter() {
+    let served = joined.block_on(client.kept_content(&[blob], TIMEOUT)).map_err(unreachable)?.pop().unwrap_or_default();
+    for (start, end) in live.within(&served).iter() {
         for offset in (start..end).step_by(BlobLocator::CHUNK as usize) {
             let range = BlobRange { blob, offset, len: BlobLocator::CHUNK.min(end - offset), at_hand: false };
             match joined.block_on(client.fetch_range(range, false, TIMEOUT)) {

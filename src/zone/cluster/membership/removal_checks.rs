@@ -87,6 +87,13 @@ pub fn plan_departure(joined: &JoinedZone, last_copies: LastCopies) -> Result<De
              out what is still readable here. {FORCE_ADVICE}"
         )));
     }
+    let doubtful = joined.replica_store().distrusted(joined.index());
+    if found.gaps.iter().any(|gap| doubtful.get(&gap.blob).is_some_and(|here| !here.within(&gap.ranges).is_empty())) {
+        return Err(Error::Unavailable(format!(
+            "this node may have the last copy of data that its writer has not confirmed since the upgrade: see \
+             `nexus-fuse zone repair`. {FORCE_ADVICE}"
+        )));
+    }
     let Some(writer) = writers.first() else { return Ok(Departure::Leaving) };
     let members = joined.zone().group().status().membership.members;
     let detail = match members.iter().find(|(_, about)| about.writer == *writer) {

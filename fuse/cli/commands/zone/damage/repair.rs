@@ -15,7 +15,7 @@ Examples:
   nexus-fuse zone repair project --yes
 
 Missing and damaged copies are replaced without this command. It is for two cases, which `status`
-reports: this node withholds files that a release before 0.3.0 shared incompletely, or its state
+reports: this node withholds content that a release before 0.3.0 shared or copied, or its state
 differs from another member's. All members must be reachable. Exits with 1 if a problem remains.
 `zone audit` keeps a record of each repair.";
 

@@ -6,6 +6,7 @@ use nexus_kernel::ports::disk::DiskSpace;
 use nexus_kernel::{BlobId, ContentStore, StoreId};
 
 use super::*;
+use crate::cluster::integrity::{damage, released_replicas};
 use crate::cluster::replication::{Part, Ranges, SharedContent};
 
 const WRITER_SHORT_OF_SPACE: u32 = 99;
@@ -209,7 +210,7 @@ fn zeros_that_a_release_put_in_a_replica_are_not_served_and_are_replaced() {
     replicas.put(index, &[Part { blob, offset: 0, bytes: vec![0; 100].into() }], &[blob]).unwrap();
     let marker = nodes[1].zone_dirs.of(index).join(zone_dirs::REPLICAS_CHECKED);
     std::fs::remove_file(&marker).unwrap();
-    crate::cluster::integrity::released_replicas::distrust_zeros(&joined[1]);
+    released_replicas::distrust_zeros(&joined[1]);
     let shared = SharedContent::new(machines[1].content.clone(), 2);
     shared.connect(&nodes[1]);
     let mut bytes = [0; 100];
@@ -219,6 +220,26 @@ fn zeros_that_a_release_put_in_a_replica_are_not_served_and_are_replaced() {
     assert!(replicas.read_for(index, blob, 0, &mut bytes).unwrap());
     assert_eq!(bytes, [7; 100]);
     nodes.iter().for_each(|node| node.close().unwrap());
+}
+
+#[test]
+fn zeros_that_no_writer_can_confirm_are_kept_and_served_only_once_accepted() {
+    // Writer 1 does not serve the range, and writer 5 is no member.
+    for writer in [1, 5] {
+        let (_machines, nodes, joined) = members::<2>();
+        let blob = BlobId::new(writer, 9);
+        refer(&joined[1], blob);
+        let (replicas, index) = (&nodes[1].replica_store, joined[1].index());
+        replicas.put(index, &[Part { blob, offset: 0, bytes: vec![0; 100].into() }], &[blob]).unwrap();
+        std::fs::remove_file(nodes[1].zone_dirs.of(index).join(zone_dirs::REPLICAS_CHECKED)).unwrap();
+        wait_until("the zeros are reported", || damage(&joined[1]).unconfirmed_bytes == 100);
+        assert!(!replicas.read_for(index, blob, 0, &mut [1; 100]).unwrap());
+        let refused = nodes[1].leave(&joined[1]).unwrap_err().to_string();
+        assert!(refused.contains("has not confirmed"), "{refused}");
+        released_replicas::accept_unconfirmed(&joined[1]);
+        assert!(replicas.read_for(index, blob, 0, &mut [1; 100]).unwrap());
+        nodes.iter().for_each(|node| node.close().unwrap());
+    }
 }
 
 #[test]

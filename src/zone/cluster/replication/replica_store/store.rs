@@ -94,7 +94,17 @@ impl ReplicaStore {
     /// Stores `parts`, and makes everything stored so far for the blobs in `durable` durable.
     pub fn put(&self, zone: ZoneIndex, parts: &[Part], durable: &[BlobId]) -> Result<()> {
         for part in parts {
-            self.file((zone, part.blob), true)?.put(part.offset, &part.bytes)?;
+            let file = self.file((zone, part.blob), true)?;
+            let range = Ranges::of(part.offset..part.offset.saturating_add(part.bytes.len() as u64));
+            let replaced = self.state.lock().distrusted.get(&(zone, part.blob)).map(|all| all.within(&range));
+            // A file keeps the first bytes that it got for a range.
+            if let Some(replaced) = replaced
+                && !replaced.is_empty()
+            {
+                file.free(&replaced)?;
+                self.trust(zone, part.blob, &replaced);
+            }
+            file.put(part.offset, &part.bytes)?;
         }
         let blobs: BTreeSet<BlobId> = durable.iter().copied().collect();
         for blob in &blobs {
@@ -229,16 +239,20 @@ impl ReplicaStore {
         self.disk.list(&self.dir(zone)).unwrap_or_default().into_iter().filter_map(size).collect()
     }
 
-    /// Stops serving some ranges of a copy, until [`ReplicaStore::trust`].
+    /// Stops serving some ranges of a copy, until they are trusted or stored again.
     pub(crate) fn distrust(&self, zone: ZoneIndex, blob: BlobId, ranges: &Ranges) {
         if !ranges.is_empty() {
             self.state.lock().distrusted.entry((zone, blob)).or_default().add_all(ranges);
         }
     }
 
-    /// Serves all of a copy again.
-    pub(crate) fn trust(&self, zone: ZoneIndex, blob: BlobId) {
-        self.state.lock().distrusted.remove(&(zone, blob));
+    /// Serves some ranges of a copy again.
+    pub(crate) fn trust(&self, zone: ZoneIndex, blob: BlobId, ranges: &Ranges) {
+        let mut state = self.state.lock();
+        let left = state.distrusted.remove(&(zone, blob)).unwrap_or_default().without(ranges);
+        if !left.is_empty() {
+            state.distrusted.insert((zone, blob), left);
+        }
     }
 
     /// Returns the ranges of a zone's copies that are not served.
