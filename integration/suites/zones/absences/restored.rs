@@ -68,6 +68,7 @@ pub fn laptop(lab: &Lab, leader: Leader) -> Check {
         let advice = await_error(&laptop, "zone_outdated")?;
         ensure!(advice.contains("cp -a") && advice.contains(&laptop.member()?), "{advice}");
         expect(&laptop.path("by the copy"), b"offline work")?;
+        ensure!(laptop.status()?.members.len() == 3, "the copy has accepted entries");
     }
 
     let hub = nodes.at(0)?;

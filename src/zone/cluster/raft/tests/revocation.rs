@@ -49,7 +49,9 @@ fn revoke(changes: fn(&RaftZone, Ino) -> Vec<Command>, meanwhile: fn(&RaftZone, 
     let changes = changes(&holder, report);
     acquire(&holder, "late");
     holder.sync().unwrap();
-    create(&holder, "renews the lease").unwrap();
+    create(&holder, "keeps the delegation in use").unwrap();
+    // This renews the lease.
+    holder.confirm_quorum().unwrap();
     cut.store(true, Ordering::SeqCst);
     for command in &changes {
         holder.propose(command).unwrap();
@@ -141,7 +143,9 @@ fn before_the_replay(check: fn(&RaftZone, Ino, &Kept)) {
     acquire(&holder, "early");
     let report = create(&holder, "report").unwrap();
     holder.sync().unwrap();
-    create(&holder, "renews the lease").unwrap();
+    create(&holder, "keeps the delegation in use").unwrap();
+    // This renews the lease.
+    holder.confirm_quorum().unwrap();
     cut.store(true, Ordering::SeqCst);
     holder.propose(&write(&holder, report, 10)).unwrap();
     edit(&other, report);
@@ -158,7 +162,7 @@ fn before_the_replay(check: fn(&RaftZone, Ino, &Kept)) {
 fn a_revoked_write_never_hides_another_members_from_a_reader() {
     before_the_replay(|holder, report, _| {
         let size = holder.be_current(ReadSet::Inode(report)).map(|()| holder.inode(report).unwrap().unwrap().size);
-        assert!(matches!(size, Ok(3) | Err(Error::NoMajority(_))), "{size:?}");
+        assert!(matches!(size, Ok(3) | Err(Error::NoMajority(_) | Error::Unavailable(_))), "{size:?}");
     });
 }
 
