@@ -209,7 +209,7 @@ impl ZoneManager {
 
     /// The reports of the open zones, and the conditions of all zones.
     pub fn health(&self) -> (Vec<ZoneReport>, Vec<Condition>) {
-        let Some(node) = self.running_node() else { return Default::default() };
+        let Some(node) = self.running_node() else { return (Vec::new(), self.backups.kept_conditions()) };
         let (reports, mut conditions) = health::collect(&node, &self.offline());
         conditions.extend(self.backups.conditions(&node, &reports));
         (reports, conditions)

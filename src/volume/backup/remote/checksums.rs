@@ -68,8 +68,13 @@ impl ChecksumBackup {
         out.write_all(MAGIC).map_err(failed)?;
         for blob in lacking {
             let bytes = match checksum_transfer::export(&self.content, blob) {
-                // The blob was just deleted, or has lost its checksums, which a read or a scrub reports.
-                Err(error) if is_damage(&error) => continue,
+                // The blob was just deleted.
+                Err(Error::NotFound) => continue,
+                // The next backup tries again. A read or a scrub reports the damage.
+                Err(error) if is_damage(&error) => {
+                    tracing::warn!("the backup lacks the checksums of blob {:016x}: {error}", blob.id.0);
+                    continue;
+                }
                 other => other?,
             };
             out.write_all([blob.id.0, bytes.len() as u64].map(u64::to_be_bytes).as_flattened()).map_err(failed)?;

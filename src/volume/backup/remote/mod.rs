@@ -391,7 +391,7 @@ impl Backups {
             }
         }
         if self.is_damaged.load(Ordering::Relaxed) {
-            // The next process must not build on it.
+            tracing::error!("the backup in the store is damaged: mount the volume and run `nexus-fuse flush`");
             *chain = Chain::default();
         }
         if let Some((number, _)) = chain.newest {
@@ -464,6 +464,10 @@ impl Backups {
             true => self.parts.repository.numbers()?.last().copied(),
             false => chain.base(),
         };
+        // An earlier process may have given that chain up as damaged.
+        if is_full && base.is_some() && !self.is_chain_intact()? {
+            self.is_damaged.store(true, Ordering::Relaxed);
+        }
         let header =
             Header { volume: self.parts.volume, taken: self.root.now(), base, inodes: state.usage()?.inodes, files };
         let everything = Changes::all();

@@ -70,7 +70,7 @@ impl Backups {
         Ok(step)
     }
 
-    fn is_chain_intact(&self) -> Result<bool> {
+    pub(super) fn is_chain_intact(&self) -> Result<bool> {
         let stored = self.last_stored.load(Ordering::SeqCst);
         let numbers = self.parts.repository.numbers()?;
         let newest = numbers.last().copied().unwrap_or(0).max(stored);

@@ -189,7 +189,7 @@ impl KeptBackups {
         let zone = ZoneId(record.zone);
         let reason = record.about.reason;
         let mut loaded = match self.load_from_chain(repository, zone) {
-            Err(error @ (Error::Corrupt(_) | Error::NotFound)) => {
+            Err(error @ (Error::Corrupt(_) | Error::NotFound)) if is_damage(&error) => {
                 tracing::error!("the last backup of zone {} cannot be kept: {error}", record.about.name);
                 self.lost.lock().insert(record.about.name.clone());
                 self.has_found_chain_damage.store(true, Ordering::Relaxed);
@@ -310,6 +310,11 @@ impl KeptBackups {
             all.copies.extend(content.copies.iter().chain([number]));
         }
         Ok(all)
+    }
+
+    /// Makes [`KeptBackups::content`] verify an object again.
+    pub fn distrust(&self, number: u64) {
+        self.contents.lock().remove(&number);
     }
 
     /// The blobs of this node in the last result of [`KeptBackups::content`].

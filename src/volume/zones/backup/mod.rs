@@ -155,9 +155,9 @@ impl ZoneBackups {
         coverage::accept_end(joined)
     }
 
-    /// The warnings about the backups of these zones.
-    pub fn conditions(&self, node: &ZoneNode, reports: &[ZoneReport]) -> Vec<Condition> {
-        let mut conditions = self.warnings.lock().clone();
+    /// The warnings about kept backups, whose zones may be gone.
+    pub fn kept_conditions(&self) -> Vec<Condition> {
+        let mut conditions = Vec::new();
         for name in self.kept.lost() {
             let message = format!(
                 "the kept backup of zone {} was damaged in the store, and is lost. This warning ends with the next mount",
@@ -165,6 +165,13 @@ impl ZoneBackups {
             );
             conditions.push(Condition::new(ConditionKind::ZoneBackupLost, message).warning());
         }
+        conditions
+    }
+
+    /// The warnings about the backups of these zones.
+    pub fn conditions(&self, node: &ZoneNode, reports: &[ZoneReport]) -> Vec<Condition> {
+        let mut conditions = self.warnings.lock().clone();
+        conditions.extend(self.kept_conditions());
         for report in reports {
             // The other checks report a zone or a list that cannot be read.
             if let Some(joined) = node.zone(report.id)
@@ -447,6 +454,7 @@ impl SharedZones for ZoneBackups {
             tracked.needs_survey = true;
         }
         self.unfinished.fetch_add(1, Ordering::Relaxed);
+        self.kept.distrust(number);
         state.copies.get_or_insert_with(|| Copies::load(&self.layout)).mark_damaged(number)
     }
 }

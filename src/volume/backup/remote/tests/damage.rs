@@ -140,9 +140,10 @@ fn an_unreadable_checksum_file_does_not_stop_the_backups() {
     let (volume, _) = two_backups(&fixture);
     let blob = checksum_transfer::sealed_blobs(&volume.engine.content).unwrap().first().unwrap().id;
     let path = checksum_transfer::path(volume.path(), blob);
-    // Opening a link to itself gives an I/O error.
-    std::fs::remove_file(&path).unwrap();
-    std::os::unix::fs::symlink(&path, &path).unwrap();
+    // The version follows the magic number.
+    let mut bytes = std::fs::read(&path).unwrap();
+    bytes[8] ^= 1;
+    std::fs::write(&path, bytes).unwrap();
     *volume.backups().unwrap().chain.lock() = Chain::default();
     flush(&volume).unwrap();
     assert_eq!(fixture.backups(), 1);
