@@ -121,17 +121,21 @@ fn content_that_was_damaged_in_the_store_is_not_served_after_a_restore() {
 fn known_damage_fails_no_more_bytes_after_a_restore() {
     let fixture = Fixture::new();
     let volume = fixture.open("first");
-    write(&volume, "damaged", &[1; 8192]);
-    write(&volume, "neighbour", &[2; 8192]);
+    let content = [[1; 8192], [2; 8192]].concat();
+    write(&volume, "file", &content);
     flush(&volume).unwrap();
-    let has_both = |path: &PathBuf| std::fs::read(path).unwrap() == [[1; 8192], [2; 8192]].concat();
-    flip(&fixture.objects().into_iter().find(has_both).unwrap());
+    let has_file = |path: &PathBuf| std::fs::read(path).unwrap() == content;
+    flip(&fixture.objects().into_iter().find(has_file).unwrap());
     assert_eq!(volume.gc().scrub(BlobId::NONE).unwrap().damage.len(), 1);
-    remove(&volume, "damaged");
+    write(&volume, "makes a backup due", b"");
     flush(&volume).unwrap();
     lose(volume);
     fixture.restore("second").unwrap();
-    assert_eq!(read(&fixture.open("second"), "neighbour").unwrap(), [2; 8192]);
+    let volume = fixture.open("second");
+    let file = volume.fs().lookup(FileId::ROOT, b"file").unwrap().node;
+    let mut half = [0; 8192];
+    assert_eq!(volume.fs().read(file, 0, 8192, &mut half), Ok(8192));
+    assert_eq!(half, [2; 8192]);
 }
 
 #[test]
