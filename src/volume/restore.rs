@@ -15,7 +15,7 @@ use nexus_drivers::metastore::{RedbMetastore, RedbOptions};
 use nexus_drivers::object_store::{Claimant, CloudStore};
 use nexus_errors::{CodedError, CodedResult, ErrorCode, OrCode, error};
 use nexus_kernel::fs::FsOptions;
-use nexus_kernel::model::{Blob, decode};
+use nexus_kernel::model::{Blob, BlobState, decode};
 use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::util::text::{Printable, printable};
 use nexus_kernel::{BlobId, Metastore, StoreId, Table, Timestamp, ZoneIndex};
@@ -385,8 +385,12 @@ fn apply_chain(
             let (by, counter) = blob.origin();
             if by == writer {
                 highest = counter.max(highest);
-                if !checksum_transfer::path(&layout.folder, blob).exists() {
-                    unchecked_bytes += decode::<Blob>("blob", value).map_or(0, |record| record.live);
+                // A backup may go ahead without an open blob of an added store. That is reported as missing.
+                if !checksum_transfer::path(&layout.folder, blob).exists()
+                    && let Ok(record) = decode::<Blob>("blob", value)
+                    && (record.state == BlobState::Sealed || blob.store() == StoreId(0))
+                {
+                    unchecked_bytes += record.live;
                 }
             }
             std::ops::ControlFlow::Continue(())
