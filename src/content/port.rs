@@ -55,6 +55,7 @@ impl ContentStore for SegmentStore {
     }
 
     fn damaged_ranges(&self, blob: BlobId) -> Vec<Range<u64>> {
+        self.reader.note_if_deleted(blob);
         let mut ranges = self.segments.defects.ranges(blob, Defect::DAMAGE);
         for piece in self.segments.damaged.all().iter().filter(|piece| piece.blob == blob) {
             let range = piece.blob_offset..piece.blob_offset.saturating_add(piece.len);

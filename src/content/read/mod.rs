@@ -157,6 +157,14 @@ impl BlobReader {
         !self.segments.contains(blob) && self.checksums.is_missing(blob)
     }
 
+    /// Records a local blob as missing if its file has been deleted. Reads do not notice while the file is open.
+    pub fn note_if_deleted(&self, blob: BlobId) {
+        let is_local = self.stores.of(blob).is_ok_and(|store| store.objects.local_path(blob).is_some());
+        if is_local && matches!(self.segments.open_by_name(blob), Err(Error::NotFound)) && !self.is_gone(blob) {
+            self.segments.defects.add_missing(blob, 0);
+        }
+    }
+
     /// The length of a blob, whether it is a segment or sealed.
     pub fn blob_len(&self, blob: BlobId) -> Result<u64> {
         match self.segments.local_file(blob) {

@@ -21,6 +21,11 @@ pub fn cases() -> Vec<Case> {
         Case::new("removing the member with the last copy names the files, and it keeps them", last_copy_is_kept),
         Case::new("a removed member deletes a last copy only by force", last_copy_is_deleted_by_force),
         Case::new("leaving by force costs only the files that are listed as lost", forced_leave_loses_what_is_listed),
+        Case::new("a member does not leave with the last good copy of a damaged file", |lab| unnoticed_loss(lab, flip)),
+        Case::new("a member does not leave with the last copy of a deleted segment", |lab| {
+            unnoticed_loss(lab, delete_segments)
+        }),
+        Case::new("a removed member keeps the last good copy of a damaged file", unnoticed_damage_after_removal),
         Case::new("survivors replace the copies of a member that is gone", survivors_copy),
         Case::new("rewrites do not fill another member's disk", rewrites_are_freed),
     ]
@@ -97,6 +102,61 @@ fn forced_leave_loses_what_is_listed(lab: &Lab) -> Check {
         expect(&survivor.path(&format!("file{number}")), &content(number))?;
     }
     Ok(())
+}
+
+fn flip(node: &Node, content: &[u8]) -> Check {
+    StoredByte::own(&node.mount, content, 100_000)?.flip()
+}
+
+fn delete_segments(node: &Node, _: &[u8]) -> Check {
+    for entry in fs::read_dir(node.mount.data().join("segments"))? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "seg") {
+            fs::remove_file(path)?;
+        }
+    }
+    Ok(())
+}
+
+/// A zone of two in which the first member has written `file`. Only the command under test can find damage in it.
+fn without_scrub(lab: &Lab, content: &[u8]) -> Check<Nodes> {
+    let start = |name| Node::customised(lab, name, |mount| mount.with_arguments(&["-o", "scrub=off"]));
+    let nodes = Nodes::of(vec![start("alice")?, start("bob")?], &[])?;
+    fs::write(nodes.at(0)?.path("file"), content)?;
+    wait_until("all content has two copies", TIMEOUT, || {
+        Ok(StoredByte::find(nodes.at(1)?.mount.data(), &["mirror"], content, 100_000).is_ok())
+    })?;
+    Ok(nodes)
+}
+
+fn unnoticed_loss(lab: &Lab, damage: fn(&Node, &[u8]) -> Check) -> Check {
+    let content = Random::new(1).bytes(300_000);
+    let mut nodes = without_scrub(lab, &content)?;
+    damage(nodes.at(0)?, &content)?;
+    wait_until("the writer has repaired its copy, so that the other may leave", TIMEOUT, || {
+        let left = nodes.at(1)?.zone(&["leave", "zone"]).run()?;
+        ensure!(left.code == 0 || left.err.contains("whose own copy is damaged"), "{left:?}");
+        Ok(left.code == 0)
+    })?;
+    let writer = nodes.at_mut(0)?;
+    writer.stop()?;
+    writer.mount.start()?;
+    wait_until("the zone is mounted", TIMEOUT, || Ok(writer.path("file").exists()))?;
+    expect(&writer.path("file"), &content)
+}
+
+fn unnoticed_damage_after_removal(lab: &Lab) -> Check {
+    let content = Random::new(1).bytes(300_000);
+    let nodes = without_scrub(lab, &content)?;
+    let [writer, removed] = nodes.0.as_slice() else { fail!("two nodes") };
+    writer.zone(&["remove-member", "zone", &removed.member()?]).ok()?;
+    flip(writer, &content)?;
+    wait_until("it knows that it was removed", TIMEOUT, || Ok(removed.status()?.has_condition("zone_removed")))?;
+    let refused = removed.zone(&["leave", "zone"]).run()?;
+    ensure!(refused.code != 0 && refused.err.contains("last copy"), "{refused:?}");
+    let lost = writer.zone(&["lost", "zone"]).run()?;
+    ensure!(lost.out.contains("zone/file"), "{lost:?}");
+    expect(&removed.path("file"), &content)
 }
 
 /// Nobody removes the writer. Its content, part of which is mixed with private files, still gets a second copy.

@@ -142,11 +142,6 @@ impl BlobCopies {
     pub fn short_of(&self, count: usize) -> Ranges {
         self.on_fewer_than(count).without(&self.missing())
     }
-
-    /// Returns the live ranges that a member has, and no other.
-    pub fn only_on(&self, member: MemberId) -> Ranges {
-        self.held.get(&member).map(|held| self.on_fewer_than(2).within(held)).unwrap_or_default()
-    }
 }
 
 /// Live ranges of a blob that have no source.
@@ -382,8 +377,6 @@ mod tests {
                 let is_live = has(&copies.live);
                 prop_assert_eq!(has(&copies.missing()), is_live && holders == 0);
                 prop_assert_eq!(has(&copies.short_of(count)), is_live && (1..count).contains(&holders));
-                let is_on_first = copies.held.get(&MemberId(0)).is_some_and(has);
-                prop_assert_eq!(has(&copies.only_on(MemberId(0))), is_live && is_on_first && holders == 1);
             }
         }
     }

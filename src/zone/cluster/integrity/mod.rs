@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`census`] | Counts the good copies of each live range. Health, repair, leaving and `zone lost` all use it |
 //! | `presence` | Notices members that are gone, or whose content has changed |
+//! | `verification` | Reads the remaining copies before a member deletes its own |
 //! | [`digests`] | Compares the members' states |
 //! | [`resync`] | Replaces a state that has diverged |
 //! | [`released_grants`], `released_replicas` | Repair what releases before 0.3.0 did to large imports |
@@ -14,6 +15,7 @@ pub(crate) mod presence;
 pub mod released_grants;
 pub mod released_replicas;
 pub mod resync;
+pub(crate) mod verification;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -90,6 +92,7 @@ pub(crate) struct Integrity {
     pub presence: Presence,
     pub digests: Comparison,
     last_census: Mutex<Option<CensusTotals>>,
+    verification: Mutex<Option<verification::Verification>>,
     /// Ranges of this node's blobs that the zone's files refer to, and that only the operator can grant.
     withheld: Mutex<BlobRanges>,
     /// Doubtful ranges of this node's replicas that only the operator can accept.
@@ -107,6 +110,7 @@ impl Integrity {
             replica,
             presence: Presence::default(),
             last_census: Mutex::default(),
+            verification: Mutex::default(),
             withheld: Mutex::default(),
             unconfirmed: Mutex::default(),
             inventory_changes: AtomicU64::new(u64::from_be_bytes(random()?) / 2 + 1),
@@ -157,7 +161,7 @@ impl Integrity {
     }
 
     /// Whether a census of exactly the present members has found every live byte.
-    pub fn has_all_content(&self, joined: &JoinedZone) -> bool {
+    fn has_all_content(&self, joined: &JoinedZone) -> bool {
         let members: BTreeSet<MemberId> = census::other_data_members(joined).into_keys().collect();
         let last = self.last_census.lock();
         last.as_ref().is_some_and(|last| last.members == members && last.lost_bytes + last.unreachable_bytes == 0)

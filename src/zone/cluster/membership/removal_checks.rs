@@ -9,15 +9,18 @@ use nexus_kernel::query::scan::zone_blobs;
 use nexus_kernel::{Error, ReadSet, Result, Zone};
 
 use super::reconciler::Departure;
-use crate::cluster::integrity::{LastCopies, census};
+use crate::cluster::integrity::{LastCopies, census, verification};
 use crate::cluster::node::JoinedZone;
 use crate::cluster::raft::{Member, MemberId, Membership};
+use crate::cluster::rpc::ContentCheck;
 
 /// Timeout of a liveness check.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a member that has left waits for proof that its content was adopted, and how often it looks.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a removed member waits while the others read their copies.
+const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The end of each refusal to delete a last copy.
 const FORCE_ADVICE: &str = "`nexus-fuse zone leave --force` deletes it regardless";
 
@@ -61,7 +64,7 @@ async fn check_quorum_of(joined: &JoinedZone, membership: &Membership, member: M
 /// Decides how this node leaves. Must not be called from an async task.
 ///
 /// The leader adopts all that this node wrote and can serve. With [`LastCopies::Keep`], this fails if anything else here
-/// has no copy on another member.
+/// has no readable copy on another member.
 pub fn plan_departure(joined: &JoinedZone, last_copies: LastCopies) -> Result<Departure> {
     if joined.is_witness() {
         return Ok(Departure::Leaving);
@@ -69,9 +72,16 @@ pub fn plan_departure(joined: &JoinedZone, last_copies: LastCopies) -> Result<De
     // A member that has just started may not know of new content, nor that old content was adopted.
     joined.zone().catch_up(ReadSet::Anything)?;
     let mut writers = Vec::new();
-    let found = census::take(joined, 2, &mut |_, copies| {
+    let found = census::take(joined, 3, &mut |holders, copies| {
         let writer = copies.blob.origin().0;
-        if writer != joined.writer() && !copies.only_on(joined.member()).is_empty() {
+        // The adoption reads what this node wrote.
+        if writer == joined.writer() || last_copies == LastCopies::Delete {
+            return Ok(());
+        }
+        let Some(here) = copies.held.get(&joined.member()) else { return Ok(()) };
+        let at_risk = copies.on_fewer_than(3).within(here);
+        let others = holders.iter().filter(|holder| holder.id != joined.member());
+        if !verification::unreadable(joined, others, copies, at_risk)?.is_empty() {
             writers.push(writer);
         }
         Ok(())
@@ -147,8 +157,13 @@ pub fn check_not_needed(joined: &JoinedZone) -> Result<()> {
     for (id, about) in census::other_data_members(joined) {
         let client = joined.links().client(id, &about)?;
         client.reset_backoff();
-        if joined.block_on(client.needs_none_of_our_content(LIVENESS_TIMEOUT)) {
-            return Ok(());
+        let until = Instant::now() + VERIFICATION_TIMEOUT;
+        while Instant::now() < until {
+            match joined.block_on(client.check_content(LIVENESS_TIMEOUT)) {
+                ContentCheck::Complete => return Ok(()),
+                ContentCheck::Running => std::thread::sleep(POLL_INTERVAL),
+                ContentCheck::Unconfirmed => break,
+            }
         }
     }
     Err(Error::Unavailable(format!(

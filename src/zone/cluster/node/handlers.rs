@@ -13,7 +13,7 @@ use nexus_kernel::{BlobId, Command, Error, Ino, ReadSet, Result, Table, Zone};
 
 use super::joined::JoinedZone;
 use super::{ZoneNode, orphans, probe};
-use crate::cluster::integrity::resync;
+use crate::cluster::integrity::{resync, verification};
 use crate::cluster::membership::incarnation;
 use crate::cluster::membership::reconciler::{Departure, JOINING, is_revoked, request_removal};
 use crate::cluster::membership::records::{
@@ -102,8 +102,8 @@ impl PeerAuthorizer for ZoneNode {
         }
     }
 
-    fn has_all_content(&self, zone: ZoneId) -> bool {
-        self.zone(zone).is_some_and(|joined| joined.integrity.has_all_content(&joined))
+    fn check_content(&self, zone: ZoneId) -> rpc::ContentCheck {
+        self.zone(zone).map_or(rpc::ContentCheck::Unconfirmed, |joined| verification::answer_removed_member(&joined))
     }
 }
 

@@ -335,7 +335,7 @@ fn lacking(copies: &BlobCopies, holder: &Holder, wanted: usize) -> Ranges {
 }
 
 /// Splits ranges at the borders of chunks, and groups them by the start of their chunk.
-fn by_chunk(ranges: &Ranges) -> BTreeMap<u64, Vec<Range<u64>>> {
+pub(crate) fn by_chunk(ranges: &Ranges) -> BTreeMap<u64, Vec<Range<u64>>> {
     let mut chunks: BTreeMap<u64, Vec<Range<u64>>> = BTreeMap::new();
     for (start, end) in ranges.iter() {
         for chunk in (start - start % BlobLocator::CHUNK..end).step_by(BlobLocator::CHUNK as usize) {

@@ -56,10 +56,18 @@ pub fn stream(
     }
     let chunks = stream::iter((range.offset..end).step_by(BlobLocator::CHUNK as usize)).map(move |start| {
         let chunk = start..end.min(start.saturating_add(BlobLocator::CHUNK));
-        let read = if is_own { read_own } else { read_replica };
         tokio::task::block_in_place(|| read(&joined, blob, chunk, gaps)).map_err(|error| refused(&error))
     });
     Ok(Box::pin(chunks.map_ok(|chunk| stream::iter(pieces(chunk)).map(Ok)).try_flatten()))
+}
+
+/// Reads and verifies a range of this node's blob or replica.
+pub(crate) fn read(joined: &JoinedZone, blob: BlobId, range: Range<u64>, gaps: Gaps) -> Result<Padded> {
+    if blob.origin().0 == joined.writer() {
+        read_own(joined, blob, range, gaps)
+    } else {
+        read_replica(joined, blob, range, gaps)
+    }
 }
 
 fn read_own(joined: &JoinedZone, blob: BlobId, range: Range<u64>, gaps: Gaps) -> Result<Padded> {

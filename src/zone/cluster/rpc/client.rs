@@ -13,16 +13,17 @@ use nexus_proto::zone_api_service_client::ZoneApiServiceClient;
 use nexus_proto::zone_repair_service_client::ZoneRepairServiceClient;
 use nexus_proto::zone_transport_service_client::ZoneTransportServiceClient;
 use tokio::runtime::Handle;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
 use super::connect::{Connector, Target, Timing, explain};
 use super::convert::{Malformed, Step};
 use super::peer::{
-    Alive, Append, AppendReply, BlobRange, BoxStream, Padded, PeerHealth, Proposal, Query, QueryAnswer, RpcError,
-    SnapshotHead, TransferLeader, VoteReply, VoteRequest, WatchEvent,
+    Alive, Append, AppendReply, BlobRange, BoxStream, ContentCheck, Padded, PeerHealth, Proposal, Query, QueryAnswer,
+    RpcError, SnapshotHead, TransferLeader, VoteReply, VoteRequest, WatchEvent,
 };
-use super::service::{HAS_ALL_CONTENT, MAX_LARGE, MAX_SMALL, split};
+use super::service::{CHECK_COMPLETE, CHECK_RUNNING, CONTENT_CHECK, MAX_LARGE, MAX_SMALL, split};
 use super::{convert, convert_watch};
 use crate::cluster::pki::identity::ZoneId;
 use crate::cluster::pki::invite::Invite;
@@ -242,11 +243,18 @@ impl PeerClient {
         Ok(reply.health.map(convert::health))
     }
 
-    /// Returns whether the member has revoked this node, and says that the zone has all its content without it.
-    pub(crate) async fn needs_none_of_our_content(&self, timeout: Duration) -> bool {
-        let request = proto::KeptContentRequest { header: convert::to_header(self.zone), ..Default::default() };
+    /// Asks a member that has revoked this node whether the zone has all its content without it.
+    pub(crate) async fn check_content(&self, timeout: Duration) -> ContentCheck {
+        let header = convert::to_header(self.zone);
+        let mut request = tonic::Request::new(proto::KeptContentRequest { header, ..Default::default() });
+        request.metadata_mut().insert(CONTENT_CHECK, MetadataValue::from_static("1"));
         let reply = tokio::time::timeout(timeout, self.transport.clone().kept_content(request)).await;
-        matches!(reply, Ok(Err(refusal)) if refusal.metadata().contains_key(HAS_ALL_CONTENT))
+        let Ok(Err(refusal)) = reply else { return ContentCheck::Unconfirmed };
+        match refusal.metadata().get(CONTENT_CHECK).and_then(|answer| answer.to_str().ok()) {
+            Some(CHECK_RUNNING) => ContentCheck::Running,
+            Some(CHECK_COMPLETE) => ContentCheck::Complete,
+            _ => ContentCheck::Unconfirmed,
+        }
     }
 
     /// Asks the member to quiesce the zone. Returns its process id if it agrees.

@@ -23,12 +23,12 @@ pub use convert::{
     MAX_BATCH, MAX_CHUNK, MAX_ENTRIES, MAX_INCARNATIONS, MAX_INODES, MAX_QUIESCENT_ZONES, PROTOCOL_VERSION,
 };
 pub use join::JoinClient;
-#[doc(hidden)]
-pub use peer::Padded;
 pub use peer::{
     Admission, Alive, Append, AppendReply, BlobRange, BoxStream, Caller, JoinRequest, Joined, NamedChange, Peer,
     PeerAuthorizer, PeerHealth, Proposal, Query, QueryAnswer, Resolved, RpcError, RpcFuture, SnapshotHead,
     TransferLeader, VoteReply, VoteRequest, WatchEvent, ZoneAddress,
 };
+#[doc(hidden)]
+pub use peer::{ContentCheck, Padded};
 pub use refusals::{Reason, Refusals};
 pub use server::{Limits, ServedZones, Server, ServerParts};

@@ -295,9 +295,20 @@ pub trait PeerAuthorizer: Send + Sync + 'static {
     /// Returns whether the zone's present members are known to have all of its content. A revoked caller is told, so
     /// that it can delete its copy.
     #[doc(hidden)]
-    fn has_all_content(&self, _zone: ZoneId) -> bool {
-        false
+    fn check_content(&self, _zone: ZoneId) -> ContentCheck {
+        ContentCheck::Unconfirmed
     }
+}
+
+/// Whether a zone's members have all of its content.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ContentCheck {
+    /// They do not, or nobody knows.
+    Unconfirmed,
+    /// They are reading their copies.
+    Running,
+    /// They do.
+    Complete,
 }
 
 /// The RPC handlers of a node.

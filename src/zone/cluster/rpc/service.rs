@@ -19,7 +19,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::convert::{MAX_CHUNK, Malformed, PROTOCOL_VERSION, Step};
-use super::peer::{Admission, Append, BoxStream, Caller, Padded, RpcError, RpcFuture, SnapshotHead};
+use super::peer::{Admission, Append, BoxStream, Caller, ContentCheck, Padded, RpcError, RpcFuture, SnapshotHead};
 use super::refusals::Reason;
 use super::server::Connection;
 use super::{convert, convert_watch};
@@ -28,8 +28,10 @@ use crate::cluster::pki::identity::ZoneId;
 const TRANSPORT: &str = "/nexus.zone.v1.ZoneTransportService/";
 const API: &str = "/nexus.zone.v1.ZoneApiService/";
 const REPAIR: &str = "/nexus.zone.v1.ZoneRepairService/";
-/// The refusal of a revoked caller has this metadata key if the remaining members have all of the zone's content.
-pub(super) const HAS_ALL_CONTENT: &str = "nexus-has-all-content";
+/// The metadata key with which a revoked caller asks for a [`ContentCheck`], and its values in the refusal.
+pub(super) const CONTENT_CHECK: &str = "nexus-content-check";
+pub(super) const CHECK_RUNNING: &str = "running";
+pub(super) const CHECK_COMPLETE: &str = "complete";
 /// The methods that anonymous clients may call.
 const ANONYMOUS_METHODS: [&str; 2] = ["JoinZone", "Resolve"];
 /// The methods whose requests may carry a 15 MiB batch.
@@ -123,15 +125,20 @@ impl Connection {
         }
         match self.shared.parts.guard.admission(caller) {
             Admission::Member => Ok(*caller),
-            Admission::Revoked => {
-                let mut refusal = self.refuse(Reason::Revoked, "it does not belong to a member");
-                if self.shared.parts.guard.has_all_content(self.zone) {
-                    refusal.metadata_mut().insert(HAS_ALL_CONTENT, MetadataValue::from_static("1"));
-                }
-                Err(refusal)
-            }
+            Admission::Revoked => Err(self.refuse(Reason::Revoked, "it does not belong to a member")),
             Admission::Unknown => Err(self.refuse(Reason::Unknown, "this node has no record of it yet")),
         }
+    }
+
+    /// Tells a revoked caller, in its refusal, whether the remaining members have all content.
+    fn add_content_check(&self, mut refusal: Status) -> Status {
+        let answer = match self.shared.parts.guard.check_content(self.zone) {
+            ContentCheck::Unconfirmed => return refusal,
+            ContentCheck::Running => CHECK_RUNNING,
+            ContentCheck::Complete => CHECK_COMPLETE,
+        };
+        refusal.metadata_mut().insert(CONTENT_CHECK, MetadataValue::from_static(answer));
+        refusal
     }
 
     /// Runs a handler with the server's timeout.
@@ -183,6 +190,9 @@ impl Service {
         if !(api && ANONYMOUS_METHODS.contains(&method))
             && let Err(refused) = connection.authorize()
         {
+            if refused.code() == Code::PermissionDenied && request.headers().contains_key(CONTENT_CHECK) {
+                return connection.add_content_check(refused).into_http();
+            }
             return refused.into_http();
         }
         let max_size = match (anonymous, LARGE_METHODS.contains(&method)) {
