@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use clap::Args;
 use nexus::config::input;
+use nexus::state::ConditionKind;
 use nexus::zones::{Invite, ZoneIds, ZoneMode};
-use nexus_control::{MountStatus, calls};
+use nexus_control::{MountStatus, SharedZoneStatus, calls};
 use nexus_errors::combinations::{self, Operation, Situation};
 use nexus_errors::{CodedResult, Context, error};
 use nexus_kernel::Timestamp;
@@ -110,7 +111,13 @@ pub fn run(args: &ShareArgs) -> CommandResult {
     // The zone exists now, so nothing below may keep the invitation from being printed.
     let parsed = Invite::parse_any_age(&invite).ok();
     let expires = parsed.as_ref().and_then(|parsed| i64::try_from(parsed.expires_s).ok());
-    let ids = parsed.and_then(|parsed| ids_of(&volume, &parsed.zone.to_string()));
+    let zone = parsed.and_then(|parsed| status_of(&volume, &parsed.zone.to_string()));
+    for condition in zone.iter().flat_map(|zone| &zone.conditions) {
+        if condition.kind == ConditionKind::ZoneNotBackedUp {
+            warn(&condition.message);
+        }
+    }
+    let ids = zone.map(|zone| zone.ids);
     if has_snapshots {
         warn(
             "its earlier snapshots stay on this machine. They cannot be restored or undone any more: read them with \
@@ -144,9 +151,8 @@ fn parse_ids(text: &str) -> CodedResult<ZoneIds> {
     ZoneIds::named(&input::keyword(text)).ok_or_else(|| error!(InvalidInput, "expected own, names or numeric"))
 }
 
-/// What ids mean in the zone with this id. The daemon chooses the default.
-fn ids_of(volume: &find::Volume, id: &str) -> Option<String> {
-    volume.call(calls::list_zones()).ok()?.zones.into_iter().find(|zone| zone.id == id).map(|zone| zone.ids)
+fn status_of(volume: &find::Volume, id: &str) -> Option<SharedZoneStatus> {
+    volume.call(calls::list_zones()).ok()?.zones.into_iter().find(|zone| zone.id == id)
 }
 
 /// Checks that nothing on this machine uses a directory of a mount, and flushes it. Returns its inode number.

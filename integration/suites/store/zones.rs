@@ -379,6 +379,13 @@ fn abandoned(lab: &Lab) -> Check {
     warns(Some("has stopped"))?;
     command(&pair.far.mount, "zone backup project").ok()?;
     warns(None)?;
+    fs::create_dir(project(&pair.other).join("inner"))?;
+    let warning = "nobody backs up zone inner any more: its files have left the backups of zone project";
+    let shared = command(&pair.other, "share project/inner").run()?;
+    ensure!(shared.code == 0 && shared.err.contains(warning), "{shared:?}");
+    ensure!(command(&pair.other, "status .").run()?.out.contains(warning), "status does not warn");
+    command(&pair.other, "zone backup inner --no").ok()?;
+    ensure!(!command(&pair.other, "status .").run()?.out.contains(warning), "the warning stays");
     command(&pair.far.mount, "zone leave project").ok()?;
     warns(Some("is no longer a member"))?;
     command(&pair.other, "status .").ok()?;

@@ -204,6 +204,11 @@ impl Sharing<'_> {
         }
         node.finish_import(&joined).map_err(failed)?;
         self.zones.backups.announce(&joined);
+        if let Some(outer) = &outer
+            && let Err(error) = self.zones.backups.inherit(&joined, outer)
+        {
+            tracing::warn!("cannot record that zone {name} is not in the backups of zone {}: {error}", outer.name());
+        }
         if let Err(error) = self.engine.fs.empty_detached(dir.zone()) {
             tracing::warn!("cannot yet remove the old copy of the shared directory: {error}");
         }

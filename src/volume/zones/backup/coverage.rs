@@ -15,6 +15,8 @@ use serde::{Deserialize, Serialize};
 use crate::volume::health::{Condition, ConditionKind};
 
 const PREFIX: &str = "backup/";
+/// The member of a record that names the zone in whose backups the files were before they were shared.
+const OUTER_ZONE: MemberId = MemberId(0);
 
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
@@ -51,6 +53,15 @@ pub(super) fn publish(joined: &JoinedZone, is_active: bool) -> Result<()> {
     set(joined, member, Some(model::encode(&record)?.to_vec()))
 }
 
+/// Records that the files of a new zone had backups, if the zone that they come from has any.
+pub(super) fn inherit(joined: &JoinedZone, outer: &JoinedZone) -> Result<()> {
+    if records(outer)?.is_empty() {
+        return Ok(());
+    }
+    let record = Record { member: OUTER_ZONE, name: outer.name().to_owned(), is_active: false };
+    set(joined, OUTER_ZONE, Some(model::encode(&record)?.to_vec()))
+}
+
 /// Removes the records of those who have stopped or left, which ends the warning on all members.
 pub(super) fn accept_end(joined: &JoinedZone) -> Result<()> {
     let members = joined.zone().group().status().membership.members;
@@ -71,6 +82,10 @@ pub(super) fn condition(joined: &JoinedZone, report: &ZoneReport) -> Result<Opti
     let mut causes = Vec::new();
     let mut may_return = false;
     for record in records(joined)? {
+        if record.member == OUTER_ZONE {
+            causes.push(format!("its files have left the backups of zone {}", record.name));
+            continue;
+        }
         let cause = match report.members.iter().find(|member| member.id == record.member) {
             None => "is no longer a member",
             Some(member) if !record.is_active || member.id == report.member => "has stopped",

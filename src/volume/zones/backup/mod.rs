@@ -150,6 +150,11 @@ impl ZoneBackups {
         }
     }
 
+    /// Makes the members of a zone that was a directory of `outer` warn if that has ended its backups.
+    pub fn inherit(&self, joined: &JoinedZone, outer: &JoinedZone) -> Result<()> {
+        if self.is_active(joined.id())? { Ok(()) } else { coverage::inherit(joined, outer) }
+    }
+
     /// Ends the warning that nobody backs a zone up any more.
     pub fn accept_end(&self, joined: &JoinedZone) -> Result<()> {
         coverage::accept_end(joined)
