@@ -113,10 +113,10 @@ impl Lifecycle<'_> {
         }
         let failed = |error| self.engine.error("back up a zone of", error);
         let backups = &self.zones.backups;
-        let was_chosen = self.is_backed_up(joined);
+        let was_active = backups.is_active(joined.id()).map_err(failed)?;
         backups.choose(joined.id(), is_backed_up).map_err(failed)?;
         backups.announce(joined);
-        if !was_chosen && !is_backed_up && !joined.is_witness() {
+        if !was_active && !is_backed_up && !joined.is_witness() {
             backups.accept_end(joined).map_err(failed)?;
         }
         Ok(())

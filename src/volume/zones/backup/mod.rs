@@ -190,7 +190,7 @@ impl ZoneBackups {
     }
 
     /// Whether the volume makes backups, and they include this zone.
-    fn is_active(&self, zone: ZoneId) -> Result<bool> {
+    pub fn is_active(&self, zone: ZoneId) -> Result<bool> {
         Ok(self.repository.get().is_some() && self.chosen()?.contains(&zone))
     }
 
