@@ -30,6 +30,8 @@ pub fn cases() -> Vec<Case> {
 pub struct StoredByte {
     pub file: PathBuf,
     pub position: u64,
+    /// It follows a segment that is renamed when it is sealed.
+    opened: fs::File,
 }
 
 impl StoredByte {
@@ -44,8 +46,9 @@ impl StoredByte {
                 }
             } else if let Ok(bytes) = fs::read(&path)
                 && let Some(position) = bytes.windows(PATTERN_BYTES).position(|window| window == pattern)
+                && let Ok(opened) = fs::OpenOptions::new().read(true).write(true).open(&path)
             {
-                return Ok(StoredByte { file: path, position: position as u64 });
+                return Ok(StoredByte { file: path, position: position as u64, opened });
             }
         }
         fail!("byte {offset} is not in {dirs:?} of {}", base.display())
@@ -58,10 +61,9 @@ impl StoredByte {
 
     /// Flips one of its bits.
     pub fn flip(&self) -> Check {
-        let file = fs::OpenOptions::new().read(true).write(true).open(&self.file)?;
         let mut byte = [0];
-        file.read_exact_at(&mut byte, self.position)?;
-        Ok(file.write_all_at(&byte.map(|byte| byte ^ 1), self.position)?)
+        self.opened.read_exact_at(&mut byte, self.position)?;
+        Ok(self.opened.write_all_at(&byte.map(|byte| byte ^ 1), self.position)?)
     }
 }
 

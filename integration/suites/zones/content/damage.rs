@@ -151,15 +151,17 @@ pub fn deleted_files(lab: &Lab) -> Check {
     let large = Random::new(1).bytes(10 << 20);
     fs::write(writer.path("large"), &large)?;
     seal(writer)?;
-    let small = Random::new(2).bytes(5000);
-    fs::write(writer.path("small"), &small)?;
 
     let byte = sealed_byte(writer, &large, 2 << 20)?;
     byte.flip()?;
     let name = byte.file.file_name().unwrap_or_default();
     fs::remove_file(writer.mount.data().join("sums").join(name).with_extension("sum"))?;
-    fs::remove_file(StoredByte::own(&writer.mount, &small, 0)?.file)?;
     expect(&writer.path("large"), &large)?;
+    wait_for_repair(writer)?;
+
+    let small = Random::new(2).bytes(5000);
+    fs::write(writer.path("small"), &small)?;
+    fs::remove_file(StoredByte::own(&writer.mount, &small, 0)?.file)?;
     let scrubbed = scrub(writer)?;
     ensure!(scrubbed.code == 1 && scrubbed.out.contains("is missing"), "{scrubbed:?}");
     wait_for_repair(writer)?;
