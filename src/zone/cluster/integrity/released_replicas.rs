@@ -132,6 +132,9 @@ fn check(joined: &JoinedZone, blob: BlobId, doubtful: &Ranges) -> Result<()> {
     let live = doubtful.within(&live_ranges(&**joined.zone(), blob)?);
     let dead = doubtful.without(&live);
     if !dead.is_empty() {
+        if joined.integrity.is_collection_suspended() || joined.is_removed() {
+            return Err(Error::Unavailable("what is dead here may be live on other members".into()));
+        }
         replicas.drop_ranges(joined.index(), blob, &dead)?;
         replicas.trust(joined.index(), blob, &dead);
     }
@@ -147,7 +150,9 @@ fn check(joined: &JoinedZone, blob: BlobId, doubtful: &Ranges) -> Result<()> {
         for offset in (start..end).step_by(BlobLocator::CHUNK as usize) {
             let range = BlobRange { blob, offset, len: BlobLocator::CHUNK.min(end - offset), at_hand: false };
             match joined.block_on(client.fetch_range(range, false, TIMEOUT)) {
-                Ok(fetched) => replicas.put(joined.index(), &[Part { blob, offset, bytes: fetched.bytes }], &[])?,
+                Ok(fetched) => {
+                    replicas.put_confirmed(joined.index(), &[Part { blob, offset, bytes: fetched.bytes }], &[])?
+                }
                 Err(CallError::Refused(RpcError::NotFound(_))) => {}
                 Err(error) => return Err(unreachable(error)),
             }

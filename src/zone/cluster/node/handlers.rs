@@ -228,7 +228,7 @@ impl Peer for ZoneNode {
                 }
                 let bytes: u64 = parts.iter().map(|part| part.bytes.len() as u64).sum();
                 let kept = self.parts.content.check_space(bytes);
-                let kept = kept.and_then(|()| self.replica_store.put(joined.index(), &parts, &durable));
+                let kept = kept.and_then(|()| self.replica_store.put_confirmed(joined.index(), &parts, &durable));
                 kept.map_err(|error| refused(&error))
             })
         })

@@ -233,6 +233,8 @@ fn zeros_that_no_writer_can_confirm_are_kept_and_served_only_once_accepted() {
         replicas.put(index, &[Part { blob, offset: 0, bytes: vec![0; 100].into() }], &[blob]).unwrap();
         std::fs::remove_file(nodes[1].zone_dirs.of(index).join(zone_dirs::REPLICAS_CHECKED)).unwrap();
         wait_until("the zeros are reported", || damage(&joined[1]).unconfirmed_bytes == 100);
+        // A pin may fetch the same zeros again.
+        replicas.put(index, &[Part { blob, offset: 0, bytes: vec![0; 100].into() }], &[blob]).unwrap();
         assert!(!replicas.read_for(index, blob, 0, &mut [1; 100]).unwrap());
         let refused = nodes[1].leave(&joined[1]).unwrap_err().to_string();
         assert!(refused.contains("has not confirmed"), "{refused}");

@@ -94,17 +94,7 @@ impl ReplicaStore {
     /// Stores `parts`, and makes everything stored so far for the blobs in `durable` durable.
     pub fn put(&self, zone: ZoneIndex, parts: &[Part], durable: &[BlobId]) -> Result<()> {
         for part in parts {
-            let file = self.file((zone, part.blob), true)?;
-            let range = Ranges::of(part.offset..part.offset.saturating_add(part.bytes.len() as u64));
-            let replaced = self.state.lock().distrusted.get(&(zone, part.blob)).map(|all| all.within(&range));
-            // A file keeps the first bytes that it got for a range.
-            if let Some(replaced) = replaced
-                && !replaced.is_empty()
-            {
-                file.free(&replaced)?;
-                self.trust(zone, part.blob, &replaced);
-            }
-            file.put(part.offset, &part.bytes)?;
+            self.file((zone, part.blob), true)?.put(part.offset, &part.bytes)?;
         }
         let blobs: BTreeSet<BlobId> = durable.iter().copied().collect();
         for blob in &blobs {
@@ -117,6 +107,22 @@ impl ReplicaStore {
             state.new_names.remove(&zone);
         }
         Ok(())
+    }
+
+    /// Does what [`ReplicaStore::put`] does with parts that their writer vouches for. They replace distrusted ranges.
+    pub(crate) fn put_confirmed(&self, zone: ZoneIndex, parts: &[Part], durable: &[BlobId]) -> Result<()> {
+        for part in parts {
+            let range = Ranges::of(part.offset..part.offset.saturating_add(part.bytes.len() as u64));
+            let replaced = self.state.lock().distrusted.get(&(zone, part.blob)).map(|all| all.within(&range));
+            // A file keeps the first bytes that it got for a range.
+            if let Some(replaced) = replaced
+                && !replaced.is_empty()
+            {
+                self.drop_ranges(zone, part.blob, &replaced)?;
+                self.trust(zone, part.blob, &replaced);
+            }
+        }
+        self.put(zone, parts, durable)
     }
 
     /// Returns whether any zone has a copy of any part of `blob`.
@@ -239,7 +245,7 @@ impl ReplicaStore {
         self.disk.list(&self.dir(zone)).unwrap_or_default().into_iter().filter_map(size).collect()
     }
 
-    /// Stops serving some ranges of a copy, until they are trusted or stored again.
+    /// Stops serving some ranges of a copy, until they are trusted or confirmed.
     pub(crate) fn distrust(&self, zone: ZoneIndex, blob: BlobId, ranges: &Ranges) {
         if !ranges.is_empty() {
             self.state.lock().distrusted.entry((zone, blob)).or_default().add_all(ranges);
