@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nexus_kernel::{BlobId, ReadSet, Result, Zone};
+use nexus_kernel::{BlobId, Error, ReadSet, Result, Zone};
 
 use super::census::{self, BlobCopies, Holder};
 use crate::cluster::node::JoinedZone;
@@ -62,11 +62,12 @@ pub fn answer_removed_member(joined: &Arc<JoinedZone>) -> ContentCheck {
 
 fn are_sole_copies_readable(joined: &JoinedZone) -> Result<bool> {
     let mut are_readable = true;
-    census::take(joined, 2, &mut |holders, copies| {
-        are_readable &= unreadable(joined, holders.iter(), copies, copies.short_of(2))?.is_empty();
+    let found = census::take(joined, 2, &mut |holders, copies| {
+        let sole = copies.on_fewer_than(2).without(&copies.on_fewer_than(1));
+        are_readable &= unreadable(joined, holders.iter(), copies, sole)?.is_empty();
         Ok(())
     })?;
-    Ok(are_readable)
+    Ok(are_readable && found.gaps.is_empty())
 }
 
 /// Reads the `wanted` ranges of a blob from `holders`. Returns those that none of them serves, and that are still live.
@@ -79,7 +80,7 @@ pub fn unreadable<'a>(
 ) -> Result<Ranges> {
     for holder in holders {
         if let Some(held) = copies.held.get(&holder.id) {
-            wanted = wanted.without(&readable(joined, holder, copies.blob, &wanted.within(held)));
+            wanted = wanted.without(&readable(joined, holder, copies.blob, &wanted.within(held))?);
         }
     }
     if wanted.is_empty() {
@@ -90,8 +91,8 @@ pub fn unreadable<'a>(
     Ok(wanted.within(&census::live_ranges(&**joined.zone(), copies.blob)?))
 }
 
-/// Returns the parts of `wanted` that a holder serves, for as long as it responds.
-fn readable(joined: &JoinedZone, holder: &Holder, blob: BlobId, wanted: &Ranges) -> Ranges {
+/// Returns the parts of `wanted` that a holder serves.
+fn readable(joined: &JoinedZone, holder: &Holder, blob: BlobId, wanted: &Ranges) -> Result<Ranges> {
     let mut found = Ranges::default();
     for parts in by_chunk(wanted).into_values() {
         let (Some(first), Some(last)) = (parts.first(), parts.last()) else { continue };
@@ -101,17 +102,16 @@ fn readable(joined: &JoinedZone, holder: &Holder, blob: BlobId, wanted: &Ranges)
             if found.overlap(range.clone()) == range.end - range.start {
                 continue;
             }
-            let Some(served) = read(joined, holder, blob, range) else { return found };
-            found.add_all(&served);
+            found.add_all(&read(joined, holder, blob, range)?);
         }
     }
-    found
+    Ok(found)
 }
 
-/// Returns the parts of a range that a holder has served, or `None` if it does not respond.
-fn read(joined: &JoinedZone, holder: &Holder, blob: BlobId, range: Range<u64>) -> Option<Ranges> {
+/// Returns the parts of a range that a holder has served. Fails if it does not respond.
+fn read(joined: &JoinedZone, holder: &Holder, blob: BlobId, range: Range<u64>) -> Result<Ranges> {
     if joined.zone().is_closing() {
-        return None;
+        return Err(Error::Unavailable("the zone is closed".into()));
     }
     let reply = match &holder.client {
         None => serving::read(joined, blob, range.clone(), Gaps::Pad).ok(),
@@ -120,9 +120,14 @@ fn read(joined: &JoinedZone, holder: &Holder, blob: BlobId, range: Range<u64>) -
             match joined.block_on(client.fetch_range(request, true, FETCH_TIMEOUT)) {
                 Ok(reply) => Some(reply),
                 Err(CallError::Refused(RpcError::NotFound(_))) => None,
-                Err(_) => return None,
+                Err(error) => {
+                    let member = holder.id;
+                    return Err(Error::Unavailable(format!(
+                        "cannot read the copies on member {member}: {error}; try again"
+                    )));
+                }
             }
         }
     };
-    Some(reply.map(|reply| Ranges::of(range).without(&reply.gaps)).unwrap_or_default())
+    Ok(reply.map(|reply| Ranges::of(range).without(&reply.gaps)).unwrap_or_default())
 }
