@@ -20,9 +20,9 @@ use crate::metadata::{BlobExtent, KnownBlob, blob_extents, find_blob, known_blob
 const COPY_BYTES: u64 = 1 << 20;
 /// Maximum number of a blob's extents handled at a time.
 const EXTENTS: usize = 1 << 16;
-/// How many unreadable chunks of another node's blob are tried again extent by extent. Each extent costs requests, and
-/// all of the blob may be lost.
-const MAX_SPLIT_CHUNKS: usize = 16;
+/// An unreadable chunk of another node's blob is tried again extent by extent, until this many bytes in a row have failed.
+/// Each extent costs requests, and all of the blob may be lost.
+const MAX_UNREADABLE_BYTES: u64 = 1 << 20;
 /// An oversized blob is compacted early once fewer than this many of it fit on the disk.
 const OVERSIZED_HEADROOM: u64 = 4;
 
@@ -215,7 +215,7 @@ impl Reclaimer {
         state: &mut GcState,
         progress: &mut Progress,
     ) -> Result<()> {
-        let mut split_chunks = 0;
+        let mut unreadable_bytes = 0;
         for chunk in chunks(extents, COPY_BYTES.min(self.store.writer.max_slice_bytes())) {
             if *budget == 0 || self.store.signal.is_stopped() {
                 break;
@@ -241,10 +241,14 @@ impl Reclaimer {
                 }
                 // Some ranges of another node's blob may have a replica even if this one has none.
                 if matches!(error, Error::NotFound | Error::Corrupt(_)) && !self.is_own(blob) {
-                    if chunk.parts.len() > 1 && split_chunks < MAX_SPLIT_CHUNKS {
-                        split_chunks += 1;
+                    if chunk.parts.len() > 1 && unreadable_bytes < MAX_UNREADABLE_BYTES {
                         for part in chunk.parts {
+                            let copied_before = progress.copied_bytes;
+                            unreadable_bytes += part.len;
                             self.copy_out(zone, blob, vec![part], batch, budget, state, progress)?;
+                            if progress.copied_bytes > copied_before {
+                                unreadable_bytes = 0;
+                            }
                             if state.failed.is_some() {
                                 return Ok(());
                             }
@@ -254,6 +258,7 @@ impl Reclaimer {
                 }
                 return if error == Error::NotFound { Ok(()) } else { state.skip_error(error) };
             }
+            unreadable_bytes = 0;
             let piece = match self.store_copy(batch, &data, progress) {
                 Ok(piece) => piece,
                 Err(error) => {
