@@ -24,8 +24,11 @@ const OPERATIONS: usize = 5;
 /// An attribute that stands for the metadata of some hundred files, and costs the comparisons nothing.
 const PADDING: &str = "user.padding";
 const PADDING_BYTES: usize = 50_000;
-/// The small files of each area at the start. With padding, they overflow a memtable of `--memory 32M`.
+/// The small files of each area at the start.
 const FIRST_FILES: u64 = 10;
+/// Their number in a large share. With padding, they are more than the three memtables that `--memory 32M` lets a replica
+/// hold, so the import has to wait for a checkpoint.
+const LARGE_FIRST_FILES: u64 = 25;
 /// The paddings that a member misses. At [`SLOW_LINK`], they take longer than the three seconds of a read barrier.
 const BACKLOG: u64 = 30;
 const SLOW_LINK: &str = "2mbit";
@@ -120,6 +123,7 @@ impl Player<'_> {
 
     fn share(&mut self, is_large: bool) -> Check {
         let random = &mut self.random;
+        let count = if is_large { LARGE_FIRST_FILES } else { FIRST_FILES };
         let mut padded = Vec::new();
         self.zone.step("member 0 writes the first files", |zone| {
             for number in 0..COUNT {
@@ -131,10 +135,10 @@ impl Player<'_> {
                 }
                 let directory = area(number).join("first");
                 let seed = random.next_u64() as u32;
-                zone.apply(0, &Work::SmallFiles { directory: directory.clone(), count: FIRST_FILES, seed })?;
+                zone.apply(0, &Work::SmallFiles { directory: directory.clone(), count, seed })?;
                 if is_large {
                     let directory = zone.members.at(0)?.dir().join(directory);
-                    padded.extend((0..FIRST_FILES).map(|file| directory.join(file.to_string())));
+                    padded.extend((0..count).map(|file| directory.join(file.to_string())));
                 }
             }
             padded.iter().try_for_each(|path| pad(path, 0))
