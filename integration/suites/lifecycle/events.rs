@@ -1,6 +1,6 @@
 //! The steps of a seeded run: the first files, each event, and the file work between the events.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -153,11 +153,10 @@ impl Player<'_> {
         let data = Data::new(&mut self.random, 100);
         self.zone.step(format!("member {member} saves {path:?}, and is suspended at once"), |zone| {
             let machine = zone.members.at(member)?;
-            let draft = machine.dir().join(area(member)).join("draft");
-            for number in 0..DRAFTS {
-                fs::write(&draft, number.to_string())?;
+            // While others work in the zone, a delegation covers only the older files that change often.
+            for _ in 0..DRAFTS {
+                File::create(machine.dir().join(&path))?;
             }
-            fs::remove_file(&draft)?;
             let mut file = File::create(machine.dir().join(&path))?;
             // The truncation commits before the write is made.
             std::thread::sleep(Duration::from_millis(200));
