@@ -28,6 +28,8 @@ const MAX_LOG_BYTES: usize = 16 << 20;
 const WITNESS_TRANSFER_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum lag, in entries, of a member that is to become leader. It catches up before the transfer.
 const MAX_TRANSFER_LAG: u64 = 256;
+/// How long that member has to respond. A transfer to one that is asleep leaves the zone without a leader.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of a member's removal.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a voluntary leave, which first copies the member's content.
@@ -95,6 +97,8 @@ pub async fn run(zone: Weak<JoinedZone>) {
         }
         let due = leadership.due(joined.member(), joined.zone().replica().change_counts(), Instant::now());
         if let Some(next) = due.filter(|next| may_lead(&joined, &status, *next))
+            && let Some(about) = status.membership.members.get(&next)
+            && joined.links().is_alive(next, about, Instant::now() + SUCCESSOR_TIMEOUT).await
             && joined.zone().group().transfer(next).await.is_ok()
         {
             tracing::info!("zone {}: transferring leadership to member {next}, which writes the most", joined.name());
