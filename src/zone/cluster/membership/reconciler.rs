@@ -8,6 +8,7 @@ use std::sync::Weak;
 use std::time::{Duration, Instant};
 
 use nexus_kernel::model::{self, keys};
+use nexus_kernel::query::scan::zone_blobs;
 use nexus_kernel::{Command, Error, MetaRead, Result, Table, Zone};
 
 use super::leadership::Leadership;
@@ -30,8 +31,10 @@ const WITNESS_TRANSFER_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_TRANSFER_LAG: u64 = 256;
 /// How long that member has to respond. A transfer to one that is asleep leaves the zone without a leader.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout of a member's removal.
+/// Timeout of the removal of a member without content.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The slowest adoption that a removal waits for.
+const MIN_ADOPTION_BYTES_PER_SEC: u64 = 1 << 20;
 /// Timeout of a voluntary leave, which first copies the member's content.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -290,7 +293,8 @@ pub fn request_removal(joined: &JoinedZone, member: MemberId, how: Departure) ->
     }
     // The record revokes a removed member at once, so it cannot rejoin during its removal.
     joined.zone().propose(&Command::SetSys { key: format!("{LEAVING}{member}"), value: Some(vec![how as u8]) })?;
-    let until = Instant::now() + if how == Departure::Leaving { LEAVE_TIMEOUT } else { REMOVAL_TIMEOUT };
+    let until =
+        Instant::now() + if how == Departure::Leaving { LEAVE_TIMEOUT } else { removal_timeout(joined, member)? };
     while is_member() {
         // A removed node no longer receives the log, so it has to ask.
         if member == joined.member() {
@@ -301,9 +305,22 @@ pub fn request_removal(joined: &JoinedZone, member: MemberId, how: Departure) ->
             }
         }
         if Instant::now() >= until {
-            return Err(Error::Unavailable("the removal is still in progress; see `nexus-fuse zone status`".into()));
+            return Err(Error::Unavailable(
+                "the removal is still in progress; see `nexus-fuse zone status`, and afterwards `nexus-fuse zone lost`"
+                    .into(),
+            ));
         }
         std::thread::sleep(Duration::from_millis(20));
     }
     Ok(())
+}
+
+/// How long to wait for the removal of a member, whose content the leader copies first.
+fn removal_timeout(joined: &JoinedZone, member: MemberId) -> Result<Duration> {
+    let Some(about) = joined.zone().group().status().membership.members.remove(&member) else {
+        return Ok(REMOVAL_TIMEOUT);
+    };
+    let blobs = zone_blobs(&**joined.zone())?;
+    let bytes: u64 = blobs.iter().filter(|(id, _)| id.origin().0 == about.writer).map(|(_, blob)| blob.live).sum();
+    Ok(LEAVE_TIMEOUT.min(REMOVAL_TIMEOUT + Duration::from_secs(bytes / MIN_ADOPTION_BYTES_PER_SEC)))
 }
