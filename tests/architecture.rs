@@ -19,7 +19,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("nexus-services", &["nexus-kernel", "nexus-errors", "nexus-rebac"]),
     ("nexus-history", &["nexus-kernel", "nexus-errors", "nexus-zone", "nexus-services"]),
     ("nexus-bucketfs", &["nexus-kernel", "nexus-drivers"]),
-    ("nexus-hostfs", &["nexus-kernel", "nexus-history", "nexus-services"]),
+    ("nexus-hostfs", &["nexus-kernel", "nexus-errors", "nexus-history", "nexus-services"]),
     (
         "nexus",
         &[
@@ -52,6 +52,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "nexus-control",
             "nexus-dashboard",
             "nexus-errors",
+            "nexus-history",
             "nexus-hostfs",
             "nexus-kernel",
             "nexus-remote",

@@ -23,6 +23,8 @@ mod names;
 pub mod offline;
 mod quotas;
 mod retention;
+#[doc(hidden)]
+pub mod rules;
 mod space;
 mod types;
 pub mod units;
@@ -30,7 +32,6 @@ pub mod zone_quotas;
 
 pub use branch_notes::{BranchNotes, Notes};
 pub use branches::OpenBranch;
-pub use changes::git::index::tracked_paths;
 #[doc(hidden)]
 pub use changes::plain;
 pub use changes::{
@@ -45,4 +46,5 @@ pub use client_changes::ClientChanges;
 pub use engine_parts::{DataDirectory, EngineParts};
 pub use manager::SnapshotManager;
 pub use quotas::{QuotaChange, QuotaInfo, QuotaManager};
+pub use rules::git::index::tracked_paths;
 pub use types::{BranchInfo, FrontEnd, Place, Schedule, Selector, SnapshotInfo, SnapshotSpace};

@@ -5,23 +5,15 @@ use std::hash::{BuildHasher, RandomState};
 use chrono::DateTime;
 use nexus_errors::error;
 use nexus_kernel::Timestamp;
-use nexus_kernel::util::text::printable;
 
 use super::catalog::Catalog;
 pub(super) use super::catalog::subject;
 use crate::error::{Error, Result};
 
-/// A snapshot's name is a file name in `.snapshots`.
-const MAX_NAME_BYTES: usize = 255;
-
 /// Fails unless `name` is valid and unused.
 pub(super) fn check_free(catalog: &Catalog, name: &str) -> Result<()> {
-    let problem = if name.is_empty() || name.len() > MAX_NAME_BYTES {
-        error!(InvalidInput, "a name must have 1 to 255 bytes")
-    } else if name.contains('/') || printable(name).to_string() != name {
-        error!(InvalidInput, "a name cannot contain a slash or control characters")
-    } else if name == "." || name == ".." || name.starts_with('-') {
-        error!(InvalidInput, "a name cannot be . or .., or start with a hyphen")
+    let problem = if let Err(problem) = crate::rules::names::check(name) {
+        problem
     } else if catalog.branch_named(name)?.is_some() {
         error!(AlreadyExists, "a branch of that name already exists")
     } else if !catalog.snapshots_named(name)?.is_empty() {

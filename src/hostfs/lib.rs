@@ -3,11 +3,12 @@
 //!
 //! ```text
 //! HostFs      ids, handles, locks, and the watch that keeps caches current     (fs/)
-//! Recorder    what a run found and left at each path, and the saved versions   (record/)
-//! Tree        the directory itself, or a Branch on top of it                   (disk/, branch.rs)
+//! Recorder    what a run found and left at each path, and the saved versions   (recorder/, record/)
+//! Tree        the directory itself, or a Branch on top of it                   (disk/, branch/)
 //! ```
 //!
-//! `changes/` reads those records: it writes diffs, and plans and applies undos and merges.
+//! `changes/` reads those records: it writes diffs, and plans and applies undos and merges. What may be changed
+//! is decided by the rules in `nexus-history`, which volumes use too.
 //!
 //! Paths are bytes, relative to the tracked directory, whose own path is empty. The crate serves to wire a daemon,
 //! and may change in any release.
@@ -16,21 +17,27 @@ mod branch;
 mod changes;
 mod disk;
 mod fs;
-mod ignore;
 mod record;
 mod recorder;
+mod scopes;
 #[cfg(test)]
 mod tests;
 mod tree;
 
 pub use branch::Branch;
+#[doc(hidden)]
+pub use changes::{
+    BranchCommits, SavedVersion, force_undo, merge_commits, saved_versions, unmerged_commits, unmerged_work,
+};
 pub use changes::{
     Change, Diff, Filter, IsOpen, MergeOutcome, MergeRequest, MovedRef, UndoOutcome, UndoRequest, copy_commits,
     finish_interrupted, merge, moved_refs, repositories, undo,
 };
 pub use disk::FileNumber;
 pub use fs::HostFs;
-pub use nexus_history::plain::verify_commits;
+pub use nexus_history::rules::git::objects::verify_commits;
 pub use record::Budget;
+#[doc(hidden)]
+pub use record::evict_build_output;
 pub use recorder::Recorder;
 pub use tree::Tree;

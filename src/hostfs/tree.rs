@@ -3,17 +3,20 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use nexus_history::plain::join;
+use nexus_history::rules::path::join;
+use nexus_history::rules::{FileStat, Files};
 use nexus_kernel::command::RenameMode;
 use nexus_kernel::{Error, Result};
 use rustix::fs::{OFlags, RenameFlags};
 
 use crate::branch::Branch;
-use crate::disk::{Listed, Location, OrError, Root, Status, read_small};
+use crate::disk::{Listed, Location, OrError, Root, Status, read_range};
 
 /// The files that a run works on. Changes that go directly to it are not recorded.
 #[derive(Clone)]
 pub struct Tree {
+    /// The canonical path of the directory.
+    pub(crate) dir: Arc<Path>,
     /// The directory itself.
     pub(crate) host: Arc<Root>,
     pub(crate) branch: Option<Arc<Branch>>,
@@ -22,7 +25,12 @@ pub struct Tree {
 impl Tree {
     /// Opens a directory by its canonical path, to change it in place or through one of its branches.
     pub fn open(dir: &Path, branch: Option<Arc<Branch>>) -> Result<Tree> {
-        Ok(Tree { host: Arc::new(Root::open(dir)?), branch })
+        Ok(Tree { dir: dir.into(), host: Arc::new(Root::open(dir)?), branch })
+    }
+
+    /// The directory itself.
+    pub(crate) fn without_branch(&self) -> Tree {
+        Tree { branch: None, ..self.clone() }
     }
 
     /// Where changes go.
@@ -55,10 +63,6 @@ impl Tree {
     /// Finds a file for reading.
     pub(crate) fn locate<'a>(&self, path: &'a [u8]) -> Result<Location<'a>> {
         self.branch.as_ref().map_or_else(|| self.host.locate(path), |branch| branch.locate(path))
-    }
-
-    pub(crate) fn read(&self, path: &[u8]) -> Option<Vec<u8>> {
-        read_small(self.locate(path))
     }
 
     /// Finds a file to change it.
@@ -103,5 +107,22 @@ impl Tree {
             .into_iter()
             .chain(dir)
             .try_for_each(|open| rustix::fs::fsync::<std::os::fd::OwnedFd>(open).or_error())
+    }
+}
+
+impl Files for Tree {
+    fn stat(&self, path: &[u8]) -> Result<Option<FileStat>> {
+        Ok(self.status(path)?.map(|status| status.inode.into()))
+    }
+
+    fn names_in(&self, dir: &[u8]) -> Result<Vec<Vec<u8>>> {
+        if !self.is_dir(dir)? {
+            return Ok(Vec::new());
+        }
+        Ok(self.list(dir)?.into_iter().map(|entry| entry.name.to_vec()).collect())
+    }
+
+    fn read_at(&self, path: &[u8], offset: u64, len: u64) -> Result<Vec<u8>> {
+        read_range(&self.locate(path)?.open_regular()?, offset, len)
     }
 }

@@ -3,7 +3,8 @@
 use nexus_kernel::model::{Extent, FileKind, Inode};
 use nexus_kernel::{BlobId, Error, Ino, Result};
 
-use super::view::{View, Xattrs};
+use super::view::View;
+pub use crate::rules::attributes::Attributes;
 
 /// How many bytes are compared at a time.
 const CHUNK_BYTES: u64 = 256 << 10;
@@ -14,15 +15,6 @@ pub struct Version<'a> {
     pub view: &'a View,
     pub ino: Ino,
     pub inode: &'a Inode,
-}
-
-/// The attributes that diff shows and merge combines.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Attributes {
-    pub mode: u32,
-    pub uid: u32,
-    pub gid: u32,
-    pub xattrs: Xattrs,
 }
 
 impl Version<'_> {

@@ -3,21 +3,20 @@
 //! Each side is a [`tree`] over a [`view`]. A [`delta`] compares two of them, a [`plan`] carries it over to a third, and
 //! the state machine applies the result as one patch. `operations` connects these steps.
 
+mod commits;
 mod compare;
 mod delta;
 mod diff;
-mod filter;
-pub(super) mod git;
 mod job_conflicts;
 mod matcher;
 mod memory;
 mod operations;
 mod patch_text;
-mod path;
 pub mod plain;
 mod plan;
 #[cfg(feature = "cluster")]
 mod reconcile;
+mod surroundings;
 mod text;
 mod tree;
 mod types;
@@ -25,8 +24,8 @@ mod undo;
 mod unit;
 mod view;
 
+pub use commits::{BranchCommits, CommitsReport};
 pub use diff::Diff;
-pub use git::commits::{BranchCommits, CommitsReport};
 pub use operations::MergeRights;
 #[cfg(feature = "cluster")]
 pub use reconcile::{ContentSource, Reconciliation, WHOLE_ZONE, is_program};
@@ -37,4 +36,6 @@ pub use types::{
     UnmergedWork,
 };
 pub use undo::{RunDetails, Touched};
-pub use view::MAX_TEXT_BYTES;
+
+pub use crate::rules::MAX_TEXT_BYTES;
+use crate::rules::{filter, path};

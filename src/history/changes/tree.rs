@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 
 use super::compare::Version;
 use super::filter::{Filter, Scope};
+use super::path;
 use super::view::View;
-use super::{path, unit};
 
 /// A name in a directory.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -160,7 +160,7 @@ impl Tree {
         let path = path::join(&dir.path, &name);
         let scope = match &self.filter.shows {
             Some(shows) if !inode.is_dir() && !shows(ino, &path)? => Scope::Excluded,
-            _ => unit::scope(self, dir, &path, &name, inode.is_dir())?,
+            _ => self.filter.scope(&self.view, dir.scope, &path, inode.is_dir())?,
         };
         Ok(Arc::new(EntryData { slot: Slot { parent: dir.ino, name }, ino, inode, path, scope }))
     }

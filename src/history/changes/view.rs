@@ -1,6 +1,5 @@
 //! [`View`]: reads one side of a comparison by inode number, without changing access times.
 
-use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -16,12 +15,9 @@ use nexus_kernel::{Error, Ino, NexusFs, Result, Zone};
 
 use super::compare::Version;
 use super::path;
-
-/// The size of the largest file that is compared and merged line by line.
-pub const MAX_TEXT_BYTES: u64 = 8 << 20;
-
-/// Extended attributes by name.
-pub type Xattrs = BTreeMap<Vec<u8>, Vec<u8>>;
+pub use crate::rules::MAX_TEXT_BYTES;
+pub use crate::rules::attributes::Xattrs;
+use crate::rules::{FileStat, Files};
 
 /// A directory in a live zone, a snapshot or a branch.
 #[derive(Clone)]
@@ -67,13 +63,9 @@ impl View {
         Ok(self.inode(ino)?.map(|inode| FoundFile { ino, inode }))
     }
 
-    /// Returns the content of the regular file at a path from `dir`, if there is one. Fails if it exceeds `max_bytes`.
-    pub fn read_small(&self, dir: Ino, path: &[u8], max_bytes: u64) -> Result<Option<Vec<u8>>> {
-        match self.find(dir, path)?.filter(|file| file.inode.kind == FileKind::Regular) {
-            Some(file) if file.inode.size > max_bytes => Err(Error::FileTooLarge),
-            Some(file) => self.read(file.ino, 0, file.inode.size).map(Some),
-            None => Ok(None),
-        }
+    /// Returns the view of one of its directories. Without one, that view is empty.
+    pub fn at(&self, dir: Option<Ino>) -> View {
+        View { root: dir.unwrap_or(self.root), is_empty: self.is_empty || dir.is_none(), ..self.clone() }
     }
 
     fn resolve_from(&self, mut at: Ino, path: &[u8]) -> Result<Option<Ino>> {
@@ -179,5 +171,20 @@ impl View {
     fn scan(&self, table: Table, ino: Ino, visit: &mut TryVisitor<'_>) -> Result<()> {
         progress::check()?;
         scan::pages(&*self.zone, table, ino.0, ino.0 + 1, visit)
+    }
+}
+
+impl Files for View {
+    fn stat(&self, path: &[u8]) -> Result<Option<FileStat>> {
+        Ok(self.find(self.root, path)?.map(|file| file.inode.into()))
+    }
+
+    fn names_in(&self, dir: &[u8]) -> Result<Vec<Vec<u8>>> {
+        let Some(dir) = self.resolve(dir)? else { return Ok(Vec::new()) };
+        Ok(self.list(dir)?.into_iter().map(|entry| entry.name.to_vec()).collect())
+    }
+
+    fn read_at(&self, path: &[u8], offset: u64, len: u64) -> Result<Vec<u8>> {
+        self.read(self.resolve(path)?.ok_or(Error::Stale)?, offset, len)
     }
 }

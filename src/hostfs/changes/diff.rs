@@ -1,19 +1,23 @@
 //! [`Diff`]: what a run or branch has changed, as a list or as a patch.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::{self, Write};
 use std::path::PathBuf;
 
 use nexus_history::ChangeStatus;
-use nexus_history::plain::{PatchFile, edits, lines, names, quote, reported, write_binary_file, write_text_file};
+use nexus_history::plain::{PatchFile, edits, lines, quote, write_binary_file, write_text_file};
+use nexus_history::rules::attributes::is_lost_in_patch;
+use nexus_history::rules::path::{ancestors, is_within, join, names, reported};
 use nexus_kernel::Result;
 use nexus_kernel::model::FileKind;
 
 use super::file::{File, is_same, is_unchanged};
 use super::filter::Filter;
-use super::steps::{RunVersions, Step, Steps, of_branch};
+use super::run_steps::{MoveBack, RunVersions};
+use super::steps::{Changes, Step, base_of, target_of};
 use super::three_way::{Policy, carry};
-use crate::record::Content;
+use crate::disk::{OwnerAccess, split};
+use crate::record::{Content, Move, Renamed};
 use crate::recorder::Recorder;
 use crate::tree::Tree;
 
@@ -27,6 +31,16 @@ pub struct Change {
     pub old_path: Option<Vec<u8>>,
     old: Option<File>,
     new: Option<File>,
+    /// Where the old side has the file, also if it has only moved with its directory.
+    origin: Vec<u8>,
+    /// For a renamed directory, the files that have moved with it unchanged, which only a patch names.
+    contents: Contents,
+}
+
+enum Contents {
+    Listed(Vec<Change>),
+    /// Those in this tree that have no change of their own.
+    InTree(Tree),
 }
 
 /// The changes that a filter covers.
@@ -42,7 +56,43 @@ pub struct Diff {
 
 impl Change {
     pub(super) fn new(path: &[u8], old: Option<File>, new: Option<File>) -> Change {
-        Change { path: path.to_vec(), old_path: None, old, new }
+        Change {
+            path: path.to_vec(),
+            old_path: None,
+            old,
+            new,
+            origin: path.to_vec(),
+            contents: Contents::Listed(Vec::new()),
+        }
+    }
+
+    /// Makes one change of each deletion and addition that are a rename, and of a renamed directory with its files.
+    pub(super) fn with_renames(changes: Vec<Change>, renames: &[Renamed]) -> Vec<Change> {
+        let mut all: BTreeMap<_, _> = changes.into_iter().map(|change| (change.path.clone(), change)).collect();
+        let mut renames = Vec::from_iter(renames);
+        renames.sort_by_key(|renamed| &renamed.to);
+        let mut origins = HashMap::<&[u8], &[u8]>::new();
+        for Renamed { from, to } in renames {
+            if !all.get(from).zip(all.get(to)).is_some_and(|(old, new)| old.new.is_none() && new.old.is_none()) {
+                continue;
+            }
+            let Some((deleted, added)) = all.remove(from).zip(all.remove(to)) else { continue };
+            origins.insert(to, from);
+            let (dir, name) = split(to);
+            let moves_along = origins.get(dir).is_some_and(|old_dir| join(old_dir, name) == *from);
+            let old_path = (!moves_along).then(|| from.clone());
+            let change = Change { old: deleted.old, origin: from.clone(), old_path, ..added };
+            let top = ancestors(to).map(|(dir, _)| dir).find(|dir| all.contains_key(*dir));
+            match top.and_then(|top| all.get_mut(top)).map(|top| &mut top.contents) {
+                Some(Contents::Listed(contents))
+                    if moves_along && is_unchanged(change.old.as_ref(), change.new.as_ref()) =>
+                {
+                    contents.push(change);
+                }
+                _ => drop(all.insert(to.clone(), change)),
+            }
+        }
+        all.into_values().collect()
     }
 
     /// What happened.
@@ -76,11 +126,22 @@ impl Change {
             .zip(self.new.as_ref())
             .is_some_and(|(old, new)| old.size().is_some() && old.is_unchanged_content(new));
         [&self.old, &self.new].map(|file| match file.as_ref().map(|file| (file, &file.version.content)) {
-            None => Some(Vec::new()),
+            None | Some((_, Content::Directory)) => Some(Vec::new()),
             Some(_) if has_same_content => Some(Vec::new()),
             Some((_, Content::Symlink(target))) => Some(target.clone()),
             Some((file, _)) => file.text(),
         })
+    }
+
+    /// What a patch loses of the change. `parents` are the directories in which something changes.
+    fn loss(&self, parents: &HashSet<&[u8]>) -> Option<&'static str> {
+        let is_dir = self.kind() == FileKind::Directory;
+        if is_dir && (self.old.is_none() || self.new.is_none()) && !parents.contains(&*self.path) {
+            return Some("empty directory");
+        }
+        let old = self.old.as_ref().filter(|old| old.version.kind() == self.kind()).map(|old| old.version.attributes());
+        is_lost_in_patch(old, self.new.as_ref()?.version.attributes(), is_dir)
+            .then_some("permissions, owner or extended attributes")
     }
 
     /// Writes the patch of one file, or returns what keeps a patch from carrying it.
@@ -90,12 +151,8 @@ impl Change {
             FileKind::Symlink => Some(0o120_000),
             _ => None,
         };
-        let files = Change {
-            old: self.old.clone().filter(|old| !old.is_dir()),
-            new: self.new.clone().filter(|new| !new.is_dir()),
-            path: self.path.clone(),
-            old_path: self.old_path.clone(),
-        };
+        let [old, new] = [&self.old, &self.new].map(|side| side.clone().filter(|file| !file.is_dir()));
+        let files = Change::new(&self.path, old, new);
         let sides = [&files.old, &files.new];
         if sides.iter().all(|side| side.is_none()) {
             return Ok(None);
@@ -114,7 +171,7 @@ impl Change {
             }
         }
         let [Some(old_content), Some(new_content)] = &contents else { return Ok(Some("binary or large file")) };
-        let old_path = self.old_path.as_ref().unwrap_or(&self.path);
+        let old_path = &self.origin;
         let old =
             files.old.as_ref().and_then(mode).map(|mode| PatchFile { path: old_path, mode, text: Some(old_content) });
         let new =
@@ -131,102 +188,125 @@ impl Change {
 impl Diff {
     /// What a run has done since one of its checkpoints, without what others did in between.
     pub fn of_run(run: &Recorder, since: u32, filter: &Filter) -> Result<Diff> {
+        let _access = OwnerAccess::begin();
         let mut recording = run.lock();
         recording.settle_all()?;
-        let record = recording.record();
-        let versions = RunVersions::new(&run.tree, &run.store, record);
-        let mut steps = Steps::new();
-        for (path, intervals) in &record.paths {
-            steps.insert(path.clone(), versions.reverting(path, intervals, since)?);
-        }
-        drop(versions);
+        let is_named_inside = |dir: &Vec<u8>| filter.paths.iter().any(|named| named != dir && is_within(named, dir));
+        let move_back = |moved: &Move| match moved.is_small {
+            true => MoveBack::RecordedFiles,
+            false if is_named_inside(&moved.paths.from) => MoveBack::Files,
+            false => MoveBack::Whole,
+        };
+        let reverting = RunVersions::new(&run.tree, &run.store, recording.record()).reverting(since, &move_back)?;
         drop(recording);
-        let mut diff = Diff { left_out: filter.apply(&mut steps, &run.tree), ..Diff::default() };
-        for (path, mut steps) in steps {
-            steps.retain(|step| step.is_mixed || !is_unchanged(step.base.as_ref(), step.target.as_ref()));
-            let (Some(Step { base: left, .. }), Some(Step { target: found, .. })) = (steps.first(), steps.last())
-            else {
-                continue;
-            };
+        let mut changes =
+            Changes { renames: reverting.renames.iter().map(Renamed::reversed).collect(), ..Changes::default() };
+        let mut mixed = Vec::new();
+        for (path, mut steps) in reverting.steps {
+            if steps.len() > 1 {
+                steps.retain(Step::is_change);
+            }
+            let left = base_of(&steps).cloned();
+            let mut found = target_of(&steps).cloned();
             let is_unbroken = steps
                 .windows(2)
                 .all(|pair| matches!(pair, [later, earlier] if is_same(later.target.as_ref(), earlier.base.as_ref())));
-            let mut old = found.clone();
-            if !is_unbroken || steps.iter().any(|step| step.is_mixed) {
+            if !is_unbroken || steps.iter().any(|step| step.doubt.is_some()) {
                 match carry(left.clone(), &steps, Policy::default()) {
-                    reverted if reverted.conflict.is_none() => old = reverted.result,
-                    _ => diff
-                        .notes
-                        .push(format!("{} includes changes that others made during the run", quote("", &path))),
+                    reverted if reverted.conflict.is_none() => found = reverted.result,
+                    _ => mixed.push(path.clone()),
                 }
             }
-            diff.add(Change::new(&path, old, left.clone()));
+            changes.steps.insert(path, vec![Step::new(found, left)]);
         }
-        diff.find_renames();
+        for back in &reverting.moves {
+            let dir = File::now(&run.tree, &back.from)?;
+            changes.steps.insert(back.to.clone(), vec![Step::new(dir.clone(), None)]);
+            changes.steps.insert(back.from.clone(), vec![Step::new(None, dir)]);
+            changes.renames.push(back.reversed());
+        }
+        let mut diff = Diff::of_changes(changes, &run.tree, filter)?;
+        for back in &reverting.moves {
+            diff.show_move(back, &run.tree);
+        }
+        let shown = diff.changes.iter().filter(|change| mixed.binary_search(&change.path).is_ok());
+        diff.notes.extend(
+            shown.map(|it| format!("{} includes changes that others made during the run", quote("", &it.path))),
+        );
         Ok(diff)
+    }
+
+    /// Gives the changes in a directory that has moved as a whole their old paths. `back` leads there.
+    fn show_move(&mut self, back: &Renamed, tree: &Tree) {
+        for change in &mut self.changes {
+            if change.path == back.from {
+                change.contents = Contents::InTree(tree.clone());
+            } else if let Some(origin) = back.apply(&change.origin) {
+                change.old_path = change.old_path.as_ref().map(|_| origin.clone());
+                if change.new.is_none() {
+                    change.path = origin.clone();
+                }
+                change.origin = origin;
+            }
+        }
+        self.changes.sort_by(|one, other| one.path.cmp(&other.path));
     }
 
     /// What the branch of a tree has changed since its last merge.
     pub fn of_branch(tree: &Tree, filter: &Filter) -> Result<Diff> {
+        let _access = OwnerAccess::begin();
         let Some(branch) = &tree.branch else { return Ok(Diff::default()) };
-        let mut steps = of_branch(branch, &branch.state().journal.record, false)?.steps;
-        let mut diff = Diff { left_out: filter.apply(&mut steps, tree), ..Diff::default() };
-        for (path, steps) in steps {
-            steps.into_iter().for_each(|step| diff.add(Change::new(&path, step.base, step.target)));
-        }
-        diff.find_renames();
-        Ok(diff)
+        let changes = Changes::of_branch(branch, &branch.state().journal.record, false)?;
+        Diff::of_changes(changes, tree, filter)
     }
 
-    fn add(&mut self, change: Change) {
-        if !is_unchanged(change.old.as_ref(), change.new.as_ref()) {
-            self.changes.push(change);
+    fn of_changes(mut changes: Changes, tree: &Tree, filter: &Filter) -> Result<Diff> {
+        let filtered = filter.apply(&mut changes, tree)?;
+        changes.find_renames()?;
+        let mut listed = Vec::new();
+        for (path, steps) in changes.steps {
+            listed.extend(
+                steps.into_iter().filter(Step::is_change).map(|step| Change::new(&path, step.base, step.target)),
+            );
         }
-    }
-
-    /// Pairs the deleted and added files that have the same content and time.
-    fn find_renames(&mut self) {
-        let key = |file: &File| file.size().filter(|size| *size > 0).map(|size| (size, file.version.mtime));
-        let mut deleted = HashMap::<_, Vec<_>>::new();
-        for change in self.changes.iter().filter(|change| change.new.is_none()) {
-            if let Some((key, old)) = change.old.as_ref().and_then(|old| Some((key(old)?, old))) {
-                deleted.entry(key).or_default().push((change.path.clone(), old.clone()));
-            }
-        }
-        let mut moved = std::collections::HashSet::new();
-        for change in self.changes.iter_mut().filter(|change| change.old.is_none()) {
-            let Some((new, candidates)) = change.new.as_ref().and_then(|new| Some((new, deleted.get_mut(&key(new)?)?)))
-            else {
-                continue;
-            };
-            let blob = |file: &File| file.version.stored().map(|stored| stored.blob);
-            let by_blob = candidates.iter().position(|(_, old)| blob(old) == blob(new));
-            // Files from an archive share their time, so only the first few are compared.
-            if let Some(at) =
-                by_blob.or_else(|| candidates.iter().take(8).position(|(_, old)| old.is_unchanged_content(new)))
-            {
-                let (path, old) = candidates.remove(at);
-                moved.insert(path.clone());
-                change.old_path = Some(path);
-                change.old = Some(old);
-            }
-        }
-        self.changes.retain(|change| change.new.is_some() || !moved.contains(&change.path));
+        let changes = Change::with_renames(listed, &changes.renames);
+        Ok(Diff { changes, left_out: filtered.left_out, notes: filtered.scopes.notes() })
     }
 
     /// Writes a patch in git's format, and returns the paths that it cannot carry, each with the reason.
     pub fn write_patch(&self, out: &mut dyn Write, with_binary: bool) -> io::Result<Vec<(PathBuf, &'static str)>> {
+        let _access = OwnerAccess::begin();
+        let listed: HashSet<_> = self.changes.iter().map(|change| &*change.path).collect();
+        let parents: HashSet<_> = self.changes.iter().flat_map(|it| [split(&it.path).0, split(&it.origin).0]).collect();
         let mut omitted = Vec::new();
-        let (deletions, others): (Vec<_>, Vec<_>) = self.changes.iter().partition(|change| change.new.is_none());
-        for change in deletions.into_iter().chain(others) {
-            if let Some(what) = change.write(out, with_binary)? {
+        let mut write = |change: &Change| -> io::Result<()> {
+            let skipped = change.write(out, with_binary)?;
+            if let Some(what) = skipped {
                 let verb = match change.status() {
                     ChangeStatus::Added => "added",
                     ChangeStatus::Deleted => "deleted",
                     _ => "changed",
                 };
                 writeln!(out, "# {verb} {what}: {}", quote("", &change.path))?;
-                omitted.push((reported(&change.path), what));
+            }
+            omitted.extend(skipped.or_else(|| change.loss(&parents)).map(|what| (reported(&change.path), what)));
+            Ok(())
+        };
+        let (deletions, others): (Vec<_>, Vec<_>) = self.changes.iter().partition(|change| change.new.is_none());
+        for change in deletions.into_iter().chain(others) {
+            write(change)?;
+            match &change.contents {
+                Contents::Listed(contents) => contents.iter().try_for_each(&mut write)?,
+                Contents::InTree(tree) => {
+                    for rest in tree.descendants(&change.path).map_err(io::Error::other)? {
+                        let path = join(&change.path, &rest);
+                        if !listed.contains(&*path) {
+                            let file = File::now(tree, &path).map_err(io::Error::other)?;
+                            let old = file.clone().filter(|_| change.old.is_some());
+                            write(&Change { origin: join(&change.origin, &rest), ..Change::new(&path, old, file) })?;
+                        }
+                    }
+                }
             }
         }
         Ok(omitted)

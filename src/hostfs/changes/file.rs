@@ -1,17 +1,13 @@
 //! [`File`]: a version together with the place where its content can be read.
 
-use std::io::Read;
-use std::path::PathBuf;
 use std::sync::Arc;
 
-use nexus_history::MAX_TEXT_BYTES;
+use nexus_history::rules::{FileStat, MAX_TEXT_BYTES};
 use nexus_kernel::{Error, Result};
 
-use crate::disk::{OrError, Root};
-use crate::record::{Blob, Content, Stored, Version};
+use crate::disk::{Digest, FileNumber, Root, has_same_bytes, read_range, unless_absent};
+use crate::record::{Blob, Content, Record, Store, Stored, Version};
 use crate::tree::Tree;
-
-const COMPARED_BYTES: u64 = 256 << 10;
 
 /// Where the content of a regular file is.
 #[derive(Clone)]
@@ -19,7 +15,10 @@ pub enum Source {
     /// It was not kept, or the file is no regular one.
     None,
     /// In a store.
-    Saved(PathBuf),
+    Saved {
+        root: Arc<Root>,
+        name: Vec<u8>,
+    },
     /// In the directory, or in the files of a branch.
     Live {
         root: Arc<Root>,
@@ -32,14 +31,16 @@ pub enum Source {
 pub struct File {
     pub version: Version,
     pub source: Source,
+    /// That of content which was not kept. It decides, since a live source may have changed.
+    pub digest: Option<Digest>,
 }
 
 impl Source {
     /// Whether both are the same bytes without a doubt.
     pub fn is(&self, other: &Source) -> bool {
         match (self, other) {
-            (Source::Saved(one), Source::Saved(other)) => one == other,
-            (Source::Live { root, path }, Source::Live { root: other_root, path: other_path }) => {
+            (Source::Saved { root, name: path }, Source::Saved { root: other_root, name: other_path })
+            | (Source::Live { root, path }, Source::Live { root: other_root, path: other_path }) => {
                 Arc::ptr_eq(root, other_root) && path == other_path
             }
             (Source::Bytes(one), Source::Bytes(other)) => one == other,
@@ -49,16 +50,20 @@ impl Source {
 
     pub fn open(&self) -> Result<std::fs::File> {
         match self {
-            Source::Saved(path) => std::fs::File::open(path).or_error(),
-            Source::Live { root, path } => root.locate(path)?.open_regular(),
+            Source::Saved { root, name: path } | Source::Live { root, path } => root.locate(path)?.open_regular(),
             Source::None | Source::Bytes(_) => Err(Error::NotFound),
         }
     }
 
-    fn reader(&self) -> Option<Box<dyn Read + '_>> {
+    /// Returns `len` bytes, or fewer at the end.
+    pub fn read_at(&self, offset: u64, len: u64) -> Result<Vec<u8>> {
         match self {
-            Source::Bytes(bytes) => Some(Box::new(&**bytes)),
-            _ => Some(Box::new(self.open().ok()?)),
+            _ if len == 0 => Ok(Vec::new()),
+            Source::Bytes(bytes) => {
+                let rest = bytes.get(offset as usize..).unwrap_or_default();
+                Ok(rest.get(..len as usize).unwrap_or(rest).to_vec())
+            }
+            _ => read_range(&self.open()?, offset, len),
         }
     }
 }
@@ -66,29 +71,58 @@ impl Source {
 impl File {
     /// Reads what a tree has at a path now.
     pub fn now(tree: &Tree, path: &[u8]) -> Result<Option<File>> {
-        let Some(status) = tree.status(path)? else { return Ok(None) };
-        let root = match &tree.branch {
-            Some(branch) if !status.is_below_branch => branch.files.clone(),
-            _ => tree.host.clone(),
-        };
-        let Some(version) = crate::disk::unless_absent(
-            root.locate(path).and_then(|file| Version::read(&file, &status, Blob::default())),
-        )?
-        else {
-            return Ok(None);
-        };
-        let source = if status.is_regular() { Source::Live { root, path: path.to_vec() } } else { Source::None };
-        Ok(Some(File { version, source }))
+        let Some(branch) = &tree.branch else { return File::in_root(&tree.host, path) };
+        match tree.status(path)? {
+            Some(status) if status.is_below_branch => File::in_root(branch.lower.root(path), path),
+            Some(_) => File::in_root(&branch.files, path),
+            None => Ok(None),
+        }
+    }
+
+    pub fn in_root(root: &Arc<Root>, path: &[u8]) -> Result<Option<File>> {
+        let read = root.locate(path).and_then(|file| Version::read(&file, &file.status()?, Blob::default()));
+        let Some(version) = unless_absent(read)? else { return Ok(None) };
+        let source =
+            version.stored().map_or(Source::None, |_| Source::Live { root: root.clone(), path: path.to_vec() });
+        Ok(Some(File { version, source, digest: None }))
+    }
+
+    /// A version of a record, with its content if the store has that.
+    pub fn recorded(store: &Store, record: &Record, version: &Version) -> File {
+        let mut file = File { version: version.clone(), source: Source::None, digest: None };
+        let Some(stored) = version.stored() else { return file };
+        match store.status(stored.blob).map(|saved| saved.inode.size) {
+            // Without a power cut, another size means that a program went on writing to a file that was saved by a link.
+            Some(size) if size == stored.size || !record.had_power_cut => {
+                file.version.content = Content::File(Stored { size, ..stored });
+                file.source = Source::Saved { root: store.root.clone(), name: store.name(stored.blob) };
+            }
+            _ => file.digest = record.digests.get(&stored.blob).copied(),
+        }
+        file
     }
 
     /// A regular file with the attributes of `like`.
     pub fn of_bytes(bytes: Vec<u8>, like: &Version) -> File {
         let content = Content::File(Stored { size: bytes.len() as u64, ..Stored::default() });
-        File { version: Version { content, ..like.clone() }, source: Source::Bytes(bytes.into()) }
+        File { version: Version { content, ..like.clone() }, source: Source::Bytes(bytes.into()), digest: None }
     }
 
     pub fn size(&self) -> Option<u64> {
         self.version.stored().map(|stored| stored.size)
+    }
+
+    pub fn number(&self) -> Option<FileNumber> {
+        self.version.stored().map(|stored| stored.number)
+    }
+
+    /// The number of its content, if it comes from a record.
+    pub fn blob(&self) -> Option<Blob> {
+        self.version.stored().map(|stored| stored.blob).filter(|blob| *blob != Blob::default())
+    }
+
+    pub fn stat(&self) -> FileStat {
+        FileStat { kind: self.version.kind(), size_bytes: self.size().unwrap_or(0), mtime: self.version.mtime }
     }
 
     pub fn is_dir(&self) -> bool {
@@ -102,11 +136,8 @@ impl File {
 
     /// Returns the content of a regular file, if it is known and no longer than `max_bytes`.
     pub fn bytes(&self, max_bytes: u64) -> Option<Vec<u8>> {
-        let mut bytes = Vec::new();
-        if self.size().filter(|size| *size <= max_bytes)? > 0 {
-            self.source.reader()?.take(max_bytes).read_to_end(&mut bytes).ok()?;
-        }
-        Some(bytes)
+        let bytes = self.source.read_at(0, self.size().filter(|size| *size <= max_bytes)?).ok()?;
+        self.digest.is_none_or(|digest| digest == Digest::of_bytes(&bytes)).then_some(bytes)
     }
 
     pub fn text(&self) -> Option<Vec<u8>> {
@@ -118,34 +149,45 @@ impl File {
         let (Some(size), Some(other_size)) = (self.size(), other.size()) else {
             return Some(self.version.content == other.version.content);
         };
-        if self.source.is(&other.source) || size != other_size || size == 0 {
+        if self.blob().is_some() && self.blob() == other.blob() {
+            return Some(true);
+        }
+        if size != other_size || size == 0 {
             return Some(size == other_size);
         }
-        let mut readers = [self.source.reader()?, other.source.reader()?];
-        loop {
-            let [Some(one), Some(other)] = readers.each_mut().map(|reader| {
-                let mut piece = Vec::with_capacity(size.min(COMPARED_BYTES) as usize);
-                reader.take(COMPARED_BYTES).read_to_end(&mut piece).ok().map(|_| piece)
-            }) else {
-                return None;
-            };
-            if one != other || one.is_empty() {
-                return Some(one == other);
+        if self.digest.or(other.digest).is_some() {
+            return Some(self.compute_digest()? == other.compute_digest()?);
+        }
+        match (&self.source, &other.source) {
+            (one, other) if one.is(other) => Some(true),
+            (Source::Bytes(bytes), source) | (source, Source::Bytes(bytes)) => {
+                Some(**bytes == source.read_at(0, size).ok()?)
             }
+            (one, other) => has_same_bytes(&one.open().ok()?, &other.open().ok()?).ok(),
         }
     }
 
-    /// Whether the content is the same. Where it was not kept, its size and time decide.
+    fn compute_digest(&self) -> Option<Digest> {
+        match &self.source {
+            _ if self.digest.is_some() => self.digest,
+            Source::Bytes(bytes) => Some(Digest::of_bytes(bytes)),
+            source => Digest::of_file(&source.open().ok()?).ok(),
+        }
+    }
+
+    /// Whether the content is the same. Where neither it nor its digest was kept, its size and time decide.
     pub fn has_same_content(&self, other: &File) -> bool {
         self.compare(other).unwrap_or(self.version.mtime == other.version.mtime)
     }
 
-    /// Like [`File::has_same_content`] for the two sides of a change, which can happen within one tick of the clock.
+    /// Whether the content is known to be the same. The two sides of a change can have the same size and time.
     pub fn is_unchanged_content(&self, other: &File) -> bool {
-        let blob =
-            |file: &File| file.version.stored().map(|stored| stored.blob).filter(|blob| *blob != Blob::default());
-        blob(self).is_some() && blob(self) == blob(other) || self.compare(other) == Some(true)
+        self.compare(other) == Some(true)
     }
+}
+
+pub fn is_dir(file: &Option<File>) -> bool {
+    file.as_ref().is_some_and(File::is_dir)
 }
 
 /// Whether two states of a path agree in all but their times.

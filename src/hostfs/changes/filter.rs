@@ -3,14 +3,19 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use gix_ignore::glob::Pattern;
-use nexus_history::plain::{ancestors, is_within, matches, reported};
-use nexus_history::units::{is_journal, stem};
+use nexus_history::rules::filter::Scope;
+use nexus_history::rules::path::{ancestors, file_name, reported};
+use nexus_history::rules::{Files, MemoryFiles};
+use nexus_history::{ExcludesFile, PathFilter};
+use nexus_kernel::Result;
 
-use super::file::{File, is_unchanged};
-use super::steps::Steps;
-use crate::ignore::Ignore;
+use super::file::{File, is_dir};
+use super::steps::{Changes, Step, Steps, base_of, target_of};
+use crate::scopes::Scopes;
 use crate::tree::Tree;
+
+/// A larger index is not read.
+const MAX_RULES_BYTES: u64 = 64 << 20;
 
 /// The default covers everything except `.git` and what git would ignore.
 #[derive(Clone, Default)]
@@ -25,53 +30,63 @@ pub struct Filter {
     pub user_rules: String,
 }
 
+/// What a filter has taken out of some changes.
+pub(crate) struct Filtered {
+    pub hidden: Steps,
+    /// The outermost ignored paths that had any change.
+    pub left_out: Vec<PathBuf>,
+    pub scopes: Scopes,
+}
+
+/// Whether a file says what git ignores.
+fn holds_rules(path: &[u8]) -> bool {
+    file_name(path) == b".gitignore" || path.ends_with(b".git/index") || path.ends_with(b".git/info/exclude")
+}
+
 impl Filter {
-    /// Removes the steps that are not covered, and returns the outermost ignored paths that had any change.
-    pub(crate) fn apply(&self, steps: &mut Steps, tree: &Tree) -> Vec<PathBuf> {
-        let exclude: Vec<_> =
-            self.exclude.iter().filter_map(|glob| Pattern::from_bytes_without_negation(glob.as_bytes())).collect();
-        let mut ignore = Ignore::with_user_rules(&self.user_rules);
-        let sides =
-            |path: &[u8]| steps.get(path).into_iter().flatten().flat_map(|step| step.base.iter().chain(&step.target));
-        // Rules that one side has deleted still count.
-        let read = |path: &[u8]| tree.read(path).or_else(|| sides(path).find_map(File::text));
+    /// Removes the steps that are not covered. They lead from an earlier state to that of `tree`.
+    pub(crate) fn apply(&self, changes: &mut Changes, tree: &Tree) -> Result<Filtered> {
+        let excludes_file = Some(ExcludesFile { rules: self.user_rules.clone(), is_of_repository: true });
+        let request = PathFilter { paths: Vec::new(), exclude: self.exclude.clone(), all: self.all, excludes_file };
+        let mut scopes = Scopes::new(tree, &request, self.paths.clone(), earlier_rules(changes, tree))?;
         let mut left_out = BTreeSet::new();
         let mut covered = BTreeSet::new();
-        for (path, of_path) in steps.iter() {
-            let is_dir = sides(path).any(File::is_dir);
-            // A journal goes where its database goes.
-            let judged = if is_journal(path) && !is_dir { stem(path) } else { path };
-            let is_excluded = |path: &[u8], is_dir| exclude.iter().any(|pattern| matches(pattern, path, is_dir));
-            let named = self.paths.iter().filter(|named| is_within(path, named) || judged == &named[..]).max();
-            if is_excluded(judged, is_dir)
-                || ancestors(path).any(|(dir, _)| !dir.is_empty() && is_excluded(dir, true))
-                || named.is_none() && !self.paths.is_empty()
-            {
-                continue;
-            }
-            let ignored = if self.all { None } else { ignore.top(judged, is_dir, &read) };
-            match ignored.filter(|top| named.is_none_or(|named| !is_within(named, top))) {
-                None => drop(covered.insert(path.clone())),
-                Some(top) if left_out.contains(top) => {}
-                Some(top) => {
-                    let is_change = of_path.iter().any(|step| !is_unchanged(step.base.as_ref(), step.target.as_ref()));
-                    left_out.extend(is_change.then(|| top.to_vec()));
+        for (path, steps) in &changes.steps {
+            let (side, file) = match target_of(steps) {
+                Some(new) => (changes.targets(tree), Some(new)),
+                None => (changes.bases(tree), base_of(steps)),
+            };
+            match scopes.of(&side as &dyn Files, path, file.is_some_and(File::is_dir))? {
+                scope if scope.is_selected() => drop(covered.insert(path.clone())),
+                Scope::Ignored { top_len } => {
+                    let top = path.get(..top_len).unwrap_or(path);
+                    if !left_out.contains(top) && steps.iter().any(Step::is_change) {
+                        left_out.insert(top.to_vec());
+                    }
                 }
+                _ => {}
             }
         }
         // A covered file needs the new directories above it.
-        let is_new = |dir: &&[u8]| {
-            steps.get(*dir).is_some_and(|all| all.iter().any(|step| step.target.as_ref().is_some_and(File::is_dir)))
-        };
-        let above: Vec<_> = covered
-            .iter()
-            .flat_map(|path| ancestors(path))
-            .map(|(dir, _)| dir)
-            .filter(is_new)
-            .map(<[u8]>::to_vec)
-            .collect();
-        covered.extend(above);
-        steps.retain(|path, _| covered.contains(path));
-        left_out.iter().map(|path| reported(path)).collect()
+        let is_new = |dir: &&[u8]| changes.of(dir).iter().any(|step| is_dir(&step.target) && !is_dir(&step.base));
+        let above = covered.iter().flat_map(|path| ancestors(path)).map(|(dir, _)| dir).filter(is_new);
+        covered.extend(above.map(<[u8]>::to_vec).collect::<BTreeSet<_>>());
+        let hidden = changes.steps.extract_if(.., |path, _| !covered.contains(path)).collect();
+        Ok(Filtered { hidden, left_out: left_out.iter().map(|path| reported(path)).collect(), scopes })
     }
+}
+
+/// Returns the ignore rules as they were before the changes. For a branch that is its start, whatever has been merged.
+fn earlier_rules(changes: &Changes, tree: &Tree) -> MemoryFiles {
+    let mut rules = MemoryFiles::default();
+    for (path, steps) in changes.steps.iter().filter(|(path, _)| holds_rules(path)) {
+        let at_start = tree.branch.as_ref().and_then(|branch| {
+            let state = branch.state();
+            let record = &state.journal.record;
+            Some(File::recorded(&branch.store, record, record.paths.get(path)?.first()?.found.as_ref()?))
+        });
+        let content = at_start.as_ref().or(base_of(steps)).and_then(|file| file.bytes(MAX_RULES_BYTES));
+        rules.0.extend(content.map(|content| (path.clone(), content)));
+    }
+    rules
 }

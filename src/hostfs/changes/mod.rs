@@ -2,24 +2,30 @@
 //!
 //! Each changed path has a list of `Step`s, each from a *base* to a *target*. An undo steps from what the run left to
 //! what it found, once for each interval, newest first. A merge takes one step, from what the branch found to what it
-//! has. Both then make the same plan (`plan`, `git`), and apply it under an intent (`apply`).
+//! has. Both then make the same plan (`plan`), verify it, and apply it under an intent (`apply`).
 
 mod apply;
-mod commits;
 mod diff;
 mod file;
 mod filter;
-mod git;
 mod merge;
+mod our_renames;
+mod overlay;
 mod plan;
+mod renames;
+mod run_steps;
 mod steps;
 mod three_way;
 mod undo;
+mod versions;
 
 pub use apply::finish_interrupted;
-pub use commits::{MovedRef, copy_commits, moved_refs, repositories};
 pub use diff::{Change, Diff};
 pub use filter::Filter;
-pub use merge::{MergeOutcome, MergeRequest, merge};
+pub use merge::commits::{
+    BranchCommits, MovedRef, copy_commits, merge_commits, moved_refs, repositories, unmerged_commits,
+};
+pub use merge::{MergeOutcome, MergeRequest, merge, unmerged_work};
 pub use plan::IsOpen;
-pub use undo::{UndoOutcome, UndoRequest, undo};
+pub use undo::{UndoOutcome, UndoRequest, force_undo, undo};
+pub use versions::{SavedVersion, saved_versions};

@@ -1,175 +1,177 @@
-//! Turns the record of a run or branch into the steps of each path.
+//! [`Changes`]: the steps of each path that an undo or merge carries over, and how a branch's record becomes them.
 
 use std::collections::{BTreeMap, HashMap};
 
-use nexus_kernel::Result;
+use nexus_history::rules::Files;
+use nexus_history::rules::path::lineage;
+use nexus_history::rules::units::{self, Unit, UnitKind};
+use nexus_kernel::{Result, Timestamp};
 
-use super::file::{File, Source};
+use super::file::{File, Source, is_dir, is_unchanged};
+use super::overlay::Overlay;
 use crate::branch::Branch;
-use crate::record::{Blob, Content, Interval, Record, Store, Stored, Version};
-use crate::tree::Tree;
+use crate::disk::{DirectoryId, split};
+use crate::record::{Record, Renamed};
 
 /// A change to carry over to the current state of a path. `None` stands for no file.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Step {
     pub base: Option<File>,
     pub target: Option<File>,
+    pub doubt: Option<Doubt>,
+    /// That of its interval or move.
+    pub sequence: u64,
+    /// The file was written, and not replaced.
+    pub is_in_place: bool,
+}
+
+/// Why a step may destroy the work of others although the path is as its base.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Doubt {
     /// It holds changes of others too.
-    pub is_mixed: bool,
+    Mixed,
+    /// The base is newer than the branch, which may have worked from an older version.
+    LateBase,
+    /// Others have renamed the file that it deletes.
+    Renamed,
+}
+
+impl Step {
+    pub fn new(base: Option<File>, target: Option<File>) -> Step {
+        Step { base, target, ..Step::default() }
+    }
+
+    pub fn is_change(&self) -> bool {
+        self.doubt == Some(Doubt::Mixed) || !is_unchanged(self.base.as_ref(), self.target.as_ref())
+    }
 }
 
 /// The steps of each path, in the order in which they are taken.
 pub type Steps = BTreeMap<Vec<u8>, Vec<Step>>;
 
-fn saved(store: &Store, record: &Record, version: &Version) -> Option<File> {
-    let stored = version.stored()?;
-    let size = store.status(stored.blob)?.inode.size;
-    // Without a power cut, another size means that a program went on writing to the deleted file.
-    let version = Version { content: Content::File(Stored { size, ..stored }), ..version.clone() };
-    (size == stored.size || !record.had_power_cut)
-        .then(|| File { version, source: Source::Saved(store.path(stored.blob)) })
+/// The state that the steps of a path start from.
+pub fn base_of(steps: &[Step]) -> Option<&File> {
+    steps.first()?.base.as_ref()
 }
 
-/// The versions of a run.
-pub struct RunVersions<'a> {
-    tree: &'a Tree,
-    store: &'a Store,
-    record: &'a Record,
-    /// For each blob that the run has found, the first path that it had.
-    pub origins: HashMap<Blob, &'a [u8]>,
-    /// For each of those, the intervals that have left it, by path and position.
-    holders: HashMap<Blob, Vec<(&'a [u8], usize)>>,
+/// The state that the steps of a path lead to.
+pub fn target_of(steps: &[Step]) -> Option<&File> {
+    steps.last()?.target.as_ref()
 }
 
-impl<'a> RunVersions<'a> {
-    pub fn new(tree: &'a Tree, store: &'a Store, record: &'a Record) -> RunVersions<'a> {
-        let intervals = || {
-            record.paths.iter().flat_map(|(path, all)| all.iter().enumerate().map(move |(at, one)| (&**path, at, one)))
-        };
-        let blob =
-            |version: &Option<Version>| Some(version.as_ref()?.stored().filter(|stored| !stored.is_below_branch)?.blob);
-        let origins: HashMap<_, _> = intervals().filter_map(|(path, _, one)| Some((blob(&one.found)?, path))).collect();
-        let mut holders = HashMap::<_, Vec<_>>::new();
-        for (path, at, one) in intervals() {
-            if let Some(blob) = blob(&one.left).filter(|blob| origins.contains_key(blob)) {
-                holders.entry(blob).or_default().push((path, at));
-            }
-        }
-        RunVersions { tree, store, record, origins, holders }
-    }
-
-    /// Returns the steps that take back the intervals from the checkpoint `since` on.
-    pub fn reverting(&self, path: &[u8], intervals: &[Interval], since: u32) -> Result<Vec<Step>> {
-        let step = |one: &Interval| {
-            let file = |version: &Option<Version>| version.as_ref().map(|version| self.file(path, version)).transpose();
-            Ok(Step { base: file(&one.left)?, target: file(&one.found)?, is_mixed: one.is_mixed })
-        };
-        intervals.iter().rev().take_while(|one| one.checkpoint >= since).map(step).collect()
-    }
-
-    fn file(&self, path: &[u8], version: &Version) -> Result<File> {
-        let unknown = File { version: version.clone(), source: Source::None };
-        let Some(stored) = version.stored() else { return Ok(unknown) };
-        if let Some(file) = saved(self.store, self.record, version) {
-            return Ok(file);
-        }
-        let host = Tree { host: self.tree.host.clone(), branch: None };
-        let live = match stored.is_below_branch {
-            true => File::now(&host, path)?,
-            false if self.origins.contains_key(&stored.blob) => self.successor(stored.blob)?,
-            // A file that is still as the run left it needs no copy.
-            false => File::now(self.tree, path)?.filter(|now| {
-                now.version.mtime == version.mtime
-                    && now.version.stored().is_some_and(|now| now.number == stored.number && now.size == stored.size)
-            }),
-        };
-        let Some((size, live)) = live.and_then(|live| Some((live.size()?, live))) else { return Ok(unknown) };
-        let is_edited = self.origins.contains_key(&stored.blob) && self.is_edited(stored.blob, &live);
-        let mtime = if is_edited { live.version.mtime } else { version.mtime };
-        Ok(File {
-            version: Version { content: Content::File(Stored { size, ..stored }), mtime, ..version.clone() },
-            source: live.source,
-        })
-    }
-
-    /// Whether others have written to a file since the run moved it.
-    fn is_edited(&self, blob: Blob, live: &File) -> bool {
-        let mut left = self
-            .holders
-            .get(&blob)
-            .into_iter()
-            .flatten()
-            .filter_map(|(path, at)| self.record.paths.get(*path)?.get(*at)?.left.as_ref());
-        !left.any(|left| left.mtime == live.version.mtime)
-    }
-
-    /// Finds a content that the run has only moved, and so not saved. Others may have edited it since.
-    fn successor(&self, mut blob: Blob) -> Result<Option<File>> {
-        // Each turn leads to a later blob.
-        loop {
-            let mut later = None;
-            for (path, at) in self.holders.get(&blob).into_iter().flatten() {
-                let Some(next) = self.record.paths.get(*path).and_then(|all| all.get(at + 1)) else {
-                    match File::now(self.tree, path)? {
-                        Some(now) if now.size().is_some() => return Ok(Some(now)),
-                        _ => continue,
-                    }
-                };
-                later = later
-                    .or(next.found.as_ref().filter(|found| found.stored().is_some_and(|stored| stored.blob > blob)));
-            }
-            let Some((version, stored)) = later.and_then(|version| Some((version, version.stored()?))) else {
-                return Ok(None);
-            };
-            if let Some(file) = saved(self.store, self.record, version) {
-                return Ok(Some(file));
-            }
-            blob = stored.blob;
-        }
-    }
-}
-
-/// The changes of a branch.
-pub struct BranchSteps {
+#[derive(Default)]
+pub struct Changes {
     pub steps: Steps,
-    /// The paths whose file the branch has written in place, if at all.
-    pub in_place: std::collections::HashSet<Vec<u8>>,
+    /// The files that the steps of one path remove and those of another add.
+    pub renames: Vec<Renamed>,
+    /// The directories that move as a whole, after the steps of the paths in them.
+    pub moves: Vec<Renamed>,
+    /// When the run or branch began.
+    pub started: Timestamp,
+    /// What the host had at some paths then.
+    pub directories: HashMap<Vec<u8>, DirectoryId>,
 }
 
-/// Returns a step for each path that a branch has recorded: from its last merge, or `again` from the start.
-pub fn of_branch(branch: &Branch, record: &Record, again: bool) -> Result<BranchSteps> {
-    let files = Tree { host: branch.files.clone(), branch: None };
-    let mut found = BranchSteps { steps: Steps::new(), in_place: Default::default() };
-    for (path, bases) in &record.paths {
-        let Some(interval) = (if again { bases.first() } else { bases.last() }) else { continue };
-        let known = |version: &Version| {
-            saved(&branch.store, record, version)
-                .unwrap_or_else(|| File { version: version.clone(), source: Source::None })
-        };
-        let base = interval.found.as_ref().map(known);
-        let mut target = File::now(&files, path)?;
-        // A scaffold has no attributes of its own.
-        let is_scaffold = target.as_ref().is_some_and(File::is_dir)
-            && !record.whiteouts.contains(path)
-            && bases.iter().all(|one| one.is_open && one.found.is_some());
-        if is_scaffold || target.is_none() && !record.whiteouts.contains(path) && bases.len() == 1 {
-            target = base.clone();
-        }
-        let number = |version: &Version| version.stored().map(|stored| stored.number);
-        let copied = bases.first().filter(|first| !first.is_open).and_then(|first| number(first.left.as_ref()?));
-        if copied.is_some() && copied == target.as_ref().and_then(|target| number(&target.version)) {
-            found.in_place.insert(path.clone());
-        }
-        // The file is a copy of the base, or is the merged one itself, and a change would have given it another time.
-        if let Some((old, new)) = base.as_ref().zip(target.as_mut())
-            && matches!(old.source, Source::None)
-            && old.size() == new.size()
-            && old.version.mtime == new.version.mtime
-            && number(&new.version).is_some_and(|new| Some(new) == copied || Some(new) == number(&old.version))
-        {
-            new.version.content = old.version.content.clone();
-        }
-        found.steps.insert(path.clone(), vec![Step { base, target, is_mixed: false }]);
+impl Changes {
+    pub fn of_record(record: &Record) -> Changes {
+        Changes { started: record.started, directories: record.directories.clone(), ..Changes::default() }
     }
-    Ok(found)
+
+    /// Returns a step for each path that a branch has recorded: from its last merge, or `again` from the start.
+    pub fn of_branch(branch: &Branch, record: &Record, again: bool) -> Result<Changes> {
+        let mut changes = Changes::of_record(record);
+        for (path, bases) in &record.paths {
+            let Some(interval) = (if again { bases.first() } else { bases.last() }) else { continue };
+            let mut base = interval.found.as_ref().map(|found| File::recorded(&branch.store, record, found));
+            let mut target = File::in_root(&branch.files, path)?;
+            // A scaffold has no attributes of its own.
+            let is_scaffold = is_dir(&target) && bases.iter().all(|one| one.is_open && one.found.is_some());
+            if !record.whiteouts.contains(path) && (is_scaffold || target.is_none() && bases.len() == 1) {
+                target = base.clone();
+            }
+            let number = target.as_ref().and_then(File::number);
+            let copy = bases.first().filter(|first| !first.is_open).and_then(|first| first.left.as_ref()?.stored());
+            let is_in_place = number.is_some()
+                && (copy.map(|copy| copy.number) == number || base.as_ref().and_then(File::number) == number);
+            if let Some(old) = base.as_mut().filter(|old| matches!(old.source, Source::None)) {
+                if old.digest.is_some() {
+                    old.source = Source::Live { root: branch.lower.root(path).clone(), path: path.clone() };
+                } else if let Some(new) = target.as_mut().filter(|new| is_in_place && new.stat() == old.stat()) {
+                    // Nothing is known of the content, and a change would have given the file another time.
+                    new.version.content = old.version.content.clone();
+                }
+            }
+            // Release 0.2.0 did not mark such bases.
+            let is_newer = |old: &File| !old.is_dir() && old.version.mtime > record.started;
+            let is_unmarked =
+                !record.has_start && record.started != Timestamp::default() && (again || bases.len() == 1);
+            let is_late = interval.is_mixed || is_unmarked && base.as_ref().is_some_and(is_newer);
+            let doubt = is_late.then_some(Doubt::LateBase);
+            changes.steps.insert(path.clone(), vec![Step { doubt, is_in_place, ..Step::new(base, target) }]);
+            changes.renames.extend(record.origin(path).map(|origin| Renamed::new(&origin, path)));
+        }
+        Ok(changes)
+    }
+
+    pub fn of(&self, path: &[u8]) -> &[Step] {
+        self.steps.get(path).map_or(&[], Vec::as_slice)
+    }
+
+    /// The state that the steps start from. `lower` has the other paths.
+    pub fn bases<'a>(&'a self, lower: &'a dyn Files) -> Overlay<'a, Vec<Step>> {
+        Overlay { paths: &self.steps, file: |steps| base_of(steps), lower: Some(lower) }
+    }
+
+    /// The state that the steps lead to. `lower` has the other paths.
+    pub fn targets<'a>(&'a self, lower: &'a dyn Files) -> Overlay<'a, Vec<Step>> {
+        Overlay { paths: &self.steps, file: |steps| target_of(steps), lower: Some(lower) }
+    }
+
+    /// Returns the outermost units that have steps. Any file with a journal counts as a database here.
+    pub fn units(&self, now: &dyn Files) -> Result<Units> {
+        let sides: [&dyn Files; 3] = [now, &self.bases(now), &self.targets(now)];
+        let mut found = Units::default();
+        let mut plain_dirs = std::collections::HashSet::new();
+        'paths: for (path, steps) in &self.steps {
+            if found.of(path).is_some() {
+                continue;
+            }
+            let has_dir = steps.iter().any(|step| is_dir(&step.base) || is_dir(&step.target));
+            for dir in lineage(if has_dir { path } else { split(path).0 }) {
+                if !plain_dirs.insert(dir) {
+                    continue;
+                }
+                for side in sides {
+                    if let Some(kind) = units::repository_at(side, dir)? {
+                        found.add(UnitKind::Repository(kind), dir);
+                        continue 'paths;
+                    }
+                }
+            }
+            let main = units::stem(path);
+            let is_file = |step: &Step| step.base.iter().chain(&step.target).any(|file| file.size().is_some());
+            let has_main = self.of(main).iter().any(is_file) || main != path && now.size_of(main)?.is_some();
+            if !has_dir && has_main && (main != path || units::has_journal(now, main)?) {
+                found.add(UnitKind::Database, main);
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Units by their paths.
+#[derive(Default)]
+pub struct Units(pub BTreeMap<Vec<u8>, Unit>);
+
+impl Units {
+    fn add(&mut self, kind: UnitKind, path: &[u8]) {
+        self.0.insert(path.to_vec(), Unit { kind, path: path.to_vec() });
+    }
+
+    /// Returns the unit that a path belongs to.
+    pub fn of(&self, path: &[u8]) -> Option<&Unit> {
+        let is_database = |unit: &&Unit| unit.kind == UnitKind::Database;
+        let repository = lineage(path).into_iter().find_map(|dir| self.0.get(dir).filter(|unit| !is_database(unit)));
+        repository.or_else(|| self.0.get(units::stem(path)).filter(is_database))
+    }
 }

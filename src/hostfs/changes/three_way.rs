@@ -1,17 +1,25 @@
 //! Carries the steps of one path over to its current state.
 
-use nexus_history::plain::{MarkedText, merge_with_markers};
+use nexus_history::plain::{MarkedText, has_markers, merge_with_markers};
+use nexus_history::rules::attributes::{is_privileged, merge_attributes};
 use nexus_history::{ConflictKind, Side};
 
 use super::file::{File, is_same, is_unchanged};
-use super::steps::Step;
-use crate::record::Version;
+use super::steps::{Doubt, Step};
 
 /// How conflicts are settled.
 #[derive(Clone, Copy, Default)]
 pub struct Policy {
     pub prefer: Option<Side>,
     pub markers: bool,
+    /// A step that conflicts is taken all the same, and that is no conflict.
+    pub force: bool,
+}
+
+impl Policy {
+    pub fn takes_theirs(self) -> bool {
+        self.force || self.prefer == Some(Side::Theirs)
+    }
 }
 
 /// What becomes of a path.
@@ -30,6 +38,10 @@ pub struct Outcome {
     pub marked: Option<MarkedText>,
     /// The content of the target is not known any more.
     pub is_lost: bool,
+    /// Nobody needs to hear of a conflict.
+    pub is_quiet: bool,
+    /// The path that has the file now.
+    pub moved_from: Option<Vec<u8>>,
 }
 
 impl Outcome {
@@ -43,46 +55,71 @@ impl Outcome {
 
     /// Whether a conflict is left for the user.
     pub fn is_blocked(&self) -> bool {
-        self.conflict.is_some() && !self.is_resolved
+        self.conflict.is_some() && !self.is_resolved && !self.is_quiet
     }
 
-    /// Leaves the path as it is, because of a conflict elsewhere.
-    pub fn refuse(&mut self, kind: ConflictKind, policy: Policy) {
-        let is_resolved = policy.prefer.is_some();
-        *self = Outcome {
-            conflict: Some(kind),
-            is_resolved,
-            marked: self.marked.take(),
-            ..Outcome::unchanged(self.now.take())
-        };
+    /// Whether all steps were taken, and the path was as their base.
+    pub fn is_clean(&self) -> bool {
+        self.conflict.is_none() && !self.is_combined
+    }
+
+    /// Gives the path this state, with which its steps are done.
+    pub fn set(&mut self, result: Option<File>) {
+        *self = Outcome { now: self.now.take(), result, taken: usize::MAX, ..Outcome::default() };
+    }
+
+    /// Leaves the path as it is, with which its steps are done.
+    pub fn pass(&mut self) {
+        self.set(self.now.clone());
+    }
+
+    /// Leaves the path as it is, and its steps for later.
+    pub fn hold(&mut self) {
+        *self = Outcome { is_quiet: self.is_quiet, ..Outcome::unchanged(self.now.take()) };
+    }
+
+    pub fn report(&mut self, kind: ConflictKind, policy: Policy) {
+        self.conflict = Some(kind);
+        self.is_resolved = policy.prefer.is_some();
     }
 }
 
 /// Takes the steps in order, up to the first conflict.
 pub fn carry(now: Option<File>, steps: &[Step], policy: Policy) -> Outcome {
     let mut outcome = Outcome::unchanged(now);
-    for step in steps {
+    while let Some((step, later)) = steps.get(outcome.taken..).and_then(<[Step]>::split_first) {
+        // A file that goes and comes again has been replaced, which can be merged with an edit.
+        let next = later.first().filter(|next| step.target.is_none() && next.base.is_none() && next.doubt.is_none());
+        let step = &Step { target: next.unwrap_or(step).target.clone(), ..step.clone() };
         if let Err(kind) = take(&mut outcome, step, policy) {
-            outcome.conflict = Some(kind);
-            outcome.is_resolved = policy.prefer.is_some();
-            if policy.prefer == Some(Side::Theirs) {
+            outcome.is_lost = step.target.as_ref().is_some_and(|target| !target.is_complete());
+            if policy.takes_theirs() && !outcome.is_lost {
                 outcome.result = step.target.clone();
+                outcome.is_combined = false;
             }
-            break;
+            if !policy.force || outcome.is_lost {
+                outcome.report(kind, policy);
+                break;
+            }
         }
-        outcome.taken += 1;
+        outcome.taken += 1 + usize::from(next.is_some());
     }
     outcome
 }
 
 fn take(outcome: &mut Outcome, step: &Step, policy: Policy) -> Result<(), ConflictKind> {
-    let Step { base, target, is_mixed } = step;
-    if *is_mixed {
-        return Err(ConflictKind::BothChanged);
-    }
-    if is_unchanged(base.as_ref(), target.as_ref()) {
+    if !step.is_change() {
         return Ok(());
     }
+    let Step { base, target, .. } = step;
+    let keeps_content = || base.as_ref().zip(target.as_ref()).is_some_and(|(old, new)| old.is_unchanged_content(new));
+    let base = match step.doubt {
+        Some(Doubt::Mixed) => return Err(ConflictKind::BothChanged),
+        Some(Doubt::Renamed) => return Err(ConflictKind::ChangedAndDeleted),
+        // The true base is not known, so the two sides have nothing in common.
+        Some(Doubt::LateBase) if outcome.result.is_some() && !keeps_content() => &None,
+        Some(Doubt::LateBase) | None => base,
+    };
     let state = outcome.result.as_ref();
     let is_as_base = is_same(state, base.as_ref());
     let next = match (state, base, target) {
@@ -100,7 +137,9 @@ fn take(outcome: &mut Outcome, step: &Step, policy: Policy) -> Result<(), Confli
         (Some(state), _, Some(target)) if state.is_dir() || target.is_dir() => {
             return Err(ConflictKind::FileAndDirectory);
         }
-        (Some(state), None, Some(target)) if state.size().is_some() => {
+        (Some(state), None, Some(target))
+            if [state, target].iter().all(|file| file.size().is_some_and(|size| size > 0)) =>
+        {
             let state = state.clone();
             Some(combine(outcome, &state, &File::of_bytes(Vec::new(), &target.version), target, policy)?)
         }
@@ -108,7 +147,6 @@ fn take(outcome: &mut Outcome, step: &Step, policy: Policy) -> Result<(), Confli
         _ => return Err(ConflictKind::ChangedAndDeleted),
     };
     if next.as_ref().is_some_and(|next| !next.is_complete()) {
-        outcome.is_lost = true;
         return Err(ConflictKind::ChangedAndDeleted);
     }
     outcome.result = next;
@@ -123,42 +161,35 @@ fn combine(
     target: &File,
     policy: Policy,
 ) -> Result<File, ConflictKind> {
-    fn pick<T: PartialEq + Clone>(state: &T, base: &T, target: &T) -> Result<T, ConflictKind> {
-        match (state == base, target == base || target == state) {
-            (true, _) => Ok(target.clone()),
-            (_, true) => Ok(state.clone()),
-            _ => Err(ConflictKind::BothChanged),
-        }
-    }
-    let [ours, old, theirs] = [state, base, target].map(|file| &file.version);
-    let attributes = Version {
-        mode: pick(&ours.mode, &old.mode, &theirs.mode)?,
-        uid: pick(&ours.uid, &old.uid, &theirs.uid)?,
-        gid: pick(&ours.gid, &old.gid, &theirs.gid)?,
-        xattrs: pick(&ours.xattrs, &old.xattrs, &theirs.xattrs)?,
-        ..ours.clone()
-    };
-    let with_content = |file: &File| File {
-        version: Version { content: file.version.content.clone(), mtime: file.version.mtime, ..attributes.clone() },
-        source: file.source.clone(),
-    };
-    if base.is_unchanged_content(target) {
-        return Ok(with_content(state));
-    }
-    if state.has_same_content(base) {
-        return Ok(with_content(target));
-    }
-    if state.has_same_content(target) {
-        return Ok(with_content(state));
-    }
-    let [Some(ours), Some(old), Some(theirs)] = [state, base, target].map(File::text) else {
+    let [ours, old, theirs] = [state, base, target].map(|file| file.version.attributes());
+    let attributes = merge_attributes(&old, &ours, &theirs).ok_or(ConflictKind::BothChanged)?;
+    let is_privileged = state.size().is_some() && is_privileged(&attributes);
+    let content = if base.is_unchanged_content(target) {
+        state.clone()
+    } else if state.has_same_content(base) {
+        target.clone()
+    } else if state.has_same_content(target) {
+        state.clone()
+    } else if is_privileged {
         return Err(ConflictKind::BothChanged);
+    } else {
+        File::of_bytes(merge_lines(outcome, [state, base, target], policy)?, &state.version)
     };
-    let merged = merge_with_markers(&old, &ours, &theirs);
-    let result = File::of_bytes(merged.text.clone(), &attributes);
-    if merged.conflicts.is_empty() {
-        return Ok(result);
+    let result = File { version: content.version.with_attributes(attributes), ..content };
+    // Privileges that one side granted must not reach the other side's content or owner.
+    if is_privileged && ![state, target].iter().any(|side| is_same(Some(side), Some(&result))) {
+        return Err(ConflictKind::BothChanged);
     }
-    outcome.marked = Some(merged);
-    if policy.markers { Ok(result) } else { Err(ConflictKind::BothChanged) }
+    Ok(result)
+}
+
+fn merge_lines(outcome: &mut Outcome, sides: [&File; 3], policy: Policy) -> Result<Vec<u8>, ConflictKind> {
+    let [Some(ours), Some(old), Some(theirs)] = sides.map(File::text) else { return Err(ConflictKind::BothChanged) };
+    let merged = merge_with_markers(&old, &ours, &theirs);
+    if merged.conflicts.is_empty() {
+        return Ok(merged.text);
+    }
+    let text = outcome.marked.insert(merged).text.clone();
+    // Markers within earlier ones could not be told apart.
+    if policy.markers && !has_markers(&ours) { Ok(text) } else { Err(ConflictKind::BothChanged) }
 }

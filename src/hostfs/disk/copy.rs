@@ -20,7 +20,10 @@ pub struct Xattr {
 
 /// Makes the content of `to` that of `from`. They share their blocks if the file system can do that.
 pub fn copy_content(mut from: &File, mut to: &File) -> Result<()> {
-    to.set_len(0).or_error()?;
+    // After a truncation to zero, even of an empty file, ext4 writes the file out when it is closed.
+    if Status::of(to)?.inode.size > 0 {
+        to.set_len(0).or_error()?;
+    }
     let size = Status::of(from)?.inode.size;
     if size == 0 || rustix::fs::ioctl_ficlone(to, from).is_ok() {
         return Ok(());
@@ -35,7 +38,7 @@ pub fn copy_content(mut from: &File, mut to: &File) -> Result<()> {
         from.seek(SeekFrom::Start(start)).and_then(|_| to.seek(SeekFrom::Start(start))).or_error()?;
         std::io::copy(&mut from.take(at - start), &mut to).or_error()?;
     }
-    to.set_len(size).or_error()
+    if at == size { Ok(()) } else { to.set_len(size).or_error() }
 }
 
 /// Creates a copy of a file of any kind, with all its attributes. That of a directory is empty.

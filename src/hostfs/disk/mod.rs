@@ -1,14 +1,16 @@
 //! Access to a directory of the host that never follows a symbolic link and never leaves the directory.
 
+mod access;
+mod blocks;
 mod copy;
 mod root;
 mod status;
 
+pub use access::OwnerAccess;
+pub use blocks::{Digest, has_same_bytes, read_range};
 pub use copy::{Xattr, copy_content, copy_entry, read_xattrs, set_times, write_xattrs};
 pub use root::{Listed, Location, Root, split};
-pub use status::{FileNumber, Identity, Status};
-
-use std::io::Read;
+pub use status::{DirectoryId, FileNumber, Identity, Status};
 
 use nexus_kernel::{Error, Result};
 use rustix::io::Errno;
@@ -68,14 +70,4 @@ pub fn unless_absent<T>(result: Result<T>) -> Result<Option<T>> {
         Err(Error::NotFound | Error::NotDirectory | Error::LinkLoop | Error::CrossZone) => Ok(None),
         result => result.map(Some),
     }
-}
-
-/// The largest index, `packed-refs` or reflog that is read.
-const MAX_SMALL_BYTES: u64 = 256 << 20;
-
-/// Reads a regular file whole, if there is one.
-pub fn read_small(file: Result<Location<'_>>) -> Option<Vec<u8>> {
-    let mut bytes = Vec::new();
-    file.ok()?.open_regular().ok()?.take(MAX_SMALL_BYTES + 1).read_to_end(&mut bytes).ok()?;
-    (bytes.len() as u64 <= MAX_SMALL_BYTES).then_some(bytes)
 }

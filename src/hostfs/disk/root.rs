@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use nexus_kernel::{Error, Result};
-use rustix::fs::{AtFlags, Mode, OFlags, RawDir, ResolveFlags};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, RawDir, ResolveFlags};
 
+use super::access::{self, OwnerAccess, Widened};
 use super::{OrError, Status, unless_absent};
 
 /// Linux refuses a path that leaves the directory, passes a symbolic link, or enters another mount.
@@ -25,6 +26,7 @@ pub struct Root(OwnedFd);
 pub struct Location<'a> {
     pub dir: OwnedFd,
     pub name: &'a [u8],
+    _searchable: Option<Widened>,
 }
 
 /// An entry of a directory.
@@ -49,7 +51,24 @@ impl Root {
     }
 
     /// Opens a directory below this one. With [`OFlags::PATH`] that needs no right to read it.
-    pub fn directory(&self, mut path: &[u8], flags: OFlags) -> Result<OwnedFd> {
+    pub fn directory(&self, path: &[u8], flags: OFlags) -> Result<OwnedFd> {
+        match self.resolve(path, flags) {
+            Err(Error::AccessDenied) if OwnerAccess::is_active() => self.resolve_as_owner(path, flags),
+            opened => opened,
+        }
+    }
+
+    fn resolve_as_owner(&self, path: &[u8], flags: OFlags) -> Result<OwnedFd> {
+        let mut dir = Root(self.0.try_clone().or_error()?);
+        for name in nexus_history::rules::path::names(path) {
+            let _searchable = Widened::to(&dir.0, 0o100);
+            dir = Root(dir.resolve(name, OFlags::PATH)?);
+        }
+        let _readable = Widened::to(&dir.0, 0o500);
+        dir.resolve(b"", flags)
+    }
+
+    fn resolve(&self, mut path: &[u8], flags: OFlags) -> Result<OwnedFd> {
         let open = |dir: &OwnedFd, path: &[u8], flags: OFlags| {
             let path = if path.is_empty() { b"." } else { path };
             rustix::fs::openat2(dir, path, flags | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty(), CONFINED)
@@ -70,26 +89,39 @@ impl Root {
         if name == b".." {
             return Err(Error::Invalid);
         }
-        Ok(Location { dir: self.directory(dir, OFlags::PATH)?, name: if name.is_empty() { b"." } else { name } })
+        let dir = self.directory(dir, OFlags::PATH)?;
+        if name.is_empty() {
+            return Ok(Location { dir, name: b".", _searchable: None });
+        }
+        Ok(Location { _searchable: Widened::to(&dir, 0o100), dir, name })
     }
 
     pub fn status(&self, path: &[u8]) -> Result<Option<Status>> {
         match split(path) {
-            (b"", name) if name != b".." => unless_absent(Status::at(&self.0, name)),
+            (b"", name) if name != b".." && !OwnerAccess::is_active() => unless_absent(Status::at(&self.0, name)),
             _ => unless_absent(self.locate(path).and_then(|location| location.status())),
         }
     }
 
     /// Returns the entries of a directory. One that is missing, or is a mount point, has none.
     pub fn list(&self, path: &[u8]) -> Result<Vec<Listed>> {
+        self.list_some(path, |_| true, usize::MAX)
+    }
+
+    /// Returns up to `limit` entries whose type is wanted, and spares the examination of the others. A file system may
+    /// report any type as unknown.
+    pub fn list_some(&self, path: &[u8], is_wanted: fn(FileType) -> bool, limit: usize) -> Result<Vec<Listed>> {
         let Some(dir) = unless_absent(self.directory(path, OFlags::RDONLY))? else { return Ok(Vec::new()) };
+        let _searchable = Widened::to(&dir, 0o100);
         let mut buffer = Vec::with_capacity(LISTING_BUFFER_BYTES);
         let mut entries = RawDir::new(&dir, buffer.spare_capacity_mut());
         let mut listed = Vec::new();
-        while let Some(entry) = entries.next() {
+        while listed.len() < limit
+            && let Some(entry) = entries.next()
+        {
             let Some(entry) = unless_absent(entry.or_error())? else { break };
             let name = entry.file_name().to_bytes();
-            if matches!(name, b"." | b"..") {
+            if matches!(name, b"." | b"..") || !is_wanted(entry.file_type()) {
                 continue;
             }
             match Status::at(&dir, name) {
@@ -102,6 +134,16 @@ impl Root {
         Ok(listed)
     }
 
+    /// The space that its file system has left for the user.
+    pub fn free_bytes(&self) -> u64 {
+        rustix::fs::fstatvfs(&self.0).map_or(u64::MAX, |stats| stats.f_bavail.saturating_mul(stats.f_frsize))
+    }
+
+    pub fn is_on_device_of(&self, other: &Root) -> bool {
+        let device = |root: &Root| Status::of(&root.0).map(|status| status.number.device);
+        device(self) == device(other)
+    }
+
     /// Makes everything on the directory's file system durable.
     pub fn sync_all(&self) -> Result<()> {
         rustix::fs::syncfs(self.directory(b"", OFlags::RDONLY)?).or_error()
@@ -110,13 +152,29 @@ impl Root {
 
 impl Location<'_> {
     pub fn status(&self) -> Result<Status> {
-        Status::at(&self.dir, self.name)
+        Status::at(&self.dir, if self.name == b"." { b"" } else { self.name })
     }
 
     /// Opens a file. A named pipe that has taken its place does not block the call.
     pub fn open(&self, flags: OFlags, mode: u32) -> Result<File> {
         let flags = flags | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY;
-        rustix::fs::openat2(&self.dir, self.name, flags, Mode::from_raw_mode(mode), CONFINED).or_error().map(File::from)
+        let open = || rustix::fs::openat2(&self.dir, self.name, flags, Mode::from_raw_mode(mode), CONFINED).or_error();
+        match open() {
+            Err(Error::AccessDenied) if OwnerAccess::is_active() && !flags.contains(OFlags::CREATE) => {
+                let _accessible = Widened::to(&self.handle()?, 0o600);
+                open().map(File::from)
+            }
+            opened => opened.map(File::from),
+        }
+    }
+
+    /// Returns a descriptor that only refers to the file, which needs no right to it.
+    fn handle(&self) -> Result<OwnedFd> {
+        if self.name == b"." {
+            return self.dir.try_clone().or_error();
+        }
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        rustix::fs::openat2(&self.dir, self.name, flags, Mode::empty(), CONFINED).or_error()
     }
 
     /// Opens a regular file for reading.
@@ -136,12 +194,11 @@ impl Location<'_> {
 
     /// Changes the mode. chmod(2) would follow a symbolic link.
     pub fn set_mode(&self, mode: u32) -> Result<()> {
-        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let file = rustix::fs::openat2(&self.dir, self.name, flags, Mode::empty(), CONFINED).or_error()?;
+        let file = self.handle()?;
         if Status::of(&file)?.inode.kind == nexus_kernel::model::FileKind::Symlink {
             return Err(Error::NotSupported);
         }
-        rustix::fs::chmod(format!("/proc/self/fd/{}", file.as_raw_fd()), Mode::from_raw_mode(mode)).or_error()
+        access::set_mode(&file, mode).or_error()
     }
 
     pub fn set_owner(&self, uid: Option<u32>, gid: Option<u32>) -> Result<()> {
@@ -167,6 +224,6 @@ impl Location<'_> {
 
     /// Another name in the same directory.
     pub fn sibling<'a>(&self, name: &'a [u8]) -> Result<Location<'a>> {
-        Ok(Location { dir: self.dir.try_clone().or_error()?, name })
+        Ok(Location { dir: self.dir.try_clone().or_error()?, name, _searchable: None })
     }
 }

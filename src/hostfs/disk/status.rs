@@ -31,6 +31,13 @@ pub struct Identity {
     pub path_hash: u64,
 }
 
+/// Recognises a directory after a rename, and after a restart, which may change the numbers of devices.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+pub struct DirectoryId {
+    inode: u64,
+    birth: Timestamp,
+}
+
 /// A file's attributes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Status {
@@ -87,6 +94,10 @@ impl Status {
 
     pub fn is_dir(&self) -> bool {
         self.inode.is_dir()
+    }
+
+    pub fn directory_id(&self) -> Option<DirectoryId> {
+        self.is_dir().then_some(DirectoryId { inode: self.number.inode, birth: self.inode.btime })
     }
 
     pub fn is_regular(&self) -> bool {

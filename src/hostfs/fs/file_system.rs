@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use nexus_history::plain::is_within;
+use nexus_history::rules::path::is_within;
 use nexus_kernel::command::{NewKind, RangeOp, RenameMode, XattrMode};
 use nexus_kernel::error::Errno;
 use nexus_kernel::fs::{Attr, DirEntry, FsStats, LockFound, LockRequest, Seek, XattrFlags};
@@ -105,6 +105,7 @@ impl HostFs {
         by_name: impl FnOnce(&Location<'_>) -> Result<()>,
         by_descriptor: impl FnOnce(&File) -> Result<()>,
     ) -> Result<()> {
+        let _copy = self.copy_ahead(file);
         let _paths = self.paths.read();
         match self.for_change(file) {
             Ok(path) => self.recorder.lock().set_attributes(&path, by_name)?,
@@ -138,6 +139,7 @@ impl HostFs {
     }
 
     fn remove(&self, dir: FileId, name: &[u8], is_dir: bool) -> Result<()> {
+        self.save_before_removal(dir, name);
         let _paths = self.paths.read();
         self.recorder.lock().remove(&self.child(dir, name)?, is_dir)?;
         self.nodes.lock().remove(&Link::new(dir, name));
@@ -297,6 +299,11 @@ impl FileSystem for HostFs {
         mode: RenameMode,
         whiteout: bool,
     ) -> Result<()> {
+        if mode == RenameMode::Replace {
+            self.save_before_removal(to.0, to.1);
+        }
+        let moved = self.nodes.lock().at(&Link::new(from.0, from.1));
+        let _copy = moved.and_then(|file| self.copy_ahead(file));
         let _paths = self.paths.write();
         let old = self.child(from.0, from.1)?;
         let new = self.child(to.0, to.1)?;
@@ -321,6 +328,8 @@ impl FileSystem for HostFs {
     }
 
     fn open(&self, ctx: &RequestContext, file: FileId, flags: OpenFlags) -> Result<Opened> {
+        let write = flags.write || flags.truncate;
+        let copy = if write { self.copy_ahead(file) } else { None };
         let paths = self.paths.read();
         let Resolved { mut path, status, .. } = self.resolve(file)?;
         match status.inode.kind {
@@ -328,7 +337,6 @@ impl FileSystem for HostFs {
             FileKind::Directory => return Err(Error::IsDirectory),
             _ => return Err(Error::NoDevice),
         }
-        let write = flags.write || flags.truncate;
         if write {
             path = self.for_change(file)?;
         }
@@ -341,7 +349,7 @@ impl FileSystem for HostFs {
         }
         self.report_unless(file, Some(now.stamp()));
         let opened = self.add_file(file, open, OpenFlags { write, ..flags }, &now);
-        drop(paths);
+        drop((paths, copy));
         if flags.truncate {
             let empty = SetAttr { size: Some(0), ..SetAttr::default() };
             self.setattr(ctx, file, Some(opened.handle), &empty)
@@ -384,6 +392,7 @@ impl FileSystem for HostFs {
     }
 
     fn read(&self, _: &RequestContext, _: FileId, handle: Handle, offset: u64, out: &mut [u8]) -> Result<usize> {
+        self.follow_pins();
         let file = self.file_of(handle)?;
         let mut filled = 0;
         while let Some(rest) = out.get_mut(filled..).filter(|rest| !rest.is_empty()) {

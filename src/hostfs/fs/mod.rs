@@ -16,20 +16,21 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use nexus_history::plain::join;
+use nexus_history::rules::path::join;
+use nexus_history::rules::units;
 use nexus_kernel::fs::Attr;
 use nexus_kernel::model::Inode;
 use nexus_kernel::vfs::{Barrier, CacheControl, CachePolicy, Handle, Invalidation, LocalLocks, OpenFlags, Opened};
 use nexus_kernel::{Error, FileId, Name, Result};
 use nexus_services::TrackedFiles;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use rustix::fs::OFlags;
 
 use self::locks::HostLocks;
 use self::nodes::{Link, Node, Nodes};
 use self::watch::Watch;
 use crate::disk::Status;
-use crate::recorder::Recorder;
+use crate::recorder::{LARGE_BYTES, Recorder};
 use crate::tree::Tree;
 
 /// How long a name and its attributes may be cached. inotify misses writes to a mapping, so even a watch has a limit.
@@ -39,6 +40,7 @@ const UNWATCHED_TTL: Duration = Duration::from_secs(1);
 const WATCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 type Listener = Box<dyn Fn(&Invalidation<'_>) + Send + Sync>;
+type WriteBack = Box<dyn Fn() -> Result<()> + Send + Sync>;
 
 /// A tracked directory as a [`FileSystem`](nexus_kernel::FileSystem), whose changes go through a [`Recorder`].
 pub struct HostFs {
@@ -51,6 +53,9 @@ pub struct HostFs {
     locks: LocalLocks,
     watch: Option<Arc<Watch>>,
     listener: OnceLock<Listener>,
+    write_back: OnceLock<WriteBack>,
+    /// How many of the branch's pins the open files have followed.
+    followed_pins: AtomicU64,
 }
 
 #[derive(Clone)]
@@ -86,6 +91,8 @@ impl HostFs {
             last_handle: AtomicU64::new(0),
             locks: LocalLocks::default(),
             listener: OnceLock::new(),
+            write_back: OnceLock::new(),
+            followed_pins: AtomicU64::new(0),
         });
         if fs.tree().branch.is_none() {
             fs.locks.set_mirror(Some(Arc::new(HostLocks { fs: Arc::downgrade(&fs), holders: Mutex::default() })));
@@ -101,6 +108,18 @@ impl HostFs {
     /// Sets who is told of the host's changes. It must not block on an [`Invalidation::Attributes`].
     pub fn set_listener(&self, listener: impl Fn(&Invalidation<'_>) + Send + Sync + 'static) {
         let _ = self.listener.set(Box::new(listener));
+    }
+
+    /// Sets how the front end is made to write back what programs have stored through shared mappings.
+    #[doc(hidden)]
+    pub fn set_write_back(&self, write_back: impl Fn() -> Result<()> + Send + Sync + 'static) {
+        let _ = self.write_back.set(Box::new(write_back));
+    }
+
+    /// Returns once the stores through shared mappings have reached the recorder, which the caller must not have locked.
+    #[doc(hidden)]
+    pub fn write_back(&self) -> Result<()> {
+        self.write_back.get().map_or(Ok(()), |write_back| write_back())
     }
 
     /// Reports all that has changed other than through this file system, also where nothing is watched.
@@ -248,14 +267,75 @@ impl HostFs {
         Ok(path)
     }
 
+    /// Returns the path of a file that is large or may be a database's journal, and so may take long to save.
+    fn slow_to_save(&self, file: FileId) -> Option<Resolved> {
+        let is_slow = |node: &Node| {
+            node.status.inode.allocated > LARGE_BYTES || node.links.iter().any(|link| units::is_journal(&link.name))
+        };
+        if !self.nodes.lock().get(file).is_some_and(is_slow) {
+            return None;
+        }
+        let _paths = self.paths.read();
+        self.resolve(file).ok()
+    }
+
+    /// In a branch, copies a large file that is about to change. The caller holds no lock, and keeps the guard until then.
+    fn copy_ahead(&self, file: FileId) -> Option<MutexGuard<'_, ()>> {
+        let branch = self.tree().branch.as_ref()?;
+        let resolved = self.slow_to_save(file).filter(|resolved| resolved.status.is_below_branch)?;
+        branch.copy_ahead(&resolved.path).ok().flatten()
+    }
+
+    /// Saves a large file that is about to lose a name, if that takes a copy. The caller holds no lock.
+    fn save_before_removal(&self, dir: FileId, name: &[u8]) {
+        let file = self.nodes.lock().at(&Link::new(dir, name));
+        if let Some(resolved) = file.and_then(|file| self.slow_to_save(file))
+            && !self.recorder.store.root.is_on_device_of(self.tree().writable())
+        {
+            let _ = self.recorder.save_ahead(&resolved.path);
+        }
+    }
+
+    /// Opens anew the files that are open for reading, and that a pin has copied into the branch since.
+    fn follow_pins(&self) {
+        let Some(branch) = &self.tree().branch else { return };
+        let pins = branch.pins.load(Ordering::SeqCst);
+        if self.followed_pins.load(Ordering::SeqCst) == pins {
+            return;
+        }
+        let _paths = self.paths.read();
+        let links = self.nodes.lock().all_links();
+        for link in links {
+            let open = {
+                let nodes = self.nodes.lock();
+                nodes.at(&link).and_then(|file| Some((file, nodes.get(file)?.handles.clone())))
+            };
+            let Some((file, handles)) = open else { continue };
+            for handle in handles {
+                if let Ok(Resolved { path, .. }) = self.resolve(file)
+                    && let Ok(current) = self.tree().locate(&path).and_then(|file| file.open_regular())
+                    && let Some(Open::File { file, flags: OpenFlags { write: false, .. } }) =
+                        self.handles.lock().get_mut(&handle)
+                {
+                    *file = Arc::new(current);
+                }
+            }
+        }
+        self.followed_pins.store(pins, Ordering::SeqCst);
+    }
+
     /// Changes the content of an open file.
     fn change_content<T>(&self, file: FileId, handle: Handle, change: impl FnOnce(&File) -> Result<T>) -> Result<T> {
         let Some(Open::File { file: open, flags: OpenFlags { write: true, .. } }) = self.open_of(handle) else {
             return Err(Error::BadHandle);
         };
+        // A rename would wait for the lock of the paths, and everything else for the rename, so this comes first.
+        if let Some(Resolved { path, .. }) = self.slow_to_save(file).filter(|it| !units::is_shared_memory(&it.path)) {
+            let _ = self.recorder.save_ahead(units::stem(&path));
+        }
         let _paths = self.paths.read();
         let path = self.resolve(file).ok().map(|resolved| resolved.path);
-        let (result, status) = self.recorder.lock().write(path.as_deref(), &open, || change(&open))?;
+        let (result, status) = self.recorder.lock_for_write(&open)?.write(path.as_deref(), &open, || change(&open))?;
         self.update(file, status);
         Ok(result)
     }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use nexus_history::plain::join;
+use nexus_history::rules::path::join;
 use nexus_kernel::FileId;
 use nexus_kernel::vfs::Handle;
 

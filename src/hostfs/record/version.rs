@@ -1,5 +1,6 @@
 //! [`Version`]: the state of one path at one moment.
 
+use nexus_history::rules::attributes::Attributes;
 use nexus_kernel::model::FileKind;
 use nexus_kernel::{Result, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -89,6 +90,17 @@ impl Version {
             && self.mode == status.inode.mode
             && (self.is_dir() || self.mtime == status.inode.mtime)
             && self.stored().is_none_or(is_same_file)
+    }
+
+    pub fn attributes(&self) -> Attributes {
+        let xattrs = self.xattrs.iter().map(|xattr| (xattr.name.clone(), xattr.value.clone())).collect();
+        Attributes { mode: self.mode, uid: self.uid, gid: self.gid, xattrs }
+    }
+
+    pub fn with_attributes(&self, attributes: Attributes) -> Version {
+        let Attributes { mode, uid, gid, xattrs } = attributes;
+        let xattrs = xattrs.into_iter().map(|(name, value)| Xattr { name, value }).collect();
+        Version { content: self.content.clone(), mode, uid, gid, xattrs, mtime: self.mtime }
     }
 
     /// Whether mode, owner and extended attributes agree.

@@ -15,13 +15,15 @@ use super::fork::Fork;
 use crate::catalog::Timeline;
 use crate::changes::delta::{Delta, Purpose};
 use crate::changes::diff::Diff;
-use crate::changes::filter::{Filter, LiveTree, Shows};
+use crate::changes::filter::{Filter, Shows};
 use crate::changes::job_conflicts;
+use crate::changes::surroundings;
 use crate::changes::tree::Tree;
 use crate::changes::types::{Conflict, DiffRequest, PathFilter};
 use crate::changes::view::View;
 use crate::error::Result;
 use crate::manager::SnapshotManager;
+use crate::rules::ignore::Surroundings;
 use crate::types::Selector;
 
 /// Two views, and a superset of the inodes that differ between them.
@@ -40,12 +42,15 @@ impl Comparison {
     }
 
     pub(crate) fn trees(&self, filter: &PathFilter) -> Attempt<(Tree, Tree)> {
-        self.trees_within(filter, LiveTree::default())
+        self.trees_within(filter, Surroundings::default())
     }
 
     /// Returns the trees, under the ignore rules of the repository around them too.
-    pub(super) fn trees_within(&self, filter: &PathFilter, live: LiveTree) -> Attempt<(Tree, Tree)> {
-        let filter = Arc::new(Filter::new(filter, &self.old, &self.new, self.mount_points.clone())?.within(live)?);
+    pub(super) fn trees_within(&self, filter: &PathFilter, live: Surroundings) -> Attempt<(Tree, Tree)> {
+        let filter = Arc::new(
+            Filter::new(filter, Arc::new(self.old.clone()), Arc::new(self.new.clone()), self.mount_points.clone())?
+                .within(live)?,
+        );
         Ok((Tree::new(self.old.clone(), filter.clone())?, Tree::new(self.new.clone(), filter)?))
     }
 
@@ -59,7 +64,7 @@ impl Comparison {
             return Ok(Vec::new());
         }
         let all = PathFilter { all: true, ..PathFilter::default() };
-        let filter = Arc::new(Filter::new(&all, &self.old, &self.new, Vec::new())?);
+        let filter = Arc::new(Filter::new(&all, Arc::new(self.old.clone()), Arc::new(self.new.clone()), Vec::new())?);
         let old = Tree::new(self.old.clone(), filter.clone())?;
         let new = Tree::new(self.new.clone(), filter)?;
         let delta = Delta::new(&old, &new, self.changed.iter().copied(), Purpose::Compare)?;
@@ -85,7 +90,7 @@ impl SnapshotManager {
             let (comparison, live) = match &request.to {
                 Some(to) => {
                     let (timeline, snapshot) = self.catalog.find_snapshot(to)?;
-                    let live = LiveTree::around(self, &timeline, snapshot.home, &snapshot.path)?;
+                    let live = surroundings::around(self, &timeline, snapshot.home, &snapshot.path)?;
                     (self.compare_snapshots(&request.from, to)?, live)
                 }
                 None if request.from.dir.is_none() && self.catalog.branch_named(&request.from.name)?.is_some() => {
@@ -94,7 +99,7 @@ impl SnapshotManager {
                 }
                 None => {
                     let (timeline, snapshot) = self.catalog.find_snapshot(&request.from)?;
-                    let live = LiveTree::around(self, &timeline, snapshot.home, &snapshot.path)?;
+                    let live = surroundings::around(self, &timeline, snapshot.home, &snapshot.path)?;
                     (self.compare_with_served(&timeline, &snapshot)?, live)
                 }
             };
@@ -132,7 +137,8 @@ impl SnapshotManager {
             if old.is_empty {
                 changed.extend(new.list(new.root)?.iter().map(|entry| entry.ino));
             }
-            let mut filter = Filter::new(&PathFilter::default(), &old, &new, Vec::new())?;
+            let mut filter =
+                Filter::new(&PathFilter::default(), Arc::new(old.clone()), Arc::new(new.clone()), Vec::new())?;
             filter.shows = Some(shows.clone());
             let filter = Arc::new(filter);
             Ok(Diff::new(Tree::new(old, filter.clone())?, Tree::new(new, filter)?, changed)?)
@@ -146,9 +152,9 @@ impl SnapshotManager {
     }
 
     /// Returns the live files around the directory of a branch.
-    pub(super) fn live_tree(&self, Fork { parent, start, .. }: &Fork) -> KernelResult<LiveTree> {
-        let mut live = LiveTree::around(self, parent, start.home, &start.path)?;
-        live.start = Some(self.snapshot_view(parent, start)?);
+    pub(super) fn live_tree(&self, Fork { parent, start, .. }: &Fork) -> KernelResult<Surroundings> {
+        let mut live = surroundings::around(self, parent, start.home, &start.path)?;
+        live.start = Some(Arc::new(self.snapshot_view(parent, start)?));
         Ok(live)
     }
 

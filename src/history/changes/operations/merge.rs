@@ -17,7 +17,6 @@ use super::review::{Review, guard_of, review};
 use super::rights::{MergeRights, check_patch, check_paths};
 use crate::catalog::Timeline;
 use crate::changes::delta::{Change, Delta, Purpose};
-use crate::changes::git::unmerged::{Versions, unmerged_refs};
 use crate::changes::plan::{CarriedGrants, Goal, Plan, Sides, Staging};
 use crate::changes::tree::Tree;
 use crate::changes::types::{DiffRequest, MergeOptions, MergeOrigin, MergeReport, PathFilter, Side, UnmergedWork};
@@ -26,6 +25,7 @@ use crate::changes::{job_conflicts, path};
 use crate::error::{Error, Result};
 use crate::manager::SnapshotManager;
 use crate::names;
+use crate::rules::git::unmerged::{Versions, unmerged_refs};
 
 impl SnapshotManager {
     /// Merges a branch into the directory that it was made from, durably and all or nothing. Conflicts are no error: the
@@ -159,7 +159,7 @@ impl SnapshotManager {
             let versions = Versions {
                 branch: &self.view(fork.branch.zone.clone(), fork.branch.top),
                 start: &self.snapshot_view(&fork.parent, &fork.start)?,
-                parent: parent.as_ref(),
+                parent: parent.as_ref().map(|view| view as _),
             };
             // No merge takes what a zone or bucket covers.
             let comparison = self.compare_with_base(&fork, None)?;
@@ -223,6 +223,11 @@ impl SnapshotManager {
         if completes.is_some() && conflicts.is_empty() {
             conflicts = [covered, job_conflicts::following_renames(&plan, &delta, &base, &ours)?].concat();
             conflicts.sort();
+        }
+        if conflicts.is_empty()
+            && let Some(violation) = plan.verify(&[&theirs.view])?.first()
+        {
+            return Err(violation.refusal().into());
         }
         notes.extend(base.filter.notes());
         let mut report = MergeReport {

@@ -59,10 +59,28 @@ impl SnapshotManager {
     /// Undoes a run as [`SnapshotManager::undo`] does. With its log, it also separates the changes within a file.
     #[doc(hidden)]
     pub fn undo_run(&self, request: &UndoRequest<'_>, details: RunDetails<'_>) -> Result<UndoReport> {
+        self.run_undo(request, details, false)
+    }
+
+    /// Undoes a run, and where its changes conflict with those of others, takes what it found.
+    #[doc(hidden)]
+    pub fn force_undo_run(&self, request: &UndoRequest<'_>, details: RunDetails<'_>) -> Result<UndoReport> {
+        self.run_undo(request, details, true)
+    }
+
+    fn run_undo(&self, request: &UndoRequest<'_>, details: RunDetails<'_>, force: bool) -> Result<UndoReport> {
         let _claim = (!request.dry_run).then(|| self.catalog.claim_directory_of(request.snapshot)).transpose()?;
         let action = format!("undo the changes since {}", names::subject("snapshot", &request.snapshot.name));
-        let mut undo = RunUndo { manager: self, request, details, action: &action, new_home: None };
+        let mut undo =
+            RunUndo { manager: self, request, details, action: &action, new_home: None, force, violations: Vec::new() };
         self.catalog.retry(&action, || undo.attempt())
+    }
+
+    /// Returns the files of a snapshot.
+    #[doc(hidden)]
+    pub fn files_of(&self, snapshot: &Selector) -> Result<impl crate::rules::Files + use<>> {
+        let (timeline, found) = self.catalog.find_snapshot(snapshot)?;
+        self.snapshot_view(&timeline, &found).map_err(|error| self.catalog.error("read the snapshot", error))
     }
 
     fn try_restore(&self, selector: &Selector, filter: &PathFilter) -> Attempt<RestoreReport> {

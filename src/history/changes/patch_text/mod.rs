@@ -8,19 +8,16 @@ use std::io::{self, Write};
 use nexus_kernel::model::FileKind;
 
 use self::binary::Blob;
-use super::compare::Attributes;
 use super::delta::{Change, Delta, Pair};
 use super::path;
 use super::text::{self, Edit};
 use super::tree::{Entry, Slot, Tree};
 use super::types::Omission;
 use crate::error::{Error, Result};
+use crate::rules::attributes::is_lost_in_patch;
 
 /// The number of unchanged lines around each edit.
 const CONTEXT_LINES: usize = 3;
-const EXECUTE_BITS: u32 = 0o111;
-/// Setuid, setgid and sticky.
-const SPECIAL_BITS: u32 = 0o7000;
 
 /// What a patch has of a file that is not text.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -187,17 +184,9 @@ impl Writer<'_> {
     fn note_attributes(&mut self, old: Option<&Entry>, new: &Entry) -> Result<()> {
         let attributes =
             |tree: &Tree, entry: &Entry| tree.version(entry).attributes().map_err(|error| unreadable(entry, error));
-        let after = attributes(self.new, new)?;
-        let is_lost = match old.filter(|old| old.inode.kind == new.inode.kind) {
-            Some(old) => {
-                let before = attributes(self.old, old)?;
-                let carried = if git_mode(old) == git_mode(new) { 0 } else { EXECUTE_BITS };
-                Attributes { mode: before.mode | carried, ..before }
-                    != Attributes { mode: after.mode | carried, ..after }
-            }
-            None => !after.xattrs.is_empty() || !new.is_dir() && after.mode & SPECIAL_BITS != 0,
-        };
-        if is_lost {
+        let before =
+            old.filter(|old| old.inode.kind == new.inode.kind).map(|old| attributes(self.old, old)).transpose()?;
+        if is_lost_in_patch(before, attributes(self.new, new)?, new.is_dir()) {
             self.note("permissions, owner or extended attributes", new);
         }
         if !new.is_dir() && new.inode.nlink > old.map_or(1, |old| old.inode.nlink) {

@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use nexus_kernel::model::mode::{S_ISGID, S_ISUID};
-use nexus_kernel::model::{FileKind, Inode, XATTR_ACL_ACCESS};
+use nexus_kernel::model::{FileKind, Inode};
 use nexus_kernel::{Ino, Result, Timestamp};
 
 use super::draft::{Draft, Node};
@@ -15,8 +14,7 @@ use crate::changes::delta::{Change, Delta, Pair, selected_paths};
 use crate::changes::tree::{Entry, Slot};
 use crate::changes::types::ConflictKind;
 use crate::changes::view::Xattrs;
-
-pub const XATTR_CAPABILITY: &[u8] = b"security.capability";
+use crate::rules::attributes::{is_privileged, merge_attributes};
 
 /// Where a file's content comes from.
 #[derive(Clone)]
@@ -95,11 +93,6 @@ pub fn plan(sides: &Sides<'_>, delta: &Delta, draft: &mut Draft<'_>, conflicts: 
         inodes.expect.entry(ours.ino).or_insert(ours.inode.ctime);
     }
     Ok(inodes)
-}
-
-/// Returns whether a regular file with these attributes gives rights to whoever runs it.
-pub fn is_privileged(attributes: &Attributes) -> bool {
-    attributes.mode & (S_ISUID | S_ISGID) != 0 || attributes.xattrs.contains_key(XATTR_CAPABILITY)
 }
 
 struct Planner<'a, 'b> {
@@ -363,25 +356,4 @@ impl Planner<'_, '_> {
         }
         Ok(())
     }
-}
-
-/// Returns the value of the side that changed it, or `None` if both did, differently.
-fn three_way<T: PartialEq>(base: T, ours: T, theirs: T) -> Option<T> {
-    if theirs == base { Some(ours) } else { (ours == base || ours == theirs).then_some(theirs) }
-}
-
-/// Merges the mode, the owner and each extended attribute separately. Returns `None` on a conflict.
-pub fn merge_attributes(base: &Attributes, ours: &Attributes, theirs: &Attributes) -> Option<Attributes> {
-    // The mode and the access ACL must agree, so they come from the same side.
-    let [base_access, our_access, their_access] =
-        [base, ours, theirs].map(|side| (side.mode, side.xattrs.get(XATTR_ACL_ACCESS)));
-    let (mode, _) = three_way(base_access, our_access, their_access)?;
-    let mut xattrs = Xattrs::new();
-    for name in ours.xattrs.keys().chain(theirs.xattrs.keys()) {
-        let value = three_way(base.xattrs.get(name), ours.xattrs.get(name), theirs.xattrs.get(name))?;
-        xattrs.extend(value.map(|value| (name.clone(), value.clone())));
-    }
-    let uid = three_way(base.uid, ours.uid, theirs.uid)?;
-    let gid = three_way(base.gid, ours.gid, theirs.gid)?;
-    Some(Attributes { mode, uid, gid, xattrs })
 }

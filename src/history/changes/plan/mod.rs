@@ -32,6 +32,7 @@ mod inodes;
 mod names;
 mod patch;
 pub mod replace;
+mod result;
 mod text_sides;
 mod times;
 mod units;
@@ -45,8 +46,6 @@ use nexus_kernel::{Ino, Result};
 use self::draft::Draft;
 pub use self::grants::CarriedGrants;
 use self::inodes::Inodes;
-#[cfg(feature = "cluster")]
-pub use self::inodes::{XATTR_CAPABILITY, merge_attributes};
 pub use self::patch::Staging;
 use self::text_sides::TextSides;
 use self::units::UnitSteps;

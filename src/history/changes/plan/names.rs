@@ -8,7 +8,6 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use nexus_kernel::{Ino, Result};
 
 use super::draft::{Draft, Node, Occupant};
-use super::inodes::is_privileged;
 use super::text_sides::TextSides;
 use super::{Conflicts, Sides};
 use crate::changes::delta::{Change, Delta, Pair};
@@ -17,6 +16,7 @@ use crate::changes::matcher::Matchers;
 use crate::changes::path;
 use crate::changes::tree::{Entry, Slot};
 use crate::changes::types::ConflictKind;
+use crate::rules::attributes::is_privileged;
 
 /// Plans the names, without the renames whose slots in theirs are in `skipped`. Also returns the slots of the renames
 /// that turned out to lose a conflict.

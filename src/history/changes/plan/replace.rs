@@ -10,12 +10,7 @@ use super::inodes::{Inodes, PlannedInode};
 use super::{Sides, is_followed};
 use crate::changes::compare::Version;
 use crate::changes::tree::Slot;
-
-/// How programs and shared libraries start, and scripts that name their interpreter.
-const PROGRAM_SIGNATURES: [&[u8]; 2] = [b"\x7fELF", b"#!"];
-const SIGNATURE_BYTES: u64 = 4;
-/// Files that an interpreter reads bit by bit while they run, and that need no signature.
-const PROGRAM_SUFFIXES: [&[u8]; 5] = [b".sh", b".bash", b".zsh", b".ksh", b".jar"];
+use crate::rules::attributes::may_be_running;
 
 /// Returns whether a live file that gets other content must become a new inode, which leaves the old content to the
 /// programs that have it open. Otherwise it is written in place, and they see the result.
@@ -23,12 +18,7 @@ const PROGRAM_SUFFIXES: [&[u8]; 5] = [b".sh", b".bash", b".zsh", b".ksh", b".jar
 /// `source_replaced` says that the side with the new content has another inode under the name than its base has. A file
 /// that may be running is always replaced, because Linux and shells load code as they reach it.
 pub fn must_replace(source_replaced: bool, name: &[u8], live: Version<'_>) -> bool {
-    let has_signature = |start: Vec<u8>| PROGRAM_SIGNATURES.iter().any(|signature| start.starts_with(signature));
-    source_replaced
-        || live.inode.mode & 0o111 != 0
-        || PROGRAM_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
-        // A file that cannot be read now may still be running from Linux's cache.
-        || live.view.read(live.ino, 0, SIGNATURE_BYTES).map_or(true, has_signature)
+    source_replaced || may_be_running(name, live.inode.mode, |len| live.view.read(live.ino, 0, len))
 }
 
 /// Moves the planned updates of our inodes in `replaced` to new inodes. All names that take part follow, so hard links

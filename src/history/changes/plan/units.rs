@@ -10,7 +10,6 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use nexus_errors::error;
 use nexus_kernel::Result;
 
 use super::{Goal, Sides};
@@ -19,12 +18,8 @@ use crate::changes::operations::Failure;
 use crate::changes::path;
 use crate::changes::tree::{Entry, Slot, Tree};
 use crate::changes::types::{ConflictKind, Side};
-use crate::changes::unit::{Repositories, Repository, RepositoryKind, UnitKind, UnitVersion};
-use crate::error::Error;
-use crate::units::{self, DATABASE};
-
-/// The parts of a git repository that do not depend on its history. The user may name or exclude them separately.
-const GIT_SETTINGS: [&[u8]; 5] = [b"config", b"description", b"hooks", b"info/attributes", b"info/exclude"];
+use crate::changes::unit::{Repositories, Repository, UnitKind, UnitVersion};
+use crate::rules::units::{self, DATABASE, Merged};
 
 /// What a plan does about the units whose changes are not in its delta.
 #[derive(Default)]
@@ -320,24 +315,28 @@ impl<'a> Planner<'a> {
     fn decide(&mut self, unit: &Unit<'_>) -> std::result::Result<Outcome, Failure> {
         let is_restore = self.sides.goal == Goal::Restore;
         let changes = unit.ours.differences(&unit.theirs)?;
-        let is_needless = changes.iter().all(|change| change.is_cache) || unit.base.agrees_with(&unit.theirs)?;
-        // A restore brings back a repository's caches too, but a program may have mapped a database's.
-        if is_needless && (!is_restore || unit.kind == UnitKind::Database) {
-            return Ok(Outcome::Unchanged);
-        }
         let our_changes = if is_restore { Vec::new() } else { unit.base.differences(&unit.ours)? };
-        if our_changes.iter().any(|change| !change.is_cache) {
-            let is_deleted = unit.ours.files.is_empty() || unit.theirs.files.is_empty();
-            let kind = if is_deleted { ConflictKind::ChangedAndDeleted } else { ConflictKind::BothChanged };
-            self.steps.conflicts.push((unit.path.clone(), kind));
-            if self.prefer != Some(Side::Theirs) {
-                return Ok(Outcome::Kept);
+        let comparison = units::Comparison {
+            ours_changed: our_changes.iter().any(|change| !change.is_cache),
+            theirs_changed: !unit.base.agrees_with(&unit.theirs)?,
+            sides_differ: changes.iter().any(|change| !change.is_cache),
+            is_deleted: unit.ours.files.is_empty() || unit.theirs.files.is_empty(),
+        };
+        match comparison.merge() {
+            // A restore brings back a repository's caches too, but a program may have mapped a database's.
+            Merged::Ours if !is_restore || unit.kind == UnitKind::Database => return Ok(Outcome::Unchanged),
+            Merged::Ours | Merged::Theirs => {}
+            Merged::Conflict(kind) => {
+                self.steps.conflicts.push((unit.path.clone(), kind));
+                if self.prefer != Some(Side::Theirs) {
+                    return Ok(Outcome::Kept);
+                }
             }
         }
         for change in changes.iter().filter(|change| !change.is_cache) {
             let file = [&unit.theirs, &unit.base, &unit.ours].into_iter().find_map(|side| side.files.get(&change.key));
             if let Some(hidden) = file.filter(|file| !file.scope.is_visible()) {
-                return Err(split_error(unit, hidden).into());
+                return Err(units::split_error(unit.kind, &unit.path, &hidden.path).into());
             }
         }
         self.steps.relied_on.extend(unit.ours.files.values().cloned());
@@ -376,15 +375,5 @@ fn follow(
 
 fn is_setting(repository: &Repository, entry: &Entry) -> bool {
     let inner = path::below(&entry.path, &repository.dir.path).unwrap_or_default();
-    repository.kind == RepositoryKind::Git && GIT_SETTINGS.iter().any(|setting| path::is_within(inner, setting))
-}
-
-/// Returns the error for a unit whose entry `hidden` differs, but does not take part.
-fn split_error(unit: &Unit<'_>, hidden: &Entry) -> Error {
-    let noun = if unit.kind == UnitKind::Database { "database" } else { "repository" };
-    let whole = path::quoted(&path::reported(&unit.path));
-    let hidden = path::quoted(&path::reported(&hidden.path));
-    let problem = error!(Conflict, "its files make sense only together, and {hidden} differs too. Nothing was changed")
-        .hint(format!("name {whole} as a whole, or leave all of it out"));
-    Error::refused(format!("cannot take a part of the {noun} {whole}"), problem)
+    units::is_setting(repository.kind, inner)
 }

@@ -10,10 +10,10 @@ use nexus_kernel::{Ino, NexusFs, Result, Zone};
 use super::{Content, PlannedInode, Planner};
 use crate::changes::compare::{Attributes, Version, has_same_content, if_readable};
 use crate::changes::plan::replace::must_replace;
-use crate::changes::plan::{XATTR_CAPABILITY, merge_attributes};
 use crate::changes::text;
 use crate::changes::tree::Entry;
 use crate::changes::view::View;
+use crate::rules::attributes::{XATTR_CAPABILITY, merge_attributes};
 
 impl Planner<'_> {
     /// Plans to give the zone's file the local changes since `base`. Returns `false` if they conflict with its own.

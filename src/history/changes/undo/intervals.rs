@@ -33,16 +33,6 @@ impl Authors {
         Authors { others_later: others.inodes.clone(), agent, others }
     }
 
-    /// Returns whether the agent alone has changed a file, given its inodes at the start and the end of the interval.
-    pub fn is_by_agent_alone(&self, inodes: [Option<Ino>; 2]) -> bool {
-        let has = |who: &Touched| inodes.iter().flatten().any(|ino| who.inodes.contains(ino));
-        has(&self.agent) && !has(&self.others)
-    }
-
-    pub fn is_by_both(&self, ino: Ino) -> bool {
-        self.agent.inodes.contains(&ino) && self.others.inodes.contains(&ino)
-    }
-
     fn add(&mut self, change: &LoggedChange) {
         // Paths are left out: two programs that use one name for their temporary files have not shared a file.
         let inodes = [change.entry.ino].into_iter().chain(change.entry.replaced);

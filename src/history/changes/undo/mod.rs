@@ -6,12 +6,9 @@ mod intervals;
 mod run;
 mod scratch;
 mod selection;
-mod staged;
 mod three_way;
 mod touched;
 mod units;
-
-pub use self::git::is_derived;
 
 use std::cell::OnceCell;
 use std::path::{Path, PathBuf};

@@ -13,7 +13,7 @@ use nexus_services::{UndoAction, UndoChange, UndoNote};
 use super::intervals::{self, Authors, Boundary, ReadLog};
 use super::scratch::Scratch;
 use super::three_way::{Outcome, Reverter, is_as_at_start};
-use super::{Footprint, Selection, Touched, Undo, action_of, in_zone, staged};
+use super::{Footprint, Selection, Touched, Undo, action_of, in_zone};
 use crate::SnapshotManager;
 use crate::catalog::Timeline;
 use crate::changes::delta::{Delta, Purpose};
@@ -25,6 +25,9 @@ use crate::changes::types::{PathFilter, Side, UndoReport, UndoRequest};
 use crate::changes::unit::{repository_kind, repository_of};
 use crate::changes::view::View;
 use crate::error::Error;
+use crate::rules::Files;
+use crate::rules::git::staged;
+use crate::rules::verify::Violation;
 
 /// What the audit log adds to an [`UndoRequest`].
 #[derive(Clone, Copy, Default)]
@@ -48,6 +51,10 @@ pub struct RunUndo<'a> {
     pub action: &'a str,
     /// The top directory, if an earlier attempt had to create it again.
     pub new_home: Option<Ino>,
+    /// Where a change conflicts, take what the agent found.
+    pub force: bool,
+    /// The units that the plan of an earlier attempt would have damaged, and that are left out.
+    pub violations: Vec<Violation>,
 }
 
 /// What one attempt has read.
@@ -97,7 +104,8 @@ impl RunUndo<'_> {
         let below = |path: &PathBuf| {
             if root.starts_with(path) { Some(Vec::new()) } else { path::parse(path.strip_prefix(&root).ok()?) }
         };
-        let finished: Vec<_> = self.details.finished.iter().filter_map(below).collect();
+        let mut finished: Vec<_> = self.details.finished.iter().filter_map(below).collect();
+        finished.extend(self.violations.iter().flat_map(|violation| violation.unit.tops()));
         let context = Context {
             timeline: &timeline,
             snapshot: &snapshot,
@@ -130,16 +138,17 @@ impl RunUndo<'_> {
             self.new_home = Some(manager.restore_home(&timeline, &snapshot)?);
             return Err(KernelError::Stale.into());
         }
-        let mut report = if !live.view.is_empty && self.is_shared(&context, &undo, &agent)? {
+        let mut report = if !live.view.is_empty && (self.force || self.is_shared(&context, &undo, &agent)?) {
             drop(delta);
             self.revert(&context)?
         } else {
             let selection = Selection::new(&undo, delta)?;
             let plan = Plan::new(&sides, &selection.delta, Some(Side::Ours))?;
+            self.verify(&plan, &[&saved.view])?;
             let mut report = selection.report(&undo, &plan, &top)?;
             // Here, an index that the agent has changed is its alone, and is restored with the rest.
             if !report.restored.iter().any(|path| path.ends_with(".git/index")) {
-                report.notes = staged::notes(&saved.view, &live.view, &report.changes, &top)?;
+                report.notes = staged::notes(staged::Start::Files(&saved.view), &live.view, &report.changes, &root)?;
             }
             drop(selection);
             self.commit(&context, plan, report)?
@@ -150,10 +159,25 @@ impl RunUndo<'_> {
                 keep_covered(&mut report, in_zone(&top, point));
             }
         }
+        for violation in &self.violations {
+            let path = in_zone(&top, &violation.unit.path);
+            report.notes.push(UndoNote { path: path.clone(), text: violation.note() });
+            report.kept.push(path);
+        }
         report.successors.extend(self.new_home.filter(|_| report.undo.is_some()).map(|home| (saved.root.ino, home)));
         let is_gone = |ino| timeline.zone.inode(ino).is_ok_and(|old| old.is_none_or(|old| old.nlink == 0));
         report.successors.retain(|(old, _)| is_gone(*old));
         Ok(report)
+    }
+
+    /// Starts the undo again without the units that a plan would damage, if there are any.
+    fn verify(&mut self, plan: &Plan<'_>, sources: &[&dyn Files]) -> KernelResult<()> {
+        let found = plan.verify(sources)?;
+        if found.is_empty() {
+            return Ok(());
+        }
+        self.violations.extend(found);
+        Err(KernelError::Conflict)
     }
 
     fn touched(&self) -> Attempt<(Touched, Touched)> {
@@ -209,7 +233,7 @@ impl RunUndo<'_> {
     }
 
     /// Prepares a three-way undo in a hidden branch, and applies what that ends with.
-    fn revert(&self, context: &Context<'_>) -> Attempt<UndoReport> {
+    fn revert(&mut self, context: &Context<'_>) -> Attempt<UndoReport> {
         let Context { timeline, saved, live, .. } = *context;
         let scratch = Scratch::new(&self.manager.catalog, timeline, live.root.ino)?;
         let boundaries = self.boundaries(context, scratch.start())?;
@@ -233,6 +257,7 @@ impl RunUndo<'_> {
             paths: context.paths,
             finished: context.finished,
             exact_paths: remainder.as_deref().unwrap_or(context.paths),
+            force: self.force,
             outcome: Outcome::default(),
         };
         for (ends, authors) in boundaries.windows(2).zip(&authors).rev() {
@@ -256,8 +281,14 @@ impl RunUndo<'_> {
         if !plan.conflicts().is_empty() || boundaries.iter().any(|at| !matches!(exists(at), Ok(Some(_)))) {
             return Err(KernelError::Conflict.into());
         }
+        self.verify(&plan, &boundaries.iter().map(|at| &at.view as _).collect::<Vec<_>>())?;
         let mut report = report(context, &delta, &after, &outcome)?;
-        report.notes.extend(staged::notes(&saved.view, &after.view, &report.changes, context.top)?);
+        report.notes.extend(staged::notes(
+            staged::Start::Files(&saved.view),
+            &after.view,
+            &report.changes,
+            &in_zone(context.top, b""),
+        )?);
         drop(delta);
         let mut report = self.commit(context, plan, report)?;
         let in_branch: HashMap<_, _> = report.successors.drain(..).collect();

@@ -12,6 +12,7 @@ use crate::changes::path;
 use crate::changes::plan::{Plan, Staging};
 use crate::changes::view::{FoundFile, View};
 use crate::hidden_branch::HiddenBranch;
+use crate::rules::{Draft, FileStat, Files};
 
 /// A branch of the live directory that is removed when this is dropped.
 pub struct Scratch<'a> {
@@ -21,7 +22,7 @@ pub struct Scratch<'a> {
 
 /// The content of a file that is put into a [`Scratch`].
 pub enum Source<'a> {
-    /// A regular file of a snapshot, whose content is shared.
+    /// A file of a snapshot, whose content is shared. Of a directory, only the attributes are taken.
     File(&'a View, FoundFile),
     /// New bytes, for a file with the owner and the access of its directory.
     Bytes(&'a [u8]),
@@ -93,16 +94,59 @@ impl<'a> Scratch<'a> {
         self.commit(Patch { unlink, ..Patch::default() }).map(|()| true)
     }
 
+    /// Makes all at and below a path as `source` has it.
+    pub fn mirror(&self, source: &View, top: &[u8]) -> Result<()> {
+        let root = self.view.root;
+        let mut paths = vec![top.to_vec()];
+        let mut next = 0;
+        while let Some(dir) = paths.get(next) {
+            let entries: BTreeSet<_> = self.view.paths_in(dir)?.into_iter().chain(source.paths_in(dir)?).collect();
+            paths.extend(entries);
+            next += 1;
+        }
+        for path in paths.iter().rev() {
+            let stays = match (self.view.find(root, path)?, source.find(source.root, path)?) {
+                (Some(now), Some(old)) if old.inode.is_dir() => now.inode.is_dir(),
+                (Some(now), Some(old)) => self.view.version(&now).is_same(source.version(&old))?,
+                _ => false,
+            };
+            if !stays {
+                self.remove(root, path)?;
+            }
+        }
+        for path in &paths {
+            if let Some(old) = source.find(source.root, path)?
+                && !self.view.exists(path)?
+            {
+                self.put(root, path, Source::File(source, old))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns one of its directories, for the rules to edit.
+    pub fn draft(&self, dir: Ino) -> ScratchDir<'_> {
+        ScratchDir { scratch: self, view: self.view.at(Some(dir)) }
+    }
+
     /// Describes a new file in `dir`, or without a source, a new directory.
     fn new_inode(&self, dir: &Inode, source: Option<&Source<'_>>, staging: &mut Staging<'_>) -> Result<PatchInode> {
         let now = self.view.zone.now();
         let flags = InodeFlags::default().placed(dir.flags.placement());
         let mut attributes = Inode { flags, atime: now, mtime: now, btime: now, ..*dir };
+        let mut target = None;
+        let mut xattrs = None;
         let content = match source {
             None => None,
             Some(Source::File(view, file)) => {
                 attributes = file.inode;
-                Some(view.extents(file.ino)?.into_iter().map(|(at, extent)| (at, Piece::Extent(extent))).collect())
+                xattrs =
+                    Some(view.xattrs(file.ino)?.into_iter().map(|(name, value)| (name.into(), value.into())).collect());
+                if attributes.kind == FileKind::Symlink {
+                    target = Some(view.link_target(file.ino)?);
+                }
+                let pieces = view.extents(file.ino)?.into_iter().map(|(at, extent)| (at, Piece::Extent(extent)));
+                (attributes.kind == FileKind::Regular).then(|| pieces.collect())
             }
             Some(Source::Bytes(bytes)) => {
                 let size = bytes.len() as u64;
@@ -111,7 +155,7 @@ impl<'a> Scratch<'a> {
             }
         };
         let ino = self.view.zone.allocate_ino()?;
-        Ok(PatchInode { ino, is_new: true, attributes, target: None, xattrs: None, content })
+        Ok(PatchInode { ino, is_new: true, attributes, target, xattrs, content })
     }
 
     fn staging(&self) -> Staging<'_> {
@@ -121,5 +165,35 @@ impl<'a> Scratch<'a> {
     fn commit(&self, patch: Patch) -> Result<()> {
         // If it fails half way, the branch is discarded.
         self.view.fs.apply_patch_piecemeal(self.branch.timeline.index, Patch { now: self.view.zone.now(), ..patch })
+    }
+}
+
+/// A directory of a [`Scratch`].
+pub struct ScratchDir<'a> {
+    scratch: &'a Scratch<'a>,
+    view: View,
+}
+
+impl Files for ScratchDir<'_> {
+    fn stat(&self, path: &[u8]) -> Result<Option<FileStat>> {
+        self.view.stat(path)
+    }
+
+    fn names_in(&self, dir: &[u8]) -> Result<Vec<Vec<u8>>> {
+        self.view.names_in(dir)
+    }
+
+    fn read_at(&self, path: &[u8], offset: u64, len: u64) -> Result<Vec<u8>> {
+        self.view.read_at(path, offset, len)
+    }
+}
+
+impl Draft for ScratchDir<'_> {
+    fn put(&self, path: &[u8], content: &[u8]) -> Result<bool> {
+        self.scratch.put(self.view.root, path, Source::Bytes(content))
+    }
+
+    fn remove(&self, path: &[u8]) -> Result<bool> {
+        self.scratch.remove(self.view.root, path)
     }
 }

@@ -14,28 +14,24 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use nexus_kernel::query::history::changed_inodes;
-use nexus_kernel::util::text::printable;
 use nexus_kernel::{Error, Ino, Result, Zone};
 
-use super::git::{GitDir, GitOutcome, GitRevert};
+use super::git::GitInterval;
 use super::intervals::{Authors, Boundary};
-use super::scratch::{Scratch, Source};
-use super::units::{GitDirs, Treatment, Units, main_repository};
+use super::scratch::Scratch;
+use super::units::{GitDirs, Units, main_repository};
 use super::{Footprint, Selection, Undo, entries, is_directory_time};
 use crate::changes::delta::{Change, Delta, Purpose};
 use crate::changes::filter::{Filter, Scope};
-use crate::changes::git::index::INDEX;
 use crate::changes::matcher::{Identity, Matchers};
 use crate::changes::path;
 use crate::changes::plan::{Goal, Plan, Sides};
 use crate::changes::tree::{Entry, Tree};
 use crate::changes::types::Side;
 use crate::changes::view::View;
-
-/// Where the commits are saved that the agent moved a ref away from, if that ref cannot be set back.
-const SAVED_REFS: &[u8] = b"refs/nexus-undo";
-/// How many digits of a commit's id such a ref's name has.
-const SHORT_ID_DIGITS: usize = 12;
+use crate::rules::git::layout::Treatment;
+use crate::rules::git::objects::Presence;
+use crate::rules::git::revert::{GitOutcome, GitRevert};
 
 /// The state of an undo between its steps.
 pub struct Reverter<'a> {
@@ -52,6 +48,8 @@ pub struct Reverter<'a> {
     pub finished: &'a [Vec<u8>],
     /// Like `paths`, or if only some refs of a repository are to be set back, those in place of the repository.
     pub exact_paths: &'a [Vec<u8>],
+    /// Where a change conflicts, take what the agent found.
+    pub force: bool,
     pub outcome: Outcome,
 }
 
@@ -111,6 +109,7 @@ impl Reverter<'_> {
             revertible: HashMap::new(),
         };
         let mut quiet = HashSet::new();
+        let mut conflicting = Vec::new();
         let selected = std::mem::take(&mut delta.changes).into_iter().map(|change| (change, true));
         for (change, is_selected) in selected.chain(kept.into_iter().map(|change| (change, false))) {
             for change in units.split(change)?.into_iter().filter(|change| !is_directory_time(change)) {
@@ -120,7 +119,7 @@ impl Reverter<'_> {
                         quiet.insert(change.entry().path.clone());
                         delta.changes.push(change);
                     }
-                    Treatment::Revert | Treatment::Keep => self.keep(&change, &sides)?,
+                    Treatment::Revert | Treatment::Keep => conflicting.push(change),
                     Treatment::RevertQuietly | Treatment::Skip => {}
                 }
             }
@@ -131,11 +130,22 @@ impl Reverter<'_> {
             plan.resolved().into_iter().map(|conflict| conflict.path.into_os_string().into_encoded_bytes()).collect();
         for change in delta.changes.iter().filter(|change| !quiet.contains(&change.entry().path)) {
             if has_conflict(change, &conflicts) {
-                self.keep(change, &sides)?;
+                conflicting.push(change.clone());
+            }
+        }
+        let mut forced = BTreeSet::new();
+        for change in &conflicting {
+            self.keep(change, &sides)?;
+            if self.force {
+                forced.extend(units.forced_paths(change)?);
             }
         }
         if !plan.is_empty() {
             self.outcome.renumbered.extend(self.scratch.apply(&plan)?);
+        }
+        for top in forced {
+            self.scratch.mirror(&found.view, &top)?;
+            self.outcome.kept.retain(|path| !path::is_within(path, &top));
         }
         for ino in authors.others.created.intersection(&authors.agent.inodes) {
             self.outcome.lost += usize::from(left.entries_of(*ino)?.is_empty());
@@ -158,23 +168,27 @@ impl Reverter<'_> {
         };
         let Some(dir) = locate(units.found, &dirs.found)?.or(locate(units.left, &dirs.left)?) else { return Ok(()) };
         let ino = |dir: &Option<Entry>| dir.as_ref().map(|dir| dir.ino);
-        let git = GitRevert {
-            found: GitDir { view: &units.found.view, ino: ino(&dirs.found) },
-            left: GitDir { view: &units.left.view, ino: ino(&dirs.left) },
-            scratch: self.scratch,
-            dir: dir.ino,
+        let interval_of = |found: &Option<Entry>| GitInterval {
+            found: units.found.view.at(ino(found)),
+            left: units.left.view.at(ino(&dirs.left)),
             authors: units.authors,
+        };
+        let found_main = dirs.found.as_ref().map_or(Ok(None), |found| main_repository(units.found, found))?;
+        let main = main_repository(&now, &dir)?.map_or(dir.ino, |main| main.ino);
+        interval_of(&found_main.filter(|_| main != dir.ino).or(dirs.found.clone()))
+            .restore_objects(self.scratch, main)?;
+        let main = self.scratch.draft(main);
+        let interval = interval_of(&dirs.found);
+        let git = GitRevert {
+            found: &interval.found,
+            left: &interval.left,
+            now: &self.scratch.draft(dir.ino),
+            objects: &Presence::in_repository(&main),
+            authors: &|path| interval.authorship(path),
+            force: self.force,
             path: &dir.path,
             named: self.exact_paths,
         };
-        let found_main = dirs.found.as_ref().map_or(Ok(None), |found| main_repository(units.found, found))?;
-        match found_main.zip(main_repository(&now, &dir)?) {
-            Some((found, now)) => {
-                GitRevert { found: GitDir { ino: Some(found.ino), ..git.found }, dir: now.ino, ..git }
-                    .restore_objects()?
-            }
-            None => git.restore_objects()?,
-        }
         let outcome = self.outcome.repositories.entry(dir.ino).or_default();
         match git.revert_refs(outcome).and_then(|()| git.revert_index(outcome)) {
             Err(Error::FileTooLarge) => {
@@ -199,20 +213,8 @@ impl Reverter<'_> {
         }
         for (dir, git) in std::mem::take(&mut self.outcome.repositories) {
             let Some(dir) = now.dir(dir)? else { continue };
-            self.outcome.kept.extend(git.keeps_index.then(|| path::join(&dir.path, INDEX)));
-            for (name, abandoned) in &git.kept_refs {
-                self.outcome.kept.insert(path::join(&dir.path, name));
-                let mut note = format!(
-                    "{} is not back where it was before the run, because others have built on what the agent did to it",
-                    text(name)
-                );
-                for id in abandoned {
-                    let short = id.get(..SHORT_ID_DIGITS).unwrap_or(id);
-                    let saved = [SAVED_REFS, b"/", name.strip_prefix(b"refs/").unwrap_or(name), b"-", short].concat();
-                    if self.scratch.put(dir.ino, &saved, Source::Bytes(&[id, &b"\n"[..]].concat()))? {
-                        note += &format!("; {} has the commit that the agent moved it away from", text(&saved));
-                    }
-                }
+            self.outcome.kept.extend(git.kept().map(|name| path::join(&dir.path, name)));
+            for note in git.finish(&self.scratch.draft(dir.ino))? {
                 self.outcome.notes.insert((dir.path.clone(), note));
             }
         }
@@ -225,10 +227,6 @@ impl Reverter<'_> {
         }
         Ok(self.outcome)
     }
-}
-
-fn text(name: &[u8]) -> String {
-    printable(&path::reported(name)).to_string()
 }
 
 /// Returns whether a plan has met a conflict at the paths of a change, or in a directory that it would remove.

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, HashMap};
 
 use nexus_kernel::{Ino, Result};
 
-use super::git::{ALTERNATES, is_derived};
 use super::intervals::Authors;
 use super::{Footprint, entries};
 use crate::changes::delta::{Change, Pair};
@@ -14,28 +13,8 @@ use crate::changes::path;
 use crate::changes::tree::{Entry, Tree};
 use crate::changes::unit::{Repository, RepositoryKind, repository_kind};
 use crate::changes::view::{FoundFile, View};
-use crate::units::{DATABASE, stem};
-
-/// The files in which git notes its last command. Nobody needs to hear that one was not taken back.
-const GIT_NOTES: [&[u8]; 7] =
-    [b"COMMIT_EDITMSG", b"ORIG_HEAD", b"FETCH_HEAD", b"AUTO_MERGE", b"info/refs", b"gc.log", b"gc.pid"];
-
-/// How the files begin in which git keeps the state of an unfinished merge, rebase or similar operation.
-const GIT_OPERATIONS: [&[u8]; 7] =
-    [b"rebase-", b"sequencer", b"MERGE_", b"REBASE_HEAD", b"CHERRY_PICK_HEAD", b"REVERT_HEAD", b"BISECT_"];
-
-/// What happens to a change.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Treatment {
-    /// The planner reverts it, and a conflict is reported.
-    Revert,
-    /// The planner reverts it if it can.
-    RevertQuietly,
-    /// It stays, and is reported.
-    Keep,
-    /// It is left to [`GitRevert`](super::git::GitRevert), or does not matter.
-    Skip,
-}
+use crate::rules::git::layout::{Part, Reversal, Treatment};
+use crate::rules::units::{database_files, is_shared_memory, stem};
 
 /// A directory of git's with a `HEAD`, as the agent found and left it.
 #[derive(Clone)]
@@ -109,30 +88,40 @@ impl Units<'_> {
             }
         }
         self.git_dirs.insert(top.path.clone(), GitDirs { found: dirs.found.clone(), left: dirs.left.clone() });
-        let is_in = |dir: &[u8]| path::is_within(rest, dir);
-        let is_object = is_in(b"objects") || rest == b"shallow" || rest.starts_with(b"sharedindex.");
-        let is_state = is_in(b"refs") || is_in(b"logs") || [&b"HEAD"[..], b"packed-refs", b"index"].contains(&rest);
-        Ok(match change {
-            _ if is_in(b"reftable") => self.treat_whole(&path::join(&top.path, b"reftable"), &dirs, &[b"reftable"])?,
-            // A lock that a killed git has left. One with another inode belongs to a git that is running now.
-            Change::Deleted(lock) if rest.ends_with(b".lock") => {
-                let is_left = self.now.entries_of(lock.ino)?.iter().any(|now| now.slot.name == lock.slot.name);
-                if is_left { Treatment::RevertQuietly } else { Treatment::Skip }
+        let part = Part::of(rest);
+        if part == Part::Reftable {
+            return self.treat_whole(&path::join(&top.path, b"reftable"), &dirs, &[b"reftable"]);
+        }
+        // A lock with another inode belongs to a git that is running now.
+        if part == Part::Lock && !self.now.entries_of(entry.ino)?.iter().any(|now| now.slot.name == entry.slot.name) {
+            return Ok(Treatment::Skip);
+        }
+        let reversal = match change {
+            Change::Deleted(_) => Reversal::Remove,
+            Change::Added(dir) if dir.is_dir() => Reversal::AddDirectory,
+            Change::Added(_) => Reversal::AddFile,
+            Change::Paired(pair) if pair.modified || pair.moved => Reversal::Rewrite,
+            Change::Paired(_) => Reversal::SetTime,
+        };
+        Ok(Treatment::of(rest, reversal, part == Part::Operation && self.has_head_moved(&dirs)?))
+    }
+
+    /// Returns the paths that a forced undo takes whole from the start of the interval, for a change that conflicts.
+    pub fn forced_paths(&mut self, change: &Change) -> Result<Vec<Vec<u8>>> {
+        let (left, found) = entries(change);
+        let entry = change.entry();
+        let tree = if found.is_some() { self.found } else { self.left };
+        if let Some(Repository { dir, kind }) = self.repository_of(tree, entry)? {
+            let reftable = path::join(&dir.path, b"reftable");
+            if kind == RepositoryKind::Other || found.is_none() && dir.path == entry.path {
+                return Ok(vec![dir.path.clone()]);
+            } else if path::is_within(&entry.path, &reftable) {
+                return Ok(vec![reftable]);
             }
-            _ if rest.ends_with(b".lock") || is_object && is_derived(rest) => Treatment::Skip,
-            // `git rebase --abort` would drop what others have committed since.
-            _ if GIT_OPERATIONS.iter().any(|start| rest.starts_with(start)) && self.has_head_moved(&dirs)? => {
-                Treatment::Skip
-            }
-            Change::Added(dir) if dir.is_dir() => Treatment::RevertQuietly,
-            // Somebody's commit may need the objects that it leads to.
-            Change::Deleted(_) if rest == ALTERNATES => Treatment::Keep,
-            // Git only touches an object that it would write again, which needs no undoing.
-            Change::Paired(pair) if is_in(b"objects") && (pair.modified || pair.moved) => Treatment::Revert,
-            _ if is_object || is_state => Treatment::Skip,
-            _ if GIT_NOTES.contains(&rest) => Treatment::RevertQuietly,
-            _ => Treatment::Revert,
-        })
+        }
+        // A directory that stays holds the files of others, which the agent never touched.
+        let files = left.into_iter().chain(found).filter(|entry| !entry.is_dir());
+        Ok(files.flat_map(|file| database_files(&file.path)).collect())
     }
 
     /// Returns whether others have committed, or checked something out, since the agent left a repository.
@@ -162,7 +151,7 @@ impl Units<'_> {
         let parent = tree.parent(entry)?;
         let dirs = self.counterparts(tree, &parent)?;
         let database = stem(&entry.slot.name);
-        let names: Vec<_> = DATABASE.iter().map(|suffix| [database, suffix.as_bytes()].concat()).collect();
+        let names: Vec<_> = database_files(&entry.slot.name).collect();
         let mut has_journal = false;
         for (tree, dir) in [(self.found, &dirs.found), (self.left, &dirs.left), (self.now, &dirs.now)] {
             for name in names.iter().skip(1) {
@@ -172,11 +161,10 @@ impl Units<'_> {
         if !has_journal {
             return Ok(Treatment::Revert);
         }
-        // The shared memory file is an index of the log, which SQLite rebuilds.
-        let members: Vec<_> = names.iter().map(Vec::as_slice).filter(|name| !name.ends_with(b"-shm")).collect();
+        let members: Vec<_> = names.iter().map(Vec::as_slice).filter(|name| !is_shared_memory(name)).collect();
         Ok(match self.treat_whole(&path::join(&parent.path, database), &dirs, &members)? {
-            Treatment::Revert if entry.slot.name.ends_with(b"-shm") => Treatment::RevertQuietly,
-            Treatment::Keep if entry.slot.name.ends_with(b"-shm") => Treatment::Skip,
+            Treatment::Revert if is_shared_memory(&entry.slot.name) => Treatment::RevertQuietly,
+            Treatment::Keep if is_shared_memory(&entry.slot.name) => Treatment::Skip,
             treatment => treatment,
         })
     }

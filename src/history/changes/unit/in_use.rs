@@ -5,7 +5,6 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeSet, HashSet};
 
-use nexus_errors::error;
 use nexus_kernel::command::Patch;
 use nexus_kernel::machine::{locks_ended, locks_of};
 use nexus_kernel::model::FileKind;
@@ -17,11 +16,7 @@ use crate::changes::compare::if_readable;
 use crate::changes::operations::Attempt;
 use crate::changes::path;
 use crate::changes::view::View;
-use crate::error::Error;
-use crate::units;
-
-/// The start of a SQLite database that is not encrypted.
-const SQLITE_HEADER: &[u8] = b"SQLite format 3\0";
+use crate::rules::units;
 
 /// Fails if a patch adds, removes, renames or rewrites a file of a database that is open on this node, or locked on
 /// another member.
@@ -40,11 +35,7 @@ pub fn check_open_databases(catalog: &Catalog, timeline: &Timeline, patch: &Patc
         }
         let names = fs.path_in_zone(FileId::new(timeline.index, dir))?;
         let dir = names.iter().fold(Vec::new(), |dir, name| path::join(&dir, name));
-        let database = path::quoted(&path::reported(&path::join(&dir, units::stem(name))));
-        let problem =
-            error!(Busy, "it is in use, and changing it under a program would corrupt it. Nothing was changed")
-                .hint("stop the programs that have it open, and try again");
-        Err(Error::refused(format!("cannot change the database {database}"), problem).into())
+        Err(units::in_use_error(&path::reported(&path::join(&dir, units::stem(name)))).into())
     };
     for name in patch.unlink.iter().chain(patch.link.iter().filter(|name| units::is_journal(&name.name))) {
         check(name.parent, &name.name)?;
@@ -64,9 +55,7 @@ fn is_open_database(view: &View, dir: Ino, name: &[u8], is_open: &dyn Fn(Ino) ->
     if main.inode.kind != FileKind::Regular || !units::may_be_database(stem, main.inode.size) || !is_open(main.ino)? {
         return Ok(false);
     }
-    Ok(units::is_journal(name)
-        || !units::database_siblings(&*view.zone, dir, stem)?.is_empty()
-        || if_readable(view.read(main.ino, 0, SQLITE_HEADER.len() as u64), Vec::new())? == SQLITE_HEADER)
+    Ok(units::is_journal(name) || if_readable(units::is_database(&view.at(Some(dir)), stem), false)?)
 }
 
 /// Returns the members that hold locks on a file. SQLite holds one for as long as it has a database in WAL mode open.

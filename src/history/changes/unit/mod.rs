@@ -12,18 +12,10 @@ use nexus_kernel::{Ino, Result};
 pub use self::in_use::check_open_databases;
 #[cfg(feature = "cluster")]
 pub use self::in_use::lock_holders;
-pub use self::version::{UnitKind, UnitVersion};
-use super::filter::Scope;
+pub use self::version::UnitVersion;
 use super::tree::{Entry, Tree};
-use super::view::View;
-use crate::units::{self, GIT, OTHER_REPOSITORIES};
-
-/// The program that a repository belongs to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RepositoryKind {
-    Git,
-    Other,
-}
+use crate::rules::units;
+pub use crate::rules::units::{RepositoryKind, UnitKind};
 
 /// A repository's own directory, such as `.git`.
 #[derive(Clone)]
@@ -37,10 +29,7 @@ pub fn repository_kind(tree: &Tree, dir: &Entry) -> Result<Option<RepositoryKind
     if !dir.is_dir() {
         return Ok(None);
     }
-    if OTHER_REPOSITORIES.contains(&&*dir.slot.name) {
-        return Ok(Some(RepositoryKind::Other));
-    }
-    Ok((dir.slot.name == GIT || has_git_layout(&tree.view, dir.ino)?).then_some(RepositoryKind::Git))
+    units::repository_kind(&dir.slot.name, &tree.view.at(Some(dir.ino)))
 }
 
 /// Returns the outermost repository that an entry is, or is in.
@@ -56,11 +45,6 @@ pub fn repository_of(tree: &Tree, entry: &Entry) -> Result<Option<Repository>> {
         }
         at = tree.parent(&at)?;
     }
-}
-
-/// Returns whether a directory passes git's own test for a repository: it has `HEAD`, `objects` and `refs`.
-pub fn has_git_layout(view: &View, dir: Ino) -> Result<bool> {
-    Ok(!view.is_empty && units::has_git_layout(&*view.zone, dir)?)
 }
 
 /// Finds the outermost repositories of many entries of one side of a merge, and examines each directory once.
@@ -99,29 +83,5 @@ impl<'a> Repositories<'a> {
             self.dirs.insert(dir.ino, found.clone());
         }
         Ok(found)
-    }
-}
-
-/// Returns the scope of the entry at `path` in `dir`. It is the filter's, except that ignore rules do not reach into a
-/// repository, and that a journal takes part if its database does.
-pub fn scope(tree: &Tree, dir: &Entry, path: &[u8], name: &[u8], is_dir: bool) -> Result<Scope> {
-    let own = tree.filter.scope(dir.scope, path, is_dir)?;
-    if matches!(own, Scope::Ignored { .. }) && dir.scope.is_selected() && repository_of(tree, dir)?.is_some() {
-        return Ok(dir.scope);
-    }
-    if is_dir || !units::is_journal(name) || matches!(own, Scope::Forced | Scope::Excluded | Scope::Mounted) {
-        return Ok(own);
-    }
-    let follows_database = match tree.view.find(dir.ino, units::stem(name))? {
-        Some(main) => !main.inode.is_dir() && units::may_be_database(units::stem(name), main.inode.size),
-        // A database that the user names may have left only its journal on this side.
-        None => own == Scope::Unselected,
-    };
-    if !follows_database {
-        return Ok(own);
-    }
-    match tree.filter.scope(dir.scope, units::stem(path), false)? {
-        Scope::Unselected => Ok(own),
-        scope => Ok(scope),
     }
 }

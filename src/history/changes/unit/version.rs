@@ -3,25 +3,12 @@
 use std::collections::BTreeMap;
 
 use nexus_kernel::Result;
-use nexus_kernel::model::FileKind;
 
-use super::RepositoryKind;
 use crate::changes::compare::{if_readable, is_same};
 use crate::changes::filter::Scope;
-use crate::changes::git::index::{INDEX, Index};
 use crate::changes::path;
 use crate::changes::tree::{Entry, Tree};
-use crate::units;
-
-/// The directories of Mercurial and Subversion whose files are rebuilt or discarded.
-const CACHE_DIRS: [&[u8]; 3] = [b"cache", b"wcache", b"tmp"];
-
-/// What a unit is.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum UnitKind {
-    Repository(RepositoryKind),
-    Database,
-}
+use crate::rules::units::{self, UnitKind};
 
 /// A unit on one side. It has no files if that side lacks it.
 pub struct UnitVersion<'a> {
@@ -74,30 +61,8 @@ impl<'a> UnitVersion<'a> {
 
     /// Returns whether the difference between the two versions at `key` means nothing.
     fn is_cache(&self, other: &UnitVersion<'_>, key: &[u8]) -> Result<bool> {
-        let mut files = self.files.get(key).into_iter().chain(other.files.get(key));
-        let name = path::names(key).last().unwrap_or_default();
-        Ok(match self.kind {
-            // Merely opening a database creates its index in shared memory, and an empty journal.
-            UnitKind::Database => {
-                units::is_journal(name) && (name.ends_with(b"-shm") || files.all(|file| file.inode.size == 0))
-            }
-            UnitKind::Repository(RepositoryKind::Other) => CACHE_DIRS.iter().any(|dir| path::is_within(key, dir)),
-            // Linked worktrees and submodules have these files too, but a branch may have any name.
-            UnitKind::Repository(RepositoryKind::Git) => {
-                files.all(|file| file.inode.kind == FileKind::Regular)
-                    && !path::names(key).any(|name| name == b"refs")
-                    && (name == b"FETCH_HEAD" || name == INDEX && self.stages_the_same(other, key)?)
-            }
-        })
-    }
-
-    /// Returns whether git's index at `key` differs only in what it caches about the working files.
-    fn stages_the_same(&self, other: &UnitVersion<'_>, key: &[u8]) -> Result<bool> {
-        let staged = |version: &UnitVersion<'_>| -> Result<_> {
-            let Some(file) = version.files.get(key) else { return Ok(Some(BTreeMap::new())) };
-            Ok(if_readable(Index::read(&version.tree.view, file.slot.parent), None)?.map(|index| index.paths))
-        };
-        let mine = staged(self)?;
-        Ok(mine.is_some() && mine == staged(other)?)
+        let [mine, theirs] =
+            [self, other].map(|side| side.tree.view.at(side.files.get(key).map(|file| file.slot.parent)));
+        if_readable(units::is_cache(self.kind, key, [&mine, &theirs]), false)
     }
 }

@@ -1,0 +1,14 @@
+//! Reads and writes the files of a git repository. Git itself is never run: an agent could have configured it.
+//!
+//! These files are untrusted input, and lie in views that have no paths on the host. gix's crates for refs and for the
+//! index work on such paths, so the few formats that are needed are parsed here, within fixed bounds.
+
+pub mod index;
+pub mod layout;
+pub mod objects;
+pub mod reflog;
+pub mod refs;
+pub mod revert;
+pub mod staged;
+pub mod tips;
+pub mod unmerged;

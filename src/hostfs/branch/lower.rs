@@ -1,0 +1,82 @@
+//! [`Lower`]: what a branch shows where it has no change of its own.
+//!
+//! That is the host's directory as it is now. In a *frozen* branch it is a copy from the start of the branch, except for the
+//! *live* paths: what git ignored then, and git's objects and settings.
+
+use std::collections::{HashMap, HashSet};
+use std::path::Path;
+use std::sync::Arc;
+
+use nexus_history::rules::path::{ancestors, join, lineage};
+use nexus_kernel::Result;
+
+use crate::disk::{Listed, Root, split};
+use crate::record::Record;
+use crate::tree::Tree;
+
+pub const FROZEN: &str = "frozen";
+
+pub struct Lower {
+    host: Arc<Root>,
+    frozen: Option<Arc<Root>>,
+    /// The live names in each frozen directory.
+    live: HashMap<Vec<u8>, HashSet<Vec<u8>>>,
+}
+
+impl Lower {
+    pub fn open(host: &Tree, home: &Path, record: &Record) -> Result<Lower> {
+        let mut lower = Lower { host: host.host.clone(), frozen: None, live: HashMap::new() };
+        if let Some(live) = &record.live {
+            lower.frozen = Some(Arc::new(Root::open(&home.join(FROZEN))?));
+            for (dir, name) in live.iter().map(|path| split(path)) {
+                lower.live.entry(dir.to_vec()).or_default().insert(name.to_vec());
+            }
+        }
+        Ok(lower)
+    }
+
+    pub fn is_frozen(&self, path: &[u8]) -> bool {
+        let is_live = |(dir, name)| self.live.get::<[u8]>(dir).is_some_and(|names| names.contains::<[u8]>(name));
+        self.frozen.is_some() && !lineage(path).into_iter().map(split).any(is_live)
+    }
+
+    /// The directory that has a path.
+    pub fn root(&self, path: &[u8]) -> &Arc<Root> {
+        match &self.frozen {
+            Some(frozen) if self.is_frozen(path) => frozen,
+            _ => &self.host,
+        }
+    }
+
+    pub fn list(&self, dir: &[u8]) -> Result<Vec<Listed>> {
+        let mut entries = self.root(dir).list(dir)?;
+        for name in self.live.get(dir).into_iter().flatten() {
+            let status = self.host.status(&join(dir, name)).ok().flatten();
+            entries.extend(status.map(|status| Listed { name: name.clone().into(), status }));
+        }
+        Ok(entries)
+    }
+
+    /// Whether the file at a path may be another than at the start of the branch.
+    pub fn has_changed_since_start(&self, record: &Record, path: &[u8]) -> Result<bool> {
+        if self.is_frozen(path) {
+            return Ok(false);
+        }
+        let Some(file) = self.host.status(path)?.filter(|file| !file.is_dir()) else { return Ok(false) };
+        if file.inode.ctime > record.started {
+            return Ok(true);
+        }
+        // The rename of a directory changes its own ctime, and that of no file in it.
+        for (dir, _) in ancestors(path).filter(|(dir, _)| !dir.is_empty()) {
+            let Some(now) = self.host.status(dir)?.filter(|now| now.inode.ctime > record.started) else { continue };
+            let may_be_renamed = match record.directories.get(dir) {
+                Some(at_start) => now.directory_id() != Some(*at_start),
+                None => self.host.status(split(dir).0)?.is_none_or(|parent| parent.inode.ctime > record.started),
+            };
+            if may_be_renamed {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}

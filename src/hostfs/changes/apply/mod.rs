@@ -1,0 +1,230 @@
+//! Applies a plan to a tree, through a recorder of its own, so that it can be undone in turn.
+//!
+//! That cannot be atomic. So all new content is first *staged* beside the recorder, and the *intent* is made durable.
+//! Each action checks that its path is still as planned, so after a crash the whole intent can simply run again.
+
+mod executor;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use nexus_history::rules::attributes::may_be_running;
+use nexus_history::rules::path::{names, reported};
+use nexus_history::rules::units::GIT;
+use nexus_kernel::{Clock, Error, Result, SystemClock, Timestamp};
+use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
+
+use self::executor::execute;
+use super::file::{File, Source};
+use super::plan::Plan;
+use super::three_way::Outcome;
+use crate::disk::{OrError, OwnerAccess, Root, copy_content};
+use crate::record::{Blob, Renamed, Version};
+use crate::recorder::Recorder;
+
+const NANOS_PER_SEC: u64 = 1_000_000_000;
+const INTENT: &str = "intent";
+const STAGED: &str = "staged";
+/// With more staged files, syncing their file system is cheaper than syncing each.
+const MAX_SYNCED_FILES: usize = 64;
+
+/// The change of one path. Its fields are the intent's format.
+#[derive(Serialize, Deserialize)]
+struct Action {
+    path: Vec<u8>,
+    expected: Option<Version>,
+    wanted: Option<Version>,
+    /// The staged file with the action's number has the new content.
+    is_staged: bool,
+    in_place: bool,
+}
+
+/// What follows the actions in an intent. That of release 0.2.0 has nothing there.
+#[derive(Default, Serialize, Deserialize)]
+struct Order {
+    /// The directories that are renamed before any action.
+    moves: Vec<Renamed>,
+    /// The numbers of the actions of each unit or rename. None of them begins unless all can be completed.
+    groups: Vec<Vec<usize>>,
+}
+
+/// A path that could not be changed.
+pub struct Failure {
+    /// Where it is once the directories have moved.
+    pub path: Vec<u8>,
+    pub error: Error,
+}
+
+/// Applies a plan through `recorder`, which is stored in `home`. The blobs in `consumed` are not needed afterwards.
+/// A file with new content gets the current time, unless `keeps_time` says so or it has only moved.
+pub fn apply(
+    plan: &Plan<'_>,
+    recorder: &Recorder,
+    home: &Path,
+    consumed: &BTreeSet<Blob>,
+    keeps_time: &mut dyn FnMut(&[u8], &Outcome) -> bool,
+) -> Result<Vec<Failure>> {
+    let staged = home.join(STAGED);
+    std::fs::create_dir_all(&staged).or_error()?;
+    let mut stager = Stager {
+        root: Root::open(&staged.canonicalize().or_error()?)?,
+        plan,
+        consumed,
+        first: HashMap::new(),
+        copies: Vec::new(),
+    };
+    let mut actions = Vec::new();
+    let mut touched = Vec::new();
+    let mut groups = BTreeMap::<&[u8], Vec<usize>>::new();
+    let sources: BTreeSet<_> = plan.outcomes.values().filter_map(|outcome| outcome.moved_from.as_ref()).collect();
+    for (number, (path, outcome)) in plan.changed().enumerate() {
+        let is_new_content = |result: &&File| {
+            result.size().is_some() && !outcome.now.as_ref().is_some_and(|now| now.is_unchanged_content(result))
+        };
+        let content = outcome.result.as_ref().filter(is_new_content);
+        if let Some(file) = content {
+            stager.stage(number, file)?;
+            let is_only_moved =
+                matches!(&file.source, Source::Live { path, .. } if Some(path) == outcome.moved_from.as_ref());
+            if !is_only_moved && !keeps_time(path, outcome) {
+                touched.push(Touched {
+                    is_merged: matches!(file.source, Source::Bytes(_)),
+                    mtime: file.version.mtime,
+                    number,
+                });
+            }
+        }
+        let unit = plan.units.of(path).map(|unit| &unit.path);
+        if let Some(group) = unit.or(outcome.moved_from.as_ref()).or(sources.get(path).copied()) {
+            groups.entry(group).or_default().push(number);
+        }
+        actions.push(Action {
+            path: plan.final_path(path),
+            expected: outcome.now.as_ref().map(|now| now.version.clone()),
+            wanted: outcome.result.as_ref().map(|result| result.version.clone()),
+            is_staged: content.is_some(),
+            in_place: content.is_some() && is_written_in_place(plan, path, outcome),
+        });
+    }
+    stamp(&mut actions, touched);
+    let order = Order { moves: plan.changes.moves.clone(), groups: groups.into_values().collect() };
+    match stager.copies.len() > MAX_SYNCED_FILES {
+        true => stager.root.sync_all()?,
+        false => {
+            stager.copies.iter().try_for_each(|name| std::fs::File::open(staged.join(name))?.sync_all()).or_error()?
+        }
+    }
+    let encoded =
+        postcard::to_allocvec(&(&actions, &order)).map_err(|error| Error::Io(format!("encode the intent: {error}")))?;
+    let partial = staged.join(INTENT);
+    let write = || {
+        std::fs::File::create(&partial).and_then(|mut file| file.write_all(&encoded).and_then(|()| file.sync_all()))?;
+        std::fs::rename(&partial, home.join(INTENT))?;
+        [&*staged, home].into_iter().chain(home.parent()).try_for_each(|dir| std::fs::File::open(dir)?.sync_all())
+    };
+    write().or_error()?;
+    execute(&actions, &order, recorder, home)
+}
+
+/// Whether programs that have the file open should see its new content. Git expects its files to be replaced.
+fn is_written_in_place(plan: &Plan<'_>, path: &[u8], outcome: &Outcome) -> bool {
+    let Some(now) = outcome.now.as_ref().filter(|now| now.size().is_some()) else { return false };
+    plan.changes.of(path).first().is_some_and(|step| step.is_in_place)
+        && now.version.mode & 0o200 != 0
+        && !names(path).any(|name| name == GIT)
+        && !may_be_running(path, now.version.mode, |len| now.source.read_at(0, len))
+}
+
+/// An action whose file gets the current time. The fields are in the order of their weight.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Touched {
+    is_merged: bool,
+    mtime: Timestamp,
+    number: usize,
+}
+
+/// Sets the current time. Files keep the order of their times, a nanosecond apart, so that build output that was out of
+/// date does not look fresh. Merged text is the newest.
+fn stamp(actions: &mut [Action], mut touched: Vec<Touched>) {
+    let now = SystemClock.now();
+    touched.sort();
+    for (rank, equals) in
+        touched.chunk_by(|one, next| one.is_merged == next.is_merged && one.mtime == next.mtime).enumerate()
+    {
+        let nanos = u64::from(now.nsec) + rank as u64;
+        for one in equals {
+            if let Some(wanted) = actions.get_mut(one.number).and_then(|action| action.wanted.as_mut()) {
+                let sec = now.sec.saturating_add_unsigned(nanos / NANOS_PER_SEC);
+                wanted.mtime = Timestamp { sec, nsec: (nanos % NANOS_PER_SEC) as u32 };
+            }
+        }
+    }
+}
+
+/// Finishes the undo or merge whose recorder is stored in `home`, if a crash has interrupted it. Returns the paths that
+/// it could not change.
+pub fn finish_interrupted(recorder: &Recorder, home: &Path) -> Result<Vec<PathBuf>> {
+    let Some(encoded) = crate::disk::unless_absent(std::fs::read(home.join(INTENT)).or_error())? else {
+        let _ = std::fs::remove_dir_all(home.join(STAGED));
+        return Ok(Vec::new());
+    };
+    let corrupt = |error| Error::Corrupt(format!("the intent: {error}"));
+    let (actions, rest) = postcard::take_from_bytes::<Vec<Action>>(&encoded).map_err(corrupt)?;
+    let order = if rest.is_empty() { Order::default() } else { postcard::from_bytes(rest).map_err(corrupt)? };
+    let _access = OwnerAccess::begin();
+    Ok(execute(&actions, &order, recorder, home)?.iter().map(|failure| reported(&failure.path)).collect())
+}
+
+struct Stager<'a> {
+    root: Root,
+    plan: &'a Plan<'a>,
+    consumed: &'a BTreeSet<Blob>,
+    /// The first staged file of each source, whose other names become hard links again.
+    first: HashMap<crate::FileNumber, String>,
+    copies: Vec<String>,
+}
+
+impl Stager<'_> {
+    fn stage(&mut self, number: usize, file: &File) -> Result<()> {
+        let name = number.to_string();
+        let staged = self.root.locate(name.as_bytes())?;
+        let is_linked = match &file.source {
+            // A branch's own store is not the run's to take from.
+            Source::Saved { root, name } if file.version.stored().is_some_and(|stored| !stored.is_below_branch) => {
+                file.blob().is_some_and(|blob| self.consumed.contains(&blob))
+                    && root.locate(name)?.link_to(&staged).is_ok()
+            }
+            // The plan moves the file.
+            Source::Live { root, path } if std::ptr::eq(&**root, self.plan.tree.writable()) => {
+                let is_vacated = |outcome: &Outcome| outcome.result.is_none();
+                self.plan.outcomes.get(path).is_some_and(is_vacated) && root.locate(path)?.link_to(&staged).is_ok()
+            }
+            _ => false,
+        };
+        if is_linked {
+            return Ok(());
+        }
+        let source = if file.size() == Some(0) {
+            file.source.open().ok()
+        } else if let Source::Bytes(_) = file.source {
+            None
+        } else {
+            Some(file.source.open()?)
+        };
+        let number = source.as_ref().map(crate::disk::Status::of).transpose()?.map(|status| status.number);
+        if let Some(first) = number.and_then(|number| self.first.get(&number)) {
+            return self.root.locate(first.as_bytes())?.link_to(&staged);
+        }
+        let mut copy = staged.open(OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, 0o600)?;
+        match (&source, &file.source) {
+            (Some(source), _) => copy_content(source, &copy)?,
+            (None, Source::Bytes(bytes)) => copy.write_all(bytes).or_error()?,
+            (None, _) => {}
+        }
+        self.first.extend(number.map(|number| (number, name.clone())));
+        self.copies.push(name);
+        Ok(())
+    }
+}

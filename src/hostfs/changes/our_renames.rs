@@ -1,0 +1,152 @@
+//! Finds where others have moved the files and directories that have steps, and takes the steps there.
+//!
+//! The host keeps no record of renames, so the tree is searched, and only if something is missing. A directory is
+//! recognised by its inode, and a file by its inode or its content.
+
+use std::collections::{BTreeSet, HashMap};
+
+use nexus_history::rules::ignore::build_directory_above;
+use nexus_history::rules::path::{ancestors, entries_within, join, names};
+use nexus_history::rules::units::{self, GIT};
+use nexus_kernel::Result;
+
+use super::file::File;
+use super::renames::{Candidate, by_content};
+use super::steps::{Changes, Doubt, Step, base_of, target_of};
+use crate::branch::Branch;
+use crate::disk::Status;
+use crate::record::Renamed;
+use crate::tree::Tree;
+
+/// The search ends after this many entries. What it has not found then counts as deleted, which is a conflict.
+const MAX_SEARCHED: usize = 500_000;
+
+struct Found {
+    path: Vec<u8>,
+    status: Status,
+}
+
+/// Git and builds replace their files all the time, and nobody renames one.
+fn is_searched(path: &[u8]) -> bool {
+    !names(path).any(|name| name == GIT) && build_directory_above(path).is_none()
+}
+
+impl Changes {
+    /// Returns the renames that have been followed. `branch` is the one that the steps come from, if any.
+    pub fn follow_our_renames(&mut self, tree: &Tree, branch: Option<&Branch>) -> Result<Vec<Renamed>> {
+        let dirs = self.missing_directories(tree)?;
+        if dirs.is_empty() && self.missing_files(tree)?.is_empty() {
+            return Ok(Vec::new());
+        }
+        let all = search(tree);
+        let by_id: HashMap<_, _> =
+            all.iter().filter_map(|found| Some((found.status.directory_id()?, &found.path))).collect();
+        let mut followed: Vec<Renamed> = Vec::new();
+        for dir in dirs {
+            let Some(to) = self.directories.get(&dir).and_then(|id| by_id.get(id)) else { continue };
+            // Its steps may have moved with a directory above it.
+            let from = followed.iter().fold(dir, |at, outer| outer.apply(&at).unwrap_or(at));
+            if entries_within(&self.steps, to).next().is_none() {
+                let renamed = Renamed::new(&from, to);
+                self.relocate(&renamed);
+                followed.push(renamed);
+            }
+        }
+        for renamed in self.renamed_files(tree, &all, branch)? {
+            self.relocate(&renamed);
+            if let Some(last) = self.steps.get_mut(&renamed.to).and_then(|steps| steps.last_mut())
+                && last.target.is_none()
+            {
+                last.doubt = Some(Doubt::Renamed);
+            }
+            followed.push(renamed);
+        }
+        Ok(followed)
+    }
+
+    /// Returns the directories above changes that the tree lacks although the steps neither add nor remove them.
+    fn missing_directories(&self, tree: &Tree) -> Result<Vec<Vec<u8>>> {
+        let above: BTreeSet<_> = self.steps.keys().flat_map(|path| ancestors(path)).map(|(dir, _)| dir).collect();
+        let mut missing = Vec::new();
+        for dir in above.into_iter().filter(|dir| self.directories.contains_key(*dir)) {
+            let steps = self.of(dir);
+            let stays = steps.is_empty() || base_of(steps).and(target_of(steps)).is_some();
+            if stays && is_searched(crate::disk::split(dir).0) && tree.status(dir)?.is_none() {
+                missing.push(dir.to_vec());
+            }
+        }
+        Ok(missing)
+    }
+
+    fn missing_files(&self, tree: &Tree) -> Result<Vec<Candidate<'_>>> {
+        let mut missing = Vec::new();
+        for (path, steps) in self.steps.iter().filter(|(path, _)| is_searched(path)) {
+            let has_journal =
+                || units::database_files(path).skip(1).any(|journal| self.of(&journal).iter().any(Step::is_change));
+            if let Some(file) = base_of(steps).filter(|base| base.size().is_some())
+                && tree.status(path)?.is_none()
+                && steps.iter().any(Step::is_change)
+                && !has_journal()
+            {
+                missing.push(Candidate { path, file, may_differ: true });
+            }
+        }
+        Ok(missing)
+    }
+
+    fn renamed_files(&self, tree: &Tree, all: &[Found], branch: Option<&Branch>) -> Result<Vec<Renamed>> {
+        let is_free = |found: &&Found| found.status.is_regular() && !self.steps.contains_key(&found.path);
+        // Another hard link is no rename.
+        let single = all.iter().filter(is_free).filter(|found| found.status.inode.nlink == 1);
+        let mut by_number: HashMap<_, _> = single.map(|found| (found.status.number, found)).collect();
+        let mut renames = Vec::new();
+        let mut deleted = Vec::new();
+        for old in self.missing_files(tree)? {
+            // Linux reuses the numbers of files that are gone, so it must be as old as the version.
+            let is_it = |found: &&Found| {
+                let inode = found.status.inode;
+                let is_old =
+                    inode.btime != Default::default() && inode.btime <= self.started.max(old.file.version.mtime);
+                is_old || old.file.stat() == inode.into()
+            };
+            match old.file.number().and_then(|number| by_number.get(&number).copied()).filter(is_it) {
+                Some(found) => {
+                    by_number.remove(&found.status.number);
+                    renames.push(Renamed::new(old.path, &found.path));
+                }
+                None => deleted.push(old),
+            }
+        }
+        // Only a frozen branch knows which files are new. Elsewhere, one that an editor has saved looks new too, and a similar
+        // neighbour would get the steps of a file that was deleted.
+        let frozen = |path: &[u8]| branch.filter(|branch| branch.lower.is_frozen(path));
+        let mut new_files = Vec::new();
+        for Found { path, status } in by_number.into_values().filter(|_| !deleted.is_empty()) {
+            let is_new = match frozen(path) {
+                Some(branch) => branch.lower.root(path).status(path)?.is_none(),
+                None => status.inode.btime > self.started,
+            };
+            if is_new {
+                new_files.extend(File::now(tree, path)?.map(|file| (path, file)));
+            }
+        }
+        let added = new_files.iter().map(|(path, file)| Candidate { path, file, may_differ: frozen(path).is_some() });
+        renames.extend(by_content(deleted, added.collect())?);
+        Ok(renames)
+    }
+}
+
+fn search(tree: &Tree) -> Vec<Found> {
+    let mut all = Vec::new();
+    let mut pending = vec![Vec::new()];
+    while let Some(dir) = pending.pop().filter(|_| all.len() < MAX_SEARCHED) {
+        for entry in tree.list(&dir).unwrap_or_default() {
+            let path = join(&dir, &entry.name);
+            if entry.status.is_dir() && is_searched(&path) {
+                pending.push(path.clone());
+            }
+            all.push(Found { path, status: entry.status });
+        }
+    }
+    all
+}

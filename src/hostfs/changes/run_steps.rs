@@ -1,0 +1,199 @@
+//! Turns the record of a run into the steps that take it back.
+//!
+//! A directory that the run has moved as a whole goes back as a whole if nothing is in its way. Otherwise the move is
+//! *expanded* into a step for each of its paths. After `mv src old; cp -r old src` and an edit, the steps of `src/a` are then:
+//! remove the copy, and add what `old/a` had when it arrived. Together they just revert the edit.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashMap};
+
+use nexus_history::rules::path::{entries_within, join, lineage};
+use nexus_kernel::Result;
+
+use super::file::{File, Source};
+use super::steps::{Changes, Doubt, Step};
+use crate::disk::split;
+use crate::record::{Blob, Content, Interval, Move, Record, Renamed, Store, Stored, Version};
+use crate::tree::Tree;
+
+/// What becomes of a directory that the run has moved as a whole.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum MoveBack {
+    /// It stays where it is.
+    No,
+    /// As a whole if possible, or else with each file that it has now or has had.
+    Whole,
+    /// With each file that it has now or has had.
+    Files,
+    /// With the files that the record has, and so without those that others have added.
+    RecordedFiles,
+}
+
+/// The versions of a run.
+pub struct RunVersions<'a> {
+    tree: &'a Tree,
+    store: &'a Store,
+    record: &'a Record,
+    /// For each blob that the run has found, the first path that it had.
+    origins: HashMap<Blob, &'a [u8]>,
+    /// For each of those, the intervals that have left it, by path and position.
+    holders: HashMap<Blob, Vec<(&'a [u8], usize)>>,
+}
+
+impl<'a> RunVersions<'a> {
+    pub fn new(tree: &'a Tree, store: &'a Store, record: &'a Record) -> RunVersions<'a> {
+        let intervals = || {
+            record.paths.iter().flat_map(|(path, all)| all.iter().enumerate().map(move |(at, one)| (&**path, at, one)))
+        };
+        let blob =
+            |version: &Option<Version>| Some(version.as_ref()?.stored().filter(|stored| !stored.is_below_branch)?.blob);
+        let origins: HashMap<_, _> = intervals().filter_map(|(path, _, one)| Some((blob(&one.found)?, path))).collect();
+        let mut holders = HashMap::<_, Vec<_>>::new();
+        for (path, at, one) in intervals() {
+            if let Some(blob) = blob(&one.left).filter(|blob| origins.contains_key(blob)) {
+                holders.entry(blob).or_default().push((path, at));
+            }
+        }
+        RunVersions { tree, store, record, origins, holders }
+    }
+
+    /// Returns the steps that take back all from the checkpoint `since` on.
+    pub fn reverting(&self, since: u32, move_back: &dyn Fn(&Move) -> MoveBack) -> Result<Changes> {
+        let mut changes = Changes::of_record(self.record);
+        for (path, intervals) in &self.record.paths {
+            let due = intervals.iter().rev().take_while(|one| one.checkpoint >= since);
+            let mut steps = due.map(|one| self.step(path, one)).collect::<Result<Vec<_>>>()?;
+            steps.shrink_to_fit();
+            let Some(oldest) = steps.last() else { continue };
+            // The journals of release 0.2.0 have no renames, but a moved file keeps its blob.
+            let by_blob = || Some(self.origins.get(&oldest.base.as_ref()?.blob()?)?.to_vec());
+            changes.renames.extend(self.record.origin(path).or_else(by_blob).map(|origin| Renamed::new(path, &origin)));
+            changes.steps.insert(path.clone(), steps);
+        }
+        for moved in self.record.moves.iter().filter(|moved| moved.checkpoint >= since) {
+            match move_back(moved) {
+                MoveBack::No => {}
+                MoveBack::Whole if self.can_move_back(moved)? => {
+                    changes.relocate(&moved.paths);
+                    changes.moves.push(moved.paths.reversed());
+                }
+                how => self.expand(moved, how, &mut changes)?,
+            }
+        }
+        Ok(changes)
+    }
+
+    fn step(&self, path: &[u8], one: &Interval) -> Result<Step> {
+        let file = |version: &Option<Version>| version.as_ref().map(|version| self.file(path, version)).transpose();
+        let number = |version: &Option<Version>| version.as_ref()?.stored().map(|stored| stored.number);
+        Ok(Step {
+            base: file(&one.left)?,
+            target: file(&one.found)?,
+            doubt: one.is_mixed.then_some(Doubt::Mixed),
+            sequence: one.sequence,
+            is_in_place: number(&one.left) == number(&one.found),
+        })
+    }
+
+    fn can_move_back(&self, moved: &Move) -> Result<bool> {
+        let Renamed { from, to } = &moved.paths;
+        let mut at_old_path = entries_within(&self.record.paths, from).flat_map(|(_, all)| all);
+        let parent = split(from).0;
+        Ok(at_old_path.all(|one| one.sequence < moved.sequence)
+            && !lineage(parent).iter().any(|dir| self.record.is_new_directory(dir))
+            && self.tree.status(parent)?.is_some_and(|parent| parent.is_dir())
+            && self.tree.status(from)?.is_none()
+            && self.tree.status(to)?.is_some_and(|now| now.directory_id() == Some(moved.id)))
+    }
+
+    fn expand(&self, moved: &Move, how: MoveBack, changes: &mut Changes) -> Result<()> {
+        let back = moved.paths.reversed();
+        let mut paths: BTreeSet<_> =
+            entries_within(&self.record.paths, &back.from).map(|(path, _)| path.clone()).collect();
+        if how != MoveBack::RecordedFiles {
+            paths.insert(back.from.clone());
+            paths.extend(self.tree.descendants(&back.from)?.iter().map(|rest| join(&back.from, rest)));
+        }
+        for path in paths {
+            let arrived = match changes.of(&path).last() {
+                Some(oldest) => oldest.target.clone(),
+                None => File::now(self.tree, &path)?,
+            };
+            let Some(old_path) = back.apply(&path).filter(|_| arrived.is_some()) else { continue };
+            changes.renames.push(Renamed::new(&path, &old_path));
+            for (path, step) in [(path, Step::new(arrived.clone(), None)), (old_path, Step::new(None, arrived))] {
+                let steps = changes.steps.entry(path).or_default();
+                steps.reserve_exact(1);
+                steps.push(Step { sequence: moved.sequence, ..step });
+                steps.sort_by_key(|step| Reverse(step.sequence));
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds the content of a version that the run has found or left at a path.
+    pub fn file(&self, path: &[u8], version: &Version) -> Result<File> {
+        let recorded = File::recorded(self.store, self.record, version);
+        let Some(stored) = version.stored().filter(|_| matches!(recorded.source, Source::None)) else {
+            return Ok(recorded);
+        };
+        let is_it = |file: &File| file.stat() == recorded.stat() && file.number() == recorded.number();
+        if let Some(branch) = self.tree.branch.as_ref().filter(|_| stored.is_below_branch) {
+            // The host's file may have changed since, but the branch has kept it as its base.
+            let state = branch.state();
+            let base = state.journal.record.paths.get(path).and_then(|bases| bases.first()?.found.as_ref());
+            let base =
+                base.map(|base| File::recorded(&branch.store, &state.journal.record, base)).filter(File::is_complete);
+            let known = base.into_iter().chain(File::in_root(branch.lower.root(path), path)?).find(is_it);
+            return Ok(File { source: known.map_or(Source::None, |known| known.source), ..recorded });
+        }
+        if !self.origins.contains_key(&stored.blob) {
+            // A file that is still as the run left it needs no copy.
+            let now = File::now(self.tree, path)?.filter(is_it);
+            return Ok(File { source: now.map_or(Source::None, |now| now.source), ..recorded });
+        }
+        let Some((size, live)) = self.successor(stored.blob)?.and_then(|live| Some((live.size()?, live))) else {
+            return Ok(recorded);
+        };
+        let mtime = if self.is_edited(stored.blob, &live) { live.version.mtime } else { version.mtime };
+        let version = Version { content: Content::File(Stored { size, ..stored }), mtime, ..version.clone() };
+        Ok(File { version, source: live.source, digest: None })
+    }
+
+    /// Whether others have written to a file since the run moved it.
+    fn is_edited(&self, blob: Blob, live: &File) -> bool {
+        let mut left = self
+            .holders
+            .get(&blob)
+            .into_iter()
+            .flatten()
+            .filter_map(|(path, at)| self.record.paths.get(*path)?.get(*at)?.left.as_ref());
+        !left.any(|left| left.mtime == live.version.mtime)
+    }
+
+    /// Finds a content that the run has not destroyed, and that is not saved. Others may have edited it since.
+    fn successor(&self, mut blob: Blob) -> Result<Option<File>> {
+        // Each turn leads to a later blob.
+        loop {
+            let mut later = None;
+            for (path, at) in self.holders.get(&blob).into_iter().flatten() {
+                let Some(next) = self.record.paths.get(*path).and_then(|all| all.get(at + 1)) else {
+                    match File::now(self.tree, path)? {
+                        Some(now) if now.size().is_some() => return Ok(Some(now)),
+                        _ => continue,
+                    }
+                };
+                later = later
+                    .or(next.found.as_ref().filter(|found| found.stored().is_some_and(|stored| stored.blob > blob)));
+            }
+            let Some((version, stored)) = later.and_then(|version| Some((version, version.stored()?))) else {
+                return Ok(None);
+            };
+            let file = File::recorded(self.store, self.record, version);
+            if matches!(file.source, Source::Saved { .. }) {
+                return Ok(Some(file));
+            }
+            blob = stored.blob;
+        }
+    }
+}

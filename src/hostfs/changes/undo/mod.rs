@@ -1,0 +1,289 @@
+//! Takes back a run's changes, and keeps those of others.
+
+mod git_dir;
+mod report;
+mod turns;
+mod whole;
+
+use std::collections::{BTreeSet, HashSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use nexus_history::ConflictKind;
+use nexus_history::rules::path::{ancestors, entries_within, is_within, reported};
+use nexus_history::rules::units::{RepositoryKind, UnitKind, stem};
+use nexus_kernel::{Error, Result};
+use nexus_services::{UndoChange, UndoNote};
+
+use super::apply::apply;
+use super::file::{File, Source};
+use super::plan::{IsOpen, Plan};
+use super::run_steps::{MoveBack, RunVersions};
+use super::steps::{Changes, Step, base_of};
+use super::three_way::Policy;
+use crate::disk::OwnerAccess;
+use crate::record::{Blob, Entry, Interval, Move, Record, Remainder, Version};
+use crate::recorder::{Recorder, Recording};
+use crate::scopes::Worth;
+use crate::tree::Tree;
+
+/// What to undo.
+pub struct UndoRequest<'a> {
+    /// Only what is at and below these paths. Without any, all.
+    pub paths: &'a [Vec<u8>],
+    /// The checkpoint to return to.
+    pub since: u32,
+    /// Only report what would happen.
+    pub dry_run: bool,
+    /// Finds the databases that must not change.
+    pub is_open: &'a IsOpen<'a>,
+    /// Makes the recorder for the undo's own changes, and returns it with the directory that it is stored in.
+    pub new_recorder: &'a dyn Fn() -> Result<(Arc<Recorder>, PathBuf)>,
+}
+
+/// What an undo has done. Paths start at the tracked directory.
+#[derive(Default)]
+pub struct UndoOutcome {
+    /// What was changed.
+    pub changes: Vec<UndoChange>,
+    /// What was left, because others have changed it too.
+    pub kept: Vec<PathBuf>,
+    /// Those of `kept` that stay because their old version is no longer saved.
+    #[doc(hidden)]
+    pub unsaved: Vec<PathBuf>,
+    /// What else the user should know.
+    pub notes: Vec<UndoNote>,
+    /// The paths that could not be changed, each with the cause.
+    pub failures: Vec<UndoNote>,
+    /// A database that a program has open. Nothing was changed then.
+    pub open_database: Option<PathBuf>,
+}
+
+/// Undoes the run of a recorder. If that is still running, its changes wait meanwhile.
+pub fn undo(run: &Recorder, request: &UndoRequest<'_>) -> Result<UndoOutcome> {
+    undo_with(run, request, Policy::default())
+}
+
+/// Undoes a run, and where its changes conflict with those of others, takes what it found.
+pub fn force_undo(run: &Recorder, request: &UndoRequest<'_>) -> Result<UndoOutcome> {
+    undo_with(run, request, Policy { force: true, ..Policy::default() })
+}
+
+fn undo_with(run: &Recorder, request: &UndoRequest<'_>, policy: Policy) -> Result<UndoOutcome> {
+    let _access = OwnerAccess::begin();
+    let mut recording = run.lock();
+    recording.settle_all()?;
+    let is_named = |path: &[u8]| request.paths.is_empty() || request.paths.iter().any(|named| is_within(path, named));
+    let is_due =
+        |moved: &Move| moved.checkpoint >= request.since && (is_named(&moved.paths.from) || is_named(&moved.paths.to));
+    let move_back = |moved: &Move| match is_due(moved) {
+        true if policy.force && moved.is_small => MoveBack::Files,
+        true => MoveBack::Whole,
+        false if request.paths.iter().any(|named| is_within(named, &moved.paths.from)) => MoveBack::Files,
+        false => MoveBack::No,
+    };
+    let moves: Vec<_> = recording.record().moves.iter().filter(|moved| is_due(moved)).cloned().collect();
+    let mut changes =
+        RunVersions::new(&run.tree, &run.store, recording.record()).reverting(request.since, &move_back)?;
+    changes.check_renames();
+    let followed = changes.follow_our_renames(&run.tree, None)?;
+    if !request.paths.is_empty() {
+        let mut named = request.paths.to_vec();
+        named.extend(moves.iter().flat_map(|moved| [moved.paths.from.clone(), moved.paths.to.clone()]));
+        for renamed in &followed {
+            named.extend(request.paths.iter().filter_map(|path| renamed.apply(path)));
+            named.extend(is_named(&renamed.from).then(|| renamed.to.clone()));
+        }
+        select(&mut changes, &named, &run.tree)?;
+    }
+    let units = changes.units(&run.tree)?;
+    let mut plan = Plan::new(&run.tree, &changes, &units, policy)?;
+    let mut remainders = complete(&mut plan, &recording)?;
+    if let Some(database) = plan.open_database(request.is_open)? {
+        return Ok(UndoOutcome { open_database: Some(reported(&database)), ..UndoOutcome::default() });
+    }
+    let mut outcome = report::describe(&plan, recording.record(), &moves)?;
+    if request.dry_run || outcome.changes.is_empty() {
+        return Ok(outcome);
+    }
+
+    // Comparisons read the tree, so they all come before it changes.
+    let mut done = finished_paths(&plan, recording.record());
+    let consumed = unneeded(recording.record(), &finished_steps(&plan, &done));
+    let (own, home) = (request.new_recorder)()?;
+    let mut worth = Worth::in_tree(&run.tree);
+    // Build output must not look newer than its sources.
+    let failures =
+        apply(&plan, &own, &home, &consumed, &mut |path, one| one.now.is_none() || worth.is_build_output(path))?;
+    let failed: HashSet<_> = failures.iter().map(|failure| reported(&failure.path)).collect();
+    outcome.changes.retain(|change| !failed.contains(&change.path));
+    for failure in &failures {
+        let text = if failure.error == Error::Conflict {
+            "it changed during the undo".into()
+        } else {
+            failure.error.to_string()
+        };
+        outcome.failures.push(UndoNote { path: reported(&failure.path), text });
+    }
+    let has_failed = |path: &Vec<u8>| failed.contains(&reported(&plan.final_path(path)));
+    let failed_units: HashSet<_> =
+        plan.outcomes.keys().filter(|path| has_failed(path)).map(|path| owner_of(&plan, path)).collect();
+    done.retain(|path| !failed_units.contains(owner_of(&plan, path)));
+    remainders.retain(|remainder| !failed_units.contains(owner_of(&plan, &remainder.git_dir)));
+    remainders.into_iter().try_for_each(|remainder| recording.append(Entry::Remainder(remainder)))?;
+    let has_open_conflict = |top: &[u8]| entries_within(&plan.outcomes, top).any(|(_, one)| one.is_blocked());
+    for Move { paths, .. } in moves {
+        let is_back = run.tree.status(&paths.to)?.is_none() && run.tree.status(&paths.from)?.is_some();
+        if is_back
+            && (changes.moves.contains(&paths.reversed()) || failures.is_empty() && !has_open_conflict(&paths.from))
+        {
+            recording.append(Entry::MovedBack { path: paths.to })?;
+        } else {
+            // A later undo takes the old versions of the directory's files from there.
+            done.retain(|path| {
+                !is_within(path, &paths.to) || paths.reversed().apply(path).is_some_and(|old| !has_failed(&old))
+            });
+        }
+    }
+    forget(&mut recording, &finished_steps(&plan, &done))?;
+    Ok(outcome)
+}
+
+/// Keeps the steps of the named paths, and of those without which they make no sense.
+fn select(changes: &mut Changes, named: &[Vec<u8>], tree: &Tree) -> Result<()> {
+    let units = changes.units(tree)?;
+    let tops: Vec<_> = named.iter().map(|path| units.of(path).map_or(path, |unit| &unit.path)).collect();
+    let is_named = |path: &[u8]| tops.iter().any(|top| is_within(path, top) || stem(path) == stem(top));
+    let mut selected: BTreeSet<_> = changes.steps.keys().filter(|path| is_named(path)).cloned().collect();
+    // A rename is undone under both its names.
+    for renamed in changes.renames.iter().filter(|renamed| base_of(changes.of(&renamed.to)).is_none()) {
+        if is_named(&renamed.from) || is_named(&renamed.to) {
+            selected.extend([renamed.from.clone(), renamed.to.clone()]);
+        }
+    }
+    let touched: HashSet<_> = selected.iter().filter_map(|path| units.of(path)).map(|unit| &unit.path).collect();
+    selected.extend(
+        changes.steps.keys().filter(|path| units.of(path).is_some_and(|it| touched.contains(&it.path))).cloned(),
+    );
+    let is_deleted = |dir: &&[u8]| !base_of(changes.of(dir)).is_some_and(File::is_dir);
+    let above = selected.iter().flat_map(|path| ancestors(path)).map(|(dir, _)| dir).filter(is_deleted);
+    selected.extend(above.map(<[u8]>::to_vec).collect::<BTreeSet<_>>());
+    changes.steps.retain(|path, _| selected.contains(path));
+    Ok(())
+}
+
+/// Applies the rules that concern several paths, and verifies the result. Returns what is left of each repository's refs.
+fn complete(plan: &mut Plan<'_>, recording: &Recording<'_>) -> Result<Vec<Remainder>> {
+    let mut remainders = Vec::new();
+    let mut states = Vec::new();
+    for unit in plan.units.0.values() {
+        match unit.kind {
+            UnitKind::Database => states.extend(whole::revert_database(plan, unit)?),
+            UnitKind::Repository(RepositoryKind::Other) => whole::revert_directory(plan, unit)?,
+            UnitKind::Repository(RepositoryKind::Git) => remainders.extend(git_dir::revert(plan, unit, recording)?),
+        }
+    }
+    for blocked in plan.follow_renames()? {
+        plan.report(&blocked.from, ConflictKind::TwoRenames)?;
+    }
+    for dir in plan.removed_directories() {
+        if plan.policy.force && plan.at(&dir)?.result.is_some() {
+            plan.remove_below(&dir)?;
+        }
+    }
+    plan.keep_tree_whole()?;
+    for violation in plan.verify(&states)? {
+        let unit = plan.units.of(&violation.unit.path).unwrap_or(&violation.unit);
+        plan.paths_of(unit).iter().for_each(|path| plan.hold(path));
+        plan.refuse(&unit.path, ConflictKind::BothChanged)?;
+        plan.notes.retain(|note| !note.path.starts_with(reported(&unit.path)));
+        plan.note(&violation.unit.path, violation.note());
+        remainders.retain(|remainder| !is_within(&remainder.git_dir, &unit.path));
+    }
+    keep_only_copies(plan)?;
+    plan.keep_tree_whole()?;
+    Ok(remainders)
+}
+
+/// Keeps a file that the run has moved and that is not saved, if it cannot move back.
+fn keep_only_copies(plan: &mut Plan<'_>) -> Result<()> {
+    let mut stranded = Vec::new();
+    for (path, outcome) in plan.outcomes.iter().filter(|(_, outcome)| outcome.moved_from.is_none()) {
+        for step in plan.changes.of(path).iter().skip(outcome.taken) {
+            if let Some(Source::Live { path: holder, .. }) = step.target.as_ref().map(|target| &target.source)
+                && holder != path
+                && plan.outcomes.get(holder).is_some_and(|one| one.is_change())
+            {
+                stranded.push(holder.clone());
+            }
+        }
+    }
+    for holder in stranded {
+        let together = plan.units.of(&holder).map(|unit| plan.paths_of(unit)).unwrap_or_default();
+        together.iter().for_each(|path| plan.hold(path));
+        plan.refuse(&holder, ConflictKind::TwoRenames)?;
+    }
+    Ok(())
+}
+
+/// The path of the unit that a path belongs to, or else the path itself.
+fn owner_of<'a>(plan: &Plan<'a>, path: &'a [u8]) -> &'a [u8] {
+    plan.units.of(path).map_or(path, |unit| &unit.path)
+}
+
+/// Returns the paths whose steps no later undo needs, as far as they have been taken.
+///
+/// A path that is as the run found it keeps them: the owner may be on another git branch, and come back.
+fn finished_paths<'a>(plan: &'a Plan<'_>, record: &Record) -> Vec<&'a Vec<u8>> {
+    let changed: HashSet<_> = plan.changed().map(|(path, _)| owner_of(plan, path)).collect();
+    let stays_moved = |path: &[u8]| {
+        record
+            .moves
+            .iter()
+            .any(|moved| is_within(path, &moved.paths.to) && !plan.changes.moves.contains(&moved.paths.reversed()))
+    };
+    let is_finished = |path: &&Vec<u8>| {
+        changed.contains(owner_of(plan, path))
+            || plan.units.of(path).is_none() && !stays_moved(path) && !plan.changes.of(path).iter().any(Step::is_change)
+    };
+    plan.changes.steps.keys().filter(is_finished).collect()
+}
+
+/// Returns the sequence numbers of the steps that have been taken at some paths.
+fn finished_steps(plan: &Plan<'_>, paths: &[&Vec<u8>]) -> HashSet<u64> {
+    let taken = |path: &Vec<u8>| plan.changes.of(path).iter().take(plan.outcomes.get(path).map_or(0, |one| one.taken));
+    paths.iter().flat_map(|path| taken(path)).map(|step| step.sequence).collect()
+}
+
+/// How many of a path's intervals stay on record.
+fn remaining(intervals: &[Interval], finished: &HashSet<u64>) -> usize {
+    intervals.iter().rposition(|one| !finished.contains(&one.sequence)).map_or(0, |last| last + 1)
+}
+
+fn forget(recording: &mut Recording<'_>, finished: &HashSet<u64>) -> Result<()> {
+    // A blob that has become the live file again would change with it. The others stay, so that they can still be shown.
+    let mut live = unneeded(recording.record(), finished);
+    live.retain(|blob| recording.store.status(*blob).is_some_and(|saved| saved.inode.nlink > 1));
+    let mut entries = Vec::new();
+    for (path, intervals) in &recording.record().paths {
+        let remaining = remaining(intervals, finished);
+        entries.extend((remaining < intervals.len()).then(|| Entry::Forgotten { path: path.clone(), remaining }));
+    }
+    entries.into_iter().try_for_each(|entry| recording.append(entry))?;
+    recording.discard(&live);
+    recording.sync()
+}
+
+/// The blobs that only finished intervals have.
+fn unneeded(record: &Record, finished: &HashSet<u64>) -> BTreeSet<Blob> {
+    let mut needed = BTreeSet::new();
+    let mut others = BTreeSet::new();
+    for intervals in record.paths.values() {
+        let remaining = remaining(intervals, finished);
+        for (at, one) in intervals.iter().enumerate() {
+            let blobs = one.found.iter().chain(&one.left).filter_map(Version::stored).map(|stored| stored.blob);
+            if at < remaining { needed.extend(blobs) } else { others.extend(blobs) }
+        }
+    }
+    &others - &needed
+}

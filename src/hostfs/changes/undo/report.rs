@@ -1,0 +1,88 @@
+//! Says what the plan of an undo does, and what it leaves.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use nexus_history::rules::git::staged;
+use nexus_history::rules::ignore::build_directory_above;
+use nexus_history::rules::path::reported;
+use nexus_kernel::Result;
+use nexus_kernel::util::text::printable;
+use nexus_services::{UndoAction, UndoChange, UndoNote};
+
+use super::UndoOutcome;
+use crate::changes::plan::Plan;
+use crate::disk::split;
+use crate::record::{Move, Record};
+
+/// `moves` are the directories that are due to move back.
+pub fn describe(plan: &Plan<'_>, record: &Record, moves: &[Move]) -> Result<UndoOutcome> {
+    let mut report = UndoOutcome { changes: changes(plan), notes: plan.notes.clone(), ..UndoOutcome::default() };
+    let mut unsaved = BTreeSet::new();
+    for (path, outcome) in plan.outcomes.iter().filter(|(_, outcome)| outcome.is_blocked()) {
+        let path = plan.final_path(path);
+        match build_directory_above(&path) {
+            _ if !outcome.is_lost => report.kept.push(reported(&path)),
+            Some(dir) => drop(
+                unsaved.insert(note(dir, "its saved build output has made room for other versions: build it again")),
+            ),
+            None => drop(
+                unsaved.insert(note(&path, "its old content was not saved, and is gone from where the run left it")),
+            ),
+        }
+    }
+    for Move { paths, .. } in moves.iter().filter(|moved| !moved.is_small) {
+        if plan.tree.status(&paths.to)?.is_none() && !record.paths.contains_key(&paths.to) {
+            let moved_to = printable(&reported(&paths.to)).to_string();
+            unsaved.insert(note(
+                &paths.from,
+                &format!("the run renamed it to {moved_to}, which is gone: if it has moved on, move it back"),
+            ));
+        }
+    }
+    report.unsaved = unsaved.iter().map(|note| note.path.clone()).collect();
+    report.kept.extend(report.unsaved.clone());
+    report.kept.sort();
+    report.notes.extend(unsaved);
+    report.notes.extend(
+        staged::notes(staged::Start::Time(record.started), &plan.result(), &report.changes, Path::new(""))
+            .unwrap_or_default(),
+    );
+    if record.had_power_cut {
+        let is_uncertain = |path: &&Vec<u8>| record.paths.get(*path).into_iter().flatten().any(|one| one.is_uncertain);
+        let uncertain = plan.changes.steps.keys().filter(is_uncertain);
+        report.notes.extend(
+            uncertain.map(|path| note(path, "the machine went down after it changed, so the result may not be exact")),
+        );
+        report.notes.push(note(
+            b"",
+            "the machine went down during the run, so its last changes may be missing from the record",
+        ));
+    }
+    Ok(report)
+}
+
+fn note(path: &[u8], text: &str) -> UndoNote {
+    UndoNote { path: reported(path), text: text.to_owned() }
+}
+
+fn changes(plan: &Plan<'_>) -> Vec<UndoChange> {
+    let mut changes = Vec::new();
+    for moved in &plan.changes.moves {
+        changes.push(UndoChange { path: reported(&moved.to), action: UndoAction::MovedBack(reported(&moved.from)) });
+    }
+    let vacated: BTreeSet<_> = plan.changed().filter_map(|(_, outcome)| outcome.moved_from.as_ref()).collect();
+    for (path, outcome) in plan.changed().filter(|(path, _)| !vacated.contains(path)) {
+        let is_in_returning_dir = plan.outcomes.get(split(path).0).is_some_and(|dir| dir.now.is_none());
+        let action = match (&outcome.now, &outcome.result, &outcome.moved_from) {
+            (None, _, Some(from)) if !is_in_returning_dir => UndoAction::MovedBack(reported(from)),
+            (None, ..) => UndoAction::BroughtBack,
+            (_, None, _) => UndoAction::Removed,
+            _ if outcome.is_combined => UndoAction::Merged,
+            _ => UndoAction::Reverted,
+        };
+        changes.push(UndoChange { path: reported(&plan.final_path(path)), action });
+    }
+    changes.sort();
+    changes
+}

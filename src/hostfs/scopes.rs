@@ -1,0 +1,136 @@
+//! [`Scopes`]: applies the filter of diffs and merges, with git's ignore rules, to the paths of a tracked directory.
+
+use std::collections::HashMap;
+use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
+
+use nexus_history::PathFilter;
+use nexus_history::rules::filter::{Filter, Scope};
+use nexus_history::rules::git::layout::Part;
+use nexus_history::rules::ignore::{Layer, Surroundings, build_directory_above};
+use nexus_history::rules::units::{GIT, repository_at};
+use nexus_history::rules::{FileStat, Files, MAX_TEXT_BYTES, MemoryFiles, path};
+use nexus_kernel::{Error, Result};
+use rustix::fs::OFlags;
+
+use crate::tree::Tree;
+
+/// An index or `packed-refs` is merged by its entries, however large it is.
+const MAX_GIT_FILE_BYTES: u64 = 64 << 20;
+
+pub struct Scopes {
+    filter: Filter,
+    dirs: HashMap<Vec<u8>, Scope>,
+}
+
+impl Scopes {
+    /// Selects `paths`, or without any, all. `old` has the earlier versions of the files that hold ignore rules.
+    pub fn new(tree: &Tree, request: &PathFilter, paths: Vec<Vec<u8>>, old: MemoryFiles) -> Result<Scopes> {
+        let filter = Filter::new(request, Arc::new(old), Arc::new(Readable(tree.clone())), Vec::new());
+        let filter = filter.map_err(|_| Error::Invalid)?.with_paths(paths).within(surroundings(tree))?;
+        Ok(Scopes { filter, dirs: HashMap::new() })
+    }
+
+    /// Selects all that git would not ignore now.
+    pub fn of_tree(tree: &Tree) -> Result<Scopes> {
+        Scopes::new(tree, &PathFilter::default(), Vec::new(), MemoryFiles::default())
+    }
+
+    /// Returns the scope of the entry at `path` in `side`.
+    pub fn of(&mut self, side: &dyn Files, path: &[u8], is_dir: bool) -> Result<Scope> {
+        let mut scope = self.filter.root_scope();
+        for at in path::lineage(path).into_iter().skip(1) {
+            if at == path && !is_dir {
+                return self.filter.scope(side, scope, path, false);
+            }
+            if let Some(known) = self.dirs.get(at) {
+                scope = *known;
+            } else {
+                scope = self.filter.scope(side, scope, at, true)?;
+                self.dirs.insert(at.to_vec(), scope);
+            }
+        }
+        Ok(scope)
+    }
+
+    /// Says which sources of ignore rules could not be read.
+    pub fn notes(&self) -> Vec<String> {
+        self.filter.notes()
+    }
+}
+
+/// Says how much the versions of a tree's files are worth. The ignore rules are read when they are first needed.
+pub struct Worth {
+    tree: Tree,
+    scopes: Option<Scopes>,
+}
+
+impl Worth {
+    pub fn in_tree(tree: &Tree) -> Worth {
+        Worth { tree: tree.clone(), scopes: None }
+    }
+
+    fn scope(&mut self, path: &[u8]) -> Option<Scope> {
+        if self.scopes.is_none() {
+            self.scopes = Scopes::of_tree(&self.tree).ok();
+        }
+        self.scopes.as_mut()?.of(&self.tree, path, false).ok()
+    }
+
+    fn is_repository(&self, dir: &[u8]) -> bool {
+        matches!(repository_at(&self.tree, dir), Ok(Some(_)))
+    }
+
+    /// Whether a later three-way merge or diff may need this version of a file, and not only its digest.
+    pub fn is_merge_base(&mut self, path: &[u8], size_bytes: u64) -> bool {
+        let is_ref = path::ancestors(path).any(|(dir, rest)| Part::of(rest) == Part::Ref && self.is_repository(dir));
+        if is_ref || path::names(path).any(|name| name == GIT) {
+            return size_bytes <= MAX_GIT_FILE_BYTES && !is_git_object(path);
+        }
+        size_bytes <= MAX_TEXT_BYTES && self.scope(path).is_none_or(Scope::is_selected)
+    }
+
+    /// Whether a file is in a directory that has the name of a build directory, and that a rule of its own ignores. So
+    /// `data/target` is none just because `data` is ignored.
+    pub fn is_build_output(&mut self, path: &[u8]) -> bool {
+        build_directory_above(path).is_some_and(|dir| self.scope(path) == Some(Scope::Ignored { top_len: dir.len() }))
+    }
+}
+
+/// Whether a path is among the objects of a `.git` directory, whose names stand for their content.
+pub fn is_git_object(path: &[u8]) -> bool {
+    let in_git = path::names(path).skip_while(|name| *name != GIT);
+    in_git.take_while(|name| !matches!(*name, b"refs" | b"logs")).any(|name| name == b"objects")
+}
+
+/// Returns the files around a tree's directory, from the top of its mount.
+fn surroundings(tree: &Tree) -> Surroundings {
+    for above in tree.dir.ancestors().collect::<Vec<_>>().into_iter().rev() {
+        if let Ok(top) = tree.dir.strip_prefix(above)
+            && let top = top.as_os_str().as_bytes().to_vec()
+            && let Ok(outer) = Tree::open(above, None)
+            && outer.host.directory(&top, OFlags::PATH).is_ok()
+        {
+            let layers = vec![Layer { dir: Vec::new(), files: Arc::new(Readable(outer)) }];
+            return Surroundings { top, start: None, layers };
+        }
+    }
+    Surroundings::default()
+}
+
+/// Takes the files of a tree that cannot be read for missing or empty, as git does with its rules.
+struct Readable(Tree);
+
+impl Files for Readable {
+    fn stat(&self, path: &[u8]) -> Result<Option<FileStat>> {
+        Ok(self.0.stat(path).unwrap_or_default())
+    }
+
+    fn names_in(&self, dir: &[u8]) -> Result<Vec<Vec<u8>>> {
+        Ok(self.0.names_in(dir).unwrap_or_default())
+    }
+
+    fn read_at(&self, path: &[u8], offset: u64, len: u64) -> Result<Vec<u8>> {
+        Ok(self.0.read_at(path, offset, len).unwrap_or_default())
+    }
+}
