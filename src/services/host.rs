@@ -86,6 +86,11 @@ pub trait Host: Send + Sync {
             RunUndone { changes: undone.restored.iter().map(reverted).collect(), notes: Vec::new(), undone }
         }))
     }
+    /// Undoes a part of a run, and where that conflicts with the changes of others, takes what the run found.
+    #[doc(hidden)]
+    fn force_undo_run(&self, _request: &RunUndoRequest<'_>) -> Result<Option<RunUndone>> {
+        Err(refused!(Unsupported, "this host cannot force an undo"))
+    }
 
     /// Creates a branch of a directory, or of one of its snapshots.
     fn create_branch(&self, dir: FileId, name: &str, snapshot: Option<&str>) -> Result<()>;

@@ -40,6 +40,8 @@ pub struct UndoOptions<'a> {
     /// Only the run or checkpoint that begins here.
     pub point: Option<RunPoint<'a>>,
     pub dry_run: bool,
+    /// Where a change conflicts, take what the run found.
+    pub force: bool,
     /// Only what is at and below these paths.
     pub paths: Option<&'a [RawPath]>,
 }
@@ -77,11 +79,14 @@ impl Agents {
             name,
             family: store::family(&mut sql, &principal)?.iter().map(Principal::to_string).collect(),
             dry_run: options.dry_run,
+            force: options.force,
+            takes_later_runs: options.point.is_none() && !options.last,
             paths: options.paths.map(in_volume).transpose()?,
             restored: BTreeSet::new(),
             kept: BTreeSet::new(),
             info: UndoInfo::default(),
         };
+        let mut unsaved = Vec::new();
         for mut run in runs {
             let is_live =
                 agent.as_ref().is_some_and(|agent| agent.record.generation == run.generation && is_running(agent));
@@ -114,8 +119,12 @@ impl Agents {
             if is_live {
                 undo.note(format!("agent {name} is still running, and can make further changes"));
             }
-            if !options.dry_run {
-                self.db.transact(|sql| run.save(sql, name))?;
+            // An undo that changes nothing leaves the record: the owner may be on another git branch, and come back.
+            unsaved.push(run);
+            if !options.dry_run && !undo.restored.is_empty() {
+                unsaved.drain(..).try_for_each(|run| self.db.transact(|sql| run.save(sql, name)))?;
+            } else if !options.dry_run && !is_counted {
+                unsaved.pop().map_or(Ok(()), |run| self.db.transact(|sql| run.save(sql, name)))?;
             }
         }
         Ok(undo.finish())
@@ -140,6 +149,9 @@ struct Undo<'a> {
     /// The agent and its sub-agents.
     family: Vec<String>,
     dry_run: bool,
+    force: bool,
+    /// Each run is undone after all later ones of the agent.
+    takes_later_runs: bool,
     paths: Option<Vec<PathBuf>>,
     restored: BTreeSet<PathBuf>,
     kept: BTreeSet<PathBuf>,
@@ -170,8 +182,8 @@ impl Undo<'_> {
             |visit: &mut dyn FnMut(LoggedChange)| copy_journal().and_then(|_| log.visit_changes(&logged, visit));
         let named = self.paths.as_ref().map(|paths| in_zone(paths, &root));
         let paths = match &checkpoint.remaining {
-            Some(remaining) => Some(within(remaining, named.as_deref())),
-            None => named.clone(),
+            Some(remaining) if !self.force => Some(within(remaining, named.as_deref())),
+            _ => named.clone(),
         };
         let request = RunUndoRequest {
             zone,
@@ -180,15 +192,16 @@ impl Undo<'_> {
             dry_run: self.dry_run,
             paths: paths.as_deref(),
             finished: &checkpoint.finished.iter().map(|path| path.0.clone()).collect::<Vec<_>>(),
-            is_remainder: checkpoint.remaining.is_some(),
+            is_remainder: checkpoint.remaining.is_some() && !self.force,
             changes: &|| {
                 copy_journal()?;
-                log.changes(logged.zone, logged.after_event, logged.first_entry, logged.family)
+                log.changes(&logged, self.takes_later_runs)
             },
             read_log: if checkpoint.keeps_versions { Some(&read_log) } else { None },
         };
         let journal_end = if is_live && !self.dry_run { log.committed_end(zone)? } else { 0 };
-        let Some(done) = host.undo_run(&request)? else {
+        let done = if self.force { host.force_undo_run(&request)? } else { host.undo_run(&request)? };
+        let Some(done) = done else {
             self.note(format!("snapshot {snapshot} is gone, so its run cannot be undone"));
             return Ok(Outcome::Expired);
         };

@@ -30,13 +30,13 @@ pub trait ChangeHistory: Send + Sync {
     fn copy_zone(&self, index: ZoneIndex) -> Result<()>;
     /// Returns a number that no later entry of a zone's journal is below.
     fn committed_end(&self, index: ZoneIndex) -> Result<u64>;
-    /// Returns whether a user or agent may have changed a zone. The position is as in [`ChangeHistory::changes`].
+    /// Returns whether a user or agent may have changed a zone. The position is as in [`LoggedRun`].
     fn has_view_changes(&self, zone: &[u8; 16], after: u64, first_entry: u64) -> Result<bool>;
     /// Returns whether `family` has changed a zone after the event `after` while it was offline.
     fn has_offline_changes(&self, zone: &[u8; 16], after: u64, family: &[String]) -> Result<bool>;
-    /// Returns what has changed in a zone from its journal entry `first_entry` on, all of which follow the event `after`:
-    /// the changes of `family`, with those that undid its runs, and the changes of all others that are not undone.
-    fn changes(&self, zone: &[u8; 16], after: u64, first_entry: u64, family: &[String]) -> Result<(Touched, Touched)>;
+    /// Returns what has changed in a zone since a run began: its own changes, with those that undid them, and the changes of
+    /// all others that are not undone. The agent's other runs count as others, except `with_later_runs` the later ones.
+    fn changes(&self, run: &LoggedRun<'_>, with_later_runs: bool) -> Result<(Touched, Touched)>;
     /// Passes the changes in a zone since a run began to `visit`, in order.
     fn visit_changes(&self, run: &LoggedRun<'_>, visit: &mut dyn FnMut(LoggedChange)) -> Result<()>;
     /// Visits the changes at and below `dir`, a path from a zone's root, newest first, for as long as `visit` returns true.
@@ -73,7 +73,8 @@ impl ChangeHistory for AuditLog {
         )
     }
 
-    fn changes(&self, zone: &[u8; 16], after: u64, first_entry: u64, family: &[String]) -> Result<(Touched, Touched)> {
+    fn changes(&self, run: &LoggedRun<'_>, with_later_runs: bool) -> Result<(Touched, Touched)> {
+        let LoggedRun { zone, after_event: after, first_entry, family, .. } = *run;
         let is_mine = |principal: &str| family.iter().any(|member| member == principal);
         // For each run, the last event that undid a change of an inode or at a path.
         let (mut undone_inodes, mut undone_paths) = (HashMap::new(), HashMap::new());
@@ -93,12 +94,22 @@ impl ChangeHistory for AuditLog {
             undone_inodes.get(&(run(), event.ino)).or_else(by_path).is_some_and(|undo| *undo > event.seq)
         };
         let (mut mine, mut others, mut has_gap) = (Touched::default(), Touched::default(), false);
+        // A sub-agent's events do not name the run that they belong to, but a later run ends its views.
+        let mut is_over = false;
         self.each_change(after, changes_of(zone, first_entry), |event, undone| {
             has_gap |= event.op == "gap";
-            let is_own = is_mine(undone.as_ref().map_or(&event.principal, |(agent, _)| agent));
-            if !is_own && (undone.is_some() || !undone_inodes.is_empty() && is_undone(&event)) {
+            let is_of_family = is_mine(undone.as_ref().map_or(&event.principal, |(agent, _)| agent));
+            if !is_of_family && (undone.is_some() || !undone_inodes.is_empty() && is_undone(&event)) {
                 return;
             }
+            is_over |= event.principal == run.agent && event.generation > run.generation;
+            let is_own = is_of_family
+                && match &undone {
+                    Some((agent, generation)) if agent == run.agent => {
+                        *generation == run.generation || with_later_runs && *generation > run.generation
+                    }
+                    _ => with_later_runs || !is_over,
+                };
             let entry = journal_entry(event);
             if is_own {
                 mine.add(&entry);

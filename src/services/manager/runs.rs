@@ -120,7 +120,29 @@ impl Services {
     ) -> Result<UndoInfo> {
         self.load(Namespaces::NAME)?;
         let paths = Some(paths).filter(|paths| !paths.is_empty());
-        let options = UndoOptions { agent: point.agent, last: false, point: Some(point), dry_run, paths };
+        let options = UndoOptions { agent: point.agent, last: false, point: Some(point), dry_run, force: false, paths };
+        self.agents.undo(&options, &|dir| self.require_subtree(caller, dir, Action::Write), mounts)
+    }
+
+    /// Undoes some paths as [`Services::undo_from`] does, and takes what the run found where others have changed them too.
+    #[doc(hidden)]
+    pub fn force_undo_from(
+        &self,
+        caller: &Caller,
+        point: RunPoint<'_>,
+        paths: &[RawPath],
+        dry_run: bool,
+        mounts: &MountMap,
+    ) -> Result<UndoInfo> {
+        self.load(Namespaces::NAME)?;
+        let options = UndoOptions {
+            agent: point.agent,
+            last: false,
+            point: Some(point),
+            dry_run,
+            force: true,
+            paths: Some(paths),
+        };
         self.agents.undo(&options, &|dir| self.require_subtree(caller, dir, Action::Write), mounts)
     }
 

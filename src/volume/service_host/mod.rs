@@ -177,35 +177,11 @@ impl Host for VolumeHost {
     }
 
     fn undo_run(&self, run: &RunUndoRequest<'_>) -> Result<Option<RunUndone>> {
-        let snapshots = self.snapshots.list(false).map_err(refused)?;
-        if !snapshots.iter().any(|one| one.name == run.snapshot && one.place.zone == run.zone) {
-            return Ok(None);
-        }
-        let request = UndoRequest {
-            snapshot: &selector(run.zone, run.snapshot),
-            reason: run.reason.to_owned(),
-            dry_run: run.dry_run,
-            touched: &|| (run.changes)().map_err(|error| error.to_string()),
-        };
-        let read_log = run.read_log.map(|read_log| {
-            move |visit: &mut dyn FnMut(LoggedChange)| {
-                read_log(visit).map_err(|error| crate::error::Error::refused("cannot read the audit log", error.into()))
-            }
-        });
-        let details = RunDetails {
-            paths: run.paths,
-            is_remainder: run.is_remainder,
-            finished: run.finished,
-            read_log: read_log.as_ref().map(|read_log| read_log as _),
-        };
-        let report = self.snapshots.undo_run(&request, details).map_err(refused)?;
-        let undone = Undone {
-            restored: report.restored,
-            kept: report.kept,
-            successors: report.successors,
-            snapshot: report.undo,
-        };
-        Ok(Some(RunUndone { undone, changes: report.changes, notes: report.notes }))
+        undo_run(&self.snapshots, run, false)
+    }
+
+    fn force_undo_run(&self, run: &RunUndoRequest<'_>) -> Result<Option<RunUndone>> {
+        undo_run(&self.snapshots, run, true)
     }
 
     fn create_branch(&self, dir: FileId, name: &str, snapshot: Option<&str>) -> Result<()> {
@@ -272,4 +248,33 @@ impl Host for VolumeHost {
     fn describe_branch(&self, index: ZoneIndex) -> Option<(String, PathBuf)> {
         self.snapshots.describe_branch(index)
     }
+}
+
+fn undo_run(manager: &SnapshotManager, run: &RunUndoRequest<'_>, force: bool) -> Result<Option<RunUndone>> {
+    let snapshots = manager.list(false).map_err(refused)?;
+    if !snapshots.iter().any(|one| one.name == run.snapshot && one.place.zone == run.zone) {
+        return Ok(None);
+    }
+    let request = UndoRequest {
+        snapshot: &selector(run.zone, run.snapshot),
+        reason: run.reason.to_owned(),
+        dry_run: run.dry_run,
+        touched: &|| (run.changes)().map_err(|error| error.to_string()),
+    };
+    let read_log = run.read_log.map(|read_log| {
+        move |visit: &mut dyn FnMut(LoggedChange)| {
+            read_log(visit).map_err(|error| crate::error::Error::refused("cannot read the audit log", error.into()))
+        }
+    });
+    let details = RunDetails {
+        paths: run.paths,
+        is_remainder: run.is_remainder,
+        finished: run.finished,
+        read_log: read_log.as_ref().map(|read_log| read_log as _),
+    };
+    let report = if force { manager.force_undo_run(&request, details) } else { manager.undo_run(&request, details) };
+    let report = report.map_err(refused)?;
+    let undone =
+        Undone { restored: report.restored, kept: report.kept, successors: report.successors, snapshot: report.undo };
+    Ok(Some(RunUndone { undone, changes: report.changes, notes: report.notes }))
 }
