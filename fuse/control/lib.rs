@@ -46,7 +46,7 @@ pub use reply::{MountedTree, Parts, Reply};
 pub use request::{Request, StoreLimitsText, StorePlace};
 pub use runs::{
     ChangeCounts, Confinement, DirectoryIdentity, NewRun, PrivateFolder, RunKind, RunPointStatus, RunReply, RunRequest,
-    RunSelector, RunState, RunStatus, SavedSpace,
+    RunSelector, RunState, RunStatus, SavedSpace, VersionStatus,
 };
 pub use server::{ControlSocket, DENIED, Incoming, Peer, Responder, answer_line, denial};
 pub use socket::Listener;

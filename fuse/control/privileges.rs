@@ -51,7 +51,9 @@ impl Request {
             Mount { .. } | MountView { .. } | Remount { .. } | RemountAt { .. } | Restart { .. } => Level::Admin,
             Suspend { .. } | Resume | Unmount | ServeRun { .. } | PrivatePaths | MakeDirectory { .. } => Level::Admin,
             Trace | Top { .. } => Level::Admin,
-            Runs { ask: RunRequest::Limit { .. } | RunRequest::Allow { .. } } => Level::Admin,
+            Runs { ask: RunRequest::Limit { .. } | RunRequest::DropVersions { .. } | RunRequest::Allow { .. } } => {
+                Level::Admin
+            }
             Runs { .. } => Level::Agent,
             Ui { .. } => Level::Agent,
             UiListen { .. } | UiStop => Level::Admin,
@@ -80,7 +82,7 @@ impl Request {
             Zone { ask } => matches!(ask, ZoneRequest::Unmount { .. }),
             Quota { .. } => false,
             Runs { ask: RunRequest::Start { run } } => run.project.is_some(),
-            Runs { ask } => matches!(ask, RunRequest::Limit { .. }),
+            Runs { ask } => matches!(ask, RunRequest::Limit { .. } | RunRequest::DropVersions { .. }),
             Snapshots { ask } => matches!(
                 ask,
                 SnapshotRequest::CreateBranch { at: Some(_), .. }
@@ -128,6 +130,8 @@ impl Request {
             Runs { ask } => matches!(
                 ask,
                 RunRequest::Undo { dry_run: false, .. }
+                    | RunRequest::ForceUndo { dry_run: false, .. }
+                    | RunRequest::DropVersions { .. }
                     | RunRequest::Allow { .. }
                     | RunRequest::Limit { limit_bytes: Some(_) }
             ),

@@ -75,7 +75,7 @@ pub const GROUPS: Groups = &[
     ("Servers and clients", &["serve", "mcp", "ls", "cat", "cp", "rm"]),
     ("Archives", &["export", "import"]),
     ("Snapshots and branches", &["snapshot", "branch", "diff", "merge"]),
-    ("Agents and auditing", &["run", "preset", "runs", "agent", "log", "undo", "allow"]),
+    ("Agents and auditing", &["run", "preset", "runs", "agent", "log", "undo", "show", "allow"]),
     ("Detached sandboxes", &["exec", "checkpoint", "stop"]),
     ("Hooks and jobs", &["hook", "job", "trigger", "worker"]),
     ("Context and skills", &["context", "index", "search", "skill"]),
@@ -120,6 +120,7 @@ pub enum Command {
     Agent(agent::AgentArgs),
     Log(log::LogArgs),
     Undo(undo::UndoArgs),
+    Show(undo::show::ShowArgs),
     Allow(runs::AllowArgs),
     Exec(runs::ExecArgs),
     Checkpoint(runs::CheckpointArgs),
@@ -201,6 +202,7 @@ impl Command {
             Command::Runs(args) => runs::list(args),
             Command::Allow(args) => runs::allow(args),
             Command::Exec(args) => runs::exec(args),
+            Command::Show(args) => undo::show::run(args),
             Command::Checkpoint(args) => runs::checkpoint(args),
             Command::Stop(args) => runs::stop(args),
             Command::Agent(args) => agent::run(args),
@@ -256,6 +258,7 @@ impl Command {
                 | Checkpoint(_)
                 | Diff(_)
                 | Undo(_)
+                | Show(_)
                 | Log(_)
                 | Merge(_)
                 | Branch(_)

@@ -47,6 +47,9 @@ pub fn client(folder: &PrivateFolder) -> Client {
 
 /// Starts the daemon unless it runs. Being asked keeps it from exiting for a while.
 pub fn wake(folder: &PrivateFolder) -> CodedResult<()> {
+    if IS_CONSIDERED.load(Ordering::Relaxed) {
+        nexus_server::runs::release_reserve_if_full(&folder.data());
+    }
     let client = client(folder);
     let start = Instant::now();
     while let Err(unanswered) = client.call(calls::limit_saved_versions(None), STEP_TIMEOUT) {

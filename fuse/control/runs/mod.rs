@@ -40,6 +40,14 @@ pub enum RunRequest {
     /// Records the connections of a command that the sender confines in a branch under its own name. Returns
     /// [`RunReply::Inherited`]: the limits of the sender.
     Own { connections: Vec<Connection> },
+    /// Undoes some paths, and takes what the runs found where others have changed them too. Returns [`RunReply::Undone`].
+    ForceUndo { runs: RunSelector, since: u32, paths: Vec<PathArgument>, dry_run: bool },
+    /// Returns [`RunReply::Versions`], oldest first. There is at least one.
+    Versions { runs: RunSelector, path: PathArgument },
+    /// Streams the content of a version, in the parts of a patch.
+    Show { number: u64, path: PathArgument, version: u32 },
+    /// Removes the saved versions of a finished run in a tracked directory. Returns [`RunReply::Space`].
+    DropVersions { number: u64 },
 }
 
 /// What a client of a server asks of the session in which it runs a command.
@@ -78,6 +86,9 @@ pub struct NewRun {
     pub command: String,
     /// Whether it has network rules.
     pub has_network_rules: bool,
+    /// Its branch of a tracked directory starts as a copy, and does not show the host's later changes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub frozen: bool,
 }
 
 /// Names some runs.
@@ -92,6 +103,8 @@ pub enum RunSelector {
     Agent(String),
     /// An agent's last run.
     LastOf(String),
+    /// Several runs.
+    Numbers(Vec<u64>),
 }
 
 /// The reply to a [`RunRequest`].
@@ -109,6 +122,30 @@ pub enum RunReply {
     Checkpoint(u32),
     Allowed(Vec<String>),
     Space(SavedSpace),
+    Versions(Vec<VersionStatus>),
+}
+
+/// A version of a file from the time of a run.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct VersionStatus {
+    /// The run.
+    pub run: u64,
+    /// Its number among the file's versions, from 1.
+    pub version: u32,
+    /// Whether the run has left it, and not found it.
+    pub is_left: bool,
+    /// The checkpoint after which that was.
+    pub checkpoint: u32,
+    /// In a volume, the snapshot that has it.
+    pub snapshot: Option<String>,
+    /// Its size.
+    pub size_bytes: u64,
+    /// In seconds since 1970.
+    pub modified: i64,
+    /// Whether its content can be shown.
+    pub is_saved: bool,
 }
 
 /// What has made changes under a number.
@@ -188,6 +225,9 @@ pub struct RunStatus {
     pub saved_bytes: u64,
     /// The number of changes that failed because the old version could not be saved.
     pub refused: u64,
+    /// What it could not save, and which saved versions have made room for its own.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub notices: Vec<String>,
 }
 
 /// A directory of the host, whatever its path.

@@ -47,6 +47,12 @@ pub(super) fn serve(mounts: &Mounts, run: Run<'_>, device: Option<OwnedFd>) -> C
     let served = mounts.set.serve_run(run, &spec, &view, device)?;
     if let Some((files, tracked)) = files.zip(view.tracked()) {
         files.set_listener(listener_for_tracked(&served.handler, tracked));
+        let handler = Arc::downgrade(&served.handler);
+        files.set_write_back(move || {
+            let Some(handler) = handler.upgrade() else { return Ok(()) };
+            let written = crate::adapter::write_back_pages(&handler, None);
+            written.map(drop).map_err(|error| nexus_kernel::Error::Unavailable(error.to_string()))
+        });
     }
     watch(mounts, served, &view).map(|()| Reply::Done)
 }

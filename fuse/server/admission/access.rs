@@ -87,9 +87,12 @@ impl<'a> Access<'a> {
             (Some(_), Request::Runs { ask: RunRequest::Start { .. } | RunRequest::Checkpoint { .. } }) => {
                 own::check_count(self.volume, SnapshotKind::Run, "runs")
             }
-            (Some(_), Request::Runs { ask: RunRequest::Undo { dry_run: false, .. } }) => {
-                own::check_count(self.volume, SnapshotKind::BeforeRestore, "merges and restores")
-            }
+            (
+                Some(_),
+                Request::Runs {
+                    ask: RunRequest::Undo { dry_run: false, .. } | RunRequest::ForceUndo { dry_run: false, .. },
+                },
+            ) => own::check_count(self.volume, SnapshotKind::BeforeRestore, "merges and restores"),
             _ => check_level(self.caller, request),
         }
     }

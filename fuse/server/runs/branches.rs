@@ -1,8 +1,7 @@
 //! The branches of tracked directories. In a private volume, the requests about branches mean these.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, DirBuilder};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -12,7 +11,9 @@ use nexus_control::{
     RunKind, RunState, RunStatus, SnapshotReply, SnapshotRequest, UnmergedStatus,
 };
 use nexus_errors::{CodedResult, Context as _, error};
-use nexus_hostfs::{Branch, Diff, Filter, MergeRequest, MovedRef, Tree};
+use nexus_history::ExcludesFile;
+use nexus_history::rules::{names, path};
+use nexus_hostfs::{Branch, BranchCommits, Diff, Filter, MergeRequest, Tree};
 use nexus_kernel::util::text::printable;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -23,7 +24,6 @@ use super::{Context, Runs, now_sec};
 use crate::snapshots::changes;
 
 const STATUS: &str = "branch.json";
-const MAX_NAME_BYTES: usize = 128;
 /// The most conflicts of one file, and the most lines of each, that a report shows.
 const MAX_SHOWN: usize = 10;
 
@@ -37,15 +37,12 @@ pub(super) struct Branches {
 struct Stored {
     directory: RawPath,
     created: i64,
+    #[serde(default)]
+    frozen: bool,
 }
 
 fn check_name(name: &str) -> CodedResult<()> {
-    let is_plain = name.chars().all(|c| c.is_alphanumeric() || "._-".contains(c)) && !name.starts_with(['.', '-']);
-    match is_plain && (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.contains("..") && !name.ends_with(".lock") {
-        true => Ok(()),
-        false => Err(error!(InvalidInput, "invalid branch name {name:?}")
-            .hint("use letters, digits, dots, hyphens and underscores")),
-    }
+    names::check(name).with_context(|| format!("invalid branch name {name:?}"))
 }
 
 impl Branches {
@@ -62,7 +59,7 @@ impl Branches {
     }
 
     /// Creates the branch of a new run, unless that resumes it.
-    pub fn prepare(&self, runs: &Runs, name: &str, run: &RunStatus) -> CodedResult<()> {
+    pub fn prepare(&self, runs: &Runs, name: &str, run: &RunStatus, frozen: bool) -> CodedResult<()> {
         check_name(name)?;
         let Ok(stored) = self.read(name) else {
             let home = self.dir.join(name);
@@ -72,15 +69,29 @@ impl Branches {
                 .mode(0o700)
                 .create(&home)
                 .with_context(|| format!("cannot create {}", home.display()))?;
+            if frozen {
+                let copied = Branch::create_frozen(&run.directory.0, &home).inspect_err(|_| remove_tree(&home));
+                copied
+                    .map_err(|error| match error {
+                        nexus_kernel::Error::Busy => error!(Busy, "a database or repository in it keeps changing")
+                            .hint("stop the program that writes to it, or let git ignore it"),
+                        error => error.into(),
+                    })
+                    .with_context(|| format!("cannot freeze {}", printable(&run.directory.0)))?;
+            }
             return write_json(
                 &home.join(STATUS),
-                &Stored { directory: run.directory.clone(), created: now_sec() },
+                &Stored { directory: run.directory.clone(), created: now_sec(), frozen },
                 true,
             );
         };
         if stored.directory != run.directory {
             return Err(error!(AlreadyExists, "the branch {name} is one of {}", printable(&stored.directory.0))
                 .hint("choose another name"));
+        }
+        if frozen && !stored.frozen {
+            return Err(error!(InvalidState, "the branch {name} exists, and was not frozen when it began")
+                .hint("leave out --frozen, or choose another name"));
         }
         check_unused(runs, name, Some(run.number))
     }
@@ -101,7 +112,7 @@ impl Branches {
     fn list(&self) -> Vec<BranchStatus> {
         let describe = |entry: fs::DirEntry| {
             let name = entry.file_name().into_string().ok()?;
-            let Stored { directory, created } = self.read(&name).ok()?;
+            let Stored { directory, created, .. } = self.read(&name).ok()?;
             let parent = Some(DirectoryStatus { directory_deleted: !directory.0.is_dir(), directory, in_branch: None });
             let age_sec = (now_sec() - created).max(0).unsigned_abs();
             Some(BranchStatus { name, parent, created, age_sec, depth: 1, ..BranchStatus::default() })
@@ -164,7 +175,9 @@ pub(super) fn answer(
         SnapshotRequest::List { .. } | SnapshotRequest::ListNamed { .. } => Ok(SnapshotReply::Snapshots(Vec::new())),
         SnapshotRequest::Schedules { .. } => Ok(SnapshotReply::Schedules(Vec::new())),
         SnapshotRequest::Diff { from, to: None, selection, detail } => {
-            let filter = tracked::filter(selection, &branches.read(&from.name)?.directory.0, &from.name)?;
+            let dir = branches.read(&from.name)?.directory.0;
+            runs.write_back(&dir)?;
+            let filter = tracked::filter(selection, &dir, &from.name)?;
             tracked::send_diff(Diff::of_branch(&branches.tree(&from.name)?, &filter)?, *detail, parts)
                 .map(|()| SnapshotReply::Done)
         }
@@ -178,21 +191,22 @@ pub(super) fn answer(
             let _reading = runs.ledger.reading.lock();
             let dir = branches.read(name)?.directory.0;
             let tree = branches.tree(name)?;
-            let refs = nexus_hostfs::moved_refs(&tree, name)?;
             let own = OwnChanges::new(runs, RunKind::Merge, &dir, None, format!("merge {name} --commits"));
-            let [source, target] = nexus_hostfs::repositories(&tree);
-            let tips: Vec<_> = refs.iter().map(|moved| &*moved.id).collect();
-            let missing = nexus_hostfs::verify_commits(source, target, &tips).map_err(|error| {
-                error.reword(|error| format!("cannot copy the commits of {name}: {error}. Nothing was changed, and `merge {name}` takes its files"))
-            })?;
-            let copy = || nexus_hostfs::copy_commits(&tree, &refs, &missing, &|| own.begin());
-            let copied = (!dry_run && !refs.is_empty()).then(copy);
+            let new_recorder = || own.begin();
+            let commits = nexus_hostfs::merge_commits(&tree, name, if *dry_run { None } else { Some(&new_recorder) });
             own.finish()?;
-            copied.transpose()?;
-            Ok(SnapshotReply::Commits { refs: commit_statuses(&dir, &refs), copied: missing.commits })
+            let commits = commits?;
+            Ok(SnapshotReply::Commits {
+                refs: commit_statuses(&dir, &commits),
+                copied: commits.iter().map(BranchCommits::count).sum(),
+            })
         }
-        SnapshotRequest::RemoveBranches { names } => remove(runs, names, false).map(|_| SnapshotReply::Done),
-        SnapshotRequest::DiscardBranches { names, if_merged, .. } => remove(runs, names, *if_merged),
+        SnapshotRequest::RemoveBranches { names } => {
+            remove(runs, names, false, &BTreeMap::new()).map(|_| SnapshotReply::Done)
+        }
+        SnapshotRequest::DiscardBranches { names, if_merged, excludes_files } => {
+            remove(runs, names, *if_merged, excludes_files)
+        }
         _ => Err(error!(
             Unsupported,
             "a tracked directory has no snapshots, and only `nexus-fuse run --branch` creates and opens its branches"
@@ -200,15 +214,18 @@ pub(super) fn answer(
     }
 }
 
-fn commit_statuses<'a>(dir: &Path, refs: impl IntoIterator<Item = &'a MovedRef>) -> Vec<CommitStatus> {
+fn commit_statuses(dir: &Path, commits: &[BranchCommits]) -> Vec<CommitStatus> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let status = |moved: &MovedRef| CommitStatus {
-        repository: RawPath(dir.join(".git")),
-        reference: text(&moved.copy),
-        commit: text(&moved.id),
-        previous: moved.previous.as_deref().map(text),
-    };
-    refs.into_iter().map(status).collect()
+    let mut statuses = Vec::new();
+    for repository in commits {
+        statuses.extend(repository.refs.iter().map(|moved| CommitStatus {
+            repository: RawPath(dir.join(path::reported(&repository.git_dir)).components().collect()),
+            reference: text(&moved.copy),
+            commit: text(&moved.id),
+            previous: moved.previous.as_deref().map(text),
+        }));
+    }
+    statuses
 }
 
 struct Merge<'a> {
@@ -222,8 +239,9 @@ struct Merge<'a> {
 
 fn merge(runs: &Runs, merge: &Merge<'_>, parts: &mut Parts<'_>) -> CodedResult<()> {
     let Merge { name, markers, dry_run, again, .. } = *merge;
-    let _reading = runs.ledger.reading.lock();
     let dir = runs.branches.read(name)?.directory.0;
+    runs.write_back(&dir)?;
+    let _reading = runs.ledger.reading.lock();
     let tree = runs.branches.tree(name)?;
     let own = OwnChanges::new(runs, RunKind::Merge, &dir, None, format!("merge {name}"));
     let request = MergeRequest {
@@ -238,6 +256,7 @@ fn merge(runs: &Runs, merge: &Merge<'_>, parts: &mut Parts<'_>) -> CodedResult<(
     let merged = nexus_hostfs::merge(&tree, &request);
     let own_number = own.finish()?;
     let merged = merged.with_context(|| format!("cannot merge {name}"))?;
+    merged.refusal.map_or(Ok(()), Err)?;
     merged.open_database.map_or(Ok(()), |database| Err(tracked::database_in_use(&dir.join(database))))?;
     tracked::partial_failure("merge", &dir, &merged.failures)?;
 
@@ -257,34 +276,36 @@ fn merge(runs: &Runs, merge: &Merge<'_>, parts: &mut Parts<'_>) -> CodedResult<(
             theirs: shown(&conflict.theirs),
         }));
     }
-    let has_left_git = merged.left_out.iter().any(|path| path == Path::new(".git"));
-    let refs = if has_left_git { nexus_hostfs::moved_refs(&tree, name)? } else { Vec::new() };
-    let marked = merged.marked.into_iter().filter(|_| markers).map(|(path, _)| RawPath(path));
+    let has_left_git = merged.left_out.iter().any(|path| path.ends_with(".git"));
+    let commits = if has_left_git { nexus_hostfs::unmerged_commits(&tree, name)? } else { Vec::new() };
+    let is_marked = |path: &PathBuf| markers && merged.conflicts.iter().all(|conflict| conflict.path != *path);
+    let marked: Vec<_> = merged.marked.into_iter().map(|(path, _)| path).filter(is_marked).map(RawPath).collect();
     let note = own_number.map(|number| format!("for a day, `nexus-fuse undo --run {number}` undoes this merge"));
     changes::send(parts, merged.changes.iter().map(|change| tracked::changed_path(change, None)), |report| {
         &mut report.changes
     })?;
     changes::send(parts, merged.conflicts.into_iter().map(changes::conflict_status), |report| &mut report.conflicts)?;
     changes::send(parts, merged.resolved.into_iter().map(changes::conflict_status), |report| &mut report.resolved)?;
-    changes::send(
-        parts,
-        commit_statuses(&dir, refs.iter().filter(|moved| !moved.is_copied())).into_iter(),
-        |report| &mut report.commits,
-    )?;
+    changes::send(parts, commit_statuses(&dir, &commits).into_iter(), |report| &mut report.commits)?;
     changes::send(parts, merged.left_out.into_iter().map(RawPath), |report| &mut report.left_out)?;
-    changes::send(parts, marked, |report| &mut report.marked)?;
+    changes::send(parts, marked.into_iter(), |report| &mut report.marked)?;
     changes::send(parts, lines.into_iter(), |report| &mut report.conflict_lines)?;
-    changes::send(parts, note.into_iter(), |report| &mut report.notes)
+    changes::send(parts, merged.notes.into_iter().chain(note), |report| &mut report.notes)
 }
 
-fn remove(runs: &Runs, names: &[String], if_merged: bool) -> CodedResult<SnapshotReply> {
+fn remove(
+    runs: &Runs,
+    names: &[String],
+    if_merged: bool,
+    excludes_files: &BTreeMap<String, ExcludesFile>,
+) -> CodedResult<SnapshotReply> {
     let _no_start = runs.starting.lock();
     let _reading = runs.ledger.reading.lock();
     names.iter().try_for_each(|name| runs.branches.read(name).and_then(|_| check_unused(runs, name, None)))?;
     let mut unmerged: Vec<_> = names
         .iter()
         .map(|name| {
-            unmerged(runs, name).unwrap_or_else(|error| UnmergedStatus {
+            unmerged(runs, name, excludes_files.get(name)).unwrap_or_else(|error| UnmergedStatus {
                 branch: name.clone(),
                 error: Some(error.to_string()),
                 ..UnmergedStatus::default()
@@ -297,16 +318,15 @@ fn remove(runs: &Runs, names: &[String], if_merged: bool) -> CodedResult<Snapsho
     Ok(SnapshotReply::Discarded { removed, unmerged })
 }
 
-fn unmerged(runs: &Runs, name: &str) -> CodedResult<UnmergedStatus> {
-    let tree = runs.branches.tree(name)?;
-    let diff = Diff::of_branch(&tree, &Filter::default())?;
-    let path = |bytes: &[u8]| PathBuf::from(std::ffi::OsStr::from_bytes(bytes));
-    let refs = nexus_hostfs::moved_refs(&tree, name)?.into_iter().filter(|moved| !moved.is_copied());
+fn unmerged(runs: &Runs, name: &str, excludes_file: Option<&ExcludesFile>) -> CodedResult<UnmergedStatus> {
+    let filter =
+        &Filter { user_rules: excludes_file.map(|file| file.rules.clone()).unwrap_or_default(), ..Filter::default() };
+    let work = nexus_hostfs::unmerged_work(&runs.branches.tree(name)?, filter)?;
     Ok(UnmergedStatus {
         branch: name.to_owned(),
-        changes: changes::sample(diff.changes.iter().map(|change| path(&change.path)).collect()),
-        refs: changes::sample(refs.map(|moved| Path::new(".git").join(path(&moved.name))).collect()),
-        ignored: changes::sample(diff.left_out.into_iter().filter(|path| !path.ends_with(".git")).collect()),
+        changes: changes::sample(work.paths),
+        refs: changes::sample(work.refs),
+        ignored: changes::sample(work.ignored),
         error: None,
     })
 }

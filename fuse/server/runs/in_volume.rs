@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use nexus::snapshots::{Diff, DiffRequest, PathChange, PathFilter, Selector, SnapshotKind};
-use nexus_control::{ChangeCounts, DiffDetail, Parts, PathArgument, PathSelection, RunStatus, denial};
+use nexus_control::{ChangeCounts, DiffDetail, Parts, PathSelection, RunStatus, denial};
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::model::FileKind;
-use nexus_services::RunPoint;
 use nexus_services::api::{self, Action, LogFilter, Response, UndoInfo};
+use nexus_services::{RunPoint, Services};
 
 use super::Context;
 use super::tracked::MAX_COUNTED_FILES;
+use super::undo::UndoOptions;
 use crate::snapshots::{Places, changes, guarding_dir};
 
 const CHANGES: [&str; 13] = [
@@ -34,7 +35,9 @@ pub(super) fn count(context: &Context<'_>, run: &RunStatus) -> CodedResult<Chang
     let mut counts = ChangeCounts { lines: Some((0, 0)), ..ChangeCounts::default() };
     for diff in diffs(context, run, 0, &PathSelection::default())? {
         counts.ignored += diff.left_out.len() as u64;
-        for change in diff.changes.iter().filter(|change| change.kind != FileKind::Directory) {
+        for change in
+            diff.changes.iter().filter(|change| change.kind != FileKind::Directory || change.old_path.is_some())
+        {
             counts.files += 1;
             counts.lines = counts
                 .lines
@@ -45,13 +48,8 @@ pub(super) fn count(context: &Context<'_>, run: &RunStatus) -> CodedResult<Chang
     Ok(counts)
 }
 
-pub(super) fn undo(
-    context: &Context<'_>,
-    run: &RunStatus,
-    since: u32,
-    paths: &[PathArgument],
-    dry_run: bool,
-) -> CodedResult<UndoInfo> {
+pub(super) fn undo(context: &Context<'_>, run: &RunStatus, options: UndoOptions<'_>) -> CodedResult<UndoInfo> {
+    let UndoOptions { since, paths, dry_run, force } = options;
     if let Some(branch) = &run.branch {
         return Err(error!(InvalidState, "run {} has changed only the branch {branch}", run.number)
             .hint(format!("`nexus-fuse branch rm {branch}` discards it")));
@@ -59,7 +57,8 @@ pub(super) fn undo(
     let snapshots = run.points.get(since as usize).map_or(&[][..], |point| &point.snapshots);
     let point = RunPoint { agent: &run.agent, generation: run.generation, snapshots };
     let paths: Vec<_> = paths.iter().filter_map(|path| path.absolute.clone()).collect();
-    Ok(context.served.volume.service_manager().undo_from(context.caller, point, &paths, dry_run, context.mounts)?)
+    let undo = if force { Services::force_undo_from } else { Services::undo_from };
+    Ok(undo(context.served.volume.service_manager(), context.caller, point, &paths, dry_run, context.mounts)?)
 }
 
 /// Compares each of the run's snapshots with the state that the run has left, at the paths that it has touched.

@@ -2,7 +2,7 @@
 //!
 //! Each run has a directory `runs/NUMBER`, with its [`RunStatus`] in `run.json`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, DirBuilder, File};
 use std::io::Write;
 use std::os::unix::fs::DirBuilderExt;
@@ -13,6 +13,7 @@ use std::sync::{Arc, LazyLock};
 use nexus_control::{RunState, RunStatus, SavedSpace};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_hostfs::Budget;
+use nexus_kernel::util::text::printable;
 use parking_lot::Mutex;
 use serde::Serialize;
 
@@ -21,6 +22,9 @@ use super::now_sec;
 const RUNS: &str = "runs";
 const STATUS: &str = "run.json";
 const LIMIT: &str = "limit";
+/// Takes space that an undo gets when the disk is full, for its own record.
+const RESERVE: &str = "reserve";
+const RESERVE_BYTES: u64 = 16 << 20;
 const DEFAULT_LIMIT_BYTES: u64 = 20 << 30;
 
 type Statuses = Mutex<BTreeMap<u64, RunStatus>>;
@@ -30,6 +34,8 @@ pub(super) struct Ledger {
     runs: LazyLock<Statuses, Box<dyn FnOnce() -> Statuses + Send>>,
     used_bytes: AtomicU64,
     limit_bytes: AtomicU64,
+    /// The finished runs that are known to have no saved build output.
+    without_build_output: Mutex<HashSet<u64>>,
     /// Held while the record of a finished run is read, so that it does not expire meanwhile.
     pub reading: Mutex<()>,
 }
@@ -57,6 +63,18 @@ pub fn saved_space(data: &Path) -> SavedSpace {
     SavedSpace { used_bytes: sizes.iter().sum(), limit_bytes: read_limit(&dir), runs: sizes.len() as u64 }
 }
 
+fn free_bytes(dir: &Path) -> Option<u64> {
+    rustix::fs::statvfs(dir).ok().map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize))
+}
+
+/// Frees the reserve of a private volume if its disk is nearly full. It needs no daemon, which may not start otherwise.
+#[doc(hidden)]
+pub fn release_reserve_if_full(data: &Path) {
+    if free_bytes(data).is_some_and(|free_bytes| free_bytes < RESERVE_BYTES / 2) {
+        let _ = fs::remove_file(data.join(RUNS).join(RESERVE));
+    }
+}
+
 pub(super) fn no_such_run(number: u64) -> CodedError {
     error!(NotFound, "there is no run {number}").hint("`nexus-fuse runs` lists them")
 }
@@ -82,6 +100,7 @@ impl Ledger {
             runs: LazyLock::new(Box::new(move || Mutex::new(read_all(&to_read)))),
             used_bytes: AtomicU64::new(0),
             limit_bytes: AtomicU64::new(read_limit(&dir)),
+            without_build_output: Mutex::default(),
             reading: Mutex::default(),
             dir,
         })
@@ -184,12 +203,25 @@ impl Ledger {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.dir).context("cannot store the limit")?;
         write_json(&self.dir.join(LIMIT), &limit_bytes, true)?;
         self.limit_bytes.store(limit_bytes, Ordering::Relaxed);
-        self.make_room(0);
+        self.make_room(0, Eviction::Runs, &mut Vec::new());
         Ok(())
     }
 
-    /// Lets the oldest runs expire until `bytes` more fit. If that would not be enough, none does.
-    fn make_room(&self, bytes: u64) -> bool {
+    /// Sets the reserve aside, as far as the disk has room to spare.
+    pub fn keep_reserve(&self) {
+        let path = self.dir.join(RESERVE);
+        if !path.metadata().is_ok_and(|reserve| reserve.len() == RESERVE_BYTES)
+            && let Some(free_bytes) = free_bytes(&self.dir)
+            && let Ok(file) = File::options().append(true).create(true).open(path)
+        {
+            let _ =
+                rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, RESERVE_BYTES.min(free_bytes / 4));
+        }
+    }
+
+    /// Evicts saved build output, and then lets the oldest runs expire, until `bytes` more fit. If that would not be
+    /// enough, no run expires. Each loss adds a notice.
+    fn make_room(&self, bytes: u64, eviction: Eviction, notices: &mut Vec<String>) -> bool {
         let excess = || {
             self.used_bytes
                 .load(Ordering::Relaxed)
@@ -200,24 +232,82 @@ impl Ledger {
             return true;
         }
         let Some(_unread) = self.reading.try_lock() else { return false };
-        let is_spare = |run: &&RunStatus| run.state != RunState::Running && run.saved_bytes > 0;
-        let spare: Vec<_> =
-            self.runs.lock().values().filter(is_spare).map(|run| (run.number, run.saved_bytes)).collect();
-        if spare.iter().map(|(_, bytes)| bytes).sum::<u64>() >= excess() {
-            spare.iter().take_while(|_| excess() > 0).for_each(|(number, _)| self.expire(*number));
+        let spare = |is_wanted: &dyn Fn(u64) -> bool| -> Vec<RunStatus> {
+            let is_spare =
+                |run: &&RunStatus| run.state != RunState::Running && run.saved_bytes > 0 && is_wanted(run.number);
+            self.runs.lock().values().filter(is_spare).cloned().collect()
+        };
+        let name = |run: &RunStatus| format!("run {} in {}", run.number, printable(&run.directory.0));
+        let mut without_build_output = self.without_build_output.lock();
+        for run in spare(&|number| !without_build_output.contains(&number)).iter().take_while(|_| excess() > 0) {
+            without_build_output.insert(run.number);
+            let freed = nexus_hostfs::evict_build_output(&self.home(run.number)).min(run.saved_bytes);
+            if freed > 0 {
+                let _ = self.change(run.number, false, |run| run.saved_bytes = run.saved_bytes.saturating_sub(freed));
+                self.give_back(freed);
+                notices.push(format!(
+                    "the saved build output of {} has made room; the rest can still be undone",
+                    name(run)
+                ));
+            }
+        }
+        let runs = spare(&|_| eviction == Eviction::Runs);
+        if runs.iter().map(|run| run.saved_bytes).sum::<u64>() >= excess() {
+            for run in runs.iter().take_while(|_| excess() > 0) {
+                self.expire(run.number);
+                notices.push(format!(
+                    "{} has expired early, and can no longer be undone: see `nexus-fuse runs --space`",
+                    name(run)
+                ));
+            }
         }
         excess() == 0
-    }
-}
-
-impl Budget for Ledger {
-    fn take(&self, bytes: u64) -> bool {
-        (bytes == 0 || self.make_room(bytes)).then(|| self.used_bytes.fetch_add(bytes, Ordering::Relaxed)).is_some()
     }
 
     fn give_back(&self, bytes: u64) {
         let _ =
             self.used_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| Some(used.saturating_sub(bytes)));
+    }
+}
+
+/// What may go to make room.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Eviction {
+    BuildOutput,
+    Runs,
+}
+
+/// The space of one run, which is told what has made room for it.
+pub(super) struct RunBudget {
+    pub ledger: Arc<Ledger>,
+    pub number: u64,
+}
+
+impl RunBudget {
+    fn take_after(&self, bytes: u64, eviction: Eviction) -> bool {
+        let mut notices = Vec::new();
+        let has_room = bytes == 0 || self.ledger.make_room(bytes, eviction, &mut notices);
+        if has_room {
+            self.ledger.used_bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+        if !notices.is_empty() {
+            let _ = self.ledger.change(self.number, false, |run| run.notices.extend(notices));
+        }
+        has_room
+    }
+}
+
+impl Budget for RunBudget {
+    fn take(&self, bytes: u64) -> bool {
+        self.take_after(bytes, Eviction::Runs)
+    }
+
+    fn take_spare(&self, bytes: u64) -> bool {
+        self.take_after(bytes, Eviction::BuildOutput)
+    }
+
+    fn give_back(&self, bytes: u64) {
+        self.ledger.give_back(bytes);
     }
 }
 

@@ -8,6 +8,8 @@ mod in_volume;
 mod ledger;
 mod requests;
 mod tracked;
+mod undo;
+mod versions;
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -23,7 +25,7 @@ use nexus_services::{Caller, MountMap, Services};
 use parking_lot::{Condvar, Mutex};
 
 use self::ledger::Ledger;
-pub use self::ledger::saved_space;
+pub use self::ledger::{release_reserve_if_full, saved_space};
 pub(crate) use self::requests::{answer, answer_for_tracked, check_containment};
 use crate::Served;
 
@@ -136,6 +138,23 @@ impl Runs {
         Some(run.tracked.as_ref()?.fs.clone())
     }
 
+    /// Has Linux write back what the runs in a tracked directory have stored through shared mappings. Written back after a
+    /// checkpoint, undo or merge, such a page would be missing from it or overwrite its result.
+    fn write_back(&self, dir: &Path) -> CodedResult<()> {
+        let open: Vec<_> =
+            self.active.lock().iter().filter_map(|(number, run)| Some((*number, run.tracked.clone()?))).collect();
+        for (number, TrackedRun { fs, .. }) in open {
+            if self
+                .ledger
+                .get(number)
+                .is_ok_and(|run| run.directory.0.starts_with(dir) || dir.starts_with(&run.directory.0))
+            {
+                fs.write_back()?;
+            }
+        }
+        Ok(())
+    }
+
     /// Goes on with a run of the previous daemon, whose view this one has taken over.
     pub fn adopt(&self, agent: &str, generation: u64) {
         if let Some(run) = self.ledger.all().into_iter().rfind(|run| run.agent == agent && run.generation == generation)
@@ -186,10 +205,15 @@ impl Runs {
         else {
             return Ok(());
         };
+        if recorder.is_some() {
+            self.private.iter().for_each(|private| release_reserve_if_full(&private.data()));
+        }
         let synced = recorder.as_ref().map_or(Ok(()), |recorder| recorder.sync());
         let has_changes = recorder.as_ref().is_some_and(|recorder| !recorder.is_empty());
         let keep_sec = self.active.lock().get(&number).map_or(0, |run| run.keep_sec);
+        let notices = recorder.as_ref().map(|recorder| recorder.notices()).unwrap_or_default();
         let saved = self.ledger.change(number, has_changes, |run| {
+            run.notices.extend(notices);
             let now = SystemClock.now();
             run.state = RunState::Finished;
             run.ended_ns = Some(now.sec.saturating_mul(1_000_000_000) + i64::from(now.nsec));

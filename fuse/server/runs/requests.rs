@@ -1,6 +1,6 @@
 //! Executes the requests about runs, whatever they work in.
 
-use std::path::Path;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use nexus_control::{
@@ -10,11 +10,12 @@ use nexus_control::{
 use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::hooks::{HookRequest, Phase};
-use nexus_services::api::{self, Response, UndoInfo};
+use nexus_services::api::{self, Response};
 use nexus_services::{RunStart, StartedRun};
 
-use super::{Active, Context, branches, in_volume, is_own, now_sec, tracked};
-use crate::snapshots::own;
+use super::undo::{self, UndoOptions};
+use super::{Active, Context, branches, in_volume, is_own, now_sec, tracked, versions};
+use crate::snapshots::{changes, own};
 
 /// How long a run may take to apply a further host.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,13 +61,26 @@ pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Par
                 let diff = if run.tracked { tracked::diff } else { in_volume::diff };
                 diff(context, &run, since, &selection, detail, parts)?;
             }
+            let note = run_before(context, &runs)
+                .map(|number| format!("`nexus-fuse diff --run {number}` shows the run before"));
+            changes::send(parts, note.into_iter(), |report| &mut report.notes)?;
             Ok(RunReply::Done)
         }
         RunRequest::Undo { runs, since, paths, dry_run } => {
-            let found = find(context, &runs)?;
-            let numbers = found.iter().map(|run| run.number).collect();
-            let runs = usable(with_repeats(context, found, since), since)?;
-            Ok(RunReply::Undone { runs: numbers, info: Box::new(undo(context, &runs, since, &paths, dry_run)?) })
+            undo::answer(context, &runs, UndoOptions { since, paths: &paths, dry_run, force: false })
+        }
+        RunRequest::ForceUndo { paths, .. } if paths.is_empty() => {
+            Err(error!(InvalidInput, "a forced undo needs a path"))
+        }
+        RunRequest::ForceUndo { runs, since, paths, dry_run } => {
+            undo::answer(context, &runs, UndoOptions { since, paths: &paths, dry_run, force: true })
+        }
+        RunRequest::Versions { runs, path } => versions::list(context, &runs, &path).map(RunReply::Versions),
+        RunRequest::Show { number, path, version } => {
+            versions::send(context, &context.run(number)?, &path, version, parts).map(|()| RunReply::Done)
+        }
+        RunRequest::DropVersions { number } => {
+            versions::drop_all(context, &context.run(number)?).map(|()| RunReply::Space(runs.ledger.space()))
         }
         RunRequest::Checkpoint { number } => checkpoint(context, number).map(RunReply::Checkpoint),
         RunRequest::Report { number, connections, applied } => {
@@ -136,7 +150,9 @@ pub(crate) fn answer_for_tracked(
     let selector = if *last { RunSelector::LastOf(agent.clone()) } else { RunSelector::Agent(agent.clone()) };
     let paths: Vec<_> =
         paths.iter().map(|path| PathArgument { typed: path.clone(), absolute: Some(path.clone()) }).collect();
-    let info = undo(context, &usable(find(context, &selector)?, 0)?, 0, &paths, *dry_run)?;
+    context.runs.recover();
+    let info =
+        undo::undo(context, &selector, UndoOptions { since: 0, paths: &paths, dry_run: *dry_run, force: false })?;
     Ok(Some(Reply::Services { answer: Response::Undone(info) }))
 }
 
@@ -153,6 +169,22 @@ impl Context<'_> {
     fn all_runs(&self) -> Vec<RunStatus> {
         let mut all = self.runs.ledger.all();
         all.retain(|run| is_own(self.served.volume.service_manager(), self.caller, run));
+        all
+    }
+
+    fn is_of_server(&self) -> bool {
+        self.served.paths_from_root && !self.runs.is_private()
+    }
+
+    /// The runs and merges whose directories contain one, oldest first. A server's client gets its runs anywhere.
+    pub(super) fn runs_in(&self, RawPath(dir): &RawPath) -> Vec<RunStatus> {
+        let mut all = self.all_runs();
+        if self.is_of_server() {
+            all.retain(|run| run.from_root && run.lineage.first() == self.caller.principal.as_ref());
+        } else {
+            all.retain(|run| run.kind != RunKind::Undo && !run.from_root);
+            all.retain(|run| run.directory.0.is_absolute() && dir.starts_with(&run.directory.0));
+        }
         all
     }
 
@@ -187,7 +219,7 @@ fn start(context: &Context<'_>, new: &NewRun) -> CodedResult<RunReply> {
     let after_event = context.log_end()?;
     let mut run = runs.ledger.add(run, false)?;
     let begin = || -> CodedResult<_> {
-        let opened = new.project.as_ref().map(|_| tracked::open(context, &run)).transpose()?;
+        let opened = new.project.as_ref().map(|_| tracked::open(context, &run, new.frozen)).transpose()?;
         let start = RunStart {
             agent: &run.agent,
             owner: new.owner.as_deref(),
@@ -248,20 +280,19 @@ fn is_foreign(context: &Context<'_>, name: &str) -> CodedResult<bool> {
     Ok(!is_own && (services.has_agent(name)? || own::has_snapshots(volume, name)?))
 }
 
-fn find(context: &Context<'_>, selector: &RunSelector) -> CodedResult<Vec<RunStatus>> {
+pub(super) fn find(context: &Context<'_>, selector: &RunSelector) -> CodedResult<Vec<RunStatus>> {
     let mut all = context.all_runs().into_iter();
     let (found, missing): (Vec<_>, _) = match selector {
         RunSelector::Number(number) => return Ok(vec![context.run(*number)?]),
-        RunSelector::LastIn(_) if context.served.paths_from_root && !context.runs.is_private() => {
-            let is_own = |run: &RunStatus| run.from_root && run.lineage.first() == context.caller.principal.as_ref();
-            (Vec::from_iter(all.rfind(is_own)), "you have had no run on this server".to_owned())
+        RunSelector::Numbers(numbers) => {
+            let found = BTreeSet::from_iter(numbers).into_iter().map(|number| context.run(*number));
+            (found.collect::<CodedResult<_>>()?, "no run was named".to_owned())
         }
-        RunSelector::LastIn(RawPath(dir)) => {
-            let is_here = |run: &RunStatus| {
-                let is_within = run.directory.0.is_absolute() && dir.starts_with(&run.directory.0);
-                run.kind != RunKind::Undo && !run.from_root && is_within
-            };
-            (Vec::from_iter(all.rfind(is_here)), format!("there has been no run in {}", printable(dir)))
+        RunSelector::LastIn(dir) if context.is_of_server() => {
+            (Vec::from_iter(context.runs_in(dir).pop()), "you have had no run on this server".to_owned())
+        }
+        RunSelector::LastIn(dir) => {
+            (Vec::from_iter(context.runs_in(dir).pop()), format!("there has been no run in {}", printable(&dir.0)))
         }
         RunSelector::Agent(name) => {
             (all.filter(|run| run.agent == *name).collect(), format!("agent {name} has no run"))
@@ -273,12 +304,27 @@ fn find(context: &Context<'_>, selector: &RunSelector) -> CodedResult<Vec<RunSta
     if found.is_empty() { Err(error!(NotFound, "{missing}").hint("`nexus-fuse runs` lists them")) } else { Ok(found) }
 }
 
+/// If a selector means the last run in a directory, and that is empty or undone, returns the last that is neither.
+pub(super) fn run_before(context: &Context<'_>, selector: &RunSelector) -> Option<u64> {
+    let RunSelector::LastIn(dir) = selector else { return None };
+    let has_changes = |run: &RunStatus| {
+        !matches!(run.state, RunState::Undone | RunState::Expired)
+            && counted(context, run.clone()).changes.is_none_or(|counts| counts.files + counts.ignored > 0)
+    };
+    let mut runs = context.runs_in(dir);
+    let last = runs.pop()?;
+    if runs.is_empty() || has_changes(&last) {
+        return None;
+    }
+    runs.into_iter().rev().take(MAX_COUNTED).find(has_changes).map(|run| run.number)
+}
+
 /// Adds the undos that have taken back an undo of one of `runs`, since those now hold its changes.
-fn with_repeats(context: &Context<'_>, mut runs: Vec<RunStatus>, since: u32) -> Vec<RunStatus> {
+pub(super) fn with_repeats(context: &Context<'_>, mut runs: Vec<RunStatus>, since: u32) -> Vec<RunStatus> {
     let all = if since == 0 { context.runs.ledger.all() } else { Vec::new() };
     for later in all.iter().filter(|run| run.undoes.is_some()) {
         let first = all.iter().find(|undo| Some(undo.number) == later.undoes).and_then(|undo| undo.undoes);
-        if runs.iter().any(|run| Some(run.number) == first) {
+        if runs.iter().any(|run| Some(run.number) == first) && runs.iter().all(|run| run.number != later.number) {
             runs.push(later.clone());
         }
     }
@@ -286,13 +332,13 @@ fn with_repeats(context: &Context<'_>, mut runs: Vec<RunStatus>, since: u32) -> 
 }
 
 /// Leaves out the runs that have expired. Fails if that leaves none, or if one lacks the checkpoint `since`.
-fn usable(mut runs: Vec<RunStatus>, since: u32) -> CodedResult<Vec<RunStatus>> {
+pub(super) fn usable(mut runs: Vec<RunStatus>, since: u32) -> CodedResult<Vec<RunStatus>> {
     let last = runs.last().map_or(0, |run| run.number);
     runs.retain(|run| run.state != RunState::Expired);
     if runs.is_empty() {
         return Err(error!(
             NotFound,
-            "the saved versions of run {last} are gone: they have expired, or made room for later ones"
+            "the saved versions of run {last} are gone: they have expired, made room for later ones, or been dropped"
         ));
     }
     match runs.iter().find(|run| since > 0 && run.points.get(since as usize).is_none_or(|point| point.is_undone)) {
@@ -305,7 +351,7 @@ fn usable(mut runs: Vec<RunStatus>, since: u32) -> CodedResult<Vec<RunStatus>> {
 }
 
 /// Adds the size of its diff to a run, and remembers it if the run has ended.
-fn counted(context: &Context<'_>, mut run: RunStatus) -> RunStatus {
+pub(super) fn counted(context: &Context<'_>, mut run: RunStatus) -> RunStatus {
     if run.changes.is_none() && run.state != RunState::Expired {
         let counts = if run.tracked { tracked::count(context, &run) } else { in_volume::count(context, &run) };
         run.changes =
@@ -317,64 +363,13 @@ fn counted(context: &Context<'_>, mut run: RunStatus) -> RunStatus {
     run
 }
 
-/// Undoes runs, newest first.
-fn undo(
-    context: &Context<'_>,
-    runs: &[RunStatus],
-    since: u32,
-    paths: &[PathArgument],
-    dry_run: bool,
-) -> CodedResult<UndoInfo> {
-    let is_within = |run: &RunStatus, path: &PathArgument| {
-        path.absolute.as_ref().is_some_and(|RawPath(path)| {
-            path.starts_with(&run.directory.0) || Path::starts_with(&run.directory.0, path)
-        })
-    };
-    let mut all = UndoInfo::default();
-    for run in runs.iter().rev() {
-        // Of an agent's runs in several directories, the paths choose some.
-        let paths: Vec<_> = match runs.len() > 1 && !paths.is_empty() {
-            true if !paths.iter().any(|path| is_within(run, path)) => continue,
-            true => paths.iter().filter(|path| is_within(run, path)).cloned().collect(),
-            false => paths.to_vec(),
-        };
-        let run = &if dry_run { run.clone() } else { counted(context, run.clone()) };
-        let one = if run.tracked { tracked::undo } else { in_volume::undo }(context, run, since, &paths, dry_run)?;
-        all.runs += one.runs;
-        all.restored_count += one.restored_count;
-        all.kept_count += one.kept_count;
-        all.restored.extend(one.restored);
-        all.kept.extend(one.kept);
-        all.snapshots.extend(one.snapshots);
-        all.notes.extend(one.notes);
-        all.summary.extend(one.summary);
-    }
-    if dry_run || !paths.is_empty() || all.restored_count == 0 {
-        return Ok(all);
-    }
-    let ledger = &context.runs.ledger;
-    for run in runs {
-        ledger.change(run.number, false, |run| {
-            run.points.iter_mut().skip(since as usize + 1).for_each(|point| point.is_undone = true);
-            if since == 0 && all.kept_count == 0 && run.state != RunState::Running {
-                run.state = RunState::Undone;
-            }
-        })?;
-        if let Some(Ok(repeated)) = run.undoes.map(|number| ledger.get(number))
-            && repeated.state == RunState::Undone
-        {
-            ledger.change(repeated.number, false, |run| run.state = RunState::Finished)?;
-        }
-    }
-    Ok(all)
-}
-
 fn checkpoint(context: &Context<'_>, number: u64) -> CodedResult<u32> {
     let runs = context.runs;
     let _one_at_a_time = runs.starting.lock();
     let run = context.run(number)?;
     let active = runs.active.lock().get(&number).map(|active| (active.tracked.clone(), active.keep_sec));
     let (tracked, keep_sec) = active.ok_or_else(|| error!(InvalidState, "run {number} has ended"))?;
+    runs.write_back(&run.directory.0)?;
     let after_event = context.log_end()?;
     let snapshots = match (tracked, &run.branch) {
         (Some(tracked), _) => tracked.recorder.checkpoint().map(|_| Vec::new())?,

@@ -1,6 +1,7 @@
 //! Starts, shows and undoes a run in a tracked directory.
 
 use std::cell::{Cell, LazyCell};
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
@@ -17,10 +18,11 @@ use nexus_hostfs::{Change, Diff, FileNumber, Filter, HostFs, Recorder, Tree, Und
 use nexus_kernel::FileId;
 use nexus_kernel::model::FileKind;
 use nexus_kernel::util::text::printable;
-use nexus_services::api::UndoInfo;
+use nexus_services::api::{UndoInfo, UndoLine};
 use nexus_services::{Tracked, UndoAction, UndoChange, UndoNote, undo_summary};
 
-use super::ledger::Unlimited;
+use super::ledger::{RunBudget, Unlimited};
+use super::undo::UndoOptions;
 use super::{Context, Runs, TrackedRun, now_sec};
 use crate::admission::naming;
 use crate::served::open_files::{self, OpenFile};
@@ -35,7 +37,7 @@ const MAX_REPORTED: usize = 1000;
 const MAX_NOTES: usize = 50;
 
 /// Opens the directory of a new run, and returns it also as its view will show it.
-pub(super) fn open(context: &Context<'_>, run: &RunStatus) -> CodedResult<(TrackedRun, Tracked)> {
+pub(super) fn open(context: &Context<'_>, run: &RunStatus, frozen: bool) -> CodedResult<(TrackedRun, Tracked)> {
     let runs = context.runs;
     let dir = &run.directory.0;
     let private = runs
@@ -43,8 +45,10 @@ pub(super) fn open(context: &Context<'_>, run: &RunStatus) -> CodedResult<(Track
         .as_ref()
         .ok_or_else(|| error!(Unsupported, "only a private volume tracks directories of the host"))?;
     Tree::open(dir, None).with_context(|| format!("cannot track {}", printable(dir)))?;
-    run.branch.as_deref().map(|name| runs.branches.prepare(runs, name, run)).transpose()?;
-    let recorder = Recorder::open(tree(runs, run)?, &runs.ledger.home(run.number), runs.ledger.clone())?;
+    run.branch.as_deref().map(|name| runs.branches.prepare(runs, name, run, frozen)).transpose()?;
+    runs.ledger.keep_reserve();
+    let budget = Arc::new(RunBudget { ledger: runs.ledger.clone(), number: run.number });
+    let recorder = Recorder::open(tree(runs, run)?, &runs.ledger.home(run.number), budget)?;
     let fs = HostFs::new(recorder.clone())?;
     // The volume has an empty directory at the same path, so that paths in the log and in rules are the host's.
     let mut site = FileId::ROOT;
@@ -93,7 +97,7 @@ fn tree(runs: &Runs, run: &RunStatus) -> CodedResult<Tree> {
 }
 
 /// The record of a run. If that has ended, the caller must hold [`Ledger::reading`](super::Ledger).
-fn recorder(runs: &Runs, run: &RunStatus) -> CodedResult<Arc<Recorder>> {
+pub(super) fn recorder(runs: &Runs, run: &RunStatus) -> CodedResult<Arc<Recorder>> {
     if let Some(active) = runs.active.lock().get(&run.number).and_then(|active| active.tracked.as_ref()) {
         return Ok(active.recorder.clone());
     }
@@ -121,6 +125,7 @@ pub(super) fn relative_paths(paths: &[PathArgument], dir: &Path, of: &str) -> Co
 }
 
 pub(super) fn filter(selection: &PathSelection, dir: &Path, of: &str) -> CodedResult<Filter> {
+    nexus_history::rules::filter::parse_excludes(&selection.exclude)?;
     Ok(Filter {
         paths: relative_paths(&selection.paths, dir, of)?,
         exclude: selection.exclude.clone(),
@@ -138,6 +143,7 @@ pub(super) fn diff(
     parts: &mut Parts<'_>,
 ) -> CodedResult<()> {
     let runs = context.runs;
+    runs.write_back(&run.directory.0)?;
     let _reading = runs.ledger.reading.lock();
     let filter = filter(selection, &run.directory.0, &format!("run {}", run.number))?;
     let mut diff = Diff::of_run(&*recorder(runs, run)?, since, &filter)?;
@@ -180,7 +186,11 @@ pub(super) fn count(context: &Context<'_>, run: &RunStatus) -> CodedResult<Chang
     let runs = context.runs;
     let _reading = runs.ledger.reading.lock();
     let diff = Diff::of_run(&*recorder(runs, run)?, 0, &Filter::default())?;
-    let files: Vec<_> = diff.changes.iter().filter(|change| change.kind() != FileKind::Directory).collect();
+    let files: Vec<_> = diff
+        .changes
+        .iter()
+        .filter(|change| change.kind() != FileKind::Directory || change.old_path.is_some())
+        .collect();
     let sum = || {
         files.iter().filter_map(|change| change.line_counts()).fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
     };
@@ -199,8 +209,7 @@ pub(super) fn open_file_test() -> impl Fn(FileNumber) -> bool {
 }
 
 pub(super) fn database_in_use(path: &Path) -> CodedError {
-    error!(Busy, "cannot change the database {}: it is in use, and changing it under a program would corrupt it. Nothing was changed", printable(path))
-        .hint("stop the programs that have it open, and try again")
+    nexus_history::rules::units::in_use_error(path).into()
 }
 
 /// The changes that an undo or merge makes itself. They get a number once there are any.
@@ -242,6 +251,10 @@ impl<'a> OwnChanges<'a> {
         open.iter().for_each(|fs| fs.refresh());
         // After an error, the intent may be left, or staged files without one.
         nexus_hostfs::finish_interrupted(&recorder, &self.runs.ledger.home(number))?;
+        if recorder.is_empty() {
+            self.runs.ledger.remove(number);
+            return Ok(None);
+        }
         self.runs.ledger.change(number, true, |run| {
             run.state = RunState::Finished;
             run.saved_bytes = recorder.saved_bytes();
@@ -258,15 +271,17 @@ pub(super) fn partial_failure(verb: &str, dir: &Path, failures: &[UndoNote]) -> 
         .hint(format!("remove the cause, and {verb} again")))
 }
 
+/// Undoes a run. If that changes anything, it gets a number, which is added to `own_numbers` even after a failure.
 pub(super) fn undo(
     context: &Context<'_>,
     run: &RunStatus,
-    since: u32,
-    paths: &[PathArgument],
-    dry_run: bool,
+    options: UndoOptions<'_>,
+    own_numbers: &mut Vec<u64>,
 ) -> CodedResult<UndoInfo> {
+    let UndoOptions { since, paths, dry_run, force } = options;
     let runs = context.runs;
     let dir = &run.directory.0;
+    runs.write_back(dir)?;
     let _reading = runs.ledger.reading.lock();
     let recorder = recorder(runs, run)?;
     let mut own =
@@ -276,8 +291,9 @@ pub(super) fn undo(
     let is_counted = !recorder.is_empty();
     let request =
         UndoRequest { paths: &named, since, dry_run, is_open: &open_file_test(), new_recorder: &|| own.begin() };
-    let outcome = nexus_hostfs::undo(&recorder, &request);
-    let own_number = own.finish()?;
+    let outcome =
+        if force { nexus_hostfs::force_undo(&recorder, &request) } else { nexus_hostfs::undo(&recorder, &request) };
+    own_numbers.extend(own.finish()?);
     let outcome = outcome.with_context(|| format!("cannot undo run {}", run.number))?;
     if run.state != RunState::Running {
         runs.ledger.change(run.number, false, |run| run.saved_bytes = recorder.saved_bytes())?;
@@ -316,13 +332,18 @@ pub(super) fn undo(
     notes.extend(run.branch.iter().map(|branch| {
         format!("run {} worked on the branch {branch}, so its paths here are those of that branch", run.number)
     }));
-    notes.extend(own_number.map(|number| format!("for a day, `nexus-fuse undo --run {number}` takes this undo back")));
+    let unsaved: BTreeSet<_> = outcome.unsaved.iter().map(|path| place(path)).collect();
+    let (unsaved, conflicting): (Vec<_>, Vec<_>) = kept.iter().cloned().partition(|path| unsaved.contains(&path.0));
+    let mut summary = [undo_summary::of_changes(&shown), undo_summary::of_kept(&conflicting)].concat();
+    summary.extend(
+        undo_summary::of_kept(&unsaved).into_iter().map(|line| UndoLine { action: "not_saved".to_owned(), ..line }),
+    );
     Ok(UndoInfo {
         runs: u64::from(is_counted),
         restored_count: shown.len() as u64,
         restored: shown.iter().take(MAX_REPORTED).map(|change| RawPath(change.path.clone())).collect(),
         kept_count: kept.len() as u64,
-        summary: [undo_summary::of_changes(&shown), undo_summary::of_kept(&kept)].concat(),
+        summary,
         kept: kept.into_iter().take(MAX_REPORTED).collect(),
         snapshots: Vec::new(),
         notes,

@@ -1,6 +1,6 @@
 //! `nexus-fuse diff`: shows what has changed in a run, since a snapshot, or in a branch.
 
-mod patch;
+pub(super) mod patch;
 pub(super) mod summary;
 
 use std::collections::BTreeMap;

@@ -121,6 +121,7 @@ fn print(args: &MergeArgs, report: &ChangeReport) {
     }
     if !report.conflicts.is_empty() {
         print_conflict_lines(&report.conflict_lines);
+        report.notes.iter().for_each(|note| warn(note));
         let markers =
             if args.markers || report.conflict_lines.is_empty() { "" } else { "write markers with --markers, " };
         return warn(&format!(

@@ -16,7 +16,8 @@ pub(super) fn lines(prepared: &Prepared) -> CodedResult<Vec<String>> {
     let mut lines = vec![principal, field("Command", printable(&new.command))];
     lines.push(field(if site.is_tracked { "Tracked" } else { "Volume" }, printable(&site.top)));
     lines.extend(site.remote.iter().map(|_| field("Server", format!("{}, with paths from its top", site.source))));
-    lines.extend(new.branch.iter().map(|branch| field("Branch", printable(branch))));
+    let frozen = if new.frozen { " (frozen)" } else { "" };
+    lines.extend(new.branch.iter().map(|branch| field("Branch", format!("{}{frozen}", printable(branch)))));
     lines.extend(new.scope.read.iter().map(|path| field("Read", printable(&path.0))));
     lines.extend(new.scope.write.iter().map(|path| field("Write", printable(&path.0))));
     lines.extend(new.scope.hide.iter().map(|pattern| field("Hide", describe_pattern(pattern))));

@@ -250,6 +250,9 @@ fn prepare(args: &RunArgs) -> CodedResult<Prepared> {
     if !site.is_workspace() {
         scope.contain(&rules.contained());
     }
+    if rules.frozen && rules.branch.is_none() {
+        return Err(error!(InvalidInput, "only a branch can be frozen").hint("give --branch NAME too"));
+    }
     let words: Vec<_> = sandbox.command.iter().map(|word| RawPath(word.into())).collect();
     let new = NewRun {
         agent,
@@ -261,6 +264,7 @@ fn prepare(args: &RunArgs) -> CodedResult<Prepared> {
         project: site.is_tracked.then(|| RawPath(site.top.clone())),
         name: args.detach.clone(),
         command: if args.detach.is_some() { String::new() } else { command_line(&words) },
+        frozen: rules.frozen && site.is_tracked,
         has_network_rules: !sandbox.network.is_empty(),
     };
     Ok(Prepared { site, rules, liftable, new, containment, sandbox, logins, warnings })

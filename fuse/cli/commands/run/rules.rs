@@ -61,6 +61,10 @@ pub struct Rules {
     /// Work on the branch with this name, to be reviewed with `diff` and `merge`. Without --server, it is created if need be
     #[arg(long, value_name = "NAME")]
     pub branch: Option<String>,
+    /// Start the branch as a copy of what git does not ignore, so that you can edit, switch and pull meanwhile. A volume's
+    /// branch is always frozen
+    #[arg(long)]
+    pub frozen: bool,
     /// Let the command add at most this much to the project or volume, such as 500M or 10G
     #[arg(long, value_name = "SIZE")]
     pub quota: Option<SizeLimit>,
@@ -152,6 +156,7 @@ impl Rules {
             protect_git: self.protect_git || profile.protect_git,
             without_landlock: self.without_landlock || profile.without_landlock,
             branch: self.branch.or(profile.branch),
+            frozen: self.frozen || profile.frozen,
             quota: self.quota.or(profile.quota),
             context: self.context.or(profile.context),
             keep_snapshot: self.keep_snapshot.or(profile.keep_snapshot),

@@ -43,6 +43,7 @@ pub fn print(volume: &Volume, run: &RunStatus, is_wanted: bool, liftable: &[Stri
     if run.state == RunState::Interrupted {
         warn("the daemon died during the run, and the command lost its files then. What it had changed can be undone");
     }
+    run.notices.iter().for_each(|notice| warn(notice));
     if run.refused > 0 {
         warn(&format!(
             "{} failed, because the old version could not be saved: free some space, or raise `nexus-fuse runs --limit`",

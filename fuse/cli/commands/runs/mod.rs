@@ -6,7 +6,7 @@ use std::path::Path;
 use std::str::FromStr;
 
 use clap::Args;
-use nexus_control::{RawPath, RunKind, RunRequest, RunSelector, RunStatus, SavedSpace, calls};
+use nexus_control::{RawPath, RunKind, RunRequest, RunSelector, RunState, RunStatus, SavedSpace, calls};
 use nexus_errors::{CodedError, CodedResult, Context, error};
 use nexus_kernel::util::text::printable;
 use serde_json::json;
@@ -15,10 +15,11 @@ pub use self::detached::{ExecArgs, Keeper, StopArgs, detach, exec, sandbox_name,
 use super::run::summary;
 use crate::exit::CommandResult;
 use crate::find::{self, Volume, private};
-use crate::output::{Format, count, print_line, size, table};
+use crate::output::{Format, count, print_line, size, table, warn};
 use crate::rules::HostRule;
 use crate::rules::limit::SizeLimit;
 use crate::services::{or_dash, time};
+use crate::snapshots::explain_unknown;
 use crate::{connect, lookup};
 
 /// A run, by its number or by the name of its detached sandbox.
@@ -107,6 +108,7 @@ const EXAMPLES: &str = "\
 Examples:
   nexus-fuse runs
   nexus-fuse runs --limit 50G
+  nexus-fuse runs --drop 7
 
 Each volume numbers its own runs, and your tracked directories share one count. An undo or merge in a tracked
 directory has a number too, so that `nexus-fuse undo --run NUMBER` takes it back.";
@@ -121,17 +123,34 @@ pub struct RunsArgs {
     /// Print the space that the saved versions of tracked directories take
     #[arg(long)]
     space: bool,
-    /// Set how much they may take. Beyond that the oldest runs expire, and then changes fail [default: 20G]
+    /// Set how much they may take. Beyond that saved build output goes, then the oldest runs expire, and then changes fail [default: 20G]
     #[arg(long, value_name = "SIZE")]
     limit: Option<SizeLimit>,
+    /// Remove the saved versions of this run, such as a secret that it deleted. It can then no longer be undone
+    #[arg(long, value_name = "RUN", conflicts_with_all = ["limit", "space"])]
+    drop: Option<RunName>,
     #[command(flatten)]
     format: Format,
 }
 
 /// Runs `runs`.
 pub fn list(args: &RunsArgs) -> CommandResult {
+    if let Some(run) = &args.drop {
+        let Located { volume, number } = match run {
+            RunName::Number(number) if args.tracked => Located { volume: private::volume()?, number: *number },
+            run => run.locate([])?,
+        };
+        let space = volume.call(calls::drop_versions(number)).map_err(|error| explain_unknown(error, "--drop"))?;
+        return args
+            .format
+            .print(&[format!("dropped the saved versions of run {number}"), describe_space(&space)], &space);
+    }
     if args.space || args.limit.is_some() {
-        let space = private::volume()?.call(calls::limit_saved_versions(args.limit.map(|limit| limit.bytes)))?;
+        let volume = private::volume()?;
+        let space = match args.limit {
+            Some(limit) => set_limit(&volume, limit.bytes)?,
+            None => volume.call(calls::limit_saved_versions(None))?,
+        };
         return args.format.print(&[describe_space(&space)], &space);
     }
     let is_bare = || {
@@ -144,6 +163,22 @@ pub fn list(args: &RunsArgs) -> CommandResult {
     let runs = volume.call(calls::list_runs()).map_err(explain_old_daemon)?;
     let header = ["RUN", "STARTED", "STATE", "AGENT", "DIRECTORY", "CHANGES", "COMMAND"];
     args.format.print(&table(header, runs.iter().map(row)), &runs)
+}
+
+/// Sets the space for saved versions, and says what has gone to fit it.
+fn set_limit(volume: &Volume, limit_bytes: u64) -> CodedResult<SavedSpace> {
+    let before = volume.call(calls::list_runs())?;
+    let space = volume.call(calls::limit_saved_versions(Some(limit_bytes)))?;
+    for run in volume.call(calls::list_runs())? {
+        if before.iter().any(|old| old.number == run.number && old.saved_bytes > run.saved_bytes) {
+            let what = match run.state {
+                RunState::Expired => "has expired early, and can no longer be undone",
+                _ => "no longer has its saved build output",
+            };
+            warn(&format!("run {} in {} {what}", run.number, printable(&run.directory.0)));
+        }
+    }
+    Ok(space)
 }
 
 fn row(run: &RunStatus) -> [String; 7] {

@@ -1,10 +1,12 @@
 //! `nexus-fuse undo`: takes back one agent's changes, and keeps everybody else's.
 
+pub mod show;
+
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use nexus_control::{PathArgument, calls};
-use nexus_errors::CodedResult;
+use nexus_control::{PathArgument, RunSelector, RunState, calls};
+use nexus_errors::{CodedResult, error};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::{RawPath, UndoInfo, UndoLine};
 
@@ -13,15 +15,17 @@ use crate::exit::CommandResult;
 use crate::output::{Format, count, shell_word};
 use crate::progress::Progress;
 use crate::services::{MountFlag, absolute, agent_name};
-use crate::snapshots::write_back_mappings;
+use crate::snapshots::{explain_unknown, write_back_mappings};
 
 const EXAMPLES: &str = "\
 Examples:
   nexus-fuse undo                         # the last run in this directory
   nexus-fuse undo src/auth.rs             # only what it did there
+  nexus-fuse undo --force dev.db          # the old version, despite a conflict
   nexus-fuse undo --run box --to 2        # back to a checkpoint
   nexus-fuse undo --agent fixer --dry-run
-  nexus-fuse undo --agent fixer
+  nexus-fuse undo --agent fixer           # in all projects
+  nexus-fuse undo --agent fixer --here    # only in this one
   nexus-fuse undo --agent fixer --last    # only its last run
   nexus-fuse undo --agent fixer src/db    # only what it did there
 
@@ -42,15 +46,23 @@ pub struct UndoArgs {
     /// Undo all runs of this agent
     #[arg(long, value_name = "NAME", value_parser = agent_name)]
     agent: Option<String>,
-    /// Undo the run with this number, or that of this sandbox [default: the last run in the current directory]
-    #[arg(long, value_name = "RUN", conflicts_with = "agent")]
-    run: Option<RunName>,
+    /// Undo the run with this number, or that of this sandbox. Commas separate several [default: the last run in the
+    /// current directory]
+    #[arg(long, value_name = "RUN", conflicts_with = "agent", value_delimiter = ',')]
+    run: Vec<RunName>,
     /// Undo only what the run did after this checkpoint
     #[arg(long, value_name = "CHECKPOINT", conflicts_with = "agent")]
     to: Option<u32>,
     /// Undo only the agent's last run
     #[arg(long, requires = "agent")]
     last: bool,
+    /// Undo only the agent's runs in the project that contains the current directory
+    #[arg(long, requires = "agent")]
+    here: bool,
+    /// Where the PATHs conflict with the changes of others, take the old version all the same. A database goes back with its
+    /// journals, and what is replaced is saved
+    #[arg(long, requires = "paths")]
+    force: bool,
     /// Show what would be restored, and change nothing
     #[arg(short = 'n', long)]
     dry_run: bool,
@@ -63,7 +75,7 @@ pub struct UndoArgs {
 /// Runs the command.
 pub fn run(args: &UndoArgs) -> CommandResult {
     let paths = args.paths.iter().map(|path| locate(path)).collect::<Result<Vec<_>, _>>()?;
-    let Some(agent) = &args.agent else { return undo_run(args, &paths) };
+    let Some(agent) = args.agent.as_ref().filter(|_| !args.here && !args.force) else { return undo_run(args, &paths) };
     let volume = args.mount.volume_of(&paths)?;
     if !args.dry_run {
         volume.check_writable()?;
@@ -75,11 +87,11 @@ pub fn run(args: &UndoArgs) -> CommandResult {
         calls::undo_paths(agent.clone(), args.last, args.dry_run, paths)
     };
     let undone = Progress::during("undoing", || volume.call(call))?;
-    args.format.print(&report(agent, &undone, args.dry_run), &undone)
+    args.format.print(&with_advice(report(agent, &undone, args.dry_run), &undone, args, &[]), &undone)
 }
 
 fn undo_run(args: &UndoArgs, paths: &[RawPath]) -> CommandResult {
-    let Selected { volume, runs } = select(args.run.as_ref(), paths)?;
+    let Selected { volume, runs } = select_runs(args, paths)?;
     if !args.dry_run {
         volume.check_writable()?;
     }
@@ -88,15 +100,75 @@ fn undo_run(args: &UndoArgs, paths: &[RawPath]) -> CommandResult {
         typed: RawPath(typed.clone()),
         absolute: Some(path.clone()),
     };
-    let call = calls::undo_runs(
-        runs,
-        args.to.unwrap_or(0),
-        args.paths.iter().zip(paths).map(argument).collect(),
-        args.dry_run,
-    );
-    let calls::Undone { runs, info } = Progress::during("undoing", || volume.call(call)).map_err(explain_old_daemon)?;
-    let run = format!("run {}", runs.last().unwrap_or(&0));
-    args.format.print(&report_of(&run, &info, args.dry_run), &info)
+    let paths = args.paths.iter().zip(paths).map(argument).collect();
+    let since = args.to.unwrap_or(0);
+    let call = if args.force { calls::force_undo } else { calls::undo_runs }(runs, since, paths, args.dry_run);
+    let undone = Progress::during("undoing", || volume.call(call));
+    let explain = |error| if args.force { explain_unknown(error, "--force") } else { explain_old_daemon(error) };
+    let calls::Undone { runs, info } = undone.map_err(explain)?;
+    let lines = match &args.agent {
+        Some(agent) => report(agent, &info, args.dry_run),
+        None => report_of(
+            &format!("{} {}", if runs.len() == 1 { "run" } else { "runs" }, numbers(&runs)),
+            &info,
+            args.dry_run,
+        ),
+    };
+    args.format.print(&with_advice(lines, &info, args, &runs), &info)
+}
+
+fn select_runs(args: &UndoArgs, paths: &[RawPath]) -> CodedResult<Selected> {
+    let Some(agent) = &args.agent else {
+        let mut selected = select(args.run.first(), paths)?;
+        if args.run.len() > 1 {
+            let mut all = Vec::new();
+            for run in &args.run {
+                let located = run.locate(paths.iter().map(|path| path.0.as_path()))?;
+                if located.volume.data != selected.volume.data {
+                    return Err(
+                        error!(InvalidInput, "these runs are in different volumes").hint("undo them one by one")
+                    );
+                }
+                all.push(located.number);
+            }
+            selected.runs = RunSelector::Numbers(all);
+        }
+        return Ok(selected);
+    };
+    let volume = args.mount.volume_of(paths)?;
+    let mut runs = volume.call(calls::find_runs(RunSelector::Agent(agent.clone()))).map_err(explain_old_daemon)?;
+    if args.here {
+        let here = absolute(Path::new("."))?.0;
+        runs.retain(|run| run.directory.0.is_absolute() && here.starts_with(&run.directory.0));
+        if runs.is_empty() {
+            return Err(error!(NotFound, "agent {agent} has had no run in {}", printable(&here))
+                .hint("`nexus-fuse runs` lists them"));
+        }
+    }
+    // The last one stays even if it is undone, so that there is a run to report on.
+    let last = runs.last().map(|run| run.number);
+    runs.retain(|run| Some(run.number) == last || !args.last && run.state != RunState::Undone);
+    Ok(Selected { volume, runs: RunSelector::Numbers(runs.iter().map(|run| run.number).collect()) })
+}
+
+fn numbers(runs: &[u64]) -> String {
+    runs.iter().map(u64::to_string).collect::<Vec<_>>().join(",")
+}
+
+/// Adds how to get the old version of a path that conflicts.
+fn with_advice(mut lines: Vec<String>, undone: &UndoInfo, args: &UndoArgs, runs: &[u64]) -> Vec<String> {
+    if args.force || !undone.summary.iter().any(|line| line.action == "kept") {
+        return lines;
+    }
+    let path = if let [only] = &undone.kept[..] { shell_word(&only.0).to_string() } else { "PATH".to_owned() };
+    let shown = if let [only] = runs { format!(" --run {only}") } else { String::new() };
+    let mut flags =
+        args.agent.as_ref().map_or_else(|| format!("--run {}", numbers(runs)), |agent| format!("--agent {agent}"));
+    flags.extend(args.to.map(|checkpoint| format!(" --to {checkpoint}")));
+    flags.extend(args.last.then_some(" --last").into_iter().chain(args.here.then_some(" --here")));
+    lines.push(format!("to print a file's old version: `nexus-fuse show{shown} {path}`"));
+    lines.push(format!("to restore it, and save what that replaces: `nexus-fuse undo {flags} --force {path}`"));
+    lines
 }
 
 /// Makes a path absolute. A symbolic link stands for itself, since the agent may have made it.
@@ -123,13 +195,22 @@ fn report_of(runs: &str, undone: &UndoInfo, dry_run: bool) -> Vec<String> {
         paths => format!("{restored} {} from {runs}:", count(paths, "path")),
     }];
     let (kept, changed): (Vec<_>, Vec<_>) = undone.summary.iter().partition(|line| line.action == "kept");
+    let (unsaved, changed): (Vec<_>, Vec<_>) = changed.into_iter().partition(|line| line.action == "not_saved");
+    let unsaved_count: u64 = unsaved.iter().map(|line| line.below + u64::from(line.is_whole)).sum();
     if undone.summary.is_empty() {
         // A daemon of release 0.1.0 sends no summary.
         lines.extend(list(&undone.restored, undone.restored_count));
     }
     lines.extend(changed.into_iter().map(|line| format!("  {:<14}{}", line.action.replace('_', " "), describe(line))));
-    if undone.kept_count > 0 {
-        lines.push(format!("{left} alone {} that others changed too:", count(undone.kept_count, "path")));
+    if unsaved_count > 0 {
+        lines.push(format!("cannot restore {} whose old version is not saved:", count(unsaved_count, "path")));
+        lines.extend(unsaved.into_iter().map(|line| format!("  {}", describe(line))));
+    }
+    if undone.kept_count > unsaved_count {
+        lines.push(format!(
+            "{left} alone {} that others changed too:",
+            count(undone.kept_count - unsaved_count, "path")
+        ));
         if kept.is_empty() {
             lines.extend(list(&undone.kept, undone.kept_count));
         }

@@ -1,0 +1,123 @@
+//! Undoes one run or several, and says how to go on from there.
+
+use std::collections::BTreeSet;
+
+use nexus_control::{PathArgument, RawPath, RunReply, RunSelector, RunState, RunStatus};
+use nexus_errors::CodedResult;
+use nexus_kernel::util::text::printable;
+use nexus_services::api::UndoInfo;
+
+use super::requests::{counted, find, run_before, usable, with_repeats};
+use super::{Context, in_volume, tracked};
+
+#[derive(Clone, Copy)]
+pub(super) struct UndoOptions<'a> {
+    /// The checkpoint to return to.
+    pub since: u32,
+    /// Without any, all.
+    pub paths: &'a [PathArgument],
+    pub dry_run: bool,
+    /// Where a change conflicts, take what the run found.
+    pub force: bool,
+}
+
+pub(super) fn answer(context: &Context<'_>, selector: &RunSelector, options: UndoOptions<'_>) -> CodedResult<RunReply> {
+    let runs = find(context, selector)?.iter().map(|run| run.number).collect();
+    Ok(RunReply::Undone { runs, info: Box::new(undo(context, selector, options)?) })
+}
+
+/// Undoes runs, newest first.
+pub(super) fn undo(context: &Context<'_>, selector: &RunSelector, options: UndoOptions<'_>) -> CodedResult<UndoInfo> {
+    let mut runs = usable(with_repeats(context, find(context, selector)?, options.since), options.since)?;
+    if let RunSelector::Agent(_) = selector {
+        runs.retain(|run| run.state != RunState::Undone);
+    }
+    let mut all = UndoInfo::default();
+    let mut own_numbers = Vec::new();
+    let mut changed_dirs = BTreeSet::new();
+    let mut with_conflicts = BTreeSet::new();
+    for run in runs.iter().rev() {
+        // Of an agent's runs in several directories, the paths choose some.
+        let paths: Vec<_> =
+            options.paths.iter().filter(|path| runs.len() == 1 || concerns(path, run)).cloned().collect();
+        if paths.is_empty() && !options.paths.is_empty() {
+            continue;
+        }
+        let options = UndoOptions { paths: &paths, ..options };
+        let run = &if options.dry_run { run.clone() } else { counted(context, run.clone()) };
+        let one = match run.tracked {
+            true => tracked::undo(context, run, options, &mut own_numbers),
+            false => in_volume::undo(context, run, options),
+        };
+        let one = one.map_err(|error| match way_back(&own_numbers) {
+            Some(command) => error.reword(|error| format!("{error} ({command} takes back what has been done)")),
+            None => error,
+        })?;
+        changed_dirs.extend((one.restored_count > 0).then(|| printable(&run.directory.0).to_string()));
+        with_conflicts.extend((one.kept_count > 0).then_some(run.number));
+        add(&mut all, one);
+    }
+    if changed_dirs.len() > 1 {
+        let advice =
+            if let RunSelector::Agent(_) = selector { "; --here takes only those in the current one" } else { "" };
+        let count = changed_dirs.len();
+        all.notes
+            .push(format!("these runs were in {count} projects: {}{advice}", Vec::from_iter(changed_dirs).join(", ")));
+    }
+    all.notes.extend(way_back(&own_numbers).map(|command| format!("for a day, {command} takes this undo back")));
+    if all.restored_count == 0 {
+        let before = run_before(context, selector);
+        all.notes.extend(before.map(|number| format!("`nexus-fuse undo --run {number}` undoes the run before")));
+    } else if !options.dry_run && options.paths.is_empty() {
+        for run in &runs {
+            mark_undone(context, run, options.since, with_conflicts.contains(&run.number))?;
+        }
+    }
+    Ok(all)
+}
+
+fn concerns(path: &PathArgument, run: &RunStatus) -> bool {
+    let dir = &run.directory.0;
+    // A run in a volume may have further directories.
+    !run.tracked || path.absolute.as_ref().is_some_and(|RawPath(path)| path.starts_with(dir) || dir.starts_with(path))
+}
+
+/// The command that takes back the undos with these numbers.
+fn way_back(own_numbers: &[u64]) -> Option<String> {
+    let numbers: Vec<_> = own_numbers.iter().map(u64::to_string).collect();
+    (!numbers.is_empty()).then(|| format!("`nexus-fuse undo --run {}`", numbers.join(",")))
+}
+
+/// Adds the report of an earlier run, and names no kept path twice.
+fn add(all: &mut UndoInfo, one: UndoInfo) {
+    all.runs += one.runs;
+    all.restored_count += one.restored_count;
+    all.kept_count += one.kept_count;
+    for path in one.kept {
+        if all.kept.contains(&path) { all.kept_count -= 1 } else { all.kept.push(path) }
+    }
+    for line in one.summary {
+        if !all.summary.contains(&line) {
+            all.summary.push(line);
+        }
+    }
+    all.restored.extend(one.restored);
+    all.snapshots.extend(one.snapshots);
+    all.notes.extend(one.notes);
+}
+
+fn mark_undone(context: &Context<'_>, run: &RunStatus, since: u32, has_conflicts: bool) -> CodedResult<()> {
+    let ledger = &context.runs.ledger;
+    ledger.change(run.number, false, |run| {
+        run.points.iter_mut().skip(since as usize + 1).for_each(|point| point.is_undone = true);
+        if since == 0 && !has_conflicts && run.state != RunState::Running {
+            run.state = RunState::Undone;
+        }
+    })?;
+    if let Some(Ok(repeated)) = run.undoes.map(|number| ledger.get(number))
+        && repeated.state == RunState::Undone
+    {
+        ledger.change(repeated.number, false, |run| run.state = RunState::Finished)?;
+    }
+    Ok(())
+}
