@@ -1,28 +1,35 @@
 //! The diff, merge and restore commands: their output, their PATH arguments and their bad input.
 #![expect(clippy::indexing_slicing, reason = "reading a missing index of a JSON value gives null")]
 
-use std::ffi::OsStr;
 use std::fs;
-use std::os::unix::ffi::OsStrExt;
 
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
-use nexus_harness::status;
 use nexus_harness::tool::Tool;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::fixture::{Fixture, column, has_content, has_names, write_files};
+use super::site;
+
+/// The names of the functions of `changes.sh`, with spaces for underscores.
+const BRANCH_CASES: &[&str] = &[
+    "diff prints names and counts and JSON",
+    "diff prints an exact patch and escapes it on a terminal",
+    "a PATH of a merge counts from the current directory or from the top",
+    "merge lists its conflicts and exits with 1",
+];
 
 pub fn cases() -> Vec<Case> {
-    vec![
-        Case::new("diff prints names, counts and JSON", summaries),
-        Case::new("diff prints an exact patch, and escapes it on a terminal", patch),
-        Case::new("a PATH counts from the current directory or from the top", paths),
-        Case::new("merge lists its conflicts and exits with 1", conflicts),
+    let mut cases = site::in_both(include_str!("changes.sh"), BRANCH_CASES);
+    // These need snapshots or a branch's mount point.
+    cases.extend([
+        Case::new("diff compares a snapshot with the current files or with another", snapshots),
+        Case::new("a PATH selects what to restore, and may lead through a snapshot or a mounted branch", paths),
         Case::new("automatic snapshots bring files back after rm -rf", trash),
         Case::new("a restore leaves a branch mounted inside the directory alone", restore_around_mount),
-    ]
+    ]);
+    cases
 }
 
 fn prints(fixture: &Fixture, line: &str, expected: &str) -> Check {
@@ -31,47 +38,23 @@ fn prints(fixture: &Fixture, line: &str, expected: &str) -> Check {
     Ok(())
 }
 
-fn summaries(lab: &Lab) -> Check {
+fn snapshots(lab: &Lab) -> Check {
     let fixture = Fixture::new(lab)?;
     write_files(&fixture.project, &[(".gitignore", "*.o\n")])?;
     fixture.ok("snapshot create project old")?;
     write_files(&fixture.project, &[("a", "one\nmore\n"), ("x.o", "built\n")])?;
     fs::rename(fixture.project.join("sub/b"), fixture.project.join("c"))?;
     prints(&fixture, "diff old --name-status", "M\ta\nR\tsub/b\tc\n")?;
-    prints(&fixture, "diff old --name-status --all --exclude a", "R\tsub/b\tc\nA\tx.o\n")?;
-    prints(&fixture, "diff old --stat -- a", " a | 1 +\n 1 path changed, 1 insertion(+), 0 deletions(-)\n")?;
-    ensure!(fixture.command(["diff", "old"]).run()?.err.contains("left out 1 path: x.o"), "no word of x.o");
 
     fixture.ok("snapshot create project new")?;
-    fs::write(fixture.project.join(OsStr::from_bytes(b"\xff\n")), "")?;
-    prints(&fixture, "diff new --name-status", "A\t\\xff\\n\n")?;
-    ensure!(fixture.json("diff new")?["changes"][0]["path"] == json!([255, 10]), "the name is mangled");
-    let named = fixture.command(["diff", "new", "--name-status", "--"]).arg(OsStr::from_bytes(b"\xff\n")).ok()?;
-    ensure!(named.starts_with('A'), "a PATH that is not UTF-8 selects nothing");
+    write_files(&fixture.project, &[("a", "later\nstill\nmore\n")])?;
     let between = fixture.json("diff old project/.snapshots/new")?;
     let modified = json!({ "status": "modified", "path": "a", "kind": "file", "added_lines": 1, "deleted_lines": 0 });
     ensure!(between["changes"][0] == modified && between["left_out"] == json!(["x.o"]), "{between}");
     ensure!(column(&between["changes"], "old_path") == ["sub/b"], "{between}");
-    for line in ["diff unknown", "diff old unknown", "diff unknown -- a", "merge unknown", "snapshot restore unknown"] {
+    for line in ["diff old unknown", "snapshot restore unknown"] {
         fixture.refuses(line, "unknown")?;
     }
-    fixture.finish()
-}
-
-fn patch(lab: &Lab) -> Check {
-    let fixture = Fixture::new(lab)?;
-    let point = fixture.branch(&fixture.project, "try")?;
-    // Longer than one part of the control protocol.
-    fs::write(point.join("long"), "a line of text\n".repeat(50_000))?;
-    fs::write(point.join("a"), b"\x1b[2J\xff\tone\r\n")?;
-    let shell = |script| Tool::shell(script).env("NEXUS", &lab.binary).within(&fixture.root).ok();
-    shell(r#"cp -a project ../copy; "$NEXUS" diff try >../patch; cd ../copy; git apply ../patch; diff -r . ../try"#)?;
-    let shown = shell(r#"script -qec '"$NEXUS" diff try -- a' /dev/null"#)?;
-    // The progress line comes first, and has escape sequences of its own.
-    let patch = shown.split_once("diff --git").map_or("", |(_, patch)| patch);
-    ensure!(patch.contains("+\\x1b[2J\\xff\tone\\r") && !patch.contains('\x1b'), "{shown:?}");
-    let cut = shell(r#"{ "$NEXUS" diff try || echo "status $?" >&3; } 3>../status | head -c 4; cat ../status"#)?;
-    ensure!(cut == "diffstatus 141\n", "a closed pipe gave {cut:?}");
     fixture.finish()
 }
 
@@ -102,32 +85,6 @@ fn paths(lab: &Lab) -> Check {
     fixture.command(["merge", "try", "1"]).within(point.join("sub")).ok()?;
     fixture.command(["merge", "try"]).args([point.join("sub/2"), sub.join("3")]).within("/").ok()?;
     has_names(&sub, &["1", "2", "3", "b"])?;
-    fixture.finish()
-}
-
-fn conflicts(lab: &Lab) -> Check {
-    let fixture = Fixture::new(lab)?;
-    let points = [fixture.branch(&fixture.project, "first")?, fixture.branch(&fixture.project, "second")?];
-    points.iter().try_for_each(|point| write_files(point, &[("a", "theirs\n"), ("new", "new\n")]))?;
-    prints(&fixture, "merge first --dry-run", "M\ta\nA\tnew\nwould merge 2 changes from first\n")?;
-    write_files(&fixture.project, &[("a", "ours\n")])?;
-    let ended = fixture.command(["merge", "first"]).run()?;
-    ensure!(ended.code == 1 && ended.out == "conflict\ta\tboth changed\n", "{ended:?}");
-    let ended = fixture.command(["merge", "first", "--json"]).run()?;
-    let report: Value = status::parse(&ended.out)?;
-    ensure!(
-        ended.code == 1 && report["merged"] == false && report["conflicts"][0]["kind"] == "both_changed",
-        "{report}"
-    );
-    has_names(&fixture.project, &["a", "sub"])?;
-
-    let report = fixture.json("merge first --ours")?;
-    ensure!(report["merged"] == true && column(&report["resolved"], "path") == ["a"], "{report}");
-    has_content(&fixture.project.join("a"), "ours\n")?;
-    has_content(&fixture.project.join("new"), "new\n")?;
-    fixture.ok("merge second --theirs")?;
-    has_content(&fixture.project.join("a"), "theirs\n")?;
-    prints(&fixture, "merge second", "nothing to merge from second; --again repeats earlier merges\n")?;
     fixture.finish()
 }
 

@@ -9,6 +9,7 @@ mod directory;
 pub mod fixture;
 mod kills;
 mod programs;
+mod site;
 mod size;
 mod units;
 

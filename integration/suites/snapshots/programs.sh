@@ -1,41 +1,19 @@
 #!/usr/bin/env bash
-# The cases of programs.rs. The argument names one. It starts in a directory of a volume that has the files a and sub/b.
-set -Eeuo pipefail
-trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2' ERR
+# The cases of programs.rs. The argument names one.
+# shellcheck source=integration/suites/snapshots/site.sh
+source "$(dirname "$0")/site.sh"
 
-export HOME=$OUTSIDE/home GIT_CONFIG_NOSYSTEM=1
-unset XDG_CONFIG_HOME GIT_CONFIG_GLOBAL
-mkdir "$HOME"
-git config --global user.name test
-git config --global user.email test@localhost
-git config --global init.defaultBranch main
-git config --global maintenance.auto false
-fix=$OUTSIDE/fix
+commit() { git add --all && git commit --quiet --message change; }
 
-nexus() { "${PROGRAM:?}" "$@"; }
-branch() { nexus branch create "${1:-.}" fix --at "$fix" >/dev/null; }
-commit() { git -C "$1" add --all && git -C "$1" commit --quiet --message change; }
-put() { mkdir -p "$(dirname "$1")" && echo "$2" >"$1"; }
-has() { [[ $2 == *"$1"* ]] || { echo "expected '$1' in: $2" >&2; return 1; }; }
-holds() { has "($2)" "($(paste -sd ' ' "$1"))"; }
-# Runs the program, which must exit with $1, and sets $out and $err.
-exits() {
-    local status=0
-    out=$(nexus "${@:2}" 2>"$OUTSIDE/err") || status=$?
-    err=$(cat "$OUTSIDE/err")
-    [ "$status" = "$1" ] || { echo "status $status of ${*:2}: $out $err" >&2; return 1; }
-}
-
-# Writes a program, its library and a script in place. Each prints $1 after it has read a line.
+# Writes a program, its library and a script in place. Each prints $1 after it has read a line. $2 may be `in_branch`.
 build() {
     echo "const char *word(void) { return \"$1\"; }" | cc -shared -fPIC -x c -o "$OUTSIDE/libword.so" -
     cc -x c -o "$OUTSIDE/program" - -L"$OUTSIDE" -lword <<<"#include <stdio.h>
         const char *word(void);
         int main(void) { puts(\"ready\"); fflush(stdout); getchar(); printf(\"$1 %s\\n\", word()); }"
-    cat "$OUTSIDE/libword.so" >"$2/libword.so"
-    cat "$OUTSIDE/program" >"$2/program"
-    chmod 755 "$2/program"
-    printf 'echo ready\nread -r\necho %s\n' "$1" >"$2/script.sh"
+    "${@:2}" eval 'cat >libword.so' <"$OUTSIDE/libword.so"
+    "${@:2}" eval 'cat >program; chmod 755 program' <"$OUTSIDE/program"
+    "${@:2}" put script.sh $'echo ready\nread -r\necho '"$1"
 }
 
 # Runs a command while the program and the script wait, and checks that they go on to print $1.
@@ -56,27 +34,27 @@ while_running() {
 }
 
 running_programs_keep_their_code() {
-    build old .
-    nexus snapshot create . before >/dev/null
-    branch
-    build new "$fix"
+    build old
+    prepare_way_back before
+    new_branch fix
+    build new in_branch
     while_running old merge fix
-    while_running new snapshot restore before
+    while_running new "${way_back[@]}"
     has "old old" "$(LD_LIBRARY_PATH=. ./program </dev/null)"
 }
 
 an_edit_follows_a_rename_that_git_made() {
     seq 100 >util
     git init --quiet
-    commit .
+    commit
     git switch --quiet --create renamed
     git mv util sub/helpers
     seq 101 140 >>sub/helpers
-    commit .
+    commit
     git switch --quiet main
-    branch
+    new_branch fix
     git merge --quiet renamed
-    sed -i 's/^50$/fixed/' "$fix/util"
+    in_branch sed -i 's/^50$/fixed/' util
     exits 0 merge fix
     grep -qx fixed sub/helpers
     grep -qx 140 sub/helpers
@@ -91,8 +69,8 @@ a_merge_leaves_out_what_git_would() {
     printf '%s\n' excluded kept >.git/info/exclude
     put "$HOME/.config/git/ignore" global
     git add --force sub/tracked.log sub/build/tracked
-    branch sub
-    for name in "${names[@]}"; do put "$fix/$name" test; done
+    new_branch fix sub
+    echo test | in_branch tee "${names[@]}" >/dev/null
     exits 0 diff fix --name-status
     has "(M build/tracked M kept M tracked.log)" "($(xargs <<<"$out"))"
     exits 0 merge fix
@@ -102,7 +80,7 @@ a_merge_leaves_out_what_git_would() {
 
     put "$OUTSIDE/rules" b
     git config core.excludesFile "$OUTSIDE/rules"
-    put "$fix/b" test
+    in_branch put b test
     exits 0 merge fix
     holds sub/b two
     holds sub/global test
@@ -110,13 +88,13 @@ a_merge_leaves_out_what_git_would() {
 
 a_conflict_shows_its_lines_and_can_be_marked() {
     seq 9 >list
-    branch
+    new_branch fix
     sed -i 's/2/mine/' list
     put added mine
     rm sub/b
-    sed -i 's/2/yours/; s/9/nine/' "$fix/list"
-    put "$fix/added" yours
-    put "$fix/sub/b" edited
+    in_branch sed -i 's/2/yours/; s/9/nine/' list
+    in_branch put added yours
+    in_branch put sub/b edited
     exits 1 merge fix
     has $'list:2:\n  <<<<<<< ours\n  mine\n  =======\n  yours\n  >>>>>>> theirs' "$err"
     exits 1 merge fix --markers
@@ -133,21 +111,31 @@ a_conflict_shows_its_lines_and_can_be_marked() {
 }
 
 a_merge_that_discards_can_be_undone() {
-    branch
-    put "$fix/new" theirs
+    new_branch fix
+    in_branch put new theirs
     exits 0 merge fix
     [ ! -e .snapshots ]
-    rm "$fix/new"
+    in_branch rm new
     exits 0 merge fix
-    [[ $err =~ for\ a\ day.*(before-merge-[0-9A-Z-]+) ]]
-    holds ".snapshots/${BASH_REMATCH[1]}/new" theirs
+    if is_tracked; then # Difference: The way back
+        [[ $out$err =~ undo\ --run\ ([0-9]+) ]]
+        equals theirs "$(nexus show --run "${BASH_REMATCH[1]}" new)"
+    else
+        [[ $err =~ for\ a\ day.*(before-merge-[0-9A-Z-]+) ]]
+        holds ".snapshots/${BASH_REMATCH[1]}/new" theirs
+    fi
     put a ours
-    put "$fix/a" theirs
-    put "$fix/added" theirs
+    in_branch put a theirs
+    in_branch put added theirs
     exits 0 merge fix --theirs
     holds a theirs
-    [[ $out =~ snapshot\ restore\ (before-merge-[0-9A-Z-]+) ]]
-    exits 0 snapshot restore "${BASH_REMATCH[1]}"
+    if is_tracked; then # Difference: The way back
+        [[ $out =~ undo\ --run\ ([0-9]+) ]]
+        exits 0 undo --run "${BASH_REMATCH[1]}"
+    else
+        [[ $out =~ snapshot\ restore\ (before-merge-[0-9A-Z-]+) ]]
+        exits 0 snapshot restore "${BASH_REMATCH[1]}"
+    fi
     holds a ours
     exits 1 branch rm --if-merged fix
 }
@@ -155,34 +143,36 @@ a_merge_that_discards_can_be_undone() {
 branch_rm_names_unmerged_work() {
     echo '*.o' >.gitignore
     git init --quiet
-    commit .
-    branch
-    put "$fix/a" changed
-    put "$fix/a.o" built
-    commit "$fix"
+    commit
+    new_branch fix
+    in_branch put a changed
+    in_branch put a.o built
+    in_branch commit
     exits 1 branch rm fix --if-merged
     has "has 1 unmerged change: a" "$err"
     has .git/refs/heads/main "$err"
-    holds "$fix/a" changed
+    in_branch holds a changed
     exits 0 merge fix
     exits 1 branch rm fix --if-merged
     has "unmerged commits" "$err"
-    commit .
-    git pull --quiet --no-rebase --no-edit "$fix" main
+    commit
+    copy_branch "$OUTSIDE/copy"
+    git pull --quiet --no-rebase --no-edit "$OUTSIDE/copy" main
     git commit --quiet --allow-empty --message later
     git gc --quiet
     exits 0 branch rm fix --if-merged
     has "1 ignored path of branch fix: a.o" "$err"
 
-    branch
-    put "$fix/a" stashed
-    git -C "$fix" stash --quiet
-    put "$fix/new" lost
+    new_branch fix
+    in_branch put a stashed
+    in_branch git stash --quiet
+    in_branch put new lost
     exits 0 branch rm fix
     has "dropped 1 unmerged change of branch fix: new" "$err"
     has .git/refs/stash "$err"
 }
 
+# Difference: The way back
 a_restore_has_a_dry_run_and_names_its_directory() {
     nexus snapshot create sub good >/dev/null
     put sub/today notes
@@ -206,24 +196,22 @@ a_patch_carries_binary_files_and_names_the_rest() {
     printf '\0gone' >gone
     cp -a . "$OUTSIDE/copy"
     git init --quiet "$OUTSIDE/copy"
-    branch
-    head -c 1100000 /dev/urandom >"$fix/an image"
-    echo more >>"$fix/changed"
-    rm "$fix/gone"
-    mkdir "$fix/empty"
-    mkfifo "$fix/pipe"
-    chmod 600 "$fix/a"
+    new_branch fix
+    in_branch eval 'head -c 1100000 /dev/urandom >"an image"; echo more >>changed; rm gone'
+    in_branch eval 'mkdir empty; mkfifo pipe; chmod 600 a'
     nexus diff fix >"$OUTSIDE/patch" 2>"$OUTSIDE/err"
     err=$(cat "$OUTSIDE/err")
     has "(empty directory): empty" "$err"
     has "(special file): pipe" "$err"
     has "attributes): a" "$err"
     git -C "$OUTSIDE/copy" apply "$OUTSIDE/patch"
-    diff -r -x .git -x empty -x pipe "$OUTSIDE/copy" "$fix"
+    copy_branch "$OUTSIDE/expected"
+    diff -r -x .git -x empty -x pipe "$OUTSIDE/copy" "$OUTSIDE/expected"
     git -C "$OUTSIDE/copy" apply --reverse "$OUTSIDE/patch"
     diff -r -x .git "$OUTSIDE/copy" .
 }
 
+# Difference: The way back
 a_client_of_a_server_can_mark_and_preview() {
     local mount=$PWD
     nexus user add root --level admin >/dev/null
@@ -232,11 +220,11 @@ a_client_of_a_server_can_mark_and_preview() {
     nexus snapshot create . before >/dev/null
     git init --quiet
     put "$HOME/.config/git/ignore" secret
-    branch
+    new_branch fix
     put a ours
-    put "$fix/a" theirs
-    put "$fix/secret" test
-    printf '\0' >"$fix/binary"
+    in_branch put a theirs
+    in_branch put secret test
+    in_branch truncate --size 1 binary
     cd "$OUTSIDE"
     export NEXUS_SERVER=$SERVER NEXUS_TOKEN_FILE=$OUTSIDE/token
     exits 0 diff fix

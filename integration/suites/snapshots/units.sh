@@ -1,18 +1,7 @@
 #!/usr/bin/env bash
-# The cases of units.rs. The argument names one, which runs in a directory of a mounted volume.
-set -Eeuo pipefail
-trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2' ERR
-export GIT_CONFIG_GLOBAL=/dev/null GIT_{AUTHOR,COMMITTER}_NAME=test GIT_{AUTHOR,COMMITTER}_EMAIL=test@example.com
-
-n() { "$PROGRAM" "$@"; }
-has() { [[ $2 == *"$1"* ]] || { echo "expected '$1' in: $2" >&2; return 1; }; }
-fails() {
-    local text
-    if text=$("${@:2}" 2>&1); then echo "succeeded: ${*:2}" >&2; return 1; fi
-    has "$1" "$text"
-}
-# Creates the branch $1 of this directory, and sets $branch to its mount point.
-fork() { branch=$OUTSIDE/$1; n branch create . "$1" --at "$branch"; }
+# The cases of units.rs. The argument names one.
+# shellcheck source=integration/suites/snapshots/site.sh
+source "$(dirname "$0")/site.sh"
 
 # Runs the statements $2 on the database $1. With a third argument, it ends as if killed, and leaves the journal.
 sql() {
@@ -34,17 +23,19 @@ print(*(row[0] for query in ["pragma integrity_check", "select * from t"] for ro
 a_database_is_merged_and_restored_with_its_journal() {
     echo '*-wal' >.gitignore
     sql app.db "pragma journal_mode = wal; create table t (who); insert into t values ('base')"
-    n snapshot create . before
-    fork try
-    sql "$branch/app.db" "insert into t values ('branch')" killed
+    prepare_way_back before
+    new_branch try
+    in_branch sql app.db "insert into t values ('branch')" killed
     sql app.db "insert into t values ('parent')"
-    fails $'conflict\tapp.db\t' n merge try
-    fails $'conflict\tapp.db\t' n merge try --all
+    refuses $'conflict\tapp.db\t' merge try
+    refuses $'conflict\tapp.db\t' merge try --all
     rows 'base parent'
-    n merge try --theirs app.db
+    nexus merge try --theirs app.db
     rows 'base branch'
-    n snapshot restore before app.db
-    rows base
+    nexus "${way_back[@]}" app.db
+    # Difference: The way back
+    # The snapshot is older than the parent's row, whereas undo returns to the moment before the merge.
+    if is_tracked; then rows 'base parent'; else rows base; fi
 }
 
 an_open_database_is_not_changed() {
@@ -52,15 +43,15 @@ an_open_database_is_not_changed() {
     for mode in wal delete; do
         rm -f app.db*
         sql app.db "pragma journal_mode = $mode; create table t (who); insert into t values ('base')"
-        fork "$mode"
-        sql "$branch/app.db" "insert into t values ('branch')"
-        n snapshot create . "before-$mode"
+        new_branch "$mode"
+        in_branch sql app.db "insert into t values ('branch')"
+        prepare_way_back "before-$mode"
         hold_database
-        fails 'app.db": it is in use' n merge "$mode"
+        refuses 'app.db": it is in use' merge "$mode"
         release_database
-        n merge "$mode"
+        nexus merge "$mode"
         hold_database
-        fails 'app.db": it is in use' n snapshot restore "before-$mode"
+        refuses 'app.db": it is in use' "${way_back[@]}"
         release_database
         rows 'base branch'
     done
@@ -81,18 +72,18 @@ log() { has "($1)" "($(git log --format=%s "${@:2}" | xargs))"; }
 
 git_status_is_no_change_of_a_repository() {
     repository
-    fork try
-    echo changed >"$branch/a"
-    git -C "$branch" commit -qam branch
+    new_branch try
+    in_branch put a changed
+    in_branch git commit -qam branch
     touch -d 2001-01-01 long
     git status
-    n merge try --all
+    nexus merge try --all
     log 'branch base'
 
-    git -C "$branch" commit -q --allow-empty -m second
+    in_branch git commit -q --allow-empty -m second
     git tag mine
-    fails $'conflict\t.git\t' n merge try --all
-    n merge try --all --ours
+    refuses $'conflict\t.git\t' merge try --all
+    nexus merge try --all --ours
     log 'branch base' --all
     git fsck --strict
 }
@@ -103,67 +94,66 @@ commits_are_copied_from_loose_objects_and_packs() {
         rm -rf .git
         repository --object-format=$format
         git gc -q
-        fork $format
-        has 'no new commits' "$(n merge $format --commits)"
+        new_branch $format
+        has 'no new commits' "$(nexus merge $format --commits)"
         for round in offsets ids loose; do
-            echo $round >>"$branch/long"
-            git -C "$branch" commit -qam $round
-            [ $round != offsets ] || git -C "$branch" repack -qadf
-            [ $round != ids ] || git -C "$branch" -c repack.useDeltaBaseOffset=false repack -qadf
-            has 'has git commits' "$(n merge $format --dry-run 2>&1)"
-            has 'would copy 1 commit' "$(n merge $format --commits --dry-run)"
-            has "git merge refs/nexus/$format" "$(n merge $format --commits)"
+            in_branch eval "echo $round >>long; git commit -qam $round"
+            [ $round != offsets ] || in_branch git repack -qadf
+            [ $round != ids ] || in_branch git -c repack.useDeltaBaseOffset=false repack -qadf
+            has 'has git commits' "$(nexus merge $format --dry-run 2>&1)"
+            has 'would copy 1 commit' "$(nexus merge $format --commits --dry-run)"
+            has "git merge refs/nexus/$format" "$(nexus merge $format --commits)"
             git pack-refs --all
         done
-        git -C "$branch" checkout -qb 'side/x;y' HEAD~
-        git -C "$branch" commit -q --allow-empty -m side
-        git -C "$branch" checkout -q main
-        has "git merge 'refs/nexus/$format@side-x;y'" "$(n merge $format --commits)"
-        has 'copied already' "$(n merge $format --commits)"
+        in_branch git checkout -qb 'side/x;y' HEAD~
+        in_branch git commit -q --allow-empty -m side
+        in_branch git checkout -q main
+        has "git merge 'refs/nexus/$format@side-x;y'" "$(nexus merge $format --commits)"
+        has 'copied already' "$(nexus merge $format --commits)"
         [ -z "$(git status --short)" ]
         log base
         git fsck --strict
         git verify-pack .git/objects/pack/*.idx
         git merge -q "refs/nexus/$format"
         log 'loose ids offsets base'
-        cmp long "$branch/long"
+        in_branch cat long | cmp long -
     done
 }
 
+# shellcheck disable=SC2317 # in_branch calls the inner functions.
 damaged_or_unsafe_commits_are_refused() {
     repository
-    fork try
+    new_branch try
     local before blob file tree
     before=$(find .git -type f | sort | xargs cksum)
-    agent() { git -C "$branch" "$@"; }
-    commit_tree() { agent update-ref HEAD "$(agent commit-tree -m hostile "$1")"; }
-    refused() { fails "$1" n merge try --commits; [ "$(find .git -type f | sort | xargs cksum)" = "$before" ]; }
+    commit_tree() { git update-ref HEAD "$(git commit-tree -m hostile "$1")"; }
+    refused() { refuses "$1" merge try --commits; [ "$(find .git -type f | sort | xargs cksum)" = "$before" ]; }
 
-    blob=$(echo new | agent hash-object -w --stdin)
-    file=$branch/.git/objects/${blob:0:2}/${blob:2}
-    tree=$(printf '100644 blob %s\tnew\n' "$blob" | agent mktree)
-    commit_tree "$(printf '40000 tree %s\t.GIT\n' "$tree" | agent mktree)"
+    blob=$(echo new | in_branch git hash-object -w --stdin)
+    file=.git/objects/${blob:0:2}/${blob:2}
+    tree=$(printf '100644 blob %s\tnew\n' "$blob" | in_branch git mktree)
+    in_branch commit_tree "$(printf '40000 tree %s\t.GIT\n' "$tree" | in_branch git mktree)"
     refused 'unsafe to check out'
-    commit_tree "$tree"
-    deflate() { rm -f "$file"; python3 -c 'import sys, zlib
-sys.stdout.buffer.write(zlib.compress(sys.argv[1].encode() + b"\0old\n"))' "$1" >"$file"; }
-    deflate 'blob 4'
+    in_branch commit_tree "$tree"
+    deflate() { rm -f "$2"; python3 -c 'import sys, zlib
+sys.stdout.buffer.write(zlib.compress(sys.argv[1].encode() + b"\0old\n"))' "$1" >"$2"; }
+    in_branch deflate 'blob 4' "$file"
     refused 'another hash'
-    deflate 'blob 3'
+    in_branch deflate 'blob 3' "$file"
     refused 'damaged'
-    deflate 'blob 99999999999'
+    in_branch deflate 'blob 99999999999' "$file"
     refused 'limit'
-    rm "$file"
+    in_branch rm -f "$file"
     refused "object $blob is missing"
 
     # What the branch has configured is never run, and what it has done to an existing object stays there.
-    echo new | agent hash-object -w --stdin
+    echo new | in_branch git hash-object -w --stdin
     blob=$(git rev-parse HEAD:a)
-    commit_tree "$(printf '100644 blob %s\ta\n40000 tree %s\td\n' "$blob" "$tree" | agent mktree)"
-    file=$branch/.git/objects/${blob:0:2}/${blob:2}
-    deflate 'blob 4'
-    agent config core.fsmonitor "touch $OUTSIDE/ran"
-    n merge try --commits
+    in_branch commit_tree "$(printf '100644 blob %s\ta\n40000 tree %s\td\n' "$blob" "$tree" | in_branch git mktree)"
+    file=.git/objects/${blob:0:2}/${blob:2}
+    in_branch deflate 'blob 4' "$file"
+    in_branch git config core.fsmonitor "touch $OUTSIDE/ran"
+    nexus merge try --commits
     [ ! -e "$OUTSIDE/ran" ]
     has one "$(git show refs/nexus/try:a)"
     git fsck --strict
