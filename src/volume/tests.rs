@@ -1,7 +1,5 @@
 //! Tests of opening, closing and checking a volume.
 
-mod history;
-
 use nexus_kernel::fs::{Caller, FsOptions, OpenOptions};
 use nexus_kernel::{FileId, Zone};
 
@@ -152,4 +150,22 @@ fn no_volume_is_created_on_a_store_without_the_cloud_feature() {
     let error = crate::VolumeBuilder::with_config(config).open().err().unwrap().to_string();
     assert!(error.contains("the `cloud` feature"), "{error}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+}
+
+#[test]
+fn the_state_of_a_stalled_volume_is_available_and_says_so() {
+    let data = tempfile::tempdir().unwrap();
+    let volume = crate::testing::open(&crate::testing::config(data.path()));
+    let stalled = || std::thread::scope(|scope| scope.spawn(|| volume.state()).join().unwrap());
+    let held = volume.engine.root.replace_subtree(|| {
+        let state = stalled();
+        assert_eq!(
+            state.conditions.iter().map(|found| found.kind).collect::<Vec<_>>(),
+            [crate::state::ConditionKind::Stalled]
+        );
+        assert_eq!((state.problems.len(), state.zones.len()), (1, 1));
+        Err(nexus_kernel::Error::Busy)
+    });
+    assert_eq!(held, Err(nexus_kernel::Error::Busy));
+    assert_eq!(volume.state().conditions, []);
 }

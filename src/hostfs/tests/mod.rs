@@ -126,7 +126,7 @@ fn after_a_power_cut_undo_is_exact_up_to_the_checkpoint_and_names_the_rest() {
     run.checkpoint().unwrap();
     append(&fs, "late", b"new\n").unwrap();
     let lost = run.lock().record().last(b"late").unwrap().found.as_ref().unwrap().stored().unwrap().blob;
-    std::fs::write(run.store.path(lost), "").unwrap();
+    std::fs::write(fixture.temp.path().join(format!("run/blobs/{}", lost.0)), "").unwrap();
     drop((fs, run));
     reboot(&fixture.temp.path().join("run"));
 

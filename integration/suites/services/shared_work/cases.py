@@ -1,8 +1,11 @@
 """The cases of mod.rs. The argument names one."""
 
+import json
+import re
+import shlex
 import sys
 
-from project import Agent, insert, mounted
+from project import Agent, insert, new_project
 
 
 def separates_lines_and_brings_back_what_the_owner_wrote(p):
@@ -27,7 +30,7 @@ def separates_lines_and_brings_back_what_the_owner_wrote(p):
     report = p.undo()
     assert p.owner("grep -nE 'agent|owner|both' a b c d").split() == ["a:9:owner", "a:28:owner", "c:2:both", "d:28:owner"]
     assert (p.read("docs/plan"), p.read("docs/notes")) == ("old\nmine\n", "mine\n")
-    p.nexus("snapshot", "restore", report["snapshots"][0])
+    p.take_back(report)
     assert p.owner("grep -r . . | sort") == before
 
 
@@ -39,7 +42,7 @@ def takes_back_named_paths(p):
     assert p.owner("find src docs link -type f -o -type l | sort", check=False).split() == ["docs/c", "src/a", "src/db/b"]
     assert p.owner("grep -rl agent src") == "src/a"
     assert any("no change to undo" in note for note in p.undo("nothing")["notes"])
-    assert p.nexus("undo", "--agent", "fixer", "--mount", p.mount, "/etc", check=False).returncode != 0
+    assert p.nexus("undo", "--agent", "fixer", "src", "/etc", check=False).returncode != 0
     p.owner("sed -i 's/^28$/owner/' src/a")
     p.undo("src/a")
     assert p.owner("grep -rE 'agent|owner' src; ls docs").split() == ["src/a:owner", "c"]
@@ -264,12 +267,238 @@ def does_not_repeat_what_it_has_done(p):
 def works_beside_a_run_on_a_directory_above(p):
     with p.agent() as agent:
         p.owner("echo mine >notes")
-        above = Agent(p, "other", "--write", p.mount)
+        p.path, app = p.mount, p.path
+        above = Agent(p, "other")
+        p.path = app
         agent("rm notes")
         above.end()
     p.undo()
     assert p.read("notes") == "mine\n"
 
 
-with mounted() as project:
+def last_run(p):
+    return str(json.loads(p.nexus("runs", "--json").stdout)[-1]["number"])
+
+
+def follow_advice(p, said, word):
+    """Runs the command that a report suggests."""
+    command = next(command for command in re.findall(r"`nexus-fuse ([^`]+)`", said) if word in command)
+    return p.nexus(*shlex.split(command)).stdout
+
+
+def keeps_the_branch_that_the_owner_is_on(p):
+    p.owner("echo /tree >.gitignore")
+    p.init_git()
+    with p.agent() as agent:
+        agent("git branch work; git branch other; git branch unused")
+    p.owner("git switch -q work; git worktree add -q tree other")
+    assert p.undo()["kept"] == [".git/refs/heads/other", ".git/refs/heads/work"]
+    p.owner("git log; git -C tree log; ! git rev-parse -q --verify unused; git switch -q main; git branch unused")
+    assert p.undo()["kept"] == [".git/refs/heads/other"]
+    assert p.owner("git branch --format='%(refname:short)'").split() == ["main", "other", "unused"]
+
+    with p.agent("second") as agent:
+        agent("git switch -q unused")
+    p.owner("git branch -qD main")
+    assert p.undo(name="second")["kept"] == [".git/HEAD"]
+    p.owner("git log")
+
+
+def takes_exactly_the_run_that_was_named(p):
+    p.owner("seq 30 | tee a b >both")
+    p.init_git()
+    for order in ([0, 1, 2], [1, 2, 0], [2, 0, 1]):
+        numbers = []
+        for number, name in enumerate(["a", "b", "a"]):
+            with p.agent() as agent:
+                agent(f"sed -i 's/^{number * 10 + 2}$/run{number}/' {name} both; echo run{number} >new{number}; git tag run{number}")
+            numbers.append(last_run(p))
+        left = {f"run{number}" for number in order}
+        for number in order:
+            p.nexus("undo", "--run", numbers[number])
+            left.remove(f"run{number}")
+            assert sorted(p.owner("git tag; grep -hs ^run a b both new?", check=False).split()) == sorted([*left] * 4), order
+    for name in "ab":
+        with p.agent("plain") as agent:
+            agent(f"echo changed >{name}")
+        numbers.append(last_run(p))
+    p.nexus("undo", "--run", numbers[-2])
+    assert p.owner("git status -s") == "M b"
+    p.undo(name="plain")
+    assert p.owner("git status -s") == ""
+
+
+def that_does_nothing_leaves_the_record(p):
+    p.owner("seq 30 >a")
+    p.init_git()
+    with p.agent() as agent:
+        agent("sed -i 's/^2$/agent/' a")
+    p.owner("git branch other; git commit -qam wip; git switch -q other")
+    assert "nothing to restore" in p.nexus("undo").stdout
+    p.owner("git switch -q main")
+    assert "+agent" in p.nexus("diff").stdout
+    with p.agent():
+        pass
+    assert "+agent" in follow_advice(p, p.nexus("diff").stderr, "--run")
+    follow_advice(p, p.nexus("undo").stdout, "--run")
+    assert "agent" not in p.read("a")
+
+
+def can_be_forced_and_any_version_can_be_shown(p):
+    p.owner(f"echo '*.db*' >.gitignore; echo first >a; mkdir dir; echo old >dir/b; {insert('owner')}")
+    p.init_git()
+    with p.agent() as agent:
+        agent("echo agent >a")
+        p.owner("echo second >a")
+        agent("echo again >a")
+    p.owner("echo last >a")
+    versions = [p.nexus("show", "--version", str(one["version"]), "a").stdout for one in json.loads(p.nexus("show", "--json", "a").stdout)]
+    assert "".join(versions).split() == ["first", "agent", "second", "again"]
+    said = p.nexus("undo").stdout
+    assert follow_advice(p, said, "show") == "first\n" and p.read("a") == "last\n"
+    follow_advice(p, said, "--force")
+    assert p.read("a") == "first\n" and p.has_saved("a", b"last\n")
+    for words in (["show", "missing"], ["show", "--version", "9", "a"], ["undo", "--force"]):
+        assert p.nexus(*words, check=False).returncode != 0, words
+
+    # Whichever of the database's files each side has changed, all go back.
+    for agent_crashes, owner_crashes in ((False, True), (True, False)):
+        with p.agent() as agent:
+            agent(insert("agent", crash=agent_crashes))
+        p.owner(insert("later", crash=owner_crashes))
+        report = json.loads(p.nexus("undo", "--json", "--force", "app.db").stdout)
+        assert (report["kept"], p.rows()) == ([], ["owner"])
+    p.take_back(report)
+    assert p.rows() == ["owner", "agent", "later"]
+
+    first = p.owner("git rev-parse HEAD")
+    with p.agent() as agent:
+        agent("echo agent | tee dir/b >dir/new; git commit -qam agent")
+    mine = p.owner("echo mine | tee dir/b dir/new >dir/mine; git commit -qam mine; git rev-parse HEAD")
+    p.nexus("undo", "--force", "dir", ".git")
+    p.check_git()
+    assert p.owner(f"git cat-file -e {mine}; git rev-parse HEAD; git status -s; cat dir/b").split() == [first, "??", "dir/mine", "old"]
+
+
+def brings_back_what_was_moved_aside_and_cleared_away(p):
+    p.owner("mkdir src; echo 1 | tee a >src/b")
+    p.init_git()
+    p.owner("echo mine | tee -a a src/b")
+    with p.agent() as agent:
+        agent("mv a a.bak; mv src src.bak; mkdir src; echo rewritten | tee a >src/b")
+    p.owner("git clean -fdq")
+    p.undo()
+    assert p.owner("cat a src/b").split() == ["1", "mine"] * 2
+
+
+def goes_by_content_and_not_by_time(p):
+    p.owner("echo '*.bin' >.gitignore; echo old | tee touched.bin >forged.bin")
+    p.init_git()
+    forge = "time=$(stat -c %y {0}); echo {1} 1<>{0}; touch -d \"$time\" {0}".format
+    with p.agent() as agent:
+        agent("echo new | tee touched.bin >forged.bin")
+    p.owner(f"touch touched.bin; {forge('forged.bin', 'own')}")
+    assert p.undo()["kept"] == ["forged.bin"]
+    assert p.owner("cat touched.bin forged.bin").split() == ["old", "own"]
+    with p.agent("other", "--branch", "try") as agent:
+        agent(forge("touched.bin", "try"))
+    p.nexus("merge", "try", "touched.bin")
+    assert p.read("touched.bin") == "try\n"
+
+
+def to_a_checkpoint_includes_mapped_pages(p):
+    (p.path / "map.py").write_text("""import mmap, sys
+with open("data", "r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+    for line in sys.stdin:
+        mapped[:3] = line[:3].encode()
+        print(flush=True)
+""")
+    p.owner("echo old >data")
+    with p.agent() as agent:
+        agent("mkfifo /tmp/in /tmp/out; python3 map.py <>/tmp/in 1<>/tmp/out 2>&1 &")
+        agent("echo one >/tmp/in; read </tmp/out")
+        p.nexus("checkpoint", last_run(p))
+        agent("echo two >/tmp/in; read </tmp/out")
+        p.nexus("undo", "--to", "1")
+    assert p.read("data") == "one\n"
+
+
+def of_an_agent_can_be_limited_to_one_project(p):
+    projects = [p.path, p.mount / "site"]
+    projects[1].mkdir()
+    for p.path in projects:
+        with p.agent() as agent:
+            agent("echo agent >new")
+    p.undo("--here")
+    assert [(project / "new").exists() for project in projects] == [True, False]
+
+
+def of_commits_keeps_what_the_owner_committed_meanwhile(p):
+    p.owner("seq 30 >a")
+    p.init_git()
+    for number, (first, flags) in enumerate([("git add a", []), ("true", []), ("true", ["--frozen"])]):
+        with p.agent("fixer", "--branch", f"try {number}", *flags) as agent:
+            agent(f"sed -i '2s/$/ agent{number}/' a; {first}")
+            p.owner(f"sed -i '28s/$/ mine{number}/' a; echo mine >new{number}; git add -A; git commit -qm mine; git gc -q")
+            agent("git commit -qm agent a; git fsck --strict")
+        p.owner(p.nexus("merge", f"try {number}", "--commits").stdout.splitlines()[-1] + " --no-edit")
+        assert f"agent{number}" in p.read("a") and f"mine{number}" in p.read("a") and p.read(f"new{number}")
+
+
+def never_drops_what_the_owner_wrote_after_the_branch_began(p):
+    p.owner("mkdir src spare; seq 30 | tee a >src/b; echo mine >spare/b")
+    p.init_git()
+    with p.agent("fixer", "--branch", "try") as agent:
+        agent("cp a /tmp/seen")
+        p.owner("sed -i 's/^28$/owner/' a; echo mine >notes; rm -r src; mv spare src; touch src/new")
+        agent("sed 's/^2$/agent/' /tmp/seen | tee a >src/b; git clean -fdq")
+    assert "conflict\tsrc/b" in p.nexus("merge", "try", check=False).stdout
+    p.nexus("merge", "try", "--ours")
+    assert "owner" in p.read("a") and p.read("notes") == p.read("src/b") == "mine\n"
+
+
+def from_a_frozen_branch_lets_the_owner_switch(p):
+    p.owner("seq 30 >a; echo 1 >b; echo /build >.gitignore; mkdir build; echo built >build/out")
+    p.init_git()
+    with p.agent("fixer", "--branch", "try", "--frozen") as agent:
+        p.owner("git switch -qc other; git rm -q b; echo 1 >c; sed -i 's/^28$/owner/' a; git add -A; git commit -qm other")
+        agent("""[ "$(git branch --show-current; git status -s; cat b build/out)" = $'main\\n1\\nbuilt' ]""")
+        agent("sed -i 's/^2$/agent/' a; git commit -qam agent")
+    assert p.nexus("diff", "try", "--name-status").stdout == "M\ta\n"
+    p.nexus("merge", "try")
+    assert p.owner("grep -E 'agent|owner' a; git status -s").split() == ["agent", "owner", "M", "a"]
+
+
+def is_needed_before_commits_and_stashes_can_go(p):
+    p.owner("echo 1 >a; mkdir api; echo 1 >api/a")
+    top = p.path
+    for p.path in (top / "api", top):
+        p.init_git()
+    scripts = {
+        "inner": "cd api; git switch -qc feature; echo work >>a; git commit -qam work; git switch -q main; git gc -q",
+        "stashed": "echo work >>a; git stash -q",
+        "tagged": "git tag work $(git commit-tree -m work HEAD^{tree})",
+    }
+    for name, script in scripts.items():
+        with p.agent("fixer", "--branch", name) as agent:
+            agent(script)
+        assert p.nexus("branch", "rm", "--if-merged", name, check=False).returncode == 1, name
+    p.nexus("merge", "inner", "--commits")
+    p.nexus("branch", "rm", "--if-merged", "inner")
+    assert p.owner("git -C api log -1 --format=%s refs/nexus/inner") == "work"
+
+
+def refuses_a_repository_that_it_would_damage(p):
+    p.init_git()
+    for name, script, why in [
+        ("dangling", f"echo {'1' * 40} >.git/refs/heads/main", "an object that the repository lacks"),
+        ("headless", "rm .git/HEAD", "no longer lead to a commit"),
+    ]:
+        with p.agent("fixer", "--branch", name) as agent:
+            agent(script)
+        assert why in p.nexus("merge", name, "--all", "--theirs", check=False).stderr
+        p.check_git()
+
+
+with new_project() as project:
     globals()[sys.argv[1]](project)

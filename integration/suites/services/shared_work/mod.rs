@@ -1,5 +1,5 @@
 //! An owner and agents in one project, with real git, make and SQLite: what undo and merge must never damage. Each case is
-//! a function in `cases.py`, and `session.py` is the seeded one.
+//! a function in `cases.py`, and `session.py` is the seeded one. All run in a volume and in a tracked directory.
 
 use std::fs;
 
@@ -16,7 +16,7 @@ const FILES: [(&str, &str); 3] = [
     ("session.py", include_str!("session.py")),
 ];
 
-const CASES: [&str; 14] = [
+const UNDO_CASES: &[&str] = &[
     "separates lines and brings back what the owner wrote",
     "takes back named paths",
     "keeps the commits of others through gc",
@@ -26,37 +26,57 @@ const CASES: [&str; 14] = [
     "treats a database as a unit",
     "makes a build start again",
     "of two agents works in either order",
-    "merges in a zone",
     "follows a repository that is renamed or cloned",
     "leaves what others have built on in git",
     "does not repeat what it has done",
     "works beside a run on a directory above",
+    "keeps the branch that the owner is on",
+    "takes exactly the run that was named",
+    "that does nothing leaves the record",
+    "can be forced and any version can be shown",
+    "brings back what was moved aside and cleared away",
+    "goes by content and not by time",
+    "to a checkpoint includes mapped pages",
+    "of an agent can be limited to one project",
+];
+const MERGE_CASES: &[&str] = &[
+    "of commits keeps what the owner committed meanwhile",
+    "never drops what the owner wrote after the branch began",
+    "from a frozen branch lets the owner switch",
+    "is needed before commits and stashes can go",
+    "refuses a repository that it would damage",
 ];
 
 /// The cases of this module.
 pub fn cases() -> Vec<Case> {
-    let case = |name: &'static str| {
-        Case::new(format!("undo {name}"), move |lab| run(lab, "cases.py", &[name.replace(' ', "_")]))
-    };
-    let session = |seeds: u64, steps: u64| {
-        move |lab: &Lab| {
-            (lab.seed..lab.seed + seeds)
-                .try_for_each(|seed| run(lab, "session.py", &[seed.to_string(), steps.to_string()]))
+    let mut cases =
+        vec![Case::new("undo merges in a zone", |lab| run(lab, "volume", "cases.py", &["merges_in_a_zone".into()]))];
+    for (site, place) in [("volume", "in a volume"), ("tracked", "in a tracked directory")] {
+        for (subject, names) in [("undo", UNDO_CASES), ("a merge", MERGE_CASES)] {
+            for name in names {
+                let check = move |lab: &Lab| run(lab, site, "cases.py", &[name.replace(' ', "_")]);
+                cases.push(Case::new(format!("{subject} {name}, {place}"), check));
+            }
         }
-    };
-    let sessions = [
-        Case::new("random sessions with merges and undos damage nothing", session(1, 100)),
-        Case::new("many long random sessions damage nothing", session(10, 300)).long(),
-    ];
-    CASES.into_iter().map(case).chain(sessions).collect()
+        let session = |seeds: u64, steps: u64| {
+            move |lab: &Lab| {
+                (lab.seed..lab.seed + seeds)
+                    .try_for_each(|seed| run(lab, site, "session.py", &[seed.to_string(), steps.to_string()]))
+            }
+        };
+        cases
+            .push(Case::new(format!("random sessions with merges and undos damage nothing, {place}"), session(1, 100)));
+        cases.push(Case::new(format!("many long random sessions damage nothing, {place}"), session(10, 300)).long());
+    }
+    cases
 }
 
-fn run(lab: &Lab, program: &str, arguments: &[String]) -> Check {
+fn run(lab: &Lab, site: &str, program: &str, arguments: &[String]) -> Check {
     lab.needs_mount()?;
     let scratch = Scratch::new(&lab.scratch, "shared-work")?;
     FILES.iter().try_for_each(|(file, text)| fs::write(scratch.path().join(file), text))?;
     let tool = Tool::new("python3").arg(scratch.path().join(program)).args(arguments);
-    let tool = tool.env("BINARY", &lab.binary).env("ADDRESS", ports::address()?);
+    let tool = tool.env("SITE", site).env("BINARY", &lab.binary).env("ADDRESS", ports::address()?);
     print!("{}", tool.within(scratch.path()).timeout_s(600).ok()?);
     Ok(())
 }

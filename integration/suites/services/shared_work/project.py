@@ -1,9 +1,12 @@
-"""A project on a real mount, in which the owner and agents run shell commands."""
+"""A project in a volume or in a tracked directory, in which the owner and agents run shell commands."""
 
 import contextlib
 import json
 import os
+import re
+import select
 import shutil
+import signal
 import sqlite3
 import subprocess
 import tempfile
@@ -11,6 +14,7 @@ import time
 from pathlib import Path
 
 BINARY = os.environ["BINARY"]
+IS_TRACKED = os.environ["SITE"] == "tracked"
 TOP = Path.cwd()
 START = f"{int(time.time())} +0000"
 ENVIRONMENT = {
@@ -40,7 +44,7 @@ class Agent:
     """One run, which lasts until it is ended."""
 
     def __init__(self, project, name, *flags):
-        command = [BINARY, "run", "--agent", name, "--write", ".", *flags, "--", "bash"]
+        command = [BINARY, "run", "--agent", name, "--project" if IS_TRACKED else "--write", ".", *flags, "--", "bash"]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         self.process = subprocess.Popen(command, cwd=project.path, env=ENVIRONMENT, text=True, **pipes)
         self("true")
@@ -74,8 +78,8 @@ class Project:
         return run(["bash", "-ec", script], self.path, check).stdout.strip()
 
     @contextlib.contextmanager
-    def agent(self, name="fixer"):
-        agent = Agent(self, name)
+    def agent(self, name="fixer", *flags):
+        agent = Agent(self, name, *flags)
         try:
             yield agent
         finally:
@@ -89,9 +93,29 @@ class Project:
         """Undoes an agent, and checks that a second undo changes nothing."""
         report = json.loads(self.nexus("undo", "--agent", name, "--json", *words).stdout)
         again = json.loads(self.nexus("undo", "--agent", name, "--json", *words).stdout)
-        assert not again["snapshots"], f"the second undo changed something: {again}, after {report}"
+        assert not again["snapshots"] and not again["restored"], f"the second undo changed something: {again}, after {report}"
         report["kept"] = [os.path.relpath(path, self.path) for path in report["kept"]]
         return report
+
+    def take_back(self, report):
+        """Takes an undo back as its report says."""
+        if IS_TRACKED:  # Difference: The way back
+            self.nexus("undo", "--run", re.search(r"undo --run (\S+)` takes", " ".join(report["notes"]))[1])
+        else:
+            self.nexus("snapshot", "restore", report["snapshots"][0])
+
+    def has_saved(self, name, content):
+        """Returns whether an earlier version of a file can be had."""
+        if not IS_TRACKED:  # Difference: The way back
+            copies = [top / name for top in (self.path / ".snapshots").iterdir()]
+            return any(copy.is_file() and copy.read_bytes() == content for copy in copies)
+        for number in reversed([str(one["number"]) for one in json.loads(self.nexus("runs", "--json").stdout)]):
+            for one in json.loads(self.nexus("show", "--run", number, "--json", name, check=False).stdout or "[]"):
+                if isinstance(one, dict) and one["size_bytes"] == len(content):
+                    command = [BINARY, "show", "--run", number, "--version", str(one["version"]), name]
+                    if subprocess.run(command, cwd=self.path, env=ENVIRONMENT, capture_output=True, check=False).stdout == content:
+                        return True
+        return False
 
     def read(self, name):
         return (self.path / name).read_text()
@@ -120,10 +144,32 @@ def insert(who, database="app.db", mode="wal", crash=False):
     return f'python3 sql.py {database} "{statements}" {"crash" if crash else ""}'
 
 
+def new_project():
+    (TOP / "home").mkdir()
+    return tracked() if IS_TRACKED else mounted()
+
+
+@contextlib.contextmanager
+def tracked():
+    private = TOP / "home/.local/state/nexus/.private/volume"
+    (TOP / "work").mkdir()
+    try:
+        project = Project(TOP / "work")
+        # From its first run on, commands in the project mean it, and no volume of another test.
+        Agent(project, "setup").end()
+        yield project
+    finally:
+        if found := re.search(r'"pid": *(\d+)', run([BINARY, "status", "--json", private], TOP, check=False).stdout):
+            daemon = os.pidfd_open(int(found[1]))
+            signal.pidfd_send_signal(daemon, signal.SIGTERM)
+            select.select([daemon], [], [])
+    log = (private / "daemon.log").read_text()
+    assert " ERROR " not in log and "panicked" not in log, log
+
+
 @contextlib.contextmanager
 def mounted():
     mount = TOP / "mnt"
-    (TOP / "home").mkdir()
     command = [BINARY, "mount", "--foreground", "--data", TOP / "data", "--listen", os.environ["ADDRESS"], mount]
     with open(TOP / "daemon.log", "w") as log:
         daemon = subprocess.Popen(command, env=ENVIRONMENT, stdout=log, stderr=log)

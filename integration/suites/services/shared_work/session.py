@@ -1,7 +1,7 @@
 """An owner and two agents run git, make and SQLite in random order, with merges and undos between.
 
 After each step the repository and the database must be whole, and each version of the owner's that somebody else has
-replaced must be in the project or in one of its snapshots. Once both agents are undone, a ref must lead to each of
+replaced must be in the project or among its saved versions. Once both agents are undone, a ref must lead to each of
 the owner's commits and stashes. The arguments are the seed and the number of steps.
 """
 
@@ -9,7 +9,7 @@ import collections
 import random
 import sys
 
-from project import Agent, insert, mounted
+from project import Agent, insert, new_project
 
 AGENTS = ["one", "two"]
 TEXTS = ["a.txt", "b.txt", "src/c.txt", "src/d.txt"]
@@ -100,7 +100,7 @@ class Session:
         name = self.random.choice(AGENTS)
         self.end_run(name)
         self.branches.append(f"try-{self.number}")
-        agent = Agent(self.p, name, "--branch", self.branches[-1])
+        agent = Agent(self.p, name, "--branch", self.branches[-1], *["--frozen"] * (self.number % 2))
         scripts = [self.work(name), self.work(name), self.damage()]
         for script in scripts:
             agent(script, check=False)
@@ -136,9 +136,7 @@ class Session:
         for name, content in list(self.owned.items()):
             if now.get(name) != content:
                 del self.owned[name]
-                copies = [top / name for top in (self.p.path / ".snapshots").iterdir()]
-                is_saved = any(copy.is_file() and copy.read_bytes() == content for copy in copies)
-                assert is_saved or content in now.values(), f"the owner's {name} is in no snapshot"
+                assert content in now.values() or self.p.has_saved(name, content), f"the owner's {name} is not saved"
                 self.counts["replaced versions"] += 1
 
     def play(self, steps):
@@ -164,6 +162,6 @@ class Session:
         print(f"{len(self.commits)} commits and stashes of the owner's, {dict(self.counts)}")
 
 
-with mounted() as mounted_project:
+with new_project() as started:
     print(f"seed {sys.argv[1]}", flush=True)
-    Session(mounted_project, int(sys.argv[1])).play(int(sys.argv[2]))
+    Session(started, int(sys.argv[1])).play(int(sys.argv[2]))

@@ -2,12 +2,13 @@
 
 use std::collections::HashSet;
 
-use nexus_kernel::Ino;
 use nexus_kernel::model::Snapshot;
+use nexus_kernel::{Ino, Result};
 use nexus_services::{LoggedChange, Party};
 
 use super::Touched;
 use crate::changes::view::View;
+use crate::rules::{FileStat, Files, path};
 
 /// Passes the changes since a run began to a visitor, in order.
 pub type ReadLog<'a> = &'a dyn Fn(&mut dyn FnMut(LoggedChange)) -> crate::error::Result<()>;
@@ -49,6 +50,41 @@ impl Authors {
             self.others.inodes.extend(inodes);
             self.others.created.extend(created);
         }
+    }
+}
+
+/// The directory as the agent found it in an interval. Others may have changed some files earlier in the same interval.
+pub struct AsFound<'a> {
+    pub start: &'a View,
+    pub end: &'a View,
+    pub authors: &'a Authors,
+}
+
+impl AsFound<'_> {
+    fn side(&self, path: &[u8]) -> Result<&View> {
+        let Authors { agent, others_later, .. } = self.authors;
+        let mut inodes = self.start.resolve(path)?.into_iter().chain(self.end.resolve(path)?);
+        let has_changed_since = inodes.any(|ino| agent.inodes.contains(&ino) || others_later.contains(&ino));
+        Ok(if has_changed_since { self.start } else { self.end })
+    }
+}
+
+impl Files for AsFound<'_> {
+    fn stat(&self, path: &[u8]) -> Result<Option<FileStat>> {
+        self.side(path)?.stat(path)
+    }
+
+    fn names_in(&self, dir: &[u8]) -> Result<Vec<Vec<u8>>> {
+        let names: HashSet<_> = self.start.names_in(dir)?.into_iter().chain(self.end.names_in(dir)?).collect();
+        let mut found = Vec::new();
+        for name in names {
+            found.extend(self.exists(&path::join(dir, &name))?.then_some(name));
+        }
+        Ok(found)
+    }
+
+    fn read_at(&self, path: &[u8], offset: u64, len: u64) -> Result<Vec<u8>> {
+        self.side(path)?.read_at(path, offset, len)
     }
 }
 

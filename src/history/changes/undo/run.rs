@@ -10,7 +10,7 @@ use nexus_kernel::query::history::{all_snapshots, read, snapshot};
 use nexus_kernel::{Error as KernelError, FileId, Ino, Result as KernelResult};
 use nexus_services::{UndoAction, UndoChange, UndoNote};
 
-use super::intervals::{self, Authors, Boundary, ReadLog};
+use super::intervals::{self, AsFound, Authors, Boundary, ReadLog};
 use super::scratch::Scratch;
 use super::three_way::{Outcome, Reverter, is_as_at_start};
 use super::{Footprint, Selection, Touched, Undo, action_of, in_zone};
@@ -281,7 +281,11 @@ impl RunUndo<'_> {
         if !plan.conflicts().is_empty() || boundaries.iter().any(|at| !matches!(exists(at), Ok(Some(_)))) {
             return Err(KernelError::Conflict.into());
         }
-        self.verify(&plan, &boundaries.iter().map(|at| &at.view as _).collect::<Vec<_>>())?;
+        let ends = boundaries.iter().zip(boundaries.iter().skip(1)).zip(&authors);
+        let found: Vec<_> =
+            ends.map(|((from, to), authors)| AsFound { start: &from.view, end: &to.view, authors }).collect();
+        let sources = boundaries.iter().map(|at| &at.view as &dyn Files).chain(found.iter().map(|state| state as _));
+        self.verify(&plan, &sources.collect::<Vec<_>>())?;
         let mut report = report(context, &delta, &after, &outcome)?;
         report.notes.extend(staged::notes(
             staged::Start::Files(&saved.view),

@@ -53,6 +53,9 @@ pub fn read_with_worktrees(git_dir: &dyn Files) -> Result<Refs> {
     for worktree in git_dir.paths_in(b"worktrees")? {
         let own = read(&Subtree { files: git_dir, dir: &worktree })?;
         all.extend(own.into_iter().map(|(name, value)| (path::join(&worktree, &name), value)));
+        if all.len() > MAX_REFS {
+            return Err(Error::FileTooLarge);
+        }
     }
     Ok(all)
 }

@@ -24,10 +24,10 @@ fn a_journal_without_snapshots_survives_collection_checks_and_repair() {
     let Fixture { volume, _data: data } = fixture;
     volume.close().unwrap();
     drop((dir, volume));
-    let config = testing::config(data.path());
-    let (repair, check) = crate::repair::repair(&config, false).unwrap();
+    let config = volume_config(data.path());
+    let (repair, check) = nexus::repair::repair(&config, false).unwrap();
     assert_eq!((repair.repairs, check.findings), (vec![], vec![]));
-    assert_eq!(recorded_paths(&testing::open(&config)), ["/top/d/a", "/top/b"]);
+    assert_eq!(recorded_paths(&open_volume(&config)), ["/top/d/a", "/top/b"]);
 }
 
 #[test]

@@ -72,8 +72,22 @@ pub fn listed(paths: &[PathBuf]) -> String {
     paths.iter().map(|path| path.to_str().unwrap().strip_prefix("/top/").unwrap_or(".")).collect::<Vec<_>>().join(" ")
 }
 
-/// Checks cases of four parts: the directory, the scripts for [`Run::play`], the result, and the kept paths.
+/// Checks cases of four parts: the directory, the scripts for [`Run::play`], the result, and the kept paths. Those are
+/// the results of a zone that keeps no versions. With versions, all kinds of directory must agree.
 fn check(cases: &[[&str; 4]]) {
+    check_without_versions(cases);
+    let volume = Site::new(Kind::Volume);
+    let expected: Vec<_> =
+        cases.iter().map(|[base, scripts, ..]| three_way::result_of(&volume, base, scripts)).collect();
+    everywhere(|kind| {
+        let fixture = Site::new(kind);
+        for ([base, scripts, ..], expected) in cases.iter().zip(&expected) {
+            kind.expect(&format!("{base} | {scripts}"), &three_way::result_of(&fixture, base, scripts), expected);
+        }
+    });
+}
+
+fn check_without_versions(cases: &[[&str; 4]]) {
     let fixture = Fixture::new();
     for [base, scripts, expected, kept] in cases {
         fixture.root().run("out/x=outside; out/d/y=outside");
@@ -159,7 +173,8 @@ fn an_undo_leaves_a_name_to_whoever_took_it() {
 
 #[test]
 fn an_undo_treats_hard_links_as_one_file() {
-    check(&[
+    // Difference: Hard links
+    check_without_versions(&[
         ["a=1; ln a b", "a=A | b=O", "a=O b=O", "a b"],
         ["a=1; ln a b", "save a=A | b=O", "a=A b=O", "a b"],
         ["a=1", "ln a b | b=O", "a=O b=O", "a b"],
@@ -170,7 +185,7 @@ fn an_undo_treats_hard_links_as_one_file() {
 
 #[test]
 fn an_undo_loses_nothing_that_crossed_the_edge_of_the_directory() {
-    check(&[
+    check_without_versions(&[
         ["a=1; d/e/b=2", "/mv top/a out/a; mv top/d out/moved", "a=1 d/e/b=2", ""],
         ["d/a=1; d/b=2", "/mv top/d out/moved | /out/moved/a=O", "d/b=2", "d/a"],
         ["d/a=1; d/b=2", "d/a=A | /mv top/d out/moved", "", "d/a"],
@@ -283,20 +298,22 @@ fn snapshots_for_undo_get_unique_names_and_expire() {
 
 #[test]
 fn an_undo_removes_nothing_that_the_git_commands_of_others_may_depend_on() {
-    let fixture = Fixture::new();
-    for (base, scripts, left) in [
-        (
-            ".git/HEAD=1",
-            ".git/objects/ab/c=A; .git/ORIG=A | .git/index=O",
-            ".git/HEAD=1 .git/index=O .git/objects/ab/c=A",
-        ),
-        (".git/HEAD=1", ".git/objects/ab/c=A | a=O", ".git/HEAD=1 a=O"),
-        ("", ".git/HEAD=A | .git/index=O", ".git/HEAD=A .git/index=O"),
-    ] {
-        let run = Run::start(&fixture, fixture.dir("top", base));
-        run.play(scripts);
-        run.undo(false);
-        assert_eq!(run.owner.show(), left, "{scripts}");
-        fixture.root().run("rm top");
-    }
+    everywhere(|kind| {
+        let fixture = Site::new(kind);
+        for (base, scripts, left) in [
+            (
+                ".git/HEAD=1",
+                ".git/objects/ab/c=A; .git/ORIG=A | .git/index=O",
+                ".git/HEAD=1 .git/index=O .git/objects/ab/c=A",
+            ),
+            (".git/HEAD=1", ".git/objects/ab/c=A | a=O", ".git/HEAD=1 a=O"),
+            ("", ".git/HEAD=A | .git/index=O", ".git/HEAD=A .git/index=O"),
+        ] {
+            let run = fixture.start_run(fixture.dir("top", base));
+            run.play(scripts);
+            run.undo(false);
+            kind.expect(&format!("{base} | {scripts}"), &run.owner.show(), left);
+            fixture.root().run("rm top");
+        }
+    });
 }

@@ -4,23 +4,61 @@ use std::path::Path;
 
 use nexus_kernel::Timestamp;
 
-use super::generated::{assert_consistent, scramble};
+use super::generated::{assert_consistent, scramble, scramble_in};
 use super::undo::Run;
 use super::*;
 
 #[test]
-fn undoing_a_lone_agent_makes_the_directory_equal_to_the_snapshot() {
-    let fixture = Fixture::new();
-    for seed in seeds(40) {
-        let mut rng = fastrand::Rng::with_seed(seed);
-        let dir = fixture.dir(&format!("seed{seed}"), "");
-        let base = scramble(&dir, &mut rng, 25);
-        let (expected, run) = (dir.describe(false), Run::start(&fixture, dir));
-        let history = format!("seed {seed}: {base}\nagent: {}", scramble(&run.agent, &mut rng, 20));
-        assert_eq!(run.undo(false).kept, [] as [PathBuf; 0], "{history}");
-        assert_eq!(run.owner.describe(false), expected, "{history}");
-    }
-    assert_consistent(&fixture);
+fn undoing_a_lone_agent_gives_the_original_and_can_be_taken_back() {
+    everywhere(|kind| {
+        let fixture = Site::new(kind);
+        for seed in seeds(40) {
+            let mut rng = fastrand::Rng::with_seed(seed);
+            let dir = fixture.dir(&format!("seed{seed}"), "");
+            let base = scramble_in(kind, &dir, &mut rng, 25);
+            let (expected, run) = (dir.describe(false), fixture.start_run(dir));
+            let history = format!("seed {seed}: {base}\nagent: {}", scramble_in(kind, &run.agent, &mut rng, 20));
+            let changed = run.owner.describe(false);
+            assert_eq!(run.undo(false).kept, "", "{history}");
+            assert_eq!(run.owner.describe(false), expected, "{history}");
+            if changed != expected {
+                run.take_back();
+                assert_eq!(run.owner.describe(false), changed, "taken back, {history}");
+            }
+        }
+        fixture.assert_consistent();
+    });
+}
+
+#[test]
+fn an_undo_never_takes_a_word_that_the_owner_has_written() {
+    everywhere(|kind| {
+        let fixture = Site::new(kind);
+        for seed in seeds(30) {
+            let mut rng = fastrand::Rng::with_seed(seed);
+            let dir = fixture.dir(&format!("seed{seed}"), "");
+            let mut history = format!("seed {seed}: {}", scramble_in(kind, &dir, &mut rng, 30));
+            let run = fixture.start_run(dir);
+            let words = ["<first>", "<second>", "<third>"];
+            for word in words {
+                history += &format!("\nagent: {}", scramble_in(kind, &run.agent, &mut rng, 4));
+                run.change_hands();
+                history += &format!(
+                    "\nowner: {}{}",
+                    scramble_in(kind, &run.owner, &mut rng, 1),
+                    edit(&run.owner, &mut rng, word)
+                );
+            }
+            let before = run.owner.show();
+            let report = run.undo(false);
+            let after = run.owner.show();
+            // A version that finds its old place taken is reported, and stays among the saved ones.
+            let is_safe = |word: &&str| {
+                after.contains(*word) || !before.contains(*word) || !report.kept.is_empty() && kind == Kind::Volume
+            };
+            assert!(words.iter().all(is_safe), "{history}\n{report:?}\n{before}\n{after}");
+        }
+    });
 }
 
 /// What an undo must preserve or restore of a file. A directory has no time here.
@@ -61,7 +99,7 @@ fn files(dir: &Dir) -> BTreeMap<String, File> {
 }
 
 /// Appends a word to a random file, in place or through a new inode as `sed -i` does.
-fn edit(dir: &Dir, rng: &mut fastrand::Rng, word: &str) -> String {
+fn edit(dir: &Dir<impl nexus_kernel::FileSystem + ?Sized>, rng: &mut fastrand::Rng, word: &str) -> String {
     let regular: Vec<_> = dir.walk().into_iter().filter(|(_, attr)| attr.inode.kind == FileKind::Regular).collect();
     let Some((path, _)) = rng.choice(regular) else { return String::new() };
     let (text, written) = (lossy(&dir.read(&path)) + word, if rng.bool() { word } else { &path });

@@ -5,30 +5,34 @@ use super::*;
 /// The scripts for base, ours and theirs; the conflicts; and the trees that preferring ours and theirs give.
 type Case<'a> = ([&'a str; 3], &'a str, [&'a str; 2]);
 
-fn check(kind: ConflictKind, cases: &[Case<'_>]) {
-    let fixture = Fixture::new();
-    for (number, ([base, ours, theirs], paths, results)) in cases.iter().enumerate() {
-        for (side, result) in [Side::Ours, Side::Theirs].into_iter().zip(results) {
-            let (name, case) = (format!("{side:?}{number}"), format!("{base} | {ours} | {theirs} | {side:?}"));
-            let dir = fixture.dir(&name, base);
-            let branch = fixture.branch(&dir, &name);
-            dir.run(ours);
-            // A change that does not conflict is merged only if all others are.
-            branch.run(&format!("{theirs}; z=new"));
-            let merge = |prefer| fixture.snapshots().merge(&name, &MergeOptions { prefer, ..Default::default() });
+fn check(conflict: ConflictKind, cases: &[Case<'_>]) {
+    everywhere(|kind| {
+        let fixture = Site::new(kind);
+        for (number, ([base, ours, theirs], path, results)) in cases.iter().enumerate() {
+            let case = format!("{base} | {ours} | {theirs}");
+            let mut conflicts = String::new();
+            let actual = [Side::Ours, Side::Theirs].map(|side| {
+                let name = format!("{side:?}{number}");
+                let dir = fixture.dir(&name, base);
+                // A change that does not conflict is merged only if all others are.
+                fixture.branch(&dir, &name).run(&format!("{theirs}; z=new"));
+                dir.run(ours);
+                let merge = |prefer| fixture.try_merge(&name, &MergeOptions { prefer, ..Default::default() }).unwrap();
 
-            let before = dir.describe(true);
-            let expected: Vec<_> = paths.split(' ').map(|path| Conflict { path: path.into(), kind }).collect();
-            assert_eq!(merge(None).unwrap().conflicts, expected, "{case}");
-            assert_eq!(dir.describe(true), before, "{case}");
+                let before = dir.describe(true);
+                let found = merge(None).conflicts;
+                assert!(found.is_empty() || dir.describe(true) == before, "{case}");
+                conflicts = found.iter().map(|one| format!("{} ({}) ", one.path.display(), one.kind)).collect();
 
-            let report = merge(Some(side)).unwrap();
-            assert_eq!(report.conflicts, [], "{case}");
-            assert!(expected.iter().all(|conflict| report.resolved.contains(conflict)), "{case}: {report:?}");
-            assert_eq!(dir.show(), format!("{result} z=new").trim(), "{case}");
-            assert_eq!(merge(None).unwrap(), MergeReport::default(), "{case}");
+                let report = merge(Some(side));
+                assert_eq!(report.conflicts, [], "{case}: {side:?}");
+                assert!(found.iter().all(|conflict| report.resolved.contains(conflict)), "{case}: {side:?} {report:?}");
+                assert_eq!(merge(None), Merged::default(), "{case}: {side:?}");
+                dir.show().strip_suffix("z=new").unwrap().trim().to_owned()
+            });
+            kind.expect(&case, &format!("{conflicts}{actual:?}"), &format!("{path} ({conflict}) {results:?}"));
         }
-    }
+    });
 }
 
 #[test]
@@ -116,13 +120,15 @@ fn file_against_directory() {
 
 #[test]
 fn preferring_theirs_never_deletes_a_repository_or_excluded_files() {
-    for (ours, exclude) in [("a/.git/HEAD=1", "none"), ("a/keep=1", "keep")] {
-        let fixture = Fixture::new();
-        let (dir, _branch) = fixture.fork("", ours, "a=t");
-        let filter = PathFilter { exclude: vec![exclude.into()], ..default() };
-        let options = MergeOptions { filter, prefer: Some(Side::Theirs), ..Default::default() };
-        let report = fixture.snapshots().merge("b", &options).unwrap();
-        assert_eq!(report.conflicts, [Conflict { path: "a".into(), kind: ConflictKind::FileAndDirectory }]);
-        assert_eq!(dir.show(), ours);
-    }
+    everywhere(|kind| {
+        for (ours, exclude) in [("a/.git/HEAD=1", "none"), ("a/keep=1", "keep")] {
+            let fixture = Site::new(kind);
+            let (dir, _branch) = fixture.fork("", ours, "a=t");
+            let filter = PathFilter { exclude: vec![exclude.into()], ..default() };
+            let options = MergeOptions { filter, prefer: Some(Side::Theirs), ..Default::default() };
+            let report = fixture.try_merge("b", &options).unwrap();
+            assert_eq!(report.conflicts, [Conflict { path: "a".into(), kind: ConflictKind::FileAndDirectory }]);
+            assert_eq!(dir.show(), ours);
+        }
+    });
 }

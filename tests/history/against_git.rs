@@ -20,10 +20,10 @@ fn git_mode(mode: u32) -> u32 {
     if mode & 0o100 == 0 { PLAIN } else { EXECUTABLE }
 }
 
-fn files_of(dir: &Dir) -> Files {
+fn files_of(dir: &AnyDir) -> Files {
     let file = |(path, Attr { node, inode })| match inode.kind {
         FileKind::Regular => Some((path, (git_mode(inode.mode), lossy(&dir.read_file(node, 0, inode.size))))),
-        FileKind::Symlink => Some((path, (SYMLINK, lossy(&dir.fs.readlink(node).unwrap())))),
+        FileKind::Symlink => Some((path, (SYMLINK, dir.link_target(node)))),
         _ => None,
     };
     dir.walk().into_iter().filter_map(file).collect()
@@ -117,12 +117,11 @@ impl Repository {
     }
 
     /// Applies a diff to `old`, and returns the result.
-    fn apply(&self, old: &Files, diff: &Diff) -> Files {
-        let mut patch = Vec::new();
-        diff.write_binary_patch(&mut patch).unwrap();
+    fn apply(&self, old: &Files, diff: &Compared) -> Files {
+        let patch = &diff.binary_patch;
         self.fill(old);
         if !patch.is_empty() {
-            self.must("apply", &patch);
+            self.must("apply", patch);
         }
         self.work_tree()
     }
@@ -150,7 +149,7 @@ fn edit_text(text: &str, rng: &mut fastrand::Rng) -> String {
 }
 
 /// Makes one change of the kind that programmers make, and describes it.
-fn change(dir: &Dir, rng: &mut fastrand::Rng) -> String {
+fn change(dir: &AnyDir, rng: &mut fastrand::Rng) -> String {
     let (dirs, files): (Vec<_>, Vec<_>) = dir.walk().into_iter().partition(|(_, attr)| attr.inode.is_dir());
     let some_dir = rng.choice(&dirs).map_or("none", |(path, _)| path);
     let parent = rng.choice(&dirs).filter(|_| rng.bool()).map(|(path, _)| format!("{path}/")).unwrap_or_default();
@@ -174,42 +173,45 @@ fn change(dir: &Dir, rng: &mut fastrand::Rng) -> String {
 
 #[test]
 fn a_merge_has_the_result_of_git_merge_wherever_both_succeed() {
-    let fixture = Fixture::new();
-    let mut merges = Vec::new();
-    for seed in seeds(25) {
-        let (mut rng, name) = (fastrand::Rng::with_seed(seed), format!("seed{seed}"));
-        let dir = fixture.dir(&name, "");
-        for path in ["a", "b", "src/c", "src/d", "src/sub/e", "doc/f"] {
-            dir.write(path, new_lines(&mut rng, 20..50).concat().as_bytes()).unwrap();
-        }
-        let branch = fixture.branch(&dir, &name);
-        for round in 0..3 {
-            let base = files_of(&branch);
-            let [ours, theirs] = [&dir, &branch].map(|side| (0..3).map(|_| change(side, &mut rng)).collect::<String>());
-            let sides = [base, files_of(&dir), files_of(&branch)];
-            let options = MergeOptions { prefer: Some(Side::Theirs), ..Default::default() };
-            let report = fixture.snapshots().merge(&name, &options).unwrap();
-            assert_eq!(report.conflicts, []);
-            let case = format!("{name}, round {round}\nours: {ours}\ntheirs: {theirs}");
-            merges.push((sides, report.resolved.is_empty().then(|| files_of(&dir)), case));
-        }
-    }
-    let repository = Repository::new();
-    repository.import(merges.iter().map(|(sides, ..)| sides));
-    let (mut both, mut only_git) = (0, 0);
-    for (number, (_, merged, case)) in merges.iter().enumerate() {
-        match (merged, repository.merge(number)) {
-            (Some(merged), Some(expected)) => {
-                assert_eq!(*merged, expected, "{case}");
-                both += 1;
+    everywhere(|kind| {
+        let fixture = Site::new(kind);
+        let mut merges = Vec::new();
+        for seed in seeds(25) {
+            let (mut rng, name) = (fastrand::Rng::with_seed(seed), format!("seed{seed}"));
+            let dir = fixture.dir(&name, "");
+            for path in ["a", "b", "src/c", "src/d", "src/sub/e", "doc/f"] {
+                dir.write(path, new_lines(&mut rng, 20..50).concat().as_bytes()).unwrap();
             }
-            (None, Some(_)) => only_git += 1,
-            (_, None) => {}
+            let branch = fixture.branch(&dir, &name);
+            for round in 0..if kind.has("Live branches") { 1 } else { 3 } {
+                let base = files_of(&branch);
+                let [(theirs, their_files), (ours, our_files)] = [&branch, &dir]
+                    .map(|side| ((0..3).map(|_| change(side, &mut rng)).collect::<String>(), files_of(side)));
+                let sides = [base, our_files, their_files];
+                let options = MergeOptions { prefer: Some(Side::Theirs), ..Default::default() };
+                let report = fixture.try_merge(&name, &options).unwrap();
+                assert_eq!(report.conflicts, []);
+                let case = format!("{name}, round {round}\nours: {ours}\ntheirs: {theirs}");
+                merges.push((sides, report.resolved.is_empty().then(|| files_of(&dir)), case));
+            }
         }
-    }
-    let counts = format!("of {} merges, both made {both} and only git made {only_git}", merges.len());
-    println!("{counts}");
-    assert!(both * 3 > merges.len() && only_git * 5 < both, "{counts}");
+        let repository = Repository::new();
+        repository.import(merges.iter().map(|(sides, ..)| sides));
+        let (mut both, mut only_git) = (0, 0);
+        for (number, (_, merged, case)) in merges.iter().enumerate() {
+            match (merged, repository.merge(number)) {
+                (Some(merged), Some(expected)) => {
+                    assert_eq!(*merged, expected, "{case}");
+                    both += 1;
+                }
+                (None, Some(_)) => only_git += 1,
+                (_, None) => {}
+            }
+        }
+        let counts = format!("of {} merges, both made {both} and only git made {only_git}", merges.len());
+        println!("{counts}");
+        assert!(both * 3 > merges.len() && only_git * 5 < both, "{counts}");
+    });
 }
 
 #[test]
@@ -239,48 +241,52 @@ fn text_merges_as_in_git_even_where_lines_repeat() {
 
 #[test]
 fn git_apply_accepts_a_patch_of_every_kind_of_change() {
-    let fixture = Fixture::new();
-    let base = "a=1,2; b=1,; gone=1,; empty=; emptied=1,; d/x=1,; d/s/y=2,; d/bin=\0; symlink a l; symlink a m; f=1,; k/z=3,; r=9,; b1=\0a; b2=\0bb; b3=text; b4=\0cccccccc,1,2,";
-    let theirs = "a=1,2,; b=1; rm gone; rm empty; blank=; emptied=; mv d e; e/x=2,; rm l; symlink b l; rm m; m=1,; \
+    everywhere(|kind| {
+        let fixture = Site::new(kind);
+        let base = "a=1,2; b=1,; gone=1,; empty=; emptied=1,; d/x=1,; d/s/y=2,; d/bin=\0; symlink a l; symlink a m; f=1,; k/z=3,; r=9,; b1=\0a; b2=\0bb; b3=text; b4=\0cccccccc,1,2,";
+        let theirs = "a=1,2,; b=1; rm gone; rm empty; blank=; emptied=; mv d e; e/x=2,; rm l; symlink b l; rm m; m=1,; \
                   rm f; f/n=4,; rm k; k=5,; chmod 755 b; mv r q/r; chmod 755 q/r; \
                   b1=text,; rm b2; symlink a b2; b3=\0; mv b4 b5; b5=\0cccccccc,1,3,; chmod 755 b5";
-    let dir = fixture.dir("top", base);
-    let odd_names = ["with space", "tab\there", "new\nline", "quo\"te\\", "ünï", "sp ace\"d", " edge "];
-    odd_names.iter().for_each(|name| dir.write(name, b"a\r\nb\r\n").unwrap());
-    let branch = fixture.branch(&dir, "b");
-    branch.run(theirs);
-    for name in odd_names {
-        branch.write(name, b"a\r\nc\r\n").unwrap();
-        branch.write(&format!("new/{name}"), b"").unwrap();
-    }
-    branch.rename("with space", "other place", RenameMode::Replace).unwrap();
-    assert_eq!(Repository::new().apply(&files_of(&dir), &fixture.diff("b", default())), files_of(&branch));
+        let dir = fixture.dir("top", base);
+        let odd_names = ["with space", "tab\there", "new\nline", "quo\"te\\", "ünï", "sp ace\"d", " edge "];
+        odd_names.iter().for_each(|name| dir.write(name, b"a\r\nb\r\n").unwrap());
+        let branch = fixture.branch(&dir, "b");
+        branch.run(theirs);
+        for name in odd_names {
+            branch.write(name, b"a\r\nc\r\n").unwrap();
+            branch.write(&format!("new/{name}"), b"").unwrap();
+        }
+        branch.rename("with space", "other place", RenameMode::Replace).unwrap();
+        assert_eq!(Repository::new().apply(&files_of(&dir), &fixture.diff("b", default())), files_of(&branch));
+    });
 }
 
 #[test]
 fn what_a_patch_cannot_express_does_not_stop_git_apply() {
-    let fixture = Fixture::new();
-    let theirs = "a=; bin=\0\0; mkfifo pipe; rm d; d=text,; rm f; f/x=1,; .git/x=1,; new=\0\0\0; z=2,";
-    let (dir, _branch) = fixture.fork("bin=\0; mkfifo d/pipe; f=\0old; z=1,", "", theirs);
-    let diff = fixture.diff("b", all());
-    let applied = Repository::new().apply(&files_of(&dir), &diff);
-    dir.run("a=; bin=\0\0; rm f; f/x=1,; new=\0\0\0; z=2,");
-    assert_eq!(applied, files_of(&dir));
-    let omitted = diff.write_binary_patch(&mut std::io::sink()).unwrap();
-    let omitted: Vec<_> = omitted.iter().map(|omission| omission.path.to_str().unwrap()).collect();
-    assert_eq!(omitted, [".git/x", "d", "d/pipe", "pipe"]);
+    everywhere(|kind| {
+        let fixture = Site::new(kind);
+        let theirs = "a=; bin=\0\0; mkfifo pipe; rm d; d=text,; rm f; f/x=1,; .git/x=1,; new=\0\0\0; z=2,";
+        let (dir, _branch) = fixture.fork("bin=\0; mkfifo d/pipe; f=\0old; z=1,", "", theirs);
+        let diff = fixture.diff("b", all());
+        let applied = Repository::new().apply(&files_of(&dir), &diff);
+        dir.run("a=; bin=\0\0; rm f; f/x=1,; new=\0\0\0; z=2,");
+        assert_eq!(applied, files_of(&dir));
+        assert_eq!(diff.omitted, [".git/x", "d", "d/pipe", "pipe"].map(PathBuf::from));
+    });
 }
 
 #[test]
 fn git_apply_reproduces_random_changes() {
-    let (fixture, repository) = (Fixture::new(), Repository::new());
-    for seed in seeds(25) {
-        let (mut rng, name) = (fastrand::Rng::with_seed(seed), format!("seed{seed}"));
-        let dir = fixture.dir(&name, "");
-        let base = generated::scramble(&dir, &mut rng, 30);
-        let old = files_of(&dir);
-        fixture.snapshot(&dir, &name);
-        let changes = generated::scramble(&dir, &mut rng, 10);
-        assert_eq!(repository.apply(&old, &fixture.diff(&name, default())), files_of(&dir), "{base}\n{changes}");
-    }
+    everywhere(|kind| {
+        let (fixture, repository) = (Site::new(kind), Repository::new());
+        for seed in seeds(25) {
+            let (mut rng, name) = (fastrand::Rng::with_seed(seed), format!("seed{seed}"));
+            let dir = fixture.dir(&name, "");
+            let base = generated::scramble_in(kind, &dir, &mut rng, 30);
+            let old = files_of(&dir);
+            let run = fixture.start_run(dir.at(""));
+            let changes = generated::scramble_in(kind, &run.agent, &mut rng, 10);
+            assert_eq!(repository.apply(&old, &run.diff(default())), files_of(&dir), "{base}\n{changes}");
+        }
+    });
 }

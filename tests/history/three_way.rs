@@ -14,7 +14,7 @@ fn start<'a>(fixture: &'a Fixture, script: &str) -> Run<'a> {
     run
 }
 
-fn undo(fixture: &Fixture, run: &Run<'_>, dry_run: bool, meanwhile: &dyn Fn()) -> UndoReport {
+pub fn undo(fixture: &Fixture, run: &Run<'_>, dry_run: bool, meanwhile: &dyn Fn()) -> UndoReport {
     let zone = run.owner.fs.router().zone(run.owner.id.zone()).unwrap();
     let read_log = |visit: &mut dyn FnMut(LoggedChange)| {
         meanwhile();
@@ -42,21 +42,37 @@ fn versions(fixture: &Fixture) -> Vec<SnapshotInfo> {
 
 /// Checks cases of four parts: the directory, the scripts for [`Run::play`], the result, and the kept paths.
 fn check(cases: &[[&str; 4]]) {
-    let fixture = Fixture::new();
-    for [base, scripts, expected, kept] in cases {
-        let run = start(&fixture, base);
-        run.play(scripts);
-        let before = run.owner.describe(true);
-        let predicted = undo(&fixture, &run, true, &|| ());
-        assert_eq!(run.owner.describe(true), before, "{scripts}");
-        let report = undo(&fixture, &run, false, &|| ());
-        assert_eq!((&*run.owner.show(), &*listed(&report.kept)), (*expected, *kept), "{scripts}");
-        assert_eq!(predicted, UndoReport { undo: None, successors: Vec::new(), ..report }, "{scripts}");
-        assert_eq!(undo(&fixture, &run, false, &|| ()).undo, None, "{scripts}");
-        fixture.root().run("rm top");
-    }
-    assert_eq!(fixture.volume.check(false).unwrap().findings.len(), 0);
-    assert!(fixture.snapshots().list(false).unwrap().iter().all(|snapshot| snapshot.kind != SnapshotKind::Internal));
+    everywhere(|kind| {
+        let fixture = Site::new(kind);
+        for [base, scripts, expected, kept] in cases {
+            kind.expect(
+                &format!("{base} | {scripts}"),
+                &result_of(&fixture, base, scripts),
+                &format!("{expected} [{kept}]"),
+            );
+        }
+        fixture.assert_consistent();
+        if let Site::Volume(fixture) = fixture {
+            assert!(
+                fixture.snapshots().list(false).unwrap().iter().all(|snapshot| snapshot.kind != SnapshotKind::Internal)
+            );
+        }
+    });
+}
+
+/// Returns the directory after a run and its undo, followed by the kept paths in brackets.
+pub fn result_of(fixture: &Site, base: &str, scripts: &str) -> String {
+    let run = fixture.start_run(fixture.dir("top", base));
+    run.play(scripts);
+    let before = run.owner.describe(true);
+    let predicted = run.undo(true);
+    assert_eq!(run.owner.describe(true), before, "{scripts}");
+    let report = run.undo(false);
+    assert_eq!(predicted, report, "{scripts}");
+    let result = run.owner.show();
+    assert_eq!(run.undo(false).restored, "", "{scripts}");
+    fixture.root().run("rm top");
+    format!("{result} [{}]", report.kept)
 }
 
 #[test]
@@ -139,4 +155,10 @@ fn an_undo_says_so_if_the_snapshot_of_a_version_has_been_removed() {
     run.play("| n=O | rm n");
     fixture.snapshots().remove(&versions(&fixture)[0].name.as_str().into(), false).unwrap();
     assert!(undo(&fixture, &run, false, &|| ()).notes[0].text.contains("cannot be brought back"));
+}
+
+#[test]
+fn the_last_version_of_a_file_that_is_written_in_turn_comes_back() {
+    let turns: String = (0..70).map(|turn| format!("log=A{turn} | log=O{turn} | ")).collect();
+    check(&[["log=0", &(turns + "rm log"), "log=O69", "log"]]);
 }

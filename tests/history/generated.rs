@@ -4,6 +4,15 @@ use super::*;
 
 /// Runs `count` random commands, and returns those that succeeded.
 pub fn scramble(dir: &Dir, rng: &mut fastrand::Rng, count: usize) -> String {
+    scramble_in(Kind::Volume, dir, rng, count)
+}
+
+pub fn scramble_in(
+    kind: Kind,
+    dir: &Dir<impl nexus_kernel::FileSystem + ?Sized>,
+    rng: &mut fastrand::Rng,
+    count: usize,
+) -> String {
     let mut script = String::new();
     for _ in 0..count {
         let mut existing: Vec<String> = dir.walk().into_keys().collect();
@@ -23,7 +32,7 @@ pub fn scramble(dir: &Dir, rng: &mut fastrand::Rng, count: usize) -> String {
             9..12 => format!("mv {old} {new}"),
             12 => format!("swap {old} {new}"),
             13 => format!("rm {old}"),
-            14 => format!("ln {old} {new}"),
+            14 if !kind.has("Hard links") => format!("ln {old} {new}"),
             15 => format!("symlink {} {new}", name(rng)),
             16 if dir.find(old).is_ok_and(|attr| attr.inode.kind != FileKind::Symlink) => format!("chmod 755 {old}"),
             _ => format!("setx user.k {} {old}", name(rng)),
@@ -36,48 +45,48 @@ pub fn scramble(dir: &Dir, rng: &mut fastrand::Rng, count: usize) -> String {
 
 #[test]
 fn merging_into_an_unchanged_directory_makes_it_equal_to_the_branch() {
-    let fixture = Fixture::new();
-    for seed in seeds(40) {
-        let (mut rng, name) = (fastrand::Rng::with_seed(seed), format!("seed{seed}"));
-        let dir = fixture.dir(&name, "");
-        let mut history = scramble(&dir, &mut rng, 25);
-        let branch = fixture.branch(&dir, &name);
-        for _ in 0..3 {
-            history += &format!("\n{}", scramble(&branch, &mut rng, 8));
-            let report = fixture.snapshots().merge(&name, &MergeOptions::default()).unwrap();
-            assert_eq!(report.conflicts, [], "{name}: {history}");
-            assert_eq!(dir.describe(false), branch.describe(false), "{name}: {history}");
-            assert_eq!(fixture.diff(&name, default()).changes, [], "{name}: {history}");
+    everywhere(|kind| {
+        let fixture = Site::new(kind);
+        for seed in seeds(40) {
+            let (mut rng, name) = (fastrand::Rng::with_seed(seed), format!("seed{seed}"));
+            let dir = fixture.dir(&name, "");
+            let mut history = scramble_in(kind, &dir, &mut rng, 25);
+            let branch = fixture.branch(&dir, &name);
+            for _ in 0..3 {
+                history += &format!("\n{}", scramble_in(kind, &branch, &mut rng, 8));
+                let report = fixture.try_merge(&name, &MergeOptions::default()).unwrap();
+                assert_eq!(report.conflicts, [], "{name}: {history}");
+                assert_eq!(dir.describe(false), branch.describe(false), "{name}: {history}");
+                assert_eq!(fixture.diff(&name, default()).changes, [], "{name}: {history}");
+            }
         }
-    }
-    assert_consistent(&fixture);
+        fixture.assert_consistent();
+    });
 }
 
 #[test]
 fn a_preferred_side_resolves_every_conflict() {
-    let fixture = Fixture::new();
-    for seed in seeds(60) {
-        let (mut rng, name) = (fastrand::Rng::with_seed(seed), format!("seed{seed}"));
-        let dir = fixture.dir(&name, "");
-        let mut history = scramble(&dir, &mut rng, 25);
-        let branch = fixture.branch(&dir, &name);
-        for _ in 0..3 {
-            let prefer = rng.choice([Side::Ours, Side::Theirs]);
-            let (ours, theirs) = (scramble(&dir, &mut rng, 8), scramble(&branch, &mut rng, 8));
-            history += &format!("\nours: {ours}\ntheirs: {theirs}\n{prefer:?}");
-            let report = fixture.snapshots().merge(&name, &MergeOptions { prefer, ..Default::default() });
-            assert_eq!(
-                report.map(|report| report.conflicts).map_err(|error| error.to_string()),
-                Ok(vec![]),
-                "{name}: {history}"
-            );
-            let merged = dir.describe(true);
-            let again = fixture.snapshots().merge(&name, &MergeOptions { prefer, ..Default::default() });
-            assert_eq!((again.unwrap(), dir.describe(true)), (MergeReport::default(), merged), "{name}: {history}");
-            assert_eq!(fixture.diff(&name, default()).changes, [], "{name}: {history}");
+    everywhere(|kind| {
+        let fixture = Site::new(kind);
+        for seed in seeds(60) {
+            let (mut rng, name) = (fastrand::Rng::with_seed(seed), format!("seed{seed}"));
+            let dir = fixture.dir(&name, "");
+            let mut history = scramble_in(kind, &dir, &mut rng, 25);
+            let branch = fixture.branch(&dir, &name);
+            for _ in 0..3 {
+                let prefer = rng.choice([Side::Ours, Side::Theirs]);
+                let (ours, theirs) = (scramble_in(kind, &dir, &mut rng, 8), scramble_in(kind, &branch, &mut rng, 8));
+                history += &format!("\nours: {ours}\ntheirs: {theirs}\n{prefer:?}");
+                let report = fixture.try_merge(&name, &MergeOptions { prefer, ..Default::default() });
+                assert_eq!(report.map(|report| report.conflicts), Ok(vec![]), "{name}: {history}");
+                let merged = dir.describe(true);
+                let again = fixture.try_merge(&name, &MergeOptions { prefer, ..Default::default() });
+                assert_eq!((again.unwrap(), dir.describe(true)), (Merged::default(), merged), "{name}: {history}");
+                assert_eq!(fixture.diff(&name, default()).changes, [], "{name}: {history}");
+            }
         }
-    }
-    assert_consistent(&fixture);
+        fixture.assert_consistent();
+    });
 }
 
 #[test]

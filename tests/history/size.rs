@@ -1,13 +1,12 @@
-//! Tests of large merges and restores: batches, what goes on meanwhile, the limit, cancellation and stalls.
+//! Tests of large merges and restores: batches, what goes on meanwhile, the limit and cancellation.
 
 use std::sync::mpsc;
 use std::thread;
 
 use nexus_kernel::util::progress::Operation;
-use nexus_kernel::{Error, FileSystem, RequestContext, Zone, ZoneIndex};
+use nexus_kernel::{Error, FileSystem, RequestContext, ZoneIndex};
 
 use super::*;
-use crate::state::ConditionKind;
 
 /// Enough files for several batches.
 const FILES: u32 = 700;
@@ -96,7 +95,7 @@ fn only_calls_inside_a_locked_directory_wait_and_status_says_so() {
     let (dir, other) = (fixture.dir("top", "a=1"), fixture.dir("other", ""));
     fixture.snapshot(&dir, "s");
     fixture.diff("s", all());
-    let zone = &*fixture.volume.engine.root;
+    let zone = &*dir.fs.router().zone(ZoneIndex(0)).unwrap();
     let guard = zone.subtree_locks().unwrap().lock(zone, dir.id.ino(), None).unwrap();
     let fs: &dyn FileSystem = &*dir.fs;
     thread::scope(|scope| {
@@ -143,8 +142,8 @@ fn a_cancelled_merge_changes_nothing() {
 #[test]
 fn more_changes_than_the_memory_limit_allows_are_refused_but_can_be_merged_in_parts() {
     let data = tempfile::tempdir().unwrap();
-    let config = crate::Config { memory: 2 << 20, ..testing::config(data.path()) };
-    let fixture = Fixture { volume: testing::open(&config), _data: data };
+    let config = nexus::Config { memory: 2 << 20, ..volume_config(data.path()) };
+    let fixture = Fixture { volume: open_volume(&config), _data: data };
     let (dir, branch) = fixture.fork("", "", &many("mkfifo a/#; mkfifo b/#; mkfifo c/#"));
     let error = fixture.snapshots().merge("b", &MergeOptions::default()).unwrap_err().to_string();
     assert!(error.contains("more than 2048 changes") && error.contains("--memory"), "{error}");
@@ -152,18 +151,4 @@ fn more_changes_than_the_memory_limit_allows_are_refused_but_can_be_merged_in_pa
     fixture.merge(only(&["a"]));
     fixture.merge(default());
     assert_eq!(dir.show(), branch.show());
-}
-
-#[test]
-fn the_state_of_a_stalled_volume_is_available_and_says_so() {
-    let fixture = Fixture::new();
-    let stalled = || thread::scope(|scope| scope.spawn(|| fixture.volume.state()).join().unwrap());
-    let held = fixture.volume.engine.root.replace_subtree(|| {
-        let state = stalled();
-        assert_eq!(state.conditions.iter().map(|found| found.kind).collect::<Vec<_>>(), [ConditionKind::Stalled]);
-        assert_eq!((state.problems.len(), state.zones.len()), (1, 1));
-        Err(Error::Busy)
-    });
-    assert_eq!(held, Err(Error::Busy));
-    assert_eq!(fixture.volume.state().conditions, []);
 }
