@@ -1,6 +1,7 @@
 //! Coverage-guided fuzz targets for the parsers of Nexus. See docs/internals/fuzzing.md.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a target reports a defect by panicking")]
 
+mod git;
 pub mod targets;
 #[cfg(test)]
 mod tests;

@@ -66,6 +66,13 @@ mod triggers;
 #[cfg(feature = "builtin")]
 mod util;
 
+/// Internals for the fuzz targets. Not a stable API.
+#[cfg(feature = "builtin")]
+#[doc(hidden)]
+pub mod fuzz {
+    pub use crate::agents::named_paths;
+}
+
 #[cfg(feature = "builtin")]
 pub use {
     agents::{undo_summary, user_git_paths},

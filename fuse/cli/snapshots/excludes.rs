@@ -3,11 +3,14 @@
 //! The command does that with the user's own rights. The daemon may be root, or on another machine.
 
 use std::fs;
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
 
 use nexus::snapshots::ExcludesFile;
 use nexus_kernel::util::text::printable;
@@ -18,6 +21,10 @@ use nexus_control::DirectoryStatus;
 
 /// The rules must fit into a request, also with every byte escaped.
 const MAX_RULES_BYTES: u64 = 128 << 10;
+/// Git waits forever if the configuration includes a named pipe.
+const GIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// More than any path.
+const MAX_VALUE_BYTES: u64 = 8 << 10;
 
 /// Returns the rules for a directory of a snapshot or branch. Its repository is consulted only on a local mount, since a
 /// server must not choose which of this machine's files it is sent.
@@ -50,10 +57,23 @@ fn configured(file: Option<&Path>) -> io::Result<Option<PathBuf>> {
     if let Some(file) = file {
         git.arg("--file").arg(file);
     }
-    let output = git.args(["--includes", "--path", "--get", "core.excludesFile"]).stdin(Stdio::null()).output()?;
-    let mut value = output.stdout;
+    git.args(["--includes", "--path", "--get", "core.excludesFile"]);
+    let mut child = git.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+    let stdout = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
+    let (sender, receiver) = mpsc::channel();
+    thread::spawn(move || {
+        let mut value = Vec::new();
+        let result = stdout.take(MAX_VALUE_BYTES).read_to_end(&mut value);
+        sender.send(result.map(|_| value))
+    });
+    let output = receiver.recv_timeout(GIT_TIMEOUT);
+    if output.is_err() {
+        child.kill()?;
+    }
+    let status = child.wait()?;
+    let mut value = output.map_err(io::Error::other)??;
     value.pop();
-    match output.status.code() {
+    match status.code() {
         Some(0) => Ok(Some(std::ffi::OsString::from_vec(value).into())),
         Some(1) => Ok(None),
         _ => Err(io::Error::other("git cannot read its configuration")),

@@ -1,12 +1,13 @@
 //! Inputs that once caused a panic or an unbounded allocation.
 
 use nexus_drivers::disk::SimDisk;
+use nexus_history::rules::git::reflog;
 use nexus_kernel::Error;
 use nexus_kernel::ports::disk::Disk;
 use nexus_zone::SpaceClass;
 use nexus_zone::cluster::raft::{Entry, Payload, Position};
 
-use crate::targets::{raft_log, wal};
+use crate::targets::{git_config, raft_log, wal};
 
 #[test]
 fn a_wal_with_an_exhausted_counter_refuses_records_and_keeps_the_earlier_ones() {
@@ -43,4 +44,21 @@ fn no_raft_entry_follows_the_largest_index() {
     for index in [0, u64::MAX] {
         assert!(matches!(add(index), Err(Error::Corrupt(_))));
     }
+}
+
+#[test]
+fn a_long_section_name_is_not_copied_for_each_setting() {
+    let text = format!("[{}]\n{}editor = ./a", "s".repeat(500_000), "k=\n".repeat(150_000));
+    assert_eq!(nexus_services::fuzz::named_paths(text.as_bytes()).len(), 1);
+}
+
+#[test]
+fn an_overlong_gitdir_is_not_followed() {
+    let text = format!("gitdir: {}/repository", "/a".repeat(4096));
+    assert!(!git_config::leads_to_repository(".git", text.as_bytes()));
+}
+
+#[test]
+fn a_restored_reflog_entry_without_a_line_break_stays_apart_from_the_next() {
+    assert_eq!(reflog::with_dropped(b"0 b\n", b"0 a", b""), b"0 a\n0 b\n");
 }

@@ -20,6 +20,8 @@ use super::units::GIT;
 use super::{Files, MAX_TEXT_BYTES, Subtree, path};
 use crate::ExcludesFile;
 
+/// Linux's limit. Each end of the path in a `.git` file is copied and looked up, so a longer one is not followed.
+const MAX_PATH_BYTES: usize = 4096;
 /// The directories that build tools and package managers fill, and can fill again.
 const BUILD_DIRECTORIES: [&str; 16] = [
     "target",
@@ -188,6 +190,7 @@ impl IgnoreRules {
         let target = link.strip_prefix(b"gitdir:").unwrap_or_default().trim_ascii();
         // Where the zone is mounted is not known here, so any end of an absolute path may be the path in the zone.
         let mut candidates: Vec<_> = match target.starts_with(b"/") {
+            _ if target.len() > MAX_PATH_BYTES => Vec::new(),
             true => path::ancestors(target).map(|(_, rest)| rest.to_vec()).collect(),
             false => Vec::from_iter(follow(dir, target)),
         };

@@ -27,7 +27,7 @@ use crate::util::{now_ns, now_sec};
 pub use runs::NewRun;
 pub use scope::{Anchor, Limits, Rule};
 use store::{Agent, MAX_CHAIN, Record};
-pub use survey::{Survey, user_git_paths};
+pub use survey::{Survey, named_paths, user_git_paths};
 pub use undo::{RunPoint, UndoOptions};
 
 /// An agent counts as running for this long after a heartbeat.

@@ -12,6 +12,14 @@ impl<'a> Line<'a> {
         self.0.splitn(2, |byte| *byte == b' ').nth(1).unwrap_or(self.0)
     }
 
+    /// Appends the entry on a line of its own, also after one that was cut short.
+    fn append_to(self, log: &mut Vec<u8>) {
+        if log.last().is_some_and(|byte| *byte != b'\n') {
+            log.push(b'\n');
+        }
+        log.extend_from_slice(self.0);
+    }
+
     fn message(self) -> &'a [u8] {
         self.0.splitn(2, |byte| *byte == b'\t').nth(1).unwrap_or_default()
     }
@@ -40,16 +48,18 @@ pub fn with_dropped(log: &[u8], before: &[u8], after: &[u8]) -> Vec<u8> {
     for old in lines(before) {
         if present.contains(old.key()) {
             for line in rest.by_ref() {
-                merged.extend_from_slice(line.0);
+                line.append_to(&mut merged);
                 if line.key() == old.key() {
                     break;
                 }
             }
         } else if !survivors.contains(old.key()) {
-            merged.extend_from_slice(old.0);
+            old.append_to(&mut merged);
         }
     }
-    merged.extend(rest.flat_map(|line| line.0));
+    for line in rest {
+        line.append_to(&mut merged);
+    }
     merged
 }
 

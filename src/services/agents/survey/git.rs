@@ -23,6 +23,10 @@ const MAX_HOOKS: usize = 1024;
 /// Beyond this many configuration files in one repository, or rules in all, the scope is refused.
 const MAX_CONFIG_FILES: usize = 256;
 const MAX_RULES: usize = 8192;
+/// The most paths that are looked up for one repository: the words of its settings, and its hooks.
+const MAX_LOOKUPS: usize = 16_384;
+/// Linux's limit. The time to resolve a path grows with the square of its length.
+const MAX_PATH_BYTES: usize = 4096;
 
 /// The rules, and the warnings about what they cannot cover.
 #[derive(Default)]
@@ -37,6 +41,7 @@ struct Protector<'a> {
     top: &'a Path,
     paths: &'a mut BTreeSet<PathBuf>,
     notes: &'a mut Vec<Note>,
+    lookups: usize,
     configs_read: usize,
 }
 
@@ -45,7 +50,8 @@ pub fn protect(files: Files<'_>, repositories: &BTreeSet<PathBuf>) -> Result<Pro
     let mut paths = BTreeSet::new();
     let mut protected = Protected::default();
     for top in repositories {
-        Protector { files, top, paths: &mut paths, notes: &mut protected.notes, configs_read: 0 }.repository()?;
+        Protector { files, top, paths: &mut paths, notes: &mut protected.notes, lookups: 0, configs_read: 0 }
+            .repository()?;
     }
     // A rule at each directory on the way keeps the command from replacing that, and follows the owner's renames.
     for path in &paths {
@@ -76,11 +82,23 @@ pub fn git_directory(files: Files<'_>, top: &Path) -> Result<Resolved> {
 fn follow_pointer(files: Files<'_>, dir: &Path, found: Resolved, prefix: &[u8]) -> Result<Resolved> {
     let text = files.read(&found, MAX_CONFIG_BYTES)?;
     let Some(named) = text.as_ref().and_then(|text| text.strip_prefix(prefix)) else { return Ok(found) };
+    check_length(files, dir, named.trim_ascii())?;
     let mut target = files.resolve_from(dir, Path::new(OsStr::from_bytes(named.trim_ascii())))?;
     // Behind a link, the file may be anywhere.
     target.links.extend(found.path.filter(|_| !found.links.is_empty()));
     target.links.extend(found.links);
     Ok(target)
+}
+
+fn check_length(files: Files<'_>, dir: &Path, named: &[u8]) -> Result<()> {
+    if named.len() > MAX_PATH_BYTES {
+        let dir = files.mounts.text(dir);
+        return Err(refused!(
+            LimitExceeded,
+            "the repository at {dir} names a path of more than {MAX_PATH_BYTES} bytes"
+        ));
+    }
+    Ok(())
 }
 
 impl Protector<'_> {
@@ -102,6 +120,18 @@ impl Protector<'_> {
         // If the repository moved, its relative paths would name other files.
         if self.paths.len() > before {
             self.paths.insert(common.join("config"));
+        }
+        Ok(())
+    }
+
+    fn count_lookups(&mut self, count: usize) -> Result<()> {
+        self.lookups += count;
+        if self.lookups > MAX_LOOKUPS {
+            let top = self.files.mounts.text(self.top);
+            return Err(refused!(
+                LimitExceeded,
+                "--protect-git: the configuration of {top} names more than {MAX_LOOKUPS} paths"
+            ));
         }
         Ok(())
     }
@@ -134,6 +164,12 @@ impl Protector<'_> {
         let path = self.keep_links(found, &format!("the configuration file {}", printable(named)));
         self.paths.extend(path.filter(|_| is_elsewhere));
         for Named { role, path } in named_paths(&text) {
+            self.count_lookups(1)?;
+            // A word of a command line may be no path at all, such as a token.
+            if role == Role::Argument && path.as_os_str().len() > MAX_PATH_BYTES {
+                continue;
+            }
+            check_length(self.files, self.top, path.as_os_str().as_bytes())?;
             match role {
                 // Git starts beside the name that it has opened, also if that is a link.
                 Role::Include if depth < MAX_INCLUDE_DEPTH => {
@@ -162,6 +198,7 @@ impl Protector<'_> {
             return Ok(());
         };
         let entries = file.map(|dir| self.files.entries(dir.node, 0, MAX_HOOKS)).transpose()?.unwrap_or_default();
+        self.count_lookups(entries.len())?;
         for (_, entry) in entries.iter().filter(|(_, entry)| entry.kind == FileKind::Symlink) {
             let found = self.files.resolve(&join(&path, &entry.name))?;
             let target = self.keep_links(found, &format!("the hook {}", printable(OsStr::from_bytes(&entry.name))));

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 
 /// Git's limit for nested includes.
 pub const MAX_INCLUDE_DEPTH: usize = 10;
+/// Each setting has a copy of its section's name, which is cut to this length. All names that matter are shorter.
+const MAX_SECTION_BYTES: usize = 32;
 /// The keys, in any section, whose value is a command line.
 const COMMAND_KEYS: [&str; 15] = [
     "askpass",
@@ -125,6 +127,7 @@ fn parse(text: &[u8]) -> Vec<Setting> {
             b'[' => {
                 input.next();
                 section = name(&mut input);
+                section.truncate(MAX_SECTION_BYTES);
                 skip_subsection(&mut input);
             }
             _ if byte.is_ascii_alphabetic() => {

@@ -28,7 +28,7 @@ use crate::namespaces::git_guard::{is_dot_git, is_git_directory};
 use crate::namespaces::{RuleState, Rules, Viewpoint};
 use crate::tree::FileKey;
 
-pub use git_config::user_git_paths;
+pub use git_config::{named_paths, user_git_paths};
 
 /// The most names that are listed, for patterns and for `--protect-git`.
 const MAX_NAMES: usize = 200_000;

@@ -7,12 +7,21 @@ use super::store::ObjectStore;
 
 /// The most commits that are read, dropped or not.
 const MAX_COMMITS: usize = 20_000;
+/// The most parents of all those commits together. One commit can list millions.
+const MAX_PARENTS: usize = 100_000;
 const MAX_OBJECTS: usize = 100_000;
 
 /// Returns the objects that `old` lead to and `kept` do not, as `git rev-list --objects OLD --not KEPT` does. It may return
 /// more, as when a commit has an earlier time than its parent.
 pub fn dropped_objects(store: &ObjectStore<'_>, old: &[ObjectId], kept: &[ObjectId]) -> Result<Vec<Link>> {
-    let mut walk = Walk { store, commits: HashMap::new(), queue: BinaryHeap::new(), found: Vec::new() };
+    let mut walk = Walk {
+        store,
+        commits: HashMap::new(),
+        queue: BinaryHeap::new(),
+        queued_dropped: HashSet::new(),
+        parent_count: 0,
+        found: Vec::new(),
+    };
     for id in kept {
         walk.reach(*id, true)?;
     }
@@ -20,8 +29,10 @@ pub fn dropped_objects(store: &ObjectStore<'_>, old: &[ObjectId], kept: &[Object
         walk.reach(*id, false)?;
     }
     // Newest first, so that a kept commit passes that on before its parents are looked at.
-    while walk.queue.iter().any(|(_, id)| walk.commits.get(id).is_some_and(|commit| !commit.is_kept)) {
-        let Some(commit) = walk.queue.pop().and_then(|(_, id)| walk.commits.get(&id).cloned()) else { break };
+    while !walk.queued_dropped.is_empty() {
+        let Some((_, id)) = walk.queue.pop() else { break };
+        walk.queued_dropped.remove(&id);
+        let Some(commit) = walk.commits.get(&id).cloned() else { break };
         for parent in commit.parents {
             walk.reach(parent, commit.is_kept)?;
         }
@@ -51,6 +62,9 @@ struct Walk<'a> {
     commits: HashMap<ObjectId, Commit>,
     /// The commits whose parents are still to be reached, by time.
     queue: BinaryHeap<(i64, ObjectId)>,
+    /// The commits in the queue that are not known to be kept.
+    queued_dropped: HashSet<ObjectId>,
+    parent_count: usize,
     /// The dropped tags.
     found: Vec<Link>,
 }
@@ -61,6 +75,7 @@ impl Walk<'_> {
             if let Some(known) = self.commits.get_mut(&id) {
                 if is_kept && !known.is_kept {
                     known.is_kept = true;
+                    self.queued_dropped.remove(&id);
                     self.queue.push((known.time_sec, id));
                 }
                 return Ok(());
@@ -80,9 +95,16 @@ impl Walk<'_> {
                     id = tagged.id;
                 }
                 (ObjectKind::Commit, Some((tree, parents))) => {
+                    self.parent_count += parents.len();
+                    if self.parent_count > MAX_PARENTS {
+                        return Err(ObjectError::Limit("100,000 parents of commits"));
+                    }
                     let parents = parents.iter().map(|parent| parent.id).collect();
                     let time_sec = commit_time(&object).unwrap_or(0);
                     self.commits.insert(id, Commit { tree: *tree, parents, time_sec, is_kept });
+                    if !is_kept {
+                        self.queued_dropped.insert(id);
+                    }
                     self.queue.push((time_sec, id));
                     return Ok(());
                 }
