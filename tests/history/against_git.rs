@@ -185,8 +185,11 @@ fn a_merge_has_the_result_of_git_merge_wherever_both_succeed() {
             let branch = fixture.branch(&dir, &name);
             for round in 0..if kind.has("Live branches") { 1 } else { 3 } {
                 let base = files_of(&branch);
-                let [(theirs, their_files), (ours, our_files)] = [&branch, &dir]
-                    .map(|side| ((0..3).map(|_| change(side, &mut rng)).collect::<String>(), files_of(side)));
+                let mut play = |side| ((0..3).map(|_| change(side, &mut rng)).collect::<String>(), files_of(side));
+                // A live branch would see our changes.
+                let early = kind.has("Live branches").then(|| play(&branch));
+                let (ours, our_files) = play(&dir);
+                let (theirs, their_files) = early.unwrap_or_else(|| play(&branch));
                 let sides = [base, our_files, their_files];
                 let options = MergeOptions { prefer: Some(Side::Theirs), ..Default::default() };
                 let report = fixture.try_merge(&name, &options).unwrap();

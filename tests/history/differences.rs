@@ -5,16 +5,8 @@ use std::cell::RefCell;
 use super::*;
 
 /// The names of the rows of the table in docs/reference/runs.md. The tests on real mounts cite them in comments.
-const ALLOWED: [&str; 8] = [
-    "The way back",
-    "Not atomic",
-    "Live branches",
-    "Renames",
-    "Hard links",
-    "Unsaved bases",
-    "Git objects",
-    "Small print",
-];
+const ALLOWED: [&str; 8] =
+    ["The way back", "Not atomic", "Live branches", "Renames", "Hard links", "Unsaved bases", "Git objects", "Times"];
 
 /// The rows of the tables that differ. Each paragraph starts with the name of its difference. A row is followed by the kinds
 /// of directory and their result.

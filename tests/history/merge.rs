@@ -71,7 +71,7 @@ fn hard_links_are_kept() {
         let fixture = Site::new(kind);
         let base = "a=1; ln a a2; b=2; ln b b2; c=3; e=4";
         let (ours, theirs) = match kind.has("Hard links") {
-            true => ("c=o", "save b2=t; n=5; ln n d/n2"),
+            true => ("c=o", "n=5; ln n d/n2"),
             false => ("c=o", "a=t; save b2=t; ln c c2; n=5; ln n d/n2; rm e; ln a e"),
         };
         let (dir, _branch) = fixture.fork(base, ours, theirs);
@@ -187,7 +187,10 @@ fn a_repeated_merge_takes_only_what_is_new() {
         fixture.merge(default());
         dir.run("a=o,2,3; b=o; rm n; mv m k");
         branch.run("a=t,2,T; m=T");
-        assert_eq!(statuses(&fixture.merge(default()).changes), "M:a M:m");
+        assert_eq!(
+            statuses(&fixture.merge(default()).changes),
+            if kind.has("Renames") { "M:a M:k" } else { "M:a M:m" }
+        );
         assert_eq!(dir.show(), "a=o,2,T b=o k=T");
         branch.run("a=t,2,3");
         fixture.merge(default());
@@ -401,4 +404,29 @@ fn the_branch_of_a_replaced_attempt_cannot_merge() {
     assert_eq!(dir.show(), "a=1");
     merge(2).unwrap();
     assert_eq!((dir.show(), start(3)), ("a=t".to_owned(), Err(nexus_kernel::Error::Exists)));
+}
+
+#[test]
+fn a_file_that_a_renamed_directory_takes_out_of_an_ignore_rule_loses_no_edit() {
+    everywhere(|kind| {
+        let fixture = Site::new(kind);
+        let (dir, _branch) = fixture.fork(".gitignore=/d/a; d/a=1; d/b=2", "d/a=o", "mv d e");
+        let merged = fixture.try_merge("b", &MergeOptions::default()).unwrap();
+        assert!(!merged.conflicts.is_empty() || dir.show() == ".gitignore=/d/a e/a=o e/b=2", "{}", dir.show());
+    });
+}
+
+#[test]
+fn a_change_of_a_deleted_file_goes_neither_to_its_twin_nor_to_its_old_path() {
+    everywhere(|kind| {
+        // Ours before theirs, theirs, and ours after.
+        for [early, theirs, late] in [["", "x/a=t", "rm x/a; save y/a=1"], ["rm x/a", "save x/a=t", ""]] {
+            let fixture = Site::new(kind);
+            let (dir, branch) = fixture.fork("x/a=1; y/a=1", early, "");
+            branch.run(theirs);
+            dir.run(late);
+            let conflicts = fixture.try_merge("b", &MergeOptions::default()).unwrap().conflicts;
+            assert_eq!(conflicts, [Conflict { path: "x/a".into(), kind: ConflictKind::ChangedAndDeleted }]);
+        }
+    });
 }

@@ -103,7 +103,7 @@ fn an_undo_gives_the_current_time_to_each_path_whose_content_changes() {
         let is_old = || paths.map(|path| run.owner.stat(path).inode.mtime.sec == 7);
         for _ in 0..2 {
             run.undo(false);
-            assert_eq!(is_old(), [false, false, false, false, true, true]);
+            assert_eq!(is_old(), [false, false, false, false, !kind.has("Times"), true]);
         }
     });
 }

@@ -4,7 +4,7 @@ use std::sync::mpsc;
 use std::thread;
 
 use nexus_kernel::util::progress::Operation;
-use nexus_kernel::{Error, FileSystem, RequestContext, ZoneIndex};
+use nexus_kernel::{FileSystem, RequestContext, ZoneIndex};
 
 use super::*;
 

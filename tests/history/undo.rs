@@ -153,6 +153,7 @@ fn an_undo_follows_directories() {
         ["d/a=1; d/b=2", "mv d/a a | rm d", "a=1", "a"],
         ["d/a=1; d/b=2", "| rm d/b | rm d", "d/a=1", ""],
         ["d/a=1", "rm d; mkdir d | d/n=O", "d/a=1 d/n=O", ""],
+        ["d/a=1; d/b=2", "mv d e; e/a=A | mv e f", "f/a=1 f/b=2", "f"],
         ["a/b/x=1", "mv a/b b | mv a b/a", "b/a/ b/x=1", "b"],
     ]);
 }

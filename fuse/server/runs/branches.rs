@@ -321,7 +321,14 @@ fn remove(
 fn unmerged(runs: &Runs, name: &str, excludes_file: Option<&ExcludesFile>) -> CodedResult<UnmergedStatus> {
     let filter =
         &Filter { user_rules: excludes_file.map(|file| file.rules.clone()).unwrap_or_default(), ..Filter::default() };
-    let work = nexus_hostfs::unmerged_work(&runs.branches.tree(name)?, filter)?;
+    let created = runs.branches.read(name)?.created;
+    let mut merges = runs.ledger.all();
+    merges.retain(|run| run.kind == RunKind::Merge && run.command == format!("merge {name}") && run.started >= created);
+    let was_taken_back = merges.iter().any(|merge| match merge.state {
+        RunState::Finished => tracked::recorder(runs, merge).is_ok_and(|recorder| recorder.has_undone_changes()),
+        state => state == RunState::Undone,
+    });
+    let work = nexus_hostfs::unmerged_work(&runs.branches.tree(name)?, filter, was_taken_back)?;
     Ok(UnmergedStatus {
         branch: name.to_owned(),
         changes: changes::sample(work.paths),

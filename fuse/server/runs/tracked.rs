@@ -320,9 +320,14 @@ pub(super) fn undo(
         (outcome.notes.len() > MAX_NOTES).then(|| format!("and {} more such paths", outcome.notes.len() - MAX_NOTES)),
     );
     for path in named.iter().map(|path| place(Path::new(std::ffi::OsStr::from_bytes(path)))) {
+        let vacated = shown.iter().filter_map(|change| match &change.action {
+            UndoAction::MovedBack(from) => Some(from),
+            _ => None,
+        });
         if !shown
             .iter()
             .map(|change| &change.path)
+            .chain(vacated)
             .chain(kept.iter().map(|kept| &kept.0))
             .any(|done| done.starts_with(&path))
         {

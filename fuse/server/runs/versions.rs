@@ -2,6 +2,7 @@
 
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
+use std::rc::Rc;
 
 use nexus::snapshots::{Selector, SnapshotKind};
 use nexus_control::{Parts, PathArgument, RunSelector, RunState, RunStatus, VersionStatus};
@@ -12,7 +13,8 @@ use nexus_kernel::util::text::printable;
 use nexus_services::api::Action;
 
 use super::requests::{find, usable};
-use super::{Context, tracked};
+use super::undo::UndoOptions;
+use super::{Context, in_volume, tracked};
 use crate::snapshots::{Places, changes, guarding_dir};
 
 /// How many of a directory's last runs are searched for a file.
@@ -46,13 +48,27 @@ pub(super) fn list(
     let runs = usable(if let RunSelector::LastIn(dir) = selector { context.runs_in(dir) } else { found }, 0)?;
     for run in runs.iter().rev().take(MAX_SEARCHED_RUNS) {
         let versions = of_run(context, run, path)?;
-        if !versions.is_empty() {
+        // A snapshot also has the files that its run never touched.
+        let is_bystander = !run.tracked && runs.len() > 1 && versions.len() == 1 && !has_changed(context, run, path);
+        if !versions.is_empty() && !is_bystander {
             return Ok(versions.into_iter().map(|version| version.status).collect());
         }
     }
     let who = if let [only] = &runs[..] { format!("run {} has", only.number) } else { "these runs have".to_owned() };
     Err(error!(NotFound, "{who} saved no version of a regular file {}", printable(&path.typed.0))
         .hint("`nexus-fuse diff --all --name-status` lists what a run has changed"))
+}
+
+fn has_changed(context: &Context<'_>, run: &RunStatus, path: &PathArgument) -> bool {
+    let options = UndoOptions { since: 0, paths: std::slice::from_ref(path), dry_run: true, force: false };
+    !in_volume::undo(context, run, options).is_ok_and(|undo| undo.restored_count + undo.kept_count == 0)
+}
+
+/// Compares a file in two snapshots in which it has the same size.
+fn has_same_content(sides: [&dyn Files; 2], path: &[u8], size_bytes: u64) -> bool {
+    let [one, other] = sides;
+    let mut offsets = (0..size_bytes).step_by(CHUNK_BYTES as usize);
+    offsets.all(|offset| one.read_at(path, offset, CHUNK_BYTES) == other.read_at(path, offset, CHUNK_BYTES))
 }
 
 pub(super) fn send(
@@ -101,7 +117,7 @@ fn in_snapshots(context: &Context<'_>, run: &RunStatus, path: &PathArgument) -> 
     snapshots.sort_by_key(|snapshot| snapshot.created);
     let mut all = Vec::new();
     let mut checkpoint = None;
-    let mut previous = None;
+    let mut previous: Option<Rc<dyn Files>> = None;
     for snapshot in snapshots {
         let point = run.points.iter().position(|point| point.snapshots.contains(&snapshot.name));
         let keeps_versions = matches!(snapshot.kind, SnapshotKind::Versions | SnapshotKind::BeforeRestore);
@@ -117,11 +133,17 @@ fn in_snapshots(context: &Context<'_>, run: &RunStatus, path: &PathArgument) -> 
         checkpoint = point.or(checkpoint);
         let created_ns = snapshot.created.sec.saturating_mul(1_000_000_000) + i64::from(snapshot.created.nsec);
         let is_after_run = run.ended_ns.is_some_and(|ended_ns| created_ns >= ended_ns);
-        let files = volume.snapshots().files_of(&Selector { name: snapshot.name.clone(), dir: snapshot.place.dir })?;
+        let files =
+            Rc::new(volume.snapshots().files_of(&Selector { name: snapshot.name.clone(), dir: snapshot.place.dir })?);
         let inner = inner.as_os_str().as_bytes().to_vec();
-        if let Some(stat) = files.stat(&inner)?.filter(|stat| stat.kind == FileKind::Regular && previous != Some(*stat))
-        {
-            previous = Some(stat);
+        let is_repeated = |stat: &FileStat| {
+            previous.as_deref().is_some_and(|previous| {
+                previous.stat(&inner) == Ok(Some(*stat))
+                    && has_same_content([previous, &*files], &inner, stat.size_bytes)
+            })
+        };
+        if let Some(stat) = files.stat(&inner)?.filter(|stat| stat.kind == FileKind::Regular && !is_repeated(stat)) {
+            previous = Some(files.clone());
             let mut status = status(run, &all, stat);
             status.is_left = is_after_run;
             status.checkpoint = checkpoint.unwrap_or(0) as u32;

@@ -36,6 +36,10 @@ if [ "$case" = name_resolution_survives_a_private_run_directory ]; then
     ln -s ../run/resolve/stub.conf /run/etc/upper/resolv.conf
     mount -t overlay -o lowerdir=/etc,upperdir=/run/etc/upper,workdir=/run/etc/work none /etc
 fi
+if [[ $case == *full_disk ]]; then
+    mkdir small
+    mount -t tmpfs -o "size=400M,uid=$uid" none small
+fi
 if [ "$case" = cargo_works ]; then
     export CARGO_HOME=${CARGO_HOME:-$HOME/.cargo} RUSTUP_HOME=${RUSTUP_HOME:-$HOME/.rustup}
 else

@@ -58,7 +58,7 @@ const RULE_CASES: &[&str] = &[
     "git commits under protect git",
     "protect git leaves nothing for the owners git to run",
 ];
-/// Those of `tracked.sh`, which run as an ordinary user.
+/// Those of `tracked.sh` and `saved_versions.sh`, which run as an ordinary user.
 const TRACKED_CASES: &[&str] = &[
     STORY,
     "tracked branches are resumed and merged",
@@ -67,6 +67,12 @@ const TRACKED_CASES: &[&str] = &[
     "tracked sandboxes outlive their commands",
     "tracked runs nest and serve mcp",
     "tracked directories follow the model",
+    "tracked undo works whatever the modes",
+    "tracked undo cuts no file on a full disk",
+    "tracked build output makes room first and expiry is reported",
+    "tracked undo of several projects names them and is taken back at once",
+    "tracked renames move back whole and leave no links",
+    "tracked merges lose no staged excluded or undone work",
     "presets and numbered runs work in a volume",
 ];
 const STORY: &str = "tracked changes are live shown and undone";
@@ -88,6 +94,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("network.sh"),
     include_str!("limits.sh"),
     include_str!("tracked.sh"),
+    include_str!("saved_versions.sh"),
     include_str!("rules.sh"),
     include_str!("cases.sh")
 );

@@ -130,7 +130,7 @@ a_merge_that_discards_can_be_undone() {
     exits 0 merge fix --theirs
     holds a theirs
     if is_tracked; then # Difference: The way back
-        [[ $out =~ undo\ --run\ ([0-9]+) ]]
+        [[ $out$err =~ undo\ --run\ ([0-9]+) ]]
         exits 0 undo --run "${BASH_REMATCH[1]}"
     else
         [[ $out =~ snapshot\ restore\ (before-merge-[0-9A-Z-]+) ]]

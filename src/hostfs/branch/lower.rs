@@ -7,10 +7,11 @@ use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use nexus_history::rules::git::index::{Index, MAX_INDEX_BYTES};
 use nexus_history::rules::path::{ancestors, join, lineage};
 use nexus_kernel::Result;
 
-use crate::disk::{Listed, Root, split};
+use crate::disk::{Digest, Listed, Root, read_range, split};
 use crate::record::Record;
 use crate::tree::Tree;
 
@@ -21,6 +22,16 @@ pub struct Lower {
     frozen: Option<Arc<Root>>,
     /// The live names in each frozen directory.
     live: HashMap<Vec<u8>, HashSet<Vec<u8>>>,
+}
+
+pub fn hash_of_name(name: &[u8]) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(name)
+}
+
+/// Sums up what a git index stages. `git status` rewrites the file, and leaves this as it is.
+pub fn digest_of_staged(root: &Root, index: &[u8]) -> Option<Digest> {
+    let bytes = read_range(&root.locate(index).ok()?.open_regular().ok()?, 0, MAX_INDEX_BYTES).ok()?;
+    Some(Digest::of_bytes(&Index::parse(&bytes)?.without_caches().encode()))
 }
 
 impl Lower {
@@ -57,14 +68,34 @@ impl Lower {
         Ok(entries)
     }
 
+    /// Whether a path existed at the start of the branch. That is not known in what git ignored.
+    pub fn existed_at_start(&self, record: &Record, path: &[u8]) -> Result<Option<bool>> {
+        if self.is_frozen(path) {
+            return Ok(Some(self.root(path).status(path)?.is_some()));
+        }
+        for (dir, name) in lineage(path).into_iter().filter(|at| !at.is_empty()).map(split) {
+            let Some(hashes) = record.names.get(dir) else { return Ok(None) };
+            if hashes.binary_search(&hash_of_name(name)).is_err() {
+                return Ok(Some(false));
+            }
+        }
+        Ok(Some(true))
+    }
+
     /// Whether the file at a path may be another than at the start of the branch.
     pub fn has_changed_since_start(&self, record: &Record, path: &[u8]) -> Result<bool> {
         if self.is_frozen(path) {
             return Ok(false);
         }
-        let Some(file) = self.host.status(path)?.filter(|file| !file.is_dir()) else { return Ok(false) };
+        let Some(file) = self.host.status(path)? else { return Ok(self.existed_at_start(record, path)? == Some(true)) };
+        if file.is_dir() {
+            return Ok(false);
+        }
         if file.inode.ctime > record.started {
-            return Ok(true);
+            return Ok(record
+                .staged
+                .get(path)
+                .is_none_or(|staged| digest_of_staged(&self.host, path) != Some(*staged)));
         }
         // The rename of a directory changes its own ctime, and that of no file in it.
         for (dir, _) in ancestors(path).filter(|(dir, _)| !dir.is_empty()) {

@@ -245,8 +245,11 @@ impl Branch {
         let copy = self.home.locate(AHEAD)?;
         let _ = copy.remove(false);
         copy_entry(&self.lower.root(path).locate(path)?, &shown, &copy)?;
-        let digest =
-            if shown.inode.size <= Digest::MAX_BYTES { Some(Digest::of_file(&copy.open_regular()?)?) } else { None };
+        let digest = if shown.inode.allocated <= Digest::MAX_BYTES {
+            Some(Digest::of_file(&copy.open_regular()?)?)
+        } else {
+            None
+        };
         self.state().ahead = Some(Ahead { stamp: shown.stamp(), digest });
         Ok(Some(copying))
     }
@@ -361,7 +364,9 @@ impl Branch {
             {
                 if state.worth.is_merge_base(path, size_bytes) {
                     self.store.copy(blob, &content, Room::Needed)?;
-                } else if size_bytes <= Digest::MAX_BYTES && !is_git_object(path) && !state.worth.is_build_output(path)
+                } else if status.inode.allocated <= Digest::MAX_BYTES
+                    && !is_git_object(path)
+                    && !state.worth.is_build_output(path)
                 {
                     let known =
                         state.ahead.filter(|ahead| ahead.stamp == status.stamp()).and_then(|ahead| ahead.digest);

@@ -1,15 +1,17 @@
-//! Starts a branch: notes the time and the directories, by which later changes of the host are recognised, and for a frozen
+//! Starts a branch: notes the time, the directories and their names, by which later changes of the host are recognised, and for a frozen
 //! branch copies the files.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use nexus_history::rules::git::index::INDEX;
 use nexus_history::rules::path::{below, join};
 use nexus_history::rules::units::{self, GIT, RepositoryKind, Unit, UnitKind};
 use nexus_kernel::{Clock, Error, Result, SystemClock, Timestamp};
 use rustix::fs::{FileType, Mode};
 use rustix::time::{ClockId, clock_gettime};
 
+use super::lower::{digest_of_staged, hash_of_name};
 use super::pins::{MAX_PASSES, stays_live, wait_for_git};
 use crate::disk::{Listed, OrError, Root, Status, copy_entry, read_xattrs, set_times, write_xattrs};
 use crate::record::{Entry, Journal};
@@ -28,10 +30,7 @@ pub fn start(host: &Tree, journal: &mut Journal, frozen: Option<&Root>) -> Resul
         let entries = match &mut copier {
             Some(copier) => copier.enter(&dir)?,
             None if journal.record.directories.len() > MAX_DIRECTORIES => break,
-            None => {
-                let may_be_dir = |kind| matches!(kind, FileType::Directory | FileType::Unknown);
-                host.host.list_some(&dir, may_be_dir, usize::MAX).unwrap_or_default()
-            }
+            None => note_directory(host, journal, &dir)?,
         };
         let mut files = Vec::new();
         for entry in entries {
@@ -61,6 +60,25 @@ pub fn start(host: &Tree, journal: &mut Journal, frozen: Option<&Root>) -> Resul
     }
     journal.append(Entry::Started(started))?;
     journal.sync()
+}
+
+/// Notes the names in a directory and what its repository has staged, and returns its subdirectories.
+fn note_directory(host: &Tree, journal: &mut Journal, dir: &[u8]) -> Result<Vec<Listed>> {
+    let mut hashes = Vec::new();
+    let may_be_dir = |name: &[u8], kind| {
+        hashes.push(hash_of_name(name));
+        matches!(kind, FileType::Directory | FileType::Unknown)
+    };
+    let Ok(entries) = host.host.list_some(dir, may_be_dir, usize::MAX) else { return Ok(Vec::new()) };
+    hashes.sort_unstable();
+    journal.append(Entry::Names { dir: dir.to_vec(), hashes })?;
+    let path = join(&join(dir, GIT), INDEX);
+    if entries.iter().any(|entry| entry.name == GIT)
+        && let Some(digest) = digest_of_staged(&host.host, &path)
+    {
+        journal.append(Entry::Staged { path, digest })?;
+    }
+    Ok(entries)
 }
 
 fn coarse_time() -> Timestamp {

@@ -279,8 +279,21 @@ impl Diff {
         let listed: HashSet<_> = self.changes.iter().map(|change| &*change.path).collect();
         let parents: HashSet<_> = self.changes.iter().flat_map(|it| [split(&it.path).0, split(&it.origin).0]).collect();
         let mut omitted = Vec::new();
+        // The directories that `git apply` cannot empty.
+        let mut remaining = HashSet::new();
         let mut write = |change: &Change| -> io::Result<()> {
-            let skipped = change.write(out, with_binary)?;
+            let is_blocked =
+                with_binary && remaining.contains(&change.path) && change.new.as_ref().is_some_and(|new| !new.is_dir());
+            let skipped = if is_blocked {
+                Some("file in the place of a special file's directory")
+            } else {
+                change.write(out, with_binary)?
+            };
+            if change.new.is_none()
+                && change.old.as_ref().is_some_and(|old| matches!(old.version.content, Content::Special { .. }))
+            {
+                remaining.extend(ancestors(&change.path).map(|(dir, _)| dir.to_vec()));
+            }
             if let Some(what) = skipped {
                 let verb = match change.status() {
                     ChangeStatus::Added => "added",
@@ -309,6 +322,7 @@ impl Diff {
                 }
             }
         }
+        omitted.sort();
         Ok(omitted)
     }
 }

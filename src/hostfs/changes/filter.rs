@@ -1,6 +1,6 @@
 //! [`Filter`]: the paths that a diff or merge covers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 
 use nexus_history::rules::filter::Scope;
@@ -11,6 +11,8 @@ use nexus_kernel::Result;
 
 use super::file::{File, is_dir};
 use super::steps::{Changes, Step, Steps, base_of, target_of};
+use crate::disk::split;
+use crate::record::Renamed;
 use crate::scopes::Scopes;
 use crate::tree::Tree;
 
@@ -49,7 +51,7 @@ impl Filter {
         let excludes_file = Some(ExcludesFile { rules: self.user_rules.clone(), is_of_repository: true });
         let request = PathFilter { paths: Vec::new(), exclude: self.exclude.clone(), all: self.all, excludes_file };
         let mut scopes = Scopes::new(tree, &request, self.paths.clone(), earlier_rules(changes, tree))?;
-        let mut left_out = BTreeSet::new();
+        let mut ignored = HashMap::new();
         let mut covered = BTreeSet::new();
         for (path, steps) in &changes.steps {
             let (side, file) = match target_of(steps) {
@@ -58,13 +60,19 @@ impl Filter {
             };
             match scopes.of(&side as &dyn Files, path, file.is_some_and(File::is_dir))? {
                 scope if scope.is_selected() => drop(covered.insert(path.clone())),
-                Scope::Ignored { top_len } => {
-                    let top = path.get(..top_len).unwrap_or(path);
-                    if !left_out.contains(top) && steps.iter().any(Step::is_change) {
-                        left_out.insert(top.to_vec());
-                    }
-                }
+                Scope::Ignored { top_len } => drop(ignored.insert(&**path, top_len)),
                 _ => {}
+            }
+        }
+        if tree.branch.is_some() {
+            keep_renames_whole(changes, &ignored, &mut covered);
+        }
+        ignored.retain(|path, _| !covered.contains(*path));
+        let mut left_out = BTreeSet::new();
+        for (path, top_len) in ignored {
+            let top = path.get(..top_len).unwrap_or(path);
+            if !left_out.contains(top) && changes.of(path).iter().any(Step::is_change) {
+                left_out.insert(top.to_vec());
             }
         }
         // A covered file needs the new directories above it.
@@ -73,6 +81,25 @@ impl Filter {
         covered.extend(above.map(<[u8]>::to_vec).collect::<BTreeSet<_>>());
         let hidden = changes.steps.extract_if(.., |path, _| !covered.contains(path)).collect();
         Ok(Filtered { hidden, left_out: left_out.iter().map(|path| reported(path)).collect(), scopes })
+    }
+}
+
+/// Covers both paths or neither of a file that a renamed directory takes under an ignore rule, or out of one. Half of the
+/// rename would delete the file, or add a stale copy of it. What is not covered moves with its directory.
+fn keep_renames_whole(changes: &Changes, ignored: &HashMap<&[u8], usize>, covered: &mut BTreeSet<Vec<u8>>) {
+    // The renames that take place, by their old paths. Parents come first.
+    let mut whole = HashMap::<&[u8], &[u8]>::new();
+    for Renamed { from, to } in changes.renames.iter().filter(|renamed| target_of(changes.of(&renamed.from)).is_none())
+    {
+        let is_carried = whole.get(split(from).0) == Some(&split(to).0) && file_name(from) == file_name(to);
+        if is_carried && ignored.contains_key(&**to) {
+            covered.remove(from);
+        } else if is_carried && covered.contains(to) && ignored.contains_key(&**from) {
+            covered.insert(from.clone());
+        } else if !covered.contains(from) || !covered.contains(to) {
+            continue;
+        }
+        whole.insert(from, to);
     }
 }
 

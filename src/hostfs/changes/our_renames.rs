@@ -5,17 +5,19 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use nexus_history::rules::filter::Scope;
 use nexus_history::rules::ignore::build_directory_above;
-use nexus_history::rules::path::{ancestors, entries_within, join, names};
-use nexus_history::rules::units::{self, GIT};
+use nexus_history::rules::path::{ancestors, below, entries_within, is_within, join, lineage, names};
+use nexus_history::rules::units::{self, GIT, UnitKind};
 use nexus_kernel::Result;
 
 use super::file::File;
 use super::renames::{Candidate, by_content};
 use super::steps::{Changes, Doubt, Step, base_of, target_of};
 use crate::branch::Branch;
-use crate::disk::Status;
+use crate::disk::{DirectoryId, Status};
 use crate::record::Renamed;
+use crate::scopes::Scopes;
 use crate::tree::Tree;
 
 /// The search ends after this many entries. What it has not found then counts as deleted, which is a conflict.
@@ -27,40 +29,98 @@ struct Found {
 }
 
 /// Git and builds replace their files all the time, and nobody renames one.
-fn is_searched(path: &[u8]) -> bool {
+pub fn is_searched(path: &[u8]) -> bool {
     !names(path).any(|name| name == GIT) && build_directory_above(path).is_none()
 }
 
+/// The renames that have been followed.
+#[derive(Default)]
+pub struct Followed {
+    pub new_paths: HashMap<Vec<u8>, Vec<u8>>,
+    old_paths: HashMap<Vec<u8>, Vec<u8>>,
+}
+
+fn translate(renames: &HashMap<Vec<u8>, Vec<u8>>, path: &[u8]) -> Vec<u8> {
+    let renamed = lineage(path).into_iter().rev().find_map(|at| Some(join(renames.get(at)?, below(path, at)?)));
+    renamed.unwrap_or_else(|| path.to_vec())
+}
+
+impl Followed {
+    /// Where the steps of a path are now.
+    pub fn new_path(&self, path: &[u8]) -> Vec<u8> {
+        translate(&self.new_paths, path)
+    }
+
+    /// Where the steps of a path come from.
+    pub fn old_path(&self, path: &[u8]) -> Vec<u8> {
+        translate(&self.old_paths, path)
+    }
+
+    fn add(&mut self, renamed: Renamed) {
+        let old = self.old_path(&renamed.from);
+        self.new_paths.insert(old.clone(), renamed.to.clone());
+        self.old_paths.insert(renamed.to, old);
+    }
+}
+
+/// The branch that is being merged, and the paths that its filter covers.
+pub struct Merging<'a> {
+    pub branch: &'a Branch,
+    pub scopes: &'a mut Scopes,
+}
+
+/// Returns the path of each directory that a search finds.
+pub fn find_directories(tree: &Tree) -> HashMap<DirectoryId, Vec<u8>> {
+    directories_by_id(&search(tree))
+}
+
+fn directories_by_id(all: &[Found]) -> HashMap<DirectoryId, Vec<u8>> {
+    all.iter().filter_map(|found| Some((found.status.directory_id()?, found.path.clone()))).collect()
+}
+
 impl Changes {
-    /// Returns the renames that have been followed. `branch` is the one that the steps come from, if any.
-    pub fn follow_our_renames(&mut self, tree: &Tree, branch: Option<&Branch>) -> Result<Vec<Renamed>> {
+    pub fn follow_our_renames(&mut self, tree: &Tree, mut merging: Option<Merging<'_>>) -> Result<Followed> {
+        let mut followed = Followed::default();
         let dirs = self.missing_directories(tree)?;
         if dirs.is_empty() && self.missing_files(tree)?.is_empty() {
-            return Ok(Vec::new());
+            return Ok(followed);
         }
         let all = search(tree);
-        let by_id: HashMap<_, _> =
-            all.iter().filter_map(|found| Some((found.status.directory_id()?, &found.path))).collect();
-        let mut followed: Vec<Renamed> = Vec::new();
+        let by_id = directories_by_id(&all);
+        let branch = merging.as_ref().map(|merging| merging.branch);
+        let units = self.units(tree)?;
+        let own_renames: HashMap<_, _> = self.renames.iter().map(|own| (own.from.clone(), own.to.clone())).collect();
+        let mut may_follow = |old: &[u8], new: &[u8], is_dir: bool| -> Result<bool> {
+            let scope = merging.as_mut().map(|merging| merging.scopes.of(tree, new, is_dir)).transpose()?;
+            // A rename within a repository is a change of that.
+            let is_in_repository =
+                units.of(old).is_some_and(|unit| unit.kind != UnitKind::Database && unit.path != old);
+            // Each side has moved its directory into the other's.
+            let is_cycle = is_dir && is_within(&translate(&own_renames, new), old);
+            Ok(!is_in_repository && !is_cycle && !matches!(scope, Some(Scope::Excluded | Scope::Ignored { .. })))
+        };
         for dir in dirs {
             let Some(to) = self.directories.get(&dir).and_then(|id| by_id.get(id)) else { continue };
-            // Its steps may have moved with a directory above it.
-            let from = followed.iter().fold(dir, |at, outer| outer.apply(&at).unwrap_or(at));
-            if entries_within(&self.steps, to).next().is_none() {
-                let renamed = Renamed::new(&from, to);
-                self.relocate(&renamed);
-                followed.push(renamed);
+            if entries_within(&self.steps, to).next().is_none() && may_follow(&dir, to, true)? {
+                // Its steps may have moved with a directory above it.
+                let renamed = Renamed::new(&followed.new_path(&dir), to);
+                self.relocate_steps(&renamed);
+                followed.add(renamed);
             }
         }
         for renamed in self.renamed_files(tree, &all, branch)? {
-            self.relocate(&renamed);
+            if !may_follow(&followed.old_path(&renamed.from), &renamed.to, false)? {
+                continue;
+            }
+            self.relocate_steps(&renamed);
             if let Some(last) = self.steps.get_mut(&renamed.to).and_then(|steps| steps.last_mut())
                 && last.target.is_none()
             {
                 last.doubt = Some(Doubt::Renamed);
             }
-            followed.push(renamed);
+            followed.add(renamed);
         }
+        self.relocate_renames(|path| Some(followed.new_path(path)));
         Ok(followed)
     }
 
@@ -117,20 +177,19 @@ impl Changes {
                 None => deleted.push(old),
             }
         }
-        // Only a frozen branch knows which files are new. Elsewhere, one that an editor has saved looks new too, and a similar
+        // Only a branch knows which files are new. To an undo, one that an editor has saved looks new too, and a similar
         // neighbour would get the steps of a file that was deleted.
-        let frozen = |path: &[u8]| branch.filter(|branch| branch.lower.is_frozen(path));
         let mut new_files = Vec::new();
         for Found { path, status } in by_number.into_values().filter(|_| !deleted.is_empty()) {
-            let is_new = match frozen(path) {
-                Some(branch) => branch.lower.root(path).status(path)?.is_none(),
+            let is_new = match branch {
+                Some(branch) => branch.lower.existed_at_start(&branch.state().journal.record, path)? == Some(false),
                 None => status.inode.btime > self.started,
             };
             if is_new {
                 new_files.extend(File::now(tree, path)?.map(|file| (path, file)));
             }
         }
-        let added = new_files.iter().map(|(path, file)| Candidate { path, file, may_differ: frozen(path).is_some() });
+        let added = new_files.iter().map(|(path, file)| Candidate { path, file, may_differ: branch.is_some() });
         renames.extend(by_content(deleted, added.collect())?);
         Ok(renames)
     }

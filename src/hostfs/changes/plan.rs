@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nexus_history::ConflictKind;
 use nexus_history::rules::Files;
 use nexus_history::rules::path::{entries_within, join, lineage, reported};
 use nexus_history::rules::units::{self, Unit};
 use nexus_history::rules::verify::{States, Violation};
+use nexus_history::{ConflictKind, Side};
 use nexus_kernel::Result;
 use nexus_services::UndoNote;
 
@@ -179,6 +179,9 @@ impl<'a> Plan<'a> {
             // The run made the directory, and others put the file there.
             let is_of_run =
                 !steps.is_empty() && parent.conflict.is_none() && (base_of(steps).is_none() || is_dir(&parent.now));
+            if self.policy.prefer == Some(Side::Theirs) {
+                self.clear_way_to(dir)?;
+            }
             if !(is_of_run || self.policy.takes_theirs()) || !self.add_directories(&path)? {
                 self.refuse(&path, ConflictKind::ChangedAndDeleted)?;
                 has_refused = true;
@@ -187,6 +190,18 @@ impl<'a> Plan<'a> {
             }
         }
         Ok(has_refused)
+    }
+
+    /// Plans the removal of a file that others have put in the place of a directory, or of one above it.
+    fn clear_way_to(&mut self, dir: &[u8]) -> Result<()> {
+        for path in lineage(dir) {
+            let is_file = self.at(path)?.result.as_ref().is_some_and(|file| !file.is_dir());
+            if is_file && self.changes.of(path).is_empty() && !units::has_journal(self.tree, path)? {
+                self.at(path)?.set(None);
+                self.report(path, ConflictKind::FileAndDirectory)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the units that the plan would damage. Files may come from the targets of the steps, or from `states`.

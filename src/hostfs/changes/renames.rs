@@ -91,12 +91,16 @@ impl Changes {
     }
 
     /// Makes the steps at and below one path those of another, after any that this has.
-    pub fn relocate(&mut self, paths: &Renamed) {
+    pub fn relocate_steps(&mut self, paths: &Renamed) {
         for (path, steps) in paths.take_from(&mut self.steps) {
             self.steps.entry(path).or_default().extend(steps);
         }
+    }
+
+    /// Lets the renames name the paths to which their steps have been relocated.
+    pub fn relocate_renames(&mut self, new_path: impl Fn(&[u8]) -> Option<Vec<u8>>) {
         for path in self.renames.iter_mut().flat_map(|renamed| [&mut renamed.from, &mut renamed.to]) {
-            if let Some(new) = paths.apply(path) {
+            if let Some(new) = new_path(path).filter(|_| !self.steps.contains_key(path)) {
                 *path = new;
             }
         }

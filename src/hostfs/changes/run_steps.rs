@@ -72,9 +72,9 @@ impl<'a> RunVersions<'a> {
         }
         for moved in self.record.moves.iter().filter(|moved| moved.checkpoint >= since) {
             match move_back(moved) {
-                MoveBack::No => {}
+                MoveBack::No => follow(moved, &mut changes),
                 MoveBack::Whole if self.can_move_back(moved)? => {
-                    changes.relocate(&moved.paths);
+                    follow(moved, &mut changes);
                     changes.moves.push(moved.paths.reversed());
                 }
                 how => self.expand(moved, how, &mut changes)?,
@@ -196,4 +196,20 @@ impl<'a> RunVersions<'a> {
             blob = stored.blob;
         }
     }
+}
+
+/// Takes the steps from before a move to where their files are now.
+fn follow(moved: &Move, changes: &mut Changes) {
+    let back = moved.paths.reversed();
+    for (path, steps) in moved.paths.take_from(&mut changes.steps) {
+        let (earlier, later): (Vec<_>, Vec<_>) = steps.into_iter().partition(|step| step.sequence < moved.sequence);
+        if let Some(old_path) = back.apply(&path).filter(|_| !later.is_empty()) {
+            changes.steps.insert(old_path, later);
+        }
+        if !earlier.is_empty() {
+            changes.steps.entry(path).or_default().extend(earlier);
+        }
+    }
+    changes.relocate_renames(|path| moved.paths.apply(path));
+    changes.directories.insert(moved.paths.to.clone(), moved.id);
 }

@@ -4,7 +4,7 @@ use nexus_history::plain::{MarkedText, has_markers, merge_with_markers};
 use nexus_history::rules::attributes::{is_privileged, merge_attributes};
 use nexus_history::{ConflictKind, Side};
 
-use super::file::{File, is_same, is_unchanged};
+use super::file::{File, is_dir, is_same, is_unchanged};
 use super::steps::{Doubt, Step};
 
 /// How conflicts are settled.
@@ -116,6 +116,10 @@ fn take(outcome: &mut Outcome, step: &Step, policy: Policy) -> Result<(), Confli
     let base = match step.doubt {
         Some(Doubt::Mixed) => return Err(ConflictKind::BothChanged),
         Some(Doubt::Renamed) => return Err(ConflictKind::ChangedAndDeleted),
+        // Others had deleted the file before the branch wrote it.
+        Some(Doubt::LateBase) if base.is_none() && outcome.result.is_none() && !is_dir(target) => {
+            return Err(ConflictKind::ChangedAndDeleted);
+        }
         // The true base is not known, so the two sides have nothing in common.
         Some(Doubt::LateBase) if outcome.result.is_some() && !keeps_content() => &None,
         Some(Doubt::LateBase) | None => base,

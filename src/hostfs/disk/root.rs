@@ -105,12 +105,17 @@ impl Root {
 
     /// Returns the entries of a directory. One that is missing, or is a mount point, has none.
     pub fn list(&self, path: &[u8]) -> Result<Vec<Listed>> {
-        self.list_some(path, |_| true, usize::MAX)
+        self.list_some(path, |_, _| true, usize::MAX)
     }
 
     /// Returns up to `limit` entries whose type is wanted, and spares the examination of the others. A file system may
     /// report any type as unknown.
-    pub fn list_some(&self, path: &[u8], is_wanted: fn(FileType) -> bool, limit: usize) -> Result<Vec<Listed>> {
+    pub fn list_some(
+        &self,
+        path: &[u8],
+        mut is_wanted: impl FnMut(&[u8], FileType) -> bool,
+        limit: usize,
+    ) -> Result<Vec<Listed>> {
         let Some(dir) = unless_absent(self.directory(path, OFlags::RDONLY))? else { return Ok(Vec::new()) };
         let _searchable = Widened::to(&dir, 0o100);
         let mut buffer = Vec::with_capacity(LISTING_BUFFER_BYTES);
@@ -121,7 +126,7 @@ impl Root {
         {
             let Some(entry) = unless_absent(entry.or_error())? else { break };
             let name = entry.file_name().to_bytes();
-            if matches!(name, b"." | b"..") || !is_wanted(entry.file_type()) {
+            if matches!(name, b"." | b"..") || !is_wanted(name, entry.file_type()) {
                 continue;
             }
             match Status::at(&dir, name) {

@@ -52,6 +52,10 @@ pub enum Entry {
     Pinned { path: Vec<u8>, pin: Pin },
     /// A branch shows a copy of the directory, except at and below these paths.
     Frozen { live: Vec<Vec<u8>> },
+    /// The sorted hashes of the names that a directory had when a live branch began.
+    Names { dir: Vec<u8>, hashes: Vec<u64> },
+    /// What the git index at this path staged then.
+    Staged { path: Vec<u8>, digest: Digest },
 }
 
 impl Entry {
@@ -147,6 +151,8 @@ pub struct Record {
     pub remainders: Vec<Remainder>,
     pub digests: HashMap<Blob, Digest>,
     pub directories: HashMap<Vec<u8>, DirectoryId>,
+    pub names: HashMap<Vec<u8>, Vec<u64>>,
+    pub staged: HashMap<Vec<u8>, Digest>,
     /// The first path of what has been renamed, by its current one.
     origins: BTreeMap<Vec<u8>, Vec<u8>>,
     pub pins: HashMap<Vec<u8>, Pin>,
@@ -294,6 +300,8 @@ impl Record {
             Entry::Remainder(remainder) => self.remainders.push(remainder),
             Entry::Pinned { path, pin } => drop(self.pins.insert(path, pin)),
             Entry::Frozen { live } => self.live = Some(live),
+            Entry::Names { dir, hashes } => drop(self.names.insert(dir, hashes)),
+            Entry::Staged { path, digest } => drop(self.staged.insert(path, digest)),
             Entry::Whiteout { path } => drop(self.whiteouts.insert(path)),
         }
     }

@@ -124,10 +124,10 @@ impl Store {
     }
 
     /// Saves a file by giving it another name. Returns `false` if that takes a copy.
-    pub fn link(&self, blob: Blob, file: &Location<'_>, status: &Status, room: Room) -> Result<bool> {
+    pub fn link(&self, blob: Blob, file: &Location<'_>, status: &Status) -> Result<bool> {
         let name = self.name(blob);
         let saved = self.root.locate(&name)?;
-        self.charged(&name, status.inode.allocated, room, || match file.link_to(&saved) {
+        self.charged(&name, status.inode.allocated, Room::Needed, || match file.link_to(&saved) {
             Err(Error::CrossZone | Error::NotPermitted | Error::TooManyLinks | Error::NotSupported | Error::Exists) => {
                 Ok(false)
             }

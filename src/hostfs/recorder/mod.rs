@@ -161,6 +161,12 @@ impl Recorder {
         recording.record().paths.is_empty() && recording.record().moves.is_empty()
     }
 
+    /// Whether any of its changes has been undone.
+    #[doc(hidden)]
+    pub fn has_undone_changes(&self) -> bool {
+        !self.lock().record().undone.is_empty()
+    }
+
     /// The space that the saved versions take.
     pub fn saved_bytes(&self) -> u64 {
         self.store.used_bytes()
@@ -244,13 +250,19 @@ impl Recording<'_> {
 
     /// Puts the file at `new` in the place of `path`. The host's directory must have both, or else the branch.
     pub fn replace(&mut self, path: &[u8], new: &Location<'_>) -> Result<()> {
+        let linked = self.state.known.get(&new.status()?.number).filter(|known| known.saved == Saved::AsLink).copied();
         self.change(&[path], |this| {
             let target = match this.tree.status(path)? {
                 Some(_) => this.tree.for_change(path)?,
                 None => this.tree.for_create(path)?,
             };
             this.unnaming(path, |_| new.move_to(&target))
-        })
+        })?;
+        if let Some(linked) = linked {
+            // The link still saves the content if there is no room for a copy.
+            let _ = self.unshare(path, linked.blob);
+        }
+        Ok(())
     }
 
     /// Makes a file safe to change in place, and returns whether it is stored elsewhere than before.

@@ -93,7 +93,7 @@ impl Recording<'_> {
         let _access = OwnerAccess::begin();
         let moved: Vec<_> = inside.iter().flatten().map(|rest| join(&paths.to, rest)).collect();
         let observed = self.change(&moved.iter().map(Vec::as_slice).collect::<Vec<_>>(), |_| Ok(()));
-        moved.iter().for_each(|path| self.save_moved(path));
+        self.save_moved(&moved);
         if observed.is_err() || inside.is_none() {
             self.state.unsaved_moves.insert(paths.to.clone());
         }
@@ -106,7 +106,7 @@ impl Recording<'_> {
         let mut found = vec![Vec::new()];
         let mut pending = found.clone();
         while let Some(rest) = pending.pop() {
-            for entry in self.tree.host.list_some(&join(dir, &rest), |_| true, limit).ok()? {
+            for entry in self.tree.host.list_some(&join(dir, &rest), |_, _| true, limit).ok()? {
                 let path = join(&rest, &entry.name);
                 pending.extend(entry.status.is_dir().then(|| path.clone()));
                 found.push(path);
@@ -135,7 +135,7 @@ impl Recording<'_> {
             let _ = self.append(Entry::Renamed(renamed));
         }
         let _access = OwnerAccess::begin();
-        paths.iter().for_each(|path| self.save_moved(path));
+        self.save_moved(&paths);
         Ok(())
     }
 

@@ -13,10 +13,10 @@ use crate::scopes::is_git_object;
 
 /// A larger file is copied without the lock, so that other changes go on.
 pub(crate) const LARGE_BYTES: u64 = 8 << 20;
-/// A larger file that is renamed is saved by a hard link.
-const MAX_MOVED_COPY_BYTES: u64 = 1 << 20;
-/// Where a hard link is not possible, a larger one is not saved.
-const MAX_UNLINKABLE_BYTES: u64 = 64 << 20;
+/// A renamed file up to this size is always saved.
+const SMALL_MOVED_BYTES: u64 = 1 << 20;
+/// What one rename may copy of larger files.
+const MAX_MOVED_BYTES: u64 = 256 << 20;
 /// With more changed paths, build output gets no digests, and its sizes and times have to do.
 const MAX_PATHS_FOR_BUILD_DIGESTS: usize = 1000;
 
@@ -131,7 +131,7 @@ impl Recording<'_> {
         let known = self.know(&status);
         let needs_saving = known.is_wanted && known.saved == Saved::No;
         if needs_saving {
-            let saved = self.link_or_copy(path, &status, known.blob, Room::Needed);
+            let saved = self.link_or_copy(path, &status, known.blob);
             self.require(&status, known.blob, saved)?;
         }
         self.state.journal.renew();
@@ -154,36 +154,49 @@ impl Recording<'_> {
         Ok(())
     }
 
-    fn link_or_copy(&self, path: &[u8], status: &Status, blob: Blob, room: Room) -> Result<Saved> {
+    fn link_or_copy(&self, path: &[u8], status: &Status, blob: Blob) -> Result<Saved> {
         let file = self.tree.locate(path)?;
-        if self.store.link(blob, &file, status, room)? {
+        let lives_on = status.inode.nlink > 1 && self.state.links.contains_key(&status.number);
+        if !lives_on && self.store.link(blob, &file, status)? {
             return Ok(Saved::AsLink);
         }
-        if room == Room::Spare && status.inode.allocated > MAX_UNLINKABLE_BYTES {
-            return Err(Error::FileTooLarge);
-        }
         let _access = OwnerAccess::begin();
-        self.store.copy(blob, &file.open_regular()?, room).map(|()| Saved::AsCopy)
+        self.store.copy(blob, &file.open_regular()?, Room::Needed).map(|()| Saved::AsCopy)
     }
 
-    /// Saves a file that the run has renamed, since others may take it for a stray copy. The rename itself destroys
-    /// nothing, so a failure is only reported.
-    pub(super) fn save_moved(&mut self, path: &[u8]) {
-        let Some((_, known)) = self.unsaved_left(path) else { return };
-        let Ok(Some(status)) = self.tree.status(path) else { return };
-        if !known.is_wanted || self.store.is_build_output(known.blob) {
-            return;
+    /// Copies the files that the run has renamed, since others may take them for stray copies. The rename itself destroys
+    /// nothing, so a failure is only reported. A hard link would not do: it changes with the file, and programs count links.
+    pub(super) fn save_moved<'p>(&mut self, paths: impl IntoIterator<Item = &'p Vec<u8>>) {
+        let mut remaining_bytes = MAX_MOVED_BYTES;
+        for path in paths {
+            let Some((_, known)) = self.unsaved_left(path) else { continue };
+            let Ok(Some(status)) = self.tree.status(path) else { continue };
+            if !known.is_wanted || self.store.is_build_output(known.blob) {
+                continue;
+            }
+            let copy = |room| self.store.copy(known.blob, &self.tree.locate(path)?.open_regular()?, room);
+            let copied = match status.inode.allocated {
+                ..=SMALL_MOVED_BYTES => copy(Room::Needed),
+                bytes if bytes <= remaining_bytes => copy(Room::Spare).inspect(|()| remaining_bytes -= bytes),
+                _ => Err(Error::FileTooLarge),
+            };
+            match copied {
+                Ok(()) => self.mark_saved(&status, known.blob, Saved::AsCopy),
+                Err(_) => drop(self.state.unsaved_moves.insert(path.clone())),
+            }
         }
-        let saved = if known.size > MAX_MOVED_COPY_BYTES {
-            self.link_or_copy(path, &status, known.blob, Room::Spare)
-        } else {
-            let file = self.tree.locate(path).and_then(|file| file.open_regular());
-            file.and_then(|file| self.store.copy(known.blob, &file, Room::Needed)).map(|()| Saved::AsCopy)
-        };
-        match saved {
-            Ok(saved) => self.mark_saved(&status, known.blob, saved),
-            Err(_) => drop(self.state.unsaved_moves.insert(path.to_vec())),
+    }
+
+    /// Takes a file out of the store that was linked there as `linked`, and has got a name in the tree again.
+    pub(super) fn unshare(&mut self, path: &[u8], linked: Blob) -> Result<()> {
+        let status = self.tree.status(path)?.ok_or(Error::Stale)?;
+        if self.know(&status).blob != linked {
+            return self.store.copy(linked, &self.store.open_blob(linked)?, Room::Needed);
         }
+        // The record says that this path has its content.
+        self.store.remove(linked);
+        self.mark_saved(&status, linked, Saved::No);
+        Ok(())
     }
 
     /// The regular file that the run has left at a path, unless its content is saved.

@@ -76,6 +76,19 @@ impl Index {
         Ok(git_dir.content(INDEX, MAX_INDEX_BYTES)?.and_then(|bytes| Index::parse(&bytes)))
     }
 
+    /// Forgets what the entries cache about the working files.
+    pub fn without_caches(mut self) -> Index {
+        for entry in self.paths.values_mut().flatten() {
+            entry
+                .stat
+                .iter_mut()
+                .enumerate()
+                .filter(|(at, _)| !MODE_FIELD.contains(at))
+                .for_each(|(_, byte)| *byte = 0);
+        }
+        self
+    }
+
     /// Returns `None` if the file is damaged, or is a split or sparse index, whose entries do not tell all.
     pub fn parse(bytes: &[u8]) -> Option<Index> {
         [&digest::SHA1_FOR_LEGACY_USE_ONLY, &digest::SHA256].into_iter().find_map(|algorithm| {

@@ -20,6 +20,7 @@ use nexus_services::UndoNote;
 use super::apply::apply;
 use super::diff::Change;
 use super::filter::Filter;
+use super::our_renames::{Followed, Merging};
 use super::plan::{IsOpen, Plan};
 use super::steps::{Changes, Doubt, Step};
 use super::three_way::Policy;
@@ -84,9 +85,8 @@ pub fn merge(tree: &Tree, request: &MergeRequest<'_>) -> Result<MergeOutcome> {
         changes.steps.iter().filter_map(|(path, steps)| Some((path.clone(), steps.first()?.target.clone()))).collect();
     changes.find_renames()?;
     let mut hidden = whole::complete_units(&mut changes, &mut filtered, tree)?;
-    let followed = changes.follow_our_renames(&host, Some(branch))?;
-    let in_ours = |path: &Vec<u8>| followed.iter().fold(path.clone(), |at, renamed| renamed.apply(&at).unwrap_or(at));
-    hidden = hidden.iter().map(in_ours).collect();
+    let followed = changes.follow_our_renames(&host, Some(Merging { branch, scopes: &mut filtered.scopes }))?;
+    hidden = hidden.iter().map(|path| followed.new_path(path)).collect();
     let units = whole::units_of(&changes, &host)?;
     let policy = Policy { prefer: request.prefer, markers: request.markers, force: false };
     let mut plan = Plan::new(&host, &changes, &units, policy)?;
@@ -118,7 +118,7 @@ pub fn merge(tree: &Tree, request: &MergeRequest<'_>) -> Result<MergeOutcome> {
         failures = apply(&plan, &own, &home, &BTreeSet::new(), &mut |_, _| false)?;
     }
     let failed: HashSet<_> = failures.iter().map(|failure| &failure.path).collect();
-    for (path, target) in merged.iter().filter(|(path, _)| !failed.contains(&in_ours(path))) {
+    for (path, target) in merged.iter().filter(|(path, _)| !failed.contains(&followed.new_path(path))) {
         // What a run has written to the branch since the plan was made is not merged yet.
         let is_current = match (target, branch.files.status(path)?) {
             (Some(target), Some(now)) => target.version.describes(&now),
@@ -135,7 +135,7 @@ pub fn merge(tree: &Tree, request: &MergeRequest<'_>) -> Result<MergeOutcome> {
 }
 
 /// Conflicts have the paths of the branch, from which `followed` lead to those of the directory.
-fn describe(plan: &mut Plan<'_>, followed: &[Renamed]) -> MergeOutcome {
+fn describe(plan: &mut Plan<'_>, followed: &Followed) -> MergeOutcome {
     let changed = plan.changed().map(|(path, one)| Change::new(path, one.now.clone(), one.result.clone()));
     let moved = plan.outcomes.iter().filter_map(|(path, one)| Some(Renamed::new(one.moved_from.as_ref()?, path)));
     let renames: Vec<_> = moved.chain(plan.changes.renames.iter().cloned()).collect();
@@ -149,9 +149,7 @@ fn describe(plan: &mut Plan<'_>, followed: &[Renamed]) -> MergeOutcome {
         if ancestors(path).any(|(dir, _)| open.contains(dir)) {
             continue;
         }
-        let in_branch =
-            followed.iter().rev().fold(path.clone(), |at, renamed| renamed.reversed().apply(&at).unwrap_or(at));
-        let conflict = Conflict { path: reported(&in_branch), kind };
+        let conflict = Conflict { path: reported(&followed.old_path(path)), kind };
         if one.is_resolved {
             outcome.resolved.push(conflict);
             continue;
@@ -170,8 +168,8 @@ fn describe(plan: &mut Plan<'_>, followed: &[Renamed]) -> MergeOutcome {
 }
 
 /// Reports what would be lost with a branch: the changes within `filter` that its directory lacks, and the commits of its
-/// git repositories that the directory's lack.
-pub fn unmerged_work(tree: &Tree, filter: &Filter) -> Result<UnmergedWork> {
+/// git repositories that the directory's lack. `was_taken_back` says that an undo has followed one of its merges.
+pub fn unmerged_work(tree: &Tree, filter: &Filter, was_taken_back: bool) -> Result<UnmergedWork> {
     let _access = OwnerAccess::begin();
     let branch = tree.branch.as_ref().ok_or(Error::Invalid)?;
     let new_recorder = &|| Err(Error::ReadOnly);
@@ -190,9 +188,11 @@ pub fn unmerged_work(tree: &Tree, filter: &Filter) -> Result<UnmergedWork> {
         )
     };
     let rest = plan(false)?;
-    // A merge may have been taken back. Conflicts do not show that: the merged files may have been edited since.
-    let changed = rest.changes.into_iter().chain(plan(true)?.changes).map(|change| reported(&change.path));
-    let paths: BTreeSet<_> = changed.chain(rest.conflicts.into_iter().map(|conflict| conflict.path)).collect();
+    // A merge may have been taken back. Conflicts alone do not show that: the merged files may have been edited since.
+    let all = plan(true)?;
+    let changed = rest.changes.into_iter().chain(all.changes).map(|change| reported(&change.path));
+    let conflicts = rest.conflicts.into_iter().chain(all.conflicts.into_iter().filter(|_| was_taken_back));
+    let paths: BTreeSet<_> = changed.chain(conflicts.map(|conflict| conflict.path)).collect();
     let mut work = UnmergedWork::default();
     work.paths = Vec::from_iter(paths);
     work.ignored = rest.left_out.into_iter().filter(|path| !path.ends_with(".git")).collect();

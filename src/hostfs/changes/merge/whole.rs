@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use nexus_errors::CodedError;
 use nexus_history::ConflictKind;
 use nexus_history::rules::Files;
-use nexus_history::rules::git::index::INDEX;
 use nexus_history::rules::path::{below, entries_within, file_name};
 use nexus_history::rules::units::{self, Comparison, Merged, RepositoryKind, Unit, UnitKind};
 use nexus_kernel::Result;
@@ -120,8 +119,7 @@ fn compare(plan: &Plan<'_>, unit: &Unit, paths: &[Vec<u8>]) -> Result<(Compariso
         let steps = plan.changes.of(path);
         let [base, ours, theirs] = [base_of(steps), ours_at(path), target_of(steps)];
         let is_changed_by_theirs = !is_unchanged(base, theirs) && !is_cache(unit, path, [base, theirs]);
-        // `git status` alone makes the index newer than the branch.
-        let is_late = steps.iter().any(|step| step.doubt == Some(Doubt::LateBase)) && file_name(path) != INDEX;
+        let is_late = steps.iter().any(|step| step.doubt == Some(Doubt::LateBase));
         theirs_changed |= is_changed_by_theirs;
         ours_changed |= is_late && is_changed_by_theirs || !is_same(base, ours) && !is_cache(unit, path, [base, ours]);
         if !is_unchanged(ours, theirs) && !is_cache(unit, path, [ours, theirs]) {

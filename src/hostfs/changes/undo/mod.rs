@@ -2,6 +2,7 @@
 
 mod git_dir;
 mod report;
+mod selection;
 mod turns;
 mod whole;
 
@@ -10,22 +11,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use nexus_history::ConflictKind;
-use nexus_history::rules::path::{ancestors, entries_within, is_within, reported};
-use nexus_history::rules::units::{RepositoryKind, UnitKind, stem};
+use nexus_history::rules::path::{entries_within, is_within, reported};
+use nexus_history::rules::units::{RepositoryKind, UnitKind};
 use nexus_kernel::{Error, Result};
 use nexus_services::{UndoChange, UndoNote};
 
+use self::selection::Selection;
 use super::apply::apply;
-use super::file::{File, Source};
+use super::file::Source;
 use super::plan::{IsOpen, Plan};
-use super::run_steps::{MoveBack, RunVersions};
-use super::steps::{Changes, Step, base_of};
+use super::steps::Step;
 use super::three_way::Policy;
 use crate::disk::OwnerAccess;
 use crate::record::{Blob, Entry, Interval, Move, Record, Remainder, Version};
 use crate::recorder::{Recorder, Recording};
 use crate::scopes::Worth;
-use crate::tree::Tree;
 
 /// What to undo.
 pub struct UndoRequest<'a> {
@@ -73,36 +73,23 @@ fn undo_with(run: &Recorder, request: &UndoRequest<'_>, policy: Policy) -> Resul
     let _access = OwnerAccess::begin();
     let mut recording = run.lock();
     recording.settle_all()?;
-    let is_named = |path: &[u8]| request.paths.is_empty() || request.paths.iter().any(|named| is_within(path, named));
-    let is_due =
-        |moved: &Move| moved.checkpoint >= request.since && (is_named(&moved.paths.from) || is_named(&moved.paths.to));
-    let move_back = |moved: &Move| match is_due(moved) {
-        true if policy.force && moved.is_small => MoveBack::Files,
-        true => MoveBack::Whole,
-        false if request.paths.iter().any(|named| is_within(named, &moved.paths.from)) => MoveBack::Files,
-        false => MoveBack::No,
-    };
-    let moves: Vec<_> = recording.record().moves.iter().filter(|moved| is_due(moved)).cloned().collect();
-    let mut changes =
-        RunVersions::new(&run.tree, &run.store, recording.record()).reverting(request.since, &move_back)?;
-    changes.check_renames();
-    let followed = changes.follow_our_renames(&run.tree, None)?;
-    if !request.paths.is_empty() {
-        let mut named = request.paths.to_vec();
-        named.extend(moves.iter().flat_map(|moved| [moved.paths.from.clone(), moved.paths.to.clone()]));
-        for renamed in &followed {
-            named.extend(request.paths.iter().filter_map(|path| renamed.apply(path)));
-            named.extend(is_named(&renamed.from).then(|| renamed.to.clone()));
-        }
-        select(&mut changes, &named, &run.tree)?;
-    }
+    let selection = Selection::new(run, recording.record(), request, policy)?;
+    undo_selected(&mut recording, selection)
+}
+
+fn undo_selected(recording: &mut Recording<'_>, mut selection: Selection<'_>) -> Result<UndoOutcome> {
+    let Selection { run, request, policy, .. } = selection;
+    let changes = selection.changes(recording.record())?;
     let units = changes.units(&run.tree)?;
     let mut plan = Plan::new(&run.tree, &changes, &units, policy)?;
-    let mut remainders = complete(&mut plan, &recording)?;
+    let mut remainders = complete(&mut plan, recording)?;
+    if selection.keep_split_directories(&plan) {
+        return undo_selected(recording, selection);
+    }
     if let Some(database) = plan.open_database(request.is_open)? {
         return Ok(UndoOutcome { open_database: Some(reported(&database)), ..UndoOutcome::default() });
     }
-    let mut outcome = report::describe(&plan, recording.record(), &moves)?;
+    let mut outcome = report::describe(&plan, recording.record(), &selection)?;
     if request.dry_run || outcome.changes.is_empty() {
         return Ok(outcome);
     }
@@ -132,7 +119,7 @@ fn undo_with(run: &Recorder, request: &UndoRequest<'_>, policy: Policy) -> Resul
     remainders.retain(|remainder| !failed_units.contains(owner_of(&plan, &remainder.git_dir)));
     remainders.into_iter().try_for_each(|remainder| recording.append(Entry::Remainder(remainder)))?;
     let has_open_conflict = |top: &[u8]| entries_within(&plan.outcomes, top).any(|(_, one)| one.is_blocked());
-    for Move { paths, .. } in moves {
+    for Move { paths, .. } in selection.moves {
         let is_back = run.tree.status(&paths.to)?.is_none() && run.tree.status(&paths.from)?.is_some();
         if is_back
             && (changes.moves.contains(&paths.reversed()) || failures.is_empty() && !has_open_conflict(&paths.from))
@@ -145,31 +132,8 @@ fn undo_with(run: &Recorder, request: &UndoRequest<'_>, policy: Policy) -> Resul
             });
         }
     }
-    forget(&mut recording, &finished_steps(&plan, &done))?;
+    forget(recording, &finished_steps(&plan, &done))?;
     Ok(outcome)
-}
-
-/// Keeps the steps of the named paths, and of those without which they make no sense.
-fn select(changes: &mut Changes, named: &[Vec<u8>], tree: &Tree) -> Result<()> {
-    let units = changes.units(tree)?;
-    let tops: Vec<_> = named.iter().map(|path| units.of(path).map_or(path, |unit| &unit.path)).collect();
-    let is_named = |path: &[u8]| tops.iter().any(|top| is_within(path, top) || stem(path) == stem(top));
-    let mut selected: BTreeSet<_> = changes.steps.keys().filter(|path| is_named(path)).cloned().collect();
-    // A rename is undone under both its names.
-    for renamed in changes.renames.iter().filter(|renamed| base_of(changes.of(&renamed.to)).is_none()) {
-        if is_named(&renamed.from) || is_named(&renamed.to) {
-            selected.extend([renamed.from.clone(), renamed.to.clone()]);
-        }
-    }
-    let touched: HashSet<_> = selected.iter().filter_map(|path| units.of(path)).map(|unit| &unit.path).collect();
-    selected.extend(
-        changes.steps.keys().filter(|path| units.of(path).is_some_and(|it| touched.contains(&it.path))).cloned(),
-    );
-    let is_deleted = |dir: &&[u8]| !base_of(changes.of(dir)).is_some_and(File::is_dir);
-    let above = selected.iter().flat_map(|path| ancestors(path)).map(|(dir, _)| dir).filter(is_deleted);
-    selected.extend(above.map(<[u8]>::to_vec).collect::<BTreeSet<_>>());
-    changes.steps.retain(|path, _| selected.contains(path));
-    Ok(())
 }
 
 /// Applies the rules that concern several paths, and verifies the result. Returns what is left of each repository's refs.

@@ -3,20 +3,23 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use nexus_history::rules::Files;
 use nexus_history::rules::git::staged;
 use nexus_history::rules::ignore::build_directory_above;
-use nexus_history::rules::path::reported;
+use nexus_history::rules::path::{entries_within, reported};
 use nexus_kernel::Result;
 use nexus_kernel::util::text::printable;
 use nexus_services::{UndoAction, UndoChange, UndoNote};
 
 use super::UndoOutcome;
+use super::selection::Selection;
+use crate::changes::our_renames::is_searched;
 use crate::changes::plan::Plan;
+use crate::changes::steps::target_of;
 use crate::disk::split;
 use crate::record::{Move, Record};
 
-/// `moves` are the directories that are due to move back.
-pub fn describe(plan: &Plan<'_>, record: &Record, moves: &[Move]) -> Result<UndoOutcome> {
+pub fn describe(plan: &Plan<'_>, record: &Record, selection: &Selection<'_>) -> Result<UndoOutcome> {
     let mut report = UndoOutcome { changes: changes(plan), notes: plan.notes.clone(), ..UndoOutcome::default() };
     let mut unsaved = BTreeSet::new();
     for (path, outcome) in plan.outcomes.iter().filter(|(_, outcome)| outcome.is_blocked()) {
@@ -31,8 +34,26 @@ pub fn describe(plan: &Plan<'_>, record: &Record, moves: &[Move]) -> Result<Undo
             ),
         }
     }
-    for Move { paths, .. } in moves.iter().filter(|moved| !moved.is_small) {
-        if plan.tree.status(&paths.to)?.is_none() && !record.paths.contains_key(&paths.to) {
+    for Move { paths, sequence, is_small, .. } in &selection.moves {
+        if let Some(now) = selection.staying.get(sequence) {
+            let why = if *now == paths.to {
+                "that path was taken or its directory is gone"
+            } else {
+                "others have renamed it since"
+            };
+            let from = printable(&reported(&paths.from)).to_string();
+            report.notes.push(note(now, &format!("the run renamed it from {from}, and it stays here because {why}")));
+            report.kept.push(reported(now));
+            report.kept.extend(plan.result().exists(&paths.from)?.then(|| reported(&paths.from)));
+        } else if plan.changes.moves.iter().any(|back| back.to == paths.from) {
+            for (path, outcome) in entries_within(&plan.outcomes, &paths.to) {
+                let was_file = target_of(plan.changes.of(path)).is_some_and(|found| found.size().is_some());
+                if was_file && outcome.result.is_none() && outcome.is_clean() && is_searched(path) {
+                    let text = "others have deleted or renamed it since the run moved its directory: `nexus-fuse show` prints it";
+                    report.notes.push(note(&plan.final_path(path), text));
+                }
+            }
+        } else if !is_small && plan.tree.status(&paths.to)?.is_none() && !record.paths.contains_key(&paths.to) {
             let moved_to = printable(&reported(&paths.to)).to_string();
             unsaved.insert(note(
                 &paths.from,
@@ -43,6 +64,7 @@ pub fn describe(plan: &Plan<'_>, record: &Record, moves: &[Move]) -> Result<Undo
     report.unsaved = unsaved.iter().map(|note| note.path.clone()).collect();
     report.kept.extend(report.unsaved.clone());
     report.kept.sort();
+    report.kept.dedup();
     report.notes.extend(unsaved);
     report.notes.extend(
         staged::notes(staged::Start::Time(record.started), &plan.result(), &report.changes, Path::new(""))

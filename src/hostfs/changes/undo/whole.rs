@@ -70,8 +70,12 @@ fn revert_turn(turn: &Turn<'_>, unit: &Unit, state: &mut State, force: bool) -> 
     // The recorder looks for journals only beside what may be a database.
     let lookalike = turn.0.get(&*unit.path).and_then(|main| main.base.as_ref()).map(File::stat);
     let lookalike = lookalike.filter(|main| !units::may_be_database(&unit.path, main.size_bytes));
+    let found = turn.0.get(&*unit.path).and_then(|main| main.target.as_ref()?.size());
+    let was_lookalike = found.is_some_and(|size_bytes| !units::may_be_database(&unit.path, size_bytes));
     let is_foreign_journal = |path: &Vec<u8>, file: &Option<File>| {
+        let is_brought_back = file.as_ref().is_some_and(|it| it.blob().is_some());
         *path != unit.path
+            && !(was_lookalike && is_brought_back)
             && content(path, file).is_some_and(|it| lookalike.is_none_or(|main| it.version.mtime >= main.mtime))
     };
     let is_as = |side: fn(&Step) -> &Option<File>| {

@@ -1,0 +1,140 @@
+//! [`Selection`]: the steps of a run that an undo takes, and the directories that it moves back.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use nexus_history::rules::path::{ancestors, entries_within, is_within};
+use nexus_history::rules::units::{UnitKind, stem};
+use nexus_kernel::Result;
+
+use super::UndoRequest;
+use crate::changes::file::{File, is_dir};
+use crate::changes::our_renames::find_directories;
+use crate::changes::plan::Plan;
+use crate::changes::run_steps::{MoveBack, RunVersions};
+use crate::changes::steps::{Changes, base_of};
+use crate::changes::three_way::Policy;
+use crate::record::{Move, Record, Renamed};
+use crate::recorder::Recorder;
+use crate::tree::Tree;
+
+pub struct Selection<'a> {
+    pub run: &'a Recorder,
+    pub request: &'a UndoRequest<'a>,
+    pub policy: Policy,
+    /// The directories that are due to move back.
+    pub moves: Vec<Move>,
+    /// The current paths of those that cannot, by their sequence numbers.
+    pub staying: BTreeMap<u64, Vec<u8>>,
+    /// Likewise for those that others have renamed, and that are forced back.
+    forced: BTreeMap<u64, Vec<u8>>,
+}
+
+impl UndoRequest<'_> {
+    fn names(&self, path: &[u8]) -> bool {
+        self.paths.is_empty() || self.paths.iter().any(|named| is_within(path, named))
+    }
+}
+
+impl<'a> Selection<'a> {
+    pub fn new(
+        run: &'a Recorder,
+        record: &Record,
+        request: &'a UndoRequest<'a>,
+        policy: Policy,
+    ) -> Result<Selection<'a>> {
+        let mut selection =
+            Selection { run, request, policy, moves: Vec::new(), staying: BTreeMap::new(), forced: BTreeMap::new() };
+        let mut directories = None;
+        for moved in record.moves.iter().filter(|moved| moved.checkpoint >= request.since) {
+            let Renamed { from, to } = &moved.paths;
+            let moved_on = match run.tree.status(to)? {
+                Some(_) => None,
+                None => directories
+                    .get_or_insert_with(|| find_directories(&run.tree))
+                    .get(&moved.id)
+                    .filter(|at| *at != from),
+            };
+            if [from, to].into_iter().chain(moved_on).any(|path| request.names(path)) {
+                let is_forced = policy.force && run.tree.status(from)?.is_none();
+                let elsewhere = if is_forced { &mut selection.forced } else { &mut selection.staying };
+                elsewhere.extend(moved_on.map(|path| (moved.sequence, path.clone())));
+                selection.moves.push(moved.clone());
+            }
+        }
+        Ok(selection)
+    }
+
+    fn move_back(&self, moved: &Move) -> MoveBack {
+        if self.staying.contains_key(&moved.sequence) || self.forced.contains_key(&moved.sequence) {
+            return MoveBack::No;
+        }
+        match self.moves.iter().any(|due| due.sequence == moved.sequence) {
+            true if self.policy.force && moved.is_small => MoveBack::Files,
+            true => MoveBack::Whole,
+            false if self.request.paths.iter().any(|named| is_within(named, &moved.paths.from)) => MoveBack::Files,
+            false => MoveBack::No,
+        }
+    }
+
+    pub fn changes(&self, record: &Record) -> Result<Changes> {
+        let Selection { run, request, .. } = self;
+        let mut changes =
+            RunVersions::new(&run.tree, &run.store, record).reverting(request.since, &|moved| self.move_back(moved))?;
+        changes.check_renames();
+        let followed = changes.follow_our_renames(&run.tree, None)?;
+        for moved in &self.moves {
+            changes.moves.extend(self.forced.get(&moved.sequence).map(|now| Renamed::new(now, &moved.paths.from)));
+        }
+        if !request.paths.is_empty() {
+            let mut named = request.paths.to_vec();
+            named.extend(self.moves.iter().flat_map(|moved| [moved.paths.from.clone(), moved.paths.to.clone()]));
+            named.extend(named.iter().map(|path| followed.new_path(path)).collect::<Vec<_>>());
+            named.extend(followed.new_paths.iter().filter(|(old, _)| request.names(old)).map(|(_, new)| new.clone()));
+            select(&mut changes, &named, &run.tree)?;
+        }
+        Ok(changes)
+    }
+
+    /// Lets the directories stay that a plan would move file by file and cannot move completely: their old path is blocked,
+    /// or a repository would be left without its working files. Returns whether there are any, so that a new plan is due.
+    pub fn keep_split_directories(&mut self, plan: &Plan<'_>) -> bool {
+        let before = self.staying.len();
+        let blocked = |path: &Vec<u8>| plan.outcomes.get(path).filter(|outcome| outcome.is_blocked());
+        for Move { paths, sequence, .. } in
+            self.moves.iter().filter(|moved| !plan.changes.moves.contains(&moved.paths.reversed()))
+        {
+            let is_taken = blocked(&paths.from).is_some_and(|old| !is_dir(&old.result));
+            let mut repositories =
+                entries_within(&plan.units.0, &paths.to).filter(|(_, unit)| unit.kind != UnitKind::Database);
+            let exists = plan.outcomes.get(&paths.to).is_some_and(|new| is_dir(&new.now));
+            if exists && (is_taken || repositories.any(|(path, _)| blocked(path).is_some())) {
+                self.staying.entry(*sequence).or_insert_with(|| paths.to.clone());
+            }
+        }
+        self.staying.len() > before
+    }
+}
+
+/// Keeps the steps of the named paths, and of those without which they make no sense.
+fn select(changes: &mut Changes, named: &[Vec<u8>], tree: &Tree) -> Result<()> {
+    let units = changes.units(tree)?;
+    let tops: HashSet<_> = named.iter().map(|path| &**units.of(path).map_or(path, |unit| &unit.path)).collect();
+    let stems: HashSet<_> = tops.iter().map(|top| stem(top)).collect();
+    let is_named = |path: &[u8]| stems.contains(stem(path)) || ancestors(path).any(|(dir, _)| tops.contains(dir));
+    let mut selected: BTreeSet<_> = changes.steps.keys().filter(|path| is_named(path)).cloned().collect();
+    // A rename is undone under both its names.
+    for renamed in changes.renames.iter().filter(|renamed| base_of(changes.of(&renamed.to)).is_none()) {
+        if is_named(&renamed.from) || is_named(&renamed.to) {
+            selected.extend([renamed.from.clone(), renamed.to.clone()]);
+        }
+    }
+    let touched: HashSet<_> = selected.iter().filter_map(|path| units.of(path)).map(|unit| &unit.path).collect();
+    selected.extend(
+        changes.steps.keys().filter(|path| units.of(path).is_some_and(|it| touched.contains(&it.path))).cloned(),
+    );
+    let is_deleted = |dir: &&[u8]| !base_of(changes.of(dir)).is_some_and(File::is_dir);
+    let above = selected.iter().flat_map(|path| ancestors(path)).map(|(dir, _)| dir).filter(is_deleted);
+    selected.extend(above.map(<[u8]>::to_vec).collect::<BTreeSet<_>>());
+    changes.steps.retain(|path, _| selected.contains(path));
+    Ok(())
+}
