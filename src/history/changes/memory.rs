@@ -1,9 +1,12 @@
 //! [`Budget`]: limits the memory of a diff or plan, and returns it to the operating system afterwards.
 //!
 //! glibc keeps freed memory in the arena of the thread that allocated it. Operations run on different threads, so
-//! without a trim, their peaks add up.
+//! without a trim, their peaks add up. The same happens within a large operation: it replaces what the caches hold, which
+//! frees memory in other arenas while its own grows. So a thread trims periodically while one runs.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::sync::{Arc, Weak};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use nexus_errors::{CodedError, error};
@@ -14,10 +17,18 @@ use nexus_kernel::{Error, Result};
 const BYTES_PER_CHANGE: u64 = 1024;
 /// A shorter operation has allocated little, and would be slowed noticeably by a trim.
 const MIN_DURATION: Duration = Duration::from_millis(500);
+/// An operation with this many changes is trimmed while it runs.
+const LARGE_CHANGES: usize = 50_000;
+/// The pause between those trims. Each takes some tens of milliseconds, and locks one arena at a time.
+const TRIM_INTERVAL: Duration = Duration::from_secs(1);
+/// How many trims follow a large operation. Its report and the mounts' invalidations are freed only after its end.
+const TRIMS_AFTERWARDS: usize = 10;
 
 thread_local! {
     /// The limit of this thread's operation, and whether it has been exceeded.
     static LIMIT: Cell<Limit> = const { Cell::new(Limit { max_changes: u64::MAX, is_exceeded: false }) };
+    /// Exists once this thread's operation has turned out to be large.
+    static TRIMMER: RefCell<Option<Trimmer>> = const { RefCell::new(None) };
 }
 
 #[derive(Clone, Copy)]
@@ -30,6 +41,11 @@ struct Limit {
 pub fn count_changes(found: usize) -> Result<()> {
     progress::report(Progress::Comparing(found));
     let limit = LIMIT.get();
+    // Without a budget, nothing would stop the trimmer.
+    let has_budget = limit.max_changes != u64::MAX;
+    if has_budget && found >= LARGE_CHANGES && TRIMMER.with_borrow(Option::is_none) {
+        TRIMMER.set(Some(Trimmer::start()));
+    }
     if found as u64 <= limit.max_changes {
         return Ok(());
     }
@@ -66,8 +82,36 @@ impl Budget {
 impl Drop for Budget {
     fn drop(&mut self) {
         LIMIT.set(self.outer);
+        TRIMMER.set(None);
         if self.began.elapsed() >= MIN_DURATION {
             release_free_memory();
+        }
+    }
+}
+
+/// A thread that releases the allocator's free memory periodically, until shortly after this is dropped.
+struct Trimmer {
+    _operation: Arc<()>,
+}
+
+impl Trimmer {
+    fn start() -> Trimmer {
+        let operation = Arc::new(());
+        let watched = Arc::downgrade(&operation);
+        if let Err(error) = thread::Builder::new().name("nexus-trim".into()).spawn(move || Trimmer::run(&watched)) {
+            tracing::debug!("cannot start a thread, so free memory is released only after the operation: {error}");
+        }
+        Trimmer { _operation: operation }
+    }
+
+    fn run(operation: &Weak<()>) {
+        let mut remaining = TRIMS_AFTERWARDS;
+        while remaining > 0 {
+            release_free_memory();
+            thread::sleep(TRIM_INTERVAL);
+            if operation.strong_count() == 0 {
+                remaining -= 1;
+            }
         }
     }
 }
