@@ -72,16 +72,16 @@ pub fn plan(sides: &Sides<'_>, delta: &Delta, draft: &mut Draft<'_>, conflicts: 
     for texts in std::mem::take(&mut planner.draft.both_added) {
         planner.mark_both_added(texts, conflicts);
     }
-    for (slot, node) in planner.draft.added.clone() {
+    // The map was filled in order, which leaves its nodes half empty. Collecting it again packs them.
+    let mut added: BTreeMap<Slot, Node> = std::mem::take(&mut planner.draft.added).into_iter().collect();
+    for node in added.values_mut() {
         match node {
-            Node::NewDir(ino, theirs) => planner.copy_to(ino, &theirs, false)?,
-            Node::Copy(theirs) => {
-                let ino = planner.inode_for(&theirs, sides.goal == Goal::Merge)?;
-                planner.draft.add(slot, Node::Inode(ino));
-            }
+            Node::NewDir(ino, theirs) => planner.copy_to(*ino, theirs, false)?,
+            Node::Copy(theirs) => *node = Node::Inode(planner.inode_for(theirs, sides.goal == Goal::Merge)?),
             Node::Moved(_) | Node::Inode(_) => {}
         }
     }
+    planner.draft.added = added;
     replace::renew(sides, &planner.replaced, planner.draft, &mut planner.inodes)?;
     if sides.goal.touches() {
         times::touch_substitutes(sides, planner.draft, &mut planner.inodes)?;

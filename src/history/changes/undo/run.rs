@@ -241,6 +241,7 @@ impl RunUndo<'_> {
         let (agent, others) = self.touched()?;
         let authors = match self.details.read_log {
             Some(read_log) => {
+                drop(agent);
                 let first_entries: Vec<_> =
                     boundaries.iter().filter_map(|at| at.snapshot.first_entry_after()).collect();
                 intervals::split(&first_entries, read_log)?
