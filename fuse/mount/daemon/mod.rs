@@ -1,5 +1,6 @@
 //! The daemon: opens a volume, serves and supervises its mounts, and shuts down cleanly.
 
+mod allocator;
 mod branches;
 mod commands;
 mod history;

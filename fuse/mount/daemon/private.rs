@@ -16,6 +16,7 @@ use nexus_errors::{CodedError, CodedResult, Context};
 use nexus_server::Extras;
 use nexus_server::runs::Runs;
 
+use super::allocator;
 use super::run::{Event, Plan, raise_file_limit, run_on};
 use super::{Reporter, logger, spawn};
 use crate::mounting::MountOptions;
@@ -48,6 +49,7 @@ pub fn main(data: &Path) -> ExitCode {
 
 fn serve(data: &Path, reporter: &Reporter) -> CodedResult<()> {
     raise_file_limit();
+    allocator::configure();
     let config = Settings { data: Some(data.to_owned()), ..Settings::default() }.resolve(&Environment::of_process())?;
     logger::init(config.log);
     let plan = Plan { target: "/".into(), source: String::new(), config, log_to_file: true };

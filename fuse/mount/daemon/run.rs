@@ -24,7 +24,7 @@ use super::launch::Ready;
 use super::mounts::Mounts;
 use super::restart::{RestartRequest, Takeover, recover, restart};
 use super::runner::TaskRunner;
-use super::{logger, panics, private, writeback};
+use super::{allocator, logger, panics, private, writeback};
 use crate::mounting::link;
 use crate::mounting::{self, MountError, MountOptions, MountSet, MountSpec, Mounted};
 use crate::nested;
@@ -153,6 +153,7 @@ pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> Result<(), Failure> {
 /// Runs a daemon as [`run`] does, with further settings.
 pub fn run_with(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) -> Result<(), Failure> {
     raise_file_limit();
+    allocator::configure();
     let options = MountOptions::parse(&plan.config.options).map_err(MountError::from)?;
     mounting::check_able(&options)?;
     check_may_create(&plan.config, &options)?;
@@ -173,6 +174,7 @@ pub fn run_with(plan: &Plan, extras: &Extras, ready: &mut dyn FnMut(&Ready)) -> 
 /// its address.
 pub fn serve(config: &Config, extras: &Extras, ready: &mut dyn FnMut(&Ready, SocketAddr)) -> Result<(), Failure> {
     raise_file_limit();
+    allocator::configure();
     let options = MountOptions::parse(&config.options).map_err(MountError::from)?;
     check_may_create(config, &options)?;
     distro::check(config, &extras.stores, &extras.composition)?;
