@@ -19,7 +19,7 @@ from typing import NamedTuple
 PAGE = Path("docs/performance.md")
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or "target")
 # A section that takes longer is stopped, so that the others still run.
-TIME_LIMIT_S = 900
+TIME_LIMIT_S = 1500
 # A marker is followed by the stamp of the run that has filled it: the build and machine, and the date.
 BLOCK = re.compile(r"<!-- bench (?P<name>[\w-]+)(?:: (?P<build>.*); (?P<date>\S+))? -->\n(?P<body>(?s:.*?))<!-- end -->")
 OTHER_BUILD = "*From another build or machine: "
@@ -68,9 +68,10 @@ SECTIONS = {
             Column("Ratio of CPU times", "200,000 files/20,000 files", "large, CPU time: {}"),
             Column("Longest wait outside", "200,000 files", "large, longest wait outside: {}"),
             Column("Peak memory", "peak", "memory for {}, 200,000 files"),
+            Column("Memory afterwards", "after", "memory for {}, 200,000 files"),
         ], [
             "diff", "merge", "branch rm and gc", "restore that deletes", "restore that creates", "undo",
-            "snapshot rm and gc",
+            "three-way undo", "snapshot rm and gc",
         ]),
     ]),
     "small-files": Section(f"{LOCAL} files,tree,appends", [
@@ -130,7 +131,7 @@ SECTIONS = {
             "cargo build",
         ]),
     ]),
-    "tracked": Section("--tracked --runs 3", [
+    "tracked": Section("--tracked start,work,network --runs 3", [
         Table("Whole command", [Column(files, files, "tracked: {}") for files in ("100 files", "500,000 files")], [
             "run -- true", "run -- true, starting the daemon", "run -- true, a user's first", "exec -- true",
         ]),
@@ -202,7 +203,7 @@ SECTIONS = {
     ]),
 }
 
-# A report's cells, by row and column. A fact is a row with the column "fact", and "peak" if it states a peak of memory.
+# A report's cells, by row and column. A fact is a row with the column "fact", and "peak" and "after" if it states memory.
 Cells = dict[str, dict[str, str]]
 
 
@@ -216,6 +217,8 @@ def parse(report: str) -> Cells:
             cells[what] = {"fact": fact}
             if peak := re.search(r"peak (?:memory )?(\d+ MiB)", fact):
                 cells[what]["peak"] = peak[1]
+            if after := re.search(r"(\d+ MiB) after", fact):
+                cells[what]["after"] = after[1]
         elif line.startswith("| "):
             name, *values = (cell.strip().removesuffix(" ±0%") for cell in line[1:-1].split("|"))
             if name == "workload":

@@ -51,6 +51,9 @@ enum Action {
     /// The client that `run --tracked` starts in a sandbox.
     #[command(hide = true)]
     Download(Download),
+    /// The writer that `run --tracked save` starts in a sandbox.
+    #[command(hide = true)]
+    WriteDuringSave,
 }
 
 const HELP: &str = "\
@@ -188,6 +191,7 @@ fn main() -> ExitCode {
         Action::Run(run) => run.run(),
         Action::Work(work) => work.run(),
         Action::Download(download) => download.run(),
+        Action::WriteDuringSave => tracked::save::write_files(),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,

@@ -12,8 +12,8 @@ use tempfile::TempDir;
 
 use super::Bench;
 use crate::interrupt::Interrupt;
-use crate::subject::Subject;
 use crate::subject::lineup::nexus_data;
+use crate::subject::{Subject, Usage};
 use crate::worker::group::time_program;
 
 /// The name of the working directory, in every mount of a volume.
@@ -51,6 +51,12 @@ pub struct Memory {
     pub now_mib: f64,
     /// The highest value since the last reset.
     pub peak_mib: f64,
+}
+
+impl From<Usage> for Memory {
+    fn from(usage: Usage) -> Memory {
+        Memory { now_mib: usage.rss_kib as f64 / 1024.0, peak_mib: usage.peak_rss_kib as f64 / 1024.0 }
+    }
 }
 
 impl Memory {
@@ -140,7 +146,7 @@ impl<'a> Volume<'a> {
     pub fn memory(&self) -> Result<Memory, Failure> {
         let usage = self.subject.usage().filter(|usage| usage.rss_kib > 0);
         let usage = usage.ok_or_else(|| Failure::new("the daemon has exited"))?;
-        Ok(Memory { now_mib: usage.rss_kib as f64 / 1024.0, peak_mib: usage.peak_rss_kib as f64 / 1024.0 })
+        Ok(Memory::from(usage))
     }
 
     fn new_name(&self, kind: &str) -> String {

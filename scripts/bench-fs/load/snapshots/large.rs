@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nexus_bench::{Context, Failure, MAX_MEMORY_MIB, Report, Role, Unit};
+use nexus_bench::{Context, Failure, Report, Role, Unit};
 
 use super::Bench;
 use super::tree::count_files;
@@ -18,6 +18,8 @@ use crate::scenario::{Outcome, file_count};
 use crate::subject::wait_until_idle;
 use crate::worker::group::time_program;
 
+/// The target for the daemon's peak memory. A plan comes on top of what the volume's memory limit covers.
+const TARGET_MEMORY_MIB: f64 = 400.0;
 const FILE_BYTES: usize = 1024;
 const FILES_PER_DIRECTORY: u64 = 200;
 /// The pause between two rounds of calls outside the directory. Their CPU time counts as the operation's.
@@ -64,10 +66,9 @@ impl Meter<'_> {
         self.step("restore that deletes", &[&["snapshot", "restore", &empty]], 0)?;
         self.step("restore that creates", &[&["snapshot", "restore", &full]], files)?;
 
-        let mut run = Command::new(self.bench.program);
-        run.args(["run", "--agent", "bench", "--write"]).arg(&volume.work).args(["--", "rm", "-r", "tree"]);
-        time_program(self.bench.interrupt, run.current_dir(&volume.work))?;
+        self.run_agent("bench", "rm -r tree")?;
         self.step("undo", &[&["undo", "--agent", "bench"]], files)?;
+        self.undo_three_way(files)?;
 
         let listed = fs::read_dir(volume.work.join(".snapshots"));
         let names =
@@ -76,6 +77,30 @@ impl Meter<'_> {
         let removal: Vec<_> =
             ["snapshot", "rm"].into_iter().chain(names.iter().filter_map(|name| name.to_str())).collect();
         self.step("snapshot rm and gc", &[&removal, &["gc"]], files)
+    }
+
+    /// Measures the undo of a run that deletes the tree, and edits a file that the owner then edits too.
+    fn undo_three_way(&mut self, files: u64) -> Result<(), Failure> {
+        let notes = self.volume.work.join("notes");
+        let editing = || format!("editing {}", notes.display());
+        let original = "1\n2\n3\n4\n5\n";
+        fs::write(&notes, original).during(editing)?;
+        self.run_agent("editor", "rm -r tree; sed -i 1d notes")?;
+        let edited = fs::read_to_string(&notes).during(editing)?;
+        fs::write(&notes, format!("{edited}owner\n")).during(editing)?;
+        self.step("three-way undo", &[&["undo", "--agent", "editor"]], files + 1)?;
+        if fs::read_to_string(&notes).during(editing)? != format!("{original}owner\n") {
+            return Err(Failure::new("the three-way undo has not separated the agent's edit from the owner's"));
+        }
+        fs::remove_file(&notes).during(editing)
+    }
+
+    /// Runs a shell script as an agent, in the working directory.
+    fn run_agent(&self, agent: &str, script: &str) -> Result<(), Failure> {
+        let work = &self.volume.work;
+        let mut run = Command::new(self.bench.program);
+        run.args(["run", "--agent", agent, "--write"]).arg(work).args(["--", "sh", "-ec", script]);
+        time_program(self.bench.interrupt, run.current_dir(work)).map(drop)
     }
 
     /// Measures commands, after which the working directory must have `files` files.
@@ -108,7 +133,7 @@ impl Meter<'_> {
             probed.longest_wait,
         );
         let what = format!("memory for {name}, {}", volume.subject.column.name);
-        self.facts.push((what, volume.memory()?.describe(memory_before, MAX_MEMORY_MIB)));
+        self.facts.push((what, volume.memory()?.describe(memory_before, TARGET_MEMORY_MIB)));
         // A removal starts a scan of all history, which must not count as the operation's work.
         if !probed.snapshots.is_empty() {
             let mut removal = vec!["snapshot", "rm"];

@@ -44,6 +44,20 @@ pub struct Usage {
     pub cpu: Duration,
 }
 
+impl Usage {
+    /// The usage so far of these processes together, if there are any.
+    pub fn of(pids: &[u32]) -> Option<Usage> {
+        let kib = |pid: &u32, field: &str| {
+            let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+            let value = status.lines().find_map(|line| line.strip_prefix(field))?;
+            value.trim().trim_end_matches(" kB").parse::<u64>().ok()
+        };
+        let sum = |field: &str| pids.iter().filter_map(|pid| kib(pid, field)).sum();
+        let cpu = pids.iter().copied().filter_map(cpu_time).sum();
+        (!pids.is_empty()).then(|| Usage { peak_rss_kib: sum("VmHWM:"), rss_kib: sum("VmRSS:"), cpu })
+    }
+}
+
 impl Subject {
     /// Uses a directory of the local file system.
     pub fn directory(name: &str, root: PathBuf) -> Result<Self, Failure> {
@@ -70,20 +84,12 @@ impl Subject {
 
     /// The usage so far of the daemon and its children.
     pub fn usage(&self) -> Option<Usage> {
-        let pids = self.processes();
-        let kib = |pid: &u32, field: &str| {
-            let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-            let value = status.lines().find_map(|line| line.strip_prefix(field))?;
-            value.trim().trim_end_matches(" kB").parse::<u64>().ok()
-        };
-        let sum = |field: &str| pids.iter().filter_map(|pid| kib(pid, field)).sum();
-        (!pids.is_empty()).then(|| Usage { peak_rss_kib: sum("VmHWM:"), rss_kib: sum("VmRSS:"), cpu: self.cpu() })
+        Usage::of(&self.processes())
     }
 
     /// Resets the daemon's peak memory to its current memory.
     pub fn reset_peak_memory(&self) -> Result<(), Failure> {
-        let reset = |pid: u32| fs::write(format!("/proc/{pid}/clear_refs"), "5");
-        self.processes().into_iter().try_for_each(reset).during(|| "resetting the daemon's peak memory".to_owned())
+        self.processes().into_iter().try_for_each(reset_peak_memory)
     }
 
     fn cpu(&self) -> Duration {
@@ -128,6 +134,11 @@ pub fn wait_for_idle_cpu(cpu: impl Fn() -> Vec<Duration>) {
         }
         before = now;
     }
+}
+
+/// Resets a daemon's peak memory to its current memory.
+pub fn reset_peak_memory(pid: u32) -> Result<(), Failure> {
+    fs::write(format!("/proc/{pid}/clear_refs"), "5").during(|| "resetting the daemon's peak memory".to_owned())
 }
 
 /// Sends SIGKILL to a process.

@@ -1,7 +1,10 @@
 //! The benchmark of `nexus-fuse run` in a tracked directory of the host, and of its network rules.
 
 pub mod download;
+mod frozen;
 mod network;
+mod rename;
+pub mod save;
 mod start;
 pub mod user;
 mod work;
@@ -20,6 +23,12 @@ pub enum Part {
     Work,
     /// What network rules add to `run -- true`, to a connection and to a download.
     Network,
+    /// One mv of a directory of 100,000 files, and its undo: time, and the daemon's CPU time and memory.
+    Rename,
+    /// The longest wait of small writes while the first write to a file of 2 GiB makes the daemon save it.
+    Save,
+    /// `run --branch NAME --frozen -- true` in a repository of 10,000 files, against git worktree add.
+    Frozen,
 }
 
 /// The size of each workload.
@@ -37,6 +46,12 @@ pub struct Sizes {
     connections: u64,
     /// The size of a download.
     download_mib: u64,
+    /// Files of the directory that is renamed.
+    renamed_files: u64,
+    /// The size of the large file that the daemon saves.
+    saved_mib: u64,
+    /// Files of the repository that gets frozen branches.
+    repository_files: usize,
 }
 
 impl Sizes {
@@ -48,6 +63,9 @@ impl Sizes {
         crates: CrateTree { libraries: 4, modules: 2 },
         connections: 500,
         download_mib: 1024,
+        renamed_files: 100_000,
+        saved_mib: 2048,
+        repository_files: 10_000,
     };
     /// The sizes of a smoke test.
     pub const QUICK: Sizes = Sizes {
@@ -57,6 +75,9 @@ impl Sizes {
         crates: CrateTree { libraries: 1, modules: 1 },
         connections: 20,
         download_mib: 16,
+        renamed_files: 1_000,
+        saved_mib: 16,
+        repository_files: 100,
     };
 }
 
@@ -72,6 +93,9 @@ pub fn run(bench: &Bench<'_>, parts: &[Part]) -> Result<Outcome, Failure> {
             Part::Start => start::measure(bench, outcome),
             Part::Work => work::measure(bench, outcome),
             Part::Network => network::measure(bench, outcome),
+            Part::Rename => rename::measure(bench, outcome),
+            Part::Save => save::measure(bench, outcome),
+            Part::Frozen => frozen::measure(bench, outcome),
         })?;
     }
     Ok(outcome)

@@ -15,7 +15,7 @@ use crate::interrupt::Interrupt;
 use crate::scenario::Bench;
 use crate::services::HIDE;
 use crate::services::work::toolchain;
-use crate::subject::{cpu_time, wait_for_idle_cpu};
+use crate::subject::{Usage, cpu_time, reset_peak_memory, wait_for_idle_cpu};
 use crate::worker::group::time_program;
 
 /// The file that the private daemon locks and writes its process id to, relative to the home directory.
@@ -52,8 +52,15 @@ impl<'a> User<'a> {
 
     /// Returns a `run` command in `project`, to which more flags can be added. Like a preset, it hides a pattern.
     pub fn run(&self, project: &Path) -> Command {
+        let mut command = self.run_without_rules(project);
+        command.args(["--hide", HIDE]);
+        command
+    }
+
+    /// Returns a `run` command in `project` that has no other flag.
+    pub fn run_without_rules(&self, project: &Path) -> Command {
         let mut command = self.command(self.program);
-        command.args(["run", "--hide", HIDE, "--project"]).arg(project);
+        command.args(["run", "--project"]).arg(project);
         command
     }
 
@@ -78,7 +85,7 @@ impl<'a> User<'a> {
 
     /// Makes the daemon exit cleanly, as it does when it is idle, and waits for that. Fails if none is running.
     pub fn stop_daemon(&self) -> Result<(), Failure> {
-        let pid = self.daemon().ok_or_else(|| Failure::new(format!("no private daemon has locked ~/{LOCK}")))?;
+        let pid = self.running_daemon()?;
         let stopping = || "stopping the private daemon".to_owned();
         let daemon = pidfd_open(pid, PidfdFlags::empty()).during(stopping)?;
         pidfd_send_signal(&daemon, Signal::TERM).during(stopping)?;
@@ -88,6 +95,21 @@ impl<'a> User<'a> {
             return Err(Failure::new("the private daemon did not exit after SIGTERM, and was killed"));
         }
         Ok(())
+    }
+
+    /// The daemon's usage so far.
+    pub fn usage(&self) -> Result<Usage, Failure> {
+        let pid = self.running_daemon()?.as_raw_pid().unsigned_abs();
+        Usage::of(&[pid]).ok_or_else(|| Failure::new("the daemon has exited"))
+    }
+
+    /// Resets the daemon's peak memory to its current memory.
+    pub fn reset_peak_memory(&self) -> Result<(), Failure> {
+        reset_peak_memory(self.running_daemon()?.as_raw_pid().unsigned_abs())
+    }
+
+    fn running_daemon(&self) -> Result<Pid, Failure> {
+        self.daemon().ok_or_else(|| Failure::new(format!("no private daemon has locked ~/{LOCK}")))
     }
 
     fn daemon(&self) -> Option<Pid> {
