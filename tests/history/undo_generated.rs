@@ -21,6 +21,7 @@ fn undoing_a_lone_agent_gives_the_original_and_can_be_taken_back() {
             let changed = run.owner.describe(false);
             assert_eq!(run.undo(false).kept, "", "{history}");
             assert_eq!(run.owner.describe(false), expected, "{history}");
+            assert_eq!(run.undo(true).restored, "", "again, {history}");
             if changed != expected {
                 run.take_back();
                 assert_eq!(run.owner.describe(false), changed, "taken back, {history}");
@@ -51,6 +52,7 @@ fn an_undo_never_takes_a_word_that_the_owner_has_written() {
             }
             let before = run.owner.show();
             let report = run.undo(false);
+            run.undo(false);
             let after = run.owner.show();
             // A version that finds its old place taken is reported, and stays among the saved ones.
             let is_safe = |word: &&str| {

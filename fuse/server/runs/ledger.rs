@@ -219,6 +219,15 @@ impl Ledger {
         }
     }
 
+    /// Makes room for ending a run. The other half stays for its undo, since something may still be filling the disk.
+    pub fn halve_reserve_if_full(&self) {
+        if free_bytes(&self.dir).is_some_and(|free_bytes| free_bytes < RESERVE_BYTES / 2)
+            && let Ok(file) = File::options().write(true).open(self.dir.join(RESERVE))
+        {
+            let _ = file.metadata().and_then(|reserve| file.set_len(reserve.len() / 2));
+        }
+    }
+
     /// Evicts saved build output, and then lets the oldest runs expire, until `bytes` more fit. If that would not be
     /// enough, no run expires. Each loss adds a notice.
     fn make_room(&self, bytes: u64, eviction: Eviction, notices: &mut Vec<String>) -> bool {

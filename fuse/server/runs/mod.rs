@@ -206,7 +206,7 @@ impl Runs {
             return Ok(());
         };
         if recorder.is_some() {
-            self.private.iter().for_each(|private| release_reserve_if_full(&private.data()));
+            self.ledger.halve_reserve_if_full();
         }
         let synced = recorder.as_ref().map_or(Ok(()), |recorder| recorder.sync());
         let has_changes = recorder.as_ref().is_some_and(|recorder| !recorder.is_empty());

@@ -89,7 +89,8 @@ impl Root {
         if name == b".." {
             return Err(Error::Invalid);
         }
-        let dir = self.directory(dir, OFlags::PATH)?;
+        // Resolving `.` would need the right to search it, which a change of its mode may have taken.
+        let dir = if path.is_empty() { self.0.try_clone().or_error()? } else { self.directory(dir, OFlags::PATH)? };
         if name.is_empty() {
             return Ok(Location { dir, name: b".", _searchable: None });
         }

@@ -206,8 +206,13 @@ fn finished_paths<'a>(plan: &'a Plan<'_>, record: &Record) -> Vec<&'a Vec<u8>> {
             .iter()
             .any(|moved| is_within(path, &moved.paths.to) && !plan.changes.moves.contains(&moved.paths.reversed()))
     };
+    // An equal copy stands in for a file that moves back. Its steps alone would remove it.
+    let moves: HashSet<_> = record.moves.iter().map(|moved| moved.sequence).collect();
+    let has_moved_back =
+        |path: &[u8]| plan.changes.of(path).iter().any(|step| moves.contains(&step.sequence) && step.base.is_none());
     let is_finished = |path: &&Vec<u8>| {
         changed.contains(owner_of(plan, path))
+            || has_moved_back(path)
             || plan.units.of(path).is_none() && !stays_moved(path) && !plan.changes.of(path).iter().any(Step::is_change)
     };
     plan.changes.steps.keys().filter(is_finished).collect()
