@@ -205,6 +205,13 @@ pub struct RunStatus {
     pub identity: Option<DirectoryIdentity>,
     /// The number that it takes back, if it is an undo.
     pub undoes: Option<u64>,
+    /// If it takes back an undo, the last checkpoint that the original run had then.
+    #[doc(hidden)]
+    pub after_checkpoint: u32,
+    /// It is an undo or merge that was told to win conflicts. It may have the only copy of the user's work, so it does not
+    /// expire early.
+    #[doc(hidden)]
+    pub is_forced: bool,
     /// The branch that it works on.
     pub branch: Option<String>,
     /// The name of its sandbox, if that is detached.

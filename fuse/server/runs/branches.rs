@@ -243,7 +243,8 @@ fn merge(runs: &Runs, merge: &Merge<'_>, parts: &mut Parts<'_>) -> CodedResult<(
     runs.write_back(&dir)?;
     let _reading = runs.ledger.reading.lock();
     let tree = runs.branches.tree(name)?;
-    let own = OwnChanges::new(runs, RunKind::Merge, &dir, None, format!("merge {name}"));
+    let mut own = OwnChanges::new(runs, RunKind::Merge, &dir, None, format!("merge {name}"));
+    own.status.is_forced = matches!(merge.prefer, Some(MergeSide::Theirs));
     let request = MergeRequest {
         filter: &tracked::filter(merge.selection, &dir, name)?,
         prefer: merge.prefer.map(changes::side),
@@ -258,7 +259,8 @@ fn merge(runs: &Runs, merge: &Merge<'_>, parts: &mut Parts<'_>) -> CodedResult<(
     let merged = merged.with_context(|| format!("cannot merge {name}"))?;
     merged.refusal.map_or(Ok(()), Err)?;
     merged.open_database.map_or(Ok(()), |database| Err(tracked::database_in_use(&dir.join(database))))?;
-    tracked::partial_failure("merge", &dir, &merged.failures)?;
+    tracked::partial_failure("merge", &dir, &merged.failures)
+        .map_err(|error| super::undo::with_way_back(error, own_number.as_slice()))?;
 
     let mut lines = Vec::new();
     for (path, marked) in merged.marked.iter().take(MAX_SHOWN) {

@@ -240,10 +240,17 @@ impl Ledger {
         if excess() == 0 {
             return true;
         }
+        // What cannot make room must not keep all other runs from saving.
+        let forced_bytes = self.runs.lock().values().filter(|run| run.is_forced).map(|run| run.saved_bytes).sum();
+        let excess = || excess().saturating_sub(forced_bytes);
+        if excess() == 0 {
+            return true;
+        }
         let Some(_unread) = self.reading.try_lock() else { return false };
         let spare = |is_wanted: &dyn Fn(u64) -> bool| -> Vec<RunStatus> {
-            let is_spare =
-                |run: &&RunStatus| run.state != RunState::Running && run.saved_bytes > 0 && is_wanted(run.number);
+            let is_spare = |run: &&RunStatus| {
+                run.state != RunState::Running && !run.is_forced && run.saved_bytes > 0 && is_wanted(run.number)
+            };
             self.runs.lock().values().filter(is_spare).cloned().collect()
         };
         let name = |run: &RunStatus| format!("run {} in {}", run.number, printable(&run.directory.0));

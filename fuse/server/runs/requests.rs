@@ -57,13 +57,14 @@ pub(crate) fn answer(context: &Context<'_>, request: RunRequest, parts: &mut Par
         }
         RunRequest::Find { runs } => find(context, &runs).map(RunReply::Runs),
         RunRequest::Diff { runs, since, selection, detail } => {
-            for run in usable(with_repeats(context, find(context, &runs)?, since), since)? {
+            let covered = covered(context, &runs, since)?;
+            for run in covered.runs {
                 let diff = if run.tracked { tracked::diff } else { in_volume::diff };
-                diff(context, &run, since, &selection, detail, parts)?;
+                diff(context, &run, since_for(&run, since), &selection, detail, parts)?;
             }
             let note = run_before(context, &runs)
                 .map(|number| format!("`nexus-fuse diff --run {number}` shows the run before"));
-            changes::send(parts, note.into_iter(), |report| &mut report.notes)?;
+            changes::send(parts, covered.note.into_iter().chain(note), |report| &mut report.notes)?;
             Ok(RunReply::Done)
         }
         RunRequest::Undo { runs, since, paths, dry_run } => {
@@ -319,10 +320,35 @@ pub(super) fn run_before(context: &Context<'_>, selector: &RunSelector) -> Optio
     runs.into_iter().rev().take(MAX_COUNTED).find(has_changes).map(|run| run.number)
 }
 
-/// Adds the undos that have taken back an undo of one of `runs`, since those now hold its changes.
-pub(super) fn with_repeats(context: &Context<'_>, mut runs: Vec<RunStatus>, since: u32) -> Vec<RunStatus> {
-    let all = if since == 0 { context.runs.ledger.all() } else { Vec::new() };
-    for later in all.iter().filter(|run| run.undoes.is_some()) {
+/// The runs that a diff or undo reads.
+pub(super) struct Covered {
+    pub runs: Vec<RunStatus>,
+    /// Names those that have expired.
+    pub note: Option<String>,
+}
+
+pub(super) fn covered(context: &Context<'_>, selector: &RunSelector, since: u32) -> CodedResult<Covered> {
+    let found = find(context, selector)?;
+    if since > 0 {
+        usable(found.clone(), since)?;
+    }
+    let all = with_repeats(context, found, since);
+    let expired: Vec<_> =
+        all.iter().filter(|run| run.state == RunState::Expired).map(|run| format!("run {}", run.number)).collect();
+    let note = format!("left out {}, whose saved versions have expired or been dropped", expired.join(", "));
+    Ok(Covered { runs: usable(all, 0)?, note: (!expired.is_empty()).then_some(note) })
+}
+
+/// A repeat has no checkpoints, and counts as a whole.
+pub(super) fn since_for(run: &RunStatus, since: u32) -> u32 {
+    if run.undoes.is_some() { 0 } else { since }
+}
+
+/// Adds the *repeats* after the checkpoint `since`: the undos that have taken back an undo of one of `runs`, and so hold its
+/// changes now.
+fn with_repeats(context: &Context<'_>, mut runs: Vec<RunStatus>, since: u32) -> Vec<RunStatus> {
+    let all = context.runs.ledger.all();
+    for later in all.iter().filter(|run| run.undoes.is_some() && run.after_checkpoint >= since) {
         let first = all.iter().find(|undo| Some(undo.number) == later.undoes).and_then(|undo| undo.undoes);
         if runs.iter().any(|run| Some(run.number) == first) && runs.iter().all(|run| run.number != later.number) {
             runs.push(later.clone());

@@ -215,7 +215,7 @@ pub(super) fn database_in_use(path: &Path) -> CodedError {
 /// The changes that an undo or merge makes itself. They get a number once there are any.
 pub(super) struct OwnChanges<'a> {
     runs: &'a Runs,
-    status: RunStatus,
+    pub status: RunStatus,
     begun: Cell<Option<(u64, Arc<Recorder>)>>,
 }
 
@@ -287,6 +287,9 @@ pub(super) fn undo(
     let mut own =
         OwnChanges::new(runs, RunKind::Undo, dir, run.branch.as_deref(), format!("undo --run {}", run.number));
     own.status.undoes = Some(run.number);
+    own.status.is_forced = force;
+    let undone = std::iter::successors(Some(run.clone()), |run| runs.ledger.get(run.undoes?).ok());
+    own.status.after_checkpoint = undone.last().map_or(0, |original| original.points.len().saturating_sub(1) as u32);
     let named = relative_paths(paths, dir, &format!("run {}", run.number))?;
     let is_counted = !recorder.is_empty();
     let request =

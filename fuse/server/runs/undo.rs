@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use nexus_control::{PathArgument, RawPath, RunReply, RunSelector, RunState, RunStatus};
-use nexus_errors::CodedResult;
+use nexus_errors::{CodedError, CodedResult};
 use nexus_kernel::util::text::printable;
 use nexus_services::api::UndoInfo;
 
-use super::requests::{counted, find, run_before, usable, with_repeats};
+use super::requests::{Covered, counted, covered, find, run_before, since_for};
 use super::{Context, in_volume, tracked};
 
 #[derive(Clone, Copy)]
@@ -28,11 +28,12 @@ pub(super) fn answer(context: &Context<'_>, selector: &RunSelector, options: Und
 
 /// Undoes runs, newest first.
 pub(super) fn undo(context: &Context<'_>, selector: &RunSelector, options: UndoOptions<'_>) -> CodedResult<UndoInfo> {
-    let mut runs = usable(with_repeats(context, find(context, selector)?, options.since), options.since)?;
+    let Covered { mut runs, note } = covered(context, selector, options.since)?;
     if let RunSelector::Agent(_) = selector {
         runs.retain(|run| run.state != RunState::Undone);
     }
     let mut all = UndoInfo::default();
+    all.notes.extend(note);
     let mut own_numbers = Vec::new();
     let mut changed_dirs = BTreeSet::new();
     let mut with_conflicts = BTreeSet::new();
@@ -43,16 +44,13 @@ pub(super) fn undo(context: &Context<'_>, selector: &RunSelector, options: UndoO
         if paths.is_empty() && !options.paths.is_empty() {
             continue;
         }
-        let options = UndoOptions { paths: &paths, ..options };
+        let options = UndoOptions { paths: &paths, since: since_for(run, options.since), ..options };
         let run = &if options.dry_run { run.clone() } else { counted(context, run.clone()) };
         let one = match run.tracked {
             true => tracked::undo(context, run, options, &mut own_numbers),
             false => in_volume::undo(context, run, options),
         };
-        let one = one.map_err(|error| match way_back(&own_numbers) {
-            Some(command) => error.reword(|error| format!("{error} ({command} takes back what has been done)")),
-            None => error,
-        })?;
+        let one = one.map_err(|error| with_way_back(error, &own_numbers))?;
         changed_dirs.extend((one.restored_count > 0).then(|| printable(&run.directory.0).to_string()));
         with_conflicts.extend((one.kept_count > 0).then_some(run.number));
         add(&mut all, one);
@@ -70,7 +68,7 @@ pub(super) fn undo(context: &Context<'_>, selector: &RunSelector, options: UndoO
         all.notes.extend(before.map(|number| format!("`nexus-fuse undo --run {number}` undoes the run before")));
     } else if !options.dry_run && options.paths.is_empty() {
         for run in &runs {
-            mark_undone(context, run, options.since, with_conflicts.contains(&run.number))?;
+            mark_undone(context, run, since_for(run, options.since), with_conflicts.contains(&run.number))?;
         }
     }
     Ok(all)
@@ -86,6 +84,14 @@ fn concerns(path: &PathArgument, run: &RunStatus) -> bool {
 fn way_back(own_numbers: &[u64]) -> Option<String> {
     let numbers: Vec<_> = own_numbers.iter().map(u64::to_string).collect();
     (!numbers.is_empty()).then(|| format!("`nexus-fuse undo --run {}`", numbers.join(",")))
+}
+
+/// Says how to take back the part of a failed undo or merge that has been applied.
+pub(super) fn with_way_back(error: CodedError, own_numbers: &[u64]) -> CodedError {
+    match way_back(own_numbers) {
+        Some(command) => error.reword(|error| format!("{error} ({command} takes back what has been done)")),
+        None => error,
+    }
 }
 
 /// Adds the report of an earlier run, and names no kept path twice.

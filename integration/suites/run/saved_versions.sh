@@ -68,8 +68,16 @@ tracked_build_output_makes_room_first_and_expiry_is_reported() {
     fails expired nexus-fuse undo --run 2
     nexus-fuse runs --drop 3
     fails expired nexus-fuse show --run 3 third
-    nexus-fuse undo --run 5
+    has 'left out run 1, run 2, run 3' "$(nexus-fuse undo --agent run 2>&1)"
     [ -s fourth ]
+
+    # What a forced undo has replaced is the owner's work.
+    inside --project . <<<'put README agent'
+    head -c 9M /dev/urandom | tee /tmp/mine >README
+    said=$(nexus-fuse undo --force README 2>&1)
+    inside --project . <<<'rm fourth'
+    take_back "$said"
+    cmp README /tmp/mine
 }
 
 tracked_undo_of_several_projects_names_them_and_is_taken_back_at_once() {
@@ -85,6 +93,18 @@ tracked_undo_of_several_projects_names_them_and_is_taken_back_at_once() {
     take_back "$said"
     holds ~/one/file new
     holds ~/two/file new
+
+    nexus-fuse run --project . --detach box
+    nexus-fuse checkpoint box
+    nexus-fuse exec box -- sh -c 'echo newer >file'
+    take_back "$(nexus-fuse undo --run box --to 1 2>&1)"
+    has newer "$(nexus-fuse diff --run box --since 1)"
+    nexus-fuse checkpoint box
+    nexus-fuse undo --run box --to 2
+    holds file newer
+    nexus-fuse undo --run box --to 1
+    holds file new
+    nexus-fuse stop box
 }
 
 tracked_renames_move_back_whole_and_leave_no_links() {

@@ -56,6 +56,9 @@ pub fn run(args: &RmArgs) -> CommandResult {
     args.common.format.print(&lines, &json!({ "removed": names, "unmerged": unmerged }))?;
     unmerged.iter().for_each(|status| warn_of_unmerged(status, removed));
     if !removed {
+        if unmerged.iter().any(|status| status.refs.count > 0) {
+            warn("`merge --commits` copies git branches: to keep a stash or a tag, put a git branch on it first");
+        }
         warn("nothing was removed: merge that work first, or leave out --if-merged to drop it");
     }
     Ok(check_status(removed))

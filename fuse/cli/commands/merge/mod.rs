@@ -30,7 +30,9 @@ Examples:
 The merge is three-way, and all or nothing. If there are conflicts, it lists them, changes nothing and
 exits with 1. A merge that overwrites or deletes anything first takes a snapshot, which undoes it. Changes
 in .git and in files that git would ignore are left out, unless --all or a PATH includes them. The
-branch stays; `nexus-fuse branch rm` removes it.";
+branch stays; `nexus-fuse branch rm` removes it.
+
+In a tracked directory, paths change one after another, and `undo` takes the merge back.";
 
 /// Apply the changes of a branch to the directory that it was made from
 #[derive(Args, Debug, Clone)]

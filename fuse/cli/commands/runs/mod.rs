@@ -141,6 +141,11 @@ pub fn list(args: &RunsArgs) -> CommandResult {
             run => run.locate([])?,
         };
         let space = volume.call(calls::drop_versions(number)).map_err(|error| explain_unknown(error, "--drop"))?;
+        for undo in
+            volume.call(calls::list_runs())?.iter().filter(|run| run.undoes == Some(number) && run.saved_bytes > 0)
+        {
+            warn(&format!("its undo has copies too, which `nexus-fuse runs --drop {}` removes", undo.number));
+        }
         return args
             .format
             .print(&[format!("dropped the saved versions of run {number}"), describe_space(&space)], &space);

@@ -50,6 +50,14 @@ def takes_back_named_paths(p):
     assert p.undo()["kept"] == []
     assert p.owner("ls docs; grep -rl agent src").split() == ["c", "d", "src/a"]
 
+    # What was moved aside stays while its old path, which is not named, is taken.
+    with p.agent() as agent:
+        agent("mv src/a aside; echo new >src/a; mv docs old; mkdir docs; echo new >docs/y")
+    assert p.undo("aside", "old")["kept"]
+    assert p.owner("grep owner aside; ls docs; ls old").split() == ["owner", "y", "c", "d"]
+    p.undo("src/a")
+    assert p.owner("test ! -e aside; grep owner src/a") == "owner"
+
 
 def keeps_the_commits_of_others_through_gc(p):
     p.init_git()

@@ -11,7 +11,7 @@ use crate::changes::file::{File, is_dir};
 use crate::changes::our_renames::find_directories;
 use crate::changes::plan::Plan;
 use crate::changes::run_steps::{MoveBack, RunVersions};
-use crate::changes::steps::{Changes, base_of};
+use crate::changes::steps::{Changes, Doubt, base_of};
 use crate::changes::three_way::Policy;
 use crate::record::{Move, Record, Renamed};
 use crate::recorder::Recorder;
@@ -58,6 +58,9 @@ impl<'a> Selection<'a> {
                 let is_forced = policy.force && run.tree.status(from)?.is_none();
                 let elsewhere = if is_forced { &mut selection.forced } else { &mut selection.staying };
                 elsewhere.extend(moved_on.map(|path| (moved.sequence, path.clone())));
+                if !request.names(from) && run.tree.status(from)?.is_some() {
+                    selection.staying.entry(moved.sequence).or_insert_with(|| to.clone());
+                }
                 selection.moves.push(moved.clone());
             }
         }
@@ -87,7 +90,10 @@ impl<'a> Selection<'a> {
         }
         if !request.paths.is_empty() {
             let mut named = request.paths.to_vec();
-            named.extend(self.moves.iter().flat_map(|moved| [moved.paths.from.clone(), moved.paths.to.clone()]));
+            for Move { paths, sequence, .. } in &self.moves {
+                named.push(paths.to.clone());
+                named.extend((!self.staying.contains_key(sequence)).then(|| paths.from.clone()));
+            }
             named.extend(named.iter().map(|path| followed.new_path(path)).collect::<Vec<_>>());
             named.extend(followed.new_paths.iter().filter(|(old, _)| request.names(old)).map(|(_, new)| new.clone()));
             select(&mut changes, &named, &run.tree)?;
@@ -122,11 +128,22 @@ fn select(changes: &mut Changes, named: &[Vec<u8>], tree: &Tree) -> Result<()> {
     let stems: HashSet<_> = tops.iter().map(|top| stem(top)).collect();
     let is_named = |path: &[u8]| stems.contains(stem(path)) || ancestors(path).any(|(dir, _)| tops.contains(dir));
     let mut selected: BTreeSet<_> = changes.steps.keys().filter(|path| is_named(path)).cloned().collect();
-    // A rename is undone under both its names.
-    for renamed in changes.renames.iter().filter(|renamed| base_of(changes.of(&renamed.to)).is_none()) {
-        if is_named(&renamed.from) || is_named(&renamed.to) {
-            selected.extend([renamed.from.clone(), renamed.to.clone()]);
+    // A rename is undone under both its names. If the run has put another file at the old one, that must be named.
+    let mut stranded = Vec::new();
+    for Renamed { from, to } in &changes.renames {
+        if is_named(to) || is_named(from) && base_of(changes.of(to)).is_none() {
+            selected.extend([from.clone(), to.clone()]);
+        } else if is_named(from) {
+            stranded.push(from.clone());
         }
+    }
+    for path in stranded {
+        changes
+            .steps
+            .get_mut(&path)
+            .and_then(|steps| steps.last_mut())
+            .into_iter()
+            .for_each(|removal| removal.doubt = Some(Doubt::Mixed));
     }
     let touched: HashSet<_> = selected.iter().filter_map(|path| units.of(path)).map(|unit| &unit.path).collect();
     selected.extend(
