@@ -2,21 +2,30 @@
 
 use std::collections::HashMap;
 use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::sync::Arc;
 
 use nexus_history::PathFilter;
 use nexus_history::rules::filter::{Filter, Scope};
 use nexus_history::rules::git::layout::Part;
-use nexus_history::rules::ignore::{Layer, Surroundings, build_directory_above};
+use nexus_history::rules::ignore::{Environment, Layer, SharedFiles, build_directory_above};
 use nexus_history::rules::units::{GIT, repository_at};
 use nexus_history::rules::{FileStat, Files, MAX_TEXT_BYTES, MemoryFiles, path};
 use nexus_kernel::{Error, Result};
 use rustix::fs::OFlags;
 
-use crate::tree::Tree;
+use crate::disk::Root;
 
 /// An index or `packed-refs` is merged by its entries, however large it is.
 const MAX_GIT_FILE_BYTES: u64 = 64 << 20;
+
+/// The files of a tracked directory or of its branch.
+#[derive(Clone)]
+pub struct Project {
+    /// The canonical path of the directory, above which there may be further rules.
+    pub dir: Arc<Path>,
+    pub files: SharedFiles,
+}
 
 pub struct Scopes {
     filter: Filter,
@@ -25,15 +34,15 @@ pub struct Scopes {
 
 impl Scopes {
     /// Selects `paths`, or without any, all. `old` has the earlier versions of the files that hold ignore rules.
-    pub fn new(tree: &Tree, request: &PathFilter, paths: Vec<Vec<u8>>, old: MemoryFiles) -> Result<Scopes> {
-        let filter = Filter::new(request, Arc::new(old), Arc::new(Readable(tree.clone())), Vec::new());
-        let filter = filter.map_err(|_| Error::Invalid)?.with_paths(paths).within(surroundings(tree))?;
+    pub fn new(project: &Project, request: &PathFilter, paths: Vec<Vec<u8>>, old: MemoryFiles) -> Result<Scopes> {
+        let filter = Filter::new(request, Arc::new(old), Arc::new(Readable(project.files.clone())), Vec::new());
+        let filter = filter.map_err(|_| Error::Invalid)?.with_paths(paths).within(environment(project))?;
         Ok(Scopes { filter, dirs: HashMap::new() })
     }
 
     /// Selects all that git would not ignore now.
-    pub fn of_tree(tree: &Tree) -> Result<Scopes> {
-        Scopes::new(tree, &PathFilter::default(), Vec::new(), MemoryFiles::default())
+    pub fn of_project(project: &Project) -> Result<Scopes> {
+        Scopes::new(project, &PathFilter::default(), Vec::new(), MemoryFiles::default())
     }
 
     /// Returns the scope of the entry at `path` in `side`.
@@ -59,26 +68,26 @@ impl Scopes {
     }
 }
 
-/// Says how much the versions of a tree's files are worth. The ignore rules are read when they are first needed.
+/// Says how much the versions of a project's files are worth. The ignore rules are read when they are first needed.
 pub struct Worth {
-    tree: Tree,
+    project: Project,
     scopes: Option<Scopes>,
 }
 
 impl Worth {
-    pub fn in_tree(tree: &Tree) -> Worth {
-        Worth { tree: tree.clone(), scopes: None }
+    pub fn in_project(project: &Project) -> Worth {
+        Worth { project: project.clone(), scopes: None }
     }
 
     fn scope(&mut self, path: &[u8]) -> Option<Scope> {
         if self.scopes.is_none() {
-            self.scopes = Scopes::of_tree(&self.tree).ok();
+            self.scopes = Scopes::of_project(&self.project).ok();
         }
-        self.scopes.as_mut()?.of(&self.tree, path, false).ok()
+        self.scopes.as_mut()?.of(&*self.project.files, path, false).ok()
     }
 
     fn is_repository(&self, dir: &[u8]) -> bool {
-        matches!(repository_at(&self.tree, dir), Ok(Some(_)))
+        matches!(repository_at(&*self.project.files, dir), Ok(Some(_)))
     }
 
     /// Whether a later three-way merge or diff may need this version of a file, and not only its digest.
@@ -103,23 +112,23 @@ pub fn is_git_object(path: &[u8]) -> bool {
     in_git.take_while(|name| !matches!(*name, b"refs" | b"logs")).any(|name| name == b"objects")
 }
 
-/// Returns the files around a tree's directory, from the top of its mount.
-fn surroundings(tree: &Tree) -> Surroundings {
-    for above in tree.dir.ancestors().collect::<Vec<_>>().into_iter().rev() {
-        if let Ok(top) = tree.dir.strip_prefix(above)
+/// Returns the files around a project's directory, from the top of its mount.
+fn environment(project: &Project) -> Environment {
+    for above in project.dir.ancestors().collect::<Vec<_>>().into_iter().rev() {
+        if let Ok(top) = project.dir.strip_prefix(above)
             && let top = top.as_os_str().as_bytes().to_vec()
-            && let Ok(outer) = Tree::open(above, None)
-            && outer.host.directory(&top, OFlags::PATH).is_ok()
+            && let Ok(outer) = Root::open(above)
+            && outer.directory(&top, OFlags::PATH).is_ok()
         {
-            let layers = vec![Layer { dir: Vec::new(), files: Arc::new(Readable(outer)) }];
-            return Surroundings { top, start: None, layers };
+            let layers = vec![Layer { dir: Vec::new(), files: Arc::new(Readable(Arc::new(outer))) }];
+            return Environment { top, start: None, layers };
         }
     }
-    Surroundings::default()
+    Environment::default()
 }
 
-/// Takes the files of a tree that cannot be read for missing or empty, as git does with its rules.
-struct Readable(Tree);
+/// Takes the files of a project that cannot be read for missing or empty, as git does with its rules.
+struct Readable(SharedFiles);
 
 impl Files for Readable {
     fn stat(&self, path: &[u8]) -> Result<Option<FileStat>> {

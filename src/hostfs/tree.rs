@@ -11,6 +11,7 @@ use rustix::fs::{OFlags, RenameFlags};
 
 use crate::branch::Branch;
 use crate::disk::{Listed, Location, OrError, Root, Status, read_range};
+use crate::scopes::Project;
 
 /// The files that a run works on. Changes that go directly to it are not recorded.
 #[derive(Clone)]
@@ -31,6 +32,10 @@ impl Tree {
     /// The directory itself.
     pub(crate) fn without_branch(&self) -> Tree {
         Tree { branch: None, ..self.clone() }
+    }
+
+    pub(crate) fn project(&self) -> Project {
+        Project { dir: self.dir.clone(), files: Arc::new(self.clone()) }
     }
 
     /// Where changes go.

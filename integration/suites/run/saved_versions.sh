@@ -68,7 +68,7 @@ tracked_build_output_makes_room_first_and_expiry_is_reported() {
     fails expired nexus-fuse undo --run 2
     nexus-fuse runs --drop 3
     fails expired nexus-fuse show --run 3 third
-    has 'left out run 1, run 2, run 3' "$(nexus-fuse undo --agent run 2>&1)"
+    has 'left out run 2, run 3' "$(nexus-fuse undo --agent run 2>&1)"
     [ -s fourth ]
 
     # What a forced undo has replaced is the owner's work.

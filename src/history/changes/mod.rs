@@ -7,6 +7,7 @@ mod commits;
 mod compare;
 mod delta;
 mod diff;
+mod environment;
 mod job_conflicts;
 mod matcher;
 mod memory;
@@ -16,7 +17,6 @@ pub mod plain;
 mod plan;
 #[cfg(feature = "cluster")]
 mod reconcile;
-mod surroundings;
 mod text;
 mod tree;
 mod types;

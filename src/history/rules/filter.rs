@@ -8,7 +8,7 @@ use nexus_errors::error;
 use nexus_kernel::Result;
 use nexus_kernel::model::FileKind;
 
-use super::ignore::{IgnoreRules, SharedFiles, Surroundings};
+use super::ignore::{Environment, IgnoreRules, SharedFiles};
 use super::{Files, path, units};
 use crate::PathFilter;
 use crate::error::Error;
@@ -93,7 +93,7 @@ impl Filter {
     }
 
     /// Also applies the rules of the repository that the live directory is in.
-    pub fn within(mut self, live: Surroundings) -> Result<Filter> {
+    pub fn within(mut self, live: Environment) -> Result<Filter> {
         self.ignore = self.ignore.map(|rules| rules.within(live)).transpose()?;
         Ok(self)
     }

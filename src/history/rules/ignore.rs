@@ -47,7 +47,7 @@ pub type SharedFiles = Arc<dyn Files + Send + Sync>;
 /// The live files in and above a directory. Paths start at the root of its zone or file system, where git too stops
 /// looking for a repository. The default has no files.
 #[derive(Default)]
-pub struct Surroundings {
+pub struct Environment {
     /// The path of the directory.
     pub top: Vec<u8>,
     /// The state that a branch started from, if it is the branch that is compared.
@@ -56,13 +56,13 @@ pub struct Surroundings {
     pub layers: Vec<Layer>,
 }
 
-/// The part of the [`Surroundings`] at and below `dir`.
+/// The part of the [`Environment`] at and below `dir`.
 pub struct Layer {
     pub dir: Vec<u8>,
     pub files: SharedFiles,
 }
 
-impl Surroundings {
+impl Environment {
     /// Returns the files that have a path, and the rest of the path.
     fn locate<'a>(&self, path: &'a [u8]) -> Option<(&SharedFiles, &'a [u8])> {
         self.layers.iter().find_map(|layer| Some((&layer.files, path::below(path, &layer.dir)?)))
@@ -75,11 +75,11 @@ pub fn build_directory_above(path: &[u8]) -> Option<&[u8]> {
     path::ancestors(path).map(|(dir, _)| dir).filter(has_name).last()
 }
 
-/// The rules for a tree, read on demand. Private methods take the paths of [`Surroundings`].
+/// The rules for a tree, read on demand. Private methods take the paths of [`Environment`].
 pub struct IgnoreRules {
     old: SharedFiles,
     new: SharedFiles,
-    live: Surroundings,
+    live: Environment,
     /// The outermost directory whose rules apply: the top of the repository, or without one, that of the tree.
     outermost: Vec<u8>,
     excludes_file: ExcludesFile,
@@ -103,7 +103,7 @@ impl IgnoreRules {
         IgnoreRules {
             old,
             new,
-            live: Surroundings::default(),
+            live: Environment::default(),
             outermost: Vec::new(),
             excludes_file: excludes_file.cloned().unwrap_or_default(),
             levels: Mutex::default(),
@@ -112,7 +112,7 @@ impl IgnoreRules {
     }
 
     /// Adds the rules from the directory up to the top of its repository.
-    pub fn within(self, mut live: Surroundings) -> Result<IgnoreRules> {
+    pub fn within(self, mut live: Environment) -> Result<IgnoreRules> {
         let mut outermost = live.top.clone();
         for dir in [&live.top[..]].into_iter().chain(path::ancestors(&live.top).map(|(dir, _)| dir)) {
             if let Some((side, git)) = live.locate(&path::join(dir, GIT))

@@ -13,7 +13,6 @@ use nexus_kernel::Result;
 
 use crate::disk::{Digest, Listed, Root, read_range, split};
 use crate::record::Record;
-use crate::tree::Tree;
 
 pub const FROZEN: &str = "frozen";
 
@@ -35,8 +34,8 @@ pub fn digest_of_staged(root: &Root, index: &[u8]) -> Option<Digest> {
 }
 
 impl Lower {
-    pub fn open(host: &Tree, home: &Path, record: &Record) -> Result<Lower> {
-        let mut lower = Lower { host: host.host.clone(), frozen: None, live: HashMap::new() };
+    pub fn open(host: &Arc<Root>, home: &Path, record: &Record) -> Result<Lower> {
+        let mut lower = Lower { host: host.clone(), frozen: None, live: HashMap::new() };
         if let Some(live) = &record.live {
             lower.frozen = Some(Arc::new(Root::open(&home.join(FROZEN))?));
             for (dir, name) in live.iter().map(|path| split(path)) {

@@ -27,10 +27,8 @@ pub(crate) use self::pins::is_object_store;
 use crate::disk::{
     Digest, Identity, Listed, Location, OrError, Root, Status, copy_entry, set_times, split, unless_absent,
 };
-use crate::record::{Budget, Entry, Journal, Renamed, Room, Store, Version};
-use crate::recorder::LARGE_BYTES;
-use crate::scopes::{Worth, is_git_object};
-use crate::tree::Tree;
+use crate::record::{Budget, Entry, Journal, LARGE_BYTES, Renamed, Room, Store, Version};
+use crate::scopes::{Project, Worth, is_git_object};
 
 const FILES: &str = "files";
 /// The name of a copy until it is complete.
@@ -74,13 +72,14 @@ impl Branch {
     pub fn open(dir: &Path, home: &Path, budget: Arc<dyn Budget>) -> Result<Arc<Branch>> {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(home.join(FILES)).or_error()?;
         let home = home.canonicalize().or_error()?;
-        let host = Tree::open(dir, None)?;
+        let host = Arc::new(Root::open(dir)?);
+        let project = Project { dir: dir.into(), files: host.clone() };
         let mut journal = Journal::open(&home)?;
         if journal.is_new() {
-            start::start(&host, &mut journal, None)?;
+            start::start(&host, &project, &mut journal, None)?;
         }
         let lower = Lower::open(&host, &home, &journal.record)?;
-        let worth = Worth::in_tree(&host);
+        let worth = Worth::in_project(&project);
         let state = State { journal, origins: HashMap::new(), worth, examined: HashSet::new(), ahead: None };
         Ok(Arc::new(Branch {
             lower,
@@ -98,7 +97,9 @@ impl Branch {
     pub fn create_frozen(dir: &Path, home: &Path) -> Result<()> {
         let frozen = home.canonicalize().or_error()?.join(lower::FROZEN);
         std::fs::DirBuilder::new().mode(0o700).create(&frozen).or_error()?;
-        start::start(&Tree::open(dir, None)?, &mut Journal::open(home)?, Some(&Root::open(&frozen)?))
+        let host = Arc::new(Root::open(dir)?);
+        let project = Project { dir: dir.into(), files: host.clone() };
+        start::start(&host, &project, &mut Journal::open(home)?, Some(&Root::open(&frozen)?))
     }
 
     /// The space that the saved bases of its changes take.

@@ -16,7 +16,6 @@ use nexus_kernel::{Error, Result};
 use super::{Branch, State};
 use crate::disk::{Root, split};
 use crate::record::{Entry, Pin};
-use crate::tree::Tree;
 
 /// How often a unit is compared with its copy before it counts as never holding still.
 pub const MAX_PASSES: usize = 16;
@@ -59,7 +58,7 @@ impl State {
 
 impl Branch {
     /// Pins the units that a change of `path` concerns. `tree` shows this branch.
-    pub(crate) fn pin_units_of(&self, tree: &Tree, path: &[u8]) -> Result<()> {
+    pub(crate) fn pin_units_of(&self, tree: &dyn Files, path: &[u8]) -> Result<()> {
         for dir in lineage(split(path).0) {
             if self.state().examined.contains(dir) {
                 continue;

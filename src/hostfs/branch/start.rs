@@ -15,16 +15,18 @@ use super::lower::{digest_of_staged, hash_of_name};
 use super::pins::{MAX_PASSES, stays_live, wait_for_git};
 use crate::disk::{Listed, OrError, Root, Status, copy_entry, read_xattrs, set_times, write_xattrs};
 use crate::record::{Entry, Journal};
-use crate::scopes::Scopes;
-use crate::tree::Tree;
+use crate::scopes::{Project, Scopes};
 
 /// A live branch notes no more directories. Any of the others counts as renamed if it and its parent have changed.
 const MAX_DIRECTORIES: usize = 100_000;
+const MAX_QUEUED: usize = 4096;
+const COPY_THREADS: usize = 4;
 
-pub fn start(host: &Tree, journal: &mut Journal, frozen: Option<&Root>) -> Result<()> {
+pub fn start(host: &Root, project: &Project, journal: &mut Journal, frozen: Option<&Root>) -> Result<()> {
     let started = SystemClock.now();
-    let mut scopes = Scopes::of_tree(host)?;
-    let mut copier = frozen.map(|frozen| Copier { host, frozen, live: Vec::new(), dirs: Vec::new() });
+    let mut scopes = Scopes::of_project(project)?;
+    let mut copier =
+        frozen.map(|frozen| Copier { host, frozen, live: Vec::new(), dirs: Vec::new(), queue: Vec::new() });
     let mut pending = vec![Vec::new()];
     while let Some(dir) = pending.pop() {
         let entries = match &mut copier {
@@ -63,18 +65,18 @@ pub fn start(host: &Tree, journal: &mut Journal, frozen: Option<&Root>) -> Resul
 }
 
 /// Notes the names in a directory and what its repository has staged, and returns its subdirectories.
-fn note_directory(host: &Tree, journal: &mut Journal, dir: &[u8]) -> Result<Vec<Listed>> {
+fn note_directory(host: &Root, journal: &mut Journal, dir: &[u8]) -> Result<Vec<Listed>> {
     let mut hashes = Vec::new();
     let may_be_dir = |name: &[u8], kind| {
         hashes.push(hash_of_name(name));
         matches!(kind, FileType::Directory | FileType::Unknown)
     };
-    let Ok(entries) = host.host.list_some(dir, may_be_dir, usize::MAX) else { return Ok(Vec::new()) };
+    let Ok(entries) = host.list_some(dir, may_be_dir, usize::MAX) else { return Ok(Vec::new()) };
     hashes.sort_unstable();
     journal.append(Entry::Names { dir: dir.to_vec(), hashes })?;
     let path = join(&join(dir, GIT), INDEX);
     if entries.iter().any(|entry| entry.name == GIT)
-        && let Some(digest) = digest_of_staged(&host.host, &path)
+        && let Some(digest) = digest_of_staged(host, &path)
     {
         journal.append(Entry::Staged { path, digest })?;
     }
@@ -87,12 +89,19 @@ fn coarse_time() -> Timestamp {
 }
 
 struct Copier<'a> {
-    host: &'a Tree,
+    host: &'a Root,
     frozen: &'a Root,
     /// The paths that are not copied.
     live: Vec<Vec<u8>>,
     /// The directories that have been made, parents first.
     dirs: Vec<Vec<u8>>,
+    /// The files that stand alone, which several threads copy.
+    queue: Vec<Queued>,
+}
+
+struct Queued {
+    path: Vec<u8>,
+    status: Status,
 }
 
 impl Copier<'_> {
@@ -128,22 +137,40 @@ impl Copier<'_> {
             if databases.contains(&&*file.name) || units::has_database_extension(&file.name) {
                 self.copy_unit(&Unit { kind: UnitKind::Database, path })?;
             } else if !databases.contains(&units::stem(&file.name)) {
-                self.copy(&path, &file.status)?;
+                self.queue.push(Queued { path, status: file.status });
             }
         }
+        if self.queue.len() >= MAX_QUEUED { self.copy_queued() } else { Ok(()) }
+    }
+
+    fn copy_queued(&mut self) -> Result<()> {
+        let queue = std::mem::take(&mut self.queue);
+        let copy_all = |files: &[Queued]| -> Result<Vec<_>> {
+            files.iter().map(|file| self.copy(&file.path, &file.status)).collect()
+        };
+        let unreadable = std::thread::scope(|scope| {
+            let shares = queue.chunks(queue.len().div_ceil(COPY_THREADS).max(1));
+            let threads: Vec<_> =
+                shares.map(|files| std::thread::Builder::new().spawn_scoped(scope, || copy_all(files))).collect();
+            let results = threads
+                .into_iter()
+                .map(|thread| thread.or_error()?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+            results.collect::<Result<Vec<_>>>()
+        })?;
+        self.live.extend(unreadable.into_iter().flatten().flatten());
         Ok(())
     }
 
-    fn copy(&mut self, path: &[u8], status: &Status) -> Result<()> {
+    /// Returns the path if the file cannot be read, and so has to stay live.
+    fn copy(&self, path: &[u8], status: &Status) -> Result<Option<Vec<u8>>> {
         let copy = self.frozen.locate(path)?;
         match self.host.locate(path).and_then(|original| copy_entry(&original, status, &copy)) {
             Err(Error::AccessDenied | Error::NotPermitted | Error::CrossZone) => {
                 let _ = copy.remove(false);
-                self.live.push(path.to_vec());
-                Ok(())
+                Ok(Some(path.to_vec()))
             }
-            Err(Error::NotFound) => Ok(()),
-            copied => copied,
+            Ok(()) | Err(Error::NotFound) => Ok(None),
+            Err(error) => Err(error),
         }
     }
 
@@ -161,7 +188,7 @@ impl Copier<'_> {
                 let _ = self.frozen.locate(path)?.remove(old.is_dir());
             }
             for (path, status) in now.iter().filter(|(path, _)| differs(path)) {
-                if status.is_dir() { self.make_directory(path)? } else { self.copy(path, status)? }
+                if status.is_dir() { self.make_directory(path)? } else { self.live.extend(self.copy(path, status)?) }
             }
             copied = now;
         }
@@ -171,7 +198,7 @@ impl Copier<'_> {
     fn scan(&mut self, unit: &Unit) -> Result<BTreeMap<Vec<u8>, Status>> {
         let is_git = unit.kind == UnitKind::Repository(RepositoryKind::Git);
         if is_git {
-            wait_for_git(&self.host.host, &unit.path);
+            wait_for_git(self.host, &unit.path);
         }
         let mut found = BTreeMap::new();
         let mut pending = unit.tops();
@@ -189,7 +216,8 @@ impl Copier<'_> {
     }
 
     /// Makes the copy durable, and returns the paths that it lacks.
-    fn finish(self) -> Result<Vec<Vec<u8>>> {
+    fn finish(mut self) -> Result<Vec<Vec<u8>>> {
+        self.copy_queued()?;
         // A directory gets its mode and time after its entries.
         for dir in self.dirs.iter().rev() {
             let Some(status) = self.frozen.status(dir)?.and(self.host.status(dir)?).filter(Status::is_dir) else {

@@ -256,7 +256,11 @@ impl Diff {
     pub fn of_branch(tree: &Tree, filter: &Filter) -> Result<Diff> {
         let _access = OwnerAccess::begin();
         let Some(branch) = &tree.branch else { return Ok(Diff::default()) };
-        let changes = Changes::of_branch(branch, &branch.state().journal.record, false)?;
+        let mut changes = Changes::of_branch(branch, &branch.state().journal.record, false)?;
+        // Release 0.2.0 recorded no renames, and showed these.
+        if !branch.state().journal.record.has_start {
+            changes.guess_renames();
+        }
         Diff::of_changes(changes, tree, filter)
     }
 

@@ -167,7 +167,7 @@ impl File {
         }
     }
 
-    fn compute_digest(&self) -> Option<Digest> {
+    pub fn compute_digest(&self) -> Option<Digest> {
         match &self.source {
             _ if self.digest.is_some() => self.digest,
             Source::Bytes(bytes) => Some(Digest::of_bytes(bytes)),

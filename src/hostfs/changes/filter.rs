@@ -50,7 +50,7 @@ impl Filter {
     pub(crate) fn apply(&self, changes: &mut Changes, tree: &Tree) -> Result<Filtered> {
         let excludes_file = Some(ExcludesFile { rules: self.user_rules.clone(), is_of_repository: true });
         let request = PathFilter { paths: Vec::new(), exclude: self.exclude.clone(), all: self.all, excludes_file };
-        let mut scopes = Scopes::new(tree, &request, self.paths.clone(), earlier_rules(changes, tree))?;
+        let mut scopes = Scopes::new(&tree.project(), &request, self.paths.clone(), earlier_rules(changes, tree))?;
         let mut ignored = HashMap::new();
         let mut covered = BTreeSet::new();
         for (path, steps) in &changes.steps {

@@ -1,6 +1,6 @@
 //! Pairs the steps that make up a rename, so that what others did to the file moves with it.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use nexus_history::ConflictKind;
 use nexus_history::rules::renames::{self, Unpaired};
@@ -88,6 +88,24 @@ impl Changes {
         let found = by_content(deleted, added)?;
         self.renames.extend(found);
         Ok(())
+    }
+
+    /// Takes each added file for the first deleted one with its content, even if there are several. That is good enough
+    /// for a diff, and not for a merge.
+    pub fn guess_renames(&mut self) {
+        let content = |file: &File| file.size().filter(|size| *size > 0).zip(file.compute_digest());
+        let mut deleted = HashMap::<_, Vec<_>>::new();
+        for (path, steps) in self.steps.iter().rev().filter(|(_, steps)| target_of(steps).is_none()) {
+            if let Some(content) = base_of(steps).and_then(content) {
+                deleted.entry(content).or_default().push(path);
+            }
+        }
+        let sizes: HashSet<_> = deleted.keys().map(|(size, _)| Some(*size)).collect();
+        for (path, steps) in self.steps.iter().filter(|(_, steps)| base_of(steps).is_none()) {
+            let added = target_of(steps).filter(|file| sizes.contains(&file.size()));
+            let from = added.and_then(|file| deleted.get_mut(&content(file)?)?.pop());
+            self.renames.extend(from.map(|from| Renamed::new(from, path)));
+        }
     }
 
     /// Makes the steps at and below one path those of another, after any that this has.

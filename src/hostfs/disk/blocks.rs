@@ -13,7 +13,7 @@ use super::{OrError, Status};
 const BLOCK_BYTES: u64 = 256 << 10;
 
 /// Stands for content of a known size that was not kept: the XXH3 of each block that is not all zeros, after its offset.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Digest(u128);
 
 impl Digest {

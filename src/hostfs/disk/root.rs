@@ -7,6 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use nexus_history::rules::{FileStat, Files};
 use nexus_kernel::{Error, Result};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, RawDir, ResolveFlags};
 
@@ -231,5 +232,22 @@ impl Location<'_> {
     /// Another name in the same directory.
     pub fn sibling<'a>(&self, name: &'a [u8]) -> Result<Location<'a>> {
         Ok(Location { dir: self.dir.try_clone().or_error()?, name, _searchable: None })
+    }
+}
+
+impl Files for Root {
+    fn stat(&self, path: &[u8]) -> Result<Option<FileStat>> {
+        Ok(self.status(path)?.map(|status| status.inode.into()))
+    }
+
+    fn names_in(&self, dir: &[u8]) -> Result<Vec<Vec<u8>>> {
+        if !self.is_dir(dir)? {
+            return Ok(Vec::new());
+        }
+        Ok(self.list(dir)?.into_iter().map(|entry| entry.name.to_vec()).collect())
+    }
+
+    fn read_at(&self, path: &[u8], offset: u64, len: u64) -> Result<Vec<u8>> {
+        super::read_range(&self.locate(path)?.open_regular()?, offset, len)
     }
 }

@@ -30,7 +30,8 @@ use self::locks::HostLocks;
 use self::nodes::{Link, Node, Nodes};
 use self::watch::Watch;
 use crate::disk::Status;
-use crate::recorder::{LARGE_BYTES, Recorder};
+use crate::record::LARGE_BYTES;
+use crate::recorder::Recorder;
 use crate::tree::Tree;
 
 /// How long a name and its attributes may be cached. inotify misses writes to a mapping, so even a watch has a limit.

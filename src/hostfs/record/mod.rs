@@ -7,5 +7,5 @@ mod version;
 
 pub use entries::{Entry, Interval, Move, Pin, Record, Remainder, Renamed};
 pub use journal::Journal;
-pub use store::{Budget, Room, Store, evict_build_output};
+pub use store::{Budget, LARGE_BYTES, Room, Store, evict_build_output};
 pub use version::{Blob, Content, Stored, Version};

@@ -17,6 +17,8 @@ use rustix::fs::OFlags;
 use super::Blob;
 use crate::disk::{Location, OrError, Root, Status, copy_content, read_range};
 
+/// A larger file is copied without a lock, so that other changes go on.
+pub const LARGE_BYTES: u64 = 8 << 20;
 const DIRECTORY: &str = "blobs";
 /// Ends the names of the blobs that a build can make again.
 const BUILD_SUFFIX: &str = ".build";

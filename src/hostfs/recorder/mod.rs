@@ -28,7 +28,6 @@ use nexus_kernel::{Clock, Error, Result, SystemClock, Timestamp};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use self::intervals::Purpose;
-pub(crate) use self::saving::LARGE_BYTES;
 use crate::disk::{FileNumber, Identity, Location, OwnerAccess, Status, copy_entry};
 use crate::record::{Blob, Budget, Content, Entry, Interval, Journal, Record, Store, Stored};
 use crate::scopes::Worth;
@@ -117,7 +116,7 @@ impl Recorder {
             journal,
             known: HashMap::new(),
             links: HashMap::new(),
-            worth: Worth::in_tree(&tree),
+            worth: Worth::in_project(&tree.project()),
             copying: HashSet::new(),
             git_dirs: BTreeSet::new(),
             max_saved_entries: moves::MAX_SAVED_ENTRIES,
@@ -367,7 +366,7 @@ impl Recording<'_> {
     /// Ends all changes in progress, and keeps the versions that the run has left since the last sync.
     pub fn settle_all(&mut self) -> Result<()> {
         // The run may have written its own rules meanwhile.
-        self.state.worth = Worth::in_tree(self.tree);
+        self.state.worth = Worth::in_project(&self.tree.project());
         self.notice_returned_directories()?;
         self.settle_and_keep(&Vec::from_iter(self.record().unsynced.iter().cloned()))
     }

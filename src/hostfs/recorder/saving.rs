@@ -8,11 +8,9 @@ use parking_lot::MutexGuard;
 
 use super::{Known, Recorder, Recording, Saved};
 use crate::disk::{Digest, OwnerAccess, Status};
-use crate::record::{Blob, Entry, Room, Stored, Version};
+use crate::record::{Blob, Entry, LARGE_BYTES, Room, Stored, Version};
 use crate::scopes::is_git_object;
 
-/// A larger file is copied without the lock, so that other changes go on.
-pub(crate) const LARGE_BYTES: u64 = 8 << 20;
 /// A renamed file up to this size is always saved.
 const SMALL_MOVED_BYTES: u64 = 1 << 20;
 /// What one rename may copy of larger files.

@@ -86,6 +86,43 @@ fn a_change_fails_if_the_old_version_cannot_be_saved() {
     assert_eq!(run.refused_changes(), 2);
 }
 
+/// Stalls the saving of a large file between two waits of another thread.
+struct Gate(std::sync::Barrier);
+
+impl Budget for Gate {
+    fn take(&self, bytes: u64) -> bool {
+        if bytes > record::LARGE_BYTES {
+            self.0.wait();
+            self.0.wait();
+        }
+        true
+    }
+
+    fn give_back(&self, _: u64) {}
+}
+
+#[test]
+fn other_writes_go_on_while_a_large_file_is_saved() {
+    let fixture = Fixture::new(false);
+    let content = vec![7; 2 * record::LARGE_BYTES as usize];
+    std::fs::write(fixture.path("large"), &content).unwrap();
+    std::fs::write(fixture.path("small"), "old").unwrap();
+    let gate = Arc::new(Gate(std::sync::Barrier::new(2)));
+    let run = Recorder::open(fixture.tree.clone(), &fixture.temp.path().join("run"), gate.clone()).unwrap();
+    let fs = HostFs::new(run.clone()).unwrap();
+    let (sender, written) = std::sync::mpsc::channel();
+    std::thread::scope(|scope| {
+        scope.spawn(|| append(&fs, "large", b"x").unwrap());
+        gate.0.wait();
+        scope.spawn(|| sender.send(append(&fs, "small", b"x")));
+        let meanwhile = written.recv_timeout(std::time::Duration::from_secs(30));
+        gate.0.wait();
+        assert_eq!(meanwhile, Ok(Ok(1)));
+    });
+    fixture.undo(&run);
+    assert!(std::fs::read(fixture.path("large")).unwrap() == content);
+}
+
 #[test]
 fn a_directory_that_becomes_a_link_leads_nowhere() {
     let fixture = Fixture::new(false);

@@ -15,15 +15,15 @@ use super::fork::Fork;
 use crate::catalog::Timeline;
 use crate::changes::delta::{Delta, Purpose};
 use crate::changes::diff::Diff;
+use crate::changes::environment;
 use crate::changes::filter::{Filter, Shows};
 use crate::changes::job_conflicts;
-use crate::changes::surroundings;
 use crate::changes::tree::Tree;
 use crate::changes::types::{Conflict, DiffRequest, PathFilter};
 use crate::changes::view::View;
 use crate::error::Result;
 use crate::manager::SnapshotManager;
-use crate::rules::ignore::Surroundings;
+use crate::rules::ignore::Environment;
 use crate::types::Selector;
 
 /// Two views, and a superset of the inodes that differ between them.
@@ -42,11 +42,11 @@ impl Comparison {
     }
 
     pub(crate) fn trees(&self, filter: &PathFilter) -> Attempt<(Tree, Tree)> {
-        self.trees_within(filter, Surroundings::default())
+        self.trees_within(filter, Environment::default())
     }
 
     /// Returns the trees, under the ignore rules of the repository around them too.
-    pub(super) fn trees_within(&self, filter: &PathFilter, live: Surroundings) -> Attempt<(Tree, Tree)> {
+    pub(super) fn trees_within(&self, filter: &PathFilter, live: Environment) -> Attempt<(Tree, Tree)> {
         let filter = Arc::new(
             Filter::new(filter, Arc::new(self.old.clone()), Arc::new(self.new.clone()), self.mount_points.clone())?
                 .within(live)?,
@@ -90,7 +90,7 @@ impl SnapshotManager {
             let (comparison, live) = match &request.to {
                 Some(to) => {
                     let (timeline, snapshot) = self.catalog.find_snapshot(to)?;
-                    let live = surroundings::around(self, &timeline, snapshot.home, &snapshot.path)?;
+                    let live = environment::around(self, &timeline, snapshot.home, &snapshot.path)?;
                     (self.compare_snapshots(&request.from, to)?, live)
                 }
                 None if request.from.dir.is_none() && self.catalog.branch_named(&request.from.name)?.is_some() => {
@@ -99,7 +99,7 @@ impl SnapshotManager {
                 }
                 None => {
                     let (timeline, snapshot) = self.catalog.find_snapshot(&request.from)?;
-                    let live = surroundings::around(self, &timeline, snapshot.home, &snapshot.path)?;
+                    let live = environment::around(self, &timeline, snapshot.home, &snapshot.path)?;
                     (self.compare_with_served(&timeline, &snapshot)?, live)
                 }
             };
@@ -152,8 +152,8 @@ impl SnapshotManager {
     }
 
     /// Returns the live files around the directory of a branch.
-    pub(super) fn live_tree(&self, Fork { parent, start, .. }: &Fork) -> KernelResult<Surroundings> {
-        let mut live = surroundings::around(self, parent, start.home, &start.path)?;
+    pub(super) fn live_tree(&self, Fork { parent, start, .. }: &Fork) -> KernelResult<Environment> {
+        let mut live = environment::around(self, parent, start.home, &start.path)?;
         live.start = Some(Arc::new(self.snapshot_view(parent, start)?));
         Ok(live)
     }

@@ -98,7 +98,7 @@ fn undo_selected(recording: &mut Recording<'_>, mut selection: Selection<'_>) ->
     let mut done = finished_paths(&plan, recording.record());
     let consumed = unneeded(recording.record(), &finished_steps(&plan, &done));
     let (own, home) = (request.new_recorder)()?;
-    let mut worth = Worth::in_tree(&run.tree);
+    let mut worth = Worth::in_project(&run.tree.project());
     // Build output must not look newer than its sources.
     let failures =
         apply(&plan, &own, &home, &consumed, &mut |path, one| one.now.is_none() || worth.is_build_output(path))?;

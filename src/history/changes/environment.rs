@@ -8,12 +8,12 @@ use crate::SnapshotManager;
 use crate::catalog::Timeline;
 use crate::changes::path;
 use crate::changes::view::View;
-use crate::rules::ignore::{Layer, Surroundings};
+use crate::rules::ignore::{Environment, Layer};
 
 /// Returns the zone around the directory `home`, which was once at `path`, with the branches that lead to it in the places
 /// of their own directories.
-pub fn around(manager: &SnapshotManager, timeline: &Timeline, home: Ino, path: &[u8]) -> Result<Surroundings> {
-    let mut tree = Surroundings::default();
+pub fn around(manager: &SnapshotManager, timeline: &Timeline, home: Ino, path: &[u8]) -> Result<Environment> {
+    let mut tree = Environment::default();
     let mut next = Some((timeline.clone(), manager.catalog.place(timeline, home, path)?));
     while let Some((timeline, place)) = next.take() {
         let dir = place.path.as_os_str().as_encoded_bytes();
