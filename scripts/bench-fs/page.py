@@ -148,6 +148,18 @@ SECTIONS = {
             *(Column(f"With --{flag}", flag, "network: {}") for flag in ALLOW_FLAGS),
         ], ["download"]),
     ]),
+    "tracked-large": Section("--tracked rename,save,frozen --runs 3", [
+        Table("Renaming the directory", [
+            Column("Time", "run", "rename, time: {}"),
+            Column("Daemon's CPU time", "run", "rename, CPU time: {}"),
+        ], ["run -- mv", "undo"]),
+        Table("Saving the file", [Column("Time", "run", "save: {}")], [
+            "first write to the large file", "longest small write",
+        ]),
+        Table("With --frozen", [
+            Column(name, name, "frozen: {}") for name in ("run", "git worktree add", "run/git worktree add")
+        ], ["a new branch"]),
+    ]),
     "python": Section("--python --runs 5", [
         Table("Sandbox", [
             Column("Python", "python", "python: {}"),
